@@ -190,6 +190,9 @@ fn every_link(scope: &mut Scope) -> anyhow::Result<()> {
         "link set eth7 up".to_owned(),
         "link set eth8 up".to_owned(),
     ])?;
+    // The kernel drops what a link sends while it gets its first clsact (`qdisc_graft` deactivates the link). That is
+    // no part of an upgrade, so it happens before the clients begin.
+    served.cluster.node("n1")?.namespace.text("tc qdisc replace dev eth0 clsact")?;
     let load = Load::start(served, 100)?;
     for (setting, mode) in [("auto", "native-frags"), ("clsact", "clsact"), ("tcx", "tcx")] {
         let flags = ["--attach-mode", setting, "--interface", "eth0", "--interface", "eth7"];
