@@ -12,16 +12,16 @@ use announcer_ebpf::handover::wire as wire_format;
 use anyhow::{Context, bail, ensure};
 use serde_json::json;
 
-use super::shared_cluster::{Served, outcome};
+use super::shared_cluster::{SOON, Served, outcome};
 use crate::{
-    cluster::{Cluster, POOL_V6},
+    cluster::{Agent, Cluster, POOL_V6},
     kube::{
         Kind,
         objects::{self, NAMESPACE, State},
     },
     lab::{
         Namespace, Shape, client_address, lan_v6, node_address,
-        traffic::{Held, udp_ask},
+        traffic::{Held, fetch, udp_ask},
         wire,
     },
     packets::frames::Packet,
@@ -33,6 +33,10 @@ use crate::{
 const HELD: usize = 250;
 /// Clients that do not exist, in each flood.
 const INVENTED: u32 = 25_000;
+/// Places of each node's flow table: fewer than there are invented clients.
+const FLOWS: usize = 4_096;
+/// A MAC that no machine has.
+const STRANGER: [u8; 6] = [2, 0x66, 0, 0, 0, 1];
 /// Frames in a millisecond. With more, the node's link is so full that the others take it for dead: no node can prevent that either.
 const PACE: usize = 100;
 /// The attacker's port.
@@ -71,6 +75,10 @@ impl Target {
         let ends = ((self.peer.0.0, self.peer.1), (self.leader.0.0, self.leader.1));
         let tunnelled = |inner: Packet, protocol| Packet::other(ends.0, ends.1, protocol).payload(&inner.bytes()[14..]);
         let mut all = vec![of_peer.clone(), tunnelled(of_peer.clone(), if own.is_ipv4() { 4 } else { 41 })];
+        if own.is_ipv4() {
+            let inner = [&[wire_format::TUNNEL_MARK, 4, 0, 0][..], &of_peer.bytes()[14..]].concat();
+            all.push(Packet::udp((ends.0.0, ends.0.1, 7_962), (ends.1.0, ends.1.1, 7_962)).ttl(255).payload(inner));
+        }
         for (ether_type, protocol) in HANDED_OVER {
             let handed = of_peer.clone().handed(ether_type, 1);
             all.extend([tunnelled(handed.clone(), protocol), handed]);
@@ -78,25 +86,46 @@ impl Target {
         all
     }
 
-    /// A reset of every connection that `client` may have, and a SYN for another one from its port, then connections of clients that do not exist, each with its second
-    /// segment, by a node's MAC half of the time.
+    /// For every connection that `client` may have: a SYN for another one from its port, now and then an ICMP error and a fragment, and a
+    /// reset. Then connections of clients that do not exist, each with its second segment, by a node's MAC half of the time.
     fn floods(&self, client: IpAddr) -> impl Iterator<Item = Packet> {
         let (to, peer) = ((self.leader.0.0, self.open, 80), self.peer.0.0);
-        let stranger = [2, 0x66, 0, 0, 0, 1];
+        let unreachable = if client.is_ipv4() { [3, 3] } else { [1, 4] };
         let of_client = (32_768..=60_999).flat_map(move |port| {
-            let from = (stranger, client, port);
-            let reset = Packet::tcp(from, to).flags(|tcp| {
-                tcp.rst = true;
-                tcp.ack = false;
+            let from = (STRANGER, client, port);
+            let rare = (port % 8 == 0).then(|| {
+                let error = Packet::error((STRANGER, client), (to.0, to.1), unreachable, [0; 4]);
+                [
+                    error.payload(Packet::tcp(to, from).quoted(64)),
+                    Packet::tcp(from, to).payload([0; 12]).fragment(0, true),
+                ]
             });
-            [reset, Packet::syn(from, to)]
+            let reset = Packet::tcp(from, to).flags(|tcp| tcp.rst = true);
+            [Packet::syn(from, to)].into_iter().chain(rare.into_iter().flatten()).chain([reset])
         });
         let invented = (0..INVENTED).flat_map(move |number| {
-            let from = (if number % 2 == 0 { stranger } else { peer }, invented(number, client), 1_024);
+            let from = (if number % 2 == 0 { STRANGER } else { peer }, invented(number, client), 1_024);
             [Packet::syn(from, to), Packet::tcp(from, to)]
         });
         of_client.chain(invented)
     }
+}
+
+/// Sends frames as fast as the nodes' links take them.
+fn flood(attacker: &Namespace, frames: impl Iterator<Item = Vec<u8>> + Send) -> anyhow::Result<()> {
+    let paced = frames.enumerate().map(|(number, frame)| {
+        if number % PACE == 0 {
+            thread::sleep(Duration::from_millis(1));
+        }
+        frame
+    });
+    wire::send_all(attacker, paced)
+}
+
+/// Entries of the fullest flow table, as the kernel has them now.
+fn most_flows(cluster: &Cluster) -> anyhow::Result<usize> {
+    let of = |agent: &Agent| anyhow::Ok(agent.flows()?.keys().count());
+    cluster.agents.values().try_fold(0, |most, agent| Ok(of(agent)?.max(most)))
 }
 
 /// An address that nobody has, of the family of `like`.
@@ -133,7 +162,9 @@ fn set_pods(cluster: &Cluster, service: &str, ready: &[usize], draining: &[usize
 }
 
 fn attacked(scope: &mut Scope) -> anyhow::Result<()> {
-    let cluster = &mut Cluster::new(scope.run, Shape { nodes: 3, clients: 2 })?;
+    let cluster = &mut Cluster::without_agents(scope.run, Shape { nodes: 3, clients: 2 })?;
+    cluster.flags = &["--flows", "4096"];
+    cluster.start()?;
     cluster.api().apply(&objects::pool("lan-v6", json!([{"cidr": POOL_V6}])))?;
     cluster.add_pods(&[1, 2, 3])?;
     let (open, closed) = (serve(cluster, "web")?, serve(cluster, "closed")?);
@@ -174,15 +205,31 @@ fn attacked(scope: &mut Scope) -> anyhow::Result<()> {
             wait_for("what came by a node's MAC is refused", Duration::from_secs(5), || Ok(refused()? > before))?;
             let itself = Packet::udp((target.peer.0.0, closed, 53), (target.leader.0.0, open, 53));
             let victim = address(client_address(1), open);
-            let flood = target.floods(victim).chain([itself]).enumerate().map(|(number, packet)| {
-                if number % PACE == 0 {
-                    thread::sleep(Duration::from_millis(1));
-                }
-                packet.bytes()
-            });
-            wire::send_all(attacker, flood)?;
+            flood(attacker, target.floods(victim).chain([itself]).map(|packet| packet.bytes()))?;
+            let flows = most_flows(cluster)?;
+            ensure!(flows <= 4 * HELD, "invented connections have places in the flow table: it has {flows} entries");
         }
     }
+
+    // What the victim has sent comes again. With the victim's MAC, the switch would be misled.
+    let victims_mac = wire::own_mac(victim)?.0;
+    let again = |frame: &[u8]| (frame[6..12] == victims_mac).then(|| [&frame[..6], &STRANGER, &frame[12..]].concat());
+    let is_ip = |frame: &[u8]| frame[12..14] == [8, 0] || frame[12..14] == [0x86, 0xdd] && frame[20] == 6;
+    flood(
+        attacker,
+        wire::record(victim, 2_000, WITHIN, |frame| again(frame).filter(|frame| is_ip(frame)))?.into_iter(),
+    )?;
+
+    // No node can tell an invented client of UDP from a real one. They take what is free, and no more.
+    let to = (cluster.node(&cluster.leader(open[0])?)?.mac.0, open[0], 53);
+    let datagram = |number| Packet::udp((STRANGER, invented(number / 2, open[0]), 1_024), to).bytes();
+    flood(attacker, (0..2 * INVENTED).map(datagram))?;
+    let flows = most_flows(cluster)?;
+    // Each processor may add its last one at the same time.
+    ensure!((FLOWS / 2..FLOWS + 64).contains(&flows), "the flow table has {flows} entries, and {FLOWS} places");
+    wait_for("new clients are served beside a full table", WITHIN, || {
+        (0..30).try_for_each(|_| fetch(victim, (open[0], 80).into(), SOON).map(drop)).map(|()| true)
+    })?;
 
     for (what, held) in held {
         let report = held.finish()?;

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use announcer_ebpf::abi::UDP_TIMEOUT_MS;
 use anyhow::ensure;
 
 use super::shared_cluster::{Served, outcome};
 use crate::{
-    lab::traffic::Held,
+    lab::traffic::{Held, UdpStream},
     runner::{Case, Scope, Suite},
 };
 
@@ -18,6 +19,13 @@ pub(super) fn cases() -> Vec<Case> {
     ]
     .into_iter()
     .map(|case| case.group("serving"))
+    .chain([Case::new(
+        Suite::Lab,
+        "udp_flows_in_use_keep_their_pods_for_longer_than_silent_ones_are_remembered",
+        calls,
+    )
+    .limit(240)
+    .long()])
     .collect()
 }
 
@@ -63,6 +71,25 @@ fn hold(scope: &mut Scope) -> anyhow::Result<()> {
     ensure!(report.broken.is_empty(), "{} of {CONNECTIONS} broken: {:#?}", report.broken.len(), report.broken);
     served.cluster.set_pods("web", &[0, 1, 2])?;
     served.cluster.pods.drain(added[0]..).try_for_each(crate::lab::Pod::stop)
+}
+
+fn calls(scope: &mut Scope) -> anyhow::Result<()> {
+    let served = Served::of(scope)?;
+    served.cluster.set_pods("web", &[0])?;
+    served.wait_pods(&["p1-1"])?;
+    let start = |_| UdpStream::start(served.cluster.lab.client(), served.dns(), Duration::from_millis(500));
+    let calls: Vec<_> = (0..40).map(start).collect();
+    for (pods, names) in [(&[0, 1][..], &["p1-1", "p2-1"][..]), (&[0, 1, 2], &["p1-1", "p2-1", "p3-1"])] {
+        served.cluster.set_pods("web", pods)?;
+        served.wait_pods(names)?;
+    }
+    // The time is what is tested.
+    std::thread::sleep(Duration::from_millis(UDP_TIMEOUT_MS + 30_000));
+    for call in calls {
+        let report = call.finish()?;
+        ensure!(report.pods.len() == 1 && report.lost.is_empty(), "{report:?}");
+    }
+    Ok(())
 }
 
 fn no_pods(scope: &mut Scope) -> anyhow::Result<()> {

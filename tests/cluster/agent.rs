@@ -6,7 +6,10 @@ use std::{
     time::Duration,
 };
 
+use announcer::datapath::Pins;
+use announcer_ebpf::abi::{FlowEntry, FlowTableKey, map};
 use anyhow::{Context, bail, ensure};
+use aya::maps::{HashMap, Map, MapData};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
@@ -79,7 +82,7 @@ pub(crate) fn binary() -> anyhow::Result<PathBuf> {
     binary_of(Build::Usual)
 }
 
-fn binary_of(build: Build) -> anyhow::Result<PathBuf> {
+pub(crate) fn binary_of(build: Build) -> anyhow::Result<PathBuf> {
     let (variable, name) = match build {
         Build::Usual | Build::OwnClock => ("ANNOUNCER_BIN", "announcer"),
         Build::NextLayout | Build::NextLayoutKilled(_) => ("ANNOUNCER_NEXT", "announcer-next"),
@@ -138,6 +141,11 @@ impl Agent {
     pub(super) fn replace(mut self, build: Build, lab: &Lab, node: &Node, extra: &[&str]) -> anyhow::Result<Self> {
         self.process.kill();
         Self::start_build(build, lab, node, &self.kubeconfig, extra)
+    }
+
+    /// The node's table of established flows. The agent must be of the usual build.
+    pub fn flows(&self) -> anyhow::Result<HashMap<MapData, FlowTableKey, FlowEntry>> {
+        Ok(Map::HashMap(MapData::from_pin(Pins::new(&self.bpffs).map(map::FLOWS))?).try_into()?)
     }
 
     /// Waits until `/readyz` says so.

@@ -87,15 +87,26 @@ pub fn datagrams(
     count: usize,
     limit: Duration,
 ) -> anyhow::Result<Vec<Vec<u8>>> {
+    record(listener, count, limit, |frame| payload(frame, address, port))
+        .with_context(|| format!("datagrams to {address}:{port}"))
+}
+
+/// Gathers what `pick` makes of `count` frames that pass `listener`'s link.
+pub fn record(
+    listener: &Namespace,
+    count: usize,
+    limit: Duration,
+    pick: impl Fn(&[u8]) -> Option<Vec<u8>> + Sync,
+) -> anyhow::Result<Vec<Vec<u8>>> {
     listener.run(|| {
         let (_send, mut receive) = open(&link()?)?;
         let (mut seen, deadline) = (Vec::new(), Instant::now() + limit);
         while seen.len() < count {
             if Instant::now() > deadline {
-                bail!("{} of {count} datagrams to {address}:{port} came within {limit:?}", seen.len());
+                bail!("{} of {count} came within {limit:?}", seen.len());
             }
             match receive.next() {
-                Ok(frame) => seen.extend(payload(frame, address, port)),
+                Ok(frame) => seen.extend(pick(frame)),
                 Err(error) if error.kind() == ErrorKind::TimedOut => {}
                 Err(error) => return Err(error).context("listening"),
             }

@@ -153,6 +153,11 @@ impl Site {
             connection.left -= 1;
             return if connection.left % 50 == 0 { self.segment(port, |_| {}) } else { Ok(()) };
         }
+        if self.random.one_in(3) {
+            self.segment(port, |tcp| tcp.rst = true)?;
+            self.open.remove(&port);
+            return Ok(());
+        }
         let client_ends = self.random.one_in(2);
         if client_ends {
             self.segment(port, |tcp| tcp.fin = true)?;

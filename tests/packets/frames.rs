@@ -14,6 +14,8 @@ pub type Mac = [u8; 6];
 pub type End = (Mac, IpAddr, u16);
 
 pub const BROADCAST: Mac = [0xff; 6];
+/// What a segment of [`Packet::tcp`] acknowledges.
+pub const ACKNOWLEDGED: u32 = 0x0bad_cafe;
 
 /// The IP header.
 #[derive(Debug, Clone)]
@@ -99,7 +101,7 @@ impl Packet {
     pub fn tcp(from: (Mac, impl Into<IpAddr>, u16), to: (Mac, impl Into<IpAddr>, u16)) -> Self {
         let mut tcp = TcpHeader::new(from.2, to.2, 0x1234_5678, 29_200);
         tcp.ack = true;
-        tcp.acknowledgment_number = 0x0bad_cafe;
+        tcp.acknowledgment_number = ACKNOWLEDGED;
         Self::new((from.0, from.1.into()), (to.0, to.1.into()), IpNumber::TCP, Layer4::Tcp(tcp))
     }
 

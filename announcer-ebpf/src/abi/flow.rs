@@ -156,8 +156,11 @@ pub const FLOW_RESET: u16 = 1 << 2;
 pub const FLOW_CLIENT_RESET: u16 = 1 << 3;
 /// The pod has answered, other than by a reset.
 pub const FLOW_ANSWERED: u16 = 1 << 6;
-/// The client has confirmed the pod's answer. A TCP flow without it may be forged, and ends like one of UDP.
+/// The client has confirmed the pod's answer. A TCP flow without it may be forged, and stays half-open.
 pub const FLOW_CONFIRMED: u16 = 1 << 8;
+/// Beside [`FLOW_CLIENT_RESET`]: the reset acknowledged the pod's answer, within [`FIRST_ANSWER_WINDOW`], so it is the client's own. Only the
+/// last reset counts: who tries many numbers undoes a lucky guess by the next one.
+pub const FLOW_RESET_CONFIRMED: u16 = 1 << 9;
 /// In `HALF_OPEN`: the client is to keep its pod, which is recorded once the flow is established.
 pub const FLOW_HAS_AFFINITY: u16 = 1 << 4;
 /// In `HALF_OPEN`: the flow began with another packet than a SYN, and no other node knows it.
@@ -170,7 +173,9 @@ pub const UDP_TIMEOUT_MS: u64 = 120_000;
 
 /// How long a closed flow (RST from the pod, or FIN from both sides) is kept for its last packets.
 pub const CLOSED_TIMEOUT_MS: u64 = 10_000;
-/// How long a flow is kept after an RST from the client, unless the flow table is more than half full.
+/// How long a flow is kept after an RST that is the client's own ([`FLOW_RESET_CONFIRMED`]).
+pub const CONFIRMED_RESET_TIMEOUT_MS: u64 = 60_000;
+/// How long a flow is kept after another RST from the client's address, unless TCP connections fill half of the flow table.
 pub const CLIENT_RESET_TIMEOUT_MS: u64 = 3_600_000;
 
 /// How long a TCP flow is kept after its last packet; the same as conntrack's timeout for an established connection.

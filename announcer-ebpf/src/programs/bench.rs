@@ -2,9 +2,10 @@
 //! frame.
 
 use announcer_ebpf::{
+    abi::{Addr, FLOW_ANSWERED, FlowTableKey},
     bench::{BenchFrame, HEAD_BYTES, KNOWN, KNOWN_FLOWS, LONG_BYTES, MANY, MANY_FLOWS, NEW, PAIRS, SAME},
     packet::{
-        Frame,
+        Frame, ethernet, ip, ipv4,
         transport::{ACK, SYN},
     },
 };
@@ -16,7 +17,7 @@ use aya_ebpf::{
     programs::{TcContext, XdpContext},
 };
 
-use super::{egress, hook::Xdp, ingress, packet_pointer::PacketPointer};
+use super::{egress, half_open, hook::Xdp, ingress, packet_pointer::PacketPointer};
 
 /// How the packets differ. A constant at load time, so the verifier removes unused branches.
 #[unsafe(no_mangle)]
@@ -39,6 +40,9 @@ const TCP_FLAGS_V4: usize = 47;
 #[xdp]
 pub fn bench_xdp(ctx: XdpContext) -> u32 {
     let verdict = ingress::frame(Xdp(ctx.ctx)) as u32;
+    if VARY.load() == PAIRS {
+        answer_syn(PacketPointer::of_xdp(ctx.ctx));
+    }
     restore_xdp(ctx.ctx);
     verdict
 }
@@ -65,6 +69,23 @@ pub fn bench_egress_control(ctx: TcContext) -> i32 {
 #[classifier]
 pub fn bench_egress_floor(_: TcContext) -> i32 {
     TC_ACT_OK as i32
+}
+
+/// Notes that the pod has answered a SYN, as its reply would. The next segment then establishes the flow.
+#[inline(never)]
+fn answer_syn(frame: PacketPointer) -> u32 {
+    // SAFETY: the length is checked before the headers are read; a map value.
+    unsafe {
+        if frame.has(HEAD_BYTES) && frame.load::<u8>(TCP_FLAGS_V4) == SYN {
+            let client = Addr::v4(frame.load(ethernet::LEN + ipv4::SOURCE));
+            if let Some(flow) =
+                half_open::find_inlined(&FlowTableKey::of_port(client, frame.load(CLIENT_V4.1), ip::TCP))
+            {
+                (*flow).state |= FLOW_ANSWERED;
+            }
+        }
+    }
+    0
 }
 
 #[inline(always)]

@@ -5,9 +5,9 @@
 
 use announcer_ebpf::{
     abi::{
-        Addr, BOTH_WAYS, FLOW_ANSWERED, FLOW_CLIENT_RESET, FLOW_POD_FIN, FLOW_RESET, FRAGMENT_TIMEOUT_MS, FlowEntry,
-        FlowTableKey, FragmentEntry, FragmentKey, NO_NODE, Outcome, PacketRoute, ReplyKey, SEEN_INTERVAL_MS, elapsed,
-        hash_addr, ticks_of_ms,
+        Addr, BOTH_WAYS, FLOW_ANSWERED, FLOW_CLIENT_RESET, FLOW_POD_FIN, FLOW_RESET, FLOW_RESET_CONFIRMED,
+        FRAGMENT_TIMEOUT_MS, FlowEntry, FlowTableKey, FragmentEntry, FragmentKey, NO_NODE, Outcome, PacketRoute,
+        ReplyKey, SEEN_INTERVAL_MS, elapsed, hash_addr, ticks_of_ms,
     },
     packet::{Frame, ethernet, ip, ipv4, ipv6, transport},
 };
@@ -21,6 +21,7 @@ use super::{
     counters::{count, count_vip, now},
     egress_icmp,
     flow_table::{find, find_reply, request_key_of},
+    half_open,
     hook::{Hook, Tc},
     ingress, known_reply,
     lookup::{link_of_flow, maybe_endpoint, tables, tables_header},
@@ -199,8 +200,12 @@ extern "C" fn announcer_translate_reply(skb: *mut __sk_buff) -> u32 {
     // clears the state first.
     const ACCEPTS: u8 = transport::SYN | transport::ACK;
     const ENDED: u16 = FLOW_POD_FIN | FLOW_RESET | FLOW_CLIENT_RESET;
-    if flags & ACCEPTS == ACCEPTS && entry.state & ENDED != 0 && FLOWS.remove(table_key(&key, found.direction)).is_ok()
-    {
+    if flags & ACCEPTS == ACCEPTS && entry.state & ENDED != 0 {
+        if found.half_open != 0 {
+            half_open::free(found.entry);
+        } else {
+            let _ = FLOWS.remove(table_key(&key, found.direction));
+        }
         return NOT_OURS;
     }
     let Some(now) = now() else { return Outcome::Expired as u32 };
@@ -385,7 +390,7 @@ fn update_entry(entry: *mut FlowEntry, tcp_flags: u32, now: u32, sequence: u32) 
         if (*entry).state & FLOW_ANSWERED == 0 || has(transport::SYN) {
             (*entry).answer = sequence.wrapping_add(u32::from(has(transport::SYN)));
         }
-        (*entry).state = (*entry).state & !FLOW_CLIENT_RESET | state;
+        (*entry).state = (*entry).state & !(FLOW_CLIENT_RESET | FLOW_RESET_CONFIRMED) | state;
         (*entry).seen = now;
     }
     0

@@ -4,10 +4,10 @@ use announcer_ebpf::{
     abi::{
         ANSWER_WINDOW, AffinityEntry, BOTH_WAYS, ENDPOINT_READY, EndpointEntry, FIRST_ANSWER_WINDOW, FLOW_ADOPTED,
         FLOW_ANSWERED, FLOW_AWAITS_PLACE, FLOW_CLIENT_FIN, FLOW_CLIENT_RESET, FLOW_CONFIRMED, FLOW_HAS_AFFINITY,
-        FLOW_POD_FIN, FLOW_RESET, FlowEntry, FlowKey, FlowTableKey, Outcome, PLACE_INTERVAL_MS, POLICY_COPYING,
-        SEEN_INTERVAL_MS, ServiceEntry, elapsed, ticks_of_ms,
+        FLOW_POD_FIN, FLOW_RESET, FLOW_RESET_CONFIRMED, FlowEntry, FlowKey, FlowTableKey, Outcome, PLACE_INTERVAL_MS,
+        POLICY_COPYING, SEEN_INTERVAL_MS, ServiceEntry, elapsed, ticks_of_ms,
     },
-    packet::transport,
+    packet::{ip, transport},
 };
 use aya_ebpf::bindings::BPF_NOEXIST;
 
@@ -105,16 +105,17 @@ fn lacks_answer(packet: &PacketContext, entry: &FlowEntry) -> bool {
 /// The flow's `FLOW_*` after a packet from the client.
 #[inline(always)]
 fn state_after(packet: &PacketContext, entry: &FlowEntry) -> u16 {
-    let ended = if packet.is_new_connection() { FLOW_CLIENT_RESET | FLOW_CLIENT_FIN } else { FLOW_CLIENT_RESET };
+    const RESET: u16 = FLOW_CLIENT_RESET | FLOW_RESET_CONFIRMED;
+    let ended = if packet.is_new_connection() { RESET | FLOW_CLIENT_FIN } else { RESET };
     let state = entry.state & !ended;
     let state = if is_confirmed(entry, packet.tcp_ack, ANSWER_WINDOW) { state | FLOW_CONFIRMED } else { state };
     let fin = if packet.tcp_flags & transport::FIN != 0 { FLOW_CLIENT_FIN } else { 0 };
-    let reset = if packet.tcp_flags & transport::RST != 0 { FLOW_CLIENT_RESET } else { 0 };
-    state | fin | reset
+    let reset = if is_confirmed(entry, packet.tcp_ack, FIRST_ANSWER_WINDOW) { RESET } else { FLOW_CLIENT_RESET };
+    state | fin | if packet.tcp_flags & transport::RST != 0 { reset } else { 0 }
 }
 
-/// Updates the flow's entry after a packet from the client: its state, and at times when the flow was seen. The client's
-/// second packet moves the flow from the half-open table to that of established flows.
+/// Updates the flow's entry after a packet from the client: its state, and at times when the flow was seen. A TCP flow moves
+/// from the half-open table to that of established flows when its client confirms the pod's answer, one of UDP with its second datagram.
 #[inline(never)]
 fn update_flow(packet: &PacketContext, entry: *mut FlowEntry, endpoint: *const EndpointEntry, half_open: u32) -> u32 {
     // SAFETY: map values. If two CPUs update `state` at once, a closed flow may only be kept longer.
@@ -128,7 +129,9 @@ fn update_flow(packet: &PacketContext, entry: *mut FlowEntry, endpoint: *const E
         (*entry).leader = packet.leader;
         (*entry).link = link_slot() as u16 + 1;
         let key = request_key(&packet.flow, packet.direction);
-        if half_open != 0 && !packet.is_new_connection() && state & FLOW_CLIENT_RESET == 0 {
+        let is_established =
+            packet.flow.protocol != ip::TCP || state & (FLOW_CONFIRMED | FLOW_CLIENT_RESET) == FLOW_CONFIRMED;
+        if half_open != 0 && !packet.is_new_connection() && is_established {
             if state & FLOW_HAS_AFFINITY != 0 {
                 keep_endpoint(&packet.flow, entry);
             }

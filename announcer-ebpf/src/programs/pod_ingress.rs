@@ -1,5 +1,7 @@
 //! tc ingress on the host side of a pod's link: marks replies to clients of a VIP, so that the node's NAT recognises
 //! them even if conntrack has forgotten the flow. Changes only this one bit of the packet mark.
+//!
+//! TCP needs this too: kube-proxy has conntrack forget a connection after a day of silence, and a flow may be idle for five.
 
 use announcer_ebpf::packet::{ethernet, ip, transport};
 use aya_ebpf::bindings::{__sk_buff, TC_ACT_UNSPEC};

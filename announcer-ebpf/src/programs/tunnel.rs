@@ -5,7 +5,7 @@
 //! from a VIP.
 
 use announcer_ebpf::{
-    abi::{Addr, NO_NODE, Outcome, RUNTIME_EXPIRED, SourceKind, TablesHeader, hash_addr},
+    abi::{Addr, NO_NODE, Outcome, POLICY_REPLY_BY_LEADER, RUNTIME_EXPIRED, SourceKind, TablesHeader, hash_addr},
     handover::wire,
     packet::{Frame, ethernet, ip, ipv4, ipv6, transport},
 };
@@ -108,8 +108,10 @@ pub(super) fn decapsulate<H: Hook>(hook: H, packet: &mut PacketContext) -> u32 {
             (*peer).node
         } else {
             let Some(peer) = find_source(from) else { return NOT_OURS };
-            // Nodes of one segment need no tunnel in IP, so whoever sends one by their address has forged it.
-            if !is_reply && peer.kind == SourceKind::Neighbour as u16 {
+            // Nodes of one segment need no tunnel in IP, so whoever sends one by their address has forged it. Only a reply may come so,
+            // if replies go by the leader and the lead has moved to its segment.
+            let may_return = is_reply && (*tables_header).runtime.policy & POLICY_REPLY_BY_LEADER != 0;
+            if !may_return && peer.kind == SourceKind::Neighbour as u16 {
                 return NOT_OURS;
             }
             peer.node

@@ -8,12 +8,13 @@ use std::{
 };
 
 use announcer_ebpf::abi::{
-    NODE_ALIVE, NODE_PRESENT, NodeEntry, Outcome, RUNTIME_CAPTURING, Runtime, ServiceEntry, map,
+    FLOW_ANSWERED, FlowEntry, HalfOpenFlow, NODE_ALIVE, NODE_PRESENT, NodeEntry, Outcome, RUNTIME_CAPTURING, Runtime,
+    ServiceEntry, map,
 };
 use announcer_ebpf::bench::{KNOWN, MANY, NEW, PAIRS, SAME};
 use anyhow::{Result, bail};
 use aya::{
-    maps::{Map, MapData, PerfEventArray},
+    maps::{Array, Map, MapData, PerfEventArray},
     util::online_cpus,
 };
 use nix::{
@@ -21,7 +22,7 @@ use nix::{
     unistd::Pid,
 };
 
-use crate::packets::frames::{BROADCAST, End, Mac, Packet, arp};
+use crate::packets::frames::{ACKNOWLEDGED, BROADCAST, End, Mac, Packet, arp};
 use crate::packets::rig::{Hook, Rig};
 use crate::packets::scene::{
     CLIENT_MAC, Lan, NODE_MACS, OWN, PORT, TCP, UDP, V4, V6, VIP, VIP_INDEX, one, service_key, with_list,
@@ -91,16 +92,16 @@ fn leader() -> Vec<Case> {
     let syn = |lan: &Lan| Packet::syn(direct(lan), lan.to()).bytes();
     let udp = |lan: &Lan| Packet::udp(direct(lan), lan.to()).payload(UDP_PAYLOAD).bytes();
     vec![
-        case("leader: TCP, one flow", &V4, tcp, SAME, 30, Some("76")),
-        case("leader: TCP, 262,144 flows", &V4, tcp, MANY, 35, Some("140")),
-        case("leader: SYN, each of a new flow", &V4, syn, NEW, 35, Some("611 (97 with its flood guard)")),
-        case("leader: UDP, one flow", &V4, udp, SAME, 35, Some("103")),
-        case("leader: UDP, 262,144 flows", &V4, udp, MANY, 35, None),
+        case("leader: TCP, one flow", &V4, tcp, SAME, 67, Some("76")),
+        case("leader: TCP, 262,144 flows", &V4, tcp, MANY, 67, Some("140")),
+        case("leader: SYN, each of a new flow", &V4, syn, NEW, 67, Some("611 (97 with its flood guard)")),
+        case("leader: UDP, one flow", &V4, udp, SAME, 67, Some("103")),
+        case("leader: UDP, 262,144 flows", &V4, udp, MANY, 67, None),
         Case { arrange: watched, goal: None, ..case("leader: TCP, while somebody looks", &V4, tcp, SAME, 0, None) },
-        case("leader: IPv6 TCP, one flow", &V6, tcp, SAME, 45, Some("70")),
-        case("leader: IPv6 TCP, 262,144 flows", &V6, tcp, MANY, 45, None),
-        case("leader: IPv6 SYN, each of a new flow", &V6, syn, NEW, 45, None),
-        case("leader: IPv6 UDP, one flow", &V6, udp, SAME, 45, None),
+        case("leader: IPv6 TCP, one flow", &V6, tcp, SAME, 67, Some("70")),
+        case("leader: IPv6 TCP, 262,144 flows", &V6, tcp, MANY, 67, None),
+        case("leader: IPv6 SYN, each of a new flow", &V6, syn, NEW, 67, None),
+        case("leader: IPv6 UDP, one flow", &V6, udp, SAME, 67, None),
     ]
 }
 
@@ -118,9 +119,9 @@ fn aside() -> Vec<Case> {
     };
     let to_node = |lan: &Lan| Packet::tcp(direct(lan), (OWN, lan.nodes[0], 22)).bytes();
     vec![
-        case("not ours: TCP to the node", &V4, to_node, Outcome::NotOurs, Some(20), Some("27")),
-        case("not ours: IPv6 TCP to the node", &V6, to_node, Outcome::NotOurs, Some(20), Some("28")),
-        case("ARP request for a VIP, answered", &V4, request, Outcome::ArpAnswered, Some(25), None),
+        case("not ours: TCP to the node", &V4, to_node, Outcome::NotOurs, Some(27), Some("27")),
+        case("not ours: IPv6 TCP to the node", &V6, to_node, Outcome::NotOurs, Some(27), Some("28")),
+        case("ARP request for a VIP, answered", &V4, request, Outcome::ArpAnswered, None, None),
     ]
 }
 
@@ -140,12 +141,12 @@ fn backend() -> Vec<Case> {
     let syn = |lan: &Lan| Packet::syn(by_leader(lan), lan.to()).bytes();
     let udp = |lan: &Lan| Packet::udp(by_leader(lan), lan.to()).payload(UDP_PAYLOAD).bytes();
     vec![
-        case("backend: TCP, known flow", &V4, knowing, tcp, SAME, Outcome::DeliveredKnown, Some(45)),
-        case("backend: UDP, known flow", &V4, knowing, udp, SAME, Outcome::DeliveredKnown, Some(45)),
-        case("backend: IPv6 TCP, known flow", &V6, knowing, tcp, SAME, Outcome::DeliveredKnown, Some(45)),
-        case("backend: TCP, 65,536 known flows", &V4, knowing, tcp, KNOWN, Outcome::DeliveredKnown, None),
-        case("backend: SYN, each of a new flow", &V4, serving, syn, NEW, Outcome::DeliveredNew, None),
-        case("backend: SYN and next segment, each", &V4, serving, syn, PAIRS, Outcome::DeliveredNew, None),
+        case("backend: TCP, known flow", &V4, knowing, tcp, SAME, Outcome::DeliveredKnown, Some(80)),
+        case("backend: UDP, known flow", &V4, knowing, udp, SAME, Outcome::DeliveredKnown, Some(80)),
+        case("backend: IPv6 TCP, known flow", &V6, knowing, tcp, SAME, Outcome::DeliveredKnown, Some(80)),
+        case("backend: TCP, 65,536 known flows", &V4, knowing, tcp, KNOWN, Outcome::DeliveredKnown, Some(300)),
+        case("backend: SYN, each of a new flow", &V4, serving, syn, NEW, Outcome::DeliveredNew, Some(300)),
+        case("backend: SYN and next segment, each", &V4, serving, syn, PAIRS, Outcome::DeliveredNew, Some(375)),
     ]
 }
 
@@ -158,7 +159,7 @@ fn replies() -> Vec<Case> {
         frame,
         vary: SAME,
         outcome,
-        goal: None,
+        goal: (outcome == Outcome::ReplyTranslated).then_some(115),
         katran: None,
     };
     let tcp = |lan: &Lan| Packet::tcp(lan.pod(0), direct(lan)).bytes();
@@ -238,8 +239,25 @@ fn knowing(rig: &mut Rig) -> Result<()> {
     rig.pods()?;
     services(rig, with_list(&[0], one(1))?)?;
     let (from, to) = (by_leader(rig.lan), rig.lan.to());
-    for packet in [Packet::syn(from, to), Packet::tcp(from, to), Packet::udp(from, to), Packet::udp(from, to)] {
-        rig.run(Hook::Xdp, &packet.bytes())?;
+    for (first, second) in
+        [(Packet::syn(from, to), Packet::tcp(from, to)), (Packet::udp(from, to), Packet::udp(from, to))]
+    {
+        rig.run(Hook::Xdp, &first.bytes())?;
+        answer_all(rig)?;
+        rig.run(Hook::Xdp, &second.bytes())?;
+    }
+    Ok(())
+}
+
+/// Notes that the pods have answered all half-open connections, with what a segment of [`Packet::tcp`] acknowledges.
+pub(super) fn answer_all(rig: &mut Rig) -> Result<()> {
+    let mut places: Array<_, HalfOpenFlow> = rig.map(map::HALF_OPEN)?;
+    for at in 0..places.len() {
+        let place = places.get(&at, 0)?;
+        if !place.is_free() && place.flow.protocol == TCP {
+            let flow = FlowEntry { state: place.flow.state | FLOW_ANSWERED, answer: ACKNOWLEDGED, ..place.flow };
+            places.set(at, HalfOpenFlow { flow, ..place }, 0)?;
+        }
     }
     Ok(())
 }

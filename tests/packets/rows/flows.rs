@@ -1,17 +1,18 @@
 //! What a backend node remembers, where, and for how long.
 
 use announcer_ebpf::abi::{
-    FLOW_ANSWERED, FLOW_CLIENT_FIN, FLOW_CLIENT_RESET, FLOW_CONFIRMED, FLOW_POD_FIN, FLOW_RESET, FlowEntry,
-    Outcome::{DeliveredKnown, DeliveredNew, DeliveredUnknown},
+    FLOW_ANSWERED, FLOW_CLIENT_FIN, FLOW_CLIENT_RESET, FLOW_CONFIRMED, FLOW_POD_FIN, FLOW_RESET, FLOW_RESET_CONFIRMED,
+    FlowEntry,
+    Outcome::{DeliveredKnown, DeliveredNew, DeliveredUnknown, ReplyNotOurs},
     ServiceEntry,
 };
 use anyhow::{Context, Result, ensure};
 
 use super::{
     super::{
-        frames::Packet,
+        frames::{ACKNOWLEDGED, Packet},
         rig::{Hook, Rig, Verdict},
-        row::{Row, delivered, replied},
+        row::{Row, delivered, pass, replied},
         scene::{
             CLIENT_MAC, CLIENT_PORT, LINK, Lan, NODE_MACS, OTHER_VIP_INDEX, PORT, TCP, Table, UDP, V4, V6, VIP_INDEX,
             ago, one, service_key, with_list,
@@ -43,15 +44,6 @@ fn state(expected: u16) -> impl Fn(&mut Rig) -> Result<()> {
     }
 }
 
-/// Whether the client has confirmed its pod's answer.
-fn confirmed(expected: bool) -> impl Fn(&mut Rig) -> Result<()> {
-    move |rig| {
-        let state = rig.flow(Table::Full, rig.lan.flow_key(CLIENT_PORT, TCP))?.context("no flow")?.state;
-        ensure!((state & FLOW_CONFIRMED != 0) == expected, "state {state:#x}");
-        Ok(())
-    }
-}
-
 /// Ages the client's flow: its entry says that the client was last seen `ms` ago.
 fn last_seen(ms: u64) -> impl Fn(&mut Rig) -> Result<()> {
     move |rig| {
@@ -59,6 +51,30 @@ fn last_seen(ms: u64) -> impl Fn(&mut Rig) -> Result<()> {
         let entry = rig.flow(Table::Full, key)?.context("no flow")?;
         rig.set_flow(Table::Full, key, FlowEntry { seen: ago(ms)?, ..entry })
     }
+}
+
+/// A pod accepts the connection of a client's port.
+fn accepted(lan: &Lan, pod: usize, port: u16) -> Packet {
+    let reply = Packet::tcp(lan.pod(pod), (CLIENT_MAC, lan.client, port));
+    reply.flags(|tcp| (tcp.syn, tcp.sequence_number) = (true, ACKNOWLEDGED - 1))
+}
+
+/// The same as a step of a row. The client's next segment then establishes the flow.
+pub(super) fn accepts(pod: usize, port: u16) -> impl Fn(&mut Rig) -> Result<()> {
+    move |rig| rig.run(Hook::Egress, &accepted(rig.lan, pod, port).bytes()).map(drop)
+}
+
+/// A client connects from this port, and reaches the first pod.
+pub(super) fn connect(rig: &Rig, port: u16) -> Result<()> {
+    let lan = rig.lan;
+    let send = |packet: Packet| {
+        let packet = packet.from_port(port);
+        ensure!(rig.run(Hook::Xdp, &packet.bytes())?.frame == lan.at_pod(packet, 0).bytes(), "flow {port}");
+        Ok(())
+    };
+    send(Packet::syn(lan.via_leader(), lan.to()))?;
+    rig.run(Hook::Egress, &accepted(lan, 0, port).bytes())?;
+    send(Packet::tcp(lan.via_leader(), lan.to()))
 }
 
 pub fn rows(lan: &'static Lan) -> Vec<Row> {
@@ -71,17 +87,19 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
     let sent_on = |packet: &Packet| replied(packet.clone().source(lan.vip, PORT));
     let (client_fin, client_rst) = (data.clone().flags(|tcp| tcp.fin = true), data.clone().flags(|tcp| tcp.rst = true));
     let (pod_fin, pod_rst) = (reply.clone().flags(|tcp| tcp.fin = true), reply.clone().flags(|tcp| tcp.rst = true));
-    let accepted = reply.clone().flags(|tcp| (tcp.syn, tcp.sequence_number) = (true, 70_000));
-    let acknowledging = |number: u32| data.clone().flags(|tcp| tcp.acknowledgment_number = number).ttl(63);
-    let (confirms, other) = (acknowledging(70_001), acknowledging(69_999));
+    let accepted = accepted(lan, 0, CLIENT_PORT);
+    let acknowledging = |packet: &Packet, number: u32| packet.clone().flags(|tcp| tcp.acknowledgment_number = number);
+    let forged = acknowledging(&data, ACKNOWLEDGED.wrapping_sub(2));
+    let (own_rst, client_rst) = (client_rst.clone(), acknowledging(&client_rst, ACKNOWLEDGED + (1 << 16)));
+    let opened =
+        |name| Row::new(name, here).ingress(syn.clone(), new(&syn)).egress(accepted.clone(), sent_on(&accepted));
     vec![
         Row::new("a SYN is remembered among the half-open, and so is a SYN sent again", here)
             .ingress(syn.clone(), new(&syn))
             .then("half-open", only_in(Table::Half, TCP))
             .ingress(syn.clone(), known(&syn))
             .then("half-open still", only_in(Table::Half, TCP)),
-        Row::new("the first segment after the SYN moves the flow to the flow table", here)
-            .ingress(syn.clone(), new(&syn))
+        opened("the segment that confirms the pod's answer moves the flow to the flow table")
             .ingress(data.clone(), known(&data))
             .then("known", only_in(Table::Full, TCP)),
         Row::new("the pod's answer alone does not make a flow known", here)
@@ -93,8 +111,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             .then("half-open", only_in(Table::Half, UDP))
             .ingress(udp.clone(), known(&udp))
             .then("known", only_in(Table::Full, UDP)),
-        Row::new("the time of a flow is written once in 8 s", here)
-            .ingress(syn.clone(), new(&syn))
+        opened("the time of a flow is written once in 8 s")
             .ingress(data.clone(), known(&data))
             .then("seen 4 s ago", last_seen(4_000))
             .ingress(data.clone(), known(&data))
@@ -110,8 +127,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
                 ensure!(seen.wrapping_sub(ago(5_000)?) < u32::MAX / 2, "not written although 20 s old");
                 Ok(())
             }),
-        Row::new("a FIN of the client, then one of the pod, are remembered", here)
-            .ingress(syn.clone(), new(&syn))
+        opened("a FIN of the client, then one of the pod, are remembered")
             .ingress(data.clone(), known(&data))
             .then("open", state(0))
             .ingress(client_fin.clone(), known(&client_fin))
@@ -119,32 +135,27 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             .egress(pod_fin.clone(), sent_on(&pod_fin))
             .then("closed", state(FLOW_CLIENT_FIN | FLOW_POD_FIN))
             .ingress(data.clone(), known(&data)),
-        Row::new("a reset of the client is remembered", here)
-            .ingress(syn.clone(), new(&syn))
+        opened("a reset of the client is remembered")
             .ingress(data.clone(), known(&data))
             .ingress(client_rst.clone(), known(&client_rst))
             .then("reset", state(FLOW_CLIENT_RESET)),
-        Row::new("a reset of the pod is remembered", here)
-            .ingress(syn.clone(), new(&syn))
+        opened("a reset of the pod is remembered")
             .ingress(data.clone(), known(&data))
             .egress(pod_rst.clone(), sent_on(&pod_rst))
             .then("reset", state(FLOW_RESET)),
-        Row::new("a flow that its pod has reset is forgotten after 10 s of silence", here)
-            .ingress(syn.clone(), new(&syn))
+        opened("a flow that its pod has reset is forgotten after 10 s of silence")
             .ingress(data.clone(), known(&data))
             .egress(pod_rst.clone(), sent_on(&pod_rst))
             .then("seen 5 s ago", last_seen(5_000))
             .ingress(data.clone(), known(&data))
             .then("seen 11 s ago", last_seen(11_000))
             .ingress(data.clone(), delivered(DeliveredUnknown, lan.at_pod(data.clone(), 0))),
-        Row::new("an idle connection outlives a reset, which anybody can forge", here)
-            .ingress(syn.clone(), new(&syn))
+        opened("an idle connection outlives a reset, which anybody can forge")
             .ingress(data.clone(), known(&data))
             .ingress(client_rst.clone(), known(&client_rst))
             .then("seen 20 minutes ago", last_seen(1_200_000))
             .ingress(data.clone(), known(&data)),
-        Row::new("a reset that neither side heeds was forged", here)
-            .ingress(syn.clone(), new(&syn))
+        opened("a reset that neither side heeds was forged")
             .ingress(data.clone(), known(&data))
             .ingress(client_rst.clone(), known(&client_rst))
             .ingress(data.clone(), known(&data))
@@ -152,22 +163,34 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             .ingress(client_rst.clone(), known(&client_rst))
             .egress(reply.clone(), sent_on(&reply))
             .then("the pod goes on", state(0)),
-        Row::new("a client counts once it has confirmed its pod's answer, which a forged segment does not", here)
+        opened("a reset that acknowledges the pod's answer is the client's own, until another one comes")
+            .ingress(data.clone(), known(&data))
+            .ingress(own_rst.clone(), known(&own_rst))
+            .then("its own", state(FLOW_CLIENT_RESET | FLOW_RESET_CONFIRMED))
+            .ingress(client_rst.clone(), known(&client_rst))
+            .then("maybe forged", state(FLOW_CLIENT_RESET))
+            .ingress(own_rst.clone(), known(&own_rst))
+            .egress(reply.clone(), sent_on(&reply))
+            .then("the pod goes on", state(0)),
+        Row::new("a client that never got its pod's answer gets no place in the flow table", here)
             .ingress(syn.clone(), new(&syn))
+            .ingress(data.clone(), known(&data))
+            .then("nobody has answered", only_in(Table::Half, TCP))
             .egress(accepted.clone(), sent_on(&accepted))
-            .ingress(other.clone(), known(&other))
-            .then("not confirmed", confirmed(false))
-            .then("seen long ago", last_seen(20_000))
-            .ingress(confirms.clone(), known(&confirms))
-            .then("confirmed", confirmed(true)),
-        Row::new("a SYN on a flow that its pod has ended begins a new one, which is half-open", here)
-            .ingress(syn.clone(), new(&syn))
+            .ingress(forged.clone(), known(&forged))
+            .then("another answer is confirmed", only_in(Table::Half, TCP))
+            .ingress(data.clone(), known(&data))
+            .then("confirmed", only_in(Table::Full, TCP)),
+        opened("a client's port reaches the pod itself after a connection that was reset half way")
+            .ingress(own_rst.clone(), known(&own_rst))
+            .egress(accepted.clone(), pass(ReplyNotOurs))
+            .egress(reply.clone(), pass(ReplyNotOurs)),
+        opened("a SYN on a flow that its pod has ended begins a new one, which is half-open")
             .ingress(data.clone(), known(&data))
             .egress(pod_rst.clone(), sent_on(&pod_rst))
             .ingress(syn.clone(), new(&syn))
             .then("half-open", only_in(Table::Half, TCP)),
-        Row::new("a SYN on a flow that its client has reset opens it again at its pod", here)
-            .ingress(syn.clone(), new(&syn))
+        opened("a SYN on a flow that its client has reset opens it again at its pod")
             .ingress(data.clone(), known(&data))
             .ingress(client_rst.clone(), known(&client_rst))
             .ingress(syn.clone(), known(&syn))
@@ -185,11 +208,7 @@ pub fn a_syn_flood_evicts_only_half_open_flows() -> Result<()> {
     here(&mut rig)?;
     let lan = &V4;
     let held = |port: u16| (NODE_MACS[1], lan.client, 20_000 + port);
-    for port in 0..ESTABLISHED {
-        for packet in [Packet::syn(held(port), lan.to()), Packet::tcp(held(port), lan.to())] {
-            ensure!(rig.run(Hook::Xdp, &packet.bytes())?.verdict == Verdict::Pass, "flow {port} set up");
-        }
-    }
+    (0..ESTABLISHED).try_for_each(|port| connect(&rig, held(port).2))?;
     for n in 0..FLOOD {
         let from = (NODE_MACS[1], std::net::Ipv4Addr::from(0xc633_6400 + n / 60_000), (1_024 + n % 60_000) as u16);
         let ran = rig.run(Hook::Xdp, &Packet::syn(from, lan.to()).bytes())?;
@@ -223,6 +242,7 @@ pub fn one_client_port_serves_two_addresses() -> Result<()> {
             let ran = rig.run(Hook::Xdp, &request(packet.clone(), vip).bytes())?;
             ensure!(ran.frame == lan.at_pod(packet.clone(), pod).bytes(), "{}: to {vip}", lan.family);
             let reply = Packet::tcp(lan.pod(pod), (CLIENT_MAC, lan.client, CLIENT_PORT));
+            let reply = reply.flags(|tcp| tcp.sequence_number = ACKNOWLEDGED);
             let ran = rig.run(Hook::Egress, &reply.bytes())?;
             ensure!(ran.frame == reply.source(vip, PORT).bytes(), "{}: back from {vip}", lan.family);
             Ok(())
@@ -250,15 +270,8 @@ pub fn a_full_table_keeps_whom_it_has() -> Result<()> {
     rig.set_up()?;
     here(&mut rig)?;
     let lan = &V4;
-    let establish = |rig: &mut Rig, port: u16| -> Result<()> {
-        for packet in [Packet::syn(lan.via_leader(), lan.to()), Packet::tcp(lan.via_leader(), lan.to())] {
-            let packet = packet.from_port(port);
-            ensure!(rig.run(Hook::Xdp, &packet.bytes())?.frame == lan.at_pod(packet, 0).bytes(), "flow {port}");
-        }
-        Ok(())
-    };
     let (first, newcomers) = (1_000..1_000 + PLACES, 2_000..2_000 + 10 * PLACES);
-    first.clone().chain(newcomers.clone()).try_for_each(|port| establish(&mut rig, port))?;
+    first.clone().chain(newcomers.clone()).try_for_each(|port| connect(&rig, port))?;
     for port in first.clone() {
         ensure!(rig.flow(Table::Full, lan.flow_key(port, TCP))?.is_some(), "flow {port} has lost its place");
     }
@@ -268,6 +281,6 @@ pub fn a_full_table_keeps_whom_it_has() -> Result<()> {
     rig.set_flow(Table::Half, lan.flow_key(last, TCP), FlowEntry { seen: ago(2_000)?, ..waiting })?;
     rig.run(Hook::Xdp, &Packet::tcp(lan.via_leader(), lan.to()).from_port(last).bytes())?;
     let placed = rig.flow(Table::Full, lan.flow_key(last, TCP))?.context("the newcomer did not get the free place")?;
-    ensure!(placed.state == 0, "state {:#x}", placed.state);
+    ensure!(placed.state == FLOW_ANSWERED | FLOW_CONFIRMED, "state {:#x}", placed.state);
     Ok(())
 }

@@ -117,10 +117,7 @@ fn terminating(lan: &'static Lan) -> Vec<Row> {
     let fin = Packet::tcp(lan.pod(0), (CLIENT_MAC, lan.client, CLIENT_PORT)).flags(|tcp| tcp.fin = true);
     fn known(rig: &mut Rig) -> Result<()> {
         here(rig)?;
-        let lan = rig.lan;
-        for frame in [Packet::syn(lan.via_leader(), lan.to()), Packet::tcp(lan.via_leader(), lan.to())] {
-            rig.run(Hook::Xdp, &frame.bytes())?;
-        }
+        super::flows::connect(rig, CLIENT_PORT)?;
         rig.services(with_list(&[0], one(2))?)
     }
     fn no_longer_ready(rig: &mut Rig) -> Result<()> {

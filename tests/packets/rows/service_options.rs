@@ -8,7 +8,7 @@ use announcer_ebpf::abi::{
 use anyhow::Result;
 use ipnet::IpNet;
 
-use super::{select_endpoint::here, select_node::to_one};
+use super::{flows::accepts, select_endpoint::here, select_node::to_one};
 use crate::packets::{
     frames::Packet,
     rig::Rig,
@@ -84,6 +84,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
         Row::new("a client keeps its pod whatever the hash says of its next connection", keeping)
             .then("only pod 1 is chosen", |rig| rig.services(keeping_with(&[0], one(2))?))
             .ingress(begin(40_001), delivered(DeliveredNew, lan.at_pod(begin(40_001), 1)))
+            .then("the pod accepts", accepts(1, 40_001))
             .ingress(goes_on(40_001), delivered(DeliveredKnown, lan.at_pod(goes_on(40_001), 1)))
             .then("only pod 2 would be chosen", |rig| rig.services(keeping_with(&[0], one(3))?))
             .ingress(begin(40_002), delivered(DeliveredNew, lan.at_pod(begin(40_002), 1)))
@@ -95,6 +96,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
         })
         .ingress(begin(40_001), handed(HandoverForwarded, begin(40_001).forwarded(OWN, NODE_MACS[2]).handed(0x88b5, 1)))
         .ingress(from_two(40_001).handed(0x88b5, 1), delivered(DeliveredNew, lan.at_pod(from_two(40_001), 0)))
+        .then("the pod accepts", accepts(0, 40_001))
         .then("only this node has rows", |rig| rig.services(keeping_with(&[0], one(1))?))
         .ingress(goes_on(40_001), delivered(DeliveredKnown, lan.at_pod(goes_on(40_001), 0)))
         .then("a new node has the rows", |rig| rig.services(keeping_with(&[2, 0], one(2))?))
@@ -102,6 +104,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
         Row::new("a client whose pod takes no new connections gets another", keeping)
             .then("only pod 1 is chosen", |rig| rig.services(keeping_with(&[0], one(2))?))
             .ingress(begin(40_001), delivered(DeliveredNew, lan.at_pod(begin(40_001), 1)))
+            .then("the pod accepts", accepts(1, 40_001))
             .ingress(goes_on(40_001), delivered(DeliveredKnown, lan.at_pod(goes_on(40_001), 1)))
             .then("it is terminating, pod 2 is ready", |rig| {
                 rig.endpoint(2, 1, TERMINATING, 1)?;

@@ -193,6 +193,7 @@ pub fn replies(lan: &'static Lan) -> Vec<Row> {
     let by_vip = reply.clone().source(lan.vip, PORT);
     let back = tunnel(lan, (OWN, ROUTER), (0, 1), &by_vip, protocol(&by_vip));
     let come = tunnel(lan, (ROUTER, OWN), (1, 0), &by_vip, protocol(&by_vip));
+    let of_neighbour = tunnel(lan, (NODE_MACS[2], OWN), (2, 0), &by_vip, protocol(&by_vip));
     let through_leader = |rig: &mut Rig| {
         answering(rig)?;
         remote(rig)?;
@@ -212,6 +213,13 @@ pub fn replies(lan: &'static Lan) -> Vec<Row> {
         .egress(reply, Expect::new(Verdict::Pass, Some(back.bytes()), ReplyToLeader, counted)),
         Row::new("XDP leaves a reply out of a tunnel to tc, which finds the client's neighbour", Rig::led)
             .ingress(come.clone(), pass(LeftToTc)),
+        Row::new(
+            "a reply in a tunnel from a node of this segment is forged, unless replies go by the leader",
+            Rig::led,
+        )
+        .ingress(of_neighbour.clone(), pass(NotOurs))
+        .then("they do", |rig| rig.policy(POLICY_REPLY_BY_LEADER))
+        .ingress(of_neighbour, pass(LeftToTc)),
         Row::new("a reply out of a tunnel is sent on to the client", Rig::led).send(
             Hook::Ingress,
             come.bytes(),

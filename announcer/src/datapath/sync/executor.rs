@@ -88,8 +88,8 @@ pub(super) struct MapSync<S> {
     vip_indices: IndexPool,
     sources: BTreeMap<IpNet, SourceEntry>,
     pub(super) id: u32,
-    /// Flows at the last scan.
-    pub(super) known_flows: u64,
+    /// Established TCP connections at the last scan.
+    pub(super) connections: u64,
     pub(super) leader_change: LeaderChange,
     run_dir: std::path::PathBuf,
     warned_of_key: bool,
@@ -131,7 +131,7 @@ impl<S: Store> MapSync<S> {
             sources: sources.iter().copied().collect(),
             id: *id,
             run_dir: run_dir.to_owned(),
-            known_flows: 0,
+            connections: 0,
             leader_change: LeaderChange::default(),
             warned_of_key: false,
             store,

@@ -9,10 +9,10 @@ use announcer_core::{
 };
 use announcer_ebpf::{
     abi::{
-        CLIENT_RESET_TIMEOUT_MS, CLOSED_TIMEOUT_MS, FLOW_ANSWERED, FLOW_AWAITS_PLACE, FLOW_CLIENT_FIN,
-        FLOW_CLIENT_RESET, FLOW_CONFIRMED, FLOW_POD_FIN, FLOW_RESET, FlowEntry, FlowKey, NO_NODE, POD_FIN_TIMEOUT_MS,
-        REPLIES, SERVICE_AFFINITY, ServiceKey, TCP_TIMEOUT_MS, TICK_SHIFT, Ticks, UDP_TIMEOUT_MS, VipEntry, elapsed,
-        ticks_of_ms,
+        CLIENT_RESET_TIMEOUT_MS, CLOSED_TIMEOUT_MS, CONFIRMED_RESET_TIMEOUT_MS, FLOW_ANSWERED, FLOW_AWAITS_PLACE,
+        FLOW_CLIENT_FIN, FLOW_CLIENT_RESET, FLOW_CONFIRMED, FLOW_POD_FIN, FLOW_RESET, FLOW_RESET_CONFIRMED, FlowEntry,
+        FlowKey, NO_NODE, POD_FIN_TIMEOUT_MS, REPLIES, SERVICE_AFFINITY, ServiceKey, TCP_TIMEOUT_MS, TICK_SHIFT, Ticks,
+        UDP_TIMEOUT_MS, VipEntry, elapsed, ticks_of_ms,
     },
     handover::owner,
     hash::hash_flow,
@@ -31,12 +31,13 @@ impl<S: Store> MapSync<S> {
     /// Counts the flows that are not over at `now`, and for each Service how many of them need each table. A flow needs
     /// the newest table that leads it to this node. `capacity`: entries of the flow table.
     pub(super) fn scan(&mut self, now: Ticks, capacity: u32) -> Result<FlowScan, Error> {
-        let is_half_full = self.known_flows > u64::from(capacity / 2);
+        // Flows of UDP do not count: anybody can invent them, and would so have forged resets believed.
+        let is_half_full = self.connections > u64::from(capacity / 2);
         let after_client_reset = if is_half_full { CLOSED_TIMEOUT_MS } else { CLIENT_RESET_TIMEOUT_MS };
         let is_over = |protocol, state, seen, half_open| {
             elapsed(now, seen) > ticks_of_ms(flow_lifetime_ms(protocol, state, half_open, after_client_reset))
         };
-        let mut scan = FlowScan::default();
+        let (mut scan, mut connections) = (FlowScan::default(), 0);
         let replies_by =
             self.vips.values().map(|(index, written)| (*index as u16, VipEntry::reply_leader(written.flags)));
         let mut leader_change = std::mem::take(&mut self.leader_change);
@@ -63,9 +64,8 @@ impl<S: Store> MapSync<S> {
                 ..FlowKey::default()
             };
             let key = service_of(&flow);
-            let may_be_reset =
-                entry.state & FLOW_CLIENT_RESET != 0 && elapsed(now, entry.seen) > ticks_of_ms(CLOSED_TIMEOUT_MS);
-            if let Some(position) = self.table_position(&key, &flow).filter(|_| !may_be_reset) {
+            let is_reset = entry.state & FLOW_RESET_CONFIRMED != 0;
+            if let Some(position) = self.table_position(&key, &flow).filter(|_| !is_reset) {
                 *needed.entry(key).or_default().entry(position).or_default() += 1;
             }
             if half_open {
@@ -73,6 +73,7 @@ impl<S: Store> MapSync<S> {
             } else {
                 if at.protocol == TCP {
                     leader_change.see(at, entry, now);
+                    connections += 1;
                 }
                 scan.flows += 1;
             }
@@ -87,12 +88,13 @@ impl<S: Store> MapSync<S> {
             if let Some(position) = self.table_position(&key, client).filter(|_| is_kept) {
                 *needed.entry(key).or_default().entry(position).or_default() += 1;
             }
+            scan.affinities += usize::from(is_kept);
             is_kept
         })?;
         scan.has_left_some = !has_removed_all;
         scan.breaks_at_takeover = leader_change.end(now);
         self.leader_change = leader_change;
-        self.known_flows = scan.flows;
+        self.connections = connections;
         for (key, service) in &mut self.services {
             let by_position = needed.remove(key).unwrap_or_default();
             let flows = |position: usize| by_position.get(&position).copied().unwrap_or(0);
@@ -145,12 +147,14 @@ fn service_of(flow: &FlowKey) -> ServiceKey {
 }
 
 /// For how many milliseconds a flow with this `FLOW_*` state is kept after its last packet. `after_client_reset`: the same if its
-/// client has sent RST.
+/// client has sent an RST that may be forged.
 #[must_use]
 pub fn flow_lifetime_ms(protocol: u8, state: u16, half_open: bool, after_client_reset: u64) -> u64 {
     let fins = FLOW_CLIENT_FIN | FLOW_POD_FIN;
     if state & FLOW_RESET != 0 || state & fins == fins {
         CLOSED_TIMEOUT_MS
+    } else if state & FLOW_RESET_CONFIRMED != 0 {
+        CONFIRMED_RESET_TIMEOUT_MS
     } else if half_open && state & FLOW_AWAITS_PLACE == 0 || protocol != TCP || state & FLOW_CONFIRMED == 0 {
         UDP_TIMEOUT_MS
     } else if state & FLOW_CLIENT_RESET != 0 {
@@ -191,5 +195,6 @@ mod tests {
             (120_000, 120_000, 120_000)
         );
         assert_eq!((of(tcp, open | FLOW_CLIENT_RESET, false), of(tcp, open | FLOW_POD_FIN, false)), (7, 3_600_000));
+        assert_eq!(of(tcp, open | FLOW_CLIENT_RESET | FLOW_RESET_CONFIRMED, false), 60_000);
     }
 }

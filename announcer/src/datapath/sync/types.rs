@@ -67,8 +67,10 @@ pub struct Counters {
 pub struct FlowScan {
     /// Flows of this node's pods.
     pub flows: u64,
-    /// Flows with only one packet so far.
+    /// Flows that are not established yet.
     pub half_open: u64,
+    /// Clients that keep their pod by session affinity.
+    pub affinities: usize,
     /// With tunnels: most connections broke when another node took their VIP over.
     pub breaks_at_takeover: bool,
     /// Flows by frontend.

@@ -346,7 +346,7 @@ fn the_flow_key_never_changes_once_it_is_set() {
 }
 
 #[test]
-fn a_scan_counts_the_flows_that_need_each_earlier_table() {
+fn a_scan_counts_the_flows_that_need_each_earlier_table_whoever_has_forged_a_reset() {
     let mut agent = Agent::new();
     agent.apply(&plan(&[Pods(80, 1, 1)]));
     let key = FlowKey {
@@ -359,20 +359,21 @@ fn a_scan_counts_the_flows_that_need_each_earlier_table() {
     };
     let generation = agent.fake.0.borrow().endpoints[&0].generation;
     let FlowKey { client, vip, client_port, port, protocol, .. } = key;
-    let known = FlowEntry { vip, client_port, port, endpoint: 0, generation, ..FlowEntry::default() };
+    let state = FLOW_CONFIRMED | FLOW_CLIENT_RESET;
+    let known = FlowEntry { vip, client_port, port, endpoint: 0, generation, state, ..FlowEntry::default() };
     let outdated = FlowEntry { generation: generation + 1, ..known };
     let at = |client| FlowTableKey::of_port(client, client_port, protocol);
     agent.fake.0.borrow_mut().flows = vec![(at(client), known), (at(Addr::v4(1)), outdated)];
     // Most rows are n2's now.
     agent.settle(&plan(&[Pods(80, 1, 1), Pods(80, 2, 39)]));
-    let scan = agent.map_sync.scan(0, 1_000).unwrap();
+    let scan = agent.map_sync.scan(ticks_of_ms(100_000), 1_000).unwrap();
     assert_eq!((scan.flows, scan.by_frontend), (1, [(frontend(80), 1)].into()));
     let hash = hash_flow(&flow_key("cluster"), &key, false);
     let newest = agent.entry(80).newest;
     let owner = agent.map_sync.store.slot(newest.base + announcer_ebpf::hash::row(hash, newest.rows)).unwrap();
     let service = &agent.map_sync.services[&services::key(&frontend(80))];
-    let needed = u64::from(u32::from(owner) != agent.fake.0.borrow().runtime.own_node);
-    assert_eq!(service.flows_by_table.values().copied().collect::<Vec<_>>(), [needed]);
+    assert_ne!(u32::from(owner), agent.fake.0.borrow().runtime.own_node, "the flow's row has not moved");
+    assert_eq!(service.flows_by_table.values().copied().collect::<Vec<_>>(), [1]);
 }
 
 #[test]
@@ -406,7 +407,7 @@ fn a_scan_removes_what_is_over() {
 }
 
 #[test]
-fn a_flow_that_its_client_may_have_reset_is_kept_until_the_table_is_half_full() {
+fn a_flow_that_its_client_may_have_reset_is_kept_until_connections_fill_half_of_the_table() {
     let mut agent = Agent::new();
     agent.apply(&plan(&[Pods(80, 1, 1)]));
     let generation = agent.fake.0.borrow().endpoints[&0].generation;
@@ -416,8 +417,10 @@ fn a_flow_that_its_client_may_have_reset_is_kept_until_the_table_is_half_full() 
         let key = FlowTableKey { client_port, protocol: 6, ..FlowTableKey::default() };
         agent.fake.0.borrow_mut().flows.push((key, FlowEntry { state, seen, generation, ..FlowEntry::default() }));
     }
+    let invented = FlowTableKey { protocol: 17, ..FlowTableKey::default() };
+    agent.fake.0.borrow_mut().flows.push((invented, FlowEntry { seen, generation, ..FlowEntry::default() }));
     let mut scan = |capacity| agent.map_sync.scan(now, capacity).unwrap().flows;
-    assert_eq!([12, 12, 10, 10].map(&mut scan), [6, 6, 5, 5]);
+    assert_eq!([12, 12, 10, 10].map(&mut scan), [7, 7, 6, 6]);
 }
 
 fn any_changes() -> impl Strategy<Value = Vec<Change>> {
