@@ -2,17 +2,18 @@
 
 use std::{fs, net::Ipv4Addr, time::Duration};
 
-use announcer_ebpf::abi::{
-    Addr, FLOW_CLIENT_FIN, FLOW_CLIENT_RESET, FLOW_POD_FIN, FLOW_RESET, FlowEntry, FlowTableKey, map,
-};
+use announcer_ebpf::abi::{Addr, FLOW_CLIENT_FIN, FLOW_CLIENT_RESET, FLOW_POD_FIN, FLOW_RESET, FlowTableKey};
 use anyhow::{Context, ensure};
-use aya::maps::{HashMap, Map, MapData};
+use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use serde_json::Value;
 
 use super::shared_cluster::Served;
 use crate::{
-    cluster::{Agent, Build},
-    lab::traffic::{Held, Prober, UdpStream},
+    cluster::{Agent, Build, Cluster, agent::binary_of},
+    lab::{
+        Shape, cgroups,
+        traffic::{Held, Prober, UdpStream},
+    },
     runner::{Case, Scope, Suite},
     wait::wait_for,
 };
@@ -33,11 +34,11 @@ pub(super) fn cases() -> Vec<Case> {
         Case::new(Suite::Lab, "an_upgrade_killed_at_any_step_is_finished_by_the_next_agent_of_either_version", killed)
             .limit(240),
         Case::new(Suite::Lab, "an_upgrade_takes_every_link_however_the_programs_got_there", every_link).limit(180),
-        Case::new(Suite::Lab, "an_upgrade_takes_over_200000_flows_within_seconds", many).limit(120),
         Case::new(Suite::Lab, "a_datapath_that_is_not_understood_goes_on_and_the_ways_out_are_told", refused).limit(90),
     ]
     .into_iter()
     .map(|case| case.group("upgrade"))
+    .chain([Case::new(Suite::Lab, "an_upgrade_takes_over_200000_flows_within_seconds_and_96_mib", many).limit(120)])
     .collect()
 }
 
@@ -209,15 +210,24 @@ fn every_link(scope: &mut Scope) -> anyhow::Result<()> {
     load.ensure_nothing_lost()
 }
 
+/// Has the kernel drop what it caches of a build's file, as far as no other process has it in use.
+fn forget_cached(build: Build) -> anyhow::Result<()> {
+    let file = fs::File::open(binary_of(build)?)?;
+    Ok(posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED)?)
+}
+
 fn many(scope: &mut Scope) -> anyhow::Result<()> {
     const MANY: u32 = 200_000;
-    let served = Served::of(scope)?;
+    const LIMIT: u64 = 96 << 20;
+    let run = scope.run;
+    let mut cluster = Cluster::without_agents(run, Shape { nodes: 1, clients: 1 })?;
+    cgroups::with_memory_limit(run, "first", LIMIT, || cluster.start_agent(1, &[]))?;
+    cluster.start_pool()?;
+    let served = &mut Served::on(cluster)?;
+    served.cluster.wait_served(served.vip)?;
     let held = Held::open(served.cluster.lab.client(), served.http(), 30, Duration::from_secs(1))?;
-    let agent = served.cluster.agent("n1")?;
-    let pins = agent.bpffs().join(&layouts(agent)?[0]);
     // As one of the flows that are there, of other clients.
-    let mut flows: HashMap<MapData, FlowTableKey, FlowEntry> =
-        Map::HashMap(MapData::from_pin(pins.join(map::FLOWS))?).try_into()?;
+    let mut flows = served.cluster.agent("n1")?.flows()?;
     // One that is still open: what is over is not counted for long.
     let over = FLOW_CLIENT_FIN | FLOW_POD_FIN | FLOW_RESET | FLOW_CLIENT_RESET;
     let mut open = flows.iter().filter(|found| found.as_ref().is_ok_and(|(_, entry)| entry.state & over == 0));
@@ -225,15 +235,21 @@ fn many(scope: &mut Scope) -> anyhow::Result<()> {
     for client in (0..MANY).map(|n| Addr::from(Ipv4Addr::from_bits(0x0B00_0000 + n))) {
         flows.insert(FlowTableKey { client, ..flow }, entry, 0)?;
     }
-    replace(served, "n1", Build::NextLayout, &[])?;
+    let replace = |served: &mut Served, pod, build| {
+        // A new image is read from the disk, and the pod is charged for what is cached of it.
+        forget_cached(build)?;
+        cgroups::with_memory_limit(run, pod, LIMIT, || served.cluster.replace_agent("n1", build, &[]))?;
+        settled(served, "n1")
+    };
+    replace(served, "second", Build::NextLayout)?;
     let agent = served.cluster.agent("n1")?;
     wait_for("all flows are counted", WITHIN, || {
         let shown = agent.json("status")?;
         let used = |map: &Value| (map["name"] == "flows").then(|| map["used"].as_u64())?;
         Ok(shown["maps"].as_array().and_then(|maps| maps.iter().find_map(used)) >= Some(MANY.into()))
     })?;
-    let told = taken_over(agent)?;
-    replace(served, "n1", Build::Usual, &[])?;
+    let told = format!("{}; {} MiB", taken_over(agent)?, cgroups::memory(agent.id())? >> 20);
+    replace(served, "third", Build::Usual)?;
     let report = held.finish()?;
     ensure!(report.broken.is_empty(), "{report:?}");
     scope.note(told);

@@ -28,6 +28,36 @@ pub fn create(run: RunId, part: &str) -> std::io::Result<String> {
     Ok(format!("/{path}"))
 }
 
+/// Processes that `start` starts have at most this many bytes of memory, in a group of their own, as a pod's containers have.
+pub fn with_memory_limit<T>(
+    run: RunId,
+    part: &str,
+    bytes: u64,
+    start: impl FnOnce() -> anyhow::Result<T>,
+) -> anyhow::Result<T> {
+    // By the names of version 2 and 1.
+    let has_memory = |root: &PathBuf| {
+        let controllers = fs::read_to_string(root.join("cgroup.subtree_control")).unwrap_or_default();
+        controllers.contains("memory") || root.join("memory.limit_in_bytes").is_file()
+    };
+    let root = hierarchies().into_iter().find(has_memory).context("no hierarchy of control groups limits memory")?;
+    let is_v2 = root.join("cgroup.subtree_control").is_file();
+    let (parent, own) = (root.join(name(run)), fs::read_to_string("/proc/self/cgroup")?);
+    let controller = if is_v2 { "0::/" } else { ":memory:/" };
+    let own = own.lines().find_map(|line| Some(line.split_once(controller)?.1)).context("this process has no group")?;
+    let group = parent.join(part);
+    fs::create_dir_all(&group)?;
+    if is_v2 {
+        fs::write(parent.join("cgroup.subtree_control"), "+memory")?;
+    }
+    fs::write(group.join(if is_v2 { "memory.max" } else { "memory.limit_in_bytes" }), bytes.to_string())?;
+    // Children begin in the group of their parent.
+    fs::write(group.join("cgroup.procs"), "0")?;
+    let started = start();
+    fs::write(root.join(own).join("cgroup.procs"), "0")?;
+    started
+}
+
 /// Processes in the groups of a run, or of one part of it.
 #[must_use]
 pub fn processes(run: RunId, part: &str) -> Vec<u32> {

@@ -1,7 +1,12 @@
 //! Copies the maps besides `TABLES`, entry by entry: the agent's peers, sources and ranges, and the programs' flows,
 //! affinities and fragments.
 
-use std::{mem::offset_of, os::fd::AsFd};
+use std::{
+    fs::File,
+    io,
+    mem::offset_of,
+    os::fd::{AsFd, AsRawFd, BorrowedFd},
+};
 
 use announcer_ebpf::abi::{AffinityEntry, FlowEntry, FragmentEntry, HalfOpenFlow, Ticks, map, ticks_of_ms};
 use aya::maps::MapData;
@@ -166,7 +171,7 @@ impl MapCopy {
         let (from, to) = (self.from.fd().as_fd(), self.to.fd().as_fd());
         let (mut key, mut value, mut current) = (vec![0; self.key.to], vec![0; self.value.to], vec![0; self.value.to]);
         let (mut copied, mut failed, mut left_out) = (Copied::default(), None, 0_u64);
-        let stamp_at = self.kind.stamp;
+        let (stamp_at, mut retries) = (self.kind.stamp, RETRIES);
         // Most entries are old. Skip them before the conversion.
         let source_seen = stamp_at.and_then(|stamp| self.value.source_offset(stamp.seen)).zip(since);
         let mut copy = |from_key: &[u8], from_value: &[u8]| -> Result<(), Error> {
@@ -190,7 +195,7 @@ impl MapCopy {
                 return Ok(());
             }
             // In an array, all entries exist.
-            match sys::update(to, &key, &value, sys::BPF_NOEXIST) {
+            match insert(to, &key, &value, &mut retries) {
                 Err(error) if error.raw_os_error() == Some(libc::EEXIST) => {}
                 Err(error)
                     if stamp_at.is_some() && matches!(error.raw_os_error(), Some(libc::E2BIG | libc::ENOMEM)) =>
@@ -221,7 +226,10 @@ impl MapCopy {
         })
         .map_err(|error| Error::of_map(self.kind.map, error))?;
         if left_out > 0 {
-            warn!(map = self.kind.map, left_out, "the map is full: some of the old layout's entries are left out");
+            warn!(
+                map = self.kind.map,
+                left_out, "the map is full, or the pod's memory is: some of the old layout's entries are left out"
+            );
         }
         failed.map_or(Ok(copied), Err)
     }
@@ -229,6 +237,26 @@ impl MapCopy {
     /// Whether this is a flow table.
     pub(super) fn has_flows(&self) -> bool {
         matches!(self.kind.map, map::FLOWS | map::HALF_OPEN)
+    }
+}
+
+/// How often a copy tries again in all when the kernel has no memory.
+const RETRIES: u32 = 64;
+
+/// Adds an entry that is not there yet.
+///
+/// The kernel reclaims nothing for a map's entry. So under a memory limit it refuses one while the agent's own file, which it has just read
+/// ahead, fills the page cache. Those pages are given up then.
+fn insert(map: BorrowedFd<'_>, key: &[u8], value: &[u8], retries: &mut u32) -> io::Result<()> {
+    loop {
+        match sys::update(map, key, value, sys::BPF_NOEXIST) {
+            Err(error) if error.raw_os_error() == Some(libc::ENOMEM) && *retries > 0 => *retries -= 1,
+            done => return done,
+        }
+        if let Ok(program) = File::open("/proc/self/exe") {
+            // SAFETY: the descriptor is open, and advice changes no memory of this process.
+            unsafe { libc::posix_fadvise(program.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED) };
+        }
     }
 }
 
