@@ -3,7 +3,9 @@
 
 use std::collections::HashMap;
 
-use announcer_ebpf::abi::{FlowEntry, FlowTableKey, Ticks, elapsed, ticks_of_ms};
+use announcer_ebpf::abi::{
+    FLOW_CLIENT_FIN, FLOW_CLIENT_RESET, FLOW_POD_FIN, FLOW_RESET, FlowEntry, FlowTableKey, Ticks, elapsed, ticks_of_ms,
+};
 
 /// Connections that are watched.
 const MOST: usize = 64;
@@ -11,6 +13,8 @@ const MOST: usize = 64;
 const ENOUGH: usize = 5;
 /// A connection in use is seen more often. (What it says of that may be 8 s old.)
 const IN_USE: Ticks = ticks_of_ms(10_000);
+/// A connection that ends says nothing of the next takeover.
+const ENDING: u16 = FLOW_CLIENT_FIN | FLOW_CLIENT_RESET | FLOW_POD_FIN | FLOW_RESET;
 /// Scans in a row in which a connection must have been in use. They are 5 s apart.
 const STEADY: u8 = 4;
 /// When it shows which connections go on.
@@ -23,6 +27,8 @@ pub(super) struct LeaderChange {
     /// Connections, each with its VIP's index and the number of scans in a row in which it was in use. After a change: those that were,
     /// by VIPs whose leader has changed.
     in_use: HashMap<FlowTableKey, (u16, u8)>,
+    /// The same as the last scan left them. What this one does not meet again is over.
+    before: HashMap<FlowTableKey, (u16, u8)>,
     changed_at: Option<Ticks>,
     /// Of the connections that were in use: how many are still there, and how many of them have come by the new leader.
     left: usize,
@@ -38,6 +44,9 @@ impl LeaderChange {
             self.changed_at = Some(now);
             self.in_use.retain(|_, (vip, scans)| *scans >= STEADY && has_changed(vip));
         }
+        if self.changed_at.is_none() {
+            self.before = std::mem::take(&mut self.in_use);
+        }
         self.leaders = leaders;
         (self.left, self.followed) = (0, 0);
     }
@@ -49,12 +58,11 @@ impl LeaderChange {
                 self.left += 1;
                 self.followed += usize::from(self.leaders.get(&entry.vip_index) == Some(&entry.leader));
             }
-        } else if elapsed(now, entry.seen) > IN_USE {
-            self.in_use.remove(at);
-        } else if let Some((_, scans)) = self.in_use.get_mut(at) {
-            *scans = scans.saturating_add(1);
-        } else if self.in_use.len() < MOST {
-            self.in_use.insert(*at, (entry.vip_index, 1));
+        } else if elapsed(now, entry.seen) <= IN_USE && entry.state & ENDING == 0 {
+            let scans = self.before.remove(at).map(|(_, scans)| scans);
+            if scans.is_some() || self.in_use.len() + self.before.len() < MOST {
+                self.in_use.insert(*at, (entry.vip_index, scans.unwrap_or(0).saturating_add(1)));
+            }
         }
     }
 
@@ -92,6 +100,17 @@ mod tests {
             breaks = change.end(now);
         }
         breaks
+    }
+
+    #[test]
+    fn short_connections_leave_room_for_those_that_last() {
+        let mut change = LeaderChange::default();
+        change.begin([(1, 3)].into(), 0);
+        for client_port in 1_000..2_000 {
+            change.see(&FlowTableKey { client_port, ..FlowTableKey::default() }, &FlowEntry::default(), 0);
+        }
+        change.end(0);
+        assert!(breaks(&mut change, 0, [3, 4], TICKS));
     }
 
     #[test]
