@@ -39,7 +39,7 @@ impl Agent {
     /// After an election: asks for connections if this node has lost VIPs.
     pub(super) fn forget_connections(&mut self, now: Moment) {
         if !self.forwarding.uses_tunnels {
-            self.port_memory.leads = EarlierLeads::default();
+            self.port_memory.leads = EarlierLeads::without_tunnels();
             return self.port_memory.firewall.set(BTreeMap::new(), BTreeSet::new());
         }
         let is_new = self.port_memory.leads.update(&self.election.vips, now);

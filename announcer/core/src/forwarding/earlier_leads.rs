@@ -39,14 +39,23 @@ pub struct EarlierLeads {
     asked_before: Option<Moment>,
     /// VIPs were lost since the last question.
     has_lost: bool,
+    /// Replies have left without tunnels, so the firewalls have seen half of the connections to the VIPs that this node leads.
+    has_replied_directly: bool,
 }
 
 impl EarlierLeads {
+    /// Of a node that uses no tunnels now.
+    #[must_use]
+    pub fn without_tunnels() -> Self {
+        Self { has_replied_directly: true, ..Self::default() }
+    }
+
     /// Takes an election's result. Returns whether to ask for connections now, anew.
     pub fn update(&mut self, vips: &BTreeMap<IpAddr, VipDecision>, now: Moment) -> bool {
         let led = vips.iter().filter(|(_, decision)| !decision.leader_links.is_empty());
+        let is_unseen = self.asked_at.is_some() || self.has_replied_directly;
         let since = |(vip, decision): (&IpAddr, &VipDecision)| {
-            let is_new = decision.take_over || self.asked_at.is_some() && !self.led.contains_key(vip);
+            let is_new = decision.take_over || is_unseen && !self.led.contains_key(vip);
             (*vip, if is_new { Some(now) } else { self.led.get(vip).copied().flatten() })
         };
         let led: BTreeMap<IpAddr, Option<Moment>> = led.map(since).collect();
@@ -137,5 +146,13 @@ mod tests {
             [vip(2)].into(),
             "others may have led the first one since the last question but one"
         );
+    }
+
+    #[test]
+    fn a_node_that_changes_to_tunnels_has_the_connections_of_its_own_vips_forgotten_too() {
+        for (mut leads, known) in [(EarlierLeads::default(), 1), (EarlierLeads::without_tunnels(), 0)] {
+            assert!(leads.update(&leading(&[(1, false)]), at(1)));
+            assert_eq!(leads.well_known().len(), known);
+        }
     }
 }
