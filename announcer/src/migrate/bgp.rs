@@ -9,7 +9,7 @@ use super::{
     Note, Provider, Step, name_of, of_kind,
     selectors::{list, union},
 };
-use crate::k8s::crd::bgp::{BGPClusterConfigSpec, BGPPeerConfigSpec, BGPServiceAdvertisementSpec};
+use crate::k8s::crd::bgp::{BGPClusterConfigSpec, BGPPeerConfigSpec, BGPServiceAdvertisementSpec, ServiceAddress};
 
 const CILIUM_CLUSTER: &str = "CiliumBGPClusterConfig";
 const CILIUM_PEER: &str = "CiliumBGPPeerConfig";
@@ -20,7 +20,8 @@ pub(super) const CILIUM: [&str; 4] = [CILIUM_CLUSTER, CILIUM_PEER, CILIUM_ADVERT
 
 const METALLB_PEER: &str = "BGPPeer";
 const METALLB_ADVERTISEMENT: &str = "BGPAdvertisement";
-pub(super) const METALLB: [&str; 2] = [METALLB_PEER, METALLB_ADVERTISEMENT];
+const METALLB_BFD: &str = "BFDProfile";
+pub(super) const METALLB: [&str; 3] = [METALLB_PEER, METALLB_ADVERTISEMENT, METALLB_BFD];
 
 /// Label by which a peer's configuration selects the advertisements that MetalLB had for this peer.
 const PEER_LABEL: &str = "bgp-peer";
@@ -99,6 +100,16 @@ pub(super) fn of_cilium(objects: &[Value], notes: &mut Vec<Note>) -> Vec<Value> 
                         from another address of the node: transport.sourceInterface in the BGPPeerConfig";
             notes.push(Note::on(advertisement, text));
         }
+        for service in spec.advertisements.iter_mut().filter_map(|entry| entry.service.as_mut()) {
+            if service.addresses.contains(&ServiceAddress::ClusterIP) {
+                service.addresses.retain(|address| *address != ServiceAddress::ClusterIP);
+                notes.push(Note::on(
+                    advertisement,
+                    "announcer advertises no ClusterIP: give such Services the type LoadBalancer",
+                ));
+            }
+        }
+        spec.advertisements.retain(|entry| entry.service.as_ref().is_some_and(|service| !service.addresses.is_empty()));
         if !spec.advertisements.is_empty() {
             let mut object = object("BGPServiceAdvertisement", name_of(advertisement), &spec);
             if let Some(object) = &mut object {
@@ -139,6 +150,9 @@ pub(super) fn of_metallb(objects: &[Value], notes: &mut Vec<Note>) -> Vec<Value>
             object
         }));
     }
+    notes.extend(of_kind(objects, METALLB_BFD).map(|profile| {
+        Note::on(profile, "announcer answers BFD at the router's pace, without echo mode and over one hop: set the intervals at the router")
+    }));
     converted
 }
 
@@ -220,7 +234,14 @@ fn metallb_advertisement(advertisement: &Value, notes: &mut Vec<Note>) -> Option
         json!({"addresses": ["LoadBalancerIP"], "aggregationLengthIPv4": lengths[0], "aggregationLengthIPv6": lengths[1]})
     });
     let entry = json!({"advertisementType": "Service", "service": service, "attributes": attributes});
-    let whole = json!({"spec": {"advertisements": [entry]}});
+    // They are alternatives, and so are entries.
+    let selecting = |selector| {
+        let mut entry = entry.clone();
+        entry["selector"] = json!(selector);
+        entry
+    };
+    let entries: Vec<Value> = list(&spec["serviceSelectors"]).into_iter().map(selecting).collect();
+    let whole = json!({"spec": {"advertisements": if entries.is_empty() { vec![entry] } else { entries }}});
     let spec = read::<BGPServiceAdvertisementSpec>(&whole, notes)?;
     object("BGPServiceAdvertisement", name_of(advertisement), &spec)
 }
@@ -270,6 +291,33 @@ spec: {aggregationLength: 32, aggregationLengthV6: 64, localPref: 200, communiti
         BGPPeer tor: its password must be in Secret announcer-bgp of announcer's namespace, as the key that authSecretRef names
         BGPAdvertisement all: community vpn is an alias of MetalLB's: write its number
         "#);
+    }
+
+    #[test]
+    fn no_more_is_advertised_than_before_and_nothing_that_the_api_server_refuses() {
+        let mut notes = Vec::new();
+        let all = objects(
+            "
+kind: BGPAdvertisement
+metadata: {name: some}
+spec: {serviceSelectors: [{matchLabels: {app: a}}, {matchLabels: {tier: b}}]}
+---
+kind: BFDProfile
+metadata: {name: fast}
+spec: {receiveInterval: 100}
+---
+kind: CiliumBGPAdvertisement
+metadata: {name: inner, labels: {}}
+spec: {advertisements: [{advertisementType: Service, service: {addresses: [ClusterIP, ExternalIP]}, selector: {}}]}
+",
+        );
+        let converted = [of_metallb(&all, &mut notes), of_cilium(&all, &mut notes)].concat();
+        let entries = |at: usize| &converted[at]["spec"]["advertisements"];
+        let selectors = [0, 1].map(|at| entries(0)[at]["selector"]["matchLabels"].clone());
+        assert_eq!(selectors, [json!({"app": "a"}), json!({"tier": "b"})]);
+        assert_eq!(entries(1)[0]["service"]["addresses"], json!(["ExternalIP"]));
+        let about: Vec<_> = notes.iter().map(|note| note.about.as_str()).collect();
+        assert_eq!(about, ["BFDProfile fast", "CiliumBGPAdvertisement inner"]);
     }
 
     #[test]

@@ -23,12 +23,13 @@ const POOL: &str = "IPAddressPool";
 const OLD_POOL: &str = "AddressPool";
 const NAMESPACE: &str = "metallb-system";
 
-pub(super) const QUERIES: [ObjectQuery; 7] = [
+pub(super) const QUERIES: [ObjectQuery; 8] = [
     query(POOL),
     query(OLD_POOL),
     query("L2Advertisement"),
     query(bgp::METALLB[0]),
     query(bgp::METALLB[1]),
+    query(bgp::METALLB[2]),
     ObjectQuery { group: "", kind: "Namespace", only: None },
     ObjectQuery { group: "", kind: "ConfigMap", only: Some((NAMESPACE, "config")) },
 ];

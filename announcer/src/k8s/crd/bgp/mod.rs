@@ -11,7 +11,7 @@ use kube::{KubeSchema, api::DynamicObject};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 pub use self::{
-    advertisement::{BGPServiceAdvertisement, BGPServiceAdvertisementSpec},
+    advertisement::{BGPServiceAdvertisement, BGPServiceAdvertisementSpec, ServiceAddress},
     cluster::{BGPClusterConfig, BGPClusterConfigSpec, BGPClusterConfigStatus},
     peer::{BGPPeerConfig, BGPPeerConfigSpec},
 };
