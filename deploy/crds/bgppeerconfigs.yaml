@@ -138,7 +138,7 @@ spec:
                     description: Whether the router keeps the routes.
                     type: boolean
                   restartTimeSeconds:
-                    description: "For how long. Absent: 15, or 120 where a single node advertises."
+                    description: "For how long. Absent: 15, or 120 where a single node advertises an address when the session begins."
                     format: int32
                     maximum: 4095.0
                     minimum: 1.0

@@ -40,6 +40,7 @@ reasons! {
     Announced: "A node announces the Service's address. The Event names the node.",
     AnotherAllocator: "The Service has no class, and another load balancer gives addresses to such Services.",
     AwaitsDHCP: "The LAN's DHCP server is being asked for an address.",
+    BFDUnused: "A node is to answer BFD, and no router asks it.",
     BGPConfigInvalid: "The object about BGP has a mistake; the message says what to correct.",
     BGPConfigReady: "Routers are spoken to by the BGPPeerConfig, or told of what the BGPServiceAdvertisement selects.",
     BGPConfigUnused: "The object about BGP has no effect yet; the message says what is missing.",

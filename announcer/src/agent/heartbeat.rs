@@ -50,6 +50,8 @@ impl Agent {
             tunnels: self.forwarding.uses_tunnels,
             takes_v6_by_udp: preflight::has_kernel(V6_IN_V4),
             bgp_sessions: self.bgp_sessions(),
+            bgp_missing_families: self.bgp_missing_families(),
+            is_bfd_unused: self.bfd.is_asked == Some(false),
             ..node_status::report_with_settings(&self.state, ready, is_leaving, &self.settings, problems, unix_time)
         };
         if self.state.set_own_report(&report) {

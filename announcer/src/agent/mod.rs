@@ -26,6 +26,7 @@ mod self_heal;
 mod service_events;
 mod shutdown;
 pub(crate) mod snapshot;
+mod standstill;
 mod startup;
 mod status;
 mod table_sync;

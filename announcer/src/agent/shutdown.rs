@@ -7,12 +7,13 @@ use announcer_core::{
     election::{Reason, eligibility},
     state::{ClusterState, Moment, Node, StateEvent, WatchUpdate},
 };
+use announcer_ebpf::abi::Outcome;
 use k8s_openapi::api::apps::v1::DaemonSet;
 use kube::{Api, Client};
 use tokio::time::timeout;
 use tracing::{info, warn};
 
-use super::tick::Agent;
+use super::{standstill::Standstill, tick::Agent};
 use crate::k8s::watch::nodes;
 
 /// How long other nodes have to take over; shorter than the pod's grace period.
@@ -20,18 +21,26 @@ const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(7);
 /// How long to wait for the API server's answers when the agent is asked to end.
 const API_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// A router has left this node when no packet came for so long. It takes a moment after it was told.
+const QUIET: Duration = Duration::from_secs(1);
+
 /// Progress of the shutdown.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Shutdown {
     #[default]
     NotStarted,
-    /// Other nodes are asked to take over, since this time.
-    WaitingForTakeover(Moment),
+    /// Other nodes are asked to take over, since this time. `from_routers`: clients' packets, if routers knew the way to this node.
+    WaitingForTakeover { since: Moment, from_routers: Option<Standstill> },
 }
 
 impl Shutdown {
     pub(super) fn is_leaving(self) -> bool {
         self != Self::NotStarted
+    }
+
+    /// When to look again whether the agent may exit.
+    pub(super) fn next_check(self, now: Moment) -> Option<Moment> {
+        self.is_leaving().then_some(Moment(now.0 + QUIET / 4))
     }
 }
 
@@ -90,15 +99,19 @@ impl Agent {
         }
         info!(reason, vips = self.led_vips().len(), "other nodes take over before the agent ends");
         let now = self.clock.now();
-        self.shutdown = Shutdown::WaitingForTakeover(now);
+        self.shutdown = Shutdown::WaitingForTakeover {
+            since: now,
+            from_routers: self.speaker.has_routes().then(Standstill::default),
+        };
         self.debounce.no_later_than(now);
         false
     }
 
     /// Whether other nodes lead all of this node's VIPs that they can and no router sends packets here, or there was enough time
     /// for it.
-    pub(super) fn may_exit(&self) -> bool {
-        let Shutdown::WaitingForTakeover(since) = self.shutdown else { return false };
+    pub(super) fn may_exit(&mut self) -> bool {
+        let Shutdown::WaitingForTakeover { since, from_routers } = &mut self.shutdown else { return false };
+        let since = *since;
         let now = self.clock.now();
         let still_led = self.election.vips.values().filter(|decision| !decision.leader_links.is_empty());
         let waiting = still_led.filter(|decision| decision.reason != Reason::NoCandidate).count();
@@ -106,7 +119,10 @@ impl Agent {
             warn!(vips = waiting, "no other node took these VIPs over in time; the datapath goes on for the hold time");
             return true;
         }
-        if self.speaker.has_routes() {
+        // What other nodes pass on to this one's pods is never forwarded again.
+        let from_outside = self.datapath.packets(&[Outcome::Forwarded, Outcome::Tunnelled]).unwrap_or_default();
+        let is_in_use = from_routers.as_mut().is_some_and(|packets| packets.read(from_outside, now) < QUIET);
+        if self.speaker.has_routes() || is_in_use {
             return now.since(since) >= TAKEOVER_TIMEOUT;
         }
         // The reconcile that `begin_shutdown` asked for must have run.

@@ -11,7 +11,7 @@ use announcer_core::{
     election::{Reason, VipDecision},
     forwarding::{Backend, Frontend, tunnels},
     names,
-    state::{ConflictingHost, Link, Liveness, ObjectName, Service},
+    state::{ConflictingHost, Link, Liveness, ObjectName, PortFirewall, Service},
 };
 use announcer_ebpf::abi;
 
@@ -77,6 +77,9 @@ impl Agent {
             refused_between_nodes: Some(tunnels::refused(state, now))
                 .filter(|firewall| firewall.refuses())
                 .map(|firewall| firewall.refused().to_owned()),
+            firewalls_untried: tunnels::own(state) == PortFirewall::Unknown
+                && state.heartbeats.keys().any(|node| *node != state.node_name && self.forwarding.is_on_segment(node)),
+            bfd: self.bfd.is_asked,
             links: self.links(),
             nodes: state
                 .heartbeats

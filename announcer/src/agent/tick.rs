@@ -12,6 +12,7 @@ use tracing::{debug, info};
 
 use super::{
     address_conflicts::{AddressConflicts, DefenceTimers},
+    bgp::BfdWatch,
     clock::Clock,
     debounce::Debounce,
     earlier_leads::PortMemory,
@@ -99,6 +100,7 @@ pub(super) struct Agent {
     /// Their number at the last scan.
     replies_by_other_links: Option<u64>,
     pub(super) next_verification: Moment,
+    pub(super) bfd: BfdWatch,
 }
 
 /// The parts that are started before the agent itself.
@@ -168,6 +170,7 @@ impl Agent {
             next_scan: Moment(now.0 + SCAN_INTERVAL),
             replies_by_other_links: None,
             next_verification: now,
+            bfd: BfdWatch::default(),
             settings,
             clock,
             datapath,
@@ -187,6 +190,7 @@ impl Agent {
             self.allocation_schedule.next_check(),
             Some(self.next_deadline_push).filter(|_| self.are_maps_current()),
             Some(self.next_scan),
+            self.shutdown.next_check(self.clock.now()),
             self.state.next_liveness_deadline(self.clock.now()).filter(|_| complete),
         ];
         times.into_iter().flatten().min().map(|at| self.clock.instant(at))
@@ -319,9 +323,15 @@ impl Agent {
             full_tables([
                 ("ports of Services", ports, self.datapath.max_services(), "use fewer ports"),
                 ("addresses", addresses, abi::MAX_VIPS, "let Services share addresses"),
+                (
+                    "clients' affinities",
+                    self.flow_scan.affinities,
+                    abi::MAX_AFFINITIES,
+                    "shorten sessionAffinityConfig.clientIP.timeoutSeconds",
+                ),
             ]),
         );
-        if let Ok(replies) = self.datapath.replies_by_other_links() {
+        if let Ok(replies) = self.datapath.packets(&[abi::Outcome::ReplyByOtherLink]) {
             let is_new = self.replies_by_other_links.replace(replies).is_some_and(|before| replies > before);
             self.problems.set("return path", is_new.then(|| return_path_problem(self.state.links.values())));
         }

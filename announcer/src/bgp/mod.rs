@@ -22,7 +22,10 @@ use std::{
     time::Duration,
 };
 
-use announcer_core::bgp::{BgpPlan, HostLinkPlan, Routes, SessionSettings};
+use announcer_core::{
+    bgp::{BgpPlan, HostLinkPlan, Routes, SessionSettings},
+    state::Family,
+};
 use tokio::{sync::watch, task::JoinHandle, time::sleep};
 use tracing::{info, warn};
 
@@ -45,6 +48,8 @@ pub(crate) struct SessionState {
     pub(crate) routes: Option<usize>,
     /// Why the last attempt failed, and what to do about it.
     pub(crate) error: Option<String>,
+    /// The IP family of routes that the session cannot carry.
+    pub(crate) missing_family: Option<Family>,
 }
 
 type States = Arc<Mutex<BTreeMap<String, SessionState>>>;
@@ -201,7 +206,7 @@ async fn keep_host_link(mut wanted: watch::Receiver<Option<HostLinkPlan>>, lifet
         };
         for name in plan.iter().flat_map(|plan| &plan.names) {
             let routes = plan.as_ref().filter(|_| error.is_none()).map(|plan| plan.addresses.len());
-            let state = SessionState { routes, error: error.clone() };
+            let state = SessionState { routes, error: error.clone(), missing_family: None };
             states.lock().unwrap_or_else(PoisonError::into_inner).insert(name.clone(), state);
         }
         said = error;
@@ -227,8 +232,8 @@ async fn keep_session(name: String, settings: SessionSettings, mut surroundings:
     set(SessionState::default());
     let mut delay = FIRST_DELAY;
     loop {
-        let report = |routes| {
-            if set(SessionState { routes: Some(routes), error: None }) {
+        let report = |routes, missing_family| {
+            if set(SessionState { routes: Some(routes), error: None, missing_family }) {
                 info!(session = name, routes, "the router knows this node's routes");
             }
         };
@@ -243,7 +248,7 @@ async fn keep_session(name: String, settings: SessionSettings, mut surroundings:
             .get(&name)
             .is_some_and(|state| state.routes.is_some());
         let text = error.to_string();
-        if set(SessionState { routes: None, error: Some(text.clone()) }) {
+        if set(SessionState { routes: None, error: Some(text.clone()), missing_family: None }) {
             warn!(session = name, router = %settings.address, "no BGP session: {text}");
         }
         let longest = if error.is_lasting() { Duration::from_secs(settings.connect_retry.into()) } else { MAX_DELAY };

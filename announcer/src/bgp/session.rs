@@ -7,7 +7,10 @@ use std::{
     time::Duration,
 };
 
-use announcer_core::bgp::{Routes, SessionSettings};
+use announcer_core::{
+    bgp::{Routes, SessionSettings},
+    state::Family,
+};
 use futures::{SinkExt, StreamExt};
 use netgauze_bgp_pkt::{
     BgpMessage,
@@ -89,14 +92,15 @@ pub(super) struct Surroundings {
     pub(super) is_restart: bool,
 }
 
-/// Calls the router, tells it all routes and then each change. `report` is told how many routes the router knows.
+/// Calls the router, tells it all routes and then each change. `report` is told how many routes the router knows, and the
+/// IP family of those that the session cannot carry.
 ///
 /// # Errors
 /// Why the session is over. Ok: it is not wanted any more.
 pub(super) async fn run(
     settings: &SessionSettings,
     surroundings: &mut Surroundings,
-    report: impl Fn(usize),
+    report: impl Fn(usize, Option<Family>),
 ) -> Result<(), SessionError> {
     let password = password(&surroundings.passwords, settings.password.as_deref())?;
     let stream = timeout(ANSWER_TIMEOUT, socket::connect(settings, password.as_deref())).await;
@@ -178,7 +182,7 @@ impl Connection {
         context: &Context,
         settings: &SessionSettings,
         routes: &mut watch::Receiver<Arc<Routes>>,
-        report: impl Fn(usize),
+        report: impl Fn(usize, Option<Family>),
     ) -> Result<(), SessionError> {
         let hold_time = context.agreement.hold_time.unwrap_or(FOR_EVER);
         // Without a hold time, neither side says that it lives.
@@ -191,7 +195,8 @@ impl Connection {
         let mut silent_at = Instant::now() + hold_time;
         let mut speak_at = Instant::now() + keepalive;
         loop {
-            let wanted = updates::wanted(context, &routes.borrow_and_update().clone());
+            let planned = routes.borrow_and_update().clone();
+            let wanted = updates::wanted(context, &planned);
             let mut before = known.clone().unwrap_or_default();
             if std::mem::take(&mut is_refresh) {
                 // Everything is told anew, and what is gone since is still taken back.
@@ -206,7 +211,8 @@ impl Connection {
                     self.send(updates::end_of_rib(*family), hold_time).await?;
                 }
             }
-            report(wanted.len());
+            let left_out = planned.prefixes.keys().find(|prefix| !wanted.contains_key(prefix));
+            report(wanted.len(), left_out.map(|prefix| Family::of(prefix.addr())));
             known = Some(wanted);
             loop {
                 tokio::select! {
@@ -246,7 +252,6 @@ impl Connection {
 
 #[cfg(test)]
 mod tests {
-    use announcer_core::state::Family;
     use tokio::{
         io::{AsyncReadExt, AsyncWriteExt},
         net::TcpListener,
@@ -262,7 +267,7 @@ mod tests {
         let mut surroundings = Surroundings { passwords: PathBuf::new(), routes, is_restart: false };
         let reports = std::cell::Cell::new(0);
         let router = async { behave(listener.accept().await.unwrap().0).await };
-        let run = run(&settings, &mut surroundings, |_| reports.set(reports.get() + 1));
+        let run = run(&settings, &mut surroundings, |_, _| reports.set(reports.get() + 1));
         let (outcome, ()) = tokio::join!(run, router);
         (outcome.unwrap_err(), reports.get())
     }

@@ -125,6 +125,12 @@ pub(super) fn node(status: &Status) -> String {
             |refused| format!("firewalls at the nodes' ports refuse {refused}"),
         );
         out += &format!("Other nodes are reached in UDP, because {why}.\n");
+    } else if status.firewalls_untried {
+        out += "Firewalls at the nodes' ports were not tried: that takes a Service that announcer forwards, with a TCP port at an IPv4 address \
+                that the nodes may reach. If there are any (Proxmox VE, OpenStack), set ANNOUNCER_TUNNEL=always.\n";
+    }
+    if let Some(is_asked) = status.bfd {
+        out += if is_asked { "BFD: a router asks, and is answered.\n" } else { "BFD: no router asks.\n" };
     }
     out += &format!("Addresses led here: {} of {}\n\n", status.vips_led, status.vips);
     let mut links = table(&["LINK", "MODE", "MAC", "MTU", "UP", "OTHER XDP PROGRAM", "ADDRESSES"]);

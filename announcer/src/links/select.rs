@@ -136,6 +136,7 @@ impl Selection {
         }
         LinkTable {
             addresses: own_addresses.map(|address| address.net.addr()).collect(),
+            link_addresses: link_addresses(snapshot),
             other_links: other_links(snapshot, &links),
             tunnels: tunnels(snapshot),
             gateways: snapshot.default_routes.iter().filter_map(|route| route.gateway).collect(),
@@ -163,6 +164,23 @@ fn gateways_by(snapshot: &NetlinkSnapshot, link: u32) -> Vec<(Family, IpAddr)> {
     routes.iter().filter_map(|route| Some((family(route), route.gateway?))).collect()
 }
 
+/// See [`LinkTable::link_addresses`].
+fn link_addresses(snapshot: &NetlinkSnapshot) -> BTreeMap<String, Vec<IpAddr>> {
+    let mut by_link = BTreeMap::<String, Vec<IpAddr>>::new();
+    for address in snapshot.addresses.iter().filter(|address| address.settled && is_from_outside(address)) {
+        let link = snapshot
+            .links
+            .iter()
+            .find(|link| link.index == address.link && !SERVICE_LINKS.contains(&link.name.as_str()));
+        link.into_iter().for_each(|link| by_link.entry(link.name.clone()).or_default().push(address.net.addr()));
+    }
+    by_link
+}
+
+fn is_from_outside(address: &RawAddress) -> bool {
+    !address.net.addr().is_loopback() && !is_link_local(address.net.addr())
+}
+
 /// Ethernet links that are up, have an address, and are not served.
 fn other_links(snapshot: &NetlinkSnapshot, served: &BTreeMap<String, Link>) -> BTreeMap<String, Link> {
     let is_other = |link: &&RawLink| {
@@ -180,10 +198,6 @@ fn other_links(snapshot: &NetlinkSnapshot, served: &BTreeMap<String, Link>) -> B
 fn tunnels(snapshot: &NetlinkSnapshot) -> BTreeSet<String> {
     let is_tunnel = |link: &&RawLink| {
         let mut addresses = snapshot.addresses.iter().filter(|address| address.link == link.index);
-        let is_from_outside = |address: &RawAddress| {
-            let ip = address.net.addr();
-            !ip.is_loopback() && !is_link_local(ip)
-        };
         link.mac.is_none() && link.up && !is_ciliums(&link.name) && addresses.any(is_from_outside)
     };
     snapshot.links.iter().filter(is_tunnel).map(|link| link.name.clone()).collect()
@@ -192,14 +206,12 @@ fn tunnels(snapshot: &NetlinkSnapshot) -> BTreeSet<String> {
 /// A link with its addresses and gateways; None: it is no Ethernet link. One that leads to a router and has no addresses has those of
 /// the loopback link, as the node is reached by them there ("unnumbered").
 fn describe(snapshot: &NetlinkSnapshot, link: &RawLink) -> Option<Link> {
-    let is_from_outside =
-        |address: &&RawAddress| !address.net.addr().is_loopback() && !is_link_local(address.net.addr());
     let on = |index: u32| snapshot.addresses.iter().filter(move |address| address.link == index && address.settled);
     let loopback = snapshot.links.iter().find(|link| link.name == LOOPBACK).map(|link| link.index);
     let gateways = gateways_by(snapshot, link.index);
-    let is_unnumbered = !gateways.is_empty() && !on(link.index).any(|address| is_from_outside(&address));
+    let is_unnumbered = !gateways.is_empty() && !on(link.index).any(is_from_outside);
     let loopback = loopback.filter(|_| is_unnumbered);
-    let borrowed = loopback.into_iter().flat_map(on).filter(is_from_outside);
+    let borrowed = loopback.into_iter().flat_map(on).filter(|address| is_from_outside(address));
     Some(Link {
         name: link.name.clone(),
         index: link.index,

@@ -40,6 +40,9 @@ pub struct Status {
     /// What these firewalls refuse. None: nothing, as far as is known.
     #[serde(default)]
     pub refused_between_nodes: Option<String>,
+    /// This node has neighbours, and could not try whether such firewalls are there.
+    #[serde(default)]
+    pub firewalls_untried: bool,
     pub links: Vec<LinkStatus>,
     pub nodes: Vec<NodeStatus>,
     /// The node that assigns addresses to Services.
@@ -53,6 +56,9 @@ pub struct Status {
     /// This node's BGP sessions.
     #[serde(default)]
     pub bgp: Vec<BgpSessionStatus>,
+    /// Whether a router watches this node by BFD. None: that is not enabled, or there is no session.
+    #[serde(default)]
+    pub bfd: Option<bool>,
 }
 
 /// A BGP session that this node is to have.

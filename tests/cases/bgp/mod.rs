@@ -1,8 +1,10 @@
 //! Addresses outside every node's subnet, which routers learn by BGP.
 
+mod attributes;
 mod bfd;
 mod host_daemon;
 mod links;
+mod mistakes;
 pub(crate) mod router;
 mod subnets;
 mod which_nodes;
@@ -18,7 +20,7 @@ use announcer_core::state::Family;
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 
-use self::router::{Router, gobgp_table};
+use self::router::Router;
 use super::{cilium_objects, explain, shared_cluster::SOON};
 use crate::{
     cluster::Cluster,
@@ -27,7 +29,7 @@ use crate::{
         objects::{self, NAMESPACE},
     },
     lab::{
-        Far, ROUTER, RunId, Shape, lan_v6,
+        Far, Process, ROUTER, RunId, Shape, lan_v6,
         traffic::{Held, Prober, download, fetch},
     },
     runner::{Case, Scope, Suite},
@@ -57,13 +59,28 @@ pub(super) fn cases() -> Vec<Case> {
         ),
         Case::new(Suite::Lab, "a_nodes_own_bird_takes_the_addresses_by_bgp_and_by_ospf", host_daemon::own_daemon),
         Case::new(Suite::Lab, "a_router_is_told_by_the_nodes_that_were_chosen_beside_arp", which_nodes::chosen),
-        Case::new(Suite::Lab, "a_bgp_session_that_does_not_come_about_says_why", refused),
+        Case::new(Suite::Lab, "a_bgp_session_that_does_not_come_about_says_why", mistakes::refused),
+        Case::new(Suite::Lab, "each_bad_field_of_an_object_about_bgp_is_refused_by_name", mistakes::bad_fields),
+        Case::new(
+            Suite::Lab,
+            "a_router_that_takes_no_ipv6_and_does_not_ask_by_bfd_is_named",
+            mistakes::half_configured,
+        ),
         Case::new(
             Suite::Lab,
             "a_dead_node_among_nodes_on_subnets_of_their_own_is_left_by_the_router_and_by_the_others",
             subnets::dead_node,
         ),
-        Case::new(Suite::Lab, "gobgp_takes_routes_of_both_families", gobgp),
+        Case::new(
+            Suite::Lab,
+            "gobgp_takes_routes_of_both_families_with_communities_and_summed_up",
+            attributes::external,
+        ),
+        Case::new(
+            Suite::Lab,
+            "a_router_of_the_same_as_three_hops_away_takes_routes_from_the_nodes_loopback_links",
+            attributes::internal,
+        ),
         Case::new(Suite::Lab, "a_home_clusters_bgp_objects_for_cilium_work_unchanged", ciliums_objects),
     ]
     .into_iter()
@@ -262,6 +279,15 @@ fn changing_routes(scope: &mut Scope) -> anyhow::Result<()> {
     // A restarted agent's routes stay.
     let held = Held::open(client, to, 60, Duration::from_millis(100))?;
     let prober = Prober::start(client, to, Duration::from_millis(20), SOON);
+    wait_for("the router has told each node its own routes", WITHIN, || {
+        let told = Router::ask_bird(&routed.cluster.lab, &routed.far.router, "show protocols all")?;
+        let numbers = told.split(" exported").filter_map(|before| before.rsplit(' ').next()?.parse::<u32>().ok());
+        Ok(numbers.filter(|routes| *routes >= 100_000).count() == 3)
+    })?;
+    // An End-of-RIB before all routes would have the router drop them for a moment.
+    let mut monitor = routed.far.router.command("ip");
+    monitor.args(["monitor", "route"]);
+    let monitor = Process::start(scope.run, "routes", monitor)?;
     routed.cluster.agent("n1")?.kill();
     let restart = Instant::now();
     while restart.elapsed() < Duration::from_secs(1) {
@@ -269,13 +295,27 @@ fn changing_routes(scope: &mut Scope) -> anyhow::Result<()> {
     }
     routed.cluster.start_agent(1, &[])?;
     routed.cluster.wait_agents()?;
-    routed.wait_next_hops(to.ip(), &[1, 2, 3])?;
+    wait_for("the session is back", WITHIN, || {
+        Ok(routed.cluster.agents["n1"].json("status")?["bgp"][0]["routes"] == 3)
+    })?;
+    ensure!(
+        !monitor.log().contains(&format!("{} ", to.ip())),
+        "the route changed while an agent restarted: {}",
+        monitor.log()
+    );
 
-    // A node that is drained leaves the route, and comes back.
+    // A node that is drained leaves the route, and its agent waits for a router that is slow to do so.
+    const SLOW: Duration = Duration::from_secs(3);
     let spec = |unschedulable: bool| json!({"spec": {"unschedulable": unschedulable}});
     routed.cluster.api().merge(Kind::Node, (None, "n2"), spec(true), false)?;
-    routed.cluster.agent("n2")?.terminate(WITHIN)?;
+    let Routed { router, cluster, .. } = &mut routed;
+    let asked = Instant::now();
+    let took = router.held_up(SLOW, || cluster.agent("n2")?.terminate(WITHIN).map(|_| asked.elapsed()))?;
+    ensure!(took >= SLOW, "the agent ended after {took:.1?}, while the router still sent clients to its node");
     routed.wait_next_hops(to.ip(), &[1, 3])?;
+    // Without a word from the agent, the router would keep the route for 15 s.
+    ensure!(asked.elapsed() < Duration::from_secs(14), "the route went only after {:.1?}", asked.elapsed());
+    ensure!(monitor.log().contains(&format!("{} ", to.ip())), "changes of the route are not seen");
     routed.cluster.api().merge(Kind::Node, (None, "n2"), spec(false), false)?;
     routed.cluster.start_agent(2, &[])?;
     routed.wait_next_hops(to.ip(), &[1, 2, 3])?;
@@ -323,6 +363,10 @@ fn dead_node(scope: &mut Scope) -> anyhow::Result<()> {
     })
     .with_context(|| format!("FRR knows {:?}", Router::restarts_known_to_frr(lab)))?;
 
+    wait_for("the status says that BFD is answered", WITHIN, || {
+        Ok(routed.cluster.agents["n1"].json("status")?["bfd"] == true)
+    })?;
+
     // BFD goes on while the agent is away.
     routed.cluster.agent("n3")?.kill();
     let restart = Instant::now();
@@ -353,68 +397,6 @@ fn dead_node(scope: &mut Scope) -> anyhow::Result<()> {
     routed.wait_next_hops(to.ip(), &[1, 2, 3])?;
     let held = held.finish()?;
     ensure!(held.broken_but_for(&[]).is_empty(), "connections broke: {held:?}");
-    Ok(())
-}
-
-fn refused(scope: &mut Scope) -> anyhow::Result<()> {
-    let start = |cluster: &Cluster, far: &Far| Router::frr(&cluster.lab, &far.router, &frr(""));
-    let mut routed = Routed::new(scope.run, start, json!({"authSecretRef": "other"}), &[])?;
-    let to = routed.serve()?;
-    let api = routed.cluster.api();
-    let says = |what: &str| {
-        wait_for(&format!("the status says {what:?}"), WITHIN, || {
-            Ok(routed.cluster.agents["n1"].json("status")?["bgp"][0]["error"]
-                .as_str()
-                .is_some_and(|why| why.contains(what)))
-        })
-        .with_context(|| format!("it says {}", routed.cluster.agents["n1"].json("status").unwrap_or_default()["bgp"]))
-    };
-    says("there is no password other")?;
-    api.merge(Kind::BgpPeer, (None, "router"), json!({"spec": {"authSecretRef": null}}), false)?;
-    routed.wait_next_hops(to.ip(), &[1, 2, 3])?;
-
-    let instance = |asn: u32, peer_asn: u32, port: u16| {
-        let peer = json!({"name": "router", "peerASN": peer_asn, "peerAddress": ROUTER.to_string(), "peerConfigRef": {"name": "router"}});
-        api.merge(Kind::BgpPeer, (None, "router"), json!({"spec": {"transport": {"peerPort": port}}}), false)?;
-        let instances = json!([{"name": "main", "localASN": asn, "peers": [peer]}]);
-        api.merge(Kind::BgpCluster, (None, "lab"), json!({"spec": {"bgpInstances": instances}}), false).map(drop)
-    };
-    instance(NODES_AS + 1, ROUTER_AS, 179)?;
-    says("it expects another AS number from this node")?;
-    instance(NODES_AS, ROUTER_AS + 1, 179)?;
-    says("the router's AS number is 64512")?;
-    instance(NODES_AS, ROUTER_AS, 180)?;
-    says("check its address, and that BGP is on there")?;
-    let ready = |reason: &str, sessions: u64| {
-        let status = || -> anyhow::Result<Value> {
-            Ok(api.get(Kind::BgpCluster, None, "lab")?.unwrap_or_default()["status"].clone())
-        };
-        wait_for(&format!("the object says {reason}"), WITHIN, || {
-            let status = status()?;
-            Ok(status["conditions"][0]["reason"] == reason && status["sessions"] == sessions)
-        })
-        .with_context(|| format!("it says {:?}", status()))
-    };
-    ready("BGPSessionFailing", 0)?;
-    instance(NODES_AS, 0, 179)?;
-    routed.wait_next_hops(to.ip(), &[1, 2, 3])?;
-    ready("BGPReady", 3)?;
-    let says = |kind: Kind, name: &str, reason: &str| {
-        let condition = || -> anyhow::Result<Value> {
-            Ok(api.get(kind, None, name)?.unwrap_or_default()["status"]["conditions"][0].clone())
-        };
-        wait_for(&format!("{name} says {reason}"), WITHIN, || Ok(condition()?["reason"] == reason))
-            .with_context(|| format!("it says {:?}", condition()))
-    };
-    says(Kind::BgpPeer, "router", "BGPConfigReady")?;
-    says(Kind::BgpAdvertisement, "all", "BGPConfigReady")?;
-    // The schema knows the form of a community, but not its greatest number.
-    let attributes = json!({"communities": {"standard": ["65536:1"]}});
-    let advertisements = json!([{"advertisementType": "Service", "attributes": attributes}]);
-    api.merge(Kind::BgpAdvertisement, (None, "all"), json!({"spec": {"advertisements": advertisements}}), false)?;
-    says(Kind::BgpAdvertisement, "all", "BGPConfigInvalid")?;
-    let events = routed.cluster.events_about("lab")?;
-    ensure!(events.iter().any(|(_, reason, _)| reason == "BGPSessionFailing"), "the Events are {events:?}");
     Ok(())
 }
 
@@ -459,28 +441,4 @@ fn ciliums_objects(scope: &mut Scope) -> anyhow::Result<()> {
     routed.wait_next_hops(to.ip(), &[1, 2, 3])?;
     routed.wait_explained(to.ip())?;
     wait_until("a pod answers", WITHIN, || Ok(fetch(&routed.far.client, to, SOON).ok())).map(drop)
-}
-
-fn gobgp(scope: &mut Scope) -> anyhow::Result<()> {
-    let configuration = format!(
-        r#"
-        global.config = {{ as = {ROUTER_AS}, router-id = "{ROUTER}" }}
-        [[peer-groups]]
-        config = {{ peer-group-name = "nodes", peer-as = {NODES_AS} }}
-        afi-safis = [{{ config = {{ afi-safi-name = "ipv4-unicast" }} }}, {{ config = {{ afi-safi-name = "ipv6-unicast" }} }}]
-        [[dynamic-neighbors]]
-        config = {{ prefix = "10.25.150.0/24", peer-group = "nodes" }}
-        "#
-    );
-    let start = |cluster: &Cluster, far: &Far| Router::gobgp(&cluster.lab, &far.router, &configuration);
-    let mut routed = Routed::new(scope.run, start, json!({}), &[])?;
-    routed.serve_both()?;
-    for (family, prefix) in [("ipv4", "10.77.0.0/32"), ("ipv6", "fd00:77::/128")] {
-        let known = || gobgp_table(&routed.far.router, family);
-        wait_for(&format!("GoBGP knows three ways to {prefix}"), WITHIN, || {
-            Ok(known()?[prefix].as_array().is_some_and(|ways| ways.len() == 3))
-        })
-        .with_context(|| format!("it knows {:?}", known()))?;
-    }
-    Ok(())
 }

@@ -10,6 +10,7 @@ use std::{
 };
 
 use anyhow::Context;
+use nix::sys::signal::Signal;
 use serde_json::Value;
 
 use crate::{
@@ -73,6 +74,23 @@ impl Router {
             anyhow::ensure!(output.status.success(), "chrt: {}", String::from_utf8_lossy(&output.stderr));
         }
         Ok(self)
+    }
+
+    /// Does `meanwhile` while the daemons do nothing for some time.
+    pub(super) fn held_up<T>(
+        &self,
+        time: Duration,
+        meanwhile: impl FnOnce() -> anyhow::Result<T>,
+    ) -> anyhow::Result<T> {
+        let signal = |signal| self.daemons.iter().try_for_each(|daemon| daemon.signal(signal));
+        signal(Signal::SIGSTOP)?;
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                std::thread::sleep(time);
+                signal(Signal::SIGCONT)
+            });
+            meanwhile()
+        })
     }
 
     /// What BIRD there answers to a command.

@@ -5,10 +5,13 @@ use std::{
     net::IpAddr,
 };
 
-use super::{HOST_LINK, config, routes::selects};
+use super::{
+    HOST_LINK, config,
+    routes::{chosen, selects},
+};
 use crate::{
     names,
-    state::{BgpPeerConfig, ClusterState, Family, ObjectName, Service},
+    state::{AdvertisedServices, BgpPeerConfig, ClusterState, Family, Liveness, NodeReport, ObjectName, Service},
 };
 
 /// What becomes of an address by BGP.
@@ -16,7 +19,7 @@ use crate::{
 pub enum BgpAnnouncement {
     /// No object asks for it.
     Unwanted,
-    /// These nodes have a session with a router that is told of it.
+    /// These nodes tell a router of it, as long as it has a ready pod.
     By(BTreeSet<String>),
     /// No node has one. Why, with what to do about it.
     Failing(String),
@@ -28,50 +31,91 @@ pub fn announcement(state: &ClusterState, vip: IpAddr, services: &BTreeSet<Objec
     if state.bgp.clusters.is_empty() {
         return BgpAnnouncement::Unwanted;
     }
-    let services = services.iter().filter_map(|name| state.services.get_key_value(name));
-    let services: Vec<_> = services.map(|(name, service)| (service, service.selectable_labels(name))).collect();
-    let mut sessions = BTreeSet::new();
+    let services: Vec<_> = services.iter().filter_map(|name| state.services.get_key_value(name)).collect();
+    let mut sessions = BTreeMap::new();
     for (object, cluster) in &state.bgp.clusters {
         if state.cilium.speaks_bgp && names::cilium_name(object).is_some() {
             continue;
         }
         let default = BgpPeerConfig::default();
-        if cluster.addresses_on_link && tells(state, &default, vip, &services) {
-            sessions.insert(format!("{object}/{HOST_LINK}"));
+        if cluster.addresses_on_link {
+            sessions.insert(format!("{object}/{HOST_LINK}"), entries(state, &default, vip, &services));
         }
         for peer in &cluster.peers {
-            let is_told =
-                config(state, object, peer, &default).is_ok_and(|config| tells(state, config, vip, &services));
-            sessions.extend(is_told.then(|| format!("{object}/{}", peer.name)));
+            let entries = config(state, object, peer, &default).map(|config| entries(state, config, vip, &services));
+            sessions.insert(format!("{object}/{}", peer.name), entries.unwrap_or_default());
         }
     }
+    sessions.retain(|_, entries| !entries.is_empty());
     if sessions.is_empty() {
         return BgpAnnouncement::Unwanted;
     }
-    let reports = state.heartbeats.iter().flat_map(|(node, heartbeat)| {
-        let wanted = heartbeat.report.bgp_sessions.iter().filter(|(session, _)| sessions.contains(*session));
-        wanted.map(move |(session, error)| (node, session, error))
-    });
-    let (up, down): (Vec<_>, Vec<_>) = reports.partition(|(_, _, error)| error.is_none());
-    if !up.is_empty() {
-        return BgpAnnouncement::By(up.into_iter().map(|(node, ..)| node.clone()).collect());
+    let (mut connected, mut advertisers, mut failing) = (BTreeSet::new(), BTreeSet::new(), None);
+    for (session, entries) in &sessions {
+        let mut up = Vec::new();
+        for (node, report) in reports(state) {
+            match report.bgp_sessions.get(session) {
+                Some(Some(error)) => {
+                    failing.get_or_insert_with(|| format!("{node} has no BGP session with {session}: {error}"));
+                }
+                Some(None) if report.bgp_missing_families.get(session) == Some(&Family::of(vip)) => {
+                    failing.get_or_insert_with(|| missing_family(session, Family::of(vip)));
+                }
+                Some(None) => up.push(node.as_str()),
+                None => {}
+            }
+        }
+        for (entry, service) in entries {
+            let endpoints = || state.endpoints.get(*service).into_iter().flatten().filter(|endpoint| endpoint.ready);
+            let may = |node: &&str| {
+                !entry.only_with_endpoints || endpoints().any(|endpoint| endpoint.node.as_deref() == Some(node))
+            };
+            advertisers.extend(chosen(up.iter().copied().filter(may), vip, entry));
+        }
+        connected.extend(up);
     }
-    BgpAnnouncement::Failing(match down.first() {
-        Some((node, session, Some(error))) => format!("{node} has no BGP session with {session}: {error}"),
-        _ => "no node has a BGP session yet; `announcer status` says why if this lasts".to_owned(),
-    })
+    // Without ready pods no node advertises, and BGP is not to blame.
+    let nodes = if advertisers.is_empty() { connected } else { advertisers };
+    if !nodes.is_empty() {
+        return BgpAnnouncement::By(nodes.into_iter().map(str::to_owned).collect());
+    }
+    BgpAnnouncement::Failing(
+        failing
+            .unwrap_or_else(|| "no node has a BGP session yet; `announcer status` says why if this lasts".to_owned()),
+    )
 }
 
-/// Whether a router that is spoken to by `config` is told of the address.
-fn tells(
-    state: &ClusterState,
+/// Why a router knows no routes of an IP family, and what to do about it.
+#[must_use]
+pub fn missing_family(session: &str, family: Family) -> String {
+    format!(
+        "the BGP session with {session} carries no {family} routes: activate that family for the nodes at the router, and give the nodes an address \
+         of it; or leave it out of `families` in the BGPPeerConfig"
+    )
+}
+
+/// What living nodes report. A dead node's heartbeat still tells of its sessions.
+pub(crate) fn reports(state: &ClusterState) -> impl Iterator<Item = (&String, &NodeReport)> {
+    let is_alive = |name: &str| match state.datapath_of(name).liveness {
+        Liveness::Unknown => state.nodes.get(name).is_some_and(|node| node.ready),
+        known => known == Liveness::Alive,
+    };
+    state.heartbeats.iter().filter(move |(node, _)| is_alive(node)).map(|(node, heartbeat)| (node, &heartbeat.report))
+}
+
+/// The entries by which a router that is spoken to by `config` is told of the address, each with the Service that it selects.
+fn entries<'s>(
+    state: &'s ClusterState,
     config: &BgpPeerConfig,
     vip: IpAddr,
-    services: &[(&Service, BTreeMap<String, String>)],
-) -> bool {
-    let Some(Some(selector)) = config.families.get(&Family::of(vip)) else { return false };
+    services: &[(&'s ObjectName, &Service)],
+) -> Vec<(&'s AdvertisedServices, &'s ObjectName)> {
+    let Some(Some(selector)) = config.families.get(&Family::of(vip)) else { return Vec::new() };
     let advertisements = state.bgp.advertisements.values().filter(|object| selector.matches(&object.labels));
-    advertisements
+    let pairs = advertisements
         .flat_map(|object| &object.services)
-        .any(|entry| services.iter().any(|(service, labels)| selects(entry, vip, service, labels)))
+        .flat_map(|entry| services.iter().map(move |named| (entry, named)));
+    let selected =
+        pairs.filter(|(entry, (name, service))| selects(entry, vip, service, &service.selectable_labels(name)));
+    selected.map(|(entry, (name, _))| (entry, *name)).collect()
 }

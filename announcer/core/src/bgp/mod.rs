@@ -16,7 +16,8 @@ use std::{
 
 use ipnet::IpNet;
 
-pub use self::announcement::{BgpAnnouncement, announcement};
+pub(crate) use self::announcement::reports;
+pub use self::announcement::{BgpAnnouncement, announcement, missing_family};
 use self::routes::{Advertisers, ServedAddresses};
 use crate::{
     election::eligibility::{Ineligible, may_lead},
@@ -33,6 +34,10 @@ use crate::{
 const LONE_RESTART_SECONDS: u16 = 120;
 /// A router keeps a node that dies during its agent's restart for this long.
 const RESTART_SECONDS: u16 = 15;
+
+/// What it means if no router asks a node that is to answer BFD.
+pub const BFD_UNUSED: &str = "BFD is enabled and no router asks, so a dead node stays in the routes for the hold time: switch BFD on for \
+                              the nodes at the router, and allow UDP port 3784";
 
 /// The link from which a node's own routing daemon takes addresses.
 pub const HOST_LINK: &str = "announcer0";
@@ -218,7 +223,8 @@ impl Planner<'_> {
         let connected = advertisers.connected(self.state, session);
         let serves = self.plan.is_able || self.is_last;
         let prefixes = if serves { self.served.routes(&self.state.bgp, config, &connected) } else { BTreeMap::new() };
-        Routes { prefixes, links: self.links.clone(), restart_time: restart_time(config, self.nodes) }
+        let is_alone = self.nodes <= 1 || self.served.has_lone_advertiser(&self.state.bgp, config, advertisers);
+        Routes { prefixes, links: self.links.clone(), restart_time: restart_time(config, is_alone) }
     }
 
     /// The error says what to do.
@@ -232,6 +238,11 @@ impl Planner<'_> {
         let settings = settings(self.state, peer, config).inspect_err(|_| {
             self.plan.unresolved.insert(name.to_owned(), routes.clone());
         })?;
+        if let Some(link) = peer_address::unserved_link(self.state, settings.source.unwrap_or(settings.address)) {
+            self.plan.problems.push(format!(
+                "BGP: {name} sends clients to link {link}, which announcer does not serve: add it to --interface (ANNOUNCER_INTERFACE)"
+            ));
+        }
         match self.routers.entry(settings.router()) {
             Entry::Occupied(other) => Err(format!(
                 "{} is the router of {} already, and takes one session from a node: remove one of them",
@@ -275,12 +286,12 @@ pub(crate) fn config<'s>(
     }
 }
 
-/// `nodes`: how many nodes have sessions, now or soon.
-fn restart_time(config: &BgpPeerConfig, nodes: usize) -> Option<u16> {
+/// `is_alone`: no other node tells the router of some address.
+fn restart_time(config: &BgpPeerConfig, is_alone: bool) -> Option<u16> {
     match config.graceful_restart {
         GracefulRestart::Off => None,
-        GracefulRestart::Automatic if nodes > 1 => Some(RESTART_SECONDS),
-        GracefulRestart::Automatic => Some(LONE_RESTART_SECONDS),
+        GracefulRestart::Automatic if is_alone => Some(LONE_RESTART_SECONDS),
+        GracefulRestart::Automatic => Some(RESTART_SECONDS),
         GracefulRestart::Seconds(seconds) => Some(seconds),
     }
 }

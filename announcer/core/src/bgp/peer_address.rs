@@ -2,8 +2,6 @@
 
 use std::net::IpAddr;
 
-use ipnet::IpNet;
-
 use crate::state::{BgpPeerAddress, ClusterState, Family, Link};
 
 /// A router's address, and the index of the link that a link-local one needs (else 0). The error says what to do.
@@ -23,12 +21,19 @@ pub(super) fn find(state: &ClusterState, address: &BgpPeerAddress) -> Result<(Ip
     }
 }
 
-/// This node's address on a link.
+/// This node's address on a link of any kind, such as `lo`.
 pub(super) fn of_link(state: &ClusterState, name: &str, family: Family) -> Result<IpAddr, String> {
-    let mut addresses = link(state, name)?.addresses.iter().map(IpNet::addr);
-    addresses
-        .find(|ip| Family::of(*ip) == family && !is_link_local(*ip))
-        .ok_or_else(|| format!("link {name} has no {family} address: correct transport.sourceInterface"))
+    let mut addresses = state.link_addresses.get(name).into_iter().flatten().copied();
+    addresses.find(|ip| Family::of(*ip) == family).ok_or_else(|| {
+        format!("this node has no link {name} with an {family} address: correct transport.sourceInterface")
+    })
+}
+
+/// The link without announcer's programs whose network has this address, unless a served one has it too.
+pub(super) fn unserved_link(state: &ClusterState, ip: IpAddr) -> Option<&String> {
+    let has = |link: &&Link| !is_link_local(ip) && link.addresses.iter().any(|net| net.contains(&ip));
+    let is_served = state.links.values().any(|link| has(&link));
+    state.other_links.values().find(has).filter(|_| !is_served).map(|link| &link.name)
 }
 
 fn is_link_local(ip: IpAddr) -> bool {

@@ -11,8 +11,8 @@ use crate::{
     election::{eligibility::may_lead, local_endpoints::serving_nodes, rendezvous::vip_rank},
     forwarding::Forwarding,
     state::{
-        AdvertisedServices, BgpObjects, BgpPeerConfig, ClusterState, Family, Moment, NodeName, ObjectName,
-        RouteAttributes, Selector, Service,
+        AdvertisedServices, BgpAdvertisement, BgpObjects, BgpPeerConfig, ClusterState, Family, Moment, NodeName,
+        ObjectName, RouteAttributes, Selector, Service,
     },
 };
 
@@ -55,11 +55,22 @@ impl<'s> Advertisers<'s> {
             (!services.only_with_endpoints || address.nodes.contains(**node))
                 && address.only_by.as_ref().is_none_or(|nodes| nodes.contains(**node))
         };
-        let Some(most) = services.max_nodes else { return may(&&self.me) };
-        let mut ranks: Vec<_> = self.nodes.iter().filter(may).map(|node| vip_rank(address.ip, node)).collect();
-        ranks.sort_unstable();
-        ranks.iter().take(most).any(|(_, node)| *node == self.me)
+        if services.max_nodes.is_none() {
+            return may(&&self.me);
+        }
+        chosen(self.nodes.iter().filter(may).copied(), address.ip, services).any(|node| node == self.me)
     }
+}
+
+/// Those of `nodes` that advertise an address by an entry: as many as it asks for, spread over the addresses by rank.
+pub(super) fn chosen<'n>(
+    nodes: impl Iterator<Item = &'n str>,
+    ip: IpAddr,
+    entry: &AdvertisedServices,
+) -> impl Iterator<Item = &'n str> {
+    let mut ranks: Vec<_> = nodes.map(|node| vip_rank(ip, node)).collect();
+    ranks.sort_unstable();
+    ranks.into_iter().take(entry.max_nodes.unwrap_or(usize::MAX)).map(|(_, node)| node)
 }
 
 /// An address with a Service that has ready endpoints.
@@ -109,16 +120,34 @@ impl<'s> ServedAddresses<'s> {
         advertisers: &Advertisers<'_>,
     ) -> BTreeMap<IpNet, RouteAttributes> {
         let mut routes: BTreeMap<IpNet, RouteAttributes> = BTreeMap::new();
-        for (entry, ip) in self.advertised(objects, config, advertisers) {
-            routes.entry(prefix(ip, entry)).or_default().add(&entry.attributes);
+        for (entry, address) in self.advertised(objects, config, advertisers) {
+            routes.entry(prefix(address.ip, entry)).or_default().add(&entry.attributes);
         }
         routes
+    }
+
+    /// Whether this node alone may tell such a router of some address. Which nodes have pods is taken as it is now, though a router hears only
+    /// when a session begins for how long to keep its routes.
+    pub(super) fn has_lone_advertiser(
+        &self,
+        objects: &BgpObjects,
+        config: &BgpPeerConfig,
+        advertisers: &Advertisers<'_>,
+    ) -> bool {
+        let is_told = |object: &&BgpAdvertisement| {
+            config.families.values().flatten().any(|selector| selector.matches(&object.labels))
+        };
+        let mut entries = objects.advertisements.values().filter(is_told).flat_map(|object| &object.services);
+        entries.any(|entry| entry.max_nodes == Some(1))
+            || self
+                .advertised(objects, config, advertisers)
+                .any(|(entry, address)| entry.only_with_endpoints && address.nodes.len() == 1)
     }
 
     /// All addresses that are advertised, one by one.
     pub(super) fn addresses(&self, objects: &BgpObjects, advertisers: &Advertisers<'_>) -> BTreeSet<IpAddr> {
         let config = BgpPeerConfig::default();
-        let addresses = self.advertised(objects, &config, advertisers).map(|(_, ip)| ip);
+        let addresses = self.advertised(objects, &config, advertisers).map(|(_, address)| address.ip);
         addresses.collect()
     }
 
@@ -128,7 +157,7 @@ impl<'s> ServedAddresses<'s> {
         objects: &'a BgpObjects,
         config: &'a BgpPeerConfig,
         advertisers: &'a Advertisers<'_>,
-    ) -> impl Iterator<Item = (&'a AdvertisedServices, IpAddr)> {
+    ) -> impl Iterator<Item = (&'a AdvertisedServices, &'a ServedAddress<'s>)> {
         objects.advertisements.values().flat_map(move |advertisement| {
             let is_for = |family| {
                 let selector = config.families.get(&family).and_then(Option::as_ref);
@@ -136,12 +165,11 @@ impl<'s> ServedAddresses<'s> {
             };
             let families = [Family::V4, Family::V6].map(is_for);
             let all = advertisement.services.iter().flat_map(|entry| self.0.iter().map(move |ip| (entry, ip)));
-            let advertised = all.filter(move |(entry, address)| {
+            all.filter(move |(entry, address)| {
                 families[usize::from(address.ip.is_ipv6())]
                     && selects(entry, address.ip, address.service, &address.labels)
                     && advertisers.include_me(address, entry)
-            });
-            advertised.map(|(entry, address)| (entry, address.ip))
+            })
         })
     }
 }

@@ -4,8 +4,8 @@ use super::*;
 use crate::{
     forwarding::{Backend, Frontend, KernelPath},
     state::{
-        AdvertisedServices, AttachMode, BgpAdvertisement, BgpClusterConfig, BgpPeerAddress, Endpoint, Heartbeat, Kind,
-        Link, Node, NodeReport, ObjectName, Protocol, Selector, Service,
+        AdvertisedServices, AttachMode, BgpAdvertisement, BgpClusterConfig, BgpPeerAddress, DatapathHealth, Endpoint,
+        Heartbeat, Kind, Link, Liveness, Node, NodeReport, ObjectName, Protocol, Selector, Service,
     },
 };
 
@@ -282,4 +282,73 @@ fn a_nodes_own_daemon_finds_each_address_that_the_node_serves_on_a_link() {
     );
     state.heartbeats.get_mut("n1").unwrap().report.leaving = true;
     assert_eq!(link(&state), Some(HostLinkPlan { names, addresses: BTreeSet::new() }));
+}
+
+#[test]
+fn a_node_that_alone_advertises_an_address_is_given_time_for_an_upgrade() {
+    let restart_time = |me: &str, change: fn(&mut AdvertisedServices)| {
+        let (mut state, forwarding) = cluster(me, 1);
+        change(&mut state.bgp.advertisements.get_mut("services").unwrap().services[0]);
+        plan(&state, &forwarding, false, NOW).unwrap().sessions["home/main/router"].routes.restart_time.unwrap()
+    };
+    assert_eq!(["n1", "n2"].map(|me| restart_time(me, |entry| entry.only_with_endpoints = true)), [120, 15]);
+    assert_eq!(restart_time("n2", |entry| entry.max_nodes = Some(1)), 120);
+    assert_eq!(restart_time("n2", |entry| entry.max_nodes = Some(2)), 15);
+}
+
+#[test]
+fn ciliums_objects_count_only_while_its_own_speaker_is_off() {
+    let (mut state, forwarding) = cluster("n1", 1);
+    let home = state.bgp.clusters.remove("home").unwrap();
+    state.bgp.clusters.insert(format!("{}home", names::CILIUM_PREFIX), home);
+    state.cilium.xdp = CiliumXdp::Unknown;
+    assert_eq!(plan(&state, &forwarding, false, NOW), None, "Cilium's settings are not known yet");
+    state.cilium.xdp = CiliumXdp::Unused;
+    assert_eq!(plan(&state, &forwarding, false, NOW).unwrap().sessions.len(), 1);
+    state.cilium.speaks_bgp = true;
+    assert_eq!(plan(&state, &forwarding, false, NOW).unwrap().sessions.len(), 0);
+}
+
+#[test]
+fn a_session_comes_from_any_link_and_one_without_the_programs_is_named() {
+    let (mut state, forwarding) = cluster("n1", 1);
+    let storage = Link { name: "eth1".to_owned(), addresses: vec!["10.26.0.1/24".parse().unwrap()], ..Link::default() };
+    state.other_links.insert(storage.name.clone(), storage);
+    state.link_addresses =
+        [("lo", [10, 0, 0, 1]), ("eth1", [10, 26, 0, 1])].map(|(link, ip)| (link.to_owned(), vec![ip.into()])).into();
+    state.bgp.clusters.get_mut("home").unwrap().peers[0].config = Some("router".to_owned());
+    let mut from = |link: &str| {
+        state.bgp.peers.insert(
+            "router".to_owned(),
+            BgpPeerConfig { source_link: Some(link.to_owned()), ..BgpPeerConfig::default() },
+        );
+        let plan = plan(&state, &forwarding, false, NOW).unwrap();
+        (plan.sessions.values().next().and_then(|session| session.settings.source), plan.problems.concat())
+    };
+    assert_eq!(from("lo"), (Some([10, 0, 0, 1].into()), String::new()));
+    assert!(from("eth1").1.contains("link eth1, which announcer does not serve"));
+    assert!(from("eth9").1.contains("no link eth9 with an IPv4 address"));
+}
+
+#[test]
+fn an_address_counts_as_advertised_by_the_living_nodes_that_tell_a_router_of_it() {
+    const SESSION: &str = "home/main/router";
+    let (mut state, _) = cluster("n1", 1);
+    state
+        .heartbeats
+        .values_mut()
+        .for_each(|heartbeat| drop(heartbeat.report.bgp_sessions.insert(SESSION.to_owned(), None)));
+    let nodes = |state: &ClusterState| match announcement(state, vip(1), &[service("s1")].into()) {
+        BgpAnnouncement::By(nodes) => Ok(nodes.len()),
+        other => Err(other),
+    };
+    assert_eq!(nodes(&state), Ok(3));
+    state.datapaths.insert("n3".to_owned(), DatapathHealth { liveness: Liveness::Dead, agent_absent: false });
+    assert_eq!(nodes(&state), Ok(2));
+    state.bgp.advertisements.get_mut("services").unwrap().services[0].max_nodes = Some(1);
+    assert_eq!(nodes(&state), Ok(1));
+    for heartbeat in state.heartbeats.values_mut() {
+        heartbeat.report.bgp_missing_families.insert(SESSION.to_owned(), Family::V4);
+    }
+    assert_eq!(nodes(&state), Err(BgpAnnouncement::Failing(missing_family(SESSION, Family::V4))));
 }

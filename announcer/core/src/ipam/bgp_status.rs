@@ -7,7 +7,7 @@ use super::{
 };
 use crate::{
     bgp, names,
-    state::{BgpAdvertisement, BgpClusterConfig, BgpKind, BgpPeerConfig, ClusterState, ShownStatus},
+    state::{BgpAdvertisement, BgpClusterConfig, BgpKind, BgpPeerConfig, ClusterState, NodeReport, ShownStatus},
     status_reason::StatusReason,
 };
 
@@ -41,7 +41,7 @@ fn step(
 ) -> Option<Step> {
     let ready = condition(&shown.conditions, shown.generation, names::CONDITION_READY, ready, reason, message);
     let mut events = Vec::new();
-    if matches!(reason, StatusReason::BGPSessionFailing | StatusReason::BGPConfigInvalid)
+    if matches!(reason, StatusReason::BGPSessionFailing | StatusReason::BGPConfigInvalid | StatusReason::BFDUnused)
         && is_new(&shown.conditions, &ready)
     {
         let subject = EventSubject::Bgp { kind, name: name.to_owned(), uid: shown.uid.clone() };
@@ -61,12 +61,12 @@ fn step(
 /// How many sessions the nodes have, and whether one is missing.
 fn of_cluster(state: &ClusterState, name: &str, cluster: &BgpClusterConfig) -> (u64, Verdict) {
     let of_cluster = format!("{name}/");
-    // What a dead node has reported is old.
-    let reports = state.heartbeats.iter().filter(|(node, _)| state.nodes.get(*node).is_some_and(|node| node.ready));
-    let sessions = reports.flat_map(|(node, heartbeat)| {
-        let sessions = heartbeat.report.bgp_sessions.iter().filter(|(session, _)| session.starts_with(&of_cluster));
+    let sessions = bgp::reports(state).flat_map(|(node, report)| {
+        let sessions = report.bgp_sessions.iter().filter(|(session, _)| session.starts_with(&of_cluster));
         sessions.map(move |(session, error)| (node, session, error))
     });
+    let has_session = |report: &NodeReport| report.bgp_sessions.keys().any(|session| session.starts_with(&of_cluster));
+    let unwatched = bgp::reports(state).find(|(_, report)| report.is_bfd_unused && has_session(report));
     let default = BgpPeerConfig::default();
     let mut failing = cluster.peers.iter().find_map(|peer| {
         let problem = bgp::config(state, name, peer, &default).err()?;
@@ -86,7 +86,14 @@ fn of_cluster(state: &ClusterState, name: &str, cluster: &BgpClusterConfig) -> (
             let why = "no node has a session yet: if this lasts, see `kubectl announcer status`";
             (false, StatusReason::NoBGPSession, why.to_owned())
         }
-        (None, None) => (true, StatusReason::BGPReady, "the routers know the nodes".to_owned()),
+        (None, None) => match unwatched {
+            Some((node, _)) => (
+                true,
+                StatusReason::BFDUnused,
+                format!("the routers know the nodes, but on {node} {}", bgp::BFD_UNUSED),
+            ),
+            None => (true, StatusReason::BGPReady, "the routers know the nodes".to_owned()),
+        },
     };
     (up, verdict)
 }
@@ -169,6 +176,9 @@ mod tests {
             "n2 has no session with home/main/router: it is silent"
         );
         assert_eq!(shown(&mut state, [Some(None); 2]), (Some(2), "BGPReady".to_owned(), 1, 0));
+        state.heartbeats.get_mut("n2").unwrap().report.is_bfd_unused = true;
+        let events = steps(&state).flat_map(|step| step.events).map(|event| event.reason);
+        assert_eq!(events.collect::<Vec<_>>(), [StatusReason::BFDUnused]);
         state.bgp.clusters.get_mut("home").unwrap().errors.push("spec: wrong".into());
         assert_eq!(shown(&mut state, [Some(None); 2]), (Some(2), "BGPConfigInvalid".to_owned(), 2, 1));
     }

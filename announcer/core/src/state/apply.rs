@@ -417,6 +417,7 @@ impl ClusterState {
         }
         let changed = self.links != table.links
             || self.own_addresses != table.addresses
+            || self.link_addresses != table.link_addresses
             || self.gateways != table.gateways
             || self.other_links != table.other_links
             || self.tunnels != table.tunnels
@@ -424,6 +425,7 @@ impl ClusterState {
         let loss = self.links.iter().any(|(name, old)| old.up && table.links.get(name).is_none_or(|new| !new.up));
         self.links = table.links;
         self.own_addresses = table.addresses;
+        self.link_addresses = table.link_addresses;
         self.gateways = table.gateways;
         self.other_links = table.other_links;
         self.tunnels = table.tunnels;

@@ -225,6 +225,8 @@ pub struct LinkTable {
     pub links: BTreeMap<String, Link>,
     /// Addresses of all links of the node.
     pub addresses: BTreeSet<IpAddr>,
+    /// Those that other machines can reach, by the name of their link.
+    pub link_addresses: BTreeMap<String, Vec<IpAddr>>,
     /// Next hops of the default routes.
     pub gateways: BTreeSet<IpAddr>,
     /// Other Ethernet links of this node that are up and have an address, by name.

@@ -130,6 +130,8 @@ pub struct ClusterState {
     pub own_addresses: BTreeSet<IpAddr>,
     /// Addresses that the links of nodes had until a moment ago, and when they were last there.
     pub recent_node_addresses: BTreeMap<IpAddr, Moment>,
+    /// See [`event::LinkTable::link_addresses`].
+    pub link_addresses: BTreeMap<String, Vec<IpAddr>>,
     /// See [`event::LinkTable::other_links`].
     pub other_links: BTreeMap<String, Link>,
     /// See [`event::LinkTable::tunnels`].

@@ -8,7 +8,7 @@ use std::{
 
 use ipnet::IpNet;
 
-use super::{AdvertisedPrefix, DhcpLease, Mac, Moment, ObjectName};
+use super::{AdvertisedPrefix, DhcpLease, Family, Mac, Moment, ObjectName};
 use crate::ipam::Classless;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
@@ -152,6 +152,10 @@ pub struct NodeReport {
     pub takes_v6_by_udp: bool,
     /// BGP sessions that this node is to have, by name. None: there is one; else why not.
     pub bgp_sessions: BTreeMap<String, Option<String>>,
+    /// Those of them that cannot carry this node's routes of an IP family.
+    pub bgp_missing_families: BTreeMap<String, Family>,
+    /// This node is to answer BFD, and no router asks.
+    pub is_bfd_unused: bool,
 }
 
 /// One of a node's served links, as the node reports it.

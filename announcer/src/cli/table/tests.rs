@@ -21,6 +21,8 @@ fn known() -> Status {
         }],
         peers_trouble: Some("agents do not talk to each other".to_owned()),
         tunnels: true,
+        firewalls_untried: false,
+        bfd: Some(true),
         refused_between_nodes: Some("packets with a client's address as source".to_owned()),
         links: vec![LinkStatus {
             name: "eth0".to_owned(),
@@ -83,6 +85,7 @@ fn the_status_of_a_node_shows_its_links_and_maps() {
     Problem: link eth1 has no carrier
     Peers: agents do not talk to each other
     Other nodes are reached in UDP, because firewalls at the nodes' ports refuse packets with a client's address as source.
+    BFD: a router asks, and is answered.
     Addresses led here: 1 of 2
 
     LINK  MODE          MAC                MTU   UP   OTHER XDP PROGRAM    ADDRESSES

@@ -337,12 +337,12 @@ impl Datapath {
         u128::from(self.map_sync.deadline()) <= datapath::monotonic().as_nanos()
     }
 
-    /// Number of replies so far that left by another link than their requests came by. A router between may drop them.
+    /// Number of packets so far that had one of these outcomes.
     ///
     /// # Errors
     /// A system call on a map fails.
-    pub fn replies_by_other_links(&self) -> Result<u64, Error> {
-        self.map_sync.store.outcome(Outcome::ReplyByOtherLink)
+    pub fn packets(&self, outcomes: &[Outcome]) -> Result<u64, Error> {
+        outcomes.iter().map(|outcome| self.map_sync.store.outcome(*outcome)).sum()
     }
 
     /// Reads all counters.

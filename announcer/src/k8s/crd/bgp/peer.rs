@@ -95,7 +95,7 @@ pub struct Timers {
 pub struct GracefulRestartSpec {
     /// Whether the router keeps the routes.
     pub enabled: bool,
-    /// For how long. Absent: 15, or 120 where a single node advertises.
+    /// For how long. Absent: 15, or 120 where a single node advertises an address when the session begins.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 4_095))]
     pub restart_time_seconds: Option<i32>,

@@ -1,0 +1,95 @@
+//! What routers are told of a route besides the way, as GoBGP shows it.
+
+use anyhow::Context;
+use serde_json::{Value, json};
+
+use super::{NODES_AS, ROUTER_AS, Routed, Router, WITHIN, advertise, router::gobgp_table};
+use crate::{
+    cluster::Cluster,
+    kube::Kind,
+    lab::{Far, Namespace, ROUTER},
+    runner::Scope,
+    wait::wait_for,
+};
+
+/// Types of path attributes (RFC 4271, RFC 1997, RFC 8092).
+const NEXT_HOP: u64 = 3;
+const LOCAL_PREFERENCE: u64 = 5;
+const COMMUNITIES: u64 = 8;
+const LARGE_COMMUNITIES: u64 = 32;
+
+/// GoBGP with the AS number `asn`, which takes sessions from the network `nodes`.
+fn gobgp(asn: u32, nodes: &str) -> String {
+    format!(
+        r#"
+        global.config = {{ as = {asn}, router-id = "{ROUTER}" }}
+        [[peer-groups]]
+        config = {{ peer-group-name = "nodes", peer-as = {NODES_AS} }}
+        afi-safis = [{{ config = {{ afi-safi-name = "ipv4-unicast" }} }}, {{ config = {{ afi-safi-name = "ipv6-unicast" }} }}]
+        [[dynamic-neighbors]]
+        config = {{ prefix = "{nodes}", peer-group = "nodes" }}
+        "#
+    )
+}
+
+/// Waits until GoBGP knows three ways to a prefix. Each must have these attributes, whose JSON has the text.
+fn wait_ways(inside: &Namespace, prefix: &str, attributes: &[(u64, &str)]) -> anyhow::Result<()> {
+    let known = || gobgp_table(inside, if prefix.contains(':') { "ipv6" } else { "ipv4" });
+    let has = |way: &Value, (kind, text): &(u64, &str)| {
+        way["attrs"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .any(|found| found["type"] == *kind && found.to_string().contains(text))
+    };
+    wait_for(&format!("GoBGP knows three ways to {prefix} with {attributes:?}"), WITHIN, || {
+        let is_right = |way: &Value| attributes.iter().all(|attribute| has(way, attribute));
+        Ok(known()?[prefix].as_array().is_some_and(|ways| ways.len() == 3 && ways.iter().all(is_right)))
+    })
+    .with_context(|| format!("it knows {}", known().unwrap_or_default()))
+}
+
+fn set_entry(routed: &Routed, entry: Value) -> anyhow::Result<()> {
+    routed
+        .cluster
+        .api()
+        .merge(Kind::BgpAdvertisement, (None, "all"), json!({"spec": {"advertisements": [entry]}}), false)
+        .map(drop)
+}
+
+pub(super) fn external(scope: &mut Scope) -> anyhow::Result<()> {
+    let start =
+        |cluster: &Cluster, far: &Far| Router::gobgp(&cluster.lab, &far.router, &gobgp(ROUTER_AS, "10.25.150.0/24"));
+    let mut routed = Routed::new(scope.run, start, json!({}), &[])?;
+    routed.serve_both()?;
+    ["10.77.0.0/32", "fd00:77::/128"].iter().try_for_each(|prefix| wait_ways(&routed.far.router, prefix, &[]))?;
+
+    let service = json!({"addresses": ["LoadBalancerIP"], "aggregationLengthIPv4": 24, "aggregationLengthIPv6": 112});
+    let communities = json!({"standard": ["1:2"], "wellKnown": ["no-export"], "large": ["4200000513:7:8"]});
+    set_entry(
+        &routed,
+        json!({"advertisementType": "Service", "service": service, "attributes": {"communities": communities}}),
+    )?;
+    let attributes =
+        [(COMMUNITIES, "[65538,4294967041]"), (LARGE_COMMUNITIES, r#""ASN":4200000513,"LocalData1":7,"LocalData2":8"#)];
+    super::SERVICES.iter().try_for_each(|prefix| wait_ways(&routed.far.router, prefix, &attributes))
+}
+
+/// As a route reflector is: far away, and called from the address that a node has whichever of its links works.
+pub(super) fn internal(scope: &mut Scope) -> anyhow::Result<()> {
+    let start = |cluster: &Cluster, far: &Far| {
+        for node in &cluster.lab.nodes {
+            node.namespace
+                .ip(&["link set lo up".to_owned(), format!("addr add 10.25.170.{}/32 dev lo", node.number)])?;
+            far.router.ip(&[format!("route add 10.25.170.{} via {}", node.number, node.address)])?;
+        }
+        Router::gobgp(&cluster.lab, &far.client, &gobgp(NODES_AS, "10.25.170.0/24"))
+    };
+    let mut routed = Routed::without_agents(scope.run, start)?;
+    let peer = json!({"peerAddress": routed.far.v4.to_string(), "peerASN": NODES_AS});
+    advertise(routed.cluster.api(), peer, json!({"transport": {"sourceInterface": "lo"}, "ebgpMultihop": 3}))?;
+    set_entry(&routed, json!({"advertisementType": "Service", "attributes": {"localPreference": 207}}))?;
+    routed.cluster.restart_agents(&[])?;
+    let vip = routed.serve()?.ip();
+    wait_ways(&routed.far.client, &format!("{vip}/32"), &[(LOCAL_PREFERENCE, "207"), (NEXT_HOP, "10.25.170.")])
+}

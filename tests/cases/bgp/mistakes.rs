@@ -1,0 +1,155 @@
+//! Mistakes in the objects about BGP or at the router, and what is said of them.
+
+use std::fs;
+
+use anyhow::{Context, bail, ensure};
+use serde_json::{Value, json};
+
+use super::{NODES_AS, ROUTER_AS, Routed, Router, WITHIN, frr};
+use crate::{
+    cluster::Cluster,
+    kube::Kind,
+    lab::{Far, ROUTER, Shape},
+    runner::Scope,
+    wait::wait_for,
+};
+
+pub(super) fn refused(scope: &mut Scope) -> anyhow::Result<()> {
+    let passwords = scope.run.directory().join("wrong-passwords");
+    fs::create_dir_all(&passwords)?;
+    fs::write(passwords.join("wrong"), "not the router's")?;
+    let flags = ["--bgp-passwords", &passwords.display().to_string()];
+    let start = |cluster: &Cluster, far: &Far| Router::frr(&cluster.lab, &far.router, &frr(""));
+    let mut routed = Routed::new(scope.run, start, json!({"authSecretRef": "other"}), &flags)?;
+    let to = routed.serve()?;
+    let api = routed.cluster.api();
+    let says = |what: &str| {
+        wait_for(&format!("the status says {what:?}"), WITHIN, || {
+            Ok(routed.cluster.agents["n1"].json("status")?["bgp"][0]["error"]
+                .as_str()
+                .is_some_and(|why| why.contains(what)))
+        })
+        .with_context(|| format!("it says {}", routed.cluster.agents["n1"].json("status").unwrap_or_default()["bgp"]))
+    };
+    says("there is no password other")?;
+    api.merge(Kind::BgpPeer, (None, "router"), json!({"spec": {"authSecretRef": "wrong"}}), false)?;
+    says("check its address, its firewall and a password")?;
+    api.merge(Kind::BgpPeer, (None, "router"), json!({"spec": {"authSecretRef": null}}), false)?;
+    routed.wait_next_hops(to.ip(), &[1, 2, 3])?;
+
+    let instance = |asn: u32, peer_asn: u32, port: u16| {
+        let peer = json!({"name": "router", "peerASN": peer_asn, "peerAddress": ROUTER.to_string(), "peerConfigRef": {"name": "router"}});
+        api.merge(Kind::BgpPeer, (None, "router"), json!({"spec": {"transport": {"peerPort": port}}}), false)?;
+        let instances = json!([{"name": "main", "localASN": asn, "peers": [peer]}]);
+        api.merge(Kind::BgpCluster, (None, "lab"), json!({"spec": {"bgpInstances": instances}}), false).map(drop)
+    };
+    instance(NODES_AS + 1, ROUTER_AS, 179)?;
+    says("it expects another AS number from this node")?;
+    instance(NODES_AS, ROUTER_AS + 1, 179)?;
+    says("the router's AS number is 64512")?;
+    instance(NODES_AS, ROUTER_AS, 180)?;
+    says("check its address, and that BGP is on there")?;
+    let ready = |reason: &str, sessions: u64| {
+        let status = || -> anyhow::Result<Value> {
+            Ok(api.get(Kind::BgpCluster, None, "lab")?.unwrap_or_default()["status"].clone())
+        };
+        wait_for(&format!("the object says {reason}"), WITHIN, || {
+            let status = status()?;
+            Ok(status["conditions"][0]["reason"] == reason && status["sessions"] == sessions)
+        })
+        .with_context(|| format!("it says {:?}", status()))
+    };
+    ready("BGPSessionFailing", 0)?;
+    instance(NODES_AS, 0, 179)?;
+    routed.wait_next_hops(to.ip(), &[1, 2, 3])?;
+    ready("BGPReady", 3)?;
+    let says = |kind: Kind, name: &str, reason: &str| {
+        let condition = || -> anyhow::Result<Value> {
+            Ok(api.get(kind, None, name)?.unwrap_or_default()["status"]["conditions"][0].clone())
+        };
+        wait_for(&format!("{name} says {reason}"), WITHIN, || Ok(condition()?["reason"] == reason))
+            .with_context(|| format!("it says {:?}", condition()))
+    };
+    says(Kind::BgpPeer, "router", "BGPConfigReady")?;
+    says(Kind::BgpAdvertisement, "all", "BGPConfigReady")?;
+    // The schema knows the form of a community, but not its greatest number.
+    let attributes = json!({"communities": {"standard": ["65536:1"]}});
+    let advertisements = json!([{"advertisementType": "Service", "attributes": attributes}]);
+    api.merge(Kind::BgpAdvertisement, (None, "all"), json!({"spec": {"advertisements": advertisements}}), false)?;
+    says(Kind::BgpAdvertisement, "all", "BGPConfigInvalid")?;
+    let events = routed.cluster.events_about("lab")?;
+    ensure!(events.iter().any(|(_, reason, _)| reason == "BGPSessionFailing"), "the Events are {events:?}");
+    Ok(())
+}
+
+pub(super) fn half_configured(scope: &mut Scope) -> anyhow::Result<()> {
+    let configuration = frr("").replace("  neighbor k8s activate\n", "");
+    let start = |cluster: &Cluster, far: &Far| Router::frr(&cluster.lab, &far.router, &configuration);
+    let mut routed = Routed::new(scope.run, start, json!({"bfd": {"enabled": true}}), &[])?;
+    let cluster = &routed.cluster;
+    cluster.api().apply(&json!({"kind": "L2AnnouncementPolicy", "metadata": {"name": "silent"}, "spec": {}}))?;
+    routed.serve_both()?;
+    let cluster = &routed.cluster;
+    let says = |who: &str, what: &str, read: &dyn Fn() -> anyhow::Result<String>| {
+        wait_for(&format!("{who} says {what:?}"), 2 * WITHIN, || Ok(read()?.contains(what)))
+            .with_context(|| format!("it says {:?}", read()))
+    };
+    let problems = || Ok(cluster.agents["n1"].json("status")?["problems"].to_string());
+    says("the agent", "carries no IPv6 routes", &problems)?;
+    says("the Service", "carries no IPv6 routes", &|| Ok(cluster.service_status("both")?.to_string()))?;
+    says("the agent", "no router asks", &problems)?;
+    says("an Event", "BFDUnused", &|| Ok(format!("{:?}", cluster.events_about("lab")?)))
+}
+
+pub(super) fn bad_fields(scope: &mut Scope) -> anyhow::Result<()> {
+    let cluster = Cluster::without_agents(scope.run, Shape { nodes: 1, clients: 1 })?;
+    let instance = |instance: Value| ("BGPClusterConfig", json!({"bgpInstances": [instance]}));
+    let peer = |mut peer: Value| {
+        peer["name"] = "router".into();
+        instance(json!({"name": "main", "localASN": NODES_AS, "peers": [peer]}))
+    };
+    let config = |spec: Value| ("BGPPeerConfig", spec);
+    let entry = |entry: Value| ("BGPServiceAdvertisement", json!({"advertisements": [entry]}));
+    let service = |field: &str, value: Value| {
+        let mut service = json!({"addresses": ["LoadBalancerIP"]});
+        service[field] = value;
+        entry(json!({"advertisementType": "Service", "service": service}))
+    };
+    let attributes = |attributes: Value| entry(json!({"advertisementType": "Service", "attributes": attributes}));
+    for (field, (kind, spec)) in [
+        ("bgpInstances", ("BGPClusterConfig", json!({}))),
+        ("localASN", instance(json!({"name": "main", "localASN": 0}))),
+        ("peerASN", peer(json!({"peerAddress": "10.0.0.1", "peerASN": 1_u64 << 32}))),
+        ("peerAddress", peer(json!({"peerAddress": "router"}))),
+        ("autoDiscovery", peer(json!({}))),
+        ("mode", peer(json!({"autoDiscovery": {"mode": "Guess"}}))),
+        ("defaultGateway", peer(json!({"autoDiscovery": {"mode": "DefaultGateway"}}))),
+        ("unnumbered", peer(json!({"autoDiscovery": {"mode": "Unnumbered"}}))),
+        ("peerInterface", peer(json!({"peerAddress": "fe80::1", "peerInterface": "a-name-that-no-link-has"}))),
+        ("peerPort", config(json!({"transport": {"peerPort": 65_536}}))),
+        ("sourceInterface", config(json!({"transport": {"sourceInterface": ""}}))),
+        ("holdTimeSeconds", config(json!({"timers": {"holdTimeSeconds": 2}}))),
+        ("keepAliveTimeSeconds", config(json!({"timers": {"holdTimeSeconds": 9, "keepAliveTimeSeconds": 10}}))),
+        ("restartTimeSeconds", config(json!({"gracefulRestart": {"enabled": true, "restartTimeSeconds": 4_096}}))),
+        ("ebgpMultihop", config(json!({"ebgpMultihop": 256}))),
+        ("afi", config(json!({"families": [{"afi": "l2vpn", "safi": "unicast"}]}))),
+        ("advertisementType", entry(json!({"advertisementType": "PodCIDR"}))),
+        ("addresses", service("addresses", json!(["ClusterIP"]))),
+        ("aggregationLengthIPv4", service("aggregationLengthIPv4", 33.into())),
+        ("maxNodes", service("maxNodes", 0.into())),
+        ("localPreference", attributes(json!({"localPreference": -1}))),
+        ("standard", attributes(json!({"communities": {"standard": ["vpn"]}}))),
+        ("wellKnown", attributes(json!({"communities": {"wellKnown": ["no-exit"]}}))),
+        ("large", attributes(json!({"communities": {"large": ["1:2"]}}))),
+    ] {
+        let Err(error) = cluster.api().apply(&json!({"kind": kind, "metadata": {"name": "bad"}, "spec": spec})) else {
+            bail!("the API server takes a {kind} with {spec}")
+        };
+        let said = format!("{error:#}");
+        ensure!(
+            said.contains("is invalid") && said.contains(field),
+            "{kind} with {spec} is refused without a word of {field}: {said}"
+        );
+    }
+    Ok(())
+}
