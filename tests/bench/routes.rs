@@ -22,7 +22,7 @@ use serde_json::json;
 use super::median;
 use crate::{
     cases::bgp::{Routed, frr, router::Router},
-    cluster::{Carrier, Cluster},
+    cluster::{Build, Carrier, Cluster},
     kube::{Kind, KubeProxy, Rules, objects},
     lab::{
         Far, Namespace, Process, RunId, reaper,
@@ -65,8 +65,8 @@ pub struct Options {
 enum Happening {
     /// An agent is killed, and started again.
     AgentKilled,
-    /// Each agent in turn is told to end, and started again.
-    AgentRollout,
+    /// Each agent in turn is replaced by a version with another layout of the maps, and then by the first one again.
+    Upgrade,
     /// A node is drained, its agent ends, and comes back.
     Drain,
     /// A node loses its power, and boots again.
@@ -123,11 +123,11 @@ struct Client {
 /// Makes each happen as often as asked, and prints the table.
 ///
 /// # Errors
-/// No cluster can be made, or something does not come back.
+/// No cluster can be made, something does not come back, or a connection through announcer breaks.
 pub(super) fn run(options: &Options) -> Result<()> {
     reaper::remove_stale();
     let all = if options.only.is_empty() { Happening::value_variants() } else { &options.only };
-    let mut stage: Option<Stage> = None;
+    let (mut stage, mut broken): (Option<Stage>, usize) = (None, 0);
     println!("{:<14} {:>20} {:^33} {:^33}", "", "", "announcer", "the kernel's NAT");
     let columns = format!("{:>20} {:>12}", "outage, ms", "broken");
     println!("{:<14} {:>20} {columns} {columns}", "", "route changed, ms");
@@ -150,6 +150,7 @@ pub(super) fn run(options: &Options) -> Result<()> {
                 kernel.outage.as_millis(),
                 kernel.broken
             );
+            broken += own.broken;
             rounds.push(measured);
         }
         let spread = |of: &dyn Fn(&Measured) -> Duration| {
@@ -172,6 +173,7 @@ pub(super) fn run(options: &Options) -> Result<()> {
          the dead node's pods until Kubernetes removes these after 40 seconds or more; here the node was back sooner, and the outage ends with that.",
         options.repeat, options.connections
     );
+    ensure!(broken == 0, "{broken} connections through announcer broke although their pod lived");
     Ok(())
 }
 
@@ -288,12 +290,15 @@ impl Stage {
                 self.scale(all)?;
                 self.routed.cluster.start_agent(2, &[])?;
             }
-            Happening::AgentRollout => {
-                for number in 1..=3 {
-                    self.routed.cluster.agent(&format!("n{number}"))?.terminate(WITHIN)?;
-                    self.routed.cluster.start_agent(number, &[])?;
+            Happening::Upgrade => {
+                for (build, number) in
+                    [Build::NextLayout, Build::Usual].into_iter().flat_map(|build| [1, 2, 3].map(|n| (build, n)))
+                {
+                    let node = format!("n{number}");
+                    self.routed.cluster.agent(&node)?.terminate(WITHIN)?;
+                    self.routed.cluster.replace_agent(&node, build, &[])?;
                     self.routed.cluster.wait_agents()?;
-                    self.scale(all / 2 + usize::from(number))?;
+                    self.scale(all / 2 + number)?;
                 }
             }
             Happening::Drain => {

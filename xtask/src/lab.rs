@@ -89,6 +89,9 @@ pub(crate) fn bench(workspace: &Workspace, what: Bench, arguments: &[String]) ->
         Bench::Ipam => ("ipam", &[Need::Build, Need::Kube, Need::Lab], Profile::Release),
     };
     setup::run(workspace, needs)?;
+    if what == "routes" {
+        build::next_layout(workspace)?;
+    }
     build::for_tests(workspace, profile)?;
     let mut command = announcer_tests(workspace, profile)?;
     command.args(["bench", what]).args(arguments);
@@ -104,7 +107,7 @@ pub(crate) fn announcer_tests(workspace: &Workspace, profile: Profile) -> Result
     command
         .current_dir(workspace.root())
         .env("ANNOUNCER_BIN", workspace.binary(profile, "announcer"))
-        .env("ANNOUNCER_NEXT", workspace.binary(profile, "announcer-next"))
+        .env("ANNOUNCER_NEXT", workspace.binary(Profile::Debug, "announcer-next"))
         .env("ANNOUNCER_GUEST", workspace.binary(profile, "announcer-guest"))
         .env("ANNOUNCER_KERNELS", workspace.kernels())
         .env("ANNOUNCER_IMAGES", workspace.binary(profile, ""))
