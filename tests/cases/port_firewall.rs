@@ -15,7 +15,7 @@ use crate::{
     kube::objects,
     lab::{
         Namespace, Shape, client_address,
-        traffic::{Download, Held, Prober, download, fetch, udp_ask, upload},
+        traffic::{Download, Held, Prober, UdpStream, download, fetch, udp_ask, upload},
     },
     runner::{Case, Scope, Suite},
     wait::wait_for,
@@ -27,12 +27,14 @@ pub(super) fn cases() -> Vec<Case> {
     let frames = "nodes_whose_frames_a_switch_drops_find_another_way_and_go_back_and_nobody_notices";
     let blocked = "nodes_give_tunnels_up_where_no_datagram_gets_through_and_status_names_the_port";
     let strict = "status_says_that_connections_break_with_their_leader_where_a_firewall_wants_to_have_seen_them_begin";
+    let returns = "status_says_that_connections_break_when_the_lead_comes_back_where_a_firewall_checks_sources_first";
     vec![
         Case::new(Suite::Lab, switched, firewalls_switched).limit(240),
         Case::new(Suite::Lab, frames, frames_dropped).limit(200),
         Case::new(Suite::Lab, blocked, port_blocked).limit(200),
         Case::new(Suite::Lab, "firewalls_at_nodes_ports_let_ipv6_through_as_well", v6).limit(150),
         Case::new(Suite::Houses, strict, takeover_breaks).limit(150),
+        Case::new(Suite::Houses, returns, return_breaks).limit(240),
     ]
 }
 
@@ -79,10 +81,13 @@ fn takeover_breaks(scope: &mut Scope) -> anyhow::Result<()> {
     cluster.start()?;
     let mut served = Served::on(cluster)?;
     served.wait_pods(&["p1-1", "p2-1", "p3-1"])?;
+    // A site has had short connections, which are over by now.
+    (0..600).try_for_each(|_| served.fetch().map(drop))?;
+    wait_for("the agents have seen them end", A_MINUTE, || {
+        Ok(served.cluster.agents["n1"].flows()?.keys().count() == 0)
+    })?;
     let held = Held::open(served.cluster.lab.client(), served.http(), 100, Duration::from_millis(500))?;
-    // The agents look every 5 s which connections are in use.
-    let exchanged = 60 * 100;
-    wait_for("the connections are in steady use", Duration::from_secs(60), || Ok(held.exchanged() >= exchanged))?;
+    wait_steady(&held)?;
     let leader = served.cluster.leader(served.vip)?;
     served.cluster.power_off(&leader, Carrier::Lost)?;
     let names = |agent: &Agent| anyhow::Ok(agent.json("status")?["problems"].to_string().contains("tcp_loose=1"));
@@ -92,6 +97,44 @@ fn takeover_breaks(scope: &mut Scope) -> anyhow::Result<()> {
     })?;
     let broken = held.finish()?.broken;
     ensure!(broken.len() == 100, "the firewalls let {} connections go on", 100 - broken.len());
+    Ok(())
+}
+
+/// The agents look every 5 s which of the 100 connections are in use.
+fn wait_steady(held: &Held) -> anyhow::Result<()> {
+    let exchanged = held.exchanged() + 70 * 100;
+    wait_for("the connections are in steady use", 2 * A_MINUTE, || Ok(held.exchanged() >= exchanged))
+}
+
+fn return_breaks(scope: &mut Scope) -> anyhow::Result<()> {
+    let mut cluster = Cluster::without_agents(scope.run, Shape { nodes: 3, clients: 1 })?;
+    for node in &cluster.lab.nodes {
+        Hypervisor::between(&cluster, node)?.switch_on(node, Rules::OPEN_VSWITCH)?;
+    }
+    cluster.start()?;
+    let pods = cluster.add_pods(&[3])?;
+    let vip = cluster.serve("web", &pods)?;
+    let served = Served { cluster, vip };
+    let lead = |node: &str| {
+        let mut policy = objects::policy("all");
+        policy["spec"]["nodeSelector"] = json!({"matchLabels": {"kubernetes.io/hostname": node}});
+        served.cluster.api().apply(&policy)?;
+        wait_for(&format!("{node} leads"), A_MINUTE, || Ok(served.cluster.leader(vip)? == node))?;
+        served.wait_pods(&["p3-1"])
+    };
+    by_tunnels(&served, true)?;
+    lead("n1")?;
+    let held = Held::open(served.cluster.lab.client(), served.http(), 100, Duration::from_millis(500))?;
+    let says =
+        || anyhow::Ok(served.cluster.agents["n3"].json("status")?["problems"].to_string().contains("tcp_be_liberal=1"));
+    lead("n2")?;
+    // The first half minute is for the verdict on this change.
+    (0..2).try_for_each(|_| wait_steady(&held))?;
+    ensure!(!says()?, "connections broke at a node that had never seen them");
+    lead("n1")?;
+    wait_for("the pod's node says that they broke", A_MINUTE, says)?;
+    let broken = held.finish()?.broken;
+    ensure!(broken.len() > 50, "only {} connections broke", broken.len());
     Ok(())
 }
 
@@ -145,6 +188,8 @@ fn frames_dropped(scope: &mut Scope) -> anyhow::Result<()> {
     let (client, lan) = (served.cluster.lab.client(), &served.cluster.lab.lan);
     let held = Held::open(client, served.http(), 200, Duration::from_millis(100))?;
     let prober = Prober::start(client, served.http(), Duration::from_millis(20), SOON);
+    // TCP would mend a loss.
+    let streams: Vec<_> = (0..6).map(|_| UdpStream::start(client, served.dns(), Duration::from_millis(20))).collect();
     drop_on(lan, "ether type != { ip, ip6, arp }")?;
     by_tunnels(&served, true)?;
     wait_for("each node's programs answer through tunnels", A_MINUTE, || {
@@ -161,6 +206,10 @@ fn frames_dropped(scope: &mut Scope) -> anyhow::Result<()> {
     wait_for("requests are made", A_MINUTE, || Ok(prober.made() >= made + 50))?;
     let requests = prober.finish()?;
     ensure!(requests.lost().is_empty(), "requests were lost: {}", requests.summary());
+    for stream in streams {
+        let report = stream.finish()?;
+        ensure!(report.lost.is_empty(), "datagrams were lost: {report:?}");
+    }
     let report = held.finish()?;
     ensure!(report.broken.is_empty(), "{} of 200 connections broke", report.broken.len());
     Ok(())
@@ -177,6 +226,8 @@ fn firewalls_switched(scope: &mut Scope) -> anyhow::Result<()> {
     switch_on(&cluster)?;
     cluster.flags = &["--tunnel", "remote"];
     cluster.start()?;
+    let is_untried = |cluster: &Cluster| anyhow::Ok(cluster.agents["n1"].json("status")?["firewallsUntried"] == true);
+    wait_for("without a Service, the status says that nothing was tried", A_MINUTE, || is_untried(&cluster))?;
     let mut served = Served::on(cluster)?;
     let leader = served.cluster.leader(served.vip)?;
     let own = served.cluster.pods.iter().find(|pod| pod.node == leader).map(|pod| pod.name.clone());
@@ -190,6 +241,7 @@ fn firewalls_switched(scope: &mut Scope) -> anyhow::Result<()> {
         served.cluster.agents.values().try_fold(true, |all, agent| anyhow::Ok(all && names(agent)?))
     })?;
 
+    wait_for("the status says that it was tried", A_MINUTE, || Ok(!is_untried(&served.cluster)?))?;
     let vip = served.vip.to_string();
     let asked = ["--quiet", &vip, "--all"];
     explain::expect(&served.cluster, "n1", &asked, explain::BROKEN, "firewalls at the nodes' ports refuse packets of")?;

@@ -39,7 +39,7 @@ struct House {
     furnish: fn(&Cluster, &Node) -> anyhow::Result<Box<dyn Any>>,
 }
 
-const HOUSES: [House; 14] = [
+const HOUSES: [House; 15] = [
     cilium::HOUSE,
     flooding::HOUSE,
     control_planes::HOUSE,
@@ -54,6 +54,7 @@ const HOUSES: [House; 14] = [
     port_firewall::HOUSES[1],
     port_firewall::HOUSES[2],
     port_firewall::HOUSES[3],
+    port_firewall::HOUSES[4],
 ];
 
 /// The main cases in every house, of which two also belong to suite `lab`, and those behind a router.

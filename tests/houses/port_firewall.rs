@@ -10,7 +10,7 @@ use crate::{
     lab::{Namespace, Node, lan_v6},
 };
 
-pub(super) const HOUSES: [House; 4] = [
+pub(super) const HOUSES: [House; 5] = [
     House {
         name: "port firewall",
         like: "Nodes are VMs, and a firewall that follows connections stands at the port of each, by the default rules of Proxmox VE. Only the \
@@ -19,8 +19,14 @@ pub(super) const HOUSES: [House; 4] = [
         furnish: |cluster, node| furnish(cluster, node, Rules::PROXMOX),
     },
     House {
+        name: "port firewall that allows invalid packets",
+        like: "The same with Proxmox VE's `nf_conntrack_allow_invalid`, which people set to make asymmetric routes work",
+        flags: &[],
+        furnish: |cluster, node| furnish(cluster, node, Rules { drops_invalid: false, ..Rules::PROXMOX }),
+    },
+    House {
         name: "port firewall with ipfilter",
-        like: "The same with Proxmox VE's `ipfilter`, which also checks the sources of new connections. The pool is allowed as a source",
+        like: "The first of these with Proxmox VE's `ipfilter`, which also checks the sources of new connections. The pool is allowed as a source",
         flags: &[],
         furnish: |cluster, node| furnish(cluster, node, Rules { sources: Sources::OfNewConnections, ..Rules::PROXMOX }),
     },
@@ -32,8 +38,9 @@ pub(super) const HOUSES: [House; 4] = [
     },
     House {
         name: "port firewall for IP alone",
-        like: "Like OpenStack's Open vSwitch driver, it checks all sources, follows connections and passes only IP and ARP. That driver checks \
-               sources first, so there connections break that began at a node whose lead comes back (`deploy/network.md`)",
+        like: "Like OpenStack's Open vSwitch driver, it checks all sources, follows connections and passes only IP and ARP. That driver itself checks \
+               sources before it follows connections, so the last column is **no** there: connections break that began at a node whose lead comes \
+               back, and `status` says so (a case of its own)",
         flags: &[],
         furnish: |cluster, node| furnish(cluster, node, Rules { only_ip: true, ..Rules::OPENSTACK }),
     },
@@ -54,6 +61,8 @@ enum Sources {
     Any,
     OfNewConnections,
     All,
+    /// And before the firewall looks at connections.
+    AllFirst,
 }
 
 impl Rules {
@@ -61,6 +70,9 @@ impl Rules {
     pub(crate) const PROXMOX: Self = Self { drops_invalid: true, sources: Sources::Any, only_ip: false };
     /// As neutron does (`agent/linux/iptables_firewall.py`, `agent/linux/openvswitch_firewall/firewall.py`).
     const OPENSTACK: Self = Self { drops_invalid: true, sources: Sources::All, only_ip: false };
+
+    /// As its Open vSwitch driver does.
+    pub(crate) const OPEN_VSWITCH: Self = Self { drops_invalid: true, sources: Sources::AllFirst, only_ip: true };
 
     /// For iptables or ip6tables. `vm` is the port of the VM.
     fn text(self, node: &Node, v6: bool) -> String {
@@ -73,7 +85,11 @@ impl Rules {
         let allowed: String = allowed.iter().map(|allowed| format!("-A SOURCES -s {allowed} -j RETURN\n")).collect();
         let check = "-A FORWARD -m physdev --physdev-is-bridged --physdev-in vm -j SOURCES\n";
         let check_if = |sources| if self.sources == sources { check } else { "" };
+        let first = format!(
+            "*raw\n:SOURCES -\n{allowed}-A SOURCES -j DROP\n-A PREROUTING -m physdev --physdev-in vm -j SOURCES\nCOMMIT\n"
+        );
         [
+            if self.sources == Sources::AllFirst { &first } else { "" },
             "*filter\n:FORWARD ACCEPT\n:SOURCES -\n",
             &allowed,
             "-A SOURCES -j DROP\n",
