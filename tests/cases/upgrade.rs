@@ -248,7 +248,9 @@ fn many(scope: &mut Scope) -> anyhow::Result<()> {
         let used = |map: &Value| (map["name"] == "flows").then(|| map["used"].as_u64())?;
         Ok(shown["maps"].as_array().and_then(|maps| maps.iter().find_map(used)) >= Some(MANY.into()))
     })?;
-    let told = format!("{}; {} MiB", taken_over(agent)?, cgroups::memory(agent.id())? >> 20);
+    let memory = cgroups::memory(agent.id())?;
+    ensure!(memory <= LIMIT, "the agent has {memory} bytes: the limit does not hold for it");
+    let told = format!("{}; {} MiB", taken_over(agent)?, memory >> 20);
     replace(served, "third", Build::Usual)?;
     let report = held.finish()?;
     ensure!(report.broken.is_empty(), "{report:?}");

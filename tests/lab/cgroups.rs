@@ -79,6 +79,8 @@ pub fn memory(process: u32) -> anyhow::Result<u64> {
     let path = format!("/proc/{process}/cgroup");
     let text = fs::read_to_string(&path).with_context(|| path.clone())?;
     let groups = text.lines().filter_map(|line| line.splitn(3, ':').nth(2)?.strip_prefix('/'));
+    // In some hierarchies the process may be in the root, which counts the whole machine.
+    let groups = groups.filter(|group| !group.is_empty());
     let mut directories = groups.flat_map(|group| hierarchies().into_iter().map(move |root| root.join(group)));
     // By the names of version 2 and 1.
     let names = [("memory.current", "inactive_file "), ("memory.usage_in_bytes", "total_inactive_file ")];
