@@ -1,20 +1,29 @@
 //! Pods come and go.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use announcer_ebpf::abi::UDP_TIMEOUT_MS;
 use anyhow::ensure;
+use serde_json::json;
 
 use super::shared_cluster::{Served, outcome};
 use crate::{
+    kube::{Kind, objects::NAMESPACE},
     lab::traffic::{Held, UdpStream},
     runner::{Case, Scope, Suite},
+    wait::wait_for,
 };
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
         Case::new(Suite::Lab, "a_pod_that_is_added_gets_connections_and_one_that_is_removed_gets_none", add_and_remove),
         Case::new(Suite::Lab, "500_connections_stay_whole_while_pods_of_other_nodes_come_and_go", hold).limit(120),
+        Case::new(
+            Suite::Lab,
+            "connections_and_udp_flows_keep_their_pods_when_affinity_is_switched_on_and_off",
+            affinity_switched,
+        )
+        .limit(120),
         Case::new(Suite::Lab, "a_service_without_pods_gives_no_connection_and_heals_with_the_first_pod", no_pods),
     ]
     .into_iter()
@@ -73,6 +82,37 @@ fn hold(scope: &mut Scope) -> anyhow::Result<()> {
     served.cluster.pods.drain(added[0]..).try_for_each(crate::lab::Pod::stop)
 }
 
+fn affinity_switched(scope: &mut Scope) -> anyhow::Result<()> {
+    let served = Served::of(scope)?;
+    served.wait_pods(&["p1-1", "p2-1", "p3-1"])?;
+    let client = served.cluster.lab.client();
+    let (mut held, mut calls) = (Vec::new(), Vec::new());
+    for (affinity, pods) in [("ClientIP", 1), ("None", 3)] {
+        let busy = Held::open(client, served.http(), 30, Duration::from_millis(200))?;
+        held.push(Held::open_idle(client, served.http(), 30)?);
+        calls.extend((0..10).map(|_| UdpStream::start(client, served.dns(), Duration::from_millis(100))));
+        let spec = json!({"spec": {"sessionAffinity": affinity, "sessionAffinityConfig": null}});
+        served.cluster.api().merge(Kind::Service, (Some(NAMESPACE), "web"), spec, false)?;
+        wait_for(&format!("the client's new connections reach {pods} pods"), Duration::from_secs(20), || {
+            let reached: anyhow::Result<BTreeSet<String>> = (0..40).map(|_| Ok(served.fetch()?.pod)).collect();
+            Ok(reached?.len() == pods)
+        })?;
+        // So long that the nodes count their flows twice, and drop the tables that none needs.
+        let exchanged = busy.exchanged() + 30 * 60;
+        wait_for("the connections go on", Duration::from_secs(40), || Ok(busy.exchanged() > exchanged))?;
+        held.push(busy);
+    }
+    for held in held {
+        let broken = held.finish()?.broken;
+        ensure!(broken.is_empty(), "{} of 30 broken: {:?}", broken.len(), broken.first());
+    }
+    for call in calls {
+        let pods = call.finish()?.pods;
+        ensure!(pods.len() == 1, "a flow of UDP was at {pods:?}");
+    }
+    Ok(())
+}
+
 fn calls(scope: &mut Scope) -> anyhow::Result<()> {
     let served = Served::of(scope)?;
     served.cluster.set_pods("web", &[0])?;
@@ -95,7 +135,7 @@ fn calls(scope: &mut Scope) -> anyhow::Result<()> {
 fn no_pods(scope: &mut Scope) -> anyhow::Result<()> {
     let served = Served::of(scope)?;
     served.cluster.set_pods("web", &[])?;
-    crate::wait::wait_for("no connection is given", Duration::from_secs(10), || Ok(served.fetch().is_err()))?;
+    wait_for("no connection is given", Duration::from_secs(10), || Ok(served.fetch().is_err()))?;
     served.cluster.set_pods("web", &[0, 1, 2])?;
     served.wait_pods(&["p1-1", "p2-1", "p3-1"])
 }

@@ -20,6 +20,8 @@ pub struct CurrentTables<'a> {
     pub flows: &'a BTreeMap<Table, u64>,
     /// The datapath has all of the plan's backend.
     pub is_written: bool,
+    /// The datapath chooses a flow's row by its client's address alone.
+    pub has_affinity: bool,
 }
 
 /// What a frontend is to have.
@@ -63,7 +65,11 @@ impl Forwarding {
             };
             let mut next = NextTables::decide(current, peers, inputs);
             let had_none = current.is_none_or(|current| current.history.tables().all(|table| table.rows() == 0));
-            if had_none && backend.affinity.is_some() {
+            // A node that hears of a Service late does not know who has clients already.
+            let is_late = had_none && backend.affinity.is_some() && next.history.earlier.is_empty();
+            // With affinity the ports are not hashed, so every open flow gets another row when it is switched on or off.
+            let has_other_rows = current.is_some_and(|current| current.has_affinity != backend.affinity.is_some());
+            if is_late || has_other_rows {
                 next.changed |= next.history.assume_earlier_owners(ticks);
             }
             Some((*frontend, next))
@@ -132,8 +138,11 @@ mod tests {
         assert!(*changed && history.newest == Table::of(&weights(&["a"]), 0));
 
         let flows = &BTreeMap::new();
-        let current =
-            |is_written| move |_: &Frontend, _: &Arc<Backend>| Some(CurrentTables { history, flows, is_written });
+        let current = |is_written| {
+            move |_: &Frontend, _: &Arc<Backend>| {
+                Some(CurrentTables { history, flows, is_written, has_affinity: false })
+            }
+        };
         assert_eq!(one.next_tables(current(true), at(1), 2), BTreeMap::new());
         assert!(!one.next_tables(current(false), at(1), 2)[&frontend].changed);
 
@@ -143,6 +152,10 @@ mod tests {
         let next = &sticky.next_tables(|_, _| None, at(0), 1)[&frontend];
         let owners = ["a", "b"].map(|node| Table::single(node.into()));
         assert!(next.history.tables().skip(1).eq(&owners), "either may have clients already");
+        let both = &plan(&["a", "b"]).1.next_tables(|_, _| None, at(0), 1)[&frontend].history;
+        let before = CurrentTables { history: both, flows, is_written: false, has_affinity: false };
+        let switched = &sticky.next_tables(|_, _| Some(before), at(5), 6)[&frontend];
+        assert!(switched.changed && switched.history.tables().skip(1).eq(&owners), "all flows have other rows");
 
         let (_, other) = plan(&["b"]);
         let next = &other.next_tables(current(false), at(1), 2)[&frontend];

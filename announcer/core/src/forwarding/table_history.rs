@@ -173,15 +173,18 @@ impl History {
         step
     }
 
-    /// Adds a table for each node of the newest one, in which that node owns every flow. A node that hears of a Service late does
-    /// not know who has clients already. Returns whether it added any: not where a flow can have no more owners.
+    /// Replaces the earlier tables by one for each node that any table has, in which that node owns every flow. So flows are found whatever
+    /// their rows are. Returns whether it did: not where a flow can have no more owners.
     pub(super) fn assume_earlier_owners(&mut self, now: Ticks) -> bool {
-        let nodes: Vec<NodeName> = self.newest.nodes().into_iter().flatten().cloned().collect();
-        if !(2..=MAX_OWNERS).contains(&nodes.len()) || !self.earlier.is_empty() {
+        let nodes: BTreeSet<NodeName> = self.tables().filter_map(Table::nodes).flatten().cloned().collect();
+        if !(2..=MAX_OWNERS).contains(&nodes.len()) {
             return false;
         }
-        let single = |node| EarlierTable { table: Table::single(node), superseded: now };
-        self.earlier = nodes.into_iter().map(single).collect();
+        self.earlier.retain(|earlier| earlier.table.nodes().is_none());
+        self.earlier.truncate(MAX_EARLIER_TABLES - nodes.len());
+        let singles = nodes.into_iter().map(Table::single).filter(|single| *single != self.newest);
+        self.earlier.extend(singles.map(|table| EarlierTable { table, superseded: now }));
+        self.changed = now;
         true
     }
 

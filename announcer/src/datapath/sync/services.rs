@@ -90,6 +90,7 @@ pub(super) fn write<S: Store>(
             history: &service.history,
             flows: &service.flows_by_table,
             is_written: service.backend.as_ref().is_some_and(|written| Arc::ptr_eq(written, backend)),
+            has_affinity: service.entry.flags & SERVICE_AFFINITY != 0,
         })
     };
     let next_tables = plan.next_tables(current, pass.now, pass.ticks);
