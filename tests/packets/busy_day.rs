@@ -218,7 +218,8 @@ impl Site {
 
     /// Makes everything older by a minute, and removes what the agent would remove.
     fn pass_a_minute(&mut self) -> Result<()> {
-        let minute = ticks_of_ms(60_000);
+        // A second more, so that what lasts a minute is over however fast this machine is.
+        let minute = ticks_of_ms(61_000);
         let older = |flow: FlowEntry| FlowEntry { seen: flow.seen.wrapping_sub(minute), ..flow };
         let mut flows: HashMap<_, FlowTableKey, FlowEntry> = self.rig.map(map::FLOWS)?;
         for (key, flow) in flows.iter().collect::<std::result::Result<Vec<_>, _>>()? {

@@ -92,13 +92,13 @@ fn is_confirmed(entry: &FlowEntry, ack: u32, window: u32) -> bool {
     entry.state & FLOW_ANSWERED != 0 && ack.wrapping_sub(entry.answer) < window
 }
 
-/// Whether a segment acknowledges something else than the pod's answer to the half-open flow's SYN. Then somebody may have forged
-/// that SYN, and the client's connection may live at an earlier owner, who must be asked first.
+/// Whether a segment acknowledges something else than the pod's answer to the half-open flow's first one. Then somebody may have forged
+/// that, and the client's connection may live at an earlier owner, who must be asked first.
 #[inline(always)]
 fn lacks_answer(packet: &PacketContext, entry: &FlowEntry) -> bool {
     packet.tcp_flags & (transport::SYN | transport::ACK) == transport::ACK
         && !packet.is_error()
-        && !is_connection(entry, 1)
+        && entry.state & FLOW_AWAITS_PLACE == 0
         && !is_confirmed(entry, packet.tcp_ack, FIRST_ANSWER_WINDOW)
 }
 

@@ -14,8 +14,8 @@ use announcer_ebpf::{
 use anyhow::Result;
 
 use crate::packets::{
-    frames::Packet,
-    rig::Rig,
+    frames::{ACKNOWLEDGED, Packet},
+    rig::{Hook, Rig},
     row::{Row, delivered, dropped, dropped_uncounted, forwarded, handed as sent, pass, replied},
     scene::{
         CLIENT_MAC, CLIENT_PORT, Lan, NODE_MACS, OTHER_VIP_INDEX, OWN, PORT, TCP, UDP, ago, one, service_key, with_list,
@@ -77,6 +77,7 @@ fn syn(lan: &Lan) -> Packet {
 fn walking(lan: &'static Lan) -> Vec<Row> {
     let (data, udp) = (|| data(lan), || udp(lan));
     let acknowledging = |number: u32| data().flags(|tcp| tcp.acknowledgment_number = number);
+    let forged = Packet::tcp(lan.via_leader(), lan.to()).hop(NODE_MACS[2], OWN);
     let accepted = Packet::tcp(lan.pod(0), (CLIENT_MAC, lan.client, CLIENT_PORT))
         .flags(|tcp| (tcp.syn, tcp.sequence_number) = (true, 70_000));
     let reset = data().flags(|tcp| (tcp.rst, tcp.ack) = (true, false));
@@ -134,6 +135,10 @@ fn walking(lan: &'static Lan) -> Vec<Row> {
         .ingress(reset.clone(), delivered(DeliveredKnown, lan.at_pod(reset, 0)))
         .ingress(acknowledging(70_001), delivered(DeliveredKnown, lan.at_pod(acknowledging(70_001), 0)))
         .ingress(acknowledging(9_000_000), delivered(DeliveredKnown, lan.at_pod(acknowledging(9_000_000), 0))),
+        Row::new("a forged handover takes no connection from an earlier owner either", Rig::pods)
+            .then("list 0 2", list([0, 2]))
+            .ingress(forged.clone().handed(TAKE_IT, 1), delivered(DeliveredNew, lan.at_pod(forged, 0)))
+            .ingress(acknowledging(70_001), sent(HandoverForwarded, on_to(acknowledging(70_001), 2, HANDED, 1))),
         Row::new("while flows come over from another layout's maps, TCP waits here and is not handed over", Rig::pods)
             .then("list 0 2", list([0, 2]))
             .then("copying", |rig| rig.policy(POLICY_COPYING))
@@ -156,6 +161,10 @@ fn ending(lan: &'static Lan) -> Vec<Row> {
         Row::new("a flow that the pod at the end took without a reset is remembered", Rig::pods)
             .then("list 0 1", list([0, 1]))
             .ingress(handed(data(), 1, HANDED, 1), at_end(data(), 1))
+            .then("the pod answers", |rig| {
+                let reply = Packet::tcp(rig.lan.pod(0), (CLIENT_MAC, rig.lan.client, CLIENT_PORT));
+                rig.run(Hook::Egress, &reply.flags(|tcp| tcp.sequence_number = ACKNOWLEDGED).bytes()).map(drop)
+            })
             .ingress(data(), delivered(DeliveredKnown, lan.at_pod(data(), 0))),
         Row::new("within 8 s of a change of the own list the end is a drop", Rig::pods)
             .then("changed a second ago", |rig| {
