@@ -49,7 +49,7 @@ impl Agent {
             };
             Some((name, outcome))
         };
-        self.speaker.states().into_iter().filter_map(session).collect()
+        self.speaker.states().into_iter().chain(self.speaker.refused()).filter_map(session).collect()
     }
 
     /// The sessions that cannot carry all routes, each with the IP family that it lacks.
@@ -90,7 +90,7 @@ impl Agent {
 
     /// The sessions for `announcer status`.
     pub(super) fn bgp_status(&self) -> Vec<BgpSessionStatus> {
-        let states = self.speaker.states().into_iter();
+        let states = self.speaker.states().into_iter().chain(self.speaker.refused());
         let status =
             |(name, state): (String, SessionState)| BgpSessionStatus { name, routes: state.routes, error: state.error };
         states.map(status).collect()

@@ -2,7 +2,7 @@
 
 use announcer_core::{
     forwarding::tunnels,
-    state::{Moment, NodeReport},
+    state::{ChangeSet, Moment, NodeReport},
 };
 use tokio::sync::watch;
 use tracing::info;
@@ -55,6 +55,8 @@ impl Agent {
             ..node_status::report_with_settings(&self.state, ready, is_leaving, &self.settings, problems, unix_time)
         };
         if self.state.set_own_report(&report) {
+            // The Lease brings nothing new when it comes back, and statuses tell of this node, too.
+            self.allocation_schedule.changed(ChangeSet { heartbeats: true, ..ChangeSet::default() });
             self.debounce.no_later_than(now);
         }
         self.publish_announcement(&report, now);

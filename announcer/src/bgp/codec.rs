@@ -119,13 +119,16 @@ impl std::fmt::Display for Notification {
             (2, 7) => f.write_str("it does not speak one of the IP families: name the others in spec.families"),
             (3, _) => write!(f, "it does not accept a route (error 3/{subcode}); this is a bug, please report it"),
             (4, _) => f.write_str("it has not heard this node for the hold time"),
+            (6, 0) => f.write_str(
+                "it has ended the session without a reason; if it uses BFD, set bfd.enabled in the BGPPeerConfig",
+            ),
             (6, 1) => f.write_str("it accepts no more routes: raise `maximum-prefix` there, or use aggregation"),
             (6, 2) => f.write_str("an administrator has shut the session down there"),
             (6, 3) => f.write_str("this node has been removed from its configuration"),
             (6, 5) => f.write_str("it does not accept this node: add the node's address to its neighbors"),
             (6, 4 | 6 | 9) => f.write_str("it was told to begin the session anew"),
             (6, 7) => f.write_str("it has another session with this node: another BGP speaker runs here"),
-            (6, 10) => f.write_str("BFD has not heard this node"),
+            (6, 10) => f.write_str("BFD has not heard this node: if that lasts, set bfd.enabled in the BGPPeerConfig"),
             _ => write!(f, "error {code}/{subcode} of RFC 4271"),
         }?;
         text.as_ref().map_or(Ok(()), |text| write!(f, " ({text:?})"))

@@ -29,7 +29,7 @@ use announcer_core::{
 use tokio::{sync::watch, task::JoinHandle, time::sleep};
 use tracing::{info, warn};
 
-use self::session::Surroundings;
+use self::session::{SessionError, Surroundings};
 
 /// The first delay after a failure. A router's daemon is called again soon after it has started.
 const FIRST_DELAY: Duration = Duration::from_secs(1);
@@ -65,6 +65,8 @@ pub(crate) struct Speaker {
     passwords: PathBuf,
     sessions: BTreeMap<String, RunningSession>,
     states: States,
+    /// See [`BgpPlan::refused`].
+    refused: BTreeMap<String, String>,
     /// What shall be on the link for the node's own daemon. None: the first plan is not made yet.
     host_link: Option<watch::Sender<Option<HostLinkPlan>>>,
     /// How long addresses stay there when the agent is away.
@@ -77,7 +79,7 @@ impl Speaker {
     /// `passwords`: a directory with a file for each.
     pub(crate) fn new(passwords: PathBuf, hold_time: Duration, is_restart: bool) -> Self {
         let (sessions, states) = (BTreeMap::new(), States::default());
-        Self { passwords, sessions, states, host_link: None, hold_time, is_restart }
+        Self { passwords, sessions, states, refused: BTreeMap::new(), host_link: None, hold_time, is_restart }
     }
 
     /// Takes routes back that are not wanted any more. To be called before the datapath ceases to serve them.
@@ -109,6 +111,7 @@ impl Speaker {
     /// Begins and ends sessions, and tells the routers what has changed. To be called when the datapath serves the routes.
     pub(crate) fn set(&mut self, plan: &BgpPlan) {
         self.set_host_link(plan);
+        self.refused.clone_from(&plan.refused);
         let mut changed = BTreeSet::new();
         self.sessions.retain(|name, session| {
             let wanted = plan.sessions.get(name).map(|wanted| &wanted.settings);
@@ -169,7 +172,13 @@ impl Speaker {
         self.states().values().any(|state| state.routes.is_some_and(|routes| routes > 0))
     }
 
-    /// Each wanted session as it is now.
+    /// Wanted sessions that cannot begin, and why. One that is there already goes on.
+    pub(crate) fn refused(&self) -> impl Iterator<Item = (String, SessionState)> {
+        let refused = self.refused.iter().filter(|(name, _)| !self.sessions.contains_key(*name));
+        refused.map(|(name, why)| (name.clone(), SessionState { error: Some(why.clone()), ..SessionState::default() }))
+    }
+
+    /// Each other wanted session as it is now.
     pub(crate) fn states(&self) -> BTreeMap<String, SessionState> {
         let mut states = self.states.lock().unwrap_or_else(PoisonError::into_inner).clone();
         // The task of a session that is not wanted any more may still have said something.
@@ -231,6 +240,7 @@ async fn keep_session(name: String, settings: SessionSettings, mut surroundings:
     };
     set(SessionState::default());
     let mut delay = FIRST_DELAY;
+    let mut refusal = None;
     loop {
         let report = |routes, missing_family| {
             if set(SessionState { routes: Some(routes), error: None, missing_family }) {
@@ -247,7 +257,10 @@ async fn keep_session(name: String, settings: SessionSettings, mut surroundings:
             .unwrap_or_else(PoisonError::into_inner)
             .get(&name)
             .is_some_and(|state| state.routes.is_some());
-        let text = error.to_string();
+        // After a refusal some routers close connections without a word, for minutes. The reason is still the same.
+        let is_pause = matches!(error, SessionError::Unknown) && !had_session;
+        let text = refusal.take().filter(|_| is_pause).unwrap_or_else(|| error.to_string());
+        refusal = (is_pause || error.is_lasting()).then(|| text.clone());
         if set(SessionState { routes: None, error: Some(text.clone()), missing_family: None }) {
             warn!(session = name, router = %settings.address, "no BGP session: {text}");
         }

@@ -39,14 +39,17 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) enum SessionError {
     #[error("{0}: check its address, and that BGP is on there")]
     Unreachable(io::Error),
-    #[error("it does not answer: check its address, its firewall and a password")]
+    #[error(
+        "it does not answer: check its address, its firewall and a password; with transport.sourceInterface, also its route to that address"
+    )]
     Silent,
     #[error(
         "there is no password {name}: add it with `kubectl -n announcer-system create secret generic announcer-bgp --from-literal={name}=…`"
     )]
     NoPassword { name: String },
     #[error(
-        "it closes the connection at once: add this node's address to its neighbors, and see that no other BGP speaker runs on this node"
+        "it closes the connection at once: add this node's address to its neighbors, and see that no other BGP speaker runs on this node. \
+         It may also pause after an error, such as BFD that got no answer: BIRD does for a minute or more (`error wait time`)"
     )]
     Unknown,
     #[error("it does not begin by saying who it is: restart its BGP daemon")]

@@ -176,6 +176,9 @@ pub(super) fn vips(vips: &[VipStatus]) -> String {
             list(&vip.services),
             vip.reason.clone(),
         ]);
+        if !vip.routed_by.is_empty() {
+            notes += &format!("Routers learn the way to {} by BGP from {}.\n", vip.address, list(&vip.routed_by));
+        }
         if let Some(host) = &vip.conflict {
             notes += &format!("{}\n", describe_conflict(vip.address, host, vip.leader.is_some()));
         }

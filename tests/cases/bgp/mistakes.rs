@@ -63,6 +63,20 @@ pub(super) fn refused(scope: &mut Scope) -> anyhow::Result<()> {
     instance(NODES_AS, 0, 179)?;
     routed.wait_next_hops(to.ip(), &[1, 2, 3])?;
     ready("BGPReady", 3)?;
+
+    // Each node's own trouble is told, also that of the node that writes the status.
+    for node in &routed.cluster.lab.nodes {
+        let rule = |verb: &str| {
+            routed.far.router.text(&format!(
+                "iptables {verb} INPUT -s {} -p tcp --dport 179 -j REJECT --reject-with tcp-reset",
+                node.address
+            ))
+        };
+        rule("-A")?;
+        ready("BGPSessionFailing", 2)?;
+        rule("-D")?;
+        ready("BGPReady", 3)?;
+    }
     let says = |kind: Kind, name: &str, reason: &str| {
         let condition = || -> anyhow::Result<Value> {
             Ok(api.get(kind, None, name)?.unwrap_or_default()["status"]["conditions"][0].clone())

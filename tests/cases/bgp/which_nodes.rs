@@ -52,5 +52,11 @@ pub(super) fn chosen(scope: &mut Scope) -> anyhow::Result<()> {
     let selector = json!({"spec": {"nodeSelector": {"matchLabels": {"edge": "yes"}}}});
     api.merge(Kind::BgpCluster, (None, "lab"), selector, false)?;
     routed.wait_next_hops(vip, &[1, 3])?;
-    routed.wait_answer(vip)
+    routed.wait_answer(vip)?;
+
+    api.delete(Kind::BgpAdvertisement, None, "all")?;
+    routed.wait_next_hops(vip, &[])?;
+    let output = routed.cluster.agents["n1"].exec(&["explain", "--quiet", "--all", &vip.to_string()])?;
+    ensure!(String::from_utf8_lossy(&output.stdout).contains("no router is told of it by BGP"), "{output:?}");
+    Ok(())
 }

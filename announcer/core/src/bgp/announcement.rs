@@ -94,13 +94,14 @@ pub fn missing_family(session: &str, family: Family) -> String {
     )
 }
 
-/// What living nodes report. A dead node's heartbeat still tells of its sessions.
+/// What nodes report whose agents are there, or about to be back. Others' heartbeats still tell of their sessions.
 pub(crate) fn reports(state: &ClusterState) -> impl Iterator<Item = (&String, &NodeReport)> {
     let is_alive = |name: &str| match state.datapath_of(name).liveness {
         Liveness::Unknown => state.nodes.get(name).is_some_and(|node| node.ready),
-        known => known == Liveness::Alive,
+        known => known == Liveness::Alive && !state.datapath_of(name).agent_absent,
     };
-    state.heartbeats.iter().filter(move |(node, _)| is_alive(node)).map(|(node, heartbeat)| (node, &heartbeat.report))
+    let reports = state.heartbeats.iter().map(|(node, heartbeat)| (node, &heartbeat.report));
+    reports.filter(move |(node, report)| is_alive(node) && !report.leaving)
 }
 
 /// The entries by which a router that is spoken to by `config` is told of the address, each with the Service that it selects.

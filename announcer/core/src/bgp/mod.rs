@@ -49,6 +49,8 @@ pub struct BgpPlan {
     pub sessions: BTreeMap<String, Session>,
     /// Why there are no sessions with some peers, and what to do about it.
     pub problems: Vec<String>,
+    /// The same of each session that cannot begin.
+    pub refused: BTreeMap<String, String>,
     /// Peers for which there is no session only because something is missing now, such as the default route. A session that
     /// there is goes on, and the router is told these routes.
     pub unresolved: BTreeMap<String, Routes>,
@@ -197,7 +199,10 @@ impl Planner<'_> {
             });
             match session {
                 Ok(session) => drop(self.plan.sessions.insert(name, session)),
-                Err(problem) => self.plan.problems.push(format!("no BGP session with {name}: {problem}")),
+                Err(problem) => {
+                    self.plan.problems.push(format!("no BGP session can begin with {name}: {problem}"));
+                    self.plan.refused.insert(name, problem);
+                }
             }
         }
     }

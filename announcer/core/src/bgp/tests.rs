@@ -228,6 +228,7 @@ fn a_router_gets_one_session_and_a_missing_configuration_is_named() {
     let plan = plan(&state, &forwarding, false, NOW).unwrap();
     assert_eq!(plan.sessions.len(), 1);
     assert!(plan.problems[0].contains("is the router of home/main/router already"), "{:?}", plan.problems);
+    assert_eq!(plan.refused.keys().collect::<Vec<_>>(), ["home/main/again", "home/main/other"]);
     assert!(plan.problems[1].contains("no peer configuration fast"), "{:?}", plan.problems);
 }
 

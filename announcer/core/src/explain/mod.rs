@@ -406,6 +406,15 @@ impl<'a> Chain<'a> {
             BgpAnnouncement::Failing(why) => {
                 (Verdict::Broken, format!("Routers do not learn the way to {vip}: {why}."))
             }
+            BgpAnnouncement::Unwanted if !self.state.bgp.clusters.is_empty() => {
+                let text = format!(
+                    "{vip} is in none of your nodes' networks ({}), and no router is told of it by BGP. Unless a router has a static route for it: \
+                     a BGPServiceAdvertisement must select the Service, and the BGPPeerConfig must exist and have {} in `families`.",
+                    join(&networks),
+                    Family::of(vip)
+                );
+                (Verdict::Unseen, text)
+            }
             BgpAnnouncement::Unwanted => {
                 let text = format!(
                     "{leader} announces {vip}, which is in none of your nodes' networks ({}): clients reach it only if their router has a \

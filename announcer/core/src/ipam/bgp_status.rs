@@ -82,6 +82,11 @@ fn of_cluster(state: &ClusterState, name: &str, cluster: &BgpClusterConfig) -> (
     let verdict = match (cluster.errors.first(), failing) {
         (Some(error), _) => (false, StatusReason::BGPConfigInvalid, error.clone()),
         (None, Some(failing)) => (false, StatusReason::BGPSessionFailing, failing),
+        (None, None) if !state.nodes.values().any(|node| cluster.node_selector.matches(&node.labels)) => (
+            false,
+            StatusReason::NoBGPSession,
+            "it selects no node: correct nodeSelector, or label the nodes".to_owned(),
+        ),
         (None, None) if up == 0 => {
             let why = "no node has a session yet: if this lasts, see `kubectl announcer status`";
             (false, StatusReason::NoBGPSession, why.to_owned())
@@ -131,7 +136,7 @@ fn of_advertisement(state: &ClusterState, object: &BgpAdvertisement) -> Verdict 
         )
     };
     let why = if !is_told {
-        "no router is told of it: add a BGPClusterConfig, or correct the selector in `families` of the BGPPeerConfig"
+        "no router is told of it: add a BGPClusterConfig or see what its condition says, or correct the selector in `families` of the BGPPeerConfig"
     } else if !is_selected() {
         "it selects no Service: correct its selector, or create the Service"
     } else {
@@ -181,6 +186,12 @@ mod tests {
         assert_eq!(events.collect::<Vec<_>>(), [StatusReason::BFDUnused]);
         state.bgp.clusters.get_mut("home").unwrap().errors.push("spec: wrong".into());
         assert_eq!(shown(&mut state, [Some(None); 2]), (Some(2), "BGPConfigInvalid".to_owned(), 2, 1));
+        state.heartbeats.get_mut("n2").unwrap().report.leaving = true;
+        assert_eq!(of_cluster(&state, "home", &state.bgp.clusters["home"]).0, 1, "its agent has ended");
+        let node_selector = Selector { match_labels: [("edge".into(), "yes".into())].into(), ..Selector::default() };
+        let (_, (_, _, why)) =
+            of_cluster(&state, "other", &BgpClusterConfig { node_selector, ..BgpClusterConfig::default() });
+        assert!(why.contains("selects no node"), "{why}");
     }
 
     /// The reasons of the BGPClusterConfig, the BGPPeerConfig and the BGPServiceAdvertisement.

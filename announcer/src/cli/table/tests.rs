@@ -110,7 +110,7 @@ fn vips_shows_who_leads() {
         announced_on: vec!["eth0".to_owned()],
         conflict: None,
         services: vec!["default/web".to_owned(), "default/dns".to_owned()],
-        routed_by: vec![],
+        routed_by: vec!["n1".to_owned(), "n2".to_owned()],
     };
     let host =
         ConflictingHost { mac: "02:00:00:00:00:09".parse().unwrap(), node: "n1".to_owned(), link: "eth0".to_owned() };
@@ -120,6 +120,7 @@ fn vips_shows_who_leads() {
         announced_on: vec![],
         conflict: Some(host),
         services: vec![],
+        routed_by: vec![],
         ..vip.clone()
     };
     insta::assert_snapshot!(vips(&[vip, nobody]), @r"
@@ -127,6 +128,7 @@ fn vips_shows_who_leads() {
     192.0.2.100  n1      3     eth0               default/web, default/dns  leads
     192.0.2.100  none    3     -                  -                         no_node
 
+    Routers learn the way to 192.0.2.100 by BGP from n1, n2.
     192.0.2.100 is not announced, as another host has it (02:00:00:00:00:09, heard on eth0 of n1): free the address there, or take it out of the pool
     ");
 }
