@@ -52,7 +52,7 @@ pub(super) fn roles(cluster: &Cluster, vip: impl Into<IpAddr>) -> anyhow::Result
 }
 
 /// What tells the causes apart. An answer has one of these.
-const CAUSES: [&str; 50] = [
+const CAUSES: [&str; 52] = [
     // The Service has no address.
     "there is no LoadBalancerIPPool",
     "no LoadBalancerIPPool selects this Service",
@@ -64,6 +64,7 @@ const CAUSES: [&str; 50] = [
     // Nobody answers for it.
     "no L2AnnouncementPolicy selects this Service",
     "announces nothing",
+    "not selected by a policy's nodeSelector",
     "no link that a policy allows",
     "which has externalTrafficPolicy Local",
     "already has an XDP program",
@@ -108,6 +109,7 @@ const CAUSES: [&str; 50] = [
     // It cannot be seen from here.
     "in none of your nodes' networks",
     "could not be seen",
+    "so no packet was tried",
     "ask on another node",
     "no other node is there to ask the LAN",
 ];
@@ -228,6 +230,10 @@ fn faults(scope: &mut Scope) -> anyhow::Result<()> {
     let works = || expect(cluster, asker, &[&at_80], WORKS, "accept connections");
 
     works()?;
+    // With and without `--all`, it names the real connections: one for each pod on another node.
+    let opened = format!("{asker} opened connections to {vip} from {}, ports ", cluster.node(asker)?.address);
+    expect(cluster, asker, &[&at_80], WORKS, &opened)?;
+    expect(cluster, asker, &[&at_80, "--all"], WORKS, &opened)?;
     let events = cluster.events_about("web")?;
     let told = format!("{leader} announces {vip}");
     ensure!(events.iter().any(|event| format!("{event:?}").contains(&told)), "no Event says {told:?}: {events:?}");

@@ -1,12 +1,12 @@
 //! `announcer explain` names causes that are made as they come about in people's clusters: by objects, on a node, and on the LAN.
 
-use std::net::Ipv4Addr;
+use std::{net::Ipv4Addr, time::Duration};
 
 use announcer_core::names;
 use serde_json::{Value, json};
 
 use super::{
-    explain::{self, BROKEN, UNSEEN, WORKS, expect},
+    explain::{self, BROKEN, Dropping, UNSEEN, WORKS, expect},
     shared_cluster::Served,
 };
 use crate::{
@@ -16,9 +16,9 @@ use crate::{
         objects::{self, NAMESPACE, State},
     },
     lab::{
-        Namespace, Shape,
+        Namespace, Shape, client_address,
         foreign::{Foreign, Place},
-        wire,
+        traffic, wire,
     },
     runner::{Case, Scope, Suite},
 };
@@ -86,6 +86,14 @@ fn in_objects(scope: &mut Scope) -> anyhow::Result<()> {
     api.apply(&service("greedy", json!({"annotations": taken}), json!({})))?;
     expect_of("greedy", "is in use by")?;
 
+    // Two allocators in turn: both take a Service without a class for theirs, and the other one writes last.
+    api.apply(&service("both", json!({}), json!({"loadBalancerClass": null})))?;
+    cluster.address("both", Duration::from_secs(20))?;
+    let mark = json!({"annotations": {"metallb.io/ip-allocated-from-pool": "theirs"}});
+    let theirs = json!({"metadata": mark, "status": {"loadBalancer": {"ingress": [{"ip": pool_address(41)}]}}});
+    api.merge(Kind::Service, (Some(NAMESPACE), "both"), theirs, true)?;
+    expect_of("both", &format!("{} of default/both was not given by announcer", pool_address(41)))?;
+
     // Another allocator's Service, before and after that one has given it an address.
     api.apply(&service("foreign", json!({}), json!({"loadBalancerClass": "example.com/other"})))?;
     expect_of("foreign", "its loadBalancerClass example.com/other is not served")?;
@@ -100,7 +108,22 @@ fn in_objects(scope: &mut Scope) -> anyhow::Result<()> {
     let policy = |spec: Value| api.merge(Kind::Policy, (None, "all"), json!({"spec": spec}), false);
     policy(json!({"loadBalancerIPs": false}))?;
     expect_of("web", "announces nothing: set its loadBalancerIPs to true")?;
-    policy(json!({"loadBalancerIPs": true, "interfaces": ["^enp.*"]}))?;
+    // It is still announced by BGP, as the nodes' own daemons do it.
+    let all = json!({"advertisements": [{"advertisementType": "Service"}]});
+    api.apply(&json!({"kind": "BGPServiceAdvertisement", "metadata": {"name": "all"}, "spec": all}))?;
+    api.apply(&json!({"kind": "BGPClusterConfig", "metadata": {"name": "all"}, "spec": {"addressesOnLink": true}}))?;
+    expect(
+        cluster,
+        node,
+        &["default/web"],
+        UNSEEN,
+        &format!("Only routers know the way to {vip}, so no packet was tried"),
+    )?;
+    api.delete(Kind::BgpCluster, None, "all")?;
+    api.delete(Kind::BgpAdvertisement, None, "all")?;
+    policy(json!({"loadBalancerIPs": true, "nodeSelector": {"matchLabels": {"role": "egde"}}}))?;
+    expect_of("web", "n1: not selected by a policy's nodeSelector")?;
+    policy(json!({"nodeSelector": null, "interfaces": ["^enp.*"]}))?;
     expect_of("web", "no link that a policy allows")?;
     policy(json!({"interfaces": null}))?;
 
@@ -131,14 +154,14 @@ fn in_objects(scope: &mut Scope) -> anyhow::Result<()> {
         cluster.agents[node].exec_with_hosts(&hosts, &["explain", "web.home.lan"])
     })?;
 
-    for name in ["one", "two", "greedy", "foreign", "cilium-gateway-home", "gateway", "typo", "local"] {
+    for name in ["one", "two", "greedy", "both", "foreign", "cilium-gateway-home", "gateway", "typo", "local"] {
         api.delete(Kind::Service, Some(NAMESPACE), name)?;
     }
     api.delete(Kind::Pool, None, "far")
 }
 
 fn on_nodes(scope: &mut Scope) -> anyhow::Result<()> {
-    let served = Served::of(scope)?;
+    let served = &*Served::of(scope)?;
     let (vip, cluster) = (served.vip, &served.cluster);
     let leader = cluster.leader(vip)?;
     let others: Vec<&str> = cluster.agents.keys().map(String::as_str).filter(|node| *node != leader).collect();
@@ -153,12 +176,23 @@ fn on_nodes(scope: &mut Scope) -> anyhow::Result<()> {
     expect(BROKEN, &format!("The link of {third} has an MTU of 1400"))?;
     on_third.ip(&["link set eth0 mtu 1500".to_owned()])?;
 
-    // This node reaches the one that asks by another link.
-    let way = format!("route add {}/32 dev storage", cluster.node(asker)?.address);
+    // This node reaches a client by another link.
+    let client = client_address(1).to_string();
+    let way = format!("route add {client}/32 dev storage");
     let link = ["link add storage type veth peer name far", "link set far up", "link set storage up", &way];
     on_third.ip(&link.map(str::to_owned))?;
-    expect(BROKEN, "link eth0 has a strict rp_filter")?;
+    let arguments = ["explain", "default/web:80", "--from", &client];
+    explain::expect_of(&arguments, BROKEN, "link eth0 has a strict rp_filter", || {
+        for _ in 0..12 {
+            let _may_fail = traffic::fetch(cluster.lab.client(), served.http(), Duration::from_millis(100));
+        }
+        cluster.agents[asker].exec(&arguments)
+    })?;
     on_third.ip(&["link del storage".to_owned()])?;
+    // The filter is still strict, and has nothing to do with this.
+    let rule = Dropping::new(on_third, "ip", "tcp dport != 6443 ct state new")?;
+    expect(BROKEN, "a NetworkPolicy or the node's firewall does not admit")?;
+    rule.remove()?;
     on_third.sysctl("ipv4/conf/eth0/rp_filter", "0")?;
 
     // An agent that hangs. Its node's programs go on.

@@ -4,6 +4,7 @@
 use std::path::Path;
 
 use announcer_core::{
+    explain::connections::strict_filter,
     forwarding::tunnels,
     state::{Family, Link, PortFirewall},
 };
@@ -88,12 +89,7 @@ pub(super) fn reverse_path_problem(link: &str) -> Option<String> {
         let text = std::fs::read_to_string(format!("/proc/sys/net/ipv4/conf/{name}/rp_filter")).ok()?;
         text.trim().parse().ok()
     };
-    is_strict(read_setting("all")?, read_setting(link)?).then(|| {
-        format!(
-            "link {link} has a strict rp_filter: it drops packets of clients that this node reaches through another \
-             link; `sysctl -w net.ipv4.conf.{link}.rp_filter=2` on the node lets them in"
-        )
-    })
+    is_strict(read_setting("all")?, read_setting(link)?).then(|| strict_filter(link))
 }
 
 /// Warning about a flow table that fills; None: it has room. `limit`: its most flows.

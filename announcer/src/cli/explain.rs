@@ -80,10 +80,18 @@ impl Explain {
         let state = self.cluster.ask(async |api| self.cluster.state(&api, &[]).await)?;
         let agents = Agents::new(self.paths.load()?.control_socket());
         let settings = IpamSettings::new(&state, jiff::Timestamp::now().as_second());
-        let Explanation { mut findings, paths } = explain(&state, &settings, Moment::default(), &question);
+        let Explanation { mut findings, paths, routed } = explain(&state, &settings, Moment::default(), &question);
         self.ask_nodes(&state, &paths, &agents, &mut findings);
+        if !self.quiet && !is_broken(&findings) {
+            findings.extend(routed.into_iter().map(connections::only_routed));
+        }
         let report = Report::new(findings);
         show::print(self.output, &report, |report| if self.all { table(report) } else { report.summary.clone() })?;
+        if !self.all && self.output == Output::Table {
+            // Whoever sees these connections in a log or on the LAN can tell whose they are. The answer stays one line.
+            let trials = report.findings.iter().filter(|finding| finding.link == Link::Trial);
+            trials.for_each(|trial| eprintln!("{}", trial.text));
+        }
         Ok(ExitCode::from(report.code()))
     }
 

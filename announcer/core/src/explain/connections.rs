@@ -9,7 +9,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use super::{Finding, Link, Path, Verdict, join};
-use crate::state::{ClusterState, Endpoint, Protocol};
+use crate::state::{ClusterState, Endpoint, LinkReport, Protocol};
 
 /// How far a connection has got, as the node with its pod sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -121,9 +121,10 @@ pub fn judge(
         let pod = match target {
             Target::Pod(pod) => pod,
             Target::Node(_) => {
-                let cause = problems(state, node)
-                    .unwrap_or_else(|| format!("correct its routes to {client}, or the firewall between"));
-                return broken(format!("Neither pods of {service} on {node} nor its agent answer {asker}: {cause}."));
+                return broken(format!(
+                    "Neither pods of {service} on {node} nor its agent answer {asker}: correct its routes to {client}, or the firewall \
+                     between."
+                ));
             }
             Target::Kernel => {
                 return broken(format!(
@@ -191,10 +192,24 @@ fn refused(path: &Path, nodes: &BTreeSet<&str>) -> String {
     )
 }
 
-/// What a node says that is wrong there.
-fn problems(state: &ClusterState, node: &str) -> Option<String> {
-    let problems = &state.heartbeats.get(node)?.report.problems;
-    (!problems.is_empty()).then(|| problems.join("; "))
+/// The warning of a node whose link has a strict `rp_filter`. Other nodes know it by these words.
+#[must_use]
+pub fn strict_filter(link: &str) -> String {
+    format!(
+        "link {link} has a strict rp_filter: it drops packets of clients that this node reaches through another link; `sysctl -w \
+         net.ipv4.conf.{link}.rp_filter=2` on the node lets them in"
+    )
+}
+
+/// That warning, if the filter drops the client's requests. It does so only in IPv4, and only if the way back is by another link.
+fn dropping_filter(state: &ClusterState, path: &Path, (node, seen): (&str, &Seen)) -> Option<String> {
+    let report = &state.heartbeats.get(node)?.report;
+    let links = || report.links.iter().filter(|link| link.up);
+    let is_near = |link: &&LinkReport| link.networks().any(|net| net.contains(&path.vip));
+    let request_link = &links().find(is_near).or_else(|| links().next())?.name;
+    let warning = strict_filter(request_link);
+    (path.vip.is_ipv4() && seen.reply_link.as_ref()? != request_link && report.problems.contains(&warning))
+        .then_some(warning)
 }
 
 /// Why a connection that has got so far on its pod's node gets no further.
@@ -203,8 +218,8 @@ fn lost(state: &ClusterState, path: &Path, (node, seen): (&str, &Seen), client: 
     let report = state.heartbeats.get(node).map(|heartbeat| &heartbeat.report);
     let links: Vec<_> = report.into_iter().flat_map(|report| &report.links).filter(|link| link.up).collect();
     let is_delivered = progress == Progress::Delivered;
-    if is_delivered && let Some(problems) = problems(state, node) {
-        return format!("Pods of {service} on {node} get the request and do not answer: {problems}.");
+    if is_delivered && let Some(filter) = dropping_filter(state, path, (node, seen)) {
+        return format!("Pods of {service} on {node} do not get what {client} sends: {filter}.");
     }
     // Replies that reach the other link are sent back to the router that the requests may have come from, if there is one.
     let has_router =
@@ -294,7 +309,7 @@ pub fn opened(asker: &str, path: &Path, client: IpAddr, trials: &[Trial]) -> Fin
             path.vip
         ),
     };
-    Finding::works(Link::Connection, text)
+    Finding::works(Link::Trial, text)
 }
 
 /// What the asker's own pods did with a connection that it opened to them directly.
@@ -333,6 +348,15 @@ fn unseen(text: String) -> Finding {
 pub fn too_many(next: &Path) -> Finding {
     let port = SocketAddr::new(next.vip, next.port.port);
     unseen(format!("{} has too many ports to try them all: ask for one, such as {port}.", next.service))
+}
+
+/// No node answers for the address on a LAN, so there is nobody to send a packet to.
+#[must_use]
+pub fn only_routed(vip: IpAddr) -> Finding {
+    unseen(format!(
+        "Only routers know the way to {vip}, so no packet was tried. Whether they use their routes and whether a pod answers is not known: \
+         try it from a client, and watch with `announcer monitor {vip}`."
+    ))
 }
 
 /// Nobody answers other UDP than DNS but the application's own client.

@@ -81,6 +81,8 @@ pub enum Link {
     Programs,
     /// The LAN learns the leader's MAC.
     Neighbours,
+    /// Real connections were opened, to find out.
+    Trial,
     /// A pod accepts a connection that came by the LAN.
     Connection,
 }
@@ -98,6 +100,7 @@ impl fmt::Display for Link {
             Self::PacketSize => "packet size",
             Self::Programs => "programs",
             Self::Neighbours => "ARP and NDP",
+            Self::Trial => "trial",
             Self::Connection => "connection",
         })
     }
@@ -143,6 +146,8 @@ pub struct Explanation {
     pub findings: Vec<Finding>,
     /// The addresses that clients use. Empty if the chain is broken.
     pub paths: Vec<Path>,
+    /// Addresses that only routers know of, by BGP. They have no path that could be tried.
+    pub routed: BTreeSet<IpAddr>,
 }
 
 /// A port of an address whose way is whole as far as the cluster's state tells.
@@ -159,15 +164,16 @@ pub struct Path {
 /// Follows the chain from a client to a pod. `now`: by the clock of `state`.
 #[must_use]
 pub fn explain(state: &ClusterState, settings: &IpamSettings, now: Moment, question: &Question) -> Explanation {
-    let mut chain = Chain { state, question, findings: Vec::new() };
+    let mut chain = Chain { state, question, findings: Vec::new(), routed: BTreeSet::new() };
     let paths = chain.follow(settings, now).unwrap_or_default();
-    Explanation { findings: chain.findings, paths }
+    Explanation { findings: chain.findings, paths, routed: chain.routed }
 }
 
 struct Chain<'a> {
     state: &'a ClusterState,
     question: &'a Question,
     findings: Vec<Finding>,
+    routed: BTreeSet<IpAddr>,
 }
 
 /// The chain is broken; the last finding says where.
@@ -361,6 +367,7 @@ impl<'a> Chain<'a> {
         let services = lease.map(|lease| lease.services.clone()).unwrap_or_else(|| [name.clone()].into());
         if let (None, BgpAnnouncement::By(nodes)) = (&leader, announcement(self.state, vip, &services)) {
             self.works(Link::Announcement, format!("Routers learn the way to {vip} from {}.", join(nodes)));
+            self.routed.insert(vip);
             return Ok(None);
         }
         if let Some(host) = lease.and_then(|lease| lease.conflict.as_ref()).filter(|_| leader.is_none()) {

@@ -98,7 +98,7 @@ fn question() -> Question {
 
 /// The one broken link and its sentence.
 fn broken(state: &ClusterState, question: &Question) -> (Link, String) {
-    let Explanation { findings, paths } = asked(state, question);
+    let Explanation { findings, paths, .. } = asked(state, question);
     let (last, before) = findings.split_last().expect("nothing was found");
     assert!(before.iter().all(|finding| finding.verdict == Verdict::Works), "{findings:#?}");
     assert!(last.verdict == Verdict::Broken && paths.is_empty(), "{findings:#?}");
@@ -337,6 +337,18 @@ fn each_cause_in_the_clusters_state_is_named_with_its_remedy() {
             question(),
             Link::Announcement,
             "n1: no link that a policy allows",
+        ),
+        (
+            ClusterState {
+                policies: BTreeMap::from([(
+                    "lan".to_owned(),
+                    Policy { load_balancer_ips: true, node_selector: selector(), ..Policy::default() },
+                )]),
+                ..lease(|lease| lease.holder = None)
+            },
+            question(),
+            Link::Announcement,
+            "n1: not selected by a policy's nodeSelector",
         ),
         (
             {

@@ -6,7 +6,9 @@ use super::{asked, endpoint, ip, question, web, working};
 use crate::{
     explain::{
         Finding, Path, Verdict,
-        connections::{Connection, Ending, Progress, Seen, SeenByNodes, Target, Trial, judge, of_client, to_open},
+        connections::{
+            Connection, Ending, Progress, Seen, SeenByNodes, Target, Trial, judge, of_client, strict_filter, to_open,
+        },
     },
     state::{ClusterState, Endpoint},
 };
@@ -64,8 +66,6 @@ fn how_far_connections_have_got_tells_why_they_fail() {
     let works = judged(&state, [yes; 3], Seen::default());
     assert!(works.verdict == Verdict::Works && works.text.contains("on n1 and n2 accept connections"), "{works:?}");
 
-    let mut strict = three_pods();
-    strict.heartbeats.get_mut("n2").unwrap().report.problems = vec!["link eth0 has a strict rp_filter".to_owned()];
     let mut far = three_pods();
     let link = &mut far.heartbeats.get_mut("n2").unwrap().report.links[0];
     link.addresses = vec!["198.51.100.2/24".parse().unwrap()];
@@ -76,7 +76,6 @@ fn how_far_connections_have_got_tells_why_they_fail() {
         (judged(&state, [yes, refused, yes], Seen::default()), "on n2 refuse the connection"),
         (judged(&state, [yes, no, no], Seen::default()), "What n3 sends to 192.0.2.200 does not reach n2"),
         (judged(&state, [yes, no, no], seen(Progress::Delivered)), "a NetworkPolicy or the node's firewall"),
-        (judged(&strict, [yes, no, no], seen(Progress::Delivered)), "do not answer: link eth0 has a strict rp_filter."),
         (judged(&state, [yes, yes, no], seen(Progress::Delivered)), "Pod 10.244.2.6 of shop/web on n2 counts as ready"),
         (judged(&state, [yes, no, no], seen(Progress::Answered)), "drops what n2 sends as 192.0.2.200"),
         (judged(&state, [yes, no, no], by_storage(Progress::Answered)), "n2 sends its replies to 192.0.2.3 by storage"),
@@ -96,6 +95,33 @@ fn how_far_connections_have_got_tells_why_they_fail() {
         let endings = [((7, target), no)];
         let finding = judge(&state, &path(&state), ("n3", ip("192.0.2.3")), &endings, &SeenByNodes::new()).unwrap();
         assert!(finding.verdict == Verdict::Broken && finding.text.contains(expected), "{expected:?}: {finding:?}");
+    }
+}
+
+#[test]
+fn a_nodes_warning_is_blamed_only_where_it_can_be_the_cause() {
+    let judged = |warning: &str, vip: &str, target: Target, reply_link: Option<&str>| {
+        let mut state = working();
+        state.heartbeats.get_mut("n2").unwrap().report.problems =
+            vec!["the clock is wrong".to_owned(), warning.to_owned()];
+        let connections = [(8, connection(Progress::Delivered, 1))].into();
+        let seen = [("n2".to_owned(), Seen { connections, reply_link: reply_link.map(str::to_owned) })].into();
+        let path = Path { vip: ip(vip), ..path(&state) };
+        let text = judge(&state, &path, ("n3", ip("192.0.2.3")), &[((8, target), Ending::Silent)], &seen).unwrap().text;
+        assert!(!text.contains("clock"), "{text}");
+        text
+    };
+    let (strict, v4) = (strict_filter("eth0"), "192.0.2.200");
+    let dropped = judged(&strict, v4, pod(2, 5), Some("storage"));
+    assert!(dropped.ends_with(&format!("do not get what 192.0.2.3 sends: {strict}.")), "{dropped}");
+    for (text, expected) in [
+        (judged(&strict, v4, pod(2, 5), Some("eth0")), "a NetworkPolicy or the node's firewall"),
+        (judged(&strict, v4, pod(2, 5), None), "a NetworkPolicy or the node's firewall"),
+        (judged(&strict, "fd00::200", pod(2, 5), Some("storage")), "by storage, where they get lost"),
+        (judged(&strict_filter("eth1"), v4, pod(2, 5), Some("storage")), "by storage, where they get lost"),
+        (judged(&strict, v4, Target::Node("n2".to_owned()), None), "correct its routes to 192.0.2.3"),
+    ] {
+        assert!(text.contains(expected) && !text.contains("rp_filter"), "{expected:?}: {text}");
     }
 }
 
