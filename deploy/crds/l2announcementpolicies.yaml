@@ -313,7 +313,7 @@ spec:
                 - type
                 x-kubernetes-list-type: map
               nodes:
-                description: Number of selected nodes.
+                description: Number of selected nodes that can announce an address now.
                 format: int64
                 nullable: true
                 type: integer

@@ -100,7 +100,7 @@ pub const SELECTOR_NAME: &str = "io.kubernetes.service.name";
 pub const CONDITION_IPAM: &str = "announcer.dev/IPAMRequestSatisfied";
 /// Condition of a Service: another host uses one of its addresses. Removed when the conflict is over.
 pub const CONDITION_ADDRESS_CONFLICT: &str = "announcer.dev/AddressConflict";
-/// Condition of a Service: whether a node can announce its addresses.
+/// Condition of a Service: which nodes announce its addresses, or why none does.
 pub const CONDITION_ANNOUNCED: &str = "announcer.dev/Announced";
 /// Condition of a pool: whether its blocks overlap each other or those of an older pool.
 pub const CONDITION_POOL_CONFLICT: &str = "PoolConflict";

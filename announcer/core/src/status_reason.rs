@@ -37,7 +37,7 @@ reasons! {
     AddressRefused: "The Service does not get what it asks for; the condition has the exact reason.",
     AddressReleased: "The Service lost an address.",
     AlreadyAllocated: "Another Service has the address.",
-    Announced: "A node announces the Service's address. The Event names the node.",
+    Announced: "A node announces the Service's address; the message names the node.",
     AnotherAllocator: "The Service has no class, and another load balancer gives addresses to such Services.",
     AwaitsDHCP: "The LAN's DHCP server is being asked for an address.",
     BFDUnused: "A node is to answer BFD, and no router asks it.",
@@ -91,7 +91,7 @@ reasons! {
 
 #[cfg(test)]
 mod tests {
-    use std::fmt::Write;
+    use std::{collections::BTreeSet, fmt::Write};
 
     use super::*;
 
@@ -107,5 +107,16 @@ mod tests {
             document.lines().filter(|line| line.starts_with("| `")).map(|line| format!("{line}\n")).collect();
         assert_eq!(rows, table, "the table of deploy/reasons.md is to be:\n{table}");
         assert!(StatusReason::ALL.is_sorted_by_key(|reason| reason.name()));
+    }
+
+    #[test]
+    fn the_documents_table_has_every_type_of_condition_and_no_other() {
+        let constants = include_str!("names.rs").lines().filter(|line| line.starts_with("pub const CONDITION_"));
+        let in_code: BTreeSet<&str> = constants.map(|line| line.split('"').nth(1).expect(line)).collect();
+        let document = include_str!("../../../deploy/reasons.md");
+        let table = document.lines().skip_while(|line| !line.starts_with("| Conditions of |")).skip(2);
+        let in_document: BTreeSet<&str> = table.map_while(|row| row.split(" | ").nth(1)).collect();
+        assert!(in_code.contains(crate::names::CONDITION_ANNOUNCED));
+        assert_eq!(in_document, in_code);
     }
 }

@@ -2,13 +2,14 @@
 
 use std::{
     collections::BTreeSet,
+    hash::{DefaultHasher, Hash, Hasher},
     net::IpAddr,
     sync::Arc,
     time::{Duration, Instant},
 };
 
 use announcer_core::{
-    election::announceable::AnnounceableCheck,
+    election::{announceable::AnnounceableCheck, eligibility::may_lead},
     ipam::{self, IpamSettings},
     state::{ChangeSet, ClusterState, Link, Moment},
 };
@@ -29,6 +30,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How soon to look again at addresses of which it is not known yet whether a node will announce them.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// How long statuses lag behind a change of leaders. A failover is over by then, so it waits for no plan, and the Leases are written first.
+const LEADERS_DELAY: Duration = Duration::from_secs(2);
 
 /// When the allocator plans next.
 #[derive(Debug, Default, Clone)]
@@ -46,13 +49,17 @@ pub(super) struct AllocationSchedule {
     recheck_at: Option<Moment>,
     /// Addresses that no node was to lead, or none led yet, when the last plan was made.
     leaderless: BTreeSet<(IpAddr, bool, bool)>,
+    /// See [`leaders_hash`].
+    leaders: u64,
+    /// When the statuses are to show the present leaders. None: the last plan knew them.
+    leaders_due: Option<Moment>,
 }
 
 impl AllocationSchedule {
     /// Notes a change of the cluster's state.
     pub(super) fn changed(&mut self, change: ChangeSet) {
         self.has_new_request |= change.specs || change.nodes || change.completed;
-        // The allocator does not depend on an address's leader or endpoints.
+        // No address depends on its leader or endpoints. Statuses do, but they can wait: see `set_leaders`.
         let other = ChangeSet { vip_leases: change.vip_users, endpoints: false, loss: false, peers: false, ..change };
         self.is_up_to_date &= !other.any();
     }
@@ -66,7 +73,14 @@ impl AllocationSchedule {
     fn planned(&mut self, now: Moment, took: Duration, is_done: bool) {
         let not_before = Moment(now.0 + (took * REST_FACTOR).min(MAX_REST));
         let leaderless = std::mem::take(&mut self.leaderless);
-        *self = Self { not_before, planned_at: now, is_up_to_date: is_done, leaderless, ..Self::default() };
+        *self = Self {
+            not_before,
+            planned_at: now,
+            is_up_to_date: is_done,
+            leaderless,
+            leaders: self.leaders,
+            ..Self::default()
+        };
     }
 
     /// When the next plan is due, at `now` or before: at once. None: it would be the same as the last one.
@@ -75,7 +89,7 @@ impl AllocationSchedule {
     fn due(&self, now: Moment, is_writing: bool) -> Option<Moment> {
         let waits = is_writing && !self.has_new_request && now.since(self.planned_at) < MAX_AGE_WHILE_WRITING;
         let at = if waits { self.not_before.max(Moment(now.0 + CHECK_INTERVAL)) } else { self.not_before };
-        let changed = (!self.is_up_to_date).then_some(at);
+        let changed = if self.is_up_to_date { self.leaders_due.map(|due| due.max(at)) } else { Some(at) };
         changed.into_iter().chain(self.recheck_at).min()
     }
 
@@ -83,6 +97,13 @@ impl AllocationSchedule {
     fn set_leaderless(&mut self, leaderless: BTreeSet<(IpAddr, bool, bool)>) {
         self.is_up_to_date &= self.leaderless == leaderless;
         self.leaderless = leaderless;
+    }
+
+    /// Notes who leads and who may: Services name their leaders, and policies count nodes.
+    fn set_leaders(&mut self, leaders: u64, now: Moment) {
+        if std::mem::replace(&mut self.leaders, leaders) != leaders {
+            self.leaders_due.get_or_insert(Moment(now.0 + LEADERS_DELAY));
+        }
     }
 }
 
@@ -95,6 +116,10 @@ impl Agent {
             (*vip, decision.leader.is_none(), self.state.leader(*vip).0.is_none())
         });
         self.allocation_schedule.set_leaderless(vips.filter(|(_, first, second)| *first || *second).collect());
+        if self.election.is_allocator {
+            let now = self.clock.now();
+            self.allocation_schedule.set_leaders(leaders_hash(&self.state, now), now);
+        }
         let due = self.allocation_schedule.due(self.clock.now(), self.allocator.is_busy());
         self.allocation_schedule.next_check = None;
         if !self.election.is_allocator {
@@ -132,6 +157,14 @@ impl Agent {
             self.allocator.publish_event(event);
         }
     }
+}
+
+/// Changes when an address gets another leader, and when a node begins or ceases to be fit to lead.
+fn leaders_hash(state: &ClusterState, now: Moment) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    state.vip_leases.keys().for_each(|vip| state.leader(*vip).0.hash(&mut hasher));
+    state.heartbeats.keys().for_each(|node| may_lead(state, node, now).is_ok().hash(&mut hasher));
+    hasher.finish()
 }
 
 /// The served links, the one of the default route first.
@@ -178,7 +211,20 @@ mod tests {
     }
 
     #[test]
-    fn a_plan_with_nothing_to_write_is_not_made_again_for_another_leader_or_endpoint() {
+    fn new_leaders_are_written_after_the_failover_and_with_one_plan() {
+        let mut schedule = AllocationSchedule::default();
+        let at = |seconds| Moment(Duration::from_secs(seconds));
+        schedule.planned(at(100), Duration::ZERO, true);
+        schedule.set_leaders(1, at(110));
+        schedule.set_leaders(2, at(111));
+        assert_eq!(schedule.due(at(111), false), Some(at(112)));
+        schedule.planned(at(112), Duration::ZERO, true);
+        schedule.set_leaders(2, at(113));
+        assert_eq!(schedule.due(at(113), false), None);
+    }
+
+    #[test]
+    fn a_plan_with_nothing_to_write_is_not_made_again_for_a_lease_or_endpoint() {
         let mut schedule = AllocationSchedule::default();
         let now = Moment(Duration::from_secs(100));
         assert!(schedule.due(now, false).is_some(), "nothing is planned yet");

@@ -11,7 +11,7 @@ use std::{
 use super::{
     ElectionSettings, Reason,
     candidates::{CandidateIndex, Obstacle},
-    eligibility::Ineligible,
+    eligibility::{Ineligible, may_lead},
 };
 use crate::state::{ClusterState, Moment, ObjectName, Policy, VipLease};
 
@@ -59,6 +59,18 @@ impl<'a> AnnounceableCheck<'a> {
     #[must_use]
     pub fn is_unsettled(&self) -> bool {
         self.is_unsettled.get()
+    }
+
+    /// The time at which nodes are judged.
+    #[must_use]
+    pub fn now(&self) -> Moment {
+        self.now
+    }
+
+    /// The leader of `vip`. None: there is none, or it is about to be replaced.
+    #[must_use]
+    pub fn leader(&self, vip: IpAddr) -> Option<&'a str> {
+        self.state.leader(vip).0.filter(|leader| may_lead(self.state, leader, self.now).is_ok())
     }
 
     /// A policy that selects one of the Services and announces no addresses at all.

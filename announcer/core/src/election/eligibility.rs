@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::state::{ClusterState, Moment, Node, NodeReport};
+use crate::state::{ClusterState, LinkReport, Moment, Node, NodeReport, Policy, link_pattern::LinkPattern};
 
 /// Label that excludes a node from load balancing where others can do it (KEP-1143). kubeadm and Talos put it on every
 /// control plane node, so it cannot forbid: in a cluster of control planes nobody would be left.
@@ -70,6 +70,20 @@ pub fn may_lead<'a>(state: &'a ClusterState, node: &str, now: Moment) -> Result<
         report if !report.ready => Err(Ineligible::NotReady),
         report => Ok(report),
     }
+}
+
+/// How many nodes can lead VIPs by `policy`: it selects them, they [may lead](may_lead), and a link that it allows is up.
+#[must_use]
+pub fn count_nodes(state: &ClusterState, policy: &Policy, now: Moment) -> usize {
+    let patterns: Vec<LinkPattern> =
+        policy.interfaces.iter().filter_map(|text| LinkPattern::parse(text).ok()).collect();
+    let is_usable = |link: &LinkReport| {
+        link.up && (policy.interfaces.is_empty() || patterns.iter().any(|pattern| pattern.matches(&link.name)))
+    };
+    let selected = state.nodes.iter().filter(|(_, node)| policy.node_selector.matches(&node.labels));
+    selected
+        .filter(|(name, _)| may_lead(state, name, now).is_ok_and(|report| report.links.iter().any(is_usable)))
+        .count()
 }
 
 /// What in the Node object says that the node cannot carry traffic.

@@ -1,4 +1,4 @@
-//! The conditions of a Service about its addresses: whether a node can announce them, and whether another host has one.
+//! The conditions of a Service about its addresses: which node announces them, and whether another host has one.
 
 use std::net::IpAddr;
 
@@ -16,7 +16,7 @@ use crate::{
 pub(super) enum LanAnswer {
     /// No other host has it, or nobody asks.
     Free,
-    /// A node is about to ask, or asks.
+    /// A node is about to ask, or to lead it without asking.
     Awaited,
     /// Another host has it.
     Taken,
@@ -43,16 +43,18 @@ impl<'a, 's> AddressConditions<'a, 's> {
     }
 
     /// Whether the status of a Service that has just got `ip` may show it. Whoever believes the status sends traffic there:
-    /// kube-proxy and Cilium even lead the cluster's own to the Service.
+    /// kube-proxy and Cilium even lead the cluster's own to the Service. Even if nobody asks the LAN, the status waits for the
+    /// leader, so that one write has both address and node.
     pub(super) fn lan_answer(&self, named: NamedService<'_>, ip: IpAddr) -> LanAnswer {
-        let Some(check) = self.announceable.filter(|_| self.ask_first && self.state.leader(ip).0.is_none()) else {
+        let Some(check) = self.announceable.filter(|_| self.state.leader(ip).0.is_none()) else {
             return LanAnswer::Free;
         };
-        if self.conflicts.withheld(ip).is_some() {
+        if self.ask_first && self.conflicts.withheld(ip).is_some() {
             return LanAnswer::Taken;
         }
         match self.check(check, named, ip) {
             Announceable::No(_) => LanAnswer::Free,
+            Announceable::Unknown if !self.ask_first => LanAnswer::Free,
             Announceable::Yes | Announceable::Unknown => LanAnswer::Awaited,
         }
     }
@@ -62,7 +64,7 @@ impl<'a, 's> AddressConditions<'a, 's> {
         self.conflicts.condition(named, addresses, self.reserved)
     }
 
-    /// Whether a node can announce the addresses. None: there are none, or nothing is known yet.
+    /// Which nodes announce the addresses and since when, or why none does. None: there are none, or nothing is known yet.
     pub(super) fn announced(&self, named @ (_, service): NamedService<'_>, addresses: &[IpAddr]) -> Option<Condition> {
         let current = announced_condition(service);
         let check = match self.announceable {
@@ -70,13 +72,16 @@ impl<'a, 's> AddressConditions<'a, 's> {
             None => return current.cloned(),
             Some(check) => check,
         };
-        let (mut reasons, mut is_known, mut message) =
-            (Vec::new(), true, "a node of the cluster announces the addresses to the LAN");
+        let (mut reasons, mut leaders, mut is_known, mut is_routed) = (Vec::new(), Vec::new(), true, false);
         for ip in addresses {
             let by_bgp = announcement(self.state, *ip, &[named.0.clone()].into());
             match (self.check(check, named, *ip), by_bgp) {
-                (Announceable::Yes, _) => {}
-                (_, BgpAnnouncement::By(_)) => message = "routers learn the way to the addresses from the nodes",
+                (Announceable::Yes, _) => match check.leader(*ip) {
+                    Some(leader) => leaders.push(format!("{leader} announces {ip}")),
+                    // The time between two leaders is not worth a write.
+                    None => is_known = false,
+                },
+                (_, BgpAnnouncement::By(_)) => is_routed = true,
                 (Announceable::No(_), BgpAnnouncement::Failing(reason)) => {
                     reasons.push(format!("{ip} is not announced: {reason}"))
                 }
@@ -89,17 +94,20 @@ impl<'a, 's> AddressConditions<'a, 's> {
         }
         let status = reasons.is_empty();
         let (reason, message) = if status {
-            (StatusReason::Announced, message.to_owned())
+            leaders.extend(is_routed.then(|| "routers learn the way to the addresses from the nodes".to_owned()));
+            (StatusReason::Announced, cut(leaders.join("; ")))
         } else {
             (StatusReason::NotAnnounced, cut(reasons.join("; ")))
         };
+        // Another leader is a transition, too: its time says since when the node announces.
+        let unchanged = current.filter(|old| old.status == status && (!status || old.message == message));
         Some(Condition {
             kind: names::CONDITION_ANNOUNCED.to_owned(),
             status,
             reason: reason.name().to_owned(),
             message,
             observed_generation: (service.generation > 0).then_some(service.generation),
-            last_transition: current.filter(|old| old.status == status).and_then(|old| old.last_transition),
+            last_transition: unchanged.and_then(|old| old.last_transition),
         })
     }
 
@@ -127,27 +135,38 @@ mod tests {
     use crate::{
         election::{ElectionSettings, announceable::AnnounceableCheck},
         ipam::{
-            Classless, EventSeverity, IpamSettings,
+            Classless, EventSeverity, IpamSettings, Write,
             fixtures::{SETTINGS, asking, condition, ip, name, pool, run, service, shown, state},
             plan_and_check,
         },
         names,
-        state::{ClusterState, ConflictingHost, Heartbeat, LinkReport, Moment, NodeReport, Policy},
+        state::{
+            ClusterState, ConflictingHost, DatapathHealth, Heartbeat, LinkReport, Liveness, Moment, NodeReport, Policy,
+        },
     };
 
     fn allocate(state: &mut ClusterState, settings: &IpamSettings) -> Vec<(&'static str, EventSeverity, String)> {
-        let mut events = Vec::new();
+        allocate_and_count(state, settings).0
+    }
+
+    /// The Events, and the number of writes to Services.
+    fn allocate_and_count(
+        state: &mut ClusterState,
+        settings: &IpamSettings,
+    ) -> (Vec<(&'static str, EventSeverity, String)>, usize) {
+        let (mut events, mut writes) = (Vec::new(), 0);
         for _ in 0..6 {
             let before = state.clone();
             let check = AnnounceableCheck::new(&before, Moment(Duration::from_secs(100)), &ElectionSettings::default());
             let plan = plan_and_check(&before, settings, Some(&check));
             for step in plan.releases.iter().chain(&plan.grants) {
                 run(state, &step.writes);
+                writes += step.writes.iter().filter(|write| matches!(write, Write::SetService { .. })).count();
                 events
                     .extend(step.events.iter().map(|event| (event.reason.name(), event.severity, event.note.clone())));
             }
         }
-        events
+        (events, writes)
     }
 
     /// A pool, and node n2, which can announce its addresses.
@@ -175,11 +194,13 @@ mod tests {
     }
 
     #[test]
-    fn an_address_says_at_once_whether_a_node_announces_it_and_a_warning_tells_when_none_does() {
+    fn an_address_says_which_node_announces_it_and_a_warning_tells_when_none_does() {
         let mut state = with_node("10.0.0.1/32");
         state.services.insert(name("web"), service());
         allocate(&mut state, &SETTINGS);
-        assert_eq!(announced(&state).map(|(status, _)| status), Some(true));
+        lead(&mut state, "10.0.0.1");
+        allocate(&mut state, &SETTINGS);
+        assert_eq!(announced(&state), Some((true, "n2 announces 10.0.0.1".to_owned())));
         assert!(allocate(&mut state, &SETTINGS).is_empty(), "once is enough");
 
         state.policies.insert("others".into(), Policy { external_ips: true, ..Policy::default() });
@@ -189,6 +210,38 @@ mod tests {
         assert!(note.contains("no L2AnnouncementPolicy selects this Service"), "{note}");
         assert_eq!(announced(&state), Some((false, note.clone())));
     }
+
+    #[test]
+    fn a_new_service_takes_one_write_and_so_does_each_change_of_its_leader() {
+        for settings in [SETTINGS, ASKING] {
+            let mut state = with_node("10.0.0.1/32");
+            state.heartbeats.insert("n3".into(), state.heartbeats["n2"].clone());
+            state.nodes.insert("n3".into(), state.nodes["n2"].clone());
+            state.services.insert(name("web"), service());
+            let writes = |state: &mut ClusterState| allocate_and_count(state, &settings).1;
+            assert_eq!(writes(&mut state), 0, "the status waits for the leader");
+            lead(&mut state, "10.0.0.1");
+            assert_eq!(writes(&mut state), 1);
+
+            // The writer puts the time where there is none.
+            let since =
+                |state: &ClusterState| super::announced_condition(&state.services[&name("web")])?.last_transition;
+            let web = state.services.get_mut(&name("web")).unwrap();
+            web.conditions.iter_mut().for_each(|condition| condition.last_transition = Some(60));
+            web.generation += 1;
+            assert_eq!((writes(&mut state), since(&state)), (1, Some(60)), "an edit changes no leader");
+
+            state.datapaths.insert("n2".into(), DatapathHealth { liveness: Liveness::Dead, agent_absent: false });
+            assert_eq!(writes(&mut state), 0, "its successor is awaited");
+            state.observe_claim(ip("10.0.0.1"), "n3", 2, Moment(Duration::from_secs(100)));
+            assert_eq!((writes(&mut state), since(&state)), (1, None));
+            assert_eq!(announced(&state), Some((true, "n3 announces 10.0.0.1".to_owned())));
+            let lease = state.vip_leases.get_mut(&ip("10.0.0.1")).unwrap();
+            (lease.holder, lease.term) = (Some("n3".to_owned()), 2);
+            assert_eq!(writes(&mut state), 0, "the Lease records what was known");
+        }
+    }
+
     const ASKING: IpamSettings =
         IpamSettings { classless: Classless::Auto, classes: Vec::new(), ask_first: true, unix_time: 0 };
 

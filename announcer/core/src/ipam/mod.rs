@@ -148,7 +148,8 @@ pub fn plan_and_check(
         .chain(next_return)
         .min();
     let dhcp = assignments.dhcp_wishes.values().cloned().collect();
-    let mut statuses = pool_status::steps(state, &pools, &assignments, &reserved);
+    let now = announceable.map(AnnounceableCheck::now).unwrap_or_default();
+    let mut statuses = pool_status::steps(state, &pools, &assignments, &reserved, now);
     statuses.extend(bgp_status::steps(state));
     IpamPlan { releases, grants, statuses, allocations: writes::allocations(&assignments), dhcp, recheck_at }
 }

@@ -148,7 +148,7 @@ pub struct ServiceStatus {
     pub condition: Condition,
     /// Set while another host has one of the addresses.
     pub conflict: Option<Condition>,
-    /// Whether a node can announce the addresses. None: the Service has none, or the next seconds will tell.
+    /// Which nodes announce the addresses, or why none does. None: the Service has none, or the next seconds will tell.
     pub announced: Option<Condition>,
 }
 
@@ -164,7 +164,7 @@ pub struct PoolStatus {
 pub struct PolicyStatus {
     /// How many Services the policy selects.
     pub services: u64,
-    /// How many nodes the policy selects that can announce: they run announcer, and Kubernetes says nothing against them.
+    /// How many nodes the policy selects that can lead an address now.
     pub nodes: u64,
     pub conditions: Vec<Condition>,
 }

@@ -11,9 +11,9 @@ use super::{
     writes::is_same_condition,
 };
 use crate::{
-    election::eligibility::unusable,
+    election::eligibility::count_nodes,
     names,
-    state::{ClusterState, Condition, Family, Node, ObjectName, Policy, PoolCounts},
+    state::{ClusterState, Condition, Family, Moment, ObjectName, Policy, PoolCounts},
     status_reason::StatusReason,
 };
 
@@ -34,12 +34,13 @@ pub(super) fn steps(
     pools: &Pools<'_>,
     assignments: &Assignments<'_, '_>,
     reserved: &ReservedAddresses<'_>,
+    now: Moment,
 ) -> Vec<Step> {
     let counts = count(pools, assignments, reserved);
     let pools = pools.list.iter().zip(counts).filter_map(|(view, counts)| pool_step(view, counts));
     let mut labels = HashMap::new();
     let policies: Vec<Step> =
-        state.policies.iter().filter_map(|(name, policy)| policy_step(state, name, policy, &mut labels)).collect();
+        state.policies.iter().filter_map(|(name, policy)| policy_step(state, name, policy, now, &mut labels)).collect();
     pools.chain(policies).collect()
 }
 
@@ -151,19 +152,18 @@ fn policy_step<'w>(
     state: &'w ClusterState,
     name: &str,
     policy: &Policy,
+    now: Moment,
     labels: &mut HashMap<&'w ObjectName, std::collections::BTreeMap<String, String>>,
 ) -> Option<Step> {
-    let is_selected = |(name, node): &(&String, &Node)| {
-        policy.node_selector.matches(&node.labels) && state.heartbeats.contains_key(*name) && unusable(node).is_none()
-    };
-    let nodes = if policy.errors.is_empty() { state.nodes.iter().filter(is_selected).count() as u64 } else { 0 };
+    let nodes = if policy.errors.is_empty() { count_nodes(state, policy, now) as u64 } else { 0 };
     let (ready, reason, message) = if let Some(error) = policy.errors.first() {
         (false, StatusReason::PolicyInvalid, format!("announces nothing: {error}"))
     } else if !policy.load_balancer_ips && !policy.external_ips {
         let why = "announces nothing: set spec.loadBalancerIPs or spec.externalIPs to true";
         (false, StatusReason::NothingToAnnounce, why.to_owned())
     } else if nodes == 0 {
-        let why = "announces nothing: no node that spec.nodeSelector selects runs announcer and is in order: change the selector, or see `kubectl get nodes`";
+        let why = "announces nothing: no node that spec.nodeSelector selects works and has a link that spec.interfaces allows: \
+                   change these two, or see `announcer status`";
         (false, StatusReason::NoNode, why.to_owned())
     } else {
         (true, StatusReason::PolicyReady, "announces the Services that it selects".to_owned())
@@ -234,7 +234,7 @@ mod tests {
             plan,
             plan::Write,
         },
-        state::{ClusterState, Heartbeat, Node, Policy},
+        state::{ClusterState, DatapathHealth, Heartbeat, LinkReport, Liveness, Node, NodeReport, Policy},
     };
 
     fn policy_status(state: &ClusterState) -> (u64, bool, String) {
@@ -254,12 +254,33 @@ mod tests {
         let mut state = state([]);
         state.policies.insert("all".into(), Policy { load_balancer_ips: true, ..Policy::default() });
         assert_eq!(policy_status(&state), (0, false, "NoNode".to_owned()), "no node runs announcer");
+        let (name, mac, addresses, prefixes) = ("eth0".into(), Default::default(), Vec::new(), Vec::new());
+        let link = LinkReport { name, mac, addresses, up: true, mtu: 1_500, prefixes };
         for node in ["n1", "n2"] {
+            let report = NodeReport { ready: true, links: vec![link.clone()], ..NodeReport::default() };
             state.nodes.insert(node.into(), Node::default());
-            state.heartbeats.insert(node.into(), Heartbeat::default());
+            state.heartbeats.insert(node.into(), Heartbeat { report, ..Heartbeat::default() });
         }
-        state.nodes.insert("n3".into(), Node::default());
-        state.nodes.get_mut("n2").unwrap().network_unavailable = true;
-        assert_eq!(policy_status(&state), (1, true, "PolicyReady".to_owned()));
+        assert_eq!(policy_status(&state), (2, true, "PolicyReady".to_owned()));
+        let faults: [fn(&mut ClusterState); 6] = [
+            |state| _ = state.heartbeats.remove("n2"),
+            |state| state.nodes.get_mut("n2").unwrap().network_unavailable = true,
+            |state| {
+                _ = state
+                    .datapaths
+                    .insert("n2".into(), DatapathHealth { liveness: Liveness::Dead, agent_absent: false })
+            },
+            |state| state.heartbeats.get_mut("n2").unwrap().report.ready = false,
+            |state| state.heartbeats.get_mut("n2").unwrap().report.links[0].up = false,
+            |state| state.heartbeats.get_mut("n2").unwrap().report.links[0].name = "wlan0".into(),
+        ];
+        state.policies.get_mut("all").unwrap().interfaces = vec!["eth.*".into()];
+        for (number, fault) in faults.into_iter().enumerate() {
+            let mut state = state.clone();
+            fault(&mut state);
+            assert_eq!(policy_status(&state), (1, true, "PolicyReady".to_owned()), "fault {number}");
+        }
+        state.policies.get_mut("all").unwrap().interfaces = vec!["enp.*".into()];
+        assert_eq!(policy_status(&state), (0, false, "NoNode".to_owned()), "no link matches");
     }
 }

@@ -98,7 +98,7 @@ pub struct L2AnnouncementPolicyStatus {
     /// Number of selected Services of type LoadBalancer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub services: Option<i64>,
-    /// Number of selected nodes.
+    /// Number of selected nodes that can announce an address now.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nodes: Option<i64>,
     /// Ready says whether the policy is in effect, Stalled that it must be corrected.
