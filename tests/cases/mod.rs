@@ -52,6 +52,7 @@ mod segments;
 mod service_fields;
 pub(crate) mod shared_cluster;
 mod sharing;
+mod status;
 mod tenants;
 mod through_node;
 mod top;
@@ -106,6 +107,7 @@ pub fn all() -> Vec<Case> {
         explain_causes::cases(),
         monitor::cases(),
         top::cases(),
+        status::cases(),
         not_ours::cases(),
         agents::cases(),
         drain_and_uninstall::cases(),

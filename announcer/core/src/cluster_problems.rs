@@ -1,6 +1,6 @@
 //! What is wrong in the cluster, worst first, each with its remedy: for `announcer status`.
 
-use std::net::IpAddr;
+use std::{net::IpAddr, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
@@ -12,6 +12,8 @@ use crate::{
 
 /// Most problems of one kind of object; of the others only their number is told.
 const MOST: usize = 20;
+/// How long this node's own heartbeat may be overdue before that is told.
+const HEARTBEAT_OVERDUE: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -40,11 +42,19 @@ pub fn cluster_problems(state: &ClusterState, now: Moment) -> Vec<ClusterProblem
     for (kind, error) in &state.inputs.watch_errors {
         add(Severity::Error, "API server".to_owned(), format!("watch of {kind}: {error}"));
     }
+    // A watch does not notice soon that its packets are dropped.
+    if state.inputs.watch_errors.is_empty() && now.since(state.judgement_time(now)) > HEARTBEAT_OVERDUE {
+        let node = &state.node_name;
+        let message =
+            format!("the heartbeats of {node} do not come back, so its agent may miss changes: see that agent's log");
+        add(Severity::Error, "API server".to_owned(), message);
+    }
     if let Some(error) = &state.peering.error {
         add(Severity::Warning, "agents".to_owned(), error.clone());
     }
     for (node, heartbeat) in &state.heartbeats {
         let about = || format!("node {node}");
+        let is_agent_away = !state.is_agent_present(node) || state.datapath_of(node).agent_absent;
         if !state.is_alive(node, now) {
             let pods = "see `kubectl -n announcer-system get pods -o wide`, if the node itself is up";
             add(
@@ -52,6 +62,10 @@ pub fn cluster_problems(state: &ClusterState, now: Moment) -> Vec<ClusterProblem
                 about(),
                 format!("does not answer; other nodes have taken over its addresses: {pods}"),
             );
+        } else if is_agent_away && !heartbeat.report.leaving {
+            let why = "its agent does not answer; the node forwards as before until its hold time ends, and learns of no change: see \
+                       `kubectl -n announcer-system get pods -o wide`";
+            add(Severity::Error, about(), why.to_owned());
         } else if !heartbeat.report.ready && !heartbeat.report.leaving {
             let why = "its datapath takes no traffic; `announcer status --node` there says why";
             add(Severity::Error, about(), why.to_owned());
@@ -126,7 +140,9 @@ fn shortened(problems: Vec<ClusterProblem>) -> Vec<ClusterProblem> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::{Heartbeat, Node, NodeReport, ObjectName, Pool, PoolCounts, Service};
+    use crate::state::{
+        DatapathHealth, Heartbeat, Liveness, Node, NodeReport, ObjectName, Peer, Pool, PoolCounts, Service,
+    };
 
     fn condition(kind: &str, status: bool, message: &str) -> Condition {
         let (reason, message) = (String::new(), message.to_owned());
@@ -157,5 +173,45 @@ mod tests {
         assert_eq!((of("Service"), of("node"), of("pool")), (MOST + 1, 1, 1));
         assert!(problems.is_sorted_by_key(|problem| problem.severity));
         assert!(problems.iter().any(|problem| problem.message == "10 more like these"), "{problems:#?}");
+    }
+
+    fn two_nodes() -> ClusterState {
+        let mut state = ClusterState::new("n1");
+        for node in ["n1", "n2"] {
+            let report = NodeReport { ready: true, ..NodeReport::default() };
+            state.heartbeats.insert(node.to_owned(), Heartbeat { report, ..Heartbeat::default() });
+        }
+        state
+    }
+
+    #[test]
+    fn a_dead_agent_is_an_error_though_its_datapath_answers() {
+        let problems = |agent, agent_absent, leaving| {
+            let mut state = two_nodes();
+            state.peering.peers.insert("n2".to_owned(), Peer { agent, ..Peer::default() });
+            state.datapaths.insert("n2".to_owned(), DatapathHealth { liveness: Liveness::Alive, agent_absent });
+            state.heartbeats.get_mut("n2").unwrap().report.leaving = leaving;
+            cluster_problems(&state, Moment::default())
+        };
+        for found in [problems(Liveness::Dead, false, false), problems(Liveness::Unknown, true, false)] {
+            let [ClusterProblem { severity: Severity::Error, about, message }] = &found[..] else {
+                panic!("{found:?}")
+            };
+            assert!(about == "node n2" && message.starts_with("its agent does not answer"), "{found:?}");
+        }
+        assert_eq!(problems(Liveness::Alive, false, false), []);
+        assert_eq!(problems(Liveness::Unknown, false, false), [], "agents without a key never hear each other");
+        assert_eq!(problems(Liveness::Dead, false, true), [], "it has handed over and ended");
+    }
+
+    #[test]
+    fn an_api_server_that_falls_silent_is_an_error() {
+        let at = |seconds| cluster_problems(&two_nodes(), Moment(Duration::from_secs(seconds)));
+        assert_eq!(at(25), []);
+        let found = at(26);
+        assert!(
+            matches!(&found[..], [ClusterProblem { severity: Severity::Error, about, .. }] if about == "API server"),
+            "{found:?}"
+        );
     }
 }

@@ -1,0 +1,153 @@
+//! Where people look: `announcer status` and its neighbours on the command line, and the statuses of Services and policies.
+
+use std::{fs, process::Command, time::Duration};
+
+use announcer_core::names::CONDITION_ANNOUNCED;
+use anyhow::{Context, ensure};
+use serde_json::Value;
+
+use super::shared_cluster::Served;
+use crate::{
+    cluster::{Carrier, Cluster, agent},
+    kube::{Kind, objects},
+    lab::{Process, Shape},
+    runner::{Case, Scope, Suite},
+    wait::{wait_for, wait_until},
+};
+
+const WITHIN: Duration = Duration::from_secs(40);
+
+pub(super) fn cases() -> Vec<Case> {
+    vec![
+        Case::new(Suite::Lab, "status_tells_of_a_dead_agent_in_every_form_and_a_report_lacks_the_key", dead_agent)
+            .group("agents")
+            .limit(120),
+        Case::new(Suite::Lab, "status_of_a_service_names_its_leader_with_one_write_for_each_change", leaders)
+            .limit(120),
+        Case::new(Suite::Lab, "status_and_the_other_commands_have_completions_and_man_pages", manuals),
+    ]
+}
+
+fn dead_agent(scope: &mut Scope) -> anyhow::Result<()> {
+    const DEAD: &str = "its agent does not answer";
+    let run = scope.run;
+    let cluster = &mut Served::of(scope)?.cluster;
+    let check = |cluster: &Cluster, code: i32| {
+        wait_until(&format!("status --check ends with {code}"), WITHIN, || {
+            let output = cluster.agents["n1"].cli(&["status", "--check", "--output", "yaml"])?;
+            let said = String::from_utf8(output.stdout)?;
+            ensure!(output.status.code() == Some(code), "{said}");
+            let status: Value = serde_saphyr::from_str(&said)?;
+            // An agent that was never heard is not missed at once.
+            Ok(Some(status).filter(|status| code != 0 || status["nodes"][2]["agent"] == "alive"))
+        })
+    };
+    check(cluster, 0)?;
+    let mut command = cluster.lab.node(1).namespace.command(agent::binary()?);
+    command.args(["status", "--watch", "--run-dir"]).arg(cluster.lab.run_dir(cluster.lab.node(1)));
+    let watch = Process::start(run, "status-watch", command)?;
+    wait_for("the first screen is there", WITHIN, || Ok(watch.log().contains("3 nodes")))?;
+
+    cluster.agent("n3")?.kill();
+    let status = check(cluster, 1)?;
+    let worst = &status["clusterProblems"][0];
+    ensure!(worst["about"] == "node n3" && worst["message"].to_string().contains(DEAD), "{status}");
+    wait_for("a later screen tells of it", WITHIN, || Ok(watch.log().contains(DEAD)))?;
+    cluster.start_agent(3, &[])?;
+    cluster.wait_agents()?;
+    check(cluster, 0)?;
+
+    let file = agent::peer_key(&cluster.lab)?;
+    let mut command = cluster.lab.node(1).namespace.command(agent::binary()?);
+    command.env("ANNOUNCER_PEER_KEY_FILE", &file).env("ANNOUNCER_RUN_DIR", cluster.lab.run_dir(cluster.lab.node(1)));
+    // The plugin packs the log with it.
+    let report = String::from_utf8(command.arg("report").output()?.stdout)? + &cluster.agents["n1"].log();
+    ensure!(report.contains("ANNOUNCER_PEER_KEY_FILE") && report.contains("node: n1"), "{report}");
+    ensure!(!report.contains(fs::read_to_string(file)?.trim()), "the report has the key");
+    Ok(())
+}
+
+/// How often the API server has written the status of a Service.
+fn status_writes(cluster: &Cluster) -> anyhow::Result<u64> {
+    const LABELS: [&str; 4] =
+        [r#"code="200""#, r#"resource="services""#, r#"subresource="status""#, "apiserver_request_total{"];
+    let metrics = cluster.api().text("/metrics")?;
+    let series = metrics.lines().filter(|line| LABELS.iter().all(|label| line.contains(label)));
+    series.map(|line| Ok(line.rsplit(' ').next().unwrap_or_default().parse::<u64>()?)).sum()
+}
+
+fn leaders(scope: &mut Scope) -> anyhow::Result<()> {
+    let mut cluster = Cluster::new(scope.run, Shape::default())?;
+    let serve = |cluster: &Cluster, name: &str| {
+        cluster.api().apply(&objects::service(name))?;
+        cluster.address(name, WITHIN)
+    };
+    let counted = |cluster: &Cluster, nodes: u64| {
+        wait_for(&format!("the policy counts {nodes} nodes"), WITHIN, || {
+            Ok(cluster.api().get(Kind::Policy, None, "all")?.unwrap_or_default()["status"]["nodes"] == nodes)
+        })
+    };
+    counted(&cluster, 3)?;
+    let vip = serve(&cluster, "web")?;
+    // The leader that is not `former`, and since when the Service says that it leads.
+    let named = |cluster: &Cluster, former: &str| {
+        wait_until("the Service names its leader", WITHIN, || {
+            let (leader, status) = (cluster.leader(vip)?, cluster.service_status("web")?);
+            let mut conditions = status["conditions"].as_array().into_iter().flatten();
+            let found =
+                conditions.find(|one| one["type"] == CONDITION_ANNOUNCED).context("it has no such condition")?;
+            ensure!(leader != former && found["message"] == format!("{leader} announces {vip}"), "{found}");
+            Ok(Some((leader, found["lastTransitionTime"].to_string())))
+        })
+    };
+    let (first, since) = named(&cluster, "")?;
+    wait_for("all nodes hear each other", WITHIN, || {
+        cluster.agents.values().try_fold(true, |all, agent| {
+            let nodes = agent.json("status")?["nodes"].as_array().cloned().unwrap_or_default();
+            Ok(all && nodes.iter().all(|node| node["dataPath"] == "alive"))
+        })
+    })?;
+    // The time has whole seconds.
+    wait_for("the second of the first leader is over", WITHIN, || {
+        let now = Command::new("date").args(["--utc", "+\"%FT%TZ\""]).output()?.stdout;
+        Ok(String::from_utf8(now)?.trim() > since.as_str())
+    })?;
+    cluster.power_off(&first, Carrier::Lost)?;
+    let (_, later) = named(&cluster, &first)?;
+    ensure!(later > since, "the first led since {since}, the next one leads since {later}");
+    counted(&cluster, 2)?;
+
+    // Who serves a new Service has looked at all.
+    let vips = [vip, serve(&cluster, "later")?];
+    cluster.leader(vips[1])?;
+    let writes = wait_until("the API server has counted", WITHIN, || {
+        Ok(Some(status_writes(&cluster)?).filter(|writes| *writes >= 3))
+    })?;
+    // Three, unless a busy machine has made further leaders.
+    let term =
+        |vip| cluster.lease(vip)?.and_then(|lease| lease["spec"]["leaseTransitions"].as_u64()).context("no term");
+    let changes = vips.into_iter().map(term).sum::<anyhow::Result<u64>>()?;
+    ensure!(writes <= changes, "{writes} writes for {changes} leaders");
+    scope.note(format!("{writes} writes for two Services with {changes} leaders"));
+    Ok(())
+}
+
+fn manuals(_: &mut Scope) -> anyhow::Result<()> {
+    let directory = tempfile::tempdir()?;
+    let program = agent::binary()?;
+    let complete = r#"source <("$0" completions bash); COMP_WORDS=(announcer status --ch); COMP_CWORD=2
+        _announcer announcer --ch status; echo "${COMPREPLY[@]}""#;
+    let output = Command::new("bash").args(["-c", complete]).arg(&program).output()?;
+    ensure!(output.stdout == b"--check\n", "bash completes `status --ch`: {output:?}");
+    for shell in ["zsh", "fish"] {
+        let output = Command::new(&program).args(["completions", shell]).output()?;
+        ensure!(output.status.success() && String::from_utf8(output.stdout)?.contains("explain"), "{shell}");
+    }
+    let output = Command::new(&program).arg("man").arg(directory.path()).output()?;
+    ensure!(output.status.success(), "{output:?}");
+    for (page, word) in [("announcer.1", "explain"), ("announcer-status.1", "check"), ("announcer-explain.1", "from")] {
+        let text = fs::read_to_string(directory.path().join(page)).with_context(|| format!("there is no {page}"))?;
+        ensure!(text.contains(".SH SYNOPSIS") && text.contains(word), "{page}: {text}");
+    }
+    Ok(())
+}
