@@ -41,6 +41,7 @@ mod offloads;
 mod path_mtu_and_icmp;
 mod peers;
 mod plain_lab;
+mod plugin;
 mod pool_fields;
 mod pools;
 mod port_firewall;
@@ -108,6 +109,7 @@ pub fn all() -> Vec<Case> {
         monitor::cases(),
         top::cases(),
         status::cases(),
+        plugin::cases(),
         not_ours::cases(),
         agents::cases(),
         drain_and_uninstall::cases(),

@@ -13,6 +13,7 @@ use super::kubernetes::Kubernetes;
 use crate::{kube::Kind, runner::Scope, wait::wait_for};
 
 const NAMESPACE: &str = "announcer-connectivity-test";
+const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 const GONE_WITHIN: Duration = Duration::from_secs(60);
 
 pub(super) fn test(scope: &mut Scope) -> anyhow::Result<()> {
@@ -31,7 +32,17 @@ pub(super) fn test(scope: &mut Scope) -> anyhow::Result<()> {
     ensure!(said.contains("moved from") && said.contains("answer DNS requests"), "{said}");
     wait_gone()?;
     let labels = kubernetes.kubectl(&["get", "nodes", "--show-labels"])?;
-    ensure!(!labels.contains("exclude-from-external-load-balancers"), "a node keeps the label: {labels}");
+    ensure!(!labels.contains(EXCLUDE_LABEL), "a node keeps the label: {labels}");
+
+    // Control planes only: every node has the label already, and keeps it.
+    kubernetes.kubectl(&["label", "nodes", "--all", &format!("{EXCLUDE_LABEL}=")])?;
+    let output = command(kubernetes, 60)?.arg("--move-leader").output()?;
+    let labelled =
+        kubernetes.kubectl(&["get", "nodes", "--selector", &format!("{EXCLUDE_LABEL}="), "--output=name"])?;
+    kubernetes.kubectl(&["label", "nodes", "--all", &format!("{EXCLUDE_LABEL}-")])?;
+    ensure!(output.status.success() && String::from_utf8_lossy(&output.stdout).contains("moved from"), "{output:?}");
+    ensure!(labelled.lines().count() == kubernetes.cluster.lab.nodes.len(), "only these have the label: {labelled}");
+    wait_gone()?;
 
     let selecting = |labels| json!({"spec": {"serviceSelector": labels}});
     api.merge(Kind::Policy, (None, "lan"), selecting(json!({"matchLabels": {"color": "blue"}})), false)?;

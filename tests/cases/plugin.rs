@@ -1,0 +1,108 @@
+//! What `kubectl announcer` leaves when it is interrupted. A script stands in for kubectl, so the interrupt comes at a known point.
+
+use std::{
+    fs,
+    os::unix::fs::PermissionsExt,
+    path::Path,
+    process::{Command, ExitStatus},
+    time::Duration,
+};
+
+use anyhow::ensure;
+use nix::{
+    sys::signal::{Signal, killpg},
+    unistd::Pid,
+};
+use tempfile::TempDir;
+
+use crate::{
+    lab::Process,
+    runner::{Case, Scope, Suite},
+    wait::wait_for,
+};
+
+const WITHIN: Duration = Duration::from_secs(20);
+
+/// Notes each call in the file `calls`. Those that go on until they are ended note their process in `waiting`.
+const KUBECTL: &str = r#"#!/bin/sh
+here=$(dirname "$0")
+echo "$*" >>"$here/calls"
+case "$*" in
+    *"get pods"*) printf 'one\ntwo\n' ;;
+    "get namespace "*) [ ! -e "$here/namespace" ] || echo "namespace/$3" ;;
+    *" monitor"* | "create namespace "*) echo $$ >>"$here/waiting"; exec sleep 60 ;;
+esac
+"#;
+
+pub(super) fn cases() -> Vec<Case> {
+    vec![
+        Case::new(Suite::Lab, "the_plugins_monitor_leaves_no_kubectl_after_an_interrupt", monitor),
+        Case::new(Suite::Lab, "the_plugins_test_removes_a_namespace_that_it_was_just_making_and_no_other", namespace),
+    ]
+}
+
+struct Plugin {
+    process: Process,
+    directory: TempDir,
+}
+
+impl Plugin {
+    /// `files`: what the stand-in finds beside itself.
+    fn start(scope: &Scope, arguments: &[&str], files: &[&str]) -> anyhow::Result<Self> {
+        fs::create_dir_all(scope.run.directory())?;
+        let directory = tempfile::tempdir()?;
+        let kubectl = directory.path().join("kubectl");
+        fs::write(&kubectl, KUBECTL)?;
+        fs::set_permissions(&kubectl, fs::Permissions::from_mode(0o755))?;
+        files.iter().try_for_each(|name| fs::write(directory.path().join(name), ""))?;
+        // Tests that run in the background inherit that interrupts are ignored.
+        let mut command = Command::new("env");
+        command.arg("--default-signal=INT");
+        command.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/kubectl-announcer")).args(arguments);
+        command.env("PATH", format!("{}:/usr/bin:/bin", directory.path().display()));
+        Ok(Self { process: Process::start(scope.run, "plugin", command)?, directory })
+    }
+
+    fn lines(&self, file: &str) -> Vec<String> {
+        fs::read_to_string(self.directory.path().join(file)).unwrap_or_default().lines().map(str::to_owned).collect()
+    }
+
+    /// Ctrl-C, when so many calls of kubectl wait and the plugin waits for them.
+    fn interrupt(&mut self, waiting: usize) -> anyhow::Result<ExitStatus> {
+        wait_for("kubectl waits", WITHIN, || {
+            let calls = self.lines("waiting");
+            Ok(calls.len() == waiting && state(&self.process.id().to_string()) == Some('S'))
+        })?;
+        killpg(Pid::from_raw(self.process.id().cast_signed()), Signal::SIGINT)?;
+        self.process.wait(WITHIN)
+    }
+
+    fn has_deleted(&self) -> bool {
+        self.lines("calls").iter().any(|call| call.starts_with("delete namespace announcer-connectivity-test"))
+    }
+}
+
+/// The letter by which the kernel says what a process does. None: there is no such process.
+fn state(process: &str) -> Option<char> {
+    fs::read_to_string(format!("/proc/{process}/stat")).ok()?.rsplit_once(") ")?.1.chars().next()
+}
+
+fn monitor(scope: &mut Scope) -> anyhow::Result<()> {
+    let mut plugin = Plugin::start(scope, &["monitor"], &[])?;
+    plugin.interrupt(2)?;
+    wait_for("no kubectl is left", WITHIN, || {
+        Ok(plugin.lines("waiting").iter().all(|process| matches!(state(process), None | Some('Z'))))
+    })
+}
+
+fn namespace(scope: &mut Scope) -> anyhow::Result<()> {
+    let mut plugin = Plugin::start(scope, &["connectivity", "test"], &[])?;
+    plugin.interrupt(1)?;
+    ensure!(plugin.has_deleted(), "the namespace stays: {:?}", plugin.lines("calls"));
+
+    let mut second = Plugin::start(scope, &["connectivity", "test"], &["namespace"])?;
+    let ended = second.process.wait(WITHIN)?;
+    ensure!(ended.code() == Some(2) && second.process.log().contains("another test runs"), "{}", second.process.log());
+    ensure!(!second.has_deleted(), "it has deleted the namespace of another test");
+    Ok(())
+}
