@@ -4,12 +4,14 @@ use std::{fs, path::Path, thread, time::Duration};
 
 use anyhow::{Context, anyhow, ensure};
 use aya::programs::{SchedClassifier, TcAttachType};
+use base64::{Engine, prelude::BASE64_STANDARD};
 use serde_json::json;
 
 use super::{
     kubernetes::{Kubernetes, WEB},
     late,
     load::SOON,
+    operator::Operator,
 };
 use crate::{
     cluster::SYSTEM,
@@ -90,31 +92,10 @@ pub(super) fn run(scope: &mut Scope) -> anyhow::Result<()> {
 /// `kubectl announcer`, with the rights that deploy/operators gives and no others.
 pub(super) fn plugin(scope: &mut Scope) -> anyhow::Result<()> {
     let kubernetes = Kubernetes::of(scope)?;
-    let deploy = Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("deploy");
-    let control = &kubernetes.cluster.control;
-    kubernetes.kubectl(&["apply", "-k", &deploy.join("operators").display().to_string()])?;
-    kubernetes.kubectl(&["--namespace", SYSTEM, "create", "serviceaccount", "helper"])?;
-    let account = format!("--serviceaccount={SYSTEM}:helper");
-    let binding = ["create", "rolebinding", "operators", "--role=announcer-operator", &account];
-    kubernetes.kubectl(&[&["--namespace", SYSTEM], &binding[..]].concat())?;
-    let kubectl = control.kubectl_program();
-    let programs = kubectl.parent().context("kubectl has no directory")?;
-    let path = format!("{}:{}:/usr/bin:/bin", deploy.display(), programs.display());
-    let config = format!("--kubeconfig={}", control.kubeconfig_of((SYSTEM, "helper"), "helper")?.display());
-    let run = |arguments: &[&str]| -> anyhow::Result<(Option<i32>, String)> {
-        let mut command = kubernetes.cluster.lab.lan.command(kubectl);
-        command.env("PATH", &path).args(["announcer", &config]).args(arguments);
-        let output = command.output().context("running kubectl announcer")?;
-        let said = String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr);
-        Ok((output.status.code(), said))
-    };
-    let expect = |arguments: &[&str], code: i32, text: &str| {
-        wait_for(&format!("kubectl announcer {arguments:?} says {text:?}"), Duration::from_secs(30), || {
-            let (ended, said) = run(arguments)?;
-            ensure!(ended == Some(code) && said.contains(text), "{ended:?} {said}");
-            Ok(true)
-        })
-    };
+    let operator = Operator::new(kubernetes)?;
+    let Operator { kubectl, path, config, .. } = &operator;
+    let run = |arguments: &[&str]| operator.run(arguments);
+    let expect = |arguments: &[&str], code: i32, text: &str| operator.expect(arguments, code, text);
     let vip = kubernetes.vip()?;
     expect(&["status"], 0, "No problems.")?;
     expect(&["explain", &format!("{vip}:80")], 0, "accept connections")?;
@@ -142,15 +123,19 @@ pub(super) fn plugin(scope: &mut Scope) -> anyhow::Result<()> {
     ensure!(ended == Some(0) && said.contains("xdp of n"), "capture: {ended:?} {said}");
     let mut report = kubernetes.cluster.lab.lan.command("sh");
     let archive = format!("'{}' announcer '{config}' report | tar -xzO", kubectl.display());
-    let report = report.env("PATH", &path).args(["-c", &archive]).output()?;
+    let report = report.env("PATH", path).args(["-c", &archive]).output()?;
     let report = String::from_utf8_lossy(&report.stdout);
     for part in
         ["node: n1", "node: n2", "node: n3", "announcer_vips_led 1", "the maps are programmed", &vip.to_string()]
     {
         ensure!(report.contains(part), "the report lacks {part:?}:\n{report}");
     }
+    let key = kubernetes.get(&["secret", "announcer-peers", "--namespace", SYSTEM])?;
+    let encoded = key["data"]["key"].as_str().context("the Secret has no key")?;
+    let key = String::from_utf8(BASE64_STANDARD.decode(encoded)?)?;
+    ensure!(!report.contains(encoded) && !report.contains(key.trim()), "the report has the agents' key");
     let mut secrets = kubernetes.cluster.lab.lan.command(kubectl);
-    let secrets = secrets.args([&config, "--namespace", SYSTEM, "get", "secrets"]).output()?;
+    let secrets = secrets.args([config, "--namespace", SYSTEM, "get", "secrets"]).output()?;
     let said = String::from_utf8_lossy(&secrets.stderr);
     ensure!(said.contains("cannot list resource \"secrets\""), "the role reads Secrets: {said}");
     Ok(())

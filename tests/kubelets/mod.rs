@@ -8,6 +8,7 @@ mod late;
 mod load;
 mod machine;
 mod manifests;
+mod operator;
 mod own_addresses;
 mod release;
 
@@ -47,6 +48,8 @@ pub fn all() -> Vec<Case> {
         case("a_rolling_update_of_the_daemonset_loses_nothing_and_moves_no_leader", updated),
         case("the_leader_is_drained_and_shut_down_and_no_request_is_lost", drained),
         case("an_agent_that_hangs_is_started_anew_by_its_kubelet_and_no_request_is_lost", hung),
+        case("the_operators_role_shows_an_agent_that_is_away", operator::agent_away),
+        case("the_operators_role_shows_an_api_server_that_is_away_and_so_does_a_node", operator::api_server_away),
         case("what_is_removed_by_the_book_leaves_nothing", manifests::removed),
         case("an_api_server_that_comes_after_three_minutes_is_waited_for_without_a_restart", late::waited_for)
             .limit(480),
