@@ -57,6 +57,7 @@ pub fn all() -> Vec<Case> {
         case("a_leader_whose_power_fails_is_replaced_within_a_second", power_failed),
         case("a_release_is_installed_from_its_registry_by_the_readmes_own_commands", release::installed)
             .group("release"),
+        case("a_releases_chart_is_installed_from_a_registry_as_its_notes_say", release::chart).group("release chart"),
         case("the_api_servers_own_address_outlives_the_control_plane_that_leads_it", api_server::outlives_its_leader)
             .group("control planes")
             .limit(400),

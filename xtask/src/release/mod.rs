@@ -190,6 +190,8 @@ fn krew(url: &str, sha256: &str) -> String {
 
 /// How to install this very release.
 fn notes(Options { image, url, .. }: &Options) -> String {
+    // Where the workflow pushes the chart: beside the image.
+    let registry = image.rsplit_once('/').map_or(image.as_str(), |(registry, _)| registry);
     format!(
         "    kubectl apply --server-side -f {url}/install.yaml         # on Talos Linux: install-talos.yaml\n    \
          kubectl -n announcer-system rollout status ds/announcer\n    \
@@ -197,8 +199,9 @@ fn notes(Options { image, url, .. }: &Options) -> String {
          Or with Helm, on Talos Linux with `--set k8sServiceHost=localhost --set k8sServicePort=7445`:\n\n    \
          kubectl create namespace announcer-system\n    \
          kubectl label namespace announcer-system pod-security.kubernetes.io/enforce=privileged\n    \
-         helm install announcer {url}/announcer-chart-{VERSION}.tgz --namespace announcer-system\n\n\
-         The image is `{image}:{VERSION}`.\n"
+         helm install announcer oci://{registry}/charts/announcer --version {VERSION} --namespace announcer-system\n\n\
+         The chart is a file too: {url}/announcer-chart-{VERSION}.tgz. The image is `{image}:{VERSION}`.\n\
+         `sha256sum --check --ignore-missing sha256sums.txt` checks the files that you have fetched.\n"
     )
 }
 
@@ -225,6 +228,7 @@ mod tests {
         };
         let notes = notes(&options);
         assert!(notes.contains("-f https://example.org/v1/install.yaml") && !notes.contains('<'), "{notes}");
+        assert!(notes.contains(" oci://ghcr.io/someone/charts/announcer --version "), "{notes}");
         let krew: serde_json::Value = serde_json::from_str(&krew(&options.url, "abc")).unwrap();
         assert_eq!(krew["spec"]["platforms"][1]["uri"], "https://example.org/v1/kubectl-announcer.tar.gz");
         let values = fs::read_to_string(Workspace::find().root().join("deploy/chart/values.yaml")).unwrap();
