@@ -14,14 +14,14 @@ use crate::setup::{Apt, Tool};
 const UNPACKER: Tool = Tool::new("bsdtar", "libarchive-tools");
 
 /// A file on the net, with the SHA-256 that it must have: nobody can put another in its place.
-struct Archive {
-    url: &'static str,
-    digest: &'static str,
-    programs: &'static [&'static str],
+struct Archive<'a> {
+    url: &'a str,
+    digest: &'a str,
+    programs: &'a [&'a str],
 }
 
 /// The first that is reached and has a program serves.
-const ARCHIVES: [Archive; 4] = [
+const ARCHIVES: [Archive<'_>; 4] = [
     Archive {
         url: "https://github.com/kubernetes-sigs/controller-tools/releases/download/envtest-v1.34.1/envtest-v1.34.1-linux-amd64.tar.gz",
         digest: "c8500090806ed5ce4064eeeb2a5666476a5168c1f4ff0eadd54fe59b22c4baa7",
@@ -49,11 +49,15 @@ const ARCHIVES: [Archive; 4] = [
 /// # Errors
 /// What was fetched cannot be unpacked.
 pub(super) fn fetch<'a>(bin: &Path, apt: &mut Apt, names: &[&'a str]) -> Result<Vec<&'a str>> {
+    fetch_from(if std::env::consts::ARCH == "x86_64" { &ARCHIVES } else { &[] }, bin, apt, names)
+}
+
+fn fetch_from<'a>(archives: &[Archive<'_>], bin: &Path, apt: &mut Apt, names: &[&'a str]) -> Result<Vec<&'a str>> {
     let mut fetched: Vec<&str> = Vec::new();
-    for archive in &ARCHIVES {
+    for archive in archives {
         let has = |name: &&&str| archive.programs.contains(name) && !fetched.contains(name);
         let wanted: Vec<&str> = names.iter().filter(has).copied().collect();
-        if wanted.is_empty() || std::env::consts::ARCH != "x86_64" {
+        if wanted.is_empty() {
             continue;
         }
         let Some(bytes) = archive.download() else { continue };
@@ -65,12 +69,14 @@ pub(super) fn fetch<'a>(bin: &Path, apt: &mut Apt, names: &[&'a str]) -> Result<
     Ok(fetched)
 }
 
-impl Archive {
+impl Archive<'_> {
     /// None: this machine does not reach it, or somebody has put something else in its place.
     fn download(&self) -> Option<Vec<u8>> {
         let limits = ["--connect-timeout", "5", "--speed-limit", "100000", "--speed-time", "15", "--max-time", "300"];
         let mut curl = Command::new("curl");
-        curl.args(["--fail", "--silent", "--location", "--proto", "=https"]).args(limits).arg(self.url);
+        // Tests serve archives on loopback.
+        let way = if self.url.starts_with("http://127.0.0.1:") { ["--noproxy", "*"] } else { ["--proto", "=https"] };
+        curl.args(["--fail", "--silent", "--location"]).args(way).args(limits).arg(self.url);
         let bytes = curl.output().ok().filter(|output| output.status.success())?.stdout;
         if sha256(&bytes) != self.digest {
             eprintln!("set-up does not use what it got from {}: it is not what was published", self.url);
@@ -115,7 +121,60 @@ fn find(dir: &Path, is_it: &dyn Fn(&str) -> bool) -> Option<PathBuf> {
 
 #[cfg(test)]
 mod tests {
+    use std::io::{BufRead as _, BufReader, Write as _};
+    use std::net::TcpListener;
+
     use super::*;
+    use crate::image::archive::{Tar, compressed};
+
+    fn packed(files: &[(&str, &[u8])]) -> Vec<u8> {
+        let mut tar = Tar::new();
+        for (name, content) in files {
+            tar.add(name, 0o755, content).unwrap();
+        }
+        compressed(&tar.finish().unwrap()).unwrap()
+    }
+
+    /// Answers one request on loopback, and gives its URL. None: with "not found".
+    fn serve(body: Option<Vec<u8>>) -> String {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let url = format!("http://{}/archive", listener.local_addr().unwrap());
+        std::thread::spawn(move || {
+            let (mut stream, _) = listener.accept().unwrap();
+            BufReader::new(&stream).lines().map_while(Result::ok).take_while(|line| !line.is_empty()).for_each(drop);
+            let (status, body) = body.map_or(("404 Not Found", Vec::new()), |body| ("200 OK", body));
+            write!(stream, "HTTP/1.1 {status}\r\nContent-Length: {}\r\n\r\n", body.len()).unwrap();
+            stream.write_all(&body).unwrap();
+        });
+        url
+    }
+
+    #[test]
+    fn a_program_comes_from_the_first_archive_that_is_there_and_genuine_and_others_are_left_to_be_built() {
+        if !UNPACKER.is_there() || !Tool::new("curl", "curl").is_there() {
+            return eprintln!("skipped: there is no bsdtar or no curl");
+        }
+        let plain = packed(&[("tools/etcd", b"first etcd")]);
+        // As conda has it: an archive in an archive.
+        let inner = packed(&[("bin/kubectl", b"kubectl"), ("bin/etcd", b"second etcd")]);
+        let nested = packed(&[("pkg-client.tar.gz", &inner)]);
+        let forged = packed(&[("kubectl", b"forged"), ("kubelet", b"forged")]);
+        let (of_plain, of_nested) = (sha256(&plain), sha256(&nested));
+        let [missing, forged, plain, nested] = [None, Some(forged), Some(plain), Some(nested)].map(serve);
+        let archives = [
+            Archive { url: &missing, digest: &of_plain, programs: &["etcd", "kubectl"] },
+            Archive { url: &forged, digest: &of_nested, programs: &["kubectl", "kubelet"] },
+            Archive { url: &plain, digest: &of_plain, programs: &["etcd"] },
+            Archive { url: &nested, digest: &of_nested, programs: &["kubectl", "etcd"] },
+        ];
+        let dir = std::env::temp_dir().join(format!("announcer-fetched-{}", std::process::id()));
+        let bin = dir.join("bin");
+        let fetched = fetch_from(&archives, &bin, &mut Apt::new(), &["kubectl", "etcd", "kubelet"]).unwrap();
+        let found = ["etcd", "kubectl", "kubelet"].map(|name| fs::read_to_string(bin.join(name)).ok());
+        fs::remove_dir_all(&dir).unwrap();
+        assert_eq!(fetched, ["etcd", "kubectl"]);
+        assert_eq!(found, [Some("first etcd".to_owned()), Some("kubectl".to_owned()), None]);
+    }
 
     #[test]
     fn a_program_is_found_below_and_by_its_whole_name() {
