@@ -22,6 +22,7 @@ pub(super) fn cases() -> Vec<Case> {
     vec![
         case("the_charts_objects_are_those_of_the_kustomize_base", same_as_base),
         case("the_api_server_accepts_the_chart_with_every_value_set_without_a_warning", every_value),
+        case("the_chart_brings_a_pod_monitor_and_rules_that_fit_its_agents", monitored),
         case("a_value_that_the_chart_does_not_know_is_refused_by_name", refused),
         Case::new(
             Suite::Ecosystem,
@@ -140,6 +141,36 @@ fn every_value(cluster: &mut Cluster) -> anyhow::Result<()> {
     // The user's key: no agent is to make one, nor may it.
     ensure!(value("ANNOUNCER_PEER_KEY_SECRET").is_none(), "{variables:?}");
     ensure!(!objects["Role/announcer"].to_string().contains("secrets"), "{:#}", objects["Role/announcer"]);
+    Ok(())
+}
+
+/// This cluster has not the kinds of the Prometheus operator, so their objects are only read.
+fn monitored(cluster: &mut Cluster) -> anyhow::Result<()> {
+    let values =
+        json!({"metrics": {"enabled": true, "podMonitor": true, "rules": true, "labels": {"release": "stack"}}});
+    let rendered = helm_checked(cluster, &["template", RELEASE, "--kube-version=1.34"], &values)?;
+    let objects = rendered.split("\n---\n").map(serde_saphyr::from_str).collect::<Result<Vec<Value>, _>>()?;
+    let of = |kind: &str| objects.iter().find(|object| object["kind"] == kind).with_context(|| format!("no {kind}"));
+    let (monitor, rules, secret) = (of("PodMonitor")?, of("PrometheusRule")?, of("Secret")?);
+    for metadata in [&monitor["metadata"], &rules["metadata"]] {
+        ensure!(metadata["namespace"] == SYSTEM && metadata["labels"]["release"] == "stack", "{metadata:#}");
+    }
+    // Prometheus' templates look like Helm's, and must come through as they are.
+    let source: Value =
+        serde_saphyr::from_str(include_str!("../../deploy/chart/manifests/prometheus-operator/rules.yaml"))?;
+    ensure!(rules["spec"] == source["spec"], "{rules:#}");
+
+    let pod = &of("DaemonSet")?["spec"]["template"];
+    let selector = monitor["spec"]["selector"]["matchLabels"].as_object().context("the PodMonitor selects nothing")?;
+    ensure!(selector.iter().all(|(key, value)| pod["metadata"]["labels"][key] == *value), "{selector:?}: {pod:#}");
+    let endpoint = &monitor["spec"]["podMetricsEndpoints"][0];
+    let mut ports = pod["spec"]["containers"][0]["ports"].as_array().into_iter().flatten();
+    ensure!(ports.any(|port| port["name"] == endpoint["port"] && port["containerPort"] == 7963), "{pod:#}");
+    let token = &secret["metadata"];
+    ensure!(
+        token["name"] == endpoint["authorization"]["credentials"]["name"] && token["namespace"] == SYSTEM,
+        "{secret:#}"
+    );
     Ok(())
 }
 
