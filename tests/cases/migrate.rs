@@ -7,7 +7,7 @@ use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 
 use crate::{
-    cluster::{Cluster, pool_address},
+    cluster::{Cluster, SYSTEM, agent, pool_address},
     kube::{
         Kind,
         objects::{self, NAMESPACE},
@@ -40,6 +40,7 @@ pub(super) fn cases() -> Vec<Case> {
 struct Left {
     /// As `announcer migrate --from` names it.
     from: &'static str,
+    /// What its installation brings.
     definitions: Vec<Value>,
     objects: Vec<Value>,
     services: Vec<Old>,
@@ -138,6 +139,7 @@ fn metallb() -> Left {
             json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": namespace}}),
             definition("metallb.io", &["v1beta1"], "IPAddressPool", true),
             definition("metallb.io", &["v1beta1"], "L2Advertisement", true),
+            deployment(namespace, "controller"),
         ],
         objects: vec![
             json!({
@@ -190,7 +192,7 @@ fn kube_vip() -> Left {
     };
     Left {
         from: "kube-vip",
-        definitions: vec![],
+        definitions: vec![deployment("kube-system", "kube-vip-cloud-provider")],
         objects: vec![json!({
             "apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "kubevip", "namespace": "kube-system"},
             "data": {
@@ -238,6 +240,44 @@ fn said(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
+/// The commands of deploy/move-over.md for one load balancer, in three parts: until announcer's objects are applied, until the agents
+/// have their settings, and the rest.
+fn commands(from: &str) -> anyhow::Result<[String; 3]> {
+    let page = include_str!("../../deploy/move-over.md");
+    let section =
+        page.split("\n## ").find(|section| section.contains(&format!("--from {from} "))).context("no section")?;
+    let blocks: String = section.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next()).collect();
+    let end_of = |words: &str| {
+        let start = blocks.find(words).with_context(|| format!("no {words:?} in {blocks}"))?;
+        anyhow::Ok(start + blocks[start..].find('\n').unwrap_or_default())
+    };
+    let (applied, set) = (end_of("kubectl apply")?, end_of("set env")?);
+    Ok([&blocks[..applied], &blocks[applied..set], &blocks[set..]].map(str::to_owned))
+}
+
+/// Runs such commands. No pod runs here and no chart is installed: the plugin's commands go to the program, and Helm does nothing.
+fn run(cluster: &Cluster, commands: &str) -> anyhow::Result<()> {
+    const STAND_INS: &str = r#"helm() { :; }
+        kubectl() { if [ "$1" = announcer ]; then shift; "$PROGRAM" "$@"; else "$KUBECTL" "$@"; fi; }"#;
+    let directory = cluster.lab.run.directory();
+    let mut shell = cluster.lab.lan.command("bash");
+    shell.env("PROGRAM", agent::binary()?).env("KUBECTL", cluster.control.kubectl_program());
+    shell.env("KUBECONFIG", &cluster.control.kubeconfig).env("HOME", &directory).current_dir(&directory);
+    let output = shell.args(["-e", "-o", "pipefail", "-c", &format!("{STAND_INS}\n{commands}")]).output()?;
+    ensure!(output.status.success(), "{commands}\n{}", said(&output));
+    Ok(())
+}
+
+/// An allocator's Deployment, which nothing here runs.
+fn deployment(namespace: &str, name: &str) -> Value {
+    let labels = json!({"app": name});
+    let pod = json!({"metadata": {"labels": labels}, "spec": {"containers": [{"name": name, "image": name}]}});
+    json!({
+        "apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": name, "namespace": namespace},
+        "spec": {"selector": {"matchLabels": labels}, "template": pod},
+    })
+}
+
 fn move_over(scope: &mut Scope, left: &Left) -> anyhow::Result<()> {
     let mut cluster = Cluster::without_agents(scope.run, Shape { nodes: 2, clients: 1 })?;
     let file = |name: &str, content: String| -> anyhow::Result<String> {
@@ -247,14 +287,7 @@ fn move_over(scope: &mut Scope, left: &Left) -> anyhow::Result<()> {
     };
     let list = |items: &[Value]| json!({"apiVersion": "v1", "kind": "List", "items": items}).to_string();
     let theirs = file("theirs.json", list(&left.objects))?;
-    if !left.definitions.is_empty() {
-        cluster.control.kubectl_checked(&[
-            "apply",
-            "--server-side",
-            "-f",
-            &file("crds.json", list(&left.definitions))?,
-        ])?;
-    }
+    cluster.control.kubectl_checked(&["apply", "--server-side", "-f", &file("crds.json", list(&left.definitions))?])?;
     wait_until("the API server takes its objects", WITHIN, || {
         cluster.control.kubectl_checked(&["apply", "--server-side", "-f", &theirs]).map(Some)
     })?;
@@ -266,10 +299,8 @@ fn move_over(scope: &mut Scope, left: &Left) -> anyhow::Result<()> {
     }
 
     // As the operator does it: read, apply, follow the steps.
-    let output = cluster.announcer(&["migrate", "--from", left.from])?;
-    ensure!(output.status.success(), "announcer migrate: {}", said(&output));
-    let ours = file("ours.yaml", String::from_utf8(output.stdout)?)?;
-    cluster.control.kubectl_checked(&["apply", "-f", &ours])?;
+    let [convert, take_over, finish] = commands(left.from)?;
+    run(&cluster, &convert)?;
     let report: Value =
         serde_json::from_slice(&cluster.announcer(&["migrate", "--from", left.from, "--output", "json"])?.stdout)?;
     let made = report["objects"].as_array().into_iter().flatten().map(|object| &object["metadata"]["name"]);
@@ -282,6 +313,10 @@ fn move_over(scope: &mut Scope, left: &Left) -> anyhow::Result<()> {
     let classes: Vec<&str> = left.services.iter().filter_map(|old| old.class).collect();
     let classes = classes.join(",");
     ensure!(report["steps"].to_string().contains(&format!("ANNOUNCER_CLASSES={classes} ")), "{report}");
+    run(&cluster, &take_over)?;
+    let variables =
+        cluster.control.kubectl_checked(&["--namespace", SYSTEM, "set", "env", "ds/announcer", "--list"])?;
+    ensure!(variables.contains("ANNOUNCER_CLASSLESS=yes"), "{variables}");
     cluster.restart_agents(&["--classless", "yes", "--classes", &classes])?;
     wait_for("every address is claimed for its Service", WITHIN, || {
         left.services.iter().try_fold(true, |all, old| Ok(all && is_claimed(&cluster, old)?))
@@ -291,7 +326,8 @@ fn move_over(scope: &mut Scope, left: &Left) -> anyhow::Result<()> {
     if left.on_link {
         cluster.lab.node(1).namespace.ip(&on_link("del"))?;
     }
-    cluster.control.kubectl_checked(&["delete", "-f", &theirs])?;
+    run(&cluster, &finish)?;
+    cluster.control.kubectl_checked(&["delete", "--ignore-not-found", "-f", &theirs])?;
     let pods = cluster.add_pods(&[1, 2])?;
     for old in &left.services {
         cluster.set_pods(old.name, &pods)?;
