@@ -8,13 +8,13 @@ use std::{
 };
 
 use announcer_ebpf::abi::{
-    FLOW_ANSWERED, FlowEntry, HalfOpenFlow, NODE_ALIVE, NODE_PRESENT, NodeEntry, Outcome, RUNTIME_CAPTURING, Runtime,
-    ServiceEntry, map,
+    FLOW_ANSWERED, FLOW_CONFIRMED, FlowEntry, FlowTableKey, HalfOpenFlow, NODE_ALIVE, NODE_PRESENT, NodeEntry, Outcome,
+    RUNTIME_CAPTURING, Runtime, ServiceEntry, map,
 };
 use announcer_ebpf::bench::{KNOWN, MANY, NEW, PAIRS, SAME};
 use anyhow::{Result, bail};
 use aya::{
-    maps::{Array, Map, MapData, PerfEventArray},
+    maps::{Array, HashMap, Map, MapData, PerfEventArray},
     util::online_cpus,
 };
 use nix::{
@@ -22,7 +22,7 @@ use nix::{
     unistd::Pid,
 };
 
-use crate::packets::frames::{ACKNOWLEDGED, BROADCAST, End, Mac, Packet, arp};
+use crate::packets::frames::{BROADCAST, End, Mac, Packet, arp};
 use crate::packets::rig::{Hook, Rig};
 use crate::packets::scene::{
     CLIENT_MAC, Lan, NODE_MACS, OWN, PORT, TCP, UDP, V4, V6, VIP, VIP_INDEX, one, service_key, with_list,
@@ -121,7 +121,7 @@ fn aside() -> Vec<Case> {
     vec![
         case("not ours: TCP to the node", &V4, to_node, Outcome::NotOurs, Some(27), Some("27")),
         case("not ours: IPv6 TCP to the node", &V6, to_node, Outcome::NotOurs, Some(27), Some("28")),
-        case("ARP request for a VIP, answered", &V4, request, Outcome::ArpAnswered, None, None),
+        case("ARP request for a VIP, answered", &V4, request, Outcome::ArpAnswered, Some(62), None),
     ]
 }
 
@@ -239,25 +239,24 @@ fn knowing(rig: &mut Rig) -> Result<()> {
     rig.pods()?;
     services(rig, with_list(&[0], one(1))?)?;
     let (from, to) = (by_leader(rig.lan), rig.lan.to());
-    for (first, second) in
-        [(Packet::syn(from, to), Packet::tcp(from, to)), (Packet::udp(from, to), Packet::udp(from, to))]
-    {
-        rig.run(Hook::Xdp, &first.bytes())?;
-        answer_all(rig)?;
-        rig.run(Hook::Xdp, &second.bytes())?;
+    for packet in [Packet::syn(from, to), Packet::udp(from, to), Packet::udp(from, to)] {
+        rig.run(Hook::Xdp, &packet.bytes())?;
     }
-    Ok(())
+    establish_all(rig)
 }
 
-/// Notes that the pods have answered all half-open connections, with what a segment of [`Packet::tcp`] acknowledges.
-pub(super) fn answer_all(rig: &mut Rig) -> Result<()> {
+/// Moves all half-open connections to the flow table, as if their pods had answered and their clients had confirmed that.
+pub(super) fn establish_all(rig: &mut Rig) -> Result<()> {
     let mut places: Array<_, HalfOpenFlow> = rig.map(map::HALF_OPEN)?;
+    let mut taken = Vec::new();
     for at in 0..places.len() {
         let place = places.get(&at, 0)?;
-        if !place.is_free() && place.flow.protocol == TCP {
-            let flow = FlowEntry { state: place.flow.state | FLOW_ANSWERED, answer: ACKNOWLEDGED, ..place.flow };
-            places.set(at, HalfOpenFlow { flow, ..place }, 0)?;
+        if !place.is_free() {
+            taken.push(place);
+            places.set(at, HalfOpenFlow::default(), 0)?;
         }
     }
-    Ok(())
+    let mut flows: HashMap<_, FlowTableKey, FlowEntry> = rig.map(map::FLOWS)?;
+    let state = FLOW_ANSWERED | FLOW_CONFIRMED;
+    Ok(taken.iter().try_for_each(|place| flows.insert(place.key(), FlowEntry { state, ..place.flow }, 0))?)
 }

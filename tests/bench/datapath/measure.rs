@@ -8,7 +8,7 @@ use aya::maps::Array;
 use aya::programs::{Program, SchedClassifier, TestRun, TestRunOptions, Xdp};
 use serde::Serialize;
 
-use super::cases::{Case, answer_all};
+use super::cases::{Case, establish_all};
 use crate::packets::rig::{Hook, LINK_GLOBAL, Rig};
 use crate::packets::scene::LINK;
 
@@ -54,10 +54,10 @@ pub(super) fn case(object: &[u8], case: &Case, runs: u32, repeat: u32) -> Result
         _ => [announcer_ebpf::abi::program::PASS, bench::program::XDP_CONTROL, bench::program::XDP],
     };
     if case.vary == bench::KNOWN {
-        // A flow is established by the packet after its pod's answer, unless another one takes its place in between.
-        for _ in 0..12 {
+        // Flows take each other's half-open places, so it takes some rounds until each had one.
+        for _ in 0..8 {
             test_run(&rig, programs[2], &frame, 8 * bench::KNOWN_FLOWS)?;
-            answer_all(&mut rig)?;
+            establish_all(&mut rig)?;
         }
     }
     let mut times: [Vec<u64>; 3] = Default::default();
