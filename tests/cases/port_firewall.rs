@@ -254,6 +254,17 @@ fn firewalls_switched(scope: &mut Scope) -> anyhow::Result<()> {
         })
     };
     all_answered(&served)?;
+    // Else they would drop the next connection from the same port, should their node lead. By themselves they forget after a minute.
+    let others = served.cluster.lab.nodes.iter().zip(&hypervisors).filter(|(node, _)| node.name != leader);
+    for (node, hypervisor) in others {
+        let is_half_open =
+            |line: &str| line.contains("SYN_RECV") && line.contains(&format!("src={} ", client_address(1)));
+        wait_for(
+            &format!("the firewall of {} forgets connections that never came about", node.name),
+            Duration::from_secs(15),
+            || Ok(!hypervisor.0.text("cat /proc/net/nf_conntrack")?.lines().any(is_half_open)),
+        )?;
+    }
     explain::expect(&served.cluster, "n1", &asked, explain::WORKS, "Nodes go round firewalls at their ports")?;
     for (node, agent) in &served.cluster.agents {
         let refused = &agent.json("status")?["refusedBetweenNodes"];

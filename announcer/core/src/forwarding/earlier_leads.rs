@@ -37,7 +37,7 @@ pub struct EarlierLeads {
     asked_at: Option<Moment>,
     /// When it asked for the last time before that.
     asked_before: Option<Moment>,
-    /// VIPs were lost since the last question.
+    /// VIPs were lost since the last question, or it must be asked again for another reason.
     has_lost: bool,
     /// Replies have left without tunnels, so the firewalls have seen half of the connections to the VIPs that this node leads.
     has_replied_directly: bool,
@@ -54,9 +54,12 @@ impl EarlierLeads {
     pub fn update(&mut self, vips: &BTreeMap<IpAddr, VipDecision>, now: Moment) -> bool {
         let led = vips.iter().filter(|(_, decision)| !decision.leader_links.is_empty());
         let is_unseen = self.asked_at.is_some() || self.has_replied_directly;
+        let begins_tunnels = self.asked_at.is_none() && self.has_replied_directly;
+        // What it leads then is forgotten at this question, and spared at the next.
+        let new_since = if begins_tunnels { Moment::default() } else { now };
         let since = |(vip, decision): (&IpAddr, &VipDecision)| {
             let is_new = decision.take_over || is_unseen && !self.led.contains_key(vip);
-            (*vip, if is_new { Some(now) } else { self.led.get(vip).copied().flatten() })
+            (*vip, if is_new { Some(new_since) } else { self.led.get(vip).copied().flatten() })
         };
         let led: BTreeMap<IpAddr, Option<Moment>> = led.map(since).collect();
         self.has_lost |= self.led.keys().any(|vip| !led.contains_key(vip));
@@ -64,7 +67,8 @@ impl EarlierLeads {
         let asks = self.asked_at.is_none_or(|at| self.has_lost && now.since(at) >= PAUSE);
         if asks {
             self.asked_before = self.asked_at.replace(now);
-            self.has_lost = false;
+            // Nodes change over one by one, so the last of them still pass connections on without tunnels.
+            self.has_lost = begins_tunnels;
         }
         asks
     }
@@ -154,5 +158,12 @@ mod tests {
             assert!(leads.update(&leading(&[(1, false)]), at(1)));
             assert_eq!(leads.well_known().len(), known);
         }
+    }
+
+    #[test]
+    fn it_asks_once_more_when_all_nodes_have_changed_over_and_spares_its_own_vips_then() {
+        let (mut leads, vips) = (EarlierLeads::without_tunnels(), leading(&[(1, false)]));
+        assert_eq!([1, 2, 6, 20].map(|seconds| leads.update(&vips, at(seconds))), [true, false, true, false]);
+        assert_eq!(leads.well_known(), [vip(1)].into());
     }
 }

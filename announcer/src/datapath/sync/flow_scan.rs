@@ -109,13 +109,14 @@ impl<S: Store> MapSync<S> {
         Ok(scan)
     }
 
-    /// The established TCP connections to this node's pods, as their clients see them: at most [`MOST_TOLD`].
+    /// The TCP connections that this node's pods have accepted, as their clients see them: at most [`MOST_TOLD`], established ones first. A
+    /// firewall remembers half-open ones too, and would take the next connection from the same port for wrong.
     pub(super) fn connections(&self) -> Result<Vec<Connections>, Error> {
         let mut told = 0;
         let mut by_frontend = BTreeMap::<SocketAddr, Vec<SocketAddr>>::new();
         self.store.retain_flows(&mut |at, entry, half_open| {
-            let is_established = !half_open || entry.state & FLOW_AWAITS_PLACE != 0;
-            if at.protocol == TCP && at.direction != REPLIES && is_established && told < MOST_TOLD {
+            let is_accepted = !half_open || entry.state & FLOW_ANSWERED != 0;
+            if at.protocol == TCP && at.direction != REPLIES && is_accepted && told < MOST_TOLD {
                 told += 1;
                 let vip = SocketAddr::new(entry.vip.ip(), u16::from_be(entry.port));
                 let client = SocketAddr::new(at.client.ip(), u16::from_be(entry.client_port));
