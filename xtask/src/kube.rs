@@ -1,6 +1,7 @@
 //! kube-apiserver, kubectl and etcd of the lab: the caller's, or fetched, or built as Go tools, and kept under target/kube.
 //! So is what else the lab runs that is written in Go.
 
+pub(crate) mod definitions;
 mod ready;
 
 use std::path::{Path, PathBuf};
@@ -136,12 +137,12 @@ pub(crate) fn ensure_proxy(workspace: &Workspace, apt: &mut Apt) -> Result<bool>
     build(workspace, apt, &[PROXY])
 }
 
-/// The same for what runs pods.
+/// The same for what runs pods, and for Helm, which installs a release's chart.
 ///
 /// # Errors
 /// No Go, or the build fails.
 pub(crate) fn ensure_kubelets(workspace: &Workspace, apt: &mut Apt) -> Result<bool> {
-    build(workspace, apt, &[KUBELETS])
+    build(workspace, apt, &[KUBELETS, HELM])
 }
 
 /// The same for what the ecosystem tests run beside announcer.
@@ -212,7 +213,8 @@ impl Module {
         let mut command = go.command();
         command
             .current_dir(workspace.root().join(self.dir))
-            .args(["build", "-mod=readonly", "-trimpath", "-ldflags", &linker_flags(), "-o"])
+            // Without -v, the progress line would name the last download for as long as it compiles.
+            .args(["build", "-v", "-mod=readonly", "-trimpath", "-ldflags", &linker_flags(), "-o"])
             .arg(output_of(&fresh, self.binaries))
             .args(self.packages)
             .env("CGO_ENABLED", "0")

@@ -21,7 +21,7 @@ struct Archive<'a> {
 }
 
 /// The first that is reached and has a program serves.
-const ARCHIVES: [Archive<'_>; 4] = [
+const ARCHIVES: [Archive<'_>; 5] = [
     Archive {
         url: "https://github.com/kubernetes-sigs/controller-tools/releases/download/envtest-v1.34.1/envtest-v1.34.1-linux-amd64.tar.gz",
         digest: "c8500090806ed5ce4064eeeb2a5666476a5168c1f4ff0eadd54fe59b22c4baa7",
@@ -41,6 +41,11 @@ const ARCHIVES: [Archive<'_>; 4] = [
         url: "https://conda.anaconda.org/conda-forge/linux-64/kubernetes-client-1.34.3-h6950dcc_0.conda",
         digest: "1d64241b9bc5bd6513094543b98e19ce80918b9df392cee6e001aebaafadcc8e",
         programs: &["kubectl"],
+    },
+    Archive {
+        url: "https://conda.anaconda.org/conda-forge/linux-64/kubernetes-helm-3.19.0-h519d9b9_0.conda",
+        digest: "fe3c66055645592d83f85603ad03392cb1df5fa205786f6b3dd5e8548009a899",
+        programs: &["helm"],
     },
 ];
 

@@ -119,6 +119,8 @@ pub(crate) fn run(workspace: &Workspace, needs: &[Need]) -> Result<()> {
         changed |= unpacked::PROMETHEUS.ensure(workspace, &mut apt)?;
         changed |= unpacked::WIRESHARK.ensure(workspace, &mut apt)?;
         changed |= unpacked::CHROMIUM.ensure(workspace, &mut apt)?;
+        changed |= unpacked::LUA.ensure(workspace, &mut apt)?;
+        changed |= kube::definitions::ensure(workspace, &mut apt)?;
         changed |= kube::ensure_ecosystem(workspace, &mut apt)?;
     }
     if needs.contains(&Need::Kubelets) {

@@ -43,6 +43,10 @@ pub(crate) const REGISTRY: Unpacked = Unpacked {
     about: "docker-registry and skopeo",
 };
 
+/// The language of Argo CD's health checks, in the version that it has.
+pub(crate) const LUA: Unpacked =
+    Unpacked { name: "lua", packages: &["lua5.1"], programs: &["lua5.1"], about: "lua5.1" };
+
 /// What reads captures.
 pub(crate) const WIRESHARK: Unpacked =
     Unpacked { name: "wireshark", packages: &["tshark"], programs: &["tshark"], about: "tshark" };
