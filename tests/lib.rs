@@ -11,6 +11,7 @@ pub mod kube;
 pub mod kubelets;
 pub mod lab;
 pub mod packets;
+mod pages;
 pub mod runner;
 pub mod vm;
 pub mod wait;

@@ -214,7 +214,7 @@ fn wait_calm(clients: &[Client]) -> Result<()> {
 impl Stage {
     fn new(run: RunId, on_subnets: bool) -> Result<Self> {
         let daemons = |cluster: &Cluster, far: &Far| {
-            Router::frr(&cluster.lab, &far.router, &frr("neighbor k8s bfd 3 100 100"))?.undisturbed()
+            Router::frr(&cluster.lab, &far.router, &frr("neighbor k8s bfd 3 100 100")?)?.undisturbed()
         };
         let mut routed = if on_subnets {
             Routed::on_subnets(run)?

@@ -16,6 +16,7 @@ use crate::{
         objects::{self, NAMESPACE},
     },
     lab::Shape,
+    pages::Terminal,
     runner::{Case, Scope, Suite},
     wait::wait_for,
 };
@@ -40,7 +41,7 @@ fn directory(name: &str) -> String {
 
 fn accepted(scope: &mut Scope) -> anyhow::Result<()> {
     let cluster = cluster(scope)?;
-    for name in ["base", "overlays/talos", "overlays/cilium-coexistence", "cleanup"] {
+    for name in ["base", "overlays/talos", "overlays/cilium-coexistence", "cleanup", "operators"] {
         let output =
             cluster.control.kubectl(&["apply", "--server-side", "--dry-run=server", "-k", &directory(name)])?;
         let errors = String::from_utf8_lossy(&output.stderr);
@@ -48,6 +49,16 @@ fn accepted(scope: &mut Scope) -> anyhow::Result<()> {
         // The API server warns of unknown fields and of pods that their namespace's Pod Security level forbids.
         ensure!(errors.is_empty(), "deploy/{name} is accepted with: {errors}");
     }
+    // The component `prometheus-operator` needs CRDs that only suite `ecosystem` has, so here it is only built.
+    let terminal = Terminal::new(cluster)?;
+    let overlay = |components: &str| {
+        let text = format!("resources: [<this repository>/deploy/base]\ncomponents: [{components}]");
+        terminal.write("kustomization.yaml", &text)
+    };
+    overlay("<this repository>/deploy/components/metrics")?;
+    ensure!(terminal.dry_run("-k .")?.contains("serviceaccount/announcer-metrics"), "nobody may read the metrics");
+    overlay("<this repository>/deploy/components/prometheus-operator")?;
+    ensure!(terminal.run("kubectl kustomize .")?.contains("kind: PodMonitor"), "there is no PodMonitor");
     Ok(())
 }
 

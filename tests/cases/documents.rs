@@ -1,118 +1,127 @@
 //! What people paste from the documents.
 
-use std::{fs, path::Path};
+use std::{collections::BTreeSet, fs};
 
+use announcer::k8s::crd::cilium;
+use announcer_core::state::PoolCounts;
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 
 use crate::{
     cluster::Cluster,
     lab::Shape,
+    pages::{
+        self, Terminal,
+        blocks::{BGP_PASSWORD, CHANGE_KEY, NOT_RUN, TAKEN},
+        manifests::{self, Manifest},
+        repository,
+    },
     runner::{Case, Scope, Suite},
 };
 
 pub(super) fn cases() -> Vec<Case> {
-    vec![Case::new(Suite::Lab, "every_manifest_in_the_documents_is_accepted", accepted).group("control-plane")]
+    vec![
+        Case::new(Suite::Lab, "every_block_in_the_documents_is_taken_by_a_test_or_has_a_reason", |_| all_taken()),
+        Case::new(Suite::Lab, "the_documents_name_the_conditions_of_ciliums_objects", |_| ciliums_conditions()),
+        Case::new(Suite::Lab, "every_manifest_in_the_documents_is_accepted", accepted).group("control-plane"),
+        Case::new(Suite::Lab, "the_documents_commands_write_the_secrets_that_agents_read", secrets)
+            .group("control-plane"),
+    ]
 }
 
-const DOCUMENTS: [&str; 9] = [
-    "README.md",
-    "deploy/README.md",
-    "deploy/bgp.md",
-    "deploy/chart/README.md",
-    "deploy/kube-api.md",
-    "deploy/move-over.md",
-    "deploy/network.md",
-    "deploy/talos.md",
-    "deploy/troubleshooting.md",
-];
-
-/// API groups of programs that this cluster has not: their objects are only read. The last one is Talos'.
-const OTHERS: [&str; 6] =
-    ["argoproj.io", "cilium.io", "gateway.envoyproxy.io", "gateway.networking.k8s.io", "toolkit.fluxcd.io", "v1alpha1"];
-
-fn repository() -> &'static Path {
-    Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/.."))
+fn terminal(scope: &mut Scope) -> anyhow::Result<Terminal> {
+    Terminal::new(scope.shared(|scope| Cluster::without_agents(scope.run, Shape { nodes: 1, clients: 1 }))?)
 }
 
-fn accepted(scope: &mut Scope) -> anyhow::Result<()> {
-    let directory = scope.run.directory().join("document");
-    let cluster = scope.shared(|scope| Cluster::without_agents(scope.run, Shape { nodes: 1, clients: 1 }))?;
-    fs::create_dir_all(&directory)?;
-    // kustomize takes no absolute path.
-    let up = "../".repeat(directory.canonicalize()?.components().count() - 1);
-    let checkout = format!("{up}{}", repository().canonicalize()?.strip_prefix("/")?.display());
-    let (mut applied, mut overlays, mut sources) = (0, 0, 0);
-    for document in DOCUMENTS {
-        let text = fs::read_to_string(repository().join(document))?;
-        let text = text.replace("<this repository>", &checkout).replace("<your registry>", "registry.home.arpa");
-        let text = text.replace("<yours>", "mine");
-        for part in yaml_blocks(&text).flat_map(|block| block.split("\n---\n")) {
-            let mut object: Value = serde_saphyr::from_str(part).with_context(|| format!("{document}: {part}"))?;
-            let group = object["apiVersion"].as_str().and_then(|version| version.split('/').next()).map(str::to_owned);
-            let is_for_overlay = group.is_none() && ["patches", "components"].iter().any(|key| object[key].is_array());
-            if is_for_overlay {
-                object["resources"] = json!([format!("{checkout}/deploy/base")]);
-            }
-            let (file, flag, target) = match group {
-                _ if is_for_overlay || group.as_deref() == Some("kustomize.config.k8s.io") => {
-                    overlays += 1;
-                    (directory.join("kustomization.yaml"), "-k", directory.clone())
-                }
-                Some(group) if OTHERS.iter().any(|other| group.ends_with(other)) => {
-                    sources += check_sources(&object).with_context(|| format!("{document}: {part}"))?;
-                    continue;
-                }
-                Some(_) if object["kind"].is_string() => {
-                    applied += 1;
-                    (directory.join("object.json"), "-f", directory.join("object.json"))
-                }
-                _ => continue,
-            };
-            fs::write(file, object.to_string())?;
-            let target = target.display().to_string();
-            let output = cluster.control.kubectl(&[
-                "apply",
-                "--server-side",
-                "--dry-run=server",
-                "--force-conflicts",
-                flag,
-                &target,
-            ])?;
-            let errors = String::from_utf8_lossy(&output.stderr);
-            ensure!(output.status.success() && errors.is_empty(), "{document}: {part}\n{errors}");
-        }
+fn all_taken() -> anyhow::Result<()> {
+    let places = || TAKEN.iter().chain(NOT_RUN.iter().map(|(place, _)| place));
+    for place in places() {
+        place.text()?;
     }
-    ensure!(
-        applied >= 5 && overlays >= 5 && sources >= 5,
-        "only {applied} manifests, {overlays} overlays and {sources} sources"
-    );
+    // `accepted` takes all YAML, and fails for what it cannot make whole.
+    for block in pages::all()?.iter().filter(|block| !block.is_yaml) {
+        let (page, text) = (&block.page, &block.text);
+        ensure!(
+            places().any(|place| place.is(block)),
+            "no test takes this of {page}; see tests/pages/blocks.rs:\n{text}"
+        );
+    }
     Ok(())
 }
 
-/// Checks what an object of Argo CD or Flux says of this repository: version, chart and the names of values. Returns how much that was.
-fn check_sources(object: &Value) -> anyhow::Result<usize> {
-    let texts =
-        |places: [&str; 2]| places.map(|place| object.pointer(place).and_then(Value::as_str)).into_iter().flatten();
-    let mut checked = 0;
-    for version in texts(["/spec/source/targetRevision", "/spec/ref/tag"]) {
-        ensure!(version == concat!("v", env!("CARGO_PKG_VERSION")), "{version} is not this version");
-        checked += 1;
+/// The first table is held to the code beside the names of conditions.
+fn ciliums_conditions() -> anyhow::Result<()> {
+    let page = fs::read_to_string(repository().join("deploy/reasons.md"))?;
+    let types = |title: &str| -> BTreeSet<&str> {
+        let rows = page.lines().skip_while(|line| !line.starts_with(title)).skip(2);
+        rows.map_while(|row| row.split(" | ").nth(1)).collect()
+    };
+    let (own, in_table) = (types("| Conditions of |"), types("| On Cilium's |"));
+    let conditions = own.iter().map(|name| json!({"type": name})).collect();
+    let written = cilium::pool_conditions(conditions, PoolCounts::default(), "");
+    let in_code: BTreeSet<&str> = written.iter().filter_map(|condition| condition["type"].as_str()).collect();
+    ensure!(&in_code - &own == in_table, "the table has {in_table:?}, the code {:?}", &in_code - &own);
+    Ok(())
+}
+
+/// What needs Helm or other projects' CRDs is only read here. Suite `ecosystem` has both.
+fn accepted(scope: &mut Scope) -> anyhow::Result<()> {
+    let terminal = terminal(scope)?;
+    let (mut applied, mut sources) = (0, 0);
+    for (page, manifest) in manifests::all()? {
+        let which = || format!("{page}: {manifest:?}");
+        sources += check_sources(&manifest).with_context(which)?;
+        if !manifest.needs_others() && !matches!(manifest, Manifest::Values(_)) {
+            manifest.dry_run(&terminal).with_context(which)?;
+            applied += 1;
+        }
     }
-    for chart in texts(["/spec/source/path", "/spec/chart/spec/chart"]) {
-        ensure!(repository().join(chart).join("Chart.yaml").is_file(), "{chart} is no chart");
-        checked += 1;
+    ensure!(applied >= 20 && sources >= 10, "only {applied} manifests and {sources} sources");
+    Ok(())
+}
+
+/// Checks what is said of this repository: version, chart and the names of values. Returns how much that was.
+fn check_sources(manifest: &Manifest) -> anyhow::Result<usize> {
+    let mut checked = 0;
+    if let Manifest::Object(object) = manifest {
+        let texts = |places: [&str; 2]| places.map(|place| object.pointer(place)?.as_str()).into_iter().flatten();
+        for version in texts(["/spec/source/targetRevision", "/spec/ref/tag"]) {
+            // Git's tags have a letter before it, a registry's have none.
+            let letter = if object.to_string().contains("<this repository>") { "v" } else { "" };
+            ensure!(version == format!("{letter}{}", env!("CARGO_PKG_VERSION")), "{version} is not this version");
+            checked += 1;
+        }
+        for chart in texts(["/spec/source/path", "/spec/chart/spec/chart"]) {
+            ensure!(repository().join(chart).join("Chart.yaml").is_file(), "{chart} is no chart");
+            checked += 1;
+        }
     }
     let schema: Value = serde_json::from_str(include_str!("../../deploy/chart/values.schema.json"))?;
-    let values = ["/spec/source/helm/valuesObject", "/spec/values"].map(|place| object.pointer(place)?.as_object());
-    for (name, _) in values.into_iter().flatten().flatten() {
+    for (name, _) in manifest.values().and_then(Value::as_object).into_iter().flatten() {
         ensure!(schema["properties"][name].is_object(), "the chart has no value {name}");
         checked += 1;
     }
     Ok(checked)
 }
 
-/// The blocks that a document marks as YAML.
-fn yaml_blocks(text: &str) -> impl Iterator<Item = &str> {
-    text.split("```yaml\n").skip(1).filter_map(|rest| rest.split("```").next())
+fn secrets(scope: &mut Scope) -> anyhow::Result<()> {
+    const KUBECTL: &str = "kubectl -n announcer-system";
+    let terminal = terminal(scope)?;
+    let old = "5".repeat(64);
+    terminal.run(&format!("{KUBECTL} create secret generic announcer-peers --from-literal=key={old}"))?;
+    let show = format!("echo keys $({KUBECTL} get secret announcer-peers -o jsonpath='{{.data.key}}' | base64 -d)");
+    let shown =
+        |line: &str| if line.starts_with("set_key ") { format!("{line}\n{show}\n") } else { format!("{line}\n") };
+    let said = terminal.run(&CHANGE_KEY.text()?.lines().map(shown).collect::<String>())?;
+    let steps: Vec<&str> = said.lines().filter_map(|line| line.strip_prefix("keys ")).collect();
+    let new = *steps.last().context("no key was set")?;
+    ensure!(new.len() == old.len() && new != old, "the new key is {new}");
+    ensure!(steps == [&format!("{old} {new}"), &format!("{new} {old}"), new], "the keys were {steps:?}");
+
+    terminal.run(&BGP_PASSWORD.text()?)?;
+    // It fails unless both have the names of the pod's volumes.
+    let volumes = format!("{KUBECTL} get ds/announcer -o jsonpath='{{..secretName}}'");
+    let deleted = terminal.run(&format!("{KUBECTL} delete secret $({volumes})"))?;
+    ensure!(deleted.lines().count() == 2, "{deleted}");
+    Ok(())
 }

@@ -98,7 +98,7 @@ fn file(cluster: &Cluster, name: &str, text: &str) -> anyhow::Result<PathBuf> {
     Ok(path)
 }
 
-/// As Flux (kstatus), Argo CD's health check in deploy/README.md and `kubectl wait` do.
+/// As Flux (kstatus), Argo CD's health check in deploy/gitops.md and `kubectl wait` do.
 fn waited_for(cluster: &mut Cluster) -> anyhow::Result<()> {
     let wait = |name: &str, condition: &str| {
         let (pool, condition) = (format!("loadbalancerippool/{name}"), format!("--for=condition={condition}"));

@@ -35,7 +35,7 @@ pub(super) fn cases() -> Vec<Case> {
 
 fn cluster(scope: &mut Scope) -> anyhow::Result<&mut Cluster> {
     if Binaries::other("helm").is_none() {
-        return skip("there is no helm: `cargo xtask test ecosystem` builds it");
+        return skip("there is no helm: `cargo xtask test ecosystem` fetches it");
     }
     scope.shared(|scope| Cluster::without_agents(scope.run, Shape { nodes: 1, clients: 1 }))
 }
@@ -192,7 +192,7 @@ fn refused(cluster: &mut Cluster) -> anyhow::Result<()> {
 
 fn whole_life(scope: &mut Scope) -> anyhow::Result<()> {
     if Binaries::other("helm").is_none() {
-        return skip("there is no helm: `cargo xtask test ecosystem` builds it");
+        return skip("there is no helm: `cargo xtask test ecosystem` fetches it");
     }
     let mut cluster = Cluster::bare(scope.run, Shape { nodes: 1, clients: 1 })?;
     let values = json!({

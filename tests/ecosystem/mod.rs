@@ -9,6 +9,7 @@ mod home;
 mod metallb;
 mod name_server;
 mod page;
+mod pages;
 mod prometheus;
 mod visitor;
 
@@ -53,6 +54,7 @@ pub fn all() -> Vec<Case> {
     cases.extend(capture::cases());
     cases.extend(chart::cases());
     cases.extend(page::cases());
+    cases.extend(pages::cases());
     cases.extend(prometheus::cases());
     cases
 }

@@ -20,6 +20,7 @@ use crate::{
         objects::{self, NAMESPACE},
     },
     lab::{GATEWAY, Process, Shape, node_address, traffic::Held},
+    pages::blocks::SCRAPE_CONFIG,
     runner::{Case, Scope, Suite, skip},
     wait::{wait_for, wait_until},
 };
@@ -34,7 +35,7 @@ pub(super) fn cases() -> Vec<Case> {
         Case::new(Suite::Ecosystem, name, move |scope: &mut Scope| show(Monitored::of(scope)?)).group("prometheus")
     };
     vec![
-        case("promtool_finds_no_fault_in_metrics_and_alert_rules", checked).limit(120),
+        case("promtool_finds_no_fault_in_metrics_alert_rules_and_the_pages_scrape_config", checked).limit(120),
         case("metrics_are_for_those_whom_the_api_server_allows_to_read_them", closed).limit(60),
         case("every_query_of_the_dashboard_returns_data", dashboard).limit(90),
         case("each_alert_fires_when_its_cause_is_made_and_ends_with_it", alerts).limit(400),
@@ -127,14 +128,16 @@ fn start(cluster: &Cluster, token: &str) -> anyhow::Result<Process> {
     fs::write(directory.join("rules.yaml"), rules.to_string())?;
     fs::write(directory.join("token"), token)?;
     let targets: Vec<String> = (1..=3).map(|node| format!("{}:{PORT}", node_address(node))).collect();
-    let config = json!({
-        "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
-        "rule_files": ["rules.yaml"],
-        "scrape_configs": [{
-            "job_name": "announcer", "scheme": "https", "tls_config": {"insecure_skip_verify": true},
-            "authorization": {"credentials_file": "token"}, "static_configs": [{"targets": targets}],
-        }],
-    });
+    let mut config: Value = serde_saphyr::from_str(&SCRAPE_CONFIG.text()?)?;
+    config["global"] = json!({"scrape_interval": "1s", "evaluation_interval": "1s"});
+    config["rule_files"] = json!(["rules.yaml"]);
+    let job = &mut config["scrape_configs"][0];
+    job["authorization"]["credentials_file"] = "token".into();
+    // Debian's Prometheus is built without this discovery, and no pods run here. This is what it would find of them.
+    let discovery = job.as_object_mut().and_then(|job| job.remove("kubernetes_sd_configs"));
+    ensure!(discovery == Some(json!([{"role": "pod", "namespaces": {"names": [SYSTEM]}}])), "it finds {discovery:?}");
+    let labels = json!({"__meta_kubernetes_pod_container_port_name": "metrics"});
+    job["static_configs"] = json!([{"targets": targets, "labels": labels}]);
     fs::write(directory.join("prometheus.yaml"), config.to_string())?;
     let mut command = cluster.lab.lan.command(Binaries::other("prometheus").context("there is no prometheus")?);
     command.current_dir(&directory).args(["--config.file=prometheus.yaml", "--storage.tsdb.path=data"]);
@@ -160,6 +163,9 @@ fn checked(monitored: &mut Monitored) -> anyhow::Result<()> {
     let file = monitored.cluster.lab.run.directory().join("rules.yaml");
     fs::write(&file, rules()?.to_string())?;
     let (is_good, said) = check("rules", Some(&file), "")?;
+    ensure!(is_good && said.contains("SUCCESS"), "{said}");
+    let file = monitored.cluster.lab.run.directory().join("prometheus/prometheus.yaml");
+    let (is_good, said) = check("config", Some(&file), "")?;
     ensure!(is_good && said.contains("SUCCESS"), "{said}");
     Ok(())
 }
@@ -224,7 +230,7 @@ fn alerts(monitored: &mut Monitored) -> anyhow::Result<()> {
     fires(monitored, "AnnouncerAddressWithoutLeader")?;
     // An address that routers know the way to needs no leader.
     let lab = &monitored.cluster.lab;
-    let router = Router::frr(lab, &lab.lan, &bgp::frr(""))?;
+    let router = Router::frr(lab, &lab.lan, &bgp::frr("")?)?;
     bgp::advertise(api, json!({"peerAddress": GATEWAY.to_string()}), json!({}))?;
     monitored.wait_fires("AnnouncerAddressWithoutLeader", false)?;
     drop(router);

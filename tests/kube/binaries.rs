@@ -18,7 +18,7 @@ impl Binaries {
     }
 
     /// Where the programs may be: `KUBEBUILDER_ASSETS` first, then where set-up puts them.
-    fn directories() -> Vec<PathBuf> {
+    pub(crate) fn directories() -> Vec<PathBuf> {
         let built = Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("target").join("kube/bin");
         std::env::var_os("KUBEBUILDER_ASSETS").map(PathBuf::from).into_iter().chain([built]).collect()
     }

@@ -171,15 +171,6 @@ impl ControlPlane {
         Ok(path)
     }
 
-    /// An administrator's, for an API server with the first one's certificate at another URL.
-    pub fn kubeconfig_by(&self, url: &str) -> anyhow::Result<PathBuf> {
-        let mut config = files::kubeconfig(url, &self.authority, &self.token);
-        config["clusters"][0]["cluster"]["tls-server-name"] = API_SERVER.to_string().into();
-        let path = self.directory.join("by-another-url.kubeconfig");
-        fs::write(&path, config.to_string()).with_context(|| path.display().to_string())?;
-        Ok(path)
-    }
-
     #[must_use]
     pub fn kubectl_program(&self) -> &Path {
         &self.binaries.kubectl

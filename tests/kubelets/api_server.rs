@@ -13,12 +13,15 @@ use serde_json::json;
 use super::kubernetes::Kubernetes;
 use crate::{
     kube::{Etcd, objects::NAMESPACE},
-    lab::{Process, client_address},
+    lab::{API_SERVER, Process, client_address},
+    pages::{
+        Terminal,
+        blocks::{API_KUBECONFIG, API_SERVICE},
+    },
     runner::Scope,
     wait::{wait_for, wait_until},
 };
 
-const PAGE: &str = include_str!("../../deploy/kube-api.md");
 const WATCHERS: usize = 12;
 const WITHIN: Duration = Duration::from_secs(60);
 /// The promise is half a second; this machine may be busy.
@@ -44,8 +47,7 @@ pub(super) fn outlives_its_leader(scope: &mut Scope) -> anyhow::Result<()> {
             }]},
         }},
     });
-    let service = PAGE.split("```yaml\n").nth(1).and_then(|rest| rest.split("```").next()).context("no manifest")?;
-    for (name, text) in [("pods.json", pods.to_string()), ("kube-api.yaml", service.to_owned())] {
+    for (name, text) in [("pods.json", pods.to_string()), ("kube-api.yaml", API_SERVICE.text()?)] {
         let path = lab.run.directory().join(name);
         fs::write(&path, text)?;
         kubernetes.kubectl(&["apply", "--server-side", "-f", &path.display().to_string()])?;
@@ -58,7 +60,12 @@ pub(super) fn outlives_its_leader(scope: &mut Scope) -> anyhow::Result<()> {
         Ok(service["status"]["loadBalancer"]["ingress"][0]["ip"].as_str().map(str::to_owned))
     })?;
 
-    let kubeconfig = cluster.control.kubeconfig_by(&format!("https://{vip}:6443"))?;
+    let (mut terminal, kubeconfig) = (Terminal::new(cluster)?, lab.run.directory().join("by-address.kubeconfig"));
+    fs::copy(&terminal.kubeconfig, &kubeconfig)?;
+    terminal.kubeconfig.clone_from(&kubeconfig);
+    terminal.run(&API_KUBECONFIG.text()?.replace("<name>", "lab").replace("<address>", &vip))?;
+    // The lab's certificate was made before there was this address.
+    terminal.run(&format!("kubectl config set-cluster lab --tls-server-name={API_SERVER}"))?;
     let client = lab.client();
     let watch = |number: usize| {
         let mut command = client.command(cluster.control.kubectl_program());

@@ -2,6 +2,7 @@
 //! agents do by themselves, suite `lab` shows; here is what lies between them and the cluster.
 
 mod api_server;
+mod commands;
 mod connectivity;
 mod kubernetes;
 mod late;
@@ -44,6 +45,7 @@ pub fn all() -> Vec<Case> {
         case("the_daemonset_runs_as_its_manifest_says_and_a_pod_sees_the_clients_own_address", manifests::run),
         case("kubectl_announcer_works_with_its_role_which_may_do_nothing_else", manifests::plugin),
         case("connectivity_test_passes_names_a_fault_and_leaves_nothing_behind", connectivity::test),
+        case("the_pages_commands_of_the_plugin_work_with_the_operators_role", commands::work),
         case("a_deployment_grows_to_ten_pods_and_back_and_no_request_is_lost", scaled),
         case("a_rolling_update_of_the_daemonset_loses_nothing_and_moves_no_leader", updated),
         case("the_leader_is_drained_and_shut_down_and_no_request_is_lost", drained),
@@ -57,7 +59,9 @@ pub fn all() -> Vec<Case> {
         case("a_leader_whose_power_fails_is_replaced_within_a_second", power_failed),
         case("a_release_is_installed_from_its_registry_by_the_readmes_own_commands", release::installed)
             .group("release"),
+        case("an_own_image_is_pushed_installed_and_removed_by_the_pages_commands", release::own_image).group("release"),
         case("a_releases_chart_is_installed_from_a_registry_as_its_notes_say", release::chart).group("release chart"),
+        case("no_file_of_a_release_has_a_placeholder", release::filled_in).group("release chart"),
         case("the_api_servers_own_address_outlives_the_control_plane_that_leads_it", api_server::outlives_its_leader)
             .group("control planes")
             .limit(400),

@@ -16,7 +16,7 @@ use super::{
     kubernetes::{AGENTS, Kubernetes},
     late, manifests,
 };
-use crate::{cluster::SYSTEM, lab::Namespace, runner::Scope, wait::wait_for};
+use crate::{cluster::SYSTEM, lab::Namespace, pages::blocks::ON_A_NODE, runner::Scope, wait::wait_for};
 
 const WITHIN: Duration = Duration::from_secs(90);
 const CHECK: [&str; 2] = ["status", "--check"];
@@ -111,9 +111,7 @@ pub(super) fn api_server_away(scope: &mut Scope) -> anyhow::Result<()> {
 /// Runs the command of deploy/troubleshooting.md. The machines of this cluster see each other's processes, so it is told which one.
 fn on_a_node(agent: u32) -> anyhow::Result<()> {
     const FINDER: &str = "$(pgrep -ox announcer)";
-    let page = include_str!("../../deploy/troubleshooting.md");
-    let line = page.lines().find(|line| line.contains(FINDER)).context("the page has no command for a node")?;
-    let line = line.replace(FINDER, &agent.to_string());
+    let line = ON_A_NODE.text()?.replace(FINDER, &agent.to_string());
     wait_for("the agent tells of the API server", WITHIN, || {
         let output = Command::new("sh").args(["-c", &line]).output()?;
         let said = String::from_utf8_lossy(&output.stdout);

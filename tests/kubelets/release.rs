@@ -1,8 +1,9 @@
 //! A release as its users get it: the image from a registry, everything else by the README's own words.
 
-use std::{fs, process::Command, time::Duration};
+use std::{fs, path::PathBuf, process::Command, time::Duration};
 
 use anyhow::{Context, ensure};
+use serde_json::Value;
 
 use super::{
     kubernetes::Kubernetes,
@@ -11,118 +12,205 @@ use super::{
 };
 use crate::{
     cluster::{Cluster, SYSTEM},
-    kube::Binaries,
     lab::{Namespace, Process, RunId, Shape, traffic},
-    runner::{Scope, skip},
-    wait::{wait_for, wait_until},
+    pages::{
+        self, Terminal,
+        blocks::{
+            CHART_FROM_REGISTRY, CLEANUP_OVERLAY, FIRST_ADDRESS, FIRST_OUTPUT, INSTALL_OVERLAY, INSTALL_RELEASE,
+            OWN_IMAGE, OWN_OVERLAY, REMOVE_OVERLAY, REMOVE_RELEASE, WHO_ANNOUNCES,
+        },
+        manifests::{self, Manifest},
+    },
+    runner::Scope,
+    wait::wait_for,
 };
 
-const README: &str = include_str!("../../README.md");
 /// The README's network, and the lab's.
 const NETWORKS: (&str, &str) = ("10.0.10.", "10.25.150.");
+const WITHIN: Duration = Duration::from_secs(20);
+
+fn files() -> anyhow::Result<PathBuf> {
+    Ok(image("announcer")?.with_file_name("release-files"))
+}
+
+fn notes() -> anyhow::Result<String> {
+    Ok(fs::read_to_string(files()?.join("INSTALL.md"))?)
+}
+
+/// Starts the nodes' registries, and puts the image there as deploy/README.md says. It is built already, and they have no TLS.
+fn pushed(kubernetes: &Kubernetes) -> anyhow::Result<Vec<Process>> {
+    let lab = &kubernetes.cluster.lab;
+    let machines = lab.nodes.iter().map(|node| (node.name.as_str(), &node.namespace)).chain([("lan", &lab.lan)]);
+    let registries = machines.map(|(name, machine)| registry(lab.run, name, machine)).collect::<anyhow::Result<_>>()?;
+    let mut terminal = Terminal::new(&kubernetes.cluster)?;
+    terminal.prelude = format!(
+        r#"cargo() {{ mkdir -p target/release; ln -sf '{}' target/release; }}
+        skopeo() {{ command skopeo --insecure-policy "$@" --dest-tls-verify=false; }}"#,
+        image("announcer")?.display()
+    );
+    let commands = OWN_IMAGE.text()?;
+    wait_for("the registry takes the image", WITHIN, || terminal.run(&commands).map(|_| true))?;
+    Ok(registries)
+}
 
 pub(super) fn installed(scope: &mut Scope) -> anyhow::Result<()> {
-    let run = scope.run;
     let kubernetes = Kubernetes::bare(scope)?;
-    let nodes = &kubernetes.cluster.lab.nodes;
-    let _registries =
-        nodes.iter().map(|node| registry(run, &node.name, &node.namespace)).collect::<anyhow::Result<Vec<_>>>()?;
-    let archive = format!("oci-archive:{}", image("announcer")?.display());
-    let to = format!("docker://localhost:5000/{}", reference("announcer"));
-    wait_until("the registry takes the image", Duration::from_secs(20), || {
-        let mut command = nodes[0].namespace.command(program("skopeo")?);
-        let output = command.args(["--insecure-policy", "copy", "--dest-tls-verify=false", &archive, &to]).output()?;
-        ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-        Ok(Some(()))
-    })?;
+    let _registries = pushed(kubernetes)?;
 
-    // The commands, from where this release's files are.
-    let files = image("announcer")?.with_file_name("release-files");
-    let sums = Command::new("sha256sum").args(["--check", "sha256sums.txt"]).current_dir(&files).output()?;
-    let checked = String::from_utf8_lossy(&sums.stdout).lines().count();
-    ensure!(
-        sums.status.success() && checked + 1 == fs::read_dir(&files)?.count(),
-        "not all files have their sum: {sums:?}"
-    );
-    let commands = block_after("## Install", "sh")?;
-    let place = commands.split_whitespace().find_map(|word| word.strip_prefix("release=")).context("no release=")?;
-    let commands = commands.replace(place, &files.display().to_string());
-    let control = &kubernetes.cluster.control;
-    let programs = control.kubectl_program().parent().context("kubectl has no directory")?;
-    let mut shell = kubernetes.cluster.lab.lan.command("sh");
-    shell.env("PATH", format!("{}:/usr/bin:/bin", programs.display())).env("KUBECONFIG", &control.kubeconfig);
-    let output = shell.args(["-e", "-c", &commands]).output()?;
-    ensure!(output.status.success(), "{commands}{}", String::from_utf8_lossy(&output.stderr));
+    // The README's commands, but for the line that the notes have filled in.
+    let (notes, commands) = (notes()?, INSTALL_RELEASE.text()?);
+    let mut terminal = Terminal::new(&kubernetes.cluster)?;
+    let place = notes.lines().find(|line| line.trim().starts_with("release=")).context("the notes have no release=")?;
+    terminal.prelude = place.to_owned();
+    let commands: Vec<&str> = commands.lines().filter(|line| !line.starts_with("release=")).collect();
+    for command in commands.iter().filter_map(|line| line.split('#').next()) {
+        ensure!(notes.contains(command.trim()), "the notes install otherwise than by {command}");
+    }
+    terminal.run(&commands.join("\n"))?;
 
     // The first address, and pods behind it.
-    let directory = kubernetes.cluster.lab.run.directory();
     let deployment = include_str!("web.yaml").rsplit("---").next().context("no Deployment")?;
-    for (name, text) in [
-        ("first.yaml", block_after("## Your first address", "yaml")?.replace(NETWORKS.0, NETWORKS.1)),
-        ("deployment.yaml", deployment.replace("IMAGE", &reference(GUEST))),
-    ] {
-        let path = directory.join(name);
-        fs::write(&path, text)?;
-        kubernetes.kubectl(&["apply", "-f", &path.display().to_string()])?;
-    }
+    terminal.write("first.yaml", &FIRST_ADDRESS.text()?.replace(NETWORKS.0, NETWORKS.1))?;
+    terminal.write("deployment.yaml", &deployment.replace("IMAGE", &reference(GUEST)))?;
+    terminal.run("kubectl apply -f first.yaml -f deployment.yaml")?;
     let client = kubernetes.cluster.lab.client();
     let address = kubernetes.cluster.address("web", Duration::from_secs(30))?;
     ensure!(address.to_string() == format!("{}200", NETWORKS.1), "the Service has {address}");
     wait_for("a pod answers", Duration::from_secs(60), || {
         traffic::fetch(client, (address, 80).into(), SOON).map(|_| true)
     })?;
+    first_output(&terminal.on(client), &address.to_string())?;
     let described = kubernetes.kubectl(&["describe", "service", "web"])?;
     ensure!(described.contains(&format!("announces {address}")), "no node is named: {described}");
     // Events go after an hour. The README's other command does not need them.
-    let line = README.lines().find(|line| line.contains("announcer.dev/Announced\")")).context("no such command")?;
-    let mut shell = kubernetes.cluster.lab.lan.command("sh");
-    shell.env("PATH", format!("{}:/usr/bin:/bin", programs.display())).env("KUBECONFIG", &control.kubeconfig);
-    let said = String::from_utf8(shell.args(["-c", line]).output()?.stdout)?;
-    ensure!(said.contains(&format!("announces {address} since 2")), "{line}: {said}");
+    let said = terminal.run(&WHO_ANNOUNCES.text()?)?;
+    ensure!(said.contains(&format!("announces {address} since 2")), "{said}");
+
+    terminal.run(&REMOVE_RELEASE.text()?)?;
+    ensure_removed(kubernetes)
+}
+
+/// The README begins with commands and what they print. Only the figures that Kubernetes chooses may differ.
+fn first_output(terminal: &Terminal, address: &str) -> anyhow::Result<()> {
+    // Cluster IP, node port and age. Nothing else has one of these forms.
+    let is_chosen = |word: &str| {
+        let age = word.strip_suffix('s').is_some_and(|seconds| seconds.parse::<u8>().is_ok());
+        age || word.starts_with("10.96.") || (word.starts_with("80:") && word.ends_with("/TCP"))
+    };
+    let words = |text: &str| -> Vec<String> {
+        text.split_whitespace().map(|word| if is_chosen(word) { "…" } else { word }.to_owned()).collect()
+    };
+    let page = FIRST_OUTPUT.text()?.replace(NETWORKS.0, NETWORKS.1);
+    ensure!(page.contains(address), "the README begins with another address");
+    for (command, shown) in page.split("$ ").filter_map(|part| part.split_once('\n')) {
+        let said = terminal.run(command)?;
+        ensure!(words(&said) == words(shown), "the README shows\n{shown}and {command} prints\n{said}");
+    }
     Ok(())
 }
 
-/// The chart is pushed as the workflow does it.
-pub(super) fn chart(scope: &mut Scope) -> anyhow::Result<()> {
-    let Some(helm) = Binaries::other("helm") else {
-        return skip("there is no helm: `cargo xtask test ecosystem` builds it");
-    };
-    let cluster = Cluster::bare(scope.run, Shape { nodes: 1, clients: 1 })?;
-    let _registry = registry(scope.run, "lan", &cluster.lab.lan)?;
-    let files = image("announcer")?.with_file_name("release-files");
-    let programs = cluster.control.kubectl_program().parent().context("kubectl has no directory")?;
-    let run = |commands: &str| {
-        let mut shell = cluster.lab.lan.command("sh");
-        shell.env("PATH", format!("{}:/usr/bin:/bin", programs.display())).env("HOME", scope.run.directory());
-        shell.env("KUBECONFIG", &cluster.control.kubeconfig);
-        // This registry has no TLS.
-        let script = format!("helm() {{ \"$0\" \"$@\" --plain-http; }}\n{commands}");
-        let output = shell.args(["-e", "-c", &script]).arg(&helm).output()?;
-        ensure!(output.status.success(), "{commands}\n{}", String::from_utf8_lossy(&output.stderr));
-        Ok(())
-    };
-    let workflow = include_str!("../../.github/workflows/release.yaml");
-    let push = workflow.lines().find(|line| line.contains("helm push")).context("the workflow pushes no chart")?;
-    let push = push.replace("target/release/files", &files.display().to_string());
-    let push = format!("registry=localhost:5000 version={}\n{push}", env!("CARGO_PKG_VERSION"));
-    wait_for("the registry takes the chart", Duration::from_secs(20), || run(&push).map(|()| true))?;
+pub(super) fn own_image(scope: &mut Scope) -> anyhow::Result<()> {
+    let kubernetes = Kubernetes::bare(scope)?;
+    let _registries = pushed(kubernetes)?;
+    let terminal = Terminal::new(&kubernetes.cluster)?;
+    terminal.write("kustomization.yaml", &OWN_OVERLAY.text()?)?;
+    let said = terminal.run(&INSTALL_OVERLAY.text()?)?;
+    ensure!(said.contains("n1"), "the status names no node: {said}");
+    ensure_image(&kubernetes.cluster)?;
+    terminal.write("announcer-cleanup/kustomization.yaml", &CLEANUP_OVERLAY.text()?)?;
+    terminal.run(&REMOVE_OVERLAY.text()?)?;
+    ensure_removed(kubernetes)
+}
 
-    let notes = fs::read_to_string(files.join("INSTALL.md"))?;
-    let commands =
-        notes.split("\n\n").find(|part| part.contains("helm install")).context("the notes do not use Helm")?;
-    ensure!(commands.contains(" oci://"), "{commands}");
-    run(commands)?;
+fn ensure_image(cluster: &Cluster) -> anyhow::Result<()> {
     let get = ["--namespace", SYSTEM, "get", "ds/announcer", "--output=jsonpath={..image}"];
     let image = cluster.control.kubectl_checked(&get)?;
     ensure!(image == format!("localhost:5000/{}", reference("announcer")), "the agents' image is {image}");
     Ok(())
 }
 
-/// The first code block of this kind after a heading of the README.
-fn block_after(heading: &str, kind: &str) -> anyhow::Result<&'static str> {
-    let section = README.split_once(heading).with_context(|| format!("no {heading:?}"))?.1;
-    let block = section.split_once(&format!("```{kind}\n")).and_then(|(_, rest)| rest.split_once("```"));
-    Ok(block.with_context(|| format!("no block of {kind} after {heading:?}"))?.0)
+fn ensure_removed(kubernetes: &Kubernetes) -> anyhow::Result<()> {
+    let names = kubernetes.kubectl(&["get", "crds,clusterroles,namespaces", "--output=name"])?;
+    ensure!(!names.contains("announcer"), "the API server has still {names}");
+    for node in &kubernetes.cluster.lab.nodes {
+        let link = node.namespace.text("ip -details link show dev eth0")?;
+        let tables = node.namespace.text("nft list tables")?;
+        ensure!(!link.contains("xdp") && !tables.contains("announcer"), "{} has still {link}{tables}", node.name);
+    }
+    Ok(())
+}
+
+/// The chart is pushed as the workflow does it.
+pub(super) fn chart(scope: &mut Scope) -> anyhow::Result<()> {
+    program("helm")?;
+    let cluster = Cluster::bare(scope.run, Shape { nodes: 1, clients: 1 })?;
+    let _registry = registry(scope.run, "lan", &cluster.lab.lan)?;
+    let (files, notes) = (files()?.display().to_string(), notes()?);
+    let mut terminal = Terminal::new(&cluster)?;
+    // This registry has no TLS.
+    terminal.prelude = r#"helm() { command helm "$@" --plain-http; }"#.to_owned();
+    let workflow = include_str!("../../.github/workflows/release.yaml");
+    let push = workflow.lines().find(|line| line.contains("helm push")).context("the workflow pushes no chart")?;
+    let push = push.replace("target/release/files", &files);
+    let push = format!("registry=localhost:5000 version={}\n{push}", env!("CARGO_PKG_VERSION"));
+    wait_for("the registry takes the chart", WITHIN, || terminal.run(&push).map(|_| true))?;
+
+    let blocks = pages::blocks_of("INSTALL.md", &notes);
+    let install = CHART_FROM_REGISTRY.text()?.replace("ghcr.io/OWNER", "localhost:5000");
+    let commands = blocks.iter().find(|block| block.text.contains(&install));
+    terminal.run(&commands.with_context(|| format!("the notes do not have {install}"))?.text)?;
+    ensure_image(&cluster)?;
+
+    // Flux and Argo CD find it where the notes send them.
+    let mut found = 0;
+    for block in blocks.iter().filter(|block| block.is_yaml) {
+        for manifest in manifests::of(block)? {
+            let Manifest::Object(object) = manifest else { continue };
+            let text = |pointer: &str| object.pointer(pointer).and_then(Value::as_str).unwrap_or_default();
+            let (chart, version) = match text("/kind") {
+                "OCIRepository" => (text("/spec/url").to_owned(), text("/spec/ref/tag")),
+                "Application" => {
+                    let chart = format!("oci://{}/{}", text("/spec/source/repoURL"), text("/spec/source/chart"));
+                    (chart, text("/spec/source/targetRevision"))
+                }
+                _ => continue,
+            };
+            terminal.run(&format!("helm show chart {chart} --version {version}"))?;
+            found += 1;
+        }
+    }
+    ensure!(found == 2, "the notes have {found} examples for Flux and Argo CD");
+
+    for name in ["install-talos.yaml", "cleanup.yaml", "operators.yaml"] {
+        terminal.dry_run(&format!("-f '{files}/{name}'"))?;
+    }
+    Ok(())
+}
+
+pub(super) fn filled_in(_: &mut Scope) -> anyhow::Result<()> {
+    let files = files()?;
+    let sums = Command::new("sha256sum").args(["--check", "sha256sums.txt"]).current_dir(&files).output()?;
+    let checked = String::from_utf8_lossy(&sums.stdout).lines().count();
+    ensure!(
+        sums.status.success() && checked + 1 == fs::read_dir(&files)?.count(),
+        "not all files have their sum: {sums:?}"
+    );
+    let mut all = String::new();
+    for entry in fs::read_dir(&files)? {
+        let path = entry?.path();
+        // It passes on as it is what is not compressed.
+        let output = Command::new("gzip").args(["--decompress", "--force", "--stdout"]).arg(&path).output()?;
+        let text = String::from_utf8_lossy(&output.stdout);
+        let has_placeholder =
+            |line: &&str| ["OWNER", "REPOSITORY", "<your", "<this"].iter().any(|it| line.contains(it));
+        let left: Vec<&str> = text.lines().filter(has_placeholder).collect();
+        ensure!(output.status.success() && left.is_empty(), "{} has {left:?}", path.display());
+        all += &text;
+    }
+    for packed in ["announcer/README.md", "man1/announcer-explain.1", "#compdef announcer"] {
+        ensure!(all.contains(packed), "no file has {packed}");
+    }
+    Ok(())
 }
 
 /// A registry on a machine's loopback, where containerd needs no TLS. All of a run have the same files.

@@ -72,7 +72,7 @@ fn are_same(before: &BTreeMap<String, Time>, now: &BTreeMap<String, Time>) -> bo
 
 pub(super) fn soak(scope: &mut Scope) -> anyhow::Result<()> {
     let start = |cluster: &Cluster, far: &Far| {
-        Router::frr(&cluster.lab, &far.router, &frr("neighbor k8s bfd 3 100 100"))?.undisturbed()
+        Router::frr(&cluster.lab, &far.router, &frr("neighbor k8s bfd 3 100 100")?)?.undisturbed()
     };
     let mut routed = Routed::new(scope.run, start, json!({"bfd": {"enabled": true}}), &[])?;
     let _bird = Router::bird(&routed.cluster.lab, routed.cluster.lab.client(), &bird())?.undisturbed()?;

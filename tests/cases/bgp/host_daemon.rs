@@ -9,11 +9,12 @@ use std::{
 use anyhow::{Context, ensure};
 use serde_json::json;
 
-use super::{NODES_AS, ROUTER_AS, Routed, Router, WITHIN};
+use super::{NODES_AS, ROUTER_AS, Routed, Router, WITHIN, from_page};
 use crate::{
     cluster::Cluster,
     kube::Kind,
-    lab::{Far, Namespace, Node, ROUTER, wire::arp_answers},
+    lab::{Far, Lab, Namespace, Node, ROUTER, wire::arp_answers},
+    pages::blocks::{NODE_BIRD, NODE_FRR, ROUTER_BIRD},
     runner::Scope,
     wait::wait_for,
 };
@@ -36,46 +37,30 @@ const OSPF: &str = r#"
 "#;
 
 /// BIRD on the router: it takes routes by both protocols.
-fn router() -> String {
-    format!(
-        "router id {ROUTER};
-        protocol device {{}}
-        protocol kernel {{ merge paths on; ipv4 {{ import none; export where source ~ [RTS_BGP, RTS_OSPF]; }}; }}
-        protocol kernel {{ merge paths on; ipv6 {{ import none; export where source ~ [RTS_BGP, RTS_OSPF]; }}; }}
-        protocol bgp nodes {{
-            local {ROUTER} as {ROUTER_AS};
-            neighbor range 10.25.150.0/24 as {NODES_AS};
-            dynamic name \"node\";
-            ipv4 {{ import all; export none; }};
-            ipv6 {{ import all; export none; }};
-        }}
-        {OSPF}"
-    )
+fn router() -> anyhow::Result<String> {
+    Ok(from_page(ROUTER_BIRD)?.replace("source = RTS_BGP", "source ~ [RTS_BGP, RTS_OSPF]") + OSPF)
 }
 
-/// BIRD on a node, which speaks BGP, as deploy/bgp.md has it.
-fn by_bgp(node: &Node) -> String {
-    format!(
-        "router id {};
-        protocol device {{}}
-        protocol direct {{ ipv4; ipv6; interface \"{LINK}\"; }}
-        protocol bgp upstream {{
-            local as {NODES_AS};
-            neighbor {ROUTER} as {ROUTER_AS};
-            ipv4 {{ import none; export where source = RTS_DEVICE; }};
-            ipv6 {{ import none; export where source = RTS_DEVICE; }};
-        }}",
+fn bird(lab: &Lab, node: &Node, protocols: &str) -> anyhow::Result<Router> {
+    Router::bird(lab, &node.namespace, &format!("router id {}; protocol device {{}} {protocols}", node.address))
+}
+
+/// FRR on a node: the session that it has anyway, and what the page adds for each family.
+fn frr(lab: &Lab, node: &Node) -> anyhow::Result<Router> {
+    let session = format!(
+        "router bgp {NODES_AS}
+ bgp router-id {}
+ no bgp ebgp-requires-policy
+ neighbor {ROUTER} remote-as {ROUTER_AS}
+ address-family ipv6 unicast
+  neighbor {ROUTER} activate
+",
         node.address
-    )
-}
-
-fn by_ospf(node: &Node) -> String {
-    format!("router id {}; protocol device {{}} {OSPF}", node.address)
-}
-
-fn start_daemons(routed: &Routed, configuration: fn(&Node) -> String) -> anyhow::Result<Vec<Router>> {
-    let lab = &routed.cluster.lab;
-    lab.nodes.iter().map(|node| Router::bird(lab, &node.namespace, &configuration(node))).collect()
+    );
+    let page = from_page(NODE_FRR)?;
+    // The router spreads clients only over routes of the same origin, and this is that of the nodes with BIRD.
+    let origin = "route-map services permit 10\n set origin igp\n";
+    Router::frr(lab, &node.namespace, &format!("{session}{page}{}{origin}", page.replace("ipv4", "ipv6")))
 }
 
 fn connect(from: &Namespace, to: SocketAddr) -> Result<(), ErrorKind> {
@@ -83,7 +68,7 @@ fn connect(from: &Namespace, to: SocketAddr) -> Result<(), ErrorKind> {
 }
 
 pub(super) fn own_daemon(scope: &mut Scope) -> anyhow::Result<()> {
-    let start = |cluster: &Cluster, far: &Far| Router::bird(&cluster.lab, &far.router, &router());
+    let start = |cluster: &Cluster, far: &Far| Router::bird(&cluster.lab, &far.router, &router()?);
     let mut routed = Routed::without_agents(scope.run, start)?;
     let advertisements = json!([{"advertisementType": "Service"}]);
     for (kind, name, spec) in [
@@ -97,7 +82,8 @@ pub(super) fn own_daemon(scope: &mut Scope) -> anyhow::Result<()> {
     let flags = ["--hold-time", HOLD];
     routed.cluster.restart_agents(&flags)?;
     let vips = routed.serve_both()?;
-    let daemons = start_daemons(&routed, by_bgp)?;
+    let (lab, by_bgp) = (&routed.cluster.lab, from_page(NODE_BIRD)?);
+    let daemons = [bird(lab, lab.node(1), &by_bgp)?, bird(lab, lab.node(2), &by_bgp)?, frr(lab, lab.node(3))?];
     for vip in &vips {
         routed.wait_next_hops(*vip, &[1, 2, 3])?;
         routed.wait_answer(*vip)?;
@@ -126,7 +112,8 @@ pub(super) fn own_daemon(scope: &mut Scope) -> anyhow::Result<()> {
     }
 
     drop(daemons);
-    let _daemons = start_daemons(&routed, by_ospf)?;
+    let lab = &routed.cluster.lab;
+    let _daemons = lab.nodes.iter().map(|node| bird(lab, node, OSPF)).collect::<anyhow::Result<Vec<_>>>()?;
     // OSPF for IPv6 names the nodes by their link-local addresses.
     let wait_ways = |routed: &Routed, vip: IpAddr, count: usize| {
         wait_for(&format!("the router has {count} ways to {vip}"), WITHIN, || Ok(routed.next_hops(vip)?.len() == count))

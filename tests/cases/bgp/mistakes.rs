@@ -19,7 +19,7 @@ pub(super) fn refused(scope: &mut Scope) -> anyhow::Result<()> {
     fs::create_dir_all(&passwords)?;
     fs::write(passwords.join("wrong"), "not the router's")?;
     let flags = ["--bgp-passwords", &passwords.display().to_string()];
-    let start = |cluster: &Cluster, far: &Far| Router::frr(&cluster.lab, &far.router, &frr(""));
+    let start = |cluster: &Cluster, far: &Far| Router::frr(&cluster.lab, &far.router, &frr("")?);
     let mut routed = Routed::new(scope.run, start, json!({"authSecretRef": "other"}), &flags)?;
     let to = routed.serve()?;
     let api = routed.cluster.api();
@@ -97,7 +97,7 @@ pub(super) fn refused(scope: &mut Scope) -> anyhow::Result<()> {
 }
 
 pub(super) fn half_configured(scope: &mut Scope) -> anyhow::Result<()> {
-    let configuration = frr("").replace("  neighbor k8s activate\n", "");
+    let configuration = frr("")?.replace("  neighbor k8s activate\n", "");
     let start = |cluster: &Cluster, far: &Far| Router::frr(&cluster.lab, &far.router, &configuration);
     let mut routed = Routed::new(scope.run, start, json!({"bfd": {"enabled": true}}), &[])?;
     let cluster = &routed.cluster;

@@ -32,6 +32,10 @@ use crate::{
         Far, Process, ROUTER, RunId, Shape, lan_v6,
         traffic::{Held, Prober, download, fetch},
     },
+    pages::{
+        Place,
+        blocks::{ROUTER_BIRD, ROUTER_FRR},
+    },
     runner::{Case, Scope, Suite},
     wait::{wait_for, wait_until},
 };
@@ -57,7 +61,11 @@ pub(super) fn cases() -> Vec<Case> {
             "frr_takes_ipv4_and_ipv6_routes_from_nodes_by_links_without_addresses",
             links::unnumbered,
         ),
-        Case::new(Suite::Lab, "a_nodes_own_bird_takes_the_addresses_by_bgp_and_by_ospf", host_daemon::own_daemon),
+        Case::new(
+            Suite::Lab,
+            "a_nodes_own_bird_or_frr_takes_the_addresses_by_bgp_and_by_ospf",
+            host_daemon::own_daemon,
+        ),
         Case::new(Suite::Lab, "a_router_is_told_by_the_nodes_that_were_chosen_beside_arp", which_nodes::chosen),
         Case::new(Suite::Lab, "a_bgp_session_that_does_not_come_about_says_why", mistakes::refused),
         Case::new(Suite::Lab, "each_bad_field_of_an_object_about_bgp_is_refused_by_name", mistakes::bad_fields),
@@ -90,46 +98,24 @@ pub(super) fn cases() -> Vec<Case> {
     cases
 }
 
-/// BIRD: it spreads flows over equal routes, and has a table of its own to tell the nodes of.
-fn bird() -> String {
-    let route = |n: u32| format!("route {}/32 blackhole;", Ipv4Addr::from(u32::from(Ipv4Addr::new(100, 64, 0, 0)) + n));
-    let own: String = (0..100_000).map(route).collect();
-    format!(
-        "router id {ROUTER};
-        protocol device {{}}
-        protocol kernel {{ merge paths on; ipv4 {{ import none; export where source = RTS_BGP; }}; }}
-        protocol kernel {{ merge paths on; ipv6 {{ import none; export where source = RTS_BGP; }}; }}
-        protocol static {{ ipv4; {own} }}
-        protocol bgp nodes {{
-            local {ROUTER} as {ROUTER_AS};
-            neighbor range 10.25.150.0/24 as {NODES_AS};
-            dynamic name \"node\";
-            error wait time 1, 1;
-            ipv4 {{ import all; export all; }};
-            ipv6 {{ import all; export none; }};
-        }}"
-    )
+/// A configuration of deploy/bgp.md, with the lab's addresses and AS numbers.
+fn from_page(place: Place) -> anyhow::Result<String> {
+    let text = place.text()?.replace("192.168.1.0/24", "10.25.150.0/24").replace("192.168.1.1", &ROUTER.to_string());
+    Ok(text.replace("64512", &ROUTER_AS.to_string()).replace("64513", &NODES_AS.to_string()))
 }
 
-/// FRR as UniFi's users upload it: a peer group for the nodes, and no word of `maximum-paths`. `more`: further lines of the group.
-pub(crate) fn frr(more: &str) -> String {
-    format!(
-        "router bgp {ROUTER_AS}
- bgp router-id {ROUTER}
- no bgp ebgp-requires-policy
- neighbor k8s peer-group
- neighbor k8s remote-as {NODES_AS}
- {more}
- bgp listen range 10.25.150.0/24 peer-group k8s
- address-family ipv4 unicast
-  neighbor k8s next-hop-self
-  neighbor k8s soft-reconfiguration inbound
- exit-address-family
- address-family ipv6 unicast
-  neighbor k8s activate
- exit-address-family
-"
-    )
+/// BIRD: it spreads flows over equal routes, and has a table of its own to tell the nodes of.
+fn bird() -> anyhow::Result<String> {
+    let route = |n: u32| format!("route {}/32 blackhole;", Ipv4Addr::from(u32::from(Ipv4Addr::new(100, 64, 0, 0)) + n));
+    let own: String = (0..100_000).map(route).collect();
+    let page = from_page(ROUTER_BIRD)?.replacen("export none", "export all", 1);
+    Ok(format!("{page} protocol static {{ ipv4; {own} }}"))
+}
+
+/// FRR as the page has it. `more`: further lines of the nodes' peer group.
+pub(crate) fn frr(more: &str) -> anyhow::Result<String> {
+    let line = format!("remote-as {NODES_AS}\n");
+    Ok(from_page(ROUTER_FRR)?.replace(&line, &format!("{line} {more}\n")))
 }
 
 /// Has all addresses advertised to a router. `address`: the fields by which the nodes find it. `peer`: how they speak to it.
@@ -258,7 +244,7 @@ impl Routed {
 }
 
 fn changing_routes(scope: &mut Scope) -> anyhow::Result<()> {
-    let start = |cluster: &Cluster, far: &Far| Router::bird(&cluster.lab, &far.router, &bird());
+    let start = |cluster: &Cluster, far: &Far| Router::bird(&cluster.lab, &far.router, &bird()?);
     let mut routed = Routed::new(scope.run, start, json!({}), &[])?;
     let to = routed.serve()?;
     routed.wait_next_hops(to.ip(), &[1, 2, 3])?;
@@ -336,7 +322,7 @@ fn dead_node(scope: &mut Scope) -> anyhow::Result<()> {
     let passwords = scope.run.directory().join("passwords");
     fs::create_dir_all(&passwords)?;
     fs::write(passwords.join("frr"), "geheim\n")?;
-    let start = |cluster: &Cluster, far: &Far| Router::frr(&cluster.lab, &far.router, &frr(BFD));
+    let start = |cluster: &Cluster, far: &Far| Router::frr(&cluster.lab, &far.router, &frr(BFD)?);
     let peer = json!({"authSecretRef": "frr", "bfd": {"enabled": true}, "timers": {"holdTimeSeconds": 90}});
     let flags = ["--bgp-passwords", &passwords.display().to_string()];
     let mut routed = Routed::new(scope.run, start, peer, &flags)?;
@@ -401,10 +387,9 @@ fn dead_node(scope: &mut Scope) -> anyhow::Result<()> {
 }
 
 fn ciliums_objects(scope: &mut Scope) -> anyhow::Result<()> {
-    // Other cases have FRR without this line.
-    let configuration =
-        frr("").replace("  neighbor k8s next-hop-self\n", "  neighbor k8s next-hop-self\n  maximum-paths 3\n");
-    ensure!(configuration.contains("maximum-paths"), "the router's configuration lacks a line");
+    // As many home routers have it: without `maximum-paths`.
+    let configuration = frr("")?.replace("maximum-paths 8", "neighbor k8s soft-reconfiguration inbound");
+    ensure!(!configuration.contains("maximum-paths"), "the router's configuration still has that line");
     let start = |cluster: &Cluster, far: &Far| Router::frr(&cluster.lab, &far.router, &configuration);
     let mut routed = Routed::without_agents(scope.run, start)?;
     let cluster = &routed.cluster;

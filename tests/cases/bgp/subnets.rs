@@ -24,7 +24,7 @@ impl Routed {
         (1..=3).try_for_each(|node| cluster.route_node(node))?;
         let far = Far::on_lan(&cluster.lab, SERVICES)?;
         let group = "neighbor k8s bfd 3 100 100\n bgp listen range 10.25.160.0/20 peer-group k8s";
-        let start = |cluster: &Cluster, far: &Far| Router::frr(&cluster.lab, &far.router, &frr(group))?.undisturbed();
+        let start = |cluster: &Cluster, far: &Far| Router::frr(&cluster.lab, &far.router, &frr(group)?)?.undisturbed();
         let mut routed = Self::between(cluster, far, start)?;
         let by_route = json!({"mode": "DefaultGateway", "defaultGateway": {"addressFamily": "ipv4"}});
         advertise(routed.cluster.api(), json!({"autoDiscovery": by_route}), json!({"bfd": {"enabled": true}}))?;

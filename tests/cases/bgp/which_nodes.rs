@@ -16,7 +16,7 @@ use crate::{
 };
 
 pub(super) fn chosen(scope: &mut Scope) -> anyhow::Result<()> {
-    let start = |cluster: &Cluster, far: &Far| Router::frr(&cluster.lab, &far.router, &frr(""));
+    let start = |cluster: &Cluster, far: &Far| Router::frr(&cluster.lab, &far.router, &frr("")?);
     let mut routed = Routed::new(scope.run, start, json!({}), &[])?;
     let to = routed.serve()?;
     let vip = to.ip();

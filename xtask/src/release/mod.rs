@@ -41,13 +41,26 @@ pub(crate) struct Options {
     without_image: bool,
 }
 
+impl Options {
+    /// Where the workflow pushes the chart: beside the image.
+    fn charts(&self) -> String {
+        format!("{}/charts", self.image.rsplit_once('/').map_or(self.image.as_str(), |(registry, _)| registry))
+    }
+
+    /// The chart's README, with nothing left to fill in.
+    fn chart_page(&self) -> String {
+        let page = include_str!("../../../deploy/chart/README.md");
+        page.replace("ghcr.io/OWNER/charts", &self.charts()).replace("<your registry>/announcer", &self.image)
+    }
+}
+
 /// Writes the release to target/release/files and prints that path.
 ///
 /// # Errors
 /// Something does not build, or a file cannot be written.
 pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     let files = workspace.binary(Profile::Release, "files");
-    write_files(workspace, options, &files)?;
+    write_files(workspace, options, &files, Profile::Release)?;
     println!("{}", files.display());
     Ok(())
 }
@@ -57,12 +70,14 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
 /// # Errors
 /// As [`run`].
 pub(crate) fn for_tests(workspace: &Workspace) -> Result<()> {
-    let (image, url) = ("localhost:5000/announcer".to_owned(), "file:".to_owned());
+    let files = workspace.binary(Profile::Debug, "release-files");
+    let (image, url) = ("localhost:5000/announcer".to_owned(), files.display().to_string());
     let options = Options { image, url, platform: Vec::new(), without_image: true };
-    write_files(workspace, &options, &workspace.binary(Profile::Debug, "release-files"))
+    write_files(workspace, &options, &files, Profile::Debug)
 }
 
-fn write_files(workspace: &Workspace, options: &Options, files: &Path) -> Result<()> {
+/// `profile`: how the image's program is built.
+fn write_files(workspace: &Workspace, options: &Options, files: &Path, profile: Profile) -> Result<()> {
     if files.exists() {
         fs::remove_dir_all(files).with_context(|| format!("cannot empty {}", files.display()))?;
     }
@@ -81,12 +96,17 @@ fn write_files(workspace: &Workspace, options: &Options, files: &Path) -> Result
         write(name, manifests(workspace, overlay, &options.image)?.as_bytes())?;
     }
     write("operators.yaml", manifests(workspace, "operators", &options.image)?.as_bytes())?;
-    write(&format!("announcer-chart-{VERSION}.tgz"), &chart(workspace, &options.image)?)?;
+    write(&format!("announcer-chart-{VERSION}.tgz"), &chart(workspace, options)?)?;
     let plugin = plugin(workspace)?;
     write("kubectl-announcer.tar.gz", &plugin)?;
     write("kubectl-announcer.krew.yaml", krew(&options.url, &sha256(&plugin)).as_bytes())?;
     write("sbom.spdx.json", &sbom::write(workspace)?)?;
-    write("INSTALL.md", notes(options).as_bytes())?;
+    // Only an image for this machine's processor has a program that runs here.
+    let is_own = options.platform.is_empty() || options.platform.iter().any(|platform| platform.is_own());
+    if matches!(profile, Profile::Debug) || (is_own && !options.without_image) {
+        write("announcer-manual.tar.gz", &manual(&workspace.binary(profile, "announcer-static"))?)?;
+    }
+    write("INSTALL.md", notes(options)?.as_bytes())?;
     write("sha256sums.txt", sums(files)?.as_bytes())
 }
 
@@ -122,14 +142,16 @@ fn kubectl(workspace: &Workspace) -> Result<PathBuf> {
 }
 
 /// The chart as `helm install` and `helm push` take it, with the image where it will be.
-fn chart(workspace: &Workspace, image: &str) -> Result<Vec<u8>> {
+fn chart(workspace: &Workspace, options: &Options) -> Result<Vec<u8>> {
     let root = workspace.root().join("deploy/chart");
     let mut tar = Tar::new();
     for file in files_below(&root)? {
         let mut content = fs::read(&file)?;
         let name = file.strip_prefix(&root)?.display().to_string();
         if name == "values.yaml" {
-            content = with_image(&String::from_utf8(content)?, image)?.into_bytes();
+            content = with_image(&String::from_utf8(content)?, &options.image)?.into_bytes();
+        } else if name == "README.md" {
+            content = options.chart_page().into_bytes();
         }
         tar.add(&format!("announcer/{name}"), 0o644, &content)?;
     }
@@ -163,6 +185,26 @@ fn plugin(workspace: &Workspace) -> Result<Vec<u8>> {
     compressed(&tar.finish()?)
 }
 
+/// Man pages and the shells' completions, as the program writes them.
+fn manual(program: &Path) -> Result<Vec<u8>> {
+    let ask = |command: &mut Command| {
+        let output = command.output().with_context(|| format!("running {}", program.display()))?;
+        ensure!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
+        Ok(output.stdout)
+    };
+    let mut tar = Tar::new();
+    for (shell, name) in [("bash", "announcer.bash"), ("fish", "announcer.fish"), ("zsh", "_announcer")] {
+        tar.add(&format!("completions/{name}"), 0o644, &ask(Command::new(program).args(["completions", shell]))?)?;
+    }
+    let pages = program.with_file_name("man1");
+    ask(Command::new(program).arg("man").arg(&pages))?;
+    for page in files_below(&pages)? {
+        tar.add(&format!("man1/{}", page.strip_prefix(&pages)?.display()), 0o644, &fs::read(&page)?)?;
+    }
+    fs::remove_dir_all(&pages)?;
+    compressed(&tar.finish()?)
+}
+
 /// The plugin's manifest for krew, kubectl's plugin manager: `kubectl krew install --manifest-url …`.
 fn krew(url: &str, sha256: &str) -> String {
     let platform = |os: &str| {
@@ -189,20 +231,26 @@ fn krew(url: &str, sha256: &str) -> String {
 }
 
 /// How to install this very release.
-fn notes(Options { image, url, .. }: &Options) -> String {
-    // Where the workflow pushes the chart: beside the image.
-    let registry = image.rsplit_once('/').map_or(image.as_str(), |(registry, _)| registry);
-    format!(
-        "    kubectl apply --server-side -f {url}/install.yaml         # on Talos Linux: install-talos.yaml\n    \
+fn notes(options: &Options) -> Result<String> {
+    let (Options { image, url, .. }, charts, page) = (options, options.charts(), options.chart_page());
+    let section = |title: &str| {
+        let found = page.split("\n## ").find(|section| section.starts_with(title));
+        found.with_context(|| format!("deploy/chart/README.md has no section {title:?}, which the notes repeat"))
+    };
+    Ok(format!(
+        "    release={url}\n    \
+         kubectl apply --server-side -f $release/install.yaml    # on Talos Linux: install-talos.yaml\n    \
          kubectl -n announcer-system rollout status ds/announcer\n    \
-         kubectl krew install --manifest-url {url}/kubectl-announcer.krew.yaml\n\n\
+         kubectl krew install --manifest-url $release/kubectl-announcer.krew.yaml\n\n\
          Or with Helm, on Talos Linux with `--set k8sServiceHost=localhost --set k8sServicePort=7445`:\n\n    \
          kubectl create namespace announcer-system\n    \
          kubectl label namespace announcer-system pod-security.kubernetes.io/enforce=privileged\n    \
-         helm install announcer oci://{registry}/charts/announcer --version {VERSION} --namespace announcer-system\n\n\
+         helm install announcer oci://{charts}/announcer --version {VERSION} --namespace announcer-system\n\n\
          The chart is a file too: {url}/announcer-chart-{VERSION}.tgz. The image is `{image}:{VERSION}`.\n\
-         `sha256sum --check --ignore-missing sha256sums.txt` checks the files that you have fetched.\n"
-    )
+         `sha256sum --check --ignore-missing sha256sums.txt` checks the files that you have fetched.\n\n## {}\n## {}",
+        section("Flux")?,
+        section("Argo CD")?
+    ))
 }
 
 /// As `sha256sum --check` reads them.
@@ -226,8 +274,12 @@ mod tests {
             platform: vec![],
             without_image: true,
         };
-        let notes = notes(&options);
-        assert!(notes.contains("-f https://example.org/v1/install.yaml") && !notes.contains('<'), "{notes}");
+        let notes = notes(&options).unwrap();
+        assert!(notes.contains("    release=https://example.org/v1\n"), "{notes}");
+        assert!(notes.contains("repoURL: ghcr.io/someone/charts\n"), "{notes}");
+        for text in [&notes, &options.chart_page()] {
+            assert!(!text.contains('<') && !text.contains("OWNER"), "{text}");
+        }
         assert!(notes.contains(" oci://ghcr.io/someone/charts/announcer --version "), "{notes}");
         let krew: serde_json::Value = serde_json::from_str(&krew(&options.url, "abc")).unwrap();
         assert_eq!(krew["spec"]["platforms"][1]["uri"], "https://example.org/v1/kubectl-announcer.tar.gz");

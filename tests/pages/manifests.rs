@@ -1,0 +1,115 @@
+//! The pages' YAML, made whole.
+
+use anyhow::{Context, bail};
+use serde_json::{Value, json};
+
+use super::{
+    Block, Terminal,
+    blocks::{ARGO_HEALTH, NOT_RUN, SCRAPE_CONFIG},
+};
+
+/// API groups of other projects, and the component that has objects of one.
+const OTHERS: [&str; 6] = [
+    "argoproj.io/",
+    "cilium.io/v",
+    "gateway.envoyproxy.io/",
+    "gateway.networking.k8s.io/",
+    "toolkit.fluxcd.io/",
+    "components/prometheus-operator",
+];
+
+/// One document of a block.
+#[derive(Debug)]
+pub(crate) enum Manifest {
+    Object(Value),
+    /// A kustomization.
+    Overlay(Value),
+    /// The chart's.
+    Values(Value),
+}
+
+/// Every document of the pages that Kubernetes, kustomize or Helm reads, with its page. YAML of an unknown sort is an error.
+pub(crate) fn all() -> anyhow::Result<Vec<(String, Manifest)>> {
+    let apart = || NOT_RUN.iter().map(|(place, _)| place).chain(&[ARGO_HEALTH, SCRAPE_CONFIG]);
+    let mut all = Vec::new();
+    for block in super::all()?.iter().filter(|block| block.is_yaml && !apart().any(|place| place.is(block))) {
+        all.extend(of(block)?.into_iter().map(|manifest| (block.page.clone(), manifest)));
+    }
+    Ok(all)
+}
+
+pub(crate) fn of(block: &Block) -> anyhow::Result<Vec<Manifest>> {
+    let read = |part| whole(serde_saphyr::from_str(part)?);
+    block.text.split("\n---\n").map(|part| read(part).with_context(|| format!("{}:\n{part}", block.page))).collect()
+}
+
+/// Puts a fragment where its page says that it belongs.
+fn whole(mut part: Value) -> anyhow::Result<Manifest> {
+    let object = |version: &str, kind: &str, spec: &Value| json!({"apiVersion": version, "kind": kind, "metadata": {"name": "fragment"}, "spec": spec});
+    let has = |pointer: &str| part.pointer(pointer).is_some();
+    Ok(if part["apiVersion"] == "kustomize.config.k8s.io/v1beta1" {
+        Manifest::Overlay(part)
+    } else if has("/kind") {
+        Manifest::Object(part)
+    } else if has("/patches") || has("/components") {
+        part["resources"] = json!(["<this repository>/deploy/base"]);
+        Manifest::Overlay(part)
+    } else if has("/env") {
+        part["name"] = "announcer".into();
+        let mut patch = object("apps/v1", "DaemonSet", &json!({"template": {"spec": {"containers": [part]}}}));
+        patch["metadata"] = json!({"name": "announcer", "namespace": crate::cluster::SYSTEM});
+        whole(json!({"patches": [{"patch": patch.to_string()}]}))?
+    } else if has("/spec/blocks") {
+        Manifest::Object(object("announcer.dev/v1alpha1", "LoadBalancerIPPool", &part["spec"]))
+    } else if has("/spec/loadBalancerIPs") {
+        Manifest::Object(object("announcer.dev/v1alpha1", "L2AnnouncementPolicy", &part["spec"]))
+    } else if has("/ingress") {
+        part["nodeSelector"] = json!({});
+        Manifest::Object(object("cilium.io/v2", "CiliumClusterwideNetworkPolicy", &part))
+    } else if has("/image") || has("/metrics") {
+        Manifest::Values(part)
+    } else {
+        bail!("no test knows what this is a part of: say so in tests/pages/manifests.rs")
+    })
+}
+
+impl Manifest {
+    /// Whether an API server needs other projects' CRDs for it.
+    pub(crate) fn needs_others(&self) -> bool {
+        let names = match self {
+            Self::Object(object) => object["apiVersion"].to_string(),
+            Self::Overlay(overlay) => overlay["components"].to_string(),
+            Self::Values(_) => return false,
+        };
+        OTHERS.iter().any(|other| names.contains(other))
+    }
+
+    /// The chart's values that it has, also within an object of Argo CD or Flux.
+    pub(crate) fn values(&self) -> Option<&Value> {
+        match self {
+            Self::Object(object) => object.pointer("/spec/source/helm/valuesObject").or(object.pointer("/spec/values")),
+            Self::Overlay(_) => None,
+            Self::Values(values) => Some(values),
+        }
+    }
+
+    /// Asks the API server whether it would take it. Values need Helm.
+    pub(crate) fn dry_run(&self, terminal: &Terminal) -> anyhow::Result<String> {
+        let (file, content, source) = match self {
+            Self::Object(object) => {
+                // Argo CD and Flux read no checkout.
+                let text = object.to_string().replace("<this repository>", "https://git.home.arpa/announcer");
+                ("object.json", text, "-f object.json")
+            }
+            Self::Overlay(overlay) => ("kustomization.yaml", overlay.to_string(), "-k ."),
+            Self::Values(values) => {
+                terminal.write("values.json", &values.to_string())?;
+                let template = "helm template announcer deploy/chart -n announcer-system --kube-version 1.34";
+                terminal.run(&format!("{template} --values values.json > rendered.yaml"))?;
+                return terminal.dry_run("-f rendered.yaml");
+            }
+        };
+        terminal.write(file, &content)?;
+        terminal.dry_run(source)
+    }
+}

@@ -1,0 +1,76 @@
+//! The code blocks of the pages for users. Cases take them from there, so what people paste is what was tested.
+
+pub(crate) mod blocks;
+pub(crate) mod manifests;
+mod terminal;
+
+use std::{fs, path::Path};
+
+use anyhow::{Context, bail};
+pub(crate) use terminal::Terminal;
+
+pub(crate) fn repository() -> &'static Path {
+    Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/.."))
+}
+
+/// A code block, fenced or indented.
+#[derive(Debug)]
+pub(crate) struct Block {
+    pub(crate) page: String,
+    pub(crate) is_yaml: bool,
+    pub(crate) text: String,
+}
+
+/// A page, and words that only one of its blocks has.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Place(&'static str, &'static str);
+
+impl Place {
+    /// The block as it stands there.
+    pub(crate) fn text(self) -> anyhow::Result<String> {
+        let found: Vec<Block> = read(self.0)?.into_iter().filter(|block| self.is(block)).collect();
+        let [block] = &found[..] else { bail!("{} blocks of {} have {:?}, not one", found.len(), self.0, self.1) };
+        Ok(block.text.clone())
+    }
+
+    pub(crate) fn is(self, block: &Block) -> bool {
+        block.page == self.0 && block.text.contains(self.1)
+    }
+}
+
+/// The blocks of the README and of all pages below deploy.
+pub(crate) fn all() -> anyhow::Result<Vec<Block>> {
+    let mut blocks = read("README.md")?;
+    let mut paths = vec!["deploy".to_owned()];
+    while let Some(path) = paths.pop() {
+        if path.ends_with(".md") {
+            blocks.extend(read(&path)?);
+        }
+        for entry in fs::read_dir(repository().join(&path)).into_iter().flatten() {
+            paths.push(format!("{path}/{}", entry?.file_name().display()));
+        }
+    }
+    Ok(blocks)
+}
+
+fn read(page: &str) -> anyhow::Result<Vec<Block>> {
+    Ok(blocks_of(page, &fs::read_to_string(repository().join(page)).with_context(|| format!("reading {page}"))?))
+}
+
+pub(crate) fn blocks_of(page: &str, text: &str) -> Vec<Block> {
+    const INDENT: &str = "    ";
+    let (mut blocks, mut lines) = (Vec::new(), text.lines().peekable());
+    while let Some(first) = lines.next() {
+        let language = first.trim_start().strip_prefix("```");
+        let code: Vec<&str> = if language.is_some() {
+            lines.by_ref().take_while(|line| line.trim() != "```").collect()
+        } else if first.starts_with(INDENT) {
+            let rest = std::iter::from_fn(|| lines.next_if(|line| line.starts_with(INDENT)));
+            [first].into_iter().chain(rest).map(|line| &line[INDENT.len()..]).collect()
+        } else {
+            continue;
+        };
+        blocks.push(Block { page: page.to_owned(), is_yaml: language == Some("yaml"), text: code.join("\n") + "\n" });
+    }
+    blocks
+}
