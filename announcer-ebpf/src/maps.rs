@@ -6,14 +6,14 @@
 use crate::programs::PacketContext;
 use announcer_ebpf::abi::{
     self, Addr, AffinityEntry, CapturedPacket, DEFAULT_FLOWS, EVENTS_BYTES, FlowEntry, FlowKey, FlowTableKey,
-    FragmentEntry, FragmentKey, HALF_OPEN_FLOWS, HalfOpenFlow, MAX_AFFINITIES, MAX_FRAGMENTS, MAX_OUTCOMES, MAX_PEERS,
-    MAX_RANGES, MAX_SERVICES, MAX_SLOTS, MAX_SOURCES, MAX_VIPS, MainTables, PeerEntry, PeerKey, RangeKey,
+    FragmentEntry, FragmentKey, HALF_OPEN_FLOWS, HalfOpenFlow, KnownReply, MAX_AFFINITIES, MAX_FRAGMENTS, MAX_OUTCOMES,
+    MAX_PEERS, MAX_RANGES, MAX_SERVICES, MAX_SLOTS, MAX_SOURCES, MAX_VIPS, MainTables, PeerEntry, PeerKey, RangeKey,
     SLOTS_PER_WORD, ServiceEntry, SourceEntry, VipCounters,
 };
 use aya_ebpf::Global;
 use aya_ebpf::bindings::{BPF_F_MMAPABLE, BPF_F_NO_PREALLOC};
 use aya_ebpf::macros::map;
-use aya_ebpf::maps::{Array, HashMap, LpmTrie, LruHashMap, PerCpuArray, PerfEventByteArray, RingBuf};
+use aya_ebpf::maps::{Array, HashMap, LpmTrie, LruHashMap, PerCpuArray, PerfEventByteArray, ProgramArray, RingBuf};
 
 /// Slot of the link that this copy of the programs is attached to, below `MAX_LINKS`. Set by the loader.
 #[unsafe(no_mangle)]
@@ -79,5 +79,9 @@ pub(crate) static AFFINITY: HashMap<FlowKey, AffinityEntry> =
     HashMap::with_max_entries(MAX_AFFINITIES, BPF_F_NO_PREALLOC);
 #[map]
 pub(crate) static FRAGMENTS: LruHashMap<FragmentKey, FragmentEntry> = LruHashMap::with_max_entries(MAX_FRAGMENTS, 0);
+#[map]
+pub(crate) static TAIL_CALLS: ProgramArray = ProgramArray::with_max_entries(1, 0);
+#[map]
+pub(crate) static KNOWN_REPLY: PerCpuArray<KnownReply> = PerCpuArray::with_max_entries(1, 0);
 #[map]
 pub(crate) static EVENTS: RingBuf = RingBuf::with_byte_size(EVENTS_BYTES, 0);

@@ -220,15 +220,21 @@ fn attacked(scope: &mut Scope) -> anyhow::Result<()> {
         wire::record(victim, 2_000, WITHIN, |frame| again(frame).filter(|frame| is_ip(frame)))?.into_iter(),
     )?;
 
-    // No node can tell an invented client of UDP from a real one. They take what is free, and no more.
+    // No node can tell an invented client of UDP from a real one. They take their share of the table, and no more.
     let to = (cluster.node(&cluster.leader(open[0])?)?.mac.0, open[0], 53);
     let datagram = |number| Packet::udp((STRANGER, invented(number / 2, open[0]), 1_024), to).bytes();
     flood(attacker, (0..2 * INVENTED).map(datagram))?;
+    let (flows, share) = (most_flows(cluster)?, FLOWS / 4 * 3);
+    ensure!((share..share + 3 * HELD).contains(&flows), "the flow table has {flows} entries, and {FLOWS} places");
+    held.push(("later", Held::open_idle(victim, (open[0], 80).into(), HELD)?));
+    let before = flows;
+    flood(attacker, (2 * INVENTED..4 * INVENTED).map(datagram))?;
     let flows = most_flows(cluster)?;
-    // Each processor may add its last one at the same time.
-    ensure!((FLOWS / 2..FLOWS + 64).contains(&flows), "the flow table has {flows} entries, and {FLOWS} places");
-    wait_for("new clients are served beside a full table", WITHIN, || {
-        (0..30).try_for_each(|_| fetch(victim, (open[0], 80).into(), SOON).map(drop)).map(|()| true)
+    ensure!(flows > before + HELD / 8, "later connections have no places: {before} entries, then {flows}");
+    set_pods(cluster, "web", &[0, 1], &[2])?;
+    wait_for("new clients are served beside the flood's flows, by the pods that are left", WITHIN, || {
+        let mut answers = (0..30).map(|_| fetch(victim, (open[0], 80).into(), SOON));
+        Ok(answers.all(|answer| answer.is_ok_and(|answer| answer.pod != cluster.pods[2].name)))
     })?;
 
     for (what, held) in held {

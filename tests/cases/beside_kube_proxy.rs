@@ -283,8 +283,6 @@ fn node_port(beside: &mut Beside) -> anyhow::Result<()> {
         Ok(Some(cluster.addresses("node-port")?).filter(|addresses| addresses.len() == 2))
     })?;
     let client = cluster.lab.client();
-    // The pod may still know the earlier connection; the client's next try then opens the new one.
-    let retried = 5 * SOON;
     for vip in addresses {
         let by_node = |node: &Node| {
             let address = if vip.is_ipv4() { node.address.into() } else { IpAddr::from(lan_v6(node.address)) };
@@ -297,10 +295,10 @@ fn node_port(beside: &mut Beside) -> anyhow::Result<()> {
         })?;
         for port in 21_000..21_010 {
             let from = SocketAddr::new(client_of(vip), port);
-            let pod = traffic::fetch_as(client, from, (vip, 80).into(), retried)?.pod;
+            let pod = traffic::fetch_as(client, from, (vip, 80).into(), SOON)?.pod;
             let node = cluster.pods.iter().find(|known| known.name == pod).context("an unknown pod answered")?;
             let direct =
-                traffic::fetch_as(client, from, by_node(cluster.node(&node.node)?), retried).with_context(|| {
+                traffic::fetch_as(client, from, by_node(cluster.node(&node.node)?), SOON).with_context(|| {
                     format!("port {port}, used for {vip} before, does not reach {pod} by the node port")
                 })?;
             ensure!(
@@ -308,7 +306,8 @@ fn node_port(beside: &mut Beside) -> anyhow::Result<()> {
                 "the pod sees {}: this shows nothing",
                 direct.client
             );
-            traffic::fetch_as(client, from, (vip, 80).into(), retried).context("the VIP, after the node port")?;
+            // The pod may still know the earlier connection; the second SYN then gets through.
+            traffic::fetch_as(client, from, (vip, 80).into(), 5 * SOON).context("the VIP, after the node port")?;
         }
     }
     Ok(())

@@ -157,6 +157,7 @@ fn plan(lab: &Lab, me: &Node, leader: u8, pods: &[&Pod]) -> Forwarding {
             local: local.clone(),
             affinity: None,
             ranges: None,
+            node_port: None,
             kernel_path: None,
         };
         plan.services.insert(Frontend { vip: VIP, protocol, port: 80 }, Arc::new(backend));
@@ -332,6 +333,7 @@ fn many(services: u32, changed: u32) -> Forwarding {
             local: BTreeMap::from([(pod(0), true)]),
             affinity: None,
             ranges: None,
+            node_port: None,
             kernel_path: None,
         };
         plan.services.insert(Frontend { vip, protocol: Protocol::Tcp, port: 80 }, Arc::new(backend));

@@ -286,11 +286,11 @@ fn host_network(scope: &mut Scope) -> anyhow::Result<()> {
         let (answer, _) = udp_ask(cluster.lab.client(), (vip, 53).into(), b"who", SOON)?;
         ensure!(answer.pod == "host", "{answer:?}");
     }
-    // A port that was used for the address reaches the node itself. If the server still knows the earlier connection, the client's next try does.
+    // A port that was used for the address reaches the node itself.
     for port in 20_000..20_005 {
         let own = SocketAddr::from((client_address(1), port));
         for to in [to, (node_address(2), POD_PORT).into()] {
-            fetch_as(cluster.lab.client(), own, to, 5 * SOON)?;
+            fetch_as(cluster.lab.client(), own, to, SOON)?;
         }
     }
     remove(cluster, "host")

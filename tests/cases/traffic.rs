@@ -2,10 +2,15 @@
 
 use std::{
     collections::BTreeSet,
-    net::{IpAddr, SocketAddr},
+    io::Write,
+    net::{IpAddr, SocketAddr, UdpSocket},
+    time::Duration,
 };
 
+use announcer::datapath::Pins;
+use announcer_ebpf::abi::{TAIL_CALL_KNOWN_REPLY, map};
 use anyhow::{Context, ensure};
+use aya::maps::{Array, Map, MapData};
 
 use super::shared_cluster::{SOON, Served};
 use crate::{
@@ -13,6 +18,8 @@ use crate::{
     runner::{Case, Scope, Suite, skip},
 };
 
+/// Where the pod has another connection with the client's port, or had one just now, the second SYN gets through.
+const RETRIED: Duration = Duration::from_secs(4);
 const MEGABYTES: u64 = 200;
 
 pub(super) fn cases() -> Vec<Case> {
@@ -22,14 +29,26 @@ pub(super) fn cases() -> Vec<Case> {
         Case::new(Suite::Lab, "pods_on_three_nodes_answer_and_see_the_clients_address", three_pods),
         Case::new(Suite::Lab, "curl_fetches_through_the_address", curl),
         Case::new(Suite::Lab, "udp_is_answered_from_the_address_with_the_clients_address_seen", udp),
+        Case::new(Suite::Lab, "every_node_has_the_fast_path_of_replies", has_tail_call),
         Case::new(Suite::Lab, "the_address_answers_a_ping", echo),
         Case::new(Suite::Lab, "a_port_that_was_used_for_the_vip_reaches_the_pod_itself_too", directly),
+        Case::new(Suite::Lab, "a_connection_to_the_pod_itself_outlives_one_to_the_vip_from_the_same_port", at_once),
         Case::new(Suite::Lab, "200_mb_each_way_arrive_whole_and_without_checksum_errors", bulk).limit(120),
         Case::new(Suite::Lab, "transfers_stay_whole_when_the_pod_checks_its_own_checksums", pod_without_offload),
     ]
     .into_iter()
     .map(|case| case.group("serving"))
     .collect()
+}
+
+/// Without it replies are right and slower, so no other case would tell.
+fn has_tail_call(scope: &mut Scope) -> anyhow::Result<()> {
+    for (node, agent) in &Served::of(scope)?.cluster.agents {
+        // To a reader it is an array of the programs' IDs.
+        let calls = Map::Array(MapData::from_pin(Pins::new(agent.bpffs()).map(map::TAIL_CALLS))?);
+        Array::<_, u32>::try_from(calls)?.get(&TAIL_CALL_KNOWN_REPLY, 0).with_context(|| format!("on {node}"))?;
+    }
+    Ok(())
 }
 
 /// As a monitor does that scrapes pods, or a proxy that uses a node port.
@@ -39,15 +58,45 @@ fn directly(scope: &mut Scope) -> anyhow::Result<()> {
     for node in &served.cluster.lab.nodes {
         client.ip(&[format!("route replace 10.244.{}.0/24 via {}", node.number, node.address)])?;
     }
-    // The pod may still know the earlier connection; the client's next try then opens the new one.
-    let retried = 5 * SOON;
     for port in 20_000..20_020 {
         let from = SocketAddr::from((client_address(1), port));
         let name = traffic::fetch_as(client, from, served.http(), SOON)?.pod;
         let pod = served.cluster.pods.iter().find(|pod| pod.name == name).context("an unknown pod answered")?;
-        let direct = traffic::fetch_as(client, from, (pod.address, POD_PORT).into(), retried);
+        let direct = traffic::fetch_as(client, from, (pod.address, POD_PORT).into(), SOON);
         direct.with_context(|| format!("port {port}, used for the VIP before, does not reach {name} itself"))?;
-        traffic::fetch_as(client, from, served.http(), retried).context("the VIP, after the pod itself")?;
+        traffic::fetch_as(client, from, served.http(), RETRIED).context("the VIP, after the pod itself")?;
+        let socket = client.run(|| UdpSocket::bind(from))?;
+        socket.set_read_timeout(Some(SOON))?;
+        let ask = |to: SocketAddr| -> anyhow::Result<String> {
+            let mut answer = [0; 512];
+            socket.send_to(b"who", to)?;
+            let (len, answered_by) = socket.recv_from(&mut answer)?;
+            ensure!(answered_by == to, "{answered_by} answers a datagram from port {port} to {to}");
+            Ok(String::from_utf8_lossy(&answer[..len]).into_owned())
+        };
+        let answer = ask((served.vip, 53).into())?;
+        let pod =
+            served.cluster.pods.iter().find(|pod| answer.contains(&pod.name)).context("an unknown pod answered")?;
+        ask((pod.address, POD_PORT).into())?;
+        ask((served.vip, 53).into())?;
+    }
+    Ok(())
+}
+
+fn at_once(scope: &mut Scope) -> anyhow::Result<()> {
+    let served = Served::of(scope)?;
+    let (client, from) = (served.cluster.lab.client(), SocketAddr::from((client_address(1), 20_100)));
+    let mut direct = Vec::new();
+    for pod in &served.cluster.pods {
+        client.ip(&[format!("route replace {}/32 via {}", pod.address, served.cluster.node(&pod.node)?.address)])?;
+        direct.push(client.run(|| traffic::connect_as(from, (pod.address, POD_PORT).into(), SOON))?);
+    }
+    let answer = traffic::fetch_as(client, from, served.http(), RETRIED)?;
+    ensure!(answer.client.ip() == from.ip() && answer.client != from, "the pod sees {}", answer.client);
+    for mut stream in direct {
+        stream.set_read_timeout(Some(SOON))?;
+        stream.write_all(b"GET / HTTP/1.1\r\n\r\n")?;
+        ensure!(std::io::read_to_string(stream)?.contains(&from.to_string()), "the pod has forgotten its own client");
     }
     Ok(())
 }

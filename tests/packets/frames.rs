@@ -99,7 +99,7 @@ impl Packet {
 
     /// A TCP segment with ACK, as in the middle of a connection.
     pub fn tcp(from: (Mac, impl Into<IpAddr>, u16), to: (Mac, impl Into<IpAddr>, u16)) -> Self {
-        let mut tcp = TcpHeader::new(from.2, to.2, 0x1234_5678, 29_200);
+        let mut tcp = TcpHeader::new(from.2, to.2, ACKNOWLEDGED, 29_200);
         tcp.ack = true;
         tcp.acknowledgment_number = ACKNOWLEDGED;
         Self::new((from.0, from.1.into()), (to.0, to.1.into()), IpNumber::TCP, Layer4::Tcp(tcp))

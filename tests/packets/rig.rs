@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
-use announcer::datapath::Maps;
+use announcer::datapath::{Maps, load_tail_calls};
 use announcer_ebpf::abi::{Addr, BloomFilter, Outcome, ServiceKey, VipCounters, map, program};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use aya::maps::{Map, MapData, PerCpuArray};
@@ -121,6 +121,7 @@ impl Rig {
             let program: &mut SchedClassifier = named(&mut bpf, name)?.try_into()?;
             program.load().with_context(|| format!("load the program {name}"))?;
         }
+        load_tail_calls(&mut bpf)?;
         let maps = Maps::from_object(&bpf)?;
         let (services, vips) = (BTreeSet::new(), BTreeSet::new());
         Ok(Self { bpf, maps, lan: &V4, filter: Box::default(), services, vips })

@@ -11,7 +11,8 @@ pub const FILTER_MAC_BITS: u32 = 4_096;
 pub struct BloomFilter {
     /// Indexed by [`addr_bit`] of a VIP.
     pub vips: [u64; (FILTER_ADDR_BITS / 64) as usize],
-    /// Indexed by [`addr_bit`] of a local endpoint. At egress, only packets of these addresses are looked up.
+    /// Indexed by [`addr_bit`] of a local endpoint. At egress, only packets of these addresses are looked up. Their node ports
+    /// have bits here too: the port in network byte order is the index.
     pub endpoints: [u64; (FILTER_ADDR_BITS / 64) as usize],
     /// Indexed by [`mac_bit`] of a peer.
     pub peers: [u64; (FILTER_MAC_BITS / 64) as usize],

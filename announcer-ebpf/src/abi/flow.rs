@@ -122,7 +122,9 @@ pub struct FlowEntry {
     pub leader: u16,
     /// Slot of the link by which the flow's last packet arrived, plus 1. 0: not known.
     pub link: u16,
-    /// TCP: what a client acknowledges that has got the pod's answer; host byte order. See [`FLOW_CONFIRMED`].
+    /// A number that only the real client of TCP knows; host byte order. It is the client's last sequence number, or up to
+    /// [`SEQUENCE_STEP`] less than the pod has acknowledged. Only between [`FLOW_ANSWERED`] and [`FLOW_CONFIRMED`], it is what a client acknowledges
+    /// that has got the pod's answer. For UDP: the time of [`FLOW_CONTESTED`].
     pub answer: u32,
     /// IP protocol number, and [`FlowTableKey::direction`], of a half-open flow, whose key is stored only in part.
     pub protocol: u8,
@@ -131,14 +133,46 @@ pub struct FlowEntry {
     pub check: u16,
 }
 
+impl FlowEntry {
+    /// Whether a TCP segment of the pod that acknowledges this is no answer to the flow, but belongs to another connection with the same port of
+    /// the client: one that came by the pod's own address. Else a forged segment to the VIP would take that connection's replies.
+    #[inline(always)]
+    #[must_use]
+    pub const fn is_other_connection(&self, acknowledged: u32) -> bool {
+        let distance = acknowledged.wrapping_sub(self.answer).wrapping_add(FIRST_ANSWER_WINDOW);
+        self.state & (FLOW_ANSWERED | FLOW_CONFIRMED) == 0 && distance > 2 * FIRST_ANSWER_WINDOW
+    }
+
+    /// Whether `answer` must follow a TCP segment of the pod that acknowledges this.
+    #[inline(always)]
+    #[must_use]
+    pub const fn lags_behind(&self, acknowledged: u32) -> bool {
+        self.state & FLOW_CONFIRMED != 0 && acknowledged.wrapping_sub(self.answer) >= SEQUENCE_STEP
+    }
+}
+
+/// Value of `KNOWN_REPLY`: what one program tells the next about a reply. Network byte order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[repr(C)]
+pub struct KnownReply {
+    pub vip: Addr,
+    /// The VIP's port and the client's, as one word like in the packet.
+    pub ports: u32,
+    /// Index in `VIP_COUNTERS`; host byte order.
+    pub vip_index: u32,
+}
+
+/// Index in `TAIL_CALLS` of [`super::program::KNOWN_REPLY`].
+pub const TAIL_CALL_KNOWN_REPLY: u32 = 0;
+
 /// Value of `AFFINITY`: the endpoint that a client keeps ([`super::ServiceEntry::affinity_timeout`]).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[repr(C)]
 pub struct AffinityEntry {
     /// As in [`FlowEntry`].
     pub endpoint: u16,
-    #[doc(hidden)]
-    pub _pad: u16,
+    /// 1 if the client has had more than one flow or datagram, else 0.
+    pub has_returned: u16,
     /// As in [`FlowEntry`].
     pub generation: u32,
     /// When the client last opened a connection.
@@ -154,19 +188,33 @@ pub const FLOW_RESET: u16 = 1 << 2;
 /// The client sent RST, or somebody who forged it; the pod believes it only if its sequence number is right (RFC 5961). The
 /// next packet of either side clears this.
 pub const FLOW_CLIENT_RESET: u16 = 1 << 3;
-/// The pod has answered, other than by a reset.
+/// The pod has answered, other than by a reset. With UDP: the last request of a half-open flow.
 pub const FLOW_ANSWERED: u16 = 1 << 6;
 /// The client has confirmed the pod's answer. A TCP flow without it may be forged, and stays half-open.
 pub const FLOW_CONFIRMED: u16 = 1 << 8;
-/// Beside [`FLOW_CLIENT_RESET`]: the reset acknowledged the pod's answer, within [`FIRST_ANSWER_WINDOW`], so it is the client's own. Only the
+/// Beside [`FLOW_CLIENT_RESET`]: the reset had the number of [`FlowEntry::answer`], within [`FIRST_ANSWER_WINDOW`], so it is the client's own. Only the
 /// last reset counts: who tries many numbers undoes a lucky guess by the next one.
 pub const FLOW_RESET_CONFIRMED: u16 = 1 << 9;
+/// UDP: since its last request to the VIP, the client has sent one to the same pod by another way; see [`super::DirectRequest`].
+pub const FLOW_CONTESTED: u16 = 1 << 10;
+/// UDP: the client has changed to that way, so the pod's replies are left alone.
+pub const FLOW_DIRECT: u16 = 1 << 11;
+/// In `HALF_OPEN`: the pod has another connection with this port of the client, so the next SYN gets another port there.
+pub const FLOW_PORT_TAKEN: u16 = 1 << 12;
 /// In `HALF_OPEN`: the client is to keep its pod, which is recorded once the flow is established.
 pub const FLOW_HAS_AFFINITY: u16 = 1 << 4;
 /// In `HALF_OPEN`: the flow began with another packet than a SYN, and no other node knows it.
 pub const FLOW_ADOPTED: u16 = 1 << 7;
 /// In `HALF_OPEN`: the flow is established, but there was no place in `FLOWS`.
 pub const FLOW_AWAITS_PLACE: u16 = 1 << 5;
+
+/// Whether a flow with these `FLOW_*` was closed: RST from the pod, or FIN from both sides.
+#[inline(always)]
+#[must_use]
+pub const fn is_closed(state: u16) -> bool {
+    let fins = FLOW_CLIENT_FIN | FLOW_POD_FIN;
+    state & FLOW_RESET != 0 || state & fins == fins
+}
 
 /// How long a UDP flow is kept after its last packet; the same as conntrack's timeout for a UDP stream.
 pub const UDP_TIMEOUT_MS: u64 = 120_000;
@@ -191,15 +239,17 @@ pub const TABLES_SETTLE_MS: u64 = 8_000;
 /// How often `seen` is updated for a flow.
 pub const SEEN_INTERVAL_MS: u64 = 8_000;
 
-/// How far a client's acknowledgement may be beyond [`FlowEntry::answer`] to confirm it.
+/// How far a client's acknowledgement may be beyond [`FlowEntry::answer`] to confirm a connection that was taken up half way.
 pub const ANSWER_WINDOW: u32 = 1 << 20;
-/// The same for the first acknowledgement of a half-open flow. Few pods send anything before they have got it (RFC 7413).
+/// The same for one that began with a SYN, and for resets. Few pods send anything before they have got it (RFC 7413).
 pub const FIRST_ANSWER_WINDOW: u32 = 1 << 16;
+/// How many bytes of the client the pod acknowledges until [`FlowEntry::answer`] follows.
+pub const SEQUENCE_STEP: u32 = 1 << 14;
 
 /// How often a flow without a place in `FLOWS` tries to get one.
 pub const PLACE_INTERVAL_MS: u64 = 1_000;
 
-plain!(FlowKey = 40, FlowTableKey = 24, FlowEntry = 48 + SPARE, AffinityEntry = 12);
+plain!(FlowKey = 40, FlowTableKey = 24, FlowEntry = 48 + SPARE, KnownReply = 24, AffinityEntry = 12);
 
 #[cfg(test)]
 mod tests {

@@ -1,4 +1,4 @@
-use super::{Addr, BloomFilter, HalfOpenPlaces, plain};
+use super::{Addr, BloomFilter, HalfOpenPlaces, Quota, plain};
 
 /// Most links that announcer can be attached to on one node.
 pub const MAX_LINKS: u32 = 8;
@@ -11,6 +11,8 @@ pub struct TablesHeader {
     /// Indexed by link slot.
     pub links: [LinkEntry; MAX_LINKS as usize],
     pub bloom_filter: BloomFilter,
+    /// Indexed by `QUOTA_*`. Programs write here, so it lies far from what each packet reads.
+    pub udp_quotas: [Quota; 2],
 }
 
 /// Settings and state of this node.
@@ -95,4 +97,4 @@ pub const LINK_PARTIAL_CHECKSUMS: u32 = 1 << 0;
 /// XDP handles this link's frames first. tc gets what XDP has passed up.
 pub const LINK_XDP: u32 = 1 << 1;
 
-plain!(CaptureFilter = 24, Runtime = 184, LinkEntry = 80, TablesHeader = 17_720);
+plain!(CaptureFilter = 24, Runtime = 184, LinkEntry = 80, TablesHeader = 17_752);

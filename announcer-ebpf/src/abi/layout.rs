@@ -13,7 +13,7 @@ use super::{
 };
 
 /// Version of what the fields mean; agents read only records of their own format. Raise it when a field keeps its name
-/// but changes its meaning, when a record without a new field would be wrong, and when hashes or strides change.
+/// but changes its meaning so that an old value would misdirect packets, when a record without a new field would be wrong, and when hashes or strides change.
 pub const FORMAT: u32 = 4;
 const _: () = assert!(MAX_NODES == 1_024 && BUCKETS == 32_768, "strides have changed: raise FORMAT");
 
@@ -75,7 +75,7 @@ records! {
         header: TablesHeader, _pad, hash_index, vips: VipEntry, nodes: NodeEntry, endpoints: EndpointEntry,
         services: ServiceEntry, slots,
     }
-    TablesHeader { runtime: Runtime, links: LinkEntry, bloom_filter }
+    TablesHeader { runtime: Runtime, links: LinkEntry, bloom_filter, udp_quotas }
     Runtime {
         flow_hash_key, deadline, flags, own_node, policy, clock, agent_heartbeat, peer_keys, half_open: HalfOpenPlaces,
         capture: CaptureFilter, tunnel_port, bfd_port,
@@ -85,7 +85,7 @@ records! {
     LinkEntry { mac, mtu, ifindex, flags, v4, v6, gateway_v4, gateway_v6 }
     ServiceEntry {
         key: ServiceKey, newest: TableRef, vip, flags, earlier_len, local_endpoints: TableRef, tables_changed,
-        affinity_timeout, source_ranges, _pad, earlier: EarlierTable,
+        affinity_timeout, source_ranges, node_port, _pad, earlier: EarlierTable,
     }
     ServiceKey { addr, port, protocol, _pad }
     TableRef { base, rows }
@@ -104,7 +104,7 @@ records! {
         vip_index, leader, link, answer, protocol, direction, check,
     }
     HalfOpenFlow { client, flow: FlowEntry }
-    AffinityEntry { endpoint, _pad, generation, seen }
+    AffinityEntry { endpoint, has_returned, generation, seen }
     FragmentKey { source, destination, id, protocol, _pad }
     FragmentEntry { addr, seen, route, hop, node }
 }

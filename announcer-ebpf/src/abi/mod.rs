@@ -11,6 +11,7 @@
 mod addr;
 mod bloom_filter;
 mod capture;
+mod direct_request;
 mod endpoint;
 mod event;
 mod flow;
@@ -22,6 +23,7 @@ mod header;
 mod layout;
 mod node;
 mod outcome;
+mod quota;
 mod service;
 mod source;
 mod tables;
@@ -29,6 +31,7 @@ mod vip;
 
 pub use addr::*;
 pub use capture::*;
+pub use direct_request::*;
 pub use endpoint::*;
 pub use event::*;
 pub use flow::*;
@@ -36,6 +39,7 @@ pub use fragment::*;
 pub use half_open::*;
 pub use node::*;
 pub use outcome::*;
+pub use quota::*;
 pub use service::*;
 pub use source::*;
 pub use tables::*;
@@ -45,8 +49,8 @@ pub use vip::*;
 pub use self::layout::*;
 pub use self::{bloom_filter::*, hash_index::*, header::*};
 
-/// Version of everything that is pinned, and part of the pin directory's name (`<bpffs>/v5`).
-pub const LAYOUT_VERSION: u32 = 5 + NEXT as u32;
+/// Version of everything that is pinned, and part of the pin directory's name (`<bpffs>/v6`).
+pub const LAYOUT_VERSION: u32 = 6 + NEXT as u32;
 
 /// Set in the build with which tests change the layout under a running datapath: some records have one more word.
 const NEXT: bool = cfg!(feature = "next-layout");
@@ -76,12 +80,17 @@ pub mod map {
     pub const FLOWS: &str = "FLOWS";
     /// `Array<HalfOpenFlow>`, `BPF_F_MMAPABLE`: flows of which only one packet has been seen. Newer ones replace older ones.
     pub const HALF_OPEN: &str = "HALF_OPEN";
-    /// `Array<u32>` by [`super::shared_ports_index`]: not 0 if a client may have flows that share a port.
+    /// `Array<u32>` by [`super::shared_ports_index`]: not 0 if a client may have flows that share a port: when the last one began.
+    /// The agent clears it when they are over.
     pub const SHARED_PORTS: &str = "SHARED_PORTS";
     /// `HashMap<FlowKey, AffinityEntry>` that grows with use: the endpoints that clients keep by session affinity.
     pub const AFFINITY: &str = "AFFINITY";
     /// `LruHashMap<FragmentKey, FragmentEntry>`: where the first fragment of a packet went.
     pub const FRAGMENTS: &str = "FRAGMENTS";
+    /// `ProgramArray`, 1 entry. The kernel empties it unless it is pinned.
+    pub const TAIL_CALLS: &str = "TAIL_CALLS";
+    /// `PerCpuArray<KnownReply>`, 1 entry: the argument of that tail call.
+    pub const KNOWN_REPLY: &str = "KNOWN_REPLY";
     /// Ring buffer of [`super::Event`].
     pub const EVENTS: &str = "EVENTS";
     /// `PerfEventByteArray` of [`super::CapturedPacket`]. It has memory only while somebody looks.
@@ -102,6 +111,8 @@ pub mod program {
     pub const INGRESS: &str = "announcer_ingress";
     /// tc egress: restores the VIP as the source of replies.
     pub const EGRESS: &str = "announcer_egress";
+    /// The part of that which writes most replies; reached by a tail call.
+    pub const KNOWN_REPLY: &str = "announcer_known_reply";
     /// tc ingress on the host side of pod links: marks replies for the node's NAT.
     pub const POD_INGRESS: &str = "announcer_pod_ingress";
     /// XDP that passes every packet. The far side of a veth needs a program for XDP_TX towards it.

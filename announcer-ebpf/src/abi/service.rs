@@ -83,8 +83,10 @@ pub struct ServiceEntry {
     pub affinity_timeout: Ticks,
     /// The group of `RANGES` that has the allowed clients.
     pub source_ranges: u32,
+    /// The node port that leads to the same pods; network byte order. 0: there is none.
+    pub node_port: u16,
     #[doc(hidden)]
-    pub _pad: u32,
+    pub _pad: u16,
     pub earlier: [EarlierTable; MAX_EARLIER_TABLES],
 }
 

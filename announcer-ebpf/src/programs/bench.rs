@@ -55,9 +55,9 @@ pub fn bench_xdp_control(ctx: XdpContext) -> u32 {
 
 #[classifier]
 pub fn bench_egress(ctx: TcContext) -> i32 {
-    let verdict = egress::reply(ctx.skb.skb);
+    // First, as a tail call does not return.
     restore_skb(ctx.skb.skb);
-    verdict
+    egress::reply(&ctx)
 }
 
 #[classifier]

@@ -1,19 +1,21 @@
 //! tc egress: changes the source of a pod's reply back to the VIP. The reply then goes straight to the client (DSR).
 //!
-//! Only helpers write to the packet. They handle checksums that are completed later, by hardware or segmentation. A
+//! Only helpers write to the packet here. They handle checksums that are completed later, by hardware or segmentation. A
 //! direct write would also make the kernel copy every cloned packet that leaves, ours or not.
 
 use announcer_ebpf::{
     abi::{
-        Addr, BOTH_WAYS, FLOW_ANSWERED, FLOW_CLIENT_RESET, FLOW_POD_FIN, FLOW_RESET, FLOW_RESET_CONFIRMED,
-        FRAGMENT_TIMEOUT_MS, FlowEntry, FlowTableKey, FragmentEntry, FragmentKey, NO_NODE, Outcome, PacketRoute,
-        ReplyKey, SEEN_INTERVAL_MS, elapsed, hash_addr, ticks_of_ms,
+        Addr, BOTH_WAYS, FLOW_ANSWERED, FLOW_AWAITS_PLACE, FLOW_CLIENT_RESET, FLOW_CONFIRMED, FLOW_POD_FIN,
+        FLOW_PORT_TAKEN, FLOW_RESET, FLOW_RESET_CONFIRMED, FRAGMENT_TIMEOUT_MS, FlowEntry, FlowTableKey, FragmentEntry,
+        FragmentKey, NO_NODE, Outcome, PacketRoute, ReplyKey, SEEN_INTERVAL_MS, TAIL_CALL_KNOWN_REPLY, elapsed,
+        hash_addr, ticks_of_ms,
     },
     packet::{Frame, ethernet, ip, ipv4, ipv6, transport},
 };
 use aya_ebpf::{
     bindings::{__sk_buff, TC_ACT_OK, TC_ACT_REDIRECT, TC_ACT_SHOT, TC_ACT_UNSPEC, bpf_redir_neigh},
     helpers::{bpf_check_mtu, bpf_redirect_neigh, bpf_skb_pull_data},
+    programs::TcContext,
 };
 
 use super::{
@@ -23,13 +25,15 @@ use super::{
     flow_table::{find, find_reply, request_key_of},
     half_open,
     hook::{Hook, Tc},
-    ingress, known_reply,
+    ingress,
+    known_flow::announcer_note_udp_reply,
+    known_reply,
     lookup::{link_of_flow, maybe_endpoint, tables, tables_header},
     packet_pointer::PacketPointer,
     reply_by_leader,
     rewrite::{HeaderRewrite, rewrite_addr_with_helpers, rewrite_with_helpers},
 };
-use crate::maps::{FLOWS, FRAGMENTS};
+use crate::maps::{FLOWS, FRAGMENTS, TAIL_CALLS};
 
 const NOT_OURS: u32 = Outcome::ReplyNotOurs as u32;
 const MALFORMED: u32 = Outcome::DropReplyMalformed as u32;
@@ -39,15 +43,18 @@ pub(super) const REDIRECTED: u32 = 1 << 16;
 const TOO_BIG: u32 = 1 << 17;
 /// Instead of an outcome, beside the leader's index: the packet is translated, and must go through the leader's tunnel.
 const BY_LEADER: u32 = 1 << 18;
-/// Instead of an outcome: the packet is translated and counted, and nobody looks.
-const DONE: u32 = 1 << 19;
+/// Instead of an outcome: the fast path has found the reply's flow, and nobody looks.
+const KNOWN: u32 = 1 << 19;
 
 /// Handles a packet that leaves. The next program gets it, unless it is dropped.
 #[inline(always)]
-pub(super) fn reply(skb: *mut __sk_buff) -> i32 {
+pub(super) fn reply(context: &TcContext) -> i32 {
+    let skb = context.skb.skb;
     let mut translated = translate(skb);
-    if translated == DONE {
-        return TC_ACT_UNSPEC;
+    if translated == KNOWN {
+        // SAFETY: nothing waits to be dropped. It returns only if the agent has not loaded that program yet.
+        let _ = unsafe { TAIL_CALLS.tail_call(context, TAIL_CALL_KNOWN_REPLY) };
+        translated = announcer_translate_reply(skb);
     }
     if translated & BY_LEADER != 0 {
         translated = reply_by_leader::announcer_reply_by_leader(skb, translated as u16);
@@ -130,7 +137,7 @@ fn dispatch<const V6: bool>(skb: *mut __sk_buff, source: Addr, icmp: bool) -> u3
     if !maybe_endpoint(tables.cast(), hash_addr(source)) {
         return NOT_OURS;
     }
-    if known_reply::translate::<V6>(skb, tables) != 0 { DONE } else { announcer_translate_reply(skb) }
+    if known_reply::find::<V6>(skb, tables) != 0 { KNOWN } else { announcer_translate_reply(skb) }
 }
 
 /// The IP header of a packet that leaves, and its family.
@@ -177,13 +184,13 @@ extern "C" fn announcer_translate_reply(skb: *mut __sk_buff) -> u32 {
         },
     };
     // SAFETY: `l4_header` has checked the length.
-    let (key, flags, sequence) = unsafe {
-        let (flags, sequence) = if tcp && is_complete {
-            (l4.load::<u8>(transport::TCP_FLAGS), u32::from_be(l4.load(transport::SEQUENCE)))
+    let (key, flags, numbers) = unsafe {
+        let (flags, numbers) = if tcp && is_complete {
+            (l4.load::<u8>(transport::TCP_FLAGS), u64::from_be(l4.load(transport::SEQUENCE)))
         } else {
             (0, 0)
         };
-        (reply_key(&header, l4), flags, sequence)
+        (reply_key(&header, l4), flags, numbers)
     };
     let Some(tables) = tables() else { return NOT_OURS };
     let Some(found) = find_reply(tables, &key) else { return NOT_OURS };
@@ -208,6 +215,12 @@ extern "C" fn announcer_translate_reply(skb: *mut __sk_buff) -> u32 {
         }
         return NOT_OURS;
     }
+    let is_plain_segment = tcp && flags & (transport::SYN | transport::RST) == 0;
+    if is_plain_segment && found.half_open != 0 && entry.is_other_connection(numbers as u32) {
+        // SAFETY: a map value.
+        unsafe { (*found.entry).state |= FLOW_PORT_TAKEN };
+        return NOT_OURS;
+    }
     let Some(now) = now() else { return Outcome::Expired as u32 };
     if capture::is_on() {
         capture::note_reply(&key, &entry);
@@ -216,12 +229,15 @@ extern "C" fn announcer_translate_reply(skb: *mut __sk_buff) -> u32 {
     // A pod that goes on has not believed the reset that came by its client's address.
     let is_reset = entry.state & FLOW_CLIENT_RESET != 0;
     let is_answer = tcp && closing_flags == 0 && (entry.state & FLOW_ANSWERED == 0 || flags & transport::SYN != 0);
-    if closing_flags != 0 || is_reset || is_answer || elapsed(now, entry.seen) >= ticks_of_ms(SEEN_INTERVAL_MS) {
-        update_entry(found.entry, u32::from(flags), now, sequence);
+    let is_due = tcp && entry.lags_behind(numbers as u32) || elapsed(now, entry.seen) >= ticks_of_ms(SEEN_INTERVAL_MS);
+    if !tcp && found.half_open != 0 && found.direction == BOTH_WAYS {
+        announcer_note_udp_reply(key.client.high, key.client.low, key.client_port.into(), now);
+    } else if closing_flags != 0 || is_reset || is_answer || is_due {
+        update_entry(found.entry, u32::from(flags), now, numbers);
         if found.direction != BOTH_WAYS
             && let Some(other) = find(&request_key_of(&table_key(&key, found.direction), found.entry))
         {
-            update_entry(other.entry, u32::from(flags), now, sequence);
+            update_entry(other.entry, u32::from(flags), now, numbers);
         }
     }
     let mut leader = reply_by_leader::leader_of(tables, &entry, v6);
@@ -378,20 +394,27 @@ fn table_key(reply: &ReplyKey, direction: u8) -> FlowTableKey {
     }
 }
 
-/// Stores that the pod has answered, its FIN and RST, and when the flow was seen. `tcp_flags`: 0 for UDP.
+/// Stores that the pod has answered, its FIN and RST, and when the flow was seen. `tcp_flags`: 0 for UDP. `numbers`: the sequence number
+/// in the upper half, the acknowledgement in the lower.
 #[inline(never)]
-fn update_entry(entry: *mut FlowEntry, tcp_flags: u32, now: u32, sequence: u32) -> u32 {
+fn update_entry(entry: *mut FlowEntry, tcp_flags: u32, now: u32, numbers: u64) -> u32 {
     let has = |flag: u8| tcp_flags & u32::from(flag) != 0;
     let answered = if tcp_flags != 0 { FLOW_ANSWERED } else { 0 };
     let state = if has(transport::RST) { FLOW_RESET } else { answered };
     let state = if has(transport::FIN) { state | FLOW_POD_FIN } else { state };
     // SAFETY: a map value. If two CPUs update `state` at once, a closed flow may only be kept longer.
     unsafe {
-        if (*entry).state & FLOW_ANSWERED == 0 || has(transport::SYN) {
-            (*entry).answer = sequence.wrapping_add(u32::from(has(transport::SYN)));
+        if (*entry).state & FLOW_CONFIRMED != 0 {
+            (*entry).answer = numbers as u32;
+        } else if tcp_flags != 0 && ((*entry).state & FLOW_ANSWERED == 0 || has(transport::SYN)) {
+            (*entry).answer = ((numbers >> 32) as u32).wrapping_add(u32::from(has(transport::SYN)));
         }
         (*entry).state = (*entry).state & !(FLOW_CLIENT_RESET | FLOW_RESET_CONFIRMED) | state;
-        (*entry).seen = now;
+        // A flow that awaits a place tries again when `seen` is old enough, so a busy pod must not keep it young.
+        let is_due = elapsed(now, (*entry).seen) >= ticks_of_ms(SEEN_INTERVAL_MS);
+        if (*entry).state & FLOW_AWAITS_PLACE == 0 || has(transport::FIN | transport::RST) || is_due {
+            (*entry).seen = now;
+        }
     }
     0
 }

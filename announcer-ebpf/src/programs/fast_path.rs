@@ -26,6 +26,7 @@ use announcer_ebpf::{
 use super::{
     bfd::is_to_bfd_port,
     counters::{count, count_vip, now, now_by},
+    direct_request,
     hook::Hook,
     lookup::{
         endpoint, link, mac_and_flags, maybe_partial_checksum, maybe_peer, maybe_vip, node, own_mac,
@@ -79,6 +80,9 @@ pub(super) fn packet<H: Hook, const V6: bool>(hook: H, frame: PacketPointer) -> 
             || (protocol == ip::UDP && is_to_bfd_port(tables_header, frame, ethernet::LEN + l4_offset))
         {
             return SLOW_PATH;
+        }
+        if direct_request::may_be::<V6>(tables_header, frame, protocol, addr_hash) {
+            hook.note_direct_request();
         }
         return hook.finish(Outcome::NotOurs as u32);
     }

@@ -2,9 +2,8 @@
 
 use announcer_ebpf::{
     abi::{
-        Addr, BOTH_WAYS, CLOSED_TIMEOUT_MS, ENDPOINT_PRESENT, EndpointEntry, FLOW_CLIENT_FIN, FLOW_POD_FIN, FLOW_RESET,
-        FlowEntry, FlowKey, FlowTableKey, ReplyKey, Tables, Ticks, UDP_TIMEOUT_MS, elapsed, shared_ports_index,
-        ticks_of_ms,
+        Addr, BOTH_WAYS, CLOSED_TIMEOUT_MS, ENDPOINT_PRESENT, EndpointEntry, FLOW_DIRECT, FlowEntry, FlowKey,
+        FlowTableKey, ReplyKey, Tables, Ticks, UDP_TIMEOUT_MS, elapsed, is_closed, shared_ports_index, ticks_of_ms,
     },
     packet::ip,
 };
@@ -47,7 +46,9 @@ pub(super) fn find_request(flow: &FlowKey, by_port: Option<Found>) -> Option<Fou
 /// Finds the flow of a reply.
 #[inline(always)]
 pub(super) fn find_reply(tables: *const Tables, reply: &ReplyKey) -> Option<Found> {
-    let is_this = |found: &Found| is_reply_of(tables, found.entry, reply);
+    // SAFETY: a map value.
+    let is_by_vip = |found: &Found| unsafe { (*found.entry).state } & FLOW_DIRECT == 0;
+    let is_this = |found: &Found| is_reply_of(tables, found.entry, reply) && is_by_vip(found);
     let key = FlowTableKey::of_port(reply.client, reply.client_port, reply.protocol);
     if let Some(found) = find(&key).filter(is_this) {
         return Some(found);
@@ -116,14 +117,7 @@ pub(super) fn reply_key_of(
     FlowTableKey::of_reply(&ReplyKey { pod, client, pod_port, client_port, protocol })
 }
 
-/// Whether a flow was closed: RST from the pod, or FIN from both sides.
-#[inline(always)]
-const fn is_closed(state: u16) -> bool {
-    let fins = FLOW_CLIENT_FIN | FLOW_POD_FIN;
-    state & FLOW_RESET != 0 || state & fins == fins
-}
-
-/// Whether that was long enough ago that its last packets have arrived.
+/// Whether a flow was closed so long ago that its last packets have arrived.
 #[inline(always)]
 pub(super) const fn is_over(state: u16, seen: Ticks, now: Ticks) -> bool {
     is_closed(state) && elapsed(now, seen) > ticks_of_ms(CLOSED_TIMEOUT_MS)

@@ -24,8 +24,8 @@ use aya_ebpf::{
 };
 
 use super::{
-    bfd, capture, counters::count, flow_miss, forward, fragments, ingress, liveness, ndp, new_flow, no_service,
-    packet_context, packet_context::PacketContext, packet_pointer::PacketPointer, reject, rewrite,
+    bfd, capture, counters::count, direct_request, flow_miss, forward, fragments, ingress, liveness, ndp, new_flow,
+    no_service, packet_context, packet_context::PacketContext, packet_pointer::PacketPointer, reject, rewrite,
 };
 
 pub(super) use super::tc_hook::Tc;
@@ -150,6 +150,8 @@ global_functions! {
     fn classify(packet: *mut PacketContext) = ingress::classify as announcer_xdp_classify, announcer_tc_classify;
     /// See [`new_flow::packet`].
     fn new_flow(frame_len: u32) = new_flow::packet as announcer_xdp_new_flow, announcer_tc_new_flow;
+    /// See [`direct_request::note`].
+    fn note_direct_request() = direct_request::note as announcer_xdp_direct_request, announcer_tc_direct_request;
     /// See [`ingress::slow_path`].
     fn slow_path() = ingress::slow_path as announcer_xdp_slow_path, announcer_tc_slow_path;
     /// See [`ndp::ndp`].

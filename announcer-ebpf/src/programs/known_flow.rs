@@ -1,11 +1,14 @@
 //! The backend node finds the pod that has a flow, and keeps the flow's entry up to date.
 
+use core::arch::asm;
+
 use announcer_ebpf::{
     abi::{
-        ANSWER_WINDOW, AffinityEntry, BOTH_WAYS, ENDPOINT_READY, EndpointEntry, FIRST_ANSWER_WINDOW, FLOW_ADOPTED,
-        FLOW_ANSWERED, FLOW_AWAITS_PLACE, FLOW_CLIENT_FIN, FLOW_CLIENT_RESET, FLOW_CONFIRMED, FLOW_HAS_AFFINITY,
-        FLOW_POD_FIN, FLOW_RESET, FLOW_RESET_CONFIRMED, FlowEntry, FlowKey, FlowTableKey, Outcome, PLACE_INTERVAL_MS,
-        POLICY_COPYING, SEEN_INTERVAL_MS, ServiceEntry, elapsed, ticks_of_ms,
+        ANSWER_WINDOW, Addr, AffinityEntry, BOTH_WAYS, ENDPOINT_READY, EndpointEntry, FIRST_ANSWER_WINDOW,
+        FLOW_ADOPTED, FLOW_ANSWERED, FLOW_AWAITS_PLACE, FLOW_CLIENT_FIN, FLOW_CLIENT_RESET, FLOW_CONFIRMED,
+        FLOW_CONTESTED, FLOW_DIRECT, FLOW_HAS_AFFINITY, FLOW_POD_FIN, FLOW_PORT_TAKEN, FLOW_RESET,
+        FLOW_RESET_CONFIRMED, FlowEntry, FlowKey, FlowTableKey, Outcome, PLACE_INTERVAL_MS, POLICY_COPYING,
+        QUOTA_AFFINITIES, QUOTA_FLOWS, SEEN_INTERVAL_MS, ServiceEntry, elapsed, ticks_of_ms,
     },
     packet::{ip, transport},
 };
@@ -15,7 +18,7 @@ use super::{
     counters::now,
     flow_table::{Found, find, find_request, is_over, reply_key_of, request_key, valid_endpoint},
     half_open,
-    lookup::{link_slot, tables},
+    lookup::{endpoint, link_slot, tables, tables_header},
     packet_context::{PacketContext, next},
 };
 use crate::maps::{AFFINITY, FLOWS};
@@ -56,12 +59,12 @@ pub(super) extern "C" fn announcer_find_flow(packet: *mut PacketContext, service
     if !packet.is_error() {
         let is_closing = packet.tcp_flags & (transport::FIN | transport::RST) != 0;
         let is_seen_due = elapsed(now, entry.seen) >= ticks_of_ms(SEEN_INTERVAL_MS);
-        let is_reset = entry.state & FLOW_CLIENT_RESET != 0;
+        let is_doubted = entry.state & (FLOW_CLIENT_RESET | FLOW_CONTESTED | FLOW_DIRECT) != 0;
         let awaits_confirmation = entry.state & (FLOW_ANSWERED | FLOW_CONFIRMED) == FLOW_ANSWERED;
         let is_news = packet.is_new_connection() && entry.state != 0;
         // Replies follow the leader.
         let is_moved = entry.leader != packet.leader;
-        if is_moved || half_open != 0 || is_closing || is_seen_due || is_reset || awaits_confirmation || is_news {
+        if is_moved || half_open != 0 || is_closing || is_seen_due || is_doubted || awaits_confirmation || is_news {
             update_flow(packet, found, endpoint, half_open);
         }
     }
@@ -76,7 +79,9 @@ fn is_other_flow(packet: &PacketContext, entry: &FlowEntry, half_open: u32) -> u
     // A client can reuse its port for a new connection. But anybody can forge a SYN, and must not take a connection from its pod.
     // So the pod has to have ended the last one.
     let has_pod_ended = entry.state & (FLOW_RESET | FLOW_POD_FIN) != 0;
-    let starts_anew = packet.is_new_connection() && (has_pod_ended || !ready && !is_connection(entry, half_open));
+    let needs_other_port = entry.state & (FLOW_PORT_TAKEN | FLOW_ANSWERED) == FLOW_PORT_TAKEN;
+    let starts_anew =
+        packet.is_new_connection() && (has_pod_ended || needs_other_port || !ready && !is_connection(entry, half_open));
     u32::from(starts_anew || is_over(entry.state, entry.seen, packet.now))
 }
 
@@ -98,7 +103,7 @@ fn is_confirmed(entry: &FlowEntry, ack: u32, window: u32) -> bool {
 fn lacks_answer(packet: &PacketContext, entry: &FlowEntry) -> bool {
     packet.tcp_flags & (transport::SYN | transport::ACK) == transport::ACK
         && !packet.is_error()
-        && entry.state & FLOW_AWAITS_PLACE == 0
+        && entry.state & FLOW_CONFIRMED == 0
         && !is_confirmed(entry, packet.tcp_ack, FIRST_ANSWER_WINDOW)
 }
 
@@ -106,11 +111,21 @@ fn lacks_answer(packet: &PacketContext, entry: &FlowEntry) -> bool {
 #[inline(always)]
 fn state_after(packet: &PacketContext, entry: &FlowEntry) -> u16 {
     const RESET: u16 = FLOW_CLIENT_RESET | FLOW_RESET_CONFIRMED;
+    if packet.flow.protocol != ip::TCP {
+        return entry.state & !(FLOW_ANSWERED | FLOW_CONTESTED | FLOW_DIRECT);
+    }
     let ended = if packet.is_new_connection() { RESET | FLOW_CLIENT_FIN } else { RESET };
     let state = entry.state & !ended;
-    let state = if is_confirmed(entry, packet.tcp_ack, ANSWER_WINDOW) { state | FLOW_CONFIRMED } else { state };
+    // A reset need not acknowledge anything (RFC 9293 3.5.2), but has the client's next sequence number (RFC 5961 3.2).
+    let is_clients_own = if state & FLOW_CONFIRMED != 0 {
+        packet.tcp_sequence.wrapping_sub(entry.answer) < FIRST_ANSWER_WINDOW
+    } else {
+        is_confirmed(entry, packet.tcp_ack, FIRST_ANSWER_WINDOW)
+    };
+    let confirms = is_clients_own || state & FLOW_ADOPTED != 0 && is_confirmed(entry, packet.tcp_ack, ANSWER_WINDOW);
+    let state = if confirms { state | FLOW_CONFIRMED } else { state };
     let fin = if packet.tcp_flags & transport::FIN != 0 { FLOW_CLIENT_FIN } else { 0 };
-    let reset = if is_confirmed(entry, packet.tcp_ack, FIRST_ANSWER_WINDOW) { RESET } else { FLOW_CLIENT_RESET };
+    let reset = if is_clients_own { RESET } else { FLOW_CLIENT_RESET };
     state | fin | if packet.tcp_flags & transport::RST != 0 { reset } else { 0 }
 }
 
@@ -121,13 +136,18 @@ fn update_flow(packet: &PacketContext, entry: *mut FlowEntry, endpoint: *const E
     // SAFETY: map values. If two CPUs update `state` at once, a closed flow may only be kept longer.
     unsafe {
         let state = state_after(packet, &*entry);
+        let is_unanswered = packet.flow.protocol == ip::TCP && state & (FLOW_ANSWERED | FLOW_CONFIRMED) == 0;
+        if is_unanswered || (state ^ (*entry).state) & FLOW_CONFIRMED != 0 {
+            (*entry).answer = packet.tcp_sequence;
+        }
+        (*entry).leader = packet.leader;
+        (*entry).link = link_slot() as u16 + 1;
         let awaits_place = state & FLOW_AWAITS_PLACE != 0;
         if awaits_place && elapsed(packet.now, (*entry).seen) < ticks_of_ms(PLACE_INTERVAL_MS) {
+            (*entry).state = state;
             return 0;
         }
         (*entry).seen = packet.now;
-        (*entry).leader = packet.leader;
-        (*entry).link = link_slot() as u16 + 1;
         let key = request_key(&packet.flow, packet.direction);
         let is_established =
             packet.flow.protocol != ip::TCP || state & (FLOW_CONFIRMED | FLOW_CLIENT_RESET) == FLOW_CONFIRMED;
@@ -135,10 +155,7 @@ fn update_flow(packet: &PacketContext, entry: *mut FlowEntry, endpoint: *const E
             if state & FLOW_HAS_AFFINITY != 0 {
                 keep_endpoint(&packet.flow, entry);
             }
-            (*entry).state = state & !(FLOW_HAS_AFFINITY | FLOW_ADOPTED | FLOW_AWAITS_PLACE);
-            if establish(&key, entry, endpoint) == 0 {
-                (*entry).state = state | FLOW_AWAITS_PLACE;
-            }
+            establish(&key, entry, endpoint, state);
             return 0;
         }
         if (*entry).state != state {
@@ -158,34 +175,86 @@ fn update_flow(packet: &PacketContext, entry: *mut FlowEntry, endpoint: *const E
     0
 }
 
-/// Moves the flow's entries to the table of established flows. Returns 0 if there is no place.
+/// Stores that the pod has answered the half-open UDP flow of a client, whose [`Addr`] has these halves. If the pod goes on answering, the flow is
+/// established: a stream needs no second request. BPF global function, see [`super::hook`].
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub(super) extern "C" fn announcer_note_udp_reply(high: u64, low: u64, client_port: u32, now: u32) -> u32 {
+    let key = FlowTableKey::of_port(Addr { high, low }, client_port as u16, ip::UDP);
+    let (Some(entry), Some(tables)) = (half_open::find_inlined(&key), tables()) else { return 0 };
+    // SAFETY: a map value.
+    let flow = unsafe { &mut *entry };
+    if flow.state & (FLOW_ANSWERED | FLOW_AWAITS_PLACE) == 0 {
+        (flow.state, flow.seen) = (flow.state | FLOW_ANSWERED, now);
+    } else if elapsed(now, flow.seen) >= ticks_of_ms(PLACE_INTERVAL_MS) {
+        flow.seen = now;
+        establish(&key, entry, endpoint(tables, flow.endpoint), flow.state & !FLOW_ANSWERED);
+    }
+    0
+}
+
+/// Moves a half-open flow with these `FLOW_*` to the table of established flows. If there is no place, it waits for one.
 #[inline(always)]
-fn establish(key: &FlowTableKey, entry: *mut FlowEntry, endpoint: *const EndpointEntry) -> u32 {
+fn establish(key: &FlowTableKey, entry: *mut FlowEntry, endpoint: *const EndpointEntry, state: u16) {
+    // SAFETY: a map value.
+    unsafe {
+        (*entry).state = state & !(FLOW_HAS_AFFINITY | FLOW_ADOPTED | FLOW_AWAITS_PLACE | FLOW_PORT_TAKEN);
+        if !move_entries(key, entry, endpoint) {
+            (*entry).state = state | FLOW_AWAITS_PLACE;
+        }
+    }
+}
+
+#[inline(always)]
+fn move_entries(key: &FlowTableKey, entry: *mut FlowEntry, endpoint: *const EndpointEntry) -> bool {
     const EEXIST: i32 = -17;
     // Another CPU may have been faster.
     let is_there = |result: Result<(), i32>| matches!(result, Ok(()) | Err(EEXIST));
+    if key.protocol != ip::TCP && !take_quota::<QUOTA_FLOWS>(if key.direction == BOTH_WAYS { 1 } else { 2 }) {
+        return false;
+    }
     // SAFETY: a map value.
     let new = unsafe { &*entry };
     if key.direction != BOTH_WAYS {
         let reply = reply_key_of(key, entry, endpoint);
         if !is_there(FLOWS.insert(&reply, new, BPF_NOEXIST.into())) {
-            return 0;
+            return false;
         }
         half_open::find_inlined(&reply).map(half_open::free);
     }
     if !is_there(FLOWS.insert(key, new, BPF_NOEXIST.into())) {
-        return 0;
+        return false;
     }
     half_open::free(entry);
-    1
+    true
+}
+
+/// Counts entries that UDP is about to add to a map. False: it has its share already.
+#[inline(always)]
+fn take_quota<const MAP: usize>(entries: u64) -> bool {
+    let Some(header) = tables_header() else { return false };
+    // SAFETY: an aligned word of a map value. Rust has no atomic addition for this target.
+    unsafe {
+        let quota = &raw const (*header).udp_quotas[MAP];
+        let has_room = (*quota).has_room();
+        if has_room {
+            asm!("lock *(u64 *)({} + 0) += {}", in(reg) &raw const (*quota).added, in(reg) entries, options(nostack));
+        }
+        has_room
+    }
 }
 
 /// Records that the client keeps its pod by session affinity.
 #[inline(always)]
 pub(super) fn keep_endpoint(flow: &FlowKey, entry: *const FlowEntry) {
-    // SAFETY: a map value, or on the stack.
-    let (endpoint, generation, seen) = unsafe { ((*entry).endpoint, (*entry).generation, (*entry).seen) };
-    let _ = AFFINITY.insert(affinity_key(flow), AffinityEntry { endpoint, _pad: 0, generation, seen }, 0);
+    let key = affinity_key(flow);
+    let has_returned = flow.protocol == ip::TCP || AFFINITY.get_ptr(&key).is_some();
+    if has_returned || take_quota::<QUOTA_AFFINITIES>(1) {
+        // SAFETY: a map value, or on the stack.
+        let (endpoint, generation, seen) = unsafe { ((*entry).endpoint, (*entry).generation, (*entry).seen) };
+        let _ =
+            AFFINITY.insert(&key, AffinityEntry { endpoint, has_returned: has_returned.into(), generation, seen }, 0);
+    }
 }
 
 /// The key that stores which pod a client keeps: the flow without the client port.

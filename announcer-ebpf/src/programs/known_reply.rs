@@ -1,29 +1,32 @@
-//! The fast path of pods' replies: TCP and UDP without IP options or extensions, of a flow whose entry stays as it is. The slow path in
+//! The fast path of pods' replies: TCP and UDP without IP options or extensions, of a flow whose state stays as it is. The slow path in
 //! [`super::egress`] can also handle these packets, but takes longer.
+//!
+//! It has two programs. The kernel unshares each cloned packet that comes to a program with direct writes, so [`find`] only reads, and
+//! [`rewrite`] gets nothing but our replies, by a tail call.
 
 use announcer_ebpf::{
     abi::{
-        Addr, FLOW_ANSWERED, FLOW_CLIENT_RESET, FlowTableKey, NO_NODE, Outcome, POLICY_BY_UDP, SEEN_INTERVAL_MS,
-        Tables, TablesHeader, elapsed, ticks_of_ms,
+        Addr, FLOW_ANSWERED, FLOW_CLIENT_RESET, FLOW_DIRECT, FlowTableKey, KnownReply, NO_NODE, Outcome, POLICY_BY_UDP,
+        SEEN_INTERVAL_MS, Tables, TablesHeader, elapsed, ticks_of_ms,
     },
     packet::{
         Frame, ethernet, ip, ipv4, ipv6,
         transport::{self, FIN, RST, SYN},
     },
 };
-use aya_ebpf::bindings::__sk_buff;
+use aya_ebpf::bindings::{__sk_buff, TC_ACT_SHOT, TC_ACT_UNSPEC};
 
 use super::{
     counters::{count, count_vip, now_by},
     lookup::{endpoint, link_of_flow},
     packet_pointer::PacketPointer,
-    rewrite::rewrite_plain_with_helpers,
+    rewrite::{is_plain_change, rewrite_plain},
 };
-use crate::maps::FLOWS;
+use crate::maps::{FLOWS, KNOWN_REPLY};
 
-/// Gives a reply the VIP as its source. Returns 1, or 0 if the packet must take the slow path.
+/// Finds the flow of a reply, and notes in [`KNOWN_REPLY`] what is to be changed. Returns 1, or 0 if the packet must take the slow path.
 #[inline(never)]
-pub(super) fn translate<const V6: bool>(skb: *mut __sk_buff, tables: *const Tables) -> u32 {
+pub(super) fn find<const V6: bool>(skb: *mut __sk_buff, tables: *const Tables) -> u32 {
     let l4_offset = ethernet::LEN + if V6 { ipv6::LEN } else { ipv4::MIN_LEN };
     let frame = PacketPointer::of_skb(skb);
     if !frame.has(l4_offset + transport::TCP_LEN) {
@@ -31,7 +34,7 @@ pub(super) fn translate<const V6: bool>(skb: *mut __sk_buff, tables: *const Tabl
     }
     let header: *const TablesHeader = tables.cast();
     // SAFETY: all headers are there; map values.
-    let (protocol, pod, client, ports, tcp_flags, runtime) = unsafe {
+    let (protocol, pod, client, ports, tcp_flags, acknowledged, runtime) = unsafe {
         let (ip, l4) = (frame.part(ethernet::LEN), frame.part(l4_offset));
         let is_plain = if V6 {
             ip.load::<u16>(ipv6::PAYLOAD_LEN) != 0
@@ -48,7 +51,8 @@ pub(super) fn translate<const V6: bool>(skb: *mut __sk_buff, tables: *const Tabl
         };
         let protocol: u8 = ip.load(if V6 { ipv6::NEXT_HEADER } else { ipv4::PROTOCOL });
         let ports: u32 = l4.load(transport::SOURCE_PORT);
-        (protocol, pod, client, ports, l4.load::<u8>(transport::TCP_FLAGS), &(*header).runtime)
+        let acknowledged = u32::from_be(l4.load(transport::ACKNOWLEDGEMENT));
+        (protocol, pod, client, ports, l4.load::<u8>(transport::TCP_FLAGS), acknowledged, &(*header).runtime)
     };
     let (pod_port, client_port) = (ports as u16, (ports >> 16) as u16);
     let tcp = protocol == ip::TCP;
@@ -59,29 +63,62 @@ pub(super) fn translate<const V6: bool>(skb: *mut __sk_buff, tables: *const Tabl
     {
         return 0;
     }
-    let Some(entry) = FLOWS.get_ptr(FlowTableKey::of_port(client, client_port, protocol)) else { return 0 };
+    let Some(entry) = FLOWS.get_ptr_mut(FlowTableKey::of_port(client, client_port, protocol)) else { return 0 };
     let Some(now) = now_by(header) else { return 0 };
     // SAFETY: map values.
-    let (entry, endpoint) = unsafe { (&*entry, &*endpoint(tables, (*entry).endpoint)) };
-    let has_news = entry.state & FLOW_CLIENT_RESET != 0
+    let (entry, endpoint) = unsafe { (&mut *entry, &*endpoint(tables, (*entry).endpoint)) };
+    let has_news = entry.state & (FLOW_CLIENT_RESET | FLOW_DIRECT) != 0
         || tcp && entry.state & FLOW_ANSWERED == 0
         || elapsed(now, entry.seen) >= ticks_of_ms(SEEN_INTERVAL_MS);
     let is_of_pod = endpoint.addr == pod && endpoint.port == pod_port && endpoint.generation == entry.generation;
     if has_news || !is_of_pod || entry.leader != NO_NODE || leaves_by_other_link(skb, header, entry.link) {
         return 0;
     }
-    let ports = (ports, u32::from(entry.port) | u32::from(entry.client_port) << 16);
-    if !rewrite_plain_with_helpers::<V6, true>(skb, protocol, (pod, entry.vip), ports) {
-        return 0;
+    if entry.lags_behind(acknowledged) {
+        entry.answer = acknowledged;
     }
+    let new_ports = u32::from(entry.port) | u32::from(entry.client_port) << 16;
+    let Some(reply) = KNOWN_REPLY.get_ptr_mut(0) else { return 0 };
+    // SAFETY: this CPU's map value; programs of one hook do not interrupt each other.
+    unsafe { *reply = KnownReply { vip: entry.vip, ports: new_ports, vip_index: entry.vip_index.into() } };
+    u32::from(is_plain_change::<V6>((pod, entry.vip), (ports, new_ports)))
+}
+
+/// Gives the reply that [`find`] has found the VIP as its source. Returns the program's action.
+#[inline(always)]
+pub(super) fn rewrite(skb: *mut __sk_buff) -> i32 {
+    // SAFETY: this CPU's map value.
+    let reply = KNOWN_REPLY.get_ptr(0).map(|reply| unsafe { &*reply });
+    let is_rewritten = |reply: &&KnownReply| {
+        if reply.vip.is_v4() { rewrite_source::<false>(skb, reply) } else { rewrite_source::<true>(skb, reply) }
+    };
+    let Some(reply) = reply.filter(is_rewritten) else {
+        count(Outcome::DropReplyMalformed as u32);
+        return TC_ACT_SHOT;
+    };
     // SAFETY: the kernel passes a valid context.
     let (bytes, segments) = unsafe { ((*skb).len, (*skb).gso_segs) };
-    count_vip(u32::from(entry.vip_index), |counters| {
+    count_vip(reply.vip_index, |counters| {
         counters.replied_packets += u64::from(if segments == 0 { 1 } else { segments });
         counters.replied_bytes += u64::from(bytes);
     });
     count(Outcome::ReplyTranslated as u32);
-    1
+    TC_ACT_UNSPEC
+}
+
+#[inline(always)]
+fn rewrite_source<const V6: bool>(skb: *mut __sk_buff, reply: &KnownReply) -> bool {
+    let (frame, l4_offset) = (PacketPointer::of_skb(skb), ethernet::LEN + if V6 { ipv6::LEN } else { ipv4::MIN_LEN });
+    if !frame.has(l4_offset + transport::UDP_LEN) {
+        return false;
+    }
+    // SAFETY: the headers are there.
+    let (protocol, pod, ports) = unsafe {
+        let ip = frame.part(ethernet::LEN);
+        let pod = if V6 { ipv6::addr(ip, ipv6::SOURCE) } else { Addr::v4(ip.load(ipv4::SOURCE)) };
+        (ip.load(if V6 { ipv6::NEXT_HEADER } else { ipv4::PROTOCOL }), pod, frame.load(l4_offset))
+    };
+    rewrite_plain::<V6, true>(skb, protocol, (pod, reply.vip), (ports, reply.ports))
 }
 
 /// Whether the flow's requests arrive by another link than the one that the reply is about to leave by. That one may have no slot of its own.

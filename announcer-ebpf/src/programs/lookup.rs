@@ -136,6 +136,13 @@ pub(super) fn maybe_endpoint(tables_header: *const TablesHeader, addr_hash: u32)
     unsafe { (*tables_header).bloom_filter.endpoints[(bit / 64) as usize] >> (bit % 64) & 1 != 0 }
 }
 
+/// Whether a port, in network byte order, may be a node port that leads to an endpoint on this node, by the Bloom filter.
+#[inline(always)]
+pub(super) fn maybe_node_port(tables_header: *const TablesHeader, port: u16) -> bool {
+    // SAFETY: as above.
+    unsafe { (*tables_header).bloom_filter.endpoints[usize::from(port / 64)] >> (port % 64) & 1 != 0 }
+}
+
 /// Whether a MAC may be a peer's, by the Bloom filter.
 #[inline(always)]
 pub(super) fn maybe_peer(tables_header: *const TablesHeader, mac: Mac) -> bool {

@@ -22,6 +22,7 @@
 //! - [`handover_receive`], [`tunnel`]: packets from other nodes; [`liveness`]: their liveness probes and takeovers; [`bfd`]: routers' probes.
 //! - [`egress`]: replies of pods; [`known_reply`]: its fast path; [`reply_by_leader`]: those that go back through the leader's tunnel;
 //!   [`egress_icmp`]: ICMP errors about them; [`pod_ingress`]: marks them for the node's NAT.
+//! - [`direct_request`]: a client reaches its flow's pod by another way.
 //! - [`arp`], [`ndp`]: address resolution for VIPs; [`no_service`]: other packets to a VIP, such as pings.
 //! - [`fragments`]: later fragments; [`reject`]: TCP resets and ICMP errors.
 //! - [`capture`]: hands packets over to whoever looks.
@@ -35,6 +36,7 @@ mod bfd;
 mod capture;
 mod counters;
 mod debug_log;
+mod direct_request;
 mod egress;
 mod egress_icmp;
 mod fast_path;
@@ -115,7 +117,13 @@ fn announcer_ingress(ctx: TcContext) -> i32 {
 /// tc egress on a link that replies leave by.
 #[classifier]
 fn announcer_egress(ctx: TcContext) -> i32 {
-    egress::reply(ctx.skb.skb)
+    egress::reply(&ctx)
+}
+
+/// The second half of that for most replies. It is reached by a tail call, and never attached.
+#[classifier]
+fn announcer_known_reply(ctx: TcContext) -> i32 {
+    known_reply::rewrite(ctx.skb.skb)
 }
 
 /// tc ingress on the host side of a pod's link.

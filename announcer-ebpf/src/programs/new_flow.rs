@@ -33,9 +33,9 @@ fn is_ipv6(frame: PacketPointer) -> bool {
     frame.has(ethernet::LEN) && unsafe { frame.load::<u16>(ethernet::ETHER_TYPE) } == ethernet::IPV6
 }
 
-/// The flow of a TCP segment without IP options or extensions. None: the frame is too short.
+/// The flow and the sequence number of a TCP segment without IP options or extensions. None: the frame is too short.
 #[inline(always)]
-fn flow_of<const V6: bool>(frame: PacketPointer) -> Option<FlowKey> {
+fn flow_of<const V6: bool>(frame: PacketPointer) -> Option<(FlowKey, u32)> {
     let l4_offset = ethernet::LEN + if V6 { ipv6::LEN } else { ipv4::MIN_LEN };
     if !frame.has(l4_offset + transport::TCP_LEN) {
         return None;
@@ -49,7 +49,8 @@ fn flow_of<const V6: bool>(frame: PacketPointer) -> Option<FlowKey> {
             (Addr::v4(ip.load(ipv4::SOURCE)), Addr::v4(ip.load(ipv4::DESTINATION)))
         };
         let (client_port, port) = (l4.load(transport::SOURCE_PORT), l4.load(transport::DESTINATION_PORT));
-        Some(FlowKey { client, vip, client_port, port, protocol: ip::TCP, _pad: [0; 3] })
+        let flow = FlowKey { client, vip, client_port, port, protocol: ip::TCP, _pad: [0; 3] };
+        Some((flow, u32::from_be(l4.load(transport::SEQUENCE))))
     }
 }
 
@@ -59,7 +60,7 @@ pub(super) fn packet<H: Hook>(hook: H, frame_len: u32) -> u32 {
     let (frame, Some(tables)) = (hook.frame(), tables()) else { return SLOW_PATH };
     // Read again, as there is no room for it on the callers' stack.
     let flow = if is_ipv6(frame) { flow_of::<true>(frame) } else { flow_of::<false>(frame) };
-    let Some(flow) = flow else { return SLOW_PATH };
+    let Some((flow, sequence)) = flow else { return SLOW_PATH };
     let key = FlowTableKey::of_port(flow.client, flow.client_port, flow.protocol);
     let Some(places) = half_open::Candidates::of(&key) else { return SLOW_PATH };
     places.fetch();
@@ -105,6 +106,7 @@ pub(super) fn packet<H: Hook>(hook: H, frame_len: u32) -> u32 {
         vip_index: service.vip as u16,
         leader: NO_NODE,
         link: link_slot() as u16 + 1,
+        answer: sequence,
         ..FlowEntry::default()
     };
     if !places.store_new(&key, &raw const entry, now) {

@@ -73,6 +73,8 @@ pub(crate) struct PacketContext {
     pub(super) icmp_rest: u32,
     /// What a TCP segment acknowledges; host byte order.
     pub(super) tcp_ack: u32,
+    /// Its sequence number; host byte order.
+    pub(super) tcp_sequence: u32,
 }
 
 /// The next step for a packet, returned instead of an outcome. Each function of the slow path decides on one step, and
@@ -142,6 +144,7 @@ impl PacketContext {
             outcome: 0,
             icmp_rest: 0,
             tcp_ack: 0,
+            tcp_sequence: 0,
         }
     }
 
@@ -284,6 +287,7 @@ pub(super) fn parse<H: Hook>(hook: H, packet: *mut PacketContext) -> u32 {
             }
             packet.tcp_flags = l4.load(transport::TCP_FLAGS);
             packet.tcp_ack = u32::from_be(l4.load(transport::ACKNOWLEDGEMENT));
+            packet.tcp_sequence = u32::from_be(l4.load(transport::SEQUENCE));
             checksum_offset = transport::TCP_CHECKSUM;
         }
         packet.flow.client_port = l4.load(transport::SOURCE_PORT);

@@ -15,7 +15,7 @@ use aya_ebpf::{
         BPF_F_ADJ_ROOM_ENCAP_L3_IPV6, BPF_F_ADJ_ROOM_ENCAP_L4_UDP, BPF_F_MARK_MANGLED_0, BPF_F_PSEUDO_HDR,
         BPF_F_RECOMPUTE_CSUM,
     },
-    helpers::{bpf_l3_csum_replace, bpf_l4_csum_replace, bpf_skb_store_bytes},
+    helpers::{bpf_csum_update, bpf_l3_csum_replace, bpf_l4_csum_replace, bpf_skb_store_bytes},
 };
 
 use super::{
@@ -175,33 +175,37 @@ pub(super) fn rewrite_with_helpers(skb: *mut __sk_buff, change: &HeaderRewrite) 
     rewrite_addr_with_helpers(skb, ethernet::LEN as u32, change.v6, change.addr_offset, change.addr)
 }
 
-/// Changes the source (`SOURCE`) or destination address and the ports of a TCP or UDP packet without IP options or extensions. Each
-/// call of a helper costs as much as a look-up, so this makes only two. `addr` and `ports`: old and new, as in [`HeaderRewrite`]. Returns
-/// false if the packet must take the slow path, as it came: the second helper needs no more than the first, which has made the headers writable.
+/// Changes the source (`SOURCE`) or destination address and the ports of a TCP or UDP packet without IP options or extensions, in a tc
+/// program that writes packets directly. Only a helper knows whether the checksum is complete; all else is stores, as copying by a helper
+/// costs as much as a look-up. Returns false, with the packet as it came, unless [`is_plain_change`].
 #[inline(always)]
-pub(super) fn rewrite_plain_with_helpers<const V6: bool, const SOURCE: bool>(
+pub(super) fn rewrite_plain<const V6: bool, const SOURCE: bool>(
     skb: *mut __sk_buff,
     protocol: u8,
     addr: (Addr, Addr),
     ports: (u32, u32),
 ) -> bool {
     if protocol == ip::TCP {
-        if V6 {
-            rewrite_headers::<V6, SOURCE, true, 7>(skb, addr, ports)
-        } else {
-            rewrite_headers::<V6, SOURCE, true, 4>(skb, addr, ports)
-        }
+        rewrite_headers::<V6, SOURCE, true>(skb, addr, ports)
     } else {
-        if V6 {
-            rewrite_headers::<V6, SOURCE, false, 5>(skb, addr, ports)
-        } else {
-            rewrite_headers::<V6, SOURCE, false, 3>(skb, addr, ports)
-        }
+        rewrite_headers::<V6, SOURCE, false>(skb, addr, ports)
     }
 }
 
 #[inline(always)]
-fn rewrite_headers<const V6: bool, const SOURCE: bool, const TCP: bool, const WORDS: usize>(
+fn addr_delta<const V6: bool>((old, new): (Addr, Addr)) -> ChecksumDelta {
+    if V6 { ChecksumDelta::addr(old, new) } else { ChecksumDelta::word32(old.as_v4(), new.as_v4()) }
+}
+
+/// Whether [`rewrite_plain`] can make this change: that of the address must show whether the checksum is complete. `addr` and `ports`: old and
+/// new, as in [`HeaderRewrite`].
+#[inline(always)]
+pub(super) fn is_plain_change<const V6: bool>(addr: (Addr, Addr), ports: (u32, u32)) -> bool {
+    ports.0 == ports.1 || !addr_delta::<V6>(addr).is_none()
+}
+
+#[inline(always)]
+fn rewrite_headers<const V6: bool, const SOURCE: bool, const TCP: bool>(
     skb: *mut __sk_buff,
     addr: (Addr, Addr),
     ports: (u32, u32),
@@ -212,19 +216,20 @@ fn rewrite_headers<const V6: bool, const SOURCE: bool, const TCP: bool, const WO
     } else {
         (l4 + transport::UDP_LEN, l4 + transport::UDP_CHECKSUM, u64::from(BPF_F_MARK_MANGLED_0))
     };
-    let by_addr =
-        if V6 { ChecksumDelta::addr(addr.0, addr.1) } else { ChecksumDelta::word32(addr.0.as_v4(), addr.1.as_v4()) };
-    let frame = PacketPointer::of_skb(skb);
-    // Below, the change of the address shows whether the checksum is complete.
-    if !frame.has(end) || ports.0 != ports.1 && by_addr.is_none() {
+    let (frame, by_addr) = (PacketPointer::of_skb(skb), addr_delta::<V6>(addr));
+    if !frame.has(end) || !is_plain_change::<V6>(addr, ports) {
         return false;
     }
-    // SAFETY: checked. The helper checks its offsets.
+    // SAFETY: checked. The helpers check their offsets.
     let old: u16 = unsafe {
         let old = frame.load(check_at);
         let flags = u64::from(BPF_F_PSEUDO_HDR) | mangled;
         if bpf_l4_csum_replace(skb, check_at as u32, 0, u64::from(by_addr.sum()), flags) != 0 {
             return false;
+        }
+        if V6 {
+            // Some network cards provide a checksum over the whole packet. IPv4's header checksum cancels out the change of the address.
+            bpf_csum_update(skb, by_addr.sum());
         }
         old
     };
@@ -234,69 +239,24 @@ fn rewrite_headers<const V6: bool, const SOURCE: bool, const TCP: bool, const WO
         return false;
     }
     // SAFETY: checked.
-    let mut check: u16 = unsafe { frame.load(check_at) };
-    // A checksum that hardware or segmentation will complete is that of the pseudo header, which does not cover the ports.
-    let by_ports = ChecksumDelta::word32(ports.0, ports.1);
-    if TCP && check == by_addr.apply(old) {
-        check = by_ports.apply(check);
-    } else if !TCP && check == by_addr.apply_udp(old) {
-        check = by_ports.apply_udp(check);
-    }
-    // What is written at once: from IPv4's TTL, or from the IPv6 address, to the end of the L4 header.
-    let first = match (V6, SOURCE) {
-        (false, _) => ethernet::LEN + ipv4::TTL,
-        (true, true) => ethernet::LEN + ipv6::SOURCE,
-        (true, false) => ethernet::LEN + ipv6::DESTINATION,
-    };
-    let mut bytes = HeaderBytes([0; WORDS]);
-    // SAFETY: the length is checked.
-    unsafe { bytes.load(frame, first, end) };
-    if V6 {
-        (bytes.0[0], bytes.0[1]) = (addr.1.high, addr.1.low);
-    } else {
-        // SAFETY: as above.
-        let header_check = by_addr.apply(unsafe { frame.load(ethernet::LEN + ipv4::CHECKSUM) });
-        bytes.set(ipv4::CHECKSUM - ipv4::TTL, 16, header_check.into());
-        bytes.set(if SOURCE { ipv4::SOURCE } else { ipv4::DESTINATION } - ipv4::TTL, 32, addr.1.as_v4().into());
-    }
-    bytes.set(l4 - first, 32, ports.1.into());
-    bytes.set(check_at - first, 16, check.into());
-    // Some network cards provide a checksum over the whole packet. The change of an IPv4 address leaves it as it is.
-    let flags = if V6 { u64::from(BPF_F_RECOMPUTE_CSUM) } else { 0 };
-    // SAFETY: as above; the bytes live on the stack.
-    unsafe { bpf_skb_store_bytes(skb, first as u32, bytes.0.as_ptr().cast(), (end - first) as u32, flags) == 0 }
-}
-
-/// A part of a packet's headers, to be written at once. All offsets are constants, so it is put together in registers. In words, as the
-/// processor waits if a copy reads more at once than was written.
-struct HeaderBytes<const WORDS: usize>([u64; WORDS]);
-
-impl<const WORDS: usize> HeaderBytes<WORDS> {
-    /// Reads the bytes from `first` to `end` of the frame.
-    ///
-    /// # Safety
-    /// The frame has them.
-    #[inline(always)]
-    unsafe fn load(&mut self, frame: PacketPointer, first: usize, end: usize) {
-        for (index, word) in self.0.iter_mut().enumerate() {
-            let at = first + 8 * index;
-            // SAFETY: guaranteed by the caller.
-            unsafe {
-                if at + 8 <= end {
-                    *word = frame.load(at);
-                } else if at < end {
-                    *word = frame.load::<u32>(at).into();
-                }
-            }
+    unsafe {
+        let (ip, check) = (frame.part(ethernet::LEN), frame.load::<u16>(check_at));
+        // A checksum that hardware or segmentation will complete is that of the pseudo header, which does not cover the ports.
+        let by_ports = ChecksumDelta::word32(ports.0, ports.1);
+        if TCP && check == by_addr.apply(old) {
+            frame.store(check_at, by_ports.apply(check));
+        } else if !TCP && check == by_addr.apply_udp(old) {
+            frame.store(check_at, by_ports.apply_udp(check));
+        }
+        frame.store(l4, ports.1);
+        if V6 {
+            ipv6::set_addr(ip, if SOURCE { ipv6::SOURCE } else { ipv6::DESTINATION }, addr.1);
+        } else {
+            ip.store(if SOURCE { ipv4::SOURCE } else { ipv4::DESTINATION }, addr.1.as_v4());
+            ip.store(ipv4::CHECKSUM, by_addr.apply(ip.load(ipv4::CHECKSUM)));
         }
     }
-
-    /// Replaces `bits` bits, which all lie in one word.
-    #[inline(always)]
-    fn set(&mut self, at: usize, bits: u32, value: u64) {
-        let (word, shift) = (&mut self.0[at / 8], at % 8 * 8);
-        *word = *word & !(((1 << bits) - 1) << shift) | value << shift;
-    }
+    true
 }
 
 /// Writes an address in the IP header and updates the IPv4 header checksum.

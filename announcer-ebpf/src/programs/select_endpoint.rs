@@ -2,9 +2,9 @@
 
 use announcer_ebpf::{
     abi::{
-        BOTH_WAYS, ENDPOINT_PRESENT, ENDPOINT_READY, FLOW_ADOPTED, FLOW_HAS_AFFINITY, FlowEntry, FlowKey, FlowTableKey,
-        NO_NODE, Outcome, PacketRoute, REQUESTS, ReplyKey, ServiceEntry, Tables, elapsed, hash_addr,
-        shared_ports_index,
+        BOTH_WAYS, ENDPOINT_PRESENT, ENDPOINT_READY, FLOW_ADOPTED, FLOW_HAS_AFFINITY, FLOW_PORT_TAKEN, FlowEntry,
+        FlowKey, FlowTableKey, NO_NODE, Outcome, PacketRoute, REQUESTS, ReplyKey, ServiceEntry, Tables, elapsed,
+        hash_addr, shared_ports_index,
     },
     hash::{remix, row},
     packet::ip,
@@ -75,7 +75,7 @@ pub(super) extern "C" fn announcer_select_endpoint(packet: *mut PacketContext, s
     next::FIND_PORT
 }
 
-/// Decides on the client port that the pod will see: the client's own, unless the pod has it already through another VIP.
+/// Decides on the client port that the pod will see: the client's own, unless the pod has it already, through another VIP or by its own address.
 /// Returns [`next::FIND_PORT`] to try another port. BPF global function, see [`super::hook`].
 #[unsafe(no_mangle)]
 #[inline(never)]
@@ -95,7 +95,12 @@ pub(super) extern "C" fn announcer_find_port(packet: *mut PacketContext) -> u32 
     let (mut is_shared, mut is_taken) = (packet.client_port != client_port, false);
     let found = if packet.port_in_use != 0 || is_shared { find(&key) } else { None };
     if let Some(found) = found {
-        if !is_request_of(found.entry, &packet.flow) && is_alive(tables, found.entry, protocol, now) {
+        // SAFETY: a map value.
+        let is_at_pod = unsafe { (*found.entry).state } & FLOW_PORT_TAKEN != 0;
+        if is_at_pod && found.half_open != 0 && is_request_of(found.entry, &packet.flow) {
+            is_taken = is_reply_of(tables, found.entry, &reply);
+            half_open::free(found.entry);
+        } else if !is_request_of(found.entry, &packet.flow) && is_alive(tables, found.entry, protocol, now) {
             is_shared = true;
             is_taken = is_reply_of(tables, found.entry, &reply);
         } else if found.half_open == 0 {
@@ -152,6 +157,7 @@ pub(super) extern "C" fn announcer_store_flow(packet: *mut PacketContext, servic
         vip_index: packet.vip_index,
         leader: packet.leader,
         link: link_slot() as u16 + 1,
+        answer: packet.tcp_sequence,
         ..FlowEntry::default()
     };
     let key = request_key(&packet.flow, packet.direction);
@@ -159,7 +165,7 @@ pub(super) extern "C" fn announcer_store_flow(packet: *mut PacketContext, servic
     if packet.direction != BOTH_WAYS {
         if let Some(flag) = SHARED_PORTS.get_ptr_mut(shared_ports_index(packet.flow.client)) {
             // SAFETY: a map value.
-            unsafe { *flag = 1 };
+            unsafe { *flag = packet.now | 1 };
         }
         half_open::store(&reply_key_of(&key, &entry, endpoint), &raw const entry, packet.now);
     }

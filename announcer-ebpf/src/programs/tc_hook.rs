@@ -159,7 +159,7 @@ impl Hook for Tc {
     #[inline(always)]
     fn rewrite_plain_target<const V6: bool>(self, flow: &FlowKey, to: Target) -> bool {
         let addr = (flow.vip, to.addr);
-        rewrite::rewrite_plain_with_helpers::<V6, false>(self.0, flow.protocol, addr, ports(flow, to))
+        rewrite::rewrite_plain::<V6, false>(self.0, flow.protocol, addr, ports(flow, to))
     }
 
     #[inline(always)]

@@ -135,12 +135,16 @@ pub(super) async fn run(settings: Settings) -> anyhow::Result<()> {
     );
     suspect_channels.into_iter().for_each(|channels| peers.connect_prober(channels));
     let announcer = Announcer::start().context("cannot start the thread that announces VIPs")?;
-    let nat = NatRules::start(nat::Settings {
-        pins: Pins::new(&settings.paths.bpffs),
-        sizes: Sizes::of_this_node(settings.flows),
-        mark: settings.reply_mark,
-    })
-    .context("cannot start the thread that keeps replies from being masqueraded")?;
+    let sizes = Sizes::of_this_node(settings.flows);
+    if sizes.flows < settings.flows {
+        tracing::warn!(
+            flows = sizes.flows,
+            "the flow table is smaller than --flows says: raise the pod's memory limit"
+        );
+    }
+    let nat =
+        NatRules::start(nat::Settings { pins: Pins::new(&settings.paths.bpffs), sizes, mark: settings.reply_mark })
+            .context("cannot start the thread that keeps replies from being masqueraded")?;
     let dhcp = DhcpTask::start(event_sender.clone());
     let advertisements = router_advertisements::listen(event_sender).inspect_err(|error| {
         warn!("cannot hear IPv6 routers ({error}); pools cannot follow their prefixes");

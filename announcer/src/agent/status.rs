@@ -226,6 +226,7 @@ impl Agent {
         let len = |n: usize| u64::try_from(n).unwrap_or(u64::MAX);
         vec![
             map("flows", self.flow_scan.flows, flows),
+            map("udp_flows", self.flow_scan.udp_flows, abi::udp_share(flows)),
             map("half_open", self.flow_scan.half_open, half_open),
             map("services", len(self.forwarding.services.len()), self.datapath.max_services()),
             map("vips", len(self.forwarding.vips.len()), abi::MAX_VIPS),

@@ -318,17 +318,23 @@ impl Agent {
     fn scan_flows(&mut self) {
         self.problems.set_all("rp_filter", self.state.links.keys().filter_map(|link| reverse_path_problem(link)));
         let (ports, addresses) = (self.forwarding.services.len(), self.forwarding.vips.len());
+        let (scan, udp_flows) = (&self.flow_scan, abi::udp_share(self.datapath.max_flows()[0]));
+        let [slots, most_slots] = self.datapath.slots();
+        let shorten = "shorten sessionAffinityConfig.clientIP.timeoutSeconds";
         self.problems.set_all(
             "tables",
             full_tables([
                 ("ports of Services", ports, self.datapath.max_services(), "use fewer ports"),
                 ("addresses", addresses, abi::MAX_VIPS, "let Services share addresses"),
+                ("clients' affinities", scan.affinities, abi::MAX_AFFINITIES, shorten),
+                ("affinities of UDP", scan.udp_affinities as usize, abi::udp_share(abi::MAX_AFFINITIES), shorten),
                 (
-                    "clients' affinities",
-                    self.flow_scan.affinities,
-                    abi::MAX_AFFINITIES,
-                    "shorten sessionAffinityConfig.clientIP.timeoutSeconds",
+                    "flows of UDP",
+                    scan.udp_flows as usize,
+                    udp_flows,
+                    "unless a flood invents them, set a larger `--flows`",
                 ),
+                ("slots of Maglev tables", slots as usize, most_slots, "give the agent's pod or its node more memory"),
             ]),
         );
         if let Ok(replies) = self.datapath.packets(&[abi::Outcome::ReplyByOtherLink]) {

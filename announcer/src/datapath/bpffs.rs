@@ -17,7 +17,7 @@ const BPF_FS_MAGIC: u64 = 0xCAFE_4A11;
 /// Name of a directory that marks a layout's pins as incomplete: they are being created or removed.
 const UNFINISHED: &str = "unfinished";
 
-/// The pins of one layout: `<bpffs>/v5/<MAP>` and `<bpffs>/v5/links/<interface>/{xdp,egress}`.
+/// The pins of one layout: `<bpffs>/v6/<MAP>` and `<bpffs>/v6/links/<interface>/{xdp,egress}`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pins {
     root: PathBuf,
@@ -200,7 +200,7 @@ mod tests {
     #[test]
     fn interface_names_with_dots_are_pinned_under_names_without() {
         let pins = Pins::new(Path::new("/sys/fs/bpf/announcer"));
-        assert_eq!(pins.link("eth0.100"), Path::new("/sys/fs/bpf/announcer/v5/links/eth0%2E100"));
+        assert_eq!(pins.link("eth0.100"), Path::new("/sys/fs/bpf/announcer/v6/links/eth0%2E100"));
         assert_eq!(decoded(&encoded("a%2E.b")), "a%2E.b");
     }
 

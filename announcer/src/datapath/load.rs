@@ -1,14 +1,18 @@
 //! Loads the eBPF object: once to create its maps, then once for each link's copy of the programs. All copies share the
 //! maps through their pins.
 
-use announcer_ebpf::abi::{self, SLOTS_PER_WORD, map};
-use aya::{Ebpf, EbpfLoader, maps::MapInfo};
+use announcer_ebpf::abi::{self, SLOTS_PER_WORD, map, program};
+use aya::{
+    Ebpf, EbpfLoader,
+    maps::{MapInfo, ProgramArray},
+    programs::SchedClassifier,
+};
 use tracing::warn;
 
 use super::{Error, OBJECT, Pins, Sizes};
 
 /// Name, key size and value size of each map. An LPM trie's key starts with the prefix length (4 bytes).
-const LAYOUT: [(&str, usize, usize); 15] = [
+const LAYOUT: [(&str, usize, usize); 17] = [
     (map::TABLES, 4, size_of::<abi::MainTables>()),
     (map::SERVICES, 4, size_of::<abi::ServiceEntry>()),
     (map::SLOTS, 4, 8),
@@ -22,6 +26,8 @@ const LAYOUT: [(&str, usize, usize); 15] = [
     (map::SHARED_PORTS, 4, 4),
     (map::AFFINITY, size_of::<abi::FlowKey>(), size_of::<abi::AffinityEntry>()),
     (map::FRAGMENTS, size_of::<abi::FragmentKey>(), size_of::<abi::FragmentEntry>()),
+    (map::TAIL_CALLS, 4, 4),
+    (map::KNOWN_REPLY, 4, size_of::<abi::KnownReply>()),
     (map::EVENTS, 0, 0),
     (map::CAPTURES, 4, 4),
 ];
@@ -59,7 +65,25 @@ pub(super) fn load(pins: &Pins, sizes: Sizes, globals: &[(&str, u32)]) -> Result
     loader.load(OBJECT).map_err(|error| Error::of_bpf("loading the eBPF maps", error))
 }
 
-/// Maps with what the agent has decided, which programs only read.
+/// Loads the program that the egress program calls, and puts it where that one finds it. Without it, replies take the slow path.
+///
+/// # Errors
+/// The kernel refuses the program.
+pub fn load_tail_calls(object: &mut Ebpf) -> Result<(), Error> {
+    let refused = |error| Error::of_bpf(format!("loading program {}", program::KNOWN_REPLY), error);
+    let callee = object.program_mut(program::KNOWN_REPLY).ok_or(Error::NoObject)?;
+    let callee: &mut SchedClassifier = callee.try_into().map_err(refused)?;
+    if callee.fd().is_ok() {
+        return Ok(());
+    }
+    callee.load().map_err(refused)?;
+    let callee = callee.fd().map_err(refused)?.try_clone().map_err(|error| Error::of_map(map::TAIL_CALLS, error))?;
+    let calls = ProgramArray::try_from(object.map_mut(map::TAIL_CALLS).ok_or(Error::NoObject)?);
+    let set = calls.and_then(|mut calls| calls.set(abi::TAIL_CALL_KNOWN_REPLY, &callee, 0));
+    set.map_err(|error| Error::of_map(map::TAIL_CALLS, error))
+}
+
+/// Maps with what the agent has decided, which programs only read. (A made datagram may use up a place of the quota for UDP, until the next scan.)
 const DECIDED: [&str; 6] = [map::TABLES, map::SERVICES, map::SLOTS, map::PEERS, map::SOURCES, map::RANGES];
 
 /// Loads a copy of the object for the link in `slot`. It shares the pinned maps with what the agent has decided, and has all others for

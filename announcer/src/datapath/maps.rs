@@ -7,8 +7,8 @@ use std::{
 
 use announcer_ebpf::abi::{
     Addr, AffinityEntry, BloomFilter, EndpointEntry, Event, FlowEntry, FlowKey, FlowTableKey, HalfOpenFlow,
-    HalfOpenPlaces, LinkEntry, NodeEntry, Outcome, PeerEntry, PeerKey, RangeKey, Runtime, ServiceEntry, ServiceKey,
-    SourceEntry, Ticks, VipCounters, VipEntry, map,
+    HalfOpenPlaces, LinkEntry, NodeEntry, Outcome, PeerEntry, PeerKey, Quota, RangeKey, Runtime, ServiceEntry,
+    ServiceKey, SourceEntry, Ticks, VipCounters, VipEntry, map,
 };
 use aya::{
     Ebpf, Pod,
@@ -38,6 +38,7 @@ pub struct Maps {
     flows: MapData,
     half_open: MapData,
     affinity: MapData,
+    shared_ports: MapData,
     events: RingBuf<MapData>,
 }
 
@@ -100,6 +101,7 @@ impl Maps {
             flows: open(map::FLOWS).map_err(named(map::FLOWS))?,
             half_open,
             affinity: open(map::AFFINITY).map_err(named(map::AFFINITY))?,
+            shared_ports: open(map::SHARED_PORTS).map_err(named(map::SHARED_PORTS))?,
             events: open_map(map::EVENTS, open)?,
         })
     }
@@ -363,8 +365,20 @@ impl Store for Maps {
         Ok(all)
     }
 
-    fn retain_affinities(&self, keep: &mut dyn FnMut(&FlowKey, &AffinityEntry) -> bool) -> Result<(), Error> {
-        retain(map::AFFINITY, &self.affinity, keep).map(drop)
+    fn retain_affinities(&self, keep: &mut dyn FnMut(&FlowKey, &AffinityEntry) -> bool) -> Result<bool, Error> {
+        retain(map::AFFINITY, &self.affinity, keep)
+    }
+
+    fn retain_shared_ports(&self, keep: &mut dyn FnMut(u32, Ticks) -> bool) -> Result<(), Error> {
+        retain(map::SHARED_PORTS, &self.shared_ports, |at: &u32, set: &Ticks| *set == 0 || keep(*at, *set)).map(drop)
+    }
+
+    fn udp_quota(&self, map: usize) -> Quota {
+        self.tables.udp_quota(map)
+    }
+
+    fn set_udp_limit(&mut self, map: usize, limit: u64) {
+        self.tables.set_udp_limit(map, limit);
     }
 }
 

@@ -36,6 +36,7 @@ pub use clock::{monotonic, ticks, ticks_at};
 pub use device::{has_rx_vlan_offload, may_have_partial_checksums};
 pub use dry_run::{DryRun, Tried};
 pub use error::Error;
+pub use load::load_tail_calls;
 pub use maps::{Maps, pinned_id};
 pub use object::OBJECT;
 pub use packet_log::with_outcome_name;

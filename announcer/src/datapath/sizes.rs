@@ -20,13 +20,16 @@ pub struct Sizes {
     pub slots: u32,
 }
 
+const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
+/// What the kernel allocates for an entry of `FLOWS`.
+const FLOW_BYTES: u64 = 128;
 
 impl Sizes {
     /// The sizes for this node, with the flow table that the settings ask for.
     #[must_use]
     pub fn of_this_node(flows: u32) -> Self {
-        Self::for_memory(flows, memory_of_node().unwrap_or(u64::MAX).min(limit_of_pod().unwrap_or(u64::MAX)))
+        Self::for_memory(flows, memory_of_node().unwrap_or(u64::MAX), limit_of_pod().unwrap_or(u64::MAX))
     }
 
     /// The same, but with room for all that the maps pinned by `others` may hold.
@@ -41,14 +44,22 @@ impl Sizes {
         self
     }
 
-    /// The sizes for this many bytes of memory.
-    #[must_use]
-    pub const fn for_memory(flows: u32, memory: u64) -> Self {
-        let part = match memory {
+    /// The sizes for a node with so many bytes of `memory`, of which the pod may use `limit`.
+    fn for_memory(flows: u32, memory: u64, limit: u64) -> Self {
+        let by_node = match memory {
             0..GIB => 16,
             GIB..7_516_192_768 => 8,
             _ => 1,
         };
+        // The largest maps take 92 MiB, and an upgrade has two sets of them.
+        let by_limit = match limit / MIB {
+            0..192 => 16,
+            192..512 => 8,
+            _ => 1,
+        };
+        let part = by_node.max(by_limit);
+        // A full table has a third of the limit: no flood may take the memory that the agent needs.
+        let flows = flows.min(u32::try_from(limit / 3 / FLOW_BYTES).unwrap_or(u32::MAX));
         let half_open = if part == 1 { HALF_OPEN_FLOWS } else { HALF_OPEN_FLOWS / 4 };
         Self { flows, half_open, services: MAX_SERVICES / part, slots: MAX_SLOTS / part }
     }
@@ -86,10 +97,17 @@ mod tests {
 
     #[test]
     fn a_small_node_has_smaller_maps_and_a_large_one_the_largest() {
-        let at = |gib: u64| Sizes::for_memory(7, gib * GIB);
+        let at = |gib: u64| Sizes::for_memory(7, gib * GIB, u64::MAX);
         assert_eq!((at(8).services, at(8).slots), (MAX_SERVICES, MAX_SLOTS));
         assert_eq!((at(4).services, at(4).slots), (8_192, 2_097_152));
         assert_eq!((at(0).services, at(0).slots), (4_096, 1_048_576));
         assert!(memory_of_node().is_some_and(|bytes| bytes > GIB / 4));
+    }
+
+    #[test]
+    fn a_limit_that_has_room_for_the_largest_maps_gets_them_and_any_limit_has_room_for_all_flows() {
+        let under = |mib: u64| Sizes::for_memory(262_144, 16 * GIB, mib * MIB);
+        assert_eq!([96, 256, 512].map(|mib| under(mib).services), [4_096, 8_192, MAX_SERVICES]);
+        assert_eq!([48, 96, 512].map(|mib| under(mib).flows), [131_072, 262_144, 262_144]);
     }
 }

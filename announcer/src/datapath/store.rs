@@ -2,7 +2,7 @@
 
 use announcer_ebpf::abi::{
     Addr, AffinityEntry, BloomFilter, EndpointEntry, FlowEntry, FlowKey, FlowTableKey, LinkEntry, NodeEntry, PeerEntry,
-    PeerKey, Runtime, ServiceEntry, ServiceKey, SourceEntry, Ticks, VipEntry,
+    PeerKey, Quota, Runtime, ServiceEntry, ServiceKey, SourceEntry, Ticks, VipEntry,
 };
 use ipnet::IpNet;
 
@@ -63,7 +63,15 @@ pub trait Store {
     ///
     /// # Errors
     /// As above.
-    fn retain_affinities(&self, keep: &mut dyn FnMut(&FlowKey, &AffinityEntry) -> bool) -> Result<(), Error>;
+    fn retain_affinities(&self, keep: &mut dyn FnMut(&FlowKey, &AffinityEntry) -> bool) -> Result<bool, Error>;
+    /// The same for the marks of clients that share ports. `keep` gets the index of each, and when it was set.
+    ///
+    /// # Errors
+    /// As above.
+    fn retain_shared_ports(&self, keep: &mut dyn FnMut(u32, Ticks) -> bool) -> Result<(), Error>;
+    /// What UDP may add to a map, one of `QUOTA_*`.
+    fn udp_quota(&self, map: usize) -> Quota;
+    fn set_udp_limit(&mut self, map: usize, limit: u64);
 }
 
 /// What the maps hold.

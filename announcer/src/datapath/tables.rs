@@ -3,14 +3,16 @@
 use std::mem::offset_of;
 
 use announcer_ebpf::abi::{
-    Addr, BloomFilter, EndpointEntry, LinkEntry, MAX_SLOTS, NodeEntry, Runtime, SLOTS_PER_WORD, ServiceEntry,
+    Addr, BloomFilter, EndpointEntry, LinkEntry, MAX_SLOTS, NodeEntry, Quota, Runtime, SLOTS_PER_WORD, ServiceEntry,
     ServiceKey, Ticks, VipEntry,
 };
 
 use super::{
     IndexPool,
     hash_index::{self, Full, vip_key},
-    mmap::{ENDPOINTS, FILTER, LINKS, MappedWords, NODES, RUNTIME, SERVICES, SLOTS, TablesView, VIPS, WordStore},
+    mmap::{
+        ENDPOINTS, FILTER, LINKS, MappedWords, NODES, RUNTIME, SERVICES, SLOTS, TablesView, UDP_QUOTAS, VIPS, WordStore,
+    },
 };
 
 /// The map `TABLES`.
@@ -118,6 +120,15 @@ impl<W: WordStore> Tables<W> {
     pub(super) fn set_runtime(&mut self, runtime: &Runtime) {
         // The programs then read the time anew, and notice a deadline that has passed.
         self.memory.write(RUNTIME, 0, &Runtime { clock: 0, ..*runtime });
+    }
+
+    pub(super) fn udp_quota(&self, map: usize) -> Quota {
+        self.memory.read(UDP_QUOTAS, map as u32).unwrap_or_default()
+    }
+
+    /// Writes the limit alone: programs count meanwhile.
+    pub(super) fn set_udp_limit(&mut self, map: usize, limit: u64) {
+        self.memory.write_part(UDP_QUOTAS, map as u32, std::mem::offset_of!(Quota, limit), &limit);
     }
 
     pub(super) fn filter(&self) -> BloomFilter {

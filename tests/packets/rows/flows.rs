@@ -1,10 +1,13 @@
 //! What a backend node remembers, where, and for how long.
 
+use std::time::Duration;
+
+use announcer::datapath::Store;
 use announcer_ebpf::abi::{
     FLOW_ANSWERED, FLOW_CLIENT_FIN, FLOW_CLIENT_RESET, FLOW_CONFIRMED, FLOW_POD_FIN, FLOW_RESET, FLOW_RESET_CONFIRMED,
     FlowEntry,
     Outcome::{DeliveredKnown, DeliveredNew, DeliveredUnknown, ReplyNotOurs},
-    ServiceEntry,
+    QUOTA_AFFINITIES, QUOTA_FLOWS, SERVICE_AFFINITY, ServiceEntry,
 };
 use anyhow::{Context, Result, ensure};
 
@@ -20,6 +23,7 @@ use super::{
     },
     select_endpoint::here,
 };
+use crate::wait::wait_for;
 
 /// The client's flow is in `table` and not in the other.
 fn only_in(table: Table, protocol: u8) -> impl Fn(&mut Rig) -> Result<()> {
@@ -90,7 +94,12 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
     let accepted = accepted(lan, 0, CLIENT_PORT);
     let acknowledging = |packet: &Packet, number: u32| packet.clone().flags(|tcp| tcp.acknowledgment_number = number);
     let forged = acknowledging(&data, ACKNOWLEDGED.wrapping_sub(2));
-    let (own_rst, client_rst) = (client_rst.clone(), acknowledging(&client_rst, ACKNOWLEDGED + (1 << 16)));
+    let further = |packet: &Packet, bytes: u32| packet.clone().flags(|tcp| tcp.sequence_number += bytes);
+    let (own_rst, client_rst) = (client_rst.clone(), further(&client_rst, 1 << 16));
+    // The pod has got a gigabyte, and the client's reset answers a segment that came too late.
+    let all_read = reply.clone().flags(|tcp| tcp.acknowledgment_number = ACKNOWLEDGED + (1 << 30));
+    let late_rst = further(&own_rst, 1 << 30).flags(|tcp| (tcp.ack, tcp.acknowledgment_number) = (false, 0));
+    let (beyond, datagram) = (acknowledging(&data, ACKNOWLEDGED + (1 << 16)), Packet::udp(lan.pod(0), lan.from()));
     let opened =
         |name| Row::new(name, here).ingress(syn.clone(), new(&syn)).egress(accepted.clone(), sent_on(&accepted));
     vec![
@@ -163,7 +172,26 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             .ingress(client_rst.clone(), known(&client_rst))
             .egress(reply.clone(), sent_on(&reply))
             .then("the pod goes on", state(0)),
-        opened("a reset that acknowledges the pod's answer is the client's own, until another one comes")
+        opened("a reset is the client's own however much both sides have sent")
+            .ingress(data.clone(), known(&data))
+            .egress(all_read.clone(), sent_on(&all_read))
+            .ingress(own_rst.clone(), known(&own_rst))
+            .then("an old number", state(FLOW_CLIENT_RESET))
+            .ingress(late_rst.clone(), known(&late_rst))
+            .then("its own", state(FLOW_CLIENT_RESET | FLOW_RESET_CONFIRMED)),
+        Row::new("a UDP stream that one datagram has asked for is established when its pod goes on", here)
+            .ingress(udp.clone(), new(&udp))
+            .egress(datagram.clone(), sent_on(&datagram))
+            .egress(datagram.clone(), sent_on(&datagram))
+            .then("an answer in two parts", only_in(Table::Half, UDP))
+            .then("2 s pass", |rig| {
+                let key = rig.lan.flow_key(CLIENT_PORT, UDP);
+                let entry = rig.flow(Table::Half, key)?.context("no flow")?;
+                rig.set_flow(Table::Half, key, FlowEntry { seen: ago(2_000)?, ..entry })
+            })
+            .egress(datagram.clone(), sent_on(&datagram))
+            .then("a stream", only_in(Table::Full, UDP)),
+        opened("a reset with the client's next sequence number is the client's own, until another one comes")
             .ingress(data.clone(), known(&data))
             .ingress(own_rst.clone(), known(&own_rst))
             .then("its own", state(FLOW_CLIENT_RESET | FLOW_RESET_CONFIRMED))
@@ -178,6 +206,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             .then("nobody has answered", only_in(Table::Half, TCP))
             .egress(accepted.clone(), sent_on(&accepted))
             .ingress(forged.clone(), known(&forged))
+            .ingress(beyond.clone(), known(&beyond))
             .then("another answer is confirmed", only_in(Table::Half, TCP))
             .ingress(data.clone(), known(&data))
             .then("confirmed", only_in(Table::Full, TCP)),
@@ -261,6 +290,54 @@ pub fn one_client_port_serves_two_addresses() -> Result<()> {
     let (new, known) = (rig.outcome(DeliveredNew)?, rig.outcome(DeliveredKnown)?);
     ensure!((new, known) == (4, 16), "{new} new flows, {known} packets of known ones");
     Ok(())
+}
+
+/// Invented clients of UDP get the places and affinities that the agent allows them, and TCP gets others.
+pub fn udp_leaves_room_for_tcp() -> Result<()> {
+    const SHARE: usize = 48;
+    let mut rig = Rig::load_sized(LINK, 64)?;
+    rig.set_up()?;
+    rig.pods()?;
+    rig.services(ServiceEntry { flags: SERVICE_AFFINITY, affinity_timeout: 100_000, ..with_list(&[0], one(1))? })?;
+    for map in [QUOTA_FLOWS, QUOTA_AFFINITIES] {
+        rig.maps.set_udp_limit(map, rig.maps.udp_quota(map).next_limit(0, 64));
+    }
+    for n in 0..1_000 {
+        let from = (NODE_MACS[1], std::net::Ipv4Addr::from(0xc633_6400 + n / 2), 1_024);
+        let datagram = Packet::udp(from, V4.to());
+        ensure!(rig.run(Hook::Xdp, &datagram.bytes())?.frame == V4.at_pod(datagram, 0).bytes(), "datagram {n}");
+    }
+    connect(&rig, CLIENT_PORT)?;
+    ensure!(rig.flow(Table::Full, V4.flow_key(CLIENT_PORT, TCP))?.is_some(), "the connection has no place");
+    let (mut flows, mut affinities) = (0, 0);
+    rig.maps.retain_flows(&mut |_, _, is_half_open| {
+        flows += usize::from(!is_half_open);
+        true
+    })?;
+    rig.maps.retain_affinities(&mut |_, _| {
+        affinities += 1;
+        true
+    })?;
+    ensure!((flows, affinities) == (SHARE + 1, SHARE + 1), "{flows} flows, {affinities} affinities");
+    Ok(())
+}
+
+/// A UDP flow that has had to wait gets a free place, however busy both sides are.
+pub fn a_busy_flow_that_waits_gets_a_place() -> Result<()> {
+    let mut rig = Rig::lan()?;
+    here(&mut rig)?;
+    rig.maps.set_udp_limit(QUOTA_FLOWS, 1);
+    let exchange = |rig: &Rig, port| {
+        rig.run(Hook::Xdp, &Packet::udp(V4.via_leader(), V4.to()).from_port(port).bytes())?;
+        rig.run(Hook::Egress, &Packet::udp(V4.pod(0), (CLIENT_MAC, V4.client, port)).bytes()).map(drop)
+    };
+    [1, 1, 2, 2].into_iter().try_for_each(|port| exchange(&rig, port))?;
+    ensure!(rig.flow(Table::Full, V4.flow_key(2, UDP))?.is_none(), "it has not had to wait");
+    rig.maps.set_udp_limit(QUOTA_FLOWS, 2);
+    wait_for("it has a place", Duration::from_secs(5), || {
+        exchange(&rig, 2)?;
+        Ok(rig.flow(Table::Full, V4.flow_key(2, UDP))?.is_some())
+    })
 }
 
 /// A flow table that is full refuses newcomers, who are served all the same, and get the first place that is free.

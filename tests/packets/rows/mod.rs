@@ -17,6 +17,7 @@ pub mod beside_xdp;
 pub mod bfd;
 pub mod deadline;
 pub mod debug_lines;
+pub mod direct_requests;
 pub mod egress;
 pub mod errors;
 pub mod flows;
@@ -75,6 +76,7 @@ fn of_both(lan: &'static Lan) -> Vec<Row> {
         service_options::rows(lan),
         select_endpoint::rows(lan),
         flows::rows(lan),
+        direct_requests::rows(lan),
         handover::rows(lan),
         errors::rows(lan),
         fragments::rows(lan),
@@ -111,6 +113,8 @@ pub const CHECKS: &[Check] = &[
         select_endpoint::a_taken_port_is_replaced,
     ),
     ("one client port serves two addresses", flows::one_client_port_serves_two_addresses),
+    ("invented clients of UDP leave room for TCP", flows::udp_leaves_room_for_tcp),
+    ("a busy flow that waits for a place gets one", flows::a_busy_flow_that_waits_gets_a_place),
     ("a full flow table keeps whom it has", flows::a_full_table_keeps_whom_it_has),
     ("a SYN flood evicts half-open flows only", flows::a_syn_flood_evicts_only_half_open_flows),
     ("replies to many client ports have right checksums", egress::replies_of_every_client_port_are_right),

@@ -54,6 +54,7 @@ fn cluster(me: &str, services: u8) -> (ClusterState, Forwarding) {
             local: BTreeMap::new(),
             affinity: None,
             ranges: None,
+            node_port: None,
             kernel_path: None,
         };
         let frontend = Frontend { vip: vip(n), protocol: Protocol::Tcp, port: 80 };

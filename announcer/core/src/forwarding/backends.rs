@@ -168,6 +168,7 @@ fn backends(
             local,
             affinity: service.affinity,
             ranges: ranges.clone(),
+            node_port: port.node_port,
             kernel_path: if port.protocol == Protocol::Sctp { Some(KernelPath::Sctp) } else { path },
         })
     };

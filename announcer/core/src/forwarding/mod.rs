@@ -105,6 +105,8 @@ pub struct Backend {
     pub affinity: Option<Duration>,
     /// Address ranges of the clients that are served. None: all clients.
     pub ranges: Option<BTreeSet<IpNet>>,
+    /// The node port that leads to the same endpoints.
+    pub node_port: Option<u16>,
     /// Why it takes the kernel path (kube-proxy, Cilium). None: the datapath serves it.
     pub kernel_path: Option<KernelPath>,
 }

@@ -121,6 +121,7 @@ mod tests {
             local: BTreeMap::new(),
             affinity: None,
             ranges: None,
+            node_port: None,
             kernel_path: None,
         };
         let sctp = Frontend { protocol: Protocol::Sctp, ..frontend };

@@ -1,5 +1,5 @@
 //! Links by which only replies leave: they have the egress program alone. Their pins lie under
-//! `<bpffs>/v5/reply-links/<interface>/`.
+//! `<bpffs>/v6/reply-links/<interface>/`.
 
 use std::{fs, io, path::Path};
 

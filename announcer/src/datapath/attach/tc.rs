@@ -20,7 +20,7 @@ use aya::{
 use tracing::warn;
 
 use super::{ModeSetting, adopt_pinned, is_attached_to, missing_program, no_link, rtnetlink, unpin};
-use crate::datapath::{Error, error::os_error, sys};
+use crate::datapath::{Error, error::os_error, load_tail_calls, sys};
 
 /// The highest priority. Of filters with the same priority the newest runs first.
 const PRIORITY: u16 = 1;
@@ -73,6 +73,9 @@ impl Hook {
 
 /// Loads the hook's program into the kernel, if it is not there yet.
 pub(super) fn load_program(object: &mut Ebpf, hook: Hook) -> Result<&mut SchedClassifier, Error> {
+    if hook == Hook::Egress {
+        load_tail_calls(object)?;
+    }
     let name = hook.program();
     let program: &mut SchedClassifier =
         object.program_mut(name).and_then(|program| program.try_into().ok()).ok_or_else(|| missing_program(name))?;

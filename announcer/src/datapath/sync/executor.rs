@@ -31,6 +31,7 @@ use super::{
     Applied, Refusal, adopt,
     endpoints::{self, Endpoints},
     flow_key,
+    flow_scan::LastScan,
     journal::{IndexJournal, Names},
     leader_change::LeaderChange,
     links::Links,
@@ -88,8 +89,7 @@ pub(super) struct MapSync<S> {
     vip_indices: IndexPool,
     sources: BTreeMap<IpNet, SourceEntry>,
     pub(super) id: u32,
-    /// Established TCP connections at the last scan.
-    pub(super) connections: u64,
+    pub(super) last_scan: LastScan,
     pub(super) leader_change: LeaderChange,
     run_dir: std::path::PathBuf,
     warned_of_key: bool,
@@ -131,7 +131,7 @@ impl<S: Store> MapSync<S> {
             sources: sources.iter().copied().collect(),
             id: *id,
             run_dir: run_dir.to_owned(),
-            connections: 0,
+            last_scan: LastScan::default(),
             leader_change: LeaderChange::default(),
             warned_of_key: false,
             store,
@@ -400,6 +400,8 @@ impl<S: Store> MapSync<S> {
         self.vips.keys().filter(is_planned).for_each(|vip| set(&mut filter.vips, addr_bit(hash_addr(*vip))));
         let present = endpoints.keys().filter(|key| self.endpoints.index(key).is_some());
         present.for_each(|(address, _)| set(&mut filter.endpoints, addr_bit(hash_addr(address.ip().into()))));
+        let node_ports = plan.services.values().filter(|backend| !backend.local.is_empty()).flat_map(|b| b.node_port);
+        node_ports.for_each(|port| set(&mut filter.endpoints, port.to_be().into()));
         self.nodes.peer_macs().for_each(|[a, b, c, d, e, f]| {
             set(&mut filter.peers, mac_bit(u64::from_le_bytes([a, b, c, d, e, f, 0, 0])));
         });

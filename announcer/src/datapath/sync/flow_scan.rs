@@ -1,7 +1,11 @@
 //! Counts this node's flows, and which of the Services' tables they need. Removes what is over, so that it takes no place from
 //! idle flows, and a client's port can be used for the pod itself again.
 
-use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    time::Duration,
+};
 
 use announcer_core::{
     explain::connections::{Connection, Progress},
@@ -9,10 +13,11 @@ use announcer_core::{
 };
 use announcer_ebpf::{
     abi::{
-        CLIENT_RESET_TIMEOUT_MS, CLOSED_TIMEOUT_MS, CONFIRMED_RESET_TIMEOUT_MS, FLOW_ANSWERED, FLOW_AWAITS_PLACE,
-        FLOW_CLIENT_FIN, FLOW_CLIENT_RESET, FLOW_CONFIRMED, FLOW_POD_FIN, FLOW_RESET, FLOW_RESET_CONFIRMED, FlowEntry,
-        FlowKey, NO_NODE, POD_FIN_TIMEOUT_MS, REPLIES, SERVICE_AFFINITY, ServiceKey, TCP_TIMEOUT_MS, TICK_SHIFT, Ticks,
-        UDP_TIMEOUT_MS, VipEntry, elapsed, ticks_of_ms,
+        BOTH_WAYS, CLIENT_RESET_TIMEOUT_MS, CLOSED_TIMEOUT_MS, CONFIRMED_RESET_TIMEOUT_MS, FLOW_ANSWERED,
+        FLOW_AWAITS_PLACE, FLOW_CLIENT_RESET, FLOW_CONFIRMED, FLOW_POD_FIN, FLOW_RESET, FLOW_RESET_CONFIRMED,
+        FlowEntry, FlowKey, MAX_AFFINITIES, NO_NODE, POD_FIN_TIMEOUT_MS, QUOTA_AFFINITIES, QUOTA_FLOWS, REPLIES,
+        SERVICE_AFFINITY, ServiceKey, TCP_TIMEOUT_MS, TICK_SHIFT, Ticks, UDP_TIMEOUT_MS, VipEntry, elapsed, is_closed,
+        shared_ports_index, ticks_of_ms,
     },
     handover::owner,
     hash::hash_flow,
@@ -27,12 +32,22 @@ const MOST_TOLD: usize = 100_000;
 /// Flows of one Service, by the position of the table that they need: 0 is the newest table, 1 the first earlier one.
 type FlowsByPosition = BTreeMap<usize, u64>;
 
+/// What a scan leaves for the next one.
+#[derive(Debug, Default)]
+pub(super) struct LastScan {
+    /// Established TCP connections.
+    connections: u64,
+    udp_affinities: u64,
+    /// Indices in `SHARED_PORTS` of the clients with flows that share a port.
+    sharing: BTreeSet<u32>,
+}
+
 impl<S: Store> MapSync<S> {
     /// Counts the flows that are not over at `now`, and for each Service how many of them need each table. A flow needs
     /// the newest table that leads it to this node. `capacity`: entries of the flow table.
     pub(super) fn scan(&mut self, now: Ticks, capacity: u32) -> Result<FlowScan, Error> {
         // Flows of UDP do not count: anybody can invent them, and would so have forged resets believed.
-        let is_half_full = self.connections > u64::from(capacity / 2);
+        let is_half_full = self.last_scan.connections > u64::from(capacity / 2);
         let after_client_reset = if is_half_full { CLOSED_TIMEOUT_MS } else { CLIENT_RESET_TIMEOUT_MS };
         let is_over = |protocol, state, seen, half_open| {
             elapsed(now, seen) > ticks_of_ms(flow_lifetime_ms(protocol, state, half_open, after_client_reset))
@@ -43,16 +58,20 @@ impl<S: Store> MapSync<S> {
         let mut leader_change = std::mem::take(&mut self.leader_change);
         leader_change.begin(replies_by.collect(), now);
         let mut needed = BTreeMap::<ServiceKey, FlowsByPosition>::new();
+        let (quota, mut sharing) = (self.store.udp_quota(QUOTA_FLOWS), BTreeSet::new());
         let has_removed_all = self.store.retain_flows(&mut |at, entry, half_open| {
-            if is_over(at.protocol, entry.state, entry.seen, half_open) {
+            let has_pod = self.endpoints.is_current(entry.endpoint, entry.generation);
+            let is_abandoned = !has_pod && elapsed(now, entry.seen) > ticks_of_ms(CLOSED_TIMEOUT_MS);
+            if is_abandoned || is_over(at.protocol, entry.state, entry.seen, half_open) {
                 return false;
             }
-            if !self.endpoints.is_current(entry.endpoint, entry.generation) {
-                // Its pod is gone.
-                return elapsed(now, entry.seen) <= ticks_of_ms(CLOSED_TIMEOUT_MS);
+            *(if half_open { &mut scan.half_open } else { &mut scan.flows }) += 1;
+            scan.udp_flows += u64::from(!half_open && at.protocol != TCP);
+            if at.direction != BOTH_WAYS {
+                sharing.insert(shared_ports_index(at.client));
             }
-            if at.direction == REPLIES {
-                // Its other entry is counted.
+            if !has_pod || at.direction == REPLIES {
+                // It needs no table, or its other entry says which.
                 return true;
             }
             let flow = FlowKey {
@@ -68,33 +87,27 @@ impl<S: Store> MapSync<S> {
             if let Some(position) = self.table_position(&key, &flow).filter(|_| !is_reset) {
                 *needed.entry(key).or_default().entry(position).or_default() += 1;
             }
-            if half_open {
-                scan.half_open += 1;
-            } else {
-                if at.protocol == TCP {
-                    leader_change.see(at, entry, now);
-                    connections += 1;
-                }
-                scan.flows += 1;
+            if !half_open && at.protocol == TCP {
+                leader_change.see(at, entry, now);
+                connections += 1;
             }
             *scan.by_frontend.entry(services::frontend(&key)).or_default() += 1;
             true
         })?;
-        self.store.retain_affinities(&mut |client, entry| {
-            let key = service_of(client);
-            let timeout = self.services.get(&key).map_or(0, |service| service.entry.affinity_timeout);
-            let is_kept =
-                elapsed(now, entry.seen) <= timeout && self.endpoints.is_current(entry.endpoint, entry.generation);
-            if let Some(position) = self.table_position(&key, client).filter(|_| is_kept) {
-                *needed.entry(key).or_default().entry(position).or_default() += 1;
-            }
-            scan.affinities += usize::from(is_kept);
-            is_kept
-        })?;
+        // What is over and not removed yet has its place still.
+        if has_removed_all {
+            self.store.set_udp_limit(QUOTA_FLOWS, quota.next_limit(scan.udp_flows, capacity));
+        }
         scan.has_left_some = !has_removed_all;
+        // A flow may have begun, or changed its table, behind the scan.
+        let is_recent = |set| elapsed(now, set) <= ticks_of_ms(UDP_TIMEOUT_MS);
+        let were_sharing = std::mem::replace(&mut self.last_scan.sharing, sharing);
+        let is_sharing = |at| self.last_scan.sharing.contains(&at) || were_sharing.contains(&at);
+        self.store.retain_shared_ports(&mut |at, set| is_recent(set) || is_sharing(at))?;
+        self.scan_affinities(now, &mut scan, &mut needed)?;
         scan.breaks_at_takeover = leader_change.end(now);
         self.leader_change = leader_change;
-        self.connections = connections;
+        self.last_scan.connections = connections;
         for (key, service) in &mut self.services {
             let by_position = needed.remove(key).unwrap_or_default();
             let flows = |position: usize| by_position.get(&position).copied().unwrap_or(0);
@@ -107,6 +120,39 @@ impl<S: Store> MapSync<S> {
                 .collect();
         }
         Ok(scan)
+    }
+
+    /// The same for the clients that keep their pods.
+    fn scan_affinities(
+        &mut self,
+        now: Ticks,
+        scan: &mut FlowScan,
+        needed: &mut BTreeMap<ServiceKey, FlowsByPosition>,
+    ) -> Result<(), Error> {
+        let quota = self.store.udp_quota(QUOTA_AFFINITIES);
+        let is_crowded = self.last_scan.udp_affinities > u64::from(MAX_AFFINITIES / 2);
+        let has_removed_all = self.store.retain_affinities(&mut |client, entry| {
+            let key = service_of(client);
+            let mut timeout = self.services.get(&key).map_or(0, |service| service.entry.affinity_timeout);
+            if is_crowded && client.protocol != TCP && entry.has_returned == 0 {
+                // Whoever has sent a single datagram may be invented.
+                timeout = timeout.min(ticks_of_ms(UDP_TIMEOUT_MS));
+            }
+            let is_kept =
+                elapsed(now, entry.seen) <= timeout && self.endpoints.is_current(entry.endpoint, entry.generation);
+            if let Some(position) = self.table_position(&key, client).filter(|_| is_kept) {
+                *needed.entry(key).or_default().entry(position).or_default() += 1;
+            }
+            scan.affinities += usize::from(is_kept);
+            scan.udp_affinities += u64::from(is_kept && client.protocol != TCP);
+            is_kept
+        })?;
+        self.last_scan.udp_affinities = scan.udp_affinities;
+        if has_removed_all {
+            self.store.set_udp_limit(QUOTA_AFFINITIES, quota.next_limit(scan.udp_affinities, MAX_AFFINITIES));
+        }
+        scan.has_left_some |= !has_removed_all;
+        Ok(())
     }
 
     /// The TCP connections that this node's pods have accepted, as their clients see them: at most [`MOST_TOLD`], established ones first. A
@@ -151,8 +197,7 @@ fn service_of(flow: &FlowKey) -> ServiceKey {
 /// client has sent an RST that may be forged.
 #[must_use]
 pub fn flow_lifetime_ms(protocol: u8, state: u16, half_open: bool, after_client_reset: u64) -> u64 {
-    let fins = FLOW_CLIENT_FIN | FLOW_POD_FIN;
-    if state & FLOW_RESET != 0 || state & fins == fins {
+    if is_closed(state) {
         CLOSED_TIMEOUT_MS
     } else if state & FLOW_RESET_CONFIRMED != 0 {
         CONFIRMED_RESET_TIMEOUT_MS
@@ -182,6 +227,8 @@ pub(super) fn connection(flow: &FlowEntry, now: Ticks) -> Connection {
 const TCP: u8 = 6;
 #[cfg(test)]
 mod tests {
+    use announcer_ebpf::abi::FLOW_CLIENT_FIN;
+
     use super::*;
 
     #[test]

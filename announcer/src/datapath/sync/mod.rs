@@ -66,7 +66,7 @@ struct AttachedLink {
 }
 
 impl Datapath {
-    /// Creates the maps, or adopts those pinned under `<bpffs>/v5` with their contents. A datapath with another layout
+    /// Creates the maps, or adopts those pinned under `<bpffs>/v6` with their contents. A datapath with another layout
     /// is upgraded, with its links.
     ///
     /// # Errors
@@ -367,6 +367,12 @@ impl Datapath {
     /// A system call on a map fails.
     pub fn scan_flows(&mut self) -> Result<FlowScan, Error> {
         self.map_sync.scan(datapath::ticks(), self.max_flows()[0])
+    }
+
+    /// Slots of the Maglev tables: those in use, and all.
+    #[must_use]
+    pub fn slots(&self) -> [u32; 2] {
+        self.map_sync.arena.slots()
     }
 
     /// The established TCP connections to this node's pods, as their clients see them.

@@ -217,6 +217,7 @@ fn stage<S: Store>(
     next.entry.vip = vip;
     next.entry.affinity_timeout = backend.affinity_ticks();
     next.entry.source_ranges = ranges;
+    next.entry.node_port = backend.node_port.unwrap_or(0).to_be();
     next.entry.flags = flag(backend.affinity.is_some(), SERVICE_AFFINITY)
         | flag(backend.kernel_path.is_some(), SERVICE_KERNEL_PATH)
         | flag(backend.ranges.is_some(), SERVICE_SOURCE_RANGES);

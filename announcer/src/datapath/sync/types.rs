@@ -65,12 +65,16 @@ pub struct Counters {
 /// The flows in this node's flow table.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FlowScan {
-    /// Flows of this node's pods.
+    /// Entries of the flow table. A flow that shares its client's port has two.
     pub flows: u64,
+    /// Those of UDP.
+    pub udp_flows: u64,
     /// Flows that are not established yet.
     pub half_open: u64,
     /// Clients that keep their pod by session affinity.
     pub affinities: usize,
+    /// Those of UDP.
+    pub udp_affinities: u64,
     /// With tunnels: most connections broke when another node took their VIP over.
     pub breaks_at_takeover: bool,
     /// Flows by frontend.

@@ -47,7 +47,7 @@ spec:
             summary: The host with MAC {{ $labels.mac }} uses {{ $labels.vip }} as well.
             description: Give that host another address, or take the address out of the pool.
         - alert: AnnouncerTableNearlyFull
-          expr: max by (instance, map) (announcer_map_entries / announcer_map_capacity) > 0.8
+          expr: max by (instance, map) (announcer_map_entries{map!="half_open"} / announcer_map_capacity) > 0.8
           for: 5m
           labels: {severity: warning}
           annotations:

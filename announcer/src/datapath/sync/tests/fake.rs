@@ -33,6 +33,8 @@ pub(super) struct Kernel {
     pub(super) slots: Vec<u16>,
     pub(super) flows: Vec<(FlowTableKey, FlowEntry)>,
     pub(super) affinities: Vec<(FlowKey, AffinityEntry)>,
+    pub(super) shared_ports: BTreeMap<u32, Ticks>,
+    pub(super) udp_quotas: [announcer_ebpf::abi::Quota; 2],
     /// After this many successful writes, one fails.
     pub(super) fails_after: Option<usize>,
     pub(super) now: Ticks,
@@ -252,8 +254,21 @@ impl Store for Fake {
         Ok(true)
     }
 
-    fn retain_affinities(&self, keep: &mut dyn FnMut(&FlowKey, &AffinityEntry) -> bool) -> Result<(), Error> {
+    fn retain_affinities(&self, keep: &mut dyn FnMut(&FlowKey, &AffinityEntry) -> bool) -> Result<bool, Error> {
         self.0.borrow_mut().affinities.retain(|(key, entry)| keep(key, entry));
+        Ok(true)
+    }
+
+    fn retain_shared_ports(&self, keep: &mut dyn FnMut(u32, Ticks) -> bool) -> Result<(), Error> {
+        self.0.borrow_mut().shared_ports.retain(|at, set| keep(*at, *set));
         Ok(())
+    }
+
+    fn udp_quota(&self, map: usize) -> announcer_ebpf::abi::Quota {
+        self.0.borrow().udp_quotas[map]
+    }
+
+    fn set_udp_limit(&mut self, map: usize, limit: u64) {
+        self.0.borrow_mut().udp_quotas[map].limit = limit;
     }
 }

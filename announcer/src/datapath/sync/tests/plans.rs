@@ -58,6 +58,7 @@ pub(super) fn plan(changes: &[Change]) -> Forwarding {
             local: (1..=local).map(|pod| (address(pod), true)).collect(),
             affinity: None,
             ranges: None,
+            node_port: None,
             kernel_path: None,
         };
         plan.services.insert(frontend(port), Arc::new(backend));

@@ -1,0 +1,54 @@
+use super::{
+    FLOW_ANSWERED, FLOW_AWAITS_PLACE, FLOW_CONTESTED, FlowEntry, SEEN_INTERVAL_MS, Ticks, elapsed, ticks_of_ms,
+};
+
+/// How long requests must come by the direct way alone before a UDP flow in use gives way. Games and calls send more often.
+pub const CONTEST_MS: u64 = 500;
+
+/// What a datagram does to a UDP flow if it comes from the flow's client port and reaches its pod by another way than the VIP. Anybody can
+/// forge one, so a flow in use keeps its replies.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DirectRequest {
+    /// It is the first since the last request to the VIP.
+    Contests,
+    /// The first one came less than [`CONTEST_MS`] ago.
+    Waits,
+    /// Replies are left alone until the next request to the VIP.
+    Wins,
+}
+
+impl DirectRequest {
+    #[inline(always)]
+    #[must_use]
+    pub const fn of(flow: &FlowEntry, is_half_open: bool, now: Ticks) -> Self {
+        let is_one_exchange = is_half_open && flow.state & (FLOW_ANSWERED | FLOW_AWAITS_PLACE) == FLOW_ANSWERED;
+        if is_one_exchange || elapsed(now, flow.seen) >= ticks_of_ms(2 * SEEN_INTERVAL_MS) {
+            Self::Wins
+        } else if flow.state & FLOW_CONTESTED == 0 {
+            Self::Contests
+        } else if elapsed(now, flow.answer) < ticks_of_ms(CONTEST_MS) {
+            Self::Waits
+        } else {
+            Self::Wins
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn a_flow_in_use_gives_way_only_to_a_second_request_after_the_contest(now: Ticks, silent in 0..2_000_u32, since in 0..60_u32) {
+            let flow = FlowEntry { seen: now.wrapping_sub(silent), ..FlowEntry::default() };
+            let is_in_use = silent < ticks_of_ms(16_000);
+            prop_assert_eq!(DirectRequest::of(&flow, false, now) == DirectRequest::Wins, !is_in_use);
+            let contested = FlowEntry { state: FLOW_CONTESTED, answer: now.wrapping_sub(since), ..flow };
+            let wins = !is_in_use || since >= ticks_of_ms(500);
+            prop_assert_eq!(DirectRequest::of(&contested, false, now) == DirectRequest::Wins, wins);
+        }
+    }
+}

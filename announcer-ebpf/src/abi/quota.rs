@@ -1,0 +1,66 @@
+use super::plain;
+
+/// How many entries UDP may add to a map. Nobody can tell an invented client of UDP from a real one, so it must leave room for TCP. Programs
+/// count what they add; the agent counts what is left at each scan, and moves the limit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[repr(C)]
+pub struct Quota {
+    /// Entries that programs have added since the maps were made.
+    pub added: u64,
+    /// Programs add none once `added` has reached this. 0: there is no limit yet.
+    pub limit: u64,
+}
+
+/// Index in [`super::TablesHeader::udp_quotas`] for `FLOWS`.
+pub const QUOTA_FLOWS: usize = 0;
+/// The same for `AFFINITY`.
+pub const QUOTA_AFFINITIES: usize = 1;
+
+/// The most entries that UDP gets of a map with room for `capacity`.
+#[must_use]
+pub const fn udp_share(capacity: u32) -> u32 {
+    capacity - capacity / 4
+}
+
+impl Quota {
+    #[inline(always)]
+    #[must_use]
+    pub const fn has_room(&self) -> bool {
+        self.limit == 0 || self.added < self.limit
+    }
+
+    /// The limit after a scan that began at this quota and left `entries` of UDP in a map with room for `capacity`.
+    #[must_use]
+    pub const fn next_limit(&self, entries: u64, capacity: u32) -> u64 {
+        let limit = self.added + (udp_share(capacity) as u64).saturating_sub(entries);
+        if limit == 0 { 1 } else { limit }
+    }
+}
+
+plain!(Quota = 16);
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        /// Each round: entries that end, and clients that come before and during the scan.
+        #[test]
+        fn no_flood_takes_more_than_its_share(rounds in prop::collection::vec((0..500_u64, 0..2_000_u32, 0..2_000_u32), 1..20)) {
+            let (mut quota, mut entries) = (Quota::default(), 0);
+            quota.limit = quota.next_limit(0, 1_000);
+            let flood = |quota: &mut Quota, clients| (0..clients).filter(|_| quota.has_room().then(|| quota.added += 1).is_some()).count() as u64;
+            for (ended, before, during) in rounds {
+                entries += flood(&mut quota, before);
+                entries -= ended.min(entries);
+                let (at_scan, counted) = (quota, entries);
+                entries += flood(&mut quota, during);
+                quota.limit = at_scan.next_limit(counted, 1_000);
+                prop_assert!(entries <= 750);
+                prop_assert_eq!(quota.has_room(), entries < 750);
+            }
+        }
+    }
+}

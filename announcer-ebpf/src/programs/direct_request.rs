@@ -1,0 +1,119 @@
+//! Requests that reach a pod by its own address or a node port, from a client's port that has a flow to a VIP. The pod sees the same flow by
+//! both ways, so its replies must go back as the last requests came. The packet itself is not ours, and is only read.
+
+use announcer_ebpf::{
+    abi::{
+        Addr, DirectRequest, FLOW_AWAITS_PLACE, FLOW_CONTESTED, FLOW_DIRECT, FlowEntry, FlowTableKey, TablesHeader,
+        hash_addr, is_closed,
+    },
+    packet::{
+        Frame, ethernet, ip, ipv4, ipv6,
+        transport::{self, ACK, SYN},
+    },
+};
+
+use super::{
+    counters::now,
+    flow_table::find,
+    half_open,
+    hook::Hook,
+    lookup::{endpoint, link, maybe_endpoint, maybe_node_port, maybe_peer, own_mac, service_first_bucket, tables},
+    packet_pointer::PacketPointer,
+};
+use crate::maps::FLOWS;
+
+/// Whether a packet that is for no VIP may be such a request: a SYN or a datagram, to what may be a pod or a node port. `addr_hash`: of its
+/// destination.
+#[inline(always)]
+pub(super) fn may_be<const V6: bool>(
+    tables_header: *const TablesHeader,
+    frame: PacketPointer,
+    protocol: u8,
+    addr_hash: u32,
+) -> bool {
+    let l4 = ethernet::LEN + if V6 { ipv6::LEN } else { ipv4::MIN_LEN };
+    // SAFETY: each header's length is checked before it is read.
+    unsafe {
+        let is_request = match protocol {
+            ip::TCP => {
+                frame.has(l4 + transport::TCP_LEN) && frame.load::<u8>(l4 + transport::TCP_FLAGS) & (SYN | ACK) == SYN
+            }
+            other => other == ip::UDP,
+        };
+        is_request
+            && frame.has(l4 + transport::UDP_LEN)
+            && (maybe_endpoint(tables_header, addr_hash)
+                || maybe_node_port(tables_header, frame.load(l4 + transport::DESTINATION_PORT)))
+    }
+}
+
+/// The key of the client's port, and the destination. None: the packet has IP options, or is a later fragment.
+#[inline(always)]
+fn ends<const V6: bool>(frame: PacketPointer) -> Option<(FlowTableKey, Addr, u16)> {
+    let l4 = ethernet::LEN + if V6 { ipv6::LEN } else { ipv4::MIN_LEN };
+    if !frame.has(l4 + transport::UDP_LEN) {
+        return None;
+    }
+    // SAFETY: the headers are there.
+    unsafe {
+        let ip = frame.part(ethernet::LEN);
+        let (client, to, protocol) = if V6 {
+            (ipv6::addr(ip, ipv6::SOURCE), ipv6::addr(ip, ipv6::DESTINATION), ip.load(ipv6::NEXT_HEADER))
+        } else if ip.load::<u8>(0) == 0x45 && u16::from_be(ip.load(ipv4::FLAGS)) & 0x1FFF == 0 {
+            (Addr::v4(ip.load(ipv4::SOURCE)), Addr::v4(ip.load(ipv4::DESTINATION)), ip.load(ipv4::PROTOCOL))
+        } else {
+            return None;
+        };
+        let key = FlowTableKey::of_port(client, frame.load(l4 + transport::SOURCE_PORT), protocol);
+        Some((key, to, frame.load(l4 + transport::DESTINATION_PORT)))
+    }
+}
+
+/// Has the flow of the client's port give way to the request, if both lead to the same pod. Returns 0.
+#[inline(always)]
+pub(super) fn note<H: Hook>(hook: H) -> u32 {
+    let (frame, Some(tables)) = (hook.frame(), tables()) else { return 0 };
+    if !frame.has(ethernet::LEN) || hook.is_beside_xdp() {
+        return 0;
+    }
+    // SAFETY: the header is there.
+    let (v6, from, to) = unsafe {
+        let v6 = frame.load::<u16>(ethernet::ETHER_TYPE) == ethernet::IPV6;
+        (v6, ethernet::source(frame), ethernet::destination(frame))
+    };
+    // What a peer has handed over passes tc once more, already translated.
+    if maybe_peer(tables.cast(), from) || to != own_mac(link(tables.cast())) {
+        return 0;
+    }
+    let Some((key, addr, port)) = (if v6 { ends::<true>(frame) } else { ends::<false>(frame) }) else { return 0 };
+    let (Some(found), Some(now)) = (find(&key), now()) else { return 0 };
+    // SAFETY: map values. If a request to the VIP updates the entry at the same time, the next one puts it right.
+    let (entry, pod): (&mut FlowEntry, _) = unsafe { (&mut *found.entry, &*endpoint(tables, (*found.entry).endpoint)) };
+    let is_node_port = || {
+        let service = service_first_bucket(tables, hash_addr(entry.vip), entry.vip, entry.port, key.protocol);
+        // SAFETY: a map value.
+        service.is_some_and(|service| unsafe { (*service).node_port } == port)
+    };
+    if !(pod.addr == addr && pod.port == port || is_node_port()) {
+        return 0;
+    }
+    if key.protocol == ip::UDP {
+        match DirectRequest::of(entry, found.half_open != 0, now) {
+            DirectRequest::Contests => (entry.answer, entry.state) = (now, entry.state | FLOW_CONTESTED),
+            DirectRequest::Waits => {}
+            // The client's next question to the VIP is a single one again.
+            DirectRequest::Wins if found.half_open != 0 && entry.state & FLOW_AWAITS_PLACE == 0 => {
+                half_open::free(found.entry)
+            }
+            DirectRequest::Wins => entry.state |= FLOW_DIRECT,
+        }
+    } else if is_closed(entry.state) {
+        // The pod may answer for the earlier connection first (TIME_WAIT), and the client must get that.
+        if found.half_open != 0 {
+            half_open::free(found.entry);
+        } else {
+            let _ = FLOWS.remove(key);
+        }
+    }
+    0
+}

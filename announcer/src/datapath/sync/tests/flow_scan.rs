@@ -1,0 +1,130 @@
+//! What a scan of the flows counts and removes.
+
+use announcer_ebpf::abi::{
+    AffinityEntry, MAX_AFFINITIES, QUOTA_AFFINITIES, QUOTA_FLOWS, REPLIES, ServiceKey, shared_ports_index,
+};
+
+use super::*;
+
+#[test]
+fn a_scan_counts_the_flows_that_need_each_earlier_table_whoever_has_forged_a_reset() {
+    let mut agent = Agent::new();
+    agent.apply(&plan(&[Pods(80, 1, 1)]));
+    let key = FlowKey {
+        client: std::net::Ipv4Addr::new(192, 168, 1, 7).into(),
+        vip: VIP.into(),
+        client_port: 40_000_u16.to_be(),
+        port: 80_u16.to_be(),
+        protocol: 6,
+        ..FlowKey::default()
+    };
+    let generation = agent.fake.0.borrow().endpoints[&0].generation;
+    let FlowKey { client, vip, client_port, port, protocol, .. } = key;
+    let state = FLOW_CONFIRMED | FLOW_CLIENT_RESET;
+    let known = FlowEntry { vip, client_port, port, endpoint: 0, generation, state, ..FlowEntry::default() };
+    let outdated = FlowEntry { generation: generation + 1, ..known };
+    let at = |client| FlowTableKey::of_port(client, client_port, protocol);
+    agent.fake.0.borrow_mut().flows = vec![(at(client), known), (at(Addr::v4(1)), outdated)];
+    // Most rows are n2's now.
+    agent.settle(&plan(&[Pods(80, 1, 1), Pods(80, 2, 39)]));
+    let scan = agent.map_sync.scan(ticks_of_ms(100_000), 1_000).unwrap();
+    assert_eq!((scan.flows, scan.by_frontend), (1, [(frontend(80), 1)].into()));
+    let hash = hash_flow(&flow_key("cluster"), &key, false);
+    let newest = agent.entry(80).newest;
+    let owner = agent.map_sync.store.slot(newest.base + announcer_ebpf::hash::row(hash, newest.rows)).unwrap();
+    let service = &agent.map_sync.services[&services::key(&frontend(80))];
+    assert_ne!(u32::from(owner), agent.fake.0.borrow().runtime.own_node, "the flow's row has not moved");
+    assert_eq!(service.flows_by_table.values().copied().collect::<Vec<_>>(), [1]);
+}
+
+#[test]
+fn a_scan_removes_what_is_over() {
+    let mut agent = Agent::new();
+    agent.apply(&plan(&[Pods(80, 1, 1)]));
+    let generation = agent.fake.0.borrow().endpoints[&0].generation;
+    let (now, long_ago) = (ticks_of_ms(1_000_000), ticks_of_ms(1_000_000 - UDP_TIMEOUT_MS - 1_000));
+    let both = FLOW_CLIENT_FIN | FLOW_POD_FIN;
+    // Protocol, state, when it was seen, whether its pod is gone, whether it stays.
+    let cases = [
+        (6, FLOW_CONFIRMED, long_ago, false, true),
+        (6, both, now, false, true),
+        (6, both, long_ago, false, false),
+        (17, 0, now, false, true),
+        (17, 0, long_ago, false, false),
+        (6, FLOW_CONFIRMED, long_ago, true, false),
+        (6, 0, long_ago, false, false),
+    ];
+    {
+        let mut kernel = agent.fake.0.borrow_mut();
+        for (client_port, (protocol, state, seen, is_gone, _)) in (1..).zip(cases) {
+            let generation = generation + u32::from(is_gone);
+            let entry = FlowEntry { state, seen, generation, ..FlowEntry::default() };
+            kernel.flows.push((FlowTableKey { client_port, protocol, ..FlowTableKey::default() }, entry));
+        }
+    }
+    agent.map_sync.scan(now, 1_000).unwrap();
+    let left: Vec<u16> = agent.fake.0.borrow().flows.iter().map(|(key, _)| key.client_port).collect();
+    assert_eq!(left, [1, 2, 4]);
+}
+
+#[test]
+fn a_flow_that_its_client_may_have_reset_is_kept_until_connections_fill_half_of_the_table() {
+    let mut agent = Agent::new();
+    agent.apply(&plan(&[Pods(80, 1, 1)]));
+    let generation = agent.fake.0.borrow().endpoints[&0].generation;
+    let (now, seen) = (ticks_of_ms(1_000_000), ticks_of_ms(900_000));
+    for client_port in 1..=6 {
+        let state = FLOW_CONFIRMED | if client_port == 1 { FLOW_CLIENT_RESET } else { 0 };
+        let key = FlowTableKey { client_port, protocol: 6, ..FlowTableKey::default() };
+        agent.fake.0.borrow_mut().flows.push((key, FlowEntry { state, seen, generation, ..FlowEntry::default() }));
+    }
+    let invented = FlowTableKey { protocol: 17, ..FlowTableKey::default() };
+    agent.fake.0.borrow_mut().flows.push((invented, FlowEntry { seen, generation, ..FlowEntry::default() }));
+    let mut scan = |capacity| agent.map_sync.scan(now, capacity).unwrap().flows;
+    assert_eq!([12, 12, 10, 10].map(&mut scan), [7, 7, 6, 6]);
+}
+
+#[test]
+fn a_clients_mark_goes_with_its_last_flow_that_shares_a_port_and_each_entry_counts() {
+    let mut agent = Agent::new();
+    agent.apply(&plan(&[Pods(80, 1, 1)]));
+    let generation = agent.fake.0.borrow().endpoints[&0].generation;
+    let now = ticks_of_ms(1_000_000);
+    let key = FlowTableKey { client: Addr::v4(7), protocol: 17, direction: REPLIES, ..FlowTableKey::default() };
+    let (sharing, recent) = (shared_ports_index(key.client), 0);
+    agent.fake.0.borrow_mut().flows.push((key, FlowEntry { seen: now, generation, ..FlowEntry::default() }));
+    agent.fake.0.borrow_mut().shared_ports = [(recent, now), (1, 1), (sharing, 1)].into();
+    let scan = agent.map_sync.scan(now, 1_000).unwrap();
+    assert_eq!((scan.flows, agent.map_sync.store.udp_quota(QUOTA_FLOWS).limit), (1, 749));
+    assert_eq!(agent.fake.0.borrow().shared_ports.keys().copied().collect::<Vec<_>>(), [recent, sharing]);
+    for _ in 0..2 {
+        agent.map_sync.scan(now + ticks_of_ms(UDP_TIMEOUT_MS + 1_000), 1_000).unwrap();
+    }
+    assert!(agent.fake.0.borrow().shared_ports.is_empty());
+}
+
+#[test]
+fn clients_of_a_single_datagram_lose_their_affinity_early_when_there_are_too_many() {
+    let mut agent = Agent::new();
+    agent.apply(&plan(&[Pods(80, 1, 1)]));
+    let generation = agent.fake.0.borrow().endpoints[&0].generation;
+    let mut service = agent.map_sync.services[&services::key(&frontend(80))].clone();
+    service.entry.affinity_timeout = ticks_of_ms(10_800_000);
+    agent.map_sync.services.insert(ServiceKey { protocol: 17, ..service.entry.key }, service);
+    let client = |number| {
+        let key = FlowKey {
+            client: Addr::v4(number),
+            vip: VIP.into(),
+            port: 80_u16.to_be(),
+            protocol: 17,
+            ..FlowKey::default()
+        };
+        (key, AffinityEntry { generation, has_returned: u16::from(number == 0), ..AffinityEntry::default() })
+    };
+    for (clients, kept) in [(MAX_AFFINITIES / 2, MAX_AFFINITIES / 2), (MAX_AFFINITIES / 2 + 1, 1)] {
+        agent.fake.0.borrow_mut().affinities = (0..clients).map(client).collect();
+        let scans = [0, 1].map(|_| agent.map_sync.scan(ticks_of_ms(200_000), 1_000).unwrap().affinities as u32);
+        assert_eq!(scans, [clients, kept]);
+        assert_eq!(agent.map_sync.store.udp_quota(QUOTA_AFFINITIES).limit, u64::from(49_152 - kept));
+    }
+}
