@@ -44,7 +44,9 @@ pub(super) fn run(scope: &mut Scope) -> anyhow::Result<()> {
         ensure!(pod["spec"]["priority"] == PRIORITY, "{}: {}", pod["metadata"]["name"], pod["spec"]["priority"]);
     }
     for number in 1..SERVICES {
-        kubernetes.cluster.api().apply(&objects::service(&format!("idle-{number}")))?;
+        let mut service = objects::service(&format!("idle-{number}"));
+        service["spec"]["selector"] = json!({"app": "web"});
+        kubernetes.cluster.api().apply(&service)?;
     }
     for number in 1..SERVICES {
         kubernetes.cluster.address(&format!("idle-{number}"), Duration::from_secs(30))?;
