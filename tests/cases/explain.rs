@@ -52,7 +52,7 @@ pub(super) fn roles(cluster: &Cluster, vip: impl Into<IpAddr>) -> anyhow::Result
 }
 
 /// What tells the causes apart. An answer has one of these.
-const CAUSES: [&str; 52] = [
+const CAUSES: [&str; 55] = [
     // The Service has no address.
     "there is no LoadBalancerIPPool",
     "no LoadBalancerIPPool selects this Service",
@@ -60,6 +60,7 @@ const CAUSES: [&str; 52] = [
     "is in use by",
     "is not served",
     "was not given by announcer",
+    "overwrite the address of",
     "is not of type LoadBalancer",
     // Nobody answers for it.
     "no L2AnnouncementPolicy selects this Service",
@@ -93,6 +94,8 @@ const CAUSES: [&str; 52] = [
     "refuse the connection",
     "counts as ready and does not answer",
     "a NetworkPolicy or the node's firewall does not admit",
+    "applies to them, and seems not to admit",
+    "no NetworkPolicy applies, so the node's firewall",
     "their replies do not reach",
     "`--reply leader`",
     "does not reach",
@@ -233,6 +236,7 @@ fn faults(scope: &mut Scope) -> anyhow::Result<()> {
     // With and without `--all`, it names the real connections: one for each pod on another node.
     let opened = format!("{asker} opened connections to {vip} from {}, ports ", cluster.node(asker)?.address);
     expect(cluster, asker, &[&at_80], WORKS, &opened)?;
+    expect(cluster, asker, &[&at_80], WORKS, &format!("{asker} connected to its own pods directly"))?;
     expect(cluster, asker, &[&at_80, "--all"], WORKS, &opened)?;
     let events = cluster.events_about("web")?;
     let told = format!("{leader} announces {vip}");
@@ -266,6 +270,15 @@ fn faults(scope: &mut Scope) -> anyhow::Result<()> {
         }
         cluster.api().apply(&slice)?;
         expect(cluster, asker, &[&at_80], BROKEN, &format!("on {on} refuse the connection"))?;
+        if on == third {
+            expect(cluster, asker, &[&format!("{vip}:53")], BROKEN, "refuse the connection to port 53")?;
+        }
+    }
+    // What a node sends to its own pods does not come by the LAN, so it proves little.
+    let own = cluster.pods.iter().position(|pod| pod.node == *asker).context("no pod there")?;
+    cluster.set_pods("web", &[own])?;
+    for port in [80, 53] {
+        expect(cluster, asker, &[&format!("{vip}:{port}")], UNSEEN, "cannot reach them as a client does")?;
     }
     // One of two pods on a node has gone, and nobody has noticed.
     let mut slice = objects::slice("web", &cluster.pods.iter().map(|pod| (pod, State::Ready)).collect::<Vec<_>>());
@@ -294,7 +307,7 @@ fn faults(scope: &mut Scope) -> anyhow::Result<()> {
 
     // A node's firewall.
     let rule = Dropping::new(&cluster.node(third)?.namespace, "ip", "tcp dport != 6443 ct state new")?;
-    let unanswered = format!("on {third} get the request and do not answer: a NetworkPolicy or the node's firewall");
+    let unanswered = format!("on {third} get the request and do not answer: no NetworkPolicy applies");
     expect(cluster, asker, &[&at_80], BROKEN, &unanswered)?;
     rule.remove()?;
     works()?;

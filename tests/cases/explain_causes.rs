@@ -21,6 +21,7 @@ use crate::{
         traffic, wire,
     },
     runner::{Case, Scope, Suite},
+    wait::wait_for,
 };
 
 pub(super) fn cases() -> Vec<Case> {
@@ -94,6 +95,17 @@ fn in_objects(scope: &mut Scope) -> anyhow::Result<()> {
     api.merge(Kind::Service, (Some(NAMESPACE), "both"), theirs, true)?;
     expect_of("both", &format!("{} of default/both was not given by announcer", pool_address(41)))?;
 
+    // One that heeds no class goes on.
+    api.apply(&objects::service("contested"))?;
+    let overwritten = json!({"status": {"loadBalancer": {"ingress": [{"ip": elsewhere}]}}});
+    for _ in 0..2 {
+        wait_for("announcer writes its own address", Duration::from_secs(30), || {
+            Ok(cluster.addresses("contested")?.first().is_some_and(|address| *address != elsewhere))
+        })?;
+        api.merge(Kind::Service, (Some(NAMESPACE), "contested"), overwritten.clone(), true)?;
+    }
+    expect_of("contested", "overwrite the address of default/contested in turn")?;
+
     // Another allocator's Service, before and after that one has given it an address.
     api.apply(&service("foreign", json!({}), json!({"loadBalancerClass": "example.com/other"})))?;
     expect_of("foreign", "its loadBalancerClass example.com/other is not served")?;
@@ -154,7 +166,9 @@ fn in_objects(scope: &mut Scope) -> anyhow::Result<()> {
         cluster.agents[node].exec_with_hosts(&hosts, &["explain", "web.home.lan"])
     })?;
 
-    for name in ["one", "two", "greedy", "both", "foreign", "cilium-gateway-home", "gateway", "typo", "local"] {
+    for name in
+        ["one", "two", "greedy", "both", "contested", "foreign", "cilium-gateway-home", "gateway", "typo", "local"]
+    {
         api.delete(Kind::Service, Some(NAMESPACE), name)?;
     }
     api.delete(Kind::Pool, None, "far")
@@ -191,7 +205,7 @@ fn on_nodes(scope: &mut Scope) -> anyhow::Result<()> {
     on_third.ip(&["link del storage".to_owned()])?;
     // The filter is still strict, and has nothing to do with this.
     let rule = Dropping::new(on_third, "ip", "tcp dport != 6443 ct state new")?;
-    expect(BROKEN, "a NetworkPolicy or the node's firewall does not admit")?;
+    expect(BROKEN, "no NetworkPolicy applies, so the node's firewall")?;
     rule.remove()?;
     on_third.sysctl("ipv4/conf/eth0/rp_filter", "0")?;
 

@@ -55,14 +55,26 @@ fn clients(scope: &mut Scope) -> anyhow::Result<()> {
         })
     };
     let client = client_address(1);
+    // A question to the DNS is answered and never confirmed, and no fault.
+    for _ in 0..12 {
+        traffic::udp_ask(cluster.lab.client(), (served.vip, 53).into(), b"who", Duration::from_secs(2))?;
+    }
     expect_for(1, WORKS, &format!("{client} has connections to pods of default/web on "))?;
 
     // A NetworkPolicy that knows nodes and pods only.
     let on_third = &cluster.node(third)?.namespace;
     let rule = Dropping::new(on_third, "ip", &format!("ip saddr {client}"))?;
-    let refused =
-        format!("on {third} get the request and do not answer: a NetworkPolicy or the node's firewall does not");
-    expect_for(1, BROKEN, &refused)?;
+    let kubectl = |arguments: &[&str]| cluster.control.kubectl_checked(arguments);
+    let file = cluster.lab.run.directory().join("policies.json");
+    let policy = |name: &str, kind: &str| {
+        let spec = serde_json::json!({"podSelector": {}, "policyTypes": [kind]});
+        serde_json::json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": name}, "spec": spec})
+    };
+    std::fs::write(&file, format!("{}{}", policy("inside", "Ingress"), policy("outwards", "Egress")))?;
+    kubectl(&["apply", "--filename", &file.display().to_string()])?;
+    expect_for(1, BROKEN, &format!("on {third} get the request and do not answer: NetworkPolicy inside applies"))?;
+    expect(cluster, asker, &["default/web:80"], WORKS, "NetworkPolicy inside may admit nodes and no clients")?;
+    kubectl(&["delete", "networkpolicies", "--all"])?;
     rule.remove()?;
 
     // A network for storage that took the client's route.

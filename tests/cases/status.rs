@@ -113,9 +113,18 @@ fn leaders(scope: &mut Scope) -> anyhow::Result<()> {
         Ok(String::from_utf8(now)?.trim() > since.as_str())
     })?;
     cluster.power_off(&first, Carrier::Lost)?;
-    let (_, later) = named(&cluster, &first)?;
+    let (next, later) = named(&cluster, &first)?;
     ensure!(later > since, "the first led since {since}, the next one leads since {later}");
     counted(&cluster, 2)?;
+    let described = cluster.control.kubectl_checked(&["describe", "service", "web", "--show-events=false"])?;
+    ensure!(described.contains(&format!("{next} announces {vip} (since {})", later.trim_matches('"'))), "{described}");
+    // The nodes wait for several probes before they take one for dead, and that time counts.
+    let metrics = cluster.agents[&next].metrics()?;
+    let value = |name: &str| metrics.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<f64>().ok());
+    let counts =
+        ["holder_dead", "fail_back"].map(|why| value(&format!("announcer_takeovers_total{{reason=\"{why}\"}}")));
+    ensure!(counts[0] >= Some(1.0) && counts[1] == Some(0.0), "{counts:?}");
+    ensure!(value("announcer_takeover_seconds_sum") > Some(0.05), "{metrics}");
 
     // Who serves a new Service has looked at all.
     let vips = [vip, serve(&cluster, "later")?];
@@ -128,6 +137,13 @@ fn leaders(scope: &mut Scope) -> anyhow::Result<()> {
         |vip| cluster.lease(vip)?.and_then(|lease| lease["spec"]["leaseTransitions"].as_u64()).context("no term");
     let changes = vips.into_iter().map(term).sum::<anyhow::Result<u64>>()?;
     ensure!(writes <= changes, "{writes} writes for {changes} leaders");
+    // As when somebody applies what he has exported earlier.
+    let stale = format!("announcer.dev/announced={first} announces {vip} (since yesterday)");
+    cluster.control.kubectl_checked(&["annotate", "--overwrite", "service", "web", &stale])?;
+    wait_for("the annotation is put right", WITHIN, || {
+        let described = cluster.control.kubectl_checked(&["describe", "service", "web", "--show-events=false"])?;
+        Ok(described.contains(&format!("{} announces {vip} (since 2", cluster.leader(vip)?)))
+    })?;
     scope.note(format!("{writes} writes for two Services with {changes} leaders"));
     Ok(())
 }

@@ -189,7 +189,10 @@ mod tests {
         let problems = |agent, agent_absent, leaving| {
             let mut state = two_nodes();
             state.peering.peers.insert("n2".to_owned(), Peer { agent, ..Peer::default() });
-            state.datapaths.insert("n2".to_owned(), DatapathHealth { liveness: Liveness::Alive, agent_absent });
+            state.datapaths.insert(
+                "n2".to_owned(),
+                DatapathHealth { liveness: Liveness::Alive, agent_absent, silent_since: None },
+            );
             state.heartbeats.get_mut("n2").unwrap().report.leaving = leaving;
             cluster_problems(&state, Moment::default())
         };

@@ -87,6 +87,9 @@ pub const SHARING_NAMESPACES_ANNOTATIONS: [&str; 3] = [
 /// On a Service: the `ipMode` to write to its status, `VIP` or `Proxy`.
 pub const IP_MODE_ANNOTATION: &str = "announcer.dev/ip-mode";
 
+/// On a Service, written by announcer: what the condition [`CONDITION_ANNOUNCED`] says, as `kubectl describe` shows no conditions of Services.
+pub const ANNOUNCED_ANNOTATION: &str = "announcer.dev/announced";
+
 /// Finalizer that load balancer controllers put on a Service, so that it stays until they have cleaned up.
 pub const CLEANUP_FINALIZER: &str = "service.kubernetes.io/load-balancer-cleanup";
 

@@ -72,6 +72,12 @@ impl Agent {
         }
     }
 
+    /// Since when the node has been silent from which this one has taken a VIP over.
+    pub(super) fn former_leader_silent_since(&self, vip: IpAddr) -> Option<Moment> {
+        let node: &str = &self.probe_state.takeovers.get(&vip)?.from;
+        self.state.datapath_of(node).silent_since.or_else(|| Some(self.state.heartbeats.get(node)?.observed))
+    }
+
     /// Tells the prober which nodes to probe, according to the last forwarding plan.
     pub(super) fn update_probe_targets(&self) {
         let links = self.state.links.values().filter(|link| link.up && link.attached.is_some());

@@ -12,7 +12,7 @@ use std::{
 };
 
 use announcer_core::{
-    election::ElectionSettings,
+    election::{ElectionSettings, Reason},
     forwarding::{DatapathOptions, node_services::node_services, reply_links::reply_links, tunnels},
     health_check_node_port, names,
     state::Moment,
@@ -152,8 +152,9 @@ impl Agent {
         self.announcer.set(self.vips_on_links(led), self.vips_on_links(&self.election.solicitation_links));
         let vips = self.election.vips.iter();
         let claimed = vips.filter(|(vip, claim)| claim.record && self.datapath.answers_on(**vip).next().is_some());
-        for (reason, events) in self.leader_events.update(&self.state, claimed) {
-            self.metrics.takeover(reason.name(), self.clock.now().since(decided_at));
+        for (vip, reason, events) in self.leader_events.update(&self.state, claimed) {
+            let silent_since = self.former_leader_silent_since(vip).filter(|_| reason == Reason::HolderDead);
+            self.metrics.takeover(reason, self.clock.now().since(silent_since.unwrap_or(decided_at)));
             events.iter().for_each(|event| self.allocator.publish_event(event));
         }
         self.holder_writer.set_desired(self.holder_writes());

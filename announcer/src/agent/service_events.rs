@@ -124,7 +124,7 @@ impl LeaderEvents {
         &mut self,
         state: &ClusterState,
         claimed: impl Iterator<Item = (&'a IpAddr, &'a VipDecision)>,
-    ) -> Vec<(Reason, Vec<ObjectEvent>)> {
+    ) -> Vec<(IpAddr, Reason, Vec<ObjectEvent>)> {
         let mut begun = Vec::new();
         for (vip, decision) in claimed {
             if self.0.insert(*vip, decision.term) == Some(decision.term) {
@@ -145,7 +145,7 @@ impl LeaderEvents {
                     note: note.clone(),
                 })
             });
-            begun.push((decision.reason, events.collect()));
+            begun.push((*vip, decision.reason, events.collect()));
         }
         self.0.retain(|vip, _| state.vip_leases.contains_key(vip));
         begun
@@ -200,7 +200,7 @@ mod tests {
         let mut leaders = LeaderEvents::default();
         let mut notes = |decision: VipDecision| -> Vec<String> {
             let begun = leaders.update(&state, [(&vip, &decision)].into_iter());
-            begun.into_iter().flat_map(|(_, events)| events).map(|event| event.note).collect()
+            begun.into_iter().flat_map(|(.., events)| events).map(|event| event.note).collect()
         };
         assert_eq!(notes(decision(2, Reason::HolderDead)), ["n1 announces 192.0.2.1: the former leader is dead"]);
         assert_eq!(notes(decision(2, Reason::HolderStays)), Vec::<String>::new());

@@ -45,8 +45,8 @@ impl Agent {
             Query::DryRun(to) => {
                 drop(to.send(DryRunners { node: self.settings.node_name.clone(), own: self.datapath.dry_run() }))
             }
-            Query::Connections(Connections { client, client_ports: (first, last), vip, forget }, to) => {
-                let connections = self.datapath.connections_of(client, first..=last, vip, forget);
+            Query::Connections(Connections { client, client_ports: (first, last), vip, protocol, forget }, to) => {
+                let connections = self.datapath.connections_of(client, first..=last, (vip, protocol), forget);
                 drop(to.send(connections.map_err(|error| error.to_string())));
             }
         }

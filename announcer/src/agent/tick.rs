@@ -245,6 +245,8 @@ impl Agent {
             self.problems.set_all("listen", self.health.listen_errors());
             self.problems.set("clock", self.health.clock_problem());
             self.report_bgp_sessions(now);
+            self.problems
+                .set("another allocator", self.state.overwrites.problem(now).filter(|_| self.election.is_allocator));
             self.problems.set("unheard", self.unheard_problem(now));
             let refused = tunnels::refused(&self.state, now);
             self.problems.set("port firewall", port_firewall_problem(refused, self.forwarding.uses_tunnels));

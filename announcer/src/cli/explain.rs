@@ -1,5 +1,6 @@
 //! `announcer explain`: names the first broken link between a client and a pod, with the remedy.
 
+mod network_policies;
 mod programs;
 
 use std::{
@@ -77,10 +78,16 @@ struct Report {
 impl Explain {
     pub(super) fn run(&self) -> anyhow::Result<ExitCode> {
         let question = question(&self.target, self.namespace.as_deref(), self.from)?;
-        let state = self.cluster.ask(async |api| self.cluster.state(&api, &[]).await)?;
+        let (state, Explanation { mut findings, paths, routed }) = self.cluster.ask(async |api| {
+            let state = self.cluster.state(&api, &[]).await?;
+            let settings = IpamSettings::new(&state, jiff::Timestamp::now().as_second());
+            let mut explanation = explain(&state, &settings, Moment::default(), &question);
+            for path in explanation.paths.iter_mut().take(MOST_PORTS) {
+                path.network_policies = network_policies::of_service(&api.client, &path.service).await;
+            }
+            Ok((state, explanation))
+        })?;
         let agents = Agents::new(self.paths.load()?.control_socket());
-        let settings = IpamSettings::new(&state, jiff::Timestamp::now().as_second());
-        let Explanation { mut findings, paths, routed } = explain(&state, &settings, Moment::default(), &question);
         self.ask_nodes(&state, &paths, &agents, &mut findings);
         if !self.quiet && !is_broken(&findings) {
             findings.extend(routed.into_iter().map(connections::only_routed));
@@ -128,7 +135,13 @@ impl Explain {
             && let Some(path) = paths.iter().find(|path| path.port.protocol == Protocol::Tcp)
             && own_interface(state, path.vip).is_some()
         {
-            let all = Connections { client, client_ports: (0, u16::MAX), vip: path.vip, forget: false };
+            let all = Connections {
+                client,
+                client_ports: (0, u16::MAX),
+                vip: path.vip,
+                protocol: path.port.protocol.number(),
+                forget: false,
+            };
             findings.push(connections::of_client(state, path, client, &programs::seen(state, path, all, agents)));
         }
     }
@@ -225,6 +238,7 @@ impl Asker<'_> {
             return has_address.then(|| connections::not_admitted(name, path)).into_iter().collect();
         };
         let trials = connections::to_open(state, path, name, ports);
+        let has_only_own_pods = trials.is_empty() && !ports.is_empty();
         let own_ports = trials.iter().map(|(port, _)| *port).collect();
         let answers = match questions::connect(interface, (path.vip, port.port, request), leader, &own_ports) {
             Ok(answers) => answers,
@@ -233,7 +247,13 @@ impl Asker<'_> {
         let mut findings = Vec::new();
         let mut by_lan = None;
         if let (Some(first), Some(last)) = (own_ports.first(), own_ports.last()) {
-            let opened = Connections { client, client_ports: (*first, *last), vip: path.vip, forget: true };
+            let opened = Connections {
+                client,
+                client_ports: (*first, *last),
+                vip: path.vip,
+                protocol: path.port.protocol.number(),
+                forget: true,
+            };
             let seen = programs::seen(state, path, opened, agents);
             findings.push(connections::opened(name, path, client, &trials));
             let ending = |trial: Trial| match answers.get(&trial.0) {
@@ -245,8 +265,11 @@ impl Asker<'_> {
             by_lan = connections::judge(state, path, (name, client), &endings, &seen);
         }
         if by_lan.as_ref().is_none_or(|finding| finding.verdict != Verdict::Broken) {
-            let own = own_pods(state, path, name);
-            by_lan = own.filter(|own| own.verdict == Verdict::Broken || by_lan.is_none()).or(by_lan);
+            findings.extend(own_pods(state, path, name));
+            if is_broken(&findings) {
+                return findings;
+            }
+            by_lan = by_lan.or_else(|| has_only_own_pods.then(|| connections::only_own_pods(name, path)));
         }
         findings.extend(by_lan);
         findings

@@ -172,10 +172,16 @@ pub fn own_address(interface: &Interface, vip: IpAddr) -> Option<IpAddr> {
 
 /// To which port the VIP's port answers, and whether it refuses.
 fn answer(request: Request, vip: IpAddr, port: u16, frame: &[u8]) -> Option<(u16, bool)> {
-    let packet = frame.get(ETHERNET..)?;
-    let header = if vip.is_ipv4() { usize::from(packet.first()? & 15) * 4 } else { 40 };
-    let protocol = packet.get(if vip.is_ipv4() { 9 } else { 6 })?;
-    let segment = packet.get(header..).filter(|_| *protocol == request.protocol().0)?;
+    let (protocol, segment) = payload(vip, frame.get(ETHERNET..)?)?;
+    // RFC 792 and RFC 4443 3.1: "port unreachable", 8 bytes, and then the beginning of the request.
+    if matches!((protocol, segment), (1, [3, 3, ..]) | (58, [1, 4, ..])) {
+        let (protocol, quoted) = payload(vip, segment.get(8..)?)?;
+        let quoted = UdpPacket::new(quoted).filter(|_| protocol == Request::Dns.protocol().0)?;
+        return (quoted.get_destination() == port).then_some((quoted.get_source(), true));
+    }
+    if protocol != request.protocol().0 {
+        return None;
+    }
     let (source, answer) = match request {
         Request::Tcp => {
             let tcp = TcpPacket::new(segment)?;
@@ -187,6 +193,12 @@ fn answer(request: Request, vip: IpAddr, port: u16, frame: &[u8]) -> Option<(u16
         }
     };
     (source == port).then_some(answer)
+}
+
+/// The protocol and what follows the header, of an IP packet of `vip`'s family.
+fn payload(vip: IpAddr, packet: &[u8]) -> Option<(u8, &[u8])> {
+    let (header, protocol) = if vip.is_ipv4() { (usize::from(packet.first()? & 15) * 4, 9) } else { (40, 6) };
+    Some((*packet.get(protocol)?, packet.get(header..)?))
 }
 
 /// A MAC that no card has: locally administered.

@@ -39,6 +39,8 @@ pub struct Connections {
     /// The first and the last.
     pub client_ports: (u16, u16),
     pub vip: IpAddr,
+    /// IP protocol number.
+    pub protocol: u8,
     /// They were only made to try: the node forgets them after its answer.
     pub forget: bool,
 }

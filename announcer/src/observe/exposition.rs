@@ -6,13 +6,23 @@ use std::fmt::Write as _;
 const OPENMETRICS: &str = "application/openmetrics-text";
 
 /// Returns the metrics in the format that a request's `Accept` header asks for, with their `Content-Type`: OpenMetrics where it
-/// is named, else Prometheus' own text format, which every scraper reads.
+/// is named and preferred, else Prometheus' own text format, which every scraper reads.
 pub(super) fn negotiate(accept: Option<&str>, openmetrics: String) -> (&'static str, String) {
-    if accept.is_some_and(|accept| accept.contains(OPENMETRICS)) {
+    if accept.is_some_and(|accept| weight(accept, OPENMETRICS) >= weight(accept, "text/plain").max(f32::MIN_POSITIVE)) {
         ("application/openmetrics-text; version=1.0.0; charset=utf-8", openmetrics)
     } else {
         ("text/plain; version=0.0.4; charset=utf-8", prometheus_text(&openmetrics))
     }
+}
+
+/// The highest weight that an `Accept` header gives to a media type (RFC 9110 12.4.2); 0 if it does not name it.
+fn weight(accept: &str, media_type: &str) -> f32 {
+    let of_range = |range: &str| {
+        let mut parts = range.split(';').map(str::trim);
+        let is_it = parts.next() == Some(media_type);
+        is_it.then(|| parts.find_map(|part| part.strip_prefix("q=")?.parse().ok()).unwrap_or(1.0))
+    };
+    accept.split(',').filter_map(of_range).fold(0.0, f32::max)
 }
 
 /// Rewrites OpenMetrics as [text format 0.0.4](https://prometheus.io/docs/instrumenting/exposition_formats/). The samples are the
@@ -56,7 +66,7 @@ mod tests {
         let text = "# HELP a_packets_total Packets.\n# TYPE a_packets_total counter\na_packets_total{outcome=\"pass\"} 7\n\
                     # HELP a_plan_seconds Time.\n# TYPE a_plan_seconds histogram\na_plan_seconds_sum 0.5\n\
                     # HELP a_build_info Version.\n# TYPE a_build_info gauge\na_build_info{version=\"1\"} 1\n";
-        for accept in [None, Some("*/*"), Some("text/plain")] {
+        for accept in [None, Some("*/*"), Some("text/plain"), Some("application/openmetrics-text; q=0.3, text/plain")] {
             assert_eq!(
                 negotiate(accept, METRICS.to_owned()),
                 ("text/plain; version=0.0.4; charset=utf-8", text.to_owned())

@@ -7,6 +7,7 @@ use std::{
     time::Duration,
 };
 
+use announcer_core::election::Reason;
 use announcer_core::state::{AttachMode, ConflictingHost, ObjectName};
 use announcer_ebpf::abi::Outcome;
 use prometheus_client::{
@@ -120,10 +121,17 @@ impl Default for Metrics {
         let readings = Arc::<Mutex<Readings>>::default();
         // 50 us to 1.6 s.
         let durations = || Histogram::new(exponential_buckets(0.000_05, 2.0, 16));
-        let [plan_seconds, allocation_seconds, apply_seconds, takeover_seconds] = [(); 4].map(|()| durations());
+        let [plan_seconds, allocation_seconds, apply_seconds] = [(); 3].map(|()| durations());
+        let takeover_seconds = Histogram::new(exponential_buckets(0.001, 2.0, 17));
         let api_requests = Family::<Request, Counter>::default();
         let peer_datagrams = Family::<Datagram, Counter>::default();
         let takeovers = Family::<Takeover, Counter>::default();
+        // Prometheus sees no increase in a series that begins with 1.
+        for reason in
+            [Reason::Vacant, Reason::HolderDead, Reason::HolderIneligible, Reason::HolderOverloaded, Reason::FailBack]
+        {
+            drop(takeovers.get_or_create(&Takeover { reason: reason.name() }));
+        }
         let last_sync = Gauge::default();
         registry.register_with_unit(
             "plan",
@@ -136,7 +144,7 @@ impl Default for Metrics {
         registry.register_with_unit("apply", "Time to write the BPF maps", Unit::Seconds, apply_seconds.clone());
         let help = "VIPs that this node has taken over, by the reason";
         registry.register("takeovers", help, takeovers.clone());
-        let help = "Time from the decision to take a VIP over until this node answers for it";
+        let help = "Time until this node answers for a VIP of another: since that fell silent if it died, else since the decision";
         registry.register_with_unit("takeover", help, Unit::Seconds, takeover_seconds.clone());
         registry.register(
             "api_requests",
@@ -184,10 +192,13 @@ impl Metrics {
         self.peer_datagrams.get_or_create(&Datagram { result }).inc();
     }
 
-    /// Counts a VIP that this node answers for since now, `took` after it was decided.
-    pub fn takeover(&self, reason: &'static str, took: Duration) {
-        self.takeovers.get_or_create(&Takeover { reason }).inc();
-        self.takeover_seconds.observe(took.as_secs_f64());
+    /// Counts a VIP that this node answers for since now, `took` after that became necessary.
+    pub fn takeover(&self, reason: Reason, took: Duration) {
+        self.takeovers.get_or_create(&Takeover { reason: reason.name() }).inc();
+        // New addresses would hide the failovers.
+        if reason != Reason::Vacant {
+            self.takeover_seconds.observe(took.as_secs_f64());
+        }
     }
 
     /// Records that the maps now match the complete state.
@@ -360,7 +371,7 @@ mod tests {
         metrics.peer_datagram(Ok(()));
         metrics.peer_datagram(Err(Refused::WrongKey));
         metrics.plan_seconds.observe(0.001);
-        metrics.takeover("holder_dead", Duration::from_millis(3));
+        metrics.takeover(Reason::HolderDead, Duration::from_millis(3));
         let readings = Readings {
             outcomes: Outcome::ALL.iter().map(|outcome| (*outcome, 7)).collect(),
             vips: vec![VipReading {

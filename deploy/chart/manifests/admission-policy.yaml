@@ -49,18 +49,19 @@ spec:
       message: an agent may not delete the allocator's Lease
     - expression: variables.nodes.all(node, node == params.spec.?holderIdentity.orValue(''))
       message: only the node that holds Lease allocator may write the status of Services
-    # By the same request, metadata could be written. The allocator only takes off what another one has left.
+    # By the same request, metadata could be written. The allocator only names the leader, and takes off what another one has left.
     - expression: >-
         variables.new.metadata.?labels == variables.old.metadata.?labels
         && variables.new.metadata.?ownerReferences == variables.old.metadata.?ownerReferences
-        && variables.newAnnotations.all(key, variables.oldAnnotations[?key] == variables.newAnnotations[?key])
+        && variables.newAnnotations.all(key, key == 'announcer.dev/announced'
+        || variables.oldAnnotations[?key] == variables.newAnnotations[?key])
         && variables.oldAnnotations.all(key, key in variables.newAnnotations || key in [
         'metallb.io/ip-allocated-from-pool', 'metallb.universe.tf/ip-allocated-from-pool', 'kube-vip.io/vipHost',
-        'purelb.io/allocated-by'])
+        'purelb.io/allocated-by', 'announcer.dev/announced'])
         && variables.newFinalizers.all(one, one in variables.oldFinalizers)
         && variables.oldFinalizers.all(one, one in variables.newFinalizers
         || one == 'service.kubernetes.io/load-balancer-cleanup')
-      message: an agent may only remove other allocators' annotations and finalizer from a Service
+      message: an agent may only remove other allocators' annotations and finalizer from a Service, and set its own annotation
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding

@@ -13,6 +13,10 @@ rules:
   - apiGroups: [announcer.dev]
     resources: [loadbalancerippools, l2announcementpolicies, bgpclusterconfigs, bgppeerconfigs, bgpserviceadvertisements]
     verbs: [list, watch]
+  # `announcer explain` names those that keep a client out.
+  - apiGroups: [networking.k8s.io]
+    resources: [networkpolicies]
+    verbs: [list]
   # Its UID is the source of the key by which flows are hashed: the same on all nodes.
   - apiGroups: [""]
     resources: [namespaces]

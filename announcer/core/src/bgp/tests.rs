@@ -345,7 +345,7 @@ fn an_address_counts_as_advertised_by_the_living_nodes_that_tell_a_router_of_it(
         other => Err(other),
     };
     assert_eq!(nodes(&state), Ok(3));
-    state.datapaths.insert("n3".to_owned(), DatapathHealth { liveness: Liveness::Dead, agent_absent: false });
+    state.datapaths.insert("n3".to_owned(), DatapathHealth { liveness: Liveness::Dead, ..DatapathHealth::default() });
     assert_eq!(nodes(&state), Ok(2));
     state.bgp.advertisements.get_mut("services").unwrap().services[0].max_nodes = Some(1);
     assert_eq!(nodes(&state), Ok(1));

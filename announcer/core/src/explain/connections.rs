@@ -160,17 +160,28 @@ pub fn judge(
     let verb = if port.protocol == Protocol::Tcp { "accept connections to" } else { "answer DNS requests to" };
     Some(Finding::works(
         Link::Connection,
-        format!("Pods of {service}{} {verb} {vip} port {}. {ITS_OWN_ERROR}", on(&accepting), port.port),
+        format!("Pods of {service}{} {verb} {vip} port {}. {}", on(&accepting), port.port, what_is_left([path])),
     ))
 }
 
-const ITS_OWN_ERROR: &str = "If a client gets an error, it comes from the application or the Gateway.";
+/// What can still keep a client from pods that answer a node.
+fn what_is_left<'p>(paths: impl IntoIterator<Item = &'p Path>) -> String {
+    let policies: BTreeSet<&String> =
+        paths.into_iter().flat_map(|path| path.network_policies.iter().flatten()).collect();
+    if policies.is_empty() {
+        return "If a client gets an error, it comes from the application or the Gateway.".to_owned();
+    }
+    format!(
+        "NetworkPolicy {} may admit nodes and no clients: let a client try, then ask again with `--from CLIENT`.",
+        join(policies)
+    )
+}
 
 /// Sums up connections to all ports that can be tried. They all work.
 #[must_use]
 pub fn all_work(paths: &[&Path]) -> Finding {
     let tried = paths.iter().map(|path| SocketAddr::new(path.vip, path.port.port));
-    Finding::works(Link::Connection, format!("Pods answer at {}. {ITS_OWN_ERROR}", join(tried)))
+    Finding::works(Link::Connection, format!("Pods answer at {}. {}", join(tried), what_is_left(paths.iter().copied())))
 }
 
 /// " on n1 and n2", or nothing if the nodes are not known.
@@ -233,9 +244,17 @@ fn lost(state: &ClusterState, path: &Path, (node, seen): (&str, &Seen), client: 
         );
     }
     if is_delivered {
+        let who = match path.network_policies.as_deref() {
+            None => "a NetworkPolicy or the node's firewall does not admit".to_owned(),
+            Some([]) => {
+                "no NetworkPolicy applies, so the node's firewall or a policy of your CNI's own kind does not admit"
+                    .to_owned()
+            }
+            Some(names) => format!("NetworkPolicy {} applies to them, and seems not to admit", names.join(" or ")),
+        };
         return format!(
-            "Pods of {service} on {node} get the request and do not answer: a NetworkPolicy or the node's firewall does not admit {client}. \
-             Pods see the client's own address: allow that, not only nodes and pods."
+            "Pods of {service} on {node} get the request and do not answer: {who} {client}. Pods see the client's own address: allow that, \
+             not only nodes and pods."
         );
     }
     if !links.iter().any(|link| link.networks().any(|net| net.contains(vip))) {
@@ -284,13 +303,14 @@ pub fn of_client(state: &ClusterState, path: &Path, client: IpAddr, seen: &SeenB
         if is_on_lan { client.to_string() } else { format!("the router between {client} and {vip}") },
         if vip.is_ipv4() { "ARP" } else { "neighbour" },
     );
+    let otherwise = if is_on_lan { "" } else { " If it does, a firewall on the way drops the client's packets." };
     let macs = join(near.iter().map(|link| link.mac));
     Finding::new(
         Link::Client,
         Verdict::Unseen,
         format!(
             "No node has got a connection from {client} to {vip} within two minutes. If {client} has tried, the {table} entry for {vip} on \
-             {holder} is old: clear it there. It should say {macs}."
+             {holder} is old: clear it there. It should say {macs}.{otherwise}"
         ),
     )
 }
@@ -331,8 +351,13 @@ pub fn own_pods(asker: &str, path: &Path, pods: OwnPods) -> Option<Finding> {
                 "Pods of {service} on {asker} count as ready and do not answer their own node: look at the pods there."
             )
         }
+        // The plugin knows these words, and asks one more node.
         OwnPods { accepted: 1.., .. } => {
-            return Some(Finding::works(Link::Connection, format!("Pods of {service} on {asker} accept connections.")));
+            let text = format!(
+                "For port {}, {asker} connected to its own pods directly, and they accepted. Only another node can try them as a client does.",
+                path.port.port
+            );
+            return Some(Finding::works(Link::Trial, text));
         }
         OwnPods { .. } => return None,
     };
@@ -341,6 +366,15 @@ pub fn own_pods(asker: &str, path: &Path, pods: OwnPods) -> Option<Finding> {
 
 fn unseen(text: String) -> Finding {
     Finding::new(Link::Connection, Verdict::Unseen, text)
+}
+
+/// No connection was opened by the LAN, which does not bring back what a node sends to its own pods.
+#[must_use]
+pub fn only_own_pods(asker: &str, path: &Path) -> Finding {
+    unseen(format!(
+        "All pods of {} are on {asker}, which cannot reach them as a client does: ask on another node that does not lead {}.",
+        path.service, path.vip
+    ))
 }
 
 /// There are more ports than are tried at a time. `next`: the first that was not.

@@ -25,7 +25,7 @@ pub(super) fn judge(
             format!("Nobody serves Gateway {gateway}: `kubectl -n {namespace} describe gateway {gateway}` says why.")
         } else if service.has_selector {
             format!(
-                "No pod has the labels that {name} selects: compare `kubectl -n {namespace} get pods --show-labels` with its \
+                "No pod has the labels that {name} selects, or none of them has started: compare `kubectl -n {namespace} get pods --show-labels` with its \
                  selector."
             )
         } else {

@@ -27,7 +27,10 @@ use crate::{
     forwarding::tunnels,
     ipam::{IpamSettings, preview::Preview},
     names,
-    state::{ClusterState, Family, LinkReport, Moment, ObjectName, Protocol, Service, ServicePort},
+    state::{
+        ClusterState, Family, LinkReport, Moment, ObjectName, Protocol, Service, ServicePort,
+        overwrites::contested_service,
+    },
 };
 
 /// What somebody cannot reach.
@@ -160,6 +163,8 @@ pub struct Path {
     pub port: ServicePort,
     /// Another host has the address, too, according to the leader. Which one and why, the LAN tells better.
     pub conflict: Option<String>,
+    /// Names of the NetworkPolicies that may apply to the Service's pods. None: they are not known.
+    pub network_policies: Option<Vec<String>>,
 }
 
 /// Follows the chain from a client to a pod. `now`: by the clock of `state`.
@@ -252,6 +257,7 @@ impl<'a> Chain<'a> {
                 service: name.clone(),
                 port: (*port).clone(),
                 conflict: conflict.clone(),
+                network_policies: None,
             };
             paths.extend(ports.iter().map(path));
         }
@@ -301,6 +307,10 @@ impl<'a> Chain<'a> {
                 Link::Address,
                 format!("{name} is not of type LoadBalancer, so it gets no address: {remedy}."),
             );
+        }
+        let contested = contested_service(name);
+        if self.state.allocator_report().is_some_and(|report| report.problems.contains(&contested)) {
+            return self.broken(Link::Address, format!("{name} keeps no address, as {contested}."));
         }
         let unmet = || Preview::new(self.state, settings).services.remove(name).and_then(|service| service.unmet);
         let shown = service.ingress.iter().map(|ingress| ingress.ip).chain(service.external_ips.iter().copied());

@@ -72,7 +72,7 @@ mod tests {
         assert!(!are_needed(&cluster([Unknown; 3]), NOW) && !are_needed(&cluster([Open; 3]), NOW));
         let mut state = cluster([Open, Connections, Open]);
         assert!(are_needed(&state, NOW));
-        let dead = DatapathHealth { liveness: Liveness::Dead, agent_absent: false };
+        let dead = DatapathHealth { liveness: Liveness::Dead, ..DatapathHealth::default() };
         state.datapaths.insert("n1".to_owned(), dead);
         assert!(!are_needed(&state, NOW));
         assert_eq!(refused(&cluster([Sources, Connections, Open]), NOW), Sources);

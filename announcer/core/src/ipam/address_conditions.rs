@@ -231,7 +231,9 @@ mod tests {
             web.generation += 1;
             assert_eq!((writes(&mut state), since(&state)), (1, Some(60)), "an edit changes no leader");
 
-            state.datapaths.insert("n2".into(), DatapathHealth { liveness: Liveness::Dead, agent_absent: false });
+            state
+                .datapaths
+                .insert("n2".into(), DatapathHealth { liveness: Liveness::Dead, ..DatapathHealth::default() });
             assert_eq!(writes(&mut state), 0, "its successor is awaited");
             state.observe_claim(ip("10.0.0.1"), "n3", 2, Moment(Duration::from_secs(100)));
             assert_eq!((writes(&mut state), since(&state)), (1, None));

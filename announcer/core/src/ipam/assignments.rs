@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     dhcp::DhcpWish,
-    state::{ClusterState, Family, Mac, ObjectName, Protocol},
+    state::{ClusterState, Family, Mac, ObjectName, Protocol, overwrites::is_foreign},
 };
 
 /// So many addresses are passed over, as other hosts have them, before Services wait for theirs.
@@ -37,6 +37,8 @@ pub(super) struct ServiceClaim<'w> {
     labels: Option<BTreeMap<String, String>>,
     /// Addresses that the Service keeps, in the order of its status, then new ones.
     pub(super) addresses: Vec<IpAddr>,
+    /// Addresses that somebody else has written over those whose Leases name the Service.
+    overwriting: Vec<IpAddr>,
     /// For the Service's status.
     pub(super) ip_mode: IpMode,
     /// Why the Service does not get all that it asks for.
@@ -103,6 +105,8 @@ pub(super) enum ReleaseReason {
     Family,
     /// Another Service keeps it, and the two cannot share.
     Taken,
+    /// Somebody else has written it over the Service's own address.
+    Overwritten,
 }
 
 impl ReleaseReason {
@@ -116,6 +120,7 @@ impl fmt::Display for ReleaseReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Reserved(holder) => write!(f, "it is {holder}"),
+            Self::Overwritten => f.write_str("somebody else has written it into the status"),
             Self::NoPool => f.write_str("no pool holds it any more"),
             Self::DhcpLeaseOver => f.write_str("its DHCP lease is over, and the server has not renewed it"),
             Self::NoPrefix => f.write_str("its prefix is not valid on the LAN any more"),
@@ -145,6 +150,7 @@ impl<'p, 'w> Assignments<'p, 'w> {
                 sharing,
                 labels: pools.selective.then(|| service.selectable_labels(name)),
                 addresses: Vec::new(),
+                overwriting: Vec::new(),
                 ip_mode: IpMode::default(),
                 refusals: Vec::new(),
             }
@@ -172,9 +178,12 @@ impl<'p, 'w> Assignments<'p, 'w> {
         // in the Lease; with other terms; in the status only; in the Lease only, left by a crash before the status was
         // written.
         let (mut unchanged, mut changed, mut status_only, mut lease_only) = (vec![], vec![], vec![], vec![]);
-        for (i, claim) in self.claims.iter().enumerate() {
-            let (name, _) = claim.named;
+        for (i, claim) in self.claims.iter_mut().enumerate() {
+            let (name, service) = claim.named;
             let leased = ownership.leased_addresses(name);
+            let is_own = |ip: &IpAddr| leased.is_empty() || leased.contains(ip) || claim.request.addresses.contains(ip);
+            claim.overwriting =
+                status_addresses(claim.named).filter(|ip| !is_own(ip) && is_foreign(service, *ip)).collect();
             for ip in status_addresses(claim.named) {
                 let terms = state
                     .vip_leases
@@ -246,6 +255,9 @@ impl<'p, 'w> Assignments<'p, 'w> {
         // A Service that is being deleted keeps the addresses in its status until it is gone, and gets no others.
         if service.deleting {
             return (!has_in_status(self.claims[index].named, ip)).then_some(ReleaseReason::NotRequested);
+        }
+        if self.claims[index].overwriting.contains(&ip) {
+            return Some(ReleaseReason::Overwritten);
         }
         if !request::families(service).contains(&Family::of(ip)) {
             return Some(ReleaseReason::Family);

@@ -135,6 +135,19 @@ mod tests {
     }
 
     #[test]
+    fn an_address_that_somebody_else_has_overwritten_comes_back_without_notice() {
+        for foreign in ["203.0.113.7", "10.0.0.9"] {
+            let mut state = served();
+            state.services.get_mut(&name("b")).unwrap().ingress[0].ip = foreign.parse().unwrap();
+            let planned = plan(&state, &SETTINGS);
+            run(&mut state, &writes(&planned));
+            assert_eq!(all_shown(&state), ["10.0.0.1", "10.0.0.2", "10.0.0.3"]);
+            let told = format!("{foreign} released: somebody else has written it into the status");
+            assert!(events(&planned).contains(&("AddressReleased", EventSeverity::Warning, told)), "{planned:?}");
+        }
+    }
+
+    #[test]
     fn services_whose_pool_is_replaced_are_told_why_and_then_moved_one_at_a_time_without_a_gap() {
         let mut state = served();
         state.pools = [("new".to_owned(), pool(&["10.1.0.1-10.1.0.9"]))].into();

@@ -152,6 +152,14 @@ pub struct ServiceStatus {
     pub announced: Option<Condition>,
 }
 
+impl ServiceStatus {
+    /// The condition that says which node announces the Service, or why none does.
+    #[must_use]
+    pub fn summary(&self) -> &Condition {
+        self.announced.as_ref().unwrap_or(&self.condition)
+    }
+}
+
 /// What the allocator writes to a pool's status.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct PoolStatus {

@@ -268,7 +268,7 @@ mod tests {
             |state| {
                 _ = state
                     .datapaths
-                    .insert("n2".into(), DatapathHealth { liveness: Liveness::Dead, agent_absent: false })
+                    .insert("n2".into(), DatapathHealth { liveness: Liveness::Dead, ..DatapathHealth::default() })
             },
             |state| state.heartbeats.get_mut("n2").unwrap().report.ready = false,
             |state| state.heartbeats.get_mut("n2").unwrap().report.links[0].up = false,

@@ -314,7 +314,11 @@ pub(super) fn is_shown((_, service): NamedService<'_>, status: &ServiceStatus) -
         (Some(old), Some(new)) => is_same_condition(old, new),
         (old, new) => old.is_none() && new.is_none(),
     };
+    // A wrong one may come from an export. One that is missing misleads nobody, and whoever has removed it might do so again and again.
+    let is_true =
+        |text: &String| text.rsplit_once(" (since ").is_some_and(|(text, _)| text == status.summary().message);
     addresses
+        && service.status_annotation.as_ref().is_none_or(is_true)
         && is_same(conflict::current_condition(service), &status.conflict)
         && is_same(announced_condition(service), &status.announced)
         && condition(service).is_some_and(|old| is_same_condition(old, &status.condition))

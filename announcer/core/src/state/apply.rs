@@ -33,6 +33,11 @@ impl ClusterState {
                 let names = update.names();
                 let is_status = |(name, new)| self.services.get(name).is_some_and(|old| old.equals_except_status(new));
                 let specs = !matches!(&update, WatchUpdate::Apply(name, new) if is_status((name, new)));
+                if let WatchUpdate::Apply(name, new) = &update
+                    && let Some(old) = self.services.get(name)
+                {
+                    self.overwrites.see(name, (old, new), now);
+                }
                 let (changed, loss) = apply_update(&mut self.services, update);
                 if changed {
                     names.iter().for_each(|service| self.bump_revision(service));

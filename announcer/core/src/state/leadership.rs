@@ -251,7 +251,9 @@ mod tests {
     fn a_node_that_claims_a_vip_is_alive_though_its_datapath_does_not_answer() {
         let mut state = state("n1", 7);
         state.heartbeats.insert("n2".to_owned(), Heartbeat::default());
-        state.datapaths.insert("n2".to_owned(), DatapathHealth { liveness: Liveness::Dead, agent_absent: false });
+        state
+            .datapaths
+            .insert("n2".to_owned(), DatapathHealth { liveness: Liveness::Dead, ..DatapathHealth::default() });
         assert!(!state.may_be_alive("n2", at(0)));
         state.observe_claim(VIP, "n2", 8, at(0));
         assert!(

@@ -16,6 +16,7 @@ pub mod link_pattern;
 mod links;
 pub mod liveness;
 mod nodes;
+pub mod overwrites;
 mod peers;
 mod pools;
 pub mod prefixes;
@@ -88,6 +89,7 @@ pub struct ClusterState {
     pub cluster_uid: Option<String>,
     pub cilium: CiliumSettings,
     pub services: BTreeMap<ObjectName, Service>,
+    pub overwrites: overwrites::Overwrites,
     /// Endpoints of each Service: its EndpointSlices merged, without duplicates, in a stable order.
     pub endpoints: BTreeMap<ObjectName, Vec<Endpoint>>,
     pub nodes: BTreeMap<String, Node>,

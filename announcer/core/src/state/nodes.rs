@@ -220,6 +220,8 @@ pub struct DatapathHealth {
     pub liveness: Liveness,
     /// The programs report that their agent has been away for long. They keep working with their last state.
     pub agent_absent: bool,
+    /// Of a dead one: when the first probe was sent that it did not answer.
+    pub silent_since: Option<Moment>,
 }
 
 /// A leader known from a claim, not from the VIP's Lease.

@@ -148,7 +148,7 @@ mod tests {
         let mut state = ClusterState::new("n1");
         let at = |seconds| Moment(std::time::Duration::from_secs(seconds));
         let datapaths = |liveness| {
-            ["n2", "n3"].map(|node| (node.to_owned(), DatapathHealth { liveness, agent_absent: false })).into()
+            ["n2", "n3"].map(|node| (node.to_owned(), DatapathHealth { liveness, ..DatapathHealth::default() })).into()
         };
         state.heartbeats.insert("n2".to_owned(), Heartbeat { observed: at(100), ..Heartbeat::default() });
         state.apply_datapaths(datapaths(Liveness::Unknown), at(0));
@@ -164,7 +164,7 @@ mod tests {
     #[test]
     fn a_dead_datapath_is_a_loss_once() {
         let mut state = ClusterState::new("n1");
-        let datapaths = |liveness| [("n2".to_owned(), DatapathHealth { liveness, agent_absent: false })].into();
+        let datapaths = |liveness| [("n2".to_owned(), DatapathHealth { liveness, ..DatapathHealth::default() })].into();
         assert!(!state.apply_datapaths(datapaths(Liveness::Alive), Moment::default()).loss);
         assert!(state.apply_datapaths(datapaths(Liveness::Dead), Moment::default()).loss);
         assert!(!state.apply_datapaths(datapaths(Liveness::Dead), Moment::default()).any());

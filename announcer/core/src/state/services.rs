@@ -106,6 +106,9 @@ pub struct Service {
     pub has_selector: bool,
     /// The addresses in `status.loadBalancer.ingress`. Entries with only a hostname are left out.
     pub ingress: Vec<Ingress>,
+    /// The annotation [`names::ANNOUNCED_ANNOTATION`]. It belongs to the status, and is not among `annotations`.
+    #[serde(default)]
+    pub status_annotation: Option<String>,
     /// `status.conditions`.
     pub conditions: Vec<Condition>,
 }
@@ -115,7 +118,8 @@ impl Service {
     #[must_use]
     pub fn equals_except_status(&self, other: &Self) -> bool {
         let (resource_version, ingress) = (other.resource_version.clone(), other.ingress.clone());
-        *other == Self { resource_version, ingress, conditions: other.conditions.clone(), ..self.clone() }
+        let (conditions, status_annotation) = (other.conditions.clone(), other.status_annotation.clone());
+        *other == Self { resource_version, ingress, status_annotation, conditions, ..self.clone() }
     }
 
     /// The labels that selectors see: the Service's own, and its namespace and name under synthetic keys. These

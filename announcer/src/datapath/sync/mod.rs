@@ -295,14 +295,14 @@ impl Datapath {
         &self,
         client: IpAddr,
         ports: RangeInclusive<u16>,
-        vip: IpAddr,
+        (vip, protocol): (IpAddr, u8),
         forget: bool,
     ) -> Result<BTreeMap<u16, Connection>, Error> {
         let (client, vip, now) = (Addr::from(client), Addr::from(vip), datapath::ticks());
         let mut connections = BTreeMap::new();
         self.map_sync.store.retain_flows(&mut |at, entry, _| {
             let port = u16::from_be(entry.client_port);
-            if at.client != client || entry.vip != vip || !ports.contains(&port) {
+            if at.client != client || at.protocol != protocol || entry.vip != vip || !ports.contains(&port) {
                 return true;
             }
             connections.insert(port, flow_scan::connection(entry, now));

@@ -21,6 +21,8 @@ pub(super) fn read(object: &core::Service) -> Option<Service> {
         None => addresses(&spec.cluster_ip),
     };
     let (source_ranges, bad_source_ranges) = source_ranges(spec.load_balancer_source_ranges.unwrap_or_default());
+    let mut annotations = meta.annotations.clone().unwrap_or_default();
+    let status_annotation = annotations.remove(announcer_core::names::ANNOUNCED_ANNOTATION);
     Some(Service {
         uid: meta.uid.clone().unwrap_or_default(),
         resource_version: meta.resource_version.clone().unwrap_or_default(),
@@ -28,7 +30,8 @@ pub(super) fn read(object: &core::Service) -> Option<Service> {
         created: meta.creation_timestamp.as_ref().map_or(0, |time| time.0.as_second()),
         deleting: meta.deletion_timestamp.is_some(),
         labels: meta.labels.clone().unwrap_or_default(),
-        annotations: meta.annotations.clone().unwrap_or_default(),
+        annotations,
+        status_annotation,
         load_balancer: spec.type_.as_deref() == Some("LoadBalancer"),
         class: spec.load_balancer_class,
         cluster_ips,

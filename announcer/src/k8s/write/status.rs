@@ -154,11 +154,13 @@ fn service_status(service: &ObjectName, uid: &str, status: &ServiceStatus, now: 
         .chain(&status.announced)
         .map(|condition| condition_json(condition, now))
         .collect();
+    let summary = format!("{} (since {:.0})", status.summary().message, transition_time(status.summary(), now));
+    let annotations = json!({names::ANNOUNCED_ANNOTATION: summary});
     json!({
         "apiVersion": "v1",
         "kind": "Service",
         // The UID prevents a write to a later Service of the same name.
-        "metadata": {"namespace": service.namespace, "name": service.name, "uid": uid},
+        "metadata": {"namespace": service.namespace, "name": service.name, "uid": uid, "annotations": annotations},
         "status": {"loadBalancer": {"ingress": ingress}, "conditions": conditions},
     })
 }
@@ -169,7 +171,7 @@ fn service_cleared(uid: &str, addresses: bool) -> Value {
     if addresses {
         status["loadBalancer"] = json!({"ingress": null});
     }
-    json!({"metadata": {"uid": uid}, "status": status})
+    json!({"metadata": {"uid": uid, "annotations": {names::ANNOUNCED_ANNOTATION: null}}, "status": status})
 }
 
 fn service_unmarked(uid: &str, annotations: &[&str], conditions: &[&str]) -> Value {
@@ -216,16 +218,18 @@ fn own_object(kind: &str, name: &str, uid: &str, conditions: &[Condition], now: 
     })
 }
 
+fn transition_time(condition: &Condition, now: Timestamp) -> Timestamp {
+    condition.last_transition.and_then(|seconds| Timestamp::from_second(seconds).ok()).unwrap_or(now)
+}
+
 pub(super) fn condition_json(condition: &Condition, now: Timestamp) -> Value {
-    let transition_time =
-        condition.last_transition.and_then(|seconds| Timestamp::from_second(seconds).ok()).unwrap_or(now);
     let mut value = json!({
         "type": condition.kind,
         "status": if condition.status { "True" } else { "False" },
         "reason": condition.reason,
         "message": condition.message,
         // Kubernetes allows only whole seconds here.
-        "lastTransitionTime": format!("{transition_time:.0}"),
+        "lastTransitionTime": format!("{:.0}", transition_time(condition, now)),
     });
     if let Some(generation) = condition.observed_generation {
         value["observedGeneration"] = generation.into();

@@ -153,7 +153,7 @@ impl ProbedPeer {
             }
             self.recovered_at = Some(now);
         }
-        self.health = DatapathHealth { liveness: Liveness::Alive, agent_absent };
+        self.health = DatapathHealth { liveness: Liveness::Alive, agent_absent, silent_since: None };
         Some(sent_at)
     }
 
@@ -201,7 +201,8 @@ impl ProbedPeer {
             let is_flapping = self.recovered_at.is_some_and(|recovered_at| now.since(recovered_at) < FLAP_WINDOW);
             self.recovery_answers =
                 if is_flapping { (2 * self.recovery_answers).min(MAX_RECOVERY_ANSWERS) } else { RECOVERY_ANSWERS };
-            self.health = DatapathHealth { liveness: Liveness::Dead, agent_absent: false };
+            let silent_since = Some(Moment(now.0.saturating_sub(self.silence(now))));
+            self.health = DatapathHealth { liveness: Liveness::Dead, agent_absent: false, silent_since };
             self.died_at = Some(now);
             return ProbePhase::Settled;
         }

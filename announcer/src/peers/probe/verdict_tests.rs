@@ -277,7 +277,7 @@ fn a_datapath_reports_that_its_agent_is_absent_until_the_agent_is_back() {
     for (silence, agent_absent) in [(29, false), (31, true), (3_600, true), (0, false)] {
         lan.machine(1).agent_silence = Duration::from_secs(silence);
         lan.run_for(ms(100));
-        assert_eq!(shown(&lan), DatapathHealth { liveness: Liveness::Alive, agent_absent });
+        assert_eq!(shown(&lan), DatapathHealth { liveness: Liveness::Alive, agent_absent, silent_since: None });
     }
 }
 

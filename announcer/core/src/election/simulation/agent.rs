@@ -190,7 +190,7 @@ impl Agent {
                 // A node that was out of reach, or that has lost its agent, may have a claim that nobody knows.
                 self.acknowledged.retain(|(_, other), _| *other != m);
             }
-            let datapath = Some(DatapathHealth { liveness, agent_absent });
+            let datapath = Some(DatapathHealth { liveness, agent_absent, silent_since: None });
             changed |= peer.datapath != datapath;
             peer.datapath = datapath;
         }
