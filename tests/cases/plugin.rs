@@ -1,4 +1,5 @@
-//! What `kubectl announcer` leaves when it is interrupted. A script stands in for kubectl, so the interrupt comes at a known point.
+//! What `kubectl announcer` makes of the pods' answers, and leaves when it is interrupted. A script stands in for kubectl, so the interrupt comes
+//! at a known point. `tests/kubelets` has the plugin with the real one.
 
 use std::{
     fs,
@@ -28,7 +29,11 @@ const KUBECTL: &str = r#"#!/bin/sh
 here=$(dirname "$0")
 echo "$*" >>"$here/calls"
 case "$*" in
+    *containerStatuses*) echo "one n1 true"; [ ! -e "$here/crashing" ] || echo "three n3 false" ;;
+    *" logs three "*) echo "this process lacks CAP_BPF" ;;
     *"get pods"*) printf 'one\ntwo\n' ;;
+    *"exec one "*" explain"*) echo "Pods accept connections."; echo "n1 connected to its own pods directly" >&2 ;;
+    *"exec two "*" explain"*) [ ! -e "$here/firewall" ] || { echo "Pods on n1 do not answer."; exit 1; }; exit 3 ;;
     "get namespace "*) [ ! -e "$here/namespace" ] || echo "namespace/$3" ;;
     *" monitor"* | "create namespace "*) echo $$ >>"$here/waiting"; exec sleep 60 ;;
 esac
@@ -38,6 +43,8 @@ pub(super) fn cases() -> Vec<Case> {
     vec![
         Case::new(Suite::Lab, "the_plugins_monitor_leaves_no_kubectl_after_an_interrupt", monitor),
         Case::new(Suite::Lab, "the_plugins_test_removes_a_namespace_that_it_was_just_making_and_no_other", namespace),
+        Case::new(Suite::Lab, "the_plugins_check_fails_for_an_agent_that_never_started", crashing),
+        Case::new(Suite::Lab, "the_plugins_explain_has_another_node_try_the_pods_of_the_first", second_opinion),
     ]
 }
 
@@ -105,4 +112,22 @@ fn namespace(scope: &mut Scope) -> anyhow::Result<()> {
     ensure!(ended.code() == Some(2) && second.process.log().contains("another test runs"), "{}", second.process.log());
     ensure!(!second.has_deleted(), "it has deleted the namespace of another test");
     Ok(())
+}
+
+/// Runs the plugin to its end, which must be this one.
+fn expect(scope: &Scope, arguments: &[&str], files: &[&str], (code, text): (i32, &str)) -> anyhow::Result<()> {
+    let mut plugin = Plugin::start(scope, arguments, files)?;
+    let (ended, said) = (plugin.process.wait(WITHIN)?, plugin.process.log());
+    ensure!(ended.code() == Some(code) && said.contains(text), "{arguments:?} with {files:?}: {ended}, {said}");
+    Ok(())
+}
+
+fn crashing(scope: &mut Scope) -> anyhow::Result<()> {
+    expect(scope, &["status", "--check"], &[], (0, ""))?;
+    expect(scope, &["status", "--check"], &["crashing"], (1, "on node n3 is not ready. this process lacks CAP_BPF"))
+}
+
+fn second_opinion(scope: &mut Scope) -> anyhow::Result<()> {
+    expect(scope, &["explain", "web"], &[], (0, "Pods accept connections."))?;
+    expect(scope, &["explain", "web"], &["firewall"], (1, "Pods on n1 do not answer."))
 }

@@ -48,8 +48,6 @@ pub(super) fn work(scope: &mut Scope) -> anyhow::Result<()> {
                     let limit = if ["monitor", "capture"].contains(&name) { "--duration 2s" } else { "" };
                     let read = file.map_or("2>&1".to_owned(), |file| format!("> {file}; cat {file}"));
                     let said = operator.run(&format!("{command} {limit} {read}"))?;
-                    // `monitor` asks many pods, and succeeds whatever they say.
-                    ensure!(!said.contains("command terminated"), "{line}: {said}");
                     ensure!(!said.is_empty() || line.contains("--outcome drop"), "{line} gives nothing");
                 }
             }

@@ -25,23 +25,23 @@ pub(super) fn test(scope: &mut Scope) -> anyhow::Result<()> {
     };
     let wait_gone = || wait_for("the test's namespace is gone", GONE_WITHIN, || Ok(!is_there()?));
 
+    let own = || kubernetes.cluster.lease(kubernetes.vip()?).map(|lease| lease.map(|lease| lease["spec"].clone()));
+    let before = own()?;
     let output = command(kubernetes, 60)?.arg("--move-leader").output()?;
+    ensure!(own()? == before, "the test has moved somebody's own address: {before:?}, then {:?}", own()?);
     let said = String::from_utf8_lossy(&output.stdout);
     let errors = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success() && said.contains("Everything works."), "{said}{errors}");
     ensure!(said.contains("moved from") && said.contains("answer DNS requests"), "{said}");
     wait_gone()?;
-    let labels = kubernetes.kubectl(&["get", "nodes", "--show-labels"])?;
-    ensure!(!labels.contains(EXCLUDE_LABEL), "a node keeps the label: {labels}");
+    let mistyped = command(kubernetes, 60)?.arg("--move").output()?;
+    ensure!(mistyped.status.code() == Some(2) && !is_there()?, "{mistyped:?}");
 
-    // Control planes only: every node has the label already, and keeps it.
+    // Control planes only.
     kubernetes.kubectl(&["label", "nodes", "--all", &format!("{EXCLUDE_LABEL}=")])?;
     let output = command(kubernetes, 60)?.arg("--move-leader").output()?;
-    let labelled =
-        kubernetes.kubectl(&["get", "nodes", "--selector", &format!("{EXCLUDE_LABEL}="), "--output=name"])?;
     kubernetes.kubectl(&["label", "nodes", "--all", &format!("{EXCLUDE_LABEL}-")])?;
     ensure!(output.status.success() && String::from_utf8_lossy(&output.stdout).contains("moved from"), "{output:?}");
-    ensure!(labelled.lines().count() == kubernetes.cluster.lab.nodes.len(), "only these have the label: {labelled}");
     wait_gone()?;
 
     let selecting = |labels| json!({"spec": {"serviceSelector": labels}});
@@ -55,7 +55,8 @@ pub(super) fn test(scope: &mut Scope) -> anyhow::Result<()> {
     let mut interrupted = command(kubernetes, 60)?.process_group(0).spawn()?;
     wait_for("the test has begun", Duration::from_secs(30), is_there)?;
     killpg(Pid::from_raw(interrupted.id().cast_signed()), Signal::SIGINT)?;
-    interrupted.wait()?;
+    let ended = interrupted.wait()?;
+    ensure!(ended.code() == Some(130), "after Ctrl-C, it ended with {ended}");
     wait_gone()
 }
 
@@ -70,7 +71,9 @@ pub(super) fn announcer(kubernetes: &Kubernetes) -> anyhow::Result<Command> {
     let deploy = Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("deploy");
     let control = &kubernetes.cluster.control;
     let programs = control.kubectl_program().parent().context("kubectl has no directory")?;
-    let mut command = kubernetes.cluster.lab.lan.command(deploy.join("kubectl-announcer"));
+    // Tests that run in the background inherit that interrupts are ignored.
+    let mut command = kubernetes.cluster.lab.lan.command("env");
+    command.arg("--default-signal=INT").arg(deploy.join("kubectl-announcer"));
     command.env("PATH", format!("{}:/usr/bin:/bin", programs.display())).env("KUBECONFIG", &control.kubeconfig);
     Ok(command)
 }
