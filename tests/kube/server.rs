@@ -122,7 +122,10 @@ impl ControlPlane {
     /// Applies the project's manifests: CRDs, namespace, ServiceAccount, RBAC, DaemonSet (which nothing here runs).
     pub fn apply_manifests(&self) -> anyhow::Result<()> {
         let base = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/base");
-        self.kubectl_checked(&["apply", "--server-side", "-k", &base.display().to_string()])?;
+        // The demo of a release has that release's manifests.
+        let (flag, source) =
+            std::env::var("ANNOUNCER_MANIFESTS").map_or(("-k", base.display().to_string()), |file| ("-f", file));
+        self.kubectl_checked(&["apply", "--server-side", flag, &source])?;
         wait_until("the API server serves pools and policies", Duration::from_secs(10), || {
             self.api.list(super::Kind::Pool, None)?;
             self.api.list(super::Kind::Policy, None).map(Some)

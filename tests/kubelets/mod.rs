@@ -4,6 +4,7 @@
 mod api_server;
 mod commands;
 mod connectivity;
+mod demo;
 mod kubernetes;
 mod late;
 mod load;
@@ -61,6 +62,7 @@ pub fn all() -> Vec<Case> {
             .group("release"),
         case("an_own_image_is_pushed_installed_and_removed_by_the_pages_commands", release::own_image).group("release"),
         case("a_releases_chart_is_installed_from_a_registry_as_its_notes_say", release::chart).group("release chart"),
+        case("the_demo_runs_with_a_releases_programs_and_with_no_others", demo::from_release).group("demo"),
         case("no_file_of_a_release_has_a_placeholder", release::filled_in).group("release chart"),
         case("the_api_servers_own_address_outlives_the_control_plane_that_leads_it", api_server::outlives_its_leader)
             .group("control planes")

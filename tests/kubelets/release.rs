@@ -198,6 +198,10 @@ pub(super) fn filled_in(_: &mut Scope) -> anyhow::Result<()> {
     let mut all = String::new();
     for entry in fs::read_dir(&files)? {
         let path = entry?.path();
+        // Programs have such words in them.
+        if path.to_string_lossy().ends_with(std::env::consts::ARCH) {
+            continue;
+        }
         // It passes on as it is what is not compressed.
         let output = Command::new("gzip").args(["--decompress", "--force", "--stdout"]).arg(&path).output()?;
         let text = String::from_utf8_lossy(&output.stdout);

@@ -72,12 +72,25 @@ pub(crate) fn next_layout(workspace: &Workspace) -> Result<()> {
 /// # Errors
 /// It does not build.
 pub(crate) fn guest(workspace: &Workspace, program: &str) -> Result<PathBuf> {
+    linked_alone(workspace, program, Profile::Debug)
+}
+
+/// The program that shows the demo, for a release: it runs on any distribution. Gives its path.
+///
+/// # Errors
+/// It does not build.
+pub(crate) fn demo_program(workspace: &Workspace, profile: Profile) -> Result<PathBuf> {
+    linked_alone(workspace, "announcer-demo", profile)
+}
+
+fn linked_alone(workspace: &Workspace, program: &str, profile: Profile) -> Result<PathBuf> {
     let mut command = workspace.cargo();
     command.args(["rustc", "--locked", "--package", "announcer-guest", "--bin", program]);
+    command.args((profile == Profile::Release).then_some("--release"));
     // A third of the size, which the VM has to unpack.
     command.args(["--", "-Ctarget-feature=+crt-static", "-Cstrip=debuginfo"]);
     progress::step(&format!("building {program}"), &mut command)?;
-    Ok(workspace.binary(Profile::Debug, program))
+    Ok(workspace.binary(profile, program))
 }
 
 /// The optimised agent for an image, linked like [`guest`]. Gives its path.

@@ -1,4 +1,4 @@
-//! What runs `announcer-tests`: the demo, the benchmarks, and the cases for `test`.
+//! What runs `announcer-tests`: the benchmarks, a VM's shell, and the cases for `test`.
 
 use std::process::Command;
 
@@ -49,28 +49,6 @@ pub(crate) fn vm(workspace: &Workspace, Vm::Shell { kernel }: &Vm) -> Result<()>
     run(announcer_tests(workspace, Profile::Debug)?.args(["vm-shell", "--kernel", kernel]))
 }
 
-/// `cargo xtask demo`
-///
-/// # Errors
-/// Not root, a build fails, or the demo does.
-pub(crate) fn demo(workspace: &Workspace, keep: bool, clean: bool) -> Result<()> {
-    setup::require_root("cargo xtask demo")?;
-    // Removing needs nothing but the program that made it.
-    if !(clean && workspace.binary(Profile::Debug, "announcer-tests").is_file()) {
-        setup::run(workspace, &[Need::Build, Need::Kube, Need::Lab])?;
-        build::for_tests(workspace, Profile::Debug)?;
-    }
-    let mut command = announcer_tests(workspace, Profile::Debug)?;
-    command.arg("demo");
-    if keep {
-        command.arg("--keep");
-    }
-    if clean {
-        command.arg("--clean");
-    }
-    run(&mut command)
-}
-
 /// `cargo xtask bench`
 ///
 /// # Errors
@@ -115,7 +93,11 @@ pub(crate) fn announcer_tests(workspace: &Workspace, profile: Profile) -> Result
     Ok(command)
 }
 
-fn run(command: &mut Command) -> Result<()> {
+/// Runs a command with this terminal.
+///
+/// # Errors
+/// It cannot be started, or fails.
+pub(crate) fn run(command: &mut Command) -> Result<()> {
     let status = command.status()?;
     if !status.success() {
         bail!("{} ended with {status}", command.get_program().display());

@@ -2,6 +2,7 @@
 
 mod build;
 mod crds;
+mod demo;
 mod image;
 mod kube;
 mod lab;
@@ -57,14 +58,7 @@ enum Command {
     /// Build kube-apiserver and etcd unless they are there, and print their paths, one a line
     KubeApiserver,
     /// Show the whole path: a cluster in network namespaces, a client, a leader killed
-    Demo {
-        /// Leave the lab up and print the commands to look around
-        #[arg(long, conflicts_with = "clean")]
-        keep: bool,
-        /// Remove a lab that was kept
-        #[arg(long)]
-        clean: bool,
-    },
+    Demo(demo::Options),
     /// Run every test but those of `ecosystem` and `kubelets`, or the parts named
     Test {
         /// Which parts; all but `ecosystem` and `kubelets` when none is named
@@ -108,7 +102,7 @@ fn run(command: Command) -> Result<ExitCode> {
         Command::Image { platform } => image::run(&workspace, &platform),
         Command::Release(options) => release::run(&workspace, &options),
         Command::KubeApiserver => kube::print_paths(&workspace),
-        Command::Demo { keep, clean } => lab::demo(&workspace, keep, clean),
+        Command::Demo(options) => demo::run(&workspace, &options),
         // Its closing line is the last word, so what failed is told before.
         Command::Test { parts, selection } => {
             let passed = test::run(&workspace, &parts, &selection)?;

@@ -19,9 +19,9 @@ use crate::image::{
     self, Platform,
     archive::{Tar, compressed, sha256},
 };
-use crate::kube;
 use crate::setup::{self, Need};
 use crate::workspace::{Profile, Workspace};
+use crate::{build, demo, kube};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
@@ -104,7 +104,11 @@ fn write_files(workspace: &Workspace, options: &Options, files: &Path, profile: 
     // Only an image for this machine's processor has a program that runs here.
     let is_own = options.platform.is_empty() || options.platform.iter().any(|platform| platform.is_own());
     if matches!(profile, Profile::Debug) || (is_own && !options.without_image) {
-        write("announcer-manual.tar.gz", &manual(&workspace.binary(profile, "announcer-static"))?)?;
+        let programs = [workspace.binary(profile, "announcer-static"), build::demo_program(workspace, profile)?];
+        write("announcer-manual.tar.gz", &manual(&programs[0])?)?;
+        for (built, name) in programs.iter().zip(demo::released_programs()) {
+            fs::copy(built, files.join(name)).with_context(|| format!("cannot copy {}", built.display()))?;
+        }
     }
     write("INSTALL.md", notes(options)?.as_bytes())?;
     write("sha256sums.txt", sums(files)?.as_bytes())
