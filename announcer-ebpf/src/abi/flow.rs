@@ -122,9 +122,13 @@ pub struct FlowEntry {
     pub leader: u16,
     /// Slot of the link by which the flow's last packet arrived, plus 1. 0: not known.
     pub link: u16,
-    /// A number that only the real client of TCP knows; host byte order. It is the client's last sequence number, or up to
-    /// [`SEQUENCE_STEP`] less than the pod has acknowledged. Only between [`FLOW_ANSWERED`] and [`FLOW_CONFIRMED`], it is what a client acknowledges
-    /// that has got the pod's answer. For UDP: the time of [`FLOW_CONTESTED`].
+    /// A number that only the real client of TCP knows; host byte order.
+    ///
+    /// - Until [`FLOW_ANSWERED`]: its last sequence number; with [`FLOW_ADOPTED`], what it has acknowledged last.
+    /// - Until [`FLOW_CONFIRMED`]: what it acknowledges when it has got the pod's answer.
+    /// - Then: its next sequence number, or up to [`SEQUENCE_STEP`] less.
+    ///
+    /// For UDP: the time of [`FLOW_CONTESTED`].
     pub answer: u32,
     /// IP protocol number, and [`FlowTableKey::direction`], of a half-open flow, whose key is stored only in part.
     pub protocol: u8,
@@ -134,13 +138,17 @@ pub struct FlowEntry {
 }
 
 impl FlowEntry {
-    /// Whether a TCP segment of the pod that acknowledges this is no answer to the flow, but belongs to another connection with the same port of
-    /// the client: one that came by the pod's own address. Else a forged segment to the VIP would take that connection's replies.
+    /// Whether a TCP segment of the pod with these numbers is no answer to the flow, but belongs to another connection with the same port of the
+    /// client: one that came by the pod's own address. Else a forged segment to the VIP would take that connection's replies.
+    ///
+    /// In the middle of a connection, the pod may have got far more than the client repeats. But it sends from where the client has acknowledged,
+    /// at the latest when it retransmits.
     #[inline(always)]
     #[must_use]
-    pub const fn is_other_connection(&self, acknowledged: u32) -> bool {
-        let distance = acknowledged.wrapping_sub(self.answer).wrapping_add(FIRST_ANSWER_WINDOW);
-        self.state & (FLOW_ANSWERED | FLOW_CONFIRMED) == 0 && distance > 2 * FIRST_ANSWER_WINDOW
+    pub const fn is_other_connection(&self, sequence: u32, acknowledged: u32) -> bool {
+        let number = if self.state & FLOW_ADOPTED != 0 { sequence } else { acknowledged };
+        let distance = number.wrapping_sub(self.answer).wrapping_add(FIRST_ANSWER_WINDOW);
+        self.state & (FLOW_ANSWERED | FLOW_CONFIRMED | FLOW_REOPENED) == 0 && distance > 2 * FIRST_ANSWER_WINDOW
     }
 
     /// Whether `answer` must follow a TCP segment of the pod that acknowledges this.
@@ -201,6 +209,8 @@ pub const FLOW_CONTESTED: u16 = 1 << 10;
 pub const FLOW_DIRECT: u16 = 1 << 11;
 /// In `HALF_OPEN`: the pod has another connection with this port of the client, so the next SYN gets another port there.
 pub const FLOW_PORT_TAKEN: u16 = 1 << 12;
+/// In `HALF_OPEN`: the flow follows an earlier one from the same port to the VIP, so whatever connection the pod has is that one.
+pub const FLOW_REOPENED: u16 = 1 << 13;
 /// In `HALF_OPEN`: the client is to keep its pod, which is recorded once the flow is established.
 pub const FLOW_HAS_AFFINITY: u16 = 1 << 4;
 /// In `HALF_OPEN`: the flow began with another packet than a SYN, and no other node knows it.

@@ -216,9 +216,17 @@ extern "C" fn announcer_translate_reply(skb: *mut __sk_buff) -> u32 {
         return NOT_OURS;
     }
     let is_plain_segment = tcp && flags & (transport::SYN | transport::RST) == 0;
-    if is_plain_segment && found.half_open != 0 && entry.is_other_connection(numbers as u32) {
-        // SAFETY: a map value.
-        unsafe { (*found.entry).state |= FLOW_PORT_TAKEN };
+    if is_plain_segment && found.half_open != 0 && entry.is_other_connection((numbers >> 32) as u32, numbers as u32) {
+        // It is the entry for requests that the next SYN finds.
+        let of_requests = if found.direction == BOTH_WAYS {
+            Some(found)
+        } else {
+            find(&request_key_of(&table_key(&key, found.direction), found.entry))
+        };
+        if let Some(found) = of_requests {
+            // SAFETY: a map value.
+            unsafe { (*found.entry).state |= FLOW_PORT_TAKEN };
+        }
         return NOT_OURS;
     }
     let Some(now) = now() else { return Outcome::Expired as u32 };

@@ -6,7 +6,7 @@ use announcer_ebpf::{
     abi::{
         ANSWER_WINDOW, Addr, AffinityEntry, BOTH_WAYS, ENDPOINT_READY, EndpointEntry, FIRST_ANSWER_WINDOW,
         FLOW_ADOPTED, FLOW_ANSWERED, FLOW_AWAITS_PLACE, FLOW_CLIENT_FIN, FLOW_CLIENT_RESET, FLOW_CONFIRMED,
-        FLOW_CONTESTED, FLOW_DIRECT, FLOW_HAS_AFFINITY, FLOW_POD_FIN, FLOW_PORT_TAKEN, FLOW_RESET,
+        FLOW_CONTESTED, FLOW_DIRECT, FLOW_HAS_AFFINITY, FLOW_POD_FIN, FLOW_PORT_TAKEN, FLOW_REOPENED, FLOW_RESET,
         FLOW_RESET_CONFIRMED, FlowEntry, FlowKey, FlowTableKey, Outcome, PLACE_INTERVAL_MS, POLICY_COPYING,
         QUOTA_AFFINITIES, QUOTA_FLOWS, SEEN_INTERVAL_MS, ServiceEntry, elapsed, ticks_of_ms,
     },
@@ -45,7 +45,16 @@ pub(super) extern "C" fn announcer_find_flow(packet: *mut PacketContext, service
     let Some(endpoint) = valid_endpoint(tables, entry.endpoint, entry.generation) else { return next::FLOW_MISS };
     // SAFETY: a map value.
     let ready = unsafe { (*endpoint).flags & ENDPOINT_READY != 0 };
+    if half_open != 0
+        && packet.is_new_connection()
+        && entry.state & (FLOW_PORT_TAKEN | FLOW_ANSWERED) == FLOW_PORT_TAKEN
+    {
+        packet.taken_port = entry.port_at_pod;
+        half_open::free(found);
+        return next::FLOW_MISS;
+    }
     if is_other_flow(packet, entry, half_open | u32::from(ready) << 1) != 0 {
+        packet.reopens = u16::from(entry.state & (FLOW_CONFIRMED | FLOW_REOPENED) != 0);
         return next::FLOW_MISS;
     }
     (packet.endpoint, packet.client_port, packet.outcome) =
@@ -79,9 +88,7 @@ fn is_other_flow(packet: &PacketContext, entry: &FlowEntry, half_open: u32) -> u
     // A client can reuse its port for a new connection. But anybody can forge a SYN, and must not take a connection from its pod.
     // So the pod has to have ended the last one.
     let has_pod_ended = entry.state & (FLOW_RESET | FLOW_POD_FIN) != 0;
-    let needs_other_port = entry.state & (FLOW_PORT_TAKEN | FLOW_ANSWERED) == FLOW_PORT_TAKEN;
-    let starts_anew =
-        packet.is_new_connection() && (has_pod_ended || needs_other_port || !ready && !is_connection(entry, half_open));
+    let starts_anew = packet.is_new_connection() && (has_pod_ended || !ready && !is_connection(entry, half_open));
     u32::from(starts_anew || is_over(entry.state, entry.seen, packet.now))
 }
 
@@ -136,9 +143,10 @@ fn update_flow(packet: &PacketContext, entry: *mut FlowEntry, endpoint: *const E
     // SAFETY: map values. If two CPUs update `state` at once, a closed flow may only be kept longer.
     unsafe {
         let state = state_after(packet, &*entry);
-        let is_unanswered = packet.flow.protocol == ip::TCP && state & (FLOW_ANSWERED | FLOW_CONFIRMED) == 0;
-        if is_unanswered || (state ^ (*entry).state) & FLOW_CONFIRMED != 0 {
+        if (state ^ (*entry).state) & FLOW_CONFIRMED != 0 {
             (*entry).answer = packet.tcp_sequence;
+        } else if packet.flow.protocol == ip::TCP && state & (FLOW_ANSWERED | FLOW_CONFIRMED) == 0 {
+            (*entry).answer = if state & FLOW_ADOPTED != 0 { packet.tcp_ack } else { packet.tcp_sequence };
         }
         (*entry).leader = packet.leader;
         (*entry).link = link_slot() as u16 + 1;
@@ -198,7 +206,8 @@ pub(super) extern "C" fn announcer_note_udp_reply(high: u64, low: u64, client_po
 fn establish(key: &FlowTableKey, entry: *mut FlowEntry, endpoint: *const EndpointEntry, state: u16) {
     // SAFETY: a map value.
     unsafe {
-        (*entry).state = state & !(FLOW_HAS_AFFINITY | FLOW_ADOPTED | FLOW_AWAITS_PLACE | FLOW_PORT_TAKEN);
+        (*entry).state =
+            state & !(FLOW_HAS_AFFINITY | FLOW_ADOPTED | FLOW_AWAITS_PLACE | FLOW_PORT_TAKEN | FLOW_REOPENED);
         if !move_entries(key, entry, endpoint) {
             (*entry).state = state | FLOW_AWAITS_PLACE;
         }

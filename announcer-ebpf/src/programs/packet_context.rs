@@ -75,6 +75,10 @@ pub(crate) struct PacketContext {
     pub(super) tcp_ack: u32,
     /// Its sequence number; host byte order.
     pub(super) tcp_sequence: u32,
+    /// A client port with which the pod has turned out to have another connection; 0: none.
+    pub(super) taken_port: u16,
+    /// 1 if the client has had a connection from this port to the VIP just before.
+    pub(super) reopens: u16,
 }
 
 /// The next step for a packet, returned instead of an outcome. Each function of the slow path decides on one step, and
@@ -145,6 +149,8 @@ impl PacketContext {
             icmp_rest: 0,
             tcp_ack: 0,
             tcp_sequence: 0,
+            taken_port: 0,
+            reopens: 0,
         }
     }
 

@@ -2,7 +2,7 @@
 
 use announcer_ebpf::{
     abi::{
-        BOTH_WAYS, ENDPOINT_PRESENT, ENDPOINT_READY, FLOW_ADOPTED, FLOW_HAS_AFFINITY, FLOW_PORT_TAKEN, FlowEntry,
+        BOTH_WAYS, ENDPOINT_PRESENT, ENDPOINT_READY, FLOW_ADOPTED, FLOW_HAS_AFFINITY, FLOW_REOPENED, FlowEntry,
         FlowKey, FlowTableKey, NO_NODE, Outcome, PacketRoute, REQUESTS, ReplyKey, ServiceEntry, Tables, elapsed,
         hash_addr, shared_ports_index,
     },
@@ -70,12 +70,14 @@ pub(super) extern "C" fn announcer_select_endpoint(packet: *mut PacketContext, s
             other => packet.set_forward(other, PacketRoute::HandedOverNew),
         };
     };
-    (packet.endpoint, packet.client_port) = (endpoint, packet.flow.client_port);
+    packet.endpoint = endpoint;
+    packet.client_port =
+        if packet.taken_port == 0 { packet.flow.client_port } else { port_after(packet, packet.taken_port) };
     forget_stale(packet);
     next::FIND_PORT
 }
 
-/// Decides on the client port that the pod will see: the client's own, unless the pod has it already, through another VIP or by its own address.
+/// Decides on the client port that the pod will see: the client's own, unless the pod has it already through another VIP.
 /// Returns [`next::FIND_PORT`] to try another port. BPF global function, see [`super::hook`].
 #[unsafe(no_mangle)]
 #[inline(never)]
@@ -95,12 +97,7 @@ pub(super) extern "C" fn announcer_find_port(packet: *mut PacketContext) -> u32 
     let (mut is_shared, mut is_taken) = (packet.client_port != client_port, false);
     let found = if packet.port_in_use != 0 || is_shared { find(&key) } else { None };
     if let Some(found) = found {
-        // SAFETY: a map value.
-        let is_at_pod = unsafe { (*found.entry).state } & FLOW_PORT_TAKEN != 0;
-        if is_at_pod && found.half_open != 0 && is_request_of(found.entry, &packet.flow) {
-            is_taken = is_reply_of(tables, found.entry, &reply);
-            half_open::free(found.entry);
-        } else if !is_request_of(found.entry, &packet.flow) && is_alive(tables, found.entry, protocol, now) {
+        if !is_request_of(found.entry, &packet.flow) && is_alive(tables, found.entry, protocol, now) {
             is_shared = true;
             is_taken = is_reply_of(tables, found.entry, &reply);
         } else if found.half_open == 0 {
@@ -118,13 +115,17 @@ pub(super) extern "C" fn announcer_find_port(packet: *mut PacketContext) -> u32 
         }
     }
     if is_taken {
-        // Try a random port from 32768 up. The client's own port is restored in the pod's replies.
-        let port_hash = remix(packet.hash ^ u32::from(packet.client_port));
-        packet.client_port = (port_hash as u16 | 0x8000).to_be();
+        packet.client_port = port_after(packet, packet.client_port);
         return next::FIND_PORT;
     }
     packet.direction = if is_shared { REQUESTS } else { BOTH_WAYS };
     next::STORE_FLOW
+}
+
+/// The port to try if one is taken: a random one from 32768 up. The client's own port is restored in the pod's replies.
+#[inline(always)]
+fn port_after(packet: &PacketContext, taken: u16) -> u16 {
+    (remix(packet.hash ^ u32::from(taken)) as u16 | 0x8000).to_be()
 }
 
 /// Stores the flow. New flows go into the half-open table, so that a SYN flood cannot take the place of established flows.
@@ -153,11 +154,12 @@ pub(super) extern "C" fn announcer_store_flow(packet: *mut PacketContext, servic
         generation,
         seen: packet.now,
         state: if keeps_endpoint { FLOW_HAS_AFFINITY } else { 0 }
-            | if packet.is_new_connection() { 0 } else { FLOW_ADOPTED },
+            | if packet.is_new_connection() { 0 } else { FLOW_ADOPTED }
+            | if packet.reopens != 0 { FLOW_REOPENED } else { 0 },
         vip_index: packet.vip_index,
         leader: packet.leader,
         link: link_slot() as u16 + 1,
-        answer: packet.tcp_sequence,
+        answer: if packet.is_new_connection() { packet.tcp_sequence } else { packet.tcp_ack },
         ..FlowEntry::default()
     };
     let key = request_key(&packet.flow, packet.direction);

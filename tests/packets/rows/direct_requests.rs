@@ -1,11 +1,13 @@
 //! A client's port that has a flow to the VIP reaches the same pod by its own address or a node port.
 
+use std::collections::BTreeSet;
+
 use announcer_ebpf::abi::{
     FlowEntry, LINK_XDP,
     Outcome::{DeliveredKnown, DeliveredNew, DeliveredUnknown, NotOurs, ReplyNotOurs},
     ServiceEntry, ticks_of_ms,
 };
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 
 use super::{
     super::{
@@ -93,7 +95,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
                 .egress(segment.clone(), pass(ReplyNotOurs)),
         ]);
     }
-    let blind = |packet: Packet| packet.flags(|tcp| tcp.sequence_number = 12_345);
+    let blind = |packet: Packet| packet.flags(|tcp| (tcp.sequence_number, tcp.acknowledgment_number) = (12_345, 0));
     let (data, syn) = (Packet::tcp(lan.via_leader(), lan.to()), Packet::syn(lan.via_leader(), lan.to()));
     let reset = data.clone().flags(|tcp| tcp.rst = true);
     for (what, forged, outcome) in
@@ -110,6 +112,38 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             .egress(pod_fin.clone(), pass(ReplyNotOurs)),
         );
     }
+    let (syn, data) = (blind(Packet::syn(lan.via_leader(), lan.to())), Packet::tcp(lan.via_leader(), lan.to()));
+    let far_ahead = segment.clone().flags(|tcp| tcp.acknowledgment_number += 1 << 22);
+    let new = delivered(DeliveredNew, lan.at_pod(syn.clone(), 0));
+    rows.extend([
+        connected("forged SYNs do not move a connection whose pod has sent its FIN")
+            .egress(pod_fin.clone(), of_vip(&pod_fin))
+            .ingress(syn.clone(), new)
+            .egress(segment.clone(), of_vip(&segment))
+            .ingress(syn.clone(), known(&syn))
+            .ingress(data.clone(), known(&data)),
+        Row::new("an upload is taken up half way, however much its client has to repeat", with_node_port)
+            .ingress(data.clone(), delivered(DeliveredUnknown, lan.at_pod(data.clone(), 0)))
+            .egress(far_ahead.clone(), of_vip(&far_ahead)),
+        Row::new("each SYN tries another port while the pod has other connections with them", with_node_port).then(
+            "three ports are tried",
+            move |rig| {
+                let mut tried = BTreeSet::new();
+                for _ in 0..3 {
+                    let frame = rig.run(Hook::Xdp, &syn.bytes())?.frame;
+                    let at = if lan.vip.is_ipv4() { 34 } else { 54 };
+                    let port = u16::from_be_bytes([frame[at], frame[at + 1]]);
+                    let other = Packet::tcp(lan.pod(0), (CLIENT_MAC, lan.client, port)).bytes();
+                    ensure!(tried.insert(port), "port {port} is tried again");
+                    ensure!(
+                        rig.run(Hook::Egress, &other)?.frame == other,
+                        "port {port}: the other connection is taken"
+                    );
+                }
+                Ok(())
+            },
+        ),
+    ]);
     let to_pod = Packet::udp(client, ways[0].1);
     rows.extend([
         asked("datagrams to other pods, ports and node ports leave a flow as it is")
