@@ -106,7 +106,7 @@ impl Load {
             &broken[..broken.len().min(20)]
         );
         ensure!(whole == self.connections, "{whole} of {} connections came to their end", self.connections);
-        ensure!(requests.lost().is_empty(), "requests were lost: {}", requests.summary());
+        ensure!(requests.lost().is_empty(), "requests were lost at {}: {}", requests.lost_when(), requests.summary());
         ensure!(datagrams.lost.is_empty(), "{} of {} datagrams lost", datagrams.lost.len(), datagrams.sent);
         Ok(())
     }
