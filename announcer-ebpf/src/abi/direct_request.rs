@@ -1,6 +1,18 @@
 use super::{
-    FLOW_ANSWERED, FLOW_AWAITS_PLACE, FLOW_CONTESTED, FlowEntry, SEEN_INTERVAL_MS, Ticks, elapsed, ticks_of_ms,
+    FILTER_ADDR_BITS, FLOW_ANSWERED, FLOW_AWAITS_PLACE, FLOW_CONTESTED, FlowEntry, SEEN_INTERVAL_MS, Ticks, elapsed,
+    ticks_of_ms,
 };
+
+/// A Bloom filter of clients, indexed by [`super::addr_bit`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[repr(C)]
+pub struct DirectClients(pub [u64; (FILTER_ADDR_BITS / 64) as usize]);
+
+impl Default for DirectClients {
+    fn default() -> Self {
+        Self([0; _])
+    }
+}
 
 /// How long requests must come by the direct way alone before a UDP flow in use gives way. Games and calls send more often.
 pub const CONTEST_MS: u64 = 500;

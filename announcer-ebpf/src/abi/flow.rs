@@ -141,6 +141,8 @@ impl FlowEntry {
     /// Whether a TCP segment of the pod with these numbers is no answer to the flow, but belongs to another connection with the same port of the
     /// client: one that came by the pod's own address. Else a forged segment to the VIP would take that connection's replies.
     ///
+    /// For other clients it is an old connection that the pod has not forgotten. They must get the segment: their reset ends that at once.
+    ///
     /// In the middle of a connection, the pod may have got far more than the client repeats. But it sends from where the client has acknowledged,
     /// at the latest when it retransmits.
     #[inline(always)]
@@ -148,7 +150,8 @@ impl FlowEntry {
     pub const fn is_other_connection(&self, sequence: u32, acknowledged: u32) -> bool {
         let number = if self.state & FLOW_ADOPTED != 0 { sequence } else { acknowledged };
         let distance = number.wrapping_sub(self.answer).wrapping_add(FIRST_ANSWER_WINDOW);
-        self.state & (FLOW_ANSWERED | FLOW_CONFIRMED | FLOW_REOPENED) == 0 && distance > 2 * FIRST_ANSWER_WINDOW
+        self.state & (FLOW_ANSWERED | FLOW_CONFIRMED | FLOW_MAY_BE_DIRECT) == FLOW_MAY_BE_DIRECT
+            && distance > 2 * FIRST_ANSWER_WINDOW
     }
 
     /// Whether `answer` must follow a TCP segment of the pod that acknowledges this.
@@ -209,8 +212,8 @@ pub const FLOW_CONTESTED: u16 = 1 << 10;
 pub const FLOW_DIRECT: u16 = 1 << 11;
 /// In `HALF_OPEN`: the pod has another connection with this port of the client, so the next SYN gets another port there.
 pub const FLOW_PORT_TAKEN: u16 = 1 << 12;
-/// In `HALF_OPEN`: the flow follows an earlier one from the same port to the VIP, so whatever connection the pod has is that one.
-pub const FLOW_REOPENED: u16 = 1 << 13;
+/// In `HALF_OPEN`: the client is one that connects to pods by other ways too, so the pod may have such a connection with this port.
+pub const FLOW_MAY_BE_DIRECT: u16 = 1 << 13;
 /// In `HALF_OPEN`: the client is to keep its pod, which is recorded once the flow is established.
 pub const FLOW_HAS_AFFINITY: u16 = 1 << 4;
 /// In `HALF_OPEN`: the flow began with another packet than a SYN, and no other node knows it.

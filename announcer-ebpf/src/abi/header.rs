@@ -1,4 +1,4 @@
-use super::{Addr, BloomFilter, HalfOpenPlaces, Quota, plain};
+use super::{Addr, BloomFilter, DirectClients, HalfOpenPlaces, Quota, plain};
 
 /// Most links that announcer can be attached to on one node.
 pub const MAX_LINKS: u32 = 8;
@@ -13,6 +13,8 @@ pub struct TablesHeader {
     pub bloom_filter: BloomFilter,
     /// Indexed by `QUOTA_*`. Programs write here, so it lies far from what each packet reads.
     pub udp_quotas: [Quota; 2],
+    /// Programs set the bit of each client that has sent a SYN to a pod's own address or a node port. It stays, as such a connection may.
+    pub direct_clients: DirectClients,
 }
 
 /// Settings and state of this node.
@@ -97,4 +99,4 @@ pub const LINK_PARTIAL_CHECKSUMS: u32 = 1 << 0;
 /// XDP handles this link's frames first. tc gets what XDP has passed up.
 pub const LINK_XDP: u32 = 1 << 1;
 
-plain!(CaptureFilter = 24, Runtime = 184, LinkEntry = 80, TablesHeader = 17_752);
+plain!(CaptureFilter = 24, Runtime = 184, LinkEntry = 80, TablesHeader = 25_944);

@@ -75,7 +75,7 @@ records! {
         header: TablesHeader, _pad, hash_index, vips: VipEntry, nodes: NodeEntry, endpoints: EndpointEntry,
         services: ServiceEntry, slots,
     }
-    TablesHeader { runtime: Runtime, links: LinkEntry, bloom_filter, udp_quotas }
+    TablesHeader { runtime: Runtime, links: LinkEntry, bloom_filter, udp_quotas, direct_clients }
     Runtime {
         flow_hash_key, deadline, flags, own_node, policy, clock, agent_heartbeat, peer_keys, half_open: HalfOpenPlaces,
         capture: CaptureFilter, tunnel_port, bfd_port,

@@ -3,8 +3,8 @@
 
 use announcer_ebpf::{
     abi::{
-        Addr, DirectRequest, FLOW_AWAITS_PLACE, FLOW_CONTESTED, FLOW_DIRECT, FlowEntry, FlowTableKey, TablesHeader,
-        hash_addr, is_closed,
+        Addr, DirectRequest, FLOW_AWAITS_PLACE, FLOW_CONTESTED, FLOW_DIRECT, FLOW_MAY_BE_DIRECT, FlowEntry,
+        FlowTableKey, TablesHeader, addr_bit, hash_addr, is_closed,
     },
     packet::{
         Frame, ethernet, ip, ipv4, ipv6,
@@ -47,6 +47,22 @@ pub(super) fn may_be<const V6: bool>(
     }
 }
 
+/// Where [`TablesHeader::direct_clients`] has a client.
+#[inline(always)]
+fn bit_of(tables_header: *const TablesHeader, client: Addr) -> (*mut u64, u64) {
+    let bit = addr_bit(hash_addr(client));
+    // SAFETY: a map value; the index is below its length by construction.
+    (unsafe { &raw mut (*tables_header.cast_mut()).direct_clients.0[(bit / 64) as usize] }, 1 << (bit % 64))
+}
+
+/// [`FLOW_MAY_BE_DIRECT`] for a new TCP flow of this client, or 0.
+#[inline(always)]
+pub(super) fn state_of(tables_header: *const TablesHeader, client: Addr) -> u16 {
+    let (word, bit) = bit_of(tables_header, client);
+    // SAFETY: a map value.
+    if unsafe { *word } & bit != 0 { FLOW_MAY_BE_DIRECT } else { 0 }
+}
+
 /// The key of the client's port, and the destination. None: the packet has IP options, or is a later fragment.
 #[inline(always)]
 fn ends<const V6: bool>(frame: PacketPointer) -> Option<(FlowTableKey, Addr, u16)> {
@@ -86,7 +102,13 @@ pub(super) fn note<H: Hook>(hook: H) -> u32 {
         return 0;
     }
     let Some((key, addr, port)) = (if v6 { ends::<true>(frame) } else { ends::<false>(frame) }) else { return 0 };
-    let (Some(found), Some(now)) = (find(&key), now()) else { return 0 };
+    if key.protocol == ip::TCP {
+        let (word, bit) = bit_of(tables.cast(), key.client);
+        // SAFETY: a map value. If two CPUs set bits of one word at once, the client's next SYN sets the lost one.
+        unsafe { *word |= bit };
+    }
+    let Some(found) = find(&key) else { return 0 };
+    let Some(now) = now() else { return 0 };
     // SAFETY: map values. If a request to the VIP updates the entry at the same time, the next one puts it right.
     let (entry, pod): (&mut FlowEntry, _) = unsafe { (&mut *found.entry, &*endpoint(tables, (*found.entry).endpoint)) };
     let is_node_port = || {

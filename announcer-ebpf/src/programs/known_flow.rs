@@ -6,7 +6,7 @@ use announcer_ebpf::{
     abi::{
         ANSWER_WINDOW, Addr, AffinityEntry, BOTH_WAYS, ENDPOINT_READY, EndpointEntry, FIRST_ANSWER_WINDOW,
         FLOW_ADOPTED, FLOW_ANSWERED, FLOW_AWAITS_PLACE, FLOW_CLIENT_FIN, FLOW_CLIENT_RESET, FLOW_CONFIRMED,
-        FLOW_CONTESTED, FLOW_DIRECT, FLOW_HAS_AFFINITY, FLOW_POD_FIN, FLOW_PORT_TAKEN, FLOW_REOPENED, FLOW_RESET,
+        FLOW_CONTESTED, FLOW_DIRECT, FLOW_HAS_AFFINITY, FLOW_MAY_BE_DIRECT, FLOW_POD_FIN, FLOW_PORT_TAKEN, FLOW_RESET,
         FLOW_RESET_CONFIRMED, FlowEntry, FlowKey, FlowTableKey, Outcome, PLACE_INTERVAL_MS, POLICY_COPYING,
         QUOTA_AFFINITIES, QUOTA_FLOWS, SEEN_INTERVAL_MS, ServiceEntry, elapsed, ticks_of_ms,
     },
@@ -54,7 +54,7 @@ pub(super) extern "C" fn announcer_find_flow(packet: *mut PacketContext, service
         return next::FLOW_MISS;
     }
     if is_other_flow(packet, entry, half_open | u32::from(ready) << 1) != 0 {
-        packet.reopens = u16::from(entry.state & (FLOW_CONFIRMED | FLOW_REOPENED) != 0);
+        packet.reopens = u16::from(entry.state & FLOW_MAY_BE_DIRECT == 0);
         return next::FLOW_MISS;
     }
     (packet.endpoint, packet.client_port, packet.outcome) =
@@ -207,7 +207,7 @@ fn establish(key: &FlowTableKey, entry: *mut FlowEntry, endpoint: *const Endpoin
     // SAFETY: a map value.
     unsafe {
         (*entry).state =
-            state & !(FLOW_HAS_AFFINITY | FLOW_ADOPTED | FLOW_AWAITS_PLACE | FLOW_PORT_TAKEN | FLOW_REOPENED);
+            state & !(FLOW_HAS_AFFINITY | FLOW_ADOPTED | FLOW_AWAITS_PLACE | FLOW_PORT_TAKEN | FLOW_MAY_BE_DIRECT);
         if !move_entries(key, entry, endpoint) {
             (*entry).state = state | FLOW_AWAITS_PLACE;
         }

@@ -16,6 +16,7 @@ use announcer_ebpf::{
 
 use super::{
     counters::{count_vip, now},
+    direct_request,
     flow_table::may_share_ports,
     half_open,
     hook::Hook,
@@ -107,6 +108,7 @@ pub(super) fn packet<H: Hook>(hook: H, frame_len: u32) -> u32 {
         leader: NO_NODE,
         link: link_slot() as u16 + 1,
         answer: sequence,
+        state: direct_request::state_of(header, flow.client),
         ..FlowEntry::default()
     };
     if !places.store_new(&key, &raw const entry, now) {

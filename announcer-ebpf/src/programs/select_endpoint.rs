@@ -2,15 +2,16 @@
 
 use announcer_ebpf::{
     abi::{
-        BOTH_WAYS, ENDPOINT_PRESENT, ENDPOINT_READY, FLOW_ADOPTED, FLOW_HAS_AFFINITY, FLOW_REOPENED, FlowEntry,
-        FlowKey, FlowTableKey, NO_NODE, Outcome, PacketRoute, REQUESTS, ReplyKey, ServiceEntry, Tables, elapsed,
-        hash_addr, shared_ports_index,
+        BOTH_WAYS, ENDPOINT_PRESENT, ENDPOINT_READY, FLOW_ADOPTED, FLOW_HAS_AFFINITY, FlowEntry, FlowKey, FlowTableKey,
+        NO_NODE, Outcome, PacketRoute, REQUESTS, ReplyKey, ServiceEntry, Tables, elapsed, hash_addr,
+        shared_ports_index,
     },
     hash::{remix, row},
     packet::ip,
 };
 
 use super::{
+    direct_request,
     flow_table::{
         find, is_alive, is_reply_of, is_request_of, may_share_ports, reply_key_of, request_key, valid_endpoint,
     },
@@ -145,6 +146,8 @@ pub(super) extern "C" fn announcer_store_flow(packet: *mut PacketContext, servic
     if flags & ENDPOINT_PRESENT == 0 {
         return Outcome::DropNoBackend as u32;
     }
+    // After a connection from the same port to the VIP, whatever the pod has is that one.
+    let is_doubtful = packet.flow.protocol == ip::TCP && packet.reopens == 0;
     let entry = FlowEntry {
         vip: packet.flow.vip,
         port: packet.flow.port,
@@ -155,7 +158,7 @@ pub(super) extern "C" fn announcer_store_flow(packet: *mut PacketContext, servic
         seen: packet.now,
         state: if keeps_endpoint { FLOW_HAS_AFFINITY } else { 0 }
             | if packet.is_new_connection() { 0 } else { FLOW_ADOPTED }
-            | if packet.reopens != 0 { FLOW_REOPENED } else { 0 },
+            | if is_doubtful { direct_request::state_of(tables.cast(), packet.flow.client) } else { 0 },
         vip_index: packet.vip_index,
         leader: packet.leader,
         link: link_slot() as u16 + 1,

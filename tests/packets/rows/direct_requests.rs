@@ -28,6 +28,8 @@ fn with_node_port(rig: &mut Rig) -> Result<()> {
         rig.filter.endpoints[usize::from(port / 64)] |= 1 << (port % 64);
     }
     rig.led()?;
+    // The client is one that connects to pods themselves, too.
+    rig.run(Hook::Xdp, &Packet::syn((CLIENT_MAC, rig.lan.client, 1), (OWN, rig.lan.pods[0], POD_PORT)).bytes())?;
     rig.services(ServiceEntry { node_port: NODE_PORT.to_be(), ..with_list(&[0], one(1))? })
 }
 
@@ -115,7 +117,15 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
     let (syn, data) = (blind(Packet::syn(lan.via_leader(), lan.to())), Packet::tcp(lan.via_leader(), lan.to()));
     let far_ahead = segment.clone().flags(|tcp| tcp.acknowledgment_number += 1 << 22);
     let new = delivered(DeliveredNew, lan.at_pod(syn.clone(), 0));
+    let (usual, old) =
+        (syn.clone().source(lan.stranger, CLIENT_PORT), segment.clone().destination(lan.stranger, CLIENT_PORT));
     rows.extend([
+        Row::new(
+            "a client that knows only the VIP hears of the pod's old connection, so that it can reset that",
+            with_node_port,
+        )
+        .ingress(usual.clone(), delivered(DeliveredNew, lan.at_pod(usual, 0)))
+        .egress(old.clone(), of_vip(&old)),
         connected("forged SYNs do not move a connection whose pod has sent its FIN")
             .egress(pod_fin.clone(), of_vip(&pod_fin))
             .ingress(syn.clone(), new)
