@@ -48,7 +48,12 @@ const LIMIT: Duration = Duration::from_secs(240);
 const ENOUGH: usize = 5;
 
 /// What kernels before 6.4 cannot do at tc: take a header away and have one of the other family come first.
-const NOT_ON_OLDEST: &str = "a packet comes out of a tunnel of the other family as well";
+const NOT_ON_OLDEST: [&str; 3] = [
+    "a packet comes out of a tunnel of the other family as well",
+    // Tunnels in UDP have IPv4 outside.
+    "what comes in UDP from a node of this segment is given to a pod, over IPv6",
+    "what is handed over comes in UDP as well, over IPv6",
+];
 
 const EQUIPMENT: Equipment<'static> = Equipment {
     modules: &["virtio_pci", "virtio_net", "veth", "sch_ingress", "cls_bpf"],
@@ -103,7 +108,9 @@ fn ordered(scope: &mut Scope, kernel: &'static str, name: &str) -> anyhow::Resul
 
 /// Plays every `nth` row.
 fn packet_tables(scope: &mut Scope, kernel: &'static str, nth: usize) -> anyhow::Result<()> {
-    let is_beyond = |name: &str| kernel == KERNELS[0] && name.starts_with(NOT_ON_OLDEST) && name.ends_with("by tc");
+    let is_beyond = |name: &str| {
+        kernel == KERNELS[0] && NOT_ON_OLDEST.iter().any(|row| name.starts_with(row)) && name.ends_with("by tc")
+    };
     let rows = packets::rows::all().into_iter().step_by(nth).filter(|row| !is_beyond(&row.name));
     let rows: Vec<_> = rows.collect();
     let vm = vm(scope, kernel)?;
