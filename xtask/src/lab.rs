@@ -14,7 +14,7 @@ use crate::{build, kube};
 pub(crate) enum Bench {
     /// Nanoseconds a packet, by BPF_PROG_TEST_RUN
     Datapath,
-    /// Packets through the lab, by announcer and by the kernel's own NAT
+    /// Packets through the lab, by announcer and by kube-proxy's rules
     Lab,
     /// Time and memory for 10,000 ports with 100,000 endpoints
     Scale,
@@ -58,7 +58,7 @@ pub(crate) fn bench(workspace: &Workspace, what: Bench, arguments: &[String]) ->
     let (what, needs, profile): (_, &[Need], _) = match what {
         // The kernel measures, so it is all the same how this program is built.
         Bench::Datapath => ("datapath", &[Need::Build], Profile::Debug),
-        Bench::Lab => ("lab", &[Need::Build, Need::Lab], Profile::Release),
+        Bench::Lab => ("lab", &[Need::Build, Need::Kube, Need::Lab, Need::Proxy], Profile::Release),
         Bench::Scale => ("scale", &[Need::Build, Need::Lab], Profile::Release),
         Bench::Failover => ("failover", &[Need::Build, Need::Kube, Need::Lab], Profile::Release),
         Bench::Routes => {

@@ -1,8 +1,9 @@
 //! Packets through a lab's LAN, client to leader to backend to pod and back: `announcer-tests bench lab`.
 //!
-//! Four labs of the same shape stand side by side. In three the nodes run announcer's programs: by XDP, by tc ingress, and by XDP with tunnels in
-//! UDP between the nodes, as through firewalls at their ports. In the last one the leader has the kernel's own NAT (nftables: DNAT to the pod, masquerade), as kube-proxy has it. They are measured in turn. Everything runs on one CPU,
-//! so that the time of client, server and kernel together is the cost of a packet's whole way.
+//! Four labs of the same shape stand side by side. In three the nodes run announcer's programs: by XDP, by tc ingress, and by XDP with
+//! tunnels in UDP between the nodes, as through firewalls at their ports. In the last one the leader has kube-proxy's rules for nftables.
+//! They are measured in turn. Everything runs on one CPU, so that the time of client, server and kernel together is the cost of a
+//! packet's whole way.
 
 mod kernel;
 mod report;
@@ -75,7 +76,7 @@ pub(super) fn run(options: &Options) -> Result<()> {
     let paths = [
         path("by XDP", &xdp, &pods[0], false),
         path("by tc", &tc, &pods[1], false),
-        path("kernel", &kernels, &pods[2], false),
+        path("kube-proxy", &kernels, &pods[2], false),
         path("on veth alone", &kernels, &pods[2], true),
         path("by tunnels", &tunnels, &pods[3], false),
     ];

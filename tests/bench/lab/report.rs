@@ -29,9 +29,9 @@ type Line = (&'static str, usize, fn(&Measured) -> f64);
 
 const NOTES: &str = "
 by XDP, by tc: announcer on the leader and the backend; the pod's node answers the client itself.
-kernel: nftables on the leader, DNAT and masquerade, no XDP anywhere; answers go back through the leader.
-ratio: XDP and tc to kernel, the medians of the rounds' own ratios.
-on veth alone: the kernel's path again, but client and pod send 64 KiB at once without checksums, as no wire takes them.
+kube-proxy: its rules for nftables on the leader, no XDP anywhere; answers go back through the leader.
+ratio: XDP and tc to kube-proxy, the medians of the rounds' own ratios.
+on veth alone: kube-proxy's path again, but client and pod send 64 KiB at once without checksums, as no wire takes them.
 by tunnels: XDP again, with packets between the nodes in UDP and answers back through the leader, as firewalls at nodes' ports need it.
 CPU: of client, server and all machines' kernels together, so the balancer's own share is less than that.
 
