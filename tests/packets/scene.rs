@@ -230,6 +230,7 @@ impl Rig {
         remove_all(self.map::<HashMap<_, FlowKey, AffinityEntry>>(map::AFFINITY)?)?;
         remove_all(self.map::<HashMap<_, FragmentKey, FragmentEntry>>(map::FRAGMENTS)?)?;
         self.forget_answers()?;
+        self.maps.forget_direct_clients();
         for index in 0..=PODS.len() as u32 {
             self.maps.set_endpoint(index, &EndpointEntry::default())?;
         }

@@ -1,12 +1,14 @@
 use super::{
     FILTER_ADDR_BITS, FLOW_ANSWERED, FLOW_AWAITS_PLACE, FLOW_CONTESTED, FlowEntry, SEEN_INTERVAL_MS, Ticks, elapsed,
-    ticks_of_ms,
+    plain, ticks_of_ms,
 };
 
 /// A Bloom filter of clients, indexed by [`super::addr_bit`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(C)]
 pub struct DirectClients(pub [u64; (FILTER_ADDR_BITS / 64) as usize]);
+
+plain!(DirectClients = FILTER_ADDR_BITS as usize / 8);
 
 impl Default for DirectClients {
     fn default() -> Self {

@@ -3,8 +3,8 @@
 
 use announcer_ebpf::{
     abi::{
-        Addr, DirectRequest, FLOW_AWAITS_PLACE, FLOW_CONTESTED, FLOW_DIRECT, FLOW_MAY_BE_DIRECT, FlowEntry,
-        FlowTableKey, TablesHeader, addr_bit, hash_addr, is_closed,
+        Addr, DirectRequest, FLOW_ADOPTED, FLOW_ANSWERED, FLOW_AWAITS_PLACE, FLOW_CONTESTED, FLOW_DIRECT,
+        FLOW_MAY_BE_DIRECT, FlowEntry, FlowTableKey, TablesHeader, addr_bit, hash_addr, is_closed,
     },
     packet::{
         Frame, ethernet, ip, ipv4, ipv6,
@@ -97,17 +97,25 @@ pub(super) fn note<H: Hook>(hook: H) -> u32 {
         let v6 = frame.load::<u16>(ethernet::ETHER_TYPE) == ethernet::IPV6;
         (v6, ethernet::source(frame), ethernet::destination(frame))
     };
-    // What a peer has handed over passes tc once more, already translated.
-    if maybe_peer(tables.cast(), from) || to != own_mac(link(tables.cast())) {
+    if to != own_mac(link(tables.cast())) {
         return 0;
     }
     let Some((key, addr, port)) = (if v6 { ends::<true>(frame) } else { ends::<false>(frame) }) else { return 0 };
+    let is_from_peer = maybe_peer(tables.cast(), from);
+    if is_from_peer && key.protocol != ip::TCP {
+        return 0;
+    }
+    let found = find(&key);
+    // What a peer has handed over passes tc once more, already translated. A peer's own connection, or one of its pods', has no flow.
+    if is_from_peer && found.is_some() {
+        return 0;
+    }
     if key.protocol == ip::TCP {
         let (word, bit) = bit_of(tables.cast(), key.client);
         // SAFETY: a map value. If two CPUs set bits of one word at once, the client's next SYN sets the lost one.
         unsafe { *word |= bit };
     }
-    let Some(found) = find(&key) else { return 0 };
+    let Some(found) = found else { return 0 };
     let Some(now) = now() else { return 0 };
     // SAFETY: map values. If a request to the VIP updates the entry at the same time, the next one puts it right.
     let (entry, pod): (&mut FlowEntry, _) = unsafe { (&mut *found.entry, &*endpoint(tables, (*found.entry).endpoint)) };
@@ -129,6 +137,9 @@ pub(super) fn note<H: Hook>(hook: H) -> u32 {
             }
             DirectRequest::Wins => entry.state |= FLOW_DIRECT,
         }
+    } else if found.half_open != 0 && entry.state & (FLOW_ADOPTED | FLOW_ANSWERED) == FLOW_ADOPTED {
+        // A stray segment to the VIP has made the entry, and the pod knows of no such connection.
+        half_open::free(found.entry);
     } else if is_closed(entry.state) {
         // The pod may answer for the earlier connection first (TIME_WAIT), and the client must get that.
         if found.half_open != 0 {

@@ -56,9 +56,10 @@ pub(super) fn packet<H: Hook>(hook: H, packet: *mut PacketContext, service: *con
     let is_handed_over_new = packet.origin == HANDED_OVER_NEW;
     let mut outcome = Outcome::DeliveredNew;
     let mut other_owner = NO_NODE;
-    // With session affinity, another owner may know which pod this client keeps.
+    // With session affinity, another owner may know which pod this client keeps. For a SYN that tries another port, they were asked before.
+    let may_be_kept = has_affinity && packet.taken_port == 0;
     let ask_owners =
-        !is_new_connection || (has_affinity && select_endpoint::affinity_endpoint(tables, packet, service).is_none());
+        !is_new_connection || (may_be_kept && select_endpoint::affinity_endpoint(tables, packet, service).is_none());
     if !is_handed_over_new && ask_owners {
         let next_hops = next_hops(packet, service, own_node);
         let maybe_new_flow = is_new_connection || !tcp;

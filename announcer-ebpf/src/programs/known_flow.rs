@@ -54,7 +54,9 @@ pub(super) extern "C" fn announcer_find_flow(packet: *mut PacketContext, service
         return next::FLOW_MISS;
     }
     if is_other_flow(packet, entry, half_open | u32::from(ready) << 1) != 0 {
-        packet.reopens = u16::from(entry.state & FLOW_MAY_BE_DIRECT == 0);
+        if packet.flow.protocol == ip::TCP && entry.state & FLOW_MAY_BE_DIRECT == 0 {
+            packet.reopened_port = entry.port_at_pod;
+        }
         return next::FLOW_MISS;
     }
     (packet.endpoint, packet.client_port, packet.outcome) =

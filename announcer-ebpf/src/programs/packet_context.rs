@@ -77,8 +77,8 @@ pub(crate) struct PacketContext {
     pub(super) tcp_sequence: u32,
     /// A client port with which the pod has turned out to have another connection; 0: none.
     pub(super) taken_port: u16,
-    /// 1 if the client has had a connection from this port to the VIP just before.
-    pub(super) reopens: u16,
+    /// If the client has had a connection from this port to the VIP just before: the port that the pod saw. Else 0.
+    pub(super) reopened_port: u16,
 }
 
 /// The next step for a packet, returned instead of an outcome. Each function of the slow path decides on one step, and
@@ -150,7 +150,7 @@ impl PacketContext {
             tcp_ack: 0,
             tcp_sequence: 0,
             taken_port: 0,
-            reopens: 0,
+            reopened_port: 0,
         }
     }
 

@@ -72,8 +72,12 @@ pub(super) extern "C" fn announcer_select_endpoint(packet: *mut PacketContext, s
         };
     };
     packet.endpoint = endpoint;
-    packet.client_port =
-        if packet.taken_port == 0 { packet.flow.client_port } else { port_after(packet, packet.taken_port) };
+    packet.client_port = match (packet.taken_port, packet.reopened_port) {
+        (0, 0) => packet.flow.client_port,
+        // The client's own port may still be taken at the pod.
+        (0, reopened) => reopened,
+        (taken, _) => port_after(packet, taken),
+    };
     forget_stale(packet);
     next::FIND_PORT
 }
@@ -147,7 +151,7 @@ pub(super) extern "C" fn announcer_store_flow(packet: *mut PacketContext, servic
         return Outcome::DropNoBackend as u32;
     }
     // After a connection from the same port to the VIP, whatever the pod has is that one.
-    let is_doubtful = packet.flow.protocol == ip::TCP && packet.reopens == 0;
+    let is_doubtful = packet.flow.protocol == ip::TCP && packet.reopened_port == 0;
     let entry = FlowEntry {
         vip: packet.flow.vip,
         port: packet.flow.port,

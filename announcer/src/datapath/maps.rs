@@ -124,6 +124,11 @@ impl Maps {
         self.tables.runtime()
     }
 
+    /// Forgets which clients have connected to pods directly. For tests: on a node, such connections may still be open.
+    pub fn forget_direct_clients(&mut self) {
+        self.tables.forget_direct_clients();
+    }
+
     /// Number of packets with this outcome, summed over all CPUs.
     ///
     /// # Errors

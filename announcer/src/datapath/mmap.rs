@@ -15,8 +15,9 @@ use std::{
 };
 
 use announcer_ebpf::abi::{
-    BUCKET_ENTRIES, BUCKETS, BloomFilter, EndpointEntry, LinkEntry, MAX_ENDPOINTS, MAX_LINKS, MAX_NODES, MAX_SERVICES,
-    MAX_SLOTS, MAX_VIPS, NodeEntry, PAGE, Quota, Runtime, SLOTS_PER_WORD, ServiceEntry, Tables, VipEntry, map,
+    BUCKET_ENTRIES, BUCKETS, BloomFilter, DirectClients, EndpointEntry, LinkEntry, MAX_ENDPOINTS, MAX_LINKS, MAX_NODES,
+    MAX_SERVICES, MAX_SLOTS, MAX_VIPS, NodeEntry, PAGE, Quota, Runtime, SLOTS_PER_WORD, ServiceEntry, Tables, VipEntry,
+    map,
 };
 use aya::{
     Pod,
@@ -200,6 +201,7 @@ pub(super) const RUNTIME: Section<Runtime> = Section::new(offset_of!(Tables, hea
 pub(super) const LINKS: Section<LinkEntry> = Section::new(offset_of!(Tables, header.links), MAX_LINKS);
 pub(super) const FILTER: Section<BloomFilter> = Section::new(offset_of!(Tables, header.bloom_filter), 1);
 pub(super) const UDP_QUOTAS: Section<Quota> = Section::new(offset_of!(Tables, header.udp_quotas), 2);
+pub(super) const DIRECT_CLIENTS: Section<DirectClients> = Section::new(offset_of!(Tables, header.direct_clients), 1);
 /// The slots of all buckets, one after another.
 pub(super) const HASH_INDEX: Section<u64> =
     Section::new(offset_of!(Tables, hash_index), BUCKETS * BUCKET_ENTRIES as u32);

@@ -11,7 +11,8 @@ use super::{
     IndexPool,
     hash_index::{self, Full, vip_key},
     mmap::{
-        ENDPOINTS, FILTER, LINKS, MappedWords, NODES, RUNTIME, SERVICES, SLOTS, TablesView, UDP_QUOTAS, VIPS, WordStore,
+        DIRECT_CLIENTS, ENDPOINTS, FILTER, LINKS, MappedWords, NODES, RUNTIME, SERVICES, SLOTS, TablesView, UDP_QUOTAS,
+        VIPS, WordStore,
     },
 };
 
@@ -129,6 +130,10 @@ impl<W: WordStore> Tables<W> {
     /// Writes the limit alone: programs count meanwhile.
     pub(super) fn set_udp_limit(&mut self, map: usize, limit: u64) {
         self.memory.write_part(UDP_QUOTAS, map as u32, std::mem::offset_of!(Quota, limit), &limit);
+    }
+
+    pub(super) fn forget_direct_clients(&mut self) {
+        self.memory.write(DIRECT_CLIENTS, 0, &Default::default());
     }
 
     pub(super) fn filter(&self) -> BloomFilter {

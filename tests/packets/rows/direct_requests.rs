@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use announcer_ebpf::abi::{
     FlowEntry, LINK_XDP,
     Outcome::{DeliveredKnown, DeliveredNew, DeliveredUnknown, NotOurs, ReplyNotOurs},
-    ServiceEntry, ticks_of_ms,
+    SERVICE_AFFINITY, ServiceEntry, ticks_of_ms,
 };
 use anyhow::{Context, Result, ensure};
 
@@ -14,9 +14,10 @@ use super::{
         frames::Packet,
         rig::{Hook, Rig},
         row::{Row, delivered, pass, replied},
-        scene::{CLIENT_MAC, CLIENT_PORT, Lan, OWN, POD_PORT, PORT, Table, UDP, one, with_list},
+        scene::{CLIENT_MAC, CLIENT_PORT, Lan, NODE_MACS, OWN, POD_PORT, PORT, Table, UDP, one, with_list},
     },
-    flows::connect,
+    flows::{accepted, connect},
+    handover::TAKE_IT,
 };
 
 const NODE_PORT: u16 = 30_080;
@@ -41,6 +42,51 @@ fn after(ms: u64) -> impl Fn(&mut Rig) -> Result<()> {
         let (seen, answer) = (entry.seen.wrapping_sub(ticks), entry.answer.wrapping_sub(ticks));
         rig.set_flow(Table::Full, key, FlowEntry { seen, answer, ..entry })
     }
+}
+
+/// Sends a request, and gives the client's port as the pod sees it.
+fn port_at_pod(rig: &Rig, request: &Packet) -> Result<u16> {
+    let (frame, at) = (rig.run(Hook::Xdp, &request.bytes())?.frame, if request.is_v6() { 54 } else { 34 });
+    ensure!(frame[..6] == OWN, "the request is not delivered here");
+    Ok(u16::from_be_bytes([frame[at], frame[at + 1]]))
+}
+
+/// The pod answers a SYN as it does if it has a connection with that port already.
+fn answer_for_another_connection(rig: &Rig, port: u16) -> Result<()> {
+    let other = Packet::tcp(rig.lan.pod(0), (CLIENT_MAC, rig.lan.client, port)).bytes();
+    ensure!(rig.run(Hook::Egress, &other)?.frame == other, "port {port}: the other connection is taken");
+    Ok(())
+}
+
+/// Numbers of a connection that the pod does not have.
+fn blind(packet: Packet) -> Packet {
+    packet.flags(|tcp| (tcp.sequence_number, tcp.acknowledgment_number) = (12_345, 0))
+}
+
+/// A connection moves to another port at the pod and ends there. The next one from the client's port must not meet the direct one.
+fn reopen_moved(rig: &mut Rig) -> Result<()> {
+    let lan = rig.lan;
+    let syn = Packet::syn(lan.via_leader(), lan.to());
+    answer_for_another_connection(rig, port_at_pod(rig, &blind(syn.clone()))?)?;
+    let moved = port_at_pod(rig, &syn)?;
+    rig.run(Hook::Egress, &accepted(lan, 0, moved).bytes())?;
+    ensure!(port_at_pod(rig, &Packet::tcp(lan.via_leader(), lan.to()))? == moved && moved != CLIENT_PORT);
+    let fin = Packet::tcp(lan.pod(0), (CLIENT_MAC, lan.client, moved)).flags(|tcp| tcp.fin = true);
+    rig.run(Hook::Egress, &fin.bytes())?;
+    let reopened = port_at_pod(rig, &blind(syn))?;
+    ensure!(reopened == moved, "the pod sees port {reopened} after {moved}");
+    answer_for_another_connection(rig, CLIENT_PORT)
+}
+
+/// With affinity, a new client's SYN goes round the earlier owners and comes back. Its repetition must stay here.
+fn retry_with_affinity(rig: &mut Rig) -> Result<()> {
+    let lan = rig.lan;
+    rig.services(ServiceEntry { flags: SERVICE_AFFINITY, affinity_timeout: 100_000, ..with_list(&[0, 2], one(1))? })?;
+    let syn = blind(Packet::syn(lan.via_leader(), lan.to()));
+    rig.run(Hook::Xdp, &syn.clone().hop(NODE_MACS[2], OWN).handed(TAKE_IT, 2).bytes())?;
+    answer_for_another_connection(rig, CLIENT_PORT)?;
+    ensure!(port_at_pod(rig, &syn)? != CLIENT_PORT, "the same port is tried again");
+    Ok(())
 }
 
 pub fn rows(lan: &'static Lan) -> Vec<Row> {
@@ -97,7 +143,6 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
                 .egress(segment.clone(), pass(ReplyNotOurs)),
         ]);
     }
-    let blind = |packet: Packet| packet.flags(|tcp| (tcp.sequence_number, tcp.acknowledgment_number) = (12_345, 0));
     let (data, syn) = (Packet::tcp(lan.via_leader(), lan.to()), Packet::syn(lan.via_leader(), lan.to()));
     let reset = data.clone().flags(|tcp| tcp.rst = true);
     for (what, forged, outcome) in
@@ -140,22 +185,30 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             move |rig| {
                 let mut tried = BTreeSet::new();
                 for _ in 0..3 {
-                    let frame = rig.run(Hook::Xdp, &syn.bytes())?.frame;
-                    let at = if lan.vip.is_ipv4() { 34 } else { 54 };
-                    let port = u16::from_be_bytes([frame[at], frame[at + 1]]);
-                    let other = Packet::tcp(lan.pod(0), (CLIENT_MAC, lan.client, port)).bytes();
+                    let port = port_at_pod(rig, &syn)?;
                     ensure!(tried.insert(port), "port {port} is tried again");
-                    ensure!(
-                        rig.run(Hook::Egress, &other)?.frame == other,
-                        "port {port}: the other connection is taken"
-                    );
+                    answer_for_another_connection(rig, port)?;
                 }
                 Ok(())
             },
         ),
     ]);
     let to_pod = Packet::udp(client, ways[0].1);
+    let stray = Packet::tcp(lan.via_leader(), lan.to()).flags(|tcp| tcp.rst = true);
+    let of_node = blind(Packet::syn(lan.via_leader(), lan.to())).source(lan.stranger, CLIENT_PORT);
     rows.extend([
+        Row::new("a connection that had to move is reopened at the port that it moved to", with_node_port)
+            .then("it is reopened", reopen_moved),
+        Row::new("with affinity, a SYN that tries another port asks no other owner", with_node_port)
+            .then("it is repeated", retry_with_affinity),
+        Row::new("a stray reset to the VIP does not take the next connection to the pod itself", with_node_port)
+            .ingress(stray.clone(), delivered(DeliveredUnknown, lan.at_pod(stray, 0)))
+            .ingress(Packet::syn(client, ways[0].1), pass(NotOurs))
+            .egress(accepted(lan, 0, CLIENT_PORT), pass(ReplyNotOurs)),
+        Row::new("a forged SYN takes no reply from a connection that has come from another node", with_node_port)
+            .ingress(Packet::syn((NODE_MACS[1], lan.stranger, CLIENT_PORT), ways[0].1), pass(NotOurs))
+            .ingress(of_node.clone(), delivered(DeliveredNew, lan.at_pod(of_node, 0)))
+            .egress(segment.clone().destination(lan.stranger, CLIENT_PORT), pass(ReplyNotOurs)),
         asked("datagrams to other pods, ports and node ports leave a flow as it is")
             .ingress(to_pod.clone().destination(lan.pods[1], POD_PORT), pass(NotOurs))
             .ingress(to_pod.clone().destination(lan.pods[0], POD_PORT + 1), pass(NotOurs))

@@ -58,7 +58,7 @@ fn last_seen(ms: u64) -> impl Fn(&mut Rig) -> Result<()> {
 }
 
 /// A pod accepts the connection of a client's port.
-fn accepted(lan: &Lan, pod: usize, port: u16) -> Packet {
+pub(super) fn accepted(lan: &Lan, pod: usize, port: u16) -> Packet {
     let reply = Packet::tcp(lan.pod(pod), (CLIENT_MAC, lan.client, port));
     reply.flags(|tcp| (tcp.syn, tcp.sequence_number) = (true, ACKNOWLEDGED - 1))
 }

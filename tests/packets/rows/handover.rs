@@ -25,7 +25,7 @@ use crate::packets::{
 /// "Handed on", IEEE 802 local experimental EtherType 1.
 const HANDED: u16 = 0x88b5;
 /// "Take it", IEEE 802 local experimental EtherType 2.
-const TAKE_IT: u16 = 0x88b6;
+pub(super) const TAKE_IT: u16 = 0x88b6;
 
 /// The Service with these owners, newest first, pod 0 the only local endpoint.
 fn list<const N: usize>(owners: [u32; N]) -> impl Fn(&mut Rig) -> Result<()> {
