@@ -7,8 +7,8 @@
 
 use announcer_ebpf::{
     abi::{
-        AGENT_TIMEOUT, Addr, Event, EventKind, Outcome, TICK_SHIFT, TablesHeader, Ticks, VIP_CONFLICT_CHECK, VipEntry,
-        elapsed, hash_addr_v4,
+        AGENT_TIMEOUT, Addr, Event, EventKind, Outcome, TICK_SHIFT, TablesHeader, Ticks, VIP_CONFLICT_CHECK,
+        VIP_PASS_REQUESTS, VipEntry, elapsed, hash_addr_v4,
     },
     packet::{Frame, arp, ethernet, ethernet::Mac},
 };
@@ -54,7 +54,7 @@ pub(super) fn arp<H: Hook>(hook: H) -> u32 {
     let Some((index, vip)) = found else { return Outcome::NotOurs as u32 };
     let Some(now) = now() else { return Outcome::Expired as u32 };
     if !should_answer(vip, now) {
-        return Outcome::ArpSuppressed as u32;
+        return unanswered(vip, Outcome::ArpSuppressed);
     }
     // SAFETY: both headers are there.
     unsafe {
@@ -71,6 +71,14 @@ pub(super) fn should_answer(vip: *const VipEntry, now: Ticks) -> bool {
     // SAFETY: a map value.
     let (leader_links, flags) = unsafe { ((*vip).leader_links, (*vip).flags) };
     leader_links >> link_slot() & 1 != 0 && !VipEntry::is_paused(flags, now)
+}
+
+/// The outcome of a request that this node does not answer.
+#[inline(always)]
+pub(super) fn unanswered(vip: *const VipEntry, suppressed: Outcome) -> u32 {
+    // SAFETY: a map value.
+    let is_passed = unsafe { (*vip).flags } & VIP_PASS_REQUESTS != 0;
+    (if is_passed { Outcome::NotOurs } else { suppressed }) as u32
 }
 
 /// Returned by [`check_conflict`] if there is an address conflict. Not the value of any outcome.

@@ -6,7 +6,7 @@ use announcer_ebpf::{
 };
 
 use super::{
-    arp::{CONFLICT, check_conflict, should_answer},
+    arp::{CONFLICT, check_conflict, should_answer, unanswered},
     counters::{count_vip, now},
     hook::Hook,
     lookup::{find_vip, link, maybe_vip, own_mac, tables_header},
@@ -61,7 +61,7 @@ pub(super) fn ndp<H: Hook>(hook: H) -> u32 {
     let Some((index, vip)) = find_vip(message.target) else { return NOT_OURS };
     let Some(now) = now() else { return Outcome::Expired as u32 };
     if !should_answer(vip, now) {
-        return Outcome::NdpSuppressed as u32;
+        return unanswered(vip, Outcome::NdpSuppressed);
     }
     if !hook.resize((ethernet::LEN + ipv6::LEN + ndp::ADVERTISEMENT_LEN) as u32) {
         return Outcome::DropMalformed as u32;

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::{Migration, Note, ObjectQuery, Step, bgp, name_of, of_kind};
+use super::{Migration, Note, ObjectQuery, Step, bgp, gateways, name_of, of_kind};
 use crate::k8s::crd::{
     L2AnnouncementPolicy, LoadBalancerIPPool,
     cilium::{GROUP, POLICY, POOL, policy_spec, pool_spec},
@@ -12,7 +12,8 @@ const fn query(kind: &'static str) -> ObjectQuery {
     ObjectQuery { group: GROUP, kind, only: None }
 }
 
-pub(super) const QUERIES: [ObjectQuery; 6] = [
+pub(super) const QUERIES: [ObjectQuery; 7] = [
+    gateways::LEASES,
     query(POOL),
     query(POLICY),
     query(bgp::CILIUM[0]),
@@ -54,12 +55,11 @@ pub(super) fn stop() -> Vec<Step> {
 
 pub(super) fn remove() -> Step {
     Step::new(
-        "Switch Cilium's announcements off, and delete its objects. After that, ANNOUNCER_CLASSLESS may go back to its \
-         default.",
+        "Delete Cilium's objects: it stops announcing, and need not restart. Then switch its announcements off. After that, \
+         ANNOUNCER_CLASSLESS may go back to its default.",
         &[
-            "helm -n kube-system upgrade cilium cilium/cilium --version <yours> --reuse-values --set l2announcements.enabled=false \
-             --set rollOutCiliumPods=true",
             "kubectl delete ciliuml2announcementpolicies,ciliumloadbalancerippools --all",
+            "helm -n kube-system upgrade cilium cilium/cilium --version <yours> --reuse-values --set l2announcements.enabled=false",
         ],
     )
 }

@@ -7,6 +7,7 @@ mod bgp;
 mod cilium;
 #[cfg(test)]
 mod fixtures;
+mod gateways;
 mod in_use;
 mod kube_vip;
 mod metallb;
@@ -154,8 +155,10 @@ pub fn migrate(provider: Provider, objects: &[Value], state: &ClusterState) -> M
     };
     in_use::add_pool(provider, &mut migration, state, &settings);
     migration.edits.extend(sharing::edits(state, &settings));
+    let after_gateways =
+        if provider == Provider::Cilium { gateways::pin(&mut migration, objects, state) } else { None };
     migration.address_changes = address_changes(provider, &migration, state, &settings);
-    migration.steps = steps(provider, &migration, &settings, objects);
+    migration.steps = steps(provider, &migration, &settings, objects, after_gateways);
     migration
 }
 
@@ -237,13 +240,21 @@ fn address_changes(
     served(state, settings).filter_map(address_change).collect()
 }
 
-fn steps(provider: Provider, migration: &Migration, settings: &IpamSettings, objects: &[Value]) -> Vec<Step> {
+fn steps(
+    provider: Provider,
+    migration: &Migration,
+    settings: &IpamSettings,
+    objects: &[Value],
+    after_gateways: Option<Step>,
+) -> Vec<Step> {
     let mut env = vec!["ANNOUNCER_CLASSLESS=yes".to_owned()];
     if !settings.classes.is_empty() {
         env.push(format!("ANNOUNCER_CLASSES={}", settings.classes.join(",")));
     }
     let has_sessions = !migration.bgp.is_empty();
-    let apply = if has_sessions {
+    let apply = if after_gateways.is_some() {
+        format!("kubectl apply -f FILE -l '{}'", gateways::FIRST)
+    } else if has_sessions {
         format!("kubectl apply -f FILE -l '{}'", bgp::NOT_LAST)
     } else {
         "kubectl apply -f FILE".to_owned()
@@ -277,6 +288,7 @@ fn steps(provider: Provider, migration: &Migration, settings: &IpamSettings, obj
         ),
         commands: vec!["kubectl get services -A   # the same addresses as before".to_owned()],
     });
+    steps.extend(after_gateways);
     steps.push(match provider {
         Provider::Cilium => cilium::remove(),
         Provider::Metallb => metallb::remove(),

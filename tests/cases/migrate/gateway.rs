@@ -1,116 +1,175 @@
-//! A Gateway of Cilium's while its cluster moves over, and a client that asks for it all the time.
+//! Gateways while their cluster moves over from Cilium, and a client that asks for them all the time.
 //!
-//! With Cilium, every node serves the address and one answers ARP for it. Here the nodes' kernels do both.
+//! With Cilium, every node serves the address, and the holder of its Lease answers ARP for it. Here the nodes' kernels do both.
 
 use std::{net::Ipv4Addr, time::Duration};
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use nix::sys::signal::Signal;
-use serde_json::json;
+use serde_json::{Value, json};
 
-use super::WITHIN;
+use super::{WITHIN, install, left::cilium, restart_agents, split_after};
 use crate::{
     cluster::{Cluster, pool_address},
-    kube::{Kind, objects::NAMESPACE},
-    lab::{Process, traffic::Prober, wire::arp_answers},
-    pages::Terminal,
+    kube::{
+        Kind,
+        objects::{self, NAMESPACE},
+    },
+    lab::{
+        Process, Shape,
+        traffic::{Held, Prober},
+        wire::arp_answers,
+    },
+    pages::blocks::FROM_CILIUM_WITH_GATEWAYS,
+    runner::Scope,
     wait::wait_for,
 };
 
-const NAME: &str = "cilium-gateway-home";
+/// The node on which Cilium announces them all. An election would give it two at most.
+const HOLDER: u8 = 1;
 /// Less than a client's second try takes, so that one lost packet counts.
 const PATIENCE: Duration = Duration::from_millis(900);
-/// How many requests by ARP, ten a second, may have no answer: what the page says, and more for a busy machine.
-const SILENT: usize = 15;
+const PACE: Duration = Duration::from_millis(40);
+const CONNECTIONS: usize = 20;
 
-fn address() -> Ipv4Addr {
-    pool_address(12)
-}
+pub(super) fn move_over(scope: &mut Scope) -> anyhow::Result<()> {
+    let mut cluster = Cluster::without_agents(scope.run, Shape { nodes: 3, clients: 1 })?;
+    let terminal = install(&cluster, &cilium())?;
+    let ciliums = [12, 13, 14].map(pool_address);
+    let envoys = pool_address(15);
+    let _envoys = as_cilium_serves(&cluster, &[&ciliums[..], &[envoys]].concat())?;
+    ciliums.iter().try_for_each(|address| gateway_of_cilium(&cluster, *address))?;
+    service(&cluster, "envoy-home", json!({"gateway.envoyproxy.io/owning-gateway-name": "home"}), envoys)?;
+    let pods = cluster.add_pods(&[2, 3])?;
+    cluster.set_pods("envoy-home", &pods)?;
+    cluster.restart_agents(&[])?;
 
-pub(super) struct Gateway {
-    prober: Prober,
-    /// Prints the Service's addresses at each change.
-    watch: Process,
-    /// Prints each answer to ARP.
-    arping: Process,
-    _envoys: Vec<Process>,
-}
+    let clients: anyhow::Result<Vec<_>> = ciliums.iter().map(|address| Client::start(&cluster, *address)).collect();
+    let (clients, of_envoy) = (clients?, Client::start(&cluster, envoys)?);
+    let open = |address: &Ipv4Addr| Held::open(cluster.lab.client(), (*address, 80).into(), CONNECTIONS, PACE * 5);
+    let held: Vec<Held> = ciliums.iter().map(open).collect::<anyhow::Result<_>>()?;
 
-impl Gateway {
-    pub(super) fn start(cluster: &Cluster) -> anyhow::Result<Self> {
-        let (lab, api, address) = (&cluster.lab, cluster.api(), address());
-        let labels =
-            json!({"io.cilium.gateway/owning-gateway": "home", "gateway.networking.k8s.io/gateway-name": "home"});
-        api.apply(&json!({
-            "kind": "Service", "metadata": {"name": NAME, "namespace": NAMESPACE, "labels": labels},
-            "spec": {"type": "LoadBalancer", "ports": [{"name": "port-80", "port": 80}]},
-        }))?;
-        api.apply(&json!({
-            "kind": "EndpointSlice",
-            "metadata": {"name": NAME, "namespace": NAMESPACE, "labels": {"kubernetes.io/service-name": NAME}},
-            "addressType": "IPv4", "ports": [{"port": 9999}],
-            "endpoints": [{"addresses": ["192.192.192.192"], "conditions": {"ready": true}}],
-        }))?;
-        let status = json!({"status": {"loadBalancer": {"ingress": [{"ip": address}]}}});
-        api.merge(Kind::Service, (Some(NAMESPACE), NAME), status, true)?;
+    let block = FROM_CILIUM_WITH_GATEWAYS.text()?;
+    let (until_set, rest) = split_after(&block, "set env ds/announcer")?;
+    let (until_deleted, rest) = split_after(rest, "kubectl delete")?;
+    terminal.run(until_set)?;
+    restart_agents(&mut cluster, &terminal, &["--classes", "io.cilium/l2-announcer"])?;
+    terminal.run(until_deleted)?;
+    set_announced_by_cilium(&cluster, false)?;
+    terminal.run(rest)?;
 
-        let mut envoys = Vec::new();
-        for node in &lab.nodes {
-            node.namespace.sysctl("ipv4/conf/eth0/arp_ignore", "1")?;
-            // Else a node's own requests would tell the LAN that it has the address.
-            node.namespace.sysctl("ipv4/conf/eth0/arp_announce", "2")?;
-            node.namespace.ip(&[format!("route add local {address} dev lo")])?;
-            let mut command = node.namespace.command("/proc/self/exe");
-            command.args(["pod", "--name", &node.name, "--port", "80"]);
-            envoys.push(Process::start(lab.run, &format!("envoy-{}", node.name), command)?);
-        }
-        Self::set_announced_by_cilium(cluster, true)?;
-        let template = r#"{.status.loadBalancer.ingress[*].ip}{"\n"}"#;
-        let watch =
-            Terminal::new(cluster)?.command(&format!("exec kubectl get service {NAME} -w -o jsonpath='{template}'"))?;
-        let watch = Process::start(lab.run, "watch", watch)?;
-        wait_for("the Gateway is served and watched", WITHIN, || {
-            Ok(envoys.iter().chain([&watch]).all(|process| !process.log().is_empty()))
-        })?;
-        cluster.wait_served(address)?;
-        let mut arping = lab.client().command("arping");
-        arping.args(["-i", "eth0", "-W", "0.1", &address.to_string()]);
-        let arping = Process::start(lab.run, "arping", arping)?;
-        let prober = Prober::start(lab.client(), (address, 80).into(), Duration::from_millis(20), PATIENCE);
-        Ok(Self { prober, watch, arping, _envoys: envoys })
-    }
-
-    pub(super) fn set_announced_by_cilium(cluster: &Cluster, is_announced: bool) -> anyhow::Result<()> {
-        cluster.lab.node(1).namespace.sysctl("ipv4/conf/eth0/arp_ignore", if is_announced { "0" } else { "1" })
-    }
-
-    /// Fails if there was more of a gap than the page says. Says how much there was.
-    pub(super) fn finish(mut self, cluster: &Cluster) -> anyhow::Result<String> {
-        let address = address();
+    for address in ciliums.into_iter().chain([envoys]) {
         let leader = cluster.node(&cluster.leader(address)?)?;
+        ensure!(address == envoys || leader.number == HOLDER, "{address} has moved to {}", leader.name);
         wait_for("announcer's leader alone answers ARP", WITHIN, || {
             let answers = arp_answers(cluster.lab.client(), address, Duration::from_millis(300))?;
             Ok(!answers.is_empty() && answers.iter().all(|answer| answer.sender_mac == leader.mac))
         })?;
+    }
+    for held in held {
+        let report = held.finish()?;
+        ensure!(report.broken.is_empty(), "connections broke: {:?}", report.broken);
+    }
+    for client in clients {
+        let (reset, summary) = client.finish()?;
+        ensure!(reset == 0, "{summary}");
+    }
+    // Its connections go to the pods from now on, and those do not know the ones that were open.
+    let (_, summary) = of_envoy.finish()?;
+    scope.note(format!("Cilium's Gateways lost nothing; Envoy Gateway: {summary}"));
+
+    // The pins are gone as limits: another node can take over.
+    let holder = cluster.lab.node(HOLDER).name.clone();
+    cluster.api().delete(Kind::Node, None, &holder)?;
+    wait_for("another node leads the Gateway", WITHIN, || Ok(cluster.leader(ciliums[0])? != holder))
+}
+
+/// Has every node serve these addresses, and the holder answer ARP for them.
+fn as_cilium_serves(cluster: &Cluster, addresses: &[Ipv4Addr]) -> anyhow::Result<Vec<Process>> {
+    cluster.api().apply(&json!({
+        "apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "cilium-config", "namespace": "kube-system"},
+        "data": {"enable-l2-announcements": "true"},
+    }))?;
+    let mut envoys = Vec::new();
+    for node in &cluster.lab.nodes {
+        node.namespace.sysctl("ipv4/conf/eth0/arp_ignore", "1")?;
+        // Else a node's own requests would tell the LAN that it has the address.
+        node.namespace.sysctl("ipv4/conf/eth0/arp_announce", "2")?;
+        let routes: Vec<String> = addresses.iter().map(|address| format!("route add local {address} dev lo")).collect();
+        node.namespace.ip(&routes)?;
+        let mut command = node.namespace.command("/proc/self/exe");
+        command.args(["pod", "--name", &node.name, "--port", "80"]);
+        envoys.push(Process::start(cluster.lab.run, &format!("envoy-{}", node.name), command)?);
+    }
+    wait_for("every Envoy listens", WITHIN, || Ok(envoys.iter().all(|process| !process.log().is_empty())))?;
+    set_announced_by_cilium(cluster, true)?;
+    Ok(envoys)
+}
+
+fn set_announced_by_cilium(cluster: &Cluster, is_announced: bool) -> anyhow::Result<()> {
+    cluster.lab.node(HOLDER).namespace.sysctl("ipv4/conf/eth0/arp_ignore", if is_announced { "0" } else { "1" })
+}
+
+/// A Service with the address that Cilium gave it, and its Lease (Cilium 1.18, pkg/l2announcer).
+fn service(cluster: &Cluster, name: &str, labels: Value, address: Ipv4Addr) -> anyhow::Result<()> {
+    let api = cluster.api();
+    let mut service = objects::service(name);
+    (service["metadata"]["labels"], service["spec"]["loadBalancerClass"]) = (labels, Value::Null);
+    api.apply(&service)?;
+    let status = json!({"status": {"loadBalancer": {"ingress": [{"ip": address}]}}});
+    api.merge(Kind::Service, (Some(NAMESPACE), name), status, true)?;
+    api.apply(&json!({
+        "kind": "Lease",
+        "metadata": {"name": format!("cilium-l2announce-{NAMESPACE}-{name}"), "namespace": "kube-system"},
+        "spec": {"holderIdentity": cluster.lab.node(HOLDER).name},
+    }))
+    .map(drop)
+}
+
+/// Its one endpoint is no pod's.
+fn gateway_of_cilium(cluster: &Cluster, address: Ipv4Addr) -> anyhow::Result<()> {
+    let gateway = format!("home-{}", address.octets()[3]);
+    let name = format!("cilium-gateway-{gateway}");
+    service(cluster, &name, json!({"io.cilium.gateway/owning-gateway": gateway}), address)?;
+    let slice = json!({
+        "kind": "EndpointSlice",
+        "metadata": {"name": name, "namespace": NAMESPACE, "labels": {"kubernetes.io/service-name": name}},
+        "addressType": "IPv4", "ports": [{"port": 9999}],
+        "endpoints": [{"addresses": ["192.192.192.192"], "conditions": {"ready": true}}],
+    });
+    cluster.api().apply(&slice).map(drop)
+}
+
+/// Asks for an address by ARP, and connects to it, again and again.
+struct Client {
+    prober: Prober,
+    arping: Process,
+}
+
+impl Client {
+    fn start(cluster: &Cluster, address: Ipv4Addr) -> anyhow::Result<Self> {
+        let client = cluster.lab.client();
+        cluster.wait_served(address)?;
+        let mut arping = client.command("arping");
+        arping.args(["-i", "eth0", "-W", &PACE.as_secs_f64().to_string(), &address.to_string()]);
+        let arping = Process::start(cluster.lab.run, &format!("arping-{address}"), arping)?;
+        Ok(Self { prober: Prober::start(client, (address, 80).into(), PACE, PATIENCE), arping })
+    }
+
+    /// Fails if ARP was silent, or a new connection failed. Gives the number of those that were reset half way, and a summary.
+    fn finish(mut self) -> anyhow::Result<(usize, String)> {
         let report = self.prober.finish()?;
-        // A connection that is open when another node begins to answer is reset there. No other may fail.
         let lost = report.lost();
         let are_reset = lost.iter().all(|probe| probe.result.as_ref().is_err_and(|why| why.contains("reset")));
         let are_at_once = lost.first().zip(lost.last()).is_none_or(|(first, last)| last.begun - first.begun < PATIENCE);
-        ensure!(are_reset && are_at_once, "requests to the Gateway failed: {}", report.summary());
-        let shown = self.watch.log();
-        ensure!(shown.lines().count() > 1, "the watch has not seen announcer write: {shown}");
-        ensure!(shown.lines().all(|line| line == address.to_string()), "the Service's addresses were {shown:?}");
+        ensure!(are_reset && are_at_once, "requests to a Gateway failed: {}", report.summary());
         self.arping.signal(Signal::SIGINT)?;
         self.arping.wait(WITHIN)?;
         let log = self.arping.log();
-        let (answered, silent) = (log.matches("bytes from").count(), log.matches("Timeout").count());
-        ensure!(answered > 0 && silent < SILENT, "{silent} requests by ARP had no answer:\n{log}");
-        Ok(format!(
-            "{} of {} requests to the Gateway were reset; ARP was silent for {} ms",
-            lost.len(),
-            report.probes.len(),
-            silent * 100
-        ))
+        let counts = log.lines().find(|line| line.contains("packets transmitted")).context("arping counts nothing")?;
+        let numbers: Vec<usize> = counts.split_whitespace().filter_map(|word| word.parse().ok()).collect();
+        // The last answer may be under way.
+        ensure!(matches!(numbers[..], [asked, answered, ..] if answered > 0 && answered + 1 >= asked), "ARP: {counts}");
+        Ok((lost.len(), format!("{} of {} requests were reset", lost.len(), report.probes.len())))
     }
 }

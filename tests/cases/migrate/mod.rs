@@ -8,10 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 
-use self::{
-    gateway::Gateway,
-    left::{Left, Old, cilium, definition, kube_vip, metallb},
-};
+use self::left::{Left, Old, cilium, definition, kube_vip, metallb};
 use crate::{
     cluster::{Cluster, agent, pool_address},
     kube::{
@@ -21,7 +18,7 @@ use crate::{
     lab::{Shape, node_address},
     pages::{
         Terminal,
-        blocks::{BACK_WITH_BGP, BGP_FIRST, BGP_LAST, FROM_K3S, STOP_AGENTS, WAIT_FOR_GATEWAYS},
+        blocks::{BACK_WITH_BGP, BGP_FIRST, BGP_LAST, FROM_K3S, STOP_AGENTS},
     },
     runner::{Case, Scope, Suite},
     wait::wait_for,
@@ -67,6 +64,7 @@ pub(super) fn cases() -> Vec<Case> {
             |scope| move_over(scope, &kube_vip()),
         )
         .limit(180),
+        Case::new(Suite::Lab, "gateways_move_over_from_cilium_without_a_gap", gateway::move_over).limit(180),
         Case::new(Suite::Lab, "a_cluster_moves_over_from_k3s_servicelb_to_addresses_of_a_pool", from_k3s),
         Case::new(Suite::Lab, "a_cluster_moves_over_with_bgp_and_agents_call_the_router_last", with_bgp),
     ]
@@ -75,12 +73,15 @@ pub(super) fn cases() -> Vec<Case> {
 /// A load balancer's commands in three parts: until announcer's objects are applied, until the agents have their settings, and the rest.
 fn commands(left: &Left) -> anyhow::Result<[String; 3]> {
     let block = left.steps[0].text()?;
-    let end_of = |words: &str| {
-        let start = block.find(words).with_context(|| format!("no {words:?} in {block}"))?;
-        anyhow::Ok(start + block[start..].find('\n').unwrap_or_default())
-    };
-    let (applied, set) = (end_of("kubectl apply")?, end_of("set env ds/announcer")?);
-    Ok([&block[..applied], &block[applied..set], &block[set..]].map(str::to_owned))
+    let (convert, rest) = split_after(&block, "kubectl apply")?;
+    let (take_over, finish) = split_after(rest, "set env ds/announcer")?;
+    Ok([convert, take_over, finish].map(str::to_owned))
+}
+
+/// Commands up to the end of the first line with these words, and the rest.
+fn split_after<'b>(block: &'b str, words: &str) -> anyhow::Result<(&'b str, &'b str)> {
+    let start = block.find(words).with_context(|| format!("no {words:?} in {block}"))?;
+    Ok(block.split_at(start + block[start..].find('\n').unwrap_or_default()))
 }
 
 /// Puts the other load balancer's objects into the cluster, and gives the operator's terminal.
@@ -121,7 +122,6 @@ fn move_over(scope: &mut Scope, left: &Left) -> anyhow::Result<()> {
     if left.on_link {
         cluster.lab.node(1).namespace.ip(&on_link("add"))?;
     }
-    let gateway = (left.from == "cilium").then(|| Gateway::start(&cluster)).transpose()?;
 
     // As the operator does it: install, read, apply, follow the steps.
     cluster.restart_agents(&[])?;
@@ -137,10 +137,6 @@ fn move_over(scope: &mut Scope, left: &Left) -> anyhow::Result<()> {
     ensure!(report["steps"].to_string().contains(&format!("ANNOUNCER_CLASSES={classes} ")), "{report}");
     terminal.run(&take_over)?;
     restart_agents(&mut cluster, &terminal, &["--classes", &classes])?;
-    if gateway.is_some() {
-        terminal.run(&WAIT_FOR_GATEWAYS.text()?)?;
-        Gateway::set_announced_by_cilium(&cluster, false)?;
-    }
     wait_for("every address is claimed for its Service", WITHIN, || {
         left.services.iter().try_fold(true, |all, old| Ok(all && is_claimed(&cluster, old)?))
     })?;
@@ -155,9 +151,6 @@ fn move_over(scope: &mut Scope, left: &Left) -> anyhow::Result<()> {
     for old in &left.services {
         cluster.set_pods(old.name, &pods)?;
         cluster.wait_served(old.address).with_context(|| format!("Service {}", old.name))?;
-    }
-    if let Some(gateway) = gateway {
-        scope.note(gateway.finish(&cluster)?);
     }
     // By the default for Services without class they are announcer's own by now.
     cluster.restart_agents(&["--classes", &classes])?;

@@ -3,7 +3,7 @@
 use std::net::Ipv4Addr;
 
 use announcer_ebpf::abi::Outcome::{ArpAnswered, ArpForeignClaim, ArpSuppressed, Expired, NotOurs};
-use announcer_ebpf::abi::{Event, EventKind};
+use announcer_ebpf::abi::{Event, EventKind, VIP_PASS_REQUESTS};
 use anyhow::{Result, ensure};
 use etherparse::ArpOperation;
 
@@ -77,6 +77,12 @@ fn requests() -> Vec<Row> {
             .ingress(request(BROADCAST, CLIENT, VIP), dropped_uncounted(ArpSuppressed))
             .ingress(request(OWN, CLIENT, VIP), dropped_uncounted(ArpSuppressed))
             .ingress(request(BROADCAST, UNSPECIFIED, VIP), dropped_uncounted(ArpSuppressed)),
+        Row::new("a request for a VIP that Cilium may still announce passes, until this node leads it", |rig| {
+            rig.vip(VIP, VIP_INDEX, false, VIP_PASS_REQUESTS)
+        })
+        .ingress(request(BROADCAST, CLIENT, VIP), pass(NotOurs))
+        .then("it leads", |rig| rig.vip(VIP, VIP_INDEX, true, VIP_PASS_REQUESTS))
+        .ingress(request(BROADCAST, CLIENT, VIP), answered(ArpAnswered, reply(CLIENT))),
         Row::new("a VIP that is led on another link only is not answered on this one", |rig| {
             rig.vip_led_on(VIP, VIP_INDEX, !(1 << LINK), 0)
         })

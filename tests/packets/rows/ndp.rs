@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv6Addr};
 
 use announcer_ebpf::abi::Outcome::{Expired, NdpAnswered, NdpForeignClaim, NdpSuppressed, NotOurs};
-use announcer_ebpf::abi::{Event, EventKind};
+use announcer_ebpf::abi::{Event, EventKind, VIP_PASS_REQUESTS};
 use anyhow::{Result, ensure};
 use etherparse::Icmpv6Type;
 
@@ -116,6 +116,10 @@ fn asked() -> Vec<Row> {
         Row::new("a solicitation for a VIP that another node leads is dropped", Rig::led_elsewhere)
             .ingress(asked.clone(), dropped_uncounted(NdpSuppressed))
             .ingress(probe(vip), dropped_uncounted(NdpSuppressed)),
+        Row::new("a solicitation for a VIP that Cilium may still announce passes", |rig| {
+            rig.vip(V6.vip, VIP_INDEX, false, VIP_PASS_REQUESTS)
+        })
+        .ingress(asked.clone(), pass(NotOurs)),
         Row::new("a VIP that is led on another link only is not answered on this one", |rig| {
             rig.vip_led_on(V6.vip, VIP_INDEX, !(1 << LINK), 0)
         })

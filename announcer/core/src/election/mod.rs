@@ -98,6 +98,14 @@ pub struct VipDecision {
     pub reason: Reason,
 }
 
+impl VipDecision {
+    /// Whether no node answers for the VIP yet, as far as this node knows.
+    #[must_use]
+    pub fn is_vacant(&self) -> bool {
+        self.leader.is_none() || self.reason == Reason::Vacant
+    }
+}
+
 /// Why a VIP has the leader that it has, or none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Reason {

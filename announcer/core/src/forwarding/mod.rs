@@ -33,7 +33,11 @@ use self::{
     maglev::Weights,
     table_sync::PeerTableView,
 };
-use super::{bgp, election::Election, ipam::Sharing};
+use super::{
+    bgp,
+    election::{Election, VipDecision},
+    ipam::Sharing,
+};
 use crate::state::{ClusterState, Family, Mac, Moment, NodeName, ObjectName, Protocol, Service, VipLease};
 
 /// What one node's datapath is to hold.
@@ -82,6 +86,8 @@ pub struct Vip {
     pub kernel_path: bool,
     /// This node probes for an address conflict before it leads the VIP: the programs report who answers.
     pub check_conflict: bool,
+    /// ARP and NDP requests go on to Cilium, which may announce the address until a node leads it.
+    pub pass_requests: bool,
 }
 
 /// What a client connects to.
@@ -305,6 +311,7 @@ impl Planner {
             leader: decision.and_then(|decision| decision.leader.as_deref()).map(NodeName::from),
             kernel_path: false,
             check_conflict: false,
+            pass_requests: state.cilium.announces && decision.is_none_or(VipDecision::is_vacant),
         };
         for (name, service) in services {
             entry.kernel_path |= self.serve(plan, state, vip, name, service);

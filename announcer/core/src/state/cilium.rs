@@ -7,6 +7,9 @@ pub struct CiliumSettings {
     pub replaces_kube_proxy: bool,
     /// Cilium speaks BGP (`enable-bgp-control-plane`). A router takes one session from a node.
     pub speaks_bgp: bool,
+    /// Cilium may answer ARP and NDP for Services' addresses (`enable-l2-announcements`).
+    #[serde(default)]
+    pub announces: bool,
 }
 
 /// Whether Cilium needs XDP (`bpf-lb-acceleration`; `loadBalancer.acceleration` in its Helm chart). A link has room for one

@@ -21,7 +21,7 @@ use announcer_core::{
 use announcer_ebpf::abi::{
     Addr, BloomFilter, CaptureFilter, MAX_SOURCES, MAX_VIPS, NO_NODE, POLICY_BY_UDP, POLICY_REPLY_BY_LEADER,
     POLICY_SILENT, RUNTIME_CAPTURING, RUNTIME_EXPIRED, Runtime, SERVICE_SOURCE_RANGES, ServiceKey, SourceEntry,
-    SourceKind, Ticks, VIP_CONFLICT_CHECK, VIP_KERNEL_PATH, VipEntry, addr_bit, hash_addr, mac_bit,
+    SourceKind, Ticks, VIP_CONFLICT_CHECK, VIP_KERNEL_PATH, VIP_PASS_REQUESTS, VipEntry, addr_bit, hash_addr, mac_bit,
 };
 use announcer_ebpf::packet::bfd;
 use ipnet::IpNet;
@@ -470,7 +470,8 @@ fn entry(addr: Addr, vip: &Vip, slots: &BTreeMap<String, u32>) -> VipEntry {
         addr,
         leader_links: vip.leader_links.iter().filter_map(|link| slots.get(link)).fold(0, |lead, slot| lead | 1 << slot),
         flags: if vip.kernel_path { VIP_KERNEL_PATH } else { 0 }
-            | if vip.check_conflict { VIP_CONFLICT_CHECK } else { 0 },
+            | if vip.check_conflict { VIP_CONFLICT_CHECK } else { 0 }
+            | if vip.pass_requests { VIP_PASS_REQUESTS } else { 0 },
         term: vip.term,
     }
 }

@@ -19,6 +19,7 @@ const NAME: &str = "cilium-config";
 const ACCELERATION: &str = "bpf-lb-acceleration";
 const BGP_CONTROL_PLANE: &str = "enable-bgp-control-plane";
 const KUBE_PROXY_REPLACEMENT: &str = "kube-proxy-replacement";
+const L2_ANNOUNCEMENTS: &str = "enable-l2-announcements";
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 const FORBIDDEN: u16 = 403;
 /// After this many errors in a row the settings count as unreadable.
@@ -56,6 +57,7 @@ pub(super) async fn run(client: Client, sender: mpsc::Sender<StateEvent>) {
                     xdp: if uses_xdp { CiliumXdp::Used } else { CiliumXdp::Unused },
                     replaces_kube_proxy: configs.values().any(|config| config.replaces_kube_proxy),
                     speaks_bgp: configs.values().any(|config| config.speaks_bgp),
+                    announces: configs.values().any(|config| config.announces),
                 }
             }
             Some(Err(error)) => {
@@ -98,6 +100,7 @@ fn read(config: &ConfigMap) -> CiliumSettings {
         xdp: if uses_xdp { CiliumXdp::Used } else { CiliumXdp::Unused },
         replaces_kube_proxy: matches!(setting(KUBE_PROXY_REPLACEMENT), "true" | "strict"),
         speaks_bgp: setting(BGP_CONTROL_PLANE) == "true",
+        announces: setting(L2_ANNOUNCEMENTS) == "true",
     }
 }
 

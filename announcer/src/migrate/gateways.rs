@@ -1,0 +1,102 @@
+//! Keeps Cilium's Gateways and Ingresses on the nodes that announce them, while the cluster moves over.
+//!
+//! Their connections end in the Envoy of the node that answers ARP, so they break if another node does. Each gets a policy that names
+//! its present node alone. The other policies come second; they add the other nodes, and the address stays where it is preferred.
+
+use announcer_core::state::{ClusterState, ObjectName, Policy, Service};
+use kube::ResourceExt;
+use serde_json::{Value, json};
+
+use super::{Migration, ObjectQuery, Step, bgp, name_of, of_kind};
+use crate::k8s::crd::{L2AnnouncementPolicy, L2AnnouncementPolicySpec};
+
+/// Cilium has a Lease for each Service that it announces.
+pub(super) const LEASES: ObjectQuery = ObjectQuery { group: "coordination.k8s.io", kind: "Lease", only: None };
+/// A Service with one of these labels is served by Cilium's Envoy.
+const OF_ENVOY: [&str; 2] = ["io.cilium.gateway/owning-gateway", "cilium.io/ingress"];
+const HOSTNAME: &str = "kubernetes.io/hostname";
+/// The label of the policies that come second, and the selector of the objects that come first.
+const SECOND: (&str, &str) = ("announcer.dev/apply", "second");
+pub(super) const FIRST: &str = "!announcer.dev/apply";
+
+/// Adds a policy for each such Service whose Lease is among `objects`. Returns the step that applies the others; None: there is no such Service.
+pub(super) fn pin(migration: &mut Migration, objects: &[Value], state: &ClusterState) -> Option<Step> {
+    let pin_of = |(name, service): (&ObjectName, &Service)| {
+        let lease = format!("cilium-l2announce-{}-{}", name.namespace, name.name);
+        let lease = of_kind(objects, LEASES.kind).find(|object| name_of(object) == lease)?;
+        let node = lease["spec"]["holderIdentity"].as_str().filter(|node| !node.is_empty())?;
+        let hostname = state.nodes.get(node).and_then(|node| node.labels.get(HOSTNAME)).map_or(node, String::as_str);
+        let labels = service.selectable_labels(name);
+        let selecting =
+            migration.policies.iter().find(|policy| Policy::from(*policy).service_selector.matches(&labels));
+        Some((name.clone(), policy(name, hostname, &selecting?.spec)?))
+    };
+    let is_envoys =
+        |(_, service): &(&ObjectName, &Service)| OF_ENVOY.iter().any(|key| service.labels.contains_key(*key));
+    let (services, pins): (Vec<_>, Vec<_>) = state.services.iter().filter(is_envoys).filter_map(pin_of).unzip();
+    if pins.is_empty() {
+        return None;
+    }
+    for policy in &mut migration.policies {
+        policy.labels_mut().insert(SECOND.0.to_owned(), SECOND.1.to_owned());
+    }
+    migration.policies.extend(pins);
+    let wait = |ObjectName { namespace, name }: &ObjectName| {
+        format!("kubectl -n {namespace} wait service/{name} --for=condition=announcer.dev/Announced --timeout=5m")
+    };
+    Some(Step {
+        text: "Wait until the nodes that announce Cilium's Gateways do so for announcer, so that their connections go on. Then \
+               apply the other policies. Until then, no node takes a Gateway over."
+            .to_owned(),
+        commands: services.iter().map(wait).chain([format!("kubectl apply -f FILE -l '{}'", bgp::NOT_LAST)]).collect(),
+    })
+}
+
+/// A policy like `selecting`, for one Service and one node.
+fn policy(service: &ObjectName, hostname: &str, selecting: &L2AnnouncementPolicySpec) -> Option<L2AnnouncementPolicy> {
+    let ObjectName { namespace, name } = service;
+    let node = json!({"matchLabels": {HOSTNAME: hostname}});
+    let spec = json!({
+        "serviceSelector": {"matchLabels": {"io.kubernetes.service.namespace": namespace, "io.kubernetes.service.name": name}},
+        "nodeSelector": node,
+        "preferredNodes": [{"weight": 100, "selector": node}],
+        "interfaces": selecting.interfaces,
+        "externalIPs": selecting.external_ips,
+        "loadBalancerIPs": selecting.load_balancer_ips,
+    });
+    Some(L2AnnouncementPolicy::new(&format!("{name}.{namespace}"), serde_json::from_value(spec).ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::migrate::{
+        Provider,
+        fixtures::{objects, service, specs, state},
+        migrate,
+    };
+
+    #[test]
+    fn a_gateway_is_pinned_to_the_holder_of_its_lease_and_other_services_are_not() {
+        let lease = |service: &str| {
+            format!(
+                "---\n{{kind: Lease, metadata: {{name: cilium-l2announce-web-{service}}}, spec: {{holderIdentity: n2}}}}\n"
+            )
+        };
+        let policy = "{kind: CiliumL2AnnouncementPolicy, metadata: {name: lan}, spec: {loadBalancerIPs: true, interfaces: [^eth0$]}}\n";
+        let services = service("web/home", "10.0.0.1", "labels: {io.cilium.gateway/owning-gateway: home}", "")
+            + &service("web/plain", "10.0.0.2", "", "");
+        let text = [policy, &lease("home"), &lease("plain")].concat();
+        let migration = migrate(Provider::Cilium, &objects(&text), &state(&services));
+        let specs = specs(&migration);
+        let pins: Vec<&str> = specs.lines().filter(|line| line.contains("preferredNodes")).collect();
+        let node = r#""nodeSelector":{"matchLabels":{"kubernetes.io/hostname":"n2"}}"#;
+        assert!(matches!(pins[..], [pin] if pin.starts_with("policy home.web ") && pin.contains(node)), "{specs}");
+        assert!(pins[0].contains("eth0"), "{specs}");
+        let commands: Vec<&String> = migration.steps.iter().flat_map(|step| &step.commands).collect();
+        let applied: Vec<_> = commands.iter().filter_map(|line| line.strip_prefix("kubectl apply -f FILE")).collect();
+        assert_eq!(applied, [" -l '!announcer.dev/apply'", " -l 'announcer.dev/apply!=last'"]);
+
+        let without_leases = migrate(Provider::Cilium, &objects(policy), &state(&services));
+        assert!(matches!(&without_leases.policies[..], [only] if only.metadata.labels.is_none()));
+    }
+}
