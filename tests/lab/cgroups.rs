@@ -35,13 +35,7 @@ pub fn with_memory_limit<T>(
     bytes: u64,
     start: impl FnOnce() -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
-    // By the names of version 2 and 1.
-    let has_memory = |root: &PathBuf| {
-        let controllers = fs::read_to_string(root.join("cgroup.subtree_control")).unwrap_or_default();
-        controllers.contains("memory") || root.join("memory.limit_in_bytes").is_file()
-    };
-    let root = hierarchies().into_iter().find(has_memory).context("no hierarchy of control groups limits memory")?;
-    let is_v2 = root.join("cgroup.subtree_control").is_file();
+    let (root, is_v2) = memory_hierarchy()?;
     let (parent, own) = (root.join(name(run)), fs::read_to_string("/proc/self/cgroup")?);
     let controller = if is_v2 { "0::/" } else { ":memory:/" };
     let own = own.lines().find_map(|line| Some(line.split_once(controller)?.1)).context("this process has no group")?;
@@ -50,12 +44,33 @@ pub fn with_memory_limit<T>(
     if is_v2 {
         fs::write(parent.join("cgroup.subtree_control"), "+memory")?;
     }
-    fs::write(group.join(if is_v2 { "memory.max" } else { "memory.limit_in_bytes" }), bytes.to_string())?;
+    limit_memory(run, part, Some(bytes))?;
     // Children begin in the group of their parent.
     fs::write(group.join("cgroup.procs"), "0")?;
     let started = start();
     fs::write(root.join(own).join("cgroup.procs"), "0")?;
     started
+}
+
+/// Sets the limit of a group of [`with_memory_limit`], in bytes. None: to what the group has now.
+pub fn limit_memory(run: RunId, part: &str, bytes: Option<u64>) -> anyhow::Result<()> {
+    let (root, is_v2) = memory_hierarchy()?;
+    let files =
+        if is_v2 { ["memory.current", "memory.max"] } else { ["memory.usage_in_bytes", "memory.limit_in_bytes"] };
+    let [usage, limit] = files.map(|file| root.join(name(run)).join(part).join(file));
+    let bytes = bytes.map_or_else(|| fs::read_to_string(usage), |bytes| Ok(bytes.to_string()))?;
+    fs::write(&limit, bytes).with_context(|| limit.display().to_string())
+}
+
+/// The hierarchy that limits memory, and whether it is of version 2.
+fn memory_hierarchy() -> anyhow::Result<(PathBuf, bool)> {
+    let has_memory = |root: &PathBuf| {
+        let controllers = fs::read_to_string(root.join("cgroup.subtree_control")).unwrap_or_default();
+        controllers.contains("memory") || root.join("memory.limit_in_bytes").is_file()
+    };
+    let root = hierarchies().into_iter().find(has_memory).context("no hierarchy of control groups limits memory")?;
+    let is_v2 = root.join("cgroup.subtree_control").is_file();
+    Ok((root, is_v2))
 }
 
 /// Processes in the groups of a run, or of one part of it.

@@ -4,6 +4,7 @@ pub mod busy_day;
 pub mod fast_path;
 pub mod frames;
 pub mod fuzz;
+pub mod no_memory;
 pub mod random;
 pub mod rig;
 pub mod row;
@@ -35,6 +36,7 @@ pub fn all() -> Vec<Case> {
     let busy_day = "a busy day moves no flow and refuses no connection to the pods themselves";
     // Millions of packets, which a busy machine takes its time for.
     all.push(alone(busy_day, |_| busy_day::play()).limit(300));
+    all.push(alone("connections are served when the kernel has no memory for their entries", no_memory::play));
     all.extend(fuzz::CASES.into_iter().map(|(name, hook, lan)| alone(name, move |_| fuzz::play(hook, lan)).limit(120)));
     all.push(
         Case::new(Suite::Packets, "every outcome of both programs has a row", |_| every_outcome_has_a_row())

@@ -69,7 +69,7 @@ pub(super) fn accepts(pod: usize, port: u16) -> impl Fn(&mut Rig) -> Result<()> 
 }
 
 /// A client connects from this port, and reaches the first pod.
-pub(super) fn connect(rig: &Rig, port: u16) -> Result<()> {
+pub(in crate::packets) fn connect(rig: &Rig, port: u16) -> Result<()> {
     let lan = rig.lan;
     let send = |packet: Packet| {
         let packet = packet.from_port(port);

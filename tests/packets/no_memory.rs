@@ -1,0 +1,51 @@
+//! The flow table grows with use, at the cost of the agent's pod. Here that pod has reached its limit.
+
+use announcer_ebpf::abi::{FLOW_AWAITS_PLACE, FlowEntry};
+use anyhow::{Context, Result, ensure};
+
+use super::{
+    frames::Packet,
+    rig::{Hook, Rig},
+    rows::{flows::connect, select_endpoint::here},
+    scene::{CLIENT_MAC, LINK, PORT, TCP, Table, V4, ago},
+};
+use crate::{
+    lab::{Lab, Shape, cgroups},
+    runner::Scope,
+};
+
+const AMPLE: u64 = 1 << 30;
+/// Their entries take 4 MiB, far more than the kernel has set aside.
+const CONNECTIONS: u16 = 30_000;
+
+/// Connections for which the kernel finds no memory are served both ways, and get their entry when there is some again.
+///
+/// # Errors
+/// They are not, or no allocation has failed.
+pub fn play(scope: &mut Scope) -> Result<()> {
+    // It removes the control group, however this case ends.
+    let _lab = Lab::new(scope.run, Shape { nodes: 1, clients: 1 })?;
+    let mut rig = cgroups::with_memory_limit(scope.run, "pod", AMPLE, || Rig::load_sized(LINK, 1 << 16))?;
+    rig.set_up()?;
+    here(&mut rig)?;
+    cgroups::limit_memory(scope.run, "pod", None)?;
+    (1..=CONNECTIONS).try_for_each(|port| connect(&rig, port))?;
+
+    let key = V4.flow_key(CONNECTIONS, TCP);
+    ensure!(rig.flow(Table::Full, key)?.is_none(), "no allocation has failed");
+    let waiting = rig.flow(Table::Half, key)?.context("the last connection is forgotten")?;
+    ensure!(waiting.state & FLOW_AWAITS_PLACE != 0, "state {:#x}", waiting.state);
+    let reply = Packet::tcp(V4.pod(0), (CLIENT_MAC, V4.client, CONNECTIONS));
+    ensure!(rig.run(Hook::Egress, &reply.bytes())?.frame == reply.source(V4.vip, PORT).bytes(), "its reply is lost");
+
+    cgroups::limit_memory(scope.run, "pod", Some(AMPLE))?;
+    // The first try only makes the kernel set memory aside again.
+    for _ in 0..3 {
+        if rig.flow(Table::Full, key)?.is_some() {
+            return Ok(());
+        }
+        rig.set_flow(Table::Half, key, FlowEntry { seen: ago(2_000)?, ..waiting })?;
+        rig.run(Hook::Xdp, &Packet::tcp(V4.via_leader(), V4.to()).from_port(CONNECTIONS).bytes())?;
+    }
+    anyhow::bail!("it gets no entry, though there is memory again")
+}
