@@ -4,7 +4,7 @@
 use announcer_ebpf::{
     abi::{
         Addr, DirectRequest, FLOW_ADOPTED, FLOW_ANSWERED, FLOW_AWAITS_PLACE, FLOW_CONTESTED, FLOW_DIRECT,
-        FLOW_MAY_BE_DIRECT, FlowEntry, FlowTableKey, TablesHeader, addr_bit, hash_addr, is_closed,
+        FLOW_MAY_BE_DIRECT, FlowEntry, FlowTableKey, SourceKind, TablesHeader, addr_bit, hash_addr, is_closed,
     },
     packet::{
         Frame, ethernet, ip, ipv4, ipv6,
@@ -17,7 +17,9 @@ use super::{
     flow_table::find,
     half_open,
     hook::Hook,
-    lookup::{endpoint, link, maybe_endpoint, maybe_node_port, maybe_peer, own_mac, service_first_bucket, tables},
+    lookup::{
+        endpoint, find_source, link, maybe_endpoint, maybe_node_port, maybe_peer, own_mac, service_first_bucket, tables,
+    },
     packet_pointer::PacketPointer,
 };
 use crate::maps::FLOWS;
@@ -53,6 +55,13 @@ fn bit_of(tables_header: *const TablesHeader, client: Addr) -> (*mut u64, u64) {
     let bit = addr_bit(hash_addr(client));
     // SAFETY: a map value; the index is below its length by construction.
     (unsafe { &raw mut (*tables_header.cast_mut()).direct_clients.0[(bit / 64) as usize] }, 1 << (bit % 64))
+}
+
+#[inline(always)]
+fn add_client(tables_header: *const TablesHeader, client: Addr) {
+    let (word, bit) = bit_of(tables_header, client);
+    // SAFETY: a map value. If two CPUs set bits of one word at once, the client's next SYN sets the lost one.
+    unsafe { *word |= bit };
 }
 
 /// [`FLOW_MAY_BE_DIRECT`] for a new TCP flow of this client, or 0.
@@ -101,21 +110,19 @@ pub(super) fn note<H: Hook>(hook: H) -> u32 {
         return 0;
     }
     let Some((key, addr, port)) = (if v6 { ends::<true>(frame) } else { ends::<false>(frame) }) else { return 0 };
-    let is_from_peer = maybe_peer(tables.cast(), from);
-    if is_from_peer && key.protocol != ip::TCP {
-        return 0;
-    }
-    let found = find(&key);
-    // What a peer has handed over passes tc once more, already translated. A peer's own connection, or one of its pods', has no flow.
-    if is_from_peer && found.is_some() {
+    if maybe_peer(tables.cast(), from) {
+        // What a peer has handed over passes tc once more, already translated. So only nodes' own connections count. Their pods'
+        // would fill the filter, as pods come and go.
+        let is_node = |kind| kind == SourceKind::Node as u16 || kind == SourceKind::Neighbour as u16;
+        if key.protocol == ip::TCP && find_source(key.client).is_some_and(|source| is_node(source.kind)) {
+            add_client(tables.cast(), key.client);
+        }
         return 0;
     }
     if key.protocol == ip::TCP {
-        let (word, bit) = bit_of(tables.cast(), key.client);
-        // SAFETY: a map value. If two CPUs set bits of one word at once, the client's next SYN sets the lost one.
-        unsafe { *word |= bit };
+        add_client(tables.cast(), key.client);
     }
-    let Some(found) = found else { return 0 };
+    let Some(found) = find(&key) else { return 0 };
     let Some(now) = now() else { return 0 };
     // SAFETY: map values. If a request to the VIP updates the entry at the same time, the next one puts it right.
     let (entry, pod): (&mut FlowEntry, _) = unsafe { (&mut *found.entry, &*endpoint(tables, (*found.entry).endpoint)) };

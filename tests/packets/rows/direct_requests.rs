@@ -195,7 +195,10 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
     ]);
     let to_pod = Packet::udp(client, ways[0].1);
     let stray = Packet::tcp(lan.via_leader(), lan.to()).flags(|tcp| tcp.rst = true);
-    let of_node = blind(Packet::syn(lan.via_leader(), lan.to())).source(lan.stranger, CLIENT_PORT);
+    let [of_node, passed_on] = [lan.nodes[1], lan.stranger]
+        .map(|client| blind(Packet::syn((CLIENT_MAC, client, CLIENT_PORT), (OWN, lan.vip, PORT))));
+    let [to_node, to_stranger] =
+        [lan.nodes[1], lan.stranger].map(|client| segment.clone().destination(client, CLIENT_PORT));
     rows.extend([
         Row::new("a connection that had to move is reopened at the port that it moved to", with_node_port)
             .then("it is reopened", reopen_moved),
@@ -205,10 +208,14 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             .ingress(stray.clone(), delivered(DeliveredUnknown, lan.at_pod(stray, 0)))
             .ingress(Packet::syn(client, ways[0].1), pass(NotOurs))
             .egress(accepted(lan, 0, CLIENT_PORT), pass(ReplyNotOurs)),
-        Row::new("a forged SYN takes no reply from a connection that has come from another node", with_node_port)
-            .ingress(Packet::syn((NODE_MACS[1], lan.stranger, CLIENT_PORT), ways[0].1), pass(NotOurs))
-            .ingress(of_node.clone(), delivered(DeliveredNew, lan.at_pod(of_node, 0)))
-            .egress(segment.clone().destination(lan.stranger, CLIENT_PORT), pass(ReplyNotOurs)),
+        Row::new("a forged SYN takes no reply from a connection that another node has with the pod", with_node_port)
+            .ingress(Packet::syn((NODE_MACS[1], lan.nodes[1], CLIENT_PORT), ways[0].1), pass(NotOurs))
+            .then("the SYN is forged", move |rig| port_at_pod(rig, &of_node).map(drop))
+            .egress(to_node, pass(ReplyNotOurs)),
+        Row::new("a SYN that a peer has handed over does not make its client a direct one", with_node_port)
+            .ingress(Packet::syn((NODE_MACS[1], lan.stranger, 40_001), ways[0].1), pass(NotOurs))
+            .then("the client connects to the VIP", move |rig| port_at_pod(rig, &passed_on).map(drop))
+            .egress(to_stranger.clone(), of_vip(&to_stranger)),
         asked("datagrams to other pods, ports and node ports leave a flow as it is")
             .ingress(to_pod.clone().destination(lan.pods[1], POD_PORT), pass(NotOurs))
             .ingress(to_pod.clone().destination(lan.pods[0], POD_PORT + 1), pass(NotOurs))
