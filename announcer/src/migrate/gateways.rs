@@ -3,11 +3,17 @@
 //! Their connections end in the Envoy of the node that answers ARP, so they break if another node does. Each gets a policy that names
 //! its present node alone. The other policies come second; they add the other nodes, and the address stays where it is preferred.
 
-use announcer_core::state::{ClusterState, ObjectName, Policy, Service};
+use std::collections::BTreeMap;
+
+use announcer_core::{
+    ipam::IpamSettings,
+    names,
+    state::{ClusterState, ObjectName, Policy, Service},
+};
 use kube::ResourceExt;
 use serde_json::{Value, json};
 
-use super::{Migration, ObjectQuery, Step, bgp, name_of, of_kind};
+use super::{Migration, Note, ObjectQuery, Step, abbreviated_list, bgp, name_of, of_kind, served};
 use crate::k8s::crd::{L2AnnouncementPolicy, L2AnnouncementPolicySpec};
 
 /// Cilium has a Lease for each Service that it announces.
@@ -20,7 +26,12 @@ const SECOND: (&str, &str) = ("announcer.dev/apply", "second");
 pub(super) const FIRST: &str = "!announcer.dev/apply";
 
 /// Adds a policy for each such Service whose Lease is among `objects`. Returns the step that applies the others; None: there is no such Service.
-pub(super) fn pin(migration: &mut Migration, objects: &[Value], state: &ClusterState) -> Option<Step> {
+pub(super) fn pin(
+    migration: &mut Migration,
+    objects: &[Value],
+    state: &ClusterState,
+    settings: &IpamSettings,
+) -> Option<Step> {
     let pin_of = |(name, service): (&ObjectName, &Service)| {
         let lease = format!("cilium-l2announce-{}-{}", name.namespace, name.name);
         let lease = of_kind(objects, LEASES.kind).find(|object| name_of(object) == lease)?;
@@ -41,14 +52,39 @@ pub(super) fn pin(migration: &mut Migration, objects: &[Value], state: &ClusterS
         policy.labels_mut().insert(SECOND.0.to_owned(), SECOND.1.to_owned());
     }
     migration.policies.extend(pins);
-    let wait = |ObjectName { namespace, name }: &ObjectName| {
-        format!("kubectl -n {namespace} wait service/{name} --for=condition=announcer.dev/Announced --timeout=5m")
+    let own = state.services.iter().filter(|(_, service)| service.class.as_deref() == Some(names::CLASS));
+    let own: Vec<String> = own.map(|(name, _)| name.to_string()).collect();
+    if !own.is_empty() {
+        migration.notes.push(Note::new(
+            abbreviated_list("Service", own),
+            "if announcer has no L2AnnouncementPolicy yet, write one for this before you begin: from the first policy on, only \
+             what a policy selects is announced",
+        ));
+    }
+    let is_selected = |(name, service): &(&ObjectName, &Service)| {
+        let labels = service.selectable_labels(name);
+        let selects = |policy: Policy| policy.load_balancer_ips && policy.service_selector.matches(&labels);
+        !services.contains(name) && migration.policies.iter().map(Policy::from).any(selects)
     };
+    let others = served(state, settings).filter(is_selected).map(|(name, _)| name);
+    let apply = format!("kubectl apply -f FILE -l '{}'", bgp::NOT_LAST);
     Some(Step {
         text: "Wait until the nodes that announce Cilium's Gateways do so for announcer, so that their connections go on. Then \
-               apply the other policies. Until then, no node takes a Gateway over."
+               apply the other policies; until then, no node takes a Gateway over. If Cilium's agents have restarted since these \
+               objects were made, other nodes may have the Gateways: make and apply them anew before the step above."
             .to_owned(),
-        commands: services.iter().map(wait).chain([format!("kubectl apply -f FILE -l '{}'", bgp::NOT_LAST)]).collect(),
+        commands: waits(&services).chain([apply]).chain(waits(others)).collect(),
+    })
+}
+
+/// Commands that wait until these Services are announced, one for each namespace.
+fn waits<'n>(services: impl IntoIterator<Item = &'n ObjectName>) -> impl Iterator<Item = String> {
+    let mut by_namespace: BTreeMap<&str, String> = BTreeMap::new();
+    for ObjectName { namespace, name } in services {
+        *by_namespace.entry(namespace).or_default() += &format!(" service/{name}");
+    }
+    by_namespace.into_iter().map(|(namespace, services)| {
+        format!("kubectl -n {namespace} wait{services} --for=condition=announcer.dev/Announced --timeout=5m")
     })
 }
 
@@ -95,6 +131,8 @@ mod tests {
         let commands: Vec<&String> = migration.steps.iter().flat_map(|step| &step.commands).collect();
         let applied: Vec<_> = commands.iter().filter_map(|line| line.strip_prefix("kubectl apply -f FILE")).collect();
         assert_eq!(applied, [" -l '!announcer.dev/apply'", " -l 'announcer.dev/apply!=last'"]);
+        let waits = commands.iter().filter_map(|line| line.strip_prefix("kubectl -n web wait ")?.split(" --").next());
+        assert!(waits.eq(["service/home", "service/plain"]), "{commands:?}");
 
         let without_leases = migrate(Provider::Cilium, &objects(policy), &state(&services));
         assert!(matches!(&without_leases.policies[..], [only] if only.metadata.labels.is_none()));

@@ -156,7 +156,7 @@ pub fn migrate(provider: Provider, objects: &[Value], state: &ClusterState) -> M
     in_use::add_pool(provider, &mut migration, state, &settings);
     migration.edits.extend(sharing::edits(state, &settings));
     let after_gateways =
-        if provider == Provider::Cilium { gateways::pin(&mut migration, objects, state) } else { None };
+        if provider == Provider::Cilium { gateways::pin(&mut migration, objects, state, &settings) } else { None };
     migration.address_changes = address_changes(provider, &migration, state, &settings);
     migration.steps = steps(provider, &migration, &settings, objects, after_gateways);
     migration
@@ -260,7 +260,7 @@ fn steps(
         "kubectl apply -f FILE".to_owned()
     };
     let mut steps = vec![Step::new(
-        "Install the CRDs, and apply these objects (they have no effect yet):",
+        "Install the CRDs, and apply these objects (the Services stay with the old load balancer so far):",
         &["kubectl apply -k deploy/crds", &apply],
     )];
     steps.extend(match provider {

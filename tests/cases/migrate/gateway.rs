@@ -51,12 +51,10 @@ pub(super) fn move_over(scope: &mut Scope) -> anyhow::Result<()> {
 
     let block = FROM_CILIUM_WITH_GATEWAYS.text()?;
     let (until_set, rest) = split_after(&block, "set env ds/announcer")?;
-    let (until_deleted, rest) = split_after(rest, "kubectl delete")?;
     terminal.run(until_set)?;
     restart_agents(&mut cluster, &terminal, &["--classes", "io.cilium/l2-announcer"])?;
-    terminal.run(until_deleted)?;
-    set_announced_by_cilium(&cluster, false)?;
     terminal.run(rest)?;
+    set_announced_by_cilium(&cluster, false)?;
 
     for address in ciliums.into_iter().chain([envoys]) {
         let leader = cluster.node(&cluster.leader(address)?)?;

@@ -31,7 +31,7 @@ const STAND_INS: &str = r#"
 kubectl() {
     case "$*" in
         "announcer "*) shift; "$program" "$@" ;;
-        *" rollout status ds/cilium") ;;
+        *" rollout status ds/"*) ;;
         *) command kubectl "$@" ;;
     esac
 }
