@@ -72,6 +72,10 @@ impl Report {
             let [xdp, tc] = [0, 1].map(|ours| median(&self.ratios(ours, of)).unwrap_or_default());
             println!(" {xdp:>9.2} {tc:>9.2}");
         }
+        let costs = LINES.iter().filter(|(name, ..)| name.contains("CPU"));
+        let is_met =
+            costs.map(|(_, _, of)| median(&self.ratios(1, *of))).all(|ratio| ratio.is_some_and(|ratio| ratio < 1.0));
+        println!("\ngoal: by tc less CPU than kube-proxy in every row: {}", if is_met { "met" } else { "NOT met" });
         println!("{NOTES}");
     }
 
