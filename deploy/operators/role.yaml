@@ -18,3 +18,16 @@ rules:
   - apiGroups: [""]
     resources: [pods/portforward]
     verbs: [create]
+---
+# For `kubectl announcer report`.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: announcer-operator
+rules:
+  - apiGroups: [announcer.dev]
+    resources: [loadbalancerippools, l2announcementpolicies, bgpclusterconfigs, bgppeerconfigs, bgpserviceadvertisements]
+    verbs: [list]
+  - apiGroups: [""]
+    resources: [events]
+    verbs: [list]

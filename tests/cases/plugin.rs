@@ -31,10 +31,12 @@ echo "$*" >>"$here/calls"
 case "$*" in
     *containerStatuses*) echo "one n1 true"; [ ! -e "$here/crashing" ] || echo "three n3 false" ;;
     *" logs three "*) echo "this process lacks CAP_BPF" ;;
+    *"get pods"*nodeName=n2*) echo two ;;
     *"get pods"*) printf 'one\ntwo\n' ;;
     *"exec one "*" explain"*) echo "Pods accept connections."; echo "n1 connected to its own pods directly" >&2 ;;
     *"exec two "*" explain"*) [ ! -e "$here/firewall" ] || { echo "Pods on n1 do not answer."; exit 1; }; exit 3 ;;
     "get namespace "*) [ ! -e "$here/namespace" ] || echo "namespace/$3" ;;
+    *" -- announcer "*--help | *" -- announcer monitor "*--count* | *" -- announcer capture "*) echo "asked: $*" ;;
     *" monitor"* | "create namespace "*) echo $$ >>"$here/waiting"; exec sleep 60 ;;
 esac
 "#;
@@ -45,6 +47,7 @@ pub(super) fn cases() -> Vec<Case> {
         Case::new(Suite::Lab, "the_plugins_test_removes_a_namespace_that_it_was_just_making_and_no_other", namespace),
         Case::new(Suite::Lab, "the_plugins_check_fails_for_an_agent_that_never_started", crashing),
         Case::new(Suite::Lab, "the_plugins_explain_has_another_node_try_the_pods_of_the_first", second_opinion),
+        Case::new(Suite::Lab, "the_plugin_takes_its_own_options_at_any_place_and_writes_files_here", own_options),
     ]
 }
 
@@ -130,4 +133,19 @@ fn crashing(scope: &mut Scope) -> anyhow::Result<()> {
 fn second_opinion(scope: &mut Scope) -> anyhow::Result<()> {
     expect(scope, &["explain", "web"], &[], (0, "Pods accept connections."))?;
     expect(scope, &["explain", "web"], &["firewall"], (1, "Pods on n1 do not answer."))
+}
+
+fn own_options(scope: &mut Scope) -> anyhow::Result<()> {
+    let in_pod = |command| format!("exec two --container announcer -- announcer {command}\n");
+    for node in [&["--node", "n2"][..], &["--node=n2"]] {
+        let arguments = [&["monitor", "fd00::1"], node, &["--count", "1"]].concat();
+        expect(scope, &arguments, &[], (0, &in_pod("monitor fd00::1 --count 1")))?;
+    }
+    let file = scope.run.directory().join("web.pcapng");
+    expect(scope, &["capture", "10.0.0.1", "--write", &file.display().to_string(), "--node", "n2"], &[], (0, ""))?;
+    let written = fs::read_to_string(file)?;
+    ensure!(written.ends_with(&in_pod("capture 10.0.0.1")), "{written}");
+    expect(scope, &["capture", "--help"], &[], (0, "announcer capture --help"))?;
+    expect(scope, &["report", "--help"], &[], (0, "Usage:"))?;
+    expect(scope, &["monitor", "--node"], &[], (2, "--node takes a value"))
 }

@@ -132,6 +132,7 @@ pub(super) fn plugin(scope: &mut Scope) -> anyhow::Result<()> {
     {
         ensure!(report.contains(part), "the report lacks {part:?}:\n{report}");
     }
+    ensure!(report.contains("kind: LoadBalancerIPPool") && !report.contains("(Forbidden)"), "{report}");
     let key = kubernetes.get(&["secret", "announcer-peers", "--namespace", SYSTEM])?;
     let encoded = key["data"]["key"].as_str().context("the Secret has no key")?;
     let key = String::from_utf8(BASE64_STANDARD.decode(encoded)?)?;

@@ -16,7 +16,16 @@ use super::{
     kubernetes::{AGENTS, Kubernetes},
     late, manifests,
 };
-use crate::{cluster::SYSTEM, lab::Namespace, pages::blocks::ON_A_NODE, runner::Scope, wait::wait_for};
+use crate::{
+    cluster::SYSTEM,
+    lab::Namespace,
+    pages::{
+        Terminal,
+        blocks::{ON_A_NODE, OPERATORS_ROLE},
+    },
+    runner::Scope,
+    wait::wait_for,
+};
 
 const WITHIN: Duration = Duration::from_secs(90);
 const CHECK: [&str; 2] = ["status", "--check"];
@@ -34,12 +43,11 @@ impl Operator {
     pub(super) fn new(kubernetes: &Kubernetes) -> anyhow::Result<Self> {
         let deploy = Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("deploy");
         let control = &kubernetes.cluster.control;
-        kubernetes.kubectl(&["apply", "-k", &deploy.join("operators").display().to_string()])?;
         let in_system = |arguments: &[&str]| kubernetes.kubectl(&[&["--namespace", SYSTEM], arguments].concat());
-        if in_system(&["get", "rolebinding", "operators", "--ignore-not-found"])?.is_empty() {
+        if in_system(&["get", "rolebinding", "announcer-operators", "--ignore-not-found"])?.is_empty() {
             in_system(&["create", "serviceaccount", "helper"])?;
             let account = format!("--serviceaccount={SYSTEM}:helper");
-            in_system(&["create", "rolebinding", "operators", "--role=announcer-operator", &account])?;
+            Terminal::new(&kubernetes.cluster)?.run(&OPERATORS_ROLE.text()?.replace("--group my-team", &account))?;
         }
         let kubectl = control.kubectl_program().to_owned();
         let programs = kubectl.parent().context("kubectl has no directory")?;

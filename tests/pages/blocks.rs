@@ -32,6 +32,7 @@ taken! {
     OWN_IMAGE: DEPLOY "skopeo copy",
     OWN_OVERLAY: DEPLOY "# kustomization.yaml",
     INSTALL_OVERLAY: DEPLOY "kubectl apply --server-side -k .",
+    OPERATORS_ROLE: DEPLOY "create clusterrolebinding",
     ARGO_HEALTH: GITOPS "health.lua",
     SCRAPE_CONFIG: DEPLOY "scrape_configs",
     STATUS_PAGE: DEPLOY "kubectl announcer ui",

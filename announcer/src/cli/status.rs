@@ -1,11 +1,15 @@
 //! `announcer status`: the whole cluster on one screen, as this node's agent knows it.
 
-use std::{process::ExitCode, time::Duration};
+use std::{
+    io::{IsTerminal, stdout},
+    process::ExitCode,
+    time::Duration,
+};
 
 use announcer_core::cluster_problems::Severity;
 use anyhow::bail;
 
-use super::{AgentQuery, show, table};
+use super::{AgentQuery, Output, show, table};
 use crate::observe::{
     control::{self, path},
     status::Status,
@@ -18,7 +22,7 @@ pub(super) struct StatusQuery {
     /// Show this node alone: its kernel, links, maps and problems. `kubectl announcer` asks the node that is named
     #[arg(long, value_name = "NODE", num_args = 0..=1, default_missing_value = "")]
     node: Option<String>,
-    /// For scripts: exit code 1 if there is an error; warnings do not count
+    /// For scripts: exit code 1 if the cluster has an error; warnings do not count. With --node: if that node has any problem
     #[arg(long)]
     check: bool,
     /// Show the state anew every two seconds
@@ -35,7 +39,7 @@ impl StatusQuery {
             if let Some(other) = self.node.as_ref().filter(|node| !node.is_empty() && **node != status.node) {
                 bail!("this is node {}: run `kubectl announcer status --node {other}`", status.node);
             }
-            if self.watch {
+            if self.watch && self.agent.output == Output::Table && stdout().is_terminal() {
                 // Clears the terminal, as `watch` does.
                 show::write("\x1b[H\x1b[2J")?;
             }
