@@ -3,8 +3,9 @@
 
 use announcer_ebpf::{
     abi::{
-        Addr, DirectRequest, FLOW_ADOPTED, FLOW_ANSWERED, FLOW_AWAITS_PLACE, FLOW_CONTESTED, FLOW_DIRECT,
-        FLOW_MAY_BE_DIRECT, FlowEntry, FlowTableKey, SourceKind, TablesHeader, addr_bit, hash_addr, is_closed,
+        Addr, DirectRequest, FLOW_ADOPTED, FLOW_ANSWERED, FLOW_AWAITS_PLACE, FLOW_CONFIRMED, FLOW_CONTESTED,
+        FLOW_DIRECT, FLOW_MAY_BE_DIRECT, FlowEntry, FlowTableKey, SourceKind, TablesHeader, addr_bit, hash_addr,
+        is_closed,
     },
     packet::{
         Frame, ethernet, ip, ipv4, ipv6,
@@ -94,6 +95,13 @@ fn ends<const V6: bool>(frame: PacketPointer) -> Option<(FlowTableKey, Addr, u16
     }
 }
 
+/// Whether a half-open TCP flow with these `FLOW_*` may come of stray or forged segments alone.
+#[inline(always)]
+const fn may_be_forged(state: u16) -> bool {
+    const TAKEN_UP: u16 = FLOW_ADOPTED | FLOW_ANSWERED;
+    state & FLOW_CONFIRMED == 0 && state & TAKEN_UP != TAKEN_UP
+}
+
 /// Has the flow of the client's port give way to the request, if both lead to the same pod. Returns 0.
 #[inline(always)]
 pub(super) fn note<H: Hook>(hook: H) -> u32 {
@@ -110,13 +118,12 @@ pub(super) fn note<H: Hook>(hook: H) -> u32 {
         return 0;
     }
     let Some((key, addr, port)) = (if v6 { ends::<true>(frame) } else { ends::<false>(frame) }) else { return 0 };
-    if maybe_peer(tables.cast(), from) {
-        // What a peer has handed over passes tc once more, already translated. So only nodes' own connections count. Their pods'
-        // would fill the filter, as pods come and go.
-        let is_node = |kind| kind == SourceKind::Node as u16 || kind == SourceKind::Neighbour as u16;
-        if key.protocol == ip::TCP && find_source(key.client).is_some_and(|source| is_node(source.kind)) {
-            add_client(tables.cast(), key.client);
-        }
+    // What a peer has handed over passes tc once more, already translated. So only nodes' own connections count. Their pods' would
+    // fill the filter, as pods come and go.
+    let is_from_peer = maybe_peer(tables.cast(), from);
+    let is_node = |kind| kind == SourceKind::Node as u16 || kind == SourceKind::Neighbour as u16;
+    if is_from_peer && !(key.protocol == ip::TCP && find_source(key.client).is_some_and(|source| is_node(source.kind)))
+    {
         return 0;
     }
     if key.protocol == ip::TCP {
@@ -144,8 +151,8 @@ pub(super) fn note<H: Hook>(hook: H) -> u32 {
             }
             DirectRequest::Wins => entry.state |= FLOW_DIRECT,
         }
-    } else if found.half_open != 0 && entry.state & (FLOW_ADOPTED | FLOW_ANSWERED) == FLOW_ADOPTED {
-        // A stray segment to the VIP has made the entry, and the pod knows of no such connection.
+    } else if found.half_open != 0 && !is_from_peer && may_be_forged(entry.state) {
+        // Else the pod's answer to this SYN would leave as the VIP's.
         half_open::free(found.entry);
     } else if is_closed(entry.state) {
         // The pod may answer for the earlier connection first (TIME_WAIT), and the client must get that.

@@ -55,7 +55,7 @@ pub(super) extern "C" fn announcer_find_flow(packet: *mut PacketContext, service
     }
     if is_other_flow(packet, entry, half_open | u32::from(ready) << 1) != 0 {
         if packet.flow.protocol == ip::TCP && entry.state & FLOW_MAY_BE_DIRECT == 0 {
-            packet.reopened_port = entry.port_at_pod;
+            (packet.endpoint, packet.reopened_port) = (entry.endpoint, entry.port_at_pod);
         }
         return next::FLOW_MISS;
     }

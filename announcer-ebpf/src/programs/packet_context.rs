@@ -77,7 +77,8 @@ pub(crate) struct PacketContext {
     pub(super) tcp_sequence: u32,
     /// A client port with which the pod has turned out to have another connection; 0: none.
     pub(super) taken_port: u16,
-    /// If the client has had a connection from this port to the VIP just before: the port that the pod saw. Else 0.
+    /// If the client has had a connection from this port to the VIP just before: the port that its pod, `endpoint`, saw.
+    /// Else 0.
     pub(super) reopened_port: u16,
 }
 

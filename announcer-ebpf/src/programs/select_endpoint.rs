@@ -71,6 +71,9 @@ pub(super) extern "C" fn announcer_select_endpoint(packet: *mut PacketContext, s
             other => packet.set_forward(other, PacketRoute::HandedOverNew),
         };
     };
+    if packet.endpoint != endpoint {
+        packet.reopened_port = 0;
+    }
     packet.endpoint = endpoint;
     packet.client_port = match (packet.taken_port, packet.reopened_port) {
         (0, 0) => packet.flow.client_port,
@@ -110,10 +113,13 @@ pub(super) extern "C" fn announcer_find_port(packet: *mut PacketContext) -> u32 
             let _ = FLOWS.remove(&key);
         }
     }
+    // A direct connection removes the entry for replies. If requests have one of their own, that stays and proves nothing.
+    let mut has_replies = packet.direction == BOTH_WAYS;
     if !is_taken && may_share_ports(client) {
         let key = FlowTableKey::of_reply(&reply);
         if let Some(other) = find(&key) {
-            is_taken = !is_request_of(other.entry, &packet.flow) && is_alive(tables, other.entry, protocol, now);
+            has_replies = is_request_of(other.entry, &packet.flow);
+            is_taken = !has_replies && is_alive(tables, other.entry, protocol, now);
             if !is_taken && other.half_open == 0 {
                 let _ = FLOWS.remove(&key);
             }
@@ -122,6 +128,9 @@ pub(super) extern "C" fn announcer_find_port(packet: *mut PacketContext) -> u32 
     if is_taken {
         packet.client_port = port_after(packet, packet.client_port);
         return next::FIND_PORT;
+    }
+    if !has_replies {
+        packet.reopened_port = 0;
     }
     packet.direction = if is_shared { REQUESTS } else { BOTH_WAYS };
     next::STORE_FLOW

@@ -14,7 +14,10 @@ use super::{
         frames::Packet,
         rig::{Hook, Rig},
         row::{Row, delivered, pass, replied},
-        scene::{CLIENT_MAC, CLIENT_PORT, Lan, NODE_MACS, OWN, POD_PORT, PORT, Table, UDP, one, with_list},
+        scene::{
+            CLIENT_MAC, CLIENT_PORT, Lan, NODE_MACS, OTHER_VIP_INDEX, OWN, POD_PORT, PORT, TCP, Table, UDP, one,
+            service_key, with_list,
+        },
     },
     flows::{accepted, connect},
     handover::TAKE_IT,
@@ -76,6 +79,33 @@ fn reopen_moved(rig: &mut Rig) -> Result<()> {
     let reopened = port_at_pod(rig, &blind(syn))?;
     ensure!(reopened == moved, "the pod sees port {reopened} after {moved}");
     answer_for_another_connection(rig, CLIENT_PORT)
+}
+
+/// The client's port has a closed connection to the VIP, and has used another VIP before. Then it connects to the pod itself.
+fn reopen_shared(rig: &mut Rig) -> Result<()> {
+    let lan = rig.lan;
+    rig.vip(lan.other_vip, OTHER_VIP_INDEX, true, 0)?;
+    let other = ServiceEntry { vip: OTHER_VIP_INDEX, ..with_list(&[0], one(2))? };
+    rig.service(service_key(lan.other_vip, PORT, TCP), other)?;
+    let syn = Packet::syn(lan.via_leader(), lan.to());
+    port_at_pod(rig, &syn.clone().destination(lan.other_vip, PORT))?;
+    connect(rig, CLIENT_PORT)?;
+    rig.run(Hook::Egress, &Packet::tcp(lan.pod(0), lan.from()).flags(|tcp| tcp.fin = true).bytes())?;
+    rig.run(Hook::Xdp, &Packet::syn(lan.from(), (OWN, lan.pods[0], POD_PORT)).bytes())?;
+    rig.run(Hook::Egress, &accepted(lan, 0, CLIENT_PORT).bytes())?;
+    answer_for_another_connection(rig, port_at_pod(rig, &blind(syn))?)
+}
+
+/// The client's port has a closed connection to the VIP. The next one comes to another pod, which has a direct one.
+fn reopen_at_another_pod(rig: &mut Rig) -> Result<()> {
+    let lan = rig.lan;
+    connect(rig, CLIENT_PORT)?;
+    rig.run(Hook::Egress, &Packet::tcp(lan.pod(0), lan.from()).flags(|tcp| tcp.fin = true).bytes())?;
+    rig.services(with_list(&[0], one(2))?)?;
+    port_at_pod(rig, &blind(Packet::syn(lan.via_leader(), lan.to())))?;
+    let other = Packet::tcp(lan.pod(1), lan.from()).bytes();
+    ensure!(rig.run(Hook::Egress, &other)?.frame == other, "the other connection is taken");
+    Ok(())
 }
 
 /// With affinity, a new client's SYN goes round the earlier owners and comes back. Its repetition must stay here.
@@ -202,6 +232,14 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
     rows.extend([
         Row::new("a connection that had to move is reopened at the port that it moved to", with_node_port)
             .then("it is reopened", reopen_moved),
+        Row::new("a closed flow of a port with two addresses does not take a later direct connection", with_node_port)
+            .then("it is reopened", reopen_shared),
+        Row::new("a closed flow does not take a direct connection to another pod", with_node_port)
+            .then("it is reopened", reopen_at_another_pod),
+        Row::new("a forged SYN to the VIP does not take the next connection to the pod itself", with_node_port)
+            .then("it is forged", |rig| port_at_pod(rig, &blind(Packet::syn(lan.via_leader(), lan.to()))).map(drop))
+            .ingress(Packet::syn(client, ways[0].1), pass(NotOurs))
+            .egress(accepted(lan, 0, CLIENT_PORT), pass(ReplyNotOurs)),
         Row::new("with affinity, a SYN that tries another port asks no other owner", with_node_port)
             .then("it is repeated", retry_with_affinity),
         Row::new("a stray reset to the VIP does not take the next connection to the pod itself", with_node_port)
