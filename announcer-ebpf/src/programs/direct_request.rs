@@ -19,7 +19,8 @@ use super::{
     half_open,
     hook::Hook,
     lookup::{
-        endpoint, find_source, link, maybe_endpoint, maybe_node_port, maybe_peer, own_mac, service_first_bucket, tables,
+        endpoint, find_source, has_xdp, link, maybe_endpoint, maybe_node_port, maybe_peer, own_mac,
+        service_first_bucket, tables,
     },
     packet_pointer::PacketPointer,
 };
@@ -141,6 +142,8 @@ pub(super) fn note<H: Hook>(hook: H) -> u32 {
     if !(pod.addr == addr && pod.port == port || is_node_port()) {
         return 0;
     }
+    // A card may hide a frame's priority tag from XDP. Then tc sees the tag, and does not know that XDP has translated the frame.
+    let may_be_translated = is_from_peer || H::TC && has_xdp(tables.cast());
     if key.protocol == ip::UDP {
         match DirectRequest::of(entry, found.half_open != 0, now) {
             DirectRequest::Contests => (entry.answer, entry.state) = (now, entry.state | FLOW_CONTESTED),
@@ -151,7 +154,7 @@ pub(super) fn note<H: Hook>(hook: H) -> u32 {
             }
             DirectRequest::Wins => entry.state |= FLOW_DIRECT,
         }
-    } else if found.half_open != 0 && !is_from_peer && may_be_forged(entry.state) {
+    } else if found.half_open != 0 && !may_be_translated && may_be_forged(entry.state) {
         // Else the pod's answer to this SYN would leave as the VIP's.
         half_open::free(found.entry);
     } else if is_closed(entry.state) {
