@@ -20,6 +20,7 @@ use crate::{
         objects::{self, NAMESPACE},
     },
     lab::{Node, cgroups, client_address, traffic, wire},
+    pages::{Terminal, blocks::REMOVE_OPERATORS_ROLE},
     runner::Scope,
     wait::wait_for,
 };
@@ -167,6 +168,7 @@ pub(super) fn removed(scope: &mut Scope) -> anyhow::Result<()> {
     late::cleaned_up(kubernetes, cut_off)?;
     kubernetes.kubectl(&["delete", "-k", &cleanup])?;
     kubernetes.kubectl(&["delete", "--ignore-not-found", "-k", &kubernetes.overlay("base")?])?;
+    Terminal::new(&kubernetes.cluster)?.run(&REMOVE_OPERATORS_ROLE.text()?)?;
     let names = kubernetes.kubectl(&["get", "crds,clusterroles,clusterrolebindings,namespaces", "--output=name"])?;
     let left: Vec<&str> = names.lines().filter(|name| name.contains("announcer")).collect();
     ensure!(left.is_empty(), "the API server has still {left:?}");

@@ -33,6 +33,7 @@ taken! {
     OWN_OVERLAY: DEPLOY "# kustomization.yaml",
     INSTALL_OVERLAY: DEPLOY "kubectl apply --server-side -k .",
     OPERATORS_ROLE: DEPLOY "create clusterrolebinding",
+    REMOVE_OPERATORS_ROLE: DEPLOY "clusterrole/announcer-operator",
     ARGO_HEALTH: GITOPS "health.lua",
     SCRAPE_CONFIG: DEPLOY "scrape_configs",
     STATUS_PAGE: DEPLOY "kubectl announcer ui",
