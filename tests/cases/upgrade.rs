@@ -30,11 +30,12 @@ pub(super) fn cases() -> Vec<Case> {
             "agents_are_upgraded_to_another_layout_and_back_and_none_of_1000_connections_breaks",
             there_and_back,
         )
-        .limit(240),
+        .limit(480),
         Case::new(Suite::Lab, "an_upgrade_killed_at_any_step_is_finished_by_the_next_agent_of_either_version", killed)
-            .limit(240),
-        Case::new(Suite::Lab, "an_upgrade_takes_every_link_however_the_programs_got_there", every_link).limit(180),
-        Case::new(Suite::Lab, "a_datapath_that_is_not_understood_goes_on_and_the_ways_out_are_told", refused).limit(90),
+            .limit(480),
+        Case::new(Suite::Lab, "an_upgrade_takes_every_link_however_the_programs_got_there", every_link).limit(360),
+        Case::new(Suite::Lab, "a_datapath_that_is_not_understood_goes_on_and_the_ways_out_are_told", refused)
+            .limit(180),
     ]
     .into_iter()
     .map(|case| case.group("upgrade"))

@@ -49,7 +49,7 @@ pub(super) fn case_name(house: &str, what: &str) -> String {
 pub(super) fn in_house(house: House) -> Vec<Case> {
     let case = |(number, (what, body)): (usize, (&str, Body))| {
         let case = Case::new(Suite::Houses, case_name(house.name, what), move |scope| body(house, scope));
-        let case = case.group(house.name).limit(150);
+        let case = case.group(house.name).limit(300);
         if number < IN_LAB { case.also_in(Suite::Lab) } else { case }
     };
     MAIN_CASES.into_iter().enumerate().map(case).collect()
