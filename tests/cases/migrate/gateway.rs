@@ -20,7 +20,7 @@ use crate::{
         traffic::{Held, Prober},
         wire::arp_answers,
     },
-    pages::blocks::FROM_CILIUM_WITH_GATEWAYS,
+    pages::{Terminal, blocks::FROM_CILIUM_WITH_GATEWAYS},
     runner::Scope,
     wait::wait_for,
 };
@@ -49,6 +49,8 @@ pub(super) fn move_over(scope: &mut Scope) -> anyhow::Result<()> {
     let open = |address: &Ipv4Addr| Held::open(cluster.lab.client(), (*address, 80).into(), CONNECTIONS, PACE * 5);
     let held: Vec<Held> = ciliums.iter().map(open).collect::<anyhow::Result<_>>()?;
 
+    let watch = watch_addresses(&cluster, &terminal, "cilium-gateway-home-12")?;
+
     let block = FROM_CILIUM_WITH_GATEWAYS.text()?;
     let (until_set, rest) = split_after(&block, "set env ds/announcer")?;
     terminal.run(until_set)?;
@@ -76,10 +78,23 @@ pub(super) fn move_over(scope: &mut Scope) -> anyhow::Result<()> {
     let (_, summary) = of_envoy.finish()?;
     scope.note(format!("Cilium's Gateways lost nothing; Envoy Gateway: {summary}"));
 
-    // The pins are gone as limits: another node can take over.
+    let shown = watch.log();
+    ensure!(shown.lines().count() > 1, "the watch has not seen announcer write: {shown}");
+    ensure!(shown.lines().all(|line| line == ciliums[0].to_string()), "the Service's addresses were {shown:?}");
+
+    // The other policies are applied now, so another node can take over.
     let holder = cluster.lab.node(HOLDER).name.clone();
     cluster.api().delete(Kind::Node, None, &holder)?;
     wait_for("another node leads the Gateway", WITHIN, || Ok(cluster.leader(ciliums[0])? != holder))
+}
+
+/// Prints a Service's addresses at each change.
+fn watch_addresses(cluster: &Cluster, terminal: &Terminal, service: &str) -> anyhow::Result<Process> {
+    let template = r#"{.status.loadBalancer.ingress[*].ip}{"\n"}"#;
+    let command = terminal.command(&format!("exec kubectl get service {service} -w -o jsonpath='{template}'"))?;
+    let watch = Process::start(cluster.lab.run, "watch", command)?;
+    wait_for("the Service is watched", WITHIN, || Ok(!watch.log().is_empty()))?;
+    Ok(watch)
 }
 
 /// Has every node serve these addresses, and the holder answer ARP for them.
