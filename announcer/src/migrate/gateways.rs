@@ -25,7 +25,8 @@ const HOSTNAME: &str = "kubernetes.io/hostname";
 const SECOND: (&str, &str) = ("announcer.dev/apply", "second");
 pub(super) const FIRST: &str = "!announcer.dev/apply";
 
-/// Adds a policy for each such Service whose Lease is among `objects`. Returns the step that applies the others; None: there is no such Service.
+/// Pins each Gateway and Ingress to the holder of its Lease, by a policy of its own. Returns the step that applies the other policies.
+/// None: `objects` has no such Lease, and nothing was changed.
 pub(super) fn pin(
     migration: &mut Migration,
     objects: &[Value],
@@ -37,10 +38,7 @@ pub(super) fn pin(
         let lease = of_kind(objects, LEASES.kind).find(|object| name_of(object) == lease)?;
         let node = lease["spec"]["holderIdentity"].as_str().filter(|node| !node.is_empty())?;
         let hostname = state.nodes.get(node).and_then(|node| node.labels.get(HOSTNAME)).map_or(node, String::as_str);
-        let labels = service.selectable_labels(name);
-        let selecting =
-            migration.policies.iter().find(|policy| Policy::from(*policy).service_selector.matches(&labels));
-        Some((name.clone(), policy(name, hostname, &selecting?.spec)?))
+        Some((name.clone(), policy(name, hostname, &announcing(&migration.policies, name, service)?.spec)?))
     };
     let is_envoys =
         |(_, service): &(&ObjectName, &Service)| OF_ENVOY.iter().any(|key| service.labels.contains_key(*key));
@@ -62,9 +60,7 @@ pub(super) fn pin(
         ));
     }
     let is_selected = |(name, service): &(&ObjectName, &Service)| {
-        let labels = service.selectable_labels(name);
-        let selects = |policy: Policy| policy.load_balancer_ips && policy.service_selector.matches(&labels);
-        !services.contains(name) && migration.policies.iter().map(Policy::from).any(selects)
+        !services.contains(name) && announcing(&migration.policies, name, service).is_some()
     };
     let others = served(state, settings).filter(is_selected).map(|(name, _)| name);
     let apply = format!("kubectl apply -f FILE -l '{}'", bgp::NOT_LAST);
@@ -77,6 +73,18 @@ pub(super) fn pin(
     })
 }
 
+/// The first policy that announces the Service's LoadBalancer addresses.
+fn announcing<'p>(
+    policies: &'p [L2AnnouncementPolicy],
+    name: &ObjectName,
+    service: &Service,
+) -> Option<&'p L2AnnouncementPolicy> {
+    let labels = service.selectable_labels(name);
+    policies
+        .iter()
+        .find(|policy| policy.spec.load_balancer_ips && Policy::from(*policy).service_selector.matches(&labels))
+}
+
 /// Commands that wait until these Services are announced, one for each namespace.
 fn waits<'n>(services: impl IntoIterator<Item = &'n ObjectName>) -> impl Iterator<Item = String> {
     let mut by_namespace: BTreeMap<&str, String> = BTreeMap::new();
@@ -84,7 +92,7 @@ fn waits<'n>(services: impl IntoIterator<Item = &'n ObjectName>) -> impl Iterato
         *by_namespace.entry(namespace).or_default() += &format!(" service/{name}");
     }
     by_namespace.into_iter().map(|(namespace, services)| {
-        format!("kubectl -n {namespace} wait{services} --for=condition=announcer.dev/Announced --timeout=5m")
+        format!("kubectl -n {namespace} wait{services} --for=condition={} --timeout=5m", names::CONDITION_ANNOUNCED)
     })
 }
 
@@ -93,7 +101,7 @@ fn policy(service: &ObjectName, hostname: &str, selecting: &L2AnnouncementPolicy
     let ObjectName { namespace, name } = service;
     let node = json!({"matchLabels": {HOSTNAME: hostname}});
     let spec = json!({
-        "serviceSelector": {"matchLabels": {"io.kubernetes.service.namespace": namespace, "io.kubernetes.service.name": name}},
+        "serviceSelector": {"matchLabels": {names::SELECTOR_NAMESPACE: namespace, names::SELECTOR_NAME: name}},
         "nodeSelector": node,
         "preferredNodes": [{"weight": 100, "selector": node}],
         "interfaces": selecting.interfaces,
@@ -121,13 +129,15 @@ mod tests {
         let policy = "{kind: CiliumL2AnnouncementPolicy, metadata: {name: lan}, spec: {loadBalancerIPs: true, interfaces: [^eth0$]}}\n";
         let services = service("web/home", "10.0.0.1", "labels: {io.cilium.gateway/owning-gateway: home}", "")
             + &service("web/plain", "10.0.0.2", "", "");
-        let text = [policy, &lease("home"), &lease("plain")].concat();
+        let external =
+            "{kind: CiliumL2AnnouncementPolicy, metadata: {name: external}, spec: {externalIPs: true}}\n---\n";
+        let text = [external, policy, &lease("home"), &lease("plain")].concat();
         let migration = migrate(Provider::Cilium, &objects(&text), &state(&services));
         let specs = specs(&migration);
         let pins: Vec<&str> = specs.lines().filter(|line| line.contains("preferredNodes")).collect();
         let node = r#""nodeSelector":{"matchLabels":{"kubernetes.io/hostname":"n2"}}"#;
         assert!(matches!(pins[..], [pin] if pin.starts_with("policy home.web ") && pin.contains(node)), "{specs}");
-        assert!(pins[0].contains("eth0"), "{specs}");
+        assert!(pins[0].contains("eth0") && pins[0].contains(r#""loadBalancerIPs":true"#), "{specs}");
         let commands: Vec<&String> = migration.steps.iter().flat_map(|step| &step.commands).collect();
         let applied: Vec<_> = commands.iter().filter_map(|line| line.strip_prefix("kubectl apply -f FILE")).collect();
         assert_eq!(applied, [" -l '!announcer.dev/apply'", " -l 'announcer.dev/apply!=last'"]);
