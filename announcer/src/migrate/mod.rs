@@ -286,7 +286,10 @@ fn steps(
                 " A Service's class cannot be changed, so keep ANNOUNCER_CLASSES as long as such Services exist."
             }
         ),
-        commands: vec!["kubectl get services -A   # the same addresses as before".to_owned()],
+        commands: vec![
+            "kubectl -n announcer-system rollout status ds/announcer".to_owned(),
+            "kubectl get services -A   # the same addresses as before".to_owned(),
+        ],
     });
     steps.extend(after_gateways);
     steps.push(match provider {
