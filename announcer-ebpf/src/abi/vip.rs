@@ -10,7 +10,7 @@ pub const MAX_VIPS: u32 = 16_384;
 pub struct VipEntry {
     pub addr: Addr,
     /// One bit for each link slot: this node is the VIP's leader there and answers ARP and NDP. On a link whose bit is
-    /// clear, requests from the LAN are dropped.
+    /// clear, requests from the LAN are dropped, but see [`VIP_PASS_REQUESTS`].
     pub leader_links: u32,
     /// `VIP_*`. The upper half belongs to [`VIP_YIELDED`].
     pub flags: u32,
@@ -28,7 +28,7 @@ pub const VIP_CONFLICT_CHECK: u32 = 1 << 1;
 /// Set by the programs: a peer announced the VIP while this node's agent was silent, so the VIP is left to that peer
 /// for 10 s. The upper half of the flags is the time when that happened, in units of 64 ticks (1.07 s).
 pub const VIP_YIELDED: u32 = 1 << 2;
-/// No node leads the VIP yet, and another announcer on the nodes may answer for it: ARP and NDP requests are passed up, not dropped.
+/// No node leads the VIP yet, and Cilium may still answer for it: ARP and NDP requests are passed up, not dropped.
 pub const VIP_PASS_REQUESTS: u32 = 1 << 3;
 
 /// In the flags from here on, 11 bits: the index of the node that leads the VIP, plus 1, where replies go through that node because of

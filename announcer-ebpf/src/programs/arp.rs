@@ -1,7 +1,8 @@
 //! ARP for VIPs (RFC 826, RFC 5227).
 //!
 //! The leader of a VIP on this link answers requests for it: broadcast, unicast, and probes with sender 0.0.0.0. All
-//! other nodes drop them, as a kernel that has the address on some interface would answer. A message whose sender
+//! other nodes drop them, as a kernel that has the address on some interface would answer. Only while Cilium may
+//! still announce a VIP without a leader, they pass them up ([`VIP_PASS_REQUESTS`]). A message whose sender
 //! claims a VIP is passed up and never answered. If another MAC claims a VIP that this node leads or probes for, the
 //! agent is told of the address conflict.
 

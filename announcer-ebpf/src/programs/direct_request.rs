@@ -59,6 +59,7 @@ fn bit_of(tables_header: *const TablesHeader, client: Addr) -> (*mut u64, u64) {
     (unsafe { &raw mut (*tables_header.cast_mut()).direct_clients.0[(bit / 64) as usize] }, 1 << (bit % 64))
 }
 
+/// Records that a client connects to pods directly.
 #[inline(always)]
 fn add_client(tables_header: *const TablesHeader, client: Addr) {
     let (word, bit) = bit_of(tables_header, client);
@@ -99,8 +100,8 @@ fn ends<const V6: bool>(frame: PacketPointer) -> Option<(FlowTableKey, Addr, u16
 /// Whether a half-open TCP flow with these `FLOW_*` may come of stray or forged segments alone.
 #[inline(always)]
 const fn may_be_forged(state: u16) -> bool {
-    const TAKEN_UP: u16 = FLOW_ADOPTED | FLOW_ANSWERED;
-    state & FLOW_CONFIRMED == 0 && state & TAKEN_UP != TAKEN_UP
+    const ADOPTED_AND_ANSWERED: u16 = FLOW_ADOPTED | FLOW_ANSWERED;
+    state & FLOW_CONFIRMED == 0 && state & ADOPTED_AND_ANSWERED != ADOPTED_AND_ANSWERED
 }
 
 /// Has the flow of the client's port give way to the request, if both lead to the same pod. Returns 0.
@@ -119,8 +120,8 @@ pub(super) fn note<H: Hook>(hook: H) -> u32 {
         return 0;
     }
     let Some((key, addr, port)) = (if v6 { ends::<true>(frame) } else { ends::<false>(frame) }) else { return 0 };
-    // What a peer has handed over passes tc once more, already translated. So only nodes' own connections count. Their pods' would
-    // fill the filter, as pods come and go.
+    // Of a peer's frames, only the SYNs of a node itself count. A client's SYN may be one that was handed over and passes tc once more,
+    // already translated. And pods' addresses change so often that they would fill the Bloom filter.
     let is_from_peer = maybe_peer(tables.cast(), from);
     let is_node = |kind| kind == SourceKind::Node as u16 || kind == SourceKind::Neighbour as u16;
     if is_from_peer && !(key.protocol == ip::TCP && find_source(key.client).is_some_and(|source| is_node(source.kind)))

@@ -72,6 +72,7 @@ pub(super) extern "C" fn announcer_select_endpoint(packet: *mut PacketContext, s
         };
     };
     if packet.endpoint != endpoint {
+        // The earlier connection went to another pod, so it says nothing about this one's ports.
         packet.reopened_port = 0;
     }
     packet.endpoint = endpoint;
@@ -113,7 +114,8 @@ pub(super) extern "C" fn announcer_find_port(packet: *mut PacketContext) -> u32 
             let _ = FLOWS.remove(&key);
         }
     }
-    // A direct connection removes the entry for replies. If requests have one of their own, that stays and proves nothing.
+    // A direct connection from this port removes the earlier flow's entry for replies, but not a separate one for requests.
+    // So the flow counts as reopened only if its entry for replies is still there.
     let mut has_replies = packet.direction == BOTH_WAYS;
     if !is_taken && may_share_ports(client) {
         let key = FlowTableKey::of_reply(&reply);
