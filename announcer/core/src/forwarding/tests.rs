@@ -241,6 +241,19 @@ fn leadership_and_term_come_from_the_election() {
 }
 
 #[test]
+fn arp_is_passed_up_only_while_cilium_announces_and_no_node_leads() {
+    let (mut state, mut election) = cluster();
+    let cases = [(true, Reason::Vacant, true), (true, Reason::HolderStays, false), (false, Reason::Vacant, false)];
+    for (announces, reason, is_passed) in cases {
+        let (leader, leader_links) = (Some("n2".into()), BTreeSet::new());
+        let (term, take_over, record, release) = (5, false, false, false);
+        election.vips.insert(VIP, VipDecision { leader, term, leader_links, take_over, record, release, reason });
+        state.cilium.announces = announces;
+        assert_eq!(plan(&state, &election).vips[&VIP].pass_requests, is_passed, "{announces}, {reason:?}");
+    }
+}
+
+#[test]
 fn addresses_of_nodes_gateways_and_the_api_server_are_never_programmed() {
     let (mut state, election) = cluster();
     let (gateway, api) = (ip("10.25.255.254"), ip("10.25.9.9"));
