@@ -29,6 +29,8 @@ use crate::{
 const HOLDER: u8 = 1;
 /// Less than a client's second try takes, so that one lost packet counts.
 const PATIENCE: Duration = Duration::from_millis(900);
+/// Nodes drop segments of unknown connections for 8 s after a Service's tables have changed. The reset comes at the client's next try.
+const RESET_WITHIN: Duration = Duration::from_secs(20);
 const PACE: Duration = Duration::from_millis(40);
 const CONNECTIONS: usize = 20;
 
@@ -49,7 +51,7 @@ pub(super) fn move_over(scope: &mut Scope) -> anyhow::Result<()> {
     let open = |address: &Ipv4Addr| Held::open(cluster.lab.client(), (*address, 80).into(), CONNECTIONS, PACE * 5);
     let held: Vec<Held> = ciliums.iter().map(open).collect::<anyhow::Result<_>>()?;
 
-    let watch = watch_addresses(&cluster, &terminal, "cilium-gateway-home-12")?;
+    let watch = watch_addresses(&cluster, &terminal, &format!("cilium-gateway-{}", name_of(ciliums[0])))?;
 
     let block = FROM_CILIUM_WITH_GATEWAYS.text()?;
     let (until_set, rest) = split_after(&block, "set env ds/announcer")?;
@@ -139,9 +141,14 @@ fn service(cluster: &Cluster, name: &str, labels: Value, address: Ipv4Addr) -> a
     .map(drop)
 }
 
+/// The name of the Gateway that has this address.
+fn name_of(address: Ipv4Addr) -> String {
+    format!("home-{}", address.octets()[3])
+}
+
 /// Its one endpoint is no pod's.
 fn gateway_of_cilium(cluster: &Cluster, address: Ipv4Addr) -> anyhow::Result<()> {
-    let gateway = format!("home-{}", address.octets()[3]);
+    let gateway = name_of(address);
     let name = format!("cilium-gateway-{gateway}");
     service(cluster, &name, json!({"io.cilium.gateway/owning-gateway": gateway}), address)?;
     let slice = json!({
@@ -155,6 +162,7 @@ fn gateway_of_cilium(cluster: &Cluster, address: Ipv4Addr) -> anyhow::Result<()>
 
 /// Asks for an address by ARP, and connects to it, again and again.
 struct Client {
+    address: Ipv4Addr,
     prober: Prober,
     arping: Process,
 }
@@ -166,7 +174,7 @@ impl Client {
         let mut arping = client.command("arping");
         arping.args(["-i", "eth0", "-W", &PACE.as_secs_f64().to_string(), &address.to_string()]);
         let arping = Process::start(cluster.lab.run, &format!("arping-{address}"), arping)?;
-        Ok(Self { prober: Prober::start(client, (address, 80).into(), PACE, PATIENCE), arping })
+        Ok(Self { address, prober: Prober::start(client, (address, 80).into(), PACE, RESET_WITHIN), arping })
     }
 
     /// Fails if ARP was silent, or a new connection failed. Gives the number of those that were reset half way, and a summary.
@@ -175,7 +183,8 @@ impl Client {
         let lost = report.lost();
         let are_reset = lost.iter().all(|probe| probe.result.as_ref().is_err_and(|why| why.contains("reset")));
         let are_at_once = lost.first().zip(lost.last()).is_none_or(|(first, last)| last.begun - first.begun < PATIENCE);
-        ensure!(are_reset && are_at_once, "requests to a Gateway failed: {}", report.summary());
+        let are_prompt = report.probes.iter().all(|probe| probe.result.is_err() || probe.took < PATIENCE);
+        ensure!(are_reset && are_at_once && are_prompt, "requests to {} failed: {}", self.address, report.summary());
         self.arping.signal(Signal::SIGINT)?;
         self.arping.wait(WITHIN)?;
         let log = self.arping.log();
@@ -183,6 +192,6 @@ impl Client {
         let numbers: Vec<usize> = counts.split_whitespace().filter_map(|word| word.parse().ok()).collect();
         // The last answer may be under way.
         ensure!(matches!(numbers[..], [asked, answered, ..] if answered > 0 && answered + 1 >= asked), "ARP: {counts}");
-        Ok((lost.len(), format!("{} of {} requests were reset", lost.len(), report.probes.len())))
+        Ok((lost.len(), format!("{}: {}", self.address, report.summary())))
     }
 }
