@@ -262,7 +262,12 @@ fn firewalls_switched(scope: &mut Scope) -> anyhow::Result<()> {
         wait_for(
             &format!("the firewall of {} forgets connections that never came about", node.name),
             Duration::from_secs(15),
-            || Ok(!hypervisor.0.text("cat /proc/net/nf_conntrack")?.lines().any(is_half_open)),
+            || {
+                let known = hypervisor.0.text("cat /proc/net/nf_conntrack")?;
+                let half_open: Vec<&str> = known.lines().filter(|line| is_half_open(line)).collect();
+                ensure!(half_open.is_empty(), "it remembers {half_open:#?}");
+                Ok(true)
+            },
         )?;
     }
     explain::expect(&served.cluster, "n1", &asked, explain::WORKS, "Nodes go round firewalls at their ports")?;

@@ -362,12 +362,12 @@ impl Store for Maps {
     }
 
     fn retain_flows(&self, keep: &mut dyn FnMut(&FlowTableKey, &FlowEntry, bool) -> bool) -> Result<bool, Error> {
-        let all = retain(map::FLOWS, &self.flows, |key, entry| keep(key, entry, false))?;
-        // Half-open flows that are left make way for new ones by themselves.
+        // Flows move from this map to the other, so in this order none is missed. Those that are left here make way for new ones by
+        // themselves.
         retain(map::HALF_OPEN, &self.half_open, |_: &u32, place: &HalfOpenFlow| {
             place.is_free() || keep(&place.key(), &place.flow, true)
         })?;
-        Ok(all)
+        retain(map::FLOWS, &self.flows, |key, entry| keep(key, entry, false))
     }
 
     fn retain_affinities(&self, keep: &mut dyn FnMut(&FlowKey, &AffinityEntry) -> bool) -> Result<bool, Error> {

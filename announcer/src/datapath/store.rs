@@ -54,7 +54,8 @@ pub trait Store {
     /// A slot of the tables; None beyond the last.
     fn slot(&self, slot: u32) -> Option<u16>;
     /// Removes the flows for which `keep` is false, unless a program has changed them meanwhile. `keep` gets every entry; its last
-    /// argument is true for a half-open flow. Returns false if so many are to be removed that some are left for the next call.
+    /// argument is true for a half-open flow. Those come first, and one that is established meanwhile may come twice. Returns false if so
+    /// many are to be removed that some are left for the next call.
     ///
     /// # Errors
     /// A map cannot be read or written.

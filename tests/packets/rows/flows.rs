@@ -322,6 +322,31 @@ pub fn udp_leaves_room_for_tcp() -> Result<()> {
     Ok(())
 }
 
+/// A connection changes its map when its client confirms it. If the agent missed it then, it could drop a table that the connection needs.
+pub fn a_scan_meets_flows_that_are_established_meanwhile() -> Result<()> {
+    const PORTS: std::ops::Range<u16> = 1..50;
+    let mut rig = Rig::lan()?;
+    here(&mut rig)?;
+    connect(&rig, PORTS.end)?;
+    for port in PORTS {
+        rig.run(Hook::Xdp, &Packet::syn(V4.via_leader(), V4.to()).from_port(port).bytes())?;
+        rig.run(Hook::Egress, &accepted(&V4, 0, port).bytes())?;
+    }
+    let confirm = |port| rig.run(Hook::Xdp, &Packet::tcp(V4.via_leader(), V4.to()).from_port(port).bytes()).map(drop);
+    let (mut met, mut confirmed) = (std::collections::BTreeSet::new(), None);
+    rig.maps.retain_flows(&mut |_, entry, _| {
+        confirmed.get_or_insert_with(|| PORTS.into_iter().try_for_each(confirm));
+        met.insert(u16::from_be(entry.client_port));
+        true
+    })?;
+    confirmed.transpose()?;
+    for port in PORTS {
+        ensure!(rig.flow(Table::Full, V4.flow_key(port, TCP))?.is_some(), "flow {port} is not established");
+        ensure!(met.contains(&port), "the scan has missed flow {port}");
+    }
+    Ok(())
+}
+
 /// A UDP flow that has had to wait gets a free place, however busy both sides are.
 pub fn a_busy_flow_that_waits_gets_a_place() -> Result<()> {
     let mut rig = Rig::lan()?;

@@ -114,6 +114,7 @@ pub const CHECKS: &[Check] = &[
     ),
     ("one client port serves two addresses", flows::one_client_port_serves_two_addresses),
     ("invented clients of UDP leave room for TCP", flows::udp_leaves_room_for_tcp),
+    ("a scan meets flows that are established meanwhile", flows::a_scan_meets_flows_that_are_established_meanwhile),
     ("a busy flow that waits for a place gets one", flows::a_busy_flow_that_waits_gets_a_place),
     ("a full flow table keeps whom it has", flows::a_full_table_keeps_whom_it_has),
     ("a SYN flood evicts half-open flows only", flows::a_syn_flood_evicts_only_half_open_flows),

@@ -2,7 +2,7 @@
 //! idle flows, and a client's port can be used for the pod itself again.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     net::SocketAddr,
     time::Duration,
 };
@@ -158,18 +158,24 @@ impl<S: Store> MapSync<S> {
     /// The TCP connections that this node's pods have accepted, as their clients see them: at most [`MOST_TOLD`], established ones first. A
     /// firewall remembers half-open ones too, and would take the next connection from the same port for wrong.
     pub(super) fn connections(&self) -> Result<Vec<Connections>, Error> {
-        let mut told = 0;
-        let mut by_frontend = BTreeMap::<SocketAddr, Vec<SocketAddr>>::new();
+        let mut told = VecDeque::new();
         self.store.retain_flows(&mut |at, entry, half_open| {
             let is_accepted = !half_open || entry.state & FLOW_ANSWERED != 0;
-            if at.protocol == TCP && at.direction != REPLIES && is_accepted && told < MOST_TOLD {
-                told += 1;
+            if at.protocol == TCP && at.direction != REPLIES && is_accepted {
+                // Half-open flows come first, so they make way.
+                if told.len() == MOST_TOLD {
+                    told.pop_front();
+                }
                 let vip = SocketAddr::new(entry.vip.ip(), u16::from_be(entry.port));
                 let client = SocketAddr::new(at.client.ip(), u16::from_be(entry.client_port));
-                by_frontend.entry(vip).or_default().push(client);
+                told.push_back((vip, client));
             }
             true
         })?;
+        let mut by_frontend = BTreeMap::<SocketAddr, Vec<SocketAddr>>::new();
+        for (vip, client) in told.into_iter().rev() {
+            by_frontend.entry(vip).or_default().push(client);
+        }
         let connections = by_frontend.into_iter().flat_map(|(to, clients)| {
             let some = clients.chunks(Connections::MOST_CLIENTS).map(<[SocketAddr]>::to_vec);
             some.map(|clients| Connections { to, clients }).collect::<Vec<_>>()
