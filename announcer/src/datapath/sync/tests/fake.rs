@@ -32,6 +32,7 @@ pub(super) struct Kernel {
     pub(super) endpoints: BTreeMap<u32, EndpointEntry>,
     pub(super) slots: Vec<u16>,
     pub(super) flows: Vec<(FlowTableKey, FlowEntry)>,
+    pub(super) half_open: Vec<(FlowTableKey, FlowEntry)>,
     pub(super) affinities: Vec<(FlowKey, AffinityEntry)>,
     pub(super) shared_ports: BTreeMap<u32, Ticks>,
     pub(super) udp_quotas: [announcer_ebpf::abi::Quota; 2],
@@ -248,8 +249,10 @@ impl Store for Fake {
     }
 
     fn retain_flows(&self, keep: &mut dyn FnMut(&FlowTableKey, &FlowEntry, bool) -> bool) -> Result<bool, Error> {
-        let mut flows = self.0.borrow().flows.clone();
+        let (mut half_open, mut flows) = (self.0.borrow().half_open.clone(), self.0.borrow().flows.clone());
+        half_open.retain(|(key, entry)| keep(key, entry, true));
         flows.retain(|(key, entry)| keep(key, entry, false));
+        self.0.borrow_mut().half_open = half_open;
         self.0.borrow_mut().flows = flows;
         Ok(true)
     }

@@ -1,7 +1,8 @@
 //! What a scan of the flows counts and removes.
 
 use announcer_ebpf::abi::{
-    AffinityEntry, MAX_AFFINITIES, QUOTA_AFFINITIES, QUOTA_FLOWS, REPLIES, ServiceKey, shared_ports_index,
+    AffinityEntry, FLOW_ANSWERED, MAX_AFFINITIES, QUOTA_AFFINITIES, QUOTA_FLOWS, REPLIES, ServiceKey,
+    shared_ports_index,
 };
 
 use super::*;
@@ -127,4 +128,24 @@ fn clients_of_a_single_datagram_lose_their_affinity_early_when_there_are_too_man
         assert_eq!(scans, [clients, kept]);
         assert_eq!(agent.map_sync.store.udp_quota(QUOTA_AFFINITIES).limit, u64::from(49_152 - kept));
     }
+}
+
+#[test]
+fn established_connections_are_told_first_however_many_are_half_open() {
+    let agent = Agent::new();
+    let flow = |client, port: u16, state| {
+        let entry = FlowEntry {
+            vip: VIP.into(),
+            port: 80_u16.to_be(),
+            client_port: port.to_be(),
+            state,
+            ..FlowEntry::default()
+        };
+        (FlowTableKey::of_port(Addr::v4(client), entry.client_port, 6), entry)
+    };
+    agent.fake.0.borrow_mut().half_open = (0..100_000).map(|client| flow(client, 1, FLOW_ANSWERED)).collect();
+    agent.fake.0.borrow_mut().flows = (0..3).map(|client| flow(client, 2, FLOW_CONFIRMED)).collect();
+    let told = agent.map_sync.connections().unwrap();
+    let ports: Vec<u16> = told.iter().flat_map(|some| &some.clients).map(std::net::SocketAddr::port).collect();
+    assert_eq!((ports.len(), &ports[..4]), (100_000, &[2, 2, 2, 1][..]));
 }
