@@ -21,6 +21,8 @@ pub(super) struct Found {
     pub(super) direction: u8,
 }
 
+/// Finds a flow in either map. It misses one that another CPU establishes between the two lookups, which are nanoseconds apart; that
+/// packet then counts as one without a flow. A third lookup would prevent it, but every packet without a flow would pay for it.
 #[inline(always)]
 pub(super) fn find(key: &FlowTableKey) -> Option<Found> {
     let direction = key.direction;
