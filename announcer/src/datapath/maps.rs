@@ -362,8 +362,8 @@ impl Store for Maps {
     }
 
     fn retain_flows(&self, keep: &mut dyn FnMut(&FlowTableKey, &FlowEntry, bool) -> bool) -> Result<bool, Error> {
-        // Flows move from this map to the other, so in this order none is missed. Those that are left here make way for new ones by
-        // themselves.
+        // The programs move flows from `HALF_OPEN` to `FLOWS` at any time. In the other order, a scan would race with them and miss some.
+        // Half-open flows that are not removed need no further call, as new ones replace them.
         retain(map::HALF_OPEN, &self.half_open, |_: &u32, place: &HalfOpenFlow| {
             place.is_free() || keep(&place.key(), &place.flow, true)
         })?;

@@ -162,7 +162,7 @@ impl<S: Store> MapSync<S> {
         self.store.retain_flows(&mut |at, entry, half_open| {
             let is_accepted = !half_open || entry.state & FLOW_ANSWERED != 0;
             if at.protocol == TCP && at.direction != REPLIES && is_accepted {
-                // Half-open flows come first, so they make way.
+                // The scan meets half-open flows first, so they are at the front and are left out first.
                 if told.len() == MOST_TOLD {
                     told.pop_front();
                 }
