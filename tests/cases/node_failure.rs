@@ -28,6 +28,7 @@ pub(super) fn cases() -> Vec<Case> {
             .limit(150),
         Case::new(Suite::Lab, "when_the_deadline_passes_the_node_behaves_as_if_announcer_were_absent", deadline)
             .limit(90),
+        Case::new(Suite::Lab, "network_gap_on_only_pods_node_resets_no_connection", gap).limit(90),
     ]
 }
 
@@ -91,6 +92,42 @@ fn cut_off(scope: &mut Scope) -> anyhow::Result<()> {
     let lost: Vec<_> = report.broken.iter().filter(|b| !b.contains(&format!("to p{}-", &old[1..]))).collect();
     eprintln!("held: {:?} whole, {} broken", report.whole, report.broken.len());
     ensure!(lost.is_empty(), "connections to pods of nodes that stayed broke: {lost:#?}");
+    Ok(())
+}
+
+/// The node of a Service's only pod passes no frames until the leader has declared it dead, as during a VM snapshot.
+fn gap(scope: &mut Scope) -> anyhow::Result<()> {
+    const WITHIN: Duration = Duration::from_secs(20);
+    let mut cluster = Cluster::new(scope.run, Shape::default())?;
+    let pods = cluster.add_pods(&[1, 2])?;
+    let vip = cluster.serve("web", &pods[..1])?;
+    cluster.wait_served(vip)?;
+    let leader = cluster.leader(vip)?;
+    let pod = pods[usize::from(leader == "n1")];
+    cluster.set_pods("web", &[pod])?;
+    let (client, to) = (cluster.lab.client(), (vip, 80).into());
+    let node = cluster.node(&cluster.pods[pod].node)?;
+    let weighted_nodes = || -> anyhow::Result<Vec<serde_json::Value>> {
+        let services = cluster.agents[&leader].json("services")?;
+        let nodes = services[0]["ports"][0]["nodes"].as_array();
+        Ok(nodes.into_iter().flatten().map(|node| node["name"].clone()).collect())
+    };
+    wait_for("only the pod's node has rows", WITHIN, || Ok(weighted_nodes()? == [node.name.as_str()]))?;
+    wait_for("the pod answers", WITHIN, || Ok(traffic::fetch(client, to, SOON)?.pod == cluster.pods[pod].name))?;
+
+    let resets = || outcome(&cluster.agents[&leader], "rejected_reset");
+    let resets_before = resets()?;
+    let held = Held::open(client, to, 12, Duration::from_millis(20))?;
+    for _ in 0..2 {
+        cluster.lab.set_port(node, false)?;
+        wait_for("the leader has declared the node dead", 2 * WITHIN, || Ok(weighted_nodes()?.is_empty()))?;
+        ensure!(traffic::fetch(client, to, Duration::from_millis(300)).is_err(), "the node is still reachable");
+        cluster.lab.set_port(node, true)?;
+        wait_for("the node has rows again", WITHIN, || Ok(!weighted_nodes()?.is_empty()))?;
+    }
+    let report = held.finish()?;
+    ensure!(report.broken.is_empty(), "{} of 12 connections broke: {:#?}", report.broken.len(), report.broken);
+    ensure!(resets()? == resets_before, "the leader rejected a connection");
     Ok(())
 }
 

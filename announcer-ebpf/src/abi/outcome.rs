@@ -89,7 +89,7 @@ outcomes! {
     DropTooBig = "drop_too_big",
     /// Dropped: no node has a ready endpoint.
     DropNoBackend = "drop_no_backend",
-    /// Dropped: the selected node has no live datapath or no known MAC.
+    /// Dropped: the nodes with the Service's endpoints are declared dead, run no datapath, or have no known MAC.
     DropNodeUnreachable = "drop_node_unreachable",
     /// Dropped: no Service has this port or protocol of the VIP.
     DropNoService = "drop_no_service",

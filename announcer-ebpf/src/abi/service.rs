@@ -18,6 +18,9 @@ pub const SERVICE_AFFINITY: u16 = 1 << 0;
 pub const SERVICE_KERNEL_PATH: u16 = 1 << 1;
 /// Only clients in [`ServiceEntry::source_ranges`] are served.
 pub const SERVICE_SOURCE_RANGES: u16 = 1 << 2;
+/// Kubernetes lists no usable endpoint, so the datapath may reject packets. An empty Maglev table is not enough: the
+/// table is also empty while the endpoints' nodes are declared dead, and these nodes may return.
+pub const SERVICE_NO_ENDPOINTS: u16 = 1 << 3;
 
 /// Key of a Service's port, in network byte order. With port and protocol 0 it is the key of the VIP itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]

@@ -3,9 +3,11 @@
 
 use announcer_ebpf::{
     abi::{
-        Addr, NO_NODE, NODE_SELF, Outcome, PacketRoute, RangeKey, SERVICE_SOURCE_RANGES, ServiceEntry, TablesHeader,
+        Addr, NO_NODE, NODE_SELF, Outcome, PacketRoute, RangeKey, SERVICE_NO_ENDPOINTS, SERVICE_SOURCE_RANGES,
+        ServiceEntry, TablesHeader,
     },
     handover,
+    packet::ip,
 };
 use aya_ebpf::maps::lpm_trie::Key;
 
@@ -51,7 +53,10 @@ pub(super) extern "C" fn announcer_select_node(packet: *mut PacketContext, servi
         backend_node = next_hops(packet, service, own_node).newest;
         node_flags = node_flags_of(backend_node);
         if is_alive(node_flags) == 0 {
-            return if table.rows == 0 {
+            // A pod that is no longer ready keeps its connections, and its node may return before they time out.
+            let may_have_owner =
+                service_entry.earlier_len != 0 && packet.flow.protocol == ip::TCP && !packet.is_new_connection();
+            return if service_entry.flags & SERVICE_NO_ENDPOINTS != 0 && !may_have_owner {
                 packet.set_reject(Outcome::DropNoBackend)
             } else {
                 Outcome::DropNodeUnreachable as u32

@@ -1,8 +1,9 @@
 //! What nobody serves: refused by an answer, or dropped where the policy is silence.
 
 use announcer_ebpf::abi::{
-    Outcome::{DropNoBackend, DropNoService, DropRejectLimit, RejectedReset, RejectedUnreachable},
-    POLICY_SILENT, ServiceEntry, VIP_KERNEL_PATH,
+    NODE_PRESENT,
+    Outcome::{DropNoBackend, DropNoService, DropNodeUnreachable, DropRejectLimit, RejectedReset, RejectedUnreachable},
+    POLICY_SILENT, SERVICE_NO_ENDPOINTS, ServiceEntry, TableRef, VIP_KERNEL_PATH,
 };
 use anyhow::{Result, ensure};
 
@@ -11,13 +12,21 @@ use crate::packets::{
     frames::{End, Packet},
     rig::{Hook, Rig},
     row::{Row, dropped, forwarded, pass, refused},
-    scene::{CLIENT_MAC, CLIENT_PORT, Lan, NODE_MACS, OWN, TCP, V4, VIP_INDEX, one, served_by},
+    scene::{CLIENT_MAC, CLIENT_PORT, Lan, NODE_MACS, OWN, TCP, V4, VIP_INDEX, one, served_by, with_list},
 };
 
 /// A Service without any endpoint.
 fn empty(rig: &mut Rig) -> Result<()> {
     rig.pods()?;
-    rig.services(ServiceEntry { vip: VIP_INDEX, ..ServiceEntry::default() })
+    rig.services(ServiceEntry { vip: VIP_INDEX, flags: SERVICE_NO_ENDPOINTS, ..ServiceEntry::default() })
+}
+
+/// A Service whose only pod is on node 1, which is declared dead. `owners`: the nodes of its earlier tables.
+fn only_node_dead(rig: &mut Rig, owners: &[u32], flags: u16) -> Result<()> {
+    rig.pods()?;
+    let listed = with_list(&[&[1], owners].concat(), TableRef::default())?;
+    rig.services(ServiceEntry { newest: TableRef::default(), flags, ..listed })?;
+    rig.node(1, NODE_PRESENT)
 }
 
 fn silent(rig: &mut Rig) -> Result<()> {
@@ -88,6 +97,23 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             .ingress(sctp.clone(), refused(RejectedUnreachable, unreachable(lan, &sctp, false))),
         Row::new("a Service without endpoints refuses like a port that is closed", empty)
             .ingress(to_service.clone(), refused(RejectedReset, reset(&to_service, 80))),
+        Row::new("packets are dropped, not rejected, while endpoints are on dead nodes", |rig| {
+            only_node_dead(rig, &[1], 0)
+        })
+        .ingress(Packet::tcp(lan.from(), lan.to()), dropped(DropNodeUnreachable))
+        .ingress(Packet::syn(lan.from(), lan.to()), dropped(DropNodeUnreachable))
+        .ingress(Packet::udp(lan.from(), lan.to()), dropped(DropNodeUnreachable)),
+        Row::new("earlier owner without endpoints does not reject while endpoints are on dead nodes", |rig| {
+            only_node_dead(rig, &[1, 0], 0)
+        })
+        .ingress(Packet::tcp(lan.from(), lan.to()), dropped(DropNoBackend))
+        .ingress(Packet::syn(lan.from(), lan.to()), dropped(DropNoBackend))
+        .ingress(Packet::udp(lan.from(), lan.to()), dropped(DropNoBackend)),
+        Row::new("connection to unready pod on dead node is not reset", |rig| {
+            only_node_dead(rig, &[1], SERVICE_NO_ENDPOINTS)
+        })
+        .ingress(Packet::tcp(lan.from(), lan.to()), dropped(DropNodeUnreachable))
+        .ingress(to_service.clone(), refused(RejectedReset, reset(&to_service, 80))),
         Row::new("where the policy is silence what nobody serves is dropped", |rig| {
             on_node_one(rig)?;
             silent(rig)
@@ -113,11 +139,8 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             rig.vip(rig.lan.vip, VIP_INDEX, true, VIP_KERNEL_PATH)
         })
         .ingress(syn, pass(announcer_ebpf::abi::Outcome::KernelPath)),
-        Row::new("nobody is refused on another node's word", |rig| {
-            rig.pods()?;
-            rig.services(ServiceEntry { vip: VIP_INDEX, ..ServiceEntry::default() })
-        })
-        .ingress(to_service.hop(NODE_MACS[1], OWN).handed(0x88b6, 1), dropped(DropNoBackend)),
+        Row::new("nobody is refused on another node's word", empty)
+            .ingress(to_service.hop(NODE_MACS[1], OWN).handed(0x88b6, 1), dropped(DropNoBackend)),
     ]
 }
 

@@ -97,7 +97,7 @@ impl<'s> ServedAddresses<'s> {
                 let mut endpoints = state.endpoints.get(name).into_iter().flatten();
                 endpoints.any(|endpoint| endpoint.ready && endpoint.ip.is_ipv4() == ip.is_ipv4())
             };
-            if !backend.weights.is_empty() || backend.kernel_path.is_some() && is_served() {
+            if backend.has_endpoints || backend.kernel_path.is_some() && is_served() {
                 let nodes = addresses.entry((ip, name)).or_default();
                 nodes.extend(backend.weights.iter().map(|(node, _)| node.clone()));
             }

@@ -52,6 +52,7 @@ fn cluster(me: &str, services: u8) -> (ClusterState, Forwarding) {
             service: name,
             weights: [(format!("n{}", (n - 1) % 3 + 1), 1)].into_iter().collect(),
             local: BTreeMap::new(),
+            has_endpoints: true,
             affinity: None,
             ranges: None,
             node_port: None,
@@ -91,6 +92,9 @@ fn a_router_is_told_of_every_address_that_a_pod_serves() {
     assert_eq!(prefixes(&cluster), ["10.9.0.1/32", "10.9.0.2/32"]);
     let first = cluster.1.services.values_mut().next().unwrap();
     *first = Arc::new(Backend { weights: [("n1", 0)].into_iter().collect(), ..(**first).clone() });
+    assert_eq!(prefixes(&cluster).len(), 2, "the route stays while the pod's node is declared dead");
+    let first = cluster.1.services.values_mut().next().unwrap();
+    *first = Arc::new(Backend { has_endpoints: false, ..(**first).clone() });
     assert_eq!(prefixes(&cluster), ["10.9.0.2/32"]);
 }
 
@@ -149,7 +153,8 @@ fn a_service_of_the_kernel_path_is_advertised_wherever_the_kernel_serves_it() {
     let (mut state, mut forwarding) = cluster("n1", 1);
     let first = forwarding.services.values_mut().next().unwrap();
     let kernel_path = Some(KernelPath::NoNode);
-    *first = Arc::new(Backend { weights: [("n1", 0)].into_iter().collect(), kernel_path, ..(**first).clone() });
+    let weights = [("n1", 0)].into_iter().collect();
+    *first = Arc::new(Backend { weights, has_endpoints: false, kernel_path, ..(**first).clone() });
     assert_eq!(prefixes(&(state.clone(), forwarding.clone())), [""; 0]);
     let endpoint = Endpoint {
         port_name: String::new(),

@@ -165,6 +165,7 @@ fn backends(
         Arc::new(Backend {
             service: name.clone(),
             weights: weights.into_iter().map(|(node, endpoints)| (node.clone(), endpoints)).collect(),
+            has_endpoints: endpoints.iter().any(|endpoint| is_usable(service, endpoint)),
             local,
             affinity: service.affinity,
             ranges: ranges.clone(),
@@ -175,6 +176,11 @@ fn backends(
     service.ports.iter().map(backend).collect()
 }
 
+/// Whether an endpoint can accept new flows: it is ready, or it is terminating and still serving (KEP-1669).
+fn is_usable(service: &Service, endpoint: &Endpoint) -> bool {
+    endpoint.ready || service.publish_not_ready || endpoint.serving && endpoint.terminating
+}
+
 /// The number of endpoints on each node that take new flows, and this node's endpoints with whether each does.
 fn count_endpoints<'r>(
     roles: &'r NodeRoles,
@@ -182,7 +188,6 @@ fn count_endpoints<'r>(
     endpoints: &[&Endpoint],
 ) -> (BTreeMap<&'r NodeName, u32>, BTreeMap<SocketAddr, bool>) {
     let ready = |endpoint: &Endpoint| endpoint.ready || service.publish_not_ready;
-    let serves_while_terminating = |endpoint: &Endpoint| endpoint.serving && endpoint.terminating;
     let is_ready_on = |wanted: Eligibility| {
         let is_on = |endpoint| roles.node(endpoint).is_some_and(|(_, eligibility)| eligibility == wanted);
         endpoints.iter().any(|endpoint| ready(endpoint) && is_on(endpoint))
@@ -194,7 +199,7 @@ fn count_endpoints<'r>(
         (eligibility == Eligibility::Full || eligibility == Eligibility::LastResort && !ready_on_eligible)
             .then_some(name)
     };
-    let takes_new = |endpoint: &Endpoint| ready(endpoint) || !any_ready && serves_while_terminating(endpoint);
+    let takes_new = |endpoint: &Endpoint| ready(endpoint) || !any_ready && is_usable(service, endpoint);
     let mut weights = BTreeMap::<&NodeName, u32>::new();
     let mut local = BTreeMap::<SocketAddr, bool>::new();
     for endpoint in endpoints {

@@ -105,6 +105,9 @@ pub struct Backend {
     /// Number of endpoints on each node that take new flows. A node without one has no rows in the Maglev table,
     /// whatever the traffic policy is.
     pub weights: Weights,
+    /// Whether Kubernetes lists a usable endpoint on any node. Unlike `weights`, this does not depend on liveness.
+    /// Packets are rejected, and BGP routes withdrawn, only if it is false.
+    pub has_endpoints: bool,
     /// Endpoints on this node, and whether each takes new flows. The flows of an endpoint that is not listed are over.
     pub local: BTreeMap<SocketAddr, bool>,
     /// How long a client keeps its pod. With affinity, the client's address alone selects the row.

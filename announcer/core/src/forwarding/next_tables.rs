@@ -119,6 +119,7 @@ mod tests {
             service: ObjectName { namespace: "default".to_owned(), name: "web".to_owned() },
             weights: weights(nodes),
             local: BTreeMap::new(),
+            has_endpoints: true,
             affinity: None,
             ranges: None,
             node_port: None,

@@ -164,6 +164,14 @@ fn dead_unready_and_unreachable_nodes_have_no_rows() {
         let backend = backend(&state, &election);
         assert_eq!(backend.weights, weights(&[("n1", 1), ("n3", 1)]));
         assert_eq!(backend.kernel_path, None);
+
+        for only in [endpoint("n2", "10.244.2.5"), terminating("n2", "10.244.2.5")] {
+            state.endpoints.insert(web(), vec![only]);
+            let backend = self::backend(&state, &election);
+            assert!(backend.weights.is_empty() && backend.has_endpoints, "packets must be dropped, not rejected");
+        }
+        state.endpoints.insert(web(), vec![Endpoint { ready: false, ..endpoint("n2", "10.244.2.5") }]);
+        assert!(!self::backend(&state, &election).has_endpoints);
     }
 }
 

@@ -11,8 +11,8 @@ use announcer_core::{
     state::{Moment, ObjectName, Protocol},
 };
 use announcer_ebpf::abi::{
-    Addr, EarlierTable, MAX_EARLIER_TABLES, SERVICE_AFFINITY, SERVICE_KERNEL_PATH, SERVICE_SOURCE_RANGES, ServiceEntry,
-    ServiceKey, TableRef,
+    Addr, EarlierTable, MAX_EARLIER_TABLES, SERVICE_AFFINITY, SERVICE_KERNEL_PATH, SERVICE_NO_ENDPOINTS,
+    SERVICE_SOURCE_RANGES, ServiceEntry, ServiceKey, TableRef,
 };
 
 use super::{
@@ -219,6 +219,7 @@ fn stage<S: Store>(
     next.entry.source_ranges = ranges;
     next.entry.node_port = backend.node_port.unwrap_or(0).to_be();
     next.entry.flags = flag(backend.affinity.is_some(), SERVICE_AFFINITY)
+        | flag(!backend.has_endpoints, SERVICE_NO_ENDPOINTS)
         | flag(backend.kernel_path.is_some(), SERVICE_KERNEL_PATH)
         | flag(backend.ranges.is_some(), SERVICE_SOURCE_RANGES);
     if current.is_some_and(|current| current.entry == next.entry && current.history == next.history) {

@@ -56,6 +56,7 @@ pub(super) fn plan(changes: &[Change]) -> Forwarding {
             service: ObjectName { namespace: "shop".into(), name: format!("web-{port}") },
             weights: nodes.into_iter().map(|(node, pods)| (format!("n{node}"), pods)).collect(),
             local: (1..=local).map(|pod| (address(pod), true)).collect(),
+            has_endpoints: true,
             affinity: None,
             ranges: None,
             node_port: None,
