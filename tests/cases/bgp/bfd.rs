@@ -14,7 +14,7 @@ use serde_json::json;
 use super::{NODES_AS, ROUTER_AS, Routed, Router, WITHIN, frr};
 use crate::{
     cluster::{Build, Cluster},
-    kube::Kind,
+    kube::{Kind, objects},
     lab::{Far, Process, client_address, node_address},
     runner::Scope,
     wait::wait_for,
@@ -68,6 +68,25 @@ fn are_same(before: &BTreeMap<String, Time>, now: &BTreeMap<String, Time>) -> bo
         now.get(address).is_some_and(|at| at.duration_since(*since).unsigned_abs() < LOOK)
     };
     before.len() == now.len() && before.iter().all(is_same)
+}
+
+/// Changes endpoints outside the nodes' pod CIDRs, one of them to the router's own IP. FRR must not lose a BFD session.
+pub(super) fn survives_endpoint_changes(routed: &Routed) -> anyhow::Result<()> {
+    /// Twice the router's detection time.
+    const OBSERVATION: Duration = Duration::from_millis(600);
+    let cluster = &routed.cluster;
+    let [_, lost_before] = Router::lost_by_frr(&cluster.lab)?;
+    for address in ["172.20.0.5".to_owned(), "172.20.0.6".to_owned(), crate::lab::ROUTER.to_string()] {
+        let mut slice = objects::slice("other", &[]);
+        slice["endpoints"] = json!([{"addresses": [address], "nodeName": "n1"}]);
+        cluster.api().apply(&slice)?;
+        let changed = Instant::now();
+        while changed.elapsed() < OBSERVATION {
+            let [_, lost] = Router::lost_by_frr(&cluster.lab)?;
+            ensure!(lost == lost_before, "FRR lost a BFD session after an endpoint changed to {address}");
+        }
+    }
+    Ok(())
 }
 
 pub(super) fn soak(scope: &mut Scope) -> anyhow::Result<()> {

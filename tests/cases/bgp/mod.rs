@@ -353,6 +353,8 @@ fn dead_node(scope: &mut Scope) -> anyhow::Result<()> {
         Ok(routed.cluster.agents["n1"].json("status")?["bfd"] == true)
     })?;
 
+    bfd::survives_endpoint_changes(&routed)?;
+
     // BFD goes on while the agent is away.
     routed.cluster.agent("n3")?.kill();
     let restart = Instant::now();

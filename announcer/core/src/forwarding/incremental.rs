@@ -17,7 +17,6 @@ pub(super) struct PreviousPlan {
     pub(super) plan: Forwarding,
     /// See `state::revisions`.
     cluster_revision: u64,
-    services: usize,
     revision: u64,
     links: BTreeMap<String, Link>,
     election: Election,
@@ -30,7 +29,6 @@ impl PreviousPlan {
         Self {
             plan,
             cluster_revision: revisions.cluster_revision(),
-            services: revisions.service_count(),
             revision: revisions.last(),
             links: state.links.clone(),
             election: election.clone(),
@@ -48,7 +46,6 @@ impl PreviousPlan {
         let revisions = &state.inputs.revisions;
         self.cluster_revision == revisions.cluster_revision()
             && self.cluster_revision != 0
-            && self.services == revisions.service_count()
             && self.options == options
             // A pending change of path takes effect by time alone.
             && self.plan.recheck_at.is_none()
@@ -91,7 +88,7 @@ impl Planner {
             !cached_backends(&mut self.backends, &self.roles, state, name).pods_outside_ranges.is_empty()
         };
         if had_pods_outside || changed.iter().any(has_pods_outside) {
-            plan.sources = self.sources(state, &plan.nodes);
+            plan.sources = self.sources(state, plan);
         }
         (plan.path_changes, plan.recheck_at) = self.kernel_paths.finish_plan();
         previous

@@ -52,7 +52,7 @@ pub struct Forwarding {
     pub links: BTreeMap<String, OwnLink>,
     /// All nodes that run announcer, alive or dead, this one included.
     pub nodes: BTreeMap<NodeName, ForwardingNode>,
-    /// Addresses and ranges of nodes and pods. Traffic from them originates in the cluster.
+    /// Addresses and ranges of nodes, pods and BFD routers. Traffic from nodes and pods originates in the cluster.
     pub sources: BTreeMap<IpNet, Source>,
     /// The peers' Maglev tables of each frontend. For a frontend that is missing, this node decides alone.
     pub peer_tables: BTreeMap<Frontend, PeerTableView>,
@@ -254,6 +254,7 @@ impl Planner {
             cluster_uid: state.cluster_uid.clone(),
             links: state.links.iter().map(|(name, link)| (name.clone(), OwnLink::from(link))).collect(),
             nodes,
+            bfd_routers: bgp::bfd_routers(state),
             silent: options.silent,
             reply_by_leader: options.reply_by_leader,
             tunnel_port: options.tunnel_port,
@@ -264,12 +265,7 @@ impl Planner {
         for (vip, lease) in &state.vip_leases {
             self.add_vip(&mut plan, state, election, &reserved, (*vip, lease));
         }
-        plan.sources = self.sources(state, &plan.nodes);
-        plan.bfd_routers = bgp::bfd_routers(state);
-        for router in plan.bfd_routers.iter().flatten() {
-            let source = || Source { kind: SourceKind::Router, node: None };
-            plan.sources.entry((*router).into()).or_insert_with(source);
-        }
+        plan.sources = self.sources(state, &plan);
         (plan.path_changes, plan.recheck_at) = self.kernel_paths.finish_plan();
         self.backends.retain(|name, _| state.services.contains_key(name) || state.endpoints.contains_key(name));
         plan
@@ -355,8 +351,9 @@ impl Planner {
         kernel_path
     }
 
-    /// The addresses of nodes, and the addresses and ranges of pods.
-    fn sources(&mut self, state: &ClusterState, nodes: &BTreeMap<NodeName, ForwardingNode>) -> BTreeMap<IpNet, Source> {
+    /// Classifies the addresses of pods, BFD routers and nodes, in ascending order of precedence. Pods come first because
+    /// any tenant can put any address into an EndpointSlice.
+    fn sources(&mut self, state: &ClusterState, plan: &Forwarding) -> BTreeMap<IpNet, Source> {
         let pod = || Source { kind: SourceKind::Pod, node: None };
         let mut sources = BTreeMap::new();
         for name in state.endpoints.keys() {
@@ -364,6 +361,8 @@ impl Planner {
             sources.extend(pods.iter().map(|address| (IpNet::from(*address), pod())));
         }
         sources.extend(self.roles.pod_ranges.iter().map(|range| (range, pod())));
+        let routers = plan.bfd_routers.iter().flatten();
+        sources.extend(routers.map(|router| (IpNet::from(*router), Source { kind: SourceKind::Router, node: None })));
         let addresses = state.nodes.iter().flat_map(|(name, node)| node.addresses.iter().map(move |ip| (name, *ip)));
         let addresses = addresses.map(|(name, ip)| (name, ip, SourceKind::Node));
         let links = state.heartbeats.iter().flat_map(|(name, heartbeat)| {
@@ -373,7 +372,7 @@ impl Planner {
             })
         });
         for (name, address, kind) in addresses.chain(links) {
-            let node = nodes.get_key_value(name.as_str()).map(|(name, _)| name.clone());
+            let node = plan.nodes.get_key_value(name.as_str()).map(|(name, _)| name.clone());
             sources.insert(address.into(), Source { kind, node });
         }
         sources
@@ -396,6 +395,8 @@ fn cached_backends<'k>(
     cache.entry(name.clone()).or_default()
 }
 
+#[cfg(test)]
+mod incremental_tests;
 #[cfg(test)]
 mod sharing_tests;
 #[cfg(test)]

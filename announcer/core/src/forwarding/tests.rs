@@ -6,9 +6,7 @@ use super::*;
 use crate::{
     election::{Reason, VipDecision},
     state::{
-        Block, Endpoint, Heartbeat, Link, LinkReport, NodeReport, Policy, Pool, ServicePort, StateEvent, TrafficPolicy,
-        VipLease,
-        event::{Lease, SliceEndpoints, WatchUpdate},
+        Block, Endpoint, Heartbeat, Link, LinkReport, NodeReport, Policy, Pool, ServicePort, TrafficPolicy, VipLease,
     },
 };
 
@@ -421,7 +419,7 @@ fn an_external_ip_is_served_only_where_a_policy_allows_it_and_a_pool_holds_it() 
     assert!(!served(&state), "allowed by no policy");
 }
 
-fn any_endpoints() -> impl Strategy<Value = Vec<Endpoint>> {
+pub(super) fn any_endpoints() -> impl Strategy<Value = Vec<Endpoint>> {
     let one = (1_u8..5, 1_u8..20, any::<bool>(), any::<bool>(), any::<bool>()).prop_map(
         |(node, pod, ready, serving, terminating)| Endpoint {
             ready: ready && !terminating,
@@ -457,49 +455,6 @@ proptest! {
             if backend.weights.get(me) > 0 {
                 prop_assert!(backend.local.values().any(|takes_new| *takes_new));
             }
-        }
-    }
-
-    /// Whatever changes in whatever order, an incremental plan equals the plan of a new planner.
-    #[test]
-    fn a_plan_is_the_same_whatever_was_planned_before(
-        changes in prop::collection::vec((0_u8..3, 0_u8..5, any_endpoints(), any::<bool>()), 1..20),
-    ) {
-        let (mut state, mut election) = cluster();
-        let mut planner = Planner::default();
-        for (what, n, endpoints, flag) in changes {
-            let name = ObjectName { namespace: "shop".into(), name: format!("s{n}") };
-            let message = match what {
-                0 => {
-                    let ports = vec![ServicePort {
-                        name: "http".into(),
-                        protocol: Protocol::Tcp,
-                        port: 81 + u16::from(n),
-                        node_port: None,
-                    }];
-                    let service =
-                        Service { load_balancer: true, ports, publish_not_ready: flag, ..Service::default() };
-                    StateEvent::Services(if endpoints.is_empty() {
-                        WatchUpdate::Delete(name)
-                    } else {
-                        WatchUpdate::Apply(name, service)
-                    })
-                }
-                1 => {
-                    let slice = SliceEndpoints { service: name.clone(), endpoints };
-                    StateEvent::EndpointSlices(WatchUpdate::Apply(name, slice))
-                }
-                _ => {
-                    _ = if flag { election.alive.remove("n2") } else { election.alive.insert("n2".into()) };
-                    let lease = VipLease { services: [name].into(), ..VipLease::default() };
-                    let vip = ip(&format!("10.25.150.{n}"));
-                    StateEvent::Leases(WatchUpdate::Apply(n.to_string(), Lease::Vip { ip: vip, lease }))
-                }
-            };
-            state.apply(message, Moment::default());
-            let next = planner.plan(&state, &election, DatapathOptions::default(), Moment::default());
-            let mut fresh = Planner { kernel_paths: planner.kernel_paths.clone(), ..Planner::default() };
-            prop_assert_eq!(next, fresh.plan(&state, &election, DatapathOptions::default(), Moment::default()));
         }
     }
 }

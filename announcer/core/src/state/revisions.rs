@@ -39,12 +39,6 @@ impl Revisions {
         self.services.iter().filter(move |(_, revision)| **revision > last).map(|(service, _)| service)
     }
 
-    /// How many Services have a revision.
-    #[must_use]
-    pub fn service_count(&self) -> usize {
-        self.services.len()
-    }
-
     /// Changes with everything but endpoints. 0 if changes are not counted: treat the cluster as changed.
     #[must_use]
     pub fn cluster_revision(&self) -> u64 {
@@ -62,8 +56,10 @@ impl Revisions {
         self.services.insert(service.clone(), self.last);
     }
 
-    /// Forgets a Service that is gone together with its endpoints.
+    /// Forgets a Service that is gone together with its endpoints. This counts as a change of the cluster, because
+    /// [`Self::services_changed_since`] can no longer report the Service.
     pub(in crate::state) fn remove_service(&mut self, service: &ObjectName) {
         self.services.remove(service);
+        self.bump_cluster();
     }
 }

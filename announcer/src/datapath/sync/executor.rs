@@ -15,16 +15,15 @@ use std::{
 };
 
 use announcer_core::{
-    forwarding::{Forwarding, Source, Vip, table_history::Table},
+    forwarding::{Forwarding, Vip, table_history::Table},
     state::{Moment, NodeName},
 };
 use announcer_ebpf::abi::{
-    Addr, BloomFilter, CaptureFilter, MAX_SOURCES, MAX_VIPS, NO_NODE, POLICY_BY_UDP, POLICY_REPLY_BY_LEADER,
-    POLICY_SILENT, RUNTIME_CAPTURING, RUNTIME_EXPIRED, Runtime, SERVICE_SOURCE_RANGES, ServiceKey, SourceEntry,
-    SourceKind, Ticks, VIP_CONFLICT_CHECK, VIP_KERNEL_PATH, VIP_PASS_REQUESTS, VipEntry, addr_bit, hash_addr, mac_bit,
+    Addr, BloomFilter, CaptureFilter, MAX_VIPS, POLICY_BY_UDP, POLICY_REPLY_BY_LEADER, POLICY_SILENT,
+    RUNTIME_CAPTURING, RUNTIME_EXPIRED, Runtime, SERVICE_SOURCE_RANGES, ServiceKey, Ticks, VIP_CONFLICT_CHECK,
+    VIP_KERNEL_PATH, VIP_PASS_REQUESTS, VipEntry, addr_bit, hash_addr, mac_bit,
 };
 use announcer_ebpf::packet::bfd;
-use ipnet::IpNet;
 use tracing::warn;
 
 use super::{
@@ -38,6 +37,7 @@ use super::{
     nodes::Nodes,
     services::{self, ArenaAccess, ProgrammedService},
     source_ranges::Ranges,
+    sources::Sources,
     table_arena::TableArena,
 };
 use crate::datapath::{Contents, Error, IndexPool, Store};
@@ -87,7 +87,7 @@ pub(super) struct MapSync<S> {
     ranges: Ranges,
     filter: BloomFilter,
     vip_indices: IndexPool,
-    sources: BTreeMap<IpNet, SourceEntry>,
+    sources: Sources,
     pub(super) id: u32,
     pub(super) last_scan: LastScan,
     pub(super) leader_change: LeaderChange,
@@ -114,7 +114,7 @@ impl<S: Store> MapSync<S> {
         // Index 0 is never used.
         vip_indices.reserve(0, 1);
         contents.vips.iter().for_each(|(index, _)| _ = vip_indices.reserve(*index, 1));
-        let Contents { filter, runtime, vips, sources, id, .. } = &contents;
+        let Contents { filter, runtime, vips, id, .. } = &contents;
         Ok(Self {
             journal: IndexJournal::create(run_dir, *id, &names)?,
             // An earlier run may have ended while somebody looked at packets.
@@ -128,7 +128,7 @@ impl<S: Store> MapSync<S> {
             ranges: Ranges::adopt(&contents),
             filter: *filter,
             vip_indices,
-            sources: sources.iter().copied().collect(),
+            sources: Sources::adopt(&contents),
             id: *id,
             run_dir: run_dir.to_owned(),
             last_scan: LastScan::default(),
@@ -150,7 +150,7 @@ impl<S: Store> MapSync<S> {
         pass.applied.writes += self.links.update(plan, &mut self.store)?;
         self.set_runtime(plan, &mut pass)?;
         self.nodes.write(plan, &slots, &mut self.store, &mut pass)?;
-        self.add_sources(plan, &mut pass)?;
+        self.sources.write(plan, &self.nodes, &mut self.store, &mut pass)?;
         if self.runtime.flow_hash_key == [0; 4] {
             // Without the key, this node would choose other rows than its peers. The cluster's UID, from which the key
             // is derived, comes with the first list of namespaces.
@@ -181,7 +181,7 @@ impl<S: Store> MapSync<S> {
         self.remove_vips(plan, &mut pass)?;
         self.endpoints.remove(&endpoints, &mut self.store, &mut pass)?;
         self.nodes.remove(plan, &slots, &mut self.store, &mut pass)?;
-        self.remove_sources(plan, &mut pass)?;
+        self.sources.remove(plan, &mut self.store, &mut pass)?;
         // Again, as the MACs of removed peers are gone only now.
         self.set_filter(self.wanted_filter(plan, &endpoints), &mut pass)?;
         self.release_nodes(plan, ticks);
@@ -258,47 +258,6 @@ impl<S: Store> MapSync<S> {
         let runtime = Runtime { peer_keys, ..self.runtime };
         self.store.set_runtime(&runtime)?;
         self.runtime = runtime;
-        Ok(())
-    }
-
-    fn add_sources(&mut self, plan: &Forwarding, pass: &mut SyncPass) -> Result<(), Error> {
-        for (net, source) in &plan.sources {
-            let entry = self.source(source);
-            if self.sources.get(net) == Some(&entry) {
-                continue;
-            }
-            if self.sources.len() >= MAX_SOURCES as usize && !self.sources.contains_key(net) {
-                pass.refused.insert(Refusal::Full {
-                    of: "address ranges of nodes and pods",
-                    most: MAX_SOURCES,
-                    what: format!("the source {net}"),
-                    remedy: "give the nodes pod CIDRs that contain their pods' addresses",
-                    service: None,
-                });
-                continue;
-            }
-            self.store.set_source(*net, &entry)?;
-            self.sources.insert(*net, entry);
-            pass.writes += 1;
-        }
-        Ok(())
-    }
-
-    fn source(&self, source: &Source) -> SourceEntry {
-        let node = source.node.as_ref().and_then(|name| self.nodes.index(name));
-        SourceEntry { kind: source.kind as u16, node: node.unwrap_or(NO_NODE) }
-    }
-
-    fn remove_sources(&mut self, plan: &Forwarding, pass: &mut SyncPass) -> Result<(), Error> {
-        // What an earlier run answers by BFD stays until it is known who asks.
-        let may_stay = |source: &SourceEntry| plan.bfd_routers.is_none() && source.kind == SourceKind::Router as u16;
-        let gone = self.sources.iter().filter(|(net, source)| !plan.sources.contains_key(net) && !may_stay(source));
-        let gone: Vec<IpNet> = gone.map(|(net, _)| *net).collect();
-        for net in gone {
-            self.store.remove_source(net)?;
-            self.sources.remove(&net);
-            pass.writes += 1;
-        }
         Ok(())
     }
 

@@ -11,6 +11,7 @@ mod links;
 mod nodes;
 mod services;
 mod source_ranges;
+mod sources;
 mod table_arena;
 mod types;
 

@@ -1,0 +1,129 @@
+//! The incremental plan must equal the full plan, whatever was planned before.
+
+use std::net::Ipv4Addr;
+
+use proptest::prelude::*;
+
+use super::{
+    tests::{any_endpoints, cluster, endpoint, plan, web},
+    *,
+};
+use crate::state::{
+    BgpClusterConfig, BgpPeer, BgpPeerAddress, BgpPeerConfig, Endpoint, Kind, ServicePort, StateEvent,
+    event::{Lease, SliceEndpoints, WatchUpdate},
+};
+
+const ROUTER: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 25, 255, 254));
+
+fn peer_config(bfd: bool) -> StateEvent {
+    StateEvent::BgpPeerConfigs(WatchUpdate::Apply("router".into(), BgpPeerConfig { bfd, ..BgpPeerConfig::default() }))
+}
+
+/// [`cluster`], whose nodes have a BGP session with BFD to [`ROUTER`].
+fn cluster_with_bfd() -> (ClusterState, Election) {
+    let (mut state, election) = cluster();
+    state.inputs.listed_kinds.extend(Kind::BGP);
+    let peer = BgpPeer {
+        name: "main/router".into(),
+        local_asn: 64_513,
+        asn: Some(64_512),
+        address: BgpPeerAddress::Ip { ip: ROUTER, link: None },
+        config: Some("router".into()),
+    };
+    state.bgp.clusters.insert("lan".into(), BgpClusterConfig { peers: vec![peer], ..BgpClusterConfig::default() });
+    state.apply(peer_config(true), Moment::default());
+    (state, election)
+}
+
+#[test]
+fn endpoint_with_routers_address_does_not_stop_bfd() {
+    let (mut state, election) = cluster_with_bfd();
+    state.endpoints.insert(web(), vec![endpoint("n2", &ROUTER.to_string())]);
+    assert_eq!(plan(&state, &election).sources[&ROUTER.into()].kind, SourceKind::Router);
+}
+
+/// A change in the cluster. The number selects a Service.
+#[derive(Debug, Clone)]
+enum Change {
+    ApplyService(u8, bool),
+    DeleteService(u8),
+    ApplySlice(u8, Vec<Endpoint>),
+    DeleteSlice(u8),
+    Allocate(u8),
+    SetBfd(bool),
+    SetAlive(bool),
+}
+
+impl Change {
+    fn apply(self, state: &mut ClusterState, election: &mut Election) {
+        let name = |n: u8| ObjectName { namespace: "shop".into(), name: format!("s{n}") };
+        let event = match self {
+            Self::ApplyService(n, publish_not_ready) => {
+                let port = ServicePort { name: "http".into(), protocol: Protocol::Tcp, port: 81, node_port: None };
+                let service =
+                    Service { load_balancer: true, ports: vec![port], publish_not_ready, ..Service::default() };
+                StateEvent::Services(WatchUpdate::Apply(name(n), service))
+            }
+            Self::DeleteService(n) => StateEvent::Services(WatchUpdate::Delete(name(n))),
+            Self::ApplySlice(n, endpoints) => {
+                StateEvent::EndpointSlices(WatchUpdate::Apply(name(n), SliceEndpoints { service: name(n), endpoints }))
+            }
+            Self::DeleteSlice(n) => StateEvent::EndpointSlices(WatchUpdate::Delete(name(n))),
+            Self::Allocate(n) => {
+                let lease = VipLease { services: [name(n)].into(), ..VipLease::default() };
+                StateEvent::Leases(WatchUpdate::Apply(n.to_string(), Lease::Vip { ip: [10, 25, 150, n].into(), lease }))
+            }
+            Self::SetBfd(bfd) => peer_config(bfd),
+            Self::SetAlive(alive) => {
+                _ = if alive { election.alive.insert("n2".into()) } else { election.alive.remove("n2") };
+                return;
+            }
+        };
+        state.apply(event, Moment::default());
+    }
+}
+
+/// Endpoints inside the nodes' pod CIDRs, outside them as with Cilium's and Calico's IPAM, and at the addresses of the
+/// router and of a node.
+fn endpoints_anywhere() -> impl Strategy<Value = Vec<Endpoint>> {
+    let outside = prop_oneof![
+        4 => (1_u8..9).prop_map(|pod| format!("172.20.0.{pod}")),
+        1 => Just(ROUTER.to_string()),
+        1 => Just("10.25.0.3".to_owned()),
+    ];
+    (any_endpoints(), prop::collection::vec(outside, 0..3)).prop_map(|(mut endpoints, outside)| {
+        endpoints.extend(outside.iter().map(|address| endpoint("n2", address)));
+        endpoints
+    })
+}
+
+/// Mostly changes of EndpointSlices, since only those are planned incrementally.
+fn any_change() -> impl Strategy<Value = Change> {
+    let service = || 0_u8..4;
+    prop_oneof![
+        2 => (service(), any::<bool>()).prop_map(|(n, publish)| Change::ApplyService(n, publish)),
+        1 => service().prop_map(Change::DeleteService),
+        8 => (service(), endpoints_anywhere()).prop_map(|(n, endpoints)| Change::ApplySlice(n, endpoints)),
+        4 => service().prop_map(Change::DeleteSlice),
+        2 => service().prop_map(Change::Allocate),
+        1 => any::<bool>().prop_map(Change::SetBfd),
+        1 => any::<bool>().prop_map(Change::SetAlive),
+    ]
+}
+
+proptest! {
+    /// The agent debounces events, so each plan follows a batch of changes.
+    #[test]
+    fn incremental_plan_equals_full_plan(
+        batches in prop::collection::vec(prop::collection::vec(any_change(), 1..4), 1..20),
+    ) {
+        let (mut state, mut election) = cluster_with_bfd();
+        let mut planner = Planner::default();
+        for batch in batches {
+            batch.into_iter().for_each(|change| change.apply(&mut state, &mut election));
+            let next = planner.plan(&state, &election, DatapathOptions::default(), Moment::default());
+            let mut fresh = Planner { kernel_paths: planner.kernel_paths.clone(), ..Planner::default() };
+            prop_assert_eq!(next, fresh.plan(&state, &election, DatapathOptions::default(), Moment::default()));
+        }
+    }
+}

@@ -1,0 +1,92 @@
+//! The `SOURCES` map, which classifies source IPs as nodes, pods or BFD routers.
+//!
+//! Tenants control the addresses in EndpointSlices, so the entry of a single pod never displaces any other kind of entry.
+
+use std::collections::BTreeMap;
+
+use announcer_core::forwarding::Forwarding;
+use announcer_ebpf::abi::{MAX_SOURCES, NO_NODE, SourceEntry, SourceKind};
+use ipnet::IpNet;
+
+use super::{Refusal, SyncPass, nodes::Nodes};
+use crate::datapath::{Contents, Error, Store};
+
+/// A copy of the map's contents.
+#[derive(Debug)]
+pub(super) struct Sources(BTreeMap<IpNet, SourceEntry>);
+
+/// Whether an entry is the address of one pod, as opposed to a node's pod CIDR.
+fn is_single_pod(net: &IpNet, entry: &SourceEntry) -> bool {
+    entry.kind == SourceKind::Pod as u16 && net.prefix_len() == net.max_prefix_len()
+}
+
+/// Whether an entry is a router of an earlier run that must keep its BFD session until the BGP objects are listed.
+fn is_adopted_router(plan: &Forwarding, entry: &SourceEntry) -> bool {
+    plan.bfd_routers.is_none() && entry.kind == SourceKind::Router as u16
+}
+
+impl Sources {
+    pub(super) fn adopt(contents: &Contents) -> Self {
+        Self(contents.sources.iter().copied().collect())
+    }
+
+    /// Writes the entries that are new or have changed.
+    pub(super) fn write(
+        &mut self,
+        plan: &Forwarding,
+        nodes: &Nodes,
+        store: &mut impl Store,
+        pass: &mut SyncPass,
+    ) -> Result<(), Error> {
+        for (net, source) in &plan.sources {
+            let node = source.node.as_ref().and_then(|name| nodes.index(name));
+            let entry = SourceEntry { kind: source.kind as u16, node: node.unwrap_or(NO_NODE) };
+            let is_pod = is_single_pod(net, &entry);
+            let current = self.0.get(net);
+            if current.is_some_and(|current| *current == entry || is_pod && is_adopted_router(plan, current)) {
+                continue;
+            }
+            let is_full = current.is_none() && self.0.len() >= MAX_SOURCES as usize;
+            if is_full && (is_pod || !self.evict_pod(store, pass)?) {
+                pass.refused.insert(Refusal::Full {
+                    of: "address ranges of nodes and pods",
+                    most: MAX_SOURCES,
+                    what: format!("the source {net}"),
+                    remedy: "give the nodes pod CIDRs that contain their pods' addresses",
+                    service: None,
+                });
+                continue;
+            }
+            store.set_source(*net, &entry)?;
+            self.0.insert(*net, entry);
+            pass.writes += 1;
+        }
+        Ok(())
+    }
+
+    /// Removes the entry of one pod. Returns whether there was any.
+    fn evict_pod(&mut self, store: &mut impl Store, pass: &mut SyncPass) -> Result<bool, Error> {
+        let Some((&net, _)) = self.0.iter().rfind(|(net, entry)| is_single_pod(net, entry)) else { return Ok(false) };
+        self.remove_entry(net, store, pass).map(|()| true)
+    }
+
+    /// Removes the entries that the plan does not have.
+    pub(super) fn remove(
+        &mut self,
+        plan: &Forwarding,
+        store: &mut impl Store,
+        pass: &mut SyncPass,
+    ) -> Result<(), Error> {
+        let gone =
+            self.0.iter().filter(|(net, entry)| !plan.sources.contains_key(net) && !is_adopted_router(plan, entry));
+        let gone: Vec<IpNet> = gone.map(|(net, _)| *net).collect();
+        gone.into_iter().try_for_each(|net| self.remove_entry(net, store, pass))
+    }
+
+    fn remove_entry(&mut self, net: IpNet, store: &mut impl Store, pass: &mut SyncPass) -> Result<(), Error> {
+        store.remove_source(net)?;
+        self.0.remove(&net);
+        pass.writes += 1;
+        Ok(())
+    }
+}

@@ -1,0 +1,41 @@
+//! Pod addresses never displace a BFD router in the `SOURCES` map.
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use announcer_core::forwarding::{Forwarding, Source};
+use announcer_ebpf::abi::{MAX_SOURCES, SourceKind};
+
+use super::{Agent, plan};
+
+const ROUTER: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
+
+fn with_router_as(mut plan: Forwarding, kind: SourceKind) -> Forwarding {
+    plan.sources.insert(ROUTER.into(), Source { kind, node: None });
+    Forwarding { bfd_routers: (kind == SourceKind::Router).then(|| [ROUTER].into()), ..plan }
+}
+
+fn is_router(agent: &Agent) -> bool {
+    agent.fake.0.borrow().sources.get(&ROUTER.into()).is_some_and(|entry| entry.kind == SourceKind::Router as u16)
+}
+
+#[test]
+fn router_gets_entry_when_pods_fill_map() {
+    let (mut agent, mut full) = (Agent::new(), plan(&[]));
+    let pod = |n: u32| {
+        (IpAddr::from(Ipv4Addr::from_bits(0xAC14_0000 + n)).into(), Source { kind: SourceKind::Pod, node: None })
+    };
+    full.sources.extend((0..MAX_SOURCES).map(pod));
+    agent.apply(&full);
+    agent.apply(&with_router_as(full, SourceKind::Router));
+    assert!(is_router(&agent));
+    assert_eq!(agent.fake.0.borrow().sources.len(), MAX_SOURCES as usize);
+}
+
+#[test]
+fn restarted_agent_keeps_router_until_bgp_objects_are_listed() {
+    let mut agent = Agent::new();
+    agent.apply(&with_router_as(plan(&[]), SourceKind::Router));
+    agent.restart();
+    agent.apply(&with_router_as(plan(&[]), SourceKind::Pod));
+    assert!(is_router(&agent));
+}
