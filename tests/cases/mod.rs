@@ -12,6 +12,7 @@ mod bad_input;
 mod beside_cilium;
 mod beside_kube_proxy;
 pub(crate) mod bgp;
+mod cilium_gateway;
 mod cilium_objects;
 mod client_load;
 mod conflicts;
@@ -96,6 +97,7 @@ pub fn all() -> Vec<Case> {
         datapath_tampering::cases(),
         path_mtu_and_icmp::cases(),
         service_fields::cases(),
+        cilium_gateway::cases(),
         segments::cases(),
         port_firewall::cases(),
         offloads::cases(),

@@ -78,7 +78,10 @@ pub fn cluster_problems(state: &ClusterState, now: Moment) -> Vec<ClusterProblem
         }
         let takes_connections = |endpoint: &Endpoint| endpoint.ready || endpoint.serving;
         let is_served = service.ingress.iter().any(|ingress| state.vip_leases.contains_key(&ingress.ip));
-        if is_served && !state.endpoints.get(name).is_some_and(|all| all.iter().any(takes_connections)) {
+        if is_served
+            && !service.is_cilium_proxy()
+            && !state.endpoints.get(name).is_some_and(|all| all.iter().any(takes_connections))
+        {
             let message = format!("no pod takes its connections: `announcer explain {name}` says why");
             add(Severity::Warning, format!("Service {name}"), message);
         }

@@ -12,7 +12,8 @@ use crate::state::{ClusterState, Endpoint, ObjectName, TrafficPolicy};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HealthCheck {
     pub service: ObjectName,
-    /// Ready endpoints on this node, each pod counted once.
+    /// Ready endpoints on this node, each pod counted once. Cilium's proxy counts as one, unless the Gateway has ready
+    /// endpoints on nodes (TCPRoutes, UDPRoutes).
     pub local_endpoints: usize,
 }
 
@@ -29,9 +30,11 @@ pub fn plan(state: &ClusterState) -> BTreeMap<u16, HealthCheck> {
             let service = state.services.get(name).filter(|service| service.load_balancer)?;
             let port = service.health_check_node_port.filter(|_| service.traffic_policy == TrafficPolicy::Local)?;
             let is_local = |endpoint: &&Endpoint| endpoint.ready && endpoint.node.as_ref() == Some(&state.node_name);
-            let local = state.endpoints.get(name).into_iter().flatten().filter(is_local);
-            let pods: BTreeSet<IpAddr> = local.map(|endpoint| endpoint.ip).collect();
-            Some((port, HealthCheck { service: name.clone(), local_endpoints: pods.len() }))
+            let endpoints = || state.endpoints.get(name).into_iter().flatten();
+            let pods: BTreeSet<IpAddr> = endpoints().filter(is_local).map(|endpoint| endpoint.ip).collect();
+            let has_pods = || endpoints().any(|endpoint| endpoint.ready && endpoint.node.is_some());
+            let local_endpoints = if service.is_cilium_proxy() && !has_pods() { 1 } else { pods.len() };
+            Some((port, HealthCheck { service: name.clone(), local_endpoints }))
         })
         .collect()
 }

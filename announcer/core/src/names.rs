@@ -121,6 +121,11 @@ pub const MANAGER_NODE: &str = "announcer-node";
 /// `reportingController` of announcer's Events.
 pub const REPORTER: &str = "announcer.dev/announcer";
 
+/// Label of the Service that Cilium creates for a Gateway. The value is the Gateway's name.
+pub const CILIUM_GATEWAY_LABEL: &str = "io.cilium.gateway/owning-gateway";
+/// Label of Cilium's shared and dedicated Ingress Services. The value is `true`.
+pub const CILIUM_INGRESS_LABEL: &str = "cilium.io/ingress";
+
 /// Prefix for the names of Cilium's pools and policies, which share a map with announcer's own. It cannot collide:
 /// names of API objects have no slash.
 pub const CILIUM_PREFIX: &str = "cilium.io/";

@@ -57,8 +57,9 @@ impl ServicePaths {
                 (before, PathKind::Kernel) if before != Some(PathKind::Kernel) => {
                     let note =
                         format!("forwarded by the nodes' kernel (kube-proxy, Cilium), not by announcer: {}", path.why);
-                    // A Gateway's Service has no endpoints on nodes: Cilium's proxy answers, as it should.
-                    let is_normal = path.why == KernelPath::NoNode.to_string();
+                    // These Services are meant to be served by the kernel.
+                    let is_normal =
+                        [KernelPath::CiliumProxy, KernelPath::NoNode].iter().any(|why| path.why == why.to_string());
                     let severity = if is_normal { EventSeverity::Normal } else { EventSeverity::Warning };
                     (severity, StatusReason::KernelPath, note)
                 }

@@ -18,8 +18,6 @@ use crate::k8s::crd::{L2AnnouncementPolicy, L2AnnouncementPolicySpec};
 
 /// Cilium has a Lease for each Service that it announces.
 pub(super) const LEASES: ObjectQuery = ObjectQuery { group: "coordination.k8s.io", kind: "Lease", only: None };
-/// A Service with one of these labels is served by Cilium's Envoy.
-const OF_ENVOY: [&str; 2] = ["io.cilium.gateway/owning-gateway", "cilium.io/ingress"];
 const HOSTNAME: &str = "kubernetes.io/hostname";
 /// The label of the policies that come second, and the selector of the objects that come first.
 const SECOND: (&str, &str) = ("announcer.dev/apply", "second");
@@ -40,8 +38,7 @@ pub(super) fn pin(
         let hostname = state.nodes.get(node).and_then(|node| node.labels.get(HOSTNAME)).map_or(node, String::as_str);
         Some((name.clone(), policy(name, hostname, &announcing(&migration.policies, name, service)?.spec)?))
     };
-    let is_envoys =
-        |(_, service): &(&ObjectName, &Service)| OF_ENVOY.iter().any(|key| service.labels.contains_key(*key));
+    let is_envoys = |(_, service): &(&ObjectName, &Service)| service.is_cilium_proxy();
     let (services, pins): (Vec<_>, Vec<_>) = state.services.iter().filter(is_envoys).filter_map(pin_of).unzip();
     if pins.is_empty() {
         return None;

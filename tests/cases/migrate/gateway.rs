@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 
 use super::{WITHIN, install, left::cilium, restart_agents, split_after};
 use crate::{
+    cases::cilium_gateway::{Slice, gateway_labels},
     cluster::{Cluster, pool_address},
     kube::{
         Kind,
@@ -40,7 +41,7 @@ pub(super) fn move_over(scope: &mut Scope) -> anyhow::Result<()> {
     let ciliums = [12, 13, 14].map(pool_address);
     let envoys = pool_address(15);
     let _envoys = as_cilium_serves(&cluster, &[&ciliums[..], &[envoys]].concat())?;
-    ciliums.iter().try_for_each(|address| gateway_of_cilium(&cluster, *address))?;
+    ciliums.iter().zip(Slice::ALL).try_for_each(|(address, slice)| gateway_of_cilium(&cluster, *address, slice))?;
     service(&cluster, "envoy-home", json!({"gateway.envoyproxy.io/owning-gateway-name": "home"}), envoys)?;
     let pods = cluster.add_pods(&[2, 3])?;
     cluster.set_pods("envoy-home", &pods)?;
@@ -146,18 +147,12 @@ fn name_of(address: Ipv4Addr) -> String {
     format!("home-{}", address.octets()[3])
 }
 
-/// Its one endpoint is no pod's.
-fn gateway_of_cilium(cluster: &Cluster, address: Ipv4Addr) -> anyhow::Result<()> {
+/// Creates the Service, Lease and EndpointSlice of a Cilium Gateway.
+fn gateway_of_cilium(cluster: &Cluster, address: Ipv4Addr, slice: Slice) -> anyhow::Result<()> {
     let gateway = name_of(address);
     let name = format!("cilium-gateway-{gateway}");
-    service(cluster, &name, json!({"io.cilium.gateway/owning-gateway": gateway}), address)?;
-    let slice = json!({
-        "kind": "EndpointSlice",
-        "metadata": {"name": name, "namespace": NAMESPACE, "labels": {"kubernetes.io/service-name": name}},
-        "addressType": "IPv4", "ports": [{"port": 9999}],
-        "endpoints": [{"addresses": ["192.192.192.192"], "conditions": {"ready": true}}],
-    });
-    cluster.api().apply(&slice).map(drop)
+    service(cluster, &name, gateway_labels(&gateway), address)?;
+    slice.write(cluster, &name, gateway_labels(&gateway))
 }
 
 /// Asks for an address by ARP, and connects to it, again and again.

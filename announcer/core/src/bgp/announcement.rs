@@ -67,8 +67,11 @@ pub fn announcement(state: &ClusterState, vip: IpAddr, services: &BTreeSet<Objec
         }
         for (entry, service) in entries {
             let endpoints = || state.endpoints.get(*service).into_iter().flatten().filter(|endpoint| endpoint.ready);
+            let is_on_every_node = state.services.get(*service).is_some_and(Service::is_cilium_proxy);
             let may = |node: &&str| {
-                !entry.only_with_endpoints || endpoints().any(|endpoint| endpoint.node.as_deref() == Some(node))
+                !entry.only_with_endpoints
+                    || is_on_every_node
+                    || endpoints().any(|endpoint| endpoint.node.as_deref() == Some(node))
             };
             advertisers.extend(chosen(up.iter().copied().filter(may), vip, entry));
         }

@@ -97,7 +97,10 @@ impl<'s> ServedAddresses<'s> {
                 let mut endpoints = state.endpoints.get(name).into_iter().flatten();
                 endpoints.any(|endpoint| endpoint.ready && endpoint.ip.is_ipv4() == ip.is_ipv4())
             };
-            if backend.has_endpoints || backend.kernel_path.is_some() && is_served() {
+            if state.services.get(name).is_some_and(Service::is_cilium_proxy) {
+                // The proxy on each node counts as a local endpoint, as in Cilium's own BGP control plane.
+                addresses.entry((ip, name)).or_insert_with(|| forwarding.nodes.keys().cloned().collect());
+            } else if backend.has_endpoints || backend.kernel_path.is_some() && is_served() {
                 let nodes = addresses.entry((ip, name)).or_default();
                 nodes.extend(backend.weights.iter().map(|(node, _)| node.clone()));
             }

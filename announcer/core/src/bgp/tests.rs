@@ -359,3 +359,18 @@ fn an_address_counts_as_advertised_by_the_living_nodes_that_tell_a_router_of_it(
     }
     assert_eq!(nodes(&state), Err(BgpAnnouncement::Failing(missing_family(SESSION, Family::V4))));
 }
+
+#[test]
+fn cilium_gateway_without_endpoints_is_advertised_by_every_node() {
+    for (node, only_with_endpoints) in [("n1", false), ("n2", true), ("n3", true)] {
+        let (mut state, mut forwarding) = cluster(node, 1);
+        let labels = &mut state.services.get_mut(&service("s1")).unwrap().labels;
+        labels.insert(names::CILIUM_GATEWAY_LABEL.to_owned(), "home".to_owned());
+        let entry = state.bgp.advertisements["services"].services[0].clone();
+        advertise(&mut state, AdvertisedServices { only_with_endpoints, ..entry });
+        forwarding.nodes = state.nodes.keys().map(|name| (name.as_str().into(), <_>::default())).collect();
+        let backend = Arc::make_mut(forwarding.services.values_mut().next().unwrap());
+        (backend.weights, backend.kernel_path) = ([("n1", 0)].into_iter().collect(), Some(KernelPath::CiliumProxy));
+        assert_eq!(prefixes(&(state, forwarding)), ["10.9.0.1/32"], "{node}");
+    }
+}

@@ -10,6 +10,9 @@ use crate::state::{ClusterState, Endpoint, Family, Protocol, Service, TrafficPol
 /// if `vip` has such Services, only nodes with serving endpoints of all of them can serve it. If there is no such node,
 /// the older Services take precedence.
 ///
+/// A Cilium Gateway has endpoints on nodes only for its TCPRoutes and UDPRoutes. If none of them is serving, any node
+/// can serve its other listeners.
+///
 /// `cilium_first`: all Services use the kernel path, see [`super::ElectionSettings::cilium_first`].
 pub(crate) fn serving_nodes<'a>(
     state: &'a ClusterState,
@@ -32,6 +35,7 @@ pub(crate) fn serving_nodes<'a>(
             is_one_served_anywhere = true;
             continue;
         }
+        is_one_served_anywhere |= service.is_cilium_proxy();
         let serving = endpoints.iter().filter(|endpoint| endpoint.ready || endpoint.serving);
         let serving = serving.filter_map(|endpoint| endpoint.node.as_deref());
         let serving: BTreeSet<&str> = serving.filter(|node| state.heartbeats.contains_key(*node)).collect();
@@ -51,5 +55,7 @@ pub(crate) fn serving_nodes<'a>(
 pub(crate) fn uses_kernel_path(state: &ClusterState, service: &Service, endpoints: &[&Endpoint]) -> bool {
     let has_announcer =
         |endpoint: &&Endpoint| endpoint.node.as_ref().is_some_and(|node| state.heartbeats.contains_key(node));
-    service.ports.iter().any(|port| port.protocol == Protocol::Sctp) || !endpoints.iter().any(has_announcer)
+    service.is_cilium_proxy()
+        || service.ports.iter().any(|port| port.protocol == Protocol::Sctp)
+        || !endpoints.iter().any(has_announcer)
 }

@@ -9,7 +9,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use super::{Finding, Link, Path, Verdict, join};
-use crate::state::{ClusterState, Endpoint, LinkReport, Protocol};
+use crate::state::{ClusterState, Endpoint, LinkReport, Protocol, Service};
 
 /// How far a connection has got, as the node with its pod sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -113,6 +113,14 @@ pub fn judge(
     let broken = |text: String| Some(Finding::broken(Link::Connection, text));
     let (accepting, refusing) = (nodes(Ending::Accepted), nodes(Ending::Refused));
     if of(Ending::Refused).next().is_some() {
+        if state.services.get(service).is_some_and(Service::is_cilium_proxy) {
+            return broken(format!(
+                "Cilium{} rejects connections to port {} of {service}: check the status of the Gateway or Ingress, and that \
+                 Cilium's agent and Envoy are ready.",
+                on(&refusing),
+                port.port
+            ));
+        }
         return broken(refused(path, &refusing));
     }
     let is_answered = of(Ending::Accepted).next().is_some();

@@ -18,6 +18,9 @@ pub(super) fn judge(
     ports: &[&ServicePort],
     addresses: &[IpAddr],
 ) -> Result<String, String> {
+    if service.is_cilium_proxy() {
+        return Ok(format!("{name} is a Cilium Gateway or Ingress, which Cilium serves on each node."));
+    }
     let all = state.endpoints.get(name).map(Vec::as_slice).unwrap_or_default();
     let namespace = &name.namespace;
     if all.is_empty() {

@@ -451,3 +451,17 @@ fn each_cause_in_the_clusters_state_is_named_with_its_remedy() {
     });
     assert_eq!(wrong.collect::<Vec<_>>(), Vec::<String>::new());
 }
+
+#[test]
+fn cilium_gateway_needs_no_endpoints() {
+    let placeholder = Endpoint { port_name: String::new(), ip: ip("192.192.192.192"), node: None, ..endpoint(1) };
+    for endpoints in [vec![], vec![placeholder]] {
+        let mut state = working();
+        let service = state.services.get_mut(&web()).unwrap();
+        service.labels.insert(names::CILIUM_GATEWAY_LABEL.to_owned(), "home".to_owned());
+        service.has_selector = false;
+        state.endpoints.insert(web(), endpoints);
+        let Explanation { findings, paths, .. } = asked(&state, &question());
+        assert!(findings.iter().all(|finding| finding.verdict == Verdict::Works) && paths.len() == 1, "{findings:#?}");
+    }
+}

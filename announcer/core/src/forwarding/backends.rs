@@ -133,7 +133,9 @@ impl CachedBackends {
     ) -> &[Arc<Backend>] {
         let cached = self.families.remove(&family);
         let wanted_path = cached.as_ref().map_or_else(|| roles.path(endpoints, family), |cached| cached.wanted_path);
-        let path = paths.decide(name, family, wanted_path);
+        // The datapath cannot serve Cilium's proxy, so delaying the change would only prolong an outage.
+        let path = service.is_cilium_proxy().then_some(KernelPath::CiliumProxy);
+        let path = path.or_else(|| paths.decide(name, family, wanted_path));
         let current = cached.filter(|cached| cached.path == path).unwrap_or_else(|| FamilyBackends {
             wanted_path,
             path,

@@ -13,9 +13,9 @@ pub(super) const CHANGE_DELAY: Duration = Duration::from_secs(60);
 pub enum KernelPath {
     #[error("none of its endpoints is on a node that runs announcer")]
     NoAnnouncer,
-    #[error(
-        "its endpoints are not on nodes of the cluster, so the kernel's service proxy answers (for a Gateway of Cilium that is right)"
-    )]
+    #[error("it is a Cilium Gateway or Ingress, which Cilium serves on each node")]
+    CiliumProxy,
+    #[error("its endpoints are not on nodes of the cluster, so the kernel's service proxy answers")]
     NoNode,
     #[error(
         "Cilium balances it in XDP before announcer sees a frame (loadBalancer.acceleration); announcer announces its \

@@ -396,6 +396,8 @@ fn cached_backends<'k>(
 }
 
 #[cfg(test)]
+mod cilium_proxy_tests;
+#[cfg(test)]
 mod incremental_tests;
 #[cfg(test)]
 mod sharing_tests;

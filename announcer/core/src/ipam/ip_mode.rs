@@ -36,5 +36,7 @@ fn requested(service: &Service) -> Result<IpMode, Refusal> {
 /// Whether kube-proxy or Cilium forwards the Service. With `Proxy` they would not, and announcer does not either.
 fn is_left_to_kernel(state: &ClusterState, (name, service): NamedService<'_>) -> bool {
     let endpoints: Vec<&Endpoint> = state.endpoints.get(name).into_iter().flatten().collect();
-    state.cilium.xdp == CiliumXdp::Used || !endpoints.is_empty() && uses_kernel_path(state, service, &endpoints)
+    state.cilium.xdp == CiliumXdp::Used
+        || service.is_cilium_proxy()
+        || !endpoints.is_empty() && uses_kernel_path(state, service, &endpoints)
 }

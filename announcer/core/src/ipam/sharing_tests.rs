@@ -211,3 +211,14 @@ fn an_address_is_said_to_be_a_proxys_on_demand() {
     assert_eq!(mode(&state)[0].ip_mode.as_deref(), Some("VIP"));
     assert_eq!(condition(&state, "old").0, "MalformedRequest");
 }
+
+#[test]
+fn cilium_ingress_without_endpoints_cannot_use_proxy_mode() {
+    let mut state = pair();
+    let service = state.services.get_mut(&name("old")).unwrap();
+    service.labels.insert(names::CILIUM_INGRESS_LABEL.into(), "true".into());
+    service.annotations.insert(names::IP_MODE_ANNOTATION.into(), "Proxy".into());
+    service.has_selector = false;
+    settle(&mut state);
+    assert_eq!(state.services[&name("old")].ingress[0].ip_mode.as_deref(), Some("VIP"));
+}

@@ -122,6 +122,18 @@ impl Service {
         *other == Self { resource_version, ingress, status_annotation, conditions, ..self.clone() }
     }
 
+    /// Whether this is the Service of a Cilium Gateway or Ingress, which Cilium serves on every node.
+    ///
+    /// Its EndpointSlices do not show that: Cilium writes a placeholder endpoint for IPv4 only, and some versions do not
+    /// link the slice to the Service. Cilium never sets a selector, so a Service with one has merely copied the label.
+    ///
+    /// Source: Cilium 1.19.4 and 1.20.5, `operator/pkg/model/translation` and the chart's `cilium-ingress-service.yaml`.
+    #[must_use]
+    pub fn is_cilium_proxy(&self) -> bool {
+        let is_ingress = || self.labels.get(names::CILIUM_INGRESS_LABEL).is_some_and(|value| value == "true");
+        !self.has_selector && (self.labels.contains_key(names::CILIUM_GATEWAY_LABEL) || is_ingress())
+    }
+
     /// The labels that selectors see: the Service's own, and its namespace and name under synthetic keys. These
     /// override its own labels of the same keys, so that a Service cannot pretend to be another.
     #[must_use]
