@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::{
     cluster::{Cluster, pool_address},
-    kube::objects,
+    kube::{Kind, objects},
     lab::Shape,
     runner::{Case, Scope, Suite},
     wait::{wait_for, wait_until},
@@ -20,6 +20,7 @@ pub(super) fn cases() -> Vec<Case> {
     vec![
         Case::new(Suite::Lab, "ciliums_pools_and_policies_serve_as_they_are_and_say_so_in_their_status", served)
             .limit(120),
+        Case::new(Suite::Lab, "reading_cilium_objects_keeps_existing_services_and_their_ips", existing_services),
     ]
 }
 
@@ -157,4 +158,51 @@ fn served(scope: &mut Scope) -> anyhow::Result<()> {
     cluster.control.kubectl_checked(&["delete", "ciliumloadbalancerippools", "later"])?;
     ensure!(cluster.ingress("web")? == Some(vip));
     cluster.ensure_agents_run()
+}
+
+/// The first four IPs of Cilium's pool are in use when the agents start. The last of them belongs to another allocator.
+fn existing_services(scope: &mut Scope) -> anyhow::Result<()> {
+    let mut cluster = Cluster::without_agents(scope.run, Shape { nodes: 1, clients: 1 })?;
+    add_component(&cluster)?;
+    let definitions = json!([
+        definition("CiliumLoadBalancerIPPool", "ciliumloadbalancerippools", &["v2"]),
+        definition("CiliumL2AnnouncementPolicy", "ciliuml2announcementpolicies", &["v2alpha1"]),
+    ]);
+    apply(&cluster, "definitions.json", &definitions)?;
+    let pool = json!([{
+        "apiVersion": "cilium.io/v2", "kind": "CiliumLoadBalancerIPPool", "metadata": {"name": "lan"},
+        "spec": {"blocks": [{"start": pool_address(0), "stop": pool_address(9)}]},
+    }]);
+    wait_until("the API server accepts Cilium's pool", WITHIN, || apply(&cluster, "pool.json", &pool).map(Some))?;
+    let existing = [
+        ("classless", None, pool_address(0)),
+        ("l2", Some("io.cilium/l2-announcer"), pool_address(1)),
+        ("bgp", Some("io.cilium/bgp-control-plane"), pool_address(2)),
+        ("foreign", Some("example.com/other"), pool_address(3)),
+    ];
+    for (name, class, ip) in existing {
+        let mut service = objects::service(name);
+        service["spec"]["loadBalancerClass"] = class.into();
+        cluster.api().apply(&service)?;
+        let status = json!({"status": {"loadBalancer": {"ingress": [{"ip": ip}]}}});
+        cluster.api().merge(Kind::Service, (Some(objects::NAMESPACE), name), status, true)?;
+    }
+    cluster.restart_agents(&READ)?;
+    let pods = cluster.add_pods(&[1])?;
+    for (name, _, ip) in &existing[..3] {
+        cluster.set_pods(name, &pods)?;
+        cluster.wait_served(*ip).with_context(|| format!("Service {name}"))?;
+    }
+    let new = cluster.serve("new", &pods)?;
+    ensure!(new == pool_address(4), "the new Service got {new}");
+
+    // A status that changes while the agent runs counts, too.
+    let mut waiting = objects::service("waiting");
+    waiting["spec"]["loadBalancerIP"] = json!(pool_address(3));
+    cluster.api().apply(&waiting)?;
+    let (_, reason, _) = wait_until("the request is refused", WITHIN, || cluster.condition("waiting"))?;
+    ensure!(reason == "AlreadyAllocated", "{reason}");
+    let status = json!({"status": {"loadBalancer": {"ingress": null}}});
+    cluster.api().merge(Kind::Service, (Some(objects::NAMESPACE), "foreign"), status, true)?;
+    wait_for("the freed IP is assigned", WITHIN, || Ok(cluster.ingress("waiting")? == Some(pool_address(3))))
 }

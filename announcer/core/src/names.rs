@@ -15,6 +15,8 @@ pub const VERSION: &str = "v1alpha1";
 /// announcer always serves Services with this `spec.loadBalancerClass`. Whether it serves those without a class is a
 /// setting.
 pub const CLASS: &str = "announcer.dev/l2";
+/// The values of `spec.loadBalancerClass` that Cilium's LB-IPAM serves.
+pub const CILIUM_CLASSES: [&str; 2] = ["io.cilium/l2-announcer", "io.cilium/bgp-control-plane"];
 
 /// Default namespace of the Leases.
 pub const NAMESPACE: &str = "announcer-system";

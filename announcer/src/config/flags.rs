@@ -74,7 +74,8 @@ pub struct Flags {
     pub classes: Vec<String>,
 
     /// Whether to use CiliumLoadBalancerIPPools and CiliumL2AnnouncementPolicies like announcer's own, after Cilium has
-    /// stopped serving them; must be the same on all nodes [default: ignore]
+    /// stopped serving them; read also serves Cilium's loadBalancerClasses; must be the same on all nodes [default:
+    /// ignore]
     #[arg(long, env = "ANNOUNCER_CILIUM_OBJECTS", value_enum)]
     pub cilium_objects: Option<CiliumObjects>,
 

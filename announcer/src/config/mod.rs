@@ -8,7 +8,7 @@ mod value;
 
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
-use announcer_core::{ipam::Classless, state::link_pattern::LinkPattern};
+use announcer_core::{ipam::Classless, names, state::link_pattern::LinkPattern};
 pub use file::FileSettings;
 pub use flags::{Flags, PathFlags};
 pub use value::{AskFirst, CiliumObjects, LogFormat, Refuse, Reply, Tunnel};
@@ -136,6 +136,13 @@ impl Settings {
     fn merge(flags: Flags, file: FileSettings) -> Result<Self, ConfigError> {
         let paths = flags.paths.merge(&file);
         let node_name = flags.node_name.or(file.node_name).filter(|name| !name.is_empty());
+        let cilium_objects = flags.cilium_objects.or(file.cilium_objects).unwrap_or_default();
+        let mut classes = if flags.classes.is_empty() { file.classes } else { flags.classes };
+        if cilium_objects == CiliumObjects::Read {
+            // announcer replaces Cilium's allocator, and the class of a Service is immutable.
+            classes.retain(|class| !names::CILIUM_CLASSES.contains(&class.as_str()));
+            classes.extend(names::CILIUM_CLASSES.map(str::to_owned));
+        }
         let settings = Self {
             node_name: node_name.ok_or(ConfigError::NoNodeName)?,
             kubeconfig: flags.kubeconfig.or(file.kubeconfig),
@@ -150,8 +157,8 @@ impl Settings {
             namespace: flags.namespace.or(file.namespace).unwrap_or_else(|| DEFAULT_NAMESPACE.to_owned()),
             hold_time: flags.hold_time.or(file.hold_time).unwrap_or(DEFAULT_HOLD_TIME),
             classless: flags.classless.or(file.classless).unwrap_or_default(),
-            classes: if flags.classes.is_empty() { file.classes } else { flags.classes },
-            cilium_objects: flags.cilium_objects.or(file.cilium_objects).unwrap_or_default(),
+            classes,
+            cilium_objects,
             refuse: flags.refuse.or(file.refuse).unwrap_or_default(),
             ask_first: flags.ask_first.or(file.ask_first).unwrap_or_default(),
             reply: flags.reply.or(file.reply).unwrap_or_default(),

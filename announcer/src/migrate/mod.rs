@@ -120,7 +120,7 @@ impl Provider {
     /// Default values of `spec.loadBalancerClass` with which Services select it.
     fn classes(self) -> &'static [&'static str] {
         match self {
-            Self::Cilium => &["io.cilium/l2-announcer", "io.cilium/bgp-control-plane"],
+            Self::Cilium => &names::CILIUM_CLASSES,
             Self::Metallb => &["metallb.io/metallb", "metallb.universe.tf/metallb"],
             Self::KubeVip => &["kube-vip.io/kube-vip-class"],
         }

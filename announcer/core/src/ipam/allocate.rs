@@ -8,6 +8,7 @@ use super::{
     ranges::address,
     refusal::Refusal,
     request,
+    sharing::SharingConflict,
 };
 use crate::{
     state::{Family, FamilyPolicy},
@@ -94,7 +95,7 @@ impl Assignments<'_, '_> {
         let own = self.contested.iter().filter(|(ip, of)| **of == index && Family::of(**ip) == family);
         // A DHCP server gives another one.
         let own = own.map(|(ip, _)| *ip).filter(|ip| self.pools.dhcp.of(*ip).is_none());
-        own.into_iter().find(|ip| !self.is_used(*ip) && self.release_reason(index, *ip).is_none())
+        own.into_iter().find(|ip| !self.is_taken(*ip) && self.release_reason(index, *ip).is_none())
     }
 
     /// Whether the Service may have `ip`, which it asks for.
@@ -102,6 +103,9 @@ impl Assignments<'_, '_> {
         let ServiceClaim { named: (_, service), request, .. } = &self.claims[index];
         if !request::families(service).contains(&Family::of(ip)) {
             return Err(Refusal::other_family(ip));
+        }
+        if let Some((by, conflict @ SharingConflict::NotServed)) = self.conflicting_service(index, ip) {
+            return Err(Refusal::taken(ip, by, self.claims[index].named.0, &conflict));
         }
         // kube-proxy in IPVS mode puts the Services' addresses on a link of this node.
         let is_used = self.users.contains_key(&ip);
@@ -235,7 +239,7 @@ impl Assignments<'_, '_> {
         let is_free = |ip: &IpAddr| {
             let is_open = pools.iter().any(|i| self.pools.list[*i].can_assign(*ip));
             let is_free =
-                !self.is_used(*ip) && self.reserved.holder(*ip).is_none() && self.pools.dhcp.of(*ip).is_none();
+                !self.is_taken(*ip) && self.reserved.holder(*ip).is_none() && self.pools.dhcp.of(*ip).is_none();
             Family::of(*ip) == family && is_open && is_free
         };
         let until = |ip| self.freed.kept_until(ip, self.claims[index].named.0, self.pools);
@@ -246,10 +250,11 @@ impl Assignments<'_, '_> {
     /// The lowest free address of the pool that nobody had.
     fn find_free(&mut self, pool: usize, family: Family) -> Option<IpAddr> {
         let (users, external, reserved) = (&self.users, &self.external_ips, self.reserved);
-        let (freed, contested) = (&self.freed, &self.contested);
+        let (freed, contested, foreign) = (&self.freed, &self.contested, &self.foreign_ips);
         let is_free = |ip: IpAddr| {
             !users.contains_key(&ip)
                 && !external.contains_key(&ip)
+                && !foreign.contains_key(&ip)
                 && reserved.holder(ip).is_none()
                 && !reserved.is_recent(ip)
                 && !freed.contains(ip)

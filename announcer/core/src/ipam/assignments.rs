@@ -63,6 +63,9 @@ pub(super) struct Assignments<'p, 'w> {
     pub(super) dhcp_wishes: BTreeMap<Mac, DhcpWish>,
     /// Assigned externalIPs.
     pub(super) external_ips: BTreeMap<IpAddr, &'w ObjectName>,
+    /// IPs in the status of Services that announcer does not serve. They are never assigned, but a Service whose status
+    /// already lists one keeps it.
+    pub(super) foreign_ips: HashMap<IpAddr, &'w ObjectName>,
     pub(super) pools: &'p Pools<'w>,
     pub(super) reserved: &'p ReservedAddresses<'w>,
     /// By pool and family: where the search for a free address goes on. No lower address is free.
@@ -137,6 +140,7 @@ impl fmt::Display for ReleaseReason {
 
 impl<'p, 'w> Assignments<'p, 'w> {
     pub(super) fn new(
+        state: &'w ClusterState,
         ownership: &ServiceOwnership<'w>,
         pools: &'p Pools<'w>,
         reserved: &'p ReservedAddresses<'w>,
@@ -164,6 +168,7 @@ impl<'p, 'w> Assignments<'p, 'w> {
             contested: BTreeMap::new(),
             dhcp_wishes: BTreeMap::new(),
             external_ips: BTreeMap::new(),
+            foreign_ips: ownership.foreign_ips(state, pools),
             pools,
             reserved,
             cursors: vec![BTreeMap::new(); pools.list.len()],
@@ -301,6 +306,9 @@ impl<'p, 'w> Assignments<'p, 'w> {
         if let Some(name) = self.external_ips.get(&ip) {
             return Some((name, SharingConflict::NotShared));
         }
+        if let Some(name) = self.foreign_ips.get(&ip).filter(|_| !has_in_status(self.claims[index].named, ip)) {
+            return Some((name, SharingConflict::NotServed));
+        }
         let (own, users) = (&self.claims[index], self.users.get(&ip)?);
         let conflict_with = |user: &usize| {
             let other = &self.claims[*user];
@@ -335,6 +343,11 @@ impl<'p, 'w> Assignments<'p, 'w> {
         self.users.contains_key(&ip) || self.external_ips.contains_key(&ip)
     }
 
+    /// Whether any Service has `ip`, even one that announcer does not serve.
+    pub(super) fn is_taken(&self, ip: IpAddr) -> bool {
+        self.is_used(ip) || self.foreign_ips.contains_key(&ip)
+    }
+
     /// The Services to which `ip` is assigned, with their sharing terms.
     pub(super) fn users_of(&self, ip: IpAddr) -> impl Iterator<Item = (&'w ObjectName, Option<&String>)> {
         let users = self.users.get(&ip).into_iter().flatten().map(|user| &self.claims[*user]);
@@ -361,7 +374,7 @@ impl<'p, 'w> Assignments<'p, 'w> {
             view.pool.selector.matches(labels) && (has || view.closed().is_none() && view.can_assign(ip))
         };
         let is_allowed = self.pools.holding(ip).iter().any(allows) || has && self.pools.list.is_empty();
-        holder.is_none() && !self.users.contains_key(&ip) && is_allowed
+        holder.is_none() && !self.users.contains_key(&ip) && (has || !self.foreign_ips.contains_key(&ip)) && is_allowed
     }
 
     /// None: announcer does not serve the Service.

@@ -129,10 +129,11 @@ impl Assignments<'_, '_> {
         let of_pool =
             answer.and_then(|answer| answer.lease.as_ref()).filter(|(_, lease)| lease.client.pool == view.name);
         let leased = of_pool.map(|(ip, _)| *ip);
-        let is_contested =
-            |ip: &Ipv4Addr| self.contested.contains_key(&(*ip).into()) || self.freed.is_contested((*ip).into());
+        let is_contested = |ip: IpAddr| {
+            self.contested.contains_key(&ip) || self.freed.is_contested(ip) || self.foreign_ips.contains_key(&ip)
+        };
         let interface = view.pool.dhcp.as_ref().and_then(|server| server.interface.clone());
-        let declined = leased.filter(is_contested);
+        let declined = leased.filter(|ip| is_contested((*ip).into()));
         self.dhcp_wishes.insert(client.mac, DhcpWish { client, interface, address: wanted, held: None, declined });
         let usable = leased.filter(|ip| declined.is_none() && wanted.is_none_or(|wanted| wanted == *ip));
         let Some(ip) = usable.map(IpAddr::from) else {
@@ -163,7 +164,9 @@ impl Assignments<'_, '_> {
         };
         let pool = (0..self.pools.list.len()).find(is_usable);
         match (ip, pool) {
-            (IpAddr::V4(ip), Some(pool)) if self.pools.holding(ip.into()).is_empty() => {
+            (IpAddr::V4(ip), Some(pool))
+                if self.pools.holding(ip.into()).is_empty() && !self.foreign_ips.contains_key(&ip.into()) =>
+            {
                 self.lease_by_dhcp(pool, index, Some(ip)).map(drop)
             }
             _ => Err(refusal),
@@ -222,11 +225,11 @@ mod tests {
         dhcp::DhcpWish,
         ipam::{
             IpamSettings,
-            fixtures::{SETTINGS, asking, condition, ip, name, plans, pool, selecting, service, shown, state},
+            fixtures::{SETTINGS, asking, condition, having, ip, name, plans, pool, selecting, service, shown, state},
             plan,
         },
         names,
-        state::{ClusterState, ConflictingHost, DhcpAnswer, DhcpLease, DhcpServer, Pool},
+        state::{ClusterState, ConflictingHost, DhcpAnswer, DhcpLease, DhcpServer, Pool, Service},
     };
 
     fn at(unix_time: i64) -> IpamSettings {
@@ -274,6 +277,17 @@ mod tests {
         assert_eq!(plan(&state, &at(60)).recheck_at, Some(150));
         assert!(wishes(&mut state, 150)[0].held.is_none());
         assert!(shown(&state, "web").is_empty());
+    }
+
+    #[test]
+    fn declines_lease_of_ip_in_status_of_foreign_service() {
+        let mut state = cluster();
+        let theirs = Service { class: Some("other/class".into()), ..service() };
+        state.services.insert(name("theirs"), having(theirs, &["10.0.0.50"]));
+        let wish = wishes(&mut state, 0).remove(0);
+        answer(&mut state, &wish, "10.0.0.50", 0);
+        assert!(shown(&state, "web").is_empty());
+        assert_eq!(wishes(&mut state, 0)[0].declined, "10.0.0.50".parse().ok());
     }
 
     #[test]

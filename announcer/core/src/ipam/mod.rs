@@ -17,6 +17,8 @@ mod dhcp;
 mod external_ips;
 #[cfg(test)]
 mod fixtures;
+#[cfg(test)]
+mod foreign_tests;
 mod freed;
 mod ip_mode;
 mod leases;
@@ -128,7 +130,7 @@ pub fn plan_and_check(
     let reserved = ReservedAddresses::new(state);
     let pools = Pools::new(state, settings.unix_time);
     let ownership = ServiceOwnership::new(state, settings, &pools);
-    let mut assignments = Assignments::new(&ownership, &pools, &reserved);
+    let mut assignments = Assignments::new(state, &ownership, &pools, &reserved);
     assignments.retain_current(state, &ownership, settings.unix_time);
     assignments.external_ips = external_ips::assign(state, &ownership, &pools, &assignments);
     // First, as new Services must not get the same suffixes.

@@ -97,13 +97,34 @@ impl<'w> ServiceOwnership<'w> {
         status_addresses(named).filter(is_ours).collect()
     }
 
+    /// The IPs in the status of Services that announcer does not serve, each with the first Service that lists it. Omits
+    /// disowned Services whose status the plan clears before it assigns any IP.
+    pub(super) fn foreign_ips(&self, state: &'w ClusterState, pools: &Pools<'_>) -> HashMap<IpAddr, &'w ObjectName> {
+        let cleared = self.disowned.iter().filter(|named| !self.assigned_addresses(**named, pools).is_empty());
+        let managed: HashSet<&ObjectName> = self.ours.iter().chain(cleared).map(|named| named.0).collect();
+        let mut ips = HashMap::new();
+        for named in state.services.iter().filter(|(name, _)| !managed.contains(name)) {
+            for ip in status_addresses(named) {
+                ips.entry(ip.to_canonical()).or_insert(named.0);
+            }
+        }
+        ips
+    }
+
     /// Whether another allocator has given the Service an address.
     fn has_foreign_address(&self, name: &ObjectName, service: &Service, pools: &Pools<'_>) -> bool {
         let leased = self.leased_addresses(name);
         // An address is ours if its Lease names the Service. If the Lease is lost, our condition and a pool that holds
         // the address are enough, unless another allocator has left its marks too.
-        let is_marked_ours = condition(service).is_some() && foreign_marks(service).iter().all(Vec::is_empty);
-        let is_ours = |ip: &IpAddr| leased.contains(ip) || (is_marked_ours && !pools.holding(*ip).is_empty());
+        let [other_annotations, cilium_conditions] = foreign_marks(service);
+        let is_marked_ours =
+            condition(service).is_some() && other_annotations.is_empty() && cilium_conditions.is_empty();
+        // Cilium's pools are known only with `--cilium-objects read`, where announcer replaces Cilium's allocator and
+        // inherits its assignments. Cilium's condition outweighs annotations left by an even earlier allocator.
+        let may_be_inherited = other_annotations.is_empty() || !cilium_conditions.is_empty();
+        let is_own_pool =
+            |i: &usize| is_marked_ours || (may_be_inherited && names::cilium_name(pools.list[*i].name).is_some());
+        let is_ours = |ip: &IpAddr| leased.contains(ip) || pools.holding(*ip).iter().any(is_own_pool);
         !service.ingress.iter().all(|ingress| is_ours(&ingress.ip))
     }
 
@@ -113,7 +134,8 @@ impl<'w> ServiceOwnership<'w> {
         // whoever may edit the Service.
         if self.has_foreign_address(name, service, pools) {
             OwnerMark::Other
-        } else if condition(service).is_some() || !self.leased_addresses(name).is_empty() {
+        } else if condition(service).is_some() || !service.ingress.is_empty() || !self.leased_addresses(name).is_empty()
+        {
             OwnerMark::Ours
         } else {
             OwnerMark::None

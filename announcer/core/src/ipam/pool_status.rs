@@ -58,7 +58,8 @@ fn count(pools: &Pools<'_>, assignments: &Assignments<'_, '_>, reserved: &Reserv
         }
     };
     assignments.users.keys().chain(assignments.external_ips.keys()).for_each(|ip| add(*ip, true));
-    reserved.addresses().filter(|ip| !assignments.is_used(*ip)).for_each(|ip| add(ip, false));
+    assignments.foreign_ips.keys().filter(|ip| !assignments.is_used(**ip)).for_each(|ip| add(*ip, true));
+    reserved.addresses().filter(|ip| !assignments.is_taken(*ip)).for_each(|ip| add(ip, false));
     let counts = |view: &PoolView<'_>, family: Family, used: u128, unavailable: u128| {
         let total = view.total(family);
         [total, total.saturating_sub(unavailable), used].map(|number| number.min(MAX_COUNT))

@@ -348,6 +348,30 @@ proptest! {
     }
 
     #[test]
+    fn no_write_assigns_ip_in_status_of_another_service(mut state in cluster_state(), settings in settings()) {
+        // Random IPs rarely collide, so give a foreign Service the IPs that would be assigned without it.
+        let mut without = state.clone();
+        plans(&mut without, &settings);
+        let ingress = without.services.into_values().flat_map(|service| service.ingress).collect();
+        state.services.insert(nth(99), Service { class: Some("other".into()), ingress, ..service() });
+        for _ in plans(&mut state.clone(), &settings) {
+            let ours = ours(&state, &settings);
+            for write in writes(&plan(&state, &settings)) {
+                if let Write::SetService { service: name, status, .. } = &write {
+                    let service = &state.services[name];
+                    for ip in status.addresses.iter().filter(|ip| !shows(service, **ip)) {
+                        for other in state.services.iter().filter(|(_, other)| shows(other, *ip)) {
+                            let is_shared = ours.contains_key(other.0) && may_share(other, (name, service));
+                            prop_assert!(is_shared, "{} gets {}, which {} has", name, ip, other.0);
+                        }
+                    }
+                }
+                run(&mut state, [&write]);
+            }
+        }
+    }
+
+    #[test]
     fn the_same_state_has_the_same_plan(state in cluster_state(), settings in settings()) {
         prop_assert_eq!(plan(&state, &settings), plan(&state, &settings));
     }

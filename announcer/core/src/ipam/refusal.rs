@@ -313,6 +313,12 @@ impl Refusal {
                      announcer.dev/sharing-key"
                 ),
             ),
+            SharingConflict::NotServed => Self::new(
+                StatusReason::AlreadyAllocated,
+                format!(
+                    "{ip} is in the status of {by}, which announcer does not serve: request another IP, or free it there"
+                ),
+            ),
             SharingConflict::Namespace(unwilling) => Self::new(
                 StatusReason::SharingNotPermitted,
                 format!(

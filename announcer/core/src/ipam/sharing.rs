@@ -31,6 +31,8 @@ pub struct Sharing {
 pub(super) enum SharingConflict {
     /// One of them does not share, or has another key.
     NotShared,
+    /// announcer does not serve the other Service, so it cannot forward that Service's ports.
+    NotServed,
     /// This Service does not consent to share with the other's namespace.
     Namespace(ObjectName),
     /// Both use this port.

@@ -1,0 +1,88 @@
+//! IPs in the status of Services that another allocator serves, or served before announcer.
+
+use super::{
+    fixtures::{SETTINGS, asking, condition, having, ip, lease, name, pool, service, settle, shown, state},
+    plan,
+    preview::Preview,
+};
+use crate::{
+    names,
+    state::{ClusterState, Policy, Service},
+};
+
+fn classless(ips: &[&str]) -> Service {
+    having(Service { class: None, ..service() }, ips)
+}
+
+/// A pool of two IPs. Service `theirs`, of another class, has the first.
+fn with_foreign_service() -> ClusterState {
+    let mut state = state([("lan", pool(&["10.0.0.1-10.0.0.2"]))]);
+    let theirs = Service { class: Some("other/class".into()), ..service() };
+    state.services.insert(name("theirs"), having(theirs, &["10.0.0.1"]));
+    state
+}
+
+#[test]
+fn automatic_assignment_and_pool_counts_exclude_foreign_ip() {
+    let mut state = with_foreign_service();
+    assert_eq!(Preview::new(&state, &SETTINGS).pools[0].1.counts.v4, [2, 1, 1]);
+    state.services.extend([(name("a"), service()), (name("b"), service())]);
+    settle(&mut state);
+    assert_eq!((shown(&state, "a"), shown(&state, "b")), (vec!["10.0.0.2".to_owned()], vec![]));
+}
+
+#[test]
+fn requested_foreign_ip_is_refused_until_it_is_free() {
+    let mut state = with_foreign_service();
+    state.services.insert(name("web"), asking("10.0.0.1"));
+    settle(&mut state);
+    let (reason, message) = condition(&state, "web");
+    assert!(reason == "AlreadyAllocated" && message.contains("shop/theirs"), "{reason}: {message}");
+    state.services.remove(&name("theirs"));
+    settle(&mut state);
+    assert_eq!(shown(&state, "web"), ["10.0.0.1"]);
+}
+
+#[test]
+fn freed_ip_is_not_reused_while_foreign_service_has_it() {
+    let mut state = with_foreign_service();
+    state.vip_leases.insert(ip("10.0.0.1"), lease(&["web"]));
+    settle(&mut state);
+    state.services.insert(name("web"), service());
+    settle(&mut state);
+    assert_eq!(shown(&state, "web"), ["10.0.0.2"]);
+}
+
+#[test]
+fn foreign_ip_is_not_leased_as_external_ip() {
+    let mut state = with_foreign_service();
+    state.policies.insert("all".into(), Policy { external_ips: true, ..Policy::default() });
+    let external_ips = vec![ip("10.0.0.1"), ip("10.0.0.2")];
+    state.services.insert(name("web"), Service { load_balancer: false, external_ips, ..service() });
+    assert!(plan(&state, &SETTINGS).allocations.into_keys().eq([ip("10.0.0.2")]));
+}
+
+#[test]
+fn service_keeps_its_ip_when_foreign_service_also_lists_it() {
+    let mut state = with_foreign_service();
+    state.services.insert(name("web"), having(service(), &["10.0.0.1"]));
+    settle(&mut state);
+    assert_eq!(shown(&state, "web"), ["10.0.0.1"]);
+}
+
+#[test]
+fn classless_services_with_ips_from_cilium_pools_are_adopted() {
+    let pool_name = format!("{}lan", names::CILIUM_PREFIX);
+    let mut state = state([(pool_name.as_str(), pool(&["10.0.0.1-10.0.0.9"]))]);
+    state.services.extend([(name("old"), classless(&["10.0.0.1"])), (name("new"), classless(&[]))]);
+    let mut with_metallb = state.clone();
+    settle(&mut state);
+    assert_eq!(state.vip_leases[&ip("10.0.0.1")].services, [name("old")].into());
+    assert_eq!(shown(&state, "new"), ["10.0.0.2"]);
+
+    // Another allocator keeps its own Services, and gets the new ones.
+    let mut theirs = classless(&["10.0.0.5"]);
+    theirs.annotations.insert("metallb.io/ip-allocated-from-pool".into(), "first".into());
+    with_metallb.services.insert(name("theirs"), theirs);
+    assert!(plan(&with_metallb, &SETTINGS).allocations.into_keys().eq([ip("10.0.0.1")]));
+}
