@@ -262,6 +262,14 @@ fn ranges(scope: &mut Scope) -> anyhow::Result<()> {
         }
         ensure!(dropped()? >= before + 3, "the refused packets are not counted");
     }
+    let deny = json!({"metadata": {"annotations": {"service.cilium.io/src-ranges-policy": "deny"}}});
+    cluster.api().merge(Kind::Service, (Some(NAMESPACE), "choosy"), deny, false)?;
+    for ((vip, listed), other) in vips.into_iter().zip(admitted).zip([v4[1], v6[1]]) {
+        let to = SocketAddr::new(vip, 80);
+        wait_for(&format!("{vip} answers {other} and denies {listed}"), WITHIN, || {
+            Ok(fetch_as(client, other, to, SOON).is_ok() && fetch_as(client, listed, to, SOON / 2).is_err())
+        })?;
+    }
     remove(cluster, "choosy")
 }
 

@@ -89,7 +89,22 @@ fn ranges(scope: &mut Scope) -> anyhow::Result<()> {
     // One range holds the other.
     only(json!(["10.28.0.0/16", "10.28.0.0/24", "10.25.0.0/16", "fd00:28::/64"]))?;
     reaches(&road.client, dual, "a client within them")?;
+    let policy = |value: serde_json::Value| {
+        let patch = json!({"metadata": {"annotations": {"service.cilium.io/src-ranges-policy": value}}});
+        dual.cluster.api().merge(Kind::Service, (Some(NAMESPACE), "web"), patch, false)
+    };
+    only(json!(["10.28.0.0/16", "fd00:28::/64"]))?;
+    policy("deny".into())?;
+    wait_for("a client in the deny list is not served", HEALED, || {
+        let vips = [IpAddr::from(dual.v4), dual.v6.into()];
+        Ok(vips.iter().all(|vip| fetch(&road.client, SocketAddr::new(*vip, 80), SOON).is_err()))
+    })?;
+    // So many intervals take several nftables transactions, and overlap those that they replace.
+    let hosts = (0..400).map(|n| format!("10.{}.{}.1/32", n / 200, n % 200));
+    only(hosts.chain(["2001:db8::1/128".to_owned()]).collect())?;
+    reaches(&road.client, dual, "a client outside the deny list")?;
     only(serde_json::Value::Null)?;
+    policy(serde_json::Value::Null)?;
     reaches(&road.client, dual, "any client")?;
     let report = held.finish()?;
     ensure!(report.broken.is_empty(), "{} of 50 connections broke", report.broken.len());

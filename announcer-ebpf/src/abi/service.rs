@@ -93,4 +93,13 @@ pub struct ServiceEntry {
     pub earlier: [EarlierTable; MAX_EARLIER_TABLES],
 }
 
+impl ServiceEntry {
+    /// This entry with source range group 0, which is always empty. The agent writes this in place if it cannot
+    /// program a Service's source ranges: the one exception to the rule that an entry never changes.
+    #[must_use]
+    pub const fn denying_all_clients(self) -> Self {
+        Self { flags: self.flags | SERVICE_SOURCE_RANGES, source_ranges: 0, ..self }
+    }
+}
+
 plain!(ServiceKey = 24, TableRef = 8, EarlierTable = 12, ServiceEntry = 256);

@@ -123,6 +123,11 @@ pub const MANAGER_NODE: &str = "announcer-node";
 /// `reportingController` of announcer's Events.
 pub const REPORTER: &str = "announcer.dev/announcer";
 
+/// Whether a Service's source ranges are an allow list (`allow`, the default) or a deny list (`deny`).
+pub const SOURCE_RANGES_POLICY_ANNOTATION: &str = "service.cilium.io/src-ranges-policy";
+/// Comma-separated source ranges, used if `spec.loadBalancerSourceRanges` is empty.
+pub const SOURCE_RANGES_ANNOTATION: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
+
 /// Label of the Service that Cilium creates for a Gateway. The value is the Gateway's name.
 pub const CILIUM_GATEWAY_LABEL: &str = "io.cilium.gateway/owning-gateway";
 /// Label of Cilium's shared and dedicated Ingress Services. The value is `true`.

@@ -117,6 +117,8 @@ impl Agent {
                 error!("cannot write the datapath's maps: {error}");
                 self.problems.set("maps", Some(error));
                 self.is_programmed = false;
+                // The NAT rules enforce source ranges too, and must not keep outdated ones until the maps are written.
+                self.nat.set(self.served_here());
                 self.debounce.failed(now);
                 None
             }

@@ -276,10 +276,9 @@ impl Asker<'_> {
     }
 }
 
-/// Whether the Service's source ranges have an address.
+/// Whether the Service's source ranges admit `client`.
 fn admits(state: &ClusterState, path: &Path, client: IpAddr) -> bool {
-    let ranges = state.services.get(&path.service).and_then(|service| service.source_ranges.as_ref());
-    ranges.is_none_or(|ranges| ranges.iter().any(|range| range.contains(&client)))
+    state.services.get(&path.service).is_none_or(|service| service.admits(client))
 }
 
 /// Connects to the Service's pods on this node. The LAN does not bring back what this node sends to them by the address.

@@ -288,6 +288,10 @@ impl Store for Maps {
         self.tables.set_service(entry, now).map_err(|_| Error::Full { of: "Services" })
     }
 
+    fn deny_all_clients(&mut self, key: &ServiceKey) {
+        self.tables.deny_all_clients(key);
+    }
+
     fn remove_service(&mut self, key: &ServiceKey, now: Ticks) -> Result<(), Error> {
         self.tables.remove_service(key, now);
         Ok(())

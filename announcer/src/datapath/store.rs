@@ -28,6 +28,8 @@ pub trait Store {
     /// # Errors
     /// [`Error::Full`]: nothing has changed. There may be room a second later, when replaced entries become free.
     fn set_service(&mut self, entry: &ServiceEntry, now: Ticks) -> Result<(), Error>;
+    /// Makes a Service's entry admit no client. This needs no free entry and no system call, so it cannot fail.
+    fn deny_all_clients(&mut self, key: &ServiceKey);
     fn remove_service(&mut self, key: &ServiceKey, now: Ticks) -> Result<(), Error>;
     /// Writes a new VIP, or the leadership, flags and term of an existing one.
     ///

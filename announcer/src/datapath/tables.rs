@@ -18,9 +18,9 @@ use super::{
 
 /// The map `TABLES`.
 ///
-/// A Service's entry never changes. Its next state is written to a free entry, then one word of the hash index refers
-/// to that one, and the earlier entry is free after a grace period. VIPs, nodes and endpoints keep their entries; what
-/// must change together there is one word.
+/// A Service's entry changes in place only in [`Self::deny_all_clients`]. Otherwise, its next state is written to a free
+/// entry, then one word of the hash index refers to that one, and the earlier entry is free after a grace period. VIPs,
+/// nodes and endpoints keep their entries; what must change together there is one word.
 #[derive(Debug)]
 pub(super) struct Tables<W = MappedWords> {
     memory: TablesView<W>,
@@ -79,6 +79,16 @@ impl<W: WordStore> Tables<W> {
                 self.service_indices.release(index, 1);
                 Err(Full)
             }
+        }
+    }
+
+    /// Makes a Service's entry admit no client, in place. Only one word changes: an entry without source ranges already
+    /// has group 0, and any other already has the flag.
+    pub(super) fn deny_all_clients(&mut self, key: &ServiceKey) {
+        if let Some(index) = hash_index::find(&self.memory, key)
+            && let Some(entry) = self.memory.read(SERVICES, index)
+        {
+            self.memory.write(SERVICES, index, &entry.denying_all_clients());
         }
     }
 

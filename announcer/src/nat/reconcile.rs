@@ -67,7 +67,11 @@ impl Reconciler {
     /// Installs or removes the chain and the programs as needed. The caller repeats this after errors.
     pub(super) fn reconcile(&mut self, served: &ServedHere) -> Vec<Error> {
         let mut errors = Vec::new();
-        errors.extend(self.reconcile_services(served).err().map(|source| Error::Services { source }));
+        if let Err(source) = self.reconcile_services(served) {
+            errors.push(Error::Services { source });
+            // Fail closed: a table that is partly updated may admit clients that the source ranges now exclude.
+            errors.extend(nftables::remove(services::TABLE).err().map(|source| Error::Services { source }));
+        }
         errors.extend(self.reconcile_chain().err());
         let links = match self.is_needed {
             None => return errors,

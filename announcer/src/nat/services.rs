@@ -192,7 +192,9 @@ pub(super) fn elements(services: &BTreeMap<Frontend, NodeService>) -> Elements {
 /// Transactions that change the sets from `before` to `after`.
 pub(super) fn change(before: &Elements, after: &Elements) -> Vec<Vec<Request<NetfilterMessage>>> {
     let keys: BTreeSet<_> = before.keys().chain(after.keys()).filter(|key| before.get(key) != after.get(key)).collect();
-    let keys: Vec<_> = keys.into_iter().collect();
+    let mut keys: Vec<_> = keys.into_iter().collect();
+    // Removals, then changes, then additions: the kernel rejects an interval that overlaps one that is still there.
+    keys.sort_by_key(|key| (after.contains_key(key), !before.contains_key(key)));
     let transaction = |keys: &[&(String, Vec<u8>)]| {
         let mut requests = Vec::new();
         for of_set in keys.chunk_by(|one, next| one.0 == next.0) {

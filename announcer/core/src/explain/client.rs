@@ -7,6 +7,9 @@ use crate::state::{Family, ObjectName, Service};
 
 impl Chain<'_> {
     pub(super) fn admits(&mut self, name: &ObjectName, service: &Service, addresses: &[IpAddr]) -> Result<(), Broken> {
+        if let Some(error) = service.source_range_errors().iter().find(|error| error.denies_all()) {
+            return self.broken(Link::Client, format!("{name} does not admit any client: {error}."));
+        }
         let Some(client) = self.question.client else { return Ok(()) };
         if let Some(who) = self.inside(client) {
             let text = format!(
@@ -16,10 +19,9 @@ impl Chain<'_> {
             );
             return self.broken(Link::Client, text);
         }
-        if let Some(ranges) = &service.source_ranges
-            && !ranges.iter().any(|range| range.contains(&client))
-        {
-            let text = format!("{name} does not admit {client}: add it to `spec.loadBalancerSourceRanges`.");
+        if !service.admits(client) {
+            let remedy = if service.has_deny_list() { "remove it from the deny list in" } else { "add it to" };
+            let text = format!("{name} does not admit {client}: {remedy} `spec.loadBalancerSourceRanges`.");
             return self.broken(Link::Client, text);
         }
         if addresses.iter().all(|address| address.is_ipv4() != client.is_ipv4()) {

@@ -38,13 +38,11 @@ pub fn some_client(state: &ClusterState, path: &Path) -> IpAddr {
         IpAddr::V4(_) => Ipv4Addr::new(198, 51, 100, 1).into(),
         IpAddr::V6(_) => Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1).into(),
     };
-    let ranges = state.services.get(&path.service).and_then(|service| service.source_ranges.as_ref());
-    let admitting = ranges.into_iter().flatten().filter(|range| range.addr().is_ipv4() == any.is_ipv4());
-    let admitted: Vec<_> = admitting.collect();
-    match admitted.first() {
-        Some(range) if !admitted.iter().any(|range| range.contains(&any)) => range.hosts().next().unwrap_or(any),
-        _ => any,
-    }
+    let service = state.services.get(&path.service).filter(|service| !service.admits(any));
+    let ranges = service.and_then(|service| service.admitted_ranges(crate::state::Family::of(any))).unwrap_or_default();
+    // The complement of a deny list begins and ends with addresses that no client has, so stay close to `any`.
+    let below = ranges.iter().rfind(|range| range.addr() < any);
+    below.or(ranges.first()).and_then(|range| range.hosts().next()).unwrap_or(any)
 }
 
 /// Tells what became of a packet from its outcome and the frame as the programs left it.

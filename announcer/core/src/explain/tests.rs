@@ -465,3 +465,19 @@ fn cilium_gateway_needs_no_endpoints() {
         assert!(findings.iter().all(|finding| finding.verdict == Verdict::Works) && paths.len() == 1, "{findings:#?}");
     }
 }
+
+#[test]
+fn deny_list_and_unknown_policy_are_explained() {
+    let mut state = working();
+    let mut verdict = |policy: &str, client: Option<&str>| {
+        let service = state.services.get_mut(&web()).unwrap();
+        service.source_ranges = Some(vec!["198.51.100.0/24".parse().unwrap()]);
+        service.annotations.insert(names::SOURCE_RANGES_POLICY_ANNOTATION.to_owned(), policy.to_owned());
+        let Explanation { findings, paths, .. } = asked(&state, &Question { client: client.map(ip), ..question() });
+        assert!(paths.iter().all(|path| state.services[&web()].admits(super::programs::some_client(&state, path))));
+        findings.iter().find(|finding| finding.verdict == Verdict::Broken).map(|finding| finding.link)
+    };
+    assert_eq!(verdict("deny", Some("198.51.100.7")), Some(Link::Client));
+    assert_eq!(verdict("deny", Some("203.0.113.7")), None);
+    assert_eq!(verdict("block", None), Some(Link::Client));
+}

@@ -13,7 +13,10 @@ use super::{
 };
 use crate::{
     election::Election,
-    state::{ClusterState, Endpoint, Family, NodeName, ObjectName, Protocol, Service, ServicePort},
+    state::{
+        ClusterState, Endpoint, Family, NodeName, ObjectName, Protocol, Service, ServicePort,
+        source_ranges::SourceRangeError,
+    },
 };
 
 /// What backends depend on besides the Service and its endpoints.
@@ -157,10 +160,9 @@ fn backends(
     for endpoint in endpoints.iter().filter(|endpoint| Family::of(endpoint.ip) == family) {
         by_port.entry((&endpoint.port_name, endpoint.protocol)).or_default().push(endpoint);
     }
-    let ranges = service.source_ranges.as_ref().map(|ranges| {
-        // Without a range of the VIP's family, no client is served.
-        ranges.iter().copied().filter(|range| Family::of(range.addr()) == family).collect::<BTreeSet<_>>()
-    });
+    let ranges = service.admitted_ranges(family);
+    // Cilium would read a mistyped deny list as an allow list, so the datapath must drop these packets itself.
+    let path = path.filter(|_| !service.source_range_errors().iter().any(SourceRangeError::denies_all));
     let backend = |port: &ServicePort| {
         let endpoints = by_port.get(&(port.name.as_str(), port.protocol)).map(Vec::as_slice).unwrap_or_default();
         let (weights, local) = count_endpoints(roles, service, endpoints);

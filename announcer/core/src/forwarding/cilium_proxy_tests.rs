@@ -91,3 +91,14 @@ fn missing_endpoints_are_not_reported_as_problem() {
     };
     assert_eq!((about_service(LABELS[0]), about_service(("app", "web"))), (0, 1));
 }
+
+#[test]
+fn gateway_with_unknown_source_range_policy_admits_no_client() {
+    let (mut state, election) = labelled(LABELS[0], Vec::new());
+    let service = state.services.get_mut(&web()).unwrap();
+    service.source_ranges = Some(vec!["192.0.2.0/24".parse().unwrap()]);
+    service.annotations.insert(crate::names::SOURCE_RANGES_POLICY_ANNOTATION.to_owned(), "denny".to_owned());
+    let plan = plan(&state, &election);
+    assert_eq!(paths(&plan), [None; 2]);
+    assert!(plan.services.values().all(|backend| backend.ranges == Some(BTreeSet::new())));
+}

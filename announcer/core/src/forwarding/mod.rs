@@ -182,11 +182,8 @@ pub enum ServiceRefusal {
         "{service} is not served at {vip} port {port}/{protocol}, which belongs to {first}: use another port or address"
     )]
     PortTaken { vip: IpAddr, port: u16, protocol: Protocol, service: ObjectName, first: ObjectName },
-    #[error(
-        "{range:?} in loadBalancerSourceRanges of {service} is not an address range, so it admits no client: write it \
-         like 192.0.2.0/24"
-    )]
-    BadRange { service: ObjectName, range: String },
+    #[error("{service}: {error}")]
+    SourceRanges { service: ObjectName, error: crate::state::source_ranges::SourceRangeError },
 }
 
 /// Settings of the whole datapath.
@@ -327,8 +324,8 @@ impl Planner {
         name: &ObjectName,
         service: &Service,
     ) -> bool {
-        let bad = service.bad_source_ranges.iter();
-        plan.refused.extend(bad.map(|range| ServiceRefusal::BadRange { service: name.clone(), range: range.clone() }));
+        let errors = service.source_range_errors().into_iter();
+        plan.refused.extend(errors.map(|error| ServiceRefusal::SourceRanges { service: name.clone(), error }));
         let endpoints = state.endpoints.get(name).map(Vec::as_slice).unwrap_or_default();
         let cached = cached_backends(&mut self.backends, &self.roles, state, name);
         let backends = cached.backends(&self.roles, name, service, endpoints, Family::of(vip), &mut self.kernel_paths);

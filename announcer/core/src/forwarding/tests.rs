@@ -378,10 +378,7 @@ fn a_service_may_choose_its_clients_and_keep_them_at_their_pods() {
     assert_eq!(ranges(v6), Some(BTreeSet::new()), "no range of this family: no client is served");
     assert!(plan.services.values().all(|backend| backend.affinity == Some(Duration::from_secs(10_800))));
     let refused = plan.refused.first().unwrap().to_string();
-    assert!(
-        refused.starts_with("\"everybody\" in loadBalancerSourceRanges of shop/web is not an address range"),
-        "{refused}"
-    );
+    assert!(refused.contains("\"everybody\"") && refused.contains("shop/web"), "{refused}");
 }
 
 #[test]

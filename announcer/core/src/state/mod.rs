@@ -24,6 +24,7 @@ mod revisions;
 pub mod routers;
 mod services;
 pub mod snapshot;
+pub mod source_ranges;
 
 use std::{
     collections::{BTreeMap, BTreeSet},

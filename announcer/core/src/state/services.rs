@@ -97,9 +97,10 @@ pub struct Service {
     pub traffic_policy: TrafficPolicy,
     /// Timeout of ClientIP session affinity; None: no affinity.
     pub affinity: Option<Duration>,
-    /// `spec.loadBalancerSourceRanges`; None: all clients are served.
+    /// `spec.loadBalancerSourceRanges`, or [`names::SOURCE_RANGES_ANNOTATION`]. None: all clients are served. This may
+    /// be a deny list, so use [`Self::admits`] or [`Self::admitted_ranges`] to decide about clients.
     pub source_ranges: Option<Vec<IpNet>>,
-    /// The ranges that cannot be parsed. They admit no client.
+    /// The ranges that cannot be parsed. See [`Self::source_range_errors`].
     pub bad_source_ranges: Vec<String>,
     pub publish_not_ready: bool,
     pub health_check_node_port: Option<u16>,

@@ -20,8 +20,8 @@ use announcer_core::{
 };
 use announcer_ebpf::abi::{
     Addr, BloomFilter, CaptureFilter, MAX_VIPS, POLICY_BY_UDP, POLICY_REPLY_BY_LEADER, POLICY_SILENT,
-    RUNTIME_CAPTURING, RUNTIME_EXPIRED, Runtime, SERVICE_SOURCE_RANGES, ServiceKey, Ticks, VIP_CONFLICT_CHECK,
-    VIP_KERNEL_PATH, VIP_PASS_REQUESTS, VipEntry, addr_bit, hash_addr, mac_bit,
+    RUNTIME_CAPTURING, RUNTIME_EXPIRED, Runtime, ServiceKey, Ticks, VIP_CONFLICT_CHECK, VIP_KERNEL_PATH,
+    VIP_PASS_REQUESTS, VipEntry, addr_bit, hash_addr, mac_bit,
 };
 use announcer_ebpf::packet::bfd;
 use tracing::warn;
@@ -141,25 +141,32 @@ impl<S: Store> MapSync<S> {
     /// Updates the maps to match `plan`.
     pub(super) fn apply(&mut self, plan: &Forwarding, now: Moment, ticks: Ticks) -> Result<Applied, Error> {
         let mut pass = SyncPass { now, ticks, applied: Applied::default() };
+        let written = self.write(plan, &mut pass);
+        services::fail_closed(&mut self.services, plan, &self.ranges, &mut self.store, &mut pass);
+        written.map(|()| pass.applied)
+    }
+
+    fn write(&mut self, plan: &Forwarding, pass: &mut SyncPass) -> Result<(), Error> {
+        let ticks = pass.ticks;
         let slots = self.links.slots();
         self.arena.reclaim(ticks);
         self.endpoints.reclaim(ticks);
         self.vip_indices.reclaim(ticks);
-        self.nodes.assign(&plan.nodes, &slots, &mut self.journal, &mut pass);
+        self.nodes.assign(&plan.nodes, &slots, &mut self.journal, pass);
         self.journal.flush()?;
         pass.applied.writes += self.links.update(plan, &mut self.store)?;
-        self.set_runtime(plan, &mut pass)?;
-        self.nodes.write(plan, &slots, &mut self.store, &mut pass)?;
-        self.sources.write(plan, &self.nodes, &mut self.store, &mut pass)?;
+        self.set_runtime(plan, pass)?;
+        self.nodes.write(plan, &slots, &mut self.store, pass)?;
+        self.sources.write(plan, &self.nodes, &mut self.store, pass)?;
         if self.runtime.flow_hash_key == [0; 4] {
             // Without the key, this node would choose other rows than its peers. The cluster's UID, from which the key
             // is derived, comes with the first list of namespaces.
-            return Ok(pass.applied);
+            return Ok(());
         }
         let endpoints = endpoints::wanted(plan);
-        self.ranges.write(plan, &mut self.store, &mut pass)?;
-        self.add_vips(plan, &mut pass)?;
-        self.endpoints.write(&endpoints, &mut self.store, &mut pass)?;
+        self.ranges.write(plan, &mut self.store, pass)?;
+        self.add_vips(plan, pass)?;
+        self.endpoints.write(&endpoints, &mut self.store, pass)?;
         let vips = &self.vips;
         let access = ArenaAccess {
             nodes: &self.nodes,
@@ -170,23 +177,22 @@ impl<S: Store> MapSync<S> {
             ranges: &self.ranges,
             vips: &|addr| vips.get(&addr).map(|(index, _)| *index),
         };
-        services::write(&mut self.services, plan, access, &mut pass)?;
-        self.write_leadership(plan, &slots, &mut pass)?;
+        services::write(&mut self.services, plan, access, pass)?;
+        self.write_leadership(plan, &slots, pass)?;
 
         let exact = self.wanted_filter(plan, &endpoints);
-        self.set_filter(union(&self.filter, &exact), &mut pass)?;
-        self.set_filter(exact, &mut pass)?;
-        services::remove(&mut self.services, plan, &mut self.arena, &mut self.store, &mut pass)?;
-        self.release_ranges(&pass);
-        self.remove_vips(plan, &mut pass)?;
-        self.endpoints.remove(&endpoints, &mut self.store, &mut pass)?;
-        self.nodes.remove(plan, &slots, &mut self.store, &mut pass)?;
-        self.sources.remove(plan, &mut self.store, &mut pass)?;
+        self.set_filter(union(&self.filter, &exact), pass)?;
+        self.set_filter(exact, pass)?;
+        services::remove(&mut self.services, plan, &mut self.arena, &mut self.store, pass)?;
+        self.ranges.remove(self.services.values().map(|service| &service.entry), pass);
+        self.remove_vips(plan, pass)?;
+        self.endpoints.remove(&endpoints, &mut self.store, pass)?;
+        self.nodes.remove(plan, &slots, &mut self.store, pass)?;
+        self.sources.remove(plan, &mut self.store, pass)?;
         // Again, as the MACs of removed peers are gone only now.
-        self.set_filter(self.wanted_filter(plan, &endpoints), &mut pass)?;
+        self.set_filter(self.wanted_filter(plan, &endpoints), pass)?;
         self.release_nodes(plan, ticks);
-        self.compact_journal()?;
-        Ok(pass.applied)
+        self.compact_journal()
     }
 
     fn set_runtime(&mut self, plan: &Forwarding, pass: &mut SyncPass) -> Result<(), Error> {
@@ -342,14 +348,6 @@ impl<S: Store> MapSync<S> {
             pass.writes += 1;
         }
         Ok(())
-    }
-
-    /// Releases the groups of source ranges that no Service uses any more.
-    fn release_ranges(&mut self, pass: &SyncPass) {
-        let entries = self.services.values().map(|service| &service.entry);
-        let used =
-            entries.filter(|entry| entry.flags & SERVICE_SOURCE_RANGES != 0).map(|entry| entry.source_ranges).collect();
-        self.ranges.remove(&used, pass);
     }
 
     /// The filter for the plan's VIPs and endpoints, and for the peers in the map.

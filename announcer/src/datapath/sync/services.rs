@@ -148,6 +148,27 @@ pub(super) fn write<S: Store>(
     written
 }
 
+/// Denies all clients of each entry that admits a client that the plan excludes, as it could not be replaced.
+pub(super) fn fail_closed(
+    services: &mut BTreeMap<ServiceKey, ProgrammedService>,
+    plan: &Forwarding,
+    ranges: &Ranges,
+    store: &mut impl Store,
+    pass: &mut SyncPass,
+) {
+    for (frontend, backend) in &plan.services {
+        if let Some(wanted) = &backend.ranges
+            && let Some(service) = services.get_mut(&key(frontend))
+            && !service.backend.as_ref().is_some_and(|written| Arc::ptr_eq(written, backend))
+            && !ranges.admits_only(&service.entry, wanted)
+        {
+            store.deny_all_clients(&service.entry.key);
+            (service.entry, service.backend) = (service.entry.denying_all_clients(), None);
+            pass.writes += 1;
+        }
+    }
+}
+
 /// Releases the tables of `unused`, and its slice unless `kept` has the same.
 fn release(unused: &ProgrammedService, kept: Option<&ProgrammedService>, arena: &mut TableArena, pass: &SyncPass) {
     unused.history.tables().for_each(|table| arena.release(table, pass.ticks));
@@ -173,11 +194,14 @@ fn stage<S: Store>(
     access: &mut ArenaAccess<'_, S>,
     pass: &mut SyncPass,
 ) -> Staged {
-    let Some(ranges) = backend.ranges.as_ref().map_or(Some(0), |set| access.ranges.group(set)) else {
-        return Staged::Unchanged { complete: false };
-    };
+    let group = backend.ranges.as_ref().map_or(Some(0), |set| access.ranges.group(set));
+    // Without its group, the entry keeps the old one if that is safe. Otherwise, it gets group 0, which admits no client.
+    let ranges = group.unwrap_or_else(|| match (current, &backend.ranges) {
+        (Some(current), Some(set)) if access.ranges.admits_only(&current.entry, set) => current.entry.source_ranges,
+        _ => 0,
+    });
     let mut next = ProgrammedService { history: tables.history, ..current.cloned().unwrap_or_default() };
-    let mut complete = true;
+    let mut complete = group.is_some() || backend.kernel_path.is_some();
     pass.recheck_at(tables.recheck_at);
     let mut has_users = false;
     if tables.changed || current.is_none() {

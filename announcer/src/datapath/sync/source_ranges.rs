@@ -1,10 +1,16 @@
 //! The client ranges of Services with `loadBalancerSourceRanges`. Equal sets of ranges share a group. A group never
 //! changes: a Service whose ranges change gets another one.
+//!
+//! Source ranges fail closed: an entry that cannot get its new group keeps the old one only if that admits no client
+//! that is now excluded.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    time::Duration,
+};
 
-use announcer_core::forwarding::Forwarding;
-use announcer_ebpf::abi::{MAX_RANGES, MAX_SERVICES, Ticks, ticks_of_ms};
+use announcer_core::{forwarding::Forwarding, state::Moment};
+use announcer_ebpf::abi::{MAX_RANGES, MAX_SERVICES, SERVICE_SOURCE_RANGES, ServiceEntry, Ticks, ticks_of_ms};
 use ipnet::IpNet;
 
 use super::{Refusal, SyncPass};
@@ -12,6 +18,8 @@ use crate::datapath::{Contents, Error, IndexPool, Store};
 
 /// How long programs may still look up a group after the last Service has left it.
 const GRACE: Ticks = ticks_of_ms(1_000);
+/// When to try again if ranges did not fit and retired groups will make room. Longer than [`GRACE`].
+const RETRY_DELAY: Duration = Duration::from_millis(1_100);
 
 type RangeSet = BTreeSet<IpNet>;
 
@@ -24,6 +32,8 @@ pub(super) struct Ranges {
     used: usize,
     /// Groups without a Service: since when, index, ranges.
     retired: VecDeque<(Ticks, u32, RangeSet)>,
+    /// The last [`Self::write`] had no room for some group.
+    is_full: bool,
 }
 
 impl Ranges {
@@ -38,8 +48,13 @@ impl Ranges {
         for group in sets.keys() {
             indices.reserve(*group, 1);
         }
-        let mut ranges =
-            Self { groups: BTreeMap::new(), indices, used: contents.ranges.len(), retired: VecDeque::new() };
+        let mut ranges = Self {
+            groups: BTreeMap::new(),
+            indices,
+            used: contents.ranges.len(),
+            retired: VecDeque::new(),
+            is_full: false,
+        };
         for (group, set) in sets {
             if let Some(duplicate) = ranges.groups.insert(set.clone(), group) {
                 ranges.retired.push_back((0, duplicate, set));
@@ -54,6 +69,19 @@ impl Ranges {
         if set.is_empty() { Some(0) } else { self.groups.get(set).copied() }
     }
 
+    /// Whether every client that `entry` admits is in `wanted`. May be false if only several ranges of `wanted`
+    /// together cover a range of the entry.
+    pub(super) fn admits_only(&self, entry: &ServiceEntry, wanted: &RangeSet) -> bool {
+        let is_wanted =
+            |range: &IpNet| std::iter::successors(Some(*range), IpNet::supernet).any(|net| wanted.contains(&net));
+        let group = entry.source_ranges;
+        let current = || self.groups.iter().find(|(_, index)| **index == group);
+        entry.flags & SERVICE_SOURCE_RANGES != 0
+            && (group == 0
+                || self.group(wanted) == Some(group)
+                || current().is_some_and(|(set, _)| set.iter().all(is_wanted)))
+    }
+
     /// Writes the groups that the plan needs and the map lacks. To be called before any Service uses them.
     pub(super) fn write(
         &mut self,
@@ -62,15 +90,18 @@ impl Ranges {
         pass: &mut SyncPass,
     ) -> Result<(), Error> {
         self.reclaim(store, pass)?;
-        for backend in plan.services.values() {
+        self.is_full = false;
+        // The datapath does not check the clients of Services on the kernel path.
+        for backend in plan.services.values().filter(|backend| backend.kernel_path.is_none()) {
             let Some(set) = backend.ranges.as_ref().filter(|set| self.group(set).is_none()) else { continue };
             let room = self.used + set.len() <= MAX_RANGES as usize;
             let Some(group) = room.then(|| self.indices.take(1)).flatten() else {
+                self.is_full = true;
                 pass.refused.insert(Refusal::Full {
                     of: "source ranges",
                     most: MAX_RANGES,
-                    what: format!("the latest state of {}", backend.service),
-                    remedy: "use fewer ranges in loadBalancerSourceRanges",
+                    what: format!("the source ranges of {}, so it drops clients that they admit", backend.service),
+                    remedy: "use fewer ranges in loadBalancerSourceRanges, in this or other Services (a deny list counts as its complement)",
                     service: Some(backend.service.clone()),
                 });
                 continue;
@@ -88,14 +119,18 @@ impl Ranges {
         Ok(())
     }
 
-    /// Retires the groups that are not in `used`.
-    pub(super) fn remove(&mut self, used: &BTreeSet<u32>, pass: &SyncPass) {
+    /// Retires the groups that none of `entries` uses, and schedules a pass if a Service is waiting for their room.
+    pub(super) fn remove<'e>(&mut self, entries: impl Iterator<Item = &'e ServiceEntry>, pass: &mut SyncPass) {
+        let used: BTreeSet<u32> = entries.map(|entry| entry.source_ranges).collect();
         let gone: Vec<RangeSet> =
             self.groups.iter().filter(|(_, group)| !used.contains(group)).map(|(set, _)| set.clone()).collect();
         for set in gone {
             if let Some(group) = self.groups.remove(&set) {
                 self.retired.push_back((pass.ticks, group, set));
             }
+        }
+        if self.is_full && !self.retired.is_empty() {
+            pass.recheck_at(Some(Moment(pass.now.0 + RETRY_DELAY)));
         }
     }
 

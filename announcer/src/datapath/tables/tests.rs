@@ -182,3 +182,15 @@ fn a_vip_keeps_its_entry_and_a_leader_is_seen_with_its_term() {
     tables.remove_vip(addr);
     assert!(view.find(&vip_key(addr)).is_empty());
 }
+
+#[test]
+fn denies_all_clients_when_no_entry_is_free() {
+    let view = ProgramView::new();
+    let mut tables = Tables::adopt(TablesView(view.0.clone()), 2);
+    let key = ServiceKey { addr: Ipv4Addr::new(192, 0, 2, 1).into(), port: 80, protocol: 6, ..ServiceKey::default() };
+    let entry = ServiceEntry { key, ..ServiceEntry::default() };
+    assert!(tables.set_service(&entry, 0).is_ok() && tables.set_service(&entry, 0).is_err());
+    tables.deny_all_clients(&key);
+    let flags = announcer_ebpf::abi::SERVICE_SOURCE_RANGES;
+    assert_eq!(view.service(view.find(&key)[0]), ServiceEntry { flags, ..entry });
+}

@@ -20,8 +20,10 @@ pub(super) fn read(object: &core::Service) -> Option<Service> {
         Some(list) => addresses(list),
         None => addresses(&spec.cluster_ip),
     };
-    let (source_ranges, bad_source_ranges) = source_ranges(spec.load_balancer_source_ranges.unwrap_or_default());
     let mut annotations = meta.annotations.clone().unwrap_or_default();
+    let annotated_ranges = annotations.get(announcer_core::names::SOURCE_RANGES_ANNOTATION).map_or("", String::as_str);
+    let (source_ranges, bad_source_ranges) =
+        source_ranges(spec.load_balancer_source_ranges.unwrap_or_default(), annotated_ranges);
     let status_annotation = annotations.remove(announcer_core::names::ANNOUNCED_ANNOTATION);
     Some(Service {
         uid: meta.uid.clone().unwrap_or_default(),
@@ -79,14 +81,22 @@ fn family(text: &str) -> Option<Family> {
     }
 }
 
-/// The valid ranges and the invalid texts. An empty list restricts nobody, so it gives None.
-fn source_ranges(texts: Vec<String>) -> (Option<Vec<IpNet>>, Vec<String>) {
+/// The valid ranges and the invalid texts. An empty list restricts no client, so it gives None.
+///
+/// `annotation` applies only if the field is empty, as in `GetLoadBalancerSourceRanges` (Kubernetes,
+/// `pkg/api/v1/service/util.go`).
+fn source_ranges(mut texts: Vec<String>, annotation: &str) -> (Option<Vec<IpNet>>, Vec<String>) {
+    if texts.is_empty() && !annotation.trim().is_empty() {
+        texts = annotation.split(',').map(str::to_owned).collect();
+    }
     if texts.is_empty() {
         return (None, Vec::new());
     }
     let (mut ranges, mut invalid) = (Vec::new(), Vec::new());
     for text in texts {
         match text.trim().parse::<IpNet>() {
+            // An IPv4-mapped range would match no IPv4 client, so in a deny list it would silently admit them.
+            Ok(IpNet::V6(range)) if range.network().to_ipv4_mapped().is_some() => invalid.push(text),
             Ok(range) => ranges.push(range.trunc()),
             Err(_) => invalid.push(text),
         }
@@ -169,6 +179,21 @@ mod tests {
         assert_eq!(good, Some(vec!["10.0.0.0/8".parse().unwrap(), "2001:db8::/32".parse().unwrap()]));
         assert_eq!(bad, ["10.0.0.0/40", "all"]);
         assert_eq!(ranges(serde_json::json!(["nobody"])).0, Some(vec![]));
+    }
+
+    #[test]
+    fn source_ranges_annotation_applies_only_without_the_field() {
+        let ranges = |annotation: &str, field: &[&str]| {
+            let service = from_json(serde_json::json!({
+                "metadata": {"annotations": {"service.beta.kubernetes.io/load-balancer-source-ranges": annotation}},
+                "spec": {"loadBalancerSourceRanges": field},
+            }));
+            (service.source_ranges.map(|ranges| format!("{ranges:?}")), service.bad_source_ranges.len())
+        };
+        assert_eq!(ranges("10.0.0.0/8, fd00::/8", &[]), (Some("[10.0.0.0/8, fd00::/8]".into()), 0));
+        assert_eq!(ranges("10.0.0.0/8", &["192.0.2.0/24"]), (Some("[192.0.2.0/24]".into()), 0));
+        assert_eq!(ranges("all,::ffff:10.0.0.0/104", &[]), (Some("[]".into()), 2));
+        assert_eq!(ranges(" ", &[]), (None, 0));
     }
 
     #[test]

@@ -160,6 +160,10 @@ impl Store for Fake {
         self.write(|kernel| _ = kernel.services.insert(entry.key, *entry))
     }
 
+    fn deny_all_clients(&mut self, key: &ServiceKey) {
+        self.0.borrow_mut().services.entry(*key).and_modify(|entry| *entry = entry.denying_all_clients());
+    }
+
     fn remove_service(&mut self, key: &ServiceKey, _now: Ticks) -> Result<(), Error> {
         self.write(|kernel| _ = kernel.services.remove(key))
     }

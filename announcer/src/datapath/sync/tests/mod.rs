@@ -1,6 +1,7 @@
 mod fake;
 mod flow_scan;
 mod plans;
+mod source_ranges;
 mod sources;
 
 use std::{collections::BTreeMap, time::Duration};

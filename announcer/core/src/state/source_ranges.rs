@@ -1,0 +1,208 @@
+//! Which clients a Service admits, by its source ranges and [`names::SOURCE_RANGES_POLICY_ANNOTATION`].
+//!
+//! | Source ranges | Policy (case-insensitive) | Admitted clients |
+//! | --- | --- | --- |
+//! | none | any | all |
+//! | some | absent, empty or `allow` | those in a valid range |
+//! | all valid | `deny` | those in no range |
+//! | one is invalid | `deny` | none |
+//! | some | other | none |
+//!
+//! The first three rows are the behaviour of Cilium 1.20.5 (`pkg/loadbalancer/service.go`, `bpf/lib/lb.h`). Cilium skips
+//! an invalid range and reads an unknown policy as `allow`; either can admit a client that was meant to be excluded.
+
+use std::{collections::BTreeSet, net::IpAddr};
+
+use announcer_ebpf::abi::MAX_RANGES;
+use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+
+use super::{Family, Service};
+use crate::names;
+
+/// A mistake in a Service's source ranges. The caller's message names the Service.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
+pub enum SourceRangeError {
+    #[error("source range {0:?} is not a valid CIDR, so it admits no client; write it like 192.0.2.0/24")]
+    InvalidAllowed(String),
+    #[error(
+        "source range {0:?} in the deny list is not a valid CIDR, so all clients are denied; write it like 192.0.2.0/24"
+    )]
+    InvalidDenied(String),
+    #[error(
+        "annotation {key} has the unknown value {0:?}, so all clients are denied; set it to allow or deny",
+        key = names::SOURCE_RANGES_POLICY_ANNOTATION
+    )]
+    UnknownPolicy(String),
+}
+
+impl SourceRangeError {
+    /// Whether the Service admits no client at all because of this mistake.
+    #[must_use]
+    pub fn denies_all(&self) -> bool {
+        !matches!(self, Self::InvalidAllowed(_))
+    }
+}
+
+enum Policy<'s> {
+    Allow,
+    Deny,
+    Unknown(&'s str),
+}
+
+impl Service {
+    fn source_ranges_policy(&self) -> Policy<'_> {
+        // Cilium's operator can write an empty value on a Gateway's Service.
+        match self.annotations.get(names::SOURCE_RANGES_POLICY_ANNOTATION).map_or("", String::as_str) {
+            value if value.is_empty() || value.eq_ignore_ascii_case("allow") => Policy::Allow,
+            value if value.eq_ignore_ascii_case("deny") => Policy::Deny,
+            value => Policy::Unknown(value),
+        }
+    }
+
+    /// Whether the source ranges are a deny list.
+    #[must_use]
+    pub fn has_deny_list(&self) -> bool {
+        matches!(self.source_ranges_policy(), Policy::Deny)
+    }
+
+    /// The mistakes that cause clients to be denied.
+    #[must_use]
+    pub fn source_range_errors(&self) -> Vec<SourceRangeError> {
+        let invalid = self.bad_source_ranges.iter().cloned();
+        match self.source_ranges_policy() {
+            _ if self.source_ranges.is_none() => Vec::new(),
+            Policy::Allow => invalid.map(SourceRangeError::InvalidAllowed).collect(),
+            Policy::Deny => invalid.map(SourceRangeError::InvalidDenied).collect(),
+            Policy::Unknown(value) => vec![SourceRangeError::UnknownPolicy(value.to_owned())],
+        }
+    }
+
+    /// Whether the source ranges admit `client`.
+    #[must_use]
+    pub fn admits(&self, client: IpAddr) -> bool {
+        let Some(ranges) = &self.source_ranges else { return true };
+        let is_listed = ranges.iter().any(|range| range.contains(&client));
+        match self.source_ranges_policy() {
+            Policy::Allow => is_listed,
+            Policy::Deny => !is_listed && self.bad_source_ranges.is_empty(),
+            Policy::Unknown(_) => false,
+        }
+    }
+
+    /// The admitted clients of one family, as an allow list. None: all are admitted.
+    ///
+    /// A deny list is converted to its complement. A complement that is too large for the datapath is cut off after
+    /// [`MAX_RANGES`] + 1 prefixes: that bounds its memory, and the datapath still reports that it does not fit.
+    #[must_use]
+    pub fn admitted_ranges(&self, family: Family) -> Option<BTreeSet<IpNet>> {
+        let listed = self.source_ranges.as_ref()?.iter().filter(|range| Family::of(range.addr()) == family);
+        let listed: BTreeSet<IpNet> = listed.map(IpNet::trunc).collect();
+        match self.source_ranges_policy() {
+            Policy::Allow => Some(listed),
+            Policy::Deny if self.bad_source_ranges.is_empty() => {
+                (!listed.is_empty()).then(|| complement(family, &listed).take(MAX_RANGES as usize + 1).collect())
+            }
+            Policy::Deny | Policy::Unknown(_) => Some(BTreeSet::new()),
+        }
+    }
+}
+
+/// The prefixes that cover all addresses of `family` outside `denied`, whose host bits must be zero.
+fn complement(family: Family, denied: &BTreeSet<IpNet>) -> impl Iterator<Item = IpNet> {
+    let mut pending = vec![match family {
+        Family::V4 => IpNet::from(Ipv4Net::default()),
+        Family::V6 => IpNet::from(Ipv6Net::default()),
+    }];
+    std::iter::from_fn(move || {
+        loop {
+            let net = pending.pop()?;
+            // Prefixes sort by address, then by length, so those within `net` directly follow it.
+            match denied.range(net..).next().filter(|first| net.contains(*first)) {
+                None => return Some(net),
+                Some(first) if *first == net => {}
+                Some(_) => pending.extend(net.subnets(net.prefix_len() + 1).into_iter().flatten()),
+            }
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{Ipv4Addr, Ipv6Addr};
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn service(policy: &str, ranges: &[&str]) -> Service {
+        let invalid = ranges.iter().filter(|text| text.parse::<IpNet>().is_err());
+        Service {
+            annotations: [(names::SOURCE_RANGES_POLICY_ANNOTATION.to_owned(), policy.to_owned())].into(),
+            source_ranges: (!ranges.is_empty()).then(|| ranges.iter().filter_map(|text| text.parse().ok()).collect()),
+            bad_source_ranges: invalid.map(ToString::to_string).collect(),
+            ..Service::default()
+        }
+    }
+
+    /// Whether the allow list admits `client`. Asserts that [`Service::admits`] agrees.
+    fn is_served(service: &Service, client: IpAddr) -> bool {
+        let ranges = service.admitted_ranges(Family::of(client));
+        let is_served = ranges.is_none_or(|ranges| ranges.iter().any(|range| range.contains(&client)));
+        assert_eq!(is_served, service.admits(client), "{client}");
+        is_served
+    }
+
+    #[test]
+    fn policy_selects_clients_and_mistakes_fail_closed() {
+        use SourceRangeError::{InvalidAllowed, InvalidDenied, UnknownPolicy};
+        const LISTED: &str = "192.0.2.0/24";
+        let clients = ["192.0.2.1", "198.51.100.1", "2001:db8::1"].map(|text| text.parse().unwrap());
+        for (policy, ranges, served, error) in [
+            ("", &[LISTED][..], [true, false, false], None),
+            ("Allow", &[LISTED], [true, false, false], None),
+            ("allow", &[LISTED, "x"], [true, false, false], Some(InvalidAllowed("x".into()))),
+            ("deny", &[LISTED], [false, true, true], None),
+            ("Deny", &["0.0.0.0/0"], [false, false, true], None),
+            ("deny", &["::/0"], [true, true, false], None),
+            ("deny", &[], [true; 3], None),
+            ("deny", &[LISTED, "x"], [false; 3], Some(InvalidDenied("x".into()))),
+            ("block", &[LISTED], [false; 3], Some(UnknownPolicy("block".into()))),
+            ("block", &[], [true; 3], None),
+        ] {
+            let service = service(policy, ranges);
+            assert_eq!(clients.map(|client| is_served(&service, client)), served, "{policy} {ranges:?}");
+            assert_eq!(service.source_range_errors(), Vec::from_iter(error));
+        }
+    }
+
+    #[test]
+    fn oversized_complement_is_bounded_and_exceeds_the_map() {
+        let hosts = (0..2_000_u128).map(|n| IpNet::from(IpAddr::from(Ipv6Addr::from(n << 100))));
+        let service = Service { source_ranges: Some(hosts.collect()), ..service("deny", &[]) };
+        assert_eq!(service.admitted_ranges(Family::V6).unwrap().len(), MAX_RANGES as usize + 1);
+    }
+
+    proptest! {
+        #[test]
+        fn deny_list_excludes_exactly_its_ranges(
+            is_v4: bool,
+            ranges in prop::collection::vec((prop_oneof![Just(0), Just(u128::MAX), any::<u128>()], 0..=128_u8), 1..5),
+        ) {
+            let ip = |bits: u128| -> IpAddr {
+                if is_v4 { Ipv4Addr::from(bits as u32).into() } else { Ipv6Addr::from(bits).into() }
+            };
+            let bits = |ip: IpAddr| match ip {
+                IpAddr::V4(ip) => u128::from(ip.to_bits()),
+                IpAddr::V6(ip) => ip.to_bits(),
+            };
+            let net = |(at, length): &(u128, u8)| IpNet::new(ip(*at), if is_v4 { length / 4 } else { *length }).unwrap();
+            let denied: Vec<IpNet> = ranges.iter().map(net).collect();
+            let service = Service { source_ranges: Some(denied.clone()), ..service("deny", &[]) };
+            for edge in denied.iter().flat_map(|net| [net.network(), net.broadcast()]).map(bits) {
+                for client in [edge.wrapping_sub(1), edge, edge.wrapping_add(1), !edge].map(ip) {
+                    prop_assert_eq!(is_served(&service, client), !denied.iter().any(|net| net.contains(&client)));
+                }
+            }
+        }
+    }
+}

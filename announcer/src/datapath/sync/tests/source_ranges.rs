@@ -1,0 +1,71 @@
+//! Source ranges fail closed.
+
+use std::{net::Ipv4Addr, sync::Arc};
+
+use announcer_ebpf::abi::MAX_RANGES;
+use ipnet::IpNet;
+
+use super::*;
+
+const CLIENTS: [[u8; 4]; 2] = [[192, 0, 2, 1], [198, 51, 100, 1]];
+
+/// Services at ports 80 and 81. Port 80 admits these /24 networks of [`CLIENTS`]; none: it has no source ranges.
+fn restricted(clients: &[usize]) -> Forwarding {
+    let mut plan = plan(&[Pods(80, 1, 1), Pods(81, 1, 1)]);
+    let ranges = clients.iter().map(|at| IpNet::new(CLIENTS[*at].into(), 24).unwrap().trunc());
+    Arc::make_mut(plan.services.get_mut(&frontend(80)).unwrap()).ranges =
+        (!clients.is_empty()).then(|| ranges.collect());
+    plan
+}
+
+fn admitted(agent: &Agent) -> [bool; 2] {
+    let (entry, kernel) = (agent.entry(80), agent.fake.0.borrow());
+    CLIENTS.map(IpAddr::from).map(|client| {
+        entry.flags & SERVICE_SOURCE_RANGES == 0
+            || kernel.ranges.iter().any(|(group, range)| *group == entry.source_ranges && range.contains(&client))
+    })
+}
+
+#[test]
+fn full_map_admits_no_excluded_client_and_recovers() {
+    for (before, after, while_full, finally) in
+        [(&[][..], &[1][..], [false, false], [false, true]), (&[0], &[0, 1], [true, false], [true, true])]
+    {
+        let mut agent = Agent::new();
+        let filled = |clients: &[usize]| {
+            let mut plan = restricted(clients);
+            let hosts = (before.len() as u32..MAX_RANGES).map(|n| IpNet::from(IpAddr::from(Ipv4Addr::from(n))));
+            Arc::make_mut(plan.services.get_mut(&frontend(81)).unwrap()).ranges = Some(hosts.collect());
+            plan
+        };
+        assert!(agent.apply(&filled(before)).refused.is_empty());
+        let refused = agent.apply(&filled(after)).refused;
+        assert_eq!(admitted(&agent), while_full);
+        let name = &restricted(after).services[&frontend(80)].service.clone();
+        assert!(matches!(refused.first(), Some(Refusal::Full { service: Some(service), .. }) if service == name));
+        // The other Service's ranges are removed. No further change is needed to use their room.
+        agent.settle(&restricted(after));
+        assert_eq!(admitted(&agent), finally);
+    }
+}
+
+#[test]
+fn failed_write_admits_no_excluded_client() {
+    for before in [&[][..], &[0], &[0, 1]] {
+        for writes in 0.. {
+            let mut agent = Agent::new();
+            agent.apply(&restricted(before));
+            // Another change, whose write precedes those of the ranges.
+            let after = Forwarding { silent: true, ..restricted(&[1]) };
+            agent.fake.0.borrow_mut().fails_after = Some(writes);
+            let result = agent.try_apply(&after);
+            assert!(!admitted(&agent)[0], "{before:?}, failure after {writes} writes");
+            agent.fake.0.borrow_mut().fails_after = None;
+            agent.apply(&after);
+            assert_eq!(admitted(&agent), [false, true]);
+            if result.is_ok() {
+                break;
+            }
+        }
+    }
+}
