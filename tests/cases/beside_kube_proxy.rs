@@ -1,5 +1,7 @@
 //! kube-proxy's own rules and a CNI's masquerading on every node, in both of kube-proxy's usual modes.
 
+mod reply_rule;
+
 use std::{
     collections::BTreeSet,
     io::{Read, Write},
@@ -48,6 +50,15 @@ pub(super) fn cases() -> Vec<Case> {
             cases.push(case(format!("{what}_beside_kube_proxy_with_{}", rules.name()), rules, show));
         }
     }
+    cases.push(
+        Case::new(Suite::Lab, "reply_rule_ignores_marks_of_other_software", reply_rule::foreign_marks)
+            .group("kube-proxy"),
+    );
+    cases.push(case(
+        "reply_rule_follows_thousands_of_endpoints".to_owned(),
+        Rules::Nftables,
+        reply_rule::many_endpoints,
+    ));
     let name = "late_replies_of_a_pod_behind_a_bridge_come_from_the_vip";
     cases.push(case(name.to_owned(), Rules::Nftables, behind_a_bridge));
     let name = "what_keeps_replies_from_being_masqueraded_outlives_the_agent_and_goes_with_cleanup";

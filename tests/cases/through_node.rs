@@ -13,7 +13,7 @@ use super::{ipv6::DualStack, shared_cluster::SOON};
 use crate::{
     kube::{Kind, objects::NAMESPACE},
     lab::{
-        Namespace, RoadWarrior, ping,
+        Namespace, RoadWarrior, ping, pod_v6,
         traffic::{Held, fetch},
     },
     runner::{Case, Scope, Suite},
@@ -26,6 +26,7 @@ pub(super) fn cases() -> Vec<Case> {
     vec![
         Case::new(Suite::Lab, "a_client_of_a_vpn_that_ends_at_a_node_reaches_every_vip", vpn),
         Case::new(Suite::Lab, "what_passes_through_a_node_keeps_its_pod_and_to_the_source_ranges", ranges),
+        Case::new(Suite::Lab, "vip_translation_ignores_and_preserves_marks_of_other_software", foreign_marks),
         Case::new(Suite::Lab, "with_ip_mode_proxy_nodes_and_pods_reach_a_vip_whoever_leads_it", proxy),
     ]
     .into_iter()
@@ -108,6 +109,35 @@ fn ranges(scope: &mut Scope) -> anyhow::Result<()> {
     reaches(&road.client, dual, "any client")?;
     let report = held.finish()?;
     ensure!(report.broken.is_empty(), "{} of 50 connections broke", report.broken.len());
+    Ok(())
+}
+
+/// The node's firewall forwards a VPN's packets only with the exact mark that it gave them, and has a port forward to a
+/// pod, which must see the client's source IP.
+fn foreign_marks(scope: &mut Scope) -> anyhow::Result<()> {
+    let run = scope.run;
+    let dual = DualStack::of(scope)?;
+    let pod = &dual.cluster.pods[0];
+    let (gateway, v4, v6) = (&dual.cluster.node(&pod.node)?.namespace, pod.address, pod_v6(pod.address));
+    let road = RoadWarrior::connect(run, "road-marks", gateway)?;
+    // NetBird's mark contains announcer's bit; the other one does not.
+    for mark in ["0x1bd21", "0x200"] {
+        gateway.text(&format!(
+            "nft table inet vpn {{ \
+               chain marks {{ type filter hook prerouting priority mangle ; iifname wg0 meta mark set {mark} ; }} ; \
+               chain firewall {{ type filter hook forward priority filter ; iifname wg0 meta mark != {mark} drop ; }} ; \
+               chain ports {{ type nat hook prerouting priority dstnat ; \
+                 tcp dport 81 dnat ip to {v4}:8080 ; tcp dport 81 dnat ip6 to [{v6}]:8080 ; }} ; }}"
+        ))?;
+        reaches(&road.client, dual, &format!("a VPN client with mark {mark}"))?;
+        for (forward, client) in [("10.28.0.1:81", "10.28.0.2"), ("[fd00:28::1]:81", "fd00:28::2")] {
+            let seen = fetch(&road.client, forward.parse()?, SOON)?.client.ip().to_canonical();
+            ensure!(seen == client.parse::<IpAddr>()?, "with mark {mark}, the pod behind {forward} saw {seen}");
+        }
+        gateway.text("nft delete table inet vpn")?;
+    }
+    let shown = gateway.text("nft list set inet announcer-services translated")?;
+    ensure!(shown.contains("typeof ct id"), "nft could not load this set from a saved ruleset: {shown}");
     Ok(())
 }
 

@@ -1,5 +1,6 @@
 //! tc ingress on the host side of a pod's link: marks replies to clients of a VIP, so that the node's NAT recognises
-//! them even if conntrack has forgotten the flow. Changes only this one bit of the packet mark.
+//! them even if conntrack has forgotten the flow. A packet that already has a mark keeps it: other software may
+//! compare the whole value. That happens behind a bridge, where br_netfilter runs the prerouting chains before this program.
 //!
 //! TCP needs this too: kube-proxy has conntrack forget a connection after a day of silence, and a flow may be idle for five.
 
@@ -14,12 +15,13 @@ use super::{
 };
 use crate::maps::MARK;
 
-/// Marks the packet if it is a reply. The next program always gets it.
+/// Marks the packet if it is a reply and has no mark yet. The next program always gets it.
 #[inline(always)]
 pub(super) fn reply(skb: *mut __sk_buff) -> i32 {
-    if is_reply(skb).is_some() {
+    // SAFETY: the kernel passes a valid context.
+    if unsafe { (*skb).mark } == 0 && is_reply(skb).is_some() {
         // SAFETY: the kernel passes a valid context, whose mark may be written.
-        unsafe { (*skb).mark |= MARK.load() };
+        unsafe { (*skb).mark = MARK.load() };
     }
     TC_ACT_UNSPEC
 }

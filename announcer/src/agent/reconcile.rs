@@ -216,9 +216,14 @@ impl Agent {
 
     /// What this node's NAT rules depend on.
     fn served_here(&self) -> ServedHere {
-        let local = self.forwarding.services.values().flat_map(|backend| backend.local.keys());
+        let local = self
+            .forwarding
+            .services
+            .iter()
+            .flat_map(|(frontend, backend)| backend.local.keys().map(|endpoint| (*endpoint, frontend.protocol)));
         ServedHere {
-            endpoints: local.map(|endpoint| endpoint.ip()).collect(),
+            endpoints: local.clone().map(|(endpoint, _)| endpoint.ip()).collect(),
+            endpoint_ports: local.collect(),
             uplinks: self.state.links.values().map(|link| link.index).collect(),
             services: node_services(&self.state, &self.forwarding),
         }

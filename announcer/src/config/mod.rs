@@ -35,7 +35,8 @@ pub const DEFAULT_HOLD_TIME: Duration = Duration::from_secs(600);
 /// Other projects use these bits: kube-proxy 0xC000, the CNI plugin portmap 0x2000, AWS VPC CNI 0x80, Calico 0xFFFF0000
 /// (by default), Weave 0x60000, Tailscale 0xC0000, Antrea 0x800 as a whole value. Cilium may write all bits but 0xE000,
 /// after our program has run. That is harmless: where Cilium handles a node's Services and masquerading, nothing reads
-/// our bit. (<https://github.com/fwmark/registry>)
+/// our bit. NetBird's values (0x1BDxx) contain the bit, so the NAT rule checks the neighbouring bits too.
+/// (<https://github.com/fwmark/registry>)
 pub const DEFAULT_REPLY_MARK: u32 = announcer_ebpf::abi::DEFAULT_MARK;
 
 /// Why the settings cannot be used.

@@ -18,14 +18,14 @@ fn value(bytes: &[u8]) -> DataAttribute {
     DataAttribute::Value(bytes.to_vec())
 }
 
+/// Register `number` from the first.
+pub(super) fn register(number: u32) -> Register {
+    Register::from(u32::from(Register::Reg32_00) + number)
+}
+
 /// Loads what is known about the packet.
 pub(super) fn load_meta(key: MetaKey, to: Register) -> Expressions {
     Expressions::Meta(vec![Meta::DestinationRegister(to), Meta::Key(key)])
-}
-
-/// Changes it.
-pub(super) fn set_meta(key: MetaKey, from: Register) -> Expressions {
-    Expressions::Meta(vec![Meta::Key(key), Meta::SourceRegister(from)])
 }
 
 /// Loads `len` bytes of a header.
@@ -43,14 +43,14 @@ pub(super) fn equals(register: Register, bytes: &[u8]) -> Expressions {
     Expressions::Cmp(vec![Cmp::SourceRegister(register), Cmp::Op(Operator::Equal), Cmp::Data(value(bytes))])
 }
 
-/// Keeps the bits of `mask` and then turns over those of `xor`. Numbers are in host byte order, as packet marks are.
-pub(super) fn bits(register: Register, mask: u32, xor: u32) -> Expressions {
+/// Keeps the bits of `mask`, which is in host byte order, as packet marks are.
+pub(super) fn bits(register: Register, mask: u32) -> Expressions {
     Expressions::Bitwise(vec![
         Bitwise::SourceRegister(register),
         Bitwise::DestinationRegister(register),
         Bitwise::Length(4),
         Bitwise::Mask(value(&mask.to_ne_bytes())),
-        Bitwise::Xor(value(&xor.to_ne_bytes())),
+        Bitwise::Xor(value(&[0; 4])),
     ])
 }
 
@@ -59,6 +59,21 @@ pub(super) fn look_up(set: &str, key: Register, data: Option<Register>) -> Expre
     let mut attributes = vec![Lookup::Set(set.to_owned()), Lookup::SourceRegister(key)];
     attributes.extend(data.map(Lookup::DestinationRegister));
     Expressions::Lookup(attributes)
+}
+
+/// Adds the key that begins in `key` to a dynamic set, or restarts its timeout. The rule ends here if the set is full.
+pub(super) fn update(set: &str, key: Register) -> Expressions {
+    // From <linux/netfilter/nf_tables.h>.
+    const NFTA_DYNSET_SET_NAME: u16 = 1;
+    const NFTA_DYNSET_OP: u16 = 3;
+    const NFTA_DYNSET_SREG_KEY: u16 = 4;
+    const NFT_DYNSET_OP_UPDATE: u32 = 1;
+    let attributes = vec![
+        DefaultNla::new(NFTA_DYNSET_SET_NAME, format!("{set}\0").into_bytes()),
+        DefaultNla::new(NFTA_DYNSET_OP, NFT_DYNSET_OP_UPDATE.to_be_bytes().to_vec()),
+        DefaultNla::new(NFTA_DYNSET_SREG_KEY, u32::from(key).to_be_bytes().to_vec()),
+    ];
+    Expressions::Other { expression_type: "dynset".to_owned(), attributes }
 }
 
 /// Ends the chain with a verdict; `chain`: where to go on.

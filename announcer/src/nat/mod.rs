@@ -7,8 +7,8 @@
 //! the client does not recognise it as a reply from the VIP. Therefore
 //!
 //! - a program on the host's side of the pods' links marks packets of flows that arrived through a VIP;
-//! - an nftables chain that runs just before the others translates marked packets to their own source, so that no later
-//!   chain changes it ([`rules`]).
+//! - an nftables chain that runs just before the others translates marked packets from local endpoints to their own
+//!   source, so that no later chain changes it ([`rules`]).
 //!
 //! Flows that a pod begins itself have no mark and are masqueraded as usual. A NAT chain enables connection tracking
 //! for the whole node, so announcer's chain exists only while another one does.
@@ -22,17 +22,21 @@ mod pod_links;
 mod reconcile;
 mod rules;
 mod services;
+mod sets;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
-    net::IpAddr,
+    net::{IpAddr, SocketAddr},
     sync::{Arc, Mutex, PoisonError, mpsc},
     thread,
 };
 
 use self::reconcile::Reconciler;
-use announcer_core::forwarding::{Frontend, node_services::NodeService};
+use announcer_core::{
+    forwarding::{Frontend, node_services::NodeService},
+    state::Protocol,
+};
 
 pub use self::error::Error;
 use crate::datapath::{Pins, Sizes};
@@ -63,6 +67,8 @@ pub struct Settings {
 pub struct ServedHere {
     /// Addresses of endpoints on this node. Their replies must not be masqueraded.
     pub endpoints: BTreeSet<IpAddr>,
+    /// The same endpoints with their ports and protocols. The rule for replies matches no other source.
+    pub endpoint_ports: BTreeSet<(SocketAddr, Protocol)>,
     /// Interfaces through which clients' packets arrive: never a pod's.
     pub uplinks: BTreeSet<u32>,
     /// VIPs to translate for packets of this node, and for those that pass through it.

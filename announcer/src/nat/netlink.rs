@@ -12,6 +12,9 @@ use rtnetlink::{
 /// The kernel answers at once. This timeout only keeps a bug in this module from blocking the thread.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Maximum datagram size in bytes for which the default send buffer (net.core.wmem_default, 208 KiB) is used.
+const MAX_DEFAULT_DATAGRAM: usize = 64 * 1024;
+
 /// A request: its flags (including NLM_F_REQUEST) and the message.
 pub(super) type Request<T> = (u16, T);
 
@@ -27,19 +30,7 @@ impl<T: NetlinkSerializable + NetlinkDeserializable> Netlink<T> {
         let mut socket = Socket::new(protocol)?;
         socket.bind_auto()?;
         let timeout = libc::timeval { tv_sec: TIMEOUT.as_secs().try_into().unwrap_or(1), tv_usec: 0 };
-        // SAFETY: the option takes a timeval of this size, which lives until the call returns.
-        let set = unsafe {
-            libc::setsockopt(
-                socket.as_raw_fd(),
-                libc::SOL_SOCKET,
-                libc::SO_RCVTIMEO,
-                (&raw const timeout).cast(),
-                size_of::<libc::timeval>() as libc::socklen_t,
-            )
-        };
-        if set != 0 {
-            return Err(io::Error::last_os_error());
-        }
+        set_option(&socket, libc::SO_RCVTIMEO, &timeout)?;
         Ok(Self { socket, messages: PhantomData })
     }
 
@@ -47,6 +38,13 @@ impl<T: NetlinkSerializable + NetlinkDeserializable> Netlink<T> {
     /// a message that is not part of a dump.
     pub(super) fn request(&self, requests: Vec<Request<T>>) -> io::Result<Vec<T>> {
         let bytes = serialize(requests);
+        if bytes.len() > MAX_DEFAULT_DATAGRAM {
+            // A transaction must fit into one datagram. SO_SNDBUFFORCE can exceed net.core.wmem_max, but is not
+            // permitted in a user namespace.
+            let size = libc::c_int::try_from(bytes.len()).unwrap_or(libc::c_int::MAX);
+            set_option(&self.socket, libc::SO_SNDBUFFORCE, &size)
+                .or_else(|_| set_option(&self.socket, libc::SO_SNDBUF, &size))?;
+        }
         self.socket.send_to(&bytes, &SocketAddr::new(0, 0), 0)?;
         let mut answers = Vec::new();
         loop {
@@ -71,6 +69,14 @@ impl<T: NetlinkSerializable + NetlinkDeserializable> Netlink<T> {
             }
         }
     }
+}
+
+/// Sets an option of level `SOL_SOCKET`.
+fn set_option<V>(socket: &Socket, option: libc::c_int, value: &V) -> io::Result<()> {
+    let (value, size) = (std::ptr::from_ref(value).cast(), size_of::<V>() as libc::socklen_t);
+    // SAFETY: the kernel only reads `size` bytes of the value, which lives until the call returns.
+    let result = unsafe { libc::setsockopt(socket.as_raw_fd(), libc::SOL_SOCKET, option, value, size) };
+    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
 /// Serialises the messages one after the other, numbered from 1, each at a multiple of 4 bytes.

@@ -15,6 +15,7 @@ use super::{
     Error,
     netlink::{Netlink, Request},
     rules,
+    sets::{self, Elements},
 };
 
 /// Sends one request to nf_tables.
@@ -50,8 +51,19 @@ pub(super) fn is_installed(mark: u32) -> io::Result<bool> {
 }
 
 /// Installs announcer's table, replacing an existing one.
-pub(super) fn install(mark: u32) -> Result<(), Error> {
-    transact(rules::install(mark)).map_err(|source| Error::Chain { doing: "installed", source })
+pub(super) fn install(mark: u32, elements: &Elements) -> Result<(), Error> {
+    transact(rules::install(mark, elements)).map_err(|source| Error::Chain { doing: "installed", source })
+}
+
+/// Makes the installed sets of local endpoints contain exactly `wanted`. Compares with the kernel's sets, so that
+/// changes by other software are undone too.
+pub(super) fn update_endpoints(wanted: &Elements) -> io::Result<()> {
+    let mut installed = Elements::new();
+    for set in rules::set_names() {
+        let answers = request(NLM_F_DUMP, NetfilterProtoFamily::Inet, sets::get_elements(rules::TABLE, &set))?;
+        installed.extend(sets::keys(&answers).into_iter().map(|key| ((set.clone(), key), None)));
+    }
+    rules::change(&installed, wanted).map_or(Ok(()), transact)
 }
 
 /// Sends one transaction.

@@ -1,13 +1,11 @@
 //! Keeps the nftables chain and the programs on the pods' links as they should be.
 
-use std::{collections::BTreeSet, io, time::Duration};
+use std::{collections::BTreeSet, io, net::SocketAddr, time::Duration};
 
+use announcer_core::state::Protocol;
 use tracing::info;
 
-use super::{
-    Error, ServedHere, Settings, nftables, pod_links,
-    services::{self, Elements},
-};
+use super::{Error, ServedHere, Settings, nftables, pod_links, rules, services, sets::Elements};
 use crate::datapath::pod_link;
 
 /// A chain that somebody flushed is restored within this time. If nothing has changed, a check reads only one number
@@ -30,6 +28,8 @@ struct RulesetVersion {
 pub(super) struct Reconciler {
     settings: Settings,
     checked_version: Option<RulesetVersion>,
+    /// The local endpoints at the last successful check.
+    checked_endpoints: BTreeSet<(SocketAddr, Protocol)>,
     /// Other software may masquerade, so the chain is needed; None: not known yet.
     is_needed: Option<bool>,
     /// This run has installed the chain.
@@ -57,6 +57,7 @@ impl Reconciler {
         Self {
             settings,
             checked_version: None,
+            checked_endpoints: BTreeSet::new(),
             is_needed: None,
             is_installed: false,
             attached: BTreeSet::new(),
@@ -72,7 +73,7 @@ impl Reconciler {
             // Fail closed: a table that is partly updated may admit clients that the source ranges now exclude.
             errors.extend(nftables::remove(services::TABLE).err().map(|source| Error::Services { source }));
         }
-        errors.extend(self.reconcile_chain().err());
+        errors.extend(self.reconcile_chain(&served.endpoint_ports).err());
         let links = match self.is_needed {
             None => return errors,
             Some(false) => Ok(BTreeSet::new()),
@@ -103,7 +104,7 @@ impl Reconciler {
                 elements
             }
             _ => {
-                nftables::transact(services::install(self.settings.mark, &served.uplinks))?;
+                nftables::transact(services::install(&served.uplinks))?;
                 info!("this node's own packets, and those that pass through it, reach VIPs by nftables");
                 Elements::new()
             }
@@ -113,9 +114,9 @@ impl Reconciler {
         Ok(())
     }
 
-    fn reconcile_chain(&mut self) -> Result<(), Error> {
+    fn reconcile_chain(&mut self, endpoints: &BTreeSet<(SocketAddr, Protocol)>) -> Result<(), Error> {
         let version = RulesetVersion { generation: nftables::generation().ok(), has_legacy_nat: has_legacy_nat() };
-        if self.checked_version == Some(version) {
+        if self.checked_version == Some(version) && self.checked_endpoints == *endpoints {
             return Ok(());
         }
         let inspect_error = |source| Error::Inspect { source };
@@ -123,12 +124,15 @@ impl Reconciler {
         let is_needed = others_masquerade || version.has_legacy_nat;
         self.is_needed = Some(is_needed);
         if !is_needed {
-            if nftables::remove(super::rules::TABLE).map_err(|source| Error::Chain { doing: "removed", source })? {
+            if nftables::remove(rules::TABLE).map_err(|source| Error::Chain { doing: "removed", source })? {
                 info!("no other software on this node masquerades any more; the nftables chain for replies is removed");
             }
             self.is_installed = false;
-        } else if !(self.is_installed && nftables::is_installed(self.settings.mark).map_err(inspect_error)?) {
-            nftables::install(self.settings.mark)?;
+        } else if self.is_installed && nftables::is_installed(self.settings.mark).map_err(inspect_error)? {
+            nftables::update_endpoints(&rules::elements(endpoints))
+                .map_err(|source| Error::Chain { doing: "updated", source })?;
+        } else {
+            nftables::install(self.settings.mark, &rules::elements(endpoints))?;
             if self.is_installed {
                 info!("another program removed the nftables chain for replies; it is installed again");
             }
@@ -136,6 +140,7 @@ impl Reconciler {
         }
         // The changes above have increased the generation, so the next check reads the chains once more.
         self.checked_version = Some(version);
+        self.checked_endpoints.clone_from(endpoints);
         Ok(())
     }
 

@@ -2,36 +2,52 @@
 //!
 //! ```text
 //! table inet announcer {
+//!     set endpoints4 { type ipv4_addr . inet_proto . inet_service; }    # this node's endpoints; endpoints6 for IPv6
 //!     chain replies {
 //!         type nat hook postrouting priority srcnat - 1; policy accept;
-//!         meta mark & 0x00001000 == 0x00001000 snat ip to ip saddr comment "…"
-//!         meta mark & 0x00001000 == 0x00001000 snat ip6 to ip6 saddr comment "…"
+//!         meta mark & 0xf07f == 0x1000 ip saddr . meta l4proto . th sport @endpoints4 snat ip to ip saddr
+//!         meta mark & 0xf07f == 0x1000 ip6 saddr . meta l4proto . th sport @endpoints6 snat ip6 to ip6 saddr
 //!     }
 //! }
 //! ```
 //!
 //! An `accept` would end only this chain, and later ones could still masquerade. A translation, even to the same
 //! address, is final for the flow.
+//!
+//! Each condition is needed. Without the mark, the rule would match flows that a pod opens from its serving port.
+//! Without the set, it would match any packet to which other software gives the same mark. Without the wide mask
+//! ([`SHARED_MARK_BITS`]), it would match a pod's flows whose mark merely contains our bit, such as NetBird's 0x1bd21.
 
+use std::{collections::BTreeSet, net::SocketAddr};
+
+use announcer_core::state::Protocol;
 use netlink_packet_netfilter::{
     NetfilterHeader, NetfilterMessage, NetfilterMessageInner, NetfilterProtoFamily,
     nftables::{
-        ChainAttribute, ChainMessage, Hook, InetHookNumber, MetaKey, NfTablesMessage, Register, RuleAttribute,
-        RuleMessage, TableAttribute, TableMessage,
+        ChainAttribute, ChainMessage, Hook, InetHookNumber, MetaKey, NfTablesMessage, RuleAttribute, RuleMessage,
+        SetAttribute, SetMessage, TableAttribute, TableMessage,
     },
     none::ControlMessage,
 };
 use rtnetlink::packet_core::{NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_REQUEST};
 
 use super::{
-    expression::{Header, bits, equals, load, load_meta, other},
+    expression::{Header, bits, equals, load, load_meta, look_up, other, register},
     netlink::Request,
     services,
+    sets::{self, Elements, FAMILIES, Family, INET_PROTO, INET_SERVICE, fields, octets},
 };
 
 /// Name of announcer's table, of family inet.
 pub(super) const TABLE: &str = "announcer";
 const CHAIN: &str = "replies";
+/// Name of the sets of local endpoints, without the family's suffix.
+const ENDPOINTS: &str = "endpoints";
+
+/// Bits that CNIs add to the mark of a pod's packet while leaving ours in place: Calico 0xFFFF0000, Cilium 0xFFFF0F00,
+/// AWS VPC CNI 0x80 (<https://github.com/fwmark/registry>). The rules ignore them. Any other bit besides ours means
+/// that the mark belongs to other software.
+const SHARED_MARK_BITS: u32 = 0xFFFF_0F80;
 
 /// `NFNL_SUBSYS_NFTABLES`: the subsystem that a batch is for.
 const NFTABLES: u16 = 10;
@@ -45,10 +61,6 @@ const NFTA_NAT_FAMILY: u16 = 2;
 const NFTA_NAT_REG_ADDR_MIN: u16 = 3;
 /// libnftnl's `NFTNL_UDATA_RULE_COMMENT`: `nft list ruleset` shows it as a comment.
 const COMMENT: u8 = 0;
-
-/// Position of the source address in each family's header: family, offset, length.
-const SOURCE_ADDRESSES: [(NetfilterProtoFamily, u32, u32); 2] =
-    [(NetfilterProtoFamily::IPv4, 12, 4), (NetfilterProtoFamily::IPv6, 8, 16)];
 
 type Message = NetfilterMessage;
 
@@ -76,16 +88,37 @@ pub(super) fn new_table(name: &str) -> Vec<Request<Message>> {
     ]
 }
 
-/// Requests that replace the table in one transaction, so that every packet meets the old or the new one. The last of
-/// them is acknowledged.
-pub(super) fn install(mark: u32) -> Vec<Request<Message>> {
+/// Requests that replace the table and fill its sets in one transaction, so that every packet meets the complete old or
+/// the complete new table. The last request is acknowledged.
+pub(super) fn install(mark: u32, elements: &Elements) -> Vec<Request<Message>> {
     let create = NLM_F_REQUEST | NLM_F_CREATE;
     let mut requests = new_table(TABLE);
     requests.push((create, inet(NfTablesMessage::NewChain(chain()))));
-    requests.extend(
-        SOURCE_ADDRESSES.map(|source| (create | NLM_F_APPEND, inet(NfTablesMessage::NewRule(rule(mark, source))))),
-    );
+    for (family, id) in FAMILIES.iter().zip(1..) {
+        requests.push((create, inet(NfTablesMessage::NewSet(set(family, id)))));
+        requests.push((create | NLM_F_APPEND, inet(NfTablesMessage::NewRule(rule(mark, family)))));
+    }
+    requests.extend(sets::change(TABLE, &Elements::new(), elements).into_iter().flatten());
     batch(requests)
+}
+
+/// Names of the table's sets.
+pub(super) fn set_names() -> impl Iterator<Item = String> {
+    FAMILIES.iter().map(|family| family.set(ENDPOINTS))
+}
+
+/// The set elements for these local endpoints.
+pub(super) fn elements(endpoints: &BTreeSet<(SocketAddr, Protocol)>) -> Elements {
+    let element = |(address, protocol): &(SocketAddr, Protocol)| {
+        let key = fields(&[&octets(address.ip()), &[protocol.number()], &address.port().to_be_bytes()]);
+        ((Family::of(address.ip()).set(ENDPOINTS), key), None)
+    };
+    endpoints.iter().map(element).collect()
+}
+
+/// One transaction that adds and deletes the elements that differ. None: there is no difference.
+pub(super) fn change(before: &Elements, after: &Elements) -> Option<Vec<Request<Message>>> {
+    (before != after).then(|| batch(sets::change(TABLE, before, after).into_iter().flatten().collect()))
 }
 
 /// Requests that remove a table in one transaction, whether it exists or not.
@@ -118,21 +151,40 @@ fn chain() -> ChainMessage {
     }
 }
 
-fn rule(mark: u32, (family, offset, length): (NetfilterProtoFamily, u32, u32)) -> RuleMessage {
-    let register = Register::Reg32_00;
+fn set(family: &Family, id: u32) -> SetMessage {
+    SetMessage {
+        attributes: vec![
+            SetAttribute::Table(TABLE.to_owned()),
+            SetAttribute::Name(family.set(ENDPOINTS)),
+            SetAttribute::KeyType((family.address_type << 6 | INET_PROTO) << 6 | INET_SERVICE),
+            SetAttribute::KeyLen(family.length + 8),
+            SetAttribute::Id(id),
+        ],
+    }
+}
+
+fn rule(mark: u32, family: &Family) -> RuleMessage {
+    let words = family.length / 4;
+    let (first, protocol, port) = (register(0), register(words), register(words + 1));
+    let source = || load(Header::Network, family.source, family.length, first);
     let expressions = [
-        load_meta(MetaKey::Mark, register),
-        bits(register, mark, 0),
-        equals(register, &mark.to_ne_bytes()),
-        load_meta(MetaKey::Nfproto, register),
-        equals(register, &[family.into()]),
-        load(Header::Network, offset, length, register),
+        load_meta(MetaKey::Mark, first),
+        bits(first, !SHARED_MARK_BITS | mark),
+        equals(first, &mark.to_ne_bytes()),
+        load_meta(MetaKey::Nfproto, first),
+        equals(first, &[family.number.into()]),
+        source(),
+        load_meta(MetaKey::L4Proto, protocol),
+        load(Header::Transport, 0, 2, port),
+        look_up(&family.set(ENDPOINTS), first, None),
+        // The register still holds the address, but nft can only print the rule if it is loaded again.
+        source(),
         other(
             "nat",
             &[
                 (NFTA_NAT_TYPE, NFT_NAT_SNAT),
-                (NFTA_NAT_FAMILY, u8::from(family).into()),
-                (NFTA_NAT_REG_ADDR_MIN, register.into()),
+                (NFTA_NAT_FAMILY, u8::from(family.number).into()),
+                (NFTA_NAT_REG_ADDR_MIN, first.into()),
             ],
         ),
     ];
@@ -167,7 +219,7 @@ pub(super) fn is_installed(answers: &[Message], mark: u32) -> bool {
         let has = |wanted: &RuleAttribute| rule.attributes.contains(wanted);
         has(&RuleAttribute::Table(TABLE.to_owned())) && has(&RuleAttribute::UserData(comment(mark)))
     };
-    answers.iter().filter(is_own).count() == SOURCE_ADDRESSES.len()
+    answers.iter().filter(is_own).count() == FAMILIES.len()
 }
 
 /// Request for all chains of all tables.
@@ -220,7 +272,7 @@ mod tests {
     fn the_chain_counts_as_installed_with_both_rules_of_the_same_mark() {
         let rules = |mark: u32| -> Vec<Message> {
             let is_rule = |m: &Message| matches!(m.inner, NetfilterMessageInner::NfTables(NfTablesMessage::NewRule(_)));
-            install(mark).into_iter().map(|(_, message)| message).filter(is_rule).collect()
+            install(mark, &Elements::new()).into_iter().map(|(_, message)| message).filter(is_rule).collect()
         };
         assert!(is_installed(&rules(0x1000), 0x1000));
         assert!(!is_installed(&rules(0x1000), 0x2000));

@@ -6,8 +6,9 @@
 //!     map limited4 { … }                                   # the same, of Services with loadBalancerSourceRanges
 //!     set clients4 { type ipv4_addr . inet_proto . inet_service . ipv4_addr; flags interval; }      # VIP, client
 //!     set vips4 { type ipv4_addr; }
+//!     set translated { typeof ct id; flags dynamic, timeout; timeout 2s; }                          # conntrack IDs
 //!     chain services {
-//!         meta nfproto ipv4 meta mark set meta mark | 0x1000 dnat ip to
+//!         meta nfproto ipv4 update @translated { ct id } dnat ip to                      # only if the map has the key
 //!             ip daddr . meta l4proto . th dport . jhash ip saddr mod 8 map @open4
 //!         … the same by @limited4, if the client is in @clients4
 //!         meta nfproto ipv4 meta l4proto icmp ip daddr @vips4 redirect
@@ -17,7 +18,7 @@
 //!     chain own { type nat hook output priority dstnat + 1; jump services; }
 //!     chain leaving {
 //!         type nat hook postrouting priority srcnat - 2;
-//!         meta mark & 0x1000 == 0x1000 ct status dnat masquerade fully-random
+//!         ct status dnat ct id @translated masquerade fully-random
 //!     }
 //! }
 //! ```
@@ -25,11 +26,12 @@
 //! kube-proxy's chains come before: what they have translated never meets these. A client keeps its pod, since its address
 //! alone selects the row. Pods see this node's address, as with kube-proxy, so replies come back through it. ICMP is answered
 //! by the node itself.
+//!
+//! These rules neither read nor write the packet mark: a VPN's packets often carry a mark that its own rules compare as
+//! a whole. The set `translated` distinguishes our flows from those that other software has translated, even from the
+//! same VIP.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use announcer_core::forwarding::{
     Frontend,
@@ -37,19 +39,19 @@ use announcer_core::forwarding::{
 };
 use ipnet::IpNet;
 use netlink_packet_netfilter::{
-    NetfilterMessage, NetfilterProtoFamily,
+    NetfilterMessage,
     nftables::{
-        ChainAttribute, ChainMessage, DataAttribute, Expressions, Hook, InetHookNumber, ListAttribute, MetaKey,
-        NfTablesMessage, Register, RuleAttribute, RuleMessage, SetAttribute, SetDescription, SetElementAttribute,
-        SetElementList, SetElementMessage, SetFlags, SetMessage, Verdict,
+        ChainAttribute, ChainMessage, Expressions, Hook, InetHookNumber, MetaKey, NfTablesMessage, Register,
+        RuleAttribute, RuleMessage, SetAttribute, SetDescription, SetFlags, SetMessage, Verdict,
     },
 };
 use rtnetlink::packet_core::{DefaultNla, Emitable, NLM_F_APPEND, NLM_F_CREATE, NLM_F_REQUEST};
 
 use super::{
-    expression::{Header, bits, equals, load, load_meta, look_up, other, set_meta, verdict},
+    expression::{Header, bits, equals, load, load_meta, look_up, other, register, update, verdict},
     netlink::Request,
     rules::{batch, inet, new_table},
+    sets::{self, Element, Elements, FAMILIES, Family, INET_PROTO, INET_SERVICE, INTEGER, MARK, fields, octets},
 };
 
 /// Name of the table, of family inet.
@@ -70,102 +72,24 @@ const NFTA_HASH_SEED: u16 = 5;
 const NFTA_CT_DREG: u16 = 1;
 const NFTA_CT_KEY: u16 = 2;
 const NFT_CT_STATUS: u32 = 2;
+const NFT_CT_ID: u32 = 23;
 const IPS_DST_NAT: u32 = 1 << 5;
 const NFTA_MASQ_FLAGS: u16 = 1;
 const NF_NAT_RANGE_PROTO_RANDOM_FULLY: u32 = 1 << 4;
 const NFTA_SET_FIELD_LEN: u16 = 1;
-const NFTA_DATA_VALUE: u16 = 1;
 const NFTA_LIST_ELEM: u16 = 1 | (1 << 15);
-// nft's own numbers of data types, by which it prints a set. One of several fields has 6 bits for each.
-const IPV4_ADDR: u32 = 7;
-const IPV6_ADDR: u32 = 8;
-const INET_PROTO: u32 = 12;
-const INET_SERVICE: u32 = 13;
-const MARK: u32 = 19;
 
 /// Rows of a frontend: each client has one, and each row a pod.
 const ROWS: u32 = MAX_ENDPOINTS as u32;
 /// Any number, so that a client keeps its pod when the table is made anew.
 const SEED: u32 = 1;
-/// Elements that one transaction changes. Their attribute has 64 KiB at most.
-const BATCH: usize = 300;
 
-/// What differs between the families.
-struct Family {
-    number: NetfilterProtoFamily,
-    /// At the end of the sets' names.
-    suffix: char,
-    address_type: u32,
-    /// Offsets of the addresses in the IP header, and their length.
-    source: u32,
-    destination: u32,
-    length: u32,
-    icmp: u8,
-}
-
-const FAMILIES: [Family; 2] = [
-    Family {
-        number: NetfilterProtoFamily::IPv4,
-        suffix: '4',
-        address_type: IPV4_ADDR,
-        source: 12,
-        destination: 16,
-        length: 4,
-        icmp: 1,
-    },
-    Family {
-        number: NetfilterProtoFamily::IPv6,
-        suffix: '6',
-        address_type: IPV6_ADDR,
-        source: 8,
-        destination: 24,
-        length: 16,
-        icmp: 58,
-    },
-];
-
-impl Family {
-    fn of(ip: IpAddr) -> &'static Self {
-        &FAMILIES[usize::from(ip.is_ipv6())]
-    }
-
-    fn set(&self, name: &str) -> String {
-        format!("{name}{}", self.suffix)
-    }
-}
-
-/// Register `number` from the first.
-fn register(number: u32) -> Register {
-    Register::from(u32::from(Register::Reg32_00) + number)
-}
-
-/// What the sets have: by set and key, the end of an interval or a map's data.
-pub(super) type Elements = BTreeMap<(String, Vec<u8>), Option<Element>>;
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Element {
-    /// The pod of a row.
-    Data(Vec<u8>),
-    /// The key of the last client in a range.
-    End(Vec<u8>),
-}
-
-/// A key or a map's data: fields, each a multiple of 4 bytes.
-fn fields(fields: &[&[u8]]) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    for field in fields {
-        bytes.extend_from_slice(field);
-        bytes.resize(bytes.len().next_multiple_of(4), 0);
-    }
-    bytes
-}
-
-fn octets(ip: IpAddr) -> Vec<u8> {
-    match ip {
-        IpAddr::V4(ip) => ip.octets().to_vec(),
-        IpAddr::V6(ip) => ip.octets().to_vec(),
-    }
-}
+/// The set of conntrack IDs of the flows that [`to_pod`] has just translated.
+const TRANSLATED: &str = "translated";
+/// Lifetime of an element of [`TRANSLATED`]. It is needed only until the flow's first packet reaches postrouting.
+const TRANSLATED_TIMEOUT_MS: u64 = 2_000;
+/// Maximum number of elements of [`TRANSLATED`]. While the set is full, new flows are not translated.
+const MAX_TRANSLATED: u32 = 1 << 18;
 
 /// All elements for these Services.
 pub(super) fn elements(services: &BTreeMap<Frontend, NodeService>) -> Elements {
@@ -191,51 +115,13 @@ pub(super) fn elements(services: &BTreeMap<Frontend, NodeService>) -> Elements {
 
 /// Transactions that change the sets from `before` to `after`.
 pub(super) fn change(before: &Elements, after: &Elements) -> Vec<Vec<Request<NetfilterMessage>>> {
-    let keys: BTreeSet<_> = before.keys().chain(after.keys()).filter(|key| before.get(key) != after.get(key)).collect();
-    let mut keys: Vec<_> = keys.into_iter().collect();
-    // Removals, then changes, then additions: the kernel rejects an interval that overlaps one that is still there.
-    keys.sort_by_key(|key| (after.contains_key(key), !before.contains_key(key)));
-    let transaction = |keys: &[&(String, Vec<u8>)]| {
-        let mut requests = Vec::new();
-        for of_set in keys.chunk_by(|one, next| one.0 == next.0) {
-            let list = |all: &Elements| -> Vec<_> {
-                let present = of_set.iter().filter_map(|key| Some((&key.1, all.get(*key)?)));
-                present.map(|(key, element)| ListAttribute::Element(attributes(key, element.as_ref()))).collect()
-            };
-            let message = |list| {
-                let names = [SetElementList::Table(TABLE.to_owned()), SetElementList::Set(of_set[0].0.clone())];
-                let attributes = names.into_iter().chain([SetElementList::Elements(list)]).collect();
-                SetElementMessage { attributes }
-            };
-            let (old, new) = (list(before), list(after));
-            if !old.is_empty() {
-                requests.push((NLM_F_REQUEST, inet(NfTablesMessage::DeleteSetElement(message(old)))));
-            }
-            if !new.is_empty() {
-                let create = NLM_F_REQUEST | NLM_F_CREATE;
-                requests.push((create, inet(NfTablesMessage::NewSetElement(message(new)))));
-            }
-        }
-        batch(requests)
-    };
-    keys.chunks(BATCH).map(transaction).collect()
+    sets::change(TABLE, before, after).into_iter().map(batch).collect()
 }
 
-fn attributes(key: &[u8], element: Option<&Element>) -> Vec<SetElementAttribute> {
-    let value = |bytes: &[u8]| DataAttribute::Value(bytes.to_vec());
-    let mut attributes = vec![SetElementAttribute::Key(value(key))];
-    attributes.extend(element.map(|element| match element {
-        Element::Data(pod) => SetElementAttribute::Data(value(pod)),
-        Element::End(last) => SetElementAttribute::KeyEnd(vec![DefaultNla::new(NFTA_DATA_VALUE, last.clone())]),
-    }));
-    attributes
-}
-
-/// Requests that make the table anew, with empty sets. `mark`: the bit of the packet mark that announcer uses; `uplinks`:
-/// indexes of the served links.
-pub(super) fn install(mark: u32, uplinks: &BTreeSet<u32>) -> Vec<Request<NetfilterMessage>> {
+/// Requests that re-create the table, with empty sets. `uplinks`: indexes of the served interfaces.
+pub(super) fn install(uplinks: &BTreeSet<u32>) -> Vec<Request<NetfilterMessage>> {
     let mut messages = Vec::new();
-    let sets = FAMILIES.iter().flat_map(sets).zip(1..);
+    let sets = FAMILIES.iter().flat_map(sets).chain([translated()]).zip(1..);
     messages.extend(sets.map(|(set, id)| NfTablesMessage::NewSet(with_id(set, id))));
     let hook = |name: &str, hook: InetHookNumber, priority: i32| {
         let hook = ChainAttribute::Hook(vec![Hook::Number(hook.into()), Hook::Priority(priority.cast_unsigned())]);
@@ -249,8 +135,8 @@ pub(super) fn install(mark: u32, uplinks: &BTreeSet<u32>) -> Vec<Request<Netfilt
     ]);
     for family in &FAMILIES {
         messages.extend([
-            rule(SERVICES, to_pod(family, mark, false)),
-            rule(SERVICES, to_pod(family, mark, true)),
+            rule(SERVICES, to_pod(family, false)),
+            rule(SERVICES, to_pod(family, true)),
             rule(SERVICES, to_self(family)),
         ]);
     }
@@ -260,7 +146,7 @@ pub(super) fn install(mark: u32, uplinks: &BTreeSet<u32>) -> Vec<Request<Netfilt
         messages.push(rule("passing", is_from_it.into_iter().chain([verdict(Verdict::Return, None)]).collect()));
     }
     let jump = || vec![verdict(Verdict::Jump, Some(SERVICES))];
-    messages.extend([rule("passing", jump()), rule("own", jump()), rule("leaving", masquerade(mark))]);
+    messages.extend([rule("passing", jump()), rule("own", jump()), rule("leaving", masquerade())]);
     let create = NLM_F_REQUEST | NLM_F_CREATE;
     let mut requests = new_table(TABLE);
     requests.extend(messages.into_iter().map(|message| {
@@ -311,6 +197,40 @@ fn sets(family: &Family) -> [SetMessage; 4] {
     [map("open"), map("limited"), clients, vips].map(|attributes| SetMessage { attributes })
 }
 
+/// The set [`TRANSLATED`].
+fn translated() -> SetMessage {
+    let attributes = vec![
+        SetAttribute::Table(TABLE.to_owned()),
+        SetAttribute::Name(TRANSLATED.to_owned()),
+        SetAttribute::Flags(SetFlags::Timeout | SetFlags::Eval),
+        SetAttribute::KeyType(INTEGER),
+        SetAttribute::UserData(typeof_ct_id()),
+        SetAttribute::KeyLen(4),
+        SetAttribute::Timeout(TRANSLATED_TIMEOUT_MS),
+        SetAttribute::Description(vec![SetDescription::Size(MAX_TRANSLATED)]),
+    ];
+    SetMessage { attributes }
+}
+
+/// Set user data that nft prints as `typeof ct id`. Without it, nft could not load the output of `nft list ruleset`.
+/// The numbers are from libnftnl's udata.h and from nftables' expression.h and ct.c.
+fn typeof_ct_id() -> Vec<u8> {
+    const SET_KEY_BYTE_ORDER: u8 = 0;
+    const BIG_ENDIAN: u32 = 2;
+    const SET_KEY_TYPEOF: u8 = 3;
+    const TYPEOF_EXPRESSION: u8 = 0;
+    const EXPRESSION_CT: u32 = 12;
+    const TYPEOF_DATA: u8 = 1;
+    const CT_KEY: u8 = 0;
+    const CT_DIRECTION: u8 = 1;
+    const NO_DIRECTION: u32 = u32::MAX;
+    let tlv = |kind: u8, value: &[u8]| [&[kind, value.len() as u8], value].concat();
+    let number = |kind: u8, value: u32| tlv(kind, &value.to_ne_bytes());
+    let ct = [number(CT_KEY, NFT_CT_ID), number(CT_DIRECTION, NO_DIRECTION)].concat();
+    let expression = [number(TYPEOF_EXPRESSION, EXPRESSION_CT), tlv(TYPEOF_DATA, &ct)].concat();
+    [number(SET_KEY_BYTE_ORDER, BIG_ENDIAN), tlv(SET_KEY_TYPEOF, &expression)].concat()
+}
+
 /// The length of one field of a key, as the kernel wants it for intervals.
 fn field(length: u32) -> DefaultNla {
     let length = DefaultNla::new(NFTA_SET_FIELD_LEN, length.to_be_bytes().to_vec());
@@ -325,7 +245,7 @@ fn with_id(mut set: SetMessage, id: u32) -> SetMessage {
 }
 
 /// Translates a VIP to the pod of the client's row. `limited`: for Services with source ranges.
-fn to_pod(family: &Family, mark: u32, limited: bool) -> Vec<Expressions> {
+fn to_pod(family: &Family, limited: bool) -> Vec<Expressions> {
     // After the VIP: protocol, port, and first the client, then its row.
     let words = family.length / 4;
     let (vip, protocol, port, client) = (register(0), register(words), register(words + 1), register(words + 2));
@@ -353,9 +273,8 @@ fn to_pod(family: &Family, mark: u32, limited: bool) -> Vec<Expressions> {
             ],
         ),
         look_up(&family.set(if limited { "limited" } else { "open" }), vip, Some(pod)),
-        load_meta(MetaKey::Mark, vip),
-        bits(vip, !mark, mark),
-        set_meta(MetaKey::Mark, vip),
+        load_ct(NFT_CT_ID, vip),
+        update(TRANSLATED, vip),
         other(
             "nat",
             &[
@@ -384,15 +303,19 @@ fn to_self(family: &Family) -> Vec<Expressions> {
 }
 
 /// Gives this node's address to what [`to_pod`] has translated.
-fn masquerade(mark: u32) -> Vec<Expressions> {
+fn masquerade() -> Vec<Expressions> {
     let register = register(0);
     vec![
-        load_meta(MetaKey::Mark, register),
-        bits(register, mark, 0),
-        equals(register, &mark.to_ne_bytes()),
-        other("ct", &[(NFTA_CT_DREG, register.into()), (NFTA_CT_KEY, NFT_CT_STATUS)]),
-        bits(register, IPS_DST_NAT, 0),
+        load_ct(NFT_CT_STATUS, register),
+        bits(register, IPS_DST_NAT),
         equals(register, &IPS_DST_NAT.to_ne_bytes()),
+        load_ct(NFT_CT_ID, register),
+        look_up(TRANSLATED, register, None),
         other("masq", &[(NFTA_MASQ_FLAGS, NF_NAT_RANGE_PROTO_RANDOM_FULLY)]),
     ]
+}
+
+/// Loads a field of the packet's conntrack entry.
+fn load_ct(key: u32, to: Register) -> Expressions {
+    other("ct", &[(NFTA_CT_DREG, to.into()), (NFTA_CT_KEY, key)])
 }

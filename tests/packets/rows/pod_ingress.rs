@@ -13,16 +13,16 @@ use crate::packets::{
 
 /// Where `struct __sk_buff` has the mark.
 const MARK_AT: usize = 8;
-/// Others' bits, set on every packet.
-const OTHERS: u32 = !DEFAULT_MARK;
+/// Marks of other software, with and without our bit.
+const FOREIGN_MARKS: [u32; 3] = [0x200, 0x1bd21, !DEFAULT_MARK];
 
 /// The mark that a packet has after the program, which must change nothing else.
-fn marked(rig: &Rig, frame: &[u8]) -> Result<u32> {
+fn marked(rig: &Rig, frame: &[u8], before: u32) -> Result<u32> {
     let Some(Program::SchedClassifier(program)) = rig.bpf.program(program::POD_INGRESS) else {
         bail!("there is no program")
     };
     let mut context = [0; MARK_AT + 4];
-    context[MARK_AT..].copy_from_slice(&OTHERS.to_ne_bytes());
+    context[MARK_AT..].copy_from_slice(&before.to_ne_bytes());
     let (mut after, mut out) = ([0; 256], vec![0; frame.len()]);
     let ran = program.test_run(TestRunOptions {
         data_in: Some(frame),
@@ -36,7 +36,7 @@ fn marked(rig: &Rig, frame: &[u8]) -> Result<u32> {
     Ok(u32::from_ne_bytes(*after[MARK_AT..].first_chunk().context("a short context")?))
 }
 
-/// Both families and protocols; others' bits of the mark stay.
+/// Both families and protocols; a mark of other software stays as it is.
 pub fn replies_alone_are_marked() -> Result<()> {
     let mut rig = Rig::lan()?;
     let program: &mut SchedClassifier = rig.bpf.program_mut(program::POD_INGRESS).context("no program")?.try_into()?;
@@ -52,9 +52,13 @@ pub fn replies_alone_are_marked() -> Result<()> {
             for (to, whom) in [(client, "the client"), (stranger, "a stranger")] {
                 for packet in [Packet::tcp(of, to), Packet::udp(of, to)] {
                     let reply = pod == "its port" && whom == "the client";
-                    let expected = if reply { u32::MAX } else { OTHERS };
-                    let mark = marked(&rig, &packet.bytes())?;
+                    let expected = if reply { DEFAULT_MARK } else { 0 };
+                    let mark = marked(&rig, &packet.bytes(), 0)?;
                     ensure!(mark == expected, "{} from {pod} to {whom}: {mark:#x}", lan.client);
+                    for foreign in FOREIGN_MARKS {
+                        let mark = marked(&rig, &packet.bytes(), foreign)?;
+                        ensure!(mark == foreign, "from {pod} to {whom}: mark {foreign:#x} became {mark:#x}");
+                    }
                 }
             }
         }

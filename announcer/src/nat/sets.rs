@@ -1,0 +1,166 @@
+//! Keys and elements of nftables sets, for both of announcer's tables. Pure.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
+
+use netlink_packet_netfilter::{
+    NetfilterMessage, NetfilterMessageInner, NetfilterProtoFamily,
+    nftables::{DataAttribute, ListAttribute, NfTablesMessage, SetElementAttribute, SetElementList, SetElementMessage},
+};
+use rtnetlink::packet_core::{DefaultNla, NLM_F_CREATE, NLM_F_REQUEST};
+
+use super::{netlink::Request, rules::inet};
+
+// nft's own numbers of data types, by which it prints a set. A concatenation has 6 bits for each field.
+pub(super) const INTEGER: u32 = 4;
+const IPV4_ADDR: u32 = 7;
+const IPV6_ADDR: u32 = 8;
+pub(super) const INET_PROTO: u32 = 12;
+pub(super) const INET_SERVICE: u32 = 13;
+pub(super) const MARK: u32 = 19;
+
+/// From <linux/netfilter/nf_tables.h>.
+const NFTA_DATA_VALUE: u16 = 1;
+/// Maximum number of elements in one group of requests. The netlink attribute that lists them is limited to 64 KiB.
+const MAX_GROUP_ELEMENTS: usize = 300;
+
+/// What differs between the families.
+pub(super) struct Family {
+    pub(super) number: NetfilterProtoFamily,
+    /// At the end of the sets' names.
+    suffix: char,
+    pub(super) address_type: u32,
+    /// Offsets of the addresses in the IP header, and their length.
+    pub(super) source: u32,
+    pub(super) destination: u32,
+    pub(super) length: u32,
+    pub(super) icmp: u8,
+}
+
+pub(super) const FAMILIES: [Family; 2] = [
+    Family {
+        number: NetfilterProtoFamily::IPv4,
+        suffix: '4',
+        address_type: IPV4_ADDR,
+        source: 12,
+        destination: 16,
+        length: 4,
+        icmp: 1,
+    },
+    Family {
+        number: NetfilterProtoFamily::IPv6,
+        suffix: '6',
+        address_type: IPV6_ADDR,
+        source: 8,
+        destination: 24,
+        length: 16,
+        icmp: 58,
+    },
+];
+
+impl Family {
+    pub(super) fn of(ip: IpAddr) -> &'static Self {
+        &FAMILIES[usize::from(ip.is_ipv6())]
+    }
+
+    pub(super) fn set(&self, name: &str) -> String {
+        format!("{name}{}", self.suffix)
+    }
+}
+
+/// What the sets have: by set and key, the end of an interval or a map's data.
+pub(super) type Elements = BTreeMap<(String, Vec<u8>), Option<Element>>;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Element {
+    /// The pod of a row.
+    Data(Vec<u8>),
+    /// The key of the last client in a range.
+    End(Vec<u8>),
+}
+
+/// A key or a map's data: fields, each a multiple of 4 bytes.
+pub(super) fn fields(fields: &[&[u8]]) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    for field in fields {
+        bytes.extend_from_slice(field);
+        bytes.resize(bytes.len().next_multiple_of(4), 0);
+    }
+    bytes
+}
+
+pub(super) fn octets(ip: IpAddr) -> Vec<u8> {
+    match ip {
+        IpAddr::V4(ip) => ip.octets().to_vec(),
+        IpAddr::V6(ip) => ip.octets().to_vec(),
+    }
+}
+
+/// Requests that change the sets of `table` from `before` to `after`, in groups. Each group is valid as a transaction.
+pub(super) fn change(table: &str, before: &Elements, after: &Elements) -> Vec<Vec<Request<NetfilterMessage>>> {
+    let keys: BTreeSet<_> = before.keys().chain(after.keys()).filter(|key| before.get(key) != after.get(key)).collect();
+    let mut keys: Vec<_> = keys.into_iter().collect();
+    // Removals, then changes, then additions: the kernel rejects an interval that overlaps one that is still there.
+    keys.sort_by_key(|key| (after.contains_key(key), !before.contains_key(key)));
+    let group = |keys: &[&(String, Vec<u8>)]| {
+        let mut requests = Vec::new();
+        for of_set in keys.chunk_by(|one, next| one.0 == next.0) {
+            let list = |all: &Elements| -> Vec<_> {
+                let present = of_set.iter().filter_map(|key| Some((&key.1, all.get(*key)?)));
+                present.map(|(key, element)| ListAttribute::Element(attributes(key, element.as_ref()))).collect()
+            };
+            let message = |list| {
+                let names = [SetElementList::Table(table.to_owned()), SetElementList::Set(of_set[0].0.clone())];
+                let attributes = names.into_iter().chain([SetElementList::Elements(list)]).collect();
+                SetElementMessage { attributes }
+            };
+            let (old, new) = (list(before), list(after));
+            if !old.is_empty() {
+                requests.push((NLM_F_REQUEST, inet(NfTablesMessage::DeleteSetElement(message(old)))));
+            }
+            if !new.is_empty() {
+                let create = NLM_F_REQUEST | NLM_F_CREATE;
+                requests.push((create, inet(NfTablesMessage::NewSetElement(message(new)))));
+            }
+        }
+        requests
+    };
+    keys.chunks(MAX_GROUP_ELEMENTS).map(group).collect()
+}
+
+fn attributes(key: &[u8], element: Option<&Element>) -> Vec<SetElementAttribute> {
+    let value = |bytes: &[u8]| DataAttribute::Value(bytes.to_vec());
+    let mut attributes = vec![SetElementAttribute::Key(value(key))];
+    attributes.extend(element.map(|element| match element {
+        Element::Data(pod) => SetElementAttribute::Data(value(pod)),
+        Element::End(last) => SetElementAttribute::KeyEnd(vec![DefaultNla::new(NFTA_DATA_VALUE, last.clone())]),
+    }));
+    attributes
+}
+
+/// Request for all elements of a set.
+pub(super) fn get_elements(table: &str, set: &str) -> NfTablesMessage {
+    let attributes = vec![SetElementList::Table(table.to_owned()), SetElementList::Set(set.to_owned())];
+    NfTablesMessage::GetSetElement(SetElementMessage { attributes })
+}
+
+/// The keys in the kernel's answers to [`get_elements`].
+pub(super) fn keys(answers: &[NetfilterMessage]) -> Vec<Vec<u8>> {
+    let mut keys = Vec::new();
+    for answer in answers {
+        let NetfilterMessageInner::NfTables(NfTablesMessage::NewSetElement(message)) = &answer.inner else { continue };
+        for attribute in &message.attributes {
+            let SetElementList::Elements(elements) = attribute else { continue };
+            for element in elements {
+                let ListAttribute::Element(attributes) = element else { continue };
+                keys.extend(attributes.iter().find_map(|attribute| match attribute {
+                    SetElementAttribute::Key(DataAttribute::Value(key)) => Some(key.clone()),
+                    _ => None,
+                }));
+            }
+        }
+    }
+    keys
+}
