@@ -60,7 +60,6 @@ taken! {
     FROM_KUBE_VIP: MOVE "--from kube-vip",
     BACK_TO_KUBE_VIP: MOVE "svc_enable=true",
     FROM_K3S: MOVE "ANNOUNCER_CLASSLESS=yes    # after",
-    BGP_FIRST: MOVE "# all but the sessions",
     BGP_LAST: MOVE "bgpControlPlane.enabled=false",
     BACK_WITH_BGP: MOVE "bgpControlPlane.enabled=true",
     STOP_AGENTS: MOVE "delete ds/announcer",

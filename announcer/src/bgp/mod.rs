@@ -11,6 +11,7 @@
 mod codec;
 mod host_link;
 mod open;
+mod other_speaker;
 mod session;
 mod socket;
 mod updates;

@@ -2,6 +2,7 @@
 
 use std::{
     io,
+    net::SocketAddr,
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -19,6 +20,7 @@ use netgauze_bgp_pkt::{
 use tokio::{
     net::TcpStream,
     sync::watch,
+    task::spawn_blocking,
     time::{Instant, sleep_until, timeout},
 };
 use tokio_util::codec::Framed;
@@ -27,7 +29,7 @@ use super::{
     FOR_EVER,
     codec::{Codec, CodecError, Notification, Received},
     open::{self, Disagreement},
-    socket,
+    other_speaker, socket,
     updates::{self, Context, Known},
 };
 
@@ -52,6 +54,11 @@ pub(super) enum SessionError {
          It may also pause after an error, such as BFD that got no answer: BIRD does for a minute or more (`error wait time`)"
     )]
     Unknown,
+    #[error(
+        "another BGP speaker on this node has a session with the peer, from {0}; announcer connects as soon as that session ends. To keep \
+         both, set transport.sourceInterface in the BGPPeerConfig"
+    )]
+    OtherSpeaker(SocketAddr),
     #[error("it does not begin by saying who it is: restart its BGP daemon")]
     Nameless,
     #[error("it has closed the connection")]
@@ -106,6 +113,11 @@ pub(super) async fn run(
     report: impl Fn(usize, Option<Family>),
 ) -> Result<(), SessionError> {
     let password = password(&surroundings.passwords, settings.password.as_deref())?;
+    let (source, peer) = (settings.source, socket::peer(settings));
+    // If the check fails, connect anyway: the attempt succeeds or reports the real cause.
+    if let Ok(Ok(Some(local))) = spawn_blocking(move || other_speaker::find(source, peer)).await {
+        return Err(SessionError::OtherSpeaker(local));
+    }
     let stream = timeout(ANSWER_TIMEOUT, socket::connect(settings, password.as_deref())).await;
     let stream = stream.map_err(|_| SessionError::Silent)?.map_err(SessionError::Unreachable)?;
     let local = stream.local_addr().map_err(SessionError::Unreachable)?.ip();

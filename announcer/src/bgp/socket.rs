@@ -32,12 +32,17 @@ const MAX_PASSWORD: usize = 80;
 /// FRR refuses a node that calls before its daemons have told each other of the introduction.
 const INTRODUCTION: Duration = Duration::from_millis(250);
 
-/// Connects to the router. `password`: see RFC 2385.
-pub(super) async fn connect(settings: &SessionSettings, password: Option<&[u8]>) -> io::Result<TcpStream> {
-    let to = match settings.address {
+/// The peer's IP and port, with the interface index for a link-local IP.
+pub(super) fn peer(settings: &SessionSettings) -> SocketAddr {
+    match settings.address {
         IpAddr::V4(ip) => SocketAddr::new(ip.into(), settings.port),
         IpAddr::V6(ip) => SocketAddrV6::new(ip, settings.port, 0, settings.scope).into(),
-    };
+    }
+}
+
+/// Connects to the router. `password`: see RFC 2385.
+pub(super) async fn connect(settings: &SessionSettings, password: Option<&[u8]>) -> io::Result<TcpStream> {
+    let to = peer(settings);
     if let SocketAddr::V6(router) = to
         && router.ip().is_unicast_link_local()
     {

@@ -30,22 +30,47 @@ const PEER_LABEL: &str = "bgp-peer";
 const PASSWORD: &str =
     "its password must be in Secret announcer-bgp of announcer's namespace, as the key that authSecretRef names";
 
-/// Selects the objects that can be applied while the other load balancer speaks to the routers.
+/// Selects all objects except the BGPClusterConfigs. Those must wait until announcer serves the Services: if the old
+/// speaker restarted before that, an agent would take over its session and advertise no routes.
 pub(super) const NOT_LAST: &str = "announcer.dev/apply!=last";
 
-/// The last step: a router takes one session from a node, so agents may call it only when nobody else does.
-pub(super) fn call(provider: Provider) -> Step {
+/// Applies the BGPClusterConfigs. Must precede every step that stops the old speaker, because the API server may be
+/// reachable only by a route that it advertises.
+pub(super) fn apply_sessions(provider: Provider) -> Step {
     let name = provider.name();
-    let mut commands = vec!["kubectl apply -f FILE"];
-    if provider == Provider::Cilium {
-        commands.insert(
-            0,
+    let text = format!(
+        "Apply the BGP sessions. Each agent waits while {name} has a session with the router from its node, and connects \
+         as soon as that session ends. If a session needs a password, create Secret announcer-bgp first."
+    );
+    Step::new(&text, &["kubectl apply -f FILE"])
+}
+
+/// Whether the old speaker can be stopped: it has no peers, or `converted` has both a session and an advertisement.
+pub(super) fn is_replaced(objects: &[Value], converted: &[Value]) -> bool {
+    let has = |objects: &[Value], kind: &str| of_kind(objects, kind).next().is_some();
+    let has_peers = [CILIUM_CLUSTER, "CiliumBGPPeeringPolicy", METALLB_PEER].iter().any(|kind| has(objects, kind));
+    !has_peers || has(converted, "BGPClusterConfig") && has(converted, "BGPServiceAdvertisement")
+}
+
+/// Replaces the steps that would stop the old speaker if announcer would not advertise any route.
+pub(super) fn keep_old_speaker(provider: Provider) -> Step {
+    let text = format!(
+        "Do not remove {} yet: its BGP configuration was not converted completely, so the router would lose all \
+         routes. Create a BGPClusterConfig and a BGPServiceAdvertisement by hand first.",
+        provider.name()
+    );
+    Step::new(&text, &[])
+}
+
+/// Must be the last step: routes are missing for a few seconds on each node.
+pub(super) fn disable_cilium() -> Step {
+    Step::new(
+        "Disable Cilium's BGP control plane. The agents take over the sessions without another step.",
+        &[
             "helm -n kube-system upgrade cilium cilium/cilium --version <yours> --reuse-values --set bgpControlPlane.enabled=false \
-             --set rollOutCiliumPods=true",
-        );
-    }
-    let text = format!("When {name} speaks BGP no more, let the agents call the routers:");
-    Step::new(&text, &commands)
+           --set rollOutCiliumPods=true",
+        ],
+    )
 }
 
 fn object(kind: &str, name: &str, spec: &impl Serialize) -> Option<Value> {
@@ -55,7 +80,7 @@ fn object(kind: &str, name: &str, spec: &impl Serialize) -> Option<Value> {
     Some(json!({"apiVersion": version, "kind": kind, "metadata": {"name": name}, "spec": spec}))
 }
 
-/// A BGPClusterConfig begins sessions as soon as it is applied.
+/// A BGPClusterConfig with the label that [`NOT_LAST`] excludes.
 fn cluster_config(name: &str, spec: &BGPClusterConfigSpec) -> Option<Value> {
     let mut object = object("BGPClusterConfig", name, spec)?;
     object["metadata"]["labels"] = json!({"announcer.dev/apply": "last"});

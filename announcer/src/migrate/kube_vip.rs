@@ -315,20 +315,20 @@ fn fix_dhcp_address((name, service): (&ObjectName, &Service)) -> Option<ServiceE
 
 pub(super) fn stop() -> Vec<Step> {
     vec![Step::new(
-        "Stop kube-vip's cloud provider, if it is installed. kube-vip itself goes on announcing.",
+        "If a Service uses kube-vip's control plane VIP, give it another IP first: announcer would take the VIP over and \
+         reject connections to the API server. Then stop kube-vip's cloud provider, if it is installed. kube-vip itself \
+         keeps announcing.",
         &["kubectl -n kube-system scale deployment/kube-vip-cloud-provider --replicas=0"],
     )]
 }
 
+/// Never deletes kube-vip, which may hold the control plane VIP. The restart moves that VIP, so no command may follow.
 pub(super) fn remove() -> Step {
     Step::new(
-        "Remove kube-vip. This removes the addresses from the nodes' links, and from then on announcer answers for \
-         them. If kube-vip also provides the API server's address, keep it and set svc_enable to false instead. After \
-         the second command, ANNOUNCER_CLASSLESS may go back to its default.",
-        &[
-            "kubectl -n kube-system delete daemonset kube-vip-ds",
-            "kubectl annotate services --all --all-namespaces kube-vip.io/vipHost-",
-        ],
+        "Disable kube-vip for Services; for a static pod, set the variable in its manifest. kube-vip restarts and keeps the \
+         control plane VIP. Delete kube-vip only if cp_enable is not true. If kube-vip advertises Services by BGP, \
+         configure announcer's sessions before this step (deploy/bgp.md). Afterwards, ANNOUNCER_CLASSLESS may go back to its default.",
+        &["kubectl -n kube-system set env daemonset/kube-vip-ds svc_enable=false"],
     )
 }
 

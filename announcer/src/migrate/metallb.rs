@@ -256,7 +256,8 @@ pub(super) fn stop(objects: &[Value]) -> Vec<Step> {
 
 pub(super) fn remove() -> Step {
     Step::new(
-        "Uninstall MetalLB the way it was installed. After that, ANNOUNCER_CLASSLESS may go back to its default.",
+        "Uninstall MetalLB the way it was installed. If you reach the API server through a Service, the connection may \
+         drop for a few seconds: run the command again. After that, ANNOUNCER_CLASSLESS may go back to its default.",
         &["helm -n metallb-system uninstall metallb   # or: kubectl delete -f <its manifest>"],
     )
 }

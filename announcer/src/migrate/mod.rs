@@ -13,6 +13,8 @@ mod kube_vip;
 mod metallb;
 mod selectors;
 mod sharing;
+#[cfg(test)]
+mod tests;
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -259,10 +261,18 @@ fn steps(
     } else {
         "kubectl apply -f FILE".to_owned()
     };
-    let mut steps = vec![Step::new(
-        "Install the CRDs, and apply these objects (the Services stay with the old load balancer so far):",
-        &["kubectl apply -k deploy/crds", &apply],
-    )];
+    let bypass = Step::new(
+        "If you reach the API server through a LoadBalancer Service, point your kubeconfig at a control plane node \
+         first, and switch back only when that Service works through announcer. This must succeed:",
+        &["kubectl get nodes"],
+    );
+    let mut steps = vec![
+        bypass,
+        Step::new(
+            "Install the CRDs, and apply these objects (the Services stay with the old load balancer so far):",
+            &["kubectl apply -k deploy/crds", &apply],
+        ),
+    ];
     steps.extend(match provider {
         Provider::Cilium => cilium::stop(),
         Provider::Metallb => metallb::stop(objects),
@@ -287,19 +297,28 @@ fn steps(
             }
         ),
         commands: vec![
+            format!("kubectl -n announcer-system set env ds/announcer {}", env.join(" ")),
             "kubectl -n announcer-system rollout status ds/announcer".to_owned(),
             "kubectl get services -A   # the same addresses as before".to_owned(),
         ],
     });
     steps.extend(after_gateways);
+    steps.extend(has_sessions.then(|| bgp::apply_sessions(provider)));
+    steps.push(Step::new(
+        "If you reach the API server through a LoadBalancer Service, continue only if announcer lists its IP, and reports \
+         no problem with it other than BGP sessions that wait for the old speaker:",
+        &["kubectl announcer vips", "kubectl announcer status"],
+    ));
+    if !bgp::is_replaced(objects, &migration.bgp) {
+        steps.push(bgp::keep_old_speaker(provider));
+        return steps;
+    }
     steps.push(match provider {
         Provider::Cilium => cilium::remove(),
         Provider::Metallb => metallb::remove(),
         Provider::KubeVip => kube_vip::remove(),
     });
-    if has_sessions {
-        steps.push(bgp::call(provider));
-    }
+    steps.extend((has_sessions && provider == Provider::Cilium).then(bgp::disable_cilium));
     steps
 }
 

@@ -5,6 +5,7 @@ mod bfd;
 mod host_daemon;
 mod links;
 mod mistakes;
+mod other_speaker;
 pub(crate) mod router;
 mod subnets;
 mod which_nodes;
@@ -90,6 +91,7 @@ pub(super) fn cases() -> Vec<Case> {
             attributes::internal,
         ),
         Case::new(Suite::Lab, "a_home_clusters_bgp_objects_for_cilium_work_unchanged", ciliums_objects),
+        Case::new(Suite::Lab, "bgp_session_waits_for_other_speaker_and_starts_when_it_stops", other_speaker::takeover),
     ]
     .into_iter()
     .map(|case| case.group("bgp").limit(180))

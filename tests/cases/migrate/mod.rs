@@ -18,7 +18,7 @@ use crate::{
     lab::{Shape, node_address},
     pages::{
         Terminal,
-        blocks::{BACK_WITH_BGP, BGP_FIRST, BGP_LAST, FROM_K3S, STOP_AGENTS},
+        blocks::{BACK_WITH_BGP, BGP_LAST, FROM_K3S, STOP_AGENTS},
     },
     runner::{Case, Scope, Suite},
     wait::wait_for,
@@ -66,7 +66,8 @@ pub(super) fn cases() -> Vec<Case> {
         .limit(180),
         Case::new(Suite::Lab, "gateways_move_over_from_cilium_without_a_gap", gateway::move_over).limit(180),
         Case::new(Suite::Lab, "a_cluster_moves_over_from_k3s_servicelb_to_addresses_of_a_pool", from_k3s),
-        Case::new(Suite::Lab, "a_cluster_moves_over_with_bgp_and_agents_call_the_router_last", with_bgp),
+        Case::new(Suite::Lab, "migration_from_cilium_applies_bgp_sessions_before_its_speaker_stops", cilium_bgp),
+        Case::new(Suite::Lab, "migration_from_metallb_applies_bgp_sessions_before_its_speaker_stops", metallb_bgp),
     ]
 }
 
@@ -177,11 +178,11 @@ fn go_back(cluster: &mut Cluster, terminal: &Terminal, left: &Left) -> anyhow::R
     let without_class = json!({"spec": {"loadBalancerClass": null}});
     let changed = cluster.api().merge(Kind::Service, (Some(NAMESPACE), "own"), without_class, false);
     ensure!(changed.is_err(), "a Service can lose its class, and the page says that it cannot");
+    terminal.run(&left.steps[1].text()?)?;
     let said = terminal.run(&STOP_AGENTS.text()?)?;
     ensure!(said.lines().filter(|line| line.contains('/')).eq(["default/own"]), "{said}");
     // What kubelets do when the DaemonSet is gone.
     cluster.agents.values_mut().try_for_each(|agent| agent.terminate(WITHIN).map(drop))?;
-    terminal.run(&left.steps[1].text()?)?;
     for old in &left.services {
         cluster.wait_served(old.address).context("after the agents have ended")?;
         ensure!(cluster.addresses(old.name)? == [old.address], "Service {} has lost {}", old.name, old.address);
@@ -208,8 +209,34 @@ fn from_k3s(scope: &mut Scope) -> anyhow::Result<()> {
     cluster.wait_served(pool_address(0))
 }
 
-/// Agents call a router as soon as there is a BGPClusterConfig.
-fn with_bgp(scope: &mut Scope) -> anyhow::Result<()> {
+/// Stands in for an API server that only BGP advertises: the old speaker may stop only if announcer's sessions exist.
+const NEEDS_SESSIONS: &str = r#"
+eval "unchecked_$(declare -f helm)"
+helm() {
+    case "$*" in
+        *" uninstall "* | *bgpControlPlane.enabled=false*) kubectl get bgpclusterconfigs.announcer.dev/lan ;;
+    esac
+    unchecked_helm "$@"
+}"#;
+
+fn metallb_bgp(scope: &mut Scope) -> anyhow::Result<()> {
+    let cluster = Cluster::without_agents(scope.run, Shape { nodes: 1, clients: 1 })?;
+    let mut left = metallb();
+    left.definitions.push(definition("metallb.io", &["v1beta2"], "BGPPeer", true));
+    left.objects.push(json!({
+        "apiVersion": "metallb.io/v1beta2", "kind": "BGPPeer", "metadata": {"name": "lan", "namespace": "metallb-system"},
+        "spec": {"myASN": 64_513, "peerASN": 64_512, "peerAddress": "10.25.150.1"},
+    }));
+    let mut terminal = install(&cluster, &left)?;
+    terminal.prelude += NEEDS_SESSIONS;
+    let before = settings(&terminal)?;
+    terminal.run(&[left.steps[0].text()?, left.steps[1].text()?].concat())?;
+    let after = settings(&terminal)?;
+    ensure!(after == before, "MetalLB had {before}\nand has {after}");
+    Ok(())
+}
+
+fn cilium_bgp(scope: &mut Scope) -> anyhow::Result<()> {
     let cluster = Cluster::without_agents(scope.run, Shape { nodes: 1, clients: 1 })?;
     let mut left = cilium();
     let peer = json!({"name": "router", "peerASN": 64_512, "peerAddress": "10.25.150.1"});
@@ -225,17 +252,17 @@ fn with_bgp(scope: &mut Scope) -> anyhow::Result<()> {
             .push(json!({"apiVersion": "cilium.io/v2", "kind": kind, "metadata": {"name": "lan"}, "spec": spec}));
         kinds += &format!("{}s,", kind.to_lowercase());
     }
-    let terminal = install(&cluster, &left)?;
+    let mut terminal = install(&cluster, &left)?;
+    terminal.prelude += NEEDS_SESSIONS;
     let before = settings(&terminal)?;
     let [convert, take_over, finish] = commands(&left)?;
     let convert = convert.replace("kubectl get ", &format!("kubectl get {kinds}"));
-    terminal.run(&(convert.replace("kubectl apply -f announcer.yaml", &BGP_FIRST.text()?) + &take_over + &finish))?;
+    terminal.run(&(convert + &take_over))?;
     let made = |kind| cluster.api().list(kind, None).map(|all| all.len());
     ensure!(made(Kind::BgpAdvertisement)? == 1 && made(Kind::BgpCluster)? == 0, "the first step applies other objects");
-    terminal.run(&BGP_LAST.text()?)?;
-    ensure!(made(Kind::BgpCluster)? == 1, "the agents never call the router");
+    terminal.run(&(finish + &BGP_LAST.text()?))?;
 
-    terminal.run(&[STOP_AGENTS.text()?, BACK_WITH_BGP.text()?, left.steps[1].text()?].concat())?;
+    terminal.run(&[BACK_WITH_BGP.text()?, left.steps[1].text()?, STOP_AGENTS.text()?].concat())?;
     let after = settings(&terminal)?;
     ensure!(after == before, "Cilium had {before}\nand has {after}");
     Ok(())

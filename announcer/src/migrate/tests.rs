@@ -1,0 +1,42 @@
+//! The order of the steps. The API server may be reachable only through the load balancer that they replace.
+
+use super::{
+    Provider,
+    fixtures::{objects, service, state},
+    migrate,
+};
+
+fn commands(provider: Provider, yaml: &str) -> Vec<String> {
+    let migration = migrate(provider, &objects(yaml), &state(&service("kube-system/api", "10.0.0.1", "", "")));
+    migration.steps.into_iter().flat_map(|step| step.commands).collect()
+}
+
+#[test]
+fn sessions_are_applied_after_takeover_and_before_old_speaker_stops() {
+    let cilium = "{kind: CiliumBGPClusterConfig, metadata: {name: home}, spec: {bgpInstances: [{name: main, localASN: 1, \
+                  peers: [{name: tor, peerASN: 2, peerAddress: 10.0.0.254}]}]}}";
+    let metallb = "{kind: BGPPeer, metadata: {name: tor}, spec: {myASN: 1, peerASN: 2, peerAddress: 10.0.0.254}}";
+    let cilium_routes = "{kind: CiliumBGPAdvertisement, metadata: {name: all}, spec: {advertisements: \
+                         [{advertisementType: Service, service: {addresses: [LoadBalancerIP]}, selector: {}}]}}";
+    let metallb_routes = "{kind: BGPAdvertisement, metadata: {name: all}, spec: {}}";
+    for (provider, peers, routes, stop) in [
+        (Provider::Cilium, cilium, cilium_routes, "bgpControlPlane.enabled=false"),
+        (Provider::Metallb, metallb, metallb_routes, "uninstall"),
+    ] {
+        let without_routes = commands(provider, peers);
+        assert!(!without_routes.iter().any(|line| line.contains(stop)), "{without_routes:#?}");
+        let commands = commands(provider, &format!("{peers}\n---\n{routes}"));
+        let takeover = commands.iter().position(|line| line.contains("ANNOUNCER_CLASSLESS=yes"));
+        let sessions = commands.iter().position(|line| line == "kubectl apply -f FILE");
+        let stop = commands.iter().position(|line| line.contains(stop));
+        assert!(takeover.is_some() && takeover < sessions && sessions < stop, "{commands:#?}");
+        assert_eq!(stop, Some(commands.len() - 1), "{commands:#?}");
+    }
+}
+
+#[test]
+fn kube_vip_is_never_deleted_and_restarts_last() {
+    let commands = commands(Provider::KubeVip, "{kind: ConfigMap, metadata: {name: kubevip}}");
+    assert!(!commands.iter().any(|line| line.contains("delete")), "{commands:#?}");
+    assert!(commands.last().unwrap().ends_with("svc_enable=false"), "{commands:#?}");
+}
