@@ -6,7 +6,7 @@ pub mod cluster;
 pub mod demo;
 pub mod ebpf_build;
 pub mod ecosystem;
-pub mod houses;
+pub mod environments;
 pub mod kube;
 pub mod kubelets;
 pub mod lab;
@@ -23,7 +23,7 @@ use runner::Case;
 pub fn registry() -> Vec<Case> {
     let mut all = Vec::new();
     all.extend(cases::all());
-    all.extend(houses::all());
+    all.extend(environments::all());
     all.extend(packets::all());
     all.extend(vm::all());
     all.extend(ecosystem::all());

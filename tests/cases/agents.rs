@@ -7,7 +7,7 @@ use anyhow::{Context, ensure};
 use super::shared_cluster::Served;
 use crate::{
     cluster::Cluster,
-    houses::furnish_own_vlan,
+    environments::furnish_own_vlan,
     lab::{
         GATEWAY, GATEWAY_V6, Shape,
         traffic::{Held, Prober, UdpStream, fetch},

@@ -199,7 +199,7 @@ fn passed(scope: &mut Scope) -> anyhow::Result<()> {
 fn unasked(scope: &mut Scope) -> anyhow::Result<()> {
     let contest = Contest::of(scope)?;
     let vip = pool_address(22);
-    contest.cluster.restart_agents(&["--ask-first", "no"])?;
+    contest.cluster.restart_agents(&["--conflict-detection", "no"])?;
     // As a router does that answers for every address.
     contest.host_has(vip.into(), true)?;
     let cluster = &contest.cluster;

@@ -12,7 +12,7 @@ use serde_json::json;
 
 use crate::{
     cluster::{Cluster, POOL_V6},
-    houses,
+    environments,
     kube::{
         Kind,
         objects::{self, NAMESPACE, State},
@@ -131,7 +131,7 @@ fn big_tcp(scope: &mut Scope) -> anyhow::Result<()> {
     let dual = DualStack::of(scope)?;
     let client = dual.cluster.lab.client();
     for node in &dual.cluster.lab.nodes {
-        houses::furnish_big_tcp(&dual.cluster, node)?;
+        environments::furnish_big_tcp(&dual.cluster, node)?;
     }
     let pods: Vec<_> = dual.cluster.pods.iter().map(|pod| &pod.namespace).collect();
     for pod in &pods {

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     cluster::{Agent, Carrier, Cluster, POOL_V6},
-    houses::{Hypervisor, Rules},
+    environments::{Hypervisor, Rules},
     kube::objects,
     lab::{
         Namespace, Shape, client_address,
@@ -33,8 +33,8 @@ pub(super) fn cases() -> Vec<Case> {
         Case::new(Suite::Lab, frames, frames_dropped).limit(200),
         Case::new(Suite::Lab, blocked, port_blocked).limit(200),
         Case::new(Suite::Lab, "firewalls_at_nodes_ports_let_ipv6_through_as_well", v6).limit(150),
-        Case::new(Suite::Houses, strict, takeover_breaks).limit(150),
-        Case::new(Suite::Houses, returns, return_breaks).limit(240),
+        Case::new(Suite::Environments, strict, takeover_breaks).limit(150),
+        Case::new(Suite::Environments, returns, return_breaks).limit(240),
     ]
 }
 

@@ -412,7 +412,7 @@ fn refused(scope: &mut Scope) -> anyhow::Result<()> {
         })
     };
     all(&dual.cluster, [ErrorKind::ConnectionRefused; 2])?;
-    dual.cluster.restart_agents(&["--refuse", "drop"])?;
+    dual.cluster.restart_agents(&["--unserved-ports", "drop"])?;
     all(&dual.cluster, [ErrorKind::TimedOut, ErrorKind::WouldBlock])?;
     dual.cluster.restart_agents(&[])?;
     all(&dual.cluster, [ErrorKind::ConnectionRefused; 2])?;

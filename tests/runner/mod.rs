@@ -25,7 +25,7 @@ pub enum Suite {
     /// Network namespaces, a real API server, real agents.
     Lab,
     /// The main cases of the lab in surroundings as other people's nodes have them.
-    Houses,
+    Environments,
     /// Single packets through the programs by `BPF_PROG_TEST_RUN`.
     Packets,
     /// Cases on other kernels, in virtual machines.
@@ -40,7 +40,7 @@ impl fmt::Display for Suite {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Lab => "lab",
-            Self::Houses => "houses",
+            Self::Environments => "environments",
             Self::Packets => "packets",
             Self::Vm => "vm",
             Self::Ecosystem => "ecosystem",

@@ -24,7 +24,7 @@ use super::{
     child::{REPORT_FD, log_name, read_report},
 };
 use crate::{
-    houses,
+    environments,
     lab::{RunId, logs, reaper},
 };
 
@@ -137,8 +137,8 @@ pub fn run(registry: Vec<Case>, options: &Options) -> anyhow::Result<bool> {
     };
     let begun = Instant::now();
     runner.work()?;
-    if options.suite == Some(Suite::Houses) {
-        houses::write_table(&runner.results)?;
+    if options.suite == Some(Suite::Environments) {
+        environments::write_table(&runner.results)?;
     }
     let Tally { passed, failed, skipped } = runner.tally;
     println!("\n{:.0} s", begun.elapsed().as_secs_f64());
@@ -175,7 +175,8 @@ fn units(selected: &[&Case], repeat: u32) -> VecDeque<Unit> {
                     unit.limit += case.limit;
                 }
                 None => {
-                    let weight = if matches!(case.suite, Suite::Packets | Suite::Lab | Suite::Houses) { 1 } else { 2 };
+                    let weight =
+                        if matches!(case.suite, Suite::Packets | Suite::Lab | Suite::Environments) { 1 } else { 2 };
                     let names = [case.name.clone()].into();
                     round.push((group, Unit { names, alone: case.alone, weight, limit: case.limit }));
                 }

@@ -23,7 +23,7 @@ pub(crate) enum Part {
     Lab,
     /// The lab's main cases in surroundings as other people's nodes have them; runs only when it is named. `lab` has two
     /// cases of each
-    Houses,
+    Environments,
     /// The programs on other kernels, in virtual machines
     Vm,
     /// Others' software along the whole way, such as external-dns; runs only when it is named
@@ -70,14 +70,14 @@ impl Part {
         Self::Unit,
         Self::Packets,
         Self::Lab,
-        Self::Houses,
+        Self::Environments,
         Self::Vm,
         Self::Ecosystem,
         Self::Kubelets,
         Self::Image,
     ];
     /// What runs only when it is named.
-    const APART: [Self; 4] = [Self::Houses, Self::Ecosystem, Self::Kubelets, Self::Image];
+    const APART: [Self; 4] = [Self::Environments, Self::Ecosystem, Self::Kubelets, Self::Image];
 
     fn name(self) -> &'static str {
         match self {
@@ -85,7 +85,7 @@ impl Part {
             Self::Unit => "unit",
             Self::Packets => "packets",
             Self::Lab => "lab",
-            Self::Houses => "houses",
+            Self::Environments => "environments",
             Self::Vm => "vm",
             Self::Ecosystem => "ecosystem",
             Self::Kubelets => "kubelets",
@@ -97,7 +97,7 @@ impl Part {
         match self {
             Self::Lint => &[Need::Build, Need::Lint],
             Self::Unit | Self::Packets | Self::Image => &[Need::Build],
-            Self::Lab | Self::Houses => &[Need::Build, Need::Kube, Need::Lab, Need::Routers, Need::Proxy],
+            Self::Lab | Self::Environments => &[Need::Build, Need::Kube, Need::Lab, Need::Routers, Need::Proxy],
             Self::Vm => &[Need::Build, Need::Kube, Need::Lab, Need::Vm],
             Self::Ecosystem => &[Need::Build, Need::Kube, Need::Lab, Need::Proxy, Need::Dns],
             Self::Kubelets => &[Need::Build, Need::Kube, Need::Lab, Need::Proxy, Need::Kubelets],
@@ -134,7 +134,7 @@ pub(crate) fn run(workspace: &Workspace, named: &[Part], selection: &Selection) 
     setup::run(workspace, &needs)?;
     rows.push(Row { name: "set-up", tally: None, time: started.elapsed() });
     let mut built = None;
-    let upgrades = parts.contains(&Part::Lab) || parts.contains(&Part::Houses);
+    let upgrades = parts.contains(&Part::Lab) || parts.contains(&Part::Environments);
     for part in parts {
         if part.needs_root() && built.is_none() {
             let started = Instant::now();
@@ -153,7 +153,7 @@ pub(crate) fn run(workspace: &Workspace, named: &[Part], selection: &Selection) 
             Part::Lint => lint::checks(workspace),
             Part::Unit => build::unit(workspace.cargo().args(["test", "--locked", "--workspace", "--no-fail-fast"]))?,
             Part::Image => image::check::run(workspace)?,
-            Part::Packets | Part::Lab | Part::Houses | Part::Vm | Part::Ecosystem | Part::Kubelets => {
+            Part::Packets | Part::Lab | Part::Environments | Part::Vm | Part::Ecosystem | Part::Kubelets => {
                 cases(workspace, part, selection)?
             }
         };

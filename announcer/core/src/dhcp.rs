@@ -185,7 +185,7 @@ impl Client {
         if self.declined >= MAX_DECLINED {
             self.problem = Some(
                 "other hosts have the addresses that the DHCP server gives: free them there, or, where a router answers for every \
-                 address, set --ask-first no"
+                 address, set --conflict-detection no"
                     .to_owned(),
             );
         }
@@ -433,7 +433,7 @@ mod tests {
         clients.receive(&reply(ReplyKind::Ack, &request, FIRST), at(32));
         clients.set(vec![DhcpWish { declined: Some(FIRST), ..wish() }], at(33));
         assert_eq!(clients.next(), Some(at(33 + 40)));
-        assert!(held(&clients).1.unwrap().contains("--ask-first no"));
+        assert!(held(&clients).1.unwrap().contains("--conflict-detection no"));
     }
 
     #[test]

@@ -19,7 +19,7 @@ use tracing::debug;
 
 use super::tick::Agent;
 use crate::{
-    config::AskFirst,
+    config::ConflictDetection,
     k8s::write::ConflictWriter,
     l2::{AddressProbe, VipOnLink},
 };
@@ -75,7 +75,7 @@ impl Agent {
         // These may contain answers to the probes.
         self.read_bpf_events();
         let mut candidates = BTreeMap::new();
-        let probes = self.settings.ask_first == AskFirst::Yes;
+        let probes = self.settings.conflict_detection == ConflictDetection::Yes;
         let announced = self.election.vips.iter().filter(|(_, decision)| !decision.leader_links.is_empty());
         for (vip, decision) in announced.filter(|_| probes) {
             let first = decision.reason == Reason::Vacant && !self.is_answered(*vip);
@@ -159,7 +159,7 @@ impl Agent {
         let now = self.clock.now();
         let led = self.is_answered(vip);
         // This setting is off where a router answers for every address: such answers are no conflict.
-        let is_conflict = self.settings.ask_first == AskFirst::Yes;
+        let is_conflict = self.settings.conflict_detection == ConflictDetection::Yes;
         let is_new = is_conflict && self.address_conflicts.conflicts.observe_claim(vip, host.clone(), led, now);
         if led && self.defence_timers.take_due(vip, now) {
             let links = self.election.vips.get(&vip).map(|decision| decision.leader_links.clone()).unwrap_or_default();

@@ -16,7 +16,7 @@ use announcer_core::{
 use ipnet::IpNet;
 
 use super::{service_events, tick::Agent};
-use crate::{config::AskFirst, dhcp::DhcpLink};
+use crate::{config::ConflictDetection, dhcp::DhcpLink};
 
 /// After a plan, the allocator rests this many times as long as planning took: with ten thousand Services, each write
 /// comes back as a change.
@@ -131,8 +131,12 @@ impl Agent {
         } else if due.is_some() {
             let unix_time = jiff::Timestamp::now().as_second();
             let (classless, classes) = (self.settings.classless, self.settings.classes.clone());
-            let settings =
-                IpamSettings { classless, classes, ask_first: self.settings.ask_first == AskFirst::Yes, unix_time };
+            let settings = IpamSettings {
+                classless,
+                classes,
+                conflict_detection: self.settings.conflict_detection == ConflictDetection::Yes,
+                unix_time,
+            };
             let started = Instant::now();
             let announceable = AnnounceableCheck::new(&self.state, self.clock.now(), &self.election_settings());
             let plan = ipam::plan_and_check(&self.state, &settings, Some(&announceable));

@@ -21,7 +21,7 @@ use tracing::{error, info, warn};
 
 use super::tick::Agent;
 use crate::{
-    config::{Refuse, Reply, Tunnel},
+    config::{Reply, Tunnel, UnservedPorts},
     datapath::{attach::Attached, sync::Applied},
     k8s::write::HolderWrite,
     l2::{LinkDevice, VipOnLink},
@@ -179,7 +179,7 @@ impl Agent {
     fn datapath_options(&self) -> DatapathOptions {
         let is_after_cilium = |link: &String| self.datapath.attachment(link).is_some_and(Attached::is_after_cilium);
         DatapathOptions {
-            silent: self.settings.refuse == Refuse::Drop,
+            silent: self.settings.unserved_ports == UnservedPorts::Drop,
             reply_by_leader: self.settings.reply == Reply::Leader,
             tunnel_port: self.settings.peer_port,
             uses_tunnels: self.uses_tunnels(self.clock.now()),

@@ -96,8 +96,8 @@ impl Agent {
                         version: heartbeat.report.version.clone(),
                         agent: if me { Liveness::Alive } else { peer },
                         data_path: if me { Liveness::Alive } else { datapath.liveness },
-                        left_alone: datapath.agent_absent,
-                        lists_differ: differing.contains(name.as_str()),
+                        agent_absent: datapath.agent_absent,
+                        tables_out_of_sync: differing.contains(name.as_str()),
                     }
                 })
                 .collect(),

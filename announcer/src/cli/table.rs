@@ -87,10 +87,10 @@ fn nodes(status: &Status) -> Table {
             node.name.as_str(),
             yes_or_no(node.alive),
             liveness(node.agent),
-            if node.left_alone { "no agent" } else { liveness(node.data_path) },
+            if node.agent_absent { "no agent" } else { liveness(node.data_path) },
             yes_or_no(node.ready),
             yes_or_no(node.leaving),
-            if node.lists_differ { "differ" } else { "same" },
+            if node.tables_out_of_sync { "differ" } else { "same" },
             node.version.as_str(),
         ]);
     }

@@ -11,7 +11,7 @@ use serde::{Deserialize, Deserializer, de::Error};
 
 use super::{
     ConfigError,
-    value::{self, AskFirst, CiliumObjects, LogFormat, Refuse, Reply, Tunnel},
+    value::{self, CiliumObjects, ConflictDetection, LogFormat, Reply, Tunnel, UnservedPorts},
 };
 use crate::datapath::attach::ModeSetting;
 
@@ -43,8 +43,8 @@ pub struct FileSettings {
     #[serde(deserialize_with = "classes")]
     pub classes: Vec<String>,
     pub cilium_objects: Option<CiliumObjects>,
-    pub refuse: Option<Refuse>,
-    pub ask_first: Option<AskFirst>,
+    pub unserved_ports: Option<UnservedPorts>,
+    pub conflict_detection: Option<ConflictDetection>,
     pub reply: Option<Reply>,
     pub tunnel: Option<Tunnel>,
     pub bgp_passwords: Option<PathBuf>,

@@ -6,7 +6,7 @@ use announcer_core::{ipam::Classless, state::link_pattern::LinkPattern};
 
 use super::{
     ConfigError, DEFAULT_BPFFS, DEFAULT_RUN_DIR, FileSettings, Paths,
-    value::{self, AskFirst, CiliumObjects, LogFormat, Refuse, Reply, Tunnel},
+    value::{self, CiliumObjects, ConflictDetection, LogFormat, Reply, Tunnel, UnservedPorts},
 };
 use crate::datapath::attach::ModeSetting;
 
@@ -80,14 +80,14 @@ pub struct Flags {
     pub cilium_objects: Option<CiliumObjects>,
 
     /// How to refuse connections to a port that no Service serves: answer with a TCP reset or an ICMP error, or drop
-    /// them silently [default: answer]
-    #[arg(long, env = "ANNOUNCER_REFUSE", value_enum)]
-    pub refuse: Option<Refuse>,
+    /// them silently [default: reject]
+    #[arg(long, env = "ANNOUNCER_UNSERVED_PORTS", value_enum)]
+    pub unserved_ports: Option<UnservedPorts>,
 
     /// Whether to ask the LAN if another host uses an address, before announcing it for the first time; choose no if a
     /// router answers for every address (proxy ARP) [default: yes]
-    #[arg(long, env = "ANNOUNCER_ASK_FIRST", value_enum)]
-    pub ask_first: Option<AskFirst>,
+    #[arg(long, env = "ANNOUNCER_CONFLICT_DETECTION", value_enum)]
+    pub conflict_detection: Option<ConflictDetection>,
 
     /// How nodes on other network segments send replies: directly to the client, or through the leader if there are
     /// stateful routers in between [default: direct]

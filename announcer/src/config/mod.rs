@@ -11,7 +11,7 @@ use std::{net::SocketAddr, path::PathBuf, time::Duration};
 use announcer_core::{ipam::Classless, names, state::link_pattern::LinkPattern};
 pub use file::FileSettings;
 pub use flags::{Flags, PathFlags};
-pub use value::{AskFirst, CiliumObjects, LogFormat, Refuse, Reply, Tunnel};
+pub use value::{CiliumObjects, ConflictDetection, LogFormat, Reply, Tunnel, UnservedPorts};
 
 use crate::datapath::attach::ModeSetting;
 
@@ -88,9 +88,9 @@ pub struct Settings {
     /// Whether Cilium's pools and policies are used like announcer's own.
     pub cilium_objects: CiliumObjects,
     /// How connections to a port that no Service serves are refused.
-    pub refuse: Refuse,
+    pub unserved_ports: UnservedPorts,
     /// Whether to ask the LAN for other users of an address before its first announcement.
-    pub ask_first: AskFirst,
+    pub conflict_detection: ConflictDetection,
     /// How nodes on other segments send replies to the client.
     pub reply: Reply,
     /// Which nodes packets reach through a tunnel.
@@ -160,8 +160,8 @@ impl Settings {
             classless: flags.classless.or(file.classless).unwrap_or_default(),
             classes,
             cilium_objects,
-            refuse: flags.refuse.or(file.refuse).unwrap_or_default(),
-            ask_first: flags.ask_first.or(file.ask_first).unwrap_or_default(),
+            unserved_ports: flags.unserved_ports.or(file.unserved_ports).unwrap_or_default(),
+            conflict_detection: flags.conflict_detection.or(file.conflict_detection).unwrap_or_default(),
             reply: flags.reply.or(file.reply).unwrap_or_default(),
             tunnel: flags.tunnel.or(file.tunnel).unwrap_or_default(),
             bgp_passwords: flags.bgp_passwords.or(file.bgp_passwords).unwrap_or_else(|| DEFAULT_BGP_PASSWORDS.into()),

@@ -38,7 +38,7 @@ fn defaults_are_those_of_the_contract() {
     assert_eq!(settings.peer_port, 7962);
     assert_eq!(settings.hold_time, Duration::from_secs(600));
     assert_eq!(settings.classless, Classless::Auto);
-    assert_eq!((settings.refuse, settings.reply), (Refuse::Answer, Reply::Direct));
+    assert_eq!((settings.unserved_ports, settings.reply), (UnservedPorts::Reject, Reply::Direct));
     assert_eq!(settings.reply_mark, 0x1000);
     assert!(settings.interfaces.is_empty());
 }
@@ -47,7 +47,7 @@ fn defaults_are_those_of_the_contract() {
 fn the_file_is_taken_where_no_flag_is_given() {
     let file = file(
         "# settings\nnode-name: from-file\ninterface: [eth0, 'en.*']\nhold-time: 90s\nflows: 4096\nclassless: no\n\
-         run-dir: /run/x\nlisten: 0.0.0.0:1\nlog-format: json\nrefuse: drop\nreply: leader\n",
+         run-dir: /run/x\nlisten: 0.0.0.0:1\nlog-format: json\nunserved-ports: drop\nreply: leader\n",
     );
     let settings = Settings::merge(flags(&[]), file).unwrap();
     assert_eq!(settings.node_name, "from-file");
@@ -58,7 +58,7 @@ fn the_file_is_taken_where_no_flag_is_given() {
     assert_eq!(settings.paths.run_dir, PathBuf::from("/run/x"));
     assert_eq!(settings.listen.port(), 1);
     assert_eq!(settings.log_format, LogFormat::Json);
-    assert_eq!((settings.refuse, settings.reply), (Refuse::Drop, Reply::Leader));
+    assert_eq!((settings.unserved_ports, settings.reply), (UnservedPorts::Drop, Reply::Leader));
 }
 
 #[test]
@@ -103,7 +103,7 @@ fn a_kubeconfig_that_is_not_there_is_named() {
 #[case::time_too_short("hold-time: 1s", "2s", "line 1")]
 #[case::bad_listen("listen: here", "127.0.0.1:7962", "line 1")]
 #[case::bad_classless("classless: maybe", "maybe", "line 1")]
-#[case::bad_refuse("refuse: sometimes", "sometimes", "line 1")]
+#[case::bad_refuse("unserved-ports: sometimes", "sometimes", "line 1")]
 #[case::bad_class("classes: [io.cilium/l2-announcer, a/b/c]", "a/b/c", "line 1")]
 #[case::bad_flows("flows: 3", "1024", "line 1")]
 #[case::mark_of_two_bits("reply-mark: 0x3000", "one bit", "line 1")]

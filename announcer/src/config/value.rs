@@ -9,10 +9,10 @@ use serde::Deserialize;
 /// How connections to a port that no Service serves are refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Refuse {
+pub enum UnservedPorts {
     /// With a TCP reset or an ICMP error
     #[default]
-    Answer,
+    Reject,
     /// Silently
     Drop,
 }
@@ -20,7 +20,7 @@ pub enum Refuse {
 /// Whether to ask the LAN for other users of an address before its first announcement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum AskFirst {
+pub enum ConflictDetection {
     #[default]
     Yes,
     /// For LANs where a router answers for every address

@@ -200,7 +200,7 @@ fn settings(provider: Provider, state: &ClusterState) -> IpamSettings {
     classes.sort_unstable();
     classes.dedup();
     let unix_time = jiff::Timestamp::now().as_second();
-    IpamSettings { classless: Classless::Yes, classes, ask_first: false, unix_time }
+    IpamSettings { classless: Classless::Yes, classes, conflict_detection: false, unix_time }
 }
 
 /// Services that announcer serves with these settings.

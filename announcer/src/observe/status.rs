@@ -109,9 +109,9 @@ pub struct NodeStatus {
     pub data_path: Liveness,
     /// Its BPF programs report that their agent has been away for long.
     #[serde(default)]
-    pub left_alone: bool,
+    pub agent_absent: bool,
     /// Its table histories have differed from this node's for a while.
-    pub lists_differ: bool,
+    pub tables_out_of_sync: bool,
 }
 
 /// How full a map is. `FLOWS` is the flow table.

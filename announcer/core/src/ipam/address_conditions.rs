@@ -27,7 +27,7 @@ pub(super) struct AddressConditions<'a, 's> {
     state: &'a ClusterState,
     conflicts: AddressConflicts,
     reserved: &'a ReservedAddresses<'a>,
-    ask_first: bool,
+    conflict_detection: bool,
     /// None: a preview, which leaves the condition as it is.
     announceable: Option<&'a AnnounceableCheck<'s>>,
 }
@@ -37,9 +37,9 @@ impl<'a, 's> AddressConditions<'a, 's> {
         state: &'a ClusterState,
         reserved: &'a ReservedAddresses<'a>,
         announceable: Option<&'a AnnounceableCheck<'s>>,
-        ask_first: bool,
+        conflict_detection: bool,
     ) -> Self {
-        Self { state, conflicts: AddressConflicts::new(state), reserved, ask_first, announceable }
+        Self { state, conflicts: AddressConflicts::new(state), reserved, conflict_detection, announceable }
     }
 
     /// Whether the status of a Service that has just got `ip` may show it. Whoever believes the status sends traffic there:
@@ -49,12 +49,12 @@ impl<'a, 's> AddressConditions<'a, 's> {
         let Some(check) = self.announceable.filter(|_| self.state.leader(ip).0.is_none()) else {
             return LanAnswer::Free;
         };
-        if self.ask_first && self.conflicts.withheld(ip).is_some() {
+        if self.conflict_detection && self.conflicts.withheld(ip).is_some() {
             return LanAnswer::Taken;
         }
         match self.check(check, named, ip) {
             Announceable::No(_) => LanAnswer::Free,
-            Announceable::Unknown if !self.ask_first => LanAnswer::Free,
+            Announceable::Unknown if !self.conflict_detection => LanAnswer::Free,
             Announceable::Yes | Announceable::Unknown => LanAnswer::Awaited,
         }
     }
@@ -245,7 +245,7 @@ mod tests {
     }
 
     const ASKING: IpamSettings =
-        IpamSettings { classless: Classless::Auto, classes: Vec::new(), ask_first: true, unix_time: 0 };
+        IpamSettings { classless: Classless::Auto, classes: Vec::new(), conflict_detection: true, unix_time: 0 };
 
     fn lead(state: &mut ClusterState, address: &str) {
         let lease = state.vip_leases.get_mut(&ip(address)).unwrap();

@@ -11,7 +11,7 @@ use crate::{
 };
 
 pub(super) const SETTINGS: IpamSettings =
-    IpamSettings { classless: Classless::Auto, classes: Vec::new(), ask_first: false, unix_time: 0 };
+    IpamSettings { classless: Classless::Auto, classes: Vec::new(), conflict_detection: false, unix_time: 0 };
 
 pub(super) fn ip(text: &str) -> IpAddr {
     text.parse().unwrap()

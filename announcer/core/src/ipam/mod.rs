@@ -80,7 +80,7 @@ pub struct IpamSettings {
     /// Classes that announcer serves besides [`CLASS`](crate::names::CLASS).
     pub classes: Vec<String>,
     /// Nodes ask the LAN before they first announce an address. A Service's status shows it once nobody has answered.
-    pub ask_first: bool,
+    pub conflict_detection: bool,
     /// This node's clock, in Unix seconds.
     pub unix_time: i64,
 }

@@ -176,7 +176,8 @@ mod tests {
 
     fn ours(state: &ClusterState, classless: Classless) -> Vec<String> {
         let pools = Pools::new(state, 0);
-        let settings = IpamSettings { classless, classes: vec!["other/served".into()], ask_first: false, unix_time: 0 };
+        let settings =
+            IpamSettings { classless, classes: vec!["other/served".into()], conflict_detection: false, unix_time: 0 };
         let ownership = ServiceOwnership::new(state, &settings, &pools);
         ownership.ours.iter().map(|(name, _)| name.name.clone()).collect()
     }

@@ -57,7 +57,7 @@ impl IpamSettings {
     pub fn new(state: &ClusterState, unix_time: i64) -> Self {
         let report = state.allocator_report();
         let (classless, classes) = report.map(|report| (report.classless, report.classes.clone())).unwrap_or_default();
-        Self { classless, classes, ask_first: false, unix_time }
+        Self { classless, classes, conflict_detection: false, unix_time }
     }
 }
 

@@ -97,7 +97,7 @@ impl Refusal {
             StatusReason::AddressInUse,
             format!(
                 "{ip} is not given, as another host on the LAN has it: free it there, or ask for another; where a router answers \
-                 for every address, set --ask-first no"
+                 for every address, set --conflict-detection no"
             ),
         )
     }

@@ -41,7 +41,7 @@ impl Steps {
         settings: &IpamSettings,
     ) -> Self {
         let now = settings.unix_time;
-        let conditions = AddressConditions::new(state, assignments.reserved, announceable, settings.ask_first);
+        let conditions = AddressConditions::new(state, assignments.reserved, announceable, settings.conflict_detection);
         let migrations = Migrations::new(assignments, &conditions, now);
         let mut lease_writes = LeaseWrites::new(state, ownership, assignments, &migrations, now);
         let mut steps = Self {

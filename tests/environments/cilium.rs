@@ -2,7 +2,7 @@ use std::{any::Any, net::TcpListener};
 
 use anyhow::Context;
 
-use super::House;
+use super::Environment;
 use crate::{
     cluster::{Cluster, pool_address},
     lab::{
@@ -11,7 +11,7 @@ use crate::{
     },
 };
 
-pub(super) const HOUSE: House = House {
+pub(super) const ENVIRONMENT: Environment = Environment {
     name: "Cilium",
     like: "Cilium replaces kube-proxy and has its host firewall on. Its tc programs drop unknown EtherTypes, and serve a frame \
            for a Service whatever its MAC is; a default route by `cilium_host` is in another table; its agent listens at port 9962",

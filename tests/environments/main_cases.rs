@@ -1,11 +1,11 @@
-//! What must work in every house.
+//! What must work in every environment.
 
 use std::{any::Any, collections::BTreeMap, time::Duration};
 
 use anyhow::{Context, ensure};
 use serde_json::json;
 
-use super::House;
+use super::Environment;
 use crate::{
     cases::shared_cluster::{SOON, Served},
     cluster::{Build, Carrier, Cluster},
@@ -28,7 +28,7 @@ const QUICK: Duration = Duration::from_secs(3);
 /// Of each of two nodes: two, and one.
 const REBOOTS: usize = 3;
 
-type Body = fn(House, &mut Scope) -> anyhow::Result<()>;
+type Body = fn(Environment, &mut Scope) -> anyhow::Result<()>;
 
 /// The columns of the table: what each case shows, in its name and in the table's head.
 pub(super) const MAIN_CASES: [(&str, Body); 6] = [
@@ -42,14 +42,15 @@ pub(super) const MAIN_CASES: [(&str, Body); 6] = [
 /// How many of them, from the first, are in suite `lab` as well.
 const IN_LAB: usize = 2;
 
-pub(super) fn case_name(house: &str, what: &str) -> String {
-    format!("{house}: {what}")
+pub(super) fn case_name(environment: &str, what: &str) -> String {
+    format!("{environment}: {what}")
 }
 
-pub(super) fn in_house(house: House) -> Vec<Case> {
+pub(super) fn in_house(environment: Environment) -> Vec<Case> {
     let case = |(number, (what, body)): (usize, (&str, Body))| {
-        let case = Case::new(Suite::Houses, case_name(house.name, what), move |scope| body(house, scope));
-        let case = case.group(house.name).limit(300);
+        let case =
+            Case::new(Suite::Environments, case_name(environment.name, what), move |scope| body(environment, scope));
+        let case = case.group(environment.name).limit(300);
         if number < IN_LAB { case.also_in(Suite::Lab) } else { case }
     };
     MAIN_CASES.into_iter().enumerate().map(case).collect()
@@ -57,25 +58,25 @@ pub(super) fn in_house(house: House) -> Vec<Case> {
 
 /// A cluster whose nodes are furnished.
 struct Home {
-    house: House,
+    environment: Environment,
     served: Served,
     furniture: BTreeMap<String, Box<dyn Any>>,
 }
 
 impl Home {
-    fn of(house: House, scope: &mut Scope) -> anyhow::Result<&mut Self> {
+    fn of(environment: Environment, scope: &mut Scope) -> anyhow::Result<&mut Self> {
         let home = scope.shared(|scope| {
             let mut cluster = Cluster::without_agents(scope.run, Shape { nodes: 3, clients: 1 })?;
             cluster.add_pods(&[1, 2, 3])?;
             let mut furniture = BTreeMap::new();
             for node in &cluster.lab.nodes {
-                let furnished = (house.furnish)(&cluster, node);
+                let furnished = (environment.furnish)(&cluster, node);
                 furniture.insert(node.name.clone(), furnished.with_context(|| format!("furnishing {}", node.name))?);
             }
-            cluster.flags = house.flags;
+            cluster.flags = environment.flags;
             cluster.start()?;
             let vip = cluster.serve("web", &[0, 1, 2])?;
-            Ok(Self { house, served: Served { cluster, vip }, furniture })
+            Ok(Self { environment, served: Served { cluster, vip }, furniture })
         })?;
         home.served.cluster.ensure_agents_run()?;
         home.served.cluster.wait_served(home.served.vip)?;
@@ -90,13 +91,13 @@ impl Home {
         meanwhile(&self.served)?;
         self.served.cluster.power_on(node)?;
         let cluster = &self.served.cluster;
-        self.furniture.insert(node.to_owned(), (self.house.furnish)(cluster, cluster.node(node)?)?);
+        self.furniture.insert(node.to_owned(), (self.environment.furnish)(cluster, cluster.node(node)?)?);
         self.served.cluster.wait_agents()
     }
 }
 
-fn reached(house: House, scope: &mut Scope) -> anyhow::Result<()> {
-    let home = Home::of(house, scope)?;
+fn reached(environment: Environment, scope: &mut Scope) -> anyhow::Result<()> {
+    let home = Home::of(environment, scope)?;
     let served = &home.served;
     for road in home.furniture.values().filter_map(|furniture| furniture.downcast_ref::<RoadWarrior>()) {
         wait_for("a client of the VPN reaches the VIP 20 times", WITHIN, || {
@@ -152,8 +153,8 @@ fn lose(home: &mut Home, node: &str) -> anyhow::Result<Duration> {
     Ok(requests.longest_outage())
 }
 
-fn leader_lost(house: House, scope: &mut Scope) -> anyhow::Result<()> {
-    let home = Home::of(house, scope)?;
+fn leader_lost(environment: Environment, scope: &mut Scope) -> anyhow::Result<()> {
+    let home = Home::of(environment, scope)?;
     let leader = home.served.cluster.leader(home.served.vip)?;
     let outage = lose(home, &leader)?;
     ensure!(outage < QUICK, "new connections failed for {outage:.1?}");
@@ -161,8 +162,8 @@ fn leader_lost(house: House, scope: &mut Scope) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn backend_lost(house: House, scope: &mut Scope) -> anyhow::Result<()> {
-    let home = Home::of(house, scope)?;
+fn backend_lost(environment: Environment, scope: &mut Scope) -> anyhow::Result<()> {
+    let home = Home::of(environment, scope)?;
     let leader = home.served.cluster.leader(home.served.vip)?;
     let other = home.served.cluster.lab.nodes.iter().map(|node| node.name.clone()).find(|name| *name != leader);
     let outage = lose(home, &other.context("there is one node alone")?)?;
@@ -172,11 +173,11 @@ fn backend_lost(house: House, scope: &mut Scope) -> anyhow::Result<()> {
 
 /// Clients notice nothing while `change` happens to each node's agent.
 fn unnoticed(
-    house: House,
+    environment: Environment,
     scope: &mut Scope,
     change: impl Fn(&mut Cluster, &str) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    let served = &mut Home::of(house, scope)?.served;
+    let served = &mut Home::of(environment, scope)?.served;
     let client = served.cluster.lab.client();
     let held = Held::open(client, served.http(), CONNECTIONS, PACE)?;
     let prober = Prober::start(client, served.http(), Duration::from_millis(20), SOON);
@@ -193,19 +194,19 @@ fn unnoticed(
     Ok(())
 }
 
-fn agents_restarted(house: House, scope: &mut Scope) -> anyhow::Result<()> {
-    unnoticed(house, scope, |cluster, node| cluster.start_agent(cluster.node(node)?.number, &[]))
+fn agents_restarted(environment: Environment, scope: &mut Scope) -> anyhow::Result<()> {
+    unnoticed(environment, scope, |cluster, node| cluster.start_agent(cluster.node(node)?.number, &[]))
 }
 
-fn programs_replaced(house: House, scope: &mut Scope) -> anyhow::Result<()> {
-    unnoticed(house, scope, |cluster, node| cluster.replace_agent(node, Build::NextLayout, &[]))?;
-    unnoticed(house, scope, |cluster, node| cluster.replace_agent(node, Build::Usual, &[]))
+fn programs_replaced(environment: Environment, scope: &mut Scope) -> anyhow::Result<()> {
+    unnoticed(environment, scope, |cluster, node| cluster.replace_agent(node, Build::NextLayout, &[]))?;
+    unnoticed(environment, scope, |cluster, node| cluster.replace_agent(node, Build::Usual, &[]))
 }
 
 /// The pod's node does not reboot and never leads: so every connection is to survive, and with two other nodes, each change of the leader
 /// but the first brings back one that had the lead before.
-fn all_rebooted(house: House, scope: &mut Scope) -> anyhow::Result<()> {
-    let home = Home::of(house, scope)?;
+fn all_rebooted(environment: Environment, scope: &mut Scope) -> anyhow::Result<()> {
+    let home = Home::of(environment, scope)?;
     let cluster = &home.served.cluster;
     let mut policy = objects::policy("all");
     policy["spec"]["nodeSelector"] =

@@ -1,9 +1,9 @@
 use std::any::Any;
 
-use super::House;
+use super::Environment;
 use crate::{cluster::Cluster, lab::Node};
 
-pub(super) const HOUSE: House = House {
+pub(super) const ENVIRONMENT: Environment = Environment {
     name: "hypervisor",
     like: "A virtual switch that knows no MAC floods every frame to all nodes, as a Proxmox bridge does after it has forgotten one",
     flags: &[],

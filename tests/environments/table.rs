@@ -1,17 +1,17 @@
-//! Writes what was shown in each house into the docs.
+//! Writes what was shown in each environment into the docs.
 
 use std::{collections::BTreeMap, fmt::Write, fs, path::Path};
 
 use anyhow::Context;
 
 use super::{
-    HOUSES,
+    ENVIRONMENTS,
     main_cases::{MAIN_CASES, case_name},
 };
 
-const INTRODUCTION: &str = "# Houses
+const INTRODUCTION: &str = "# Environments
 
-Surroundings in which the main cases are shown, each a stand-in for what somebody's nodes have. `cargo xtask test houses` writes
+Surroundings in which the main cases are shown, each a stand-in for what somebody's nodes have. `cargo xtask test environments` writes
 this file. Each case holds 1,000 open connections. \"0.2 s\" means: they all survived, and new connections failed for 0.2 s.
 
 Some surroundings need a kernel of their own, so `cargo xtask test vm` has them: AppArmor's default profile for containers, a card that
@@ -20,13 +20,13 @@ connections are in Cilium's hands; announcer then only announces, and `announcer
 
 ";
 
-/// Writes `HOUSES.md`. `results`: the cases that ran, by their names, with what they said; None for a failure. The file keeps what it says
+/// Writes `ENVIRONMENTS.md`. `results`: the cases that ran, by their names, with what they said; None for a failure. The file keeps what it says
 /// of the others.
 ///
 /// # Errors
 /// The file cannot be written.
 pub(crate) fn write(results: &BTreeMap<String, Option<String>>) -> anyhow::Result<()> {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("HOUSES.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("ENVIRONMENTS.md");
     let before = fs::read_to_string(&path).unwrap_or_default();
     fs::write(&path, text(results, &before)?).with_context(|| format!("writing {}", path.display()))
 }
@@ -47,17 +47,17 @@ fn text(results: &BTreeMap<String, Option<String>>, before: &str) -> anyhow::Res
     let before = cells(before);
     let mut text = INTRODUCTION.to_owned();
     let head: Vec<&str> = MAIN_CASES.iter().map(|(what, _)| *what).collect();
-    writeln!(text, "| house | what it is like | {} |", head.join(" | "))?;
+    writeln!(text, "| environment | what it is like | {} |", head.join(" | "))?;
     writeln!(text, "|{}", " --- |".repeat(head.len() + 2))?;
-    for house in HOUSES {
-        let cell = |what: &&str| match results.get(&case_name(house.name, what)) {
-            None => before.get(&case_name(house.name, what)).map_or("not run", String::as_str),
+    for environment in ENVIRONMENTS {
+        let cell = |what: &&str| match results.get(&case_name(environment.name, what)) {
+            None => before.get(&case_name(environment.name, what)).map_or("not run", String::as_str),
             Some(None) => "**no**",
             Some(Some(notes)) if notes.is_empty() => "yes",
             Some(Some(notes)) => notes,
         };
         let cells: Vec<&str> = head.iter().map(cell).collect();
-        writeln!(text, "| {} | {} | {} |", house.name, house.like, cells.join(" | "))?;
+        writeln!(text, "| {} | {} | {} |", environment.name, environment.like, cells.join(" | "))?;
     }
     Ok(text)
 }

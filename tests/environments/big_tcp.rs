@@ -4,13 +4,13 @@ use anyhow::Context;
 use nix::net::if_::if_nametoindex;
 use rtnetlink::packet_route::link::{LinkAttribute, LinkMessage};
 
-use super::House;
+use super::Environment;
 use crate::{
     cluster::Cluster,
     lab::{Namespace, Node},
 };
 
-pub(super) const HOUSE: House = House {
+pub(super) const ENVIRONMENT: Environment = Environment {
     name: "BIG TCP",
     like: "Packets of more than 64 KiB inside the node, whose length field is 0, as with Cilium's `enableIPv4BIGTCP`",
     flags: &[],

@@ -1,12 +1,12 @@
 use std::any::Any;
 
-use super::House;
+use super::Environment;
 use crate::{
     cluster::{Cluster, pool_address},
     lab::{GATEWAY, Node},
 };
 
-pub(super) const HOUSE: House = House {
+pub(super) const ENVIRONMENT: Environment = Environment {
     name: "second leg",
     like: "Clients are in a network in which the nodes have an address too, and reach the VIPs' network by a router that keeps \
            state",

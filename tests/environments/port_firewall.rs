@@ -4,39 +4,39 @@ use std::{any::Any, io::Write, process::Stdio};
 
 use anyhow::{Context, ensure};
 
-use super::House;
+use super::Environment;
 use crate::{
     cluster::{Cluster, POOL_V6, pool_address},
     lab::{Namespace, Node, lan_v6},
 };
 
-pub(super) const HOUSES: [House; 5] = [
-    House {
+pub(super) const ENVIRONMENTS: [Environment; 5] = [
+    Environment {
         name: "port firewall",
         like: "Nodes are VMs, and a firewall that follows connections stands at the port of each, by the default rules of Proxmox VE. Only the \
                Service's ports are open",
         flags: &[],
         furnish: |cluster, node| furnish(cluster, node, Rules::PROXMOX),
     },
-    House {
+    Environment {
         name: "port firewall that allows invalid packets",
         like: "The same with Proxmox VE's `nf_conntrack_allow_invalid`, which people set to make asymmetric routes work",
         flags: &[],
         furnish: |cluster, node| furnish(cluster, node, Rules { drops_invalid: false, ..Rules::PROXMOX }),
     },
-    House {
+    Environment {
         name: "port firewall with ipfilter",
         like: "The first of these with Proxmox VE's `ipfilter`, which also checks the sources of new connections. The pool is allowed as a source",
         flags: &[],
         furnish: |cluster, node| furnish(cluster, node, Rules { sources: Sources::OfNewConnections, ..Rules::PROXMOX }),
     },
-    House {
+    Environment {
         name: "port firewall of a hybrid bridge",
         like: "OpenStack's `iptables_hybrid`: it checks all sources, and lets packets of unknown connections in where a rule allows the port",
         flags: &[],
         furnish: |cluster, node| furnish(cluster, node, Rules { drops_invalid: false, ..Rules::OPENSTACK }),
     },
-    House {
+    Environment {
         name: "port firewall for IP alone",
         like: "Like OpenStack's Open vSwitch driver, it checks all sources, follows connections and passes only IP and ARP. That driver itself checks \
                sources before it follows connections, so the last column is **no** there: connections break that began at a node whose lead comes \

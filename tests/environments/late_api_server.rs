@@ -4,13 +4,13 @@ use std::{
     time::Duration,
 };
 
-use super::House;
+use super::Environment;
 use crate::{
     cluster::Cluster,
     lab::{API_SERVER, Namespace, Node},
 };
 
-pub(super) const HOUSE: House = House {
+pub(super) const ENVIRONMENT: Environment = Environment {
     name: "late API server",
     like: "A node reaches the API server only 10 s after its agent has started, as where kube-proxy or Cilium has yet to make the way \
            (suite `kubelets` has one that comes after three minutes)",

@@ -2,10 +2,10 @@ use std::any::Any;
 
 use serde_json::json;
 
-use super::House;
+use super::Environment;
 use crate::{cluster::Cluster, kube::Kind, lab::Node};
 
-pub(super) const HOUSE: House = House {
+pub(super) const ENVIRONMENT: Environment = Environment {
     name: "control planes",
     like: "All nodes are control planes with the label `node.kubernetes.io/exclude-from-external-load-balancers`, as Talos and \
            kubeadm set it, and with a standing NoExecute taint, as k3s' servers have",

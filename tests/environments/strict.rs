@@ -1,9 +1,9 @@
 use std::any::Any;
 
-use super::House;
+use super::Environment;
 use crate::{cluster::Cluster, lab::Node};
 
-pub(super) const HOUSE: House = House {
+pub(super) const ENVIRONMENT: Environment = Environment {
     name: "strict filter",
     like: "The kernel drops packets whose source it would answer by another link (`rp_filter=1`), as many images set it",
     flags: &[],

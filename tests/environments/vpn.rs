@@ -1,12 +1,12 @@
 use std::any::Any;
 
-use super::House;
+use super::Environment;
 use crate::{
     cluster::Cluster,
     lab::{Node, RoadWarrior},
 };
 
-pub(super) const HOUSE: House = House {
+pub(super) const ENVIRONMENT: Environment = Environment {
     name: "VPN gateway",
     like: "A VPN ends at every node, as with WireGuard and Tailscale's subnet routers. Its clients reach the VIPs too",
     flags: &[],

@@ -7,7 +7,7 @@ use anyhow::{Context, ensure};
 use k8s_openapi::jiff::Timestamp;
 use serde_json::json;
 
-use super::{cilium::HOUSE, main_cases::case_name};
+use super::{cilium::ENVIRONMENT, main_cases::case_name};
 use crate::{
     cases::bgp::{Routed, advertise, frr, router::Router},
     cluster::{Build, Carrier, Cluster, set_clock},
@@ -25,8 +25,9 @@ const WATCHED: Duration = Duration::from_secs(12);
 const DAY: i64 = 24 * 60 * 60;
 
 pub(super) fn case() -> Case {
-    let name = case_name(HOUSE.name, "BGP sessions outlast jumps of the clock, and connections the loss of a node");
-    Case::new(Suite::Houses, name, clocks_jump).limit(150)
+    let name =
+        case_name(ENVIRONMENT.name, "BGP sessions outlast jumps of the clock, and connections the loss of a node");
+    Case::new(Suite::Environments, name, clocks_jump).limit(150)
 }
 
 fn clocks_jump(scope: &mut Scope) -> anyhow::Result<()> {
@@ -35,9 +36,9 @@ fn clocks_jump(scope: &mut Scope) -> anyhow::Result<()> {
     let mut routed = Routed::without_agents(scope.run, start)?;
     let mut furniture = Vec::new();
     for node in &routed.cluster.lab.nodes {
-        furniture.push((HOUSE.furnish)(&routed.cluster, node)?);
+        furniture.push((ENVIRONMENT.furnish)(&routed.cluster, node)?);
     }
-    routed.cluster.flags = HOUSE.flags;
+    routed.cluster.flags = ENVIRONMENT.flags;
     advertise(routed.cluster.api(), json!({"peerAddress": ROUTER.to_string()}), json!({"bfd": {"enabled": true}}))?;
     routed.cluster.restart_agents(&[])?;
     for node in ["n1", "n2", "n3"] {

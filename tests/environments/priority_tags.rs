@@ -1,6 +1,6 @@
 use std::any::Any;
 
-use super::House;
+use super::Environment;
 use crate::{
     cluster::Cluster,
     lab::{
@@ -9,7 +9,7 @@ use crate::{
     },
 };
 
-pub(super) const HOUSE: House = House {
+pub(super) const ENVIRONMENT: Environment = Environment {
     name: "priority tags",
     like: "Clients send their frames with a priority tag (VLAN 0), as some switches, phones and Windows' network cards do",
     flags: &[],

@@ -1,12 +1,12 @@
 use std::any::Any;
 
-use super::House;
+use super::Environment;
 use crate::{
     cluster::{Cluster, pool_address},
     lab::{GATEWAY, Node},
 };
 
-pub(super) const HOUSE: House = House {
+pub(super) const ENVIRONMENT: Environment = Environment {
     name: "own VLAN",
     like: "VIPs have a VLAN of their own, in which the nodes have a second link. The nodes' default route is in another network, \
            and the router between checks sources. The second link has a default route too, with a high metric",
