@@ -1,5 +1,5 @@
-//! Builds the eBPF object into the binary. Without the BPF toolchain the agent still builds, with an empty object that
-//! `announcer agent` refuses.
+//! Builds the eBPF object and embeds it in the binary. Without the BPF toolchain the object is empty: the build
+//! succeeds, but `announcer agent` refuses to start.
 
 use std::path::{Path, PathBuf};
 use std::{env, fs};
@@ -7,12 +7,12 @@ use std::{env, fs};
 #[path = "../xtask/src/toolchain.rs"]
 mod toolchain;
 
-/// Set to 1: no eBPF object. For quick checks of the rest.
+/// Set this variable to 1 to skip the eBPF build, for quick checks of the userspace code.
 const SKIP: &str = "ANNOUNCER_SKIP_EBPF";
 
 fn main() {
     let manifest = PathBuf::from(env::var_os("CARGO_MANIFEST_DIR").expect("cargo sets CARGO_MANIFEST_DIR"));
-    let workspace = manifest.parent().expect("the package lies in the workspace");
+    let workspace = manifest.parent().expect("the package is inside the workspace");
     let object = PathBuf::from(env::var_os("OUT_DIR").expect("cargo sets OUT_DIR")).join("announcer-ebpf");
     println!("cargo::rerun-if-env-changed={SKIP}");
     for path in [
@@ -25,7 +25,7 @@ fn main() {
         println!("cargo::rerun-if-changed={}", workspace.join(path).display());
     }
     let bytes = if env::var_os(SKIP).is_some_and(|value| value == "1") { Vec::new() } else { build(workspace) };
-    // An unchanged file keeps its time, so nothing that embeds it is compiled again.
+    // Keep the modification time of an unchanged file, to avoid recompiling the code that embeds it.
     if fs::read(&object).ok().as_ref() != Some(&bytes) {
         fs::write(&object, bytes).expect("OUT_DIR is writable");
     }

@@ -1,4 +1,4 @@
-//! The lab (network namespaces with real parts), the API server, the cases that run on them, and what runs the cases.
+//! The integration tests: the network namespace lab, the API server, the test cases and their runner.
 
 pub mod bench;
 pub mod cases;

@@ -1,5 +1,5 @@
-//! `announcer-tests`: runs the cases, the demo and the benchmarks. `cargo xtask test|demo|bench` builds what it needs and
-//! calls it.
+//! `announcer-tests` runs the test cases, the demo and the benchmarks. `cargo xtask test|demo|bench` builds its
+//! prerequisites and invokes it.
 
 use std::{path::PathBuf, process::ExitCode};
 
@@ -11,7 +11,9 @@ use announcer_tests::{
 use clap::{Parser, Subcommand};
 
 #[derive(Parser)]
-#[command(about = "Tests, demo and benchmarks of announcer. Start them by `cargo xtask`, which builds what they need.")]
+#[command(
+    about = "Tests, demo and benchmarks for announcer. Run them with `cargo xtask`, which builds their prerequisites."
+)]
 struct Arguments {
     #[command(subcommand)]
     command: Command,
@@ -21,16 +23,16 @@ struct Arguments {
 enum Command {
     /// Run the cases; the last line is `N passed, N failed, N skipped`.
     Run(runner::Options),
-    /// Measure and print the figures.
+    /// Run a benchmark and print the results.
     Bench {
         #[command(subcommand)]
         what: bench::Command,
     },
-    /// Show the whole path: a cluster in network namespaces, a client, a leader killed and one cut off.
+    /// Run the demo: build a cluster in network namespaces, kill the leader's agent, then disconnect the leader.
     Demo(demo::Options),
     /// Boot a VM with this terminal as its console.
     VmShell(vm::ShellOptions),
-    /// Run named cases in this process (the runner starts these).
+    /// Run the named cases in this process (started by the runner).
     #[command(hide = true)]
     Case {
         #[arg(long)]
@@ -41,19 +43,19 @@ enum Command {
         keep: bool,
         names: Vec<String>,
     },
-    /// Remove a lab when its starter is gone (the lab starts it).
+    /// Remove a lab when its owner exits (started by the lab).
     #[command(hide = true)]
     Guard {
         #[arg(long)]
         run: RunId,
     },
-    /// Make a lab and wait to be killed (a case starts it).
+    /// Create a lab and wait to be killed (started by a case).
     #[command(hide = true)]
     HoldLab {
         #[arg(long)]
         run: RunId,
     },
-    /// The server in a pod (the lab starts it).
+    /// Run a pod's server (started by the lab).
     #[command(hide = true)]
     Pod {
         #[arg(long)]

@@ -1,13 +1,13 @@
-//! Waiting for a condition, with a deadline: no test sleeps for luck.
+//! Polls for a condition with a deadline, so that tests need no fixed sleeps.
 
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
 
-/// Asks `check` every 20 ms until it gives something. An error that it ends with is part of the message.
+/// Calls `check` every 20 ms until it returns a value. `what` describes the condition: "the Service has an address".
 ///
 /// # Errors
-/// `what` (a sentence: "the Service has an address") did not become true within `limit`.
+/// Fails if `limit` passes first. The message includes `what` and the last error from `check`.
 pub fn wait_until<T>(
     what: &str,
     limit: Duration,
@@ -21,18 +21,18 @@ pub fn wait_until<T>(
         }
         if Instant::now() >= deadline {
             match answer {
-                Err(error) => bail!("within {limit:?} it did not come true that {what}: {error:#}"),
-                Ok(_) => bail!("within {limit:?} it did not come true that {what}"),
+                Err(error) => bail!("timed out after {limit:?} waiting until {what}: {error:#}"),
+                Ok(_) => bail!("timed out after {limit:?} waiting until {what}"),
             }
         }
         std::thread::sleep(Duration::from_millis(20));
     }
 }
 
-/// The same for a condition.
+/// Calls `check` every 20 ms until it returns `true`.
 ///
 /// # Errors
-/// As [`wait_until`].
+/// Fails if `limit` passes first. The message includes `what` and the last error from `check`.
 pub fn wait_for(what: &str, limit: Duration, mut check: impl FnMut() -> anyhow::Result<bool>) -> anyhow::Result<()> {
     wait_until(what, limit, || Ok(check()?.then_some(())))
 }

@@ -34,7 +34,7 @@ pub const MANY: u32 = 1;
 pub const NEW: u32 = 2;
 /// Number of flows for [`MANY`].
 pub const MANY_FLOWS: u32 = 1 << 18;
-/// The same for [`KNOWN_FLOWS`] flows, of which the node has seen packets before.
+/// Packets of [`KNOWN_FLOWS`] flows that the node already knows, in mixed order.
 pub const KNOWN: u32 = 3;
 /// Number of flows for [`KNOWN`].
 pub const KNOWN_FLOWS: u32 = 1 << 16;
@@ -52,6 +52,6 @@ pub mod program {
 }
 
 const _: () = assert!(size_of::<BenchFrame>() == 96);
-// SAFETY: repr(C), Copy, integers only, padding spelled out.
+// SAFETY: the type is repr(C) and Copy, holds only integers, and has explicit padding.
 #[cfg(feature = "user")]
 unsafe impl aya::Pod for BenchFrame {}

@@ -4,14 +4,14 @@
 
 use crate::abi::Addr;
 
-/// Adds two sums of 32 bits; the carry is added at the other end.
+/// Adds two 32-bit sums with end-around carry.
 #[inline(always)]
 const fn add(a: u32, b: u32) -> u32 {
     let sum = a as u64 + b as u64;
     (sum as u32).wrapping_add((sum >> 32) as u32)
 }
 
-/// Folds a sum of 32 bits to 16. Its halves are added, and their carry. To the base of 2^16 that is the third digit of this product, which
+/// Folds a 32-bit sum to 16 bits with end-around carry. The result is the third base-2^16 digit of this product, which
 /// takes fewer instructions than two additions.
 #[inline(always)]
 const fn fold32(sum: u32) -> u16 {
@@ -153,10 +153,10 @@ mod tests {
     use proptest::prelude::*;
 
     proptest! {
-        /// By this the programs tell a complete checksum from the sum of a pseudo header. Both formulas are Linux's
-        /// (`inet_proto_csum_replace_by_diff`).
+        /// The datapath relies on this to distinguish a complete checksum from a pseudo-header sum. Both formulas are
+        /// from Linux (`inet_proto_csum_replace_by_diff`).
         #[test]
-        fn a_changed_checksum_tells_whether_it_was_complete(old: u16, from: u32, to: u32) {
+        fn update_distinguishes_complete_from_partial_checksum(old: u16, from: u32, to: u32) {
             let change = ChecksumDelta::word32(from, to);
             prop_assume!(!change.is_none());
             let complete = !fold32(add(change.sum(), !u32::from(old)));
@@ -168,7 +168,7 @@ mod tests {
         }
 
         #[test]
-        fn a_sum_is_folded_as_by_division(sum: u64) {
+        fn fold_matches_modulo_arithmetic(sum: u64) {
             // Only a sum of zeros is 0, and every other multiple of 0xFFFF is 0xFFFF.
             let expected = if sum == 0 { 0 } else { (sum - 1) % 0xFFFF + 1 };
             prop_assert_eq!(u64::from(fold(sum)), expected);
@@ -177,14 +177,14 @@ mod tests {
     }
 
     #[test]
-    fn the_checksum_of_a_header_from_rfc_1071_is_right() {
+    fn checksum_matches_rfc_1071_example() {
         assert_eq!(of(&[0x00, 0x01, 0xF2, 0x03, 0xF4, 0xF5, 0xF6, 0xF7]), u16::from_ne_bytes([0x22, 0x0D]));
         assert_eq!(of(&[0xFF]), u16::from_ne_bytes([0x00, 0xFF]));
     }
 
     /// Type 8 becomes type 0. All 65,536 identifiers together produce every carry.
     #[test]
-    fn an_echo_reply_has_the_right_checksum_for_every_identifier() {
+    fn echo_reply_checksum_is_correct_for_every_identifier() {
         for id in 0..=u16::MAX {
             let [high, low] = id.to_be_bytes();
             let mut message = [8, 0, 0, 0, high, low, 0x12, 0x34, 0xAB, 0xCD];
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn a_udp_checksum_of_zero_stays_and_a_computed_zero_is_sent_as_ones() {
+    fn udp_checksum_preserves_zero_and_encodes_computed_zero_as_ones() {
         assert_eq!(ChecksumDelta::word32(1, 2).apply_udp(0), 0);
         // A change that makes the computed checksum 0.
         let found = (0..=u16::MAX).map(|port| ChecksumDelta::word16(1, port)).find(|change| change.apply(1) == 0);
@@ -205,7 +205,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn changing_a_word_gives_what_summing_again_gives(
+        fn word_update_matches_full_recomputation(
             mut bytes in proptest::collection::vec(any::<u8>(), 20..64),
             at in 0..4_usize,
             new: [u8; 4],
@@ -225,7 +225,7 @@ mod tests {
         }
 
         #[test]
-        fn an_address_and_two_ports_change_as_if_summed_again(
+        fn address_and_port_update_matches_full_recomputation(
             mut bytes in proptest::collection::vec(any::<u8>(), 40..64),
             new: [u8; 16],
             ports: [u8; 4],
@@ -243,7 +243,7 @@ mod tests {
         }
 
         #[test]
-        fn the_pseudo_header_of_both_families_is_that_of_the_wire(source: [u8; 4], destination: [u8; 4], len: u16) {
+        fn pseudo_header_sum_matches_wire_format_for_both_families(source: [u8; 4], destination: [u8; 4], len: u16) {
             let [a, b] = len.to_be_bytes();
             let bytes = [&source[..], &destination[..], &[0, 6, a, b]].concat();
             let (from, to) = (core::net::Ipv4Addr::from(source), core::net::Ipv4Addr::from(destination));
@@ -253,7 +253,7 @@ mod tests {
         }
 
         #[test]
-        fn a_decremented_ttl_changes_the_checksum_as_if_summed_again(mut header: [u8; 20], ttl in 1..=255_u8) {
+        fn ttl_update_matches_full_recomputation(mut header: [u8; 20], ttl in 1..=255_u8) {
             header[0] = 0x45;
             header[8] = ttl;
             header[10..12].fill(0);

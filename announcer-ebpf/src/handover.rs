@@ -8,12 +8,12 @@
 use crate::abi::{EarlierTable, MAX_EARLIER_TABLES, MAX_OWNERS, NO_NODE, ServiceEntry, TableRef};
 use crate::hash::row;
 
-/// Most handovers of a packet (3 bits).
+/// Maximum number of handovers per packet (3 bits).
 pub const MAX_HOPS: u32 = 7;
 
 /// The owners of a flow, newest first: eight 16-bit lanes in two words. The newest owner is in the highest used lane;
-/// unused lanes are [`NO_NODE`]. So the programs need neither a stack array with a variable index nor a loop to find
-/// duplicates, and the verifier has few states to track.
+/// unused lanes are [`NO_NODE`]. This avoids a stack array with a variable index and a loop to find duplicates, so the
+/// verifier has few states to track.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Owners {
     high: u64,
@@ -155,8 +155,8 @@ pub fn owner(table: TableRef, hash: u32, slot: impl Fn(u32) -> u16) -> u16 {
     }
 }
 
-/// The owners of a flow, from a Service's table history. `alive` returns 1 if a node's datapath is alive on this link, else 0,
-/// also for [`NO_NODE`]. It returns a number because [`Owners::push`] has no branches.
+/// The owners of a flow, from a Service's table history. `alive` returns 1 if a node's datapath is alive on this
+/// interface, and 0 otherwise or for [`NO_NODE`]. It returns a number because [`Owners::push`] is branchless.
 #[inline(always)]
 pub fn owners(service: &ServiceEntry, hash: u32, slot: impl Fn(u32) -> u16, alive: impl Fn(u16) -> u64) -> Owners {
     let mut owners = Owners::default();
@@ -214,19 +214,20 @@ pub mod wire {
     /// [`ETHER_TYPE_NEW_FLOW`] in a tunnel.
     pub const PROTOCOL_NEW_FLOW: u8 = 254;
 
-    /// A liveness message in a tunnel in UDP.
+    /// A liveness message in a UDP tunnel.
     pub const PROTOCOL_LIVENESS: u8 = 255;
 
-    /// Bytes before the packet in a tunnel in UDP: IPv4 and UDP headers, then [`TUNNEL_MARK`], one of the protocol numbers of other
-    /// tunnels, and two zeros.
+    /// Encapsulation overhead of a UDP tunnel in bytes: IPv4 and UDP headers, [`TUNNEL_MARK`], the inner protocol
+    /// number, and two zero bytes.
     pub const UDP_TUNNEL_LEN: usize = 32;
-    /// No router passes these tunnels on, so whatever has a lower TTL is not from a node of this segment itself (RFC 5082). A pod's datagrams
-    /// come with its node's MAC and often with its address, but have passed that node.
+    /// TTL of UDP tunnel packets. They are never routed, so a lower TTL means that the sender is not a node on this
+    /// segment (GTSM, RFC 5082). This excludes pods, whose datagrams carry their node's MAC and often its IP, but have
+    /// been routed by that node.
     pub const UDP_TUNNEL_TTL: u8 = 255;
-    /// Tells tunnelled packets from agents' datagrams, which begin with their version.
+    /// Distinguishes tunnelled packets from agent datagrams, which begin with a version number.
     pub const TUNNEL_MARK: u8 = 0xA4;
-    /// Urgent pointer, without the flag that would make it count, of a TCP segment to a VIP that has a liveness message as its content.
-    /// Firewalls between the nodes judge such a probe as they judge a client's packet.
+    /// Urgent pointer value (with URG clear) that marks a TCP segment to a VIP as carrying a liveness message.
+    /// Firewalls between the nodes treat such a probe like a client's packet.
     pub const PROBE_IN_SEGMENT: u16 = u16::from_ne_bytes([TUNNEL_MARK, PROTOCOL_LIVENESS]);
 
     /// Encodes the first byte of the IP header: the family (1 bit) and the hop number (3 bits) replace the version; the

@@ -2,7 +2,7 @@
 //! packets and flows whose results must be identical on both sides. `no_std`, no allocation, tested on the host.
 //!
 //! Byte order: addresses, ports and MACs in maps are in network byte order, exactly as loaded from a packet, so the
-//! programs never swap bytes. In Rust, a `u32` address is `u32::from_ne_bytes(octets)` and a `u16` port is
+//! datapath never swaps bytes. In Rust, a `u32` address is `u32::from_ne_bytes(octets)` and a `u16` port is
 //! `u16::from_ne_bytes(bytes)`. Everything else (counts, indices, times) is in host byte order.
 
 #![cfg_attr(not(test), no_std)]

@@ -5,6 +5,10 @@
 #[cfg(target_arch = "bpf")]
 mod maps;
 #[cfg(target_arch = "bpf")]
+#[expect(
+    clippy::needless_borrows_for_generic_args,
+    reason = "passing keys by value would copy them to the 512-byte stack"
+)]
 mod programs;
 
 #[cfg(target_arch = "bpf")]

@@ -1,7 +1,7 @@
-//! All maps of the object. The agent pins them by name, except those that each copy of the programs has for itself, and
-//! can change `max_entries` when it loads them.
+//! All BPF maps. The agent pins them by name, except those that are private to each loaded instance, and can change
+//! `max_entries` at load time.
 //!
-//! Maps that grow only with use are not preallocated, so their size is a limit and not memory in use.
+//! Maps with `BPF_F_NO_PREALLOC` allocate on demand, so their size is a limit rather than memory in use.
 
 use crate::programs::PacketContext;
 use announcer_ebpf::abi::{
@@ -15,7 +15,7 @@ use aya_ebpf::bindings::{BPF_F_MMAPABLE, BPF_F_NO_PREALLOC};
 use aya_ebpf::macros::map;
 use aya_ebpf::maps::{Array, HashMap, LpmTrie, LruHashMap, PerCpuArray, PerfEventByteArray, ProgramArray, RingBuf};
 
-/// Slot of the link that this copy of the programs is attached to, below `MAX_LINKS`. Set by the loader.
+/// Slot of the interface that this instance is attached to, below `MAX_LINKS`. Set by the loader.
 #[unsafe(no_mangle)]
 pub(crate) static LINK: Global<u32> = Global::new(0);
 
@@ -23,8 +23,8 @@ pub(crate) static LINK: Global<u32> = Global::new(0);
 #[unsafe(no_mangle)]
 pub(crate) static MARK: Global<u32> = Global::new(abi::DEFAULT_MARK);
 
-/// The packet that is on the slow path. Each copy of the programs has its own, so it is not pinned and not part of the layout. One value per
-/// CPU is enough, as programs of one hook do not interrupt each other.
+/// State of the packet on the slow path. Private to each loaded instance, so it is neither pinned nor part of the
+/// layout. One value per CPU is enough, because programs on one hook do not preempt each other.
 #[map]
 pub(crate) static PACKET_CONTEXT: PerCpuArray<PacketContext> = PerCpuArray::with_max_entries(1, 0);
 
@@ -37,7 +37,7 @@ pub(crate) struct RejectBudget {
     pub(crate) sent: u32,
 }
 
-/// Not pinned, like `PACKET_CONTEXT`.
+/// Per-CPU rate limiter for rejections. Not pinned, like `PACKET_CONTEXT`.
 #[map]
 pub(crate) static REJECT_BUDGET: PerCpuArray<RejectBudget> = PerCpuArray::with_max_entries(1, 0);
 
@@ -70,7 +70,7 @@ pub(crate) static RANGES: LpmTrie<RangeKey, u32> = LpmTrie::with_max_entries(MAX
 #[map]
 pub(crate) static FLOWS: HashMap<FlowTableKey, FlowEntry> = HashMap::with_max_entries(DEFAULT_FLOWS, BPF_F_NO_PREALLOC);
 #[map]
-// What can be mapped begins with a page, so each place is one cache line.
+// An mmappable map is page-aligned, so each slot is exactly one cache line.
 pub(crate) static HALF_OPEN: Array<HalfOpenFlow> = Array::with_max_entries(HALF_OPEN_FLOWS, BPF_F_MMAPABLE);
 #[map]
 pub(crate) static SHARED_PORTS: Array<u32> = Array::with_max_entries(abi::SHARED_PORTS, 0);

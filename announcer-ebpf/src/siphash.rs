@@ -50,7 +50,7 @@ mod tests {
 
     /// Key 00 01 … 0f, messages 00 01 … of 0 and 8 bytes: from the authors' reference implementation.
     #[test]
-    fn the_reference_vectors_come_out() {
+    fn siphash_matches_reference_vectors() {
         let key = [0x0706_0504_0302_0100, 0x0F0E_0D0C_0B0A_0908];
         assert_eq!(siphash(key, []).to_le_bytes(), [0x31, 0x0E, 0x0E, 0xDD, 0x47, 0xDB, 0x6F, 0x72]);
         let eight = siphash(key, [0x0706_0504_0302_0100]);

@@ -20,13 +20,13 @@ use tracing::{debug, info};
 
 /// How often to check again for kube-proxy and for ports that another process uses.
 const RETRY_DELAY: Duration = if cfg!(test) { Duration::from_millis(100) } else { Duration::from_secs(5) };
-/// Default address of kube-proxy's own health check. While something listens there, the ports are left to kube-proxy.
+/// Default address of kube-proxy's health endpoint. If it accepts connections, kube-proxy serves the node ports.
 const KUBE_PROXY: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 10_256);
-/// On the same host, a connection takes less than a millisecond.
+/// Connect timeout. A loopback connection takes less than a millisecond.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 const BACKLOG: i32 = 64;
 
-/// What the ports must answer.
+/// The state that the health check ports report.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Checks {
     ports: BTreeMap<u16, HealthCheck>,
@@ -34,7 +34,7 @@ struct Checks {
     healthy: bool,
 }
 
-/// Handle of the task that serves the ports. Dropping it ends the task and closes the ports.
+/// Handle of the task that serves the ports. Dropping it stops the task and closes the ports.
 #[derive(Debug)]
 pub struct HealthChecks {
     checks: watch::Sender<Arc<Checks>>,
@@ -42,7 +42,7 @@ pub struct HealthChecks {
 }
 
 impl HealthChecks {
-    /// Must be called within a tokio runtime.
+    /// Starts the task. Must be called within a tokio runtime.
     #[must_use]
     pub fn start() -> Self {
         let (checks, receiver) = watch::channel(Arc::default());
@@ -85,7 +85,7 @@ async fn run(mut checks: watch::Receiver<Arc<Checks>>, kube_proxy: SocketAddr) {
         if !desired.ports.is_empty() {
             if is_listening(kube_proxy).await {
                 if !servers.is_empty() {
-                    info!("kube-proxy runs on this node, so announcer leaves the health check node ports to it");
+                    info!("kube-proxy is running on this node; closing announcer's health check node ports");
                     servers.clear();
                 }
             } else {
@@ -115,7 +115,7 @@ async fn is_listening(address: SocketAddr) -> bool {
 
 fn serve(port: u16, checks: watch::Receiver<Arc<Checks>>) -> io::Result<Server> {
     let listener = listen(port)?;
-    // For any path, like kube-proxy.
+    // Respond on every path, like kube-proxy.
     let app = Router::new().fallback(move || {
         let checks = Arc::clone(&checks.borrow());
         async move { answer(checks.ports.get(&port), checks.healthy) }
@@ -145,7 +145,7 @@ fn listen(port: u16) -> io::Result<TcpListener> {
 }
 
 fn answer(check: Option<&HealthCheck>, healthy: bool) -> Response {
-    // A connection that stays open after the port is closed would keep getting old answers.
+    // Disable keep-alive: a connection that outlives the listener would keep returning stale results.
     let close = (header::CONNECTION, "close".to_owned());
     let Some(HealthCheck { service, local_endpoints: local }) = check else {
         return (StatusCode::SERVICE_UNAVAILABLE, [close]).into_response();
@@ -201,7 +201,7 @@ mod tests {
                 }
             }
         };
-        timeout(Duration::from_secs(30), asking).await.expect("the expected answer never comes")
+        timeout(Duration::from_secs(30), asking).await.expect("timed out waiting for the expected status")
     }
 
     fn start(kube_proxy: SocketAddr) -> HealthChecks {
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_with_endpoints_is_healthy_and_one_without_is_not() {
+    async fn health_check_passes_only_with_local_endpoints() {
         let checks = start(unused_address());
         let port = free_port();
         checks.set(check(port, 2), true);
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_port_of_another_process_is_served_when_that_process_ends() {
+    async fn port_is_served_after_other_process_releases_it() {
         let other = std::net::TcpListener::bind("0.0.0.0:0").unwrap();
         let port = other.local_addr().unwrap().port();
         assert_eq!(listen(port).unwrap_err().kind(), io::ErrorKind::AddrInUse);
@@ -241,12 +241,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn while_kube_proxy_runs_no_port_is_taken() {
+    async fn ports_are_not_bound_while_kube_proxy_runs() {
         let kube_proxy = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let checks = start(kube_proxy.local_addr().unwrap());
         let port = free_port();
         checks.set(check(port, 1), true);
-        // The task has looked for kube-proxy, so it decides right after.
+        // The task decides immediately after it has connected to kube-proxy.
         kube_proxy.accept().await.unwrap();
         tokio::time::sleep(Duration::from_millis(50)).await;
         assert!(get(port).await.is_err());

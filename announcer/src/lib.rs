@@ -1,4 +1,4 @@
-//! The agent's library. ARCHITECTURE.md describes the modules. The decisions are in the crate `announcer-core`.
+//! The agent library. ARCHITECTURE.md describes the modules. The decision logic is in the `announcer-core` crate.
 
 pub mod agent;
 mod bgp;
@@ -14,3 +14,5 @@ pub mod migrate;
 pub mod nat;
 pub mod observe;
 pub mod peers;
+#[cfg(test)]
+mod reference;

@@ -1,4 +1,4 @@
-//! The binary `announcer`; its commands are in [`announcer::cli`].
+//! The `announcer` binary. Its commands are in [`announcer::cli`].
 
 fn main() -> std::process::ExitCode {
     announcer::cli::run()

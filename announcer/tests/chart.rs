@@ -1,6 +1,6 @@
 //! Compares the chart's settings and version with the agent's.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, reason = "all of it is tests")]
+#![allow(clippy::unwrap_used, clippy::expect_used, reason = "test code")]
 
 use std::{collections::BTreeSet, fs, path::PathBuf};
 
@@ -31,7 +31,7 @@ fn yaml(name: &str) -> Value {
 }
 
 #[test]
-fn every_flag_of_the_agent_is_a_setting_of_the_chart_with_the_same_values() {
+fn chart_settings_match_agent_flags() {
     let schema: Value = serde_json::from_str(&read("chart/values.schema.json")).unwrap();
     let settings = schema["properties"]["settings"]["properties"].as_object().unwrap();
     let agent = Flags::augment_args(clap::Command::new("agent"));
@@ -55,7 +55,7 @@ fn every_flag_of_the_agent_is_a_setting_of_the_chart_with_the_same_values() {
 }
 
 #[test]
-fn chart_and_manifests_have_the_workspaces_version() {
+fn chart_and_manifest_versions_match_workspace() {
     let version = env!("CARGO_PKG_VERSION");
     let (chart, base) = (yaml("chart/Chart.yaml"), yaml("base/kustomization.yaml"));
     assert_eq!(chart["version"], version);

@@ -1,15 +1,15 @@
 //! Compares the files in `deploy` that are generated from the Rust types: the CRDs, the chart's copies of them, and the
 //! schema of pools and policies in the chart's values.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, reason = "all of it is tests")]
+#![allow(clippy::unwrap_used, clippy::expect_used, reason = "test code")]
 
 use std::path::PathBuf;
 use std::{env, fs};
 
 use serde_json::{Map, Value, json};
 
-/// Set by `cargo xtask crds`: write the files instead of comparing them.
-const WRITE: &str = "ANNOUNCER_WRITE_CRDS";
+/// Set by `cargo xtask generate`: write the files instead of comparing them.
+const WRITE: &str = "ANNOUNCER_GENERATE";
 
 /// Makes the CRDs part of the Helm release `announcer`, so that Helm upgrades them but never deletes them.
 const OWNED_BY_HELM: &str = "metadata:
@@ -30,11 +30,11 @@ fn assert_up_to_date(name: &str, text: &str) {
         fs::write(&path, text).unwrap();
     }
     let actual = fs::read_to_string(&path).unwrap_or_default();
-    assert!(actual == text, "deploy/{name} differs from the Rust types: run `cargo xtask crds` and commit");
+    assert!(actual == text, "deploy/{name} differs from the Rust types: run `cargo xtask generate` and commit");
 }
 
 #[test]
-fn the_crds_in_deploy_are_those_of_the_rust_types() {
+fn generated_crds_match_rust_types() {
     for (name, yaml) in announcer::k8s::crd::crds() {
         assert_up_to_date(&format!("crds/{name}"), &yaml);
         assert_up_to_date(&format!("chart/crds/{name}"), &yaml.replacen("metadata:\n", OWNED_BY_HELM, 1));
@@ -42,7 +42,7 @@ fn the_crds_in_deploy_are_those_of_the_rust_types() {
 }
 
 #[test]
-fn the_charts_values_allow_the_same_pools_and_policies_as_the_crds() {
+fn chart_values_schema_matches_crds() {
     let schemas: Map<String, Value> = announcer::k8s::crd::crds()
         .iter()
         .map(|(_, yaml)| {

@@ -12,7 +12,7 @@ resources:
   - ../crds
   - namespace.yaml
   - ../chart/manifests
-# Your own overlay says where the image is: images: [{name: announcer, newName: …}]
+# Set the image in your overlay: images: [{name: announcer, newName: …}]
 images:
   - name: announcer
     newTag: "0.2.0"

@@ -3,7 +3,7 @@ kind: Namespace
 metadata:
   name: announcer-system
   labels:
-    # Host network and hostPath volumes are beyond the other levels.
+    # The other Pod Security levels forbid host networking and hostPath volumes.
     pod-security.kubernetes.io/enforce: privileged
     pod-security.kubernetes.io/audit: privileged
     pod-security.kubernetes.io/warn: privileged

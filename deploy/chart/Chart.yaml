@@ -1,9 +1,9 @@
 apiVersion: v2
 name: announcer
-description: LoadBalancer addresses for Kubernetes on bare metal
+description: A load balancer for bare-metal Kubernetes
 type: application
-# Both are the workspace's version; a test holds them in step.
+# Both must equal the workspace version; a test checks that.
 version: 0.2.0
 appVersion: 0.2.0
-# The CRDs' rules need what CEL can do since then.
+# The CRDs' validation rules need the CEL features of this version.
 kubeVersion: ">=1.31.0-0"

@@ -1,39 +1,39 @@
-# Everything that can be set. values.schema.json says what is allowed; a typo is refused with its name.
+# All values of the chart. values.schema.json validates them and rejects unknown keys.
 
 image:
   repository: announcer
-  # Empty: the chart's version.
+  # Defaults to the chart's version.
   tag: ""
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
-# Which addresses there are, by the pools' names; each is the spec of a LoadBalancerIPPool.
+# LoadBalancerIPPool specs, by name.
 pools: {}
 #  lan:
 #    blocks:
 #      - cidr: 10.0.10.192/27
 
-# Who announces what, by the policies' names; each is the spec of an L2AnnouncementPolicy.
+# L2AnnouncementPolicy specs, by name.
 policies: {}
 #  lan:
 #    loadBalancerIPs: true
 
-# The agent's settings, by the names of its flags (`announcer agent --help`).
+# Agent settings, by flag name (`announcer agent --help`).
 settings: {}
 #  interface: [enp3s0, "bond[0-9]+"]
 #  classless: "no"
 #  log: info,announcer=debug
 
-# How the agents reach the API server; empty: by the Service `kubernetes`. On Talos Linux: localhost and 7445.
+# The API server's host and port. Defaults to the Service `kubernetes`. On Talos Linux, use localhost and 7445.
 k8sServiceHost: ""
 k8sServicePort: ""
 
 peerKey:
-  # A Secret of yours with the agents' common key in its field `key`. Empty: the first agent makes one.
+  # An existing Secret with the peer key in its field `key`. If empty, the first agent creates one.
   existingSecret: ""
 
 metrics:
-  # Prometheus can read each agent's metrics: by HTTPS, with a ServiceAccount's token that the API server allows to.
+  # Serves metrics over HTTPS. Scrapers need a ServiceAccount token that the API server authorizes.
   enabled: false
   # TCP port of each node.
   port: 7963
@@ -41,17 +41,17 @@ metrics:
   podMonitor: false
   rules: false
   dashboard: false
-  # Labels by which your Prometheus chooses its PodMonitors and rules, such as {release: kube-prometheus-stack}.
+  # Labels that your Prometheus uses to select PodMonitors and rules, such as {release: kube-prometheus-stack}.
   labels: {}
 
 crds:
-  # `helm upgrade` brings the CRDs up to date. They are never deleted.
+  # `helm upgrade` updates the CRDs. They are never deleted.
   upgrade: true
 
-# True: pools and policies stay when they are taken out of the values, and when the release is uninstalled.
+# If true, pools and policies are kept when they are removed from the values or the release is uninstalled.
 keepPools: false
 
-# How many nodes may be without their agent at a time during an upgrade; their datapaths go on.
+# Maximum number of nodes without an agent during an upgrade. Their datapaths keep forwarding.
 maxUnavailable: 1
 priorityClassName: system-node-critical
 nodeSelector:
@@ -60,5 +60,5 @@ tolerations:
   - operator: Exists
 affinity: {}
 podAnnotations: {}
-# Empty: those of deploy/base.
+# Defaults to the values in deploy/base.
 resources: {}

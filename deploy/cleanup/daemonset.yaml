@@ -15,17 +15,17 @@ spec:
         app.kubernetes.io/name: announcer-cleanup
         app.kubernetes.io/part-of: announcer
     spec:
-      # For the node's heartbeat Lease. Without the account's roles only that is left, and said.
+      # Needed to delete the node's heartbeat Lease. Without its roles, cleanup reports that the Lease remains.
       serviceAccountName: announcer
       hostNetwork: true
       priorityClassName: system-node-critical
-      # It has nothing to finish once its pod is ready.
+      # Cleanup is complete once the pod is ready.
       terminationGracePeriodSeconds: 1
       nodeSelector:
         kubernetes.io/os: linux
       tolerations:
         - operator: Exists
-      # Ready means: this node is clean.
+      # The pod becomes ready when the node is clean.
       initContainers:
         - name: cleanup
           image: announcer
@@ -54,7 +54,7 @@ spec:
               level: s0
             capabilities:
               drop: [ALL]
-              # Open what is pinned; detach from links.
+              # Needed to open pinned objects and detach from interfaces.
               add: [BPF, NET_ADMIN, PERFMON]
           resources: &resources
             requests:
@@ -66,7 +66,7 @@ spec:
             - name: run
               mountPath: /run/announcer
       containers:
-        # Also waits for an API server that did not answer, to delete the Lease.
+        # Also retries deleting the Lease while the API server is unreachable.
         - name: wait
           image: announcer
           imagePullPolicy: IfNotPresent

@@ -1,4 +1,4 @@
-# Whoever may run commands in announcer's pods has the pods' rights: see "What it may do" in deploy/README.md.
+# A user who can run commands in announcer's pods has all of their privileges. See docs/guides/operations.md.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:

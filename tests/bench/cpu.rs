@@ -1,4 +1,4 @@
-//! The CPU that is measured on, and the time that a process had of it.
+//! CPU pinning and CPU time accounting.
 
 use std::time::Duration;
 
@@ -7,32 +7,32 @@ use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
 use nix::time::{ClockId, clock_getcpuclockid};
 use nix::unistd::Pid;
 
-/// Keeps this thread on one CPU and returns which.
+/// Pins this thread to `cpu`, or to the last allowed CPU, and returns the CPU number.
 pub(super) fn pin(cpu: Option<usize>) -> Result<usize> {
     let this = Pid::from_raw(0);
     let allowed = sched_getaffinity(this)?;
     let last = (0..CpuSet::count()).rev().find(|cpu| allowed.is_set(*cpu).unwrap_or(false));
-    let cpu = cpu.or(last).context("this process may run on no CPU")?;
+    let cpu = cpu.or(last).context("the CPU affinity mask is empty")?;
     let mut one = CpuSet::new();
     one.set(cpu)?;
-    sched_setaffinity(this, &one).with_context(|| format!("CPU {cpu} cannot be used: name another by --cpu"))?;
+    sched_setaffinity(this, &one).with_context(|| format!("cannot pin to CPU {cpu}; select another with --cpu"))?;
     Ok(cpu)
 }
 
-/// The CPU time that a process has had, all its threads together. What the kernel did for others while one of them ran
-/// counts as its own, packets on their way through other machines of the lab above all.
+/// CPU time of all threads of a process. Includes softirq work done while they ran, such as forwarding packets through
+/// other lab namespaces.
 pub(super) fn time_of(process: u32) -> Result<Duration> {
     let clock = clock_getcpuclockid(Pid::from_raw(i32::try_from(process)?))
-        .with_context(|| format!("the clock of process {process}"))?;
+        .with_context(|| format!("cannot get the CPU clock of process {process}"))?;
     Ok(clock.now()?.into())
 }
 
-/// The CPU time that this thread has had.
+/// CPU time of the calling thread.
 pub(super) fn time_here() -> Result<Duration> {
     Ok(ClockId::CLOCK_THREAD_CPUTIME_ID.now()?.into())
 }
 
-/// The kernel's thread that takes over on a CPU when packets come without end.
+/// PID of the CPU's ksoftirqd thread, which processes packets under sustained load.
 pub(super) fn ksoftirqd(cpu: usize) -> Result<u32> {
     let name = format!("ksoftirqd/{cpu}");
     let processes = std::fs::read_dir("/proc")?.flatten();
@@ -40,5 +40,5 @@ pub(super) fn ksoftirqd(cpu: usize) -> Result<u32> {
     let is_it = |process: &u32| {
         std::fs::read_to_string(format!("/proc/{process}/comm")).is_ok_and(|found| found.trim() == name)
     };
-    numbers.find(is_it).with_context(|| format!("there is no {name}"))
+    numbers.find(is_it).with_context(|| format!("kernel thread {name} not found"))
 }

@@ -1,4 +1,4 @@
-//! What giving addresses costs where ten thousand Services ask at once, at a real API server: `announcer-tests bench ipam`.
+//! `announcer-tests bench ipam`: the cost of allocating IPs to 10,000 Services at once, against a real API server.
 
 use std::{
     collections::BTreeSet,
@@ -20,39 +20,39 @@ use crate::{
     wait::{wait_for, wait_until},
 };
 
-/// Goals of the project: until all have an address, and the allocator's part of that.
+/// Target time until all Services have an IP. `PLANS_GOAL` is the allocator's share of it.
 const ADDRESSED_GOAL: Duration = Duration::from_secs(35);
 const PLANS_GOAL: Duration = Duration::from_secs(1);
-/// Addresses of the pool that is too small.
-const FEW: u32 = 254;
-/// No step of the agent takes longer.
+/// Size of the undersized pool.
+const SMALL_POOL_SIZE: u32 = 254;
+/// Timeout for each phase.
 const LIMIT: Duration = Duration::from_secs(600);
-/// So long without more writes than heartbeats, it has done all.
+/// The agent is idle once it has written only heartbeats for this long.
 const REST: Duration = Duration::from_secs(5);
-/// How long an agent with nothing to do is watched.
+/// How long to count the writes of an idle agent.
 const IDLE: Duration = Duration::from_secs(30);
 
-/// What is measured.
+/// Options of `bench ipam`.
 #[derive(Debug, Args)]
 pub struct Options {
-    /// Services that ask for an address.
-    #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(i64::from(FEW) + 1..=16_000))]
+    /// Number of LoadBalancer Services.
+    #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(i64::from(SMALL_POOL_SIZE) + 1..=16_000))]
     services: u32,
 }
 
-/// What an agent did until it came to rest.
+/// The work that an agent did before becoming idle.
 struct Work {
-    /// Until every Service had its answer.
+    /// Time until every Service had a status.
     took: Duration,
-    /// Of deciding who has which address, by the clock.
+    /// Wall-clock time spent computing allocations.
     plans: Duration,
     writes: u64,
 }
 
-/// Measures and prints.
+/// Runs the benchmark and prints the results.
 ///
 /// # Errors
-/// The lab cannot be made, or a Service does not get what it should.
+/// Fails if the lab cannot be created or a Service does not get the expected status.
 pub(super) fn run(options: &Options) -> Result<()> {
     reaper::remove_stale();
     let mut cluster = Cluster::without_agents(RunId::new(std::process::id(), 1), Shape { nodes: 1, clients: 1 })?;
@@ -69,36 +69,36 @@ fn measure(cluster: &mut Cluster, services: u32) -> Result<()> {
     cluster.api().apply(&objects::pool("lan", json!([{"start": "10.25.192.1", "stop": "10.25.192.254"}])))?;
     cluster.api().apply_all((0..services).map(|n| objects::service(&format!("s{n:05}"))).collect())?;
 
-    eprintln!("an agent starts, and the pool has {FEW} addresses");
+    eprintln!("starting an agent with a pool of {SMALL_POOL_SIZE} addresses");
     let begun = Instant::now();
     cluster.start_agent(1, &[])?;
     cluster.wait_agents()?;
     let took = answered(cluster, services, begun, |status| !status["conditions"].is_null())?;
     let few = work(cluster, took, Work::none())?;
-    ensure!(addresses(cluster)?.len() == FEW as usize, "not every address of the pool was given");
+    ensure!(addresses(cluster)?.len() == SMALL_POOL_SIZE as usize, "the pool was not fully allocated");
     let before = writes(agent(cluster)?)?;
     let watched = Instant::now();
-    wait_for("the time to watch is over", IDLE * 2, || Ok(watched.elapsed() >= IDLE))?;
+    wait_for("the idle period ends", IDLE * 2, || Ok(watched.elapsed() >= IDLE))?;
     let idle = writes(agent(cluster)?)? - before;
-    println!("{services} Services ask, the pool has {FEW} addresses:");
-    println!("  all have an address or a reason after   {:6.1} s", few.took.as_secs_f64());
-    println!("  of that, to decide who has which        {:6.2} s", few.plans.as_secs_f64());
+    println!("{services} Services, pool of {SMALL_POOL_SIZE} addresses:");
+    println!("  all have an IP or a condition after     {:6.1} s", few.took.as_secs_f64());
+    println!("  time spent computing allocations        {:6.2} s", few.plans.as_secs_f64());
     println!("  writes, Events included                 {:6}", few.writes);
-    println!("  writes in {} s after that, heartbeats included {idle:3}", IDLE.as_secs());
+    println!("  writes in the next {} s, heartbeats included {idle:3}", IDLE.as_secs());
 
-    eprintln!("the pool gets room for all");
+    eprintln!("expanding the pool");
     let (begun, before) = (Instant::now(), Work::so_far(agent(cluster)?)?);
     cluster.api().apply(&objects::pool("lan", json!([{"start": "10.25.192.1", "stop": "10.25.255.254"}])))?;
     let took = answered(cluster, services, begun, |status| !status["loadBalancer"]["ingress"].is_null())?;
     let all = work(cluster, took, before)?;
     let given = addresses(cluster)?;
-    ensure!(given.len() == services as usize, "{} of {services} Services have an address of their own", given.len());
-    println!("the pool gets room for all:");
+    ensure!(given.len() == services as usize, "only {} of {services} Services have a unique IP", given.len());
+    println!("after expanding the pool:");
     println!("  all have an address after               {:6.1} s", all.took.as_secs_f64());
-    println!("  of that, to decide who has which        {:6.2} s", all.plans.as_secs_f64());
+    println!("  time spent computing allocations        {:6.2} s", all.plans.as_secs_f64());
     println!("  writes, Events included                 {:6}", all.writes);
 
-    eprintln!("the agent restarts");
+    eprintln!("restarting the agent");
     let begun = Instant::now();
     cluster.start_agent(1, &[])?;
     cluster.wait_agents()?;
@@ -106,16 +106,16 @@ fn measure(cluster: &mut Cluster, services: u32) -> Result<()> {
     let restarted = work(cluster, ready, Work::none())?;
     ensure!(addresses(cluster)? == given, "a restart changed addresses");
     let memory = field(&format!("/proc/{}/status", agent(cluster)?.id()), "RssAnon:")? as f64 / 1024.0;
-    println!("the agent restarts:");
+    println!("after restarting the agent:");
     println!(
         "  ready after                             {:6.1} s, with {} writes",
         ready.as_secs_f64(),
         restarted.writes
     );
-    println!("  its memory, without files and maps      {:6.1} MiB", memory);
+    println!("  anonymous memory (RssAnon)              {:6.1} MiB", memory);
     let met = |is_met: bool| if is_met { "met" } else { "not met" };
     println!(
-        "goals: all addressed within {} s: {}; to decide takes less than {} s: {}",
+        "goals: all IPs allocated within {} s: {}; allocations computed within {} s: {}",
         ADDRESSED_GOAL.as_secs(),
         met(few.took.max(all.took) < ADDRESSED_GOAL),
         PLANS_GOAL.as_secs(),
@@ -129,15 +129,15 @@ fn agent(cluster: &mut Cluster) -> Result<&Agent> {
     cluster.agent(&node).map(|agent| &*agent)
 }
 
-/// How long after `begun` the status of every Service `is_there`.
+/// Returns the time from `begun` until the status of every Service satisfies `is_there`.
 fn answered(cluster: &Cluster, services: u32, begun: Instant, is_there: fn(&Value) -> bool) -> Result<Duration> {
-    // The last one comes late; until then a list of all would only keep the API server from its work.
+    // Poll only the last Service at first, because listing all of them would slow down the API server.
     let last = format!("s{:05}", services - 1);
-    wait_until("the last Service has its answer", LIMIT, || {
+    wait_until("the last Service has a status", LIMIT, || {
         std::thread::sleep(Duration::from_millis(500));
         Ok(is_there(&cluster.service_status(&last)?).then_some(()))
     })?;
-    wait_until("every Service has its answer", LIMIT, || {
+    wait_until("every Service has a status", LIMIT, || {
         let asked = begun.elapsed();
         let all = cluster.api().list(Kind::Service, Some(NAMESPACE))?;
         let asking = all.iter().filter(|one| one["spec"]["type"] == "LoadBalancer");
@@ -145,13 +145,14 @@ fn answered(cluster: &Cluster, services: u32, begun: Instant, is_there: fn(&Valu
     })
 }
 
-/// What the agent has done beyond `before`, once it has come to rest; `took` until all had their answer.
+/// Waits until the agent is idle and returns its work since `before`. `took` is the time until every Service had a
+/// status.
 fn work(cluster: &mut Cluster, took: Duration, before: Work) -> Result<Work> {
     let agent = agent(cluster)?;
     let (mut seen, mut last) = (before.writes, Instant::now());
-    wait_until("the agent comes to rest", LIMIT, || {
+    wait_until("the agent is idle", LIMIT, || {
         let now = writes(agent)?;
-        // A heartbeat is one, now and then.
+        // Ignore single writes, which are heartbeats.
         if now > seen + 1 {
             last = Instant::now();
         }
@@ -174,7 +175,7 @@ impl Work {
     }
 }
 
-/// Requests of the agent that change something.
+/// Number of mutating API requests that the agent has sent.
 fn writes(agent: &Agent) -> Result<u64> {
     let metrics = agent.metrics()?;
     let requests = metrics.lines().filter(|line| line.starts_with("announcer_api_requests_total{"));
@@ -184,14 +185,14 @@ fn writes(agent: &Agent) -> Result<u64> {
     Ok(sum(&writing, "announcer_api_requests_total").unwrap_or_default() as u64)
 }
 
-/// All series of that name together.
+/// Sums all series of a metric.
 fn sum(metrics: &str, name: &str) -> Result<f64> {
     let series = metrics.lines().filter(|line| line.starts_with(name));
     let values = series.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok());
     values.reduce(|a, b| a + b).with_context(|| format!("the agent has no metric {name}"))
 }
 
-/// The Services' addresses, each once.
+/// The distinct load balancer IPs of all Services.
 fn addresses(cluster: &Cluster) -> Result<BTreeSet<String>> {
     let services = cluster.api().list(Kind::Service, Some(NAMESPACE))?;
     let shown = services.iter().filter_map(|one| one["status"]["loadBalancer"]["ingress"][0]["ip"].as_str());

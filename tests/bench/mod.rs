@@ -1,7 +1,6 @@
-//! Figures: what a packet costs, what a lab carries, how much an agent can hold, what clients notice of a failure, what giving
-//! addresses costs. `cargo xtask bench datapath|lab|scale|failover|routes|ipam`.
+//! Benchmarks: `cargo xtask bench datapath|lab|scale|failover|routes|ipam`.
 //!
-//! Nothing is printed as measured that was not measured in the same run.
+//! Every figure reported as measured comes from the same run.
 
 mod cpu;
 mod datapath;
@@ -14,20 +13,20 @@ mod scale;
 use anyhow::{Context, Result};
 use clap::{Subcommand, ValueEnum};
 
-/// What `announcer-tests bench` measures.
+/// Subcommands of `announcer-tests bench`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Nanoseconds a packet of the eBPF programs.
+    /// Measure the datapath's cost per packet.
     Datapath(datapath::Options),
-    /// Packets through the lab, by announcer and by the kernel's own path.
+    /// Compare end-to-end forwarding with kube-proxy.
     Lab(lab::Options),
-    /// Time and memory for 10,000 ports with 100,000 endpoints.
+    /// Measure time and memory for 10,000 ports with 100,000 endpoints.
     Scale(scale::Options),
-    /// What clients notice when agents, nodes, links and pods die.
+    /// Measure outages when agents, nodes, links and pods fail.
     Failover(failover::Options),
-    /// What clients behind a BGP router notice when nodes, agents and the router's daemon end.
+    /// Measure outages behind a BGP router when nodes, agents or the BGP daemon fail.
     Routes(routes::Options),
-    /// Time and writes until 10,000 Services have an address.
+    /// Measure the time and API writes needed to allocate IPs to 10,000 Services.
     Ipam(ipam::Options),
 }
 
@@ -37,10 +36,10 @@ enum Output {
     Json,
 }
 
-/// Runs a benchmark and prints its figures.
+/// Runs a benchmark and prints its results.
 ///
 /// # Errors
-/// Something cannot be built, loaded or set up, or does not do what it is measured at.
+/// Fails if the build or setup fails, or if the system under test misbehaves.
 pub fn run(command: &Command) -> Result<()> {
     match command {
         Command::Datapath(options) => datapath::run(options),
@@ -52,16 +51,16 @@ pub fn run(command: &Command) -> Result<()> {
     }
 }
 
-/// The one in the middle, or the lower of two.
+/// The median; the lower middle value for an even count.
 fn median<T: PartialOrd + Copy>(values: &[T]) -> Option<T> {
     let mut values = values.to_vec();
     values.sort_by(|a, b| a.partial_cmp(b).unwrap_or(std::cmp::Ordering::Equal));
     values.get(values.len().saturating_sub(1) / 2).copied()
 }
 
-/// A number from lines of names and values.
+/// Reads a numeric field from a file of name-value lines.
 fn field(path: &str, name: &str) -> Result<u64> {
     let text = std::fs::read_to_string(path).with_context(|| path.to_owned())?;
     let value = text.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next());
-    Ok(value.with_context(|| format!("{path} does not say {name}"))?.parse()?)
+    Ok(value.with_context(|| format!("{path} has no field {name}"))?.parse()?)
 }

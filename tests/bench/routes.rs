@@ -1,11 +1,11 @@
-//! What clients behind a BGP router notice: `announcer-tests bench routes`.
+//! `announcer-tests bench routes`: the impact of faults on clients behind a BGP router.
 //!
-//! FRR spreads clients over three nodes by address and port. One client makes a request on a new connection every 20 ms and holds a
-//! thousand connections that talk, while pods are scaled up and down. Then a node, an agent or the router's daemon ends, and comes
-//! back.
+//! FRR balances flows across three nodes with layer 4 ECMP. One client opens a new connection every 20 ms and keeps
+//! 1,000 active long-lived connections while pods scale up and down. A node, an agent or the BGP daemon then fails and
+//! recovers.
 //!
-//! A second client does the same at the same time with another address of the same pods. announcer leaves that one to the kernel:
-//! kube-proxy's NAT on each node, as it is behind other BGP speakers.
+//! For comparison, a second client uses another VIP for the same pods. That VIP takes the kernel path (kube-proxy NAT
+//! on each node), as with other BGP speakers.
 
 use std::{
     collections::BTreeMap,
@@ -31,74 +31,74 @@ use crate::{
     wait::wait_for,
 };
 
-const PACE: Duration = Duration::from_millis(20);
-/// Less than the first retransmission of a SYN, which would mend a lost one after a second.
-const PATIENCE: Duration = Duration::from_millis(900);
-const CALM: Duration = Duration::from_secs(1);
+const REQUEST_INTERVAL: Duration = Duration::from_millis(20);
+/// Request timeout. Shorter than the first SYN retransmission (1 s), which would hide a lost SYN.
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(900);
+const QUIET_PERIOD: Duration = Duration::from_secs(1);
 const WITHIN: Duration = Duration::from_secs(60);
-/// On each node.
+/// Number of pods per node.
 const PODS: usize = 2;
-/// The Service that announcer serves, and the one that it leaves to the kernel.
+/// The Service on the datapath and the Service on the kernel path.
 const SERVICES: [&str; 2] = ["web", "kernel"];
 
-impl Happening {
+impl Fault {
     const fn is_power_loss(self) -> bool {
         matches!(self, Self::NodePower | Self::SubnetPower)
     }
 }
 
-/// What is measured.
+/// Options of `bench routes`.
 #[derive(Debug, Args)]
 pub struct Options {
-    /// Times that each thing happens.
+    /// Number of rounds per fault.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
     repeat: u32,
-    /// Connections that are held meanwhile.
+    /// Number of long-lived connections.
     #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     connections: u32,
-    /// Only these; default: all.
+    /// Faults to inject. Defaults to all.
     #[arg(long, value_enum, num_args = 1..)]
-    only: Vec<Happening>,
+    only: Vec<Fault>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Happening {
-    /// An agent is killed, and started again.
+enum Fault {
+    /// An agent is killed and restarted.
     AgentKilled,
-    /// Each agent in turn is replaced by a version with another layout of the maps, and then by the first one again.
+    /// Each agent is upgraded to a version with a different map layout, then rolled back.
     Upgrade,
-    /// A node is drained, its agent ends, and comes back.
+    /// A node is drained, and its agent is stopped and restarted.
     Drain,
-    /// A node loses its power, and boots again.
+    /// A node loses power and reboots.
     NodePower,
-    /// The router's daemon ends, and is started again.
+    /// The router's BGP daemon is restarted.
     RouterDaemon,
-    /// A node loses its power, and boots again, where each is on a subnet of its own.
+    /// A node loses power and reboots, with each node on a separate subnet.
     SubnetPower,
 }
 
-impl fmt::Display for Happening {
+impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(self.to_possible_value().as_ref().map_or("", |value| value.get_name()))
     }
 }
 
-/// One round.
+/// The result of one round.
 struct Measured {
-    /// Of each of [`SERVICES`].
+    /// One entry for each of [`SERVICES`].
     seen: [Seen; 2],
-    /// How long the router took to change the route.
+    /// Time until the router updated the route.
     left: Duration,
-    /// After what time its BFD noticed that a node had lost its power.
+    /// Time until the router's BFD detected the power loss.
     noticed: Duration,
 }
 
-/// What the clients of a Service noticed.
+/// The impact on the clients of one Service.
 #[derive(Clone, Copy)]
 struct Seen {
-    /// The longest time in which new connections failed.
+    /// Longest period in which new connections failed.
     outage: Duration,
-    /// Held connections that broke although their pod lived.
+    /// Number of long-lived connections that broke although their pod survived.
     broken: usize,
 }
 
@@ -107,10 +107,10 @@ struct Stage {
     routed: Routed,
     on_subnets: bool,
     proxies: BTreeMap<String, KubeProxy>,
-    /// Tell when the router's routes change, and when a node's port does.
+    /// `ip monitor` processes for the router's routes and the nodes' switch ports.
     routes: Process,
     ports: Process,
-    /// Of each of [`SERVICES`].
+    /// One entry for each of [`SERVICES`].
     to: [SocketAddr; 2],
 }
 
@@ -120,19 +120,19 @@ struct Client {
     requests: Prober,
 }
 
-/// Makes each happen as often as asked, and prints the table.
+/// Injects each fault `--repeat` times and prints the report.
 ///
 /// # Errors
-/// No cluster can be made, something does not come back, or a connection through announcer breaks.
+/// Fails if a cluster cannot be created or does not recover, or if a connection through the datapath breaks.
 pub(super) fn run(options: &Options) -> Result<()> {
     reaper::remove_stale();
-    let all = if options.only.is_empty() { Happening::value_variants() } else { &options.only };
+    let all = if options.only.is_empty() { Fault::value_variants() } else { &options.only };
     let (mut stage, mut broken): (Option<Stage>, usize) = (None, 0);
-    println!("{:<14} {:>20} {:^33} {:^33}", "", "", "announcer", "the kernel's NAT");
+    println!("{:<14} {:>20} {:^33} {:^33}", "", "", "announcer", "kernel NAT");
     let columns = format!("{:>20} {:>12}", "outage, ms", "broken");
     println!("{:<14} {:>20} {columns} {columns}", "", "route changed, ms");
-    for (number, happening) in (1..).zip(all) {
-        let on_subnets = *happening == Happening::SubnetPower;
+    for (number, fault) in (1..).zip(all) {
+        let on_subnets = *fault == Fault::SubnetPower;
         let same = stage.take().filter(|stage| stage.on_subnets == on_subnets);
         let stage = match same {
             Some(same) => stage.insert(same),
@@ -140,10 +140,10 @@ pub(super) fn run(options: &Options) -> Result<()> {
         };
         let mut rounds = Vec::new();
         for round in 1..=options.repeat {
-            let measured = stage.once(*happening, options.connections)?;
+            let measured = stage.once(*fault, options.connections)?;
             let [own, kernel] = measured.seen;
             eprintln!(
-                "{happening} {round}: route after {} ms; outage {} ms, {} broken; by the kernel {} ms, {} broken",
+                "{fault} {round}: route updated after {} ms; outage {} ms, {} broken; kernel NAT {} ms, {} broken",
                 measured.left.as_millis(),
                 own.outage.as_millis(),
                 own.broken,
@@ -156,57 +156,58 @@ pub(super) fn run(options: &Options) -> Result<()> {
         let spread = |of: &dyn Fn(&Measured) -> Duration| {
             let values: Vec<u128> = rounds.iter().map(|round| of(round).as_millis()).collect();
             let max = values.iter().max().copied().unwrap_or_default();
-            format!("{} (at most {max})", median(&values).unwrap_or_default())
+            format!("{} (max {max})", median(&values).unwrap_or_default())
         };
         let seen = |service: usize| {
             let broken: usize = rounds.iter().map(|round| round.seen[service].broken).sum();
             format!("{:>20} {broken:>12}", spread(&|round| round.seen[service].outage))
         };
-        println!("{happening:<14} {:>20} {} {}", spread(&|round| round.left), seen(0), seen(1));
-        if happening.is_power_loss() {
-            println!("  of that until the router's BFD noticed: {} ms", spread(&|round| round.noticed));
+        println!("{fault:<14} {:>20} {} {}", spread(&|round| round.left), seen(0), seen(1));
+        if fault.is_power_loss() {
+            println!("  BFD detection time: {} ms", spread(&|round| round.noticed));
         }
     }
     println!(
-        "\nMedian of {} rounds. Each had {} held connections to either address, while pods were scaled up and down; broken: all rounds \
-         together, those whose pod lived. subnet-power: as node-power, with each node on a subnet of its own. In both, kube-proxy sends clients to \
-         the dead node's pods until Kubernetes removes these after 40 seconds or more; here the node was back sooner, and the outage ends with that.",
+        "\nMedian of {} rounds, each with {} long-lived connections per VIP while pods scaled up and down. \
+         broken: connections to surviving pods, summed over all rounds. subnet-power: node-power with each node on \
+         a separate subnet. In both, kube-proxy forwards to the failed node's pods until Kubernetes removes them \
+         after 40 seconds or more; here the node returned sooner, which ended the outage.",
         options.repeat, options.connections
     );
-    ensure!(broken == 0, "{broken} connections through announcer broke although their pod lived");
+    ensure!(broken == 0, "{broken} connections through announcer broke although their pod survived");
     Ok(())
 }
 
 impl Client {
     fn start(routed: &Routed, to: SocketAddr, connections: u32) -> Result<Self> {
         let from = &routed.far.client;
-        let held = Held::open_patiently(from, to, connections as usize, Duration::from_secs(1), WITHIN)?;
-        Ok(Self { held, requests: Prober::start(from, to, PACE, PATIENCE) })
+        let held = Held::open_with_timeout(from, to, connections as usize, Duration::from_secs(1), WITHIN)?;
+        Ok(Self { held, requests: Prober::start(from, to, REQUEST_INTERVAL, REQUEST_TIMEOUT) })
     }
 
-    /// `died`: pods that lost their power.
+    /// Stops the client. `died` lists the pods whose node lost power.
     fn finish(self, died: &[String]) -> Result<Seen> {
         let (held, requests) = (self.held.finish()?, self.requests.finish()?);
         let died: Vec<&str> = died.iter().map(String::as_str).collect();
         let broken = held.broken_but_for(&died);
         broken.iter().take(3).for_each(|why| eprintln!("broken: {why}"));
-        ensure!(held.exchanged > 0, "no connection was held");
+        ensure!(held.exchanged > 0, "no long-lived connection exchanged data");
         ensure!(!requests.pods().is_empty(), "no request was answered");
-        Ok(Seen { outage: requests.longest_trouble(CALM), broken: broken.len() })
+        Ok(Seen { outage: requests.longest_disruption(QUIET_PERIOD), broken: broken.len() })
     }
 }
 
-/// The time with which a line of a log begins, in UTC: `[2026-12-23T04:37:51.532002]`, or `2026/12/23 04:37:51.532`.
+/// Parses the UTC timestamp at the start of a log line: `[2026-12-23T04:37:51.532002]` or `2026/12/23 04:37:51.532`.
 fn time_of(line: &str) -> Option<Timestamp> {
     let mut words = line.trim_start_matches('[').split([' ', 'T', ']']);
     format!("{}T{}Z", words.next()?.replace('/', "-"), words.next()?).parse().ok()
 }
 
-/// Waits until new connections work again for all of these.
-fn wait_calm(clients: &[Client]) -> Result<()> {
+/// Waits until new connections succeed for all clients.
+fn wait_recovered(clients: &[Client]) -> Result<()> {
     let since = Instant::now();
-    let is_long_ago = |at: Instant| at.elapsed() > CALM + PATIENCE;
-    wait_for("no request is lost any more", WITHIN, || {
+    let is_long_ago = |at: Instant| at.elapsed() > QUIET_PERIOD + REQUEST_TIMEOUT;
+    wait_for("requests stop failing", WITHIN, || {
         Ok(is_long_ago(since) && clients.iter().all(|client| client.requests.last_lost().is_none_or(is_long_ago)))
     })
 }
@@ -252,14 +253,14 @@ impl Stage {
         Ok(())
     }
 
-    /// Makes the first pods the Services' ready ones. The others finish what they have.
+    /// Marks the first `ready` pods as ready and the others as draining.
     fn scale(&self, ready: usize) -> Result<()> {
         let Routed { cluster, .. } = &self.routed;
         let state = |at| if at < ready { objects::State::Ready } else { objects::State::Draining };
         let pods: Vec<_> = cluster.pods.iter().enumerate().map(|(at, pod)| (pod, state(at))).collect();
         for name in SERVICES {
             let mut slice = objects::slice(name, &pods);
-            // Endpoints that are on no node are the kernel's business.
+            // Endpoints without a node name take the kernel path.
             for endpoint in slice["endpoints"].as_array_mut().into_iter().flatten().filter(|_| name == SERVICES[1]) {
                 endpoint["nodeName"] = json!(null);
             }
@@ -272,7 +273,7 @@ impl Stage {
         self.to.iter().try_for_each(|to| self.routed.wait_next_hops(to.ip(), nodes))
     }
 
-    fn once(&mut self, happening: Happening, connections: u32) -> Result<Measured> {
+    fn once(&mut self, fault: Fault, connections: u32) -> Result<Measured> {
         const NODE: &str = "n2";
         let all = self.routed.cluster.pods.len();
         self.wait_route(&[1, 2, 3])?;
@@ -283,14 +284,14 @@ impl Stage {
         let begun = Instant::now();
         let [mut left, mut noticed] = [Duration::ZERO; 2];
         let mut died = Vec::new();
-        match happening {
-            Happening::AgentKilled => {
+        match fault {
+            Fault::AgentKilled => {
                 self.routed.cluster.agent(NODE)?.kill();
-                wait_calm(&clients)?;
+                wait_recovered(&clients)?;
                 self.scale(all)?;
                 self.routed.cluster.start_agent(2, &[])?;
             }
-            Happening::Upgrade => {
+            Fault::Upgrade => {
                 for (build, number) in
                     [Build::NextLayout, Build::Usual].into_iter().flat_map(|build| [1, 2, 3].map(|n| (build, n)))
                 {
@@ -301,53 +302,56 @@ impl Stage {
                     self.scale(all / 2 + number)?;
                 }
             }
-            Happening::Drain => {
+            Fault::Drain => {
                 let spec = |unschedulable: bool| json!({"spec": {"unschedulable": unschedulable}});
                 self.routed.cluster.api().merge(Kind::Node, (None, NODE), spec(true), false)?;
                 self.routed.cluster.agent(NODE)?.terminate(WITHIN)?;
                 self.wait_route(&[1, 3])?;
                 left = begun.elapsed();
                 self.scale(all)?;
-                wait_calm(&clients)?;
+                wait_recovered(&clients)?;
                 self.routed.cluster.api().merge(Kind::Node, (None, NODE), spec(false), false)?;
                 self.routed.cluster.start_agent(2, &[])?;
             }
-            Happening::NodePower | Happening::SubnetPower => {
+            Fault::NodePower | Fault::SubnetPower => {
                 let pods = self.routed.cluster.pods.iter().filter(|pod| pod.node == NODE);
                 died = pods.map(|pod| pod.name.clone()).collect();
                 [left, noticed] = self.power_off(NODE)?;
-                // kube-proxy sends clients to the dead node's pods until somebody removes them.
-                wait_calm(&clients[..1])?;
+                // kube-proxy forwards to the failed node's pods until their endpoints are removed.
+                wait_recovered(&clients[..1])?;
                 clients.iter().for_each(|client| client.held.give_up(&died));
                 self.scale(all)?;
                 self.proxies.remove(NODE);
                 self.power_on(NODE)?;
             }
-            Happening::RouterDaemon => {
+            Fault::RouterDaemon => {
                 let Routed { router, far, cluster } = &mut self.routed;
-                router.stop_speaking();
-                router.speak_again(&cluster.lab, &far.router)?;
+                router.stop_bgp_daemon();
+                router.restart_bgpd(&cluster.lab, &far.router)?;
             }
         }
         self.routed.cluster.wait_agents()?;
         self.wait_route(&[1, 2, 3])?;
-        if happening == Happening::RouterDaemon {
+        if fault == Fault::RouterDaemon {
             left = begun.elapsed();
         }
         self.scale(all)?;
-        wait_calm(&clients)?;
+        wait_recovered(&clients)?;
         let [own, kernel] = clients.map(|client| client.finish(&died));
         Ok(Measured { seen: [own?, kernel?], left, noticed })
     }
 
-    /// Gives the time until the router sends no more packets to the node, and of that the time until its BFD noticed.
+    /// Powers off a node. Returns the times until the router removed its next hop and until BFD detected the failure.
     fn power_off(&mut self, name: &str) -> Result<[Duration; 2]> {
         let begun = Timestamp::now();
         self.routed.cluster.power_off(name, Carrier::Kept)?;
         self.wait_route(&[1, 3])?;
         let first = |log: &str, what: &str| {
             let times = log.lines().filter(|line| line.contains(what)).filter_map(time_of);
-            times.into_iter().find(|at| *at >= begun).with_context(|| format!("no log has {what:?} after {begun}"))
+            times
+                .into_iter()
+                .find(|at| *at >= begun)
+                .with_context(|| format!("no log line contains {what:?} after {begun}"))
         };
         let cut = first(&self.ports.log(), &format!(" {name}@"))?;
         let left = first(&self.routes.log(), &format!(" {} ", self.to[0].ip()))?;

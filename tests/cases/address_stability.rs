@@ -1,4 +1,4 @@
-//! What takes no address away: edits of pools, and an agent that died between two writes.
+//! Addresses are stable across pool edits, Service re-creation, and an agent crash between two writes.
 
 use std::time::Duration;
 
@@ -20,15 +20,10 @@ const WITHIN: Duration = Duration::from_secs(20);
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(Suite::Lab, "a_pool_that_is_split_and_widened_has_no_service_written", edited).group("keeping"),
-        Case::new(Suite::Lab, "an_agent_that_starts_completes_and_frees_the_claims_that_it_finds", left)
-            .group("keeping"),
-        Case::new(
-            Suite::Lab,
-            "a_service_replaced_by_force_50_times_keeps_its_address_from_one_that_wants_it",
-            replaced,
-        ),
-        Case::new(Suite::Lab, "pools_whose_crd_is_away_for_a_while_find_their_services_as_they_were", without_kind),
+        Case::new(Suite::Lab, "splitting_and_widening_pool_modifies_no_service", edited).group("keeping"),
+        Case::new(Suite::Lab, "restarted_allocator_completes_assignments_and_releases_orphans", left).group("keeping"),
+        Case::new(Suite::Lab, "recreated_service_keeps_address_despite_competing_request", replaced),
+        Case::new(Suite::Lab, "assignments_survive_temporary_removal_of_pool_crd", without_kind),
     ]
     .into_iter()
     .map(|case| case.limit(90))
@@ -37,7 +32,7 @@ pub(super) fn cases() -> Vec<Case> {
 
 fn replaced(scope: &mut Scope) -> anyhow::Result<()> {
     let cluster = Cluster::new(scope.run, Shape { nodes: 1, clients: 1 })?;
-    // The default, which the lab's pool leaves out.
+    // Restore the default cooldown, which the lab's pool overrides.
     cluster.api().merge(Kind::Pool, (None, "lan"), json!({"spec": {"cooldownSeconds": null}}), false)?;
     let wanted = pool_address(7);
     let wanting = |name: &str, namespace: &str| {
@@ -53,11 +48,11 @@ fn replaced(scope: &mut Scope) -> anyhow::Result<()> {
     cluster.api().apply(&json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "tenant"}}))?;
     cluster.api().apply(&wanting("thief", "tenant"))?;
     for time in 1..=50 {
-        // Without a request of its own it gets the same address all the same.
+        // The Service gets the same address back without requesting it.
         cluster.api().delete(Kind::Service, Some(NAMESPACE), "bank")?;
         cluster.api().apply(&objects::service("bank"))?;
         let address = cluster.address("bank", WITHIN)?;
-        ensure!(address == wanted, "replaced for the {time}th time, it has {address}");
+        ensure!(address == wanted, "after re-creation {time}, the Service has {address}");
     }
     let thief = cluster.api().get(Kind::Service, Some("tenant"), "thief")?.context("gone")?;
     ensure!(thief["status"]["loadBalancer"]["ingress"].is_null(), "{thief:#}");
@@ -75,7 +70,7 @@ fn without_kind(scope: &mut Scope) -> anyhow::Result<()> {
     let crd = "loadbalancerippools.announcer.dev";
     cluster.api().delete(Kind::Crd, None, crd)?;
     let is_gone = || Ok(cluster.api().get(Kind::Crd, None, crd)?.is_none());
-    wait_for("the pools' kind is gone", WITHIN, is_gone)?;
+    wait_for("the pool CRD is deleted", WITHIN, is_gone)?;
     let log = || cluster.agents["n1"].log();
     wait_for("the agent has noticed", WITHIN, || Ok(log().contains("loadbalancerippools")))?;
     cluster.control.apply_manifests()?;
@@ -113,7 +108,7 @@ fn edited(scope: &mut Scope) -> anyhow::Result<()> {
         {"start": pool_address(0)},
     ]);
     cluster.api().apply(&objects::pool("lan", blocks))?;
-    // Who gets an address that only the new blocks have was looked at after the edit, with all others.
+    // An assignment from the new blocks proves that the allocator has processed the edit.
     let mut new = objects::service("new");
     new["metadata"]["annotations"] = json!({"announcer.dev/ips": pool_address(40)});
     cluster.api().apply(&new)?;
@@ -126,14 +121,14 @@ fn edited(scope: &mut Scope) -> anyhow::Result<()> {
 fn left(scope: &mut Scope) -> anyhow::Result<()> {
     let cluster = cluster(scope)?;
     cluster.agent("n1")?.kill();
-    // As if it had died after it claimed an address for `b` and before it said so, while `a` went.
+    // Simulate a crash between creating the Lease for `b` and writing its status, with `a` deleted in the meantime.
     cluster.api().delete(Kind::Service, Some(NAMESPACE), "a")?;
     let nothing = json!({"status": {"loadBalancer": null, "conditions": null}});
     cluster.api().merge(Kind::Service, (Some(NAMESPACE), "b"), nothing, true)?;
     ensure!(cluster.ingress("b")?.is_none() && cluster.lease(pool_address(0))?.is_some());
     cluster.restart_agents(&[])?;
-    ensure!(cluster.address("b", WITHIN)? == pool_address(1), "b has another address than its claim says");
-    wait_for("the claim of the Service that went is gone", WITHIN, || Ok(cluster.lease(pool_address(0))?.is_none()))?;
+    ensure!(cluster.address("b", WITHIN)? == pool_address(1), "the address of b differs from its Lease");
+    wait_for("the deleted Service's Lease is released", WITHIN, || Ok(cluster.lease(pool_address(0))?.is_none()))?;
     ensure!(cluster.ingress("c")? == Some(pool_address(2)));
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Who gets which address, and what is said when nobody does.
+//! IP allocation, and how allocation failures are reported.
 
 use std::time::Duration;
 
@@ -21,11 +21,11 @@ const WITHIN: Duration = Duration::from_secs(15);
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(Suite::Lab, "a_service_gets_an_address_of_the_pool_and_a_lease_that_claims_it", gets_address),
-        Case::new(Suite::Lab, "a_requested_address_is_given", requested_address),
-        Case::new(Suite::Lab, "a_request_outside_every_pool_leaves_the_service_pending_and_says_why", outside_pools),
-        Case::new(Suite::Lab, "an_external_ip_of_a_pool_is_served_for_a_service_of_any_type", external_ip),
-        Case::new(Suite::Lab, "a_service_of_a_foreign_class_is_never_written", foreign_class),
+        Case::new(Suite::Lab, "service_gets_pool_address_and_vip_lease", gets_address),
+        Case::new(Suite::Lab, "requested_address_is_assigned", requested_address),
+        Case::new(Suite::Lab, "request_outside_pools_stays_pending_with_reason", outside_pools),
+        Case::new(Suite::Lab, "external_ip_in_pool_is_served_for_cluster_ip_service", external_ip),
+        Case::new(Suite::Lab, "service_of_foreign_class_is_not_modified", foreign_class),
     ]
     .into_iter()
     .map(|case| case.group("serving"))
@@ -35,14 +35,14 @@ pub(super) fn cases() -> Vec<Case> {
 fn gets_address(scope: &mut Scope) -> anyhow::Result<()> {
     let served = Served::of(scope)?;
     let cluster = &served.cluster;
-    ensure!((pool_address(0)..=pool_address(30)).contains(&served.vip), "{} is not of the pool", served.vip);
+    ensure!((pool_address(0)..=pool_address(30)).contains(&served.vip), "{} is not in the pool", served.vip);
     let status = cluster.service_status("web")?;
     ensure!(status["loadBalancer"]["ingress"][0]["ipMode"] == "VIP", "ipMode: {status}");
     let (state, reason, _) = cluster.condition("web")?.context("the Service has no condition")?;
     ensure!((state.as_str(), reason.as_str()) == ("True", "Satisfied"), "{state} {reason}");
     let lease = cluster.lease(served.vip)?.context("the VIP has no Lease")?;
     let services = lease["metadata"]["annotations"]["announcer.dev/services"].as_str();
-    ensure!(services == Some("default/web"), "the Lease claims for {services:?}");
+    ensure!(services == Some("default/web"), "the Lease lists {services:?}");
     ensure!(lease["spec"]["leaseDurationSeconds"].is_null(), "the Lease has a duration: {lease}");
     let pool = cluster.api().get(Kind::Pool, None, "lan")?.context("the pool is gone")?;
     let counts = pool["status"].to_string();
@@ -61,15 +61,15 @@ fn requested_address(scope: &mut Scope) -> anyhow::Result<()> {
     cluster.api().apply(&by_annotation)?;
     ensure!(cluster.address("by-annotation", WITHIN)? == pool_address(18));
 
-    // The same address again: refused, and named so.
+    // A second request for the same address is rejected with a reason.
     let mut second = objects::service("second");
     second["spec"]["loadBalancerIP"] = pool_address(17).to_string().into();
     cluster.api().apply(&second)?;
     let condition = wait_until("the second Service has its condition", WITHIN, || cluster.condition("second"))?;
     ensure!((condition.0.as_str(), condition.1.as_str()) == ("False", "AlreadyAllocated"), "{condition:?}");
-    ensure!(cluster.ingress("second")?.is_none(), "one address was given twice");
+    ensure!(cluster.ingress("second")?.is_none(), "the address was assigned twice");
 
-    // It heals by itself when the cause goes.
+    // The request succeeds once the address is free.
     cluster.api().delete(Kind::Service, Some(NAMESPACE), "by-field")?;
     ensure!(cluster.address("second", WITHIN)? == pool_address(17));
     for name in ["by-annotation", "second"] {
@@ -86,8 +86,8 @@ fn outside_pools(scope: &mut Scope) -> anyhow::Result<()> {
     let (state, reason, message) = wait_until("the Service has its condition", WITHIN, || cluster.condition("stray"))?;
     ensure!((state.as_str(), reason.as_str()) == ("False", "OutsidePools"), "{state} {reason}");
     ensure!(message.contains("192.0.2.77"), "the message does not name the address: {message}");
-    ensure!(cluster.ingress("stray")?.is_none(), "it got an address all the same");
-    let event = wait_until("an Event says why", WITHIN, || {
+    ensure!(cluster.ingress("stray")?.is_none(), "the Service unexpectedly got an address");
+    let event = wait_until("a Warning Event is published", WITHIN, || {
         Ok(cluster.events_about("stray")?.into_iter().find(|(kind, ..)| kind == "Warning"))
     })?;
     ensure!(event.2.contains("192.0.2.77"), "the Event does not name the address: {event:?}");
@@ -110,7 +110,7 @@ fn external_ip(scope: &mut Scope) -> anyhow::Result<()> {
     ensure!(cluster.service_status("inside")?["conditions"].is_null(), "something was written to the Service");
     cluster.api().delete(Kind::Service, Some(NAMESPACE), "inside")?;
     cluster.api().delete(Kind::EndpointSlice, Some(NAMESPACE), "inside-lab")?;
-    wait_for("the claim of the external IP is gone", WITHIN, || Ok(cluster.lease(vip)?.is_none()))?;
+    wait_for("the external IP's Lease is released", WITHIN, || Ok(cluster.lease(vip)?.is_none()))?;
     cluster.api().delete(Kind::Policy, None, "external")
 }
 
@@ -119,7 +119,7 @@ fn foreign_class(scope: &mut Scope) -> anyhow::Result<()> {
     let mut foreign = objects::service("foreign");
     foreign["spec"]["loadBalancerClass"] = "example.com/other".into();
     cluster.api().apply(&foreign)?;
-    // One that is ours, made later, is served: so the foreign one was looked at before.
+    // Allocation for a later Service proves that the allocator has seen the foreign one.
     cluster.api().apply(&objects::service("ours"))?;
     cluster.address("ours", WITHIN)?;
     let status = cluster.service_status("foreign")?;
@@ -127,7 +127,7 @@ fn foreign_class(scope: &mut Scope) -> anyhow::Result<()> {
     for name in ["foreign", "ours"] {
         cluster.api().delete(Kind::Service, Some(NAMESPACE), name)?;
     }
-    wait_for("deleted Services' claims are gone", WITHIN, || {
+    wait_for("the deleted Services' Leases are released", WITHIN, || {
         let leases = cluster.api().list(Kind::Lease, Some(crate::cluster::SYSTEM))?;
         let vips = leases.iter().filter(|lease| lease["metadata"]["labels"][names::KIND_LABEL] == names::KIND_VIP);
         let used = vips.filter(|lease| lease["metadata"]["annotations"][names::RELEASED_ANNOTATION].is_null());

@@ -1,4 +1,4 @@
-//! A pool that follows the IPv6 prefix which the LAN's router advertises, and a provider that gives another one.
+//! A pool that follows the advertised IPv6 prefix through renumbering.
 
 use std::{
     fs,
@@ -31,10 +31,10 @@ const WITHIN: Duration = Duration::from_secs(30);
 const VALID: u32 = 20;
 
 pub(super) fn cases() -> Vec<Case> {
-    vec![Case::new(Suite::Lab, "services_follow_the_prefix_that_the_router_advertises", followed).limit(120)]
+    vec![Case::new(Suite::Lab, "services_follow_advertised_ipv6_prefix", followed).limit(120)]
 }
 
-/// The LAN's router, by radvd.
+/// The LAN's router, implemented with radvd.
 struct Router {
     config: PathBuf,
     daemon: Process,
@@ -51,13 +51,13 @@ impl Router {
         Ok(Self { config, daemon: Process::start(lab.run, "radvd", command)? })
     }
 
-    /// Advertises `new`, and that `old` is about to end.
+    /// Advertises `new` and deprecates `old`.
     fn renumber(&self, lab: &Lab, old: u16, new: u16) -> anyhow::Result<()> {
         Self::write(lab, &self.config, &[(old, 0), (new, VALID)])?;
         self.daemon.signal(nix::sys::signal::Signal::SIGHUP)
     }
 
-    /// The prefixes, each with the seconds for which new addresses may begin with it.
+    /// Writes the radvd configuration for these prefixes, each with its preferred lifetime in seconds.
     fn write(lab: &Lab, config: &PathBuf, prefixes: &[(u16, u32)]) -> anyhow::Result<()> {
         let mut text = "interface br0 { AdvSendAdvert on; MinRtrAdvInterval 3; MaxRtrAdvInterval 4;\n".to_owned();
         for (prefix, preferred) in prefixes {
@@ -102,7 +102,7 @@ fn followed(scope: &mut Scope) -> anyhow::Result<()> {
         anyhow::Ok(())
     };
     serve("web", None)?;
-    wait_for("the Service says what it waits for", WITHIN, || {
+    wait_for("the Service reports NoAdvertisedPrefix", WITHIN, || {
         Ok(cluster.condition("web")?.is_some_and(|(_, reason, _)| reason == "NoAdvertisedPrefix"))
     })?;
 
@@ -126,7 +126,7 @@ fn followed(scope: &mut Scope) -> anyhow::Result<()> {
     let report = held.finish()?;
     ensure!(report.broken.is_empty(), "{} of 50 connections to the old address broke", report.broken.len());
 
-    // An agent that starts anew asks the router.
+    // A restarted agent sends a router solicitation.
     cluster.restart_agents(&[])?;
     shows(&cluster, "web", &[v4, second.into(), first.into()])?;
     Router::write(&cluster.lab, &router.config, &[(2, VALID)])?;

@@ -1,13 +1,14 @@
-//! Agents are killed, restarted, ended; the datapath goes on.
+//! The datapath keeps forwarding while agents are killed, restarted or stopped.
 
 use std::{net::IpAddr, time::Duration};
 
+use announcer_core::problem::ProblemKind;
 use anyhow::{Context, ensure};
 
 use super::shared_cluster::Served;
 use crate::{
     cluster::Cluster,
-    environments::furnish_own_vlan,
+    environments::set_up_dedicated_vlan,
     lab::{
         GATEWAY, GATEWAY_V6, Shape,
         traffic::{Held, Prober, UdpStream, fetch},
@@ -16,28 +17,28 @@ use crate::{
     wait::wait_for,
 };
 
-/// Pace of requests, and how long one may take: less than the first retransmission of a SYN.
-const PACE: Duration = Duration::from_millis(10);
-const PATIENCE: Duration = Duration::from_millis(900);
+/// Interval between requests. Their timeout is shorter than the first SYN retransmission, so any loss is noticed.
+const REQUEST_INTERVAL: Duration = Duration::from_millis(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(900);
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(Suite::Lab, "the_leaders_agent_is_killed_and_no_request_is_lost", killed),
-        Case::new(Suite::Lab, "an_agent_restarts_under_load_and_no_packet_is_lost", restarted),
-        Case::new(Suite::Lab, "sigterm_leaves_the_datapath_in_place", terminated),
-        Case::new(Suite::Lab, "a_strict_rp_filter_is_told_with_its_remedy", strict),
-        Case::new(Suite::Lab, "the_command_line_shows_links_vips_and_services", shown),
+        Case::new(Suite::Lab, "killing_leader_agent_loses_no_requests", killed),
+        Case::new(Suite::Lab, "agent_restart_under_load_loses_no_packets", restarted),
+        Case::new(Suite::Lab, "sigterm_leaves_datapath_attached", terminated),
+        Case::new(Suite::Lab, "status_reports_strict_rp_filter_with_fix", strict),
+        Case::new(Suite::Lab, "cli_shows_interfaces_vips_and_services", shown),
     ]
     .into_iter()
     .map(|case| case.group("agents").limit(90))
     .chain([
-        Case::new(Suite::Lab, "replies_that_a_router_drops_are_told_with_the_remedy", other_way),
-        Case::new(Suite::Lab, "a_node_whose_router_is_away_serves_on_after_a_restart", without_router),
+        Case::new(Suite::Lab, "status_reports_asymmetric_return_path", asymmetric_return_path),
+        Case::new(Suite::Lab, "node_without_default_route_keeps_serving_after_agent_restart", without_router),
     ])
     .collect()
 }
 
-/// What a client does all the time while something happens to an agent.
+/// Continuous client traffic that runs while an agent is disrupted.
 pub(super) struct Load {
     requests: Prober,
     datagrams: UdpStream,
@@ -48,7 +49,7 @@ impl Load {
     pub(super) fn start(served: &Served) -> anyhow::Result<Self> {
         let client = served.cluster.lab.client();
         let load = Self {
-            requests: Prober::start(client, served.http(), PACE, PATIENCE),
+            requests: Prober::start(client, served.http(), REQUEST_INTERVAL, REQUEST_TIMEOUT),
             datagrams: UdpStream::start(client, served.dns(), Duration::from_millis(2)),
             held: Held::open(client, served.http(), 50, Duration::from_millis(100))?,
         };
@@ -56,7 +57,7 @@ impl Load {
         Ok(load)
     }
 
-    /// Waits until `count` more requests were made and their answers were due.
+    /// Waits until `count` more requests have completed or timed out.
     pub(super) fn wait_more(&self, count: usize) -> anyhow::Result<()> {
         let begun = self.requests.so_far().probes.len();
         wait_for("requests are made", Duration::from_secs(30), || {
@@ -80,7 +81,7 @@ fn killed(scope: &mut Scope) -> anyhow::Result<()> {
     let load = Load::start(served)?;
     served.cluster.agent(&leader)?.kill();
     load.wait_more(300)?;
-    ensure!(served.answered_by()? == leader, "the dead agent's node answers no more");
+    ensure!(served.answered_by()? == leader, "the node stopped answering after its agent was killed");
     load.ensure_nothing_lost()?;
     let number = served.cluster.node(&leader)?.number;
     served.cluster.start_agent(number, &[])?;
@@ -107,7 +108,7 @@ fn terminated(scope: &mut Scope) -> anyhow::Result<()> {
     let leader = served.cluster.leader(served.vip)?;
     let load = Load::start(served)?;
     let status = served.cluster.agent(&leader)?.terminate(Duration::from_secs(10))?;
-    ensure!(status.success(), "the agent ended with {status}");
+    ensure!(status.success(), "the agent exited with {status}");
     load.wait_more(100)?;
     ensure!(served.answered_by()? == leader);
     load.ensure_nothing_lost()?;
@@ -120,20 +121,19 @@ fn strict(scope: &mut Scope) -> anyhow::Result<()> {
     let served = Served::of(scope)?;
     let node = served.cluster.lab.node(1);
     let agent = served.cluster.agents.get(&node.name).context("node 1 has no agent")?;
-    let told = || -> anyhow::Result<bool> {
-        Ok(agent.json("status")?["problems"].to_string().contains("net.ipv4.conf.eth0.rp_filter=2"))
-    };
+    let is_reported =
+        || -> anyhow::Result<bool> { agent.has_problem(ProblemKind::StrictRpFilter, "net.ipv4.conf.eth0.rp_filter=2") };
     node.namespace.sysctl("ipv4/conf/eth0/rp_filter", "1")?;
-    wait_for("a strict filter is told with its remedy", Duration::from_secs(20), told)?;
-    // The remedy.
+    wait_for("the strict rp_filter is reported with its fix", Duration::from_secs(20), is_reported)?;
+    // Apply the suggested fix.
     node.namespace.sysctl("ipv4/conf/eth0/rp_filter", "2")?;
-    wait_for("the problem is over", Duration::from_secs(20), || Ok(!told()?))?;
+    wait_for("the problem is resolved", Duration::from_secs(20), || Ok(!is_reported()?))?;
     node.namespace.sysctl("ipv4/conf/eth0/rp_filter", "0")
 }
 
-fn other_way(scope: &mut Scope) -> anyhow::Result<()> {
+fn asymmetric_return_path(scope: &mut Scope) -> anyhow::Result<()> {
     let mut cluster = Cluster::without_agents(scope.run, Shape { nodes: 1, clients: 1 })?;
-    furnish_own_vlan(&cluster, cluster.lab.node(1))?;
+    set_up_dedicated_vlan(&cluster, cluster.lab.node(1))?;
     let route = format!("default via {GATEWAY} dev eth0 metric 4000");
     cluster.lab.node(1).namespace.ip(&[format!("route del {route}")])?;
     cluster.flags = &["--interface", "eth0"];
@@ -141,15 +141,15 @@ fn other_way(scope: &mut Scope) -> anyhow::Result<()> {
     let pods = cluster.add_pods(&[1])?;
     let vip = cluster.serve("web", &pods)?;
     let client = cluster.lab.client();
-    wait_for("the way of the replies is told", Duration::from_secs(30), || {
-        ensure!(fetch(client, (vip, 80).into(), PATIENCE).is_err(), "the router lets the replies pass");
-        Ok(cluster.agents["n1"].json("status")?["problems"].to_string().contains("give eth0 a default route"))
+    wait_for("the asymmetric return path is reported", Duration::from_secs(30), || {
+        ensure!(fetch(client, (vip, 80).into(), REQUEST_TIMEOUT).is_err(), "the router did not drop the replies");
+        cluster.agents["n1"].has_problem(ProblemKind::AsymmetricReturnPath, "eth0")
     })?;
     cluster.lab.node(1).namespace.ip(&[format!("route add {route}")])?;
     cluster.wait_served(vip)
 }
 
-/// After a power failure a node may be up before the router that gives it its default route.
+/// After a power failure, a node may boot before the router that provides its default route.
 fn without_router(scope: &mut Scope) -> anyhow::Result<()> {
     let mut cluster = Cluster::without_agents(scope.run, Shape { nodes: 1, clients: 1 })?;
     let set_routes = |cluster: &Cluster, verb: &str| {
@@ -169,9 +169,9 @@ fn without_router(scope: &mut Scope) -> anyhow::Result<()> {
     cluster.wait_served(vip)?;
 
     set_routes(&cluster, "del")?;
-    let load = Prober::start(cluster.lab.client(), (vip, 80).into(), PACE, PATIENCE);
+    let load = Prober::start(cluster.lab.client(), (vip, 80).into(), REQUEST_INTERVAL, REQUEST_TIMEOUT);
     let status = cluster.agent("n1")?.terminate(Duration::from_secs(10))?;
-    ensure!(status.success(), "the agent ended with {status}");
+    ensure!(status.success(), "the agent exited with {status}");
     cluster.start_agent(1, &[])?;
     cluster.wait_agents()?;
     let status = cluster.agents["n1"].json("status")?;

@@ -1,4 +1,4 @@
-//! Which nodes may announce an address at all, and what a Service says when none may.
+//! Which nodes are eligible to announce an address, and what a Service reports when none is.
 
 use std::time::Duration;
 
@@ -19,14 +19,13 @@ const WITHIN: Duration = Duration::from_secs(30);
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(Suite::Lab, "control_planes_lead_until_a_worker_is_there_and_no_connection_breaks", workers)
-            .limit(120),
-        Case::new(Suite::Lab, "a_node_with_a_new_name_leaves_no_lease_of_the_old_one", renamed).limit(120),
-        Case::new(Suite::Lab, "a_service_that_nobody_announces_says_why_and_heals", unannounced).limit(120),
+        Case::new(Suite::Lab, "vip_moves_from_control_plane_to_new_worker_without_loss", workers).limit(120),
+        Case::new(Suite::Lab, "renamed_node_deletes_old_heartbeat_lease", renamed).limit(120),
+        Case::new(Suite::Lab, "unannounced_service_reports_reason_and_recovers", unannounced).limit(120),
     ]
 }
 
-/// As with Talos' `hostname`, or a kubelet's `--hostname-override`. The old Node object stays.
+/// Renames a node, as Talos' `hostname` or the kubelet's `--hostname-override` does. The old Node object remains.
 fn renamed(scope: &mut Scope) -> anyhow::Result<()> {
     let mut cluster = Cluster::new(scope.run, Shape { nodes: 2, clients: 1 })?;
     let mut node = objects::node(cluster.lab.node(2));
@@ -73,7 +72,7 @@ fn unannounced(scope: &mut Scope) -> anyhow::Result<()> {
     let mut cluster = Cluster::without_agents(scope.run, Shape { nodes: 1, clients: 1 })?;
     cluster.start_pool()?;
     let mut policy = objects::policy("others");
-    policy["spec"]["serviceSelector"] = json!({"matchLabels": {"app": "nobody"}});
+    policy["spec"]["serviceSelector"] = json!({"matchLabels": {"app": "unmatched"}});
     cluster.api().apply(&policy)?;
     cluster.restart_agents(&[])?;
     let pods = cluster.add_pods(&[1])?;
@@ -98,5 +97,5 @@ fn unannounced(scope: &mut Scope) -> anyhow::Result<()> {
     })?;
     cluster.api().delete(Kind::Policy, None, "others")?;
     cluster.wait_served(vip)?;
-    wait_for("the condition is over", WITHIN, || Ok(condition(&cluster)?["status"] != "False"))
+    wait_for("the condition recovers", WITHIN, || Ok(condition(&cluster)?["status"] != "False"))
 }

@@ -1,4 +1,4 @@
-//! The API server is out of order, or somebody writes into announcer's Leases: VIPs are answered, and all heals.
+//! API server faults and tampered Leases: VIPs stay announced, and the cluster recovers.
 
 use std::{
     thread::sleep,
@@ -16,51 +16,51 @@ use super::{
 };
 use crate::{
     cluster::{Cluster, SYSTEM},
-    kube::{Gate, Kind, Trouble, objects},
+    kube::{ApiFault, Gate, Kind, objects},
     lab::{Shape, traffic::fetch},
     runner::{Case, Scope, Suite},
     wait::wait_for,
 };
 
-/// Longer than a heartbeat's life: nobody may be taken for dead because nobody can write.
+/// Longer than the heartbeat Lease's duration. No node may be declared dead because the API server is unavailable.
 const LONG: Duration = Duration::from_secs(30);
 const SHORT: Duration = Duration::from_secs(10);
-const HEALED: Duration = Duration::from_secs(60);
-/// For how long a VIP may have no answer, or two, after somebody has written nonsense into its Lease.
-const MOMENT: Duration = Duration::from_secs(1);
-/// Calls a second that all agents together may make of a server that does not serve them: 3 agents with 6 watches each, and no
-/// loop without a pause.
-const CALLS: f64 = 60.0;
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum time for which a VIP may have no leader, or two, after its Lease was tampered with.
+const MAX_DISRUPTION: Duration = Duration::from_secs(1);
+/// Maximum requests per second from all agents to a failing API server. Allows for 3 agents with 6 watches each, but
+/// not for a retry loop without backoff.
+const MAX_REQUEST_RATE: f64 = 60.0;
 
 pub(super) fn cases() -> Vec<Case> {
     let second = Duration::from_secs(1);
     let troubles = [
-        ("refuses_connections", Trouble::Refuses, SHORT),
-        ("is_silent", Trouble::Silent, LONG),
-        ("answers_429", Trouble::Fails(429), SHORT),
-        ("answers_500", Trouble::Fails(500), LONG),
-        ("takes_2_seconds_a_call", Trouble::Slow(2 * second), SHORT),
-        ("answers_watches_with_410", Trouble::Expires, SHORT),
-        ("ends_watches_after_a_second", Trouble::EndsWatches(second), SHORT),
+        ("refuses_connections", ApiFault::Refuses, SHORT),
+        ("hangs", ApiFault::Silent, LONG),
+        ("returns_429", ApiFault::Fails(429), SHORT),
+        ("returns_500", ApiFault::Fails(500), LONG),
+        ("is_slow", ApiFault::Slow(2 * second), SHORT),
+        ("expires_watches", ApiFault::Expires, SHORT),
+        ("closes_watches", ApiFault::EndsWatches(second), SHORT),
     ];
     let mut cases: Vec<Case> = troubles
         .into_iter()
         .map(|(what, trouble, time)| {
-            let name = format!("no_request_is_lost_while_the_api_server_{what}_and_changes_follow");
-            Case::new(Suite::Lab, name, move |scope| goes_on(scope, trouble, time))
+            let name = format!("no_request_is_lost_while_api_server_{what}");
+            Case::new(Suite::Lab, name, move |scope| survives_fault(scope, trouble, time))
         })
         .collect();
     cases.extend([
-        Case::new(Suite::Lab, "an_agent_restarts_while_the_api_server_is_silent", restarts),
-        Case::new(Suite::Lab, "a_vips_lease_that_is_deleted_comes_back_with_one_leader", deleted),
-        Case::new(Suite::Lab, "a_forged_holder_leaves_one_leader", forged),
-        Case::new(Suite::Lab, "a_forged_holder_that_does_not_exist_leaves_one_leader", forged_stranger),
-        Case::new(Suite::Lab, "heartbeats_an_hour_ahead_or_behind_change_nothing", clocks),
+        Case::new(Suite::Lab, "agent_restarts_while_api_server_is_unresponsive", restarts),
+        Case::new(Suite::Lab, "deleted_vip_lease_is_recreated_with_one_leader", deleted),
+        Case::new(Suite::Lab, "tampered_lease_holder_converges_to_one_leader", wrong_holder),
+        Case::new(Suite::Lab, "nonexistent_lease_holder_converges_to_one_leader", unknown_holder),
+        Case::new(Suite::Lab, "heartbeat_clock_skew_of_one_hour_has_no_effect", clocks),
     ]);
     cases.into_iter().map(|case| case.group("api-faults").limit(150)).collect()
 }
 
-/// A cluster whose agents reach the API server by a gate.
+/// A cluster whose agents reach the API server through a fault-injecting proxy.
 struct Gated {
     served: Served,
     gate: Gate,
@@ -79,75 +79,77 @@ impl Gated {
         Ok(gated)
     }
 
-    /// A Service that is new is served, and its end is seen.
+    /// Creates a Service, checks that it is served, and deletes it.
     fn serves_another(&self, name: &str) -> anyhow::Result<()> {
         let cluster = &self.served.cluster;
         cluster.api().apply(&objects::service(name))?;
         cluster.set_pods(name, &[0, 1, 2])?;
-        let vip = cluster.address(name, HEALED)?;
-        wait_for(&format!("the new Service {name} answers"), HEALED, || {
+        let vip = cluster.address(name, RECOVERY_TIMEOUT)?;
+        wait_for(&format!("the new Service {name} answers"), RECOVERY_TIMEOUT, || {
             fetch(cluster.lab.client(), (vip, 80).into(), SOON).map(|_| true)
         })?;
         cluster.remove(name)
     }
 }
 
-fn goes_on(scope: &mut Scope, trouble: Trouble, time: Duration) -> anyhow::Result<()> {
+fn survives_fault(scope: &mut Scope, trouble: ApiFault, time: Duration) -> anyhow::Result<()> {
     let gated = Gated::of(scope)?;
     let meanwhile = Meanwhile::start(&gated.served)?;
     let (calls, begun) = (gated.gate.calls(), Instant::now());
     gated.gate.set(trouble);
-    if matches!(trouble, Trouble::Slow(_) | Trouble::Expires | Trouble::EndsWatches(_)) {
-        gated.serves_another("meanwhile").context("while the trouble lasts")?;
+    if matches!(trouble, ApiFault::Slow(_) | ApiFault::Expires | ApiFault::EndsWatches(_)) {
+        gated.serves_another("meanwhile").context("during the fault")?;
     }
     sleep(time.saturating_sub(begun.elapsed()));
     let pace = (gated.gate.calls() - calls) as f64 / begun.elapsed().as_secs_f64();
-    gated.gate.set(Trouble::None);
+    gated.gate.set(ApiFault::None);
     let healed = Instant::now();
-    gated.serves_another("after").context("after the trouble")?;
+    gated.serves_another("after").context("after the fault")?;
     let took = healed.elapsed().as_secs_f64();
-    // An agent that judges others by missed heartbeats does so when the heartbeats are back.
+    // A wrong verdict based on missed heartbeats would appear only once the heartbeats resume.
     meanwhile.wait_more(250)?;
     meanwhile.finish()?.ensure_nothing()?;
-    ensure!(pace < CALLS, "the agents made {pace:.0} calls a second");
-    scope.note(format!("{pace:.1} calls a second meanwhile, a new Service came and went within {took:.1} s after"));
+    ensure!(pace < MAX_REQUEST_RATE, "the agents sent {pace:.0} requests per second");
+    scope
+        .note(format!("{pace:.1} requests/s during the fault; a Service was created and deleted {took:.1} s after it"));
     Ok(())
 }
 
 fn restarts(scope: &mut Scope) -> anyhow::Result<()> {
     let gated = Gated::of(scope)?;
     let meanwhile = Meanwhile::start(&gated.served)?;
-    gated.gate.set(Trouble::Silent);
+    gated.gate.set(ApiFault::Silent);
     for number in 1..=3 {
         gated.served.cluster.start_agent(number, &[])?;
     }
     for (node, agent) in &gated.served.cluster.agents {
-        wait_for(&format!("the new agent on {node} tells how it stands"), HEALED, || {
+        wait_for(&format!("the restarted agent on {node} reports its status"), RECOVERY_TIMEOUT, || {
             agent.json("status").map(|status| status["node"] == node.as_str())
         })?;
     }
     meanwhile.wait_more(500)?;
     gated.served.cluster.ensure_agents_run()?;
-    gated.gate.set(Trouble::None);
+    gated.gate.set(ApiFault::None);
     gated.served.cluster.wait_agents()?;
     gated.serves_another("after")?;
     meanwhile.finish()?.ensure_nothing()
 }
 
-/// Somebody writes into the VIP's Lease: soon it names the one node that answers, and there was one nearly all the time.
+/// Tampers with the VIP's Lease. Checks that the Lease soon names the announcing node again, and that the VIP had
+/// exactly one leader almost all the time.
 fn heals(scope: &mut Scope, write: impl Fn(&Served, &str) -> anyhow::Result<()>) -> anyhow::Result<()> {
     let served = &Gated::of(scope)?.served;
     let lease = names::vip_lease(served.vip.into());
     let meanwhile = Meanwhile::start(served)?;
     write(served, &lease)?;
-    wait_for("the Lease names the one node that answers", HEALED, || {
+    wait_for("the Lease names the one node that answers", RECOVERY_TIMEOUT, || {
         Ok(served.answered_by()? == served.cluster.leader(served.vip)?)
     })?;
-    // And so it stays.
+    // The leader must then remain stable.
     meanwhile.wait_more(250)?;
     ensure!(served.answered_by()? == served.cluster.leader(served.vip)?, "the leader changed again");
     let seen: Seen = meanwhile.finish()?;
-    ensure!(seen.asked.by_nobody() < MOMENT && seen.asked.by_several() < MOMENT, "{}", seen.summary());
+    ensure!(seen.asked.unanswered() < MAX_DISRUPTION && seen.asked.by_several() < MAX_DISRUPTION, "{}", seen.summary());
     scope.note(seen.summary());
     Ok(())
 }
@@ -156,24 +158,25 @@ fn deleted(scope: &mut Scope) -> anyhow::Result<()> {
     heals(scope, |served, lease| served.cluster.api().delete(Kind::Lease, Some(SYSTEM), lease))
 }
 
-fn forged(scope: &mut Scope) -> anyhow::Result<()> {
+fn wrong_holder(scope: &mut Scope) -> anyhow::Result<()> {
     heals(scope, |served, lease| {
         let leader = served.cluster.leader(served.vip)?;
-        let other = served.cluster.agents.keys().find(|node| **node != leader).context("there is one node alone")?;
-        forge(served, lease, other)
+        let other =
+            served.cluster.agents.keys().find(|node| **node != leader).context("the cluster has only one node")?;
+        set_holder(served, lease, other)
     })
 }
 
-fn forged_stranger(scope: &mut Scope) -> anyhow::Result<()> {
-    heals(scope, |served, lease| forge(served, lease, "no-such-node"))
+fn unknown_holder(scope: &mut Scope) -> anyhow::Result<()> {
+    heals(scope, |served, lease| set_holder(served, lease, "no-such-node"))
 }
 
-fn forge(served: &Served, lease: &str, holder: &str) -> anyhow::Result<()> {
-    let forged = json!({"spec": {"holderIdentity": holder}});
-    served.cluster.api().merge(Kind::Lease, (Some(SYSTEM), lease), forged, false).map(drop)
+fn set_holder(served: &Served, lease: &str, holder: &str) -> anyhow::Result<()> {
+    let wrong_holder = json!({"spec": {"holderIdentity": holder}});
+    served.cluster.api().merge(Kind::Lease, (Some(SYSTEM), lease), wrong_holder, false).map(drop)
 }
 
-/// What a node whose clock is wrong writes.
+/// Writes heartbeats with the timestamps of a node whose clock is wrong.
 fn clocks(scope: &mut Scope) -> anyhow::Result<()> {
     let served = &Gated::of(scope)?.served;
     let meanwhile = Meanwhile::start(served)?;

@@ -1,4 +1,4 @@
-//! How the programs get onto links, and that every way serves alike.
+//! Tests that the datapath attaches and forwards traffic in every attach mode.
 
 use std::time::Duration;
 
@@ -27,25 +27,25 @@ const BYTES: u64 = 20_000_000;
 pub(super) fn cases() -> Vec<Case> {
     let case = |name, body: fn(&mut Scope) -> anyhow::Result<()>| Case::new(Suite::Lab, name, body).limit(60);
     let mut all = vec![
-        case("a_link_without_native_xdp_is_served_by_tc", without_xdp),
-        case("a_port_of_a_bridge_is_refused_with_the_name_of_the_link_to_use", port),
-        case("a_link_with_another_xdp_program_is_served_by_tcx_and_says_whose_it_is", occupied),
-        case("programs_that_end_the_tcx_chain_come_after_announcers_on_both_hooks", chained),
-        case("clients_on_the_same_machine_may_leave_checksums_to_the_card", unfinished),
-        case("one_node_answers_for_a_vip_that_kube_proxy_put_on_a_dummy_link_of_every_node", ipvs),
+        case("interface_without_native_xdp_falls_back_to_tc", without_xdp),
+        case("bridge_port_is_rejected_and_error_names_bridge", port),
+        case("occupied_xdp_hook_falls_back_to_tcx_and_reports_program", occupied),
+        case("datapath_attaches_at_head_of_both_tcx_chains", chained),
+        case("clients_on_same_host_work_with_checksum_offload", unfinished),
+        case("only_leader_answers_arp_for_vip_on_kube_ipvs0", ipvs),
     ];
     for (name, setting, mode) in [
-        ("links_are_served_in_native_mode_with_mtu_1500_and_9000", ModeSetting::Native, AttachMode::NativeFrags),
-        ("links_are_served_in_generic_mode_with_mtu_1500_and_9000", ModeSetting::Generic, AttachMode::Generic),
-        ("links_are_served_by_tcx_with_mtu_1500_and_9000", ModeSetting::Tcx, AttachMode::Tcx),
-        ("links_are_served_by_clsact_with_mtu_1500_and_9000", ModeSetting::Clsact, AttachMode::Clsact),
+        ("native_xdp_forwards_with_mtu_1500_and_9000", ModeSetting::Native, AttachMode::NativeFrags),
+        ("generic_xdp_forwards_with_mtu_1500_and_9000", ModeSetting::Generic, AttachMode::Generic),
+        ("tcx_forwards_with_mtu_1500_and_9000", ModeSetting::Tcx, AttachMode::Tcx),
+        ("clsact_forwards_with_mtu_1500_and_9000", ModeSetting::Clsact, AttachMode::Clsact),
     ] {
         all.push(Case::new(Suite::Lab, name, move |scope| served(scope, setting, mode)).limit(60));
     }
     all
 }
 
-/// Gives every link between the client and the pods an MTU.
+/// Sets the MTU of every interface between the client and the pods.
 fn set_mtu(lab: &Lab, pods: &[Pod], mtu: u32) -> anyhow::Result<()> {
     let set = |link: &str| format!("link set {link} mtu {mtu}");
     lab.lan.ip(&["br0", "n1", "n2", "c1"].map(set))?;
@@ -59,7 +59,7 @@ fn set_mtu(lab: &Lab, pods: &[Pod], mtu: u32) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The MTU changes twice while the programs are there, as it would under a running agent.
+/// Changes the MTU twice while the datapath is attached, as could happen under a running agent.
 fn served(scope: &mut Scope, setting: ModeSetting, expected: AttachMode) -> anyhow::Result<()> {
     let lab = Lab::new(scope.run, Shape { nodes: 2, clients: 1 })?;
     let pods = pods(&lab)?;
@@ -82,7 +82,7 @@ fn served(scope: &mut Scope, setting: ModeSetting, expected: AttachMode) -> anyh
     Ok(())
 }
 
-/// A link of a node that the lab did not make.
+/// Describes an interface that the test itself added to a node.
 fn own_link(node: &Node, name: &str, number: u8) -> anyhow::Result<Link> {
     let index = node.namespace.run(|| nix::net::if_::if_nametoindex(name))?;
     Ok(Link {
@@ -110,7 +110,7 @@ fn without_xdp(scope: &mut Scope) -> anyhow::Result<()> {
     ensure!(!shown()?.contains("xdp"), "{}", shown()?);
     drop(machine);
 
-    // The next agent takes the link over as it finds it.
+    // The next agent adopts the existing attachment.
     let mut next = Datapath::open(settings(&lab, node))?;
     let mode = node.namespace.run(|| next.attach(&link))?;
     ensure!(mode == AttachMode::Tcx, "adopted in mode {mode:?}");
@@ -129,14 +129,14 @@ fn port(scope: &mut Scope) -> anyhow::Result<()> {
         "link set d7 master br7".to_owned(),
     ])?;
     let Err(error) = machine.attach_to(&own_link(node, "d7", 0xd7)?) else {
-        bail!("a port of a bridge has programs that see no traffic")
+        bail!("attaching to a bridge port should fail")
     };
-    let said = error.to_string();
-    ensure!(said.contains("d7 is a port of the bridge br7") && said.contains("--interface br7"), "{said}");
+    let message = error.to_string();
+    ensure!(message.contains("d7") && message.contains("--interface br7"), "{message}");
     Ok(())
 }
 
-/// Programs on every node's link to the LAN, with VIPs led by the first.
+/// Attaches the datapath to every node's LAN interface, with the first node as leader.
 fn start<'l>(lab: &'l Lab, pods: &[&Pod], modes: ModeSetting) -> anyhow::Result<Vec<Machine<'l>>> {
     let start = |node| {
         let mut machine = Machine::start_with(lab, node, modes)?;
@@ -161,13 +161,16 @@ fn occupied(scope: &mut Scope) -> anyhow::Result<()> {
     let foreign = |node: &Node| Foreign::attach(&node.namespace, "eth0", Place::Xdp);
     let _foreign = lab.nodes.iter().map(foreign).collect::<anyhow::Result<Vec<_>>>()?;
 
-    let Err(error) = start(&lab, &all, ModeSetting::Native) else { bail!("two XDP programs share a link") };
-    ensure!(error.to_string().starts_with("link eth0 already has an XDP program (foreign, id "), "{error}");
+    let Err(error) = start(&lab, &all, ModeSetting::Native) else {
+        bail!("attaching a second XDP program should fail")
+    };
+    ensure!(error.to_string().starts_with("interface eth0 already has an XDP program (foreign, id "), "{error}");
 
     for machine in start(&lab, &all, ModeSetting::Auto)? {
         let attached = machine.forwarder.attachment("eth0");
-        let said = attached.and_then(|attached| attached.occupant.as_ref()).map_or("", |program| &program.description);
-        ensure!(said.starts_with("foreign, id "), "{attached:?}");
+        let message =
+            attached.and_then(|attached| attached.occupant.as_ref()).map_or("", |program| &program.description);
+        ensure!(message.starts_with("foreign, id "), "{attached:?}");
         ensure!(attached.is_some_and(|attached| attached.mode == AttachMode::Tcx), "{attached:?}");
     }
     fetch_some(&lab)
@@ -186,13 +189,16 @@ fn chained(scope: &mut Scope) -> anyhow::Result<()> {
     }
     drop(start(&lab, &all, ModeSetting::Tcx)?);
     fetch_some(&lab)?;
-    // Somebody gets before it later. The next run of the agent puts that right.
+    // Another program is later attached ahead of announcer's. The next agent run restores the order.
     for node in &lab.nodes {
         for place in PLACES {
             foreign.push(Foreign::attach_first(&node.namespace, "eth0", place)?);
         }
     }
-    ensure!(fetch(lab.client(), vip(), Duration::from_millis(300)).is_err(), "the chain does not end where it should");
+    ensure!(
+        fetch(lab.client(), vip(), Duration::from_millis(300)).is_err(),
+        "the foreign program did not terminate the tcx chain"
+    );
     drop(start(&lab, &all, ModeSetting::Tcx)?);
     fetch_some(&lab)
 }
@@ -201,7 +207,7 @@ fn unfinished(scope: &mut Scope) -> anyhow::Result<()> {
     let lab = Lab::new(scope.run, Shape { nodes: 2, clients: 1 })?;
     let pods = pods(&lab)?;
     lab.client().text("ethtool -K eth0 tx on")?;
-    // By way of the leader, then to a pod of the leader itself.
+    // First forwarded through the leader, then delivered to a pod on the leader itself.
     for pod in [&pods[1], &pods[0]] {
         for machine in start(&lab, &[pod], ModeSetting::Auto)? {
             let attached = machine.forwarder.attachment("eth0");
@@ -220,14 +226,14 @@ fn ipvs(scope: &mut Scope) -> anyhow::Result<()> {
     let all: Vec<&Pod> = pods.iter().collect();
     for node in &lab.nodes {
         node.namespace.ip(&[
-            // Down and leading nowhere, as kube-proxy's own, which is of a kind that not every kernel has.
+            // Down and unconnected like kube-proxy's dummy interface, a type that not every kernel supports.
             "link add kube-ipvs0 type veth peer name nowhere".to_owned(),
             format!("addr add {}/32 dev kube-ipvs0", vip().ip()),
         ])?;
     }
-    let std::net::IpAddr::V4(address) = vip().ip() else { bail!("the VIP is of IPv4") };
+    let std::net::IpAddr::V4(address) = vip().ip() else { bail!("expected an IPv4 VIP") };
     let answers = arp_answers(lab.client(), address, Duration::from_millis(300))?;
-    ensure!(answers.len() == 2, "without announcer every node answers, not {answers:?}");
+    ensure!(answers.len() == 2, "without announcer every node should answer, got {answers:?}");
     for node in &lab.nodes {
         let mut machine = Machine::start(&lab, node)?;
         machine.attach_to(&link(node)?)?;

@@ -1,5 +1,5 @@
-//! What a host of the LAN can do with frames to the nodes, whoever it claims to be, and a pod with datagrams. False ARP answers to clients
-//! are not among them: no node can prevent those.
+//! Attacks with spoofed frames from a LAN host, and with spoofed datagrams from a pod. ARP spoofing against clients is
+//! out of scope, because a node cannot prevent it.
 
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
@@ -29,46 +29,46 @@ use crate::{
     wait::{wait_for, wait_until},
 };
 
-/// Connections of each family that exchange something all the time, and as many silent ones.
+/// Number of active connections per IP family. The same number of idle connections is held as well.
 const HELD: usize = 250;
-/// Clients that do not exist, in each flood.
-const INVENTED: u32 = 25_000;
-/// Places of each node's flow table: fewer than there are invented clients.
+/// Number of spoofed source IPs in each flood.
+const SPOOFED_SOURCES: u32 = 25_000;
+/// Capacity of each node's flow table; smaller than the number of spoofed source IPs.
 const FLOWS: usize = 4_096;
-/// A MAC that no machine has.
-const STRANGER: [u8; 6] = [2, 0x66, 0, 0, 0, 1];
-/// Frames in a millisecond. With more, the node's link is so full that the others take it for dead: no node can prevent that either.
-const PACE: usize = 100;
+/// A MAC address that no lab machine uses.
+const UNKNOWN_MAC: [u8; 6] = [2, 0x66, 0, 0, 0, 1];
+/// Frames per millisecond. A higher rate saturates the node's interface, and its peers declare it dead.
+const FRAMES_PER_MS: usize = 100;
 /// The attacker's port.
 const PORT: u16 = 40_000;
-/// EtherTypes and protocol numbers by which nodes hand packets over.
+/// The EtherTypes and IP protocol numbers of handover packets.
 const HANDED_OVER: [(u16, u8); 2] = [(0x88b5, 253), (0x88b6, 254)];
-const WITHIN: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(super) fn cases() -> Vec<Case> {
-    let name = "a_host_of_the_lan_that_forges_whatever_it_can_breaks_no_connection_while_pods_come_and_go";
-    // Beside another lab, the nodes would be late enough to take each other for dead.
+    let name = "spoofing_from_lan_breaks_no_connection_during_endpoint_changes";
+    // Runs alone: CPU contention with another lab would make the nodes declare each other dead.
     vec![
         Case::new(Suite::Lab, name, attacked).limit(180).alone(),
-        Case::new(Suite::Lab, "a_pod_cannot_send_in_the_name_of_a_service_through_another_node", by_pod).limit(60),
+        Case::new(Suite::Lab, "pod_cannot_spoof_vip_through_another_nodes_tunnel", by_pod).limit(60),
     ]
 }
 
-/// A machine's MAC and its address of the attack's family.
+/// A machine's MAC address and its IP address in the family under test.
 type End = (Mac, IpAddr);
 
-/// What the attacker knows.
+/// The addresses known to the attacker.
 struct Target {
     /// The leader, and another node.
     leader: End,
     peer: End,
-    /// Everybody's VIP, and one whose Service refuses the attacker.
+    /// A VIP open to all clients, and one whose source ranges exclude the attacker.
     open: IpAddr,
     closed: IpAddr,
 }
 
 impl Target {
-    /// A datagram for the Service that refuses the attacker, by each way in that is not the leader's.
+    /// Builds a datagram for the restricted Service in each node-to-node encapsulation.
     fn intrusions(&self, own: IpAddr) -> Vec<Packet> {
         let of_peer =
             Packet::udp((self.peer.0.0, own, PORT), (self.leader.0.0, self.closed, 53)).payload(*b"let me in");
@@ -86,15 +86,16 @@ impl Target {
         all
     }
 
-    /// For every connection that `client` may have: a SYN for another one from its port, now and then an ICMP error and a fragment, and a
-    /// reset. Then connections of clients that do not exist, each with its second segment, by a node's MAC half of the time.
+    /// Builds the flood. For every ephemeral port of `client`, it has a SYN and a RST, and for every eighth an ICMP
+    /// error and a fragment. Then follow two segments from each spoofed source IP, half of them with a node's source
+    /// MAC.
     fn floods(&self, client: IpAddr) -> impl Iterator<Item = Packet> {
         let (to, peer) = ((self.leader.0.0, self.open, 80), self.peer.0.0);
         let unreachable = if client.is_ipv4() { [3, 3] } else { [1, 4] };
         let of_client = (32_768..=60_999).flat_map(move |port| {
-            let from = (STRANGER, client, port);
+            let from = (UNKNOWN_MAC, client, port);
             let rare = (port % 8 == 0).then(|| {
-                let error = Packet::error((STRANGER, client), (to.0, to.1), unreachable, [0; 4]);
+                let error = Packet::error((UNKNOWN_MAC, client), (to.0, to.1), unreachable, [0; 4]);
                 [
                     error.payload(Packet::tcp(to, from).quoted(64)),
                     Packet::tcp(from, to).payload([0; 12]).fragment(0, true),
@@ -103,18 +104,18 @@ impl Target {
             let reset = Packet::tcp(from, to).flags(|tcp| tcp.rst = true);
             [Packet::syn(from, to)].into_iter().chain(rare.into_iter().flatten()).chain([reset])
         });
-        let invented = (0..INVENTED).flat_map(move |number| {
-            let from = (if number % 2 == 0 { STRANGER } else { peer }, invented(number, client), 1_024);
+        let spoofed = (0..SPOOFED_SOURCES).flat_map(move |number| {
+            let from = (if number % 2 == 0 { UNKNOWN_MAC } else { peer }, spoofed(number, client), 1_024);
             [Packet::syn(from, to), Packet::tcp(from, to)]
         });
-        of_client.chain(invented)
+        of_client.chain(spoofed)
     }
 }
 
-/// Sends frames as fast as the nodes' links take them.
+/// Sends frames at the highest rate that the nodes' interfaces sustain.
 fn flood(attacker: &Namespace, frames: impl Iterator<Item = Vec<u8>> + Send) -> anyhow::Result<()> {
     let paced = frames.enumerate().map(|(number, frame)| {
-        if number % PACE == 0 {
+        if number % FRAMES_PER_MS == 0 {
             thread::sleep(Duration::from_millis(1));
         }
         frame
@@ -122,30 +123,30 @@ fn flood(attacker: &Namespace, frames: impl Iterator<Item = Vec<u8>> + Send) -> 
     wire::send_all(attacker, paced)
 }
 
-/// Entries of the fullest flow table, as the kernel has them now.
-fn most_flows(cluster: &Cluster) -> anyhow::Result<usize> {
+/// Returns the current number of entries in the fullest flow table.
+fn max_flows(cluster: &Cluster) -> anyhow::Result<usize> {
     let of = |agent: &Agent| anyhow::Ok(agent.flows()?.keys().count());
     cluster.agents.values().try_fold(0, |most, agent| Ok(of(agent)?.max(most)))
 }
 
-/// An address that nobody has, of the family of `like`.
-fn invented(number: u32, like: IpAddr) -> IpAddr {
+/// Returns an unused IP address in the family of `like`.
+fn spoofed(number: u32, like: IpAddr) -> IpAddr {
     match like {
         IpAddr::V4(_) => Ipv4Addr::from_bits(0xc612_0000 + number).into(),
         IpAddr::V6(_) => Ipv6Addr::from_bits(0x2001_0db8 << 96 | u128::from(number)).into(),
     }
 }
 
-/// A machine's address of the same family as `like`.
+/// Returns a machine's address in the family of `like`.
 fn address(v4: Ipv4Addr, like: IpAddr) -> IpAddr {
     if like.is_ipv4() { v4.into() } else { lan_v6(v4).into() }
 }
 
-/// Makes a Service with an address of each family.
+/// Creates a dual-stack Service and returns its VIPs.
 fn serve(cluster: &Cluster, name: &str) -> anyhow::Result<[IpAddr; 2]> {
     cluster.api().apply(&objects::dual_stack_service(name, Family::V4))?;
     set_pods(cluster, name, &[0, 1, 2], &[])?;
-    let addresses = wait_until(&format!("{name} has two addresses"), WITHIN, || {
+    let addresses = wait_until(&format!("{name} has two addresses"), WAIT_TIMEOUT, || {
         Ok(Some(cluster.addresses(name)?).filter(|addresses| addresses.len() == 2))
     })?;
     let [v4, v6] = addresses[..] else { bail!("{name} has {addresses:?}") };
@@ -173,7 +174,7 @@ fn attacked(scope: &mut Scope) -> anyhow::Result<()> {
     let (victim, attacker) = (&cluster.lab.clients[0], &cluster.lab.clients[1]);
     let mut held = Vec::new();
     for (open, closed) in open.into_iter().zip(closed) {
-        wait_for("the Service refuses the attacker", WITHIN, || {
+        wait_for("the restricted Service drops the attacker's packets", WAIT_TIMEOUT, || {
             let asked = |vip| udp_ask(attacker, SocketAddr::new(vip, 53), b"", Duration::from_millis(500));
             Ok(asked(open).is_ok() && asked(closed).is_err())
         })?;
@@ -187,7 +188,7 @@ fn attacked(scope: &mut Scope) -> anyhow::Result<()> {
         let own = address(client_address(2), open);
         let answers = attacker.run(|| UdpSocket::bind((own, PORT)))?;
         answers.set_read_timeout(Some(Duration::from_millis(500)))?;
-        // Somebody scales down and up again meanwhile.
+        // Scale down and up again during the attack.
         for (vip, (ready, draining)) in [(open, (&[0, 1][..], &[2][..])), (closed, (&[0, 1, 2][..], &[][..]))] {
             set_pods(cluster, "web", ready, draining)?;
             let name = cluster.leader(vip)?;
@@ -201,38 +202,43 @@ fn attacked(scope: &mut Scope) -> anyhow::Result<()> {
             let before = refused()?;
             wire::send_all(attacker, target.intrusions(own).iter().map(Packet::bytes))?;
             let answer = answers.recv_from(&mut [0; 64]);
-            ensure!(answer.is_err(), "{answer:?} came from the Service that refuses the attacker");
-            wait_for("what came by a node's MAC is refused", Duration::from_secs(5), || Ok(refused()? > before))?;
+            ensure!(answer.is_err(), "the restricted Service replied to the attacker: {answer:?}");
+            wait_for(
+                "packets with a spoofed node MAC are dropped",
+                Duration::from_secs(5),
+                || Ok(refused()? > before),
+            )?;
             let itself = Packet::udp((target.peer.0.0, closed, 53), (target.leader.0.0, open, 53));
             let victim = address(client_address(1), open);
             flood(attacker, target.floods(victim).chain([itself]).map(|packet| packet.bytes()))?;
-            let flows = most_flows(cluster)?;
-            ensure!(flows <= 4 * HELD, "invented connections have places in the flow table: it has {flows} entries");
+            let flows = max_flows(cluster)?;
+            ensure!(flows <= 4 * HELD, "spoofed connections occupy the flow table: {flows} entries");
         }
     }
 
-    // What the victim has sent comes again. With the victim's MAC, the switch would be misled.
+    // Replay the victim's frames. Use another source MAC, so that the switch does not relearn the victim's port.
     let victims_mac = wire::own_mac(victim)?.0;
-    let again = |frame: &[u8]| (frame[6..12] == victims_mac).then(|| [&frame[..6], &STRANGER, &frame[12..]].concat());
+    let again =
+        |frame: &[u8]| (frame[6..12] == victims_mac).then(|| [&frame[..6], &UNKNOWN_MAC, &frame[12..]].concat());
     let is_ip = |frame: &[u8]| frame[12..14] == [8, 0] || frame[12..14] == [0x86, 0xdd] && frame[20] == 6;
     flood(
         attacker,
-        wire::record(victim, 2_000, WITHIN, |frame| again(frame).filter(|frame| is_ip(frame)))?.into_iter(),
+        wire::record(victim, 2_000, WAIT_TIMEOUT, |frame| again(frame).filter(|frame| is_ip(frame)))?.into_iter(),
     )?;
 
-    // No node can tell an invented client of UDP from a real one. They take their share of the table, and no more.
+    // Spoofed UDP sources are indistinguishable from real ones, so they may fill their quota of the flow table.
     let to = (cluster.node(&cluster.leader(open[0])?)?.mac.0, open[0], 53);
-    let datagram = |number| Packet::udp((STRANGER, invented(number / 2, open[0]), 1_024), to).bytes();
-    flood(attacker, (0..2 * INVENTED).map(datagram))?;
-    let (flows, share) = (most_flows(cluster)?, FLOWS / 4 * 3);
-    ensure!((share..share + 3 * HELD).contains(&flows), "the flow table has {flows} entries, and {FLOWS} places");
+    let datagram = |number| Packet::udp((UNKNOWN_MAC, spoofed(number / 2, open[0]), 1_024), to).bytes();
+    flood(attacker, (0..2 * SPOOFED_SOURCES).map(datagram))?;
+    let (flows, share) = (max_flows(cluster)?, FLOWS / 4 * 3);
+    ensure!((share..share + 3 * HELD).contains(&flows), "the flow table has {flows} entries, capacity {FLOWS}");
     held.push(("later", Held::open_idle(victim, (open[0], 80).into(), HELD)?));
     let before = flows;
-    flood(attacker, (2 * INVENTED..4 * INVENTED).map(datagram))?;
-    let flows = most_flows(cluster)?;
-    ensure!(flows > before + HELD / 8, "later connections have no places: {before} entries, then {flows}");
+    flood(attacker, (2 * SPOOFED_SOURCES..4 * SPOOFED_SOURCES).map(datagram))?;
+    let flows = max_flows(cluster)?;
+    ensure!(flows > before + HELD / 8, "later connections got no flow entries: {before} entries, then {flows}");
     set_pods(cluster, "web", &[0, 1], &[2])?;
-    wait_for("new clients are served beside the flood's flows, by the pods that are left", WITHIN, || {
+    wait_for("the remaining pods serve new clients despite the flood", WAIT_TIMEOUT, || {
         let mut answers = (0..30).map(|_| fetch(victim, (open[0], 80).into(), SOON));
         Ok(answers.all(|answer| answer.is_ok_and(|answer| answer.pod != cluster.pods[2].name)))
     })?;
@@ -247,20 +253,20 @@ fn attacked(scope: &mut Scope) -> anyhow::Result<()> {
         );
     }
     let grown = memory_of_agents(cluster)?.saturating_sub(memory);
-    ensure!(grown < 32 << 10, "the agents have {grown} KiB more than before");
+    ensure!(grown < 32 << 10, "the agents' memory grew by {grown} KiB");
     Ok(())
 }
 
-/// What a pod sends to another node comes with its own node's MAC, as tunnels between nodes do.
+/// A pod's packets to another node carry its node's source MAC, just like tunnel packets between nodes.
 fn by_pod(scope: &mut Scope) -> anyhow::Result<()> {
-    const HEARD: Duration = Duration::from_millis(500);
+    const REPLY_TIMEOUT: Duration = Duration::from_millis(500);
     let served = Served::on(Cluster::new(scope.run, Shape { nodes: 2, clients: 1 })?)?;
     let Served { cluster, vip } = &served;
     cluster.wait_served(*vip)?;
-    let (client, nobody) = (client_address(1), [0; 6]);
+    let (client, zero_mac) = (client_address(1), [0; 6]);
     let answers = cluster.lab.client().run(|| UdpSocket::bind((client, PORT)))?;
-    answers.set_read_timeout(Some(HEARD))?;
-    let answer = Packet::udp((nobody, *vip, 53), (nobody, client, PORT)).payload(*b"forged");
+    answers.set_read_timeout(Some(REPLY_TIMEOUT))?;
+    let answer = Packet::udp((zero_mac, *vip, 53), (zero_mac, client, PORT)).payload(*b"spoofed");
     let tunnelled = [&[wire_format::TUNNEL_MARK, 4, 0, 0][..], &answer.bytes()[14..]].concat();
     let arrives_from = |machine: &Namespace| -> anyhow::Result<bool> {
         machine.run(|| {
@@ -270,14 +276,19 @@ fn by_pod(scope: &mut Scope) -> anyhow::Result<()> {
         })?;
         Ok(answers.recv_from(&mut [0; 64]).is_ok())
     };
-    wait_for("what the other node itself tunnels arrives", WITHIN, || arrives_from(&cluster.lab.node(1).namespace))?;
+    wait_for("a packet tunnelled by the node itself arrives", WAIT_TIMEOUT, || {
+        arrives_from(&cluster.lab.node(1).namespace)
+    })?;
     for _ in 0..3 {
-        ensure!(!arrives_from(&cluster.pods[0].namespace)?, "the client got an answer of {vip} that a pod has forged");
+        ensure!(
+            !arrives_from(&cluster.pods[0].namespace)?,
+            "the client received a reply from {vip} that a pod spoofed"
+        );
     }
     Ok(())
 }
 
-/// KiB of all agents together.
+/// Returns the total resident memory of all agents, in KiB.
 fn memory_of_agents(cluster: &Cluster) -> anyhow::Result<u64> {
     let of = |id: u32| -> anyhow::Result<u64> {
         let status = std::fs::read_to_string(format!("/proc/{id}/status"))?;

@@ -1,12 +1,13 @@
-//! What an operator gets wrong ends in one clear message with the remedy.
+//! Checks that each configuration mistake produces one clear error message with a remedy.
 
 use std::{fs, net::TcpListener, path::Path, time::Duration};
 
+use announcer_core::problem::ProblemKind;
 use anyhow::{Context, ensure};
 
 use crate::{
     cluster::{Agent, Cluster},
-    kube::Trouble,
+    kube::ApiFault,
     lab::Shape,
     runner::{Case, Scope, Suite},
     wait::wait_for,
@@ -16,19 +17,14 @@ const METRICS_PORT: u16 = 7962;
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(
-            Suite::Lab,
-            "an_interface_expression_that_matches_no_link_ends_the_agent_with_the_links_named",
-            no_link,
-        ),
-        Case::new(Suite::Lab, "a_missing_bpffs_ends_the_agent_with_the_mount_command", no_bpffs),
-        Case::new(Suite::Lab, "a_kubeconfig_that_does_not_work_ends_the_agent_and_says_what_is_wrong", bad_kubeconfig)
-            .limit(90),
-        Case::new(Suite::Lab, "a_second_agent_on_a_node_ends_and_the_first_goes_on", second_agent),
+        Case::new(Suite::Lab, "agent_exits_and_lists_interfaces_if_pattern_matches_none", no_link),
+        Case::new(Suite::Lab, "agent_exits_with_mount_hint_if_bpffs_is_missing", no_bpffs),
+        Case::new(Suite::Lab, "agent_exits_with_clear_error_for_invalid_kubeconfig", bad_kubeconfig).limit(90),
+        Case::new(Suite::Lab, "second_agent_on_node_exits_and_first_keeps_running", second_agent),
     ]
     .into_iter()
     .map(|case| case.group("control-plane"))
-    .chain([Case::new(Suite::Lab, "an_agent_waits_for_the_api_server_and_for_its_metrics_port", early).limit(120)])
+    .chain([Case::new(Suite::Lab, "agent_waits_for_api_server_and_metrics_port", early).limit(120)])
     .collect()
 }
 
@@ -36,15 +32,15 @@ fn cluster(scope: &mut Scope) -> anyhow::Result<&mut Cluster> {
     scope.shared(|scope| Cluster::without_agents(scope.run, Shape { nodes: 1, clients: 1 }))
 }
 
-/// Runs an agent that must end by itself, unsuccessfully, and gives the message by which it ends.
+/// Runs an agent that must exit with an error, and returns the error message.
 fn refusal(cluster: &Cluster, kubeconfig: &Path, extra: &[&str]) -> anyhow::Result<String> {
     let mut agent = Agent::start(&cluster.lab, cluster.lab.node(1), kubeconfig, extra)?;
-    let status = agent.wait_end(Duration::from_secs(20)).with_context(|| format!("its log: {}", agent.log()))?;
+    let status = agent.wait_end(Duration::from_secs(20)).with_context(|| format!("agent log: {}", agent.log()))?;
     let log = agent.log();
-    ensure!(!status.success(), "the agent ended as if all were well");
+    ensure!(!status.success(), "the agent exited successfully");
     ensure!(status.code() != Some(101) && !log.contains("panicked"), "the agent panicked: {log}");
-    // What a parser says may have lines of its own.
-    let last = log.split_once("announcer: ").with_context(|| format!("there is no message in {log}"))?.1.to_owned();
+    // Parser errors may span several lines.
+    let last = log.split_once("announcer: ").with_context(|| format!("no error message in {log}"))?.1.to_owned();
     fs::remove_file(cluster.lab.run.directory().join("agent-n1.log"))?;
     Ok(last)
 }
@@ -80,19 +76,19 @@ fn bad_kubeconfig(scope: &mut Scope) -> anyhow::Result<()> {
     let good = fs::read_to_string(cluster.control.agent_kubeconfig("n1")?)?;
     let path = directory.join("token.kubeconfig");
     let changed = good.replace("\"token\": \"", "\"token\": \"x");
-    ensure!(changed != good, "the token is not changed");
+    ensure!(changed != good, "the token was not replaced");
     fs::write(&path, changed)?;
     let message = refusal(cluster, &path, &[])?;
     ensure!(message.contains("10.25.150.2:6443"), "{message}");
     Ok(())
 }
 
-/// As after a reboot, when kube-proxy or the CNI has yet to make the way to the API server.
+/// Simulates a reboot, when kube-proxy or the CNI has not yet set up connectivity to the API server.
 fn early(scope: &mut Scope) -> anyhow::Result<()> {
     let mut cluster = Cluster::without_agents(scope.run, Shape { nodes: 1, clients: 1 })?;
     let gate = cluster.control.put_gate()?;
-    gate.set(Trouble::Refuses);
-    // Another program has the port for metrics.
+    gate.set(ApiFault::Refuses);
+    // Another process is bound to the metrics port.
     let taken = cluster.lab.node(1).namespace.run(|| TcpListener::bind(("127.0.0.1", METRICS_PORT)))?;
     cluster.start_agent(1, &[])?;
     let said = |agent: &Agent, arguments: &[&str]| -> anyhow::Result<(bool, String)> {
@@ -100,19 +96,19 @@ fn early(scope: &mut Scope) -> anyhow::Result<()> {
         let text = [output.stdout, output.stderr].concat();
         Ok((output.status.success(), String::from_utf8_lossy(&text).into_owned()))
     };
-    wait_for("the agent says what it waits for, and which port it lacks", Duration::from_secs(30), || {
+    wait_for("the agent reports the unreachable API server and the port conflict", Duration::from_secs(30), || {
         let agent = &cluster.agents["n1"];
         let (is_ready, waits) = said(agent, &["health", "--ready"])?;
         ensure!(!is_ready && waits.contains("waiting for the initial list of services"), "{waits}");
-        ensure!(waits.contains("does not answer"), "{waits}");
-        ensure!(said(agent, &["health"])?.0, "it fails its liveness probe");
-        let problems = agent.json("status")?["problems"].to_string();
-        ensure!(problems.contains(&METRICS_PORT.to_string()), "{problems}");
+        ensure!(waits.contains("cannot reach the API server"), "{waits}");
+        ensure!(said(agent, &["health"])?.0, "the liveness probe failed");
+        let port = METRICS_PORT.to_string();
+        ensure!(agent.has_problem(ProblemKind::ListenFailed, &port)?, "no ListenFailed problem for port {port}");
         Ok(true)
     })?;
     cluster.ensure_agents_run()?;
     drop(taken);
-    gate.set(Trouble::None);
+    gate.set(ApiFault::None);
     cluster.start_pool()?;
     cluster.wait_agents()?;
     let pods = cluster.add_pods(&[1])?;
@@ -130,7 +126,8 @@ fn second_agent(scope: &mut Scope) -> anyhow::Result<()> {
     let status = second.wait_end(Duration::from_secs(10))?;
     // Both write to the log of node n1.
     let log = second.log();
-    let message = log.lines().find_map(|line| line.strip_prefix("announcer: ")).context("the second said nothing")?;
+    let message =
+        log.lines().find_map(|line| line.strip_prefix("announcer: ")).context("the second agent logged no error")?;
     ensure!(!status.success() && message.contains(&format!("pid {first},")), "{status}: {message}");
     cluster.ensure_agents_run()?;
     cluster.wait_agents()?;

@@ -27,7 +27,7 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 const PORT: u16 = 8_443;
 
 pub(super) fn cases() -> Vec<Case> {
-    let case = Case::new(Suite::Lab, "cilium_gateways_and_ingresses_are_served_whatever_their_slices", served);
+    let case = Case::new(Suite::Lab, "cilium_gateways_and_ingresses_are_served_with_any_endpoint_slice", served);
     vec![case.group("dual-stack").limit(120)]
 }
 

@@ -1,7 +1,8 @@
-//! Cilium's pools and policies as a cluster has them, served by announcer without an edit.
+//! Cilium's existing pools and policies work with announcer unmodified.
 
 use std::{path::Path, time::Duration};
 
+use announcer_core::problem::ProblemKind;
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 
@@ -13,18 +14,17 @@ use crate::{
     wait::{wait_for, wait_until},
 };
 
-const WITHIN: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 pub(super) const READ: [&str; 2] = ["--cilium-objects", "read"];
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(Suite::Lab, "ciliums_pools_and_policies_serve_as_they_are_and_say_so_in_their_status", served)
-            .limit(120),
+        Case::new(Suite::Lab, "cilium_pools_and_policies_work_unmodified_and_get_status", served).limit(120),
         Case::new(Suite::Lab, "reading_cilium_objects_keeps_existing_services_and_their_ips", existing_services),
     ]
 }
 
-/// What matters of Cilium's own definitions: versions, and a status that is checked and merged by type.
+/// Builds a minimal Cilium CRD: its versions, and validated status conditions that are merged by type.
 pub(super) fn definition(kind: &str, plural: &str, versions: &[&str]) -> Value {
     let text = || json!({"type": "string"});
     let condition = json!({
@@ -66,14 +66,14 @@ pub(super) fn definition(kind: &str, plural: &str, versions: &[&str]) -> Value {
     })
 }
 
-/// Applies objects as a user does.
+/// Applies objects with `kubectl apply --server-side`.
 pub(super) fn apply(cluster: &Cluster, name: &str, items: &Value) -> anyhow::Result<String> {
     let file = cluster.lab.run.directory().join(name);
     std::fs::write(&file, json!({"apiVersion": "v1", "kind": "List", "items": items}).to_string())?;
     cluster.control.kubectl_checked(&["apply", "--server-side", "-f", &file.display().to_string()])
 }
 
-/// Lets the agents read Cilium's objects. The component is added as a user does it: in an overlay.
+/// Adds the `cilium-objects` component in a kustomize overlay, which lets the agents read Cilium's objects.
 pub(super) fn add_component(cluster: &Cluster) -> anyhow::Result<()> {
     let directory = cluster.lab.run.directory();
     let deploy = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy").canonicalize()?;
@@ -90,10 +90,10 @@ pub(super) fn add_component(cluster: &Cluster) -> anyhow::Result<()> {
 fn served(scope: &mut Scope) -> anyhow::Result<()> {
     let mut cluster = Cluster::without_agents(scope.run, Shape { nodes: 2, clients: 1 })?;
     add_component(&cluster)?;
-    // Without Cilium's definitions the agents say what is missing, and go on.
+    // Without Cilium's CRDs, the agents report the problem and keep running.
     cluster.restart_agents(&READ)?;
-    let status = cluster.agent("n1")?.json("status")?;
-    ensure!(status["problems"].to_string().contains("install Cilium's CRDs"), "{status}");
+    let agent = cluster.agent("n1")?;
+    ensure!(agent.has_problem(ProblemKind::WatchFailed, "CRDs")?, "{}", agent.json("status")?);
 
     let definitions = json!([
         definition("CiliumLoadBalancerIPPool", "ciliumloadbalancerippools", &["v2", "v2alpha1"]),
@@ -108,7 +108,7 @@ fn served(scope: &mut Scope) -> anyhow::Result<()> {
             "spec": {"loadBalancerIPs": true, "interfaces": ["^eth[0-9]+"]},
         },
     ]);
-    wait_until("the API server takes Cilium's objects", WITHIN, || {
+    wait_until("the API server accepts Cilium's objects", WAIT_TIMEOUT, || {
         apply(&cluster, "objects.json", &objects).map(Some)
     })?;
     cluster.restart_agents(&READ)?;
@@ -125,7 +125,7 @@ fn served(scope: &mut Scope) -> anyhow::Result<()> {
         let conditions = pool["status"]["conditions"].as_array().cloned().unwrap_or_default();
         conditions.iter().find(|one| one["type"] == kind).map(|one| one[field].clone()).unwrap_or_default()
     };
-    wait_for("the pool says what is left, as Cilium does", WITHIN, || {
+    wait_for("the pool's status has Cilium's usage conditions", WAIT_TIMEOUT, || {
         let pool = shown(&cluster, "lan")?;
         let counts = ["cilium.io/IPsTotal", "cilium.io/IPsAvailable", "cilium.io/IPsUsed"]
             .map(|kind| said(&pool, kind, "message"));
@@ -136,23 +136,23 @@ fn served(scope: &mut Scope) -> anyhow::Result<()> {
     let report: Value = serde_json::from_slice(&report.stdout).context("announcer pools")?;
     ensure!(report["addresses"][0]["pool"] == "cilium.io/lan", "{report}");
 
-    // Whoever allocates anew finds all as it should be.
+    // A restarted allocator must not rewrite an up-to-date status.
     let before = shown(&cluster, "lan")?;
     cluster.restart_agents(&READ)?;
     let mut stray = objects::service("stray");
     stray["spec"]["loadBalancerIP"] = "192.0.2.77".into();
     cluster.api().apply(&stray)?;
-    wait_until("the new allocator has planned", WITHIN, || cluster.condition("stray"))?;
+    wait_until("the new allocator has planned", WAIT_TIMEOUT, || cluster.condition("stray"))?;
     let after = shown(&cluster, "lan")?;
-    ensure!(before == after, "the pool's status was written for nothing: {before} became {after}");
+    ensure!(before == after, "the pool's status was rewritten needlessly: {before} became {after}");
 
-    // An own pool stands beside it; one that overlaps gives nothing.
+    // A second pool that overlaps the first is marked as conflicting.
     apply(
         &cluster,
         "later.json",
         &json!([pool("later", json!({"blocks": [{"cidr": format!("{}/32", pool_address(5))}]}))]),
     )?;
-    wait_for("the later pool says that it overlaps", WITHIN, || {
+    wait_for("the later pool reports the conflict", WAIT_TIMEOUT, || {
         Ok(said(&shown(&cluster, "later")?, "cilium.io/PoolConflict", "status") == "True")
     })?;
     cluster.control.kubectl_checked(&["delete", "ciliumloadbalancerippools", "later"])?;
@@ -173,7 +173,7 @@ fn existing_services(scope: &mut Scope) -> anyhow::Result<()> {
         "apiVersion": "cilium.io/v2", "kind": "CiliumLoadBalancerIPPool", "metadata": {"name": "lan"},
         "spec": {"blocks": [{"start": pool_address(0), "stop": pool_address(9)}]},
     }]);
-    wait_until("the API server accepts Cilium's pool", WITHIN, || apply(&cluster, "pool.json", &pool).map(Some))?;
+    wait_until("the API server accepts Cilium's pool", WAIT_TIMEOUT, || apply(&cluster, "pool.json", &pool).map(Some))?;
     let existing = [
         ("classless", None, pool_address(0)),
         ("l2", Some("io.cilium/l2-announcer"), pool_address(1)),
@@ -200,9 +200,9 @@ fn existing_services(scope: &mut Scope) -> anyhow::Result<()> {
     let mut waiting = objects::service("waiting");
     waiting["spec"]["loadBalancerIP"] = json!(pool_address(3));
     cluster.api().apply(&waiting)?;
-    let (_, reason, _) = wait_until("the request is refused", WITHIN, || cluster.condition("waiting"))?;
+    let (_, reason, _) = wait_until("the request is refused", WAIT_TIMEOUT, || cluster.condition("waiting"))?;
     ensure!(reason == "AlreadyAllocated", "{reason}");
     let status = json!({"status": {"loadBalancer": {"ingress": null}}});
     cluster.api().merge(Kind::Service, (Some(objects::NAMESPACE), "foreign"), status, true)?;
-    wait_for("the freed IP is assigned", WITHIN, || Ok(cluster.ingress("waiting")? == Some(pool_address(3))))
+    wait_for("the freed IP is assigned", WAIT_TIMEOUT, || Ok(cluster.ingress("waiting")? == Some(pool_address(3))))
 }

@@ -1,4 +1,4 @@
-//! What clients see of a VIP while something happens.
+//! Measures a VIP's availability from the clients' side during a fault.
 
 use std::time::Duration;
 
@@ -13,17 +13,18 @@ use crate::{
     wait::wait_for,
 };
 
-const PACE: Duration = Duration::from_millis(20);
-/// Less than the first retransmission of a SYN.
-const PATIENCE: Duration = Duration::from_millis(900);
+const SEND_INTERVAL: Duration = Duration::from_millis(20);
+/// Shorter than the first SYN retransmission.
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(900);
 
-/// One client makes a request on a new connection all the time, another asks who has the VIP. The lab needs two.
+/// Background load: one client keeps opening connections while another samples ARP for the VIP. Requires a lab with two
+/// clients.
 pub(super) struct Meanwhile {
     requests: Prober,
     asked: ArpSampler,
 }
 
-/// What they saw.
+/// The results of the background load.
 pub(super) struct Seen {
     pub(super) requests: ProberReport,
     pub(super) asked: Answers,
@@ -32,13 +33,13 @@ pub(super) struct Seen {
 impl Meanwhile {
     pub(super) fn start(served: &Served) -> anyhow::Result<Self> {
         let lab = &served.cluster.lab;
-        let asked = ArpSampler::start(&lab.clients[1], served.vip, PACE / 2)?;
-        let all = Self { requests: Prober::start(lab.client(), served.http(), PACE, PATIENCE), asked };
+        let asked = ArpSampler::start(&lab.clients[1], served.vip, SEND_INTERVAL / 2)?;
+        let all = Self { requests: Prober::start(lab.client(), served.http(), SEND_INTERVAL, REQUEST_TIMEOUT), asked };
         all.wait_more(50)?;
         Ok(all)
     }
 
-    /// Waits until the fate of `count` more requests is known.
+    /// Waits until `count` more requests have succeeded or failed.
     pub(super) fn wait_more(&self, count: usize) -> anyhow::Result<()> {
         let before = self.requests.made();
         wait_for("requests are made", Duration::from_secs(60), || Ok(self.requests.made() >= before + count))
@@ -51,10 +52,10 @@ impl Meanwhile {
 }
 
 impl Seen {
-    /// How long new connections failed, and who answered.
+    /// Summarizes how long new connections failed and which nodes answered ARP.
     pub(super) fn summary(&self) -> String {
-        let trouble = self.requests.longest_trouble(Duration::from_secs(1)).as_secs_f64();
-        format!("new connections failed for {trouble:.2} s; {}", self.asked.summary())
+        let disruption = self.requests.longest_disruption(Duration::from_secs(1)).as_secs_f64();
+        format!("new connections failed for {disruption:.2} s; {}", self.asked.summary())
     }
 
     /// Checks that every request was answered, and that the VIP stayed where it was.

@@ -1,4 +1,4 @@
-//! Another host on the LAN has a VIP: before it is first announced, and after.
+//! Address conflicts: another host on the LAN uses a VIP, before or after it is first announced.
 
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
@@ -31,40 +31,35 @@ use crate::{
 };
 
 const WITHIN: Duration = Duration::from_secs(20);
-/// After the other host is gone: it is asked every 5 s, and given 2 s to answer.
-const HEALED_WITHIN: Duration = Duration::from_secs(15);
+/// Time for a conflict to clear after the other host leaves. The host is probed every 5 s, and the final probes take 2
+/// s.
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub(super) fn cases() -> Vec<Case> {
     let mut all: Vec<Case> = vec![
-        Case::new(Suite::Lab, "a_vip_that_another_host_has_is_not_announced_until_that_host_gives_it_up", taken),
-        Case::new(Suite::Lab, "an_ipv6_vip_that_another_host_has_is_held_back_and_the_ipv4_one_is_served", taken_v6),
-        Case::new(Suite::Lab, "a_service_without_a_wish_gets_the_next_address_after_one_that_another_host_has", passed),
-        Case::new(Suite::Lab, "a_vip_that_another_host_claims_later_is_defended_and_told", claimed),
-        Case::new(Suite::Lab, "a_vip_is_announced_whoever_answers_for_it_if_so_set", unasked),
-        Case::new(
-            Suite::Lab,
-            "a_vip_is_announced_again_every_minute_and_who_took_it_without_a_word_is_found_out_then",
-            silent,
-        )
-        .limit(150)
-        .long(),
+        Case::new(Suite::Lab, "conflicting_vip_is_withheld_until_other_host_releases_it", taken),
+        Case::new(Suite::Lab, "ipv6_conflict_does_not_block_ipv4_vip", taken_v6),
+        Case::new(Suite::Lab, "automatic_allocation_skips_conflicting_address", passed),
+        Case::new(Suite::Lab, "later_conflict_is_defended_and_reported", claimed),
+        Case::new(Suite::Lab, "conflicting_vip_is_announced_when_detection_is_disabled", unasked),
+        Case::new(Suite::Lab, "periodic_announcement_detects_silent_conflicting_host", silent).limit(150).long(),
     ]
     .into_iter()
     .map(|case| if case.long { case } else { case.limit(90) }.group("conflicts"))
     .collect();
-    let name = "programs_whose_agent_is_lost_leave_a_vip_to_the_node_that_announces_it_for_10_seconds";
+    let name = "datapath_without_agent_yields_vip_to_new_leader_for_10_seconds";
     all.push(Case::new(Suite::Lab, name, inherited).limit(120).long());
     all
 }
 
 /// Three nodes with a pod each, a client, and another host.
-struct Contest {
+struct ConflictLab {
     cluster: Cluster,
     /// The other host's MAC.
     mac: Mac,
 }
 
-impl Contest {
+impl ConflictLab {
     fn of(scope: &mut Scope) -> anyhow::Result<&mut Self> {
         scope.shared(|scope| {
             let mut cluster = Cluster::new(scope.run, Shape { nodes: 3, clients: 2 })?;
@@ -79,13 +74,13 @@ impl Contest {
         &self.cluster.lab.clients[1]
     }
 
-    /// The other host takes the address, or gives it up.
+    /// Adds the address to the other host, or removes it.
     fn host_has(&self, vip: IpAddr, has: bool) -> anyhow::Result<()> {
         let (what, length) = (if has { "add" } else { "del" }, if vip.is_ipv4() { 32 } else { 128 });
         self.host().ip(&[format!("addr {what} {vip}/{length} dev eth0")])
     }
 
-    /// The condition that says that another host has an address of the Service.
+    /// The message of the Service's `AddressConflict` condition, if it has one.
     fn condition(&self, service: &str) -> anyhow::Result<Option<String>> {
         let status = self.cluster.service_status(service)?;
         let all = status["conditions"].as_array().cloned().unwrap_or_default();
@@ -98,11 +93,11 @@ impl Contest {
             .transpose()
     }
 
-    /// Waits until condition, Event, metric and `announcer vips` name the other host's MAC; the condition's message.
-    fn wait_told(&self, service: &str, vip: IpAddr) -> anyhow::Result<String> {
+    /// Waits until the condition, Event, metric and `announcer vips` report the other host's MAC. Returns the
+    /// condition's message.
+    fn wait_reported(&self, service: &str, vip: IpAddr) -> anyhow::Result<String> {
         let mac = self.mac.to_string();
-        let message =
-            wait_until("a condition says that another host has the address", WITHIN, || self.condition(service))?;
+        let message = wait_until("the Service has an AddressConflict condition", WITHIN, || self.condition(service))?;
         ensure!(message.contains(&mac) && message.contains(&vip.to_string()), "{message}");
         wait_for("an Event names the other host", WITHIN, || {
             let events = self.cluster.events_about(service)?;
@@ -126,9 +121,9 @@ impl Contest {
         Ok(message)
     }
 
-    /// Waits until nothing says any more that there is a conflict.
-    fn wait_over(&self, service: &str, vip: IpAddr) -> anyhow::Result<()> {
-        wait_for("the condition is gone", HEALED_WITHIN, || Ok(self.condition(service)?.is_none()))?;
+    /// Waits until the conflict is no longer reported anywhere.
+    fn wait_resolved(&self, service: &str, vip: IpAddr) -> anyhow::Result<()> {
+        wait_for("the condition is gone", RESOLVE_TIMEOUT, || Ok(self.condition(service)?.is_none()))?;
         let lease = self.cluster.lease(vip)?.context("the VIP has no Lease")?;
         ensure!(lease["metadata"]["annotations"]["announcer.dev/conflict"].is_null(), "{lease}");
         for agent in self.cluster.agents.values() {
@@ -137,7 +132,7 @@ impl Contest {
         Ok(())
     }
 
-    /// The MACs of who answers for an address.
+    /// The MACs that answer ARP requests for an address.
     fn answers(&self, vip: Ipv4Addr) -> anyhow::Result<Vec<Mac>> {
         let answers = wire::arp_answers(self.cluster.lab.client(), vip, Duration::from_millis(300))?;
         Ok(answers.iter().map(|answer| answer.sender_mac).collect())
@@ -145,39 +140,39 @@ impl Contest {
 }
 
 fn taken(scope: &mut Scope) -> anyhow::Result<()> {
-    let contest = Contest::of(scope)?;
+    let contest = ConflictLab::of(scope)?;
     let (cluster, vip) = (&contest.cluster, pool_address(20));
     contest.host_has(vip.into(), true)?;
-    let heard = ArpWatch::start(cluster.lab.client())?;
+    let capture = ArpWatch::start(cluster.lab.client())?;
     let mut service = objects::service("taken");
     service["spec"]["loadBalancerIP"] = vip.to_string().into();
     cluster.api().apply(&service)?;
     cluster.set_pods("taken", &[0, 1, 2])?;
-    let message = contest.wait_told("taken", vip.into())?;
+    let message = contest.wait_reported("taken", vip.into())?;
     ensure!(message.contains("is not announced"), "{message}");
     ensure!(cluster.addresses("taken")?.is_empty(), "the status shows the other host's address");
-    ensure!(contest.answers(vip)? == [contest.mac], "another than the host answers");
-    let seen = heard.finish()?;
+    ensure!(contest.answers(vip)? == [contest.mac], "expected ARP replies from the other host only");
+    let seen = capture.finish()?;
     let ours = |mac: Mac| cluster.lab.nodes.iter().any(|node| node.mac == mac);
     let claims: Vec<_> = seen.iter().filter(|frame| frame.sender == vip && ours(frame.sender_mac)).collect();
-    ensure!(claims.is_empty(), "nodes said that they have it: {claims:?}");
+    ensure!(claims.is_empty(), "nodes announced the withheld VIP: {claims:?}");
     let asked = seen.iter().filter(|frame| frame.target == vip && frame.sender.is_unspecified()).count();
-    ensure!(asked > 0, "nobody asked for it");
+    ensure!(asked > 0, "no ARP probe was sent");
     let holder = cluster.lease(vip)?.context("the VIP has no Lease")?["spec"]["holderIdentity"].clone();
     ensure!(holder.is_null(), "its Lease says that {holder} leads");
 
     contest.host_has(vip.into(), false)?;
-    wait_for("a node answers for it", HEALED_WITHIN, || {
+    wait_for("a node answers for it", RESOLVE_TIMEOUT, || {
         let answers = contest.answers(vip)?;
         Ok(answers.len() == 1 && ours(answers[0]))
     })?;
     cluster.wait_served(vip)?;
-    contest.wait_over("taken", vip.into())?;
+    contest.wait_resolved("taken", vip.into())?;
     cluster.remove("taken")
 }
 
 fn passed(scope: &mut Scope) -> anyhow::Result<()> {
-    let contest = Contest::of(scope)?;
+    let contest = ConflictLab::of(scope)?;
     let cluster = &contest.cluster;
     let (printer, next) = (Ipv4Addr::new(10, 25, 150, 190), Ipv4Addr::new(10, 25, 150, 191));
     contest.host_has(printer.into(), true)?;
@@ -190,17 +185,17 @@ fn passed(scope: &mut Scope) -> anyhow::Result<()> {
     let shown = wait_until("the Service has an address", WITHIN, || Ok(cluster.addresses("passed")?.first().copied()))?;
     ensure!(shown == next, "the status shows {shown}");
     cluster.wait_served(next)?;
-    ensure!(contest.answers(printer)? == [contest.mac], "another than the host answers");
+    ensure!(contest.answers(printer)? == [contest.mac], "expected ARP replies from the other host only");
     contest.host_has(printer.into(), false)?;
     cluster.remove("passed")?;
     cluster.api().delete(Kind::Pool, None, "printers")
 }
 
 fn unasked(scope: &mut Scope) -> anyhow::Result<()> {
-    let contest = Contest::of(scope)?;
+    let contest = ConflictLab::of(scope)?;
     let vip = pool_address(22);
     contest.cluster.restart_agents(&["--conflict-detection", "no"])?;
-    // As a router does that answers for every address.
+    // Simulate a router with proxy ARP.
     contest.host_has(vip.into(), true)?;
     let cluster = &contest.cluster;
     let mut service = objects::service("unasked");
@@ -209,15 +204,15 @@ fn unasked(scope: &mut Scope) -> anyhow::Result<()> {
     cluster.set_pods("unasked", &[0, 1, 2])?;
     let leader = cluster.leader(vip)?;
     let mac = cluster.node(&leader)?.mac;
-    wait_for("the leader answers beside the other host", WITHIN, || Ok(contest.answers(vip)?.contains(&mac)))?;
-    ensure!(contest.condition("unasked")?.is_none(), "a conflict is told");
+    wait_for("both the leader and the other host answer ARP", WITHIN, || Ok(contest.answers(vip)?.contains(&mac)))?;
+    ensure!(contest.condition("unasked")?.is_none(), "a conflict was reported");
     contest.host_has(vip.into(), false)?;
     cluster.remove("unasked")?;
     contest.cluster.restart_agents(&[])
 }
 
 fn taken_v6(scope: &mut Scope) -> anyhow::Result<()> {
-    let contest = Contest::of(scope)?;
+    let contest = ConflictLab::of(scope)?;
     let cluster = &contest.cluster;
     let (v4, v6) = (pool_address(21), "fd00:25:150::2ab".parse::<Ipv6Addr>()?);
     contest.host_has(v6.into(), true)?;
@@ -228,8 +223,8 @@ fn taken_v6(scope: &mut Scope) -> anyhow::Result<()> {
     for family in [Family::V4, Family::V6] {
         cluster.api().apply(&objects::slice_of("six", &pods, family))?;
     }
-    contest.wait_told("six", v6.into())?;
-    wait_for("the status shows the address that nobody else has", WITHIN, || {
+    contest.wait_reported("six", v6.into())?;
+    wait_for("the status lists only the conflict-free address", WITHIN, || {
         Ok(cluster.addresses("six")? == [IpAddr::from(v4)])
     })?;
     cluster.wait_served(v4)?;
@@ -238,49 +233,49 @@ fn taken_v6(scope: &mut Scope) -> anyhow::Result<()> {
     contest.host_has(v6.into(), false)?;
     cluster.leader(v6)?;
     ensure!(addresses(cluster, "six")? == [IpAddr::from(v4), v6.into()]);
-    contest.wait_over("six", v6.into())?;
+    contest.wait_resolved("six", v6.into())?;
     cluster.api().delete(Kind::EndpointSlice, Some(NAMESPACE), "six-lab6")?;
     cluster.remove("six")
 }
 
-/// How often the leader says that it has the VIP in the form of a defence, a request.
+/// Counts the ARP requests that the leader sent to defend the VIP.
 fn defences(seen: &[ArpSeen], vip: Ipv4Addr, leader: Mac) -> usize {
     seen.iter().filter(|frame| frame.request && frame.sender == vip && frame.sender_mac == leader).count()
 }
 
 fn claimed(scope: &mut Scope) -> anyhow::Result<()> {
-    let contest = Contest::of(scope)?;
+    let contest = ConflictLab::of(scope)?;
     let cluster = &contest.cluster;
     let vip = cluster.serve("claimed", &[0, 1, 2])?;
     cluster.wait_served(vip)?;
     let leader = cluster.leader(vip)?;
     let mac = cluster.node(&leader)?.mac;
-    // The last of the repetitions after the take-over.
+    // Wait for the initial gratuitous ARP repetitions to end.
     std::thread::sleep(Duration::from_secs(5));
     contest.host_has(vip.into(), true)?;
-    let heard = ArpWatch::start(cluster.lab.client())?;
-    // One announcement every 100 ms for 12 s: time for two defences, should it be one in 10 s.
+    let capture = ArpWatch::start(cluster.lab.client())?;
+    // One announcement every 100 ms for 12 s, which allows two defences at one per 10 s.
     for _ in 0..120 {
         wire::announce(contest.host(), vip)?;
         std::thread::sleep(Duration::from_millis(100));
     }
-    let count = defences(&heard.finish()?, vip, mac);
+    let count = defences(&capture.finish()?, vip, mac);
     ensure!((1..=3).contains(&count), "defended {count} times within 12 s");
-    let message = contest.wait_told("claimed", vip.into())?;
-    ensure!(message.contains("clients may reach either"), "{message}");
+    let message = contest.wait_reported("claimed", vip.into())?;
+    ensure!(message.contains("also uses"), "{message}");
     ensure!(contest.answers(vip)?.contains(&mac), "the leader gave up");
     ensure!(cluster.leader(vip)? == leader, "the VIP moved");
     contest.host_has(vip.into(), false)?;
-    contest.wait_over("claimed", vip.into())?;
+    contest.wait_resolved("claimed", vip.into())?;
     ensure!(contest.answers(vip)? == [mac]);
     cluster.remove("claimed")
 }
 
-/// Without a key: the node's agent was there once, and is heard no more.
+/// No peer key is configured. The node's agent ran once and then stopped.
 fn inherited(scope: &mut Scope) -> anyhow::Result<()> {
     let lab = Lab::new(scope.run, Shape { nodes: 2, clients: 1 })?;
     let (node, heir) = (lab.node(1), lab.node(2));
-    let IpAddr::V4(vip) = datapath::vip().ip() else { bail!("the VIP is of IPv4") };
+    let IpAddr::V4(vip) = datapath::vip().ip() else { bail!("expected an IPv4 VIP") };
     let mut machine = Machine::start(&lab, node)?;
     machine.attach_to(&datapath::link(node)?)?;
     machine.apply(1, &[])?;
@@ -288,23 +283,23 @@ fn inherited(scope: &mut Scope) -> anyhow::Result<()> {
     let begun = Instant::now();
     let is_answered = || Ok(!wire::arp_answers(lab.client(), vip, Duration::from_millis(100))?.is_empty());
     ensure!(is_answered()?, "the VIP is not answered at first");
-    wait_for("the VIP is left to the node that announces it", Duration::from_secs(45), || {
+    wait_for("the datapath yields the VIP to the announcing node", Duration::from_secs(45), || {
         wire::announce(&heir.namespace, vip)?;
         is_answered().map(|answered| !answered)
     })?;
     let (left, silent) = (begun.elapsed(), Instant::now());
-    ensure!(left > Duration::from_secs(24), "it was left after {left:?}, while others still waited for the agent");
+    ensure!(left > Duration::from_secs(24), "the datapath yielded after {left:?}, before the heartbeat timeout");
     wait_for("it is answered again", Duration::from_secs(30), is_answered)?;
     let silence = silent.elapsed();
-    ensure!(silence > Duration::from_secs(8), "it was left for {silence:?} only");
-    scope.note(format!("left after {:.1} s, for {:.1} s", left.as_secs_f64(), silence.as_secs_f64()));
+    ensure!(silence > Duration::from_secs(8), "the datapath yielded for only {silence:?}");
+    scope.note(format!("yielded after {:.1} s, for {:.1} s", left.as_secs_f64(), silence.as_secs_f64()));
     Ok(())
 }
 
 fn silent(scope: &mut Scope) -> anyhow::Result<()> {
-    let contest = Contest::of(scope)?;
+    let contest = ConflictLab::of(scope)?;
     let (cluster, vip) = (&contest.cluster, pool_address(22));
-    let heard = ArpWatch::start(cluster.lab.client())?;
+    let capture = ArpWatch::start(cluster.lab.client())?;
     let mut service = objects::service("silent");
     service["spec"]["loadBalancerIP"] = vip.to_string().into();
     cluster.api().apply(&service)?;
@@ -319,15 +314,17 @@ fn silent(scope: &mut Scope) -> anyhow::Result<()> {
         ensure!(frames.iter().all(|frame| frame.frame_source == mac && frame.sender_mac == mac), "{frames:?}");
         Ok([true, false].map(|request| frames.iter().filter(|frame| frame.request == request).count()))
     };
-    let counts = announced(heard.finish()?)?;
+    let counts = announced(capture.finish()?)?;
     ensure!(counts.iter().all(|count| (4..=6).contains(count)), "announced {counts:?} times in each form");
     contest.host_has(vip.into(), true)?;
-    let heard = ArpWatch::start(cluster.lab.client())?;
-    wait_for("the leader finds it out", Duration::from_secs(70), || Ok(contest.condition("silent")?.is_some()))?;
-    let counts = announced(heard.finish()?)?;
+    let capture = ArpWatch::start(cluster.lab.client())?;
+    wait_for("the leader detects the conflict", Duration::from_secs(70), || {
+        Ok(contest.condition("silent")?.is_some())
+    })?;
+    let counts = announced(capture.finish()?)?;
     ensure!(counts.iter().all(|count| (1..=2).contains(count)), "announced {counts:?} times in each form");
-    contest.wait_told("silent", vip.into())?;
+    contest.wait_reported("silent", vip.into())?;
     contest.host_has(vip.into(), false)?;
-    contest.wait_over("silent", vip.into())?;
+    contest.wait_resolved("silent", vip.into())?;
     cluster.remove("silent")
 }

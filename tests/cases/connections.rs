@@ -1,4 +1,4 @@
-//! Five nodes on which everything moves, and a thousand connections that do not notice.
+//! 1,000 connections survive changes of endpoints, leader and membership in a five-node cluster.
 
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
@@ -22,21 +22,15 @@ use crate::{
     wait::{wait_for, wait_until},
 };
 
-const WITHIN: Duration = Duration::from_secs(30);
-const PACE: Duration = Duration::from_secs(1);
-/// Places in `pods`: one on each node, then a second on each.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+const SEND_INTERVAL: Duration = Duration::from_secs(1);
+/// Indices into `pods`: the first pod of each node, then the second of each.
 const ALL: [usize; 10] = [0, 1, 2, 3, 4, 5, 6, 7, 8, 9];
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(
-            Suite::Lab,
-            "1000_connections_outlive_one_pod_to_ten_and_back_on_five_nodes_that_join_lead_and_leave",
-            outlive,
-        )
-        .limit(240),
-        Case::new(Suite::Lab, "a_pod_that_gets_the_address_of_a_former_one_gets_none_of_its_packets", reused)
-            .limit(120),
+        Case::new(Suite::Lab, "1000_connections_survive_scaling_failover_and_node_changes", outlive).limit(240),
+        Case::new(Suite::Lab, "pod_with_reused_ip_receives_no_stale_flows", reused).limit(120),
     ]
     .into_iter()
     .map(|case| case.group("connections"))
@@ -56,7 +50,7 @@ impl Five {
             cluster.api().apply(&objects::pool("lan-v6", json!([{"cidr": POOL_V6}])))?;
             cluster.add_pods(&[1, 2, 3, 4, 5, 1, 2, 3, 4, 5])?;
             cluster.api().apply(&objects::dual_stack_service("web", Family::V4))?;
-            let addresses = wait_until("the Service has two addresses", WITHIN, || {
+            let addresses = wait_until("the Service has two addresses", WAIT_TIMEOUT, || {
                 Ok(Some(cluster.addresses("web")?).filter(|addresses| addresses.len() == 2))
             })?;
             let [std::net::IpAddr::V4(vip), v6] = addresses[..] else { bail!("the Service has {addresses:?}") };
@@ -64,7 +58,7 @@ impl Five {
         })
     }
 
-    /// Makes `ready` and `draining` the Service's endpoints, and waits for nothing.
+    /// Sets the Service's ready and draining endpoints without waiting for the agents.
     fn set(&self, ready: &[usize], draining: &[usize]) -> anyhow::Result<()> {
         let cluster = &self.served.cluster;
         let with = |pods: &[usize], state| pods.iter().map(|at| (&cluster.pods[*at], state)).collect::<Vec<_>>();
@@ -75,12 +69,12 @@ impl Five {
         Ok(())
     }
 
-    /// Waits until new connections reach exactly these pods, by both addresses.
+    /// Waits until new connections reach exactly these pods, over both IP families.
     fn wait_pods(&self, pods: &[usize]) -> anyhow::Result<()> {
         let names = self.names(pods);
         self.served.wait_pods(&names)?;
         let client = self.served.cluster.lab.client();
-        wait_for("so do those of IPv6", WITHIN, || {
+        wait_for("IPv6 connections reach only these pods", WAIT_TIMEOUT, || {
             let pods =
                 (0..30).map(|_| Ok(fetch(client, self.v6, SOON)?.pod)).collect::<anyhow::Result<BTreeSet<_>>>()?;
             Ok(pods.iter().all(|pod| names.contains(&pod.as_str())))
@@ -91,24 +85,24 @@ impl Five {
         pods.iter().map(|at| self.served.cluster.pods[*at].name.as_str()).collect()
     }
 
-    /// Lets only this node lead, and waits until it does.
+    /// Makes this node the only candidate and waits until it is the leader.
     fn lead(&self, node: &str) -> anyhow::Result<()> {
         let mut policy = objects::policy("all");
         policy["spec"]["nodeSelector"] = json!({"matchLabels": {"kubernetes.io/hostname": node}});
         self.served.cluster.api().apply(&policy)?;
-        wait_for(&format!("{node} leads"), WITHIN, || {
+        wait_for(&format!("{node} is the leader"), WAIT_TIMEOUT, || {
             let v6 = self.served.cluster.leader(self.v6.ip())?;
             Ok(self.served.answered_by()? == node && v6 == node)
         })
     }
 
-    /// Takes node 5 out of the cluster, as one does before it is switched off.
+    /// Decommissions node 5: stops its agent, runs cleanup and deletes the Node.
     fn leave(&mut self) -> anyhow::Result<()> {
         let cluster = &mut self.served.cluster;
         let kubeconfig = cluster.control.agent_kubeconfig("n5")?;
         let agent = cluster.agent("n5")?;
-        agent.terminate(WITHIN)?;
-        let config = kubeconfig.to_str().context("a path that is no text")?;
+        agent.terminate(WAIT_TIMEOUT)?;
+        let config = kubeconfig.to_str().context("the path is not UTF-8")?;
         let cleaned = agent.cli(&["cleanup", "--node-name", "n5", "--kubeconfig", config])?;
         ensure!(cleaned.status.success(), "{}", String::from_utf8_lossy(&cleaned.stderr));
         cluster.agents.remove("n5");
@@ -125,10 +119,10 @@ impl Five {
     }
 }
 
-/// Waits until every connection had its turn since now.
+/// Waits until every connection has completed another exchange.
 fn turn(held: &Held, count: u64) -> anyhow::Result<()> {
     let before = held.exchanged();
-    wait_for("the connections go on", WITHIN, || Ok(held.exchanged() >= before + 2 * count))
+    wait_for("the connections make progress", WAIT_TIMEOUT, || Ok(held.exchanged() >= before + 2 * count))
 }
 
 fn outlive(scope: &mut Scope) -> anyhow::Result<()> {
@@ -138,9 +132,9 @@ fn outlive(scope: &mut Scope) -> anyhow::Result<()> {
     five.set(&[0], &[])?;
     five.wait_pods(&[0])?;
     let mut held = vec![
-        ("of the first pod", Held::open(&client, v4, 500, PACE)?),
+        ("of the first pod", Held::open(&client, v4, 500, SEND_INTERVAL)?),
         ("of the first pod, silent", Held::open_idle(&client, v4, 50)?),
-        ("of the first pod, IPv6", Held::open(&client, v6, 50, PACE)?),
+        ("of the first pod, IPv6", Held::open(&client, v6, 50, SEND_INTERVAL)?),
     ];
 
     // Twice in quick succession, then all ten.
@@ -148,17 +142,17 @@ fn outlive(scope: &mut Scope) -> anyhow::Result<()> {
     five.set(&[0, 3, 5, 7], &[])?;
     five.set(&ALL, &[])?;
     five.wait_pods(&ALL)?;
-    held.push(("of ten pods", Held::open(&client, v4, 300, PACE)?));
+    held.push(("of ten pods", Held::open(&client, v4, 300, SEND_INTERVAL)?));
     held.push(("of ten pods, silent", Held::open_idle(&client, v4, 50)?));
-    held.push(("of ten pods, IPv6", Held::open(&client, v6, 50, PACE)?));
+    held.push(("of ten pods, IPv6", Held::open(&client, v6, 50, SEND_INTERVAL)?));
 
-    // Who leads owns some of the flows itself, all of them, or none.
+    // Depending on the node, the leader owns some, all or none of the flows.
     for leader in ["n1", "n3", "n5", "n1"] {
         five.lead(leader)?;
         turn(&held[0].1, 500)?;
     }
 
-    // Nine are to go, but finish what they have.
+    // Nine pods terminate, but keep their connections.
     five.set(&[0], &ALL[1..])?;
     five.wait_pods(&[0])?;
     turn(&held[3].1, 300)?;
@@ -167,7 +161,7 @@ fn outlive(scope: &mut Scope) -> anyhow::Result<()> {
     five.wait_pods(&[0, 2])?;
     turn(&held[3].1, 300)?;
 
-    // A node's pods go, then the node, which comes back later.
+    // Remove a node's pods, then the node. It rejoins later.
     let (left, gone) = ([0, 1, 2, 3, 5, 6, 7, 8], five.names(&[4, 9]).join(" "));
     five.set(&left, &[])?;
     five.wait_pods(&left)?;
@@ -206,11 +200,11 @@ fn reused(scope: &mut Scope) -> anyhow::Result<()> {
     five.wait_pods(&[0, 9])?;
     let dns = five.served.dns();
     let flows: Vec<UdpStream> = (0..FLOWS).map(|_| UdpStream::start(&client, dns, Duration::from_millis(50))).collect();
-    let held = Held::open_patiently(&client, five.served.http(), 60, PACE / 4, Duration::from_secs(5))?;
+    let held = Held::open_with_timeout(&client, five.served.http(), 60, SEND_INTERVAL / 4, Duration::from_secs(5))?;
     let former = five.served.cluster.pods.pop().context("no pods")?;
     let name = former.name.clone();
 
-    // It vanishes, so that no end of a connection reaches the clients: they go on sending.
+    // The pod disappears without closing its connections, so the clients keep sending.
     let machine = five.served.cluster.lab.node(5);
     machine.namespace.ip(&["link set p2 down".to_owned()])?;
     five.set(&[0, 4], &[])?;
@@ -226,9 +220,9 @@ fn reused(scope: &mut Scope) -> anyhow::Result<()> {
     let moved = flows.iter().filter(|flow| flow.pods.contains(&name) && flow.pods.len() > 1).count();
     ensure!(moved > 0, "no flow moved from the former pod to another: {flows:?}");
     let received = wire::counters(&new.namespace)?["Ip.InReceives"];
-    ensure!(received == 0, "the new pod was fed {received} packets");
+    ensure!(received == 0, "the new pod received {received} packets");
 
-    // In a Service of its own it is reached as any other.
+    // The new pod is reachable through a Service that selects it.
     let cluster = &mut five.served.cluster;
     cluster.pods.push(new);
     let vip = cluster.serve("heir", &[9])?;

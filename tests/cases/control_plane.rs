@@ -1,8 +1,9 @@
-//! The lab's API server with the project's manifests.
+//! The project's manifests and CRD validation, against a real API server.
 
 use std::time::{Duration, Instant};
 
 use announcer_core::names;
+use announcer_core::problem::ProblemKind;
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 
@@ -18,13 +19,11 @@ const SOON: Duration = Duration::from_secs(20);
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(Suite::Lab, "the_api_server_takes_the_manifests_and_gives_agents_their_token", takes_manifests)
+        Case::new(Suite::Lab, "api_server_accepts_manifests_and_issues_agent_token", takes_manifests)
             .group("control-plane"),
-        Case::new(Suite::Lab, "a_pool_with_a_broken_block_is_refused_with_the_field_named", broken_pool)
-            .group("control-plane"),
-        Case::new(Suite::Lab, "a_policy_with_a_broken_expression_is_refused_with_the_field_named", broken_policy)
-            .group("control-plane"),
-        Case::new(Suite::Lab, "an_allocator_that_cannot_write_is_replaced_and_everybody_says_so", mute).limit(150),
+        Case::new(Suite::Lab, "invalid_pool_block_is_rejected_with_field_name", broken_pool).group("control-plane"),
+        Case::new(Suite::Lab, "invalid_policy_is_rejected_with_field_name", broken_policy).group("control-plane"),
+        Case::new(Suite::Lab, "allocator_without_api_access_is_replaced_and_reported", mute).limit(150),
     ]
 }
 
@@ -32,14 +31,14 @@ fn cluster(scope: &mut Scope) -> anyhow::Result<&mut Cluster> {
     scope.shared(|scope| Cluster::without_agents(scope.run, Shape { nodes: 1, clients: 1 }))
 }
 
-/// Nothing but its way to the API server is lost.
+/// The allocator's node loses only its connection to the API server.
 fn mute(scope: &mut Scope) -> anyhow::Result<()> {
     let mut cluster = Cluster::new(scope.run, Shape { nodes: 3, clients: 1 })?;
     cluster.api().apply(&objects::service("before"))?;
     cluster.address("before", SOON)?;
     let holder = |cluster: &Cluster| -> anyhow::Result<String> {
         let lease = cluster.api().get(Kind::Lease, Some(SYSTEM), names::ALLOCATOR_LEASE)?.context("no Lease")?;
-        Ok(lease["spec"]["holderIdentity"].as_str().context("nobody allocates")?.to_owned())
+        Ok(lease["spec"]["holderIdentity"].as_str().context("the allocator Lease has no holder")?.to_owned())
     };
     let first = holder(&cluster)?;
     let node = &cluster.node(&first)?.namespace;
@@ -56,9 +55,8 @@ fn mute(scope: &mut Scope) -> anyhow::Result<()> {
     cluster.address("after", Duration::from_secs(60))?;
     ensure!(holder(&cluster)? != first, "{first} still allocates");
     scope.note(format!("an address after {:.0} s", begun.elapsed().as_secs_f64()));
-    let told = format!("node {first} is alive, and its agent writes nothing to the API server");
-    wait_for("the other nodes say it", Duration::from_secs(60), || {
-        Ok(cluster.agent(&other)?.json("status")?["problems"].to_string().contains(&told))
+    wait_for("another node reports the problem", Duration::from_secs(60), || {
+        Ok(cluster.agent(&other)?.problems(ProblemKind::HeartbeatMissing)?.iter().any(|one| one.object.name == first))
     })?;
     cluster.node(&first)?.namespace.text("nft delete table ip mute").map(drop)
 }
@@ -75,7 +73,7 @@ fn takes_manifests(scope: &mut Scope) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Blocks that say nothing, too much, or what no Service can be given, each with the field or remedy that is named.
+/// Incomplete, contradictory or unusable blocks, each with the field that the error must name.
 fn broken_blocks() -> Vec<(Value, &'static str)> {
     vec![
         (json!({}), "cidr"),
@@ -106,10 +104,10 @@ fn broken_pool(scope: &mut Scope) -> anyhow::Result<()> {
     let cluster = cluster(scope)?;
     for (block, field) in broken_blocks() {
         let Err(error) = cluster.api().apply(&objects::pool("broken", json!([block]))) else {
-            anyhow::bail!("a pool with the block {block} was taken");
+            anyhow::bail!("a pool with block {block} was accepted");
         };
         let text = format!("{error:#}");
-        ensure!(text.contains("spec.blocks[0]") && text.contains(field), "{block} is refused by: {text}");
+        ensure!(text.contains("spec.blocks[0]") && text.contains(field), "{block} was rejected with: {text}");
     }
     for block in [
         json!({"cidr": "10.26.10.0/24"}),
@@ -152,10 +150,10 @@ fn broken_policy(scope: &mut Scope) -> anyhow::Result<()> {
         (json!({"failback": "Perhaps"}), "failback"),
     ] {
         let Err(error) = cluster.api().apply(&policy(spec.clone())) else {
-            anyhow::bail!("a policy with {spec} was taken");
+            anyhow::bail!("a policy with {spec} was accepted");
         };
         let text = format!("{error:#}");
-        ensure!(text.contains(field), "{spec} is refused by: {text}");
+        ensure!(text.contains(field), "{spec} was rejected with: {text}");
     }
     cluster.api().apply(&policy(json!({"interfaces": ["eth[0-9]+", "^br-.*$"], "loadBalancerIPs": true})))?;
     Ok(())

@@ -1,4 +1,4 @@
-//! The datapath without agents or an API server: loaded, attached and filled by hand on each node.
+//! Tests of the datapath without agents or an API server. Each test loads, attaches and programs it directly.
 
 use std::{
     collections::BTreeMap,
@@ -34,21 +34,21 @@ const HOLD: Duration = Duration::from_secs(600);
 pub(super) fn cases() -> Vec<Case> {
     let case = |name, body: fn(&mut Scope) -> anyhow::Result<()>| Case::new(Suite::Lab, name, body).limit(60);
     vec![
-        case("the_datapath_alone_carries_tcp_and_udp_to_pods_on_every_node", carries),
-        case("a_datapath_that_is_opened_again_is_adopted_without_a_lost_packet", adopted),
-        case("connections_survive_one_pod_to_three_and_back_and_a_change_of_leader", survives),
-        case("cleanup_leaves_nothing_on_a_node_and_may_be_repeated", cleaned),
-        case("a_place_that_is_no_bpf_file_system_is_refused_with_the_mount_command", no_bpffs),
-        case("ten_thousand_services_are_programmed_within_seconds_and_a_change_within_milliseconds", scale).alone(),
+        case("datapath_forwards_tcp_and_udp_to_pods_on_every_node", carries),
+        case("reopened_datapath_is_adopted_without_packet_loss", adopted),
+        case("connections_survive_scaling_and_leader_changes", survives),
+        case("cleanup_removes_everything_and_is_idempotent", cleaned),
+        case("datapath_rejects_non_bpffs_path_with_mount_command", no_bpffs),
+        case("programs_10000_services_in_seconds_and_updates_in_milliseconds", scale).alone(),
     ]
 }
 
-/// What one node's agent would hold.
+/// One node's datapath, driven directly by the test.
 pub(crate) struct Machine<'l> {
     lab: &'l Lab,
     node: &'l Node,
     pub(super) forwarder: Datapath,
-    /// Nodes reach each other as through firewalls at their ports.
+    /// Whether nodes use UDP tunnels, as they do behind hypervisor firewalls.
     uses_tunnels: bool,
 }
 
@@ -98,7 +98,7 @@ impl<'l> Machine<'l> {
 
     pub(super) fn apply(&mut self, leader: u8, pods: &[&Pod]) -> anyhow::Result<Applied> {
         let mut applied = self.apply_once(leader, pods)?;
-        // Additions are gathered for a second; here nothing more is to come.
+        // Additions are batched for a second; wait for the batch to be applied.
         while let Some(Moment(then)) = applied.recheck_at {
             std::thread::sleep(then.saturating_sub(datapath::monotonic()));
             applied = self.apply_once(leader, pods)?;
@@ -130,7 +130,7 @@ fn own_link(node: &Node) -> OwnLink {
     OwnLink { mac: node.mac, mtu: 1_500, v4: Some(node.address.into()), ..OwnLink::default() }
 }
 
-/// TCP and UDP port 80 of the VIP lead to `pods`.
+/// A plan that maps TCP and UDP port 80 of the VIP to `pods`.
 fn plan(lab: &Lab, me: &Node, leader: u8, pods: &[&Pod]) -> Forwarding {
     let mut plan = Forwarding { cluster_uid: Some("a-lab-of-its-own".into()), ..Forwarding::default() };
     for node in &lab.nodes {
@@ -170,12 +170,12 @@ pub(crate) fn vip() -> SocketAddr {
     (VIP, 80).into()
 }
 
-/// The datapath of every node, in place.
+/// Attaches and programs the datapath on every node.
 pub(crate) fn start<'l>(lab: &'l Lab, leader: u8, pods: &[&Pod]) -> anyhow::Result<Vec<Machine<'l>>> {
     start_by(ModeSetting::Auto, false, lab, leader, pods)
 }
 
-/// The same, attached in a certain mode, with tunnels in UDP between the nodes or without.
+/// Like [`start`], with a given attach mode and optionally with UDP tunnels between the nodes.
 pub(crate) fn start_by<'l>(
     mode: ModeSetting,
     uses_tunnels: bool,
@@ -230,9 +230,9 @@ fn adopted(scope: &mut Scope) -> anyhow::Result<()> {
             let node = machine.node;
             // Replaced only once the new one is open: a map's last user need not be the pin.
             machine.forwarder = Datapath::open(settings(&lab, node))?;
-            ensure!(machine.forwarder.attached().contains_key("eth0"), "{} does not know its link", node.name);
+            ensure!(machine.forwarder.attached().contains_key("eth0"), "{} did not adopt its interface", node.name);
             let applied = machine.apply(1, &pods)?;
-            ensure!(applied.writes == 0, "{} wrote {applied:?} over what it found", node.name);
+            ensure!(applied.writes == 0, "{} rewrote adopted entries: {applied:?}", node.name);
             machine.attach()?;
             let applied = machine.apply(1, &pods)?;
             ensure!(applied.writes == 0, "{} wrote {applied:?} after it had attached", node.name);
@@ -261,7 +261,7 @@ fn survives(scope: &mut Scope) -> anyhow::Result<()> {
     now(1, &[first])?;
     let before = held.exchanged();
     std::thread::sleep(Duration::from_millis(500));
-    ensure!(held.exchanged() > before, "the connections stand still");
+    ensure!(held.exchanged() > before, "the connections have stalled");
     let report = held.finish()?;
     ensure!(report.broken.is_empty(), "{report:?}");
     Ok(())
@@ -274,22 +274,22 @@ fn cleaned(scope: &mut Scope) -> anyhow::Result<()> {
     machine.attach()?;
     machine.apply(1, &[])?;
     ensure!(programs(node)? == (true, 1), "attached: {:?}", programs(node)?);
-    // A pin of another version's layout goes too.
+    // Pins of other layout versions are removed too.
     let old = lab.bpffs(node).join("v0");
     std::fs::create_dir_all(old.join("links/eth9"))?;
     drop(machine);
-    ensure!(programs(node)? == (true, 1), "the programs stay when the agent goes");
+    ensure!(programs(node)? == (true, 1), "the datapath must stay attached after the agent exits");
 
     let removed = datapath::cleanup(&lab.bpffs(node), &lab.run_dir(node))?;
     ensure!(removed.links.len() == 3 && removed.maps.len() >= 10 && removed.files.len() == 1, "{removed:?}");
     ensure!(programs(node)? == (false, 0), "left: {:?}", programs(node)?);
-    ensure!(!lab.bpffs(node).exists(), "the pin directory is left");
+    ensure!(!lab.bpffs(node).exists(), "the pin directory was not removed");
     let again = datapath::cleanup(&lab.bpffs(node), &lab.run_dir(node))?;
     ensure!(again == datapath::Cleaned::default(), "the second time it removed {again:?}");
     Ok(())
 }
 
-/// Whether a node's link has XDP, and how many tcx programs at egress.
+/// Whether a node's interface has an XDP program, and its number of tcx egress programs.
 fn programs(node: &Node) -> anyhow::Result<(bool, usize)> {
     let xdp = node.namespace.text("ip -d link show dev eth0")?.contains("prog/xdp");
     let egress = node.namespace.run(|| {
@@ -304,13 +304,13 @@ fn no_bpffs(scope: &mut Scope) -> anyhow::Result<()> {
     let elsewhere = lab.run_dir(lab.node(1)).join("bpf");
     let settings = Settings { bpffs: elsewhere.clone(), ..settings(&lab, lab.node(1)) };
     let Err(error) = Datapath::open(settings) else { bail!("maps are pinned outside of a bpffs") };
-    let said = error.to_string();
-    ensure!(said.contains(&format!("mount -t bpf bpf {}", elsewhere.display())), "{said}");
+    let message = error.to_string();
+    ensure!(message.contains(&format!("mount -t bpf bpf {}", elsewhere.display())), "{message}");
     ensure!(!Path::new(&elsewhere).exists());
     Ok(())
 }
 
-/// 10,000 Services with 10 endpoints each, spread over ten nodes in as many ways.
+/// A plan with this many Services, each with a different distribution of endpoints over ten nodes.
 fn many(services: u32, changed: u32) -> Forwarding {
     let mut plan = Forwarding { cluster_uid: Some("a-lab-of-its-own".into()), ..Forwarding::default() };
     let names: Vec<NodeName> = (1..=10).map(|n| NodeName::from(format!("n{n}"))).collect();
@@ -350,7 +350,7 @@ fn scale(scope: &mut Scope) -> anyhow::Result<()> {
     let mut forwarder = Datapath::open(settings(&lab, node))?;
     let link = link(node)?;
     node.namespace.run(|| forwarder.attach(&link))?;
-    // The release build is what the promise is about; without optimisation only the shape is checked.
+    // The time limits apply to release builds. Debug builds only check the order of magnitude.
     let slower = if cfg!(debug_assertions) { 20 } else { 1 };
     let mut timed = |plan: &Forwarding, limit: Duration| -> anyhow::Result<usize> {
         let started = Instant::now();
@@ -374,7 +374,7 @@ fn scale(scope: &mut Scope) -> anyhow::Result<()> {
     let mut forwarder = Datapath::open(settings(&lab, node))?;
     let applied = forwarder.apply(&plan, Moment(datapath::monotonic()))?;
     println!("opened again in {:?}", started.elapsed());
-    ensure!(applied.writes == 0, "{} writes over what was found", applied.writes);
+    ensure!(applied.writes == 0, "{} writes after adopting the maps", applied.writes);
     ensure!(started.elapsed() < Duration::from_secs(5) * slower, "adopting took {:?}", started.elapsed());
     Ok(())
 }

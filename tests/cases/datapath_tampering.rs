@@ -1,4 +1,4 @@
-//! Somebody takes the datapath apart under a running agent.
+//! Tests in which the datapath is detached or unpinned while the agent is running.
 
 use std::{
     path::PathBuf,
@@ -25,14 +25,14 @@ use crate::{
 
 pub(super) fn cases() -> Vec<Case> {
     let mut all: Vec<Case> = vec![
-        Case::new(Suite::Lab, "programs_that_somebody_takes_off_the_leaders_link_are_soon_back", healed),
-        Case::new(Suite::Lab, "a_leader_whose_link_takes_the_programs_no_more_gives_its_vips_up", given_up),
-        Case::new(Suite::Lab, "an_agent_whose_pins_were_removed_says_so_and_starts_anew", unpinned),
+        Case::new(Suite::Lab, "leader_reattaches_externally_detached_programs", healed),
+        Case::new(Suite::Lab, "leader_that_cannot_reattach_gives_up_its_vips", given_up),
+        Case::new(Suite::Lab, "agent_logs_error_and_exits_when_pins_are_removed", unpinned),
     ]
     .into_iter()
     .map(|case| case.group("in_place").limit(120))
     .collect();
-    all.push(Case::new(Suite::Lab, "programs_that_are_gone_from_a_link_are_missed_in_every_mode", missed));
+    all.push(Case::new(Suite::Lab, "detached_programs_are_detected_in_every_attach_mode", missed));
     all
 }
 
@@ -54,27 +54,27 @@ fn missed(scope: &mut Scope) -> anyhow::Result<()> {
         };
         let mut machine = Machine::start_with(&lab, node, setting)?;
         machine.attach_to(&link(node)?)?;
-        ensure!(is_there(&mut machine), "{setting:?}: missed although it is there");
+        ensure!(is_there(&mut machine), "{setting:?}: attached datapath reported as missing");
         match pin {
             Some(pin) => std::fs::remove_file(pins.join(pin)).with_context(|| format!("removing the pin {pin}"))?,
-            // Filters go with their queueing discipline.
+            // Deleting the qdisc also deletes its filters.
             None => drop(node.namespace.text("tc qdisc del dev eth0 clsact")?),
         }
-        ensure!(!is_there(&mut machine), "{setting:?}: not missed without {}", pin.unwrap_or("its filters"));
+        ensure!(!is_there(&mut machine), "{setting:?}: removal of {} was not detected", pin.unwrap_or("its filters"));
         machine.attach_to(&link(node)?)?;
         ensure!(is_there(&mut machine), "{setting:?}: not attached again");
     }
     Ok(())
 }
 
-/// The pins of the programs on a node's link to the LAN.
+/// The pin directory of a node's LAN interface.
 fn pins(served: &Served, node: &str) -> anyhow::Result<PathBuf> {
     let agent = served.cluster.agents.get(node).context("no agent runs there")?;
     let layout = announcer_ebpf::abi::LAYOUT_VERSION;
     Ok(agent.bpffs().join(format!("v{layout}/links/eth0")))
 }
 
-/// The MACs of who answers for the VIP.
+/// The MACs that answer ARP requests for the VIP.
 fn answers(served: &Served) -> anyhow::Result<Vec<Mac>> {
     let answers = wire::arp_answers(served.cluster.lab.client(), served.vip, Duration::from_millis(50))?;
     Ok(answers.iter().map(|answer| answer.sender_mac).collect())
@@ -86,10 +86,10 @@ fn healed(scope: &mut Scope) -> anyhow::Result<()> {
     let pins = pins(served, &leader)?;
     let mut figures = Vec::new();
     for name in ["xdp", "egress"] {
-        // Without its pin nothing holds the program on the link.
+        // Removing the pin drops the last reference, which detaches the program.
         std::fs::remove_file(pins.join(name)).with_context(|| format!("removing the pin {name}"))?;
         let gone = Instant::now();
-        wait_for("the programs are pinned again", Duration::from_secs(10), || Ok(pins.join(name).exists()))?;
+        wait_for("the program is pinned again", Duration::from_secs(10), || Ok(pins.join(name).exists()))?;
         wait_for("the leader answers", Duration::from_secs(10), || Ok(answers(served)?.len() == 1))?;
         figures.push(format!("{name} back after {:.1} s", gone.elapsed().as_secs_f64()));
         served.cluster.wait_served(served.vip)?;
@@ -106,11 +106,11 @@ fn given_up(scope: &mut Scope) -> anyhow::Result<()> {
     let leader = served.cluster.leader(served.vip)?;
     let (pins, node) = (pins(served, &leader)?, served.cluster.node(&leader)?);
     let agent = &served.cluster.agents[&leader];
-    // Between two looks of the agent another program takes the link.
+    // Another program takes the XDP hook while the agent is paused.
     agent.hold(true)?;
     std::fs::remove_file(pins.join("xdp"))?;
-    // The kernel lets go of a link without a pin a moment later.
-    let foreign = wait_until("another program has the link", Duration::from_secs(2), || {
+    // The kernel releases an unpinned BPF link asynchronously.
+    let foreign = wait_until("the foreign XDP program is attached", Duration::from_secs(2), || {
         Foreign::attach(&node.namespace, "eth0", Place::Xdp).map(Some)
     });
     agent.hold(false)?;
@@ -122,12 +122,12 @@ fn given_up(scope: &mut Scope) -> anyhow::Result<()> {
     let figure = format!("{new} answered after {:.1} s", gone.elapsed().as_secs_f64());
     served.cluster.wait_served(served.vip)?;
     let shown = || agent.json("vips").map(|vips| vips[0]["announcedOn"].as_array().map_or(0, Vec::len));
-    ensure!(shown()? == 0, "the old leader says that it announces the VIP");
+    ensure!(shown()? == 0, "the old leader still reports that it announces the VIP");
     wait_for("its Lease names the new leader", Duration::from_secs(15), || {
         Ok(served.cluster.leader(served.vip)? != leader)
     })?;
     drop(foreign);
-    wait_for("the programs are back once the link is free", Duration::from_secs(45), || {
+    wait_for("the datapath is reattached once the XDP hook is free", Duration::from_secs(45), || {
         Ok(agent.json("status")?["links"][0]["mode"] == "native-frags")
     })?;
     served.cluster.restart_agents(&[])?;
@@ -145,9 +145,9 @@ fn unpinned(scope: &mut Scope) -> anyhow::Result<()> {
         if agent.bpffs().read_dir()?.next().is_none() { Ok(()) } else { Err(error) }
     })?;
     let status = agent.wait_end(Duration::from_secs(10))?;
-    ensure!(!status.success(), "it ended as if all were well");
-    let said = agent.log();
-    ensure!(said.contains("pins") && said.contains("were removed"), "its log ends: {}", agent.last_line());
+    ensure!(!status.success(), "the agent exited with status 0");
+    let message = agent.log();
+    ensure!(message.contains("pins") && message.contains("were removed"), "its log ends: {}", agent.last_line());
     // As the kubelet does.
     served.cluster.start_agent(number, &[])?;
     served.cluster.wait_agents()?;

@@ -1,4 +1,4 @@
-//! The manifests, as the API server takes them.
+//! Validates the manifests in `deploy/` against the API server.
 
 use std::{
     path::Path,
@@ -23,11 +23,9 @@ use crate::{
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(Suite::Lab, "every_kustomization_in_deploy_is_accepted_without_a_warning", accepted)
-            .group("control-plane"),
-        Case::new(Suite::Lab, "manifests_that_are_applied_again_change_nothing", applied_again).group("control-plane"),
-        Case::new(Suite::Lab, "only_the_allocators_token_writes_statuses_of_services", stolen_token)
-            .group("control-plane"),
+        Case::new(Suite::Lab, "all_kustomizations_apply_without_warnings", accepted).group("control-plane"),
+        Case::new(Suite::Lab, "reapplying_manifests_changes_nothing", applied_again).group("control-plane"),
+        Case::new(Suite::Lab, "only_allocator_token_can_write_service_status", stolen_token).group("control-plane"),
     ]
 }
 
@@ -56,7 +54,10 @@ fn accepted(scope: &mut Scope) -> anyhow::Result<()> {
         terminal.write("kustomization.yaml", &text)
     };
     overlay("<this repository>/deploy/components/metrics")?;
-    ensure!(terminal.dry_run("-k .")?.contains("serviceaccount/announcer-metrics"), "nobody may read the metrics");
+    ensure!(
+        terminal.dry_run("-k .")?.contains("serviceaccount/announcer-metrics"),
+        "the metrics ServiceAccount is missing"
+    );
     overlay("<this repository>/deploy/components/prometheus-operator")?;
     ensure!(terminal.run("kubectl kustomize .")?.contains("kind: PodMonitor"), "there is no PodMonitor");
     Ok(())
@@ -69,7 +70,7 @@ fn applied_again(scope: &mut Scope) -> anyhow::Result<()> {
         let columns = "jsonpath={range .items[*]}{.kind}/{.metadata.name}={.metadata.resourceVersion} {end}";
         cluster.control.kubectl_checked(&["get", "-k", &base, "-o", columns])
     };
-    let before = versions().context("what was applied at the start is not there")?;
+    let before = versions().context("the initially applied objects are missing")?;
     ensure!(before.contains("DaemonSet/announcer="), "no DaemonSet among {before}");
     cluster.control.apply_manifests()?;
     let after = versions()?;

@@ -26,9 +26,8 @@ const SERVICES: usize = 20;
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(Suite::Lab, "twenty_services_have_dhcp_leases_which_the_next_allocator_renews", dnsmasq).limit(180),
-        Case::new(Suite::Lab, "a_dhcp_server_that_is_away_or_refuses_costs_an_address_only_at_the_leases_end", kea)
-            .limit(240),
+        Case::new(Suite::Lab, "dhcp_leases_are_renewed_after_allocator_failover", dnsmasq).limit(180),
+        Case::new(Suite::Lab, "dhcp_address_is_kept_until_expiry_when_renewal_fails", kea).limit(240),
     ]
 }
 
@@ -58,7 +57,7 @@ fn dnsmasq(scope: &mut Scope) -> anyhow::Result<()> {
     let lab = &cluster.lab;
     let leases = lab.run.directory().join("dnsmasq.leases");
     let reserved = "02:aa:bb:cc:dd:07";
-    // A host has the first address of the server's range, and the server does not look.
+    // A host uses the first address of the server's range, and the server does not ping before offering it.
     lab.clients[1].ip(&[format!("addr add {}/32 dev eth0", address(60))])?;
     let mut command = lab.lan.command(Binaries::other("dnsmasq").context("set-up has not fetched dnsmasq")?);
     command.args(["--keep-in-foreground", "--conf-file=/dev/null", "--port=0", "--user=root", "--interface=br0"]);
@@ -85,7 +84,7 @@ fn dnsmasq(scope: &mut Scope) -> anyhow::Result<()> {
     })
     .with_context(|| server.log_end(40))?;
     ensure!(given.iter().collect::<BTreeSet<_>>().len() == SERVICES, "{given:?}");
-    ensure!(given[7] == address(50), "the reservation does not count: {}", given[7]);
+    ensure!(given[7] == address(50), "the reservation was ignored: {}", given[7]);
     ensure!(!given.contains(&address(60)), "a Service has another host's address");
     given.iter().try_for_each(|ip| cluster.wait_served(*ip))?;
     let known = fs::read_to_string(&leases)?;
@@ -111,7 +110,7 @@ fn dnsmasq(scope: &mut Scope) -> anyhow::Result<()> {
     })
 }
 
-/// Starts Kea, which gives these addresses for 40 s and remembers them as long as it runs.
+/// Starts Kea with this address range, a lease time of 40 s, and no persistent lease database.
 fn start_kea(lab: &Lab, first: u8, last: u8) -> anyhow::Result<Process> {
     let directory = lab.run.directory();
     let config = directory.join("kea.json");
@@ -141,7 +140,7 @@ fn kea(scope: &mut Scope) -> anyhow::Result<()> {
     };
     cluster.api().apply(&objects::service("web"))?;
     cluster.set_pods("web", &[0])?;
-    condition("NoDHCPLease", "no DHCP server answers")?;
+    condition("NoDHCPLease", "no DHCP server")?;
     let server = start_kea(&cluster.lab, 70, 79)?;
     let first = wait_until("the Service has an address", Duration::from_secs(90), || shown(&cluster, "web"))
         .with_context(|| server.log_end(20))?;
@@ -149,8 +148,8 @@ fn kea(scope: &mut Scope) -> anyhow::Result<()> {
     cluster.wait_served(first)?;
 
     drop(server);
-    condition("DHCPLeaseEnds", "no DHCP server renews")?;
-    ensure!(shown(&cluster, "web")? == Some(first), "the address went before its lease was over");
+    condition("DHCPRenewalFailed", "renewal")?;
+    ensure!(shown(&cluster, "web")? == Some(first), "the address was released before its lease expired");
     // The same network with other addresses, and no memory of the lease.
     let server = start_kea(&cluster.lab, 80, 89)?;
     let second = wait_until("the Service has one of the new addresses", Duration::from_secs(90), || {

@@ -1,4 +1,4 @@
-//! What people paste from the documents.
+//! Tests the commands and manifests in the user documentation.
 
 use std::{collections::BTreeSet, fs};
 
@@ -21,11 +21,10 @@ use crate::{
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(Suite::Lab, "every_block_in_the_documents_is_taken_by_a_test_or_has_a_reason", |_| all_taken()),
-        Case::new(Suite::Lab, "the_documents_name_the_conditions_of_ciliums_objects", |_| ciliums_conditions()),
-        Case::new(Suite::Lab, "every_manifest_in_the_documents_is_accepted", accepted).group("control-plane"),
-        Case::new(Suite::Lab, "the_documents_commands_write_the_secrets_that_agents_read", secrets)
-            .group("control-plane"),
+        Case::new(Suite::Lab, "every_docs_code_block_is_tested_or_exempt", |_| all_taken()),
+        Case::new(Suite::Lab, "docs_list_conditions_of_cilium_objects", |_| ciliums_conditions()),
+        Case::new(Suite::Lab, "api_server_accepts_every_docs_manifest", accepted).group("control-plane"),
+        Case::new(Suite::Lab, "docs_commands_create_secrets_that_agents_mount", secrets).group("control-plane"),
     ]
 }
 
@@ -38,20 +37,20 @@ fn all_taken() -> anyhow::Result<()> {
     for place in places() {
         place.text()?;
     }
-    // `accepted` takes all YAML, and fails for what it cannot make whole.
+    // `accepted` covers all YAML blocks, and fails on a fragment that it cannot complete.
     for block in pages::all()?.iter().filter(|block| !block.is_yaml) {
         let (page, text) = (&block.page, &block.text);
         ensure!(
             places().any(|place| place.is(block)),
-            "no test takes this of {page}; see tests/pages/blocks.rs:\n{text}"
+            "no test covers this code block in {page}; list it in tests/pages/blocks.rs:\n{text}"
         );
     }
     Ok(())
 }
 
-/// The first table is held to the code beside the names of conditions.
+/// Checks the table of conditions on Cilium's objects. A unit test in `status_reason.rs` checks the main table.
 fn ciliums_conditions() -> anyhow::Result<()> {
-    let page = fs::read_to_string(repository().join("deploy/reasons.md"))?;
+    let page = fs::read_to_string(repository().join("docs/reference/conditions.md"))?;
     let types = |title: &str| -> BTreeSet<&str> {
         let rows = page.lines().skip_while(|line| !line.starts_with(title)).skip(2);
         rows.map_while(|row| row.split(" | ").nth(1)).collect()
@@ -60,39 +59,43 @@ fn ciliums_conditions() -> anyhow::Result<()> {
     let conditions = own.iter().map(|name| json!({"type": name})).collect();
     let written = cilium::pool_conditions(conditions, PoolCounts::default(), "");
     let in_code: BTreeSet<&str> = written.iter().filter_map(|condition| condition["type"].as_str()).collect();
-    ensure!(&in_code - &own == in_table, "the table has {in_table:?}, the code {:?}", &in_code - &own);
+    ensure!(&in_code - &own == in_table, "the table lists {in_table:?}, but the code writes {:?}", &in_code - &own);
     Ok(())
 }
 
-/// What needs Helm or other projects' CRDs is only read here. Suite `ecosystem` has both.
+/// Applies each manifest as a server-side dry run. Manifests that need Helm or third-party CRDs are only parsed; the
+/// `ecosystem` suite applies them.
 fn accepted(scope: &mut Scope) -> anyhow::Result<()> {
     let terminal = terminal(scope)?;
     let (mut applied, mut sources) = (0, 0);
     for (page, manifest) in manifests::all()? {
         let which = || format!("{page}: {manifest:?}");
         sources += check_sources(&manifest).with_context(which)?;
-        if !manifest.needs_others() && !matches!(manifest, Manifest::Values(_)) {
+        if !manifest.needs_third_party_crds() && !matches!(manifest, Manifest::Values(_)) {
             manifest.dry_run(&terminal).with_context(which)?;
             applied += 1;
         }
     }
-    ensure!(applied >= 20 && sources >= 10, "only {applied} manifests and {sources} sources");
+    ensure!(applied >= 20 && sources >= 10, "checked only {applied} manifests and {sources} source references");
     Ok(())
 }
 
-/// Checks what is said of this repository: version, chart and the names of values. Returns how much that was.
+/// Checks a manifest's references to this repository: the revision, the chart path and the names of chart values.
+/// Returns the number of references checked.
 fn check_sources(manifest: &Manifest) -> anyhow::Result<usize> {
     let mut checked = 0;
     if let Manifest::Object(object) = manifest {
         let texts = |places: [&str; 2]| places.map(|place| object.pointer(place)?.as_str()).into_iter().flatten();
         for version in texts(["/spec/source/targetRevision", "/spec/ref/tag"]) {
-            // Git's tags have a letter before it, a registry's have none.
-            let letter = if object.to_string().contains("<this repository>") { "v" } else { "" };
-            ensure!(version == format!("{letter}{}", env!("CARGO_PKG_VERSION")), "{version} is not this version");
+            // A Git source tracks the default branch, because the repository may have no tag. A registry has the
+            // chart's version.
+            let is_git = object.to_string().contains("<this repository>");
+            let expected = if is_git { "HEAD" } else { env!("CARGO_PKG_VERSION") };
+            ensure!(version == expected, "the revision is {version}, expected {expected}");
             checked += 1;
         }
         for chart in texts(["/spec/source/path", "/spec/chart/spec/chart"]) {
-            ensure!(repository().join(chart).join("Chart.yaml").is_file(), "{chart} is no chart");
+            ensure!(repository().join(chart).join("Chart.yaml").is_file(), "{chart} is not a Helm chart");
             checked += 1;
         }
     }
@@ -112,14 +115,14 @@ fn secrets(scope: &mut Scope) -> anyhow::Result<()> {
     let show = format!("echo keys $({KUBECTL} get secret announcer-peers -o jsonpath='{{.data.key}}' | base64 -d)");
     let shown =
         |line: &str| if line.starts_with("set_key ") { format!("{line}\n{show}\n") } else { format!("{line}\n") };
-    let said = terminal.run(&CHANGE_KEY.text()?.lines().map(shown).collect::<String>())?;
-    let steps: Vec<&str> = said.lines().filter_map(|line| line.strip_prefix("keys ")).collect();
+    let stdout = terminal.run(&CHANGE_KEY.text()?.lines().map(shown).collect::<String>())?;
+    let steps: Vec<&str> = stdout.lines().filter_map(|line| line.strip_prefix("keys ")).collect();
     let new = *steps.last().context("no key was set")?;
     ensure!(new.len() == old.len() && new != old, "the new key is {new}");
     ensure!(steps == [&format!("{old} {new}"), &format!("{new} {old}"), new], "the keys were {steps:?}");
 
     terminal.run(&BGP_PASSWORD.text()?)?;
-    // It fails unless both have the names of the pod's volumes.
+    // The deletion fails unless both Secrets have the names that the pod's volumes refer to.
     let volumes = format!("{KUBECTL} get ds/announcer -o jsonpath='{{..secretName}}'");
     let deleted = terminal.run(&format!("{KUBECTL} delete secret $({volumes})"))?;
     ensure!(deleted.lines().count() == 2, "{deleted}");

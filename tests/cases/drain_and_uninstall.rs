@@ -1,4 +1,4 @@
-//! A node or its agent goes for good: what it leads is handed over first.
+//! A node or agent that leaves permanently first gives up its VIPs.
 
 use std::time::Duration;
 
@@ -13,15 +13,15 @@ use crate::{
     wait::wait_for,
 };
 
-/// Longer than an agent waits for others to take over.
-const ENDED: Duration = Duration::from_secs(10);
-const HANDED_OVER: Duration = Duration::from_secs(10);
+/// Longer than a terminating agent waits for failover.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(Suite::Lab, "a_cordon_moves_nothing_and_a_drained_node_hands_over_before_its_agent_ends", drained),
-        Case::new(Suite::Lab, "a_taint_or_a_label_that_keeps_a_node_out_has_it_hand_over_at_once", kept_out),
-        Case::new(Suite::Lab, "agents_whose_daemonset_is_deleted_hand_over_and_leave_the_last_datapath", uninstalled),
+        Case::new(Suite::Lab, "cordon_keeps_vips_and_drain_moves_them_before_exit", drained),
+        Case::new(Suite::Lab, "excluded_node_gives_up_its_vips_immediately", kept_out),
+        Case::new(Suite::Lab, "daemonset_deletion_moves_vips_and_keeps_last_datapath", uninstalled),
     ]
     .into_iter()
     .map(|case| case.group("leaving").limit(90))
@@ -33,7 +33,7 @@ fn change(served: &Served, node: &str, patch: Value) -> anyhow::Result<()> {
 }
 
 fn wait_moved(served: &Served, from: &str) -> anyhow::Result<()> {
-    wait_for(&format!("another node than {from} answers"), HANDED_OVER, || Ok(served.answered_by()? != from))
+    wait_for(&format!("a node other than {from} answers"), FAILOVER_TIMEOUT, || Ok(served.answered_by()? != from))
 }
 
 fn drained(scope: &mut Scope) -> anyhow::Result<()> {
@@ -43,9 +43,9 @@ fn drained(scope: &mut Scope) -> anyhow::Result<()> {
     change(served, &leader, json!({"spec": {"unschedulable": true}}))?;
     load.wait_more(200)?;
     ensure!(served.answered_by()? == leader, "a cordon moved the VIP");
-    let status = served.cluster.agent(&leader)?.terminate(ENDED)?;
-    ensure!(status.success(), "the agent ended with {status}");
-    ensure!(served.answered_by()? != leader, "the agent ended before another node led");
+    let status = served.cluster.agent(&leader)?.terminate(EXIT_TIMEOUT)?;
+    ensure!(status.success(), "the agent exited with {status}");
+    ensure!(served.answered_by()? != leader, "the agent exited before failover");
     load.wait_more(100)?;
     load.ensure_nothing_lost()?;
     change(served, &leader, json!({"spec": {"unschedulable": null}}))?;
@@ -76,16 +76,16 @@ fn uninstalled(scope: &mut Scope) -> anyhow::Result<()> {
     let served = Served::of(scope)?;
     served.cluster.restart_agents(&["--daemonset", "announcer"])?;
     let load = Load::start(served)?;
-    // Its agents are the lab's own, so each is told to end as the kubelet would.
+    // The lab has no kubelet, so the test sends SIGTERM to each agent.
     served.cluster.control.kubectl_checked(&["--namespace", SYSTEM, "delete", "daemonset", "announcer"])?;
     for _ in 0..2 {
         let leader = served.answered_by()?;
-        served.cluster.agent(&leader)?.terminate(ENDED)?;
-        ensure!(served.answered_by()? != leader, "{leader} ended before another node led");
+        served.cluster.agent(&leader)?.terminate(EXIT_TIMEOUT)?;
+        ensure!(served.answered_by()? != leader, "the agent on {leader} exited before failover");
     }
-    // Nobody is left to take over: the last one's datapath goes on for the hold time.
+    // No other node can take over, so the last datapath keeps running for the hold time.
     let last = served.answered_by()?;
-    served.cluster.agent(&last)?.terminate(ENDED)?;
+    served.cluster.agent(&last)?.terminate(EXIT_TIMEOUT)?;
     load.wait_more(100)?;
     ensure!(served.answered_by()? == last);
     load.ensure_nothing_lost()?;

@@ -1,4 +1,4 @@
-//! Pods come and go.
+//! Adding and removing endpoints under traffic.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -16,25 +16,14 @@ use crate::{
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(Suite::Lab, "a_pod_that_is_added_gets_connections_and_one_that_is_removed_gets_none", add_and_remove),
-        Case::new(Suite::Lab, "500_connections_stay_whole_while_pods_of_other_nodes_come_and_go", hold).limit(120),
-        Case::new(
-            Suite::Lab,
-            "connections_and_udp_flows_keep_their_pods_when_affinity_is_switched_on_and_off",
-            affinity_switched,
-        )
-        .limit(120),
-        Case::new(Suite::Lab, "a_service_without_pods_gives_no_connection_and_heals_with_the_first_pod", no_pods),
+        Case::new(Suite::Lab, "new_connections_follow_added_and_removed_pods", add_and_remove),
+        Case::new(Suite::Lab, "500_connections_survive_endpoint_changes_on_other_nodes", hold).limit(120),
+        Case::new(Suite::Lab, "flows_keep_their_pods_when_affinity_is_toggled", affinity_switched).limit(120),
+        Case::new(Suite::Lab, "service_without_endpoints_recovers_with_first_pod", no_pods),
     ]
     .into_iter()
     .map(|case| case.group("serving"))
-    .chain([Case::new(
-        Suite::Lab,
-        "udp_flows_in_use_keep_their_pods_for_longer_than_silent_ones_are_remembered",
-        calls,
-    )
-    .limit(240)
-    .long()])
+    .chain([Case::new(Suite::Lab, "active_udp_flows_keep_their_pods_beyond_idle_timeout", calls).limit(240).long()])
     .collect()
 }
 
@@ -97,9 +86,9 @@ fn affinity_switched(scope: &mut Scope) -> anyhow::Result<()> {
             let reached: anyhow::Result<BTreeSet<String>> = (0..40).map(|_| Ok(served.fetch()?.pod)).collect();
             Ok(reached?.len() == pods)
         })?;
-        // So long that the nodes count their flows twice, and drop the tables that none needs.
+        // Wait long enough for the nodes to count their flows twice and drop unused tables.
         let exchanged = busy.exchanged() + 30 * 60;
-        wait_for("the connections go on", Duration::from_secs(40), || Ok(busy.exchanged() > exchanged))?;
+        wait_for("the connections make progress", Duration::from_secs(40), || Ok(busy.exchanged() > exchanged))?;
         held.push(busy);
     }
     for held in held {
@@ -108,7 +97,7 @@ fn affinity_switched(scope: &mut Scope) -> anyhow::Result<()> {
     }
     for call in calls {
         let pods = call.finish()?.pods;
-        ensure!(pods.len() == 1, "a flow of UDP was at {pods:?}");
+        ensure!(pods.len() == 1, "a UDP flow reached several pods: {pods:?}");
     }
     Ok(())
 }
@@ -123,7 +112,7 @@ fn calls(scope: &mut Scope) -> anyhow::Result<()> {
         served.cluster.set_pods("web", pods)?;
         served.wait_pods(names)?;
     }
-    // The time is what is tested.
+    // A real sleep is needed, because the timeout is under test.
     std::thread::sleep(Duration::from_millis(UDP_TIMEOUT_MS + 30_000));
     for call in calls {
         let report = call.finish()?;
@@ -135,7 +124,7 @@ fn calls(scope: &mut Scope) -> anyhow::Result<()> {
 fn no_pods(scope: &mut Scope) -> anyhow::Result<()> {
     let served = Served::of(scope)?;
     served.cluster.set_pods("web", &[])?;
-    wait_for("no connection is given", Duration::from_secs(10), || Ok(served.fetch().is_err()))?;
+    wait_for("connections fail", Duration::from_secs(10), || Ok(served.fetch().is_err()))?;
     served.cluster.set_pods("web", &[0, 1, 2])?;
     served.wait_pods(&["p1-1", "p2-1", "p3-1"])
 }

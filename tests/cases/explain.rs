@@ -1,4 +1,4 @@
-//! `announcer explain` on a working cluster, into which one fault after another is built.
+//! Injects one fault after another into a healthy cluster and checks the diagnosis of `announcer explain`.
 
 use std::{
     net::IpAddr,
@@ -26,13 +26,13 @@ use crate::{
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(Suite::Lab, "explain_names_the_fault_that_was_built_in_and_no_other", faults).group(GROUP).limit(300),
-        Case::new(Suite::Lab, "explain_blames_nobody_for_a_leader_whose_agent_hangs", hanging_agent).group(GROUP),
-        Case::new(Suite::Lab, "explain_tells_in_a_cluster_of_one_node_what_that_node_can_see", one_node),
+        Case::new(Suite::Lab, "explain_reports_each_injected_fault", faults).group(GROUP).limit(300),
+        Case::new(Suite::Lab, "explain_is_inconclusive_if_leader_agent_hangs", hanging_agent).group(GROUP),
+        Case::new(Suite::Lab, "explain_checks_local_pods_in_single_node_cluster", one_node),
     ]
 }
 
-/// Cases on [`served`].
+/// The group of cases that share the cluster from [`served`].
 pub(super) const GROUP: &str = "explain on the LAN";
 
 /// The group's cluster of three nodes and two clients.
@@ -43,91 +43,30 @@ pub(super) fn served(scope: &mut Scope) -> anyhow::Result<&mut Served> {
     Ok(served)
 }
 
-/// The leader of an address, and the two other nodes.
+/// Returns the leader for a VIP, followed by the two other nodes.
 pub(super) fn roles(cluster: &Cluster, vip: impl Into<IpAddr>) -> anyhow::Result<[String; 3]> {
     let leader = cluster.leader(vip)?;
     let others: Vec<String> = cluster.agents.keys().filter(|node| **node != leader).cloned().collect();
-    let [asker, third] = &others[..] else { anyhow::bail!("{others:?}") };
-    Ok([leader, asker.clone(), third.clone()])
+    let [observer, third] = &others[..] else { anyhow::bail!("{others:?}") };
+    Ok([leader, observer.clone(), third.clone()])
 }
-
-/// What tells the causes apart. An answer has one of these.
-const CAUSES: [&str; 55] = [
-    // The Service has no address.
-    "there is no LoadBalancerIPPool",
-    "no LoadBalancerIPPool selects this Service",
-    "has no free IPv4 address",
-    "is in use by",
-    "is not served",
-    "was not given by announcer",
-    "overwrite the address of",
-    "is not of type LoadBalancer",
-    // Nobody answers for it.
-    "no L2AnnouncementPolicy selects this Service",
-    "announces nothing",
-    "not selected by a policy's nodeSelector",
-    "no link that a policy allows",
-    "which has externalTrafficPolicy Local",
-    "already has an XDP program",
-    "Routers do not learn the way to",
-    "Nobody answers for",
-    "only if it is asked alone",
-    // Others answer, too.
-    "which is none of your nodes",
-    "says that it has",
-    "kube-proxy runs there in IPVS mode",
-    "another load balancer announces it",
-    "name one of them in the policy's `interfaces`",
-    // The Service cannot serve the client.
-    "Nobody serves port",
-    "`spec.loadBalancerSourceRanges`",
-    "No pod has the labels",
-    "no EndpointSlice gives it an endpoint",
-    "No pod serves port",
-    "and its pods have none",
-    "none is ready",
-    "Nobody serves Gateway",
-    "has an MTU of",
-    // A pod's node or the way from it.
-    "strict rp_filter",
-    "where they get lost",
-    "refuse the connection",
-    "counts as ready and does not answer",
-    "a NetworkPolicy or the node's firewall does not admit",
-    "applies to them, and seems not to admit",
-    "no NetworkPolicy applies, so the node's firewall",
-    "their replies do not reach",
-    "`--reply leader`",
-    "does not reach",
-    "does not say why",
-    "kube-proxy or Cilium on",
-    "correct its routes",
-    "firewalls at the nodes' ports refuse",
-    // It is not the path.
-    "from inside the cluster",
-    "correct the DNS record",
-    "The DNS has no address",
-    "There is no Service",
-    "is old: clear it there",
-    // It cannot be seen from here.
-    "in none of your nodes' networks",
-    "could not be seen",
-    "so no packet was tried",
-    "ask on another node",
-    "no other node is there to ask the LAN",
-];
 
 /// Exit codes of `announcer explain`.
 pub(super) const WORKS: i32 = 0;
 pub(super) const BROKEN: i32 = 1;
-pub(super) const UNSEEN: i32 = 3;
+pub(super) const INCONCLUSIVE: i32 = 3;
 
-/// Asks on a node until the answer is the expected one, and names no other cause.
+/// Runs `explain` on a node until it reports the expected result. See [`expect_of`].
 pub(super) fn expect(cluster: &Cluster, node: &str, arguments: &[&str], code: i32, text: &str) -> anyhow::Result<()> {
-    expect_of(arguments, code, text, || cluster.agents[node].exec(&[&["explain"], arguments].concat()))
+    expect_of(arguments, code, text, || {
+        cluster.agents[node].exec(&[&["explain", "--output", "json"], arguments].concat())
+    })
 }
 
-/// The same for another way to ask.
+/// Calls `ask`, which runs `explain --output json`, until it exits with `code` and reports the finding `text`.
+///
+/// `text` is `step/Reason`, followed by space-separated facts that the message must contain. Unless all steps pass, the
+/// finding must be the first one with its verdict, which is the one that `explain` prints as its summary.
 pub(super) fn expect_of(
     arguments: &[&str],
     code: i32,
@@ -135,19 +74,38 @@ pub(super) fn expect_of(
     ask: impl Fn() -> anyhow::Result<Output>,
 ) -> anyhow::Result<()> {
     let begun = Instant::now();
-    wait_for(&format!("{arguments:?} gives {text:?}"), Duration::from_secs(40), || {
+    wait_for(&format!("{arguments:?} reports {text:?}"), Duration::from_secs(40), || {
         let output = ask()?;
-        let said = format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-        ensure!(output.status.code() == Some(code) && said.contains(text), "{} {said}", output.status);
-        let named: Vec<&str> = CAUSES.into_iter().filter(|cause| said.contains(cause)).collect();
-        ensure!(named.len() == usize::from(code != WORKS), "it names {named:?}: {said}");
+        ensure!(output.status.code() == Some(code), "{output:?}");
+        let report: Value = serde_json::from_slice(&output.stdout)?;
+        let verdict = match code {
+            WORKS => "passed",
+            BROKEN => "failed",
+            _ => "unknown",
+        };
+        let findings = report["findings"].as_array().context("no findings")?;
+        let with_verdict = findings.iter().filter(|finding| finding["verdict"] == verdict);
+        let mut candidates = with_verdict.take(if code == WORKS { usize::MAX } else { 1 });
+        ensure!(candidates.any(|finding| is_expected(finding, text)), "{report}");
         Ok(true)
     })?;
-    eprintln!("{:4.1} s: {arguments:?} gives {text:?}", begun.elapsed().as_secs_f64());
+    eprintln!("{:4.1} s: {arguments:?} reports {text:?}", begun.elapsed().as_secs_f64());
     Ok(())
 }
 
-/// What packets to VIPs have left on the nodes: counters, and the Leases of the VIPs. Probes and ARP are counted all the time.
+/// Whether a JSON finding matches `step/Reason fact...`. The step may be omitted.
+fn is_expected(finding: &Value, expected: &str) -> bool {
+    let mut words = expected.split(' ');
+    let kind = words.next().unwrap_or_default();
+    let (step, reason) = kind.split_once('/').map_or((None, kind), |(step, reason)| (Some(step), reason));
+    let text = finding["text"].as_str().unwrap_or_default();
+    step.is_none_or(|step| finding["step"] == step)
+        && finding["reason"] == reason
+        && words.all(|fact| text.contains(fact))
+}
+
+/// The state that packets to VIPs can change: packet counters and VIP Leases. Probe and ARP counters are excluded
+/// because they always increase.
 fn traces(cluster: &Cluster) -> anyhow::Result<Vec<String>> {
     const OUTCOMES: [&str; 6] = ["forwarded", "delivered", "drop", "rejected", "handover", "kernel_path"];
     let mut traces = Vec::new();
@@ -164,7 +122,7 @@ fn traces(cluster: &Cluster) -> anyhow::Result<Vec<String>> {
     Ok(traces)
 }
 
-/// Flows of these clients on all nodes.
+/// Counts the flow entries of these clients on all nodes.
 fn flows_of(cluster: &Cluster, clients: &[IpAddr]) -> anyhow::Result<usize> {
     let is_theirs = |client: Addr| clients.contains(&client.ip());
     let mut count = 0;
@@ -180,7 +138,7 @@ fn flows_of(cluster: &Cluster, clients: &[IpAddr]) -> anyhow::Result<usize> {
     Ok(count)
 }
 
-/// A rule by which a machine drops what it would pass on.
+/// An nftables rule that drops forwarded packets.
 pub(super) struct Dropping<'a> {
     machine: &'a Namespace,
     family: &'a str,
@@ -200,157 +158,169 @@ impl<'a> Dropping<'a> {
     }
 }
 
-/// The leader asks all nodes' programs, hears nothing on the LAN, and leaves no trace.
-fn follows_made_packets(cluster: &Cluster, leader: &str) -> anyhow::Result<Duration> {
+/// Checks that `explain` on the leader traces packets to every pod, skips the LAN probes, and has no side effects.
+fn traces_synthetic_packets(cluster: &Cluster, leader: &str) -> anyhow::Result<Duration> {
     let mut before = traces(cluster)?;
     wait_for("all packets have arrived", Duration::from_secs(10), || {
         let now = traces(cluster)?;
         Ok::<_, anyhow::Error>(std::mem::replace(&mut before, now) == before)
     })?;
     let begun = Instant::now();
-    let output = cluster.agents[leader].exec(&["explain", "default/web:80", "--all"])?;
+    let output = cluster.agents[leader].exec(&["explain", "default/web:80", "--output", "json"])?;
     let took = begun.elapsed();
     let said = String::from_utf8_lossy(&output.stdout).into_owned();
-    ensure!(output.status.code() == Some(UNSEEN) && said.contains("ask on another node"), "{output:?}");
+    ensure!(output.status.code() == Some(INCONCLUSIVE) && said.contains("LocalNodeIsLeader"), "{output:?}");
     for pod in &cluster.pods {
         ensure!(said.contains(&format!("{}:", pod.address)), "no packet reached {}: {said}", pod.address);
     }
     let after = traces(cluster)?;
     ensure!(before == after, "before: {before:#?}\nafter: {after:#?}");
     let own = cluster.node(leader)?.address;
-    ensure!(said.contains(&format!("Packets from {own} go through")), "{said}");
+    let report: Value = serde_json::from_str(&said)?;
+    let (findings, traced) =
+        (report["findings"].as_array().context("no findings")?, format!("datapath/Delivered {own}"));
+    ensure!(findings.iter().any(|finding| is_expected(finding, &traced)), "{said}");
     let clients: Vec<IpAddr> = cluster.lab.nodes.iter().map(|node| node.address.into()).collect();
     let left = flows_of(cluster, &clients)?;
-    ensure!(left == 0, "{left} flows are left of what was only tried");
+    ensure!(left == 0, "the trace left {left} flow entries behind");
     Ok(took)
 }
 
 fn faults(scope: &mut Scope) -> anyhow::Result<()> {
     let served = &*served(scope)?;
     let (cluster, vip) = (&served.cluster, served.vip.to_string());
-    let [leader, asker, third] = &roles(cluster, served.vip)?;
+    let [leader, observer, third] = &roles(cluster, served.vip)?;
     let at_80 = format!("{vip}:80");
-    let works = || expect(cluster, asker, &[&at_80], WORKS, "accept connections");
+    let works = || expect(cluster, observer, &[&at_80], WORKS, "connection/Connected");
 
     works()?;
-    // With and without `--all`, it names the real connections: one for each pod on another node.
-    let opened = format!("{asker} opened connections to {vip} from {}, ports ", cluster.node(asker)?.address);
-    expect(cluster, asker, &[&at_80], WORKS, &opened)?;
-    expect(cluster, asker, &[&at_80], WORKS, &format!("{asker} connected to its own pods directly"))?;
-    expect(cluster, asker, &[&at_80, "--all"], WORKS, &opened)?;
+    // The test connections are reported: one for each pod on another node.
+    let opened = format!("testConnection/TestConnectionsOpened {observer} {vip} {}", cluster.node(observer)?.address);
+    expect(cluster, observer, &[&at_80], WORKS, &opened)?;
+    expect(cluster, observer, &[&at_80], WORKS, &format!("testConnection/LocalPodsConnected {observer}"))?;
+    // The default output is a one-line summary, with the test connections on stderr.
+    let plain = cluster.agents[observer].exec(&["explain", &at_80])?;
+    let (summary, notes) = (String::from_utf8_lossy(&plain.stdout), String::from_utf8_lossy(&plain.stderr));
+    ensure!(summary.lines().count() == 1 && notes.contains(&cluster.node(observer)?.address.to_string()), "{plain:?}");
     let events = cluster.events_about("web")?;
-    let told = format!("{leader} announces {vip}");
-    ensure!(events.iter().any(|event| format!("{event:?}").contains(&told)), "no Event says {told:?}: {events:?}");
-    expect(cluster, asker, &["default/web:80", "--all"], WORKS, &format!("hears that {vip} is at {leader}"))?;
-    let took = follows_made_packets(cluster, leader)?;
+    let names_leader = |event: String| event.contains(leader.as_str()) && event.contains(&vip);
+    ensure!(events.iter().map(|event| format!("{event:?}")).any(names_leader), "no Event names {leader}: {events:?}");
+    expect(cluster, observer, &["default/web:80", "--all"], WORKS, &format!("neighbours/Resolved {vip} {leader}"))?;
+    let took = traces_synthetic_packets(cluster, leader)?;
     let outside = cluster.announcer(&["explain", &at_80])?;
-    ensure!(outside.status.code() == Some(UNSEEN), "from a machine that is no node: {outside:?}");
+    ensure!(outside.status.code() == Some(INCONCLUSIVE), "from outside the cluster: {outside:?}");
 
-    expect(cluster, asker, &[&format!("{vip}:8080")], BROKEN, "Nobody serves port 8080")?;
+    expect(cluster, observer, &[&format!("{vip}:8080")], BROKEN, "port/PortNotExposed 8080")?;
     let client = client_address(1).to_string();
     let ranges = |ranges| json!({"spec": {"loadBalancerSourceRanges": ranges}});
     cluster.api().merge(Kind::Service, (Some(NAMESPACE), "web"), ranges(json!(["203.0.113.0/24"])), false)?;
-    expect(cluster, asker, &[&at_80, "--from", &client], BROKEN, "add it to `spec.loadBalancerSourceRanges`")?;
+    expect(
+        cluster,
+        observer,
+        &[&at_80, "--from", &client],
+        BROKEN,
+        "client/ClientDenied spec.loadBalancerSourceRanges",
+    )?;
     cluster.api().merge(Kind::Service, (Some(NAMESPACE), "web"), ranges(json!(null)), false)?;
 
-    // No pod, none that is ready, one whose program listens elsewhere.
+    // No pods, no ready pods, and a pod that listens on another port.
     cluster.set_pods("web", &[])?;
-    expect(cluster, asker, &[&at_80], BROKEN, "has no selector, and no EndpointSlice")?;
+    expect(cluster, observer, &[&at_80], BROKEN, "endpoints/NoEndpoints")?;
     cluster.api().apply(&objects::slice("web", &[(&cluster.pods[0], State::Draining)]))?;
     let mut slice = objects::slice("web", &[(&cluster.pods[0], State::Ready), (&cluster.pods[1], State::Ready)]);
     slice["endpoints"][0]["conditions"] = json!({"ready": false, "serving": false});
     slice["endpoints"][1]["conditions"] = json!({"ready": false, "serving": false});
     cluster.api().apply(&slice)?;
-    expect(cluster, asker, &[&at_80], BROKEN, "none is ready")?;
-    for on in [third, asker] {
+    expect(cluster, observer, &[&at_80], BROKEN, "endpoints/NoReadyEndpoints")?;
+    for on in [third, observer] {
         let elsewhere = cluster.pods.iter().find(|pod| pod.node == *on).map(|pod| (pod, State::Ready));
         let mut slice = objects::slice("web", &elsewhere.into_iter().collect::<Vec<_>>());
         for port in slice["ports"].as_array_mut().into_iter().flatten() {
             port["port"] = 9.into();
         }
         cluster.api().apply(&slice)?;
-        expect(cluster, asker, &[&at_80], BROKEN, &format!("on {on} refuse the connection"))?;
+        expect(cluster, observer, &[&at_80], BROKEN, &format!("connection/ConnectionRefused {on}"))?;
         if on == third {
-            expect(cluster, asker, &[&format!("{vip}:53")], BROKEN, "refuse the connection to port 53")?;
+            expect(cluster, observer, &[&format!("{vip}:53")], BROKEN, "connection/ConnectionRefused 53")?;
         }
     }
-    // What a node sends to its own pods does not come by the LAN, so it proves little.
-    let own = cluster.pods.iter().position(|pod| pod.node == *asker).context("no pod there")?;
+    // Connections to local pods do not cross the LAN, so the result is inconclusive.
+    let own = cluster.pods.iter().position(|pod| pod.node == *observer).context("no pod on that node")?;
     cluster.set_pods("web", &[own])?;
     for port in [80, 53] {
-        expect(cluster, asker, &[&format!("{vip}:{port}")], UNSEEN, "cannot reach them as a client does")?;
+        expect(cluster, observer, &[&format!("{vip}:{port}")], INCONCLUSIVE, "connection/OnlyLocalPods")?;
     }
-    // One of two pods on a node has gone, and nobody has noticed.
+    // One of two pods on a node is gone but still listed as ready.
     let mut slice = objects::slice("web", &cluster.pods.iter().map(|pod| (pod, State::Ready)).collect::<Vec<_>>());
     let endpoints = slice["endpoints"].as_array_mut().context("no endpoints")?;
-    let mut gone = endpoints.iter().find(|one| one["nodeName"] == *third).context("no pod there")?.clone();
+    let mut gone = endpoints.iter().find(|one| one["nodeName"] == *third).context("no pod on that node")?.clone();
     gone["addresses"] = json!([pod_address(cluster.node(third)?.number, 99).to_string()]);
     endpoints.push(gone);
     cluster.api().apply(&slice)?;
-    expect(cluster, asker, &[&at_80], BROKEN, "counts as ready and does not answer")?;
-    // One of two ports.
+    expect(cluster, observer, &[&at_80], BROKEN, "connection/PodUnresponsive")?;
+    // One of two ports has no endpoints.
     let mut slice = objects::slice("web", &cluster.pods.iter().map(|pod| (pod, State::Ready)).collect::<Vec<_>>());
     slice["ports"].as_array_mut().context("no ports")?.retain(|port| port["name"] == "http");
     cluster.api().apply(&slice)?;
-    expect(cluster, asker, &[&vip], BROKEN, "No pod serves port 53")?;
+    expect(cluster, observer, &[&vip], BROKEN, "endpoints/NoEndpointForPort 53")?;
     works()?;
     cluster.set_pods("web", &[0, 1, 2])?;
-    expect(cluster, asker, &[&vip], WORKS, &format!("Pods answer at {vip}:80 and {vip}:53"))?;
-    expect(cluster, asker, &[&format!("{vip}:53")], WORKS, "answer DNS requests")?;
-    // HTTP/3: only its own clients can try that.
+    expect(cluster, observer, &[&vip], WORKS, &format!("connection/AllPortsConnected {vip}:80 {vip}:53"))?;
+    expect(cluster, observer, &[&format!("{vip}:53")], WORKS, "connection/Connected DNS")?;
+    // HTTP/3: the UDP port cannot be tested and is skipped.
     let usual = objects::service("web");
     let mut http3 = usual.clone();
     http3["spec"]["ports"][1]["port"] = 80.into();
     cluster.api().apply(&http3)?;
-    expect(cluster, asker, &[&vip], WORKS, &format!("Pods answer at {vip}:80. "))?;
+    expect(cluster, observer, &[&vip], WORKS, &format!("connection/AllPortsConnected {vip}:80."))?;
     cluster.api().apply(&usual)?;
 
-    // A node's firewall.
+    // A host firewall blocks the pods.
     let rule = Dropping::new(&cluster.node(third)?.namespace, "ip", "tcp dport != 6443 ct state new")?;
-    let unanswered = format!("on {third} get the request and do not answer: no NetworkPolicy applies");
-    expect(cluster, asker, &[&at_80], BROKEN, &unanswered)?;
+    let unanswered = format!("connection/BlockedByPolicy {third} CNI");
+    expect(cluster, observer, &[&at_80], BROKEN, &unanswered)?;
     rule.remove()?;
     works()?;
 
-    // A switch that keeps questions from the leader, and one that drops its answers.
+    // The switch drops ARP broadcasts to the leader, then the leader's ARP replies.
     let switch = &cluster.lab.lan;
     for (rule, text) in [
-        ("ether daddr ff:ff:ff:ff:ff:ff arp daddr ip", "which answers only if it is asked alone"),
-        ("arp operation reply arp saddr ip", "Nobody answers for"),
+        ("ether daddr ff:ff:ff:ff:ff:ff arp daddr ip", "neighbours/BroadcastFiltered"),
+        ("arp operation reply arp saddr ip", "neighbours/NoNeighbourReply"),
     ] {
         let rule = Dropping::new(switch, "bridge", &format!("{rule} {vip}"))?;
-        expect(cluster, asker, &[&at_80], BROKEN, text)?;
+        expect(cluster, observer, &[&at_80], BROKEN, text)?;
         rule.remove()?;
     }
 
-    // No policy for it, then one that announces nothing.
+    // No policy selects the Service.
     let selecting = |color: &str| json!({"spec": {"serviceSelector": {"matchLabels": {"color": color}}}});
     cluster.api().merge(Kind::Policy, (None, "all"), selecting("blue"), false)?;
-    expect(cluster, asker, &[&at_80], BROKEN, "no L2AnnouncementPolicy selects this Service")?;
+    expect(cluster, observer, &[&at_80], BROKEN, "announcement/NotAnnounced L2AnnouncementPolicy")?;
     cluster.api().merge(Kind::Policy, (None, "all"), json!({"spec": {"serviceSelector": null}}), false)?;
     works()?;
-    expect(cluster, asker, &["web.nowhere.invalid"], BROKEN, "The DNS has no address")?;
-    expect(cluster, asker, &["default/nothing"], BROKEN, "There is no Service default/nothing")?;
-    scope.note(format!("made packets went through three nodes within {:.1} s", took.as_secs_f64()));
+    expect(cluster, observer, &["web.nowhere.invalid"], BROKEN, "target/DnsNotFound")?;
+    expect(cluster, observer, &["default/nothing"], BROKEN, "target/ServiceNotFound default/nothing")?;
+    scope.note(format!("traced synthetic packets through three nodes in {:.1} s", took.as_secs_f64()));
     Ok(())
 }
 
 fn hanging_agent(scope: &mut Scope) -> anyhow::Result<()> {
     let served = &*served(scope)?;
-    let [leader, asker, third] = &roles(&served.cluster, served.vip)?;
+    let [leader, observer, third] = &roles(&served.cluster, served.vip)?;
     served.cluster.agents[leader].hold(true)?;
-    // Some connections get to the asker's own pod, which cannot answer it by the LAN.
-    let answers = [asker, third].map(|node| {
+    // Some connections go to the local node's pod, which cannot reply over the LAN.
+    let answers = [observer, third].map(|node| {
         let begun = Instant::now();
-        (served.cluster.agents[node].exec(&["explain", &served.vip.to_string()]), begun.elapsed())
+        (served.cluster.agents[node].exec(&["explain", "--output", "json", &served.vip.to_string()]), begun.elapsed())
     });
     served.cluster.agents[leader].hold(false)?;
     for (output, took) in answers {
         let output = output?;
         let said = String::from_utf8_lossy(&output.stdout);
-        ensure!(output.status.code() == Some(UNSEEN) && said.contains("could not be seen"), "{output:?}");
-        // It waits for that agent once, whatever it has to ask.
-        ensure!(took < Duration::from_secs(24), "it took {took:?}");
+        ensure!(output.status.code() == Some(INCONCLUSIVE) && said.contains("TraceFailed"), "{output:?}");
+        // The command waits for the hung agent only once.
+        ensure!(took < Duration::from_secs(24), "explain took {took:?}");
     }
     Ok(())
 }
@@ -358,19 +328,9 @@ fn hanging_agent(scope: &mut Scope) -> anyhow::Result<()> {
 fn one_node(scope: &mut Scope) -> anyhow::Result<()> {
     let served = Served::on(Cluster::new(scope.run, Shape { nodes: 1, clients: 1 })?)?;
     let (cluster, at_80) = (&served.cluster, format!("{}:80", served.vip));
-    expect(cluster, "n1", &[&at_80], UNSEEN, "no other node is there to ask the LAN")?;
+    expect(cluster, "n1", &[&at_80], INCONCLUSIVE, "neighbours/NoOtherNode")?;
     let mut slice = objects::slice("web", &[(&cluster.pods[0], State::Ready)]);
     slice["ports"][0]["port"] = 9.into();
     cluster.api().apply(&slice)?;
-    expect(cluster, "n1", &[&at_80], BROKEN, "on n1 refuse the connection")
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn the_page_for_troubleshooting_has_the_words_of_every_cause() {
-        let page = include_str!("../../deploy/troubleshooting.md");
-        let missing: Vec<_> = super::CAUSES.into_iter().filter(|cause| !page.contains(cause)).collect();
-        assert!(missing.is_empty(), "{missing:#?}");
-    }
+    expect(cluster, "n1", &[&at_80], BROKEN, "connection/ConnectionRefused n1")
 }

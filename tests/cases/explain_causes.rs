@@ -1,4 +1,4 @@
-//! `announcer explain` names causes that are made as they come about in people's clusters: by objects, on a node, and on the LAN.
+//! Checks that `announcer explain` diagnoses realistic misconfigurations of objects, nodes and the LAN.
 
 use std::{net::Ipv4Addr, time::Duration};
 
@@ -6,7 +6,7 @@ use announcer_core::names;
 use serde_json::{Value, json};
 
 use super::{
-    explain::{self, BROKEN, Dropping, UNSEEN, WORKS, expect},
+    explain::{self, BROKEN, Dropping, INCONCLUSIVE, WORKS, expect},
     shared_cluster::Served,
 };
 use crate::{
@@ -26,30 +26,28 @@ use crate::{
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(Suite::Lab, "explain_names_what_is_wrong_with_objects", in_objects),
-        Case::new(Suite::Lab, "explain_names_what_is_wrong_on_a_node_or_the_lan", on_nodes),
+        Case::new(Suite::Lab, "explain_reports_misconfigured_objects", in_objects),
+        Case::new(Suite::Lab, "explain_reports_node_and_lan_faults", on_nodes),
     ]
     .into_iter()
     .map(|case| case.group("explain").limit(180))
-    .chain([
-        Case::new(Suite::Lab, "explain_names_a_missing_pool_and_a_link_without_programs", on_a_lone_node).limit(120)
-    ])
+    .chain([Case::new(Suite::Lab, "explain_reports_missing_pool_and_xdp_attach_failure", on_a_lone_node).limit(120)])
     .collect()
 }
 
-/// The first evening: there is no pool yet, and another program has the node's link.
+/// A fresh installation: there is no pool yet, and another XDP program is attached to the node's interface.
 fn on_a_lone_node(scope: &mut Scope) -> anyhow::Result<()> {
     let mut cluster = Cluster::without_agents(scope.run, Shape { nodes: 1, clients: 1 })?;
     let _other = Foreign::attach(&cluster.lab.node(1).namespace, "eth0", Place::Xdp)?;
     cluster.start_agent(1, &["--attach-mode", "native"])?;
     cluster.api().apply(&objects::service("web"))?;
-    expect(&cluster, "n1", &["default/web:80"], BROKEN, "there is no LoadBalancerIPPool")?;
+    expect(&cluster, "n1", &["default/web:80"], BROKEN, "address/NoAddress LoadBalancerIPPool")?;
     cluster.start_pool()?;
-    let occupied = "n1: its datapath is not ready; `announcer status` there says why (link eth0 already has an XDP program (foreign";
+    let occupied = "address/NoAddress n1 eth0 XDP foreign";
     expect(&cluster, "n1", &["default/web:80"], BROKEN, occupied)
 }
 
-/// A Service with other fields in its metadata and spec.
+/// A Service with additional metadata and spec fields.
 fn service(name: &str, metadata: Value, spec: Value) -> Value {
     let mut service = objects::service(name);
     for (part, fields) in [("metadata", metadata), ("spec", spec)] {
@@ -66,7 +64,7 @@ fn in_objects(scope: &mut Scope) -> anyhow::Result<()> {
     let api = cluster.api();
     let node = cluster.agents.keys().next().map_or("", String::as_str);
     let (elsewhere, taken) = (Ipv4Addr::new(203, 0, 113, 7), json!({names::IPS_ANNOTATION: vip.to_string()}));
-    // Services with this label have a pool of their own, of one address that is in no node's network.
+    // Services with this label use a separate pool, whose only IP is outside the node subnets.
     let lonely = |operator: &str| json!({"matchExpressions": [{"key": "lonely", "operator": operator}]});
     let pools = api.list(Kind::Pool, None)?;
     for pool in pools.iter().filter_map(|pool| pool["metadata"]["name"].as_str()) {
@@ -76,94 +74,88 @@ fn in_objects(scope: &mut Scope) -> anyhow::Result<()> {
     let expect_of = |name: &str, text: &str| expect(cluster, node, &[&format!("{NAMESPACE}/{name}")], BROKEN, text);
 
     api.apply(&service("one", labels.clone(), json!({})))?;
-    expect_of("one", "no LoadBalancerIPPool selects this Service")?;
+    expect_of("one", "address/NoAddress LoadBalancerIPPool select")?;
     let block = json!({"start": elsewhere.to_string(), "stop": elsewhere.to_string()});
     api.apply(&objects::pool_with("far", block, json!({"serviceSelector": lonely("Exists")})))?;
     cluster.set_pods("one", &[0])?;
-    let outside = format!("{elsewhere}, which is in none of your nodes' networks");
-    expect(cluster, node, &["default/one"], UNSEEN, &outside)?;
+    let outside = format!("announcement/OutsideNodeSubnets {elsewhere}");
+    expect(cluster, node, &["default/one"], INCONCLUSIVE, &outside)?;
     api.apply(&service("two", labels, json!({})))?;
-    expect_of("two", "pool far has no free IPv4 address")?;
+    expect_of("two", "address/NoAddress OutOfIPs far IPv4")?;
     api.apply(&service("greedy", json!({"annotations": taken}), json!({})))?;
-    expect_of("greedy", "is in use by")?;
+    expect_of("greedy", "address/NoAddress default/web")?;
 
-    // Two allocators in turn: both take a Service without a class for theirs, and the other one writes last.
+    // Two allocators both handle a Service without a class, and the other one writes last.
     api.apply(&service("both", json!({}), json!({"loadBalancerClass": null})))?;
     cluster.address("both", Duration::from_secs(20))?;
     let mark = json!({"annotations": {"metallb.io/ip-allocated-from-pool": "theirs"}});
     let theirs = json!({"metadata": mark, "status": {"loadBalancer": {"ingress": [{"ip": pool_address(41)}]}}});
     api.merge(Kind::Service, (Some(NAMESPACE), "both"), theirs, true)?;
-    expect_of("both", &format!("{} of default/both was not given by announcer", pool_address(41)))?;
+    expect_of("both", &format!("address/ForeignAddress {} default/both", pool_address(41)))?;
 
-    // One that heeds no class goes on.
+    // An allocator that ignores the class keeps overwriting the status.
     api.apply(&objects::service("contested"))?;
     let overwritten = json!({"status": {"loadBalancer": {"ingress": [{"ip": elsewhere}]}}});
     for _ in 0..2 {
-        wait_for("announcer writes its own address", Duration::from_secs(30), || {
+        wait_for("announcer restores its IP", Duration::from_secs(30), || {
             Ok(cluster.addresses("contested")?.first().is_some_and(|address| *address != elsewhere))
         })?;
         api.merge(Kind::Service, (Some(NAMESPACE), "contested"), overwritten.clone(), true)?;
     }
-    expect_of("contested", "overwrite the address of default/contested in turn")?;
+    expect_of("contested", "address/CompetingAllocator default/contested")?;
 
-    // Another allocator's Service, before and after that one has given it an address.
+    // Another allocator's Service, before and after it is assigned an IP.
     api.apply(&service("foreign", json!({}), json!({"loadBalancerClass": "example.com/other"})))?;
-    expect_of("foreign", "its loadBalancerClass example.com/other is not served")?;
+    expect_of("foreign", "address/NoAddress OtherClass example.com/other")?;
     let status = json!({"status": {"loadBalancer": {"ingress": [{"ip": pool_address(40).to_string()}]}}});
     api.merge(Kind::Service, (Some(NAMESPACE), "foreign"), status, true)?;
-    expect_of("foreign", "was not given by announcer")?;
+    expect_of("foreign", "address/ForeignAddress")?;
     let gateway = json!({"labels": {"gateway.networking.k8s.io/gateway-name": "home"}});
     let cluster_ip = json!({"type": "ClusterIP", "loadBalancerClass": null, "allocateLoadBalancerNodePorts": null});
     api.apply(&service("cilium-gateway-home", gateway, cluster_ip))?;
-    expect_of("cilium-gateway-home", "is not of type LoadBalancer, so it gets no address: look at the service type")?;
+    expect_of("cilium-gateway-home", "address/NotLoadBalancer GatewayClass")?;
 
     let policy = |spec: Value| api.merge(Kind::Policy, (None, "all"), json!({"spec": spec}), false);
     policy(json!({"loadBalancerIPs": false}))?;
-    expect_of("web", "announces nothing: set its loadBalancerIPs to true")?;
-    // It is still announced by BGP, as the nodes' own daemons do it.
+    expect_of("web", "announcement/NotAnnounced loadBalancerIPs")?;
+    // The IP is still advertised over BGP, by the nodes' own routing daemons.
     let all = json!({"advertisements": [{"advertisementType": "Service"}]});
     api.apply(&json!({"kind": "BGPServiceAdvertisement", "metadata": {"name": "all"}, "spec": all}))?;
     api.apply(&json!({"kind": "BGPClusterConfig", "metadata": {"name": "all"}, "spec": {"addressesOnLink": true}}))?;
-    expect(
-        cluster,
-        node,
-        &["default/web"],
-        UNSEEN,
-        &format!("Only routers know the way to {vip}, so no packet was tried"),
-    )?;
+    expect(cluster, node, &["default/web"], INCONCLUSIVE, &format!("connection/BgpOnly {vip}"))?;
     api.delete(Kind::BgpCluster, None, "all")?;
     api.delete(Kind::BgpAdvertisement, None, "all")?;
     policy(json!({"loadBalancerIPs": true, "nodeSelector": {"matchLabels": {"role": "egde"}}}))?;
-    expect_of("web", "n1: not selected by a policy's nodeSelector")?;
+    expect_of("web", "announcement/NotAnnounced n1 nodeSelector")?;
     policy(json!({"nodeSelector": null, "interfaces": ["^enp.*"]}))?;
-    expect_of("web", "no link that a policy allows")?;
+    expect_of("web", "announcement/NotAnnounced interface")?;
     policy(json!({"interfaces": null}))?;
 
-    // Nobody to serve it.
+    // No endpoints.
     let gateway = json!({"labels": {"gateway.networking.k8s.io/gateway-name": "home"}});
     api.apply(&service("gateway", gateway, json!({})))?;
-    expect_of("gateway", "Nobody serves Gateway home: `kubectl -n default describe gateway home` says why")?;
+    expect_of("gateway", "endpoints/GatewayWithoutEndpoints home")?;
     api.apply(&service("typo", json!({}), json!({"selector": {"app": "wbe"}})))?;
-    expect_of("typo", "No pod has the labels that default/typo selects")?;
-    // Its only pod is on a node without announcer, whose kube-proxy would have to lead.
+    expect_of("typo", "endpoints/NoMatchingPods default/typo")?;
+    // The only pod is on a node without announcer, which cannot become the leader.
     api.apply(&service("local", json!({}), json!({"externalTrafficPolicy": "Local"})))?;
     let mut slice = objects::slice("local", &[(&cluster.pods[0], State::Ready)]);
     slice["endpoints"][0]["nodeName"] = "n9".into();
     api.apply(&slice)?;
-    expect_of("local", "no ready pod of the Service, which has externalTrafficPolicy Local")?;
+    expect_of("local", "NotAnnounced externalTrafficPolicy")?;
 
-    // It is not the path.
+    // Wrong client or target.
     for from in [cluster.pods[0].address, cluster.lab.node(2).address] {
         let from_inside = &["default/web:80", "--from", &from.to_string()];
-        expect(cluster, node, from_inside, BROKEN, "from inside the cluster kube-proxy or Cilium serves")?;
+        expect(cluster, node, from_inside, BROKEN, "client/InClusterClient")?;
     }
     let host = json!({"metadata": {"annotations": {"external-dns.alpha.kubernetes.io/hostname": "web.home.lan"}}});
     api.merge(Kind::Service, (Some(NAMESPACE), "web"), host, false)?;
     let (hosts, old) = (scope_directory.join("hosts"), pool_address(29));
     std::fs::write(&hosts, format!("{old} web.home.lan\n"))?;
-    let elsewhere = format!("web.home.lan is {old}, but default/web has {vip}: correct the DNS record");
+    let elsewhere = format!("target/DnsMismatch web.home.lan {old} default/web {vip}");
     explain::expect_of(&["web.home.lan"], BROKEN, &elsewhere, || {
-        cluster.agents[node].exec_with_hosts(&hosts, &["explain", "web.home.lan"])
+        cluster.agents[node].exec_with_hosts(&hosts, &["explain", "--output", "json", "web.home.lan"])
     })?;
 
     for name in
@@ -179,47 +171,47 @@ fn on_nodes(scope: &mut Scope) -> anyhow::Result<()> {
     let (vip, cluster) = (served.vip, &served.cluster);
     let leader = cluster.leader(vip)?;
     let others: Vec<&str> = cluster.agents.keys().map(String::as_str).filter(|node| *node != leader).collect();
-    let [asker, third] = others[..] else { anyhow::bail!("{others:?}") };
-    let expect = |code: i32, text: &str| expect(cluster, asker, &["default/web:80"], code, text);
+    let [observer, third] = others[..] else { anyhow::bail!("{others:?}") };
+    let expect = |code: i32, text: &str| expect(cluster, observer, &["default/web:80"], code, text);
     let on_third = &cluster.node(third)?.namespace;
-    expect(WORKS, "accept connections")?;
+    expect(WORKS, "connection/Connected")?;
 
-    // A strict rp_filter does no harm as long as there is one way to each host.
+    // Strict rp_filter is harmless while routing is symmetric.
     on_third.sysctl("ipv4/conf/eth0/rp_filter", "1")?;
     on_third.ip(&["link set eth0 mtu 1400".to_owned()])?;
-    expect(BROKEN, &format!("The link of {third} has an MTU of 1400"))?;
+    expect(BROKEN, &format!("mtu/MtuMismatch {third} 1400"))?;
     on_third.ip(&["link set eth0 mtu 1500".to_owned()])?;
 
-    // This node reaches a client by another link.
+    // This node routes one client through another interface.
     let client = client_address(1).to_string();
     let way = format!("route add {client}/32 dev storage");
     let link = ["link add storage type veth peer name far", "link set far up", "link set storage up", &way];
     on_third.ip(&link.map(str::to_owned))?;
-    let arguments = ["explain", "default/web:80", "--from", &client];
-    explain::expect_of(&arguments, BROKEN, "link eth0 has a strict rp_filter", || {
+    let arguments = ["explain", "--output", "json", "default/web:80", "--from", &client];
+    explain::expect_of(&arguments, BROKEN, "client/StrictRpFilter eth0", || {
         for _ in 0..12 {
             let _may_fail = traffic::fetch(cluster.lab.client(), served.http(), Duration::from_millis(100));
         }
-        cluster.agents[asker].exec(&arguments)
+        cluster.agents[observer].exec(&arguments)
     })?;
     on_third.ip(&["link del storage".to_owned()])?;
-    // The filter is still strict, and has nothing to do with this.
+    // rp_filter is still strict, but must not be blamed for this fault.
     let rule = Dropping::new(on_third, "ip", "tcp dport != 6443 ct state new")?;
-    expect(BROKEN, "no NetworkPolicy applies, so the node's firewall")?;
+    expect(BROKEN, "connection/BlockedByPolicy CNI")?;
     rule.remove()?;
     on_third.sysctl("ipv4/conf/eth0/rp_filter", "0")?;
 
-    // An agent that hangs. Its node's programs go on.
+    // The agent hangs while its datapath keeps forwarding.
     cluster.agents[third].hold(true)?;
-    let unseen = expect(UNSEEN, &format!("What {third} does with packets for {vip} could not be seen"));
+    let unseen = expect(INCONCLUSIVE, &format!("datapath/TraceFailed {third} {vip}"));
     cluster.agents[third].hold(false)?;
     unseen?;
 
-    // A machine of the LAN has been given the address, by hand or by DHCP.
+    // Another host on the LAN has the VIP, from static configuration or DHCP.
     let client: &Namespace = cluster.lab.client();
     client.ip(&[format!("addr add {vip}/32 dev eth0")])?;
     let mac = wire::own_mac(client)?;
-    let found = expect(BROKEN, &mac.to_string());
+    let found = expect(BROKEN, &format!("neighbours/AddressConflict {mac}"));
     client.ip(&[format!("addr del {vip}/32 dev eth0")])?;
     found
 }

@@ -1,4 +1,4 @@
-//! `announcer explain` names what only the LAN shows, or only one client meets.
+//! Checks that `announcer explain` diagnoses LAN faults and faults that affect only one client.
 
 use std::{
     io::{ErrorKind, Read, Write},
@@ -12,7 +12,7 @@ use serde_json::json;
 use socket2::SockRef;
 
 use super::{
-    explain::{BROKEN, Dropping, GROUP, UNSEEN, WORKS, expect, expect_of, roles, served},
+    explain::{BROKEN, Dropping, GROUP, INCONCLUSIVE, WORKS, expect, expect_of, roles, served},
     shared_cluster::SOON,
 };
 use crate::{
@@ -28,10 +28,10 @@ use crate::{
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(Suite::Lab, "explain_names_what_keeps_one_client_from_an_address", clients),
-        Case::new(Suite::Lab, "explain_says_that_an_error_is_the_applications_own", application),
-        Case::new(Suite::Lab, "explain_names_who_else_answers_for_an_address", others),
-        Case::new(Suite::Lab, "explain_names_a_switch_that_keeps_ipv6_from_an_address", ipv6),
+        Case::new(Suite::Lab, "explain_reports_faults_that_affect_one_client", clients),
+        Case::new(Suite::Lab, "explain_passes_when_application_returns_errors", application),
+        Case::new(Suite::Lab, "explain_reports_duplicate_arp_responders", others),
+        Case::new(Suite::Lab, "explain_reports_filtered_neighbour_solicitations", ipv6),
     ]
     .into_iter()
     .map(|case| case.group(GROUP).limit(180))
@@ -41,9 +41,9 @@ pub(super) fn cases() -> Vec<Case> {
 fn clients(scope: &mut Scope) -> anyhow::Result<()> {
     let served = &*served(scope)?;
     let cluster = &served.cluster;
-    let [leader, asker, third] = &roles(cluster, served.vip)?;
+    let [leader, observer, third] = &roles(cluster, served.vip)?;
     let vip = served.vip.to_string();
-    // The client tries, on and on.
+    // The client retries before each run of `explain`.
     let expect_for = |number: u8, code: i32, text: &str| {
         let (client, address) = (&cluster.lab.clients[usize::from(number) - 1], client_address(number).to_string());
         let arguments = [&format!("{vip}:80"), "--from", &address];
@@ -51,17 +51,17 @@ fn clients(scope: &mut Scope) -> anyhow::Result<()> {
             for _ in 0..12 {
                 let _may_fail = traffic::fetch(client, served.http(), Duration::from_millis(100));
             }
-            cluster.agents[asker].exec(&[&["explain"], &arguments[..]].concat())
+            cluster.agents[observer].exec(&[&["explain", "--output", "json"], &arguments[..]].concat())
         })
     };
     let client = client_address(1);
-    // A question to the DNS is answered and never confirmed, and no fault.
+    // DNS replies are never acknowledged, which must not count as a fault.
     for _ in 0..12 {
         traffic::udp_ask(cluster.lab.client(), (served.vip, 53).into(), b"who", Duration::from_secs(2))?;
     }
-    expect_for(1, WORKS, &format!("{client} has connections to pods of default/web on "))?;
+    expect_for(1, WORKS, &format!("client/ClientConnected {client} default/web"))?;
 
-    // A NetworkPolicy that knows nodes and pods only.
+    // A NetworkPolicy that allows only nodes and pods.
     let on_third = &cluster.node(third)?.namespace;
     let rule = Dropping::new(on_third, "ip", &format!("ip saddr {client}"))?;
     let kubectl = |arguments: &[&str]| cluster.control.kubectl_checked(arguments);
@@ -72,42 +72,42 @@ fn clients(scope: &mut Scope) -> anyhow::Result<()> {
     };
     std::fs::write(&file, format!("{}{}", policy("inside", "Ingress"), policy("outwards", "Egress")))?;
     kubectl(&["apply", "--filename", &file.display().to_string()])?;
-    expect_for(1, BROKEN, &format!("on {third} get the request and do not answer: NetworkPolicy inside applies"))?;
-    expect(cluster, asker, &["default/web:80"], WORKS, "NetworkPolicy inside may admit nodes and no clients")?;
+    expect_for(1, BROKEN, &format!("client/BlockedByPolicy {third} inside"))?;
+    expect(cluster, observer, &["default/web:80"], WORKS, "connection/Connected NetworkPolicy inside")?;
     kubectl(&["delete", "networkpolicies", "--all"])?;
     rule.remove()?;
 
-    // A network for storage that took the client's route.
+    // The route to the client points to a storage network.
     let route = format!("route add {client}/32 dev storage");
     let link = ["link add storage type veth peer name far", "link set far up", "link set storage up", &route];
     on_third.ip(&link.map(str::to_owned))?;
-    expect_for(1, BROKEN, &format!("{third} sends its replies to {client} by storage, where they get lost"))?;
+    expect_for(1, BROKEN, &format!("client/AsymmetricRoute {third} {client} storage"))?;
     on_third.ip(&["link del storage".to_owned()])?;
 
-    // A switch that knows by which port each address may send.
+    // A switch with IP source guard.
     let rule = Dropping::new(&cluster.lab.lan, "bridge", &format!("iifname {third} ip saddr {vip}"))?;
-    let blocked = format!("Pods on {third} answer, and their replies do not reach");
-    expect(cluster, asker, &["default/web:80"], BROKEN, &blocked)?;
+    let blocked = format!("connection/ReplyDropped {third}");
+    expect(cluster, observer, &["default/web:80"], BROKEN, &blocked)?;
     rule.remove()?;
 
-    // A client that has not heard of the last change of leader. The former one is gone.
+    // A client with a stale ARP entry that points to a former leader.
     let neighbour = |what: &str| cluster.lab.clients[1].ip(&[format!("neigh {what} {vip} dev eth0")]);
     neighbour("replace lladdr 02:19:96:00:00:99 nud permanent")?;
     let right = cluster.node(leader)?.mac;
-    expect_for(2, UNSEEN, &format!("on {} is old: clear it there. It should say {right}.", client_address(2)))?;
+    expect_for(2, INCONCLUSIVE, &format!("client/NoClientTraffic {} {right}", client_address(2)))?;
     neighbour("del")?;
-    expect_for(2, WORKS, "has connections to pods")
+    expect_for(2, WORKS, "client/ClientConnected")
 }
 
-/// How a program refuses to work once it has accepted a connection.
+/// How an application fails after it has accepted a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Refusal {
     Error,
     Reset,
 }
 
-/// Starts such a program in a pod. It ends with this process.
-fn unwilling(pod: &Pod, port: u16, refusal: Refusal) -> anyhow::Result<()> {
+/// Starts a failing server in a pod. It runs until the test process exits.
+fn start_failing_server(pod: &Pod, port: u16, refusal: Refusal) -> anyhow::Result<()> {
     let listener = pod.namespace.run(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)))?;
     std::thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
@@ -117,14 +117,14 @@ fn unwilling(pod: &Pod, port: u16, refusal: Refusal) -> anyhow::Result<()> {
                     .and_then(|_| stream.write_all(b"HTTP/1.1 503 Service Unavailable\r\nContent-Length: 0\r\n\r\n")),
                 Refusal::Reset => SockRef::from(&stream).set_linger(Some(Duration::ZERO)),
             };
-            // A client that goes away is no error.
+            // The client may already have disconnected.
             drop(refused);
         }
     });
     Ok(())
 }
 
-/// What a client gets from it. None: something else.
+/// The failure that a client observes. `None` for any other response.
 fn refusal(client: &Namespace, to: SocketAddr) -> anyhow::Result<Option<Refusal>> {
     client.run(|| {
         let mut stream = TcpStream::connect_timeout(&to, SOON)?;
@@ -144,59 +144,59 @@ fn refusal(client: &Namespace, to: SocketAddr) -> anyhow::Result<Option<Refusal>
 fn application(scope: &mut Scope) -> anyhow::Result<()> {
     let served = &*served(scope)?;
     let cluster = &served.cluster;
-    let [_, asker, third] = &roles(cluster, served.vip)?;
-    let pod = cluster.pods.iter().find(|pod| pod.node == *third).context("no pod there")?;
+    let [_, observer, third] = &roles(cluster, served.vip)?;
+    let pod = cluster.pods.iter().find(|pod| pod.node == *third).context("no pod on that node")?;
     for (port, wanted) in [(9_503, Refusal::Error), (9_504, Refusal::Reset)] {
-        unwilling(pod, port, wanted)?;
+        start_failing_server(pod, port, wanted)?;
         let mut slice = objects::slice("web", &[(pod, State::Ready)]);
         slice["ports"][0]["port"] = port.into();
         cluster.api().apply(&slice)?;
         wait_for("the client gets the error", Duration::from_secs(20), || {
             Ok(refusal(cluster.lab.client(), served.http())? == Some(wanted))
         })?;
-        let said = format!("Pods of default/web on {third} accept connections");
-        expect(cluster, asker, &["default/web:80"], WORKS, &said)?;
+        let said = format!("connection/Connected default/web {third}");
+        expect(cluster, observer, &["default/web:80"], WORKS, &said)?;
     }
     cluster.set_pods("web", &[0, 1, 2])
 }
 
 fn others(scope: &mut Scope) -> anyhow::Result<()> {
     let served = served(scope)?;
-    let [leader, asker, _] = roles(&served.cluster, served.vip)?;
+    let [leader, observer, _] = roles(&served.cluster, served.vip)?;
     let (cluster, vip) = (&served.cluster, served.vip);
-    let expect_one = |cluster: &Cluster, text: &str| expect(cluster, &asker, &["default/web:80"], BROKEN, text);
+    let expect_one = |cluster: &Cluster, text: &str| expect(cluster, &observer, &["default/web:80"], BROKEN, text);
 
-    // A node on which no agent runs, with every Service's addresses on a link, as kube-proxy has them in IPVS mode.
+    // A node without an agent has all Service IPs on an interface, as with kube-proxy in IPVS mode.
     let machine = &cluster.lab.clients[1];
     cluster.api().apply(&json!({"kind": "Node", "metadata": {"name": "n9"}}))?;
     cluster.api().merge(Kind::Node, (None, "n9"), objects::node_status(client_address(2), true), true)?;
     let service = cluster.api().get(Kind::Service, Some(NAMESPACE), "web")?.context("there is no Service web")?;
-    let cluster_ip = service["spec"]["clusterIP"].as_str().context("it has no ClusterIP")?;
+    let cluster_ip = service["spec"]["clusterIP"].as_str().context("the Service has no ClusterIP")?;
     machine.ip(&[
         "link add kube-ipvs0 type veth peer name nowhere".to_owned(),
         format!("addr add {vip}/32 dev kube-ipvs0"),
         format!("addr add {cluster_ip}/32 dev kube-ipvs0"),
     ])?;
-    let too = format!("n9 answers for {vip} too, which {leader} leads");
-    expect_one(cluster, &format!("{too}: kube-proxy runs there in IPVS mode"))?;
-    // The same with the Service's address alone, as kube-vip does it.
+    let too = format!("n9 {vip} {leader}");
+    expect_one(cluster, &format!("neighbours/StrictArpDisabled {too}"))?;
+    // The node has only the load balancer IP, as with kube-vip.
     machine.ip(&["link del kube-ipvs0".to_owned(), format!("addr add {vip}/32 dev eth0")])?;
-    expect_one(cluster, &format!("{too}: another load balancer announces it"))?;
+    expect_one(cluster, &format!("neighbours/OtherLoadBalancer {too}"))?;
     machine.ip(&[format!("addr del {vip}/32 dev eth0")])?;
     cluster.api().delete(Kind::Node, None, "n9")?;
 
-    // Two links of the leader, both served.
+    // The leader uses two interfaces on the same segment.
     let node = cluster.node(&leader)?;
     let number = node.number;
     cluster.lab.add_link(node, Ipv4Addr::new(10, 25, 150, 60))?;
     served.cluster.start_agent(number, &["--interface", "eth[01]"])?;
     served.cluster.wait_agents()?;
-    let both = format!("{leader} answers for {vip} from eth0 and eth1, which are in one LAN: name one of them");
+    let both = format!("neighbours/MultipleInterfaces {leader} {vip} eth0 eth1");
     expect_one(&served.cluster, &both)?;
     served.cluster.lab.node(number).namespace.ip(&["link del eth1".to_owned()])?;
     served.cluster.start_agent(number, &[])?;
     served.cluster.wait_agents()?;
-    expect(&served.cluster, &asker, &["default/web:80"], WORKS, "accept connections")
+    expect(&served.cluster, &observer, &["default/web:80"], WORKS, "connection/Connected")
 }
 
 fn ipv6(scope: &mut Scope) -> anyhow::Result<()> {
@@ -211,17 +211,16 @@ fn ipv6(scope: &mut Scope) -> anyhow::Result<()> {
         Ok(Some(cluster.addresses("six")?).filter(|addresses| addresses.len() == 2))
     })?;
     let leaders = addresses.iter().map(|vip| cluster.leader(*vip)).collect::<anyhow::Result<Vec<_>>>()?;
-    let asker =
-        cluster.agents.keys().find(|node| !leaders.contains(node)).context("two of three nodes lead at most")?;
-    expect(cluster, asker, &["default/six:80"], WORKS, "Pods answer at")?;
+    let observer = cluster.agents.keys().find(|node| !leaders.contains(node)).context("every node is a leader")?;
+    expect(cluster, observer, &["default/six:80"], WORKS, "connection/AllPortsConnected")?;
 
     let v6 = addresses.iter().find_map(|vip| if let IpAddr::V6(vip) = vip { Some(vip) } else { None });
-    let v6 = v6.context("it has no IPv6 address")?;
-    // The group to which solicitations for it are sent (RFC 4291, 2.7.1).
+    let v6 = v6.context("the Service has no IPv6 address")?;
+    // The solicited-node multicast group (RFC 4291, section 2.7.1).
     let [.., a, b, c] = v6.octets();
     let solicitations = format!("ether daddr 33:33:ff:{a:02x}:{b:02x}:{c:02x} icmpv6 type nd-neighbor-solicit");
     let rule = Dropping::new(&cluster.lab.lan, "bridge", &solicitations)?;
-    expect(cluster, asker, &["default/six:80"], BROKEN, &format!("Neighbour solicitations for {v6} do not reach"))?;
+    expect(cluster, observer, &["default/six:80"], BROKEN, &format!("neighbours/BroadcastFiltered {v6}"))?;
     rule.remove()?;
     cluster.api().delete(Kind::EndpointSlice, Some(NAMESPACE), "six-lab6")?;
     cluster.remove("six")?;

@@ -1,4 +1,4 @@
-//! Nodes watch each other's datapaths: the programs as they are, no agents, a prober on the first node.
+//! Tests the failure detector against real datapaths, without agents. The prober runs on node 1.
 
 use std::{
     collections::BTreeMap,
@@ -29,33 +29,33 @@ use crate::{
 
 const KEYS: [[u64; 2]; 2] = [[0x1111, 0x2222], [0; 2]];
 const SOON: Duration = Duration::from_secs(5);
-/// The promise is 250 ms; other cases' remains may still be at work.
-const KNOWN_WITHIN: Duration = Duration::from_millis(400);
+/// The documented bound is 250 ms. The margin allows for load left over from other cases.
+const MAX_DETECTION_TIME: Duration = Duration::from_millis(400);
 
 pub(super) fn cases() -> Vec<Case> {
     let case = |name, body: fn(&mut Scope) -> anyhow::Result<()>| Case::new(Suite::Lab, name, body).limit(120).alone();
     vec![
-        case("a_node_that_loses_power_is_known_to_be_dead_in_a_fraction_of_a_second", dies),
-        case("on_a_busy_machine_no_datapath_is_taken_for_dead", busy),
-        case("a_node_whose_programs_are_silent_is_not_dead_while_its_kernel_answers", filtered),
-        case("a_node_that_is_cut_off_takes_nobody_for_dead", cut_off),
-        case("a_link_that_is_removed_and_made_again_is_watched_on", made_again),
-        case("a_datapath_yields_a_vip_that_another_node_has_taken_over", yields),
+        case("power_loss_is_detected_in_under_one_second", dies),
+        case("cpu_load_causes_no_false_failure_detection", busy),
+        case("node_with_silent_datapath_but_live_kernel_is_not_dead", filtered),
+        case("isolated_node_declares_no_peer_dead", cut_off),
+        case("probing_resumes_on_recreated_interface", made_again),
+        case("datapath_yields_vip_to_higher_term", yields),
     ]
 }
 
-/// A prober on node 1 and what it has told.
+/// A prober on node 1 and the state that it has reported.
 struct Watch {
     prober: Prober,
-    orders: ProbeTargets,
-    news: mpsc::Receiver<StateEvent>,
+    targets: ProbeTargets,
+    events: mpsc::Receiver<StateEvent>,
     shown: BTreeMap<String, DatapathHealth>,
     claims: usize,
 }
 
 impl Watch {
     fn start(lab: &Lab, v6: bool) -> anyhow::Result<Self> {
-        let (to, news) = mpsc::channel(64);
+        let (to, events) = mpsc::channel(64);
         let now = || Moment(datapath::monotonic());
         let prober = lab.node(1).namespace.run(|| Prober::start(now, to))?;
         let link = link(lab.node(1))?;
@@ -68,7 +68,7 @@ impl Watch {
             BTreeMap::from([("eth0".to_owned(), PeerAddress { mac: node_mac(n), ip: address(n), is_routed: false })])
         };
         let gateway = if v6 { GATEWAY_V6.into() } else { IpAddr::from(GATEWAY) };
-        let orders = ProbeTargets {
+        let targets = ProbeTargets {
             tunnel_port: 0,
             uses_tunnels: false,
             services: Vec::new(),
@@ -78,22 +78,22 @@ impl Watch {
             gateways: [("eth0".to_owned(), [gateway].into())].into(),
             takeovers: BTreeMap::new(),
         };
-        prober.set_targets(orders.clone());
-        Ok(Self { prober, orders, news, shown: BTreeMap::new(), claims: 0 })
+        prober.set_targets(targets.clone());
+        Ok(Self { prober, targets, events, shown: BTreeMap::new(), claims: 0 })
     }
 
-    /// Takes news until `done`; how long that took.
+    /// Processes events until `done` holds, and returns the elapsed time.
     fn until(&mut self, what: &str, done: impl Fn(&Self) -> bool) -> anyhow::Result<Duration> {
         let start = Instant::now();
         while !done(self) {
-            match self.news.try_recv() {
+            match self.events.try_recv() {
                 Ok(StateEvent::Datapaths(paths)) => self.shown = paths,
                 Ok(StateEvent::LeaderClaimed { .. }) => self.claims += 1,
                 Ok(other) => bail!("unexpected: {other:?}"),
                 Err(mpsc::error::TryRecvError::Empty) => thread::sleep(Duration::from_micros(500)),
-                Err(error) => return Err(error).context("the prober has ended"),
+                Err(error) => return Err(error).context("the prober has stopped"),
             }
-            ensure!(start.elapsed() < SOON, "within {SOON:?} it did not come true that {what}: {:?}", self.shown);
+            ensure!(start.elapsed() < SOON, "timed out after {SOON:?} waiting until {what}: {:?}", self.shown);
         }
         Ok(start.elapsed())
     }
@@ -103,24 +103,24 @@ impl Watch {
     }
 
     fn all(&mut self, life: Liveness) -> anyhow::Result<Duration> {
-        let all = |watch: &Self| watch.orders.nodes.keys().all(|node| watch.sees(node, life));
+        let all = |watch: &Self| watch.targets.nodes.keys().all(|node| watch.sees(node, life));
         self.until(&format!("all are {life:?}"), all)
     }
 
-    /// This node's link is another device now.
+    /// Updates the prober with the index of the re-created interface.
     fn follow_link(&mut self, lab: &Lab) -> anyhow::Result<()> {
-        let port = self.orders.links.get_mut("eth0").context("no link")?;
+        let port = self.targets.links.get_mut("eth0").context("no link")?;
         port.index = link(lab.node(1))?.index;
-        self.prober.set_targets(self.orders.clone());
+        self.prober.set_targets(self.targets.clone());
         Ok(())
     }
 
-    /// No other news for so long.
+    /// Checks that the prober reports no event for `time`.
     fn stays(&mut self, time: Duration) -> anyhow::Result<()> {
         let (end, before) = (Instant::now() + time, self.shown.clone());
         while Instant::now() < end {
-            if let Ok(news) = self.news.try_recv() {
-                bail!("{before:?} became {news:?}");
+            if let Ok(event) = self.events.try_recv() {
+                bail!("{before:?} became {event:?}");
             }
             thread::sleep(Duration::from_millis(5));
         }
@@ -128,7 +128,7 @@ impl Watch {
     }
 }
 
-/// The datapath of every node, answering peers.
+/// Starts a datapath that answers probes on every node.
 fn answering(lab: &Lab) -> anyhow::Result<Vec<Machine<'_>>> {
     let mut machines = start(lab, 3, &[])?;
     for machine in &mut machines {
@@ -139,7 +139,7 @@ fn answering(lab: &Lab) -> anyhow::Result<Vec<Machine<'_>>> {
 }
 
 fn dies(scope: &mut Scope) -> anyhow::Result<()> {
-    // With another node as witness, with the gateway alone, and by IPv6.
+    // The witness is another node, only the gateway, or the gateway over IPv6.
     for (nodes, v6, rounds) in [(3, false, 10), (2, false, 5), (2, true, 5)] {
         let lab = Lab::new(scope.run, Shape { nodes, clients: 1 })?;
         let _machines = answering(&lab)?;
@@ -147,7 +147,7 @@ fn dies(scope: &mut Scope) -> anyhow::Result<()> {
         watch.all(Liveness::Alive)?;
         let mut times = Vec::new();
         for round in 0..rounds {
-            // Anywhere between two questions.
+            // Vary the time of the failure within the probe interval.
             watch.stays(Duration::from_millis(300 + 7 * round))?;
             lab.set_cable(lab.node(2), false)?;
             times.push(watch.until("node 2 is dead", |watch| watch.sees("n2", Liveness::Dead))?);
@@ -158,12 +158,12 @@ fn dies(scope: &mut Scope) -> anyhow::Result<()> {
         times.sort_unstable();
         let family = if v6 { "IPv6" } else { "IPv4" };
         eprintln!("{nodes} nodes, {family}: dead after {times:?}");
-        ensure!(times[times.len() / 2] < KNOWN_WITHIN, "{times:?}");
+        ensure!(times[times.len() / 2] < MAX_DETECTION_TIME, "{times:?}");
     }
     Ok(())
 }
 
-/// Threads that leave no processor idle.
+/// Busy-looping threads that saturate all CPUs.
 struct Burners(Arc<AtomicBool>, Vec<thread::JoinHandle<()>>);
 
 impl Burners {
@@ -187,7 +187,7 @@ impl Drop for Burners {
     }
 }
 
-/// Processor time that the prober's thread has had.
+/// Returns the CPU time used by the prober's thread.
 fn processor_time() -> anyhow::Result<Duration> {
     for task in std::fs::read_dir("/proc/self/task")? {
         let task = task?.path();
@@ -206,7 +206,7 @@ fn busy(scope: &mut Scope) -> anyhow::Result<()> {
     watch.all(Liveness::Alive)?;
     let before = processor_time()?;
     watch.stays(Duration::from_secs(5))?;
-    eprintln!("to watch two nodes for 5 s took {:?} of a processor", processor_time()? - before);
+    eprintln!("probing two nodes for 5 s used {:?} of CPU time", processor_time()? - before);
     let burners = Burners::start()?;
     watch.stays(Duration::from_secs(10))?;
     lab.set_cable(lab.node(2), false)?;
@@ -222,7 +222,7 @@ fn filtered(scope: &mut Scope) -> anyhow::Result<()> {
     let mut machines = answering(&lab)?;
     let mut watch = Watch::start(&lab, false)?;
     watch.all(Liveness::Alive)?;
-    // Without a key the frames are not the programs' business, as if they were lost on the way.
+    // Without a key the datapath ignores probes, which simulates their loss.
     machines[1].forwarder.set_peer_keys([[0; 2]; 2])?;
     watch.until("node 2 is unknown", |watch| watch.sees("n2", Liveness::Unknown))?;
     ensure!(watch.sees("n3", Liveness::Alive), "{:?}", watch.shown);
@@ -247,7 +247,7 @@ fn cut_off(scope: &mut Scope) -> anyhow::Result<()> {
         let never = |watch: &Watch| !watch.shown.values().any(|path| path.liveness == Liveness::Dead);
         let end = Instant::now() + Duration::from_secs(2);
         watch.until("two seconds pass", |watch| Instant::now() > end || !never(watch))?;
-        ensure!(never(&watch), "{away} ms away: {:?}", watch.shown);
+        ensure!(never(&watch), "disconnected for {away} ms: {:?}", watch.shown);
         watch.all(Liveness::Alive)?;
     }
     Ok(())
@@ -278,14 +278,14 @@ fn yields(scope: &mut Scope) -> anyhow::Result<()> {
     let vip = super::datapath::vip().ip();
     let mut watch = Watch::start(&lab, false)?;
     watch.all(Liveness::Alive)?;
-    // Node 3 leads by term 1.
+    // Node 3 is the leader with term 1.
     let take = |watch: &mut Watch, term| {
-        watch.orders.takeovers = [(vip, Takeover { from: "n3".into(), term })].into();
-        watch.prober.set_targets(watch.orders.clone());
+        watch.targets.takeovers = [(vip, Takeover { from: "n3".into(), term })].into();
+        watch.prober.set_targets(watch.targets.clone());
     };
     take(&mut watch, 1);
-    watch.until("node 3 says that the VIP is its own", |watch| watch.claims > 0)?;
-    // The programs may have other things to tell as well.
+    watch.until("node 3 claims the VIP", |watch| watch.claims > 0)?;
+    // The datapath may report unrelated events as well.
     let mut yielded = || {
         let mut events = std::iter::from_fn(|| machines[2].forwarder.next_event());
         events.find(|event| event.kind == EventKind::Yielded as u32)

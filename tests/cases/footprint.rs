@@ -1,4 +1,4 @@
-//! What announcer leaves on a node, and what it asks of the API server when nothing happens.
+//! What announcer leaves on a node after cleanup, and its API server load when idle.
 
 use std::{
     collections::BTreeMap,
@@ -20,9 +20,8 @@ use crate::{
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(Suite::Lab, "cleanup_leaves_no_pin_no_xdp_and_no_tcx", cleanup).group("agents"),
-        Case::new(Suite::Lab, "idle_agents_ask_little_of_the_api_server_whatever_the_number_of_services", idle)
-            .limit(150),
+        Case::new(Suite::Lab, "cleanup_removes_pins_and_detaches_xdp_and_tcx", cleanup).group("agents"),
+        Case::new(Suite::Lab, "idle_api_request_rate_is_low_for_any_service_count", idle).limit(150),
     ]
 }
 
@@ -32,13 +31,13 @@ fn cleanup(scope: &mut Scope) -> anyhow::Result<()> {
     ensure!(programs(node)? == (true, 1), "attached are {:?}", programs(node)?);
     let agent = &served.cluster.agents[&node.name];
     let refused = agent.cli(&["cleanup"])?;
-    ensure!(!refused.status.success(), "cleanup ran beside a running agent");
+    ensure!(!refused.status.success(), "cleanup succeeded while the agent was running");
     for number in 1..=3 {
         let name = served.cluster.lab.node(number).name.clone();
         served.cluster.agent(&name)?.terminate(Duration::from_secs(10))?;
         let node = served.cluster.lab.node(number);
         let agent = &served.cluster.agents[&name];
-        ensure!(programs(node)?.0, "SIGTERM took the programs away");
+        ensure!(programs(node)?.0, "SIGTERM detached the datapath");
         for round in ["first", "second"] {
             let output = agent.cli(&["cleanup"])?;
             let said = String::from_utf8_lossy(&output.stderr).into_owned();
@@ -51,7 +50,7 @@ fn cleanup(scope: &mut Scope) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Whether an XDP program is on the node's link, and how many programs on its tcx egress.
+/// Returns whether the node's interface has an XDP program, and the number of its tcx egress programs.
 fn programs(node: &Node) -> anyhow::Result<(bool, usize)> {
     let link = node.namespace.text("ip -details link show dev eth0")?;
     let tcx = node.namespace.run(|| SchedClassifier::query_tcx("eth0", TcAttachType::Egress))?;
@@ -71,11 +70,11 @@ fn files(directory: &Path) -> Vec<String> {
 fn idle(scope: &mut Scope) -> anyhow::Result<()> {
     const WINDOW: Duration = Duration::from_secs(30);
     const MANY: usize = 25;
-    const MOST: f64 = 0.2;
+    const MAX_RATE: f64 = 0.2;
     let served = Served::of(scope)?;
     let cluster = &served.cluster;
     let one = rate(cluster, WINDOW)?;
-    eprintln!("1 Service: {one:.3} requests a second and agent");
+    eprintln!("1 Service: {one:.3} requests/s per agent");
     for number in 0..MANY {
         cluster.api().apply(&objects::service(&format!("more-{number}")))?;
     }
@@ -84,18 +83,22 @@ fn idle(scope: &mut Scope) -> anyhow::Result<()> {
         cluster.leader(vip)?;
     }
     let many = rate(cluster, WINDOW)?;
-    eprintln!("{} Services: {many:.3} requests a second and agent", MANY + 1);
-    ensure!(one <= MOST && many <= MOST, "with 1 Service {one:.3}, with {} {many:.3} requests a second", MANY + 1);
+    eprintln!("{} Services: {many:.3} requests/s per agent", MANY + 1);
+    ensure!(
+        one <= MAX_RATE && many <= MAX_RATE,
+        "with 1 Service {one:.3}, with {} {many:.3} requests a second",
+        MANY + 1
+    );
     ensure!(cluster.api().list(crate::kube::Kind::Service, Some(NAMESPACE))?.len() > MANY);
     Ok(())
 }
 
-/// Requests a second and agent that the API server counts in a window without changes.
+/// Measures API requests per second per agent during a window without changes.
 fn rate(cluster: &Cluster, window: Duration) -> anyhow::Result<f64> {
-    // What the last change set off has to be over: one heartbeat's time without anything but heartbeats.
+    // Wait until the last change has settled and only heartbeats remain.
     let mut last = requests(cluster)?;
     let mut since = Instant::now();
-    wait_for("the API server comes to rest", Duration::from_secs(60), || {
+    wait_for("the API server is idle", Duration::from_secs(60), || {
         let now = requests(cluster)?;
         if total(&now) > total(&last) + 1 {
             since = Instant::now();
@@ -120,7 +123,7 @@ fn total(requests: &BTreeMap<String, u64>) -> u64 {
     requests.values().sum()
 }
 
-/// `apiserver_request_total` of resources (this client's own reads of /metrics have none).
+/// Returns `apiserver_request_total` by verb and resource. Reads of /metrics have no resource and are excluded.
 fn requests(cluster: &Cluster) -> anyhow::Result<BTreeMap<String, u64>> {
     let metrics = cluster.api().text("/metrics")?;
     let mut requests = BTreeMap::new();

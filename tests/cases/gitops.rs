@@ -1,4 +1,4 @@
-//! What a GitOps controller declares, beside agents at work: it sees no drift, and nobody writes what another has written.
+//! GitOps controllers see no drift while the agents run, and no field has two managers.
 
 use std::{collections::BTreeSet, fs, path::PathBuf, time::Duration};
 
@@ -17,7 +17,7 @@ use crate::{
 const WITHIN: Duration = Duration::from_secs(30);
 const KEY_SECRET: &str = "announcer-peers";
 
-/// As it stands in somebody's repository.
+/// The objects as a user declares them in Git.
 const DECLARED: &str = r#"
 apiVersion: announcer.dev/v1alpha1
 kind: LoadBalancerIPPool
@@ -46,7 +46,7 @@ spec:
   ports: [{port: 80, targetPort: 8080}]
 "#;
 
-/// How a controller applies.
+/// The kubectl flags that imitate a GitOps controller, and the name and IP of its test objects.
 #[derive(Clone, Copy)]
 struct Controller {
     name: &'static str,
@@ -59,7 +59,7 @@ const FLUX: Controller = Controller {
     address: "10.25.150.231",
     flags: &["--server-side", "--field-manager=kustomize-controller"],
 };
-/// Its default; it compares with what it applied last, which it keeps in an annotation.
+/// Argo CD defaults to client-side apply, which diffs against the last-applied annotation.
 const ARGO_CD: Controller =
     Controller { name: "argo-cd", address: "10.25.150.232", flags: &["--field-manager=argocd-controller"] };
 
@@ -68,15 +68,15 @@ pub(super) fn cases() -> Vec<Case> {
         Case::new(Suite::Lab, name, move |scope: &mut Scope| show(cluster(scope)?)).group("gitops").limit(120)
     };
     vec![
-        case("flux_sees_no_drift_beside_agents_at_work", |cluster| no_drift(cluster, FLUX)),
-        case("argo_cd_sees_no_drift_beside_agents_at_work", |cluster| no_drift(cluster, ARGO_CD)),
-        case("tools_that_wait_for_ready_see_a_broken_pool_as_broken", waited_for),
-        case("leases_and_the_agents_key_are_written_by_agents_alone", own_objects),
-        Case::new(Suite::Lab, "agents_leave_a_key_alone_that_the_user_declared", declared_key),
+        case("flux_sees_no_drift_while_agents_run", |cluster| no_drift(cluster, FLUX)),
+        case("argo_cd_sees_no_drift_while_agents_run", |cluster| no_drift(cluster, ARGO_CD)),
+        case("invalid_pool_is_stalled_and_not_ready", waited_for),
+        case("only_agents_manage_leases_and_peer_key", own_objects),
+        Case::new(Suite::Lab, "agents_do_not_overwrite_user_provided_peer_key", declared_key),
     ]
 }
 
-/// One node, whose agent has to make the common key.
+/// Returns a one-node cluster whose agent has to generate the peer key.
 fn cluster(scope: &mut Scope) -> anyhow::Result<&mut Cluster> {
     scope.shared(|scope| {
         let mut cluster = Cluster::without_agents(scope.run, Shape { nodes: 1, clients: 1 })?;
@@ -85,7 +85,7 @@ fn cluster(scope: &mut Scope) -> anyhow::Result<&mut Cluster> {
     })
 }
 
-/// As a Pod starts in which the Secret's volume is empty.
+/// Starts the agent without a key file, as in a pod whose Secret volume is empty.
 fn start_without_key(cluster: &mut Cluster) -> anyhow::Result<()> {
     let missing = cluster.lab.run.directory().join("no-key").display().to_string();
     cluster.start_agent(1, &["--peer-key-file", &missing, "--peer-key-secret", KEY_SECRET])?;
@@ -98,7 +98,8 @@ fn file(cluster: &Cluster, name: &str, text: &str) -> anyhow::Result<PathBuf> {
     Ok(path)
 }
 
-/// As Flux (kstatus), Argo CD's health check in deploy/gitops.md and `kubectl wait` do.
+/// Waits for the conditions that Flux (kstatus), `kubectl wait` and the Argo CD health check in docs/guides/gitops.md
+/// use.
 fn waited_for(cluster: &mut Cluster) -> anyhow::Result<()> {
     let wait = |name: &str, condition: &str| {
         let (pool, condition) = (format!("loadbalancerippool/{name}"), format!("--for=condition={condition}"));
@@ -122,15 +123,15 @@ fn no_drift(cluster: &mut Cluster, by: Controller) -> anyhow::Result<()> {
     let apply = || kubectl(&[&["apply"], by.flags].concat());
     let objects = || -> anyhow::Result<Vec<Value>> {
         let list: Value = serde_json::from_str(&kubectl(&["get", "--show-managed-fields", "-o", "json"])?)?;
-        list["items"].as_array().cloned().context("kubectl gives no list")
+        list["items"].as_array().cloned().context("kubectl did not return a list")
     };
     apply()?;
     wait_for("the agent has written to every object", WITHIN, || {
         Ok(objects()?.iter().all(|object| !written(object, is_agent).is_empty()))
     })?;
 
-    // The agent may have more to say at first. What fought over a field would never come to rest.
-    wait_for("what is applied again changes nothing", WITHIN, || {
+    // The agent may still be making its initial updates. A conflict over a field would never converge.
+    wait_for("applying the objects again changes nothing", WITHIN, || {
         let versions = || -> anyhow::Result<Vec<Value>> {
             Ok(objects()?.iter().map(|object| object["metadata"]["resourceVersion"].clone()).collect())
         };
@@ -144,9 +145,14 @@ fn no_drift(cluster: &mut Cluster, by: Controller) -> anyhow::Result<()> {
 
     for object in objects()? {
         let (theirs, ours) = (written(&object, |manager| !is_agent(manager)), written(&object, is_agent));
-        ensure!(!theirs.is_empty(), "nobody declared {object}");
+        ensure!(!theirs.is_empty(), "no field of {object} is managed by the controller");
         let both: Vec<_> = theirs.intersection(&ours).collect();
-        ensure!(both.is_empty(), "{} {}: both write {both:?}", object["kind"], object["metadata"]["name"]);
+        ensure!(
+            both.is_empty(),
+            "{} {}: both the controller and the agent manage {both:?}",
+            object["kind"],
+            object["metadata"]["name"]
+        );
     }
     Ok(())
 }
@@ -155,7 +161,7 @@ fn is_agent(manager: &str) -> bool {
     [MANAGER_IPAM, MANAGER_NODE].contains(&manager)
 }
 
-/// The fields that these managers have written, as paths.
+/// Returns the paths of the fields whose field manager matches `by`.
 fn written(object: &Value, by: fn(&str) -> bool) -> BTreeSet<String> {
     fn add(fields: &Value, path: &str, to: &mut BTreeSet<String>) {
         for (name, below) in fields.as_object().into_iter().flatten().filter(|(name, _)| *name != ".") {
@@ -180,16 +186,21 @@ fn own_objects(cluster: &mut Cluster) -> anyhow::Result<()> {
     let objects = || -> anyhow::Result<Vec<Value>> {
         let get = ["-n", SYSTEM, "get", "secrets,leases", "--show-managed-fields", "-o", "json"];
         let list: Value = serde_json::from_str(&cluster.control.kubectl_checked(&get)?)?;
-        list["items"].as_array().cloned().context("kubectl gives no list")
+        list["items"].as_array().cloned().context("kubectl did not return a list")
     };
-    wait_for("there is a key", WITHIN, || {
+    wait_for("the peer key Secret exists", WITHIN, || {
         Ok(objects()?.iter().any(|object| object["metadata"]["name"] == KEY_SECRET))
     })?;
     let objects = objects()?;
-    ensure!(objects.len() > 1, "there is no Lease");
+    ensure!(objects.len() > 1, "no Lease exists");
     for object in objects {
         let others = written(&object, |manager| !is_agent(manager));
-        ensure!(others.is_empty(), "{} {} has of others {others:?}", object["kind"], object["metadata"]["name"]);
+        ensure!(
+            others.is_empty(),
+            "{} {} has fields from other managers: {others:?}",
+            object["kind"],
+            object["metadata"]["name"]
+        );
     }
     Ok(())
 }
@@ -207,7 +218,7 @@ fn declared_key(scope: &mut Scope) -> anyhow::Result<()> {
     };
     let before = version(&cluster)?;
     start_without_key(&mut cluster)?;
-    wait_for("the agent has tried to make one", WITHIN, || {
+    wait_for("the agent has tried to create the Secret", WITHIN, || {
         let metrics = cluster.api().text("/metrics")?;
         let refused = |line: &str| {
             line.starts_with("apiserver_request_total{")

@@ -1,4 +1,4 @@
-//! The ports by which balancers outside the cluster ask where a Service's pods are.
+//! `healthCheckNodePort`, which external load balancers query to find the nodes with local endpoints.
 
 use std::{
     io::{Read, Write},
@@ -21,15 +21,13 @@ use crate::{
     wait::wait_for,
 };
 
-const WITHIN: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(super) fn cases() -> Vec<Case> {
-    vec![
-        Case::new(Suite::Lab, "a_local_services_health_port_says_which_nodes_have_its_pods", answered).group("serving"),
-    ]
+    vec![Case::new(Suite::Lab, "health_check_node_port_reports_local_endpoints", answered).group("serving")]
 }
 
-/// Status line and body of a node's answer, as a balancer outside gets it.
+/// Queries a node's health check port from the LAN and returns the raw HTTP response.
 fn ask(cluster: &Cluster, node: &Node, port: u16) -> anyhow::Result<String> {
     let to = SocketAddr::from((node.address, port));
     cluster.lab.client().run(|| {
@@ -48,13 +46,15 @@ fn answered(scope: &mut Scope) -> anyhow::Result<()> {
     service["spec"]["externalTrafficPolicy"] = "Local".into();
     cluster.api().apply(&service)?;
     cluster.set_pods("local", &[0])?;
-    cluster.address("local", WITHIN)?;
+    cluster.address("local", WAIT_TIMEOUT)?;
     let service = cluster.api().get(Kind::Service, Some(NAMESPACE), "local")?.context("the Service is gone")?;
     let port = service["spec"]["healthCheckNodePort"].as_u64().context("it has no health check node port")?;
     let port = u16::try_from(port)?;
     let says = |number: u8, what: &str| {
         let node = cluster.lab.node(number);
-        wait_for(&format!("{} says {what}", node.name), WITHIN, || Ok(ask(cluster, node, port)?.contains(what)))
+        wait_for(&format!("{} responds with {what}", node.name), WAIT_TIMEOUT, || {
+            Ok(ask(cluster, node, port)?.contains(what))
+        })
     };
     says(1, "200 OK")?;
     says(1, "\"localEndpoints\":1")?;
@@ -63,23 +63,23 @@ fn answered(scope: &mut Scope) -> anyhow::Result<()> {
     says(1, "503 ")?;
     says(2, "200 OK")?;
 
-    // What answers on a node already, as kube-proxy does, is left alone.
+    // The agent does not compete for a port that another process, such as kube-proxy, has bound.
     cluster.remove("local")?;
     let node = cluster.lab.node(1);
-    wait_for("the port is given up", WITHIN, || Ok(ask(cluster, node, port).is_err()))?;
+    wait_for("the port is given up", WAIT_TIMEOUT, || Ok(ask(cluster, node, port).is_err()))?;
     let other = node.namespace.run(|| TcpListener::bind(("0.0.0.0", port)))?;
     service_again(cluster, port)?;
     says(2, "503 ")?;
     drop(other);
     says(1, "200 OK")?;
 
-    // Cilium in place of kube-proxy serves these ports itself, and complains if it cannot.
+    // With kube-proxy replacement, Cilium serves these ports itself and logs errors if they are taken.
     let cilium = json!({
         "apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "cilium-config", "namespace": "kube-system"},
         "data": {"kube-proxy-replacement": "true"},
     });
     cluster.api().apply(&cilium)?;
-    wait_for("the port is left to Cilium", WITHIN, || Ok(ask(cluster, node, port).is_err()))?;
+    wait_for("the port is left to Cilium", WAIT_TIMEOUT, || Ok(ask(cluster, node, port).is_err()))?;
     cluster.api().delete(Kind::ConfigMap, Some("kube-system"), "cilium-config")?;
     says(1, "200 OK")?;
     cluster.remove("local")?;
@@ -87,12 +87,12 @@ fn answered(scope: &mut Scope) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The same Service once more, with the same port.
+/// Re-creates the Service with the same health check port.
 fn service_again(cluster: &Cluster, port: u16) -> anyhow::Result<()> {
     let mut service = objects::service("local");
     service["spec"]["externalTrafficPolicy"] = "Local".into();
     service["spec"]["healthCheckNodePort"] = port.into();
     cluster.api().apply(&service)?;
     cluster.set_pods("local", &[0])?;
-    cluster.address("local", WITHIN).map(drop)
+    cluster.address("local", WAIT_TIMEOUT).map(drop)
 }

@@ -1,4 +1,4 @@
-//! Services with addresses of both families.
+//! Dual-stack Services and IPv6 VIPs.
 
 use std::{
     collections::BTreeSet,
@@ -26,20 +26,16 @@ use crate::{
     wait::{wait_for, wait_until},
 };
 
-const WITHIN: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(Suite::Lab, "a_dual_stack_service_has_an_address_of_each_family_in_its_own_order", both_families),
-        Case::new(Suite::Lab, "one_node_answers_for_an_ipv6_vip_and_pods_see_the_clients_own_address", carried),
-        Case::new(Suite::Lab, "big_tcp_carries_60_mb_each_way_by_ipv6", big_tcp),
-        Case::new(Suite::Lab, "a_new_leader_advertises_its_ipv6_vip_to_all_hosts", advertised),
-        Case::new(
-            Suite::Lab,
-            "a_switch_that_snoops_sends_requests_for_an_ipv6_vip_to_a_node_whose_agent_died",
-            snooped,
-        ),
-        Case::new(Suite::Lab, "every_node_listens_to_an_ipv6_vips_group_with_and_without_its_agent", listened_to),
+        Case::new(Suite::Lab, "dual_stack_service_gets_ips_in_ip_families_order", both_families),
+        Case::new(Suite::Lab, "ipv6_vip_has_one_leader_and_preserves_source_ip", carried),
+        Case::new(Suite::Lab, "big_tcp_transfers_60_mb_each_way_over_ipv6", big_tcp),
+        Case::new(Suite::Lab, "new_leader_sends_unsolicited_neighbour_advertisements", advertised),
+        Case::new(Suite::Lab, "ipv6_vip_resolves_with_mld_snooping_after_agent_dies", snooped),
+        Case::new(Suite::Lab, "nodes_stay_in_solicited_node_group_without_agent", listened_to),
     ]
     .into_iter()
     .map(|case| case.group("ipv6").limit(90))
@@ -66,7 +62,7 @@ impl DualStack {
     }
 }
 
-/// Creates a Service with all pods, in both families; its addresses.
+/// Creates a dual-stack Service backed by all pods and returns its VIPs.
 pub(super) fn serve(cluster: &Cluster, name: &str) -> anyhow::Result<(Ipv4Addr, Ipv6Addr)> {
     cluster.api().apply(&objects::dual_stack_service(name, Family::V4))?;
     let pods: Vec<_> = cluster.pods.iter().map(|pod| (pod, State::Ready)).collect();
@@ -79,9 +75,9 @@ pub(super) fn serve(cluster: &Cluster, name: &str) -> anyhow::Result<(Ipv4Addr, 
     }
 }
 
-/// The Service's addresses, once there are two.
+/// Waits until the Service has two IPs and returns them.
 pub(super) fn addresses(cluster: &Cluster, name: &str) -> anyhow::Result<Vec<IpAddr>> {
-    wait_until(&format!("Service {name} has two addresses"), WITHIN, || {
+    wait_until(&format!("Service {name} has two addresses"), WAIT_TIMEOUT, || {
         Ok(Some(cluster.addresses(name)?).filter(|addresses| addresses.len() == 2))
     })
     .with_context(|| format!("its condition: {:?}", cluster.condition(name)))
@@ -102,26 +98,26 @@ fn both_families(scope: &mut Scope) -> anyhow::Result<()> {
 }
 
 fn carried(scope: &mut Scope) -> anyhow::Result<()> {
-    const PATIENCE: Duration = Duration::from_millis(800);
+    const REQUEST_TIMEOUT: Duration = Duration::from_millis(800);
     let dual = DualStack::of(scope)?;
     let (cluster, client) = (&dual.cluster, dual.cluster.lab.client());
     let leader = cluster.leader(dual.v6)?;
     let http = SocketAddr::from((dual.v6, 80));
-    wait_until("the VIP answers", WITHIN, || traffic::fetch(client, http, PATIENCE).map(Some))?;
+    wait_until("the VIP answers", WAIT_TIMEOUT, || traffic::fetch(client, http, REQUEST_TIMEOUT).map(Some))?;
     let answers = ndp_answers(client, dual.v6, Duration::from_millis(300))?;
     ensure!(answers.len() == 1, "one solicitation got the answers {answers:?}");
     ensure!(answers[0].mac == Some(cluster.node(&leader)?.mac) && answers[0].hop_limit == 255, "{answers:?}");
     let own = IpAddr::from(lan_v6(client_address(1)));
     let (mut pods, mut clients) = (BTreeSet::new(), BTreeSet::new());
-    // A node takes rows a moment after it is there.
-    wait_until("pods on all three nodes answer", WITHIN, || {
-        let answer = traffic::fetch(client, http, PATIENCE)?;
+    // A node gets Maglev rows shortly after it joins.
+    wait_until("pods on all three nodes answer", WAIT_TIMEOUT, || {
+        let answer = traffic::fetch(client, http, REQUEST_TIMEOUT)?;
         clients.insert(answer.client.ip());
         pods.insert(answer.pod);
         Ok((pods.len() == 3).then_some(()))
     })?;
     ensure!(clients == [own].into(), "pods saw {clients:?}");
-    let (answer, back) = traffic::udp_ask(client, (dual.v6, 53).into(), b"question", PATIENCE)?;
+    let (answer, back) = traffic::udp_ask(client, (dual.v6, 53).into(), b"question", REQUEST_TIMEOUT)?;
     ensure!(answer.client.ip() == own && back == b"question", "{answer:?}");
     Ok(())
 }
@@ -131,7 +127,7 @@ fn big_tcp(scope: &mut Scope) -> anyhow::Result<()> {
     let dual = DualStack::of(scope)?;
     let client = dual.cluster.lab.client();
     for node in &dual.cluster.lab.nodes {
-        environments::furnish_big_tcp(&dual.cluster, node)?;
+        environments::set_up_big_tcp(&dual.cluster, node)?;
     }
     let pods: Vec<_> = dual.cluster.pods.iter().map(|pod| &pod.namespace).collect();
     for pod in &pods {
@@ -156,13 +152,13 @@ fn big_tcp(scope: &mut Scope) -> anyhow::Result<()> {
 
 fn advertised(scope: &mut Scope) -> anyhow::Result<()> {
     let dual = DualStack::of(scope)?;
-    let heard = NdpWatch::start(dual.cluster.lab.client())?;
+    let capture = NdpWatch::start(dual.cluster.lab.client())?;
     let (_, vip) = serve(&dual.cluster, "heard")?;
     let leader = dual.cluster.leader(vip)?;
     let mac = dual.cluster.node(&leader)?.mac;
-    // Three of the repetitions.
+    // Long enough for three advertisements.
     std::thread::sleep(Duration::from_millis(1_200));
-    let seen: Vec<_> = heard.finish()?.into_iter().filter(|seen| seen.target == vip).collect();
+    let seen: Vec<_> = capture.finish()?.into_iter().filter(|seen| seen.target == vip).collect();
     ensure!(seen.len() >= 3, "{} advertisements of {vip} by {leader}", seen.len());
     for one in seen {
         ensure!(one.mac == Some(mac) && one.frame_source == mac, "not of {leader}: {one:?}");
@@ -177,25 +173,25 @@ fn snooped(scope: &mut Scope) -> anyhow::Result<()> {
     let leader = cluster.leader(vip)?;
     let number = cluster.node(&leader)?.number;
     cluster.agent(&leader)?.kill();
-    // A bridge that queries sends a group only to the ports that have told that they listen.
+    // With a querier, the bridge forwards a multicast group only to ports that sent an MLD report.
     let lan = cluster.lab.lan.clone();
     lan.text("ip link set br0 type bridge mcast_query_response_interval 100")?;
     lan.text("ip link set br0 type bridge mcast_querier 1")?;
     let [.., a, b] = vip.octets();
     let group = format!(" ff02::1:ff00:{:x} ", u16::from_be_bytes([a, b]));
-    // The bridge relies on its table only a while after its first query.
+    // The bridge starts using its multicast database only some time after its first query.
     std::thread::sleep(Duration::from_secs(3));
     let table = lan.text("bridge mdb show dev br0")?;
     let answers = ndp_answers(cluster.lab.client(), vip, Duration::from_millis(300));
     lan.text("ip link set br0 type bridge mcast_querier 0")?;
-    ensure!(table.lines().filter(|line| line.contains(&group)).count() == 3, "who listens to{group}: {table}");
+    ensure!(table.lines().filter(|line| line.contains(&group)).count() == 3, "members of{group}: {table}");
     let answers = answers?;
     ensure!(answers.len() == 1, "one solicitation got the answers {answers:?}");
     cluster.start_agent(number, &[])?;
     cluster.wait_agents()
 }
 
-/// Groups that the node's link listens to, whoever runs there.
+/// Returns the static multicast MAC addresses of the node's interface.
 fn groups(node: &Node) -> anyhow::Result<Vec<String>> {
     let text = node.namespace.text("ip maddress show dev eth0")?;
     let fixed = text.lines().filter(|line| line.contains("static"));
@@ -211,18 +207,18 @@ fn listened_to(scope: &mut Scope) -> anyhow::Result<()> {
     let (_, vip) = serve(&dual.cluster, "short")?;
     let (stays, goes) = (of(dual.v6), of(vip));
     for number in 1..=3 {
-        wait_for("the link listens to both VIPs' groups", WITHIN, || {
+        wait_for("the interface has joined both VIPs' groups", WAIT_TIMEOUT, || {
             let groups = groups(dual.cluster.lab.node(number))?;
             Ok(groups.contains(&stays) && groups.contains(&goes))
         })?;
     }
     dual.cluster.agent("n2")?.kill();
-    ensure!(groups(dual.cluster.lab.node(2))?.contains(&stays), "the group went with the agent");
+    ensure!(groups(dual.cluster.lab.node(2))?.contains(&stays), "the group was left when the agent died");
     dual.cluster.api().delete(Kind::Service, Some(NAMESPACE), "short")?;
-    // The agent that comes back finds what is left over.
+    // The restarted agent must find and remove the stale membership.
     dual.cluster.start_agent(2, &[])?;
     for number in 1..=3 {
-        wait_for("a deleted VIP's group is given up, and no other", WITHIN, || {
+        wait_for("a deleted VIP's group is given up, and no other", WAIT_TIMEOUT, || {
             Ok(groups(dual.cluster.lab.node(number))? == [stays.clone()])
         })?;
     }

@@ -1,4 +1,4 @@
-//! What befalls links, from a flap to a new card, and nodes. All of it heals without a restart of any agent.
+//! Interface and node faults, from a link flap to a replaced NIC. The cluster recovers without an agent restart.
 
 use std::{net::Ipv4Addr, thread::sleep, time::Duration};
 
@@ -14,20 +14,20 @@ use crate::{
     wait::wait_for,
 };
 
-/// Far more than any of it should take; the figures are noted.
-const HEALED: Duration = Duration::from_secs(60);
+/// A generous upper bound. Each case reports the measured time.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 type Event = fn(&mut Served, leader: u8, other: u8) -> anyhow::Result<()>;
 
 pub(super) fn cases() -> Vec<Case> {
     let events: [(&str, Event); 7] = [
-        ("a_link_that_flaps_is_healed", flap),
-        ("a_lan_that_was_down_for_10_seconds_is_healed", |served, _, _| bounce(served, Duration::from_secs(10))),
-        ("a_nodes_new_mac_is_learnt", new_mac),
-        ("a_nodes_new_address_is_learnt", new_address),
-        ("a_link_that_is_removed_and_made_again_is_served_again", new_link),
-        ("a_node_that_was_switched_off_takes_part_again_after_its_boot", boot),
-        ("a_lan_that_was_down_for_a_minute_is_healed", |served, _, _| bounce(served, Duration::from_secs(60))),
+        ("cluster_recovers_from_link_flaps", flap),
+        ("cluster_recovers_from_10_second_lan_outage", |served, _, _| bounce(served, Duration::from_secs(10))),
+        ("peers_learn_changed_node_mac", new_mac),
+        ("peers_learn_changed_node_ip", new_address),
+        ("recreated_interface_is_served_again", new_link),
+        ("powered_off_node_rejoins_after_boot", boot),
+        ("cluster_recovers_from_one_minute_lan_outage", |served, _, _| bounce(served, Duration::from_secs(60))),
     ];
     let mut cases: Vec<Case> = events
         .into_iter()
@@ -36,9 +36,9 @@ pub(super) fn cases() -> Vec<Case> {
             if name.contains("minute") { case.long().limit(300) } else { case }
         })
         .collect();
-    let name = "neighbour_entries_that_are_stale_or_gone_lose_no_request";
+    let name = "stale_or_flushed_neighbour_entries_lose_no_request";
     cases.push(Case::new(Suite::Lab, name, neighbours).group("links"));
-    cases.push(Case::new(Suite::Lab, "a_link_is_served_by_the_name_that_talos_gives_it", by_alias));
+    cases.push(Case::new(Suite::Lab, "interface_can_be_selected_by_alias_or_altname", by_alias));
     cases
 }
 
@@ -49,15 +49,15 @@ fn served(scope: &mut Scope) -> anyhow::Result<&mut Served> {
     Ok(served)
 }
 
-/// Lets something happen to links of the leader and of another node, and waits until clients reach every pod again by the one
-/// node that answers, with the agents that were there before.
+/// Injects a fault on the leader and on another node. Waits until exactly one node announces the VIP and all pods are
+/// reachable, and checks that no agent exited.
 fn heals(scope: &mut Scope, event: Event) -> anyhow::Result<()> {
     let served = served(scope)?;
     let leader = served.cluster.node(&served.cluster.leader(served.vip)?)?.number;
     let other = leader % 3 + 1;
     let meanwhile = Meanwhile::start(served)?;
     event(served, leader, other)?;
-    wait_for("one node answers for the VIP, and all pods are reached", HEALED, || {
+    wait_for("one node answers for the VIP, and all pods are reached", RECOVERY_TIMEOUT, || {
         served.answered_by()?;
         served.wait_pods(&["p1-1", "p2-1", "p3-1"]).map(|()| true)
     })?;
@@ -80,7 +80,7 @@ fn flap(served: &mut Served, leader: u8, other: u8) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// As when the switch restarts.
+/// Disconnects all nodes for `time`, as a switch reboot does.
 fn bounce(served: &mut Served, time: Duration) -> anyhow::Result<()> {
     let lab = &served.cluster.lab;
     lab.set_cables(&lab.nodes, false)?;
@@ -100,7 +100,7 @@ fn new_address(served: &mut Served, leader: u8, other: u8) -> anyhow::Result<()>
     for number in [leader, other] {
         let address = Ipv4Addr::new(10, 25, 150, 20 + number);
         served.cluster.lab.set_address(number, address)?;
-        // As its kubelet says then.
+        // Update the Node's status, as the kubelet would.
         let name = &served.cluster.lab.node(number).name;
         served.cluster.api().merge(Kind::Node, (None, name), objects::node_status(address, true), true)?;
     }
@@ -145,7 +145,7 @@ fn neighbours(scope: &mut Scope) -> anyhow::Result<()> {
         for node in &served.cluster.lab.nodes {
             node.namespace.ip(&["neigh flush dev eth0".to_owned()])?;
             let left = node.namespace.text("ip -4 neigh show dev eth0 nud permanent")?;
-            ensure!(left.is_empty(), "entries stay for good: {left}");
+            ensure!(left.is_empty(), "permanent neighbour entries remain: {left}");
         }
         meanwhile.wait_more(25)?;
     }
@@ -166,7 +166,7 @@ fn by_alias(scope: &mut Scope) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The MAC of a line of `ip neigh`.
+/// Extracts the MAC address from a line of `ip neigh` output.
 fn mac_of(line: &str) -> Option<&str> {
     line.split_whitespace().skip_while(|word| *word != "lladdr").nth(1)
 }

@@ -1,4 +1,4 @@
-//! What the lab shows, one sentence a case.
+//! The test cases of suite `lab`.
 
 mod address_stability;
 mod addresses;
@@ -9,11 +9,10 @@ mod api_faults;
 mod attach_modes;
 mod attacker;
 mod bad_input;
-mod beside_cilium;
-mod beside_kube_proxy;
 pub(crate) mod bgp;
 mod cilium_gateway;
 mod cilium_objects;
+mod cilium_xdp;
 mod client_load;
 mod conflicts;
 mod connections;
@@ -32,7 +31,9 @@ mod failure_detector;
 mod footprint;
 mod gitops;
 mod health_checks;
+mod hypervisor_firewall;
 mod ipv6;
+mod kube_proxy;
 mod links;
 mod migrate;
 mod monitor;
@@ -45,7 +46,6 @@ mod plain_lab;
 mod plugin;
 mod pool_fields;
 mod pools;
-mod port_firewall;
 mod preferred;
 mod repeated_faults;
 mod requests;
@@ -65,7 +65,7 @@ pub use plain_lab::hold_lab;
 
 use crate::runner::Case;
 
-/// The cases of suite `lab`. The long ones come first, so that the others run beside them.
+/// Returns the cases of suite `lab`. Slow cases come first, so that the others run in parallel with them.
 #[must_use]
 pub fn all() -> Vec<Case> {
     [
@@ -78,8 +78,8 @@ pub fn all() -> Vec<Case> {
         announceable::cases(),
         api_faults::cases(),
         links::cases(),
-        beside_kube_proxy::cases(),
-        beside_cilium::cases(),
+        kube_proxy::cases(),
+        cilium_xdp::cases(),
         bgp::cases(),
         migrate::cases(),
         cilium_objects::cases(),
@@ -99,7 +99,7 @@ pub fn all() -> Vec<Case> {
         service_fields::cases(),
         cilium_gateway::cases(),
         segments::cases(),
-        port_firewall::cases(),
+        hypervisor_firewall::cases(),
         offloads::cases(),
         traffic::cases(),
         through_node::cases(),

@@ -1,4 +1,4 @@
-//! What `announcer monitor` shows of the packets of an address, on all nodes at once.
+//! Tests `announcer monitor` running on all nodes at once.
 
 use std::{collections::BTreeSet, thread, time::Duration};
 
@@ -15,7 +15,7 @@ use crate::{
 };
 
 pub(super) fn cases() -> Vec<Case> {
-    let name = "monitor_shows_each_packet_of_a_request_with_its_outcome_and_names_and_then_leaves_the_datapath_alone";
+    let name = "monitor_shows_packet_outcomes_and_disables_capture_on_exit";
     vec![Case::new(Suite::Lab, name, monitored).group("agents").limit(60)]
 }
 
@@ -53,7 +53,7 @@ fn monitored(scope: &mut Scope) -> anyhow::Result<()> {
     let forwarded = with("forwarded", "toNode");
     ensure!(
         forwarded == others.iter().map(|to| (format!("{leader:?}"), to.clone())).collect(),
-        "{leader} leads and has sent packets on as {forwarded:?}"
+        "unexpected forwarding from leader {leader}: {forwarded:?}"
     );
     let pods: BTreeSet<(String, String)> = served
         .cluster
@@ -65,7 +65,7 @@ fn monitored(scope: &mut Scope) -> anyhow::Result<()> {
         let seen = with(outcome, "pod");
         ensure!(seen == pods, "{outcome}: {seen:?}, not {pods:?}");
     }
-    wait_for("the programs hand over nothing any more", Duration::from_secs(5), || {
+    wait_for("packet capture is disabled in the datapath", Duration::from_secs(5), || {
         let is_off = |agent: &crate::cluster::Agent| -> anyhow::Result<bool> {
             let maps = Maps::open(&Pins::new(agent.bpffs()), Sizes::of_this_node(DEFAULT_FLOWS))?;
             Ok(maps.runtime().flags & RUNTIME_CAPTURING == 0)

@@ -1,4 +1,4 @@
-//! A node leaves the LAN, or its agent for good.
+//! Failure of a node's network connection, or permanent loss of its agent.
 
 use std::time::{Duration, Instant};
 
@@ -18,16 +18,15 @@ use crate::{
     wait::{wait_for, wait_until},
 };
 
-/// Heartbeat Leases alone: stale after 25 s, noticed and taken over within the rest.
-const TAKEN_OVER_WITHIN: Duration = Duration::from_secs(30);
+/// The bound with heartbeat Leases alone: they expire after 25 s, which leaves 5 s for failover.
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(Suite::Lab, "a_leader_cut_off_the_lan_is_replaced_within_30_seconds_and_yields_when_back", cut_off)
+        Case::new(Suite::Lab, "disconnected_leader_fails_over_and_yields_on_return", cut_off)
             .group("agents")
             .limit(150),
-        Case::new(Suite::Lab, "when_the_deadline_passes_the_node_behaves_as_if_announcer_were_absent", deadline)
-            .limit(90),
+        Case::new(Suite::Lab, "datapath_stops_serving_after_hold_time", deadline).limit(90),
         Case::new(Suite::Lab, "network_gap_on_only_pods_node_resets_no_connection", gap).limit(90),
     ]
 }
@@ -42,20 +41,20 @@ fn cut_off(scope: &mut Scope) -> anyhow::Result<()> {
         Duration::from_millis(500),
     );
     wait_for("the prober has answers", Duration::from_secs(5), || Ok(prober.so_far().probes.len() > 20))?;
-    let held = Held::open_patiently(
+    let held = Held::open_with_timeout(
         served.cluster.lab.client(),
         served.http(),
         150,
         Duration::from_millis(500),
-        // An outage of 30 s puts the next retransmission as far off again.
+        // With exponential backoff, a 30 s outage can delay the next retransmission by another 30 s.
         Duration::from_secs(90),
     )?;
     let node = served.cluster.node(&old)?;
     let cut = Instant::now();
     served.cluster.lab.set_cable(node, false)?;
-    // Until here the old leader may still repeat its own announcement.
-    let heard = ArpWatch::start(served.cluster.lab.client())?;
-    let new = wait_until("another node answers for the VIP", TAKEN_OVER_WITHIN, || {
+    // Start capturing only now, because the old leader may have been repeating its gratuitous ARP.
+    let capture = ArpWatch::start(served.cluster.lab.client())?;
+    let new = wait_until("another node answers for the VIP", FAILOVER_TIMEOUT, || {
         let answers = wire::arp_answers(served.cluster.lab.client(), vip, Duration::from_millis(100))?;
         Ok(answers.first().map(|a| a.sender_mac))
     })?;
@@ -70,15 +69,15 @@ fn cut_off(scope: &mut Scope) -> anyhow::Result<()> {
     let moved = served.cluster.leader(vip)?;
     ensure!(moved != old, "the Lease still names {old}");
 
-    let announced: Vec<_> = heard.finish()?.into_iter().filter(|a| a.sender == vip && a.target == vip).collect();
+    let announced: Vec<_> = capture.finish()?.into_iter().filter(|a| a.sender == vip && a.target == vip).collect();
     ensure!(announced.iter().all(|a| a.sender_mac == new && a.frame_source == new), "announced were {announced:?}");
     for request in [true, false] {
-        ensure!(announced.iter().any(|a| a.request == request), "gratuitous ARP was heard only as {announced:?}");
+        ensure!(announced.iter().any(|a| a.request == request), "gratuitous ARP was received only as {announced:?}");
     }
 
-    // Back on the LAN it must not answer beside its successor.
+    // Once reconnected, the old leader must not answer alongside the new one.
     served.cluster.lab.set_cable(node, true)?;
-    wait_for("the node that is back has heard that it leads no more", Duration::from_secs(20), || {
+    wait_for("the reconnected node has stopped announcing the VIP", Duration::from_secs(20), || {
         let vips = served.cluster.agents[&old].json("vips")?;
         Ok(vips[0]["leader"] == moved.as_str() && vips[0]["announcedOn"].as_array().is_some_and(Vec::is_empty))
     })?;
@@ -87,7 +86,7 @@ fn cut_off(scope: &mut Scope) -> anyhow::Result<()> {
         ensure!(answering == moved, "{answering} answers, the Lease names {moved}");
     }
     served.wait_pods(&["p1-1", "p2-1", "p3-1"])?;
-    // Connections to pods of other nodes outlive the leader; those of its own pods were out of reach.
+    // Connections to pods on other nodes must survive. The old leader's own pods were unreachable.
     let report = held.finish()?;
     let lost: Vec<_> = report.broken.iter().filter(|b| !b.contains(&format!("to p{}-", &old[1..]))).collect();
     eprintln!("held: {:?} whole, {} broken", report.whole, report.broken.len());
@@ -97,7 +96,7 @@ fn cut_off(scope: &mut Scope) -> anyhow::Result<()> {
 
 /// The node of a Service's only pod passes no frames until the leader has declared it dead, as during a VM snapshot.
 fn gap(scope: &mut Scope) -> anyhow::Result<()> {
-    const WITHIN: Duration = Duration::from_secs(20);
+    const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
     let mut cluster = Cluster::new(scope.run, Shape::default())?;
     let pods = cluster.add_pods(&[1, 2])?;
     let vip = cluster.serve("web", &pods[..1])?;
@@ -112,18 +111,18 @@ fn gap(scope: &mut Scope) -> anyhow::Result<()> {
         let nodes = services[0]["ports"][0]["nodes"].as_array();
         Ok(nodes.into_iter().flatten().map(|node| node["name"].clone()).collect())
     };
-    wait_for("only the pod's node has rows", WITHIN, || Ok(weighted_nodes()? == [node.name.as_str()]))?;
-    wait_for("the pod answers", WITHIN, || Ok(traffic::fetch(client, to, SOON)?.pod == cluster.pods[pod].name))?;
+    wait_for("only the pod's node has rows", WAIT_TIMEOUT, || Ok(weighted_nodes()? == [node.name.as_str()]))?;
+    wait_for("the pod answers", WAIT_TIMEOUT, || Ok(traffic::fetch(client, to, SOON)?.pod == cluster.pods[pod].name))?;
 
     let resets = || outcome(&cluster.agents[&leader], "rejected_reset");
     let resets_before = resets()?;
     let held = Held::open(client, to, 12, Duration::from_millis(20))?;
     for _ in 0..2 {
         cluster.lab.set_port(node, false)?;
-        wait_for("the leader has declared the node dead", 2 * WITHIN, || Ok(weighted_nodes()?.is_empty()))?;
+        wait_for("the leader has declared the node dead", 2 * WAIT_TIMEOUT, || Ok(weighted_nodes()?.is_empty()))?;
         ensure!(traffic::fetch(client, to, Duration::from_millis(300)).is_err(), "the node is still reachable");
         cluster.lab.set_port(node, true)?;
-        wait_for("the node has rows again", WITHIN, || Ok(!weighted_nodes()?.is_empty()))?;
+        wait_for("the node has rows again", WAIT_TIMEOUT, || Ok(!weighted_nodes()?.is_empty()))?;
     }
     let report = held.finish()?;
     ensure!(report.broken.is_empty(), "{} of 12 connections broke: {:#?}", report.broken.len(), report.broken);
@@ -144,7 +143,7 @@ fn deadline(scope: &mut Scope) -> anyhow::Result<()> {
     let client = cluster.lab.client();
     let answers = || wire::arp_answers(client, vip, Duration::from_millis(100));
 
-    // While the agent lives, the deadline is pushed ahead of the clock.
+    // A running agent keeps extending the deadline.
     let end = Instant::now() + 2 * HOLD;
     while Instant::now() < end {
         ensure!(!answers()?.is_empty(), "the VIP is not answered although the agent runs");
@@ -159,7 +158,7 @@ fn deadline(scope: &mut Scope) -> anyhow::Result<()> {
     })?;
     ensure!(traffic::fetch(client, (vip, 80).into(), SOON).is_err(), "the VIP is served past the deadline");
 
-    // Whoever comes after announcer finds the node free: here as kube-vip and kube-proxy do it.
+    // Another load balancer can now use the node. Configure it as kube-vip and kube-proxy would.
     let (node, pod) = (&cluster.lab.node(1).namespace, cluster.pods[0].address);
     for line in [
         format!("ip addr add {vip}/32 dev eth0"),
@@ -169,13 +168,13 @@ fn deadline(scope: &mut Scope) -> anyhow::Result<()> {
     ] {
         node.text(&line)?;
     }
-    wait_until("another serves the VIP from this node", SOON * 5, || {
+    wait_until("the replacement serves the VIP from this node", SOON * 5, || {
         traffic::fetch(client, (vip, 80).into(), SOON).map(Some)
     })?;
     node.text(&format!("ip addr del {vip}/32 dev eth0"))?;
     node.text("nft delete table ip heir")?;
 
-    // The next agent takes up where the last one was.
+    // A new agent resumes serving the VIP.
     cluster.start_agent(1, &["--hold-time", "4s"])?;
     cluster.wait_agents()?;
     cluster.wait_served(vip)

@@ -1,4 +1,4 @@
-//! Traffic of the nodes' own that passes the programs and must come out as it went in.
+//! The datapath passes a node's non-VIP traffic unmodified.
 
 use std::{
     net::{Ipv4Addr, UdpSocket},
@@ -18,10 +18,7 @@ use crate::{
 const GROUP: Ipv4Addr = Ipv4Addr::new(239, 25, 150, 1);
 
 pub(super) fn cases() -> Vec<Case> {
-    vec![
-        Case::new(Suite::Lab, "tcp_fragments_multicast_and_large_pings_to_a_node_pass_untouched", not_ours)
-            .group("serving"),
-    ]
+    vec![Case::new(Suite::Lab, "non_vip_traffic_to_node_passes_unmodified", not_ours).group("serving")]
 }
 
 fn not_ours(scope: &mut Scope) -> anyhow::Result<()> {
@@ -38,7 +35,7 @@ fn not_ours(scope: &mut Scope) -> anyhow::Result<()> {
     };
     let (passed, dropped) = counters()?;
 
-    // A server of the node itself, on the port of ssh.
+    // A host process that listens on the SSH port.
     let mut command: Command = node.namespace.command("/proc/self/exe");
     command.args(["pod", "--name", "node", "--port", "22"]);
     let server = Process::start(run, "ssh-like", command)?;

@@ -1,4 +1,4 @@
-//! What network cards and virtual links leave undone.
+//! Packets whose checksum and segmentation are offloaded to the NIC.
 
 use anyhow::ensure;
 
@@ -15,15 +15,7 @@ use crate::{
 const BYTES: u64 = 50_000_000;
 
 pub(super) fn cases() -> Vec<Case> {
-    vec![
-        Case::new(
-            Suite::Lab,
-            "a_client_that_leaves_checksums_to_its_card_gets_50_mb_each_way_from_every_pod",
-            offloaded,
-        )
-        .group("serving")
-        .limit(120),
-    ]
+    vec![Case::new(Suite::Lab, "transfers_succeed_with_client_checksum_offload", offloaded).group("serving").limit(120)]
 }
 
 fn offloaded(scope: &mut Scope) -> anyhow::Result<()> {

@@ -1,4 +1,4 @@
-//! What routers and pods have to say reaches whom it is for: path MTU discovery, packets in parts, "port unreachable".
+//! Path MTU discovery, IP fragments and ICMP port unreachable errors through a VIP.
 
 use std::{
     io::ErrorKind,
@@ -28,16 +28,16 @@ use crate::{
     wait::wait_for,
 };
 
-const WITHIN: Duration = Duration::from_secs(20);
-/// Between the far client's routers.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
+/// The MTU between the remote client's routers.
 const NARROW: u32 = 1_400;
 const BYTES: u64 = 5_000_000;
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(Suite::Lab, "path_mtu_discovery_works_through_both_addresses_for_a_client_behind_routers", narrow),
-        Case::new(Suite::Lab, "a_request_in_parts_reaches_one_pod_whole_and_its_answer_comes_back_whole", in_parts),
-        Case::new(Suite::Lab, "a_pods_port_unreachable_reaches_the_client_as_from_the_address", unreachable),
+        Case::new(Suite::Lab, "path_mtu_discovery_works_for_routed_dual_stack_client", narrow),
+        Case::new(Suite::Lab, "fragmented_udp_request_and_reply_arrive_intact", fragmented),
+        Case::new(Suite::Lab, "pod_port_unreachable_reaches_client_from_vip", unreachable),
     ]
     .into_iter()
     .map(|case| case.group("dual-stack").limit(120))
@@ -49,8 +49,8 @@ fn narrow(scope: &mut Scope) -> anyhow::Result<()> {
     let far = Far::new(&dual.cluster.lab, NARROW)?;
     for (vip, own) in [(IpAddr::from(dual.v4), far.v4), (dual.v6.into(), far.v6)] {
         let to = SocketAddr::new(vip, 80);
-        wait_for(&format!("{vip} answers"), WITHIN, || Ok(fetch(&far.client, to, SOON)?.client.ip() == own))?;
-        // Each pod has to learn it.
+        wait_for(&format!("{vip} answers"), WAIT_TIMEOUT, || Ok(fetch(&far.client, to, SOON)?.client.ip() == own))?;
+        // Each pod discovers the path MTU separately.
         for _ in 0..6 {
             let down = download(&far.client, to, BYTES).with_context(|| format!("downloading from {vip}"))?;
             ensure!(down.sent == down.received, "from {vip}: {down:?}");
@@ -58,25 +58,25 @@ fn narrow(scope: &mut Scope) -> anyhow::Result<()> {
         let up = upload(&far.client, to, BYTES).with_context(|| format!("uploading to {vip}"))?;
         ensure!(up.sent == up.received, "to {vip}: {up:?}");
     }
-    // A pod that had not been told would have sent full-size segments in vain.
-    let told = dual.cluster.pods.iter().map(|pod| {
+    // A pod that received the ICMP error has cached the path MTU in a route.
+    let pod_routes = dual.cluster.pods.iter().map(|pod| {
         let route = |own| pod.namespace.text(&format!("ip route get {own}"));
         Ok([route(far.v4)?, route(far.v6)?])
     });
-    let told = told.collect::<anyhow::Result<Vec<_>>>()?;
+    let pod_routes = pod_routes.collect::<anyhow::Result<Vec<_>>>()?;
     for family in 0..2 {
-        let know = told.iter().filter(|routes| routes[family].contains(&format!("mtu {NARROW}"))).count();
-        ensure!(know > 0, "no pod knows the path's MTU: {told:?}");
+        let know = pod_routes.iter().filter(|routes| routes[family].contains(&format!("mtu {NARROW}"))).count();
+        ensure!(know > 0, "no pod knows the path's MTU: {pod_routes:?}");
     }
     Ok(())
 }
 
-fn in_parts(scope: &mut Scope) -> anyhow::Result<()> {
+fn fragmented(scope: &mut Scope) -> anyhow::Result<()> {
     let dual = DualStack::of(scope)?;
     let client = dual.cluster.lab.client();
     for vip in [IpAddr::from(dual.v4), dual.v6.into()] {
         let mut reached = std::collections::BTreeSet::new();
-        wait_for(&format!("{vip} answers"), WITHIN, || Ok(udp_ask(client, (vip, 53).into(), b"", SOON).is_ok()))?;
+        wait_for(&format!("{vip} answers"), WAIT_TIMEOUT, || Ok(udp_ask(client, (vip, 53).into(), b"", SOON).is_ok()))?;
         for size in (0..24).map(|n| 1_500 + 450 * n) {
             let payload: Vec<u8> = (0..size).map(|n: u32| n.to_le_bytes()[n as usize % 2]).collect();
             let (answer, back) = udp_ask(client, (vip, 53).into(), &payload, 2 * SOON)
@@ -89,14 +89,14 @@ fn in_parts(scope: &mut Scope) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Sends a datagram and gives the error that the kernel has for the socket then.
+/// Sends a datagram and returns the resulting socket error.
 fn refusal(from: &Namespace, to: SocketAddr) -> anyhow::Result<ErrorKind> {
     from.run(|| {
         let any = if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
         let socket = UdpSocket::bind(any)?;
         socket.connect(to)?;
         socket.set_read_timeout(Some(SOON))?;
-        socket.send(b"anybody?")?;
+        socket.send(b"request")?;
         match socket.recv(&mut [0; 64]) {
             Ok(length) => anyhow::bail!("an answer of {length} bytes"),
             Err(error) => Ok(error.kind()),
@@ -107,7 +107,7 @@ fn refusal(from: &Namespace, to: SocketAddr) -> anyhow::Result<ErrorKind> {
 fn unreachable(scope: &mut Scope) -> anyhow::Result<()> {
     let dual = DualStack::of(scope)?;
     let cluster = &dual.cluster;
-    // Its pods live, but do not listen there.
+    // The pods are running, but do not listen on the target port.
     let mut service = objects::dual_stack_service("closed", Family::V4);
     service["spec"]["ports"] = json!([{"name": "quiet", "protocol": "UDP", "port": 99, "targetPort": 9}]);
     cluster.api().apply(&service)?;
@@ -123,10 +123,10 @@ fn unreachable(scope: &mut Scope) -> anyhow::Result<()> {
         let reached = || -> anyhow::Result<u64> {
             cluster.pods.iter().map(|pod| Ok(wire::counters(&pod.namespace)?[counter])).sum()
         };
-        wait_for(&format!("the client hears of a pod behind {vip} that the port is unreachable"), WITHIN, || {
+        wait_for(&format!("the client receives port unreachable from a pod behind {vip}"), WAIT_TIMEOUT, || {
             let before = reached()?;
-            // The socket is connected: an error about any other flow is not shown to it. Until the endpoints are known the
-            // leader itself refuses.
+            // A connected socket reports only errors for its own flow. Until the leader knows the endpoints, it rejects
+            // the datagram itself.
             Ok(refusal(client, (vip, 99).into())? == ErrorKind::ConnectionRefused && reached()? > before)
         })?;
     }

@@ -1,4 +1,4 @@
-//! Agents that talk to each other.
+//! The peer protocol between agents.
 
 use std::{
     collections::BTreeSet,
@@ -18,23 +18,22 @@ use crate::{
 
 /// The agents' default port.
 const PORT: u16 = 7962;
-/// Machines are noisy; what is usual is printed.
-const NOTICED: Duration = Duration::from_secs(15);
+/// A generous bound for loaded machines. The case prints the measured time.
+const DETECTION_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(Suite::Lab, "agents_know_each_other_and_miss_one_that_is_killed", missed),
-        Case::new(Suite::Lab, "forged_and_replayed_datagrams_change_nothing_and_are_counted", forged),
-        Case::new(Suite::Lab, "where_the_agents_port_is_filtered_no_vip_moves_and_no_request_is_lost", filtered)
-            .limit(120),
-        Case::new(Suite::Lab, "a_node_without_memory_learns_which_tables_held_connections_need", learns).limit(150),
+        Case::new(Suite::Lab, "agents_discover_peers_and_detect_killed_agent", missed),
+        Case::new(Suite::Lab, "tampered_and_replayed_peer_datagrams_are_dropped_and_counted", tampered),
+        Case::new(Suite::Lab, "blocked_peer_port_causes_no_failover_or_loss", filtered).limit(120),
+        Case::new(Suite::Lab, "rebooted_node_learns_table_history_from_peers", learns).limit(150),
     ]
     .into_iter()
     .map(|case| case.group("peers"))
     .collect()
 }
 
-/// What an agent says of the other nodes' agents: those that are as `life` says.
+/// Returns the nodes whose agent has liveness `life`, according to `agent`.
 fn seen(agent: &Agent, life: &str) -> anyhow::Result<BTreeSet<String>> {
     let status = agent.json("status")?;
     let nodes = status["nodes"].as_array().context("status names no nodes")?;
@@ -43,7 +42,9 @@ fn seen(agent: &Agent, life: &str) -> anyhow::Result<BTreeSet<String>> {
 
 fn wait_all_alive(served: &Served) -> anyhow::Result<()> {
     for (node, agent) in &served.cluster.agents {
-        wait_for(&format!("{node} sees the agents of all nodes"), NOTICED, || Ok(seen(agent, "alive")?.len() == 3))?;
+        wait_for(&format!("{node} sees the agents of all nodes"), DETECTION_TIMEOUT, || {
+            Ok(seen(agent, "alive")?.len() == 3)
+        })?;
     }
     Ok(())
 }
@@ -55,7 +56,9 @@ fn missed(scope: &mut Scope) -> anyhow::Result<()> {
     served.cluster.agent("n3")?.kill();
     for node in ["n1", "n2"] {
         let agent = served.cluster.agent(node)?;
-        wait_for(&format!("{node} misses the agent of n3"), NOTICED, || Ok(seen(agent, "dead")?.contains("n3")))?;
+        wait_for(&format!("{node} declares the agent of n3 dead"), DETECTION_TIMEOUT, || {
+            Ok(seen(agent, "dead")?.contains("n3"))
+        })?;
         eprintln!("{node} knew after {:?}", killed.elapsed());
     }
     served.cluster.wait_served(served.vip)?;
@@ -64,7 +67,7 @@ fn missed(scope: &mut Scope) -> anyhow::Result<()> {
     wait_all_alive(served)
 }
 
-/// Datagrams at the peers' port that the agent dropped for this reason.
+/// Returns the number of peer datagrams that the agent dropped for `reason`.
 fn dropped(agent: &Agent, reason: &str) -> anyhow::Result<u64> {
     let metrics = agent.metrics()?;
     let series = format!("announcer_peer_datagrams_total{{result=\"{reason}\"}} ");
@@ -80,7 +83,7 @@ fn send(from: &Namespace, to: SocketAddr, datagrams: &[Vec<u8>]) -> anyhow::Resu
     })
 }
 
-fn forged(scope: &mut Scope) -> anyhow::Result<()> {
+fn tampered(scope: &mut Scope) -> anyhow::Result<()> {
     let served = Served::of(scope)?;
     wait_all_alive(served)?;
     let node = served.cluster.lab.node(2);
@@ -111,7 +114,7 @@ fn forged(scope: &mut Scope) -> anyhow::Result<()> {
     wait_all_alive(served)
 }
 
-/// Drops what comes to the agents' port of a node.
+/// Drops incoming datagrams to the node's peer port.
 fn filter(node: &Namespace) -> anyhow::Result<()> {
     for line in [
         "nft add table inet ports",
@@ -128,18 +131,18 @@ fn filtered(scope: &mut Scope) -> anyhow::Result<()> {
     wait_all_alive(served)?;
     let leader = served.cluster.leader(served.vip)?;
     let load = Load::start(served)?;
-    // One way, at the leader alone; then everywhere.
+    // First block one direction, at the leader only, then block all nodes.
     for nodes in [vec![leader.as_str()], vec!["n1", "n2", "n3"]] {
         for node in &nodes {
             filter(&served.cluster.node(node)?.namespace)?;
         }
         for node in ["n1", "n2", "n3"].into_iter().filter(|node| *node != leader) {
             let agent = &served.cluster.agents[node];
-            let what = format!("{node} hears nothing of the leader's agent");
-            wait_for(&what, NOTICED, || Ok(seen(agent, "dead")?.contains(&leader)))?;
+            let what = format!("{node} declares the leader's agent dead");
+            wait_for(&what, DETECTION_TIMEOUT, || Ok(seen(agent, "dead")?.contains(&leader)))?;
         }
         load.wait_more(300)?;
-        ensure!(served.answered_by()? == leader, "the VIP moved although its leader's programs answer");
+        ensure!(served.answered_by()? == leader, "the VIP moved although the leader's datapath answers probes");
         for node in &nodes {
             served.cluster.node(node)?.namespace.text("nft delete table inet ports")?;
         }
@@ -148,7 +151,7 @@ fn filtered(scope: &mut Scope) -> anyhow::Result<()> {
     load.ensure_nothing_lost()
 }
 
-/// Tables of Service web's TCP port, as each agent has them.
+/// Returns each agent's number of Maglev tables for the TCP port of Service `web`.
 fn tables(served: &Served) -> anyhow::Result<Vec<u64>> {
     let of = |agent: &Agent| {
         let services = agent.json("services")?;
@@ -168,18 +171,18 @@ fn learns(scope: &mut Scope) -> anyhow::Result<()> {
     served.wait_pods(&["p1-1", "p2-1"])?;
     served.cluster.set_pods("web", &[0, 1, 2])?;
     served.wait_pods(&["p1-1", "p2-1", "p3-1"])?;
-    // As after a reboot: nothing is pinned, nothing remembered.
+    // Simulate a reboot: remove the pins and the saved state.
     served.cluster.agent("n3")?.kill();
     let cleaned = served.cluster.agent("n3")?.cli(&["cleanup"])?;
     ensure!(cleaned.status.success(), "cleanup: {}", String::from_utf8_lossy(&cleaned.stderr));
     served.cluster.start_agent(3, &[])?;
     served.cluster.wait_agents()?;
-    wait_until("all nodes have the same list, with an earlier table", Duration::from_secs(15), || {
+    wait_until("all nodes have the same table history, with a superseded table", Duration::from_secs(15), || {
         let tables = tables(served)?;
         ensure!(tables[0] > 1 && tables.iter().all(|other| *other == tables[0]), "tables: {tables:?}");
         Ok(Some(()))
     })?;
-    // Those to the pod of n3 went with its flow table, which knew them.
+    // Connections to the pod on n3 were lost with that node's flow table.
     let report = held.finish()?;
     eprintln!("whole: {:?}, broken: {:#?}", report.whole, report.broken);
     ensure!(report.whole.keys().any(|pod| pod == "p1-1") && report.whole.keys().any(|pod| pod == "p2-1"));

@@ -1,4 +1,4 @@
-//! The lab itself, without agents: what later cases stand on.
+//! Tests of the lab itself, without agents.
 
 use std::time::Duration;
 
@@ -12,10 +12,9 @@ use crate::{
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(Suite::Lab, "machines_of_the_lab_reach_each_other_and_the_pods", reach).limit(30),
-        Case::new(Suite::Lab, "two_labs_run_side_by_side", side_by_side).limit(30),
-        Case::new(Suite::Lab, "a_lab_leaves_nothing_behind_when_it_is_dropped_or_its_process_killed", leaves_nothing)
-            .limit(40),
+        Case::new(Suite::Lab, "lab_client_reaches_nodes_and_pods", reach).limit(30),
+        Case::new(Suite::Lab, "two_labs_run_concurrently", side_by_side).limit(30),
+        Case::new(Suite::Lab, "lab_is_cleaned_up_on_drop_and_on_kill", leaves_nothing).limit(40),
     ]
 }
 
@@ -47,13 +46,13 @@ fn side_by_side(scope: &mut Scope) -> anyhow::Result<()> {
 fn leaves_nothing(scope: &mut Scope) -> anyhow::Result<()> {
     let lab = Lab::new(scope.run, Shape { nodes: 1, clients: 1 })?;
     let pod = Pod::start(&lab, lab.node(1), 1)?;
-    ensure!(reaper::leftovers(scope.run).len() >= 6, "the lab is not where it is looked for");
+    ensure!(reaper::leftovers(scope.run).len() >= 6, "the reaper does not find the lab's resources");
     drop(pod);
     drop(lab);
     let left = reaper::leftovers(scope.run);
     ensure!(left.is_empty(), "left after a drop: {left:?}");
 
-    // The same in a process of its own, which is killed while the lab is up.
+    // Repeat in a child process that is killed while its lab is up.
     let run = RunId::new(scope.run.owner(), scope.run.number() + 1000);
     let mut child =
         std::process::Command::new("/proc/self/exe").args(["hold-lab", "--run", &run.to_string()]).spawn()?;
@@ -66,7 +65,7 @@ fn leaves_nothing(scope: &mut Scope) -> anyhow::Result<()> {
     .map_err(|error| error.context(format!("left: {:?}", reaper::leftovers(run))))
 }
 
-/// Makes a lab, says so by a file, and waits to be killed.
+/// Creates a lab, signals readiness with a file, and waits to be killed.
 pub fn hold_lab(run: RunId) -> anyhow::Result<()> {
     let lab = Lab::new(run, Shape { nodes: 1, clients: 1 })?;
     let _pod = Pod::start(&lab, lab.node(1), 1)?;

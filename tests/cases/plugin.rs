@@ -1,5 +1,7 @@
-//! What `kubectl announcer` makes of the pods' answers, and leaves when it is interrupted. A script stands in for kubectl, so the interrupt comes
-//! at a known point. `tests/kubelets` has the plugin with the real one.
+//! Tests how `kubectl announcer` combines the pods' responses and cleans up after an interrupt.
+//!
+//! A fake kubectl script makes the interrupt arrive at a known point. `tests/kubelets` tests the plugin with the real
+//! kubectl.
 
 use std::{
     fs,
@@ -24,7 +26,7 @@ use crate::{
 
 const WITHIN: Duration = Duration::from_secs(20);
 
-/// Notes each call in the file `calls`. Those that go on until they are ended note their process in `waiting`.
+/// The fake kubectl. It logs each call to the file `calls`; blocking calls write their PID to `waiting`.
 const KUBECTL: &str = r#"#!/bin/sh
 here=$(dirname "$0")
 echo "$*" >>"$here/calls"
@@ -33,7 +35,7 @@ case "$*" in
     *" logs three "*) echo "this process lacks CAP_BPF" ;;
     *"get pods"*nodeName=n2*) echo two ;;
     *"get pods"*) printf 'one\ntwo\n' ;;
-    *"exec one "*" explain"*) echo "Pods accept connections."; echo "n1 connected to its own pods directly" >&2 ;;
+    *"exec one "*" explain"*) echo "Pods accept connections."; echo "n1 connected to its own pods directly" >&2; exit 4 ;;
     *"exec two "*" explain"*) [ ! -e "$here/firewall" ] || { echo "Pods on n1 do not answer."; exit 1; }; exit 3 ;;
     "get namespace "*) [ ! -e "$here/namespace" ] || echo "namespace/$3" ;;
     *" -- announcer "*--help | *" -- announcer monitor "*--count* | *" -- announcer capture "*) echo "asked: $*" ;;
@@ -43,11 +45,11 @@ esac
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(Suite::Lab, "the_plugins_monitor_leaves_no_kubectl_after_an_interrupt", monitor),
-        Case::new(Suite::Lab, "the_plugins_test_removes_a_namespace_that_it_was_just_making_and_no_other", namespace),
-        Case::new(Suite::Lab, "the_plugins_check_fails_for_an_agent_that_never_started", crashing),
-        Case::new(Suite::Lab, "the_plugins_explain_has_another_node_try_the_pods_of_the_first", second_opinion),
-        Case::new(Suite::Lab, "the_plugin_takes_its_own_options_at_any_place_and_writes_files_here", own_options),
+        Case::new(Suite::Lab, "plugin_monitor_stops_kubectl_processes_on_interrupt", monitor),
+        Case::new(Suite::Lab, "plugin_connectivity_test_deletes_only_its_own_namespace", namespace),
+        Case::new(Suite::Lab, "plugin_status_check_fails_if_agent_never_started", crashing),
+        Case::new(Suite::Lab, "plugin_explain_tests_local_pods_from_second_node", second_opinion),
+        Case::new(Suite::Lab, "plugin_accepts_options_anywhere_and_writes_files_locally", own_options),
     ]
 }
 
@@ -57,7 +59,7 @@ struct Plugin {
 }
 
 impl Plugin {
-    /// `files`: what the stand-in finds beside itself.
+    /// Starts the plugin. `files` are marker files that control the fake kubectl.
     fn start(scope: &Scope, arguments: &[&str], files: &[&str]) -> anyhow::Result<Self> {
         fs::create_dir_all(scope.run.directory())?;
         let directory = tempfile::tempdir()?;
@@ -65,7 +67,7 @@ impl Plugin {
         fs::write(&kubectl, KUBECTL)?;
         fs::set_permissions(&kubectl, fs::Permissions::from_mode(0o755))?;
         files.iter().try_for_each(|name| fs::write(directory.path().join(name), ""))?;
-        // Tests that run in the background inherit that interrupts are ignored.
+        // Background processes inherit an ignored SIGINT, so restore the default handler.
         let mut command = Command::new("env");
         command.arg("--default-signal=INT");
         command.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/kubectl-announcer")).args(arguments);
@@ -77,7 +79,7 @@ impl Plugin {
         fs::read_to_string(self.directory.path().join(file)).unwrap_or_default().lines().map(str::to_owned).collect()
     }
 
-    /// Ctrl-C, when so many calls of kubectl wait and the plugin waits for them.
+    /// Sends SIGINT once `waiting` kubectl calls are blocked and the plugin is waiting for them.
     fn interrupt(&mut self, waiting: usize) -> anyhow::Result<ExitStatus> {
         wait_for("kubectl waits", WITHIN, || {
             let calls = self.lines("waiting");
@@ -92,7 +94,7 @@ impl Plugin {
     }
 }
 
-/// The letter by which the kernel says what a process does. None: there is no such process.
+/// The process state letter from `/proc`. `None` if the process does not exist.
 fn state(process: &str) -> Option<char> {
     fs::read_to_string(format!("/proc/{process}/stat")).ok()?.rsplit_once(") ")?.1.chars().next()
 }
@@ -108,16 +110,16 @@ fn monitor(scope: &mut Scope) -> anyhow::Result<()> {
 fn namespace(scope: &mut Scope) -> anyhow::Result<()> {
     let mut plugin = Plugin::start(scope, &["connectivity", "test"], &[])?;
     plugin.interrupt(1)?;
-    ensure!(plugin.has_deleted(), "the namespace stays: {:?}", plugin.lines("calls"));
+    ensure!(plugin.has_deleted(), "the namespace was not deleted: {:?}", plugin.lines("calls"));
 
     let mut second = Plugin::start(scope, &["connectivity", "test"], &["namespace"])?;
     let ended = second.process.wait(WITHIN)?;
     ensure!(ended.code() == Some(2) && second.process.log().contains("another test runs"), "{}", second.process.log());
-    ensure!(!second.has_deleted(), "it has deleted the namespace of another test");
+    ensure!(!second.has_deleted(), "the plugin deleted another test's namespace");
     Ok(())
 }
 
-/// Runs the plugin to its end, which must be this one.
+/// Runs the plugin and checks its exit code and output.
 fn expect(scope: &Scope, arguments: &[&str], files: &[&str], (code, text): (i32, &str)) -> anyhow::Result<()> {
     let mut plugin = Plugin::start(scope, arguments, files)?;
     let (ended, said) = (plugin.process.wait(WITHIN)?, plugin.process.log());

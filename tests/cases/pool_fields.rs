@@ -1,4 +1,4 @@
-//! What pools say of their addresses, and what Services say of families, at the real API server.
+//! Pool fields and Service IP families, tested against a real API server.
 
 use std::{net::IpAddr, time::Duration};
 
@@ -21,9 +21,8 @@ const WITHIN: Duration = Duration::from_secs(20);
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(Suite::Lab, "pools_give_the_addresses_that_their_fields_allow_in_their_order", fields).limit(120),
-        Case::new(Suite::Lab, "a_service_keeps_its_address_when_it_gains_or_loses_the_other_family", families)
-            .limit(90),
+        Case::new(Suite::Lab, "allocation_respects_pool_fields_and_priority", fields).limit(120),
+        Case::new(Suite::Lab, "service_keeps_address_when_second_family_is_added_or_removed", families).limit(90),
     ]
 }
 
@@ -37,7 +36,7 @@ fn fields(scope: &mut Scope) -> anyhow::Result<()> {
     let range = json!({"start": "10.25.151.254", "stop": "10.25.152.1"});
     cluster.api().apply(&objects::pool_with("range", range, json!({"avoidBuggyIPs": true})))?;
     cluster.api().apply(&small(false))?;
-    wait_for("the newer pool counts what it may give", WITHIN, || {
+    wait_for("the newer pool reports its address count", WITHIN, || {
         let small = cluster.api().get(Kind::Pool, None, "small")?.unwrap_or_default();
         Ok(small["status"]["ipv4"]["total"] == 2)
     })?;
@@ -46,7 +45,8 @@ fn fields(scope: &mut Scope) -> anyhow::Result<()> {
         serve(&cluster, &format!("s{number}"), address)?;
     }
 
-    // A pool that overlaps an older one gives nothing until it is mended. Of two made in one second the name decides.
+    // A pool that overlaps an older one allocates nothing until it is fixed. Pools created in the same second are
+    // ordered by name.
     cluster.api().apply(&objects::pool_with("twin", json!({"cidr": "10.25.151.0/28"}), json!({})))?;
     wait_for("the newer pool names the one that it overlaps", WITHIN, || {
         let twin = cluster.api().get(Kind::Pool, None, "twin")?.unwrap_or_default();
@@ -55,19 +55,19 @@ fn fields(scope: &mut Scope) -> anyhow::Result<()> {
         Ok(conflict.is_some_and(|one| one["status"] == "True" && one["message"].to_string().contains("small")))
     })?;
     cluster.api().apply(&objects::service("waits"))?;
-    let told = wait_until("the Service has its condition", WITHIN, || cluster.condition("waits"))?;
-    ensure!(told.0 == "False" && cluster.ingress("waits")?.is_none(), "{told:?}");
+    let reported = wait_until("the Service has its condition", WITHIN, || cluster.condition("waits"))?;
+    ensure!(reported.0 == "False" && cluster.ingress("waits")?.is_none(), "{reported:?}");
     cluster.api().apply(&objects::pool_with("twin", json!({"cidr": "10.25.153.0/30"}), json!({})))?;
     ensure!(cluster.address("waits", WITHIN)?.to_string() == "10.25.153.0");
 
-    // A disabled pool gives nothing new, and what it gave stays, whoever allocates.
+    // A disabled pool allocates nothing new, and its assignments survive an allocator restart.
     cluster.api().apply(&small(true))?;
     cluster.api().delete(Kind::Service, Some(NAMESPACE), "s1")?;
     cluster.restart_agents(&[])?;
     serve(&cluster, "new", "10.25.153.1")?;
     ensure!(cluster.ingress("s0")?.is_some_and(|address| address.to_string() == given[0]));
 
-    // A Service's own label is not taken for its name.
+    // A Service's label cannot spoof its name.
     let selector = json!({"serviceSelector": {"matchLabels": {"io.kubernetes.service.name": "chosen"}}});
     cluster.api().apply(&objects::pool_with("picky", json!({"cidr": "10.25.154.0/30"}), selector))?;
     for name in ["imitator", "chosen"] {
@@ -77,8 +77,8 @@ fn fields(scope: &mut Scope) -> anyhow::Result<()> {
         cluster.api().apply(&service)?;
     }
     ensure!(cluster.address("chosen", WITHIN)?.to_string() == "10.25.154.0");
-    let told = wait_until("the imitator has its condition", WITHIN, || cluster.condition("imitator"))?;
-    ensure!(told.1 == "PoolSelectorMismatch", "{told:?}");
+    let reported = wait_until("the imitator has its condition", WITHIN, || cluster.condition("imitator"))?;
+    ensure!(reported.1 == "PoolSelectorMismatch", "{reported:?}");
     Ok(())
 }
 
@@ -104,7 +104,7 @@ fn families(scope: &mut Scope) -> anyhow::Result<()> {
     let both = addresses(&cluster, "web")?;
     ensure!(both[0] == IpAddr::from(first) && both[1].is_ipv6(), "{both:?}");
     ask("RequireDualStack")?;
-    // Another Service that is served was looked at after it.
+    // Allocation for a later Service proves that the allocator has processed the change.
     cluster.api().apply(&objects::service("next"))?;
     cluster.address("next", WITHIN)?;
     ensure!(cluster.addresses("web")? == both);

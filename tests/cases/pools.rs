@@ -16,10 +16,10 @@ use crate::{
 const WITHIN: Duration = Duration::from_secs(20);
 
 pub(super) fn cases() -> Vec<Case> {
-    vec![Case::new(Suite::Lab, "pools_says_who_has_what_and_diff_foretells_who_moves", foretells).limit(120)]
+    vec![Case::new(Suite::Lab, "pools_command_lists_assignments_and_diff_predicts_moves", list_and_diff).limit(120)]
 }
 
-fn foretells(scope: &mut Scope) -> anyhow::Result<()> {
+fn list_and_diff(scope: &mut Scope) -> anyhow::Result<()> {
     let cluster = Cluster::new(scope.run, Shape { nodes: 1, clients: 1 })?;
     for name in ["stays", "moves"] {
         cluster.api().apply(&objects::service(name))?;
@@ -44,7 +44,7 @@ fn foretells(scope: &mut Scope) -> anyhow::Result<()> {
         ensure!(report["pending"] == pending, "{report}");
     }
 
-    // What is foretold comes true.
+    // The diff's prediction matches the actual result.
     let smaller = objects::pool("lan", json!([{"start": pool_address(0)}, {"start": pool_address(9)}]));
     let mut document = smaller.clone();
     document["apiVersion"] = "announcer.dev/v1alpha1".into();
@@ -59,15 +59,15 @@ fn foretells(scope: &mut Scope) -> anyhow::Result<()> {
     let change = &report["services"][0];
     ensure!(change["service"] == "default/moves" && change["now"] == json!([before]), "{change}");
     ensure!(change["then"] == json!([after]), "{change}");
-    ensure!(cluster.ingress("moves")? == Some(before), "asking has changed something");
+    ensure!(cluster.ingress("moves")? == Some(before), "the diff modified the Service");
     cluster.api().apply(&smaller)?;
-    // It was told a minute before.
+    // The move follows a grace period of one minute.
     wait_until("the Service has moved", Duration::from_secs(60) + WITHIN, || {
         Ok(cluster.ingress("moves")?.filter(|ip| *ip == after))
     })?;
     ensure!(cluster.ingress("stays")? == Some(pool_address(0)));
     let output = diff()?;
-    ensure!(output.status.success(), "applied already, and yet: {output:?}");
+    ensure!(output.status.success(), "the diff is not empty after applying the pool: {output:?}");
     let output = cluster.announcer(&["pools", "diff", "--delete", "typo"])?;
     ensure!(output.status.code() == Some(2) && String::from_utf8_lossy(&output.stderr).contains("typo"), "{output:?}");
     Ok(())

@@ -1,4 +1,4 @@
-//! Policies that prefer nodes, and whether VIPs go back to them.
+//! Preferred nodes and failback.
 
 use std::time::Duration;
 
@@ -12,11 +12,11 @@ use crate::{
     wait::{wait_for, wait_until},
 };
 
-const MOVED: Duration = Duration::from_secs(20);
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(20);
 const ROLE: &str = "lab.example/role";
 
 pub(super) fn cases() -> Vec<Case> {
-    let name = "a_vip_goes_to_a_preferred_node_and_back_to_it_only_where_a_policy_says_so";
+    let name = "vip_moves_to_preferred_node_only_with_auto_failback";
     vec![Case::new(Suite::Lab, name, goes_back).group("leaving").limit(90)]
 }
 
@@ -26,8 +26,8 @@ fn change(served: &Served, kind: Kind, name: &str, patch: Value) -> anyhow::Resu
 
 fn goes_back(scope: &mut Scope) -> anyhow::Result<()> {
     let served = Served::of(scope)?;
-    // The case before started all agents anew: while a leader that has ended hands over, two may answer for a moment.
-    let first = wait_until("one node answers", MOVED, || served.answered_by().map(Some))?;
+    // The previous case restarted all agents, so two nodes may answer briefly during failover.
+    let first = wait_until("one node answers", FAILOVER_TIMEOUT, || served.answered_by().map(Some))?;
     let nodes = &served.cluster.lab.nodes;
     let edge = nodes.iter().map(|node| node.name.clone()).find(|name| *name != first).unwrap_or_default();
     let is_led_by = |node: &str| Ok(served.answered_by()? == node);
@@ -40,12 +40,12 @@ fn goes_back(scope: &mut Scope) -> anyhow::Result<()> {
     ensure!(is_led_by(&first)?, "the VIP left a node that could keep it");
 
     change(served, Kind::Policy, "all", json!({"spec": {"failback": "Auto"}}))?;
-    wait_for(&format!("the preferred node {edge} answers"), MOVED, || is_led_by(&edge))?;
+    wait_for(&format!("the preferred node {edge} answers"), FAILOVER_TIMEOUT, || is_led_by(&edge))?;
     let taint = json!([{"key": "maintenance", "effect": "NoExecute"}]);
     change(served, Kind::Node, &edge, json!({"spec": {"taints": taint}}))?;
-    wait_for(&format!("another node than {edge} answers"), MOVED, || Ok(!is_led_by(&edge)?))?;
+    wait_for(&format!("a node other than {edge} answers"), FAILOVER_TIMEOUT, || Ok(!is_led_by(&edge)?))?;
     change(served, Kind::Node, &edge, json!({"spec": {"taints": null}}))?;
-    wait_for(&format!("{edge} answers again"), MOVED, || is_led_by(&edge))?;
+    wait_for(&format!("{edge} answers again"), FAILOVER_TIMEOUT, || is_led_by(&edge))?;
     load.wait_more(100)?;
 
     change(served, Kind::Policy, "all", json!({"spec": {"preferredNodes": null, "failback": null}}))?;

@@ -1,4 +1,4 @@
-//! Things go wrong one after another, or for longer.
+//! Repeated and prolonged faults.
 
 use std::time::Duration;
 
@@ -12,17 +12,13 @@ use crate::{
     wait::wait_for,
 };
 
-const PACE: Duration = Duration::from_millis(20);
-const PATIENCE: Duration = Duration::from_millis(900);
+const SEND_INTERVAL: Duration = Duration::from_millis(20);
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(900);
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(
-            Suite::Lab,
-            "connections_outlive_agents_that_are_killed_while_pods_come_and_go",
-            killed_in_the_middle,
-        ),
-        Case::new(Suite::Lab, "without_the_api_server_traffic_goes_on_and_an_agent_restarts", no_api_server),
+        Case::new(Suite::Lab, "connections_survive_agent_kills_during_endpoint_changes", killed_in_the_middle),
+        Case::new(Suite::Lab, "traffic_and_agent_restart_survive_api_server_outage", no_api_server),
     ]
     .into_iter()
     .map(|case| case.group("disorder").limit(150))
@@ -39,7 +35,7 @@ fn killed_in_the_middle(scope: &mut Scope) -> anyhow::Result<()> {
     for round in 0..8_u8 {
         let now = [&[0, 1], sets[usize::from(round) % sets.len()]].concat();
         served.cluster.set_pods("web", &now)?;
-        // Whatever it was about to write, it is cut off there.
+        // Kill the agent at an arbitrary point of its update.
         served.cluster.start_agent(1 + round % 3, &[])?;
         if round % 2 == 1 {
             served.cluster.start_agent(1 + (round + 1) % 3, &[])?;
@@ -58,23 +54,23 @@ fn no_api_server(scope: &mut Scope) -> anyhow::Result<()> {
     let served = Served::of(scope)?;
     let leader = served.cluster.leader(served.vip)?;
     let number = served.cluster.node(&leader)?.number;
-    let prober = Prober::start(served.cluster.lab.client(), served.http(), PACE, PATIENCE);
+    let prober = Prober::start(served.cluster.lab.client(), served.http(), SEND_INTERVAL, REQUEST_TIMEOUT);
     let made = |count: usize| {
         let begun = prober.so_far().probes.len();
         wait_for("requests are made", Duration::from_secs(60), || Ok(prober.so_far().probes.len() >= begun + count))
     };
     made(50)?;
     served.cluster.control.stop_apiserver();
-    // Longer than a heartbeat's life: nobody may be taken for dead because nobody can write.
+    // Longer than the heartbeat Lease's duration. No node may be declared dead because the API server is down.
     made(1_600)?;
     served.cluster.start_agent(number, &[])?;
-    wait_for("the new agent knows the cluster as the last one saved it", Duration::from_secs(60), || {
+    wait_for("the restarted agent has loaded the snapshot", Duration::from_secs(60), || {
         let vips = served.cluster.agents[&leader].json("vips")?;
         Ok(vips.as_array().is_some_and(|vips| vips.iter().any(|vip| vip["address"] == served.vip.to_string())))
     })?;
     made(250)?;
     served.cluster.ensure_agents_run()?;
-    ensure!(served.answered_by()? == leader, "the VIP moved while nobody could write");
+    ensure!(served.answered_by()? == leader, "the VIP moved during the API server outage");
     served.cluster.control.start_apiserver(&served.cluster.lab)?;
     served.cluster.wait_agents()?;
     served.cluster.api().apply(&objects::service("after"))?;

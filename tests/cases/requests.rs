@@ -1,4 +1,4 @@
-//! What Services ask for and do not get, and what pools' changes do to those that have something.
+//! Unsatisfiable requests, and the effect of pool changes on existing assignments.
 
 use std::time::Duration;
 
@@ -18,14 +18,14 @@ use crate::{
 };
 
 const WITHIN: Duration = Duration::from_secs(20);
-/// How long a Service keeps its addresses after it was told that they go.
-const NOTICE: Duration = Duration::from_secs(60);
+/// How long a Service keeps its addresses after a migration is announced.
+const GRACE_PERIOD: Duration = Duration::from_secs(60);
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(Suite::Lab, "each_request_that_cannot_be_met_says_why_and_is_met_once_the_cause_is_gone", refused),
-        Case::new(Suite::Lab, "services_whose_pool_changes_are_told_and_then_moved_one_after_the_other", moved),
-        Case::new(Suite::Lab, "a_service_that_leaves_type_loadbalancer_leaves_nothing_behind", left),
+        Case::new(Suite::Lab, "failed_requests_report_reason_and_succeed_once_fixed", refused),
+        Case::new(Suite::Lab, "pool_change_warns_services_then_migrates_them", moved),
+        Case::new(Suite::Lab, "changing_type_from_load_balancer_clears_status_and_lease", left),
     ]
     .into_iter()
     .map(|case| case.group("serving").limit(150))
@@ -42,14 +42,14 @@ fn pool(name: &str, cidr: &str, rest: Value) -> Value {
     objects::pool_with(name, json!({"cidr": cidr}), rest)
 }
 
-/// Annotations with the reason and a part of the message that the Service is told.
+/// Failing requests: the annotations, the expected reason, and a fact that the message must contain.
 fn requests() -> Vec<(Value, &'static str, &'static str)> {
     let (free, own) = (pool_address(29).to_string(), node_address(1).to_string());
     vec![
         (json!({"announcer.dev/ips": "10.25.150"}), "MalformedRequest", "announcer.dev/ips"),
         (
             json!({"lbipam.cilium.io/ips": free, "metallb.universe.tf/loadBalancerIPs": "10.25.151.1"}),
-            "RequestsDisagree",
+            "ConflictingRequests",
             "metallb.universe.tf/loadBalancerIPs",
         ),
         (json!({"kube-vip.io/loadbalancerIPs": "0.0.0.0"}), "NoPool", "spec.dhcp"),
@@ -70,7 +70,7 @@ fn refused(scope: &mut Scope) -> anyhow::Result<()> {
     let cluster = &Served::of(scope)?.cluster;
     let api = cluster.api();
     api.apply(&pool("off", "10.25.151.0/30", json!({"disabled": true})))?;
-    let selector = json!({"serviceSelector": {"matchLabels": {"app": "nobody"}}});
+    let selector = json!({"serviceSelector": {"matchLabels": {"app": "unmatched"}}});
     api.apply(&pool("picky", "10.25.151.8/30", selector))?;
     api.apply(&asking("taker", json!({"announcer.dev/ips": pool_address(28).to_string()})))?;
     cluster.address("taker", WITHIN)?;
@@ -80,15 +80,18 @@ fn refused(scope: &mut Scope) -> anyhow::Result<()> {
         api.apply(&asking(&name(i), annotations.clone()))?;
     }
     for (i, (annotations, reason, part)) in requests.iter().enumerate() {
-        let told = wait_until(&format!("{annotations} is refused"), WITHIN, || cluster.condition(&name(i)))?;
-        ensure!(told.0 == "False" && told.1 == *reason && told.2.contains(part), "{annotations}: {told:?}");
+        let reported = wait_until(&format!("{annotations} is refused"), WITHIN, || cluster.condition(&name(i)))?;
+        ensure!(
+            reported.0 == "False" && reported.1 == *reason && reported.2.contains(part),
+            "{annotations}: {reported:?}"
+        );
         ensure!(cluster.ingress(&name(i))?.is_none(), "{annotations} got another address");
         wait_for(&format!("an Event says why {annotations} is refused"), WITHIN, || {
             Ok(cluster.events_about(&name(i))?.iter().any(|(kind, _, note)| kind == "Warning" && note.contains(part)))
         })?;
     }
 
-    // The causes go, one by an edit of the Service, the others by edits elsewhere.
+    // Fix the causes: one by editing the Service, the others by editing other objects.
     api.apply(&pool("off", "10.25.151.0/30", json!({"disabled": false})))?;
     api.apply(&pool("picky", "10.25.151.8/30", json!({"serviceSelector": {}})))?;
     api.apply(&pool("later", "10.25.151.16/30", json!({"autoAssign": false})))?;
@@ -121,19 +124,19 @@ fn moved(scope: &mut Scope) -> anyhow::Result<()> {
     let old = names.iter().map(|name| cluster.address(name, WITHIN)).collect::<anyhow::Result<Vec<_>>>()?;
     api.apply(&pool("small", "10.25.152.0/30", rest()))?;
     for (name, old) in names.iter().zip(&old) {
-        wait_for(&format!("{name} has moved"), NOTICE + WITHIN, || {
+        wait_for(&format!("{name} has moved"), GRACE_PERIOD + WITHIN, || {
             Ok(cluster.ingress(name)?.is_some_and(|new| new.octets()[2] == 152))
         })?;
         for (reason, part) in [
-            ("AddressLeaving", format!("{old} will be replaced by 10.25.152.")),
-            ("AddressReleased", format!("{old} released: no pool holds it")),
+            ("AddressReleasePending", format!("{old} will be replaced by 10.25.152.")),
+            ("AddressReleased", format!("{old} released")),
             ("AddressAssigned", "10.25.152.".to_owned()),
         ] {
             wait_for(&format!("an Event {reason} of {name} says {part:?}"), WITHIN, || {
                 Ok(notes(cluster, name, reason)?.iter().any(|note| note.contains(&part)))
             })?;
         }
-        wait_for(&format!("the claim of {old} is gone"), WITHIN, || Ok(cluster.lease(*old)?.is_none()))?;
+        wait_for(&format!("the Lease of {old} is released"), WITHIN, || Ok(cluster.lease(*old)?.is_none()))?;
     }
     names.into_iter().try_for_each(|name| api.delete(Kind::Service, Some(NAMESPACE), name))?;
     api.delete(Kind::Pool, None, "small")
@@ -147,12 +150,12 @@ fn left(scope: &mut Scope) -> anyhow::Result<()> {
     let internal =
         json!({"spec": {"type": "ClusterIP", "loadBalancerClass": null, "allocateLoadBalancerNodePorts": null}});
     cluster.api().merge(Kind::Service, (Some(NAMESPACE), "leaver"), internal, false)?;
-    wait_for("status and claim are empty", WITHIN, || {
+    wait_for("the status is cleared and the Lease is released", WITHIN, || {
         let status = cluster.service_status("leaver")?;
         let conditions = status["conditions"].as_array().map_or(0, Vec::len);
         Ok(conditions == 0 && status["loadBalancer"]["ingress"].is_null() && cluster.lease(vip)?.is_none())
     })?;
-    // Back again, it is served again.
+    // Changing the type back assigns an address again.
     cluster.api().apply(&objects::service("leaver"))?;
     cluster.address("leaver", WITHIN).context("after it came back")?;
     cluster.api().delete(Kind::Service, Some(NAMESPACE), "leaver")

@@ -1,9 +1,9 @@
-//! The runner itself and what it cleans up.
+//! Tests of the test runner.
 
 use crate::runner::{Case, Suite};
 
 pub(super) fn cases() -> Vec<Case> {
-    vec![Case::new(Suite::Lab, "a_case_runs_in_a_process_of_its_own", |scope| {
+    vec![Case::new(Suite::Lab, "each_case_runs_in_separate_process", |scope| {
         anyhow::ensure!(std::process::id() != scope.run.owner(), "the case runs in the runner's process");
         Ok(())
     })]

@@ -1,4 +1,4 @@
-//! What a Service's fields promise.
+//! The semantics of Service fields.
 
 use std::{
     collections::BTreeSet,
@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use announcer_core::state::Family;
+use announcer_core::{forwarding::KernelPath, state::Family};
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 
@@ -30,25 +30,25 @@ use crate::{
     wait::{wait_for, wait_until},
 };
 
-const WITHIN: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(Suite::Lab, "ports_lead_by_their_names_to_other_ports_of_each_pod_and_tcp_and_udp_share_one", named),
-        Case::new(Suite::Lab, "the_service_that_envoy_gateway_makes_for_a_gateway_is_served", envoy_gateway),
-        Case::new(Suite::Lab, "a_client_keeps_its_pod_until_the_affinitys_timeout_while_pods_come_and_go", affinity),
-        Case::new(Suite::Lab, "only_clients_in_the_source_ranges_are_served_in_both_families", ranges),
-        Case::new(Suite::Lab, "a_pod_on_the_hosts_network_is_served", host_network),
-        Case::new(Suite::Lab, "one_pod_behind_two_addresses_serves_a_client_that_uses_one_port_for_both", one_port),
-        Case::new(Suite::Lab, "what_announcer_cannot_forward_is_shown_as_the_kernels", kernel_path),
-        Case::new(Suite::Lab, "a_port_without_a_service_or_pods_is_refused_at_once_or_silently_if_so_set", refused),
+        Case::new(Suite::Lab, "named_target_ports_resolve_per_pod_for_tcp_and_udp", named),
+        Case::new(Suite::Lab, "envoy_gateway_service_is_served", envoy_gateway),
+        Case::new(Suite::Lab, "session_affinity_survives_endpoint_changes_until_timeout", affinity),
+        Case::new(Suite::Lab, "source_ranges_are_enforced_for_both_ip_families", ranges),
+        Case::new(Suite::Lab, "host_network_pod_is_served", host_network),
+        Case::new(Suite::Lab, "same_source_port_reaches_one_pod_through_two_vips", one_port),
+        Case::new(Suite::Lab, "unsupported_services_are_reported_as_kernel_path", kernel_path),
+        Case::new(Suite::Lab, "unserved_ports_are_rejected_or_dropped_as_configured", refused),
     ]
     .into_iter()
     .map(|case| case.group("dual-stack").limit(120))
     .collect()
 }
 
-/// Creates a Service of both families with these pods after `change`; its addresses.
+/// Creates a dual-stack Service with these pods and the spec fields in `change`. Returns its VIPs.
 fn serve(cluster: &Cluster, name: &str, pods: &[usize], change: Value) -> anyhow::Result<[IpAddr; 2]> {
     let mut service = objects::dual_stack_service(name, Family::V4);
     for (key, value) in change.as_object().into_iter().flatten() {
@@ -74,14 +74,14 @@ fn remove(cluster: &Cluster, name: &str) -> anyhow::Result<()> {
 
 fn wait_answers(cluster: &Cluster, to: SocketAddr) -> anyhow::Result<()> {
     let client = cluster.lab.client();
-    wait_for(&format!("{to} answers"), WITHIN, || Ok(fetch(client, to, SOON).is_ok()))
+    wait_for(&format!("{to} answers"), WAIT_TIMEOUT, || Ok(fetch(client, to, SOON).is_ok()))
 }
 
-/// A server more in the namespace of a pod or node.
+/// Starts an additional server in the namespace of a pod or node.
 fn server(cluster: &Cluster, mut command: Command, name: &str, port: u16) -> anyhow::Result<Process> {
     command.args(["pod", "--name", name, "--port", &port.to_string()]);
     let server = Process::start(cluster.lab.run, name, command)?;
-    wait_until(&format!("{name} serves"), WITHIN, || Ok(server.log().contains("serving").then_some(())))?;
+    wait_until(&format!("{name} serves"), WAIT_TIMEOUT, || Ok(server.log().contains("serving").then_some(())))?;
     Ok(server)
 }
 
@@ -93,7 +93,7 @@ fn named(scope: &mut Scope) -> anyhow::Result<()> {
         {"name": "dns-tcp", "protocol": "TCP", "port": 53, "targetPort": "dns-tcp"},
         {"name": "dns", "protocol": "UDP", "port": 53, "targetPort": "dns"},
     ]);
-    // "Local" changes nothing here: only nodes with a pod get packets anyway, and the client's address is always kept.
+    // `Local` has no effect here: only nodes with a pod receive packets, and the source IP is always preserved.
     let [vip, _] = serve(cluster, "dns", &[], json!({"ports": ports, "externalTrafficPolicy": "Local"}))?;
     for (at, port) in [(0, POD_PORT), (1, OTHER)] {
         let mut slice = objects::slice("dns", &[(&cluster.pods[at], State::Ready)]);
@@ -106,7 +106,7 @@ fn named(scope: &mut Scope) -> anyhow::Result<()> {
     }
     let (client, to) = (cluster.lab.client(), SocketAddr::new(vip, 53));
     let wanted = BTreeSet::from([cluster.pods[0].name.clone(), "other".to_owned()]);
-    wait_for("TCP and UDP reach both pods, each at its own port", WITHIN, || {
+    wait_for("TCP and UDP reach both pods, each at its own port", WAIT_TIMEOUT, || {
         let (mut tcp, mut udp) = (BTreeSet::new(), BTreeSet::new());
         for _ in 0..24 {
             let answer = fetch(client, to, SOON)?;
@@ -122,7 +122,7 @@ fn named(scope: &mut Scope) -> anyhow::Result<()> {
     remove(cluster, "dns")
 }
 
-/// Addresses more that the first client has for a case; the client of each is a client of its own to a Service.
+/// Adds secondary IPs to the first client, so that a Service sees several distinct clients.
 fn clients(cluster: &Cluster, family: Family) -> anyhow::Result<Vec<SocketAddr>> {
     let given = (150..162).map(|number| {
         let v4 = std::net::Ipv4Addr::new(10, 25, 150, number);
@@ -135,11 +135,12 @@ fn clients(cluster: &Cluster, family: Family) -> anyhow::Result<Vec<SocketAddr>>
     Ok(given)
 }
 
-/// As envoyproxy/gateway makes it (`internal/infrastructure/kubernetes/proxy`), with the class that its `EnvoyProxy` asks for.
+/// Creates the Service as envoyproxy/gateway does (`internal/infrastructure/kubernetes/proxy`), with the class set in
+/// its `EnvoyProxy`.
 fn envoy_gateway(scope: &mut Scope) -> anyhow::Result<()> {
     const NAME: &str = "envoy-default-37a8eec1";
     const LISTENER: &str = "http-80";
-    // Envoy may not listen at port 80 itself.
+    // Envoy is unprivileged and cannot bind port 80.
     const LISTENS_AT: u16 = 10_080;
     let cluster = &DualStack::of(scope)?.cluster;
     let labels = json!({
@@ -165,7 +166,7 @@ fn envoy_gateway(scope: &mut Scope) -> anyhow::Result<()> {
     slice["ports"] = json!([{"name": LISTENER, "port": LISTENS_AT, "protocol": "TCP"}]);
     cluster.api().apply(&slice)?;
     let _envoy = server(cluster, cluster.pods[1].namespace.command("/proc/self/exe"), "envoy", LISTENS_AT)?;
-    let to = SocketAddr::new(cluster.address(NAME, WITHIN)?.into(), 80);
+    let to = SocketAddr::new(cluster.address(NAME, WAIT_TIMEOUT)?.into(), 80);
     wait_answers(cluster, to)?;
     let answer = fetch(cluster.lab.client(), to, SOON)?;
     ensure!(answer.pod == "envoy" && answer.client.ip() == client_address(1), "{answer:?}");
@@ -188,7 +189,7 @@ fn affinity(scope: &mut Scope) -> anyhow::Result<()> {
         let ours = services.as_array().into_iter().flatten().find(|service| service["name"] == "sticky");
         Ok(ours.context("it is not shown")?["ports"][0].clone())
     };
-    // One node hears of the first pod and the others together, so it does not know who has clients.
+    // One agent is paused and sees both endpoint changes at once, so it misses the table that the clients used.
     let leader = cluster.leader(vip)?;
     let mut others = cluster.lab.nodes.iter().map(|node| &node.name);
     let late = others.find(|name| **name != leader && **name != cluster.pods[0].node).context("two nodes only")?;
@@ -201,9 +202,9 @@ fn affinity(scope: &mut Scope) -> anyhow::Result<()> {
         wait_answers(cluster, to)?;
         let first = who()?;
         ensure!(first.iter().all(|pod| *pod == cluster.pods[0].name), "{first:?}");
-        // All three are there; who has a pod stays with it, and clients that are new are spread.
+        // With three pods, existing clients keep their pod and new clients are distributed.
         set_pods(cluster, "sticky", &[0, 1, 2])?;
-        wait_for("the leader has the new table", WITHIN, || {
+        wait_for("the leader has the new table", WAIT_TIMEOUT, || {
             Ok(port(&cluster.agents[&leader])?["nodes"].as_array().is_some_and(|nodes| nodes.len() == 3))
         })?;
         Ok(first)
@@ -212,7 +213,7 @@ fn affinity(scope: &mut Scope) -> anyhow::Result<()> {
     let first = without_it();
     cluster.agents[late].hold(false)?;
     let first = first?;
-    wait_for("every node has the new table beside others", WITHIN, || {
+    wait_for("every node has the new table and a superseded one", WAIT_TIMEOUT, || {
         let now = who()?;
         ensure!(now == first, "clients changed their pod: {now:?}");
         let ports: Vec<Value> = cluster.agents.values().map(port).collect::<anyhow::Result<_>>()?;
@@ -227,10 +228,10 @@ fn affinity(scope: &mut Scope) -> anyhow::Result<()> {
     let again = who()?;
     ensure!(again == spread, "clients changed their pod within the timeout: {spread:?}, then {again:?}");
 
-    // Whose pod goes gets another; the others stay.
+    // Only the clients of the removed pod move.
     set_pods(cluster, "sticky", &[0, 1])?;
     let gone = &cluster.pods[2].name;
-    wait_for("nobody is with the pod that is gone", WITHIN, || {
+    wait_for("no client reaches the removed pod", WAIT_TIMEOUT, || {
         let now = who()?;
         for (before, after) in spread.iter().zip(&now) {
             ensure!(before == gone || before == after, "a client of {before} is with {after}");
@@ -251,7 +252,7 @@ fn ranges(scope: &mut Scope) -> anyhow::Result<()> {
         || -> anyhow::Result<u64> { cluster.agents.values().map(|agent| outcome(agent, "drop_source_range")).sum() };
     for ((vip, inside), outside) in vips.into_iter().zip(admitted).zip([v4[1], v6[1]]) {
         let to = SocketAddr::new(vip, 80);
-        wait_for(&format!("{vip} answers {inside}"), WITHIN, || Ok(fetch_as(client, inside, to, SOON).is_ok()))?;
+        wait_for(&format!("{vip} answers {inside}"), WAIT_TIMEOUT, || Ok(fetch_as(client, inside, to, SOON).is_ok()))?;
         let before = dropped()?;
         for _ in 0..3 {
             let Err(error) = fetch_as(client, outside, to, SOON / 2) else {
@@ -260,20 +261,20 @@ fn ranges(scope: &mut Scope) -> anyhow::Result<()> {
             ensure!(kind(&error) == Some(ErrorKind::TimedOut), "{error:#}");
             ensure!(fetch_as(client, inside, to, SOON)?.client.ip() == inside.ip());
         }
-        ensure!(dropped()? >= before + 3, "the refused packets are not counted");
+        ensure!(dropped()? >= before + 3, "the dropped packets are not counted");
     }
     let deny = json!({"metadata": {"annotations": {"service.cilium.io/src-ranges-policy": "deny"}}});
     cluster.api().merge(Kind::Service, (Some(NAMESPACE), "choosy"), deny, false)?;
     for ((vip, listed), other) in vips.into_iter().zip(admitted).zip([v4[1], v6[1]]) {
         let to = SocketAddr::new(vip, 80);
-        wait_for(&format!("{vip} answers {other} and denies {listed}"), WITHIN, || {
+        wait_for(&format!("{vip} answers {other} and denies {listed}"), WAIT_TIMEOUT, || {
             Ok(fetch_as(client, other, to, SOON).is_ok() && fetch_as(client, listed, to, SOON / 2).is_err())
         })?;
     }
     remove(cluster, "choosy")
 }
 
-/// What the kernel said.
+/// Returns the kind of the underlying I/O error, if there is one.
 fn kind(error: &anyhow::Error) -> Option<ErrorKind> {
     error.chain().find_map(|cause| cause.downcast_ref::<std::io::Error>()).map(std::io::Error::kind)
 }
@@ -294,7 +295,7 @@ fn host_network(scope: &mut Scope) -> anyhow::Result<()> {
         let (answer, _) = udp_ask(cluster.lab.client(), (vip, 53).into(), b"who", SOON)?;
         ensure!(answer.pod == "host", "{answer:?}");
     }
-    // A port that was used for the address reaches the node itself.
+    // A source port that was used for the VIP also works for the node's IP.
     for port in 20_000..20_005 {
         let own = SocketAddr::from((client_address(1), port));
         for to in [to, (node_address(2), POD_PORT).into()] {
@@ -357,13 +358,14 @@ fn kernel_path(scope: &mut Scope) -> anyhow::Result<()> {
         cluster.api().apply(&slice)?;
     }
     for agent in cluster.agents.values() {
-        for (name, why) in [("sctp", "SCTP"), ("nowhere", "not on nodes of the cluster")] {
-            wait_for(&format!("{name} is shown as the kernel's"), WITHIN, || {
+        for (name, why) in [("sctp", KernelPath::Sctp), ("nowhere", KernelPath::NoNode)] {
+            wait_for(&format!("{name} is reported as using the kernel path"), WAIT_TIMEOUT, || {
                 let services = agent.json("services")?;
                 let shown = services.as_array().into_iter().flatten().find(|service| service["name"] == name);
                 let path = &shown.context("it is not shown")?["path"];
                 ensure!(
-                    path["kind"] == "kernel" && path["why"].as_str().is_some_and(|text| text.contains(why)),
+                    path["kind"] == "kernel"
+                        && path["why"].as_str().is_some_and(|text| text.contains(&why.to_string())),
                     "{path}"
                 );
                 Ok(true)
@@ -374,7 +376,7 @@ fn kernel_path(scope: &mut Scope) -> anyhow::Result<()> {
     remove(cluster, "nowhere")
 }
 
-/// How a connection fails, and how a datagram does.
+/// Returns the errors of a TCP connection and of a UDP request to `to`.
 fn failures(cluster: &Cluster, to: SocketAddr) -> anyhow::Result<[ErrorKind; 2]> {
     cluster.lab.client().run(|| {
         let tcp = match TcpStream::connect_timeout(&to, SOON) {
@@ -385,7 +387,7 @@ fn failures(cluster: &Cluster, to: SocketAddr) -> anyhow::Result<[ErrorKind; 2]>
         let socket = UdpSocket::bind(any)?;
         socket.connect(to)?;
         socket.set_read_timeout(Some(SOON))?;
-        socket.send(b"anybody?")?;
+        socket.send(b"request")?;
         match socket.recv(&mut [0; 64]) {
             Ok(_) => anyhow::bail!("{to} answers datagrams"),
             Err(error) => Ok([tcp, error.kind()]),
@@ -400,11 +402,11 @@ fn refused(scope: &mut Scope) -> anyhow::Result<()> {
         {"name": "dns", "protocol": "UDP", "port": 80, "targetPort": POD_PORT},
     ]});
     let empty = serve(&dual.cluster, "empty", &[], ports)?;
-    // No Service has port 81; Service `empty` has nobody.
+    // No Service has port 81, and Service `empty` has no endpoints.
     let asked = [(dual.v4.into(), 81), (dual.v6.into(), 81), (empty[0], 80), (empty[1], 80)].map(SocketAddr::from);
     let all = |cluster: &Cluster, wanted: [ErrorKind; 2]| {
         asked.iter().try_for_each(|to| {
-            wait_for(&format!("{to} fails with {wanted:?}"), WITHIN, || {
+            wait_for(&format!("{to} fails with {wanted:?}"), WAIT_TIMEOUT, || {
                 let seen = failures(cluster, *to)?;
                 ensure!(seen == wanted, "{seen:?}");
                 Ok(true)

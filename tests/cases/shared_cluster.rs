@@ -1,4 +1,4 @@
-//! What the cases on a working cluster share: three nodes with an agent and a pod each, Service `web` on all three.
+//! The shared fixture: three nodes, each with an agent and a pod of Service `web`.
 
 use std::{net::Ipv4Addr, net::SocketAddr, time::Duration};
 
@@ -11,7 +11,7 @@ use crate::{
     wait::wait_for,
 };
 
-/// A request's patience: below the first retransmission of a SYN, so that a lost packet shows.
+/// Request timeout. Shorter than the first SYN retransmission, so that a lost packet fails the request.
 pub(crate) const SOON: Duration = Duration::from_millis(800);
 
 #[derive(Debug)]
@@ -21,7 +21,7 @@ pub(crate) struct Served {
 }
 
 impl Served {
-    /// The group's cluster, with Service `web` as it was made, whatever the case before did.
+    /// Returns the group's cluster once its agents are running and Service `web` responds.
     pub(crate) fn of(scope: &mut Scope) -> anyhow::Result<&mut Self> {
         let served = scope.shared(|scope| Self::on(Cluster::new(scope.run, Shape::default())?))?;
         served.cluster.ensure_agents_run()?;
@@ -29,7 +29,7 @@ impl Served {
         Ok(served)
     }
 
-    /// Gives every node of a cluster a pod, and Service `web` all of them.
+    /// Starts a pod on every node and creates Service `web` with all of them.
     pub(crate) fn on(mut cluster: Cluster) -> anyhow::Result<Self> {
         let nodes: Vec<u8> = cluster.lab.nodes.iter().map(|node| node.number).collect();
         let pods = cluster.add_pods(&nodes)?;
@@ -47,7 +47,7 @@ impl Served {
         (self.vip, 53).into()
     }
 
-    /// Makes one request.
+    /// Sends one request to the Service.
     pub(crate) fn fetch(&self) -> anyhow::Result<traffic::Answer> {
         traffic::fetch(self.cluster.lab.client(), self.http(), SOON)
     }
@@ -58,7 +58,7 @@ impl Served {
         wanted.sort_unstable();
         wait_for(&format!("new connections reach exactly {wanted:?}"), Duration::from_secs(20), || {
             let mut seen = std::collections::BTreeSet::new();
-            // With even shares of 6 pods, 90 connections leave one unseen once in two million times.
+            // With 6 equally weighted pods, 90 connections miss one with a probability of 1 in 2 million.
             for _ in 0..90 {
                 seen.insert(self.fetch()?.pod);
                 if seen.iter().any(|pod| !wanted.contains(&pod.as_str())) {
@@ -69,7 +69,7 @@ impl Served {
         })
     }
 
-    /// Checks that exactly one machine answers for the VIP and gives its node's name.
+    /// Checks that exactly one node answers ARP for the VIP and returns its name.
     pub(crate) fn answered_by(&self) -> anyhow::Result<String> {
         let answers = wire::arp_answers(self.cluster.lab.client(), self.vip, Duration::from_millis(300))?;
         ensure!(answers.len() == 1, "one ARP request for {} got the answers {answers:?}", self.vip);
@@ -80,7 +80,7 @@ impl Served {
     }
 }
 
-/// `announcer_packets_total` of the agent, by outcome.
+/// Returns the agent's `announcer_packets_total` for one outcome.
 pub(crate) fn outcome(agent: &Agent, outcome: &str) -> anyhow::Result<u64> {
     let metrics = agent.metrics()?;
     let series = format!("announcer_packets_total{{outcome=\"{outcome}\"}} ");

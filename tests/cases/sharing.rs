@@ -25,9 +25,9 @@ const WITHIN: Duration = Duration::from_secs(20);
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(Suite::Lab, "two_services_share_an_address_that_one_node_leads_and_both_are_served", both_served),
-        Case::new(Suite::Lab, "services_that_share_an_address_keep_it_when_all_agents_restart", restarted),
-        Case::new(Suite::Lab, "services_of_two_namespaces_share_an_address_once_both_say_so", consenting),
+        Case::new(Suite::Lab, "shared_address_has_one_leader_and_serves_both_services", both_served),
+        Case::new(Suite::Lab, "shared_address_survives_restart_of_all_agents", restarted),
+        Case::new(Suite::Lab, "address_is_shared_across_namespaces_after_both_opt_in", consenting),
     ]
     .into_iter()
     .map(|case| case.group("serving").limit(90))
@@ -42,8 +42,8 @@ fn sharing(name: &str, annotation: &str, port: u16) -> Value {
     service
 }
 
-/// Two Services, the first with port 80 and the first pod, the other with port 8080 and the second; their address. Each case has
-/// names of its own, as a Service that is made again first gets the address that it had.
+/// Creates two Services that share an address, on port 80 (first pod) and port 8080 (second pod), and returns the
+/// address. Each case uses different names, because a re-created Service gets its previous address back.
 fn share(cluster: &Cluster, [front, back]: [&str; 2]) -> anyhow::Result<Ipv4Addr> {
     cluster.api().apply(&sharing(front, "lbipam.cilium.io/sharing-key", 80))?;
     cluster.api().apply(&sharing(back, "metallb.io/allow-shared-ip", 8080))?;
@@ -84,7 +84,7 @@ fn both_served(scope: &mut Scope) -> anyhow::Result<()> {
     let answers = wire::arp_answers(cluster.lab.client(), vip, Duration::from_millis(300))?;
     ensure!(answers.len() == 1, "one ARP request for {vip} got the answers {answers:?}");
 
-    // One with a port that is taken gets another address, and nobody else is moved.
+    // A Service with a conflicting port gets another address, and the others do not move.
     cluster.api().apply(&sharing("late", "announcer.dev/sharing-key", 80))?;
     ensure!(cluster.address("late", WITHIN)? != vip, "two Services have port 80 of {vip}");
     cluster.api().delete(Kind::Service, Some(NAMESPACE), "late")?;
@@ -92,7 +92,7 @@ fn both_served(scope: &mut Scope) -> anyhow::Result<()> {
     cluster.api().delete(Kind::Service, Some(NAMESPACE), "front")?;
     wait_refused(cluster, (vip, 80))?;
     wait_served(cluster, (vip, 8080), 1)?;
-    wait_for("the Lease names who is left", WITHIN, || Ok(users(cluster, vip)? == "default/back"))?;
+    wait_for("the Lease lists only the remaining Service", WITHIN, || Ok(users(cluster, vip)? == "default/back"))?;
     cluster.api().delete(Kind::EndpointSlice, Some(NAMESPACE), "front-lab")?;
     cluster.remove("back")
 }
@@ -109,7 +109,7 @@ fn restarted(scope: &mut Scope) -> anyhow::Result<()> {
     };
     let before = versions(cluster)?;
     cluster.restart_agents(&[])?;
-    // Who serves a new Service has looked at all.
+    // Allocation for a new Service proves that the allocator has processed all Services.
     cluster.api().apply(&objects::service("new"))?;
     cluster.address("new", WITHIN)?;
     ensure!(versions(cluster)? == before, "the restart wrote to the Services: {}", cluster.service_status("desk")?);
@@ -127,7 +127,7 @@ fn consenting(scope: &mut Scope) -> anyhow::Result<()> {
     cluster.api().apply(&sharing("host", "announcer.dev/sharing-key", 80))?;
     let vip = cluster.address("host", WITHIN)?;
     cluster.api().apply(&json!({"kind": "Namespace", "metadata": {"name": "play"}}))?;
-    // The same port by the other protocol is none that is taken.
+    // The same port number with a different protocol does not conflict.
     let mut guest = sharing("guest", "announcer.dev/sharing-key", 80);
     guest["metadata"]["namespace"] = "play".into();
     guest["metadata"]["annotations"][CONSENT] = NAMESPACE.into();
@@ -137,7 +137,7 @@ fn consenting(scope: &mut Scope) -> anyhow::Result<()> {
     let status = || -> anyhow::Result<Value> {
         Ok(cluster.api().get(Kind::Service, Some("play"), "guest")?.context("the guest is gone")?["status"].clone())
     };
-    wait_for("the guest is told that it may not", WITHIN, || {
+    wait_for("the guest reports SharingNotPermitted", WITHIN, || {
         Ok(status()?["conditions"][0]["reason"] == "SharingNotPermitted")
     })?;
     ensure!(status()?["loadBalancer"]["ingress"].is_null(), "one side's consent was enough");

@@ -1,4 +1,4 @@
-//! Where people look: `announcer status` and its neighbours on the command line, and the statuses of Services and policies.
+//! Status reporting: `announcer status`, related commands, and the status of Services and policies.
 
 use std::{fs, process::Command, time::Duration};
 
@@ -19,26 +19,24 @@ const WITHIN: Duration = Duration::from_secs(40);
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(Suite::Lab, "status_tells_of_a_dead_agent_in_every_form_and_a_report_lacks_the_key", dead_agent)
+        Case::new(Suite::Lab, "status_shows_dead_agent_and_report_omits_peer_key", dead_agent)
             .group("agents")
             .limit(120),
-        Case::new(Suite::Lab, "status_of_a_service_names_its_leader_with_one_write_for_each_change", leaders)
-            .limit(120),
-        Case::new(Suite::Lab, "status_and_the_other_commands_have_completions_and_man_pages", manuals),
+        Case::new(Suite::Lab, "service_status_names_leader_with_one_write_per_change", leaders).limit(120),
+        Case::new(Suite::Lab, "cli_generates_shell_completions_and_man_pages", manuals),
     ]
 }
 
 fn dead_agent(scope: &mut Scope) -> anyhow::Result<()> {
-    const DEAD: &str = "its agent does not answer";
     let run = scope.run;
     let cluster = &mut Served::of(scope)?.cluster;
     let check = |cluster: &Cluster, code: i32| {
-        wait_until(&format!("status --check ends with {code}"), WITHIN, || {
+        wait_until(&format!("status --check exits with {code}"), WITHIN, || {
             let output = cluster.agents["n1"].cli(&["status", "--check", "--output", "yaml"])?;
             let said = String::from_utf8(output.stdout)?;
             ensure!(output.status.code() == Some(code), "{said}");
             let status: Value = serde_saphyr::from_str(&said)?;
-            // An agent that was never heard is not missed at once.
+            // Wait for contact with n3's agent; otherwise its death would not be detected promptly.
             Ok(Some(status).filter(|status| code != 0 || status["nodes"][2]["agent"] == "alive"))
         })
     };
@@ -46,13 +44,14 @@ fn dead_agent(scope: &mut Scope) -> anyhow::Result<()> {
     let mut command = cluster.lab.node(1).namespace.command(agent::binary()?);
     command.args(["status", "--watch", "--run-dir"]).arg(cluster.lab.run_dir(cluster.lab.node(1)));
     let watch = Process::start(run, "status-watch", command)?;
-    wait_for("the first screen is there", WITHIN, || Ok(watch.log().contains("3 nodes")))?;
+    wait_for("--watch prints the first screen", WITHIN, || Ok(watch.log().contains("3 nodes")))?;
 
     cluster.agent("n3")?.kill();
     let status = check(cluster, 1)?;
     let worst = &status["clusterProblems"][0];
-    ensure!(worst["about"] == "node n3" && worst["message"].to_string().contains(DEAD), "{status}");
-    wait_for("a later screen tells of it", WITHIN, || Ok(watch.log().contains(DEAD)))?;
+    ensure!(worst["kind"] == "AgentDown" && worst["object"]["name"] == "n3", "{status}");
+    let message = worst["message"].as_str().unwrap_or_default();
+    wait_for("--watch shows the problem", WITHIN, || Ok(watch.log().contains(message)))?;
     cluster.start_agent(3, &[])?;
     cluster.wait_agents()?;
     check(cluster, 0)?;
@@ -60,14 +59,14 @@ fn dead_agent(scope: &mut Scope) -> anyhow::Result<()> {
     let file = agent::peer_key(&cluster.lab)?;
     let mut command = cluster.lab.node(1).namespace.command(agent::binary()?);
     command.env("ANNOUNCER_PEER_KEY_FILE", &file).env("ANNOUNCER_RUN_DIR", cluster.lab.run_dir(cluster.lab.node(1)));
-    // The plugin packs the log with it.
+    // The plugin bundles the log with the report.
     let report = String::from_utf8(command.arg("report").output()?.stdout)? + &cluster.agents["n1"].log();
     ensure!(report.contains("ANNOUNCER_PEER_KEY_FILE") && report.contains("node: n1"), "{report}");
-    ensure!(!report.contains(fs::read_to_string(file)?.trim()), "the report has the key");
+    ensure!(!report.contains(fs::read_to_string(file)?.trim()), "the report contains the peer key");
     Ok(())
 }
 
-/// How often the API server has written the status of a Service.
+/// Number of successful Service status writes, from the API server's metrics.
 fn status_writes(cluster: &Cluster) -> anyhow::Result<u64> {
     const LABELS: [&str; 4] =
         [r#"code="200""#, r#"resource="services""#, r#"subresource="status""#, "apiserver_request_total{"];
@@ -89,36 +88,37 @@ fn leaders(scope: &mut Scope) -> anyhow::Result<()> {
     };
     counted(&cluster, 3)?;
     let vip = serve(&cluster, "web")?;
-    // The leader that is not `former`, and since when the Service says that it leads.
+    // Waits for a leader other than `former`. Returns it with the condition's transition time.
     let named = |cluster: &Cluster, former: &str| {
         wait_until("the Service names its leader", WITHIN, || {
             let (leader, status) = (cluster.leader(vip)?, cluster.service_status("web")?);
             let mut conditions = status["conditions"].as_array().into_iter().flatten();
-            let found =
-                conditions.find(|one| one["type"] == CONDITION_ANNOUNCED).context("it has no such condition")?;
+            let found = conditions
+                .find(|one| one["type"] == CONDITION_ANNOUNCED)
+                .context("the Service has no Announced condition")?;
             ensure!(leader != former && found["message"] == format!("{leader} announces {vip}"), "{found}");
             Ok(Some((leader, found["lastTransitionTime"].to_string())))
         })
     };
     let (first, since) = named(&cluster, "")?;
-    wait_for("all nodes hear each other", WITHIN, || {
+    wait_for("all nodes see each other as alive", WITHIN, || {
         cluster.agents.values().try_fold(true, |all, agent| {
             let nodes = agent.json("status")?["nodes"].as_array().cloned().unwrap_or_default();
             Ok(all && nodes.iter().all(|node| node["dataPath"] == "alive"))
         })
     })?;
-    // The time has whole seconds.
-    wait_for("the second of the first leader is over", WITHIN, || {
+    // Transition times have a resolution of one second.
+    wait_for("the clock has passed the first transition time", WITHIN, || {
         let now = Command::new("date").args(["--utc", "+\"%FT%TZ\""]).output()?.stdout;
         Ok(String::from_utf8(now)?.trim() > since.as_str())
     })?;
     cluster.power_off(&first, Carrier::Lost)?;
     let (next, later) = named(&cluster, &first)?;
-    ensure!(later > since, "the first led since {since}, the next one leads since {later}");
+    ensure!(later > since, "the transition time did not advance: {since}, then {later}");
     counted(&cluster, 2)?;
     let described = cluster.control.kubectl_checked(&["describe", "service", "web", "--show-events=false"])?;
     ensure!(described.contains(&format!("{next} announces {vip} (since {})", later.trim_matches('"'))), "{described}");
-    // The nodes wait for several probes before they take one for dead, and that time counts.
+    // The failover time includes the probes that must fail before a node is declared dead.
     let metrics = cluster.agents[&next].metrics()?;
     let value = |name: &str| metrics.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<f64>().ok());
     let counts =
@@ -126,21 +126,21 @@ fn leaders(scope: &mut Scope) -> anyhow::Result<()> {
     ensure!(counts[0] >= Some(1.0) && counts[1] == Some(0.0), "{counts:?}");
     ensure!(value("announcer_takeover_seconds_sum") > Some(0.05), "{metrics}");
 
-    // Who serves a new Service has looked at all.
+    // Once a new Service has an IP, the allocator has processed all earlier changes.
     let vips = [vip, serve(&cluster, "later")?];
     cluster.leader(vips[1])?;
-    let writes = wait_until("the API server has counted", WITHIN, || {
+    let writes = wait_until("the API server's metrics include the writes", WITHIN, || {
         Ok(Some(status_writes(&cluster)?).filter(|writes| *writes >= 3))
     })?;
-    // Three, unless a busy machine has made further leaders.
+    // Normally three, but an overloaded machine may cause extra failovers.
     let term =
         |vip| cluster.lease(vip)?.and_then(|lease| lease["spec"]["leaseTransitions"].as_u64()).context("no term");
     let changes = vips.into_iter().map(term).sum::<anyhow::Result<u64>>()?;
     ensure!(writes <= changes, "{writes} writes for {changes} leaders");
-    // As when somebody applies what he has exported earlier.
+    // Simulates a user applying a manifest that was exported earlier.
     let stale = format!("announcer.dev/announced={first} announces {vip} (since yesterday)");
     cluster.control.kubectl_checked(&["annotate", "--overwrite", "service", "web", &stale])?;
-    wait_for("the annotation is put right", WITHIN, || {
+    wait_for("the annotation is corrected", WITHIN, || {
         let described = cluster.control.kubectl_checked(&["describe", "service", "web", "--show-events=false"])?;
         Ok(described.contains(&format!("{} announces {vip} (since 2", cluster.leader(vip)?)))
     })?;

@@ -1,4 +1,4 @@
-//! Somebody who may only edit Services in a namespace of their own tries to harm the others.
+//! A tenant who can edit Services only in its own namespace tries to disrupt other tenants.
 
 use std::{net::Ipv4Addr, time::Duration};
 
@@ -18,13 +18,13 @@ use crate::{
 };
 
 const TENANT: &str = "tenant";
-const WITHIN: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(super) fn cases() -> Vec<Case> {
-    vec![Case::new(Suite::Lab, "who_may_edit_services_in_one_namespace_cannot_harm_those_of_others", tried).limit(180)]
+    vec![Case::new(Suite::Lab, "tenant_cannot_disrupt_services_in_other_namespaces", tried).limit(180)]
 }
 
-/// A client of the API server with the rights of the tenant's owner.
+/// Returns an API client with the tenant's permissions.
 fn owner(cluster: &Cluster) -> anyhow::Result<Api> {
     let in_tenant = |name: &str| json!({"name": name, "namespace": TENANT});
     for object in [
@@ -78,7 +78,7 @@ fn tried(scope: &mut Scope) -> anyhow::Result<()> {
     };
     let many: Vec<String> = (14..20).map(|n| pool_address(n).to_string()).collect();
     let long = "x".repeat(200_000);
-    // What they ask for, and the address that they may get at most.
+    // Each attempt, with the only IP that it may be assigned.
     let tricks: Vec<(&str, Value, Option<Ipv4Addr>)> = vec![
         ("victims-address", service("victims-address", ips(bank.to_string()), json!({})), None),
         ("field", service("field", json!({}), json!({"loadBalancerIP": bank.to_string()})), None),
@@ -101,19 +101,19 @@ fn tried(scope: &mut Scope) -> anyhow::Result<()> {
     for (name, trick, _) in &tricks {
         tenant.apply(trick).with_context(|| format!("the tenant's Service {name}"))?;
     }
-    let forged = json!({"status": {"loadBalancer": {"ingress": [{"ip": bank}]}}});
-    ensure!(tenant.merge(Kind::Service, (Some(TENANT), "field"), forged, true).is_err(), "a tenant writes statuses");
+    let stolen_ip = json!({"status": {"loadBalancer": {"ingress": [{"ip": bank}]}}});
+    ensure!(tenant.merge(Kind::Service, (Some(TENANT), "field"), stolen_ip, true).is_err(), "a tenant writes statuses");
 
     let status = |name: &str| -> anyhow::Result<Value> {
         let service = cluster.api().get(Kind::Service, Some(TENANT), name)?;
         Ok(service.context("it is gone")?["status"].clone())
     };
     for (name, _, most) in &tricks {
-        let status = wait_until(&format!("{name} has an answer"), WITHIN, || {
+        let status = wait_until(&format!("{name} has an answer"), WAIT_TIMEOUT, || {
             let status = status(name)?;
             let conditions = status["conditions"].as_array().cloned().unwrap_or_default();
-            let told = conditions.iter().any(|condition| condition["type"] == names::CONDITION_IPAM);
-            Ok(told.then_some(status))
+            let has_condition = conditions.iter().any(|condition| condition["type"] == names::CONDITION_IPAM);
+            Ok(has_condition.then_some(status))
         })?;
         let shown = status["loadBalancer"]["ingress"].as_array().cloned().unwrap_or_default();
         let allowed = most.map(|ip| ip.to_string());
@@ -121,18 +121,21 @@ fn tried(scope: &mut Scope) -> anyhow::Result<()> {
             shown.len() <= 1 && shown.iter().all(|one| one["ip"].as_str() == allowed.as_deref()),
             "{name} has {shown:?}"
         );
-        ensure!(!status.to_string().contains("default/bank"), "{name} is told names of another namespace: {status}");
+        ensure!(
+            !status.to_string().contains("default/bank"),
+            "the status of {name} leaks a name from another namespace: {status}"
+        );
     }
-    // Others are served as before, also those without a class.
+    // Other Services still work, including those without a class.
     let mut plain = objects::service("plain");
     plain["spec"]["loadBalancerClass"] = Value::Null;
     cluster.api().apply(&plain)?;
     cluster.set_pods("plain", &pods)?;
-    cluster.wait_served(cluster.address("plain", WITHIN)?)?;
-    ensure!(cluster.address("bank", WITHIN)? == bank, "the victim's address has changed");
+    cluster.wait_served(cluster.address("plain", WAIT_TIMEOUT)?)?;
+    ensure!(cluster.address("bank", WAIT_TIMEOUT)? == bank, "the victim's address has changed");
     let report = held.finish()?;
     ensure!(report.broken.is_empty(), "{} of 100 connections broke", report.broken.len());
-    wait_for("the printer keeps its address", WITHIN, || {
+    wait_for("the printer keeps its address", WAIT_TIMEOUT, || {
         let answers = crate::lab::wire::arp_answers(cluster.lab.client(), printer, Duration::from_millis(200))?;
         Ok(answers.len() == 1)
     })?;

@@ -1,5 +1,5 @@
-//! Packets that begin at a node or pass through it: from a VPN that ends there, from its own processes and pods. No
-//! kube-proxy translates them here, as where Cilium replaces it.
+//! Traffic that originates on a node or is routed through it: from host processes, pods, or a VPN that terminates
+//! there. The nodes run no kube-proxy, as with Cilium's kube-proxy replacement.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -20,24 +20,24 @@ use crate::{
     wait::wait_for,
 };
 
-const HEALED: Duration = Duration::from_secs(20);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(Suite::Lab, "a_client_of_a_vpn_that_ends_at_a_node_reaches_every_vip", vpn),
-        Case::new(Suite::Lab, "what_passes_through_a_node_keeps_its_pod_and_to_the_source_ranges", ranges),
+        Case::new(Suite::Lab, "vpn_client_reaches_vips_through_any_node", vpn),
+        Case::new(Suite::Lab, "routed_traffic_keeps_its_pod_and_obeys_source_ranges", ranges),
         Case::new(Suite::Lab, "vip_translation_ignores_and_preserves_marks_of_other_software", foreign_marks),
-        Case::new(Suite::Lab, "with_ip_mode_proxy_nodes_and_pods_reach_a_vip_whoever_leads_it", proxy),
+        Case::new(Suite::Lab, "nodes_and_pods_reach_vip_with_ip_mode_proxy", proxy),
     ]
     .into_iter()
     .map(|case| case.group("through a node").limit(120))
     .collect()
 }
 
-/// All of 30 fetches from each VIP succeed, from some moment on.
+/// Waits until 30 consecutive requests to each VIP succeed.
 fn reaches(client: &Namespace, dual: &DualStack, who: &str) -> anyhow::Result<()> {
     [IpAddr::from(dual.v4), dual.v6.into()].into_iter().try_for_each(|vip| {
-        wait_for(&format!("{who} reaches {vip} 30 times"), HEALED, || {
+        wait_for(&format!("{who} reaches {vip} 30 times"), RECOVERY_TIMEOUT, || {
             (0..30).try_for_each(|_| fetch(client, SocketAddr::new(vip, 80), SOON).map(drop)).map(|()| true)
         })
     })
@@ -83,11 +83,11 @@ fn ranges(scope: &mut Scope) -> anyhow::Result<()> {
         dual.cluster.api().merge(Kind::Service, (Some(NAMESPACE), "web"), spec, false)
     };
     only(json!(["10.25.0.0/16", "fd00:25::/32"]))?;
-    wait_for("a client outside the source ranges is refused", HEALED, || {
+    wait_for("a client outside the source ranges is refused", RECOVERY_TIMEOUT, || {
         let vips = [IpAddr::from(dual.v4), dual.v6.into()];
         Ok(vips.iter().all(|vip| (0..5).all(|_| fetch(&road.client, SocketAddr::new(*vip, 80), SOON).is_err())))
     })?;
-    // One range holds the other.
+    // One range contains another.
     only(json!(["10.28.0.0/16", "10.28.0.0/24", "10.25.0.0/16", "fd00:28::/64"]))?;
     reaches(&road.client, dual, "a client within them")?;
     let policy = |value: serde_json::Value| {
@@ -96,11 +96,11 @@ fn ranges(scope: &mut Scope) -> anyhow::Result<()> {
     };
     only(json!(["10.28.0.0/16", "fd00:28::/64"]))?;
     policy("deny".into())?;
-    wait_for("a client in the deny list is not served", HEALED, || {
+    wait_for("a client in the deny list is not served", RECOVERY_TIMEOUT, || {
         let vips = [IpAddr::from(dual.v4), dual.v6.into()];
         Ok(vips.iter().all(|vip| fetch(&road.client, SocketAddr::new(*vip, 80), SOON).is_err()))
     })?;
-    // So many intervals take several nftables transactions, and overlap those that they replace.
+    // This many intervals need several nftables transactions, and they overlap the intervals that they replace.
     let hosts = (0..400).map(|n| format!("10.{}.{}.1/32", n / 200, n % 200));
     only(hosts.chain(["2001:db8::1/128".to_owned()]).collect())?;
     reaches(&road.client, dual, "a client outside the deny list")?;
@@ -141,7 +141,7 @@ fn foreign_marks(scope: &mut Scope) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// With this mode, kube-proxy and Cilium do not know the address.
+/// With `ipMode: Proxy`, kube-proxy and Cilium ignore the VIP.
 fn proxy(scope: &mut Scope) -> anyhow::Result<()> {
     let dual = DualStack::of(scope)?;
     let mode = |value: serde_json::Value| {

@@ -1,4 +1,4 @@
-//! What `announcer top` shows of the traffic on all nodes, from any of them.
+//! Tests that `announcer top` shows the traffic of all nodes, from any node.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -13,7 +13,7 @@ use crate::{
 };
 
 pub(super) fn cases() -> Vec<Case> {
-    let name = "top_adds_up_the_traffic_of_all_nodes_and_names_those_whose_agent_is_away";
+    let name = "top_sums_traffic_of_all_nodes_and_lists_missing_agents";
     vec![Case::new(Suite::Lab, name, added_up).group("agents").limit(60)]
 }
 
@@ -41,11 +41,17 @@ fn added_up(scope: &mut Scope) -> anyhow::Result<()> {
             let sum: f64 = parts.iter().sum();
             ensure!(
                 parts.iter().all(|part| *part > 0.0) && (rate(&vip["traffic"], what) - sum).abs() < 1.0,
-                "{what}: {parts:?} make {vip}"
+                "{what}: {parts:?} do not add up to {vip}"
             );
         }
-        ensure!(rate(&vip["nodes"][&leader], "/forwarded/packets") > 0.0, "{leader} leads: {vip}");
-        ensure!(rate(&vip["nodes"][&other], "/forwarded/packets") == 0.0, "{other} does not lead: {vip}");
+        ensure!(
+            rate(&vip["nodes"][&leader], "/forwarded/packets") > 0.0,
+            "the leader {leader} forwards nothing: {vip}"
+        );
+        ensure!(
+            rate(&vip["nodes"][&other], "/forwarded/packets") == 0.0,
+            "{other} forwards although it is not the leader: {vip}"
+        );
         let alone = top(agent, &["--node", &other])?;
         ensure!(rate(&alone["vips"][0]["traffic"], "/delivered/packets") > 0.0, "{alone}");
     }
@@ -53,9 +59,10 @@ fn added_up(scope: &mut Scope) -> anyhow::Result<()> {
 
     served.cluster.agent(&other)?.kill();
     let leading = &served.cluster.agents[&leader];
-    wait_for("the node without an agent is named", Duration::from_secs(20), || {
-        let output = leading.cli(&["top", "--interval", "1"])?;
-        Ok(String::from_utf8(output.stdout)?.contains(&format!("Without the traffic on {other}: ")))
+    wait_for("the node without an agent is reported as missing", Duration::from_secs(20), || {
+        let output = leading.cli(&["top", "--interval", "1", "--output", "json"])?;
+        let shown: Value = serde_json::from_slice(&output.stdout)?;
+        Ok(shown["missingNodes"] == serde_json::json!([other]))
     })?;
     let number = served.cluster.node(&other)?.number;
     served.cluster.start_agent(number, &[])?;

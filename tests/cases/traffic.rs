@@ -1,4 +1,4 @@
-//! Clients on the LAN and what reaches the pods.
+//! Traffic from LAN clients to pods through a VIP.
 
 use std::{
     collections::BTreeSet,
@@ -18,40 +18,40 @@ use crate::{
     runner::{Case, Scope, Suite, skip},
 };
 
-/// Where the pod has another connection with the client's port, or had one just now, the second SYN gets through.
-const RETRIED: Duration = Duration::from_secs(4);
+/// Allows for one SYN retransmission, needed if the pod has, or just had, a connection from the same source port.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(4);
 const MEGABYTES: u64 = 200;
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(Suite::Lab, "exactly_one_node_answers_arp_and_it_is_the_leader", one_answer),
-        Case::new(Suite::Lab, "arping_gets_answers_from_the_leader_alone", arping),
-        Case::new(Suite::Lab, "pods_on_three_nodes_answer_and_see_the_clients_address", three_pods),
-        Case::new(Suite::Lab, "curl_fetches_through_the_address", curl),
-        Case::new(Suite::Lab, "udp_is_answered_from_the_address_with_the_clients_address_seen", udp),
-        Case::new(Suite::Lab, "every_node_has_the_fast_path_of_replies", has_tail_call),
-        Case::new(Suite::Lab, "the_address_answers_a_ping", echo),
-        Case::new(Suite::Lab, "a_port_that_was_used_for_the_vip_reaches_the_pod_itself_too", directly),
-        Case::new(Suite::Lab, "a_connection_to_the_pod_itself_outlives_one_to_the_vip_from_the_same_port", at_once),
-        Case::new(Suite::Lab, "200_mb_each_way_arrive_whole_and_without_checksum_errors", bulk).limit(120),
-        Case::new(Suite::Lab, "transfers_stay_whole_when_the_pod_checks_its_own_checksums", pod_without_offload),
+        Case::new(Suite::Lab, "only_leader_answers_arp", one_answer),
+        Case::new(Suite::Lab, "arping_gets_replies_only_from_leader", arping),
+        Case::new(Suite::Lab, "pods_on_all_nodes_respond_and_see_source_ip", three_pods),
+        Case::new(Suite::Lab, "curl_request_to_vip_succeeds", curl),
+        Case::new(Suite::Lab, "udp_preserves_source_ip_and_replies_from_vip", udp),
+        Case::new(Suite::Lab, "reply_fast_path_is_installed_on_every_node", has_tail_call),
+        Case::new(Suite::Lab, "vip_answers_ping", echo),
+        Case::new(Suite::Lab, "source_port_used_for_vip_is_reusable_for_pod_ip", directly),
+        Case::new(Suite::Lab, "direct_pod_connection_survives_vip_connection_from_same_port", at_once),
+        Case::new(Suite::Lab, "200_mb_transfers_arrive_intact_without_checksum_errors", bulk).limit(120),
+        Case::new(Suite::Lab, "transfers_succeed_without_pod_checksum_offload", pod_without_offload),
     ]
     .into_iter()
     .map(|case| case.group("serving"))
     .collect()
 }
 
-/// Without it replies are right and slower, so no other case would tell.
+/// Without the tail call, replies are correct but slower, so no other case would detect its absence.
 fn has_tail_call(scope: &mut Scope) -> anyhow::Result<()> {
     for (node, agent) in &Served::of(scope)?.cluster.agents {
-        // To a reader it is an array of the programs' IDs.
+        // From user space, a program array reads as an array of program IDs.
         let calls = Map::Array(MapData::from_pin(Pins::new(agent.bpffs()).map(map::TAIL_CALLS))?);
         Array::<_, u32>::try_from(calls)?.get(&TAIL_CALL_KNOWN_REPLY, 0).with_context(|| format!("on {node}"))?;
     }
     Ok(())
 }
 
-/// As a monitor does that scrapes pods, or a proxy that uses a node port.
+/// Connects to a pod's IP directly, like a metrics scraper or a proxy that uses a node port.
 fn directly(scope: &mut Scope) -> anyhow::Result<()> {
     let served = Served::of(scope)?;
     let client = served.cluster.lab.client();
@@ -64,7 +64,7 @@ fn directly(scope: &mut Scope) -> anyhow::Result<()> {
         let pod = served.cluster.pods.iter().find(|pod| pod.name == name).context("an unknown pod answered")?;
         let direct = traffic::fetch_as(client, from, (pod.address, POD_PORT).into(), SOON);
         direct.with_context(|| format!("port {port}, used for the VIP before, does not reach {name} itself"))?;
-        traffic::fetch_as(client, from, served.http(), RETRIED).context("the VIP, after the pod itself")?;
+        traffic::fetch_as(client, from, served.http(), RETRY_TIMEOUT).context("the VIP, after the pod itself")?;
         let socket = client.run(|| UdpSocket::bind(from))?;
         socket.set_read_timeout(Some(SOON))?;
         let ask = |to: SocketAddr| -> anyhow::Result<String> {
@@ -91,12 +91,12 @@ fn at_once(scope: &mut Scope) -> anyhow::Result<()> {
         client.ip(&[format!("route replace {}/32 via {}", pod.address, served.cluster.node(&pod.node)?.address)])?;
         direct.push(client.run(|| traffic::connect_as(from, (pod.address, POD_PORT).into(), SOON))?);
     }
-    let answer = traffic::fetch_as(client, from, served.http(), RETRIED)?;
+    let answer = traffic::fetch_as(client, from, served.http(), RETRY_TIMEOUT)?;
     ensure!(answer.client.ip() == from.ip() && answer.client != from, "the pod sees {}", answer.client);
     for mut stream in direct {
         stream.set_read_timeout(Some(SOON))?;
         stream.write_all(b"GET / HTTP/1.1\r\n\r\n")?;
-        ensure!(std::io::read_to_string(stream)?.contains(&from.to_string()), "the pod has forgotten its own client");
+        ensure!(std::io::read_to_string(stream)?.contains(&from.to_string()), "the pod lost the direct connection");
     }
     Ok(())
 }
@@ -187,7 +187,7 @@ fn bulk(scope: &mut Scope) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A veth receiver believes a checksum that is still to be done, and would hide a wrong one: here nothing is left to do.
+/// A veth receiver trusts an offloaded checksum, which would hide a wrong one. This case disables the offload.
 fn pod_without_offload(scope: &mut Scope) -> anyhow::Result<()> {
     let served = Served::of(scope)?;
     let pods: Vec<&Namespace> = served.cluster.pods.iter().map(|p| &p.namespace).collect();

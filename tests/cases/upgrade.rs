@@ -1,4 +1,4 @@
-//! Agents whose maps have another layout take over from each other, both ways, under traffic.
+//! Tests of upgrades and downgrades between agents with different map layouts, under traffic.
 
 use std::{fs, net::Ipv4Addr, time::Duration};
 
@@ -18,36 +18,29 @@ use crate::{
     wait::wait_for,
 };
 
-const PACE: Duration = Duration::from_millis(20);
-/// Less than the first retransmission of a SYN, so that a lost packet shows.
-const PATIENCE: Duration = Duration::from_millis(900);
-const WITHIN: Duration = Duration::from_secs(60);
+const REQUEST_INTERVAL: Duration = Duration::from_millis(20);
+/// Shorter than the first SYN retransmission, so that a lost packet is detected.
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(900);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(
-            Suite::Lab,
-            "agents_are_upgraded_to_another_layout_and_back_and_none_of_1000_connections_breaks",
-            there_and_back,
-        )
-        .limit(480),
-        Case::new(Suite::Lab, "an_upgrade_killed_at_any_step_is_finished_by_the_next_agent_of_either_version", killed)
-            .limit(480),
-        Case::new(Suite::Lab, "an_upgrade_takes_every_link_however_the_programs_got_there", every_link).limit(360),
-        Case::new(Suite::Lab, "a_datapath_that_is_not_understood_goes_on_and_the_ways_out_are_told", refused)
-            .limit(180),
+        Case::new(Suite::Lab, "layout_upgrade_and_downgrade_preserve_1000_connections", there_and_back).limit(480),
+        Case::new(Suite::Lab, "interrupted_upgrade_is_completed_by_either_version", killed).limit(480),
+        Case::new(Suite::Lab, "upgrade_migrates_all_interfaces_in_every_attach_mode", every_link).limit(360),
+        Case::new(Suite::Lab, "incompatible_datapath_keeps_forwarding_and_agent_logs_remedy", refused).limit(180),
     ]
     .into_iter()
     .map(|case| case.group("upgrade"))
-    .chain([Case::new(Suite::Lab, "an_upgrade_takes_over_200000_flows_within_seconds_and_96_mib", many).limit(120)])
+    .chain([Case::new(Suite::Lab, "upgrade_migrates_200000_flows_within_96_mib", many).limit(120)])
     .collect()
 }
 
-/// Clients of the Service, for as long as agents come and go.
+/// Client traffic that runs while agents are replaced.
 struct Load {
     requests: Prober,
     datagrams: UdpStream,
-    /// With what they do.
+    /// Long-lived connections, labelled by behaviour.
     held: Vec<(&'static str, Held)>,
     connections: usize,
 }
@@ -56,34 +49,34 @@ impl Load {
     /// Half of the connections begin while one node has all pods: they need an earlier table afterwards.
     fn start(served: &Served, connections: usize) -> anyhow::Result<Self> {
         let (client, to) = (served.cluster.lab.client(), served.http());
-        let asking = Duration::from_secs(1);
+        let interval = Duration::from_secs(1);
         let one = connections / 10;
         served.cluster.set_pods("web", &[0])?;
         served.wait_pods(&["p1-1"])?;
         let mut held = vec![
-            ("asking the first pod", Held::open(client, to, 3 * one, asking)?),
-            ("silent at the first pod", Held::open_idle(client, to, one)?),
-            ("listening to the first pod", Held::open_listening(client, to, one, asking / 2)?),
+            ("sending to the first pod", Held::open(client, to, 3 * one, interval)?),
+            ("idle at the first pod", Held::open_idle(client, to, one)?),
+            ("receiving from the first pod", Held::open_listening(client, to, one, interval / 2)?),
         ];
         served.cluster.set_pods("web", &[0, 1, 2])?;
         served.wait_pods(&["p1-1", "p2-1", "p3-1"])?;
         held.extend([
-            ("asking", Held::open(client, to, 2 * one, asking)?),
-            ("silent", Held::open_idle(client, to, one)?),
-            ("listening", Held::open_listening(client, to, connections - 8 * one, asking / 2)?),
+            ("sending", Held::open(client, to, 2 * one, interval)?),
+            ("idle", Held::open_idle(client, to, one)?),
+            ("receiving", Held::open_listening(client, to, connections - 8 * one, interval / 2)?),
         ]);
-        let requests = Prober::start(client, to, PACE, PATIENCE);
-        let datagrams = UdpStream::start(client, served.dns(), PACE / 4);
+        let requests = Prober::start(client, to, REQUEST_INTERVAL, REQUEST_TIMEOUT);
+        let datagrams = UdpStream::start(client, served.dns(), REQUEST_INTERVAL / 4);
         let load = Self { requests, datagrams, held, connections };
         load.wait_more()?;
         Ok(load)
     }
 
-    /// Waits until every connection that is not silent had its turn, and requests were made.
+    /// Waits until every active connection has exchanged more data and more requests have completed.
     fn wait_more(&self) -> anyhow::Result<()> {
         let exchanged = |held: &[(&str, Held)]| held.iter().map(|(_, held)| held.exchanged()).sum::<u64>();
         let (requests, numbers) = (self.requests.so_far().probes.len(), exchanged(&self.held));
-        wait_for("the clients go on", WITHIN, || {
+        wait_for("the clients make progress", WAIT_TIMEOUT, || {
             let more = exchanged(&self.held) - numbers;
             Ok(self.requests.so_far().probes.len() >= requests + 50 && more >= 2 * self.connections as u64)
         })
@@ -95,7 +88,7 @@ impl Load {
         let (mut broken, mut whole) = (Vec::new(), 0);
         for (what, held) in self.held {
             let report = held.finish()?;
-            eprintln!("{what}: {:?} whole, {} broken", report.whole, report.broken.len());
+            eprintln!("{what}: {:?} intact, {} broken", report.whole, report.broken.len());
             whole += report.whole.values().sum::<usize>();
             broken.extend(report.broken.into_iter().map(|why| format!("{what}: {why}")));
         }
@@ -106,7 +99,7 @@ impl Load {
             self.connections,
             &broken[..broken.len().min(20)]
         );
-        ensure!(whole == self.connections, "{whole} of {} connections came to their end", self.connections);
+        ensure!(whole == self.connections, "only {whole} of {} connections completed", self.connections);
         ensure!(requests.lost().is_empty(), "requests were lost at {}: {}", requests.lost_when(), requests.summary());
         ensure!(datagrams.lost.is_empty(), "{} of {} datagrams lost", datagrams.lost.len(), datagrams.sent);
         Ok(())
@@ -119,17 +112,17 @@ fn layouts(agent: &Agent) -> anyhow::Result<Vec<String>> {
     entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
 }
 
-/// Waits until a node's agent is ready, and checks that it works with its own layout alone; which one that is.
+/// Waits until a node's agent is ready, checks that only its own layout is pinned, and returns that layout version.
 fn settled(served: &mut Served, node: &str) -> anyhow::Result<u64> {
     let agent = served.cluster.agent(node)?;
-    agent.wait_ready(WITHIN)?;
+    agent.wait_ready(WAIT_TIMEOUT)?;
     let layout = agent.json("status")?["layout"].as_u64().context("status does not show the layout")?;
     let pinned = layouts(agent)?;
     ensure!(pinned == [format!("v{layout}")], "{node} works with layout {layout} and has pins of {pinned:?}");
     Ok(layout)
 }
 
-/// Replaces a node's agent; the layout before and after.
+/// Replaces a node's agent, and returns the layout versions before and after.
 fn replace(served: &mut Served, node: &str, build: Build, extra: &[&str]) -> anyhow::Result<(u64, u64)> {
     let before = settled(served, node)?;
     served.cluster.replace_agent(node, build, extra)?;
@@ -144,9 +137,9 @@ fn there_and_back(scope: &mut Scope) -> anyhow::Result<()> {
     for build in [Build::NextLayout, Build::Usual] {
         for node in ["n1", "n2", "n3"] {
             let (before, after) = replace(served, node, build, &[])?;
-            ensure!(before != after, "{node} had layout {before} before its agent was replaced, too");
+            ensure!(before != after, "{node} still has layout {before} after its agent was replaced");
             load.wait_more()?;
-            notes.push(format!("{node} to v{after}: {}", taken_over(served.cluster.agent(node)?)?));
+            notes.push(format!("{node} to v{after}: {}", migration_summary(served.cluster.agent(node)?)?));
         }
     }
     let now = served.cluster.leader(served.vip)?;
@@ -158,24 +151,24 @@ fn there_and_back(scope: &mut Scope) -> anyhow::Result<()> {
 
 fn killed(scope: &mut Scope) -> anyhow::Result<()> {
     const STEPS: [&str; 6] = [
-        "the maps are made",
-        "the maps are filled",
-        "replies are taken over",
-        "frames are taken over",
-        "all flows are copied",
-        "the other layout is given up",
+        "created the new maps",
+        "populated the new maps",
+        "attached the new egress programs",
+        "replaced the ingress programs",
+        "copied all flows",
+        "marked the old layout for removal",
     ];
     let served = Served::of(scope)?;
     let node = served.cluster.leader(served.vip)?;
     let load = Load::start(served, 200)?;
-    // One dies half way; the next is of one version or the other in turn.
+    // Kill the agent after each step, alternating the version of the agent that follows.
     for (step, next) in STEPS.into_iter().zip([Build::NextLayout, Build::Usual].into_iter().cycle()) {
         served.cluster.replace_agent(&node, Build::NextLayoutKilled(step), &[])?;
-        let status = served.cluster.agent(&node)?.wait_end(WITHIN)?;
-        ensure!(!status.success(), "the agent came to a good end");
+        let status = served.cluster.agent(&node)?.wait_end(WAIT_TIMEOUT)?;
+        ensure!(!status.success(), "the agent exited successfully instead of aborting");
         load.wait_more()?;
         served.cluster.replace_agent(&node, next, &[])?;
-        settled(served, &node).with_context(|| format!("{next:?} after a death when {step}"))?;
+        settled(served, &node).with_context(|| format!("{next:?} after an abort at step `{step}`"))?;
         load.wait_more()?;
         if next != Build::Usual {
             replace(served, &node, Build::Usual, &[])?;
@@ -192,8 +185,8 @@ fn every_link(scope: &mut Scope) -> anyhow::Result<()> {
         "link set eth7 up".to_owned(),
         "link set eth8 up".to_owned(),
     ])?;
-    // The kernel drops what a link sends while it gets its first clsact (`qdisc_graft` deactivates the link). That is
-    // no part of an upgrade, so it happens before the clients begin.
+    // The kernel drops outgoing packets while an interface gets its first clsact qdisc (`qdisc_graft` deactivates it).
+    // That is unrelated to upgrades, so do it before the clients start.
     served.cluster.node("n1")?.namespace.text("tc qdisc replace dev eth0 clsact")?;
     let load = Load::start(served, 100)?;
     for (setting, mode) in [("auto", "native-frags"), ("clsact", "clsact"), ("tcx", "tcx")] {
@@ -211,7 +204,7 @@ fn every_link(scope: &mut Scope) -> anyhow::Result<()> {
     load.ensure_nothing_lost()
 }
 
-/// Has the kernel drop what it caches of a build's file, as far as no other process has it in use.
+/// Evicts a build's binary from the page cache, except for pages that other processes use.
 fn forget_cached(build: Build) -> anyhow::Result<()> {
     let file = fs::File::open(binary_of(build)?)?;
     Ok(posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED)?)
@@ -227,9 +220,9 @@ fn many(scope: &mut Scope) -> anyhow::Result<()> {
     let served = &mut Served::on(cluster)?;
     served.cluster.wait_served(served.vip)?;
     let held = Held::open(served.cluster.lab.client(), served.http(), 30, Duration::from_secs(1))?;
-    // As one of the flows that are there, of other clients.
+    // Clone an existing flow with different client addresses.
     let mut flows = served.cluster.agent("n1")?.flows()?;
-    // One that is still open: what is over is not counted for long.
+    // Use an open flow, because closed ones expire quickly.
     let over = FLOW_CLIENT_FIN | FLOW_POD_FIN | FLOW_RESET | FLOW_CLIENT_RESET;
     let mut open = flows.iter().filter(|found| found.as_ref().is_ok_and(|(_, entry)| entry.state & over == 0));
     let (flow, entry) = open.next().context("no open flow is at n1")??;
@@ -237,51 +230,54 @@ fn many(scope: &mut Scope) -> anyhow::Result<()> {
         flows.insert(FlowTableKey { client, ..flow }, entry, 0)?;
     }
     let replace = |served: &mut Served, pod, build| {
-        // A new image is read from the disk, and the pod is charged for what is cached of it.
+        // A new image is read from disk, and its page cache is charged to the pod.
         forget_cached(build)?;
         cgroups::with_memory_limit(run, pod, LIMIT, || served.cluster.replace_agent("n1", build, &[]))?;
         settled(served, "n1")
     };
     replace(served, "second", Build::NextLayout)?;
     let agent = served.cluster.agent("n1")?;
-    wait_for("all flows are counted", WITHIN, || {
+    wait_for("all flows are counted", WAIT_TIMEOUT, || {
         let shown = agent.json("status")?;
         let used = |map: &Value| (map["name"] == "flows").then(|| map["used"].as_u64())?;
         Ok(shown["maps"].as_array().and_then(|maps| maps.iter().find_map(used)) >= Some(MANY.into()))
     })?;
     let memory = cgroups::memory(agent.id())?;
-    ensure!(memory <= LIMIT, "the agent has {memory} bytes: the limit does not hold for it");
-    let told = format!("{}; {} MiB", taken_over(agent)?, memory >> 20);
+    ensure!(memory <= LIMIT, "the agent uses {memory} bytes, so the memory limit is not enforced");
+    let summary = format!("{}; {} MiB", migration_summary(agent)?, memory >> 20);
     replace(served, "third", Build::Usual)?;
     let report = held.finish()?;
     ensure!(report.broken.is_empty(), "{report:?}");
-    scope.note(told);
+    scope.note(summary);
     Ok(())
 }
 
-/// What an agent says of the datapath that it has taken over.
-fn taken_over(agent: &Agent) -> anyhow::Result<String> {
+/// The fields of the agent's log line about its last datapath migration.
+fn migration_summary(agent: &Agent) -> anyhow::Result<String> {
     let log = agent.log();
-    let told = log.lines().rfind(|line| line.contains("is taken over with its flows"));
-    let told = told.context("the agent does not say what it has taken over")?;
-    Ok(told.rsplit("its flows ").next().unwrap_or(told).to_owned())
+    let summary = log.lines().rfind(|line| line.contains("switched_in"));
+    let summary = summary.context("the agent did not log a datapath migration")?;
+    Ok(summary.rsplit("its flows ").next().unwrap_or(summary).to_owned())
 }
 
 fn refused(scope: &mut Scope) -> anyhow::Result<()> {
     let served = Served::of(scope)?;
     let load = Load::start(served, 100)?;
     let agent = served.cluster.agent("n1")?;
-    agent.terminate(WITHIN)?;
+    agent.terminate(WAIT_TIMEOUT)?;
     let (known, foreign) = (agent.bpffs().join(&layouts(agent)?[0]), agent.bpffs().join("v900"));
     let before = agent.log().len();
     fs::rename(&known, &foreign)?;
     fs::remove_file(foreign.join("LAYOUT"))?;
     served.cluster.replace_agent("n1", Build::Usual, &[])?;
     let agent = served.cluster.agent("n1")?;
-    let status = agent.wait_end(WITHIN)?;
+    let status = agent.wait_end(WAIT_TIMEOUT)?;
     let log = agent.log();
-    let said = &log[before..];
-    ensure!(!status.success() && said.contains("layout 900") && said.contains("`announcer cleanup`"), "{said}");
+    let message = &log[before..];
+    ensure!(
+        !status.success() && message.contains("layout 900") && message.contains("`announcer cleanup`"),
+        "{message}"
+    );
     ensure!(layouts(agent)? == ["v900"], "the agent left pins of its own");
     load.wait_more()?;
     fs::rename(&foreign, &known)?;
@@ -290,10 +286,10 @@ fn refused(scope: &mut Scope) -> anyhow::Result<()> {
     load.wait_more()?;
     load.ensure_nothing_lost()?;
 
-    // Whoever wants to go on without its connections, can: with any version.
+    // An operator who accepts losing the connections can run `announcer cleanup` and start any version.
     replace(served, "n1", Build::NextLayout, &[])?;
     let agent = served.cluster.agent("n1")?;
-    agent.terminate(WITHIN)?;
+    agent.terminate(WAIT_TIMEOUT)?;
     let cleaned = agent.cli(&["cleanup"])?;
     ensure!(cleaned.status.success(), "{}", String::from_utf8_lossy(&cleaned.stderr));
     ensure!(!agent.bpffs().exists(), "pins are left: {:?}", layouts(agent)?);

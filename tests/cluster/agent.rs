@@ -7,6 +7,7 @@ use std::{
 };
 
 use announcer::datapath::Pins;
+use announcer_core::problem::{Problem, ProblemKind};
 use announcer_ebpf::abi::{FlowEntry, FlowTableKey, map};
 use anyhow::{Context, bail, ensure};
 use aya::maps::{HashMap, Map, MapData};
@@ -19,10 +20,10 @@ use crate::{
     wait::wait_for,
 };
 
-/// Where an agent's metrics and health are, in its node's namespace.
+/// The address of an agent's metrics and health endpoints, in its node's namespace.
 const LISTEN: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 7962);
 
-/// An agent's process on a node, and its command line.
+/// An agent process on a node, with access to its CLI.
 #[derive(Debug)]
 pub struct Agent {
     process: Process,
@@ -36,17 +37,17 @@ pub struct Agent {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Build {
     Usual,
-    /// The same with another layout of its maps.
+    /// A build with the next map layout version.
     NextLayout,
-    /// The same, killed while it takes over from the other: when this step is done.
+    /// A build with the next map layout version that is killed after this step of the upgrade.
     NextLayoutKilled(&'static str),
-    /// The usual one, by whose wall clock it is later by the seconds that [`set_clock`] was given.
+    /// The normal build, with its wall clock offset by [`set_clock`].
     OwnClock,
 }
 
-/// Makes the wall clocks of all agents of [`Build::OwnClock`] jump.
+/// Sets the wall clock offset of all [`Build::OwnClock`] agents.
 pub(crate) fn set_clock(lab: &Lab, seconds_ahead: i64) -> anyhow::Result<()> {
-    // In one step: a process may read the file at any time.
+    // Replace the file atomically, because a process may read it at any time.
     let (file, new) = (clock_file(lab), lab.run.directory().join("clock.new"));
     std::fs::write(&new, format!("{seconds_ahead:+}\n"))?;
     Ok(std::fs::rename(new, file)?)
@@ -56,9 +57,9 @@ fn clock_file(lab: &Lab) -> PathBuf {
     lab.run.directory().join("clock")
 }
 
-/// What gives a process a wall clock of its own.
+/// Returns the libfaketime environment variables that give a process its own wall clock.
 fn own_clock(lab: &Lab) -> anyhow::Result<[(&'static str, PathBuf); 4]> {
-    let program = Binaries::other("faketime").context("there is no faketime: `cargo xtask setup` unpacks it")?;
+    let program = Binaries::other("faketime").context("faketime is not installed; run `cargo xtask setup`")?;
     let libraries = program.with_file_name("../faketime/usr/lib");
     let systems = std::fs::read_dir(&libraries).with_context(|| libraries.display().to_string())?;
     let library = systems.flatten().map(|system| system.path().join("faketime/libfaketimeMT.so.1"));
@@ -74,10 +75,10 @@ fn own_clock(lab: &Lab) -> anyhow::Result<[(&'static str, PathBuf); 4]> {
     ])
 }
 
-/// What the lab's agents log: as ever, and the steps of an upgrade.
+/// The log filter of the lab's agents: the default, plus the steps of an upgrade.
 pub(crate) const LOG: &str = "info,kube_client::client::builder=off,announcer::datapath::upgrade=debug";
 
-/// The agent's binary: `ANNOUNCER_BIN`, else beside this program.
+/// Returns the agent's binary: `ANNOUNCER_BIN` if set, otherwise the one in this program's directory.
 pub(crate) fn binary() -> anyhow::Result<PathBuf> {
     binary_of(Build::Usual)
 }
@@ -91,12 +92,12 @@ pub(crate) fn binary_of(build: Build) -> anyhow::Result<PathBuf> {
         Some(path) => PathBuf::from(path),
         None => std::env::current_exe()?.with_file_name(name),
     };
-    ensure!(path.is_file(), "there is no {}: run `cargo xtask test lab`, or set {variable}", path.display());
+    ensure!(path.is_file(), "{} does not exist; run `cargo xtask test lab`, or set {variable}", path.display());
     Ok(path)
 }
 
 impl Agent {
-    /// Starts an agent as its Pod would: the ServiceAccount's token, pins and run directory of its own.
+    /// Starts an agent as its Pod would, with the ServiceAccount's token and its own pin and run directories.
     pub fn start(lab: &Lab, node: &Node, kubeconfig: &Path, extra: &[&str]) -> anyhow::Result<Self> {
         Self::start_build(Build::Usual, lab, node, kubeconfig, extra)
     }
@@ -114,7 +115,7 @@ impl Agent {
         command.arg("agent");
         command.arg("--kubeconfig").arg(kubeconfig);
         command.arg("--run-dir").arg(&run_dir);
-        // These may be given otherwise; a flag twice would be an error.
+        // The caller may override these flags, and repeating a flag is an error.
         if !extra.contains(&"--node-name") {
             command.arg("--node-name").arg(&node.name);
         }
@@ -132,28 +133,28 @@ impl Agent {
         Ok(Self { process, namespace: node.namespace.clone(), kubeconfig: kubeconfig.to_owned(), bpffs, run_dir })
     }
 
-    /// Ends what is left of the process and starts it again.
+    /// Kills the agent if it is still running and starts it again.
     pub(super) fn restart(self, lab: &Lab, node: &Node, extra: &[&str]) -> anyhow::Result<Self> {
         self.replace(Build::Usual, lab, node, extra)
     }
 
-    /// The same with another build.
+    /// Kills the agent if it is still running and starts `build` in its place.
     pub(super) fn replace(mut self, build: Build, lab: &Lab, node: &Node, extra: &[&str]) -> anyhow::Result<Self> {
         self.process.kill();
         Self::start_build(build, lab, node, &self.kubeconfig, extra)
     }
 
-    /// The node's table of established flows. The agent must be of the usual build.
+    /// Opens the node's table of established flows. The agent must have the current map layout.
     pub fn flows(&self) -> anyhow::Result<HashMap<MapData, FlowTableKey, FlowEntry>> {
         Ok(Map::HashMap(MapData::from_pin(Pins::new(&self.bpffs).map(map::FLOWS))?).try_into()?)
     }
 
-    /// Waits until `/readyz` says so.
+    /// Waits until `/readyz` returns 200.
     pub fn wait_ready(&mut self, limit: Duration) -> anyhow::Result<()> {
         let (namespace, process) = (&self.namespace, &mut self.process);
         wait_for("the agent is ready", limit, || {
             if let Some(status) = process.ended()? {
-                bail!("it ended ({status})");
+                bail!("the agent exited ({status})");
             }
             let answer = get(namespace, LISTEN, "/readyz")?;
             ensure!(answer.starts_with("HTTP/1.1 200"), "/readyz: {answer}");
@@ -175,14 +176,14 @@ impl Agent {
         command.output().context("running announcer")
     }
 
-    /// Runs `announcer <arguments>` as `kubectl exec` does in the agent's pod: with its rights at the API server.
+    /// Runs `announcer <arguments>` with the agent's API credentials, like `kubectl exec` in its pod.
     pub fn exec(&self, arguments: &[&str]) -> anyhow::Result<Output> {
         let mut command = command(&self.namespace, Build::Usual)?;
         command.args(arguments).env("KUBECONFIG", &self.kubeconfig).env("ANNOUNCER_RUN_DIR", &self.run_dir);
         command.output().context("running announcer")
     }
 
-    /// The same on a machine that has this file as /etc/hosts.
+    /// Like [`Self::exec`], with `hosts` mounted at /etc/hosts.
     pub fn exec_with_hosts(&self, hosts: &Path, arguments: &[&str]) -> anyhow::Result<Output> {
         const WITH_HOSTS: &str = r#"mount --bind "$0" /etc/hosts && exec "$@""#;
         let mut command = self.namespace.command("unshare");
@@ -191,19 +192,30 @@ impl Agent {
         command.output().context("running announcer with its own /etc/hosts")
     }
 
-    /// The same as [`Self::cli`] with `--output json`, parsed.
+    /// Runs a command with `--output json` and parses the output.
     pub fn json(&self, command: &str) -> anyhow::Result<Value> {
         let output = self.cli(&[command, "--output", "json"])?;
         ensure!(output.status.success(), "announcer {command}: {}", String::from_utf8_lossy(&output.stderr));
         Ok(serde_json::from_slice(&output.stdout)?)
     }
 
-    /// The command line by which a person runs `announcer <what>` on the node.
+    /// The node's current problems of one kind, from `announcer status`.
+    pub fn problems(&self, kind: ProblemKind) -> anyhow::Result<Vec<Problem>> {
+        let problems: Vec<Problem> = serde_json::from_value(self.json("status")?["problems"].take())?;
+        Ok(problems.into_iter().filter(|problem| problem.kind == kind).collect())
+    }
+
+    /// Whether the node has a problem of this kind whose message contains `fact`, such as a port, flag or sysctl.
+    pub fn has_problem(&self, kind: ProblemKind, fact: &str) -> anyhow::Result<bool> {
+        Ok(self.problems(kind)?.iter().any(|problem| problem.message.contains(fact)))
+    }
+
+    /// Returns the shell command that runs `announcer <what>` on the node.
     pub fn line(&self, what: &str) -> anyhow::Result<String> {
         Ok(format!("{} {} {what} --run-dir {}", self.enter(), binary()?.display(), self.run_dir.display()))
     }
 
-    /// What a person types before a command to run it on the node. (`ip netns exec` would hide the BPF file system.)
+    /// Returns the prefix that runs a shell command on the node. `ip netns exec` would hide the BPF file system.
     #[must_use]
     pub fn enter(&self) -> String {
         format!("nsenter --net=/run/netns/{}", self.namespace.name())
@@ -214,23 +226,23 @@ impl Agent {
         self.process.log_path()
     }
 
-    /// SIGKILL; the process is gone when this returns.
+    /// Sends SIGKILL and waits for the process to exit.
     pub fn kill(&mut self) {
         self.process.kill();
     }
 
-    /// Holds the process up, as a debugger or a starved node would, or lets it go on.
+    /// Pauses (SIGSTOP) or resumes (SIGCONT) the process, to simulate a starved node.
     pub fn hold(&self, held: bool) -> anyhow::Result<()> {
         self.process.signal(if held { Signal::SIGSTOP } else { Signal::SIGCONT })
     }
 
-    /// SIGTERM, and waits for its end.
+    /// Sends SIGTERM and waits for the process to exit.
     pub fn terminate(&mut self, limit: Duration) -> anyhow::Result<ExitStatus> {
         self.process.signal(Signal::SIGTERM)?;
         self.process.wait(limit)
     }
 
-    /// Waits for its end without doing anything to it.
+    /// Waits for the process to exit on its own.
     pub fn wait_end(&mut self, limit: Duration) -> anyhow::Result<ExitStatus> {
         self.process.wait(limit)
     }
@@ -264,7 +276,7 @@ impl Agent {
     }
 }
 
-/// The key of all agents of a lab.
+/// Returns the path of the lab's shared peer key, creating the file if necessary.
 pub(crate) fn peer_key(lab: &Lab) -> anyhow::Result<PathBuf> {
     let file = lab.run.directory().join("peers.key");
     if !file.exists() {
@@ -274,7 +286,7 @@ pub(crate) fn peer_key(lab: &Lab) -> anyhow::Result<PathBuf> {
     Ok(file)
 }
 
-/// `announcer` in the namespace, without settings of this process's own environment.
+/// Builds an `announcer` command in the namespace, without this process's Kubernetes environment variables.
 pub(super) fn command(namespace: &Namespace, build: Build) -> anyhow::Result<Command> {
     let mut command = namespace.command(binary_of(build)?);
     for name in ["KUBECONFIG", "NODE_NAME", "POD_NAMESPACE"] {
@@ -288,7 +300,7 @@ fn tail(text: &str, count: usize) -> String {
     lines[lines.len().saturating_sub(count)..].join("\n")
 }
 
-/// A GET by hand: status line, head and body.
+/// Sends an HTTP GET and returns the raw response, including the status line and headers.
 pub(crate) fn get(namespace: &Namespace, at: SocketAddr, path: &str) -> anyhow::Result<String> {
     namespace.run(|| {
         let mut stream = TcpStream::connect_timeout(&at, Duration::from_secs(1)).context("connecting")?;

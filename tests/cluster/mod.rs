@@ -26,20 +26,20 @@ use crate::{
     wait::wait_until,
 };
 
-/// Namespace of announcer's own Leases.
+/// The namespace of announcer's Leases.
 pub const SYSTEM: &str = names::NAMESPACE;
 
-/// How long an agent may take from its start until it serves.
-const AGENT_READY: Duration = Duration::from_secs(30);
-/// How long a Service may take to get its address.
-const ADDRESS_GIVEN: Duration = Duration::from_secs(20);
+/// Maximum time for an agent to become ready.
+const READY_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum time for a Service to be assigned an IP.
+const ASSIGNMENT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The lab with an API server and the project's manifests; agents are started by name.
+/// A lab with an API server, announcer's manifests, and agents keyed by node name.
 #[derive(Debug)]
 pub struct Cluster {
-    // Dropped in this order: agents and pods end before the lab that they live in.
+    // Fields are dropped in this order, so agents and pods stop before their lab is removed.
     pub agents: BTreeMap<String, Agent>,
-    /// Flags that every agent gets, beside those with which it is started.
+    /// Flags for every agent, in addition to those passed when it is started.
     pub flags: &'static [&'static str],
     pub pods: Vec<Pod>,
     pub control: ControlPlane,
@@ -47,14 +47,14 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// A LAN, an API server and Nodes, without agents.
+    /// Creates a LAN, an API server with announcer's manifests, and Nodes. Starts no agents.
     pub fn without_agents(run: RunId, shape: Shape) -> anyhow::Result<Self> {
         let cluster = Self::bare(run, shape)?;
         cluster.control.apply_manifests()?;
         Ok(cluster)
     }
 
-    /// The same before anything of announcer is installed.
+    /// Creates a LAN, an API server and Nodes, without installing announcer.
     pub fn bare(run: RunId, shape: Shape) -> anyhow::Result<Self> {
         let lab = Lab::new(run, shape)?;
         let control = ControlPlane::start(&lab)?;
@@ -65,34 +65,34 @@ impl Cluster {
         Ok(Self { agents: BTreeMap::new(), flags: &[], pods: Vec::new(), control, lab })
     }
 
-    /// The same with an agent on every node, each ready, a pool (10.25.150.200 to .230) and a policy for all.
+    /// Creates a cluster with a ready agent on every node, a pool (10.25.150.200 to .230) and a catch-all policy.
     pub fn new(run: RunId, shape: Shape) -> anyhow::Result<Self> {
         let mut cluster = Self::without_agents(run, shape)?;
         cluster.start()?;
         Ok(cluster)
     }
 
-    /// Moves a node without an agent to a subnet of its own, behind the LAN's gateway.
+    /// Moves a node to its own subnet behind the LAN's gateway. Its agent must not be running yet.
     pub fn route_node(&mut self, number: u8) -> anyhow::Result<()> {
         let address = self.lab.route_node(number)?;
         let status = objects::node_status(address, true);
         self.api().merge(Kind::Node, (None, &self.lab.node(number).name), status, true).map(drop)
     }
 
-    /// Gives a cluster without agents what [`Cluster::new`] has.
+    /// Adds the pool, policy and agents of [`Cluster::new`] to a cluster without agents.
     pub fn start(&mut self) -> anyhow::Result<()> {
         self.start_pool()?;
         self.control.api.apply(&objects::policy("all"))?;
         self.restart_agents(&[])
     }
 
-    /// Makes the pool alone. Without a policy, every node announces every address.
+    /// Creates only the pool. Without a policy, every node is a candidate for every VIP.
     pub fn start_pool(&self) -> anyhow::Result<()> {
         let block = json!([{"start": pool_address(0).to_string(), "stop": pool_address(30).to_string()}]);
         self.control.api.apply(&objects::pool("lan", block)).map(drop)
     }
 
-    /// Starts every node's agent with `extra` flags, again where it runs, and waits until all are ready.
+    /// Starts or restarts all agents with `extra` flags and waits until they are ready.
     pub fn restart_agents(&mut self, extra: &[&str]) -> anyhow::Result<()> {
         for number in (1..).take(self.lab.nodes.len()) {
             self.start_agent(number, extra)?;
@@ -105,7 +105,7 @@ impl Cluster {
         &self.control.api
     }
 
-    /// Starts (or starts again) the agent of node `number` with `extra` flags; does not wait for it.
+    /// Starts or restarts the agent of node `number` with `extra` flags, without waiting for it.
     pub fn start_agent(&mut self, number: u8, extra: &[&str]) -> anyhow::Result<()> {
         let node = self.lab.node(number);
         let flags = [self.flags, extra].concat();
@@ -117,7 +117,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Ends a node's agent and starts another build in its place, with `extra` flags; does not wait for it.
+    /// Replaces a node's agent with another build, started with `extra` flags, without waiting for it.
     pub fn replace_agent(&mut self, node: &str, build: Build, extra: &[&str]) -> anyhow::Result<()> {
         let agent = self.agents.remove(node).with_context(|| format!("no agent runs on {node}"))?;
         let agent = agent.replace(build, &self.lab, self.node(node)?, &[self.flags, extra].concat())?;
@@ -125,16 +125,16 @@ impl Cluster {
         Ok(())
     }
 
-    /// Runs `announcer <arguments>` as an administrator does, on a machine of the LAN.
+    /// Runs `announcer <arguments>` with administrator credentials on a LAN host.
     pub fn announcer(&self, arguments: &[&str]) -> anyhow::Result<Output> {
         let mut command = agent::command(&self.lab.lan, Build::Usual)?;
         command.env("KUBECONFIG", &self.control.kubeconfig).args(arguments);
         command.output().context("running announcer")
     }
 
-    /// Waits until every agent that runs is ready.
+    /// Waits until all started agents are ready.
     pub fn wait_agents(&mut self) -> anyhow::Result<()> {
-        self.agents.values_mut().try_for_each(|agent| agent.wait_ready(AGENT_READY))
+        self.agents.values_mut().try_for_each(|agent| agent.wait_ready(READY_TIMEOUT))
     }
 
     /// The agent of the node with this name.
@@ -147,7 +147,7 @@ impl Cluster {
         self.lab.nodes.iter().find(|n| n.name == name).with_context(|| format!("there is no node {name}"))
     }
 
-    /// Starts one pod on each of these nodes (a node may be named more than once) and gives their places in `pods`.
+    /// Starts a pod on each listed node and returns their indices in `pods`. A node may be listed more than once.
     pub fn add_pods(&mut self, nodes: &[u8]) -> anyhow::Result<Vec<usize>> {
         let mut places = Vec::new();
         for number in nodes {
@@ -164,22 +164,22 @@ impl Cluster {
     pub fn serve(&self, name: &str, pods: &[usize]) -> anyhow::Result<Ipv4Addr> {
         self.api().apply(&objects::service(name))?;
         self.set_pods(name, pods)?;
-        self.address(name, ADDRESS_GIVEN)
+        self.address(name, ASSIGNMENT_TIMEOUT)
     }
 
-    /// Makes these pods the Service's ready endpoints.
+    /// Sets these pods as the Service's ready endpoints.
     pub fn set_pods(&self, service: &str, pods: &[usize]) -> anyhow::Result<()> {
         let pods: Vec<_> = pods.iter().map(|at| (&self.pods[*at], State::Ready)).collect();
         self.api().apply(&objects::slice(service, &pods)).map(drop)
     }
 
-    /// Removes a Service with its slice and waits until its address is free again.
+    /// Deletes a Service and its EndpointSlice, and waits until its IP is released.
     pub fn remove(&self, service: &str) -> anyhow::Result<()> {
         let address = self.ingress(service)?;
         self.api().delete(Kind::EndpointSlice, Some(NAMESPACE), &format!("{service}-lab"))?;
         self.api().delete(Kind::Service, Some(NAMESPACE), service)?;
         if let Some(address) = address {
-            wait_until("the claim of a deleted Service is gone", Duration::from_secs(20), || {
+            wait_until("the deleted Service's IP is released", Duration::from_secs(20), || {
                 Ok(self.lease(address)?.is_none().then_some(()))
             })?;
         }
@@ -210,7 +210,7 @@ impl Cluster {
         Ok(self.api().get(Kind::Service, Some(NAMESPACE), service)?.map_or(Value::Null, |s| s["status"].clone()))
     }
 
-    /// The condition that says whether the Service has what it asks for: (status, reason, message).
+    /// Returns the status, reason and message of the Service's IPAM condition.
     pub fn condition(&self, service: &str) -> anyhow::Result<Option<(String, String, String)>> {
         let status = self.service_status(service)?;
         let found = status["conditions"]
@@ -220,13 +220,13 @@ impl Cluster {
         Ok(found.map(|[status, reason, message]| (status, reason, message)))
     }
 
-    /// The VIP's Lease. None: no Service has the address.
+    /// Returns the VIP's Lease, or `None` if no Service has the IP.
     pub fn lease(&self, vip: impl Into<IpAddr>) -> anyhow::Result<Option<Value>> {
         let lease = self.api().get(Kind::Lease, Some(SYSTEM), &names::vip_lease(vip.into()))?;
         Ok(lease.filter(|lease| lease["metadata"]["annotations"][names::RELEASED_ANNOTATION].is_null()))
     }
 
-    /// The node that the VIP's Lease names as leader, once it names one.
+    /// Waits until the VIP's Lease has a holder and returns that node's name.
     pub fn leader(&self, vip: impl Into<IpAddr>) -> anyhow::Result<String> {
         let vip = vip.into();
         wait_until(&format!("{vip} has a leader"), Duration::from_secs(20), || {
@@ -234,7 +234,7 @@ impl Cluster {
         })
     }
 
-    /// Waits until a request to the VIP is answered: address given, leader elected, datapath in place.
+    /// Waits until a request to the VIP succeeds.
     pub fn wait_served(&self, vip: Ipv4Addr) -> anyhow::Result<()> {
         let to = SocketAddr::from((vip, 80));
         wait_until(&format!("{vip} answers"), Duration::from_secs(20), || {
@@ -243,7 +243,7 @@ impl Cluster {
         .map(drop)
     }
 
-    /// Events about the object with this name: (type, reason, note).
+    /// Returns the type, reason and note of each Event about the named object.
     pub fn events_about(&self, name: &str) -> anyhow::Result<Vec<(String, String, String)>> {
         let events = self.api().list(Kind::Event, None)?;
         Ok(events
@@ -254,7 +254,7 @@ impl Cluster {
             .collect())
     }
 
-    /// Writes what the agents logged last to standard error.
+    /// Prints the end of each agent's log to standard error.
     pub fn explain(&self) {
         for (node, agent) in &self.agents {
             let log = agent.log();
@@ -266,7 +266,7 @@ impl Cluster {
         }
     }
 
-    /// Leaves everything running after this value.
+    /// Keeps the cluster running after this value is dropped.
     pub fn keep(&mut self) -> anyhow::Result<()> {
         self.control.detach();
         self.pods.iter_mut().for_each(Pod::detach);
@@ -274,10 +274,10 @@ impl Cluster {
         self.lab.keep()
     }
 
-    /// Checks that the agents still run.
+    /// Checks that no agent has exited.
     pub fn ensure_agents_run(&mut self) -> anyhow::Result<()> {
         for (node, agent) in &mut self.agents {
-            ensure!(agent.ended()?.is_none(), "the agent on {node} ended: {}", agent.last_line());
+            ensure!(agent.ended()?.is_none(), "the agent on {node} exited: {}", agent.last_line());
         }
         Ok(())
     }
@@ -286,7 +286,7 @@ impl Cluster {
 /// A block of IPv6 addresses on the lab's LAN, for pools.
 pub const POOL_V6: &str = "fd00:25:150::200/120";
 
-/// Address `number` (from 0) of the pool that [`Cluster::new`] makes.
+/// Returns address `number` (from 0) of the pool that [`Cluster::new`] creates.
 #[must_use]
 pub fn pool_address(number: u8) -> Ipv4Addr {
     Ipv4Addr::new(10, 25, 150, 200 + number)

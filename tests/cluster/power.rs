@@ -1,21 +1,21 @@
-//! Nodes that lose their power, and get it back.
+//! Simulates power loss and boot of nodes.
 
 use super::Cluster;
 use crate::lab::Pod;
 
-/// What tells of a machine that is off.
+/// What happens to the switch port's carrier when a node loses power.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Carrier {
-    /// The switch sees its port go down, and forgets whom it reached there.
+    /// The port goes down, and the switch flushes its MAC entries.
     Lost,
-    /// Nothing: another switch is between. Frames go out to where nobody is.
+    /// The port stays up, as with another switch in between. Frames to the node are lost silently.
     Kept,
 }
 
 impl Cluster {
-    /// Takes a node's power away: with its link, its agent and its pods it is gone at once, and says no farewell.
+    /// Cuts a node's power: its interface, agent and pods stop at once, without a graceful shutdown.
     pub fn power_off(&mut self, node: &str, carrier: Carrier) -> anyhow::Result<()> {
-        // First, so that nobody hears what the kernel says for processes that are killed.
+        // Disconnect first, so that the FINs and RSTs for the killed processes reach no other machine.
         match carrier {
             Carrier::Lost => self.lab.set_cable(self.node(node)?, false)?,
             Carrier::Kept => self.lab.set_port(self.node(node)?, false)?,
@@ -26,8 +26,7 @@ impl Cluster {
         self.pods.iter_mut().filter(|pod| pod.node == node).try_for_each(Pod::remove)
     }
 
-    /// Boots a node whose power was off: a new kernel with nothing pinned, new pods with the old names, its agent started,
-    /// which is not waited for.
+    /// Boots a powered-off node with nothing pinned, re-creates its pods, and starts its agent without waiting for it.
     pub fn power_on(&mut self, node: &str) -> anyhow::Result<()> {
         let number = self.node(node)?.number;
         self.lab.reboot(number)?;

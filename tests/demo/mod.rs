@@ -1,11 +1,14 @@
-//! `cargo xtask demo`: a cluster from nothing, a client on its LAN, and what the client sees while things fail.
+//! `cargo xtask demo`: builds a cluster and a client, injects failures, and shows their effect on the client.
 
+mod chart;
 mod look;
 mod table;
 
 use std::{
     collections::BTreeMap,
+    fs,
     net::Ipv4Addr,
+    path::{Path, PathBuf},
     time::{Duration, Instant},
 };
 
@@ -23,33 +26,36 @@ use crate::{
     wait::wait_until,
 };
 
-/// Pace of the client's requests while something fails, and how long it waits for one.
-const PACE: Duration = Duration::from_millis(20);
-const PATIENCE: Duration = Duration::from_millis(900);
-/// A node's heartbeat is stale after 25 s.
-const TAKEN_OVER_WITHIN: Duration = Duration::from_secs(40);
+/// Interval between the client's requests during a failure.
+const SEND_INTERVAL: Duration = Duration::from_millis(20);
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(900);
+/// Upper bound for failover. It exceeds the 25 s after which a node's heartbeat expires.
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(40);
 
-/// What `announcer-tests demo` was asked.
+/// Options of `announcer-tests demo`.
 #[derive(Debug, Clone, clap::Args)]
 pub struct Options {
-    /// Leave the lab up and print commands to look around in it.
+    /// Keep the lab running and print commands for exploring it.
     #[arg(long, conflicts_with = "clean")]
     keep: bool,
-    /// Remove labs that were kept.
+    /// Remove labs left by `--keep`.
     #[arg(long)]
     clean: bool,
+    /// Write a chart of the failover to this SVG file.
+    #[arg(long, value_name = "FILE", conflicts_with = "clean")]
+    record: Option<PathBuf>,
 }
 
-/// Shows the whole path, or removes what an earlier showing left.
+/// Runs the demo, or removes the labs of earlier runs.
 pub fn demo(options: &Options) -> anyhow::Result<()> {
     if options.clean {
         clean();
         return Ok(());
     }
     reaper::remove_stale();
-    let told = Story::begin();
-    let mut cluster = build(&told)?;
-    let facts = tell(&told, &mut cluster);
+    let progress = Progress::begin();
+    let mut cluster = build(&progress)?;
+    let facts = run_scenario(&progress, &mut cluster, options.record.as_deref());
     let facts = match facts {
         Ok(facts) => facts,
         Err(error) => {
@@ -64,33 +70,33 @@ pub fn demo(options: &Options) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Removes every lab that was kept, and those that lost their owner.
+/// Removes all kept and orphaned labs.
 fn clean() {
     let kept: Vec<RunId> = reaper::runs().into_iter().filter(reaper::is_kept).collect();
     for run in &kept {
         reaper::remove(run);
-        println!("removed the lab {run}");
+        println!("removed lab {run}");
     }
     reaper::remove_stale();
     if kept.is_empty() {
-        println!("no lab was kept");
+        println!("no labs to remove");
     }
 }
 
-/// Says what is done, with the time since the beginning.
-struct Story(Instant);
+/// Prints progress messages with the elapsed time.
+struct Progress(Instant);
 
-impl Story {
+impl Progress {
     fn begin() -> Self {
         Self(Instant::now())
     }
 
-    fn say(&self, text: &str) {
+    fn print(&self, text: &str) {
         println!("{:6.1} s  {text}", self.0.elapsed().as_secs_f64());
     }
 }
 
-/// What was seen and measured.
+/// The demo's observations and measurements.
 struct Facts {
     vip: Ipv4Addr,
     address_after: Duration,
@@ -109,65 +115,68 @@ impl Facts {
         let shares: Vec<String> = self.shares.iter().map(|(pod, count)| format!("{pod}: {count}")).collect();
         let (killed, cut) = (self.killed, self.cut);
         [
-            ("address of Service web", format!("{}, given after {} ms", self.vip, self.address_after.as_millis())),
-            ("led by", format!("node {}, which alone answers ARP ({})", self.first_leader, self.leader_mac)),
-            ("requests by pod", shares.join(", ")),
-            ("client as the pods see it", format!("{} (its own address)", self.client_seen)),
+            ("IP of Service web", format!("{}, assigned in {} ms", self.vip, self.address_after.as_millis())),
+            ("leader", format!("{}, the only node that answers ARP ({})", self.first_leader, self.leader_mac)),
+            ("requests per pod", shares.join(", ")),
+            ("source IP seen by pods", format!("{} (the client's IP)", self.client_seen)),
             ("leader's agent killed", format!("{} of {} requests lost", killed.1, killed.0)),
             (
                 "leader's cable pulled",
-                format!("node {} answers after {:.1} s", self.next_leader, self.answered_after.as_secs_f64()),
+                format!("failover to {} in {:.1} s", self.next_leader, self.answered_after.as_secs_f64()),
             ),
-            ("requests meanwhile", format!("{} of {} lost, none after that", cut.1, cut.0)),
+            ("requests during failover", format!("{} of {} lost, none afterwards", cut.1, cut.0)),
         ]
         .map(|(what, figure)| [what.to_owned(), figure])
         .to_vec()
     }
 }
 
-fn build(told: &Story) -> anyhow::Result<Cluster> {
-    told.say("A LAN of network namespaces: a bridge, three nodes, a client; kube-apiserver and etcd on it.");
+fn build(progress: &Progress) -> anyhow::Result<Cluster> {
+    progress.print("Creating a LAN of network namespaces: a bridge, three nodes, a client, kube-apiserver and etcd.");
     let mut cluster = Cluster::without_agents(RunId::new(std::process::id(), 0), Shape::default())?;
-    told.say("The API server is up and has announcer's manifests: definitions, roles, ServiceAccount.");
+    progress.print("The API server is running, with announcer's CRDs, RBAC rules and ServiceAccount.");
     for number in 1..=3 {
         cluster.start_agent(number, &[])?;
     }
     cluster.wait_agents()?;
-    told.say("An agent runs on each node, with the ServiceAccount's token; its programs are on eth0.");
+    progress.print("An agent is running on each node and has attached its eBPF datapath to eth0.");
     cluster.add_pods(&[1, 2, 3])?;
-    told.say("A pod runs behind each node.");
+    progress.print("One pod is running on each node.");
     Ok(cluster)
 }
 
-fn tell(told: &Story, cluster: &mut Cluster) -> anyhow::Result<Facts> {
+fn run_scenario(progress: &Progress, cluster: &mut Cluster, record: Option<&Path>) -> anyhow::Result<Facts> {
     let (first, last) = (pool_address(0), pool_address(30));
     let blocks = json!([{"start": first.to_string(), "stop": last.to_string()}]);
     cluster.api().apply(&objects::pool("lan", blocks))?;
     cluster.api().apply(&objects::policy("all"))?;
-    told.say(&format!("Pool lan has {first} to {last}; a policy lets every node announce."));
+    progress
+        .print(&format!("Created pool lan ({first} to {last}) and a policy that lets every node announce its IPs."));
 
     let begun = Instant::now();
     let vip = cluster.serve("web", &[0, 1, 2])?;
     let address_after = begun.elapsed();
-    told.say(&format!("Service web of type LoadBalancer is created and gets {vip}."));
+    progress.print(&format!("Created Service web of type LoadBalancer. It was assigned {vip}."));
     let first_leader = cluster.leader(vip)?;
     cluster.wait_served(vip)?;
     let leader_mac = one_answer(cluster, vip)?;
-    told.say(&format!("Node {first_leader} leads it: asked who has {vip}, the LAN hears one answer, {leader_mac}."));
+    progress.print(&format!(
+        "Node {first_leader} is the leader: an ARP request for {vip} gets one reply, from {leader_mac}."
+    ));
 
-    // A node takes its share a moment after its agent is there.
+    // A node starts receiving traffic shortly after its agent is ready.
     let (shares, client_seen) = wait_until("pods on all nodes answer", Duration::from_secs(20), || {
         let (shares, client) = fetch(cluster, vip)?;
         Ok((shares.len() == cluster.pods.len()).then_some((shares, client)))
     })?;
-    told.say(&format!(
-        "The client fetches 60 times: pods on {} nodes answer, all see it as {client_seen}.",
+    progress.print(&format!(
+        "The client sent 60 requests. Pods on {} nodes answered, and all saw its source IP, {client_seen}.",
         shares.len()
     ));
 
-    let killed = kill_agent(told, cluster, vip, &first_leader)?;
-    let (next_leader, answered_after, cut) = pull_cable(told, cluster, vip, &first_leader)?;
-    put_cable_back(told, cluster, vip, &first_leader, &next_leader)?;
+    let killed = kill_agent(progress, cluster, vip, &first_leader)?;
+    let (next_leader, answered_after, cut) = pull_cable(progress, cluster, vip, &first_leader, record)?;
+    put_cable_back(progress, cluster, vip, &first_leader, &next_leader)?;
     Ok(Facts {
         vip,
         address_after,
@@ -182,7 +191,7 @@ fn tell(told: &Story, cluster: &mut Cluster) -> anyhow::Result<Facts> {
     })
 }
 
-/// The one MAC that answers for the VIP.
+/// Checks that exactly one MAC address answers ARP for the VIP, and returns it.
 fn one_answer(cluster: &Cluster, vip: Ipv4Addr) -> anyhow::Result<String> {
     let answers = wire::arp_answers(cluster.lab.client(), vip, Duration::from_millis(300))?;
     ensure!(answers.len() == 1, "one ARP request for {vip} got {} answers: {answers:?}", answers.len());
@@ -192,7 +201,7 @@ fn one_answer(cluster: &Cluster, vip: Ipv4Addr) -> anyhow::Result<String> {
 fn fetch(cluster: &Cluster, vip: Ipv4Addr) -> anyhow::Result<(BTreeMap<String, usize>, String)> {
     let (mut shares, mut seen) = (BTreeMap::new(), String::new());
     for _ in 0..60 {
-        let answer = traffic::fetch(cluster.lab.client(), (vip, 80).into(), PATIENCE)?;
+        let answer = traffic::fetch(cluster.lab.client(), (vip, 80).into(), REQUEST_TIMEOUT)?;
         ensure!(answer.client.ip() == client_address(1), "a pod sees the client as {}", answer.client);
         seen = answer.client.ip().to_string();
         *shares.entry(answer.pod).or_default() += 1;
@@ -200,8 +209,8 @@ fn fetch(cluster: &Cluster, vip: Ipv4Addr) -> anyhow::Result<(BTreeMap<String, u
     Ok((shares, seen))
 }
 
-fn requests(cluster: &Cluster, vip: Ipv4Addr, patience: Duration) -> Prober {
-    Prober::start(cluster.lab.client(), (vip, 80).into(), PACE, patience)
+fn requests(cluster: &Cluster, vip: Ipv4Addr, timeout: Duration) -> Prober {
+    Prober::start(cluster.lab.client(), (vip, 80).into(), SEND_INTERVAL, timeout)
 }
 
 fn wait_requests(prober: &Prober, count: usize) -> anyhow::Result<()> {
@@ -211,42 +220,48 @@ fn wait_requests(prober: &Prober, count: usize) -> anyhow::Result<()> {
     })
 }
 
-/// Requests made, and lost.
-fn kill_agent(told: &Story, cluster: &mut Cluster, vip: Ipv4Addr, leader: &str) -> anyhow::Result<(usize, usize)> {
-    told.say(&format!(
-        "The client now makes a request every {} ms. {leader}'s agent is killed (SIGKILL) ...",
-        PACE.as_millis()
+/// Kills and restarts the leader's agent. Returns the numbers of requests sent and lost.
+fn kill_agent(
+    progress: &Progress,
+    cluster: &mut Cluster,
+    vip: Ipv4Addr,
+    leader: &str,
+) -> anyhow::Result<(usize, usize)> {
+    progress.print(&format!(
+        "The client now sends a request every {} ms. Killing the agent on {leader} (SIGKILL) ...",
+        SEND_INTERVAL.as_millis()
     ));
-    let prober = requests(cluster, vip, PATIENCE);
+    let prober = requests(cluster, vip, REQUEST_TIMEOUT);
     wait_requests(&prober, 50)?;
     cluster.agent(leader)?.kill();
     wait_requests(&prober, 150)?;
     let report = prober.finish()?;
     let (made, lost) = (report.probes.len(), report.lost().len());
-    told.say(&format!("... and {lost} of {made} requests are lost: the programs and maps stay in the kernel."));
+    progress.print(&format!("... {lost} of {made} requests were lost: the datapath keeps running in the kernel."));
     let number = cluster.node(leader)?.number;
     cluster.start_agent(number, &[])?;
     cluster.wait_agents()?;
-    told.say(&format!("{leader}'s agent is started again and takes over what is there."));
+    progress.print(&format!("Restarted the agent on {leader}. It adopted the running datapath."));
     Ok((made, lost))
 }
 
-/// The next leader, after what time it answers, and requests made and lost meanwhile.
+/// Disconnects the leader. Returns the new leader, the failover time, and the numbers of requests sent and lost.
 fn pull_cable(
-    told: &Story,
+    progress: &Progress,
     cluster: &Cluster,
     vip: Ipv4Addr,
     leader: &str,
+    record: Option<&Path>,
 ) -> anyhow::Result<(String, Duration, (usize, usize))> {
     let node = cluster.node(leader)?;
     let prober = requests(cluster, vip, Duration::from_millis(500));
     wait_requests(&prober, 50)?;
-    told.say(&format!(
-        "{leader}'s cable is pulled. The other nodes ask its programs 20 times a second whether they live ..."
+    progress.print(&format!(
+        "Pulling the network cable of {leader}. The other nodes probe its datapath 20 times per second ..."
     ));
     let cut = Instant::now();
     cluster.lab.set_cable(node, false)?;
-    let mac = wait_until(&format!("another node answers for {vip}"), TAKEN_OVER_WITHIN, || {
+    let mac = wait_until(&format!("another node answers for {vip}"), FAILOVER_TIMEOUT, || {
         let answers = wire::arp_answers(cluster.lab.client(), vip, Duration::from_millis(50))?;
         Ok(answers.first().map(|a| a.sender_mac))
     })?;
@@ -254,27 +269,32 @@ fn pull_cable(
     let next = cluster.lab.nodes.iter().find(|n| n.mac == mac).context("the answer is from no node")?.name.clone();
     ensure!(next != leader, "the node that was cut off answers");
     wait_until("requests are answered again", Duration::from_secs(20), || {
-        (0..30).try_for_each(|_| traffic::fetch(cluster.lab.client(), (vip, 80).into(), PATIENCE).map(drop)).map(Some)
+        (0..30)
+            .try_for_each(|_| traffic::fetch(cluster.lab.client(), (vip, 80).into(), REQUEST_TIMEOUT).map(drop))
+            .map(Some)
     })?;
+    wait_requests(&prober, 50)?;
     let report = prober.finish()?;
-    told.say(&format!(
-        "... node {next} answers after {:.1} s; requests were lost for {:.1} s.",
+    if let Some(file) = record {
+        let chart = chart::draw(&report.probes, cut, leader)?;
+        fs::write(file, chart).with_context(|| format!("cannot write {}", file.display()))?;
+    }
+    progress.print(&format!(
+        "... {next} took over after {:.1} s. Requests failed for {:.1} s.",
         answered_after.as_secs_f64(),
         report.longest_outage().as_secs_f64()
     ));
     Ok((next, answered_after, (report.probes.len(), report.lost().len())))
 }
 
-fn put_cable_back(told: &Story, cluster: &Cluster, vip: Ipv4Addr, old: &str, next: &str) -> anyhow::Result<()> {
+fn put_cable_back(progress: &Progress, cluster: &Cluster, vip: Ipv4Addr, old: &str, next: &str) -> anyhow::Result<()> {
     cluster.lab.set_cable(cluster.node(old)?, true)?;
-    wait_until(&format!("{old} has heard that {next} leads"), Duration::from_secs(30), || {
+    wait_until(&format!("{old} knows that {next} is the leader"), Duration::from_secs(30), || {
         let vips = cluster.agents[old].json("vips")?;
         Ok((vips[0]["leader"] == next && vips[0]["announcedOn"].as_array().is_some_and(Vec::is_empty)).then_some(()))
     })?;
     one_answer(cluster, vip)?;
     let shown = cluster.api().list(Kind::Lease, Some(crate::cluster::SYSTEM))?.len();
-    told.say(&format!(
-        "The cable is back: {old} sees that {next} leads and leaves it so ({shown} Leases tell the story)."
-    ));
+    progress.print(&format!("Reconnected {old}. {next} remains the leader. The state is recorded in {shown} Leases."));
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Wireshark's tshark reads what `announcer capture` writes.
+//! Checks that Wireshark's tshark can read the output of `announcer capture`.
 
 use std::{collections::BTreeSet, path::Path, process::Command, thread, time::Duration};
 
@@ -13,16 +13,16 @@ use crate::{
 };
 
 pub(super) fn cases() -> Vec<Case> {
-    let name = "tshark_reads_a_capture_and_filters_it_by_what_the_programs_did";
+    let name = "tshark_reads_capture_and_filters_by_verdict";
     vec![Case::new(Suite::Ecosystem, name, captured).limit(120)]
 }
 
-/// More than the programs hand over at once.
-const QUESTION: [u8; 1_000] = [0x5A; 1_000];
+/// A payload larger than one capture record.
+const PAYLOAD: [u8; 1_000] = [0x5A; 1_000];
 
 fn captured(scope: &mut Scope) -> anyhow::Result<()> {
     let Some(tshark) = Binaries::other("tshark") else {
-        return skip("there is no tshark: `cargo xtask test ecosystem` fetches it");
+        return skip("tshark is not installed; run `cargo xtask test ecosystem` to fetch it");
     };
     let served = &Served::on(Cluster::new(scope.run, Shape { nodes: 2, clients: 1 })?)?;
     served.cluster.wait_served(served.vip)?;
@@ -36,7 +36,7 @@ fn captured(scope: &mut Scope) -> anyhow::Result<()> {
         let captures: Vec<_> = served.cluster.agents.keys().map(|node| threads.spawn(move || capture(node))).collect();
         while captures.iter().any(|capture| !capture.is_finished()) {
             served.fetch()?;
-            udp_ask(client, served.dns(), &QUESTION, SOON)?;
+            udp_ask(client, served.dns(), &PAYLOAD, SOON)?;
             wire::arp_answers(client, served.vip, Duration::from_millis(50))?;
         }
         for capture in captures {
@@ -47,7 +47,7 @@ fn captured(scope: &mut Scope) -> anyhow::Result<()> {
     })?;
 
     let leader = served.cluster.leader(served.vip)?;
-    let other = served.cluster.agents.keys().find(|node| **node != leader).context("one node only")?;
+    let other = served.cluster.agents.keys().find(|node| **node != leader).context("the cluster has only one node")?;
     let read = |node: &str, filter: &str, field: &str| fields(&tshark, &file(node), filter, field);
     // XDP_TX, XDP_DROP, XDP_PASS and TC_ACT_OK.
     for (node, filter, comment) in [
@@ -63,21 +63,21 @@ fn captured(scope: &mut Scope) -> anyhow::Result<()> {
         let comments = read(node, filter, "frame.comment")?;
         ensure!(
             !comments.is_empty() && comments.iter().all(|found| found.starts_with(&comment)),
-            "{filter} on {node} finds {comments:?}, not {comment:?}"
+            "{filter} on {node} returned {comments:?}, expected {comment:?}"
         );
     }
-    let question = QUESTION.map(|byte| format!("{byte:02x}")).concat();
+    let question = PAYLOAD.map(|byte| format!("{byte:02x}")).concat();
     let filter = format!("udp.dstport == 53 && ip.dst == {vip}");
     let payloads = read(&leader, &filter, "udp.payload")?;
-    ensure!(payloads == BTreeSet::from([question]), "the questions' payload is {payloads:?}");
+    ensure!(payloads == BTreeSet::from([question]), "unexpected request payloads: {payloads:?}");
     let cut = read(&leader, "frame.len != frame.cap_len || _ws.malformed", "frame.number")?;
-    ensure!(cut.is_empty(), "frames {cut:?} are not whole");
+    ensure!(cut.is_empty(), "frames {cut:?} are truncated or malformed");
     Ok(())
 }
 
 /// The values of a field in the packets that a filter selects.
 fn fields(tshark: &Path, file: &Path, filter: &str, field: &str) -> anyhow::Result<BTreeSet<String>> {
-    // Port 53 has a server of the lab, which does not speak DNS.
+    // The lab's server on port 53 does not use the DNS protocol.
     let arguments = ["-n", "--disable-protocol", "dns", "-Y", filter, "-T", "fields", "-e", field, "-r"];
     let output = Command::new(tshark).args(arguments).arg(file).output().context("running tshark")?;
     ensure!(output.status.success(), "tshark {filter}: {}", String::from_utf8_lossy(&output.stderr));

@@ -1,4 +1,4 @@
-//! The chart, as Helm installs, upgrades and removes it.
+//! Installs, upgrades and uninstalls the Helm chart.
 
 use std::{collections::BTreeMap, fs, path::Path, process::Output, time::Duration};
 
@@ -20,29 +20,25 @@ pub(super) fn cases() -> Vec<Case> {
         Case::new(Suite::Ecosystem, name, move |scope: &mut Scope| show(cluster(scope)?)).group("chart").limit(120)
     };
     vec![
-        case("the_charts_objects_are_those_of_the_kustomize_base", same_as_base),
-        case("the_api_server_accepts_the_chart_with_every_value_set_without_a_warning", every_value),
-        case("the_chart_brings_a_pod_monitor_and_rules_that_fit_its_agents", monitored),
-        case("a_value_that_the_chart_does_not_know_is_refused_by_name", refused),
-        Case::new(
-            Suite::Ecosystem,
-            "one_release_brings_agents_and_pools_its_upgrade_new_crds_and_its_end_leaves_other_pools",
-            whole_life,
-        )
-        .limit(180),
+        case("chart_renders_same_objects_as_kustomize_base", same_as_base),
+        case("api_server_accepts_fully_configured_chart_without_warnings", every_value),
+        case("chart_pod_monitor_and_rules_match_agent_pods", monitored),
+        case("chart_schema_rejects_and_names_invalid_values", refused),
+        Case::new(Suite::Ecosystem, "helm_upgrade_updates_crds_and_uninstall_keeps_unmanaged_pools", release_lifecycle)
+            .limit(180),
     ]
 }
 
 fn cluster(scope: &mut Scope) -> anyhow::Result<&mut Cluster> {
     if Binaries::other("helm").is_none() {
-        return skip("there is no helm: `cargo xtask test ecosystem` fetches it");
+        return skip("helm is not installed; run `cargo xtask test ecosystem` to fetch it");
     }
     scope.shared(|scope| Cluster::without_agents(scope.run, Shape { nodes: 1, clients: 1 }))
 }
 
 /// Runs `helm <arguments> --namespace announcer-system` with these values.
 fn helm(cluster: &Cluster, arguments: &[&str], values: &Value) -> anyhow::Result<Output> {
-    let helm = Binaries::other("helm").context("there is no helm")?;
+    let helm = Binaries::other("helm").context("helm is not installed")?;
     let directory = cluster.lab.run.directory();
     let file = directory.join("values.json");
     fs::write(&file, values.to_string())?;
@@ -60,14 +56,14 @@ fn helm_checked(cluster: &Cluster, arguments: &[&str], values: &Value) -> anyhow
     Ok(String::from_utf8(output.stdout)?)
 }
 
-/// The objects of a stream of YAML, by kind and name, as kubectl reads them.
+/// Parses a YAML stream with kubectl and returns its objects by kind and name.
 fn objects_of(cluster: &Cluster, yaml: &str) -> anyhow::Result<BTreeMap<String, Value>> {
     let file = cluster.lab.run.directory().join("objects.yaml");
     fs::write(&file, yaml)?;
     let file = file.display().to_string();
     let read = cluster.control.kubectl_checked(&["create", "--dry-run=client", "-o", "json", "-f", &file])?;
     let name = |object: &Value| format!("{}/{}", object["kind"], object["metadata"]["name"]).replace('"', "");
-    // One after the other, not a list.
+    // kubectl prints concatenated objects, not a List.
     let objects = serde_json::Deserializer::from_str(&read).into_iter::<Value>();
     objects.map(|object| object.map(|object| (name(&object), object)).context("reading kubectl's JSON")).collect()
 }
@@ -77,13 +73,13 @@ fn same_as_base(cluster: &mut Cluster) -> anyhow::Result<()> {
     let mut base = objects_of(cluster, &cluster.control.kubectl_checked(&["kustomize", &base])?)?;
     let template = ["template", RELEASE, "--include-crds", "--kube-version=1.34"];
     let mut chart = objects_of(cluster, &helm_checked(cluster, &template, &json!({}))?)?;
-    // Helm's release needs the namespace before it has objects.
+    // The chart has no Namespace, because Helm needs it to exist before the release.
     base.remove(&format!("Namespace/{SYSTEM}")).context("the base has no namespace")?;
     ensure!(base.keys().eq(chart.keys()), "the base has {:?}, the chart {:?}", base.keys(), chart.keys());
     for (name, object) in &mut chart {
-        let expected = &mut base.get_mut(name).context("just compared")?;
+        let expected = &mut base.get_mut(name).context("the key sets are equal")?;
         if object["kind"] == "CustomResourceDefinition" {
-            // Whose they are.
+            // Ignore the ownership metadata.
             object["metadata"] = expected["metadata"].clone();
         }
         ensure!(object == *expected, "{name} is\n{object:#}\nin the chart, and\n{expected:#}\nin the base");
@@ -118,11 +114,11 @@ fn every_value(cluster: &mut Cluster) -> anyhow::Result<()> {
     let taken =
         cluster.control.kubectl(&["apply", "--server-side", "--force-conflicts", "--dry-run=server", "-f", &file])?;
     let errors = String::from_utf8_lossy(&taken.stderr);
-    ensure!(taken.status.success() && errors.is_empty(), "the API server says: {errors}");
+    ensure!(taken.status.success() && errors.is_empty(), "the API server returned: {errors}");
 
     let agent = &objects["DaemonSet/announcer"]["spec"]["template"]["spec"]["containers"][0];
     ensure!(agent["image"] == "registry.home.arpa/announcer:next", "{agent:#}");
-    let variables = agent["env"].as_array().context("no environment")?;
+    let variables = agent["env"].as_array().context("the container has no env")?;
     let value = |name: &str| variables.iter().find(|variable| variable["name"] == name).map(|found| &found["value"]);
     for (name, expected) in [
         ("ANNOUNCER_INTERFACE", "eth0,bond[0-9]+"),
@@ -138,13 +134,13 @@ fn every_value(cluster: &mut Cluster) -> anyhow::Result<()> {
     ] {
         ensure!(value(name) == Some(&expected.into()), "{name} is {:?}, not {expected}", value(name));
     }
-    // The user's key: no agent is to make one, nor may it.
+    // With an existing Secret, agents must neither generate a key nor have permission to.
     ensure!(value("ANNOUNCER_PEER_KEY_SECRET").is_none(), "{variables:?}");
     ensure!(!objects["Role/announcer"].to_string().contains("secrets"), "{:#}", objects["Role/announcer"]);
     Ok(())
 }
 
-/// This cluster has not the kinds of the Prometheus operator, so their objects are only read.
+/// The cluster has no Prometheus Operator CRDs, so these objects are only parsed, not applied.
 fn monitored(cluster: &mut Cluster) -> anyhow::Result<()> {
     let values =
         json!({"metrics": {"enabled": true, "podMonitor": true, "rules": true, "labels": {"release": "stack"}}});
@@ -155,7 +151,7 @@ fn monitored(cluster: &mut Cluster) -> anyhow::Result<()> {
     for metadata in [&monitor["metadata"], &rules["metadata"]] {
         ensure!(metadata["namespace"] == SYSTEM && metadata["labels"]["release"] == "stack", "{metadata:#}");
     }
-    // Prometheus' templates look like Helm's, and must come through as they are.
+    // Prometheus templates use Helm's syntax and must be rendered unchanged.
     let source: Value =
         serde_saphyr::from_str(include_str!("../../deploy/chart/manifests/prometheus-operator/rules.yaml"))?;
     ensure!(rules["spec"] == source["spec"], "{rules:#}");
@@ -190,9 +186,9 @@ fn refused(cluster: &mut Cluster) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn whole_life(scope: &mut Scope) -> anyhow::Result<()> {
+fn release_lifecycle(scope: &mut Scope) -> anyhow::Result<()> {
     if Binaries::other("helm").is_none() {
-        return skip("there is no helm: `cargo xtask test ecosystem` fetches it");
+        return skip("helm is not installed; run `cargo xtask test ecosystem` to fetch it");
     }
     let mut cluster = Cluster::bare(scope.run, Shape { nodes: 1, clients: 1 })?;
     let values = json!({
@@ -206,21 +202,21 @@ fn whole_life(scope: &mut Scope) -> anyhow::Result<()> {
     let vip = cluster.serve("web", &pods)?;
     cluster.wait_served(vip)?;
 
-    // As an earlier version had it: without a field that there is now.
+    // Simulate the CRD of an earlier version by removing a field.
     let crd = "customresourcedefinition/loadbalancerippools.announcer.dev";
     let field = "/spec/versions/0/schema/openAPIV3Schema/properties/spec/properties/priority";
     let older = json!([{"op": "remove", "path": field}]).to_string();
     cluster.control.kubectl_checked(&["patch", crd, "--type=json", "-p", &older])?;
     helm_checked(&cluster, &["upgrade", RELEASE], &values)?;
     let now: Value = serde_json::from_str(&cluster.control.kubectl_checked(&["get", crd, "-o", "json"])?)?;
-    ensure!(now.pointer(field).is_some(), "the upgrade left the CRD as it was");
+    ensure!(now.pointer(field).is_some(), "the upgrade did not update the CRD");
 
     let versions = || {
         let columns = "jsonpath={range .items[*]}{.kind}/{.metadata.name}={.metadata.resourceVersion} {end}";
         let kinds = "crd,clusterrole,clusterrolebinding,role,rolebinding,serviceaccount,daemonset,anpool,anpolicy";
         cluster.control.kubectl_checked(&["get", kinds, "-n", SYSTEM, "-o", columns])
     };
-    wait_for("an upgrade to the same changes nothing", Duration::from_secs(30), || {
+    wait_for("a repeated upgrade changes nothing", Duration::from_secs(30), || {
         let before = versions()?;
         helm_checked(&cluster, &["upgrade", RELEASE], &values)?;
         Ok(versions()? == before)
@@ -230,6 +226,6 @@ fn whole_life(scope: &mut Scope) -> anyhow::Result<()> {
     helm_checked(&cluster, &["uninstall", RELEASE], &json!({}))?;
     let left = cluster.api().list(Kind::Pool, None)?;
     let left: Vec<_> = left.iter().map(|pool| &pool["metadata"]["name"]).collect();
-    ensure!(left == ["by-hand"], "after the release's end there are the pools {left:?}");
+    ensure!(left == ["by-hand"], "unexpected pools after uninstall: {left:?}");
     Ok(())
 }

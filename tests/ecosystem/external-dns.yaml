@@ -1,4 +1,4 @@
-# The account and the rights that external-dns's own manifest (kustomize/ of v0.19.0) gives it.
+# The ServiceAccount and RBAC rules from external-dns's upstream manifests (kustomize/ in v0.19.0).
 apiVersion: v1
 kind: ServiceAccount
 metadata:

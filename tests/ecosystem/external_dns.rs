@@ -1,4 +1,4 @@
-//! external-dns as its own manifest and its page on RFC 2136 have it, but for a shorter interval.
+//! external-dns, configured as in its upstream manifest and RFC 2136 tutorial, with a shorter interval.
 
 use std::path::{Path, PathBuf};
 
@@ -10,19 +10,19 @@ use crate::{
     lab::{Lab, Namespace, Process},
 };
 
-/// Keeps a zone in step with Services; ended when dropped.
+/// An external-dns process that syncs a zone with Services. Stopped on drop.
 #[derive(Debug)]
 pub(super) struct ExternalDns {
     process: Process,
 }
 
 impl ExternalDns {
-    /// The program, if set-up has built it.
+    /// Path of the binary, if setup has built it.
     pub(super) fn program() -> Option<PathBuf> {
         Binaries::other("external-dns")
     }
 
-    /// Starts it with a token of its ServiceAccount, which may do what its manifest allows and no more.
+    /// Starts external-dns with its ServiceAccount's token, so that the upstream RBAC rules apply.
     pub(super) fn start(
         lab: &Lab,
         control: &ControlPlane,
@@ -32,7 +32,7 @@ impl ExternalDns {
         let manifest = Path::new(env!("CARGO_MANIFEST_DIR")).join("ecosystem/external-dns.yaml");
         control.kubectl_checked(&["apply", "--server-side", "-f", &manifest.display().to_string()])?;
         let kubeconfig = control.kubeconfig_of(("default", "external-dns"), "external-dns")?;
-        let mut command = inside.command(Self::program().context("there is no external-dns")?);
+        let mut command = inside.command(Self::program().context("external-dns is not installed")?);
         command.arg("--kubeconfig").arg(kubeconfig).args([
             "--source=service",
             "--interval=1s",
@@ -52,8 +52,8 @@ impl ExternalDns {
         Ok(Self { process: Process::start(lab.run, "external-dns", command)? })
     }
 
-    /// The end of its log.
-    pub(super) fn last_words(&self) -> String {
+    /// The last lines of the log.
+    pub(super) fn log_tail(&self) -> String {
         self.process.log_end(10)
     }
 }

@@ -1,5 +1,5 @@
-//! What a Gateway API implementation makes for a Gateway: a Service without a selector, whose endpoints it writes
-//! itself.
+//! The objects that a Gateway API controller creates for a Gateway: a Service without a selector, and its
+//! EndpointSlices.
 
 use serde_json::{Value, json};
 
@@ -9,13 +9,13 @@ use crate::{
     lab::{API_SERVER, POD_PORT, Pod, pod_v6},
 };
 
-/// The Service's name; Cilium calls it so for a Gateway named `home`.
+/// The Service name that Cilium uses for a Gateway named `home`.
 pub(super) const NAME: &str = "cilium-gateway-home";
 /// Names and ports of the Gateway's listeners.
 pub(super) const LISTENERS: [(&str, u16); 4] = [("http", 80), (TLS, 443), ("mqtt", 1883), ("mqtts", 8883)];
-/// The listener that passes TLS through.
+/// The TLS passthrough listener.
 pub(super) const TLS: &str = "tls";
-/// A name in the certificate of the server to which that listener leads: the API server, which has one in every lab.
+/// A name in the certificate of the TLS listener's backend. The API server is used because every lab has one.
 pub(super) const TLS_HOST: &str = "kubernetes";
 const TLS_PORT: u16 = 6443;
 
@@ -40,7 +40,7 @@ pub(super) fn service(listeners: &[(&str, u16)]) -> Value {
     })
 }
 
-/// Its endpoints, none of which names a node: a pod for most listeners, a machine outside of the cluster for TLS.
+/// The Service's EndpointSlices, without node names: a pod for the plaintext listeners and an external host for TLS.
 pub(super) fn slices(pod: &Pod) -> [Value; 3] {
     let plain: Vec<(&str, u16)> =
         LISTENERS.iter().filter(|(name, _)| *name != TLS).map(|(name, _)| (*name, POD_PORT)).collect();

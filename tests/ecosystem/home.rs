@@ -1,4 +1,4 @@
-//! The cluster of a home, its DNS server and what keeps the names there in step with Services.
+//! A homelab environment: a cluster, a DNS server and external-dns.
 
 use std::{
     collections::BTreeSet,
@@ -9,7 +9,9 @@ use announcer_core::state::Family;
 use anyhow::Context;
 use serde_json::{Value, json};
 
-use super::{LEARNT, ZONE, external_dns::ExternalDns, gateway, name_server::NameServer, visitor::Visitor};
+use super::{
+    PROPAGATION_TIMEOUT, ZONE, external_dns::ExternalDns, gateway, name_server::NameServer, visitor::DnsClient,
+};
 use crate::{
     cluster::{Cluster, POOL_V6},
     kube::{
@@ -21,15 +23,15 @@ use crate::{
     wait::{wait_for, wait_until},
 };
 
-/// A Service as most are: endpoints on nodes, served by announcer's own datapath.
+/// An ordinary Service, with endpoints on nodes, that the datapath serves.
 pub(super) const WEB: &str = "web";
 
-/// Where the LAN's DNS server is: on its router.
+/// Address of the LAN's DNS server, which runs on the router.
 const DNS: SocketAddr = SocketAddr::new(IpAddr::V4(GATEWAY), 53);
 
-/// Two nodes with an agent, a pod and kube-proxy each; a Gateway's Service and Service `web`, both with a name.
+/// Two nodes, each with an agent, a pod and kube-proxy. A Gateway's Service and Service `web` have DNS names.
 pub(super) struct Home {
-    // Ended before the lab that they run in.
+    // Declared first, so that the processes stop before the lab is removed.
     external_dns: ExternalDns,
     names: NameServer,
     _proxies: Vec<KubeProxy>,
@@ -37,17 +39,17 @@ pub(super) struct Home {
 }
 
 impl Home {
-    /// The group's home with both Services as they were made, whatever the case before did.
+    /// Returns the group's shared environment, with both Services reset to their initial state.
     pub(super) fn of(scope: &mut Scope) -> anyhow::Result<&mut Self> {
         if [KubeProxy::program(), NameServer::program(), ExternalDns::program()].contains(&None) {
-            return skip("its programs are not all there: `cargo xtask test ecosystem` builds them");
+            return skip("required binaries are missing; run `cargo xtask test ecosystem` to build them");
         }
         let home = scope.shared(Self::new)?;
         home.cluster.ensure_agents_run()?;
         home.serve_gateway()?;
         home.serve_web(&BTreeSet::new())?;
         for service in [gateway::NAME, WEB] {
-            let addresses = wait_until(&format!("{service} has two addresses"), LEARNT, || {
+            let addresses = wait_until(&format!("{service} has two addresses"), PROPAGATION_TIMEOUT, || {
                 Ok(Some(home.cluster.addresses(service)?).filter(|addresses| addresses.len() == 2))
             })?;
             home.wait_resolved(service, &addresses.into_iter().collect())?;
@@ -67,13 +69,13 @@ impl Home {
         Ok(Self { external_dns, names, _proxies: proxies?, cluster })
     }
 
-    /// Writes the Gateway's Service and endpoints as its controller does.
+    /// Applies the Gateway's Service and EndpointSlices, as its controller would.
     pub(super) fn serve_gateway(&self) -> anyhow::Result<()> {
         self.cluster.api().apply(&gateway::service(&gateway::LISTENERS))?;
         gateway::slices(&self.cluster.pods[0]).iter().try_for_each(|slice| self.cluster.api().apply(slice).map(drop))
     }
 
-    /// Writes Service `web`, which asks for these addresses (none: any will do).
+    /// Applies Service `web`, requesting `addresses`, or any IPs if the set is empty.
     pub(super) fn serve_web(&self, addresses: &BTreeSet<IpAddr>) -> anyhow::Result<()> {
         let mut service = objects::dual_stack_service(WEB, Family::V4);
         service["metadata"]["annotations"] = published(WEB);
@@ -89,35 +91,31 @@ impl Home {
         Ok(())
     }
 
-    /// A machine on the LAN that asks the home's DNS server.
-    pub(super) fn visitor(&self) -> Visitor<'_> {
-        Visitor::new(&self.cluster.lab, DNS.ip())
+    /// A LAN client that uses this environment's DNS server.
+    pub(super) fn visitor(&self) -> DnsClient<'_> {
+        DnsClient::new(&self.cluster.lab, DNS.ip())
     }
 
-    /// Whether a client finds exactly these addresses by the Service's name.
+    /// Whether the Service's hostname resolves to exactly these addresses.
     pub(super) fn resolved(&self, service: &str, addresses: &BTreeSet<IpAddr>) -> anyhow::Result<bool> {
         Ok(self.visitor().resolve(&host(service))? == *addresses)
     }
 
-    /// Waits until it does.
+    /// Waits until the Service's hostname resolves to exactly these addresses.
     pub(super) fn wait_resolved(&self, service: &str, addresses: &BTreeSet<IpAddr>) -> anyhow::Result<()> {
-        let what = format!("{} leads to {addresses:?}", host(service));
-        wait_for(&what, LEARNT, || self.resolved(service, addresses)).with_context(|| {
-            format!(
-                "external-dns ends:\n{}\nthe DNS server ends:\n{}",
-                self.external_dns.last_words(),
-                self.names.last_words()
-            )
+        let what = format!("{} resolves to {addresses:?}", host(service));
+        wait_for(&what, PROPAGATION_TIMEOUT, || self.resolved(service, addresses)).with_context(|| {
+            format!("external-dns log:\n{}\nDNS server log:\n{}", self.external_dns.log_tail(), self.names.log_tail())
         })
     }
 }
 
-/// The name by which a Service is published.
+/// The hostname of a Service.
 pub(super) fn host(service: &str) -> String {
     format!("{service}.{ZONE}")
 }
 
-/// The annotation by which external-dns publishes a Service.
+/// The annotation that makes external-dns publish a Service.
 pub(super) fn published(service: &str) -> Value {
     json!({"external-dns.alpha.kubernetes.io/hostname": host(service)})
 }

@@ -1,4 +1,4 @@
-//! MetalLB's speaker on a node that announcer was taken from without a cleanup.
+//! Runs MetalLB's speaker on a node from which announcer was removed without cleanup.
 
 use std::{fs, net::Ipv4Addr, path::PathBuf, time::Duration};
 
@@ -18,13 +18,13 @@ use crate::{
 
 const NAMESPACE: &str = "metallb-system";
 const SPEAKER: &str = "speaker";
-/// How long announcer's datapath goes on without its agent, here.
+/// The datapath's hold time in this test.
 const HOLD: Duration = Duration::from_secs(4);
-const PATIENCE: Duration = Duration::from_millis(500);
-/// Until the speaker has read all its objects.
-const TAKEN: Duration = Duration::from_secs(60);
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
+/// Timeout for the speaker to load its configuration.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Kinds that the speaker watches, with their versions; the last one is stored.
+/// The kinds that the speaker watches, with their versions. The last version is the storage version.
 const KINDS: [(&str, &str, &[&str]); 8] = [
     ("BFDProfile", "bfdprofiles", &["v1beta1"]),
     ("BGPAdvertisement", "bgpadvertisements", &["v1beta1"]),
@@ -36,12 +36,12 @@ const KINDS: [(&str, &str, &[&str]); 8] = [
     ("ServiceL2Status", "servicel2statuses", &["v1beta1"]),
 ];
 
-/// The program, if set-up has built it.
+/// Path of the speaker binary, if setup has built it.
 fn program() -> Option<PathBuf> {
     Binaries::other(SPEAKER)
 }
 
-/// Its kinds without their validation.
+/// MetalLB's CRDs, without schema validation.
 fn definitions() -> Vec<Value> {
     let definition = |(kind, plural, versions): &(&str, &str, &[&str])| {
         let versions = versions.iter().enumerate().map(|(i, version)| {
@@ -65,7 +65,7 @@ fn definitions() -> Vec<Value> {
     KINDS.iter().map(definition).collect()
 }
 
-/// What an operator writes for it, and the Pod that it looks for.
+/// MetalLB's configuration, and the speaker's own Pod object, which it looks up.
 fn settings(addresses: &str) -> Vec<Value> {
     let own = |kind: &str, spec: Value| {
         let metadata = json!({"name": "lan", "namespace": NAMESPACE});
@@ -83,7 +83,7 @@ fn settings(addresses: &str) -> Vec<Value> {
     ]
 }
 
-/// Writes the objects as a file and has kubectl apply it.
+/// Writes the objects to a file and applies it with kubectl.
 fn apply(cluster: &Cluster, name: &str, items: &[Value]) -> anyhow::Result<()> {
     let file = cluster.lab.run.directory().join(format!("metallb-{name}.json"));
     fs::write(&file, json!({"apiVersion": "v1", "kind": "List", "items": items}).to_string())?;
@@ -92,7 +92,7 @@ fn apply(cluster: &Cluster, name: &str, items: &[Value]) -> anyhow::Result<()> {
 
 pub(super) fn takes_over(scope: &mut Scope) -> anyhow::Result<()> {
     let (Some(speaker), Some(_)) = (program(), KubeProxy::program()) else {
-        return skip("its programs are not all there: `cargo xtask test ecosystem` builds them");
+        return skip("required binaries are missing; run `cargo xtask test ecosystem` to build them");
     };
     let mut cluster = Cluster::without_agents(scope.run, Shape { nodes: 1, clients: 1 })?;
     cluster.api().apply(&objects::pool("lan", json!([{"start": pool_address(0).to_string()}])))?;
@@ -105,15 +105,15 @@ pub(super) fn takes_over(scope: &mut Scope) -> anyhow::Result<()> {
     let node = cluster.lab.node(1);
     let _proxy = KubeProxy::start(&cluster.lab, &cluster.control, node, Rules::Nftables)?;
 
-    // Uninstalled without a cleanup: programs and maps stay, and nobody looks after them.
+    // Simulate an uninstall without cleanup: the datapath stays attached without an agent.
     cluster.agent("n1")?.kill();
     let is_answered =
         |vip: Ipv4Addr| Ok(!wire::arp_answers(cluster.lab.client(), vip, Duration::from_millis(100))?.is_empty());
-    wait_for("the VIP is answered no more", HOLD * 3, || Ok(!is_answered(vip)?))?;
+    wait_for("the datapath stops answering ARP for the VIP", HOLD * 3, || Ok(!is_answered(vip)?))?;
 
     cluster.control.kubectl_checked(&["create", "namespace", NAMESPACE])?;
     apply(&cluster, "kinds", &definitions())?;
-    wait_until("the API server knows its kinds", Duration::from_secs(20), || {
+    wait_until("the API server serves MetalLB's CRDs", Duration::from_secs(20), || {
         apply(&cluster, "settings", &settings(&format!("{vip}/32"))).map(Some)
     })?;
     let mut command = cluster.lab.node(1).namespace.command(speaker);
@@ -124,10 +124,10 @@ pub(super) fn takes_over(scope: &mut Scope) -> anyhow::Result<()> {
         &format!("--lb-class={CLASS}"),
     ]);
     let speaker = Process::start(cluster.lab.run, SPEAKER, command)?;
-    wait_for("MetalLB answers for the VIP", TAKEN, || is_answered(vip))
-        .with_context(|| format!("its log ends:\n{}", speaker.log_end(15)))?;
-    let answer = wait_until("a client fetches through MetalLB and kube-proxy", TAKEN, || {
-        fetch(cluster.lab.client(), (vip, 80).into(), PATIENCE).map(Some)
+    wait_for("MetalLB answers for the VIP", STARTUP_TIMEOUT, || is_answered(vip))
+        .with_context(|| format!("speaker log:\n{}", speaker.log_end(15)))?;
+    let answer = wait_until("a client fetches through MetalLB and kube-proxy", STARTUP_TIMEOUT, || {
+        fetch(cluster.lab.client(), (vip, 80).into(), REQUEST_TIMEOUT).map(Some)
     })?;
     ensure!(answer.pod == cluster.pods[0].name, "{answer:?}");
     Ok(())

@@ -1,5 +1,5 @@
-//! The whole way that a homelab's users go, with other people's software on it: a Gateway's Service gets addresses,
-//! external-dns publishes them, a DNS server tells them, a client on the LAN asks and fetches.
+//! End-to-end tests with third-party software. For example, a Gateway's Service is allocated IPs, external-dns
+//! publishes them, and a LAN client resolves the name and connects.
 
 mod capture;
 mod chart;
@@ -28,10 +28,10 @@ use crate::{
 };
 use home::Home;
 
-/// The zone of names in a home (RFC 8375).
+/// The DNS zone for home networks (RFC 8375).
 const ZONE: &str = "home.arpa";
-/// How long the LAN may take to learn of a change, by way of the API server, external-dns and the DNS server.
-const LEARNT: Duration = Duration::from_secs(30);
+/// Timeout for a change to propagate through the API server, external-dns and the DNS server.
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The cases of suite `ecosystem`.
 #[must_use]
@@ -40,16 +40,11 @@ pub fn all() -> Vec<Case> {
         Case::new(Suite::Ecosystem, name, move |scope: &mut Scope| show(Home::of(scope)?)).group("home").limit(180)
     };
     let mut cases = vec![
-        case("a_gateways_service_keeps_its_addresses_whatever_becomes_of_endpoints_listeners_and_agents", keeps),
-        case("a_client_finds_every_listener_of_a_gateway_by_its_name", found_by_name),
-        case("dns_follows_a_service_to_other_addresses", followed),
-        case("the_name_of_a_deleted_service_goes_and_others_stay", forgotten),
-        Case::new(
-            Suite::Ecosystem,
-            "once_the_hold_time_has_passed_metallb_serves_the_vip_from_the_same_node",
-            metallb::takes_over,
-        )
-        .limit(180),
+        case("gateway_keeps_ips_across_endpoint_listener_and_agent_changes", keeps),
+        case("every_gateway_listener_is_reachable_by_hostname", found_by_name),
+        case("dns_records_follow_service_ip_change", followed),
+        case("deleting_service_removes_only_its_dns_records", forgotten),
+        Case::new(Suite::Ecosystem, "metallb_serves_vip_on_same_node_after_hold_time", metallb::takes_over).limit(180),
     ];
     cases.extend(capture::cases());
     cases.extend(chart::cases());
@@ -62,12 +57,12 @@ pub fn all() -> Vec<Case> {
 fn keeps(home: &mut Home) -> anyhow::Result<()> {
     let given: BTreeSet<IpAddr> = home.cluster.addresses(gateway::NAME)?.into_iter().collect();
     ensure!(given.len() == 2, "the Gateway's Service has {given:?}");
-    ensure!(home.resolved(gateway::NAME, &given)?, "its name is not published: {given:?}");
+    ensure!(home.resolved(gateway::NAME, &given)?, "the Gateway's hostname does not resolve to {given:?}");
     let kept = |home: &Home, after: &str| {
-        // What is new is served: so the allocator has seen what came before.
+        // Once a new Service has an IP, the allocator has processed all earlier changes.
         home.cluster.api().apply(&objects::service("later"))?;
-        let later = home.cluster.address("later", LEARNT)?;
-        ensure!(!given.contains(&later.into()), "after {after}, {later} was given twice");
+        let later = home.cluster.address("later", PROPAGATION_TIMEOUT)?;
+        ensure!(!given.contains(&later.into()), "after {after}, {later} was allocated twice");
         home.cluster.api().delete(Kind::Service, Some(NAMESPACE), "later")?;
         let now: BTreeSet<IpAddr> = home.cluster.addresses(gateway::NAME)?.into_iter().collect();
         ensure!(now == given, "after {after} the Gateway's Service has {now:?}, not {given:?}");
@@ -78,19 +73,19 @@ fn keeps(home: &mut Home) -> anyhow::Result<()> {
         let name = slice["metadata"]["name"].as_str().context("a slice without a name")?;
         home.cluster.api().delete(Kind::EndpointSlice, Some(NAMESPACE), name)?;
     }
-    kept(home, "its endpoints went")?;
+    kept(home, "deleting its endpoints")?;
     home.cluster.api().apply(&gateway::service(&gateway::LISTENERS[..1]))?;
-    kept(home, "all listeners but one went")?;
+    kept(home, "removing all but one listener")?;
     home.serve_gateway()?;
-    kept(home, "listeners and endpoints came back")?;
+    kept(home, "restoring listeners and endpoints")?;
     home.cluster.restart_agents(&[])?;
-    kept(home, "all agents were started again")
+    kept(home, "restarting all agents")
 }
 
 fn found_by_name(home: &mut Home) -> anyhow::Result<()> {
     let name = home::host(gateway::NAME);
     for agent in home.cluster.agents.values() {
-        wait_for("endpoints without a node are left to kube-proxy", LEARNT, || {
+        wait_for("endpoints without a node take the kernel path", PROPAGATION_TIMEOUT, || {
             let services = agent.json("services")?;
             let shown = services.as_array().into_iter().flatten().find(|service| service["name"] == gateway::NAME);
             Ok(shown.context("the Gateway's Service is not shown")?["path"]["kind"] == "kernel")
@@ -102,31 +97,31 @@ fn found_by_name(home: &mut Home) -> anyhow::Result<()> {
         }
         for family in ["--ipv4", "--ipv6"] {
             let url = format!("http://{name}:{port}/");
-            let answer = wait_until(&format!("{url} answers by {family}"), LEARNT, || {
+            let answer = wait_until(&format!("{url} responds with {family}"), PROPAGATION_TIMEOUT, || {
                 home.visitor().fetch(&[family, &url]).map(Some)
             })?;
-            ensure!(answer.starts_with("pod="), "{url} gave {answer:?}");
+            ensure!(answer.starts_with("pod="), "{url} returned {answer:?}");
         }
     }
-    // The listener passes TLS on as it is: the client sees the certificate of the server behind it.
+    // With TLS passthrough, the client sees the backend's certificate.
     let authority = home.cluster.control.authority().display().to_string();
     let (by, url) = (format!("{}:443:{name}:443", gateway::TLS_HOST), format!("https://{}/version", gateway::TLS_HOST));
-    let answer = wait_until(&format!("{url} answers by way of {name}"), LEARNT, || {
+    let answer = wait_until(&format!("{url} responds through {name}"), PROPAGATION_TIMEOUT, || {
         home.visitor().fetch(&["--ipv4", "--cacert", &authority, "--connect-to", &by, &url]).map(Some)
     })?;
-    ensure!(answer.contains("gitVersion"), "{url} gave {answer:?}");
+    ensure!(answer.contains("gitVersion"), "{url} returned {answer:?}");
     Ok(())
 }
 
 fn followed(home: &mut Home) -> anyhow::Result<()> {
     let before: BTreeSet<IpAddr> = home.cluster.addresses(home::WEB)?.into_iter().collect();
     let wanted: BTreeSet<IpAddr> = [pool_address(27).into(), "fd00:25:150::2aa".parse()?].into();
-    ensure!(before.is_disjoint(&wanted), "the Service has the other addresses already: {before:?}");
+    ensure!(before.is_disjoint(&wanted), "the Service already has the requested IPs: {before:?}");
     home.serve_web(&wanted)?;
     home.wait_resolved(home::WEB, &wanted)?;
     for family in ["--ipv4", "--ipv6"] {
         let url = format!("http://{}/", home::host(home::WEB));
-        wait_until(&format!("{url} answers at its new address"), LEARNT, || {
+        wait_until(&format!("{url} answers at its new address"), PROPAGATION_TIMEOUT, || {
             home.visitor().fetch(&[family, &url]).map(Some)
         })?;
     }
@@ -136,8 +131,8 @@ fn followed(home: &mut Home) -> anyhow::Result<()> {
 fn forgotten(home: &mut Home) -> anyhow::Result<()> {
     home.cluster.api().delete(Kind::Service, Some(NAMESPACE), home::WEB)?;
     home.wait_resolved(home::WEB, &BTreeSet::new())?;
-    // The DNS server still knows what is there.
+    // The other records must remain.
     let others = home.cluster.addresses(gateway::NAME)?.into_iter().collect();
-    ensure!(home.resolved(gateway::NAME, &others)?, "the Gateway's name went as well");
+    ensure!(home.resolved(gateway::NAME, &others)?, "the Gateway's DNS records were removed too");
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Knot DNS with one zone, which whoever has the key may change (RFC 2136, signed by RFC 8945).
+//! Knot DNS with one zone that accepts dynamic updates (RFC 2136) signed with TSIG (RFC 8945).
 
 use std::{fs, net::SocketAddr, path::PathBuf, time::Duration};
 
@@ -10,32 +10,32 @@ use crate::{
     wait::wait_for,
 };
 
-/// The key's name, and the algorithm as both ends call it.
+/// Name and algorithm of the TSIG key.
 pub(super) const KEY: &str = "external-dns";
 pub(super) const ALGORITHM: &str = "hmac-sha256";
 
-/// An authoritative DNS server; ended when dropped.
+/// An authoritative DNS server. Stopped on drop.
 #[derive(Debug)]
 pub(super) struct NameServer {
     pub(super) listen: SocketAddr,
     pub(super) zone: String,
-    /// In base64.
+    /// The TSIG secret, in base64.
     pub(super) secret: String,
     process: Process,
 }
 
 impl NameServer {
-    /// The program, if set-up has fetched it.
+    /// Path of the binary, if setup has fetched it.
     pub(super) fn program() -> Option<PathBuf> {
         Binaries::other("knotd")
     }
 
-    /// Serves an empty zone from `inside` and waits until it answers.
+    /// Serves an empty zone in namespace `inside` and waits until the server accepts connections.
     pub(super) fn start(lab: &Lab, inside: &Namespace, listen: SocketAddr, zone: &str) -> anyhow::Result<Self> {
         let directory = lab.run.directory().join("knot");
         fs::create_dir_all(&directory).with_context(|| directory.display().to_string())?;
         let secret = kube::token()?;
-        // Its negative answers are valid for a second.
+        // The negative caching TTL is one second.
         let records = format!(
             "$ORIGIN {zone}.\n$TTL 60\n@ SOA ns hostmaster 1 3600 600 86400 1\n@ NS ns\nns A {}\n",
             listen.ip()
@@ -43,18 +43,18 @@ impl NameServer {
         fs::write(directory.join("zone"), records)?;
         let config = directory.join("knot.conf");
         fs::write(&config, configuration(&directory.display().to_string(), listen, zone, &secret))?;
-        let mut command = inside.command(Self::program().context("there is no knotd")?);
+        let mut command = inside.command(Self::program().context("knotd is not installed")?);
         command.arg("--config").arg(&config);
         let mut process = Process::start(lab.run, "knotd", command)?;
-        wait_for("the DNS server serves", Duration::from_secs(10), || {
-            ensure!(process.ended()?.is_none(), "knotd ended: {}", process.log());
+        wait_for("the DNS server is listening", Duration::from_secs(10), || {
+            ensure!(process.ended()?.is_none(), "knotd exited: {}", process.log());
             Ok(inside.run(|| std::net::TcpStream::connect_timeout(&listen, Duration::from_millis(500))).is_ok())
         })?;
         Ok(Self { listen, zone: zone.to_owned(), secret, process })
     }
 
-    /// The end of its log.
-    pub(super) fn last_words(&self) -> String {
+    /// The last lines of the log.
+    pub(super) fn log_tail(&self) -> String {
         self.process.log_end(10)
     }
 }

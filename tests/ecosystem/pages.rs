@@ -1,4 +1,4 @@
-//! What the pages have for other people's programs, given to those programs or to their real CRDs.
+//! Validates the documentation's examples for third-party tools against those tools or their real CRDs.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use crate::{
     wait::wait_for,
 };
 
-/// Where set-up puts them, seen from its programs.
+/// Path of the third-party CRDs, relative to the directory of the binaries.
 const CRDS: &str = "../others-crds.yaml";
 
 pub(super) fn cases() -> Vec<Case> {
@@ -26,15 +26,15 @@ pub(super) fn cases() -> Vec<Case> {
         Case::new(Suite::Ecosystem, name, move |scope: &mut Scope| show(cluster(scope)?)).group("pages").limit(180)
     };
     vec![
-        case("the_pages_objects_of_other_projects_fit_their_real_crds_and_values_fit_the_chart", accepted),
-        case("the_pages_health_check_tells_argo_cd_a_new_a_good_and_a_broken_pool_apart", health),
+        case("documented_manifests_match_third_party_crds_and_chart_schema", accepted),
+        case("argo_cd_health_check_distinguishes_new_healthy_and_degraded_pools", health),
     ]
 }
 
-/// With announcer as the chart's page installs it.
+/// A cluster with announcer installed as described in the Helm guide.
 fn cluster(scope: &mut Scope) -> anyhow::Result<&mut Cluster> {
     if let Some(missing) = ["helm", "lua5.1", CRDS].into_iter().find(|name| Binaries::other(name).is_none()) {
-        return skip(format!("there is no {missing}: `cargo xtask test ecosystem` fetches it"));
+        return skip(format!("{missing} is missing; run `cargo xtask test ecosystem` to fetch it"));
     }
     scope.shared(|scope| {
         let cluster = Cluster::bare(scope.run, Shape { nodes: 1, clients: 1 })?;
@@ -49,7 +49,7 @@ fn cluster(scope: &mut Scope) -> anyhow::Result<&mut Cluster> {
 
 fn accepted(cluster: &mut Cluster) -> anyhow::Result<()> {
     let terminal = Terminal::new(cluster)?;
-    let crds = Binaries::other(CRDS).context("the CRDs are gone")?;
+    let crds = Binaries::other(CRDS).context("the third-party CRDs are missing")?;
     terminal.run(&format!(
         "kubectl create -f '{}'
         kubectl wait crds --all --for=condition=Established --timeout=60s
@@ -60,7 +60,7 @@ fn accepted(cluster: &mut Cluster) -> anyhow::Result<()> {
     for (page, manifest) in manifests::all()? {
         let which = || format!("{page}: {manifest:?}");
         let lacks_crd = |object: &Value| WITHOUT_CRD.iter().any(|(kind, _)| object["kind"] == *kind);
-        if manifest.needs_others() && !matches!(&manifest, Manifest::Object(object) if lacks_crd(object)) {
+        if manifest.needs_third_party_crds() && !matches!(&manifest, Manifest::Object(object) if lacks_crd(object)) {
             taken += &manifest.dry_run(&terminal).with_context(which)?;
         }
         if let Some(values) = manifest.values() {
@@ -85,7 +85,7 @@ fn health(cluster: &mut Cluster) -> anyhow::Result<()> {
             let program = format!("obj = {}\nfunction check()\n{script}\nend\nprint(check().status)", lua(&pool));
             terminal.write("health.lua", &program)?;
             let said = terminal.run("lua5.1 health.lua")?;
-            ensure!(said.trim() == expected, "it is {said}");
+            ensure!(said.trim() == expected, "the health check returned {said}");
             Ok(true)
         })
     };
@@ -97,7 +97,7 @@ fn health(cluster: &mut Cluster) -> anyhow::Result<()> {
     expect(cluster, "Degraded")
 }
 
-/// The value as Lua writes it.
+/// Formats a JSON value as a Lua literal.
 fn lua(value: &Value) -> String {
     let table = |entries: Vec<String>| format!("{{{}}}", entries.join(", "));
     match value {

@@ -1,4 +1,4 @@
-//! Debian's Prometheus reads three agents' metrics, with the access, the alert rules and the dashboard of `deploy`.
+//! Scrapes three agents with Debian's Prometheus, using the RBAC, alert rules and dashboard from `deploy`.
 
 use std::{
     collections::BTreeSet,
@@ -27,7 +27,7 @@ use crate::{
 
 const PORT: u16 = 7963;
 const FLAGS: &[&str] = &["--metrics-port", "7963", "--flows", "1024"];
-/// After its cause, without the time that the rule itself waits.
+/// Timeout for an alert to fire, with the rule's `for` clause removed.
 const FIRES_WITHIN: Duration = Duration::from_secs(45);
 
 pub(super) fn cases() -> Vec<Case> {
@@ -35,15 +35,15 @@ pub(super) fn cases() -> Vec<Case> {
         Case::new(Suite::Ecosystem, name, move |scope: &mut Scope| show(Monitored::of(scope)?)).group("prometheus")
     };
     vec![
-        case("promtool_finds_no_fault_in_metrics_alert_rules_and_the_pages_scrape_config", checked).limit(120),
-        case("metrics_are_for_those_whom_the_api_server_allows_to_read_them", closed).limit(60),
-        case("every_query_of_the_dashboard_returns_data", dashboard).limit(90),
-        case("each_alert_fires_when_its_cause_is_made_and_ends_with_it", alerts).limit(400),
+        case("promtool_accepts_metrics_alert_rules_and_scrape_config", checked).limit(120),
+        case("metrics_endpoint_requires_authorized_token", closed).limit(60),
+        case("every_dashboard_query_returns_data", dashboard).limit(90),
+        case("every_alert_fires_and_resolves", alerts).limit(400),
     ]
 }
 
 struct Monitored {
-    // Ended before the lab that it runs in.
+    // Declared first, so that Prometheus stops before the lab is removed.
     prometheus: Process,
     token: String,
     cluster: Cluster,
@@ -52,7 +52,7 @@ struct Monitored {
 impl Monitored {
     fn of(scope: &mut Scope) -> anyhow::Result<&mut Self> {
         if Binaries::other("promtool").is_none() {
-            return skip("there is no promtool: `cargo xtask test ecosystem` fetches it");
+            return skip("promtool is not installed; run `cargo xtask test ecosystem` to fetch it");
         }
         scope.shared(Self::new)
     }
@@ -63,7 +63,7 @@ impl Monitored {
         cluster.start()?;
         let access = manifests("metrics").display().to_string();
         cluster.control.kubectl_checked(&["apply", "--namespace", SYSTEM, "-k", &access])?;
-        // No controller fills the token's Secret in this lab.
+        // The lab has no controller to populate the token Secret.
         let token = ["create", "token", "announcer-metrics", "--namespace", SYSTEM];
         let token = cluster.control.kubectl_checked(&token)?;
         let pods = cluster.add_pods(&[1, 2, 3])?;
@@ -73,12 +73,12 @@ impl Monitored {
         let prometheus = start(&cluster, &token)?;
         let monitored = Self { prometheus, token, cluster };
         let up = || Ok(monitored.query("sum(up{job=\"announcer\"})")?.pointer("/0/value/1") == Some(&"3".into()));
-        wait_for("Prometheus reads three agents", FIRES_WITHIN, up)
-            .with_context(|| format!("its log ends:\n{}", monitored.prometheus.log_end(10)))?;
+        wait_for("Prometheus scrapes three agents", FIRES_WITHIN, up)
+            .with_context(|| format!("Prometheus log:\n{}", monitored.prometheus.log_end(10)))?;
         Ok(monitored)
     }
 
-    /// The result of a path of Prometheus' API.
+    /// Calls the Prometheus HTTP API and returns the `data` field.
     fn ask(&self, path: &str, form: &[&str]) -> anyhow::Result<Value> {
         let mut command = self.cluster.lab.lan.command("curl");
         command.args(["--silent", "--max-time", "5", "--get"]);
@@ -86,7 +86,7 @@ impl Monitored {
             command.args(["--data-urlencode", field]);
         }
         let output = command.arg(format!("http://127.0.0.1:9090/api/v1/{path}")).output()?;
-        let answer: Value = serde_json::from_slice(&output.stdout).context("Prometheus does not answer")?;
+        let answer: Value = serde_json::from_slice(&output.stdout).context("no valid response from Prometheus")?;
         ensure!(answer["status"] == "success", "{path} {form:?}: {answer}");
         Ok(answer["data"].clone())
     }
@@ -111,7 +111,7 @@ fn manifests(part: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/chart/manifests").join(part)
 }
 
-/// The rules as Prometheus reads them, without the time for which a cause must last.
+/// The alert rules in Prometheus' rule file format.
 fn rules() -> anyhow::Result<Value> {
     let text = fs::read_to_string(manifests("prometheus-operator").join("rules.yaml"))?;
     let object: Value = serde_saphyr::from_str(&text)?;
@@ -123,7 +123,7 @@ fn start(cluster: &Cluster, token: &str) -> anyhow::Result<Process> {
     fs::create_dir_all(&directory)?;
     let mut rules = rules()?;
     for rule in rules["groups"][0]["rules"].as_array_mut().context("no rules")? {
-        rule.as_object_mut().context("a rule is no object")?.remove("for");
+        rule.as_object_mut().context("a rule is not an object")?.remove("for");
     }
     fs::write(directory.join("rules.yaml"), rules.to_string())?;
     fs::write(directory.join("token"), token)?;
@@ -133,20 +133,23 @@ fn start(cluster: &Cluster, token: &str) -> anyhow::Result<Process> {
     config["rule_files"] = json!(["rules.yaml"]);
     let job = &mut config["scrape_configs"][0];
     job["authorization"]["credentials_file"] = "token".into();
-    // Debian's Prometheus is built without this discovery, and no pods run here. This is what it would find of them.
+    // Debian's Prometheus lacks Kubernetes service discovery, and no pods run here, so use equivalent static targets.
     let discovery = job.as_object_mut().and_then(|job| job.remove("kubernetes_sd_configs"));
-    ensure!(discovery == Some(json!([{"role": "pod", "namespaces": {"names": [SYSTEM]}}])), "it finds {discovery:?}");
+    ensure!(
+        discovery == Some(json!([{"role": "pod", "namespaces": {"names": [SYSTEM]}}])),
+        "unexpected kubernetes_sd_configs: {discovery:?}"
+    );
     let labels = json!({"__meta_kubernetes_pod_container_port_name": "metrics"});
     job["static_configs"] = json!([{"targets": targets, "labels": labels}]);
     fs::write(directory.join("prometheus.yaml"), config.to_string())?;
-    let mut command = cluster.lab.lan.command(Binaries::other("prometheus").context("there is no prometheus")?);
+    let mut command = cluster.lab.lan.command(Binaries::other("prometheus").context("prometheus is not installed")?);
     command.current_dir(&directory).args(["--config.file=prometheus.yaml", "--storage.tsdb.path=data"]);
     command.arg("--web.listen-address=127.0.0.1:9090");
     Process::start(cluster.lab.run, "prometheus", command)
 }
 
 fn checked(monitored: &mut Monitored) -> anyhow::Result<()> {
-    let promtool = Binaries::other("promtool").context("there is no promtool")?;
+    let promtool = Binaries::other("promtool").context("promtool is not installed")?;
     let check = |what: &str, file: Option<&Path>, input: &str| {
         let mut command = std::process::Command::new(&promtool);
         command.args(["check", what]).args(file).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -184,8 +187,8 @@ fn closed(monitored: &mut Monitored) -> anyhow::Result<()> {
             let url = format!("https://{}:{PORT}/{path}", node_address(1));
             command.arg(url);
             let expected = if (path, code) == ("healthz", "200") { "404" } else { code };
-            // 429: another unknown token was asked about a moment ago.
-            let answer = wait_until("the agent has asked about the token", FIRES_WITHIN, || {
+            // 429 means that reviews of unknown tokens are rate-limited.
+            let answer = wait_until("the agent has reviewed the token", FIRES_WITHIN, || {
                 let answer = String::from_utf8(command.output()?.stdout)?;
                 Ok(Some(answer).filter(|answer| answer != "429"))
             })?;
@@ -228,7 +231,7 @@ fn alerts(monitored: &mut Monitored) -> anyhow::Result<()> {
     api.apply(&json!({"kind": "L2AnnouncementPolicy", "metadata": {"name": "none"}, "spec": {
         "loadBalancerIPs": true, "serviceSelector": {"matchLabels": {"none": "such"}}}}))?;
     fires(monitored, "AnnouncerAddressWithoutLeader")?;
-    // An address that routers know the way to needs no leader.
+    // A VIP that is advertised over BGP needs no leader.
     let lab = &monitored.cluster.lab;
     let router = Router::frr(lab, &lab.lan, &bgp::frr("")?)?;
     bgp::advertise(api, json!({"peerAddress": GATEWAY.to_string()}), json!({}))?;
@@ -248,9 +251,9 @@ fn alerts(monitored: &mut Monitored) -> anyhow::Result<()> {
     let last = pool_address(40).to_string();
     api.apply(&objects::pool("small", json!([{"start": last}])))?;
     api.apply(&asking("last", last))?;
-    fires(monitored, "AnnouncerPoolNearlyUsedUp")?;
+    fires(monitored, "AnnouncerPoolNearlyExhausted")?;
     api.delete(Kind::Service, Some(NAMESPACE), "last")?;
-    monitored.wait_fires("AnnouncerPoolNearlyUsedUp", false)?;
+    monitored.wait_fires("AnnouncerPoolNearlyExhausted", false)?;
 
     let (taken, host) = (pool_address(20).to_string(), &monitored.cluster.lab.clients[1]);
     host.ip(&[format!("addr add {taken}/32 dev eth0")])?;
@@ -260,7 +263,7 @@ fn alerts(monitored: &mut Monitored) -> anyhow::Result<()> {
     monitored.wait_fires("AnnouncerAddressConflict", false)?;
     api.delete(Kind::Service, Some(NAMESPACE), "contested")?;
 
-    // A flow is kept at its pod's node.
+    // Flows are stored on the backend node.
     let vip = monitored.cluster.serve("full", &[0])?;
     monitored.cluster.wait_served(vip)?;
     let held = Held::open_idle(monitored.cluster.lab.client(), (vip, 80).into(), 900)?;
@@ -275,6 +278,6 @@ fn alerts(monitored: &mut Monitored) -> anyhow::Result<()> {
     lab.set_cable(lab.node(3), true)?;
     monitored.wait_fires("AnnouncerAgentDown", false)?;
     monitored.wait_fires("AnnouncerProblem", false)?;
-    ensure!(unshown.is_empty(), "no cause is made here for {unshown:?}");
+    ensure!(unshown.is_empty(), "this test does not trigger {unshown:?}");
     wait_for("no alert fires", FIRES_WITHIN, || Ok(monitored.firing()?.is_empty()))
 }

@@ -1,4 +1,4 @@
-//! A machine on the LAN whose programs find names as anybody's do: by the C library and the DNS server of the LAN.
+//! A LAN client that resolves names through the C library and the LAN's DNS server.
 
 use std::{
     collections::BTreeSet,
@@ -17,19 +17,19 @@ use nix::{
 use crate::lab::{Lab, Namespace};
 
 #[derive(Debug)]
-pub(super) struct Visitor<'a> {
+pub(super) struct DnsClient<'a> {
     namespace: &'a Namespace,
     directory: PathBuf,
     server: IpAddr,
 }
 
-impl<'a> Visitor<'a> {
-    /// The lab's first client, which asks `server`.
+impl<'a> DnsClient<'a> {
+    /// The lab's first client, with `server` as its DNS server.
     pub(super) fn new(lab: &'a Lab, server: IpAddr) -> Self {
         Self { namespace: lab.client(), directory: lab.run.directory(), server }
     }
 
-    /// The addresses that a name leads to; none: there is no such name.
+    /// Resolves a name. Returns an empty set if the name does not exist.
     pub(super) fn resolve(&self, name: &str) -> anyhow::Result<BTreeSet<IpAddr>> {
         let output = self.command("getent")?.args(["ahosts", name]).output().context("running getent")?;
         let text = String::from_utf8_lossy(&output.stdout);
@@ -38,13 +38,13 @@ impl<'a> Visitor<'a> {
                 let addresses = text.lines().filter_map(|line| line.split_whitespace().next());
                 addresses.map(|address| Ok(address.parse()?)).collect()
             }
-            // It found nothing.
+            // Exit code 2: name not found.
             Some(2) => Ok(BTreeSet::new()),
-            _ => bail!("getent ended with {}: {}", output.status, String::from_utf8_lossy(&output.stderr)),
+            _ => bail!("getent exited with {}: {}", output.status, String::from_utf8_lossy(&output.stderr)),
         }
     }
 
-    /// What curl gets.
+    /// Runs curl and returns the response body.
     pub(super) fn fetch(&self, arguments: &[&str]) -> anyhow::Result<String> {
         let mut command = self.command("curl")?;
         command.args(["--silent", "--show-error", "--noproxy", "*", "--max-time", "3"]).args(arguments);
@@ -55,14 +55,14 @@ impl<'a> Visitor<'a> {
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
-    /// A command that sees files of its own in place of the two by which the machine finds names.
+    /// A command that runs with private copies of `resolv.conf` and `nsswitch.conf`.
     fn command(&self, program: &str) -> anyhow::Result<Command> {
         let (resolver, order) = (self.directory.join("resolv.conf"), self.directory.join("nsswitch.conf"));
         fs::write(&resolver, format!("nameserver {}\noptions timeout:1 attempts:2\n", self.server))?;
         fs::write(&order, "hosts: dns\n")?;
         let mut command = self.namespace.command(program);
         let none: Option<&Path> = None;
-        // SAFETY: system calls alone, on paths that the closure owns; they change only the new process's view of files.
+        // SAFETY: the closure only makes system calls on paths that it owns, and they affect only the child's mounts.
         unsafe {
             std::os::unix::process::CommandExt::pre_exec(&mut command, move || {
                 unshare(CloneFlags::CLONE_NEWNS)?;

@@ -1,4 +1,4 @@
-//! Nodes with Cilium behind a router that speaks BGP, while the nodes' wall clocks jump.
+//! Nodes with Cilium that peer with a BGP router while their wall clocks jump.
 
 use std::time::{Duration, Instant};
 
@@ -18,15 +18,14 @@ use crate::{
 };
 
 const CONNECTIONS: usize = 1_000;
-const PACE: Duration = Duration::from_millis(500);
-const WITHIN: Duration = Duration::from_secs(30);
-/// Longer than the hold time of the sessions, which is 9 s.
+const SEND_INTERVAL: Duration = Duration::from_millis(500);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+/// Longer than the sessions' hold time of 9 s.
 const WATCHED: Duration = Duration::from_secs(12);
 const DAY: i64 = 24 * 60 * 60;
 
 pub(super) fn case() -> Case {
-    let name =
-        case_name(ENVIRONMENT.name, "BGP sessions outlast jumps of the clock, and connections the loss of a node");
+    let name = case_name(ENVIRONMENT.name, "BGP sessions survive clock jumps and connections survive node loss");
     Case::new(Suite::Environments, name, clocks_jump).limit(150)
 }
 
@@ -34,9 +33,9 @@ fn clocks_jump(scope: &mut Scope) -> anyhow::Result<()> {
     let start =
         |cluster: &Cluster, far: &Far| Router::frr(&cluster.lab, &far.router, &frr("neighbor k8s bfd 3 100 100")?);
     let mut routed = Routed::without_agents(scope.run, start)?;
-    let mut furniture = Vec::new();
+    let mut guards = Vec::new();
     for node in &routed.cluster.lab.nodes {
-        furniture.push((ENVIRONMENT.furnish)(&routed.cluster, node)?);
+        guards.push((ENVIRONMENT.set_up)(&routed.cluster, node)?);
     }
     routed.cluster.flags = ENVIRONMENT.flags;
     advertise(routed.cluster.api(), json!({"peerAddress": ROUTER.to_string()}), json!({"bfd": {"enabled": true}}))?;
@@ -47,11 +46,11 @@ fn clocks_jump(scope: &mut Scope) -> anyhow::Result<()> {
     routed.cluster.wait_agents()?;
     let to = routed.serve()?;
     routed.wait_next_hops(to.ip(), &[1, 2, 3])?;
-    wait_for("all nodes have a session", WITHIN, || {
+    wait_for("all nodes have a session", WAIT_TIMEOUT, || {
         let status = routed.cluster.api().get(Kind::BgpCluster, None, "lab")?.unwrap_or_default()["status"].clone();
         Ok(status["sessions"] == 3)
     })?;
-    let held = Held::open(&routed.far.client, to, CONNECTIONS, PACE)?;
+    let held = Held::open(&routed.far.client, to, CONNECTIONS, SEND_INTERVAL)?;
 
     let before = Router::lost_by_frr(&routed.cluster.lab)?;
     for ahead in [DAY, 0] {
@@ -60,7 +59,7 @@ fn clocks_jump(scope: &mut Scope) -> anyhow::Result<()> {
         while jump.elapsed() < WATCHED {
             ensure!(
                 routed.next_hops(to.ip())?.len() == 3,
-                "the router has lost a way {:?} after a jump",
+                "the router lost a next hop {:?} after a clock jump",
                 jump.elapsed()
             );
             std::thread::sleep(Duration::from_millis(100));
@@ -78,7 +77,7 @@ fn clocks_jump(scope: &mut Scope) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Whether the first node's agent takes tomorrow for today: it writes the time into its heartbeat.
+/// Whether the clock of the first node's agent is a day ahead, judging by its heartbeat.
 fn is_ahead(cluster: &Cluster) -> anyhow::Result<bool> {
     let lease =
         cluster.api().get(Kind::Lease, Some("announcer-system"), &node_lease("n1"))?.context("n1 has no heartbeat")?;

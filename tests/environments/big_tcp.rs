@@ -12,23 +12,23 @@ use crate::{
 
 pub(super) const ENVIRONMENT: Environment = Environment {
     name: "BIG TCP",
-    like: "Packets of more than 64 KiB inside the node, whose length field is 0, as with Cilium's `enableIPv4BIGTCP`",
+    description: "Packets inside the node exceed 64 KiB and have a length field of 0, as with Cilium's `enableIPv4BIGTCP`",
     flags: &[],
-    furnish,
+    set_up,
 };
 
-/// Bytes of the largest packet before it is cut into segments. 65,536 is the kernel's default.
+/// Maximum GSO and GRO packet size in bytes. The kernel's default is 65,536.
 const SIZE: u32 = 180_000;
 
-pub(crate) fn furnish(cluster: &Cluster, node: &Node) -> anyhow::Result<Box<dyn Any>> {
+pub(crate) fn set_up(cluster: &Cluster, node: &Node) -> anyhow::Result<Box<dyn Any>> {
     let pods = cluster.pods.iter().filter(|pod| pod.node == node.name).map(|pod| &pod.namespace);
     for machine in pods.chain([&node.namespace]) {
-        allow_large_packets(machine).context("setting the largest size of a packet")?;
+        allow_large_packets(machine).context("setting the maximum GSO size")?;
     }
     Ok(Box::new(()))
 }
 
-/// `ip link set eth0 gso_ipv4_max_size …`, which older versions of `ip` do not know.
+/// Equivalent to `ip link set eth0 gso_ipv4_max_size …`, which older versions of `ip` do not support.
 fn allow_large_packets(machine: &Namespace) -> anyhow::Result<()> {
     machine.run(|| {
         let mut message = LinkMessage::default();

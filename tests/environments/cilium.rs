@@ -13,15 +13,16 @@ use crate::{
 
 pub(super) const ENVIRONMENT: Environment = Environment {
     name: "Cilium",
-    like: "Cilium replaces kube-proxy and has its host firewall on. Its tc programs drop unknown EtherTypes, and serve a frame \
-           for a Service whatever its MAC is; a default route by `cilium_host` is in another table; its agent listens at port 9962",
+    description: "Simulates Cilium with kube-proxy replacement and the host firewall. Its tc programs drop unknown \
+         EtherTypes and accept Service traffic for any destination MAC. Another routing table has a default route \
+         through `cilium_host`, and port 9962 is in use",
     flags: &[],
-    furnish,
+    set_up,
 };
 
-/// Seen with Cilium 1.19-dev (`bpf_host.c`). The stand-in takes flooded frames for a Service as its own, and the kernel's
-/// TCP resets them, as the pod does that Cilium sends them to.
-fn furnish(_: &Cluster, node: &Node) -> anyhow::Result<Box<dyn Any>> {
+/// Simulates the behaviour of Cilium 1.19-dev (`bpf_host.c`). The stand-in accepts flooded Service frames, and the
+/// kernel resets their connections, as the pod that Cilium selects would.
+fn set_up(_: &Cluster, node: &Node) -> anyhow::Result<Box<dyn Any>> {
     node.namespace.sysctl("ipv4/conf/all/arp_ignore", "1")?;
     let mut lines = vec![
         "link add cilium_host type veth peer name cilium_net".to_owned(),
@@ -33,6 +34,6 @@ fn furnish(_: &Cluster, node: &Node) -> anyhow::Result<Box<dyn Any>> {
     lines.extend((0..4).map(|number| format!("addr add {}/32 dev kube-ipvs0", pool_address(number))));
     node.namespace.ip(&lines)?;
     let attach = |place| Foreign::attach_program(&node.namespace, "eth0", place, "cil_host", &cilium_program());
-    let metrics = node.namespace.run(|| TcpListener::bind("[::]:9962")).context("listening as Cilium's metrics do")?;
+    let metrics = node.namespace.run(|| TcpListener::bind("[::]:9962")).context("binding Cilium's metrics port")?;
     Ok(Box::new((metrics, attach(Place::TcxIngress)?, attach(Place::TcxEgress)?)))
 }

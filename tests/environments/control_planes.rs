@@ -6,14 +6,15 @@ use super::Environment;
 use crate::{cluster::Cluster, kube::Kind, lab::Node};
 
 pub(super) const ENVIRONMENT: Environment = Environment {
-    name: "control planes",
-    like: "All nodes are control planes with the label `node.kubernetes.io/exclude-from-external-load-balancers`, as Talos and \
-           kubeadm set it, and with a standing NoExecute taint, as k3s' servers have",
+    name: "control plane nodes",
+    description: "All nodes are control plane nodes, with the label \
+         `node.kubernetes.io/exclude-from-external-load-balancers` (Talos, kubeadm) and a permanent NoExecute \
+         taint (k3s servers)",
     flags: &[],
-    furnish,
+    set_up,
 };
 
-fn furnish(cluster: &Cluster, node: &Node) -> anyhow::Result<Box<dyn Any>> {
+fn set_up(cluster: &Cluster, node: &Node) -> anyhow::Result<Box<dyn Any>> {
     let changes = json!({
         "metadata": {"labels": {"node.kubernetes.io/exclude-from-external-load-balancers": ""}},
         "spec": {"taints": [{"key": "CriticalAddonsOnly", "value": "true", "effect": "NoExecute"}]},

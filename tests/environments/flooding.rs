@@ -4,13 +4,13 @@ use super::Environment;
 use crate::{cluster::Cluster, lab::Node};
 
 pub(super) const ENVIRONMENT: Environment = Environment {
-    name: "hypervisor",
-    like: "A virtual switch that knows no MAC floods every frame to all nodes, as a Proxmox bridge does after it has forgotten one",
+    name: "unicast flooding",
+    description: "The virtual switch floods every frame to all nodes, as a Proxmox bridge does after a MAC entry has expired",
     flags: &[],
-    furnish,
+    set_up,
 };
 
-fn furnish(cluster: &Cluster, node: &Node) -> anyhow::Result<Box<dyn Any>> {
+fn set_up(cluster: &Cluster, node: &Node) -> anyhow::Result<Box<dyn Any>> {
     cluster.lab.lan.text(&format!("bridge link set dev {} learning off flood on", node.name))?;
     Ok(Box::new(()))
 }

@@ -12,15 +12,15 @@ use crate::{
 
 pub(super) const ENVIRONMENT: Environment = Environment {
     name: "late API server",
-    like: "A node reaches the API server only 10 s after its agent has started, as where kube-proxy or Cilium has yet to make the way \
-           (suite `kubelets` has one that comes after three minutes)",
+    description: "The API server is unreachable for the first 10 s after the agent starts, as when kube-proxy or Cilium is \
+         not ready yet. Suite `kubelets` tests a delay of three minutes",
     flags: &[],
-    furnish,
+    set_up,
 };
 
 const LATE: Duration = Duration::from_secs(10);
 
-/// Opens the way in time, and is waited for.
+/// The thread that unblocks the API server. It is joined on drop.
 struct Opening(Option<JoinHandle<()>>);
 
 impl Drop for Opening {
@@ -29,7 +29,7 @@ impl Drop for Opening {
     }
 }
 
-fn furnish(_: &Cluster, node: &Node) -> anyhow::Result<Box<dyn Any>> {
+fn set_up(_: &Cluster, node: &Node) -> anyhow::Result<Box<dyn Any>> {
     for line in [
         "nft add table ip late",
         "nft add chain ip late out { type filter hook output priority filter ; }",
@@ -39,7 +39,7 @@ fn furnish(_: &Cluster, node: &Node) -> anyhow::Result<Box<dyn Any>> {
     }
     let open = |namespace: Namespace| {
         sleep(LATE);
-        // The node may be off again.
+        // The node may have been powered off again.
         let _ = namespace.text("nft delete table ip late");
     };
     let namespace = node.namespace.clone();

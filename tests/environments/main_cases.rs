@@ -1,4 +1,4 @@
-//! What must work in every environment.
+//! The cases that run in every environment.
 
 use std::{any::Any, collections::BTreeMap, time::Duration};
 
@@ -20,33 +20,33 @@ use crate::{
 
 const CONNECTIONS: usize = 1_000;
 const BYTES: u64 = 50_000_000;
-const PACE: Duration = Duration::from_millis(500);
-const WITHIN: Duration = Duration::from_secs(30);
-/// By the Leases alone a takeover takes 25 s and more.
-const QUICK: Duration = Duration::from_secs(3);
+const SEND_INTERVAL: Duration = Duration::from_millis(500);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum failover time. With Leases alone, failover would take at least 25 s.
+const MAX_FAILOVER_TIME: Duration = Duration::from_secs(3);
 
-/// Of each of two nodes: two, and one.
+/// Total number of reboots, alternating between two nodes.
 const REBOOTS: usize = 3;
 
 type Body = fn(Environment, &mut Scope) -> anyhow::Result<()>;
 
-/// The columns of the table: what each case shows, in its name and in the table's head.
+/// The main cases. Each description is both part of the case's name and a column heading in `ENVIRONMENTS.md`.
 pub(super) const MAIN_CASES: [(&str, Body); 6] = [
-    ("pods are reached and see the client", reached),
-    ("connections outlive the leader's power loss", leader_lost),
-    ("a node is lost, and all connections to other nodes' pods survive", backend_lost),
-    ("agents restart unnoticed", agents_restarted),
-    ("programs are replaced unnoticed", programs_replaced),
-    ("nodes reboot in turn, the lead comes back to each, and no connection to another node's pod breaks", all_rebooted),
+    ("pods are reachable and see source IP", reached),
+    ("connections survive leader power loss", leader_lost),
+    ("connections to other nodes survive backend node loss", backend_lost),
+    ("agent restart loses no traffic", agents_restarted),
+    ("datapath upgrade loses no traffic", datapath_upgraded),
+    ("connections survive repeated leader reboots", all_rebooted),
 ];
-/// How many of them, from the first, are in suite `lab` as well.
+/// Number of leading main cases that also run in suite `lab`.
 const IN_LAB: usize = 2;
 
 pub(super) fn case_name(environment: &str, what: &str) -> String {
     format!("{environment}: {what}")
 }
 
-pub(super) fn in_house(environment: Environment) -> Vec<Case> {
+pub(super) fn in_environment(environment: Environment) -> Vec<Case> {
     let case = |(number, (what, body)): (usize, (&str, Body))| {
         let case =
             Case::new(Suite::Environments, case_name(environment.name, what), move |scope| body(environment, scope));
@@ -56,51 +56,51 @@ pub(super) fn in_house(environment: Environment) -> Vec<Case> {
     MAIN_CASES.into_iter().enumerate().map(case).collect()
 }
 
-/// A cluster whose nodes are furnished.
-struct Home {
+/// A cluster whose nodes are set up for an environment.
+struct Fixture {
     environment: Environment,
     served: Served,
-    furniture: BTreeMap<String, Box<dyn Any>>,
+    guards: BTreeMap<String, Box<dyn Any>>,
 }
 
-impl Home {
+impl Fixture {
     fn of(environment: Environment, scope: &mut Scope) -> anyhow::Result<&mut Self> {
-        let home = scope.shared(|scope| {
+        let fixture = scope.shared(|scope| {
             let mut cluster = Cluster::without_agents(scope.run, Shape { nodes: 3, clients: 1 })?;
             cluster.add_pods(&[1, 2, 3])?;
-            let mut furniture = BTreeMap::new();
+            let mut guards = BTreeMap::new();
             for node in &cluster.lab.nodes {
-                let furnished = (environment.furnish)(&cluster, node);
-                furniture.insert(node.name.clone(), furnished.with_context(|| format!("furnishing {}", node.name))?);
+                let guard = (environment.set_up)(&cluster, node);
+                guards.insert(node.name.clone(), guard.with_context(|| format!("setting up {}", node.name))?);
             }
             cluster.flags = environment.flags;
             cluster.start()?;
             let vip = cluster.serve("web", &[0, 1, 2])?;
-            Ok(Self { environment, served: Served { cluster, vip }, furniture })
+            Ok(Self { environment, served: Served { cluster, vip }, guards })
         })?;
-        home.served.cluster.ensure_agents_run()?;
-        home.served.cluster.wait_served(home.served.vip)?;
-        home.served.wait_pods(&["p1-1", "p2-1", "p3-1"])?;
-        Ok(home)
+        fixture.served.cluster.ensure_agents_run()?;
+        fixture.served.cluster.wait_served(fixture.served.vip)?;
+        fixture.served.wait_pods(&["p1-1", "p2-1", "p3-1"])?;
+        Ok(fixture)
     }
 
-    /// Takes a node's power, and gives it back after `meanwhile`.
+    /// Powers a node off, runs `meanwhile`, and boots the node again.
     fn without(&mut self, node: &str, meanwhile: impl FnOnce(&Served) -> anyhow::Result<()>) -> anyhow::Result<()> {
         self.served.cluster.power_off(node, Carrier::Lost)?;
-        self.furniture.remove(node);
+        self.guards.remove(node);
         meanwhile(&self.served)?;
         self.served.cluster.power_on(node)?;
         let cluster = &self.served.cluster;
-        self.furniture.insert(node.to_owned(), (self.environment.furnish)(cluster, cluster.node(node)?)?);
+        self.guards.insert(node.to_owned(), (self.environment.set_up)(cluster, cluster.node(node)?)?);
         self.served.cluster.wait_agents()
     }
 }
 
 fn reached(environment: Environment, scope: &mut Scope) -> anyhow::Result<()> {
-    let home = Home::of(environment, scope)?;
-    let served = &home.served;
-    for road in home.furniture.values().filter_map(|furniture| furniture.downcast_ref::<RoadWarrior>()) {
-        wait_for("a client of the VPN reaches the VIP 20 times", WITHIN, || {
+    let fixture = Fixture::of(environment, scope)?;
+    let served = &fixture.served;
+    for road in fixture.guards.values().filter_map(|guards| guards.downcast_ref::<RoadWarrior>()) {
+        wait_for("a client of the VPN reaches the VIP 20 times", WAIT_TIMEOUT, || {
             (0..20).try_for_each(|_| fetch(&road.client, served.http(), SOON).map(drop)).map(|()| true)
         })?;
     }
@@ -110,11 +110,11 @@ fn reached(environment: Environment, scope: &mut Scope) -> anyhow::Result<()> {
         let answer = served.fetch()?;
         ensure!(own.contains(&format!(" {}/", answer.client.ip())), "the pod saw {}", answer.client);
     }
-    // The answers fit the LAN, but no tunnel between nodes.
+    // The replies fit the LAN's MTU, but not that of a tunnel between nodes.
     for _ in 0..30 {
         udp_ask(client, served.dns(), &[b'l'; 1_430], SOON).context("a long answer")?;
     }
-    // A reply that was not translated reaches the client with the pod's own address.
+    // An untranslated reply would reach the client with the pod's IP as its source.
     for line in [
         "nft add table ip untranslated",
         "nft add chain ip untranslated in { type filter hook prerouting priority raw ; }",
@@ -127,23 +127,26 @@ fn reached(environment: Environment, scope: &mut Scope) -> anyhow::Result<()> {
     }
     let counted = client.text("nft list table ip untranslated")?;
     client.text("nft delete table ip untranslated")?;
-    ensure!(counted.contains("counter packets 0 "), "replies came from pods' own addresses: {counted}");
+    ensure!(counted.contains("counter packets 0 "), "replies came from pod IPs: {counted}");
     Ok(())
 }
 
-/// Connections to pods of other nodes are to stay, whichever node is lost. Gives the longest time without an answer.
-fn lose(home: &mut Home, node: &str) -> anyhow::Result<Duration> {
-    let client = home.served.cluster.lab.client();
-    let held = Held::open(client, home.served.http(), CONNECTIONS, PACE)?;
-    let prober = Prober::start(client, home.served.http(), Duration::from_millis(20), SOON);
-    wait_for("requests are made", WITHIN, || Ok(prober.made() >= 50))?;
-    let pod = format!("p{}-1", home.served.cluster.node(node)?.number);
-    home.without(node, |served| {
-        wait_for("every request is answered again", WITHIN, || {
+/// Powers off `node` and checks that connections to other nodes' pods survive. Returns the longest outage for new
+/// connections.
+fn lose(fixture: &mut Fixture, node: &str) -> anyhow::Result<Duration> {
+    let client = fixture.served.cluster.lab.client();
+    let held = Held::open(client, fixture.served.http(), CONNECTIONS, SEND_INTERVAL)?;
+    let prober = Prober::start(client, fixture.served.http(), Duration::from_millis(20), SOON);
+    wait_for("requests are made", WAIT_TIMEOUT, || Ok(prober.made() >= 50))?;
+    let pod = format!("p{}-1", fixture.served.cluster.node(node)?.number);
+    fixture.without(node, |served| {
+        wait_for("every request is answered again", WAIT_TIMEOUT, || {
             (0..30).try_for_each(|_| served.fetch().map(drop)).map(|()| true)
         })?;
         let exchanged = held.exchanged();
-        wait_for("the connections go on", WITHIN, || Ok(held.exchanged() > exchanged + 2 * CONNECTIONS as u64))
+        wait_for("the connections make progress", WAIT_TIMEOUT, || {
+            Ok(held.exchanged() > exchanged + 2 * CONNECTIONS as u64)
+        })
     })?;
     let requests = prober.finish()?;
     held.give_up(std::slice::from_ref(&pod));
@@ -154,39 +157,39 @@ fn lose(home: &mut Home, node: &str) -> anyhow::Result<Duration> {
 }
 
 fn leader_lost(environment: Environment, scope: &mut Scope) -> anyhow::Result<()> {
-    let home = Home::of(environment, scope)?;
-    let leader = home.served.cluster.leader(home.served.vip)?;
-    let outage = lose(home, &leader)?;
-    ensure!(outage < QUICK, "new connections failed for {outage:.1?}");
+    let fixture = Fixture::of(environment, scope)?;
+    let leader = fixture.served.cluster.leader(fixture.served.vip)?;
+    let outage = lose(fixture, &leader)?;
+    ensure!(outage < MAX_FAILOVER_TIME, "new connections failed for {outage:.1?}");
     scope.note(format!("{:.1} s", outage.as_secs_f64()));
     Ok(())
 }
 
 fn backend_lost(environment: Environment, scope: &mut Scope) -> anyhow::Result<()> {
-    let home = Home::of(environment, scope)?;
-    let leader = home.served.cluster.leader(home.served.vip)?;
-    let other = home.served.cluster.lab.nodes.iter().map(|node| node.name.clone()).find(|name| *name != leader);
-    let outage = lose(home, &other.context("there is one node alone")?)?;
+    let fixture = Fixture::of(environment, scope)?;
+    let leader = fixture.served.cluster.leader(fixture.served.vip)?;
+    let other = fixture.served.cluster.lab.nodes.iter().map(|node| node.name.clone()).find(|name| *name != leader);
+    let outage = lose(fixture, &other.context("the cluster has only one node")?)?;
     scope.note(format!("{:.1} s", outage.as_secs_f64()));
     Ok(())
 }
 
-/// Clients notice nothing while `change` happens to each node's agent.
+/// Applies `change` to each node's agent and checks that no request or connection is lost.
 fn unnoticed(
     environment: Environment,
     scope: &mut Scope,
     change: impl Fn(&mut Cluster, &str) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    let served = &mut Home::of(environment, scope)?.served;
+    let served = &mut Fixture::of(environment, scope)?.served;
     let client = served.cluster.lab.client();
-    let held = Held::open(client, served.http(), CONNECTIONS, PACE)?;
+    let held = Held::open(client, served.http(), CONNECTIONS, SEND_INTERVAL)?;
     let prober = Prober::start(client, served.http(), Duration::from_millis(20), SOON);
     for node in ["n1", "n2", "n3"] {
         change(&mut served.cluster, node)?;
         served.cluster.wait_agents()?;
     }
     let made = prober.made();
-    wait_for("requests are made", WITHIN, || Ok(prober.made() >= made + 100))?;
+    wait_for("requests are made", WAIT_TIMEOUT, || Ok(prober.made() >= made + 100))?;
     let requests = prober.finish()?;
     ensure!(requests.lost().is_empty(), "requests were lost: {}", requests.summary());
     let report = held.finish()?;
@@ -198,33 +201,35 @@ fn agents_restarted(environment: Environment, scope: &mut Scope) -> anyhow::Resu
     unnoticed(environment, scope, |cluster, node| cluster.start_agent(cluster.node(node)?.number, &[]))
 }
 
-fn programs_replaced(environment: Environment, scope: &mut Scope) -> anyhow::Result<()> {
+fn datapath_upgraded(environment: Environment, scope: &mut Scope) -> anyhow::Result<()> {
     unnoticed(environment, scope, |cluster, node| cluster.replace_agent(node, Build::NextLayout, &[]))?;
     unnoticed(environment, scope, |cluster, node| cluster.replace_agent(node, Build::Usual, &[]))
 }
 
-/// The pod's node does not reboot and never leads: so every connection is to survive, and with two other nodes, each change of the leader
-/// but the first brings back one that had the lead before.
+/// The pod's node never reboots and is never the leader, so all connections must survive. Leadership alternates between
+/// the other two nodes, so each failover after the first returns it to a former leader.
 fn all_rebooted(environment: Environment, scope: &mut Scope) -> anyhow::Result<()> {
-    let home = Home::of(environment, scope)?;
-    let cluster = &home.served.cluster;
+    let fixture = Fixture::of(environment, scope)?;
+    let cluster = &fixture.served.cluster;
     let mut policy = objects::policy("all");
     policy["spec"]["nodeSelector"] =
         json!({"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "NotIn", "values": ["n3"]}]});
     cluster.api().apply(&policy)?;
     let vip = cluster.serve("stays", &[2])?;
     cluster.wait_served(vip)?;
-    wait_for("the pod's node does not lead", WITHIN, || Ok(cluster.leader(vip)? != "n3"))?;
-    let held = Held::open(cluster.lab.client(), (vip, 80).into(), CONNECTIONS, PACE)?;
+    wait_for("the pod's node is not the leader", WAIT_TIMEOUT, || Ok(cluster.leader(vip)? != "n3"))?;
+    let held = Held::open(cluster.lab.client(), (vip, 80).into(), CONNECTIONS, SEND_INTERVAL)?;
     for _ in 0..REBOOTS {
-        let leader = home.served.cluster.leader(vip)?;
-        home.without(&leader, |_| {
+        let leader = fixture.served.cluster.leader(vip)?;
+        fixture.without(&leader, |_| {
             let exchanged = held.exchanged();
-            wait_for("the connections go on", WITHIN, || Ok(held.exchanged() > exchanged + 2 * CONNECTIONS as u64))
+            wait_for("the connections make progress", WAIT_TIMEOUT, || {
+                Ok(held.exchanged() > exchanged + 2 * CONNECTIONS as u64)
+            })
         })?;
-        wait_for("another node leads", WITHIN, || Ok(home.served.cluster.leader(vip)? != leader))?;
+        wait_for("another node is the leader", WAIT_TIMEOUT, || Ok(fixture.served.cluster.leader(vip)? != leader))?;
     }
     let broken = held.finish()?.broken;
     ensure!(broken.is_empty(), "{} of {CONNECTIONS} broken: {:#?}", broken.len(), &broken[..broken.len().min(5)]);
-    home.served.cluster.api().apply(&objects::policy("all")).map(drop)
+    fixture.served.cluster.api().apply(&objects::policy("all")).map(drop)
 }

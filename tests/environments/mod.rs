@@ -1,42 +1,42 @@
-//! Environments: surroundings as other people's nodes have them. The main cases run in each of them.
+//! Test environments that simulate real-world node and network setups. The main cases run in each of them.
 //!
-//! An environment is one file that says what is special about its nodes. CONTRIBUTING.md has the recipe.
+//! Each environment is one file that describes how its nodes differ. See CONTRIBUTING.md for how to add one.
 
 mod behind_router;
 mod big_tcp;
 mod cilium;
 mod control_planes;
+mod dedicated_vlan;
 mod flooding;
+mod hypervisor_firewall;
 mod late_api_server;
 mod main_cases;
-mod own_vlan;
-mod port_firewall;
+mod multihomed;
 mod priority_tags;
-mod second_leg;
-mod strict;
+mod strict_rp_filter;
 mod table;
 mod vpn;
 
 use std::any::Any;
 
-pub(crate) use big_tcp::furnish as furnish_big_tcp;
-pub(crate) use own_vlan::furnish as furnish_own_vlan;
-pub(crate) use port_firewall::{Hypervisor, Rules};
+pub(crate) use big_tcp::set_up as set_up_big_tcp;
+pub(crate) use dedicated_vlan::set_up as set_up_dedicated_vlan;
+pub(crate) use hypervisor_firewall::{Hypervisor, Rules};
 pub(crate) use table::write as write_table;
 
 use crate::{cluster::Cluster, lab::Node, runner::Case};
 
-/// A kind of surroundings.
+/// A simulated node or network setup.
 #[derive(Clone, Copy)]
 struct Environment {
-    /// A word or two. The names of its cases begin with it.
+    /// A short name, which prefixes the names of its cases.
     name: &'static str,
-    /// What is special there, and who has seen it. Stands in the table of environments.
-    like: &'static str,
-    /// Flags that people give the agent there.
+    /// What the environment simulates, and where it occurs. Shown in `ENVIRONMENTS.md`.
+    description: &'static str,
+    /// The agent flags that users set in this environment.
     flags: &'static [&'static str],
-    /// Furnishes a node, after each of its boots. What it returns stays until the node's next boot.
-    furnish: fn(&Cluster, &Node) -> anyhow::Result<Box<dyn Any>>,
+    /// Sets up a node after each boot. The returned value is kept alive until the node's next boot.
+    set_up: fn(&Cluster, &Node) -> anyhow::Result<Box<dyn Any>>,
 }
 
 const ENVIRONMENTS: [Environment; 15] = [
@@ -45,20 +45,20 @@ const ENVIRONMENTS: [Environment; 15] = [
     control_planes::ENVIRONMENT,
     priority_tags::ENVIRONMENT,
     big_tcp::ENVIRONMENT,
-    strict::ENVIRONMENT,
-    second_leg::ENVIRONMENT,
-    own_vlan::ENVIRONMENT,
+    strict_rp_filter::ENVIRONMENT,
+    multihomed::ENVIRONMENT,
+    dedicated_vlan::ENVIRONMENT,
     vpn::ENVIRONMENT,
     late_api_server::ENVIRONMENT,
-    port_firewall::ENVIRONMENTS[0],
-    port_firewall::ENVIRONMENTS[1],
-    port_firewall::ENVIRONMENTS[2],
-    port_firewall::ENVIRONMENTS[3],
-    port_firewall::ENVIRONMENTS[4],
+    hypervisor_firewall::ENVIRONMENTS[0],
+    hypervisor_firewall::ENVIRONMENTS[1],
+    hypervisor_firewall::ENVIRONMENTS[2],
+    hypervisor_firewall::ENVIRONMENTS[3],
+    hypervisor_firewall::ENVIRONMENTS[4],
 ];
 
-/// The main cases in every environment, of which two also belong to suite `lab`, and those behind a router.
+/// Returns the main cases for every environment, and the BGP clock jump case.
 #[must_use]
 pub fn all() -> Vec<Case> {
-    ENVIRONMENTS.into_iter().flat_map(main_cases::in_house).chain([behind_router::case()]).collect()
+    ENVIRONMENTS.into_iter().flat_map(main_cases::in_environment).chain([behind_router::case()]).collect()
 }

@@ -11,15 +11,15 @@ use crate::{
 
 pub(super) const ENVIRONMENT: Environment = Environment {
     name: "priority tags",
-    like: "Clients send their frames with a priority tag (VLAN 0), as some switches, phones and Windows' network cards do",
+    description: "Clients send priority-tagged frames (VLAN 0), as some switches, phones and Windows NICs do",
     flags: &[],
-    furnish,
+    set_up,
 };
 
 /// Priority 3, VLAN 0 (IEEE 802.1Q).
 const TAG: u16 = 3 << 13;
 
-fn furnish(cluster: &Cluster, node: &Node) -> anyhow::Result<Box<dyn Any>> {
+fn set_up(cluster: &Cluster, node: &Node) -> anyhow::Result<Box<dyn Any>> {
     if node.number != 1 {
         return Ok(Box::new(()));
     }

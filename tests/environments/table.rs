@@ -1,4 +1,4 @@
-//! Writes what was shown in each environment into the docs.
+//! Writes the results for each environment to `ENVIRONMENTS.md`.
 
 use std::{collections::BTreeMap, fmt::Write, fs, path::Path};
 
@@ -9,29 +9,31 @@ use super::{
     main_cases::{MAIN_CASES, case_name},
 };
 
-const INTRODUCTION: &str = "# Environments
+const INTRODUCTION: &str = "# Test environments
 
-Surroundings in which the main cases are shown, each a stand-in for what somebody's nodes have. `cargo xtask test environments` writes
-this file. Each case holds 1,000 open connections. \"0.2 s\" means: they all survived, and new connections failed for 0.2 s.
+The main test cases run in each of these environments, which simulate real-world node and network setups.
+`cargo xtask test environments` generates this file. The failure, restart and upgrade cases hold 1,000 open connections.
+\"0.2 s\" means that they survived, and that new connections failed for 0.2 s.
 
-Some surroundings need a kernel of their own, so `cargo xtask test vm` has them: AppArmor's default profile for containers, a card that
-takes VLAN tags off, Talos' kernel settings. Where Cilium balances in XDP (`loadBalancer.acceleration`), clients' addresses and held
-connections are in Cilium's hands; announcer then only announces, and `announcer status` names the setting.
+Environments that need their own kernel are in `cargo xtask test vm`: the default AppArmor profile for containers, a NIC
+that strips VLAN tags, and Talos kernel settings. If Cilium load-balances in XDP (`loadBalancer.acceleration`), source IP
+preservation and connection survival depend on Cilium. announcer then only announces the VIPs, and `announcer status`
+reports the setting.
 
 ";
 
-/// Writes `ENVIRONMENTS.md`. `results`: the cases that ran, by their names, with what they said; None for a failure. The file keeps what it says
-/// of the others.
+/// Writes `ENVIRONMENTS.md`. `results` maps the name of each case that ran to its notes, or to `None` if it failed. The
+/// cells of other cases keep their previous values.
 ///
 /// # Errors
-/// The file cannot be written.
+/// Fails if the file cannot be written.
 pub(crate) fn write(results: &BTreeMap<String, Option<String>>) -> anyhow::Result<()> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("ENVIRONMENTS.md");
     let before = fs::read_to_string(&path).unwrap_or_default();
     fs::write(&path, text(results, &before)?).with_context(|| format!("writing {}", path.display()))
 }
 
-/// The cells of a table by the names of their cases.
+/// Parses the table into cells, keyed by case name.
 fn cells(text: &str) -> BTreeMap<String, String> {
     let lines = text.lines().filter_map(|line| line.strip_prefix("| "));
     let mut rows = lines.map(|row| row.trim_end_matches(" |").split(" | ").collect::<Vec<_>>());
@@ -47,7 +49,7 @@ fn text(results: &BTreeMap<String, Option<String>>, before: &str) -> anyhow::Res
     let before = cells(before);
     let mut text = INTRODUCTION.to_owned();
     let head: Vec<&str> = MAIN_CASES.iter().map(|(what, _)| *what).collect();
-    writeln!(text, "| environment | what it is like | {} |", head.join(" | "))?;
+    writeln!(text, "| environment | description | {} |", head.join(" | "))?;
     writeln!(text, "|{}", " --- |".repeat(head.len() + 2))?;
     for environment in ENVIRONMENTS {
         let cell = |what: &&str| match results.get(&case_name(environment.name, what)) {
@@ -57,7 +59,7 @@ fn text(results: &BTreeMap<String, Option<String>>, before: &str) -> anyhow::Res
             Some(Some(notes)) => notes,
         };
         let cells: Vec<&str> = head.iter().map(cell).collect();
-        writeln!(text, "| {} | {} | {} |", environment.name, environment.like, cells.join(" | "))?;
+        writeln!(text, "| {} | {} | {} |", environment.name, environment.description, cells.join(" | "))?;
     }
     Ok(text)
 }
@@ -67,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failure_is_told_from_a_case_that_did_not_run() {
+    fn table_distinguishes_failed_from_not_run() {
         let name = |case: usize| case_name("Cilium", MAIN_CASES[case].0);
         let results = [(name(0), Some(String::new())), (name(1), Some("0.2 s".to_owned())), (name(2), None)];
         let first = text(&results.into(), "").unwrap();

@@ -8,11 +8,12 @@ use crate::{
 
 pub(super) const ENVIRONMENT: Environment = Environment {
     name: "VPN gateway",
-    like: "A VPN ends at every node, as with WireGuard and Tailscale's subnet routers. Its clients reach the VIPs too",
+    description: "Every node terminates a VPN, like a WireGuard gateway or a Tailscale subnet router. VPN clients also \
+         reach the VIPs",
     flags: &[],
-    furnish,
+    set_up,
 };
 
-fn furnish(cluster: &Cluster, node: &Node) -> anyhow::Result<Box<dyn Any>> {
+fn set_up(cluster: &Cluster, node: &Node) -> anyhow::Result<Box<dyn Any>> {
     Ok(Box::new(RoadWarrior::connect(cluster.lab.run, &format!("road-{}", node.name), &node.namespace)?))
 }

@@ -2,7 +2,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::bail;
 
-/// Where kube-apiserver, etcd and kubectl are.
+/// Paths of kube-apiserver, etcd and kubectl.
 #[derive(Debug, Clone)]
 pub struct Binaries {
     pub kube_apiserver: PathBuf,
@@ -11,19 +11,19 @@ pub struct Binaries {
 }
 
 impl Binaries {
-    /// One that only some cases need, if set-up has made it or the caller has it.
+    /// Path of an optional binary, if it is in one of the search directories.
     #[must_use]
     pub fn other(name: &str) -> Option<PathBuf> {
         Self::directories().into_iter().map(|directory| directory.join(name)).find(|path| path.is_file())
     }
 
-    /// Where the programs may be: `KUBEBUILDER_ASSETS` first, then where set-up puts them.
+    /// The search directories: `KUBEBUILDER_ASSETS`, then setup's output directory.
     pub(crate) fn directories() -> Vec<PathBuf> {
         let built = Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("target").join("kube/bin");
         std::env::var_os("KUBEBUILDER_ASSETS").map(PathBuf::from).into_iter().chain([built]).collect()
     }
 
-    /// In `KUBEBUILDER_ASSETS`, else where `cargo xtask kube-apiserver` builds them.
+    /// Finds the binaries in `KUBEBUILDER_ASSETS` if set, otherwise in the output of `cargo xtask kube-apiserver`.
     pub fn find() -> anyhow::Result<Self> {
         let directory = Self::directories().swap_remove(0);
         let found = Self {
@@ -33,7 +33,7 @@ impl Binaries {
         };
         for binary in [&found.kube_apiserver, &found.etcd, &found.kubectl] {
             if !binary.is_file() {
-                bail!("there is no {}: run `cargo xtask kube-apiserver` or set KUBEBUILDER_ASSETS", binary.display());
+                bail!("{} not found; run `cargo xtask kube-apiserver` or set KUBEBUILDER_ASSETS", binary.display());
             }
         }
         Ok(found)

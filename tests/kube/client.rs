@@ -15,7 +15,7 @@ use serde_json::Value;
 
 use crate::lab::Namespace;
 
-/// The kinds of objects that cases touch.
+/// The object kinds that the tests use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     Namespace,
@@ -96,7 +96,7 @@ impl Kind {
 
 type Job = Box<dyn FnOnce(&tokio::runtime::Runtime, &Client) + Send>;
 
-/// A client of the lab's API server: a thread in the LAN's namespace that does one call after another.
+/// A blocking client for the lab's API server. A thread in the LAN namespace sends the requests sequentially.
 #[derive(Debug)]
 pub struct Api {
     jobs: Option<mpsc::Sender<Job>>,
@@ -121,7 +121,7 @@ impl Api {
                 Err(error) => drop(ready.send(Err(error))),
             }
         });
-        made.recv().context("the API client's thread ended")??;
+        made.recv().context("the API client thread exited")??;
         Ok(Self { jobs: Some(jobs), thread: Some(thread) })
     }
 
@@ -136,8 +136,8 @@ impl Api {
             .as_ref()
             .context("the API client is closed")?
             .send(job)
-            .map_err(|_| anyhow!("the API client ended"))?;
-        receive.recv().context("the API client ended")?
+            .map_err(|_| anyhow!("the API client thread exited"))?;
+        receive.recv().context("the API client thread exited")?
     }
 
     /// The body of a GET of `path` (`/readyz`, `/metrics`).
@@ -149,7 +149,7 @@ impl Api {
         })
     }
 
-    /// Server-side apply of what `object` says.
+    /// Applies `object` with server-side apply.
     pub fn apply(&self, object: &Value) -> anyhow::Result<Value> {
         let kind = Kind::of(object)?;
         let name = object["metadata"]["name"].as_str().context("an object without a name")?.to_owned();
@@ -163,9 +163,9 @@ impl Api {
         })
     }
 
-    /// The same for many objects, several at a time.
+    /// Applies many objects concurrently with server-side apply.
     pub fn apply_all(&self, objects: Vec<Value>) -> anyhow::Result<()> {
-        const AT_ONCE: usize = 16;
+        const MAX_CONCURRENT_REQUESTS: usize = 16;
         self.call(move |client| async move {
             let apply = |mut object: Value| {
                 let client = client.clone();
@@ -178,11 +178,11 @@ impl Api {
                     anyhow::Ok(())
                 }
             };
-            futures::stream::iter(objects).map(apply).buffer_unordered(AT_ONCE).try_collect().await
+            futures::stream::iter(objects).map(apply).buffer_unordered(MAX_CONCURRENT_REQUESTS).try_collect().await
         })
     }
 
-    /// Merges `patch` into the object, or with `status` into its status.
+    /// Applies a merge patch to the object, or to its status subresource if `status` is true.
     pub fn merge(&self, kind: Kind, at: (Option<&str>, &str), patch: Value, status: bool) -> anyhow::Result<Value> {
         let (namespace, name) = (at.0.map(str::to_owned), at.1.to_owned());
         self.call(move |client| async move {
@@ -223,7 +223,7 @@ impl Api {
         })
     }
 
-    /// A token of the ServiceAccount. With a node, it names that as the token of a Pod there does.
+    /// Requests a ServiceAccount token. With `node`, the token carries the node name, like a Pod's token.
     pub fn token(&self, namespace: &str, account: &str, node: Option<&str>) -> anyhow::Result<String> {
         let (namespace, account) = (namespace.to_owned(), account.to_owned());
         let bound_object_ref = node.map(|name| BoundObjectReference {
@@ -238,7 +238,7 @@ impl Api {
             let spec = TokenRequestSpec { expiration_seconds, bound_object_ref, ..TokenRequestSpec::default() };
             let request = TokenRequest { spec, ..TokenRequest::default() };
             let answer = api.create_token_request(&account, &PostParams::default(), &request).await?;
-            Ok(answer.status.context("a token request without a token")?.token)
+            Ok(answer.status.context("the TokenRequest response has no token")?.token)
         })
     }
 }
@@ -253,7 +253,7 @@ impl Drop for Api {
 }
 
 fn connect(kubeconfig: &str) -> anyhow::Result<(tokio::runtime::Runtime, Client)> {
-    // On this thread alone, so that its sockets belong to this thread's namespace.
+    // Use a single-threaded runtime, so that all sockets are created in this thread's network namespace.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let config = Kubeconfig::from_yaml(kubeconfig)?;
     let client = runtime.block_on(async {

@@ -6,7 +6,7 @@ use anyhow::{Context, ensure};
 use super::Rules;
 use crate::lab::{Node, pod_address, pod_v6};
 
-/// All pods of the cluster, as kube-proxy is told.
+/// The cluster's pod CIDRs, as configured in kube-proxy.
 pub(super) const PODS: [&str; 2] = ["10.244.0.0/16", "fd00:244::/32"];
 
 /// Installs the masquerade rules that flannel (`--ip-masq`) has on a node, for both families.

@@ -1,4 +1,4 @@
-//! A gate before the API server, at which things go wrong as they do with API servers.
+//! A fault-injecting proxy in front of the API server.
 
 use std::{
     future::ready,
@@ -30,71 +30,72 @@ use tokio::{net::TcpListener, sync::watch, time::sleep};
 use super::files;
 use crate::lab::Namespace;
 
-/// Larger than any object that an agent writes.
-const LARGEST: usize = 4 << 20;
+/// Maximum request body size; larger than any object that an agent writes.
+const MAX_BODY_BYTES: usize = 4 << 20;
 
-/// What is wrong with the API server. With each change of it, watches under way end.
+/// A simulated API server fault. Changing the fault ends all open watches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Trouble {
+pub enum ApiFault {
     None,
-    /// Its port takes no connection, and those that were open are cut.
+    /// New connections are refused and open ones are closed.
     Refuses,
-    /// Nothing is answered, and no connection ends: its machine is gone.
+    /// Requests hang and connections stay open, as if the host were down.
     Silent,
-    /// Each call takes as long.
+    /// Every request is delayed by this duration.
     Slow(Duration),
-    /// Each call gets this HTTP status.
+    /// Every request fails with this HTTP status.
     Fails(u16),
-    /// Each watch is told that what it has seen is too old: 410 Gone.
+    /// Every watch fails with 410 Gone (resource version too old).
     Expires,
     /// Watches end after this time.
     EndsWatches(Duration),
 }
 
-/// A reverse proxy by which agents reach the API server: HTTP with the caller's own credentials in, TLS out.
+/// A reverse proxy between agents and the API server. Accepts HTTP and forwards over TLS with the caller's credentials.
 #[derive(Debug)]
 pub struct Gate {
-    /// The gate's thread ends when this is dropped.
-    trouble: watch::Sender<Trouble>,
+    /// Dropping this sender stops the proxy thread.
+    fault: watch::Sender<ApiFault>,
     calls: Arc<AtomicU64>,
 }
 
 impl Gate {
-    /// Listens `at` an address in `inside` for the API server with the URL `server`.
+    /// Listens on `at` in namespace `inside` and forwards to the API server at URL `server`.
     pub(super) fn start(inside: &Namespace, at: SocketAddr, server: &str, authority: &Path) -> anyhow::Result<Self> {
         let mut config = files::kubeconfig(server, authority, "");
-        // Who calls says who it is.
+        // Callers supply their own credentials.
         config["users"][0]["user"] = json!({});
         let config: Kubeconfig = serde_json::from_value(config)?;
-        let (trouble, told) = watch::channel(Trouble::None);
+        let (fault, faults) = watch::channel(ApiFault::None);
         let calls = Arc::new(AtomicU64::new(0));
         let (ready, opened) = mpsc::channel();
         let counted = Arc::clone(&calls);
-        let thread = inside.spawn(move || run(at, &config, told, &counted, &ready));
+        let thread = inside.spawn(move || run(at, &config, faults, &counted, &ready));
         if opened.recv().is_err() {
-            let ended = thread.join().map_err(|_| anyhow!("the gate panicked"))?;
-            return Err(ended.err().unwrap_or_else(|| anyhow!("the gate ended"))).context("a gate to the API server");
+            let ended = thread.join().map_err(|_| anyhow!("the proxy panicked"))?;
+            return Err(ended.err().unwrap_or_else(|| anyhow!("the proxy exited")))
+                .context("cannot start the API server proxy");
         }
-        Ok(Self { trouble, calls })
+        Ok(Self { fault, calls })
     }
 
-    /// What is wrong from now on.
-    pub fn set(&self, trouble: Trouble) {
-        self.trouble.send_replace(trouble);
+    /// Sets the current fault.
+    pub fn set(&self, fault: ApiFault) {
+        self.fault.send_replace(fault);
     }
 
-    /// Calls that came so far, whatever became of them. (Refused connections are none.)
+    /// Number of requests received, including failed ones. Refused connections are not counted.
     #[must_use]
     pub fn calls(&self) -> u64 {
         self.calls.load(Ordering::Relaxed)
     }
 }
 
-/// What each call needs.
+/// State shared by the request handlers.
 #[derive(Clone)]
-struct Way {
+struct ProxyState {
     client: Client,
-    told: watch::Receiver<Trouble>,
+    faults: watch::Receiver<ApiFault>,
     calls: Arc<AtomicU64>,
 }
 
@@ -102,84 +103,85 @@ struct Way {
 fn run(
     at: SocketAddr,
     config: &Kubeconfig,
-    mut told: watch::Receiver<Trouble>,
+    mut faults: watch::Receiver<ApiFault>,
     calls: &Arc<AtomicU64>,
     ready: &mpsc::Sender<()>,
 ) -> anyhow::Result<()> {
     loop {
-        // All connections end with their runtime.
+        // Dropping the runtime closes all connections.
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let goes_on = runtime.block_on(async {
-            if told.wait_for(|trouble| *trouble != Trouble::Refuses).await.is_err() {
+        let keep_running = runtime.block_on(async {
+            if faults.wait_for(|fault| *fault != ApiFault::Refuses).await.is_err() {
                 return Ok(false);
             }
             let listener = TcpListener::bind(at).await.with_context(|| format!("listening at {at}"))?;
             let mut config = Config::from_custom_kubeconfig(config.clone(), &KubeConfigOptions::default()).await?;
             config.default_retry = false;
-            let way = Way { client: Client::try_from(config)?, told: told.clone(), calls: Arc::clone(calls) };
+            let state =
+                ProxyState { client: Client::try_from(config)?, faults: faults.clone(), calls: Arc::clone(calls) };
             let _ = ready.send(());
-            let served = axum::serve(listener, axum::Router::new().fallback(answer).with_state(way));
+            let served = axum::serve(listener, axum::Router::new().fallback(answer).with_state(state));
             tokio::select! {
                 ended = served.into_future() => ended.map(|()| false).context("serving"),
-                closed = told.wait_for(|trouble| *trouble == Trouble::Refuses) => Ok(closed.is_ok()),
+                closed = faults.wait_for(|fault| *fault == ApiFault::Refuses) => Ok(closed.is_ok()),
             }
         })?;
-        if !goes_on {
+        if !keep_running {
             return Ok(());
         }
     }
 }
 
-async fn answer(State(way): State<Way>, request: Request) -> Response {
-    way.calls.fetch_add(1, Ordering::Relaxed);
-    let answer = pass(way, request).await;
-    answer.unwrap_or_else(|error| refusal(StatusCode::BAD_GATEWAY, &format!("the lab's gate: {error:#}")))
+async fn answer(State(state): State<ProxyState>, request: Request) -> Response {
+    state.calls.fetch_add(1, Ordering::Relaxed);
+    let answer = pass(state, request).await;
+    answer.unwrap_or_else(|error| refusal(StatusCode::BAD_GATEWAY, &format!("test proxy: {error:#}")))
 }
 
-async fn pass(Way { client, mut told, .. }: Way, request: Request) -> anyhow::Result<Response> {
+async fn pass(ProxyState { client, mut faults, .. }: ProxyState, request: Request) -> anyhow::Result<Response> {
     let is_watch = request.uri().query().is_some_and(|query| query.split('&').any(|part| part == "watch=true"));
-    let trouble = *told.borrow_and_update();
-    match trouble {
-        Trouble::Silent => over(&mut told).await,
-        Trouble::Slow(time) => sleep(time).await,
-        Trouble::Fails(code) => return Ok(refusal(StatusCode::from_u16(code)?, "the lab's gate lets nobody through")),
-        Trouble::Expires if is_watch => {
+    let fault = *faults.borrow_and_update();
+    match fault {
+        ApiFault::Silent => over(&mut faults).await,
+        ApiFault::Slow(time) => sleep(time).await,
+        ApiFault::Fails(code) => return Ok(refusal(StatusCode::from_u16(code)?, "fault injected by the test proxy")),
+        ApiFault::Expires if is_watch => {
             let error = json!({"type": "ERROR", "object": status(410, "Expired", "too old resource version")});
             return Ok(([(header::CONTENT_TYPE, "application/json")], format!("{error}\n")).into_response());
         }
         _ => {}
     }
     let (mut head, body) = request.into_parts();
-    // They are of the connection to this gate.
+    // Remove hop-by-hop headers and extensions.
     head.extensions.clear();
     for name in [header::HOST, header::CONNECTION, header::TRANSFER_ENCODING] {
         head.headers.remove(name);
     }
-    let body = to_bytes(body, LARGEST).await.context("reading the call")?;
+    let body = to_bytes(body, MAX_BODY_BYTES).await.context("reading the request body")?;
     let answer = client.send(Request::from_parts(head, body.into())).await?;
     let (mut head, body) = answer.into_parts();
     head.headers.remove(header::TRANSFER_ENCODING);
     let body = Body::new(body);
-    Ok(Response::from_parts(head, if is_watch { until_changed(body, told, trouble) } else { body }))
+    Ok(Response::from_parts(head, if is_watch { until_changed(body, faults, fault) } else { body }))
 }
 
-/// The answer to a watch up to the next change of trouble.
-fn until_changed(body: Body, mut told: watch::Receiver<Trouble>, trouble: Trouble) -> Body {
-    let mut after = told.clone();
+/// Streams a watch response until the fault changes.
+fn until_changed(body: Body, mut faults: watch::Receiver<ApiFault>, fault: ApiFault) -> Body {
+    let mut after = faults.clone();
     let end = async move {
-        match trouble {
-            Trouble::EndsWatches(time) => sleep(time).await,
-            _ => drop(told.changed().await),
+        match fault {
+            ApiFault::EndsWatches(time) => sleep(time).await,
+            _ => drop(faults.changed().await),
         }
     };
-    // While nothing is answered, no end is told either.
+    // While the server is silent, the end of the stream is withheld too.
     let silence = stream::once(async move { over(&mut after).await }).filter_map(|()| ready(None));
     Body::from_stream(body.into_data_stream().take_until(end).chain(silence))
 }
 
-/// Waits for the end of silence.
-async fn over(told: &mut watch::Receiver<Trouble>) {
-    let _ = told.wait_for(|trouble| *trouble != Trouble::Silent).await;
+/// Waits until the server is no longer silent.
+async fn over(faults: &mut watch::Receiver<ApiFault>) {
+    let _ = faults.wait_for(|fault| *fault != ApiFault::Silent).await;
 }
 
 fn refusal(code: StatusCode, message: &str) -> Response {
@@ -188,7 +190,7 @@ fn refusal(code: StatusCode, message: &str) -> Response {
     (code, [(header::CONTENT_TYPE, "application/json")], body).into_response()
 }
 
-/// An error as the API server words it.
+/// A Kubernetes `Status` object for an error.
 fn status(code: u16, reason: &str, message: &str) -> Value {
     json!({
         "kind": "Status",

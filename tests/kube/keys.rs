@@ -7,27 +7,27 @@ use ring::{
     signature::{ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair, KeyPair},
 };
 
-/// What stands before the point of a P-256 key in its SubjectPublicKeyInfo (RFC 5480).
+/// The SubjectPublicKeyInfo prefix that precedes the point of a P-256 key (RFC 5480).
 const P256_HEAD: [u8; 26] = [
     0x30, 0x59, 0x30, 0x13, 0x06, 0x07, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x02, 0x01, 0x06, 0x08, 0x2a, 0x86, 0x48, 0xce,
     0x3d, 0x03, 0x01, 0x07, 0x03, 0x42, 0x00,
 ];
 
-/// Makes the key by which the API server signs ServiceAccounts' tokens.
+/// Generates the key pair that the API server uses to sign ServiceAccount tokens.
 pub(super) fn signing_key(private: &Path, public: &Path) -> anyhow::Result<()> {
     let random = SystemRandom::new();
     let key = EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, &random)
-        .map_err(|_| anyhow!("no key could be made"))?;
+        .map_err(|_| anyhow!("cannot generate a key"))?;
     let pair = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, key.as_ref(), &random)
-        .map_err(|_| anyhow!("the key that was made cannot be read"))?;
+        .map_err(|_| anyhow!("cannot parse the generated key"))?;
     write_pem(private, "PRIVATE KEY", key.as_ref())?;
     write_pem(public, "PUBLIC KEY", &[&P256_HEAD, pair.public_key().as_ref()].concat())
 }
 
-/// A token that nobody guesses, in base64.
+/// A random token, in base64.
 pub fn token() -> anyhow::Result<String> {
     let mut bytes = [0; 24];
-    SystemRandom::new().fill(&mut bytes).map_err(|_| anyhow!("no random bytes"))?;
+    SystemRandom::new().fill(&mut bytes).map_err(|_| anyhow!("cannot generate random bytes"))?;
     Ok(STANDARD.encode(bytes))
 }
 

@@ -1,4 +1,4 @@
-//! A real API server for the lab: etcd and kube-apiserver in the LAN's namespace, RBAC on, the project's own manifests.
+//! A real API server for the lab: etcd and kube-apiserver in the LAN namespace, with RBAC and the project's manifests.
 
 mod binaries;
 mod client;
@@ -13,7 +13,7 @@ mod server;
 pub use binaries::Binaries;
 pub use client::{Api, Kind};
 pub use flannel::masquerade;
-pub use gate::{Gate, Trouble};
+pub use gate::{ApiFault, Gate};
 pub use keys::token;
 pub use proxy::{KubeProxy, Rules};
-pub use server::{Company, ControlPlane, Etcd};
+pub use server::{Components, ControlPlane, Etcd};

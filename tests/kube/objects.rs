@@ -1,4 +1,4 @@
-//! Objects as the cases write them.
+//! Builders for the Kubernetes objects that the tests use.
 
 use std::net::Ipv4Addr;
 
@@ -7,12 +7,12 @@ use serde_json::{Value, json};
 
 use crate::lab::{Node, POD_PORT, Pod, pod_v6};
 
-/// The namespace in which the cases have their Services.
+/// The namespace of the test Services.
 pub const NAMESPACE: &str = "default";
-/// The class by which a Service asks for announcer.
+/// The `loadBalancerClass` that selects announcer.
 pub const CLASS: &str = announcer_core::names::CLASS;
 
-/// A Node; its status is written apart ([`node_status`]).
+/// A Node object. Its status is written separately with [`node_status`].
 #[must_use]
 pub fn node(node: &Node) -> Value {
     let pods = [format!("10.244.{}.0/24", node.number), format!("fd00:244:{:x}::/64", node.number)];
@@ -23,7 +23,7 @@ pub fn node(node: &Node) -> Value {
     })
 }
 
-/// What a kubelet says of its node.
+/// A Node status, as a kubelet reports it.
 #[must_use]
 pub fn node_status(address: Ipv4Addr, ready: bool) -> Value {
     json!({"status": {
@@ -57,7 +57,7 @@ pub fn service(name: &str) -> Value {
     })
 }
 
-/// The same with an address of each family, `first` first.
+/// A dual-stack LoadBalancer Service whose primary family is `first`.
 #[must_use]
 pub fn dual_stack_service(name: &str, first: Family) -> Value {
     let families = if first == Family::V4 { ["IPv4", "IPv6"] } else { ["IPv6", "IPv4"] };
@@ -67,21 +67,21 @@ pub fn dual_stack_service(name: &str, first: Family) -> Value {
     service
 }
 
-/// How an endpoint stands.
+/// The state of an endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum State {
     Ready,
-    /// Not ready any more, but still answering what it has.
+    /// Terminating: not ready, but still serving.
     Draining,
 }
 
-/// The Service's slice with these pods.
+/// The Service's IPv4 EndpointSlice for these pods.
 #[must_use]
 pub fn slice(service: &str, pods: &[(&Pod, State)]) -> Value {
     slice_of(service, pods, Family::V4)
 }
 
-/// The slice with these pods' addresses of one family.
+/// The Service's EndpointSlice for these pods in one IP family.
 #[must_use]
 pub fn slice_of(service: &str, pods: &[(&Pod, State)], family: Family) -> Value {
     let address = |pod: &Pod| match family {
@@ -117,15 +117,15 @@ pub fn slice_of(service: &str, pods: &[(&Pod, State)], family: Family) -> Value 
     })
 }
 
-/// A pool with these blocks (`{"cidr": …}` or `{"start": …, "stop": …}`). Without a cooldown, as one case uses the addresses
-/// of the one before.
+/// A pool with these blocks (`{"cidr": …}` or `{"start": …, "stop": …}`). It has no cooldown, because consecutive tests
+/// reuse addresses.
 #[must_use]
 pub fn pool(name: &str, blocks: Value) -> Value {
     let spec = json!({"blocks": blocks, "cooldownSeconds": 0});
     json!({"kind": "LoadBalancerIPPool", "metadata": {"name": name}, "spec": spec})
 }
 
-/// A pool with one block and further fields of its spec.
+/// A pool with one block and additional spec fields.
 #[must_use]
 pub fn pool_with(name: &str, block: Value, rest: Value) -> Value {
     let mut pool = pool(name, Value::Array(vec![block]));

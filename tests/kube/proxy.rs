@@ -6,7 +6,7 @@ use serde_json::json;
 use super::{Binaries, ControlPlane, flannel};
 use crate::lab::{Lab, Node, Process};
 
-/// By which of the kernel's interfaces rules are installed.
+/// The netfilter backend used to install rules.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Rules {
     Iptables,
@@ -14,7 +14,7 @@ pub enum Rules {
 }
 
 impl Rules {
-    /// As kube-proxy's setting `mode` has it.
+    /// The value of kube-proxy's `mode` setting.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -24,22 +24,22 @@ impl Rules {
     }
 }
 
-/// kube-proxy on one node; its rules stay when it ends.
+/// kube-proxy on one node. Its rules remain after it exits.
 #[derive(Debug)]
 pub struct KubeProxy {
     process: Process,
 }
 
 impl KubeProxy {
-    /// The program, if set-up has built it.
+    /// Path of the binary, if setup has built it.
     #[must_use]
     pub fn program() -> Option<PathBuf> {
         Binaries::other("kube-proxy")
     }
 
-    /// Starts it as a cluster's DaemonSet does; it does not touch the machine's limits.
+    /// Starts kube-proxy as its DaemonSet would, but without changing the host's conntrack limits.
     pub fn start(lab: &Lab, control: &ControlPlane, node: &Node, rules: Rules) -> anyhow::Result<Self> {
-        let program = Self::program().context("there is no kube-proxy")?;
+        let program = Self::program().context("kube-proxy is not installed")?;
         let config = json!({
             "apiVersion": "kubeproxy.config.k8s.io/v1alpha1",
             "kind": "KubeProxyConfiguration",
@@ -49,7 +49,7 @@ impl KubeProxy {
             "clusterCIDR": flannel::PODS.join(","),
             "detectLocalMode": "ClusterCIDR",
             "conntrack": {"maxPerCore": 0, "min": 0, "tcpEstablishedTimeout": "0s", "tcpCloseWaitTimeout": "0s"},
-            // Rules follow a change at once, not after the second that spares large clusters.
+            // Sync rules promptly instead of after the default of one second.
             "iptables": {"minSyncPeriod": "100ms"},
             "nftables": {"minSyncPeriod": "100ms"},
         });
@@ -60,7 +60,7 @@ impl KubeProxy {
         Ok(Self { process: Process::start(lab.run, &format!("kube-proxy-{}", node.name), command)? })
     }
 
-    /// All that it wrote.
+    /// The complete log.
     #[must_use]
     pub fn log(&self) -> String {
         self.process.log()

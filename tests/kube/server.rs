@@ -15,33 +15,33 @@ use crate::{
 };
 
 const PORT: u16 = 6443;
-/// Where agents find it when a gate is before it.
+/// Listen address of the fault-injecting proxy.
 const GATE: SocketAddr = SocketAddr::new(IpAddr::V4(API_SERVER), 6480);
 const READY_WITHIN: Duration = Duration::from_secs(40);
 const SIGNING_KEY: &str = "sa.key";
 
-/// Who works with the API server.
+/// The Kubernetes components that run alongside the API server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Company {
-    /// Nobody: the lab itself writes Nodes, endpoints and what else others read.
+pub enum Components {
+    /// None: the lab writes Nodes, EndpointSlices and other objects itself.
     Alone,
-    /// Controllers, a scheduler and kubelets, each with the rights that it has anywhere.
+    /// Controllers, a scheduler and kubelets, with their standard permissions.
     Cluster,
 }
 
 /// Where etcd runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Etcd {
-    /// Beside the API server.
+    /// A single member alongside the API server.
     Alone,
-    /// A member on every node, as where all are control planes. It outlives a node.
+    /// One member per node, as with stacked control planes. Survives the loss of a node.
     OnNodes,
 }
 
-/// Kubernetes' own users beside the kubelets, whose names end with their nodes'.
+/// Kubernetes system users, other than the per-node kubelet users.
 const USERS: [&str; 2] = ["system:kube-controller-manager", "system:kube-scheduler"];
 
-/// etcd and kube-apiserver, and what one needs to talk to them.
+/// etcd and kube-apiserver, with a client and credentials.
 #[derive(Debug)]
 pub struct ControlPlane {
     pub api: Api,
@@ -52,32 +52,37 @@ pub struct ControlPlane {
     binaries: Binaries,
     lan: Namespace,
     token: String,
-    company: Company,
+    components: Components,
     etcd_servers: String,
-    /// What agents are told of the API server.
+    /// The API server URL in the agents' kubeconfigs.
     server: String,
     apiserver: Process,
     etcd: Vec<Process>,
 }
 
 impl ControlPlane {
-    /// Starts both in the LAN's namespace and waits until the API server is ready.
+    /// Starts etcd and kube-apiserver in the LAN namespace and waits until the API server is ready.
     pub fn start(lab: &Lab) -> anyhow::Result<Self> {
-        Self::start_for(lab, Company::Alone, Etcd::Alone)
+        Self::start_for(lab, Components::Alone, Etcd::Alone)
     }
 
-    /// The same for others to work with it.
-    pub fn start_for(lab: &Lab, company: Company, place: Etcd) -> anyhow::Result<Self> {
+    /// Starts the control plane for the given components and etcd topology, and waits until it is ready.
+    pub fn start_for(lab: &Lab, components: Components, place: Etcd) -> anyhow::Result<Self> {
         let binaries = Binaries::find()?;
         let directory = lab.run.directory().join("kube");
         let certificates = directory.join("certificates");
         fs::create_dir_all(&certificates).with_context(|| certificates.display().to_string())?;
         let (mut etcd, etcd_servers) = start_etcd(lab, &binaries, &directory, place)?;
         let token = keys::token()?;
-        let start =
-            Start { binaries: &binaries, directory: &directory, token: &token, company, etcd_servers: &etcd_servers };
+        let start = Start {
+            binaries: &binaries,
+            directory: &directory,
+            token: &token,
+            components,
+            etcd_servers: &etcd_servers,
+        };
         let mut apiserver = start.apiserver(lab, None)?;
-        // The API server makes itself a certificate for its address; the file ends with the authority's.
+        // The API server generates its own serving certificate. The file ends with the CA certificate.
         let authority = certificates.join("apiserver.crt");
         wait_for("the API server has its certificate", READY_WITHIN, || {
             etcd.iter_mut().try_for_each(|member| alive(member, "etcd"))?;
@@ -101,7 +106,7 @@ impl ControlPlane {
             binaries,
             lan,
             token,
-            company,
+            components,
             etcd_servers,
             server,
             apiserver,
@@ -109,20 +114,20 @@ impl ControlPlane {
         })
     }
 
-    /// Starts another API server on a node, with the certificate of the first.
+    /// Starts an additional API server on a node, reusing the first server's certificate.
     pub fn start_on(&self, lab: &Lab, node: &Node) -> anyhow::Result<Process> {
         self.starting().apiserver(lab, Some(node))
     }
 
     fn starting(&self) -> Start<'_> {
         let Self { binaries, directory, token, etcd_servers, .. } = self;
-        Start { binaries, directory, token, company: self.company, etcd_servers }
+        Start { binaries, directory, token, components: self.components, etcd_servers }
     }
 
     /// Applies the project's manifests: CRDs, namespace, ServiceAccount, RBAC, DaemonSet (which nothing here runs).
     pub fn apply_manifests(&self) -> anyhow::Result<()> {
         let base = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/base");
-        // The demo of a release has that release's manifests.
+        // A release's demo uses that release's manifests.
         let (flag, source) =
             std::env::var("ANNOUNCER_MANIFESTS").map_or(("-k", base.display().to_string()), |file| ("-f", file));
         self.kubectl_checked(&["apply", "--server-side", flag, &source])?;
@@ -133,30 +138,30 @@ impl ControlPlane {
         Ok(())
     }
 
-    /// Takes the API server away, as by a crash; etcd keeps what it knew.
+    /// Kills the API server to simulate a crash. etcd keeps its data.
     pub fn stop_apiserver(&mut self) {
         self.apiserver.kill();
     }
 
-    /// Brings it back and waits until it is ready.
+    /// Restarts the API server and waits until it is ready.
     pub fn start_apiserver(&mut self, lab: &Lab) -> anyhow::Result<()> {
         self.apiserver = self.starting().apiserver(lab, None)?;
         wait_for("the API server is ready again", READY_WITHIN, || Ok(self.api.text("/readyz")? == "ok"))
     }
 
-    /// Puts a gate before the API server, by which the agents reach it that are started from now on.
+    /// Starts a fault-injecting proxy. Agents started afterwards reach the API server through it.
     pub fn put_gate(&mut self) -> anyhow::Result<Gate> {
         let gate = Gate::start(&self.lan, GATE, &self.server, &self.authority)?;
         self.server = format!("http://{GATE}");
         Ok(gate)
     }
 
-    /// A kubeconfig with a token of the agents' ServiceAccount: what an agent's Pod on this node has.
+    /// A kubeconfig with the ServiceAccount token that an agent Pod on this node would have.
     pub fn agent_kubeconfig(&self, node: &str) -> anyhow::Result<PathBuf> {
         self.kubeconfig_with(&self.api.token("announcer-system", "announcer", Some(node))?, node)
     }
 
-    /// The same for a ServiceAccount that is given by its namespace and name.
+    /// A kubeconfig for the ServiceAccount with this namespace and name.
     pub fn kubeconfig_of(&self, account: (&str, &str), name: &str) -> anyhow::Result<PathBuf> {
         self.kubeconfig_with(&self.api.token(account.0, account.1, None)?, name)
     }
@@ -167,7 +172,7 @@ impl ControlPlane {
         Ok(path)
     }
 
-    /// The same for one of Kubernetes' own users, such as `system:node:n1`.
+    /// A kubeconfig for a Kubernetes system user, such as `system:node:n1`.
     pub fn kubeconfig_as(&self, user: &str) -> anyhow::Result<PathBuf> {
         let path = self.directory.join(format!("{}.kubeconfig", user.replace(':', "-")));
         write_kubeconfig(&path, &self.server, &self.authority, &token_of(&self.token, user))?;
@@ -185,7 +190,7 @@ impl ControlPlane {
         self.directory.join(SIGNING_KEY)
     }
 
-    /// The file by which a client can check the API server's certificate.
+    /// Path of the CA bundle that verifies the API server's certificate.
     #[must_use]
     pub fn authority(&self) -> &Path {
         &self.authority
@@ -204,7 +209,7 @@ impl ControlPlane {
             .context("running kubectl")
     }
 
-    /// The same; its standard output, or an error with what it wrote to standard error.
+    /// Runs kubectl as administrator and returns its stdout, or an error containing its stderr.
     pub fn kubectl_checked(&self, arguments: &[&str]) -> anyhow::Result<String> {
         let output = self.kubectl(arguments)?;
         if !output.status.success() {
@@ -213,7 +218,7 @@ impl ControlPlane {
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
-    /// The command line by which a person runs kubectl against this API server.
+    /// The command line for running kubectl manually against this API server.
     #[must_use]
     pub fn kubectl_line(&self) -> String {
         format!(
@@ -224,7 +229,7 @@ impl ControlPlane {
         )
     }
 
-    /// Lets both processes live on after this value.
+    /// Keeps etcd and the API server running after this value is dropped.
     pub fn detach(&mut self) {
         self.apiserver.detach();
         self.etcd.iter_mut().for_each(Process::detach);
@@ -233,12 +238,12 @@ impl ControlPlane {
 
 fn alive(process: &mut Process, name: &str) -> anyhow::Result<()> {
     if let Some(status) = process.ended()? {
-        bail!("{name} ended ({status}): {}", process.log_end(5));
+        bail!("{name} exited ({status}): {}", process.log_end(5));
     }
     Ok(())
 }
 
-/// Starts the members; their clients' URLs.
+/// Starts the etcd members and returns them with their client URLs.
 fn start_etcd(lab: &Lab, binaries: &Binaries, directory: &Path, place: Etcd) -> anyhow::Result<(Vec<Process>, String)> {
     let members: Vec<(&str, &Namespace, Ipv4Addr)> = match place {
         Etcd::Alone => vec![("lab", &lab.lan, Ipv4Addr::LOCALHOST)],
@@ -264,22 +269,22 @@ fn start_etcd(lab: &Lab, binaries: &Binaries, directory: &Path, place: Etcd) -> 
     Ok((members.iter().map(start).collect::<anyhow::Result<_>>()?, servers.join(",")))
 }
 
-/// The token of one of Kubernetes' own users, made from the administrator's.
+/// The token of a Kubernetes system user, derived from the administrator's token.
 fn token_of(token: &str, user: &str) -> String {
     format!("{token}-{user}")
 }
 
-/// What all API servers of the cluster have in common.
+/// Configuration shared by all API servers of the cluster.
 struct Start<'c> {
     binaries: &'c Binaries,
     directory: &'c Path,
     token: &'c str,
-    company: Company,
+    components: Components,
     etcd_servers: &'c str,
 }
 
 impl Start<'_> {
-    /// Starts one on the LAN, or on a node, which must be a later one.
+    /// Starts an API server on the LAN or on a node. The one on the LAN must be started first.
     fn apiserver(&self, lab: &Lab, node: Option<&Node>) -> anyhow::Result<Process> {
         let (namespace, address) = node.map_or((&lab.lan, API_SERVER), |node| (&node.namespace, node.address));
         let mut command = namespace.command(&self.binaries.kube_apiserver);
@@ -291,11 +296,11 @@ impl Start<'_> {
                 command.arg("--tls-private-key-file").arg(certificates.join("apiserver.key"))
             }
         };
-        // On a node it asks its own member, as anywhere.
+        // An API server on a node uses the local etcd member.
         let own = format!("http://{address}:2379");
         let etcd_servers = if node.is_some() { &own } else { self.etcd_servers };
         command.args([format!("--etcd-servers={etcd_servers}"), format!("--advertise-address={address}")]);
-        set_up_apiserver(&mut command, lab, self.directory, self.token, self.company)?;
+        set_up_apiserver(&mut command, lab, self.directory, self.token, self.components)?;
         let name = node.map_or("kube-apiserver".to_owned(), |node| format!("kube-apiserver-{}", node.name));
         Process::start(lab.run, &name, command)
     }
@@ -306,10 +311,10 @@ fn set_up_apiserver(
     lab: &Lab,
     directory: &Path,
     token: &str,
-    company: Company,
+    components: Components,
 ) -> anyhow::Result<()> {
     let (private, public) = (directory.join(SIGNING_KEY), directory.join("sa.pub"));
-    // The same over a restart, or the agents' tokens were void.
+    // Keep the key across restarts, so that the agents' tokens stay valid.
     if !private.exists() {
         keys::signing_key(&private, &public)?;
     }
@@ -329,28 +334,28 @@ fn set_up_apiserver(
         .arg("--service-account-key-file")
         .arg(public)
         .args([
-            // On every address: its certificate then names localhost too, by which Talos' nodes reach it.
+            // With a wildcard bind address, the certificate also covers localhost, which Talos nodes connect to.
             "--bind-address=0.0.0.0",
             &format!("--secure-port={PORT}"),
             "--service-account-issuer=https://kubernetes.default.svc",
             "--service-cluster-ip-range=10.96.0.0/16,fd00:96::/112",
-            // Its own Lease would be counted among the agents' requests.
+            // The API server's own Lease would be counted as agent requests.
             "--feature-gates=APIServerIdentity=false",
             "--profiling=false",
             "--v=0",
         ]);
-    command.args(match company {
-        Company::Alone => &[
+    command.args(match components {
+        Components::Alone => &[
             "--authorization-mode=RBAC",
-            // No controller manager runs that would make default ServiceAccounts and endpoints.
+            // There is no controller manager to create default ServiceAccounts and endpoints.
             "--disable-admission-plugins=ServiceAccount",
             "--endpoint-reconciler-type=none",
         ][..],
-        Company::Cluster => &[
+        Components::Cluster => &[
             "--authorization-mode=Node,RBAC",
             "--enable-admission-plugins=NodeRestriction",
             "--endpoint-reconciler-type=lease",
-            // Nobody knows the nodes by their names.
+            // Node names do not resolve.
             "--kubelet-preferred-address-types=InternalIP",
         ],
     });

@@ -1,4 +1,4 @@
-//! A Service for the API servers themselves, as deploy/kube-api.md has it, where every node is a control plane.
+//! A LoadBalancer Service for the API servers (docs/guides/api-server.md), in a cluster of control plane nodes.
 
 use std::{
     fs,
@@ -23,9 +23,9 @@ use crate::{
 };
 
 const WATCHERS: usize = 12;
-const WITHIN: Duration = Duration::from_secs(60);
-/// The promise is half a second; this machine may be busy.
-const REACHED_AGAIN: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum outage. The documented bound is 0.5 s, doubled to allow for a busy host.
+const MAX_OUTAGE: Duration = Duration::from_secs(1);
 
 pub(super) fn outlives_its_leader(scope: &mut Scope) -> anyhow::Result<()> {
     let kubernetes = Kubernetes::with(scope, Etcd::OnNodes)?;
@@ -33,7 +33,7 @@ pub(super) fn outlives_its_leader(scope: &mut Scope) -> anyhow::Result<()> {
     let servers: Vec<Process> =
         lab.nodes.iter().map(|node| cluster.control.start_on(lab, node)).collect::<anyhow::Result<_>>()?;
     kubernetes.install()?;
-    // Static pods, by their labels: the processes beside them are the real thing, and so are the probes.
+    // These pods provide the labels and probes of the static pods. The real API servers run as separate processes.
     let pods = json!({
         "apiVersion": "apps/v1", "kind": "DaemonSet",
         "metadata": {"name": "kube-apiserver", "namespace": "kube-system"},
@@ -55,7 +55,7 @@ pub(super) fn outlives_its_leader(scope: &mut Scope) -> anyhow::Result<()> {
     kubernetes
         .rolled_out("kube-system", "daemonset/kube-apiserver")
         .with_context(|| servers.iter().map(|server| server.log_end(5)).collect::<String>())?;
-    let vip = wait_until("the Service has an address", WITHIN, || {
+    let vip = wait_until("the Service has an IP", TIMEOUT, || {
         let service = kubernetes.get(&["service", "kube-api", "--namespace", "kube-system"])?;
         Ok(service["status"]["loadBalancer"]["ingress"][0]["ip"].as_str().map(str::to_owned))
     })?;
@@ -63,8 +63,8 @@ pub(super) fn outlives_its_leader(scope: &mut Scope) -> anyhow::Result<()> {
     let (mut terminal, kubeconfig) = (Terminal::new(cluster)?, lab.run.directory().join("by-address.kubeconfig"));
     fs::copy(&terminal.kubeconfig, &kubeconfig)?;
     terminal.kubeconfig.clone_from(&kubeconfig);
-    terminal.run(&API_KUBECONFIG.text()?.replace("<name>", "lab").replace("<address>", &vip))?;
-    // The lab's certificate was made before there was this address.
+    terminal.run(&API_KUBECONFIG.text()?.replace("<address>", &vip))?;
+    // The lab's certificate was issued before the VIP was allocated, so it does not include the VIP.
     terminal.run(&format!("kubectl config set-cluster lab --tls-server-name={API_SERVER}"))?;
     let client = lab.client();
     let watch = |number: usize| {
@@ -72,14 +72,16 @@ pub(super) fn outlives_its_leader(scope: &mut Scope) -> anyhow::Result<()> {
         command.arg("--kubeconfig").arg(&kubeconfig).args(["get", "configmaps", "--watch", "--output=name"]);
         Process::start(lab.run, &format!("watch-{number}"), command)
     };
-    kubernetes.wait_acquainted()?;
+    kubernetes.wait_for_peers()?;
     let leader = cluster.leader(vip.parse::<Ipv4Addr>()?)?;
-    // A node gets connections a moment after it is known.
-    let (mut watchers, on_leader) = wait_until("watches are at the leader and elsewhere", WITHIN, || {
+    // A node receives connections only shortly after it is discovered, so retry until they are spread.
+    let (mut watchers, on_leader) = wait_until("watches are spread over the leader and other nodes", TIMEOUT, || {
         let watchers: Vec<Process> = (0..WATCHERS).map(watch).collect::<anyhow::Result<_>>()?;
-        wait_for("every watch has begun", WITHIN, || Ok(watchers.iter().all(|one| one.log().contains("configmap/"))))?;
+        wait_for("all watches have started", TIMEOUT, || {
+            Ok(watchers.iter().all(|one| one.log().contains("configmap/")))
+        })?;
         let connections = cluster.node(&leader)?.namespace.text("ss -Htn state established sport = :6443")?;
-        // The API server's socket is of both families.
+        // The API server listens on a dual-stack socket, so IPv4 clients appear as IPv4-mapped addresses.
         let from_client = format!("[::ffff:{}]:", client_address(1));
         let on_leader = connections.lines().filter(|line| line.contains(&from_client)).count();
         Ok((1..WATCHERS).contains(&on_leader).then_some((watchers, on_leader)))
@@ -100,18 +102,18 @@ pub(super) fn outlives_its_leader(scope: &mut Scope) -> anyhow::Result<()> {
     thread::sleep(Duration::from_secs(1));
     kubernetes.power_off(&leader)?;
     let outage = asked.join().map_err(|_| anyhow::anyhow!("the client panicked"))??;
-    ensure!(outage < REACHED_AGAIN, "no API server answered for {outage:?}");
+    ensure!(outage < MAX_OUTAGE, "the API was unreachable for {outage:?}");
     let after = json!({"kind": "ConfigMap", "metadata": {"name": "after", "namespace": NAMESPACE}});
-    // An API server gives up what it asked the lost member of etcd.
-    wait_until("etcd goes on without the lost member", WITHIN, || cluster.api().apply(&after).map(Some))?;
-    wait_for("the watches at other API servers go on", WITHIN, || {
+    // Requests that were sent to the failed etcd member time out, so retry.
+    wait_until("etcd accepts writes without the failed member", TIMEOUT, || cluster.api().apply(&after).map(Some))?;
+    wait_for("watches on the other API servers receive the update", TIMEOUT, || {
         let alive = watchers.iter().filter(|one| one.log().contains("configmap/after")).count();
         Ok(alive >= WATCHERS - on_leader)
     })
     .with_context(|| watchers.iter().map(|one| one.log_end(2) + "\n").collect::<String>())?;
     watchers.iter_mut().for_each(Process::kill);
     scope.note(format!(
-        "{} of {WATCHERS} watches went on, {on_leader} were at the lost node; new connections failed for {} ms",
+        "{} of {WATCHERS} watches survived, {on_leader} were on the failed node; new connections failed for {} ms",
         WATCHERS - on_leader,
         outage.as_millis()
     ));

@@ -1,4 +1,4 @@
-//! The plugin's commands as the pages have them.
+//! Runs the kubectl plugin commands that appear in the documentation.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use nix::{
     unistd::Pid,
 };
 
-use super::{kubernetes::Kubernetes, load::SOON, operator::Operator};
+use super::{kubernetes::Kubernetes, load::REQUEST_TIMEOUT, operator::Operator};
 use crate::{
     lab::{Process, client_address, traffic::Prober},
     pages::{
@@ -19,27 +19,27 @@ use crate::{
     wait::wait_for,
 };
 
-const WITHIN: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) fn work(scope: &mut Scope) -> anyhow::Result<()> {
     let kubernetes = Kubernetes::of(scope)?;
-    kubernetes.wait_acquainted()?;
+    kubernetes.wait_for_peers()?;
     let (cluster, vip) = (&kubernetes.cluster, kubernetes.vip()?.to_string());
     let (admin, mut operator) = (Terminal::new(cluster)?, Terminal::new(cluster)?);
     operator.kubeconfig = Operator::new(kubernetes)?.config.trim_start_matches("--kubeconfig=").into();
     operator.write("pool.yaml", include_str!("web.yaml").split("---").next().context("no pool")?)?;
-    let traffic = Prober::start(cluster.lab.client(), kubernetes.http()?, Duration::from_millis(200), SOON);
+    let traffic = Prober::start(cluster.lab.client(), kubernetes.http()?, Duration::from_millis(200), REQUEST_TIMEOUT);
 
     for block in [PLUGIN, STATUS_PAGE, EXPLAIN, WATCH_PACKETS, REPORT] {
         let commands = block.text()?.replace(":443", ":80").replace("10.0.10.200", &vip);
-        // `explain --from` is content only with a client that has tried.
+        // `explain --from` succeeds only for a client that has sent traffic.
         let client = client_address(1).to_string();
         for line in commands.replace("10.0.10.50", &client).replace("10.0.20.7", &client).lines() {
             let line = line.split('#').next().unwrap_or_default().trim();
             let (command, file) = line.split_once(" > ").map_or((line, None), |(command, file)| (command, Some(file)));
-            match command.split(' ').nth(2).with_context(|| format!("{line} is no command of the plugin"))? {
+            match command.split(' ').nth(2).with_context(|| format!("not a plugin command: {line}"))? {
                 "ui" => page(kubernetes, &operator, line)?,
-                // It makes a namespace, which the role may not.
+                // This command creates a namespace, which the operator role does not allow.
                 "connectivity" => {
                     admin.run(line)?;
                     admin.run("kubectl delete namespace announcer-connectivity-test --ignore-not-found")?;
@@ -47,8 +47,8 @@ pub(super) fn work(scope: &mut Scope) -> anyhow::Result<()> {
                 name => {
                     let limit = if ["monitor", "capture"].contains(&name) { "--duration 2s" } else { "" };
                     let read = file.map_or("2>&1".to_owned(), |file| format!("> {file}; cat {file}"));
-                    let said = operator.run(&format!("{command} {limit} {read}"))?;
-                    ensure!(!said.is_empty() || line.contains("--outcome drop"), "{line} gives nothing");
+                    let printed = operator.run(&format!("{command} {limit} {read}"))?;
+                    ensure!(!printed.is_empty() || line.contains("--outcome drop"), "no output from {line}");
                 }
             }
         }
@@ -56,15 +56,15 @@ pub(super) fn work(scope: &mut Scope) -> anyhow::Result<()> {
     traffic.finish().map(drop)
 }
 
-/// The status page is there until Ctrl-C.
+/// Checks that the `ui` command serves the status page, then stops it.
 fn page(kubernetes: &Kubernetes, terminal: &Terminal, line: &str) -> anyhow::Result<()> {
     let mut ui = Process::start(kubernetes.cluster.lab.run, "ui", terminal.command(line)?)?;
-    let shown = wait_for("the status page comes", WITHIN, || {
+    let shown = wait_for("the status page is served", TIMEOUT, || {
         let log = ui.log();
-        let url = log.split_whitespace().find(|word| word.starts_with("http://")).context("no address is named")?;
+        let url = log.split_whitespace().find(|word| word.starts_with("http://")).context("no URL in the output")?;
         Ok(terminal.run(&format!("curl -sSf --noproxy '*' --max-time 5 {url}"))?.contains("<title>announcer"))
     });
     killpg(Pid::from_raw(ui.id().cast_signed()), Signal::SIGTERM)?;
-    ui.wait(WITHIN)?;
+    ui.wait(TIMEOUT)?;
     shown.with_context(|| ui.log())
 }

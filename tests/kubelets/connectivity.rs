@@ -14,7 +14,7 @@ use crate::{kube::Kind, runner::Scope, wait::wait_for};
 
 const NAMESPACE: &str = "announcer-connectivity-test";
 const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
-const GONE_WITHIN: Duration = Duration::from_secs(60);
+const DELETION_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) fn test(scope: &mut Scope) -> anyhow::Result<()> {
     let kubernetes = Kubernetes::of(scope)?;
@@ -23,21 +23,21 @@ pub(super) fn test(scope: &mut Scope) -> anyhow::Result<()> {
         let found = ["get", "namespace", NAMESPACE, "--ignore-not-found", "--output", "name"];
         Ok(!kubernetes.kubectl(&found)?.trim().is_empty())
     };
-    let wait_gone = || wait_for("the test's namespace is gone", GONE_WITHIN, || Ok(!is_there()?));
+    let wait_gone = || wait_for("the test namespace is deleted", DELETION_TIMEOUT, || Ok(!is_there()?));
 
     let own = || kubernetes.cluster.lease(kubernetes.vip()?).map(|lease| lease.map(|lease| lease["spec"].clone()));
     let before = own()?;
     let output = command(kubernetes, 60)?.arg("--move-leader").output()?;
-    ensure!(own()? == before, "the test has moved somebody's own address: {before:?}, then {:?}", own()?);
-    let said = String::from_utf8_lossy(&output.stdout);
+    ensure!(own()? == before, "the test moved an unrelated VIP: Lease changed from {before:?} to {:?}", own()?);
+    let printed = String::from_utf8_lossy(&output.stdout);
     let errors = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success() && said.contains("Everything works."), "{said}{errors}");
-    ensure!(said.contains("moved from") && said.contains("answer DNS requests"), "{said}");
+    ensure!(output.status.success() && printed.contains("Everything works."), "{printed}{errors}");
+    ensure!(printed.contains("moved from") && printed.contains("answer DNS requests"), "{printed}");
     wait_gone()?;
     let mistyped = command(kubernetes, 60)?.arg("--move").output()?;
     ensure!(mistyped.status.code() == Some(2) && !is_there()?, "{mistyped:?}");
 
-    // Control planes only.
+    // Simulate a cluster that has only control plane nodes.
     kubernetes.kubectl(&["label", "nodes", "--all", &format!("{EXCLUDE_LABEL}=")])?;
     let output = command(kubernetes, 60)?.arg("--move-leader").output()?;
     kubernetes.kubectl(&["label", "nodes", "--all", &format!("{EXCLUDE_LABEL}-")])?;
@@ -48,30 +48,30 @@ pub(super) fn test(scope: &mut Scope) -> anyhow::Result<()> {
     api.merge(Kind::Policy, (None, "lan"), selecting(json!({"matchLabels": {"color": "blue"}})), false)?;
     let output = command(kubernetes, 5)?.output()?;
     api.merge(Kind::Policy, (None, "lan"), selecting(json!(null)), false)?;
-    let said = String::from_utf8_lossy(&output.stdout);
-    ensure!(output.status.code() == Some(1) && said.contains("no L2AnnouncementPolicy selects"), "{said}");
+    let printed = String::from_utf8_lossy(&output.stdout);
+    ensure!(output.status.code() == Some(1) && printed.contains("no L2AnnouncementPolicy selects"), "{printed}");
     wait_gone()?;
 
     let mut interrupted = command(kubernetes, 60)?.process_group(0).spawn()?;
-    wait_for("the test has begun", Duration::from_secs(30), is_there)?;
+    wait_for("the test has started", Duration::from_secs(30), is_there)?;
     killpg(Pid::from_raw(interrupted.id().cast_signed()), Signal::SIGINT)?;
     let ended = interrupted.wait()?;
-    ensure!(ended.code() == Some(130), "after Ctrl-C, it ended with {ended}");
+    ensure!(ended.code() == Some(130), "unexpected status after SIGINT: {ended}");
     wait_gone()
 }
 
-fn command(kubernetes: &Kubernetes, patience: u32) -> anyhow::Result<Command> {
+fn command(kubernetes: &Kubernetes, timeout_secs: u32) -> anyhow::Result<Command> {
     let mut command = announcer(kubernetes)?;
-    command.env("ANNOUNCER_TEST_PATIENCE", patience.to_string()).args(["connectivity", "test"]);
+    command.env("ANNOUNCER_TEST_TIMEOUT", timeout_secs.to_string()).args(["connectivity", "test"]);
     Ok(command)
 }
 
-/// `kubectl announcer`, as an administrator runs it.
+/// Returns a `kubectl announcer` command with administrator credentials.
 pub(super) fn announcer(kubernetes: &Kubernetes) -> anyhow::Result<Command> {
     let deploy = Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("deploy");
     let control = &kubernetes.cluster.control;
-    let programs = control.kubectl_program().parent().context("kubectl has no directory")?;
-    // Tests that run in the background inherit that interrupts are ignored.
+    let programs = control.kubectl_program().parent().context("the kubectl path has no parent directory")?;
+    // Background jobs inherit an ignored SIGINT, so restore the default disposition.
     let mut command = kubernetes.cluster.lab.lan.command("env");
     command.arg("--default-signal=INT").arg(deploy.join("kubectl-announcer"));
     command.env("PATH", format!("{}:/usr/bin:/bin", programs.display())).env("KUBECONFIG", &control.kubeconfig);

@@ -1,4 +1,4 @@
-//! A whole Kubernetes on the lab's LAN, and announcer in it as its manifests install it.
+//! A complete Kubernetes cluster on the lab LAN, with announcer installed from its manifests.
 
 use std::{
     collections::BTreeMap,
@@ -14,22 +14,22 @@ use serde_json::{Value, json};
 use super::machine::{GUEST, Machine, program, programs, reference};
 use crate::{
     cluster::{Cluster, SYSTEM},
-    kube::{Company, ControlPlane, Etcd, KubeProxy, Rules, objects},
+    kube::{Components, ControlPlane, Etcd, KubeProxy, Rules, objects},
     lab::{Lab, Process, RunId, Shape, reaper},
     runner::{Scope, skip},
     wait::{wait_for, wait_until},
 };
 
-/// The Deployment and its Service.
+/// Name of the test Deployment and its Service.
 pub(super) const WEB: &str = "web";
-/// The labels of the agents' pods.
+/// Label selector for the agent pods.
 pub(super) const AGENTS: &str = "app.kubernetes.io/name=announcer";
-/// How long kubectl waits for what it is to wait for.
-const PATIENCE: &str = "--timeout=120s";
+/// Timeout flag for `kubectl wait` and `kubectl rollout status`.
+const WAIT_TIMEOUT: &str = "--timeout=120s";
 
-/// API server, controllers, scheduler, and on each node containerd, a kubelet and kube-proxy.
+/// A control plane, and nodes that each run containerd, a kubelet and kube-proxy.
 pub(super) struct Kubernetes {
-    // Dropped in this order: what runs on the nodes ends before the lab that it lives in.
+    // Fields are dropped in order, so the nodes' processes stop before the lab is removed.
     _proxies: Vec<KubeProxy>,
     pub(super) machines: BTreeMap<String, Machine>,
     _managers: [Process; 2],
@@ -37,19 +37,19 @@ pub(super) struct Kubernetes {
 }
 
 impl Kubernetes {
-    /// The group's cluster with announcer installed, and three pods behind the Service.
+    /// Returns the group's cluster with announcer installed and three pods behind the Service.
     pub(super) fn of(scope: &mut Scope) -> anyhow::Result<&mut Self> {
         let kubernetes = Self::bare(scope)?;
         kubernetes.install()?;
         Ok(kubernetes)
     }
 
-    /// The group's cluster as the last case left it.
+    /// Returns the group's cluster in the state that the previous case left it in.
     pub(super) fn bare(scope: &mut Scope) -> anyhow::Result<&mut Self> {
         Self::with(scope, Etcd::Alone)
     }
 
-    /// The same with etcd in a place of the caller's choice, if this case is the group's first.
+    /// Returns the group's cluster. If this case is the first in its group, creates it with the given etcd topology.
     pub(super) fn with(scope: &mut Scope, etcd: Etcd) -> anyhow::Result<&mut Self> {
         if let Err(missing) = programs() {
             return skip(format!("{missing:#}"));
@@ -57,12 +57,12 @@ impl Kubernetes {
         scope.shared(|scope| Self::new(scope.run, etcd))
     }
 
-    /// Three nodes, ready for pods.
+    /// Creates a cluster of three Ready nodes.
     fn new(run: RunId, etcd: Etcd) -> anyhow::Result<Self> {
         let lab = Lab::new(run, Shape { nodes: 3, clients: 1 })?;
-        let control = ControlPlane::start_for(&lab, Company::Cluster, etcd)?;
+        let control = ControlPlane::start_for(&lab, Components::Cluster, etcd)?;
         for node in &lab.nodes {
-            // With the pods' range, which a cluster's CNI or controller gives; the kubelet adds what it knows.
+            // Create the Node with its pod CIDR, which a CNI or controller would assign. The kubelet fills in the rest.
             control.api.apply(&objects::node(node))?;
         }
         let managers = [controllers(&lab, &control)?, scheduler(&lab, &control)?];
@@ -74,16 +74,16 @@ impl Kubernetes {
             lab.nodes.iter().map(|node| KubeProxy::start(&lab, &control, node, Rules::Nftables)).collect();
         let cluster = Cluster { agents: BTreeMap::new(), flags: &[], pods: Vec::new(), control, lab };
         let kubernetes = Self { _proxies: proxies?, machines, _managers: managers, cluster };
-        kubernetes.kubectl(&["wait", "--for=condition=Ready", "nodes", "--all", PATIENCE])?;
+        kubernetes.kubectl(&["wait", "--for=condition=Ready", "nodes", "--all", WAIT_TIMEOUT])?;
         Ok(kubernetes)
     }
 
-    /// kubectl as an administrator; its output, or an error with what the machines said last.
+    /// Runs kubectl as an administrator and returns its output. Errors include pod status and recent node logs.
     pub(super) fn kubectl(&self, arguments: &[&str]) -> anyhow::Result<String> {
         self.cluster.control.kubectl_checked(arguments).with_context(|| self.explain())
     }
 
-    /// Whatever `kubectl get … -o json` gives.
+    /// Returns the parsed output of `kubectl get -o json`.
     pub(super) fn get(&self, arguments: &[&str]) -> anyhow::Result<Value> {
         Ok(serde_json::from_str(&self.kubectl(&[&["get", "--output=json"], arguments].concat())?)?)
     }
@@ -93,16 +93,16 @@ impl Kubernetes {
         let events =
             self.cluster.control.kubectl(&["get", "events", "--all-namespaces", "--field-selector=type=Warning"]);
         let shown = [pods, events].into_iter().flatten().map(|o| String::from_utf8_lossy(&o.stdout).into_owned());
-        let machines = self.machines.iter().map(|(name, machine)| format!("{name}: {}", machine.last_words()));
+        let machines = self.machines.iter().map(|(name, machine)| format!("{name}: {}", machine.log_tails()));
         shown.chain(machines).collect::<Vec<_>>().join("\n")
     }
 
-    /// Applies announcer's manifests as deploy/README.md says.
+    /// Applies announcer's manifests as described in docs/getting-started/install.md.
     pub(super) fn apply(&self) -> anyhow::Result<()> {
         self.kubectl(&["apply", "--server-side", "-k", &self.overlay("base")?]).map(drop)
     }
 
-    /// Installs announcer, and what a user has beside it.
+    /// Installs announcer and the test workload, and waits until the Service is reachable.
     pub(super) fn install(&self) -> anyhow::Result<()> {
         self.apply()?;
         self.rolled_out(SYSTEM, "daemonset/announcer")?;
@@ -113,14 +113,14 @@ impl Kubernetes {
         self.cluster.wait_served(self.vip()?)
     }
 
-    /// A kustomization of a user's own, with one of deploy/ and the image that was imported.
+    /// Writes an overlay for a directory of deploy/ that uses the imported image, and returns its path.
     pub(super) fn overlay(&self, name: &str) -> anyhow::Result<String> {
         let directory = self.cluster.lab.run.directory().join("overlays").join(name);
         fs::create_dir_all(&directory)?;
         let deploy = Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("deploy").join(name);
-        // kustomize takes no absolute path.
+        // kustomize rejects absolute paths.
         let up = "../".repeat(directory.canonicalize()?.components().count() - 1);
-        // What deploy/README.md gives to those who must set one.
+        // The smallest memory limit documented in docs/guides/operations.md.
         let limit = json!([{
             "op": "add",
             "path": "/spec/template/spec/containers/0/resources/limits",
@@ -137,21 +137,21 @@ impl Kubernetes {
         Ok(directory.display().to_string())
     }
 
-    /// Waits until a Deployment or DaemonSet is as it was wanted last.
+    /// Waits for the rollout of a Deployment or DaemonSet.
     pub(super) fn rolled_out(&self, namespace: &str, what: &str) -> anyhow::Result<()> {
-        self.kubectl(&["--namespace", namespace, "rollout", "status", what, PATIENCE]).map(drop)
+        self.kubectl(&["--namespace", namespace, "rollout", "status", what, WAIT_TIMEOUT]).map(drop)
     }
 
-    /// Sets how many pods the Deployment has, and waits until they are there and no others.
+    /// Scales the Deployment, waits until exactly `replicas` pods exist, and returns their names.
     pub(super) fn scale(&self, replicas: usize) -> anyhow::Result<Vec<String>> {
         self.kubectl(&["scale", "deployment/web", &format!("--replicas={replicas}")])?;
         self.rolled_out(objects::NAMESPACE, "deployment/web")?;
-        wait_until(&format!("{replicas} pods are left"), Duration::from_secs(60), || {
+        wait_until(&format!("exactly {replicas} pods exist"), Duration::from_secs(60), || {
             Ok(Some(self.pod_names(objects::NAMESPACE, "app=web", None)?).filter(|pods| pods.len() == replicas))
         })
     }
 
-    /// Names of pods, on one node or on all.
+    /// Returns the names of the matching pods, optionally limited to one node.
     pub(super) fn pod_names(&self, namespace: &str, labels: &str, node: Option<&str>) -> anyhow::Result<Vec<String>> {
         let found = self.get(&["pods", "--namespace", namespace, "--selector", labels])?;
         let pods = found["items"].as_array().into_iter().flatten();
@@ -159,28 +159,29 @@ impl Kubernetes {
         Ok(pods.filter_map(|pod| pod["metadata"]["name"].as_str()).map(str::to_owned).collect())
     }
 
-    /// Waits until every agent has the common key and hears the others' programs: a failure is noticed at once from then on.
-    pub(super) fn wait_acquainted(&self) -> anyhow::Result<()> {
+    /// Waits until every agent has the peer key and receives probe replies from all other nodes, which enables fast
+    /// failure detection.
+    pub(super) fn wait_for_peers(&self) -> anyhow::Result<()> {
         for pod in self.pod_names(SYSTEM, AGENTS, None)? {
-            // The kubelet has brought the Secret by then.
-            wait_until(&format!("{pod} hears all nodes"), Duration::from_secs(150), || {
+            // The timeout allows for the kubelet's delay in mounting the Secret.
+            wait_until(&format!("{pod} reports all peers as alive"), Duration::from_secs(150), || {
                 let line = ["--namespace", SYSTEM, "exec", &pod, "--", "announcer", "status", "--output", "json"];
                 let status: Value = serde_json::from_str(&self.kubectl(&line)?)?;
                 let nodes = status["nodes"].as_array().context("no nodes")?;
-                let heard = nodes.iter().filter(|node| node["name"] == status["node"] || node["dataPath"] == "alive");
-                Ok((heard.count() == self.cluster.lab.nodes.len()).then_some(()))
+                let alive = nodes.iter().filter(|node| node["name"] == status["node"] || node["dataPath"] == "alive");
+                Ok((alive.count() == self.cluster.lab.nodes.len()).then_some(()))
             })?;
         }
         Ok(())
     }
 
-    /// Waits until the VIP has another leader than this node.
-    pub(super) fn wait_led_by_other(&self, node: &str) -> anyhow::Result<()> {
+    /// Waits until a node other than `node` is the leader for the VIP.
+    pub(super) fn wait_for_failover(&self, node: &str) -> anyhow::Result<()> {
         let vip = self.vip()?;
-        wait_for("another node leads", Duration::from_secs(20), || Ok(self.cluster.leader(vip)? != node))
+        wait_for("the VIP fails over", Duration::from_secs(20), || Ok(self.cluster.leader(vip)? != node))
     }
 
-    /// Takes a node's power away: its link and all that runs there are gone at once, and say no farewell.
+    /// Simulates a power failure: takes the node's link down and kills its processes without a graceful shutdown.
     pub(super) fn power_off(&self, name: &str) -> anyhow::Result<()> {
         let node = self.cluster.node(name)?;
         self.cluster.lab.set_cable(node, false)?;

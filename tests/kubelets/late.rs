@@ -1,4 +1,4 @@
-//! An API server that pods on the nodes' own network cannot reach yet, as before kube-proxy or the CNI runs.
+//! Agent startup while the API server's ClusterIP is unreachable, as it is before kube-proxy or the CNI runs.
 
 use std::{
     thread,
@@ -17,21 +17,21 @@ use crate::{
     wait::{wait_for, wait_until},
 };
 
-/// From the start of the agents' pods on.
-const AWAY: Duration = Duration::from_secs(180);
-const SOON: Duration = Duration::from_secs(60);
+/// Duration of the outage, measured from the start of the agent pods.
+const OUTAGE: Duration = Duration::from_secs(180);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Drops what a node sends to the API server's Service before kube-proxy sees it. The kubelet goes another way.
+/// Drops traffic to the API server's ClusterIP before kube-proxy translates it. The kubelet does not use that IP.
 const CUT: &str = "nft add table inet lab ; \
                    add chain inet lab out { type filter hook output priority raw ; } ; \
                    add rule inet lab out ip daddr 10.96.0.1 drop";
 
-/// Keeps a node's pods from the API server.
+/// Blocks access from a node's pods to the API server.
 pub(super) fn cut(node: &Node) -> anyhow::Result<()> {
     node.namespace.text(CUT).map(drop)
 }
 
-/// Lets them to it.
+/// Restores access from a node's pods to the API server.
 pub(super) fn restore(node: &Node) -> anyhow::Result<()> {
     node.namespace.text("nft delete table inet lab").map(drop)
 }
@@ -41,28 +41,31 @@ pub(super) fn waited_for(scope: &mut Scope) -> anyhow::Result<()> {
     let nodes = &kubernetes.cluster.lab.nodes;
     nodes.iter().try_for_each(cut)?;
     kubernetes.apply()?;
-    let pods = wait_until("every node's kubelet has started an agent", SOON, || {
+    let pods = wait_until("an agent is running on every node", TIMEOUT, || {
         let pods = agents(kubernetes)?;
         let run = pods.iter().all(|pod| pod["status"]["containerStatuses"][0]["state"]["running"].is_object());
         Ok(Some(pods).filter(|pods| run && pods.len() == nodes.len()))
     })?;
     let started = Instant::now();
     for pod in &pods {
-        let name = pod["metadata"]["name"].as_str().context("a pod without a name")?;
+        let name = pod["metadata"]["name"].as_str().context("pod has no name")?;
         let health = |more: &[&str]| {
             let line = ["--namespace", SYSTEM, "exec", name, "--", "announcer", "health"];
             kubernetes.cluster.control.kubectl_checked(&[&line, more].concat())
         };
-        wait_until(&format!("{name} says what it waits for"), SOON, || {
+        wait_until(&format!("{name} reports why it is not ready"), TIMEOUT, || {
             health(&[])?;
             let why = health(&["--ready"]).err().with_context(|| format!("{name} is ready without an API server"))?;
             let why = format!("{why:#}");
-            ensure!(why.contains("services") && why.contains("the API server does not answer"), "{name} waits: {why}");
+            ensure!(
+                why.contains("services") && why.contains("cannot reach the API server"),
+                "unexpected readiness message from {name}: {why}"
+            );
             Ok(Some(()))
         })?;
     }
-    // This is what happens, not a wait for something.
-    thread::sleep(AWAY.saturating_sub(started.elapsed()));
+    // This sleep is the outage itself, not a wait for a condition.
+    thread::sleep(OUTAGE.saturating_sub(started.elapsed()));
     let unready = |pod: &Value| pod["status"]["containerStatuses"][0]["ready"] == false;
     ensure!(agents(kubernetes)?.iter().all(unready), "an agent is ready without an API server");
     nodes.iter().try_for_each(restore)?;
@@ -75,7 +78,7 @@ pub(super) fn waited_for(scope: &mut Scope) -> anyhow::Result<()> {
         ensure!(pods.iter().any(|first| first["metadata"]["uid"] == pod["metadata"]["uid"]), "a pod was replaced");
     }
     kubernetes.install()?;
-    scope.note(format!("ready {:.1} s after the API server came", took.as_secs_f32()));
+    scope.note(format!("ready {:.1} s after the API server became reachable", took.as_secs_f32()));
     Ok(())
 }
 
@@ -84,16 +87,16 @@ fn agents(kubernetes: &Kubernetes) -> anyhow::Result<Vec<Value>> {
     pods["items"].as_array().cloned().context("no list of pods")
 }
 
-/// Follows the cleanup on a node that was [`cut`] off: it is ready, and the node's Lease goes when the API server comes.
+/// Checks the cleanup pod on a node that was [`cut`] off: it deletes the node's Lease once the API server is reachable.
 pub(super) fn cleaned_up(kubernetes: &Kubernetes, node: &Node) -> anyhow::Result<()> {
     let labels = "app.kubernetes.io/name=announcer-cleanup";
     let pods = kubernetes.pod_names(SYSTEM, labels, Some(&node.name))?;
-    let pod = pods.first().context("no cleanup runs")?;
-    wait_for("the cleanup says what it waits for", SOON, || {
+    let pod = pods.first().context("no cleanup pod is running")?;
+    wait_for("the cleanup pod logs that the API server is unreachable", TIMEOUT, || {
         Ok(kubernetes.kubectl(&["--namespace", SYSTEM, "logs", pod])?.contains("waiting for the API server"))
     })?;
     let lease = || kubernetes.cluster.api().get(Kind::Lease, Some(SYSTEM), &format!("node-{}", node.name));
-    ensure!(lease()?.is_some(), "the Lease of {} went without the API server", node.name);
+    ensure!(lease()?.is_some(), "the Lease of {} was deleted while the API server was unreachable", node.name);
     restore(node)?;
-    wait_for("the node's Lease is deleted", SOON, || Ok(lease()?.is_none()))
+    wait_for("the node's Lease is deleted", TIMEOUT, || Ok(lease()?.is_none()))
 }

@@ -1,4 +1,4 @@
-//! A machine that runs pods: containerd and a kubelet, with a file system view of their own, in a node's namespace.
+//! Runs containerd and a kubelet in a node's network namespace, with a private mount namespace.
 
 use std::{
     fs,
@@ -15,11 +15,11 @@ use crate::{
     wait::wait_until,
 };
 
-/// Where containerd listens, on each machine's own /run.
+/// Path of the containerd socket. Each machine has a private /run.
 const SOCKET: &str = "/run/containerd/containerd.sock";
-/// In a machine's directory.
+/// Name of the kubelet configuration file in a machine's directory.
 const KUBELET_SETTINGS: &str = "kubelet.json";
-/// What runs in every container but announcer's; also in those that hold pods' namespaces.
+/// The image of all containers other than announcer's, including the pod sandboxes.
 pub(super) const GUEST: &str = "announcer-guest";
 
 /// One node's containerd and kubelet.
@@ -30,12 +30,12 @@ pub(super) struct Machine {
     directory: PathBuf,
 }
 
-/// A program that only these cases need.
+/// Returns the path of a binary that only this suite needs.
 pub(super) fn program(name: &str) -> anyhow::Result<PathBuf> {
-    Binaries::other(name).with_context(|| format!("there is no {name}: `cargo xtask test kubelets` makes it"))
+    Binaries::other(name).with_context(|| format!("{name} not found; `cargo xtask test kubelets` installs it"))
 }
 
-/// Fails unless all is there that these cases need and others do not.
+/// Checks that the binaries and images that this suite needs are present.
 pub(super) fn programs() -> anyhow::Result<()> {
     for name in ["containerd", "ctr", "kubelet", "kube-controller-manager", "kube-scheduler", "kube-proxy"] {
         program(name)?;
@@ -43,24 +43,24 @@ pub(super) fn programs() -> anyhow::Result<()> {
     [GUEST, "announcer"].into_iter().try_for_each(|name| image(name).map(drop))
 }
 
-/// The archive of an image that was built for these cases.
+/// Returns the path of an image archive that was built for this suite.
 pub(super) fn image(name: &str) -> anyhow::Result<PathBuf> {
     let built = std::env::var_os("ANNOUNCER_IMAGES").map(PathBuf::from);
     let built = built.or_else(|| Some(std::env::current_exe().ok()?.parent()?.to_owned()));
     let path = built.unwrap_or_default().join(format!("{name}-image.tar"));
     if !path.is_file() {
-        bail!("there is no {}: `cargo xtask test kubelets` builds it", path.display());
+        bail!("{} not found; `cargo xtask test kubelets` builds it", path.display());
     }
     Ok(path)
 }
 
-/// The name by which manifests have that image.
+/// Returns the image reference to use in manifests.
 pub(super) fn reference(name: &str) -> String {
     format!("{name}:{}", env!("CARGO_PKG_VERSION"))
 }
 
 impl Machine {
-    /// Starts both, with the images in place; the kubelet makes the node ready by itself.
+    /// Starts containerd, imports the images and starts the kubelet. Does not wait for the node to become Ready.
     pub(super) fn start(lab: &Lab, control: &ControlPlane, node: &Node) -> anyhow::Result<Self> {
         let name = &node.name;
         let directory = lab.run.directory().join(format!("machine-{name}"));
@@ -73,7 +73,7 @@ impl Machine {
         };
         write("cni/10-lab.conflist", pod_network(node.number).to_string())?;
         let containerd_settings = write("containerd.toml", containerd_settings(&directory)?)?;
-        let cgroup = cgroups::create(lab.run, name).context("making a control group")?;
+        let cgroup = cgroups::create(lab.run, name).context("cannot create the cgroup")?;
         write(KUBELET_SETTINGS, kubelet_settings(&directory, &cgroup).to_string())?;
 
         let mut command = node.namespace.command("unshare");
@@ -82,9 +82,9 @@ impl Machine {
         command.args([&directory, &lab.run.directory(), &lab.bpffs(node)]);
         command.arg(program("containerd")?).arg("--config").arg(containerd_settings);
         let mut containerd = Process::start(lab.run, &format!("containerd-{name}"), command)?;
-        wait_until("containerd answers", Duration::from_secs(30), || {
+        wait_until("containerd responds", Duration::from_secs(30), || {
             if let Some(status) = containerd.ended()? {
-                bail!("it ended ({status}): {}", containerd.log_end(5));
+                bail!("containerd exited ({status}): {}", containerd.log_end(5));
             }
             ctr(&node.namespace, &directory, &["version"]).map(Some)
         })?;
@@ -96,25 +96,25 @@ impl Machine {
         Ok(Self { kubelet, containerd, directory })
     }
 
-    /// Starts the kubelet again. `is_told`: whether it is told the node's address, or finds that by itself.
+    /// Restarts the kubelet. Without `with_node_ip`, the kubelet detects the node's IP itself.
     pub(super) fn restart_kubelet(
         &mut self,
         lab: &Lab,
         control: &ControlPlane,
         node: &Node,
-        is_told: bool,
+        with_node_ip: bool,
     ) -> anyhow::Result<()> {
         self.kubelet.kill();
-        self.kubelet = start_kubelet(lab, control, node, (&self.directory, &self.containerd), is_told)?;
+        self.kubelet = start_kubelet(lab, control, node, (&self.directory, &self.containerd), with_node_ip)?;
         Ok(())
     }
 
-    /// The end of what both said.
-    pub(super) fn last_words(&self) -> String {
+    /// Returns the last lines of the kubelet and containerd logs.
+    pub(super) fn log_tails(&self) -> String {
         format!("kubelet:\n{}\ncontainerd:\n{}", self.kubelet.log_end(8), self.containerd.log_end(4))
     }
 
-    /// A file of the machine's, as others see it.
+    /// Returns the host path of a file on the machine.
     pub(super) fn path(&self, file: &str) -> PathBuf {
         self.directory.join(file)
     }
@@ -125,20 +125,20 @@ fn start_kubelet(
     control: &ControlPlane,
     node: &Node,
     (directory, containerd): (&Path, &Process),
-    is_told: bool,
+    with_node_ip: bool,
 ) -> anyhow::Result<Process> {
     let mut command = node.namespace.command("nsenter");
     command.arg(format!("--mount=/proc/{}/ns/mnt", containerd.id())).arg(program("kubelet")?);
     command.arg("--config").arg(directory.join(KUBELET_SETTINGS));
     command.arg("--kubeconfig").arg(control.kubeconfig_as(&format!("system:node:{}", node.name))?);
     command.arg(format!("--hostname-override={}", node.name));
-    if is_told {
+    if with_node_ip {
         command.arg(format!("--node-ip={}", node.address));
     }
     Process::start(lab.run, &format!("kubelet-{}", node.name), command)
 }
 
-/// Copies what the agents' containers wrote to where the runner looks for agents' logs.
+/// Copies the agents' container logs to the run directory, where the runner collects them.
 pub(super) fn gather_agents_logs(run: RunId) {
     let below = |directory: &Path| fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
     let name = |path: &Path| path.file_name().unwrap_or_default().to_string_lossy().into_owned();
@@ -154,7 +154,7 @@ pub(super) fn gather_agents_logs(run: RunId) {
     }
 }
 
-/// Runs containerd's own client against a machine's containerd.
+/// Runs `ctr` against a machine's containerd.
 fn ctr(namespace: &Namespace, directory: &Path, arguments: &[&str]) -> anyhow::Result<()> {
     let socket = directory.join(SOCKET.trim_start_matches('/'));
     let output = namespace.command(program("ctr")?).arg("--address").arg(socket).args(arguments).output()?;
@@ -170,7 +170,7 @@ fn containerd_settings(directory: &Path) -> anyhow::Result<String> {
         r#"version = 2
 [plugins."io.containerd.grpc.v1.cri"]
   sandbox_image = "docker.io/library/{}"
-  # A machine in a container may not do better than its own score.
+  # Inside a container, containerd cannot lower the OOM score below its own.
   restrict_oom_score_adj = true
 [plugins."io.containerd.grpc.v1.cri".cni]
   bin_dir = "{}"
@@ -182,7 +182,7 @@ fn containerd_settings(directory: &Path) -> anyhow::Result<String> {
     ))
 }
 
-/// A CNI that routes: pods have their own addresses on the whole LAN.
+/// Returns a routed CNI configuration, in which pod IPs are reachable from the whole LAN.
 fn pod_network(node: u8) -> Value {
     json!({
         "cniVersion": "0.4.0",
@@ -213,7 +213,8 @@ fn kubelet_settings(directory: &Path, cgroup: &str) -> Value {
         "failCgroupV1": false,
         "failSwapOn": false,
         "makeIPTablesUtilChains": false,
-        // The disk is that of whoever runs the tests: how full it is says nothing, and no image comes back once removed.
+        // Disable eviction and image GC: the host's disk usage is unrelated to the test, and images cannot be pulled
+        // again.
         "localStorageCapacityIsolation": false,
         "imageGCHighThresholdPercent": 100,
         "evictionHard": {"memory.available": "0%", "nodefs.available": "0%", "imagefs.available": "0%",

@@ -1,12 +1,12 @@
-# Makes this process's view of the file system that of a machine of its own, then becomes what the other arguments say.
-# Called in a mount namespace that nobody else is in yet.
+# Sets up a node's private mounts, then executes the remaining arguments.
+# Must run in a new mount namespace.
 set -e
 machine=$1 run=$2 pins=$3
 shift 3
 mount --bind "$machine/lib" /var/lib
 mount --bind "$machine/log" /var/log
 mount --bind "$pins" /sys/fs/bpf
-# A kubelet sets these for its whole kernel unless it finds them so.
+# Mask these sysctls with the expected values, or the kubelet would change them on the host.
 while read -r path value; do
     copy=$machine/$(basename "$path")
     echo "$value" >"$copy"
@@ -19,7 +19,7 @@ kernel/panic_on_oops 1
 kernel/keys/root_maxkeys 1000000
 kernel/keys/root_maxbytes 25000000
 SETTINGS
-# The run's own directory is below /run and stays where it is.
+# Keep the test run's directory visible under the private /run.
 mkdir -p "$machine$run"
 mount --bind "$run" "$machine$run"
 mount --rbind "$machine/run" /run

@@ -1,4 +1,4 @@
-//! What the manifests make of a node, and what is left when they are taken back.
+//! Checks what the manifests install on a node, and that uninstalling removes all of it.
 
 use std::{fs, path::Path, thread, time::Duration};
 
@@ -10,7 +10,7 @@ use serde_json::json;
 use super::{
     kubernetes::{Kubernetes, WEB},
     late,
-    load::SOON,
+    load::REQUEST_TIMEOUT,
     operator::Operator,
 };
 use crate::{
@@ -25,20 +25,20 @@ use crate::{
     wait::wait_for,
 };
 
-/// Of the class system-node-critical.
+/// Value of the PriorityClass system-node-critical.
 const PRIORITY: u64 = 2_000_001_000;
-/// CAP_NET_ADMIN, CAP_NET_RAW, CAP_PERFMON and CAP_BPF, as the kernel writes them.
+/// Bit mask of CAP_NET_ADMIN, CAP_NET_RAW, CAP_PERFMON and CAP_BPF.
 const CAPABILITIES: u64 = 1 << 12 | 1 << 13 | 1 << 38 | 1 << 39;
 
-/// MiB that an agent and its maps may have under a limit of 96, with four processors or fewer.
-const SMALL_NODE: u64 = 48;
+/// Maximum memory in MiB for an agent and its maps, with a 96 MiB limit and up to four CPUs.
+const MAX_MEMORY_MIB: u64 = 48;
 const SERVICES: usize = 10;
 
 pub(super) fn run(scope: &mut Scope) -> anyhow::Result<()> {
     let kubernetes = Kubernetes::of(scope)?;
     let pods = kubernetes.get(&["pods", "--namespace", SYSTEM])?;
     let pods = pods["items"].as_array().context("no list of pods")?;
-    ensure!(pods.len() == kubernetes.cluster.lab.nodes.len(), "{} agents run", pods.len());
+    ensure!(pods.len() == kubernetes.cluster.lab.nodes.len(), "unexpected number of agents: {}", pods.len());
     for pod in pods {
         let status = &pod["status"]["containerStatuses"][0];
         ensure!(status["ready"] == true && status["restartCount"] == 0, "{}: {status}", pod["metadata"]["name"]);
@@ -58,41 +58,45 @@ pub(super) fn run(scope: &mut Scope) -> anyhow::Result<()> {
         let status = fs::read_to_string(format!("/proc/{agent}/status"))?;
         let field = |name: &str| status.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next());
         let rights = u64::from_str_radix(field("CapEff:").context("no capabilities")?, 16)?;
-        ensure!(rights == CAPABILITIES, "on {} the agent has the capabilities {rights:#x}", node.name);
-        // 2: filtered.
+        ensure!(rights == CAPABILITIES, "the agent on {} has unexpected capabilities {rights:#x}", node.name);
+        // Seccomp mode 2 is SECCOMP_MODE_FILTER.
         let confined = (field("NoNewPrivs:"), field("Seccomp:"));
-        ensure!(confined == (Some("1"), Some("2")), "on {} the agent has {confined:?}", node.name);
-        ensure!(programs(node)? == (true, 1), "on {} are attached {:?}", node.name, programs(node)?);
-        // One map has a mebibyte for each processor. What only the start took is given back soon.
+        ensure!(
+            confined == (Some("1"), Some("2")),
+            "the agent on {} has (NoNewPrivs, Seccomp) = {confined:?}",
+            node.name
+        );
+        ensure!(programs(node)? == (true, 1), "unexpected programs on {}: {:?}", node.name, programs(node)?);
+        // One map takes 1 MiB per CPU. Memory that is needed only during startup is freed shortly afterwards.
         let processors = aya::util::nr_cpus().map_err(|(file, error)| anyhow!("{file}: {error}"))? as u64;
-        let allowed = SMALL_NODE + processors.saturating_sub(4);
+        let allowed = MAX_MEMORY_MIB + processors.saturating_sub(4);
         let mut used = 0;
-        wait_for(&format!("the agent has at most {allowed} MiB"), Duration::from_secs(30), || {
+        wait_for(&format!("the agent uses at most {allowed} MiB"), Duration::from_secs(30), || {
             used = cgroups::memory(agent)? >> 20;
             Ok(used <= allowed)
         })
-        .with_context(|| format!("on {} it has {used} MiB", node.name))?;
+        .with_context(|| format!("the agent on {} uses {used} MiB", node.name))?;
         most = most.max(used);
     }
     for number in 1..SERVICES {
         kubernetes.cluster.api().delete(Kind::Service, Some(NAMESPACE), &format!("idle-{number}"))?;
     }
-    // As the README has it.
-    wait_for("announcer status names the nodes and no problem", Duration::from_secs(10), || {
+    // This is the command from the installation guide.
+    wait_for("announcer status lists the nodes and reports no problems", Duration::from_secs(10), || {
         let command = ["--namespace", SYSTEM, "exec", "ds/announcer", "--", "announcer", "status"];
         let status = kubernetes.kubectl(&command)?;
         ensure!(status.contains("No problems.") && status.contains("n3"), "announcer status: {status}");
         Ok(true)
     })?;
-    let answer = traffic::fetch(kubernetes.cluster.lab.client(), kubernetes.http()?, SOON)?;
-    ensure!(answer.client.ip() == client_address(1), "the pod sees {}", answer.client);
+    let answer = traffic::fetch(kubernetes.cluster.lab.client(), kubernetes.http()?, REQUEST_TIMEOUT)?;
+    ensure!(answer.client.ip() == client_address(1), "the pod sees source address {}", answer.client);
     let known = kubernetes.pod_names(NAMESPACE, "app=web", None)?;
-    ensure!(known.contains(&answer.pod), "{} answers, the Deployment has {known:?}", answer.pod);
-    scope.note(format!("{most} MiB for an agent with its maps and {SERVICES} Services, under a limit of 96"));
+    ensure!(known.contains(&answer.pod), "the reply came from {}, which is not one of {known:?}", answer.pod);
+    scope.note(format!("an agent with its maps and {SERVICES} Services uses {most} MiB under a 96 MiB limit"));
     Ok(())
 }
 
-/// `kubectl announcer`, with the rights that deploy/operators gives and no others.
+/// Runs `kubectl announcer` with only the permissions of deploy/operators.
 pub(super) fn plugin(scope: &mut Scope) -> anyhow::Result<()> {
     let kubernetes = Kubernetes::of(scope)?;
     let operator = Operator::new(kubernetes)?;
@@ -101,69 +105,67 @@ pub(super) fn plugin(scope: &mut Scope) -> anyhow::Result<()> {
     let expect = |arguments: &[&str], code: i32, text: &str| operator.expect(arguments, code, text);
     let vip = kubernetes.vip()?;
     expect(&["status"], 0, "No problems.")?;
-    expect(&["explain", &format!("{vip}:80")], 0, "accept connections")?;
-    expect(&["explain", &format!("{vip}:81")], 1, "Nobody serves port 81")?;
+    expect(&["explain", &format!("{vip}:80"), "--output", "json"], 0, r#""Connected""#)?;
+    expect(&["explain", &format!("{vip}:81"), "--output", "json"], 1, "PortNotExposed")?;
     expect(&["vips"], 0, &vip.to_string())?;
     expect(&["top"], 0, &vip.to_string())?;
     let node = &kubernetes.cluster.lab.node(1).name;
     expect(&["status", "--node", node], 0, &format!("Node {node} "))?;
     let (client, http) = (kubernetes.cluster.lab.client(), kubernetes.http()?);
     let address = vip.to_string();
-    let while_asked = |arguments: &[&str]| {
+    let with_traffic = |arguments: &[&str]| {
         thread::scope(|threads| -> anyhow::Result<(Option<i32>, String)> {
             let command = threads.spawn(|| run(arguments));
             while !command.is_finished() {
-                traffic::fetch(client, http, SOON)?;
+                traffic::fetch(client, http, REQUEST_TIMEOUT)?;
             }
             command.join().map_err(|_| anyhow!("the command panicked"))?
         })
     };
-    let (ended, said) = while_asked(&["monitor", &address, "--duration", "3s"])?;
+    let (ended, printed) = with_traffic(&["monitor", &address, "--duration", "3s"])?;
     for part in ["forwarded to n", "delivered_known to default/web-", "reply_translated from default/web-"] {
-        ensure!(ended == Some(0) && said.contains(part), "monitor says nothing of {part:?}: {said}");
+        ensure!(ended == Some(0) && printed.contains(part), "monitor output lacks {part:?}: {printed}");
     }
-    let (ended, said) = while_asked(&["capture", &address, "--count", "3"])?;
-    ensure!(ended == Some(0) && said.contains("xdp of n"), "capture: {ended:?} {said}");
+    let (ended, printed) = with_traffic(&["capture", &address, "--count", "3"])?;
+    ensure!(ended == Some(0) && printed.contains("xdp of n"), "capture: {ended:?} {printed}");
     let mut report = kubernetes.cluster.lab.lan.command("sh");
     let archive = format!("'{}' announcer '{config}' report | tar -xzO", kubectl.display());
     let report = report.env("PATH", path).args(["-c", &archive]).output()?;
     let report = String::from_utf8_lossy(&report.stdout);
-    for part in
-        ["node: n1", "node: n2", "node: n3", "announcer_vips_led 1", "the maps are programmed", &vip.to_string()]
-    {
+    for part in ["node: n1", "node: n2", "node: n3", "announcer_vips_led 1", "BPF maps programmed", &vip.to_string()] {
         ensure!(report.contains(part), "the report lacks {part:?}:\n{report}");
     }
     ensure!(report.contains("kind: LoadBalancerIPPool") && !report.contains("(Forbidden)"), "{report}");
     let key = kubernetes.get(&["secret", "announcer-peers", "--namespace", SYSTEM])?;
     let encoded = key["data"]["key"].as_str().context("the Secret has no key")?;
     let key = String::from_utf8(BASE64_STANDARD.decode(encoded)?)?;
-    ensure!(!report.contains(encoded) && !report.contains(key.trim()), "the report has the agents' key");
+    ensure!(!report.contains(encoded) && !report.contains(key.trim()), "the report contains the peer key");
     let mut secrets = kubernetes.cluster.lab.lan.command(kubectl);
     let secrets = secrets.args([config, "--namespace", SYSTEM, "get", "secrets"]).output()?;
-    let said = String::from_utf8_lossy(&secrets.stderr);
-    ensure!(said.contains("cannot list resource \"secrets\""), "the role reads Secrets: {said}");
+    let printed = String::from_utf8_lossy(&secrets.stderr);
+    ensure!(printed.contains("cannot list resource \"secrets\""), "the role can list Secrets: {printed}");
     Ok(())
 }
 
-/// Follows "Remove" of deploy/README.md.
+/// Follows "Uninstall" in docs/guides/operations.md.
 pub(super) fn removed(scope: &mut Scope) -> anyhow::Result<()> {
     let kubernetes = Kubernetes::of(scope)?;
     let (vip, cleanup) = (kubernetes.vip()?, kubernetes.overlay("cleanup")?);
     kubernetes.kubectl(&["--namespace", SYSTEM, "delete", "ds/announcer"])?;
-    // Announced until it is cleaned up.
-    traffic::fetch(kubernetes.cluster.lab.client(), kubernetes.http()?, SOON)?;
+    // The datapath keeps serving the VIP until the cleanup runs.
+    traffic::fetch(kubernetes.cluster.lab.client(), kubernetes.http()?, REQUEST_TIMEOUT)?;
     let cut_off = kubernetes.cluster.lab.node(1);
     late::cut(cut_off)?;
     kubernetes.kubectl(&["apply", "-k", &cleanup])?;
     kubernetes.rolled_out(SYSTEM, "daemonset/announcer-cleanup")?;
     for node in &kubernetes.cluster.lab.nodes {
-        ensure!(programs(node)? == (false, 0), "on {} are attached still {:?}", node.name, programs(node)?);
+        ensure!(programs(node)? == (false, 0), "programs are still attached on {}: {:?}", node.name, programs(node)?);
         let pins = files(&kubernetes.cluster.lab.bpffs(node));
-        ensure!(pins.is_empty(), "on {} are pinned still {pins:?}", node.name);
+        ensure!(pins.is_empty(), "objects are still pinned on {}: {pins:?}", node.name);
         let left = files(&kubernetes.machines[&node.name].path("run/announcer"));
-        ensure!(left.is_empty(), "on {} are left {left:?}", node.name);
+        ensure!(left.is_empty(), "files remain on {}: {left:?}", node.name);
         let tables = node.namespace.text("nft list tables")?;
-        ensure!(!tables.contains("announcer"), "on {} are left the tables {tables}", node.name);
+        ensure!(!tables.contains("announcer"), "nftables tables remain on {}: {tables}", node.name);
     }
     late::cleaned_up(kubernetes, cut_off)?;
     kubernetes.kubectl(&["delete", "-k", &cleanup])?;
@@ -171,24 +173,24 @@ pub(super) fn removed(scope: &mut Scope) -> anyhow::Result<()> {
     Terminal::new(&kubernetes.cluster)?.run(&REMOVE_OPERATORS_ROLE.text()?)?;
     let names = kubernetes.kubectl(&["get", "crds,clusterroles,clusterrolebindings,namespaces", "--output=name"])?;
     let left: Vec<&str> = names.lines().filter(|name| name.contains("announcer")).collect();
-    ensure!(left.is_empty(), "the API server has still {left:?}");
-    // What the README says stays, until another controller writes it.
+    ensure!(left.is_empty(), "objects remain in the cluster: {left:?}");
+    // As documented, the IP stays in the Service status until another controller overwrites it.
     let status = kubernetes.cluster.service_status(WEB)?;
     ensure!(status["loadBalancer"]["ingress"][0]["ip"] == json!(vip), "the Service's status is {status}");
-    // Whoever remembers a node's MAC for it still gets an answer: kube-proxy serves what stands in the status.
-    let answers = wire::arp_answers(kubernetes.cluster.lab.client(), vip, SOON)?;
-    ensure!(answers.is_empty(), "the VIP is announced still: {answers:?}");
+    // Check ARP rather than TCP: kube-proxy still serves the IP to clients that have a cached ARP entry.
+    let answers = wire::arp_answers(kubernetes.cluster.lab.client(), vip, REQUEST_TIMEOUT)?;
+    ensure!(answers.is_empty(), "the VIP is still announced: {answers:?}");
     Ok(())
 }
 
-/// The agent's process on a node.
+/// Returns the PID of the agent on a node.
 pub(super) fn agent(kubernetes: &Kubernetes, node: &Node) -> anyhow::Result<u32> {
     let processes = cgroups::processes(kubernetes.cluster.lab.run, &node.name);
     let is_agent = |pid: &u32| fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name == "announcer\n");
-    processes.into_iter().find(is_agent).with_context(|| format!("no agent runs on {}", node.name))
+    processes.into_iter().find(is_agent).with_context(|| format!("no agent is running on {}", node.name))
 }
 
-/// Whether an XDP program is on the node's link, and how many programs on its tcx egress.
+/// Returns whether the node's interface has an XDP program, and the number of its tcx egress programs.
 fn programs(node: &Node) -> anyhow::Result<(bool, usize)> {
     let link = node.namespace.text("ip -details link show dev eth0")?;
     let tcx = node.namespace.run(|| SchedClassifier::query_tcx("eth0", TcAttachType::Egress))?;

@@ -1,10 +1,11 @@
-//! announcer as a user has it: its image, its manifests, in a Kubernetes whose kubelets run it as they run any pod. What its
-//! agents do by themselves, suite `lab` shows; here is what lies between them and the cluster.
+//! Tests announcer's image and manifests in a cluster with real kubelets. This suite covers packaging and the
+//! integration with Kubernetes; the `lab` suite covers the agents' behaviour.
 
 mod api_server;
 mod commands;
 mod connectivity;
 mod demo;
+mod deploy;
 mod kubernetes;
 mod late;
 mod load;
@@ -30,12 +31,12 @@ use crate::{
     wait::wait_for,
 };
 use kubernetes::{AGENTS, Kubernetes};
-use load::{Load, SOON};
+use load::{Load, REQUEST_TIMEOUT};
 
-/// New connections after the leader node loses its power: what the README promises, doubled for a busy machine.
-const REPLACED: Duration = Duration::from_secs(1);
+/// Maximum outage for new connections after the leader loses power: the documented bound, doubled for a busy host.
+const MAX_FAILOVER_TIME: Duration = Duration::from_secs(1);
 
-/// The cases of suite `kubelets`.
+/// Returns the cases of the `kubelets` suite.
 #[must_use]
 pub fn all() -> Vec<Case> {
     let case = |name: &str, show: fn(&mut Scope) -> anyhow::Result<()>| {
@@ -43,28 +44,27 @@ pub fn all() -> Vec<Case> {
         Case::new(Suite::Kubelets, name, body).group("kubelets").limit(300)
     };
     vec![
-        case("the_daemonset_runs_as_its_manifest_says_and_a_pod_sees_the_clients_own_address", manifests::run),
-        case("kubectl_announcer_works_with_its_role_which_may_do_nothing_else", manifests::plugin),
-        case("connectivity_test_passes_names_a_fault_and_leaves_nothing_behind", connectivity::test),
-        case("the_pages_commands_of_the_plugin_work_with_the_operators_role", commands::work),
-        case("a_deployment_grows_to_ten_pods_and_back_and_no_request_is_lost", scaled),
-        case("a_rolling_update_of_the_daemonset_loses_nothing_and_moves_no_leader", updated),
-        case("the_leader_is_drained_and_shut_down_and_no_request_is_lost", drained),
-        case("an_agent_that_hangs_is_started_anew_by_its_kubelet_and_no_request_is_lost", hung),
-        case("the_operators_role_shows_an_agent_that_is_away", operator::agent_away),
-        case("the_operators_role_shows_an_api_server_that_is_away_and_so_does_a_node", operator::api_server_away),
-        case("what_is_removed_by_the_book_leaves_nothing", manifests::removed),
-        case("an_api_server_that_comes_after_three_minutes_is_waited_for_without_a_restart", late::waited_for)
-            .limit(480),
-        case("a_kubelet_finds_its_nodes_address_beside_those_of_services_on_a_link", own_addresses::found),
-        case("a_leader_whose_power_fails_is_replaced_within_a_second", power_failed),
-        case("a_release_is_installed_from_its_registry_by_the_readmes_own_commands", release::installed)
-            .group("release"),
-        case("an_own_image_is_pushed_installed_and_removed_by_the_pages_commands", release::own_image).group("release"),
-        case("a_releases_chart_is_installed_from_a_registry_as_its_notes_say", release::chart).group("release chart"),
-        case("the_demo_runs_with_a_releases_programs_and_with_no_others", demo::from_release).group("demo"),
-        case("no_file_of_a_release_has_a_placeholder", release::filled_in).group("release chart"),
-        case("the_api_servers_own_address_outlives_the_control_plane_that_leads_it", api_server::outlives_its_leader)
+        case("daemonset_runs_confined_and_preserves_client_source_ip", manifests::run),
+        case("plugin_works_with_least_privilege_operator_role", manifests::plugin),
+        case("connectivity_test_detects_faults_and_cleans_up", connectivity::test),
+        case("documented_plugin_commands_work_with_operator_role", commands::work),
+        case("scaling_deployment_up_and_down_loses_no_requests", scaled),
+        case("daemonset_rolling_update_keeps_leader_and_loses_no_requests", updated),
+        case("draining_leader_node_loses_no_requests", drained),
+        case("kubelet_restarts_hung_agent_without_losing_requests", hung),
+        case("status_reports_unresponsive_agent_with_operator_role", operator::agent_unresponsive),
+        case("status_reports_api_server_outage_via_plugin_and_on_node", operator::api_server_unreachable),
+        case("documented_uninstall_leaves_nothing_behind", manifests::removed),
+        case("agent_waits_three_minutes_for_api_server_without_restarting", late::waited_for).limit(480),
+        case("kubelet_node_ip_detection_ignores_vips", own_addresses::found),
+        case("leader_power_loss_fails_over_within_one_second", power_failed),
+        case("release_installs_with_documented_commands", release::installed).group("release"),
+        case("custom_image_installs_and_uninstalls_with_documented_commands", release::own_image).group("release"),
+        case("xtask_deploy_pushes_image_and_installs_after_confirmation", deploy::installs).group("release"),
+        case("release_chart_installs_from_oci_registry", release::chart).group("release chart"),
+        case("demo_runs_release_binaries_and_rejects_corrupted_ones", demo::from_release).group("demo"),
+        case("release_files_contain_no_placeholders", release::filled_in).group("release chart"),
+        case("api_server_vip_survives_control_plane_node_failure", api_server::outlives_its_leader)
             .group("control planes")
             .limit(400),
     ]
@@ -73,13 +73,13 @@ pub fn all() -> Vec<Case> {
 fn scaled(scope: &mut Scope) -> anyhow::Result<()> {
     let kubernetes = Kubernetes::of(scope)?;
     let first = kubernetes.scale(1)?;
-    // It is the one that stays, so that its connections show whether they live through all changes.
+    // Keep this pod during the scale-down, so that its connections must survive all changes.
     kubernetes.kubectl(&["annotate", "pod", &first[0], "controller.kubernetes.io/pod-deletion-cost=100"])?;
     let load = Load::start(kubernetes, 50)?;
     let many = kubernetes.scale(10)?;
     let spread = Load::start(kubernetes, 100)?;
     let left = kubernetes.scale(1)?;
-    ensure!(left == first, "{first:?} was to stay, and {left:?} did");
+    ensure!(left == first, "expected {first:?} to remain, found {left:?}");
     load.wait_more(200)?;
     let removed: Vec<&str> = many.iter().filter(|pod| !left.contains(pod)).map(String::as_str).collect();
     let seen = format!("{}; {}", load.finish(&removed)?, spread.finish(&removed)?);
@@ -98,7 +98,10 @@ fn updated(scope: &mut Scope) -> anyhow::Result<()> {
     kubernetes.kubectl(&["--namespace", SYSTEM, "rollout", "restart", "daemonset/announcer"])?;
     kubernetes.rolled_out(SYSTEM, "daemonset/announcer")?;
     let after = agents()?;
-    ensure!(after.len() == 3 && after.iter().all(|pod| !before.contains(pod)), "{before:?} became {after:?}");
+    ensure!(
+        after.len() == 3 && after.iter().all(|pod| !before.contains(pod)),
+        "not all pods were replaced: before {before:?}, after {after:?}"
+    );
     load.wait_more(200)?;
     let seen = load.finish(&[])?;
     let now = kubernetes.cluster.leader(vip)?;
@@ -111,18 +114,18 @@ fn drained(scope: &mut Scope) -> anyhow::Result<()> {
     let kubernetes = Kubernetes::of(scope)?;
     let leader = kubernetes.cluster.leader(kubernetes.vip()?)?;
     let evicted = kubernetes.pod_names(NAMESPACE, "app=web", Some(&leader))?;
-    ensure!(!evicted.is_empty(), "the leader {leader} has no pod of the Service");
+    ensure!(!evicted.is_empty(), "the leader {leader} has no backend pod");
     let load = Load::start(kubernetes, 100)?;
     kubernetes.kubectl(&["drain", &leader, "--ignore-daemonsets", "--delete-emptydir-data", "--timeout=60s"])?;
-    // What a node that shuts down does to the pods that are left.
+    // Delete the remaining pods, as a graceful node shutdown does.
     for agent in kubernetes.pod_names(SYSTEM, AGENTS, Some(&leader))? {
         kubernetes.kubectl(&["--namespace", SYSTEM, "delete", "pod", &agent])?;
     }
-    kubernetes.wait_led_by_other(&leader)?;
+    kubernetes.wait_for_failover(&leader)?;
     load.wait_more(200)?;
     let seen = load.finish(&evicted.iter().map(String::as_str).collect::<Vec<_>>())?;
     kubernetes.kubectl(&["uncordon", &leader])?;
-    // Spread over all nodes again, for the next case.
+    // Spread the pods over all nodes again for the next case.
     kubernetes.kubectl(&["rollout", "restart", "deployment/web"])?;
     kubernetes.rolled_out(NAMESPACE, "deployment/web")?;
     scope.note(seen);
@@ -135,8 +138,8 @@ fn hung(scope: &mut Scope) -> anyhow::Result<()> {
     let load = Load::start(kubernetes, 100)?;
     let agent = manifests::agent(kubernetes, kubernetes.cluster.node(&leader)?)?;
     kill(Pid::from_raw(i32::try_from(agent)?), Signal::SIGSTOP)?;
-    // Six probes, ten seconds apart, and the time that a pod has to end.
-    wait_for("the agent is started anew", Duration::from_secs(120), || {
+    // Allow for the liveness probe's failure threshold and the termination grace period.
+    wait_for("the kubelet restarts the agent", Duration::from_secs(120), || {
         let pods = kubernetes.get(&["pods", "--namespace", SYSTEM, "--selector", AGENTS])?;
         let mut pods = pods["items"].as_array().into_iter().flatten();
         let pod = pods.find(|pod| pod["spec"]["nodeName"] == *leader).context("no agent")?;
@@ -151,22 +154,29 @@ fn hung(scope: &mut Scope) -> anyhow::Result<()> {
 
 fn power_failed(scope: &mut Scope) -> anyhow::Result<()> {
     let kubernetes = Kubernetes::of(scope)?;
-    kubernetes.wait_acquainted()?;
+    kubernetes.wait_for_peers()?;
     let vip = kubernetes.vip()?;
     let leader = kubernetes.cluster.leader(vip)?;
     let lost = kubernetes.pod_names(NAMESPACE, "app=web", Some(&leader))?;
     let load = Load::start(kubernetes, 50)?;
     kubernetes.power_off(&leader)?;
-    kubernetes.wait_led_by_other(&leader)?;
+    kubernetes.wait_for_failover(&leader)?;
     load.wait_more(200)?;
     let outage = load.finish_after_outage(&lost)?;
-    ensure!(outage < REPLACED, "new connections failed for {outage:?}");
-    let answer = traffic::fetch(kubernetes.cluster.lab.client(), kubernetes.http()?, SOON).context("after all")?;
-    ensure!(answer.client.ip() == client_address(1), "the pod sees {}", answer.client);
-    // The dead node's pod still counts as running.
-    let status = connectivity::announcer(kubernetes)?.arg("status").output()?;
-    let said = String::from_utf8_lossy(&status.stdout);
-    ensure!(said.contains(&format!("node {leader}")) && said.contains("does not answer"), "announcer status: {said}");
+    ensure!(outage < MAX_FAILOVER_TIME, "new connections failed for {outage:?}");
+    let answer = traffic::fetch(kubernetes.cluster.lab.client(), kubernetes.http()?, REQUEST_TIMEOUT)
+        .context("request after the failover")?;
+    ensure!(answer.client.ip() == client_address(1), "the pod sees source address {}", answer.client);
+    // The agent pod on the failed node is still in phase Running.
+    let status = connectivity::announcer(kubernetes)?.args(["status", "--output", "json"]).output()?;
+    let status: serde_json::Value = serde_json::from_slice(&status.stdout)?;
+    let mut problems = status["clusterProblems"].as_array().into_iter().flatten();
+    ensure!(
+        problems.any(|one| {
+            matches!(one["kind"].as_str(), Some("NodeDown" | "AgentDown")) && one["object"]["name"] == *leader
+        }),
+        "announcer status: {status}"
+    );
     scope.note(format!("new connections failed for {} ms", outage.as_millis()));
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! A kubelet that is not told its node's address finds it by itself. It must not take one that announcer has put on a link.
+//! A kubelet without `--node-ip` detects the node's IP itself. It must not select a VIP that announcer added to an
+//! interface.
 
 use std::time::Duration;
 
@@ -14,10 +15,10 @@ use crate::{
 
 const NODE: &str = "n1";
 
-fn restart(kubernetes: &mut Kubernetes, is_told: bool) -> anyhow::Result<()> {
+fn restart(kubernetes: &mut Kubernetes, with_node_ip: bool) -> anyhow::Result<()> {
     let Kubernetes { machines, cluster, .. } = kubernetes;
     let machine = machines.get_mut(NODE).context("the node has no machine")?;
-    machine.restart_kubelet(&cluster.lab, &cluster.control, cluster.node(NODE)?, is_told)
+    machine.restart_kubelet(&cluster.lab, &cluster.control, cluster.node(NODE)?, with_node_ip)
 }
 
 pub(super) fn found(scope: &mut Scope) -> anyhow::Result<()> {
@@ -31,19 +32,19 @@ pub(super) fn found(scope: &mut Scope) -> anyhow::Result<()> {
         kubernetes.cluster.api().apply(&json!({"kind": kind, "metadata": {"name": name}, "spec": spec}))?;
     }
     let node = kubernetes.cluster.node(NODE)?;
-    wait_for("the address is on the link", Duration::from_secs(60), || {
+    wait_for("the VIP is assigned to an interface", Duration::from_secs(60), || {
         Ok(node.namespace.text("ip -brief address show").is_ok_and(|links| links.contains(&vip)))
     })?;
     restart(kubernetes, false)?;
-    // Whatever stands there now was written by the kubelet that was told.
+    // Clear the addresses that the previous kubelet reported.
     kubernetes.cluster.api().merge(Kind::Node, (None, NODE), json!({"status": {"addresses": null}}), true)?;
-    let found = wait_until("the kubelet says which address its node has", Duration::from_secs(120), || {
+    let found = wait_until("the kubelet reports the node's addresses", Duration::from_secs(120), || {
         let addresses = kubernetes.get(&["node", NODE])?["status"]["addresses"].clone();
         Ok(Some(addresses).filter(|addresses| !addresses.is_null()))
     })?;
     let own = kubernetes.cluster.node(NODE)?.address.to_string();
     let expected = json!([{"type": "InternalIP", "address": own}, {"type": "Hostname", "address": NODE}]);
-    ensure!(found == expected, "the kubelet found {found}");
+    ensure!(found == expected, "the kubelet reported {found}");
     restart(kubernetes, true)?;
     kubernetes.kubectl(&[
         "delete",

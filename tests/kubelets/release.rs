@@ -1,4 +1,4 @@
-//! A release as its users get it: the image from a registry, everything else by the README's own words.
+//! Installs a release as a user does: with the image from a registry and the documented commands.
 
 use std::{fs, path::PathBuf, process::Command, time::Duration};
 
@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::{
     kubernetes::Kubernetes,
-    load::SOON,
+    load::REQUEST_TIMEOUT,
     machine::{GUEST, image, program, reference},
 };
 use crate::{
@@ -25,9 +25,9 @@ use crate::{
     wait::wait_for,
 };
 
-/// The README's network, and the lab's.
+/// The subnet prefix in the documentation, and its replacement in the lab.
 const NETWORKS: (&str, &str) = ("10.0.10.", "10.25.150.");
-const WITHIN: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 fn files() -> anyhow::Result<PathBuf> {
     Ok(image("announcer")?.with_file_name("release-files"))
@@ -37,11 +37,16 @@ fn notes() -> anyhow::Result<String> {
     Ok(fs::read_to_string(files()?.join("INSTALL.md"))?)
 }
 
-/// Starts the nodes' registries, and puts the image there as deploy/README.md says. It is built already, and they have no TLS.
-fn pushed(kubernetes: &Kubernetes) -> anyhow::Result<Vec<Process>> {
+/// Starts a registry on the loopback interface of each node and of the LAN host.
+pub(super) fn registries(kubernetes: &Kubernetes) -> anyhow::Result<Vec<Process>> {
     let lab = &kubernetes.cluster.lab;
     let machines = lab.nodes.iter().map(|node| (node.name.as_str(), &node.namespace)).chain([("lan", &lab.lan)]);
-    let registries = machines.map(|(name, machine)| registry(lab.run, name, machine)).collect::<anyhow::Result<_>>()?;
+    machines.map(|(name, machine)| registry(lab.run, name, machine)).collect()
+}
+
+/// Starts the registries and pushes the image with the documented commands, skipping the build and TLS verification.
+fn pushed(kubernetes: &Kubernetes) -> anyhow::Result<Vec<Process>> {
+    let registries = registries(kubernetes)?;
     let mut terminal = Terminal::new(&kubernetes.cluster)?;
     terminal.prelude = format!(
         r#"cargo() {{ mkdir -p target/release; ln -sf '{}' target/release; }}
@@ -49,7 +54,7 @@ fn pushed(kubernetes: &Kubernetes) -> anyhow::Result<Vec<Process>> {
         image("announcer")?.display()
     );
     let commands = OWN_IMAGE.text()?;
-    wait_for("the registry takes the image", WITHIN, || terminal.run(&commands).map(|_| true))?;
+    wait_for("the registry accepts the image", TIMEOUT, || terminal.run(&commands).map(|_| true))?;
     Ok(registries)
 }
 
@@ -57,42 +62,52 @@ pub(super) fn installed(scope: &mut Scope) -> anyhow::Result<()> {
     let kubernetes = Kubernetes::bare(scope)?;
     let _registries = pushed(kubernetes)?;
 
-    // The README's commands, but for the line that the notes have filled in.
+    // Run the documented commands with the `release=` line from the release notes.
     let (notes, commands) = (notes()?, INSTALL_RELEASE.text()?);
     let mut terminal = Terminal::new(&kubernetes.cluster)?;
-    let place = notes.lines().find(|line| line.trim().starts_with("release=")).context("the notes have no release=")?;
+    let place = notes
+        .lines()
+        .find(|line| line.trim().starts_with("release="))
+        .context("the release notes have no release= line")?;
     terminal.prelude = place.to_owned();
     let commands: Vec<&str> = commands.lines().filter(|line| !line.starts_with("release=")).collect();
     for command in commands.iter().filter_map(|line| line.split('#').next()) {
-        ensure!(notes.contains(command.trim()), "the notes install otherwise than by {command}");
+        ensure!(notes.contains(command.trim()), "the release notes lack the documented command {command}");
     }
     terminal.run(&commands.join("\n"))?;
 
-    // The first address, and pods behind it.
+    // Create the first Service and its pods.
     let deployment = include_str!("web.yaml").rsplit("---").next().context("no Deployment")?;
     terminal.write("first.yaml", &FIRST_ADDRESS.text()?.replace(NETWORKS.0, NETWORKS.1))?;
     terminal.write("deployment.yaml", &deployment.replace("IMAGE", &reference(GUEST)))?;
     terminal.run("kubectl apply -f first.yaml -f deployment.yaml")?;
     let client = kubernetes.cluster.lab.client();
     let address = kubernetes.cluster.address("web", Duration::from_secs(30))?;
-    ensure!(address.to_string() == format!("{}200", NETWORKS.1), "the Service has {address}");
-    wait_for("a pod answers", Duration::from_secs(60), || {
-        traffic::fetch(client, (address, 80).into(), SOON).map(|_| true)
+    ensure!(address.to_string() == format!("{}200", NETWORKS.1), "the Service has unexpected IP {address}");
+    wait_for("a pod responds", Duration::from_secs(60), || {
+        traffic::fetch(client, (address, 80).into(), REQUEST_TIMEOUT).map(|_| true)
     })?;
     first_output(&terminal.on(client), &address.to_string())?;
     let described = kubernetes.kubectl(&["describe", "service", "web"])?;
-    ensure!(described.contains(&format!("announces {address}")), "no node is named: {described}");
-    // Events go after an hour. The README's other command does not need them.
-    let said = terminal.run(&WHO_ANNOUNCES.text()?)?;
-    ensure!(said.contains(&format!("announces {address} since 2")), "{said}");
+    ensure!(described.contains(&format!("announces {address}")), "the announcing node is not shown: {described}");
+    // Events expire after an hour. This command reads the condition instead.
+    let printed = terminal.run(&WHO_ANNOUNCES.text()?)?;
+    ensure!(printed.contains(&format!("announces {address} since 2")), "{printed}");
 
+    uninstall(kubernetes)
+}
+
+/// Uninstalls announcer with the documented commands for a release, and checks that nothing is left.
+pub(super) fn uninstall(kubernetes: &Kubernetes) -> anyhow::Result<()> {
+    let mut terminal = Terminal::new(&kubernetes.cluster)?;
+    terminal.prelude = format!("release='{}'", files()?.display());
     terminal.run(&REMOVE_RELEASE.text()?)?;
     ensure_removed(kubernetes)
 }
 
-/// The README begins with commands and what they print. Only the figures that Kubernetes chooses may differ.
+/// Checks the documented sample output against the real output. Only values that Kubernetes assigns may differ.
 fn first_output(terminal: &Terminal, address: &str) -> anyhow::Result<()> {
-    // Cluster IP, node port and age. Nothing else has one of these forms.
+    // Matches the ClusterIP, the NodePort and the age.
     let is_chosen = |word: &str| {
         let age = word.strip_suffix('s').is_some_and(|seconds| seconds.parse::<u8>().is_ok());
         age || word.starts_with("10.96.") || (word.starts_with("80:") && word.ends_with("/TCP"))
@@ -101,10 +116,10 @@ fn first_output(terminal: &Terminal, address: &str) -> anyhow::Result<()> {
         text.split_whitespace().map(|word| if is_chosen(word) { "…" } else { word }.to_owned()).collect()
     };
     let page = FIRST_OUTPUT.text()?.replace(NETWORKS.0, NETWORKS.1);
-    ensure!(page.contains(address), "the README begins with another address");
+    ensure!(page.contains(address), "the sample output shows a different IP");
     for (command, shown) in page.split("$ ").filter_map(|part| part.split_once('\n')) {
-        let said = terminal.run(command)?;
-        ensure!(words(&said) == words(shown), "the README shows\n{shown}and {command} prints\n{said}");
+        let printed = terminal.run(command)?;
+        ensure!(words(&printed) == words(shown), "the documentation shows\n{shown}but {command} prints\n{printed}");
     }
     Ok(())
 }
@@ -114,8 +129,8 @@ pub(super) fn own_image(scope: &mut Scope) -> anyhow::Result<()> {
     let _registries = pushed(kubernetes)?;
     let terminal = Terminal::new(&kubernetes.cluster)?;
     terminal.write("kustomization.yaml", &OWN_OVERLAY.text()?)?;
-    let said = terminal.run(&INSTALL_OVERLAY.text()?)?;
-    ensure!(said.contains("n1"), "the status names no node: {said}");
+    let printed = terminal.run(&INSTALL_OVERLAY.text()?)?;
+    ensure!(printed.contains("n1"), "the status lists no node: {printed}");
     ensure_image(&kubernetes.cluster)?;
     terminal.write("announcer-cleanup/kustomization.yaml", &CLEANUP_OVERLAY.text()?)?;
     terminal.run(&REMOVE_OVERLAY.text()?)?;
@@ -125,22 +140,26 @@ pub(super) fn own_image(scope: &mut Scope) -> anyhow::Result<()> {
 fn ensure_image(cluster: &Cluster) -> anyhow::Result<()> {
     let get = ["--namespace", SYSTEM, "get", "ds/announcer", "--output=jsonpath={..image}"];
     let image = cluster.control.kubectl_checked(&get)?;
-    ensure!(image == format!("localhost:5000/{}", reference("announcer")), "the agents' image is {image}");
+    ensure!(image == format!("localhost:5000/{}", reference("announcer")), "unexpected agent image {image}");
     Ok(())
 }
 
-fn ensure_removed(kubernetes: &Kubernetes) -> anyhow::Result<()> {
+pub(super) fn ensure_removed(kubernetes: &Kubernetes) -> anyhow::Result<()> {
     let names = kubernetes.kubectl(&["get", "crds,clusterroles,namespaces", "--output=name"])?;
-    ensure!(!names.contains("announcer"), "the API server has still {names}");
+    ensure!(!names.contains("announcer"), "announcer objects remain in the cluster: {names}");
     for node in &kubernetes.cluster.lab.nodes {
         let link = node.namespace.text("ip -details link show dev eth0")?;
         let tables = node.namespace.text("nft list tables")?;
-        ensure!(!link.contains("xdp") && !tables.contains("announcer"), "{} has still {link}{tables}", node.name);
+        ensure!(
+            !link.contains("xdp") && !tables.contains("announcer"),
+            "XDP program or nftables table remains on {}: {link}{tables}",
+            node.name
+        );
     }
     Ok(())
 }
 
-/// The chart is pushed as the workflow does it.
+/// Pushes the chart with the release workflow's command, and installs it as the release notes describe.
 pub(super) fn chart(scope: &mut Scope) -> anyhow::Result<()> {
     program("helm")?;
     let cluster = Cluster::bare(scope.run, Shape { nodes: 1, clients: 1 })?;
@@ -150,18 +169,19 @@ pub(super) fn chart(scope: &mut Scope) -> anyhow::Result<()> {
     // This registry has no TLS.
     terminal.prelude = r#"helm() { command helm "$@" --plain-http; }"#.to_owned();
     let workflow = include_str!("../../.github/workflows/release.yaml");
-    let push = workflow.lines().find(|line| line.contains("helm push")).context("the workflow pushes no chart")?;
+    let push =
+        workflow.lines().find(|line| line.contains("helm push")).context("the workflow has no `helm push` command")?;
     let push = push.replace("target/release/files", &files);
     let push = format!("registry=localhost:5000 version={}\n{push}", env!("CARGO_PKG_VERSION"));
-    wait_for("the registry takes the chart", WITHIN, || terminal.run(&push).map(|_| true))?;
+    wait_for("the registry accepts the chart", TIMEOUT, || terminal.run(&push).map(|_| true))?;
 
     let blocks = pages::blocks_of("INSTALL.md", &notes);
-    let install = CHART_FROM_REGISTRY.text()?.replace("ghcr.io/OWNER", "localhost:5000");
+    let install = CHART_FROM_REGISTRY.text()?.replace("<your registry>", "localhost:5000");
     let commands = blocks.iter().find(|block| block.text.contains(&install));
-    terminal.run(&commands.with_context(|| format!("the notes do not have {install}"))?.text)?;
+    terminal.run(&commands.with_context(|| format!("the release notes lack {install}"))?.text)?;
     ensure_image(&cluster)?;
 
-    // Flux and Argo CD find it where the notes send them.
+    // The Flux and Argo CD examples must refer to the pushed chart.
     let mut found = 0;
     for block in blocks.iter().filter(|block| block.is_yaml) {
         for manifest in manifests::of(block)? {
@@ -179,7 +199,7 @@ pub(super) fn chart(scope: &mut Scope) -> anyhow::Result<()> {
             found += 1;
         }
     }
-    ensure!(found == 2, "the notes have {found} examples for Flux and Argo CD");
+    ensure!(found == 2, "expected one example each for Flux and Argo CD, found {found}");
 
     for name in ["install-talos.yaml", "cleanup.yaml", "operators.yaml"] {
         terminal.dry_run(&format!("-f '{files}/{name}'"))?;
@@ -193,31 +213,32 @@ pub(super) fn filled_in(_: &mut Scope) -> anyhow::Result<()> {
     let checked = String::from_utf8_lossy(&sums.stdout).lines().count();
     ensure!(
         sums.status.success() && checked + 1 == fs::read_dir(&files)?.count(),
-        "not all files have their sum: {sums:?}"
+        "checksums are missing or wrong: {sums:?}"
     );
     let mut all = String::new();
     for entry in fs::read_dir(&files)? {
         let path = entry?.path();
-        // Programs have such words in them.
+        // Skip binaries, which contain these words by coincidence.
         if path.to_string_lossy().ends_with(std::env::consts::ARCH) {
             continue;
         }
-        // It passes on as it is what is not compressed.
+        // With --force, gzip copies uncompressed input unchanged.
         let output = Command::new("gzip").args(["--decompress", "--force", "--stdout"]).arg(&path).output()?;
         let text = String::from_utf8_lossy(&output.stdout);
         let has_placeholder =
             |line: &&str| ["OWNER", "REPOSITORY", "<your", "<this"].iter().any(|it| line.contains(it));
         let left: Vec<&str> = text.lines().filter(has_placeholder).collect();
-        ensure!(output.status.success() && left.is_empty(), "{} has {left:?}", path.display());
+        ensure!(output.status.success() && left.is_empty(), "{} contains placeholders: {left:?}", path.display());
         all += &text;
     }
     for packed in ["announcer/README.md", "man1/announcer-explain.1", "#compdef announcer"] {
-        ensure!(all.contains(packed), "no file has {packed}");
+        ensure!(all.contains(packed), "no release file contains {packed}");
     }
     Ok(())
 }
 
-/// A registry on a machine's loopback, where containerd needs no TLS. All of a run have the same files.
+/// Starts a registry on a machine's loopback interface, where containerd allows plain HTTP. All registries of a run
+/// share their storage.
 fn registry(run: RunId, name: &str, machine: &Namespace) -> anyhow::Result<Process> {
     let settings = run.directory().join("registry.yaml");
     let files = run.directory().join("registry");

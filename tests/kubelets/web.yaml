@@ -1,4 +1,4 @@
-# What a user has: a pool, a policy, a Deployment and its Service.
+# A typical user setup: a pool, a policy, a Deployment and its Service.
 apiVersion: announcer.dev/v1alpha1
 kind: LoadBalancerIPPool
 metadata:
@@ -36,13 +36,13 @@ spec:
     metadata:
       labels: {app: web}
     spec:
-      # It serves on for this long after it was told to end, as a server does that finishes its work.
+      # The pod keeps serving for this long after SIGTERM, like a server that drains its connections.
       terminationGracePeriodSeconds: 5
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
           whenUnsatisfiable: ScheduleAnyway
-          # Pods of the version before, which are about to end, do not count.
+          # Ignore terminating pods of the previous revision.
           matchLabelKeys: [pod-template-hash]
           labelSelector:
             matchLabels: {app: web}
@@ -51,7 +51,7 @@ spec:
           image: IMAGE
           args: [serve, "8080"]
           ports: [{containerPort: 8080}]
-          # Without it, it has to wait for everything else on its node, such as the start of other pods.
+          # Without a CPU request, other work on the node, such as pod startup, starves this pod.
           resources: {requests: {cpu: 200m}}
           readinessProbe:
             httpGet: {port: 8080, path: /}

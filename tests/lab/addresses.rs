@@ -1,10 +1,10 @@
-//! Who has which address. The same in every lab: its namespaces keep it to itself.
+//! The lab's address plan. All labs use the same addresses, isolated by network namespaces.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use announcer_core::state::Mac;
 
-/// The LAN.
+/// The LAN's network address.
 pub const LAN: Ipv4Addr = Ipv4Addr::new(10, 25, 150, 0);
 /// Length of the LAN's prefix.
 pub const PREFIX: u8 = 24;
@@ -13,9 +13,9 @@ pub const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 25, 150, 1);
 /// The API server, a second address of the bridge.
 pub const API_SERVER: Ipv4Addr = Ipv4Addr::new(10, 25, 150, 2);
 
-/// Length of the LAN's IPv6 prefix, fd00:25:150::/64. Each machine has there the number that ends its IPv4 address.
+/// Length of the LAN's IPv6 prefix, fd00:25:150::/64. A machine's interface ID is the last octet of its IPv4 address.
 pub const PREFIX_V6: u8 = 64;
-/// The router's address in it.
+/// The router's IPv6 address.
 pub const GATEWAY_V6: Ipv6Addr = lan_v6(GATEWAY);
 
 /// The IPv6 address of the machine with this IPv4 address on the LAN, or on another subnet: 10.25.161.0/24 is fd00:25:161::/64.
@@ -46,7 +46,7 @@ pub fn node_address(number: u8) -> Ipv4Addr {
     Ipv4Addr::new(10, 25, 150, 10 + number)
 }
 
-/// MAC of node `number`'s link.
+/// MAC address of node `number`'s interface.
 #[must_use]
 pub fn node_mac(number: u8) -> Mac {
     Mac([0x02, 0x19, 0x96, 0, 0, 10 + number])

@@ -1,4 +1,4 @@
-//! Control groups of the containers that run in a lab.
+//! cgroups for the containers that run in a lab.
 
 use std::{
     fs,
@@ -9,15 +9,15 @@ use anyhow::Context;
 
 use super::RunId;
 
-/// Makes the group of this part of a run in every hierarchy, and gives its path from their roots.
+/// Creates the cgroup for `part` of a run in every hierarchy, and returns its path relative to their roots.
 ///
-/// Its containers come first at the processor: a machine's own services share a group that has no more weight than all pods
-/// together, but here each process outside would count as much as all of them, and starve them while many pods start.
+/// The cgroup gets the maximum CPU weight. Otherwise, each host process would weigh as much as all pods together, and
+/// would starve them when many start at once.
 pub fn create(run: RunId, part: &str) -> std::io::Result<String> {
     let path = format!("{}/{part}", name(run));
     for root in hierarchies() {
         fs::create_dir_all(root.join(&path))?;
-        // By the names of version 2 and 1, where this hierarchy has the controller.
+        // The file names for cgroup v2 and v1. They exist only if the hierarchy has the CPU controller.
         for (file, most) in [("cpu.weight", "10000"), ("cpu.shares", "262144")] {
             let file = root.join(name(run)).join(file);
             if file.is_file() {
@@ -28,7 +28,7 @@ pub fn create(run: RunId, part: &str) -> std::io::Result<String> {
     Ok(format!("/{path}"))
 }
 
-/// Processes that `start` starts have at most this many bytes of memory, in a group of their own, as a pod's containers have.
+/// Runs `start` in a new cgroup with a memory limit of `bytes`, so that the processes it spawns are limited like a pod.
 pub fn with_memory_limit<T>(
     run: RunId,
     part: &str,
@@ -45,14 +45,14 @@ pub fn with_memory_limit<T>(
         fs::write(parent.join("cgroup.subtree_control"), "+memory")?;
     }
     limit_memory(run, part, Some(bytes))?;
-    // Children begin in the group of their parent.
+    // Child processes inherit their parent's cgroup.
     fs::write(group.join("cgroup.procs"), "0")?;
     let started = start();
     fs::write(root.join(own).join("cgroup.procs"), "0")?;
     started
 }
 
-/// Sets the limit of a group of [`with_memory_limit`], in bytes. None: to what the group has now.
+/// Sets the limit, in bytes, of a cgroup from [`with_memory_limit`]. `None` sets it to the current usage.
 pub fn limit_memory(run: RunId, part: &str, bytes: Option<u64>) -> anyhow::Result<()> {
     let (root, is_v2) = memory_hierarchy()?;
     let files =
@@ -62,18 +62,18 @@ pub fn limit_memory(run: RunId, part: &str, bytes: Option<u64>) -> anyhow::Resul
     fs::write(&limit, bytes).with_context(|| limit.display().to_string())
 }
 
-/// The hierarchy that limits memory, and whether it is of version 2.
+/// Returns the hierarchy with the memory controller, and whether it is cgroup v2.
 fn memory_hierarchy() -> anyhow::Result<(PathBuf, bool)> {
     let has_memory = |root: &PathBuf| {
         let controllers = fs::read_to_string(root.join("cgroup.subtree_control")).unwrap_or_default();
         controllers.contains("memory") || root.join("memory.limit_in_bytes").is_file()
     };
-    let root = hierarchies().into_iter().find(has_memory).context("no hierarchy of control groups limits memory")?;
+    let root = hierarchies().into_iter().find(has_memory).context("no cgroup hierarchy has the memory controller")?;
     let is_v2 = root.join("cgroup.subtree_control").is_file();
     Ok((root, is_v2))
 }
 
-/// Processes in the groups of a run, or of one part of it.
+/// Returns the PIDs in the cgroups of a run, or of one part of it.
 #[must_use]
 pub fn processes(run: RunId, part: &str) -> Vec<u32> {
     let mut found = Vec::new();
@@ -88,18 +88,19 @@ pub fn processes(run: RunId, part: &str) -> Vec<u32> {
     found
 }
 
-/// Bytes that a process's group has: its memory and what the kernel itself has for it, such as BPF maps, without cached files.
+/// Returns the memory usage of a process's cgroup in bytes, including kernel memory such as BPF maps, but not page
+/// cache.
 ///
-/// Kubelets count files too if the kernel calls them active. The tests' agent is not optimised: where it has to be read from the disk, its code
-/// alone brings the group to a limit of 96 MiB, and the kernel then calls all that is left of it active. An optimised agent had 1 MiB of such.
+/// The kubelet also counts active page cache. It is excluded here because the tests' agent is a debug build: its code
+/// alone can fill a 96 MiB limit when read from disk, whereas an optimised agent had 1 MiB of active cache.
 pub fn memory(process: u32) -> anyhow::Result<u64> {
     let path = format!("/proc/{process}/cgroup");
     let text = fs::read_to_string(&path).with_context(|| path.clone())?;
     let groups = text.lines().filter_map(|line| line.splitn(3, ':').nth(2)?.strip_prefix('/'));
-    // In some hierarchies the process may be in the root, which counts the whole machine.
+    // In some hierarchies the process is in the root cgroup, which accounts for the whole machine.
     let groups = groups.filter(|group| !group.is_empty());
     let mut directories = groups.flat_map(|group| hierarchies().into_iter().map(move |root| root.join(group)));
-    // By the names of version 2 and 1.
+    // The file and field names for cgroup v2 and v1.
     let names = [("memory.current", "file "), ("memory.usage_in_bytes", "total_cache ")];
     let counted = directories.find_map(|group| {
         names.iter().find_map(|(usage, files)| {
@@ -112,7 +113,7 @@ pub fn memory(process: u32) -> anyhow::Result<u64> {
     counted.with_context(|| format!("no group of {path} counts memory"))
 }
 
-/// Removes a run's groups, whose processes must have ended.
+/// Removes a run's cgroups. Their processes must have exited.
 pub(super) fn remove(run: RunId) {
     for group in groups(run) {
         for directory in with_children(&group).iter().rev() {
@@ -121,7 +122,7 @@ pub(super) fn remove(run: RunId) {
     }
 }
 
-/// A run's groups that are there.
+/// Returns a run's existing cgroups.
 pub(super) fn groups(run: RunId) -> Vec<PathBuf> {
     hierarchies().iter().map(|root| root.join(name(run))).filter(|group| group.is_dir()).collect()
 }
@@ -130,14 +131,14 @@ fn name(run: RunId) -> String {
     format!("announcer-lab-{run}")
 }
 
-/// Where the kernel shows its hierarchies: one, or in version 1 one for each controller.
+/// Returns the cgroup mount points: one for v2, or one per controller for v1.
 fn hierarchies() -> Vec<PathBuf> {
     let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
     let fields = mounts.lines().map(|line| line.split(' ').collect::<Vec<_>>());
     fields.filter(|fields| fields.get(2).is_some_and(|kind| kind.starts_with("cgroup"))).map(|f| f[1].into()).collect()
 }
 
-/// A group and all below it, parents first.
+/// Returns a cgroup and all its descendants, parents first.
 fn with_children(group: &Path) -> Vec<PathBuf> {
     let mut found = vec![group.to_owned()];
     let mut at = 0;

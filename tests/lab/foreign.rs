@@ -1,4 +1,4 @@
-//! Other software's programs on a link: the smallest there are, loaded by system call.
+//! Minimal BPF programs that simulate other software on an interface, loaded with the `bpf` system call.
 
 use std::{
     io,
@@ -18,7 +18,7 @@ const BPF_PROG_TYPE_XDP: u32 = 6;
 const TC_ACT_OK: i32 = 0;
 const XDP_PASS: i32 = 2;
 
-/// Where a foreign program is put; the value is the kernel's `enum bpf_attach_type`.
+/// The attach point of a foreign program. The values are the kernel's `enum bpf_attach_type`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Place {
     Xdp = 37,
@@ -26,16 +26,16 @@ pub enum Place {
     TcxEgress = 47,
 }
 
-/// `BPF_F_BEFORE`: before all that are there.
+/// `BPF_F_BEFORE`: attach ahead of all existing programs.
 const FIRST: u32 = 1 << 3;
 
-/// Another's program, on its link for as long as this value lives.
+/// A foreign program, which stays attached until this value is dropped.
 #[derive(Debug)]
 pub struct Foreign {
     _link: OwnedFd,
 }
 
-/// Beginning of `union bpf_attr` for a program's loading.
+/// The leading fields of `union bpf_attr` for `BPF_PROG_LOAD`.
 #[repr(C)]
 #[derive(Default)]
 struct Load {
@@ -43,12 +43,12 @@ struct Load {
     count: u32,
     instructions: u64,
     license: u64,
-    /// Level, size and place of the verifier's log; kernel version, flags.
+    /// Verifier log level, size and buffer, kernel version and flags; all zero.
     none: [u64; 3],
     name: [u8; 16],
 }
 
-/// The same for a link; a tcx link without more is the last of its chain.
+/// The leading fields of `union bpf_attr` for `BPF_LINK_CREATE`. Without flags, a tcx program is attached last.
 #[repr(C)]
 #[derive(Default)]
 struct Attach {
@@ -60,17 +60,17 @@ struct Attach {
 }
 
 impl Foreign {
-    /// Lets every packet pass, as Cilium's programs do: at tc, whatever comes after it sees nothing.
+    /// Attaches a program that accepts every packet. At tc it ends the chain, as Cilium's programs do.
     pub fn attach(namespace: &Namespace, link: &str, place: Place) -> anyhow::Result<Self> {
         Self::with_flags(namespace, link, place, "foreign", 0)
     }
 
-    /// The same under the name of a program (at most 15 bytes) that somebody knows.
+    /// Like [`Self::attach`], with the given program name (at most 15 bytes).
     pub fn named(namespace: &Namespace, link: &str, place: Place, name: &str) -> anyhow::Result<Self> {
         Self::with_flags(namespace, link, place, name, 0)
     }
 
-    /// The same, at the head of a chain.
+    /// Like [`Self::attach`], but at the head of the tcx chain.
     pub fn attach_first(namespace: &Namespace, link: &str, place: Place) -> anyhow::Result<Self> {
         Self::with_flags(namespace, link, place, "foreign", FIRST)
     }
@@ -80,7 +80,7 @@ impl Foreign {
         Self::load(namespace, link, (place, flags), called, &[op(MOV, 0, 0, 0, verdict), op(EXIT, 0, 0, 0, 0)])
     }
 
-    /// Another program, as the last of a chain.
+    /// Attaches a program with the given instructions at the end of the chain.
     pub fn attach_program(
         namespace: &Namespace,
         link: &str,
@@ -124,7 +124,7 @@ impl Foreign {
     }
 }
 
-// Operations of <linux/bpf.h>, with a number or (`_X`) with another register.
+// Opcodes from <linux/bpf.h>. The operand is an immediate, or a register for `_X`.
 const MOV: u8 = 0xB7;
 const MOV_X: u8 = 0xBF;
 const ADD: u8 = 0x07;
@@ -136,7 +136,7 @@ const IF_GREATER_X: u8 = 0x2D;
 const CALL: u8 = 0x85;
 const EXIT: u8 = 0x95;
 
-/// An instruction; `offset` counts bytes or, for a jump, instructions.
+/// Encodes an instruction. `offset` is in bytes, or in instructions for a jump.
 fn op(code: u8, to: u8, from: u8, offset: i16, number: i32) -> u64 {
     u64::from(code)
         | u64::from(to) << 8
@@ -145,9 +145,9 @@ fn op(code: u8, to: u8, from: u8, offset: i16, number: i32) -> u64 {
         | u64::from(number as u32) << 32
 }
 
-/// What Cilium's programs at a node's link do to frames that are not for it (`bpf_host.c`, with kube-proxy replacement and
-/// host firewall): frames that are neither IP nor ARP are dropped, and an IPv4 packet counts as this node's whatever its MAC
-/// is. All others pass, and no later program sees them.
+/// Simulates Cilium's host programs (`bpf_host.c`, with kube-proxy replacement and the host firewall). Frames other
+/// than IP and ARP are dropped, and IPv4 packets are accepted for any destination MAC. Accepted frames skip later
+/// programs.
 pub fn cilium_program() -> [u64; 19] {
     const TC_ACT_SHOT: i32 = 2;
     const PACKET_OTHERHOST: i32 = 3;
@@ -175,13 +175,13 @@ pub fn cilium_program() -> [u64; 19] {
         op(CALL, 0, 0, 0, SKB_CHANGE_TYPE),
         op(MOV, 0, 0, 0, TC_ACT_OK),
         op(EXIT, 0, 0, 0, 0),
-        // Jumped to for a frame that is dropped.
+        // Jump target for dropped frames.
         op(MOV, 0, 0, 0, TC_ACT_SHOT),
         op(EXIT, 0, 0, 0, 0),
     ]
 }
 
-/// Gives every frame a VLAN tag (IEEE 802.1Q): priority and number.
+/// Returns a program that pushes an IEEE 802.1Q tag with this priority and VLAN ID onto every frame.
 pub fn vlan_tag_program(tag: u16) -> [u64; 5] {
     const SKB_VLAN_PUSH: i32 = 18;
     [
@@ -199,6 +199,6 @@ fn bpf<A>(command: libc::c_long, attr: &A) -> io::Result<OwnedFd> {
     if fd < 0 {
         return Err(io::Error::last_os_error());
     }
-    // SAFETY: the kernel gave this descriptor to us alone.
+    // SAFETY: the kernel returned a new descriptor, which nothing else owns.
     Ok(unsafe { OwnedFd::from_raw_fd(fd as i32) })
 }

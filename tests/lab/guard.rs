@@ -8,7 +8,7 @@ use anyhow::Context;
 
 use super::{RunId, reaper};
 
-/// A process that waits for its starter's end, however it comes, and then removes what carries the run's id.
+/// A process that cleans up the run's resources when its parent exits, even if the parent is killed.
 #[derive(Debug)]
 pub(super) struct Guard(Child);
 
@@ -25,13 +25,13 @@ impl Guard {
 
 impl Drop for Guard {
     fn drop(&mut self) {
-        // Closes its standard input: it finds the lab removed, or kept.
+        // Closing standard input wakes the guard, which finds the lab already removed or marked as kept.
         drop(self.0.stdin.take());
         let _ = self.0.wait();
     }
 }
 
-/// Body of the guard's process.
+/// The main function of the guard process.
 pub fn guard(run: RunId) {
     let mut rest = Vec::new();
     let _ = std::io::stdin().read_to_end(&mut rest);

@@ -1,4 +1,4 @@
-//! What becomes of nodes' links to the LAN, and of nodes: cables pulled, ports closed, cards changed, a reboot.
+//! Fault injection for nodes and their interfaces: pulled cables, blocked ports, replaced NICs and reboots.
 
 use std::net::Ipv4Addr;
 
@@ -12,37 +12,37 @@ const DISABLED: u8 = 0;
 const FORWARDING: u8 = 3;
 
 impl Lab {
-    /// Takes a node off the LAN, or puts it back, as by its cable: its link loses the carrier.
+    /// Plugs or unplugs a node's cable. An unplugged interface loses carrier.
     pub fn set_cable(&self, node: &Node, plugged: bool) -> anyhow::Result<()> {
         self.set_cables([node], plugged)
     }
 
-    /// The same for several nodes at one time.
+    /// Plugs or unplugs the cables of several nodes at once.
     pub fn set_cables<'a>(&self, nodes: impl IntoIterator<Item = &'a Node>, plugged: bool) -> anyhow::Result<()> {
         let state = if plugged { "up" } else { "down" };
         self.lan.ip(&nodes.into_iter().map(|node| format!("link set {} {state}", node.name)).collect::<Vec<_>>())
     }
 
-    /// Has the switch drop every frame from and to a node, or pass them again. The node's link keeps its carrier.
+    /// Blocks or unblocks a node's switch port. The node's interface keeps its carrier.
     pub fn set_port(&self, node: &Node, open: bool) -> anyhow::Result<()> {
         let state = if open { FORWARDING } else { DISABLED };
-        // Not by `ip`: that also tells the bridge to look at the port's carrier, which opens it again.
+        // Use `bridge`, because `ip` makes the bridge recheck the carrier, which unblocks the port.
         self.lan.text(&format!("bridge link set dev {} state {state}", node.name)).map(drop)
     }
 
-    /// Takes a node's link away with all that was on it, as when its driver is unloaded.
+    /// Deletes a node's interface, as unloading its driver would.
     pub fn remove_link(&self, node: &Node) -> anyhow::Result<()> {
         self.lan.ip(&[format!("link del {}", node.name)])
     }
 
-    /// Gives the node a new device with the old one's name and addresses.
+    /// Re-creates a node's interface with the same name and addresses.
     pub fn make_link(&self, node: &Node) -> anyhow::Result<()> {
         self.connect(std::slice::from_ref(&node.name))?;
         self.set_up_link(node)?;
         xdp_pass::attach(self.run, &self.lan, std::slice::from_ref(&node.name))
     }
 
-    /// Gives a node a second link to the LAN, `eth1`, with an address there and no route.
+    /// Adds a second LAN interface, `eth1`, with an address but no route.
     pub fn add_link(&self, node: &Node, address: Ipv4Addr) -> anyhow::Result<()> {
         let port = format!("{}b", node.name);
         let (lan, machine) = (self.lan.name(), node.namespace.name());
@@ -53,7 +53,7 @@ impl Lab {
         xdp_pass::attach(self.run, &self.lan, &[port])
     }
 
-    /// Gives a node's link another MAC.
+    /// Changes the MAC address of a node's interface.
     pub fn set_mac(&mut self, number: u8, mac: Mac) -> anyhow::Result<()> {
         let node = self.node_mut(number);
         node.namespace.ip(&[format!("link set eth0 address {mac}")])?;
@@ -61,19 +61,19 @@ impl Lab {
         Ok(())
     }
 
-    /// Gives a node another IPv4 address, on the LAN or on its own subnet; the other nodes' routes to its pods follow.
+    /// Changes a node's IPv4 address and updates the other nodes' routes to its pods.
     pub fn set_address(&mut self, number: u8, address: Ipv4Addr) -> anyhow::Result<()> {
         self.node_mut(number).address = address;
         let node = self.node(number);
-        // Its routes go with the last address.
+        // Removing the last address also removes the interface's routes.
         node.namespace.ip(&["addr flush dev eth0 scope global".to_owned()])?;
         self.set_up_link(node)?;
         let others = self.nodes.iter().filter(|other| other.number != number);
         others.into_iter().try_for_each(|other| other.namespace.ip(&routes_to_pods(other.address, node)))
     }
 
-    /// Leaves of a node what a reboot leaves: its name and addresses. Its processes must have ended. The link is plugged in,
-    /// its port open, and nothing is pinned.
+    /// Resets a node as a reboot would: it keeps its name and addresses, is connected, and has nothing pinned. Its
+    /// processes must have exited.
     pub fn reboot(&mut self, number: u8) -> anyhow::Result<()> {
         let node = self.node(number);
         let (name, old) = (node.name.clone(), node.namespace.name().to_owned());

@@ -1,4 +1,4 @@
-//! What the lab's processes wrote, saved before the lab goes.
+//! Saves the logs of a lab's processes before the lab is removed.
 
 use std::{
     fs,
@@ -10,7 +10,7 @@ use super::RunId;
 
 static SAVE_TO: OnceLock<PathBuf> = OnceLock::new();
 
-/// Labs of this process that are dropped leave their logs in `directory`.
+/// Makes this process's labs save their logs to `directory` when dropped.
 pub fn save_on_drop(directory: &Path) {
     let _ = SAVE_TO.set(directory.to_owned());
 }
@@ -30,7 +30,7 @@ pub(super) fn save_dropped(run: RunId) {
     }
 }
 
-/// Logs of agents in a directory; with a run's number before the name where they were saved.
+/// Returns the agent logs in a directory. The names of saved logs start with the run number.
 #[must_use]
 pub fn agents(directory: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();

@@ -1,7 +1,7 @@
-//! A LAN in one kernel: network namespaces joined by a bridge, nodes with agents, pods behind them, clients.
+//! A simulated LAN in one kernel: network namespaces for nodes, pods and clients, joined by a bridge.
 //!
-//! Everything that a lab makes carries its run's id in its name, so that whoever finds it can tell whose it is and
-//! remove it: see [`reaper`]. Several labs run side by side, with the same addresses.
+//! The name of every resource contains the lab's run ID, so that the [`reaper`] can find and remove it. Several labs
+//! can run concurrently with the same addresses.
 
 mod addresses;
 pub mod cgroups;

@@ -19,7 +19,7 @@ pub struct Namespace {
 }
 
 impl Namespace {
-    /// Makes the namespaces `parts` of the run, each with its loopback up.
+    /// Creates a namespace for each of `parts`, with its loopback interface up.
     pub fn create(run: RunId, parts: &[&str]) -> anyhow::Result<Vec<Self>> {
         let add: Vec<String> = parts.iter().map(|p| format!("netns add {}", run.namespace(p))).collect();
         ip_batch(None, &add)?;
@@ -31,14 +31,14 @@ impl Namespace {
                 let file = File::open(&path).with_context(|| format!("opening {path}"))?;
                 let namespace = Self { name, file: Arc::new(file) };
                 namespace.ip(&["link set lo up".to_owned()])?;
-                // Nobody else has the lab's addresses: they need no second of probing.
+                // The lab's addresses are unique, so skip the one-second duplicate address detection.
                 namespace.sysctl("ipv6/conf/default/accept_dad", "0")?;
                 Ok(namespace)
             })
             .collect()
     }
 
-    /// Gives the namespace in which this process is the name of a part, so that links can be made in it by that name.
+    /// Names this process's network namespace as `part` of the run, so that `ip` can refer to it.
     pub fn own(run: RunId, part: &str) -> anyhow::Result<Self> {
         let name = run.namespace(part);
         ip_batch(None, &[format!("netns attach {name} {}", std::process::id())])?;
@@ -46,7 +46,7 @@ impl Namespace {
         Ok(Self { name, file: Arc::new(file) })
     }
 
-    /// The namespace `part` of the run, if it was made before.
+    /// Opens the run's namespace `part`, if it exists.
     #[must_use]
     pub fn find(run: RunId, part: &str) -> Option<Self> {
         let name = run.namespace(part);
@@ -59,7 +59,7 @@ impl Namespace {
         &self.name
     }
 
-    /// Runs `f` on a thread inside: sockets that it opens belong to this namespace.
+    /// Runs `f` on a thread in this namespace. Sockets that it opens belong to the namespace.
     pub fn run<T: Send>(&self, f: impl FnOnce() -> T + Send) -> T {
         std::thread::scope(|scope| {
             let thread = scope.spawn(|| {
@@ -70,7 +70,7 @@ impl Namespace {
         })
     }
 
-    /// The same in the background.
+    /// Runs `f` on a background thread in this namespace.
     pub fn spawn<T: Send + 'static>(&self, f: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
         let namespace = self.clone();
         std::thread::spawn(move || {
@@ -79,8 +79,8 @@ impl Namespace {
         })
     }
 
-    /// A command whose process starts inside. Only the network changes: file systems, bpffs among them, stay (unlike
-    /// with `ip netns exec`, which mounts a fresh /sys), so /sys/class/net still shows the machine's own links.
+    /// Builds a command that runs in this network namespace. Unlike `ip netns exec`, it does not remount /sys, so bpffs
+    /// stays visible and /sys/class/net shows the host's interfaces.
     #[must_use]
     pub fn command(&self, program: impl AsRef<std::ffi::OsStr>) -> Command {
         let mut command = Command::new(program);
@@ -90,14 +90,14 @@ impl Namespace {
         command
     }
 
-    /// Runs a command line (split at blanks) to its end.
+    /// Runs a command line, split at whitespace, and waits for it to exit.
     pub fn output(&self, line: &str) -> anyhow::Result<Output> {
         let mut words = line.split_whitespace();
         let program = words.next().context("an empty command line")?;
         self.command(program).args(words).output().with_context(|| format!("running {line} in {}", self.name))
     }
 
-    /// The same; its standard output, or an error with what it wrote to standard error.
+    /// Runs a command line and returns its standard output. If it fails, the error includes its standard error.
     pub fn text(&self, line: &str) -> anyhow::Result<String> {
         let output = self.output(line)?;
         if !output.status.success() {
@@ -117,7 +117,7 @@ impl Namespace {
         self.run(|| std::fs::write(&path, value)).with_context(|| format!("writing {value} to {path} in {}", self.name))
     }
 
-    /// Moves this thread inside, for good.
+    /// Moves the calling thread into this namespace permanently.
     fn enter(&self) {
         if let Err(error) = setns(self.file.as_fd(), CloneFlags::CLONE_NEWNET) {
             panic!("entering namespace {}: {error}", self.name);

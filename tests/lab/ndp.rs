@@ -1,4 +1,4 @@
-//! Neighbour Discovery on the wire: who answers for an IPv6 address, and who advertises it.
+//! Sends and captures Neighbour Discovery packets, to see which node announces an IPv6 address.
 
 use std::{
     net::Ipv6Addr,
@@ -20,7 +20,7 @@ use super::{
     wire::{gather, link, open},
 };
 
-/// A Neighbor Advertisement that reached a link.
+/// A received Neighbor Advertisement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Advertisement {
     /// The frame's source.
@@ -30,28 +30,28 @@ pub struct Advertisement {
     pub solicited: bool,
     pub overrides: bool,
     pub target: Ipv6Addr,
-    /// The MAC that it names; None: it has no such option.
+    /// The target link-layer address option, if present.
     pub mac: Option<Mac>,
 }
 
-/// Asks `asker`'s link once who has `address`, by the address's group, and gathers the answers that come within `window`.
-pub fn ndp_answers(asker: &Namespace, address: Ipv6Addr, window: Duration) -> anyhow::Result<Vec<Advertisement>> {
-    asker.run(|| {
+/// Sends one multicast solicitation for `address` from `requester` and returns the replies received within `window`.
+pub fn ndp_answers(requester: &Namespace, address: Ipv6Addr, window: Duration) -> anyhow::Result<Vec<Advertisement>> {
+    requester.run(|| {
         let link = link()?;
         let (mut send, mut receive) = open(&link)?;
-        let mac = link.mac.context("the link has no MAC")?.octets();
+        let mac = link.mac.context("the interface has no MAC address")?.octets();
         let own = link.ips.iter().find_map(|ip| match ip.ip() {
             std::net::IpAddr::V6(ip) if !ip.is_unicast_link_local() => Some(ip),
             _ => None,
         });
-        send.send_to(&solicitation(mac, own.context("the link has no IPv6 address")?, address)?, None)
+        send.send_to(&solicitation(mac, own.context("the interface has no IPv6 address")?, address)?, None)
             .context("no room to send")??;
         let seen = gather(receive.as_mut(), window, parse)?;
         Ok(seen.into_iter().filter(|answer| answer.solicited && answer.target == address).collect())
     })
 }
 
-/// Gathers the advertisements that reach a link, in the background.
+/// Captures Neighbor Advertisements on an interface in the background.
 #[derive(Debug)]
 pub struct NdpWatch {
     stop: Arc<AtomicBool>,
@@ -59,7 +59,7 @@ pub struct NdpWatch {
 }
 
 impl NdpWatch {
-    /// Begins to listen on `listener`'s link.
+    /// Starts capturing on `listener`'s interface.
     pub fn start(listener: &Namespace) -> anyhow::Result<Self> {
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = Arc::clone(&stop);
@@ -73,12 +73,12 @@ impl NdpWatch {
             }
             Ok(seen)
         });
-        // An error on the way shows when the watch is finished.
+        // A startup error is returned by `finish`.
         let _ = opened.recv();
         Ok(Self { stop, thread })
     }
 
-    /// What was seen.
+    /// Stops capturing and returns the advertisements.
     pub fn finish(self) -> anyhow::Result<Vec<Advertisement>> {
         self.stop.store(true, Ordering::Relaxed);
         self.thread.join().map_err(|_| anyhow::anyhow!("the NDP watch panicked"))?
@@ -104,7 +104,7 @@ fn parse(frame: &[u8]) -> Option<Advertisement> {
         return None;
     };
     let message = icmp.slice();
-    // A frame with a wrong checksum is as good as none.
+    // Ignore frames with a wrong checksum, as a host would.
     let sums = icmp.is_checksum_valid(ip.header().source(), ip.header().destination());
     if message.first() != Some(&136) || message.len() < 24 || !sums {
         return None;

@@ -8,11 +8,11 @@ use super::{
     guard::Guard, lan_v6, logs, namespace::ip_batch, node_address, node_mac, pod_address, pod_v6, reaper, xdp_pass,
 };
 
-/// MAC of the bridge, which is the LAN's router and the API server's machine.
+/// MAC address of the bridge, which acts as the LAN's router and hosts the API server.
 const BRIDGE: Mac = Mac([0x02, 0x19, 0x96, 0, 0, 1]);
 
-/// What a node's boot sets below /proc/sys/net. Many node images set rp_filter; strict filtering is no part of what is
-/// tested here.
+/// The sysctls below /proc/sys/net that each node gets at boot. `rp_filter` is disabled explicitly, because the host
+/// may enable it.
 pub const NODE_SYSCTLS: [(&str, &str); 4] = [
     ("ipv4/ip_forward", "1"),
     ("ipv6/conf/all/forwarding", "1"),
@@ -20,7 +20,7 @@ pub const NODE_SYSCTLS: [(&str, &str); 4] = [
     ("ipv4/conf/default/rp_filter", "0"),
 ];
 
-/// How many of each.
+/// The number of nodes and clients in a lab.
 #[derive(Debug, Clone, Copy)]
 pub struct Shape {
     pub nodes: u8,
@@ -33,23 +33,23 @@ impl Default for Shape {
     }
 }
 
-/// A machine of the cluster.
+/// A cluster node.
 #[derive(Debug)]
 pub struct Node {
-    /// From 1.
+    /// The node's number, starting at 1.
     pub number: u8,
-    /// Its name in Kubernetes.
+    /// The Kubernetes Node name.
     pub name: String,
     pub namespace: Namespace,
     pub address: Ipv4Addr,
     pub mac: Mac,
 }
 
-/// The LAN with its machines. Dropping it removes all of it.
+/// A LAN with nodes and clients. Dropping it removes all its resources.
 #[derive(Debug)]
 pub struct Lab {
     pub run: RunId,
-    /// The bridge; the API server lives here.
+    /// The namespace of the bridge and the API server.
     pub lan: Namespace,
     pub nodes: Vec<Node>,
     pub clients: Vec<Namespace>,
@@ -58,10 +58,10 @@ pub struct Lab {
 }
 
 impl Lab {
-    /// Makes the namespaces, the bridge and the links. Needs root.
+    /// Creates the namespaces, the bridge and the veth pairs. Requires root.
     pub fn new(run: RunId, shape: Shape) -> anyhow::Result<Self> {
         if !nix::unistd::geteuid().is_root() {
-            bail!("the lab makes network namespaces, which needs root");
+            bail!("the lab creates network namespaces, which requires root");
         }
         mount_bpffs()?;
         let directory = run.directory();
@@ -90,7 +90,7 @@ impl Lab {
         }
         for (number, client) in (1..).zip(&lab.clients) {
             client.ip(&machine("eth0", client_address(number), None))?;
-            // XDP_TX loses the note that a checksum is still to be done; frames of a real NIC have theirs complete.
+            // XDP_TX loses the partial checksum state. Send complete checksums, as a physical NIC does.
             client.text("ethtool -K eth0 tx off")?;
         }
         let ports: Vec<String> = lab.nodes.iter().map(|n| n.name.clone()).collect();
@@ -122,7 +122,7 @@ impl Lab {
         self.run.directory().join(&node.name)
     }
 
-    /// Leaves everything in place until somebody removes the run.
+    /// Keeps the lab until it is removed explicitly.
     pub fn keep(&mut self) -> anyhow::Result<()> {
         reaper::keep(self.run).context("marking the lab as kept")?;
         self.kept = true;
@@ -131,7 +131,7 @@ impl Lab {
 
     fn join_links(&self, parts: &[String]) -> anyhow::Result<()> {
         self.lan.ip(&[
-            // With an address of its own it keeps it when ports come and go.
+            // A fixed MAC address keeps the bridge from changing it when ports are added or removed.
             format!("link add br0 address {BRIDGE} type bridge"),
             format!("addr add {GATEWAY}/{PREFIX} dev br0"),
             format!("addr add {API_SERVER}/{PREFIX} dev br0"),
@@ -141,7 +141,7 @@ impl Lab {
         self.connect(parts)
     }
 
-    /// Gives each of these machines a link to the bridge, whose end there has the machine's name.
+    /// Connects each machine to the bridge with a veth pair. The bridge port is named after the machine.
     pub(super) fn connect(&self, parts: &[String]) -> anyhow::Result<()> {
         let lan = self.lan.name();
         let links: Vec<String> = parts
@@ -154,7 +154,7 @@ impl Lab {
         self.lan.ip(&parts.iter().map(|p| format!("link set {p} master {} up", switch(p))).collect::<Vec<_>>())
     }
 
-    /// What a node's boot does for its network.
+    /// Configures a node's network, as at boot.
     pub(super) fn set_up_node(&self, node: &Node) -> anyhow::Result<()> {
         for (path, value) in NODE_SYSCTLS {
             node.namespace.sysctl(path, value)?;
@@ -166,12 +166,12 @@ impl Lab {
         Ok(())
     }
 
-    /// Addresses a node's link to the LAN and sets the routes that go by it.
+    /// Configures the addresses and routes of a node's LAN interface.
     pub(super) fn set_up_link(&self, node: &Node) -> anyhow::Result<()> {
         node.namespace.ip(&self.link_lines(node, "eth0"))
     }
 
-    /// What `ip` is told for it, on the node's link of this name.
+    /// Returns the `ip` commands that configure the node's interface `link`.
     #[must_use]
     pub fn link_lines(&self, node: &Node, link: &str) -> Vec<String> {
         let mut lines = machine(link, node.address, Some(node.mac));
@@ -194,18 +194,18 @@ impl Drop for Lab {
 }
 
 impl Node {
-    /// Whether it is on a subnet of its own.
+    /// Whether the node is on its own subnet.
     pub(super) fn is_routed(&self) -> bool {
         gateway_of(self.address) != GATEWAY
     }
 }
 
-/// The switch of a node that is on a subnet of its own.
+/// Returns the name of the bridge for a node on its own subnet.
 pub(super) fn switch_of(node: &str) -> String {
     format!("switch-{node}")
 }
 
-/// How the machine with the address `from` reaches a node's pods: as by a CNI without tunnels.
+/// Returns the routes from the machine at `from` to a node's pods, as a CNI with native routing installs them.
 pub(super) fn routes_to_pods(from: Ipv4Addr, node: &Node) -> [String; 2] {
     let is_near = gateway_of(from) == gateway_of(node.address);
     let via = if is_near { node.address } else { gateway_of(from) };
@@ -216,7 +216,7 @@ pub(super) fn routes_to_pods(from: Ipv4Addr, node: &Node) -> [String; 2] {
     ]
 }
 
-/// Addresses a machine's link to the LAN and puts it up.
+/// Returns the `ip` commands that assign a machine's LAN addresses and bring its interface up.
 fn machine(link: &str, address: Ipv4Addr, mac: Option<Mac>) -> Vec<String> {
     let mut lines = Vec::new();
     lines.extend(mac.map(|mac| format!("link set {link} address {mac}")));
@@ -226,10 +226,10 @@ fn machine(link: &str, address: Ipv4Addr, mac: Option<Mac>) -> Vec<String> {
     lines
 }
 
-/// Most distributions mount the BPF file system at boot; where nobody did, the lab does, once for the machine.
+/// Mounts the BPF file system on the host, unless it is already mounted.
 ///
 /// # Errors
-/// The kernel refuses.
+/// Fails if the mount table cannot be read or the mount fails.
 pub fn mount_bpffs() -> anyhow::Result<()> {
     const BPF: &str = "/sys/fs/bpf";
     let mounts = fs::read_to_string("/proc/self/mounts").context("reading /proc/self/mounts")?;

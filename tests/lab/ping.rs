@@ -21,8 +21,8 @@ use socket2::{Domain, Protocol, Socket, Type};
 
 use super::Namespace;
 
-/// Sends `count` ICMP echo requests with `size` bytes of data, each after the answer to the one before (or a second).
-/// Gives the number of answers whose data came back unchanged.
+/// Sends `count` ICMP echo requests with `size` bytes of data, waiting up to one second for each reply. Returns the
+/// number of replies with intact data.
 pub fn ping(from: &Namespace, to: Ipv4Addr, count: u16, size: usize) -> anyhow::Result<u16> {
     from.run(|| {
         let mut socket = Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::ICMPV4)).context("a raw socket")?;
@@ -67,7 +67,7 @@ fn wait_answer(socket: &mut Socket, sequence: u16, data: &[u8]) -> anyhow::Resul
         if reply.get_icmp_type() == IcmpTypes::EchoReply
             && (reply.get_identifier(), reply.get_sequence_number()) == (IDENTIFIER, sequence)
         {
-            // A raw socket is given the packet before ICMP checks its sum.
+            // A raw socket receives the packet before the kernel verifies the ICMP checksum.
             ensure!(checksum(packet.payload(), usize::MAX) == 0, "an echo reply has a wrong checksum");
             return Ok(reply.payload() == data);
         }

@@ -6,11 +6,11 @@ use nix::sys::signal::Signal;
 use super::{Lab, Namespace, Node, Process, RunId, pod_address, pod_v6};
 use crate::wait::wait_until;
 
-/// The far side of a pod's link, as Calico has it on every node.
+/// MAC address of the node's end of a pod's veth pair, as in Calico.
 const NODE_SIDE_MAC: &str = "ee:ee:ee:ee:ee:ee";
-/// The pod's next hop, on no interface.
+/// The pod's IPv4 next hop, which is not assigned to any interface.
 const NEXT_HOP: &str = "169.254.1.1";
-/// Its next hop in IPv6: the far side's link-local address, which follows from the MAC.
+/// The pod's IPv6 next hop: the link-local address derived from [`NODE_SIDE_MAC`].
 const NEXT_HOP_V6: &str = "fe80::ecee:eeff:feee:eeee";
 
 /// A pod: a namespace behind a node with a server in it (see [`super::traffic::server`]).
@@ -21,7 +21,7 @@ pub struct Pod {
     pub address: Ipv4Addr,
     /// The node's name.
     pub node: String,
-    /// From 1, one of its kind on the node.
+    /// The pod's number, starting at 1 and unique on its node.
     number: u8,
     server: Process,
     link: String,
@@ -32,12 +32,12 @@ pub struct Pod {
 pub const POD_PORT: u16 = 8080;
 
 impl Pod {
-    /// Starts pod `number` (from 1, one of its kind on the node) and waits until it serves.
+    /// Starts pod `number` (from 1, unique on the node) and waits until it is listening.
     pub fn start(lab: &Lab, node: &Node, number: u8) -> anyhow::Result<Self> {
         Self::start_on(lab.run, node, number)
     }
 
-    /// The same on a node that is no part of this process's lab.
+    /// Starts a pod on a node that is not part of this process's lab.
     pub fn start_on(run: RunId, node: &Node, number: u8) -> anyhow::Result<Self> {
         let name = format!("p{}-{number}", node.number);
         let link = format!("p{number}");
@@ -63,7 +63,7 @@ impl Pod {
         command.args(["pod", "--name", &name, "--port", &POD_PORT.to_string()]);
         let mut server = Process::start(run, &name, command)?;
         wait_until(&format!("pod {name} serves"), Duration::from_secs(10), || {
-            anyhow::ensure!(server.ended()?.is_none(), "its server ended: {}", server.log());
+            anyhow::ensure!(server.ended()?.is_none(), "its server exited: {}", server.log());
             Ok(server.log().contains("serving").then_some(()))
         })?;
         Ok(Self {
@@ -78,12 +78,12 @@ impl Pod {
         })
     }
 
-    /// Ends the server and takes the pod off its node, as a kubelet does after the grace period.
+    /// Kills the server and removes the pod from its node, as the kubelet does after the grace period.
     pub fn stop(mut self) -> anyhow::Result<()> {
         self.remove()
     }
 
-    /// The same for a pod that is to come back ([`Pod::start_again`]).
+    /// Removes the pod, but allows re-creating it with [`Pod::start_again`].
     pub fn remove(&mut self) -> anyhow::Result<()> {
         self.server.signal(Signal::SIGKILL)?;
         self.server.kill();
@@ -91,26 +91,26 @@ impl Pod {
         super::namespace::ip_batch(None, &[format!("netns del {}", self.namespace.name())])
     }
 
-    /// Puts a pod with the same name and address in the place of one that was removed.
+    /// Re-creates a removed pod with the same name and address.
     pub fn start_again(&mut self, lab: &Lab) -> anyhow::Result<()> {
         let node = lab.nodes.iter().find(|node| node.name == self.node).context("the pod's node is gone")?;
         *self = Self::start(lab, node, self.number)?;
         Ok(())
     }
 
-    /// The server's process.
+    /// The server's process ID.
     #[must_use]
     pub fn server(&self) -> u32 {
         self.server.id()
     }
 
-    /// Name of the node's side of its link.
+    /// The name of the node's end of the pod's veth pair.
     #[must_use]
     pub fn link(&self) -> &str {
         &self.link
     }
 
-    /// Lets the server live on after this value.
+    /// Keeps the server running after this value is dropped.
     pub fn detach(&mut self) {
         self.server.detach();
     }

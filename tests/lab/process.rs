@@ -15,13 +15,13 @@ use nix::{
 use super::{RunId, reaper};
 use crate::wait::wait_until;
 
-/// A process of the lab with its output in a file; ended when dropped.
+/// A lab process that logs to a file. It is killed on drop.
 #[derive(Debug)]
 pub struct Process {
     name: String,
     child: Child,
     log: PathBuf,
-    /// Outlives this value (a lab that is kept).
+    /// Whether the process keeps running after drop, for a lab that is kept.
     detached: bool,
 }
 
@@ -50,30 +50,30 @@ impl Process {
         kill(pid, signal).with_context(|| format!("sending {signal} to {}", self.name))
     }
 
-    /// Its exit status, if it has ended.
+    /// Returns the exit status, if the process has exited.
     pub fn ended(&mut self) -> anyhow::Result<Option<ExitStatus>> {
         Ok(self.child.try_wait()?)
     }
 
-    /// Waits for its end.
+    /// Waits for the process to exit.
     pub fn wait(&mut self, limit: Duration) -> anyhow::Result<ExitStatus> {
         let name = self.name.clone();
-        wait_until(&format!("{name} ends"), limit, || Ok(self.child.try_wait()?))
+        wait_until(&format!("{name} exits"), limit, || Ok(self.child.try_wait()?))
     }
 
-    /// SIGKILL, and collects it.
+    /// Sends SIGKILL and reaps the process.
     pub fn kill(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 
-    /// All that it wrote.
+    /// Returns the process's complete output.
     #[must_use]
     pub fn log(&self) -> String {
         fs::read_to_string(&self.log).unwrap_or_default()
     }
 
-    /// Its last lines.
+    /// Returns the last `lines` lines of the process's output.
     #[must_use]
     pub fn log_end(&self, lines: usize) -> String {
         let log = self.log();
@@ -86,7 +86,7 @@ impl Process {
         &self.log
     }
 
-    /// Lets it live on after this value.
+    /// Keeps the process running after this value is dropped.
     pub fn detach(&mut self) {
         self.detached = true;
     }

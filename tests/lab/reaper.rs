@@ -1,4 +1,4 @@
-//! Removes what a run left: processes, pins, namespaces, files. Safe to repeat.
+//! Removes a run's leftover processes, pins, namespaces and files. Idempotent.
 
 use std::{
     collections::BTreeSet,
@@ -17,7 +17,7 @@ use nix::{
 
 use super::{RunId, cgroups};
 
-/// One directory a lab; in memory, gone with a reboot like the namespaces.
+/// Holds one directory per lab. It is on a tmpfs, so a reboot clears it along with the namespaces.
 pub const STATE: &str = "/run/announcer-lab";
 /// Prefix of the labs' pin directories.
 pub const PINS: &str = "/sys/fs/bpf/announcer-lab-";
@@ -25,13 +25,13 @@ const NETNS: &str = "/run/netns";
 const KEEP: &str = "keep";
 const PIDS: &str = "pids";
 
-/// Notes a process that the lab started, so that it is ended even when its starter cannot do it any more.
+/// Records a lab process, so that it can be killed even after its parent has died.
 pub fn record_process(run: RunId, pid: u32) -> std::io::Result<()> {
     let mut file = fs::File::options().create(true).append(true).open(run.directory().join(PIDS))?;
     writeln!(file, "{pid} {}", start_time(pid).unwrap_or(0))
 }
 
-/// Marks the lab as one that stays until somebody removes it by name (`announcer-tests demo --clean`).
+/// Marks the lab to be kept until `announcer-tests demo --clean` removes it.
 pub fn keep(run: RunId) -> std::io::Result<()> {
     fs::write(run.directory().join(KEEP), "")
 }
@@ -41,7 +41,7 @@ pub fn is_kept(run: &RunId) -> bool {
     run.directory().join(KEEP).exists()
 }
 
-/// Every run of which something is on the machine.
+/// Returns all runs that have resources on this machine.
 #[must_use]
 pub fn runs() -> BTreeSet<RunId> {
     let mut runs = BTreeSet::new();
@@ -54,7 +54,7 @@ pub fn runs() -> BTreeSet<RunId> {
     runs
 }
 
-/// Removes the labs whose owner is gone and that nobody asked to keep.
+/// Removes the labs whose owner has exited, unless they are marked as kept.
 pub fn remove_stale() {
     for run in runs() {
         if !owner_lives(run) && !is_kept(&run) {
@@ -63,7 +63,7 @@ pub fn remove_stale() {
     }
 }
 
-/// Removes everything that carries the run's id.
+/// Removes all resources of the run.
 pub fn remove(run: &RunId) {
     let namespaces = namespaces(*run);
     if namespaces.is_empty() && !run.directory().exists() && !run.bpffs().exists() {
@@ -71,18 +71,18 @@ pub fn remove(run: &RunId) {
     }
     end_processes(|| processes(*run, &namespaces));
     cgroups::remove(*run);
-    // Removing a link's pin detaches its program.
+    // Removing a BPF link's pin detaches its program.
     remove_tree(&run.bpffs());
     for path in &namespaces {
         let _ = umount2(path, MntFlags::MNT_DETACH);
         let _ = fs::remove_file(path);
     }
     remove_tree(&run.directory());
-    // Only when it was the last.
+    // Succeeds only if this was the last lab.
     let _ = fs::remove_dir(STATE);
 }
 
-/// What of the run is on the machine, for a person or a test.
+/// Lists the run's remaining resources.
 #[must_use]
 pub fn leftovers(run: RunId) -> Vec<String> {
     let namespaces = namespaces(run);
@@ -94,7 +94,7 @@ pub fn leftovers(run: RunId) -> Vec<String> {
 }
 
 fn owner_lives(run: RunId) -> bool {
-    // The id may have been given to another program since.
+    // The PID may have been reused by another program.
     fs::read_to_string(format!("/proc/{}/comm", run.owner())).is_ok_and(|comm| comm.starts_with("announcer-test"))
 }
 
@@ -104,13 +104,13 @@ fn namespaces(run: RunId) -> Vec<PathBuf> {
     names(dir).iter().filter(|n| n.starts_with(&prefix)).map(|n| dir.join(n)).collect()
 }
 
-/// Ends all that runs on one machine of a run: in its namespace, and in containers.
+/// Kills all processes of one node of a run, in its namespace and in its containers.
 pub fn end_node(run: RunId, name: &str) {
     let namespace = Path::new(NETNS).join(run.namespace(name));
     end_processes(|| members(run, name, std::slice::from_ref(&namespace)));
 }
 
-/// The recorded processes that still are what was recorded, and the run's members: (id, start).
+/// Returns the PID and start time of the run's members and of its recorded processes that are still running.
 fn processes(run: RunId, namespaces: &[PathBuf]) -> BTreeSet<(u32, u64)> {
     let mut found = members(run, "", namespaces);
     for line in fs::read_to_string(run.directory().join(PIDS)).unwrap_or_default().lines() {
@@ -124,7 +124,7 @@ fn processes(run: RunId, namespaces: &[PathBuf]) -> BTreeSet<(u32, u64)> {
     found
 }
 
-/// Whoever lives in these namespaces, or in the control groups of this part of the run.
+/// Returns the processes in these namespaces or in the cgroups of this part of the run.
 fn members(run: RunId, part: &str, namespaces: &[PathBuf]) -> BTreeSet<(u32, u64)> {
     let inodes: BTreeSet<u64> = namespaces.iter().filter_map(|p| Some(fs::metadata(p).ok()?.ino())).collect();
     let inside = |pid: &u32| fs::metadata(format!("/proc/{pid}/ns/net")).is_ok_and(|m| inodes.contains(&m.ino()));
@@ -142,17 +142,17 @@ fn end_processes(find: impl Fn() -> BTreeSet<(u32, u64)>) {
         }
         for pid in left.into_iter().filter_map(|(pid, _)| i32::try_from(pid).ok()).map(Pid::from_raw) {
             let _ = kill(pid, Signal::SIGKILL);
-            // Ours to collect, where we started it.
+            // Reap the process if it is our child.
             let _ = nix::sys::wait::waitpid(pid, Some(nix::sys::wait::WaitPidFlag::WNOHANG));
         }
         std::thread::sleep(Duration::from_millis(10));
     }
 }
 
-/// When the process began, in clock ticks after boot; None: there is none, or only its exit status is left.
+/// Returns a process's start time in clock ticks since boot, or `None` if it does not exist or is a zombie.
 fn start_time(pid: u32) -> Option<u64> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The name in brackets may hold spaces and brackets.
+    // The parenthesized command name may contain spaces and parentheses.
     let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
     if matches!(fields.next()?, "Z" | "X") {
         return None;
@@ -164,10 +164,10 @@ fn names(dir: &Path) -> Vec<String> {
     fs::read_dir(dir).into_iter().flatten().flatten().filter_map(|e| e.file_name().into_string().ok()).collect()
 }
 
-/// Removes a directory with all that is in it, also on a BPF file system.
+/// Removes a directory recursively, even on a BPF file system.
 pub(super) fn remove_tree(path: &Path) {
     if path.is_dir() && fs::remove_dir_all(path).is_err() {
-        // bpffs refuses what remove_dir_all does with open directories on some kernels: one by one.
+        // On some kernels, `remove_dir_all` fails on bpffs. Remove the entries one by one.
         for name in names(path) {
             let entry = path.join(name);
             if entry.is_dir() {

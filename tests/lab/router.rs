@@ -1,4 +1,4 @@
-//! What lies behind routers: a client with a narrow link on its way, a node on another segment.
+//! Routed topologies: a client behind a low-MTU path, and nodes on other segments.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -12,11 +12,11 @@ use super::{
 /// The first router's address on the LAN.
 pub const ROUTER: Ipv4Addr = Ipv4Addr::new(10, 25, 150, 3);
 
-/// A client behind routers. That of [`Far::new`] is two routers away from the LAN. Its own link and the LAN are of MTU 1500, the one between the routers is not: so
-/// neither end can know the path's MTU before somebody tells.
+/// A client behind routers. With [`Far::new`], it is two hops from the LAN. Only the link between the routers has an
+/// MTU below 1500, so both ends depend on path MTU discovery.
 #[derive(Debug)]
 pub struct Far {
-    /// The router beside the nodes.
+    /// The router adjacent to the nodes.
     pub router: Namespace,
     pub client: Namespace,
     pub v4: IpAddr,
@@ -24,7 +24,8 @@ pub struct Far {
 }
 
 impl Far {
-    /// Puts the client and its routers beside `lab`. `mtu`: of the link between the routers, at least 1280.
+    /// Adds the client and its routers to `lab`. `mtu` applies to the link between the routers and must be at least
+    /// 1280.
     pub fn new(lab: &Lab, mtu: u32) -> anyhow::Result<Self> {
         let mut made = Namespace::create(lab.run, &["near", "away", "far"])?.into_iter();
         let (Some(near), Some(away), Some(client)) = (made.next(), made.next(), made.next()) else {
@@ -72,14 +73,15 @@ impl Far {
             "route add default via 10.25.151.1".to_owned(),
             "route add default via fd00:25:151::1".to_owned(),
         ])?;
-        // As for every client of the lab.
+        // Disable checksum offload, as for all lab clients.
         client.text("ethtool -K eth0 tx off")?;
         lab.nodes.iter().try_for_each(Self::add_way_back)?;
         let v6 = Ipv6Addr::new(0xfd00, 0x25, 0x151, 0, 0, 0, 0, 0x101);
         Ok(Self { router: near, client, v4: Ipv4Addr::new(10, 25, 151, 101).into(), v6: v6.into() })
     }
 
-    /// The lab's client, for nodes that are all on subnets of their own. `services`: networks that it reaches by its gateway.
+    /// Uses the lab's own client, for nodes that are all on their own subnets. `services` are the prefixes that it
+    /// routes through its gateway.
     pub fn on_lan(lab: &Lab, services: [&str; 2]) -> anyhow::Result<Self> {
         let (router, client, address) = (lab.lan.clone(), lab.client().clone(), client_address(1));
         let [v4, v6] = services;
@@ -87,7 +89,7 @@ impl Far {
         Ok(Self { router, client, v4: address.into(), v6: lan_v6(address).into() })
     }
 
-    /// Tells a node on the LAN the way to the client, as is needed after each boot.
+    /// Adds a node's routes to the client. Call it after each boot.
     pub fn add_way_back(node: &Node) -> anyhow::Result<()> {
         node.namespace.ip(&[
             format!("route add 10.25.151.0/24 via {ROUTER}"),
@@ -97,8 +99,7 @@ impl Far {
 }
 
 impl Lab {
-    /// Moves a node from the LAN to a subnet of its own, with a switch there and the LAN's gateway as the router between. Gives its new
-    /// address.
+    /// Moves a node from the LAN to its own subnet, routed by the LAN's gateway. Returns its new address.
     pub fn route_node(&mut self, number: u8) -> anyhow::Result<Ipv4Addr> {
         let address = Ipv4Addr::new(10, 25, 160 + number, 10 + number);
         let (gateway, name) = (gateway_of(address), self.node(number).name.clone());
@@ -108,7 +109,7 @@ impl Lab {
         }
         self.lan.sysctl("ipv4/ip_forward", "1")?;
         self.lan.sysctl("ipv6/conf/all/forwarding", "1")?;
-        // A router that sends back where a packet came from would tell the sender a shorter way.
+        // The router must not send ICMP redirects for hairpinned packets.
         self.lan.sysctl("ipv4/conf/all/send_redirects", "0")?;
         self.lan.ip(&[
             format!("link add {switch} type bridge"),

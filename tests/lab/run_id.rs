@@ -1,6 +1,6 @@
 use std::{fmt, path::PathBuf, str::FromStr};
 
-/// Names one lab on the machine: the process that answers for it, and a number that this process gave.
+/// Identifies a lab on this machine by its owner's PID and a number that the owner assigned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RunId {
     owner: u32,
@@ -13,7 +13,7 @@ impl RunId {
         Self { owner, number }
     }
 
-    /// The process that removes this lab; when it is gone, anybody may.
+    /// The PID of the process that removes this lab. Once it has exited, any process may do so.
     #[must_use]
     pub fn owner(self) -> u32 {
         self.owner
@@ -30,7 +30,7 @@ impl RunId {
         format!("an{self}-{part}")
     }
 
-    /// Where the lab's processes keep their files. On a tmpfs, so that etcd waits for no disk.
+    /// The directory for the lab's files. It is on a tmpfs, so that etcd does not wait for a disk.
     #[must_use]
     pub fn directory(self) -> PathBuf {
         PathBuf::from(format!("{}/{self}", super::reaper::STATE))
@@ -42,7 +42,7 @@ impl RunId {
         PathBuf::from(format!("{}{self}", super::reaper::PINS))
     }
 
-    /// The id in a namespace's name; None: not a lab's namespace.
+    /// Parses the run ID from a namespace name. Returns `None` if the namespace does not belong to a lab.
     #[must_use]
     pub fn of_namespace(name: &str) -> Option<Self> {
         name.strip_prefix("an")?.split_once('-')?.0.parse().ok()
@@ -55,7 +55,7 @@ impl fmt::Display for RunId {
     }
 }
 
-/// A text that is no run id.
+/// The error for a string that is not a run ID.
 #[derive(Debug)]
 pub struct NoRunId(String);
 
@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_namespace_name_leads_back_to_its_run() {
+    fn run_id_is_parsed_from_namespace_name() {
         let run = RunId::new(4711, 3);
         assert_eq!(RunId::of_namespace(&run.namespace("n1")), Some(run));
         for foreign in ["an-n1", "announcer", "an12-n1", "cni-1", "an1x2"] {

@@ -1,4 +1,4 @@
-//! Who answers for an address as time goes by.
+//! Samples which nodes answer ARP for an address over time.
 
 use std::{
     collections::BTreeSet,
@@ -21,9 +21,9 @@ use super::{
     wire::{link, open_with, parse, request},
 };
 
-/// Asks by ARP who has an address, again and again, in the background.
+/// Sends periodic ARP requests for an address in the background.
 ///
-/// Ask from a machine that does nothing else with the address: its kernel hears the answers too.
+/// Use a machine that sends no other traffic to the address, because its kernel also receives the replies.
 #[derive(Debug)]
 pub struct ArpSampler {
     stop: Arc<AtomicBool>,
@@ -31,113 +31,113 @@ pub struct ArpSampler {
 }
 
 impl ArpSampler {
-    /// Asks every `pace`, which is also how long an answer may take.
-    pub fn start(asker: &Namespace, address: Ipv4Addr, pace: Duration) -> anyhow::Result<Self> {
+    /// Starts sending a request every `pace`, which is also the reply timeout.
+    pub fn start(requester: &Namespace, address: Ipv4Addr, pace: Duration) -> anyhow::Result<Self> {
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = Arc::clone(&stop);
         let (ready, begun) = mpsc::channel();
-        let thread = asker.spawn(move || {
+        let thread = requester.spawn(move || {
             let link = link()?;
             let (mut send, mut receive) = open_with(&link, pace / 4)?;
             let (own, frame) = request(&link, address)?;
-            let mut questions = Vec::new();
+            let mut samples = Vec::new();
             while !stopped.load(Ordering::Relaxed) {
-                let mut question = Question { at: Instant::now(), answers: Vec::new() };
+                let mut sample = Sample { at: Instant::now(), answers: Vec::new() };
                 send.send_to(&frame, None).context("no room to send")??;
-                while question.at.elapsed() < pace {
+                while sample.at.elapsed() < pace {
                     let seen = match receive.next() {
                         Ok(frame) => parse(frame),
                         Err(error) if error.kind() == ErrorKind::TimedOut => None,
                         Err(error) => return Err(error).context("reading from the link"),
                     };
                     let answer = seen.filter(|seen| !seen.request && (seen.sender, seen.target) == (address, own));
-                    question.answers.extend(answer.map(|answer| answer.sender_mac));
+                    sample.answers.extend(answer.map(|answer| answer.sender_mac));
                 }
-                questions.push(question);
+                samples.push(sample);
                 let _ = ready.send(());
             }
-            Ok(Answers::new(questions, Instant::now()))
+            Ok(Answers::new(samples, Instant::now()))
         });
-        // An error on the way shows at the end.
+        // A startup error is returned by `finish`.
         let _ = begun.recv();
         Ok(Self { stop, thread })
     }
 
-    /// What was seen.
+    /// Stops sampling and returns the results.
     pub fn finish(self) -> anyhow::Result<Answers> {
         self.stop.store(true, Ordering::Relaxed);
         self.thread.join().map_err(|_| anyhow::anyhow!("the ARP sampler panicked"))?
     }
 }
 
-/// One question, with the MAC of every answer that came before the next.
+/// One ARP request, with the MAC address of each reply that arrived before the next request.
 #[derive(Debug, Clone)]
-struct Question {
+struct Sample {
     at: Instant,
     answers: Vec<Mac>,
 }
 
-/// Who answered, question by question.
+/// The replies to each ARP request.
 #[derive(Debug, Clone)]
 pub struct Answers {
-    questions: Vec<Question>,
+    samples: Vec<Sample>,
     end: Instant,
 }
 
 impl Answers {
-    fn new(mut questions: Vec<Question>, end: Instant) -> Self {
-        // Who answers twice answers the question before as well: a busy machine delays frames.
-        for at in (1..questions.len()).rev() {
-            let (before, after) = questions.split_at_mut(at);
+    fn new(mut samples: Vec<Sample>, end: Instant) -> Self {
+        // Attribute a duplicate reply to the previous request, because a loaded machine delays frames.
+        for at in (1..samples.len()).rev() {
+            let (before, after) = samples.split_at_mut(at);
             let (Some(before), Some(now)) = (before.last_mut(), after.first_mut()) else { continue };
             let given: BTreeSet<Mac> = before.answers.iter().copied().collect();
             let mut kept = BTreeSet::new();
             let late = now.answers.extract_if(.., |mac| !kept.insert(*mac) && !given.contains(mac));
             before.answers.extend(late);
         }
-        Self { questions, end }
+        Self { samples, end }
     }
 
-    /// For how long nobody answered, in all.
+    /// Total time during which no node replied.
     #[must_use]
-    pub fn by_nobody(&self) -> Duration {
+    pub fn unanswered(&self) -> Duration {
         self.time(|answering| answering == 0)
     }
 
-    /// For how long two or more answered, in all.
+    /// Total time during which several nodes replied.
     #[must_use]
     pub fn by_several(&self) -> Duration {
         self.time(|answering| answering > 1)
     }
 
-    /// Who answered alone, in turn.
+    /// The sequence of nodes that were the only one to reply.
     #[must_use]
     pub fn in_turn(&self) -> Vec<Mac> {
-        let alone = self.questions.iter().map(Question::answering).filter(|answering| answering.len() == 1);
+        let alone = self.samples.iter().map(Sample::answering).filter(|answering| answering.len() == 1);
         let mut turns: Vec<Mac> = alone.flatten().collect();
         turns.dedup();
         turns
     }
 
-    /// "02:19:96:00:00:0b answered; nobody for 0.00 s, several for 0.00 s of 3.20 s".
+    /// Formats a summary, such as "02:19:96:00:00:0b answered; none for 0.00 s, several for 0.00 s of 3.20 s".
     #[must_use]
     pub fn summary(&self) -> String {
         let turns: Vec<String> = self.in_turn().iter().map(Mac::to_string).collect();
-        let [nobody, several, all] =
-            [self.by_nobody(), self.by_several(), self.time(|_| true)].map(|time| time.as_secs_f64());
+        let [none, several, all] =
+            [self.unanswered(), self.by_several(), self.time(|_| true)].map(|time| time.as_secs_f64());
         let turns = turns.join(", then ");
-        format!("{turns} answered; nobody for {nobody:.2} s, several for {several:.2} s of {all:.2} s")
+        format!("{turns} answered; none for {none:.2} s, several for {several:.2} s of {all:.2} s")
     }
 
-    /// Time from the questions for which `holds` is true of the number of machines that answered to the next ones.
+    /// Sums the intervals of the requests whose number of responders satisfies `holds`.
     fn time(&self, holds: impl Fn(usize) -> bool) -> Duration {
-        let ends = self.questions.iter().skip(1).map(|next| next.at).chain([self.end]);
-        let all = self.questions.iter().zip(ends);
-        all.filter(|(question, _)| holds(question.answering().len())).map(|(question, end)| end - question.at).sum()
+        let ends = self.samples.iter().skip(1).map(|next| next.at).chain([self.end]);
+        let all = self.samples.iter().zip(ends);
+        all.filter(|(sample, _)| holds(sample.answering().len())).map(|(sample, end)| end - sample.at).sum()
     }
 }
 
-impl Question {
+impl Sample {
     fn answering(&self) -> BTreeSet<Mac> {
         self.answers.iter().copied().collect()
     }
@@ -150,31 +150,31 @@ mod tests {
     const A: Mac = Mac([2, 0, 0, 0, 0, 1]);
     const B: Mac = Mac([2, 0, 0, 0, 0, 2]);
 
-    /// A question every 10 ms.
+    /// Builds results with one request every 10 ms.
     fn answers(answers: &[&[Mac]]) -> Answers {
         let zero = Instant::now();
         let at = |number: usize| zero + Duration::from_millis(10) * u32::try_from(number).unwrap();
-        let questions =
-            answers.iter().enumerate().map(|(n, macs)| Question { at: at(n), answers: macs.to_vec() }).collect();
-        Answers::new(questions, at(answers.len()))
+        let samples =
+            answers.iter().enumerate().map(|(n, macs)| Sample { at: at(n), answers: macs.to_vec() }).collect();
+        Answers::new(samples, at(answers.len()))
     }
 
     fn times(seen: &Answers) -> [u128; 2] {
-        [seen.by_nobody().as_millis(), seen.by_several().as_millis()]
+        [seen.unanswered().as_millis(), seen.by_several().as_millis()]
     }
 
     #[test]
-    fn time_with_no_answer_and_with_two_is_counted_up_to_the_next_question() {
+    fn sums_time_with_no_reply_and_with_several() {
         let seen = answers(&[&[A], &[], &[], &[B], &[A, B], &[B]]);
         assert_eq!(times(&seen), [20, 10]);
         assert_eq!(seen.in_turn(), [A, B]);
     }
 
     #[test]
-    fn answers_that_a_busy_machine_held_up_count_for_their_questions() {
+    fn delayed_replies_count_for_earlier_requests() {
         assert_eq!(times(&answers(&[&[A], &[], &[], &[A, A, A], &[A]])), [0, 0]);
         assert_eq!(times(&answers(&[&[], &[A, B, A, B]])), [0, 20]);
-        // The same machine twice is one, and what never came is missing.
+        // Two replies from one machine count as one responder, and a lost reply stays missing.
         assert_eq!(times(&answers(&[&[], &[], &[A, A]])), [10, 0]);
     }
 }

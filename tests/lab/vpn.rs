@@ -1,4 +1,4 @@
-//! A VPN between two machines: a tunnel device at each end, as WireGuard's and Tailscale's are, without their cipher.
+//! A simulated VPN between two machines: a tun device at each end, as in Tailscale, but without encryption.
 
 use std::{
     ffi::c_short,
@@ -19,7 +19,7 @@ use super::{Namespace, RunId};
 
 const DEVICE: &str = "wg0";
 
-/// The VPN. It is down when this is dropped.
+/// A VPN tunnel, which is torn down on drop.
 #[derive(Debug)]
 struct Vpn {
     stop: Arc<AtomicBool>,
@@ -27,7 +27,7 @@ struct Vpn {
 }
 
 impl Vpn {
-    /// Connects a node (10.28.0.1, fd00:28::1) and a client elsewhere (10.28.0.2, fd00:28::2), whose default routes lead by
+    /// Connects a node (10.28.0.1, fd00:28::1) and a remote client (10.28.0.2, fd00:28::2), whose default routes use
     /// the VPN.
     fn connect(node: &Namespace, client: &Namespace) -> anyhow::Result<Self> {
         let (near, far) = (tunnel(node)?, tunnel(client)?);
@@ -56,7 +56,7 @@ impl Drop for Vpn {
     }
 }
 
-/// A client elsewhere whose way to the cluster is a VPN that ends at a node.
+/// A remote client that reaches the cluster through a VPN terminating on a node.
 #[derive(Debug)]
 pub struct RoadWarrior {
     pub client: Namespace,
@@ -64,7 +64,7 @@ pub struct RoadWarrior {
 }
 
 impl RoadWarrior {
-    /// `name`: of its network namespace in the run.
+    /// Creates the client in the run's namespace `name` and connects it to `node`.
     pub fn connect(run: RunId, name: &str, node: &Namespace) -> anyhow::Result<Self> {
         let client = Namespace::create(run, &[name])?.pop().context("no namespace")?;
         let vpn = Vpn::connect(node, &client)?;
@@ -74,12 +74,12 @@ impl RoadWarrior {
 
 impl Drop for RoadWarrior {
     fn drop(&mut self) {
-        // The reaper removes what stays, but the name is free for the node's next boot.
+        // Delete the namespace now, so that its name is free after the node's next boot.
         let _ = super::namespace::ip_batch(None, &[format!("netns del {}", self.client.name())]);
     }
 }
 
-/// Makes the device. It is there as long as the file is open.
+/// Creates the tun device, which exists while the returned file is open.
 fn tunnel(machine: &Namespace) -> anyhow::Result<File> {
     let file = machine.run(|| -> anyhow::Result<File> {
         let file = File::options().read(true).write(true).open("/dev/net/tun").context("opening /dev/net/tun")?;
@@ -93,7 +93,7 @@ fn tunnel(machine: &Namespace) -> anyhow::Result<File> {
         nix::errno::Errno::result(unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETIFF, &raw mut request) })?;
         Ok(file)
     });
-    file.with_context(|| format!("making {DEVICE} in {}", machine.name()))
+    file.with_context(|| format!("creating {DEVICE} in {}", machine.name()))
 }
 
 fn carry(mut from: File, mut to: File, stop: &AtomicBool) {
@@ -103,7 +103,7 @@ fn carry(mut from: File, mut to: File, stop: &AtomicBool) {
         if poll(&mut readable, PollTimeout::from(100_u8)).is_ok_and(|count| count > 0)
             && let Ok(len) = from.read(&mut packet)
         {
-            // A device that is down takes none.
+            // Writes fail while the device is down.
             let _ = to.write(&packet[..len]);
         }
     }

@@ -1,4 +1,4 @@
-//! What is on the wire: who answers ARP, what a machine's counters say.
+//! Sends and captures raw frames, and reads a machine's network counters.
 
 use std::{
     collections::BTreeMap,
@@ -30,7 +30,7 @@ use pnet::{
 
 use super::Namespace;
 
-/// An ARP frame that somebody sent.
+/// A captured ARP frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ArpSeen {
     /// The frame's source.
@@ -41,9 +41,9 @@ pub struct ArpSeen {
     pub request: bool,
 }
 
-/// Asks `asker`'s link once who has `address` and gathers every answer that comes within `window`.
-pub fn arp_answers(asker: &Namespace, address: Ipv4Addr, window: Duration) -> anyhow::Result<Vec<ArpSeen>> {
-    asker.run(|| {
+/// Sends one ARP request for `address` from `requester` and returns the replies received within `window`.
+pub fn arp_answers(requester: &Namespace, address: Ipv4Addr, window: Duration) -> anyhow::Result<Vec<ArpSeen>> {
+    requester.run(|| {
         let link = link()?;
         let (mut send, mut receive) = open(&link)?;
         let (own, frame) = request(&link, address)?;
@@ -53,17 +53,17 @@ pub fn arp_answers(asker: &Namespace, address: Ipv4Addr, window: Duration) -> an
     })
 }
 
-/// Says once, from `host`'s link, that it has `address` (RFC 5227, an ARP Announcement).
+/// Sends one ARP Announcement (RFC 5227) for `address` from `host`.
 pub fn announce(host: &Namespace, address: Ipv4Addr) -> anyhow::Result<()> {
     host.run(|| {
         let link = link()?;
         let (mut send, _receive) = open(&link)?;
-        let frame = asks(link.mac.context("the link has no MAC")?, address, address)?;
+        let frame = arp_request(link.mac.context("the interface has no MAC address")?, address, address)?;
         Ok(send.send_to(&frame, None).context("no room to send")??)
     })
 }
 
-/// Sends these frames from `host`'s link as they are.
+/// Sends raw frames from `host`'s interface.
 pub fn send_all(host: &Namespace, frames: impl Iterator<Item = Vec<u8>> + Send) -> anyhow::Result<()> {
     host.run(|| {
         let (mut send, _receive) = open(&link()?)?;
@@ -74,12 +74,13 @@ pub fn send_all(host: &Namespace, frames: impl Iterator<Item = Vec<u8>> + Send) 
     })
 }
 
-/// The MAC of a machine's link to the LAN.
+/// Returns the MAC address of a machine's LAN interface.
 pub fn own_mac(machine: &Namespace) -> anyhow::Result<Mac> {
-    machine.run(|| Ok(Mac(link()?.mac.context("the link has no MAC")?.octets())))
+    machine.run(|| Ok(Mac(link()?.mac.context("the interface has no MAC address")?.octets())))
 }
 
-/// Gathers the payloads of `count` datagrams of agents to `address` and `port` that reach `listener`. Programs' messages come to the same port.
+/// Captures the payloads of `count` peer protocol datagrams to `address` and `port`. Tunnel packets to that port are
+/// skipped.
 pub fn datagrams(
     listener: &Namespace,
     address: Ipv4Addr,
@@ -91,7 +92,7 @@ pub fn datagrams(
         .with_context(|| format!("datagrams to {address}:{port}"))
 }
 
-/// Gathers what `pick` makes of `count` frames that pass `listener`'s link.
+/// Captures frames on `listener`'s interface until `pick` has returned `count` values.
 pub fn record(
     listener: &Namespace,
     count: usize,
@@ -124,7 +125,7 @@ fn payload(frame: &[u8], address: Ipv4Addr, port: u16) -> Option<Vec<u8>> {
     udp.payload().get(..length).filter(|payload| payload.first() != Some(&TUNNEL_MARK)).map(<[u8]>::to_vec)
 }
 
-/// Gathers the ARP frames that reach a link, in the background.
+/// Captures ARP frames on an interface in the background.
 #[derive(Debug)]
 pub struct ArpWatch {
     stop: Arc<AtomicBool>,
@@ -132,7 +133,7 @@ pub struct ArpWatch {
 }
 
 impl ArpWatch {
-    /// Begins to listen on `listener`'s link; what that machine itself sends is left out.
+    /// Starts capturing on `listener`'s interface, ignoring that machine's own frames.
     pub fn start(listener: &Namespace) -> anyhow::Result<Self> {
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = Arc::clone(&stop);
@@ -141,7 +142,7 @@ impl ArpWatch {
             let link = link()?;
             let (_send, mut receive) = open(&link)?;
             let _ = ready.send(());
-            let own = link.mac.context("the link has no MAC")?.octets();
+            let own = link.mac.context("the interface has no MAC address")?.octets();
             let mut seen = Vec::new();
             while !stopped.load(Ordering::Relaxed) {
                 seen.extend(gather(receive.as_mut(), Duration::from_millis(50), parse)?);
@@ -149,12 +150,12 @@ impl ArpWatch {
             seen.retain(|a| a.frame_source.0 != own);
             Ok(seen)
         });
-        // An error on the way shows when the watch is finished.
+        // A startup error is returned by `finish`.
         let _ = opened.recv();
         Ok(Self { stop, thread })
     }
 
-    /// What was seen.
+    /// Stops capturing and returns the frames.
     pub fn finish(self) -> anyhow::Result<Vec<ArpSeen>> {
         self.stop.store(true, Ordering::Relaxed);
         self.thread.join().map_err(|_| anyhow::anyhow!("the ARP watch panicked"))?
@@ -165,34 +166,35 @@ pub(super) fn link() -> anyhow::Result<NetworkInterface> {
     datalink::interfaces().into_iter().find(|l| l.name == "eth0").context("there is no eth0 here")
 }
 
-/// The two ends of a packet socket.
+/// The sending and receiving halves of a packet socket.
 pub(super) type Ends = (Box<dyn DataLinkSender>, Box<dyn DataLinkReceiver>);
 
 pub(super) fn open(link: &NetworkInterface) -> anyhow::Result<Ends> {
     open_with(link, Duration::from_millis(20))
 }
 
-/// `patience`: how long reading waits for a frame.
-pub(super) fn open_with(link: &NetworkInterface, patience: Duration) -> anyhow::Result<Ends> {
-    let config = Config { read_timeout: Some(patience), ..Config::default() };
+/// Opens a packet socket with the given read timeout.
+pub(super) fn open_with(link: &NetworkInterface, timeout: Duration) -> anyhow::Result<Ends> {
+    let config = Config { read_timeout: Some(timeout), ..Config::default() };
     match datalink::channel(link, config).context("opening a packet socket")? {
         Channel::Ethernet(send, receive) => Ok((send, receive)),
-        _ => bail!("the link is no Ethernet"),
+        _ => bail!("the interface is not Ethernet"),
     }
 }
 
-/// The link's own address, and the frame by which it asks who has `address`.
+/// Returns the interface's IPv4 address and an ARP request from it for `address`.
 pub(super) fn request(link: &NetworkInterface, address: Ipv4Addr) -> anyhow::Result<(Ipv4Addr, Vec<u8>)> {
     let own = link.ips.iter().find_map(|ip| match ip.ip() {
         std::net::IpAddr::V4(ip) => Some(ip),
         std::net::IpAddr::V6(_) => None,
     });
-    let (mac, own) = (link.mac.context("the link has no MAC")?, own.context("the link has no IPv4 address")?);
-    Ok((own, asks(mac, own, address)?))
+    let (mac, own) =
+        (link.mac.context("the interface has no MAC address")?, own.context("the interface has no IPv4 address")?);
+    Ok((own, arp_request(mac, own, address)?))
 }
 
-/// The frame by which a host that has `own` asks who has `address`.
-fn asks(mac: MacAddr, own: Ipv4Addr, address: Ipv4Addr) -> anyhow::Result<Vec<u8>> {
+/// Builds an ARP request for `address` with sender IP `own`.
+fn arp_request(mac: MacAddr, own: Ipv4Addr, address: Ipv4Addr) -> anyhow::Result<Vec<u8>> {
     let mut frame = vec![0; 42];
     let mut ethernet = MutableEthernetPacket::new(&mut frame).context("a short frame")?;
     ethernet.set_destination(MacAddr::broadcast());
@@ -210,7 +212,7 @@ fn asks(mac: MacAddr, own: Ipv4Addr, address: Ipv4Addr) -> anyhow::Result<Vec<u8
     Ok(frame)
 }
 
-/// What `parse` makes of the frames that arrive within `window`.
+/// Returns the frames that arrive within `window` and that `parse` accepts.
 pub(super) fn gather<T>(
     receive: &mut dyn DataLinkReceiver,
     window: Duration,
@@ -247,7 +249,7 @@ pub(super) fn parse(frame: &[u8]) -> Option<ArpSeen> {
 /// named like `Udp6InErrors`.
 pub fn counters(namespace: &Namespace) -> anyhow::Result<BTreeMap<String, u64>> {
     let (text, v6) = namespace.run(|| -> std::io::Result<_> {
-        // /proc/net is a link to self, which is the process: the thread's own view is beside it.
+        // /proc/net shows the process's namespace, so read the thread's instead.
         let read = |name| std::fs::read_to_string(format!("/proc/thread-self/net/{name}"));
         Ok((read("snmp")? + &read("netstat")?, read("snmp6")?))
     })?;

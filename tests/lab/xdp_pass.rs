@@ -1,5 +1,5 @@
-//! The pass program on the bridge's ports: frames that a node sends by XDP_TX reach a veth's far side only where a
-//! native XDP program runs.
+//! Attaches a no-op XDP program to the bridge's ports. A veth receives XDP_TX frames only if it has a native XDP
+//! program.
 
 use std::fs;
 
@@ -13,8 +13,7 @@ use aya::{
 
 use super::{Namespace, RunId};
 
-/// Attaches `announcer_pass` natively to `ports` in `namespace` and pins the links, so that they outlive this process in
-/// a lab that is kept.
+/// Attaches `announcer_pass` in native mode to `ports` and pins the BPF links, so that they survive in a kept lab.
 pub(super) fn attach(run: RunId, namespace: &Namespace, ports: &[String]) -> anyhow::Result<()> {
     if OBJECT.is_empty() {
         bail!("built without eBPF programs: run `cargo xtask setup`, then build again");
@@ -23,7 +22,7 @@ pub(super) fn attach(run: RunId, namespace: &Namespace, ports: &[String]) -> any
     fs::create_dir_all(&pins).with_context(|| format!("creating {}", pins.display()))?;
     namespace.run(|| {
         let mut loader = EbpfLoader::new();
-        // Loading makes every map of the object; the pass program uses none of them.
+        // Loading creates all of the object's maps. Keep them small, because the pass program uses none.
         for map in ["FLOWS", "HALF_OPEN", "REVERSE", "REVERSE_HALF", "SOURCES", "SERVICES", "VIPS", "SLOTS"] {
             loader.map_max_entries(map, 64);
         }
@@ -36,7 +35,7 @@ pub(super) fn attach(run: RunId, namespace: &Namespace, ports: &[String]) -> any
                 .with_context(|| format!("attaching the pass program to {port} in {}", namespace.name()))?;
             let link: FdLink = pass.take_link(link)?.try_into().context("the kernel gave no BPF link")?;
             let pin = pins.join(port);
-            // A port that is gone leaves the pin of its link.
+            // A deleted port leaves a stale pin behind.
             let _ = fs::remove_file(&pin);
             link.pin(pin)?;
         }

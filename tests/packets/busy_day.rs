@@ -1,6 +1,6 @@
-//! A day of a busy site in seconds: connections to two VIPs and to the pods themselves, from few client ports, while pods are
-//! replaced every half hour. The programs are the real ones. Time passes by making what they remember older; the agent's own rule
-//! then says what is over.
+//! Simulates a day at a busy site in seconds: connections to two VIPs and directly to pods, from few source ports, with
+//! a pod replaced every half hour. The real datapath handles the packets. The test advances time by ageing the flow
+//! entries and applies the agent's expiry rule.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -19,39 +19,39 @@ use super::{
 };
 
 const MINUTES: u32 = 24 * 60;
-/// Connections that begin in a minute.
+/// New connections per minute.
 const NEW_A_MINUTE: usize = 12;
-/// Client ports, so few that each is used again and again.
+/// Number of client source ports; small, so that ports are reused often.
 const PORTS: usize = 400;
-/// UDP flows with a datagram each minute of the day.
-const CALLS: u16 = 5;
-/// How often a pod is replaced, in minutes.
+/// Number of long-lived UDP flows, each with one datagram per minute.
+const UDP_FLOWS: u16 = 5;
+/// Interval between pod replacements, in minutes.
 const ROLLOUT: u32 = 30;
 const PODS: usize = 3;
 
 struct Connection {
     vip: IpAddr,
     pod: usize,
-    /// Minutes until it ends.
+    /// Remaining lifetime in minutes.
     left: u32,
 }
 
 struct Site {
     rig: Rig,
     random: Random,
-    /// By client port.
+    /// Open connections by source port.
     open: BTreeMap<u16, Connection>,
-    /// The pod of each call.
-    calls: BTreeMap<u16, usize>,
+    /// The pod of each UDP flow.
+    udp_flows: BTreeMap<u16, usize>,
     generations: [u32; PODS],
-    /// The pod that takes no new connections.
+    /// The terminating pod, which gets no new connections.
     terminating: Option<usize>,
 }
 
-/// Plays the day.
+/// Runs the simulation.
 ///
 /// # Errors
-/// A packet went astray, or the flow table holds more than lives.
+/// Fails if a packet reaches the wrong pod, or if expired flows stay in the flow table.
 pub fn play() -> Result<()> {
     let mut site = Site::open()?;
     for minute in 0..MINUTES {
@@ -71,19 +71,19 @@ impl Site {
             rig,
             random,
             open: BTreeMap::new(),
-            calls: BTreeMap::new(),
+            udp_flows: BTreeMap::new(),
             generations: [1; PODS],
             terminating: None,
         };
         site.program()?;
-        for port in 1..=CALLS {
+        for port in 1..=UDP_FLOWS {
             let pod = site.request(&Packet::udp(V4.via_leader(), V4.to()).from_port(port), V4.vip)?;
-            site.calls.insert(port, pod);
+            site.udp_flows.insert(port, pod);
         }
         Ok(site)
     }
 
-    /// Writes pods and Services as the agent does.
+    /// Writes the endpoints and Services to the maps, as the agent does.
     fn program(&mut self) -> Result<()> {
         let ready: Vec<u16> =
             (0..PODS).filter(|pod| Some(*pod) != self.terminating).map(|pod| pod as u16 + 1).collect();
@@ -112,21 +112,21 @@ impl Site {
         for _ in 0..NEW_A_MINUTE {
             self.begin()?;
         }
-        for (port, pod) in self.calls.clone() {
+        for (port, pod) in self.udp_flows.clone() {
             let now = self.request(&Packet::udp(V4.via_leader(), V4.to()).from_port(port), V4.vip)?;
-            ensure!(now == pod, "call {port} has moved from pod {pod} to {now}");
+            ensure!(now == pod, "UDP flow {port} moved from pod {pod} to {now}");
         }
         for port in self.open.keys().copied().collect::<Vec<_>>() {
-            self.go_on(port)?;
+            self.advance(port)?;
         }
         self.pass_a_minute()?;
-        let (flows, alive) = (self.flows()?, self.open.len() + self.calls.len());
-        // What ended within the last minute may still be there.
-        ensure!(flows <= alive + 2 * NEW_A_MINUTE, "{flows} flows are remembered, {alive} live");
+        let (flows, alive) = (self.flows()?, self.open.len() + self.udp_flows.len());
+        // Flows that ended within the last minute may not have expired yet.
+        ensure!(flows <= alive + 2 * NEW_A_MINUTE, "{flows} flow entries for {alive} live flows");
         Ok(())
     }
 
-    /// A connection of a free client port: to a VIP, or to a pod itself.
+    /// Opens a connection from a free source port, to a VIP or directly to a pod.
     fn begin(&mut self) -> Result<()> {
         let port = 1_000 + self.random.below(PORTS) as u16;
         if self.open.contains_key(&port) {
@@ -138,15 +138,15 @@ impl Site {
         }
         let vip = *self.random.of(&[V4.vip, V4.vip, V4.other_vip]);
         let pod = self.request(&Packet::syn(V4.via_leader(), V4.to()).from_port(port), vip)?;
-        ensure!(Some(pod) != self.terminating, "a new connection of port {port} goes to a pod that ends");
+        ensure!(Some(pod) != self.terminating, "a new connection from port {port} went to a terminating pod");
         let left = if self.random.one_in(10) { 300 } else { self.random.below(5) as u32 };
         self.open.insert(port, Connection { vip, pod, left });
         self.answer(pod, port, Some(vip))?;
         self.segment(port, |_| {})
     }
 
-    /// Some connections are idle for long, the others exchange a segment. Those whose time is over end in one of three ways.
-    fn go_on(&mut self, port: u16) -> Result<()> {
+    /// Advances a connection by one minute: it stays idle, sends a segment, or closes with a FIN or either side's RST.
+    fn advance(&mut self, port: u16) -> Result<()> {
         let Some(connection) = self.open.get_mut(&port) else { return Ok(()) };
         let (pod, vip) = (connection.pod, connection.vip);
         if connection.left > 0 {
@@ -168,7 +168,7 @@ impl Site {
         Ok(())
     }
 
-    /// A segment of an open connection reaches its pod.
+    /// Sends a segment on an open connection and checks that it reaches the same pod.
     fn segment(&mut self, port: u16, flags: impl FnOnce(&mut etherparse::TcpHeader)) -> Result<()> {
         let Connection { vip, pod, .. } = self.open[&port];
         let segment = Packet::tcp(V4.via_leader(), V4.to()).from_port(port).flags(flags);
@@ -182,10 +182,10 @@ impl Site {
         let ran = self.rig.run(Hook::Xdp, &packet.clone().destination(vip, PORT).bytes())?;
         ensure!(ran.verdict == Verdict::Pass, "{:?}", ran.verdict);
         let pod = (0..PODS).find(|pod| ran.frame == V4.at_pod(packet.clone(), *pod).bytes());
-        pod.context("it reaches no pod as it was sent")
+        pod.context("the packet reached no pod intact")
     }
 
-    /// The pod accepts a connection. The answer leaves as the VIP's, or untouched if the client has called the pod itself.
+    /// Sends the pod's SYN-ACK. Its source must be the VIP, or unchanged for a direct connection.
     fn answer(&self, pod: usize, port: u16, vip: Option<IpAddr>) -> Result<()> {
         let accepted = Packet::syn(V4.pod(pod), (CLIENT_MAC, V4.client, port));
         let accepted = accepted.flags(|tcp| (tcp.ack, tcp.sequence_number) = (true, 0));
@@ -200,25 +200,25 @@ impl Site {
         Ok(())
     }
 
-    /// The pod that was terminating ends its connections and makes way for another one.
+    /// Replaces the terminating pod and drops its connections.
     fn replace_pod(&mut self) -> Result<()> {
         let Some(gone) = self.terminating.take() else { return Ok(()) };
         self.open.retain(|_, connection| connection.pod != gone);
-        self.calls.retain(|_, pod| *pod != gone);
+        self.udp_flows.retain(|_, pod| *pod != gone);
         self.generations[gone] += 1;
         self.program()?;
-        for port in 1..=CALLS {
-            if !self.calls.contains_key(&port) {
+        for port in 1..=UDP_FLOWS {
+            if !self.udp_flows.contains_key(&port) {
                 let pod = self.request(&Packet::udp(V4.via_leader(), V4.to()).from_port(port), V4.vip)?;
-                self.calls.insert(port, pod);
+                self.udp_flows.insert(port, pod);
             }
         }
         Ok(())
     }
 
-    /// Makes everything older by a minute, and removes what the agent would remove.
+    /// Ages all flows by one minute and removes those that the agent would expire.
     fn pass_a_minute(&mut self) -> Result<()> {
-        // A second more, so that what lasts a minute is over however fast this machine is.
+        // Add one second, so that a one-minute timeout expires regardless of the machine's speed.
         let minute = ticks_of_ms(61_000);
         let older = |flow: FlowEntry| FlowEntry { seen: flow.seen.wrapping_sub(minute), ..flow };
         let mut flows: HashMap<_, FlowTableKey, FlowEntry> = self.rig.map(map::FLOWS)?;

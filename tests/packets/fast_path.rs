@@ -1,4 +1,4 @@
-//! The fast path does the same to usual packets as the slow path does.
+//! Differential test: the fast path and the slow path treat common packets identically.
 
 use announcer_ebpf::abi::{RUNTIME_CAPTURING, Runtime, ServiceEntry, TableRef};
 use anyhow::{Context, Result, ensure};
@@ -10,12 +10,12 @@ use super::{
     scene::{CLIENT_MAC, Lan, NODE_MACS, OTHER_VIP_INDEX, OWN, PORT, V4, V6, VIP_INDEX, one, served_by, with_list},
 };
 
-/// Packets of a scene.
+/// Number of packets per scenario.
 const PACKETS: u32 = 6_000;
 
 type Arrange = fn(&mut Rig) -> Result<ServiceEntry>;
 
-/// What a Service may look like to a usual packet.
+/// The Service configurations under test.
 static SCENES: [(&str, Arrange); 5] = [
     ("one node has all rows", |_| Ok(served_by(1, one(1)))),
     ("this node has all rows", |_| with_list(&[0], one(1))),
@@ -25,10 +25,10 @@ static SCENES: [(&str, Arrange); 5] = [
         Ok(ServiceEntry { newest: rig.table(0, &owners)?, ..with_list(&[0, 1], local)? })
     }),
     ("other nodes had rows before", |_| with_list(&[0, 2, 1], one(2))),
-    ("nobody has rows", |_| Ok(ServiceEntry { newest: TableRef::default(), ..served_by(0, one(1)) })),
+    ("no node has rows", |_| Ok(ServiceEntry { newest: TableRef::default(), ..served_by(0, one(1)) })),
 ];
 
-/// A packet as clients send them, or as a leader sends it on: of few flows, so that most are seen again.
+/// Generates a common packet from a client or a leader. There are few flows, so most of them recur.
 fn usual(random: &mut Random, lan: &Lan) -> Vec<u8> {
     let mac = *random.of(&[CLIENT_MAC, CLIENT_MAC, NODE_MACS[1], NODE_MACS[2]]);
     let client = *random.of(&[lan.client, lan.client, lan.stranger, lan.nodes[1]]);
@@ -56,25 +56,25 @@ fn usual(random: &mut Random, lan: &Lan) -> Vec<u8> {
     frame
 }
 
-/// Every packet through both, each with maps of its own: verdict, bytes and counters are the same.
-pub fn both_ways_agree() -> Result<()> {
+/// Runs each packet through both paths, with separate maps, and compares verdicts, bytes and counters.
+pub fn fast_path_matches_slow_path() -> Result<()> {
     agree(0)
 }
 
-/// The same while somebody looks at packets.
-pub fn looking_changes_nothing() -> Result<()> {
+/// Compares the fast path and the slow path while packet capture is enabled.
+pub fn capture_does_not_affect_packets() -> Result<()> {
     agree(RUNTIME_CAPTURING)
 }
 
-/// `flags`: of the datapath whose usual program is tried.
+/// Compares both paths. `flags` are the runtime flags of the datapath that uses the fast path.
 fn agree(flags: u32) -> Result<()> {
-    let (mut short, mut long) = (Rig::lan()?, Rig::lan()?);
-    long.load_also(Hook::SlowPath)?;
+    let (mut fast, mut slow) = (Rig::lan()?, Rig::lan()?);
+    slow.load_also(Hook::SlowPath)?;
     let seed = seed()?;
     for (stream, (lan, (scene, entry))) in
         (0..).zip([&V4, &V6].into_iter().flat_map(|lan| SCENES.iter().map(move |scene| (lan, scene))))
     {
-        for rig in [&mut short, &mut long] {
+        for rig in [&mut fast, &mut slow] {
             rig.lan = lan;
             rig.clear()?;
             rig.set_up()?;
@@ -83,36 +83,36 @@ fn agree(flags: u32) -> Result<()> {
             let entry = entry(rig)?;
             rig.services(entry)?;
         }
-        let runtime = short.read_runtime()?;
-        short.runtime(Runtime { flags, ..runtime })?;
+        let runtime = fast.read_runtime()?;
+        fast.runtime(Runtime { flags, ..runtime })?;
         let mut random = Random::new(seed, stream);
         for n in 0..PACKETS {
-            // A fast machine reaches the limit of rejections a second, and not with the same packet of both.
+            // Reset the reject rate limit, which a fast machine would hit at different packets on the two paths.
             if n % 500 == 0 {
-                short.forget_answers()?;
-                long.forget_answers()?;
+                fast.reset_reject_limit()?;
+                slow.reset_reject_limit()?;
             }
             let frame = usual(&mut random, lan);
-            let (a, b) = (short.run(Hook::Xdp, &frame)?, long.run(Hook::SlowPath, &frame)?);
-            // What is dropped may be left in any state.
+            let (a, b) = (fast.run(Hook::Xdp, &frame)?, slow.run(Hook::SlowPath, &frame)?);
+            // The contents of a dropped frame are unspecified.
             let same = a.verdict == b.verdict && (a.frame == b.frame || a.verdict == super::rig::Verdict::Drop);
             ensure!(
                 same,
-                "{}, {scene}, seed {seed}, packet {n} {frame:02x?}: short {a:02x?}, long {b:02x?}",
+                "{}, {scene}, seed {seed}, packet {n} {frame:02x?}: fast path {a:02x?}, slow path {b:02x?}",
                 lan.family
             );
         }
-        same_counters(&short, &long).with_context(|| format!("{}, {scene}, seed {seed}", lan.family))?;
+        same_counters(&fast, &slow).with_context(|| format!("{}, {scene}, seed {seed}", lan.family))?;
     }
     Ok(())
 }
 
-fn same_counters(short: &Rig, long: &Rig) -> Result<()> {
-    let (a, b) = (short.outcomes()?, long.outcomes()?);
-    ensure!(a == b, "short {a:?}, long {b:?}");
+fn same_counters(fast: &Rig, slow: &Rig) -> Result<()> {
+    let (a, b) = (fast.outcomes()?, slow.outcomes()?);
+    ensure!(a == b, "fast path {a:?}, slow path {b:?}");
     for index in [VIP_INDEX, OTHER_VIP_INDEX] {
-        let (a, b) = (short.vip_counters(index)?, long.vip_counters(index)?);
-        ensure!(a == b, "VIP {index}: short {a:?}, long {b:?}");
+        let (a, b) = (fast.vip_counters(index)?, slow.vip_counters(index)?);
+        ensure!(a == b, "VIP {index}: fast path {a:?}, slow path {b:?}");
     }
     Ok(())
 }

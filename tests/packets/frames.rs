@@ -1,5 +1,5 @@
-//! Frames of both families, built by `etherparse`: another crate than the programs under test share with the agent. Every
-//! frame is written with full checksums from its fields, so an expected frame says nothing of how it came about.
+//! Builds IPv4 and IPv6 frames with `etherparse`, independently of the packet code under test. Checksums are always
+//! computed in full, so an expected frame does not depend on the datapath's incremental updates.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -10,11 +10,11 @@ use etherparse::{
 
 pub type Mac = [u8; 6];
 
-/// A place in the network: MAC, address, port.
+/// One end of a packet: MAC address, IP address and port.
 pub type End = (Mac, IpAddr, u16);
 
 pub const BROADCAST: Mac = [0xff; 6];
-/// What a segment of [`Packet::tcp`] acknowledges.
+/// The acknowledgment number in segments from [`Packet::tcp`].
 pub const ACKNOWLEDGED: u32 = 0x0bad_cafe;
 
 /// The IP header.
@@ -23,16 +23,17 @@ pub enum Ip {
     V4(Ipv4Header),
     V6 {
         header: Ipv6Header,
-        /// Extension headers (RFC 8200, 4): number and bytes, whose first names the next header and is written here.
+        /// Extension headers (RFC 8200, section 4) as protocol number and bytes. The Next Header byte is filled in
+        /// later.
         extensions: Vec<(u8, Vec<u8>)>,
     },
 }
 
-/// What follows the IP header.
+/// The layer 4 header.
 #[derive(Debug, Clone)]
 pub enum Layer4 {
     Tcp(TcpHeader),
-    /// With a computed checksum, or with 0 (none, RFC 768).
+    /// A UDP header. Without `checksum`, the field is 0 (no checksum, RFC 768).
     Udp {
         source: u16,
         destination: u16,
@@ -40,18 +41,18 @@ pub enum Layer4 {
     },
     Icmp4(Icmpv4Type),
     Icmp6(Icmpv6Type),
-    /// The payload stands right after the IP header.
+    /// No layer 4 header: the payload follows the IP header directly.
     Other,
 }
 
-/// An IP frame as its fields; [`Packet::bytes`] writes it with lengths and checksums computed anew.
+/// The fields of an IP frame. [`Packet::bytes`] serializes them and computes lengths and checksums.
 #[derive(Debug, Clone)]
 pub struct Packet {
     pub eth: Ethernet2Header,
     pub ip: Ip,
     pub layer4: Layer4,
     pub payload: Vec<u8>,
-    /// Written over the version nibble after all checksums.
+    /// Overwrites the IP version nibble after the checksums are computed.
     pub nibble: Option<u8>,
     /// 802.1Q tag with this VLAN id.
     pub vlan: Option<u16>,
@@ -105,7 +106,7 @@ impl Packet {
         Self::new((from.0, from.1.into()), (to.0, to.1.into()), IpNumber::TCP, Layer4::Tcp(tcp))
     }
 
-    /// The first segment of a connection.
+    /// A TCP SYN.
     pub fn syn(from: (Mac, impl Into<IpAddr>, u16), to: (Mac, impl Into<IpAddr>, u16)) -> Self {
         Self::tcp(from, to).flags(|tcp| {
             tcp.ack = false;
@@ -127,7 +128,7 @@ impl Packet {
         Self::new((from.0, from.1.into()), (to.0, to.1.into()), IpNumber::IPV6_ICMP, Layer4::Icmp6(message))
     }
 
-    /// An echo request of the addresses' family, or the answer to one.
+    /// An ICMP or ICMPv6 echo request, or an echo reply if `answer` is set.
     pub fn echo(from: (Mac, IpAddr), to: (Mac, IpAddr), id: u16, seq: u16, answer: bool) -> Self {
         let echo = IcmpEchoHeader { id, seq };
         match (from.1, answer) {
@@ -138,8 +139,7 @@ impl Packet {
         }
     }
 
-    /// An ICMP message of the addresses' family by type, code and the rest of its header: an error, with what it quotes as
-    /// payload.
+    /// An ICMP or ICMPv6 error with the given type, code and remaining header bytes. The payload is the quoted packet.
     pub fn error(from: (Mac, IpAddr), to: (Mac, IpAddr), [type_u8, code_u8]: [u8; 2], bytes5to8: [u8; 4]) -> Self {
         match from.1 {
             IpAddr::V4(_) => Self::icmp(from, to, Icmpv4Type::Unknown { type_u8, code_u8, bytes5to8 }),
@@ -147,7 +147,8 @@ impl Packet {
         }
     }
 
-    /// As announcer's own answers are: IPv4 without an identification, since they are never fragmented (RFC 6864).
+    /// Clears the IPv4 identification, as in the packets that announcer generates, which are never fragmented (RFC
+    /// 6864).
     #[must_use]
     pub fn own(mut self) -> Self {
         if let Ip::V4(ip) = &mut self.ip {
@@ -156,12 +157,12 @@ impl Packet {
         self
     }
 
-    /// A packet of an IP protocol that announcer does not know.
+    /// A packet of another IP protocol, without a layer 4 header.
     pub fn other(from: (Mac, impl Into<IpAddr>), to: (Mac, impl Into<IpAddr>), protocol: u8) -> Self {
         Self::new((from.0, from.1.into()), (to.0, to.1.into()), IpNumber(protocol), Layer4::Other)
     }
 
-    /// Whether it is of IPv6.
+    /// Whether this is an IPv6 packet.
     pub fn is_v6(&self) -> bool {
         matches!(self.ip, Ip::V6 { .. })
     }
@@ -198,7 +199,7 @@ impl Packet {
         self
     }
 
-    /// Expedited forwarding (RFC 3246) by a path that knows ECN.
+    /// Sets DSCP Expedited Forwarding (RFC 3246) and ECT(1).
     #[must_use]
     pub fn urgent(mut self) -> Self {
         match &mut self.ip {
@@ -208,7 +209,7 @@ impl Packet {
         self
     }
 
-    /// The MACs of another hop.
+    /// Sets the source and destination MAC addresses.
     #[must_use]
     pub fn hop(mut self, from: Mac, to: Mac) -> Self {
         self.eth.source = from;
@@ -216,7 +217,7 @@ impl Packet {
         self
     }
 
-    /// As a router between the two would send it on: MACs and one TTL less.
+    /// Rewrites the MAC addresses and decrements the TTL, as a router does.
     #[must_use]
     pub fn forwarded(self, from: Mac, to: Mac) -> Self {
         let ttl = match &self.ip {
@@ -226,7 +227,8 @@ impl Packet {
         self.hop(from, to).ttl(ttl)
     }
 
-    /// In an EtherType of announcer's own, with family and hop number where the version was.
+    /// Converts the packet to a handover frame: sets the EtherType and encodes the family and hop count in the version
+    /// nibble.
     #[must_use]
     pub fn handed(mut self, ether_type: u16, hop: u8) -> Self {
         self.eth.ether_type = EtherType(ether_type);
@@ -264,7 +266,7 @@ impl Packet {
         self
     }
 
-    /// Another source port.
+    /// Sets the source port.
     #[must_use]
     pub fn from_port(self, port: u16) -> Self {
         let [source, _] = self.addresses();
@@ -302,7 +304,7 @@ impl Packet {
         self
     }
 
-    /// With options that nobody needs: router alert and padding, in the IPv4 header or an extension of IPv6.
+    /// Adds Router Alert and padding, as IPv4 options or as an IPv6 Hop-by-Hop header.
     #[must_use]
     pub fn options(mut self) -> Self {
         match &mut self.ip {
@@ -312,7 +314,7 @@ impl Packet {
         self
     }
 
-    /// With these IPv4 options (a multiple of 4 bytes, at most 40).
+    /// Sets the IPv4 options (a multiple of 4 bytes, at most 40).
     #[must_use]
     pub fn ipv4_options(mut self, options: &[u8]) -> Self {
         if let Ip::V4(ip) = &mut self.ip {
@@ -321,7 +323,7 @@ impl Packet {
         self
     }
 
-    /// Bytes of the IP header, extensions included.
+    /// Length of the IP header in bytes, including extension headers.
     pub fn ip_len(&self) -> usize {
         match &self.ip {
             Ip::V4(ip) => ip.header_len(),
@@ -329,7 +331,7 @@ impl Packet {
         }
     }
 
-    /// The frame, every length and checksum computed from the fields.
+    /// Serializes the frame, computing all lengths and checksums.
     pub fn bytes(&self) -> Vec<u8> {
         let layer4 = self.layer4_bytes();
         let mut ip = self.ip_bytes(layer4.len() + self.payload.len());
@@ -350,7 +352,7 @@ impl Packet {
         frame
     }
 
-    /// From the IP header on, as an ICMP error quotes it.
+    /// Returns up to `length` bytes from the start of the IP header, as quoted in an ICMP error.
     pub fn quoted(&self, length: usize) -> Vec<u8> {
         let bytes = self.bytes();
         bytes[14..bytes.len().min(14 + length)].to_vec()
@@ -445,7 +447,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_written_packet_is_read_back_with_valid_checksums() {
+    fn serialized_packet_parses_with_valid_checksums() {
         for (from, to) in [("192.0.2.1", "192.0.2.2"), ("2001:db8::1", "2001:db8::2")] {
             let from = ([2; 6], from.parse::<IpAddr>().expect("an address"), 40_000);
             let to = ([4; 6], to.parse::<IpAddr>().expect("an address"), 80);

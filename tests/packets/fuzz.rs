@@ -1,4 +1,5 @@
-//! A million random and mutated frames: no verdict but those of the outcomes, and what is not ours is passed up to the byte.
+//! Fuzzes the datapath with a million random and mutated frames. Each verdict must match the counted outcome, and
+//! non-VIP traffic must pass unmodified.
 
 use std::collections::BTreeMap;
 
@@ -19,21 +20,21 @@ use super::{
     },
 };
 
-/// Frames of a case; there are [`CASES`] of them.
+/// Number of frames for each of the [`CASES`].
 const FRAMES: u32 = 250_000;
 
-/// One case each, so that they run side by side.
+/// The fuzzing runs. They are separate cases so that they run in parallel.
 pub const CASES: [(&str, Hook, &Lan); 4] = [
-    ("250,000 random and mutated frames over IPv4 are treated by the book, by XDP", Hook::Xdp, &V4),
-    ("250,000 random and mutated frames over IPv6 are treated by the book, by XDP", Hook::Xdp, &V6),
-    ("250,000 random and mutated frames are treated by the book, by tc ingress", Hook::Ingress, &V4),
-    ("250,000 random and mutated frames are treated by the book, on their way out", Hook::Egress, &V4),
+    ("XDP handles 250,000 fuzzed IPv4 frames consistently", Hook::Xdp, &V4),
+    ("XDP handles 250,000 fuzzed IPv6 frames consistently", Hook::Xdp, &V6),
+    ("tc ingress handles 250,000 fuzzed frames consistently", Hook::Ingress, &V4),
+    ("tc egress handles 250,000 fuzzed frames consistently", Hook::Egress, &V4),
 ];
 
-/// Frames between two looks at the counters.
+/// Number of frames between counter checks.
 const ROUND: u32 = 1_000;
 
-/// Outcomes that promise an untouched frame. (What another node handed over is passed up to the kernel path restored.)
+/// Outcomes that guarantee an unmodified frame. `KernelPath` does not, because it restores handover frames.
 const UNTOUCHED: [Outcome; 7] = [
     Outcome::NotOurs,
     Outcome::Expired,
@@ -46,7 +47,7 @@ const UNTOUCHED: [Outcome; 7] = [
 
 type Arrange = fn(&mut Rig) -> Result<ServiceEntry>;
 
-/// What a node may be busy with; each part of a case is played on another.
+/// The node configurations under test. Each gets an equal share of a case's frames.
 static SCENES: [(&str, Arrange); 8] = [
     ("leader", |_| Ok(served_by(1, one(1)))),
     ("the pods' node", |rig| {
@@ -60,21 +61,21 @@ static SCENES: [(&str, Arrange); 8] = [
         rig.policy(POLICY_REPLY_BY_LEADER)?;
         with_list(&[1, 0], one(1))
     }),
-    ("neighbours with partial checksums", |rig| {
+    ("partial checksums", |rig| {
         rig.link(LINK_PARTIAL_CHECKSUMS)?;
         with_list(&[0, 1], one(1))
     }),
-    ("clients that keep their pod, of some ranges", |_| {
+    ("session affinity and source ranges", |_| {
         let flags = SERVICE_AFFINITY | SERVICE_SOURCE_RANGES;
         Ok(ServiceEntry { flags, affinity_timeout: ticks_of_ms(60_000), ..with_list(&[0, 2], one(1))? })
     }),
-    ("the kernel's path", |rig| {
+    ("kernel path", |rig| {
         rig.vip(rig.lan.vip, VIP_INDEX, true, VIP_KERNEL_PATH)?;
         Ok(ServiceEntry { flags: SERVICE_KERNEL_PATH, ..served_by(0, one(1)) })
     }),
 ];
 
-/// Frames that reach deep into the programs, to be mutated.
+/// Returns the seed frames, which exercise the datapath's deeper branches.
 fn seeds(lan: &Lan) -> Vec<Vec<u8>> {
     let (client, leader, vip) = (lan.from(), lan.via_leader(), lan.to());
     let back = (CLIENT_MAC, lan.client, CLIENT_PORT);
@@ -112,7 +113,7 @@ fn seeds(lan: &Lan) -> Vec<Vec<u8>> {
     packets.into_iter().map(|packet| packet.bytes()).collect()
 }
 
-/// Everything of a family, with what belongs to it alone.
+/// Returns the common seed frames plus liveness probes and the family's ARP or NDP frames.
 fn all_seeds(lan: &Lan) -> Vec<Vec<u8>> {
     let mut all = seeds(lan);
     all.extend(liveness::samples(lan));
@@ -126,7 +127,8 @@ fn all_seeds(lan: &Lan) -> Vec<Vec<u8>> {
     all
 }
 
-/// One frame in eight is random behind its addresses; the others are a seed with some bytes changed, cut or lengthened.
+/// Generates a frame. One in eight is random after a short prefix; the others are a seed with bytes changed, cut off or
+/// appended.
 fn frame(random: &mut Random, seeds: &[Vec<u8>]) -> Vec<u8> {
     let mut frame = random.of(seeds).clone();
     if random.one_in(8) {
@@ -151,7 +153,7 @@ fn frame(random: &mut Random, seeds: &[Vec<u8>]) -> Vec<u8> {
     frame
 }
 
-/// [`FRAMES`] frames through a program, on all scenes. For tc, frames of both families are mixed.
+/// Runs [`FRAMES`] frames through a program in all configurations. The tc programs get both IP families.
 pub fn play(hook: Hook, lan: &'static Lan) -> Result<()> {
     let seed = seed()?;
     let mut rig = Rig::lan()?;
@@ -163,7 +165,7 @@ pub fn play(hook: Hook, lan: &'static Lan) -> Result<()> {
         let frames = FRAMES / parts as u32;
         let random = || Random::new(seed, part as u64 + 1);
         let Err(error) = part_of(&mut rig, hook, family, scene.1, random(), frames, ROUND) else { continue };
-        // Once more with a look after every frame, which names the one that is at fault.
+        // Repeat with a check after every frame, to identify the offending one.
         part_of(&mut rig, hook, family, scene.1, random(), frames, 1)
             .and(Err(error))
             .with_context(|| format!("seed {seed}, {}, {}", family.family, scene.0))?;
@@ -193,7 +195,7 @@ fn part_of(
         let frame = frame(&mut random, &seeds);
         match rig.run(hook, &frame) {
             Ok(ran) => seen.add(&ran.frame, ran.verdict, &frame),
-            // The kernel's harness refuses frames of tc that end within their IP header.
+            // For tc, `BPF_PROG_TEST_RUN` rejects frames that end within the IP header.
             Err(_) if matches!(hook, Hook::Ingress | Hook::Egress) && frame.len() < 54 => {}
             Err(error) => return Err(error.context(format!("frame {n}: {frame:02x?}"))),
         }
@@ -201,15 +203,15 @@ fn part_of(
             let after = rig.outcomes()?;
             seen.check(hook, &before, &after).with_context(|| format!("up to frame {n}: {frame:02x?}"))?;
             (seen, before) = (Seen::default(), after);
-            // Else nearly all that is refused would be dropped after the first thousand.
-            rig.forget_answers()?;
+            // Reset the reject rate limit, or nearly all rejects after the first thousand would become drops.
+            rig.reset_reject_limit()?;
             rig.events();
         }
     }
     Ok(())
 }
 
-/// Frames by what came out.
+/// Frame counts by result.
 #[derive(Debug, Default)]
 struct Seen {
     passed_as_it_came: u64,
@@ -228,7 +230,8 @@ impl Seen {
         }
     }
 
-    /// Every frame had one outcome, whose verdict it got; those that promise it are untouched.
+    /// Checks that the verdicts match the counted outcomes, and that frames with an [`UNTOUCHED`] outcome are
+    /// unmodified.
     fn check(&self, hook: Hook, before: &BTreeMap<Outcome, u64>, after: &BTreeMap<Outcome, u64>) -> Result<()> {
         let more = |outcome: &Outcome| {
             after.get(outcome).copied().unwrap_or_default() - before.get(outcome).copied().unwrap_or_default()
@@ -238,10 +241,11 @@ impl Seen {
         let passed = self.passed_as_it_came + self.passed_changed;
         let counted = || Outcome::ALL.iter().filter(|outcome| more(outcome) > 0).map(|o| (o.name(), more(o)));
         ensure!(drop == self.dropped, "{self:?}, but counted {:?}", counted().collect::<Vec<_>>());
-        // tc takes in anew what had another EtherType.
-        let anew = if hook == Hook::Ingress { self.sent.checked_sub(transmit) } else { Some(0) };
+        // tc reinjects handover frames after restoring their EtherType.
+        let reinjected = if hook == Hook::Ingress { self.sent.checked_sub(transmit) } else { Some(0) };
         ensure!(
-            anew.is_some_and(|anew| pass == passed + anew) && (hook == Hook::Ingress || transmit == self.sent),
+            reinjected.is_some_and(|reinjected| pass == passed + reinjected)
+                && (hook == Hook::Ingress || transmit == self.sent),
             "{self:?}, but counted {:?}",
             counted().collect::<Vec<_>>()
         );

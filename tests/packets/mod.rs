@@ -1,4 +1,4 @@
-//! Single packets through the real programs by `BPF_PROG_TEST_RUN`: verdict, bytes and counters of each.
+//! Runs single packets through the real BPF programs with `BPF_PROG_TEST_RUN` and checks verdicts, bytes and counters.
 
 pub mod busy_day;
 pub mod fast_path;
@@ -19,7 +19,7 @@ use anyhow::{Result, ensure};
 
 use crate::runner::{Case, Scope, Suite, skip};
 
-/// The cases of this suite share a process, and the rows of its tables a loaded object.
+/// The group of cases that share one process. The rows also share one loaded BPF object.
 const GROUP: &str = "packets";
 
 /// Every case of suite `packets`.
@@ -29,28 +29,28 @@ pub fn all() -> Vec<Case> {
         let name = row.name.clone();
         case(name, move |scope| row.play(scope.shared(|_| rig::Rig::lan())?))
     });
-    // One of them builds the programs anew.
+    // The long limit is for the check that rebuilds the BPF object.
     let checks = rows::CHECKS.iter().map(|(name, check)| case(*name, |_| check()).limit(300));
     let mut all: Vec<_> = rows.chain(checks).collect();
     all.push(case(verifier::NAME, verifier::every_program_loads));
-    let busy_day = "a busy day moves no flow and refuses no connection to the pods themselves";
-    // Millions of packets, which a busy machine takes its time for.
+    let busy_day = "simulated busy day moves no flow and breaks no direct connection";
+    // Millions of packets, which are slow on a loaded machine.
     all.push(alone(busy_day, |_| busy_day::play()).limit(300));
-    all.push(alone("connections are served when the kernel has no memory for their entries", no_memory::play));
+    all.push(alone("connections are served when flow entry allocation fails", no_memory::play));
     all.extend(fuzz::CASES.into_iter().map(|(name, hook, lan)| alone(name, move |_| fuzz::play(hook, lan)).limit(120)));
     all.push(
-        Case::new(Suite::Packets, "every outcome of both programs has a row", |_| every_outcome_has_a_row())
+        Case::new(Suite::Packets, "every datapath outcome is covered by a row", |_| every_outcome_has_a_row())
             .group(GROUP),
     );
     all
 }
 
-/// A case that is skipped where the programs cannot be loaded.
+/// Creates a case in the shared group. It is skipped if BPF programs cannot be loaded.
 fn case(name: impl Into<String>, body: impl Fn(&mut Scope) -> Result<()> + 'static) -> Case {
     alone(name, body).group(GROUP)
 }
 
-/// The same with a process of its own.
+/// Creates a case that runs in its own process. It is skipped if BPF programs cannot be loaded.
 fn alone(name: impl Into<String>, body: impl Fn(&mut Scope) -> Result<()> + 'static) -> Case {
     Case::new(Suite::Packets, name, move |scope| match rig::unavailable() {
         Some(why) => skip(why),
@@ -58,9 +58,9 @@ fn alone(name: impl Into<String>, body: impl Fn(&mut Scope) -> Result<()> + 'sta
     })
 }
 
-/// Outcomes that a check shows and no row can, each with the reason.
+/// Outcomes that are covered by a check instead of a row, each with the reason.
 const SHOWN_BY_CHECKS: &[(Outcome, &str)] = &[
-    (Outcome::DropPortsTaken, "which ports are tried follows from the flow's hash"),
+    (Outcome::DropPortsTaken, "the candidate ports depend on the flow hash"),
     (Outcome::DropRejectLimit, "it takes a thousand packets"),
 ];
 
@@ -71,15 +71,15 @@ fn every_outcome_has_a_row() -> Result<()> {
         .filter(|outcome| !shown.contains(outcome) && SHOWN_BY_CHECKS.iter().all(|(known, _)| known != *outcome))
         .map(|outcome| outcome.name())
         .collect();
-    ensure!(missing.is_empty(), "no row shows {missing:?}");
+    ensure!(missing.is_empty(), "no row covers {missing:?}");
     Ok(())
 }
 
 #[cfg(test)]
 mod tests {
-    /// What stands in a row's second column: names of cases, or why there is none.
+    /// The second column of each row in CASES.md names existing cases, or explains why there is none.
     #[test]
-    fn the_list_of_cases_names_cases_that_there_are() {
+    fn cases_md_names_only_existing_cases() {
         let names: Vec<String> = crate::registry().into_iter().map(|case| case.name).collect();
         let is_there = |name: &str| {
             names
@@ -90,13 +90,13 @@ mod tests {
         for line in include_str!("../CASES.md").lines().filter(|line| line.starts_with("| ")) {
             let columns: Vec<&str> = line.trim_matches('|').split(" | ").collect();
             let [_, shown] = columns[..] else { panic!("not two columns: {line}") };
-            if shown.contains("---") || shown.trim() == "shown by" {
+            if shown.contains("---") || shown.trim() == "Covered by" {
                 continue;
             }
             cases += 1;
             let named: Vec<&str> = shown.split('`').skip(1).step_by(2).collect();
             let excused = shown.contains("**gap**") || shown.trim().starts_with("does not apply: ");
-            assert!(excused || !named.is_empty(), "nothing shows it: {line}");
+            assert!(excused || !named.is_empty(), "no case is listed: {line}");
             for name in named {
                 assert!(is_there(name), "no case has this name: {name}");
             }

@@ -1,6 +1,7 @@
-//! The flow table grows with use, at the cost of the agent's pod. Here that pod has reached its limit.
+//! Flow entries are allocated on demand and charged to the agent's pod. This test runs with that pod at its memory
+//! limit.
 
-use announcer_ebpf::abi::{FLOW_AWAITS_PLACE, FlowEntry};
+use announcer_ebpf::abi::{FLOW_AWAITS_INSERT, FlowEntry};
 use anyhow::{Context, Result, ensure};
 
 use super::{
@@ -15,15 +16,16 @@ use crate::{
 };
 
 const AMPLE: u64 = 1 << 30;
-/// Their entries take 4 MiB, far more than the kernel has set aside.
+/// Their entries take 4 MiB, far more than the kernel preallocates.
 const CONNECTIONS: u16 = 30_000;
 
-/// Connections for which the kernel finds no memory are served both ways, and get their entry when there is some again.
+/// Checks that connections are served in both directions when allocating their flow entry fails, and that they get an
+/// entry once memory is available.
 ///
 /// # Errors
-/// They are not, or no allocation has failed.
+/// Fails if a connection is not served or gets no entry, or if no allocation failed.
 pub fn play(scope: &mut Scope) -> Result<()> {
-    // It removes the control group, however this case ends.
+    // Dropping the lab removes the cgroup, even if the case fails.
     let _lab = Lab::new(scope.run, Shape { nodes: 1, clients: 1 })?;
     let mut rig = cgroups::with_memory_limit(scope.run, "pod", AMPLE, || Rig::load_sized(LINK, 1 << 16))?;
     rig.set_up()?;
@@ -33,13 +35,13 @@ pub fn play(scope: &mut Scope) -> Result<()> {
 
     let key = V4.flow_key(CONNECTIONS, TCP);
     ensure!(rig.flow(Table::Full, key)?.is_none(), "no allocation has failed");
-    let waiting = rig.flow(Table::Half, key)?.context("the last connection is forgotten")?;
-    ensure!(waiting.state & FLOW_AWAITS_PLACE != 0, "state {:#x}", waiting.state);
+    let waiting = rig.flow(Table::Half, key)?.context("the last connection has no half-open entry")?;
+    ensure!(waiting.state & FLOW_AWAITS_INSERT != 0, "state {:#x}", waiting.state);
     let reply = Packet::tcp(V4.pod(0), (CLIENT_MAC, V4.client, CONNECTIONS));
     ensure!(rig.run(Hook::Egress, &reply.bytes())?.frame == reply.source(V4.vip, PORT).bytes(), "its reply is lost");
 
     cgroups::limit_memory(scope.run, "pod", Some(AMPLE))?;
-    // The first try only makes the kernel set memory aside again.
+    // The first attempt only makes the kernel refill its allocation cache.
     for _ in 0..3 {
         if rig.flow(Table::Full, key)?.is_some() {
             return Ok(());
@@ -47,5 +49,5 @@ pub fn play(scope: &mut Scope) -> Result<()> {
         rig.set_flow(Table::Half, key, FlowEntry { seen: ago(2_000)?, ..waiting })?;
         rig.run(Hook::Xdp, &Packet::tcp(V4.via_leader(), V4.to()).from_port(CONNECTIONS).bytes())?;
     }
-    anyhow::bail!("it gets no entry, though there is memory again")
+    anyhow::bail!("the flow got no entry although memory is available")
 }

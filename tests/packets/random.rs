@@ -1,4 +1,4 @@
-//! Numbers that vary frames: the same on every machine for a seed.
+//! A seeded pseudo-random generator for test frames, reproducible on every machine.
 
 use anyhow::{Context, Result};
 
@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 pub struct Random(u64);
 
 impl Random {
-    /// Of a seed, other for each `stream`.
+    /// Creates a generator from a seed. Each `stream` gives a different sequence.
     #[must_use]
     pub fn new(seed: u64, stream: u64) -> Self {
         Self((seed ^ stream.wrapping_mul(0x9E37_79B9_7F4A_7C15)) | 1)
@@ -28,19 +28,19 @@ impl Random {
         self.below(times) == 0
     }
 
-    /// One of several.
+    /// Picks a random element.
     pub fn of<'a, T>(&mut self, all: &'a [T]) -> &'a T {
         &all[self.below(all.len())]
     }
 }
 
-/// `ANNOUNCER_TEST_SEED`, or one of the clock; printed, so that a failure can be played again.
+/// Returns `ANNOUNCER_TEST_SEED`, or a seed from the clock. Prints it so that a failure can be reproduced.
 ///
 /// # Errors
-/// The variable is no number.
+/// Fails if the variable is not a number or the clock cannot be read.
 pub fn seed() -> Result<u64> {
     let seed = match std::env::var("ANNOUNCER_TEST_SEED") {
-        Ok(seed) => seed.parse().context("ANNOUNCER_TEST_SEED is a number")?,
+        Ok(seed) => seed.parse().context("ANNOUNCER_TEST_SEED must be a number")?,
         Err(_) => super::rig::monotonic_ns()?,
     };
     println!("seed: ANNOUNCER_TEST_SEED={seed}");

@@ -1,4 +1,4 @@
-//! The real object, loaded and run through `BPF_PROG_TEST_RUN`, with counters read around every packet.
+//! Loads the real BPF object and runs frames through it with `BPF_PROG_TEST_RUN`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -12,28 +12,28 @@ use aya::{Ebpf, EbpfLoader, Pod};
 
 use super::scene::{Lan, V4};
 
-/// Which program a packet is given to.
+/// The program that receives a test packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Hook {
     /// `announcer_xdp`: a frame from the LAN.
     Xdp,
-    /// `announcer_slow_path`: the same without the fast path. Loaded by [`Rig::load_also`].
+    /// `announcer_slow_path`: the XDP program without the fast path. Loaded by [`Rig::load_also`].
     SlowPath,
-    /// `announcer_frags`: the same for packets of several buffers. Loaded by [`Rig::load_also`].
+    /// `announcer_frags`: the XDP program for multi-buffer packets. Loaded by [`Rig::load_also`].
     Frags,
-    /// `announcer_ingress`: a frame from the LAN on a link without XDP.
+    /// `announcer_ingress`: a frame from the LAN on an interface without XDP.
     Ingress,
-    /// `announcer_egress`: a frame on its way out.
+    /// `announcer_egress`: an outgoing frame.
     Egress,
 }
 
-/// What a program said of a frame.
+/// A program's verdict for a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
     /// Passed up the stack (XDP_PASS), or on to the next program or the wire (TC_ACT_OK, TCX_NEXT).
     Pass,
     Drop,
-    /// Back out of the link that it came from (XDP_TX), or back in by the link that it was leaving by.
+    /// Sent back out of the receiving interface (XDP_TX), or redirected (TC_ACT_REDIRECT).
     Tx,
 }
 
@@ -44,26 +44,26 @@ impl Verdict {
             (Hook::Xdp | Hook::SlowPath | Hook::Frags, 2) | (Hook::Ingress | Hook::Egress, 0 | -1) => Ok(Self::Pass),
             // XDP_TX; TC_ACT_REDIRECT.
             (Hook::Xdp | Hook::SlowPath | Hook::Frags, 3) | (Hook::Ingress | Hook::Egress, 7) => Ok(Self::Tx),
-            (hook, other) => bail!("{hook:?} program returned {other}, which is no verdict of ours"),
+            (hook, other) => bail!("{hook:?} program returned unexpected verdict {other}"),
         }
     }
 }
 
-/// A frame after a program.
+/// The result of running a frame through a program.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ran {
     pub verdict: Verdict,
     pub frame: Vec<u8>,
 }
 
-/// A loaded object with small maps of its own. Nothing of it is attached or pinned.
+/// A loaded BPF object with small private maps. Nothing is attached or pinned.
 pub struct Rig {
     pub bpf: Ebpf,
-    /// The agent's own view of the maps, by which all that it decides is written.
+    /// The agent's map writer, which the tests use to configure the datapath.
     pub maps: Maps,
-    /// The addresses that the scene has.
+    /// The addresses of the simulated LAN.
     pub lan: &'static Lan,
-    /// The filter, whose bits are set one by one.
+    /// The Bloom filter, whose bits the tests set individually.
     pub filter: Box<BloomFilter>,
     pub(super) services: BTreeSet<ServiceKey>,
     pub(super) vips: BTreeSet<Addr>,
@@ -75,13 +75,13 @@ impl std::fmt::Debug for Rig {
     }
 }
 
-/// The global that holds the link slot.
+/// Name of the BPF global that holds the interface slot.
 pub const LINK_GLOBAL: &str = "LINK";
 
-/// Entries of the flow tables, unless a row needs the real sizes.
+/// Default capacity of the flow tables.
 const FLOWS: u32 = 8_192;
 
-/// Why this machine cannot run the programs, if so.
+/// Returns the reason why this machine cannot load BPF programs, or `None` if it can.
 pub fn unavailable() -> Option<String> {
     if announcer::datapath::OBJECT.is_empty() {
         return Some("built without its eBPF programs: run `cargo xtask setup`, then build again".to_owned());
@@ -96,12 +96,12 @@ pub fn unavailable() -> Option<String> {
 }
 
 impl Rig {
-    /// Loads the programs for link slot `link`, with flow tables of [`FLOWS`] entries.
+    /// Loads the datapath for interface slot `link`, with flow tables of [`FLOWS`] entries.
     pub fn load(link: u32) -> Result<Self> {
         Self::load_sized(link, FLOWS)
     }
 
-    /// Loads the programs with flow tables of `flows` entries.
+    /// Loads the datapath with flow tables of `flows` entries.
     pub fn load_sized(link: u32, flows: u32) -> Result<Self> {
         let mut loader = EbpfLoader::new();
         for name in [map::FLOWS, map::HALF_OPEN] {
@@ -112,9 +112,9 @@ impl Rig {
         Self::load_with(loader, announcer::datapath::OBJECT)
     }
 
-    /// Loads the programs of `object` as `loader` says, which sets [`LINK_GLOBAL`].
+    /// Loads `object` with `loader`, which must set [`LINK_GLOBAL`].
     pub fn load_with(mut loader: EbpfLoader<'_>, object: &[u8]) -> Result<Self> {
-        let mut bpf = loader.load(object).context("parse the eBPF object and make its maps")?;
+        let mut bpf = loader.load(object).context("parse the eBPF object and create its maps")?;
         let xdp: &mut Xdp = named(&mut bpf, program::XDP)?.try_into()?;
         xdp.load().context("load the XDP program")?;
         for name in [program::INGRESS, program::EGRESS] {
@@ -127,14 +127,14 @@ impl Rig {
         Ok(Self { bpf, maps, lan: &V4, filter: Box::default(), services, vips })
     }
 
-    /// Loads one more XDP program.
+    /// Loads an additional XDP program.
     pub fn load_also(&mut self, hook: Hook) -> Result<()> {
         let program: &mut Xdp = named(&mut self.bpf, name(hook))?.try_into()?;
         program.load().with_context(|| format!("load {}", name(hook)))
     }
 
-    /// Lets every CPU refuse packets by answers as if it had sent none yet.
-    pub fn forget_answers(&mut self) -> Result<()> {
+    /// Resets the reject rate limit on all CPUs.
+    pub fn reset_reject_limit(&mut self) -> Result<()> {
         let mut sent: PerCpuArray<_, u64> = self.map("REJECT_BUDGET")?;
         let none = sent.get(&0, 0)?.iter().map(|_| 0).collect::<Vec<u64>>();
         Ok(sent.set(0, none.try_into()?, 0)?)
@@ -154,7 +154,7 @@ impl Rig {
         Ok(Ran { verdict: Verdict::of(hook, result.return_value)?, frame: out })
     }
 
-    /// A handle of a map by its name.
+    /// Returns a handle to the named map.
     pub fn map<'a, M>(&'a mut self, name: &str) -> Result<M>
     where
         M: TryFrom<&'a mut Map>,
@@ -207,10 +207,10 @@ fn named<'a>(bpf: &'a mut Ebpf, name: &str) -> Result<&'a mut Program> {
     bpf.program_mut(name).ok_or_else(|| anyhow!("the object has no program {name}"))
 }
 
-/// CLOCK_MONOTONIC in nanoseconds, as the programs read it.
+/// Returns CLOCK_MONOTONIC in nanoseconds, the clock that the datapath reads.
 pub fn monotonic_ns() -> Result<u64> {
     let time = nix::time::clock_gettime(nix::time::ClockId::CLOCK_MONOTONIC).map_err(io::Error::from)?;
     let (seconds, nanos) = (u64::try_from(time.tv_sec())?, u64::try_from(time.tv_nsec())?);
-    ensure!(seconds > 0, "the monotonic clock stands");
+    ensure!(seconds > 0, "the monotonic clock reads zero");
     Ok(seconds * 1_000_000_000 + nanos)
 }

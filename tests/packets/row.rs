@@ -1,4 +1,4 @@
-//! A row: a scene, then packets one after another, each with what must become of it.
+//! A row of a table-driven test: a map setup, then a sequence of packets with their expected results.
 
 use std::fmt;
 
@@ -11,15 +11,15 @@ use super::scene::{Lan, OTHER_VIP_INDEX, V4, VIP_INDEX};
 
 type Act = Box<dyn Fn(&mut Rig) -> Result<()>>;
 
-/// Says what is wrong with a frame.
+/// Validates an output frame.
 type Judge = fn(&[u8]) -> Result<()>;
 
-/// One behaviour of a program.
+/// A test of one datapath behaviour.
 pub struct Row {
-    /// A sentence.
+    /// The test name, as a plain phrase.
     pub name: String,
     lan: &'static Lan,
-    /// Frames of the LAN come to this program.
+    /// The program that receives frames from the LAN.
     ingress: Hook,
     arrange: Act,
     steps: Vec<Step>,
@@ -36,27 +36,27 @@ enum Step {
     Act(&'static str, Act),
 }
 
-/// What must become of a packet.
+/// The expected result for a packet.
 #[derive(Debug)]
 pub struct Expect {
     verdict: Verdict,
-    /// `None`: as it came in.
+    /// The expected output frame. `None` means unmodified.
     frame: Option<Vec<u8>>,
-    /// Where the bytes depend on the time: says what is wrong with them.
+    /// Validates the output frame when its bytes depend on the time.
     judge: Option<Judge>,
     outcome: Outcome,
-    /// Counters of the VIP [`VIP_INDEX`]; those of any other VIP stay.
+    /// The expected increase of the counters of [`VIP_INDEX`]. Other VIPs' counters must not change.
     counted: VipCounters,
 }
 
 impl Expect {
-    /// `frame`: None = as it came in; `counted`: what the VIP's counters rise by.
+    /// Creates an expectation. A `frame` of `None` means unmodified; `counted` is the increase of the VIP's counters.
     pub fn new(verdict: Verdict, frame: Option<Vec<u8>>, outcome: Outcome, counted: VipCounters) -> Self {
         Self { verdict, frame, judge: None, outcome, counted }
     }
 }
 
-/// Anything that is a frame.
+/// A value that can be serialized to an Ethernet frame.
 pub trait Frame {
     fn frame(self) -> Vec<u8>;
 }
@@ -73,41 +73,41 @@ impl Frame for Vec<u8> {
     }
 }
 
-/// Passed up as it came.
+/// Expects the frame to pass unmodified.
 pub fn pass(outcome: Outcome) -> Expect {
     Expect::new(Verdict::Pass, None, outcome, VipCounters::default())
 }
 
-/// Dropped; a VIP's drop counter rises.
+/// Expects a drop that is counted for the VIP.
 pub fn dropped(outcome: Outcome) -> Expect {
     let counted = VipCounters { dropped: 1, ..VipCounters::default() };
     Expect::new(Verdict::Drop, None, outcome, counted)
 }
 
-/// Dropped without a VIP to count it at.
+/// Expects a drop that is not counted for any VIP.
 pub fn dropped_uncounted(outcome: Outcome) -> Expect {
     Expect { counted: VipCounters::default(), ..dropped(outcome) }
 }
 
-/// Sent to a backend node as `frame`.
+/// Expects `frame` to be sent to a backend node.
 pub fn forwarded(frame: impl Frame) -> Expect {
     let frame = frame.frame();
     let counted = VipCounters { forwarded_packets: 1, forwarded_bytes: size(&frame), ..VipCounters::default() };
     Expect::new(Verdict::Tx, Some(frame), Outcome::Forwarded, counted)
 }
 
-/// Sent to another owner as `frame`. It was counted at the VIP when it was forwarded, and will be when delivered.
+/// Expects `frame` to be handed over to another owner. VIP counters change only on forwarding and delivery.
 pub fn handed(outcome: Outcome, frame: impl Frame) -> Expect {
     Expect::new(Verdict::Tx, Some(frame.frame()), outcome, VipCounters::default())
 }
 
-/// Refused by an answer, which is `frame`.
+/// Expects the packet to be rejected with the reply `frame`.
 pub fn refused(outcome: Outcome, frame: impl Frame) -> Expect {
     let counted = VipCounters { dropped: 1, ..VipCounters::default() };
     Expect::new(Verdict::Tx, Some(frame.frame()), outcome, counted)
 }
 
-/// Bytes of an IP frame without what pads it to the least length of Ethernet.
+/// Returns the length of an IP frame without Ethernet padding.
 fn size(frame: &[u8]) -> u64 {
     if frame[12..14] == [0x86, 0xdd] {
         14 + 40 + u64::from(u16::from_be_bytes([frame[18], frame[19]]))
@@ -116,83 +116,83 @@ fn size(frame: &[u8]) -> u64 {
     }
 }
 
-/// An answer to ARP, NDP or echo.
+/// Expects the datapath itself to reply with `frame`, for example to ARP, NDP or an echo request.
 pub fn answered(outcome: Outcome, frame: impl Frame) -> Expect {
     let answers = u64::from(matches!(outcome, Outcome::ArpAnswered | Outcome::NdpAnswered));
     let counted = VipCounters { answers, ..VipCounters::default() };
     Expect::new(Verdict::Tx, Some(frame.frame()), outcome, counted)
 }
 
-/// An answer that is right by `judge`.
+/// Expects a reply that `judge` accepts.
 pub fn judged(outcome: Outcome, judge: Judge) -> Expect {
     Expect { judge: Some(judge), ..Expect::new(Verdict::Tx, None, outcome, VipCounters::default()) }
 }
 
-/// Given to a pod as `frame`.
+/// Expects `frame` to be delivered to a pod.
 pub fn delivered(outcome: Outcome, frame: impl Frame) -> Expect {
     let frame = frame.frame();
     let counted = VipCounters { delivered_packets: 1, delivered_bytes: size(&frame), ..VipCounters::default() };
     Expect::new(Verdict::Pass, Some(frame), outcome, counted)
 }
 
-/// A reply that leaves as `frame`.
+/// Expects a pod's reply to be translated to `frame`.
 pub fn replied(frame: impl Frame) -> Expect {
     let frame = frame.frame();
     let counted = VipCounters { replied_packets: 1, replied_bytes: frame.len() as u64, ..VipCounters::default() };
     Expect::new(Verdict::Pass, Some(frame), Outcome::ReplyTranslated, counted)
 }
 
-/// The same by another link than the request's, which leads to no router.
+/// Expects a translated reply that leaves through another interface than the request's, one without a gateway.
 pub fn replied_by_other_link(frame: impl Frame) -> Expect {
     Expect { outcome: Outcome::ReplyByOtherLink, ..replied(frame) }
 }
 
 impl Row {
-    /// A row over IPv4, by XDP.
+    /// Creates a row that runs over IPv4 through XDP.
     pub fn new(name: impl Into<String>, arrange: impl Fn(&mut Rig) -> Result<()> + 'static) -> Self {
         let name = name.into();
         Self { name, lan: &V4, ingress: Hook::Xdp, arrange: Box::new(arrange), steps: Vec::new() }
     }
 
-    /// The row of a table that exists for both families.
+    /// Runs the row in the IP family of `lan`.
     #[must_use]
     pub fn over(self, lan: &'static Lan) -> Self {
         Self { name: format!("{}, over {}", self.name, lan.family), lan, ..self }
     }
 
-    /// The same by the program for links without XDP.
+    /// Runs the row through the tc ingress program instead of XDP.
     #[must_use]
     pub fn by_tc(self) -> Self {
-        Self { name: format!("{}, by tc", self.name), ingress: Hook::Ingress, ..self }
+        Self { name: format!("{}, via tc", self.name), ingress: Hook::Ingress, ..self }
     }
 
-    /// A frame from the LAN.
+    /// Adds a step that receives a frame from the LAN.
     #[must_use]
     pub fn ingress(self, frame: impl Frame, expect: Expect) -> Self {
         self.send(Hook::Xdp, frame.frame(), expect)
     }
 
-    /// A frame on its way out of the node.
+    /// Adds a step that sends a frame out of the node.
     #[must_use]
     pub fn egress(self, frame: impl Frame, expect: Expect) -> Self {
         self.send(Hook::Egress, frame.frame(), expect)
     }
 
-    /// A frame to a program; one to XDP is given to the program that the row is played by.
+    /// Adds a step that runs a frame through `hook`. [`Hook::Xdp`] stands for the row's ingress program.
     #[must_use]
     pub fn send(mut self, hook: Hook, frame: Vec<u8>, expect: Expect) -> Self {
         self.steps.push(Step::Send { hook, frame, expect });
         self
     }
 
-    /// A change of the maps, or a look at them.
+    /// Adds a step that changes or inspects the maps.
     #[must_use]
     pub fn then(mut self, what: &'static str, act: impl Fn(&mut Rig) -> Result<()> + 'static) -> Self {
         self.steps.push(Step::Act(what, Box::new(act)));
         self
     }
 
-    /// The outcomes that the row shows.
+    /// The outcomes that the row covers.
     pub fn outcomes(&self) -> impl Iterator<Item = Outcome> {
         self.steps.iter().filter_map(|step| match step {
             Step::Send { expect, .. } => Some(expect.outcome),
@@ -200,7 +200,7 @@ impl Row {
         })
     }
 
-    /// Plays the row, whatever was played on the rig before.
+    /// Resets the rig and runs the row.
     pub fn play(&self, rig: &mut Rig) -> Result<()> {
         rig.lan = self.lan;
         rig.clear()?;
@@ -237,11 +237,12 @@ impl Expect {
             self.outcome.name(),
             ran.verdict
         );
-        // A frame that had an EtherType of our own is taken in anew by tc, so that the stack sees the restored one.
-        let anew = hook == Hook::Ingress && matches!(frame[12..14], [0x88, 0xb5 | 0xb6]) && ran.verdict == Verdict::Tx;
-        let verdict = if anew && self.verdict == Verdict::Pass { Verdict::Pass } else { ran.verdict };
+        // tc reinjects a handover frame, so that the stack sees the restored EtherType.
+        let reinjected =
+            hook == Hook::Ingress && matches!(frame[12..14], [0x88, 0xb5 | 0xb6]) && ran.verdict == Verdict::Tx;
+        let verdict = if reinjected && self.verdict == Verdict::Pass { Verdict::Pass } else { ran.verdict };
         ensure!(verdict == self.verdict, "expected {:?}, got {verdict:?}", self.verdict);
-        // What is dropped may be left in any state.
+        // The contents of a dropped frame are unspecified.
         let expected = self.frame.as_deref().unwrap_or(frame);
         if let Some(judge) = self.judge {
             judge(&ran.frame).with_context(|| format!("frame {:02x?}", ran.frame))?;
@@ -272,7 +273,7 @@ fn difference(before: &VipCounters, after: &VipCounters) -> VipCounters {
     }
 }
 
-/// Two frames as hex, with the first byte that differs named.
+/// Displays two frames in hex, with the offset of the first difference.
 struct Difference<'a> {
     expected: &'a [u8],
     ran: &'a Ran,

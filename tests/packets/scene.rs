@@ -1,6 +1,7 @@
-//! The LAN that the rows play on, in one of two families, written into the maps by the agent's own writer.
+//! The simulated LAN for the rows, in either IP family, written to the maps by the agent's own code.
 //!
-//! Three nodes on link slot [`LINK`]: index 0 is this one, 1 and 2 are peers. A client, a VIP, pods of this node.
+//! There are three nodes on interface slot [`LINK`]: index 0 is this node, and 1 and 2 are peers. There are also a
+//! client, a VIP and local pods.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -20,9 +21,9 @@ use ipnet::IpNet;
 use super::frames::{End, Mac, Packet};
 use super::rig::{Rig, monotonic_ns};
 
-/// The link slot that rows run on; not 0, so that a program which forgets the stride is found out.
+/// The interface slot that rows use. It is not 0, so that a missing stride in an index calculation is detected.
 pub const LINK: u32 = 2;
-/// The index of the link on which the kernel has a program run that is tested: the loopback.
+/// The ifindex that `BPF_PROG_TEST_RUN` uses: the loopback interface.
 const TEST_RUN_IFINDEX: u32 = 1;
 
 pub const CLIENT_MAC: Mac = [0x02, 0xc1, 0x1e, 0x47, 0x00, 0x01];
@@ -41,7 +42,7 @@ pub const VIP_INDEX: u32 = 7;
 /// A second VIP of this cluster.
 pub const OTHER_VIP: Ipv4Addr = Ipv4Addr::new(10, 25, 150, 223);
 pub const OTHER_VIP_INDEX: u32 = 8;
-/// An address of the LAN that is nobody's VIP.
+/// A LAN address that is not a VIP.
 pub const STRANGER: Ipv4Addr = Ipv4Addr::new(10, 25, 150, 99);
 pub const STRANGER_MAC: Mac = [0x02, 0x57, 0x4a, 0, 0, 0x99];
 
@@ -54,14 +55,14 @@ pub const PODS: [Ipv4Addr; 3] =
     [Ipv4Addr::new(10, 244, 0, 21), Ipv4Addr::new(10, 244, 0, 22), Ipv4Addr::new(10, 244, 0, 23)];
 pub const POD_PORT: u16 = 8_080;
 
-/// The cluster's flow key of every row.
+/// The cluster's flow hash key, used by all rows.
 pub const FLOW_KEY: [u64; 4] =
     [0x0123_4567_89ab_cdef, 0x0f1e_2d3c_4b5a_6978, 0xdead_beef_cafe_f00d, 0x5bd1_e995_9e37_79b1];
 
-/// Bytes of the link's largest IP packet.
+/// The interface's MTU in bytes.
 pub const MTU: u16 = 1_500;
 
-/// The scene's addresses in one family.
+/// The simulated LAN's addresses in one IP family.
 #[derive(Debug)]
 pub struct Lan {
     pub family: &'static str,
@@ -107,27 +108,27 @@ pub static V6: Lan = Lan {
 };
 
 impl Lan {
-    /// Where the client speaks from.
+    /// The source of the client's packets.
     pub fn from(&self) -> End {
         (CLIENT_MAC, self.client, CLIENT_PORT)
     }
 
-    /// The Service, behind this node's MAC.
+    /// The destination of the client's packets: the Service, at this node's MAC address.
     pub fn to(&self) -> End {
         (OWN, self.vip, PORT)
     }
 
-    /// The client's packets as the leader, node 1, sends them on.
+    /// The source of the client's packets after the leader, node 1, has forwarded them.
     pub fn via_leader(&self) -> End {
         (NODE_MACS[1], self.client, CLIENT_PORT)
     }
 
-    /// A pod of this node as its replies leave, MACs already the LAN's.
+    /// The source of a local pod's replies at the egress hook.
     pub fn pod(&self, pod: usize) -> End {
         (OWN, self.pods[pod], POD_PORT)
     }
 
-    /// What a pod of this node gets of a packet to the VIP.
+    /// Returns a packet to the VIP as translated for a local pod.
     pub fn at_pod(&self, packet: Packet, pod: usize) -> Packet {
         packet.destination(self.pods[pod], POD_PORT)
     }
@@ -176,7 +177,7 @@ pub fn served_by(owner: u32, local: TableRef) -> ServiceEntry {
     ServiceEntry { newest: one(owner), vip: VIP_INDEX, local_endpoints: local, ..ServiceEntry::default() }
 }
 
-/// The same with earlier owners, newest first. The list has been so for 10 s: settled, and young enough for UDP.
+/// A Service with these owners, newest first. The list last changed 10 s ago, so it has settled.
 pub fn with_list(owners: &[u32], local: TableRef) -> Result<ServiceEntry> {
     let mut entry = served_by(owners[0], local);
     entry.tables_changed = ago(10_000)?;
@@ -192,7 +193,7 @@ pub fn service_key(vip: impl Into<IpAddr>, port: u16, protocol: u8) -> ServiceKe
     ServiceKey { addr: vip.into().into(), port: port.to_be(), protocol, ..ServiceKey::default() }
 }
 
-/// The coarse time `ms` milliseconds ago.
+/// Returns the time `ms` milliseconds ago, in ticks.
 pub fn ago(ms: u64) -> Result<Ticks> {
     Ok(ticks()?.wrapping_sub(ticks_of_ms(ms)))
 }
@@ -201,7 +202,7 @@ fn ticks() -> Result<Ticks> {
     Ok((monotonic_ns()? >> TICK_SHIFT) as Ticks)
 }
 
-/// Where a row may look for a flow.
+/// A flow table that a row can inspect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Table {
     Half,
@@ -209,14 +210,14 @@ pub enum Table {
 }
 
 impl Rig {
-    /// The scene of [`self`](super::scene) without any VIP.
+    /// Loads a rig with the [simulated LAN](super::scene) and no VIPs.
     pub fn lan() -> Result<Self> {
         let mut rig = Self::load(LINK)?;
         rig.set_up()?;
         Ok(rig)
     }
 
-    /// Takes back what an earlier row wrote, counters apart. Loading anew would cost a hundred times as much.
+    /// Removes what an earlier row wrote, except counters. Reloading the object would take 100 times as long.
     pub fn clear(&mut self) -> Result<()> {
         let now = ticks()?;
         for key in std::mem::take(&mut self.services) {
@@ -229,7 +230,7 @@ impl Rig {
         while !self.maps.retain_flows(&mut |_, _, _| false)? {}
         remove_all(self.map::<HashMap<_, FlowKey, AffinityEntry>>(map::AFFINITY)?)?;
         remove_all(self.map::<HashMap<_, FragmentKey, FragmentEntry>>(map::FRAGMENTS)?)?;
-        self.forget_answers()?;
+        self.reset_reject_limit()?;
         self.maps.forget_direct_clients();
         for index in 0..=PODS.len() as u32 {
             self.maps.set_endpoint(index, &EndpointEntry::default())?;
@@ -240,14 +241,14 @@ impl Rig {
         Ok(())
     }
 
-    /// Writes nodes, peers, sources, own link and a deadline ten minutes ahead.
+    /// Writes the nodes, peers, sources, local interface and a deadline ten minutes ahead.
     pub fn set_up(&mut self) -> Result<()> {
         let now = monotonic_ns()?;
         let runtime = Runtime {
             flow_hash_key: FLOW_KEY,
             deadline: now + 600_000_000_000,
             agent_heartbeat: now,
-            // The same in every run, and so the flows that lose their places.
+            // A fixed value, so that the same flows are evicted in every run.
             half_open: HalfOpenPlaces { key: FLOW_KEY, ..self.maps.runtime().half_open },
             ..Runtime::default()
         };
@@ -268,7 +269,7 @@ impl Rig {
         self.write_filter()?;
         for lan in [&V4, &V6] {
             for (node, address) in (0..).zip(lan.nodes) {
-                // Node 2 is on this segment. Node 1 may be behind a router, as some rows have it.
+                // Node 2 is on this segment. Some rows place node 1 behind a router.
                 let kind = if node == 2 { SourceKind::Neighbour } else { SourceKind::Node };
                 self.maps.set_source(address.into(), &SourceEntry { kind: kind as u16, node })?;
             }
@@ -280,7 +281,7 @@ impl Rig {
         Ok(())
     }
 
-    /// Writes the own link with these `LINK_*` flags.
+    /// Writes the local interface with these `LINK_*` flags.
     pub fn link(&mut self, flags: u32) -> Result<()> {
         let entry = LinkEntry {
             mac: OWN,
@@ -294,13 +295,13 @@ impl Rig {
         Ok(self.maps.set_link(LINK, &entry)?)
     }
 
-    /// Makes the link after [`LINK`], which leads to no router.
+    /// Adds the interface in the slot after [`LINK`], without a gateway.
     pub fn other_link(&mut self) -> Result<()> {
         let entry = LinkEntry { mac: OWN, mtu: MTU, ifindex: 4, ..LinkEntry::default() };
         Ok(self.maps.set_link(LINK + 1, &entry)?)
     }
 
-    /// Peer `index` has its MAC on the link after [`LINK`] instead.
+    /// Moves the MAC address of peer `index` to the interface in the slot after [`LINK`].
     pub fn move_peer(&mut self, index: u16) -> Result<()> {
         let (mac, link) = (NODE_MACS[usize::from(index)], u16::try_from(LINK)?);
         self.maps.remove_peer(&PeerKey { mac, link })?;
@@ -321,7 +322,7 @@ impl Rig {
         self.runtime(Runtime { policy, ..runtime })
     }
 
-    /// Writes node `index` of the link with these `NODE_*` flags.
+    /// Writes the entry of node `index` with these `NODE_*` flags.
     pub fn node(&mut self, index: u32, flags: u16) -> Result<()> {
         let addr = self.lan.nodes[index as usize].into();
         self.node_entry(index, NodeEntry { mac: NODE_MACS[index as usize], flags, addr, ..NodeEntry::default() })
@@ -335,19 +336,19 @@ impl Rig {
         Ok(self.maps.set_filter(&self.filter)?)
     }
 
-    /// Sets the filter's bit of an address without any entry for it.
+    /// Sets an address's Bloom filter bit without adding a VIP entry, which simulates a false positive.
     pub fn filter_vip(&mut self, vip: impl Into<IpAddr>) -> Result<()> {
         let bit = addr_bit(hash_addr(vip.into().into()));
         self.filter.vips[(bit / 64) as usize] |= 1 << (bit % 64);
         self.write_filter()
     }
 
-    /// Writes a VIP; `lead`: this node leads it on [`LINK`].
+    /// Writes a VIP. With `lead`, this node announces it on [`LINK`].
     pub fn vip(&mut self, vip: impl Into<IpAddr>, index: u32, lead: bool, flags: u32) -> Result<()> {
         self.vip_led_on(vip, index, u32::from(lead) << LINK, flags)
     }
 
-    /// Writes a VIP that this node leads on a set of links.
+    /// Writes a VIP that this node announces on the interfaces in bit mask `lead`.
     pub fn vip_led_on(&mut self, vip: impl Into<IpAddr>, index: u32, lead: u32, flags: u32) -> Result<()> {
         let vip = vip.into();
         let addr = Addr::from(vip);
@@ -356,12 +357,12 @@ impl Rig {
         self.filter_vip(vip)
     }
 
-    /// The VIP, led by this node.
+    /// Writes the VIP with this node as its leader.
     pub fn led(&mut self) -> Result<()> {
         self.vip(self.lan.vip, VIP_INDEX, true, 0)
     }
 
-    /// The VIP, led by another node.
+    /// Writes the VIP with another node as its leader.
     pub fn led_elsewhere(&mut self) -> Result<()> {
         self.vip(self.lan.vip, VIP_INDEX, false, 0)
     }
@@ -371,7 +372,7 @@ impl Rig {
         Ok(self.maps.set_service(&ServiceEntry { key, ..entry }, ticks()?)?)
     }
 
-    /// The Service of the VIP for both protocols.
+    /// Writes the VIP's Service for TCP and UDP.
     pub fn services(&mut self, entry: ServiceEntry) -> Result<()> {
         self.service(self.lan.service_key(TCP), entry)?;
         self.service(self.lan.service_key(UDP), entry)
@@ -386,7 +387,7 @@ impl Rig {
         Ok(self.maps.set_endpoint(index, &EndpointEntry { addr, port: POD_PORT.to_be(), flags, generation })?)
     }
 
-    /// The three pods of this node at endpoint indices 1 to 3, generation 1, and the VIP led.
+    /// Writes three local pods at endpoint indices 1 to 3, generation 1, and makes this node the VIP's leader.
     pub fn pods(&mut self) -> Result<()> {
         self.led()?;
         (0..PODS.len()).try_for_each(|pod| self.endpoint(pod as u32 + 1, pod, READY, 1))
@@ -398,7 +399,7 @@ impl Rig {
         Ok(TableRef { base, rows: u32::try_from(owners.len())? })
     }
 
-    /// The entry of a flow, which is alone at its client's port.
+    /// Returns a flow's entry. The flow must be the only one from its client port.
     pub fn flow(&mut self, table: Table, flow: FlowKey) -> Result<Option<FlowEntry>> {
         let key = FlowTableKey::of_port(flow.client, flow.client_port, flow.protocol);
         let entry = match table {
@@ -408,7 +409,7 @@ impl Rig {
         Ok(entry.filter(|entry| (entry.vip, entry.port) == (flow.vip, flow.port)))
     }
 
-    /// Changes the entry of a flow that is there.
+    /// Overwrites the entry of an existing flow.
     pub fn set_flow(&mut self, table: Table, flow: FlowKey, entry: FlowEntry) -> Result<()> {
         let key = FlowTableKey::of_port(flow.client, flow.client_port, flow.protocol);
         if table == Table::Full {
@@ -428,7 +429,7 @@ impl Rig {
         self.map(map::FLOWS)
     }
 
-    /// A half-open flow, with the index of its place.
+    /// Returns a half-open flow and its array index.
     fn half_open(&mut self, key: &FlowTableKey) -> Result<Option<(u32, HalfOpenFlow)>> {
         let places = self.maps.runtime().half_open;
         let hash = places.hash(key);
@@ -442,7 +443,7 @@ impl Rig {
         Ok(None)
     }
 
-    /// Ages what is remembered of the client's session affinity.
+    /// Ages the client's session affinity entry by `ms`.
     pub fn age_affinity(&mut self, ms: u64) -> Result<()> {
         let key = self.lan.flow_key(0, TCP);
         let mut affinities: HashMap<_, FlowKey, AffinityEntry> = self.map(map::AFFINITY)?;
@@ -450,7 +451,7 @@ impl Rig {
         Ok(affinities.insert(key, AffinityEntry { seen: ago(ms)?, ..entry }, 0)?)
     }
 
-    /// What is remembered of fragmented packets was seen `ms` ago.
+    /// Sets the timestamps of the fragment entries to `ms` ago.
     pub fn age_fragments(&mut self, ms: u64) -> Result<()> {
         let mut fragments: HashMap<_, FragmentKey, FragmentEntry> = self.map(map::FRAGMENTS)?;
         let all = fragments.iter().collect::<std::result::Result<Vec<_>, _>>()?;
@@ -466,9 +467,9 @@ impl Rig {
     }
 }
 
-/// The pod takes new flows.
+/// Endpoint flags of a ready pod.
 pub const READY: u16 = ENDPOINT_READY | ENDPOINT_PRESENT;
-/// The pod is terminating.
+/// Endpoint flags of a terminating pod.
 pub const TERMINATING: u16 = ENDPOINT_PRESENT;
 
 fn remove_all<K: Pod, V: Pod>(mut map: HashMap<&mut MapData, K, V>) -> Result<()> {

@@ -1,5 +1,5 @@
-//! What the kernel's verifier says of the programs. Its work differs from kernel to kernel, and at a million
-//! instructions it gives up.
+//! Checks the BPF verifier's instruction count for each program. It varies between kernels, and the kernel's limit is
+//! one million.
 
 use std::borrow::Cow;
 
@@ -9,15 +9,16 @@ use aya::{EbpfLoader, programs::Program};
 
 use crate::runner::Scope;
 
-pub const NAME: &str = "every program loads, verified in a quarter of the steps that the kernel allows";
+pub const NAME: &str = "all programs verify within a quarter of instruction limit";
 
-/// Names a file with another object than the one built in: while the programs are written, building all is not needed.
+/// Environment variable with the path of a BPF object to use instead of the embedded one. It avoids a full rebuild
+/// during development.
 pub const OBJECT: &str = "ANNOUNCER_OBJECT";
 
-/// Instructions that the verifier may walk through for one program.
+/// Maximum number of instructions that the verifier may process for one program.
 const BOUND: u32 = 250_000;
 
-/// Loads every program of the object; each one's count is noted.
+/// Loads every program of the object and reports its verified instruction count.
 pub fn every_program_loads(scope: &mut Scope) -> Result<()> {
     let mut loader = EbpfLoader::new();
     for name in [map::FLOWS, map::HALF_OPEN] {
@@ -27,16 +28,19 @@ pub fn every_program_loads(scope: &mut Scope) -> Result<()> {
         Some(path) => Cow::Owned(std::fs::read(path).context("read the eBPF object")?),
         None => Cow::Borrowed(announcer::datapath::OBJECT),
     };
-    let mut object = loader.load(&object).context("parse the eBPF object and make its maps")?;
+    let mut object = loader.load(&object).context("parse the eBPF object and create its maps")?;
     let mut counts = Vec::new();
     for (name, program) in object.programs_mut() {
         let info = match program {
             Program::Xdp(xdp) => xdp.load().and_then(|()| xdp.info()),
             Program::SchedClassifier(tc) => tc.load().and_then(|()| tc.info()),
-            other => anyhow::bail!("{name} is of a kind that is not loaded here: {other:?}"),
+            other => anyhow::bail!("{name} has an unsupported program type: {other:?}"),
         };
         let info = info.with_context(|| format!("load {name}"))?;
-        counts.push((name.to_owned(), info.verified_instruction_count().context("the kernel does not count")?));
+        counts.push((
+            name.to_owned(),
+            info.verified_instruction_count().context("the kernel reports no verified instruction count")?,
+        ));
     }
     counts.sort();
     let said: Vec<String> =

@@ -1,46 +1,58 @@
-//! Which test takes which block of the pages, and which blocks none can take.
+//! Lists the documentation's code blocks that tests run, and those that they cannot run.
 
 use super::Place;
 
 const README: &str = "README.md";
-const DEPLOY: &str = "deploy/README.md";
-const BGP: &str = "deploy/bgp.md";
-const CHART: &str = "deploy/chart/README.md";
-const GITOPS: &str = "deploy/gitops.md";
-const KUBE_API: &str = "deploy/kube-api.md";
-const MOVE: &str = "deploy/move-over.md";
-const NETWORK: &str = "deploy/network.md";
-const TALOS: &str = "deploy/talos.md";
-const TROUBLE: &str = "deploy/troubleshooting.md";
+const INSTALL: &str = "docs/getting-started/install.md";
+const FIRST_SERVICE: &str = "docs/getting-started/first-service.md";
+const DEMO: &str = "docs/getting-started/demo.md";
+const KUBE_API: &str = "docs/guides/api-server.md";
+const BGP: &str = "docs/guides/bgp.md";
+const CHART: &str = "docs/guides/helm.md";
+const GITOPS: &str = "docs/guides/gitops.md";
+const MIGRATE: &str = "docs/guides/migrate.md";
+const MIGRATE_CILIUM: &str = "docs/guides/migrate-cilium.md";
+const MIGRATE_K3S: &str = "docs/guides/migrate-k3s.md";
+const MIGRATE_KUBE_VIP: &str = "docs/guides/migrate-kube-vip.md";
+const MIGRATE_METALLB: &str = "docs/guides/migrate-metallb.md";
+const MONITORING: &str = "docs/guides/monitoring.md";
+const OPERATIONS: &str = "docs/guides/operations.md";
+const PROXMOX: &str = "docs/guides/proxmox.md";
+const TALOS: &str = "docs/guides/talos.md";
+const TROUBLESHOOTING: &str = "docs/troubleshooting.md";
 
-/// The list does not use the names, so the compiler reports one that no case uses.
+/// Declares a constant for each tested block. `TAKEN` does not refer to the constants, so the compiler warns about any
+/// that no test uses.
 macro_rules! taken {
     ($($name:ident: $page:ident $words:literal,)*) => {
         $(pub(crate) const $name: Place = Place($page, $words);)*
-        /// The blocks that cases take by their names.
+        /// The blocks that tests refer to by name.
         pub(crate) const TAKEN: &[Place] = &[$(Place($page, $words)),*];
     };
 }
 
 taken! {
     FIRST_OUTPUT: README "$ kubectl get service web",
-    INSTALL_RELEASE: README "release=",
-    FIRST_ADDRESS: README "lbipam.cilium.io/ips",
-    WHO_ANNOUNCES: README "-o jsonpath=",
-    PLUGIN: README "kubectl announcer vips",
-    DEMO_OF_RELEASE: README "demo --release",
-    OWN_IMAGE: DEPLOY "skopeo copy",
-    OWN_OVERLAY: DEPLOY "# kustomization.yaml",
-    INSTALL_OVERLAY: DEPLOY "kubectl apply --server-side -k .",
-    OPERATORS_ROLE: DEPLOY "create clusterrolebinding",
-    REMOVE_OPERATORS_ROLE: DEPLOY "clusterrole/announcer-operator",
+    INSTALL_RELEASE: INSTALL "release=",
+    FIRST_ADDRESS: README "announcer.dev/ips",
+    WHO_ANNOUNCES: FIRST_SERVICE "-o jsonpath=",
+    PLUGIN: FIRST_SERVICE "kubectl announcer vips",
+    DEMO_OF_RELEASE: INSTALL "demo --release",
+    XTASK_DEPLOY: INSTALL "deploy --image <your registry>/announcer\n",
+    XTASK_DEPLOY_PULL_SECRET: INSTALL "--pull-secret",
+    XTASK_DEPLOY_PRINT: INSTALL "--print",
+    OWN_IMAGE: INSTALL "skopeo copy",
+    OWN_OVERLAY: INSTALL "# kustomization.yaml",
+    INSTALL_OVERLAY: INSTALL "kubectl apply --server-side -k .",
+    OPERATORS_ROLE: OPERATIONS "create clusterrolebinding",
+    REMOVE_OPERATORS_ROLE: OPERATIONS "clusterrole/announcer-operator",
     ARGO_HEALTH: GITOPS "health.lua",
-    SCRAPE_CONFIG: DEPLOY "scrape_configs",
-    STATUS_PAGE: DEPLOY "kubectl announcer ui",
-    CHANGE_KEY: DEPLOY "set_key",
-    CLEANUP_OVERLAY: DEPLOY "<this repository>/deploy/cleanup",
-    REMOVE_OVERLAY: DEPLOY "kubectl apply -k announcer-cleanup",
-    REMOVE_RELEASE: DEPLOY "$release/cleanup.yaml",
+    SCRAPE_CONFIG: MONITORING "scrape_configs",
+    STATUS_PAGE: MONITORING "kubectl announcer ui",
+    CHANGE_KEY: OPERATIONS "set_key",
+    CLEANUP_OVERLAY: OPERATIONS "<this repository>/deploy/cleanup",
+    REMOVE_OVERLAY: OPERATIONS "kubectl apply -k announcer-cleanup",
+    REMOVE_RELEASE: OPERATIONS "$release/cleanup.yaml",
     BGP_PASSWORD: BGP "create secret",
     NODE_BIRD: BGP "protocol bgp upstream",
     NODE_FRR: BGP "route-map services",
@@ -52,32 +64,35 @@ taken! {
     CHART_VALUES: CHART "k8sServiceHost",
     API_SERVICE: KUBE_API "kind: Service",
     API_KUBECONFIG: KUBE_API "set-cluster",
-    FROM_CILIUM: MOVE "--from cilium",
-    FROM_CILIUM_WITH_GATEWAYS: MOVE "--from=cilium",
-    BACK_TO_CILIUM: MOVE "enableLBIPAM=true",
-    FROM_METALLB: MOVE "--from metallb",
-    BACK_TO_METALLB: MOVE "metallb/metallb",
-    FROM_KUBE_VIP: MOVE "--from kube-vip",
-    BACK_TO_KUBE_VIP: MOVE "svc_enable=true",
-    FROM_K3S: MOVE "ANNOUNCER_CLASSLESS=yes    # after",
-    BGP_LAST: MOVE "bgpControlPlane.enabled=false",
-    BACK_WITH_BGP: MOVE "bgpControlPlane.enabled=true",
-    STOP_AGENTS: MOVE "delete ds/announcer",
-    EXPLAIN: TROUBLE "--from 10.0.20.7",
-    ON_A_NODE: TROUBLE "nsenter",
-    WATCH_PACKETS: TROUBLE "announcer monitor",
-    REPORT: TROUBLE "announcer report",
+    FROM_CILIUM: MIGRATE_CILIUM "--from cilium",
+    FROM_CILIUM_WITH_GATEWAYS: MIGRATE_CILIUM "--from=cilium",
+    BACK_TO_CILIUM: MIGRATE_CILIUM "enableLBIPAM=true",
+    FROM_METALLB: MIGRATE_METALLB "--from metallb",
+    BACK_TO_METALLB: MIGRATE_METALLB "metallb/metallb",
+    FROM_KUBE_VIP: MIGRATE_KUBE_VIP "--from kube-vip",
+    BACK_TO_KUBE_VIP: MIGRATE_KUBE_VIP "svc_enable=true",
+    FROM_K3S: MIGRATE_K3S "ANNOUNCER_CLASSLESS=yes",
+    BGP_LAST: MIGRATE_CILIUM "bgpControlPlane.enabled=false",
+    BACK_WITH_BGP: MIGRATE_CILIUM "bgpControlPlane.enabled=true",
+    STOP_AGENTS: MIGRATE "delete ds/announcer",
+    EXPLAIN: TROUBLESHOOTING "--from 10.0.20.7",
+    ON_A_NODE: TROUBLESHOOTING "nsenter",
+    WATCH_PACKETS: TROUBLESHOOTING "announcer monitor",
+    REPORT: TROUBLESHOOTING "announcer report",
 }
 
-/// The blocks that no test runs, and why.
+/// The blocks that no test runs, each with the reason.
 pub(crate) const NOT_RUN: &[(Place, &str)] = &[
-    (Place(README, "flowchart"), "a picture"),
-    (Place(DEPLOY, "the CRDs alone"), "a list of directories"),
-    (Place(README, "cargo xtask test"), "it runs these tests"),
-    (Place(README, "cargo xtask demo\n"), "it builds for minutes; the same runs with a release's programs"),
-    (Place(NETWORK, "/cluster/firewall/groups"), "needs Proxmox VE"),
-    (Place(NETWORK, "/qemu/101/"), "needs Proxmox VE"),
-    (Place(NETWORK, "openstack port set"), "needs OpenStack"),
+    (Place(INSTALL, "docker buildx build"), "needs Docker and the public Rust image"),
+    (Place(INSTALL, "podman build"), "needs Podman and the public Rust image"),
+    (Place(INSTALL, "git tag"), "needs GitHub"),
+    (Place(README, "cargo xtask deploy"), "the same command is tested from the installation guide"),
+    (Place(README, "cargo xtask test"), "repeats the commands of the demo page"),
+    (Place(DEMO, "cargo xtask test"), "runs these tests"),
+    (Place(DEMO, "cargo xtask demo"), "builds for minutes; the demo is tested with a release's binaries"),
+    (Place(PROXMOX, "/cluster/firewall/groups"), "needs Proxmox VE"),
+    (Place(PROXMOX, "/qemu/101/"), "needs Proxmox VE"),
+    (Place(PROXMOX, "openstack port set"), "needs OpenStack"),
     (Place(BGP, "/routing/bgp/"), "needs MikroTik's RouterOS"),
     (Place(BGP, "BGPInstanceConfig"), "needs talosctl"),
     (Place(TALOS, "inlineManifests"), "needs talosctl"),
@@ -85,6 +100,6 @@ pub(crate) const NOT_RUN: &[(Place, &str)] = &[
     (Place(TALOS, "NetworkRuleConfig"), "needs talosctl"),
 ];
 
-/// The kinds whose objects no API server checks, and why. Their chart and values are checked all the same.
+/// The kinds that no API server validates, each with the reason. Their chart references and values are still checked.
 pub(crate) const WITHOUT_CRD: &[(&str, &str)] =
     &[("HelmRelease", "not every Go module proxy serves Flux's helm-controller, which has the CRD")];

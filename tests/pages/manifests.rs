@@ -1,4 +1,4 @@
-//! The pages' YAML, made whole.
+//! Extracts the YAML blocks from the docs, and completes fragments into full manifests.
 
 use anyhow::{Context, bail};
 use serde_json::{Value, json};
@@ -8,8 +8,8 @@ use super::{
     blocks::{ARGO_HEALTH, NOT_RUN, SCRAPE_CONFIG},
 };
 
-/// API groups of other projects, and the component that has objects of one.
-const OTHERS: [&str; 6] = [
+/// Third-party API groups, and the kustomize component that contains objects from one.
+const THIRD_PARTY: [&str; 6] = [
     "argoproj.io/",
     "cilium.io/v",
     "gateway.envoyproxy.io/",
@@ -18,33 +18,33 @@ const OTHERS: [&str; 6] = [
     "components/prometheus-operator",
 ];
 
-/// One document of a block.
+/// One YAML document from a code block.
 #[derive(Debug)]
 pub(crate) enum Manifest {
     Object(Value),
     /// A kustomization.
     Overlay(Value),
-    /// The chart's.
+    /// Values for the Helm chart.
     Values(Value),
 }
 
-/// Every document of the pages that Kubernetes, kustomize or Helm reads, with its page. YAML of an unknown sort is an error.
+/// Returns every Kubernetes, kustomize or Helm document in the docs, with its page. Unrecognized YAML is an error.
 pub(crate) fn all() -> anyhow::Result<Vec<(String, Manifest)>> {
-    let apart = || NOT_RUN.iter().map(|(place, _)| place).chain(&[ARGO_HEALTH, SCRAPE_CONFIG]);
+    let excluded = || NOT_RUN.iter().map(|(place, _)| place).chain(&[ARGO_HEALTH, SCRAPE_CONFIG]);
     let mut all = Vec::new();
-    for block in super::all()?.iter().filter(|block| block.is_yaml && !apart().any(|place| place.is(block))) {
+    for block in super::all()?.iter().filter(|block| block.is_yaml && !excluded().any(|place| place.is(block))) {
         all.extend(of(block)?.into_iter().map(|manifest| (block.page.clone(), manifest)));
     }
     Ok(all)
 }
 
 pub(crate) fn of(block: &Block) -> anyhow::Result<Vec<Manifest>> {
-    let read = |part| whole(serde_saphyr::from_str(part)?);
+    let read = |part| complete(serde_saphyr::from_str(part)?);
     block.text.split("\n---\n").map(|part| read(part).with_context(|| format!("{}:\n{part}", block.page))).collect()
 }
 
-/// Puts a fragment where its page says that it belongs.
-fn whole(mut part: Value) -> anyhow::Result<Manifest> {
+/// Embeds a fragment in the kind of manifest that it belongs to.
+fn complete(mut part: Value) -> anyhow::Result<Manifest> {
     let object = |version: &str, kind: &str, spec: &Value| json!({"apiVersion": version, "kind": kind, "metadata": {"name": "fragment"}, "spec": spec});
     let has = |pointer: &str| part.pointer(pointer).is_some();
     Ok(if part["apiVersion"] == "kustomize.config.k8s.io/v1beta1" {
@@ -58,7 +58,7 @@ fn whole(mut part: Value) -> anyhow::Result<Manifest> {
         part["name"] = "announcer".into();
         let mut patch = object("apps/v1", "DaemonSet", &json!({"template": {"spec": {"containers": [part]}}}));
         patch["metadata"] = json!({"name": "announcer", "namespace": crate::cluster::SYSTEM});
-        whole(json!({"patches": [{"patch": patch.to_string()}]}))?
+        complete(json!({"patches": [{"patch": patch.to_string()}]}))?
     } else if has("/spec/blocks") {
         Manifest::Object(object("announcer.dev/v1alpha1", "LoadBalancerIPPool", &part["spec"]))
     } else if has("/spec/loadBalancerIPs") {
@@ -69,22 +69,22 @@ fn whole(mut part: Value) -> anyhow::Result<Manifest> {
     } else if has("/image") || has("/metrics") {
         Manifest::Values(part)
     } else {
-        bail!("no test knows what this is a part of: say so in tests/pages/manifests.rs")
+        bail!("unrecognized YAML fragment; add a rule for it in tests/pages/manifests.rs")
     })
 }
 
 impl Manifest {
-    /// Whether an API server needs other projects' CRDs for it.
-    pub(crate) fn needs_others(&self) -> bool {
+    /// Returns whether the API server needs third-party CRDs to accept this manifest.
+    pub(crate) fn needs_third_party_crds(&self) -> bool {
         let names = match self {
             Self::Object(object) => object["apiVersion"].to_string(),
             Self::Overlay(overlay) => overlay["components"].to_string(),
             Self::Values(_) => return false,
         };
-        OTHERS.iter().any(|other| names.contains(other))
+        THIRD_PARTY.iter().any(|other| names.contains(other))
     }
 
-    /// The chart's values that it has, also within an object of Argo CD or Flux.
+    /// Returns the chart values in this manifest, including those embedded in an Argo CD or Flux object.
     pub(crate) fn values(&self) -> Option<&Value> {
         match self {
             Self::Object(object) => object.pointer("/spec/source/helm/valuesObject").or(object.pointer("/spec/values")),
@@ -93,11 +93,11 @@ impl Manifest {
         }
     }
 
-    /// Asks the API server whether it would take it. Values need Helm.
+    /// Applies the manifest as a server-side dry run. Chart values are rendered with Helm first.
     pub(crate) fn dry_run(&self, terminal: &Terminal) -> anyhow::Result<String> {
         let (file, content, source) = match self {
             Self::Object(object) => {
-                // Argo CD and Flux read no checkout.
+                // Argo CD and Flux need a Git URL instead of a local path.
                 let text = object.to_string().replace("<this repository>", "https://git.home.arpa/announcer");
                 ("object.json", text, "-f object.json")
             }

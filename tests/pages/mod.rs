@@ -1,4 +1,4 @@
-//! The code blocks of the pages for users. Cases take them from there, so what people paste is what was tested.
+//! Extracts code blocks from the user documentation, so that the tests run exactly what users copy.
 
 pub(crate) mod blocks;
 pub(crate) mod manifests;
@@ -21,15 +21,17 @@ pub(crate) struct Block {
     pub(crate) text: String,
 }
 
-/// A page, and words that only one of its blocks has.
+/// Identifies a code block by its page and a string that no other block on that page contains.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Place(&'static str, &'static str);
 
 impl Place {
-    /// The block as it stands there.
+    /// Returns the block's text. Fails unless exactly one block matches.
     pub(crate) fn text(self) -> anyhow::Result<String> {
         let found: Vec<Block> = read(self.0)?.into_iter().filter(|block| self.is(block)).collect();
-        let [block] = &found[..] else { bail!("{} blocks of {} have {:?}, not one", found.len(), self.0, self.1) };
+        let [block] = &found[..] else {
+            bail!("{} code blocks in {} contain {:?}, expected exactly one", found.len(), self.0, self.1)
+        };
         Ok(block.text.clone())
     }
 
@@ -38,11 +40,14 @@ impl Place {
     }
 }
 
-/// The blocks of the README and of all pages below deploy.
+/// Returns the code blocks of the README and of docs/, except for diagrams, the reference and the design records.
 pub(crate) fn all() -> anyhow::Result<Vec<Block>> {
     let mut blocks = read("README.md")?;
-    let mut paths = vec!["deploy".to_owned()];
+    let mut paths = vec!["docs".to_owned()];
     while let Some(path) = paths.pop() {
+        if ["docs/reference", "docs/design"].contains(&path.as_str()) {
+            continue;
+        }
         if path.ends_with(".md") {
             blocks.extend(read(&path)?);
         }
@@ -70,6 +75,9 @@ pub(crate) fn blocks_of(page: &str, text: &str) -> Vec<Block> {
         } else {
             continue;
         };
+        if language == Some("mermaid") {
+            continue;
+        }
         blocks.push(Block { page: page.to_owned(), is_yaml: language == Some("yaml"), text: code.join("\n") + "\n" });
     }
     blocks

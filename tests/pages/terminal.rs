@@ -1,4 +1,4 @@
-//! Where somebody pastes the pages' commands.
+//! A shell that runs the commands from the docs.
 
 use std::{
     env, fs,
@@ -12,19 +12,20 @@ use anyhow::ensure;
 use super::repository;
 use crate::{cluster::Cluster, kube::Binaries, lab::Namespace};
 
-/// What `<your registry>` stands for. Nodes with kubelets have one there.
+/// The replacement for `<your registry>`. Nodes with kubelets run a registry at this address.
 const REGISTRY: &str = "localhost:5000";
 
-/// A shell on a machine of the LAN, with kubectl, its plugin and Helm. Its directory has `deploy`, as a checkout has.
+/// A shell on a LAN host, with kubectl, the plugin and Helm. Its working directory contains `deploy`, as a checkout
+/// does.
 #[derive(Debug, Clone)]
 pub(crate) struct Terminal {
     machine: Namespace,
     directory: PathBuf,
-    /// What `<this repository>` stands for. kustomize takes no absolute path.
+    /// The replacement for `<this repository>`. The path is relative, because kustomize rejects absolute paths.
     checkout: String,
-    /// An administrator's at first.
+    /// The kubeconfig for the commands. Defaults to the administrator's.
     pub(crate) kubeconfig: PathBuf,
-    /// Comes before all commands: variables, and functions that stand in for programs.
+    /// Shell code that runs before the commands, to set variables and define stubs.
     pub(crate) prelude: String,
 }
 
@@ -35,22 +36,20 @@ impl Terminal {
             fs::create_dir_all(&directory)?;
             symlink(repository().join("deploy"), directory.join("deploy"))?;
         }
-        // One more than it takes, for overlays in a directory of their own.
+        // Go up one extra level, for overlays in a subdirectory.
         let up = "../".repeat(directory.canonicalize()?.components().count());
         let checkout = format!("{up}{}", repository().canonicalize()?.strip_prefix("/")?.display());
         let (machine, kubeconfig) = (cluster.lab.lan.clone(), cluster.control.kubeconfig.clone());
         Ok(Self { machine, directory, checkout, kubeconfig, prelude: String::new() })
     }
 
-    /// The same on another machine.
+    /// Returns a copy of this terminal that runs on another machine.
     pub(crate) fn on(&self, machine: &Namespace) -> Self {
         Self { machine: machine.clone(), ..self.clone() }
     }
 
     fn filled_in(&self, text: &str) -> String {
-        text.replace("<this repository>", &self.checkout)
-            .replace("<your registry>", REGISTRY)
-            .replace("<yours>", "mine")
+        text.replace("<this repository>", &self.checkout).replace("<your registry>", REGISTRY)
     }
 
     /// Writes a file, with the placeholders filled in.
@@ -60,7 +59,7 @@ impl Terminal {
         Ok(fs::write(path, self.filled_in(text))?)
     }
 
-    /// The shell for these commands. It ends at the first that fails.
+    /// Returns a shell that runs `commands` and exits at the first failure.
     pub(crate) fn command(&self, commands: &str) -> anyhow::Result<Command> {
         let others = [repository().join("deploy"), "/usr/bin".into(), "/bin".into()];
         let mut shell = self.machine.command("bash");
@@ -74,20 +73,21 @@ impl Terminal {
         Ok(shell)
     }
 
-    /// What the commands print, or an error with all that they said.
+    /// Runs `commands` and returns their standard output. On failure, the error includes all output.
     pub(crate) fn run(&self, commands: &str) -> anyhow::Result<String> {
         let output = self.command(commands)?.output()?;
-        let said = String::from_utf8_lossy(&output.stdout).into_owned();
+        let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
         ensure!(
             output.status.success(),
-            "{commands}\n{}: {said}{}",
+            "{commands}\n{}: {stdout}{}",
             output.status,
             String::from_utf8_lossy(&output.stderr)
         );
-        Ok(said)
+        Ok(stdout)
     }
 
-    /// Asks the API server whether it would take what `source` names (`-f …` or `-k …`), without a warning. Gives the objects' names.
+    /// Applies `source` (`-f FILE` or `-k DIR`) as a server-side dry run, treating warnings as errors. Returns the
+    /// objects' names.
     pub(crate) fn dry_run(&self, source: &str) -> anyhow::Result<String> {
         let apply = "kubectl apply --server-side --dry-run=server --force-conflicts --warnings-as-errors --output=name";
         self.run(&format!("{apply} {source}"))

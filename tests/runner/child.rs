@@ -20,19 +20,19 @@ pub(super) fn log_name(run: &RunId, case: &str) -> String {
     format!("{}-{safe}.log", run.number())
 }
 
-/// What a child tells the runner of a case. Names are sentences, so blanks do not separate them.
+/// Formats a child's report about a case. Fields are separated by tabs, because names may contain spaces.
 fn report_line(verb: &str, name: &str, text: &str) -> String {
     format!("{verb}\t{name}\t{text}")
 }
 
-/// Verb, name and text of a child's line.
+/// Splits a child's report into verb, case name and text.
 pub(super) fn read_report(line: &str) -> (&str, &str, &str) {
     let mut parts = line.splitn(3, '\t');
     (parts.next().unwrap_or_default(), parts.next().unwrap_or_default(), parts.next().unwrap_or_default())
 }
 
-/// Runs `names` one after another and reports each; stops at the first failure. Called in a process that the runner
-/// started: standard output and error become the case's log.
+/// Runs `names` in order, reports each result and stops at the first failure. Runs in a child of the runner, and
+/// redirects standard output and error to each case's log.
 pub fn run_child(
     registry: Vec<Case>,
     run: RunId,
@@ -40,7 +40,7 @@ pub fn run_child(
     log_directory: &Path,
     names: &[String],
 ) -> anyhow::Result<()> {
-    // SAFETY: the runner opened this descriptor for us and nothing else in this process knows of it.
+    // SAFETY: the runner opened this descriptor for us, and nothing else in this process uses it.
     let mut report = unsafe { File::from_raw_fd(REPORT_FD) };
     nix::fcntl::fcntl(&report, nix::fcntl::FcntlArg::F_SETFD(nix::fcntl::FdFlag::FD_CLOEXEC))
         .context("the report descriptor is not open: `case` is started by `announcer-tests run` only")?;
@@ -62,7 +62,7 @@ pub fn run_child(
         };
         if matches!(verdict, Verdict::Failed(_)) {
             show_agents(&run, log_directory);
-            // The lab is removed before the verdict is out, or stays with all that runs in it.
+            // Remove the lab before reporting the verdict, unless `--keep` was given.
             if keep && reaper::keep(run).is_ok() {
                 std::mem::forget(scope);
             } else {
@@ -76,12 +76,12 @@ pub fn run_child(
     Ok(())
 }
 
-/// Writes what the lab's agents logged last to the case's log.
+/// Appends the end of each agent's log to the case's log.
 fn show_agents(run: &RunId, saved: &Path) {
-    const ENOUGH: usize = 15;
+    const MAX_SHOWN: usize = 15;
     let mut paths = logs::agents(&run.directory());
     if paths.is_empty() {
-        // The lab went with the error.
+        // The lab was already dropped, so use the saved logs.
         let own = format!("{}-agent", run.number());
         paths = logs::agents(saved);
         paths.retain(|p| p.file_name().is_some_and(|n| n.to_string_lossy().starts_with(&own)));
@@ -90,17 +90,17 @@ fn show_agents(run: &RunId, saved: &Path) {
         let text = std::fs::read_to_string(&path).unwrap_or_default();
         let lines: Vec<&str> = text.lines().collect();
         eprintln!("--- {} ends:", path.display());
-        for line in &lines[lines.len().saturating_sub(ENOUGH)..] {
+        for line in &lines[lines.len().saturating_sub(MAX_SHOWN)..] {
             eprintln!("{line}");
         }
     }
 }
 
-/// The text on one line, cut where a reader has enough: the whole of it is in the log.
+/// Collapses the text to one line and truncates it. The log has the full text.
 fn one_line(text: &str) -> String {
-    const ENOUGH: usize = 300;
+    const MAX_SHOWN: usize = 300;
     let line = text.split_whitespace().collect::<Vec<_>>().join(" ");
-    match line.char_indices().nth(ENOUGH) {
+    match line.char_indices().nth(MAX_SHOWN) {
         Some((at, _)) => format!("{} ...", &line[..at]),
         None => line,
     }
@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_report_brings_a_name_with_blanks_back_whole() {
+    fn report_round_trips_name_with_spaces() {
         let name = "the echo reply's checksum is right";
         let why = one_line("not this one:\n\tgot 1");
         assert_eq!(read_report(&report_line("fail", name, &why)), ("fail", name, "not this one: got 1"));

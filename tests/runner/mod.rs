@@ -1,7 +1,7 @@
-//! Runs the cases: each in a child process with a time limit, what it leaves behind is removed.
+//! Runs each case in a child process with a time limit, and cleans up after it.
 //!
-//! A case that panics, hangs or is killed costs only itself. Cases of one group share a process (and with it a lab)
-//! until one of them fails: a failed case hands its lab to nobody, the rest of the group starts afresh.
+//! A case that panics, hangs or is killed does not affect the others. The cases of a group share a process and a lab.
+//! After a failure, the rest of the group gets a new process and lab.
 
 mod child;
 mod parent;
@@ -19,20 +19,20 @@ pub use parent::{Options, run};
 
 use crate::lab::RunId;
 
-/// Which part of the tests a case belongs to: the first argument of `announcer-tests run`.
+/// The test suite that a case belongs to: the first argument of `announcer-tests run`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
 pub enum Suite {
     /// Network namespaces, a real API server, real agents.
     Lab,
-    /// The main cases of the lab in surroundings as other people's nodes have them.
+    /// The main lab cases in simulated real-world environments.
     Environments,
-    /// Single packets through the programs by `BPF_PROG_TEST_RUN`.
+    /// Single packets through the datapath with `BPF_PROG_TEST_RUN`.
     Packets,
     /// Cases on other kernels, in virtual machines.
     Vm,
-    /// Others' software along the whole way.
+    /// End-to-end tests with third-party software.
     Ecosystem,
-    /// Installed from its image and manifests, in a cluster with real kubelets.
+    /// announcer installed from its image and manifests in a cluster with real kubelets.
     Kubelets,
 }
 
@@ -49,32 +49,32 @@ impl fmt::Display for Suite {
     }
 }
 
-/// What became of a case.
+/// The result of a case.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Verdict {
     Passed,
-    /// Why.
+    /// The case failed with this error.
     Failed(String),
-    /// Why it does not apply.
+    /// The case was skipped for this reason.
     Skipped(String),
 }
 
 type Body = Box<dyn Fn(&mut Scope) -> anyhow::Result<()>>;
 
-/// A case: a name that is a sentence about behaviour, and what shows it.
+/// A test case: a name that states the expected behaviour, and a function that checks it.
 pub struct Case {
     pub suite: Suite,
-    /// Another part that it belongs to as well.
+    /// A second suite that includes the case.
     pub also_in: Option<Suite>,
     pub name: String,
-    /// The child is killed after this time (the set-up of a shared lab counts for the first case of its group).
+    /// Time after which the child is killed. Setting up a shared lab counts towards the group's first case.
     pub limit: Duration,
     /// Cases of one group run one after another in one process.
     pub group: Option<&'static str>,
-    /// Runs while no other case does: it measures time or load.
+    /// Whether the case must run with no other, because it measures time or load.
     pub alone: bool,
-    /// Runs only when long cases are asked for.
+    /// Whether the case runs only with `--long`.
     pub long: bool,
     body: Body,
 }
@@ -86,7 +86,8 @@ impl fmt::Debug for Case {
 }
 
 impl Case {
-    /// A case with a limit of a minute; `body` fails by an error or a panic and skips by [`skip`].
+    /// Creates a case with a one-minute limit. It fails if `body` returns an error or panics, and is skipped with
+    /// [`skip`].
     pub fn new(
         suite: Suite,
         name: impl Into<String>,
@@ -134,7 +135,7 @@ impl Case {
         self
     }
 
-    /// Runs it in this process.
+    /// Runs the case in this process.
     pub fn run(&self, scope: &mut Scope) -> Verdict {
         match catch_unwind(AssertUnwindSafe(|| (self.body)(scope))) {
             Ok(Ok(())) => Verdict::Passed,
@@ -147,13 +148,13 @@ impl Case {
     }
 }
 
-/// What a case is given: its run's name, and what the cases of its group share.
+/// The context of a running case: its run ID and the state that its group shares.
 pub struct Scope {
-    /// Names everything that this process makes on the machine.
+    /// Identifies all resources that this process creates.
     pub run: RunId,
-    /// Leave the lab of a failed case for looking around.
+    /// Whether to keep a failed case's lab for debugging.
     pub keep: bool,
-    /// Where the case may leave files that stay after a failure (packet captures, agents' logs).
+    /// Directory for files that are kept after a failure, such as packet captures and agent logs.
     pub logs: PathBuf,
     notes: Vec<String>,
     shared: Option<Box<dyn Any>>,
@@ -171,17 +172,17 @@ impl Scope {
         Self { run, keep, logs, notes: Vec::new(), shared: None }
     }
 
-    /// Says something beside the verdict: a figure that the case found.
+    /// Adds a note to the case's result, such as a measurement.
     pub fn note(&mut self, text: impl Into<String>) {
         self.notes.push(text.into());
     }
 
-    /// What was noted since the last call.
+    /// Returns and clears the notes.
     pub fn take_notes(&mut self) -> Vec<String> {
         std::mem::take(&mut self.notes)
     }
 
-    /// What the group shares, made by `make` for the first case that asks (or after one of another type).
+    /// Returns the group's shared value. Calls `make` if there is none of type `T`.
     pub fn shared<T: Any>(&mut self, make: impl FnOnce(&Self) -> anyhow::Result<T>) -> anyhow::Result<&mut T> {
         if !self.shared.as_ref().is_some_and(|s| s.is::<T>()) {
             self.shared = None;
@@ -193,13 +194,13 @@ impl Scope {
             .ok_or_else(|| anyhow::anyhow!("the group's shared value has another type"))
     }
 
-    /// Takes what the group shares; the next that asks gets a new one.
+    /// Takes the group's shared value, so that the next case creates a new one.
     pub fn take_shared<T: Any>(&mut self) -> Option<T> {
         self.shared.take()?.downcast().ok().map(|shared| *shared)
     }
 }
 
-/// The case does not apply here.
+/// The error that marks a case as skipped.
 #[derive(Debug)]
 struct Skip(String);
 
@@ -211,7 +212,7 @@ impl fmt::Display for Skip {
 
 impl std::error::Error for Skip {}
 
-/// Ends a case as skipped: `return skip("tcpdump is not installed")`. Say why in words that a reader can act on.
+/// Skips the current case: `return skip("tcpdump is not installed")`. The reason should be actionable.
 pub fn skip<T>(why: impl Into<String>) -> anyhow::Result<T> {
     Err(Skip(why.into()).into())
 }

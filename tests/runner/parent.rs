@@ -28,42 +28,42 @@ use crate::{
     lab::{RunId, logs, reaper},
 };
 
-/// Lines of a failed case's log that are shown; the whole log is kept.
+/// Number of log lines to print for a failed case. The full log is kept.
 const TAIL_LINES: usize = 60;
 
-/// What `announcer-tests run` was asked.
+/// Options of `announcer-tests run`.
 #[derive(Debug, Clone, clap::Args)]
 pub struct Options {
-    /// Only this part; default: all.
+    /// Run only this suite. By default, all suites run.
     pub suite: Option<Suite>,
-    /// Only cases whose name contains this text (repeatable: any of them).
+    /// Run only cases whose name contains this text. Repeat the flag to match any of several.
     #[arg(long)]
     pub filter: Vec<String>,
-    /// Also the cases that take minutes.
+    /// Include the cases that take minutes.
     #[arg(long)]
     pub long: bool,
-    /// Print the cases and run nothing.
+    /// List the cases without running them.
     #[arg(long)]
     pub list: bool,
-    /// Leave the lab of a failed case, and all logs.
+    /// Keep all logs, and the labs of failed cases.
     #[arg(long)]
     pub keep: bool,
     /// Run everything this many times.
     #[arg(long, default_value_t = 1)]
     pub repeat: u32,
-    /// Cases at a time, where one with emulated machines or kubelets counts twice. Default: two for each processor, as long as
-    /// there is memory for them
+    /// Maximum number of concurrent cases; a case with VMs or kubelets counts as two. Default: two per CPU, limited by
+    /// available memory
     #[arg(long)]
     pub jobs: Option<usize>,
 }
 
-/// Cases that one child runs: a group, or one case.
+/// The cases that one child process runs: a group, or a single case.
 struct Unit {
     names: VecDeque<String>,
     alone: bool,
-    /// Places that it takes.
+    /// Number of job slots that the unit occupies.
     weight: usize,
-    /// For all of its cases.
+    /// Sum of its cases' time limits.
     limit: Duration,
 }
 
@@ -71,11 +71,11 @@ struct Running {
     unit: Unit,
     run: RunId,
     child: Child,
-    /// The case that the child works on, with its start; before the first: the child's own start.
+    /// Start time of the current case, or of the child before its first case.
     since: Instant,
     limit: Duration,
     timed_out: bool,
-    /// It reported a failure, so it ends with cases of its group undone.
+    /// Whether the child reported a failure, after which it exits without running the rest of its group.
     failed: bool,
 }
 
@@ -97,7 +97,7 @@ extern "C" fn on_interrupt(_: i32) {
     INTERRUPTED.store(true, Ordering::Relaxed);
 }
 
-/// Runs the cases that `options` select. True: none failed.
+/// Runs the cases that `options` select. Returns whether none failed.
 pub fn run(registry: Vec<Case>, options: &Options) -> anyhow::Result<bool> {
     let mut seen = std::collections::BTreeSet::new();
     if let Some(twice) = registry.iter().find(|c| !seen.insert(&c.name)) {
@@ -133,7 +133,7 @@ pub fn run(registry: Vec<Case>, options: &Options) -> anyhow::Result<bool> {
         next: 0,
         tally: Tally::default(),
         results: BTreeMap::new(),
-        places: options.jobs.unwrap_or_else(places_here).max(1),
+        slots: options.jobs.unwrap_or_else(default_slots).max(1),
     };
     let begun = Instant::now();
     runner.work()?;
@@ -151,9 +151,9 @@ pub fn run(registry: Vec<Case>, options: &Options) -> anyhow::Result<bool> {
     Ok(failed == 0)
 }
 
-/// Cases of the lab wait more than they work.
-fn places_here() -> usize {
-    /// Room for a lab with its API server and three agents' maps; four had less than 5 GB together.
+/// Returns the default number of job slots. It exceeds the CPU count, because lab cases mostly wait.
+fn default_slots() -> usize {
+    /// Memory for a lab with an API server and three agents. Four labs together used less than 5 GB.
     const LAB_KIB: usize = 1_500_000;
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
     let memory = fs::read_to_string("/proc/meminfo").unwrap_or_default();
@@ -162,7 +162,7 @@ fn places_here() -> usize {
     (2 * processors).min(fit)
 }
 
-/// What may take longest first, so that none is left to run by itself; `alone` last.
+/// Groups the cases into units, ordered by descending time limit to minimize the total time. `alone` units come last.
 fn units(selected: &[&Case], repeat: u32) -> VecDeque<Unit> {
     let mut all = VecDeque::new();
     for _ in 0..repeat {
@@ -196,10 +196,10 @@ struct Runner<'a> {
     running: Vec<Running>,
     next: u32,
     tally: Tally,
-    /// What each case said; None: it failed.
+    /// Each case's notes, or `None` if it did not pass.
     results: BTreeMap<String, Option<String>>,
-    /// For cases at a time.
-    places: usize,
+    /// Number of job slots.
+    slots: usize,
 }
 
 impl Runner<'_> {
@@ -208,11 +208,11 @@ impl Runner<'_> {
         while !(self.queue.is_empty() && self.running.is_empty()) {
             if INTERRUPTED.load(Ordering::Relaxed) {
                 self.stop_all();
-                bail!("interrupted; every child was ended and its lab removed");
+                bail!("interrupted; killed all cases and removed their labs");
             }
             self.start_more(&events)?;
             match inbox.recv_timeout(Duration::from_millis(200)) {
-                Ok(Event::Line(id, line)) => self.hear(id, &line),
+                Ok(Event::Line(id, line)) => self.handle_report(id, &line),
                 Ok(Event::End(id)) => self.end(id),
                 Err(_) => {}
             }
@@ -226,7 +226,7 @@ impl Runner<'_> {
             let Some(unit) = self.queue.front() else { return Ok(()) };
             let alone_now = self.running.iter().any(|r| r.unit.alone);
             let taken: usize = self.running.iter().map(|running| running.unit.weight).sum();
-            let is_full = taken + unit.weight > self.places || alone_now || unit.alone;
+            let is_full = taken + unit.weight > self.slots || alone_now || unit.alone;
             if is_full && !self.running.is_empty() {
                 return Ok(());
             }
@@ -263,7 +263,7 @@ impl Runner<'_> {
         self.running.iter().position(|r| r.run.number() == id)
     }
 
-    fn hear(&mut self, id: u32, line: &str) {
+    fn handle_report(&mut self, id: u32, line: &str) {
         let Some(at) = self.position(id) else { return };
         let (verb, name, text) = read_report(line);
         if verb == "start" {
@@ -305,15 +305,15 @@ impl Runner<'_> {
         }
     }
 
-    /// The child closed its report: it is done, failed or was killed.
+    /// Handles a child that closed its report pipe because it finished, failed or was killed.
     fn end(&mut self, id: u32) {
         let Some(at) = self.position(id) else { return };
         let Running { failed, timed_out, limit, .. } = self.running[at];
         if !failed && let Some(name) = self.running[at].unit.names.front().cloned() {
             let why = if timed_out {
-                format!("not done after its limit of {} s", limit.as_secs())
+                format!("timed out after {} s", limit.as_secs())
             } else {
-                "the process ended without a verdict".to_owned()
+                "the process exited without a verdict".to_owned()
             };
             self.verdict(at, "fail", &name, &why);
             logs::save(self.running[at].run, &self.logs);
@@ -325,7 +325,7 @@ impl Runner<'_> {
             reaper::remove(&running.run);
         }
         if !running.unit.names.is_empty() {
-            // What is left of the group gets a process, and so a lab, of its own.
+            // The rest of the group gets a new process and lab.
             self.queue.push_front(running.unit);
         }
     }
@@ -363,7 +363,7 @@ fn spawn_child(run: &RunId, unit: &Unit, keep: bool, logs: &Path, write: &OwnedF
             if libc::dup2(report, REPORT_FD) < 0 || (report == REPORT_FD && libc::fcntl(report, libc::F_SETFD, 0) < 0) {
                 return Err(std::io::Error::last_os_error());
             }
-            // A killed runner takes its children along.
+            // Kill the child if the runner dies.
             nix::sys::prctl::set_pdeathsig(Signal::SIGKILL)?;
             Ok(())
         });
@@ -372,7 +372,7 @@ fn spawn_child(run: &RunId, unit: &Unit, keep: bool, logs: &Path, write: &OwnedF
 }
 
 fn kill_group(child: &Child) {
-    // The child made a session of its own, so its process group is its id.
+    // The child called `setsid`, so its process group ID is its PID.
     let group = nix::unistd::Pid::from_raw(i32::try_from(child.id()).unwrap_or(i32::MAX));
     let _ = nix::sys::signal::killpg(group, Signal::SIGKILL);
 }
@@ -391,7 +391,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_group_is_one_unit_the_longest_comes_first_and_what_runs_alone_last() {
+    fn units_merge_groups_and_sort_longest_first_alone_last() {
         let case = |name: &str| Case::new(Suite::Lab, name, |_| Ok(()));
         let cases = [case("a").group("g"), case("b").alone(), case("c"), case("d").group("g"), case("e").limit(150)];
         let names = |repeat| -> Vec<String> {

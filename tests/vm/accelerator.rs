@@ -2,27 +2,27 @@ use std::{fs, path::Path, time::Duration};
 
 use super::{
     kernel::{Kernel, directory},
-    machine::{Cards, Equipment, Machine, Place},
+    machine::{Machine, Nics, Place, VmConfig},
 };
 use crate::{
     lab::{RunId, reaper},
     runner::Scope,
 };
 
-/// Where it is noted which one this machine has, so that only one VM a boot is spent on finding out.
+/// File that caches the choice, so that KVM is probed only once per host boot.
 const NOTE: &str = "accelerator";
 
-/// What runs the VM's instructions.
+/// The QEMU accelerator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Accelerator {
-    /// The processor.
+    /// Hardware virtualization.
     Kvm,
-    /// QEMU, instruction by instruction.
+    /// Software emulation (TCG).
     Emulation,
 }
 
 impl Accelerator {
-    /// KVM where a VM really boots with it: its device may be there, open, and still run nothing.
+    /// Selects KVM only if a VM boots with it, because `/dev/kvm` can be accessible and still not work.
     pub(super) fn choose(scope: &Scope, kernel: &Kernel) -> anyhow::Result<Self> {
         let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
         let path = directory()?.join(NOTE);
@@ -43,7 +43,7 @@ impl Accelerator {
         }
     }
 
-    /// Emulated, a VM is ready after 3 to 6 s, if it has a core for itself.
+    /// Boot timeout. An emulated VM with a dedicated core boots in 3 to 6 s.
     pub(super) fn boot_limit(self) -> Duration {
         Duration::from_secs(match self {
             Self::Kvm => 10,
@@ -60,15 +60,15 @@ impl Accelerator {
 }
 
 fn boots(scope: &Scope, kernel: &Kernel) -> bool {
-    // Its files are apart from those of the VM that follows.
+    // Use a separate run ID, so that the probe's files do not collide with the next VM's.
     let run = RunId::new(scope.run.owner(), scope.run.number() + 1_000);
-    let equipment = Equipment { modules: &[], programs: &[], cards: Cards::None };
+    let config = VmConfig { modules: &[], programs: &[], nics: Nics::None };
     let place = Place { run, logs: &scope.logs, name: "kvm" };
-    let machine = Machine::boot(place, kernel, Accelerator::Kvm, &equipment);
+    let machine = Machine::boot(place, kernel, Accelerator::Kvm, &config);
     let done = machine.and_then(Machine::power_off);
     reaper::remove(&run);
     if let Err(error) = &done {
-        eprintln!("KVM runs no VM here: {error:#}");
+        eprintln!("KVM is unusable, falling back to emulation: {error:#}");
     }
     done.is_ok()
 }

@@ -1,4 +1,4 @@
-//! A node as Debian and Ubuntu have it: containerd confines every container by AppArmor.
+//! A Debian or Ubuntu node, where containerd confines every container with AppArmor.
 
 use std::{fs, net::SocketAddr, time::Duration};
 
@@ -17,52 +17,52 @@ use crate::{
 };
 
 const NODE: &str = "n1";
-/// Where the manifest has the BPF file system in the container, and where it is on the node.
+/// Mount points of bpffs in the container and on the node.
 const PINS: [&str; 2] = ["/bpf", "/sys/fs/bpf"];
 
 pub(super) fn cases() -> Vec<Case> {
     let kernel = KERNELS[1];
-    let name = format!("kernel {kernel}: agent and cleanup work under containerd's AppArmor profile, which seals /sys");
+    let name = format!("kernel {kernel}: agent and cleanup work under containerd's AppArmor profile");
     vec![Case::new(Suite::Vm, name, move |scope| confined(scope, kernel)).limit(300)]
 }
 
 fn confined(scope: &mut Scope, kernel: &str) -> anyhow::Result<()> {
-    let mut nodes = Nodes::boot(scope, &[kernel], Hardware { cards: 1, queues: 1 })?;
+    let mut nodes = Nodes::boot(scope, &[kernel], Hardware { nics: 1, queues: 1 })?;
     let profile = Some(include_str!("container.profile").to_owned());
     let agent = Container { profile: profile.clone(), ..Container::deployed(&nodes, NODE, "base", "announcer")? };
     let cleanup = Container { profile, ..Container::deployed(&nodes, NODE, "cleanup", "announcer-cleanup")? };
     nodes.set_up(NODE)?;
     let lines = nodes.cluster.lab.link_lines(nodes.cluster.node(NODE)?, "eth0");
-    nodes.tell(NODE, &Order::Ip(lines))?;
+    nodes.execute(NODE, &Order::Ip(lines))?;
     bring_volumes(&mut nodes, NODE)?;
 
-    // The profile is in force: with the BPF file system at its usual place, the same agent cannot pin anything.
-    nodes.tell(NODE, &Order::Contained(with_pins_below_sys(agent.clone())))?;
+    // Verify that the profile is enforced: with bpffs mounted under /sys, the agent cannot pin anything.
+    nodes.execute(NODE, &Order::Contained(with_pins_below_sys(agent.clone())))?;
     let log = nodes.cluster.lab.run.directory().join(format!("agent-{NODE}.log"));
-    wait_for("the agent may not write below /sys", SOON, || {
+    wait_for("the agent is denied writes under /sys", SOON, || {
         let said = fs::read_to_string(&log)?;
         let refused = said.lines().any(|line| line.contains(PINS[1]) && line.contains("Permission denied"));
-        ensure!(refused, "the agent says\n{said}");
+        ensure!(refused, "agent log:\n{said}");
         Ok(true)
     })?;
 
-    let process = nodes.tell(NODE, &Order::Contained(agent))?;
+    let process = nodes.execute(NODE, &Order::Contained(agent))?;
     let vip = nodes.serve("web", NODE, &[NODE])?;
     nodes.wait_leader(vip, NODE)?;
     nodes.cluster.wait_served(vip)?;
     let answer = traffic::fetch(nodes.cluster.lab.client(), SocketAddr::from((vip, 80)), SOON)?;
     ensure!(answer.client.ip() == client_address(1), "the pod sees {}", answer.client);
-    let profile = nodes.tell(NODE, &Order::Read(format!("/proc/{process}/attr/apparmor/current").into()))?;
+    let profile = nodes.execute(NODE, &Order::Read(format!("/proc/{process}/attr/apparmor/current").into()))?;
     ensure!(profile.trim() == "container (enforce)", "the agent's profile is {profile}");
 
-    // The programs would answer for minutes without an agent.
-    nodes.tell(NODE, &Order::Contained(cleanup))?;
+    // Without cleanup, the datapath would keep answering for the whole hold time.
+    nodes.execute(NODE, &Order::Contained(cleanup))?;
     wait_for("the node is clean", SOON, || {
         Ok(wire::arp_answers(nodes.cluster.lab.client(), vip, Duration::from_millis(500))?.is_empty())
     })
 }
 
-/// The container as if its manifest had the BPF file system where the node has it.
+/// Returns the container with bpffs mounted at the node's path.
 fn with_pins_below_sys(mut container: Container) -> Container {
     let moved = |path: &str| path.strip_prefix(PINS[0]).map(|rest| format!("{}{rest}", PINS[1]));
     for mount in &mut container.mounts {

@@ -1,4 +1,4 @@
-//! The programs on a VM's network card.
+//! Attaches the datapath to a VM's NIC.
 
 use std::{path::Path, time::Duration};
 
@@ -26,15 +26,15 @@ use crate::{
     wait::wait_for,
 };
 
-const CARD: &str = "eth0";
+const INTERFACE: &str = "eth0";
 const BPFFS: &str = "/sys/fs/bpf/announcer";
 const RUN_DIR: &str = "/run/announcer";
 
-/// What the host asks for.
+/// The names of the cases that the host runs in the VM.
 pub(super) const NAMES: [&str; 3] = [
-    "a virtual card takes the programs in its driver, with large frames where that driver can",
-    "programs are replaced by a later run and leave nothing after cleanup",
-    "what another layout's maps hold is taken over with its links",
+    "virtio-net uses native XDP, with jumbo frames if supported",
+    "restart replaces BPF programs and cleanup detaches them",
+    "layout migration preserves map entries and BPF links",
 ];
 
 pub(super) fn cases() -> Vec<Case> {
@@ -53,18 +53,18 @@ pub(super) fn clean() -> anyhow::Result<()> {
 }
 
 fn by_mtu(scope: &mut Scope) -> anyhow::Result<()> {
-    set_up(CARD)?;
+    set_up(INTERFACE)?;
     let mut forwarder = open()?;
-    // virtio_net takes frames of several buffers since 6.3.
+    // virtio_net supports multi-buffer XDP since Linux 6.3.
     let large = if release().starts_with("6.1.") { AttachMode::Clsact } else { AttachMode::NativeFrags };
     for (mtu, expected) in [(1_500, AttachMode::NativeFrags), (9_000, large), (1_500, AttachMode::NativeFrags)] {
-        set_mtu(CARD, mtu)?;
-        let mode = forwarder.attach(&read(CARD)?)?;
+        set_mtu(INTERFACE, mtu)?;
+        let mode = forwarder.attach(&read(INTERFACE)?)?;
         scope.note(format!("MTU {mtu}: {}", mode.name()));
         ensure!(mode == expected, "with an MTU of {mtu} the mode is {mode:?}");
-        ensure!(read(CARD)?.mtu == mtu, "the MTU of {mtu} is {}", read(CARD)?.mtu);
+        ensure!(read(INTERFACE)?.mtu == mtu, "the MTU changed from {mtu} to {}", read(INTERFACE)?.mtu);
         if mode == AttachMode::Clsact {
-            wait_for("the driver has given up the program that it had", Duration::from_secs(10), || {
+            wait_for("the driver releases the previous XDP program", Duration::from_secs(10), || {
                 let mut loaded = loaded_programs();
                 Ok(!loaded.any(|it| it.is_ok_and(|it| it.name() == program::XDP_FRAGS.as_bytes())))
             })?;
@@ -74,27 +74,30 @@ fn by_mtu(scope: &mut Scope) -> anyhow::Result<()> {
 }
 
 fn replaced(_: &mut Scope) -> anyhow::Result<()> {
-    set_up(CARD)?;
+    set_up(INTERFACE)?;
     for _ in 0..3 {
-        open()?.attach(&read(CARD)?)?;
-        ensure!(open()?.attached().contains_key(CARD), "the next run does not know its link");
+        open()?.attach(&read(INTERFACE)?)?;
+        ensure!(
+            open()?.attached().contains_key(INTERFACE),
+            "the reopened datapath does not list the interface as attached"
+        );
     }
     clean()?;
     for hook in [TcAttachType::Ingress, TcAttachType::Egress] {
         for name in ["announcer_ingress", "announcer_egress"] {
-            match qdisc_detach_program(CARD, hook, name) {
+            match qdisc_detach_program(INTERFACE, hook, name) {
                 Err(TcError::IoError(error)) if error.kind() == std::io::ErrorKind::NotFound => {}
-                left => bail!("{name} was still at {hook:?}: {left:?}"),
+                left => bail!("{name} was still attached at {hook:?}: {left:?}"),
             }
         }
     }
     Ok(())
 }
 
-/// A layout that differs by its version alone: what the kernel has to do for it is the same.
+/// Migrates from a layout that differs only in its version, which needs the same kernel operations as a real change.
 fn taken_over(_: &mut Scope) -> anyhow::Result<()> {
-    set_up(CARD)?;
-    open()?.attach(&read(CARD)?)?;
+    set_up(INTERFACE)?;
+    open()?.attach(&read(INTERFACE)?)?;
     let (own, other) = (Path::new(BPFFS).join(format!("v{LAYOUT_VERSION}")), Path::new(BPFFS).join("v900"));
     let pinned = |name: &str| MapData::from_pin(own.join(name));
     let flow = FlowTableKey::of_port(Addr::v4(7), 80, 6);
@@ -106,11 +109,11 @@ fn taken_over(_: &mut Scope) -> anyhow::Result<()> {
     sources.insert(&net, SourceEntry { kind: 2, node: 5 }, 0)?;
     std::fs::rename(&own, &other)?;
 
-    ensure!(open()?.attached().contains_key(CARD), "the link is not taken over");
-    ensure!(!other.exists(), "the other layout's pins are left");
+    ensure!(open()?.attached().contains_key(INTERFACE), "the attachment was not migrated");
+    ensure!(!other.exists(), "the old layout's pins were not removed");
     let flows: HashMap<_, FlowTableKey, FlowEntry> = Map::HashMap(pinned(map::FLOWS)?).try_into()?;
-    ensure!(flows.get(&flow, 0)? == entry, "the flow is another one");
+    ensure!(flows.get(&flow, 0)? == entry, "the flow entry changed");
     let sources: LpmTrie<_, Addr, SourceEntry> = Map::LpmTrie(pinned(map::SOURCES)?).try_into()?;
-    ensure!(sources.get(&net, 0)?.node == 5, "the source is another one");
+    ensure!(sources.get(&net, 0)?.node == 5, "the source entry changed");
     clean()
 }

@@ -1,4 +1,4 @@
-# Confines a container as containerd's default profile does: the rules are those of its contrib/apparmor/template.go.
+# Equivalent to containerd's default AppArmor profile (contrib/apparmor/template.go).
 profile container flags=(attach_disconnected, mediate_deleted) {
     capability,
     file,
@@ -10,13 +10,13 @@ profile container flags=(attach_disconnected, mediate_deleted) {
 
     deny mount,
 
-    # Below /proc a container writes only what belongs to processes, and the limits of shared memory.
+    # In /proc, only per-process files and shared memory limits are writable.
     deny /proc/* w,
     deny /proc/{[^1-9s],s[^y]}** w,
     deny /proc/sys/{[^k],kernel/[^s]}** w,
     deny /proc/{kcore,sysrq-trigger} rwklx,
 
-    # Below /sys only control groups.
+    # In /sys, only cgroups are writable.
     deny /sys/{[^f],f[^s],fs/[^c],fs/c[^g]}** wklx,
     deny /sys/{devices/virtual/powercap,firmware,kernel/security}/** rwklx,
 }

@@ -1,4 +1,4 @@
-//! A container as the project's manifest describes it, so that a VM without a container runtime can start it as one does.
+//! Derives a container spec from the project's manifests, so that a VM can start it without a container runtime.
 
 use std::{fs, path::PathBuf};
 
@@ -15,36 +15,36 @@ use crate::{
     lab::API_SERVER,
 };
 
-/// Where a kubelet would keep what is no path of the node, by the volume's name.
+/// Parent directory of the volumes other than hostPath.
 const VOLUMES: &str = "/var/lib/kubelet/volumes";
-/// Where a pod finds the ServiceAccount's token; a volume that the API server adds to every pod.
+/// Mount path of the ServiceAccount token volume, which the API server adds to every pod.
 const ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 
-/// Name of the AppArmor profile that a container may have.
+/// Name of the optional AppArmor profile.
 pub(super) const PROFILE: &str = "container";
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Container {
     pub(super) arguments: Vec<String>,
     pub(super) environment: Vec<(String, String)>,
-    /// All that it has, without the leading `CAP_`.
+    /// The container's capabilities, without the `CAP_` prefix.
     pub(super) capabilities: Vec<String>,
     pub(super) mounts: Vec<Mount>,
-    /// Text of the AppArmor profile that confines it.
+    /// Source text of the container's AppArmor profile.
     pub(super) profile: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Mount {
     pub(super) source: PathBuf,
-    /// The source is a directory that is made where it is missing.
+    /// Whether to create the source directory if it is missing (`DirectoryOrCreate`).
     pub(super) is_made: bool,
     pub(super) target: PathBuf,
     pub(super) read_only: bool,
 }
 
 impl Container {
-    /// The container of the DaemonSet `set` on `node`, as the API server has it from a kustomization of deploy/.
+    /// Applies a kustomization from deploy/ and returns the container of DaemonSet `set` for `node`.
     pub(super) fn deployed(nodes: &Nodes, node: &str, kustomization: &str, set: &str) -> anyhow::Result<Self> {
         let control = &nodes.cluster.control;
         let directory = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../deploy").join(kustomization);
@@ -53,14 +53,15 @@ impl Container {
         Self::of(serde_json::from_str(&set).context("reading the DaemonSet")?, node)
     }
 
-    /// The one container of a DaemonSet's pod on `node`.
+    /// Extracts the single container of a DaemonSet's pod on `node`.
     ///
     /// # Errors
-    /// The manifest asks for more than Talos' users were promised, or for what is not understood here.
+    /// Fails if the manifest needs more privileges than documented for Talos, or uses a feature that is not supported
+    /// here.
     fn of(set: DaemonSet, node: &str) -> anyhow::Result<Self> {
         let namespace = set.metadata.namespace.unwrap_or_default();
-        let pod = set.spec.and_then(|spec| spec.template.spec).context("a DaemonSet without a pod")?;
-        ensure!(pod.host_network == Some(true), "the pod is not on the node's network");
+        let pod = set.spec.and_then(|spec| spec.template.spec).context("the DaemonSet has no pod spec")?;
+        ensure!(pod.host_network == Some(true), "the pod does not use hostNetwork");
         let [container] =
             <[_; 1]>::try_from(pod.containers).map_err(|all| anyhow::anyhow!("{} containers", all.len()))?;
         let security = container.security_context.context("no securityContext")?;
@@ -71,7 +72,7 @@ impl Container {
         ensure!(security.read_only_root_filesystem == Some(true), "the container may write its root file system");
         ensure!(security.run_as_user == Some(0), "the container does not run as root");
         let selinux = security.se_linux_options.and_then(|options| options.type_);
-        // No kernel here enforces SELinux. Its usual type for containers may not write to the node's directories.
+        // The test kernels do not enforce SELinux. The default container type could not write to host directories.
         ensure!(selinux.as_deref() == Some("spc_t"), "SELinux type {selinux:?}");
         let volumes = pod.volumes.unwrap_or_default();
         let mut mounts =
@@ -86,7 +87,7 @@ impl Container {
                 read_only: mount.read_only.unwrap_or_default(),
             });
         }
-        // The kubelet names the API server to every pod; the manifest may name another way to it.
+        // The kubelet sets these variables in every pod. The manifest may override them.
         let mut environment = vec![
             ("KUBERNETES_SERVICE_HOST".to_owned(), API_SERVER.to_string()),
             ("KUBERNETES_SERVICE_PORT".to_owned(), "6443".to_owned()),
@@ -104,7 +105,7 @@ impl Container {
     }
 }
 
-/// Writes what a kubelet does for the agent's pod: the ServiceAccount's token, the agents' key.
+/// Populates the agent pod's volumes as a kubelet would: the ServiceAccount token and the peer key.
 pub(super) fn bring_volumes(nodes: &mut Nodes, node: &str) -> anyhow::Result<()> {
     let control = &nodes.cluster.control;
     let account = volume("account");
@@ -119,12 +120,12 @@ pub(super) fn bring_volumes(nodes: &mut Nodes, node: &str) -> anyhow::Result<()>
     files.into_iter().try_for_each(|(path, content)| nodes.write(node, &path, &content))
 }
 
-/// Where the files of a volume are that is no path of the node.
+/// The directory of a volume other than hostPath.
 fn volume(name: &str) -> PathBuf {
     PathBuf::from(VOLUMES).join(name)
 }
 
-/// Where a volume is, and whether it is made where it is missing.
+/// Returns a volume's host path and whether to create it if missing.
 fn source(of: &Volume) -> anyhow::Result<(PathBuf, bool)> {
     match (&of.host_path, &of.secret) {
         (Some(path), None) => Ok((path.path.clone().into(), path.type_.as_deref() == Some("DirectoryOrCreate"))),
@@ -139,7 +140,7 @@ fn value(variable: EnvVar, node: &str, namespace: &str) -> anyhow::Result<(Strin
         None => variable.value.unwrap_or_default(),
         Some("spec.nodeName") => node.to_owned(),
         Some("metadata.namespace") => namespace.to_owned(),
-        Some(other) => bail!("{} is {other}, which is not known here", variable.name),
+        Some(other) => bail!("{} refers to unsupported field {other}", variable.name),
     };
     Ok((variable.name, value))
 }

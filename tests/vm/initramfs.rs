@@ -1,4 +1,4 @@
-//! The VM's file system: an archive that the kernel unpacks into memory (cpio, format "newc", uncompressed).
+//! Writes the VM's initramfs as an uncompressed cpio archive in "newc" format.
 
 use std::{
     collections::BTreeSet,
@@ -6,7 +6,7 @@ use std::{
     path::Path,
 };
 
-/// Of a regular file that may be run, a directory and a character device (`S_IFREG | 0755` …).
+/// File modes of an executable, a directory and a character device (`S_IFREG | 0755` and so on).
 const FILE: u32 = 0o100_755;
 const DIRECTORY: u32 = 0o040_755;
 const CHARACTERS: u32 = 0o020_600;
@@ -24,7 +24,7 @@ impl<W: Write> Archive<W> {
         Self { to, inode: 0, directories: BTreeSet::new() }
     }
 
-    /// A directory with those that it lies in.
+    /// Adds a directory and its parents.
     pub(super) fn directory(&mut self, name: &str) -> io::Result<()> {
         if name.is_empty() || self.directories.contains(name) {
             return Ok(());
@@ -39,19 +39,19 @@ impl<W: Write> Archive<W> {
         self.directory(parent)
     }
 
-    /// A character device by its numbers.
+    /// Adds a character device.
     pub(super) fn device(&mut self, name: &str, major: u32, minor: u32) -> io::Result<()> {
         self.parent(name)?;
         self.entry(name, CHARACTERS, (major, minor), &[])
     }
 
-    /// A file that may be run.
+    /// Adds an executable file.
     pub(super) fn file(&mut self, name: &str, content: &[u8]) -> io::Result<()> {
         self.parent(name)?;
         self.entry(name, FILE, (0, 0), content)
     }
 
-    /// Ends the archive.
+    /// Writes the trailer and flushes the archive.
     pub(super) fn finish(mut self) -> io::Result<()> {
         self.entry("TRAILER!!!", 0, (0, 0), &[])?;
         self.to.flush()
@@ -71,7 +71,7 @@ impl<W: Write> Archive<W> {
             write!(self.to, "{number:08X}")?;
         }
         write!(self.to, "{name}\0")?;
-        // The header has 110 bytes.
+        // The header is 110 bytes long.
         self.pad(110 + name.len() + 1)?;
         self.to.write_all(content)?;
         self.pad(content.len())
@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_archive_has_headers_names_and_contents_where_the_kernel_looks_for_them() {
+    fn archive_follows_newc_layout() {
         let mut bytes = Vec::new();
         let mut archive = Archive::new(&mut bytes);
         archive.directory("dev").unwrap();
@@ -99,8 +99,8 @@ mod tests {
         assert_eq!(&text[110..116], "dev\0\0\0");
         let file = &text[116..];
         assert_eq!(&file[..22], "07070100000002000081ED");
-        assert_eq!(&file[54..62], "00000005", "its size");
-        assert_eq!(&file[94..102], "00000005", "the name's size");
+        assert_eq!(&file[54..62], "00000005", "file size");
+        assert_eq!(&file[94..102], "00000005", "name size");
         // 110 bytes of header and "init\0" are 115, padded to 116.
         assert_eq!(&file[110..124], "init\0\0hello\0\0\0");
         assert_eq!(text.len() % 4, 0);
@@ -108,14 +108,14 @@ mod tests {
     }
 
     #[test]
-    fn directories_are_made_before_what_lies_in_them_and_once() {
+    fn parent_directories_are_written_first_and_once() {
         let mut bytes = Vec::new();
         let mut archive = Archive::new(&mut bytes);
         archive.file("usr/sbin/ip", b"").unwrap();
         archive.file("usr/sbin/tc", b"").unwrap();
         archive.finish().unwrap();
         let text = String::from_utf8(bytes).unwrap();
-        // A header has 110 bytes.
+        // The header is 110 bytes long.
         let names: Vec<&str> = text.split('\0').filter_map(|entry| entry.get(110..)).collect();
         assert_eq!(names, ["usr", "usr/sbin", "usr/sbin/ip", "usr/sbin/tc", "TRAILER!!!"]);
     }

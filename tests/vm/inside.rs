@@ -1,5 +1,5 @@
-//! The VM's side: the first program, which makes the system usable, then takes orders until it is to power off. It is also
-//! what runs in the VM beside it, by other arguments.
+//! The guest side. As init, it sets up the system and executes the host's commands until power-off. With other
+//! arguments, the same binary runs the VM's other processes.
 
 mod node;
 mod runtime;
@@ -30,29 +30,29 @@ use crate::{
     runner::{Scope, Verdict},
 };
 
-/// The serial line that the kernel leaves alone.
+/// The serial port for commands, which the kernel does not log to.
 const LINE: &str = "/dev/ttyS1";
-/// Variable of a VM that is to have a shell in place of orders.
+/// Environment variable that makes the VM run an interactive shell instead of the host's commands.
 pub(super) const SHELL: &str = "VM_SHELL";
 
-/// What a VM's program is when it is not the first.
+/// The roles of the guest binary when it is not init.
 #[derive(clap::Parser)]
 enum Role {
-    /// The server in a pod
+    /// Run a pod's test server
     Pod {
         #[arg(long)]
         name: String,
         #[arg(long)]
         port: u16,
     },
-    /// Announcer as in a container that a file describes
+    /// Run announcer in the container described by a file
     Contained { file: PathBuf },
 }
 
-/// Name under which the program is announcer.
+/// The binary acts as announcer when invoked under this name.
 const ANNOUNCER: &str = "announcer";
 
-/// Body of the VM's program.
+/// Entry point of the guest binary.
 #[must_use]
 pub fn main() -> ExitCode {
     if std::process::id() == 1 {
@@ -75,24 +75,24 @@ pub fn main() -> ExitCode {
     )
 }
 
-/// The first program's arguments are the modules to load, in their order.
+/// Runs as PID 1. The arguments are the kernel modules to load, in order.
 fn init() {
     let work = || match env::var_os(SHELL) {
         Some(shell) => attend(&shell),
         None => serve(),
     };
     if let Err(error) = start().and_then(|()| work()) {
-        // To the console; the host shows its end when the VM is gone without a verdict.
-        eprintln!("the VM cannot go on: {error:#}");
+        // The host shows the end of the console log if the VM exits without a verdict.
+        eprintln!("VM init failed: {error:#}");
     }
-    // SAFETY: the calls have no arguments in memory. The console is written out before.
+    // SAFETY: neither call takes a pointer.
     unsafe {
         libc::sync();
         libc::reboot(libc::RB_POWER_OFF);
     }
 }
 
-/// What a distribution would have done by now.
+/// Mounts the system file systems, loads the modules and brings up loopback.
 fn start() -> anyhow::Result<()> {
     for (kind, at) in [
         ("devtmpfs", "/dev"),
@@ -113,16 +113,16 @@ fn start() -> anyhow::Result<()> {
     set_up("lo")
 }
 
-/// Gives whoever sits at the console a shell, until it ends.
+/// Runs an interactive shell on the console until it exits.
 fn attend(shell: &OsStr) -> anyhow::Result<()> {
     set_up("eth0")?;
-    // announcer by its name.
+    // Put `announcer` on the PATH.
     std::os::unix::fs::symlink("/init", format!("/usr/bin/{ANNOUNCER}"))?;
     let mut command = Command::new(shell);
     let console = File::options().read(true).write(true).open("/dev/ttyS0")?;
     command.stdin(console.try_clone()?).stdout(console.try_clone()?).stderr(console);
     command.env("PS1", "vm:\\w# ").env_remove(SHELL);
-    // SAFETY: both are async-signal-safe and touch only the new process, which so gets the console's signals.
+    // SAFETY: both calls are async-signal-safe and affect only the child, making the console its controlling terminal.
     unsafe {
         command.pre_exec(|| {
             nix::unistd::setsid()?;
@@ -147,34 +147,34 @@ fn load_module(name: &str) -> anyhow::Result<()> {
 
 fn serve() -> anyhow::Result<()> {
     let mut line = File::options().read(true).write(true).open(LINE).with_context(|| format!("opening {LINE}"))?;
-    make_raw(&line).with_context(|| format!("setting {LINE}"))?;
+    make_raw(&line).with_context(|| format!("setting {LINE} to raw mode"))?;
     let orders = BufReader::new(line.try_clone()?);
     let mut scope = Scope::new(RunId::new(std::process::id(), 1), false, PathBuf::from("/tmp"));
     let mut node = Node::default();
-    say(&mut line, &Answer::Ready)?;
+    respond(&mut line, &Answer::Ready)?;
     for order in orders.lines() {
-        let order = order.context("reading an order")?;
-        match serde_json::from_str(&order).with_context(|| format!("{order:?} is no order"))? {
+        let order = order.context("reading a command")?;
+        match serde_json::from_str(&order).with_context(|| format!("invalid command {order:?}"))? {
             Order::PowerOff => return Ok(()),
             Order::Case(name) => {
                 let verdict = run(&name, &mut scope);
                 for note in scope.take_notes() {
-                    say(&mut line, &Answer::Note(note))?;
+                    respond(&mut line, &Answer::Note(note))?;
                 }
-                say(&mut line, &Answer::Verdict(verdict))?;
+                respond(&mut line, &Answer::Verdict(verdict))?;
             }
             order => {
-                let verdict = match node.carry_out(order) {
+                let verdict = match node.execute(order) {
                     Ok(said) => {
-                        say(&mut line, &Answer::Note(said))?;
+                        respond(&mut line, &Answer::Note(said))?;
                         Verdict::Passed
                     }
                     Err(error) => Verdict::Failed(format!("{error:#}")),
                 };
-                say(&mut line, &Answer::Verdict(verdict))?;
+                respond(&mut line, &Answer::Verdict(verdict))?;
             }
         }
-        say(&mut line, &Answer::Ready)?;
+        respond(&mut line, &Answer::Ready)?;
     }
     Ok(())
 }
@@ -183,16 +183,16 @@ fn run(name: &str, scope: &mut Scope) -> Verdict {
     let all = registry().into_iter().chain(super::own_cases());
     match all.into_iter().find(|case| case.name == name) {
         Some(case) => case.run(scope),
-        None => Verdict::Failed(format!("the VM's program has no case {name:?}")),
+        None => Verdict::Failed(format!("the guest binary has no case {name:?}")),
     }
 }
 
-fn say(line: &mut File, answer: &Answer) -> anyhow::Result<()> {
+fn respond(line: &mut File, answer: &Answer) -> anyhow::Result<()> {
     let text = serde_json::to_string(answer)? + "\n";
     line.write_all(text.as_bytes()).context("answering the host")
 }
 
-/// Bytes pass as they are: no echo, no signals, no line ends changed.
+/// Sets the serial port to raw mode: no echo, signals or newline translation.
 fn make_raw(line: &File) -> io::Result<()> {
     let mut settings = MaybeUninit::<libc::termios>::uninit();
     // SAFETY: tcgetattr fills the structure or fails; then it is only read and written back.

@@ -11,18 +11,18 @@ use crate::runner::skip;
 /// Names of the kernels that the tests boot, the oldest first. `cargo xtask setup` fetches them.
 pub(super) const KERNELS: [&str; 3] = ["6.1", "6.12", "newest"];
 
-/// A kernel that can be booted.
+/// A bootable kernel.
 #[derive(Debug, Clone)]
 pub(super) struct Kernel {
-    /// Its release and its package's version.
+    /// The kernel release and package version.
     pub(super) release: String,
     dir: PathBuf,
-    /// What each module needs before it.
+    /// The dependencies of each module.
     needs: BTreeMap<String, Vec<String>>,
 }
 
 impl Kernel {
-    /// The kernel `name`; the case is skipped where there is none.
+    /// Finds the kernel `name`, or skips the case if it is unavailable.
     pub(super) fn find(name: &str) -> anyhow::Result<Self> {
         let dir = directory()?.join(name);
         let Ok(release) = fs::read_to_string(dir.join("release")) else {
@@ -37,7 +37,7 @@ impl Kernel {
         self.dir.join("vmlinuz")
     }
 
-    /// Modules with all that they need, in the order in which they are loaded. What is no module is built in.
+    /// Returns the modules and their dependencies in load order. Unknown names are assumed to be built in.
     pub(super) fn modules(&self, wanted: &[&str]) -> Vec<String> {
         let mut order: Vec<String> = Vec::new();
         for name in wanted {
@@ -51,7 +51,7 @@ impl Kernel {
         order
     }
 
-    /// Every module that set-up has kept of the kernel.
+    /// All modules that setup extracted for this kernel.
     pub(super) fn all_modules(&self) -> Vec<&str> {
         self.needs.keys().map(String::as_str).collect()
     }
@@ -62,12 +62,12 @@ impl Kernel {
     }
 }
 
-/// Where the kernels are.
+/// The directory that contains the kernels.
 pub(super) fn directory() -> anyhow::Result<PathBuf> {
     from_environment("ANNOUNCER_KERNELS")
 }
 
-/// The program that a VM runs.
+/// Path of the guest binary.
 pub(super) fn guest() -> anyhow::Result<PathBuf> {
     from_environment("ANNOUNCER_GUEST")
 }
@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn modules_come_after_what_they_need_and_once_and_built_in_ones_not_at_all() {
+    fn modules_load_once_in_dependency_order_skipping_builtins() {
         let needs = read_needs("a: c b\nb: c\nc: \n");
         let kernel = Kernel { release: String::new(), dir: PathBuf::new(), needs };
         assert_eq!(kernel.modules(&["b", "built_in", "a"]), ["c", "b", "a"]);

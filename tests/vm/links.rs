@@ -1,26 +1,26 @@
-//! Links by ioctl(2), since a VM has no `ip`.
+//! Configures interfaces with ioctl(2), for VMs without `ip`.
 
 use std::{io, mem::zeroed, net::UdpSocket, os::fd::AsRawFd};
 
 use announcer_core::state::{Link, Mac};
 use anyhow::{Context, ensure};
 
-/// Puts a link up.
+/// Brings an interface up.
 pub(super) fn set_up(name: &str) -> anyhow::Result<()> {
     let mut request = request(name)?;
     call(libc::SIOCGIFFLAGS, &mut request).with_context(|| format!("reading the flags of {name}"))?;
     // SAFETY: the kernel has filled this field of the union.
     unsafe { request.ifr_ifru.ifru_flags |= libc::IFF_UP as libc::c_short };
-    call(libc::SIOCSIFFLAGS, &mut request).with_context(|| format!("putting {name} up"))
+    call(libc::SIOCSIFFLAGS, &mut request).with_context(|| format!("bringing {name} up"))
 }
 
 pub(super) fn set_mtu(name: &str, mtu: u32) -> anyhow::Result<()> {
     let mut request = request(name)?;
     request.ifr_ifru.ifru_mtu = i32::try_from(mtu)?;
-    call(libc::SIOCSIFMTU, &mut request).with_context(|| format!("giving {name} an MTU of {mtu}"))
+    call(libc::SIOCSIFMTU, &mut request).with_context(|| format!("setting the MTU of {name} to {mtu}"))
 }
 
-/// The link as the agent would read it, without addresses.
+/// Reads an interface as the agent would, but without addresses.
 pub(super) fn read(name: &str) -> anyhow::Result<Link> {
     let text = |what: &str| {
         let path = format!("/sys/class/net/{name}/{what}");
@@ -43,7 +43,7 @@ fn request(name: &str) -> anyhow::Result<libc::ifreq> {
     // SAFETY: the structure is integers and bytes only.
     let mut request: libc::ifreq = unsafe { zeroed() };
     // The last byte stays 0.
-    ensure!(name.len() < request.ifr_name.len(), "{name} is too long for a link's name");
+    ensure!(name.len() < request.ifr_name.len(), "interface name {name} is too long");
     for (to, from) in request.ifr_name.iter_mut().zip(name.bytes()) {
         *to = from as libc::c_char;
     }

@@ -1,4 +1,4 @@
-//! One cluster on kernels of several ages: who leads has another one than who answers.
+//! A cluster with mixed kernel versions, in which the leader and the backend node run different kernels.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -20,23 +20,23 @@ use crate::{
     wait::wait_for,
 };
 
-/// Emulated, a pod takes some 10 MB a second, and makes fewer.
+/// Transfer sizes in bytes. An emulated pod receives about 10 MB/s and sends more slowly.
 const UP: u64 = 30_000_000;
 const DOWN: u64 = 5_000_000;
 const CONNECTIONS: usize = 1_000;
-/// Between two exchanges of a connection: emulated, the nodes pass some 300 small packets a second together.
-const PACE: Duration = Duration::from_secs(20);
-/// How long an exchange may take, and the opening of all: some repeats of a packet that was lost.
-const PATIENCE: Duration = Duration::from_secs(180);
+/// Interval between exchanges on a connection. The emulated nodes forward about 300 small packets per second in total.
+const EXCHANGE_INTERVAL: Duration = Duration::from_secs(20);
+/// Timeout for an exchange, and for opening all connections. Allows several retransmissions.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(180);
 
 pub(super) fn cases() -> Vec<Case> {
     let case = |name: &str, body: fn(&mut Scope) -> anyhow::Result<()>| {
         Case::new(Suite::Vm, name, body).group("nodes").alone().limit(480).long()
     };
     vec![
-        case("a leader on each kernel sends clients to a pod on another kernel", together),
-        case("connections outlive a leader whose power is cut", power_cut),
-        case("connections outlive that a node boots and leads again", boots_again),
+        case("leader forwards to backend node with different kernel version", together),
+        case("connections survive leader power loss", power_cut),
+        case("connections survive failback to rebooted node", boots_again),
     ]
 }
 
@@ -66,20 +66,21 @@ fn together(scope: &mut Scope) -> anyhow::Result<()> {
         ensure!(up.sent == up.received && down.sent == down.received, "{up:?}, {down:?}");
         let [leader, backend] = [leader, backend].map(|name| nodes.cluster.node(name).map(|node| nodes.release(node)));
         let rate = UP as f64 / 1e6 / up.took.as_secs_f64();
-        notes.push(format!("{} leads to {}: {rate:.0} MB/s up", leader?, backend?));
+        notes.push(format!("leader {}, backend {}: {rate:.0} MB/s upload", leader?, backend?));
     }
     notes.into_iter().for_each(|note| scope.note(note));
     Ok(())
 }
 
-/// Opens the connections that are to last; tells how long it took.
+/// Opens the long-lived connections and returns them with a note on how long that took.
 fn hold(nodes: &Nodes, client: &Namespace, to: SocketAddr) -> anyhow::Result<(Held, String)> {
     let begun = Instant::now();
-    let held = Held::open_patiently(client, to, CONNECTIONS, PACE, PATIENCE).with_context(|| nodes.packets())?;
+    let held = Held::open_with_timeout(client, to, CONNECTIONS, EXCHANGE_INTERVAL, REQUEST_TIMEOUT)
+        .with_context(|| nodes.packets())?;
     Ok((held, format!("{CONNECTIONS} connections were open after {:.1} s", begun.elapsed().as_secs_f64())))
 }
 
-/// Cuts the leader's power under connections to the other nodes.
+/// Powers off the leader while connections to the other nodes are open.
 fn power_cut(scope: &mut Scope) -> anyhow::Result<()> {
     let nodes = nodes(scope)?;
     let vip = nodes.serve("held", "n1", &["n2", "n3"])?;
@@ -88,21 +89,21 @@ fn power_cut(scope: &mut Scope) -> anyhow::Result<()> {
     let (client, to) = (nodes.cluster.lab.client().clone(), SocketAddr::from((vip, 80)));
     let (held, opened) = hold(nodes, &client, to)?;
     let prober = Prober::start(&client, to, Duration::from_millis(100), Duration::from_millis(900));
-    wait_for("the prober has answers", SOON, || Ok(prober.made() > 20))?;
+    wait_for("the prober has completed requests", SOON, || Ok(prober.made() > 20))?;
     nodes.cut("n1");
     let before = prober.made();
-    wait_for("new connections are answered again", SOON, || {
+    wait_for("new connections succeed again", SOON, || {
         let probes = prober.so_far().probes;
         Ok(probes.len() > before + 20 && probes.iter().rev().take(20).all(|probe| probe.result.is_ok()))
     })?;
     let outage = prober.finish()?.longest_outage();
     let report = held.finish()?;
     ensure!(report.broken.is_empty(), "{} broke: {:#?}", report.broken.len(), report.broken);
-    scope.note(format!("{opened} and kept; new ones failed for {:.1} s", outage.as_secs_f64()));
+    scope.note(format!("{opened} and survived; new connections failed for {:.1} s", outage.as_secs_f64()));
     Ok(())
 }
 
-/// A node comes back with nothing pinned, and is given the address back under connections that it has never seen.
+/// A node reboots with empty maps and becomes the leader again, while connections that it has never seen are open.
 fn boots_again(scope: &mut Scope) -> anyhow::Result<()> {
     let nodes = nodes(scope)?;
     if nodes.runs("n1") {
@@ -117,13 +118,11 @@ fn boots_again(scope: &mut Scope) -> anyhow::Result<()> {
     nodes.wait_ready("n1")?;
     nodes.wait_leader(vip, "n1")?;
     let before = held.exchanged();
-    wait_for("every connection has passed the new leader", SOON, || {
+    wait_for("every connection has exchanged data through the new leader", SOON, || {
         Ok(held.exchanged() > before + 2 * CONNECTIONS as u64)
     })?;
     nodes.serve("held", "n1", &["n1", "n2", "n3"])?;
-    wait_for("the pod of the node that is back is reached", SOON, || {
-        Ok(traffic::fetch(&client, to, SOON)?.pod == "p1-1")
-    })?;
+    wait_for("the rebooted node's pod is reachable", SOON, || Ok(traffic::fetch(&client, to, SOON)?.pod == "p1-1"))?;
     let report = held.finish()?;
     ensure!(report.broken.is_empty(), "{} broke: {:#?}", report.broken.len(), report.broken);
     scope.note(opened);

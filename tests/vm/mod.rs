@@ -1,7 +1,8 @@
-//! The same programs on kernels of several ages, each booted in a virtual machine.
+//! Tests the datapath on several kernel versions, each booted in a VM.
 //!
-//! A VM is a kernel of the distribution and one program ([`inside`]) that runs cases by their names: most are cases that
-//! run on this machine too. The host boots it, gives orders, and takes everything but one clear verdict for a failure.
+//! A VM consists of a distribution kernel and one binary ([`inside`]) that runs cases by name. Most of these cases also
+//! run on the host. The host boots the VM, sends commands, and treats anything other than exactly one verdict as a
+//! failure.
 
 mod accelerator;
 mod apparmor;
@@ -31,7 +32,7 @@ use anyhow::{bail, ensure};
 use self::{
     accelerator::Accelerator,
     kernel::{KERNELS, Kernel},
-    machine::{Cards, Equipment, Machine, Place},
+    machine::{Machine, Nics, Place, VmConfig},
     protocol::Order,
 };
 use crate::{
@@ -41,24 +42,24 @@ use crate::{
 
 type Body = Box<dyn Fn(&mut Scope) -> anyhow::Result<()>>;
 
-/// Time for one order. An emulated processor that shares the machine's own with others has taken more than a minute.
+/// Timeout for one case. Emulated CPUs on a busy host have taken more than a minute.
 const LIMIT: Duration = Duration::from_secs(240);
 
-/// Rows that fail before the rest is not played any more: each may have to load the programs anew.
-const ENOUGH: usize = 5;
+/// Stop after this many failed rows, because each failure may reload the datapath.
+const MAX_FAILED_ROWS: usize = 5;
 
-/// What kernels before 6.4 cannot do at tc: take a header away and have one of the other family come first.
+/// Rows that need tc to decapsulate a packet whose inner IP family differs, which requires Linux 6.4.
 const NOT_ON_OLDEST: [&str; 3] = [
-    "a packet comes out of a tunnel of the other family as well",
-    // Tunnels in UDP have IPv4 outside.
-    "what comes in UDP from a node of this segment is given to a pod, over IPv6",
-    "what is handed over comes in UDP as well, over IPv6",
+    "packet is decapsulated from other IP family",
+    // UDP tunnels have an outer IPv4 header.
+    "UDP tunnel packet from same segment is delivered, over IPv6",
+    "handover is accepted from UDP tunnel, over IPv6",
 ];
 
-const EQUIPMENT: Equipment<'static> = Equipment {
+const VM_CONFIG: VmConfig<'static> = VmConfig {
     modules: &["virtio_pci", "virtio_net", "veth", "sch_ingress", "cls_bpf"],
     programs: &[],
-    cards: Cards::Nowhere,
+    nics: Nics::Nowhere,
 };
 
 /// Every case of suite `vm`.
@@ -66,23 +67,23 @@ const EQUIPMENT: Equipment<'static> = Equipment {
 pub fn all() -> Vec<Case> {
     let mut all = Vec::new();
     for kernel in KERNELS {
-        // Cases on one kernel share a VM, until one fails.
+        // Cases on the same kernel share a VM until one fails.
         let case = |name: &str, body: Body| {
             Case::new(Suite::Vm, format!("kernel {kernel}: {name}"), body).group(kernel).limit(300)
         };
         for name in [packets::verifier::NAME].into_iter().chain(attach::NAMES) {
             all.push(case(name, Box::new(move |scope| ordered(scope, kernel, name))));
         }
-        // The oldest kernel is the one that differs most.
+        // The oldest kernel differs most from the host's.
         if kernel == KERNELS[0] {
             all.push(case(
-                "a choice of the packet tables holds",
+                "sample of packet table rows passes",
                 Box::new(|scope| packet_tables(scope, KERNELS[0], 20)),
             ));
         }
         let tables: Body = Box::new(move |scope| packet_tables(scope, kernel, 1));
-        all.push(case("every row of the packet tables holds", tables).limit(1_200).long());
-        all.push(case("the VM powers off without another word", Box::new(power_off)));
+        all.push(case("all packet table rows pass", tables).limit(1_200).long());
+        all.push(case("VM powers off cleanly", Box::new(power_off)));
     }
     all.extend(
         [mixed::cases(), talos::cases(), apparmor::cases(), uplinks::cases(), vlan_tags::cases()].into_iter().flatten(),
@@ -95,7 +96,7 @@ pub(crate) fn own_cases() -> Vec<Case> {
     attach::cases().into_iter().chain([vlan_tags::inside()]).collect()
 }
 
-/// Runs a case inside.
+/// Runs a case in the VM.
 fn ordered(scope: &mut Scope, kernel: &'static str, name: &str) -> anyhow::Result<()> {
     let (notes, verdict) = vm(scope, kernel)?.order(&Order::Case(name.to_owned()), LIMIT)?;
     notes.into_iter().for_each(|note| scope.note(note));
@@ -106,10 +107,10 @@ fn ordered(scope: &mut Scope, kernel: &'static str, name: &str) -> anyhow::Resul
     }
 }
 
-/// Plays every `nth` row.
+/// Runs every `nth` packet table row.
 fn packet_tables(scope: &mut Scope, kernel: &'static str, nth: usize) -> anyhow::Result<()> {
     let is_beyond = |name: &str| {
-        kernel == KERNELS[0] && NOT_ON_OLDEST.iter().any(|row| name.starts_with(row)) && name.ends_with("by tc")
+        kernel == KERNELS[0] && NOT_ON_OLDEST.iter().any(|row| name.starts_with(row)) && name.ends_with("via tc")
     };
     let rows = packets::rows::all().into_iter().step_by(nth).filter(|row| !is_beyond(&row.name));
     let rows: Vec<_> = rows.collect();
@@ -118,7 +119,7 @@ fn packet_tables(scope: &mut Scope, kernel: &'static str, nth: usize) -> anyhow:
     for row in &rows {
         if let (_, Verdict::Failed(why)) = vm.order(&Order::Case(row.name.to_owned()), LIMIT)? {
             failed.push(format!("{}: {why}", row.name));
-            if failed.len() == ENOUGH {
+            if failed.len() == MAX_FAILED_ROWS {
                 break;
             }
         }
@@ -131,7 +132,7 @@ fn packet_tables(scope: &mut Scope, kernel: &'static str, nth: usize) -> anyhow:
 fn power_off(scope: &mut Scope) -> anyhow::Result<()> {
     match scope.take_shared::<Machine>() {
         Some(vm) => vm.power_off(),
-        None => skip("no VM runs"),
+        None => skip("no VM is running"),
     }
 }
 
@@ -140,8 +141,8 @@ fn vm<'a>(scope: &'a mut Scope, kernel: &'static str) -> anyhow::Result<&'a mut 
     scope.shared(|scope| {
         let kernel = Kernel::find(kernel)?;
         let accelerator = Accelerator::choose(scope, &kernel)?;
-        eprintln!("{} by {}", kernel.release, accelerator.name());
+        eprintln!("{} using {}", kernel.release, accelerator.name());
         let place = Place { run: scope.run, logs: &scope.logs, name: "vm" };
-        Machine::boot(place, &kernel, accelerator, &EQUIPMENT)
+        Machine::boot(place, &kernel, accelerator, &VM_CONFIG)
     })
 }

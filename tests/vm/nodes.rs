@@ -1,4 +1,4 @@
-//! A cluster whose nodes are VMs: each is on the lab's LAN with a kernel of its own, and runs the agent and a pod.
+//! A cluster of VM nodes. Each is on the lab's LAN and runs its own kernel, an agent and a pod.
 
 use std::{
     collections::BTreeMap,
@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use super::{
     accelerator::Accelerator,
     kernel::Kernel,
-    machine::{Cards, Equipment, Machine, Place},
+    machine::{Machine, Nics, Place, VmConfig},
     protocol::Order,
 };
 use crate::{
@@ -31,20 +31,20 @@ use crate::{
 };
 
 const MODULES: &[&str] = &["virtio_pci", "virtio_net", "veth", "sch_ingress", "cls_bpf", "8021q", "bonding", "bridge"];
-/// The second loads AppArmor's profiles.
+/// Host binaries for each node. `apparmor_parser` loads AppArmor profiles.
 const PROGRAMS: &[&str] = &["ip", "apparmor_parser"];
-/// Emulated processors are slow, and share those of this machine.
+/// Default timeout. Emulated CPUs are slow and share the host's cores.
 pub(super) const SOON: Duration = Duration::from_secs(120);
-/// Label by which a Service chooses its leader.
+/// The Service label that selects the preferred leader.
 const LED_BY: &str = "lab.example/led-by";
-/// Where an agent's metrics and health are.
+/// Port of the agent's metrics and health endpoints.
 const PORT: u16 = 7962;
 
-/// Nodes that are VMs, with their cluster.
+/// VM nodes and their cluster.
 pub(super) struct Nodes {
-    /// By their names. They end before the LAN that they are on.
+    /// The running VMs by node name. Declared first, so that they stop before the LAN is removed.
     running: BTreeMap<String, Machine>,
-    /// Of node 1, 2 and so on.
+    /// The kernel of each node, in node order.
     kernels: Vec<Kernel>,
     hardware: Hardware,
     accelerator: Accelerator,
@@ -52,20 +52,20 @@ pub(super) struct Nodes {
     pub(super) cluster: Cluster,
 }
 
-/// What each node's machine has.
+/// The virtual hardware of each node.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Hardware {
-    /// Network cards, `eth0` and so on.
-    pub(super) cards: u8,
-    /// Queues of each card, and processors.
+    /// Number of NICs, named `eth0` and so on.
+    pub(super) nics: u8,
+    /// Number of queues per NIC, and of CPUs.
     pub(super) queues: u8,
 }
 
 impl Nodes {
     /// Boots a node with each of these kernels and waits until all agents are ready.
     pub(super) fn new(scope: &Scope, kernels: &[&str]) -> anyhow::Result<Self> {
-        let mut nodes = Self::boot(scope, kernels, Hardware { cards: 1, queues: 1 })?;
-        // One after the other: each agent's start keeps an emulated processor busy for long, and they share this machine's.
+        let mut nodes = Self::boot(scope, kernels, Hardware { nics: 1, queues: 1 })?;
+        // Start the agents sequentially, because each start is CPU-intensive under emulation.
         for name in nodes.names() {
             nodes.join(&name)?;
             nodes.wait_ready(&name)?;
@@ -73,7 +73,7 @@ impl Nodes {
         Ok(nodes)
     }
 
-    /// Begins to boot a node with each of these kernels.
+    /// Starts one node for each of these kernels, without waiting.
     pub(super) fn boot(scope: &Scope, kernels: &[&str], hardware: Hardware) -> anyhow::Result<Self> {
         let kernels = kernels.iter().map(|name| Kernel::find(name)).collect::<anyhow::Result<Vec<_>>>()?;
         let accelerator = Accelerator::choose(scope, &kernels[0])?;
@@ -97,18 +97,16 @@ impl Nodes {
         Ok(nodes)
     }
 
-    /// The LAN's ports of a node's cards. The first has the node's name.
+    /// The tap devices of a node's NICs. The first is named after the node.
     fn taps(&self, name: &str) -> Vec<String> {
-        (0..self.hardware.cards)
-            .map(|card| if card == 0 { name.to_owned() } else { format!("{name}-{card}") })
-            .collect()
+        (0..self.hardware.nics).map(|nic| if nic == 0 { name.to_owned() } else { format!("{name}-{nic}") }).collect()
     }
 
     pub(super) fn names(&self) -> Vec<String> {
         self.cluster.lab.nodes.iter().map(|node| node.name.clone()).collect()
     }
 
-    /// The kernel of a node, as its results name it.
+    /// The kernel release of a node, for test notes.
     pub(super) fn release(&self, node: &Node) -> &str {
         let release = &self.kernels[usize::from(node.number) - 1].release;
         release.split(' ').next().unwrap_or(release)
@@ -118,42 +116,42 @@ impl Nodes {
         self.running.contains_key(name)
     }
 
-    /// Begins to boot a node that is off.
+    /// Powers on a node, without waiting.
     pub(super) fn start(&mut self, name: &str) -> anyhow::Result<()> {
         let node = self.cluster.node(name)?;
         let lan = self.cluster.lab.lan.clone();
         let Mac([first, second, .., last]) = node.mac;
-        let macs = (0..).map(|card| Mac([first, second, 0x96, 0, card, last]));
-        let cards =
-            Cards::Lan { lan, taps: self.taps(name).into_iter().zip(macs).collect(), queues: self.hardware.queues };
-        let equipment = Equipment { modules: MODULES, programs: PROGRAMS, cards };
+        let macs = (0..).map(|nic| Mac([first, second, 0x96, 0, nic, last]));
+        let nics =
+            Nics::Lan { lan, taps: self.taps(name).into_iter().zip(macs).collect(), queues: self.hardware.queues };
+        let config = VmConfig { modules: MODULES, programs: PROGRAMS, nics };
         let place = Place { run: self.cluster.lab.run, logs: &self.logs, name };
-        let machine = Machine::start(place, &self.kernels[usize::from(node.number) - 1], self.accelerator, &equipment)?;
+        let machine = Machine::start(place, &self.kernels[usize::from(node.number) - 1], self.accelerator, &config)?;
         self.running.insert(name.to_owned(), machine);
         Ok(())
     }
 
-    /// Does for a node that boots what its configuration and its kubelet do: network, a pod, the agent.
+    /// Configures a booting node's network and starts its pod and agent.
     pub(super) fn join(&mut self, name: &str) -> anyhow::Result<()> {
         self.set_up(name)?;
         let lines = self.cluster.lab.link_lines(self.cluster.node(name)?, "eth0");
-        self.tell(name, &Order::Ip(lines))?;
+        self.execute(name, &Order::Ip(lines))?;
         self.start_agent(name, &[])
     }
 
-    /// The part of it that does not depend on the link to the LAN, and no agent.
+    /// Waits for a node to boot, sets its sysctls and starts its pod. Does not configure the uplink or start the agent.
     pub(super) fn set_up(&mut self, name: &str) -> anyhow::Result<()> {
         let node = self.cluster.node(name)?.number;
-        self.running.get_mut(name).with_context(|| format!("{name} is off"))?.wait_ready()?;
-        // Nobody else has the lab's addresses: they need no second of probing.
+        self.running.get_mut(name).with_context(|| format!("{name} is powered off"))?.wait_ready()?;
+        // Lab addresses are unique, so skip duplicate address detection, which takes a second.
         let no_probing = [("ipv6/conf/all/accept_dad", "0"), ("ipv6/conf/default/accept_dad", "0")];
         for (path, value) in NODE_SYSCTLS.into_iter().chain(no_probing) {
             self.write(name, &Path::new("/proc/sys/net").join(path), value)?;
         }
-        self.tell(name, &Order::Pod { node, number: 1 }).map(drop)
+        self.execute(name, &Order::Pod { node, number: 1 }).map(drop)
     }
 
-    /// Starts a node's agent with `extra` flags, again where it runs; does not wait for it.
+    /// Starts or restarts a node's agent with `extra` flags, without waiting for readiness.
     pub(super) fn start_agent(&mut self, name: &str, extra: &[&str]) -> anyhow::Result<()> {
         let control = &self.cluster.control;
         let files = [control.agent_kubeconfig(name)?, peer_key(&self.cluster.lab)?, control.authority().to_owned()];
@@ -169,16 +167,16 @@ impl Nodes {
             [&kubeconfig, "--peer-key-file", &key],
         ];
         let arguments = usual.iter().flatten().chain(extra).map(|one| (*one).to_owned());
-        self.tell(name, &Order::Agent { arguments: arguments.collect(), log: LOG.to_owned() }).map(drop)
+        self.execute(name, &Order::Agent { arguments: arguments.collect(), log: LOG.to_owned() }).map(drop)
     }
 
-    /// Has a node do something; gives what it says.
-    pub(super) fn tell(&mut self, name: &str, order: &Order) -> anyhow::Result<String> {
-        self.running.get_mut(name).with_context(|| format!("{name} is off"))?.tell(order)
+    /// Executes a command on a node and returns its output.
+    pub(super) fn execute(&mut self, name: &str, order: &Order) -> anyhow::Result<String> {
+        self.running.get_mut(name).with_context(|| format!("{name} is powered off"))?.execute(order)
     }
 
     pub(super) fn write(&mut self, name: &str, path: &Path, content: &str) -> anyhow::Result<()> {
-        self.tell(name, &Order::Write { path: path.to_owned(), content: content.to_owned() }).map(drop)
+        self.execute(name, &Order::Write { path: path.to_owned(), content: content.to_owned() }).map(drop)
     }
 
     pub(super) fn wait_ready(&self, name: &str) -> anyhow::Result<()> {
@@ -195,7 +193,7 @@ impl Nodes {
         get(&self.cluster.lab.lan, at, "/metrics")
     }
 
-    /// What became of the packets that the programs of each node saw, to explain a failure.
+    /// The non-zero packet counters of all nodes, for failure messages.
     pub(super) fn packets(&self) -> String {
         let mut text = String::new();
         for name in self.running.keys() {
@@ -207,12 +205,14 @@ impl Nodes {
         text
     }
 
-    /// How a node's agent got its programs onto a link.
+    /// The datapath's attach mode on one of a node's interfaces.
     pub(super) fn mode(&self, name: &str, link: &str) -> anyhow::Result<String> {
         let metrics = self.metrics(name)?;
         let series = format!("announcer_link_mode{{link=\"{link}\",mode=\"");
         let line = metrics.lines().find_map(|line| line.strip_prefix(&series));
-        let mode = line.and_then(|rest| rest.split('"').next()).with_context(|| format!("{link} is not served"))?;
+        let mode = line
+            .and_then(|rest| rest.split('"').next())
+            .with_context(|| format!("the datapath is not attached to {link}"))?;
         Ok(mode.to_owned())
     }
 
@@ -221,13 +221,13 @@ impl Nodes {
         drop(self.running.remove(name));
     }
 
-    /// Makes a Service that is led by one node, as long as that is there, with the pods of these. Gives its address.
+    /// Creates a Service with a preferred leader and endpoints on `backends`, and returns its VIP.
     pub(super) fn serve(&self, name: &str, leader: &str, backends: &[&str]) -> anyhow::Result<Ipv4Addr> {
         self.publish(name, leader, backends)?;
         self.cluster.address(name, SOON)
     }
 
-    /// The same while no agent may be there that gives it an address.
+    /// Creates a Service with a preferred leader and endpoints on `backends`, without waiting for a VIP.
     pub(super) fn publish(&self, name: &str, leader: &str, backends: &[&str]) -> anyhow::Result<()> {
         let mut service = objects::service(name);
         service["metadata"]["labels"] = json!({LED_BY: leader});
@@ -241,7 +241,7 @@ impl Nodes {
         self.cluster.api().apply(&slice).map(drop)
     }
 
-    /// Waits until this node alone answers for an address.
+    /// Waits until only this node answers ARP for the VIP.
     pub(super) fn wait_leader(&self, vip: Ipv4Addr, name: &str) -> anyhow::Result<()> {
         let mac = self.cluster.node(name)?.mac;
         wait_until(&format!("{name} answers for {vip}"), SOON, || {
@@ -253,7 +253,7 @@ impl Nodes {
     }
 }
 
-/// A policy by which the Services that ask for this node are led by it while it can.
+/// A policy that makes `node` the preferred leader of the Services labelled with its name.
 fn led_by(node: &str) -> Value {
     let mut policy = objects::policy(node);
     policy["spec"]["serviceSelector"] = json!({"matchLabels": {LED_BY: node}});

@@ -1,7 +1,7 @@
-//! What the host and a VM say to each other: JSON, a message a line, on a serial line that the kernel does not write to.
+//! The protocol between host and VM: one JSON message per line, on a dedicated serial port.
 //!
-//! The VM says that it is ready, is given an order, answers with notes and exactly one verdict, and says that it is ready
-//! again. No verdict and a second one are both failures.
+//! The VM sends `Ready`, receives a command, replies with notes and exactly one verdict, and sends `Ready` again. A
+//! missing or duplicate verdict is a failure.
 
 use std::{net::SocketAddr, path::PathBuf};
 
@@ -11,38 +11,38 @@ use serde::{Deserialize, Serialize};
 use super::container::Container;
 use crate::runner::Verdict;
 
-/// What a VM is to do.
+/// A command from the host to a VM.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum Order {
-    /// Run the case of this name, of any suite.
+    /// Run the named case from any suite.
     Case(String),
-    /// Write a file, which may be a sysctl, and make its directory.
+    /// Write a file or sysctl, creating its parent directory.
     Write {
         path: PathBuf,
         content: String,
     },
     /// Run lines of `ip -batch`.
     Ip(Vec<String>),
-    /// Start this node's pod of that number.
+    /// Start the node's pod with this number.
     Pod {
         node: u8,
         number: u8,
     },
-    /// Start announcer with these arguments and nothing around it. One that runs is ended first.
+    /// Start announcer unconfined with these arguments, stopping any running agent first.
     Agent {
         arguments: Vec<String>,
         log: String,
     },
-    /// Start it as a container runtime does; says its process id.
+    /// Start announcer in a container and return its PID.
     Contained(Container),
-    /// Say what is in a file.
+    /// Return the contents of a file.
     Read(PathBuf),
-    /// Load no module and write nothing to the root file system from now on.
+    /// Disable module loading and make the root file system read-only.
     Seal,
-    /// Run announcer to its end.
+    /// Run announcer to completion and return its output.
     Announcer(Vec<String>),
-    /// Carry TCP connections from an own address to another one.
+    /// Proxy TCP connections from a local address to another address.
     Relay {
         from: SocketAddr,
         to: SocketAddr,
@@ -50,48 +50,48 @@ pub(super) enum Order {
     PowerOff,
 }
 
-/// A line from a VM.
+/// A message from a VM to the host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum Answer {
-    /// It takes an order.
+    /// The VM is ready for a command.
     Ready,
-    /// For the reader of the results.
+    /// A note for the test report.
     Note(String),
     Verdict(Verdict),
 }
 
-/// The answers to one order, as they come in.
+/// Collects the responses to one command.
 #[derive(Debug, Default)]
-pub(super) struct Hearing {
+pub(super) struct ResponseReader {
     notes: Vec<String>,
     verdict: Option<Verdict>,
 }
 
-impl Hearing {
-    /// Takes the next line; true: the VM is done with the order.
+impl ResponseReader {
+    /// Processes the next line. Returns true once the command is complete.
     ///
     /// # Errors
-    /// A line that is no answer, a second verdict, or none.
-    pub(super) fn hear(&mut self, line: &str) -> anyhow::Result<bool> {
+    /// Fails on an invalid message, or on a missing or duplicate verdict.
+    pub(super) fn feed(&mut self, line: &str) -> anyhow::Result<bool> {
         match serde_json::from_str(line) {
             Ok(Answer::Note(note)) => self.notes.push(note),
             Ok(Answer::Verdict(verdict)) => {
                 if let Some(first) = &self.verdict {
-                    bail!("the VM gave two verdicts: {first:?}, then {verdict:?}");
+                    bail!("the VM sent two verdicts: {first:?}, then {verdict:?}");
                 }
                 self.verdict = Some(verdict);
             }
             Ok(Answer::Ready) => {
-                ensure!(self.verdict.is_some(), "the VM gave no verdict");
+                ensure!(self.verdict.is_some(), "the VM sent no verdict");
                 return Ok(true);
             }
-            Err(_) => bail!("the VM said something that is no answer: {line:?}"),
+            Err(_) => bail!("invalid message from the VM: {line:?}"),
         }
         Ok(false)
     }
 
-    /// Notes and verdict; None: there is no verdict.
+    /// Returns the notes and the verdict, or `None` if there is no verdict.
     pub(super) fn conclude(self) -> Option<(Vec<String>, Verdict)> {
         Some((self.notes, self.verdict?))
     }
@@ -101,33 +101,33 @@ impl Hearing {
 mod tests {
     use super::*;
 
-    fn hear(answers: &[Answer]) -> anyhow::Result<bool> {
-        let mut hearing = Hearing::default();
+    fn feed(answers: &[Answer]) -> anyhow::Result<bool> {
+        let mut reader = ResponseReader::default();
         let mut done = false;
         for answer in answers {
-            done = hearing.hear(&serde_json::to_string(answer)?)?;
+            done = reader.feed(&serde_json::to_string(answer)?)?;
         }
         Ok(done)
     }
 
     #[test]
-    fn one_verdict_ends_an_order_when_the_vm_is_ready_again() {
+    fn command_completes_after_verdict_and_ready() {
         let note = Answer::Note("12 instructions".to_owned());
-        assert!(!hear(&[note.clone(), Answer::Verdict(Verdict::Passed)]).unwrap());
-        assert!(hear(&[note, Answer::Verdict(Verdict::Passed), Answer::Ready]).unwrap());
+        assert!(!feed(&[note.clone(), Answer::Verdict(Verdict::Passed)]).unwrap());
+        assert!(feed(&[note, Answer::Verdict(Verdict::Passed), Answer::Ready]).unwrap());
     }
 
     #[test]
-    fn a_missing_and_a_second_verdict_are_errors() {
+    fn missing_or_duplicate_verdict_is_rejected() {
         let failed = Answer::Verdict(Verdict::Failed("no such device".to_owned()));
-        let said = |answers: &[Answer]| hear(answers).unwrap_err().to_string();
+        let said = |answers: &[Answer]| feed(answers).unwrap_err().to_string();
         assert!(said(&[Answer::Ready]).contains("no verdict"));
         assert!(said(&[Answer::Verdict(Verdict::Passed), failed]).contains("two verdicts"));
     }
 
     #[test]
-    fn anything_else_on_the_line_is_an_error() {
-        assert!(Hearing::default().hear("Kernel panic - not syncing").is_err());
-        assert!(Hearing::default().hear(r#"{"verdict":"passe"#).is_err());
+    fn invalid_message_from_vm_is_rejected() {
+        assert!(ResponseReader::default().feed("Kernel panic - not syncing").is_err());
+        assert!(ResponseReader::default().feed(r#"{"verdict":"passe"#).is_err());
     }
 }

@@ -1,4 +1,4 @@
-//! A VM for a person: the kernel and the programs of the tests, this terminal as its console.
+//! An interactive VM with a test kernel and the guest binary, using this terminal as its console.
 
 use std::{fs, path::PathBuf};
 
@@ -8,7 +8,7 @@ use super::{
     accelerator::Accelerator,
     inside,
     kernel::{KERNELS, Kernel},
-    machine::{self, Cards, Equipment},
+    machine::{self, Nics, VmConfig},
     programs,
 };
 use crate::{
@@ -16,24 +16,24 @@ use crate::{
     runner::Scope,
 };
 
-/// What it gets of this machine, as far as it is installed; the first is the shell.
+/// Host binaries to copy into the VM, if installed. The first is the shell.
 const PROGRAMS: [&str; 25] = [
     "bash", "cat", "ls", "grep", "head", "tail", "ps", "mount", "umount", "mkdir", "rm", "dmesg", "uname", "sleep",
     "kill", "ip", "bridge", "tc", "ss", "ethtool", "nft", "ping", "tcpdump", "bpftool", "sysctl",
 ];
 
-/// Which VM.
+/// Options of the interactive VM.
 #[derive(Debug, clap::Args)]
 pub struct Options {
-    /// Its kernel
+    /// Kernel to boot
     #[arg(long, default_value = KERNELS[1], value_parser = KERNELS)]
     kernel: String,
 }
 
-/// Boots it and waits until it is left.
+/// Boots the VM and waits until its shell exits.
 ///
 /// # Errors
-/// There is no such kernel, no shell to take along, or the VM does not start.
+/// Fails if the kernel or bash is missing, or if the VM does not start.
 pub fn shell(options: &Options) -> anyhow::Result<()> {
     let run = RunId::new(std::process::id(), 1);
     let ended = boot(run, &options.kernel);
@@ -48,16 +48,16 @@ fn boot(run: RunId, kernel: &str) -> anyhow::Result<()> {
     let accelerator = Accelerator::choose(&Scope::new(run, false, directory.clone()), &kernel)?;
     let found: Vec<&str> = PROGRAMS.into_iter().filter(|program| programs::find(program).is_some()).collect();
     let shell = programs::find(PROGRAMS[0]).context("the VM needs bash, which is not installed")?;
-    let equipment = Equipment { modules: &kernel.all_modules(), programs: &found, cards: Cards::Nowhere };
+    let config = VmConfig { modules: &kernel.all_modules(), programs: &found, nics: Nics::Nowhere };
     println!(
-        "Linux {}, by {}; `announcer` is there. `exit` ends the VM, Ctrl-A X cuts its power.",
+        "Linux {} using {}; `announcer` is on the PATH. Type `exit` to shut down, or Ctrl-A X to kill the VM.",
         kernel.release,
         accelerator.name()
     );
     let initramfs: PathBuf = directory.join("initramfs");
-    let wish = format!("{}={}", inside::SHELL, shell.display());
-    let mut command = machine::command(&kernel, accelerator, &equipment, &initramfs, &wish)?;
+    let variables = format!("{}={}", inside::SHELL, shell.display());
+    let mut command = machine::command(&kernel, accelerator, &config, &initramfs, &variables)?;
     let status = command.args(["-serial", "mon:stdio"]).status().context("starting qemu-system-x86_64")?;
-    ensure!(status.success(), "QEMU ended with {status}");
+    ensure!(status.success(), "QEMU exited with {status}");
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! A node as Talos has it: nothing can be loaded or written, there is no shell, and the agent runs as its manifest says.
+//! A Talos-like node: no module loading, a read-only root and no shell. The agent runs as its manifest specifies.
 
 use std::net::SocketAddr;
 
@@ -17,26 +17,25 @@ use crate::{
 };
 
 const NODE: &str = "n1";
-/// Where KubePrism, the node's own proxy of the API servers, listens.
+/// Listen address of KubePrism, Talos' node-local API server proxy.
 const PRISM: ([u8; 4], u16) = ([127, 0, 0, 1], 7445);
 
 pub(super) fn cases() -> Vec<Case> {
     let kernel = KERNELS[1];
-    let name =
-        format!("kernel {kernel}: the agent serves from a sealed node, with what its manifest gives and no more");
+    let name = format!("kernel {kernel}: agent runs on immutable node with only its manifest's privileges");
     vec![Case::new(Suite::Vm, name, move |scope| sealed(scope, kernel)).limit(300)]
 }
 
 fn sealed(scope: &mut Scope, kernel: &str) -> anyhow::Result<()> {
-    let mut nodes = Nodes::boot(scope, &[kernel], Hardware { cards: 2, queues: 1 })?;
+    let mut nodes = Nodes::boot(scope, &[kernel], Hardware { nics: 2, queues: 1 })?;
     let container = Container::deployed(&nodes, NODE, "overlays/talos", "announcer")?;
     nodes.set_up(NODE)?;
     let lines = nodes.cluster.lab.link_lines(nodes.cluster.node(NODE)?, "eth0");
-    nodes.tell(NODE, &Order::Ip(lines))?;
-    nodes.tell(NODE, &Order::Relay { from: PRISM.into(), to: (API_SERVER, 6443).into() })?;
+    nodes.execute(NODE, &Order::Ip(lines))?;
+    nodes.execute(NODE, &Order::Relay { from: PRISM.into(), to: (API_SERVER, 6443).into() })?;
     bring_volumes(&mut nodes, NODE)?;
-    nodes.tell(NODE, &Order::Seal)?;
-    let process = nodes.tell(NODE, &Order::Contained(container.clone()))?;
+    nodes.execute(NODE, &Order::Seal)?;
+    let process = nodes.execute(NODE, &Order::Contained(container.clone()))?;
 
     let vip = nodes.serve("web", NODE, &[NODE])?;
     nodes.wait_leader(vip, NODE)?;
@@ -44,12 +43,12 @@ fn sealed(scope: &mut Scope, kernel: &str) -> anyhow::Result<()> {
     let answer = traffic::fetch(nodes.cluster.lab.client(), SocketAddr::from((vip, 80)), SOON)?;
     ensure!(answer.client.ip() == client_address(1), "the pod sees {}", answer.client);
 
-    let status = nodes.tell(NODE, &Order::Read(format!("/proc/{process}/status").into()))?;
+    let status = nodes.execute(NODE, &Order::Read(format!("/proc/{process}/status").into()))?;
     let field = |name: &str| status.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
     let given = container.capabilities.iter().filter_map(|name| CapabilitySet::from_name(name));
     let given = format!("{:016x}", given.fold(CapabilitySet::empty(), |all, one| all | one).bits());
     for set in ["CapPrm:", "CapEff:", "CapBnd:"] {
-        ensure!(field(set) == Some(given.as_str()), "the manifest gives {given}, the agent has\n{status}");
+        ensure!(field(set) == Some(given.as_str()), "the manifest grants {given}, but the agent has\n{status}");
     }
     ensure!(field("NoNewPrivs:") == Some("1"), "the agent may gain privileges");
     scope.note(container.capabilities.join(", "));

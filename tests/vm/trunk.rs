@@ -1,5 +1,5 @@
-//! A port of the LAN that is a trunk: what goes out by it gets a VLAN's tag, and only what has that tag comes in. Two
-//! small programs do it, as the kernel that the tests run on may know no VLANs.
+//! Turns a LAN port into a VLAN trunk: tags egress frames and accepts only ingress frames with that tag. Uses two small
+//! BPF programs, because the host kernel may lack 802.1Q support.
 
 use std::{
     ffi::c_long,
@@ -12,14 +12,14 @@ use nix::net::if_::if_nametoindex;
 
 use crate::lab::Namespace;
 
-/// Commands, kinds and hooks of `bpf(2)`, from the kernel's `linux/bpf.h`.
+/// Commands, program types and attach types of `bpf(2)`, from `linux/bpf.h`.
 const PROG_LOAD: c_long = 5;
 const LINK_CREATE: c_long = 28;
 const SCHED_CLS: u32 = 3;
 const TCX_INGRESS: u32 = 46;
 const TCX_EGRESS: u32 = 47;
 
-/// Where `struct __sk_buff` has the tag that the frame came with.
+/// Offset of `vlan_tci` in `struct __sk_buff`.
 const VLAN_TCI: i16 = 24;
 const SKB_VLAN_PUSH: i32 = 18;
 const SKB_VLAN_POP: i32 = 19;
@@ -28,19 +28,19 @@ const TCX_DROP: i32 = 2;
 /// EtherType of a tag (IEEE 802.1Q).
 const TAG: u16 = 0x8100;
 
-/// Makes a port a trunk until it is dropped.
+/// Keeps a port in trunk mode until dropped.
 #[derive(Debug)]
 pub(super) struct Trunk {
-    /// The links that keep the programs at their hooks.
+    /// The BPF links that keep both programs attached.
     _attached: [OwnedFd; 2],
 }
 
 impl Trunk {
-    /// `port` is a link of `lan`; `vlan` is the one whose frames it carries.
+    /// Makes interface `port` in namespace `lan` a trunk for `vlan`.
     pub(super) fn make(lan: &Namespace, port: &str, vlan: u16) -> anyhow::Result<Self> {
         let vlan = i32::from(vlan);
         let inward = [
-            // r0 = drop; if the tag is another one, that is it.
+            // r0 = drop; return it if the VLAN ID differs.
             Instruction { code: 0xb7, registers: 0x00, offset: 0, constant: TCX_DROP },
             Instruction { code: 0x61, registers: 0x12, offset: VLAN_TCI, constant: 0 },
             Instruction { code: 0x55, registers: 0x02, offset: 2, constant: vlan },
@@ -80,7 +80,7 @@ fn attach(index: u32, hook: u32, program: &[Instruction]) -> io::Result<OwnedFd>
     bpf(LINK_CREATE, &[pair(descriptor(&program)?, index), pair(hook, 0)])
 }
 
-/// Two fields of four bytes, in their order.
+/// Packs two consecutive 32-bit fields into one word.
 fn pair(first: u32, second: u32) -> u64 {
     let mut bytes = [0; 8];
     bytes[..4].copy_from_slice(&first.to_ne_bytes());
@@ -92,15 +92,16 @@ fn descriptor(of: &OwnedFd) -> io::Result<u32> {
     u32::try_from(of.as_raw_fd()).map_err(io::Error::other)
 }
 
-/// Calls `bpf(2)` with the first fields of its attributes, the others zero; gives the new descriptor.
+/// Calls `bpf(2)` with the leading fields of `bpf_attr` and returns the new file descriptor.
 fn bpf(command: c_long, fields: &[u64]) -> io::Result<OwnedFd> {
     let size = size_of_val(fields);
-    // SAFETY: the kernel reads `size` bytes of `fields`, and what they point to: a program and a C string that live on.
+    // SAFETY: the kernel reads `size` bytes of `fields` and the program and C string they point to, which outlive the
+    // call.
     let done = unsafe { libc::syscall(libc::SYS_bpf, command, fields.as_ptr(), size) };
     if done < 0 {
         return Err(io::Error::last_os_error());
     }
     let descriptor = RawFd::try_from(done).map_err(io::Error::other)?;
-    // SAFETY: the call has just opened it, and nobody else knows it.
+    // SAFETY: the call just created this descriptor, so it has no other owner.
     Ok(unsafe { OwnedFd::from_raw_fd(descriptor) })
 }

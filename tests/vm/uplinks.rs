@@ -1,4 +1,4 @@
-//! Ways in which a node is on the LAN: what the agent does with each, on a card that is no veth link.
+//! Tests the agent with different uplink configurations on virtio NICs instead of veths.
 
 use std::net::SocketAddr;
 
@@ -19,20 +19,20 @@ use crate::{
 const NODE: &str = "n1";
 const BYTES: u64 = 10_000_000;
 
-/// A way of being on the LAN, made of the node's cards `eth0` and `eth1`.
+/// An uplink configuration built from the node's NICs `eth0` and `eth1`.
 struct Uplink {
     what: &'static str,
-    /// The link that has the node's address.
+    /// The interface that has the node's IP.
     link: &'static str,
-    /// What `ip` makes it of on the node. The first bond is there since the driver was loaded.
+    /// `ip` commands that create the uplink on the node. Loading the bonding driver already creates `bond0`.
     made: &'static [&'static str],
-    /// What `ip` changes on the LAN for it.
+    /// `ip` commands to run in the LAN namespace.
     lan: &'static [&'static str],
     /// The LAN's port is a trunk for this VLAN.
     vlan: Option<u16>,
-    /// Links that have an MTU of 9,000 still when the agent serves.
+    /// Interfaces that must keep an MTU of 9,000 while the agent runs.
     large: &'static [&'static str],
-    /// What takes both back.
+    /// `ip` commands that undo the changes on the node. `lan_again` undoes those on the LAN.
     gone: &'static [&'static str],
     lan_again: &'static [&'static str],
 }
@@ -42,7 +42,7 @@ const UPLINKS: [Uplink; 5] = [
     Uplink {
         what: "MTU 9000",
         link: "eth0",
-        // The pod's link too, or nobody sends large frames.
+        // Raise the MTU of the pod's veth too, or no jumbo frames are sent.
         made: &[
             "link set eth0 mtu 9000",
             "link add link eth0 name eth0.9 mtu 9000 type vlan id 9",
@@ -61,7 +61,7 @@ const UPLINKS: [Uplink; 5] = [
         lan_again: &["link set n1 mtu 1500"],
     },
     Uplink {
-        what: "a VLAN of a trunk",
+        what: "VLAN trunk",
         link: "eth0.7",
         made: &["link set eth0 up", "link add link eth0 name eth0.7 type vlan id 7"],
         lan: &[],
@@ -71,7 +71,7 @@ const UPLINKS: [Uplink; 5] = [
         lan_again: &[],
     },
     Uplink {
-        what: "a bond",
+        what: "bond",
         link: "bond1",
         made: &[
             "link add bond1 type bond mode active-backup miimon 100",
@@ -87,7 +87,7 @@ const UPLINKS: [Uplink; 5] = [
         lan_again: &[],
     },
     Uplink {
-        what: "a bridge",
+        what: "bridge",
         link: "br0",
         made: &["link add br0 type bridge", "link set eth0 master br0 up"],
         lan: &[],
@@ -101,17 +101,17 @@ const UPLINKS: [Uplink; 5] = [
 pub(super) fn cases() -> Vec<Case> {
     let mut cases = Vec::new();
     for kernel in KERNELS {
-        let name = format!("kernel {kernel}: a node serves by two queues, large frames, a VLAN, a bond and a bridge");
+        let name = format!("kernel {kernel}: node serves over multi-queue, jumbo, VLAN, bond and bridge uplinks");
         cases.push(Case::new(Suite::Vm, name, move |scope| every(scope, kernel)).limit(480).long());
     }
     cases
 }
 
 fn every(scope: &mut Scope, kernel: &'static str) -> anyhow::Result<()> {
-    let mut nodes = Nodes::boot(scope, &[kernel], Hardware { cards: 2, queues: 2 })?;
+    let mut nodes = Nodes::boot(scope, &[kernel], Hardware { nics: 2, queues: 2 })?;
     nodes.set_up(NODE)?;
     nodes.publish("web", NODE, &[NODE])?;
-    // Whoever has larger frames than the other end sends none.
+    // Jumbo frames are used only if both ends support them.
     let lab = &nodes.cluster.lab;
     lab.lan.ip(&["link set c1 mtu 9000".to_owned()])?;
     lab.client().ip(&["link set eth0 mtu 9000".to_owned()])?;
@@ -122,36 +122,36 @@ fn every(scope: &mut Scope, kernel: &'static str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Puts the node on the LAN in this way, and has a client use the address through it.
+/// Configures the uplink, checks that a client reaches the VIP through it, and returns the attach mode.
 fn serve_by(nodes: &mut Nodes, uplink: &Uplink) -> anyhow::Result<String> {
     let lines = |of: &[&str]| of.iter().map(|line| (*line).to_owned()).collect::<Vec<_>>();
     let mut made = lines(uplink.made);
     made.extend(nodes.cluster.lab.link_lines(nodes.cluster.node(NODE)?, uplink.link));
     nodes.cluster.lab.lan.ip(&lines(uplink.lan))?;
     let trunk = uplink.vlan.map(|vlan| Trunk::make(&nodes.cluster.lab.lan, NODE, vlan)).transpose()?;
-    nodes.tell(NODE, &Order::Ip(made))?;
+    nodes.execute(NODE, &Order::Ip(made))?;
     nodes.start_agent(NODE, &["--interface", uplink.link])?;
     nodes.wait_ready(NODE)?;
 
     let vip = nodes.cluster.address("web", SOON)?;
     nodes.wait_leader(vip, NODE)?;
     let (client, to) = (nodes.cluster.lab.client(), SocketAddr::from((vip, 80)));
-    wait_for(&format!("the address answers by {}", uplink.what), SOON, || {
+    wait_for(&format!("the VIP responds with uplink {}", uplink.what), SOON, || {
         let answer = traffic::fetch(client, to, SOON)?;
         ensure!(answer.client.ip() == client_address(1), "the pod sees {}", answer.client);
         Ok(true)
     })?;
     let transfer = traffic::upload(client, to, BYTES).with_context(|| format!("{BYTES} bytes: {}", nodes.packets()))?;
-    ensure!(transfer.sent == transfer.received, "by {}: {transfer:?}", uplink.what);
+    ensure!(transfer.sent == transfer.received, "uplink {}: {transfer:?}", uplink.what);
     let mode = nodes.mode(NODE, uplink.link)?;
     for link in uplink.large {
-        let mtu = nodes.tell(NODE, &Order::Read(format!("/sys/class/net/{link}/mtu").into()))?;
+        let mtu = nodes.execute(NODE, &Order::Read(format!("/sys/class/net/{link}/mtu").into()))?;
         ensure!(mtu.trim() == "9000", "the MTU of {link} is {mtu}");
     }
 
     let mut gone = vec![format!("addr flush dev {} scope global", uplink.link)];
     gone.extend(lines(uplink.gone));
-    nodes.tell(NODE, &Order::Ip(gone))?;
+    nodes.execute(NODE, &Order::Ip(gone))?;
     drop(trunk);
     nodes.cluster.lab.lan.ip(&lines(uplink.lan_again))?;
     Ok(mode)

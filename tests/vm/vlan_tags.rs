@@ -1,4 +1,4 @@
-//! A network card that takes VLAN tags off frames: XDP must see them all the same.
+//! Checks that XDP sees VLAN tags on a NIC with RX VLAN offload.
 
 use std::{net::Ipv4Addr, time::Duration};
 
@@ -14,7 +14,7 @@ use super::{
     attach::{clean, open},
     kernel::{KERNELS, Kernel},
     links::read,
-    machine::{Cards, Equipment, Machine, Place},
+    machine::{Machine, Nics, Place, VmConfig},
     protocol::Order,
 };
 use crate::{
@@ -27,23 +27,23 @@ use crate::{
     wait::wait_for,
 };
 
-const NAME: &str = "a card that takes VLAN tags off leaves them on while XDP is attached";
-const CARD: &str = "eth0";
+const NAME: &str = "RX VLAN offload is disabled while XDP is attached";
+const INTERFACE: &str = "eth0";
 const VIP: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
 const VLAN: u16 = 7;
-/// The node's address there.
+/// The node's IP in the VLAN.
 const IN_VLAN: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 7);
 const SOON: Duration = Duration::from_secs(30);
 
-const EQUIPMENT: Equipment<'static> = Equipment {
-    // The card of the first driver is eth0.
+const VM_CONFIG: VmConfig<'static> = VmConfig {
+    // The NIC of the first driver becomes eth0.
     modules: &["vmxnet3", "virtio_pci", "virtio_net", "8021q", "sch_ingress", "cls_bpf"],
     programs: &["ip"],
-    cards: Cards::Joined,
+    nics: Nics::Joined,
 };
 
 pub(super) fn cases() -> Vec<Case> {
-    // This card's driver has XDP since Linux 6.6.
+    // vmxnet3 supports XDP since Linux 6.6.
     let kernel = KERNELS[1];
     vec![Case::new(Suite::Vm, format!("kernel {kernel}: {NAME}"), move |scope| boot(scope, kernel)).limit(300)]
 }
@@ -52,12 +52,12 @@ fn boot(scope: &mut Scope, kernel: &str) -> anyhow::Result<()> {
     let kernel = Kernel::find(kernel)?;
     let accelerator = Accelerator::choose(scope, &kernel)?;
     let place = Place { run: scope.run, logs: &scope.logs, name: "vm" };
-    let mut vm = Machine::boot(place, &kernel, accelerator, &EQUIPMENT)?;
-    scope.note(vm.tell(&Order::Case(NAME.to_owned()))?);
+    let mut vm = Machine::boot(place, &kernel, accelerator, &VM_CONFIG)?;
+    scope.note(vm.execute(&Order::Case(NAME.to_owned()))?);
     vm.power_off()
 }
 
-/// What the VM does.
+/// The part of the case that runs in the VM.
 pub(super) fn inside() -> Case {
     Case::new(Suite::Vm, NAME, tags_are_seen)
 }
@@ -68,39 +68,39 @@ fn tags_are_seen(scope: &mut Scope) -> anyhow::Result<()> {
         None,
         &[
             format!("link set eth1 netns {} name eth0", client.name()),
-            format!("link set {CARD} up"),
-            format!("link add link {CARD} name vlan7 type vlan id {VLAN}"),
+            format!("link set {INTERFACE} up"),
+            format!("link add link {INTERFACE} name vlan7 type vlan id {VLAN}"),
             format!("addr add {IN_VLAN}/24 dev vlan7"),
             "link set vlan7 up".to_owned(),
         ],
     )?;
     client.ip(&["addr add 192.0.2.9/24 dev eth0".to_owned(), "link set eth0 up".to_owned()])?;
-    ensure!(has_rx_vlan_offload(CARD), "the card leaves tags on by itself");
+    ensure!(has_rx_vlan_offload(INTERFACE), "RX VLAN offload is not enabled initially");
 
-    let (mut datapath, link) = (open()?, read(CARD)?);
+    let (mut datapath, link) = (open()?, read(INTERFACE)?);
     let mode = datapath.attach(&link)?;
     ensure!(mode.is_xdp(), "the mode is {mode:?}");
-    let vip = Vip { leader_links: [CARD.to_owned()].into(), term: 1, ..Vip::default() };
+    let vip = Vip { leader_links: [INTERFACE.to_owned()].into(), term: 1, ..Vip::default() };
     let plan = Forwarding {
         cluster_uid: Some("cluster".to_owned()),
         vips: [(VIP.into(), vip)].into(),
-        links: [(CARD.to_owned(), OwnLink::from(&link))].into(),
+        links: [(INTERFACE.to_owned(), OwnLink::from(&link))].into(),
         ..Forwarding::default()
     };
     datapath.apply(&plan, Moment(monotonic()))?;
     datapath.push_deadline(4 * SOON)?;
 
     let answers = |address| wire::arp_answers(&client, address, Duration::from_millis(500));
-    wait_for("the VIP is answered without a tag", SOON, || Ok(!answers(VIP)?.is_empty()))?;
+    wait_for("untagged ARP requests for the VIP are answered", SOON, || Ok(!answers(VIP)?.is_empty()))?;
     let tags = vlan_tag_program(VLAN);
     let _tags = Foreign::attach_program(&client, "eth0", foreign::Place::TcxEgress, "tags", &tags)?;
-    wait_for("the VLAN's link answers what has its tag", SOON, || Ok(!answers(IN_VLAN)?.is_empty()))?;
+    wait_for("the VLAN interface answers tagged ARP requests", SOON, || Ok(!answers(IN_VLAN)?.is_empty()))?;
     let wrong = answers(VIP)?;
-    ensure!(wrong.is_empty(), "the VIP is answered to another VLAN: {wrong:?}");
-    ensure!(!has_rx_vlan_offload(CARD), "the card takes tags off beside XDP");
+    ensure!(wrong.is_empty(), "ARP for the VIP was answered on another VLAN: {wrong:?}");
+    ensure!(!has_rx_vlan_offload(INTERFACE), "RX VLAN offload is enabled while XDP is attached");
 
     clean()?;
-    ensure!(has_rx_vlan_offload(CARD), "the offload stays off after the cleanup");
+    ensure!(has_rx_vlan_offload(INTERFACE), "cleanup did not restore RX VLAN offload");
     scope.note(mode.name());
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Builds of the workspace's own binaries.
+//! Builds the workspace's binaries.
 
 use std::fs;
 use std::path::PathBuf;
@@ -13,10 +13,10 @@ use crate::tally::Tally;
 use crate::toolchain;
 use crate::workspace::{Profile, Workspace};
 
-/// `cargo xtask build-ebpf`
+/// Builds the eBPF object and prints its path (`cargo xtask build-ebpf`).
 ///
 /// # Errors
-/// No toolchain, or the programs do not build.
+/// Fails if the BPF toolchain cannot be installed or compilation fails.
 pub(crate) fn ebpf(workspace: &Workspace, log: bool) -> Result<()> {
     setup::run(workspace, &[Need::Build])?;
     let toolchain = toolchain::find(workspace.root()).map_err(|missing| anyhow!("{missing}"))?;
@@ -27,10 +27,10 @@ pub(crate) fn ebpf(workspace: &Workspace, log: bool) -> Result<()> {
     Ok(())
 }
 
-/// `cargo xtask build`
+/// Builds the agent and prints its path (`cargo xtask build`).
 ///
 /// # Errors
-/// It does not build.
+/// Fails if the build tools cannot be installed or compilation fails.
 pub(crate) fn agent(workspace: &Workspace, profile: Profile) -> Result<()> {
     setup::run(workspace, &[Need::Build])?;
     cargo_build(workspace, profile, &["announcer"])?;
@@ -38,98 +38,98 @@ pub(crate) fn agent(workspace: &Workspace, profile: Profile) -> Result<()> {
     Ok(())
 }
 
-/// The agent and the program that tests it, with one set of features, so that they share their dependencies.
+/// Builds the agent and the test runner in one cargo invocation, so that they share compiled dependencies.
 ///
 /// # Errors
-/// They do not build.
+/// Fails if compilation fails.
 pub(crate) fn for_tests(workspace: &Workspace, profile: Profile) -> Result<()> {
     cargo_build(workspace, profile, &["announcer", "announcer-tests"])
 }
 
-/// The agent with another layout of its maps, as `announcer-next`: an upgrade is tested with both. To be called before
-/// [`for_tests`], which makes `announcer` anew.
+/// Builds `announcer-next`, an agent with a different map layout, for the upgrade tests. Call this before
+/// [`for_tests`], which rebuilds `announcer`.
 ///
-/// Only the crates that know the layout are compiled twice: the tests' package is named for its part in the features of
-/// all dependencies, and not built.
+/// The test package is selected only to keep feature unification the same, so only the crates that depend on the layout
+/// are compiled twice.
 ///
 /// # Errors
-/// It does not build.
+/// Fails if compilation fails or the binary cannot be renamed.
 pub(crate) fn next_layout(workspace: &Workspace) -> Result<()> {
     let mut command = workspace.cargo();
     command.args(["build", "--locked", "--package", "announcer", "--package", "announcer-tests"]);
     command.args(["--bin", "announcer", "--features", "announcer/next-layout"]);
-    progress::step("building announcer with another layout", &mut command)?;
+    progress::step("building announcer with the next map layout", &mut command)?;
     let (built, next) =
         (workspace.binary(Profile::Debug, "announcer"), workspace.binary(Profile::Debug, "announcer-next"));
     fs::rename(&built, &next).with_context(|| format!("cannot move {} to {}", built.display(), next.display()))
 }
 
-/// What runs alone in VMs and containers of the tests (`announcer-guest`), or the agent for one (`announcer-static`): linked
-/// with all that it needs, since nothing else is there. Gives its path.
+/// Builds a statically linked binary for the test VMs and containers (`announcer-guest` or `announcer-static`) and
+/// returns its path.
 ///
-/// Only the last step differs from the other programs' build, so nothing is compiled twice.
+/// Only the final link step differs from a normal build, so dependencies are not recompiled.
 ///
 /// # Errors
-/// It does not build.
+/// Fails if compilation fails.
 pub(crate) fn guest(workspace: &Workspace, program: &str) -> Result<PathBuf> {
-    linked_alone(workspace, program, Profile::Debug)
+    link_statically(workspace, program, Profile::Debug)
 }
 
-/// The program that shows the demo, for a release: it runs on any distribution. Gives its path.
+/// Builds the statically linked demo binary for a release and returns its path.
 ///
 /// # Errors
-/// It does not build.
+/// Fails if compilation fails.
 pub(crate) fn demo_program(workspace: &Workspace, profile: Profile) -> Result<PathBuf> {
-    linked_alone(workspace, "announcer-demo", profile)
+    link_statically(workspace, "announcer-demo", profile)
 }
 
-fn linked_alone(workspace: &Workspace, program: &str, profile: Profile) -> Result<PathBuf> {
+fn link_statically(workspace: &Workspace, program: &str, profile: Profile) -> Result<PathBuf> {
     let mut command = workspace.cargo();
     command.args(["rustc", "--locked", "--package", "announcer-guest", "--bin", program]);
     command.args((profile == Profile::Release).then_some("--release"));
-    // A third of the size, which the VM has to unpack.
+    // Stripping debug info cuts the size to a third, so the VM unpacks the binary faster.
     command.args(["--", "-Ctarget-feature=+crt-static", "-Cstrip=debuginfo"]);
     progress::step(&format!("building {program}"), &mut command)?;
     Ok(workspace.binary(profile, program))
 }
 
-/// The optimised agent for an image, linked like [`guest`]. Gives its path.
+/// Builds the optimized, statically linked agent for the container image and returns its path.
 ///
 /// # Errors
-/// It does not build.
+/// Fails if compilation fails or the binary cannot be renamed.
 pub(crate) fn image_program(workspace: &Workspace, platform: Platform) -> Result<PathBuf> {
     let (target, profile) = (platform.target(), Profile::Release);
     let mut command = workspace.cargo();
     command.args(["rustc", "--locked", "--release", "--package", "announcer", "--bin", "announcer"]);
-    if !platform.is_own() {
-        for_another(&mut command, workspace, platform)?;
+    if !platform.is_native() {
+        cross_compile(&mut command, workspace, platform)?;
     }
     command.args(["--", "-Ctarget-feature=+crt-static", "-Cstrip=debuginfo"]);
     progress::step(&format!("building announcer for {target}"), &mut command)?;
-    if !platform.is_own() {
+    if !platform.is_native() {
         return Ok(workspace.foreign_binary(&target, profile, "announcer"));
     }
-    // Its own name, so that it is not taken for the usual one.
+    // Rename the binary so that it is not confused with the dynamically linked one.
     let (built, own) = (workspace.binary(profile, "announcer"), workspace.binary(profile, "announcer-static"));
     fs::rename(&built, &own).with_context(|| format!("cannot move {} to {}", built.display(), own.display()))?;
     Ok(own)
 }
 
-/// The tests of `announcer-core`, as another kind of machine would run them.
+/// Returns a command that cross-compiles the `announcer-core` tests and runs them under emulation.
 ///
 /// # Errors
-/// There is no Rust compiler.
+/// Fails if no suitable Rust compiler is found.
 pub(crate) fn foreign_core_tests(workspace: &Workspace, platform: Platform) -> Result<Command> {
     let mut command = workspace.cargo();
-    // Optimised like the program, with which they share all dependencies: emulation is slow.
+    // Use the release profile: emulation is slow, and the image build has already compiled the dependencies.
     command.args(["test", "--locked", "--release", "--package", "announcer-core", "--lib"]);
-    for_another(&mut command, workspace, platform)?;
+    cross_compile(&mut command, workspace, platform)?;
     command.env(setting(platform, "RUNNER"), platform.emulator()).env("QEMU_LD_PREFIX", platform.libraries());
     Ok(command)
 }
 
-/// Has cargo build for another kind of machine.
-fn for_another(command: &mut Command, workspace: &Workspace, platform: Platform) -> Result<()> {
+/// Configures a cargo command to cross-compile for `platform`.
+fn cross_compile(command: &mut Command, workspace: &Workspace, platform: Platform) -> Result<()> {
     command.args(["--target", &platform.target()]).env(setting(platform, "LINKER"), platform.linker());
     if !setup::has_library(workspace, platform)? {
         let compiler = toolchain::compiler().map_err(|missing| anyhow!("{missing}"))?;
@@ -138,15 +138,15 @@ fn for_another(command: &mut Command, workspace: &Workspace, platform: Platform)
     Ok(())
 }
 
-/// The environment variable that has cargo's setting `name` for a target.
+/// Returns the name of the environment variable for cargo's per-target setting `name`.
 fn setting(platform: Platform, name: &str) -> String {
     format!("CARGO_TARGET_{}_{name}", platform.target().to_uppercase().replace('-', "_"))
 }
 
-/// Runs cargo's tests and counts them.
+/// Runs a `cargo test` command and counts the results.
 ///
 /// # Errors
-/// Cargo cannot be started.
+/// Fails if cargo cannot be started.
 pub(crate) fn unit(command: &mut Command) -> Result<Tally> {
     let mut tally = Tally::default();
     let status = progress::stream(command, |line| {
@@ -156,7 +156,7 @@ pub(crate) fn unit(command: &mut Command) -> Result<Tally> {
         true
     })?;
     if !status.success() && tally.failed == 0 {
-        // It did not compile, or a test took its whole process with it.
+        // Compilation failed, or a test crashed the test binary.
         tally += Tally::ONE_FAILED;
     }
     Ok(tally)
@@ -172,7 +172,7 @@ fn cargo_build(workspace: &Workspace, profile: Profile, packages: &[&str]) -> Re
         Profile::Debug => format!("building {}", packages.join(", ")),
         Profile::Release => {
             command.arg("--release");
-            format!("building {} (optimised)", packages.join(", "))
+            format!("building {} (release)", packages.join(", "))
         }
     };
     progress::step(&label, &mut command)

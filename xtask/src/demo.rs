@@ -1,4 +1,4 @@
-//! `cargo xtask demo`: with programs that are built here, or with those of a release, which saves most of the time.
+//! `cargo xtask demo`: runs the demo with locally built binaries, or with those of a release to skip the build.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -12,35 +12,38 @@ use crate::setup::{self, Need};
 use crate::workspace::{Profile, Workspace};
 use crate::{build, kube, lab, progress};
 
-/// The manifests that the demo's API server gets, among a release's files.
+/// The release file with the manifests that the demo applies.
 const MANIFESTS: &str = "install.yaml";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
-    /// Take the programs of the release at this address, and compile none; its notes name it as `release=`
+    /// Download the binaries from this release instead of building them; use the `release=` URL from the release notes
     #[arg(long, value_name = "URL", conflicts_with = "clean")]
     release: Option<String>,
-    /// Leave the lab up and print the commands to look around
+    /// Keep the lab running and print commands to explore it
     #[arg(long, conflicts_with = "clean")]
     keep: bool,
-    /// Remove a lab that was kept
+    /// Remove a lab that was left running with --keep
     #[arg(long)]
     clean: bool,
+    /// Write a chart of the failover to this SVG file, relative to the repository
+    #[arg(long, value_name = "FILE", conflicts_with = "clean")]
+    record: Option<PathBuf>,
 }
 
-/// The names that the agent and the demo's own program have in a release, for this kind of machine.
+/// Returns the release file names of the agent and the demo binary for the host architecture.
 pub(crate) fn released_programs() -> [String; 2] {
     ["announcer", "announcer-demo"].map(|name| format!("{name}-linux-{}", std::env::consts::ARCH))
 }
 
-/// Runs it.
+/// Builds or downloads the binaries and runs the demo.
 ///
 /// # Errors
-/// Not root, a build or download fails, or the demo does.
+/// Fails if the user is not root, or if the build, the download or the demo fails.
 pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     setup::require_root("cargo xtask demo")?;
     let fetched = workspace.binary(Profile::Release, "fetched");
-    // Removing needs nothing but a program that makes such labs.
+    // --clean can use any existing demo binary, so it skips setup and the build.
     let has = |program: PathBuf| options.clean && program.is_file();
     let mut command = if let Some(url) = &options.release {
         setup::run(workspace, &[Need::Kube, Need::Lab])?;
@@ -56,7 +59,11 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
         lab::announcer_tests(workspace, Profile::Debug)?
     };
     let flags = [(options.keep, "--keep"), (options.clean, "--clean")];
-    lab::run(command.arg("demo").args(flags.into_iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| flag)))
+    command.arg("demo").args(flags.into_iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| flag));
+    if let Some(file) = &options.record {
+        command.arg("--record").arg(workspace.root().join(file));
+    }
+    lab::run(&mut command)
 }
 
 fn of_release(workspace: &Workspace, files: &Path) -> Result<Command> {
@@ -67,29 +74,35 @@ fn of_release(workspace: &Workspace, files: &Path) -> Result<Command> {
     Ok(command)
 }
 
-/// Gets what the demo needs of a release, unless `directory` has the same already.
+/// Downloads the release files that the demo needs, except those in `directory` that have the right checksum.
 fn fetch(url: &str, directory: &Path) -> Result<()> {
-    // They run as root, so nobody on the way may change them.
+    // The binaries run as root, so require TLS for anything but loopback.
     let is_local = url.strip_prefix("http://127.0.0.1:").is_some_and(|rest| !rest.contains('@'));
-    ensure!(is_local || url.starts_with("https://"), "{url} is no release: give the https:// address from its notes");
-    fs::create_dir_all(directory).with_context(|| format!("cannot make {}", directory.display()))?;
+    ensure!(
+        is_local || url.starts_with("https://"),
+        "invalid release URL {url}: use the https:// URL from the release notes"
+    );
+    fs::create_dir_all(directory).with_context(|| format!("cannot create {}", directory.display()))?;
     let download = |name: &str| {
         let (mut curl, path) = (Command::new("curl"), directory.join("download"));
         curl.args(["--fail", "--silent", "--show-error", "--location", "--connect-timeout", "10", "--max-time", "900"]);
         curl.args(if is_local { ["--noproxy", "*"] } else { ["--proto", "=https"] });
-        progress::step(&format!("fetching {name}"), curl.arg("--output").arg(&path).arg(format!("{url}/{name}")))
-            .with_context(|| format!("is {url} the address that a release's notes name as `release=`?"))?;
+        progress::step(&format!("downloading {name}"), curl.arg("--output").arg(&path).arg(format!("{url}/{name}")))
+            .with_context(|| {
+                format!("cannot download from {url}; check that it is the `release=` URL from the release notes")
+            })?;
         anyhow::Ok(path)
     };
-    let sums = fs::read_to_string(download("sha256sums.txt")?).context("the release's sha256sums.txt is no text")?;
+    let sums = fs::read_to_string(download("sha256sums.txt")?).context("cannot read the release's sha256sums.txt")?;
     for name in released_programs().iter().map(String::as_str).chain([MANIFESTS]) {
         let sum = sums.lines().find_map(|line| line.strip_suffix(name)?.strip_suffix("  "));
-        let sum = sum.with_context(|| format!("the release has no {name}: run the demo without --release"))?;
+        let sum =
+            sum.with_context(|| format!("the release does not include {name}; run the demo without --release"))?;
         let is_genuine = |path: &Path| fs::read(path).is_ok_and(|bytes| sha256(&bytes) == sum);
         let path = directory.join(name);
         if !is_genuine(&path) {
             let new = download(name)?;
-            ensure!(is_genuine(&new), "{url}/{name} is not what the release's sha256sums.txt says: try again");
+            ensure!(is_genuine(&new), "checksum of {url}/{name} does not match sha256sums.txt; try again");
             fs::set_permissions(&new, fs::Permissions::from_mode(0o755))?;
             fs::rename(new, &path).with_context(|| format!("cannot write {}", path.display()))?;
         }
@@ -102,9 +115,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn programs_come_by_tls_or_from_this_machine() {
+    fn release_url_must_be_https_or_loopback() {
         for url in ["http://example.org/v1", "http://127.0.0.1:1@example.org", "v0.2.0"] {
-            assert!(fetch(url, Path::new("/nowhere")).unwrap_err().to_string().contains("is no release"), "{url}");
+            assert!(fetch(url, Path::new("/nowhere")).unwrap_err().to_string().contains("https://"), "{url}");
         }
     }
 }

@@ -1,5 +1,5 @@
-//! kube-apiserver, kubectl and etcd of the lab: the caller's, or fetched, or built as Go tools, and kept under target/kube.
-//! So is what else the lab runs that is written in Go.
+//! Provides kube-apiserver, kubectl, etcd and the lab's other Go binaries. They come from `KUBEBUILDER_ASSETS`, or are
+//! downloaded or built into target/kube.
 
 pub(crate) mod definitions;
 mod ready;
@@ -13,9 +13,9 @@ use crate::progress;
 use crate::setup::{self, Apt, Go, Need};
 use crate::workspace::Workspace;
 
-/// The variable of Kubernetes' own test tools: a directory with the binaries.
+/// The envtest environment variable for the directory of the control plane binaries.
 pub(crate) const ASSETS: &str = "KUBEBUILDER_ASSETS";
-/// Stands in tests/kube/kubernetes/go.mod as well.
+/// The Kubernetes version. It must match tests/kube/kubernetes/go.mod.
 const KUBERNETES: &str = "v1.34.4";
 
 /// Binaries that are built together from one Go module.
@@ -26,7 +26,7 @@ struct Module {
     about: &'static str,
 }
 
-/// What the lab's API server needs.
+/// The modules for the lab's control plane.
 const MODULES: [Module; 2] = [
     Module {
         dir: "tests/kube/kubernetes",
@@ -42,7 +42,7 @@ const MODULES: [Module; 2] = [
     },
 ];
 
-/// Whose rules announcer has to get on with; no part of Kubernetes' own test tools, so always built.
+/// kube-proxy, for the coexistence tests. It is not part of envtest, so `KUBEBUILDER_ASSETS` does not provide it.
 const PROXY: Module = Module {
     dir: "tests/kube/kubernetes",
     packages: &["k8s.io/kubernetes/cmd/kube-proxy"],
@@ -50,7 +50,7 @@ const PROXY: Module = Module {
     about: "kube-proxy (about a minute)",
 };
 
-/// What makes a cluster of an API server: nodes that run pods, and who tells them which.
+/// The components that are needed to schedule and run pods.
 const KUBELETS: Module = Module {
     dir: "tests/kube/kubernetes",
     packages: &[
@@ -62,7 +62,7 @@ const KUBELETS: Module = Module {
     about: "kubelet, kube-controller-manager and kube-scheduler (about 3 minutes)",
 };
 
-/// A reader of what announcer writes to Services; with the clients of some thirty DNS providers in it.
+/// external-dns, which consumes the Service status. It builds slowly because it includes about thirty DNS providers.
 const EXTERNAL_DNS: Module = Module {
     dir: "tests/kube/external-dns",
     packages: &["sigs.k8s.io/external-dns"],
@@ -70,7 +70,7 @@ const EXTERNAL_DNS: Module = Module {
     about: "external-dns (about 9 minutes)",
 };
 
-/// Another load balancer, for what comes after announcer.
+/// MetalLB's speaker, for tests that migrate away from announcer.
 const METALLB: Module = Module {
     dir: "tests/kube/metallb",
     packages: &["go.universe.tf/metallb/speaker"],
@@ -78,7 +78,7 @@ const METALLB: Module = Module {
     about: "MetalLB's speaker (about 3 minutes)",
 };
 
-/// What many install announcer with.
+/// Helm, for the chart tests.
 const HELM: Module = Module {
     dir: "tests/kube/helm",
     packages: &["helm.sh/helm/v3/cmd/helm"],
@@ -86,10 +86,10 @@ const HELM: Module = Module {
     about: "Helm (about 6 minutes)",
 };
 
-/// `cargo xtask kube-apiserver`. Nothing but the two paths goes to standard output.
+/// Prints the paths of kube-apiserver and etcd, and nothing else, to standard output (`cargo xtask kube-apiserver`).
 ///
 /// # Errors
-/// A build fails, or the caller's directory lacks a binary.
+/// Fails if a build fails or `KUBEBUILDER_ASSETS` lacks a binary.
 pub(crate) fn print_paths(workspace: &Workspace) -> Result<()> {
     setup::run(workspace, &[Need::Kube])?;
     let dir = assets(workspace)?;
@@ -97,19 +97,20 @@ pub(crate) fn print_paths(workspace: &Workspace) -> Result<()> {
     Ok(())
 }
 
-/// The directory of the binaries: the caller's, or ours.
+/// Returns the directory of the binaries: `KUBEBUILDER_ASSETS` if it is set, otherwise target/kube/bin.
 ///
 /// # Errors
-/// The caller's directory lacks a binary.
+/// Fails if `KUBEBUILDER_ASSETS` does not exist or lacks a binary.
 pub(crate) fn assets(workspace: &Workspace) -> Result<PathBuf> {
     let Some(dir) = env::var_os(ASSETS).filter(|dir| !dir.is_empty()).map(PathBuf::from) else {
         return Ok(workspace.kube().join("bin"));
     };
-    let dir = dir.canonicalize().with_context(|| format!("{ASSETS} is {}, which is not there", dir.display()))?;
+    let dir = dir.canonicalize().with_context(|| format!("cannot access {ASSETS} directory {}", dir.display()))?;
     for name in MODULES.iter().flat_map(|module| module.binaries) {
         if !dir.join(name).is_file() {
             bail!(
-                "{ASSETS} is {}, which has no {name}; put it there, or unset {ASSETS} to have it built",
+                "{ASSETS} directory {} does not contain {name}; add it, or unset {ASSETS} to install it \
+                 automatically",
                 dir.display()
             );
         }
@@ -117,10 +118,10 @@ pub(crate) fn assets(workspace: &Workspace) -> Result<PathBuf> {
     Ok(dir)
 }
 
-/// Builds what is missing or was built from other versions. True if there was something to do.
+/// Installs the control plane binaries that are missing or outdated. Returns whether anything changed.
 ///
 /// # Errors
-/// No Go, or a build fails.
+/// Fails if Go cannot be installed or a build fails.
 pub(crate) fn ensure(workspace: &Workspace, apt: &mut Apt) -> Result<bool> {
     if env::var_os(ASSETS).is_some_and(|dir| !dir.is_empty()) {
         assets(workspace)?;
@@ -129,32 +130,32 @@ pub(crate) fn ensure(workspace: &Workspace, apt: &mut Apt) -> Result<bool> {
     build(workspace, apt, &MODULES)
 }
 
-/// The same for kube-proxy.
+/// Installs kube-proxy if it is missing or outdated. Returns whether anything changed.
 ///
 /// # Errors
-/// No Go, or the build fails.
+/// Fails if Go cannot be installed or the build fails.
 pub(crate) fn ensure_proxy(workspace: &Workspace, apt: &mut Apt) -> Result<bool> {
     build(workspace, apt, &[PROXY])
 }
 
-/// The same for what runs pods, and for Helm, which installs a release's chart.
+/// Installs the kubelet, the controller manager, the scheduler and Helm if needed. Returns whether anything changed.
 ///
 /// # Errors
-/// No Go, or the build fails.
+/// Fails if Go cannot be installed or a build fails.
 pub(crate) fn ensure_kubelets(workspace: &Workspace, apt: &mut Apt) -> Result<bool> {
     build(workspace, apt, &[KUBELETS, HELM])
 }
 
-/// The same for what the ecosystem tests run beside announcer.
+/// Installs external-dns, MetalLB's speaker and Helm if needed. Returns whether anything changed.
 ///
 /// # Errors
-/// No Go, or a build fails.
+/// Fails if Go cannot be installed or a build fails.
 pub(crate) fn ensure_ecosystem(workspace: &Workspace, apt: &mut Apt) -> Result<bool> {
     build(workspace, apt, &[EXTERNAL_DNS, METALLB, HELM])
 }
 
-/// Makes those of `modules` that are not there or come from other versions: fetched where somebody publishes all of their
-/// programs, built else.
+/// Installs the modules that are missing or outdated. A module is built from source unless all its binaries can be
+/// downloaded.
 fn build(workspace: &Workspace, apt: &mut Apt, modules: &[Module]) -> Result<bool> {
     let mut due = Vec::new();
     for module in modules {
@@ -185,7 +186,7 @@ fn build(workspace: &Workspace, apt: &mut Apt, modules: &[Module]) -> Result<boo
 }
 
 impl Module {
-    /// All that decides what is built. Kept whole beside the binaries, so that equal means equal.
+    /// Returns all build inputs. They are stored verbatim in the stamp file and compared to detect outdated binaries.
     fn inputs(&self, workspace: &Workspace) -> Result<String> {
         let read = |name: &str| {
             let path = workspace.root().join(self.dir).join(name);
@@ -194,7 +195,7 @@ impl Module {
         Ok(format!("{}\n{}\n{}", linker_flags(), read("go.mod")?, read("go.sum")?))
     }
 
-    /// Where it is said what the binaries were built from.
+    /// Returns the path of the file that records the build inputs.
     fn stamp(&self, workspace: &Workspace) -> PathBuf {
         workspace.kube().join(self.binaries[0]).with_extension("built-from")
     }
@@ -203,17 +204,17 @@ impl Module {
         self.binaries.iter().all(|name| workspace.kube().join("bin").join(name).is_file())
     }
 
-    /// Builds beside and then moves, so that a build that is cut off leaves no half of a binary.
+    /// Builds into a temporary directory and then renames, so that an interrupted build leaves no partial binary.
     fn build(&self, workspace: &Workspace, go: &Go) -> Result<()> {
         let (fresh, bin) = (workspace.kube().join("fresh"), workspace.kube().join("bin"));
         for dir in [&fresh, &bin] {
-            fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))?;
+            fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
         }
-        eprintln!("set-up builds {} with Go, modules from Go's module proxy", self.about);
+        eprintln!("setup: building {} from source, with modules from the Go module proxy", self.about);
         let mut command = go.command();
         command
             .current_dir(workspace.root().join(self.dir))
-            // Without -v, the progress line would name the last download for as long as it compiles.
+            // Without -v, the progress line would show the last download throughout compilation.
             .args(["build", "-v", "-mod=readonly", "-trimpath", "-ldflags", &linker_flags(), "-o"])
             .arg(output_of(&fresh, self.binaries))
             .args(self.packages)
@@ -227,7 +228,8 @@ impl Module {
     }
 }
 
-/// A file where there is one binary (etcd's package would be named after its version), else a directory.
+/// Returns the `go build -o` argument: a directory, or a file for a single binary, since Go would name etcd's binary
+/// after its package.
 fn output_of(dir: &Path, binaries: &[&str]) -> PathBuf {
     match binaries {
         [only] => dir.join(only),
@@ -235,7 +237,8 @@ fn output_of(dir: &Path, binaries: &[&str]) -> PathBuf {
     }
 }
 
-/// Without them the API server calls itself v0.0.0-master, which clients take for an ancient one.
+/// Returns the linker flags that set the version. Without them, the API server reports v0.0.0-master, which clients
+/// treat as too old.
 fn linker_flags() -> String {
     let version = "k8s.io/component-base/version";
     let minor = KUBERNETES.split('.').nth(1).unwrap_or_default();
@@ -250,7 +253,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_version_that_the_binaries_tell_is_the_one_that_go_mod_requires() {
+    fn kubernetes_version_matches_go_mod() {
         let text = MODULES[0].inputs(&Workspace::find()).unwrap();
         assert!(
             text.contains(&format!("require k8s.io/kubernetes {KUBERNETES}"))

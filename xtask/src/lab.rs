@@ -1,4 +1,4 @@
-//! What runs `announcer-tests`: the benchmarks, a VM's shell, and the cases for `test`.
+//! Runs `announcer-tests` for benchmarks, VM shells and test cases.
 
 use std::process::Command;
 
@@ -9,38 +9,38 @@ use crate::setup::{self, Need};
 use crate::workspace::{Profile, Workspace};
 use crate::{build, kube};
 
-/// What can be measured.
+/// A benchmark.
 #[derive(Debug, Clone, Copy, ValueEnum)]
 pub(crate) enum Bench {
-    /// Nanoseconds a packet, by BPF_PROG_TEST_RUN
+    /// Nanoseconds per packet, measured with BPF_PROG_TEST_RUN
     Datapath,
-    /// Packets through the lab, by announcer and by kube-proxy's rules
+    /// Forwarding performance in the lab, compared with kube-proxy's rules
     Lab,
     /// Time and memory for 10,000 ports with 100,000 endpoints
     Scale,
-    /// What clients notice when agents, nodes, links and pods die
+    /// Client impact of agent, node, link and pod failures
     Failover,
-    /// What clients notice when the routes of a BGP router change
+    /// Client impact of route changes on a BGP router
     Routes,
-    /// Time and writes until 10,000 Services have an address
+    /// Time and API writes to allocate IPs to 10,000 Services
     Ipam,
 }
 
-/// What can be done with a virtual machine.
+/// A virtual machine command.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Vm {
-    /// Boot one with this terminal as its console; `exit` ends it, Ctrl-A X cuts its power
+    /// Boot a VM with this terminal as its console; `exit` shuts it down, Ctrl-A X powers it off
     Shell {
-        /// 6.1, 6.12 or newest
+        /// Kernel to boot: 6.1, 6.12 or newest
         #[arg(long, default_value = "6.12")]
         kernel: String,
     },
 }
 
-/// `cargo xtask vm`
+/// Opens a shell in a VM (`cargo xtask vm`).
 ///
 /// # Errors
-/// Not root, a build fails, or the VM does not boot.
+/// Fails if the user is not root, a build fails, or the VM does not boot.
 pub(crate) fn vm(workspace: &Workspace, Vm::Shell { kernel }: &Vm) -> Result<()> {
     setup::require_root("cargo xtask vm")?;
     setup::run(workspace, &[Need::Build, Need::Lab, Need::Vm])?;
@@ -49,14 +49,14 @@ pub(crate) fn vm(workspace: &Workspace, Vm::Shell { kernel }: &Vm) -> Result<()>
     run(announcer_tests(workspace, Profile::Debug)?.args(["vm-shell", "--kernel", kernel]))
 }
 
-/// `cargo xtask bench`
+/// Runs a benchmark (`cargo xtask bench`).
 ///
 /// # Errors
-/// Not root, a build fails, or the measurement does.
+/// Fails if the user is not root, or if a build or the benchmark fails.
 pub(crate) fn bench(workspace: &Workspace, what: Bench, arguments: &[String]) -> Result<()> {
     setup::require_root("cargo xtask bench")?;
     let (what, needs, profile): (_, &[Need], _) = match what {
-        // The kernel measures, so it is all the same how this program is built.
+        // The kernel takes the measurement, so the build profile does not matter.
         Bench::Datapath => ("datapath", &[Need::Build], Profile::Debug),
         Bench::Lab => ("lab", &[Need::Build, Need::Kube, Need::Lab, Need::Proxy], Profile::Release),
         Bench::Scale => ("scale", &[Need::Build, Need::Lab], Profile::Release),
@@ -76,10 +76,10 @@ pub(crate) fn bench(workspace: &Workspace, what: Bench, arguments: &[String]) ->
     run(&mut command)
 }
 
-/// `announcer-tests` with what it has to know of the builds.
+/// Returns an `announcer-tests` command with the paths of the build artifacts in its environment.
 ///
 /// # Errors
-/// The caller's directory of API server binaries lacks one.
+/// Fails if `KUBEBUILDER_ASSETS` lacks a binary.
 pub(crate) fn announcer_tests(workspace: &Workspace, profile: Profile) -> Result<Command> {
     let mut command = Command::new(workspace.binary(profile, "announcer-tests"));
     command
@@ -93,14 +93,14 @@ pub(crate) fn announcer_tests(workspace: &Workspace, profile: Profile) -> Result
     Ok(command)
 }
 
-/// Runs a command with this terminal.
+/// Runs a command with inherited standard input and output.
 ///
 /// # Errors
-/// It cannot be started, or fails.
+/// Fails if the command cannot be started or exits with an error.
 pub(crate) fn run(command: &mut Command) -> Result<()> {
     let status = command.status()?;
     if !status.success() {
-        bail!("{} ended with {status}", command.get_program().display());
+        bail!("{} failed ({status})", command.get_program().display());
     }
     Ok(())
 }

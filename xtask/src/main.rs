@@ -1,8 +1,11 @@
-//! `cargo xtask …`: everything that one does in this repository, each from nothing and quick when repeated.
+//! `cargo xtask`: the repository's development commands. Each one installs the tools that it needs and caches its
+//! results.
 
 mod build;
-mod crds;
 mod demo;
+mod deploy;
+mod docs;
+mod generate;
 mod image;
 mod kube;
 mod lab;
@@ -23,7 +26,7 @@ use clap::{Parser, Subcommand};
 use crate::setup::Need;
 use crate::workspace::{Profile, Workspace};
 
-/// announcer's own commands. Start with `cargo xtask demo`.
+/// Build, test and deploy announcer. Start with `cargo xtask demo`.
 #[derive(Debug, Parser)]
 #[command(name = "cargo xtask", bin_name = "cargo xtask")]
 struct Cli {
@@ -33,57 +36,65 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Install what builds and tests need and this machine has not
+    /// Install missing build and test dependencies
     Setup,
-    /// Build the eBPF object alone
+    /// Build only the eBPF object
     BuildEbpf {
-        /// Compile debug lines into the packet path
+        /// Enable debug logging in the datapath
         #[arg(long)]
         log: bool,
     },
-    /// Build the agent, eBPF inside: target/{debug,release}/announcer
+    /// Build the agent, with the eBPF object embedded, as target/{debug,release}/announcer
     Build {
-        /// Optimised, in target/release
+        /// Build with optimizations, into target/release
         #[arg(long)]
         release: bool,
+        /// Build the static, optimized binary of the container image for this platform
+        #[arg(long)]
+        platform: Option<image::Platform>,
     },
-    /// Build the agent as a container image, an OCI archive, and print its path
+    /// Build and push the image, then install announcer into the current kubectl context
+    Deploy(deploy::Options),
+    /// Build the container image as an OCI archive and print its path
     Image {
-        /// Kinds of machines, separated by commas; default: this one's
+        /// Comma-separated platforms to build for (default: the host's platform)
         #[arg(long, value_delimiter = ',')]
         platform: Vec<image::Platform>,
     },
-    /// Make all files of a release: image, manifests, chart, kubectl plugin, bill of materials, checksums
+    /// Build the release artifacts: image, manifests, chart, kubectl plugin, SBOM and checksums
     Release(release::Options),
-    /// Build kube-apiserver and etcd unless they are there, and print their paths, one a line
+    /// Install kube-apiserver and etcd if needed, and print their paths, one per line
     KubeApiserver,
-    /// Show the whole path: a cluster in network namespaces, a client, a leader killed
+    /// Demonstrate a failover on a cluster in network namespaces
     Demo(demo::Options),
-    /// Run every test but those of `ecosystem` and `kubelets`, or the parts named
+    /// Run the default test suites, or the given ones
     Test {
-        /// Which parts; all but `ecosystem` and `kubelets` when none is named
-        parts: Vec<test::Part>,
+        /// Suites to run (default: lint, unit, packets, lab and vm)
+        suites: Vec<test::Suite>,
         #[command(flatten)]
         selection: test::Selection,
     },
-    /// Virtual machines with the kernels of the tests
+    /// Run virtual machines with the test kernels
     Vm {
         #[command(subcommand)]
         what: lab::Vm,
     },
-    /// Measure; see the README for what the figures mean
+    /// Run a benchmark; docs/comparison.md explains the results
     Bench {
-        /// What to measure
+        /// Benchmark to run
         #[arg(value_enum, default_value_t = lab::Bench::Datapath)]
         what: lab::Bench,
-        /// For the benchmark itself, after `--`: see `-- --help`
+        /// Arguments for the benchmark, after `--`; see `-- --help`
         #[arg(last = true)]
         arguments: Vec<String>,
     },
-    /// Check formatting, clippy's lints, licences and duplicate dependencies
+    /// Check formatting, Clippy, rustdoc, dependencies, wording and links
     Lint,
-    /// Write deploy/crds, and what the chart has of them, from the Rust types
-    Crds,
+    /// Generate deploy/crds, the chart's copies and docs/reference from the code
+    #[command(alias = "crds")]
+    Generate,
+    /// Build the documentation site into target/book
+    Docs,
 }
 
 fn main() -> ExitCode {
@@ -96,22 +107,25 @@ fn main() -> ExitCode {
 fn run(command: Command) -> Result<ExitCode> {
     let workspace = Workspace::find();
     match command {
-        Command::Setup => setup::run(&workspace, &Need::USUAL),
+        Command::Setup => setup::run(&workspace, &Need::DEFAULT),
         Command::BuildEbpf { log } => build::ebpf(&workspace, log),
-        Command::Build { release } => build::agent(&workspace, Profile::from_flag(release)),
+        Command::Build { release, platform: None } => build::agent(&workspace, Profile::from_flag(release)),
+        Command::Build { platform: Some(platform), .. } => image::print_binary(&workspace, platform),
+        Command::Deploy(options) => deploy::run(&workspace, &options),
         Command::Image { platform } => image::run(&workspace, &platform),
         Command::Release(options) => release::run(&workspace, &options),
         Command::KubeApiserver => kube::print_paths(&workspace),
         Command::Demo(options) => demo::run(&workspace, &options),
-        // Its closing line is the last word, so what failed is told before.
-        Command::Test { parts, selection } => {
-            let passed = test::run(&workspace, &parts, &selection)?;
+        // The summary must be the last line of output, so a test failure only sets the exit code.
+        Command::Test { suites, selection } => {
+            let passed = test::run(&workspace, &suites, &selection)?;
             return Ok(if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE });
         }
         Command::Bench { what, arguments } => lab::bench(&workspace, what, &arguments),
         Command::Vm { what } => lab::vm(&workspace, &what),
         Command::Lint => lint::run(&workspace),
-        Command::Crds => crds::write(&workspace),
+        Command::Docs => docs::build(&workspace),
+        Command::Generate => generate::write(&workspace),
     }?;
     Ok(ExitCode::SUCCESS)
 }

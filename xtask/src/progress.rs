@@ -1,4 +1,4 @@
-//! Long commands with a line that says what runs and for how long; what they print is shown only when they fail.
+//! Runs long commands with a progress line, and shows their output only if they fail.
 
 use std::collections::VecDeque;
 use std::io::{self, BufRead as _, BufReader, IsTerminal as _, PipeReader, Write as _};
@@ -9,16 +9,16 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
 
-/// How much of a failed command's output is shown.
+/// Maximum number of output lines to show for a failed command.
 const TAIL_LINES: usize = 200;
-/// On a terminal the line is redrawn this often; elsewhere a new line is printed.
-const REDRAW: Duration = Duration::from_millis(200);
-const STILL_RUNNING: Duration = Duration::from_secs(20);
+/// Interval for redrawing the progress line on a terminal.
+const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
+const LOG_INTERVAL: Duration = Duration::from_secs(20);
 
-/// Runs a command to its end under a label.
+/// Runs a command to completion, showing `label` and the elapsed time.
 ///
 /// # Errors
-/// It does not start, or fails: then with the end of its output.
+/// Fails if the command cannot be started or exits with an error. The error includes the last lines of its output.
 pub(crate) fn step(label: &str, command: &mut Command) -> Result<()> {
     let started = Instant::now();
     let (mut child, output) = spawn(command)?;
@@ -26,7 +26,7 @@ pub(crate) fn step(label: &str, command: &mut Command) -> Result<()> {
     let mut tail = VecDeque::with_capacity(TAIL_LINES);
     let lines = lines_of(output);
     loop {
-        match lines.recv_timeout(REDRAW) {
+        match lines.recv_timeout(REDRAW_INTERVAL) {
             Ok(text) => {
                 if tail.len() == TAIL_LINES {
                     tail.pop_front();
@@ -39,31 +39,31 @@ pub(crate) fn step(label: &str, command: &mut Command) -> Result<()> {
         }
         line.draw();
     }
-    let status = child.wait().with_context(|| format!("{label}: cannot wait for it"))?;
+    let status = child.wait().with_context(|| format!("{label}: cannot wait for the process"))?;
     line.finish(status.success());
     if !status.success() {
         let output: Vec<String> = tail.into();
-        bail!("{label} failed ({status}):\n{}\n\nThe command was: {command:?}", output.join("\n"));
+        bail!("{label} failed ({status}):\n{}\n\nCommand: {command:?}", output.join("\n"));
     }
     Ok(())
 }
 
-/// Runs a command whose output is for the reader. `pass` sees each line first and says whether to print it.
+/// Runs a command and prints each line of its output for which `pass` returns true.
 ///
 /// # Errors
-/// It does not start.
+/// Fails if the command cannot be started.
 pub(crate) fn stream(command: &mut Command, mut pass: impl FnMut(&str) -> bool) -> Result<ExitStatus> {
     let (mut child, output) = spawn(command)?;
     for line in lines_of(output) {
         if pass(&line) {
-            // A reader that went away (`| head`) is no reason to stop the tests.
+            // Keep running the tests if standard output is closed, for example by `| head`.
             let _ = writeln!(io::stdout(), "{line}");
         }
     }
     child.wait().with_context(|| format!("cannot wait for {command:?}"))
 }
 
-/// Elapsed time as one reads it: `4.2 s`, `2 min 05 s`.
+/// Formats a duration, for example as `4.2 s` or `2 min 05 s`.
 pub(crate) fn elapsed(time: Duration) -> String {
     if time.as_secs() < 60 {
         format!("{:.1} s", time.as_secs_f64())
@@ -72,17 +72,17 @@ pub(crate) fn elapsed(time: Duration) -> String {
     }
 }
 
-/// One pipe for both of its outputs, so that they stay in order.
+/// Spawns a command with standard output and standard error on one pipe, which preserves their order.
 fn spawn(command: &mut Command) -> Result<(Child, PipeReader)> {
-    let (reader, writer) = io::pipe().context("cannot make a pipe")?;
-    let errors = writer.try_clone().context("cannot make a pipe")?;
+    let (reader, writer) = io::pipe().context("cannot create a pipe")?;
+    let errors = writer.try_clone().context("cannot create a pipe")?;
     let child = command
         .stdin(Stdio::null())
         .stdout(writer)
         .stderr(errors)
         .spawn()
         .with_context(|| format!("cannot start {}", command.get_program().display()))?;
-    // Our copies of the pipe's end must go, or its reader never sees the end.
+    // Close our copies of the write end, or the reader never gets EOF.
     command.stdout(Stdio::null()).stderr(Stdio::null());
     Ok((child, reader))
 }
@@ -90,7 +90,7 @@ fn spawn(command: &mut Command) -> Result<(Child, PipeReader)> {
 fn lines_of(output: PipeReader) -> mpsc::Receiver<String> {
     let (sender, receiver) = mpsc::channel();
     thread::spawn(move || {
-        // What is not UTF-8 is shown as well as it can be.
+        // Invalid UTF-8 is converted lossily.
         for line in BufReader::new(output).split(b'\n').map_while(io::Result::ok) {
             if sender.send(String::from_utf8_lossy(&line).into_owned()).is_err() {
                 break;
@@ -118,7 +118,7 @@ impl<'a> StatusLine<'a> {
     }
 
     fn draw(&mut self) {
-        let every = if self.terminal { REDRAW } else { STILL_RUNNING };
+        let every = if self.terminal { REDRAW_INTERVAL } else { LOG_INTERVAL };
         if self.drawn.elapsed() < every {
             return;
         }
@@ -144,20 +144,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failed_step_shows_what_the_command_said_on_both_outputs() {
+    fn failed_step_reports_stdout_and_stderr() {
         let error = step("fails", Command::new("sh").args(["-c", "echo out; echo err >&2; exit 3"])).unwrap_err();
         let text = error.to_string();
         assert!(text.contains("out\nerr"), "{text}");
     }
 
     #[test]
-    fn a_command_that_does_not_exist_is_named() {
+    fn missing_command_is_named_in_error() {
         let error = step("absent", &mut Command::new("/nonexistent/tool")).unwrap_err();
         assert!(error.to_string().contains("/nonexistent/tool"), "{error}");
     }
 
     #[test]
-    fn streamed_lines_are_seen_in_order_and_the_status_is_the_commands() {
+    fn stream_preserves_line_order_and_exit_status() {
         let mut seen = Vec::new();
         let status = stream(Command::new("sh").args(["-c", "echo 1; echo 2; exit 4"]), |line| {
             seen.push(line.to_string());
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn minutes_are_written_with_their_seconds() {
+    fn formats_elapsed_time_in_minutes_and_seconds() {
         assert_eq!(elapsed(Duration::from_millis(4240)), "4.2 s");
         assert_eq!(elapsed(Duration::from_secs(125)), "2 min 05 s");
     }

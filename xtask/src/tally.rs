@@ -1,9 +1,9 @@
-//! Counts of tests, as read from what the test programs print.
+//! Parses and sums the result counts that test binaries print.
 
 use std::fmt;
 use std::ops::AddAssign;
 
-/// What came of a number of tests.
+/// Counts of test results.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Tally {
     pub(crate) passed: usize,
@@ -15,8 +15,8 @@ impl Tally {
     pub(crate) const ONE_PASSED: Self = Self { passed: 1, failed: 0, skipped: 0 };
     pub(crate) const ONE_FAILED: Self = Self { passed: 0, failed: 1, skipped: 0 };
 
-    /// Reads the closing line of `announcer-tests`: `12 passed, 0 failed, 1 skipped`, nothing else on the line.
-    pub(crate) fn from_closing_line(line: &str) -> Option<Self> {
+    /// Parses the summary line of `announcer-tests`, which must have exactly the form `12 passed, 0 failed, 1 skipped`.
+    pub(crate) fn from_summary_line(line: &str) -> Option<Self> {
         let mut parts = line.trim().split(", ").map(|part| part.split_once(' '));
         let mut count = |word: &str| {
             let (number, name) = parts.next()??;
@@ -26,7 +26,7 @@ impl Tally {
         parts.next().is_none().then_some(tally)
     }
 
-    /// Reads the line that ends each of cargo's test binaries: `test result: ok. 3 passed; 0 failed; 1 ignored; …`.
+    /// Parses the summary line of a cargo test binary: `test result: ok. 3 passed; 0 failed; 1 ignored; …`.
     pub(crate) fn from_cargo_line(line: &str) -> Option<Self> {
         let (_, counts) = line.trim().strip_prefix("test result: ")?.split_once(". ")?;
         let count =
@@ -55,23 +55,23 @@ mod tests {
     use rstest::rstest;
 
     #[rstest]
-    #[case::of_a_run("12 passed, 0 failed, 1 skipped", Some(Tally { passed: 12, failed: 0, skipped: 1 }))]
-    #[case::with_more_on_the_line("12 passed, 0 failed, 1 skipped, 3 lost", None)]
-    #[case::in_a_sentence("lab: 12 passed, 0 failed, 1 skipped", None)]
-    #[case::in_another_order("0 failed, 12 passed, 1 skipped", None)]
-    #[case::cut_off("12 passed, 0 failed", None)]
-    fn a_closing_line_is_read_only_when_it_is_exactly_that(#[case] line: &str, #[case] expected: Option<Tally>) {
-        assert_eq!(Tally::from_closing_line(line), expected);
+    #[case::exact("12 passed, 0 failed, 1 skipped", Some(Tally { passed: 12, failed: 0, skipped: 1 }))]
+    #[case::trailing_text("12 passed, 0 failed, 1 skipped, 3 lost", None)]
+    #[case::leading_text("lab: 12 passed, 0 failed, 1 skipped", None)]
+    #[case::wrong_order("0 failed, 12 passed, 1 skipped", None)]
+    #[case::truncated("12 passed, 0 failed", None)]
+    fn summary_line_must_match_exact_format(#[case] line: &str, #[case] expected: Option<Tally>) {
+        assert_eq!(Tally::from_summary_line(line), expected);
     }
 
     #[test]
-    fn a_tally_is_printed_as_the_line_that_it_is_read_from() {
+    fn tally_round_trips_through_summary_line() {
         let tally = Tally { passed: 3, failed: 2, skipped: 1 };
-        assert_eq!(Tally::from_closing_line(&tally.to_string()), Some(tally));
+        assert_eq!(Tally::from_summary_line(&tally.to_string()), Some(tally));
     }
 
     #[test]
-    fn cargos_result_line_is_read_whether_it_passed_or_not() {
+    fn parses_passing_and_failing_cargo_results() {
         let ok = "test result: ok. 41 passed; 0 failed; 2 ignored; 0 measured; 5 filtered out; finished in 0.31s";
         assert_eq!(Tally::from_cargo_line(ok), Some(Tally { passed: 41, failed: 0, skipped: 2 }));
         let failed =

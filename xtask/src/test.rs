@@ -1,4 +1,4 @@
-//! `cargo xtask test`: the parts one after the other, a table of them, and one closing line for all.
+//! `cargo xtask test`: runs the test suites in sequence, then prints a table of results and a summary line.
 
 use std::time::{Duration, Instant};
 
@@ -10,50 +10,49 @@ use crate::tally::Tally;
 use crate::workspace::{Profile, Workspace};
 use crate::{build, image, lab, lint, progress, release};
 
-/// A part of the tests.
+/// A test suite.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Part {
-    /// Formatting, clippy, dependencies
+pub(crate) enum Suite {
+    /// Static checks of the code, the dependencies and the text
     Lint,
-    /// Every crate's own tests; no root
+    /// Unit tests of all crates; does not require root
     Unit,
-    /// The programs in the kernel, packet by packet (BPF_PROG_TEST_RUN)
+    /// Per-packet datapath tests with BPF_PROG_TEST_RUN
     Packets,
-    /// Agents, a real API server and clients in network namespaces; brings `packets` along
+    /// Agents, a real API server and clients in network namespaces; includes `packets`
     Lab,
-    /// The lab's main cases in surroundings as other people's nodes have them; runs only when it is named. `lab` has two
-    /// cases of each
+    /// The main lab cases in a range of node environments (opt-in; `lab` includes two cases per environment)
     Environments,
-    /// The programs on other kernels, in virtual machines
+    /// The datapath on other kernel versions, in virtual machines
     Vm,
-    /// Others' software along the whole way, such as external-dns; runs only when it is named
+    /// End-to-end tests with third-party software, such as external-dns (opt-in)
     Ecosystem,
-    /// The image and the manifests in a cluster with real kubelets; runs only when it is named
+    /// The image and manifests in a cluster with real kubelets (opt-in)
     #[value(alias = "k8s")]
     Kubelets,
-    /// The image is the same from two builds, and its program runs on another processor; runs only when it is named
+    /// Image reproducibility and cross-compilation (opt-in)
     Image,
 }
 
-/// Which cases of the parts run, but for `lint` and `unit`.
+/// Options for selecting test cases. They do not apply to `lint` and `unit`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Selection {
-    /// Only cases whose name contains this
+    /// Run only cases whose name contains this text
     #[arg(long)]
     filter: Option<String>,
-    /// Only cases on this kernel: 6.1, 6.12 or newest
+    /// Run only cases for this kernel: 6.1, 6.12 or newest
     #[arg(long, conflicts_with = "filter")]
     kernel: Option<String>,
-    /// Leave the lab of a failed case, and all logs
+    /// Keep all logs, and the lab of a failed case
     #[arg(long)]
     keep: bool,
-    /// Also the cases that take minutes
+    /// Include cases that take several minutes
     #[arg(long)]
     long: bool,
 }
 
 impl Selection {
-    /// As `announcer-tests run` is told.
+    /// Returns the corresponding arguments for `announcer-tests run`.
     fn arguments(&self) -> Vec<String> {
         let on_kernel = self.kernel.as_ref().map(|kernel| format!("kernel {kernel}:"));
         let filter = self.filter.clone().or(on_kernel);
@@ -64,7 +63,7 @@ impl Selection {
     }
 }
 
-impl Part {
+impl Suite {
     const ALL: [Self; 9] = [
         Self::Lint,
         Self::Unit,
@@ -76,8 +75,8 @@ impl Part {
         Self::Kubelets,
         Self::Image,
     ];
-    /// What runs only when it is named.
-    const APART: [Self; 4] = [Self::Environments, Self::Ecosystem, Self::Kubelets, Self::Image];
+    /// Suites that run only if they are named on the command line.
+    const OPT_IN: [Self; 4] = [Self::Environments, Self::Ecosystem, Self::Kubelets, Self::Image];
 
     fn name(self) -> &'static str {
         match self {
@@ -109,81 +108,81 @@ impl Part {
     }
 }
 
-/// The parts to run, in their order.
-fn chosen(named: &[Part]) -> Vec<Part> {
-    let wanted = |part: &Part| {
-        (named.is_empty() && !Part::APART.contains(part))
-            || named.contains(part)
-            || (*part == Part::Packets && named.contains(&Part::Lab))
+/// Returns the suites to run, in execution order.
+fn chosen(named: &[Suite]) -> Vec<Suite> {
+    let wanted = |suite: &Suite| {
+        (named.is_empty() && !Suite::OPT_IN.contains(suite))
+            || named.contains(suite)
+            || (*suite == Suite::Packets && named.contains(&Suite::Lab))
     };
-    Part::ALL.into_iter().filter(wanted).collect()
+    Suite::ALL.into_iter().filter(wanted).collect()
 }
 
-/// Runs the parts named, or all but those of [`Part::APART`]. False when a test failed.
+/// Runs the named suites, or all except [`Suite::OPT_IN`] if none is named. Returns false if a test failed.
 ///
 /// # Errors
-/// Not root where a part needs it, or set-up fails.
-pub(crate) fn run(workspace: &Workspace, named: &[Part], selection: &Selection) -> Result<bool> {
-    let parts = chosen(named);
-    if parts.iter().any(|part| part.needs_root()) {
+/// Fails if a suite requires root and the user is not root, or if setup fails.
+pub(crate) fn run(workspace: &Workspace, named: &[Suite], selection: &Selection) -> Result<bool> {
+    let suites = chosen(named);
+    if suites.iter().any(|suite| suite.needs_root()) {
         setup::require_root("cargo xtask test")?;
     }
-    let needs: Vec<Need> = parts.iter().flat_map(|part| part.needs()).copied().collect();
+    let needs: Vec<Need> = suites.iter().flat_map(|suite| suite.needs()).copied().collect();
     let mut rows = Vec::new();
     let started = Instant::now();
     setup::run(workspace, &needs)?;
-    rows.push(Row { name: "set-up", tally: None, time: started.elapsed() });
+    rows.push(Row { name: "setup", tally: None, time: started.elapsed() });
     let mut built = None;
-    let upgrades = parts.contains(&Part::Lab) || parts.contains(&Part::Environments);
-    for part in parts {
-        if part.needs_root() && built.is_none() {
+    let upgrades = suites.contains(&Suite::Lab) || suites.contains(&Suite::Environments);
+    for suite in suites {
+        if suite.needs_root() && built.is_none() {
             let started = Instant::now();
             let next = if upgrades { build::next_layout(workspace) } else { Ok(()) };
             let tally = counted(next.and_then(|()| build::for_tests(workspace, Profile::Debug)));
             built = Some(tally.failed == 0);
             rows.push(Row { name: "build", tally: Some(tally), time: started.elapsed() });
         }
-        if part.needs_root() && built == Some(false) {
-            // The build's own failure is counted; its cases never ran.
+        if suite.needs_root() && built == Some(false) {
+            // The build failure is already counted, and the cases cannot run.
             continue;
         }
-        eprintln!("--- {}", part.name());
+        eprintln!("--- {}", suite.name());
         let started = Instant::now();
-        let tally = match part {
-            Part::Lint => lint::checks(workspace),
-            Part::Unit => build::unit(workspace.cargo().args(["test", "--locked", "--workspace", "--no-fail-fast"]))?,
-            Part::Image => image::check::run(workspace)?,
-            Part::Packets | Part::Lab | Part::Environments | Part::Vm | Part::Ecosystem | Part::Kubelets => {
-                cases(workspace, part, selection)?
+        let tally = match suite {
+            Suite::Lint => lint::checks(workspace),
+            Suite::Unit => build::unit(workspace.cargo().args(["test", "--locked", "--workspace", "--no-fail-fast"]))?,
+            Suite::Image => image::check::run(workspace)?,
+            Suite::Packets | Suite::Lab | Suite::Environments | Suite::Vm | Suite::Ecosystem | Suite::Kubelets => {
+                cases(workspace, suite, selection)?
             }
         };
-        rows.push(Row { name: part.name(), tally: Some(tally), time: started.elapsed() });
+        rows.push(Row { name: suite.name(), tally: Some(tally), time: started.elapsed() });
     }
     Ok(print_summary(&rows).failed == 0)
 }
 
-fn cases(workspace: &Workspace, part: Part, selection: &Selection) -> Result<Tally> {
-    let prepared = match part {
-        Part::Vm => build::guest(workspace, "announcer-guest").map(drop),
-        Part::Kubelets => image::for_tests(workspace).and_then(|()| release::for_tests(workspace)),
+fn cases(workspace: &Workspace, suite: Suite, selection: &Selection) -> Result<Tally> {
+    let prepared = match suite {
+        Suite::Vm => build::guest(workspace, "announcer-guest").map(drop),
+        Suite::Kubelets => image::for_tests(workspace).and_then(|()| release::for_tests(workspace)),
         _ => Ok(()),
     };
     if let Err(error) = prepared {
         return Ok(counted(Err(error)));
     }
     let mut command = lab::announcer_tests(workspace, Profile::Debug)?;
-    command.args(["run", part.name()]).args(selection.arguments());
+    command.args(["run", suite.name()]).args(selection.arguments());
     let mut closing = None;
     let status = progress::stream(&mut command, |line| {
-        let tally = Tally::from_closing_line(line);
+        let tally = Tally::from_summary_line(line);
         closing = tally.or(closing);
-        // The closing line of the whole run is the only one of its form.
+        // Suppress the suite's summary line, so that the overall summary is the only line in that format.
         tally.is_none()
     })?;
     Ok(match closing {
         Some(tally) if status.success() || tally.failed > 0 => tally,
         other => {
-            eprintln!("announcer-tests run {} ended with {status} without saying which case failed", part.name());
+            eprintln!("announcer-tests run {} failed ({status}) without reporting a failed case", suite.name());
             let mut tally = other.unwrap_or_default();
             tally += Tally::ONE_FAILED;
             tally
@@ -203,27 +202,27 @@ fn counted(done: Result<()>) -> Tally {
 
 struct Row {
     name: &'static str,
-    /// None: nothing that counts as a test.
+    /// `None` for steps that are not tests.
     tally: Option<Tally>,
     time: Duration,
 }
 
-/// Prints the table and the closing line; returns the sum.
+/// Prints the results table and the summary line, and returns the total.
 fn print_summary(rows: &[Row]) -> Tally {
-    println!("\n{:<10}{:>8}{:>8}{:>9}{:>16}", "part", "passed", "failed", "skipped", "time");
+    println!("\n{:<13}{:>8}{:>8}{:>9}{:>16}", "suite", "passed", "failed", "skipped", "time");
     let mut sum = Tally::default();
     for Row { name, tally, time } in rows {
         let time = progress::elapsed(*time);
         match tally {
             Some(tally) => {
-                println!("{name:<10}{:>8}{:>8}{:>9}{time:>16}", tally.passed, tally.failed, tally.skipped);
+                println!("{name:<13}{:>8}{:>8}{:>9}{time:>16}", tally.passed, tally.failed, tally.skipped);
                 sum += *tally;
             }
-            None => println!("{name:<10}{:>8}{:>8}{:>9}{time:>16}", "-", "-", "-"),
+            None => println!("{name:<13}{:>8}{:>8}{:>9}{time:>16}", "-", "-", "-"),
         }
     }
     let total = progress::elapsed(rows.iter().map(|row| row.time).sum());
-    println!("{:<10}{:>8}{:>8}{:>9}{total:>16}\n", "all", sum.passed, sum.failed, sum.skipped);
+    println!("{:<13}{:>8}{:>8}{:>9}{total:>16}\n", "all", sum.passed, sum.failed, sum.skipped);
     println!("{sum}");
     sum
 }
@@ -233,24 +232,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn without_a_name_all_runs_but_what_stands_apart_and_the_quick_ones_first() {
-        assert_eq!(chosen(&[]), [Part::Lint, Part::Unit, Part::Packets, Part::Lab, Part::Vm]);
-        assert_eq!(chosen(&[Part::Ecosystem]), [Part::Ecosystem]);
+    fn default_selection_skips_opt_in_suites_and_runs_fastest_first() {
+        assert_eq!(chosen(&[]), [Suite::Lint, Suite::Unit, Suite::Packets, Suite::Lab, Suite::Vm]);
+        assert_eq!(chosen(&[Suite::Ecosystem]), [Suite::Ecosystem]);
     }
 
     #[test]
-    fn the_lab_brings_the_packet_tables_along() {
-        assert_eq!(chosen(&[Part::Lab]), [Part::Packets, Part::Lab]);
+    fn lab_suite_includes_packets_suite() {
+        assert_eq!(chosen(&[Suite::Lab]), [Suite::Packets, Suite::Lab]);
     }
 
     #[test]
-    fn a_kernel_is_not_taken_for_another_that_begins_alike() {
+    fn kernel_filter_does_not_match_version_prefix() {
         let selection = Selection { filter: None, kernel: Some("6.1".to_owned()), keep: true, long: false };
         assert_eq!(selection.arguments(), ["--filter", "kernel 6.1:", "--keep"]);
     }
 
     #[test]
-    fn the_unit_tests_need_no_root() {
-        assert!(chosen(&[Part::Unit, Part::Lint]).iter().all(|part| !part.needs_root()));
+    fn unit_and_lint_suites_do_not_require_root() {
+        assert!(chosen(&[Suite::Unit, Suite::Lint]).iter().all(|suite| !suite.needs_root()));
     }
 }

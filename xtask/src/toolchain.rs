@@ -1,5 +1,5 @@
-//! Finds the compiler and linker for the eBPF programs and builds their object. Standard library only: `announcer`'s
-//! build script includes this file by path, so that `cargo build` and `cargo xtask build-ebpf` do the same.
+//! Finds the BPF toolchain and builds the eBPF object. The agent's build script includes this file by path, so that
+//! `cargo build` and `cargo xtask build-ebpf` behave the same. It must therefore use only the standard library.
 
 use std::env;
 use std::ffi::OsString;
@@ -7,26 +7,26 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// The programs' target: little-endian BPF without an operating system.
+/// The Rust target for little-endian BPF.
 const TARGET: &str = "bpfel-unknown-none";
-/// Oldest compiler that has the language features used.
-const OLDEST_RUSTC: (u32, u32) = (1, 95);
+/// Minimum supported Rust version.
+const MIN_RUSTC_VERSION: (u32, u32) = (1, 95);
 
 /// A compiler that can build `core` for BPF, and the linker.
 #[derive(Debug, Clone)]
 pub(crate) struct Toolchain {
-    /// Which of the ways it is, in words.
+    /// Describes where the compiler came from, for messages.
     pub(crate) origin: &'static str,
     rustc: PathBuf,
     linker: PathBuf,
 }
 
-/// What is not on this machine.
+/// A missing part of the toolchain.
 #[derive(Debug, Clone)]
 pub(crate) enum Missing {
-    /// No compiler with the sources of `core` beside it. The paths are where the sources were looked for.
+    /// No compiler has rust-src. Contains the paths that were searched.
     CoreSources(Vec<PathBuf>),
-    /// No `bpf-linker`. The path is where set-up installs it.
+    /// `bpf-linker` is not installed. Contains the path where setup installs it.
     Linker(PathBuf),
 }
 
@@ -36,17 +36,17 @@ impl fmt::Display for Missing {
             Self::CoreSources(_) => {
                 write!(
                     f,
-                    "no Rust compiler of version {}.{} or newer has its library sources (rust-src)",
-                    OLDEST_RUSTC.0, OLDEST_RUSTC.1
+                    "no Rust compiler of version {}.{} or later with the rust-src component was found",
+                    MIN_RUSTC_VERSION.0, MIN_RUSTC_VERSION.1
                 )
             }
-            Self::Linker(_) => write!(f, "bpf-linker is neither in target/tools/bin nor in PATH"),
+            Self::Linker(_) => write!(f, "bpf-linker not found in target/tools/bin or PATH"),
         }
     }
 }
 
 impl Missing {
-    /// Paths whose appearance may change the answer.
+    /// Returns the paths to watch: if one appears, the toolchain may be complete.
     pub(crate) fn watch(&self) -> Vec<PathBuf> {
         match self {
             Self::CoreSources(paths) => paths.clone(),
@@ -55,20 +55,20 @@ impl Missing {
     }
 }
 
-/// Looks for a compiler and the linker.
+/// Finds the compiler and the linker.
 ///
 /// # Errors
-/// [`Missing`] when there is none; `cargo xtask setup` installs it.
+/// Fails with [`Missing`] if either is not found. `cargo xtask setup` installs both.
 pub(crate) fn find(workspace: &Path) -> Result<Toolchain, Missing> {
     let (origin, rustc) = compiler()?;
     let linker = find_linker(workspace)?;
     Ok(Toolchain { origin, rustc, linker })
 }
 
-/// Looks for a compiler: the active one with rust-src, a nightly with it, Debian's `rustc-web` with `rust-web-src`.
+/// Finds a compiler with rust-src. Tries the active toolchain, then nightly, then Debian's `rustc-web`.
 ///
 /// # Errors
-/// None has the sources of `core` beside it.
+/// Fails if none of them is recent enough and has rust-src.
 pub(crate) fn compiler() -> Result<(&'static str, PathBuf), Missing> {
     let active = env::var_os("RUSTC").map_or_else(|| PathBuf::from("rustc"), PathBuf::from);
     let nightly = output(Command::new("rustup").args(["which", "--toolchain", "nightly", "rustc"]));
@@ -82,7 +82,7 @@ pub(crate) fn compiler() -> Result<(&'static str, PathBuf), Missing> {
         let rustc = rustc?;
         let sources = PathBuf::from(output(Command::new(&rustc).args(["--print", "sysroot"]))?)
             .join("lib/rustlib/src/rust/library/core/Cargo.toml");
-        let fits = version(&rustc)? >= OLDEST_RUSTC && sources.exists();
+        let fits = version(&rustc)? >= MIN_RUSTC_VERSION && sources.exists();
         looked.push(sources);
         fits.then_some((origin, rustc))
     });
@@ -99,42 +99,31 @@ fn find_linker(workspace: &Path) -> Result<PathBuf, Missing> {
         .ok_or(Missing::Linker(own))
 }
 
-/// Cargo's target directory of the workspace.
+/// Returns the workspace's target directory.
 fn target_dir(workspace: &Path) -> PathBuf {
     env::var_os("CARGO_TARGET_DIR").map_or_else(|| workspace.join("target"), |dir| workspace.join(dir))
 }
 
 impl Toolchain {
-    /// Builds the eBPF object with some features of its package and returns its path.
-    ///
-    /// The nested cargo has a target directory of its own, so it never waits for a lock that its caller holds.
-    ///
-    /// # Errors
-    /// The compiler's messages.
-    pub(crate) fn build(&self, workspace: &Path, features: &[&str]) -> Result<PathBuf, String> {
-        let cargo = env::var_os("CARGO").unwrap_or_else(|| OsString::from("cargo"));
-        let dir = target_dir(workspace).join("bpf");
-        // All that is compiled serves every set of features; the last step's results lie apart, or one would replace another.
-        let built = dir.join([&["built"], features].concat().join("-"));
-        // The flags of the caller's build (a lint run's wrapper, its RUSTFLAGS, its job server) are not for this one.
-        // v3 (kernel 5.1) has 32-bit instructions.
+    /// Returns a cargo command, such as `build` or `clippy`, for the eBPF binary on the BPF target.
+    pub(crate) fn cargo(&self, workspace: &Path, subcommand: &str) -> Command {
+        // Do not inherit the outer build's wrapper, RUSTFLAGS or jobserver. CPU v3 (Linux 5.1) adds 32-bit
+        // instructions.
         let linker = format!("-Clinker={}", self.linker.display());
-        // By default the linker has the compiler make a call of every memset, with a loop over its bytes: three bytes of
-        // padding would cost more than a map's lookup.
+        // By default, the linker turns every memset into a call to a byte-wise loop. Zeroing three bytes of padding
+        // would then cost more than a map lookup.
         let inline = "-Clink-arg=--disable-expand-memcpy-in-order";
-        // Linux 6.1 takes a loop only if it closes by a jump, not by falling through to its head.
+        // The Linux 6.1 verifier accepts a loop only if its back edge is a jump, not a fall-through.
         let loops = "-Clink-arg=--llvm-args=-disable-block-placement";
         let flags = ["-Ctarget-cpu=v3", "-Clink-arg=--btf", inline, loops, linker.as_str()].join("\x1f");
-        let mut command = Command::new(cargo);
+        let mut command = Command::new(env::var_os("CARGO").unwrap_or_else(|| OsString::from("cargo")));
         command
             .current_dir(workspace)
-            .args(["build", "--package", "announcer-ebpf", "--bin", "announcer-ebpf", "--profile", "bpf"])
+            .args([subcommand, "--package", "announcer-ebpf", "--bin", "announcer-ebpf", "--profile", "bpf"])
             .args(["-Zbuild-std=core", "--target", TARGET, "--target-dir"])
-            .arg(&dir)
-            .args(["-Zunstable-options", "--artifact-dir"])
-            .arg(&built)
+            .arg(target_dir(workspace).join("bpf"))
             .env("RUSTC", &self.rustc)
-            // `-Z build-std` on a stable compiler.
+            // Allows `-Z build-std` on a stable compiler.
             .env("RUSTC_BOOTSTRAP", "1")
             .env("CARGO_ENCODED_RUSTFLAGS", flags);
         for name in
@@ -142,26 +131,42 @@ impl Toolchain {
         {
             command.env_remove(name);
         }
+        command
+    }
+
+    /// Builds the eBPF object with the given features and returns its path.
+    ///
+    /// The nested cargo uses a separate target directory, so it cannot deadlock on the outer build's lock.
+    ///
+    /// # Errors
+    /// Fails with the compiler's output if the build fails.
+    pub(crate) fn build(&self, workspace: &Path, features: &[&str]) -> Result<PathBuf, String> {
+        let dir = target_dir(workspace).join("bpf");
+        // Feature sets share the build cache, but each has its own artifact directory so that they do not overwrite
+        // each other.
+        let built = dir.join([&["built"], features].concat().join("-"));
+        let mut command = self.cargo(workspace, "build");
+        command.args(["-Zunstable-options", "--artifact-dir"]).arg(&built);
         if !features.is_empty() {
             command.args(["--features", &features.join(",")]);
         }
-        let done = command.output().map_err(|error| format!("cargo does not start: {error}"))?;
+        let done = command.output().map_err(|error| format!("cannot run cargo: {error}"))?;
         if !done.status.success() {
             let stderr = String::from_utf8_lossy(&done.stderr);
-            return Err(format!("the eBPF programs do not build with {}:\n{stderr}", self.origin));
+            return Err(format!("cannot build the eBPF programs with {}:\n{stderr}", self.origin));
         }
         Ok(built.join("announcer-ebpf"))
     }
 }
 
-/// Major and minor version of a compiler.
+/// Returns a compiler's major and minor version.
 fn version(rustc: &Path) -> Option<(u32, u32)> {
     let text = output(Command::new(rustc).arg("--version"))?;
     let mut parts = text.split_whitespace().nth(1)?.split('.');
     Some((parts.next()?.parse().ok()?, parts.next()?.parse().ok()?))
 }
 
-/// A command's trimmed output, if it succeeds.
+/// Returns a command's trimmed output, or `None` if it fails.
 fn output(command: &mut Command) -> Option<String> {
     let done = command.output().ok()?;
     done.status.success().then(|| String::from_utf8_lossy(&done.stdout).trim().to_string())

@@ -1,4 +1,4 @@
-//! Where things lie.
+//! Paths in the repository and its target directory.
 
 use std::env;
 use std::fs::File;
@@ -14,7 +14,7 @@ pub(crate) struct Workspace {
     target: PathBuf,
 }
 
-/// Which build of a binary.
+/// A cargo build profile.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Profile {
     Debug,
@@ -36,7 +36,7 @@ impl Profile {
 
 impl Workspace {
     pub(crate) fn find() -> Self {
-        // The variable is there under cargo; the constant serves a binary that is started by hand.
+        // Cargo sets the variable at run time. The compile-time value is the fallback if the binary is run directly.
         let manifest =
             env::var_os("CARGO_MANIFEST_DIR").map_or_else(|| env!("CARGO_MANIFEST_DIR").into(), PathBuf::from);
         let root = manifest.parent().map_or_else(|| manifest.clone(), Path::to_path_buf);
@@ -48,42 +48,42 @@ impl Workspace {
         &self.root
     }
 
-    /// Tools that set-up installs for this repository alone.
+    /// Returns the directory of the tools that setup installs for this checkout.
     pub(crate) fn tools(&self) -> PathBuf {
         self.target.join("tools")
     }
 
-    /// The API server, etcd and kubectl of the lab.
+    /// Returns the directory of the lab's Kubernetes binaries.
     pub(crate) fn kube(&self) -> PathBuf {
         self.target.join("kube")
     }
 
-    /// The kernels that the VM tests boot.
+    /// Returns the directory of the kernels for the VM tests.
     pub(crate) fn kernels(&self) -> PathBuf {
         self.target.join("kernels")
     }
 
-    /// One of the workspace's own binaries.
+    /// Returns the path of a workspace binary.
     pub(crate) fn binary(&self, profile: Profile, name: &str) -> PathBuf {
         self.target.join(profile.dir()).join(name)
     }
 
-    /// The archive of a container image.
+    /// Returns the path of a container image archive.
     pub(crate) fn image(&self, profile: Profile, name: &str) -> PathBuf {
         self.binary(profile, &format!("{name}-image.tar"))
     }
 
-    /// One that was built for another kind of machine.
+    /// Returns the path of a cross-compiled workspace binary.
     pub(crate) fn foreign_binary(&self, target: &str, profile: Profile, name: &str) -> PathBuf {
         self.target.join(target).join(profile.dir()).join(name)
     }
 
-    /// A cargo command that runs in the workspace as if from a shell.
+    /// Returns a cargo command that runs in the workspace root, without xtask's own package variables.
     pub(crate) fn cargo(&self) -> Command {
         let mut command = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
         command.current_dir(&self.root);
-        // `cargo xtask` has set them for xtask. Ring's build script runs anew, and most of the tree with it, whenever they
-        // change, so builds by hand and by xtask would undo each other's work.
+        // Cargo sets these variables for xtask. When they change, ring's build script reruns and most crates are
+        // rebuilt, so manual builds and xtask builds would invalidate each other.
         for (name, _) in env::vars_os() {
             if name.to_str().is_some_and(|name| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_")) {
                 command.env_remove(name);
@@ -92,16 +92,17 @@ impl Workspace {
         command
     }
 
-    /// Held while tools are installed, so that two runs do not install into one directory at a time.
+    /// Takes the lock that prevents concurrent runs from installing tools at the same time. Dropping the file releases
+    /// it.
     ///
     /// # Errors
-    /// The target directory cannot be written.
+    /// Fails if the target directory is not writable.
     pub(crate) fn lock(&self) -> Result<File> {
-        std::fs::create_dir_all(&self.target).with_context(|| format!("cannot make {}", self.target.display()))?;
+        std::fs::create_dir_all(&self.target).with_context(|| format!("cannot create {}", self.target.display()))?;
         let path = self.target.join("xtask.lock");
         let file = File::create(&path).with_context(|| format!("cannot write {}", path.display()))?;
         if file.try_lock().is_err() {
-            eprintln!("another cargo xtask is setting up this repository; waiting for it");
+            eprintln!("waiting for another cargo xtask process to finish setup");
             file.lock().with_context(|| format!("cannot lock {}", path.display()))?;
         }
         Ok(file)
@@ -113,12 +114,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cargo_hears_nothing_of_the_package_that_starts_it() {
-        assert!(env::var_os("CARGO_PKG_NAME").is_some(), "this test shows something only under cargo");
+    fn nested_cargo_does_not_inherit_package_variables() {
+        assert!(env::var_os("CARGO_PKG_NAME").is_some(), "this test must be run through cargo");
         let command = Workspace::find().cargo();
         let removed: Vec<_> = command.get_envs().filter(|(_, value)| value.is_none()).map(|(name, _)| name).collect();
         for name in ["CARGO_PKG_NAME", "CARGO_PKG_VERSION_MAJOR", "CARGO_MANIFEST_DIR"] {
-            assert!(removed.contains(&name.as_ref()), "{name} is not among {removed:?}");
+            assert!(removed.contains(&name.as_ref()), "{name} is missing from {removed:?}");
         }
     }
 }

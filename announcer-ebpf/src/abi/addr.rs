@@ -18,7 +18,7 @@ plain!(Addr = 16);
 const MAPPED: u64 = u32::from_ne_bytes([0, 0, 0xFF, 0xFF]) as u64;
 
 // `Addr::v4` builds a mapped address by shifts, which depends on the byte order.
-const _: () = assert!(cfg!(target_endian = "little"), "the programs and the agent run on little-endian machines");
+const _: () = assert!(cfg!(target_endian = "little"), "only little-endian targets are supported");
 
 impl Addr {
     /// An IPv4 address as loaded from the packet.
@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_of_both_families_lie_as_on_the_wire_and_come_back() {
+    fn addresses_round_trip_in_network_byte_order() {
         for text in ["10.25.150.222", "0.0.0.0", "255.255.255.255", "::", "::1", "fe80::1", "2001:db8:1:2:3:4:5:6"] {
             let ip: IpAddr = text.parse().unwrap();
             let addr = Addr::from(ip);
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn only_one_hosts_address_is_told_of_an_error() {
+    fn is_unicast_excludes_unspecified_loopback_multicast_and_broadcast() {
         let single = |text: &str| Addr::from(text.parse::<IpAddr>().unwrap()).is_unicast();
         assert!(["10.0.0.1", "223.255.255.255", "fe80::1", "2001:db8::", "::1:0:0:0"].into_iter().all(single));
         assert!(

@@ -1,11 +1,11 @@
 use super::{Addr, plain};
 
-/// Bits for the addresses of VIPs, and as many for the addresses of local endpoints.
+/// Number of bits in the VIP filter, and in the local endpoint filter.
 pub const FILTER_ADDR_BITS: u32 = 65_536;
-/// Bits for the MACs of peers.
+/// Number of bits in the peer MAC filter.
 pub const FILTER_MAC_BITS: u32 = 4_096;
 
-/// Part of [`super::TablesHeader`]. One read tells that an address is not ours: its bit is clear.
+/// Bloom filters in [`super::TablesHeader`]. A clear bit rules out an address with a single memory read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(C)]
 pub struct BloomFilter {
@@ -33,7 +33,7 @@ pub const fn hash_addr_v4(addr: u32) -> u32 {
     addr.wrapping_mul(0x9E37_79B1)
 }
 
-/// The same for an IPv6 address.
+/// A 32-bit hash of an IPv6 address, for the Bloom filter and the hash index.
 #[inline(always)]
 #[must_use]
 pub const fn hash_addr_v6(addr: Addr) -> u32 {

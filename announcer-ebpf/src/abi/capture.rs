@@ -1,37 +1,38 @@
 use super::{Addr, FlowKey, plain};
 
-/// The most bytes of a frame that a [`CapturedPacket`] has itself: all headers that the programs may change.
+/// Maximum number of frame bytes stored inline in a [`CapturedPacket`]. Covers all headers that the datapath may
+/// rewrite.
 pub const CAPTURED_HEAD: usize = 512;
 
-/// A packet for a VIP or from one, as the programs hand it over to `announcer monitor` and `announcer capture`. At ingress the frame is
-/// as it came, at egress as it leaves.
+/// A packet to or from a VIP, captured for `announcer monitor` and `announcer capture`. Ingress frames are captured as
+/// received, egress frames as sent.
 ///
-/// A longer frame goes on behind this record, with `rest_len` bytes. They are the frame's end as the programs have left it: they
-/// change nothing behind the headers.
+/// For a longer frame, `rest_len` more bytes follow this record. They are taken from the end of the processed frame,
+/// which is safe because the datapath only modifies headers.
 #[derive(Debug, Clone, Copy)]
 #[repr(C)]
 pub struct CapturedPacket {
     /// CLOCK_MONOTONIC in ns.
     pub time: u64,
-    /// The flow as the client knows it. All zeros for ARP, NDP and ICMP errors of pods: the frame tells.
+    /// The flow as the client sees it. All zeros for ARP, NDP and ICMP errors from pods; parse the frame instead.
     pub flow: FlowKey,
-    /// The pod that gets the packet, or that has sent it. Unspecified: none on this node.
+    /// The destination or source pod. Unspecified if no local pod is involved.
     pub pod: Addr,
     pub pod_port: u16,
-    /// Index of the node to which the packet was sent on, or `NO_NODE`.
+    /// Index of the node that the packet was forwarded to, or `NO_NODE`.
     pub to_node: u16,
     /// [`super::Outcome`].
     pub outcome: u32,
     /// Length of the frame.
     pub frame_len: u32,
-    /// Length of the frame after the programs.
+    /// Length of the frame after processing.
     pub len_after: u32,
-    /// Bytes behind this record.
+    /// Number of bytes that follow this record.
     pub rest_len: u32,
     /// Bytes in `head`.
     pub head_len: u32,
     pub hook: CaptureHook,
-    /// Slot of the link; at egress, of a link that the programs serve.
+    /// Interface slot. At egress, the slot of an interface that the datapath is attached to.
     pub link: u32,
     pub head: [u8; CAPTURED_HEAD],
 }

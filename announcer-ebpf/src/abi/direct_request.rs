@@ -1,5 +1,5 @@
 use super::{
-    FILTER_ADDR_BITS, FLOW_ANSWERED, FLOW_AWAITS_PLACE, FLOW_CONTESTED, FlowEntry, SEEN_INTERVAL_MS, Ticks, elapsed,
+    FILTER_ADDR_BITS, FLOW_ANSWERED, FLOW_AWAITS_INSERT, FLOW_CONTESTED, FlowEntry, SEEN_INTERVAL_MS, Ticks, elapsed,
     plain, ticks_of_ms,
 };
 
@@ -16,18 +16,19 @@ impl Default for DirectClients {
     }
 }
 
-/// How long requests must come by the direct way alone before a UDP flow in use gives way. Games and calls send more often.
+/// How long a client must send only direct requests before an active UDP flow stops translating replies. Games and VoIP
+/// send more often than this.
 pub const CONTEST_MS: u64 = 500;
 
-/// What a datagram does to a UDP flow if it comes from the flow's client port and reaches its pod by another way than the VIP. Anybody can
-/// forge one, so a flow in use keeps its replies.
+/// The effect on a UDP flow of a direct request: a datagram from the flow's client port that reaches the pod without
+/// using the VIP. Such datagrams are easy to spoof, so a single one does not affect an active flow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DirectRequest {
-    /// It is the first since the last request to the VIP.
+    /// This is the first direct request since the last request to the VIP.
     Contests,
-    /// The first one came less than [`CONTEST_MS`] ago.
+    /// The first direct request arrived less than [`CONTEST_MS`] ago.
     Waits,
-    /// Replies are left alone until the next request to the VIP.
+    /// Replies are not translated until the next request to the VIP.
     Wins,
 }
 
@@ -35,7 +36,7 @@ impl DirectRequest {
     #[inline(always)]
     #[must_use]
     pub const fn of(flow: &FlowEntry, is_half_open: bool, now: Ticks) -> Self {
-        let is_one_exchange = is_half_open && flow.state & (FLOW_ANSWERED | FLOW_AWAITS_PLACE) == FLOW_ANSWERED;
+        let is_one_exchange = is_half_open && flow.state & (FLOW_ANSWERED | FLOW_AWAITS_INSERT) == FLOW_ANSWERED;
         if is_one_exchange || elapsed(now, flow.seen) >= ticks_of_ms(2 * SEEN_INTERVAL_MS) {
             Self::Wins
         } else if flow.state & FLOW_CONTESTED == 0 {
@@ -56,7 +57,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_flow_in_use_gives_way_only_to_a_second_request_after_the_contest(now: Ticks, silent in 0..2_000_u32, since in 0..60_u32) {
+        fn active_flow_yields_only_to_sustained_direct_requests(now: Ticks, silent in 0..2_000_u32, since in 0..60_u32) {
             let flow = FlowEntry { seen: now.wrapping_sub(silent), ..FlowEntry::default() };
             let is_in_use = silent < ticks_of_ms(16_000);
             prop_assert_eq!(DirectRequest::of(&flow, false, now) == DirectRequest::Wins, !is_in_use);

@@ -1,22 +1,22 @@
 use super::{Addr, plain};
 
-/// What happened, in [`Event::kind`].
+/// The values of [`Event::kind`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u32)]
 pub enum EventKind {
     /// Another MAC claims, by ARP or NDP, a VIP that this node leads or probes for.
     ForeignClaim = 1,
-    /// The programs have yielded a VIP to a peer with a higher claim.
+    /// The datapath has yielded a VIP to a peer with a higher claim.
     Yielded = 2,
 }
 
-/// A message from the programs to the agent, through `EVENTS`.
+/// A notification from the datapath to the agent, sent through `EVENTS`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[repr(C)]
 pub struct Event {
     /// [`EventKind`].
     pub kind: u32,
-    /// Link slot.
+    /// Interface slot.
     pub link: u32,
     /// The VIP.
     pub addr: Addr,

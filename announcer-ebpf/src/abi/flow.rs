@@ -1,8 +1,8 @@
 use super::{Addr, SPARE, Ticks, hash_addr, plain};
 
-/// Default limit of entries of `FLOWS`; the agent's settings can change it.
+/// Default capacity of `FLOWS`; configurable in the agent.
 pub const DEFAULT_FLOWS: u32 = 262_144;
-/// Limit of entries of `AFFINITY`.
+/// Capacity of `AFFINITY`.
 pub const MAX_AFFINITIES: u32 = 65_536;
 /// Entries of `SHARED_PORTS`.
 pub const SHARED_PORTS: u32 = 4_096;
@@ -32,11 +32,11 @@ pub struct ReplyKey {
     pub protocol: u8,
 }
 
-/// Key of `FLOWS`, in network byte order. A half-open flow's place is found by a hash of it.
+/// Key of `FLOWS`, in network byte order. Its hash also selects the slot of a half-open flow.
 ///
-/// A client seldom uses one port towards several addresses at once, so its address and port alone find the flow, for
-/// requests and for replies: one entry under [`FlowTableKey::of_port`]. A flow whose port is taken by another one has two entries:
-/// [`FlowTableKey::of_request`] and [`FlowTableKey::of_reply`].
+/// A client rarely uses one source port for several destinations at once, so its address and port identify the flow in
+/// both directions, with a single entry under [`FlowTableKey::of_port`]. A flow that shares its client port with
+/// another flow has two entries: [`FlowTableKey::of_request`] and [`FlowTableKey::of_reply`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[repr(C)]
 pub struct FlowTableKey {
@@ -46,7 +46,7 @@ pub struct FlowTableKey {
     pub protocol: u8,
     /// [`BOTH_WAYS`], [`REQUESTS`] or [`REPLIES`].
     pub direction: u8,
-    /// Hash of the VIP and its port for [`REQUESTS`], of the pod and its port for [`REPLIES`], else 0.
+    /// Hash of the VIP and its port for [`REQUESTS`], of the pod and its port for [`REPLIES`], otherwise 0.
     pub other_end: u32,
 }
 
@@ -55,14 +55,14 @@ pub const REQUESTS: u8 = 1;
 pub const REPLIES: u8 = 2;
 
 impl FlowTableKey {
-    /// The key of a flow that is alone at its client's port.
+    /// The key of a flow that does not share its client port.
     #[inline(always)]
     #[must_use]
     pub const fn of_port(client: Addr, client_port: u16, protocol: u8) -> Self {
         Self { client, client_port, protocol, direction: BOTH_WAYS, other_end: 0 }
     }
 
-    /// The key by which requests find a flow that is not alone at its client's port.
+    /// The request-direction key of a flow that shares its client port.
     #[inline(always)]
     #[must_use]
     pub const fn of_request(flow: &FlowKey) -> Self {
@@ -70,7 +70,7 @@ impl FlowTableKey {
         Self { client, client_port, protocol, direction: REQUESTS, other_end: hash_end(flow.vip, flow.port) }
     }
 
-    /// The key by which its replies find it.
+    /// The reply-direction key of a flow that shares its client port.
     #[inline(always)]
     #[must_use]
     pub const fn of_reply(reply: &ReplyKey) -> Self {
@@ -102,15 +102,15 @@ pub struct FlowEntry {
     pub vip: Addr,
     /// The VIP's port.
     pub port: u16,
-    /// The client's own port.
+    /// The client's original source port.
     pub client_port: u16,
-    /// The client port that the pod sees. It differs from the client's own if the pod already has that port of this
-    /// client through another VIP.
+    /// The client port that the pod sees. It differs from the original port if the client already uses that port to
+    /// reach the same pod through another VIP.
     pub port_at_pod: u16,
     /// Index in [`super::Tables::endpoints`].
     pub endpoint: u16,
-    /// The endpoint's [`super::EndpointEntry::generation`] when it was selected. If the endpoint has another one now,
-    /// this entry is void.
+    /// The endpoint's [`super::EndpointEntry::generation`] when it was selected. The entry is stale if the generation
+    /// has changed since.
     pub generation: u32,
     /// When a packet of the flow was last seen, in either direction; written at most once in [`SEEN_INTERVAL_MS`].
     pub seen: Ticks,
@@ -120,31 +120,33 @@ pub struct FlowEntry {
     pub vip_index: u16,
     /// Index of the leader whose tunnel the flow arrives through. [`super::NO_NODE`] = it arrives without a tunnel.
     pub leader: u16,
-    /// Slot of the link by which the flow's last packet arrived, plus 1. 0: not known.
+    /// Ingress interface slot of the flow's last packet, plus 1. 0 if unknown.
     pub link: u16,
-    /// A number that only the real client of TCP knows; host byte order.
+    /// A TCP sequence number used to tell the real client from a spoofed one; host byte order.
     ///
-    /// - Until [`FLOW_ANSWERED`]: its last sequence number; with [`FLOW_ADOPTED`], what it has acknowledged last.
-    /// - Until [`FLOW_CONFIRMED`]: what it acknowledges when it has got the pod's answer.
-    /// - Then: its next sequence number, or up to [`SEQUENCE_STEP`] less.
+    /// - Until [`FLOW_ANSWERED`]: the client's last sequence number, or with [`FLOW_ADOPTED`] its last ACK number.
+    /// - Until [`FLOW_CONFIRMED`]: the ACK number expected from the client for the pod's reply.
+    /// - Afterwards: the client's next sequence number, lagging by up to [`SEQUENCE_STEP`].
     ///
-    /// For UDP: the time of [`FLOW_CONTESTED`].
+    /// For UDP: the time at which [`FLOW_CONTESTED`] was set.
     pub answer: u32,
     /// IP protocol number, and [`FlowTableKey::direction`], of a half-open flow, whose key is stored only in part.
     pub protocol: u8,
     pub direction: u8,
-    /// Of a half-open flow; see [`super::HalfOpenFlow`]. 0: the place is free.
+    /// Consistency check of a half-open flow; see [`super::HalfOpenFlow`]. 0 marks a free slot.
     pub check: u16,
 }
 
 impl FlowEntry {
-    /// Whether a TCP segment of the pod with these numbers is no answer to the flow, but belongs to another connection with the same port of the
-    /// client: one that came by the pod's own address. Else a forged segment to the VIP would take that connection's replies.
+    /// Whether a TCP segment from the pod belongs to a direct connection (to the pod IP) with the same client port,
+    /// rather than to this flow. Without this check, a spoofed segment to the VIP could hijack that connection's
+    /// replies.
     ///
-    /// For other clients it is an old connection that the pod has not forgotten. They must get the segment: their reset ends that at once.
+    /// For clients that never connect directly, a mismatch means a stale connection on the pod. Those clients must
+    /// receive the segment, so that their RST closes it immediately.
     ///
-    /// In the middle of a connection, the pod may have got far more than the client repeats. But it sends from where the client has acknowledged,
-    /// at the latest when it retransmits.
+    /// For a flow adopted mid-connection, the pod may have received far more than the client retransmits. The pod's
+    /// sequence number is compared instead: it matches the client's ACK, at the latest on retransmission.
     #[inline(always)]
     #[must_use]
     pub const fn is_other_connection(&self, sequence: u32, acknowledged: u32) -> bool {
@@ -154,7 +156,7 @@ impl FlowEntry {
             && distance > 2 * FIRST_ANSWER_WINDOW
     }
 
-    /// Whether `answer` must follow a TCP segment of the pod that acknowledges this.
+    /// Whether `answer` must be updated for a TCP segment from the pod with this ACK number.
     #[inline(always)]
     #[must_use]
     pub const fn lags_behind(&self, acknowledged: u32) -> bool {
@@ -162,7 +164,7 @@ impl FlowEntry {
     }
 }
 
-/// Value of `KNOWN_REPLY`: what one program tells the next about a reply. Network byte order.
+/// Value of `KNOWN_REPLY`: the arguments of the tail call that rewrites a reply. Network byte order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[repr(C)]
 pub struct KnownReply {
@@ -176,13 +178,13 @@ pub struct KnownReply {
 /// Index in `TAIL_CALLS` of [`super::program::KNOWN_REPLY`].
 pub const TAIL_CALL_KNOWN_REPLY: u32 = 0;
 
-/// Value of `AFFINITY`: the endpoint that a client keeps ([`super::ServiceEntry::affinity_timeout`]).
+/// Value of `AFFINITY`: the endpoint that a client is pinned to ([`super::ServiceEntry::affinity_timeout`]).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[repr(C)]
 pub struct AffinityEntry {
     /// As in [`FlowEntry`].
     pub endpoint: u16,
-    /// 1 if the client has had more than one flow or datagram, else 0.
+    /// 1 if the client has had more than one flow or datagram, otherwise 0.
     pub has_returned: u16,
     /// As in [`FlowEntry`].
     pub generation: u32,
@@ -196,30 +198,33 @@ pub const FLOW_CLIENT_FIN: u16 = 1 << 0;
 pub const FLOW_POD_FIN: u16 = 1 << 1;
 /// The pod sent RST.
 pub const FLOW_RESET: u16 = 1 << 2;
-/// The client sent RST, or somebody who forged it; the pod believes it only if its sequence number is right (RFC 5961). The
-/// next packet of either side clears this.
+/// An RST arrived from the client's address. It may be spoofed, and the pod accepts it only if the sequence number
+/// matches (RFC 5961). The next packet in either direction clears this flag.
 pub const FLOW_CLIENT_RESET: u16 = 1 << 3;
-/// The pod has answered, other than by a reset. With UDP: the last request of a half-open flow.
+/// The pod has replied with something other than an RST. For UDP: it has replied to the last request of a half-open
+/// flow.
 pub const FLOW_ANSWERED: u16 = 1 << 6;
-/// The client has confirmed the pod's answer. A TCP flow without it may be forged, and stays half-open.
+/// The client has acknowledged the pod's reply. Until then a TCP flow may be spoofed, and stays half-open.
 pub const FLOW_CONFIRMED: u16 = 1 << 8;
-/// Beside [`FLOW_CLIENT_RESET`]: the reset had the number of [`FlowEntry::answer`], within [`FIRST_ANSWER_WINDOW`], so it is the client's own. Only the
-/// last reset counts: who tries many numbers undoes a lucky guess by the next one.
+/// Set with [`FLOW_CLIENT_RESET`] if the RST's sequence number is within [`FIRST_ANSWER_WINDOW`] of
+/// [`FlowEntry::answer`], so the RST is genuine. Only the last RST counts, so an attacker who scans sequence numbers
+/// undoes a lucky guess with the next one.
 pub const FLOW_RESET_CONFIRMED: u16 = 1 << 9;
-/// UDP: since its last request to the VIP, the client has sent one to the same pod by another way; see [`super::DirectRequest`].
+/// UDP: since its last request to the VIP, the client has sent one directly to the same pod; see
+/// [`super::DirectRequest`].
 pub const FLOW_CONTESTED: u16 = 1 << 10;
-/// UDP: the client has changed to that way, so the pod's replies are left alone.
+/// UDP: the client has switched to direct requests, so the pod's replies are not translated.
 pub const FLOW_DIRECT: u16 = 1 << 11;
-/// In `HALF_OPEN`: the pod has another connection with this port of the client, so the next SYN gets another port there.
+/// In `HALF_OPEN`: the pod has another connection with this client port, so the next SYN is mapped to a different port.
 pub const FLOW_PORT_TAKEN: u16 = 1 << 12;
-/// In `HALF_OPEN`: the client is one that connects to pods by other ways too, so the pod may have such a connection with this port.
+/// In `HALF_OPEN`: the client also connects to pods directly, so the pod may have a direct connection with this port.
 pub const FLOW_MAY_BE_DIRECT: u16 = 1 << 13;
-/// In `HALF_OPEN`: the client is to keep its pod, which is recorded once the flow is established.
+/// In `HALF_OPEN`: the Service has session affinity, which is recorded once the flow is established.
 pub const FLOW_HAS_AFFINITY: u16 = 1 << 4;
-/// In `HALF_OPEN`: the flow began with another packet than a SYN, and no other node knows it.
+/// In `HALF_OPEN`: the flow was adopted mid-connection (without a SYN) because no other node knows it.
 pub const FLOW_ADOPTED: u16 = 1 << 7;
-/// In `HALF_OPEN`: the flow is established, but there was no place in `FLOWS`.
-pub const FLOW_AWAITS_PLACE: u16 = 1 << 5;
+/// In `HALF_OPEN`: the flow is established, but `FLOWS` had no room for it.
+pub const FLOW_AWAITS_INSERT: u16 = 1 << 5;
 
 /// Whether a flow with these `FLOW_*` was closed: RST from the pod, or FIN from both sides.
 #[inline(always)]
@@ -234,14 +239,14 @@ pub const UDP_TIMEOUT_MS: u64 = 120_000;
 
 /// How long a closed flow (RST from the pod, or FIN from both sides) is kept for its last packets.
 pub const CLOSED_TIMEOUT_MS: u64 = 10_000;
-/// How long a flow is kept after an RST that is the client's own ([`FLOW_RESET_CONFIRMED`]).
+/// How long a flow is kept after a validated client RST ([`FLOW_RESET_CONFIRMED`]).
 pub const CONFIRMED_RESET_TIMEOUT_MS: u64 = 60_000;
-/// How long a flow is kept after another RST from the client's address, unless TCP connections fill half of the flow table.
+/// How long a flow is kept after an unvalidated client RST, unless TCP connections fill half of the flow table.
 pub const CLIENT_RESET_TIMEOUT_MS: u64 = 3_600_000;
 
 /// How long a TCP flow is kept after its last packet; the same as conntrack's timeout for an established connection.
 pub const TCP_TIMEOUT_MS: u64 = 5 * 24 * 3_600_000;
-/// The same after the pod's FIN: a client that has vanished never sends its own.
+/// How long a TCP flow is kept after the pod's FIN. A client that has disappeared never sends its own FIN.
 pub const POD_FIN_TIMEOUT_MS: u64 = 3_600_000;
 
 /// How long after a change of a Service's table history a TCP packet of an unknown flow is dropped instead of being
@@ -252,15 +257,16 @@ pub const TABLES_SETTLE_MS: u64 = 8_000;
 /// How often `seen` is updated for a flow.
 pub const SEEN_INTERVAL_MS: u64 = 8_000;
 
-/// How far a client's acknowledgement may be beyond [`FlowEntry::answer`] to confirm a connection that was taken up half way.
+/// Maximum distance of a client's ACK beyond [`FlowEntry::answer`] that confirms a flow adopted mid-connection.
 pub const ANSWER_WINDOW: u32 = 1 << 20;
-/// The same for one that began with a SYN, and for resets. Few pods send anything before they have got it (RFC 7413).
+/// Sequence window for confirming a flow that began with a SYN, and for validating RSTs. Few pods send data before the
+/// handshake completes (RFC 7413).
 pub const FIRST_ANSWER_WINDOW: u32 = 1 << 16;
-/// How many bytes of the client the pod acknowledges until [`FlowEntry::answer`] follows.
+/// Number of client bytes that the pod must acknowledge before [`FlowEntry::answer`] is updated.
 pub const SEQUENCE_STEP: u32 = 1 << 14;
 
-/// How often a flow without a place in `FLOWS` tries to get one.
-pub const PLACE_INTERVAL_MS: u64 = 1_000;
+/// Interval between attempts to insert a flow into `FLOWS` while that map is full.
+pub const INSERT_RETRY_INTERVAL_MS: u64 = 1_000;
 
 plain!(FlowKey = 40, FlowTableKey = 24, FlowEntry = 48 + SPARE, KnownReply = 24, AffinityEntry = 12);
 
@@ -269,7 +275,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_client_port_has_a_key_of_its_own_and_one_for_each_end_that_shares_it() {
+    fn keys_differ_by_protocol_direction_and_other_end() {
         let (client, vip) = (Addr::v4(1), Addr::v4(2));
         let flow = |port| FlowKey { client, vip, client_port: 7, port, protocol: 6, _pad: [0; 3] };
         let reply = ReplyKey { pod: vip, client, pod_port: 80, client_port: 7, protocol: 6 };

@@ -31,9 +31,9 @@ pub struct FragmentEntry {
     pub seen: Ticks,
     /// [`PacketRoute`].
     pub route: u8,
-    /// The hop number to hand them over with.
+    /// The hop number to use when the fragments are handed over.
     pub hop: u8,
-    /// Index of the node that they are sent to.
+    /// Index of the node that the fragments are sent to.
     pub node: u16,
 }
 

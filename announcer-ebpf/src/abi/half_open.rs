@@ -3,14 +3,14 @@ use core::mem::offset_of;
 use super::{Addr, FlowEntry, FlowTableKey, REPLIES, SPARE, Ticks, elapsed, plain};
 use crate::hash::{addresses_v6, flow_hash};
 
-/// Places for half-open flows on a large node; a power of two.
+/// Number of half-open flow slots on a large node; a power of two.
 pub const HALF_OPEN_FLOWS: u32 = 131_072;
-/// Places that a flow can be in.
+/// Associativity of `HALF_OPEN`: the number of slots that a given flow can occupy.
 pub const HALF_OPEN_WAYS: u32 = 2;
 
-/// Value of `HALF_OPEN`: a place, with the flow that is in it. One cache line.
+/// Value of `HALF_OPEN`: a slot holding one half-open flow. One cache line.
 ///
-/// Two CPUs may write one place at the same time. `flow.check` tells whether what is there belongs together.
+/// Two CPUs may write a slot concurrently. `flow.check` detects torn entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[repr(C)]
 pub struct HalfOpenFlow {
@@ -18,13 +18,13 @@ pub struct HalfOpenFlow {
     pub flow: FlowEntry,
 }
 
-/// How the flows' places are found; part of [`super::Runtime`].
+/// Parameters for hashing half-open flows to slots; part of [`super::Runtime`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[repr(C)]
 pub struct HalfOpenPlaces {
-    /// A random key of this node, which no other node needs: without it, nobody can choose the flows that his own ones replace.
+    /// A random per-node hash key, which prevents an attacker from choosing which flows to evict.
     pub key: [u64; 4],
-    /// Their number, less one.
+    /// Number of slots minus one.
     pub mask: u32,
     #[doc(hidden)]
     pub _pad: u32,
@@ -40,7 +40,7 @@ impl HalfOpenPlaces {
         flow_hash(&self.key, addresses_v6(&self.key, key.client, Addr { high: 0, low: 0 }), rest)
     }
 
-    /// The first of the [`HALF_OPEN_WAYS`] places for a hash.
+    /// The first of the [`HALF_OPEN_WAYS`] slots for a hash.
     #[inline(always)]
     #[must_use]
     pub const fn first(&self, hash: u32) -> u32 {
@@ -49,7 +49,7 @@ impl HalfOpenPlaces {
 }
 
 impl HalfOpenFlow {
-    /// A flow in its place.
+    /// Builds the slot contents for a flow.
     #[must_use]
     pub const fn new(key: &FlowTableKey, hash: u32, flow: &FlowEntry) -> Self {
         let [.., protocol, direction, low, high] = Self::last_word(key, hash, flow).to_le_bytes();
@@ -57,7 +57,7 @@ impl HalfOpenFlow {
         Self { client: key.client, flow }
     }
 
-    /// The last word of the place for a flow. It has the check, so a place is complete once it is written.
+    /// The last word of a flow's slot. It contains the check, so writing it commits the slot.
     #[inline(always)]
     #[must_use]
     pub const fn last_word(key: &FlowTableKey, hash: u32, flow: &FlowEntry) -> u64 {
@@ -65,8 +65,8 @@ impl HalfOpenFlow {
         flow.answer as u64 | end
     }
 
-    /// How little the flow in this place is missed if one with this key takes it: the flow's own place first, then a free one,
-    /// then the one that was seen longest ago.
+    /// Eviction priority of this slot when inserting `key`. Highest for the key's own slot, then a free slot, then the
+    /// least recently seen flow.
     #[inline(always)]
     #[must_use]
     pub const fn rank(&self, key: &FlowTableKey, hash: u32, now: Ticks) -> u64 {
@@ -98,7 +98,7 @@ impl HalfOpenFlow {
         self.flow.check == 0
     }
 
-    /// The key by which the flow is found, [`FlowTableKey::other_end`] apart, which only the check knows.
+    /// The flow's key without [`FlowTableKey::other_end`], which is covered only by the check.
     #[inline(always)]
     #[must_use]
     pub const fn key(&self) -> FlowTableKey {
@@ -108,7 +108,7 @@ impl HalfOpenFlow {
     }
 }
 
-/// A check of the flow's key and of all that does not change while it is in its place; never 0.
+/// A checksum over the flow's key and its immutable fields; never 0.
 #[inline(always)]
 const fn check(hash: u32, flow: &FlowEntry) -> u16 {
     let FlowEntry { vip, port, port_at_pod, endpoint, generation, vip_index, .. } = *flow;
@@ -143,7 +143,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_flow_is_found_by_its_own_key_only(client: u32, client_port: u16, port: u16, endpoint: u16, generation: u32) {
+        fn flow_matches_only_its_own_key(client: u32, client_port: u16, port: u16, endpoint: u16, generation: u32) {
             let flow = FlowEntry { client_port, port_at_pod: client_port, port, endpoint, generation, ..FlowEntry::default() };
             let keys = keys(client, client_port, port);
             for key in &keys {
@@ -157,9 +157,9 @@ mod tests {
         }
     }
 
-    /// Two CPUs write one place at once: each of its words is from one or the other.
+    /// When two CPUs write a slot concurrently, each word comes from one or the other.
     #[test]
-    fn a_mixture_of_two_flows_is_none() {
+    fn torn_entry_matches_no_flow() {
         let (mut found, mut mixtures) = (0, 0);
         for n in 0..20_000_u32 {
             let flow = |n: u32| FlowEntry {
@@ -186,12 +186,12 @@ mod tests {
                 found += u32::from(HalfOpenFlow { flow: mixture, ..one }.is_of(&key, PLACES.hash(&key)));
             }
         }
-        assert!(mixtures > 50_000 && found < 10, "{found} of {mixtures} mixtures pass for a flow");
+        assert!(mixtures > 50_000 && found < 10, "{found} of {mixtures} torn entries matched a flow");
     }
 
-    /// A flood of a million SYNs a second leaves a flow its place for longer than a client in the LAN needs to answer.
+    /// Under a flood of a million SYNs per second, a flow keeps its slot for longer than a LAN round trip.
     #[test]
-    fn a_flow_outlives_a_flood_for_a_round_trip() {
+    fn half_open_flow_survives_syn_flood_for_one_round_trip() {
         let places = HalfOpenPlaces { mask: HALF_OPEN_FLOWS - 1, ..PLACES };
         let mut newer = vec![0_u8; HALF_OPEN_FLOWS as usize];
         let flows_in_10_ms = 10_000;
@@ -201,6 +201,6 @@ mod tests {
         }
         let lost = newer.iter().filter(|count| u32::from(**count) >= HALF_OPEN_WAYS).count();
         let share = lost as f64 / f64::from(HALF_OPEN_FLOWS / HALF_OPEN_WAYS);
-        assert!(share < 0.015, "{share} of all flows lose their place within 10 ms");
+        assert!(share < 0.015, "{share} of all flows are evicted within 10 ms");
     }
 }

@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn the_most_services_fit_whether_they_differ_by_address_or_by_port() {
+    fn maximum_number_of_services_fits_without_bucket_overflow() {
         let key = |addr: Addr, port: u16, protocol| ServiceKey {
             addr,
             port: port.to_be(),

@@ -1,6 +1,6 @@
 use super::{Addr, BloomFilter, DirectClients, HalfOpenPlaces, Quota, plain};
 
-/// Most links that announcer can be attached to on one node.
+/// Maximum number of interfaces that announcer can attach to on one node.
 pub const MAX_LINKS: u32 = 8;
 
 /// The part of [`super::Tables`] that every packet needs; at its beginning.
@@ -8,12 +8,14 @@ pub const MAX_LINKS: u32 = 8;
 #[repr(C)]
 pub struct TablesHeader {
     pub runtime: Runtime,
-    /// Indexed by link slot.
+    /// Indexed by interface slot.
     pub links: [LinkEntry; MAX_LINKS as usize],
     pub bloom_filter: BloomFilter,
-    /// Indexed by `QUOTA_*`. Programs write here, so it lies far from what each packet reads.
+    /// Indexed by `QUOTA_*`. The datapath writes these, so they are kept away from the cache lines that every packet
+    /// reads.
     pub udp_quotas: [Quota; 2],
-    /// Programs set the bit of each client that has sent a SYN to a pod's own address or a node port. It stays, as such a connection may.
+    /// Clients that have sent a SYN to a pod IP or a node port. The datapath sets the bits and never clears them,
+    /// because such a connection can last indefinitely.
     pub direct_clients: DirectClients,
 }
 
@@ -32,7 +34,8 @@ pub struct Runtime {
     pub own_node: u32,
     /// `POLICY_*`.
     pub policy: u64,
-    /// The programs' clock: the jiffy (upper half) in which one of them has last read the time, and that time in [`super::Ticks`]. 0: read it anew.
+    /// Cached clock: the jiffy at which the datapath last read the time (upper half), and that time in
+    /// [`super::Ticks`]. 0 forces a new read.
     pub clock: u64,
     /// The agent's last heartbeat, CLOCK_MONOTONIC in ns.
     pub agent_heartbeat: u64,
@@ -40,24 +43,24 @@ pub struct Runtime {
     pub peer_keys: [[u64; 2]; 2],
     pub half_open: HalfOpenPlaces,
     pub capture: CaptureFilter,
-    /// The UDP port at which tunnels of nodes of this segment are taken, in network byte order. 0: none are.
+    /// The UDP port that receives tunnelled packets from nodes on this segment, in network byte order. 0 disables it.
     pub tunnel_port: u64,
-    /// The UDP port of routers' BFD control packets, in network byte order. 0: no router gets answers.
+    /// The UDP port of BFD control packets, in network byte order. 0 disables BFD.
     pub bfd_port: u64,
 }
 
-/// A program has read the clock and found that the deadline has passed. The agent clears this after it has moved the deadline.
+/// Set by the datapath when the deadline has passed. The agent clears it after extending the deadline.
 pub const RUNTIME_EXPIRED: u32 = 1 << 0;
-/// Somebody looks at packets; see [`super::CapturedPacket`].
+/// A packet capture is running; see [`super::CapturedPacket`].
 pub const RUNTIME_CAPTURING: u32 = 1 << 1;
 
-/// Which packets are handed over, and how much of each.
+/// Selects the packets to capture and the snapshot length.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[repr(C)]
 pub struct CaptureFilter {
     /// A VIP or a client; unspecified = all.
     pub addr: Addr,
-    /// Bytes of a frame.
+    /// Maximum number of bytes to capture per frame.
     pub max_len: u32,
     #[doc(hidden)]
     pub _pad: u32,
@@ -70,25 +73,25 @@ pub const POLICY_REPLY_BY_LEADER: u64 = 1 << 1;
 /// Flows are still being copied from the maps of another layout, so this node may own a flow that it does not know yet.
 pub const POLICY_COPYING: u64 = 1 << 2;
 
-/// Nodes of this segment are reached through tunnels in UDP, see [`super::NODE_BY_UDP`], and replies go back by the leader.
+/// Nodes on this segment are reached over UDP tunnels (see [`super::NODE_BY_UDP`]), and replies return through the
+/// leader.
 pub const POLICY_BY_UDP: u64 = 1 << 3;
 
-/// A link that the programs are attached to.
+/// An interface that the datapath is attached to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[repr(C)]
 pub struct LinkEntry {
-    /// The link's own MAC. Frames to another one are not ours; promiscuous mode shows them. One word with `mtu`.
+    /// The interface's MAC. Frames for other MACs, seen in promiscuous mode, are ignored. Shares a word with `mtu`.
     pub mac: [u8; 6],
     /// Size of the largest IP packet in bytes.
     pub mtu: u16,
     pub ifindex: u32,
     /// `LINK_*`.
     pub flags: u32,
-    /// The node's own addresses on the link, used as tunnel sources. Unspecified if the link has no address of the
-    /// family.
+    /// The node's addresses on the interface, used as tunnel sources. Unspecified if it has no address of that family.
     pub v4: Addr,
     pub v6: Addr,
-    /// Next hops of the default routes by this link. Unspecified if there is none.
+    /// Next hops of the default routes through this interface. Unspecified if there is none.
     pub gateway_v4: Addr,
     pub gateway_v6: Addr,
 }
@@ -96,7 +99,7 @@ pub struct LinkEntry {
 /// Frames can arrive with an incomplete L4 checksum, which happens with other namespaces and virtual machines on this
 /// host.
 pub const LINK_PARTIAL_CHECKSUMS: u32 = 1 << 0;
-/// XDP handles this link's frames first. tc gets what XDP has passed up.
+/// XDP is attached to this interface, so tc sees only the frames that XDP passes up.
 pub const LINK_XDP: u32 = 1 << 1;
 
 plain!(CaptureFilter = 24, Runtime = 184, LinkEntry = 80, TablesHeader = 25_944);

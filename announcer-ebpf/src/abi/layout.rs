@@ -1,8 +1,8 @@
-//! A description of every record, for agents of other versions.
+//! A description of every map record, used for upgrades and downgrades.
 //!
-//! An agent pins it beside its maps. An agent with another layout, older or newer, finds the fields by name and
-//! converts the records to its own. It ignores fields that it does not know, and fields that are missing become zero.
-//! So a new field must be harmless when it is missing, and zero must mean "not known".
+//! Each agent pins this description alongside its maps. An agent with a different layout matches fields by name and
+//! converts the records. Unknown fields are ignored and missing fields become zero, so a new field must be optional,
+//! and zero must mean "unknown".
 
 use core::mem::offset_of;
 
@@ -12,8 +12,9 @@ use super::{
     RangeKey, Runtime, ServiceEntry, ServiceKey, SourceEntry, TableRef, Tables, TablesHeader, VipEntry,
 };
 
-/// Version of what the fields mean; agents read only records of their own format. Raise it when a field keeps its name
-/// but changes its meaning so that an old value would misdirect packets, when a record without a new field would be wrong, and when hashes or strides change.
+/// Version of the field semantics; an agent only reads records of its own format. Increment it when a field changes
+/// meaning so that an old value would misdirect packets, when a new field is mandatory, or when hashes or strides
+/// change.
 pub const FORMAT: u32 = 4;
 const _: () = assert!(MAX_NODES == 1_024 && BUCKETS == 32_768, "strides have changed: raise FORMAT");
 

@@ -1,12 +1,12 @@
-//! The memory layout of every BPF map: keys, values and sizes. The programs and the agent share this one definition.
+//! The memory layout of every BPF map: keys, values and sizes, shared by the datapath and the agent.
 //!
-//! Every type is `#[repr(C)]` with explicit padding, because the kernel compares the padding bytes of a key too. The
-//! sizes are asserted. A change of a type or of a map's kind needs a new [`LAYOUT_VERSION`].
+//! Every type is `#[repr(C)]` with explicit padding, because the kernel also compares the padding bytes of a key. Sizes
+//! are asserted. Changing a type or a map's kind requires a new [`LAYOUT_VERSION`].
 //!
-//! Everything that the agent decides is in [`Tables`], which the agent has mmapped. The agent writes
-//! whole words of 8 bytes, so a program never reads half a word, and it writes them in an order that keeps every
-//! intermediate state valid: first a new entry that nothing refers to, then the one word that refers to it. A lookup
-//! therefore costs the programs a few instructions, and ten thousand changes cost the agent no system call.
+//! All configuration is in [`Tables`], which the agent mmaps. The agent writes whole 8-byte words, so the datapath
+//! never reads a torn word. It orders writes so that every intermediate state is valid: first a new, unreferenced
+//! entry, then the single word that refers to it. A lookup therefore takes a few instructions, and updates need no
+//! system calls.
 
 mod addr;
 mod bloom_filter;
@@ -52,14 +52,14 @@ pub use self::{bloom_filter::*, hash_index::*, header::*};
 /// Version of everything that is pinned, and part of the pin directory's name (`<bpffs>/v6`).
 pub const LAYOUT_VERSION: u32 = 6 + NEXT as u32;
 
-/// Set in the build with which tests change the layout under a running datapath: some records have one more word.
+/// True in the build used by the upgrade tests, in which some records have an extra word.
 const NEXT: bool = cfg!(feature = "next-layout");
-/// Bytes by which those records are longer.
+/// Number of extra bytes in some records of the `next-layout` build.
 const SPARE: usize = if NEXT { 8 } else { 0 };
 
 /// Names of the maps in the object file and of their pins.
 pub mod map {
-    /// `Array<MainTables>`, 1 entry, `BPF_F_MMAPABLE`: what the agent decides; see [`super::Tables`].
+    /// `Array<MainTables>`, 1 entry, `BPF_F_MMAPABLE`: the configuration written by the agent; see [`super::Tables`].
     pub const TABLES: &str = "TABLES";
     /// `Array<ServiceEntry>`, `BPF_F_MMAPABLE`: [`super::Tables::services`].
     pub const SERVICES: &str = "SERVICES";
@@ -75,45 +75,45 @@ pub mod map {
     pub const SOURCES: &str = "SOURCES";
     /// `LpmTrie<RangeKey, u32>`: the client ranges of Services with `loadBalancerSourceRanges`. The value is unused.
     pub const RANGES: &str = "RANGES";
-    /// The flow table. `HashMap<FlowTableKey, FlowEntry>` that grows with use: flows whose client has sent a second packet. No
-    /// other flow can take their place; the agent removes those that are over.
+    /// The flow table. `HashMap<FlowTableKey, FlowEntry>`, not preallocated: flows whose client has sent a second
+    /// packet. Entries are never evicted; the agent removes expired ones.
     pub const FLOWS: &str = "FLOWS";
     /// `Array<HalfOpenFlow>`, `BPF_F_MMAPABLE`: flows of which only one packet has been seen. Newer ones replace older ones.
     pub const HALF_OPEN: &str = "HALF_OPEN";
-    /// `Array<u32>` by [`super::shared_ports_index`]: not 0 if a client may have flows that share a port: when the last one began.
-    /// The agent clears it when they are over.
+    /// `Array<u32>` by [`super::shared_ports_index`]: start time of the client's last flow with a shared port, or 0 if
+    /// it has none. The agent clears the entry when these flows have ended.
     pub const SHARED_PORTS: &str = "SHARED_PORTS";
-    /// `HashMap<FlowKey, AffinityEntry>` that grows with use: the endpoints that clients keep by session affinity.
+    /// `HashMap<FlowKey, AffinityEntry>`, not preallocated: each client's endpoint under session affinity.
     pub const AFFINITY: &str = "AFFINITY";
     /// `LruHashMap<FragmentKey, FragmentEntry>`: where the first fragment of a packet went.
     pub const FRAGMENTS: &str = "FRAGMENTS";
     /// `ProgramArray`, 1 entry. The kernel empties it unless it is pinned.
     pub const TAIL_CALLS: &str = "TAIL_CALLS";
-    /// `PerCpuArray<KnownReply>`, 1 entry: the argument of that tail call.
+    /// `PerCpuArray<KnownReply>`, 1 entry: the argument of the known-reply tail call.
     pub const KNOWN_REPLY: &str = "KNOWN_REPLY";
     /// Ring buffer of [`super::Event`].
     pub const EVENTS: &str = "EVENTS";
-    /// `PerfEventByteArray` of [`super::CapturedPacket`]. It has memory only while somebody looks.
+    /// `PerfEventByteArray` of [`super::CapturedPacket`]. Its buffers exist only during a capture.
     pub const CAPTURES: &str = "CAPTURES";
     /// An array with one value that describes all records in JSON. The agent creates it and no program reads it.
     pub const LAYOUT: &str = "LAYOUT";
 }
 
-/// Names of the programs in the object.
+/// Program names in the object file.
 pub mod program {
     /// XDP on the uplink.
     pub const XDP: &str = "announcer_xdp";
-    /// The same for packets in several buffers (MTU above about 3,500).
+    /// Multi-buffer XDP on the uplink (MTU above about 3,500).
     pub const XDP_FRAGS: &str = "announcer_frags";
     /// XDP without the fast path, for tests that compare both paths.
     pub const XDP_SLOW_PATH: &str = "announcer_slow_path";
-    /// tc ingress on the uplink: the same for links without XDP, and for packets that XDP leaves to it.
+    /// tc ingress on the uplink: handles interfaces without XDP, and packets that XDP defers to tc.
     pub const INGRESS: &str = "announcer_ingress";
     /// tc egress: restores the VIP as the source of replies.
     pub const EGRESS: &str = "announcer_egress";
-    /// The part of that which writes most replies; reached by a tail call.
+    /// The egress fast path, which rewrites most replies; reached by a tail call.
     pub const KNOWN_REPLY: &str = "announcer_known_reply";
-    /// tc ingress on the host side of pod links: marks replies for the node's NAT.
+    /// tc ingress on the host side of pod interfaces: marks replies for the node's NAT.
     pub const POD_INGRESS: &str = "announcer_pod_ingress";
     /// XDP that passes every packet. The far side of a veth needs a program for XDP_TX towards it.
     pub const PASS: &str = "announcer_pass";
@@ -126,7 +126,8 @@ pub const DEFAULT_MARK: u32 = 0x1000;
 macro_rules! plain {
     ($($name:ty = $size:expr),+ $(,)?) => {$(
         const _: () = assert!(core::mem::size_of::<$name>() == $size);
-        // SAFETY: repr(C), Copy, integers only, padding spelled out (the size assert would show it).
+        // SAFETY: the type is repr(C) and Copy, holds only integers, and has explicit padding (the size assertion
+        // checks it).
         #[cfg(feature = "user")]
         unsafe impl aya::Pod for $name {}
     )+};
@@ -159,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn time_elapses_across_the_wrap_and_a_stamp_just_ahead_counts_as_now() {
+    fn elapsed_handles_wraparound_and_slightly_future_timestamps() {
         assert_eq!(elapsed(1_000, 400), 600);
         assert_eq!(elapsed(5, Ticks::MAX - 4), 10);
         assert_eq!(elapsed(1_000, 1_001), 0);

@@ -1,8 +1,8 @@
 use super::{Addr, MAX_LINKS, SPARE, plain};
 
-/// Most nodes, and the number of entries for each link slot in [`super::Tables::nodes`].
+/// Maximum number of nodes, and the number of entries per interface slot in [`super::Tables::nodes`].
 pub const MAX_NODES: u32 = 1_024;
-/// Most entries of `PEERS`.
+/// Capacity of `PEERS`.
 pub const MAX_PEERS: u32 = MAX_NODES * MAX_LINKS;
 /// A slot without a node.
 pub const NO_NODE: u16 = u16::MAX;
@@ -16,12 +16,12 @@ pub const NODE_SELF: u16 = 1 << 2;
 /// The node is on another segment: packets go through a tunnel to `addr`, by way of the next hop `mac`.
 pub const NODE_REMOTE: u16 = 1 << 3;
 
-/// The node is on this segment, but packets go through a tunnel in UDP, as for virtual machines behind a firewall at their port.
+/// The node is on this segment but is reached over a UDP tunnel, for example because of a hypervisor firewall.
 pub const NODE_BY_UDP: u16 = 1 << 4;
-/// With [`NODE_BY_UDP`]: IPv6 packets, too. Linux before 6.4 cannot take them out of the IPv4 tunnel at tc.
+/// With [`NODE_BY_UDP`]: IPv6 packets are tunnelled too. Linux before 6.4 cannot decapsulate them from IPv4 at tc.
 pub const NODE_V6_BY_UDP: u16 = 1 << 5;
 
-/// An entry of [`super::Tables::nodes`]: how to reach a node on one link.
+/// An entry of [`super::Tables::nodes`]: how to reach a node from one interface.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[repr(C)]
 pub struct NodeEntry {
@@ -43,7 +43,7 @@ pub struct NodeEntry {
 #[repr(C)]
 pub struct PeerKey {
     pub mac: [u8; 6],
-    /// Slot of the link on which the peer has this MAC.
+    /// Slot of the interface on which the peer has this MAC.
     pub link: u16,
 }
 
@@ -51,7 +51,7 @@ pub struct PeerKey {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[repr(C)]
 pub struct PeerEntry {
-    /// The node's index, without the link slot's offset.
+    /// The node's index, without the interface slot's offset.
     pub node: u16,
     #[doc(hidden)]
     pub _pad: u16,

@@ -25,43 +25,44 @@ macro_rules! outcomes {
 }
 
 outcomes! {
-    /// Passed up untouched: not addressed to a VIP, or of a kind that announcer does not handle.
+    /// Passed to the kernel unchanged: not addressed to a VIP, or a packet type that announcer does not handle.
     NotOurs = "not_ours",
-    /// Passed up: the datapath's deadline has passed because the agent has been silent for longer than the hold time.
+    /// Passed to the kernel: the datapath has expired because no agent has run for longer than the hold time.
     Expired = "expired",
-    /// Passed up: the Service, or another Service of the VIP, uses the kernel path.
+    /// Passed to the kernel: the Service, or another Service on the same VIP, is handled by kube-proxy or Cilium.
     KernelPath = "kernel_path",
-    /// XDP passed the packet up to the tc program, because its checksum may be incomplete and only tc can tell.
+    /// Deferred from XDP to the tc program: the checksum may be partial (offloaded), which only tc can detect.
     LeftToTc = "left_to_tc",
-    /// Answered an ARP request for a VIP that this node leads.
+    /// Answered an ARP request for a VIP that this node announces.
     ArpAnswered = "arp_answered",
-    /// Dropped an ARP request for a VIP that another node leads.
+    /// Dropped an ARP request for a VIP that another node announces.
     ArpSuppressed = "arp_suppressed",
-    /// Another MAC claims, by ARP, a VIP that this node leads or probes for. The packet is passed up and the agent is
-    /// told.
+    /// Address conflict: an ARP packet from another MAC claims a VIP that this node announces or is probing. The packet
+    /// is passed to the kernel and the agent is notified.
     ArpForeignClaim = "arp_foreign_claim",
-    /// Answered a neighbour solicitation for a VIP that this node leads.
+    /// Answered a neighbour solicitation for a VIP that this node announces.
     NdpAnswered = "ndp_answered",
-    /// Dropped a neighbour solicitation for a VIP that another node leads.
+    /// Dropped a neighbour solicitation for a VIP that another node announces.
     NdpSuppressed = "ndp_suppressed",
-    /// Another MAC claims, by NDP, a VIP that this node leads or probes for. The packet is passed up and the agent is
-    /// told.
+    /// Address conflict: an NDP packet from another MAC claims a VIP that this node announces or is probing. The packet
+    /// is passed to the kernel and the agent is notified.
     NdpForeignClaim = "ndp_foreign_claim",
     /// Answered a peer's liveness probe of this datapath.
     ProbeAnswered = "probe_answered",
-    /// Yielded a VIP to a peer that leads it now with a higher claim, and confirmed that to the peer.
+    /// Yielded a VIP to a peer with a higher claim, and sent that peer an acknowledgement.
     VipYielded = "vip_yielded",
-    /// A peer's answer to a liveness message, passed up to the agent.
+    /// A peer's reply to a liveness probe, passed to the agent.
     PeerAnswer = "peer_answer",
-    /// Answered an echo request to a VIP.
+    /// Answered an ICMP echo request (ping) to a VIP.
     EchoAnswered = "echo_answered",
     /// Rejected with a TCP reset: no Service has the port, or the Service has no endpoint.
     RejectedReset = "rejected_reset",
     /// Rejected with ICMP "unreachable": no Service has the port or protocol, or the Service has no endpoint.
     RejectedUnreachable = "rejected_unreachable",
-    /// Rejected with ICMP "packet too big": the packet does not fit the tunnel to its backend node, or a pod's reply the one to the leader.
+    /// Rejected with ICMP "packet too big": the packet exceeds the MTU of the tunnel to the backend node, or a reply
+    /// exceeds that of the tunnel to the leader.
     RejectedTooBig = "rejected_too_big",
-    /// Leader: sent to the backend node.
+    /// Leader: forwarded to the backend node.
     Forwarded = "forwarded",
     /// Leader: sent through a tunnel to a backend node on another segment.
     Tunnelled = "tunnelled",
@@ -69,15 +70,16 @@ outcomes! {
     DeliveredKnown = "delivered_known",
     /// Backend node: new flow, delivered to a newly selected pod.
     DeliveredNew = "delivered_new",
-    /// Backend node: no owner knows the flow; delivered to the pod that its hash selects.
+    /// Backend node: no node knows the flow; delivered to the pod selected by the flow hash.
     DeliveredUnknown = "delivered_unknown",
     /// Backend node: a later fragment, delivered to the pod that got the first one.
     DeliveredFragment = "delivered_fragment",
     /// Backend node: an ICMP error about a known flow, delivered to its pod.
     DeliveredError = "delivered_error",
-    /// Flow miss: handed over to the flow's next owner.
+    /// Flow miss: the flow is not in this node's flow table, so the packet was handed over to the next node that may
+    /// have it.
     HandoverForwarded = "handover_forwarded",
-    /// New flow, handed over to its newest owner, which must accept it.
+    /// New flow: handed over to the node selected by the newest Maglev table, which must accept it.
     HandoverNewFlow = "handover_new_flow",
     /// Dropped: a header is truncated or inconsistent, or the packet claims to come from a VIP.
     DropMalformed = "drop_malformed",
@@ -85,45 +87,49 @@ outcomes! {
     DropFragment = "drop_fragment",
     /// Dropped: the TTL would reach zero.
     DropTtl = "drop_ttl",
-    /// Dropped: does not fit the tunnel to its backend node, and its sender must not get an ICMP error.
+    /// Dropped: the packet exceeds the MTU of the tunnel to its backend node, and an ICMP error to its sender is not
+    /// allowed.
     DropTooBig = "drop_too_big",
     /// Dropped: no node has a ready endpoint.
     DropNoBackend = "drop_no_backend",
     /// Dropped: the nodes with the Service's endpoints are declared dead, run no datapath, or have no known MAC.
     DropNodeUnreachable = "drop_node_unreachable",
-    /// Dropped: no Service has this port or protocol of the VIP.
+    /// Dropped: no Service uses this port or protocol on the VIP.
     DropNoService = "drop_no_service",
     /// Dropped: the client's address is not in the Service's `loadBalancerSourceRanges`.
     DropSourceRange = "drop_source_range",
-    /// Dropped: would have been rejected with an answer, but this CPU has reached its limit of answers.
+    /// Dropped instead of rejected: the per-CPU rate limit for TCP resets and ICMP errors was reached.
     DropRejectLimit = "drop_reject_limit",
     /// Dropped: an ICMP message to a VIP that is neither an echo request nor an error about a known flow.
     DropIcmp = "drop_icmp",
     /// Dropped: a liveness message that is not signed with the peers' key.
     DropBadSignature = "drop_bad_signature",
-    /// Dropped: a handover from a MAC that is not a peer's.
+    /// Dropped: a handover from a MAC address that does not belong to a peer.
     DropUntrustedHandover = "drop_untrusted_handover",
     /// Dropped: a handover for a Service that this node does not know.
     DropUnknownService = "drop_unknown_service",
-    /// Dropped: no owner knows the flow, but the table history changed less than 8 s ago. The client retransmits.
+    /// Dropped: no node knows the flow, but the Service's Maglev tables changed less than 8 s ago and may not be in
+    /// sync yet. The client retransmits.
     DropTablesChanging = "drop_tables_changing",
-    /// Dropped: no free client port was found at the pod, as other VIPs use them for the same client.
+    /// Dropped: source port collision. The client already uses all candidate ports to reach the same pod through other
+    /// VIPs.
     DropPortsTaken = "drop_ports_taken",
-    /// Egress: a reply whose source was changed back to the VIP.
+    /// Egress: a reply whose source address was translated back to the VIP.
     ReplyTranslated = "reply_translated",
-    /// Egress: an ICMP error about a flow of ours, with the VIP restored as its source and in the quoted packet.
+    /// Egress: an ICMP error about a load-balanced flow, with the VIP restored as its source and in the quoted packet.
     ErrorTranslated = "error_translated",
     /// Egress: a reply sent back through a tunnel to the leader.
     ReplyToLeader = "reply_to_leader",
-    /// Leader: a reply received through a tunnel and sent on to the client.
+    /// Leader: a reply received through a tunnel and relayed to the client.
     ReplyRelayed = "reply_relayed",
-    /// Egress: not a reply of ours, passed on untouched.
+    /// Egress: not a reply to a load-balanced flow; passed unchanged.
     ReplyNotOurs = "reply_not_ours",
-    /// Dropped at egress: a reply of ours that could not be rewritten.
+    /// Dropped at egress: a reply to a load-balanced flow could not be rewritten.
     DropReplyMalformed = "drop_reply_malformed",
-    /// Egress: translated, but it leaves by another link than its request came by, as no router is known on that one.
+    /// Egress: a translated reply that leaves through a different interface than the request arrived on, because no
+    /// gateway is known on the ingress interface.
     ReplyByOtherLink = "reply_by_other_link",
-    /// Answered a BFD control packet of a router.
+    /// Answered a BFD control packet from a router.
     BfdAnswered = "bfd_answered",
 }
 
@@ -133,7 +139,7 @@ pub enum Verdict {
     /// Up to the kernel's network stack; at egress, out.
     Pass,
     Drop,
-    /// Back out of the link that it arrived on.
+    /// Transmit on the ingress interface.
     Transmit,
 }
 
@@ -193,7 +199,7 @@ impl Outcome {
         }
     }
 
-    /// All outcomes with a verdict as a bit set. Testing a bit costs the programs less than a jump table.
+    /// The outcomes that have this verdict, as a bit set. In BPF, a bit test is cheaper than a jump table.
     #[must_use]
     pub const fn set_of(verdict: Verdict) -> u64 {
         let (mut set, mut index) = (0, 0);

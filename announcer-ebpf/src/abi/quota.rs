@@ -1,22 +1,22 @@
 use super::plain;
 
-/// How many entries UDP may add to a map. Nobody can tell an invented client of UDP from a real one, so it must leave room for TCP. Programs
-/// count what they add; the agent counts what is left at each scan, and moves the limit.
+/// Limits the number of UDP entries in a map. Spoofed UDP clients cannot be told from real ones, so UDP must leave room
+/// for TCP. The datapath counts insertions; at each scan the agent counts the remaining entries and updates the limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[repr(C)]
 pub struct Quota {
-    /// Entries that programs have added since the maps were made.
+    /// Number of entries inserted by the datapath since the maps were created.
     pub added: u64,
-    /// Programs add none once `added` has reached this. 0: there is no limit yet.
+    /// The datapath stops inserting when `added` reaches this value. 0 means no limit yet.
     pub limit: u64,
 }
 
 /// Index in [`super::TablesHeader::udp_quotas`] for `FLOWS`.
 pub const QUOTA_FLOWS: usize = 0;
-/// The same for `AFFINITY`.
+/// Index in [`super::TablesHeader::udp_quotas`] for `AFFINITY`.
 pub const QUOTA_AFFINITIES: usize = 1;
 
-/// The most entries that UDP gets of a map with room for `capacity`.
+/// Maximum number of UDP entries in a map of the given `capacity`.
 #[must_use]
 pub const fn udp_share(capacity: u32) -> u32 {
     capacity - capacity / 4
@@ -46,9 +46,9 @@ mod tests {
     use super::*;
 
     proptest! {
-        /// Each round: entries that end, and clients that come before and during the scan.
+        /// Each round has a number of expiring entries, and of new clients before and during the scan.
         #[test]
-        fn no_flood_takes_more_than_its_share(rounds in prop::collection::vec((0..500_u64, 0..2_000_u32, 0..2_000_u32), 1..20)) {
+        fn udp_flood_never_exceeds_its_quota(rounds in prop::collection::vec((0..500_u64, 0..2_000_u32, 0..2_000_u32), 1..20)) {
             let (mut quota, mut entries) = (Quota::default(), 0);
             quota.limit = quota.next_limit(0, 1_000);
             let flood = |quota: &mut Quota, clients| (0..clients).filter(|_| quota.has_room().then(|| quota.added += 1).is_some()).count() as u64;

@@ -1,10 +1,10 @@
 use super::{Addr, Ticks, plain};
 
-/// Most (VIP, port, protocol) entries. While an entry is being replaced, it takes up a second one.
+/// Maximum number of (VIP, port, protocol) entries. An entry that is being replaced temporarily uses two.
 pub const MAX_SERVICES: u32 = 65_536;
-/// Most earlier tables in a Service's table history.
+/// Maximum number of earlier tables in a Service's table history.
 pub const MAX_EARLIER_TABLES: usize = 16;
-/// Most owners of a flow.
+/// Maximum number of owners of a flow.
 pub const MAX_OWNERS: usize = 8;
 /// Slots in one element of [`super::Tables::slots`].
 pub const SLOTS_PER_WORD: u32 = 4;
@@ -86,7 +86,7 @@ pub struct ServiceEntry {
     pub affinity_timeout: Ticks,
     /// The group of `RANGES` that has the allowed clients.
     pub source_ranges: u32,
-    /// The node port that leads to the same pods; network byte order. 0: there is none.
+    /// The node port that maps to the same pods, in network byte order. 0 if there is none.
     pub node_port: u16,
     #[doc(hidden)]
     pub _pad: u16,

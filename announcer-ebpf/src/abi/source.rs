@@ -1,8 +1,8 @@
 use super::{Addr, plain};
 
-/// Most prefixes in `SOURCES`.
+/// Maximum number of prefixes in `SOURCES`.
 pub const MAX_SOURCES: u32 = 16_384;
-/// Most prefixes in `RANGES`.
+/// Maximum number of prefixes in `RANGES`.
 pub const MAX_RANGES: u32 = 65_536;
 
 /// Value of `SOURCES`: which node, pod or router has an address.
@@ -11,7 +11,7 @@ pub const MAX_RANGES: u32 = 65_536;
 pub struct SourceEntry {
     /// [`SourceKind`].
     pub kind: u16,
-    /// Index of the node with this address, if announcer runs there, else [`super::NO_NODE`]. Tunnelled packets are
+    /// Index of the node with this address, if announcer runs there, or [`super::NO_NODE`]. Tunnelled packets are
     /// accepted only from such nodes.
     pub node: u16,
 }
@@ -23,7 +23,7 @@ pub struct SourceEntry {
 pub enum SourceKind {
     Node = 1,
     Pod = 2,
-    /// A node's address on a link that is on a segment of this node: it sends no packets through tunnels, except replies.
+    /// A node's address on a segment shared with this node. That node tunnels nothing except replies.
     Neighbour = 3,
     /// A router whose BFD control packets this node answers. Clients may have its address.
     Router = 4,

@@ -5,11 +5,12 @@ use super::{
     SLOTS_PER_WORD, ServiceEntry, TablesHeader, VipEntry,
 };
 
-/// Everything that the agent decides, as the agent has it in its memory: three maps, one after another. The lengths of the arrays are
-/// powers of two, so a mask keeps every index in bounds. It is never held by value.
+/// The datapath's configuration as the agent sees it: three maps, mmapped contiguously. Array lengths are powers of
+/// two, so masking keeps every index in bounds. Never held by value.
 ///
-/// `TABLES` has the part up to [`Tables::services`], which a program finds with one lookup and reaches by arithmetic. `SERVICES` and
-/// `SLOTS` have the others. They are smaller on a node with little memory; the lengths here are the most.
+/// `TABLES` holds everything before [`Tables::services`], so a program needs one lookup plus pointer arithmetic.
+/// `SERVICES` and `SLOTS` hold the rest. They are smaller on nodes with little memory; the lengths here are the
+/// maximum.
 #[repr(C)]
 #[expect(missing_debug_implementations, reason = "never held by value")]
 pub struct Tables {
@@ -21,7 +22,7 @@ pub struct Tables {
     pub hash_index: [Bucket; BUCKETS as usize],
     /// Found through `hash_index`. Entry 0 is never used.
     pub vips: [VipEntry; MAX_VIPS as usize],
-    /// Indexed by link slot * [`MAX_NODES`] + node index.
+    /// Indexed by interface slot * [`MAX_NODES`] + node index.
     pub nodes: [NodeEntry; (MAX_LINKS * MAX_NODES) as usize],
     /// Indexed by endpoint index.
     pub endpoints: [EndpointEntry; MAX_ENDPOINTS as usize],
@@ -31,7 +32,7 @@ pub struct Tables {
     pub slots: [u64; (MAX_SLOTS / SLOTS_PER_WORD) as usize],
 }
 
-/// Bytes of a page of memory, on which each map begins.
+/// Page size in bytes. Each map starts on a page boundary.
 pub const PAGE: usize = 4_096;
 /// Bytes from the end of the header to the next page.
 const TO_PAGE: usize = PAGE - size_of::<TablesHeader>() % PAGE;

@@ -9,41 +9,41 @@ pub const MAX_VIPS: u32 = 16_384;
 #[repr(C)]
 pub struct VipEntry {
     pub addr: Addr,
-    /// One bit for each link slot: this node is the VIP's leader there and answers ARP and NDP. On a link whose bit is
-    /// clear, requests from the LAN are dropped, but see [`VIP_PASS_REQUESTS`].
+    /// One bit per interface slot on which this node is the VIP's leader and answers ARP and NDP. Requests on other
+    /// interfaces are dropped, unless [`VIP_PASS_REQUESTS`] is set.
     pub leader_links: u32,
     /// `VIP_*`. The upper half belongs to [`VIP_YIELDED`].
     pub flags: u32,
-    /// The term of this node's claim as the agent wrote it, or the higher term to which the programs have yielded
-    /// since.
+    /// The term of this node's claim as written by the agent, or the higher term that the datapath has since yielded
+    /// to.
     pub term: u64,
 }
 
 /// At least one Service of the VIP uses the kernel path: packets for unknown ports and protocols are passed up, not
 /// rejected.
 pub const VIP_KERNEL_PATH: u32 = 1 << 0;
-/// This node is about to become the leader and probes for an address conflict first. The agent is told of every host
+/// This node is running duplicate address detection before it becomes the leader. The agent is notified of every host
 /// that claims the address.
 pub const VIP_CONFLICT_CHECK: u32 = 1 << 1;
-/// Set by the programs: a peer announced the VIP while this node's agent was silent, so the VIP is left to that peer
-/// for 10 s. The upper half of the flags is the time when that happened, in units of 64 ticks (1.07 s).
+/// Set by the datapath when a peer announces the VIP while this node's agent is unresponsive: the VIP is yielded to
+/// that peer for 10 s. The upper half of the flags holds the timestamp, in units of 64 ticks (1.07 s).
 pub const VIP_YIELDED: u32 = 1 << 2;
 /// No node leads the VIP yet, and Cilium may still answer for it: ARP and NDP requests are passed up, not dropped.
 pub const VIP_PASS_REQUESTS: u32 = 1 << 3;
 
-/// In the flags from here on, 11 bits: the index of the node that leads the VIP, plus 1, where replies go through that node because of
-/// [`super::NODE_BY_UDP`]. 0: not so.
+/// Position of an 11-bit field in the flags: the leader's node index plus 1 if replies must return through the leader
+/// ([`super::NODE_BY_UDP`]), otherwise 0.
 const LEADER_SHIFT: u32 = 4;
 const LEADER_MASK: u32 = 0x7FF;
 const _: () = assert!(super::MAX_NODES < LEADER_MASK && LEADER_MASK << LEADER_SHIFT < 1 << 16);
 
-/// An agent that is silent for longer counts as dead, to its peers and to its own programs: 25 s.
+/// Time without a heartbeat after which peers and the local datapath consider an agent dead: 25 s.
 pub const AGENT_TIMEOUT: Ticks = ticks_of_ms(25_000);
 /// How long a yielded VIP is left to the peer, in units of 64 ticks.
 const YIELD_DURATION: u16 = 10;
 
 impl VipEntry {
-    /// The flags by which replies go through this node.
+    /// The flag bits that route replies through `leader`.
     #[must_use]
     pub const fn replies_by(leader: u16) -> u32 {
         (leader as u32 + 1) << LEADER_SHIFT
@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_vip_is_yielded_for_ten_seconds_whatever_the_clock_and_the_other_flags_say() {
+    fn yield_lasts_ten_seconds_regardless_of_clock_and_flags() {
         for then in [0, 63, 1_000, Ticks::MAX - 5] {
             let flags = VipEntry::yield_at(VIP_KERNEL_PATH | 0xABCD_0000, then);
             assert_eq!(flags & 0xFFFF, VIP_KERNEL_PATH | VIP_YIELDED);

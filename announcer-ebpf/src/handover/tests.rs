@@ -68,7 +68,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(20_000))]
 
     #[test]
-    fn owners_are_the_first_eight_different_living_nodes_newest_first(
+    fn owners_are_first_eight_distinct_live_nodes_newest_first(
         history in proptest::collection::vec(0..20_u16, 1..=17),
         dead in proptest::option::of(0..20_u16),
     ) {
@@ -90,7 +90,7 @@ proptest! {
 
     /// Whichever node is the leader, and whichever owner knows the flow.
     #[test]
-    fn with_equal_table_histories_every_owner_of_a_flow_is_reached(
+    fn identical_table_histories_reach_every_owner(
         (nodes, dead, leader) in cluster(),
         history in proptest::collection::vec(0..8_u16, 1..=16),
         which: prop::sample::Index,
@@ -106,7 +106,7 @@ proptest! {
 
     /// No disagreement between the nodes makes a packet circulate forever.
     #[test]
-    fn with_any_table_histories_a_packet_stops_within_seven_hops(
+    fn handover_stops_within_seven_hops_for_any_table_histories(
         (nodes, dead, leader) in cluster(),
         histories in proptest::collection::vec(proptest::collection::vec(0..8_u16, 1..=17), 8),
     ) {
@@ -115,12 +115,12 @@ proptest! {
         match route(leader, &histories, &[], dead) {
             RouteEnd::Exhausted(hop) => prop_assert!(hop <= MAX_HOPS),
             RouteEnd::NoOwner => {}
-            RouteEnd::Known(_) => prop_assert!(false, "nobody knows the flow"),
+            RouteEnd::Known(_) => prop_assert!(false, "no node knows the flow"),
         }
     }
 
     #[test]
-    fn a_hop_number_travels_in_the_version_nibble(version_and_length in 0x40..=0x4F_u8, hop in 0..=MAX_HOPS) {
+    fn hop_number_round_trips_through_version_nibble(version_and_length in 0x40..=0x4F_u8, hop in 0..=MAX_HOPS) {
         let encoded = wire::encode_first_byte(version_and_length, false, hop);
         prop_assert_eq!(wire::decode_first_byte(encoded), (version_and_length, false, hop));
     }
@@ -128,7 +128,7 @@ proptest! {
 
 /// If some table histories lack the last one or two changes, at most a few flows in a hundred are lost.
 #[test]
-fn with_table_histories_behind_by_up_to_two_changes_nearly_every_flow_is_reached() {
+fn histories_lagging_two_changes_still_reach_most_flows() {
     use proptest::strategy::ValueTree;
     use proptest::test_runner::TestRunner;
 
@@ -159,7 +159,7 @@ fn with_table_histories_behind_by_up_to_two_changes_nearly_every_flow_is_reached
 }
 
 #[test]
-fn an_owner_is_read_from_its_row_of_the_arena() {
+fn owner_is_read_from_table_row_in_arena() {
     let table = TableRef { base: 100, rows: 4 };
     let slot = |slot: u32| if (100..104).contains(&slot) { slot as u16 } else { NO_NODE };
     assert_eq!(owner(table, 0, slot), 100);
@@ -170,23 +170,23 @@ fn an_owner_is_read_from_its_row_of_the_arena() {
 }
 
 #[test]
-fn the_leader_that_is_an_earlier_owner_gets_the_frame_back() {
+fn packet_returns_to_leader_that_is_earlier_owner() {
     // Node 2 leads; the newest owner is 1, the leader is the earlier one and knows the flow.
     let histories = vec![vec![1, 2]; 3];
     assert_eq!(route(2, &histories, &[2], None), RouteEnd::Known(1));
 }
 
 #[test]
-fn a_node_that_is_no_owner_starts_with_the_newest_one() {
+fn non_owner_hands_over_to_newest_owner_first() {
     let owners = owners_of(&[4, 5], None);
     assert_eq!(owners.next_after(9, NO_NODE, 0), Some(4));
     assert_eq!(owners.next_after(9, 4, 1), Some(5));
-    assert_eq!(owners.next_after(9, 4, 3), None, "one hop more than owners, as it is none itself");
+    assert_eq!(owners.next_after(9, 4, 3), None, "a non-owner adds only one hop");
     assert_eq!(Owners::default().next_after(9, NO_NODE, 0), None);
 }
 
 #[test]
-fn the_first_byte_tells_the_families_apart() {
+fn first_byte_encodes_address_family() {
     assert_eq!(wire::encode_first_byte(0x45, false, 3), 0x35);
     assert_eq!(wire::encode_first_byte(0x45, false, 12), 0x75, "never into the family bit");
     assert_eq!((wire::encode_first_byte(0x6B, true, 3), wire::decode_first_byte(0xBB)), (0xBB, (0x6B, true, 3)));

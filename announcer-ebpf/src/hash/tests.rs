@@ -23,7 +23,7 @@ const VIP: u32 = u32::from_be_bytes([10, 25, 150, 222]);
 const CLIENT: u32 = u32::from_be_bytes([192, 168, 1, 7]);
 
 #[test]
-fn the_hash_of_a_flow_never_changes() {
+fn flow_hash_matches_golden_vectors() {
     let hash = |client, from, to, protocol| hash_flow(&KEY, &flow(v4(client), v4(VIP), from, to, protocol), false);
     assert_eq!(hash(CLIENT, 40_000, 80, 6), 0x57E3_A888);
     assert_eq!(hash(CLIENT, 40_000, 80, 17), 0x56EB_A7E1);
@@ -64,7 +64,7 @@ fn ports_flipped(n: u32, bit: Option<u32>) -> (u16, u16, u8) {
 }
 
 #[test]
-fn every_input_bit_changes_every_output_bit_in_half_of_the_cases() {
+fn flow_hash_satisfies_avalanche_criterion() {
     assert_mixed(104, |n, bit| {
         let addresses = bit.filter(|bit| *bit < 64).map_or(0_u64, |bit| 1 << bit);
         let (from, to, protocol) = ports_flipped(n, bit.and_then(|bit| bit.checked_sub(64)));
@@ -96,7 +96,7 @@ fn assert_even(rows: u32, flows: impl Iterator<Item = u32>) {
 }
 
 #[test]
-fn flows_that_differ_only_by_port_or_address_spread_evenly_over_rows_and_then_over_endpoints() {
+fn similar_flows_spread_evenly_over_rows_and_endpoints() {
     let hash = |client, vip, from, affinity| hash_flow(&KEY, &flow(client, vip, from, 80, 6), affinity);
     for rows in [2, 3, 10, 251, 1021, 4093] {
         assert_even(rows, (1024..65_535).map(|from| hash(v4(CLIENT), v4(VIP), from, false)));
@@ -117,12 +117,12 @@ fn flows_that_differ_only_by_port_or_address_spread_evenly_over_rows_and_then_ov
 
 proptest! {
     #[test]
-    fn a_row_is_within_its_table(hash: u32, rows in 1..=65_537_u32) {
+    fn row_index_is_within_table_bounds(hash: u32, rows in 1..=65_537_u32) {
         prop_assert!(row(hash, rows) < rows);
     }
 
     #[test]
-    fn other_keys_give_other_hashes(key: [u64; 4], other: [u64; 4], client: u32, from: u16) {
+    fn different_keys_produce_different_hashes(key: [u64; 4], other: [u64; 4], client: u32, from: u16) {
         // Keys that differ only in the bit that the hash forces to 1 are equivalent. That is rare.
         prop_assume!(key != other && key.map(|k| k | 1)[1..] != other.map(|k| k | 1)[1..]);
         let flows = (0..64_u16).map(|n| flow(v4(client), v4(VIP), from ^ n, 80, 6));

@@ -59,8 +59,8 @@ pub unsafe fn parse(arp: impl Frame) -> Option<ArpMessage> {
     }
 }
 
-/// Turns a request into its reply, which says that `mac` has the requested address. If the request was a probe, the
-/// reply's target address is 0 like the probe's sender.
+/// Turns a request into a reply that maps the requested address to `mac`. In the reply to a probe, the target address
+/// is 0 like the probe's sender address.
 ///
 /// # Safety
 /// The part has [`LEN`] bytes.
@@ -86,24 +86,24 @@ mod tests {
         [0, 1, 8, 0, 6, 4, 0, 1, 2, 0, 0, 0, 0, 7, 192, 168, 1, 7, 0, 0, 0, 0, 0, 0, 192, 168, 1, 222];
 
     fn parsed(mut bytes: [u8; 28]) -> Option<ArpMessage> {
-        // SAFETY: 28 bytes.
+        // SAFETY: the buffer has 28 bytes.
         unsafe { parse(Buffer::new(&mut bytes)) }
     }
 
     #[test]
-    fn a_request_is_answered_with_the_given_mac() {
+    fn arp_reply_contains_given_mac() {
         let mut bytes = REQUEST_BYTES;
         let asked = parsed(bytes).unwrap();
         assert!(asked.wants_reply());
-        // SAFETY: 28 bytes.
+        // SAFETY: the buffer has 28 bytes.
         unsafe { write_reply(Buffer::new(&mut bytes), asked, Mac::new([2, 0, 0, 0, 0, 9])) };
         let expected = [0, 1, 8, 0, 6, 4, 0, 2, 2, 0, 0, 0, 0, 9, 192, 168, 1, 222, 2, 0, 0, 0, 0, 7, 192, 168, 1, 7];
         assert_eq!(bytes, expected);
-        assert!(!parsed(bytes).unwrap().wants_reply(), "a reply asks for nothing");
+        assert!(!parsed(bytes).unwrap().wants_reply(), "a reply must not be answered");
     }
 
     #[test]
-    fn a_probe_asks_and_an_announcement_does_not() {
+    fn arp_probe_needs_reply_but_gratuitous_arp_does_not() {
         let mut probe = REQUEST_BYTES;
         probe[14..18].fill(0);
         assert!(parsed(probe).unwrap().wants_reply());
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn other_hardware_protocols_and_operations_are_not_read() {
+    fn unsupported_hardware_protocol_or_operation_is_rejected() {
         for (at, value) in [(1, 6), (2, 0x86), (4, 8), (5, 16), (7, 3), (6, 1)] {
             let mut bytes = REQUEST_BYTES;
             bytes[at] = value;

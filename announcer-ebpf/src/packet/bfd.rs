@@ -1,24 +1,24 @@
-//! Bidirectional forwarding detection (RFC 5880, RFC 5881): a router asks this node many times a second whether it lives.
+//! A stateless responder for single-hop Bidirectional Forwarding Detection (RFC 5880, RFC 5881).
 //!
-//! Each control packet is answered by one, made of the packet itself. That needs neither a timer nor memory, and the answer comes
-//! as long as the programs and their maps work.
+//! Each control packet from a router is rewritten in place into the reply. This needs no timer and no session state,
+//! and the session stays up as long as the datapath works.
 
 use super::Frame;
 
-/// The UDP port of control packets between neighbours.
+/// The UDP port of single-hop BFD control packets.
 pub const PORT: u16 = 3_784;
 /// Bytes of a control packet without authentication.
 pub const LEN: usize = 24;
-/// Control packets between neighbours have this TTL, so none can come from farther away.
+/// The required TTL of single-hop control packets, which proves that they were not routed (RFC 5881 section 5).
 pub const TTL: u8 = 255;
 
-/// What routers get as this side's discriminator. Packets for another one belong to another BFD daemon on this node.
+/// The local discriminator. Packets for any other discriminator belong to another BFD daemon on this node.
 const DISCRIMINATOR: u32 = u32::from_ne_bytes(*b"annc");
 
 const VERSION: u8 = 1 << 5;
 const POLL: u8 = 0x20;
 const FINAL: u8 = 0x10;
-/// This side's control plane may end without its datapath.
+/// The Control Plane Independent (C) bit: BFD keeps running when the agent stops.
 const INDEPENDENT: u8 = 0x08;
 const AUTHENTICATED: u8 = 0x04;
 const MULTIPOINT: u8 = 0x01;
@@ -28,7 +28,7 @@ const DOWN: u8 = 1;
 const INIT: u8 = 2;
 const UP: u8 = 3;
 
-/// This side's state, given the router's. Its neighbour has heard it as soon as it leaves [`DOWN`].
+/// The local session state, derived from the router's. A router that has left [`DOWN`] has received our packets.
 #[inline(always)]
 const fn state_after(theirs: u8) -> u8 {
     match theirs {
@@ -38,8 +38,8 @@ const fn state_after(theirs: u8) -> u8 {
     }
 }
 
-/// Turns a control packet into its answer. Returns false if the packet is not for this side; it is then as it was. The answer takes
-/// over the router's times, as it is sent whenever the router has sent.
+/// Rewrites a control packet into its reply. Returns false, leaving the packet unchanged, if it is invalid or for
+/// another session. The reply uses the router's transmit interval, because one is sent for each packet received.
 ///
 /// # Safety
 /// The part has [`LEN`] bytes.
@@ -80,7 +80,7 @@ mod tests {
         unsafe { answer(Buffer::new(packet)) }
     }
 
-    /// A router that is in `state` and has heard of `ours`.
+    /// A control packet from a router in `state`, with `ours` as Your Discriminator.
     fn control(state: u8, flags: u8, ours: u32) -> [u8; LEN] {
         let mut packet = [0; LEN];
         packet[..4].copy_from_slice(&[0x20, state << 6 | flags, 3, 24]);
@@ -93,7 +93,7 @@ mod tests {
 
     /// A state machine as in RFC 5880 6.8.6 comes up against this one in three packets.
     #[test]
-    fn a_router_comes_up_and_its_poll_is_answered() {
+    fn bfd_session_comes_up_and_poll_gets_final() {
         let mut state = DOWN;
         let mut seen = vec![state];
         for _ in 0..3 {
@@ -114,11 +114,11 @@ mod tests {
         assert_eq!((&polled[8..12], &polled[12..16]), (&[0, 0, 0, 7][..], &100_000_u32.to_be_bytes()[..]));
         let mut closed = control(0, 0, DISCRIMINATOR);
         assert!(answered(&mut closed));
-        assert_eq!(closed[1] >> 6, DOWN, "an administrator has closed it there");
+        assert_eq!(closed[1] >> 6, DOWN, "the router is AdminDown");
     }
 
     #[test]
-    fn packets_for_another_daemon_and_broken_ones_stay_as_they_are() {
+    fn foreign_and_malformed_bfd_packets_are_unchanged() {
         let broken = |at: usize, value: u8| {
             let mut packet = control(UP, 0, DISCRIMINATOR);
             packet[at] = value;

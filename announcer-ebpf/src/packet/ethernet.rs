@@ -14,7 +14,7 @@ pub const IPV6: u16 = 0x86DD_u16.to_be();
 /// EtherType of ARP, as loaded from the packet.
 pub const ARP: u16 = 0x0806_u16.to_be();
 
-/// A MAC as one integer, which the programs can compare and copy at once.
+/// A MAC address as one integer, which BPF can compare and copy in a single instruction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Mac(u64);
 
@@ -145,7 +145,7 @@ mod tests {
     use crate::packet::buffer::Buffer;
 
     #[test]
-    fn macs_are_read_and_written_as_sent() {
+    fn macs_are_read_and_written_in_wire_order() {
         let mut bytes = [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 8, 0];
         let frame = Buffer::new(&mut bytes);
         // SAFETY: the buffer has 14 bytes.

@@ -90,13 +90,13 @@ mod tests {
     use crate::packet::buffer::Buffer;
 
     #[test]
-    fn a_request_becomes_a_reply_with_the_rest_unchanged() {
+    fn echo_reply_preserves_identifier_and_payload() {
         for (v6, request, reply) in [(false, 8, 0), (true, 128, 129)] {
             let mut message = [request, 0, 0, 0, 0x12, 0x34, 0, 1, b'p', b'i', b'n', b'g'];
             let check = checksum::of(&message).to_ne_bytes();
             message[2..4].copy_from_slice(&check);
             let icmp = Buffer::new(&mut message);
-            // SAFETY: 12 bytes.
+            // SAFETY: the buffer has 12 bytes.
             unsafe {
                 assert!(is_echo_request(icmp, v6) && !is_echo_request(icmp, !v6));
                 answer_echo(icmp, v6);
@@ -109,15 +109,15 @@ mod tests {
     }
 
     #[test]
-    fn a_reply_of_zeros_alone_has_a_checksum_that_verifies() {
+    fn all_zero_echo_reply_has_valid_checksum() {
         let mut message = [8, 0, 0xF7, 0xFF, 0, 0, 0, 0];
-        // SAFETY: 8 bytes.
+        // SAFETY: the buffer has 8 bytes.
         unsafe { answer_echo(Buffer::new(&mut message), false) };
         assert_eq!(checksum::of(&message), 0);
     }
 
     #[test]
-    fn errors_are_told_from_questions_and_answers() {
+    fn distinguishes_icmp_errors_from_informational_messages() {
         assert!([3, 4, 11, 12].into_iter().all(|kind| is_error(kind, false)));
         assert!([0, 5, 8, 13, 14].into_iter().all(|kind| !is_error(kind, false)));
         assert!([1, 2, 3, 4].into_iter().all(|kind| is_error(kind, true)));

@@ -1,4 +1,4 @@
-//! The IP header fields that the programs need, for both families.
+//! The IP header fields that the datapath needs, for both families.
 
 use crate::abi::Addr;
 
@@ -26,20 +26,20 @@ pub const FIRST_FRAGMENT: u8 = 1;
 /// Any other fragment, which has no ports.
 pub const LATER_FRAGMENT: u8 = 2;
 
-/// Protocol numbers.
+/// IP protocol number of ICMP.
 pub const ICMP: u8 = 1;
-/// See [`ICMP`].
+/// IP protocol number of TCP.
 pub const TCP: u8 = 6;
-/// See [`ICMP`].
+/// IP protocol number of UDP.
 pub const UDP: u8 = 17;
-/// See [`ICMP`].
+/// IP protocol number of ICMPv6.
 pub const ICMPV6: u8 = 58;
 /// IPv4 in IP (RFC 2003).
 pub const IPV4_IN_IP: u8 = 4;
 /// IPv6 in IP (RFC 2473).
 pub const IPV6_IN_IP: u8 = 41;
 
-/// Most bytes of headers before L4 that are parsed; a multiple of 4.
+/// Maximum length of the IP header, including options or extensions, that is parsed; a multiple of 4.
 pub const MAX_LEN: u32 = 252;
 
 /// TTL or hop limit of packets that announcer itself sends; the same as Linux's default.

@@ -41,7 +41,7 @@ pub fn header_of(ip: impl Frame, big_tcp_len: u32) -> Option<Header> {
     if !ip.has(MIN_LEN) {
         return None;
     }
-    // SAFETY: checked.
+    // SAFETY: the length was checked above.
     let (first_byte, total_len, id, flags, protocol, source, destination) = unsafe {
         (
             ip.load::<u8>(0),
@@ -143,8 +143,8 @@ pub unsafe fn turn_into_reply(ip: impl Frame) {
     }
 }
 
-/// Restores the first byte of a packet that was handed over. If the kernel or a network card split a GRO packet on the
-/// way, it computed new header checksums over the encoded byte; these are corrected. GRO packets have no options.
+/// Restores the first byte of a packet that was handed over. If the kernel or a NIC segmented a GRO packet on the way,
+/// it computed the header checksum over the encoded byte, and that checksum is corrected. GRO packets have no options.
 ///
 /// # Safety
 /// The part has [`MIN_LEN`] bytes.
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plain_header_is_read() {
+    fn parses_plain_header() {
         let header = parsed(packet()).unwrap();
         assert_eq!(
             (header.header_len, header.total_len, header.fragment, header.protocol),
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn options_lengthen_the_header() {
+    fn header_length_includes_options() {
         let mut bytes = packet();
         bytes[0] = 0x4F;
         bytes[3] = 60;
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_of_a_packet_are_told_by_offset_and_more_fragments_and_not_by_the_other_flags() {
+    fn fragments_are_classified_by_offset_and_mf_flag_only() {
         let parts = [
             ([0x40, 0], UNFRAGMENTED),
             ([0x80, 0], UNFRAGMENTED),
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn another_version_a_short_header_and_a_total_below_the_header_are_refused() {
+    fn wrong_version_or_invalid_lengths_are_rejected() {
         for (at, value) in [(0, 0x44), (0, 0x60), (0, 0x35), (0, 0x55), (3, 19)] {
             let mut bytes = packet();
             bytes[at] = value;
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_marked_packet_has_its_own_checksum_again_whoever_made_the_one_it_came_with() {
+    fn restoring_first_byte_yields_valid_checksum_even_after_segmentation() {
         for made_over_mark in [false, true] {
             let mut bytes = packet();
             bytes[0] = 0x25;
@@ -235,23 +235,23 @@ mod tests {
                 let check = checksum::of(&bytes).to_ne_bytes();
                 bytes[10..12].copy_from_slice(&check);
             }
-            // SAFETY: 20 bytes.
+            // SAFETY: the buffer has 20 bytes.
             unsafe { restore_first_byte(Buffer::new(&mut bytes), 0x45) };
-            assert_eq!(bytes, packet(), "made over the mark: {made_over_mark}");
+            assert_eq!(bytes, packet(), "checksum computed over the encoded byte: {made_over_mark}");
         }
     }
 
     #[test]
-    fn a_broken_checksum_of_a_marked_packet_stays_broken() {
+    fn restoring_first_byte_keeps_invalid_checksum_invalid() {
         let mut bytes = packet();
         (bytes[0], bytes[10]) = (0x25, bytes[10] ^ 0x10);
-        // SAFETY: 20 bytes.
+        // SAFETY: the buffer has 20 bytes.
         unsafe { restore_first_byte(Buffer::new(&mut bytes), 0x45) };
         assert_ne!(checksum::of(&bytes), 0);
     }
 
     #[test]
-    fn the_checksum_stays_right_when_the_ttl_goes_down_and_when_the_packet_is_turned_round() {
+    fn checksum_stays_valid_after_ttl_decrement_and_address_swap() {
         for from in 2..=255 {
             let mut bytes = packet();
             bytes[8] = from;
@@ -259,13 +259,13 @@ mod tests {
             let check = checksum::of(&bytes).to_ne_bytes();
             bytes[10..12].copy_from_slice(&check);
             let ip = Buffer::new(&mut bytes);
-            // SAFETY: 20 bytes.
+            // SAFETY: the buffer has 20 bytes.
             unsafe {
                 decrement_ttl(ip, ttl(ip));
                 assert_eq!(ttl(ip), from - 1);
             }
             assert_eq!(checksum::of(&bytes), 0);
-            // SAFETY: 20 bytes.
+            // SAFETY: the buffer has 20 bytes.
             unsafe { turn_into_reply(Buffer::new(&mut bytes)) };
             assert_eq!((bytes[8], checksum::of(&bytes)), (64, 0));
             assert_eq!((&bytes[12..16], &bytes[16..]), (&[10, 25, 150, 222][..], &[192, 168, 1, 7][..]));
@@ -273,10 +273,10 @@ mod tests {
     }
 
     #[test]
-    fn a_written_header_is_read_again_and_has_a_right_checksum() {
+    fn written_header_round_trips_with_valid_checksum() {
         let mut bytes = [0xFF; 20];
         let (from, to) = (u32::from_ne_bytes([192, 168, 1, 7]), u32::from_ne_bytes([10, 25, 150, 222]));
-        // SAFETY: 20 bytes.
+        // SAFETY: the buffer has 20 bytes.
         unsafe { write(Buffer::new(&mut bytes), from, to, (DEFAULT_TTL, TCP), 1_000) };
         let header = parsed(bytes).unwrap();
         assert_eq!((header.source, header.destination), (Addr::v4(from), Addr::v4(to)));

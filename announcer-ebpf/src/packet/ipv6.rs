@@ -22,7 +22,7 @@ const ROUTING: u8 = 43;
 const FRAGMENT: u8 = 44;
 const DESTINATION_OPTIONS: u8 = 60;
 
-/// Most extensions that are parsed. RFC 8200 4.1 defines six before L4.
+/// Maximum number of extension headers to parse. RFC 8200 4.1 defines six before L4.
 const MAX_EXTENSIONS: u32 = 6;
 
 /// The fragment offset in the fragment header, as loaded from the packet.
@@ -65,7 +65,7 @@ pub fn header_of(ip: impl Frame, big_tcp_len: u32) -> Option<Header> {
     if !ip.has(LEN) {
         return None;
     }
-    // SAFETY: checked.
+    // SAFETY: the length was checked above.
     let (first_byte, payload_len, next_header, source, destination) = unsafe {
         (
             ip.load::<u8>(0),
@@ -101,7 +101,7 @@ pub fn header_of(ip: impl Frame, big_tcp_len: u32) -> Option<Header> {
         if !extension.has(8) {
             return None;
         }
-        // SAFETY: checked.
+        // SAFETY: the length was checked above.
         unsafe {
             header.protocol = extension.load(0);
             if is_fragment {
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plain_header_is_read() {
+    fn parses_plain_header() {
         let header = parsed(packet(TCP, &[], 20)).unwrap();
         assert_eq!(
             (header.header_len, header.total_len, header.protocol, header.fragment),
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn extensions_are_walked_over_up_to_a_bound() {
+    fn extension_headers_are_skipped_up_to_limit() {
         let options = [DESTINATION_OPTIONS, 0, 1, 4, 0, 0, 0, 0];
         let last = [UDP, 1, 1, 12, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
         let header = parsed(packet(HOP_BY_HOP, &[&options, &last], 8)).unwrap();
@@ -200,11 +200,11 @@ mod tests {
         assert_eq!(parsed(packet(DESTINATION_OPTIONS, &many, 8)).unwrap().protocol, DESTINATION_OPTIONS);
         let mut long = vec![TCP, 31];
         long.resize(256, 0);
-        assert_eq!(parsed(packet(ROUTING, &[&long], 20)), None, "longer than anybody sends");
+        assert_eq!(parsed(packet(ROUTING, &[&long], 20)), None, "the extension header is too long");
     }
 
     #[test]
-    fn parts_of_a_packet_are_told_apart() {
+    fn distinguishes_first_later_and_atomic_fragments() {
         let part = |place: u16| {
             let [a, b] = place.to_be_bytes();
             let header = parsed(packet(FRAGMENT, &[&[UDP, 0, a, b, 1, 2, 3, 4]], 16)).unwrap();
@@ -218,11 +218,11 @@ mod tests {
     }
 
     #[test]
-    fn a_written_header_is_read_again_and_turned_round() {
+    fn written_header_round_trips_with_swapped_addresses() {
         let (from, to) = (Addr { high: 1, low: 2 }, Addr { high: 3, low: 4 });
         let mut bytes = vec![0xFF; 60];
         let ip = Buffer::new(&mut bytes);
-        // SAFETY: 60 bytes.
+        // SAFETY: the buffer has 60 bytes.
         unsafe {
             write(ip, from, to, TCP, 20);
             turn_into_reply(ip);
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn another_version_and_a_packet_cut_short_are_refused() {
+    fn wrong_version_or_truncated_packet_is_rejected() {
         let mut other = packet(TCP, &[], 20);
         other[0] = 0x40;
         assert_eq!(parsed(other), None);

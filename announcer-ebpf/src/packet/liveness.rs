@@ -1,9 +1,9 @@
-//! Liveness messages: nodes probe each other's datapath with them. The BPF programs answer, not a process, so an answer
-//! proves that program, link and maps work. The frames have the same EtherType as a handover, so that a LAN which drops
-//! handovers is detected.
+//! Liveness messages, with which nodes probe each other's datapath. The reply comes from BPF rather than a process, so
+//! it proves that the program, the interface and the maps work. The frames use the handover EtherType, so a LAN that
+//! drops handovers is detected.
 //!
-//! The first byte distinguishes them from a handover, as no IPv4 header is shorter than five words. All functions take
-//! the part of the frame after the Ethernet header.
+//! The first byte distinguishes them from a handover, because no IPv4 header is shorter than five words. All functions
+//! take the part of the frame after the Ethernet header.
 
 use super::Frame;
 use super::ethernet::Mac;
@@ -13,12 +13,12 @@ use crate::siphash::siphash;
 /// Bytes of every message, without the Ethernet header.
 pub const LEN: usize = 56;
 
-/// Asks whether the datapath is alive.
+/// A request that checks whether the datapath is alive.
 pub const PROBE: u8 = 1;
 /// The answer to [`PROBE`]. As the answer to [`TAKEOVER`], it rejects the takeover: the sender still leads the VIP,
 /// with the term in the answer, which is not lower.
 pub const ALIVE: u8 = 2;
-/// Tells the former leader of a VIP that the sender leads it now.
+/// Notifies the former leader of a VIP that the sender is now the leader.
 pub const TAKEOVER: u8 = 3;
 /// The answer to [`TAKEOVER`] that accepts it.
 pub const YIELDED: u8 = 4;
@@ -41,8 +41,8 @@ pub struct LivenessMessage {
     pub nonce: u64,
     /// The VIP of a takeover; unspecified in a probe.
     pub vip: Addr,
-    /// The term of the claim to the VIP. In a probe through routers and its answer: the probed node's IPv4 address, as loaded from a
-    /// packet. In other probes 0.
+    /// The term of the claim to the VIP. In a routed probe and its reply: the probed node's IPv4 address, in network
+    /// byte order. 0 in other probes.
     pub term: u64,
 }
 
@@ -52,15 +52,16 @@ impl LivenessMessage {
         self.kind as u64 | (self.silence as u64) << 32
     }
 
-    /// Whether this is a probe through routers, or its answer.
+    /// Whether this is a routed probe or its reply.
     #[inline(always)]
     #[must_use]
     pub const fn is_routed(&self) -> bool {
         self.term != 0 && self.vip.is_unspecified()
     }
 
-    /// The signature of a message from one MAC to another. As it covers both MACs, the message cannot be replayed to
-    /// another node or back to its sender. Routers change them, so there the probed node's address stands for both.
+    /// The authentication tag of a message between two MAC addresses. It covers both, so the message cannot be replayed
+    /// to another node or back to its sender. Routers rewrite MACs, so a routed probe relies on the probed node's IP
+    /// address instead.
     #[inline(always)]
     #[must_use]
     pub fn tag(&self, key: [u64; 2], from: Mac, to: Mac) -> u64 {
@@ -120,7 +121,7 @@ mod tests {
     const B: Mac = Mac::new([2, 0, 0, 0, 0, 2]);
 
     #[test]
-    fn a_message_is_read_as_it_was_written_and_no_handed_packet_is_taken_for_one() {
+    fn liveness_message_round_trips_and_differs_from_handover() {
         let message =
             LivenessMessage { kind: TAKEOVER, silence: 7, nonce: 8, vip: Addr { high: 9, low: 10 }, term: 11 };
         let mut bytes = [0xFF; LEN];
@@ -138,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tag_holds_for_one_direction_one_key_and_one_content() {
+    fn tag_depends_on_direction_key_and_content() {
         let message = LivenessMessage { kind: PROBE, silence: 0, nonce: 8, vip: Addr::default(), term: 0 };
         let tag = message.tag(KEY, A, B);
         assert_ne!(tag, message.tag(KEY, B, A));

@@ -76,7 +76,7 @@ pub unsafe fn parse<F: Frame>(ip: F, message: F, header: &ip::Header) -> Option<
         if !words.has(8) {
             return None;
         }
-        // SAFETY: checked.
+        // SAFETY: the length was checked above.
         unsafe { sum += u64::from(words.load::<u32>(0)) + u64::from(words.load::<u32>(4)) };
         offset += 8;
     }
@@ -86,11 +86,11 @@ pub unsafe fn parse<F: Frame>(ip: F, message: F, header: &ip::Header) -> Option<
     Some(NdpMessage { is_solicitation: kind == SOLICITATION, target })
 }
 
-/// Writes an advertisement over a solicitation, which says that `mac` has `target`. Duplicate address detection sends
-/// solicitations from an unspecified address (RFC 4862 5.4); the answer then goes to all nodes.
+/// Overwrites a solicitation with an advertisement that maps `target` to `mac`. Duplicate address detection sends
+/// solicitations from the unspecified address (RFC 4862 5.4); the reply then goes to all nodes.
 ///
 /// # Safety
-/// `ip` has [`ipv6::LEN`] and [`ADVERTISEMENT_LEN`] bytes.
+/// `ip` has [`ipv6::LEN`] plus [`ADVERTISEMENT_LEN`] bytes.
 #[inline(always)]
 pub unsafe fn write_advertisement(ip: impl Frame, target: Addr, requester: Addr, mac: Mac) {
     let solicited = !requester.is_unspecified();
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn solicitations_with_and_without_options_are_read() {
+    fn parses_solicitations_with_and_without_options() {
         for options in [&[][..], &[1, 1, 2, 0, 0, 0, 0, 7], &[14, 1, 1, 2, 3, 4, 5, 6, 1, 1, 2, 0, 0, 0, 0, 7]] {
             let message = read(solicitation("fe80::7", options)).unwrap();
             assert!(message.is_solicitation);
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn what_hosts_must_ignore_is_not_read() {
+    fn invalid_solicitations_are_rejected() {
         let good = solicitation("fe80::7", &[1, 1, 2, 0, 0, 0, 0, 7]);
         // Hop limit, code, checksum, another message.
         for (at, value) in [(7, 254), (41, 1), (42, 0), (43, 0xFF), (40, 133)] {
@@ -177,20 +177,20 @@ mod tests {
             }
             assert_eq!(read(bytes), None, "byte {at}");
         }
-        assert_eq!(read(solicitation("fe80::7", &[14, 1, 1, 2])), None, "an option cut short");
-        assert_eq!(read(solicitation("fe80::7", &[0; 48])), None, "more options than anybody sends");
+        assert_eq!(read(solicitation("fe80::7", &[14, 1, 1, 2])), None, "truncated option");
+        assert_eq!(read(solicitation("fe80::7", &[0; 48])), None, "too many options");
     }
 
     #[test]
-    fn an_answer_says_who_has_the_address_with_a_right_checksum() {
+    fn advertisement_has_target_mac_and_valid_checksum() {
         let mac = Mac::new([2, 0, 0, 0, 0, 9]);
         let target = Addr::from("2001:db8::222".parse::<Ipv6Addr>().unwrap());
         for (from, to, flags) in [("fe80::7", "fe80::7", 0x60), ("::", "ff02::1", 0x20)] {
             let mut bytes = vec![0; 72];
             let ip = Buffer::new(&mut bytes);
-            // SAFETY: 72 bytes.
+            // SAFETY: the buffer has 72 bytes.
             unsafe { write_advertisement(ip, target, Addr::from(from.parse::<Ipv6Addr>().unwrap()), mac) };
-            // SAFETY: as above.
+            // SAFETY: the buffer has 72 bytes.
             let read = unsafe { parse(ip, ip.part(40), &ipv6::header(ip).unwrap()) };
             assert_eq!(read, Some(NdpMessage { is_solicitation: false, target }));
             let header = Ipv6Header::from_slice(&bytes).unwrap().0;

@@ -30,13 +30,13 @@ pub const UDP_CHECKSUM: usize = 6;
 /// Kind and length of TCP's option for the maximum segment size, as loaded from the packet.
 pub const MSS_OPTION: u16 = u16::from_ne_bytes([2, 4]);
 
-/// TCP flags.
+/// The TCP FIN flag.
 pub const FIN: u8 = 0x01;
-/// See [`FIN`].
+/// The TCP SYN flag.
 pub const SYN: u8 = 0x02;
-/// See [`FIN`].
+/// The TCP RST flag.
 pub const RST: u8 = 0x04;
-/// See [`FIN`].
+/// The TCP ACK flag.
 pub const ACK: u8 = 0x10;
 
 /// Whether a segment with these TCP flags opens a connection.
@@ -46,15 +46,14 @@ pub const fn is_new_connection(flags: u8) -> bool {
     flags & (SYN | ACK | RST) == SYN
 }
 
-/// Least number of bytes of a header of this protocol.
+/// Minimum header length of this protocol, in bytes.
 #[inline(always)]
 #[must_use]
 pub const fn min_len(protocol: u8) -> usize {
     if protocol == ip::TCP { TCP_LEN } else { UDP_LEN }
 }
 
-/// The endpoint of a flow as the packet must name it: the pod's address and port, and the client port that the pod
-/// sees. Network byte order.
+/// The DNAT target of a flow: the pod's address and port, and the client port that the pod sees. Network byte order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Target {
     pub addr: Addr,
@@ -158,7 +157,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_packet_to_a_pod_has_right_checksums(
+        fn dnat_keeps_checksums_valid(
             v6: bool,
             tcp: bool,
             mut l4 in proptest::collection::vec(any::<u8>(), 20..100),
@@ -183,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn a_udp_packet_without_checksum_stays_without() {
+    fn dnat_preserves_zero_udp_checksum() {
         let mut packet = packet(false, ip::UDP, &[0x12, 0x34, 0, 53, 0, 8, 0, 0]);
         packet[26..28].fill(0);
         moved(&mut packet, false, Target { addr: Addr::v4(0x0102_0304), port: 0x0506, client_port: 7 });
@@ -191,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_syn_without_ack_or_reset_begins_a_connection() {
+    fn only_syn_without_ack_or_rst_opens_connection() {
         assert!(is_new_connection(SYN) && is_new_connection(SYN | 0xC0), "with ECN as well");
         for flags in [SYN | ACK, ACK, RST, SYN | RST, FIN, 0] {
             assert!(!is_new_connection(flags), "{flags:#x}");

@@ -1,10 +1,10 @@
 //! ARP for VIPs (RFC 826, RFC 5227).
 //!
-//! The leader of a VIP on this link answers requests for it: broadcast, unicast, and probes with sender 0.0.0.0. All
-//! other nodes drop them, as a kernel that has the address on some interface would answer. Only while Cilium may
-//! still announce a VIP without a leader, they pass them up ([`VIP_PASS_REQUESTS`]). A message whose sender
-//! claims a VIP is passed up and never answered. If another MAC claims a VIP that this node leads or probes for, the
-//! agent is told of the address conflict.
+//! The leader of a VIP on this interface answers requests for it: broadcast, unicast, and probes with sender 0.0.0.0.
+//! All other nodes drop them, because a kernel that has the address on any interface would answer. They pass requests
+//! up only while Cilium may still announce a VIP that has no leader ([`VIP_PASS_REQUESTS`]). A message whose sender
+//! claims a VIP is passed up and never answered. If another MAC claims a VIP that this node leads or is probing, the
+//! agent is notified of the address conflict.
 
 use announcer_ebpf::{
     abi::{
@@ -28,11 +28,11 @@ pub(super) fn arp<H: Hook>(hook: H) -> u32 {
     let frame = hook.frame();
     let Some(tables) = tables() else { return Outcome::NotOurs as u32 };
     let tables_header: *const TablesHeader = tables.cast();
-    if hook.is_beside_xdp() || !frame.has(ethernet::LEN + arp::LEN) {
+    if hook.runs_after_xdp() || !frame.has(ethernet::LEN + arp::LEN) {
         return Outcome::NotOurs as u32;
     }
     let own = own_mac(link(tables_header));
-    // SAFETY: both headers are there.
+    // SAFETY: the frame length was checked to cover the headers.
     let (part, destination, message) = unsafe {
         let part = frame.part(ethernet::LEN);
         (part, ethernet::destination(frame), arp::parse(part))
@@ -57,7 +57,7 @@ pub(super) fn arp<H: Hook>(hook: H) -> u32 {
     if !should_answer(vip, now) {
         return unanswered(vip, Outcome::ArpSuppressed);
     }
-    // SAFETY: both headers are there.
+    // SAFETY: the frame length was checked to cover the headers.
     unsafe {
         arp::write_reply(part, message, own);
         ethernet::set_addresses(frame, message.sender_mac, own);
@@ -66,10 +66,10 @@ pub(super) fn arp<H: Hook>(hook: H) -> u32 {
     Outcome::ArpAnswered as u32
 }
 
-/// Whether this node answers for a VIP on this link at the moment.
+/// Whether this node currently answers for a VIP on this interface.
 #[inline(always)]
 pub(super) fn should_answer(vip: *const VipEntry, now: Ticks) -> bool {
-    // SAFETY: a map value.
+    // SAFETY: the pointer refers to a valid map value.
     let (leader_links, flags) = unsafe { ((*vip).leader_links, (*vip).flags) };
     leader_links >> link_slot() & 1 != 0 && !VipEntry::is_paused(flags, now)
 }
@@ -77,7 +77,7 @@ pub(super) fn should_answer(vip: *const VipEntry, now: Ticks) -> bool {
 /// The outcome of a request that this node does not answer.
 #[inline(always)]
 pub(super) fn unanswered(vip: *const VipEntry, suppressed: Outcome) -> u32 {
-    // SAFETY: a map value.
+    // SAFETY: the pointer refers to a valid map value.
     let is_passed = unsafe { (*vip).flags } & VIP_PASS_REQUESTS != 0;
     (if is_passed { Outcome::NotOurs } else { suppressed }) as u32
 }
@@ -85,13 +85,13 @@ pub(super) fn unanswered(vip: *const VipEntry, suppressed: Outcome) -> u32 {
 /// Returned by [`check_conflict`] if there is an address conflict. Not the value of any outcome.
 pub(super) const CONFLICT: u32 = 64;
 
-/// Checks another MAC's claim to an address. If this node leads the VIP or probes for it, tells the agent and returns
-/// [`CONFLICT`], else returns an outcome. If the ring buffer is full the event is lost, but the other host will repeat
-/// its claim.
+/// Checks another MAC's claim to an address. If this node leads or is probing the VIP, notifies the agent and returns
+/// [`CONFLICT`]; otherwise returns an outcome. The event is lost if the ring buffer is full, but the other host will
+/// repeat its claim.
 #[inline(always)]
 pub(super) fn check_conflict(addr: Addr, mac: Mac) -> u32 {
     let Some((_, vip)) = find_vip(addr) else { return Outcome::NotOurs as u32 };
-    // SAFETY: a map value.
+    // SAFETY: the pointer refers to a valid map value.
     let (leader_links, flags) = unsafe { ((*vip).leader_links, (*vip).flags) };
     let is_leader = leader_links >> link_slot() & 1 != 0;
     if !is_leader && flags & VIP_CONFLICT_CHECK == 0 {
@@ -99,7 +99,8 @@ pub(super) fn check_conflict(addr: Addr, mac: Mac) -> u32 {
     }
     let Some(now) = now() else { return Outcome::Expired as u32 };
     if is_leader && may_take_over(mac, now) {
-        // SAFETY: a map value. If the agent is back by now, it checks the entry within a second.
+        // SAFETY: the pointer refers to a valid map value. If the agent has resumed, it rechecks the entry within a
+        // second.
         unsafe { (*vip.cast_mut()).flags = VipEntry::yield_at(flags, now) };
     }
     if let Some(mut entry) = EVENTS.reserve::<Event>(0) {
@@ -115,7 +116,7 @@ pub(super) fn check_conflict(addr: Addr, mac: Mac) -> u32 {
 #[inline(always)]
 fn may_take_over(mac: Mac, now: Ticks) -> bool {
     let Some(tables_header) = tables_header() else { return false };
-    // SAFETY: a map value.
+    // SAFETY: the pointer refers to a valid map value.
     let (keys, agent_heartbeat) =
         unsafe { ((*tables_header).runtime.peer_keys, (*tables_header).runtime.agent_heartbeat) };
     // An agent that has never sent a heartbeat does not count as dead.

@@ -3,7 +3,7 @@
 
 use announcer_ebpf::{
     abi::{Addr, FLOW_ANSWERED, FlowTableKey},
-    bench::{BenchFrame, HEAD_BYTES, KNOWN, KNOWN_FLOWS, LONG_BYTES, MANY, MANY_FLOWS, NEW, PAIRS, SAME},
+    bench::{BenchFrame, HEAD_BYTES, KNOWN, KNOWN_FLOWS, LONG_BYTES, MANY, MANY_FLOWS, PAIRS, SAME},
     packet::{
         Frame, ethernet, ip, ipv4,
         transport::{ACK, SYN},
@@ -38,7 +38,7 @@ const CLIENT_V6: (usize, usize) = (36, 54);
 const TCP_FLAGS_V4: usize = 47;
 
 #[xdp]
-pub fn bench_xdp(ctx: XdpContext) -> u32 {
+fn bench_xdp(ctx: XdpContext) -> u32 {
     let verdict = ingress::frame(Xdp(ctx.ctx)) as u32;
     if VARY.load() == PAIRS {
         answer_syn(PacketPointer::of_xdp(ctx.ctx));
@@ -48,27 +48,27 @@ pub fn bench_xdp(ctx: XdpContext) -> u32 {
 }
 
 #[xdp]
-pub fn bench_xdp_control(ctx: XdpContext) -> u32 {
+fn bench_xdp_control(ctx: XdpContext) -> u32 {
     restore_xdp(ctx.ctx);
     XDP_TX
 }
 
 #[classifier]
-pub fn bench_egress(ctx: TcContext) -> i32 {
+fn bench_egress(ctx: TcContext) -> i32 {
     // First, as a tail call does not return.
     restore_skb(ctx.skb.skb);
     egress::reply(&ctx)
 }
 
 #[classifier]
-pub fn bench_egress_control(ctx: TcContext) -> i32 {
+fn bench_egress_control(ctx: TcContext) -> i32 {
     restore_skb(ctx.skb.skb);
-    TC_ACT_OK as i32
+    TC_ACT_OK
 }
 
 #[classifier]
-pub fn bench_egress_floor(_: TcContext) -> i32 {
-    TC_ACT_OK as i32
+fn bench_egress_floor(_: TcContext) -> i32 {
+    TC_ACT_OK
 }
 
 /// Notes that the pod has answered a SYN, as its reply would. The next segment then establishes the flow.

@@ -1,4 +1,4 @@
-//! Answers the BFD control packets of routers with which this node speaks BGP; see [`announcer_ebpf::packet::bfd`].
+//! Answers BFD control packets from this node's BGP peers; see [`announcer_ebpf::packet::bfd`].
 
 use announcer_ebpf::{
     abi::{Addr, Outcome, SourceKind, TablesHeader},
@@ -16,7 +16,7 @@ use super::{
 /// Offset of the length in a UDP header.
 const UDP_LENGTH: usize = 4;
 
-/// Whether a UDP packet goes to the port of control packets, and this node answers them. `l4`: offset of the UDP header.
+/// Whether BFD is enabled and a UDP packet is addressed to its control port. `l4` is the offset of the UDP header.
 #[inline(always)]
 pub(super) fn is_to_bfd_port(tables_header: *const TablesHeader, frame: PacketPointer, l4: usize) -> bool {
     let port = l4 + transport::DESTINATION_PORT;
@@ -24,14 +24,14 @@ pub(super) fn is_to_bfd_port(tables_header: *const TablesHeader, frame: PacketPo
     frame.has(port + 2) && unsafe { (*tables_header).runtime.bfd_port == u64::from(frame.load::<u16>(port)) }
 }
 
-/// Whether the frame is such a packet, without IP options or extensions.
+/// Whether the frame is a BFD control packet without IP options or extensions.
 #[inline(always)]
 pub(super) fn is_control_packet<H: Hook>(hook: H, tables_header: *const TablesHeader) -> bool {
     let frame = hook.frame();
     if !frame.has(ethernet::LEN + ipv6::LEN) {
         return false;
     }
-    // SAFETY: the longer one of both headers is there.
+    // SAFETY: the frame is long enough for the longer of the two IP headers.
     unsafe {
         let ip = frame.part(ethernet::LEN);
         if frame.load::<u16>(ethernet::ETHER_TYPE) == ethernet::IPV6 {
@@ -46,16 +46,16 @@ pub(super) fn is_control_packet<H: Hook>(hook: H, tables_header: *const TablesHe
     }
 }
 
-/// Answers a control packet of a router that is to get answers. Others' packets are passed up as they are.
+/// Answers a control packet from a configured router. Other packets are passed up unchanged.
 #[inline(always)]
 pub(super) fn answer<H: Hook>(hook: H) -> u32 {
     const NOT_OURS: u32 = Outcome::NotOurs as u32;
     let frame = hook.frame();
     let Some(tables_header) = tables_header() else { return NOT_OURS };
-    if hook.is_beside_xdp() || !frame.has(ethernet::LEN + ipv6::LEN) {
+    if hook.runs_after_xdp() || !frame.has(ethernet::LEN + ipv6::LEN) {
         return NOT_OURS;
     }
-    // SAFETY: both headers are there.
+    // SAFETY: the frame length was checked to cover the headers.
     let (v6, from, to, ttl) = unsafe {
         let ip = frame.part(ethernet::LEN);
         if frame.load::<u16>(ethernet::ETHER_TYPE) == ethernet::IPV6 {
@@ -66,7 +66,7 @@ pub(super) fn answer<H: Hook>(hook: H) -> u32 {
         }
     };
     let is_router = find_source(from).is_some_and(|source| source.kind == SourceKind::Router as u16);
-    // The node may only route it.
+    // The packet may be in transit rather than addressed to this node.
     if ttl != bfd::TTL || !is_router || !is_own_address(tables_header, to) {
         return NOT_OURS;
     }
@@ -81,7 +81,8 @@ pub(super) fn answer<H: Hook>(hook: H) -> u32 {
 /// Bytes of a control packet with its UDP header.
 const UDP_LEN: u16 = (transport::UDP_LEN + bfd::LEN) as u16;
 
-/// `IP_LEN`: length of the IP header; `pseudo`: the sum of the pseudo header, which is the same for the answer.
+/// Rewrites a control packet into its reply. `IP_LEN` is the IP header length, and `pseudo` the pseudo-header sum,
+/// which does not change.
 #[inline(always)]
 fn answer_at<H: Hook, const IP_LEN: usize>(frame: PacketPointer, pseudo: u16) -> u32 {
     if !frame.has(ethernet::LEN + IP_LEN + UDP_LEN as usize) {
@@ -93,14 +94,15 @@ fn answer_at<H: Hook, const IP_LEN: usize>(frame: PacketPointer, pseudo: u16) ->
         if udp.load::<u16>(UDP_LENGTH) != UDP_LEN.to_be() || !bfd::answer(udp.part(transport::UDP_LEN)) {
             return Outcome::NotOurs as u32;
         }
-        // A router on this machine may leave the checksum to hardware that never comes. Only tc goes on doing so.
+        // A router on the same host may send a partial checksum, expecting offload. Only at tc does the packet keep
+        // that offload state.
         if !H::TC || udp.load::<u16>(transport::UDP_CHECKSUM) != pseudo {
             udp.store(transport::UDP_CHECKSUM, 0_u16);
             let words: [u32; UDP_LEN as usize / 4] = udp.load(0);
             let check = complete(words.iter().fold(u64::from(pseudo), |sum, word| sum + u64::from(*word)));
             udp.store(transport::UDP_CHECKSUM, if check == 0 { 0xFFFF } else { check });
         }
-        // Each side sends to the same port from one of its own, so the ports may stay. The IP header's checksum does not change.
+        // Both sides send to the same destination port, so the ports can stay. The IP header checksum does not change.
         if IP_LEN == ipv6::LEN {
             let (source, destination): ([u64; 2], [u64; 2]) = (ip.load(ipv6::SOURCE), ip.load(ipv6::DESTINATION));
             ip.store(ipv6::SOURCE, destination);

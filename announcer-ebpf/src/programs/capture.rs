@@ -1,7 +1,7 @@
-//! Hands packets over to whoever looks: `announcer monitor` and `announcer capture`.
+//! Packet capture for `announcer monitor` and `announcer capture`.
 //!
-//! While nobody looks, the fast path has no instruction for this. Its one test of [`Runtime::flags`] sends every packet for a VIP on
-//! the slow path while somebody does, which treats all packets alike, and there the frame is saved before it is changed.
+//! Capture adds no instructions to the fast path. During a capture, the existing test of [`Runtime::flags`] sends every
+//! packet for a VIP to the slow path, which saves the frame before modifying it.
 //!
 //! [`Runtime::flags`]: announcer_ebpf::abi::Runtime::flags
 
@@ -18,7 +18,7 @@ use super::{
 };
 use crate::maps::{CAPTURED, CAPTURES, PACKET_CONTEXT};
 
-/// Outcomes that are not handed over: of packets that are not ours, and of those that tc handles after XDP.
+/// Outcomes that are not captured: unrelated packets, and packets that XDP defers to tc.
 const SKIPPED: u64 = 1 << Outcome::NotOurs as u64 | 1 << Outcome::LeftToTc as u64 | 1 << Outcome::ReplyNotOurs as u64;
 /// Outcomes of packets without a flow.
 const NO_FLOW: u64 = 1 << Outcome::ArpAnswered as u64
@@ -36,14 +36,14 @@ const TO_NODE: u64 = 1 << Outcome::Forwarded as u64
     | 1 << Outcome::HandoverNewFlow as u64;
 const _: () = assert!(Outcome::set_of(Verdict::Transmit) & TO_NODE == TO_NODE);
 
-/// Whether somebody looks.
+/// Whether a capture is running.
 #[inline(always)]
 pub(super) fn is_on() -> bool {
-    // SAFETY: a map value.
+    // SAFETY: the pointer refers to a valid map value.
     tables_header().is_some_and(|header| unsafe { (*header).runtime.flags } & RUNTIME_CAPTURING != 0)
 }
 
-/// Handles a frame from the LAN. If somebody looks, hands it over as it came, with what became of it.
+/// Handles an incoming frame. During a capture, also sends the original frame and its outcome to the agent.
 #[inline(always)]
 pub(super) fn observed<H: Hook>(hook: H, handle: impl FnOnce(H) -> u32) -> u32 {
     if is_on() {
@@ -74,7 +74,7 @@ pub(super) fn save_frame<H: Hook>(hook: H) -> u32 {
     0
 }
 
-/// Hands over the saved frame, with what the slow path has found out about it. BPF global function, see [`super::hook`].
+/// Sends the saved frame to the agent, with the slow path's decision. BPF global function, see [`super::hook`].
 #[inline(always)]
 pub(super) fn hand_over<H: Hook>(hook: H, outcome: u32) -> u32 {
     let bit = 1_u64 << (outcome & 63);
@@ -99,11 +99,11 @@ pub(super) fn hand_over<H: Hook>(hook: H, outcome: u32) -> u32 {
     send(hook, tables, packet, outcome)
 }
 
-/// Notes whose reply a pod sends, before it is changed.
+/// Records the flow and pod of a reply before it is rewritten.
 #[inline(always)]
 pub(super) fn note_reply(key: &ReplyKey, entry: &FlowEntry) {
     let Some(packet) = CAPTURED.get_ptr_mut(0) else { return };
-    // SAFETY: as above.
+    // SAFETY: this CPU's map value, used by one packet at a time.
     unsafe {
         (*packet).flow = FlowKey {
             client: key.client,
@@ -117,7 +117,7 @@ pub(super) fn note_reply(key: &ReplyKey, entry: &FlowEntry) {
     }
 }
 
-/// Hands over a packet that leaves, as it leaves. BPF global function, see [`super::hook`].
+/// Captures an outgoing packet as it is sent. BPF global function, see [`super::hook`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub(super) extern "C" fn announcer_hand_over_reply(skb: *mut aya_ebpf::bindings::__sk_buff, outcome: u32) -> u32 {
@@ -128,14 +128,14 @@ pub(super) extern "C" fn announcer_hand_over_reply(skb: *mut aya_ebpf::bindings:
         return 0;
     }
     save_frame(hook);
-    // SAFETY: as above.
+    // SAFETY: this CPU's map value, used by one packet at a time.
     unsafe {
         if NO_FLOW & bit != 0 {
             ((*packet).flow, (*packet).pod, (*packet).pod_port) = (FlowKey::default(), Addr::default(), 0);
         }
         ((*packet).hook, (*packet).to_node) = (CaptureHook::TC_EGRESS, NO_NODE);
         send(hook, tables, packet, outcome);
-        // Not every reply comes with a note.
+        // Clear the fields, because `note_reply` is not called for every reply.
         ((*packet).flow, (*packet).pod, (*packet).pod_port) = (FlowKey::default(), Addr::default(), 0);
     }
     0
@@ -151,10 +151,11 @@ impl<H: Hook> EbpfContext for Context<H> {
     }
 }
 
-/// Gives the record to the agent, if the filter lets it. If nobody takes it, or nobody is fast enough, it is lost and the kernel counts it.
+/// Sends the record to the agent if it matches the filter. If there is no reader or the buffer is full, the kernel
+/// counts it as lost.
 #[inline(always)]
 fn send<H: Hook>(hook: H, tables: *const Tables, packet: *mut CapturedPacket, outcome: u32) -> u32 {
-    // SAFETY: map values; as above.
+    // SAFETY: both pointers refer to valid map values; `packet` is per CPU and used by one packet at a time.
     unsafe {
         let (filter, flow) = ((*tables).header.runtime.capture, (*packet).flow);
         let is_wanted = filter.addr.is_unspecified()

@@ -33,7 +33,7 @@ pub(super) fn count(outcome: u32) -> u64 {
 #[inline(always)]
 pub(super) fn count_vip(index: u32, change: impl FnOnce(&mut VipCounters)) {
     if let Some(counters) = VIP_COUNTERS.get_ptr_mut(index) {
-        // SAFETY: as for `count`.
+        // SAFETY: this CPU's map value; programs on one hook do not preempt each other.
         change(unsafe { &mut *counters });
     }
 }
@@ -61,15 +61,16 @@ pub(super) fn now() -> Option<Ticks> {
     now_by(TABLES.get_ptr(0)?.cast())
 }
 
-/// The same for who has the tables' header, which saves a lookup.
+/// Like [`now`], for callers that already have the tables' header, which saves a lookup.
 ///
-/// The coarse clock changes only once a jiffy, so one packet of each jiffy reads it, for all CPUs. Reading the jiffies is cheap: the kernel
-/// inlines that helper.
+/// The coarse clock changes only once per jiffy, so one packet per jiffy reads it and caches it for all CPUs. Reading
+/// jiffies is cheap because the kernel inlines that helper.
 #[inline(always)]
 pub(super) fn now_by(tables_header: *const TablesHeader) -> Option<Ticks> {
     let runtime: *mut Runtime = tables_header.cast_mut().cast();
-    // SAFETY: the tables begin with `Runtime`; the helpers only read clocks. Jiffy and time are one word, so a CPU that was held up writes an old
-    // pair, and the next packet reads the time anew. The agent moves the deadline before it clears the flag.
+    // SAFETY: the tables begin with `Runtime`, and the helpers only read clocks. Jiffy and time share one word, so a
+    // delayed CPU writes a consistent stale pair and the next packet reads the time again. The agent extends the
+    // deadline before it clears the flag.
     unsafe {
         let (jiffies, clock) = (bpf_jiffies64(), (*runtime).clock);
         let mut ticks = clock as Ticks;

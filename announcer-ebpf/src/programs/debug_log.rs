@@ -53,7 +53,7 @@ mod on {
         if !frame.has(ethernet::LEN + ipv4::MIN_LEN) {
             return 0;
         }
-        // SAFETY: both headers are there.
+        // SAFETY: the frame length was checked to cover the headers.
         let (ether_type, source, destination) = unsafe {
             let ip = frame.part(ethernet::LEN);
             let ether_type: u16 = frame.load(ethernet::ETHER_TYPE);
@@ -62,7 +62,7 @@ mod on {
         if ether_type == ethernet::IPV4 {
             debug!(&ctx, "{} {:i} to {:i}", outcome, u32::from_be(source), u32::from_be(destination));
         } else if ether_type == ethernet::IPV6 && frame.has(ethernet::LEN + ipv6::LEN) {
-            // SAFETY: the header is there.
+            // SAFETY: the frame length was checked to cover the header.
             let (source, destination): ([u8; 16], [u8; 16]) = unsafe {
                 let ip = frame.part(ethernet::LEN);
                 (ip.load(ipv6::SOURCE), ip.load(ipv6::DESTINATION))

@@ -1,9 +1,10 @@
-//! Requests that reach a pod by its own address or a node port, from a client's port that has a flow to a VIP. The pod sees the same flow by
-//! both ways, so its replies must go back as the last requests came. The packet itself is not ours, and is only read.
+//! Direct requests: packets to a pod IP or node port from a client port that also has a flow to a VIP. The pod sees the
+//! same 5-tuple on both paths, so its replies must follow the path of the most recent requests. The packet itself is
+//! only read.
 
 use announcer_ebpf::{
     abi::{
-        Addr, DirectRequest, FLOW_ADOPTED, FLOW_ANSWERED, FLOW_AWAITS_PLACE, FLOW_CONFIRMED, FLOW_CONTESTED,
+        Addr, DirectRequest, FLOW_ADOPTED, FLOW_ANSWERED, FLOW_AWAITS_INSERT, FLOW_CONFIRMED, FLOW_CONTESTED,
         FLOW_DIRECT, FLOW_MAY_BE_DIRECT, FlowEntry, FlowTableKey, SourceKind, TablesHeader, addr_bit, hash_addr,
         is_closed,
     },
@@ -26,8 +27,8 @@ use super::{
 };
 use crate::maps::FLOWS;
 
-/// Whether a packet that is for no VIP may be such a request: a SYN or a datagram, to what may be a pod or a node port. `addr_hash`: of its
-/// destination.
+/// Whether a packet that is not for a VIP may be a direct request: a SYN or datagram to a possible pod IP or node port.
+/// `addr_hash` is the hash of its destination.
 #[inline(always)]
 pub(super) fn may_be<const V6: bool>(
     tables_header: *const TablesHeader,
@@ -51,7 +52,7 @@ pub(super) fn may_be<const V6: bool>(
     }
 }
 
-/// Where [`TablesHeader::direct_clients`] has a client.
+/// A client's word and bit in [`TablesHeader::direct_clients`].
 #[inline(always)]
 fn bit_of(tables_header: *const TablesHeader, client: Addr) -> (*mut u64, u64) {
     let bit = addr_bit(hash_addr(client));
@@ -71,7 +72,7 @@ fn add_client(tables_header: *const TablesHeader, client: Addr) {
 #[inline(always)]
 pub(super) fn state_of(tables_header: *const TablesHeader, client: Addr) -> u16 {
     let (word, bit) = bit_of(tables_header, client);
-    // SAFETY: a map value.
+    // SAFETY: the pointer refers to a valid map value.
     if unsafe { *word } & bit != 0 { FLOW_MAY_BE_DIRECT } else { 0 }
 }
 
@@ -82,7 +83,7 @@ fn ends<const V6: bool>(frame: PacketPointer) -> Option<(FlowTableKey, Addr, u16
     if !frame.has(l4 + transport::UDP_LEN) {
         return None;
     }
-    // SAFETY: the headers are there.
+    // SAFETY: the frame length was checked to cover the headers.
     unsafe {
         let ip = frame.part(ethernet::LEN);
         let (client, to, protocol) = if V6 {
@@ -97,21 +98,21 @@ fn ends<const V6: bool>(frame: PacketPointer) -> Option<(FlowTableKey, Addr, u16
     }
 }
 
-/// Whether a half-open TCP flow with these `FLOW_*` may come of stray or forged segments alone.
+/// Whether a half-open TCP flow with these `FLOW_*` flags could result solely from stray or spoofed segments.
 #[inline(always)]
-const fn may_be_forged(state: u16) -> bool {
+const fn may_be_spoofed(state: u16) -> bool {
     const ADOPTED_AND_ANSWERED: u16 = FLOW_ADOPTED | FLOW_ANSWERED;
     state & FLOW_CONFIRMED == 0 && state & ADOPTED_AND_ANSWERED != ADOPTED_AND_ANSWERED
 }
 
-/// Has the flow of the client's port give way to the request, if both lead to the same pod. Returns 0.
+/// Makes the flow of the client's port yield to a direct request for the same pod. Returns 0.
 #[inline(always)]
 pub(super) fn note<H: Hook>(hook: H) -> u32 {
     let (frame, Some(tables)) = (hook.frame(), tables()) else { return 0 };
-    if !frame.has(ethernet::LEN) || hook.is_beside_xdp() {
+    if !frame.has(ethernet::LEN) || hook.runs_after_xdp() {
         return 0;
     }
-    // SAFETY: the header is there.
+    // SAFETY: the frame length was checked to cover the header.
     let (v6, from, to) = unsafe {
         let v6 = frame.load::<u16>(ethernet::ETHER_TYPE) == ethernet::IPV6;
         (v6, ethernet::source(frame), ethernet::destination(frame))
@@ -137,26 +138,27 @@ pub(super) fn note<H: Hook>(hook: H) -> u32 {
     let (entry, pod): (&mut FlowEntry, _) = unsafe { (&mut *found.entry, &*endpoint(tables, (*found.entry).endpoint)) };
     let is_node_port = || {
         let service = service_first_bucket(tables, hash_addr(entry.vip), entry.vip, entry.port, key.protocol);
-        // SAFETY: a map value.
+        // SAFETY: the pointer refers to a valid map value.
         service.is_some_and(|service| unsafe { (*service).node_port } == port)
     };
     if !(pod.addr == addr && pod.port == port || is_node_port()) {
         return 0;
     }
-    // A card may hide a frame's priority tag from XDP. Then tc sees the tag, and does not know that XDP has translated the frame.
+    // A NIC may strip a priority tag before XDP. tc then sees the tag, and cannot tell that XDP has already translated
+    // the frame.
     let may_be_translated = is_from_peer || H::TC && has_xdp(tables.cast());
     if key.protocol == ip::UDP {
         match DirectRequest::of(entry, found.half_open != 0, now) {
             DirectRequest::Contests => (entry.answer, entry.state) = (now, entry.state | FLOW_CONTESTED),
             DirectRequest::Waits => {}
-            // The client's next question to the VIP is a single one again.
-            DirectRequest::Wins if found.half_open != 0 && entry.state & FLOW_AWAITS_PLACE == 0 => {
+            // The client's next request to the VIP starts a new flow.
+            DirectRequest::Wins if found.half_open != 0 && entry.state & FLOW_AWAITS_INSERT == 0 => {
                 half_open::free(found.entry)
             }
             DirectRequest::Wins => entry.state |= FLOW_DIRECT,
         }
-    } else if found.half_open != 0 && !may_be_translated && may_be_forged(entry.state) {
-        // Else the pod's answer to this SYN would leave as the VIP's.
+    } else if found.half_open != 0 && !may_be_translated && may_be_spoofed(entry.state) {
+        // Otherwise, the pod's reply to this SYN would be translated to the VIP.
         half_open::free(found.entry);
     } else if is_closed(entry.state) {
         // The pod may answer for the earlier connection first (TIME_WAIT), and the client must get that.

@@ -5,7 +5,7 @@
 
 use announcer_ebpf::{
     abi::{
-        Addr, BOTH_WAYS, FLOW_ANSWERED, FLOW_AWAITS_PLACE, FLOW_CLIENT_RESET, FLOW_CONFIRMED, FLOW_POD_FIN,
+        Addr, BOTH_WAYS, FLOW_ANSWERED, FLOW_AWAITS_INSERT, FLOW_CLIENT_RESET, FLOW_CONFIRMED, FLOW_POD_FIN,
         FLOW_PORT_TAKEN, FLOW_RESET, FLOW_RESET_CONFIRMED, FRAGMENT_TIMEOUT_MS, FlowEntry, FlowTableKey, FragmentEntry,
         FragmentKey, NO_NODE, Outcome, PacketRoute, ReplyKey, SEEN_INTERVAL_MS, TAIL_CALL_KNOWN_REPLY, elapsed,
         hash_addr, ticks_of_ms,
@@ -37,23 +37,25 @@ use crate::maps::{FLOWS, FRAGMENTS, TAIL_CALLS};
 
 const NOT_OURS: u32 = Outcome::ReplyNotOurs as u32;
 const MALFORMED: u32 = Outcome::DropReplyMalformed as u32;
-/// Beside an outcome: the packet leaves by another link.
+/// Flag on an outcome: the packet is redirected to another interface.
 pub(super) const REDIRECTED: u32 = 1 << 16;
-/// Instead of an outcome, beside the length that fits: the pod must be told.
+/// Returned with the maximum length instead of an outcome: the pod must get an ICMP "packet too big".
 const TOO_BIG: u32 = 1 << 17;
-/// Instead of an outcome, beside the leader's index: the packet is translated, and must go through the leader's tunnel.
+/// Returned with the leader's index instead of an outcome: the packet is translated and must be tunnelled to the
+/// leader.
 const BY_LEADER: u32 = 1 << 18;
-/// Instead of an outcome: the fast path has found the reply's flow, and nobody looks.
+/// Returned instead of an outcome: the fast path has found the reply's flow, and no capture is running.
 const KNOWN: u32 = 1 << 19;
 
-/// Handles a packet that leaves. The next program gets it, unless it is dropped.
+/// Handles an outgoing packet. Unless it is dropped, it continues to the next program.
 #[inline(always)]
 pub(super) fn reply(context: &TcContext) -> i32 {
     let skb = context.skb.skb;
     let mut translated = translate(skb);
     if translated == KNOWN {
-        // SAFETY: nothing waits to be dropped. It returns only if the agent has not loaded that program yet.
-        let _ = unsafe { TAIL_CALLS.tail_call(context, TAIL_CALL_KNOWN_REPLY) };
+        // SAFETY: no live value needs to be dropped. The call returns only if the agent has not loaded the target
+        // program yet.
+        unsafe { TAIL_CALLS.tail_call(context, TAIL_CALL_KNOWN_REPLY) };
         translated = announcer_translate_reply(skb);
     }
     if translated & BY_LEADER != 0 {
@@ -63,7 +65,7 @@ pub(super) fn reply(context: &TcContext) -> i32 {
         if capture::is_on() {
             capture::announcer_hand_over_reply(skb, Outcome::RejectedTooBig as u32);
         }
-        return reply_by_leader::tell_pod(skb, translated & !TOO_BIG);
+        return reply_by_leader::send_too_big_to_pod(skb, translated & !TOO_BIG);
     }
     let (outcome, is_redirected) = (translated & !REDIRECTED, translated & REDIRECTED != 0);
     count(outcome);
@@ -71,16 +73,16 @@ pub(super) fn reply(context: &TcContext) -> i32 {
         capture::announcer_hand_over_reply(skb, outcome);
     }
     if outcome == MALFORMED {
-        return TC_ACT_SHOT as i32;
+        return TC_ACT_SHOT;
     }
     if is_redirected {
-        return TC_ACT_REDIRECT as i32;
+        return TC_ACT_REDIRECT;
     }
     let frame = PacketPointer::of_skb(skb);
     // Ends the chain of programs for a frame to another node: Cilium's host firewall drops EtherTypes that it does not know.
     // SAFETY: the length is checked before the header is read.
     if frame.has(ethernet::LEN) && ingress::is_between_nodes(unsafe { frame.load(ethernet::ETHER_TYPE) }) {
-        TC_ACT_OK as i32
+        TC_ACT_OK
     } else {
         TC_ACT_UNSPEC
     }
@@ -107,7 +109,7 @@ fn translate(skb: *mut __sk_buff) -> u32 {
     let protocol = unsafe { (*skb).protocol };
     if protocol == u32::from(ethernet::IPV4) {
         let Some(frame) = linear(skb, ethernet::LEN + ipv4::MIN_LEN) else { return NOT_OURS };
-        // SAFETY: both headers are there.
+        // SAFETY: the frame length was checked to cover the headers.
         let (source, protocol) = unsafe {
             let ip = frame.part(ethernet::LEN);
             (Addr::v4(ip.load(ipv4::SOURCE)), ip.load::<u8>(ipv4::PROTOCOL))
@@ -116,7 +118,7 @@ fn translate(skb: *mut __sk_buff) -> u32 {
     }
     if protocol == u32::from(ethernet::IPV6) {
         let Some(frame) = linear(skb, ethernet::LEN + ipv6::LEN) else { return NOT_OURS };
-        // SAFETY: both headers are there.
+        // SAFETY: the frame length was checked to cover the headers.
         let (source, protocol) = unsafe {
             let ip = frame.part(ethernet::LEN);
             (ipv6::addr(ip, ipv6::SOURCE), ip.load::<u8>(ipv6::NEXT_HEADER))
@@ -140,13 +142,13 @@ fn dispatch<const V6: bool>(skb: *mut __sk_buff, source: Addr, icmp: bool) -> u3
     if known_reply::find::<V6>(skb, tables) != 0 { KNOWN } else { announcer_translate_reply(skb) }
 }
 
-/// The IP header of a packet that leaves, and its family.
+/// The IP header of an outgoing packet, and its family.
 pub(super) struct Headers {
     pub(super) ip: ip::Header,
     pub(super) v6: bool,
 }
 
-/// Parses the IP header of a packet that leaves.
+/// Parses the IP header of an outgoing packet.
 #[inline(always)]
 pub(super) fn headers(skb: *mut __sk_buff) -> Option<Headers> {
     let frame = linear(skb, ethernet::LEN + ipv4::MIN_LEN)?;
@@ -194,7 +196,7 @@ extern "C" fn announcer_translate_reply(skb: *mut __sk_buff) -> u32 {
     };
     let Some(tables) = tables() else { return NOT_OURS };
     let Some(found) = find_reply(tables, &key) else { return NOT_OURS };
-    // SAFETY: a map value.
+    // SAFETY: the pointer refers to a valid map value.
     let entry = unsafe { *found.entry };
     let drop_malformed = || {
         count_vip(u32::from(entry.vip_index), |counters| counters.dropped += 1);
@@ -203,8 +205,8 @@ extern "C" fn announcer_translate_reply(skb: *mut __sk_buff) -> u32 {
     if !is_complete {
         return drop_malformed();
     }
-    // The pod has ended its connection and accepts another one, which came to its own address: one that comes by the VIP
-    // clears the state first.
+    // The pod has closed this connection and is accepting a new one to its pod IP. A new connection through the VIP
+    // would have cleared the state first.
     const ACCEPTS: u8 = transport::SYN | transport::ACK;
     const ENDED: u16 = FLOW_POD_FIN | FLOW_RESET | FLOW_CLIENT_RESET;
     if flags & ACCEPTS == ACCEPTS && entry.state & ENDED != 0 {
@@ -217,14 +219,14 @@ extern "C" fn announcer_translate_reply(skb: *mut __sk_buff) -> u32 {
     }
     let is_plain_segment = tcp && flags & (transport::SYN | transport::RST) == 0;
     if is_plain_segment && found.half_open != 0 && entry.is_other_connection((numbers >> 32) as u32, numbers as u32) {
-        // It is the entry for requests that the next SYN finds.
+        // Set the flag on the request-direction entry, which is the one that the next SYN finds.
         let of_requests = if found.direction == BOTH_WAYS {
             Some(found)
         } else {
             find(&request_key_of(&table_key(&key, found.direction), found.entry))
         };
         if let Some(found) = of_requests {
-            // SAFETY: a map value.
+            // SAFETY: the pointer refers to a valid map value.
             unsafe { (*found.entry).state |= FLOW_PORT_TAKEN };
         }
         return NOT_OURS;
@@ -234,7 +236,7 @@ extern "C" fn announcer_translate_reply(skb: *mut __sk_buff) -> u32 {
         capture::note_reply(&key, &entry);
     }
     let closing_flags = flags & (transport::FIN | transport::RST);
-    // A pod that goes on has not believed the reset that came by its client's address.
+    // If the pod keeps sending, it has rejected the RST from the client's address.
     let is_reset = entry.state & FLOW_CLIENT_RESET != 0;
     let is_answer = tcp && closing_flags == 0 && (entry.state & FLOW_ANSWERED == 0 || flags & transport::SYN != 0);
     let is_due = tcp && entry.lags_behind(numbers as u32) || elapsed(now, entry.seen) >= ticks_of_ms(SEEN_INTERVAL_MS);
@@ -256,12 +258,12 @@ extern "C" fn announcer_translate_reply(skb: *mut __sk_buff) -> u32 {
                 count_vip(u32::from(entry.vip_index), |counters| counters.dropped += 1);
                 return TOO_BIG | max_len;
             }
-            // Firewalls let a datagram out even if they have not seen the request that it answers.
+            // Firewalls allow an outgoing datagram even if they have not seen the request.
             leader = NO_NODE;
         }
     }
     if header.fragment == ip::FIRST_FRAGMENT {
-        // The other fragments take the same way.
+        // Later fragments take the same path.
         let link = if entry.leader == NO_NODE { entry.link } else { 0 };
         let first = FragmentEntry {
             addr: entry.vip,
@@ -307,14 +309,14 @@ extern "C" fn announcer_translate_reply(skb: *mut __sk_buff) -> u32 {
 /// `l4` begins with the ports.
 #[inline(always)]
 pub(super) unsafe fn reply_key(header: &ip::Header, l4: PacketPointer) -> ReplyKey {
-    // SAFETY: as the caller promises.
+    // SAFETY: guaranteed by the caller.
     let (pod_port, client_port) = unsafe { (l4.load(transport::SOURCE_PORT), l4.load(transport::DESTINATION_PORT)) };
     ReplyKey { pod: header.source, client: header.destination, pod_port, client_port, protocol: header.protocol }
 }
 
-/// Sends a translated reply back by the link that its flow came by, to that link's gateway. A router between may drop a
-/// reply that takes another way. `link`: see [`FlowEntry::link`]. Returns the outcome, with [`REDIRECTED`] unless the
-/// reply is to follow the node's routes.
+/// Sends a translated reply to the gateway of the flow's ingress interface, because a router may drop asymmetric
+/// traffic. For `link`, see [`FlowEntry::link`]. Returns the outcome, with [`REDIRECTED`] unless the reply follows the
+/// node's routing table.
 #[inline(never)]
 fn return_by_link(skb: *mut __sk_buff, link: u32, v6: u32) -> u32 {
     const AF_INET: u32 = 2;
@@ -359,7 +361,7 @@ fn return_by_link(skb: *mut __sk_buff, link: u32, v6: u32) -> u32 {
 fn later_fragment(skb: *mut __sk_buff, fragment_key: &FragmentKey, v6: bool) -> u32 {
     let Some(first) = FRAGMENTS.get_ptr(fragment_key) else { return NOT_OURS };
     let Some(now) = now() else { return Outcome::Expired as u32 };
-    // SAFETY: a map value.
+    // SAFETY: the pointer refers to a valid map value.
     let (vip, seen, link, leader) = unsafe { ((*first).addr, (*first).seen, u32::from((*first).hop), (*first).node) };
     // Identifications are reused: this fragment may belong to a packet that has nothing to do with a VIP.
     if elapsed(now, seen) > ticks_of_ms(FRAGMENT_TIMEOUT_MS) {
@@ -383,11 +385,11 @@ pub(super) fn l4_header(skb: *mut __sk_buff, ip_len: u32, min_len: usize) -> Opt
     if l4.has(min_len) {
         return Some(l4);
     }
-    // SAFETY: as in `linear`.
+    // SAFETY: the context is valid, and the helper fails if the packet is shorter.
     if unsafe { bpf_skb_pull_data(skb, ethernet::LEN as u32 + ip_len + min_len as u32) } != 0 {
         return None;
     }
-    // SAFETY: as above.
+    // SAFETY: the part is only read after `has`.
     let l4 = unsafe { PacketPointer::of_skb(skb).part(ethernet::LEN) }.part_at(ip_len as usize);
     l4.has(min_len).then_some(l4)
 }
@@ -418,9 +420,10 @@ fn update_entry(entry: *mut FlowEntry, tcp_flags: u32, now: u32, numbers: u64) -
             (*entry).answer = ((numbers >> 32) as u32).wrapping_add(u32::from(has(transport::SYN)));
         }
         (*entry).state = (*entry).state & !(FLOW_CLIENT_RESET | FLOW_RESET_CONFIRMED) | state;
-        // A flow that awaits a place tries again when `seen` is old enough, so a busy pod must not keep it young.
+        // A flow waiting for room in `FLOWS` retries when `seen` is old enough, so a busy pod must not keep refreshing
+        // it.
         let is_due = elapsed(now, (*entry).seen) >= ticks_of_ms(SEEN_INTERVAL_MS);
-        if (*entry).state & FLOW_AWAITS_PLACE == 0 || has(transport::FIN | transport::RST) || is_due {
+        if (*entry).state & FLOW_AWAITS_INSERT == 0 || has(transport::FIN | transport::RST) || is_due {
             (*entry).seen = now;
         }
     }

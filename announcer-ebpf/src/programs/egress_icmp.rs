@@ -33,7 +33,7 @@ struct Quoted {
     key: ReplyKey,
 }
 
-/// Handles an ICMP packet that leaves. BPF global function, see [`super::hook`].
+/// Handles an outgoing ICMP packet. BPF global function, see [`super::hook`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub(super) extern "C" fn announcer_translate_icmp_error(skb: *mut __sk_buff) -> u32 {
@@ -43,7 +43,7 @@ pub(super) extern "C" fn announcer_translate_icmp_error(skb: *mut __sk_buff) -> 
     }
     let Some(quoted) = parse_quoted(skb, &header, v6) else { return NOT_OURS };
     let Some(found) = tables().and_then(|tables| find_reply(tables, &quoted.key)) else { return NOT_OURS };
-    // SAFETY: a map value.
+    // SAFETY: the pointer refers to a valid map value.
     let entry = unsafe { *found.entry };
     let ports = u32::from(entry.client_port) | u32::from(entry.port) << 16;
     let check = ethernet::LEN as u32 + header.header_len + icmp::CHECKSUM as u32;
@@ -96,8 +96,8 @@ pub(super) extern "C" fn announcer_translate_icmp_error(skb: *mut __sk_buff) -> 
 fn parse_quoted(skb: *mut __sk_buff, header: &ip::Header, v6: bool) -> Option<Quoted> {
     let quoted_offset = header.header_len as usize + icmp::LEN;
     let min_len = if v6 { ipv6::LEN } else { ipv4::MIN_LEN } + 8;
-    // SAFETY: the helper fails if the packet is shorter.
     if !frame_at(skb, quoted_offset).has(min_len)
+        // SAFETY: the helper fails if the packet is shorter.
         && unsafe { bpf_skb_pull_data(skb, (ethernet::LEN + quoted_offset + min_len) as u32) } != 0
     {
         return None;

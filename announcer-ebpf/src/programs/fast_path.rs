@@ -46,7 +46,7 @@ const fn maybe_tunnel(protocol: u8) -> bool {
     protocol == ip::IPV4_IN_IP || protocol == ip::IPV6_IN_IP || protocol >= wire::PROTOCOL_HANDOVER
 }
 
-/// Whether an IPv4 packet of UDP can be a tunnel's.
+/// Whether an IPv4 UDP packet is addressed to the tunnel port.
 #[inline(always)]
 fn is_to_tunnel_port(tables_header: *const TablesHeader, frame: PacketPointer) -> bool {
     const PORT: usize = ethernet::LEN + ipv4::MIN_LEN + transport::DESTINATION_PORT;
@@ -62,14 +62,14 @@ pub(super) fn packet<H: Hook, const V6: bool>(hook: H, frame: PacketPointer) -> 
     if V6 && !frame.has(ethernet::LEN + ipv6::LEN) {
         return hook.finish(Outcome::NotOurs as u32);
     }
-    // SAFETY: the headers are there.
+    // SAFETY: the frame length was checked to cover the headers.
     let (ip, vip) = unsafe {
         let ip = frame.part(ethernet::LEN);
         (ip, if V6 { ipv6::addr(ip, ipv6::DESTINATION) } else { Addr::v4(ip.load(ipv4::DESTINATION)) })
     };
     let addr_hash = if V6 { hash_addr_v6(vip) } else { hash_addr_v4(vip.as_v4()) };
     let tables_header: *const TablesHeader = tables.cast();
-    // SAFETY: the header is there.
+    // SAFETY: the frame length was checked to cover the header.
     let protocol: u8 = unsafe { ip.load(if V6 { ipv6::NEXT_HEADER } else { ipv4::PROTOCOL }) };
     let l4_offset = if V6 { ipv6::LEN } else { ipv4::MIN_LEN };
     if !maybe_vip(tables_header, addr_hash) {
@@ -94,7 +94,7 @@ pub(super) fn packet<H: Hook, const V6: bool>(hook: H, frame: PacketPointer) -> 
     if destination != own_mac(own_link) || flags != 0 || !frame.has(ethernet::LEN + l4_offset + transport::TCP_LEN) {
         return SLOW_PATH;
     }
-    // SAFETY: all headers are there.
+    // SAFETY: the frame length was checked to cover the headers.
     let (l4, len) = unsafe {
         let len = if V6 {
             if ip.load::<u8>(0) >> 4 != 6 {
@@ -115,13 +115,13 @@ pub(super) fn packet<H: Hook, const V6: bool>(hook: H, frame: PacketPointer) -> 
     if (protocol != ip::TCP && protocol != ip::UDP) || len < min_len || len > 0xFF00 {
         return SLOW_PATH;
     }
-    // SAFETY: all headers are there.
+    // SAFETY: the frame length was checked to cover the headers.
     let (client, client_port, port) = unsafe {
         let client = if V6 { ipv6::addr(ip, ipv6::SOURCE) } else { Addr::v4(ip.load(ipv4::SOURCE)) };
         (client, l4.load::<u16>(transport::SOURCE_PORT), l4.load::<u16>(transport::DESTINATION_PORT))
     };
     if !H::TC && maybe_partial_checksum(own_link) {
-        // SAFETY: as above.
+        // SAFETY: the frame length was checked to cover the L4 header.
         let check: u16 = unsafe {
             if protocol == ip::TCP { l4.load(transport::TCP_CHECKSUM) } else { l4.load(transport::UDP_CHECKSUM) }
         };
@@ -137,11 +137,11 @@ pub(super) fn packet<H: Hook, const V6: bool>(hook: H, frame: PacketPointer) -> 
         }
     }
     if flow.protocol == ip::TCP {
-        // SAFETY: the header is there.
+        // SAFETY: the frame length was checked to cover the header.
         let flags = unsafe { l4.load::<u8>(transport::TCP_FLAGS) } & (SYN | FIN | RST | ACK);
         if flags == SYN {
             // It may be another node's probe, see `wire::PROBE_IN_SEGMENT`.
-            // SAFETY: as above.
+            // SAFETY: the frame length was checked to cover the TCP header.
             if unsafe { l4.load::<u16>(transport::URGENT_POINTER) } != 0 {
                 return SLOW_PATH;
             }
@@ -165,7 +165,7 @@ fn deliver_by_tc<H: Hook, const V6: bool>(hook: H, flow: &FlowKey) -> i32 {
     if !frame.has(l4_offset + transport::TCP_LEN) {
         return SLOW_PATH;
     }
-    // SAFETY: both headers are there.
+    // SAFETY: the frame length was checked to cover the headers.
     let ip = unsafe { frame.part(ethernet::LEN) };
     deliver::<H, V6>(hook, tables, ip, flow)
 }
@@ -185,7 +185,7 @@ fn forward<H: Hook, const V6: bool>(
     flow: &FlowKey,
 ) -> i32 {
     let tables_header: *const TablesHeader = tables.cast();
-    // SAFETY: a map value.
+    // SAFETY: the pointer refers to a valid map value.
     let hash_key = unsafe { &(*tables_header).runtime.flow_hash_key };
     let addresses = if V6 {
         addresses_v6(hash_key, flow.client, flow.vip)
@@ -196,7 +196,7 @@ fn forward<H: Hook, const V6: bool>(
     let Some(service) = service_first_bucket(tables, addr_hash, flow.vip, flow.port, flow.protocol) else {
         return SLOW_PATH;
     };
-    // SAFETY: a map value.
+    // SAFETY: the pointer refers to a valid map value.
     let (flags, table, vip) = unsafe { ((*service).flags, (*service).newest, (*service).vip) };
     if flags != 0 {
         return SLOW_PATH;
@@ -207,7 +207,7 @@ fn forward<H: Hook, const V6: bool>(
     if flags != NODE_PRESENT | NODE_ALIVE || backend_node == NO_NODE {
         return if flags & NODE_SELF != 0 && backend_node != NO_NODE { LOCAL_NODE } else { SLOW_PATH };
     }
-    // SAFETY: both headers are there.
+    // SAFETY: the frame length was checked to cover the headers.
     let frame_len = unsafe {
         let ip = frame.part(ethernet::LEN);
         let ttl: u8 = ip.load(if V6 { ipv6::HOP_LIMIT } else { ipv4::TTL });
@@ -236,24 +236,25 @@ fn forward<H: Hook, const V6: bool>(
 /// Length of the frame without padding.
 #[inline(always)]
 fn frame_len<const V6: bool>(ip: PacketPointer) -> u64 {
-    // SAFETY: the header is there.
+    // SAFETY: the frame length was checked to cover the header.
     let (len, rest) = unsafe {
         if V6 { (ip.load(ipv6::PAYLOAD_LEN), ethernet::LEN + ipv6::LEN) } else { (ip.load(2), ethernet::LEN) }
     };
     u64::from(u16::from_be(len)) + rest as u64
 }
 
-/// Delivers the packet to the pod that has the flow, if the flow's state does not change. Its TCP flags say nothing new.
+/// Delivers a packet of a known flow to its pod, provided that the flow's state does not change. The caller has checked
+/// the TCP flags.
 #[inline(always)]
 fn deliver<H: Hook, const V6: bool>(hook: H, tables: *const Tables, ip: PacketPointer, flow: &FlowKey) -> i32 {
     let key = FlowTableKey::of_port(flow.client, flow.client_port, flow.protocol);
     let Some(entry) = FLOWS.get_ptr(&key) else { return SLOW_PATH };
-    // SAFETY: map values.
+    // SAFETY: the pointers refer to valid map values.
     let (entry, endpoint) = unsafe { (&*entry, &*endpoint(tables, (*entry).endpoint)) };
     let Some(now) = now_by(tables.cast()) else { return SLOW_PATH };
     if entry.vip != flow.vip
         || entry.port != flow.port
-        // This packet came by no tunnel, so neither do the replies go by one.
+        // This packet was not tunnelled, so the replies must not be either.
         || entry.leader != NO_NODE
         || endpoint.generation != entry.generation
         || endpoint.flags & ENDPOINT_PRESENT == 0

@@ -1,5 +1,5 @@
-//! Flow miss: the backend node does not know the flow, as with the first packet of a connection. It accepts the flow as a new one, or hands the packet over to
-//! another node that may own the flow, until all owners have been asked.
+//! Flow miss: the backend node does not know the flow, as for the first packet of a connection. It either accepts the
+//! flow as new, or hands the packet over to another possible owner, until all owners have been tried.
 
 use announcer_ebpf::{
     abi::{
@@ -27,7 +27,7 @@ pub(super) fn packet<H: Hook>(hook: H, packet: *mut PacketContext, service: *con
     if packet.is_null() || service.is_null() {
         return Outcome::DropMalformed as u32;
     }
-    // SAFETY: callers pass a map value.
+    // SAFETY: callers pass a valid map value, and null was ruled out above.
     let packet = unsafe { &mut *packet };
     let is_new_connection = packet.is_new_connection();
     if is_new_connection {
@@ -42,7 +42,7 @@ pub(super) fn packet<H: Hook>(hook: H, packet: *mut PacketContext, service: *con
         return next::SELECT_NODE;
     }
     packet.hash = row_hash(tables_header, service, &packet.flow);
-    // SAFETY: map values.
+    // SAFETY: the pointers refer to valid map values.
     let (own_node, tables_changed, has_affinity, has_endpoints) = unsafe {
         let service = &*service;
         (
@@ -56,7 +56,8 @@ pub(super) fn packet<H: Hook>(hook: H, packet: *mut PacketContext, service: *con
     let is_handed_over_new = packet.origin == HANDED_OVER_NEW;
     let mut outcome = Outcome::DeliveredNew;
     let mut other_owner = NO_NODE;
-    // With session affinity, another owner may know which pod this client keeps. For a SYN that tries another port, they were asked before.
+    // With session affinity, another owner may know this client's pod. A SYN that is retrying with another port has
+    // already visited the other owners.
     let may_be_kept = has_affinity && packet.taken_port == 0;
     let ask_owners =
         !is_new_connection || (may_be_kept && select_endpoint::affinity_endpoint(tables, packet, service).is_none());
@@ -74,7 +75,7 @@ pub(super) fn packet<H: Hook>(hook: H, packet: *mut PacketContext, service: *con
             return packet.set_forward(next_hops.newest_other, PacketRoute::HandedOverNew);
         }
         if next_hops.next != NO_NODE {
-            // SAFETY: a map value.
+            // SAFETY: the pointer refers to a valid map value.
             if tcp && !is_new_connection && unsafe { (*tables_header).runtime.policy } & POLICY_COPYING != 0 {
                 // The flow may still be missing here because of an upgrade. The last owner would reset the connection,
                 // so drop the packet. By the time the client retransmits, the flow has been copied.
@@ -93,7 +94,7 @@ pub(super) fn packet<H: Hook>(hook: H, packet: *mut PacketContext, service: *con
                 return next::FIND_FLOW;
             }
             // Deliver it to the pod that would have got the SYN. If the flow was only evicted from the table, the pod
-            // knows the connection and it continues; else the pod resets it.
+            // knows the connection and it continues. Otherwise, the pod resets it.
             outcome = Outcome::DeliveredUnknown;
         } else if next_hops.newest != own_node && next_hops.newest != NO_NODE {
             // No owner knows this flow, so it is new. The newest owner must accept it.

@@ -17,7 +17,7 @@ pub(super) struct Found {
     pub(super) entry: *mut FlowEntry,
     /// 1 if it is in `HALF_OPEN`, 0 if it is in `FLOWS`.
     pub(super) half_open: u32,
-    /// Of its key.
+    /// The direction of the entry's key.
     pub(super) direction: u8,
 }
 
@@ -32,7 +32,7 @@ pub(super) fn find(key: &FlowTableKey) -> Option<Found> {
     }
 }
 
-/// Finds the flow of a request. `by_port`: what [`find`] has found by the client's port.
+/// Finds the flow of a request. `by_port` is the result of [`find`] for the client's port.
 #[inline(always)]
 pub(super) fn find_request(flow: &FlowKey, by_port: Option<Found>) -> Option<Found> {
     let is_this = |found: &Found| is_request_of(found.entry, flow);
@@ -48,7 +48,7 @@ pub(super) fn find_request(flow: &FlowKey, by_port: Option<Found>) -> Option<Fou
 /// Finds the flow of a reply.
 #[inline(always)]
 pub(super) fn find_reply(tables: *const Tables, reply: &ReplyKey) -> Option<Found> {
-    // SAFETY: a map value.
+    // SAFETY: the pointer refers to a valid map value.
     let is_by_vip = |found: &Found| unsafe { (*found.entry).state } & FLOW_DIRECT == 0;
     let is_this = |found: &Found| is_reply_of(tables, found.entry, reply) && is_by_vip(found);
     let key = FlowTableKey::of_port(reply.client, reply.client_port, reply.protocol);
@@ -64,14 +64,14 @@ pub(super) fn find_reply(tables: *const Tables, reply: &ReplyKey) -> Option<Foun
 /// Whether the entry is this flow's, and not another one's of the same client port.
 #[inline(always)]
 pub(super) fn is_request_of(entry: *const FlowEntry, flow: &FlowKey) -> bool {
-    // SAFETY: a map value.
+    // SAFETY: the pointer refers to a valid map value.
     unsafe { (*entry).vip == flow.vip && (*entry).port == flow.port && (*entry).client_port == flow.client_port }
 }
 
-/// Whether the reply is of the entry's flow.
+/// Whether the reply belongs to the entry's flow.
 #[inline(always)]
 pub(super) fn is_reply_of(tables: *const Tables, entry: *const FlowEntry, reply: &ReplyKey) -> bool {
-    // SAFETY: map values.
+    // SAFETY: the pointers refer to valid map values.
     unsafe {
         let endpoint = endpoint(tables, (*entry).endpoint);
         (*endpoint).addr == reply.pod
@@ -83,7 +83,7 @@ pub(super) fn is_reply_of(tables: *const Tables, entry: *const FlowEntry, reply:
 /// Whether this client may have flows that share a port.
 #[inline(always)]
 pub(super) fn may_share_ports(client: Addr) -> bool {
-    // SAFETY: a map value.
+    // SAFETY: the pointer refers to a valid map value.
     SHARED_PORTS.get_ptr(shared_ports_index(client)).is_some_and(|flag| unsafe { *flag } != 0)
 }
 
@@ -97,16 +97,16 @@ pub(super) fn request_key(flow: &FlowKey, direction: u8) -> FlowTableKey {
     }
 }
 
-/// For a flow that has two entries: the key of the one for requests. `key`: that of the one for replies.
+/// For a flow with two entries, derives the request-direction key from the reply-direction `key`.
 #[inline(always)]
 pub(super) fn request_key_of(key: &FlowTableKey, entry: *const FlowEntry) -> FlowTableKey {
-    // SAFETY: a map value.
+    // SAFETY: the pointer refers to a valid map value.
     let (vip, port, client_port) = unsafe { ((*entry).vip, (*entry).port, (*entry).client_port) };
     let (client, protocol) = (key.client, key.protocol);
     FlowTableKey::of_request(&FlowKey { client, vip, client_port, port, protocol, _pad: [0; 3] })
 }
 
-/// The reverse: the key of the one for replies. `key`: that of the one for requests.
+/// For a flow with two entries, derives the reply-direction key from the request-direction `key`.
 #[inline(always)]
 pub(super) fn reply_key_of(
     key: &FlowTableKey,
@@ -129,18 +129,18 @@ pub(super) const fn is_over(state: u16, seen: Ticks, now: Ticks) -> bool {
 #[inline(always)]
 pub(super) fn valid_endpoint(tables: *const Tables, index: u16, generation: u32) -> Option<*const EndpointEntry> {
     let endpoint = endpoint(tables, index);
-    // SAFETY: a map value.
+    // SAFETY: the pointer refers to a valid map value.
     let is_valid = unsafe { (*endpoint).generation == generation && (*endpoint).flags & ENDPOINT_PRESENT != 0 };
     is_valid.then_some(endpoint)
 }
 
-/// Whether the flow of an entry goes on, as far as can be told.
+/// Whether an entry's flow still appears to be active.
 #[inline(always)]
 pub(super) fn is_alive(tables: *const Tables, entry: *const FlowEntry, protocol: u8, now: Ticks) -> bool {
-    // SAFETY: a map value.
+    // SAFETY: the pointer refers to a valid map value.
     let (state, seen, index, generation) =
         unsafe { ((*entry).state, (*entry).seen, (*entry).endpoint, (*entry).generation) };
     !is_over(state, seen, now)
-        && !(protocol == ip::UDP && elapsed(now, seen) > ticks_of_ms(UDP_TIMEOUT_MS))
+        && (protocol != ip::UDP || elapsed(now, seen) <= ticks_of_ms(UDP_TIMEOUT_MS))
         && valid_endpoint(tables, index, generation).is_some()
 }

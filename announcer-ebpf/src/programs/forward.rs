@@ -25,13 +25,13 @@ pub(super) fn packet<H: Hook>(hook: H, packet: *mut PacketContext) -> u32 {
     if packet.is_null() {
         return Outcome::DropMalformed as u32;
     }
-    // SAFETY: callers pass a map value.
+    // SAFETY: callers pass a valid map value, and null was ruled out above.
     let packet = unsafe { &mut *packet };
     let route = packet.route;
     let Some(tables) = tables() else { return Outcome::DropNodeUnreachable as u32 };
     let (link, node) = (link(tables.cast()), node(tables, packet.to_node));
     let v6 = packet.is_v6();
-    // SAFETY: a map value.
+    // SAFETY: the pointer refers to a valid map value.
     let flags = unsafe { (*node).flags };
     let by_udp = is_by_udp(flags, v6);
     let mut remote = flags & NODE_REMOTE != 0 || by_udp;
@@ -52,7 +52,7 @@ pub(super) fn packet<H: Hook>(hook: H, packet: *mut PacketContext) -> u32 {
         if remote {
             match check_tunnel_mtu(hook, packet, ip, link, node) {
                 0 => {}
-                // Its sender cannot be told, and it may get there without a tunnel.
+                // The sender cannot be sent an ICMP error, and the packet may get through without a tunnel.
                 TOO_BIG if by_udp => remote = false,
                 next => return next,
             }
@@ -108,7 +108,7 @@ pub(super) fn packet<H: Hook>(hook: H, packet: *mut PacketContext) -> u32 {
 /// Length of the headers that a tunnel to this node adds.
 #[inline(always)]
 pub(super) fn outer_header_len(node: *const NodeEntry) -> u32 {
-    // SAFETY: a map value.
+    // SAFETY: the pointer refers to a valid map value.
     let (flags, addr) = unsafe { ((*node).flags, (*node).addr) };
     if flags & NODE_BY_UDP != 0 {
         wire::UDP_TUNNEL_LEN as u32
@@ -119,7 +119,7 @@ pub(super) fn outer_header_len(node: *const NodeEntry) -> u32 {
     }
 }
 
-/// Checks whether the packet fits the tunnel to a node. Returns 0 if it does, else the next step or the outcome.
+/// Checks whether the packet fits the tunnel to a node. Returns 0 if it does, otherwise the next step or the outcome.
 #[inline(always)]
 unsafe fn check_tunnel_mtu<H: Hook>(
     hook: H,
@@ -128,7 +128,7 @@ unsafe fn check_tunnel_mtu<H: Hook>(
     link: *const LinkEntry,
     node: *const NodeEntry,
 ) -> u32 {
-    // SAFETY: a map value.
+    // SAFETY: the pointer refers to a valid map value.
     let max_len = u32::from(unsafe { (*link).mtu }).saturating_sub(outer_header_len(node));
     if packet.frame_len - ethernet::LEN as u32 <= max_len || hook.is_gro_packet() {
         return 0;
@@ -151,7 +151,7 @@ pub(super) fn encapsulate<H: Hook>(
     node: *const NodeEntry,
     protocol: u8,
 ) -> bool {
-    // SAFETY: map values.
+    // SAFETY: the pointers refer to valid map values.
     let (to, mac, v4, v6, flags) = unsafe { ((*node).addr, (*node).mac, (*link).v4, (*link).v6, (*node).flags) };
     if flags & NODE_BY_UDP != 0 {
         return encapsulate_in_udp(hook, len, (v4, to), (own_mac(link), Mac::new(mac)), protocol);
@@ -169,7 +169,7 @@ pub(super) fn encapsulate<H: Hook>(
     if !has_room || !frame.has(ethernet::LEN + outer) || !frame.has(ethernet::LEN + ipv4::MIN_LEN) {
         return false;
     }
-    // SAFETY: checked.
+    // SAFETY: the length was checked above.
     unsafe {
         ethernet::set_addresses(frame, Mac::new(mac), own_mac(link));
         let ip = frame.part(ethernet::LEN);
@@ -187,12 +187,13 @@ pub(super) fn encapsulate<H: Hook>(
     true
 }
 
-/// The same for a node on this segment. The agent marks only nodes with an IPv4 address so. `addr`, `mac`: this node's and the other's.
+/// Encapsulates the packet in UDP for a node on this segment; the agent enables this only for nodes with an IPv4
+/// address. `addr` and `mac` are (local, remote) pairs.
 #[inline(always)]
 fn encapsulate_in_udp<H: Hook>(hook: H, len: u32, addr: (Addr, Addr), mac: (Mac, Mac), protocol: u8) -> bool {
     const LEN: usize = wire::UDP_TUNNEL_LEN;
     let Some(tables_header) = tables_header() else { return false };
-    // SAFETY: a map value.
+    // SAFETY: the pointer refers to a valid map value.
     let port = unsafe { (*tables_header).runtime.tunnel_port } as u32;
     if addr.0.is_unspecified() || port == 0 || !hook.adjust_room(LEN as i32, false) {
         return false;
@@ -201,7 +202,7 @@ fn encapsulate_in_udp<H: Hook>(hook: H, len: u32, addr: (Addr, Addr), mac: (Mac,
     if !frame.has(ethernet::LEN + LEN) {
         return false;
     }
-    // SAFETY: checked.
+    // SAFETY: the length was checked above.
     unsafe {
         ethernet::set_addresses(frame, mac.1, mac.0);
         frame.store(ethernet::ETHER_TYPE, ethernet::IPV4);
@@ -210,14 +211,15 @@ fn encapsulate_in_udp<H: Hook>(hook: H, len: u32, addr: (Addr, Addr), mac: (Mac,
     true
 }
 
-/// Writes the headers of a tunnel in UDP for `len` bytes. `addr`: source and destination. `port`: of both.
+/// Writes the UDP tunnel headers for a payload of `len` bytes. `addr` is (source, destination); `port` is used for both
+/// ports.
 ///
 /// # Safety
 /// The part has [`wire::UDP_TUNNEL_LEN`] bytes.
 #[inline(always)]
 pub(super) unsafe fn write_udp_tunnel(ip: PacketPointer, addr: (u32, u32), port: u32, len: u32, protocol: u8) {
     let len = len + (wire::UDP_TUNNEL_LEN - ipv4::MIN_LEN) as u32;
-    // SAFETY: as the caller promises.
+    // SAFETY: guaranteed by the caller.
     unsafe {
         ipv4::write(ip, addr.0, addr.1, (wire::UDP_TUNNEL_TTL, ip::UDP), len);
         let udp = ip.part(ipv4::MIN_LEN);

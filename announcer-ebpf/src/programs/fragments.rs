@@ -15,7 +15,7 @@ use crate::maps::FRAGMENTS;
 /// Finds out where the first fragment of this packet went.
 #[inline(always)]
 pub(super) fn first_fragment(packet: &PacketContext, now: u32) -> Option<FragmentEntry> {
-    // SAFETY: a map value.
+    // SAFETY: the pointer refers to a valid map value.
     let entry = unsafe { *FRAGMENTS.get_ptr(packet.fragment_key())? };
     (elapsed(now, entry.seen) <= ticks_of_ms(FRAGMENT_TIMEOUT_MS)).then_some(entry)
 }
@@ -27,7 +27,7 @@ pub(super) fn later_fragment<H: Hook>(hook: H, packet: *mut PacketContext) -> u3
     if packet.is_null() {
         return Outcome::DropMalformed as u32;
     }
-    // SAFETY: callers pass a map value.
+    // SAFETY: callers pass a valid map value, and null was ruled out above.
     let packet = unsafe { &mut *packet };
     let Some((index, vip)) = find_vip(packet.flow.vip) else {
         // A packet from another node is no longer as the client sent it, so it must not be passed up.
@@ -47,9 +47,8 @@ pub(super) fn later_fragment<H: Hook>(hook: H, packet: *mut PacketContext) -> u3
             (packet.to_node, packet.to_hop, packet.route) = (entry.node, entry.hop, entry.route);
             next::FORWARD
         }
-        // Nobody knows which Service it belongs to. If one of the VIP's Services uses the kernel path, the kernel may
-        // need it.
-        // SAFETY: a map value.
+        // The Service is unknown. If one of the VIP's Services uses the kernel path, the kernel may need the fragment.
+        // SAFETY: the pointer refers to a valid map value.
         None if unsafe { (*vip).flags } & VIP_KERNEL_PATH != 0 => Outcome::KernelPath as u32,
         None => Outcome::DropFragment as u32,
     }

@@ -1,8 +1,8 @@
-//! Half-open flows: each has two places in an array, where a new flow replaces the one that was seen less recently. So a flood
-//! of forged SYNs costs no more than single ones, and takes no place from an established flow.
+//! The half-open flow table: a two-way set-associative array in which a new flow evicts the less recently seen one. A
+//! flood of spoofed SYNs therefore has a constant cost per packet and never evicts an established flow.
 //!
-//! Another CPU can replace a flow while this one reads or updates it, as in the kernel's preallocated hash maps. That takes two
-//! new flows of one place within nanoseconds, and costs one of them its pod at worst.
+//! Another CPU can replace a flow while this one reads or updates it, as in the kernel's preallocated hash maps. That
+//! requires two new flows for the same slot within nanoseconds, and at worst one of them loses its pod.
 
 use core::ptr::null_mut;
 
@@ -29,7 +29,7 @@ pub(super) fn find(key: &FlowTableKey) -> Option<*mut FlowEntry> {
     if flow.is_null() { None } else { Some(flow) }
 }
 
-/// The same for a function whose callers leave no room on the stack for another call.
+/// Like [`find`], but inlined, for callers that have no stack space left for another call.
 #[inline(always)]
 pub(super) fn find_inlined(key: &FlowTableKey) -> Option<*mut FlowEntry> {
     let places = places()?;
@@ -37,7 +37,7 @@ pub(super) fn find_inlined(key: &FlowTableKey) -> Option<*mut FlowEntry> {
     let first = places.first(hash);
     for way in 0..HALF_OPEN_WAYS {
         let place: *mut HalfOpenFlow = HALF_OPEN.get_ptr_mut(first + way)?;
-        // SAFETY: a map value.
+        // SAFETY: the pointer refers to a valid map value.
         unsafe {
             if (*place).is_of(key, hash) {
                 return Some(&raw mut (*place).flow);
@@ -55,7 +55,7 @@ pub(super) fn store(key: &FlowTableKey, flow: *const FlowEntry, now: Ticks) -> O
     Some(candidates.store(if one >= other { candidates.one } else { candidates.other }, key, flow))
 }
 
-/// The places that a flow can be in.
+/// The two slots that a flow can occupy.
 pub(super) struct Candidates {
     hash: u32,
     one: *mut HalfOpenFlow,
@@ -71,10 +71,10 @@ impl Candidates {
         Some(Self { hash, one: HALF_OPEN.get_ptr_mut(first)?, other: HALF_OPEN.get_ptr_mut(first + 1)? })
     }
 
-    /// Has the CPU fetch the places, which are seldom in its caches, while it goes on.
+    /// Prefetches both slots, which are rarely in the CPU cache.
     #[inline(always)]
     pub(super) fn fetch(&self) {
-        // SAFETY: map values.
+        // SAFETY: the pointers refer to valid map values.
         unsafe {
             (&raw const (*self.one).flow.check).read_volatile();
             (&raw const (*self.other).flow.check).read_volatile();
@@ -94,7 +94,7 @@ impl Candidates {
 
     #[inline(always)]
     fn ranks(&self, key: &FlowTableKey, now: Ticks) -> (u64, u64) {
-        // SAFETY: map values.
+        // SAFETY: the pointers refer to valid map values.
         unsafe { ((*self.one).rank(key, self.hash, now), (*self.other).rank(key, self.hash, now)) }
     }
 
@@ -104,7 +104,7 @@ impl Candidates {
         unsafe {
             let last = HalfOpenFlow::last_word(key, self.hash, &*flow);
             let (from, to) = (flow.cast::<u64>(), place.cast::<u64>());
-            // The last word has the check, so the place is free until all others are written.
+            // The last word holds the check, so the slot reads as free until all other words are written.
             to.add(WORDS - 1).write_volatile(0);
             to.write_volatile(key.client.high);
             to.add(1).write_volatile(key.client.low);
@@ -117,12 +117,12 @@ impl Candidates {
     }
 }
 
-/// Words of a place.
+/// Number of words in a slot.
 const WORDS: usize = size_of::<HalfOpenFlow>() / 8;
 
-/// Makes a flow's place free.
+/// Frees a flow's slot.
 #[inline(always)]
 pub(super) fn free(flow: *mut FlowEntry) {
-    // SAFETY: a map value.
+    // SAFETY: the pointer refers to a valid map value.
     unsafe { (&raw mut (*flow).check).write_volatile(0) };
 }

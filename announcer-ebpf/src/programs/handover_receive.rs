@@ -14,7 +14,7 @@ use super::{
 };
 use crate::maps::PEERS;
 
-/// Finds the peer that has this MAC on this link.
+/// Finds the peer that has this MAC on this interface.
 #[inline(always)]
 pub(super) fn find_peer(mac: Mac) -> Option<*const PeerEntry> {
     PEERS.get_ptr(PeerKey { mac: mac.bytes(), link: link_slot() as u16 })
@@ -30,7 +30,7 @@ pub(super) fn receive<H: Hook>(hook: H, packet: &mut PacketContext, ether_type: 
     if !frame.has(ethernet::LEN + ipv4::MIN_LEN) {
         return Outcome::NotOurs as u32;
     }
-    // SAFETY: the header is there.
+    // SAFETY: the frame length was checked to cover the header.
     if liveness::is_liveness_message(unsafe { frame.load(ethernet::LEN) }) {
         return next::LIVENESS;
     }

@@ -1,8 +1,7 @@
-//! The hook that a program runs on: XDP or tc ingress. The functions for frames from the LAN are written once, for this
-//! trait.
+//! The hook that a program runs on: XDP or tc ingress. The code for incoming frames is generic over this trait.
 //!
-//! XDP cannot tell whether the hardware still has to complete a checksum, but tc can. In tc, changes of data that such
-//! a checksum covers must go through the helpers; XDP writes them directly.
+//! Only tc can tell whether a checksum is partial (left to the hardware). In tc, changes to data covered by such a
+//! checksum must go through helpers; XDP writes them directly.
 
 use core::ffi::c_void;
 
@@ -53,7 +52,7 @@ pub(super) trait Hook: GlobalFunctions {
     /// Translates the destination to a pod (DNAT).
     fn rewrite_target(self, packet: &PacketContext, to: Target) -> bool;
 
-    /// The same for a packet without IP options or extensions, whose headers are there.
+    /// Like [`Self::rewrite_target`], for a packet with contiguous headers and no IP options or extensions.
     fn rewrite_plain_target<const V6: bool>(self, flow: &FlowKey, to: Target) -> bool;
 
     /// Writes another destination address, for later fragments, which have no L4 header.
@@ -65,21 +64,22 @@ pub(super) trait Hook: GlobalFunctions {
     /// Length of the frame in bytes.
     fn len(self) -> u32;
 
-    /// What the kernel's helpers take.
+    /// The context pointer that BPF helpers take.
     fn context(self) -> *mut c_void;
 
     /// Whether the kernel has merged several packets of a flow into this one (GRO).
     fn is_gro_packet(self) -> bool;
 
-    /// Bytes of an IP packet that the kernel has merged, or will cut into several. With BIG TCP it can be longer than its
-    /// length field can say, which is 0 then. 0: not such a packet.
+    /// Length in bytes of a GRO or GSO packet from its IP header on, or 0 for other packets. With BIG TCP it can exceed
+    /// the IP length field, which is then 0.
     fn big_tcp_len(self) -> u32;
 
-    /// Tells the kernel the present EtherType of a packet that was handed over. Must come before [`Self::adjust_room`].
+    /// Updates the kernel's protocol field to the current EtherType after a handover. Must be called before
+    /// [`Self::adjust_room`].
     fn set_packet_type(self) -> bool;
 
-    /// Whether XDP has already handled this frame, and left it to tc. Its ARP, NDP and liveness messages are done.
-    fn is_beside_xdp(self) -> bool;
+    /// Whether XDP has already seen this frame, and therefore already handled ARP, NDP and liveness messages.
+    fn runs_after_xdp(self) -> bool;
 
     /// Whether XDP has already counted this outcome of the packet, and passed it up untouched.
     fn has_counted(self, outcome: u32) -> bool;
@@ -210,7 +210,7 @@ impl Hook for Xdp {
             if !frame.has(ethernet::LEN) || !old.has(ethernet::LEN) {
                 return false;
             }
-            // SAFETY: checked.
+            // SAFETY: the length was checked above.
             unsafe { ethernet::copy(old, frame) };
             return true;
         }
@@ -219,9 +219,9 @@ impl Hook for Xdp {
         if !frame.has(ethernet::LEN) || !new.has(ethernet::LEN) {
             return false;
         }
-        // SAFETY: checked.
+        // SAFETY: the length was checked above.
         unsafe { ethernet::copy(frame, new) };
-        // SAFETY: as above.
+        // SAFETY: the helper takes the context and checks the new bounds.
         unsafe { bpf_xdp_adjust_head(self.0, -bytes) == 0 }
     }
 
@@ -271,7 +271,7 @@ impl Hook for Xdp {
         if !frame.has(l4_offset + transport::TCP_LEN) {
             return false;
         }
-        // SAFETY: checked.
+        // SAFETY: the length was checked above.
         unsafe {
             let (ip, l4) = (frame.part(ethernet::LEN), frame.part(l4_offset));
             if flow.protocol == ip::TCP {
@@ -289,7 +289,7 @@ impl Hook for Xdp {
         if !frame.has(ethernet::LEN + packet.ip_min_len()) {
             return false;
         }
-        // SAFETY: checked.
+        // SAFETY: the length was checked above.
         unsafe { transport::set_destination(frame.part(ethernet::LEN), packet.is_v6(), to) };
         true
     }
@@ -298,12 +298,12 @@ impl Hook for Xdp {
     fn rewrite_tcp_word(self, packet: &PacketContext, at: u32, old: u16, new: u16) -> bool {
         // SAFETY: the part is only read after `has`.
         let l4 = unsafe { self.frame().part(ethernet::LEN) }.part_at(packet.l4_offset as usize);
-        // SAFETY: as above; callers pass a constant.
+        // SAFETY: the part is only read after `has`, and callers pass a constant offset.
         let word = unsafe { l4.part(at as usize) };
         if !l4.has(transport::TCP_LEN) || !word.has(2) {
             return false;
         }
-        // SAFETY: checked.
+        // SAFETY: the length was checked above.
         unsafe {
             word.store(0, new);
             l4.store(transport::TCP_CHECKSUM, update16(l4.load(transport::TCP_CHECKSUM), old, new));
@@ -339,7 +339,7 @@ impl Hook for Xdp {
     }
 
     #[inline(always)]
-    fn is_beside_xdp(self) -> bool {
+    fn runs_after_xdp(self) -> bool {
         false
     }
 

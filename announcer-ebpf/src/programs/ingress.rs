@@ -1,6 +1,6 @@
-//! Entry of every frame from the LAN, and the slow path, which can handle every packet to a VIP.
+//! The entry point for every incoming frame, and the slow path, which can handle every packet to a VIP.
 //!
-//! No frame is dropped or changed before its destination is known to be one of our VIPs.
+//! No frame is dropped or modified before its destination is known to be one of our VIPs.
 
 use announcer_ebpf::{
     abi::{Addr, NO_NODE, Outcome, RUNTIME_EXPIRED, SERVICE_KERNEL_PATH, ServiceEntry, hash_addr},
@@ -29,7 +29,7 @@ pub(super) fn frame<H: Hook>(hook: H) -> i32 {
     if !frame.has(ethernet::LEN + ipv4::MIN_LEN) {
         return hook.finish(Outcome::NotOurs as u32);
     }
-    // SAFETY: the header is there.
+    // SAFETY: the frame length was checked to cover the header.
     let ether_type: u16 = unsafe { frame.load(ethernet::ETHER_TYPE) };
     let action = match ether_type {
         ethernet::IPV4 => fast_path::packet::<H, false>(hook, frame),
@@ -65,7 +65,7 @@ pub(super) fn slow_path<H: Hook>(hook: H) -> u32 {
     let PacketContext { fragment, origin, .. } = unsafe { *packet };
     let mut next = match reason {
         0 if fragment == ip::LATER_FRAGMENT => hook.later_fragment(packet),
-        // SAFETY: as above.
+        // SAFETY: this CPU's map value, which no other program uses concurrently.
         0 => match find_service(&unsafe { *packet }.service_key()) {
             Some(service) => service_packet(hook, packet, service),
             None if origin == FROM_CLIENT => hook.no_service(packet, reason::UNKNOWN_PORT),
@@ -82,14 +82,14 @@ pub(super) fn slow_path<H: Hook>(hook: H) -> u32 {
         next = hook.deliver(packet);
     } else if next == next::REJECT {
         // Never reject a packet that another node handed over, as its tables may be outdated. The client retransmits.
-        // SAFETY: as above.
+        // SAFETY: this CPU's map value, which no other program uses concurrently.
         let PacketContext { sender, outcome, .. } = unsafe { *packet };
         next = if sender == NO_NODE { hook.reject(packet) } else { u32::from(outcome) };
     }
     if next == next::ICMP_ERROR {
         next = hook.icmp_error(packet);
     }
-    // SAFETY: as above.
+    // SAFETY: this CPU's map value, which no other program uses concurrently.
     let PacketContext { vip_index, frame_len, .. } = unsafe { *packet };
     // A packet that was handed over is counted by the leader and by the node that delivers it. Neighbour solicitations
     // do not count as packets.
@@ -119,7 +119,7 @@ fn service_packet<H: Hook>(hook: H, packet: *mut PacketContext, service: *const 
     // be this one. And a half-open flow is looked up again if no other node can have it.
     for _ in 0..3 {
         if next == next::SELECT_NODE {
-            // SAFETY: as above.
+            // SAFETY: this CPU's map value, which no other program uses concurrently.
             unsafe { (*packet).origin = FROM_CLIENT };
             next = select_node::announcer_select_node(packet, service);
         }
@@ -197,7 +197,7 @@ pub(super) fn classify<H: Hook>(hook: H, packet: *mut PacketContext) -> u32 {
     } else {
         next::PARSE
     };
-    // SAFETY: a map value.
+    // SAFETY: the pointer refers to a valid map value.
     if next == next::PARSE && unsafe { (*tables_header).runtime.flags } & RUNTIME_EXPIRED != 0 {
         Outcome::Expired as u32
     } else {
@@ -212,7 +212,7 @@ pub(super) fn classify<H: Hook>(hook: H, packet: *mut PacketContext) -> u32 {
 ///   kube-proxy replacement would serve it before, and its pod would reset the connection.
 #[inline(always)]
 pub(super) fn concerns_only_nodes(hook: Tc) -> bool {
-    // From <linux/if_packet.h>: to somebody else's MAC.
+    // From <linux/if_packet.h>: addressed to another host's MAC.
     const PACKET_OTHERHOST: u32 = 3;
     let frame = hook.frame();
     if !frame.has(ethernet::LEN) {

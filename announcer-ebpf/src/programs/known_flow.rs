@@ -1,13 +1,13 @@
-//! The backend node finds the pod that has a flow, and keeps the flow's entry up to date.
+//! On the backend node, looks up a flow's pod and keeps the flow's entry up to date.
 
 use core::arch::asm;
 
 use announcer_ebpf::{
     abi::{
         ANSWER_WINDOW, Addr, AffinityEntry, BOTH_WAYS, ENDPOINT_READY, EndpointEntry, FIRST_ANSWER_WINDOW,
-        FLOW_ADOPTED, FLOW_ANSWERED, FLOW_AWAITS_PLACE, FLOW_CLIENT_FIN, FLOW_CLIENT_RESET, FLOW_CONFIRMED,
+        FLOW_ADOPTED, FLOW_ANSWERED, FLOW_AWAITS_INSERT, FLOW_CLIENT_FIN, FLOW_CLIENT_RESET, FLOW_CONFIRMED,
         FLOW_CONTESTED, FLOW_DIRECT, FLOW_HAS_AFFINITY, FLOW_MAY_BE_DIRECT, FLOW_POD_FIN, FLOW_PORT_TAKEN, FLOW_RESET,
-        FLOW_RESET_CONFIRMED, FlowEntry, FlowKey, FlowTableKey, Outcome, PLACE_INTERVAL_MS, POLICY_COPYING,
+        FLOW_RESET_CONFIRMED, FlowEntry, FlowKey, FlowTableKey, INSERT_RETRY_INTERVAL_MS, Outcome, POLICY_COPYING,
         QUOTA_AFFINITIES, QUOTA_FLOWS, SEEN_INTERVAL_MS, ServiceEntry, elapsed, ticks_of_ms,
     },
     packet::{ip, transport},
@@ -23,7 +23,7 @@ use super::{
 };
 use crate::maps::{AFFINITY, FLOWS};
 
-/// Finds the pod that has the flow, else returns [`next::FLOW_MISS`]. BPF global function, see [`super::hook`].
+/// Finds the flow's pod, or returns [`next::FLOW_MISS`]. BPF global function, see [`super::hook`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub(super) extern "C" fn announcer_find_flow(packet: *mut PacketContext, service: *const ServiceEntry) -> u32 {
@@ -43,7 +43,7 @@ pub(super) extern "C" fn announcer_find_flow(packet: *mut PacketContext, service
     // SAFETY: a map value. A copy of it would take too much of the stack.
     let entry = unsafe { &*found };
     let Some(endpoint) = valid_endpoint(tables, entry.endpoint, entry.generation) else { return next::FLOW_MISS };
-    // SAFETY: a map value.
+    // SAFETY: the pointer refers to a valid map value.
     let ready = unsafe { (*endpoint).flags & ENDPOINT_READY != 0 };
     if half_open != 0
         && packet.is_new_connection()
@@ -61,7 +61,7 @@ pub(super) extern "C" fn announcer_find_flow(packet: *mut PacketContext, service
     }
     (packet.endpoint, packet.client_port, packet.outcome) =
         (entry.endpoint, entry.port_at_pod, Outcome::DeliveredKnown as u16);
-    // SAFETY: a map value.
+    // SAFETY: the pointer refers to a valid map value.
     let is_copying = unsafe { (*tables).header.runtime.policy } & POLICY_COPYING != 0;
     if half_open != 0 && has_earlier_owners && packet.doubtful == 0 && lacks_answer(packet, entry) && !is_copying {
         packet.doubtful = 1;
@@ -72,42 +72,43 @@ pub(super) extern "C" fn announcer_find_flow(packet: *mut PacketContext, service
         let is_seen_due = elapsed(now, entry.seen) >= ticks_of_ms(SEEN_INTERVAL_MS);
         let is_doubted = entry.state & (FLOW_CLIENT_RESET | FLOW_CONTESTED | FLOW_DIRECT) != 0;
         let awaits_confirmation = entry.state & (FLOW_ANSWERED | FLOW_CONFIRMED) == FLOW_ANSWERED;
-        let is_news = packet.is_new_connection() && entry.state != 0;
+        let resets_state = packet.is_new_connection() && entry.state != 0;
         // Replies follow the leader.
         let is_moved = entry.leader != packet.leader;
-        if is_moved || half_open != 0 || is_closing || is_seen_due || is_doubted || awaits_confirmation || is_news {
+        if is_moved || half_open != 0 || is_closing || is_seen_due || is_doubted || awaits_confirmation || resets_state
+        {
             update_flow(packet, found, endpoint, half_open);
         }
     }
     next::DELIVER
 }
 
-/// 1 if the packet belongs to another flow than the entry that its client's port has found, else 0. `half_open`: 1, plus 2 if the pod
-/// is ready.
+/// Returns 1 if the packet starts a different flow than the entry found for its client port, otherwise 0. In
+/// `half_open`, bit 0 marks a half-open entry and bit 1 a ready pod.
 #[inline(never)]
 fn is_other_flow(packet: &PacketContext, entry: &FlowEntry, half_open: u32) -> u32 {
     let (half_open, ready) = (half_open & 1, half_open & 2 != 0);
-    // A client can reuse its port for a new connection. But anybody can forge a SYN, and must not take a connection from its pod.
-    // So the pod has to have ended the last one.
+    // A client can reuse its port for a new connection. But a spoofed SYN must not move a connection away from its pod,
+    // so the pod must have closed the previous one.
     let has_pod_ended = entry.state & (FLOW_RESET | FLOW_POD_FIN) != 0;
-    let starts_anew = packet.is_new_connection() && (has_pod_ended || !ready && !is_connection(entry, half_open));
-    u32::from(starts_anew || is_over(entry.state, entry.seen, packet.now))
+    let is_port_reused = packet.is_new_connection() && (has_pod_ended || !ready && !is_connection(entry, half_open));
+    u32::from(is_port_reused || is_over(entry.state, entry.seen, packet.now))
 }
 
-/// Whether an entry is more than the first packet of a flow, which anybody can forge.
+/// Whether an entry is backed by more than a first packet, which could be spoofed.
 #[inline(always)]
 const fn is_connection(entry: &FlowEntry, half_open: u32) -> bool {
-    half_open == 0 || entry.state & (FLOW_AWAITS_PLACE | FLOW_ADOPTED) != 0
+    half_open == 0 || entry.state & (FLOW_AWAITS_INSERT | FLOW_ADOPTED) != 0
 }
 
-/// Whether a client that acknowledges this has got the pod's answer.
+/// Whether this ACK number proves that the client has received the pod's reply.
 #[inline(always)]
 fn is_confirmed(entry: &FlowEntry, ack: u32, window: u32) -> bool {
     entry.state & FLOW_ANSWERED != 0 && ack.wrapping_sub(entry.answer) < window
 }
 
-/// Whether a segment acknowledges something else than the pod's answer to the half-open flow's first one. Then somebody may have forged
-/// that, and the client's connection may live at an earlier owner, who must be asked first.
+/// Whether a segment's ACK does not match the pod's reply to the half-open flow's first segment. That first segment may
+/// have been spoofed, and the real connection may be on an earlier owner, which must be tried first.
 #[inline(always)]
 fn lacks_answer(packet: &PacketContext, entry: &FlowEntry) -> bool {
     packet.tcp_flags & (transport::SYN | transport::ACK) == transport::ACK
@@ -126,20 +127,21 @@ fn state_after(packet: &PacketContext, entry: &FlowEntry) -> u16 {
     let ended = if packet.is_new_connection() { RESET | FLOW_CLIENT_FIN } else { RESET };
     let state = entry.state & !ended;
     // A reset need not acknowledge anything (RFC 9293 3.5.2), but has the client's next sequence number (RFC 5961 3.2).
-    let is_clients_own = if state & FLOW_CONFIRMED != 0 {
+    let is_validated = if state & FLOW_CONFIRMED != 0 {
         packet.tcp_sequence.wrapping_sub(entry.answer) < FIRST_ANSWER_WINDOW
     } else {
         is_confirmed(entry, packet.tcp_ack, FIRST_ANSWER_WINDOW)
     };
-    let confirms = is_clients_own || state & FLOW_ADOPTED != 0 && is_confirmed(entry, packet.tcp_ack, ANSWER_WINDOW);
+    let confirms = is_validated || state & FLOW_ADOPTED != 0 && is_confirmed(entry, packet.tcp_ack, ANSWER_WINDOW);
     let state = if confirms { state | FLOW_CONFIRMED } else { state };
     let fin = if packet.tcp_flags & transport::FIN != 0 { FLOW_CLIENT_FIN } else { 0 };
-    let reset = if is_clients_own { RESET } else { FLOW_CLIENT_RESET };
+    let reset = if is_validated { RESET } else { FLOW_CLIENT_RESET };
     state | fin | if packet.tcp_flags & transport::RST != 0 { reset } else { 0 }
 }
 
-/// Updates the flow's entry after a packet from the client: its state, and at times when the flow was seen. A TCP flow moves
-/// from the half-open table to that of established flows when its client confirms the pod's answer, one of UDP with its second datagram.
+/// Updates the flow's state, and periodically its timestamp, after a packet from the client. A TCP flow moves from the
+/// half-open table to the flow table when the client acknowledges the pod's reply, and a UDP flow with its second
+/// datagram.
 #[inline(never)]
 fn update_flow(packet: &PacketContext, entry: *mut FlowEntry, endpoint: *const EndpointEntry, half_open: u32) -> u32 {
     // SAFETY: map values. If two CPUs update `state` at once, a closed flow may only be kept longer.
@@ -152,8 +154,8 @@ fn update_flow(packet: &PacketContext, entry: *mut FlowEntry, endpoint: *const E
         }
         (*entry).leader = packet.leader;
         (*entry).link = link_slot() as u16 + 1;
-        let awaits_place = state & FLOW_AWAITS_PLACE != 0;
-        if awaits_place && elapsed(packet.now, (*entry).seen) < ticks_of_ms(PLACE_INTERVAL_MS) {
+        let awaits_insert = state & FLOW_AWAITS_INSERT != 0;
+        if awaits_insert && elapsed(packet.now, (*entry).seen) < ticks_of_ms(INSERT_RETRY_INTERVAL_MS) {
             (*entry).state = state;
             return 0;
         }
@@ -169,7 +171,7 @@ fn update_flow(packet: &PacketContext, entry: *mut FlowEntry, endpoint: *const E
             return 0;
         }
         if (*entry).state != state {
-            // Only then, as the pod's answer to an earlier SYN may be recorded at this moment.
+            // Write only on change, because another CPU may be recording the pod's reply to an earlier SYN.
             (*entry).state = state;
         }
         if packet.direction != BOTH_WAYS {
@@ -185,33 +187,34 @@ fn update_flow(packet: &PacketContext, entry: *mut FlowEntry, endpoint: *const E
     0
 }
 
-/// Stores that the pod has answered the half-open UDP flow of a client, whose [`Addr`] has these halves. If the pod goes on answering, the flow is
-/// established: a stream needs no second request. BPF global function, see [`super::hook`].
+/// Records that the pod has replied to a half-open UDP flow; `high` and `low` are the halves of the client's [`Addr`].
+/// If the pod keeps replying, the flow becomes established, so a stream needs no second request. BPF global function,
+/// see [`super::hook`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub(super) extern "C" fn announcer_note_udp_reply(high: u64, low: u64, client_port: u32, now: u32) -> u32 {
     let key = FlowTableKey::of_port(Addr { high, low }, client_port as u16, ip::UDP);
     let (Some(entry), Some(tables)) = (half_open::find_inlined(&key), tables()) else { return 0 };
-    // SAFETY: a map value.
+    // SAFETY: the pointer refers to a valid map value.
     let flow = unsafe { &mut *entry };
-    if flow.state & (FLOW_ANSWERED | FLOW_AWAITS_PLACE) == 0 {
+    if flow.state & (FLOW_ANSWERED | FLOW_AWAITS_INSERT) == 0 {
         (flow.state, flow.seen) = (flow.state | FLOW_ANSWERED, now);
-    } else if elapsed(now, flow.seen) >= ticks_of_ms(PLACE_INTERVAL_MS) {
+    } else if elapsed(now, flow.seen) >= ticks_of_ms(INSERT_RETRY_INTERVAL_MS) {
         flow.seen = now;
         establish(&key, entry, endpoint(tables, flow.endpoint), flow.state & !FLOW_ANSWERED);
     }
     0
 }
 
-/// Moves a half-open flow with these `FLOW_*` to the table of established flows. If there is no place, it waits for one.
+/// Moves a half-open flow with these `FLOW_*` flags to the flow table. If that is full, the flow is marked for a retry.
 #[inline(always)]
 fn establish(key: &FlowTableKey, entry: *mut FlowEntry, endpoint: *const EndpointEntry, state: u16) {
-    // SAFETY: a map value.
+    // SAFETY: the pointer refers to a valid map value.
     unsafe {
         (*entry).state =
-            state & !(FLOW_HAS_AFFINITY | FLOW_ADOPTED | FLOW_AWAITS_PLACE | FLOW_PORT_TAKEN | FLOW_MAY_BE_DIRECT);
+            state & !(FLOW_HAS_AFFINITY | FLOW_ADOPTED | FLOW_AWAITS_INSERT | FLOW_PORT_TAKEN | FLOW_MAY_BE_DIRECT);
         if !move_entries(key, entry, endpoint) {
-            (*entry).state = state | FLOW_AWAITS_PLACE;
+            (*entry).state = state | FLOW_AWAITS_INSERT;
         }
     }
 }
@@ -224,14 +227,16 @@ fn move_entries(key: &FlowTableKey, entry: *mut FlowEntry, endpoint: *const Endp
     if key.protocol != ip::TCP && !take_quota::<QUOTA_FLOWS>(if key.direction == BOTH_WAYS { 1 } else { 2 }) {
         return false;
     }
-    // SAFETY: a map value.
+    // SAFETY: the pointer refers to a valid map value.
     let new = unsafe { &*entry };
     if key.direction != BOTH_WAYS {
         let reply = reply_key_of(key, entry, endpoint);
         if !is_there(FLOWS.insert(&reply, new, BPF_NOEXIST.into())) {
             return false;
         }
-        half_open::find_inlined(&reply).map(half_open::free);
+        if let Some(slot) = half_open::find_inlined(&reply) {
+            half_open::free(slot);
+        }
     }
     if !is_there(FLOWS.insert(key, new, BPF_NOEXIST.into())) {
         return false;
@@ -240,7 +245,7 @@ fn move_entries(key: &FlowTableKey, entry: *mut FlowEntry, endpoint: *const Endp
     true
 }
 
-/// Counts entries that UDP is about to add to a map. False: it has its share already.
+/// Charges new UDP entries to a map's quota. Returns false if the quota is exhausted.
 #[inline(always)]
 fn take_quota<const MAP: usize>(entries: u64) -> bool {
     let Some(header) = tables_header() else { return false };
@@ -255,7 +260,7 @@ fn take_quota<const MAP: usize>(entries: u64) -> bool {
     }
 }
 
-/// Records that the client keeps its pod by session affinity.
+/// Records the client's pod for session affinity.
 #[inline(always)]
 pub(super) fn keep_endpoint(flow: &FlowKey, entry: *const FlowEntry) {
     let key = affinity_key(flow);
@@ -268,7 +273,7 @@ pub(super) fn keep_endpoint(flow: &FlowKey, entry: *const FlowEntry) {
     }
 }
 
-/// The key that stores which pod a client keeps: the flow without the client port.
+/// The session affinity key: the flow without the client port.
 #[inline(always)]
 pub(super) fn affinity_key(flow: &FlowKey) -> FlowKey {
     FlowKey { client_port: 0, ..*flow }

@@ -24,7 +24,8 @@ use super::{
 };
 use crate::maps::{FLOWS, KNOWN_REPLY};
 
-/// Finds the flow of a reply, and notes in [`KNOWN_REPLY`] what is to be changed. Returns 1, or 0 if the packet must take the slow path.
+/// Finds the flow of a reply and stores the rewrite in [`KNOWN_REPLY`]. Returns 1, or 0 if the packet must take the
+/// slow path.
 #[inline(never)]
 pub(super) fn find<const V6: bool>(skb: *mut __sk_buff, tables: *const Tables) -> u32 {
     let l4_offset = ethernet::LEN + if V6 { ipv6::LEN } else { ipv4::MIN_LEN };
@@ -65,13 +66,13 @@ pub(super) fn find<const V6: bool>(skb: *mut __sk_buff, tables: *const Tables) -
     }
     let Some(entry) = FLOWS.get_ptr_mut(FlowTableKey::of_port(client, client_port, protocol)) else { return 0 };
     let Some(now) = now_by(header) else { return 0 };
-    // SAFETY: map values.
+    // SAFETY: the pointers refer to valid map values.
     let (entry, endpoint) = unsafe { (&mut *entry, &*endpoint(tables, (*entry).endpoint)) };
-    let has_news = entry.state & (FLOW_CLIENT_RESET | FLOW_DIRECT) != 0
+    let needs_update = entry.state & (FLOW_CLIENT_RESET | FLOW_DIRECT) != 0
         || tcp && entry.state & FLOW_ANSWERED == 0
         || elapsed(now, entry.seen) >= ticks_of_ms(SEEN_INTERVAL_MS);
     let is_of_pod = endpoint.addr == pod && endpoint.port == pod_port && endpoint.generation == entry.generation;
-    if has_news || !is_of_pod || entry.leader != NO_NODE || leaves_by_other_link(skb, header, entry.link) {
+    if needs_update || !is_of_pod || entry.leader != NO_NODE || leaves_by_other_link(skb, header, entry.link) {
         return 0;
     }
     if entry.lags_behind(acknowledged) {
@@ -84,7 +85,7 @@ pub(super) fn find<const V6: bool>(skb: *mut __sk_buff, tables: *const Tables) -
     u32::from(is_plain_change::<V6>((pod, entry.vip), (ports, new_ports)))
 }
 
-/// Gives the reply that [`find`] has found the VIP as its source. Returns the program's action.
+/// Rewrites the source of the reply found by [`find`] to the VIP. Returns the program's action.
 #[inline(always)]
 pub(super) fn rewrite(skb: *mut __sk_buff) -> i32 {
     // SAFETY: this CPU's map value.
@@ -112,7 +113,7 @@ fn rewrite_source<const V6: bool>(skb: *mut __sk_buff, reply: &KnownReply) -> bo
     if !frame.has(l4_offset + transport::UDP_LEN) {
         return false;
     }
-    // SAFETY: the headers are there.
+    // SAFETY: the frame length was checked to cover the headers.
     let (protocol, pod, ports) = unsafe {
         let ip = frame.part(ethernet::LEN);
         let pod = if V6 { ipv6::addr(ip, ipv6::SOURCE) } else { Addr::v4(ip.load(ipv4::SOURCE)) };
@@ -121,7 +122,8 @@ fn rewrite_source<const V6: bool>(skb: *mut __sk_buff, reply: &KnownReply) -> bo
     rewrite_plain::<V6, true>(skb, protocol, (pod, reply.vip), (ports, reply.ports))
 }
 
-/// Whether the flow's requests arrive by another link than the one that the reply is about to leave by. That one may have no slot of its own.
+/// Whether the flow's requests arrive on a different interface than the reply's egress interface, which may have no
+/// slot of its own.
 #[inline(always)]
 fn leaves_by_other_link(skb: *mut __sk_buff, header: *const TablesHeader, link: u16) -> bool {
     // SAFETY: a map value; the kernel passes a valid context.

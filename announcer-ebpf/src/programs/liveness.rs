@@ -1,5 +1,5 @@
-//! Answers liveness probes and takeovers from peers; see [`announcer_ebpf::packet::liveness`]. An answer goes the way that the question
-//! came: in a frame of its own EtherType, or in UDP through the firewalls at nodes' ports.
+//! Answers liveness probes and takeovers from peers; see [`announcer_ebpf::packet::liveness`]. The reply uses the same
+//! transport as the request: a dedicated EtherType, or UDP to pass hypervisor firewalls.
 
 use announcer_ebpf::{
     abi::{Addr, Event, EventKind, Outcome, TICK_SHIFT, TablesHeader, VipEntry, elapsed},
@@ -27,13 +27,13 @@ use crate::maps::EVENTS;
 pub(super) fn answer<H: Hook>(hook: H) -> u32 {
     let frame = hook.frame();
     let Some(tables_header) = tables_header() else { return Outcome::NotOurs as u32 };
-    // Without a key, the frame is somebody else's use of this EtherType.
-    // SAFETY: a map value.
+    // Without a key, the frame belongs to another user of this experimental EtherType.
+    // SAFETY: the pointer refers to a valid map value.
     let keyless = unsafe { (*tables_header).runtime.peer_keys } == [[0, 0]; 2];
-    if hook.is_beside_xdp() || keyless || !frame.has(ethernet::LEN + ipv4::MIN_LEN) {
+    if hook.runs_after_xdp() || keyless || !frame.has(ethernet::LEN + ipv4::MIN_LEN) {
         return Outcome::NotOurs as u32;
     }
-    // SAFETY: the header is there.
+    // SAFETY: the frame length was checked to cover the header.
     let (outer, by_udp) =
         unsafe { (frame.part(ethernet::LEN), frame.load::<u16>(ethernet::ETHER_TYPE) == ethernet::IPV4) };
     let part = outer.part_at(if by_udp { wire::UDP_TUNNEL_LEN } else { 0 });
@@ -41,25 +41,26 @@ pub(super) fn answer<H: Hook>(hook: H) -> u32 {
         return Outcome::NotOurs as u32;
     }
     let own = own_mac(link(tables_header));
-    // SAFETY: checked.
+    // SAFETY: the length was checked above.
     let (from, (mut message, tag)) = unsafe { (ethernet::source(frame), LivenessMessage::read(part)) };
     if message.kind != PROBE && message.kind != TAKEOVER {
         return Outcome::PeerAnswer as u32;
     }
-    // A probe through routers is for one address, or it could be replayed to another node.
+    // A routed probe is bound to one address, so that it cannot be replayed to another node.
     let is_misdirected = message.is_routed() && {
-        // SAFETY: the header is there.
+        // SAFETY: the frame length was checked to cover the header.
         let to: u32 = unsafe { outer.load(ipv4::DESTINATION) };
         !by_udp || u64::from(to) != message.term || !is_own_address(tables_header, Addr::v4(to))
     };
     let key = if is_misdirected { None } else { signing_key(tables_header, &message, tag, from, own) };
     let Some(key) = key else {
-        // A datagram to this port may be anybody's, also one that this node only routes. The agent's socket drops its own.
+        // A datagram to this port may be unrelated or merely in transit, so pass it up. The agent's socket discards
+        // invalid ones.
         return if by_udp { Outcome::NotOurs } else { Outcome::DropBadSignature } as u32;
     };
     if by_udp {
         // Both ports are the same, and the header's checksum does not change.
-        // SAFETY: the header is there.
+        // SAFETY: the frame length was checked to cover the header.
         unsafe {
             let (source, destination): (u32, u32) = (outer.load(ipv4::SOURCE), outer.load(ipv4::DESTINATION));
             outer.store(ipv4::SOURCE, destination);
@@ -74,10 +75,10 @@ pub(super) fn answer<H: Hook>(hook: H) -> u32 {
         Some(term) => (message.kind, message.term) = (ALIVE, term),
         None => (message.kind, outcome) = (YIELDED, Outcome::VipYielded),
     }
-    // SAFETY: a map value.
+    // SAFETY: the pointer refers to a valid map value.
     let agent_heartbeat = unsafe { (*tables_header).runtime.agent_heartbeat };
     message.silence = elapsed(now, (agent_heartbeat >> TICK_SHIFT) as u32);
-    // SAFETY: checked.
+    // SAFETY: the length was checked above.
     unsafe {
         message.write(part, message.tag(key, own, from));
         ethernet::set_addresses(frame, from, own);
@@ -85,8 +86,8 @@ pub(super) fn answer<H: Hook>(hook: H) -> u32 {
     outcome as u32
 }
 
-/// A probe may come in a TCP segment to a VIP, see [`wire::PROBE_IN_SEGMENT`]. Gives it the headers of one in UDP, so that [`answer`] need not
-/// know of it. Returns whether it is such a probe.
+/// Rewrites a probe carried in a TCP segment to a VIP (see [`wire::PROBE_IN_SEGMENT`]) into a UDP probe, which
+/// [`answer`] can handle. Returns whether the packet was such a probe.
 #[inline(always)]
 pub(super) fn take_out_of_segment<H: Hook>(hook: H) -> bool {
     const MESSAGE: usize = ipv4::MIN_LEN + transport::TCP_LEN;
@@ -130,7 +131,7 @@ fn signing_key(
     to: Mac,
 ) -> Option<[u64; 2]> {
     for index in 0..2 {
-        // SAFETY: a map value.
+        // SAFETY: the pointer refers to a valid map value.
         let key = unsafe { (*tables_header).runtime.peer_keys[index] };
         if key != [0, 0] && message.tag(key, from, to) == tag {
             return Some(key);
@@ -139,14 +140,14 @@ fn signing_key(
     None
 }
 
-/// Yields a VIP to a peer that claims it with a higher term; the agent then writes the entry anew. Returns `None` if
-/// the VIP is yielded, also when the peer repeats its message. Returns this node's own term if that is not lower: this
+/// Yields a VIP to a peer that claims it with a higher term; the agent then rewrites the entry. Returns `None` if the
+/// VIP is yielded, including for a repeated message. Returns this node's term if it is not lower, in which case this
 /// node remains the leader.
 #[inline(always)]
 fn yield_vip(addr: Addr, term: u64, to: Mac) -> Option<u64> {
     let (_, vip) = find_vip(addr)?;
     let vip: *mut VipEntry = vip.cast_mut();
-    // SAFETY: a map value. The agent writes leader and term anew when it gets the event.
+    // SAFETY: the pointer refers to a valid map value. The agent rewrites leader and term when it receives the event.
     unsafe {
         if (*vip).leader_links == 0 {
             return None;

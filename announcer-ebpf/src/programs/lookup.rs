@@ -11,7 +11,7 @@ use aya_ebpf::maps::lpm_trie::Key;
 
 use crate::maps::{LINK, SERVICES, SLOTS, SOURCES, TABLES};
 
-/// Everything that the agent decides.
+/// The configuration tables written by the agent.
 #[inline(always)]
 pub(super) fn tables() -> Option<*const Tables> {
     // Only the part that this map has is accessed.
@@ -34,20 +34,20 @@ pub(super) fn tables_header() -> Option<*const TablesHeader> {
 
 const _: () = assert!(core::mem::offset_of!(Tables, header) == 0);
 
-/// Slot of the link that this program is attached to.
+/// Slot of the interface that this program is attached to.
 #[inline(always)]
 pub(super) fn link_slot() -> u32 {
     LINK.load() & (MAX_LINKS - 1)
 }
 
-/// The entry of the link that this program is attached to.
+/// The entry of the interface that this program is attached to.
 #[inline(always)]
 pub(super) fn link(tables_header: *const TablesHeader) -> *const LinkEntry {
     // SAFETY: a map value; the slot is below the array's length.
     unsafe { (&raw const (*tables_header).links).cast::<LinkEntry>().add(link_slot() as usize) }
 }
 
-/// The link that a flow arrives by, from [`FlowEntry::link`](announcer_ebpf::abi::FlowEntry::link), which is not 0.
+/// A flow's ingress interface, given a non-zero [`FlowEntry::link`](announcer_ebpf::abi::FlowEntry::link).
 #[inline(always)]
 pub(super) fn link_of_flow(tables_header: *const TablesHeader, link: u16) -> *const LinkEntry {
     // SAFETY: a map value; the slot is kept within the array.
@@ -58,7 +58,7 @@ pub(super) fn link_of_flow(tables_header: *const TablesHeader, link: u16) -> *co
     }
 }
 
-/// The link's own MAC.
+/// The interface's MAC address.
 #[inline(always)]
 pub(super) fn own_mac(link: *const LinkEntry) -> Mac {
     const { assert!(core::mem::offset_of!(LinkEntry, mac) == 0) };
@@ -70,17 +70,18 @@ pub(super) fn own_mac(link: *const LinkEntry) -> Mac {
 #[inline(always)]
 pub(super) fn mac_and_flags(node: *const NodeEntry) -> (Mac, u16) {
     const { assert!(core::mem::offset_of!(NodeEntry, mac) == 0 && core::mem::offset_of!(NodeEntry, flags) == 6) };
-    // SAFETY: a map value.
+    // SAFETY: the pointer refers to a valid map value.
     let word = unsafe { *node.cast::<u64>() };
     (Mac::from_word(word), (word >> 48) as u16)
 }
 
-/// A node's entry on this link. `NO_NODE` gets the last node's entry, so callers must exclude it.
+/// A node's entry for this interface. `NO_NODE` maps to the last node's entry, so callers must exclude it.
 #[inline(always)]
 pub(super) fn node(tables: *const Tables, index: u16) -> *const NodeEntry {
     // In two steps, as Linux 6.1 loses the bounds of the sum.
     let row = element!(tables, nodes, NodeEntry, MAX_LINKS * MAX_NODES, link_slot() * MAX_NODES);
-    // SAFETY: a map value; a link has MAX_NODES entries, a power of two.
+    // SAFETY: the row is part of a map value and has MAX_NODES entries, a power of two, so the masked index is in
+    // bounds.
     unsafe { row.add((u32::from(index) & (MAX_NODES - 1)) as usize) }
 }
 
@@ -96,13 +97,13 @@ pub(super) fn endpoint(tables: *const Tables, index: u16) -> *const EndpointEntr
     element!(tables, endpoints, EndpointEntry, MAX_ENDPOINTS, u32::from(index))
 }
 
-/// Whether packets of a family go to a node through a tunnel in UDP. `flags`: `NODE_*`.
+/// Whether packets of this family reach a node over a UDP tunnel. `flags` are `NODE_*`.
 #[inline(always)]
 pub(super) const fn is_by_udp(flags: u16, v6: bool) -> bool {
     flags & if v6 { NODE_V6_BY_UDP } else { NODE_BY_UDP } != 0
 }
 
-/// 1 if a node's entry is present and its datapath is alive, else 0, computed without a branch. This node itself always
+/// 1 if a node's entry is present and its datapath is alive, or 0, computed without a branch. This node itself always
 /// counts as alive.
 #[inline(always)]
 pub(super) fn is_alive(flags: u16) -> u64 {
@@ -114,7 +115,7 @@ pub(super) fn is_alive(flags: u16) -> u64 {
 /// A slot of the Maglev tables.
 #[inline(always)]
 pub(super) fn slot(index: u32) -> u16 {
-    // The agent names no slot beyond the map's end.
+    // The agent never refers to a slot beyond the end of the map.
     let Some(word) = SLOTS.get_ptr(index / SLOTS_PER_WORD) else { return NO_NODE };
     // SAFETY: a map value of four slots.
     unsafe { *word.cast::<u16>().add((index % SLOTS_PER_WORD) as usize) }
@@ -132,14 +133,15 @@ pub(super) fn maybe_vip(tables_header: *const TablesHeader, addr_hash: u32) -> b
 #[inline(always)]
 pub(super) fn maybe_endpoint(tables_header: *const TablesHeader, addr_hash: u32) -> bool {
     let bit = addr_bit(addr_hash);
-    // SAFETY: as above.
+    // SAFETY: the pointer refers to a valid map value, and the index is in bounds by construction.
     unsafe { (*tables_header).bloom_filter.endpoints[(bit / 64) as usize] >> (bit % 64) & 1 != 0 }
 }
 
-/// Whether a port, in network byte order, may be a node port that leads to an endpoint on this node, by the Bloom filter.
+/// Whether a port, in network byte order, may be a node port with an endpoint on this node, according to the Bloom
+/// filter.
 #[inline(always)]
 pub(super) fn maybe_node_port(tables_header: *const TablesHeader, port: u16) -> bool {
-    // SAFETY: as above.
+    // SAFETY: the pointer refers to a valid map value, and the index is in bounds by construction.
     unsafe { (*tables_header).bloom_filter.endpoints[usize::from(port / 64)] >> (port % 64) & 1 != 0 }
 }
 
@@ -147,7 +149,7 @@ pub(super) fn maybe_node_port(tables_header: *const TablesHeader, port: u16) -> 
 #[inline(always)]
 pub(super) fn maybe_peer(tables_header: *const TablesHeader, mac: Mac) -> bool {
     let bit = mac.bit();
-    // SAFETY: as above.
+    // SAFETY: the pointer refers to a valid map value, and the index is in bounds by construction.
     unsafe { (*tables_header).bloom_filter.peers[(bit / 64) as usize] >> (bit % 64) & 1 != 0 }
 }
 
@@ -191,7 +193,7 @@ pub(super) fn service_first_bucket(
 pub(super) fn vip_first_bucket(tables: *const Tables, addr_hash: u32, addr: Addr) -> Option<(u32, *const VipEntry)> {
     let index = index_first_bucket(tables, KeyHash::new(addr_hash, 0, 0));
     let vip = element!(tables, vips, VipEntry, MAX_VIPS, index);
-    // SAFETY: a map value.
+    // SAFETY: the pointer refers to a valid map value.
     if index != 0 && unsafe { (*vip).addr } == addr { Some((index, vip)) } else { find_vip(addr) }
 }
 
@@ -226,14 +228,14 @@ extern "C" fn announcer_find_service(key: *const ServiceKey) -> u32 {
     let key = unsafe { *key };
     find_index(tables, KeyHash::of(&key), |index| {
         let Some(service) = SERVICES.get_ptr(index) else { return false };
-        // SAFETY: a map value.
+        // SAFETY: the pointer refers to a valid map value.
         let found = unsafe { (*service).key };
         found.addr == key.addr && found.port == key.port && found.protocol == key.protocol
     })
 }
 
-/// Finds the index of the VIP whose [`Addr`] has these halves; 0 = not found. BPF global function, see [`super::hook`]. Apart
-/// from that for Services, as it needs less of the stack.
+/// Finds the index of the VIP whose [`Addr`] has these halves, or 0. BPF global function, see [`super::hook`]. Separate
+/// from the Service lookup because it needs less stack.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn announcer_find_vip(high: u64, low: u64) -> u32 {
@@ -241,19 +243,19 @@ extern "C" fn announcer_find_vip(high: u64, low: u64) -> u32 {
     let addr = Addr { high, low };
     find_index(tables, KeyHash::new(hash_addr(addr), 0, 0), |index| {
         let vip = element!(tables, vips, VipEntry, MAX_VIPS, index);
-        // SAFETY: a map value.
+        // SAFETY: the pointer refers to a valid map value.
         index != 0 && unsafe { (*vip).addr } == addr
     })
 }
 
-/// The index that both buckets of a key have for it; 0 = none. `is_of_key`: whether an index belongs to the key. Free entries of a
-/// bucket have index 0, which belongs to no key.
+/// Searches both buckets of a key and returns its index, or 0. `is_of_key` tests whether an index belongs to the key.
+/// Free bucket entries have index 0, which belongs to no key.
 #[inline(always)]
 fn find_index(tables: *const Tables, key_hash: KeyHash, is_of_key: impl Fn(u32) -> bool) -> u32 {
     let mut bucket = element!(tables, hash_index, Bucket, BUCKETS, key_hash.first_bucket());
     for _ in 0..2 {
         for entry in 0..BUCKET_ENTRIES {
-            // SAFETY: as above.
+            // SAFETY: the pointer refers to a valid map value, and the index is in bounds by construction.
             let word = unsafe { (&raw const (*bucket).0[entry]).read_volatile() };
             if (word >> 32) as u32 == key_hash.tag() && is_of_key(word as u32) {
                 return word as u32;
@@ -273,21 +275,21 @@ pub(super) fn find_source(addr: Addr) -> Option<SourceEntry> {
 /// Whether an address is this node's own.
 #[inline(always)]
 pub(super) fn is_own_address(tables_header: *const TablesHeader, addr: Addr) -> bool {
-    // SAFETY: a map value.
+    // SAFETY: the pointer refers to a valid map value.
     let own_node = unsafe { (*tables_header).runtime.own_node };
     find_source(addr).is_some_and(|source| u32::from(source.node) == own_node)
 }
 
-/// Whether XDP handles this link's frames before tc.
+/// Whether XDP handles this interface's frames before tc.
 #[inline(always)]
 pub(super) fn has_xdp(tables_header: *const TablesHeader) -> bool {
-    // SAFETY: a map value.
+    // SAFETY: the pointer refers to a valid map value.
     unsafe { (*link(tables_header)).flags & LINK_XDP != 0 }
 }
 
-/// Whether packets on a link can have incomplete checksums.
+/// Whether packets on an interface can have partial checksums.
 #[inline(always)]
 pub(super) fn maybe_partial_checksum(link: *const LinkEntry) -> bool {
-    // SAFETY: a map value.
+    // SAFETY: the pointer refers to a valid map value.
     unsafe { (*link).flags & LINK_PARTIAL_CHECKSUMS != 0 }
 }

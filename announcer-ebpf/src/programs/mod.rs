@@ -1,33 +1,32 @@
-//! The XDP and tc programs: their entry points. The modules do the work.
+//! Entry points of the XDP and tc programs.
 //!
-//! announcer balances by direct server return (DSR). The **leader** of a VIP receives the client's packets and selects
-//! the backend node with a Maglev table. The **backend node** translates the VIP to a pod (DNAT) and sends the pod's
-//! replies straight to the client.
+//! announcer balances with direct server return (DSR). The **leader** of a VIP receives the client's packets and
+//! selects the backend node with a Maglev table. The **backend node** translates the VIP to a pod (DNAT) and sends the
+//! pod's replies straight to the client.
 //!
 //! The first packet of a connection:
-//! 1. on the leader, [`fast_path`] selects the backend node and sends the frame there; no flow is stored;
-//! 2. on the backend node, [`known_flow`] does not find the flow: a flow miss;
-//! 3. [`flow_miss`] accepts it, as it begins a connection. A later packet of a flow that this node does not know is handed
-//!    over to another node that may own it;
-//! 4. [`select_endpoint`] chooses a pod and stores the flow as half-open;
-//! 5. [`rewrite`] translates the address, and the kernel routes the packet to the pod;
-//! 6. [`egress`] gives the pod's reply the VIP as its source.
 //!
-//! - [`ingress`]: entry of every frame from the LAN, and the slow path; [`fast_path`]: most TCP and UDP packets; [`new_flow`]: most first
-//!   packets of connections.
-//! - [`select_node`]: the leader selects the backend node on the slow path; [`forward`]: sends the packet there, through a tunnel if
-//!   needed.
-//! - [`known_flow`]: the pod that has a flow; [`flow_table`], [`half_open`]: its entry; [`flow_miss`]: flows that this node does not know; [`select_endpoint`]: a pod for
-//!   a new flow; [`rewrite`]: address translation.
-//! - [`handover_receive`], [`tunnel`]: packets from other nodes; [`liveness`]: their liveness probes and takeovers; [`bfd`]: routers' probes.
-//! - [`egress`]: replies of pods; [`known_reply`]: its fast path; [`reply_by_leader`]: those that go back through the leader's tunnel;
-//!   [`egress_icmp`]: ICMP errors about them; [`pod_ingress`]: marks them for the node's NAT.
-//! - [`direct_request`]: a client reaches its flow's pod by another way.
+//! 1. On the leader, [`fast_path`] selects the backend node and forwards the frame. No flow is stored.
+//! 2. On the backend node, [`known_flow`] does not find the flow: a flow miss.
+//! 3. [`flow_miss`] accepts the SYN. Later packets of an unknown flow are handed over to another possible owner.
+//! 4. [`select_endpoint`] chooses a pod and stores the flow as half-open.
+//! 5. [`rewrite`] translates the address, and the kernel routes the packet to the pod.
+//! 6. [`egress`] rewrites the source of the pod's reply to the VIP.
+//!
+//! The modules:
+//!
+//! - [`ingress`]: entry point and slow path; [`fast_path`]: most TCP and UDP packets; [`new_flow`]: most SYNs.
+//! - [`select_node`]: backend node selection on the slow path; [`forward`]: forwarding and encapsulation.
+//! - [`known_flow`]: flow lookup and state; [`flow_table`], [`half_open`]: flow storage; [`flow_miss`]: unknown flows.
+//! - [`select_endpoint`]: pod selection; [`rewrite`]: address translation.
+//! - [`handover_receive`], [`tunnel`]: packets from other nodes; [`liveness`]: peer probes; [`bfd`]: BFD responder.
+//! - [`egress`]: pod replies; [`known_reply`]: their fast path; [`reply_by_leader`]: replies tunnelled to the leader.
+//! - [`egress_icmp`]: outgoing ICMP errors; [`pod_ingress`]: marks replies for the node's NAT.
+//! - [`direct_request`]: clients that also reach a flow's pod without the VIP.
 //! - [`arp`], [`ndp`]: address resolution for VIPs; [`no_service`]: other packets to a VIP, such as pings.
-//! - [`fragments`]: later fragments; [`reject`]: TCP resets and ICMP errors.
-//! - [`capture`]: hands packets over to whoever looks.
-//! - [`lookup`]: the agent's tables and the Bloom filter; [`packet_context`]: a packet on the slow path; [`hook`]: XDP
-//!   or tc; [`packet_pointer`], [`counters`], [`debug_log`].
+//! - [`fragments`]: later fragments; [`reject`]: TCP resets and ICMP errors; [`capture`]: packet capture.
+//! - [`lookup`]: the agent's tables and the Bloom filter; [`packet_context`]: slow path state; [`hook`]: XDP or tc.
+//! - [`packet_pointer`], [`counters`], [`debug_log`]: utilities.
 
 mod arp;
 #[cfg(feature = "bench")]
@@ -83,7 +82,7 @@ fn announcer_xdp(ctx: XdpContext) -> u32 {
     action as u32
 }
 
-/// The same for links with a large MTU, whose packets can be in several buffers. The headers are always in the first.
+/// Multi-buffer XDP, for interfaces with a large MTU. The headers are always in the first buffer.
 #[xdp(frags)]
 fn announcer_frags(ctx: XdpContext) -> u32 {
     let action = ingress::frame(Xdp(ctx.ctx));
@@ -98,11 +97,11 @@ fn announcer_slow_path(ctx: XdpContext) -> u32 {
     hook.finish(capture::observed(hook, GlobalFunctions::slow_path)) as u32
 }
 
-/// tc ingress on an uplink, either instead of XDP or beside it.
+/// tc ingress on an uplink, instead of or in addition to XDP.
 #[classifier]
 fn announcer_ingress(ctx: TcContext) -> i32 {
     const VLAN_ID: u32 = 0xFFF;
-    // A frame of a VLAN belongs to another link. VLAN 0 is none: the tag has only a priority (IEEE 802.1Q).
+    // A VLAN frame belongs to another interface. VLAN 0 is only a priority tag (IEEE 802.1Q).
     // SAFETY: the kernel passes a valid context.
     if unsafe { (*ctx.skb.skb).vlan_present != 0 && (*ctx.skb.skb).vlan_tci & VLAN_ID != 0 } {
         return TC_ACT_UNSPEC;
@@ -114,19 +113,19 @@ fn announcer_ingress(ctx: TcContext) -> i32 {
     if action == TC_ACT_UNSPEC && ingress::concerns_only_nodes(hook) { TC_ACT_OK } else { action }
 }
 
-/// tc egress on a link that replies leave by.
+/// tc egress on an interface that carries replies.
 #[classifier]
 fn announcer_egress(ctx: TcContext) -> i32 {
     egress::reply(&ctx)
 }
 
-/// The second half of that for most replies. It is reached by a tail call, and never attached.
+/// The second half of the egress fast path. Reached by a tail call, and never attached.
 #[classifier]
 fn announcer_known_reply(ctx: TcContext) -> i32 {
     known_reply::rewrite(ctx.skb.skb)
 }
 
-/// tc ingress on the host side of a pod's link.
+/// tc ingress on the host side of a pod interface.
 #[classifier]
 fn announcer_pod_ingress(ctx: TcContext) -> i32 {
     pod_ingress::reply(ctx.skb.skb)

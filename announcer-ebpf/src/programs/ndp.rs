@@ -24,7 +24,7 @@ pub(super) fn ndp<H: Hook>(hook: H) -> u32 {
     const NOT_OURS: u32 = Outcome::NotOurs as u32;
     let frame = hook.frame();
     let Some(tables_header) = tables_header() else { return NOT_OURS };
-    if hook.is_beside_xdp() || !frame.has(ethernet::LEN + ipv6::LEN + ndp::MIN_LEN) {
+    if hook.runs_after_xdp() || !frame.has(ethernet::LEN + ipv6::LEN + ndp::MIN_LEN) {
         return NOT_OURS;
     }
     let own = own_mac(link(tables_header));
@@ -70,7 +70,7 @@ pub(super) fn ndp<H: Hook>(hook: H) -> u32 {
     if !frame.has(ethernet::LEN + ipv6::LEN + ndp::ADVERTISEMENT_LEN) {
         return Outcome::DropMalformed as u32;
     }
-    // SAFETY: checked.
+    // SAFETY: the length was checked above.
     unsafe {
         ndp::write_advertisement(frame.part(ethernet::LEN), message.target, header.source, own);
         let to = if header.source.is_unspecified() { ndp::ALL_NODES_MAC } else { source };

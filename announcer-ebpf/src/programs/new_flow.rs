@@ -1,5 +1,5 @@
-//! The fast path of a connection's first packet on the backend node: a SYN to a Service without special settings, from a client's port that
-//! no flow has. It does what the slow path would do, and leaves every other SYN to it.
+//! The backend node's fast path for a SYN to a Service without special settings, from a client port that has no flow.
+//! It behaves like the slow path, which handles every other SYN.
 
 use announcer_ebpf::{
     abi::{
@@ -41,7 +41,7 @@ fn flow_of<const V6: bool>(frame: PacketPointer) -> Option<(FlowKey, u32)> {
     if !frame.has(l4_offset + transport::TCP_LEN) {
         return None;
     }
-    // SAFETY: all headers are there.
+    // SAFETY: the frame length was checked to cover the headers.
     unsafe {
         let (ip, l4) = (frame.part(ethernet::LEN), frame.part(l4_offset));
         let (client, vip) = if V6 {
@@ -72,11 +72,11 @@ pub(super) fn packet<H: Hook>(hook: H, frame_len: u32) -> u32 {
     let Some(service) = service_first_bucket(tables, hash_addr(flow.vip), flow.vip, flow.port, flow.protocol) else {
         return SLOW_PATH;
     };
-    // SAFETY: map values.
+    // SAFETY: the pointers refer to valid map values.
     let (service, runtime) = unsafe { (&*service, &(*header).runtime) };
     let hash = hash_flow(&runtime.flow_hash_key, &flow, false);
     let local = service.local_endpoints;
-    // Where this node is the newest owner, it gets the flow whoever has sent the packet here. So nobody need ask whether that was a peer.
+    // The newest owner takes the flow regardless of the sender, so there is no need to check whether that was a peer.
     let is_owner = handover::owner(service.newest, hash, slot) == runtime.own_node as u16;
     // The slow path makes room for the tunnel that replies go back through.
     let has_tunnel = runtime.policy & (POLICY_REPLY_BY_LEADER | POLICY_BY_UDP) != 0;
@@ -90,7 +90,7 @@ pub(super) fn packet<H: Hook>(hook: H, frame_len: u32) -> u32 {
         return SLOW_PATH;
     }
     let index = if local.rows == 1 { local.base as u16 } else { slot(local.base + row(remix(hash), local.rows)) };
-    // SAFETY: a map value.
+    // SAFETY: the pointer refers to a valid map value.
     let pod = unsafe { &*endpoint(tables, index) };
     let Some(now) = now() else { return SLOW_PATH };
     if pod.flags & ENDPOINT_PRESENT == 0 {

@@ -20,11 +20,11 @@ pub(super) fn packet<H: Hook>(hook: H, packet: *mut PacketContext, reason: u32) 
     if packet.is_null() {
         return Outcome::DropMalformed as u32;
     }
-    // SAFETY: callers pass a map value.
+    // SAFETY: callers pass a valid map value, and null was ruled out above.
     let packet = unsafe { &mut *packet };
     let Some((index, vip)) = find_vip(packet.flow.vip) else { return Outcome::NotOurs as u32 };
     packet.vip_index = index as u16;
-    // SAFETY: a map value.
+    // SAFETY: the pointer refers to a valid map value.
     let kernel_path = unsafe { (*vip).flags } & VIP_KERNEL_PATH != 0;
     match reason {
         reason::MALFORMED => Outcome::DropMalformed as u32,

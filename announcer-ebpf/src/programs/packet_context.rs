@@ -37,9 +37,9 @@ pub(crate) struct PacketContext {
     pub(super) quoted_l4_offset: u16,
     /// Index of the VIP; 0 until it is found.
     pub(super) vip_index: u16,
-    /// The node that handed the packet over, else `NO_NODE`.
+    /// The node that handed the packet over, or `NO_NODE`.
     pub(super) sender: u16,
-    /// The leader whose tunnel the packet came through, else `NO_NODE`.
+    /// The leader whose tunnel the packet came through, or `NO_NODE`.
     pub(super) leader: u16,
     /// Number of handovers so far.
     pub(super) hop: u8,
@@ -53,32 +53,32 @@ pub(crate) struct PacketContext {
     pub(super) v6: u8,
     /// Not 0 if `FLOWS` has an entry for the flow that may be invalid.
     pub(super) stale: u8,
-    /// Of the key that has found the flow; see [`announcer_ebpf::abi::FlowTableKey`].
+    /// Direction of the key that found the flow; see [`announcer_ebpf::abi::FlowTableKey`].
     pub(super) direction: u8,
     /// Not 0 if there is a flow with the client's port, this one or another.
     pub(super) port_in_use: u8,
-    /// Not 0 if the flow is half-open here, but the packet may belong to another node's: no other node must have it.
+    /// Non-zero if the flow is half-open here but may be established on another node, which must be checked first.
     pub(super) doubtful: u8,
-    /// Decided: the endpoint's index, and the client port that the pod will see.
+    /// The selected endpoint's index, and the client port that the pod will see.
     pub(super) endpoint: u16,
     pub(super) client_port: u16,
-    /// Decided: the node to send the packet to, the number of handovers including this one, and the [`PacketRoute`].
+    /// The node to forward to, the number of handovers including this one, and the [`PacketRoute`].
     pub(super) to_node: u16,
     pub(super) to_hop: u8,
     pub(super) route: u8,
-    /// Decided: type and code of the ICMP error that answers the packet, and the rest of its header.
+    /// Type and code of the ICMP error to send, and the rest of its header.
     pub(super) icmp_type_code: u16,
-    /// Decided: the outcome if the next step succeeds.
+    /// The outcome to report if the next step succeeds.
     pub(super) outcome: u16,
     pub(super) icmp_rest: u32,
-    /// What a TCP segment acknowledges; host byte order.
+    /// The TCP acknowledgement number, in host byte order.
     pub(super) tcp_ack: u32,
-    /// Its sequence number; host byte order.
+    /// The TCP sequence number, in host byte order.
     pub(super) tcp_sequence: u32,
-    /// A client port with which the pod has turned out to have another connection; 0: none.
+    /// A client port that the pod already uses for another connection, or 0.
     pub(super) taken_port: u16,
-    /// If the client has had a connection from this port to the VIP just before: the port that its pod, `endpoint`, saw.
-    /// Else 0.
+    /// If the client is reusing the port of a recent connection to the VIP, the port that its pod (`endpoint`) saw.
+    /// Otherwise 0.
     pub(super) reopened_port: u16,
 }
 
@@ -116,7 +116,7 @@ pub(super) mod next {
 }
 
 impl PacketContext {
-    /// A context in which nothing is known yet.
+    /// An empty context.
     #[inline(always)]
     pub(super) fn new() -> Self {
         Self {
@@ -221,8 +221,8 @@ impl PacketContext {
 
 /// From a client, to this node as the leader.
 pub(super) const FROM_CLIENT: u8 = 0;
-/// From a peer, as the Bloom filter says. Unless the filter is wrong or the peer itself is the client, that peer is the
-/// leader and has selected this node as the backend node.
+/// From a peer, according to the Bloom filter. Unless that is a false positive or the peer itself is the client, the
+/// peer is the leader and has selected this node as the backend node.
 pub(super) const FROM_PEER: u8 = 1;
 /// Handed over by a node that does not know the flow.
 pub(super) const HANDED_OVER: u8 = 2;
@@ -249,7 +249,7 @@ pub(super) fn parse<H: Hook>(hook: H, packet: *mut PacketContext) -> u32 {
     if packet.is_null() {
         return reason::MALFORMED;
     }
-    // SAFETY: callers pass a map value.
+    // SAFETY: callers pass a valid map value, and null was ruled out above.
     let packet = unsafe { &mut *packet };
     let frame = hook.frame();
     if !frame.has(ethernet::LEN + ipv4::MIN_LEN) {
@@ -353,7 +353,7 @@ fn parse_quoted(ip: PacketPointer, icmp: PacketPointer, header: &ip::Header, pac
 /// The hash that selects the flow's row in the Service's Maglev tables.
 #[inline(always)]
 pub(super) fn row_hash(tables_header: *const TablesHeader, service: *const ServiceEntry, flow: &FlowKey) -> u32 {
-    // SAFETY: map values.
+    // SAFETY: the pointers refer to valid map values.
     let (hash_key, flags) = unsafe { (&(*tables_header).runtime.flow_hash_key, (*service).flags) };
     hash_flow(hash_key, flow, flags & SERVICE_AFFINITY != 0)
 }

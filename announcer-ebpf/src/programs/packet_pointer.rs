@@ -55,6 +55,7 @@ impl Frame for PacketPointer {
     /// once. The assembly keeps the compiler from computing it again for each access. The mask gives the verifier the
     /// upper bound.
     #[inline(always)]
+    #[expect(clippy::pointers_in_nomem_asm_block, reason = "the block only adds to the pointer")]
     fn part_at(self, offset: usize) -> Self {
         let mut data = self.data;
         // SAFETY: only arithmetic on registers.
@@ -72,13 +73,13 @@ impl Frame for PacketPointer {
 
     #[inline(always)]
     unsafe fn load<T: Copy>(self, offset: usize) -> T {
-        // SAFETY: see the module's comment.
+        // SAFETY: the verifier rejects the program unless this access is covered by a bounds check against `end`.
         unsafe { *self.data.wrapping_add(offset).cast::<T>() }
     }
 
     #[inline(always)]
     unsafe fn store<T: Copy>(self, offset: usize, value: T) {
-        // SAFETY: see the module's comment.
+        // SAFETY: the verifier rejects the program unless this access is covered by a bounds check against `end`.
         unsafe { *self.data.wrapping_add(offset).cast::<T>() = value }
     }
 }

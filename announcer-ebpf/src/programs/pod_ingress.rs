@@ -1,8 +1,8 @@
-//! tc ingress on the host side of a pod's link: marks replies to clients of a VIP, so that the node's NAT recognises
-//! them even if conntrack has forgotten the flow. A packet that already has a mark keeps it: other software may
-//! compare the whole value. That happens behind a bridge, where br_netfilter runs the prerouting chains before this program.
+//! tc ingress on the host side of a pod interface: marks replies to clients of a VIP, so that the node's NAT recognises
+//! them even if conntrack has expired the flow. An existing mark is kept, because other software may compare the whole
+//! value. That happens behind a bridge, where br_netfilter runs the prerouting chains before this program.
 //!
-//! TCP needs this too: kube-proxy has conntrack forget a connection after a day of silence, and a flow may be idle for five.
+//! TCP needs this too: kube-proxy sets conntrack's idle timeout to one day, and a flow may be idle for five.
 
 use announcer_ebpf::packet::{ethernet, ip, transport};
 use aya_ebpf::bindings::{__sk_buff, TC_ACT_UNSPEC};

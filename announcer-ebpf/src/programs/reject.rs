@@ -1,5 +1,5 @@
-//! Rejects packets with TCP resets and ICMP errors. Each CPU sends only a limited number of them, so that the node
-//! cannot be abused as an amplifier with forged packets.
+//! Rejects packets with TCP resets and ICMP errors. These are rate-limited per CPU, so that spoofed packets cannot use
+//! the node as an amplifier.
 
 use core::arch::asm;
 
@@ -23,7 +23,7 @@ use super::{
 };
 use crate::maps::{REJECT_BUDGET, SCRATCH};
 
-/// Limit of each CPU.
+/// Rate limit for rejections, per CPU.
 const MAX_REPLIES_PER_SECOND: u32 = 1_000;
 
 /// Counts one more answer. Returns whether this CPU may send it.
@@ -133,7 +133,7 @@ fn write_headers<H: Hook>(hook: H, packet: &PacketContext, protocol: u8, len: u3
     if !frame.has(ethernet::LEN + ipv4::MIN_LEN) {
         return false;
     }
-    // SAFETY: checked.
+    // SAFETY: the length was checked above.
     unsafe {
         ethernet::set_addresses(frame, ethernet::source(frame), own_mac(link(tables_header)));
         let ip = frame.part(ethernet::LEN);
@@ -160,7 +160,7 @@ pub(super) fn icmp_error<H: Hook>(hook: H, packet: *const PacketContext) -> u32 
     if packet.is_null() {
         return Outcome::DropMalformed as u32;
     }
-    // SAFETY: callers pass a map value.
+    // SAFETY: callers pass a valid map value, and null was ruled out above.
     let packet = unsafe { &*packet };
     let Some(now) = now() else { return Outcome::Expired as u32 };
     if !take_reply_budget(now) {
@@ -228,7 +228,7 @@ fn sum_packet<H: Hook>(hook: H, len: u32) -> Option<u32> {
     Some(sum)
 }
 
-/// Returns `len`, which must be between 1 and 512, in a form that tells the verifier these bounds.
+/// Returns `len`, which must be between 1 and 512, in a form from which the verifier can derive these bounds.
 #[inline(always)]
 pub(super) fn bounded_len(len: u32) -> u32 {
     let mut len = u64::from(len) - 1;

@@ -1,4 +1,5 @@
-//! tc egress: replies that go back through the leader's tunnel, as a firewall or a router on the way must see both directions.
+//! tc egress: replies that return through the leader's tunnel, because a firewall or router on the path must see both
+//! directions.
 
 use announcer_ebpf::{
     abi::{FlowEntry, NO_NODE, NODE_BY_UDP, Outcome, POLICY_BY_UDP, POLICY_REPLY_BY_LEADER, Tables, VipEntry},
@@ -23,23 +24,23 @@ use crate::maps::PACKET_CONTEXT;
 /// The node through which a flow's replies go, or [`NO_NODE`] if they go straight to the client (DSR).
 #[inline(always)]
 pub(super) fn leader_of(tables: *const Tables, entry: &FlowEntry, v6: bool) -> u16 {
-    // SAFETY: a map value.
+    // SAFETY: the pointer refers to a valid map value.
     let policy = unsafe { (*tables).header.runtime.policy };
     let leader = if policy & POLICY_BY_UDP != 0 { leader_now(tables, entry, v6) } else { entry.leader };
     if leader == NO_NODE {
         return NO_NODE;
     }
-    // SAFETY: a map value.
+    // SAFETY: the pointer refers to a valid map value.
     let flags = unsafe { (*node(tables, leader)).flags };
     let is_wanted = policy & POLICY_REPLY_BY_LEADER != 0 || is_by_udp(flags, v6);
     if is_wanted && is_alive(flags) != 0 { leader } else { NO_NODE }
 }
 
-/// The node that has brought the last request, or if it is dead, the one that leads the VIP now, if packets of this family go there
-/// by a tunnel.
+/// The node that forwarded the last request. If that node is dead, the VIP's current leader, provided that packets of
+/// this family reach it through a tunnel.
 #[inline(always)]
 fn leader_now(tables: *const Tables, entry: &FlowEntry, v6: bool) -> u16 {
-    // SAFETY: map values.
+    // SAFETY: the pointers refer to valid map values.
     unsafe {
         if entry.leader != NO_NODE && is_alive((*node(tables, entry.leader)).flags) != 0 {
             return entry.leader;
@@ -49,15 +50,15 @@ fn leader_now(tables: *const Tables, entry: &FlowEntry, v6: bool) -> u16 {
     }
 }
 
-/// Bytes of the longest IP packet that fits the tunnel to a node.
+/// The MTU of the tunnel to a node, in bytes.
 #[inline(always)]
 pub(super) fn max_len(tables: *const Tables, leader: u16) -> u32 {
-    // SAFETY: a map value.
+    // SAFETY: the pointer refers to a valid map value.
     u32::from(unsafe { (*link(tables.cast())).mtu }).saturating_sub(forward::outer_header_len(node(tables, leader)))
 }
 
-/// Sends a translated reply through the leader's tunnel. Returns the outcome, with [`REDIRECTED`] if it leaves by another link. BPF
-/// global function, see [`super::hook`].
+/// Sends a translated reply through the leader's tunnel. Returns the outcome, with [`REDIRECTED`] if it leaves through
+/// another interface. BPF global function, see [`super::hook`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub(super) extern "C" fn announcer_reply_by_leader(skb: *mut __sk_buff, leader: u16) -> u32 {
@@ -72,24 +73,25 @@ pub(super) extern "C" fn announcer_reply_by_leader(skb: *mut __sk_buff, leader: 
     // SAFETY: map values; the kernel passes a valid context.
     let (flags, index, own_index) = unsafe { ((*node).flags, (*link).ifindex, (*skb).ifindex) };
     if flags & NODE_BY_UDP != 0 && index != own_index {
-        // The route to the client leads elsewhere; the leader is on this link's segment.
-        // SAFETY: the helper only stores where the packet goes.
+        // The route to the client uses another interface, but the leader is on this interface's segment.
+        // SAFETY: the helper only records the redirect target.
         unsafe { bpf_redirect(index, 0) };
         return Outcome::ReplyToLeader as u32 | REDIRECTED;
     }
     Outcome::ReplyToLeader as u32
 }
 
-/// Tells a pod how long its packets to this client may be (RFC 1191, RFC 8201), and returns the program's action.
+/// Sends a pod an ICMP "packet too big" with the path MTU to this client (RFC 1191, RFC 8201). Returns the program's
+/// action.
 #[inline(always)]
-pub(super) fn tell_pod(skb: *mut __sk_buff, max_len: u32) -> i32 {
+pub(super) fn send_too_big_to_pod(skb: *mut __sk_buff, max_len: u32) -> i32 {
     let outcome = announcer_reply_too_big(skb, max_len);
     count(outcome);
     if outcome != Outcome::RejectedTooBig as u32 {
         return TC_ACT_SHOT;
     }
-    // It comes in as from a router, so whatever is between here and the pod treats it as one of those.
-    // SAFETY: the helper only stores where the packet goes; the kernel passes a valid context.
+    // Inject the error at ingress, so that everything between here and the pod treats it as coming from a router.
+    // SAFETY: the helper only records the redirect target, and the kernel passes a valid context.
     unsafe { bpf_redirect((*skb).ifindex, u64::from(BPF_F_INGRESS)) as i32 }
 }
 
@@ -120,7 +122,7 @@ extern "C" fn announcer_reply_too_big(skb: *mut __sk_buff, max_len: u32) -> u32 
     if !frame.has(ethernet::LEN) {
         return MALFORMED;
     }
-    // SAFETY: checked.
+    // SAFETY: the length was checked above.
     unsafe { ethernet::set_addresses(frame, ethernet::destination(frame), next_hop) };
     outcome
 }

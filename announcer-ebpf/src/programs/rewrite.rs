@@ -34,11 +34,11 @@ pub(super) fn deliver<H: Hook>(hook: H, packet: *const PacketContext) -> u32 {
     if packet.is_null() {
         return MALFORMED;
     }
-    // SAFETY: callers pass a map value.
+    // SAFETY: callers pass a valid map value, and null was ruled out above.
     let packet = unsafe { &*packet };
     let Some(tables) = tables() else { return MALFORMED };
     let endpoint = endpoint(tables, packet.endpoint);
-    // SAFETY: a map value.
+    // SAFETY: the pointer refers to a valid map value.
     let to = unsafe { Target { addr: (*endpoint).addr, port: (*endpoint).port, client_port: packet.client_port } };
     if packet.is_error() {
         return if rewrite_icmp_error(hook, packet, to) { Outcome::DeliveredError as u32 } else { MALFORMED };
@@ -53,7 +53,7 @@ pub(super) fn deliver<H: Hook>(hook: H, packet: *const PacketContext) -> u32 {
         return MALFORMED;
     }
     // Another node may lead later, and replies then go through it.
-    // SAFETY: a map value.
+    // SAFETY: the pointer refers to a valid map value.
     let by_udp = unsafe { (*tables).header.runtime.policy } & POLICY_BY_UDP != 0;
     if packet.is_new_connection() && (packet.leader != NO_NODE || by_udp) {
         clamp_mss(hook, packet, tables);
@@ -65,7 +65,7 @@ pub(super) fn deliver<H: Hook>(hook: H, packet: *const PacketContext) -> u32 {
 /// the client knows. The MSS is always the first TCP option, if there is one.
 #[inline(always)]
 fn clamp_mss<H: Hook>(hook: H, packet: &PacketContext, tables: *const Tables) {
-    // SAFETY: map values.
+    // SAFETY: the pointers refer to valid map values.
     let (policy, mtu) = unsafe { ((*tables).header.runtime.policy, (*link(tables.cast())).mtu) };
     if policy & (POLICY_REPLY_BY_LEADER | POLICY_BY_UDP) == 0 {
         return;
@@ -77,7 +77,7 @@ fn clamp_mss<H: Hook>(hook: H, packet: &PacketContext, tables: *const Tables) {
     if !l4.has(MSS + 4) {
         return;
     }
-    // SAFETY: checked.
+    // SAFETY: the length was checked above.
     let (kind, size) = unsafe { (l4.load::<u16>(MSS), l4.load::<u16>(MSS + 2)) };
     let tunnel_header =
         if by_udp { wire::UDP_TUNNEL_LEN as u32 } else { forward::outer_header_len(node(tables, packet.leader)) };
@@ -135,14 +135,14 @@ fn rewrite_icmp_error<H: Hook>(hook: H, packet: &PacketContext, to: Target) -> b
     true
 }
 
-/// A change of an address and of ports that tc makes.
+/// An address and port rewrite performed in tc.
 pub(super) struct HeaderRewrite {
-    /// Counts from the beginning of the frame.
+    /// Offset of the L4 header from the start of the frame.
     pub(super) l4_offset: u32,
     pub(super) v6: bool,
     /// TCP or UDP.
     pub(super) protocol: u8,
-    /// Counts from the beginning of the IP header.
+    /// Offset of the address from the start of the IP header.
     pub(super) addr_offset: u32,
     /// Old and new address.
     pub(super) addr: (Addr, Addr),
@@ -175,9 +175,10 @@ pub(super) fn rewrite_with_helpers(skb: *mut __sk_buff, change: &HeaderRewrite) 
     rewrite_addr_with_helpers(skb, ethernet::LEN as u32, change.v6, change.addr_offset, change.addr)
 }
 
-/// Changes the source (`SOURCE`) or destination address and the ports of a TCP or UDP packet without IP options or extensions, in a tc
-/// program that writes packets directly. Only a helper knows whether the checksum is complete; all else is stores, as copying by a helper
-/// costs as much as a look-up. Returns false, with the packet as it came, unless [`is_plain_change`].
+/// Rewrites the source (`SOURCE`) or destination address and the ports of a TCP or UDP packet without IP options or
+/// extensions, in a tc program with direct packet writes. Only the checksum update uses a helper, which knows whether
+/// the checksum is partial; a helper copy would cost as much as a map lookup. Returns false, leaving the packet
+/// unchanged, unless [`is_plain_change`].
 #[inline(always)]
 pub(super) fn rewrite_plain<const V6: bool, const SOURCE: bool>(
     skb: *mut __sk_buff,
@@ -197,8 +198,8 @@ fn addr_delta<const V6: bool>((old, new): (Addr, Addr)) -> ChecksumDelta {
     if V6 { ChecksumDelta::addr(old, new) } else { ChecksumDelta::word32(old.as_v4(), new.as_v4()) }
 }
 
-/// Whether [`rewrite_plain`] can make this change: that of the address must show whether the checksum is complete. `addr` and `ports`: old and
-/// new, as in [`HeaderRewrite`].
+/// Whether [`rewrite_plain`] can make this change. If the ports change, the address change must alter the checksum,
+/// which reveals whether it is partial. `addr` and `ports` are (old, new) pairs, as in [`HeaderRewrite`].
 #[inline(always)]
 pub(super) fn is_plain_change<const V6: bool>(addr: (Addr, Addr), ports: (u32, u32)) -> bool {
     ports.0 == ports.1 || !addr_delta::<V6>(addr).is_none()
@@ -228,7 +229,8 @@ fn rewrite_headers<const V6: bool, const SOURCE: bool, const TCP: bool>(
             return false;
         }
         if V6 {
-            // Some network cards provide a checksum over the whole packet. IPv4's header checksum cancels out the change of the address.
+            // Some NICs provide a checksum over the whole packet. In IPv4, the header checksum cancels out the address
+            // change.
             bpf_csum_update(skb, by_addr.sum());
         }
         old
@@ -238,7 +240,7 @@ fn rewrite_headers<const V6: bool, const SOURCE: bool, const TCP: bool>(
     if !frame.has(end) {
         return false;
     }
-    // SAFETY: checked.
+    // SAFETY: the length was checked above.
     unsafe {
         let (ip, check) = (frame.part(ethernet::LEN), frame.load::<u16>(check_at));
         // A checksum that hardware or segmentation will complete is that of the pseudo header, which does not cover the ports.
@@ -268,12 +270,12 @@ pub(super) fn rewrite_addr_with_helpers(
     at: u32,
     (old, new): (Addr, Addr),
 ) -> bool {
-    // SAFETY: as above.
+    // SAFETY: the helpers check offsets against the packet, and the values live on the stack.
     unsafe {
         if v6 {
-            // Some network cards provide a checksum over the whole packet. `BPF_F_PSEUDO_HDR` has already adjusted that
-            // for the L4 checksum. This is enough for IPv4, whose header checksum cancels out the change of the
-            // address, but not for IPv6.
+            // Some NICs provide a checksum over the whole packet. `BPF_F_PSEUDO_HDR` has already adjusted it for the L4
+            // checksum. This is enough for IPv4, whose header checksum cancels out the address change, but not for
+            // IPv6.
             let flags = u64::from(BPF_F_RECOMPUTE_CSUM);
             return bpf_skb_store_bytes(skb, ip + at, (&raw const new).cast(), 16, flags) == 0;
         }
@@ -283,7 +285,8 @@ pub(super) fn rewrite_addr_with_helpers(
     }
 }
 
-/// Flags for `bpf_skb_adjust_room`. The kernel must know of a tunnel in UDP, as it may have to cut the packet into segments. `was_v6` and `v6`: the family of the first IP header before and after the change.
+/// Flags for `bpf_skb_adjust_room`. The kernel must know about UDP encapsulation in order to segment the packet.
+/// `was_v6` and `v6` give the family of the outermost IP header before and after the change.
 #[inline(always)]
 pub(super) const fn room_flags(bytes: i32, was_v6: bool, v6: bool) -> u64 {
     let flags = match (bytes > 0, v6) {

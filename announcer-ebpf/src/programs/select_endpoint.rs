@@ -23,11 +23,11 @@ use super::{
 };
 use crate::maps::{AFFINITY, FLOWS, SHARED_PORTS};
 
-/// How many client ports are tried if the pod already has this client's port through another VIP.
+/// Maximum number of client ports to try if the pod already sees this client port through another VIP.
 pub(super) const MAX_PORT_TRIES: u32 = 8;
 
-/// Returns [`next::SELECT_ENDPOINT`] if the client may have a new flow, else an outcome. The leader has asked for the source ranges as
-/// well, but not everybody comes by the leader. BPF global function, see [`super::hook`].
+/// Returns [`next::SELECT_ENDPOINT`] if the client may open a new flow, otherwise an outcome. The leader also checks
+/// the source ranges, but not every packet passes through it. BPF global function, see [`super::hook`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub(super) extern "C" fn announcer_admit_client(packet: *const PacketContext, service: *const ServiceEntry) -> u32 {
@@ -40,15 +40,15 @@ pub(super) extern "C" fn announcer_admit_client(packet: *const PacketContext, se
     if !is_in_source_ranges(service, client) {
         return Outcome::DropSourceRange as u32;
     }
-    // Two UDP Services that answer everything would talk to each other for ever.
+    // Otherwise, two UDP Services that answer every datagram could loop forever.
     if maybe_vip(tables_header, hash_addr(client)) && find_vip(client).is_some() {
         return Outcome::DropMalformed as u32;
     }
     next::SELECT_ENDPOINT
 }
 
-/// Selects a pod of this node: the one that the client keeps by session affinity, else by the flow's hash. BPF global
-/// function, see [`super::hook`].
+/// Selects a local pod, by session affinity if possible and otherwise by the flow hash. BPF global function, see
+/// [`super::hook`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub(super) extern "C" fn announcer_select_endpoint(packet: *mut PacketContext, service: *const ServiceEntry) -> u32 {
@@ -87,7 +87,7 @@ pub(super) extern "C" fn announcer_select_endpoint(packet: *mut PacketContext, s
     next::FIND_PORT
 }
 
-/// Decides on the client port that the pod will see: the client's own, unless the pod has it already through another VIP.
+/// Chooses the client port that the pod will see: the original one, unless the pod already sees it through another VIP.
 /// Returns [`next::FIND_PORT`] to try another port. BPF global function, see [`super::hook`].
 #[unsafe(no_mangle)]
 #[inline(never)]
@@ -96,11 +96,11 @@ pub(super) extern "C" fn announcer_find_port(packet: *mut PacketContext) -> u32 
     if packet.is_null() {
         return Outcome::DropMalformed as u32;
     }
-    // SAFETY: callers pass a map value.
+    // SAFETY: callers pass a valid map value, and null was ruled out above.
     let packet = unsafe { &mut *packet };
     let FlowKey { client, client_port, protocol, .. } = packet.flow;
     let (endpoint, now) = (endpoint(tables, packet.endpoint), packet.now);
-    // SAFETY: a map value.
+    // SAFETY: the pointer refers to a valid map value.
     let (pod, pod_port) = unsafe { ((*endpoint).addr, (*endpoint).port) };
     let reply = ReplyKey { pod, client, pod_port, client_port: packet.client_port, protocol };
     let key = FlowTableKey::of_port(client, packet.client_port, protocol);
@@ -145,8 +145,8 @@ fn port_after(packet: &PacketContext, taken: u16) -> u16 {
     (remix(packet.hash ^ u32::from(taken)) as u16 | 0x8000).to_be()
 }
 
-/// Stores the flow. New flows go into the half-open table, so that a SYN flood cannot take the place of established flows.
-/// BPF global function, see [`super::hook`].
+/// Stores the flow. New flows go into the half-open table, so that a SYN flood cannot evict established flows. BPF
+/// global function, see [`super::hook`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub(super) extern "C" fn announcer_store_flow(packet: *mut PacketContext, service: *const ServiceEntry) -> u32 {
@@ -157,12 +157,12 @@ pub(super) extern "C" fn announcer_store_flow(packet: *mut PacketContext, servic
     // SAFETY: callers pass map values.
     let (packet, keeps_endpoint) = unsafe { (&*packet, (*service).affinity_timeout != 0) };
     let endpoint = endpoint(tables, packet.endpoint);
-    // SAFETY: a map value.
+    // SAFETY: the pointer refers to a valid map value.
     let (generation, flags) = unsafe { ((*endpoint).generation, (*endpoint).flags) };
     if flags & ENDPOINT_PRESENT == 0 {
         return Outcome::DropNoBackend as u32;
     }
-    // After a connection from the same port to the VIP, whatever the pod has is that one.
+    // If this port was just used for a connection to the VIP, any state on the pod belongs to that connection.
     let is_doubtful = packet.flow.protocol == ip::TCP && packet.reopened_port == 0;
     let entry = FlowEntry {
         vip: packet.flow.vip,
@@ -185,7 +185,7 @@ pub(super) extern "C" fn announcer_store_flow(packet: *mut PacketContext, servic
     half_open::store(&key, &raw const entry, packet.now);
     if packet.direction != BOTH_WAYS {
         if let Some(flag) = SHARED_PORTS.get_ptr_mut(shared_ports_index(packet.flow.client)) {
-            // SAFETY: a map value.
+            // SAFETY: the pointer refers to a valid map value.
             unsafe { *flag = packet.now | 1 };
         }
         half_open::store(&reply_key_of(&key, &entry, endpoint), &raw const entry, packet.now);
@@ -197,22 +197,22 @@ pub(super) extern "C" fn announcer_store_flow(packet: *mut PacketContext, servic
     next::DELIVER
 }
 
-/// The endpoint that this client keeps by session affinity, if it is on this node and ready.
+/// The client's session affinity endpoint, if it is on this node and ready.
 #[inline(always)]
 pub(super) fn affinity_endpoint(
     tables: *const Tables,
     packet: &PacketContext,
     service: *const ServiceEntry,
 ) -> Option<u16> {
-    // SAFETY: a map value.
+    // SAFETY: the pointer refers to a valid map value.
     let affinity_timeout = unsafe { (*service).affinity_timeout };
     if affinity_timeout == 0 {
         return None;
     }
-    // SAFETY: a map value.
+    // SAFETY: the pointer refers to a valid map value.
     let entry = unsafe { *AFFINITY.get_ptr(affinity_key(&packet.flow))? };
     let endpoint = valid_endpoint(tables, entry.endpoint, entry.generation)?;
-    // SAFETY: a map value.
+    // SAFETY: the pointer refers to a valid map value.
     let ready = unsafe { (*endpoint).flags & ENDPOINT_READY != 0 };
     (ready && elapsed(packet.now, entry.seen) <= affinity_timeout).then_some(entry.endpoint)
 }

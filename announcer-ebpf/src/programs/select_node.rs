@@ -1,5 +1,4 @@
-//! Which node gets the first packet of a connection, and all later ones: the leader selects the backend node with the
-//! Service's Maglev table.
+//! Backend node selection: the leader maps every packet of a flow to a node with the Service's Maglev table.
 
 use announcer_ebpf::{
     abi::{
@@ -39,7 +38,7 @@ pub(super) extern "C" fn announcer_select_node(packet: *mut PacketContext, servi
     packet.hash = row_hash(tables_header, service, &packet.flow);
     let node_flags_of = |backend_node: u16| match backend_node {
         NO_NODE => 0,
-        // SAFETY: a map value.
+        // SAFETY: the pointer refers to a valid map value.
         backend_node => unsafe { (*node(tables, backend_node)).flags },
     };
     let mut backend_node = handover::owner(table, packet.hash, slot);

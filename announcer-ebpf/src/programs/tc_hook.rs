@@ -1,4 +1,4 @@
-//! The hook tc ingress.
+//! The tc ingress hook.
 
 use core::ffi::c_void;
 
@@ -25,7 +25,7 @@ use super::{
     rewrite,
 };
 
-/// tc ingress, by tcx or clsact.
+/// tc ingress, attached with tcx or clsact.
 #[derive(Clone, Copy)]
 pub(super) struct Tc(pub(super) *mut __sk_buff);
 
@@ -34,7 +34,7 @@ pub(super) struct Tc(pub(super) *mut __sk_buff);
 const PULL_LEN: u32 = 384;
 
 impl Tc {
-    /// Makes the headers contiguous. Most packets' are, and need not pay for it.
+    /// Linearises the headers. Packets whose headers are already contiguous skip the helper call.
     #[inline(always)]
     pub(super) fn pull(self) {
         if has_plain_headers(self.frame()) {
@@ -199,13 +199,13 @@ impl Hook for Tc {
             // SAFETY: the kernel passes a valid context; the helper only stores where the packet goes.
             unsafe { bpf_redirect_neigh((*self.0).ifindex, core::ptr::null_mut(), 0, 0) as i32 }
         } else if TRANSMITS & bit != 0 {
-            // SAFETY: as above.
+            // SAFETY: the kernel passes a valid context, and the helper only records the redirect target.
             unsafe { bpf_redirect((*self.0).ifindex, 0) as i32 }
         } else if DROPS & bit != 0 {
             TC_ACT_SHOT
         } else if restored {
             // The kernel still has the old EtherType of the frame. Receiving the frame again makes it use the new one.
-            // SAFETY: as above.
+            // SAFETY: the kernel passes a valid context, and the helper only records the redirect target.
             unsafe { bpf_redirect((*self.0).ifindex, u64::from(BPF_F_INGRESS)) as i32 }
         } else {
             TC_ACT_UNSPEC
@@ -218,7 +218,7 @@ impl Hook for Tc {
     }
 
     #[inline(always)]
-    fn is_beside_xdp(self) -> bool {
+    fn runs_after_xdp(self) -> bool {
         // XDP leaves all tagged frames to tc.
         // SAFETY: the kernel passes a valid context.
         let is_tagged = unsafe { (*self.0).vlan_present } != 0;
@@ -229,6 +229,6 @@ impl Hook for Tc {
     fn has_counted(self, outcome: u32) -> bool {
         const COUNTED: u64 =
             1 << Outcome::NotOurs as u64 | 1 << Outcome::KernelPath as u64 | 1 << Outcome::Expired as u64;
-        self.is_beside_xdp() && COUNTED >> (outcome & 63) & 1 != 0
+        self.runs_after_xdp() && COUNTED >> (outcome & 63) & 1 != 0
     }
 }

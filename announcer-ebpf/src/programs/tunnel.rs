@@ -103,13 +103,13 @@ pub(super) fn decapsulate<H: Hook>(hook: H, packet: &mut PacketContext) -> u32 {
             return NOT_OURS;
         }
         let node = if by_udp {
-            // It comes from the node's own link, as frames between nodes do.
+            // The packet comes directly from the peer's interface, so its source MAC identifies the peer.
             let Some(peer) = find_peer(ethernet::source(frame)) else { return NOT_OURS };
             (*peer).node
         } else {
             let Some(peer) = find_source(from) else { return NOT_OURS };
-            // Nodes of one segment need no tunnel in IP, so whoever sends one by their address has forged it. Only a reply may come so,
-            // if replies go by the leader and the lead has moved to its segment.
+            // Nodes on the same segment do not use IP-in-IP, so such a packet with their address is spoofed. The
+            // exception is a reply that returns through a leader that has moved to the sender's segment.
             let may_return = is_reply && (*tables_header).runtime.policy & POLICY_REPLY_BY_LEADER != 0;
             if !may_return && peer.kind == SourceKind::Neighbour as u16 {
                 return NOT_OURS;

@@ -1,13 +1,13 @@
-//! Address conflict detection: hosts outside the cluster that use the address of a VIP.
+//! Address conflict detection: finds hosts outside the cluster that use a VIP.
 //!
 //! Before this node announces a VIP for the first time, it probes the LAN for the address (RFC 5227 section 2.1; for
-//! IPv6 as in RFC 4862 section 5.4). If a host answers, the VIP is withheld: it is not announced. If a host claims a
-//! VIP that is already announced, the node keeps announcing it, since the address belongs to the pool. In both cases
-//! this node then probes that host every few seconds. Once the host is silent, the node probes the whole LAN again. If
-//! nobody answers, the conflict is over.
+//! IPv6, RFC 4862 section 5.4). If a host replies, the VIP is withheld (not announced). If a host claims a VIP that is
+//! already announced, the node keeps announcing it, because the address belongs to the pool. In both cases the node
+//! then sends unicast probes to that host every few seconds. When the host stops replying, the node probes the whole
+//! LAN again. If there is no reply, the conflict is resolved.
 //!
-//! RFC 5227 wants a host to probe for 4 to 7 s before it uses an address. That is too long for a new Service. Hosts
-//! answer ARP within milliseconds, and one that answers later is still detected then.
+//! RFC 5227 requires probing for 4 to 7 s before an address is used, which is too long for a new Service. Hosts answer
+//! ARP within milliseconds, and a late reply is still detected as a conflict.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,19 +17,19 @@ use std::{
 
 use crate::state::{ConflictingHost, Moment};
 
-/// Time to answer a probe for an address without a known conflict.
+/// Probe timeout for an address without a known conflict.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
-/// Time to answer a probe for an address with a conflict. Hosts that save power may be slow, and waiting costs nothing
-/// here.
+/// Probe timeout for an address with a known conflict. Hosts in power-saving mode may reply slowly, and a longer
+/// timeout costs nothing here.
 const CONFLICT_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time from a host's answer until it is probed again.
+/// Interval between a conflicting host's reply and the next probe.
 const REPROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// At most 50 probes start in a second on average. With many conflicts, as when a router answers for every address,
 /// each host is therefore probed less often.
 const MIN_PROBE_SPACING: Duration = Duration::from_millis(20);
-/// A probe ends a little after its timeout. This is when to look for its end.
+/// Delay after a probe's timeout before checking whether the probe has completed.
 const PROBE_END_DELAY: Duration = Duration::from_millis(10);
-/// How often to look for the end of a probe that takes longer.
+/// Polling interval for a probe that has not completed on time.
 const LATE_PROBE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A VIP that this node is about to announce, or announces, and that has to be probed.
@@ -45,9 +45,9 @@ pub struct Candidate {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AddressQuery {
     pub vip: IpAddr,
-    /// The only host to ask; None: all hosts of the LAN.
+    /// The target of a unicast probe. `None` probes all hosts on the LAN.
     pub host: Option<ConflictingHost>,
-    /// Time to answer.
+    /// How long to wait for a reply.
     pub timeout: Duration,
 }
 
@@ -58,7 +58,7 @@ pub enum ConflictRecord {
     Clear,
 }
 
-/// All addresses under probe or in conflict.
+/// All addresses that are being probed or are in conflict.
 #[derive(Debug, Default)]
 pub struct Conflicts {
     checks: BTreeMap<IpAddr, AddressCheck>,
@@ -77,7 +77,7 @@ struct AddressCheck {
 enum Phase {
     /// A probe has to be sent.
     Due(Target),
-    /// A probe was sent, and should be over at this time.
+    /// A probe was sent and is expected to complete at this time.
     Probing(Target, Moment),
     /// The conflicting host has answered. It is probed again at this time.
     Conflict(Moment),
@@ -91,17 +91,18 @@ enum Target {
     ConflictingHost,
 }
 
-/// Describes a conflict about `vip` and how to resolve it. `led`: this VIP is announced nevertheless.
+/// Describes a conflict on `vip` and how to resolve it. `led` is true if the VIP is announced despite the conflict.
 #[must_use]
 pub fn describe_conflict(vip: IpAddr, host: &ConflictingHost, led: bool) -> String {
     let ConflictingHost { mac, node, link } = host;
-    let remedy = "free the address there, or take it out of the pool";
+    let remedy = "remove the address from that host, or exclude it from the pool";
     if led {
         format!(
-            "another host ({mac}, heard on {link} of {node}) says that it has {vip}: clients may reach either; {remedy}"
+            "address conflict: another host ({mac}, seen on {link} of {node}) also uses {vip}, so clients may \
+             reach the wrong host; {remedy}"
         )
     } else {
-        format!("{vip} is not announced, as another host has it ({mac}, heard on {link} of {node}): {remedy}")
+        format!("{vip} is not announced because another host uses it ({mac}, seen on {link} of {node}); {remedy}")
     }
 }
 
@@ -167,7 +168,8 @@ impl Conflicts {
         let Some(check) = self.checks.get_mut(&vip) else { return false };
         check.withheld = !led;
         let known_mac = check.host.as_ref().map(|host| host.mac);
-        // If several hosts claim the address, the first one counts until it is silent and all hosts are asked again.
+        // If several hosts claim the address, track the first until it stops replying and the whole LAN is probed
+        // again.
         let asks_all_hosts = matches!(check.phase, Phase::Due(Target::AllHosts) | Phase::Probing(Target::AllHosts, _));
         if known_mac.is_some_and(|mac| mac != host.mac) && !asks_all_hosts {
             return false;
@@ -183,13 +185,13 @@ impl Conflicts {
         self.checks.iter().filter(|(_, check)| check.withheld && check.phase != Phase::Free).map(|(vip, _)| *vip)
     }
 
-    /// The present conflicts.
+    /// The current conflicts.
     pub fn conflicting_hosts(&self) -> impl Iterator<Item = (IpAddr, &ConflictingHost)> {
         self.checks.iter().filter_map(|(vip, check)| Some((*vip, check.host.as_ref()?)))
     }
 
-    /// What the VIPs' Leases should record. Left out are addresses whose first probe is not over: their records stay as
-    /// they are.
+    /// The conflict state to record in each VIP's Lease. Omits addresses whose first probe is still running, so that
+    /// their records stay unchanged.
     pub fn records(&self) -> impl Iterator<Item = (IpAddr, ConflictRecord)> {
         self.checks.iter().filter_map(|(vip, check)| match &check.host {
             Some(host) => Some((*vip, ConflictRecord::Set(host.clone()))),

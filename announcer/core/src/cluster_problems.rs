@@ -1,80 +1,72 @@
-//! What is wrong in the cluster, worst first, each with its remedy: for `announcer status`.
+//! Collects the problems of the whole cluster for `announcer status`.
 
-use std::{net::IpAddr, time::Duration};
-
-use serde::{Deserialize, Serialize};
+use std::{collections::BTreeMap, time::Duration};
 
 use crate::{
     bgp::{BgpAnnouncement, announcement},
+    forwarding::tunnels,
     names,
+    problem::{Object, ObjectKind, Problem, ProblemKind, Severity, truncate},
     state::{ClusterState, Condition, Endpoint, Moment},
 };
 
-/// Most problems of one kind of object; of the others only their number is told.
-const MOST: usize = 20;
-/// How long this node's own heartbeat may be overdue before that is told.
+/// Maximum number of problems listed for each severity and kind of object.
+const MAX_PER_GROUP: usize = 20;
+/// How long this node's own heartbeat may be overdue before it is reported.
 const HEARTBEAT_OVERDUE: Duration = Duration::from_secs(10);
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Severity {
-    /// Something that should work does not.
-    Error,
-    /// It works, but something is likely to fail.
-    Warning,
+/// One problem for each failing watch.
+pub fn watch_problems(state: &ClusterState) -> impl Iterator<Item = Problem> {
+    state.inputs.watch_errors.iter().map(|(kind, error)| {
+        Problem::new(ProblemKind::WatchFailed, ObjectKind::ApiServer, format!("cannot watch {kind}: {error}"))
+    })
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct ClusterProblem {
-    pub severity: Severity,
-    /// The object that it is about, such as `node n1` or `Service shop/web`.
-    pub about: String,
-    pub message: String,
-}
-
-/// All problems that this agent knows of, errors first.
+/// All problems known to this agent, errors first.
 #[must_use]
-pub fn cluster_problems(state: &ClusterState, now: Moment) -> Vec<ClusterProblem> {
-    let mut problems = Vec::new();
-    let mut add = |severity, about: String, message: String| {
-        problems.push(ClusterProblem { severity, about, message });
-    };
-    for (kind, error) in &state.inputs.watch_errors {
-        add(Severity::Error, "API server".to_owned(), format!("watch of {kind}: {error}"));
+pub fn cluster_problems(state: &ClusterState, now: Moment) -> Vec<Problem> {
+    let mut problems: Vec<Problem> = watch_problems(state).chain(tunnels::firewall_warning(state, now)).collect();
+    for (node, heartbeat) in &state.heartbeats {
+        // A node's own problems are warnings for the cluster. If they make the node unready, that is a separate error.
+        problems.extend(heartbeat.report.problems.iter().map(|problem| Problem {
+            severity: Severity::Warning,
+            object: ObjectKind::Node.named(node),
+            ..problem.clone()
+        }));
     }
-    // A watch does not notice soon that its packets are dropped.
+    let mut add = |kind, object: Object, message: String| problems.push(Problem::new(kind, object, message));
+    // A watch takes a long time to notice that its packets are being dropped.
     if state.inputs.watch_errors.is_empty() && now.since(state.judgement_time(now)) > HEARTBEAT_OVERDUE {
         let node = &state.node_name;
-        let message =
-            format!("the heartbeats of {node} do not come back, so its agent may miss changes: see that agent's log");
-        add(Severity::Error, "API server".to_owned(), message);
+        let message = format!(
+            "node {node} does not receive its own heartbeat updates, so its state may be stale; check its agent's log"
+        );
+        add(ProblemKind::HeartbeatOverdue, ObjectKind::ApiServer.into(), message);
     }
     if let Some(error) = &state.peering.error {
-        add(Severity::Warning, "agents".to_owned(), error.clone());
+        add(ProblemKind::PeeringFailed, ObjectKind::Cluster.into(), error.clone());
     }
     for (node, heartbeat) in &state.heartbeats {
-        let about = || format!("node {node}");
-        let is_agent_away = !state.is_agent_present(node) || state.datapath_of(node).agent_absent;
+        let object = ObjectKind::Node.named(node);
+        let is_agent_down = !state.is_agent_present(node) || state.datapath_of(node).agent_absent;
+        let pods = "`kubectl -n announcer-system get pods -o wide`";
         if !state.is_alive(node, now) {
-            let pods = "see `kubectl -n announcer-system get pods -o wide`, if the node itself is up";
-            add(
-                Severity::Error,
-                about(),
-                format!("does not answer; other nodes have taken over its addresses: {pods}"),
+            let message = format!("node is unreachable and its VIPs have failed over; if the node is up, check {pods}");
+            add(ProblemKind::NodeDown, object, message);
+        } else if is_agent_down && !heartbeat.report.leaving {
+            let message = format!(
+                "agent is not responding; the datapath keeps forwarding with its last configuration until the hold time \
+                 expires; check {pods}"
             );
-        } else if is_agent_away && !heartbeat.report.leaving {
-            let why = "its agent does not answer; the node forwards as before until its hold time ends, and learns of no change: see \
-                       `kubectl -n announcer-system get pods -o wide`";
-            add(Severity::Error, about(), why.to_owned());
+            add(ProblemKind::AgentDown, object, message);
         } else if !heartbeat.report.ready && !heartbeat.report.leaving {
-            let why = "its datapath takes no traffic; `announcer status --node` there says why";
-            add(Severity::Error, about(), why.to_owned());
+            let message = format!("datapath is not ready; run `kubectl announcer status --node {node}` for details");
+            add(ProblemKind::NodeNotReady, object, message);
         }
-        heartbeat.report.problems.iter().for_each(|problem| add(Severity::Warning, about(), problem.clone()));
     }
     for (name, service) in &state.services {
         for condition in service.conditions.iter().filter(|condition| is_bad(condition)) {
-            add(Severity::Error, format!("Service {name}"), condition.message.clone());
+            add(ProblemKind::ServiceConditionFailed, ObjectKind::Service.named(name), condition.message.clone());
         }
         let takes_connections = |endpoint: &Endpoint| endpoint.ready || endpoint.serving;
         let is_served = service.ingress.iter().any(|ingress| state.vip_leases.contains_key(&ingress.ip));
@@ -82,41 +74,37 @@ pub fn cluster_problems(state: &ClusterState, now: Moment) -> Vec<ClusterProblem
             && !service.is_cilium_proxy()
             && !state.endpoints.get(name).is_some_and(|all| all.iter().any(takes_connections))
         {
-            let message = format!("no pod takes its connections: `announcer explain {name}` says why");
-            add(Severity::Warning, format!("Service {name}"), message);
+            let message = format!("no ready endpoints; run `announcer explain {name}` for details");
+            add(ProblemKind::NoEndpoints, ObjectKind::Service.named(name), message);
         }
     }
     for (name, pool) in &state.pools {
-        let about = || format!("pool {name}");
         if let Some(ready) = pool.conditions.iter().find(|one| one.kind == names::CONDITION_READY && !one.status) {
-            add(Severity::Warning, about(), ready.message.clone());
+            add(ProblemKind::PoolNotReady, ObjectKind::Pool.named(name), ready.message.clone());
         }
         let counts = pool.counts.unwrap_or_default();
         for (family, [total, available, _]) in [("IPv4", counts.v4), ("IPv6", counts.v6)] {
             if total > 0 && available == 0 {
-                let message = format!("all {total} {family} addresses are in use: add a block before the next Service");
-                add(Severity::Warning, about(), message);
+                let message = format!("all {total} {family} addresses are in use; add a block to the pool");
+                add(ProblemKind::PoolExhausted, ObjectKind::Pool.named(name), message);
             }
         }
     }
     for (vip, lease) in state.vip_leases.iter().filter(|(vip, _)| state.leader(**vip).0.is_none()) {
-        let is_told = lease.services.iter().filter_map(|name| state.services.get(name)).any(|service| {
+        let is_reported = lease.services.iter().filter_map(|name| state.services.get(name)).any(|service| {
             service.conditions.iter().any(is_bad) || service.ingress.iter().all(|ingress| ingress.ip != *vip)
         });
         let is_routed = || matches!(announcement(state, *vip, &lease.services), BgpAnnouncement::By(_));
-        if !is_told && !lease.services.is_empty() && !is_routed() {
-            add(Severity::Error, address(*vip), format!("no node announces it: `announcer explain {vip}` says why"));
+        if !is_reported && !lease.services.is_empty() && !is_routed() {
+            let message = format!("not announced by any node; run `announcer explain {vip}` for details");
+            add(ProblemKind::VipNotAnnounced, ObjectKind::Vip.named(vip), message);
         }
     }
     problems.sort();
-    shortened(problems)
+    problems
 }
 
-fn address(vip: IpAddr) -> String {
-    format!("address {vip}")
-}
-
-/// Whether one of announcer's conditions of a Service tells of a fault.
+/// Whether one of announcer's conditions of a Service reports a failure.
 fn is_bad(condition: &Condition) -> bool {
     match condition.kind.as_str() {
         names::CONDITION_IPAM | names::CONDITION_ANNOUNCED => !condition.status,
@@ -125,19 +113,18 @@ fn is_bad(condition: &Condition) -> bool {
     }
 }
 
-/// Leaves out what does not fit on a screen: a missing pool concerns every Service.
-fn shortened(problems: Vec<ClusterProblem>) -> Vec<ClusterProblem> {
-    let kind =
-        |problem: &ClusterProblem| (problem.severity, problem.about.split(' ').next().unwrap_or_default().to_owned());
-    let mut shown = Vec::new();
-    for same in problems.chunk_by(|a, b| kind(a) == kind(b)) {
-        shown.extend(same.iter().take(MOST).cloned());
-        if let (Some(first), more @ 1..) = (same.first(), same.len().saturating_sub(MOST)) {
-            let (severity, about) = kind(first);
-            shown.push(ClusterProblem { severity, about, message: format!("{more} more like these") });
-        }
+/// The cluster's problems, cut to fit on a screen, and the number omitted. The count includes problems that nodes omitted
+/// from their reports.
+#[must_use]
+pub fn summary(state: &ClusterState, now: Moment) -> (Vec<Problem>, usize) {
+    let mut groups = BTreeMap::<(Severity, ObjectKind), Vec<Problem>>::new();
+    for problem in cluster_problems(state, now) {
+        groups.entry((problem.severity, problem.object.kind)).or_default().push(problem);
     }
-    shown
+    let by_nodes = state.heartbeats.values().map(|heartbeat| heartbeat.report.omitted_problems);
+    let cut = groups.values_mut().map(|group| truncate(group, MAX_PER_GROUP));
+    let omitted = by_nodes.chain(cut).fold(0, usize::saturating_add);
+    (groups.into_values().flatten().collect(), omitted)
 }
 
 #[cfg(test)]
@@ -153,11 +140,13 @@ mod tests {
     }
 
     #[test]
-    fn errors_come_first_and_a_flood_of_them_is_cut() {
+    fn summary_lists_errors_first_and_counts_omitted_problems() {
         let mut state = ClusterState::new("n1");
         assert_eq!(cluster_problems(&state, Moment::default()), []);
 
-        let report = NodeReport { ready: true, problems: vec!["eth1 is down".to_owned()], ..NodeReport::default() };
+        let problems =
+            vec![Problem::new(ProblemKind::AttachFailed, ObjectKind::Interface.named("eth1"), "eth1 is down")];
+        let report = NodeReport { ready: true, problems, omitted_problems: 2, ..NodeReport::default() };
         state.heartbeats.insert("n1".to_owned(), Heartbeat { report, ..Heartbeat::default() });
         state.nodes.insert("n1".to_owned(), Node::default());
         let counts = Some(PoolCounts { v4: [4, 0, 4], v6: [0; 3] });
@@ -171,11 +160,26 @@ mod tests {
             let name = ObjectName { namespace: "shop".to_owned(), name: format!("web{n}") };
             state.services.insert(name, Service { conditions: conditions.clone(), ..Service::default() });
         }
-        let problems = cluster_problems(&state, Moment::default());
-        let of = |about: &str| problems.iter().filter(|problem| problem.about.starts_with(about)).count();
-        assert_eq!((of("Service"), of("node"), of("pool")), (MOST + 1, 1, 1));
+        let (problems, omitted) = summary(&state, Moment::default());
+        let of = |kind, severity| problems.iter().filter(|one| (one.kind, one.severity) == (kind, severity)).count();
+        assert_eq!(of(ProblemKind::ServiceConditionFailed, Severity::Error), MAX_PER_GROUP);
+        assert_eq!(of(ProblemKind::AttachFailed, Severity::Warning), 1);
+        assert_eq!(of(ProblemKind::PoolExhausted, Severity::Warning), 1);
         assert!(problems.is_sorted_by_key(|problem| problem.severity));
-        assert!(problems.iter().any(|problem| problem.message == "10 more like these"), "{problems:#?}");
+        assert_eq!((problems.len(), omitted), (MAX_PER_GROUP + 2, 10 + 2));
+    }
+
+    #[test]
+    fn hypervisor_firewall_causes_one_warning_that_names_sysctl() {
+        let mut state = two_nodes();
+        state.heartbeats.get_mut("n2").unwrap().report.hypervisor_firewall =
+            crate::state::HypervisorFirewall::Connections;
+        let found = cluster_problems(&state, Moment::default());
+        let [Problem { severity: Severity::Warning, kind: ProblemKind::HypervisorFirewall, message, .. }] = &found[..]
+        else {
+            panic!("{found:?}")
+        };
+        assert!(message.contains("net.netfilter.nf_conntrack_tcp_be_liberal=1"), "{message}");
     }
 
     fn two_nodes() -> ClusterState {
@@ -188,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dead_agent_is_an_error_though_its_datapath_answers() {
+    fn dead_agent_is_error_even_if_datapath_responds() {
         let problems = |agent, agent_absent, leaving| {
             let mut state = two_nodes();
             state.peering.peers.insert("n2".to_owned(), Peer { agent, ..Peer::default() });
@@ -200,23 +204,23 @@ mod tests {
             cluster_problems(&state, Moment::default())
         };
         for found in [problems(Liveness::Dead, false, false), problems(Liveness::Unknown, true, false)] {
-            let [ClusterProblem { severity: Severity::Error, about, message }] = &found[..] else {
+            let [Problem { severity: Severity::Error, kind: ProblemKind::AgentDown, object, .. }] = &found[..] else {
                 panic!("{found:?}")
             };
-            assert!(about == "node n2" && message.starts_with("its agent does not answer"), "{found:?}");
+            assert_eq!(*object, ObjectKind::Node.named("n2"));
         }
         assert_eq!(problems(Liveness::Alive, false, false), []);
-        assert_eq!(problems(Liveness::Unknown, false, false), [], "agents without a key never hear each other");
-        assert_eq!(problems(Liveness::Dead, false, true), [], "it has handed over and ended");
+        assert_eq!(problems(Liveness::Unknown, false, false), [], "agents without a key do not communicate");
+        assert_eq!(problems(Liveness::Dead, false, true), [], "the agent shut down gracefully");
     }
 
     #[test]
-    fn an_api_server_that_falls_silent_is_an_error() {
+    fn unresponsive_api_server_is_error() {
         let at = |seconds| cluster_problems(&two_nodes(), Moment(Duration::from_secs(seconds)));
         assert_eq!(at(25), []);
         let found = at(26);
         assert!(
-            matches!(&found[..], [ClusterProblem { severity: Severity::Error, about, .. }] if about == "API server"),
+            matches!(&found[..], [Problem { severity: Severity::Error, kind: ProblemKind::HeartbeatOverdue, .. }]),
             "{found:?}"
         );
     }

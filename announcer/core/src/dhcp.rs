@@ -1,7 +1,8 @@
-//! A DHCP client (RFC 2131) that holds leases for Services. Pure: the time since the Unix epoch is an argument.
+//! A DHCP client (RFC 2131) that holds leases for Services. It does no I/O; the Unix time is passed in.
 //!
-//! No host has the address while it is asked for, and later a VIP's leader has it. So all messages are broadcast, and a lease is
-//! renewed as after a reboot (state INIT-REBOOT): whichever node is the allocator can do it.
+//! The address is not configured on any host while it is being requested, and afterwards it belongs to the VIP's
+//! leader. All messages are therefore broadcast, and leases are renewed from the INIT-REBOOT state, so that any node
+//! can renew them when it becomes the allocator.
 
 use std::{collections::BTreeMap, net::Ipv4Addr, time::Duration};
 
@@ -10,28 +11,29 @@ use crate::{
     state::{DhcpAnswer, DhcpClientId, DhcpLease, Mac},
 };
 
-/// Without an answer, a message is sent again after 1, 2, 4 … s (RFC 2131 section 4.1 begins with 4 s, for slower networks).
-const FIRST_RETRY: Duration = Duration::from_secs(1);
-const LAST_RETRY: Duration = Duration::from_secs(60);
-/// After so many messages without an answer, the silence is a problem.
-const PATIENCE: u32 = 3;
-/// Time to wait after an address was declined (RFC 2131 section 3.1), and twice as long after each further one: servers keep
-/// declined addresses from everybody, some for a day.
-const AFTER_DECLINE: Duration = Duration::from_secs(10);
-/// After so many declined addresses there is a problem.
+/// Initial retransmission timeout, doubled after each attempt. RFC 2131 section 4.1 suggests 4 s, for slower networks.
+const INITIAL_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(60);
+/// Number of unanswered messages after which a problem is reported.
+const MAX_UNANSWERED: u32 = 3;
+/// Delay after a DHCPDECLINE (RFC 2131 section 3.1), doubled after each further one. Servers quarantine declined
+/// addresses, some for a day.
+const DECLINE_BACKOFF: Duration = Duration::from_secs(10);
+/// Number of declined addresses after which a problem is reported.
 const MAX_DECLINED: u32 = 3;
 
-/// An address that a Service needs.
+/// A Service's request for a DHCP lease.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DhcpWish {
+pub struct DhcpLeaseRequest {
     pub client: DhcpClientId,
-    /// Anchored regular expression for the link to the server. None: the first that the agent serves.
+    /// Anchored regular expression for the interface that reaches the server. `None` selects the agent's first
+    /// interface.
     pub interface: Option<String>,
-    /// The only address that will do. None: any.
+    /// The required address. `None` accepts any address.
     pub address: Option<Ipv4Addr>,
-    /// The lease that an earlier allocator got.
+    /// The lease obtained by a previous allocator.
     pub held: Option<(Ipv4Addr, DhcpLease)>,
-    /// Another host has this address.
+    /// An address to decline because another host uses it.
     pub declined: Option<Ipv4Addr>,
 }
 
@@ -43,14 +45,14 @@ pub enum MessageKind {
     Release,
 }
 
-/// A message to the server. It answers by broadcast.
+/// A client message. The server replies by broadcast.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DhcpMessage {
     pub kind: MessageKind,
     pub transaction: u32,
     pub client: DhcpClientId,
     pub interface: Option<String>,
-    /// The address that is asked for, declined or released.
+    /// The address being requested, declined or released.
     pub address: Option<Ipv4Addr>,
     pub server: Option<Ipv4Addr>,
 }
@@ -70,26 +72,26 @@ pub struct DhcpReply {
     pub mac: Mac,
     pub address: Ipv4Addr,
     pub server: Ipv4Addr,
-    /// In seconds; `u32::MAX` means for ever.
+    /// Lease time in seconds; `u32::MAX` means infinite.
     pub lease: u32,
-    /// When to renew it, in seconds, if the server says so (T1).
+    /// Renewal time (T1) in seconds, if the server sent one.
     pub renew: Option<u32>,
 }
 
-/// All clients, by their hardware addresses.
+/// All DHCP clients, keyed by hardware address.
 #[derive(Debug, Default)]
 pub struct DhcpClients(BTreeMap<Mac, Client>);
 
 #[derive(Debug)]
 struct Client {
-    wish: DhcpWish,
+    desired: DhcpLeaseRequest,
     phase: Phase,
     /// Messages sent in this phase.
     sent: u32,
     transaction: u32,
     next: Duration,
     problem: Option<String>,
-    /// How many addresses were declined since a lease was renewed.
+    /// Number of addresses declined since the last successful renewal.
     declined: u32,
 }
 
@@ -98,18 +100,20 @@ enum Phase {
     Discovering,
     /// A server has offered this address.
     Requesting(Ipv4Addr, Ipv4Addr),
-    /// The lease holds. The next message renews it.
+    /// The lease is valid. The next message renews it.
     Bound(Ipv4Addr, DhcpLease),
 }
 
 impl DhcpClients {
-    /// Replaces what is wished for. Returns messages that give up what nobody needs any more.
-    pub fn set(&mut self, wishes: Vec<DhcpWish>, now: Duration) -> Vec<DhcpMessage> {
-        let mut wishes: BTreeMap<Mac, DhcpWish> = wishes.into_iter().map(|wish| (wish.client.mac, wish)).collect();
+    /// Replaces the set of requested leases. Returns the DHCPRELEASE and DHCPDECLINE messages for leases that are no
+    /// longer needed.
+    pub fn set(&mut self, requests: Vec<DhcpLeaseRequest>, now: Duration) -> Vec<DhcpMessage> {
+        let mut requests: BTreeMap<Mac, DhcpLeaseRequest> =
+            requests.into_iter().map(|desired| (desired.client.mac, desired)).collect();
         let mut messages = Vec::new();
-        self.0.retain(|mac, client| match wishes.remove(mac) {
-            Some(wish) => {
-                messages.extend(client.change(wish, now));
+        self.0.retain(|mac, client| match requests.remove(mac) {
+            Some(desired) => {
+                messages.extend(client.change(desired, now));
                 true
             }
             None => {
@@ -117,11 +121,11 @@ impl DhcpClients {
                 false
             }
         });
-        self.0.extend(wishes.into_iter().map(|(mac, wish)| (mac, Client::new(wish, now))));
+        self.0.extend(requests.into_iter().map(|(mac, desired)| (mac, Client::new(desired, now))));
         messages
     }
 
-    /// Ends without giving anything up: another node renews the leases from now on.
+    /// Stops all clients without releasing their leases, which the next allocator renews.
     pub fn hand_over(&mut self) {
         self.0.clear();
     }
@@ -137,20 +141,20 @@ impl DhcpClients {
         self.0.values().map(|client| client.next).min()
     }
 
-    /// Whether a client waits for an answer.
+    /// Whether any client is waiting for a reply.
     #[must_use]
     pub fn is_waiting(&self) -> bool {
         self.0.values().any(|client| client.sent > 0)
     }
 
-    /// Takes a server's message. Ignores those for others.
+    /// Processes a server reply. Replies for other clients are ignored.
     pub fn receive(&mut self, reply: &DhcpReply, now: Duration) {
         if let Some(client) = self.0.get_mut(&reply.mac).filter(|client| client.transaction == reply.transaction) {
             client.receive(reply, now);
         }
     }
 
-    /// What is known of each wish.
+    /// The current lease and problem of each client.
     #[must_use]
     pub fn answers(&self) -> BTreeMap<Mac, DhcpAnswer> {
         self.0.iter().map(|(mac, client)| (*mac, client.answer())).collect()
@@ -158,34 +162,34 @@ impl DhcpClients {
 }
 
 impl Client {
-    fn new(wish: DhcpWish, now: Duration) -> Self {
-        // The lease is renewed at once: that shows whether the server still knows it.
-        let phase = match wish.held.clone() {
+    fn new(desired: DhcpLeaseRequest, now: Duration) -> Self {
+        // Renew immediately, to check that the server still has the lease.
+        let phase = match desired.held.clone() {
             Some((address, lease)) => Phase::Bound(address, lease),
             None => Phase::Discovering,
         };
-        Self { wish, phase, sent: 0, transaction: 0, next: now, problem: None, declined: 0 }
+        Self { desired, phase, sent: 0, transaction: 0, next: now, problem: None, declined: 0 }
     }
 
-    fn change(&mut self, wish: DhcpWish, now: Duration) -> Option<DhcpMessage> {
+    fn change(&mut self, desired: DhcpLeaseRequest, now: Duration) -> Option<DhcpMessage> {
         let old = self.address();
         // A server may offer the same address again.
-        self.wish = DhcpWish { declined: wish.declined.or(self.wish.declined), ..wish };
-        let is_declined = old.is_some() && old == self.wish.declined;
-        let is_other = old.is_some() && self.wish.address.is_some() && self.wish.address != old;
+        self.desired = DhcpLeaseRequest { declined: desired.declined.or(self.desired.declined), ..desired };
+        let is_declined = old.is_some() && old == self.desired.declined;
+        let is_other = old.is_some() && self.desired.address.is_some() && self.desired.address != old;
         if !is_declined && !is_other {
             return None;
         }
         let message = self.give_up(if is_declined { MessageKind::Decline } else { MessageKind::Release });
         let mut pause = Duration::ZERO;
         if is_declined {
-            pause = AFTER_DECLINE * 2_u32.pow(self.declined.min(8));
+            pause = DECLINE_BACKOFF * 2_u32.pow(self.declined.min(8));
             self.declined += 1;
         }
         if self.declined >= MAX_DECLINED {
             self.problem = Some(
-                "other hosts have the addresses that the DHCP server gives: free them there, or, where a router answers for every \
-                 address, set --conflict-detection no"
+                "the DHCP server keeps offering addresses that other hosts use; remove them from those hosts or, \
+                 if a router uses proxy ARP for all addresses, set --conflict-detection no"
                     .to_owned(),
             );
         }
@@ -204,44 +208,46 @@ impl Client {
         (self.phase, self.sent, self.next) = (phase, 0, next);
     }
 
-    /// Decline or release of the address; None: the client has none.
+    /// Builds a DHCPDECLINE or DHCPRELEASE for the leased address. Returns `None` if the client has no lease.
     fn give_up(&self, kind: MessageKind) -> Option<DhcpMessage> {
         let Phase::Bound(address, lease) = &self.phase else { return None };
         Some(self.message(kind, Some(*address), Some(lease.server)))
     }
 
     fn message(&self, kind: MessageKind, address: Option<Ipv4Addr>, server: Option<Ipv4Addr>) -> DhcpMessage {
-        let (client, interface) = (self.wish.client.clone(), self.wish.interface.clone());
+        let (client, interface) = (self.desired.client.clone(), self.desired.interface.clone());
         DhcpMessage { kind, transaction: self.transaction, client, interface, address, server }
     }
 
     fn send(&mut self, now: Duration) -> DhcpMessage {
         match &self.phase {
             Phase::Bound(address, lease) if expiry(lease) <= now => {
-                self.problem.get_or_insert_with(|| format!("the DHCP lease of {address} is over"));
+                self.problem.get_or_insert_with(|| format!("the DHCP lease for {address} has expired"));
                 self.enter(Phase::Discovering, now);
             }
-            Phase::Requesting(..) if self.sent >= PATIENCE => self.enter(Phase::Discovering, now),
+            Phase::Requesting(..) if self.sent >= MAX_UNANSWERED => self.enter(Phase::Discovering, now),
             _ => {}
         }
-        if self.sent >= PATIENCE {
+        if self.sent >= MAX_UNANSWERED {
             self.problem = Some(match &self.phase {
-                Phase::Bound(address, _) => format!("no DHCP server renews the lease of {address}: check the server"),
-                _ => "no DHCP server answers: check that there is one on the LAN, or give the pool blocks".to_owned(),
+                Phase::Bound(address, _) => {
+                    format!("no DHCP server responded to the renewal of {address}; check the server")
+                }
+                _ => "no DHCP server responded; check that the LAN has one, or add blocks to the pool".to_owned(),
             });
         }
         if self.sent == 0 {
-            let seed = fnv1a(FNV_OFFSET_BASIS, &self.wish.client.mac.0) ^ now.as_nanos() as u64;
+            let seed = fnv1a(FNV_OFFSET_BASIS, &self.desired.client.mac.0) ^ now.as_nanos() as u64;
             self.transaction = finalise(seed) as u32;
         }
-        let retry = (FIRST_RETRY * 2_u32.pow(self.sent.min(6))).min(LAST_RETRY);
+        let retry = (INITIAL_RETRY_INTERVAL * 2_u32.pow(self.sent.min(6))).min(MAX_RETRY_INTERVAL);
         self.sent += 1;
         self.next = now + retry;
         match self.phase.clone() {
-            Phase::Discovering => self.message(MessageKind::Discover, self.wish.address, None),
+            Phase::Discovering => self.message(MessageKind::Discover, self.desired.address, None),
             Phase::Requesting(address, server) => self.message(MessageKind::Request, Some(address), Some(server)),
             Phase::Bound(address, lease) => {
-                // At its end at the latest, another address is needed.
+                // Wake up no later than the lease's expiry, to request a new address.
                 self.next = self.next.min(expiry(&lease));
                 self.message(MessageKind::Request, Some(address), None)
             }
@@ -252,12 +258,16 @@ impl Client {
         let DhcpReply { address, server, .. } = *reply;
         match (self.phase.clone(), reply.kind) {
             (Phase::Discovering, ReplyKind::Offer) => {
-                let refused = if self.wish.address.is_some_and(|wanted| wanted != address) {
+                let refused = if self.desired.address.is_some_and(|wanted| wanted != address) {
                     Some(format!(
-                        "the DHCP server offers {address} instead: reserve the address there, or ask for no particular one"
+                        "the DHCP server offered {address} instead of the requested address; add a reservation on \
+                         the server, or remove the request"
                     ))
-                } else if self.wish.declined == Some(address) {
-                    Some(format!("the DHCP server offers {address}, which another host has: free it there"))
+                } else if self.desired.declined == Some(address) {
+                    Some(format!(
+                        "the DHCP server offered {address}, which another host uses; remove the address from that \
+                         host"
+                    ))
                 } else {
                     None
                 };
@@ -265,42 +275,47 @@ impl Client {
                     None => self.enter(Phase::Requesting(address, server), now),
                     problem => {
                         self.problem = problem;
-                        // That host may be gone the next time.
-                        self.wish.declined = None;
-                        self.enter(Phase::Discovering, now + LAST_RETRY);
+                        // The conflicting host may be gone by the next attempt.
+                        self.desired.declined = None;
+                        self.enter(Phase::Discovering, now + MAX_RETRY_INTERVAL);
                     }
                 }
             }
             (Phase::Requesting(wanted, _), ReplyKind::Ack) if wanted == address => self.hold(reply, now),
-            (Phase::Requesting(..), ReplyKind::Nak) => self.enter(Phase::Discovering, now + FIRST_RETRY),
+            (Phase::Requesting(..), ReplyKind::Nak) => self.enter(Phase::Discovering, now + INITIAL_RETRY_INTERVAL),
             (Phase::Bound(held, _), ReplyKind::Ack) if held == address => {
                 self.declined = 0;
                 self.hold(reply, now);
             }
-            // The Service keeps its address for as long as the lease says.
+            // The Service keeps its address until the lease expires.
             (Phase::Bound(held, lease), ReplyKind::Ack | ReplyKind::Nak) => {
                 let what = if reply.kind == ReplyKind::Nak {
-                    "refuses to renew".to_owned()
+                    "sent DHCPNAK".to_owned()
                 } else {
-                    format!("gives {address} for")
+                    format!("returned a different address ({address})")
                 };
-                self.problem =
-                    Some(format!("the DHCP server {what} the lease of {held}: the address changes when it ends"));
+                self.problem = Some(format!(
+                    "the DHCP server {what} for the renewal of {held}; the address will change when the lease \
+                         expires"
+                ));
                 let pause = expiry(&lease).saturating_sub(now) / 2;
-                self.enter(Phase::Bound(held, lease.clone()), (now + pause.max(FIRST_RETRY)).min(expiry(&lease)));
+                self.enter(
+                    Phase::Bound(held, lease.clone()),
+                    (now + pause.max(INITIAL_RETRY_INTERVAL)).min(expiry(&lease)),
+                );
             }
             _ => {}
         }
     }
 
-    /// The server has given or renewed the lease.
+    /// Handles a DHCPACK that grants or renews the lease.
     fn hold(&mut self, reply: &DhcpReply, now: Duration) {
         let length = Duration::from_secs(reply.lease.into());
         let renew = reply.renew.map_or(length / 2, |seconds| Duration::from_secs(seconds.into()).min(length));
         let expires_at = i64::try_from((now + length).as_secs()).unwrap_or(i64::MAX);
-        let lease = DhcpLease { client: self.wish.client.clone(), server: reply.server, expires_at };
+        let lease = DhcpLease { client: self.desired.client.clone(), server: reply.server, expires_at };
         self.problem = None;
-        self.enter(Phase::Bound(reply.address, lease), now + renew.max(FIRST_RETRY));
+        self.enter(Phase::Bound(reply.address, lease), now + renew.max(INITIAL_RETRY_INTERVAL));
     }
 
     fn answer(&self) -> DhcpAnswer {
@@ -328,9 +343,9 @@ mod tests {
         Duration::from_secs(1_000_000 + seconds)
     }
 
-    fn wish() -> DhcpWish {
+    fn desired() -> DhcpLeaseRequest {
         let client = DhcpClientId { mac: Mac([2, 0, 0, 0, 0, 1]), host: "web".into(), pool: "lan".into() };
-        DhcpWish { client, interface: None, address: None, held: None, declined: None }
+        DhcpLeaseRequest { client, interface: None, address: None, held: None, declined: None }
     }
 
     fn reply(kind: ReplyKind, to: &DhcpMessage, address: Ipv4Addr) -> DhcpReply {
@@ -340,14 +355,14 @@ mod tests {
 
     /// The one message that is due.
     fn due(clients: &mut DhcpClients, now: Duration) -> DhcpMessage {
-        let [message] = &clients.due(now)[..] else { panic!("not one message") };
+        let [message] = &clients.due(now)[..] else { panic!("expected exactly one message") };
         message.clone()
     }
 
     /// A client that has [`FIRST`] since second 0, for 100 s.
     fn bound() -> DhcpClients {
         let mut clients = DhcpClients::default();
-        assert!(clients.set(vec![wish()], at(0)).is_empty());
+        assert!(clients.set(vec![desired()], at(0)).is_empty());
         let discover = due(&mut clients, at(0));
         assert_eq!((discover.kind, discover.address), (MessageKind::Discover, None));
         clients.receive(&reply(ReplyKind::Offer, &discover, FIRST), at(0));
@@ -364,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_is_renewed_at_half_its_time_and_released_when_nobody_needs_it() {
+    fn lease_is_renewed_at_t1_and_released_when_unused() {
         let mut clients = bound();
         assert_eq!((clients.next(), clients.is_waiting()), (Some(at(50)), false));
         let renewal = due(&mut clients, at(50));
@@ -377,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_is_away_costs_the_address_only_when_the_lease_is_over() {
+    fn address_is_kept_until_expiry_when_server_is_down() {
         let mut clients = bound();
         let mut now = at(50);
         while now < at(100) {
@@ -385,13 +400,13 @@ mod tests {
             now = clients.next().unwrap();
             assert_eq!(held(&clients).0, Some(FIRST));
         }
-        assert!(held(&clients).1.unwrap().contains("no DHCP server renews"));
+        assert!(held(&clients).1.unwrap().contains("renewal of 10.0.0.50"));
         assert_eq!((now, due(&mut clients, now).kind), (at(100), MessageKind::Discover));
         assert_eq!(held(&clients).0, None);
     }
 
     #[test]
-    fn an_address_is_kept_to_the_end_if_the_server_refuses_it_or_gives_another() {
+    fn address_is_kept_until_expiry_after_failed_renewal() {
         for (kind, address) in [(ReplyKind::Nak, Ipv4Addr::UNSPECIFIED), (ReplyKind::Ack, SECOND)] {
             let mut clients = bound();
             let renewal = due(&mut clients, at(50));
@@ -403,19 +418,19 @@ mod tests {
     }
 
     #[test]
-    fn the_next_allocator_renews_what_the_last_one_got() {
+    fn new_allocator_renews_existing_lease() {
         let answer = bound().answers().into_values().next().unwrap();
         let mut clients = DhcpClients::default();
-        clients.set(vec![DhcpWish { held: answer.lease, ..wish() }], at(10));
+        clients.set(vec![DhcpLeaseRequest { held: answer.lease, ..desired() }], at(10));
         assert_eq!(held(&clients).0, Some(FIRST));
         let renewal = due(&mut clients, at(10));
         assert_eq!((renewal.kind, renewal.address), (MessageKind::Request, Some(FIRST)));
     }
 
     #[test]
-    fn an_address_that_another_host_has_is_declined_and_another_one_is_asked_for() {
+    fn conflicting_address_is_declined_with_backoff() {
         let mut clients = bound();
-        let declined = clients.set(vec![DhcpWish { declined: Some(FIRST), ..wish() }], at(1));
+        let declined = clients.set(vec![DhcpLeaseRequest { declined: Some(FIRST), ..desired() }], at(1));
         assert_eq!((declined[0].kind, declined[0].address), (MessageKind::Decline, Some(FIRST)));
         assert!(clients.due(at(10)).is_empty());
         let discover = due(&mut clients, at(11));
@@ -424,36 +439,36 @@ mod tests {
         clients.receive(&reply(ReplyKind::Ack, &request, SECOND), at(11));
         assert_eq!(held(&clients).0, Some(SECOND));
 
-        // A router that answers for every address must not have the server's range declined.
-        clients.set(vec![DhcpWish { declined: Some(SECOND), ..wish() }], at(12));
+        // Back off, so that proxy ARP does not make the client decline the server's whole range.
+        clients.set(vec![DhcpLeaseRequest { declined: Some(SECOND), ..desired() }], at(12));
         assert_eq!((clients.next(), held(&clients).1), (Some(at(12 + 20)), None));
         let discover = due(&mut clients, at(32));
         clients.receive(&reply(ReplyKind::Offer, &discover, FIRST), at(32));
         let request = due(&mut clients, at(32));
         clients.receive(&reply(ReplyKind::Ack, &request, FIRST), at(32));
-        clients.set(vec![DhcpWish { declined: Some(FIRST), ..wish() }], at(33));
+        clients.set(vec![DhcpLeaseRequest { declined: Some(FIRST), ..desired() }], at(33));
         assert_eq!(clients.next(), Some(at(33 + 40)));
         assert!(held(&clients).1.unwrap().contains("--conflict-detection no"));
     }
 
     #[test]
-    fn only_the_address_that_is_asked_for_will_do_and_replies_to_others_are_ignored() {
+    fn ignores_offers_with_wrong_address_or_transaction_id() {
         let mut clients = DhcpClients::default();
-        clients.set(vec![DhcpWish { address: Some(SECOND), ..wish() }], at(0));
+        clients.set(vec![DhcpLeaseRequest { address: Some(SECOND), ..desired() }], at(0));
         let discover = due(&mut clients, at(0));
         assert_eq!(discover.address, Some(SECOND));
         let foreign = DhcpReply { transaction: !discover.transaction, ..reply(ReplyKind::Offer, &discover, SECOND) };
         clients.receive(&foreign, at(0));
         assert!(clients.due(at(0)).is_empty());
         clients.receive(&reply(ReplyKind::Offer, &discover, FIRST), at(0));
-        assert!(held(&clients).1.unwrap().contains("offers 10.0.0.50 instead"));
+        assert!(held(&clients).1.unwrap().contains("10.0.0.50"));
         assert_eq!(clients.next(), Some(at(60)));
     }
 
     #[test]
-    fn a_lan_without_a_server_is_asked_ever_more_seldom() {
+    fn discover_is_retransmitted_with_exponential_backoff() {
         let mut clients = DhcpClients::default();
-        clients.set(vec![wish()], at(0));
+        clients.set(vec![desired()], at(0));
         let mut times = Vec::new();
         for _ in 0..9 {
             let now = clients.next().unwrap();
@@ -461,6 +476,6 @@ mod tests {
             due(&mut clients, now);
         }
         assert_eq!(times, [0, 1, 3, 7, 15, 31, 63, 123, 183]);
-        assert!(held(&clients).1.unwrap().contains("no DHCP server answers"));
+        assert!(held(&clients).1.unwrap().contains("no DHCP server"));
     }
 }

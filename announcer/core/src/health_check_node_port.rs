@@ -1,5 +1,5 @@
-//! The answers of Services' health check node ports on this node. Load balancers outside the cluster probe these ports
-//! to find the nodes that have endpoints of a Service with `externalTrafficPolicy: Local` (KEP-1669 and earlier).
+//! Computes this node's responses on Services' health check node ports. External load balancers probe these ports to
+//! find the nodes that have endpoints of a Service with `externalTrafficPolicy: Local` (KEP-1669 and earlier).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -8,7 +8,7 @@ use std::{
 
 use crate::state::{ClusterState, Endpoint, ObjectName, TrafficPolicy};
 
-/// What one health check node port answers.
+/// The response of one health check node port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HealthCheck {
     pub service: ObjectName,
@@ -17,7 +17,7 @@ pub struct HealthCheck {
     pub local_endpoints: usize,
 }
 
-/// The ports to serve, by number: those of Services that have a VIP of announcer. None where Cilium serves them.
+/// The health check node ports to serve, for Services that have an announcer VIP. Empty if Cilium serves them.
 #[must_use]
 pub fn plan(state: &ClusterState) -> BTreeMap<u16, HealthCheck> {
     if state.cilium.replaces_kube_proxy {
@@ -59,7 +59,7 @@ mod tests {
     }
 
     #[test]
-    fn ready_pods_of_this_node_are_counted_once_for_services_with_local_policy_and_an_address() {
+    fn counts_ready_local_pods_once_for_local_policy_services() {
         let mut state = ClusterState::new("n1");
         let name = |name: &str| ObjectName { namespace: "shop".to_owned(), name: name.to_owned() };
         let local = Service {

@@ -1,12 +1,11 @@
-//! All decisions of announcer, as pure functions on plain data.
+//! announcer's decision logic, as pure functions on plain data.
 //!
-//! The input is what an agent knows of the cluster ([`state`]). From it follow the address of each Service ([`ipam`]),
-//! the node that leads each address ([`election`]), the contents of the datapath's maps ([`forwarding`]), and what routers
-//! are told ([`bgp`]).
+//! The input is an agent's view of the cluster ([`state`]). From it, this crate computes each Service's addresses
+//! ([`ipam`]), each VIP's leader ([`election`]), the contents of the datapath's maps ([`forwarding`]), and the routes
+//! to advertise ([`bgp`]).
 //!
-//! There is no clock, no I/O and no randomness here; time is an argument. The same state gives the same plan on every
-//! node, so nodes agree without talking to each other. The crate depends on neither tokio,
-//! kube nor aya.
+//! The crate has no clock, I/O or randomness; time is an argument. The same state gives the same plan on every node, so
+//! nodes agree without coordination. It does not depend on tokio, kube or aya.
 
 #![forbid(unsafe_code)]
 
@@ -20,6 +19,7 @@ pub mod forwarding;
 pub mod health_check_node_port;
 pub mod ipam;
 pub mod names;
+pub mod problem;
 pub mod stable_hash;
 pub mod state;
 pub mod status_reason;

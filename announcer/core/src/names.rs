@@ -34,14 +34,14 @@ pub const ALLOCATOR_LEASE: &str = "allocator";
 pub const ADDRESS_ANNOTATION: &str = "announcer.dev/address";
 /// On a VIP's Lease: the Services that use the address, `namespace/name,namespace/name`.
 pub const SERVICES_ANNOTATION: &str = "announcer.dev/services";
-/// On a VIP's Lease: since when its Services are gone, in Unix seconds.
+/// On a VIP's Lease: when the address was released, in Unix seconds.
 pub const RELEASED_ANNOTATION: &str = "announcer.dev/released-at";
 /// On a VIP's Lease: a host outside the cluster that uses the address,
 /// [`ConflictingHost`](crate::state::ConflictingHost) as JSON.
 pub const CONFLICT_ANNOTATION: &str = "announcer.dev/conflict";
 /// On a VIP's Lease: its lease from the LAN's DHCP server, [`DhcpLease`](crate::state::DhcpLease) as JSON.
 pub const DHCP_ANNOTATION: &str = "announcer.dev/dhcp";
-/// On a Service: the hardware address by which a DHCP server knows it.
+/// On a Service: the client MAC address to use for its DHCP lease.
 pub const DHCP_MAC_ANNOTATION: &str = "announcer.dev/dhcp-mac";
 /// On a heartbeat Lease: [`NodeReport`](crate::state::NodeReport) as JSON.
 pub const NODE_ANNOTATION: &str = "announcer.dev/node";
@@ -54,20 +54,20 @@ pub const TERMS_ANNOTATION: &str = "announcer.dev/sharing-terms";
 pub const IPS_ANNOTATION: &str = "announcer.dev/ips";
 /// Cilium's equivalent of [`IPS_ANNOTATION`].
 pub const IPS_ANNOTATION_CILIUM: &str = "lbipam.cilium.io/ips";
-/// The older equivalent of Cilium.
+/// Cilium's legacy equivalent of [`IPS_ANNOTATION`].
 pub const IPS_ANNOTATION_CILIUM_OLD: &str = "io.cilium/lb-ipam-ips";
-/// MetalLB's equivalent.
+/// MetalLB's equivalent of [`IPS_ANNOTATION`].
 pub const IPS_ANNOTATION_METALLB: &str = "metallb.io/loadBalancerIPs";
-/// The older equivalent of MetalLB.
+/// MetalLB's legacy name for the same annotation, under `metallb.universe.tf`.
 pub const IPS_ANNOTATION_METALLB_OLD: &str = "metallb.universe.tf/loadBalancerIPs";
-/// kube-vip's equivalent.
+/// kube-vip's equivalent of [`IPS_ANNOTATION`].
 pub const IPS_ANNOTATION_KUBE_VIP: &str = "kube-vip.io/loadbalancerIPs";
 
 /// On a Service: the pools from which it may get an address, separated by commas, the preferred one first.
 pub const POOL_ANNOTATION: &str = "announcer.dev/pool";
 /// MetalLB's equivalent of [`POOL_ANNOTATION`].
 pub const POOL_ANNOTATION_METALLB: &str = "metallb.io/address-pool";
-/// The older equivalent of MetalLB.
+/// MetalLB's legacy name for the same annotation, under `metallb.universe.tf`.
 pub const POOL_ANNOTATION_METALLB_OLD: &str = "metallb.universe.tf/address-pool";
 
 /// On a Service: Services with the same sharing key may share an address. If a Service has several of these
@@ -89,7 +89,8 @@ pub const SHARING_NAMESPACES_ANNOTATIONS: [&str; 3] = [
 /// On a Service: the `ipMode` to write to its status, `VIP` or `Proxy`.
 pub const IP_MODE_ANNOTATION: &str = "announcer.dev/ip-mode";
 
-/// On a Service, written by announcer: what the condition [`CONDITION_ANNOUNCED`] says, as `kubectl describe` shows no conditions of Services.
+/// On a Service, written by announcer: a copy of the [`CONDITION_ANNOUNCED`] message, because `kubectl describe` does
+/// not show Service conditions.
 pub const ANNOUNCED_ANNOTATION: &str = "announcer.dev/announced";
 
 /// Finalizer that load balancer controllers put on a Service, so that it stays until they have cleaned up.
@@ -187,7 +188,7 @@ pub fn format_services<'a>(services: impl IntoIterator<Item = &'a ObjectName>) -
     services.into_iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
 }
 
-/// Parses the value of [`SERVICES_ANNOTATION`]; skips parts that are no Service's name.
+/// Parses the value of [`SERVICES_ANNOTATION`], skipping malformed entries.
 #[must_use]
 pub fn parse_services(text: &str) -> BTreeSet<ObjectName> {
     text.split(',').filter_map(parse_service).collect()
@@ -205,7 +206,7 @@ pub fn format_terms(terms: &BTreeMap<ObjectName, String>) -> String {
     terms.iter().map(|(service, terms)| format!("{service}={terms}")).collect::<Vec<_>>().join(",")
 }
 
-/// Parses the value of [`TERMS_ANNOTATION`]; skips parts that are no Service's name.
+/// Parses the value of [`TERMS_ANNOTATION`], skipping malformed entries.
 #[must_use]
 pub fn parse_terms(text: &str) -> BTreeMap<ObjectName, String> {
     let parts = text.split(',').filter_map(|part| part.split_once('='));
@@ -220,7 +221,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_name_of_a_vip_lease_leads_back_to_its_address(v6 in any::<bool>(), bits in any::<u128>()) {
+        fn vip_lease_name_round_trips(v6 in any::<bool>(), bits in any::<u128>()) {
             let ip = if v6 { IpAddr::V6(bits.into()) } else { IpAddr::V4((bits as u32).into()) };
             let name = vip_lease(ip);
             prop_assert_eq!(vip_of_lease(&name), Some(ip));
@@ -229,13 +230,13 @@ mod tests {
     }
 
     #[test]
-    fn a_vip_lease_is_named_by_its_address() {
+    fn vip_lease_name_encodes_address() {
         assert_eq!(vip_lease("10.25.150.222".parse().unwrap()), "vip-10-25-150-222");
         assert_eq!(vip_lease("fd00::1".parse().unwrap()), "vip-fd00-0000-0000-0000-0000-0000-0000-0001");
     }
 
     #[test]
-    fn other_names_and_other_spellings_are_no_vip() {
+    fn rejects_non_canonical_vip_lease_names() {
         for name in [
             "vip-10-25-150",
             "vip-10-25-150-256",
@@ -250,14 +251,14 @@ mod tests {
     }
 
     #[test]
-    fn the_services_of_a_vip_survive_their_annotation_and_rubbish_is_left_out() {
+    fn services_annotation_round_trips_and_skips_malformed_entries() {
         let services = parse_services("shop/web, shop/api,rubbish,/x,y/,a/b/c");
         assert_eq!(format_services(&services), "shop/api,shop/web");
         assert_eq!(parse_services(""), BTreeSet::new());
     }
 
     #[test]
-    fn the_terms_of_sharers_survive_their_annotation_and_rubbish_is_left_out() {
+    fn sharing_terms_annotation_round_trips_and_skips_malformed_entries() {
         let terms = parse_terms("shop/web=12,rubbish,shop/api=ab,x=y,/z=1");
         assert_eq!(format_terms(&terms), "shop/api=ab,shop/web=12");
         assert_eq!(parse_terms(""), BTreeMap::new());

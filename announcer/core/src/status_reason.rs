@@ -1,4 +1,4 @@
-//! The reasons in Events and conditions: what people and scripts look for. `deploy/reasons.md` has the same table.
+//! The machine-readable reasons of Events and conditions. `docs/reference/reasons.md` is generated from this list.
 
 /// Declares [`StatusReason`]: each value's name is the text in the API, and its comment the meaning for users.
 macro_rules! reasons {
@@ -18,7 +18,7 @@ macro_rules! reasons {
                 match self { $(Self::$name => stringify!($name),)* }
             }
 
-            /// What it says to users, one sentence.
+            /// A one-sentence description for users.
             #[must_use]
             pub const fn meaning(self) -> &'static str {
                 match self { $(Self::$name => $meaning,)* }
@@ -28,92 +28,84 @@ macro_rules! reasons {
 }
 
 reasons! {
-    AddressAssigned: "The Service got an address.",
-    AddressConflict: "Another host on the LAN uses the Service's address.",
-    AddressConflictOver: "That host does not use it any more.",
-    AddressInUse: "Another host on the LAN, or a node itself, has the address.",
-    AddressKept: "The address waits a while for the Service that had it before.",
-    AddressLeaving: "The Service will lose an address that its pool does not hold any more.",
-    AddressRefused: "The Service does not get what it asks for; the condition has the exact reason.",
-    AddressReleased: "The Service lost an address.",
-    AlreadyAllocated: "Another Service has the address.",
-    Announced: "A node announces the Service's address; the message names the node.",
-    AnotherAllocator: "The Service has no class, and another load balancer gives addresses to such Services.",
-    AwaitsDHCP: "The LAN's DHCP server is being asked for an address.",
-    BFDUnused: "A node is to answer BFD, and no router asks it.",
-    BGPConfigInvalid: "The object about BGP has a mistake; the message says what to correct.",
-    BGPConfigReady: "Routers are spoken to by the BGPPeerConfig, or told of what the BGPServiceAdvertisement selects.",
-    BGPConfigUnused: "The object about BGP has no effect yet; the message says what is missing.",
-    BGPReady: "Each node that shall speak BGP has its sessions.",
-    BGPSessionFailing: "A node has no session with its router; the message has the router's reason.",
+    AddressAssigned: "An IP address was assigned to the Service.",
+    AddressConflict: "Another host on the LAN uses the Service's IP address.",
+    AddressConflictResolved: "The other host has stopped using the Service's IP address.",
+    AddressInCooldown: "The IP address was released recently and is reserved for its previous Service until the cooldown ends.",
+    AddressInUse: "The IP address is in use by another host on the LAN or by a node.",
+    AddressRefused: "The Service's IP request could not be satisfied; the condition has the specific reason.",
+    AddressReleasePending: "The Service will soon lose an IP address because its pool changed.",
+    AddressReleased: "An IP address was released from the Service.",
+    AlreadyAllocated: "The IP address is assigned to another Service.",
+    Announced: "The Service's IP address is announced; the message names the node, or BGP.",
+    AnotherAllocator: "The Service has no loadBalancerClass, and another load balancer manages such Services.",
+    BFDUnused: "BFD is enabled on a node, but the node receives no BFD packets from its peers.",
+    BGPConfigInvalid: "The BGP resource is invalid; the message names the field to correct.",
+    BGPConfigReady: "The BGPPeerConfig or BGPServiceAdvertisement is valid and in use.",
+    BGPConfigUnused: "The BGP resource is valid but has no effect yet; the message says what is missing.",
+    BGPReady: "All BGP sessions of the selected nodes are established.",
+    BGPSessionFailing: "A BGP session is down; the message has the last error.",
     CIDROverlap: "The pool's blocks overlap each other or an older pool.",
-    DHCPLeaseEnds: "The DHCP server does not renew the address; the Service has it until the lease ends.",
-    DHCPNotSupported: "IPv6 addresses cannot be had by DHCP.",
-    DataPath: "announcer's own programs forward the Service again.",
-    DataPathFull: "A table of the programs has no room for the Service.",
-    FamilyMismatch: "The Service asks for an address of an IP family that it does not use, or for only one of two.",
-    ForbiddenAddress: "The address belongs to a node, a gateway or the cluster itself.",
-    KernelPath: "kube-proxy or Cilium forwards the Service behind the address; pods see a node's address instead of the client's.",
-    MalformedRequest: "An annotation or field of the Service has a value that cannot be read.",
-    Moving: "The Service changes its address.",
+    ConflictingRequests: "Two annotations or fields request different IP addresses or pools.",
+    DHCPNotSupported: "The Service requests an IPv6 address over DHCP, which is not supported.",
+    DHCPRenewalFailed: "The DHCP lease could not be renewed; the Service keeps its IP address until the lease expires.",
+    DataPath: "announcer's eBPF datapath forwards the Service's traffic again.",
+    DataPathFull: "A datapath table is full and has no room for the Service.",
+    FamilyMismatch: "The requested IP addresses do not match the Service's ipFamilies or ipFamilyPolicy.",
+    ForbiddenAddress: "The IP address belongs to a node, a gateway, the API server or the subnet itself.",
+    KernelPath: "kube-proxy or Cilium forwards the Service's traffic; pods may see a node's IP instead of the client's \
+         source IP.",
+    MalformedRequest: "An annotation or field of the Service has an invalid value.",
+    Moving: "The Service is moving to a new IP address.",
     NoAdvertisedPrefix: "No router has advertised the IPv6 prefix that the pool follows.",
-    NoAutoAssign: "The pools give addresses only to Services that ask for them.",
-    NoBGPSession: "No node has a session with a router yet.",
-    NoClass: "The Service has no loadBalancerClass, and such Services are not served.",
-    NoDHCPLease: "No DHCP server gave an address.",
-    NoNode: "No node that the policy selects can announce.",
-    NoOverlap: "The pool overlaps no older one.",
-    NoPool: "There is no pool with addresses of that kind.",
+    NoAutoAssign: "All matching pools have autoAssign: false, and the Service requests none of them.",
+    NoBGPSession: "No BGP session is established yet.",
+    NoClass: "The Service has no loadBalancerClass, and announcer is configured to ignore such Services.",
+    NoDHCPLease: "No DHCP lease could be obtained.",
+    NoNode: "None of the nodes that the policy selects can announce IP addresses.",
+    NoOverlap: "The pool does not overlap an older pool.",
+    NoPool: "No pool has addresses of the required IP family or type.",
     NotAnnounced: "No node announces the Service's address; the message says why.",
-    NothingToAnnounce: "The policy names neither LoadBalancer addresses nor external ones.",
-    OtherClass: "The Service's loadBalancerClass is not served.",
-    OutOfIPs: "All addresses of the pools are in use.",
-    OutsideNamedPool: "The address is not in the pool that the Service names.",
-    OutsidePools: "The address is in no pool.",
-    PolicyInvalid: "The policy has a mistake and announces nothing.",
+    NothingToAnnounce: "The policy enables neither loadBalancerIPs nor externalIPs.",
+    OtherClass: "announcer does not handle the Service's loadBalancerClass.",
+    OutOfIPs: "The matching pools have no free IP addresses.",
+    OutsideNamedPool: "The requested IP address is not in the requested pool.",
+    OutsidePools: "The requested IP address is not in any pool.",
+    PolicyInvalid: "The policy is invalid and announces nothing.",
     PolicyReady: "The policy is in effect.",
-    PoolChanged: "The pool does not hold the address any more; the Service gets another one soon.",
-    PoolConflict: "The pool overlaps another one and gives no new address.",
-    PoolDisabled: "The pool is switched off (spec.disabled) and gives no new address.",
-    PoolEmpty: "The pool's blocks hold no address that can be given.",
-    PoolInvalid: "The pool has a mistake and gives no new address.",
-    PoolNotFound: "The Service names a pool that does not exist.",
-    PoolReady: "The pool gives addresses.",
-    PoolSelectorMismatch: "No pool with such an address selects the Service.",
-    PortInUse: "Another Service has the same port of the shared address.",
-    RequestsDisagree: "Two annotations or fields ask for different things.",
-    ReservedAddress: "The pool sets the address aside.",
-    Satisfied: "The Service has all addresses that it asks for.",
-    SharingNotPermitted: "A Service of another namespace has the address and does not allow to share it.",
-    TooManyAddresses: "The Service asks for more addresses than it may have.",
-    TooManyShare: "As many Services as possible share the address already.",
+    PoolChanged: "The pool no longer provides the Service's IP address, which will soon be replaced or released.",
+    PoolConflict: "The pool overlaps another pool and allocates no new IP addresses.",
+    PoolDisabled: "The pool is disabled (spec.disabled) and allocates no new IP addresses.",
+    PoolEmpty: "The pool has no allocatable IP addresses.",
+    PoolInvalid: "The pool is invalid and allocates no new IP addresses.",
+    PoolNotFound: "The Service requests a pool that does not exist.",
+    PoolReady: "The pool is ready to allocate IP addresses.",
+    PoolSelectorMismatch: "The serviceSelector of the candidate pools does not match the Service.",
+    PortInUse: "Another Service uses the same port on the shared IP address.",
+    ReservedAddress: "The pool excludes the IP address (allowFirstLastIPs or avoidBuggyIPs).",
+    Satisfied: "The Service has all the IP addresses that it requests.",
+    SharingLimitReached: "The IP address is already shared by the maximum number of Services.",
+    SharingNotPermitted: "A Service in another namespace has the IP address, and cross-namespace sharing is not allowed by both.",
+    TooManyAddresses: "The Service requests more IP addresses than the pool allows.",
+    WaitingForDHCP: "The Service is waiting for a DHCP lease.",
 }
 
 #[cfg(test)]
 mod tests {
-    use std::{collections::BTreeSet, fmt::Write};
+    use std::collections::BTreeSet;
 
     use super::*;
 
     #[test]
-    fn the_documents_table_has_every_reason() {
-        let file = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/reasons.md");
-        let document = std::fs::read_to_string(file).unwrap();
-        let mut table = String::new();
-        for reason in StatusReason::ALL {
-            writeln!(table, "| `{}` | {} |", reason.name(), reason.meaning()).unwrap();
-        }
-        let rows: String =
-            document.lines().filter(|line| line.starts_with("| `")).map(|line| format!("{line}\n")).collect();
-        assert_eq!(rows, table, "the table of deploy/reasons.md is to be:\n{table}");
+    fn reasons_are_sorted_by_name() {
         assert!(StatusReason::ALL.is_sorted_by_key(|reason| reason.name()));
     }
 
     #[test]
-    fn the_documents_table_has_every_type_of_condition_and_no_other() {
+    fn reference_page_lists_exactly_our_condition_types() {
         let constants = include_str!("names.rs").lines().filter(|line| line.starts_with("pub const CONDITION_"));
         let in_code: BTreeSet<&str> = constants.map(|line| line.split('"').nth(1).expect(line)).collect();
-        let document = include_str!("../../../deploy/reasons.md");
+        let document = include_str!("../../../docs/reference/conditions.md");
         let table = document.lines().skip_while(|line| !line.starts_with("| Conditions of |")).skip(2);
         let in_document: BTreeSet<&str> = table.map_while(|row| row.split(" | ").nth(1)).collect();
         assert!(in_code.contains(crate::names::CONDITION_ANNOUNCED));

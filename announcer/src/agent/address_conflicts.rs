@@ -1,5 +1,6 @@
-//! Address conflicts: another host answers for a VIP of this node. A VIP that is not announced yet is withheld, an
-//! announced one is defended. Also nodes whose datapath still answers for a VIP, though their agent is silent.
+//! Handles address conflicts, where another host answers for one of this node's VIPs. A VIP that is not announced yet
+//! is withheld; an announced VIP is defended. Also handles former leaders whose datapath still answers for a VIP while
+//! their agent is unresponsive.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -28,7 +29,7 @@ use crate::{
 #[derive(Debug)]
 pub(super) struct AddressConflicts {
     pub(super) conflicts: Conflicts,
-    /// What the election decided about the VIPs that are withheld.
+    /// The election's original decisions for the withheld VIPs.
     withheld: BTreeMap<IpAddr, VipDecision>,
     writer: ConflictWriter,
     keyless_takeovers: KeylessTakeovers,
@@ -41,14 +42,13 @@ impl AddressConflicts {
         Self { conflicts, withheld, writer, keyless_takeovers }
     }
 
-    /// Whether this node would lead the VIP if no other host had it, or might have it.
+    /// Whether this node would announce the VIP if it were not withheld for a possible conflict.
     pub(super) fn withholds(&self, vip: IpAddr) -> bool {
         self.withheld.contains_key(&vip)
     }
 }
 
-/// An address is defended at most this often, as long as another host claims it (RFC 5227 section 2.4 (c),
-/// DEFEND_INTERVAL).
+/// Minimum interval between two defences of an address (DEFEND_INTERVAL, RFC 5227 section 2.4 (c)).
 const DEFEND_INTERVAL: Duration = Duration::from_secs(10);
 
 /// When each VIP was last defended.
@@ -56,7 +56,7 @@ const DEFEND_INTERVAL: Duration = Duration::from_secs(10);
 pub(super) struct DefenceTimers(BTreeMap<IpAddr, Moment>);
 
 impl DefenceTimers {
-    /// Whether `vip` may be defended at `now`. If so, the caller must do it: the timer starts again.
+    /// Whether `vip` may be defended at `now`. If so, the timer restarts and the caller must send the defence.
     pub(super) fn take_due(&mut self, vip: IpAddr, now: Moment) -> bool {
         self.0.retain(|_, at| now.since(*at) < DEFEND_INTERVAL);
         !self.0.contains_key(&vip) && self.0.insert(vip, now).is_none()
@@ -64,15 +64,16 @@ impl DefenceTimers {
 }
 
 impl Agent {
-    /// Puts the withheld VIPs back into the election before it is updated, as an update may keep it unchanged.
+    /// Restores the withheld VIPs' decisions before the election is updated, because the update may reuse the cached
+    /// result.
     pub(super) fn restore_withheld_vips(&mut self) {
         self.election.vips.append(&mut self.address_conflicts.withheld);
     }
 
-    /// Withholds VIPs that another host has, or that are new and not probed yet. A takeover from another node is never
-    /// delayed by a probe.
+    /// Withholds VIPs that another host uses, and new VIPs that have not been probed yet. Probing never delays a
+    /// failover.
     pub(super) fn withhold_contested_vips(&mut self, now: Moment) {
-        // These may contain answers to the probes.
+        // Pending events may contain replies to the probes.
         self.read_bpf_events();
         let mut candidates = BTreeMap::new();
         let probes = self.settings.conflict_detection == ConflictDetection::Yes;
@@ -100,8 +101,8 @@ impl Agent {
             self.address_conflicts.withheld.insert(vip, std::mem::replace(decision, without_leader));
         }
         for (vip, host) in resolved {
-            let note = format!("no other host has {vip} any more: {} is gone", host.mac);
-            self.publish_service_events(vip, EventSeverity::Normal, StatusReason::AddressConflictOver, &note);
+            let note = format!("address conflict for {vip} is resolved: {} no longer uses it", host.mac);
+            self.publish_service_events(vip, EventSeverity::Normal, StatusReason::AddressConflictResolved, &note);
         }
         let records = self.address_conflicts.conflicts.records().filter(|(vip, record)| {
             let recorded = self.state.vip_leases.get(vip).map(|lease| &lease.conflict);
@@ -113,7 +114,8 @@ impl Agent {
         self.address_conflicts.writer.set_desired(records.collect());
     }
 
-    /// Announces VIPs repeatedly whose previous leader has a silent agent, as its datapath may still answer for them.
+    /// Repeats the announcements for VIPs whose previous leader's agent is unresponsive, because its datapath may still
+    /// answer for them.
     pub(super) fn repeat_keyless_announcements(&mut self, now: Moment) {
         let hold = self.settings.hold_time;
         self.announcer.set_repeated(self.address_conflicts.keyless_takeovers.update(
@@ -124,7 +126,7 @@ impl Agent {
         ));
     }
 
-    /// Has the programs report which hosts answer for withheld VIPs.
+    /// Makes the datapath report hosts that answer for withheld VIPs.
     pub(super) fn report_answers_for_withheld(&mut self) {
         for vip in self.address_conflicts.withheld.keys() {
             if let Some(entry) = self.forwarding.vips.get_mut(vip) {
@@ -133,7 +135,8 @@ impl Agent {
         }
     }
 
-    /// Probes the LAN for addresses. The maps must be programmed, so that the programs report the answers.
+    /// Sends duplicate address detection probes. The maps must be programmed first, so that the datapath reports the
+    /// replies.
     pub(super) fn probe_addresses(&mut self) {
         let now = self.clock.now();
         let probes = self.address_conflicts.conflicts.next_probes(now).into_iter().map(|query| {
@@ -150,15 +153,15 @@ impl Agent {
         let probes = probes.collect();
         self.announcer.probe(probes);
         if let Some(at) = self.address_conflicts.conflicts.next_deadline(now) {
-            self.debounce.when_rested(at);
+            self.debounce.after_cooldown(at);
         }
     }
 
-    /// Another host claims `vip` by ARP or NDP.
+    /// Handles an ARP or NDP message in which another host claims `vip`.
     pub(super) fn on_conflicting_host(&mut self, vip: IpAddr, host: &ConflictingHost) {
         let now = self.clock.now();
         let led = self.is_answered(vip);
-        // This setting is off where a router answers for every address: such answers are no conflict.
+        // Conflict detection is disabled on networks with proxy ARP, where such replies are not conflicts.
         let is_conflict = self.settings.conflict_detection == ConflictDetection::Yes;
         let is_new = is_conflict && self.address_conflicts.conflicts.observe_claim(vip, host.clone(), led, now);
         if led && self.defence_timers.take_due(vip, now) {
@@ -177,7 +180,7 @@ impl Agent {
         }
     }
 
-    /// Publishes an Event about a VIP on each Service that has it.
+    /// Publishes an Event on each Service that uses the VIP.
     fn publish_service_events(&self, vip: IpAddr, severity: EventSeverity, reason: StatusReason, note: &str) {
         let services = self.state.vip_leases.get(&vip).into_iter().flat_map(|lease| &lease.services);
         for name in services {
@@ -187,7 +190,7 @@ impl Agent {
         }
     }
 
-    /// Handles the events that the BPF programs have reported.
+    /// Handles all pending events from the datapath.
     pub(super) fn read_bpf_events(&mut self) {
         while let Some(event) = self.datapath.next_event() {
             if event.kind == EventKind::ForeignClaim as u32 {
@@ -201,15 +204,15 @@ impl Agent {
     fn on_foreign_claim(&mut self, event: Event) {
         let (vip, mac) = (event.addr.ip(), Mac(event.mac));
         if let Some(node) = self.node_by_mac(mac) {
-            // During a takeover, the announcement to the LAN may arrive before the claim, which decides.
-            debug!(%vip, node, "another node announces a VIP that this node leads");
+            // During a failover, the new leader's gratuitous ARP may arrive before its claim. Only the claim counts.
+            debug!(%vip, node, "another node is announcing a VIP held by this node");
             return;
         }
         let link = self.datapath.link_of(event.link).cloned().unwrap_or_default();
         self.on_conflicting_host(vip, &ConflictingHost { mac, node: self.settings.node_name.clone(), link });
     }
 
-    /// The node that has a link with this MAC; None: the host is not one of the cluster's nodes with announcer.
+    /// The node that has an interface with this MAC address, or `None` if no node running announcer does.
     fn node_by_mac(&self, mac: Mac) -> Option<&str> {
         let own = self.state.links.values().any(|link| link.mac == mac).then_some(self.state.node_name.as_str());
         own.or_else(|| {
@@ -226,7 +229,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_is_defended_once_in_ten_seconds() {
+    fn address_is_defended_at_most_every_ten_seconds() {
         let mut defence_timers = DefenceTimers::default();
         let vip = IpAddr::from([192, 0, 2, 1]);
         let at = |seconds| Moment(Duration::from_secs(seconds));

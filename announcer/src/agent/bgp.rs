@@ -1,44 +1,46 @@
-//! What routers are told, and what becomes of the sessions with them.
+//! Advertises this node's routes over BGP and reports the state of its sessions.
 
 use std::{collections::BTreeMap, time::Duration};
 
+use announcer_core::problem::{ObjectKind, ProblemKind};
 use announcer_core::{
     bgp::{self, BgpPlan},
     state::{Family, Moment, NodeReport},
 };
 use announcer_ebpf::abi::Outcome;
 
-use super::{standstill::Standstill, tick::Agent};
+use super::{idle_timer::IdleTimer, tick::Agent};
 use crate::{bgp::SessionState, observe::status::BgpSessionStatus};
 
-/// A router asks at least once a second, as soon as it has the BGP session.
-const BFD_ASKED_WITHIN: Duration = Duration::from_secs(9);
+/// BFD counts as unused after this long without a packet. Routers send at least one per second once the BGP session is
+/// up.
+const BFD_IDLE_TIMEOUT: Duration = Duration::from_secs(9);
 
-/// Whether routers watch this node by BFD.
+/// Tracks whether any router monitors this node with BFD.
 #[derive(Debug, Default)]
 pub(super) struct BfdWatch {
-    answers: Standstill,
-    /// None: BFD is not enabled, or there is no session.
-    pub(super) is_asked: Option<bool>,
+    answers: IdleTimer,
+    /// Whether BFD packets are arriving. `None` if BFD is disabled or no BGP session is established.
+    pub(super) is_active: Option<bool>,
 }
 
 impl Agent {
-    /// Plans this node's routes, and takes back those that the datapath is about to cease to serve.
+    /// Plans this node's routes, and withdraws those that the datapath is about to stop serving.
     pub(super) fn plan_routes(&mut self, now: Moment) -> Option<BgpPlan> {
         let plan = bgp::plan(&self.state, &self.forwarding, self.election_settings().cilium_first, now)?;
         self.speaker.withdraw(&plan);
         Some(plan)
     }
 
-    /// Tells routers what the datapath serves now. None: not all is known yet, and all stays as it is.
+    /// Advertises the routes that the datapath now serves. With `None` (the state is incomplete), nothing changes.
     pub(super) fn advertise(&mut self, plan: Option<&BgpPlan>) {
         let Some(plan) = plan else { return };
         self.speaker.set(plan);
-        self.problems.set_all("BGP", plan.problems.iter().cloned());
+        self.problems.set(ProblemKind::BgpConfigInvalid, plan.problems.iter().cloned());
     }
 
-    /// Each wanted session: None if there is one, else why not. One that is called for the first time is as this node last reported it, maybe
-    /// before the agent was restarted.
+    /// The state of each configured session: `None` if it is established, otherwise the error. During its first
+    /// connection attempt, a session keeps the state in this node's last report, which may predate an agent restart.
     pub(super) fn bgp_sessions(&self) -> BTreeMap<String, Option<String>> {
         let reported = self.state.heartbeats.get(&self.state.node_name).map(|heartbeat| &heartbeat.report.bgp_sessions);
         let session = |(name, state): (String, SessionState)| {
@@ -52,15 +54,15 @@ impl Agent {
         self.speaker.states().into_iter().chain(self.speaker.refused()).filter_map(session).collect()
     }
 
-    /// The sessions that cannot carry all routes, each with the IP family that it lacks.
+    /// The sessions that cannot carry all routes, each with its missing address family.
     pub(super) fn bgp_missing_families(&self) -> BTreeMap<String, Family> {
         self.speaker.states().into_iter().filter_map(|(name, state)| Some((name, state.missing_family?))).collect()
     }
 
-    /// Shows sessions that do not come about or lack something, and tells the other nodes of changes.
+    /// Records problems for sessions that are down or incomplete, and schedules a new node report if they changed.
     pub(super) fn report_bgp_sessions(&mut self, now: Moment) {
         self.watch_bfd(now);
-        let (missing, is_bfd_unused) = (self.bgp_missing_families(), self.bfd.is_asked == Some(false));
+        let (missing, is_bfd_unused) = (self.bgp_missing_families(), self.bfd.is_active == Some(false));
         let is_outdated = |report: &NodeReport| {
             report.bgp_sessions != self.bgp_sessions()
                 || report.bgp_missing_families != missing
@@ -71,10 +73,12 @@ impl Agent {
         }
         let states = self.speaker.states();
         let errors = states.iter().filter_map(|(name, state)| Some((name, state.error.as_ref()?)));
-        let errors = errors.map(|(name, error)| format!("no BGP session with {name}: {error}"));
-        let missing = missing.iter().map(|(name, family)| bgp::missing_family(name, *family));
-        self.problems.set_all("BGP sessions", errors.chain(missing));
-        self.problems.set("BFD", is_bfd_unused.then_some(bgp::BFD_UNUSED));
+        let session = |name: &String| ObjectKind::BgpSession.named(name);
+        let errors = errors.map(|(name, error)| (session(name), format!("BGP session {name} is down: {error}")));
+        self.problems.set_each(ProblemKind::BgpSessionDown, errors);
+        let missing = missing.iter().map(|(name, family)| (session(name), bgp::missing_family(name, *family)));
+        self.problems.set_each(ProblemKind::BgpFamilyMissing, missing);
+        self.problems.set(ProblemKind::BfdUnused, is_bfd_unused.then_some(bgp::BFD_UNUSED));
     }
 
     fn watch_bfd(&mut self, now: Moment) {
@@ -82,7 +86,7 @@ impl Agent {
         let is_enabled = has_session && bgp::bfd_routers(&self.state).is_some_and(|routers| !routers.is_empty());
         match self.datapath.packets(&[Outcome::BfdAnswered]) {
             Ok(answers) if is_enabled => {
-                self.bfd.is_asked = Some(self.bfd.answers.read(answers, now) < BFD_ASKED_WITHIN)
+                self.bfd.is_active = Some(self.bfd.answers.read(answers, now) < BFD_IDLE_TIMEOUT)
             }
             _ => self.bfd = BfdWatch::default(),
         }

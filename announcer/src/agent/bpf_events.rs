@@ -1,4 +1,4 @@
-//! Waits for events that the BPF programs report.
+//! Waits for events from the datapath.
 
 use std::{io, os::fd::OwnedFd};
 
@@ -14,12 +14,12 @@ impl BpfEvents {
     /// Duplicates the descriptor of the datapath's ring buffer.
     pub(super) fn new(datapath: &Datapath) -> io::Result<Self> {
         let fd = datapath.events_fd().try_clone_to_owned()?;
-        // SAFETY: an OwnedFd refers to one open file until it is dropped, and AsyncFd gives it up before that.
+        // SAFETY: an OwnedFd refers to the same open file until it is dropped, and AsyncFd deregisters it first.
         let registered = unsafe { AsyncFd::register_with_interest(fd, Interest::READABLE) }?;
         Ok(Self(registered))
     }
 
-    /// Returns when there may be events. The caller must then read all of them, as only new events wake it again.
+    /// Waits until events may be available. The caller must then drain them, because the wakeup is edge-triggered.
     pub(super) async fn readable(&self) {
         match self.0.readable().await {
             Ok(mut guard) => guard.clear_ready(),

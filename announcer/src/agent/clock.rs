@@ -1,10 +1,10 @@
-//! The agent's monotonic clock, the only one that decisions see.
+//! The agent's monotonic clock, the only time source for its decisions.
 
 use std::time::{Duration, Instant};
 
 use announcer_core::state::Moment;
 
-/// Counts from the agent's start.
+/// Measures time since the agent started.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Clock(Instant);
 
@@ -24,7 +24,7 @@ impl Clock {
         self.0.elapsed()
     }
 
-    /// `moment` for the runtime's timers.
+    /// Converts `moment` to an instant for Tokio's timers.
     #[must_use]
     pub(super) fn instant(self, moment: Moment) -> tokio::time::Instant {
         (self.0 + moment.0).into()

@@ -1,5 +1,5 @@
-//! When to reconcile next: at once after a loss; after a short delay for other changes, so that several are handled
-//! together. Pure.
+//! Schedules reconciles: immediately after a loss, and after a short delay for other changes so that they are batched.
+//! No I/O.
 
 use std::time::Duration;
 
@@ -7,17 +7,17 @@ use announcer_core::state::{ChangeSet, Moment};
 
 /// Delay for changes that arrive together, such as a Service and its EndpointSlice.
 const DELAY: Duration = Duration::from_millis(15);
-/// Delay for new endpoints. It starts again with each further one…
+/// Delay for new endpoints. Each further endpoint restarts it.
 const ENDPOINTS_DELAY: Duration = Duration::from_millis(100);
-/// … up to this long after the first. The delay is worth it, as each change of weights adds a table to the Service's
+/// Maximum total delay for new endpoints. Batching matters because each change of weights adds a table to the Service's
 /// table history.
 const MAX_ENDPOINTS_DELAY: Duration = Duration::from_secs(1);
-/// After a reconcile the loop rests this many times as long as that took. Under a constant stream of changes (ten
-/// thousand Services get their addresses) this leaves the processor to the API server and the pods on this node.
-const REST_FACTOR: u32 = 8;
-/// The longest rest.
-const MAX_REST: Duration = Duration::from_secs(4);
-/// Delay of the next attempt after the maps could not be written.
+/// Ratio of the cooldown after a reconcile to the time that the reconcile took. Under a constant stream of changes,
+/// such as allocating IPs to 10,000 Services, this leaves CPU time for the API server and the pods on this node.
+const COOLDOWN_FACTOR: u32 = 8;
+/// Maximum cooldown after a reconcile.
+const MAX_COOLDOWN: Duration = Duration::from_secs(4);
+/// Delay before retrying a failed map update.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// When the next reconcile is due, given the changes since the last one.
@@ -26,10 +26,10 @@ pub(super) struct Debounce {
     /// When the first change since the last reconcile arrived.
     first_change: Option<Moment>,
     due: Option<Moment>,
-    /// Like `due`, but not before the loop has rested.
-    after_rest: Option<Moment>,
-    /// The end of the rest. Until then, changes other than losses and endpoints must wait.
-    resting_until: Moment,
+    /// Like `due`, but deferred until the cooldown ends.
+    due_after_cooldown: Option<Moment>,
+    /// End of the cooldown. Only losses and endpoint changes trigger a reconcile before then.
+    cooldown_until: Moment,
 }
 
 impl Debounce {
@@ -46,13 +46,13 @@ impl Debounce {
             // Further endpoints postpone the reconcile, unless another change needs it sooner.
             self.due = Some(self.due.map_or(due, |old| if old.since(now) > DELAY { due } else { old }));
         } else {
-            self.no_later_than(Moment(now.0 + DELAY).max(self.resting_until));
+            self.no_later_than(Moment(now.0 + DELAY).max(self.cooldown_until));
         }
     }
 
-    /// A reconcile ended at `now` and took this long.
+    /// Starts the cooldown after a reconcile that finished at `now` and lasted `took`.
     pub(super) fn reconciled(&mut self, now: Moment, took: Duration) {
-        self.resting_until = Moment(now.0 + (took * REST_FACTOR).min(MAX_REST));
+        self.cooldown_until = Moment(now.0 + (took * COOLDOWN_FACTOR).min(MAX_COOLDOWN));
     }
 
     /// Schedules a reconcile for `at` at the latest.
@@ -60,27 +60,27 @@ impl Debounce {
         self.due = Some(self.due.map_or(at, |due| due.min(at)));
     }
 
-    /// Schedules a reconcile for `at`, or for the end of the rest if that is later.
-    pub(super) fn when_rested(&mut self, at: Moment) {
-        self.after_rest = Some(self.after_rest.map_or(at, |due| due.min(at)));
+    /// Schedules a reconcile for `at`, or for the end of the cooldown if that is later.
+    pub(super) fn after_cooldown(&mut self, at: Moment) {
+        self.due_after_cooldown = Some(self.due_after_cooldown.map_or(at, |due| due.min(at)));
     }
 
-    /// Schedules another attempt after the maps could not be written at `now`.
+    /// Schedules a retry after a map update failed at `now`.
     pub(super) fn failed(&mut self, now: Moment) {
         self.no_later_than(Moment(now.0 + RETRY_DELAY));
     }
 
-    /// When the next reconcile is due; None: nothing has changed.
+    /// When the next reconcile is due, or `None` if none is scheduled.
     #[must_use]
     pub(super) fn due(&self) -> Option<Moment> {
-        self.due.into_iter().chain(self.after_rest.map(|at| at.max(self.resting_until))).min()
+        self.due.into_iter().chain(self.due_after_cooldown.map(|at| at.max(self.cooldown_until))).min()
     }
 
-    /// Whether a reconcile is due at `now`. If so, the caller must do it: the schedule is cleared.
+    /// Whether a reconcile is due at `now`. If so, the schedule is cleared and the caller must reconcile.
     pub(super) fn take_due(&mut self, now: Moment) -> bool {
         let is_due = self.due().is_some_and(|due| due <= now);
         if is_due {
-            *self = Self { resting_until: self.resting_until, ..Self::default() };
+            *self = Self { cooldown_until: self.cooldown_until, ..Self::default() };
         }
         is_due
     }
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn a_loss_is_planned_at_once() {
+    fn loss_triggers_immediate_reconcile() {
         let mut debounce = Debounce::default();
         debounce.changed(ENDPOINTS, at(0));
         assert!(!debounce.take_due(at(0)));
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_waits_for_what_comes_with_it() {
+    fn service_change_is_batched_with_its_endpoints() {
         let mut debounce = Debounce::default();
         debounce.changed(ChangeSet { services: true, ..ChangeSet::default() }, at(0));
         debounce.changed(ENDPOINTS, at(5));
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_that_follows_a_long_plan_waits_unless_it_is_a_loss_and_one_after_a_while_does_not() {
+    fn cooldown_delays_ordinary_changes_but_not_losses() {
         let services = ChangeSet { services: true, ..ChangeSet::default() };
         let mut debounce = Debounce::default();
         debounce.reconciled(at(1_000), Duration::from_millis(40));
@@ -157,9 +157,9 @@ mod tests {
     }
 
     #[test]
-    fn what_time_alone_brings_waits_for_a_rest_and_keeps_nothing_urgent_waiting() {
+    fn timer_waits_for_cooldown_without_delaying_urgent_reconcile() {
         let mut debounce = Debounce::default();
-        debounce.when_rested(at(1_010));
+        debounce.after_cooldown(at(1_010));
         debounce.reconciled(at(1_000), Duration::from_millis(100));
         assert_eq!(debounce.due(), Some(at(1_800)));
         debounce.no_later_than(at(1_100));
@@ -168,14 +168,14 @@ mod tests {
     }
 
     #[test]
-    fn a_watch_error_causes_no_reconcile() {
+    fn watch_error_does_not_trigger_reconcile() {
         let mut debounce = Debounce::default();
         debounce.changed(ChangeSet { watch_errors: true, ..ChangeSet::default() }, at(0));
         assert_eq!(debounce.due(), None);
     }
 
     #[test]
-    fn a_failure_is_tried_again_later() {
+    fn failed_reconcile_is_retried_after_delay() {
         let mut debounce = Debounce::default();
         debounce.failed(at(0));
         assert!(!debounce.take_due(at(999)));
@@ -184,7 +184,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn endpoints_that_keep_coming_wait_a_second_at_most(gaps in prop::collection::vec(0u64..99, 1..200)) {
+        fn continuous_endpoint_changes_delay_reconcile_at_most_one_second(gaps in prop::collection::vec(0u64..99, 1..200)) {
             let mut debounce = Debounce::default();
             let (mut now, mut first) = (0, 0);
             for gap in gaps {

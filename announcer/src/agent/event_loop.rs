@@ -1,30 +1,30 @@
-//! The event loop: waits for the next event, then lets the agent act.
+//! The event loop: waits for the next event, applies it and runs any work that is due.
 
 use std::{future::Future, time::Duration};
 
 use announcer_core::state::StateEvent;
 use tokio::sync::mpsc;
 
-use super::{bpf_events::BpfEvents, shutdown::Outlook, tick::Agent};
+use super::{bpf_events::BpfEvents, shutdown::ShutdownContext, tick::Agent};
 use crate::observe::Query;
 
-/// Most events applied before the agent acts: a flood of them must not delay the reaction to a lost endpoint.
-const BATCH: usize = 4_096;
-/// The loop turns at least this often, to show the health check that it is alive.
+/// Maximum number of events to apply per iteration, so that a burst cannot delay the reaction to a lost endpoint.
+const MAX_BATCH: usize = 4_096;
+/// Maximum time between iterations. The liveness check relies on regular iterations.
 const MAX_IDLE: Duration = Duration::from_secs(1);
 
-/// The agent is asked to end.
+/// A request to shut the agent down.
 #[derive(Debug)]
 pub(super) struct ExitRequest {
     pub(super) signal: &'static str,
-    pub(super) outlook: Outlook,
+    pub(super) context: ShutdownContext,
 }
 
-/// Runs `agent` until `exit_request` resolves. If the agent ends for good, this waits until other nodes have taken its
-/// VIPs over. Returns the signal.
+/// Runs `agent` until `exit_request` resolves, and returns the signal's name. If the node is leaving permanently, first
+/// waits for other nodes to take over its VIPs.
 ///
 /// # Errors
-/// A task that the agent needs has ended.
+/// Fails if all watches have stopped or the datapath's pins were removed.
 pub(super) async fn run(
     agent: &mut Agent,
     exit_request: impl Future<Output = ExitRequest>,
@@ -38,20 +38,19 @@ pub(super) async fn run(
         let wakeup = tokio::time::Instant::now() + MAX_IDLE;
         let wakeup = agent.next_wakeup().map_or(wakeup, |at| wakeup.min(at));
         tokio::select! {
-            ExitRequest { signal, outlook } = &mut exit_request, if received_signal.is_none() => {
+            ExitRequest { signal, context } = &mut exit_request, if received_signal.is_none() => {
                 received_signal = Some(signal);
-                if agent.begin_shutdown(outlook) {
+                if agent.begin_shutdown(context) {
                     agent.extend_deadline_on_exit();
                     return Ok(signal);
                 }
             }
             event = state_events.recv() => {
                 let Some(event) = event else {
-                    anyhow::bail!("all watches of the API server and of the links have ended; the agent must be \
-                                   restarted");
+                    anyhow::bail!("all API server and interface watches have stopped; the agent must be restarted");
                 };
                 agent.on_event(event);
-                for _ in 1..BATCH {
+                for _ in 1..MAX_BATCH {
                     let Ok(event) = state_events.try_recv() else { break };
                     agent.on_event(event);
                 }

@@ -1,4 +1,4 @@
-//! Publishes this node's report: at once to its peers, and in its heartbeat Lease.
+//! Publishes this node's report, both directly to its peers and in its heartbeat Lease.
 
 use announcer_core::{
     forwarding::tunnels,
@@ -13,24 +13,24 @@ use crate::{
     k8s::write::{self, HeartbeatStatus},
 };
 
-/// The heartbeat. It begins when the maps are first programmed; until then the Lease that an earlier run left stays as
-/// it is.
+/// The heartbeat task. It starts once the maps are programmed; until then, the previous run's Lease is left unchanged.
 pub(super) struct HeartbeatTask {
     pub(super) api: kube::Client,
     pub(super) sender: Option<watch::Sender<HeartbeatStatus>>,
-    /// How often somebody else deleted the Lease.
+    /// Number of times the Lease was deleted externally.
     pub(super) times_lost: u64,
 }
 
-/// The first Linux whose `bpf_skb_adjust_room` takes an IPv6 packet out of an IPv4 tunnel (`BPF_F_ADJ_ROOM_DECAP_L3_IPV6`).
+/// Minimum kernel version whose `bpf_skb_adjust_room` can decapsulate IPv6 from an IPv4 tunnel
+/// (`BPF_F_ADJ_ROOM_DECAP_L3_IPV6`).
 const V6_IN_V4: (u32, u32) = (6, 4);
 
 impl Agent {
-    /// Deletes the heartbeat Leases that this machine left under an earlier name. Its Node object may stay for long, and
-    /// then a node would count as dead that there is not.
+    /// Deletes heartbeat Leases that this machine left under a previous node name. The old Node object may linger, and
+    /// would otherwise be reported as a dead node.
     pub(super) fn delete_former_leases(&self, now: Moment) {
         for node in self.state.former_names(now) {
-            info!(node, "this machine had another name before; deleting its heartbeat Lease");
+            info!(node, "node was renamed; deleting the heartbeat Lease of its previous name");
             tokio::spawn(write::delete_heartbeat(
                 self.heartbeat.api.clone(),
                 self.settings.namespace.clone(),
@@ -44,22 +44,24 @@ impl Agent {
         let ready = self.is_programmed && self.has_peer_tables();
         let unix_time = jiff::Timestamp::now().as_second();
         let is_leaving = self.shutdown.is_leaving();
-        let problems = self.problems.for_report();
+        let (problems, omitted_problems) = self.problems.for_report();
         let report = NodeReport {
-            port_firewall: tunnels::own(&self.state),
+            problems,
+            omitted_problems,
+            hypervisor_firewall: tunnels::own(&self.state),
             tunnels: self.forwarding.uses_tunnels,
             takes_v6_by_udp: preflight::has_kernel(V6_IN_V4),
             bgp_sessions: self.bgp_sessions(),
             bgp_missing_families: self.bgp_missing_families(),
-            is_bfd_unused: self.bfd.is_asked == Some(false),
-            ..node_status::report_with_settings(&self.state, ready, is_leaving, &self.settings, problems, unix_time)
+            is_bfd_unused: self.bfd.is_active == Some(false),
+            ..node_status::report_with_settings(&self.state, ready, is_leaving, &self.settings, unix_time)
         };
         if self.state.set_own_report(&report) {
-            // The Lease brings nothing new when it comes back, and statuses tell of this node, too.
+            // The Lease's watch event will not register as a change, but object statuses depend on this report too.
             self.allocation_schedule.changed(ChangeSet { heartbeats: true, ..ChangeSet::default() });
             self.debounce.no_later_than(now);
         }
-        self.publish_announcement(&report, now);
+        self.publish_announcement(&report);
         let status = HeartbeatStatus {
             report,
             node_uid: self.state.nodes.get(&self.settings.node_name).map(|node| node.uid.clone()),

@@ -1,4 +1,4 @@
-//! When the allocator plans which Service gets which address, and the Events about Services' paths.
+//! Schedules IP allocation, and publishes Events when a Service's forwarding path changes.
 
 use std::{
     collections::BTreeSet,
@@ -8,6 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use announcer_core::problem::ProblemKind;
 use announcer_core::{
     election::{announceable::AnnounceableCheck, eligibility::may_lead},
     ipam::{self, IpamSettings},
@@ -18,25 +19,26 @@ use ipnet::IpNet;
 use super::{service_events, tick::Agent};
 use crate::{config::ConflictDetection, dhcp::DhcpLink};
 
-/// After a plan, the allocator rests this many times as long as planning took: with ten thousand Services, each write
-/// comes back as a change.
-const REST_FACTOR: u32 = 64;
-/// The longest rest.
-const MAX_REST: Duration = Duration::from_secs(8);
-/// How long a plan is kept while it is being written, if nothing but the allocator's own writes has changed.
+/// Ratio of the cooldown after a plan to the time that planning took. Each write comes back as a watch event, which
+/// adds up with 10,000 Services.
+const COOLDOWN_FACTOR: u32 = 64;
+/// Maximum cooldown after a plan.
+const MAX_COOLDOWN: Duration = Duration::from_secs(8);
+/// Maximum age of a plan that is still being written, provided that only the allocator's own writes changed the state.
 const MAX_AGE_WHILE_WRITING: Duration = Duration::from_secs(60);
-/// How often to check whether the plan is written.
+/// Interval between checks for whether the plan has been written.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How soon to look again at addresses of which it is not known yet whether a node will announce them.
+/// Interval between checks of addresses for which it is not yet known whether any node can announce them.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// How long statuses lag behind a change of leaders. A failover is over by then, so it waits for no plan, and the Leases are written first.
+/// Delay between a leader change and the status update, so that planning never slows a failover and the Leases are
+/// written first.
 const LEADERS_DELAY: Duration = Duration::from_secs(2);
 
 /// When the allocator plans next.
 #[derive(Debug, Default, Clone)]
 pub(super) struct AllocationSchedule {
-    /// The end of the rest after the last plan.
+    /// End of the cooldown after the last plan.
     not_before: Moment,
     planned_at: Moment,
     /// A user has changed something since the last plan.
@@ -45,33 +47,33 @@ pub(super) struct AllocationSchedule {
     is_up_to_date: bool,
     /// When to check again whether a plan is due.
     next_check: Option<Moment>,
-    /// When the last plan may be out of date by the passing of time alone.
+    /// When the last plan expires even if nothing changes.
     recheck_at: Option<Moment>,
-    /// Addresses that no node was to lead, or none led yet, when the last plan was made.
+    /// VIPs that had no elected leader or no current leader at the time of the last plan.
     leaderless: BTreeSet<(IpAddr, bool, bool)>,
     /// See [`leaders_hash`].
     leaders: u64,
-    /// When the statuses are to show the present leaders. None: the last plan knew them.
+    /// When the statuses must be updated with the current leaders. `None` if the last plan already included them.
     leaders_due: Option<Moment>,
 }
 
 impl AllocationSchedule {
-    /// Notes a change of the cluster's state.
+    /// Records a change to the cluster state.
     pub(super) fn changed(&mut self, change: ChangeSet) {
         self.has_new_request |= change.specs || change.nodes || change.completed;
-        // No address depends on its leader or endpoints. Statuses do, but they can wait: see `set_leaders`.
+        // Allocation does not depend on leaders or endpoints. Statuses do, but they can wait: see `set_leaders`.
         let other = ChangeSet { vip_leases: change.vip_users, endpoints: false, loss: false, peers: false, ..change };
         self.is_up_to_date &= !other.any();
     }
 
-    /// When [`Agent::allocate`] has something to do even if nothing changes.
+    /// When [`Agent::allocate`] must next run even if nothing changes.
     pub(super) fn next_check(&self) -> Option<Moment> {
         self.next_check
     }
 
-    /// A plan was ready at `now` and took this long; `is_done`: it leaves nothing to write.
+    /// Records a plan that finished at `now` and lasted `took`. `is_done` means that it requires no writes.
     fn planned(&mut self, now: Moment, took: Duration, is_done: bool) {
-        let not_before = Moment(now.0 + (took * REST_FACTOR).min(MAX_REST));
+        let not_before = Moment(now.0 + (took * COOLDOWN_FACTOR).min(MAX_COOLDOWN));
         let leaderless = std::mem::take(&mut self.leaderless);
         *self = Self {
             not_before,
@@ -83,9 +85,9 @@ impl AllocationSchedule {
         };
     }
 
-    /// When the next plan is due, at `now` or before: at once. None: it would be the same as the last one.
+    /// When the next plan is due, which may be in the past. `None` if it would equal the last plan.
     ///
-    /// `is_writing`: the last plan is not written yet.
+    /// `is_writing` means that the last plan is still being written.
     fn due(&self, now: Moment, is_writing: bool) -> Option<Moment> {
         let waits = is_writing && !self.has_new_request && now.since(self.planned_at) < MAX_AGE_WHILE_WRITING;
         let at = if waits { self.not_before.max(Moment(now.0 + CHECK_INTERVAL)) } else { self.not_before };
@@ -93,13 +95,13 @@ impl AllocationSchedule {
         changed.into_iter().chain(self.recheck_at).min()
     }
 
-    /// Notes which addresses have no leader: their Services say so, or do not show them yet.
+    /// Records which VIPs have no leader. Their Services report that in a condition, or do not list the VIP yet.
     fn set_leaderless(&mut self, leaderless: BTreeSet<(IpAddr, bool, bool)>) {
         self.is_up_to_date &= self.leaderless == leaderless;
         self.leaderless = leaderless;
     }
 
-    /// Notes who leads and who may: Services name their leaders, and policies count nodes.
+    /// Records the current leaders and candidates, which appear in the status of Services and policies.
     fn set_leaders(&mut self, leaders: u64, now: Moment) {
         if std::mem::replace(&mut self.leaders, leaders) != leaders {
             self.leaders_due.get_or_insert(Moment(now.0 + LEADERS_DELAY));
@@ -110,9 +112,9 @@ impl AllocationSchedule {
 impl Agent {
     /// Assigns addresses to Services, if this node holds the allocator's Lease.
     pub(super) fn allocate(&mut self) {
-        self.problems.set_all("allocator", self.allocator.last_error());
+        self.problems.set(ProblemKind::AllocatorFailed, self.allocator.last_error());
         let vips = self.election.vips.iter().map(|(vip, decision)| {
-            // Between the two, a node asks the LAN for the address.
+            // Between being elected and claiming the VIP, a node runs duplicate address detection.
             (*vip, decision.leader.is_none(), self.state.leader(*vip).0.is_none())
         });
         self.allocation_schedule.set_leaderless(vips.filter(|(_, first, second)| *first || *second).collect());
@@ -163,7 +165,7 @@ impl Agent {
     }
 }
 
-/// Changes when an address gets another leader, and when a node begins or ceases to be fit to lead.
+/// A hash that changes when a VIP's leader or a node's eligibility changes.
 fn leaders_hash(state: &ClusterState, now: Moment) -> u64 {
     let mut hasher = DefaultHasher::new();
     state.vip_leases.keys().for_each(|vip| state.leader(*vip).0.hash(&mut hasher));
@@ -171,7 +173,7 @@ fn leaders_hash(state: &ClusterState, now: Moment) -> u64 {
     hasher.finish()
 }
 
-/// The served links, the one of the default route first.
+/// The served interfaces that are up, starting with those that have a default route.
 fn dhcp_links(state: &ClusterState) -> Vec<DhcpLink> {
     let mut links: Vec<&Link> = state.links.values().filter(|link| link.up).collect();
     links.sort_by_key(|link| link.gateways.is_empty());
@@ -190,7 +192,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_quick_plan_is_soon_followed_by_the_next_and_a_slow_one_by_no_more_than_its_share() {
+    fn allocation_cooldown_scales_with_planning_time_up_to_maximum() {
         let mut schedule = AllocationSchedule::default();
         let now = Moment(Duration::from_secs(60));
         for (took, rest) in [(50, 3_200), (20_000, 1_280_000), (500_000, 8_000_000)] {
@@ -200,22 +202,22 @@ mod tests {
     }
 
     #[test]
-    fn what_the_allocator_writes_asks_for_no_plan_until_all_is_written_but_a_new_service_does() {
+    fn own_writes_defer_replanning_but_new_service_does_not() {
         let mut schedule = AllocationSchedule::default();
         let at = |seconds| Moment(Duration::from_secs(seconds));
         schedule.planned(at(100), Duration::from_millis(100), false);
         let status = ChangeSet { services: true, vip_leases: true, ..ChangeSet::default() };
         schedule.changed(status);
-        assert!(schedule.due(at(110), true) > Some(at(110)), "it is writing");
-        assert!(schedule.due(at(110), false) <= Some(at(110)), "it is done");
-        assert!(schedule.due(at(160), true) <= Some(at(160)), "it takes too long");
+        assert!(schedule.due(at(110), true) > Some(at(110)), "the plan is still being written");
+        assert!(schedule.due(at(110), false) <= Some(at(110)), "the plan is written");
+        assert!(schedule.due(at(160), true) <= Some(at(160)), "the plan has reached its maximum age");
         schedule.changed(ChangeSet { specs: true, ..status });
         assert!(schedule.due(at(110), true) <= Some(at(110)), "a user has changed something");
-        assert!(schedule.due(at(105), true) > Some(at(105)), "but the last plan took long");
+        assert!(schedule.due(at(105), true) > Some(at(105)), "the cooldown still applies");
     }
 
     #[test]
-    fn new_leaders_are_written_after_the_failover_and_with_one_plan() {
+    fn leader_changes_are_batched_into_one_delayed_plan() {
         let mut schedule = AllocationSchedule::default();
         let at = |seconds| Moment(Duration::from_secs(seconds));
         schedule.planned(at(100), Duration::ZERO, true);
@@ -228,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plan_with_nothing_to_write_is_not_made_again_for_a_lease_or_endpoint() {
+    fn lease_or_endpoint_change_does_not_invalidate_finished_plan() {
         let mut schedule = AllocationSchedule::default();
         let now = Moment(Duration::from_secs(100));
         assert!(schedule.due(now, false).is_some(), "nothing is planned yet");

@@ -1,5 +1,6 @@
-//! Attaches the programs to this node's links, and detaches them from links that are no longer served.
+//! Attaches the datapath to this node's interfaces, and detaches it from those that are no longer served.
 
+use announcer_core::problem::{ObjectKind, ProblemKind};
 use announcer_core::state::{BgpPeer, BgpPeerAddress, Moment};
 use tracing::info;
 
@@ -9,19 +10,21 @@ use crate::datapath::{
     may_have_partial_checksums,
 };
 
-/// The link that Cilium makes on each node.
+/// The interface that Cilium creates on each node.
 const CILIUM_LINK: &str = "cilium_host";
 
 impl Agent {
-    /// Detaches the programs from links that are gone, or that the settings no longer name.
+    /// Detaches the datapath from interfaces that were removed or are no longer selected.
     pub(super) fn detach_from_lost_links(&mut self) {
         for name in self.datapath.attached().into_keys().filter(|name| !self.state.links.contains_key(name)) {
             let detached = self.datapath.detach(&name);
-            self.problems.set(&format!("link {name}"), detached.err());
+            let interface = ObjectKind::Interface.named(&name);
+            self.problems.set_for(ProblemKind::AttachFailed, &interface, detached.err());
+            self.problems.set_for(ProblemKind::ForeignXdpProgram, &interface, None::<String>);
         }
     }
 
-    /// Attaches the programs where they are missing or must be attached in another way.
+    /// Attaches the datapath to interfaces where it is missing or its attach mode must change.
     pub(super) fn attach(&mut self, now: Moment) {
         let leave_xdp = self.state.cilium.xdp.needs_xdp(has_link(CILIUM_LINK));
         let modes = self.datapath.attached();
@@ -30,7 +33,7 @@ impl Agent {
         let nodes: Vec<&str> = self.state.nodes.keys().map(String::as_str).collect();
         let is_turn = xdp_turn::is_turn_of(&self.settings.node_name, &nodes);
         for link in self.state.links.values_mut() {
-            let topic = format!("link {}", link.name);
+            let interface = ObjectKind::Interface.named(&link.name);
             self.datapath.leave_xdp(match leave_xdp {
                 Some(leave) if is_turn || !is_due(&link.name) => leave,
                 // Nothing can be forwarded yet, and Cilium may need XDP.
@@ -40,16 +43,19 @@ impl Agent {
             match self.datapath.attach(link) {
                 Ok(mode) => {
                     if link.attached != Some(mode) {
-                        info!(link = link.name, mode = mode.name(), "programs attached");
+                        info!(link = link.name, mode = mode.name(), "datapath attached");
                         link.attached = Some(mode);
                         self.debounce.no_later_than(now);
                     }
                     let attached = self.datapath.attachment(&link.name);
-                    self.problems.set(&topic, attached.and_then(|attached| describe_occupant(&link.name, attached)));
+                    let occupant = attached.and_then(|attached| describe_occupant(&link.name, attached));
+                    self.problems.set_for(ProblemKind::ForeignXdpProgram, &interface, occupant);
+                    self.problems.set_for(ProblemKind::AttachFailed, &interface, None::<String>);
                 }
                 Err(error) => {
-                    self.problems.set(&topic, Some(error));
-                    // This node can no longer lead VIPs on this link.
+                    self.problems.set_for(ProblemKind::AttachFailed, &interface, Some(error));
+                    self.problems.set_for(ProblemKind::ForeignXdpProgram, &interface, None::<String>);
+                    // This node can no longer announce VIPs on this interface.
                     if link.attached.is_some() && !self.datapath.is_in_place(&link.name) {
                         link.attached = None;
                         self.debounce.no_later_than(now);
@@ -61,8 +67,8 @@ impl Agent {
 }
 
 impl Agent {
-    /// Has routers advertise themselves, if a pool follows their prefix or a BGP peer is to be found by its link.
-    pub(super) fn ask_routers(&mut self) {
+    /// Sends Router Solicitations if a pool tracks an advertised prefix or a BGP peer is discovered by interface.
+    pub(super) fn solicit_routers(&mut self) {
         let is_by_link =
             |peer: &BgpPeer| matches!(peer.address, BgpPeerAddress::Link(_) | BgpPeerAddress::LinkOfDefaultRoute(_));
         let has_pool = self.state.pools.values().any(|pool| !pool.suffixes.is_empty());
@@ -75,15 +81,17 @@ impl Agent {
     }
 }
 
-/// What another owner's XDP program means for the link.
+/// The warning for an interface that has another XDP program attached, if any.
 fn describe_occupant(link: &str, attached: &Attached) -> Option<String> {
     let program = &attached.occupant.as_ref()?.description;
     let advice = if attached.is_after_cilium() {
-        "; Cilium forwards the Services, and pods do not see the clients' addresses, unless Cilium's \
-         loadBalancer.acceleration is disabled"
+        "; Cilium forwards Service traffic first, so pods do not see the client's source IP; disable Cilium's \
+         loadBalancer.acceleration to preserve it"
     } else {
         ""
     };
     let mode = attached.mode.name();
-    Some(format!("link {link} has another XDP program ({program}): announcer runs after it, by {mode}{advice}"))
+    Some(format!(
+        "interface {link} already has an XDP program ({program}), so announcer runs after it in {mode} mode{advice}"
+    ))
 }

@@ -1,18 +1,17 @@
-//! The agent: it keeps the cluster's state up to date from events, plans from that state, and writes what differs from
-//! the plan.
+//! The agent: tracks the cluster state from events, computes plans from that state, and applies the differences.
 //!
-//! One event loop owns the cluster's state, the plans and the datapath's maps, so nothing is locked. Work that may
-//! block (requests to the API server, metrics, sending frames) runs in tasks and threads of its own, which get the
-//! newest desired state rather than a queue. The datapath goes on however the agent ends, and the next agent adopts it.
+//! A single event loop owns the state, the plans and the datapath's maps, so no locks are needed. Work that may block
+//! (API requests, metrics, sending frames) runs in separate tasks and threads, which receive the latest desired state
+//! instead of a queue. The datapath keeps running however the agent exits, and the next agent adopts it.
 
 mod address_conflicts;
 mod bgp;
 mod bpf_events;
 mod clock;
 mod debounce;
-mod earlier_leads;
 mod event_loop;
 mod heartbeat;
+mod idle_timer;
 mod ipam;
 mod links;
 mod node_status;
@@ -26,7 +25,6 @@ mod self_heal;
 mod service_events;
 mod shutdown;
 pub(crate) mod snapshot;
-mod standstill;
 mod startup;
 mod status;
 mod table_sync;
@@ -40,13 +38,14 @@ use tracing_subscriber::EnvFilter;
 
 use crate::config::{LogFormat, Settings};
 
-/// How long tasks may take to end after the event loop.
+/// Time allowed for tasks to finish after the event loop exits.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// Runs the agent until it is told to end.
+/// Runs the agent until it receives SIGTERM or SIGINT.
 ///
 /// # Errors
-/// What keeps it from starting or from going on, with the remedy.
+/// Fails if another agent is running, the node does not meet the requirements, startup fails, or the agent must be
+/// restarted.
 pub fn run(settings: Settings) -> anyhow::Result<()> {
     log_to_stderr(settings.log_format);
     exit_on_panic();
@@ -57,7 +56,7 @@ pub fn run(settings: Settings) -> anyhow::Result<()> {
         .max_blocking_threads(4)
         .enable_all()
         .build()
-        .context("cannot start the agent's threads")?;
+        .context("cannot start the async runtime")?;
     let outcome = runtime.block_on(startup::run(settings));
     // Unfinished writes may be interrupted: the next agent repeats them.
     runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
@@ -65,8 +64,8 @@ pub fn run(settings: Settings) -> anyhow::Result<()> {
     outcome
 }
 
-/// Logs what `ANNOUNCER_LOG` selects, in the syntax of tracing's filters. By default this is level info without the
-/// Kubernetes client's line for each failed request, as the agent logs these itself, with their consequences.
+/// Sets up logging, filtered by `ANNOUNCER_LOG` (tracing's filter syntax). The default is level info, without the
+/// Kubernetes client's line for each failed request, because the agent logs those failures with more context.
 fn log_to_stderr(format: LogFormat) {
     let filter = EnvFilter::try_from_env("ANNOUNCER_LOG")
         .unwrap_or_else(|_| EnvFilter::new("info,kube_client::client::builder=off"));
@@ -78,15 +77,15 @@ fn log_to_stderr(format: LogFormat) {
     };
 }
 
-/// Ends the process at a panic in any thread, as an agent without that thread would still look alive. The datapath
-/// stays.
+/// Makes a panic in any thread exit the process, because an agent that lost a thread would still look healthy. The
+/// datapath keeps running.
 fn exit_on_panic() {
     let print = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         print(panic);
         eprintln!(
-            "announcer: this is a bug, please report it with the lines above; the datapath goes on until the agent is \
-             back or the hold time ends"
+            "announcer: this is a bug; please report it with the output above. The datapath keeps forwarding \
+             until the agent restarts or the hold time expires"
         );
         std::process::exit(101);
     }));

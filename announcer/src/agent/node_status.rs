@@ -1,11 +1,11 @@
-//! This node's report about itself, for its heartbeat and its peers. Pure.
+//! Builds this node's report for its heartbeat and its peers. No I/O.
 
 use announcer_core::state::{AdvertisedPrefix, ClusterState, Link, LinkReport, NodeReport};
 
 use crate::config::{CiliumObjects, Settings};
 
-/// The report without the agent's settings. `programmed`: the maps hold a plan that was made from complete watch data;
-/// `leaving`: see [`NodeReport`]; `unix_time`: now, in seconds.
+/// Builds the report without the agent's settings. `programmed` means that the maps hold a plan based on complete watch
+/// data. For `leaving`, see [`NodeReport`]. `unix_time` is the current time in seconds.
 #[must_use]
 pub(super) fn report(state: &ClusterState, programmed: bool, leaving: bool, unix_time: i64) -> NodeReport {
     let links: Vec<LinkReport> = state
@@ -30,16 +30,16 @@ pub(super) fn report(state: &ClusterState, programmed: bool, leaving: bool, unix
     }
 }
 
-/// The prefixes that routers advertise on a link. Those that an earlier run of the agent heard, or that routers have ceased to
-/// advertise, are served for as long as they are valid.
+/// The IPv6 prefixes advertised on an interface. Prefixes learned by a previous run, or no longer advertised, are kept
+/// until their valid lifetime expires.
 fn prefixes(state: &ClusterState, link: &Link, unix_time: i64) -> Vec<AdvertisedPrefix> {
     let mut prefixes = state.advertised.get(&link.index).cloned().unwrap_or_default();
     let before = state.heartbeats.get(&state.node_name).into_iter().flat_map(|heartbeat| &heartbeat.report.links);
-    let has_heard = !prefixes.is_empty();
+    let has_advertisement = !prefixes.is_empty();
     for old in before.filter(|report| report.name == link.name).flat_map(|report| &report.prefixes) {
         if prefixes.iter().all(|known| known.net != old.net) {
-            // After a power cut, the router may have forgotten it.
-            let preferred_until = if has_heard { 0 } else { old.preferred_until };
+            // A router that lost power may have forgotten the prefix without deprecating it.
+            let preferred_until = if has_advertisement { 0 } else { old.preferred_until };
             prefixes.push(AdvertisedPrefix { preferred_until, ..*old });
         }
     }
@@ -48,18 +48,16 @@ fn prefixes(state: &ClusterState, link: &Link, unix_time: i64) -> Vec<Advertised
     prefixes
 }
 
-/// The report with the agent's settings and problems.
+/// Builds the report, including the agent's settings.
 #[must_use]
 pub(super) fn report_with_settings(
     state: &ClusterState,
     programmed: bool,
     leaving: bool,
     settings: &Settings,
-    problems: Vec<String>,
     unix_time: i64,
 ) -> NodeReport {
     NodeReport {
-        problems,
         classless: settings.classless,
         classes: settings.classes.clone(),
         cilium_objects: settings.cilium_objects == CiliumObjects::Read,
@@ -90,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn a_prefix_of_an_earlier_run_counts_until_routers_have_spoken_and_is_deprecated_then() {
+    fn prefix_from_previous_run_is_deprecated_after_new_advertisement() {
         let prefix = |net: &str| AdvertisedPrefix::new(net.parse().unwrap(), 600, 600, 0);
         let (old, new) = (prefix("2001:db8:1::/64"), prefix("2001:db8:2::/64"));
         let mut state = state(true, Some(AttachMode::Native));
@@ -104,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_ready_with_programs_on_a_link_that_is_up_and_maps_that_are_filled() {
+    fn readiness_requires_attached_interface_up_and_programmed_maps() {
         assert!(report(&state(true, Some(AttachMode::Native)), true, false, 0).ready);
         assert!(!report(&state(true, Some(AttachMode::Native)), false, false, 0).ready);
         assert!(!report(&state(true, None), true, false, 0).ready);

@@ -1,5 +1,5 @@
-//! Hands packets to whoever looks: `announcer monitor` and `announcer capture`. The programs are told to hand packets over for as long as
-//! somebody listens.
+//! Streams captured packets to `announcer monitor` and `announcer capture`. Capturing is enabled in the datapath only
+//! while there is a listener.
 
 use std::{
     collections::BTreeMap,
@@ -27,12 +27,12 @@ use crate::{
     },
 };
 
-/// Records that a listener may be behind, each of up to 16 KiB: no capture may take the memory that the agent needs.
-const BEHIND: usize = 1_024;
-/// The reader looks this often whether it is to end.
-const PATIENCE: Duration = Duration::from_millis(200);
+/// Maximum number of records (up to 16 KiB each) buffered for a slow listener. This bounds a capture's memory use.
+const MAX_BACKLOG: usize = 1_024;
+/// Timeout of each read, after which the reader thread checks whether it should stop.
+const READ_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// A capture that goes on. Dropped, it ends the thread that reads the packets.
+/// A running capture. Dropping it stops the reader thread.
 #[derive(Debug)]
 pub(super) struct PacketCapture {
     records: broadcast::Sender<Arc<[u8]>>,
@@ -47,7 +47,7 @@ impl Drop for PacketCapture {
     }
 }
 
-/// What numbers and addresses in a record stand for.
+/// Lookup tables that resolve a record's indices and addresses to names.
 #[derive(Debug, Default)]
 struct Names {
     node: String,
@@ -58,7 +58,7 @@ struct Names {
 }
 
 impl Agent {
-    /// Gives the packets from now on to one more listener.
+    /// Adds a listener, starting the capture if necessary.
     pub(super) fn listen_to_packets(&mut self, wanted: PacketFilter) -> anyhow::Result<Records> {
         let filter = match &self.packet_capture {
             Some(capture) => common(capture.filter, wanted),
@@ -67,7 +67,7 @@ impl Agent {
         let mut capture = match self.packet_capture.take() {
             Some(capture) => capture,
             None => PacketCapture::start(self.datapath.captured_packets()?, filter)
-                .context("cannot start the thread that reads packets")?,
+                .context("cannot start the packet capture thread")?,
         };
         capture.filter = filter;
         let records = capture.records.subscribe();
@@ -81,17 +81,17 @@ impl Agent {
         Ok(records)
     }
 
-    /// Ends the capture if nobody listens any more.
-    pub(super) fn end_unheard_capture(&mut self) {
+    /// Stops the capture if it has no listeners left.
+    pub(super) fn stop_unused_capture(&mut self) {
         if self.packet_capture.as_ref().is_some_and(|capture| capture.records.receiver_count() == 0) {
             self.packet_capture = None;
             if let Err(error) = self.datapath.set_capture(None) {
-                warn!("cannot end a capture: {error}");
+                warn!("cannot stop the packet capture: {error}");
             }
         }
     }
 
-    /// Brings the names up to date, which change with the plan.
+    /// Refreshes the capture's name tables from the current plan.
     pub(super) fn name_captured_packets(&self) {
         let Some(capture) = &self.packet_capture else { return };
         let services = self.forwarding.services.iter().map(|(frontend, backend)| {
@@ -113,7 +113,7 @@ impl Agent {
     }
 }
 
-/// A filter that lets through what either lets through.
+/// A filter that matches every packet that either filter matches.
 fn common(one: PacketFilter, other: PacketFilter) -> PacketFilter {
     PacketFilter {
         address: one.address.filter(|address| Some(*address) == other.address),
@@ -124,13 +124,13 @@ fn common(one: PacketFilter, other: PacketFilter) -> PacketFilter {
 impl PacketCapture {
     /// Starts the thread that reads the packets.
     fn start(mut packets: CapturedPackets, filter: PacketFilter) -> io::Result<Self> {
-        let (records, _) = broadcast::channel(BEHIND);
+        let (records, _) = broadcast::channel(MAX_BACKLOG);
         let capture = Self { records, filter, names: Arc::default(), has_ended: Arc::default() };
         let (records, names, has_ended) =
             (capture.records.clone(), Arc::clone(&capture.names), Arc::clone(&capture.has_ended));
         let read = move || {
             while !has_ended.load(Ordering::Relaxed) {
-                let read = packets.read(PATIENCE, |captured| {
+                let read = packets.read(READ_TIMEOUT, |captured| {
                     let record = match captured {
                         Captured::Packet(packet, frame) => {
                             let names = names.lock().unwrap_or_else(PoisonError::into_inner);
@@ -138,7 +138,7 @@ impl PacketCapture {
                         }
                         Captured::Lost(count) => Record::Lost(count),
                     };
-                    // It fails when nobody listens any more.
+                    // Fails only if there are no listeners left.
                     let _ = records.send(record.to_bytes().into());
                 });
                 if let Err(error) = read {
@@ -188,7 +188,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_second_listener_gets_all_that_he_wants_and_the_first_one_too() {
+    fn merged_capture_filter_covers_both_listeners() {
         let filter = |address: Option<&str>, max_len| PacketFilter {
             address: address.map(|address| address.parse().unwrap()),
             max_len,

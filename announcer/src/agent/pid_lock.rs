@@ -10,15 +10,15 @@ use std::{
 #[derive(Debug, thiserror::Error)]
 pub enum LockError {
     #[error(
-        "another agent runs on this node (pid {pid}, run directory {run_dir}): stop it first, or give this one its own \
-         --run-dir and --bpffs"
+        "another agent is already running on this node (pid {pid}, run directory {run_dir}); stop it, or use a \
+         different --run-dir and --bpffs"
     )]
     Taken { pid: String, run_dir: PathBuf },
     #[error("cannot use the run directory {run_dir}: {source}; create it, run as root, or choose another --run-dir")]
     RunDir { run_dir: PathBuf, source: io::Error },
 }
 
-/// Holds the lock until dropped; the kernel frees it however the process ends.
+/// Holds the lock until dropped. The kernel releases it if the process dies.
 #[derive(Debug)]
 pub struct RunDirLock {
     _file: File,
@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_second_agent_is_told_of_the_first() {
+    fn lock_error_names_pid_of_running_agent() {
         let dir = tempfile::tempdir().unwrap();
         let run_dir = dir.path().join("run");
         let first = RunDirLock::take(&run_dir).unwrap();
@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_directory_that_cannot_be_made_is_named() {
+    fn lock_error_names_unusable_run_directory() {
         let error = RunDirLock::take(Path::new("/proc/announcer")).unwrap_err().to_string();
         assert!(error.contains("/proc/announcer") && error.contains("--run-dir"), "{error}");
     }

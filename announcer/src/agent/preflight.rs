@@ -1,41 +1,38 @@
-//! Checks the node before the agent starts (kernel, capabilities), and the ways of requests and replies while it runs.
-//! Each message names the remedy.
+//! Checks the kernel and capabilities at startup, and builds the warnings about node configuration and capacity at run
+//! time. Each message includes the fix.
 
 use std::path::Path;
 
 use announcer_core::{
     explain::connections::strict_filter,
     forwarding::tunnels,
-    state::{Family, Link, PortFirewall},
+    state::{Family, HypervisorFirewall, Link},
 };
 
-/// What the node lacks.
+/// A requirement that the node does not meet.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CheckError {
-    #[error(
-        "this process lacks the capabilities {0}: run it as root, or in a pod add them under \
-         securityContext.capabilities.add"
-    )]
+    #[error("missing capabilities {0}; run as root, or add them to the container's securityContext.capabilities.add")]
     Capabilities(String),
     #[error(
-        "Linux {0} is too old: announcer needs 6.1 or newer; start the node with a newer kernel, or keep announcer off \
-         it with the DaemonSet's nodeSelector"
+        "Linux {0} is too old: announcer requires 6.1 or newer; upgrade the kernel, or exclude this node with the \
+         DaemonSet's nodeSelector"
     )]
     Kernel(String),
 }
 
-/// Capability numbers of linux/capability.h with the names that Kubernetes uses.
-const NEEDED: [(u32, &str); 4] = [(39, "BPF"), (12, "NET_ADMIN"), (38, "PERFMON"), (13, "NET_RAW")];
-/// Includes BPF and PERFMON.
+/// Required capabilities: the number from linux/capability.h and the name used by Kubernetes.
+const REQUIRED_CAPABILITIES: [(u32, &str); 4] = [(39, "BPF"), (12, "NET_ADMIN"), (38, "PERFMON"), (13, "NET_RAW")];
+/// `CAP_SYS_ADMIN`, which implies `CAP_BPF` and `CAP_PERFMON`.
 const SYS_ADMIN: u32 = 21;
-/// Oldest kernel on which the programs are tested.
-const OLDEST: (u32, u32) = (6, 1);
+/// Oldest kernel version on which the datapath is tested.
+const MIN_KERNEL: (u32, u32) = (6, 1);
 
-/// Checks the kernel's version and this process's capabilities. Whatever `/proc` does not show is not checked: the
-/// system calls that need it will fail.
+/// Checks the kernel version and this process's capabilities. A check is skipped if `/proc` lacks the information; the
+/// affected system calls then fail later.
 ///
 /// # Errors
-/// [`CheckError`].
+/// Fails if the kernel is too old or a capability is missing.
 pub(super) fn node() -> Result<(), CheckError> {
     if let Some(release) = read("/proc/sys/kernel/osrelease") {
         kernel(release.trim())?;
@@ -54,7 +51,7 @@ fn read(path: &str) -> Option<String> {
 
 fn kernel(release: &str) -> Result<(), CheckError> {
     match version(release) {
-        Some(version) if version < OLDEST => Err(CheckError::Kernel(release.to_owned())),
+        Some(version) if version < MIN_KERNEL => Err(CheckError::Kernel(release.to_owned())),
         _ => Ok(()),
     }
 }
@@ -71,7 +68,7 @@ pub(super) fn has_kernel(first: (u32, u32)) -> bool {
 
 fn capabilities(mask: u64) -> Result<(), CheckError> {
     let has = |number: u32| mask & (1 << number) != 0;
-    let missing: Vec<&str> = NEEDED
+    let missing: Vec<&str> = REQUIRED_CAPABILITIES
         .iter()
         .filter(|(number, name)| !has(*number) && (!matches!(*name, "BPF" | "PERFMON") || !has(SYS_ADMIN)))
         .map(|(_, name)| *name)
@@ -79,11 +76,11 @@ fn capabilities(mask: u64) -> Result<(), CheckError> {
     if missing.is_empty() { Ok(()) } else { Err(CheckError::Capabilities(missing.join(", "))) }
 }
 
-/// Value of `rp_filter` with which a packet is dropped if the route back to its sender leads through another link (RFC
-/// 3704, strict mode).
+/// The `rp_filter` value for strict mode (RFC 3704), which drops a packet if the route back to its source uses another
+/// interface.
 const STRICT: u8 = 1;
 
-/// Warning about a served link whose rp_filter drops packets; None: it drops none.
+/// The warning for an interface with a strict `rp_filter`, or `None` if it is not strict.
 pub(super) fn reverse_path_problem(link: &str) -> Option<String> {
     let read_setting = |name: &str| {
         let text = std::fs::read_to_string(format!("/proc/sys/net/ipv4/conf/{name}/rp_filter")).ok()?;
@@ -92,63 +89,63 @@ pub(super) fn reverse_path_problem(link: &str) -> Option<String> {
     is_strict(read_setting("all")?, read_setting(link)?).then(|| strict_filter(link))
 }
 
-/// Warning about a flow table that fills; None: it has room. `limit`: its most flows.
+/// The warning for a flow table that is more than 80% full. `limit` is its capacity.
 pub(super) fn full_flow_table(flows: u64, limit: u32) -> Option<&'static str> {
     (flows > u64::from(limit / 5) * 4).then_some(
-        "the flow table is 80 % full; once it is full, new connections may break when pods come and go: set a larger \
-         `--flows`, and run `announcer cleanup` on this node before the agent starts again",
+        "the flow table is over 80% full; once it is full, new connections may break when endpoints change; \
+         increase `--flows`, and run `announcer cleanup` on this node before restarting the agent",
     )
 }
 
-/// Warnings about other tables that fill. Each table: what it holds, how much of it, for how much it has room, and the remedy.
+/// Warnings for other tables that are more than 80% full. Each table is given as (contents, used, capacity, fix).
 pub(super) fn full_tables<const N: usize>(
     tables: [(&'static str, usize, u32, &'static str); N],
 ) -> impl Iterator<Item = String> {
-    let is_filling = |(_, used, most, _): &(_, usize, u32, _)| *used > (*most / 5 * 4) as usize;
-    tables.into_iter().filter(is_filling).map(|(of, used, most, remedy)| {
-        format!(
-            "this node's datapath holds {used} {of} and has room for {most}, and will leave out what is more: {remedy}"
-        )
+    let is_filling = |(_, used, capacity, _): &(_, usize, u32, _)| *used > (*capacity / 5 * 4) as usize;
+    tables.into_iter().filter(is_filling).map(|(of, used, capacity, remedy)| {
+        format!("the datapath is using {used} of {capacity} {of}, and cannot add entries beyond that limit; {remedy}")
     })
 }
 
-/// Warning about a firewall at the nodes' ports; None: it refuses nothing that matters. `refused`: see [`announcer_core::forwarding::tunnels`].
-pub(super) fn port_firewall_problem(refused: PortFirewall, uses_tunnels: bool) -> Option<String> {
+/// The warning for a hypervisor firewall that drops traffic between nodes while tunnels are disabled. For `refused`,
+/// see [`announcer_core::forwarding::tunnels`].
+pub(super) fn hypervisor_firewall_problem(refused: HypervisorFirewall, uses_tunnels: bool) -> Option<String> {
     (refused.refuses() && !uses_tunnels).then(|| tunnels::missing(refused))
 }
 
-/// Warning about nodes that do not reach each other in UDP; None: they do. `found`: by this node.
-pub(super) fn datagrams_problem(found: PortFirewall, port: u16) -> Option<String> {
-    (found == PortFirewall::Tunnels).then(|| {
+/// The warning for a blocked peer port. `found` is the result of this node's firewall detection.
+pub(super) fn datagrams_problem(found: HypervisorFirewall, port: u16) -> Option<String> {
+    (found == HypervisorFirewall::Tunnels).then(|| {
         format!(
-            "no other node is reached in UDP, from port {port} to port {port}: agents cannot talk to each other, and there is no way round firewalls \
-             at the nodes' ports. Open that port between the nodes"
+            "no other node is reachable over UDP (source and destination port {port}), so agents cannot \
+             communicate or tunnel through hypervisor firewalls; allow this port between the nodes"
         )
     })
 }
 
-/// Warning about connections that do not outlive their leader; None: they do, or there was none to judge by.
+/// The warning to show if most connections broke during the last failover.
 pub(super) fn takeover_problem(breaks: bool) -> Option<&'static str> {
     breaks.then_some(
-        "most connections broke when another node took their address over: a firewall at that node's port drops connections that it has not seen \
-         begin, or remembers them from an earlier time. On the hypervisors, set nf_conntrack_tcp_loose=1 and nf_conntrack_tcp_be_liberal=1, or \
-         switch NSX' \"TCP strict\" off",
+        "most connections broke during a failover: the new leader's hypervisor firewall drops connections whose \
+         handshake it missed or whose conntrack entry is stale; set nf_conntrack_tcp_loose=1 and \
+         nf_conntrack_tcp_be_liberal=1 on the hypervisors, or disable \"TCP strict\" in NSX",
     )
 }
 
-/// Warning about replies that cannot leave by the link of their requests. `links`: of this node, all served.
+/// The warning for replies that cannot leave through the interface on which their requests arrived. `links` are this
+/// node's served interfaces.
 pub(super) fn return_path_problem<'l>(links: impl Iterator<Item = &'l Link>) -> String {
     let lacks_router = |link: &&Link| [Family::V4, Family::V6].iter().any(|family| link.gateway(*family).is_none());
     let without: Vec<&str> = links.filter(lacks_router).map(|link| link.name.as_str()).collect();
     format!(
-        "replies to clients behind a router leave by another link than their requests came by, and a router that checks \
-         sources or keeps state drops them; give {} a default route of the clients' IP version too, with a high metric: \
-         the node's own traffic keeps its way",
+        "asymmetric routing: replies to routed clients leave through a different interface than their requests \
+         arrived on, and a stateful or source-checking router will drop them; add a default route for the clients' \
+         IP family on {}, with a high metric so that the node's own traffic is unaffected",
         without.join(" and ")
     )
 }
 
-/// The greater of the two settings counts (kernel documentation, ip-sysctl).
+/// Whether the effective `rp_filter` is strict. The kernel uses the maximum of the two settings (see ip-sysctl).
 fn is_strict(all: u8, link: u8) -> bool {
     all.max(link) == STRICT
 }
@@ -158,12 +155,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_table_is_told_of_before_it_is_full() {
+    fn table_warning_appears_above_80_percent() {
         assert!(full_flow_table(800, 1_000).is_none() && full_flow_table(801, 1_000).is_some());
         let tables = [("addresses", 800, 1_000, "share them"), ("ports", 9, 10, "use fewer")];
-        let expected =
-            "this node's datapath holds 9 ports and has room for 10, and will leave out what is more: use fewer";
-        assert_eq!(full_tables(tables).collect::<Vec<_>>(), [expected]);
+        let warnings: Vec<_> = full_tables(tables).collect();
+        assert!(
+            matches!(&warnings[..], [one] if one.contains("9 of 10 ports") && one.contains("use fewer")),
+            "{warnings:?}"
+        );
     }
 
     #[test]
@@ -175,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn an_old_kernel_is_named_and_an_odd_name_let_through() {
+    fn old_kernel_is_rejected_and_unparsable_release_accepted() {
         assert!(kernel("5.15.0-139-generic").unwrap_err().to_string().contains("5.15.0-139-generic"));
         for release in ["6.1.0-33-amd64", "6.6.0", "6.12.0-41-cloud-amd64", "7.2", "custom"] {
             assert!(kernel(release).is_ok(), "{release}");
@@ -183,13 +182,13 @@ mod tests {
     }
 
     #[test]
-    fn the_greater_of_both_settings_counts() {
+    fn effective_rp_filter_is_maximum_of_both_settings() {
         assert!(is_strict(0, 1) && is_strict(1, 0) && is_strict(1, 1));
         assert!(!is_strict(0, 0) && !is_strict(1, 2) && !is_strict(2, 1));
     }
 
     #[test]
-    fn a_link_that_is_gone_is_no_problem() {
+    fn missing_interface_causes_no_rp_filter_warning() {
         assert_eq!(reverse_path_problem("no-such-link"), None);
     }
 }

@@ -1,4 +1,4 @@
-//! Tells the prober which nodes to probe, and which nodes must yield a VIP to this one.
+//! Configures the prober: which nodes to probe, and which nodes must yield a VIP to this one.
 
 use std::{
     collections::BTreeMap,
@@ -6,6 +6,7 @@ use std::{
     time::Duration,
 };
 
+use announcer_core::problem::ProblemKind;
 use announcer_core::{
     forwarding::{Forwarding, Frontend, Reach},
     state::{Moment, NodeName, Protocol, StateEvent},
@@ -14,19 +15,19 @@ use announcer_core::{
 use super::tick::Agent;
 use crate::peers::probe::{OwnPort, PeerAddress, ProbeTargets, Prober, Takeover};
 
-/// For how long after the start silence of the other datapaths is normal.
-const FIRST_ANSWERS: Duration = Duration::from_secs(30);
-/// Most Services by which it is tried what firewalls refuse.
-const SERVICES_TRIED: usize = 16;
-/// How often the datapath is told that the agent is alive.
+/// Grace period after startup during which unanswered probes are not reported.
+const PROBE_GRACE_PERIOD: Duration = Duration::from_secs(30);
+/// Maximum number of Services used for hypervisor firewall detection.
+const MAX_FIREWALL_TEST_SERVICES: usize = 16;
+/// Interval between updates of the agent's liveness timestamp in the datapath.
 const STAMP_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The prober, and what it and the datapath were last told.
+/// The prober, and the configuration last sent to it and to the datapath.
 pub(super) struct ProbeState {
     prober: Prober,
     /// The keys that sign probes, as they are in the maps.
     keys: [[u64; 2]; 2],
-    /// VIPs that this node took over, and from whom.
+    /// VIPs that this node took over, with their previous leaders.
     takeovers: BTreeMap<IpAddr, Takeover>,
     stamped_at: Option<Moment>,
 }
@@ -45,7 +46,7 @@ impl Agent {
         let is_due = self.probe_state.stamped_at.is_none_or(|at| now.since(at) >= STAMP_INTERVAL);
         if self.is_programmed && is_due {
             self.probe_state.stamped_at = Some(now);
-            self.problems.set("stamp", self.datapath.set_agent_stamp().err());
+            self.problems.set(ProblemKind::TimestampUpdateFailed, self.datapath.set_agent_stamp().err());
         }
         let keys = self.peer_tables.handle.probe_keys();
         if keys != self.probe_state.keys {
@@ -54,7 +55,7 @@ impl Agent {
                     self.probe_state.keys = keys;
                     self.update_probe_targets();
                 }
-                Err(error) => self.problems.set("peers' key", Some(error)),
+                Err(error) => self.problems.set(ProblemKind::PeerKeyUpdateFailed, Some(error)),
             }
         }
     }
@@ -72,13 +73,13 @@ impl Agent {
         }
     }
 
-    /// Since when the node has been silent from which this one has taken a VIP over.
+    /// When the previous leader of a VIP that this node took over stopped responding.
     pub(super) fn former_leader_silent_since(&self, vip: IpAddr) -> Option<Moment> {
         let node: &str = &self.probe_state.takeovers.get(&vip)?.from;
         self.state.datapath_of(node).silent_since.or_else(|| Some(self.state.heartbeats.get(node)?.observed))
     }
 
-    /// Tells the prober which nodes to probe, according to the last forwarding plan.
+    /// Updates the prober's targets from the latest forwarding plan.
     pub(super) fn update_probe_targets(&self) {
         let links = self.state.links.values().filter(|link| link.up && link.attached.is_some());
         let mut links: BTreeMap<String, OwnPort> = links
@@ -89,7 +90,7 @@ impl Agent {
             .collect();
         let nodes = peer_addresses(&self.forwarding, &mut links);
         let gateways = self.state.next_hops.iter().map(|(link, hops)| (link.clone(), hops.keys().copied().collect()));
-        // Cilium would take the packets of a trial first.
+        // Cilium would intercept the firewall detection packets.
         let cilium_first = self.election_settings().cilium_first;
         let services = self.forwarding.services.keys().filter(|_| !cilium_first);
         self.probe_state.prober.set_targets(ProbeTargets {
@@ -99,31 +100,33 @@ impl Agent {
             uses_tunnels: self.forwarding.uses_tunnels,
             nodes,
             gateways: gateways.collect(),
-            // A living leader yields only to a node that answers in its place.
+            // A live leader must yield only to a node whose datapath is ready to replace it.
             takeovers: if self.is_programmed { self.probe_state.takeovers.clone() } else { BTreeMap::new() },
             links,
         });
     }
 
-    /// What it means if the probes get no answer.
-    pub(super) fn unheard_problem(&self, now: Moment) -> Option<&'static str> {
-        let is_expected =
-            self.probe_state.keys != [[0; 2]; 2] && self.programmed_at.is_some_and(|at| now.since(at) > FIRST_ANSWERS);
-        (is_expected && self.state.hears_no_datapath(now, |node| self.forwarding.is_on_segment(node))).then_some(
-            "no other node's programs answer, so a takeover waits for the Leases: up to 40 s instead of 0.3 s. Check \
-             whether a firewall or switch drops frames with EtherType 0x88B5, and the agents' UDP port, between the nodes",
+    /// The warning to show if no other node answers probes.
+    pub(super) fn unanswered_probes_problem(&self, now: Moment) -> Option<&'static str> {
+        let is_expected = self.probe_state.keys != [[0; 2]; 2]
+            && self.programmed_at.is_some_and(|at| now.since(at) > PROBE_GRACE_PERIOD);
+        (is_expected && self.state.reaches_no_datapath(now, |node| self.forwarding.is_on_segment(node))).then_some(
+            "no other node answers liveness probes, so failover relies on Leases and takes up to 40 s instead of \
+             0.3 s; check that firewalls and switches allow EtherType 0x88B5 and the agents' UDP port between \
+             nodes",
         )
     }
 
-    /// The datapath has yielded a VIP to a node whose claim has a higher term.
+    /// Handles the datapath yielding a VIP to a node whose claim has a higher term.
     pub(super) fn on_yielded(&mut self, vip: IpAddr, to: Option<String>) {
         let (Some(node), Some(term)) = (to, self.datapath.term_of(vip)) else { return };
-        tracing::info!(%vip, to = node, term, "another node took this VIP over");
+        tracing::info!(%vip, to = node, term, "another node took over this VIP");
         self.on_event(StateEvent::LeaderClaimed { vip, node, term });
     }
 }
 
-/// Services by which it is tried what firewalls refuse: one for each port, as firewalls open ports and seldom single addresses.
+/// Selects the Services for firewall detection: one per port, because firewall rules usually match ports, not
+/// addresses.
 fn services_to_try<'f>(frontends: impl Iterator<Item = &'f Frontend>) -> Vec<SocketAddrV4> {
     let tcp = frontends.filter(|frontend| frontend.protocol == Protocol::Tcp);
     let by_port: BTreeMap<u16, SocketAddrV4> = tcp
@@ -132,10 +135,11 @@ fn services_to_try<'f>(frontends: impl Iterator<Item = &'f Frontend>) -> Vec<Soc
             IpAddr::V6(_) => None,
         })
         .collect();
-    by_port.into_values().take(SERVICES_TRIED).collect()
+    by_port.into_values().take(MAX_FIREWALL_TEST_SERVICES).collect()
 }
 
-/// The addresses of the other nodes, by link. Adds links for nodes on other segments, see [`ProbeTargets::links`]. They are asked by IPv4.
+/// The other nodes' addresses, by interface. Nodes on other segments are probed over IPv4, through extra entries added
+/// to `links` (see [`ProbeTargets::links`]).
 fn peer_addresses(
     forwarding: &Forwarding,
     links: &mut BTreeMap<String, OwnPort>,
@@ -169,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_port_that_many_services_have_does_not_hide_the_others() {
+    fn firewall_detection_selects_one_service_per_port() {
         let frontend = |vip: [u8; 4], port| Frontend { vip: vip.into(), protocol: Protocol::Tcp, port };
         let closed = (1..=100).map(|number| frontend([192, 0, 2, number], 5432));
         let frontends: Vec<Frontend> = closed.chain([frontend([192, 0, 2, 200], 443)]).collect();

@@ -1,66 +1,127 @@
-//! Current problems: shown by `announcer status`, and logged when they begin.
+//! This node's current problems. They are shown by `announcer status`, and logged when they appear and are resolved.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt::Display,
 };
 
+use announcer_core::problem::{Object, ObjectKind, Problem, ProblemKind, truncate};
 use tracing::{info, warn};
 
-/// Messages by topic, such as `maps` or `link eth0`.
-#[derive(Debug, Default)]
-pub(super) struct Problems(BTreeMap<String, BTreeSet<String>>);
+/// Maximum number of problems in the node report.
+const MAX_REPORTED: usize = 4;
+/// Maximum length of a message in the node report, in characters.
+const MAX_REPORTED_CHARS: usize = 400;
+
+/// The current problems, by kind.
+#[derive(Debug)]
+pub(super) struct Problems {
+    /// This node, the default object of a problem.
+    node: Object,
+    by_kind: BTreeMap<ProblemKind, BTreeSet<Problem>>,
+}
 
 impl Problems {
-    /// Replaces all problems of the topic with this one; None: clears them.
-    pub(super) fn set(&mut self, topic: &str, problem: Option<impl Display>) {
-        self.set_all(topic, problem.map(|problem| problem.to_string()));
+    pub(super) fn new(node: &str) -> Self {
+        Self { node: ObjectKind::Node.named(node), by_kind: BTreeMap::new() }
     }
 
-    pub(super) fn clear(&mut self, topic: &str) {
-        self.set_all(topic, None);
+    /// Replaces all problems of `kind` with one problem of this node for each message.
+    pub(super) fn set(&mut self, kind: ProblemKind, messages: impl IntoIterator<Item = impl Display>) {
+        let node = self.node.clone();
+        self.replace(kind, messages.into_iter().map(|message| Problem::new(kind, node.clone(), message.to_string())));
     }
 
-    /// Replaces all problems of the topic. New problems are logged, and so is the end of the last one.
-    pub(super) fn set_all(&mut self, topic: &str, problems: impl IntoIterator<Item = String>) {
-        let new: BTreeSet<String> = problems.into_iter().collect();
-        let old = self.0.remove(topic).unwrap_or_default();
+    /// Replaces all problems of `kind` with one problem for each object and message.
+    pub(super) fn set_each(&mut self, kind: ProblemKind, problems: impl IntoIterator<Item = (Object, String)>) {
+        self.replace(kind, problems.into_iter().map(|(object, message)| Problem::new(kind, object, message)));
+    }
+
+    /// Sets or clears the problem of `kind` for one object. Other objects keep theirs.
+    pub(super) fn set_for(&mut self, kind: ProblemKind, object: &Object, message: Option<impl Display>) {
+        let others = self.by_kind.get(&kind).into_iter().flatten().filter(|problem| problem.object != *object);
+        let new = message.map(|message| Problem::new(kind, object.clone(), message.to_string()));
+        let problems: Vec<Problem> = others.cloned().chain(new).collect();
+        self.replace(kind, problems);
+    }
+
+    pub(super) fn clear(&mut self, kind: ProblemKind) {
+        self.replace(kind, None);
+    }
+
+    /// Replaces all problems of `kind`. Logs each new problem, and each object that no longer has one.
+    pub(super) fn replace(&mut self, kind: ProblemKind, problems: impl IntoIterator<Item = Problem>) {
+        let new: BTreeSet<Problem> = problems.into_iter().collect();
+        let old = self.by_kind.remove(&kind).unwrap_or_default();
         for problem in new.difference(&old) {
-            warn!("{problem}");
+            warn!(?kind, "{}", problem.message);
         }
-        if new.is_empty() {
-            if !old.is_empty() {
-                info!(topic, "the problem is over");
-            }
-        } else {
-            self.0.insert(topic.to_owned(), new);
+        let [before, after] = [&old, &new].map(|all| all.iter().map(|one| &one.object).collect::<BTreeSet<_>>());
+        for object in before.difference(&after) {
+            info!(?kind, %object, "problem resolved");
         }
+        self.by_kind.insert(kind, new);
     }
 
-    /// The first of them, for the other nodes.
-    pub(super) fn for_report(&self) -> Vec<String> {
-        const MOST: usize = 4;
-        const MOST_CHARS: usize = 400;
-        self.iter().take(MOST).map(|problem| problem.chars().take(MOST_CHARS).collect()).collect()
+    /// The most important problems for the node report, and the number omitted. Advisory problems are left out, because
+    /// every agent derives them itself.
+    pub(super) fn for_report(&self) -> (Vec<Problem>, usize) {
+        let mut problems: Vec<Problem> = self.iter().filter(|problem| !problem.kind.is_advisory()).cloned().collect();
+        let omitted = truncate(&mut problems, MAX_REPORTED);
+        for problem in &mut problems {
+            problem.message = problem.message.chars().take(MAX_REPORTED_CHARS).collect();
+        }
+        (problems, omitted)
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = &str> {
-        self.0.values().flatten().map(String::as_str)
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Problem> {
+        self.by_kind.values().flatten()
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use announcer_core::{problem::Severity, state::NodeReport};
+    use serde_json::json;
+
     use super::*;
 
     #[test]
-    fn a_problem_stands_until_its_topic_is_cleared() {
-        let mut problems = Problems::default();
-        problems.set("maps", Some("map SLOTS is full"));
-        problems.set("link eth0", Some("link eth0 is gone"));
-        problems.clear("maps");
-        assert_eq!(problems.iter().collect::<Vec<_>>(), ["link eth0 is gone"]);
-        problems.set("link eth0", None::<String>);
-        assert_eq!(problems.iter().count(), 0);
+    fn problem_persists_until_cleared_for_its_object() {
+        let [eth0, eth1] = ["eth0", "eth1"].map(|name| ObjectKind::Interface.named(name));
+        let mut problems = Problems::new("n1");
+        problems.set(ProblemKind::MapUpdateFailed, Some("map SLOTS is full"));
+        problems.set_for(ProblemKind::AttachFailed, &eth0, Some("no such device"));
+        problems.set_for(ProblemKind::AttachFailed, &eth1, Some("no such device"));
+        problems.clear(ProblemKind::MapUpdateFailed);
+        problems.set_for(ProblemKind::AttachFailed, &eth1, None::<String>);
+        let left: Vec<_> = problems.iter().map(|problem| (problem.kind, &problem.object)).collect();
+        assert_eq!(left, [(ProblemKind::AttachFailed, &eth0)]);
+    }
+
+    #[test]
+    fn bgp_warnings_do_not_hide_other_problems_in_report() {
+        use ProblemKind::{BgpSessionDown, FlowTableNearlyFull, StrictRpFilter};
+        let mut problems = Problems::new("n1");
+        problems.set(BgpSessionDown, ["a", "b", "c", "d"]);
+        problems.set(StrictRpFilter, Some("strict"));
+        problems.set(FlowTableNearlyFull, Some("full"));
+        let (reported, omitted) = problems.for_report();
+        let kinds: Vec<_> = reported.iter().map(|problem| problem.kind).collect();
+        assert_eq!((kinds, omitted), (vec![StrictRpFilter, FlowTableNearlyFull, BgpSessionDown, BgpSessionDown], 2));
+    }
+
+    #[test]
+    fn report_with_unknown_or_untyped_problems_is_readable() {
+        let known = Problem::new(ProblemKind::AttachFailed, ObjectKind::Interface.named("eth0"), "known");
+        let newer =
+            json!({"severity": "notice", "kind": "New", "object": {"kind": "Rack", "name": "r1"}, "message": "newer"});
+        let text = json!({"ready": true, "problems": ["older"], "nodeProblems": [known, newer, {"other": "shape"}]})
+            .to_string();
+        let report: NodeReport = serde_json::from_str(&text).unwrap();
+        let read: Vec<_> = report.problems.iter().map(|one| (one.severity, one.kind, one.message.as_str())).collect();
+        let unknown = |message| (Severity::Warning, ProblemKind::Unknown, message);
+        assert_eq!(read, [(Severity::Error, ProblemKind::AttachFailed, "known"), unknown("newer")]);
+        assert!(report.ready);
     }
 }

@@ -11,6 +11,7 @@ use std::{
     time::Instant,
 };
 
+use announcer_core::problem::ProblemKind;
 use announcer_core::{
     election::{ElectionSettings, Reason},
     forwarding::{DatapathOptions, node_services::node_services, reply_links::reply_links, tunnels},
@@ -41,10 +42,10 @@ struct Planned;
 struct Programmed;
 
 impl Agent {
-    /// Brings this node and its API objects in line with the cluster's state. Safe to repeat.
+    /// Reconciles this node and its API objects with the cluster state. Idempotent.
     pub(super) fn reconcile(&mut self, now: Moment) {
         self.detach_from_lost_links();
-        self.ask_routers();
+        self.solicit_routers();
         let started = Instant::now();
         let elected = self.elect(now);
         // The plan depends on the claims. They hold even if the Leases cannot be written.
@@ -53,14 +54,13 @@ impl Agent {
         let routes = self.plan_routes(now);
         self.metrics.plan_seconds.observe(started.elapsed().as_secs_f64());
         let programmed = self.program(planned, now);
-        // Health checks and probes of the peers must go on even if the maps could not be written.
+        // Health checks and peer probes must continue even if the map update failed.
         self.health_checks.set(health_check_node_port::plan(&self.state), self.is_programmed);
         self.update_probe_targets();
         // A VIP is announced only when the datapath is ready for its traffic.
         if let Some(programmed) = programmed {
             self.announce(&programmed, now);
             self.advertise(routes.as_ref());
-            self.forget_connections(now);
         }
         self.publish_heartbeat(now);
         self.name_captured_packets();
@@ -69,20 +69,20 @@ impl Agent {
     }
 
     fn elect(&mut self, now: Moment) -> Elected {
-        // `update` may keep the previous election, so the VIPs that were taken out of it must be back.
+        // `update` may reuse the previous election, so restore the withheld VIPs first.
         self.restore_withheld_vips();
         let options = self.datapath_options();
         let settings = self.election_settings();
         self.election_cache.update(&mut self.election, &self.state, now, &settings);
         if let Some(at) = self.election.next_check {
-            self.debounce.when_rested(at);
+            self.debounce.after_cooldown(at);
         }
         self.withhold_contested_vips(now);
         Elected(options)
     }
 
     fn claim(&mut self, Elected(options): Elected, now: Moment) -> Claimed {
-        // The first two need the previous leaders, which the last one replaces.
+        // The first two calls need the previous leaders, which the third replaces.
         self.record_takeovers();
         self.repeat_keyless_announcements(now);
         self.record_own_claims(now);
@@ -97,13 +97,13 @@ impl Agent {
             warn!("{path_change}");
         }
         if let Some(at) = self.forwarding.recheck_at {
-            self.debounce.when_rested(at);
+            self.debounce.after_cooldown(at);
         }
-        self.problems.set_all("refused", self.forwarding.refused.iter().map(ToString::to_string));
+        self.problems.set(ProblemKind::ForwardingRefused, self.forwarding.refused.iter().map(ToString::to_string));
         Planned
     }
 
-    /// Writes the maps. None: this failed and is retried soon.
+    /// Writes the plan to the maps. On failure, schedules a retry and returns `None`.
     fn program(&mut self, _: Planned, now: Moment) -> Option<Programmed> {
         let started = Instant::now();
         let applied = self.datapath.apply(&self.forwarding, now);
@@ -114,8 +114,8 @@ impl Agent {
                 Some(Programmed)
             }
             Err(error) => {
-                error!("cannot write the datapath's maps: {error}");
-                self.problems.set("maps", Some(error));
+                error!("cannot update the BPF maps: {error}");
+                self.problems.set(ProblemKind::MapUpdateFailed, Some(error));
                 self.is_programmed = false;
                 // The NAT rules enforce source ranges too, and must not keep outdated ones until the maps are written.
                 self.nat.set(self.served_here());
@@ -127,18 +127,18 @@ impl Agent {
 
     fn on_programmed(&mut self, applied: Applied, now: Moment) {
         if let Some(at) = applied.recheck_at {
-            self.debounce.when_rested(at);
+            self.debounce.after_cooldown(at);
         }
         for dropped in &applied.dropped {
-            warn!(?dropped, "an earlier table was dropped, as there is no room for it");
+            warn!(?dropped, "dropped a superseded Maglev table because there is no room for it");
         }
-        self.problems.set_all("map", applied.refused.iter().map(ToString::to_string));
+        self.problems.set(ProblemKind::MapFull, applied.refused.iter().map(ToString::to_string));
         for event in self.capacity_refusals.update(&self.state, applied.refused) {
             self.allocator.publish_event(&event);
         }
-        self.problems.clear("maps");
+        self.problems.clear(ProblemKind::MapUpdateFailed);
         if !self.is_programmed {
-            info!(writes = applied.writes, "the maps are programmed");
+            info!(writes = applied.writes, "BPF maps programmed");
             self.is_programmed = true;
             self.programmed_at.get_or_insert(now);
             self.push_deadline(now);
@@ -165,9 +165,14 @@ impl Agent {
             Ok(refused) => refused.cloned().collect(),
             Err(error) => vec![error.to_string()],
         };
-        self.problems.set_all(
-            "reply links",
-            errors.iter().map(|error| format!("clients get no replies by a link without the reply program: {error}")),
+        self.problems.set(
+            ProblemKind::EgressAttachFailed,
+            errors.iter().map(|error| {
+                format!(
+                    "cannot attach the egress program: {error}; replies that leave through that interface will not \
+                 reach clients"
+                )
+            }),
         );
         self.nat.set(served);
     }
@@ -196,7 +201,7 @@ impl Agent {
         }
     }
 
-    /// Each VIP on each of its links that exists, with the link's device.
+    /// Pairs each VIP with each of its interfaces that exists, and looks up the interface's device.
     pub(super) fn vips_on_links<'a>(
         &self,
         vips: impl IntoIterator<Item = (&'a IpAddr, &'a BTreeSet<String>)>,
@@ -214,7 +219,7 @@ impl Agent {
             .collect()
     }
 
-    /// What this node's NAT rules depend on.
+    /// The inputs for this node's NAT rules.
     fn served_here(&self) -> ServedHere {
         let local = self
             .forwarding

@@ -1,5 +1,4 @@
-//! Events about Services: when they move between the datapath and the kernel path, and when the datapath has no room
-//! for them.
+//! Events on Services: path changes between the datapath and the kernel, exceeded capacity, and new leaders.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -34,33 +33,31 @@ pub(super) fn service_paths(state: &ClusterState, forwarding: &Forwarding) -> BT
     claimed.map(|(name, _)| (name.clone(), path(&reasons.remove(name).unwrap_or_default()))).collect()
 }
 
-/// The path of a Service. `ports`: for each of its ports, why it takes the kernel path; None: it does not.
+/// The path of a Service. `ports` has, for each port, the reason it takes the kernel path, or `None` if it does not.
 fn path(ports: &[Option<KernelPath>]) -> PathStatus {
     let why: BTreeSet<KernelPath> = ports.iter().copied().flatten().collect();
+    let by_design =
+        !why.is_empty() && why.iter().all(|why| matches!(why, KernelPath::CiliumProxy | KernelPath::NoNode));
     let why: Vec<String> = why.iter().map(ToString::to_string).collect();
     let (kind, why) = match why.join("; ") {
-        _ if ports.is_empty() => (PathKind::None, "its addresses are not forwarded by this node".to_owned()),
+        _ if ports.is_empty() => (PathKind::None, "this node does not forward the Service's IPs".to_owned()),
         why if ports.iter().all(Option::is_some) => (PathKind::Kernel, why),
         why if why.is_empty() => (PathKind::Datapath, why),
-        why => (PathKind::Datapath, format!("some of its ports take the kernel path: {why}")),
+        why => (PathKind::Datapath, format!("some ports take the kernel path: {why}")),
     };
-    PathStatus { kind, why }
+    PathStatus { kind, why, by_design }
 }
 
 impl ServicePaths {
-    /// Stores the paths as they are `now`. Returns the Events about changes; a new Service gets one only if it takes
-    /// the kernel path.
+    /// Stores the current paths and returns an Event for each change. A new Service gets one only if it takes the
+    /// kernel path.
     pub(super) fn update(&mut self, state: &ClusterState, now: BTreeMap<ObjectName, PathStatus>) -> Vec<ObjectEvent> {
         let changed = now.iter().filter_map(|(name, path)| {
             let before = self.0.get(name).map(|path| path.kind);
             let (severity, reason, note) = match (before, path.kind) {
                 (before, PathKind::Kernel) if before != Some(PathKind::Kernel) => {
-                    let note =
-                        format!("forwarded by the nodes' kernel (kube-proxy, Cilium), not by announcer: {}", path.why);
-                    // These Services are meant to be served by the kernel.
-                    let is_normal =
-                        [KernelPath::CiliumProxy, KernelPath::NoNode].iter().any(|why| path.why == why.to_string());
-                    let severity = if is_normal { EventSeverity::Normal } else { EventSeverity::Warning };
+                    let note = format!("forwarded by kube-proxy or Cilium instead of announcer: {}", path.why);
+                    let severity = if path.by_design { EventSeverity::Normal } else { EventSeverity::Warning };
                     (severity, StatusReason::KernelPath, note)
                 }
                 (Some(PathKind::Kernel), PathKind::Datapath) => {
@@ -85,12 +82,12 @@ impl ServicePaths {
     }
 }
 
-/// What the datapath had no room for at the last update.
+/// The entries that did not fit into the datapath at the last update.
 #[derive(Debug, Default)]
 pub(super) struct CapacityRefusals(BTreeSet<Refusal>);
 
 impl CapacityRefusals {
-    /// Stores what is refused `now`. Returns the Events about new refusals, one for each Service.
+    /// Stores the current refusals and returns one Event for each Service with a new one.
     pub(super) fn update(&mut self, state: &ClusterState, now: BTreeSet<Refusal>) -> Vec<ObjectEvent> {
         let mut new = BTreeMap::<&ObjectName, &Refusal>::new();
         for refusal in now.difference(&self.0) {
@@ -114,13 +111,13 @@ impl CapacityRefusals {
     }
 }
 
-/// The claims that this node has told of: an address, with the claim's term.
+/// The term of each VIP for which this node has already published a leader Event.
 #[derive(Debug, Default)]
 pub(super) struct LeaderEvents(BTreeMap<IpAddr, u64>);
 
 impl LeaderEvents {
-    /// Returns the VIPs that this node has just begun to lead, each with the reason and the Events by which `kubectl describe
-    /// service` names the node. `claimed`: those that its datapath answers for and whose Leases do not record that yet.
+    /// Returns the VIPs for which this node just became leader, each with the reason and the Events to publish on its
+    /// Services. `claimed` are the VIPs that its datapath answers for and whose Leases do not record that yet.
     pub(super) fn update<'a>(
         &mut self,
         state: &ClusterState,
@@ -164,11 +161,11 @@ mod tests {
     }
 
     fn status(kind: PathKind) -> BTreeMap<ObjectName, PathStatus> {
-        BTreeMap::from([(name(), PathStatus { kind, why: String::new() })])
+        BTreeMap::from([(name(), PathStatus { kind, why: String::new(), by_design: false })])
     }
 
     #[test]
-    fn a_change_of_path_causes_one_event_and_a_new_service_only_if_it_takes_the_kernel_path() {
+    fn path_change_or_new_kernel_path_service_emits_one_event() {
         let mut state = ClusterState::new("n1");
         state.services.insert(name(), Service::default());
         let mut paths = ServicePaths::default();
@@ -184,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn each_new_leader_tells_of_itself_once() {
+    fn new_leader_emits_one_event_per_term() {
         let mut state = ClusterState::new("n1");
         let vip = IpAddr::from([192, 0, 2, 1]);
         state.services.insert(name(), Service::default());
@@ -203,15 +200,16 @@ mod tests {
             let begun = leaders.update(&state, [(&vip, &decision)].into_iter());
             begun.into_iter().flat_map(|(.., events)| events).map(|event| event.note).collect()
         };
-        assert_eq!(notes(decision(2, Reason::HolderDead)), ["n1 announces 192.0.2.1: the former leader is dead"]);
+        let failover = format!("n1 announces 192.0.2.1: {}", Reason::HolderDead);
+        assert_eq!(notes(decision(2, Reason::HolderDead)), [failover]);
         assert_eq!(notes(decision(2, Reason::HolderStays)), Vec::<String>::new());
         assert_eq!(notes(decision(4, Reason::Vacant)), ["n1 announces 192.0.2.1"]);
     }
 
     #[test]
-    fn a_service_is_the_kernels_when_all_of_its_ports_are() {
+    fn service_takes_kernel_path_only_if_all_ports_do() {
         let kind = |ports: &[Option<KernelPath>]| {
-            let PathStatus { kind, why } = path(ports);
+            let PathStatus { kind, why, .. } = path(ports);
             (kind, why.is_empty())
         };
         assert_eq!(kind(&[Some(KernelPath::Sctp), Some(KernelPath::NoNode)]), (PathKind::Kernel, false));
@@ -226,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_without_room_causes_one_event_until_it_is_refused_again() {
+    fn full_datapath_emits_one_event_per_service_and_occurrence() {
         let web = ObjectName { namespace: "shop".to_owned(), name: "web".to_owned() };
         let mut state = ClusterState::new("n1");
         state.services.insert(web.clone(), Service::default());

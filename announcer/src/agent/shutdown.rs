@@ -1,5 +1,5 @@
-//! The agent's shutdown. Before a restart everything stays as it is. If the agent ends for good, other nodes take its
-//! VIPs over first.
+//! Graceful shutdown. For a restart, the agent leaves everything in place. If the node is leaving permanently, other
+//! nodes take over its VIPs first.
 
 use std::time::Duration;
 
@@ -13,24 +13,25 @@ use kube::{Api, Client};
 use tokio::time::timeout;
 use tracing::{info, warn};
 
-use super::{standstill::Standstill, tick::Agent};
+use super::{idle_timer::IdleTimer, tick::Agent};
 use crate::k8s::watch::nodes;
 
-/// How long other nodes have to take over; shorter than the pod's grace period.
+/// Maximum time to wait for other nodes to take over. Shorter than the pod's termination grace period.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(7);
-/// How long to wait for the API server's answers when the agent is asked to end.
+/// Timeout for API requests during shutdown.
 const API_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A router has left this node when no packet came for so long. It takes a moment after it was told.
-const QUIET: Duration = Duration::from_secs(1);
+/// Routers are assumed to have processed the route withdrawal after this long without a client packet.
+const DRAIN_IDLE_TIME: Duration = Duration::from_secs(1);
 
 /// Progress of the shutdown.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Shutdown {
     #[default]
     NotStarted,
-    /// Other nodes are asked to take over, since this time. `from_routers`: clients' packets, if routers knew the way to this node.
-    WaitingForTakeover { since: Moment, from_routers: Option<Standstill> },
+    /// Waiting for other nodes to take over. `from_routers` tracks client packets if this node had advertised BGP
+    /// routes.
+    WaitingForTakeover { since: Moment, from_routers: Option<IdleTimer> },
 }
 
 impl Shutdown {
@@ -38,22 +39,22 @@ impl Shutdown {
         self != Self::NotStarted
     }
 
-    /// When to look again whether the agent may exit.
+    /// When to check again whether the agent may exit.
     pub(super) fn next_check(self, now: Moment) -> Option<Moment> {
-        self.is_leaving().then_some(Moment(now.0 + QUIET / 4))
+        self.is_leaving().then_some(Moment(now.0 + DRAIN_IDLE_TIME / 4))
     }
 }
 
-/// What the API server says when the agent is asked to end. A node that shuts down ends its pods before watches have told of it.
+/// State fetched from the API server at shutdown. A node that shuts down stops its pods before the watches report it.
 #[derive(Debug, Default)]
-pub(super) struct Outlook {
-    /// The agent's DaemonSet is gone, so no other agent will follow on this node.
+pub(super) struct ShutdownContext {
+    /// The agent's DaemonSet was deleted, so the agent will not be restarted on this node.
     is_uninstalled: bool,
-    /// This node. None: the API server did not answer.
+    /// This node's Node object, or `None` if it could not be fetched.
     node: Option<Node>,
 }
 
-impl Outlook {
+impl ShutdownContext {
     pub(super) async fn ask(client: Client, namespace: &str, daemonset: Option<&str>, node: &str) -> Self {
         let node = timeout(API_TIMEOUT, nodes::latest(client.clone(), node));
         let (is_uninstalled, node) = tokio::join!(is_uninstalled(client, namespace, daemonset), node);
@@ -71,44 +72,44 @@ async fn is_uninstalled(client: Client, namespace: &str, daemonset: Option<&str>
     }
 }
 
-/// Why this node stops load balancing for longer than a restart takes; None: the agent is expected back. Pure.
+/// Why this node is leaving for longer than a restart, or `None` if the agent is expected to restart.
 fn leave_reason(state: &ClusterState, is_uninstalled: bool) -> Option<&'static str> {
     if is_uninstalled {
-        return Some("its DaemonSet is deleted");
+        return Some("the DaemonSet was deleted");
     }
     match state.nodes.get(&state.node_name) {
-        None if state.is_complete() => Some("its Node is gone"),
+        None if state.is_complete() => Some("the Node was deleted"),
         None => None,
-        Some(node) if node.deleting => Some("its Node is being deleted"),
-        Some(node) if node.shutting_down => Some("the node shuts down"),
-        Some(node) if node.unschedulable => Some("the node is drained"),
+        Some(node) if node.deleting => Some("the Node is being deleted"),
+        Some(node) if node.shutting_down => Some("the node is shutting down"),
+        Some(node) if node.unschedulable => Some("the node is cordoned"),
         Some(node) => eligibility::unusable(node).map(|_| "the node is out of service"),
     }
 }
 
 impl Agent {
-    /// Begins the shutdown. Returns whether the agent may exit at once; else it must run until [`Self::may_exit`] is
-    /// true.
-    pub(super) fn begin_shutdown(&mut self, outlook: Outlook) -> bool {
-        if let Some(node) = outlook.node {
+    /// Begins the shutdown. Returns whether the agent may exit immediately. Otherwise, it must run until
+    /// [`Self::may_exit`] returns true.
+    pub(super) fn begin_shutdown(&mut self, context: ShutdownContext) -> bool {
+        if let Some(node) = context.node {
             self.on_event(StateEvent::Nodes(WatchUpdate::Apply(self.state.node_name.clone(), node)));
         }
-        let Some(reason) = leave_reason(&self.state, outlook.is_uninstalled) else { return true };
+        let Some(reason) = leave_reason(&self.state, context.is_uninstalled) else { return true };
         if self.led_vips().is_empty() && !self.speaker.has_routes() {
             return true;
         }
-        info!(reason, vips = self.led_vips().len(), "other nodes take over before the agent ends");
+        info!(reason, vips = self.led_vips().len(), "waiting for other nodes to take over before exiting");
         let now = self.clock.now();
         self.shutdown = Shutdown::WaitingForTakeover {
             since: now,
-            from_routers: self.speaker.has_routes().then(Standstill::default),
+            from_routers: self.speaker.has_routes().then(IdleTimer::default),
         };
         self.debounce.no_later_than(now);
         false
     }
 
-    /// Whether other nodes lead all of this node's VIPs that they can and no router sends packets here, or there was enough time
-    /// for it.
+    /// Whether the agent may exit: all VIPs with another candidate have moved and routers have stopped sending traffic,
+    /// or the timeout has expired.
     pub(super) fn may_exit(&mut self) -> bool {
         let Shutdown::WaitingForTakeover { since, from_routers } = &mut self.shutdown else { return false };
         let since = *since;
@@ -116,16 +117,21 @@ impl Agent {
         let still_led = self.election.vips.values().filter(|decision| !decision.leader_links.is_empty());
         let waiting = still_led.filter(|decision| decision.reason != Reason::NoCandidate).count();
         if waiting > 0 && now.since(since) >= TAKEOVER_TIMEOUT {
-            warn!(vips = waiting, "no other node took these VIPs over in time; the datapath goes on for the hold time");
+            warn!(
+                vips = waiting,
+                "timed out waiting for other nodes to take over VIPs; the datapath keeps forwarding until the \
+                 hold time expires"
+            );
             return true;
         }
-        // What other nodes pass on to this one's pods is never forwarded again.
+        // Packets from other nodes to local pods are never forwarded again, so these counters cover only external
+        // traffic.
         let from_outside = self.datapath.packets(&[Outcome::Forwarded, Outcome::Tunnelled]).unwrap_or_default();
-        let is_in_use = from_routers.as_mut().is_some_and(|packets| packets.read(from_outside, now) < QUIET);
+        let is_in_use = from_routers.as_mut().is_some_and(|packets| packets.read(from_outside, now) < DRAIN_IDLE_TIME);
         if self.speaker.has_routes() || is_in_use {
             return now.since(since) >= TAKEOVER_TIMEOUT;
         }
-        // The reconcile that `begin_shutdown` asked for must have run.
+        // The reconcile scheduled by `begin_shutdown` must have run.
         waiting == 0 && self.debounce.due().is_none_or(|due| due > now)
     }
 }
@@ -137,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_restart_is_told_from_leaving() {
+    fn shutdown_distinguishes_restart_from_permanent_departure() {
         let mut state = ClusterState::new("n1");
         assert_eq!(leave_reason(&state, false), None, "nothing is known yet");
         assert!(leave_reason(&state, true).is_some());
@@ -146,7 +152,7 @@ mod tests {
             leave_reason(&state, false)
         };
         assert_eq!(with(Node { ready: true, ..Node::default() }), None);
-        assert_eq!(with(Node::default()), None, "not ready is no reason");
+        assert_eq!(with(Node::default()), None, "NotReady alone does not mean that the node is leaving");
         let taint =
             |key: &str, effect: &str| Node { taints: vec![(key.to_owned(), effect.to_owned())], ..Node::default() };
         assert_eq!(with(taint("node.kubernetes.io/not-ready", "NoExecute")), None);

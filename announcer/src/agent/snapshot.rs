@@ -14,12 +14,12 @@ use super::tick::Agent;
 
 /// Name of the file in the run directory.
 pub(crate) const FILE: &str = "cluster";
-/// The snapshot is saved at most this often, as it takes some megabytes with thousands of Services.
+/// Minimum interval between snapshots, which take several megabytes with thousands of Services.
 const SAVE_INTERVAL: Duration = Duration::from_secs(15);
-/// Peers get this much time to report what has changed since the snapshot, before the agent uses it.
+/// Delay before the snapshot is used, so that peers can first report newer state.
 const LOAD_DELAY: Duration = Duration::from_secs(3);
 
-/// The state that was last saved.
+/// The revision and time of the last saved snapshot.
 #[derive(Debug, Default)]
 pub(super) struct SavedRevision {
     revisions: (u64, u64),
@@ -30,8 +30,8 @@ pub(super) struct SavedRevision {
 pub(super) async fn load_snapshot(run_dir: PathBuf, events: mpsc::Sender<StateEvent>) {
     tokio::time::sleep(LOAD_DELAY).await;
     let Some(snapshot) = read(&run_dir) else { return };
-    info!("the agent uses the cluster's state as the last run saved it, until the API server answers");
-    // The channel is closed only when the agent ends.
+    info!("using the saved cluster state until the API server is reachable");
+    // The channel closes only when the agent exits.
     let _ended = events.send(StateEvent::Restored(Box::new(snapshot))).await;
 }
 
@@ -67,11 +67,11 @@ impl Agent {
 
 fn write_or_log(run_dir: PathBuf, bytes: &[u8]) {
     if let Err(error) = write(&run_dir, bytes) {
-        debug!("cannot save the cluster's state for the next run: {error}");
+        debug!("cannot save the cluster state snapshot: {error}");
     }
 }
 
-/// The snapshot in `run_dir`; None: there is none, or it cannot be used.
+/// Reads the snapshot in `run_dir`. Returns `None` if it is missing or unusable.
 pub(crate) fn read(run_dir: &Path) -> Option<Snapshot> {
     Snapshot::from_bytes(&std::fs::read(run_dir.join(FILE)).ok()?)
 }

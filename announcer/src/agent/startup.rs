@@ -1,4 +1,4 @@
-//! Starts the agent's parts in order, then runs the event loop.
+//! Starts the agent's components in order, then runs the event loop.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -18,7 +18,7 @@ use super::{
     clock::Clock,
     event_loop::{self, ExitRequest},
     probes::ProbeState,
-    shutdown::Outlook,
+    shutdown::ShutdownContext,
     snapshot,
     table_sync::PeerTables,
     tick::{Agent, Workers},
@@ -32,7 +32,7 @@ use crate::{
     },
     dhcp::DhcpTask,
     k8s::{RequestCounter, client, watch, write::peer_secret},
-    l2::{Announcer, port_firewall::FirewallMemory},
+    l2::Announcer,
     links::{self, router_advertisements},
     nat::{self, NatRules},
     observe::{Observer, control, health::Health, http, metrics::Metrics, other_agents, remote_metrics},
@@ -45,7 +45,7 @@ const EVENT_CAPACITY: usize = 1_024;
 const QUERY_CAPACITY: usize = 16;
 
 /// Makes malloc return large blocks to the kernel as soon as they are freed. By default glibc would keep 27 MiB that
-/// are needed only once, for the kernel's type information while the programs are loaded.
+/// are needed only once, for the kernel's type information while the datapath is loaded.
 fn return_freed_memory() {
     #[cfg(target_env = "gnu")]
     // SAFETY: this only sets one of malloc's parameters and accesses none of this program's memory.
@@ -54,14 +54,14 @@ fn return_freed_memory() {
     }
 }
 
-/// Starts everything and runs the event loop until a signal arrives.
+/// Starts all components and runs the event loop until a signal arrives.
 ///
-/// What can fail because of wrong settings comes first, before the datapath is changed.
+/// Steps that can fail because of invalid settings run before the datapath is modified.
 pub(super) async fn run(settings: Settings) -> anyhow::Result<()> {
     return_freed_memory();
     let clock = Clock::start();
-    let mut terminate = signal(SignalKind::terminate()).context("cannot listen for SIGTERM")?;
-    let mut interrupt = signal(SignalKind::interrupt()).context("cannot listen for SIGINT")?;
+    let mut terminate = signal(SignalKind::terminate()).context("cannot install the SIGTERM handler")?;
+    let mut interrupt = signal(SignalKind::interrupt()).context("cannot install the SIGINT handler")?;
 
     let (query_sender, queries) = mpsc::channel(QUERY_CAPACITY);
     let observer =
@@ -86,7 +86,7 @@ pub(super) async fn run(settings: Settings) -> anyhow::Result<()> {
     .with_mode(settings.attach_mode);
     let served: BTreeSet<String> = datapath.attached().into_keys().collect();
     let adopted = !served.is_empty();
-    let bpf_events = BpfEvents::new(&datapath).context("cannot wait for the programs' events")?;
+    let bpf_events = BpfEvents::new(&datapath).context("cannot poll the datapath's event ring buffer")?;
     let (event_sender, state_events) = mpsc::channel::<StateEvent>(EVENT_CAPACITY);
     let link_watch = tokio::select! {
         watch = links::watch(settings.interfaces.clone(), served, event_sender.clone()) => watch?,
@@ -94,7 +94,7 @@ pub(super) async fn run(settings: Settings) -> anyhow::Result<()> {
         _ = interrupt.recv() => return Ok(()),
     };
     match client::check_credentials(&api).await {
-        Ok(()) => info!(server = api.url, "the API server answers"),
+        Ok(()) => info!(server = api.url, "connected to the API server"),
         // The watches keep trying. After a reboot the API server is often reached only once kube-proxy or the CNI runs.
         Err(error) if adopted || error.is_transient() => {
             warn!("{error}");
@@ -113,13 +113,10 @@ pub(super) async fn run(settings: Settings) -> anyhow::Result<()> {
         tokio::spawn(peer_secret::ensure(api.client.clone(), settings.namespace.clone(), secret.clone(), file.clone()));
     }
     let (metrics, asked) = (Arc::clone(&observer.metrics), observer.clone());
-    let mut prober = Prober::start(move || clock.now(), event_sender.clone())
-        .context("cannot start the thread that probes other nodes")?;
+    let mut prober =
+        Prober::start(move || clock.now(), event_sender.clone()).context("cannot start the prober thread")?;
     let suspect_channels = prober.take_suspect_channels();
     let probe_state = ProbeState::new(prober);
-    let port_firewall =
-        FirewallMemory::start().context("cannot start the thread that has firewalls forget connections")?;
-    let firewall = port_firewall.clone();
     let peers = peers::start(
         peers::Settings {
             node: settings.node_name.clone(),
@@ -130,24 +127,23 @@ pub(super) async fn run(settings: Settings) -> anyhow::Result<()> {
         move || clock.now(),
         event_sender.clone(),
         Arc::new(move |outcome| metrics.peer_datagram(outcome)),
-        Box::new(move |connections| firewall.forget(connections)),
         Arc::new(move |question| other_agents::answer(asked.clone(), question).boxed()),
     );
     suspect_channels.into_iter().for_each(|channels| peers.connect_prober(channels));
-    let announcer = Announcer::start().context("cannot start the thread that announces VIPs")?;
+    let announcer = Announcer::start().context("cannot start the L2 announcement thread")?;
     let sizes = Sizes::of_this_node(settings.flows);
     if sizes.flows < settings.flows {
         tracing::warn!(
             flows = sizes.flows,
-            "the flow table is smaller than --flows says: raise the pod's memory limit"
+            "the flow table is smaller than --flows requests; raise the pod's memory limit"
         );
     }
     let nat =
         NatRules::start(nat::Settings { pins: Pins::new(&settings.paths.bpffs), sizes, mark: settings.reply_mark })
-            .context("cannot start the thread that keeps replies from being masqueraded")?;
+            .context("cannot start the NAT rules thread")?;
     let dhcp = DhcpTask::start(event_sender.clone());
     let advertisements = router_advertisements::listen(event_sender).inspect_err(|error| {
-        warn!("cannot hear IPv6 routers ({error}); pools cannot follow their prefixes");
+        warn!("cannot listen for IPv6 Router Advertisements: {error}; pools cannot track advertised prefixes");
     });
     let (client, namespace, daemonset) = (api.client.clone(), settings.namespace.clone(), settings.daemonset.clone());
     let node = settings.node_name.clone();
@@ -156,9 +152,9 @@ pub(super) async fn run(settings: Settings) -> anyhow::Result<()> {
             _ = terminate.recv() => "SIGTERM",
             _ = interrupt.recv() => "SIGINT",
         };
-        ExitRequest { signal, outlook: Outlook::ask(client, &namespace, daemonset.as_deref(), &node).await }
+        ExitRequest { signal, context: ShutdownContext::ask(client, &namespace, daemonset.as_deref(), &node).await }
     };
-    info!(node = settings.node_name, adopted, version = env!("CARGO_PKG_VERSION"), "the agent runs");
+    info!(node = settings.node_name, adopted, version = env!("CARGO_PKG_VERSION"), "agent started");
     let workers = Workers {
         datapath,
         announcer,
@@ -168,11 +164,10 @@ pub(super) async fn run(settings: Settings) -> anyhow::Result<()> {
         nat,
         peer_tables: PeerTables::new(peers, adopted),
         probe_state,
-        port_firewall,
     };
     let mut agent = Agent::new(settings, clock, workers, &api, &observer);
     let signal = event_loop::run(&mut agent, exit_request, state_events, queries, &bpf_events).await?;
-    info!(signal, "the agent ends; the datapath goes on");
+    info!(signal, "agent exiting; the datapath keeps forwarding");
     agent.peer_tables.handle.leave().await;
     link_watch.abort();
     drop(std::fs::remove_file(socket));

@@ -7,11 +7,12 @@ use std::{
 
 use announcer_core::{
     bgp::{BgpAnnouncement, announcement},
-    cluster_problems::{Severity, cluster_problems},
+    cluster_problems::{self, cluster_problems, watch_problems},
     election::{Reason, VipDecision},
     forwarding::{Backend, Frontend, tunnels},
     names,
-    state::{ConflictingHost, Link, Liveness, ObjectName, PortFirewall, Service},
+    problem::{ObjectKind, Problem, ProblemKind, Severity},
+    state::{ConflictingHost, HypervisorFirewall, Link, Liveness, ObjectName, Service},
 };
 use announcer_ebpf::abi;
 
@@ -30,7 +31,7 @@ use crate::{
 };
 
 impl Agent {
-    /// Answers `query`. The client may have disconnected by now, which is no error.
+    /// Answers `query`. It is not an error if the client has already disconnected.
     pub(super) fn answer(&mut self, query: Query) {
         match query {
             Query::Status(to) => drop(to.send(self.status())),
@@ -41,7 +42,7 @@ impl Agent {
                 let records = self.listen_to_packets(filter);
                 drop(to.send(records.map_err(|error| format!("{error:#}"))));
             }
-            Query::OtherAgents(to) => drop(to.send(self.peer_tables.handle.asker())),
+            Query::OtherAgents(to) => drop(to.send(self.peer_tables.handle.client())),
             Query::DryRun(to) => {
                 drop(to.send(DryRunners { node: self.settings.node_name.clone(), own: self.datapath.dry_run() }))
             }
@@ -56,9 +57,11 @@ impl Agent {
         let state = &self.state;
         let now = self.clock.now();
         let differing = self.peer_tables.differing(now);
-        let mut problems: Vec<String> = self.problems.iter().map(str::to_owned).collect();
-        problems.extend(state.inputs.watch_errors.iter().map(|(kind, error)| format!("watch of {kind}: {error}")));
-        problems.extend(self.missing_for_readiness());
+        let mut problems: Vec<Problem> = self.problems.iter().cloned().chain(watch_problems(state)).collect();
+        let not_ready = |why| Problem::new(ProblemKind::NodeNotReady, ObjectKind::Node.named(&state.node_name), why);
+        problems.extend(self.missing_for_readiness().map(not_ready));
+        problems.sort();
+        let (cluster_problems, omitted_cluster_problems) = cluster_problems::summary(state, now);
         Status {
             node: self.settings.node_name.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -71,15 +74,16 @@ impl Agent {
             complete: state.is_complete(),
             programmed: self.is_programmed,
             problems,
-            cluster_problems: cluster_problems(state, now),
-            peers_trouble: state.peering.error.clone(),
+            cluster_problems,
+            omitted_cluster_problems,
+            peering_error: state.peering.error.clone(),
             tunnels: self.forwarding.uses_tunnels,
             refused_between_nodes: Some(tunnels::refused(state, now))
                 .filter(|firewall| firewall.refuses())
                 .map(|firewall| firewall.refused().to_owned()),
-            firewalls_untried: tunnels::own(state) == PortFirewall::Unknown
+            firewall_detection_pending: tunnels::own(state) == HypervisorFirewall::Unknown
                 && state.heartbeats.keys().any(|node| *node != state.node_name && self.forwarding.is_on_segment(node)),
-            bfd: self.bfd.is_asked,
+            bfd: self.bfd.is_active,
             links: self.links(),
             nodes: state
                 .heartbeats
@@ -126,16 +130,14 @@ impl Agent {
                 BgpAnnouncement::Unwanted | BgpAnnouncement::Failing(_) => Vec::new(),
             };
             let reason = match &conflict {
-                Some(host) if decision.reason == Reason::Vacant => format!("another host has it ({})", host.mac),
-                None if self.address_conflicts.withholds(*ip) => "probing whether another host has it".to_owned(),
-                _ if decision.leader.is_none() && !routed_by.is_empty() => {
-                    "routers learn the way from the nodes".to_owned()
-                }
+                Some(host) if decision.reason == Reason::Vacant => format!("in use by another host ({})", host.mac),
+                None if self.address_conflicts.withholds(*ip) => "running duplicate address detection".to_owned(),
+                _ if decision.leader.is_none() && !routed_by.is_empty() => "advertised over BGP only".to_owned(),
                 _ => decision.reason.to_string(),
             };
             VipStatus {
                 address: *ip,
-                // A new VIP has no leader before its datapath answers.
+                // A new VIP is shown without a leader until the datapath answers for it.
                 leader: decision.leader.clone().filter(|_| decision.reason != Reason::Vacant || self.is_answered(*ip)),
                 term: decision.term,
                 reason,
@@ -163,7 +165,7 @@ impl Agent {
         let external = service.external_ips.iter().copied().filter(claimed);
         let mut addresses: Vec<IpAddr> = service.ingress.iter().map(|ingress| ingress.ip).collect();
         addresses.extend(external.filter(|ip| !service.ingress.iter().any(|ingress| ingress.ip == *ip)));
-        let none = || PathStatus { kind: PathKind::None, why: String::new() };
+        let none = || PathStatus { kind: PathKind::None, why: String::new(), by_design: false };
         ServiceStatus {
             namespace: name.namespace.clone(),
             name: name.name.clone(),
@@ -195,7 +197,7 @@ impl Agent {
         }
     }
 
-    /// Services that have an address from announcer, or wait for one.
+    /// Services that have an IP from announcer or are waiting for one.
     fn served_services(&self) -> impl Iterator<Item = (&ObjectName, &Service)> {
         let claimed: BTreeSet<&ObjectName> = self.state.vip_leases.values().flat_map(|lease| &lease.services).collect();
         self.state.services.iter().filter(move |(name, service)| {
@@ -206,13 +208,13 @@ impl Agent {
         })
     }
 
-    /// Endpoints of the Services served, each counted once.
+    /// Total number of endpoints of the served Services.
     fn endpoint_count(&self) -> usize {
         self.served_services().filter_map(|(name, _)| self.state.endpoints.get(name)).map(Vec::len).sum()
     }
 
     fn counters(&self) -> Option<Counters> {
-        self.datapath.counters().inspect_err(|error| tracing::warn!("cannot read the counters: {error}")).ok()
+        self.datapath.counters().inspect_err(|error| tracing::warn!("cannot read the datapath counters: {error}")).ok()
     }
 
     fn maps(&self, counters: &Counters) -> Vec<MapStatus> {
@@ -276,7 +278,8 @@ impl Agent {
     }
 
     fn problem_counts(&self) -> [(&'static str, usize); 2] {
-        let problems = cluster_problems(&self.state, self.clock.now());
+        let mut problems = cluster_problems(&self.state, self.clock.now());
+        problems.retain(|problem| !problem.kind.is_advisory());
         [("error", Severity::Error), ("warning", Severity::Warning)]
             .map(|(name, severity)| (name, problems.iter().filter(|problem| problem.severity == severity).count()))
     }

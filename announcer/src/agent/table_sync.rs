@@ -20,10 +20,11 @@ use crate::{
     peers::{self, Handle},
 };
 
-/// A node that started without pinned maps owns no rows until it has the other nodes' tables, or this time has passed.
+/// Maximum time that a node starting without pinned maps waits for its peers' tables. It gets no Maglev rows until
+/// then.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(2);
-/// Differences between nodes' tables are reported if they last longer than this.
-const TOLERATED_DIFFERENCE: Duration = Duration::from_secs(10);
+/// How long a node's tables may differ from this node's before they are reported as out of sync.
+const OUT_OF_SYNC_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// The table histories of all nodes, this one included.
 #[derive(Debug)]
@@ -33,12 +34,12 @@ pub(super) struct PeerTables {
     by_node: BTreeMap<NodeName, Arc<NodeTables>>,
     /// Nodes whose tables differ from this node's, and since when.
     differing_since: BTreeMap<NodeName, Moment>,
-    /// This node knows which earlier tables flows may need, or has waited long enough for that.
+    /// Whether this node has received the superseded tables that flows may need, or has stopped waiting for them.
     is_synced: bool,
 }
 
 impl PeerTables {
-    /// `adopted`: an earlier run left its tables in the maps.
+    /// `adopted` means that a previous run left its tables in the maps.
     pub(super) fn new(handle: Handle, adopted: bool) -> Self {
         Self {
             handle,
@@ -49,9 +50,9 @@ impl PeerTables {
         }
     }
 
-    /// Nodes whose tables have differed from this node's for longer than [`TOLERATED_DIFFERENCE`].
+    /// Nodes whose tables have differed from this node's for longer than [`OUT_OF_SYNC_GRACE_PERIOD`].
     pub(super) fn differing(&self, now: Moment) -> BTreeSet<&str> {
-        let differing = self.differing_since.iter().filter(|(_, since)| now.since(**since) > TOLERATED_DIFFERENCE);
+        let differing = self.differing_since.iter().filter(|(_, since)| now.since(**since) > OUT_OF_SYNC_GRACE_PERIOD);
         differing.map(|(node, _)| &**node).collect()
     }
 
@@ -78,7 +79,7 @@ impl Agent {
         }
     }
 
-    /// Reads the other nodes' tables again after a change.
+    /// Reloads the peers' tables after a change.
     pub(super) fn on_peer_tables(&mut self) {
         let now = self.clock.now();
         let me = NodeName::from(self.settings.node_name.as_str());
@@ -94,7 +95,7 @@ impl Agent {
         });
     }
 
-    /// For each frontend, what the forwarding plan must know about the other nodes' tables.
+    /// The peers' tables for each frontend, as input to the forwarding plan.
     pub(super) fn view_of_peers(&self, now: Moment) -> BTreeMap<Frontend, PeerTableView> {
         if self.peer_tables.by_node.len() < 2 {
             return BTreeMap::new();
@@ -102,13 +103,13 @@ impl Agent {
         table_sync::view_of_peers(&self.peer_tables.by_node, &self.settings.node_name, &self.nodes_with_flows(now))
     }
 
-    /// Whether there are earlier tables that no node needs any more, so that a reconcile would drop them.
+    /// Whether a reconcile would drop superseded tables that no node needs any more.
     pub(super) fn has_unneeded_tables(&self, now: Moment) -> bool {
         let (by_node, me) = (&self.peer_tables.by_node, &self.settings.node_name);
         by_node.len() > 1 && table_sync::is_any_unneeded(by_node, me, &self.nodes_with_flows(now), datapath::ticks())
     }
 
-    /// The other nodes, except those that have been silent for so long that their datapath has stopped.
+    /// The other nodes, except those whose heartbeat is so old that their datapath must have stopped.
     fn nodes_with_flows(&self, now: Moment) -> BTreeSet<NodeName> {
         let judgement_time = self.state.judgement_time(now);
         let others = self.state.heartbeats.iter().filter(|(node, _)| **node != self.settings.node_name);
@@ -118,14 +119,14 @@ impl Agent {
             .collect()
     }
 
-    /// Whether this node may own rows. Before it has the other nodes' tables, it would lose flows that an earlier table
-    /// sends elsewhere.
+    /// Whether this node may own Maglev rows. Without its peers' tables, it could not hand over flows that a superseded
+    /// table sent to another node.
     pub(super) fn has_peer_tables(&self) -> bool {
         self.peer_tables.is_synced
     }
 
-    /// Checks whether the tables that a node without pinned maps waits for have arrived, or the wait is pointless.
-    /// Returns true once, when the wait ends.
+    /// Checks whether a node that started without pinned maps can stop waiting for its peers' tables. Returns true
+    /// once, when the wait ends.
     pub(super) fn await_peer_tables(&mut self, now: Moment) -> bool {
         if self.peer_tables.is_synced || !self.is_programmed {
             return false;
@@ -139,7 +140,7 @@ impl Agent {
         self.peer_tables.is_synced
     }
 
-    /// Records this node's claims at once: they hold even if the Leases cannot be written.
+    /// Records this node's claims immediately, so that they apply even if the Leases cannot be written.
     pub(super) fn record_own_claims(&mut self, now: Moment) {
         let me = &self.settings.node_name;
         for (vip, decision) in self.election.vips.iter().filter(|(_, decision)| decision.record) {
@@ -148,18 +149,13 @@ impl Agent {
     }
 
     /// Announces this node's report and claims to the peers.
-    pub(super) fn publish_announcement(&self, report: &NodeReport, now: Moment) {
+    pub(super) fn publish_announcement(&self, report: &NodeReport) {
         let own = self.state.unrecorded_leaders.iter().filter(|(_, leader)| leader.node == self.settings.node_name);
         let claims = own.map(|(vip, leader)| (*vip, leader.term)).collect();
-        let asks_for_connections = self.port_memory.question(now);
-        self.peer_tables.handle.publish_announcement(&NodeAnnouncement {
-            report: report.clone(),
-            claims,
-            asks_for_connections,
-        });
+        self.peer_tables.handle.publish_announcement(&NodeAnnouncement { report: report.clone(), claims });
     }
 
-    /// Peers whose agents answer.
+    /// Number of peers whose agents are responding.
     pub(super) fn peers_alive(&self) -> usize {
         self.state.peering.peers.values().filter(|peer| peer.agent == Liveness::Alive).count()
     }

@@ -1,7 +1,8 @@
-//! The agent's state, how an event changes it, and what the agent does at each turn of the event loop.
+//! The agent's state, its event handling, and the work done in each iteration of the event loop.
 
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Duration};
 
+use announcer_core::problem::{ObjectKind, ProblemKind};
 use announcer_core::{
     election::{Election, ElectionCache},
     forwarding::{Forwarding, Planner, tunnels},
@@ -15,13 +16,12 @@ use super::{
     bgp::BfdWatch,
     clock::Clock,
     debounce::Debounce,
-    earlier_leads::PortMemory,
     heartbeat::HeartbeatTask,
     ipam::AllocationSchedule,
     node_status,
     packet_capture::PacketCapture,
     preflight::{
-        datagrams_problem, full_flow_table, full_tables, port_firewall_problem, return_path_problem,
+        datagrams_problem, full_flow_table, full_tables, hypervisor_firewall_problem, return_path_problem,
         reverse_path_problem, takeover_problem,
     },
     probes::ProbeState,
@@ -41,17 +41,17 @@ use crate::{
         client::ApiServer,
         write::{ConflictWriter, HolderWriter, ipam::Allocator},
     },
-    l2::{Announcer, port_firewall::FirewallMemory},
+    l2::Announcer,
     links::router_advertisements::RouterAdvertisements,
     nat::NatRules,
     observe::{Observer, health::Health, metrics::Metrics},
 };
 
-/// How often flows are counted, so that tables that no flow needs can be dropped.
+/// Interval between flow table scans, which find the Maglev tables that no flow needs any more.
 const SCAN_INTERVAL: Duration = Duration::from_secs(5);
-/// The same while more flows end than one scan removes.
+/// Interval between flow table scans while flows expire faster than one scan can remove them.
 const BUSY_SCAN_INTERVAL: Duration = Duration::from_secs(1);
-/// The datapath's deadline is extended at least this often.
+/// Maximum interval between extensions of the datapath's deadline.
 const MAX_PUSH_INTERVAL: Duration = Duration::from_secs(10);
 
 /// One node's agent.
@@ -70,7 +70,6 @@ pub(super) struct Agent {
     pub(super) dhcp: DhcpTask,
     pub(super) nat: NatRules,
     pub(super) flow_scan: FlowScan,
-    pub(super) port_memory: PortMemory,
     pub(super) problems: Problems,
     pub(super) defence_timers: DefenceTimers,
     pub(super) address_conflicts: AddressConflicts,
@@ -81,9 +80,9 @@ pub(super) struct Agent {
     pub(super) probe_state: ProbeState,
     pub(super) shutdown: Shutdown,
     pub(super) saved_revision: SavedRevision,
-    /// The maps hold a plan that was made from complete watch data.
+    /// Whether the maps hold a plan based on complete watch data.
     pub(super) is_programmed: bool,
-    /// When that was first so.
+    /// When the maps were first programmed.
     pub(super) programmed_at: Option<Moment>,
     pub(super) holder_writer: HolderWriter,
     pub(super) allocator: Allocator,
@@ -93,28 +92,27 @@ pub(super) struct Agent {
     pub(super) health: Arc<Health>,
     pub(super) metrics: Arc<Metrics>,
     pub(super) debounce: Debounce,
-    /// Somebody looks at packets.
+    /// The running packet capture, if any.
     pub(super) packet_capture: Option<PacketCapture>,
     pub(super) next_deadline_push: Moment,
     pub(super) next_scan: Moment,
-    /// Their number at the last scan.
+    /// Value of the [`abi::Outcome::ReplyByOtherLink`] counter at the last scan.
     replies_by_other_links: Option<u64>,
     pub(super) next_verification: Moment,
     pub(super) bfd: BfdWatch,
 }
 
-/// The parts that are started before the agent itself.
+/// Components that start before the agent itself.
 pub(super) struct Workers {
     pub(super) datapath: Datapath,
     pub(super) announcer: Announcer,
-    /// None: this kernel has no IPv6.
+    /// `None` if the kernel has no IPv6 support.
     pub(super) advertisements: Option<RouterAdvertisements>,
     pub(super) speaker: Speaker,
     pub(super) dhcp: DhcpTask,
     pub(super) nat: NatRules,
     pub(super) peer_tables: PeerTables,
     pub(super) probe_state: ProbeState,
-    pub(super) port_firewall: FirewallMemory,
 }
 
 impl Agent {
@@ -125,17 +123,7 @@ impl Agent {
         api: &ApiServer,
         observer: &Observer,
     ) -> Self {
-        let Workers {
-            datapath,
-            announcer,
-            advertisements,
-            speaker,
-            dhcp,
-            nat,
-            peer_tables,
-            probe_state,
-            port_firewall,
-        } = workers;
+        let Workers { datapath, announcer, advertisements, speaker, dhcp, nat, peer_tables, probe_state } = workers;
         let now = clock.now();
         Self {
             state: ClusterState::new(&settings.node_name),
@@ -144,8 +132,7 @@ impl Agent {
             planner: Planner::default(),
             forwarding: Forwarding::default(),
             flow_scan: FlowScan::default(),
-            port_memory: PortMemory::new(port_firewall),
-            problems: Problems::default(),
+            problems: Problems::new(&settings.node_name),
             defence_timers: DefenceTimers::default(),
             address_conflicts: AddressConflicts::new(ConflictWriter::start(api.client.clone(), &settings.namespace)),
             service_paths: ServicePaths::default(),
@@ -182,7 +169,7 @@ impl Agent {
         }
     }
 
-    /// When the loop has something to do even if no event arrives.
+    /// When the event loop must wake up even if no event arrives.
     pub(super) fn next_wakeup(&self) -> Option<tokio::time::Instant> {
         let complete = self.state.is_complete();
         let times = [
@@ -200,11 +187,11 @@ impl Agent {
     pub(super) fn on_event(&mut self, event: StateEvent) {
         let now = self.clock.now();
         if let StateEvent::WatchError(kind, Some(text)) = &event {
-            debug!(%kind, text, "a watch has failed");
+            debug!(%kind, text, "watch failed");
         }
         let change = self.state.apply(event, now);
         if change.completed {
-            info!("all initial lists have arrived");
+            info!("initial sync with the API server complete");
         }
         if change.own_heartbeat_lost {
             self.heartbeat.times_lost += 1;
@@ -216,7 +203,7 @@ impl Agent {
         self.allocation_schedule.changed(change);
     }
 
-    /// Does whatever is due now.
+    /// Runs all work that is due.
     pub(super) fn tick(&mut self) {
         let now = self.clock.now();
         self.renew_agent_stamp(now);
@@ -242,42 +229,45 @@ impl Agent {
             self.scan_flows();
             self.save_snapshot(now);
             self.delete_former_leases(now);
-            self.problems.set_all("listen", self.health.listen_errors());
-            self.problems.set("clock", self.health.clock_problem());
+            self.problems.set(ProblemKind::ListenFailed, self.health.listen_errors());
+            self.problems.set(ProblemKind::ClockSkew, self.health.clock_problem());
             self.report_bgp_sessions(now);
-            self.problems
-                .set("another allocator", self.state.overwrites.problem(now).filter(|_| self.election.is_allocator));
-            self.problems.set("unheard", self.unheard_problem(now));
+            let competing = self.state.overwrites.problem(now).filter(|_| self.election.is_allocator);
+            self.problems.replace(ProblemKind::CompetingAllocator, competing);
+            self.problems.set(ProblemKind::ProbesUnanswered, self.unanswered_probes_problem(now));
             let refused = tunnels::refused(&self.state, now);
-            self.problems.set("port firewall", port_firewall_problem(refused, self.forwarding.uses_tunnels));
-            let hears_agent = self.state.peering.peers.values().any(|peer| peer.agent == Liveness::Alive);
-            let unreached = datagrams_problem(self.state.port_firewall, self.settings.peer_port);
-            // Before 0.2, programs answer in frames alone.
-            self.problems.set("datagrams", unreached.filter(|_| !hears_agent));
-            let mute = self.state.mute_nodes(now).map(|node| {
-                format!(
-                    "node {node} is alive, and its agent writes nothing to the API server: check whether the agent runs, and its log"
-                )
+            self.problems
+                .set(ProblemKind::TunnelRequired, hypervisor_firewall_problem(refused, self.forwarding.uses_tunnels));
+            self.problems.replace(ProblemKind::HypervisorFirewall, tunnels::firewall_warning(&self.state, now));
+            let has_live_peer = self.state.peering.peers.values().any(|peer| peer.agent == Liveness::Alive);
+            let unreached = datagrams_problem(self.state.hypervisor_firewall, self.settings.peer_port);
+            // Datapaths older than 0.2 do not answer probes over UDP, so a responding agent overrides the result.
+            self.problems.set(ProblemKind::PeerPortBlocked, unreached.filter(|_| !has_live_peer));
+            let missing = self.state.nodes_without_heartbeat(now).map(|node| {
+                let message = format!(
+                    "node {node} is alive but is not renewing its heartbeat Lease; check that its agent is running and can \
+                     reach the API server"
+                );
+                (ObjectKind::Node.named(node), message)
             });
-            self.problems.set_all("mute nodes", mute);
-            self.problems.set_all("masquerade", self.nat.errors());
-            // A link that refused the programs may accept them now.
+            self.problems.set_each(ProblemKind::HeartbeatMissing, missing);
+            self.problems.set(ProblemKind::NatRulesFailed, self.nat.errors());
+            // Retry interfaces on which attaching failed.
             self.attach(now);
         }
-        self.tell_connections();
-        self.end_unheard_capture();
+        self.stop_unused_capture();
         self.health.record_turn();
         self.health.set_ready(self.missing_for_readiness());
     }
 
-    /// Whether a node has died since the last election, or the allocator has fallen silent. This is checked at every turn, as a heartbeat changes when a
-    /// node counts as dead, but triggers no reconcile.
+    /// Whether a node has died or the allocator has become unresponsive since the last election. Checked in every
+    /// iteration, because a heartbeat can expire without any event.
     fn has_lost_node(&self, now: Moment) -> bool {
         self.election.alive.iter().any(|node| !self.state.is_alive(node, now))
             || self.election.allocator_turns != self.state.allocator_turns(now)
     }
 
-    /// Gives the datapath the whole hold time from now on, as the agent ends.
+    /// Extends the datapath's deadline by the full hold time and saves the snapshot before the agent exits.
     pub(super) fn extend_deadline_on_exit(&mut self) {
         if self.are_maps_current() {
             self.push_deadline(self.clock.now());
@@ -291,7 +281,7 @@ impl Agent {
         self.is_programmed || !self.datapath.deadline_passed()
     }
 
-    /// Why this node is not ready for traffic; None: it is.
+    /// Why this node is not ready for traffic, or `None` if it is ready.
     pub(super) fn missing_for_readiness(&self) -> Option<String> {
         let listed = &self.state.inputs.listed_kinds;
         let missing: Vec<&str> =
@@ -300,9 +290,9 @@ impl Agent {
             let waits = format!("waiting for the initial list of {}", missing.join(", "));
             Some(self.state.inputs.watch_errors.values().next().map_or(waits.clone(), |why| format!("{waits}: {why}")))
         } else if !self.is_programmed {
-            Some("the maps are not programmed yet".to_owned())
+            Some("the BPF maps are not programmed yet".to_owned())
         } else if !node_status::report(&self.state, true, false, 0).ready {
-            Some("no link with the programs attached is up".to_owned())
+            Some("no interface with the datapath attached is up".to_owned())
         } else if !self.has_peer_tables() {
             Some("waiting for the other nodes' forwarding tables".to_owned())
         } else {
@@ -314,55 +304,68 @@ impl Agent {
         let hold = self.settings.hold_time;
         self.next_deadline_push = Moment(now.0 + MAX_PUSH_INTERVAL.min(hold / 10));
         let pushed = self.datapath.push_deadline(hold);
-        self.problems.set("deadline", pushed.err());
+        self.problems.set(ProblemKind::DeadlineUpdateFailed, pushed.err());
     }
 
     fn scan_flows(&mut self) {
-        self.problems.set_all("rp_filter", self.state.links.keys().filter_map(|link| reverse_path_problem(link)));
+        let strict = |link: &String| Some((ObjectKind::Interface.named(link), reverse_path_problem(link)?));
+        self.problems.set_each(ProblemKind::StrictRpFilter, self.state.links.keys().filter_map(strict));
         let (ports, addresses) = (self.forwarding.services.len(), self.forwarding.vips.len());
         let (scan, udp_flows) = (&self.flow_scan, abi::udp_share(self.datapath.max_flows()[0]));
-        let [slots, most_slots] = self.datapath.slots();
+        let [slots, max_slots] = self.datapath.slots();
         let shorten = "shorten sessionAffinityConfig.clientIP.timeoutSeconds";
-        self.problems.set_all(
-            "tables",
+        self.problems.set(
+            ProblemKind::TableNearlyFull,
             full_tables([
-                ("ports of Services", ports, self.datapath.max_services(), "use fewer ports"),
-                ("addresses", addresses, abi::MAX_VIPS, "let Services share addresses"),
-                ("clients' affinities", scan.affinities, abi::MAX_AFFINITIES, shorten),
-                ("affinities of UDP", scan.udp_affinities as usize, abi::udp_share(abi::MAX_AFFINITIES), shorten),
+                ("Service ports", ports, self.datapath.max_services(), "reduce the number of Service ports"),
+                ("VIPs", addresses, abi::MAX_VIPS, "share IPs between Services"),
+                ("session affinity entries", scan.affinities, abi::MAX_AFFINITIES, shorten),
                 (
-                    "flows of UDP",
+                    "UDP session affinity entries",
+                    scan.udp_affinities as usize,
+                    abi::udp_share(abi::MAX_AFFINITIES),
+                    shorten,
+                ),
+                (
+                    "UDP flows",
                     scan.udp_flows as usize,
                     udp_flows,
-                    "unless a flood invents them, set a larger `--flows`",
+                    "increase `--flows`, unless the cause is a flood of spoofed packets",
                 ),
-                ("slots of Maglev tables", slots as usize, most_slots, "give the agent's pod or its node more memory"),
+                (
+                    "Maglev table slots",
+                    slots as usize,
+                    max_slots,
+                    "raise the agent's memory limit or add memory to the node",
+                ),
             ]),
         );
         if let Ok(replies) = self.datapath.packets(&[abi::Outcome::ReplyByOtherLink]) {
             let is_new = self.replies_by_other_links.replace(replies).is_some_and(|before| replies > before);
-            self.problems.set("return path", is_new.then(|| return_path_problem(self.state.links.values())));
+            self.problems
+                .set(ProblemKind::AsymmetricReturnPath, is_new.then(|| return_path_problem(self.state.links.values())));
         }
         match self.datapath.scan_flows() {
             Ok(scan) => {
                 let now = self.clock.now();
-                if scan.has_left_some {
+                if scan.has_backlog {
                     self.next_scan = Moment(now.0 + BUSY_SCAN_INTERVAL);
                 }
-                self.problems.set("flow table", full_flow_table(scan.flows, self.datapath.max_flows()[0]));
-                self.problems.set("takeover", takeover_problem(scan.breaks_at_takeover));
+                self.problems
+                    .set(ProblemKind::FlowTableNearlyFull, full_flow_table(scan.flows, self.datapath.max_flows()[0]));
+                self.problems.set(ProblemKind::FailoverBrokeConnections, takeover_problem(scan.breaks_at_takeover));
                 self.flow_scan = scan;
                 self.publish_tables(now);
                 if self.has_unneeded_tables(now) {
                     self.debounce.no_later_than(now);
                 }
-                self.problems.clear("flows");
+                self.problems.clear(ProblemKind::FlowScanFailed);
             }
-            Err(error) => self.problems.set("flows", Some(error)),
+            Err(error) => self.problems.set(ProblemKind::FlowScanFailed, Some(error)),
         }
     }
 
-    /// VIPs that this node leads, according to the maps.
+    /// The VIPs that this node's datapath currently answers for.
     pub(super) fn led_vips(&self) -> BTreeSet<IpAddr> {
         self.election.vips.keys().copied().filter(|vip| self.is_answered(*vip)).collect()
     }

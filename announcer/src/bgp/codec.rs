@@ -1,5 +1,5 @@
-//! What a router sends, as far as a speaker needs it that only announces. A router's table may be large: its routes are taken
-//! off the connection and never parsed.
+//! BGP message framing for an advertise-only speaker. A peer's table may be large, so its UPDATE messages are discarded
+//! without being parsed.
 
 use netgauze_bgp_pkt::{BgpMessage, codec::BgpCodec, open::BgpOpenMessage, wire::serializer::BgpMessageWritingError};
 use tokio_util::{
@@ -9,47 +9,47 @@ use tokio_util::{
 
 /// Marker, length and type (RFC 4271 4.1).
 const HEADER_LEN: usize = 19;
-/// This speaker does not offer longer ones (RFC 8654).
+/// Maximum message length. Extended messages (RFC 8654) are not negotiated.
 const MAX_LEN: usize = 4_096;
 
 const OPEN: u8 = 1;
 const NOTIFICATION: u8 = 3;
 const ROUTE_REFRESH: u8 = 5;
 
-/// A message from the router.
+/// A message received from the peer.
 #[derive(Debug)]
 pub(super) enum Received {
     Open(BgpOpenMessage),
     Notification(Notification),
-    /// The router wants to hear all routes again (RFC 2918).
+    /// ROUTE-REFRESH: the peer requests all routes again (RFC 2918).
     RouteRefresh,
-    /// Anything else only shows that the router lives.
+    /// KEEPALIVE, UPDATE or an unknown type. Only restarts the hold timer.
     Other,
 }
 
-/// Why the router ends the session (RFC 4271 4.5).
+/// A NOTIFICATION message, with which the peer closes the session (RFC 4271 section 4.5).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Notification {
     pub(super) code: u8,
     pub(super) subcode: u8,
-    /// What the router's administrator has to say (RFC 9003).
+    /// The Shutdown Communication, if any (RFC 9003).
     pub(super) text: Option<String>,
 }
 
-/// The connection carries something else than BGP.
+/// A failure to read or write a BGP message.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CodecError {
     #[error("{0}")]
     Io(#[from] std::io::Error),
-    #[error("its message is not BGP: check the port")]
+    #[error("peer sent an invalid BGP message header; check transport.peerPort")]
     NotBgp,
-    #[error("its OPEN message cannot be read: {0}")]
+    #[error("cannot parse the peer's OPEN message: {0}")]
     Open(String),
-    #[error("a message cannot be written: {0}")]
+    #[error("cannot encode a BGP message: {0}")]
     Write(#[from] BgpMessageWritingError),
 }
 
-/// Frames of a session with four-byte AS numbers.
+/// The message codec for a session with 4-octet AS numbers.
 pub(super) struct Codec(BgpCodec);
 
 impl Codec {
@@ -107,31 +107,80 @@ impl Notification {
     }
 }
 
+/// Returns the name of a NOTIFICATION's error subcode, or of its code if the subcode has none (RFC 4271 section 4.5,
+/// RFC 4486, RFC 5492, RFC 6608, RFC 7313, RFC 8538, RFC 9234, RFC 9384).
+const fn error_name(code: u8, subcode: u8) -> &'static str {
+    match (code, subcode) {
+        (1, 1) => "Connection Not Synchronized",
+        (1, 2) => "Bad Message Length",
+        (1, 3) => "Bad Message Type",
+        (1, _) => "Message Header Error",
+        (2, 1) => "Unsupported Version Number",
+        (2, 2) => "Bad Peer AS",
+        (2, 3) => "Bad BGP Identifier",
+        (2, 4) => "Unsupported Optional Parameter",
+        (2, 6) => "Unacceptable Hold Time",
+        (2, 7) => "Unsupported Capability",
+        (2, 11) => "Role Mismatch",
+        (2, _) => "OPEN Message Error",
+        (3, 1) => "Malformed Attribute List",
+        (3, 2) => "Unrecognized Well-known Attribute",
+        (3, 3) => "Missing Well-known Attribute",
+        (3, 4) => "Attribute Flags Error",
+        (3, 5) => "Attribute Length Error",
+        (3, 6) => "Invalid ORIGIN Attribute",
+        (3, 8) => "Invalid NEXT_HOP Attribute",
+        (3, 9) => "Optional Attribute Error",
+        (3, 10) => "Invalid Network Field",
+        (3, 11) => "Malformed AS_PATH",
+        (3, _) => "UPDATE Message Error",
+        (4, _) => "Hold Timer Expired",
+        (5, 1) => "Receive Unexpected Message in OpenSent State",
+        (5, 2) => "Receive Unexpected Message in OpenConfirm State",
+        (5, 3) => "Receive Unexpected Message in Established State",
+        (5, _) => "Finite State Machine Error",
+        (6, 1) => "Maximum Number of Prefixes Reached",
+        (6, 2) => "Administrative Shutdown",
+        (6, 3) => "Peer De-configured",
+        (6, 4) => "Administrative Reset",
+        (6, 5) => "Connection Rejected",
+        (6, 6) => "Other Configuration Change",
+        (6, 7) => "Connection Collision Resolution",
+        (6, 8) => "Out of Resources",
+        (6, 9) => "Hard Reset",
+        (6, 10) => "BFD Down",
+        (6, _) => "Cease",
+        (7, _) => "ROUTE-REFRESH Message Error",
+        _ => "unknown error code",
+    }
+}
+
+/// Returns what an operator should do about a NOTIFICATION, if anything.
+const fn remedy(code: u8, subcode: u8) -> Option<&'static str> {
+    Some(match (code, subcode) {
+        (2, 2) => "check localASN, and remote-as on the router",
+        (2, 3) => "check that no other router uses this node's first IPv4 address as its router ID",
+        (2, 6) => "check timers.holdTimeSeconds",
+        (2, 7) => "list only address families that the peer supports in spec.families",
+        (3, _) => "this is a bug in announcer, please report it",
+        (4, _) => "check connectivity from this node to the peer",
+        (6, 0) => "if the peer uses BFD, set bfd.enabled in the BGPPeerConfig",
+        (6, 1) => "raise maximum-prefix on the router, or aggregate routes",
+        (6, 3 | 5) => "add this node as a neighbor on the router",
+        (6, 7) => "check for another BGP speaker on this node",
+        (6, 10) => "if this persists, set bfd.enabled in the BGPPeerConfig",
+        _ => return None,
+    })
+}
+
 impl std::fmt::Display for Notification {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Self { code, subcode, text } = self;
-        match (code, subcode) {
-            (2, 2) => f.write_str(
-                "it expects another AS number from this node: correct localASN, or `remote-as` at the router",
-            ),
-            (2, 3) => f.write_str("another router has this node's BGP identifier, which is its first IPv4 address"),
-            (2, 6) => f.write_str("it does not accept the hold time: correct timers.holdTimeSeconds"),
-            (2, 7) => f.write_str("it does not speak one of the IP families: name the others in spec.families"),
-            (3, _) => write!(f, "it does not accept a route (error 3/{subcode}); this is a bug, please report it"),
-            (4, _) => f.write_str("it has not heard this node for the hold time"),
-            (6, 0) => f.write_str(
-                "it has ended the session without a reason; if it uses BFD, set bfd.enabled in the BGPPeerConfig",
-            ),
-            (6, 1) => f.write_str("it accepts no more routes: raise `maximum-prefix` there, or use aggregation"),
-            (6, 2) => f.write_str("an administrator has shut the session down there"),
-            (6, 3) => f.write_str("this node has been removed from its configuration"),
-            (6, 5) => f.write_str("it does not accept this node: add the node's address to its neighbors"),
-            (6, 4 | 6 | 9) => f.write_str("it was told to begin the session anew"),
-            (6, 7) => f.write_str("it has another session with this node: another BGP speaker runs here"),
-            (6, 10) => f.write_str("BFD has not heard this node: if that lasts, set bfd.enabled in the BGPPeerConfig"),
-            _ => write!(f, "error {code}/{subcode} of RFC 4271"),
-        }?;
-        text.as_ref().map_or(Ok(()), |text| write!(f, " ({text:?})"))
+        write!(f, "peer sent NOTIFICATION {code}/{subcode} ({})", error_name(*code, *subcode))?;
+        if let Some(text) = text {
+            write!(f, ": {text:?}")?;
+        }
+        remedy(*code, *subcode).map_or(Ok(()), |remedy| write!(f, "; {remedy}"))
     }
 }
 
@@ -147,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn a_routers_routes_are_skipped_however_the_bytes_arrive() {
+    fn skips_updates_that_arrive_byte_by_byte() {
         let mut codec = Codec::new();
         let mut buffer = BytesMut::new();
         let mut seen = Vec::new();
@@ -160,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn another_protocol_is_no_session() {
+    fn rejects_invalid_marker_and_length() {
         let mut buffer = BytesMut::from(&b"HTTP/1.1 400 Bad Request\r\n"[..]);
         assert!(matches!(Codec::new().decode(&mut buffer), Err(CodecError::NotBgp)));
         for len in [18_u16, 4_097] {
@@ -172,7 +221,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_first_message_of_a_router_stops_the_agent(
+        fn malformed_open_never_panics(
             fixed: [u8; 8],
             capabilities in prop::collection::vec((1..80_u8, prop::collection::vec(any::<u8>(), 0..20)), 0..6),
             cut in 0..4_usize,
@@ -187,14 +236,14 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_is_told_in_words_with_what_the_administrator_says() {
-        let told = |body: &[u8]| match Codec::new().decode(&mut BytesMut::from(&frame(3, body)[..])) {
+    fn notification_shows_code_name_and_shutdown_communication() {
+        let message = |body: &[u8]| match Codec::new().decode(&mut BytesMut::from(&frame(3, body)[..])) {
             Ok(Some(Received::Notification(notification))) => notification.to_string(),
             other => panic!("{other:?}"),
         };
-        assert!(told(&[2, 2]).contains("localASN"));
-        assert!(told(&[6, 2, 4, b'n', b'i', b'c', b'e']).ends_with("there (\"nice\")"));
-        assert!(told(&[6, 2, 200, b'n']).ends_with("there"));
-        assert!(told(&[]).contains("0/0"));
+        assert!(message(&[2, 2]).contains("localASN"));
+        assert!(message(&[6, 2, 4, b'n', b'i', b'c', b'e']).ends_with("(Administrative Shutdown): \"nice\""));
+        assert!(message(&[6, 2, 200, b'n']).ends_with("6/2 (Administrative Shutdown)"));
+        assert!(message(&[]).contains("0/0"));
     }
 }

@@ -1,9 +1,10 @@
-//! Puts addresses on a link of this node, from which its own routing daemon takes them: Talos' BGP, Cilium's, FRR or BIRD. They
-//! have a limited lifetime, so the kernel removes them if the agent stays away.
+//! Adds VIPs to a local interface, from which a routing daemon on the node (Talos, Cilium, FRR or BIRD) redistributes
+//! them. The addresses have a finite lifetime, so the kernel removes them if the agent stays down.
 //!
-//! The node does not own them. Their routes in table `local` are removed, so that no port of the node is reachable by them where the
-//! programs do not look, and no other link answers ARP for them. IPv4 addresses have the scope of a link, by which Talos tells that they
-//! are not the node's. The link is a bridge without ports: Cilium takes addresses of dummy links for the node's, and none of bridges.
+//! The node must not treat the VIPs as local. Their routes are deleted from the `local` table, so that they expose no
+//! host port on unserved interfaces and no interface answers ARP for them. IPv4 addresses have link scope, which makes
+//! Talos exclude them from the node's addresses. The interface is a bridge without ports, because Cilium treats
+//! addresses on dummy interfaces as node addresses but ignores bridges.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,23 +24,24 @@ use rtnetlink::{
 };
 use tokio::time::sleep;
 
-/// The alias of a link that an agent has made. One that the node's configuration has made stays.
+/// The alias that marks the interface as created by an agent. An interface without it is never deleted.
 const ALIAS: &str = "announcer";
-/// The kernel gives an IPv6 address to the node a moment after it was added: when duplicate address detection would be over.
-const MOMENT: Duration = Duration::from_millis(2);
-const MOMENTS: u32 = 100;
+/// Polling interval for an IPv6 address's local route, which the kernel adds asynchronously even without DAD.
+const LOCAL_ROUTE_POLL_INTERVAL: Duration = Duration::from_millis(2);
+const MAX_LOCAL_ROUTE_POLLS: u32 = 100;
 
-/// Why the addresses are not on the link.
+/// A failure to configure [`HOST_LINK`].
 #[derive(Debug, thiserror::Error)]
 pub(super) enum HostLinkError {
-    #[error("cannot use link {HOST_LINK}: {0}")]
+    #[error("cannot configure interface {HOST_LINK}: {0}")]
     Netlink(#[from] Error),
-    #[error("cannot speak to the kernel about link {HOST_LINK}: {0}")]
+    #[error("cannot open a netlink socket to configure interface {HOST_LINK}: {0}")]
     Io(#[from] std::io::Error),
-    #[error("link {HOST_LINK} has been removed")]
+    #[error("interface {HOST_LINK} was deleted while it was being configured")]
     Gone,
     #[error(
-        "this kernel has no bridges: load module bridge, or have the node's configuration make {HOST_LINK} as a dummy link"
+        "cannot create interface {HOST_LINK}: the kernel has no bridge support; load the bridge module, or create \
+         {HOST_LINK} as a dummy interface in the node's configuration"
     )]
     NoBridge,
 }
@@ -47,12 +49,12 @@ pub(super) enum HostLinkError {
 struct HostLink {
     handle: Handle,
     index: u32,
-    /// An agent has made it.
+    /// Whether an agent created the interface.
     is_own: bool,
     is_up: bool,
 }
 
-/// Brings the link's addresses in line with `wanted`, and renews those whose lifetime has begun to run out.
+/// Reconciles the interface's addresses with `wanted`, and renews those that have used a quarter of their lifetime.
 pub(super) async fn set(wanted: &BTreeSet<IpAddr>, lifetime: Duration) -> Result<(), HostLinkError> {
     let handle = connect()?;
     let link = match HostLink::find(&handle).await? {
@@ -71,12 +73,12 @@ pub(super) async fn set(wanted: &BTreeSet<IpAddr>, lifetime: Duration) -> Result
         if left.is_none_or(|left| left < lifetime * 3 / 4) {
             link.add(*ip, lifetime).await?;
         }
-        link.disown(*ip, left.is_none()).await?;
+        link.remove_local_route(*ip, left.is_none()).await?;
     }
     Ok(())
 }
 
-/// Removes the link, or only its addresses if the node's configuration has made it. Returns whether there was anything.
+/// Deletes the interface, or only our addresses if no agent created it. Returns whether anything was removed.
 pub(super) async fn remove() -> Result<bool, HostLinkError> {
     let handle = connect()?;
     let Some(link) = HostLink::find(&handle).await? else { return Ok(false) };
@@ -91,7 +93,7 @@ pub(super) async fn remove() -> Result<bool, HostLinkError> {
     Ok(!present.is_empty())
 }
 
-/// The connection ends with the last handle.
+/// Opens a netlink connection, which closes when the last handle is dropped.
 fn connect() -> std::io::Result<Handle> {
     let (connection, handle, _) = new_connection()?;
     tokio::spawn(connection);
@@ -126,12 +128,13 @@ impl HostLink {
             .await
             .map_err(|error| if has_code(&error, libc::EOPNOTSUPP) { HostLinkError::NoBridge } else { error.into() })?;
         let link = Self::find(handle).await?.ok_or(HostLinkError::Gone)?;
-        // The kernel takes no alias from the message that makes a link.
+        // The kernel ignores the alias in the request that creates an interface.
         handle.link().set(LinkUnspec::new_with_index(link.index).alias(ALIAS).up().build()).execute().await?;
         Ok(Self { is_own: true, is_up: true, ..link })
     }
 
-    /// The addresses that agents have put there, each with the rest of its lifetime. Others' last for ever, or are preferred for a time.
+    /// Returns the addresses added by agents, with their remaining lifetimes. Other addresses are permanent or have a
+    /// nonzero preferred lifetime.
     async fn addresses(&self) -> Result<BTreeMap<IpAddr, (Duration, AddressMessage)>, Error> {
         let all: Vec<AddressMessage> =
             self.handle.address().get().set_link_index_filter(self.index).execute().try_collect().await?;
@@ -155,7 +158,8 @@ impl HostLink {
         let mut request = self.handle.address().add(self.index, ip, max_prefix_len(ip)).replace();
         let message = request.message_mut();
         message.header.scope = AddressScope::Link;
-        // The node's own packets must not go to this link, nor have the address as their source: it is deprecated from the start.
+        // No prefix route and a preferred lifetime of 0: the node must not route to this interface or use the VIP as a
+        // source.
         message.attributes.push(AddressAttribute::Flags(AddressFlags::Noprefixroute | AddressFlags::Nodad));
         let mut info = CacheInfo::default();
         info.ifa_valid = u32::try_from(lifetime.as_secs()).unwrap_or(u32::MAX - 1);
@@ -163,9 +167,10 @@ impl HostLink {
         request.execute().await
     }
 
-    /// Takes an address from the node itself, which also gets it back when the link goes down and up. `is_new`: it was added just now.
-    async fn disown(&self, ip: IpAddr, is_new: bool) -> Result<(), Error> {
-        for _ in 0..MOMENTS {
+    /// Deletes the address's route from the `local` table. The kernel restores that route when the interface flaps. If
+    /// `is_new`, waits for the route to appear first.
+    async fn remove_local_route(&self, ip: IpAddr, is_new: bool) -> Result<(), Error> {
+        for _ in 0..MAX_LOCAL_ROUTE_POLLS {
             let route = RouteMessageBuilder::<IpAddr>::new().destination_prefix(ip, max_prefix_len(ip));
             let Ok(route) = route else { return Ok(()) };
             let route = route
@@ -176,7 +181,7 @@ impl HostLink {
                 .kind(RouteType::Local);
             match self.handle.route().del(route.build()).execute().await {
                 Err(error) if !has_code(&error, libc::ESRCH) => return Err(error),
-                Err(_) if is_new => sleep(MOMENT).await,
+                Err(_) if is_new => sleep(LOCAL_ROUTE_POLL_INTERVAL).await,
                 _ => return Ok(()),
             }
         }

@@ -1,12 +1,12 @@
-//! Speaks BGP to routers: it announces routes and learns none. Agents call the routers, so nothing listens on the node, and other
-//! BGP speakers there are not disturbed.
+//! An advertise-only BGP speaker. The agent always initiates the connection and does not listen, so it does not
+//! conflict with other BGP speakers on the node.
 //!
-//! Each session is a task that is fed with the routes that are wanted now. When the agent ends, its connections end without a
-//! word: routers then keep the routes for a while (RFC 4724), since the datapath goes on.
+//! Each session is a task that watches its desired routes. When the agent exits, connections close without a
+//! NOTIFICATION, so peers retain the routes (graceful restart, RFC 4724) while the datapath keeps forwarding.
 //!
-//! Where a node's own routing daemon has the session, it is given the addresses on a link.
+//! If a routing daemon on the node owns the session instead, the VIPs are exported to it on an interface.
 //!
-//! Must not know: why a route is wanted.
+//! Must not know: why a route is advertised.
 
 mod codec;
 mod host_link;
@@ -30,26 +30,26 @@ use announcer_core::{
 use tokio::{sync::watch, task::JoinHandle, time::sleep};
 use tracing::{info, warn};
 
-use self::session::{SessionError, Surroundings};
+use self::session::{SessionError, SessionInputs};
 
-/// The first delay after a failure. A router's daemon is called again soon after it has started.
+/// Initial reconnect delay. Short, so that the session returns soon after the peer restarts.
 const FIRST_DELAY: Duration = Duration::from_secs(1);
-/// The longest, unless only somebody's hand can mend the failure.
+/// Maximum reconnect delay, except for errors that need an operator.
 const MAX_DELAY: Duration = Duration::from_secs(2);
 
-/// The longest time between two looks at the link for the node's own daemon.
+/// Maximum interval between reconciliations of the host interface.
 const LINK_CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// More than a hundred years.
-const FOR_EVER: Duration = Duration::from_secs(u32::MAX as u64);
+/// A timeout that never expires in practice (more than 100 years).
+const FOREVER: Duration = Duration::from_secs(u32::MAX as u64);
 
-/// A session as it is now.
+/// The current state of a session.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct SessionState {
-    /// How many routes the router knows. None: there is no session.
+    /// Number of prefixes advertised to the peer. `None` if the session is not Established.
     pub(crate) routes: Option<usize>,
-    /// Why the last attempt failed, and what to do about it.
+    /// The cause of the last failure, and its remedy.
     pub(crate) error: Option<String>,
-    /// The IP family of routes that the session cannot carry.
+    /// The address family of routes that the session cannot carry.
     pub(crate) missing_family: Option<Family>,
 }
 
@@ -61,29 +61,29 @@ struct RunningSession {
     task: JoinHandle<()>,
 }
 
-/// All sessions of this node.
+/// The BGP speaker, which owns all sessions of this node.
 pub(crate) struct Speaker {
     passwords: PathBuf,
     sessions: BTreeMap<String, RunningSession>,
     states: States,
     /// See [`BgpPlan::refused`].
     refused: BTreeMap<String, String>,
-    /// What shall be on the link for the node's own daemon. None: the first plan is not made yet.
+    /// The desired state of the host interface. `None` until the first plan is applied.
     host_link: Option<watch::Sender<Option<HostLinkPlan>>>,
-    /// How long addresses stay there when the agent is away.
+    /// Lifetime of the addresses on the host interface when the agent is down.
     hold_time: Duration,
-    /// An earlier run of the agent has left a datapath, and maybe routes.
+    /// Whether a previous agent run left a datapath, so that peers may hold stale routes.
     is_restart: bool,
 }
 
 impl Speaker {
-    /// `passwords`: a directory with a file for each.
+    /// Creates a speaker without sessions. `passwords` is a directory with one file per TCP MD5 password.
     pub(crate) fn new(passwords: PathBuf, hold_time: Duration, is_restart: bool) -> Self {
         let (sessions, states) = (BTreeMap::new(), States::default());
         Self { passwords, sessions, states, refused: BTreeMap::new(), host_link: None, hold_time, is_restart }
     }
 
-    /// Takes routes back that are not wanted any more. To be called before the datapath ceases to serve them.
+    /// Withdraws the routes that are not in `plan`. Call this before the datapath stops serving them.
     pub(crate) fn withdraw(&self, plan: &BgpPlan) {
         for (name, session) in &self.sessions {
             let wanted = plan.routes(name).map(|routes| &routes.prefixes);
@@ -109,7 +109,7 @@ impl Speaker {
         }
     }
 
-    /// Begins and ends sessions, and tells the routers what has changed. To be called when the datapath serves the routes.
+    /// Opens and closes sessions and advertises route changes. Call this once the datapath serves the routes.
     pub(crate) fn set(&mut self, plan: &BgpPlan) {
         self.set_host_link(plan);
         self.refused.clone_from(&plan.refused);
@@ -119,7 +119,7 @@ impl Speaker {
             if wanted == Some(&session.settings) || wanted.is_none() && plan.unresolved.contains_key(name) {
                 return true;
             }
-            // A router that is to have another session keeps the routes if this one ends without a word.
+            // If the session is being replaced, close it without a NOTIFICATION so that the peer retains the routes.
             if plan.sessions.values().any(|wanted| wanted.settings.router() == session.settings.router()) {
                 session.task.abort();
                 changed.insert(session.settings.router());
@@ -140,9 +140,9 @@ impl Speaker {
             if plan.is_able && !self.sessions.contains_key(name) {
                 let (sender, routes) = watch::channel(Arc::new(wanted.routes.clone()));
                 let is_restart = self.is_restart || changed.contains(&wanted.settings.router());
-                let surroundings = Surroundings { passwords: self.passwords.clone(), routes, is_restart };
+                let inputs = SessionInputs { passwords: self.passwords.clone(), routes, is_restart };
                 let settings = wanted.settings.clone();
-                let task = keep_session(name.clone(), settings.clone(), surroundings, Arc::clone(&self.states));
+                let task = keep_session(name.clone(), settings.clone(), inputs, Arc::clone(&self.states));
                 self.sessions
                     .insert(name.clone(), RunningSession { settings, routes: sender, task: tokio::spawn(task) });
             }
@@ -158,7 +158,7 @@ impl Speaker {
                     is_changed
                 });
             }
-            // Until this node can serve, what an earlier run of the agent has put there stays.
+            // Keep the addresses from the previous agent run until this node can serve.
             None if plan.is_able || plan.host_link.is_none() => {
                 let (sender, wanted) = watch::channel(plan.host_link.clone());
                 tokio::spawn(keep_host_link(wanted, self.hold_time, Arc::clone(&self.states)));
@@ -168,21 +168,21 @@ impl Speaker {
         }
     }
 
-    /// Whether a router knows a route to this node.
+    /// Whether any route is advertised to a peer.
     pub(crate) fn has_routes(&self) -> bool {
         self.states().values().any(|state| state.routes.is_some_and(|routes| routes > 0))
     }
 
-    /// Wanted sessions that cannot begin, and why. One that is there already goes on.
+    /// Returns the configured sessions that cannot be opened, with the cause. Omits sessions that are already running.
     pub(crate) fn refused(&self) -> impl Iterator<Item = (String, SessionState)> {
         let refused = self.refused.iter().filter(|(name, _)| !self.sessions.contains_key(*name));
         refused.map(|(name, why)| (name.clone(), SessionState { error: Some(why.clone()), ..SessionState::default() }))
     }
 
-    /// Each other wanted session as it is now.
+    /// Returns the state of each running session.
     pub(crate) fn states(&self) -> BTreeMap<String, SessionState> {
         let mut states = self.states.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        // The task of a session that is not wanted any more may still have said something.
+        // The task of a removed session may have written its state after the removal.
         let host_link = self.host_link.as_ref().and_then(|wanted| wanted.borrow().clone()).unwrap_or_default();
         states.retain(|name, _| self.sessions.contains_key(name) || host_link.names.contains(name));
         states
@@ -190,15 +190,15 @@ impl Speaker {
 }
 
 impl Drop for Speaker {
-    /// The agent ends: the connections must end without a word, so that routers keep the routes.
+    /// Closes the connections without a NOTIFICATION, so that peers retain the routes.
     fn drop(&mut self) {
         self.sessions.values().for_each(|session| session.task.abort());
     }
 }
 
-/// Keeps the link for the node's own daemon as it is wanted, until the agent ends. Then the addresses stay for their lifetime.
+/// Reconciles the host interface until the agent exits. The addresses then remain until their lifetime expires.
 async fn keep_host_link(mut wanted: watch::Receiver<Option<HostLinkPlan>>, lifetime: Duration, states: States) {
-    let mut said = None;
+    let mut last_error = None;
     loop {
         let plan = wanted.borrow_and_update().clone();
         let outcome = match &plan {
@@ -206,20 +206,20 @@ async fn keep_host_link(mut wanted: watch::Receiver<Option<HostLinkPlan>>, lifet
             None => host_link::remove().await.map(drop),
         };
         let error = outcome.err().map(|error| error.to_string());
-        if let Some(text) = error.as_ref().filter(|text| said.as_ref() != Some(*text)) {
-            warn!("a routing daemon of this node lacks addresses: {text}");
+        if let Some(text) = error.as_ref().filter(|text| last_error.as_ref() != Some(*text)) {
+            warn!("cannot export VIPs to the node's routing daemon: {text}");
         }
         let pause = match (&error, &plan) {
             (Some(_), _) => MAX_DELAY,
             (None, Some(_)) => LINK_CHECK_INTERVAL.min(lifetime / 4),
-            (None, None) => FOR_EVER,
+            (None, None) => FOREVER,
         };
         for name in plan.iter().flat_map(|plan| &plan.names) {
             let routes = plan.as_ref().filter(|_| error.is_none()).map(|plan| plan.addresses.len());
             let state = SessionState { routes, error: error.clone(), missing_family: None };
             states.lock().unwrap_or_else(PoisonError::into_inner).insert(name.clone(), state);
         }
-        said = error;
+        last_error = error;
         tokio::select! {
             changed = wanted.changed() => if changed.is_err() { return },
             () = sleep(pause) => {}
@@ -227,14 +227,14 @@ async fn keep_host_link(mut wanted: watch::Receiver<Option<HostLinkPlan>>, lifet
     }
 }
 
-/// Removes the link for the node's own daemon. Returns whether there was anything to remove.
+/// Removes the host interface. Returns whether there was anything to remove.
 pub(crate) fn remove_host_link() -> anyhow::Result<bool> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     Ok(runtime.block_on(host_link::remove())?)
 }
 
-/// Calls the router again and again until the session is not wanted any more.
-async fn keep_session(name: String, settings: SessionSettings, mut surroundings: Surroundings, states: States) {
+/// Runs a session, reconnecting with backoff until it is removed from the configuration.
+async fn keep_session(name: String, settings: SessionSettings, mut inputs: SessionInputs, states: States) {
     let set = |state: SessionState| {
         let mut states = states.lock().unwrap_or_else(PoisonError::into_inner);
         states.insert(name.clone(), state.clone()).as_ref() != Some(&state)
@@ -245,12 +245,12 @@ async fn keep_session(name: String, settings: SessionSettings, mut surroundings:
     loop {
         let report = |routes, missing_family| {
             if set(SessionState { routes: Some(routes), error: None, missing_family }) {
-                info!(session = name, routes, "the router knows this node's routes");
+                info!(session = name, routes, "BGP session Established; routes advertised");
             }
         };
-        let outcome = session::run(&settings, &mut surroundings, report).await;
+        let outcome = session::run(&settings, &mut inputs, report).await;
         let Err(error) = outcome else { return };
-        if surroundings.routes.has_changed().is_err() {
+        if inputs.routes.has_changed().is_err() {
             return;
         }
         let had_session = states
@@ -258,18 +258,20 @@ async fn keep_session(name: String, settings: SessionSettings, mut surroundings:
             .unwrap_or_else(PoisonError::into_inner)
             .get(&name)
             .is_some_and(|state| state.routes.is_some());
-        // After a refusal some routers close connections without a word, for minutes. The reason is still the same.
-        let is_pause = matches!(error, SessionError::Unknown) && !had_session;
+        // After a NOTIFICATION, some routers close new connections silently for minutes. Keep reporting the original
+        // cause.
+        let is_pause = matches!(error, SessionError::ClosedBeforeEstablished) && !had_session;
         let text = refusal.take().filter(|_| is_pause).unwrap_or_else(|| error.to_string());
-        refusal = (is_pause || error.is_lasting()).then(|| text.clone());
+        refusal = (is_pause || error.needs_operator()).then(|| text.clone());
         if set(SessionState { routes: None, error: Some(text.clone()), missing_family: None }) {
-            warn!(session = name, router = %settings.address, "no BGP session: {text}");
+            warn!(session = name, router = %settings.address, "BGP session is down: {text}");
         }
-        let longest = if error.is_lasting() { Duration::from_secs(settings.connect_retry.into()) } else { MAX_DELAY };
+        let longest =
+            if error.needs_operator() { Duration::from_secs(settings.connect_retry.into()) } else { MAX_DELAY };
         delay = if had_session { FIRST_DELAY } else { (delay * 2).min(longest).max(FIRST_DELAY) };
         tokio::select! {
             () = sleep(delay) => {}
-            () = async { while surroundings.routes.changed().await.is_ok() {} } => return,
+            () = async { while inputs.routes.changed().await.is_ok() {} } => return,
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What both sides say of themselves at the beginning (RFC 4271 4.2, RFC 5492).
+//! The OPEN message and capability negotiation (RFC 4271 section 4.2, RFC 5492).
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -13,29 +13,35 @@ use netgauze_bgp_pkt::{
 };
 use netgauze_iana::address_family::{AddressFamily, AddressType};
 
-/// Stands for a four-byte AS number in a field of two (RFC 6793).
+/// Placeholder for a 4-octet AS number in a 2-octet field (RFC 6793).
 const AS_TRANS: u16 = 23_456;
 
-/// What both sides agree on.
+/// The negotiated session parameters.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Agreement {
+pub(super) struct Negotiated {
     pub(super) families: BTreeSet<Family>,
-    /// The router has the AS number of the nodes (iBGP).
+    /// Whether the peer is in the local AS (iBGP).
     pub(super) is_internal: bool,
-    /// IPv4 routes may lead to an IPv6 address (RFC 8950).
-    pub(super) v4_by_v6: bool,
-    /// None: neither side watches the other.
+    /// Whether IPv4 routes may have an IPv6 next hop (RFC 8950).
+    pub(super) extended_next_hop: bool,
+    /// `None` for a hold time of 0, which disables the hold timer and KEEPALIVE messages.
     pub(super) hold_time: Option<Duration>,
 }
 
-/// Why a session cannot be, although the router answers.
+/// The reason for rejecting the peer's OPEN message.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Disagreement {
-    #[error("the router's AS number is {0}: correct peerASN")]
-    WrongAs(u32),
-    #[error("the router knows no four-byte AS numbers (RFC 6793): update it")]
-    OldRouter,
-    #[error("the router speaks none of the IP families in spec.families")]
+pub(super) enum OpenError {
+    #[error("sent NOTIFICATION 2/2 (Bad Peer AS): the peer is in AS {0}; check peerASN")]
+    BadPeerAs(u32),
+    #[error(
+        "sent NOTIFICATION 2/7 (Unsupported Capability): the peer does not support 4-octet AS numbers (RFC 6793); \
+         upgrade the router"
+    )]
+    NoFourOctetAs,
+    #[error(
+        "sent NOTIFICATION 2/7 (Unsupported Capability): the peer supports none of the address families in \
+         spec.families; activate one on the router"
+    )]
     NoFamily,
 }
 
@@ -46,13 +52,15 @@ fn address_type(family: Family) -> AddressType {
     }
 }
 
-/// The first message. `restart_time`: see [`Routes::restart_time`](announcer_core::bgp::Routes::restart_time). `is_restart`: the router may know routes from an earlier run of the agent (RFC 4724).
+/// Builds the OPEN message. For `restart_time`, see
+/// [`Routes::restart_time`](announcer_core::bgp::Routes::restart_time). `is_restart` sets the Restart State bit (RFC
+/// 4724).
 pub(super) fn message(settings: &SessionSettings, restart_time: Option<u16>, is_restart: bool) -> BgpMessage {
     let types = settings.families.iter().copied().map(address_type);
     let families =
         types.clone().map(|kind| BgpCapability::MultiProtocolExtensions(MultiProtocolExtensionsCapability::new(kind)));
     let restart = restart_time.map(|time| {
-        // The datapath goes on without the agent.
+        // Set the Forwarding State bit: the datapath keeps forwarding without the agent.
         let kept: Vec<_> = types.map(|kind| GracefulRestartAddressFamily::new(true, kind)).collect();
         BgpCapability::GracefulRestartCapability(GracefulRestartCapability::new(is_restart, false, time, kept))
     });
@@ -70,40 +78,40 @@ pub(super) fn message(settings: &SessionSettings, restart_time: Option<u16>, is_
     ))
 }
 
-/// What follows from the router's first message.
-pub(super) fn agree(settings: &SessionSettings, open: &BgpOpenMessage) -> Result<Agreement, Disagreement> {
+/// Validates the peer's OPEN message and negotiates the session parameters.
+pub(super) fn negotiate(settings: &SessionSettings, open: &BgpOpenMessage) -> Result<Negotiated, OpenError> {
     let capabilities = open.capabilities();
     let asn = capabilities.iter().find_map(|capability| match capability {
         BgpCapability::FourOctetAs(capability) => Some(capability.asn4()),
         _ => None,
     });
-    let asn = asn.ok_or(Disagreement::OldRouter)?;
+    let asn = asn.ok_or(OpenError::NoFourOctetAs)?;
     if settings.peer_asn.is_some_and(|expected| expected != asn) {
-        return Err(Disagreement::WrongAs(asn));
+        return Err(OpenError::BadPeerAs(asn));
     }
     let mut types = capabilities.iter().filter_map(|capability| match capability {
         BgpCapability::MultiProtocolExtensions(family) => Some(family.address_type()),
         _ => None,
     });
     let offered: Vec<AddressType> = types.by_ref().collect();
-    // A router that names no family speaks IPv4.
+    // A peer without the multiprotocol capability supports only IPv4 unicast.
     let speaks =
         |family: &&Family| offered.contains(&address_type(**family)) || offered.is_empty() && **family == Family::V4;
     let families: BTreeSet<Family> = settings.families.iter().filter(speaks).copied().collect();
     if families.is_empty() {
-        return Err(Disagreement::NoFamily);
+        return Err(OpenError::NoFamily);
     }
-    let v4_by_v6 = capabilities.iter().any(|capability| match capability {
+    let extended_next_hop = capabilities.iter().any(|capability| match capability {
         BgpCapability::ExtendedNextHopEncoding(capability) => capability.encodings().iter().any(|encoding| {
             (encoding.address_type(), encoding.next_hop_afi()) == (AddressType::Ipv4Unicast, AddressFamily::IPv6)
         }),
         _ => false,
     });
     let hold_time = open.hold_time().min(settings.hold_time);
-    Ok(Agreement {
+    Ok(Negotiated {
         families,
         is_internal: asn == settings.local_asn,
-        v4_by_v6,
+        extended_next_hop,
         hold_time: (hold_time > 0).then(|| Duration::from_secs(hold_time.into())),
     })
 }

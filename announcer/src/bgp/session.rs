@@ -1,4 +1,13 @@
-//! One session with a router, from the call to its end. The agent always calls, and only announces.
+//! One BGP session, from connect to close. The agent is always the active side and only advertises routes.
+//!
+//! | State (RFC 4271) | Waits for | Next state |
+//! | --- | --- | --- |
+//! | Connect | the TCP handshake | OpenSent |
+//! | OpenSent | the peer's OPEN | OpenConfirm |
+//! | OpenConfirm | the peer's KEEPALIVE | Established |
+//! | Established | route changes, messages and timers | Idle, on an error or when deconfigured |
+//!
+//! An error in any state returns to Idle, and the caller reconnects.
 
 use std::{
     io,
@@ -26,139 +35,143 @@ use tokio::{
 use tokio_util::codec::Framed;
 
 use super::{
-    FOR_EVER,
+    FOREVER,
     codec::{Codec, CodecError, Notification, Received},
-    open::{self, Disagreement},
+    open::{self, OpenError},
     other_speaker, socket,
-    updates::{self, Context, Known},
+    updates::{self, AdjRibOut, Context},
 };
 
-/// How long a router may take to answer the call, and then to say who it is.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for each of the states Connect, OpenSent and OpenConfirm.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Why a session ended, or did not begin.
+/// The reason that a session closed or did not reach Established.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum SessionError {
-    #[error("{0}: check its address, and that BGP is on there")]
+    #[error("cannot connect to the peer: {0}; check peerAddress, and that BGP is enabled on the router")]
     Unreachable(io::Error),
     #[error(
-        "it does not answer: check its address, its firewall and a password; with transport.sourceInterface, also its route to that address"
+        "timed out waiting for the peer; check peerAddress, firewalls and the TCP MD5 password, and with \
+         transport.sourceInterface, the peer's route to the source address"
     )]
-    Silent,
+    Timeout,
     #[error(
-        "there is no password {name}: add it with `kubectl -n announcer-system create secret generic announcer-bgp --from-literal={name}=…`"
+        "TCP MD5 password {name} not found; create it with `kubectl -n announcer-system create secret generic \
+         announcer-bgp --from-literal={name}=…`"
     )]
     NoPassword { name: String },
     #[error(
-        "it closes the connection at once: add this node's address to its neighbors, and see that no other BGP speaker runs on this node. \
-         It may also pause after an error, such as BFD that got no answer: BIRD does for a minute or more (`error wait time`)"
+        "peer closed the connection before the session was Established; add this node as a neighbor on the \
+         router, and check that no other BGP speaker runs on the node. A router may also reject connections for a \
+         while after an error such as a BFD failure (BIRD: `error wait time`, a minute or more)"
     )]
-    Unknown,
+    ClosedBeforeEstablished,
     #[error(
         "another BGP speaker on this node has a session with the peer, from {0}; announcer connects as soon as that session ends. To keep \
          both, set transport.sourceInterface in the BGPPeerConfig"
     )]
     OtherSpeaker(SocketAddr),
-    #[error("it does not begin by saying who it is: restart its BGP daemon")]
-    Nameless,
-    #[error("it has closed the connection")]
+    #[error(
+        "peer's first message was not an OPEN (Unexpected Message in OpenSent State); restart the BGP daemon on \
+         the router"
+    )]
+    ExpectedOpen,
+    #[error("peer closed the connection without a NOTIFICATION")]
     Closed,
     #[error("{0}")]
-    Refused(Notification),
+    Notification(Notification),
     #[error("{0}")]
-    Disagreement(#[from] Disagreement),
+    OpenError(#[from] OpenError),
     #[error("{0}")]
     Connection(#[from] CodecError),
-    #[error("it has been silent for the hold time")]
-    HoldTime,
+    #[error("hold timer expired (error 4/0); check connectivity to the peer")]
+    HoldTimerExpired,
 }
 
 impl SessionError {
-    /// The same error before the router has agreed to a session: what ends the connection then is the router's refusal.
+    /// Maps an I/O error before Established to a rejection by the peer.
     fn before_session(self) -> Self {
         match self {
-            Self::Connection(CodecError::Io(_)) => Self::Unknown,
+            Self::Connection(CodecError::Io(_)) => Self::ClosedBeforeEstablished,
             other => other,
         }
     }
 
-    /// Whether only somebody's hand can mend it, so that there is no hurry to try again.
-    pub(super) fn is_lasting(&self) -> bool {
+    /// Whether the error persists until an operator fixes it, so that fast retries are pointless.
+    pub(super) fn needs_operator(&self) -> bool {
         match self {
-            Self::Refused(notification) => notification.code != 6,
-            Self::NoPassword { .. } | Self::Disagreement(_) => true,
+            Self::Notification(notification) => notification.code != 6,
+            Self::NoPassword { .. } | Self::OpenError(_) => true,
             _ => false,
         }
     }
 }
 
-/// What a session needs besides the router.
-pub(super) struct Surroundings {
-    /// The directory with the passwords.
+/// The inputs of a session other than its settings.
+pub(super) struct SessionInputs {
+    /// The directory that holds the TCP MD5 passwords.
     pub(super) passwords: PathBuf,
-    /// What the router shall know. The session ends when its sender is gone.
+    /// The routes to advertise. Dropping the sender closes the session.
     pub(super) routes: watch::Receiver<Arc<Routes>>,
-    /// The router may know routes from an earlier run of the agent.
+    /// Whether the peer may hold stale routes from a previous agent run.
     pub(super) is_restart: bool,
 }
 
-/// Calls the router, tells it all routes and then each change. `report` is told how many routes the router knows, and the
-/// IP family of those that the session cannot carry.
+/// Connects to the peer, advertises all routes, and then sends incremental updates until the session is deconfigured.
+/// Calls `report` with the number of advertised prefixes and the address family, if any, that the session cannot carry.
 ///
 /// # Errors
-/// Why the session is over. Ok: it is not wanted any more.
+/// The session cannot be established, or closes for a reason other than being deconfigured.
 pub(super) async fn run(
     settings: &SessionSettings,
-    surroundings: &mut Surroundings,
+    inputs: &mut SessionInputs,
     report: impl Fn(usize, Option<Family>),
 ) -> Result<(), SessionError> {
-    let password = password(&surroundings.passwords, settings.password.as_deref())?;
+    let password = password(&inputs.passwords, settings.password.as_deref())?;
     let (source, peer) = (settings.source, socket::peer(settings));
     // If the check fails, connect anyway: the attempt succeeds or reports the real cause.
     if let Ok(Ok(Some(local))) = spawn_blocking(move || other_speaker::find(source, peer)).await {
         return Err(SessionError::OtherSpeaker(local));
     }
-    let stream = timeout(ANSWER_TIMEOUT, socket::connect(settings, password.as_deref())).await;
-    let stream = stream.map_err(|_| SessionError::Silent)?.map_err(SessionError::Unreachable)?;
+    let stream = timeout(OPEN_TIMEOUT, socket::connect(settings, password.as_deref())).await;
+    let stream = stream.map_err(|_| SessionError::Timeout)?.map_err(SessionError::Unreachable)?;
     let local = stream.local_addr().map_err(SessionError::Unreachable)?.ip();
     let mut connection = Connection(Framed::new(stream, Codec::new()));
-    let restart_time = surroundings.routes.borrow().restart_time;
-    let opening = connection.send(open::message(settings, restart_time, surroundings.is_restart), ANSWER_TIMEOUT);
+    let restart_time = inputs.routes.borrow().restart_time;
+    let opening = connection.send(open::message(settings, restart_time, inputs.is_restart), OPEN_TIMEOUT);
     opening.await.map_err(SessionError::before_session)?;
-    let agreement = match connection.first_answer().await? {
-        Received::Open(open) => match open::agree(settings, &open) {
-            Ok(agreement) => agreement,
-            Err(disagreement) => {
+    let negotiated = match connection.receive_handshake().await? {
+        Received::Open(open) => match open::negotiate(settings, &open) {
+            Ok(negotiated) => negotiated,
+            Err(open_error) => {
                 let value = Box::default();
-                let refusal = match disagreement {
-                    Disagreement::WrongAs(_) => OpenMessageError::BadPeerAs { value },
-                    Disagreement::OldRouter | Disagreement::NoFamily => {
-                        OpenMessageError::UnsupportedCapability { value }
-                    }
+                let refusal = match open_error {
+                    OpenError::BadPeerAs(_) => OpenMessageError::BadPeerAs { value },
+                    OpenError::NoFourOctetAs | OpenError::NoFamily => OpenMessageError::UnsupportedCapability { value },
                 };
-                connection.say(BgpNotificationMessage::OpenMessageError(refusal)).await;
-                return Err(disagreement.into());
+                connection.notify(BgpNotificationMessage::OpenMessageError(refusal)).await;
+                return Err(open_error.into());
             }
         },
-        Received::Notification(notification) => return Err(SessionError::Refused(notification)),
-        // It could go on like that for ever.
-        Received::RouteRefresh | Received::Other => return Err(SessionError::Nameless),
+        Received::Notification(notification) => return Err(SessionError::Notification(notification)),
+        // Do not keep waiting for an OPEN: the peer could send other messages indefinitely.
+        Received::RouteRefresh | Received::Other => return Err(SessionError::ExpectedOpen),
     };
-    connection.send(BgpMessage::KeepAlive, ANSWER_TIMEOUT).await.map_err(SessionError::before_session)?;
-    // The router confirms the session by its first message.
-    if let Received::Notification(notification) = connection.first_answer().await? {
-        return Err(SessionError::Refused(notification));
+    connection.send(BgpMessage::KeepAlive, OPEN_TIMEOUT).await.map_err(SessionError::before_session)?;
+    // OpenConfirm: any message other than a NOTIFICATION establishes the session.
+    if let Received::Notification(notification) = connection.receive_handshake().await? {
+        return Err(SessionError::Notification(notification));
     }
-    surroundings.is_restart = false;
-    let context = Context { agreement, local_asn: settings.local_asn, local };
-    connection.keep(&context, settings, &mut surroundings.routes, report).await
+    inputs.is_restart = false;
+    let context = Context { negotiated, local_asn: settings.local_asn, local };
+    connection.keep(&context, settings, &mut inputs.routes, report).await
 }
 
-/// Files are read at each attempt, as the kubelet changes them when their Secret changes.
+/// Reads the TCP MD5 password. Called for every attempt, because the kubelet updates the file when the Secret changes.
 fn password(directory: &Path, name: Option<&str>) -> Result<Option<Vec<u8>>, SessionError> {
     let Some(name) = name else { return Ok(None) };
     let missing = || SessionError::NoPassword { name: name.to_owned() };
-    // Names come from an object of the cluster.
+    // The name comes from an API object, so prevent path traversal.
     if name.contains('/') || name.starts_with('.') {
         return Err(missing());
     }
@@ -172,26 +185,26 @@ fn password(directory: &Path, name: Option<&str>) -> Result<Option<Vec<u8>>, Ses
 struct Connection(Framed<TcpStream, Codec>);
 
 impl Connection {
-    async fn first_answer(&mut self) -> Result<Received, SessionError> {
-        match timeout(ANSWER_TIMEOUT, self.0.next()).await {
-            Err(_) => Err(SessionError::Silent),
-            Ok(None) => Err(SessionError::Unknown),
+    async fn receive_handshake(&mut self) -> Result<Received, SessionError> {
+        match timeout(OPEN_TIMEOUT, self.0.next()).await {
+            Err(_) => Err(SessionError::Timeout),
+            Ok(None) => Err(SessionError::ClosedBeforeEstablished),
             Ok(Some(received)) => Ok(received.map_err(|error| SessionError::before_session(error.into()))?),
         }
     }
 
-    /// A router that takes nothing off the connection for so long is as good as silent.
-    async fn send(&mut self, message: BgpMessage, patience: Duration) -> Result<(), SessionError> {
-        timeout(patience, self.0.send(message)).await.map_err(|_| SessionError::HoldTime)??;
+    /// Sends a message. A peer that does not read for `send_timeout` is treated like an expired hold timer.
+    async fn send(&mut self, message: BgpMessage, send_timeout: Duration) -> Result<(), SessionError> {
+        timeout(send_timeout, self.0.send(message)).await.map_err(|_| SessionError::HoldTimerExpired)??;
         Ok(())
     }
 
-    /// Tells the router why the session ends, if it still listens.
-    async fn say(&mut self, why: BgpNotificationMessage) {
+    /// Sends a NOTIFICATION, on a best-effort basis.
+    async fn notify(&mut self, why: BgpNotificationMessage) {
         let _gone = self.send(BgpMessage::Notification(why), Duration::from_secs(1)).await;
     }
 
-    /// Keeps the session, and the router's routes up to date.
+    /// Runs the Established state: sends UPDATE and KEEPALIVE messages and runs the hold timer.
     async fn keep(
         &mut self,
         context: &Context,
@@ -199,30 +212,30 @@ impl Connection {
         routes: &mut watch::Receiver<Arc<Routes>>,
         report: impl Fn(usize, Option<Family>),
     ) -> Result<(), SessionError> {
-        let hold_time = context.agreement.hold_time.unwrap_or(FOR_EVER);
-        // Without a hold time, neither side says that it lives.
-        let keepalive = match context.agreement.hold_time {
+        let hold_time = context.negotiated.hold_time.unwrap_or(FOREVER);
+        // A hold time of 0 disables KEEPALIVE messages.
+        let keepalive = match context.negotiated.hold_time {
             Some(hold_time) => Duration::from_secs(settings.keepalive.into()).min(hold_time / 3),
-            None => FOR_EVER,
+            None => FOREVER,
         };
-        let mut known: Option<Known> = None;
+        let mut known: Option<AdjRibOut> = None;
         let mut is_refresh = false;
-        let mut silent_at = Instant::now() + hold_time;
-        let mut speak_at = Instant::now() + keepalive;
+        let mut hold_deadline = Instant::now() + hold_time;
+        let mut keepalive_at = Instant::now() + keepalive;
         loop {
             let planned = routes.borrow_and_update().clone();
             let wanted = updates::wanted(context, &planned);
             let mut before = known.clone().unwrap_or_default();
             if std::mem::take(&mut is_refresh) {
-                // Everything is told anew, and what is gone since is still taken back.
+                // Re-advertise every route, and still withdraw those that were removed.
                 before.retain(|prefix, _| !wanted.contains_key(prefix));
             }
             for message in updates::messages(context, &before, &wanted) {
                 self.send(message, hold_time).await?;
-                speak_at = Instant::now() + keepalive;
+                keepalive_at = Instant::now() + keepalive;
             }
             if known.is_none() {
-                for family in &context.agreement.families {
+                for family in &context.negotiated.families {
                     self.send(updates::end_of_rib(*family), hold_time).await?;
                 }
             }
@@ -234,15 +247,15 @@ impl Connection {
                     changed = routes.changed() => {
                         if changed.is_err() {
                             let cease = CeaseError::PeerDeConfigured { value: Box::default() };
-                            self.say(BgpNotificationMessage::CeaseError(cease)).await;
+                            self.notify(BgpNotificationMessage::CeaseError(cease)).await;
                             return Ok(());
                         }
                         break;
                     }
                     received = self.0.next() => {
-                        silent_at = Instant::now() + hold_time;
+                        hold_deadline = Instant::now() + hold_time;
                         match received.ok_or(SessionError::Closed)?? {
-                            Received::Notification(notification) => return Err(SessionError::Refused(notification)),
+                            Received::Notification(notification) => return Err(SessionError::Notification(notification)),
                             Received::RouteRefresh => {
                                 is_refresh = true;
                                 break;
@@ -250,14 +263,14 @@ impl Connection {
                             Received::Open(_) | Received::Other => {}
                         }
                     }
-                    () = sleep_until(speak_at) => {
+                    () = sleep_until(keepalive_at) => {
                         self.send(BgpMessage::KeepAlive, hold_time).await?;
-                        speak_at = Instant::now() + keepalive;
+                        keepalive_at = Instant::now() + keepalive;
                     }
-                    () = sleep_until(silent_at) => {
+                    () = sleep_until(hold_deadline) => {
                         let expired = HoldTimerExpiredError::Unspecific { sub_code: 0, value: Box::default() };
-                        self.say(BgpNotificationMessage::HoldTimerExpiredError(expired)).await;
-                        return Err(SessionError::HoldTime);
+                        self.notify(BgpNotificationMessage::HoldTimerExpiredError(expired)).await;
+                        return Err(SessionError::HoldTimerExpired);
                     }
                 }
             }
@@ -274,15 +287,15 @@ mod tests {
 
     use super::*;
 
-    /// Calls a router that does `behave` with the connection. Returns how the session ended, and how often the router knew routes.
+    /// Runs a session against a peer implemented by `behave`. Returns the session's error and the number of reports.
     async fn session<F: Future<Output = ()>>(behave: impl FnOnce(TcpStream) -> F) -> (SessionError, usize) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let settings = settings(listener.local_addr().unwrap().port());
         let (_sender, routes) = watch::channel(Arc::new(Routes::default()));
-        let mut surroundings = Surroundings { passwords: PathBuf::new(), routes, is_restart: false };
+        let mut inputs = SessionInputs { passwords: PathBuf::new(), routes, is_restart: false };
         let reports = std::cell::Cell::new(0);
         let router = async { behave(listener.accept().await.unwrap().0).await };
-        let run = run(&settings, &mut surroundings, |_, _| reports.set(reports.get() + 1));
+        let run = run(&settings, &mut inputs, |_, _| reports.set(reports.get() + 1));
         let (outcome, ()) = tokio::join!(run, router);
         (outcome.unwrap_err(), reports.get())
     }
@@ -305,8 +318,8 @@ mod tests {
         }
     }
 
-    /// Answers as a router does that agrees with everything.
-    async fn agree(stream: TcpStream) -> Framed<TcpStream, Codec> {
+    /// Completes the handshake as a peer that accepts any OPEN.
+    async fn negotiate(stream: TcpStream) -> Framed<TcpStream, Codec> {
         let mut connection = Framed::new(stream, Codec::new());
         assert!(matches!(connection.next().await, Some(Ok(Received::Open(_)))));
         let own = SessionSettings { router_id: [192, 0, 2, 2].into(), local_asn: 64_512, ..settings(0) };
@@ -316,13 +329,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_router_that_hangs_up_or_speaks_something_else_is_named_as_such() {
+    async fn distinguishes_early_close_missing_open_and_non_bgp_data() {
         let (error, _) = session(|stream| async { drop(stream) }).await;
-        assert!(matches!(error, SessionError::Unknown), "{error:?}");
+        assert!(matches!(error, SessionError::ClosedBeforeEstablished), "{error:?}");
         let web =
             |mut stream: TcpStream| async move { stream.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").await.unwrap() };
         let (error, _) = session(web).await;
-        assert!(error.to_string().contains("check the port"), "{error}");
+        assert!(error.to_string().contains("peerPort"), "{error}");
         let nameless = |mut stream: TcpStream| async move {
             let keepalive = [&[0xFF; 16][..], &[0, 19, 4]].concat();
             while stream.write_all(&keepalive).await.is_ok() {
@@ -330,11 +343,11 @@ mod tests {
             }
         };
         let (error, _) = session(nameless).await;
-        assert!(matches!(error, SessionError::Nameless), "{error:?}");
+        assert!(matches!(error, SessionError::ExpectedOpen), "{error:?}");
         let garbage = |stream| async {
-            let mut stream = agree(stream).await.into_inner();
+            let mut stream = negotiate(stream).await.into_inner();
             stream.write_all(&[0xA5; 4_000]).await.unwrap();
-            // Until the other side hangs up.
+            // Wait until the agent closes the connection.
             let _reset = stream.read_to_end(&mut Vec::new()).await;
         };
         let (error, reports) = session(garbage).await;
@@ -342,7 +355,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_router_with_which_there_can_be_no_session_is_told_why() {
+    async fn unacceptable_open_is_answered_with_notification() {
         for (local_asn, family, subcode) in [(64_999, Family::V4, 2), (64_512, Family::V6, 7)] {
             let other = |stream| async move {
                 let mut connection = Framed::new(stream, Codec::new());
@@ -350,19 +363,19 @@ mod tests {
                 let own = SessionSettings { local_asn, families: [family].into(), ..settings(0) };
                 connection.send(open::message(&own, None, false)).await.unwrap();
                 let Some(Ok(Received::Notification(why))) = connection.next().await else {
-                    panic!("it is told nothing")
+                    panic!("the peer received no NOTIFICATION")
                 };
                 assert_eq!((why.code, why.subcode), (2, subcode));
             };
             let (error, reports) = session(other).await;
-            assert!(matches!(error, SessionError::Disagreement(_)) && reports == 0, "{error:?}");
+            assert!(matches!(error, SessionError::OpenError(_)) && reports == 0, "{error:?}");
         }
     }
 
     #[tokio::test]
-    async fn a_router_that_says_nothing_any_more_is_left_after_the_hold_time() {
+    async fn session_closes_when_hold_timer_expires() {
         let silent = |stream| async {
-            let mut connection = agree(stream).await;
+            let mut connection = negotiate(stream).await;
             while let Some(Ok(received)) = connection.next().await {
                 if let Received::Notification(why) = received {
                     assert_eq!(why.code, 4);
@@ -370,6 +383,6 @@ mod tests {
             }
         };
         let (error, reports) = session(silent).await;
-        assert!(matches!(error, SessionError::HoldTime) && reports == 1, "{error:?}");
+        assert!(matches!(error, SessionError::HoldTimerExpired) && reports == 1, "{error:?}");
     }
 }

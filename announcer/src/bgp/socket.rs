@@ -1,4 +1,4 @@
-//! The connection to a router.
+//! The TCP connection to a BGP peer.
 
 use std::{
     io,
@@ -29,8 +29,8 @@ struct TcpMd5Sig {
 /// `TCP_MD5SIG_MAXKEYLEN`.
 const MAX_PASSWORD: usize = 80;
 
-/// FRR refuses a node that calls before its daemons have told each other of the introduction.
-const INTRODUCTION: Duration = Duration::from_millis(250);
+/// Delay between the Router Advertisement and connecting. FRR rejects the connection until zebra has notified bgpd.
+const ROUTER_ADVERTISEMENT_DELAY: Duration = Duration::from_millis(250);
 
 /// The peer's IP and port, with the interface index for a link-local IP.
 pub(super) fn peer(settings: &SessionSettings) -> SocketAddr {
@@ -40,15 +40,15 @@ pub(super) fn peer(settings: &SessionSettings) -> SocketAddr {
     }
 }
 
-/// Connects to the router. `password`: see RFC 2385.
+/// Connects to the peer. `password` enables TCP MD5 signatures (RFC 2385).
 pub(super) async fn connect(settings: &SessionSettings, password: Option<&[u8]>) -> io::Result<TcpStream> {
     let to = peer(settings);
     if let SocketAddr::V6(router) = to
         && router.ip().is_unicast_link_local()
     {
-        match introduce(router) {
-            Ok(_) => sleep(INTRODUCTION).await,
-            Err(error) => debug!(%router, %error, "cannot tell the router of this node's address on the link"),
+        match send_router_advertisement(router) {
+            Ok(_) => sleep(ROUTER_ADVERTISEMENT_DELAY).await,
+            Err(error) => debug!(%router, %error, "cannot send a Router Advertisement to the link-local peer"),
         }
     }
     let socket = Socket::new(Domain::for_address(to), Type::STREAM.nonblocking(), Some(Protocol::TCP))?;
@@ -67,31 +67,31 @@ pub(super) async fn connect(settings: &SessionSettings, password: Option<&[u8]>)
     Ok(stream)
 }
 
-/// Tells a router of this node's link-local address by a Router Advertisement. FRR (`neighbor eth1 interface …`) takes a session from
-/// nobody else on the link, and learns from this where IPv4 packets go. Only the router gets it, and it says that this node is no default
-/// router (RFC 4861 section 4.2).
-fn introduce(mut router: SocketAddrV6) -> io::Result<usize> {
+/// Sends a unicast Router Advertisement so that the peer learns this node's link-local address. With unnumbered BGP
+/// (`neighbor eth1 interface …`), FRR accepts a session only from that address and derives the IPv4 next hop from it.
+/// The router lifetime is 0, so the node does not become a default router (RFC 4861 section 4.2).
+fn send_router_advertisement(mut router: SocketAddrV6) -> io::Result<usize> {
     const ADVERTISEMENT: [u8; 16] = [134, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
-    // Receivers drop one with fewer hops, since it may come from elsewhere.
+    // Receivers drop NDP packets with a lower hop limit, since they may be from off-link.
     const HOP_LIMIT: u32 = 255;
     let socket = Socket::new(Domain::IPV6, Type::RAW.nonblocking(), Some(Protocol::ICMPV6))?;
     socket.set_unicast_hops_v6(HOP_LIMIT)?;
-    // A raw socket's port would be a protocol's number. The kernel adds the checksum.
+    // On a raw socket the port field is a protocol number. The kernel computes the checksum.
     router.set_port(0);
     socket.send_to(&ADVERTISEMENT, &router.into())
 }
 
-/// Has the kernel sign each segment, and drop those of the router that are not signed.
+/// Enables TCP MD5 signatures: the kernel signs outgoing segments and drops unsigned ones from the peer.
 fn sign(socket: &Socket, to: SocketAddr, password: &[u8]) -> io::Result<()> {
     if password.is_empty() || password.len() > MAX_PASSWORD {
-        return Err(io::Error::other(format!("the password must have 1 to {MAX_PASSWORD} characters")));
+        return Err(io::Error::other(format!("the TCP MD5 password must be 1 to {MAX_PASSWORD} bytes long")));
     }
     let to = socket2::SockAddr::from(to);
     let mut key = [0; MAX_PASSWORD];
     key[..password.len()].copy_from_slice(password);
     // SAFETY: all zeros is a valid `sockaddr_storage`.
     let mut address: libc::sockaddr_storage = unsafe { std::mem::zeroed() };
-    // SAFETY: both are valid for so many bytes, as no address is longer than a `sockaddr_storage`.
+    // SAFETY: both pointers are valid for `to.len()` bytes, as no address is longer than a `sockaddr_storage`.
     unsafe {
         std::ptr::copy_nonoverlapping(to.as_ptr().cast::<u8>(), (&raw mut address).cast::<u8>(), to.len() as usize);
     }

@@ -1,4 +1,4 @@
-//! Changes of routes as UPDATE messages (RFC 4271 4.3, RFC 4760).
+//! Encodes route changes as UPDATE messages (RFC 4271 section 4.3, RFC 4760).
 
 use std::{
     collections::BTreeMap,
@@ -21,25 +21,25 @@ use netgauze_bgp_pkt::{
     update::BgpUpdateMessage,
 };
 
-use super::open::Agreement;
+use super::open::Negotiated;
 
-/// Prefixes in one message: with all attributes they stay below the 4,096 bytes of a message.
-const MOST: usize = 72;
-/// Communities of a route, of either kind: 2,560 bytes. No router is known that goes by so many.
-const MOST_COMMUNITIES: [usize; 2] = [256, 128];
-/// Local preference of routes that ask for none, as routers have it.
+/// Maximum number of prefixes per UPDATE, so that it fits in 4,096 bytes with all attributes.
+const MAX_PREFIXES: usize = 72;
+/// Maximum number of standard and large communities per route (2,560 bytes in total).
+const MAX_COMMUNITIES: [usize; 2] = [256, 128];
+/// Default `LOCAL_PREF`, as on most routers.
 const LOCAL_PREFERENCE: u32 = 100;
 
-/// What the messages of a session have in common.
+/// The session parameters needed to build UPDATE messages.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Context {
-    pub(super) agreement: Agreement,
+    pub(super) negotiated: Negotiated,
     pub(super) local_asn: u32,
-    /// This node's address in the session.
+    /// The local address of the session.
     pub(super) local: IpAddr,
 }
 
-/// Where this node's routes lead.
+/// The next hop for each address family.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct NextHops {
     v4: Option<Ipv4Addr>,
@@ -47,10 +47,10 @@ struct NextHops {
 }
 
 impl NextHops {
-    /// The addresses of the link that has the session's own address, which comes first.
+    /// Selects next hops from the interface that has the session's local address, preferring that address.
     fn new(links: &[Vec<IpNet>], local: IpAddr) -> Self {
         let link = links.iter().find(|link| link.iter().any(|net| net.addr() == local));
-        // The router cannot see by a single address that it is on the link: it may be that of the loopback link.
+        // Skip /32 and /128 addresses: they may be loopback addresses, which the peer cannot resolve as on-link.
         let others = link.into_iter().flatten().filter(|net| net.prefix_len() < net.max_prefix_len()).map(IpNet::addr);
         let addresses: Vec<IpAddr> = std::iter::once(local).chain(others).collect();
         let v6 = |is_link_local: bool| {
@@ -66,47 +66,49 @@ impl NextHops {
     }
 }
 
-/// What a router knows: its routes, with where each leads.
-pub(super) type Known = BTreeMap<IpNet, (RouteAttributes, IpAddr)>;
+/// The Adj-RIB-Out: the attributes and next hop of each advertised prefix.
+pub(super) type AdjRibOut = BTreeMap<IpNet, (RouteAttributes, IpAddr)>;
 
-/// What the router shall know. Routes that the session cannot carry are left out.
-pub(super) fn wanted(context: &Context, routes: &Routes) -> Known {
+/// Returns the desired Adj-RIB-Out, omitting routes that the session cannot carry.
+pub(super) fn wanted(context: &Context, routes: &Routes) -> AdjRibOut {
     let next_hops = NextHops::new(&routes.links, context.local);
     let v6 = next_hops.v6.map(IpAddr::V6);
     let next_hop = |family| match family {
-        _ if !context.agreement.families.contains(&family) => None,
-        Family::V4 => next_hops.v4.map(IpAddr::V4).or_else(|| v6.filter(|_| context.agreement.v4_by_v6)),
+        _ if !context.negotiated.families.contains(&family) => None,
+        Family::V4 => next_hops.v4.map(IpAddr::V4).or_else(|| v6.filter(|_| context.negotiated.extended_next_hop)),
         Family::V6 => v6,
     };
-    let ways = [next_hop(Family::V4), next_hop(Family::V6)];
+    let hops = [next_hop(Family::V4), next_hop(Family::V6)];
     let routes = routes.prefixes.iter().filter_map(|(prefix, attributes)| {
-        Some((*prefix, (attributes.clone(), ways[usize::from(prefix.addr().is_ipv6())]?)))
+        Some((*prefix, (attributes.clone(), hops[usize::from(prefix.addr().is_ipv6())]?)))
     });
     routes.collect()
 }
 
-/// The messages by which a router that knows `known` gets to know `wanted`.
-pub(super) fn messages(context: &Context, known: &Known, wanted: &Known) -> Vec<BgpMessage> {
+/// Returns the UPDATE messages that change the Adj-RIB-Out from `known` to `wanted`.
+pub(super) fn messages(context: &Context, known: &AdjRibOut, wanted: &AdjRibOut) -> Vec<BgpMessage> {
     let (gone_v4, gone_v6) = by_family(known.keys().filter(|prefix| !wanted.contains_key(prefix)));
-    let withdrawn_v4 = gone_v4.chunks(MOST).map(|nets| BgpUpdateMessage::new(nets, vec![], vec![]));
-    let withdrawn_v6 = gone_v6.chunks(MOST).map(|nets| {
+    let withdrawn_v4 = gone_v4.chunks(MAX_PREFIXES).map(|nets| BgpUpdateMessage::new(nets, vec![], vec![]));
+    let withdrawn_v6 = gone_v6.chunks(MAX_PREFIXES).map(|nets| {
         let unreachable = MpUnreach::Ipv6Unicast { nlri: nets.into() };
         BgpUpdateMessage::new(vec![], vec![attribute(PathAttributeValue::MpUnreach(unreachable))], vec![])
     });
     let mut groups: BTreeMap<&(RouteAttributes, IpAddr), Vec<&IpNet>> = BTreeMap::new();
-    for (prefix, way) in wanted.iter().filter(|(prefix, way)| known.get(prefix) != Some(way)) {
-        groups.entry(way).or_default().push(prefix);
+    for (prefix, path) in wanted.iter().filter(|(prefix, path)| known.get(prefix) != Some(path)) {
+        groups.entry(path).or_default().push(prefix);
     }
     let announced = groups.into_iter().flat_map(|((attributes, next_hop), prefixes)| {
         let (v4, v6) = by_family(prefixes.into_iter());
-        let v4: Vec<_> = v4.chunks(MOST).map(|nets| announce_v4(context, attributes, *next_hop, nets)).collect();
-        let v6: Vec<_> = v6.chunks(MOST).map(|nets| announce_v6(context, attributes, *next_hop, nets)).collect();
+        let v4: Vec<_> =
+            v4.chunks(MAX_PREFIXES).map(|nets| announce_v4(context, attributes, *next_hop, nets)).collect();
+        let v6: Vec<_> =
+            v6.chunks(MAX_PREFIXES).map(|nets| announce_v6(context, attributes, *next_hop, nets)).collect();
         v4.into_iter().chain(v6)
     });
     withdrawn_v4.chain(withdrawn_v6).chain(announced).map(BgpMessage::Update).collect()
 }
 
-/// Says that the router knows all routes of a family (RFC 4724 2).
+/// Builds the End-of-RIB marker for an address family (RFC 4724 section 2).
 pub(super) fn end_of_rib(family: Family) -> BgpMessage {
     let unreachable = || attribute(PathAttributeValue::MpUnreach(MpUnreach::Ipv6Unicast { nlri: Box::default() }));
     let attributes = if family == Family::V4 { vec![] } else { vec![unreachable()] };
@@ -115,7 +117,7 @@ pub(super) fn end_of_rib(family: Family) -> BgpMessage {
 
 fn by_family<'p>(prefixes: impl Iterator<Item = &'p IpNet>) -> (Vec<Ipv4UnicastAddress>, Vec<Ipv6UnicastAddress>) {
     let (mut v4, mut v6) = (Vec::new(), Vec::new());
-    // No pool gives a multicast address.
+    // Pools never allocate multicast addresses.
     let unicast_v4 = |net: Ipv4Net| Ipv4Unicast::from_net(net).ok().map(Ipv4UnicastAddress::new_no_path_id);
     let unicast_v6 = |net: Ipv6Net| Ipv6Unicast::from_net(net).ok().map(|net| Ipv6UnicastAddress::new(None, net));
     for prefix in prefixes {
@@ -157,13 +159,13 @@ fn announce_v6(
     BgpUpdateMessage::new(vec![], all, vec![])
 }
 
-/// `next_hop`: for routes whose message has no other place for it.
+/// Builds the path attributes. `next_hop` is set only for routes that do not use `MP_REACH_NLRI`.
 fn common_attributes(
     context: &Context,
     attributes: &RouteAttributes,
     next_hop: Option<Ipv4Addr>,
 ) -> Vec<PathAttribute> {
-    let is_internal = context.agreement.is_internal;
+    let is_internal = context.negotiated.is_internal;
     let path = if is_internal {
         vec![]
     } else {
@@ -171,11 +173,11 @@ fn common_attributes(
     };
     let preference = attributes.local_preference.unwrap_or(LOCAL_PREFERENCE);
     let communities: Vec<_> =
-        attributes.communities.iter().take(MOST_COMMUNITIES[0]).map(|value| Community::new(*value)).collect();
+        attributes.communities.iter().take(MAX_COMMUNITIES[0]).map(|value| Community::new(*value)).collect();
     let large = attributes
         .large_communities
         .iter()
-        .take(MOST_COMMUNITIES[1])
+        .take(MAX_COMMUNITIES[1])
         .map(|[admin, first, second]| LargeCommunity::new(*admin, *first, *second));
     let large: Vec<_> = large.collect();
     let values = [
@@ -189,7 +191,7 @@ fn common_attributes(
     values.into_iter().flatten().map(attribute).collect()
 }
 
-/// An attribute with the flags that its type has.
+/// Builds a path attribute with the flags that its type requires.
 fn attribute(value: PathAttributeValue) -> PathAttribute {
     let (optional, transitive) = match &value {
         PathAttributeValue::MpReach(_) | PathAttributeValue::MpUnreach(_) => (true, false),
@@ -197,7 +199,7 @@ fn attribute(value: PathAttributeValue) -> PathAttribute {
         _ => (false, true),
     };
     let may_be_long = optional;
-    PathAttribute::from(optional, transitive, false, may_be_long, value).expect("the flags are those of the type")
+    PathAttribute::from(optional, transitive, false, may_be_long, value).expect("the flags match the attribute type")
 }
 
 #[cfg(test)]
@@ -214,13 +216,13 @@ mod tests {
     use super::*;
 
     fn context(is_internal: bool) -> Context {
-        let agreement = Agreement {
+        let negotiated = Negotiated {
             families: [Family::V4, Family::V6].into(),
             is_internal,
-            v4_by_v6: false,
+            extended_next_hop: false,
             hold_time: Some(Duration::from_secs(9)),
         };
-        Context { agreement, local_asn: 4_200_000_001, local: [192, 0, 2, 1].into() }
+        Context { negotiated, local_asn: 4_200_000_001, local: [192, 0, 2, 1].into() }
     }
 
     fn routes(prefixes: impl IntoIterator<Item = (IpNet, RouteAttributes)>) -> Routes {
@@ -228,8 +230,8 @@ mod tests {
         Routes { prefixes: prefixes.into_iter().collect(), links: vec![link.into()], restart_time: None }
     }
 
-    /// Applies messages as a router does that gets their bytes.
-    fn hear(known: &mut BTreeMap<IpNet, (Vec<u32>, IpAddr)>, messages: Vec<BgpMessage>) {
+    /// Encodes and decodes `messages`, and applies them to a simulated peer's table.
+    fn receive(known: &mut BTreeMap<IpNet, (Vec<u32>, IpAddr)>, messages: Vec<BgpMessage>) {
         let mut codec = BgpCodec::new(true);
         let mut bytes = BytesMut::new();
         for message in messages {
@@ -283,16 +285,16 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig { cases: 32, ..ProptestConfig::default() })]
         #[test]
-        fn a_router_that_gets_the_changes_knows_what_one_knows_that_gets_all(steps in prop::collection::vec(any_routes(), 1..4)) {
+        fn incremental_updates_converge_to_full_table(steps in prop::collection::vec(any_routes(), 1..4)) {
             let context = context(false);
-            let (mut sent, mut heard) = (Known::new(), BTreeMap::new());
+            let (mut sent, mut received) = (AdjRibOut::new(), BTreeMap::new());
             for routes in steps {
                 let wanted = wanted(&context, &routes);
-                hear(&mut heard, messages(&context, &sent, &wanted));
+                receive(&mut received, messages(&context, &sent, &wanted));
                 let expected = wanted.iter().map(|(prefix, (attributes, next_hop))| {
                     (*prefix, (attributes.communities.iter().copied().collect(), *next_hop))
                 });
-                prop_assert_eq!(&heard, &expected.collect::<BTreeMap<_, (Vec<u32>, _)>>());
+                prop_assert_eq!(&received, &expected.collect::<BTreeMap<_, (Vec<u32>, _)>>());
                 prop_assert!(messages(&context, &wanted, &wanted).is_empty());
                 sent = wanted;
             }
@@ -300,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn routes_lead_to_the_link_of_the_session_in_their_own_family() {
+    fn next_hop_is_session_interface_address_of_same_family() {
         let both = || {
             routes(["10.9.0.1/32", "2001:db8:1::1/128"].map(|net| (net.parse().unwrap(), RouteAttributes::default())))
         };
@@ -313,17 +315,17 @@ mod tests {
             ["192.0.2.1", "2001:db8::2"]
         );
         let elsewhere = Context { local: "2001:db8:9::1".parse().unwrap(), ..context(false) };
-        assert_eq!(hops(&elsewhere), ["2001:db8:9::1"], "an IPv4 route has nowhere to lead");
-        let agreement = Agreement { v4_by_v6: true, ..elsewhere.agreement.clone() };
-        assert_eq!(hops(&Context { agreement, ..elsewhere }), ["2001:db8:9::1", "2001:db8:9::1"]);
+        assert_eq!(hops(&elsewhere), ["2001:db8:9::1"], "the IPv4 route has no usable next hop");
+        let negotiated = Negotiated { extended_next_hop: true, ..elsewhere.negotiated.clone() };
+        assert_eq!(hops(&Context { negotiated, ..elsewhere }), ["2001:db8:9::1", "2001:db8:9::1"]);
     }
 
     #[test]
-    fn the_own_as_is_named_to_other_ases_and_local_preference_within_it() {
+    fn ebgp_prepends_local_as_and_ibgp_sets_local_pref() {
         let attributes = |is_internal| {
             let known =
                 wanted(&context(is_internal), &routes([("10.9.0.1/32".parse().unwrap(), RouteAttributes::default())]));
-            let [BgpMessage::Update(update)] = &messages(&context(is_internal), &Known::new(), &known)[..] else {
+            let [BgpMessage::Update(update)] = &messages(&context(is_internal), &AdjRibOut::new(), &known)[..] else {
                 panic!()
             };
             format!("{:?}", update.path_attributes())
@@ -335,19 +337,19 @@ mod tests {
     }
 
     #[test]
-    fn a_message_has_room_for_all_communities_that_count() {
+    fn update_with_maximum_communities_fits_in_4096_bytes() {
         let communities = (0..1_000).collect();
         let large_communities = (0..1_000).map(|n| [n, n, n]).collect();
         let attributes = RouteAttributes { communities, large_communities, local_preference: None };
         let prefixes = (0..300_u16).map(|n| IpNet::from(IpAddr::from([0x2001, 0xDB8, 0, 0, 0, 0, 1, n])));
         let known = wanted(&context(false), &routes(prefixes.map(|prefix| (prefix, attributes.clone()))));
-        let mut heard = BTreeMap::new();
-        hear(&mut heard, messages(&context(false), &Known::new(), &known));
-        assert_eq!(heard.len(), 300);
+        let mut received = BTreeMap::new();
+        receive(&mut received, messages(&context(false), &AdjRibOut::new(), &known));
+        assert_eq!(received.len(), 300);
     }
 
     #[test]
-    fn the_end_of_the_first_routes_is_marked_for_each_family() {
+    fn builds_end_of_rib_marker_for_each_family() {
         for (family, expected) in [(Family::V4, "Ipv4Unicast"), (Family::V6, "Ipv6Unicast")] {
             let BgpMessage::Update(update) = end_of_rib(family) else { panic!() };
             assert_eq!(format!("{:?}", update.end_of_rib().unwrap()), expected);

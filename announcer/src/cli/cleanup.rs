@@ -1,4 +1,4 @@
-//! `announcer cleanup`: removes what agents left on this node, and the node's heartbeat Lease if possible.
+//! `announcer cleanup`: removes announcer's state from this node and, if possible, the node's heartbeat Lease.
 
 use std::{fs, path::PathBuf, sync::Arc, time::Duration};
 
@@ -20,29 +20,28 @@ use crate::{
     nat, peers,
 };
 
-/// How long the API server may take for an answer. More than the client gives a connection, whose error says more.
-const ANSWER_WITHIN: Duration = Duration::from_secs(6);
-/// Between two attempts to reach it.
-const PAUSE: Duration = Duration::from_secs(2);
+/// API request timeout. Longer than the client's connect timeout, whose error message is more specific.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(6);
+/// Delay between attempts to reach the API server.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Cleanup {
     #[command(flatten)]
     paths: PathFlags,
-    /// Name of this node's Node object; if given, the node's heartbeat Lease is deleted as well
+    /// Name of this node; if set, the node's heartbeat Lease is also deleted
     #[arg(long, env = "NODE_NAME", value_name = "NAME")]
     node_name: Option<String>,
-    /// Kubeconfig file for the API server, to delete the heartbeat Lease [default: the Pod's ServiceAccount]
+    /// Kubeconfig file used to delete the heartbeat Lease [default: the pod's ServiceAccount]
     #[arg(long, env = "KUBECONFIG", value_name = "FILE")]
     kubeconfig: Option<PathBuf>,
-    /// Namespace of announcer's own Leases [default: announcer-system]
+    /// Namespace of announcer's Leases [default: announcer-system]
     #[arg(long, env = "POD_NAMESPACE", value_name = "NAME")]
     namespace: Option<String>,
     /// Output format
     #[arg(long, short, value_enum, default_value_t)]
     output: Output,
-    /// Wait for an API server that does not answer, and after the cleanup keep running until stopped; for a DaemonSet,
-    /// whose containers must not exit
+    /// Retry until the API server is reachable, and keep running after the cleanup (for use in a DaemonSet)
     #[arg(long)]
     wait: bool,
 }
@@ -53,43 +52,43 @@ pub(super) struct Cleanup {
 struct Removed {
     #[serde(flatten)]
     cleaned: Cleaned,
-    /// Number of multicast groups of IPv6 VIPs that links have left.
+    /// Number of solicited-node multicast memberships that were removed.
     groups: usize,
     /// Names of the nftables tables.
     tables: Vec<&'static str>,
-    /// Name of the link that had addresses for a routing daemon.
+    /// Name of the interface that held VIPs for an external routing daemon.
     link: Option<&'static str>,
     /// Name of the heartbeat Lease.
     lease: Option<String>,
-    /// What could not be removed, with the remedy.
+    /// Items that could not be removed, each with a remedy.
     notes: Vec<String>,
 }
 
 impl Cleanup {
     pub(super) fn run(&self) -> anyhow::Result<()> {
         let paths = self.paths.load()?;
-        // A running agent would restore everything. This fails if one runs.
+        // Fails if an agent is running, because it would restore everything.
         let lock = RunDirLock::take(&paths.run_dir)?;
         self.wait_for_turn(&paths)?;
         let mut removed = Removed { cleaned: datapath::cleanup(&paths.bpffs, &paths.run_dir)?, ..Removed::default() };
         match remove_multicast_groups() {
             Ok(groups) => removed.groups = groups,
             Err(error) => removed.notes.push(format!(
-                "links may still be in the multicast groups of IPv6 VIPs ({error}): `ip maddress` shows them as static"
+                "cannot leave the multicast groups of IPv6 VIPs ({error}): `ip maddress` lists them as static"
             )),
         }
         for table in nat::TABLES {
             match nat::remove(table) {
                 Ok(existed) => removed.tables.extend(existed.then_some(table)),
-                Err(error) => removed.notes.push(format!(
-                    "the nftables table may still exist ({error}): `nft delete table inet {table}` removes it"
-                )),
+                Err(error) => removed
+                    .notes
+                    .push(format!("cannot remove the nftables table ({error}): run `nft delete table inet {table}`")),
             }
         }
         match remove_host_link() {
             Ok(existed) => removed.link = existed.then_some(HOST_LINK),
             Err(error) => {
-                removed.notes.push(format!("{}: `ip link del {HOST_LINK}` removes it", super::message(&error)));
+                removed.notes.push(format!("{}: run `ip link del {HOST_LINK}`", super::message(&error)));
             }
         }
         remove_run_dir(&paths, &mut removed.cleaned);
@@ -100,7 +99,7 @@ impl Cleanup {
                 Ok(true) => removed.lease = Some(lease),
                 Ok(false) => {}
                 Err(error) => removed.notes.push(format!(
-                    "cannot delete the heartbeat Lease ({}): `kubectl -n {} delete lease {lease}` does it",
+                    "cannot delete the heartbeat Lease ({}): run `kubectl -n {} delete lease {lease}`",
                     super::message(&error),
                     self.namespace()
                 )),
@@ -115,7 +114,8 @@ impl Cleanup {
         Ok(())
     }
 
-    /// The cards of several nodes must not lose their links at once. The last agent has left the names of all nodes.
+    /// Waits for this node's time slot, because detaching XDP can reset the NIC and nodes must not lose link
+    /// simultaneously. The node names come from the last agent's snapshot.
     fn wait_for_turn(&self, paths: &Paths) -> anyhow::Result<()> {
         let (Some(node), Some(cluster)) = (&self.node_name, snapshot::read(&paths.run_dir)) else { return Ok(()) };
         let links = datapath::links_to_interrupt(&paths.bpffs)?;
@@ -124,7 +124,8 @@ impl Cleanup {
         }
         let links = links.into_iter().collect::<Vec<_>>().join(", ");
         eprintln!(
-            "{links} may be away for some seconds when XDP is removed, so nodes do it in turn: waiting for {node}'s"
+            "detaching XDP may take {links} down for a few seconds, so nodes detach one at a time: waiting for \
+             the time slot of {node}"
         );
         while !xdp_turn::is_turn_of(node, &cluster.node_names()) {
             std::thread::sleep(Duration::from_secs(1));
@@ -136,23 +137,23 @@ impl Cleanup {
         self.namespace.as_deref().unwrap_or(DEFAULT_NAMESPACE)
     }
 
-    /// Deletes a Lease. Returns whether it existed. Only with `--wait` is the API server asked again until it answers.
+    /// Deletes a Lease and returns whether it existed. Retries only with `--wait`.
     fn delete_lease(&self, lease: &str) -> anyhow::Result<bool> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        runtime.context("cannot start a runtime")?.block_on(async {
+        runtime.context("cannot start the async runtime")?.block_on(async {
             let api = connect(self.kubeconfig.clone(), Arc::new(|_, _| {})).await?;
             let leases: Api<Lease> = Api::namespaced(api.client, self.namespace());
             let mut said = String::new();
             loop {
-                let error = match timeout(ANSWER_WITHIN, leases.delete(lease, &DeleteParams::default())).await {
+                let error = match timeout(REQUEST_TIMEOUT, leases.delete(lease, &DeleteParams::default())).await {
                     Ok(Ok(_)) => return Ok(true),
                     Ok(Err(kube::Error::Api(status))) if status.code == 404 => return Ok(false),
-                    // It knows what it was asked, and will say the same again.
+                    // A client error: retrying would give the same result.
                     Ok(Err(error)) if matches!(&error, kube::Error::Api(status) if status.code < 429) => {
                         return Err(error.into());
                     }
                     Ok(Err(error)) => error.into(),
-                    Err(_) => anyhow!("no answer within {} s", ANSWER_WITHIN.as_secs()),
+                    Err(_) => anyhow!("request timed out after {} s", REQUEST_TIMEOUT.as_secs()),
                 };
                 if !self.wait {
                     return Err(error);
@@ -162,7 +163,7 @@ impl Cleanup {
                     eprintln!("waiting for the API server {} to delete the heartbeat Lease {lease}: {why}", api.url);
                     said = why;
                 }
-                sleep(PAUSE).await;
+                sleep(RETRY_INTERVAL).await;
             }
         })
     }
@@ -177,7 +178,7 @@ fn remove_run_dir(paths: &Paths, cleaned: &mut Cleaned) {
             cleaned.files.push(file);
         }
     }
-    // This fails if the directory is a mount, as in a pod, or has other files. Then it stays.
+    // Fails harmlessly if the directory is a mount point, as in a pod, or contains other files.
     if fs::remove_dir(&paths.run_dir).is_ok() {
         cleaned.directories.push(paths.run_dir.clone());
     }
@@ -190,19 +191,19 @@ fn table(removed: &Removed) -> String {
         text.extend(paths.iter().map(|path| format!("removed {what} {}\n", path.display())));
     }
     if removed.groups > 0 {
-        text += &format!("removed {} multicast groups of IPv6 VIPs from links\n", removed.groups);
+        text += &format!("left {} multicast groups of IPv6 VIPs\n", removed.groups);
     }
     for table in &removed.tables {
         text += &format!("removed nftables table inet {table}\n");
     }
     if let Some(link) = &removed.link {
-        text += &format!("removed addresses of link {link}\n");
+        text += &format!("removed addresses from interface {link}\n");
     }
     if let Some(lease) = &removed.lease {
         text += &format!("deleted Lease {lease}\n");
     }
     if links.is_empty() && maps.is_empty() {
-        text += "This node had no BPF programs or maps of announcer.\n";
+        text += "No announcer BPF programs or maps found on this node.\n";
     }
     text.extend(removed.notes.iter().map(|note| format!("note: {note}\n")));
     text
@@ -218,7 +219,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_without_anything_to_remove_is_no_error() {
+    fn cleanup_succeeds_on_clean_node() {
         let dir = tempfile::tempdir().unwrap();
         let cleanup = Cleanup {
             paths: PathFlags {
@@ -238,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn the_files_of_an_agent_are_removed() {
+    fn cleanup_removes_run_directory() {
         let dir = tempfile::tempdir().unwrap();
         snapshot::write(dir.path(), b"{}").unwrap();
         fs::write(dir.path().join(peers::addresses::FILE), "{}").unwrap();
@@ -247,21 +248,21 @@ mod tests {
         let cleanup =
             Cleanup { paths, node_name: None, kubeconfig: None, namespace: None, output: Output::Json, wait: false };
         cleanup.run().unwrap();
-        assert!(!dir.path().exists(), "left are {:?}", fs::read_dir(dir.path()).unwrap().collect::<Vec<_>>());
+        assert!(!dir.path().exists(), "remaining files: {:?}", fs::read_dir(dir.path()).unwrap().collect::<Vec<_>>());
     }
 
     #[test]
-    fn nothing_is_removed_while_an_agent_runs() {
+    fn cleanup_fails_while_agent_is_running() {
         let dir = tempfile::tempdir().unwrap();
         let _agent = RunDirLock::take(dir.path()).unwrap();
         let paths = PathFlags { run_dir: Some(dir.path().to_owned()), ..PathFlags::default() };
         let cleanup =
             Cleanup { paths, node_name: None, kubeconfig: None, namespace: None, output: Output::Table, wait: false };
         let error = cleanup.run().unwrap_err().to_string();
-        assert!(error.contains("another agent runs"), "{error}");
+        assert!(error.contains(&format!("pid {}", std::process::id())), "{error}");
     }
 
-    /// Deletes a Lease at a server that leaves its first `unanswered` calls without an answer.
+    /// Deletes a Lease on a server that ignores the first `unanswered` requests.
     fn delete_at(unanswered: usize, wait: bool) -> anyhow::Result<bool> {
         let server = TcpListener::bind("127.0.0.1:0").unwrap();
         let dir = tempfile::tempdir().unwrap();
@@ -288,13 +289,13 @@ mod tests {
     }
 
     #[test]
-    fn a_daemonset_waits_for_an_api_server_that_does_not_answer() {
+    fn lease_deletion_retries_with_wait_flag() {
         assert!(delete_at(1, true).unwrap());
     }
 
     #[test]
-    fn a_person_does_not_wait_for_it() {
+    fn lease_deletion_times_out_without_wait_flag() {
         let error = delete_at(usize::MAX, false).unwrap_err().to_string();
-        assert!(error.contains("no answer within"), "{error}");
+        assert!(error.contains("timed out"), "{error}");
     }
 }

@@ -15,8 +15,8 @@ use crate::{
 
 #[derive(Debug, clap::Args)]
 pub(super) struct ClusterAccess {
-    /// Kubeconfig file for the API server [default: the same as kubectl's; in a pod, its ServiceAccount]
-    // Not from the variable KUBECONFIG, which may name several files. The client reads it if the flag is missing.
+    /// Kubeconfig file [default: same as kubectl; in a pod, its ServiceAccount]
+    // Not bound to KUBECONFIG, which may list several files. The client reads that variable if the flag is absent.
     #[arg(long, value_name = "FILE")]
     kubeconfig: Option<PathBuf>,
     /// Namespace in which announcer runs [default: announcer-system]
@@ -31,14 +31,14 @@ impl ClusterAccess {
         query: impl FnOnce(ApiServer) -> F,
     ) -> anyhow::Result<T> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        runtime.context("cannot start a runtime")?.block_on(async {
+        runtime.context("cannot start the async runtime")?.block_on(async {
             let api = connect_like_kubectl(self.kubeconfig.clone()).await?;
             let url = api.url.clone();
-            query(api).await.with_context(|| format!("cannot read the cluster at {url}"))
+            query(api).await.with_context(|| format!("cannot read the cluster state from {url}"))
         })
     }
 
-    /// The cluster's state as an agent knows it; see [`list::read`].
+    /// Reads the same cluster state as an agent; see [`list::read`].
     pub(super) async fn state(&self, api: &ApiServer, optional: &[Kind]) -> anyhow::Result<ClusterState> {
         Ok(list::read(api, self.announcer_namespace.as_deref().unwrap_or(DEFAULT_NAMESPACE), optional).await?)
     }

@@ -1,15 +1,15 @@
-//! What the pods of `kubectl announcer connectivity test` run: it accepts connections, and sends datagrams back.
+//! The TCP and UDP echo server that runs in the pods of `kubectl announcer connectivity test`.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
 
 use anyhow::Context;
 
-/// Unprivileged ports; the Services have 80 and 53.
+/// Unprivileged target ports for Service ports 80 and 53.
 const TCP: u16 = 8080;
 const UDP: u16 = 5353;
 
 pub(super) fn run() -> anyhow::Result<()> {
-    // Both IP versions; the second for a kernel without IPv6.
+    // Bind dual-stack, and fall back to IPv4 on a kernel without IPv6.
     let at =
         |port| [IpAddr::from(Ipv6Addr::UNSPECIFIED), Ipv4Addr::UNSPECIFIED.into()].map(|ip| SocketAddr::new(ip, port));
     let tcp = TcpListener::bind(&at(TCP)[..]).with_context(|| format!("cannot listen on TCP {TCP}"))?;
@@ -17,13 +17,13 @@ pub(super) fn run() -> anyhow::Result<()> {
     std::thread::spawn(move || {
         let mut datagram = [0; 1_500];
         loop {
-            // An error tells of a client that has gone.
+            // Errors only indicate that a client has disconnected.
             if let Ok((len, client)) = udp.recv_from(&mut datagram) {
                 let _ = udp.send_to(&datagram[..len], client);
             }
         }
     });
-    // A client needs to see no more than that the connection is accepted.
+    // The client only checks that the connection is accepted.
     tcp.incoming().for_each(drop);
     Ok(())
 }

@@ -1,7 +1,7 @@
-//! `announcer explain`: names the first broken link between a client and a pod, with the remedy.
+//! `announcer explain`: reports the first failing step between a client and a pod, with a remedy.
 
+mod datapath;
 mod network_policies;
-mod programs;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,8 +12,8 @@ use std::{
 
 use announcer_core::{
     explain::{
-        Explanation, Finding, Link, Path, Question, Target, Verdict,
-        connections::{self, Ending, OwnPods, Trial},
+        Explanation, Finding, Path, Question, Reason, Step, Target, Verdict,
+        connections::{self, ConnectResult, OwnPods, TestConnection},
         explain,
         lan::{self, NeighbourAnswers},
     },
@@ -22,31 +22,34 @@ use announcer_core::{
 };
 use serde::Serialize;
 
-use self::programs::{Agents, Followed};
+use self::datapath::{Agents, Followed};
 use super::{Output, cluster::ClusterAccess, show};
 use crate::{
     config::PathFlags,
-    l2::questions::{self, Interface, Request},
+    l2::client_probe::{self, Interface, Request},
     observe::dry_run::Connections,
 };
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Explain {
-    /// What cannot be reached: an address, a Service (NAMESPACE/NAME) or a host name; `:PORT` may follow
+    /// IP address, Service (NAMESPACE/NAME) or host name to diagnose, optionally followed by `:PORT`
     #[arg(value_name = "ADDRESS|SERVICE|HOST")]
     target: String,
-    /// Namespace of a Service that is given by its name alone [default: default]
+    /// Namespace of the Service, if only its name is given [default: default]
     #[arg(long, short, value_name = "NAME")]
     namespace: Option<String>,
-    /// The address of the client that cannot reach it
+    /// Source IP of the affected client
     #[arg(long, value_name = "ADDRESS")]
     from: Option<IpAddr>,
-    /// Show every link of the chain, not only the first broken one
+    /// Show every step, not only the first failure
     #[arg(long)]
     all: bool,
-    /// Look at the cluster's state alone: ask neither nodes nor the LAN
+    /// Check only the cluster state; do not query agents or send probes
     #[arg(long)]
     quiet: bool,
+    /// Use exit codes 4 to 6 to report why a check was incomplete (for the kubectl plugin)
+    #[arg(long, hide = true)]
+    detailed_exit_code: bool,
     #[command(flatten)]
     cluster: ClusterAccess,
     #[command(flatten)]
@@ -56,21 +59,21 @@ pub(super) struct Explain {
     output: Output,
 }
 
-/// Most ports that are tried, those of each address counted.
-const MOST_PORTS: usize = 8;
-/// The exit code if a link is broken.
-const BROKEN: u8 = 1;
-/// The exit code if the answer is not known: the API server does not answer, for example.
+/// Maximum number of VIP and port combinations to test.
+const MAX_PORTS: usize = 8;
+/// Exit code if a step failed.
+const STEP_FAILED: u8 = 1;
+/// Exit code if the command itself failed, for example because the API server is unreachable.
 pub(super) const FAILED: u8 = 2;
-/// The exit code if all that could be seen works, but not all could.
-const UNSEEN: u8 = 3;
+/// Exit code if no step failed, but some could not be checked.
+const INCONCLUSIVE: u8 = 3;
 
-/// The output. Users rely on the names of the JSON fields: do not change them.
+/// The command's output. The JSON field names are a stable interface.
 #[derive(Debug, PartialEq, Serialize)]
 struct Report {
-    /// Whether everything works, as far as could be seen.
+    /// Whether no step failed.
     works: bool,
-    /// The first broken link and its remedy, or what works.
+    /// The first failure and its remedy, or a success message.
     summary: String,
     findings: Vec<Finding>,
 }
@@ -82,52 +85,52 @@ impl Explain {
             let state = self.cluster.state(&api, &[]).await?;
             let settings = IpamSettings::new(&state, jiff::Timestamp::now().as_second());
             let mut explanation = explain(&state, &settings, Moment::default(), &question);
-            for path in explanation.paths.iter_mut().take(MOST_PORTS) {
+            for path in explanation.paths.iter_mut().take(MAX_PORTS) {
                 path.network_policies = network_policies::of_service(&api.client, &path.service).await;
             }
             Ok((state, explanation))
         })?;
         let agents = Agents::new(self.paths.load()?.control_socket());
-        self.ask_nodes(&state, &paths, &agents, &mut findings);
+        self.add_live_checks(&state, &paths, &agents, &mut findings);
         if !self.quiet && !is_broken(&findings) {
             findings.extend(routed.into_iter().map(connections::only_routed));
         }
         let report = Report::new(findings);
         show::print(self.output, &report, |report| if self.all { table(report) } else { report.summary.clone() })?;
         if !self.all && self.output == Output::Table {
-            // Whoever sees these connections in a log or on the LAN can tell whose they are. The answer stays one line.
-            let trials = report.findings.iter().filter(|finding| finding.link == Link::Trial);
+            // Print the test connections to stderr, so that they can be recognized in logs while stdout stays one line.
+            let trials = report.findings.iter().filter(|finding| finding.step == Step::TestConnection);
             trials.for_each(|trial| eprintln!("{}", trial.text));
         }
-        Ok(ExitCode::from(report.code()))
+        Ok(ExitCode::from(if self.detailed_exit_code { report.detailed_code() } else { report.code() }))
     }
 
-    /// Adds what the nodes' programs and the LAN say, if this machine is a node that can ask them.
-    fn ask_nodes(&self, state: &ClusterState, paths: &[Path], agents: &Agents, findings: &mut Vec<Finding>) {
+    /// Adds the results of packet traces, probes and test connections, if this machine is a cluster node.
+    fn add_live_checks(&self, state: &ClusterState, paths: &[Path], agents: &Agents, findings: &mut Vec<Finding>) {
         let can_try = |path: &&Path| Request::of(&path.port).is_some();
         let mut asked = BTreeSet::new();
-        for path in paths.iter().take(MOST_PORTS) {
+        for path in paths.iter().take(MAX_PORTS) {
             if is_broken(findings) {
                 return;
             }
-            // The LAN is asked once for each address. What cannot be tried counts only if nothing else can be.
+            // Probe ARP or NDP once per VIP. Report an untestable port only if the VIP has no testable one.
             let is_first = asked.insert(path.vip);
             let is_tried = can_try(&path) || !paths.iter().filter(can_try).any(|other| other.vip == path.vip);
             if !self.quiet {
-                findings.extend(self.ask_around(state, path, agents, (is_first, is_tried)));
+                findings.extend(self.run_live_checks(state, path, agents, (is_first, is_tried)));
             }
             if !is_broken(findings) && is_first {
-                findings.extend(path.conflict.as_ref().map(lan::conflict));
+                findings.extend(path.conflict.as_deref().map(lan::conflict));
             }
         }
-        if let Some(next) = paths.get(MOST_PORTS).filter(|_| !is_broken(findings) && !self.quiet) {
+        if let Some(next) = paths.get(MAX_PORTS).filter(|_| !is_broken(findings) && !self.quiet) {
             findings.push(connections::too_many(next));
         }
         let tried: Vec<&Path> = paths.iter().filter(can_try).collect();
         if paths.len() > 1
             && !tried.is_empty()
             && !self.quiet
-            && findings.iter().all(|finding| finding.verdict == Verdict::Works)
+            && findings.iter().all(|finding| finding.verdict == Verdict::Passed)
         {
             findings.push(connections::all_work(&tried));
         }
@@ -142,11 +145,11 @@ impl Explain {
                 protocol: path.port.protocol.number(),
                 forget: false,
             };
-            findings.push(connections::of_client(state, path, client, &programs::seen(state, path, all, agents)));
+            findings.push(connections::of_client(state, path, client, &datapath::seen(state, path, all, agents)));
         }
     }
 
-    fn ask_around(
+    fn run_live_checks(
         &self,
         state: &ClusterState,
         path: &Path,
@@ -156,35 +159,39 @@ impl Explain {
         let Some((name, interface)) = own_interface(state, path.vip) else {
             return is_first.then(|| lan::not_a_node(path.vip)).into_iter().collect();
         };
-        let own = questions::own_address(&interface, path.vip).filter(|own| admits(state, path, *own));
-        let Followed { finding, ports } = programs::follow(state, path, (self.from, own), agents);
+        let own = client_probe::own_address(&interface, path.vip).filter(|own| admits(state, path, *own));
+        let Followed { finding, ports } = datapath::follow(state, path, (self.from, own), agents);
         let mut findings = Vec::from_iter(finding);
         if !is_broken(&findings) {
-            findings.extend(Asker { name, interface, own, ports, agents }.ask_lan(state, path, (is_first, is_tried)));
+            findings.extend(LocalNode { name, interface, own, ports, agents }.probe_lan(
+                state,
+                path,
+                (is_first, is_tried),
+            ));
         }
         findings
     }
 }
 
 fn is_broken(findings: &[Finding]) -> bool {
-    findings.iter().any(|finding| finding.verdict == Verdict::Broken)
+    findings.iter().any(|finding| finding.verdict == Verdict::Failed)
 }
 
-/// This node.
-struct Asker<'a> {
+/// The node on which the command runs.
+struct LocalNode<'a> {
     name: String,
     interface: Interface,
-    /// Its address, if the Service admits it.
+    /// The node's IP address, if the Service's source ranges allow it.
     own: Option<IpAddr>,
     /// See [`Followed::ports`].
     ports: BTreeMap<connections::Target, u16>,
     agents: &'a Agents,
 }
 
-impl Asker<'_> {
-    /// What it hears on the LAN.
-    fn ask_lan(&self, state: &ClusterState, path: &Path, (is_first, is_tried): (bool, bool)) -> Vec<Finding> {
-        if !lan::can_ask(&self.name, path) {
+impl LocalNode<'_> {
+    /// Sends ARP or NDP probes and opens test connections.
+    fn probe_lan(&self, state: &ClusterState, path: &Path, (is_first, is_tried): (bool, bool)) -> Vec<Finding> {
+        if !lan::can_probe(&self.name, path) {
             let unseen = is_first.then(|| lan::unseen(state, &self.name, path.vip));
             return unseen.into_iter().chain(own_pods(state, path, &self.name)).collect();
         }
@@ -193,7 +200,7 @@ impl Asker<'_> {
         if is_first {
             findings.push(match self.who_answers(state, path, leader) {
                 Ok(answers) => lan::neighbours(state, path, &answers),
-                Err(error) => return vec![lan::cannot_ask(&self.name, &error.to_string())],
+                Err(error) => return vec![lan::probe_failed(&self.name, &error.to_string())],
             });
         }
         if is_tried && !is_broken(&findings) {
@@ -203,15 +210,15 @@ impl Asker<'_> {
     }
 
     fn who_answers(&self, state: &ClusterState, path: &Path, leader: Mac) -> std::io::Result<NeighbourAnswers> {
-        /// Most nodes without an agent whose MACs are asked for.
-        const MOST: usize = 8;
-        let who_has = |address, host| questions::who_has(&self.interface, address, host);
-        let to_all = who_has(path.vip, None)?;
-        let mut answers = NeighbourAnswers { asker: self.name.clone(), to_all, ..NeighbourAnswers::default() };
-        if answers.to_all.is_empty() {
-            answers.leader_alone = !who_has(path.vip, Some(leader))?.is_empty();
+        /// Maximum number of nodes without an agent whose MAC addresses are resolved.
+        const MAX_NODES: usize = 8;
+        let who_has = |address, host| client_probe::who_has(&self.interface, address, host);
+        let broadcast = who_has(path.vip, None)?;
+        let mut answers = NeighbourAnswers { local_node: self.name.clone(), broadcast, ..NeighbourAnswers::default() };
+        if answers.broadcast.is_empty() {
+            answers.leader_unicast = !who_has(path.vip, Some(leader))?.is_empty();
         }
-        if answers.to_all.iter().all(|mac| *mac == leader) {
+        if answers.broadcast.iter().all(|mac| *mac == leader) {
             return Ok(answers);
         }
         let is_of_family = |address: &&IpAddr| address.is_ipv4() == path.vip.is_ipv4();
@@ -220,7 +227,7 @@ impl Asker<'_> {
             answers.to_cluster_ip = who_has(*cluster_ip, None)?;
         }
         let without_agent = state.nodes.iter().filter(|(name, _)| !state.heartbeats.contains_key(*name));
-        for (name, node) in without_agent.take(MOST) {
+        for (name, node) in without_agent.take(MAX_NODES) {
             if let Some(address) = node.addresses.iter().find(is_of_family) {
                 answers.without_agent.extend(who_has(*address, None)?.into_iter().map(|mac| (mac, name.clone())));
             }
@@ -228,21 +235,21 @@ impl Asker<'_> {
         Ok(answers)
     }
 
-    /// Opens connections as a client of the LAN does, as few as show whether each pod answers.
+    /// Opens test connections like a LAN client: the fewest that reach every pod.
     fn connect(&self, state: &ClusterState, path: &Path, leader: Mac) -> Vec<Finding> {
         let Self { name, interface, own, ports, agents } = self;
         let port = &path.port;
         let Some(request) = Request::of(port) else { return vec![connections::cannot_try(path)] };
         let Some(client) = *own else {
-            let has_address = questions::own_address(interface, path.vip).is_some();
+            let has_address = client_probe::own_address(interface, path.vip).is_some();
             return has_address.then(|| connections::not_admitted(name, path)).into_iter().collect();
         };
         let trials = connections::to_open(state, path, name, ports);
         let has_only_own_pods = trials.is_empty() && !ports.is_empty();
         let own_ports = trials.iter().map(|(port, _)| *port).collect();
-        let answers = match questions::connect(interface, (path.vip, port.port, request), leader, &own_ports) {
+        let answers = match client_probe::connect(interface, (path.vip, port.port, request), leader, &own_ports) {
             Ok(answers) => answers,
-            Err(error) => return vec![lan::cannot_ask(name, &error.to_string())],
+            Err(error) => return vec![lan::probe_failed(name, &error.to_string())],
         };
         let mut findings = Vec::new();
         let mut by_lan = None;
@@ -254,17 +261,17 @@ impl Asker<'_> {
                 protocol: path.port.protocol.number(),
                 forget: true,
             };
-            let seen = programs::seen(state, path, opened, agents);
+            let seen = datapath::seen(state, path, opened, agents);
             findings.push(connections::opened(name, path, client, &trials));
-            let ending = |trial: Trial| match answers.get(&trial.0) {
-                Some(true) => (trial, Ending::Refused),
-                Some(false) => (trial, Ending::Accepted),
-                None => (trial, Ending::Silent),
+            let ending = |trial: TestConnection| match answers.get(&trial.0) {
+                Some(true) => (trial, ConnectResult::Refused),
+                Some(false) => (trial, ConnectResult::Accepted),
+                None => (trial, ConnectResult::TimedOut),
             };
             let endings: Vec<_> = trials.into_iter().map(ending).collect();
             by_lan = connections::judge(state, path, (name, client), &endings, &seen);
         }
-        if by_lan.as_ref().is_none_or(|finding| finding.verdict != Verdict::Broken) {
+        if by_lan.as_ref().is_none_or(|finding| finding.verdict != Verdict::Failed) {
             findings.extend(own_pods(state, path, name));
             if is_broken(&findings) {
                 return findings;
@@ -276,36 +283,36 @@ impl Asker<'_> {
     }
 }
 
-/// Whether the Service's source ranges admit `client`.
+/// Whether the Service's source ranges allow `client`.
 fn admits(state: &ClusterState, path: &Path, client: IpAddr) -> bool {
     state.services.get(&path.service).is_none_or(|service| service.admits(client))
 }
 
-/// Connects to the Service's pods on this node. The LAN does not bring back what this node sends to them by the address.
-fn own_pods(state: &ClusterState, path: &Path, asker: &str) -> Option<Finding> {
-    const MOST: usize = 8;
-    const PATIENCE: Duration = Duration::from_secs(1);
+/// Connects directly to the Service's pods on this node, which cannot reach them through the VIP over the LAN.
+fn own_pods(state: &ClusterState, path: &Path, local_node: &str) -> Option<Finding> {
+    const MAX_PODS: usize = 8;
+    const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
     let is_own = |endpoint: &&Endpoint| {
         endpoint.ready
-            && endpoint.node.as_deref() == Some(asker)
+            && endpoint.node.as_deref() == Some(local_node)
             && endpoint.ip.is_ipv4() == path.vip.is_ipv4()
             && (&endpoint.port_name, endpoint.protocol) == (&path.port.name, Protocol::Tcp)
     };
     let mut pods = OwnPods::default();
-    for endpoint in state.endpoints.get(&path.service).into_iter().flatten().filter(is_own).take(MOST) {
-        match TcpStream::connect_timeout(&(endpoint.ip, endpoint.port).into(), PATIENCE) {
+    for endpoint in state.endpoints.get(&path.service).into_iter().flatten().filter(is_own).take(MAX_PODS) {
+        match TcpStream::connect_timeout(&(endpoint.ip, endpoint.port).into(), CONNECT_TIMEOUT) {
             Ok(_) => pods.accepted += 1,
             Err(error) if error.kind() == std::io::ErrorKind::ConnectionRefused => pods.refused += 1,
             Err(_) => pods.silent += 1,
         }
     }
-    connections::own_pods(asker, path, pods)
+    connections::own_pods(local_node, path, pods)
 }
 
-/// This node's name and its interface for an address. None: this machine is no node of the cluster, or not in the address's network
-/// while others are.
+/// This node's name and its interface for a VIP. `None` if this machine is not a cluster node, or if only other nodes
+/// are in the VIP's subnet.
 fn own_interface(state: &ClusterState, vip: IpAddr) -> Option<(String, Interface)> {
-    let interfaces = questions::interfaces();
+    let interfaces = client_probe::interfaces();
     let served = state.heartbeats.iter().flat_map(|(node, heartbeat)| {
         heartbeat.report.links.iter().filter(|link| link.up).map(move |link| (node, link))
     });
@@ -323,14 +330,15 @@ fn own_interface(state: &ClusterState, vip: IpAddr) -> Option<(String, Interface
     own.first().map(|(node, _, interface)| ((*node).clone(), (*interface).clone()))
 }
 
-/// The MAC by which a node is reached for an address.
+/// The MAC address of the node's interface for a VIP.
 fn mac_of(state: &ClusterState, node: &str, vip: IpAddr) -> Option<Mac> {
     let links = || state.heartbeats.get(node).into_iter().flat_map(|heartbeat| &heartbeat.report.links);
     let is_near = |link: &&LinkReport| link.up && link.networks().any(|net| net.contains(&vip));
     links().find(is_near).or_else(|| links().find(|link| link.up)).map(|link| link.mac)
 }
 
-/// Reads what is asked for: `10.0.10.200:443`, `[fd00::1]:443`, `shop/web:80`, `web.home.lan`, `https://web.home.lan/login`.
+/// Parses a target such as `10.0.10.200:443`, `[fd00::1]:443`, `shop/web:80`, `web.home.lan` or
+/// `https://web.home.lan/login`.
 fn question(text: &str, namespace: Option<&str>, client: Option<IpAddr>) -> anyhow::Result<Question> {
     if let Some((scheme, rest)) = text.split_once("://") {
         let host = rest.split(['/', '?', '#']).next().unwrap_or_default();
@@ -346,7 +354,8 @@ fn question(text: &str, namespace: Option<&str>, client: Option<IpAddr>) -> anyh
     }
     let (name, port) = match text.rsplit_once(':') {
         Some((name, port)) => {
-            let port = port.parse().map_err(|_| anyhow::anyhow!("{port:?} in {text:?} is no port: give a number"))?;
+            let port =
+                port.parse().map_err(|_| anyhow::anyhow!("invalid port {port:?} in {text:?}: expected a number"))?;
             (name, Some(port))
         }
         None => (text, None),
@@ -369,19 +378,31 @@ fn question(text: &str, namespace: Option<&str>, client: Option<IpAddr>) -> anyh
 impl Report {
     fn new(findings: Vec<Finding>) -> Self {
         let with = |verdict| findings.iter().find(|finding| finding.verdict == verdict);
-        let works = with(Verdict::Broken).is_none();
-        let summary = match (with(Verdict::Broken), with(Verdict::Unseen)) {
+        let works = with(Verdict::Failed).is_none();
+        let summary = match (with(Verdict::Failed), with(Verdict::Unknown)) {
             (Some(broken), _) => broken.text.clone(),
-            (None, Some(unseen)) => format!("Nothing is wrong in the cluster's state. {}", unseen.text),
+            (None, Some(unseen)) => format!("No problems found in the cluster state. {}", unseen.text),
             (None, None) => findings.last().map(|last| last.text.clone()).unwrap_or_default(),
         };
         Self { works, summary, findings }
     }
 
+    /// The exit code for the kubectl plugin, which uses it to decide whether to query another node.
+    fn detailed_code(&self) -> u8 {
+        let has = |reason| self.findings.iter().any(|finding| finding.reason == Some(reason));
+        let first_unseen = self.findings.iter().find(|finding| finding.verdict == Verdict::Unknown);
+        match (self.code(), first_unseen.and_then(|finding| finding.reason)) {
+            (0, _) if has(Reason::LocalPodsConnected) => 4,
+            (INCONCLUSIVE, Some(Reason::OnlyLocalPods)) => 5,
+            (INCONCLUSIVE, Some(Reason::BgpOnly)) => 6,
+            (code, _) => code,
+        }
+    }
+
     fn code(&self) -> u8 {
         match self.works {
-            false => BROKEN,
-            true if self.findings.iter().any(|finding| finding.verdict == Verdict::Unseen) => UNSEEN,
+            false => STEP_FAILED,
+            true if self.findings.iter().any(|finding| finding.verdict == Verdict::Unknown) => INCONCLUSIVE,
             true => 0,
         }
     }
@@ -390,12 +411,12 @@ impl Report {
 fn table(report: &Report) -> String {
     let line = |finding: &Finding| {
         let mark = match finding.verdict {
-            Verdict::Works => "ok",
-            Verdict::Broken => "BROKEN",
-            Verdict::Unseen => "?",
+            Verdict::Passed => "ok",
+            Verdict::Failed => "FAILED",
+            Verdict::Unknown => "?",
         };
-        let link: Link = finding.link;
-        format!("{mark:<7} {:<13} {}\n", link.to_string(), finding.text)
+
+        format!("{mark:<7} {:<15} {}\n", finding.step.to_string(), finding.text)
     };
     report.findings.iter().map(line).collect()
 }
@@ -405,7 +426,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_services_and_names_are_told_apart() {
+    fn parses_ip_service_and_url_targets() {
         let target = |text| question(text, None, None).map(|question| (question.target, question.port)).unwrap();
         let service = |namespace: &str, name: &str| {
             Target::Service(ObjectName { namespace: namespace.to_owned(), name: name.to_owned() })
@@ -419,20 +440,20 @@ mod tests {
         assert_eq!(target("web"), (service("default", "web"), None));
         assert_eq!(target("https://10.0.10.200/login?next=a:b"), (address("10.0.10.200"), Some(443)));
         assert_eq!(target("http://[fd00::1]:8080"), (address("fd00::1"), Some(8080)));
-        assert!(question("shop/web:http", None, None).unwrap_err().to_string().contains("is no port"));
+        assert!(question("shop/web:http", None, None).unwrap_err().to_string().contains("\"http\""));
     }
 
     #[test]
-    fn the_first_broken_link_is_the_answer_and_what_was_not_seen_is_said() {
-        let finding = |verdict, text: &str| Finding { link: Link::Port, verdict, text: text.to_owned() };
-        let (works, unseen) = (finding(Verdict::Works, "fine"), finding(Verdict::Unseen, "Ask elsewhere."));
+    fn summary_and_exit_code_reflect_worst_verdict() {
+        let finding = |verdict, text: &str| Finding { step: Step::Port, verdict, reason: None, text: text.to_owned() };
+        let (works, unseen) = (finding(Verdict::Passed, "fine"), finding(Verdict::Unknown, "Run on another node."));
         let report = |findings: &[&Finding]| {
             let report = Report::new(findings.iter().map(|finding| (*finding).clone()).collect());
             (report.code(), report.summary)
         };
-        assert_eq!(report(&[&works, &finding(Verdict::Broken, "Mend it.")]), (BROKEN, "Mend it.".to_owned()));
+        assert_eq!(report(&[&works, &finding(Verdict::Failed, "Fix it.")]), (STEP_FAILED, "Fix it.".to_owned()));
         assert_eq!(report(&[&works]), (0, "fine".to_owned()));
         let (code, summary) = report(&[&works, &unseen]);
-        assert!(code == UNSEEN && summary.ends_with("Ask elsewhere."), "{summary}");
+        assert!(code == INCONCLUSIVE && summary.ends_with("Run on another node."), "{summary}");
     }
 }

@@ -1,4 +1,4 @@
-//! `announcer migrate`: converts another load balancer's objects to announcer's, and explains how to switch over.
+//! `announcer migrate`: converts another load balancer's configuration and prints the migration steps.
 
 use std::{path::PathBuf, process::ExitCode};
 
@@ -19,16 +19,16 @@ use crate::{
 
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "This command changes nothing. It prints announcer's objects to standard output, and instructions to \
-                  standard error and into comments. Exit code 1: some Service would not keep its address."
+    after_help = "This command does not modify the cluster. It prints announcer's objects to standard output, and the \
+         migration steps to standard error and as YAML comments. It exits with code 1 if a Service would not keep \
+         its IP."
 )]
 pub(super) struct Migrate {
-    /// Load balancer from which to switch over
+    /// Load balancer to migrate from
     #[arg(long, value_enum)]
     from: Provider,
-    /// File with that load balancer's objects, or `-` for standard input; can be repeated [default: read the cluster].
-    /// If the Services are included (`kubectl get services -A -o yaml`), the command checks that they keep their
-    /// addresses
+    /// File with the other load balancer's objects, or `-` for standard input; can be repeated [default: read from the
+    /// cluster]. Include the Services (`kubectl get services -A -o yaml`) to check that they keep their IPs
     #[arg(long, short, value_name = "FILE")]
     file: Vec<PathBuf>,
     #[command(flatten)]
@@ -45,14 +45,14 @@ enum OutputFormat {
     Json,
 }
 
-/// The output. Users rely on the names of the JSON fields: do not change them.
+/// The command's output. The JSON field names are a stable interface.
 #[derive(Debug, Serialize)]
 struct Report<'a> {
     /// Objects to apply.
     objects: Vec<Value>,
     notes: &'a [Note],
     steps: &'a [Step],
-    /// Services that would not keep their addresses.
+    /// Services whose IPs would change.
     moving: &'a [AddressChange],
 }
 
@@ -84,16 +84,16 @@ impl Migrate {
     }
 }
 
-/// Reads the provider's objects from the cluster. Kinds that the API server does not know have none.
+/// Reads the provider's objects from the cluster, skipping kinds whose CRD is not installed.
 async fn read_cluster(client: &Client, provider: Provider) -> anyhow::Result<Vec<Value>> {
     let mut objects = Vec::new();
     for ObjectQuery { group, kind, only } in provider.queries() {
         let resource = discover_kind(client, group, kind).await;
-        let resource = resource.with_context(|| format!("cannot ask the API server for the kinds of {group}"))?;
+        let resource = resource.with_context(|| format!("cannot discover the resources of API group {group}"))?;
         let Some(resource) = resource else { continue };
         let listed = read(client, &resource, *only).await.with_context(|| {
             format!(
-                "cannot read {}: run this command as a cluster administrator, or give the objects with --file",
+                "cannot list {}: run this command as a cluster administrator, or pass the objects with --file",
                 resource.plural
             )
         })?;
@@ -134,27 +134,27 @@ fn yaml(migration: &Migration, instructions: &str) -> anyhow::Result<String> {
     Ok(text)
 }
 
-/// What the user should know and do.
+/// Formats the summary, the differences and the migration steps.
 fn instructions(provider: Provider, migration: &Migration) -> String {
     let Migration { pools, policies, notes, steps, address_changes: moving, .. } = migration;
     let mut text = format!(
-        "From {}: {} LoadBalancerIPPools, {} L2AnnouncementPolicies.\n",
+        "Converted from {}: {} LoadBalancerIPPools, {} L2AnnouncementPolicies.\n",
         provider.name(),
         pools.len(),
         policies.len()
     );
     if !moving.is_empty() {
-        text += "\nServices that would NOT keep their addresses:\n";
+        text += "\nServices that would NOT keep their IPs:\n";
         for AddressChange { service, now, then, why } in moving {
             let why = if why.is_empty() { String::new() } else { format!(" ({})", why.join("; ")) };
-            text += &list_item("- ", &format!("{service}: now {}, then {}{why}", list(now), list(then)));
+            text += &list_item("- ", &format!("{service}: {} would change to {}{why}", list(now), list(then)));
         }
     }
     if !notes.is_empty() {
-        text += "\nNot the same as before:\n";
+        text += "\nDifferences in behaviour:\n";
         text.extend(notes.iter().map(|note| list_item("- ", &format!("{}: {}", note.about, note.text))));
     }
-    text += "\nHow to switch over without changing the address of any Service:\n";
+    text += "\nSteps to migrate without changing any Service's IP:\n";
     for (i, step) in steps.iter().enumerate() {
         text += &list_item(&format!("{}. ", i + 1), &step.text);
         text.extend(step.commands.iter().map(|command| format!("     {command}\n")));
@@ -182,14 +182,14 @@ mod tests {
     use crate::k8s::crd::LoadBalancerIPPool;
 
     #[test]
-    fn long_texts_are_broken_between_words() {
+    fn list_items_wrap_at_word_boundaries() {
         let text = list_item("1. ", &"word ".repeat(30));
         assert!(text.lines().all(|line| line.len() <= 110) && text.lines().count() == 2, "{text}");
         assert!(text.starts_with("1. word word") && text.contains("\n   word"), "{text}");
     }
 
     #[test]
-    fn objects_are_printed_without_their_defaults_and_with_the_instructions_as_comments() {
+    fn yaml_omits_defaults_and_includes_instructions_as_comments() {
         let text = "{apiVersion: cilium.io/v2, kind: CiliumLoadBalancerIPPool, metadata: {name: lan}, \
                     spec: {blocks: [{cidr: 10.0.0.0/24}], disabled: false}}";
         let objects: Vec<Value> = serde_saphyr::from_multiple(text).unwrap();

@@ -1,4 +1,4 @@
-//! The command line: parses it and runs the commands.
+//! Parses the command line and runs the subcommands.
 
 mod cleanup;
 mod cluster;
@@ -23,7 +23,7 @@ use crate::{
     observe::control::{self, path},
 };
 
-/// Announces LoadBalancer addresses of Kubernetes Services on bare metal and forwards their traffic in XDP.
+/// An eBPF load balancer for bare-metal Kubernetes: allocates and announces LoadBalancer IPs and forwards their traffic
 #[derive(Debug, Parser)]
 #[command(name = "announcer", version, about)]
 pub struct Cli {
@@ -33,42 +33,43 @@ pub struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Run this node's agent
+    /// Run the node agent
     Agent(Flags),
-    /// Show the whole cluster's state on one screen: its problems, worst first, and its nodes
+    /// Show the cluster's health: problems by severity, and nodes
     Status(status::StatusQuery),
-    /// Show each address and the node that leads it, which receives its traffic
+    /// List the load balancer IPs and the leader node of each
     Vips(AgentQuery),
-    /// Show the traffic of each address on all nodes, per second: the busiest first, and anew every two seconds on a terminal
+    /// Show traffic rates per load balancer IP across all nodes; refreshes continuously on a terminal
     Top(top::TopQuery),
-    /// Show how each Service is forwarded: its path, nodes and endpoints
+    /// List the Services with their forwarding path, backend nodes and endpoints
     Services(AgentQuery),
-    /// Check this node's agent, for probes: exit code 0 if it works
+    /// Check the health of the local agent, for liveness and readiness probes; exits with 0 if healthy
     Health(Health),
-    /// Say why an address cannot be reached: the first broken link between a client and a pod, and what to do
+    /// Diagnose why a Service is unreachable: report the first failing step between a client and a pod, and how to fix
+    /// it
     Explain(explain::Explain),
-    /// Show packets of addresses as they pass this node, and what became of each
+    /// Print load balancer packets on this node, with the datapath's outcome for each
     Monitor(packets::Monitor),
-    /// Write the same packets to a pcapng file, with the programs' verdicts, for Wireshark
+    /// Capture load balancer packets on this node to a pcapng file, annotated with the datapath's verdicts
     Capture(packets::Capture),
-    /// Show the address pools: which Services have which addresses, what is free, and why Services wait
+    /// Show IP pools, allocated and free IPs, and why Services are pending
     Pools(pools::Pools),
-    /// Print all that a bug report needs of this node: state, settings and metrics, without secrets
+    /// Print this node's state, settings and metrics for a bug report; contains no secrets
     Report(report::ReportQuery),
-    /// Convert another load balancer's objects to announcer's, and explain how to switch over
+    /// Convert another load balancer's configuration and print the migration steps
     Migrate(migrate::Migrate),
-    /// Remove every trace of announcer from this node
+    /// Remove announcer's BPF programs, maps, nftables rules and files from this node
     Cleanup(cleanup::Cleanup),
-    /// Serve the pods of `kubectl announcer connectivity test`
+    /// Run the test server for `kubectl announcer connectivity test`
     #[command(hide = true)]
     ConnectivityServer,
-    /// Print the completions for a shell, such as `source <(announcer completions bash)`
+    /// Print a shell completion script; for example, `source <(announcer completions bash)`
     Completions { shell: clap_complete::Shell },
-    /// Write a man page for each command into a directory
+    /// Write a man page for each command to a directory
     Man { directory: std::path::PathBuf },
 }
 
-/// Flags of the commands that ask the running agent.
+/// Flags of the commands that query the running agent.
 #[derive(Debug, clap::Args)]
 struct AgentQuery {
     #[command(flatten)]
@@ -82,7 +83,7 @@ struct AgentQuery {
 struct Health {
     #[command(flatten)]
     paths: PathFlags,
-    /// Also check that the datapath carries traffic; else print what it waits for
+    /// Also check that the datapath is ready, and print the reason if it is not
     #[arg(long)]
     ready: bool,
 }
@@ -105,7 +106,7 @@ pub enum Output {
     Yaml,
 }
 
-/// Runs the command that the command line names. Errors go to standard error, with the remedy.
+/// Parses the command line and runs the subcommand. Errors are printed to standard error.
 #[must_use]
 pub fn run() -> ExitCode {
     let matches = command().get_matches();
@@ -153,7 +154,7 @@ pub fn run() -> ExitCode {
     })
 }
 
-/// The command line's definition. It ignores environment variables that are set but empty.
+/// Builds the clap command. Empty environment variables are treated as unset.
 fn command() -> clap::Command {
     fn without_empty_variables(command: clap::Command) -> clap::Command {
         let unset_if_empty = |arg: clap::Arg| match arg.get_env().map(std::env::var_os) {
@@ -165,7 +166,7 @@ fn command() -> clap::Command {
     without_empty_variables(Cli::command())
 }
 
-/// An error with its causes. Leaves out a cause whose text is already there, as most of our messages include it.
+/// Formats an error with its causes, omitting causes that the message already includes.
 fn message(error: &anyhow::Error) -> String {
     error.chain().fold(String::new(), |text, cause| {
         let cause = cause.to_string();
@@ -184,12 +185,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_line_is_consistent() {
+    fn clap_definition_is_valid() {
         Cli::command().debug_assert();
     }
 
     #[test]
-    fn a_cause_that_the_message_includes_is_not_repeated() {
+    fn error_message_does_not_repeat_cause() {
         let error = || std::io::Error::other("no such device");
         assert_eq!(
             message(&Err::<(), _>(error()).context("cannot attach").unwrap_err()),
@@ -199,13 +200,13 @@ mod tests {
         assert_eq!(message(&named), "cannot attach (no such device): plug it in");
     }
 
-    /// The command lines of announcer in a document, without what a shell makes of the rest of the line.
+    /// Extracts the announcer commands from a Markdown document, without comments, pipes and redirections.
     fn commands_of(text: &str) -> Vec<Vec<&str>> {
         let mut is_block = false;
         let code = text.lines().flat_map(|line| {
             is_block ^= line.starts_with("```");
             let is_code = is_block || line.starts_with("    ");
-            // Else what stands between two backticks.
+            // Outside code blocks, use the inline code spans.
             let (skipped, step) = if is_code { (0, 1) } else { (1, 2) };
             line.split('`').skip(skipped).step_by(step)
         });
@@ -219,19 +220,20 @@ mod tests {
     }
 
     #[test]
-    fn every_command_in_the_documents_is_one() {
+    fn documented_commands_parse() {
         let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
         let mut tried = 0;
-        for document in
-            ["README.md", "deploy/README.md", "deploy/move-over.md", "deploy/network.md", "deploy/troubleshooting.md"]
-        {
-            let text = std::fs::read_to_string(root.join(document)).unwrap();
+        let directories = ["docs", "docs/getting-started", "docs/concepts", "docs/guides"];
+        let entries = directories.iter().flat_map(|directory| std::fs::read_dir(root.join(directory)).unwrap());
+        let pages = entries.map(|entry| entry.unwrap().path()).filter(|path| path.extension() == Some("md".as_ref()));
+        for page in pages.chain([root.join("README.md")]) {
+            let (document, text) = (page.display(), std::fs::read_to_string(&page).unwrap());
             for command in commands_of(&text) {
-                // The plugin has two of its own.
+                // These two commands exist only in the kubectl plugin.
                 if matches!(command[..], ["connectivity" | "ui", ..]) || command.contains(&"…") {
                     continue;
                 }
-                // One word alone names a command, and need not have its arguments.
+                // A bare subcommand is a mention, so its required arguments may be missing.
                 let help = (command.len() == 1).then_some("--help");
                 let parsed = Cli::try_parse_from(["announcer"].iter().chain(&command).chain(&help));
                 if let Err(error) = parsed
@@ -246,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn every_command_that_prints_an_answer_has_the_flag_output() {
+    fn query_commands_accept_output_flag() {
         for command in ["status", "vips", "top", "services", "pools", "monitor", "cleanup"] {
             assert!(Cli::try_parse_from(["announcer", command, "--output", "json"]).is_ok(), "{command}");
             assert!(Cli::try_parse_from(["announcer", command, "-o", "table"]).is_ok(), "{command}");

@@ -5,10 +5,10 @@ use std::{io::Read, path::PathBuf};
 use anyhow::Context;
 use serde_json::Value;
 
-/// All objects of the files, in order, with those of Lists. `-` is standard input.
+/// Reads all objects from the files in order, flattening Lists. `-` is standard input.
 ///
 /// # Errors
-/// A file cannot be read or is not YAML. The message has file, line and column.
+/// Fails if a file cannot be read or is not valid YAML. The message includes the file, line and column.
 pub(super) fn read(files: &[PathBuf]) -> anyhow::Result<Vec<Value>> {
     let mut objects = Vec::new();
     for file in files {
@@ -19,8 +19,7 @@ pub(super) fn read(files: &[PathBuf]) -> anyhow::Result<Vec<Value>> {
             std::fs::read_to_string(file)
         };
         let text = text.with_context(|| format!("cannot read {}", file.display()))?;
-        objects
-            .extend(parse(&text).with_context(|| format!("{} is not YAML with Kubernetes objects", file.display()))?);
+        objects.extend(parse(&text).with_context(|| format!("cannot parse {} as Kubernetes YAML", file.display()))?);
     }
     Ok(objects)
 }
@@ -47,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn documents_lists_and_json_are_read_alike() {
+    fn parses_yaml_documents_lists_and_json() {
         let text = "# pools\n---\nkind: A\n---\n---\nkind: List\nitems: [{kind: B}, {kind: C}]\n";
         let kinds: Vec<Value> = parse(text).unwrap().into_iter().map(|object| object["kind"].clone()).collect();
         assert_eq!(kinds, ["A", "B", "C"]);
@@ -56,7 +55,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_names_the_file_and_the_line() {
+    fn parse_error_includes_file_and_line() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("pools.yaml");
         std::fs::write(&file, "kind: A\n  b: [").unwrap();

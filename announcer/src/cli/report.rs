@@ -1,4 +1,4 @@
-//! `announcer report`: all that a bug report needs of one node, in one file.
+//! `announcer report`: collects one node's diagnostics for a bug report.
 
 use std::collections::BTreeMap;
 
@@ -17,10 +17,11 @@ pub(super) struct ReportQuery {
     paths: PathFlags,
 }
 
-/// It has names and addresses of Services, nodes and clients in conflict, and no secret: settings name a key's file, not the key.
+/// The report. It contains names and IPs of Services, nodes and conflicting hosts, but no secrets: the settings hold
+/// only the paths of key files.
 #[derive(Debug, Serialize)]
 struct Report {
-    /// Of this command, which is the agent's in its pod.
+    /// Version of this binary, which is also the agent's version when run in its pod.
     version: &'static str,
     kernel: String,
     settings: BTreeMap<String, String>,
@@ -33,7 +34,7 @@ struct Report {
 impl ReportQuery {
     pub(super) fn run(&self) -> anyhow::Result<()> {
         let socket = self.paths.load()?.control_socket();
-        // An agent that does not answer is worth a report too.
+        // If the agent does not respond, include the error in the report.
         let ask = |path| control::ask(&socket, path).unwrap_or_else(|error| Value::String(error.to_string()));
         let kernel = nix::sys::utsname::uname()?;
         let kernel = [kernel.sysname(), kernel.release(), kernel.version(), kernel.machine()];

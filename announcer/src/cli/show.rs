@@ -1,4 +1,4 @@
-//! Asks the running agent and prints its answer.
+//! Queries the running agent and prints the response.
 
 use std::{
     io::{ErrorKind, Write, stdout},
@@ -11,7 +11,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use super::{AgentQuery, Output};
 use crate::observe::control;
 
-/// Prints the agent's answer to `path`. `table` formats it for people.
+/// Prints the agent's response for `path`. `table` formats the human-readable output.
 pub(super) fn show<T: Serialize + DeserializeOwned>(
     query: &AgentQuery,
     path: &str,
@@ -31,7 +31,7 @@ pub(super) fn print<T: Serialize>(output: Output, value: &T, table: impl FnOnce(
     write(&text)
 }
 
-/// Prints `text`. It is no error if the reader closes the pipe early (`| head`).
+/// Prints `text`, ignoring a broken pipe (`| head`).
 pub(super) fn write(text: &str) -> anyhow::Result<()> {
     match writeln!(stdout().lock(), "{}", text.trim_end()) {
         Err(error) if error.kind() != ErrorKind::BrokenPipe => Err(error.into()),
@@ -39,7 +39,7 @@ pub(super) fn write(text: &str) -> anyhow::Result<()> {
     }
 }
 
-/// Whether nobody reads standard output any more. `kubectl exec` leaves its process behind.
+/// Whether the reader of standard output has disconnected. `kubectl exec` does not kill the process when it exits.
 pub(super) fn is_abandoned() -> bool {
     let output = stdout();
     let mut wait = [PollFd::new(output.as_fd(), PollFlags::empty())];

@@ -1,4 +1,4 @@
-//! `announcer status`: the whole cluster on one screen, as this node's agent knows it.
+//! `announcer status`: a one-screen summary of the cluster, as seen by this node's agent.
 
 use std::{
     io::{IsTerminal, stdout},
@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use announcer_core::cluster_problems::Severity;
+use announcer_core::problem::Severity;
 use anyhow::bail;
 
 use super::{AgentQuery, Output, show, table};
@@ -19,13 +19,14 @@ use crate::observe::{
 pub(super) struct StatusQuery {
     #[command(flatten)]
     agent: AgentQuery,
-    /// Show this node alone: its kernel, links, maps and problems. `kubectl announcer` asks the node that is named
+    /// Show one node's kernel, interfaces, maps and problems. `kubectl announcer` queries the named node
     #[arg(long, value_name = "NODE", num_args = 0..=1, default_missing_value = "")]
     node: Option<String>,
-    /// For scripts: exit code 1 if the cluster has an error; warnings do not count. With --node: if that node has any problem
+    /// Exit with code 1 if the cluster has an error (warnings are ignored). With --node, exit with code 1 if the node
+    /// has any problem other than the hypervisor firewall notice
     #[arg(long)]
     check: bool,
-    /// Show the state anew every two seconds
+    /// Refresh the output every two seconds
     #[arg(long, conflicts_with = "check")]
     watch: bool,
 }
@@ -37,7 +38,7 @@ impl StatusQuery {
         loop {
             let status = control::ask::<Status>(&socket, path::STATUS)?;
             if let Some(other) = self.node.as_ref().filter(|node| !node.is_empty() && **node != status.node) {
-                bail!("this is node {}: run `kubectl announcer status --node {other}`", status.node);
+                bail!("this agent runs on node {}; use `kubectl announcer status --node {other}`", status.node);
             }
             if self.watch && self.agent.output == Output::Table && stdout().is_terminal() {
                 // Clears the terminal, as `watch` does.
@@ -46,7 +47,7 @@ impl StatusQuery {
             show::print(self.agent.output, &status, format)?;
             if !self.watch || show::is_abandoned() {
                 let is_broken = if self.node.is_some() {
-                    !status.problems.is_empty()
+                    status.problems.iter().any(|problem| !problem.kind.is_advisory())
                 } else {
                     status.cluster_problems.iter().any(|problem| problem.severity == Severity::Error)
                 };

@@ -1,10 +1,9 @@
-//! Formats the agent's answers as tables.
+//! Formats the agent's responses as tables.
 
 use std::fmt::Display;
 
 use announcer_core::{
     address_conflict::describe_conflict,
-    cluster_problems::Severity,
     names::CONDITION_ADDRESS_CONFLICT,
     state::{AttachMode, Liveness},
 };
@@ -12,7 +11,7 @@ use comfy_table::{Table, presets};
 
 use crate::observe::status::{ConditionStatus, LinkStatus, PathKind, PortStatus, ServiceStatus, Status, VipStatus};
 
-/// A table as kubectl prints it: without lines, with two spaces between columns.
+/// Creates a table in kubectl's style: no borders, and two spaces between columns.
 pub(super) fn table(header: &[&str]) -> Table {
     let mut table = Table::new();
     table.load_style(presets::NOTHING);
@@ -44,13 +43,13 @@ fn liveness(liveness: Liveness) -> &'static str {
     }
 }
 
-/// How the programs are attached. With `native-frags + tcx`, XDP handles most frames and tc the rest.
+/// The interface's attach mode. With `native-frags + tcx`, XDP handles most frames and tc the rest.
 fn mode(link: &LinkStatus) -> String {
     let Some(mode) = link.mode else { return "not attached".to_owned() };
     [Some(mode), link.beside].into_iter().flatten().map(AttachMode::name).collect::<Vec<_>>().join(" + ")
 }
 
-/// The whole cluster, as one agent knows it.
+/// Formats the cluster status, as seen by one agent.
 pub(super) fn status(status: &Status) -> String {
     let count = |count: usize, one: &str, many: &str| format!("{count} {}", if count == 1 { one } else { many });
     let mut out = format!(
@@ -62,20 +61,23 @@ pub(super) fn status(status: &Status) -> String {
         status.allocator.as_deref().unwrap_or("none")
     );
     if !status.complete {
-        out += &format!("{} waits for the API server; traffic is forwarded as before.\n", status.node);
+        out += &format!(
+            "{} is waiting for the API server; forwarding continues with the last known configuration.\n",
+            status.node
+        );
     }
     if status.cluster_problems.is_empty() {
         out += "No problems.\n";
     } else {
-        let mut problems = table(&["PROBLEM", "WITH", "WHAT TO DO"]);
+        let mut problems = table(&["SEVERITY", "OBJECT", "MESSAGE"]);
         for problem in &status.cluster_problems {
-            let severity = match problem.severity {
-                Severity::Error => "error",
-                Severity::Warning => "warning",
-            };
-            problems.add_row([severity, &problem.about, &problem.message]);
+            problems.add_row([problem.severity.to_string(), problem.object.to_string(), problem.message.clone()]);
         }
         out += &format!("\n{}", text(&problems));
+    }
+    if status.omitted_cluster_problems > 0 {
+        let omitted = count(status.omitted_cluster_problems, "more problem", "more problems");
+        out += &format!("{omitted} not shown; see `status --node`, `services` and `pools`.\n");
     }
     format!("{out}\n{}", text(&nodes(status)))
 }
@@ -97,7 +99,7 @@ fn nodes(status: &Status) -> Table {
     nodes
 }
 
-/// This node alone.
+/// Formats the status of a single node.
 pub(super) fn node(status: &Status) -> String {
     let mut out = format!(
         "Node {} · announcer {} · Linux {} · pid {} · up {}\n",
@@ -109,31 +111,32 @@ pub(super) fn node(status: &Status) -> String {
     );
     let state = match (status.complete, status.programmed) {
         (true, true) => "up to date with the API server",
-        (true, false) => "the BPF maps are not written yet",
-        (false, _) => "waiting for the API server; traffic is forwarded as before",
+        (true, false) => "the BPF maps are not programmed yet",
+        (false, _) => "waiting for the API server; forwarding continues with the last known configuration",
     };
     out += &format!("State: {state}\n");
     for problem in &status.problems {
-        out += &format!("Problem: {problem}\n");
+        out += &format!("Problem ({}): {}\n", problem.severity, problem.message);
     }
-    if let Some(trouble) = &status.peers_trouble {
-        out += &format!("Peers: {trouble}\n");
+    if let Some(error) = &status.peering_error {
+        out += &format!("Peers: {error}\n");
     }
     if status.tunnels {
         let why = status.refused_between_nodes.as_ref().map_or_else(
-            || "of --tunnel always".to_owned(),
-            |refused| format!("firewalls at the nodes' ports refuse {refused}"),
+            || "--tunnel always is set".to_owned(),
+            |refused| format!("a hypervisor firewall drops {refused}"),
         );
-        out += &format!("Other nodes are reached in UDP, because {why}.\n");
-    } else if status.firewalls_untried {
-        out += "Firewalls at the nodes' ports were not tried: that takes a Service that announcer forwards, with a TCP port at an IPv4 address \
-                that the nodes may reach. If there are any (Proxmox VE, OpenStack), set ANNOUNCER_TUNNEL=always.\n";
+        out += &format!("Traffic to other nodes is encapsulated in UDP because {why}.\n");
+    } else if status.firewall_detection_pending {
+        out += "Hypervisor firewall detection has not run: it needs a Service forwarded by announcer with an IPv4 \
+             address and a TCP port that the nodes may reach. If the nodes are behind such a firewall (Proxmox VE, \
+             OpenStack), set ANNOUNCER_TUNNEL=always.\n";
     }
-    if let Some(is_asked) = status.bfd {
-        out += if is_asked { "BFD: a router asks, and is answered.\n" } else { "BFD: no router asks.\n" };
+    if let Some(is_active) = status.bfd {
+        out += if is_active { "BFD: active\n" } else { "BFD: no packets received from any router\n" };
     }
-    out += &format!("Addresses led here: {} of {}\n\n", status.vips_led, status.vips);
-    let mut links = table(&["LINK", "MODE", "MAC", "MTU", "UP", "OTHER XDP PROGRAM", "ADDRESSES"]);
+    out += &format!("VIPs announced by this node: {} of {}\n\n", status.vips_led, status.vips);
+    let mut links = table(&["INTERFACE", "MODE", "MAC", "MTU", "UP", "OTHER XDP PROGRAM", "ADDRESSES"]);
     for link in &status.links {
         links.add_row([
             link.name.clone(),
@@ -163,10 +166,10 @@ pub(super) fn node(status: &Status) -> String {
 
 pub(super) fn vips(vips: &[VipStatus]) -> String {
     if vips.is_empty() {
-        return "No VIPs: no Service that announcer serves has an address.\n".to_owned();
+        return "No VIPs: no Service managed by announcer has an IP address.\n".to_owned();
     }
     let mut notes = String::new();
-    let mut rows = table(&["VIP", "LEADER", "TERM", "ANNOUNCED HERE ON", "SERVICES", "REASON"]);
+    let mut rows = table(&["VIP", "LEADER", "TERM", "LOCAL INTERFACES", "SERVICES", "REASON"]);
     for vip in vips {
         rows.add_row([
             vip.address.to_string(),
@@ -177,7 +180,7 @@ pub(super) fn vips(vips: &[VipStatus]) -> String {
             vip.reason.clone(),
         ]);
         if !vip.routed_by.is_empty() {
-            notes += &format!("Routers learn the way to {} by BGP from {}.\n", vip.address, list(&vip.routed_by));
+            notes += &format!("{} is advertised over BGP by {}.\n", vip.address, list(&vip.routed_by));
         }
         if let Some(host) = &vip.conflict {
             notes += &format!("{}\n", describe_conflict(vip.address, host, vip.leader.is_some()));
@@ -192,10 +195,10 @@ pub(super) fn with_notes(rows: &str, notes: &str) -> String {
 
 pub(super) fn services(services: &[ServiceStatus]) -> String {
     if services.is_empty() {
-        return "No Services: announcer serves no Service of type LoadBalancer.\n".to_owned();
+        return "No Services: announcer does not manage any Service of type LoadBalancer.\n".to_owned();
     }
     let mut rows =
-        table(&["SERVICE", "ADDRESS", "PORT", "PATH", "NODES (WEIGHT)", "ENDPOINTS HERE", "FLOWS HERE", "TABLES"]);
+        table(&["SERVICE", "ADDRESS", "PORT", "PATH", "NODES (WEIGHT)", "LOCAL ENDPOINTS", "LOCAL FLOWS", "TABLES"]);
     let mut notes = String::new();
     for service in services {
         let name = format!("{}/{}", service.namespace, service.name);
@@ -235,7 +238,7 @@ fn port_row(name: &str, path: &str, port: &PortStatus) -> [String; 8] {
     ]
 }
 
-/// Two units at most: `2d 3h`, `5m 7s`.
+/// Formats a duration with at most two units, such as `2d 3h` or `5m 7s`.
 fn duration(seconds: u64) -> String {
     let units = [(seconds / 86_400, "d"), (seconds / 3_600 % 24, "h"), (seconds / 60 % 60, "m"), (seconds % 60, "s")];
     let shown: Vec<_> = units.iter().skip_while(|(value, _)| *value == 0).take(2).collect();

@@ -1,4 +1,4 @@
-//! `announcer top`: the traffic of each address, now.
+//! `announcer top`: shows live traffic rates per VIP.
 
 use std::{
     cmp::Reverse,
@@ -14,37 +14,37 @@ use crate::observe::{
     top::{Rate, Rates, Top, VipTraffic},
 };
 
-/// Columns of a terminal that shows all.
+/// Minimum terminal width for showing all columns.
 const WIDE: usize = 110;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct TopQuery {
     #[command(flatten)]
     agent: AgentQuery,
-    /// Only the traffic on this node
+    /// Show only the traffic on this node
     #[arg(long, value_name = "NODE")]
     node: Option<String>,
-    /// Seconds between two updates, over which the rates are averaged
+    /// Update interval in seconds; rates are averaged over it
     #[arg(long, short, value_name = "SECONDS", default_value_t = 2, value_parser = clap::value_parser!(u64).range(1..=3_600))]
     interval: u64,
-    /// End after so many updates [default: 1, and on a terminal none]
+    /// Exit after this number of updates [default: unlimited on a terminal, otherwise 1]
     #[arg(long, short, value_name = "NUMBER", value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
-    /// What comes first
+    /// Sort order
     #[arg(long, value_enum, default_value_t)]
     sort: Sort,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
 enum Sort {
-    /// Most bytes a second
+    /// Bytes per second, highest first
     #[default]
     Bytes,
-    /// Most packets a second
+    /// Packets per second, highest first
     Packets,
-    /// Most dropped packets a second
+    /// Dropped packets per second, highest first
     Dropped,
-    /// The lowest address
+    /// IP address, lowest first
     Address,
 }
 
@@ -55,13 +55,14 @@ impl TopQuery {
         let socket = self.agent.paths.load()?.control_socket();
         let mut lines = BufReader::new(control::stream(&socket, &format!("{}/{}", path::TOP, self.interval))?).lines();
         for _ in 0..count {
-            let line = lines.next().context("the agent has ended, or is too busy to answer: see its log")?;
-            let mut top: Top = serde_json::from_str(&line.context("the agent's answer is broken off")?)
-                .context("cannot read the agent's answer: does it have this command's version?")?;
+            let line = lines.next().context("the agent exited or is overloaded: check its log")?;
+            let mut top: Top = serde_json::from_str(&line.context("the agent's response is truncated")?).context(
+                "cannot parse the agent's response: check that the agent and this command have the same version",
+            )?;
             self.select(&mut top)?;
             if is_live {
                 let [columns, rows] = terminal_size();
-                // Without the header, the note of missing nodes, and the row of the cursor.
+                // Reserve rows for the header, the note about missing nodes, and the cursor.
                 top.vips.truncate(rows.saturating_sub(4).max(1));
                 show::write(&screen(&self.table(&top, columns < WIDE), columns))?;
             } else {
@@ -74,11 +75,11 @@ impl TopQuery {
         Ok(())
     }
 
-    /// Leaves the traffic of `--node` alone, and sorts the VIPs.
+    /// Applies the `--node` filter and sorts the VIPs.
     fn select(&self, top: &mut Top) -> anyhow::Result<()> {
         if let Some(node) = &self.node {
-            ensure!(!top.missing_nodes.contains(node), "the agent of node {node} does not answer this one");
-            ensure!(top.nodes.contains(node), "no agent runs on a node {node}, but on {}", top.nodes.join(", "));
+            ensure!(!top.missing_nodes.contains(node), "the agent on node {node} does not respond");
+            ensure!(top.nodes.contains(node), "no agent on node {node}; nodes with an agent: {}", top.nodes.join(", "));
             for vip in &mut top.vips {
                 vip.nodes.retain(|name, _| name == node);
                 vip.traffic = vip.nodes.get(node).copied().unwrap_or_default();
@@ -94,18 +95,18 @@ impl TopQuery {
             Sort::Dropped => vip.traffic.dropped,
             Sort::Address => 0.0,
         };
-        // Stable: equal ones stay in the order of their addresses. Rates have one decimal.
+        // The sort is stable, so ties stay in address order. Rates have one decimal place.
         top.vips.sort_by_cached_key(|vip| Reverse((key(vip) * 10.0) as u64));
         Ok(())
     }
 
-    /// `is_narrow`: without the packets a second.
+    /// Formats the table. `is_narrow` omits the packet rate columns.
     fn table(&self, top: &Top, is_narrow: bool) -> String {
         if top.vips.is_empty() {
-            return "No VIPs: no Service that announcer serves has an address.\n".to_owned();
+            return "No VIPs: no Service managed by announcer has a load balancer IP.\n".to_owned();
         }
         let forwarded: (_, fn(&Rates) -> Rate) = ("FORWARDED", |rates| rates.forwarded);
-        // A packet that is forwarded is delivered by another node: only one of them counts for all nodes together.
+        // A forwarded packet is also delivered on another node, so cluster totals count only deliveries.
         let mut directions = Vec::from_iter(self.node.is_some().then_some(forwarded));
         directions
             .extend::<[(_, fn(&Rates) -> Rate); 2]>([("IN", |rates| rates.delivered), ("OUT", |rates| rates.replied)]);
@@ -129,13 +130,13 @@ impl TopQuery {
         let missing = if top.missing_nodes.is_empty() {
             String::new()
         } else {
-            format!("Without the traffic on {}: no answer from the agents there.\n", top.missing_nodes.join(", "))
+            format!("Traffic on {} is not included: no response from the agent.\n", top.missing_nodes.join(", "))
         };
         table::with_notes(&table::text(&rows), &missing)
     }
 }
 
-/// Packets and bytes as people read them: `12`, `3.4k`, `1.2G`.
+/// Formats a rate with an SI prefix: `12`, `3.4k`, `1.2G`.
 fn short(value: f64) -> String {
     let mut value = value;
     for unit in ["", "k", "M", "G"] {
@@ -154,10 +155,10 @@ fn terminal_size() -> [usize; 2] {
     size.map_or([80, 24], |size| [size.ws_col.into(), size.ws_row.into()])
 }
 
-/// The text in the place of the one before. What is longer than a line is cut off.
+/// Formats `text` to overwrite the previous screen, truncating long lines.
 fn screen(text: &str, columns: usize) -> String {
     let lines: Vec<String> = text.lines().map(|line| line.chars().take(columns).collect()).collect();
-    // The screen is cleared behind what is written, so that nothing flickers.
+    // Clear after the text instead of before it, to avoid flicker.
     format!("\x1b[H{}\x1b[K\x1b[J", lines.join("\x1b[K\n"))
 }
 
@@ -198,29 +199,29 @@ mod tests {
     }
 
     #[test]
-    fn the_busiest_address_is_first_and_nodes_that_are_not_counted_are_named() {
+    fn top_sorts_by_traffic_and_lists_missing_nodes() {
         insta::assert_snapshot!(shown(&[], false).unwrap(), @r"
         VIP        LEADER  PACKETS IN/S  BYTES IN/S  PACKETS OUT/S  BYTES OUT/S  DROPPED/S  SERVICES
         10.0.10.2  n1      1.2k          1.5M        0.5            60           0          shop/web-2
         10.0.10.1  n1      1.2k          999         0.5            60           0          shop/web-1
 
-        Without the traffic on n3: no answer from the agents there.
+        Traffic on n3 is not included: no response from the agent.
         ");
     }
 
     #[test]
-    fn one_node_shows_what_it_sends_on_to_others() {
+    fn node_filter_adds_forwarded_column() {
         insta::assert_snapshot!(shown(&["--node", "n1", "--sort", "address"], true).unwrap(), @r"
         VIP        LEADER  BYTES FORWARDED/S  BYTES IN/S  BYTES OUT/S  DROPPED/S  SERVICES
         10.0.10.1  n1      448                999         60           0          shop/web-1
         10.0.10.2  n1      448                1.5M        60           0          shop/web-2
         ");
-        assert_eq!(shown(&["--node", "n4"], false).unwrap_err(), "no agent runs on a node n4, but on n1, n2");
+        assert_eq!(shown(&["--node", "n4"], false).unwrap_err(), "no agent on node n4; nodes with an agent: n1, n2");
         assert!(shown(&["--node", "n3"], false).is_err());
     }
 
     #[test]
-    fn numbers_are_short() {
+    fn rates_use_si_prefixes() {
         for (value, text) in
             [(0.0, "0"), (0.5, "0.5"), (999.9, "999.9"), (999.96, "1k"), (1_234_567.0, "1.2M"), (3e13, "30T")]
         {
@@ -229,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_is_too_long_for_the_terminal_is_cut() {
+    fn long_lines_are_truncated_to_terminal_width() {
         assert_eq!(screen("abc\nde\n", 2), "\x1b[Hab\x1b[K\nde\x1b[K\x1b[J");
     }
 }

@@ -61,14 +61,15 @@ impl FileSettings {
     /// Reads the file at `path`.
     ///
     /// # Errors
-    /// The file cannot be read, is not YAML, or has an unknown key or a wrong value. The message has line and column.
+    /// Fails if the file cannot be read, is not valid YAML, or has an unknown key or an invalid value. The message
+    /// includes the line and column.
     pub fn read(path: &Path) -> Result<Self, ConfigError> {
         let text =
             std::fs::read_to_string(path).map_err(|source| ConfigError::Read { path: path.to_owned(), source })?;
         Self::parse(&text).map_err(|message| ConfigError::File { path: path.to_owned(), message })
     }
 
-    /// Parses the content of a file, which may have only comments.
+    /// Parses the content of a file. A file with only comments is valid.
     pub(super) fn parse(text: &str) -> Result<Self, String> {
         let is_blank =
             |line: &str| line.trim().is_empty() || line.trim_start().starts_with('#') || line.trim() == "---";

@@ -1,4 +1,4 @@
-//! Settings from flags and environment variables. A flag overrides its variable, which clap does.
+//! Settings from flags and environment variables. A flag overrides its variable.
 
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
@@ -17,37 +17,38 @@ pub struct Flags {
     #[arg(long, env = "NODE_NAME", value_name = "NAME")]
     pub node_name: Option<String>,
 
-    /// Kubeconfig file for the API server [default: the Pod's ServiceAccount]
+    /// Kubeconfig file [default: the pod's ServiceAccount]
     #[arg(long, env = "KUBECONFIG", value_name = "FILE")]
     pub kubeconfig: Option<PathBuf>,
 
-    /// Network interfaces to serve: a regular expression that matches whole names or aliases; can be repeated [default:
-    /// the interface of the default route]
+    /// Network interfaces to use: a regular expression matched against the whole name or alias; can be repeated
+    /// [default: the interface of the default route]
     #[arg(long, env = "ANNOUNCER_INTERFACE", value_name = "REGEX", value_delimiter = ',', value_parser = value::interface)]
     pub interface: Vec<LinkPattern>,
 
-    /// How to attach the BPF programs to network interfaces; auto tries XDP in the driver, then tc [default: auto]
+    /// How to attach the datapath to network interfaces; auto tries native XDP, then tc [default: auto]
     #[arg(long, env = "ANNOUNCER_ATTACH_MODE", value_enum)]
     pub attach_mode: Option<ModeSetting>,
 
     #[command(flatten)]
     pub paths: PathFlags,
 
-    /// Address and port for /metrics, /healthz and /readyz [default: 127.0.0.1:7962]
+    /// Listen address for /metrics, /healthz and /readyz [default: 127.0.0.1:7962]
     #[arg(long, env = "ANNOUNCER_LISTEN", value_name = "ADDR:PORT", value_parser = value::listen)]
     pub listen: Option<SocketAddr>,
 
-    /// TCP port of the node on which other machines can read /metrics: by HTTPS, with a token that the API server allows to
-    /// [default: none]
+    /// TCP port for serving /metrics to other hosts over HTTPS; requests need a bearer token that the API server
+    /// authorizes [default: disabled]
     #[arg(long, env = "ANNOUNCER_METRICS_PORT", value_name = "PORT", value_parser = value::port)]
     pub metrics_port: Option<u16>,
 
-    /// UDP port on which agents talk to each other; must be the same on all nodes [default: 7962]
+    /// UDP port for traffic between agents; must be the same on all nodes [default: 7962]
     #[arg(long, env = "ANNOUNCER_PEER_PORT", value_name = "PORT", value_parser = value::port)]
     pub peer_port: Option<u16>,
 
-    /// File with the agents' common key, without which they do not talk to each other. If it has two lines, agents sign
-    /// with the first key and accept both. The file may be created later
+    /// File with the shared key that authenticates traffic between agents; without it, agents do not communicate
+    /// directly. For key rotation, put two keys on separate lines: agents sign with the first and accept both. The file
+    /// may be created after startup
     #[arg(long, env = "ANNOUNCER_PEER_KEY_FILE", value_name = "FILE")]
     pub peer_key_file: Option<PathBuf>,
 
@@ -55,51 +56,51 @@ pub struct Flags {
     #[arg(long, env = "ANNOUNCER_PEER_KEY_SECRET", value_name = "NAME", value_parser = value::object)]
     pub peer_key_secret: Option<String>,
 
-    /// Namespace of announcer's own Leases [default: announcer-system]
+    /// Namespace of announcer's Leases [default: announcer-system]
     #[arg(long, env = "POD_NAMESPACE", value_name = "NAME", value_parser = value::namespace)]
     pub namespace: Option<String>,
 
-    /// How long this node keeps forwarding traffic while its agent does not run [default: 10m]
+    /// How long the datapath keeps forwarding traffic while the agent is down [default: 10m]
     #[arg(long, env = "ANNOUNCER_HOLD_TIME", value_name = "TIME", value_parser = value::hold_time)]
     pub hold_time: Option<Duration>,
 
-    /// Whether to serve Services without a loadBalancerClass; auto: unless another load balancer gives them addresses
-    /// [default: auto]
+    /// Whether to handle Services without a loadBalancerClass; auto handles them unless another load balancer assigns
+    /// their IPs [default: auto]
     #[arg(long, env = "ANNOUNCER_CLASSLESS", value_parser = value::classless())]
     pub classless: Option<Classless>,
 
-    /// Another loadBalancerClass to serve, such as that of a load balancer that you have removed; can be repeated; must
-    /// be the same on all nodes [default: only announcer.dev/l2]
+    /// Additional loadBalancerClass to handle, such as that of a previous load balancer; can be repeated; must be the
+    /// same on all nodes [default: only announcer.dev/l2]
     #[arg(long, env = "ANNOUNCER_CLASSES", value_name = "CLASS", value_delimiter = ',', value_parser = value::class)]
     pub classes: Vec<String>,
 
-    /// Whether to use CiliumLoadBalancerIPPools and CiliumL2AnnouncementPolicies like announcer's own, after Cilium has
-    /// stopped serving them; read also serves Cilium's loadBalancerClasses; must be the same on all nodes [default:
+    /// Whether to use CiliumLoadBalancerIPPools and CiliumL2AnnouncementPolicies as configuration, once these features
+    /// are disabled in Cilium; read also handles Cilium's loadBalancerClasses; must be the same on all nodes [default:
     /// ignore]
     #[arg(long, env = "ANNOUNCER_CILIUM_OBJECTS", value_enum)]
     pub cilium_objects: Option<CiliumObjects>,
 
-    /// How to refuse connections to a port that no Service serves: answer with a TCP reset or an ICMP error, or drop
-    /// them silently [default: reject]
+    /// What to do with packets to a port that no Service exposes: reject them with a TCP reset or an ICMP error, or
+    /// drop them silently [default: reject]
     #[arg(long, env = "ANNOUNCER_UNSERVED_PORTS", value_enum)]
     pub unserved_ports: Option<UnservedPorts>,
 
-    /// Whether to ask the LAN if another host uses an address, before announcing it for the first time; choose no if a
-    /// router answers for every address (proxy ARP) [default: yes]
+    /// Whether to run duplicate address detection before first announcing an IP; set to no if a router uses proxy ARP
+    /// [default: yes]
     #[arg(long, env = "ANNOUNCER_CONFLICT_DETECTION", value_enum)]
     pub conflict_detection: Option<ConflictDetection>,
 
-    /// How nodes on other network segments send replies: directly to the client, or through the leader if there are
-    /// stateful routers in between [default: direct]
+    /// How nodes on other L2 segments send replies: directly to the client, or through the leader if the path has
+    /// stateful routers [default: direct]
     #[arg(long, env = "ANNOUNCER_REPLY", value_enum)]
     pub reply: Option<Reply>,
 
-    /// Which nodes packets reach through a tunnel: those on other network segments, or all, where the nodes are virtual
-    /// machines behind a firewall at their port, as on Proxmox and OpenStack. auto finds out [default: auto]
+    /// When to tunnel packets between nodes: only across L2 segments, or always, for VMs behind a hypervisor firewall
+    /// (Proxmox, OpenStack); auto detects such firewalls [default: auto]
     #[arg(long, env = "ANNOUNCER_TUNNEL", value_enum)]
     pub tunnel: Option<Tunnel>,
 
-    /// Directory with a file for each password of BGP sessions, named as in authSecretRef [default: /etc/announcer/bgp]
+    /// Directory of BGP session passwords, with one file per authSecretRef name [default: /etc/announcer/bgp]
     #[arg(long, env = "ANNOUNCER_BGP_PASSWORDS", value_name = "DIR")]
     pub bgp_passwords: Option<PathBuf>,
 
@@ -107,24 +108,23 @@ pub struct Flags {
     #[arg(long, env = "ANNOUNCER_FLOWS", value_name = "NUMBER", value_parser = value::flows)]
     pub flows: Option<u32>,
 
-    /// Bit of the packet mark that keeps replies from being masqueraded [default: 0x1000]
+    /// Packet mark bit that exempts replies from masquerading [default: 0x1000]
     #[arg(long, env = "ANNOUNCER_REPLY_MARK", value_name = "BIT", value_parser = value::reply_mark)]
     pub reply_mark: Option<u32>,
 
-    /// Format of log lines; ANNOUNCER_LOG sets what is logged, such as info or announcer=debug [default: text]
+    /// Log format; set the log level with ANNOUNCER_LOG, such as info or announcer=debug [default: text]
     #[arg(long, env = "ANNOUNCER_LOG_FORMAT", value_enum)]
     pub log_format: Option<LogFormat>,
 
-    /// Name of the agents' DaemonSet; when it is deleted, each agent hands its addresses over to other nodes before it
-    /// ends
+    /// Name of the agent DaemonSet; when it is deleted, each agent moves its VIPs to other nodes before it exits
     #[arg(long, env = "ANNOUNCER_DAEMONSET", value_name = "NAME", value_parser = value::object)]
     pub daemonset: Option<String>,
 }
 
-/// Flags of every command.
+/// Flags common to all commands.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub struct PathFlags {
-    /// YAML file with settings; its keys are the names of the flags
+    /// YAML configuration file; its keys are the flag names
     #[arg(long, env = "ANNOUNCER_CONFIG", value_name = "FILE")]
     pub config: Option<PathBuf>,
 
@@ -138,10 +138,10 @@ pub struct PathFlags {
 }
 
 impl PathFlags {
-    /// The directories, for commands that need no other setting.
+    /// Loads only the directory settings, for commands that need nothing else.
     ///
     /// # Errors
-    /// The settings file cannot be read or has a mistake.
+    /// Fails if the configuration file cannot be read or is invalid.
     pub fn load(&self) -> Result<Paths, ConfigError> {
         Ok(self.merge(&self.read_file()?))
     }

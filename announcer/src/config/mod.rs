@@ -1,6 +1,6 @@
-//! Settings of the agent. Flags override environment variables, these override the YAML file, and that the defaults.
+//! Agent settings. In order of precedence: flags, environment variables, the YAML file, defaults.
 //!
-//! The file's keys are the names of the flags. All values are checked here, so no other module has to check a setting.
+//! The file's keys are the flag names. All values are validated here, so other modules need not check them.
 
 mod file;
 mod flags;
@@ -25,9 +25,9 @@ pub const DEFAULT_BGP_PASSWORDS: &str = "/etc/announcer/bgp";
 pub const DEFAULT_LISTEN: &str = "127.0.0.1:7962";
 /// Default namespace of announcer's Leases.
 pub const DEFAULT_NAMESPACE: &str = "announcer-system";
-/// Default UDP port on which agents talk to each other.
+/// Default UDP port for traffic between agents.
 pub const DEFAULT_PEER_PORT: u16 = 7962;
-/// How long the datapath works without its agent by default.
+/// Default time for which the datapath keeps forwarding without its agent.
 pub const DEFAULT_HOLD_TIME: Duration = Duration::from_secs(600);
 
 /// Default bit of the packet mark that keeps replies from being masqueraded.
@@ -39,67 +39,67 @@ pub const DEFAULT_HOLD_TIME: Duration = Duration::from_secs(600);
 /// (<https://github.com/fwmark/registry>)
 pub const DEFAULT_REPLY_MARK: u32 = announcer_ebpf::abi::DEFAULT_MARK;
 
-/// Why the settings cannot be used.
+/// An error in the settings.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    #[error("cannot read the settings file {path}: {source}; check --config (or ANNOUNCER_CONFIG)")]
+    #[error("cannot read the configuration file {path}: {source}; check --config (or ANNOUNCER_CONFIG)")]
     Read { path: PathBuf, source: std::io::Error },
-    #[error("settings file {path}: {message}\nThe keys are the names of the flags: see `announcer agent --help`")]
+    #[error("invalid configuration file {path}: {message}\nThe keys are the flag names: see `announcer agent --help`")]
     File { path: PathBuf, message: String },
     #[error(
-        "this node's name is not known: give --node-name, or set NODE_NAME (in a DaemonSet: \
-         `fieldRef: {{fieldPath: spec.nodeName}}`)"
+        "the node name is not set: use --node-name or NODE_NAME (in a DaemonSet: `fieldRef: {{fieldPath: \
+         spec.nodeName}}`)"
     )]
     NoNodeName,
-    #[error("{name}: the file {path} does not exist; correct the path, or leave {name} out")]
+    #[error("{name}: file {path} does not exist; fix the path or omit {name}")]
     NoSuchFile { name: &'static str, path: PathBuf },
 }
 
-/// All settings, checked.
+/// The validated settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Settings {
     /// Name of this node's Node object.
     pub node_name: String,
-    /// None: the Pod's ServiceAccount is used.
+    /// Kubeconfig file. `None` selects the pod's ServiceAccount.
     pub kubeconfig: Option<PathBuf>,
-    /// Patterns for the names of the links to serve. Empty: the link of the default route.
+    /// Name patterns of the interfaces to use. If empty, the interface of the default route is used.
     pub interfaces: Vec<LinkPattern>,
-    /// How the programs are attached to links.
+    /// How the datapath is attached to interfaces.
     pub attach_mode: ModeSetting,
     pub paths: Paths,
     /// Where `/metrics`, `/healthz` and `/readyz` are served.
     pub listen: SocketAddr,
-    /// TCP port on which other machines can read the metrics. None: they cannot.
+    /// TCP port that serves metrics to other hosts. `None` disables it.
     pub metrics_port: Option<u16>,
-    /// UDP port on which agents talk to each other.
+    /// UDP port for traffic between agents.
     pub peer_port: u16,
-    /// File with the agents' common key. It may be created later. None: the agents do not talk to each other.
+    /// File with the agents' shared key; it may be created after startup. `None` disables traffic between agents.
     pub peer_key_file: Option<PathBuf>,
     /// Secret to create if the key file is missing.
     pub peer_key_secret: Option<String>,
     /// Namespace of announcer's Leases.
     pub namespace: String,
-    /// How long the datapath works without its agent.
+    /// How long the datapath keeps forwarding without its agent.
     pub hold_time: Duration,
     /// Whether Services without `spec.loadBalancerClass` are served.
     pub classless: Classless,
-    /// Values of `spec.loadBalancerClass` to serve besides announcer's own.
+    /// Values of `spec.loadBalancerClass` to handle in addition to announcer's own.
     pub classes: Vec<String>,
     /// Whether Cilium's pools and policies are used like announcer's own.
     pub cilium_objects: CiliumObjects,
-    /// How connections to a port that no Service serves are refused.
+    /// Whether packets to a port that no Service exposes are rejected or dropped.
     pub unserved_ports: UnservedPorts,
-    /// Whether to ask the LAN for other users of an address before its first announcement.
+    /// Whether to run duplicate address detection before first announcing an IP.
     pub conflict_detection: ConflictDetection,
     /// How nodes on other segments send replies to the client.
     pub reply: Reply,
-    /// Which nodes packets reach through a tunnel.
+    /// When packets between nodes are tunnelled.
     pub tunnel: Tunnel,
-    /// Has a file for each password of BGP sessions.
+    /// Directory with one file per BGP session password.
     pub bgp_passwords: PathBuf,
     /// Number of entries in the flow table.
     pub flows: u32,
-    /// The bit of the packet mark that keeps replies from being masqueraded.
+    /// The packet mark bit that exempts replies from masquerading.
     pub reply_mark: u32,
     pub log_format: LogFormat,
     /// The agents' DaemonSet. None: the agent does not run in a pod, so it never checks whether the DaemonSet was
@@ -107,17 +107,17 @@ pub struct Settings {
     pub daemonset: Option<String>,
 }
 
-/// The directories, which every command needs.
+/// The directories that all commands use.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Paths {
-    /// On a BPF file system. Programs, BPF links and maps are pinned below it.
+    /// Directory on a BPF file system where programs, BPF links and maps are pinned.
     pub bpffs: PathBuf,
-    /// Has the lock and the control socket.
+    /// Directory for the lock file and the control socket.
     pub run_dir: PathBuf,
 }
 
 impl Paths {
-    /// The socket on which the agent answers commands.
+    /// Path of the agent's control socket.
     #[must_use]
     pub fn control_socket(&self) -> PathBuf {
         self.run_dir.join("control.sock")
@@ -125,10 +125,10 @@ impl Paths {
 }
 
 impl Settings {
-    /// Merges `flags`, which include the environment's values, with the settings file that they name.
+    /// Merges `flags`, which include the environment variables, with the configuration file.
     ///
     /// # Errors
-    /// The file cannot be read or has a mistake, the node's name is missing, or the kubeconfig does not exist.
+    /// Fails if the file is unreadable or invalid, the node name is not set, or the kubeconfig does not exist.
     pub fn load(flags: Flags) -> Result<Self, ConfigError> {
         let file = flags.paths.read_file()?;
         Self::merge(flags, file)

@@ -9,7 +9,7 @@ struct Line {
     flags: Flags,
 }
 
-/// Flags as typed, whatever the environment of the test run holds.
+/// Parses flags, ignoring the environment variables of the test process.
 fn parse(line: &[&str]) -> Result<Flags, clap::Error> {
     let command = Line::command().mut_args(|arg| arg.env(None::<&str>));
     let matches = command.try_get_matches_from(["agent"].iter().chain(line))?;
@@ -29,7 +29,7 @@ fn file(text: &str) -> FileSettings {
 }
 
 #[test]
-fn defaults_are_those_of_the_contract() {
+fn defaults_match_documented_values() {
     let settings = Settings::merge(flags(&["--node-name", "n1"]), file("")).unwrap();
     assert_eq!(settings.paths.bpffs, PathBuf::from("/sys/fs/bpf/announcer"));
     assert_eq!(settings.paths.control_socket(), PathBuf::from("/run/announcer/control.sock"));
@@ -44,7 +44,7 @@ fn defaults_are_those_of_the_contract() {
 }
 
 #[test]
-fn the_file_is_taken_where_no_flag_is_given() {
+fn file_values_apply_when_flags_are_absent() {
     let file = file(
         "# settings\nnode-name: from-file\ninterface: [eth0, 'en.*']\nhold-time: 90s\nflows: 4096\nclassless: no\n\
          run-dir: /run/x\nlisten: 0.0.0.0:1\nlog-format: json\nunserved-ports: drop\nreply: leader\n",
@@ -62,7 +62,7 @@ fn the_file_is_taken_where_no_flag_is_given() {
 }
 
 #[test]
-fn a_flag_goes_before_the_file() {
+fn flags_override_file() {
     let file = file("node-name: from-file\ninterface: eth9\nrun-dir: /run/x\nflows: 4096");
     let line =
         ["--node-name", "n1", "--interface", "eth0", "--interface", "eth1", "--run-dir", "/r", "--flows", "2048"];
@@ -74,7 +74,7 @@ fn a_flag_goes_before_the_file() {
 }
 
 #[test]
-fn classes_of_others_are_given_by_flag_or_file() {
+fn additional_classes_come_from_flag_or_file() {
     let given = file("node-name: n1\nclasses: [io.cilium/l2-announcer, plain]");
     let settings = Settings::merge(flags(&[]), given.clone()).unwrap();
     assert_eq!(settings.classes, ["io.cilium/l2-announcer", "plain"]);
@@ -84,13 +84,13 @@ fn classes_of_others_are_given_by_flag_or_file() {
 }
 
 #[test]
-fn a_missing_node_name_says_how_to_give_it() {
+fn missing_node_name_error_names_flag_and_variable() {
     let error = Settings::merge(flags(&[]), file("")).unwrap_err().to_string();
     assert!(error.contains("--node-name") && error.contains("NODE_NAME"), "{error}");
 }
 
 #[test]
-fn a_kubeconfig_that_is_not_there_is_named() {
+fn missing_kubeconfig_error_includes_path() {
     let line = ["--node-name", "n1", "--kubeconfig", "/does/not/exist"];
     let error = Settings::merge(flags(&line), file("")).unwrap_err().to_string();
     assert!(error.contains("/does/not/exist"), "{error}");
@@ -106,11 +106,11 @@ fn a_kubeconfig_that_is_not_there_is_named() {
 #[case::bad_refuse("unserved-ports: sometimes", "sometimes", "line 1")]
 #[case::bad_class("classes: [io.cilium/l2-announcer, a/b/c]", "a/b/c", "line 1")]
 #[case::bad_flows("flows: 3", "1024", "line 1")]
-#[case::mark_of_two_bits("reply-mark: 0x3000", "one bit", "line 1")]
+#[case::mark_of_two_bits("reply-mark: 0x3000", "single bit", "line 1")]
 #[case::mark_of_kube_proxy("reply-mark: 0x4000", "kube-proxy", "line 1")]
 #[case::bad_port("peer-port: 70000", "65535", "line 1")]
 #[case::not_a_map("- a\n- b", "", "line 1")]
-fn a_wrong_file_is_refused_with_line_and_remedy(#[case] text: &str, #[case] says: &str, #[case] place: &str) {
+fn invalid_file_is_rejected_with_line_and_hint(#[case] text: &str, #[case] says: &str, #[case] place: &str) {
     let error = FileSettings::parse(text).unwrap_err();
     assert!(error.contains(says), "{error}");
     assert!(error.contains(place), "{error}");
@@ -120,13 +120,13 @@ fn a_wrong_file_is_refused_with_line_and_remedy(#[case] text: &str, #[case] says
 #[case::expression(&["--interface", "eth["], "regular expression")]
 #[case::time(&["--hold-time=-5m"], "10m")]
 #[case::namespace(&["--namespace", "Not_One"], "announcer-system")]
-fn a_wrong_flag_is_refused_with_a_remedy(#[case] line: &[&str], #[case] says: &str) {
+fn invalid_flag_is_rejected_with_hint(#[case] line: &[&str], #[case] says: &str) {
     let error = parse(line).unwrap_err().to_string();
     assert!(error.contains(says), "{error}");
 }
 
 #[test]
-fn a_file_of_comments_only_is_empty() {
+fn comment_only_file_yields_defaults() {
     assert_eq!(file("---\n# nothing yet\n\n"), FileSettings::default());
 }
 
@@ -136,7 +136,7 @@ fn a_file_of_comments_only_is_empty() {
 #[case("namespace", "POD_NAMESPACE")]
 #[case("bpffs", "ANNOUNCER_BPFFS")]
 #[case("run_dir", "ANNOUNCER_RUN_DIR")]
-fn the_environment_gives_settings_by_their_usual_names(#[case] flag: &str, #[case] variable: &str) {
+fn flags_use_conventional_environment_variables(#[case] flag: &str, #[case] variable: &str) {
     let command = Line::command();
     let arg = command.get_arguments().find(|arg| arg.get_id() == flag).unwrap();
     assert_eq!(arg.get_env(), Some(std::ffi::OsStr::new(variable)));

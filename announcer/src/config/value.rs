@@ -1,4 +1,4 @@
-//! Checks the values of settings, which come from flags, the environment or the file.
+//! Parses and validates setting values from flags, environment variables and the configuration file.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -6,24 +6,24 @@ use announcer_core::{ipam::Classless, state::link_pattern::LinkPattern};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use serde::Deserialize;
 
-/// How connections to a port that no Service serves are refused.
+/// What to do with packets to a port that no Service exposes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum UnservedPorts {
-    /// With a TCP reset or an ICMP error
+    /// Reply with a TCP reset or an ICMP error
     #[default]
     Reject,
-    /// Silently
+    /// Drop silently
     Drop,
 }
 
-/// Whether to ask the LAN for other users of an address before its first announcement.
+/// Whether to run duplicate address detection before first announcing an IP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ConflictDetection {
     #[default]
     Yes,
-    /// For LANs where a router answers for every address
+    /// Skip detection, for networks with proxy ARP
     No,
 }
 
@@ -31,10 +31,10 @@ pub enum ConflictDetection {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum CiliumObjects {
-    /// Leave them to Cilium
+    /// Ignore Cilium's pools and policies
     #[default]
     Ignore,
-    /// Use them like announcer's own
+    /// Use Cilium's pools and policies in addition to announcer's
     Read,
 }
 
@@ -44,20 +44,20 @@ pub enum CiliumObjects {
 pub enum Reply {
     #[default]
     Direct,
-    /// Through the leader, for stateful routers that drop connections which they see in one direction only
+    /// Reply through the leader, for stateful routers that drop asymmetric connections
     Leader,
 }
 
-/// Which nodes packets reach through a tunnel.
+/// When packets between nodes are tunnelled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Tunnel {
-    /// Those on other segments, and all once it shows that firewalls stand between
+    /// Tunnel across L2 segments, and to all nodes if a hypervisor firewall is detected
     #[default]
     Auto,
-    /// Those on other segments
+    /// Tunnel only across L2 segments
     Remote,
-    /// All, in UDP on the port of --peer-port, and replies back through the leader: for virtual machines behind a firewall at their port
+    /// Tunnel to all nodes over UDP (--peer-port) and reply through the leader, for VMs behind a hypervisor firewall
     Always,
 }
 
@@ -69,14 +69,14 @@ pub enum LogFormat {
     Json,
 }
 
-/// With less, the datapath of a busy node could stop before its agent pushes the next deadline. With more, a node
-/// without an agent would forward by a plan of yesterday.
+/// Allowed hold times. Below the minimum, a busy agent could miss the deadline. Above the maximum, a node without an
+/// agent would forward with very stale state.
 const HOLD_TIMES: std::ops::RangeInclusive<Duration> = Duration::from_secs(2)..=Duration::from_secs(24 * 3600);
 
 /// Allowed sizes of the flow table. 16 Mi flows take 2.25 GiB of kernel memory.
 const FLOWS: std::ops::RangeInclusive<u32> = 1_024..=16_777_216;
 
-/// Parses `--classless`. A parser by hand, as the core crate with the type `Classless` does not depend on clap.
+/// Parses `--classless`. Written by hand because the core crate, which defines `Classless`, does not depend on clap.
 pub(super) fn classless() -> impl TypedValueParser<Value = Classless> {
     PossibleValuesParser::new(["auto", "yes", "no"]).map(|text| match text.as_str() {
         "yes" => Classless::Yes,
@@ -86,28 +86,26 @@ pub(super) fn classless() -> impl TypedValueParser<Value = Classless> {
 }
 
 pub(super) fn hold_time(text: &str) -> Result<Duration, String> {
-    let hint = "give a time such as 10m or 90s, from 2s to 24h";
-    let signed: jiff::SignedDuration = text.parse().map_err(|_| format!("{text:?} is not a time: {hint}"))?;
+    let hint = "expected a duration from 2s to 24h, such as 10m or 90s";
+    let signed: jiff::SignedDuration = text.parse().map_err(|_| format!("invalid duration {text:?}: {hint}"))?;
     let time = Duration::try_from(signed).map_err(|_| format!("{text:?} is negative: {hint}"))?;
     HOLD_TIMES.contains(&time).then_some(time).ok_or_else(|| format!("{text:?} is out of range: {hint}"))
 }
 
 pub(super) fn interface(text: &str) -> Result<LinkPattern, String> {
     if text.is_empty() {
-        return Err(
-            "an empty expression matches no interface: give an interface's name or a regular expression".to_owned()
-        );
+        return Err("the interface pattern is empty: expected an interface name or a regular expression".to_owned());
     }
     LinkPattern::parse(text).map_err(|error| error.to_string())
 }
 
 pub(super) fn listen(text: &str) -> Result<SocketAddr, String> {
-    text.parse().map_err(|_| format!("{text:?} is not an address with a port: give one such as 127.0.0.1:7962"))
+    text.parse().map_err(|_| format!("invalid listen address {text:?}: expected IP:PORT, such as 127.0.0.1:7962"))
 }
 
 pub(super) fn flows(text: &str) -> Result<u32, String> {
     text.parse().ok().filter(|flows| FLOWS.contains(flows)).ok_or_else(|| {
-        format!("{text:?} is not a size for the flow table: give a number from {} to {}", FLOWS.start(), FLOWS.end())
+        format!("invalid flow table size {text:?}: expected a number from {} to {}", FLOWS.start(), FLOWS.end())
     })
 }
 
@@ -120,10 +118,10 @@ pub(super) fn reply_mark(text: &str) -> Result<u32, String> {
         None => text.parse(),
     };
     let mark = number.ok().filter(|mark| mark.is_power_of_two());
-    let mark = mark.ok_or_else(|| format!("{text:?} is not one bit of a packet's mark: give one such as 0x1000"))?;
+    let mark = mark.ok_or_else(|| format!("invalid packet mark {text:?}: expected a single bit, such as 0x1000"))?;
     if mark & KUBE_PROXY != 0 {
         return Err(format!(
-            "{text} is used by kube-proxy: give a bit that nothing else on this node uses, such as 0x1000"
+            "packet mark {text} is used by kube-proxy: choose a bit that is unused on this node, such as 0x1000"
         ));
     }
     Ok(mark)
@@ -133,7 +131,7 @@ pub(super) fn port(text: &str) -> Result<u16, String> {
     text.parse()
         .ok()
         .filter(|port| *port != 0)
-        .ok_or_else(|| format!("{text:?} is not a port: give a number from 1 to 65535"))
+        .ok_or_else(|| format!("invalid port {text:?}: expected a number from 1 to 65535"))
 }
 
 pub(super) fn namespace(text: &str) -> Result<String, String> {
@@ -144,13 +142,11 @@ pub(super) fn namespace(text: &str) -> Result<String, String> {
 
 pub(super) fn object(text: &str) -> Result<String, String> {
     name(text).ok_or_else(|| {
-        format!(
-            "{text:?} is not a valid name of a Kubernetes object: use at most 63 lower case letters, digits and '-'"
-        )
+        format!("{text:?} is not a valid Kubernetes object name: use at most 63 lower case letters, digits and '-'")
     })
 }
 
-/// Checks a `spec.loadBalancerClass` by the API server's rule for it, which is that for label keys.
+/// Validates a `spec.loadBalancerClass` like the API server does, with the rules for label keys.
 pub(super) fn class(text: &str) -> Result<String, String> {
     let is_valid = |text: &str, punctuation: &[char]| {
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || punctuation.contains(&c);
@@ -167,7 +163,7 @@ pub(super) fn class(text: &str) -> Result<String, String> {
     })
 }
 
-/// Checks a label by RFC 1123, which Kubernetes accepts as a name of any object.
+/// Validates an RFC 1123 label, which is a valid name for any Kubernetes object.
 fn name(text: &str) -> Option<String> {
     let fits = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
     let valid =

@@ -1,4 +1,4 @@
-//! The paths of announcer's pins, and the check that they lie on a BPF file system.
+//! The paths of announcer's pins, and the check that they are on a BPF file system.
 
 use std::{
     ffi::CString,
@@ -34,7 +34,7 @@ impl Pins {
     /// Every layout that has pins under `bpffs`, sorted by version.
     ///
     /// # Errors
-    /// The directory cannot be read. A missing one is no error.
+    /// Fails if the directory exists but cannot be read.
     pub(super) fn all(bpffs: &Path) -> Result<Vec<Self>, Error> {
         let mut all: Vec<Self> = children(bpffs)?
             .into_iter()
@@ -59,10 +59,10 @@ impl Pins {
         self.layout
     }
 
-    /// Whether any link has pinned programs.
+    /// Whether any interface has pinned programs.
     ///
     /// # Errors
-    /// A directory cannot be read.
+    /// Fails if a directory cannot be read.
     pub(super) fn has_programs(&self) -> Result<bool, Error> {
         let pins = children(&self.links())?.iter().map(|link| children(link)).collect::<Result<Vec<_>, _>>()?;
         Ok(pins.iter().any(|pins| !pins.is_empty()))
@@ -86,10 +86,10 @@ impl Pins {
         }
     }
 
-    /// Creates the directories, after a check that they will lie on a BPF file system.
+    /// Creates the pin directories, after checking that they are on a BPF file system.
     ///
     /// # Errors
-    /// [`Error::NotBpffs`], or a directory cannot be created.
+    /// Returns [`Error::NotBpffs`] if they are not, or [`Error::File`] if a directory cannot be created.
     pub fn create(&self) -> Result<(), Error> {
         let links = self.links();
         let existing = links.ancestors().find(|path| path.is_dir()).unwrap_or(Path::new("/"));
@@ -118,26 +118,26 @@ impl Pins {
         self.links().join(encoded(interface))
     }
 
-    /// Directory of the pins of links by which only replies leave.
+    /// Parent directory of the pins of reply-only interfaces.
     pub(super) fn reply_links_dir(&self) -> PathBuf {
         self.root.join("reply-links")
     }
 
-    /// Directory of the pins of one such link.
+    /// Pin directory of one reply-only interface.
     pub(super) fn reply_link(&self, interface: &str) -> PathBuf {
         self.reply_links_dir().join(encoded(interface))
     }
 
-    /// These links' names and directories.
+    /// Names and pin directories of all reply-only interfaces.
     pub(super) fn reply_links(&self) -> Result<Vec<(String, PathBuf)>, Error> {
         let dirs = children(&self.reply_links_dir())?.into_iter();
         Ok(dirs.filter_map(|dir| Some((decoded(&dir.file_name()?.to_string_lossy()), dir))).collect())
     }
 
-    /// Interfaces that have a directory of pins.
+    /// Interfaces that have a pin directory.
     ///
     /// # Errors
-    /// The directory cannot be read. A missing one is no error.
+    /// Fails if the parent directory exists but cannot be read.
     pub fn interfaces(&self) -> Result<Vec<String>, Error> {
         let names = children(&self.links())?.into_iter();
         Ok(names.filter_map(|path| Some(decoded(&path.file_name()?.to_string_lossy()))).collect())
@@ -166,14 +166,14 @@ pub(super) fn decoded(name: &str) -> String {
     name.replace("%2E", ".").replace("%25", "%")
 }
 
-/// Whether a path lies on a BPF file system.
+/// Whether a path is on a BPF file system.
 ///
 /// # Errors
-/// Those of statfs(2).
+/// Fails if statfs(2) fails.
 pub(super) fn is_bpffs(path: &Path) -> io::Result<bool> {
     let path = CString::new(path.as_os_str().as_bytes())?;
     let mut stat = std::mem::MaybeUninit::<libc::statfs>::uninit();
-    // SAFETY: path is a string, stat has room for what the kernel writes.
+    // SAFETY: `path` is NUL-terminated, and `stat` is large enough for the result.
     if unsafe { libc::statfs(path.as_ptr(), stat.as_mut_ptr()) } != 0 {
         return Err(io::Error::last_os_error());
     }
@@ -188,24 +188,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_that_is_on_no_bpf_file_system_is_refused_with_the_remedy() {
+    fn non_bpffs_directory_is_rejected_with_mount_hint() {
         let dir = tempfile::tempdir().unwrap();
         let bpffs = dir.path().join("bpf/announcer");
         let error = Pins::new(&bpffs).create().unwrap_err();
-        let said = error.to_string();
-        assert!(said.contains(&format!("mount -t bpf bpf {}", bpffs.display())), "{said}");
-        assert!(!bpffs.exists(), "nothing is made before the check");
+        let message = error.to_string();
+        assert!(message.contains(&format!("mount -t bpf bpf {}", bpffs.display())), "{message}");
+        assert!(!bpffs.exists(), "nothing is created before the check");
     }
 
     #[test]
-    fn interface_names_with_dots_are_pinned_under_names_without() {
+    fn dots_in_interface_names_are_escaped_in_pin_paths() {
         let pins = Pins::new(Path::new("/sys/fs/bpf/announcer"));
         assert_eq!(pins.link("eth0.100"), Path::new("/sys/fs/bpf/announcer/v6/links/eth0%2E100"));
         assert_eq!(decoded(&encoded("a%2E.b")), "a%2E.b");
     }
 
     #[test]
-    fn layouts_are_found_by_their_version_and_others_directories_are_none() {
+    fn lists_layouts_by_version_and_ignores_other_entries() {
         let dir = tempfile::tempdir().unwrap();
         for name in ["v10", "v2", "v", "v2x", "maps"] {
             fs::create_dir(dir.path().join(name)).unwrap();
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_unfinished_is_so_until_it_is_said_to_be_done() {
+    fn unfinished_marker_is_set_and_cleared_idempotently() {
         let dir = tempfile::tempdir().unwrap();
         let pins = Pins::new(dir.path());
         assert!(!pins.is_unfinished());

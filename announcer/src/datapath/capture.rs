@@ -1,4 +1,4 @@
-//! Packets that the programs hand over while somebody looks. The buffers exist only then.
+//! Reads captured packets from the datapath. The perf buffers exist only during a capture.
 
 use std::{fmt, io, os::fd::AsFd, time::Duration};
 
@@ -14,10 +14,10 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use super::{Error, Pins, error::os_error};
 
-/// Sizes of a processor's buffer to try, in pages: how much a user may lock is limited, and others have such buffers too.
+/// Per-CPU buffer sizes to try, in pages. Locked memory is limited per user and shared with other perf buffers.
 const PAGES: [usize; 3] = [64, 16, 4];
 
-/// The buffers through which the packets come, one for each processor.
+/// The per-CPU perf buffers that deliver captured packets.
 pub struct CapturedPackets(Vec<PerfEventArrayBuffer<MapData>>);
 
 impl fmt::Debug for CapturedPackets {
@@ -26,20 +26,20 @@ impl fmt::Debug for CapturedPackets {
     }
 }
 
-/// What a buffer has.
+/// An item read from a perf buffer.
 #[derive(Debug)]
 pub enum Captured {
-    /// A packet and its frame, which may be cut short.
+    /// A packet and its frame, which may be truncated.
     Packet(Box<CapturedPacket>, Vec<u8>),
-    /// So many packets found no room.
+    /// Number of packets lost because the buffer was full.
     Lost(u64),
 }
 
 impl CapturedPackets {
-    /// Makes the buffers. The programs hand nothing over before they are told to.
+    /// Creates the perf buffers. The datapath sends nothing until capturing is enabled.
     ///
     /// # Errors
-    /// The map is not pinned, or the kernel refuses the buffers.
+    /// Fails if the map is not pinned or the buffers cannot be allocated.
     pub fn open(pins: &Pins) -> Result<Self, Error> {
         let named = |error: MapError| Error::of_map(map::CAPTURES, error);
         let cpus = online_cpus().map_err(|(file, source)| Error::File { path: file.into(), source })?;
@@ -53,18 +53,18 @@ impl CapturedPackets {
                 Err(error) => return Err(Error::of_map(map::CAPTURES, error)),
             }
         }
-        Err(refused.map_or(Error::NoObject, |error| Error::of_bpf("buffers for captured packets", error)))
+        Err(refused.map_or(Error::NoObject, |error| Error::of_bpf("allocating packet capture buffers", error)))
     }
 
-    /// Waits for packets, for at most `patience`, and gives each to `each`.
+    /// Waits up to `timeout` for packets, and calls `each` for every one.
     ///
     /// # Errors
-    /// The kernel does not let us wait.
-    pub fn read(&mut self, patience: Duration, mut each: impl FnMut(Captured)) -> io::Result<()> {
+    /// Fails if poll(2) fails.
+    pub fn read(&mut self, timeout: Duration, mut each: impl FnMut(Captured)) -> io::Result<()> {
         let mut waits: Vec<PollFd<'_>> =
             self.0.iter().map(|buffer| PollFd::new(buffer.as_fd(), PollFlags::POLLIN)).collect();
-        let patience = PollTimeout::try_from(patience).unwrap_or(PollTimeout::MAX);
-        match poll(&mut waits, patience) {
+        let timeout = PollTimeout::try_from(timeout).unwrap_or(PollTimeout::MAX);
+        match poll(&mut waits, timeout) {
             Err(nix::errno::Errno::EINTR) | Ok(_) => {}
             Err(error) => return Err(error.into()),
         }
@@ -82,22 +82,22 @@ impl CapturedPackets {
     }
 }
 
-/// A record, and the frame that it and what follows make up.
+/// Parses a record, and reassembles the frame from its head and the trailing bytes.
 fn read_record(bytes: &[u8]) -> Option<(CapturedPacket, Vec<u8>)> {
     let (record, rest) = bytes.split_at_checked(size_of::<CapturedPacket>())?;
-    // SAFETY: plain data, and as many bytes as it has; the read is unaligned.
+    // SAFETY: `record` has exactly the size of this plain data type, and the read is unaligned.
     let packet = unsafe { record.as_ptr().cast::<CapturedPacket>().read_unaligned() };
     let mut frame = packet.head.get(..packet.head_len as usize)?.to_vec();
     let rest = rest.get(..packet.rest_len as usize)?;
     if packet.frame_len as usize > CAPTURED_HEAD && !is_replaced(packet.outcome) {
-        // What the programs add or remove is in front of the head's end.
+        // The datapath adds or removes bytes only within the head.
         let begin = (CAPTURED_HEAD + packet.len_after as usize).checked_sub(packet.frame_len as usize)?;
         frame.extend(rest.get(begin..).unwrap_or_default());
     }
     Some((packet, frame))
 }
 
-/// Whether the programs have made an answer out of the packet, so that its end is gone.
+/// Whether the datapath rewrote the packet into a reply, discarding its tail.
 fn is_replaced(outcome: u32) -> bool {
     const ANSWERS: [Outcome; 3] = [Outcome::RejectedReset, Outcome::RejectedUnreachable, Outcome::RejectedTooBig];
     const { assert!(matches!(Outcome::RejectedReset.verdict(), Verdict::Transmit)) };
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_is_as_it_came_whatever_was_put_in_front_of_it_or_taken_away() {
+    fn original_frame_is_restored_after_encapsulation_or_decapsulation() {
         for (len, len_after) in [(60, 60), (512, 512), (513, 513), (1_514, 1_514), (1_514, 1_534), (1_534, 1_494)] {
             let rest_len = if len > CAPTURED_HEAD { len_after } else { 0 };
             let (packet, frame) = read_record(&record(Outcome::Forwarded, len, len_after, rest_len)).unwrap();
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_that_became_an_answer_or_was_cut_short_has_only_what_is_known() {
+    fn rejected_or_truncated_frame_contains_only_captured_bytes() {
         let (_, frame) = read_record(&record(Outcome::RejectedReset, 1_514, 60, 60)).unwrap();
         assert_eq!(frame.len(), CAPTURED_HEAD);
         let (_, frame) = read_record(&record(Outcome::DeliveredKnown, 1_514, 1_514, 600)).unwrap();

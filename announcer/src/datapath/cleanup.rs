@@ -8,7 +8,7 @@ use std::{
 
 use super::{
     Error, Pins,
-    attach::{detach_all, has_xdp_in_card, reply_link, unpin},
+    attach::{detach_all, has_xdp_on_physical_nic, reply_link, unpin},
     bpffs::{children, decoded, is_bpffs},
     pod_link,
 };
@@ -16,7 +16,7 @@ use super::{
 /// What [`cleanup`] removed.
 #[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize)]
 pub struct Cleaned {
-    /// Pinned links, whose programs are now detached.
+    /// Pinned BPF links, whose programs are now detached.
     pub links: Vec<PathBuf>,
     /// Pinned maps and programs.
     pub maps: Vec<PathBuf>,
@@ -26,25 +26,25 @@ pub struct Cleaned {
     pub files: Vec<PathBuf>,
 }
 
-/// Links that may be away for some seconds when [`cleanup`] detaches their programs.
+/// Interfaces that may lose link for a few seconds when [`cleanup`] detaches their programs.
 ///
 /// # Errors
-/// The pins cannot be read.
+/// Fails if the pins cannot be read.
 pub fn links_to_interrupt(bpffs: &Path) -> Result<BTreeSet<String>, Error> {
     let mut links = BTreeSet::new();
     for layout in Pins::all(bpffs)? {
         let pinned = children(&layout.links())?.into_iter().map(|dir| (link_name(&dir), dir));
-        links.extend(pinned.filter(|(name, dir)| has_xdp_in_card(name, dir)).map(|(name, _)| name));
+        links.extend(pinned.filter(|(name, dir)| has_xdp_on_physical_nic(name, dir)).map(|(name, _)| name));
     }
     Ok(links)
 }
 
-/// Detaches every program and removes every pin, directory and file of the datapath. No agent may be running. It may be
-/// repeated: what is missing is no error.
+/// Detaches every program and removes every pin, directory and file of the datapath. No agent may be running.
+/// Idempotent.
 ///
 /// # Errors
-/// Something cannot be removed, or `bpffs` is not on a BPF file system. In that case nothing in it is touched, so that
-/// a wrong setting cannot delete files.
+/// Fails if something cannot be removed. Also fails, without touching anything, if `bpffs` is not on a BPF file system,
+/// so that a wrong setting cannot delete files.
 pub fn cleanup(bpffs: &Path, run_dir: &Path) -> Result<Cleaned, Error> {
     let mut cleaned = Cleaned::default();
     if bpffs.exists() {
@@ -54,7 +54,7 @@ pub fn cleanup(bpffs: &Path, run_dir: &Path) -> Result<Cleaned, Error> {
         for layout in Pins::all(bpffs)? {
             remove_layout(&layout, &mut cleaned)?;
         }
-        // This fails on a mount point and where others have pins. Then the directory stays.
+        // This fails for a mount point or a directory with third-party pins, which is then left in place.
         if fs::remove_dir(bpffs).is_ok() {
             cleaned.directories.push(bpffs.to_owned());
         }
@@ -68,7 +68,7 @@ pub fn cleanup(bpffs: &Path, run_dir: &Path) -> Result<Cleaned, Error> {
     Ok(cleaned)
 }
 
-/// Removes links first, so that the programs are detached before the pins of their maps are gone. The mark of an
+/// Removes BPF links first, so that every program is detached before its maps are unpinned. The mark of an
 /// unfinished layout goes last.
 pub(super) fn remove_layout(pins: &Pins, cleaned: &mut Cleaned) -> Result<(), Error> {
     let layout = pins.root();
@@ -97,7 +97,7 @@ pub(super) fn remove_layout(pins: &Pins, cleaned: &mut Cleaned) -> Result<(), Er
     remove_dir(layout, cleaned)
 }
 
-/// The link whose programs have their pins in this directory.
+/// The name of the interface that this pin directory belongs to.
 fn link_name(dir: &Path) -> String {
     dir.file_name().map(|name| decoded(&name.to_string_lossy())).unwrap_or_default()
 }
@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_of_another_file_system_is_left_alone() {
+    fn cleanup_does_not_touch_non_bpffs_directory() {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join("v1")).unwrap();
         assert!(matches!(cleanup(dir.path(), dir.path()), Err(Error::NotBpffs { .. })));
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_there_is_nothing_to_do() {
+    fn cleanup_of_missing_directory_is_noop() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(cleanup(&dir.path().join("none"), dir.path()).unwrap(), Cleaned::default());
     }

@@ -1,4 +1,4 @@
-//! The datapath's clock: CLOCK_MONOTONIC, which the programs read by `bpf_ktime_get_ns` and its coarse form.
+//! The datapath's clock: CLOCK_MONOTONIC, which BPF programs read with `bpf_ktime_get_ns` or its coarse variant.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use announcer_ebpf::abi::{TICK_SHIFT, Ticks};
 #[must_use]
 pub fn monotonic() -> Duration {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: the kernel writes one timespec to a valid place. It fails only for a clock that does not exist.
+    // SAFETY: the pointer refers to a live timespec. The call fails only for an unknown clock.
     unsafe { libc::clock_gettime(libc::CLOCK_MONOTONIC, &raw mut time) };
     Duration::new(time.tv_sec.unsigned_abs(), time.tv_nsec as u32)
 }

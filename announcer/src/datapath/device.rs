@@ -1,4 +1,4 @@
-//! A link's device: its driver, its MTU, its VLANs and their offload.
+//! Device properties of an interface: driver, MTU, VLANs and VLAN offload.
 
 use std::{io, os::fd::AsRawFd};
 
@@ -13,11 +13,11 @@ const ETHTOOL_SFLAGS: u32 = 0x26;
 const ETH_FLAG_RXVLAN: u32 = 1 << 8;
 const GET_VLAN_REALDEV_NAME_CMD: i32 = 8;
 
-/// Drivers, as `ethtool -i` names them, that may deliver packets with unfinished checksums: the sender is on the same
-/// machine, so the packets never cross a wire.
+/// Drivers, as named by `ethtool -i`, that may deliver packets with partial checksums, because the sender is on the
+/// same host.
 const PARTIAL_CHECKSUM_DRIVERS: [&str; 9] =
     ["veth", "virtio_net", "vmxnet3", "hv_netvsc", "vif", "tun", "macvlan", "bridge", "openvswitch"];
-/// Drivers that hand over tags beside the frame whatever their setting is: they pass on what another device has done.
+/// Drivers that deliver stripped VLAN tags regardless of their own setting, because another device did the stripping.
 const FORWARDING_DRIVERS: [&str; 3] = ["veth", "bonding", "team"];
 const VLAN_DRIVER: &str = "802.1Q VLAN Support";
 
@@ -45,12 +45,12 @@ struct VlanArgs {
     _quality: i16,
 }
 
-/// Whether frames with an unfinished L4 checksum may arrive by a link of this network namespace. A link whose driver is
-/// not known counts as a physical one.
+/// Whether frames with a partial L4 checksum may arrive on this interface. An unknown driver is assumed to be a
+/// physical NIC.
 #[must_use]
 pub fn may_have_partial_checksums(link: &str) -> bool {
     let mut link = link.to_owned();
-    // A VLAN behaves like the link below it. At most two VLANs are stacked.
+    // A VLAN behaves like its parent interface. At most two VLANs are stacked.
     for _ in 0..3 {
         match driver(&link) {
             Ok(driver) if driver == VLAN_DRIVER => match lower_link(&link) {
@@ -64,12 +64,12 @@ pub fn may_have_partial_checksums(link: &str) -> bool {
     false
 }
 
-/// Whether the link is a virtio network card.
+/// Whether the interface is a virtio NIC.
 pub(super) fn is_virtio(link: &str) -> bool {
     driver(link).is_ok_and(|driver| driver == "virtio_net")
 }
 
-/// The link's MTU in bytes.
+/// The interface's MTU in bytes.
 pub(super) fn mtu(link: &str) -> io::Result<u32> {
     let mut request = link_request(link)?;
     // SAFETY: the kernel writes a number into the request.
@@ -85,18 +85,18 @@ pub(super) fn set_mtu(link: &str, mtu: u32) -> io::Result<()> {
     unsafe { ioctl(libc::SIOCSIFMTU, &mut request) }
 }
 
-/// Whether the device takes VLAN tags off received frames.
+/// Whether the device strips VLAN tags from received frames.
 #[must_use]
 pub fn has_rx_vlan_offload(link: &str) -> bool {
     ethtool_flags(link).is_ok_and(|flags| flags & ETH_FLAG_RXVLAN != 0)
 }
 
-/// Whether it makes a difference to switch that off.
+/// Whether disabling `rx-vlan-offload` has any effect with this driver.
 pub(super) fn can_change_rx_vlan_offload(link: &str) -> bool {
     driver(link).is_ok_and(|driver| !FORWARDING_DRIVERS.contains(&driver.as_str()))
 }
 
-/// Switches that on or off. Fails if the driver does not allow it.
+/// Enables or disables `rx-vlan-offload`. Fails if the driver does not allow it.
 pub(super) fn set_rx_vlan_offload(link: &str, on: bool) -> io::Result<()> {
     let flags = ethtool_flags(link)? & !ETH_FLAG_RXVLAN | if on { ETH_FLAG_RXVLAN } else { 0 };
     ethtool_value(link, EthtoolValue { command: ETHTOOL_SFLAGS, data: flags }).map(drop)
@@ -114,13 +114,13 @@ fn ethtool_value(link: &str, mut value: EthtoolValue) -> io::Result<u32> {
     Ok(value.data)
 }
 
-/// The VLANs on top of a link.
+/// The VLAN interfaces on top of an interface.
 pub(super) fn vlans_on(link: &str) -> Vec<String> {
     // The file exists only if there is a VLAN.
     vlans_in(&std::fs::read_to_string("/proc/thread-self/net/vlan/config").unwrap_or_default(), link)
 }
 
-/// Finds the VLANs in lines like `eth0.7 | 7 | eth0`, whose last column is the link below.
+/// Finds the VLANs in lines like `eth0.7 | 7 | eth0`, whose last column is the parent interface.
 fn vlans_in(table: &str, link: &str) -> Vec<String> {
     let columns = table.lines().map(|line| line.split('|').map(str::trim).collect::<Vec<_>>());
     columns.filter(|columns| columns.len() == 3 && columns[2] == link).map(|columns| columns[0].to_owned()).collect()
@@ -135,7 +135,7 @@ fn driver(link: &str) -> io::Result<String> {
     Ok(nul_terminated(&info.driver))
 }
 
-/// An ioctl request for a link, without data.
+/// An empty ioctl request for an interface.
 fn link_request(link: &str) -> io::Result<libc::ifreq> {
     // SAFETY: all zeros is a valid request.
     let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
@@ -151,26 +151,26 @@ fn link_request(link: &str) -> io::Result<libc::ifreq> {
 /// If this kind of request holds a pointer, it must point to a live structure of the type that the kernel expects.
 unsafe fn ioctl(kind: libc::Ioctl, request: &mut libc::ifreq) -> io::Result<()> {
     let socket = Socket::new(Domain::IPV4, Type::DGRAM, None)?;
-    // SAFETY: the request names a link; the caller guarantees the rest.
+    // SAFETY: the request is a valid `ifreq`, and the caller guarantees that any pointer in it is valid.
     if unsafe { libc::ioctl(socket.as_raw_fd(), kind, std::ptr::from_mut(request)) } != 0 {
         return Err(io::Error::last_os_error());
     }
     Ok(())
 }
 
-/// The link below a VLAN.
+/// The parent interface of a VLAN.
 fn lower_link(link: &str) -> io::Result<String> {
     let mut args = VlanArgs { command: GET_VLAN_REALDEV_NAME_CMD, link: [0; 24], lower: [0; 24], _quality: 0 };
     args.link.iter_mut().zip(name_bytes(link, 24)?).for_each(|(to, from)| *to = from);
     let socket = Socket::new(Domain::IPV4, Type::DGRAM, None)?;
-    // SAFETY: a live vlan_ioctl_args, into which the kernel writes the other link's name.
+    // SAFETY: `args` is a live vlan_ioctl_args, into which the kernel writes the parent's name.
     if unsafe { libc::ioctl(socket.as_raw_fd(), SIOCGIFVLAN, &raw mut args) } != 0 {
         return Err(io::Error::last_os_error());
     }
     Ok(nul_terminated(&args.lower))
 }
 
-/// The bytes of a link's name, if they leave room for a NUL in `size` bytes.
+/// The bytes of an interface name, if they leave room for a NUL in `size` bytes.
 fn name_bytes(link: &str, size: usize) -> io::Result<impl Iterator<Item = u8> + '_> {
     if link.len() < size { Ok(link.bytes()) } else { Err(io::ErrorKind::InvalidInput.into()) }
 }
@@ -184,7 +184,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_vlan_is_found_on_its_link_alone() {
+    fn vlans_are_listed_only_for_their_parent_interface() {
         let table = "VLAN Dev name\t | VLAN ID\nName-Type: VLAN_NAME_TYPE_RAW_PLUS_VID_NO_PAD\n\
                      eth0.7         | 7  | eth0\nlan            | 8  | eth0\neth1.7         | 7  | eth1\n";
         assert_eq!(vlans_in(table, "eth0"), ["eth0.7", "lan"]);
@@ -192,12 +192,12 @@ mod tests {
     }
 
     #[test]
-    fn loopback_has_an_mtu_and_is_no_virtual_card() {
+    fn loopback_has_mtu_and_is_not_virtio() {
         assert!(mtu("lo").is_ok_and(|mtu| mtu >= 1_500) && !is_virtio("lo"));
     }
 
     #[test]
-    fn a_link_that_is_not_there_or_is_no_device_counts_as_a_wire() {
+    fn unknown_interface_is_treated_as_physical_nic() {
         for link in ["", "none", "a-name-that-is-far-too-long-for-a-link"] {
             assert!(!may_have_partial_checksums(link));
         }

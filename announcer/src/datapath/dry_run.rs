@@ -1,5 +1,5 @@
-//! What the programs would do with a frame: a copy of them runs on it (`BPF_PROG_TEST_RUN`). The copy shares all that the agent has decided,
-//! and has flows, counters and events of its own. So nothing that forwards or counts is touched, and no packet leaves.
+//! Runs frames through a private copy of the datapath with `BPF_PROG_TEST_RUN`. The copy shares the configuration maps
+//! but has its own flows, counters and events, so a dry run has no side effects and sends no packets.
 
 use std::collections::{BTreeMap, btree_map::Entry};
 
@@ -13,20 +13,20 @@ use serde::{Deserialize, Serialize};
 
 use super::{Error, Pins, load::load_copy};
 
-/// The links of this node on whose programs frames can be tried.
+/// Runs test frames through the datapath of this node's interfaces.
 #[derive(Debug, Clone)]
 pub struct DryRun {
     pins: Pins,
-    /// With their slots.
+    /// The interfaces and their slots.
     links: Vec<(u32, LinkEntry)>,
 }
 
-/// What became of a frame.
+/// The result of a dry run for one frame.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tried {
-    /// An [`Outcome`] by its name, as another node's agent may be of another version.
+    /// The name of the [`Outcome`]. A string, because the agent that reads it may be a different version.
     pub outcome: String,
-    /// As the programs have left it.
+    /// The frame after processing.
     pub frame: Vec<u8>,
 }
 
@@ -35,11 +35,11 @@ impl DryRun {
         Self { pins, links }
     }
 
-    /// Tries each frame as if it came from the LAN, by the link that has its destination's MAC. Loads the programs, which takes some
-    /// time and, for the kernel's type information, 30 MiB of memory meanwhile.
+    /// Runs each frame as if it had arrived on the interface that has its destination MAC. Loading the copy takes
+    /// some time, and temporarily 30 MiB of memory for the kernel's BTF.
     ///
     /// # Errors
-    /// The datapath is not pinned, or the kernel refuses a program.
+    /// Fails if the datapath is not pinned or the kernel rejects a program.
     pub fn run(&self, frames: &[Vec<u8>]) -> Result<Vec<Tried>, Error> {
         let mut copies = BTreeMap::new();
         let mut tried = Vec::new();
@@ -58,10 +58,10 @@ impl DryRun {
     }
 }
 
-/// A copy of the programs of one link. The kernel forgets it when it is dropped.
+/// A private copy of one interface's programs, unloaded on drop.
 struct CopiedPrograms {
     object: Ebpf,
-    /// In the order in which they see a frame.
+    /// Program names in processing order.
     programs: &'static [&'static str],
     /// What the copy has counted so far, by outcome.
     counted: Vec<u64>,
@@ -86,9 +86,9 @@ impl CopiedPrograms {
         Ok(Tried { outcome: outcome.name().to_owned(), frame })
     }
 
-    /// Returns the frame as the program leaves it.
+    /// Returns the frame after the program has processed it.
     fn run_program(&mut self, name: &str, frame: &[u8]) -> Result<Vec<u8>, Error> {
-        /// What a tunnel adds at most, and more.
+        /// Output headroom in bytes; more than any tunnel overhead.
         const ROOM: usize = 256;
         let mut out = vec![0; frame.len() + ROOM];
         let options = TestRunOptions { data_in: Some(frame), data_out: Some(&mut out), ..TestRunOptions::new() };
@@ -109,7 +109,7 @@ impl CopiedPrograms {
             _ => Err(ProgramError::UnexpectedProgramType),
         };
         let len =
-            run().map_err(|error| Error::of_bpf(format!("trying a frame on a copy of {name}"), error))?.data_size_out;
+            run().map_err(|error| Error::of_bpf(format!("test-running a frame through {name}"), error))?.data_size_out;
         out.truncate(len as usize);
         Ok(out)
     }

@@ -1,20 +1,20 @@
 use std::{io, path::PathBuf};
 
-/// Errors of the datapath's programs, maps and pins. Each text names the remedy.
+/// Errors from the datapath's programs, maps and pins.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("announcer was built without its eBPF programs: run `cargo xtask setup`, then build again")]
     NoObject,
     #[error(
-        "{path} is not on a BPF file system: mount one with `mount -t bpf bpf {mount}` (in a pod: a hostPath volume of \
-         /sys/fs/bpf), or name another directory with --bpffs"
+        "{path} is not on a BPF file system; mount one with `mount -t bpf bpf {mount}` (in a pod, use a hostPath \
+         volume for /sys/fs/bpf), or set --bpffs to another directory"
     )]
     NotBpffs { path: PathBuf, mount: PathBuf },
     #[error("{path}: {source}")]
     File { path: PathBuf, source: io::Error },
     #[error(
-        "the kernel refuses eBPF to this process ({what}): it needs the capabilities BPF, NET_ADMIN and PERFMON \
-         (in a pod: securityContext.capabilities.add)"
+        "permission denied for eBPF ({what}); the process needs the capabilities BPF, NET_ADMIN and PERFMON (in a \
+         pod, set securityContext.capabilities.add)"
     )]
     NotPermitted { what: String },
     #[error("{what}: the kernel lacks a feature that announcer needs (Linux 6.1 or newer): {source}")]
@@ -25,32 +25,35 @@ pub enum Error {
     )]
     Layout { path: PathBuf, found: String, expected: String },
     #[error(
-        "{announcer} of announcer left a datapath on this node (layout {layout}) that this version ({version}, layout \
-         {own}) cannot take over: {why}. Either start that version again, which continues without loss. Or run \
-         `announcer cleanup` on this node, which breaks the connections of its pods, then start this version. Nothing \
-         was changed: without an agent the datapath keeps working until its hold time ends",
+        "cannot adopt the datapath (layout {layout}) that {announcer} of announcer left on this node: {why}. This \
+         is version {version} (layout {own}). Either roll back to the previous version, which keeps all \
+         connections, or run `announcer cleanup` on this node, which breaks connections to its pods, and restart \
+         this version. Nothing was changed; the existing datapath keeps forwarding until its hold time expires",
         version = env!("CARGO_PKG_VERSION")
     )]
     OtherLayout { announcer: String, layout: u32, own: u32, why: String },
     #[error("map {map}: {source}")]
     Map { map: &'static str, source: anyhow::Error },
-    #[error("the datapath has no room for more {of}")]
+    #[error("cannot add more {of}: the datapath map is full")]
     Full { of: &'static str },
-    #[error("link {link} is gone")]
+    #[error("interface {link} no longer exists")]
     NoLink { link: String },
     #[error(
-        "link {link} already has an XDP program ({program}), and a link takes only one: remove that program \
-         (`ip link set dev {link} xdp off`), or leave this link out with --interface"
+        "interface {link} already has an XDP program ({program}) and supports only one; remove it with `ip link \
+         set dev {link} xdp off`, or select other interfaces with --interface"
     )]
     LinkTaken { link: String, program: String },
     #[error(
-        "link {link} is a port of the {kind} {master}, which receives its traffic: serve {master} instead \
-         (--interface {master})"
+        "interface {link} is a port of {kind} {master}, which receives its traffic; use --interface {master} \
+         instead"
     )]
     Port { link: String, kind: String, master: String },
-    #[error("link {link} accepts no XDP program, neither in native nor in generic mode: {source}")]
+    #[error("cannot attach XDP to interface {link}: {source}")]
     Attach { link: String, source: anyhow::Error },
-    #[error("announcer serves at most {most} links on a node, and {link} is one more: name fewer with --interface")]
+    #[error(
+        "cannot attach to {link}: announcer supports at most {most} interfaces per node; select fewer with \
+         --interface"
+    )]
     TooManyLinks { link: String, most: u32 },
 }
 
@@ -65,7 +68,8 @@ impl Error {
         }
     }
 
-    /// A pinned map whose keys and values have other sizes than this version's. Pairs are (key, value), in bytes.
+    /// The error for a pinned map whose key or value size differs from this version's. Pairs are (key, value), in
+    /// bytes.
     pub(super) fn layout_mismatch(path: PathBuf, found: (usize, usize), expected: (usize, usize)) -> Self {
         let sizes = |(key, value): (usize, usize)| format!("keys of {key} bytes, values of {value} bytes");
         Self::Layout { path, found: sizes(found), expected: sizes(expected) }

@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_smallest_run_that_fits_is_taken() {
+    fn allocates_from_smallest_range_that_fits() {
         let mut ranges = FreeRanges::new(100);
         assert!(ranges.reserve(10, 5) && ranges.reserve(40, 50));
         assert_eq!((ranges.take(9), ranges.take(25), ranges.take(26)), (Some(0), Some(15), None));
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_taken_is_not_reserved_again() {
+    fn allocated_range_cannot_be_reserved_again() {
         let mut ranges = FreeRanges::new(10);
         assert!(ranges.reserve(2, 3));
         assert!(!ranges.reserve(4, 1) && !ranges.reserve(0, 3) && !ranges.reserve(9, 2));
@@ -97,7 +97,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_number_is_given_twice_and_all_come_back(
+        fn allocations_never_overlap_and_coalesce_when_freed(
             requests in prop::collection::vec((1_u32..40, any::<prop::sample::Index>(), any::<bool>()), 1..80),
         ) {
             let mut ranges = FreeRanges::new(256);

@@ -1,7 +1,7 @@
-//! The hash index of `TABLES`: it leads from the key of a Service or a VIP to the index of its entry.
+//! The hash index of `TABLES`, which maps the key of a Service or VIP to the index of its entry.
 //!
-//! One word stands for each key, and every change is a change of one word. So a program finds the earlier entry or the
-//! new one, never both and never none. A slot here is an entry of a bucket, not the entry of a Service or a VIP.
+//! Each key occupies one word and every update writes one word, so the datapath always finds either the old entry or
+//! the new one. In this module, a slot is a position in a bucket.
 
 use announcer_ebpf::abi::{Addr, BUCKET_ENTRIES, BUCKETS, KeyHash, ServiceKey};
 
@@ -9,8 +9,8 @@ use super::mmap::{HASH_INDEX, SERVICES, TablesView, VIPS, WordStore};
 
 const SLOTS_PER_BUCKET: u32 = BUCKET_ENTRIES as u32;
 
-/// The second bucket of a key is considered only if its first has this many used slots: programs search the first one
-/// first.
+/// Number of used slots in a key's first bucket at which the second bucket is considered. The datapath searches the
+/// first bucket first.
 const FIRST_BUCKET_LIMIT: usize = BUCKET_ENTRIES - 2;
 
 /// Both buckets of a key are full.
@@ -56,11 +56,11 @@ pub(super) fn find<W: WordStore>(memory: &TablesView<W>, key: &ServiceKey) -> Op
     find_slot(memory, key).map(|(_, index)| index)
 }
 
-/// Lets a key lead to the entry at `index`, which must be complete already and not 0. Returns the index of the key's
-/// earlier entry.
+/// Points a key at the entry at `index`, which must be fully written and not 0. Returns the index of the key's previous
+/// entry.
 ///
 /// # Errors
-/// Both buckets of a new key are full.
+/// Fails if the key is new and both of its buckets are full.
 pub(super) fn insert<W: WordStore>(
     memory: &mut TablesView<W>,
     key: &ServiceKey,
@@ -86,7 +86,7 @@ pub(super) fn remove<W: WordStore>(memory: &mut TablesView<W>, key: &ServiceKey)
     Some(index)
 }
 
-/// Calls `each` with the index in every used slot, and with a function that says whether a key can have that slot.
+/// Calls `each` for every used slot with its index, and a predicate that tests whether a key hashes to that slot.
 pub(super) fn for_each<W: WordStore>(memory: &TablesView<W>, mut each: impl FnMut(u32, &dyn Fn(&ServiceKey) -> bool)) {
     for number in 0..BUCKETS {
         for (_, word) in bucket(memory, number).filter(|(_, word)| *word != 0) {
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn all_that_the_maps_can_hold_finds_a_slot_and_nearly_all_in_its_first_bucket() {
+    fn all_keys_fit_at_capacity_mostly_in_first_bucket() {
         let mut memory = TablesView(Watched::new());
         // No entry has index 0.
         let all: Vec<u32> = (0..MAX_VIPS - 1).chain(MAX_VIPS..MAX_VIPS + MAX_SERVICES - 1).collect();
@@ -139,11 +139,11 @@ mod tests {
         for n in &all {
             assert!(remove(&mut memory, &key(*n)).is_some());
         }
-        for_each(&memory, |index, _| panic!("{index} is left"));
+        for_each(&memory, |index, _| panic!("index {index} was not removed"));
     }
 
     #[test]
-    fn a_key_without_a_free_slot_is_refused_and_the_others_stay() {
+    fn insert_fails_when_both_buckets_are_full() {
         let mut memory = TablesView(Watched::new());
         let hash = KeyHash::of(&key(7));
         for number in [hash.first_bucket(), hash.second_bucket()] {

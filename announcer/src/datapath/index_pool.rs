@@ -40,7 +40,7 @@ impl IndexPool {
         self.free.take(count)
     }
 
-    /// Frees indices at once. No program may have been able to find their entries.
+    /// Frees indices immediately. Their entries must never have been visible to the datapath.
     pub fn release(&mut self, first: u32, count: u32) {
         self.free.release(first, count);
     }
@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_retired_number_is_not_given_out_for_a_second() {
+    fn retired_index_is_not_reused_during_grace_period() {
         let mut pool = IndexPool::new(1);
         assert_eq!((pool.take(1), pool.take(1)), (Some(0), None));
         let then = Ticks::MAX - 3;
@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_read_is_free_at_once() {
+    fn released_index_is_reusable_immediately() {
         let mut pool = IndexPool::new(1);
         pool.take(1);
         pool.release(0, 1);

@@ -1,5 +1,4 @@
-//! Loads the eBPF object: once to create its maps, then once for each link's copy of the programs. All copies share the
-//! maps through their pins.
+//! Loads the eBPF object: once to create its maps, then once per interface. All instances share the pinned maps.
 
 use announcer_ebpf::abi::{self, SLOTS_PER_WORD, map, program};
 use aya::{
@@ -32,11 +31,11 @@ const LAYOUT: [(&str, usize, usize); 17] = [
     (map::CAPTURES, 4, 4),
 ];
 
-/// Loads the object with these values of its global variables. Uses the pinned maps, and creates and pins those that
-/// are missing. The programs are not in the kernel yet.
+/// Loads the object with the given global variables. Reuses pinned maps, and creates and pins missing ones. No
+/// program is loaded into the kernel yet.
 ///
 /// # Errors
-/// The kernel refuses a map, or a pinned map has another layout.
+/// Fails if a map cannot be created or a pinned map has a different layout.
 pub(super) fn load(pins: &Pins, sizes: Sizes, globals: &[(&str, u32)]) -> Result<Ebpf, Error> {
     let chosen = |name| match name {
         map::FLOWS => Some(sizes.flows.max(1)),
@@ -55,7 +54,11 @@ pub(super) fn load(pins: &Pins, sizes: Sizes, globals: &[(&str, u32)]) -> Result
         if let (Some(pinned), Some(chosen), map::FLOWS) = (pinned, chosen(name), name)
             && pinned != chosen
         {
-            warn!(map = name, entries = pinned, "the pinned map keeps its size; `announcer cleanup` lets it change");
+            warn!(
+                map = name,
+                entries = pinned,
+                "the pinned map keeps its current size; run `announcer cleanup` on this node to apply the new size"
+            );
         }
         if let Some(size) = pinned.or_else(|| chosen(name)) {
             loader.map_max_entries(name, size);
@@ -65,10 +68,10 @@ pub(super) fn load(pins: &Pins, sizes: Sizes, globals: &[(&str, u32)]) -> Result
     loader.load(OBJECT).map_err(|error| Error::of_bpf("loading the eBPF maps", error))
 }
 
-/// Loads the program that the egress program calls, and puts it where that one finds it. Without it, replies take the slow path.
+/// Loads the egress program's tail call and stores it in `TAIL_CALLS`. Without it, replies take the slow path.
 ///
 /// # Errors
-/// The kernel refuses the program.
+/// Fails if the kernel rejects the program.
 pub fn load_tail_calls(object: &mut Ebpf) -> Result<(), Error> {
     let refused = |error| Error::of_bpf(format!("loading program {}", program::KNOWN_REPLY), error);
     let callee = object.program_mut(program::KNOWN_REPLY).ok_or(Error::NoObject)?;
@@ -83,31 +86,32 @@ pub fn load_tail_calls(object: &mut Ebpf) -> Result<(), Error> {
     set.map_err(|error| Error::of_map(map::TAIL_CALLS, error))
 }
 
-/// Maps with what the agent has decided, which programs only read. (A made datagram may use up a place of the quota for UDP, until the next scan.)
-const DECIDED: [&str; 6] = [map::TABLES, map::SERVICES, map::SLOTS, map::PEERS, map::SOURCES, map::RANGES];
+/// Maps that hold the agent's configuration, which the datapath only reads. (Exception: a synthetic datagram may
+/// consume one unit of the UDP quota until the next scan.)
+const CONFIG_MAPS: [&str; 6] = [map::TABLES, map::SERVICES, map::SLOTS, map::PEERS, map::SOURCES, map::RANGES];
 
-/// Loads a copy of the object for the link in `slot`. It shares the pinned maps with what the agent has decided, and has all others for
-/// itself, as small as they may be. The programs are not in the kernel yet.
+/// Loads a private copy of the object for the interface in `slot`. It shares the pinned configuration maps, and gets
+/// minimal private instances of all others. No program is loaded into the kernel yet.
 ///
 /// # Errors
-/// A map is not pinned or has another layout, or the kernel refuses one.
+/// Fails if a map is not pinned, has a different layout, or cannot be created.
 pub(super) fn load_copy(pins: &Pins, slot: u32) -> Result<Ebpf, Error> {
     let mut loader = EbpfLoader::new();
     loader.override_global("LINK", &slot, true);
     for (name, key, value) in LAYOUT {
-        if DECIDED.contains(&name) {
+        if CONFIG_MAPS.contains(&name) {
             let path = pins.map(name);
             loader.map_max_entries(name, pinned_size(&path, name, key, value)?);
             loader.map_pin_path(name, path);
         } else if !matches!(name, map::OUTCOMES | map::EVENTS | map::CAPTURES) {
-            // The programs take a missing place for a full map, and go on.
+            // The datapath treats a missing slot like a full map, and continues.
             loader.map_max_entries(name, abi::HALF_OPEN_WAYS);
         }
     }
     loader.load(OBJECT).map_err(|error| Error::of_bpf("loading a copy of the eBPF maps", error))
 }
 
-/// Entries that a pinned map has room for. Fails if its layout is not this version's.
+/// The capacity of a pinned map. Fails if its layout differs from this version's.
 fn pinned_size(path: &std::path::Path, name: &str, key: usize, value: usize) -> Result<u32, Error> {
     let info =
         MapInfo::from_pin(path).map_err(|error| Error::of_bpf(format!("opening the pinned map {name}"), error))?;

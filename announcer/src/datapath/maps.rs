@@ -52,7 +52,8 @@ impl Maps {
     /// Opens the pinned maps, and creates and pins those that are missing.
     ///
     /// # Errors
-    /// See [`Error`].
+    /// Fails if the pins are not on a BPF file system, a map cannot be created or opened, or a pinned map has a
+    /// different layout.
     pub fn open(pins: &Pins, sizes: Sizes) -> Result<Self, Error> {
         if OBJECT.is_empty() {
             return Err(Error::NoObject);
@@ -89,7 +90,7 @@ impl Maps {
         let mut tables = Tables::adopt(TablesView(memory), info.services);
         let half_open = open(map::HALF_OPEN).map_err(named(map::HALF_OPEN))?;
         let places = half_open.info().map_err(named(map::HALF_OPEN))?.max_entries();
-        set_half_open_places(&mut tables, places)?;
+        init_half_open_table(&mut tables, places)?;
         Ok(Self {
             info,
             tables,
@@ -112,7 +113,7 @@ impl Maps {
         self.info.id
     }
 
-    /// The most flows, and the most half-open ones; 0 if the kernel does not say.
+    /// The capacities of the flow table and the half-open table; 0 if unknown.
     #[must_use]
     pub fn max_flows(&self) -> [u32; 2] {
         [&self.flows, &self.half_open].map(|map| map.info().map_or(0, |info| info.max_entries()))
@@ -138,10 +139,10 @@ impl Maps {
         Ok(by_cpu.iter().sum())
     }
 
-    /// The same of every outcome.
+    /// Packet counts for every outcome, summed over all CPUs.
     ///
     /// # Errors
-    /// The map cannot be read.
+    /// Fails if the map cannot be read.
     pub fn outcomes(&self) -> Result<Vec<(Outcome, u64)>, Error> {
         Outcome::ALL.iter().map(|outcome| Ok((*outcome, self.outcome(*outcome)?))).collect()
     }
@@ -164,11 +165,11 @@ impl Maps {
         }))
     }
 
-    /// The next event from the programs.
+    /// The next event from the datapath.
     pub fn next_event(&mut self) -> Option<Event> {
         let item = self.events.next()?;
         let bytes: &[u8] = &item;
-        // SAFETY: an Event is plain data and there are at least as many bytes as it has; the read is unaligned.
+        // SAFETY: `Event` is plain data, the length was checked, and the read is unaligned.
         (bytes.len() >= size_of::<Event>()).then(|| unsafe { bytes.as_ptr().cast::<Event>().read_unaligned() })
     }
 
@@ -180,8 +181,8 @@ impl Maps {
     }
 }
 
-/// Tells the programs how to find half-open flows, unless they know it: by a random key that stays as long as the maps.
-fn set_half_open_places(tables: &mut Tables, places: u32) -> Result<(), Error> {
+/// Sets the hash key and mask of the half-open table. The random key is generated once and lasts as long as the maps.
+fn init_half_open_table(tables: &mut Tables, places: u32) -> Result<(), Error> {
     let runtime = tables.runtime();
     let HalfOpenPlaces { mut key, .. } = runtime.half_open;
     if key == [0; 4] {
@@ -199,7 +200,7 @@ fn set_half_open_places(tables: &mut Tables, places: u32) -> Result<(), Error> {
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("the kernel gives no random numbers")]
+#[error("cannot get random bytes from the kernel")]
 struct NoRandomNumbers;
 
 /// The kernel's ID of the pinned map `TABLES`.
@@ -366,8 +367,8 @@ impl Store for Maps {
     }
 
     fn retain_flows(&self, keep: &mut dyn FnMut(&FlowTableKey, &FlowEntry, bool) -> bool) -> Result<bool, Error> {
-        // The programs move flows from `HALF_OPEN` to `FLOWS` at any time. In the other order, a scan would race with them and miss some.
-        // Half-open flows that are not removed need no further call, as new ones replace them.
+        // The datapath may move a flow from `HALF_OPEN` to `FLOWS` at any time, so scanning in the opposite order would
+        // miss flows. Expired half-open flows that remain need no further pass, because new flows overwrite them.
         retain(map::HALF_OPEN, &self.half_open, |_: &u32, place: &HalfOpenFlow| {
             place.is_free() || keep(&place.key(), &place.flow, true)
         })?;
@@ -414,10 +415,11 @@ fn range_key(group: u32, net: IpNet) -> Key<RangeKey> {
     Key::new(GROUP_BITS + bits(net), RangeKey::new(group, net.network().into()))
 }
 
-/// The most entries that are removed from one map at a time: the event loop waits for it.
+/// Maximum number of entries to remove from a map in one call, which blocks the event loop.
 const MAX_REMOVED: usize = 16_384;
 
-/// Removes the entries for which `keep` is false, unless they have changed meanwhile. False: there are more of them.
+/// Removes the entries for which `keep` is false, unless they changed concurrently. Returns false if more remain to be
+/// removed.
 fn retain<K: Pod, V: Pod>(
     name: &'static str,
     map: &MapData,
@@ -450,7 +452,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn networks_of_both_families_come_back_from_their_keys() {
+    fn prefixes_of_both_families_round_trip_through_lpm_keys() {
         for text in ["10.0.0.0/8", "192.0.2.7/32", "0.0.0.0/0", "2001:db8::/32", "::/0", "2001:db8::1/128"] {
             let given: IpNet = text.parse().unwrap();
             let key = source_key(given);

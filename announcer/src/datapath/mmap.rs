@@ -1,9 +1,9 @@
-//! The maps of [`Tables`], mapped into the agent's memory. The programs see what the agent writes there at once, without a
-//! system call.
+//! The maps of [`Tables`], mmapped into the agent. Writes are visible to the datapath immediately, without a system
+//! call.
 //!
-//! Everything is written in whole words of 8 bytes, so that a program never sees a part of one. Words are stored with
-//! release order: a program that sees a word also sees everything stored before it. So an entry is written first, and
-//! the word that refers to it last.
+//! All writes are whole 8-byte words, so the datapath never sees a torn word. Stores use release ordering: a program
+//! that sees a word also sees everything stored before it. An entry is therefore written first, and the word that
+//! refers to it last.
 
 use std::{
     fmt, io,
@@ -50,7 +50,7 @@ pub(super) struct MappedWords {
 
 // SAFETY: the mapping is not tied to a thread, and all access is atomic.
 unsafe impl Send for MappedWords {}
-// SAFETY: as above.
+// SAFETY: all access to the mapping is atomic.
 unsafe impl Sync for MappedWords {}
 
 /// The maps that make up [`Tables`], each with the offset in bytes at which it begins.
@@ -79,23 +79,24 @@ pub(super) fn map_tables(
     Ok((words, sizes))
 }
 
-/// What the kernel says of the maps of [`PARTS`].
+/// The ID and sizes of the maps in [`PARTS`], as reported by the kernel.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct TablesInfo {
     /// The ID of map `TABLES`.
     pub(super) id: u32,
-    /// Entries of [`Tables::services`], the first included.
+    /// Number of entries in [`Tables::services`], including the unused entry 0.
     pub(super) services: u32,
     /// Slots of [`Tables::slots`].
     pub(super) slots: u32,
 }
 
 impl MappedWords {
-    /// Maps `parts` into `size` bytes of memory, each at its offset, a multiple of [`PAGE`]. What lies between them reads as zero,
-    /// and nobody sees what is written there.
+    /// Maps `parts` into `size` bytes of memory, each at its offset, a multiple of [`PAGE`]. The gaps are private,
+    /// zero-filled memory.
     ///
     /// # Errors
-    /// Those of mmap(2): EINVAL or ENOTSUPP if this kind of map cannot be mapped. InvalidData if a part reaches into the next one.
+    /// Fails if mmap(2) fails (EINVAL or ENOTSUPP if the map is not mmappable), or with `InvalidData` if a part
+    /// overlaps the next one.
     pub(super) fn new(parts: &[(MapData, usize)], size: usize) -> io::Result<Self> {
         let protection = libc::PROT_READ | libc::PROT_WRITE;
         let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_NORESERVE;
@@ -104,7 +105,7 @@ impl MappedWords {
         if address == libc::MAP_FAILED {
             return Err(io::Error::last_os_error());
         }
-        let start = NonNull::new(address.cast()).ok_or_else(|| io::Error::other("mapped at address 0"))?;
+        let start = NonNull::new(address.cast()).ok_or_else(|| io::Error::other("mmap returned a null address"))?;
         // Unmaps everything if a part fails.
         let words = Self { start, count: size / WORD };
         for (n, (map, offset)) in parts.iter().enumerate() {
@@ -112,7 +113,9 @@ impl MappedWords {
             let bytes = info.value_size() as usize * info.max_entries() as usize;
             let end = parts.get(n + 1).map_or(size, |(_, next)| *next);
             if !offset.is_multiple_of(PAGE) || offset + bytes > end {
-                let message = format!("a map of {bytes} bytes at {offset}, where the next begins at {end}");
+                let message = format!(
+                    "map of {bytes} bytes at offset {offset} is misaligned or overlaps the next map at offset {end}"
+                );
                 return Err(io::Error::new(io::ErrorKind::InvalidData, message));
             }
             // SAFETY: replaces a part of the mapping made above, within its bounds. The kernel rounds the length up to pages, as the
@@ -129,8 +132,8 @@ impl MappedWords {
     }
 
     fn words(&self) -> &[AtomicU64] {
-        // SAFETY: the mapping holds `count` words, page-aligned, until `drop`. The programs never access more than a
-        // word at once.
+        // SAFETY: the mapping holds `count` page-aligned words until `drop`. The datapath never accesses more than one
+        // word at a time.
         unsafe { std::slice::from_raw_parts(self.start.as_ptr(), self.count) }
     }
 }
@@ -309,7 +312,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn elements_and_parts_of_them_are_read_back_and_nothing_beside_changes() {
+    fn full_and_partial_writes_leave_adjacent_elements_unchanged() {
         let mut memory = TablesView(Watched::new());
         let entry = VipEntry { leader_links: 3, flags: 4, term: 5, ..VipEntry::default() };
         memory.write(VIPS, 1, &entry);
@@ -323,7 +326,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_word_that_is_right_is_not_written_again() {
+    fn unchanged_word_is_not_rewritten() {
         let words = Watched::new();
         let mut memory = TablesView(words.clone());
         let entry = VipEntry { leader_links: 3, flags: 4, term: 5, ..VipEntry::default() };

@@ -26,7 +26,7 @@ mod sys;
 mod tables;
 mod upgrade;
 
-/// File in the run directory that names what the indices in the maps stand for: links, nodes and tables.
+/// File in the run directory that maps the indices used in the BPF maps to interfaces, nodes and tables.
 pub const INDEX_JOURNAL: &str = "ledger.jsonl";
 
 pub use bpffs::Pins;

@@ -1,5 +1,5 @@
-//! Logs the debug lines that the programs write. Only objects built with the feature `ebpf-log` write any, releases
-//! do not.
+//! Forwards the datapath's debug output to the log. Only builds with the `ebpf-log` feature produce any; releases do
+//! not.
 
 use std::{io, os::fd::AsRawFd, thread};
 
@@ -9,16 +9,16 @@ use aya_log::{EbpfLogger, Error};
 use log::{Log, Metadata, Record};
 use tracing::{debug, warn};
 
-/// Longest wait for a line, in ms.
+/// Poll timeout in milliseconds.
 const POLL_MS: libc::c_int = 1_000;
 
-/// Starts a thread that logs the debug lines of a loaded object until the process ends.
+/// Starts a thread that logs the debug output of a loaded object until the process exits.
 pub(super) fn follow(object: &mut Ebpf, link: &str) {
     let mut lines = match EbpfLogger::init_with_logger(object, PacketLogger { link: link.to_owned() }) {
         Ok(lines) => lines,
         Err(Error::MapNotFound) => return,
         Err(error) => {
-            warn!(link, %error, "cannot read the programs' debug lines");
+            warn!(link, %error, "cannot read the datapath's debug log");
             return;
         }
     };
@@ -35,11 +35,11 @@ pub(super) fn follow(object: &mut Ebpf, link: &str) {
         }
     });
     if let Err(error) = started {
-        warn!(link, %error, "cannot start the thread that reads the programs' debug lines");
+        warn!(link, %error, "cannot start the thread that reads the datapath's debug log");
     }
 }
 
-/// Writes the programs' lines to the agent's log.
+/// Writes the datapath's debug output to the agent's log.
 struct PacketLogger {
     link: String,
 }
@@ -56,7 +56,7 @@ impl Log for PacketLogger {
     fn flush(&self) {}
 }
 
-/// Replaces the outcome's number, which the programs write at the start of a line, with its name.
+/// Replaces the outcome number at the start of a datapath log line with its name.
 #[must_use]
 pub fn with_outcome_name(line: &str) -> String {
     let outcome = line.split_once(' ').and_then(|(number, rest)| Some((number.parse::<usize>().ok()?, rest)));
@@ -71,13 +71,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_of_the_programs_says_the_outcome_in_words() {
+    fn outcome_number_is_replaced_with_its_name() {
         let line = format!("{} 10.0.0.1 to 10.0.0.2", Outcome::Forwarded as u32);
         assert_eq!(with_outcome_name(&line), "forwarded: 10.0.0.1 to 10.0.0.2");
     }
 
     #[test]
-    fn any_other_line_stays_as_it_is() {
+    fn line_without_outcome_number_is_unchanged() {
         for line in ["", "boo", "9999 10.0.0.1", "forwarded 1"] {
             assert_eq!(with_outcome_name(line), line);
         }

@@ -1,4 +1,4 @@
-//! The program at tc ingress on the host's side of pods' links, pinned as `<bpffs>/v5/pod-links/<interface index>`.
+//! The tc ingress program on the host side of pod interfaces, pinned as `<bpffs>/v6/pod-links/<interface index>`.
 
 use std::{collections::BTreeSet, ffi::CStr, fs, os::fd::AsFd, path::PathBuf};
 
@@ -37,8 +37,8 @@ pub fn detach(pins: &Pins, index: u32) -> Result<(), Error> {
     unpin(&pin(pins, index)).map(drop)
 }
 
-/// Moves the pins of another layout's links to this layout. Their programs keep marking packets, by the other layout's
-/// maps, until [`attach`] replaces them.
+/// Moves another layout's pinned BPF links to this layout. Their programs keep marking packets, using the old maps,
+/// until [`attach`] replaces them.
 pub(super) fn move_pins(from: &Pins, to: &Pins) -> Result<(), Error> {
     let dir = directory(to);
     for pin in children(&directory(from))? {
@@ -69,7 +69,7 @@ pub fn attach(pins: &Pins, sizes: Sizes, mark: u32, interfaces: &[u32]) -> LinkR
         let mut object = load(pins, sizes, &[("MARK", mark)])?;
         let missing = || Error::Kernel {
             what: format!("program {}", program::POD_INGRESS),
-            source: anyhow::anyhow!("the eBPF object does not have it"),
+            source: anyhow::anyhow!("not found in the eBPF object"),
         };
         let program: &mut SchedClassifier =
             object.program_mut(program::POD_INGRESS).and_then(|program| program.try_into().ok()).ok_or_else(missing)?;

@@ -1,4 +1,4 @@
-//! How large the maps are: by the memory of the node, or of the pod if that is limited.
+//! Sizes the maps according to the node's memory, or the pod's memory limit.
 
 use std::fs;
 
@@ -10,13 +10,13 @@ use super::Pins;
 /// Map sizes. A map that is already pinned keeps its size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Sizes {
-    /// Limit of entries of `FLOWS`, which grows with use.
+    /// Capacity of `FLOWS`, which is not preallocated.
     pub flows: u32,
-    /// Places of `HALF_OPEN`, a power of two. Each takes 64 bytes from the start.
+    /// Number of slots in `HALF_OPEN`, a power of two. Preallocated, 64 bytes each.
     pub half_open: u32,
-    /// Entries of `SERVICES`, at most [`MAX_SERVICES`]. Each takes 256 bytes from the start.
+    /// Number of entries in `SERVICES`, at most [`MAX_SERVICES`]. Preallocated, 256 bytes each.
     pub services: u32,
-    /// Slots of the Maglev tables, at most [`MAX_SLOTS`]. Each takes 2 bytes from the start.
+    /// Number of Maglev table slots, at most [`MAX_SLOTS`]. Preallocated, 2 bytes each.
     pub slots: u32,
 }
 
@@ -26,25 +26,25 @@ const GIB: u64 = 1 << 30;
 const FLOW_BYTES: u64 = 128;
 
 impl Sizes {
-    /// The sizes for this node, with the flow table that the settings ask for.
+    /// The sizes for this node, given the configured flow table capacity.
     #[must_use]
     pub fn of_this_node(flows: u32) -> Self {
         Self::for_memory(flows, memory_of_node().unwrap_or(u64::MAX), limit_of_pod().unwrap_or(u64::MAX))
     }
 
-    /// The same, but with room for all that the maps pinned by `others` may hold.
+    /// Enlarges the sizes to hold everything in the maps pinned by `others`.
     pub(super) fn with_room_for(mut self, others: &[Pins]) -> Self {
         let entries = |pins: &Pins, name| MapInfo::from_pin(pins.map(name)).map_or(0, |info| info.max_entries());
         for pins in others {
             self.services = self.services.max(entries(pins, map::SERVICES));
-            // Flows keep their places.
+            // Keep the size, so that half-open flows hash to the same slots.
             self.half_open = Some(entries(pins, map::HALF_OPEN)).filter(|places| *places > 0).unwrap_or(self.half_open);
             self.slots = self.slots.max(entries(pins, map::SLOTS).saturating_mul(SLOTS_PER_WORD));
         }
         self
     }
 
-    /// The sizes for a node with so many bytes of `memory`, of which the pod may use `limit`.
+    /// The sizes for a node with `memory` bytes, of which the pod may use `limit`.
     fn for_memory(flows: u32, memory: u64, limit: u64) -> Self {
         let by_node = match memory {
             0..GIB => 16,
@@ -58,7 +58,7 @@ impl Sizes {
             _ => 1,
         };
         let part = by_node.max(by_limit);
-        // A full table has a third of the limit: no flood may take the memory that the agent needs.
+        // Cap the flow table at a third of the limit, so that a flood cannot starve the agent of memory.
         let flows = flows.min(u32::try_from(limit / 3 / FLOW_BYTES).unwrap_or(u32::MAX));
         let half_open = if part == 1 { HALF_OPEN_FLOWS } else { HALF_OPEN_FLOWS / 4 };
         Self { flows, half_open, services: MAX_SERVICES / part, slots: MAX_SLOTS / part }
@@ -72,7 +72,7 @@ fn memory_of_node() -> Option<u64> {
     total.trim().trim_end_matches(" kB").parse::<u64>().ok().map(|kib| kib * 1_024)
 }
 
-/// Bytes of memory that this process' control group may use; None: it has no limit, or it cannot be read.
+/// The memory limit of this process's cgroup in bytes. `None` if it is unlimited or unreadable.
 fn limit_of_pod() -> Option<u64> {
     let groups = fs::read_to_string("/proc/self/cgroup").ok()?;
     let limits = groups.lines().flat_map(|line| {
@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_small_node_has_smaller_maps_and_a_large_one_the_largest() {
+    fn map_sizes_scale_with_node_memory() {
         let at = |gib: u64| Sizes::for_memory(7, gib * GIB, u64::MAX);
         assert_eq!((at(8).services, at(8).slots), (MAX_SERVICES, MAX_SLOTS));
         assert_eq!((at(4).services, at(4).slots), (8_192, 2_097_152));
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_that_has_room_for_the_largest_maps_gets_them_and_any_limit_has_room_for_all_flows() {
+    fn map_sizes_fit_within_pod_memory_limit() {
         let under = |mib: u64| Sizes::for_memory(262_144, 16 * GIB, mib * MIB);
         assert_eq!([96, 256, 512].map(|mib| under(mib).services), [4_096, 8_192, MAX_SERVICES]);
         assert_eq!([48, 96, 512].map(|mib| under(mib).flows), [131_072, 262_144, 262_144]);

@@ -124,7 +124,7 @@ pub(super) fn lookup(map: BorrowedFd<'_>, key: &[u8], value: &mut [u8]) -> io::R
 pub(super) fn update(map: BorrowedFd<'_>, key: &[u8], value: &[u8], flags: u64) -> io::Result<()> {
     let (key, value) = (key.as_ptr() as u64, value.as_ptr() as u64);
     let mut attr = ElementAttr { map_fd: map.as_raw_fd() as u32, key, value, flags, ..ElementAttr::default() };
-    // SAFETY: as for `lookup`.
+    // SAFETY: the buffers outlive the call, and the function's contract requires them to have the map's sizes.
     unsafe { bpf(BPF_MAP_UPDATE_ELEM, &mut attr) }.map(drop)
 }
 
@@ -134,7 +134,7 @@ pub(super) fn update(map: BorrowedFd<'_>, key: &[u8], value: &[u8], flags: u64) 
 /// The system call fails.
 pub(super) fn delete(map: BorrowedFd<'_>, key: &[u8]) -> io::Result<bool> {
     let mut attr = ElementAttr { map_fd: map.as_raw_fd() as u32, key: key.as_ptr() as u64, ..ElementAttr::default() };
-    // SAFETY: as for `lookup`.
+    // SAFETY: the buffers outlive the call, and the function's contract requires them to have the map's sizes.
     match unsafe { bpf(BPF_MAP_DELETE_ELEM, &mut attr) } {
         Ok(_) => Ok(true),
         Err(error) if error.raw_os_error() == Some(libc::ENOENT) => Ok(false),
@@ -142,10 +142,11 @@ pub(super) fn delete(map: BorrowedFd<'_>, key: &[u8]) -> io::Result<bool> {
     }
 }
 
-/// Deletes a key, or makes its value zero in an array, whose entries cannot be deleted. `value`: a buffer of the value's size.
+/// Deletes a key, or zeroes its value in an array, whose entries cannot be deleted. `value` is a scratch buffer of the
+/// value size.
 ///
 /// # Errors
-/// The system call fails.
+/// Fails if the system call fails.
 pub(super) fn remove(map: BorrowedFd<'_>, key: &[u8], value: &mut [u8]) -> io::Result<()> {
     match delete(map, key) {
         Err(error) if error.raw_os_error() == Some(libc::EINVAL) => {
@@ -169,24 +170,24 @@ pub(super) fn for_each<K: Pod, V: Pod>(map: BorrowedFd<'_>, mut each: impl FnMut
     })
 }
 
-/// Like [`for_each`], with keys and values of these sizes as bytes. It works for hash maps and LPM tries.
+/// Like [`for_each`], but passes keys and values as byte slices of these sizes. Works for hash maps and LPM tries.
 ///
 /// # Errors
-/// As for [`for_each`].
+/// Fails if the system call fails.
 pub(super) fn for_each_entry(
     map: BorrowedFd<'_>,
     key_size: usize,
     value_size: usize,
     mut each: impl FnMut(&[u8], &[u8]),
 ) -> io::Result<()> {
-    // Entries a call: more than any bucket of a well-spread map has. It grows when the kernel returns ENOSPC.
+    // Entries per call: more than any bucket of a well-distributed map holds. Doubled when the kernel returns ENOSPC.
     let mut batch_size = 4_096_usize;
     let (mut keys, mut values) = (Vec::new(), Vec::new());
     // The kernel's cursor: 4 bytes for a hash map, a key for a trie.
     let mut cursor = vec![0_u8; key_size.max(4)];
     let mut next = cursor.clone();
     let mut first = true;
-    // A map of n entries takes at most n steps. The bound only guards against a kernel that never ends.
+    // A map of n entries takes at most n steps. The bound only guards against an endless iteration.
     for _ in 0..1_000_000 {
         keys.resize(batch_size * key_size, 0_u8);
         values.resize(batch_size * value_size, 0_u8);
@@ -199,8 +200,9 @@ pub(super) fn for_each_entry(
             map_fd: map.as_raw_fd() as u32,
             ..BatchAttr::default()
         };
-        // SAFETY: keys and values have room for `count` entries of these sizes. The kernel does not check the sizes, so
-        // they must be the map's: callers have asked the kernel for them, or opened the map with its own types.
+        // SAFETY: `keys` and `values` have room for `count` entries of these sizes. The kernel does not check the
+        // sizes, so they must be the map's: callers either query them from the kernel or open the map with its own
+        // types.
         let result = unsafe { bpf(BPF_MAP_LOOKUP_BATCH, &mut attr) };
         let ended = match result {
             Ok(_) => false,
@@ -231,7 +233,7 @@ pub(super) fn open_pin(path: &Path) -> io::Result<OwnedFd> {
     let mut attr = ObjAttr { pathname: path.as_ptr() as u64, ..ObjAttr::default() };
     // SAFETY: pathname is a string that lives until the call returns.
     let fd = unsafe { bpf(BPF_OBJ_GET, &mut attr) }?;
-    // SAFETY: the kernel gave this descriptor to us alone.
+    // SAFETY: the descriptor is newly created and has no other owner.
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
 

@@ -24,12 +24,12 @@ use super::{
 #[derive(Debug)]
 pub(super) struct Tables<W = MappedWords> {
     memory: TablesView<W>,
-    /// The indices of Services' entries.
+    /// Allocator for the indices of Service entries.
     service_indices: IndexPool,
 }
 
 impl<W: WordStore> Tables<W> {
-    /// Adopts the tables that the memory holds. `services`: how many entries it has for Services.
+    /// Adopts the tables in `memory`. `services` is its capacity for Service entries.
     pub(super) fn adopt(memory: TablesView<W>, services: u32) -> Self {
         let mut tables = Self { memory, service_indices: IndexPool::new(services.min(SERVICES.len())) };
         // Index 0 stands for a free slot of the hash index.
@@ -129,7 +129,7 @@ impl<W: WordStore> Tables<W> {
     }
 
     pub(super) fn set_runtime(&mut self, runtime: &Runtime) {
-        // The programs then read the time anew, and notice a deadline that has passed.
+        // Resetting the cached clock makes the datapath read the time again and notice an expired deadline.
         self.memory.write(RUNTIME, 0, &Runtime { clock: 0, ..*runtime });
     }
 
@@ -137,7 +137,7 @@ impl<W: WordStore> Tables<W> {
         self.memory.read(UDP_QUOTAS, map as u32).unwrap_or_default()
     }
 
-    /// Writes the limit alone: programs count meanwhile.
+    /// Writes only the limit, because the datapath updates the count concurrently.
     pub(super) fn set_udp_limit(&mut self, map: usize, limit: u64) {
         self.memory.write_part(UDP_QUOTAS, map as u32, std::mem::offset_of!(Quota, limit), &limit);
     }
@@ -169,7 +169,7 @@ impl<W: WordStore> Tables<W> {
     pub(super) fn set_node(&mut self, index: u32, entry: &NodeEntry) {
         let current = self.memory.read(NODES, index).unwrap_or_default();
         if current.addr != entry.addr {
-            // The node is absent for a moment, so that no packet is sent to half an address.
+            // Mark the node as absent first, so that no packet is sent to a partially written address.
             self.memory.write_part(NODES, index, 0, &0_u64);
             self.memory.write_part(NODES, index, offset_of!(NodeEntry, addr), &entry.addr);
         }

@@ -1,4 +1,4 @@
-//! Asks the LAN's DHCP servers for Services' addresses. What to say is decided by [`announcer_core::dhcp`].
+//! Sends and receives DHCP messages for Services. The protocol logic is in [`announcer_core::dhcp`].
 
 mod wire;
 
@@ -10,7 +10,7 @@ use std::{
 };
 
 use announcer_core::{
-    dhcp::{DhcpClients, DhcpMessage, DhcpWish},
+    dhcp::{DhcpClients, DhcpLeaseRequest, DhcpMessage},
     state::{DhcpAnswer, Mac, StateEvent, link_pattern::LinkPattern},
 };
 use ipnet::Ipv4Net;
@@ -24,18 +24,18 @@ use tracing::debug;
 
 use crate::l2::packet_socket;
 
-/// Most bytes of a server's message.
+/// Maximum size of a received frame, in bytes.
 const MAX_FRAME: usize = 1_600;
-/// The longest time between two looks at the clock, which may jump.
+/// Maximum time to sleep before reading the wall clock again, because it may jump.
 const MAX_SLEEP: Duration = Duration::from_secs(60);
 
-/// A link on which there may be a server.
+/// An interface that may reach a DHCP server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DhcpLink {
     pub name: String,
     pub index: u32,
     pub mac: Mac,
-    /// The networks in which the node has an IPv4 address.
+    /// The interface's IPv4 subnets.
     pub networks: Vec<Ipv4Net>,
 }
 
@@ -45,38 +45,38 @@ impl DhcpLink {
     }
 }
 
-/// What the task does.
+/// The leases to hold and the interfaces to use.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct Orders {
-    wishes: Vec<DhcpWish>,
+struct DesiredState {
+    requests: Vec<DhcpLeaseRequest>,
     links: Vec<DhcpLink>,
 }
 
-/// Holds the leases in a task that ends with this handle.
+/// Handle of the task that holds the DHCP leases. Dropping it stops the task.
 #[derive(Debug)]
 pub struct DhcpTask {
-    /// None: another node holds them.
-    orders: watch::Sender<Option<Orders>>,
+    /// `None` while another node is the allocator.
+    desired: watch::Sender<Option<DesiredState>>,
     task: JoinHandle<()>,
 }
 
 impl DhcpTask {
-    /// Starts the task, which has nothing to do at first. It reports what it gets as [`StateEvent::Dhcp`].
+    /// Starts the task, initially idle. It reports leases as [`StateEvent::Dhcp`].
     ///
     /// Must be called within a tokio runtime.
     #[must_use]
     pub fn start(events: mpsc::Sender<StateEvent>) -> Self {
-        let (orders, receiver) = watch::channel(None);
-        Self { orders, task: tokio::spawn(run(receiver, events)) }
+        let (desired, receiver) = watch::channel(None);
+        Self { desired, task: tokio::spawn(run(receiver, events)) }
     }
 
-    /// Replaces what to ask for. Leases that nobody wishes for any more are given back. None: another node is the allocator and
-    /// renews them.
-    pub fn set(&self, wishes: Option<&[DhcpWish]>, links: impl FnOnce() -> Vec<DhcpLink>) {
-        let orders = wishes.map(|wishes| Orders { wishes: wishes.to_vec(), links: links() });
-        self.orders.send_if_modified(|old| {
-            let is_changed = *old != orders;
-            *old = orders;
+    /// Replaces the set of requested leases, and releases those no longer requested. `None` means that another node is
+    /// the allocator and renews them.
+    pub fn set(&self, requests: Option<&[DhcpLeaseRequest]>, links: impl FnOnce() -> Vec<DhcpLink>) {
+        let desired = requests.map(|requests| DesiredState { requests: requests.to_vec(), links: links() });
+        self.desired.send_if_modified(|old| {
+            let is_changed = *old != desired;
+            *old = desired;
             is_changed
         });
     }
@@ -88,24 +88,24 @@ impl Drop for DhcpTask {
     }
 }
 
-async fn run(mut orders: watch::Receiver<Option<Orders>>, events: mpsc::Sender<StateEvent>) {
+async fn run(mut desired: watch::Receiver<Option<DesiredState>>, events: mpsc::Sender<StateEvent>) {
     let (mut clients, mut wire) = (DhcpClients::default(), Wire::default());
-    let mut told = BTreeMap::new();
+    let mut reported = BTreeMap::new();
     loop {
         if !clients.is_waiting() {
             wire.close();
         }
         let sleep = clients.next().map_or(MAX_SLEEP, |next| next.saturating_sub(now()).min(MAX_SLEEP));
         tokio::select! {
-            changed = orders.changed() => {
+            changed = desired.changed() => {
                 if changed.is_err() {
                     return;
                 }
-                match orders.borrow_and_update().clone() {
-                    Some(orders) => {
-                        wire.links = orders.links;
+                match desired.borrow_and_update().clone() {
+                    Some(desired) => {
+                        wire.links = desired.links;
                         wire.listen();
-                        clients.set(orders.wishes, now()).iter().for_each(|message| wire.send(message));
+                        clients.set(desired.requests, now()).iter().for_each(|message| wire.send(message));
                     }
                     None => clients.hand_over(),
                 }
@@ -123,8 +123,8 @@ async fn run(mut orders: watch::Receiver<Option<Orders>>, events: mpsc::Sender<S
         }
         due.iter().for_each(|message| wire.send(message));
         let answers = clients.answers().into_iter().map(|(mac, answer)| (mac, wire.explain(mac, answer))).collect();
-        if told != answers {
-            told.clone_from(&answers);
+        if reported != answers {
+            reported.clone_from(&answers);
             if events.send(StateEvent::Dhcp(answers)).await.is_err() {
                 return;
             }
@@ -136,7 +136,7 @@ fn now() -> Duration {
     SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default()
 }
 
-/// The links, with sockets as long as answers are awaited.
+/// The interfaces and their packet sockets, which are open only while a reply is expected.
 #[derive(Debug, Default)]
 struct Wire {
     links: Vec<DhcpLink>,
@@ -153,13 +153,13 @@ impl Wire {
             if let Entry::Vacant(entry) = self.sockets.entry(link.index) {
                 match packet_socket::open(libc::ETH_P_IP as u16, link.index, &to_clients()) {
                     Ok(socket) => _ = entry.insert(socket),
-                    Err(error) => debug!(link = link.name, "cannot listen to DHCP servers: {error}"),
+                    Err(error) => debug!(link = link.name, "cannot open DHCP socket: {error}"),
                 }
             }
         }
     }
 
-    /// An open socket would see every IPv4 packet of its link.
+    /// Closes the sockets, because an open packet socket filters every IPv4 packet on its interface.
     fn close(&mut self) {
         for socket in std::mem::take(&mut self.sockets).into_values() {
             packet_socket::close(socket.into_inner());
@@ -179,22 +179,25 @@ impl Wire {
             message.interface.as_deref().map(LinkPattern::parse).transpose().map_err(|error| error.to_string())?;
         let is_chosen = |link: &&DhcpLink| pattern.as_ref().is_none_or(|pattern| pattern.matches(&link.name));
         let chosen: Vec<&DhcpLink> = self.links.iter().filter(is_chosen).collect();
-        // Another network's server would refuse the address.
+        // A server on another subnet would reject the address.
         let in_network = chosen.iter().find(|link| message.address.is_none_or(|ip| link.may_have(ip)));
         let link = in_network.or(chosen.first()).ok_or_else(|| {
             let pool = &message.client.pool;
-            format!("the node that allocates addresses serves no link for pool {pool}: correct its spec.dhcp.interface")
+            format!("no interface on the allocator node matches spec.dhcp.interface of pool {pool}; correct that field")
         })?;
-        let socket = self.sockets.get(&link.index).ok_or_else(|| format!("link {} cannot be used", link.name))?;
+        let socket = self
+            .sockets
+            .get(&link.index)
+            .ok_or_else(|| format!("cannot open a DHCP socket on interface {}", link.name))?;
         let sent = socket.get_ref().send(&wire::frame(message, link.mac));
-        sent.map(drop).map_err(|error| format!("cannot ask DHCP servers on {}: {error}", link.name))
+        sent.map(drop).map_err(|error| format!("cannot send DHCP message on {}: {error}", link.name))
     }
 
     fn explain(&self, mac: Mac, answer: DhcpAnswer) -> DhcpAnswer {
         DhcpAnswer { problem: self.unsent.get(&mac).cloned().or(answer.problem), ..answer }
     }
 
-    /// The next message to a client. Waits for ever where no socket is open.
+    /// Receives the next frame for a DHCP client. Never completes if no socket is open.
     async fn receive(&self) -> Vec<u8> {
         let reads = self.sockets.values().map(|socket| Box::pin(read(socket)));
         if self.sockets.is_empty() {
@@ -217,14 +220,14 @@ async fn read(socket: &AsyncFd<Socket>) -> Vec<u8> {
     frame
 }
 
-/// Passes UDP datagrams to a client's port.
+/// A classic BPF filter that accepts UDP datagrams to the DHCP client port.
 fn to_clients() -> [SockFilter; 7] {
     const UDP: u32 = 17;
     [
-        // The protocol; it is UDP.
+        // Check that the IP protocol is UDP.
         SockFilter::new(0x30, 0, 0, 23),
         SockFilter::new(0x15, 0, 4, UDP),
-        // The length of the IP header; the port behind it.
+        // Load the IP header length, then the destination port.
         SockFilter::new(0xb1, 0, 0, 14),
         SockFilter::new(0x48, 0, 0, 16),
         SockFilter::new(0x15, 0, 1, wire::CLIENT_PORT as u32),

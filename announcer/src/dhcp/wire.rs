@@ -15,17 +15,17 @@ use smoltcp::{
 const SERVER_PORT: u16 = 67;
 pub(super) const CLIENT_PORT: u16 = 68;
 const HOST_NAME: u8 = 12;
-/// Subnet mask, router, lease time, T1: some servers answer only to who asks for something.
+/// Parameter request list: subnet mask, router, lease time, T1. Some servers ignore requests without one.
 const PARAMETERS: [u8; 4] = [1, 3, 51, 58];
-/// Larger messages are no answers of servers.
+/// Maximum DHCP message size that we accept (option 57).
 const MAX_SIZE: u16 = 1_500;
 
-/// The message as a broadcast frame from the link with address `from`.
+/// Encodes the message as a broadcast frame with source MAC `from`.
 pub(super) fn frame(message: &DhcpMessage, from: Mac) -> Vec<u8> {
     let (client, none) = (EthernetAddress(message.client.mac.0), Ipv4Address::UNSPECIFIED);
     let is_release = message.kind == MessageKind::Release;
     let host = [DhcpOption { kind: HOST_NAME, data: message.client.host.as_bytes() }];
-    let asks = matches!(message.kind, MessageKind::Discover | MessageKind::Request);
+    let is_request = matches!(message.kind, MessageKind::Discover | MessageKind::Request);
     let dhcp = DhcpRepr {
         message_type: match message.kind {
             MessageKind::Discover => DhcpMessageType::Discover,
@@ -47,13 +47,13 @@ pub(super) fn frame(message: &DhcpMessage, from: Mac) -> Vec<u8> {
         requested_ip: message.address.filter(|_| !is_release),
         client_identifier: Some(client),
         server_identifier: message.server,
-        parameter_request_list: asks.then_some(&PARAMETERS),
+        parameter_request_list: is_request.then_some(&PARAMETERS),
         dns_servers: None,
-        max_size: asks.then_some(MAX_SIZE),
+        max_size: is_request.then_some(MAX_SIZE),
         lease_duration: None,
         renew_duration: None,
         rebind_duration: None,
-        additional_options: if asks { &host } else { &[] },
+        additional_options: if is_request { &host } else { &[] },
     };
     let udp = UdpRepr { src_port: CLIENT_PORT, dst_port: SERVER_PORT };
     let ip = Ipv4Repr {
@@ -83,7 +83,7 @@ pub(super) fn frame(message: &DhcpMessage, from: Mac) -> Vec<u8> {
     frame
 }
 
-/// The server's message in a frame; None: it is none.
+/// Parses a DHCP server reply. Returns `None` for any other frame.
 pub(super) fn reply(frame: &[u8]) -> Option<DhcpReply> {
     let frame = EthernetFrame::new_checked(frame).ok()?;
     let packet = Ipv4Packet::new_checked(frame.payload()).ok()?;
@@ -124,9 +124,9 @@ mod tests {
         }
     }
 
-    /// Fields by their places in RFC 2131, not by the library that wrote them.
+    /// Checks fields at their RFC 2131 offsets, independently of the encoding library.
     #[test]
-    fn a_request_is_broadcast_and_names_the_client_three_times() {
+    fn request_is_broadcast_with_chaddr_client_id_and_hostname() {
         let frame = frame(&request(), Mac([2, 0, 0, 0, 0, 1]));
         let dhcp = &frame[42..];
         assert_eq!(
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn only_answers_of_servers_are_read() {
+    fn parses_only_complete_server_replies() {
         let mut frame = frame(&request(), Mac([2, 0, 0, 0, 0, 1]));
         assert_eq!(reply(&frame), None, "a client's message");
         let kind = frame.windows(3).position(|part| part == [53, 1, 3]).unwrap();

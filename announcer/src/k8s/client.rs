@@ -18,23 +18,23 @@ use super::{
 /// Why the API server cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
-    #[error("kubeconfig {path}: {reason}; correct the file, or leave --kubeconfig out inside a cluster")]
+    #[error("cannot load kubeconfig {path}: {reason}; correct the file, or omit --kubeconfig when running in a pod")]
     Kubeconfig { path: PathBuf, reason: String },
-    #[error("no cluster is configured ({reason}): give --kubeconfig, or set KUBECONFIG")]
+    #[error("no cluster is configured ({reason}); pass --kubeconfig, or set KUBECONFIG")]
     NoCluster { reason: String },
     #[error(
-        "no kubeconfig is given, and this process does not run in a pod ({reason}): give --kubeconfig, or run announcer \
-         by its DaemonSet"
+        "no kubeconfig was specified and in-cluster configuration is unavailable ({reason}); pass --kubeconfig, \
+         or run announcer as a DaemonSet"
     )]
     NotInCluster { reason: String },
-    #[error("the API server {url} refuses this agent's credentials ({reason}): renew its token or kubeconfig")]
+    #[error("the API server {url} rejected the agent's credentials ({reason}); renew the token or kubeconfig")]
     Unauthorized { url: String, reason: String },
-    #[error("the API server {url} does not answer: {reason}; the agent retries and keeps the last known state")]
+    #[error("the API server {url} is unreachable: {reason}; retrying, and using the last known state")]
     Unreachable { url: String, reason: String },
 }
 
 impl ConnectError {
-    /// Whether the agent may start all the same and retry: the datapath does not need the API server.
+    /// Whether the agent can start anyway and retry. The datapath does not need the API server.
     #[must_use]
     pub fn is_transient(&self) -> bool {
         matches!(self, Self::Unreachable { .. })
@@ -56,15 +56,15 @@ impl std::fmt::Debug for ApiServer {
     }
 }
 
-/// Short, because the kernel's retries of one SYN grow far apart: after an outage, a new attempt connects at once.
+/// Kept short because SYN retransmissions back off exponentially; after an outage, a new attempt connects sooner.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Makes a client from `kubeconfig`, or from the pod's ServiceAccount. Sends nothing yet. `count` is called for every
-/// request.
+/// Creates a client from `kubeconfig` or the pod's ServiceAccount, without sending a request. `count` is called for
+/// every request.
 ///
 /// # Errors
-/// [`ConnectError::Kubeconfig`], [`ConnectError::NotInCluster`].
+/// The kubeconfig is invalid, or there is none and the process is not running in a pod.
 pub async fn connect(kubeconfig: Option<PathBuf>, count: RequestCounter) -> Result<ApiServer, ConnectError> {
     let config = match &kubeconfig {
         Some(path) => {
@@ -80,11 +80,11 @@ pub async fn connect(kubeconfig: Option<PathBuf>, count: RequestCounter) -> Resu
     build_client(config, kubeconfig, count).await
 }
 
-/// Makes a client for a command that a person runs. Finds the cluster as kubectl does: by `kubeconfig`, the files that
-/// KUBECONFIG names, the pod's ServiceAccount, or `~/.kube/config`.
+/// Creates a client for CLI commands. Like kubectl, tries `kubeconfig`, the files in KUBECONFIG, the pod's
+/// ServiceAccount, and `~/.kube/config`.
 ///
 /// # Errors
-/// [`ConnectError::NoCluster`], and as [`connect`].
+/// No cluster configuration is found, or it is invalid.
 pub async fn connect_like_kubectl(kubeconfig: Option<PathBuf>) -> Result<ApiServer, ConnectError> {
     let uncounted: RequestCounter = Arc::new(|_, _| {});
     let is_set = |name: &str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
@@ -112,10 +112,10 @@ async fn build_client(
     Ok(ApiServer { client, url, addresses })
 }
 
-/// Asks the server once whether it accepts the credentials.
+/// Sends one request to check that the API server accepts the credentials.
 ///
 /// # Errors
-/// [`ConnectError::Unauthorized`]; [`ConnectError::Unreachable`], after which the agent may start all the same.
+/// The credentials are rejected, or the server is unreachable. The agent can still start in the latter case.
 pub async fn check_credentials(api: &ApiServer) -> Result<(), ConnectError> {
     let url = api.url.clone();
     match timeout(REQUEST_TIMEOUT, api.client.apiserver_version()).await {
@@ -124,11 +124,11 @@ pub async fn check_credentials(api: &ApiServer) -> Result<(), ConnectError> {
             Err(ConnectError::Unauthorized { url, reason: status.message.clone() })
         }
         Ok(Err(kube::Error::Auth(error))) => Err(ConnectError::Unauthorized { url, reason: with_causes(&error) }),
-        // The server knows the credentials; they merely do not allow /version.
+        // The credentials are valid but not authorized for /version.
         Ok(Err(kube::Error::Api(status))) if status.code == 403 => Ok(()),
         Ok(Err(error)) => Err(ConnectError::Unreachable { url, reason: with_causes(&error) }),
         Err(_) => {
-            Err(ConnectError::Unreachable { url, reason: format!("no answer within {} s", REQUEST_TIMEOUT.as_secs()) })
+            Err(ConnectError::Unreachable { url, reason: format!("timed out after {} s", REQUEST_TIMEOUT.as_secs()) })
         }
     }
 }
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_kubeconfig_that_does_not_work_is_named_with_the_reason() {
+    async fn invalid_kubeconfig_error_includes_path_and_cause() {
         let missing = connect(Some("/nonexistent/kubeconfig".into()), uncounted()).await.unwrap_err().to_string();
         assert!(missing.contains("/nonexistent/kubeconfig") && missing.contains("No such file"), "{missing}");
         assert!(refused(": [").await.contains("correct the file"));
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_servers_address_is_known_from_its_url() {
+    async fn resolves_literal_api_server_addresses() {
         for (host, want) in [("192.0.2.1", "192.0.2.1"), ("[fd00::1]", "fd00::1")] {
             assert_eq!(resolve(Some(host)).await, BTreeSet::from([want.parse::<IpAddr>().unwrap()]));
         }

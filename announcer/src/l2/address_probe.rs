@@ -1,4 +1,4 @@
-//! Probes whether another host has an address, and when to send them. Pure: time is an input.
+//! Schedules the probes for duplicate address detection. Pure: time is an input.
 
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
@@ -6,18 +6,18 @@ use announcer_core::state::Mac;
 
 use super::{LinkDevice, VipOnLink};
 
-/// Frames sent for a probe, as any of them may be lost (RFC 5227, PROBE_NUM).
+/// Number of frames per probe, to tolerate packet loss (RFC 5227, PROBE_NUM).
 const PROBE_COUNT: u32 = 3;
 
-/// Asks whether another host has a VIP.
+/// A request to check whether another host uses a VIP.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AddressProbe {
     pub vip: IpAddr,
-    /// Where to send the probe.
+    /// The interfaces on which to send the probe.
     pub links: BTreeMap<VipOnLink, LinkDevice>,
-    /// Ask only this host; None: all hosts.
+    /// Destination MAC of a unicast probe. `None` probes all hosts.
     pub host: Option<Mac>,
-    /// From the first frame until a missing answer means that the address is free.
+    /// Time after the first frame at which the address is considered free if no host has replied.
     pub timeout: Duration,
 }
 
@@ -34,23 +34,23 @@ struct RunningProbe {
     next: Duration,
 }
 
-/// What is due now.
+/// The frames and timeouts that are due.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Due {
-    /// Probes to send, with the host if only one is asked.
+    /// Probes to send, with the destination MAC if they are unicast.
     pub(super) probes: Vec<(VipOnLink, LinkDevice, Option<Mac>)>,
-    /// Addresses whose probe is over, as the time to answer has passed.
+    /// Addresses whose probe has finished.
     pub(super) ended: Vec<IpAddr>,
 }
 
 impl AddressProbes {
-    /// Begins a probe. It replaces an earlier one for the same address.
+    /// Starts a probe, replacing any running probe for the same address.
     pub(super) fn begin(&mut self, probe: AddressProbe, now: Duration) {
         self.running.insert(probe.vip, RunningProbe { probe, sent: 0, next: now });
     }
 
-    /// What is due at `now`. The time to answer counts from when a frame was really sent, so a delayed thread does not
-    /// shorten it.
+    /// Returns what is due at `now`. Each interval starts when its frame is actually sent, so a delayed thread does not
+    /// shorten the time to reply.
     pub(super) fn due(&mut self, now: Duration) -> Due {
         let mut due = Due::default();
         self.running.retain(|vip, running| {
@@ -88,7 +88,7 @@ mod tests {
         AddressProbe { vip, links, host: None, timeout: Duration::from_millis(210) }
     }
 
-    /// When frames are sent and when the probe ends, in a thread that wakes up `delay` ms late each time.
+    /// Returns the send times and the end time of a probe, for a thread that always wakes up `delay` ms late.
     fn times(delay: u64) -> (Vec<u128>, u128) {
         let mut probes = AddressProbes::default();
         probes.begin(probe(), Duration::ZERO);
@@ -106,13 +106,13 @@ mod tests {
     }
 
     #[test]
-    fn a_probe_is_sent_three_times_and_each_time_there_is_time_to_answer() {
+    fn probe_is_sent_three_times_with_full_intervals() {
         assert_eq!(times(0), (vec![0, 70, 140], 210));
         assert_eq!(times(100), (vec![100, 270, 440], 610));
     }
 
     #[test]
-    fn a_probe_replaces_an_earlier_one_for_the_same_address() {
+    fn new_probe_replaces_running_probe_for_same_address() {
         let mut probes = AddressProbes::default();
         probes.begin(probe(), Duration::ZERO);
         probes.due(Duration::ZERO);

@@ -1,4 +1,4 @@
-//! ARP frames: announcements of a VIP, and address probes.
+//! Builds gratuitous ARP frames and ARP probes.
 
 use std::net::Ipv4Addr;
 
@@ -14,7 +14,7 @@ use pnet::{
 const ETHERNET: usize = 14;
 const ARP: usize = 28;
 
-/// The two forms of gratuitous ARP. Some hosts update their entry only for one of them.
+/// The two forms of gratuitous ARP. Some hosts update their ARP cache for only one of them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Form {
     /// ARP Announcement (RFC 5227 section 2.3): the target MAC is zero.
@@ -23,7 +23,7 @@ pub(super) enum Form {
     Reply,
 }
 
-/// Announces to all hosts that `vip` is at `mac`. All fields are in network byte order.
+/// Builds a gratuitous ARP frame that maps `vip` to `mac`.
 pub(super) fn gratuitous(vip: Ipv4Addr, mac: Mac, form: Form) -> [u8; ETHERNET + ARP] {
     let mac = mac_addr(mac);
     arp_frame(MacAddr::broadcast(), mac, |packet| {
@@ -39,8 +39,8 @@ pub(super) fn gratuitous(vip: Ipv4Addr, mac: Mac, form: Form) -> [u8; ETHERNET +
     })
 }
 
-/// Asks all hosts, or `host` alone, whether they have `vip` (ARP Probe, RFC 5227 section 1.1). The sender's IP address
-/// is zero, so no host changes its ARP cache.
+/// Builds an ARP probe for `vip` (RFC 5227 section 1.1), broadcast or unicast to `host`. The sender IP is zero, so no
+/// host updates its ARP cache.
 pub(super) fn probe(vip: Ipv4Addr, mac: Mac, host: Option<Mac>) -> [u8; ETHERNET + ARP] {
     arp_frame(host.map_or(MacAddr::broadcast(), mac_addr), mac_addr(mac), |packet| {
         packet.set_target_proto_addr(vip);
@@ -79,7 +79,7 @@ mod tests {
     const MAC: [u8; 6] = [2, 0, 0, 0, 0, 7];
     const VIP: [u8; 4] = [192, 0, 2, 9];
 
-    /// Byte by byte from RFC 826, not by the crate that builds it.
+    /// The expected frame, written by hand from RFC 826 so that it is independent of pnet.
     fn expected(operation: u8, target: [u8; 6]) -> Vec<u8> {
         let ethernet = [&[0xff; 6][..], &MAC, &[0x08, 0x06]].concat();
         let arp = [&[0, 1, 8, 0, 6, 4, 0, operation][..], &MAC, &VIP, &target, &VIP].concat();
@@ -87,13 +87,13 @@ mod tests {
     }
 
     #[test]
-    fn both_forms_are_broadcast_and_name_the_vip_at_the_links_mac() {
+    fn gratuitous_arp_request_and_reply_match_rfc_826() {
         assert_eq!(gratuitous(VIP.into(), Mac(MAC), Form::Request).to_vec(), expected(1, [0; 6]));
         assert_eq!(gratuitous(VIP.into(), Mac(MAC), Form::Reply).to_vec(), expected(2, MAC));
     }
 
     #[test]
-    fn a_probe_goes_to_all_hosts_or_to_one_and_has_no_sender_address() {
+    fn arp_probe_has_zero_sender_ip() {
         let expected = |to: [u8; 6]| {
             let ethernet = [&to[..], &MAC, &[0x08, 0x06]].concat();
             let arp = [&[0, 1, 8, 0, 6, 4, 0, 1][..], &MAC, &[0; 4], &[0; 6], &VIP].concat();

@@ -1,12 +1,11 @@
-//! ICMPv6 frames for VIPs: Neighbor Advertisements, address probes, and MLD reports for the multicast group to which
-//! solicitations are sent.
+//! Builds ICMPv6 frames for VIPs: Neighbor Advertisements, DAD probes, and MLD reports for solicited-node groups.
 
 use std::net::Ipv6Addr;
 
 use announcer_core::state::Mac;
 use pnet::packet::{ip::IpNextHeaderProtocols, util::ipv6_checksum};
 
-/// ff02::1, all hosts on the link.
+/// The link-local all-nodes multicast address, ff02::1.
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 /// Hosts accept Neighbour Discovery messages only with this hop limit, which proves that no router forwarded them.
 const NDP_HOP_LIMIT: u8 = 255;
@@ -17,8 +16,8 @@ const ICMPV6: u8 = 58;
 /// Hop-by-hop header with the Router Alert of MLD (RFC 2711) and two bytes of padding.
 const ROUTER_ALERT: [u8; 8] = [ICMPV6, 0, 5, 2, 0, 0, 1, 0];
 
-/// Announces to all hosts that `vip` is at `mac`: an unsolicited Neighbor Advertisement (RFC 4861 section 7.2.6) that
-/// overrides what they have cached.
+/// Builds an unsolicited Neighbor Advertisement with the Override flag that maps `vip` to `mac` (RFC 4861 section
+/// 7.2.6).
 pub(super) fn advertisement(vip: Ipv6Addr, mac: Mac) -> Vec<u8> {
     let (advertisement, overrides) = (136, 0x20);
     let target_mac = [2, 1];
@@ -26,8 +25,8 @@ pub(super) fn advertisement(vip: Ipv6Addr, mac: Mac) -> Vec<u8> {
     frame(mac, [vip, ALL_NODES], NDP_HOP_LIMIT, &[], message)
 }
 
-/// Asks all hosts, or `host` alone, whether they have `vip`, as in Duplicate Address Detection (RFC 4862 section
-/// 5.4.2). The answer goes to all hosts.
+/// Builds a Duplicate Address Detection probe for `vip` (RFC 4862 section 5.4.2), multicast or unicast to `host`.
+/// Replies go to the all-nodes address.
 pub(super) fn probe(vip: Ipv6Addr, mac: Mac, host: Option<Mac>) -> Vec<u8> {
     let solicitation = 135;
     let message = [&[solicitation, 0, 0, 0, 0, 0, 0, 0][..], &vip.octets()].concat();
@@ -38,24 +37,24 @@ pub(super) fn probe(vip: Ipv6Addr, mac: Mac, host: Option<Mac>) -> Vec<u8> {
     frame
 }
 
-/// An MLD report, after which switches with MLD snooping send frames for `group` to this node (RFC 2710; all of them
-/// know this version 1).
+/// Builds an MLDv1 report (RFC 2710), which makes switches with MLD snooping forward `group` to this node. All such
+/// switches support version 1.
 ///
-/// The kernel does not join the group for the agent, as it would leave the group when the agent dies, although the
-/// datapath goes on. `source` is the link-local address, or `::` if there is none.
+/// The agent does not join the group through a socket, because the kernel would leave it when the agent exits while the
+/// datapath keeps running. `source` is the link-local address, or `::` if there is none.
 pub(super) fn report(group: Ipv6Addr, source: Ipv6Addr, mac: Mac) -> Vec<u8> {
     let report = 131;
     let message = [&[report, 0, 0, 0, 0, 0, 0, 0][..], &group.octets()].concat();
     frame(mac, [source, group], MLD_HOP_LIMIT, &ROUTER_ALERT, message)
 }
 
-/// The group to which solicitations for `vip` are sent (RFC 4291 section 2.7.1).
+/// The solicited-node multicast address of `vip` (RFC 4291 section 2.7.1).
 pub(super) fn solicited_node(vip: Ipv6Addr) -> Ipv6Addr {
     let [.., a, b, c] = vip.octets();
     Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00 | u16::from(a), u16::from_be_bytes([b, c]))
 }
 
-/// A group's MAC (RFC 2464 section 7).
+/// The Ethernet address of an IPv6 multicast group (RFC 2464 section 7).
 pub(super) fn group_mac(group: Ipv6Addr) -> Mac {
     let [.., a, b, c, d] = group.octets();
     Mac([0x33, 0x33, a, b, c, d])
@@ -85,7 +84,8 @@ mod tests {
         text.parse().unwrap()
     }
 
-    /// The sum of all words, pseudo header included, is all ones where the checksum is right (RFC 8200 section 8.1).
+    /// Verifies the ICMPv6 checksum: the sum of all words, including the pseudo-header, is all ones (RFC 8200 section
+    /// 8.1).
     fn verifies(frame: &[u8], headers: usize) -> bool {
         let (addresses, message) = (&frame[22..54], &frame[headers..]);
         let words = |bytes: &[u8]| -> u32 {
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn an_advertisement_overrides_and_names_the_vip_at_the_links_mac() {
+    fn neighbor_advertisement_has_override_flag_and_target_mac() {
         let frame = advertisement(ip("2001:db8::9"), MAC);
         assert_eq!(frame.len(), 14 + 40 + 32);
         assert_eq!(frame[..14], [0x33, 0x33, 0, 0, 0, 1, 2, 0, 0, 0, 0, 7, 0x86, 0xdd]);
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn a_probe_has_no_source_address_and_goes_to_the_vips_group_or_to_one_host() {
+    fn dad_probe_has_unspecified_source_and_solicited_node_destination() {
         let vip = ip("2001:db8::12:3456");
         let frame = probe(vip, MAC, None);
         assert_eq!(frame.len(), 14 + 40 + 24);
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn a_report_goes_to_the_group_itself_with_a_router_alert() {
+    fn mld_report_is_sent_to_group_with_router_alert() {
         let group = solicited_node(ip("2001:db8::12:3456"));
         assert_eq!(group, ip("ff02::1:ff12:3456"));
         let frame = report(group, ip("fe80::7"), MAC);

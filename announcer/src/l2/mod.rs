@@ -1,19 +1,17 @@
-//! Announces VIPs to the LAN, and probes whether other hosts have them.
+//! Announces VIPs with ARP and NDP, and runs duplicate address detection.
 //!
-//! - For VIPs that this node leads, it sends gratuitous ARP (RFC 5227 section 2.3 and RFC 5944 section 4.6, both forms)
+//! - For VIPs whose leader is this node, it sends gratuitous ARP (both RFC 5227 section 2.3 and RFC 5944 section 4.6)
 //!   and unsolicited Neighbor Advertisements (RFC 4861 section 7.2.6).
-//! - For IPv6 VIPs that this node may have to lead, it lets the solicited-node multicast group through the NIC and the
-//!   switches in advance, so that a takeover does not have to wait for them.
-//! - Before a VIP is first announced, address probes ask whether another host has it. The BPF programs report the
-//!   answers.
+//! - For IPv6 VIPs for which this node is a candidate, it joins the solicited-node multicast group in advance, so that
+//!   a failover does not wait for the NIC filter or MLD snooping.
+//! - Before a VIP is first announced, it sends probes to detect address conflicts. The datapath reports the replies.
 
 mod address_probe;
+pub mod client_probe;
 mod frame;
 mod icmpv6;
 mod multicast;
 pub(crate) mod packet_socket;
-pub mod port_firewall;
-pub mod questions;
 mod schedule;
 mod socket;
 
@@ -38,7 +36,7 @@ use self::{
     socket::{PacketIo, Sockets},
 };
 
-/// A VIP on a link.
+/// A VIP and an interface on which it is announced.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct VipOnLink {
     pub vip: IpAddr,
@@ -50,7 +48,7 @@ pub struct VipOnLink {
 pub struct LinkDevice {
     pub index: u32,
     pub mac: Mac,
-    /// Its link-local IPv6 address; `::` where it has none.
+    /// The link-local IPv6 address, or `::` if there is none.
     pub link_local: Ipv6Addr,
 }
 
@@ -61,24 +59,24 @@ pub struct AnnounceStats {
     pub sent: u64,
     /// Failed attempts to send a VIP's frames.
     pub failed: u64,
-    /// Links on which sending fails at present, with the error.
+    /// Interfaces on which sending currently fails, with the error.
     pub errors: BTreeMap<String, String>,
 }
 
-/// Announces VIPs in a thread of its own, as sending may block.
+/// Announces VIPs from a dedicated thread, because sending may block.
 #[derive(Debug)]
 pub struct Announcer {
-    /// The thread ends when this is dropped.
+    /// The thread exits when this sender is dropped.
     commands: mpsc::Sender<Command>,
     repeated: BTreeSet<IpAddr>,
     shared: Arc<Shared>,
 }
 
-/// What the thread reports.
+/// State shared with the thread.
 #[derive(Debug, Default)]
 struct Shared {
     stats: Mutex<AnnounceStats>,
-    /// Addresses whose probes have not ended yet.
+    /// Addresses with a probe in progress.
     probing: Mutex<BTreeSet<IpAddr>>,
 }
 
@@ -101,10 +99,10 @@ enum Command {
     Probe(Vec<AddressProbe>),
 }
 
-/// Makes this node's links leave the multicast groups of all VIPs. Returns the number of removed entries.
+/// Removes the multicast memberships of all VIPs from this node's interfaces. Returns the number removed.
 ///
 /// # Errors
-/// The kernel refuses it.
+/// Fails if the membership table cannot be read or the kernel rejects a removal.
 pub fn remove_multicast_groups() -> io::Result<usize> {
     multicast::set(&BTreeSet::new())
 }
@@ -124,26 +122,26 @@ impl Announcer {
         Ok(Self { commands, repeated: BTreeSet::new(), shared })
     }
 
-    /// Replaces what is announced and listened to.
+    /// Replaces the announced VIPs and the multicast memberships.
     ///
-    /// `announce`: all VIPs that this node leads now, with the device of each link. New ones, and those on another
-    /// device than before, are announced at once and several times; the others are refreshed every minute. `listen`:
-    /// links on which solicitations for an IPv6 VIP must arrive, whoever leads it.
+    /// `announce` holds all VIPs whose leader is this node. New VIPs, and those whose device has changed, are announced
+    /// immediately in a burst; the others are refreshed every minute. `listen` holds the interfaces that must receive
+    /// neighbour solicitations for an IPv6 VIP, regardless of its leader.
     pub fn set(&mut self, announce: BTreeMap<VipOnLink, LinkDevice>, listen: BTreeMap<VipOnLink, LinkDevice>) {
         self.send(Command::Set { announce, listen });
     }
 
-    /// Announces these as if they were new, for example after the programs were attached again.
+    /// Restarts the initial announcement burst for these VIPs, for example after the datapath was reattached.
     pub fn reannounce(&mut self, vips_on_links: &BTreeSet<VipOnLink>) {
         self.send(Command::Reannounce(vips_on_links.clone()));
     }
 
-    /// Announces these once, because another host claims them.
+    /// Announces these VIPs once, to defend them against a conflicting host.
     pub fn defend(&mut self, vips_on_links: BTreeSet<VipOnLink>) {
         self.send(Command::AnnounceOnce(vips_on_links));
     }
 
-    /// Announces these VIPs every 3 s, and no others, as long as [`Self::set`] contains them too.
+    /// Sets the VIPs that are announced every 3 s. Only affects VIPs that were also passed to [`Self::set`].
     pub fn set_repeated(&mut self, vips: BTreeSet<IpAddr>) {
         if self.repeated != vips {
             self.repeated.clone_from(&vips);
@@ -151,7 +149,7 @@ impl Announcer {
         }
     }
 
-    /// Asks the LAN whether another host has these addresses. The BPF programs report the answers.
+    /// Starts duplicate address detection for these addresses. The datapath reports the replies.
     pub fn probe(&mut self, probes: Vec<AddressProbe>) {
         if !probes.is_empty() {
             self.shared.probing().extend(probes.iter().map(|probe| probe.vip));
@@ -159,7 +157,7 @@ impl Announcer {
         }
     }
 
-    /// Addresses whose probes have not ended yet, so that answers may still arrive.
+    /// Addresses with a probe in progress, for which replies may still arrive.
     #[must_use]
     pub fn probing(&self) -> BTreeSet<IpAddr> {
         self.shared.probing().clone()
@@ -172,7 +170,7 @@ impl Announcer {
 
     fn send(&self, command: Command) {
         if self.commands.send(command).is_err() {
-            tracing::error!("the thread that announces VIPs has ended: restart the agent");
+            tracing::error!("the ARP/NDP announcement thread has exited: restart the agent");
         }
     }
 }
@@ -185,7 +183,7 @@ fn run(commands: &mpsc::Receiver<Command>, shared: &Shared, io: &mut impl Packet
     loop {
         for Due { vip_on_link, device, is_refresh } in announcements.due(start.elapsed()) {
             let mut frames = announcement(vip_on_link.vip, device.mac);
-            // The probe finds hosts that took the address since without announcing it.
+            // The probe detects hosts that have configured the address without announcing it.
             frames.extend(is_refresh.then(|| probe(vip_on_link.vip, device.mac, None)));
             let result = frames.iter().try_for_each(|frame| io.send(&vip_on_link.link, device, frame));
             record(shared, &vip_on_link, frames.len(), result);
@@ -199,7 +197,7 @@ fn run(commands: &mpsc::Receiver<Command>, shared: &Shared, io: &mut impl Packet
             shared.probing().retain(|vip| !due.ended.contains(vip));
         }
         let due_reports = mld_reports.due(start.elapsed());
-        // The groups are set again with each report, as another program may have removed one.
+        // Rejoin the groups with each report, because another process may have removed a membership.
         if !due_reports.is_empty() {
             join_groups(io, &groups);
         }
@@ -215,8 +213,8 @@ fn run(commands: &mpsc::Receiver<Command>, shared: &Shared, io: &mut impl Packet
         };
         match received {
             Ok(Command::Set { announce, listen }) => {
-                // The groups come first, as hosts may ask for a VIP as soon as it is announced. This also removes
-                // groups that an earlier run left.
+                // Join the groups first, because hosts may solicit a VIP as soon as it is announced. This also removes
+                // memberships left by a previous agent.
                 groups = listen.keys().filter_map(group).collect();
                 join_groups(io, &groups);
                 announcements.set(announce, start.elapsed());
@@ -232,7 +230,7 @@ fn run(commands: &mpsc::Receiver<Command>, shared: &Shared, io: &mut impl Packet
     }
 }
 
-/// The frames that announce to all hosts that `vip` is at `mac`.
+/// The gratuitous ARP frames or the unsolicited Neighbor Advertisement for `vip`.
 fn announcement(vip: IpAddr, mac: Mac) -> Vec<Vec<u8>> {
     match vip {
         IpAddr::V4(vip) => [Form::Request, Form::Reply].map(|form| frame::gratuitous(vip, mac, form).to_vec()).into(),
@@ -240,7 +238,7 @@ fn announcement(vip: IpAddr, mac: Mac) -> Vec<Vec<u8>> {
     }
 }
 
-/// The frame that asks all hosts, or `host` alone, whether they have `vip`.
+/// The ARP or DAD probe for `vip`, sent to all hosts or unicast to `host`.
 fn probe(vip: IpAddr, mac: Mac, host: Option<Mac>) -> Vec<u8> {
     match vip {
         IpAddr::V4(vip) => frame::probe(vip, mac, host).to_vec(),
@@ -248,7 +246,7 @@ fn probe(vip: IpAddr, mac: Mac, host: Option<Mac>) -> Vec<u8> {
     }
 }
 
-/// The multicast group to which solicitations for the VIP are sent. None for IPv4, as ARP requests are broadcast.
+/// The VIP's solicited-node multicast group. `None` for IPv4, where ARP requests are broadcast.
 fn group(vip_on_link: &VipOnLink) -> Option<Group> {
     match vip_on_link.vip {
         IpAddr::V4(_) => None,
@@ -259,8 +257,8 @@ fn group(vip_on_link: &VipOnLink) -> Option<Group> {
 fn join_groups(io: &mut impl PacketIo, groups: &BTreeSet<Group>) {
     match io.set_groups(groups) {
         Ok(0) => {}
-        Ok(changed) => tracing::debug!(changed, "multicast groups of IPv6 VIPs set on links"),
-        Err(error) => tracing::warn!("a link cannot join the multicast group of an IPv6 VIP: {error}"),
+        Ok(changed) => tracing::debug!(changed, "updated multicast memberships of IPv6 VIPs"),
+        Err(error) => tracing::warn!("cannot join the solicited-node multicast group of an IPv6 VIP: {error}"),
     }
 }
 
@@ -275,7 +273,7 @@ fn record(shared: &Shared, vip_on_link: &VipOnLink, frames: usize, result: io::R
             stats.failed += 1;
             if stats.errors.insert(vip_on_link.link.clone(), error.to_string()).is_none() {
                 let VipOnLink { vip, link } = vip_on_link;
-                tracing::warn!("{vip} cannot be announced on {link}: {error}; this is retried");
+                tracing::warn!("cannot announce {vip} on {link}: {error}; retrying");
             }
         }
     }
@@ -319,7 +317,7 @@ mod tests {
         Command::Set { announce: on_eth0(vip), listen: BTreeMap::new() }
     }
 
-    /// Runs the commands, then ends the thread.
+    /// Runs the commands, then stops the thread.
     fn run_with(commands: Vec<Command>, io: &mut Fake) -> AnnounceStats {
         let (sender, receiver) = mpsc::channel();
         for command in commands {
@@ -338,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_vip_is_announced_at_once_in_both_forms() {
+    fn new_vip_triggers_gratuitous_arp_request_and_reply() {
         let mut io = Fake::default();
         let stats = run_with(vec![leading("192.0.2.1")], &mut io);
         assert_eq!((stats.sent, stats.failed), (2, 0));
@@ -348,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_vip_of_ipv6_is_advertised_to_all_nodes() {
+    fn new_ipv6_vip_is_advertised_to_all_nodes_group() {
         let mut io = Fake::default();
         run_with(vec![leading("2001:db8::1")], &mut io);
         assert_eq!(io.frames.len(), 1);
@@ -356,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn the_group_of_a_vip_that_another_leads_is_listened_to_until_the_vip_goes() {
+    fn standby_node_joins_multicast_group_until_vip_is_removed() {
         let mut io = Fake::default();
         let listen = || Command::Set { announce: BTreeMap::new(), listen: on_eth0("2001:db8::12:3456") };
         run_with(vec![listen()], &mut io);
@@ -368,21 +366,21 @@ mod tests {
     }
 
     #[test]
-    fn an_address_is_probed_until_its_time_is_over() {
+    fn probe_finishes_after_timeout() {
         let mut announcer = Announcer::start().unwrap();
         let vip = IpAddr::from([192, 0, 2, 1]);
-        // On no link, so that nothing is sent anywhere.
+        // No interfaces, so that no frame is sent.
         let probe = AddressProbe { vip, links: BTreeMap::new(), host: None, timeout: Duration::from_millis(3) };
         announcer.probe(vec![probe]);
         let deadline = Instant::now() + Duration::from_secs(10);
         while !announcer.probing().is_empty() {
-            assert!(Instant::now() < deadline, "it never ends");
+            assert!(Instant::now() < deadline, "the probe did not finish");
             thread::yield_now();
         }
     }
 
     #[test]
-    fn a_link_that_refuses_is_reported_and_does_not_stop_the_thread() {
+    fn send_error_is_reported_without_stopping_thread() {
         let mut io = Fake { broken: true, ..Fake::default() };
         let stats = run_with(vec![leading("192.0.2.1")], &mut io);
         assert_eq!((stats.sent, stats.failed), (0, 1));

@@ -1,26 +1,27 @@
-//! Membership of links in link-layer multicast groups, as `ip maddress add` sets it.
+//! Manages static link-layer multicast memberships, like `ip maddress add`.
 //!
-//! A NIC passes up only frames to groups that the link is a member of, and solicitations for an IPv6 VIP go to a group.
-//! These entries belong to the link and not to a process, so they outlive the agent, like the datapath. No other
-//! program is known to add solicited-node groups in this way (the kernel's own entries are of another kind), so all of
-//! them count as announcer's.
+//! A NIC only receives multicast frames for groups that the interface has joined, and neighbour solicitations for an
+//! IPv6 VIP are multicast. Static memberships belong to the interface, so they outlive the agent, like the datapath. No
+//! other software is known to add static solicited-node memberships (the kernel's own are not static), so announcer
+//! treats all of them as its own.
 
 use std::{collections::BTreeSet, fs, io, os::fd::AsRawFd};
 
 use announcer_core::state::Mac;
 use socket2::{Domain, Socket, Type};
 
-/// A link's name and a group's MAC.
+/// An interface name and a multicast MAC address.
 pub(super) type Group = (String, Mac);
 
-/// The path is the thread's, as each thread may be in another network namespace.
+/// The membership table. Uses `thread-self`, because threads may be in different network namespaces.
 const TABLE: &str = "/proc/thread-self/net/dev_mcast";
 
-/// Makes the links members of the `wanted` groups, and of no others. Returns the number of changed entries. Links that
-/// are gone are skipped.
+/// Sets announcer's memberships to exactly `wanted`, skipping interfaces that no longer exist. Returns the number of
+/// changes.
 ///
 /// # Errors
-/// The table cannot be read, or a link refused an entry: the last such error. The other entries are set.
+/// Fails if the table cannot be read, or with the last error if the kernel rejects entries. The other entries are still
+/// applied.
 pub(super) fn set(wanted: &BTreeSet<Group>) -> io::Result<usize> {
     let present = own_entries(&fs::read_to_string(TABLE)?);
     let mut changed = 0;
@@ -34,7 +35,7 @@ pub(super) fn set(wanted: &BTreeSet<Group>) -> io::Result<usize> {
     for (request, group) in add.chain(remove) {
         match change(&socket, request, group) {
             Ok(()) => changed += 1,
-            // The link is gone, or another program has removed the entry.
+            // The interface or the entry has already been removed.
             Err(error) if matches!(error.raw_os_error(), Some(libc::ENODEV | libc::ENOENT)) => {}
             Err(error) => result = Err(error),
         }
@@ -42,7 +43,7 @@ pub(super) fn set(wanted: &BTreeSet<Group>) -> io::Result<usize> {
     result.map(|()| changed)
 }
 
-/// announcer's entries: those for solicited-node groups that a user program has set (column 4).
+/// Parses announcer's entries: static memberships (column 4) of solicited-node groups.
 fn own_entries(table: &str) -> BTreeSet<Group> {
     let entry = |line: &str| {
         let mut columns = line.split_ascii_whitespace();
@@ -77,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_solicited_node_groups_that_were_set_by_hand_are_ours() {
+    fn only_static_solicited_node_memberships_are_managed() {
         let table = "2    ifb0            1     0     333300000001\n\
                      4    eth0            1     0     3333ff000001\n\
                      4    eth0            2     1     3333ff0000fe\n\

@@ -1,16 +1,16 @@
-//! Packet sockets (packet(7)): they get frames of one EtherType on one link.
+//! Packet sockets (packet(7)) that receive one EtherType on one interface.
 
 use std::io;
 
 use socket2::{Domain, SockAddr, SockAddrStorage, SockFilter, Socket, Type};
 use tokio::io::{Interest, unix::AsyncFd};
 
-/// Opens a socket for the frames of this EtherType (host byte order) that `filter` passes, on the link with this index.
+/// Opens a socket on interface `index` for the frames of `ether_type` (host byte order) that match `filter`.
 ///
 /// Must be called within a tokio runtime.
 ///
 /// # Errors
-/// The link is gone, or this process lacks `CAP_NET_RAW`.
+/// Fails if the interface does not exist or the process lacks `CAP_NET_RAW`.
 pub(crate) fn open(ether_type: u16, index: u32, filter: &[SockFilter]) -> io::Result<AsyncFd<Socket>> {
     let socket = Socket::new(Domain::from(libc::AF_PACKET), Type::RAW.nonblocking().cloexec(), None)?;
     if let Err(error) = bind(&socket, ether_type, index, filter) {
@@ -21,18 +21,18 @@ pub(crate) fn open(ether_type: u16, index: u32, filter: &[SockFilter]) -> io::Re
     Ok(unsafe { AsyncFd::register_with_interest(socket, Interest::READABLE) }?)
 }
 
-/// The same for a command, which may wait for frames.
+/// Opens a blocking packet socket, for CLI commands. See [`open`] for the arguments.
 pub(super) fn open_blocking(ether_type: u16, index: u32, filter: &[SockFilter]) -> io::Result<Socket> {
     let socket = Socket::new(Domain::from(libc::AF_PACKET), Type::RAW.cloexec(), None)?;
     bind(&socket, ether_type, index, filter).map(|()| socket)
 }
 
 fn bind(socket: &Socket, ether_type: u16, index: u32, filter: &[SockFilter]) -> io::Result<()> {
-    // It receives nothing before `bind`, so the filter applies to all frames.
+    // The socket receives nothing before `bind`, so the filter applies to all frames.
     socket.attach_filter(filter).and_then(|()| socket.bind(&address(ether_type, index)))
 }
 
-/// Closes a socket in another thread, as the kernel waits for all readers.
+/// Closes a socket on a blocking thread, because the kernel waits for an RCU grace period.
 pub(crate) fn close(socket: Socket) {
     tokio::task::spawn_blocking(|| drop(socket));
 }

@@ -8,8 +8,8 @@ use std::{
 
 use super::{LinkDevice, VipOnLink};
 
-/// When a new VIP is announced, from the time of the takeover: the first frame may be lost, or a switch may still be
-/// learning.
+/// Offsets of the initial announcements after a takeover. They are repeated because the first frame may be lost, or a
+/// switch port may still be in the learning state.
 const INITIAL_ANNOUNCEMENTS: [Duration; 6] = [
     Duration::ZERO,
     Duration::from_millis(100),
@@ -18,11 +18,12 @@ const INITIAL_ANNOUNCEMENTS: [Duration; 6] = [
     Duration::from_secs(2),
     Duration::from_secs(4),
 ];
-/// Shorter than the time after which switches forget a MAC (commonly 300 s) and hosts an address.
+/// Interval between refresh announcements. Shorter than typical MAC table ageing (300 s) and ARP cache timeouts.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
-/// For VIPs that another node's datapath still answers for: each announcement silences it for 10 s.
+/// Announcement interval for VIPs that another node's datapath still answers for. Each announcement suppresses its
+/// replies for 10 s.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(3);
-/// Refreshes come earlier by up to this, so that VIPs that were taken over together are not refreshed together.
+/// Maximum time by which a refresh is advanced, to spread out VIPs that failed over together.
 const MAX_JITTER: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
@@ -40,12 +41,12 @@ struct Entry {
     next: Duration,
 }
 
-/// A VIP that is to be announced.
+/// A VIP whose announcement is due.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Due {
     pub(super) vip_on_link: VipOnLink,
     pub(super) device: LinkDevice,
-    /// The VIP is not new: the announcement only keeps switches and hosts from forgetting it.
+    /// Whether this is a periodic refresh of MAC tables and neighbour caches, not part of the initial burst.
     pub(super) is_refresh: bool,
 }
 
@@ -59,7 +60,7 @@ impl Schedule {
         }
     }
 
-    /// Announces these as if they were new.
+    /// Restarts the initial announcement burst for these VIPs.
     pub(super) fn restart(&mut self, vips_on_links: &BTreeSet<VipOnLink>, now: Duration) {
         for (_, entry) in self.entries.iter_mut().filter(|(vip_on_link, _)| vips_on_links.contains(vip_on_link)) {
             entry.since = now;
@@ -67,7 +68,7 @@ impl Schedule {
         }
     }
 
-    /// Announces these VIPs, and no others, every [`REPEAT_INTERVAL`] from now on.
+    /// Sets the VIPs that are announced every [`REPEAT_INTERVAL`].
     pub(super) fn set_repeated(&mut self, vips: BTreeSet<IpAddr>, now: Duration) {
         for (_, entry) in self.entries.iter_mut().filter(|(vip_on_link, _)| vips.contains(&vip_on_link.vip)) {
             entry.next = entry.next.min(now + REPEAT_INTERVAL);
@@ -75,14 +76,14 @@ impl Schedule {
         self.repeated = vips;
     }
 
-    /// Announces these once at `now`, and then goes on as before.
+    /// Announces these VIPs once at `now`, then resumes their normal schedule.
     pub(super) fn announce_once(&mut self, vips_on_links: &BTreeSet<VipOnLink>, now: Duration) {
         for (_, entry) in self.entries.iter_mut().filter(|(vip_on_link, _)| vips_on_links.contains(vip_on_link)) {
             entry.next = now;
         }
     }
 
-    /// What to announce at `now`. Each VIP comes once, even if several of its times have passed.
+    /// Returns the announcements due at `now`. Each VIP appears once, even if it has missed several.
     pub(super) fn due(&mut self, now: Duration) -> Vec<Due> {
         let mut due = Vec::new();
         for (vip_on_link, entry) in self.entries.iter_mut().filter(|(_, entry)| entry.next <= now) {
@@ -137,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_vip_is_announced_at_once_repeated_and_then_refreshed_every_minute() {
+    fn new_vip_gets_initial_burst_then_periodic_refresh() {
         let mut schedule = Schedule::default();
         schedule.set(on_eth0(&[1], 1), Duration::ZERO);
         let times = times(&mut schedule, Duration::from_secs(130));
@@ -146,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn what_stays_is_not_announced_anew_but_another_mac_is() {
+    fn only_new_vips_and_mac_changes_restart_burst() {
         let mut schedule = Schedule::default();
         schedule.set(on_eth0(&[1], 1), Duration::ZERO);
         times(&mut schedule, Duration::from_secs(5));
@@ -159,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn a_late_thread_announces_once_not_for_each_time_it_missed() {
+    fn missed_announcements_are_coalesced() {
         let mut schedule = Schedule::default();
         schedule.set(on_eth0(&[1], 1), Duration::ZERO);
         assert_eq!(schedule.due(Duration::from_millis(1500)).len(), 1);
@@ -167,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn a_vip_that_is_defended_is_announced_once_more_and_then_refreshed_as_ever() {
+    fn defended_vip_is_announced_once_then_refreshed_normally() {
         let mut schedule = Schedule::default();
         schedule.set(on_eth0(&[1, 2], 1), Duration::ZERO);
         times(&mut schedule, Duration::from_secs(5));
@@ -182,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn a_repeated_vip_is_announced_every_three_seconds() {
+    fn repeated_vip_is_announced_every_three_seconds() {
         let mut schedule = Schedule::default();
         schedule.set(on_eth0(&[1], 1), Duration::ZERO);
         times(&mut schedule, Duration::from_secs(5));
@@ -194,7 +195,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_next_time_is_always_ahead_after_announcing(steps in proptest::collection::vec((0..200_000_u64, 0..4_u8, 0..3_u8), 1..40)) {
+        fn next_announcement_is_always_in_future(steps in proptest::collection::vec((0..200_000_u64, 0..4_u8, 0..3_u8), 1..40)) {
             let mut schedule = Schedule::default();
             let mut now = Duration::ZERO;
             for (step, vips, mac) in steps {

@@ -1,4 +1,4 @@
-//! Sends frames, through one socket for each link.
+//! Sends frames through one packet socket per interface.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,20 +18,20 @@ use super::{
     multicast::{self, Group},
 };
 
-/// Access to the links: the kernel's sockets, or a fake in tests.
+/// Access to the interfaces: kernel sockets, or a fake in tests.
 pub(super) trait PacketIo {
     fn send(&mut self, link: &str, device: LinkDevice, frame: &[u8]) -> io::Result<()>;
-    /// Makes the links members of these multicast groups, and of no others. Returns the number of changes.
+    /// Sets the multicast memberships to exactly `groups`. Returns the number of changes.
     fn set_groups(&mut self, groups: &BTreeSet<Group>) -> io::Result<usize>;
 }
 
-/// The sockets, by link.
+/// The open sockets, by interface name.
 #[derive(Default)]
 pub(super) struct Sockets {
     open: BTreeMap<String, (LinkDevice, Box<dyn DataLinkSender>)>,
 }
 
-/// A link that accepts no frame for longer is stuck, and must not delay the others.
+/// Send timeout, so that a stuck interface does not delay the others.
 const SEND_TIMEOUT: Duration = Duration::from_millis(200);
 
 impl PacketIo for Sockets {
@@ -42,7 +42,7 @@ impl PacketIo for Sockets {
         let Some((_, sender)) = self.open.get_mut(link) else { return Err(io::ErrorKind::NotConnected.into()) };
         let result = sender.send_to(frame, None).unwrap_or_else(|| Err(io::ErrorKind::InvalidInput.into()));
         if result.is_err() {
-            // The link may have another device by now.
+            // The interface may have been re-created, so reopen the socket next time.
             self.open.remove(link);
         }
         result
@@ -76,6 +76,6 @@ fn open(link: &str, device: LinkDevice) -> io::Result<Box<dyn DataLinkSender>> {
     };
     match datalink::channel(&interface, config)? {
         Channel::Ethernet(sender, _) => Ok(sender),
-        _ => Err(io::Error::other("the link has no Ethernet channel")),
+        _ => Err(io::Error::other("the interface has no Ethernet channel")),
     }
 }

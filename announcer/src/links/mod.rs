@@ -1,5 +1,5 @@
-//! Watches this node's links, addresses, default routes and their next hops through netlink. Everything is read again
-//! after each change, and periodically.
+//! Watches this node's interfaces, addresses, default routes and next hops through netlink. The full state is read
+//! again after each change, and periodically.
 
 mod read;
 pub mod router_advertisements;
@@ -29,23 +29,23 @@ use self::{
 };
 use crate::datapath::pod_link::interface_name;
 
-/// Why no link can be served.
+/// An error in reading or selecting interfaces.
 #[derive(Debug, thiserror::Error)]
 pub enum LinkError {
     #[error(
-        "no Ethernet link matches --interface {}: this node has {}; give an expression that matches the link to the \
-         LAN",
+        "no Ethernet interface matches --interface {}; this node has {}: use a pattern that matches the LAN \
+         interface",
         list(patterns),
         list(present)
     )]
     NoMatch { patterns: Vec<String>, present: Vec<String> },
     #[error(
-        "this node has no default route, which would show the link to the LAN: name that link with --interface (there \
-         are {})",
+        "cannot detect the LAN interface because this node has no default route: select it with --interface \
+         (available: {})",
         list(present)
     )]
     NoDefaultRoute { present: Vec<String> },
-    #[error("cannot read links through netlink: {0}; check that the agent runs in the host's network namespace")]
+    #[error("cannot read interfaces through netlink: {0}; check that the agent runs in the host network namespace")]
     Netlink(String),
 }
 
@@ -55,17 +55,17 @@ fn list(names: &[String]) -> String {
 
 /// Delay before reading, as the kernel reports one change in several messages.
 const DEBOUNCE: Duration = Duration::from_millis(20);
-/// How often to read without any event, for changes that cause none.
+/// Resync interval, for changes that generate no netlink event.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 /// Delay after a failed read.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// How long to wait for a default route when the agent starts. After a power failure, nodes are often up before the router that gives them
-/// one. Then the agent ends, so that its pod shows why.
+/// How long to wait for a default route at startup. After a power failure, nodes often boot before their router. When
+/// the timeout expires, the agent exits, so that the error appears in the pod's status.
 const DEFAULT_ROUTE_TIMEOUT: Duration = Duration::from_secs(30);
-/// When to ask a next hop again that has not answered.
+/// Delay before retrying neighbour resolution for an unresolved next hop.
 const NEXT_HOP_RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// The name of the link by which this node's routes lead to an address. None: there is no route, or netlink does not answer.
+/// The outgoing interface of this node's route to `address`. `None` if there is no route or the netlink request fails.
 pub async fn link_to(address: IpAddr) -> Option<String> {
     let (connection, handle, _) = new_connection().ok()?;
     let connection = tokio::spawn(connection);
@@ -74,33 +74,33 @@ pub async fn link_to(address: IpAddr) -> Option<String> {
     found.ok()?.map(interface_name)
 }
 
-/// Watches links, addresses and default routes. The first [`StateEvent::Links`] is sent before this returns.
+/// Watches interfaces, addresses and default routes. The first [`StateEvent::Links`] is sent before this returns.
 ///
-/// If `interfaces` is empty, the links of the default routes are served. While there is none, those in `served` are, which an earlier run
-/// has served.
+/// If `interfaces` is empty, the interfaces of the default routes are selected. While there is no default route,
+/// `served`, the selection of the previous agent, is used.
 ///
 /// # Errors
-/// [`LinkError`] when netlink does not answer, no link matches, or there was no default route for [`DEFAULT_ROUTE_TIMEOUT`].
+/// Fails if netlink fails, no interface matches, or no default route appears within 30 seconds.
 pub async fn watch(
     interfaces: Vec<LinkPattern>,
     served: BTreeSet<String>,
     events: mpsc::Sender<StateEvent>,
 ) -> Result<JoinHandle<()>, LinkError> {
     let netlink_error = |error: &dyn std::error::Error| LinkError::Netlink(error.to_string());
-    // Changes have a socket of their own, as a flood of them must not displace answers. It is opened before the first
-    // read, so that no change is missed.
+    // Notifications use a separate socket, so that a flood of them cannot displace responses. It is opened before the
+    // first read, so that no change is missed.
     let changes = listen().map_err(|error| netlink_error(&error))?;
     let (connection, handle, _) = new_connection().map_err(|error| netlink_error(&error))?;
     let connection = tokio::spawn(connection);
     let mut selection = Selection::new(interfaces, served);
-    let (begun, mut is_told) = (Instant::now(), false);
+    let (begun, mut is_logged) = (Instant::now(), false);
     let (snapshot, table) = loop {
         let snapshot = read::read(&handle).await.map_err(|error| netlink_error(&error))?;
         match selection.choose(&snapshot) {
             Ok(table) => break (snapshot, table),
             Err(error @ LinkError::NoDefaultRoute { .. }) if begun.elapsed() < DEFAULT_ROUTE_TIMEOUT => {
-                if !std::mem::replace(&mut is_told, true) {
-                    tracing::warn!("{error}; waiting for it");
+                if !std::mem::replace(&mut is_logged, true) {
+                    tracing::warn!("{error}; waiting for a default route");
                 }
                 sleep(RETRY_DELAY).await;
             }
@@ -167,9 +167,9 @@ async fn follow(
                 table
             }
             Err(error) => {
-                tracing::warn!(%error, "links cannot be read; the last known ones are kept");
+                tracing::warn!(%error, "cannot read interfaces; keeping the last known state");
                 has_failed = true;
-                let error = StateEvent::WatchError(Kind::Links, Some(format!("links cannot be read: {error}")));
+                let error = StateEvent::WatchError(Kind::Links, Some(format!("cannot read interfaces: {error}")));
                 if events.send(error).await.is_err() {
                     return;
                 }
@@ -183,7 +183,7 @@ async fn follow(
             continue;
         }
         if table.links.is_empty() && !known.links.is_empty() {
-            tracing::warn!("none of the links that announcer served is left on this node");
+            tracing::warn!("all interfaces that announcer used on this node have been removed");
         }
         known = table;
         if events.send(StateEvent::Links(known.clone())).await.is_err() {
@@ -192,19 +192,19 @@ async fn follow(
     }
 }
 
-/// Makes the kernel resolve next hops whose MAC is unknown or old, so that it is known when a packet for another
-/// segment arrives. Returns whether any of them is unknown.
+/// Makes the kernel resolve next hops whose MAC address is unknown or stale, so that it is available when a packet for
+/// another segment arrives. Returns whether any next hop is still unresolved.
 async fn resolve_next_hops(handle: &Handle, snapshot: &NetlinkSnapshot, table: &LinkTable) -> bool {
     let next_hops = select::unresolved_next_hops(snapshot, table);
     for (link, ip) in &next_hops {
         if let Err(error) = read::resolve(handle, *link, *ip).await {
-            tracing::debug!(%ip, %error, "cannot ask for the next hop's MAC");
+            tracing::debug!(%ip, %error, "cannot resolve the next hop's MAC address");
         }
     }
     next_hops.iter().any(|(_, ip)| !table.next_hops.values().any(|known| known.contains_key(ip)))
 }
 
-/// Returns when something has changed, or may have changed, that [`LinkTable`] depends on.
+/// Waits for a netlink notification that may affect the [`LinkTable`].
 async fn next_change(changes: &mut Changes, known: &LinkTable) {
     while let Some(message) = changes.next().await {
         match &message.payload {
@@ -222,7 +222,7 @@ async fn next_change(changes: &mut Changes, known: &LinkTable) {
     sleep(RETRY_DELAY).await;
     match listen() {
         Ok(reopened) => *changes = reopened,
-        Err(error) => tracing::warn!(%error, "cannot listen to changes of links; they are read periodically"),
+        Err(error) => tracing::warn!(%error, "cannot subscribe to netlink notifications; falling back to polling"),
     }
 }
 
@@ -231,7 +231,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn an_expression_that_matches_no_link_names_those_there_are() {
+    async fn unmatched_pattern_error_lists_available_interfaces() {
         let (connection, handle, _) = new_connection().unwrap();
         tokio::spawn(connection);
         let mut selection = Selection::new(vec![LinkPattern::parse("nolink[0-9]").unwrap()], BTreeSet::new());

@@ -1,4 +1,4 @@
-//! Reads links, addresses, routes and neighbours through netlink.
+//! Reads interfaces, addresses, routes and neighbours through netlink.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -79,7 +79,7 @@ fn link(message: &LinkMessage) -> Option<RawLink> {
     (!link.name.is_empty()).then_some(link)
 }
 
-/// The index of the link by which this node's routes lead to an address.
+/// The index of the outgoing interface of this node's route to `address`.
 pub(super) async fn link_to(handle: &Handle, address: IpAddr) -> Result<Option<u32>, Error> {
     let to = match address {
         IpAddr::V4(address) => RouteMessageBuilder::<Ipv4Addr>::new().destination_prefix(address, 32).build(),
@@ -97,7 +97,7 @@ pub(super) async fn resolve(handle: &Handle, link: u32, ip: IpAddr) -> Result<()
     request.replace().execute().await
 }
 
-/// None for entries that are not for an IP address.
+/// Parses a neighbour entry. `None` if the entry is not for an IP address.
 pub(super) fn neighbour(message: &NeighbourMessage) -> Option<Neighbour> {
     let ip = message.attributes.iter().find_map(|attribute| match attribute {
         NeighbourAttribute::Destination(NeighbourAddress::Inet(ip)) => Some(IpAddr::from(*ip)),
@@ -134,7 +134,7 @@ fn address(message: &AddressMessage) -> Option<RawAddress> {
     Some(RawAddress { link: message.header.index, net, settled })
 }
 
-/// The link and the IPv6 network of a route to an on-link network; None for other routes.
+/// The interface index and prefix of an on-link IPv6 route. `None` for other routes.
 pub(super) fn on_link_network(message: &RouteMessage) -> Option<(u32, Ipv6Net)> {
     let length = message.header.destination_prefix_length;
     let has_next_hop = message

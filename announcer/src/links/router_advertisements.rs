@@ -1,5 +1,5 @@
-//! Listens to the advertisements of the LAN's routers (RFC 4861), for pools that follow their prefix and for BGP peers that are found by
-//! their link. The kernel of a node that forwards packets often ignores them.
+//! Receives IPv6 Router Advertisements (RFC 4861), for pools that follow an advertised prefix and for unnumbered BGP
+//! peers. The kernel usually ignores them when forwarding is enabled.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use announcer_core::state::{StateEvent, prefixes::HeardPrefixes, routers::HeardRouters};
+use announcer_core::state::{StateEvent, prefixes::DiscoveredPrefixes, routers::DiscoveredRouters};
 use ipnet::Ipv6Net;
 use nix::sys::socket::{ControlMessageOwned, MsgFlags, SockaddrIn6, recvmsg};
 use socket2::{Domain, Protocol, SockFilter, Socket, Type};
@@ -22,28 +22,28 @@ use tracing::{debug, warn};
 
 const ROUTER_SOLICITATION: u8 = 133;
 const ROUTER_ADVERTISEMENT: u8 = 134;
-/// All routers on the link.
+/// The link-local all-routers multicast address.
 const ROUTERS: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 2);
-/// Neighbour Discovery messages have it, which proves that no router forwarded them.
+/// The hop limit of Neighbor Discovery messages, which proves that no router forwarded them.
 const HOP_LIMIT: i32 = 255;
-/// How often a link's routers are asked, and how long one question waits (RFC 4861 section 10).
+/// Number of Router Solicitations per interface, and the interval between them (RFC 4861 section 10).
 const SOLICITATIONS: u32 = 3;
 const SOLICITATION_INTERVAL: Duration = Duration::from_secs(4);
 
-/// Asks routers for their advertisements. The task that listens to them ends with this handle.
+/// Handle for sending Router Solicitations. Dropping it stops the task that receives advertisements.
 #[derive(Debug)]
 pub struct RouterAdvertisements {
-    /// Indices of links.
+    /// Indexes of the interfaces on which to solicit.
     ask: mpsc::UnboundedSender<u32>,
     asked: Vec<u32>,
 }
 
-/// Reports the routers that advertise themselves on this node's links, and their prefixes, whenever they change.
+/// Starts a task that reports the routers on this node's interfaces and their prefixes whenever they change.
 ///
 /// Must be called within a tokio runtime.
 ///
 /// # Errors
-/// The kernel has no IPv6, or the agent may not open a raw socket.
+/// Fails if the kernel has no IPv6 support or the agent cannot open a raw socket.
 pub fn listen(events: mpsc::Sender<StateEvent>) -> io::Result<RouterAdvertisements> {
     let socket = Socket::new(Domain::IPV6, Type::RAW.nonblocking(), Some(Protocol::ICMPV6))?;
     // Load the message's first byte; if it is another type, drop the message.
@@ -63,13 +63,13 @@ pub fn listen(events: mpsc::Sender<StateEvent>) -> io::Result<RouterAdvertisemen
 }
 
 impl RouterAdvertisements {
-    /// Asks the routers of these links, given by their indices, unless they were asked before. Otherwise it could take half an
-    /// hour until one speaks.
+    /// Sends Router Solicitations on the interfaces with these indexes, once per interface. An unsolicited
+    /// advertisement can take up to 30 minutes to arrive.
     pub fn ask(&mut self, links: impl IntoIterator<Item = u32>) {
         for link in links {
             if !self.asked.contains(&link) {
                 self.asked.push(link);
-                // It fails only if the task has ended, together with the agent.
+                // Fails only if the task has exited, which happens at shutdown.
                 let _ = self.ask.send(link);
             }
         }
@@ -77,12 +77,12 @@ impl RouterAdvertisements {
 }
 
 async fn run(socket: AsyncFd<Socket>, mut questions: mpsc::UnboundedReceiver<u32>, events: mpsc::Sender<StateEvent>) {
-    let (mut heard, mut told) = (HeardPrefixes::default(), BTreeMap::new());
-    let (mut routers, mut told_routers) = (HeardRouters::default(), BTreeMap::new());
+    let (mut discovered, mut reported) = (DiscoveredPrefixes::default(), BTreeMap::new());
+    let (mut routers, mut reported_routers) = (DiscoveredRouters::default(), BTreeMap::new());
     let begun = Instant::now();
-    // The links that are served; others' routers do not count.
+    // The selected interfaces. Routers on other interfaces are ignored.
     let mut links = BTreeSet::new();
-    // When to ask which link's routers.
+    // Pending solicitations: time and interface index.
     let mut due = Vec::<(Instant, u32)>::new();
     loop {
         let next = due.iter().map(|(at, _)| *at).min();
@@ -96,8 +96,8 @@ async fn run(socket: AsyncFd<Socket>, mut questions: mpsc::UnboundedReceiver<u32
             },
             () = tokio::time::sleep_until(next.unwrap_or_else(Instant::now).into()), if next.is_some() => {
                 for (_, link) in due.extract_if(.., |(at, _)| *at <= Instant::now()) {
-                    if !heard.is_heard(link) && let Err(error) = solicit(socket.get_ref(), link) {
-                        debug!(link, %error, "cannot ask routers for their prefixes");
+                    if !discovered.has_router(link) && let Err(error) = solicit(socket.get_ref(), link) {
+                        debug!(link, %error, "cannot send a Router Solicitation");
                     }
                 }
             }
@@ -106,26 +106,26 @@ async fn run(socket: AsyncFd<Socket>, mut questions: mpsc::UnboundedReceiver<u32
                 Ok(Some((router, advertised))) => {
                     if links.contains(&router.scope_id()) {
                         let (link, router) = (router.scope_id(), *router.ip());
-                        heard.hear(link, router, &advertised.prefixes, jiff::Timestamp::now().as_second());
-                        routers.hear(link, router, advertised.lifetime, begun.elapsed());
+                        discovered.on_advertisement(link, router, &advertised.prefixes, jiff::Timestamp::now().as_second());
+                        routers.on_advertisement(link, router, advertised.lifetime, begun.elapsed());
                     }
                     let all = routers.by_link();
-                    if told_routers != all {
-                        told_routers.clone_from(&all);
+                    if reported_routers != all {
+                        reported_routers.clone_from(&all);
                         if events.send(StateEvent::Routers(all)).await.is_err() {
                             return;
                         }
                     }
-                    let all = heard.by_link();
-                    if told != all {
-                        told.clone_from(&all);
+                    let all = discovered.by_link();
+                    if reported != all {
+                        reported.clone_from(&all);
                         if events.send(StateEvent::Prefixes(all)).await.is_err() {
                             return;
                         }
                     }
                 }
                 Err(error) => {
-                    warn!(%error, "cannot hear routers' advertisements; retrying");
+                    warn!(%error, "cannot receive Router Advertisements; retrying");
                     tokio::time::sleep(SOLICITATION_INTERVAL).await;
                 }
             }
@@ -138,7 +138,7 @@ fn solicit(socket: &Socket, link: u32) -> io::Result<usize> {
     socket.send_to(&[ROUTER_SOLICITATION, 0, 0, 0, 0, 0, 0, 0], &SocketAddrV6::new(ROUTERS, 0, 0, link).into())
 }
 
-/// The next advertisement and its router. None: it is not valid.
+/// Receives the next Router Advertisement and its source address. `None` if the message is invalid.
 async fn receive(socket: &AsyncFd<Socket>) -> io::Result<Option<(SocketAddrV6, Advertisement)>> {
     loop {
         let mut guard = socket.readable().await?;
@@ -162,16 +162,16 @@ async fn receive(socket: &AsyncFd<Socket>) -> io::Result<Option<(SocketAddrV6, A
     }
 }
 
-/// What counts of a Router Advertisement.
+/// The fields of a Router Advertisement that announcer uses.
 #[derive(Debug, PartialEq, Eq)]
 struct Advertisement {
-    /// For how many seconds the router is a default router.
+    /// Router Lifetime in seconds.
     lifetime: u16,
-    /// Each with its valid and its preferred lifetime in seconds.
+    /// Prefixes with their valid and preferred lifetimes in seconds.
     prefixes: Vec<(Ipv6Net, u32, u32)>,
 }
 
-/// Reads a Router Advertisement (RFC 4861 sections 4.2 and 4.6.2). None: it is malformed.
+/// Parses a Router Advertisement (RFC 4861 sections 4.2 and 4.6.2). `None` if it is malformed.
 fn parse(message: &[u8]) -> Option<Advertisement> {
     const HEADER: usize = 16;
     const PREFIX_INFORMATION: u8 = 3;
@@ -209,13 +209,13 @@ mod tests {
     }
 
     #[test]
-    fn a_prefix_is_read_with_its_lifetimes() {
+    fn parses_prefix_with_lifetimes() {
         let net = "2001:db8:1::/64".parse().unwrap();
         assert_eq!(parse(&message()), Some(Advertisement { lifetime: 1_800, prefixes: vec![(net, 3_600, 1_800)] }));
     }
 
     #[test]
-    fn whatever_is_cut_off_or_lies_about_its_length_is_dropped() {
+    fn truncated_or_malformed_advertisement_is_dropped() {
         let whole = message();
         for length in (0..16).chain(17..24).chain(25..whole.len()) {
             assert_eq!(parse(&whole[..length]), None, "{length} bytes");

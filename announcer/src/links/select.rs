@@ -1,4 +1,4 @@
-//! Selects the links to serve from what netlink reported. Pure.
+//! Selects announcer's interfaces from a netlink snapshot. Pure.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,7 +13,8 @@ use ipnet::{IpNet, Ipv6Net};
 
 use super::LinkError;
 
-/// These links have Services' addresses, not the node's own: kube-proxy's in IPVS mode, and announcer's for routing daemons.
+/// Interfaces that hold Service IPs instead of node IPs: kube-proxy's in IPVS mode, and announcer's for routing
+/// daemons.
 const SERVICE_LINKS: [&str; 2] = ["kube-ipvs0", HOST_LINK];
 
 const LOOPBACK: &str = "lo";
@@ -25,28 +26,28 @@ pub(super) struct NetlinkSnapshot {
     pub(super) addresses: Vec<RawAddress>,
     pub(super) default_routes: Vec<DefaultRoute>,
     pub(super) neighbours: Vec<Neighbour>,
-    /// On-link IPv6 networks, each with the index of its link.
+    /// On-link IPv6 prefixes, each with its interface index.
     pub(super) on_link_networks: Vec<(u32, Ipv6Net)>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct RawAddress {
-    /// Index of its link.
+    /// Interface index.
     pub(super) link: u32,
     pub(super) net: IpNet,
-    /// In use and not temporary, so other nodes may use it to reach this one.
+    /// Whether other nodes can use the address: it is not tentative, deprecated or temporary.
     pub(super) settled: bool,
 }
 
 /// An entry of the kernel's neighbour table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Neighbour {
-    /// Index of the link.
+    /// Interface index.
     pub(super) link: u32,
     pub(super) ip: IpAddr,
-    /// None: the neighbour does not answer.
+    /// `None` if the entry is unresolved or failed.
     pub(super) mac: Option<Mac>,
-    /// Confirmed recently, or set by hand.
+    /// Whether the entry is recently confirmed or static.
     pub(super) fresh: bool,
 }
 
@@ -54,9 +55,9 @@ pub(super) struct Neighbour {
 pub(super) struct RawLink {
     pub(super) index: u32,
     pub(super) name: String,
-    /// Other names: the alias (which Talos uses to name links) and the alternative names (such as `enx` with the MAC).
+    /// The alias (which Talos uses to name interfaces) and the alternative names (such as `enx<MAC>`).
     pub(super) aliases: Vec<String>,
-    /// None: this is no Ethernet link, so it has no ARP.
+    /// `None` if this is not an Ethernet interface.
     pub(super) mac: Option<Mac>,
     pub(super) mtu: u32,
     pub(super) up: bool,
@@ -68,30 +69,31 @@ pub(super) struct DefaultRoute {
     pub(super) link: Option<u32>,
     pub(super) gateway: Option<IpAddr>,
     pub(super) metric: u32,
-    /// In the main table, which is for all packets.
+    /// Whether the route is in the main routing table.
     pub(super) main: bool,
 }
 
-/// How the links to serve are selected.
+/// How interfaces are selected.
 #[derive(Debug)]
 pub(super) enum Selection {
     Patterns(Vec<LinkPattern>),
-    /// The links of the default routes. `last`: those found last, which are kept while there is no default route.
+    /// The interfaces of the default routes. `last` is the latest result, which is kept while there is no default
+    /// route.
     DefaultRoute {
         last: BTreeSet<String>,
     },
 }
 
 impl Selection {
-    /// `served`: the links that an earlier run has served.
+    /// `served` holds the interfaces that the previous agent used.
     pub(super) fn new(patterns: Vec<LinkPattern>, served: BTreeSet<String>) -> Self {
         if patterns.is_empty() { Self::DefaultRoute { last: served } } else { Self::Patterns(patterns) }
     }
 
-    /// The served links.
+    /// Returns the selected interfaces.
     ///
     /// # Errors
-    /// No link matches.
+    /// Fails if no interface is selected.
     pub(super) fn choose(&mut self, snapshot: &NetlinkSnapshot) -> Result<LinkTable, LinkError> {
         let present: Vec<String> = snapshot.links.iter().map(|link| link.name.clone()).collect();
         let table = self.table(snapshot);
@@ -107,7 +109,7 @@ impl Selection {
         })
     }
 
-    /// Like [`Self::choose`], but without links if none matches: they may come back.
+    /// Like [`Self::choose`], but returns an empty selection instead of an error, because interfaces may reappear.
     pub(super) fn table(&mut self, snapshot: &NetlinkSnapshot) -> LinkTable {
         if let Self::DefaultRoute { last } = self {
             let found = default_links(snapshot);
@@ -146,8 +148,8 @@ impl Selection {
     }
 }
 
-/// An address with the prefix length of its network. DHCPv6 assigns single addresses (/128); their network is announced
-/// by the router, and the kernel has a route for it.
+/// Returns an address with the prefix length of its subnet. DHCPv6 assigns /128 addresses, so their subnet is taken
+/// from the on-link route that the router advertised.
 fn with_network(address: &RawAddress, networks: &[(u32, Ipv6Net)]) -> IpNet {
     let IpNet::V6(net) = address.net else { return address.net };
     let networks = networks.iter().filter(|(link, network)| *link == address.link && network.contains(&net.addr()));
@@ -155,7 +157,7 @@ fn with_network(address: &RawAddress, networks: &[(u32, Ipv6Net)]) -> IpNet {
     length.and_then(|length| Ipv6Net::new(net.addr(), length).ok()).unwrap_or(net).into()
 }
 
-/// Next hops of the default routes by a link. Those of the main table come first, then those with the lowest metric.
+/// Next hops of the default routes through an interface: the main table first, then by ascending metric.
 fn gateways_by(snapshot: &NetlinkSnapshot, link: u32) -> Vec<(Family, IpAddr)> {
     let mut routes: Vec<&DefaultRoute> =
         snapshot.default_routes.iter().filter(|route| route.link == Some(link) && route.gateway.is_some()).collect();
@@ -181,7 +183,7 @@ fn is_from_outside(address: &RawAddress) -> bool {
     !address.net.addr().is_loopback() && !is_link_local(address.net.addr())
 }
 
-/// Ethernet links that are up, have an address, and are not served.
+/// Ethernet interfaces that are up and have an address, but are not selected.
 fn other_links(snapshot: &NetlinkSnapshot, served: &BTreeMap<String, Link>) -> BTreeMap<String, Link> {
     let is_other = |link: &&RawLink| {
         link.up
@@ -194,7 +196,7 @@ fn other_links(snapshot: &NetlinkSnapshot, served: &BTreeMap<String, Link>) -> B
     others.filter(|link| link.addresses.iter().any(is_network)).map(|link| (link.name.clone(), link)).collect()
 }
 
-/// See [`LinkTable::tunnels`]. Cilium's and kube-proxy's own carry nothing else.
+/// See [`LinkTable::tunnels`]. Interfaces of Cilium and kube-proxy are excluded, because they carry no other traffic.
 fn tunnels(snapshot: &NetlinkSnapshot) -> BTreeSet<String> {
     let is_tunnel = |link: &&RawLink| {
         let mut addresses = snapshot.addresses.iter().filter(|address| address.link == link.index);
@@ -203,8 +205,8 @@ fn tunnels(snapshot: &NetlinkSnapshot) -> BTreeSet<String> {
     snapshot.links.iter().filter(is_tunnel).map(|link| link.name.clone()).collect()
 }
 
-/// A link with its addresses and gateways; None: it is no Ethernet link. One that leads to a router and has no addresses has those of
-/// the loopback link, as the node is reached by them there ("unnumbered").
+/// Describes an interface with its addresses and gateways. `None` if it is not Ethernet. An unnumbered interface (one
+/// with a gateway but no address) borrows the loopback interface's addresses.
 fn describe(snapshot: &NetlinkSnapshot, link: &RawLink) -> Option<Link> {
     let on = |index: u32| snapshot.addresses.iter().filter(move |address| address.link == index && address.settled);
     let loopback = snapshot.links.iter().find(|link| link.name == LOOPBACK).map(|link| link.index);
@@ -234,7 +236,7 @@ fn is_link_local(ip: IpAddr) -> bool {
     }
 }
 
-/// The next hops that are reached through served links.
+/// The next hops on the selected interfaces.
 fn served_next_hops<'a>(
     snapshot: &'a NetlinkSnapshot,
     links: &'a BTreeMap<String, Link>,
@@ -245,7 +247,8 @@ fn served_next_hops<'a>(
     })
 }
 
-/// Keeps the MACs of next hops whose neighbour entries the kernel has removed: they are resolved again.
+/// Keeps the last known MAC address of next hops whose neighbour entries were garbage-collected, until they are
+/// resolved again.
 pub(super) fn keep_forgotten_next_hops(table: &mut LinkTable, known: &LinkTable, snapshot: &NetlinkSnapshot) {
     for (link, gateway) in served_next_hops(snapshot, &table.links) {
         let is_forgotten = !snapshot.neighbours.iter().any(|entry| (entry.link, entry.ip) == (link.index, gateway));
@@ -257,7 +260,7 @@ pub(super) fn keep_forgotten_next_hops(table: &mut LinkTable, known: &LinkTable,
     }
 }
 
-/// Next hops (link index and address) whose MAC is unknown or may be outdated.
+/// Next hops (interface index and IP) whose MAC address is unknown or stale.
 pub(super) fn unresolved_next_hops(snapshot: &NetlinkSnapshot, table: &LinkTable) -> BTreeSet<(u32, IpAddr)> {
     let is_resolved = |link: u32, ip: IpAddr| {
         snapshot
@@ -269,7 +272,7 @@ pub(super) fn unresolved_next_hops(snapshot: &NetlinkSnapshot, table: &LinkTable
     up.filter(|(link, ip)| !is_resolved(*link, *ip)).collect()
 }
 
-/// Whether `entry` has another MAC for a next hop than `table`.
+/// Whether `entry` changes the MAC address of a next hop in `table`.
 pub(super) fn is_new_mac(table: &LinkTable, entry: &Neighbour) -> bool {
     let link = table.links.values().find(|link| link.index == entry.link);
     link.is_some_and(|link| {
@@ -278,8 +281,8 @@ pub(super) fn is_new_mac(table: &LinkTable, entry: &Neighbour) -> bool {
     })
 }
 
-/// The links of the IPv4 default routes with the lowest metric. If there is none, those of the IPv6 default routes. Cilium
-/// has default routes by its own links in tables of its own.
+/// The interfaces of the IPv4 default routes with the lowest metric, or of the IPv6 default routes if there are none.
+/// Only the main table counts, because Cilium has default routes in its own tables.
 fn default_links(snapshot: &NetlinkSnapshot) -> BTreeSet<String> {
     for v4 in [true, false] {
         let routes =
@@ -296,7 +299,7 @@ fn default_links(snapshot: &NetlinkSnapshot) -> BTreeSet<String> {
     BTreeSet::new()
 }
 
-/// Whether Cilium has made the link.
+/// Whether Cilium created the interface.
 fn is_ciliums(link: &str) -> bool {
     link.starts_with("cilium_") || link.starts_with("lxc")
 }
@@ -358,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_without_addresses_has_those_of_the_loopback_link() {
+    fn unnumbered_interface_borrows_loopback_addresses() {
         let mut snapshot = snapshot();
         snapshot.addresses.extend([address(1, "10.9.9.9/32", true), address(3, "fe80::3/64", true)]);
         let links = patterns(&["eth.*"]).table(&snapshot).links;
@@ -386,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_setting_the_best_default_routes_link_is_served_and_kept_while_there_is_none() {
+    fn default_route_interface_is_selected_and_survives_route_loss() {
         let mut selection = patterns(&[]);
         assert_eq!(names(&selection.choose(&snapshot()).unwrap()), ["eth0"]);
         let without = NetlinkSnapshot { default_routes: Vec::new(), ..snapshot() };
@@ -396,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn other_networks_of_the_node_are_known_and_a_links_own_gateway_comes_first() {
+    fn lists_other_interfaces_and_prefers_main_table_gateways() {
         let mut snapshot = snapshot();
         snapshot.addresses.push(address(3, "10.26.0.5/24", true));
         let router = "192.0.2.9".parse().unwrap();
@@ -410,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn ciliums_default_route_in_a_table_of_its_own_selects_nothing() {
+    fn cilium_default_routes_are_ignored() {
         let mut snapshot = snapshot();
         let ciliums = DefaultRoute { v4: true, link: Some(3), gateway: None, metric: 0, main: false };
         snapshot.default_routes.push(ciliums.clone());
@@ -421,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn links_are_served_by_their_whole_name_and_only_ethernet() {
+    fn patterns_match_whole_names_of_ethernet_interfaces() {
         assert_eq!(names(&patterns(&["eth1", "lo"]).choose(&snapshot()).unwrap()), ["eth1"]);
         assert_eq!(names(&patterns(&["eth.*"]).choose(&snapshot()).unwrap()), ["eth0", "eth1"]);
         let error = patterns(&["eth", "lo"]).choose(&snapshot()).unwrap_err().to_string();
@@ -429,14 +432,14 @@ mod tests {
     }
 
     #[test]
-    fn a_link_is_served_by_its_alias_and_by_its_alternative_names_too() {
+    fn patterns_match_aliases_and_alternative_names() {
         for name in ["lan", "enx020000000003"] {
             assert_eq!(names(&patterns(&[name]).choose(&snapshot()).unwrap()), ["eth1"]);
         }
     }
 
     #[test]
-    fn addresses_of_every_link_are_the_nodes_own_but_not_those_of_ipvs() {
+    fn node_addresses_exclude_ipvs_interface() {
         let table = patterns(&["eth1"]).table(&snapshot());
         let own: Vec<String> = table.addresses.iter().map(ToString::to_string).collect();
         assert_eq!(own, ["127.0.0.1", "192.0.2.5", "2001:db8::5", "2001:db8::6"]);
@@ -444,14 +447,14 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_known_by_its_settled_addresses_of_both_families() {
+    fn interface_reports_only_stable_addresses() {
         let table = patterns(&["eth0"]).table(&snapshot());
         let addresses: Vec<String> = table.links["eth0"].addresses.iter().map(ToString::to_string).collect();
         assert_eq!(addresses, ["192.0.2.5/24", "2001:db8::5/64"]);
     }
 
     #[test]
-    fn an_address_of_dhcpv6_is_in_the_network_that_a_route_has_on_its_link() {
+    fn dhcpv6_address_takes_prefix_length_from_on_link_route() {
         let mut snapshot = snapshot();
         snapshot.addresses = vec![address(2, "2001:db8::7/128", true), address(2, "2001:db9::7/128", true)];
         let table = patterns(&["eth0"]).table(&snapshot);
@@ -460,7 +463,7 @@ mod tests {
     }
 
     #[test]
-    fn next_hops_have_the_mac_of_their_own_link_and_missing_or_old_ones_are_resolved() {
+    fn missing_or_stale_next_hops_need_resolution() {
         let mut snapshot = snapshot();
         let table = patterns(&["eth0"]).table(&snapshot);
         let router: IpAddr = "192.0.2.1".parse().unwrap();
@@ -471,7 +474,7 @@ mod tests {
     }
 
     #[test]
-    fn a_next_hop_that_the_kernel_forgot_is_kept_and_one_that_is_silent_is_not() {
+    fn next_hop_mac_survives_garbage_collection_but_not_failure() {
         let before = patterns(&["eth0"]).table(&snapshot());
         for (neighbours, kept) in [(vec![], 1), (vec![neighbour(2, "192.0.2.1", None, false)], 0)] {
             let snapshot = NetlinkSnapshot { neighbours, ..snapshot() };
@@ -483,7 +486,7 @@ mod tests {
     }
 
     #[test]
-    fn only_another_mac_of_a_next_hop_is_new() {
+    fn only_next_hop_mac_changes_trigger_resync() {
         let table = patterns(&["eth0"]).table(&snapshot());
         assert!(!is_new_mac(&table, &neighbour(2, "192.0.2.1", Some(ROUTER), false)));
         assert!(is_new_mac(&table, &neighbour(2, "192.0.2.1", Some(Mac([2; 6])), true)));

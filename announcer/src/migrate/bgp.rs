@@ -1,4 +1,4 @@
-//! Converts other load balancers' objects about BGP.
+//! Converts the BGP configuration of other load balancers.
 
 use announcer_core::names;
 use jiff::SignedDuration;
@@ -14,7 +14,7 @@ use crate::k8s::crd::bgp::{BGPClusterConfigSpec, BGPPeerConfigSpec, BGPServiceAd
 const CILIUM_CLUSTER: &str = "CiliumBGPClusterConfig";
 const CILIUM_PEER: &str = "CiliumBGPPeerConfig";
 const CILIUM_ADVERTISEMENT: &str = "CiliumBGPAdvertisement";
-/// The kind before those three.
+/// Cilium's legacy BGP kind, which the three kinds above replace.
 const CILIUM_OLD: &str = "CiliumBGPPeeringPolicy";
 pub(super) const CILIUM: [&str; 4] = [CILIUM_CLUSTER, CILIUM_PEER, CILIUM_ADVERTISEMENT, CILIUM_OLD];
 
@@ -23,12 +23,12 @@ const METALLB_ADVERTISEMENT: &str = "BGPAdvertisement";
 const METALLB_BFD: &str = "BFDProfile";
 pub(super) const METALLB: [&str; 3] = [METALLB_PEER, METALLB_ADVERTISEMENT, METALLB_BFD];
 
-/// Label by which a peer's configuration selects the advertisements that MetalLB had for this peer.
+/// Label with which a BGPPeerConfig selects the advertisements that MetalLB restricted to that peer.
 const PEER_LABEL: &str = "bgp-peer";
 
-/// What every password needs, wherever it was before.
+/// The note for every peer that has a password.
 const PASSWORD: &str =
-    "its password must be in Secret announcer-bgp of announcer's namespace, as the key that authSecretRef names";
+    "store the password in Secret announcer-bgp in announcer's namespace, under the key that authSecretRef names";
 
 /// Selects all objects except the BGPClusterConfigs. Those must wait until announcer serves the Services: if the old
 /// speaker restarted before that, an agent would take over its session and advertise no routes.
@@ -39,8 +39,9 @@ pub(super) const NOT_LAST: &str = "announcer.dev/apply!=last";
 pub(super) fn apply_sessions(provider: Provider) -> Step {
     let name = provider.name();
     let text = format!(
-        "Apply the BGP sessions. Each agent waits while {name} has a session with the router from its node, and connects \
-         as soon as that session ends. If a session needs a password, create Secret announcer-bgp first."
+        "Apply the BGP sessions. Each agent waits while {name} on its node has a session with the router, and \
+         connects as soon as that session closes. If a session needs a password, create Secret announcer-bgp \
+         first."
     );
     Step::new(&text, &["kubectl apply -f FILE"])
 }
@@ -55,8 +56,8 @@ pub(super) fn is_replaced(objects: &[Value], converted: &[Value]) -> bool {
 /// Replaces the steps that would stop the old speaker if announcer would not advertise any route.
 pub(super) fn keep_old_speaker(provider: Provider) -> Step {
     let text = format!(
-        "Do not remove {} yet: its BGP configuration was not converted completely, so the router would lose all \
-         routes. Create a BGPClusterConfig and a BGPServiceAdvertisement by hand first.",
+        "Do not remove {} yet: its BGP configuration was not fully converted, so the router would lose all \
+         routes. Create a BGPClusterConfig and a BGPServiceAdvertisement manually first.",
         provider.name()
     );
     Step::new(&text, &[])
@@ -65,7 +66,7 @@ pub(super) fn keep_old_speaker(provider: Provider) -> Step {
 /// Must be the last step: routes are missing for a few seconds on each node.
 pub(super) fn disable_cilium() -> Step {
     Step::new(
-        "Disable Cilium's BGP control plane. The agents take over the sessions without another step.",
+        "Disable Cilium's BGP control plane. The agents take over the sessions automatically.",
         &[
             "helm -n kube-system upgrade cilium cilium/cilium --version <yours> --reuse-values --set bgpControlPlane.enabled=false \
            --set rollOutCiliumPods=true",
@@ -87,13 +88,14 @@ fn cluster_config(name: &str, spec: &BGPClusterConfigSpec) -> Option<Value> {
     Some(object)
 }
 
-/// The spec with the fields that announcer's kind has too.
+/// Parses the spec into announcer's type, ignoring unknown fields. Adds a note on failure.
 fn read<S: DeserializeOwned>(object: &Value, notes: &mut Vec<Note>) -> Option<S> {
     let spec = serde_json::from_value(object["spec"].clone());
-    spec.map_err(|error| notes.push(Note::on(object, format!("skipped, as it cannot be read: {error}")))).ok()
+    spec.map_err(|error| notes.push(Note::on(object, format!("skipped because it cannot be parsed: {error}")))).ok()
 }
 
-/// announcer's kinds have the same fields, but a selector that is absent selects nothing in Cilium's and all in announcer's.
+/// Converts Cilium's BGP objects. The fields are the same, but an absent selector matches nothing in Cilium and
+/// everything in announcer.
 pub(super) fn of_cilium(objects: &[Value], notes: &mut Vec<Note>) -> Vec<Value> {
     let mut converted = Vec::new();
     for cluster in of_kind(objects, CILIUM_CLUSTER) {
@@ -105,10 +107,7 @@ pub(super) fn of_cilium(objects: &[Value], notes: &mut Vec<Note>) -> Vec<Value> 
         spec.families.retain(|family| family.advertisements.is_some());
         spec.ebgp_multihop = spec.ebgp_multihop.filter(|ttl| *ttl > 1);
         if spec.families.is_empty() {
-            notes.push(Note::on(
-                peer,
-                "it advertises nothing, as none of its families selects an advertisement: skipped",
-            ));
+            notes.push(Note::on(peer, "skipped because none of its families selects an advertisement"));
             continue;
         }
         if spec.auth_secret_ref.is_some() {
@@ -121,8 +120,8 @@ pub(super) fn of_cilium(objects: &[Value], notes: &mut Vec<Note>) -> Vec<Value> 
         let count = spec.advertisements.len();
         spec.advertisements.retain(|entry| entry.advertisement_type == "Service" && entry.selector.is_some());
         if spec.advertisements.len() < count {
-            let text = "announcer advertises Services alone. If Cilium's BGP is to go on for the rest (PodCIDR), announcer's sessions must come \
-                        from another address of the node: transport.sourceInterface in the BGPPeerConfig";
+            let text = "announcer advertises only Services. To keep Cilium's BGP for the other types (PodCIDR), give \
+                 announcer's sessions a different source IP with transport.sourceInterface in the BGPPeerConfig";
             notes.push(Note::on(advertisement, text));
         }
         for service in spec.advertisements.iter_mut().filter_map(|entry| entry.service.as_mut()) {
@@ -130,7 +129,7 @@ pub(super) fn of_cilium(objects: &[Value], notes: &mut Vec<Note>) -> Vec<Value> 
                 service.addresses.retain(|address| *address != ServiceAddress::ClusterIP);
                 notes.push(Note::on(
                     advertisement,
-                    "announcer advertises no ClusterIP: give such Services the type LoadBalancer",
+                    "announcer does not advertise ClusterIPs: change these Services to type LoadBalancer",
                 ));
             }
         }
@@ -146,13 +145,14 @@ pub(super) fn of_cilium(objects: &[Value], notes: &mut Vec<Note>) -> Vec<Value> 
     notes.extend(of_kind(objects, CILIUM_OLD).map(|old| {
         Note::on(
             old,
-            "Cilium has replaced this kind: write a BGPClusterConfig with the same neighbours, see deploy/bgp.md",
+            "this legacy kind is not converted: create a BGPClusterConfig with the same neighbours (see docs/guides/bgp.md)",
         )
     }));
     converted
 }
 
-/// Each peer becomes a cluster configuration, as it may have nodes of its own, and a peer configuration.
+/// Converts MetalLB's BGP objects. Each peer becomes a BGPPeerConfig and its own BGPClusterConfig, because peers can
+/// select different nodes.
 pub(super) fn of_metallb(objects: &[Value], notes: &mut Vec<Note>) -> Vec<Value> {
     let peers: Vec<&Value> = of_kind(objects, METALLB_PEER).collect();
     let advertisements: Vec<&Value> = of_kind(objects, METALLB_ADVERTISEMENT).collect();
@@ -176,7 +176,11 @@ pub(super) fn of_metallb(objects: &[Value], notes: &mut Vec<Note>) -> Vec<Value>
         }));
     }
     notes.extend(of_kind(objects, METALLB_BFD).map(|profile| {
-        Note::on(profile, "announcer answers BFD at the router's pace, without echo mode and over one hop: set the intervals at the router")
+        Note::on(
+            profile,
+            "announcer follows the router's BFD intervals and supports only single-hop BFD without echo mode: \
+             configure the intervals on the router",
+        )
     }));
     converted
 }
@@ -189,8 +193,8 @@ fn metallb_peer(peer: &Value, have_peers: bool, notes: &mut Vec<Note>) -> Vec<Va
         Some(time.as_secs()).filter(|seconds| *seconds > 0)
     };
     let nodes = union(&list(&spec["nodeSelectors"])).unwrap_or_else(|| {
-        let text = "its nodeSelectors are alternatives that no single selector can express: it is for all nodes. Give the nodes a \
-                    common label, and name it in spec.nodeSelector";
+        let text = "the nodeSelectors cannot be merged into one selector, so the peer applies to all nodes. Give the \
+             nodes a common label and select it in spec.nodeSelector";
         notes.push(Note::on(peer, text));
         Default::default()
     });
@@ -200,7 +204,7 @@ fn metallb_peer(peer: &Value, have_peers: bool, notes: &mut Vec<Note>) -> Vec<Va
     for field in ["vrf", "sourceAddress", "routerID"].into_iter().filter(|field| text(field).is_some()) {
         notes.push(Note::on(
             peer,
-            format!("{field}: announcer has no such setting; the node's own address and routes count"),
+            format!("{field} is not supported: announcer uses the node's address and routing table"),
         ));
     }
     let has_password = text("password").is_some() || spec["passwordSecret"]["name"].is_string();
@@ -236,8 +240,9 @@ fn metallb_advertisement(advertisement: &Value, notes: &mut Vec<Note>) -> Option
     let restricted = ["ipAddressPools", "ipAddressPoolSelectors", "nodeSelectors"];
     for field in restricted.into_iter().filter(|field| spec[*field].as_array().is_some_and(|all| !all.is_empty())) {
         let text = format!(
-            "{field}: announcer selects by Services' labels, so this advertises addresses of all pools from all nodes with a session; \
-             restrict it by the advertisement's selector, or the nodes by the BGPClusterConfig's nodeSelector"
+            "{field} is not supported: the IPs of all pools are advertised from all nodes with a session. \
+             Restrict Services with the advertisement's selector, and nodes with the BGPClusterConfig's \
+             nodeSelector"
         );
         notes.push(Note::on(advertisement, text));
     }
@@ -247,7 +252,10 @@ fn metallb_advertisement(advertisement: &Value, notes: &mut Vec<Note>) -> Option
     let large = all.iter().filter_map(|text| text.strip_prefix("large:")).collect::<Vec<_>>();
     let standard: Vec<_> = all.iter().filter(is_number).collect();
     for alias in all.iter().filter(|text| !text.starts_with("large:") && !is_number(text)) {
-        notes.push(Note::on(advertisement, format!("community {alias} is an alias of MetalLB's: write its number")));
+        notes.push(Note::on(
+            advertisement,
+            format!("community {alias} is a MetalLB alias: replace it with its numeric value"),
+        ));
     }
     let length = |field: &str, whole: i64| spec[field].as_i64().filter(|length| *length < whole);
     let preference = spec["localPref"].as_i64().filter(|preference| *preference > 0);
@@ -259,7 +267,7 @@ fn metallb_advertisement(advertisement: &Value, notes: &mut Vec<Note>) -> Option
         json!({"addresses": ["LoadBalancerIP"], "aggregationLengthIPv4": lengths[0], "aggregationLengthIPv6": lengths[1]})
     });
     let entry = json!({"advertisementType": "Service", "service": service, "attributes": attributes});
-    // They are alternatives, and so are entries.
+    // Both serviceSelectors and advertisement entries are ORed, so each selector becomes one entry.
     let selecting = |selector| {
         let mut entry = entry.clone();
         entry["selector"] = json!(selector);
@@ -286,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn metallbs_peers_and_advertisements_become_sessions_and_routes() {
+    fn converts_metallb_bgp_peers_and_advertisements() {
         let mut notes = Vec::new();
         let converted = of_metallb(
             &objects(
@@ -313,13 +321,13 @@ spec: {aggregationLength: 32, aggregationLengthV6: 64, localPref: 200, communiti
         BGPClusterConfig spare {"announcer.dev/apply":"last"} {"bgpInstances":[{"localASN":64500,"name":"metallb","peers":[{"autoDiscovery":{"mode":"Unnumbered","unnumbered":{"interface":"eth1"}},"name":"spare","peerASN":64501,"peerConfigRef":{"name":"spare"}}]}]}
         BGPPeerConfig spare {"families":[{"advertisements":{"matchLabels":{"bgp-peer/spare":"yes"}},"afi":"ipv4","safi":"unicast"},{"advertisements":{"matchLabels":{"bgp-peer/spare":"yes"}},"afi":"ipv6","safi":"unicast"}]}
         BGPServiceAdvertisement all {"bgp-peer/tor":"yes"} {"advertisements":[{"advertisementType":"Service","attributes":{"communities":{"large":["1:2:3"],"standard":["65535:65282"]},"localPreference":200},"service":{"addresses":["LoadBalancerIP"],"aggregationLengthIPv6":64}}]}
-        BGPPeer tor: its password must be in Secret announcer-bgp of announcer's namespace, as the key that authSecretRef names
-        BGPAdvertisement all: community vpn is an alias of MetalLB's: write its number
+        BGPPeer tor: store the password in Secret announcer-bgp in announcer's namespace, under the key that authSecretRef names
+        BGPAdvertisement all: community vpn is a MetalLB alias: replace it with its numeric value
         "#);
     }
 
     #[test]
-    fn no_more_is_advertised_than_before_and_nothing_that_the_api_server_refuses() {
+    fn conversion_keeps_selectors_and_drops_cluster_ips() {
         let mut notes = Vec::new();
         let all = objects(
             "
@@ -346,7 +354,7 @@ spec: {advertisements: [{advertisementType: Service, service: {addresses: [Clust
     }
 
     #[test]
-    fn ciliums_objects_become_announcers_without_what_selects_nothing() {
+    fn cilium_bgp_conversion_drops_entries_without_selector() {
         let mut notes = Vec::new();
         let converted = of_cilium(
             &objects(
@@ -372,7 +380,7 @@ spec: {advertisements: [{advertisementType: PodCIDR}, {advertisementType: Servic
         BGPClusterConfig home {"announcer.dev/apply":"last"} {"bgpInstances":[{"localASN":64514,"name":"main","peers":[{"name":"unifi","peerASN":64513,"peerAddress":"192.168.1.1","peerConfigRef":{"name":"unifi"}}]}]}
         BGPPeerConfig unifi {"families":[{"advertisements":{"matchLabels":{"advertise":"bgp"}},"afi":"ipv4","safi":"unicast"}]}
         BGPServiceAdvertisement services {"advertise":"bgp"} {"advertisements":[{"advertisementType":"Service","selector":{"matchExpressions":[{"key":"somekey","operator":"NotIn","values":["never-used-value"]}]},"service":{"addresses":["LoadBalancerIP"]}}]}
-        CiliumBGPAdvertisement services: announcer advertises Services alone. If Cilium's BGP is to go on for the rest (PodCIDR), announcer's sessions must come from another address of the node: transport.sourceInterface in the BGPPeerConfig
+        CiliumBGPAdvertisement services: announcer advertises only Services. To keep Cilium's BGP for the other types (PodCIDR), give announcer's sessions a different source IP with transport.sourceInterface in the BGPPeerConfig
         "#);
     }
 }

@@ -27,13 +27,17 @@ pub(super) fn convert(objects: &[Value]) -> Migration {
     for object in of_kind(objects, POOL) {
         match pool_spec(object) {
             Ok(spec) => migration.pools.push(LoadBalancerIPPool::new(name_of(object), spec)),
-            Err(error) => migration.notes.push(Note::on(object, format!("skipped, as it cannot be read: {error}"))),
+            Err(error) => {
+                migration.notes.push(Note::on(object, format!("skipped because it cannot be parsed: {error}")))
+            }
         }
     }
     for object in of_kind(objects, POLICY) {
         match policy_spec(object) {
             Ok(spec) => migration.policies.push(L2AnnouncementPolicy::new(name_of(object), spec)),
-            Err(error) => migration.notes.push(Note::on(object, format!("skipped, as it cannot be read: {error}"))),
+            Err(error) => {
+                migration.notes.push(Note::on(object, format!("skipped because it cannot be parsed: {error}")))
+            }
         }
     }
     migration.bgp = bgp::of_cilium(objects, &mut migration.notes);
@@ -43,8 +47,8 @@ pub(super) fn convert(objects: &[Value]) -> Migration {
 /// Cilium's allocator removes the addresses of Services whose pool is deleted, so it must be stopped first.
 pub(super) fn stop() -> Vec<Step> {
     vec![Step::new(
-        "Stop Cilium's allocator. Do not delete its pools before that, or the Services lose their addresses. (If your \
-         version of Cilium's chart has no enableLBIPAM: scale deployment/cilium-operator to 0, delete the \
+        "Stop Cilium's allocator. Do not delete its pools first, or the Services lose their IPs. (If your Cilium \
+         chart has no enableLBIPAM value: scale deployment/cilium-operator to 0, delete the \
          CiliumLoadBalancerIPPools, and scale it up again.)",
         &[
             "helm -n kube-system upgrade cilium cilium/cilium --version <yours> --reuse-values --set enableLBIPAM=false \
@@ -55,8 +59,8 @@ pub(super) fn stop() -> Vec<Step> {
 
 pub(super) fn remove() -> Step {
     Step::new(
-        "Delete Cilium's objects: it stops announcing, and need not restart. Then switch its announcements off. After that, \
-         ANNOUNCER_CLASSLESS may go back to its default.",
+        "Delete Cilium's policies and pools, which stops its announcements without a restart. Then disable L2 \
+         announcements in Cilium. Afterwards, you can reset ANNOUNCER_CLASSLESS to its default.",
         &[
             "kubectl delete ciliuml2announcementpolicies,ciliumloadbalancerippools --all",
             "helm -n kube-system upgrade cilium cilium/cilium --version <yours> --reuse-values --set l2announcements.enabled=false",
@@ -73,7 +77,7 @@ mod tests {
     };
 
     #[test]
-    fn pools_and_policies_of_both_versions_become_ours_field_by_field() {
+    fn converts_cilium_pools_and_policies_of_both_api_versions() {
         let migration = convert(&objects(
             "
 apiVersion: cilium.io/v2

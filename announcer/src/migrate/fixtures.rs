@@ -1,4 +1,4 @@
-//! Helpers for tests: they parse objects, and print the result.
+//! Test helpers for parsing objects and printing results.
 
 use announcer_core::state::ClusterState;
 use serde_json::Value;
@@ -14,7 +14,7 @@ pub(super) fn state(yaml: &str) -> ClusterState {
     list::from_objects(&objects(yaml))
 }
 
-/// A Service of type LoadBalancer with an address, and with further fields in its metadata and spec.
+/// A LoadBalancer Service with an IP and additional metadata and spec fields.
 pub(super) fn service(name: &str, ip: &str, metadata: &str, spec: &str) -> String {
     let (namespace, name) = name.split_once('/').unwrap();
     format!(

@@ -1,7 +1,8 @@
-//! Keeps Cilium's Gateways and Ingresses on the nodes that announce them, while the cluster moves over.
+//! Pins Cilium's Gateways and Ingresses to their current nodes during the migration.
 //!
-//! Their connections end in the Envoy of the node that answers ARP, so they break if another node does. Each gets a policy that names
-//! its present node alone. The other policies come second; they add the other nodes, and the address stays where it is preferred.
+//! Their connections terminate in the Envoy on the node that answers ARP, so they break if the IP moves. Each one gets
+//! a policy that selects only its current node. The general policies are applied afterwards: they add the other nodes,
+//! and the IP stays on its preferred node.
 
 use std::collections::BTreeMap;
 
@@ -19,12 +20,12 @@ use crate::k8s::crd::{L2AnnouncementPolicy, L2AnnouncementPolicySpec};
 /// Cilium has a Lease for each Service that it announces.
 pub(super) const LEASES: ObjectQuery = ObjectQuery { group: "coordination.k8s.io", kind: "Lease", only: None };
 const HOSTNAME: &str = "kubernetes.io/hostname";
-/// The label of the policies that come second, and the selector of the objects that come first.
+/// The label of the policies that are applied second, and the selector of the objects that are applied first.
 const SECOND: (&str, &str) = ("announcer.dev/apply", "second");
 pub(super) const FIRST: &str = "!announcer.dev/apply";
 
-/// Pins each Gateway and Ingress to the holder of its Lease, by a policy of its own. Returns the step that applies the other policies.
-/// None: `objects` has no such Lease, and nothing was changed.
+/// Adds a policy per Gateway and Ingress that pins it to the holder of its Lease. Returns the step that applies the
+/// other policies, or `None` without any change if `objects` has no such Lease.
 pub(super) fn pin(
     migration: &mut Migration,
     objects: &[Value],
@@ -52,8 +53,8 @@ pub(super) fn pin(
     if !own.is_empty() {
         migration.notes.push(Note::new(
             abbreviated_list("Service", own),
-            "if announcer has no L2AnnouncementPolicy yet, write one for this before you begin: from the first policy on, only \
-             what a policy selects is announced",
+            "if announcer has no L2AnnouncementPolicy yet, create one for these Services before you begin: once \
+             any policy exists, only selected Services are announced",
         ));
     }
     let is_selected = |(name, service): &(&ObjectName, &Service)| {
@@ -62,9 +63,10 @@ pub(super) fn pin(
     let others = served(state, settings).filter(is_selected).map(|(name, _)| name);
     let apply = format!("kubectl apply -f FILE -l '{}'", bgp::NOT_LAST);
     Some(Step {
-        text: "Wait until the nodes that announce Cilium's Gateways do so for announcer, so that their connections go on. Then \
-               apply the other policies; until then, no node takes a Gateway over. If Cilium's agents have restarted since these \
-               objects were made, other nodes may have the Gateways: make and apply them anew before the step above."
+        text: "Wait until announcer announces each Cilium Gateway from its current node, so that connections \
+             survive. Then apply the other policies; until then, Gateways cannot fail over. If Cilium's agents \
+             have restarted since these objects were generated, the Gateways may have moved: generate and apply \
+             the objects again before the previous step."
             .to_owned(),
         commands: waits(&services).chain([apply]).chain(waits(others)).collect(),
     })
@@ -117,7 +119,7 @@ mod tests {
     };
 
     #[test]
-    fn a_gateway_is_pinned_to_the_holder_of_its_lease_and_other_services_are_not() {
+    fn only_gateways_are_pinned_to_lease_holder() {
         let lease = |service: &str| {
             format!(
                 "---\n{{kind: Lease, metadata: {{name: cilium-l2announce-web-{service}}}, spec: {{holderIdentity: n2}}}}\n"

@@ -1,5 +1,5 @@
-//! Addresses that Services have but no pool contains: they were set by hand, by DHCP, or from a pool that has changed
-//! since.
+//! Handles Service IPs that are outside all pools because they were assigned manually, by DHCP, or from a pool that has
+//! since changed.
 
 use std::net::IpAddr;
 
@@ -49,8 +49,7 @@ pub(super) fn add_pool(provider: Provider, migration: &mut Migration, state: &Cl
     migration.notes.push(Note::new(
         format!("LoadBalancerIPPool {}", pool.name_any()),
         format!(
-            "contains the addresses that Services have but no pool of {} contains; a Service gets one of them only if \
-             it requests it",
+            "holds the Service IPs that are outside all {} pools; they are assigned only on request",
             provider.name()
         ),
     ));
@@ -90,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_range_that_is_a_network_is_written_as_one() {
+    fn aligned_range_is_written_as_cidr() {
         let written = |first: &str, last: &str| {
             let [first, last]: [IpAddr; 2] = [first, last].map(|text| text.parse().unwrap());
             let ranges = [(number(first), number(last))].into_iter().collect();

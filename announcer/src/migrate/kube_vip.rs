@@ -30,20 +30,17 @@ const GLOBAL: &str = "global";
 const REQUESTED_IPS: &str = "kube-vip.io/loadbalancerIPs";
 const INTERFACE: &str = "kube-vip.io/serviceInterface";
 
-/// Unsupported annotations, with what to do about them.
+/// Unsupported annotations, each with a remedy.
 const UNSUPPORTED_ANNOTATIONS: [(&str, &str); 6] = [
-    (
-        "kube-vip.io/egress",
-        "announcer does not change the source of connections that pods open: they use their node's address",
-    ),
-    ("kube-vip.io/serviceVLAN", "create the VLAN's link on the nodes, and name it in the agents' --interface"),
-    ("kube-vip.io/forwardUPNP", "announcer does not configure routers by UPnP: forward the ports there by hand"),
-    ("kube-vip.io/loadbalancerHostname", "announcer sends no host name to a DHCP server: use external-dns"),
-    ("kube-vip.io/ddns", "announcer sends no host name to a DHCP server: use external-dns"),
+    ("kube-vip.io/egress", "announcer has no egress feature: outgoing connections from pods use the node's IP"),
+    ("kube-vip.io/serviceVLAN", "create the VLAN interface on the nodes, and select it with the agents' --interface"),
+    ("kube-vip.io/forwardUPNP", "announcer does not support UPnP: configure port forwarding on the router manually"),
+    ("kube-vip.io/loadbalancerHostname", "announcer does not send a host name to the DHCP server: use external-dns"),
+    ("kube-vip.io/ddns", "announcer does not send a host name to the DHCP server: use external-dns"),
     (
         "kube-vip.io/ignore",
-        "kube-vip ignores these Services, but announcer would serve them: create them again with the loadBalancerClass \
-         of the load balancer that serves them",
+        "kube-vip ignores these Services, but announcer would handle them: re-create them with the \
+         loadBalancerClass of their load balancer",
     ),
 ];
 
@@ -109,8 +106,9 @@ pub(super) fn convert(objects: &[Value], state: &ClusterState) -> Migration {
         }
         None => migration.notes.push(Note::new(
             "ConfigMap kube-system/kubevip",
-            "there is none, so the pools contain only the addresses that Services have. If kube-vip-cloud-provider has \
-             another ConfigMap, pass it with --file, along with `kubectl get services -A -o yaml`",
+            "not found, so the pools contain only the IPs that Services already have. If kube-vip-cloud-provider \
+             uses another ConfigMap, pass it with --file, along with the output of `kubectl get services -A -o \
+             yaml`",
         )),
     }
     migration.policies = policies(&data);
@@ -118,8 +116,8 @@ pub(super) fn convert(objects: &[Value], state: &ClusterState) -> Migration {
     migration.edits = served().filter_map(fix_dhcp_address).collect();
     if !migration.edits.is_empty() {
         let names = migration.edits.iter().map(|edit| edit.service.to_string()).collect();
-        let text = "they have their addresses from DHCP. announcer does not take the leases over: the steps make the present \
-                    addresses permanent. Reserve them at the DHCP server, or it may give them to other hosts";
+        let text = "these Services have IPs from DHCP. announcer does not take over the leases; the migration steps make \
+             the current IPs static. Reserve them on the DHCP server, or it may assign them to other hosts";
         migration.notes.push(Note::new(abbreviated_list("Service", names), text));
     }
     for (key, text) in UNSUPPORTED_ANNOTATIONS {
@@ -137,16 +135,16 @@ pub(super) fn convert(objects: &[Value], state: &ClusterState) -> Migration {
     let names: Vec<String> = served().filter(has_own_link).map(|(name, _)| name.to_string()).collect();
     if !names.is_empty() {
         let text = format!(
-            "{INTERFACE}: announcer announces an address on links whose network it is in; if that is not enough, \
-             create an L2AnnouncementPolicy with interfaces for them"
+            "{INTERFACE} is not supported: announcer announces an IP on the interfaces in its subnet. To override \
+             that, create an L2AnnouncementPolicy with spec.interfaces for these Services"
         );
         migration.notes.push(Note::new(abbreviated_list("Service", names), text));
     }
     migration
 }
 
-/// The keys that have an effect. For each namespace this is the first that exists of cidr-<namespace>, cidr-global,
-/// range-<namespace> and range-global.
+/// Parses the effective ConfigMap keys. For each namespace, the first existing key of `cidr-<namespace>`,
+/// `cidr-global`, `range-<namespace>` and `range-global` applies.
 fn sources(config: &Value, data: &BTreeMap<String, String>, notes: &mut Vec<Note>) -> Vec<Source> {
     let of = |kind: &str| -> BTreeSet<String> {
         let names = data.keys().filter_map(|key| key.strip_prefix(kind)).filter(|name| *name != GLOBAL);
@@ -165,7 +163,7 @@ fn sources(config: &Value, data: &BTreeMap<String, String>, notes: &mut Vec<Note
             _ => continue,
         };
         if kind == "range" && (has_global_cidr || cidrs.contains(name)) {
-            notes.push(Note::on(config, format!("{key} has no effect, as a cidr takes precedence, and is skipped")));
+            notes.push(Note::on(config, format!("{key} is skipped because a cidr key takes precedence")));
             continue;
         }
         let mut ranges = [vec![], vec![]];
@@ -173,13 +171,11 @@ fn sources(config: &Value, data: &BTreeMap<String, String>, notes: &mut Vec<Note
             match range(part, skip_ends) {
                 Some((first, _)) if first.is_unspecified() => notes.push(Note::on(
                     config,
-                    format!("{key} is for DHCP: for new Services, make a pool with `dhcp: {{}}`"),
+                    format!("{key} selects DHCP: for new Services, create a pool with `dhcp: {{}}`"),
                 )),
                 Some((first, last)) => ranges[usize::from(first.is_ipv6())].push((number(first), number(last))),
-                None => notes.push(Note::on(
-                    config,
-                    format!("{key}: {part:?} is neither a network nor a range, and is skipped"),
-                )),
+                None => notes
+                    .push(Note::on(config, format!("{key}: skipped {part:?}, which is neither a CIDR nor a range"))),
             }
         }
         sources.push(Source { scope, ranges: ranges.map(|ranges| ranges.into_iter().collect()) });
@@ -187,7 +183,7 @@ fn sources(config: &Value, data: &BTreeMap<String, String>, notes: &mut Vec<Note
     sources
 }
 
-/// Reads `10.0.0.0/24` or `10.0.0.1-10.0.0.9`. `skip_ends`: without a network's first and last address.
+/// Parses `10.0.0.0/24` or `10.0.0.1-10.0.0.9`. `skip_ends` excludes the network and broadcast addresses.
 fn range(text: &str, skip_ends: bool) -> Option<(IpAddr, IpAddr)> {
     if let Some((first, last)) = text.split_once('-') {
         let (first, last): (IpAddr, IpAddr) = (first.trim().parse().ok()?, last.trim().parse().ok()?);
@@ -253,12 +249,13 @@ fn unique(name: String, taken: &mut BTreeSet<String>) -> String {
     free
 }
 
-/// The link on which a namespace's Services are announced.
+/// The interface on which a namespace's Services are announced.
 fn interface<'a>(data: &'a BTreeMap<String, String>, namespace: &str) -> Option<&'a String> {
     data.get(&format!("interface-{namespace}")).or_else(|| data.get("interface-global"))
 }
 
-/// kube-vip announces every Service. Namespaces with a link of their own get a policy of their own.
+/// Builds policies that announce every Service, as kube-vip does. Namespaces with their own interface get a separate
+/// policy.
 fn policies(data: &BTreeMap<String, String>) -> Vec<L2AnnouncementPolicy> {
     let mut links = BTreeMap::<&str, BTreeSet<String>>::new();
     for (key, link) in data {
@@ -287,17 +284,17 @@ fn policies(data: &BTreeMap<String, String>) -> Vec<L2AnnouncementPolicy> {
 fn unsupported_settings(config: &Value, data: &BTreeMap<String, String>) -> Vec<Note> {
     let mut notes = Vec::new();
     if data.get("search-order").is_some_and(|order| order == "desc") {
-        notes.push(Note::on(config, "search-order: announcer assigns the lowest free address first, not the highest"));
+        notes.push(Note::on(config, "search-order is not supported: announcer always assigns the lowest free IP"));
     }
     if data.iter().any(|(key, value)| key.starts_with("allow-share-") && value == "true") {
-        let text = "allow-share: with announcer, Services share an address only if they have the same annotation \
-                    announcer.dev/sharing-key. The steps add it to Services that share one now";
+        let text = "allow-share is not supported: Services share an IP only if they have the same \
+             announcer.dev/sharing-key annotation. The migration steps add it to Services that already share an IP";
         notes.push(Note::on(config, text));
     }
     notes
 }
 
-/// For a Service that requests any address from DHCP: makes it request the address that it has.
+/// Returns the edit that makes a DHCP Service request its current IP. `None` for other Services.
 fn fix_dhcp_address((name, service): (&ObjectName, &Service)) -> Option<ServiceEdit> {
     let is_any_address =
         |text: &String| text.split(',').any(|part| part.trim().parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified()));
@@ -315,9 +312,9 @@ fn fix_dhcp_address((name, service): (&ObjectName, &Service)) -> Option<ServiceE
 
 pub(super) fn stop() -> Vec<Step> {
     vec![Step::new(
-        "If a Service uses kube-vip's control plane VIP, give it another IP first: announcer would take the VIP over and \
-         reject connections to the API server. Then stop kube-vip's cloud provider, if it is installed. kube-vip itself \
-         keeps announcing.",
+        "If a Service uses kube-vip's control plane VIP, give it another IP first; otherwise announcer would take \
+         over the VIP and reject connections to the API server. Then stop kube-vip's cloud provider, if it is \
+         installed. kube-vip itself keeps announcing.",
         &["kubectl -n kube-system scale deployment/kube-vip-cloud-provider --replicas=0"],
     )]
 }
@@ -326,8 +323,9 @@ pub(super) fn stop() -> Vec<Step> {
 pub(super) fn remove() -> Step {
     Step::new(
         "Disable kube-vip for Services; for a static pod, set the variable in its manifest. kube-vip restarts and keeps the \
-         control plane VIP. Delete kube-vip only if cp_enable is not true. If kube-vip advertises Services by BGP, \
-         configure announcer's sessions before this step (deploy/bgp.md). Afterwards, ANNOUNCER_CLASSLESS may go back to its default.",
+         control plane VIP. Delete kube-vip only if cp_enable is not true. If kube-vip advertises Services over BGP, \
+         configure announcer's sessions before this step (docs/guides/bgp.md). Afterwards, you can reset \
+         ANNOUNCER_CLASSLESS to its default.",
         &["kubectl -n kube-system set env daemonset/kube-vip-ds svc_enable=false"],
     )
 }

@@ -62,8 +62,8 @@ fn pool(object: &Value, objects: &[Value], notes: &mut Vec<Note>) -> LoadBalance
     let selector = union(&services).unwrap_or_else(|| {
         notes.push(Note::on(
             object,
-            "its serviceSelectors are alternatives that no single selector can express: the pool is for all Services \
-             in its namespaces. Give the Services a common label, and name it in the pool's serviceSelector",
+            "the serviceSelectors cannot be merged into one selector, so the pool applies to all Services in its \
+             namespaces. Give the Services a common label and select it in the pool's serviceSelector",
         ));
         LabelSelector::default()
     });
@@ -95,7 +95,7 @@ pub(super) fn block(text: &str) -> AddressBlock {
     }
 }
 
-/// The namespaces whose Services may use the pool; None: all.
+/// The namespaces whose Services may use the pool. `None` means all.
 fn namespaces(object: &Value, objects: &[Value], notes: &mut Vec<Note>) -> Option<BTreeSet<String>> {
     let allocation = &object["spec"]["serviceAllocation"];
     let named = allocation["namespaces"].as_array().map(Vec::as_slice).unwrap_or_default();
@@ -108,8 +108,8 @@ fn namespaces(object: &Value, objects: &[Value], notes: &mut Vec<Note>) -> Optio
     if known.is_empty() {
         notes.push(Note::on(
             object,
-            "its namespaceSelectors need the cluster's Namespaces, which are not in the files: the pool is for all \
-             namespaces. Add `kubectl get namespaces -o yaml` to the files, or read the cluster",
+            "cannot evaluate the namespaceSelectors because the files contain no Namespaces, so the pool applies \
+             to all namespaces. Add the output of `kubectl get namespaces -o yaml` to the files, or omit --file",
         ));
         return None;
     }
@@ -122,8 +122,8 @@ fn namespaces(object: &Value, objects: &[Value], notes: &mut Vec<Note>) -> Optio
     notes.push(Note::on(
         object,
         format!(
-            "its namespaceSelectors stand for the namespaces that they select now ({}): name later ones in the pool's \
-             serviceSelector",
+            "the namespaceSelectors are replaced with the namespaces that they currently match ({}): add future \
+             namespaces to the pool's serviceSelector",
             shown.join(", ")
         ),
     ));
@@ -182,9 +182,9 @@ fn policies(
             None => notes.push(Note::on(
                 object,
                 format!(
-                    "it is for addresses of pool {} alone, while announcer's policies select Services: this one \
-                     applies to addresses of all pools. Each is announced on links whose network it is in; to restrict \
-                     Services to certain nodes, name their labels in the policy's serviceSelector",
+                    "restricted to pool {}, but announcer's policies select Services, so the converted policy \
+                     applies to all pools. Each IP is announced on the interfaces in its subnet. To restrict \
+                     Services to certain nodes, select their labels in the policy's serviceSelector",
                     selected.join(", ")
                 ),
             )),
@@ -223,21 +223,21 @@ fn unsupported(objects: &[Value], pools: &[&Value]) -> Vec<Note> {
     for pool in pools.iter().filter(|pool| !l2.is_empty() && pool["kind"] == POOL && !on_lan.contains(name_of(pool))) {
         notes.push(Note::on(
             pool,
-            "MetalLB does not announce its addresses by L2. announcer does, if a policy selects their Services; \
-             addresses outside the nodes' networks are reachable only if your router has a route to the nodes for them",
+            "MetalLB does not announce this pool over L2, but announcer does if a policy selects its Services. \
+             IPs outside the node subnets are reachable only if your router has a route for them",
         ));
     }
     let has_bgp = of_kind(objects, bgp::METALLB[0]).next().is_some();
     if l2.is_empty() && !pools.is_empty() && !has_bgp {
-        let text = "there is none, so there is no L2AnnouncementPolicy either, and announcer would announce nothing: \
-                    create one with spec.loadBalancerIPs: true";
+        let text = "none found, so no L2AnnouncementPolicy was generated and nothing would be announced: create one with \
+             spec.loadBalancerIPs: true";
         notes.push(Note::new("L2Advertisement", text));
     }
     let is_old = |object: &&Value| object["data"]["config"].as_str().is_some_and(|text| text.contains("address-pools"));
     for object in of_kind(objects, "ConfigMap").filter(is_old) {
         notes.push(Note::on(
             object,
-            "the configuration of MetalLB before 0.13 is not read: convert it to objects with MetalLB's own converter \
+            "the ConfigMap format of MetalLB before 0.13 is not supported: convert it with MetalLB's converter \
              (image quay.io/metallb/configmaptocrs), and pass the result with --file",
         ));
     }
@@ -248,16 +248,17 @@ fn unsupported(objects: &[Value], pools: &[&Value]) -> Vec<Note> {
 pub(super) fn stop(objects: &[Value]) -> Vec<Step> {
     let namespace = of_kind(objects, POOL).find_map(|pool| pool["metadata"]["namespace"].as_str()).unwrap_or(NAMESPACE);
     vec![Step::new(
-        "Stop MetalLB's controller. Do not delete its pools before that, or the Services lose their addresses. Its \
-         speakers go on announcing. (With Helm, the Deployment is named after the release: metallb-controller.)",
+        "Stop MetalLB's controller. Do not delete its pools first, or the Services lose their IPs. Its speakers \
+         keep announcing. (With Helm, the Deployment is named after the release: metallb-controller.)",
         &[&format!("kubectl -n {namespace} scale deployment/controller --replicas=0")],
     )]
 }
 
 pub(super) fn remove() -> Step {
     Step::new(
-        "Uninstall MetalLB the way it was installed. If you reach the API server through a Service, the connection may \
-         drop for a few seconds: run the command again. After that, ANNOUNCER_CLASSLESS may go back to its default.",
+        "Uninstall MetalLB with the tool that installed it. If you reach the API server through a Service, the \
+         connection may drop for a few seconds: run the command again. Afterwards, you can reset \
+         ANNOUNCER_CLASSLESS to its default.",
         &["helm -n metallb-system uninstall metallb   # or: kubectl delete -f <its manifest>"],
     )
 }

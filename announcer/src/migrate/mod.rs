@@ -46,7 +46,7 @@ pub struct ObjectQuery {
     pub only: Option<(&'static str, &'static str)>,
 }
 
-/// announcer's objects for those of another load balancer, and what the user must know and do.
+/// A migration plan: the converted objects, the differences and the steps.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Migration {
     pub pools: Vec<LoadBalancerIPPool>,
@@ -63,7 +63,7 @@ pub struct Migration {
     pub address_changes: Vec<AddressChange>,
 }
 
-/// Something that will not be the same as before.
+/// A difference in behaviour after the migration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Note {
     /// The object, such as `BGPPeer metallb-system/router`.
@@ -76,11 +76,11 @@ pub struct Note {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Step {
     pub text: String,
-    /// Its command lines.
+    /// Shell commands for this step.
     pub commands: Vec<String>,
 }
 
-/// A change of a Service, which the user must make.
+/// A change that the user must make to a Service.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServiceEdit {
     pub service: ObjectName,
@@ -99,7 +99,7 @@ pub struct AddressChange {
 }
 
 impl Provider {
-    /// The objects to read from a cluster, besides Services and Nodes.
+    /// The objects to read from a cluster, in addition to Services and Nodes.
     #[must_use]
     pub fn queries(self) -> &'static [ObjectQuery] {
         match self {
@@ -109,7 +109,7 @@ impl Provider {
         }
     }
 
-    /// The name as its project writes it.
+    /// The product's official name.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -119,7 +119,7 @@ impl Provider {
         }
     }
 
-    /// Default values of `spec.loadBalancerClass` with which Services select it.
+    /// The provider's default `spec.loadBalancerClass` values.
     fn classes(self) -> &'static [&'static str] {
         match self {
             Self::Cilium => &names::CILIUM_CLASSES,
@@ -128,7 +128,7 @@ impl Provider {
         }
     }
 
-    /// Whether the Service bears traces of having been served by it.
+    /// Whether the Service has a condition, annotation or label that this provider sets.
     fn has_served(self, service: &Service) -> bool {
         let has_annotation = |keys: &[&str]| keys.iter().any(|key| service.annotations.contains_key(*key));
         match self {
@@ -168,7 +168,7 @@ impl Migration {
     /// The objects to apply, without fields that have their default values.
     ///
     /// # Errors
-    /// None in practice, as the objects are plain data.
+    /// Fails if an object cannot be serialized, which is not expected for plain data.
     pub fn objects(&self) -> serde_json::Result<Vec<Value>> {
         let pools = self.pools.iter().map(without_defaults);
         pools.chain(self.policies.iter().map(without_defaults)).chain(self.bgp.iter().cloned().map(Ok)).collect()
@@ -269,7 +269,7 @@ fn steps(
     let mut steps = vec![
         bypass,
         Step::new(
-            "Install the CRDs, and apply these objects (the Services stay with the old load balancer so far):",
+            "Install the CRDs and apply these objects (the old load balancer still handles the Services):",
             &["kubectl apply -k deploy/crds", &apply],
         ),
     ];
@@ -280,15 +280,12 @@ fn steps(
     });
     if !migration.edits.is_empty() {
         let commands = migration.edits.iter().flat_map(ServiceEdit::commands).collect();
-        steps.push(Step {
-            text: "Change these Services, so that announcer gives them the same addresses:".to_owned(),
-            commands,
-        });
+        steps.push(Step { text: "Update these Services so that they keep their IPs:".to_owned(), commands });
     }
     steps.push(Step {
         text: format!(
-            "Install announcer with {} in the environment of its DaemonSet, or add that to an existing installation. \
-             It takes the Services over with their present addresses.{}",
+            "Install announcer with {} in the environment of its DaemonSet, or add this to an existing \
+             installation. announcer takes over the Services with their current IPs.{}",
             env.join(" and "),
             if settings.classes.is_empty() {
                 ""
@@ -299,7 +296,7 @@ fn steps(
         commands: vec![
             format!("kubectl -n announcer-system set env ds/announcer {}", env.join(" ")),
             "kubectl -n announcer-system rollout status ds/announcer".to_owned(),
-            "kubectl get services -A   # the same addresses as before".to_owned(),
+            "kubectl get services -A   # the IPs must be unchanged".to_owned(),
         ],
     });
     steps.extend(after_gateways);

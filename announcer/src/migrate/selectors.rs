@@ -5,18 +5,18 @@ use serde_json::Value;
 
 use crate::k8s::crd::{LabelSelector, LabelSelectorOperator, LabelSelectorRequirement};
 
-/// Reads a list of alternative selectors. Unreadable entries are skipped.
+/// Parses a list of ORed selectors, skipping invalid entries.
 pub(super) fn list(value: &Value) -> Vec<LabelSelector> {
     let entries = value.as_array().map(Vec::as_slice).unwrap_or_default();
     entries.iter().filter_map(read).collect()
 }
 
-/// Reads a selector; None: it is absent or unreadable.
+/// Parses a selector. `None` if it is absent or invalid.
 pub(super) fn read(value: &Value) -> Option<LabelSelector> {
     serde_json::from_value(value.clone()).ok()
 }
 
-/// One selector that is equivalent to the alternatives in `selectors`; None: there is no such selector.
+/// Merges ORed selectors into one equivalent selector. `None` if that is not possible.
 pub(super) fn union(selectors: &[LabelSelector]) -> Option<LabelSelector> {
     let [first, rest @ ..] = selectors else { return Some(LabelSelector::default()) };
     if rest.iter().all(|other| other == first) {
@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn several_selectors_are_one_where_they_name_values_of_one_label() {
+    fn selectors_on_same_label_are_merged() {
         let one = union(&selectors(
             "[{matchLabels: {app: b}}, {matchExpressions: [{key: app, operator: In, values: [a, b]}]}]",
         ));

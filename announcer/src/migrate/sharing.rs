@@ -52,7 +52,7 @@ mod tests {
     use crate::migrate::fixtures::{service, state};
 
     #[test]
-    fn services_that_share_an_address_get_the_key_and_consent_that_they_lack() {
+    fn services_sharing_ip_get_missing_sharing_annotations() {
         let key = "annotations: {metallb.io/allow-shared-ip: k}";
         let state = state(
             &[

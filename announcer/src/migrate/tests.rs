@@ -1,4 +1,4 @@
-//! The order of the steps. The API server may be reachable only through the load balancer that they replace.
+//! Tests the order of the migration steps. The API server may be reachable only through the old load balancer.
 
 use super::{
     Provider,

@@ -2,24 +2,26 @@ use std::io;
 
 use crate::datapath;
 
-/// Why replies may be masqueraded, with the consequence.
+/// An error in maintaining the NAT rules. Each message states the consequence.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error(
-        "the nftables chain that keeps replies from being masqueraded cannot be {doing} ({source}): UDP clients of a \
-         VIP that pause for longer than the kernel's net.netfilter.nf_conntrack_udp_timeout_stream may get replies \
-         from a node's address; raise that timeout, or use a kernel with nf_tables"
+        "the nftables chain that exempts replies from masquerading cannot be {doing}: {source}; UDP clients that \
+         are idle for longer than net.netfilter.nf_conntrack_udp_timeout_stream may get replies from a node IP; \
+         raise that timeout, or use a kernel with nf_tables"
     )]
     Chain { doing: &'static str, source: io::Error },
     #[error(
-        "this node's own packets, and those that pass through it from a VPN, may not reach VIPs: the nftables table for them \
-         cannot be changed ({source}); a kernel with nf_tables is needed"
+        "cannot update the nftables table for local traffic: {source}; traffic from this node, or routed through \
+         it from a VPN, may not reach VIPs; the kernel must support nf_tables"
     )]
     Services { source: io::Error },
-    #[error("cannot find out whether this node masquerades ({source}); the rules for replies stay as they are")]
+    #[error("cannot check whether this node masquerades: {source}; keeping the current rules for replies")]
     Inspect { source: io::Error },
-    #[error("cannot find the links of this node's pods ({source}); the programs on them stay as they are")]
+    #[error("cannot look up the pod interfaces on this node: {source}; keeping the current attachments")]
     Routes { source: io::Error },
-    #[error("late replies of pods behind {links} may be masqueraded: {source}")]
+    #[error(
+        "cannot update the tc program on pod interfaces {links}: {source}; replies on idle flows may be masqueraded"
+    )]
     Links { links: String, source: datapath::Error },
 }

@@ -1,5 +1,5 @@
-//! Expressions of nf_tables, of which rules consist. Registers have 32 bits ([`Register::Reg32_00`] and those after it);
-//! what is longer takes the next ones too.
+//! Builders for nf_tables rule expressions. Registers ([`Register::Reg32_00`] and up) have 32 bits; longer values span
+//! consecutive registers.
 
 use netlink_packet_netfilter::nftables::{
     Bitwise, Cmp, DataAttribute, Expressions, Immediate, Lookup, Meta, MetaKey, Operator, Payload, Register, Verdict,
@@ -18,12 +18,12 @@ fn value(bytes: &[u8]) -> DataAttribute {
     DataAttribute::Value(bytes.to_vec())
 }
 
-/// Register `number` from the first.
+/// The 32-bit register with this zero-based index.
 pub(super) fn register(number: u32) -> Register {
     Register::from(u32::from(Register::Reg32_00) + number)
 }
 
-/// Loads what is known about the packet.
+/// Loads packet metadata (`meta`).
 pub(super) fn load_meta(key: MetaKey, to: Register) -> Expressions {
     Expressions::Meta(vec![Meta::DestinationRegister(to), Meta::Key(key)])
 }
@@ -38,7 +38,7 @@ pub(super) fn load(header: Header, offset: u32, len: u32, to: Register) -> Expre
     ])
 }
 
-/// The rule ends here unless the register has this value.
+/// Matches if the register has this value.
 pub(super) fn equals(register: Register, bytes: &[u8]) -> Expressions {
     Expressions::Cmp(vec![Cmp::SourceRegister(register), Cmp::Op(Operator::Equal), Cmp::Data(value(bytes))])
 }
@@ -54,14 +54,15 @@ pub(super) fn bits(register: Register, mask: u32) -> Expressions {
     ])
 }
 
-/// The rule ends here unless the set has the key that begins in `key`. `data`: where to put what a map has for it.
+/// Matches if the set contains the key that starts at register `key`. For a map, the value is loaded into `data`.
 pub(super) fn look_up(set: &str, key: Register, data: Option<Register>) -> Expressions {
     let mut attributes = vec![Lookup::Set(set.to_owned()), Lookup::SourceRegister(key)];
     attributes.extend(data.map(Lookup::DestinationRegister));
     Expressions::Lookup(attributes)
 }
 
-/// Adds the key that begins in `key` to a dynamic set, or restarts its timeout. The rule ends here if the set is full.
+/// Adds the key that starts at register `key` to a dynamic set, or refreshes its timeout. Does not match if the set is
+/// full.
 pub(super) fn update(set: &str, key: Register) -> Expressions {
     // From <linux/netfilter/nf_tables.h>.
     const NFTA_DYNSET_SET_NAME: u16 = 1;
@@ -76,7 +77,7 @@ pub(super) fn update(set: &str, key: Register) -> Expressions {
     Expressions::Other { expression_type: "dynset".to_owned(), attributes }
 }
 
-/// Ends the chain with a verdict; `chain`: where to go on.
+/// Issues a verdict. `chain` is the target of a jump.
 pub(super) fn verdict(code: Verdict, chain: Option<&str>) -> Expressions {
     let mut attributes = vec![VerdictAttribute::Code(code)];
     attributes.extend(chain.map(|chain| VerdictAttribute::Chain(chain.to_owned())));
@@ -86,8 +87,8 @@ pub(super) fn verdict(code: Verdict, chain: Option<&str>) -> Expressions {
     ])
 }
 
-/// An expression that the netlink crate has no type for. `attributes`: numbers from <linux/netfilter/nf_tables.h>, each with
-/// its value.
+/// Builds an expression for which the netlink crate has no type. `attributes` are type and value pairs from
+/// <linux/netfilter/nf_tables.h>.
 pub(super) fn other(kind: &str, attributes: &[(u16, u32)]) -> Expressions {
     let attributes = attributes.iter().map(|(kind, number)| DefaultNla::new(*kind, number.to_be_bytes().to_vec()));
     Expressions::Other { expression_type: kind.to_owned(), attributes: attributes.collect() }

@@ -1,18 +1,17 @@
-//! Rules for the kernel's NAT: replies to a VIP's clients are exempted from masquerading by other software, such as the CNI,
-//! and VIPs are translated for packets that never meet the programs ([`services`]).
+//! Kernel NAT rules. They exempt replies to a VIP's clients from masquerading by other software, such as the CNI, and
+//! translate VIPs for packets that bypass the datapath (`services`).
 //!
-//! The kernel decides once for each flow whether to masquerade its source: at the flow's first packet. For a client of
-//! a VIP that is the client's packet, which nobody masquerades. But connection tracking forgets a UDP flow after 30 to
-//! 120 s of silence. The pod's next packet then counts as a new flow, the CNI's rules give it the node's address, and
-//! the client does not recognise it as a reply from the VIP. Therefore
+//! The kernel decides whether to masquerade a flow at its first packet. For a VIP that is the client's packet, which is
+//! not masqueraded. But conntrack expires an idle UDP flow after 30 to 120 s. The pod's next packet then starts a new
+//! flow, the CNI's rules rewrite its source to the node's IP, and the client does not recognise it as a reply from the
+//! VIP. To prevent this:
 //!
-//! - a program on the host's side of the pods' links marks packets of flows that arrived through a VIP;
-//! - an nftables chain that runs just before the others translates marked packets from local endpoints to their own
-//!   source, so that no later chain changes it ([`rules`]).
+//! - a tc program on the host side of the pod interfaces marks packets of flows that arrived through a VIP;
+//! - an nftables chain that runs just before the others SNATs marked packets from local endpoints to their existing
+//!   source, so that no later chain changes it (`rules`).
 //!
-//! Flows that a pod begins itself have no mark and are masqueraded as usual. A NAT chain enables connection tracking
-//! for the whole node, so announcer's chain exists only while another one does.
-//!
+//! Flows that a pod initiates have no mark and are masqueraded as usual. A NAT chain enables conntrack for the whole
+//! node, so announcer's chain exists only while another one does.
 
 mod error;
 mod expression;
@@ -47,7 +46,7 @@ pub const TABLES: [&str; 2] = [rules::TABLE, services::TABLE];
 /// Removes one of [`TABLES`]. Returns whether it existed; false on a kernel without nf_tables.
 ///
 /// # Errors
-/// The kernel refuses the request.
+/// Fails if the kernel rejects the request.
 pub fn remove(table: &str) -> io::Result<bool> {
     nftables::remove(table)
 }
@@ -62,20 +61,20 @@ pub struct Settings {
     pub mark: u32,
 }
 
-/// What the rules depend on.
+/// The local endpoints and Services from which the rules are built.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ServedHere {
     /// Addresses of endpoints on this node. Their replies must not be masqueraded.
     pub endpoints: BTreeSet<IpAddr>,
     /// The same endpoints with their ports and protocols. The rule for replies matches no other source.
     pub endpoint_ports: BTreeSet<(SocketAddr, Protocol)>,
-    /// Interfaces through which clients' packets arrive: never a pod's.
+    /// Indexes of the interfaces on which client traffic arrives. They are never treated as pod interfaces.
     pub uplinks: BTreeSet<u32>,
-    /// VIPs to translate for packets of this node, and for those that pass through it.
+    /// VIPs to translate for locally generated and routed packets.
     pub services: BTreeMap<Frontend, NodeService>,
 }
 
-/// The thread that maintains the tables and the programs. They stay when it ends.
+/// Handle of the thread that maintains the nftables tables and tc programs. Both remain after it exits.
 #[derive(Debug)]
 pub struct NatRules {
     /// The thread ends when this is dropped.
@@ -99,11 +98,12 @@ impl NatRules {
         Ok(Self { updates, last_sent: ServedHere::default(), errors })
     }
 
-    /// Replaces what the rules depend on.
+    /// Replaces the endpoints and Services from which the rules are built.
     pub fn set(&mut self, served: ServedHere) {
         if self.last_sent != served {
             self.last_sent.clone_from(&served);
-            // This cannot fail: the thread ends only with the process, as a panic in any thread ends that.
+            // Cannot fail: the thread exits only with the process, because a panic in any thread terminates the
+            // process.
             let _ = self.updates.send(served);
         }
     }
@@ -116,7 +116,7 @@ impl NatRules {
 }
 
 fn run(settings: &Settings, updates: &mpsc::Receiver<ServedHere>, errors: &Mutex<BTreeSet<String>>) {
-    // Before the first update, the chain and the programs of an earlier run stay as they are.
+    // Before the first update, leave the chain and tc programs of the previous agent in place.
     let Ok(mut served) = updates.recv() else { return };
     let mut reconciler = Reconciler::new(settings.clone());
     loop {

@@ -1,4 +1,4 @@
-//! Netlink requests to the kernel, and their answers.
+//! Blocking netlink requests and responses.
 
 use std::{io, marker::PhantomData, mem::size_of, os::fd::AsRawFd, time::Duration};
 
@@ -9,7 +9,7 @@ use rtnetlink::{
     sys::{Socket, SocketAddr},
 };
 
-/// The kernel answers at once. This timeout only keeps a bug in this module from blocking the thread.
+/// Receive timeout. The kernel responds immediately, so this only keeps a bug from blocking the thread.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum datagram size in bytes for which the default send buffer (net.core.wmem_default, 208 KiB) is used.
@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_datagram_is_split_at_aligned_messages_and_garbage_ends_it() {
+    fn splits_aligned_messages_and_stops_at_invalid_length() {
         let mut datagram = vec![0_u8; 40];
         datagram[0] = 18;
         datagram[20] = 20;

@@ -37,7 +37,7 @@ pub(super) fn generation() -> io::Result<u32> {
         }
         _ => None,
     });
-    found.ok_or_else(|| io::Error::other("nf_tables did not answer with a generation"))
+    found.ok_or_else(|| io::Error::other("the nf_tables response contains no generation ID"))
 }
 
 /// Whether chains of other software may masquerade.
@@ -71,7 +71,7 @@ pub(super) fn transact(requests: Vec<Request<NetfilterMessage>>) -> io::Result<(
     Netlink::open(NETLINK_NETFILTER)?.request(requests).map(drop)
 }
 
-/// Whether a table of announcer's exists.
+/// Whether the inet table with this name exists.
 pub(super) fn exists(table: &str) -> io::Result<bool> {
     match request(0, NetfilterProtoFamily::Inet, rules::get_table(table)) {
         Ok(_) => Ok(true),
@@ -83,10 +83,10 @@ pub(super) fn exists(table: &str) -> io::Result<bool> {
     }
 }
 
-/// Removes a table of announcer's. Returns whether it existed; false on a kernel without nf_tables.
+/// Removes one of announcer's tables. Returns whether it existed; false on a kernel without nf_tables.
 ///
 /// # Errors
-/// The kernel refuses the request.
+/// Fails if the kernel rejects the request.
 pub(super) fn remove(table: &str) -> io::Result<bool> {
     if !exists(table)? {
         return Ok(false);

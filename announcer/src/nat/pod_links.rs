@@ -1,4 +1,4 @@
-//! Finds the links of this node's pods.
+//! Finds the host-side interfaces of this node's pods.
 
 use std::{collections::BTreeSet, io, net::IpAddr};
 
@@ -54,8 +54,8 @@ fn route_request(ip: IpAddr) -> RouteMessage {
     message
 }
 
-/// The link of a route without a next hop. A pod in the host's network namespace has a local route and needs no
-/// program, as a node's own address is never masqueraded.
+/// The outgoing interface of a directly connected route. A host-network pod has a local route and needs no program,
+/// because node IPs are never masqueraded.
 fn link(answer: &RouteNetlinkMessage) -> Option<u32> {
     let RouteNetlinkMessage::NewRoute(route) = answer else { return None };
     let is_next_hop =
@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_is_behind_the_link_of_its_route_unless_there_is_a_hop_between_or_it_is_the_host() {
+    fn pod_interface_comes_only_from_directly_connected_route() {
         let gateway = RouteAttribute::Gateway(IpAddr::from([10, 0, 0, 1]).into());
         let oif = RouteAttribute::Oif(7);
         assert_eq!(link(&route(RouteType::Unicast, vec![oif.clone()])), Some(7));
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_of_this_host_are_behind_no_link() {
+    fn local_addresses_have_no_pod_interface() {
         let endpoints = ["127.0.0.1", "::1"].map(|ip| ip.parse().unwrap()).into();
         assert!(links(&ServedHere { endpoints, ..ServedHere::default() }).unwrap().is_empty());
     }

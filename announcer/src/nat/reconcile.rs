@@ -1,4 +1,4 @@
-//! Keeps the nftables chain and the programs on the pods' links as they should be.
+//! Reconciles the nftables chain and the tc programs on the pod interfaces.
 
 use std::{collections::BTreeSet, io, net::SocketAddr, time::Duration};
 
@@ -8,8 +8,8 @@ use tracing::info;
 use super::{Error, ServedHere, Settings, nftables, pod_links, rules, services, sets::Elements};
 use crate::datapath::pod_link;
 
-/// A chain that somebody flushed is restored within this time. If nothing has changed, a check reads only one number
-/// from the kernel.
+/// Interval at which a flushed chain is detected and restored. If nothing has changed, a check reads only the ruleset
+/// generation.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Delay after a failure. It is long, as the usual cause is the kernel's version, and each attempt loads programs.
 pub(super) const RETRY_DELAY: Duration = Duration::from_secs(30);
@@ -30,19 +30,19 @@ pub(super) struct Reconciler {
     checked_version: Option<RulesetVersion>,
     /// The local endpoints at the last successful check.
     checked_endpoints: BTreeSet<(SocketAddr, Protocol)>,
-    /// Other software may masquerade, so the chain is needed; None: not known yet.
+    /// Whether other software may masquerade, so that the chain is needed. `None` until the first check.
     is_needed: Option<bool>,
-    /// This run has installed the chain.
+    /// Whether this process has installed the chain.
     is_installed: bool,
-    /// Links that this run has attached the program to.
+    /// Interfaces to which this process has attached the program.
     attached: BTreeSet<u32>,
     services: ServicesTable,
 }
 
-/// What is known about the table for packets that never meet the programs.
+/// The known state of the table for packets that bypass the datapath.
 #[derive(Debug, Default)]
 enum ServicesTable {
-    /// It may be an earlier run's.
+    /// A table from a previous agent may exist.
     #[default]
     Unknown,
     Absent,
@@ -65,7 +65,7 @@ impl Reconciler {
         }
     }
 
-    /// Installs or removes the chain and the programs as needed. The caller repeats this after errors.
+    /// Installs or removes the chain and the tc programs as needed. The caller retries after errors.
     pub(super) fn reconcile(&mut self, served: &ServedHere) -> Vec<Error> {
         let mut errors = Vec::new();
         if let Err(source) = self.reconcile_services(served) {
@@ -87,7 +87,7 @@ impl Reconciler {
     }
 
     fn reconcile_services(&mut self, served: &ServedHere) -> io::Result<()> {
-        // Until all is done, as a failure may leave anything.
+        // The state is unknown until the update succeeds.
         let known = std::mem::take(&mut self.services);
         if served.services.is_empty() {
             if !matches!(known, ServicesTable::Absent) {
@@ -105,7 +105,7 @@ impl Reconciler {
             }
             _ => {
                 nftables::transact(services::install(&served.uplinks))?;
-                info!("this node's own packets, and those that pass through it, reach VIPs by nftables");
+                info!("installed nftables rules for local and routed traffic to VIPs");
                 Elements::new()
             }
         };
@@ -125,7 +125,7 @@ impl Reconciler {
         self.is_needed = Some(is_needed);
         if !is_needed {
             if nftables::remove(rules::TABLE).map_err(|source| Error::Chain { doing: "removed", source })? {
-                info!("no other software on this node masquerades any more; the nftables chain for replies is removed");
+                info!("removed the nftables chain for replies because this node no longer masquerades");
             }
             self.is_installed = false;
         } else if self.is_installed && nftables::is_installed(self.settings.mark).map_err(inspect_error)? {
@@ -134,7 +134,7 @@ impl Reconciler {
         } else {
             nftables::install(self.settings.mark, &rules::elements(endpoints))?;
             if self.is_installed {
-                info!("another program removed the nftables chain for replies; it is installed again");
+                info!("reinstalled the nftables chain for replies, which another process had removed");
             }
             self.is_installed = true;
         }
@@ -144,8 +144,8 @@ impl Reconciler {
         Ok(())
     }
 
-    /// Attaches the program to these links and detaches it from all others. Returns the first error, with the names of
-    /// all links that failed.
+    /// Attaches the program to these interfaces and detaches it from all others. Returns the first error, with the
+    /// names of all interfaces that failed.
     fn reconcile_programs(&mut self, links: &BTreeSet<u32>) -> Result<(), Error> {
         let Settings { pins, sizes, mark } = &self.settings;
         let gone: Vec<u32> = pod_link::pinned(pins).difference(links).copied().collect();

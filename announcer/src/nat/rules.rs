@@ -72,12 +72,12 @@ fn table(name: &str) -> TableMessage {
     TableMessage { attributes: vec![TableAttribute::Name(name.to_owned())] }
 }
 
-/// Request for a table of announcer's.
+/// Builds the request that looks up a table.
 pub(super) fn get_table(name: &str) -> NfTablesMessage {
     NfTablesMessage::GetTable(table(name))
 }
 
-/// Requests of a transaction that replace a table, or make it, without any content.
+/// Builds the requests that create an empty table, replacing any existing one.
 pub(super) fn new_table(name: &str) -> Vec<Request<Message>> {
     let create = NLM_F_REQUEST | NLM_F_CREATE;
     vec![
@@ -116,7 +116,7 @@ pub(super) fn elements(endpoints: &BTreeSet<(SocketAddr, Protocol)>) -> Elements
     endpoints.iter().map(element).collect()
 }
 
-/// One transaction that adds and deletes the elements that differ. None: there is no difference.
+/// Builds one transaction that adds and deletes the elements that differ. `None` if there is no difference.
 pub(super) fn change(before: &Elements, after: &Elements) -> Option<Vec<Request<Message>>> {
     (before != after).then(|| batch(sets::change(TABLE, before, after).into_iter().flatten().collect()))
 }
@@ -212,7 +212,7 @@ pub(super) fn own_rules() -> NfTablesMessage {
     NfTablesMessage::GetRule(RuleMessage { attributes })
 }
 
-/// Whether these answers to [`own_rules`] are the rules that [`install`] creates.
+/// Whether the responses to [`own_rules`] contain the rules that [`install`] creates.
 pub(super) fn is_installed(answers: &[Message], mark: u32) -> bool {
     let is_own = |message: &&Message| {
         let NetfilterMessageInner::NfTables(NfTablesMessage::NewRule(rule)) = &message.inner else { return false };
@@ -227,7 +227,8 @@ pub(super) fn all_chains() -> NfTablesMessage {
     NfTablesMessage::GetChain(ChainMessage { attributes: Vec::new() })
 }
 
-/// Whether a chain of other software may masquerade packets that leave this node. `answers`: to [`all_chains`].
+/// Whether another NAT chain may masquerade packets that leave this node. `answers` are the responses to
+/// [`all_chains`].
 pub(super) fn others_masquerade(answers: &[Message]) -> bool {
     answers.iter().any(|message| {
         let NetfilterMessageInner::NfTables(NfTablesMessage::NewChain(chain)) = &message.inner else { return false };
@@ -257,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_nat_chain_of_others_behind_routing_counts_as_masquerading() {
+    fn only_foreign_postrouting_nat_chains_count_as_masquerading() {
         let after = InetHookNumber::PostRouting;
         let (ip, inet) = (NetfilterProtoFamily::IPv4, NetfilterProtoFamily::Inet);
         assert!(others_masquerade(&[others(ip, "nat", "nat", after)]));
@@ -269,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn the_chain_counts_as_installed_with_both_rules_of_the_same_mark() {
+    fn chain_is_installed_only_with_both_rules_and_matching_mark() {
         let rules = |mark: u32| -> Vec<Message> {
             let is_rule = |m: &Message| matches!(m.inner, NetfilterMessageInner::NfTables(NfTablesMessage::NewRule(_)));
             install(mark, &Elements::new()).into_iter().map(|(_, message)| message).filter(is_rule).collect()

@@ -23,7 +23,7 @@
 //! }
 //! ```
 //!
-//! kube-proxy's chains come before: what they have translated never meets these. A client keeps its pod, since its address
+//! kube-proxy's chains run first, so flows that they translate skip these. A client keeps its pod, since its address
 //! alone selects the row. Pods see this node's address, as with kube-proxy, so replies come back through it. ICMP is answered
 //! by the node itself.
 //!
@@ -79,9 +79,9 @@ const NF_NAT_RANGE_PROTO_RANDOM_FULLY: u32 = 1 << 4;
 const NFTA_SET_FIELD_LEN: u16 = 1;
 const NFTA_LIST_ELEM: u16 = 1 | (1 << 15);
 
-/// Rows of a frontend: each client has one, and each row a pod.
+/// Number of hash buckets (rows) per frontend. A client hashes to a row, and each row maps to a pod.
 const ROWS: u32 = MAX_ENDPOINTS as u32;
-/// Any number, so that a client keeps its pod when the table is made anew.
+/// A fixed hash seed, so that a client keeps its pod when the table is re-created.
 const SEED: u32 = 1;
 
 /// The set of conntrack IDs of the flows that [`to_pod`] has just translated.
@@ -231,7 +231,7 @@ fn typeof_ct_id() -> Vec<u8> {
     [number(SET_KEY_BYTE_ORDER, BIG_ENDIAN), tlv(SET_KEY_TYPEOF, &expression)].concat()
 }
 
-/// The length of one field of a key, as the kernel wants it for intervals.
+/// Encodes the length of one field of a concatenated key, which the kernel requires for interval sets.
 fn field(length: u32) -> DefaultNla {
     let length = DefaultNla::new(NFTA_SET_FIELD_LEN, length.to_be_bytes().to_vec());
     let mut bytes = vec![0; length.buffer_len()];
@@ -288,7 +288,7 @@ fn to_pod(family: &Family, limited: bool) -> Vec<Expressions> {
     rule
 }
 
-/// Has the node itself answer an echo request to a VIP.
+/// Redirects ICMP to a VIP to the node itself, which answers echo requests.
 fn to_self(family: &Family) -> Vec<Expressions> {
     let register = register(0);
     vec![
@@ -302,7 +302,7 @@ fn to_self(family: &Family) -> Vec<Expressions> {
     ]
 }
 
-/// Gives this node's address to what [`to_pod`] has translated.
+/// Masquerades the flows that [`to_pod`] has translated.
 fn masquerade() -> Vec<Expressions> {
     let register = register(0);
     vec![

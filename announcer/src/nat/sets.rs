@@ -26,10 +26,10 @@ const NFTA_DATA_VALUE: u16 = 1;
 /// Maximum number of elements in one group of requests. The netlink attribute that lists them is limited to 64 KiB.
 const MAX_GROUP_ELEMENTS: usize = 300;
 
-/// What differs between the families.
+/// The parameters that differ between IPv4 and IPv6.
 pub(super) struct Family {
     pub(super) number: NetfilterProtoFamily,
-    /// At the end of the sets' names.
+    /// Suffix of the set names.
     suffix: char,
     pub(super) address_type: u32,
     /// Offsets of the addresses in the IP header, and their length.
@@ -70,7 +70,7 @@ impl Family {
     }
 }
 
-/// What the sets have: by set and key, the end of an interval or a map's data.
+/// Set contents by set name and key. The value is the end of an interval or a map's data.
 pub(super) type Elements = BTreeMap<(String, Vec<u8>), Option<Element>>;
 
 #[derive(Debug, Clone, PartialEq, Eq)]

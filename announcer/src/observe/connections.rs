@@ -1,4 +1,4 @@
-//! Takes connections of HTTP clients that nobody vouches for. They must not use up the agent's files or memory.
+//! Accepts connections from untrusted HTTP clients, with limits that protect the agent's file descriptors and memory.
 
 use std::{
     collections::BTreeMap,
@@ -17,17 +17,17 @@ use tokio::{
 };
 use tracing::debug;
 
-/// Connections at a time; others are closed at once.
-pub(super) const MOST: usize = 32;
-/// From the first byte to the last of the answer.
-pub(super) const TIME: Duration = Duration::from_secs(10);
+/// Maximum number of concurrent connections. Further connections are closed immediately.
+pub(super) const MAX_CONNECTIONS: usize = 32;
+/// Maximum lifetime of a connection, from accept to the end of the response.
+pub(super) const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Serves `app` without end. `most`: connections that one address may have at a time. `time`: for how long each. `secure`: what comes before
-/// HTTP.
+/// Serves `app` forever. `max_per_ip` limits the concurrent connections per client IP, and `time` the lifetime of each.
+/// `secure` wraps the stream, for example in TLS.
 pub(super) async fn serve<S, F>(
     listener: TcpListener,
     app: Router,
-    (most, time): (usize, Duration),
+    (max_per_ip, time): (usize, Duration),
     secure: impl Fn(TcpStream) -> F,
 ) -> !
 where
@@ -38,14 +38,14 @@ where
     loop {
         let (stream, caller) = match listener.accept().await {
             Ok(accepted) => accepted,
-            // Such as a connection that was reset before it was taken.
+            // For example, a connection that was reset before it was accepted.
             Err(error) => {
-                debug!("a connection for HTTP failed: {error}");
+                debug!("cannot accept an HTTP connection: {error}");
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 continue;
             }
         };
-        let Some(place) = callers.admit(caller.ip(), most) else { continue };
+        let Some(place) = callers.admit(caller.ip(), max_per_ip) else { continue };
         let (stream, app) = (secure(stream), app.clone());
         tokio::spawn(async move {
             let exchange = async {
@@ -56,34 +56,34 @@ where
             };
             match timeout(time, exchange).await {
                 Ok(Ok(())) => {}
-                Ok(Err(error)) => debug!(%caller, "an HTTP request failed: {error}"),
-                Err(_) => debug!(%caller, "an HTTP request took too long"),
+                Ok(Err(error)) => debug!(%caller, "HTTP request failed: {error}"),
+                Err(_) => debug!(%caller, "HTTP request timed out"),
             }
             drop(place);
         });
     }
 }
 
-/// The connections of each caller.
+/// Number of open connections per client IP.
 #[derive(Debug, Clone, Default)]
 struct Callers(Arc<Mutex<BTreeMap<IpAddr, usize>>>);
 
-/// A connection's place among those of its caller; free again when dropped.
-struct Place(Callers, IpAddr);
+/// A connection slot of one client, released on drop.
+struct Slot(Callers, IpAddr);
 
 impl Callers {
-    fn admit(&self, caller: IpAddr, most: usize) -> Option<Place> {
+    fn admit(&self, caller: IpAddr, max_per_ip: usize) -> Option<Slot> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let has_room = all.values().sum::<usize>() < MOST;
+        let has_room = all.values().sum::<usize>() < MAX_CONNECTIONS;
         let own = all.get(&caller).copied().unwrap_or_default();
-        (has_room && own < most).then(|| {
+        (has_room && own < max_per_ip).then(|| {
             all.insert(caller, own + 1);
-            Place(self.clone(), caller)
+            Slot(self.clone(), caller)
         })
     }
 }
 
-impl Drop for Place {
+impl Drop for Slot {
     fn drop(&mut self) {
         let Self(Callers(all), caller) = self;
         let mut all = all.lock().unwrap_or_else(PoisonError::into_inner);
@@ -102,10 +102,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_caller_cannot_keep_others_out() {
+    fn per_client_limit_leaves_slots_for_other_clients() {
         let callers = Callers::default();
         let [stranger, other] = [[10, 0, 0, 1], [10, 0, 0, 2]].map(IpAddr::from);
-        let mut places: Vec<Place> = std::iter::from_fn(|| callers.admit(stranger, 4)).take(100).collect();
+        let mut places: Vec<Slot> = std::iter::from_fn(|| callers.admit(stranger, 4)).take(100).collect();
         assert_eq!(places.len(), 4);
         assert!(callers.admit(other, 4).is_some());
         places.pop();
@@ -113,26 +113,26 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn callers_that_say_nothing_are_sent_away() {
+    async fn idle_connections_time_out() {
         const SOON: Duration = Duration::from_secs(1);
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let app = Router::new().route("/", get(|| async { "here" }));
-        tokio::spawn(async move { serve(listener, app, (MOST, SOON), |stream| async { Ok(stream) }).await });
+        tokio::spawn(async move { serve(listener, app, (MAX_CONNECTIONS, SOON), |stream| async { Ok(stream) }).await });
         let mut silent = Vec::new();
-        for _ in 0..MOST {
+        for _ in 0..MAX_CONNECTIONS {
             silent.push(TcpStream::connect(address).await.unwrap());
         }
         let ask = async || {
             let mut stream = TcpStream::connect(address).await.unwrap();
             let mut answer = String::new();
-            // Whoever is sent away may see a reset.
+            // A rejected client may see a reset.
             let _reset = stream.write_all(b"GET / HTTP/1.1\r\nHost: here\r\n\r\n").await;
             let _reset = stream.read_to_string(&mut answer).await;
             answer
         };
-        assert_eq!(ask().await, "", "there is no place left");
-        // The silent ones lose theirs in time.
+        assert_eq!(ask().await, "", "all connection slots are in use");
+        // Idle connections time out and release their slots.
         let mut end = [0];
         assert!(matches!(silent[0].read(&mut end).await, Ok(0) | Err(_)));
         assert!(ask().await.ends_with("here"));

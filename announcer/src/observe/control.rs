@@ -38,37 +38,41 @@ pub mod path {
     pub const VIPS: &str = "/v1/vips";
     /// List of [`super::super::status::ServiceStatus`].
     pub const SERVICES: &str = "/v1/services";
-    /// Followed by `/SECONDS`: a stream of [`super::super::top::Top`]s, each in a line, with the rates over so many seconds.
+    /// Followed by `/SECONDS`: a stream of [`super::super::top::Top`]s, one per line, with rates averaged over that
+    /// interval.
     pub const TOP: &str = "/v1/top";
     /// The text of `/metrics`, as lines.
     pub const METRICS: &str = "/v1/metrics";
-    /// Followed by `/LENGTH/ADDRESS`, or `/LENGTH/all`: a stream of [`super::super::packets::Record`]s with so many bytes of each frame.
+    /// Followed by `/LENGTH/ADDRESS` or `/LENGTH/all`: a stream of [`super::super::packets::Record`]s, with frames
+    /// truncated to `LENGTH` bytes.
     pub const PACKETS: &str = "/v1/packets";
     /// Followed by `/NODE`, with a [`super::super::dry_run::Question`] as the request's body: a [`super::super::dry_run::Answer`].
     pub const DRY_RUN: &str = "/v1/dry-run";
-    /// `"ok"`, or the error that `/healthz` gives.
+    /// `"ok"`, or the error that `/healthz` returns.
     pub const ALIVE: &str = "/v1/healthz";
-    /// `"ok"`, or what the agent still waits for.
+    /// `"ok"`, or the reason why the agent is not ready.
     pub const READY: &str = "/v1/readyz";
 }
 
-/// Why a command got no answer.
+/// An error on the control socket.
 #[derive(Debug, thiserror::Error)]
 pub enum ControlError {
     #[error(
-        "no agent answers on {socket}: {source}; is `announcer agent` running on this node with the same --run-dir?"
+        "cannot connect to the agent at {socket}: {source}; check that `announcer agent` is running on this node \
+         with the same --run-dir"
     )]
     NoAgent { socket: PathBuf, source: io::Error },
-    #[error("not allowed to use {socket}: run this as root, or as the user that runs the agent")]
+    #[error("permission denied on {socket}: run this command as root or as the agent's user")]
     NotAllowed { socket: PathBuf },
     #[error("the connection to the agent on {socket} failed: {source}; see the agent's log")]
     Broken { socket: PathBuf, source: io::Error },
-    #[error("the agent on {socket} has not answered for 10 s: it hangs or waits for a processor; see its log")]
+    #[error("the agent at {socket} did not respond within 10 s; it may be hung or starved of CPU: check its log")]
     Silent { socket: PathBuf },
-    #[error("the agent on {socket} answered: {message}")]
+    #[error("the agent at {socket} returned an error: {message}")]
     Refused { socket: PathBuf, message: String },
     #[error(
-        "the agent's answer on {socket} cannot be read: {message}; this command has version {}, does the agent have the same?",
+        "cannot parse the response from {socket}: {message}; check that the agent has the same version as this \
+         command ({})",
         env!("CARGO_PKG_VERSION")
     )]
     Unreadable { socket: PathBuf, message: String },
@@ -76,11 +80,11 @@ pub enum ControlError {
     Bind { socket: PathBuf, source: io::Error },
 }
 
-/// Creates the socket and returns the server, which the caller must run. Replaces the socket of a dead agent: the
-/// caller holds the lock of the run directory, so no other agent runs.
+/// Creates the socket and returns the server, which the caller must run. An existing socket is stale and is replaced,
+/// because the caller holds the run directory lock.
 ///
 /// # Errors
-/// [`ControlError::Bind`].
+/// Returns [`ControlError::Bind`] if the socket cannot be created.
 pub fn serve(socket: &Path, observer: Observer) -> Result<impl Future<Output = io::Result<()>> + use<>, ControlError> {
     let bind = || -> io::Result<UnixListener> {
         match std::fs::remove_file(socket) {
@@ -88,7 +92,7 @@ pub fn serve(socket: &Path, observer: Observer) -> Result<impl Future<Output = i
             _ => {}
         }
         let listener = UnixListener::bind(socket)?;
-        // The answers have details of Services that not every user of the node may see.
+        // Responses contain details of Services that other users on the node must not see.
         std::fs::set_permissions(socket, PermissionsExt::from_mode(0o600))?;
         Ok(listener)
     };
@@ -122,7 +126,7 @@ async fn metrics(State(observer): State<Observer>) -> Response {
     }
 }
 
-/// Ends when the event loop does not answer.
+/// Streams traffic rates until the event loop fails to respond.
 async fn top(State(observer): State<Observer>, UrlPath(seconds): UrlPath<u64>) -> Response {
     let reports = observer.top(Duration::from_secs(seconds)).map(|report| {
         let mut line = serde_json::to_vec(&report.map_err(io::Error::other)?.0)?;
@@ -144,7 +148,7 @@ async fn packets(State(observer): State<Observer>, UrlPath((max_len, address)): 
             Ok(Ok(record)) => Bytes::from_owner(record),
             Ok(Err(RecvError::Lagged(count))) => Record::Lost(count).to_bytes().into(),
             Ok(Err(RecvError::Closed)) => return None,
-            // So the command can see whether it is still wanted.
+            // A keepalive, which lets the command check whether it should exit.
             Err(_nothing_came) => Record::Lost(0).to_bytes().into(),
         };
         Some((Ok::<_, Infallible>(bytes), records))
@@ -170,18 +174,18 @@ async fn answer<T: Serialize>(observer: Observer, query: impl FnOnce(oneshot::Se
     }
 }
 
-/// Asks the agent behind `socket`. Waits for at most 10 s.
+/// Sends a GET request to the agent at `socket` and parses the response. Times out after 10 s.
 ///
 /// # Errors
-/// Every variant of [`ControlError`] but `Bind`.
+/// Fails if the agent is unreachable, times out, returns an error, or sends an invalid response.
 pub fn ask<T: DeserializeOwned>(socket: &Path, path: &str) -> Result<T, ControlError> {
     read(socket, open(socket, path, None)?)
 }
 
-/// The same with something for the agent to work on.
+/// Sends a POST request with `content` as its JSON body to the agent at `socket`, and parses the response.
 ///
 /// # Errors
-/// As [`ask`].
+/// Fails if the agent is unreachable, times out, returns an error, or sends an invalid response.
 pub fn ask_with<T: DeserializeOwned>(socket: &Path, path: &str, content: &impl Serialize) -> Result<T, ControlError> {
     // Plain data; serialising it to memory cannot fail.
     let content = serde_json::to_string(content).unwrap_or_default();
@@ -195,17 +199,17 @@ fn read<T: DeserializeOwned>(socket: &Path, mut answer: impl Read) -> Result<T, 
         .map_err(|error| ControlError::Unreadable { socket: socket.to_owned(), message: error.to_string() })
 }
 
-/// The same for an answer that goes on until the command has enough.
+/// Sends a GET request to the agent at `socket` and returns the streaming response body, without a read timeout.
 ///
 /// # Errors
-/// As [`ask`].
+/// Fails if the agent is unreachable, does not send the headers in time, or returns an error.
 pub fn stream(socket: &Path, path: &str) -> Result<impl Read + use<>, ControlError> {
     let body = open(socket, path, None)?;
     body.get_ref().set_read_timeout(None).map_err(|source| broken(socket, source))?;
     Ok(body)
 }
 
-/// Asks, and returns the answer's body. `content`: JSON to send along.
+/// Sends a request and returns the response body. `content` is an optional JSON request body.
 fn open(socket: &Path, path: &str, content: Option<&str>) -> Result<BufReader<UnixStream>, ControlError> {
     let socket_path = || socket.to_owned();
     let mut stream = UnixStream::connect(socket).map_err(|source| match source.kind() {
@@ -232,13 +236,13 @@ fn open(socket: &Path, path: &str, content: Option<&str>) -> Result<BufReader<Un
     let status = head.first().and_then(|line| line.split_whitespace().nth(1));
     match status {
         Some("200") => Ok(body),
-        Some("404") => Err(unreadable(format!("the agent does not know {path}"))),
+        Some("404") => Err(unreadable(format!("the agent does not support {path}"))),
         Some(_) => {
             let mut message = String::new();
             body.read_to_string(&mut message).map_err(|source| broken(socket, source))?;
             Err(ControlError::Refused { socket: socket_path(), message: message.trim().to_owned() })
         }
-        None => Err(unreadable("no HTTP answer".to_owned())),
+        None => Err(unreadable("not an HTTP response".to_owned())),
     }
 }
 
@@ -267,7 +271,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_command_gets_the_loops_answer() {
+    async fn control_socket_returns_event_loop_response() {
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("control.sock");
         let (sender, mut queries) = mpsc::channel(1);
@@ -288,7 +292,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_socket_that_a_dead_agent_left_is_replaced() {
+    async fn stale_control_socket_is_replaced() {
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("control.sock");
         drop(std::os::unix::net::UnixListener::bind(&socket).unwrap());
@@ -297,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn without_an_agent_the_message_names_the_socket_and_the_remedy() {
+    fn missing_agent_error_includes_socket_path_and_flag() {
         let error = ask::<Status>(Path::new("/nowhere/control.sock"), path::STATUS).unwrap_err().to_string();
         assert!(error.contains("/nowhere/control.sock") && error.contains("--run-dir"), "{error}");
     }

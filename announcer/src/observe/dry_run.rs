@@ -1,4 +1,4 @@
-//! Tries frames on copies of the programs, of this node and of others, for `announcer explain`.
+//! Runs synthetic frames through a copy of the datapath, on this node or another, for `announcer explain`.
 
 use std::net::IpAddr;
 
@@ -12,7 +12,7 @@ use crate::{
     links,
 };
 
-/// Who can try frames.
+/// The local node's name and its dry-run handle.
 #[derive(Debug)]
 pub struct DryRunners {
     /// This node's name.
@@ -20,46 +20,46 @@ pub struct DryRunners {
     pub own: DryRun,
 }
 
-/// Frames, as they come from the LAN.
+/// Ethernet frames as received from the LAN.
 pub type Frames = Vec<Vec<u8>>;
 
-/// What a node is asked.
+/// A request to a node.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Question {
-    /// What its programs would do with frames.
+    /// Run these frames through a copy of the datapath.
     Try(Frames),
-    /// How far a client's connections have got.
+    /// Report the state of a client's connections.
     Connections(Connections),
 }
 
-/// Connections of a client to an address.
+/// Selects a client's connections to a VIP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Connections {
     pub client: IpAddr,
-    /// The first and the last.
+    /// Inclusive range of client ports.
     pub client_ports: (u16, u16),
     pub vip: IpAddr,
     /// IP protocol number.
     pub protocol: u8,
-    /// They were only made to try: the node forgets them after its answer.
+    /// Whether to delete the flow entries after reporting them; used for test connections.
     pub forget: bool,
 }
 
-/// What a node answers.
+/// A node's response.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Answer {
-    /// What became of each frame.
+    /// The result for each frame.
     Tried(Vec<Tried>),
     Seen(Seen),
 }
 
-/// A copy takes memory while it is loaded, so there is one at a time.
+/// Allows one dry run at a time, because each loaded copy of the datapath uses memory.
 static ONE_AT_A_TIME: Mutex<()> = Mutex::const_new(());
 
-/// Asks a node.
+/// Sends a request to a node, which may be the local one.
 ///
 /// # Errors
-/// Why that node does not answer.
+/// Fails if the node's agent does not respond or cannot handle the request.
 pub async fn ask(observer: &Observer, node: &str, question: Question) -> Result<Answer, String> {
     let runners = observer.ask(Query::DryRun).await.map_err(|error| error.to_string())?;
     if runners.node == node {

@@ -1,12 +1,12 @@
-//! The text formats in which a scraper can have the metrics.
+//! Content negotiation for the metrics exposition formats.
 
 use std::fmt::Write as _;
 
 /// The `Content-Type` of [OpenMetrics 1.0](https://prometheus.io/docs/specs/om/open_metrics_spec/).
 const OPENMETRICS: &str = "application/openmetrics-text";
 
-/// Returns the metrics in the format that a request's `Accept` header asks for, with their `Content-Type`: OpenMetrics where it
-/// is named and preferred, else Prometheus' own text format, which every scraper reads.
+/// Returns the `Content-Type` and the metrics in the format that the `Accept` header selects: OpenMetrics if it is
+/// preferred, otherwise the Prometheus text format.
 pub(super) fn negotiate(accept: Option<&str>, openmetrics: String) -> (&'static str, String) {
     if accept.is_some_and(|accept| weight(accept, OPENMETRICS) >= weight(accept, "text/plain").max(f32::MIN_POSITIVE)) {
         ("application/openmetrics-text; version=1.0.0; charset=utf-8", openmetrics)
@@ -25,8 +25,8 @@ fn weight(accept: &str, media_type: &str) -> f32 {
     accept.split(',').filter_map(of_range).fold(0.0, f32::max)
 }
 
-/// Rewrites OpenMetrics as [text format 0.0.4](https://prometheus.io/docs/instrumenting/exposition_formats/). The samples are the
-/// same. There, a family has the name of its samples, and neither unit nor end are told.
+/// Converts OpenMetrics to [text format 0.0.4](https://prometheus.io/docs/instrumenting/exposition_formats/). The
+/// samples are unchanged. Family names include the sample suffix, and the `UNIT` and `EOF` lines are dropped.
 fn prometheus_text(openmetrics: &str) -> String {
     let mut text = String::with_capacity(openmetrics.len());
     let mut help = "";
@@ -60,7 +60,7 @@ mod tests {
                            a_build_info{version=\"1\"} 1\n# EOF\n";
 
     #[test]
-    fn a_scraper_gets_the_format_that_it_asks_for() {
+    fn accept_header_selects_exposition_format() {
         let prometheus = "application/openmetrics-text;version=1.0.0;q=0.5,text/plain;version=0.0.4;q=0.2,*/*;q=0.1";
         assert_eq!(negotiate(Some(prometheus), METRICS.to_owned()).1, METRICS);
         let text = "# HELP a_packets_total Packets.\n# TYPE a_packets_total counter\na_packets_total{outcome=\"pass\"} 7\n\

@@ -1,4 +1,4 @@
-//! Whether the event loop still runs and the agent is ready, for `/healthz` and `/readyz`.
+//! Liveness and readiness of the agent, for `/healthz` and `/readyz`.
 
 use std::{
     sync::{
@@ -10,25 +10,27 @@ use std::{
 
 use jiff::{Timestamp, fmt::rfc2822::DateTimeParser};
 
-/// The event loop turns at least once a second. Without a turn for this long, it is stuck.
+/// Time without an iteration after which the event loop is considered stuck. It normally iterates at least once a
+/// second.
 const STUCK_AFTER: Duration = Duration::from_secs(15);
 
-/// Seconds by which clocks may differ. A response's date has no fractions, and may be late.
+/// Maximum tolerated clock skew in seconds. The `Date` header has one-second resolution, and responses may be delayed.
 const CLOCK_TOLERANCE: u64 = 10;
 
 /// Written by the event loop, read by the HTTP servers.
 #[derive(Debug)]
 pub struct Health {
     started: Instant,
-    /// When the loop last completed a turn, in milliseconds after `started`.
+    /// When the loop last completed an iteration, in milliseconds after `started`.
     last_turn: AtomicU64,
-    /// Why the datapath takes no traffic yet. None: it does.
+    /// Why the datapath is not ready. `None` if it is ready.
     waiting: Mutex<Option<String>>,
-    /// Why metrics are not served.
+    /// The error of the `--listen` server, if any.
     listen_error: Mutex<Option<String>>,
-    /// The same for other machines.
+    /// The error of the `--metrics-port` server, if any.
     remote_metrics_error: Mutex<Option<String>>,
-    /// Seconds by which this node's clock was ahead of the API server's, by its last two responses. One may have come late.
+    /// Seconds by which this node's clock was ahead of the API server's in the last two responses. Two are kept because
+    /// one may have been delayed.
     clock_ahead: Mutex<[i64; 2]>,
 }
 
@@ -46,19 +48,19 @@ impl Default for Health {
 }
 
 impl Health {
-    /// Records that the event loop completed a turn.
+    /// Records that the event loop completed an iteration.
     pub fn record_turn(&self) {
         let age = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
         self.last_turn.store(age, Ordering::Relaxed);
     }
 
-    /// Sets what the agent still waits for. None: it is ready, which means that all kinds are listed once, the maps
-    /// hold the resulting plan, and a link has the programs.
+    /// Sets the reason why the agent is not ready. `None` means ready: all kinds have been listed, the maps are
+    /// programmed, and the datapath is attached to an interface.
     pub fn set_ready(&self, waiting: Option<String>) {
         *self.waiting.lock().unwrap_or_else(PoisonError::into_inner) = waiting;
     }
 
-    /// Why metrics are not served on this machine or to others.
+    /// Current errors of the local and remote metrics servers.
     #[must_use]
     pub fn listen_errors(&self) -> Vec<String> {
         let errors = [&self.listen_error, &self.remote_metrics_error];
@@ -73,7 +75,7 @@ impl Health {
         *self.remote_metrics_error.lock().unwrap_or_else(PoisonError::into_inner) = error;
     }
 
-    /// Compares this node's clock with the date of an API server's response, which is in the form of RFC 9110.
+    /// Compares this node's clock with the `Date` header (RFC 9110) of an API server response.
     pub fn compare_clock(&self, date: &str, now: Timestamp) {
         if let Ok(date) = DateTimeParser::new().parse_timestamp(date) {
             let mut ahead = self.clock_ahead.lock().unwrap_or_else(PoisonError::into_inner);
@@ -81,7 +83,7 @@ impl Health {
         }
     }
 
-    /// Warning about a clock that is wrong; None: it is not.
+    /// A warning if the clock skew exceeds the tolerance.
     #[must_use]
     pub fn clock_problem(&self) -> Option<String> {
         let both = *self.clock_ahead.lock().unwrap_or_else(PoisonError::into_inner);
@@ -89,17 +91,17 @@ impl Health {
         let side = if ahead > 0 { "ahead of" } else { "behind" };
         (ahead.unsigned_abs() > CLOCK_TOLERANCE).then(|| {
             format!(
-                "the node's clock is {} s {side} the API server's, so tokens and advertised IPv6 prefixes end at the wrong time: set both by \
-                 NTP",
+                "the node's clock is {} s {side} the API server's, so tokens and advertised IPv6 prefixes expire \
+                 at the wrong time: synchronize both clocks with NTP",
                 ahead.unsigned_abs()
             )
         })
     }
 
-    /// Whether the event loop runs.
+    /// Checks that the event loop is running.
     ///
     /// # Errors
-    /// How long the loop has been stuck.
+    /// Fails if the loop is stuck. The message says for how long.
     pub fn alive(&self) -> Result<(), String> {
         let last_turn = Duration::from_millis(self.last_turn.load(Ordering::Relaxed));
         let stuck = self.started.elapsed().saturating_sub(last_turn);
@@ -109,10 +111,10 @@ impl Health {
         Err(format!("the agent's event loop has been stuck for {} s: restart the agent", stuck.as_secs()))
     }
 
-    /// Whether the agent is ready.
+    /// Checks that the agent is ready.
     ///
     /// # Errors
-    /// What the agent still waits for.
+    /// Fails with the reason if the agent is stuck or not ready yet.
     pub fn ready(&self) -> Result<(), String> {
         self.alive()?;
         match &*self.waiting.lock().unwrap_or_else(PoisonError::into_inner) {
@@ -127,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn not_ready_says_what_it_waits_for_and_ready_says_nothing() {
+    fn readiness_check_reports_reason_until_ready() {
         let health = Health::default();
         assert_eq!(health.ready(), Err("starting".to_owned()));
         health.set_ready(Some("waiting for the first list of services".to_owned()));
@@ -137,14 +139,14 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_differs_from_the_api_servers_is_a_problem() {
+    fn clock_skew_against_api_server_is_reported() {
         let health = Health::default();
         let now: Timestamp = "2026-03-01T12:00:00Z".parse().unwrap();
         for (date, problem) in [
             ("Sun, 01 Mar 2026 11:59:55 GMT", None),
             ("Sun, 01 Mar 2026 11:59:00 GMT", Some("60 s ahead of")),
             ("Sun, 01 Mar 2026 13:00:00 GMT", Some("3600 s behind")),
-            // Leaves it as it was.
+            // An invalid date is ignored.
             ("soon", Some("3600 s behind")),
             ("Sun, 01 Mar 2026 12:00:01 GMT", None),
         ] {
@@ -154,13 +156,13 @@ mod tests {
             assert_eq!(found.is_some(), problem.is_some(), "{date}: {found:?}");
             assert!(found.unwrap_or_default().contains(problem.unwrap_or_default()), "{date}");
         }
-        // Held up on its way.
+        // A single delayed response is not reported.
         health.compare_clock("Sun, 01 Mar 2026 11:59:00 GMT", now);
         assert_eq!(health.clock_problem(), None);
     }
 
     #[test]
-    fn a_loop_that_has_just_turned_is_alive() {
+    fn liveness_passes_after_recent_loop_iteration() {
         let health = Health::default();
         health.record_turn();
         assert_eq!(health.alive(), Ok(()));

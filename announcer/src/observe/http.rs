@@ -13,10 +13,10 @@ use tokio::net::TcpListener;
 
 use super::{Observer, Query, connections, exposition::negotiate, page};
 
-/// How soon to try again to listen.
+/// Delay before retrying to bind the listen address.
 pub(super) const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// Serves until the agent ends. A port that is taken costs only this server: the agent goes on, and tries again.
+/// Serves until the agent exits. If the port is in use, the agent keeps running and this server retries.
 pub async fn serve(listen: SocketAddr, observer: Observer) {
     let app = Router::new()
         .route("/metrics", get(metrics))
@@ -34,13 +34,18 @@ pub async fn serve(listen: SocketAddr, observer: Observer) {
         let error = match TcpListener::bind(listen).await {
             Ok(socket) => {
                 observer.health.set_listen_error(None);
-                connections::serve(socket, app, (connections::MOST, connections::TIME), |stream| ready(Ok(stream)))
-                    .await
+                connections::serve(
+                    socket,
+                    app,
+                    (connections::MAX_CONNECTIONS, connections::CONNECTION_TIMEOUT),
+                    |stream| ready(Ok(stream)),
+                )
+                .await
             }
             Err(error) => error,
         };
         observer.health.set_listen_error(Some(format!(
-            "no metrics, as the agent cannot listen on {listen}: {error}; free that address, or choose another by --listen"
+            "cannot serve metrics on {listen}: {error}; free the port, or choose another with --listen"
         )));
         tokio::time::sleep(RETRY_DELAY).await;
     }

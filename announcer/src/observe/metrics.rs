@@ -34,20 +34,20 @@ pub struct Readings {
     pub vips: Vec<VipReading>,
     pub links: Vec<LinkStatus>,
     pub vips_led: usize,
-    /// VIPs that no node leads, by the reason's name.
+    /// Number of VIPs without a leader, by reason.
     pub vips_without_leader: BTreeMap<&'static str, usize>,
     pub services: usize,
-    /// Services that announcer is to serve and that have no address yet.
+    /// Number of managed Services that have no IP yet.
     pub services_waiting: usize,
-    /// What `announcer status` shows, by severity.
+    /// Number of problems in `announcer status`, by severity.
     pub problems: [(&'static str, usize); 2],
     pub pools: Vec<PoolReading>,
     pub endpoints: usize,
     /// Services that are left to kube-proxy or Cilium.
     pub kernel_path: Vec<ObjectName>,
-    /// Other hosts that use a VIP which this node leads or would lead.
+    /// Address conflicts on VIPs whose current or prospective leader is this node.
     pub conflicts: Vec<(IpAddr, ConflictingHost)>,
-    /// Peers that answer this agent.
+    /// Number of peers that respond to this agent.
     pub peers_alive: usize,
     /// Nodes whose table histories have differed from this node's for a while.
     pub peers_out_of_sync: usize,
@@ -55,7 +55,7 @@ pub struct Readings {
     pub bgp: Vec<BgpSessionStatus>,
 }
 
-/// The addresses of one family in a pool, by its status.
+/// A pool's address counts for one IP family, from its status.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PoolReading {
     pub pool: String,
@@ -65,7 +65,7 @@ pub struct PoolReading {
     pub available: u128,
 }
 
-/// A VIP's counters on this node, since the programs were pinned.
+/// A VIP's counters on this node, since the datapath was loaded.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VipReading {
     pub address: IpAddr,
@@ -135,30 +135,31 @@ impl Default for Metrics {
         let last_sync = Gauge::default();
         registry.register_with_unit(
             "plan",
-            "Time to decide who leads each VIP and how traffic is forwarded",
+            "Time taken to elect the VIP leaders and compute the forwarding state",
             Unit::Seconds,
             plan_seconds.clone(),
         );
-        let help = "Time to decide which Service gets which address";
+        let help = "Time taken to allocate IPs to Services";
         registry.register_with_unit("allocation", help, Unit::Seconds, allocation_seconds.clone());
-        registry.register_with_unit("apply", "Time to write the BPF maps", Unit::Seconds, apply_seconds.clone());
-        let help = "VIPs that this node has taken over, by the reason";
+        registry.register_with_unit("apply", "Time taken to write the BPF maps", Unit::Seconds, apply_seconds.clone());
+        let help = "Number of times this node became the leader for a VIP, by reason";
         registry.register("takeovers", help, takeovers.clone());
-        let help = "Time until this node answers for a VIP of another: since that fell silent if it died, else since the decision";
+        let help = "Failover time until this node announces a VIP, measured from the previous leader's last response if \
+             it failed, otherwise from the election";
         registry.register_with_unit("takeover", help, Unit::Seconds, takeover_seconds.clone());
         registry.register(
             "api_requests",
-            "Requests to the API server, by method and status code",
+            "Number of requests to the API server, by method and status code",
             api_requests.clone(),
         );
         registry.register(
             "peer_datagrams",
-            "Datagrams received from other agents, by whether they were accepted or why they were dropped",
+            "Number of datagrams received from other agents, by result (accepted, or the reason for dropping)",
             peer_datagrams.clone(),
         );
         registry.register_with_unit(
             "last_complete_sync_timestamp",
-            "Unix time when the BPF maps last matched the cluster's complete state",
+            "Unix time of the last complete sync of the cluster state to the BPF maps",
             Unit::Seconds,
             last_sync.clone(),
         );
@@ -192,10 +193,10 @@ impl Metrics {
         self.peer_datagrams.get_or_create(&Datagram { result }).inc();
     }
 
-    /// Counts a VIP that this node answers for since now, `took` after that became necessary.
+    /// Counts a takeover. `took` is the time from its trigger until this node announced the VIP.
     pub fn takeover(&self, reason: Reason, took: Duration) {
         self.takeovers.get_or_create(&Takeover { reason: reason.name() }).inc();
-        // New addresses would hide the failovers.
+        // Exclude newly assigned VIPs, which would distort the failover times.
         if reason != Reason::Vacant {
             self.takeover_seconds.observe(took.as_secs_f64());
         }
@@ -207,10 +208,10 @@ impl Metrics {
         self.last_sync.set(now.as_secs_f64());
     }
 
-    /// Writes all metrics as OpenMetrics text, those of the datapath from `readings`.
+    /// Encodes all metrics as OpenMetrics text. The datapath metrics come from `readings`.
     ///
     /// # Errors
-    /// The encoder fails, for which no case is known.
+    /// Fails if the encoder fails, which is not expected.
     pub fn encode(&self, readings: Readings) -> Result<String, std::fmt::Error> {
         *self.readings.lock().unwrap_or_else(PoisonError::into_inner) = readings;
         let mut text = String::new();
@@ -253,7 +254,7 @@ impl Collector for ReadingsCollector {
         let readings = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let encoder = &mut encoder;
         let outcomes = readings.outcomes.iter().map(|(o, n)| (Labels([("outcome", o.name().to_owned())]), *n));
-        counters(encoder, ("packets", "Packets seen by the BPF programs, by outcome"), outcomes)?;
+        counters(encoder, ("packets", "Number of packets processed by the datapath, by outcome"), outcomes)?;
         let traffic = || {
             readings.vips.iter().flat_map(|vip| {
                 vip.traffic.iter().map(|(direction, packets, bytes)| {
@@ -263,33 +264,39 @@ impl Collector for ReadingsCollector {
             })
         };
         let packets = traffic().map(|(labels, packets, _)| (labels, packets));
-        counters(encoder, ("vip_packets", "Packets of a VIP on this node"), packets)?;
-        counters(encoder, ("vip_bytes", "Bytes of a VIP on this node"), traffic().map(|(labels, _, b)| (labels, b)))?;
+        counters(encoder, ("vip_packets", "Number of packets per VIP on this node, by direction"), packets)?;
+        counters(
+            encoder,
+            ("vip_bytes", "Number of bytes per VIP on this node, by direction"),
+            traffic().map(|(labels, _, b)| (labels, b)),
+        )?;
         let per_vip = |value: fn(&VipReading) -> u64| {
             readings.vips.iter().map(move |vip| (Labels([("vip", vip.address.to_string())]), value(vip)))
         };
         counters(
             encoder,
-            ("vip_arp_answers", "ARP requests and neighbour solicitations answered for a VIP"),
+            ("vip_arp_answers", "Number of ARP requests and neighbour solicitations answered per VIP"),
             per_vip(|vip| vip.answers),
         )?;
-        counters(encoder, ("vip_dropped", "Packets to a VIP that were dropped"), per_vip(|vip| vip.dropped))?;
-        gauge(encoder, "vips", "VIPs in the cluster", readings.vips.len())?;
-        gauge(encoder, "vips_led", "VIPs that this node leads", readings.vips_led)?;
-        let help = "VIPs that no node announces, by reason; alert when it stays above 0";
+        counters(encoder, ("vip_dropped", "Number of dropped packets per VIP"), per_vip(|vip| vip.dropped))?;
+        gauge(encoder, "vips", "Number of VIPs in the cluster", readings.vips.len())?;
+        gauge(encoder, "vips_led", "Number of VIPs for which this node is the leader", readings.vips_led)?;
+        let help = "Number of VIPs that no node announces, by reason; alert if it stays above 0";
         let mut metric = encoder.encode_descriptor("vips_without_leader", help, None, MetricType::Gauge)?;
         for (reason, count) in &readings.vips_without_leader {
             let labels = Labels([("reason", (*reason).to_owned())]);
             ConstGauge::new(i64::try_from(*count).unwrap_or(i64::MAX)).encode(metric.encode_family(&labels)?)?;
         }
-        gauge(encoder, "services", "Services that announcer serves", readings.services)?;
-        gauge(encoder, "endpoints", "Endpoints of the Services that announcer serves", readings.endpoints)?;
+        gauge(encoder, "services", "Number of Services managed by announcer", readings.services)?;
+        gauge(encoder, "endpoints", "Number of endpoints of the Services managed by announcer", readings.endpoints)?;
         type Reading = fn(&BgpSessionStatus) -> usize;
         let sessions: [(_, _, Reading); 2] = [
-            ("bgp_session_up", "Whether a router speaks BGP with this node; alert when it stays 0", |session| {
-                usize::from(session.routes.is_some())
-            }),
-            ("bgp_routes", "Routes to this node that a router knows by BGP", |session| session.routes.unwrap_or(0)),
+            (
+                "bgp_session_up",
+                "Whether the BGP session is Established (1) or not (0); alert if it stays 0",
+                |session| usize::from(session.routes.is_some()),
+            ),
+            ("bgp_routes", "Number of prefixes advertised to the BGP peer", |session| session.routes.unwrap_or(0)),
         ];
         for (name, help, value) in sessions {
             let mut metric = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
@@ -299,15 +306,15 @@ impl Collector for ReadingsCollector {
                     .encode(metric.encode_family(&labels)?)?;
             }
         }
-        let help = "Services that wait for an address; alert when it stays above 0";
+        let help = "Number of Services waiting for a load balancer IP; alert if it stays above 0";
         gauge(encoder, "services_waiting", help, readings.services_waiting)?;
-        let help = "What `announcer status` shows, by severity";
+        let help = "Number of problems reported by `announcer status`, by severity";
         let mut metric = encoder.encode_descriptor("problems", help, None, MetricType::Gauge)?;
         for (severity, count) in readings.problems {
             let labels = Labels([("severity", severity.to_owned())]);
             ConstGauge::new(i64::try_from(count).unwrap_or(i64::MAX)).encode(metric.encode_family(&labels)?)?;
         }
-        let help = "Addresses of a pool, by IP family, used by Services or free";
+        let help = "Number of IPs in a pool, by IP family and state (used or free)";
         let mut metric = encoder.encode_descriptor("pool_addresses", help, None, MetricType::Gauge)?;
         for pool in &readings.pools {
             for (state, count) in [("used", pool.used), ("free", pool.available)] {
@@ -319,35 +326,42 @@ impl Collector for ReadingsCollector {
                 ConstGauge::new(i64::try_from(count).unwrap_or(i64::MAX)).encode(metric.encode_family(&labels)?)?;
             }
         }
-        let help = "How the BPF programs are attached to a link; occupant: another owner's XDP program, because of which tc is used";
+        let help = "Datapath attach mode per interface (always 1); the occupant label names a third-party XDP program \
+             that forced the fallback to tc";
         let mut metric = encoder.encode_descriptor("link_mode", help, None, MetricType::Gauge)?;
         for link in &readings.links {
             let labels = Labels([
                 ("link", link.name.clone()),
                 ("mode", link.mode.map_or("none", AttachMode::name).to_owned()),
-                ("beside", link.beside.map_or("", AttachMode::name).to_owned()),
+                ("secondary_mode", link.beside.map_or("", AttachMode::name).to_owned()),
                 ("occupant", link.occupant.clone().unwrap_or_default()),
             ]);
             ConstGauge::new(1_i64).encode(metric.encode_family(&labels)?)?;
         }
-        let help = "Services that announcer leaves to kube-proxy or Cilium";
+        let help = "Services whose traffic is forwarded by kube-proxy or Cilium instead of announcer (always 1)";
         let mut metric = encoder.encode_descriptor("service_kernel_path", help, None, MetricType::Gauge)?;
         for ObjectName { namespace, name } in &readings.kernel_path {
             let labels = Labels([("namespace", namespace.clone()), ("service", name.clone())]);
             ConstGauge::new(1_i64).encode(metric.encode_family(&labels)?)?;
         }
-        let help = "Other hosts that use a VIP which this node leads or would lead";
+        let help = "Address conflicts: other hosts that use a VIP whose current or prospective leader is this node \
+             (always 1)";
         let mut metric = encoder.encode_descriptor("vip_conflict", help, None, MetricType::Gauge)?;
         for (vip, host) in &readings.conflicts {
             let labels = Labels([("vip", vip.to_string()), ("mac", host.mac.to_string()), ("link", host.link.clone())]);
             ConstGauge::new(1_i64).encode(metric.encode_family(&labels)?)?;
         }
-        gauge(encoder, "peers_alive", "Other nodes whose agents answer this one", readings.peers_alive)?;
-        let help = "Nodes whose Maglev tables have differed from this node's for 10 s";
+        gauge(
+            encoder,
+            "peers_alive",
+            "Number of other nodes whose agents respond to this agent",
+            readings.peers_alive,
+        )?;
+        let help = "Number of nodes whose Maglev tables have differed from this node's for at least 10 s";
         gauge(encoder, "peer_tables_out_of_sync", help, readings.peers_out_of_sync)?;
         for (name, help, value) in [
-            ("map_entries", "Used entries of a BPF map", (|map| map.used) as fn(&MapStatus) -> u64),
-            ("map_capacity", "Most entries that a BPF map can hold", |map| map.capacity),
+            ("map_entries", "Number of entries in use per BPF map", (|map| map.used) as fn(&MapStatus) -> u64),
+            ("map_capacity", "Maximum number of entries per BPF map", |map| map.capacity),
         ] {
             let mut metric = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
             for map in &readings.maps {
@@ -361,11 +375,11 @@ impl Collector for ReadingsCollector {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
 
-    #[test]
-    fn every_outcome_and_vip_is_a_series() {
+    /// An exposition with at least one sample of every metric.
+    pub(crate) fn sample_exposition() -> String {
         let metrics = Metrics::default();
         metrics.api_request("PATCH", Some(409));
         metrics.peer_datagram(Ok(()));
@@ -411,13 +425,18 @@ mod tests {
             maps: vec![MapStatus { name: "FLOWS".to_owned(), used: 1, capacity: 10 }],
             bgp: vec![BgpSessionStatus { name: "home/main/router".to_owned(), routes: Some(8), error: None }],
         };
-        let text = metrics.encode(readings).unwrap();
+        metrics.encode(readings).unwrap()
+    }
+
+    #[test]
+    fn exports_series_for_every_outcome_and_vip() {
+        let text = sample_exposition();
         for line in [
             "announcer_packets_total{outcome=\"arp_answered\"} 7",
             "announcer_vip_packets_total{vip=\"192.0.2.10\",direction=\"delivered\"} 2",
             "announcer_vip_bytes_total{vip=\"192.0.2.10\",direction=\"replied\"} 192",
             "announcer_vip_arp_answers_total{vip=\"192.0.2.10\"} 5",
-            "announcer_link_mode{link=\"eth0\",mode=\"tcx\",beside=\"\",occupant=\"cil_xdp_entry, id 7\"} 1",
+            "announcer_link_mode{link=\"eth0\",mode=\"tcx\",secondary_mode=\"\",occupant=\"cil_xdp_entry, id 7\"} 1",
             "announcer_vips_led 1",
             "announcer_services_waiting 1",
             "announcer_problems{severity=\"error\"} 1",

@@ -1,7 +1,7 @@
-//! What the agent shows: metrics, health and the control socket.
+//! Observability: metrics, health endpoints and the control socket.
 //!
-//! Each request is passed on to the event loop as a [`Query`], so nothing is collected while nobody asks. Must not
-//! know: how the loop decides.
+//! Each request is passed to the event loop as a [`Query`], so data is collected only on demand. Must not know: how the
+//! loop makes its decisions.
 
 mod connections;
 pub mod control;
@@ -31,31 +31,31 @@ use self::{
     status::{ServiceStatus, Status, VipStatus},
 };
 
-use crate::peers::questions::Asker;
+use crate::peers::questions::PeerClient;
 
-/// How long a query waits for the event loop's answer.
+/// Timeout for the event loop's response to a query.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A question to the event loop, with the channel for the answer.
+/// A query to the event loop, with the channel for the response.
 #[derive(Debug)]
 pub enum Query {
     Status(oneshot::Sender<Status>),
     Vips(oneshot::Sender<Vec<VipStatus>>),
     Services(oneshot::Sender<Vec<ServiceStatus>>),
     Readings(oneshot::Sender<Readings>),
-    /// Packets from now on. An error says why there are none.
+    /// Subscribes to captured packets. Returns an error if capture cannot be started.
     Packets(PacketFilter, oneshot::Sender<Result<Records, String>>),
-    /// The way to them.
-    OtherAgents(oneshot::Sender<Asker>),
+    /// Returns the client for requests to other agents.
+    OtherAgents(oneshot::Sender<PeerClient>),
     DryRun(oneshot::Sender<DryRunners>),
-    /// How far these connections have got, by the client's port.
+    /// Returns the state of the selected connections, by client port.
     Connections(dry_run::Connections, oneshot::Sender<Result<BTreeMap<u16, Connection>, String>>),
 }
 
-/// [`packets::Record`]s in the form in which they are sent.
+/// A subscription to serialized [`packets::Record`]s.
 pub type Records = broadcast::Receiver<Arc<[u8]>>;
 
-/// What the HTTP servers share.
+/// State shared by the HTTP servers.
 #[derive(Debug, Clone)]
 pub struct Observer {
     pub queries: mpsc::Sender<Query>,
@@ -63,16 +63,16 @@ pub struct Observer {
     pub metrics: Arc<Metrics>,
 }
 
-/// The event loop did not answer in time.
+/// The event loop did not respond in time.
 #[derive(Debug, thiserror::Error)]
-#[error("the agent's event loop did not answer within {} s; /healthz says since when", ANSWER_TIMEOUT.as_secs())]
+#[error("the agent's event loop did not respond within {} s; check /healthz", ANSWER_TIMEOUT.as_secs())]
 pub struct NoAnswer;
 
 impl Observer {
-    /// Asks the event loop.
+    /// Queries the event loop.
     ///
     /// # Errors
-    /// [`NoAnswer`] if the loop has ended or is busy for more than 3 s.
+    /// Returns [`NoAnswer`] if the loop has exited or does not respond within 3 s.
     pub async fn ask<T>(&self, query: impl FnOnce(oneshot::Sender<T>) -> Query) -> Result<T, NoAnswer> {
         let (sender, answer) = oneshot::channel();
         let exchange = async {

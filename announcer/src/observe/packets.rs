@@ -1,5 +1,5 @@
-//! Packets as `announcer monitor` and `announcer capture` get them from the agent: a stream of records, each behind its length (4 bytes,
-//! little-endian), in postcard's form.
+//! The packet stream from the agent to `announcer monitor` and `announcer capture`: postcard-encoded records, each
+//! prefixed with its length (4 bytes, little-endian).
 
 use std::{
     fmt,
@@ -10,25 +10,25 @@ use std::{
 use announcer_ebpf::abi::CaptureHook;
 use serde::{Deserialize, Serialize};
 
-/// What to hand over.
+/// Selects the packets to capture.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PacketFilter {
-    /// A VIP or a client. None: all.
+    /// A VIP or client IP. `None` matches all packets.
     pub address: Option<IpAddr>,
-    /// Bytes of a frame.
+    /// Maximum number of bytes to capture per frame.
     pub max_len: u32,
 }
 
 /// A record of the stream.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Record {
-    /// With its frame.
+    /// A captured packet and its frame.
     Packet(Box<Packet>, Vec<u8>),
-    /// So many packets came too fast.
+    /// Number of packets that were lost because the reader was too slow.
     Lost(u64),
 }
 
-/// A packet for a VIP or from one, and what became of it. Users rely on the names of the JSON fields: do not change them.
+/// A packet to or from a VIP, and its outcome. The JSON field names are a stable interface.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Packet {
@@ -36,19 +36,19 @@ pub struct Packet {
     pub node: String,
     pub link: String,
     pub hook: Hook,
-    /// As in the metric `announcer_packets_total`.
+    /// The outcome, as in the label of `announcer_packets_total`.
     pub outcome: String,
-    /// None: not a packet of a flow, such as an ARP request.
+    /// `None` for packets that belong to no flow, such as ARP requests.
     pub flow: Option<Flow>,
-    /// The name of the pod that gets the packet or has sent it, or its address if that is not known.
+    /// The name of the pod that receives or sent the packet, or its IP if the name is unknown.
     pub pod: Option<String>,
-    /// The node to which the packet was sent on.
+    /// The node to which the packet was forwarded.
     pub to_node: Option<String>,
     /// Length of the frame in bytes.
     pub len: u32,
 }
 
-/// A flow as its client knows it.
+/// A flow as seen by its client.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Flow {
@@ -56,11 +56,11 @@ pub struct Flow {
     pub vip: SocketAddr,
     /// IP protocol number.
     pub protocol: u8,
-    /// `namespace/name`. None: no Service has the port.
+    /// The Service as `namespace/name`. `None` if no Service exposes the port.
     pub service: Option<String>,
 }
 
-/// Where a packet was seen. At ingress its frame is as it came, at egress as it leaves.
+/// The hook at which a packet was captured. Ingress frames are captured before modification, egress frames after.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Hook {
@@ -90,7 +90,7 @@ impl fmt::Display for Hook {
 }
 
 impl Record {
-    /// The record behind its length.
+    /// Serializes the record with its length prefix.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
         // Only a map of unknown length could fail, and there is none.
@@ -98,10 +98,10 @@ impl Record {
         [&u32::try_from(record.len()).unwrap_or(u32::MAX).to_le_bytes()[..], &record].concat()
     }
 
-    /// Reads the next record. None: the stream has ended.
+    /// Reads the next record. Returns `None` at the end of the stream.
     ///
     /// # Errors
-    /// The stream breaks off within a record, or the record is not of this version.
+    /// Fails if the record is truncated or was written by an incompatible version.
     pub fn read(stream: &mut impl Read) -> io::Result<Option<Self>> {
         let mut len = [0; 4];
         match stream.read_exact(&mut len) {
@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn records_come_out_of_the_stream_as_they_went_in() {
+    fn packet_records_round_trip() {
         let packet = Packet {
             time: jiff::Timestamp::UNIX_EPOCH,
             node: "n1".to_owned(),
@@ -146,6 +146,6 @@ mod tests {
             assert_eq!(Record::read(&mut stream).unwrap().as_ref(), Some(record));
         }
         assert_eq!(Record::read(&mut stream).unwrap(), None);
-        assert!(Record::read(&mut &bytes[..5]).is_err(), "it broke off");
+        assert!(Record::read(&mut &bytes[..5]).is_err(), "a truncated record must fail");
     }
 }

@@ -1,6 +1,6 @@
-//! The status page: one HTML file that shows what `announcer status` and `announcer top` show, and can change nothing.
+//! The status page: a read-only HTML view of `announcer status` and `announcer top`.
 //!
-//! It names Services, so only this node gets it, and `kubectl port-forward`.
+//! The page lists Services, so it is served only on loopback, where `kubectl port-forward` can reach it.
 
 use std::{net::IpAddr, pin::pin, time::Duration};
 
@@ -19,7 +19,7 @@ use serde::Serialize;
 use super::{NoAnswer, Observer, http::unavailable, status::Status, top::Top};
 
 const PAGE: &str = include_str!("page.html");
-/// In the page's place of it stands one that nobody can guess, so the browser runs no other script.
+/// Placeholder in the page for a random CSP nonce, which prevents the browser from running other scripts.
 const NONCE: &str = "NONCE";
 /// Time over which the page's rates are averaged.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -31,7 +31,7 @@ struct Overview {
     top: Top,
 }
 
-/// `/` and the data of the page. `listen`: the address of the server that gets them.
+/// Routes for `/` and the page's data. `listen` is the server's listen address.
 pub(super) fn routes(listen: IpAddr) -> Router<Observer> {
     let guard = middleware::from_fn(move |request: Request, next: Next| async move {
         match refusal(listen, request.headers()) {
@@ -42,27 +42,27 @@ pub(super) fn routes(listen: IpAddr) -> Router<Observer> {
     Router::new().route("/", get(page)).route("/overview", get(overview)).route_layer(guard)
 }
 
-/// Why a request does not get the page.
+/// The reason for denying a request, if any.
 fn refusal(listen: IpAddr, headers: &HeaderMap) -> Option<&'static str> {
     if !listen.is_loopback() {
         return Some(
-            "the status page is there only if --listen is a loopback address, as by default: see it by \
+            "the status page is served only if --listen is a loopback address (the default): access it with \
              `kubectl port-forward`",
         );
     }
-    // Any site can have a name that leads to the reader's own machine, and read what is there (DNS rebinding).
+    // Prevent DNS rebinding: any site can make its host name resolve to the user's own machine.
     let host = headers.get(header::HOST).and_then(|host| host.to_str().ok()?.parse::<Authority>().ok());
     let is_own = host.is_some_and(|host| {
         let name = host.host().trim_matches(['[', ']']);
         name.eq_ignore_ascii_case("localhost") || name.parse::<IpAddr>().is_ok()
     });
-    (!is_own).then_some("open this page as http://localhost, with its port")
+    (!is_own).then_some("invalid Host header: open this page as http://localhost:PORT")
 }
 
 async fn page() -> Response {
     let mut random = [0; 16];
     if SystemRandom::new().fill(&mut random).is_err() {
-        return (StatusCode::SERVICE_UNAVAILABLE, "the kernel gives no random numbers\n").into_response();
+        return (StatusCode::SERVICE_UNAVAILABLE, "cannot generate random numbers\n").into_response();
     }
     let nonce = format!("{:032x}", u128::from_ne_bytes(random));
     let policy = format!(
@@ -74,17 +74,17 @@ async fn page() -> Response {
     // Plain text by construction.
     headers.extend(HeaderValue::try_from(policy).ok().map(|policy| (header::CONTENT_SECURITY_POLICY, policy)));
     headers.insert(header::REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
-    not_kept(response)
+    no_store(response)
 }
 
 async fn overview(State(observer): State<Observer>) -> Response {
     match pin!(observer.top(INTERVAL)).next().await.unwrap_or(Err(NoAnswer)) {
-        Ok((top, status)) => not_kept(Json(Overview { status, top }).into_response()),
+        Ok((top, status)) => no_store(Json(Overview { status, top }).into_response()),
         Err(error) => unavailable(&error),
     }
 }
 
-fn not_kept(mut response: Response) -> Response {
+fn no_store(mut response: Response) -> Response {
     let headers = response.headers_mut();
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
     headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_this_machine_gets_the_page_and_by_no_name_of_a_stranger() {
+    fn status_page_requires_loopback_and_rejects_dns_rebinding() {
         let refused = |listen: &str, host: &str| {
             let headers = HeaderMap::from_iter([(header::HOST, HeaderValue::from_str(host).unwrap())]);
             refusal(listen.parse().unwrap(), &headers)
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_page_needs_nothing_from_elsewhere_and_runs_no_script_but_its_own() {
+    async fn status_page_is_self_contained_with_strict_csp() {
         let response = page().await;
         let policy = response.headers()[header::CONTENT_SECURITY_POLICY].to_str().unwrap().to_owned();
         let nonce = policy.split("'nonce-").nth(1).unwrap().split('\'').next().unwrap();

@@ -1,5 +1,5 @@
-//! Serves `/metrics` to other machines, as kubelets do: by TLS, and only to a caller whose token the API server knows and
-//! allows to `get` the path `/metrics`.
+//! Serves `/metrics` to other hosts like the kubelet does: over TLS, and only to clients whose token the API server
+//! authenticates and authorizes to `get` the path `/metrics`.
 
 use std::{
     collections::BTreeMap,
@@ -31,23 +31,25 @@ use tokio_rustls::{
 use super::{Observer, connections, http};
 
 const PATH: &str = "/metrics";
-/// Connections that one caller may have at a time.
+/// Maximum number of concurrent connections per client IP.
 const MAX_PER_CALLER: usize = 4;
-/// The least time between two questions about unknown tokens. The API server counts them as this agent's, like its Leases.
-const REVIEW_PAUSE: Duration = Duration::from_millis(200);
-/// How long the API server's word about a token counts. While the API server is away, it counts on.
-const TRUSTED_FOR: Duration = Duration::from_secs(60);
-/// Tokens that are remembered.
+/// Minimum interval between TokenReviews for unknown tokens. The reviews share the agent's API rate limit with its
+/// Lease updates.
+const MIN_REVIEW_INTERVAL: Duration = Duration::from_millis(200);
+/// How long a successful review is cached. While the API server is unreachable, expired entries remain valid.
+const TOKEN_CACHE_TTL: Duration = Duration::from_secs(60);
+/// Maximum number of cached tokens.
 const MAX_TOKENS: usize = 16;
 const REVIEW_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Listens on `port` of all of the node's addresses until the agent ends. A failure costs only this server, and
-/// `announcer status` shows it.
+/// Listens on `port` on all node addresses until the agent exits. A failure affects only this server and is reported in
+/// `announcer status`.
 pub async fn serve(port: u16, node: String, client: Client, observer: Observer) {
     loop {
         if let Err(error) = try_serve(port, &node, &client, &observer).await {
             observer.health.set_remote_metrics_error(Some(format!(
-                "no metrics for other machines: {error:#}; free TCP port {port}, or choose another by --metrics-port"
+                "cannot serve remote metrics: {error:#}; free TCP port {port}, or choose another with \
+                 --metrics-port"
             )));
         }
         tokio::time::sleep(http::RETRY_DELAY).await;
@@ -55,8 +57,8 @@ pub async fn serve(port: u16, node: String, client: Client, observer: Observer) 
 }
 
 async fn try_serve(port: u16, node: &str, client: &Client, observer: &Observer) -> anyhow::Result<()> {
-    let tls = TlsAcceptor::from(Arc::new(tls_config(node).context("cannot make a certificate")?));
-    // One socket for both IP versions, as is Linux' default; the second for a kernel without IPv6.
+    let tls = TlsAcceptor::from(Arc::new(tls_config(node).context("cannot generate a TLS certificate")?));
+    // Bind dual-stack (the Linux default), and fall back to IPv4 on a kernel without IPv6.
     let listener = match TcpListener::bind(SocketAddr::from((Ipv6Addr::UNSPECIFIED, port))).await {
         Ok(listener) => listener,
         Err(_) => TcpListener::bind(SocketAddr::from((Ipv4Addr::UNSPECIFIED, port))).await?,
@@ -67,10 +69,13 @@ async fn try_serve(port: u16, node: &str, client: &Client, observer: &Observer) 
         .route(PATH, get(http::metrics))
         .layer(middleware::from_fn_with_state(reviewer, authorize))
         .with_state(observer.clone());
-    connections::serve(listener, app, (MAX_PER_CALLER, connections::TIME), move |stream| tls.accept(stream)).await
+    connections::serve(listener, app, (MAX_PER_CALLER, connections::CONNECTION_TIMEOUT), move |stream| {
+        tls.accept(stream)
+    })
+    .await
 }
 
-/// A certificate of the node's name that nobody has signed, made anew at each start, as kubelets have by default.
+/// A self-signed certificate for the node name, generated at each start, like the kubelet's default.
 fn tls_config(node: &str) -> anyhow::Result<rustls::ServerConfig> {
     let made = rcgen::generate_simple_self_signed([node.to_owned()])?;
     let key = PrivateKeyDer::Pkcs8(made.signing_key.serialize_der().into());
@@ -79,7 +84,7 @@ fn tls_config(node: &str) -> anyhow::Result<rustls::ServerConfig> {
     Ok(builder.with_no_client_auth().with_single_cert(vec![made.cert.into()], key)?)
 }
 
-/// Asks the API server who a token's owner is, and what that one may do.
+/// Authenticates and authorizes bearer tokens with TokenReview and SubjectAccessReview.
 struct Reviewer {
     client: Client,
     tokens: Mutex<Tokens>,
@@ -87,38 +92,38 @@ struct Reviewer {
 
 #[derive(Debug, Default)]
 struct Tokens {
-    /// When the API server last allowed a token, by its SHA-256.
+    /// Time of each token's last successful review, by SHA-256 digest.
     allowed: BTreeMap<Vec<u8>, Instant>,
-    /// When it was last asked about an unknown one.
+    /// Time of the last review of an unknown token.
     asked: Option<Instant>,
 }
 
 impl Tokens {
-    /// Whether the API server must be asked about a token; an error: not now.
+    /// Whether the token must be reviewed. Fails if the rate limit for unknown tokens is exceeded.
     fn must_review(&mut self, digest: &[u8], now: Instant) -> Result<bool, Refusal> {
         if let Some(at) = self.allowed.get(digest) {
-            return Ok(now.duration_since(*at) >= TRUSTED_FOR);
+            return Ok(now.duration_since(*at) >= TOKEN_CACHE_TTL);
         }
-        if self.asked.is_some_and(|at| now.duration_since(at) < REVIEW_PAUSE) {
+        if self.asked.is_some_and(|at| now.duration_since(at) < MIN_REVIEW_INTERVAL) {
             return Err(Refusal::TooMany);
         }
         self.asked = Some(now);
         Ok(true)
     }
 
-    /// Stores the API server's word.
+    /// Caches the result of a review and returns the decision.
     fn reviewed(&mut self, digest: Vec<u8>, verdict: Result<(), Refusal>, now: Instant) -> Result<(), Refusal> {
         match verdict {
             Ok(()) => {
                 if self.allowed.len() >= MAX_TOKENS {
-                    self.allowed.retain(|_, at| now.duration_since(*at) < TRUSTED_FOR);
+                    self.allowed.retain(|_, at| now.duration_since(*at) < TOKEN_CACHE_TTL);
                 }
                 if self.allowed.len() < MAX_TOKENS || self.allowed.contains_key(&digest) {
                     self.allowed.insert(digest, now);
                 }
                 Ok(())
             }
-            // Metrics matter most while the API server is away.
+            // Keep accepting cached tokens: metrics matter most while the API server is down.
             Err(Refusal::NoReview(_)) if self.allowed.contains_key(&digest) => Ok(()),
             Err(refusal) => {
                 self.allowed.remove(&digest);
@@ -128,18 +133,18 @@ impl Tokens {
     }
 }
 
-/// Why a caller gets no metrics.
+/// The reason for denying a metrics request.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 enum Refusal {
-    #[error("show a token: Authorization: Bearer ...")]
+    #[error("missing token: send the header Authorization: Bearer TOKEN")]
     NoToken,
-    #[error("the API server does not know this token")]
+    #[error("the API server rejected the token")]
     UnknownToken,
-    #[error("{0} may not read {PATH}: bind ClusterRole announcer-metrics-reader to it")]
+    #[error("{0} is not allowed to get {PATH}: bind the ClusterRole announcer-metrics-reader to it")]
     NotAllowed(String),
-    #[error("too many unknown tokens at a time: try again")]
+    #[error("too many requests with unknown tokens: retry later")]
     TooMany,
-    #[error("cannot ask the API server about the token: {0}")]
+    #[error("token review failed: {0}")]
     NoReview(String),
 }
 
@@ -177,7 +182,7 @@ impl Reviewer {
         }
         let verdict = match timeout(REVIEW_TIMEOUT, self.review(token)).await {
             Ok(verdict) => verdict,
-            Err(_) => Err(Refusal::NoReview("no answer".to_owned())),
+            Err(_) => Err(Refusal::NoReview("request timed out".to_owned())),
         };
         tokens().reviewed(digest, verdict, Instant::now())
     }
@@ -216,7 +221,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn guessed_tokens_neither_burden_the_api_server_nor_keep_a_known_one_out() {
+    fn unknown_tokens_are_rate_limited_without_blocking_known_ones() {
         let (mut tokens, start) = (Tokens::default(), Instant::now());
         let after = |millis| start + Duration::from_millis(millis);
         assert_eq!(tokens.must_review(b"known", start), Ok(true));
@@ -224,7 +229,7 @@ mod tests {
         assert_eq!(tokens.must_review(b"guess 1", after(100)), Err(Refusal::TooMany));
         assert_eq!(tokens.must_review(b"guess 2", after(250)), Ok(true));
         assert_eq!(tokens.must_review(b"known", after(260)), Ok(false));
-        // Asked again after a minute, whoever else asks; and trusted on while there is no answer.
+        // A known token is reviewed again after a minute, and stays valid while the API server is unreachable.
         assert_eq!(tokens.must_review(b"known", after(60_000)), Ok(true));
         let away = || Err(Refusal::NoReview(String::new()));
         assert_eq!(tokens.reviewed(b"known".to_vec(), away(), after(60_000)), Ok(()));

@@ -1,15 +1,15 @@
-//! The answers of the control socket, which `announcer status|vips|services` print. Users rely on the names of the JSON
-//! fields: do not change them.
+//! Responses of the control socket, printed by `announcer status|vips|services`. Scripts depend on the JSON field
+//! names.
 
 use std::net::{IpAddr, SocketAddr};
 
 use announcer_core::{
-    cluster_problems::ClusterProblem,
+    problem::Problem,
     state::{AttachMode, ConflictingHost, Liveness, Mac},
 };
 use serde::{Deserialize, Serialize};
 
-/// Answer for `announcer status`: this node's agent and what it knows of the others.
+/// Response for `announcer status`: the state of this node's agent and its view of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Status {
@@ -23,32 +23,35 @@ pub struct Status {
     #[serde(default)]
     pub kernel: String,
     pub uptime_seconds: u64,
-    /// The API server has listed every kind once.
+    /// Whether the initial list of every watched kind has been received.
     pub complete: bool,
-    /// The maps hold a plan that is based on these lists.
+    /// Whether the maps hold a plan based on those lists.
     pub programmed: bool,
-    /// What the agent waits for, and what is wrong.
-    pub problems: Vec<String>,
-    /// What is wrong in the whole cluster, worst first.
+    /// All problems of this node, errors first.
+    pub problems: Vec<Problem>,
+    /// Problems of the whole cluster, errors first.
     #[serde(default)]
-    pub cluster_problems: Vec<ClusterProblem>,
-    /// Why this agent does not talk to its peers. None: it does.
-    pub peers_trouble: Option<String>,
-    /// Packets reach other nodes of this segment through tunnels, because of firewalls at nodes' ports.
+    pub cluster_problems: Vec<Problem>,
+    /// Number of problems omitted from `cluster_problems`.
+    #[serde(default)]
+    pub omitted_cluster_problems: usize,
+    /// Why this agent cannot communicate with its peers, or `None` if it can.
+    pub peering_error: Option<String>,
+    /// Whether traffic to other nodes on this segment is tunnelled, usually because of a hypervisor firewall.
     #[serde(default)]
     pub tunnels: bool,
-    /// What these firewalls refuse. None: nothing, as far as is known.
+    /// The traffic that hypervisor firewalls drop between nodes, or `None` if none was detected.
     #[serde(default)]
     pub refused_between_nodes: Option<String>,
-    /// This node has neighbours, and could not try whether such firewalls are there.
+    /// Whether hypervisor firewall detection has not run yet, although there are other nodes on this segment.
     #[serde(default)]
-    pub firewalls_untried: bool,
+    pub firewall_detection_pending: bool,
     pub links: Vec<LinkStatus>,
     pub nodes: Vec<NodeStatus>,
     /// The node that assigns addresses to Services.
     pub allocator: Option<String>,
     pub vips: usize,
-    /// VIPs that this node leads.
+    /// Number of VIPs for which this node is the leader.
     pub vips_led: usize,
     pub services: usize,
     pub endpoints: usize,
@@ -56,24 +59,24 @@ pub struct Status {
     /// This node's BGP sessions.
     #[serde(default)]
     pub bgp: Vec<BgpSessionStatus>,
-    /// Whether a router watches this node by BFD. None: that is not enabled, or there is no session.
+    /// Whether a router monitors this node with BFD. `None` if BFD is disabled or no BGP session is established.
     #[serde(default)]
     pub bfd: Option<bool>,
 }
 
-/// A BGP session that this node is to have.
+/// A BGP session configured for this node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct BgpSessionStatus {
     /// `object/instance/peer`.
     pub name: String,
-    /// How many routes the router knows from this node. None: there is no session.
+    /// Number of prefixes advertised to the peer, or `None` if the session is down.
     pub routes: Option<usize>,
-    /// Why there is none, and what to do about it.
+    /// Why the session is down, and how to fix it.
     pub error: Option<String>,
 }
 
-/// A link on which announcer's programs run.
+/// An interface served by announcer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct LinkStatus {
@@ -81,40 +84,40 @@ pub struct LinkStatus {
     pub mac: Mac,
     pub mtu: u32,
     pub up: bool,
-    /// None: the programs are not attached.
+    /// The attach mode, or `None` if the datapath is not attached.
     pub mode: Option<AttachMode>,
-    /// The tc hook beside XDP. It handles frames whose checksum is not complete yet.
+    /// The tc hook used in addition to XDP, for frames with partial checksums.
     #[serde(default)]
     pub beside: Option<AttachMode>,
-    /// Name and ID of another owner's XDP program, because of which announcer uses tc.
+    /// Name and ID of another XDP program that forces announcer to use tc.
     #[serde(default)]
     pub occupant: Option<String>,
     pub addresses: Vec<String>,
 }
 
-/// A node that runs announcer, by its heartbeat and by its answers to this node.
+/// A node that runs announcer, as seen through its heartbeat and this node's probes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct NodeStatus {
     pub name: String,
-    /// Its datapath works, by its answers to this node or by its heartbeat.
+    /// Whether the node is alive, according to probes or its heartbeat.
     pub alive: bool,
-    /// It reports that its datapath takes traffic.
+    /// Whether the node reports that its datapath is ready for traffic.
     pub ready: bool,
     pub leaving: bool,
     pub version: String,
-    /// Whether its agent answers this one. This node's own agent is alive.
+    /// Whether the node's agent responds to this agent. Always alive for the local node.
     pub agent: Liveness,
-    /// Whether its BPF programs answer this node's probes.
+    /// Whether the node's datapath answers this node's probes.
     pub data_path: Liveness,
-    /// Its BPF programs report that their agent has been away for long.
+    /// Whether the node's datapath reports that its agent is not running.
     #[serde(default)]
     pub agent_absent: bool,
-    /// Its table histories have differed from this node's for a while.
+    /// Whether the node's table histories have differed from this node's for longer than the grace period.
     pub tables_out_of_sync: bool,
 }
 
-/// How full a map is. `FLOWS` is the flow table.
+/// Usage of a BPF map. `flows` is the flow table.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct MapStatus {
@@ -123,28 +126,28 @@ pub struct MapStatus {
     pub capacity: u64,
 }
 
-/// Part of the answer for `announcer vips`: one address.
+/// One VIP in the response for `announcer vips`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct VipStatus {
     pub address: IpAddr,
-    /// None: no node may lead; `reason` says why.
+    /// The leader, or `None` if there is none; see `reason`.
     pub leader: Option<String>,
     pub term: u64,
     pub reason: String,
-    /// Links on which this node's programs answer ARP and NDP for it now. Empty: another node leads, or none.
+    /// Interfaces on which this node answers ARP or NDP for the VIP. Empty if this node is not the leader.
     pub announced_on: Vec<String>,
     /// Another host that uses the address.
     #[serde(default)]
     pub conflict: Option<ConflictingHost>,
-    /// `namespace/name` of the Services that have it.
+    /// `namespace/name` of each Service that uses the VIP.
     pub services: Vec<String>,
-    /// Nodes that have a BGP session with a router that is told of it.
+    /// Nodes that advertise the VIP over an established BGP session.
     #[serde(default)]
     pub routed_by: Vec<String>,
 }
 
-/// Part of the answer for `announcer services`: one Service that announcer serves.
+/// One Service in the response for `announcer services`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ServiceStatus {
@@ -156,23 +159,26 @@ pub struct ServiceStatus {
     pub conditions: Vec<ConditionStatus>,
 }
 
-/// Who forwards a Service's traffic.
+/// The component that forwards a Service's traffic.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct PathStatus {
     pub kind: PathKind,
-    /// Why, in plain words. Empty for the usual path.
+    /// Human-readable reason for this path. Empty if the datapath forwards all ports.
     pub why: String,
+    /// The Service is expected to take the kernel path, so no warning is needed.
+    #[serde(default)]
+    pub by_design: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum PathKind {
-    /// announcer's programs.
+    /// announcer's BPF datapath.
     Datapath,
     /// The node's kernel (kube-proxy, Cilium).
     Kernel,
-    /// Nobody: it has no address yet.
+    /// Not forwarded, because the Service has no IP yet.
     None,
 }
 
@@ -186,9 +192,9 @@ pub struct PortStatus {
     pub nodes: Vec<NodeWeight>,
     /// Endpoints on this node.
     pub local: Vec<SocketAddr>,
-    /// Number of Maglev tables in its history, including the newest.
+    /// Number of Maglev tables in the port's history, including the newest.
     pub tables: usize,
-    /// Flows of pods on this node, counted every few seconds.
+    /// Number of flows to pods on this node, updated every few seconds.
     pub flows: u64,
 }
 

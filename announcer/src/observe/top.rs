@@ -1,4 +1,4 @@
-//! Rates of traffic, for `announcer top` and the status page: what the counters of all nodes say at two moments.
+//! Computes traffic rates for `announcer top` and the status page from two samples of every node's counters.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,7 +16,7 @@ use super::{
     traffic::{MAX_VIPS, NodeTraffic, VipCounts},
 };
 
-/// Answer for `announcer top`. Users rely on the names of the JSON fields: do not change them.
+/// The response for `announcer top`. The JSON field names are a stable interface.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Top {
@@ -24,9 +24,9 @@ pub struct Top {
     pub seconds: f64,
     /// Nodes whose traffic is counted here.
     pub nodes: Vec<String>,
-    /// Nodes whose traffic is missing, as their agents did not answer.
+    /// Nodes whose traffic is missing because their agents did not respond.
     pub missing_nodes: Vec<String>,
-    /// By address.
+    /// Traffic per VIP, sorted by address.
     pub vips: Vec<VipTraffic>,
 }
 
@@ -36,26 +36,26 @@ pub struct Top {
 pub struct VipTraffic {
     #[serde(flatten)]
     pub vip: VipStatus,
-    /// Of all nodes together.
+    /// Total over all nodes.
     pub traffic: Rates,
     /// By node. Nodes without traffic are left out.
     pub nodes: BTreeMap<String, Rates>,
 }
 
-/// What became of a VIP's packets, with the words of the metric `announcer_vip_packets_total`.
+/// A VIP's traffic rates, by the directions of `announcer_vip_packets_total`.
 #[derive(Debug, Clone, Copy, PartialEq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Rates {
-    /// Requests that the leader sent on to other nodes.
+    /// Requests that the leader forwarded to other nodes.
     pub forwarded: Rate,
     /// Requests that reached a pod.
     pub delivered: Rate,
     pub replied: Rate,
-    /// Packets a second.
+    /// Dropped packets per second.
     pub dropped: f64,
 }
 
-/// Per second.
+/// Packets and bytes per second.
 #[derive(Debug, Clone, Copy, PartialEq, Default, Serialize, Deserialize)]
 pub struct Rate {
     pub packets: f64,
@@ -93,7 +93,7 @@ impl Rates {
     }
 }
 
-/// A counter that began anew gives 0.
+/// The rate of a counter. A counter reset yields 0.
 fn per_second(before: u64, after: u64, seconds: f64) -> f64 {
     tenths(after.saturating_sub(before) as f64 / seconds)
 }
@@ -102,7 +102,7 @@ fn tenths(value: f64) -> f64 {
     (value * 10.0).round() / 10.0
 }
 
-/// The counters of all nodes that answered, at one moment.
+/// One sample of the counters of all nodes that responded.
 #[derive(Debug)]
 struct Sample {
     at: Instant,
@@ -110,15 +110,15 @@ struct Sample {
     missing: Vec<String>,
 }
 
-/// The rates of each VIP on each node that was asked twice.
+/// The rates of each VIP on each node that is in both samples.
 fn rates(before: &BTreeMap<String, NodeTraffic>, after: &BTreeMap<String, NodeTraffic>) -> ByVip {
     let mut by_vip = ByVip::new();
     for (node, now) in after {
-        // An agent that has restarted meanwhile has another clock.
+        // Skip agents that restarted between the samples, which resets their clock.
         let Some(then) = before.get(node).filter(|then| then.at_millis < now.at_millis) else { continue };
         let seconds = (now.at_millis - then.at_millis) as f64 / 1_000.0;
         for (vip, counts) in &now.vips {
-            // One that was left out had no traffic, or less than the others if these are as many as an agent tells of.
+            // A VIP missing from the earlier sample had no traffic, unless that sample was truncated to `MAX_VIPS`.
             let left_out = if then.vips.len() < MAX_VIPS { VipCounts::default() } else { *counts };
             let rates = Rates::between(then.vips.get(vip).unwrap_or(&left_out), counts, seconds);
             if rates != Rates::default() {
@@ -141,7 +141,7 @@ impl Observer {
         Ok((Sample { at: Instant::now(), missing: missing.cloned().collect(), nodes }, status))
     }
 
-    /// The rates over each `interval` from now on, with this agent's status at its end.
+    /// Streams the rates for each `interval`, with this agent's status at the end of the interval.
     pub fn top(self, interval: Duration) -> impl Stream<Item = Result<(Top, Status), NoAnswer>> {
         try_unfold((self, None), move |(observer, before)| async move {
             let before = match before {
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rate_goes_by_the_clock_of_its_node() {
+    fn rates_use_each_nodes_own_clock() {
         let before = all([("a", node(1_000, [100, 6_400])), ("b", node(70_000, [7, 70]))]);
         let after = all([("a", node(3_000, [300, 19_200])), ("b", node(74_000, [47, 470]))]);
         let rates = &rates(&before, &after)[&VIP];
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn there_is_no_rate_of_a_node_that_was_asked_once_or_whose_agent_or_counters_began_anew() {
+    fn no_rate_after_restart_counter_reset_or_single_sample() {
         let before = all([("restarted", node(9_000, [0, 0])), ("reset", node(1_000, [500, 500]))]);
         let after =
             all([("restarted", node(100, [50, 50])), ("reset", node(2_000, [5, 5])), ("new", node(2_000, [5, 5]))]);
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_traffic_of_a_vip_counts() {
+    fn vip_missing_from_first_sample_starts_at_zero() {
         let before = all([("a", NodeTraffic { at_millis: 1_000, ..NodeTraffic::default() })]);
         let rates = rates(&before, &all([("a", node(2_000, [5, 500]))]));
         assert_eq!(rates[&VIP]["a"].delivered, Rate { packets: 5.0, bytes: 500.0 });

@@ -1,4 +1,4 @@
-//! Counts the traffic of each VIP on all nodes: this agent asks the others when somebody looks.
+//! Collects the per-VIP traffic counters from all nodes on demand.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,39 +17,39 @@ use super::{
     other_agents::{self, Question},
 };
 
-/// How long to wait for the other agents.
-const PATIENCE: Duration = Duration::from_millis(500);
-/// Most VIPs that an agent tells another of, those with the most traffic so far. They fit a message between agents.
+/// Timeout for responses from other agents.
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
+/// Maximum number of VIPs in a response, so that it fits into one peer message. The busiest VIPs are kept.
 pub(super) const MAX_VIPS: usize = 1_000;
 
-/// What [`NodeTraffic::at_millis`] counts from.
+/// The epoch of [`NodeTraffic::at_millis`].
 static BEGINNING: LazyLock<Instant> = LazyLock::new(Instant::now);
 
-/// Packets and bytes of a VIP on one node, since its programs were pinned.
+/// Packet and byte counters of a VIP on one node, since its datapath was loaded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct VipCounts {
     pub forwarded: [u64; 2],
     pub delivered: [u64; 2],
     pub replied: [u64; 2],
-    /// Packets.
+    /// Number of dropped packets.
     pub dropped: u64,
 }
 
 /// The counters of a node at one moment.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct NodeTraffic {
-    /// When they were read, in milliseconds since a moment that only this node knows.
+    /// When the counters were read, in milliseconds since an epoch that is local to the agent.
     pub at_millis: u64,
     /// VIPs without traffic are left out.
     pub vips: BTreeMap<IpAddr, VipCounts>,
 }
 
-fn keep_busiest(vips: &mut BTreeMap<IpAddr, VipCounts>, most: usize) {
+fn keep_busiest(vips: &mut BTreeMap<IpAddr, VipCounts>, max: usize) {
     let bytes = |counts: &VipCounts| counts.forwarded[1] + counts.delivered[1] + counts.replied[1];
-    if vips.len() > most {
+    if vips.len() > max {
         let mut sorted: Vec<(u64, IpAddr)> = vips.iter().map(|(vip, counts)| (bytes(counts), *vip)).collect();
         sorted.sort_unstable();
-        sorted.iter().take(vips.len() - most).for_each(|(_, vip)| _ = vips.remove(vip));
+        sorted.iter().take(vips.len() - max).for_each(|(_, vip)| _ = vips.remove(vip));
     }
 }
 
@@ -65,14 +65,14 @@ impl Observer {
         Ok(NodeTraffic { at_millis, vips: vips.collect() })
     }
 
-    /// The traffic of this node, as another agent is told of it.
-    pub(super) async fn told_traffic(&self) -> Result<NodeTraffic, String> {
+    /// This node's counters for another agent, truncated to the busiest VIPs.
+    pub(super) async fn traffic_for_peer(&self) -> Result<NodeTraffic, String> {
         let mut own = self.own_traffic().await.map_err(|error| error.to_string())?;
         keep_busiest(&mut own.vips, MAX_VIPS);
         Ok(own)
     }
 
-    /// The traffic of this node and of `others`. Those that do not answer within half a second are left out.
+    /// The counters of this node and of `others`. Nodes that do not respond within 500 ms are omitted.
     pub(super) async fn traffic(
         &self,
         node: &str,
@@ -80,7 +80,7 @@ impl Observer {
     ) -> Result<BTreeMap<String, NodeTraffic>, NoAnswer> {
         let agents = self.ask(Query::OtherAgents).await?;
         let answers = others.into_iter().map(|other| async {
-            let answer = timeout(PATIENCE, other_agents::ask(&agents, &other, &Question::Traffic)).await;
+            let answer = timeout(REQUEST_TIMEOUT, other_agents::ask(&agents, &other, &Question::Traffic)).await;
             Some((other, answer.ok()?.ok()?))
         });
         let mut all: BTreeMap<String, NodeTraffic> = join_all(answers).await.into_iter().flatten().collect();
@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_busiest_vips_of_a_full_node_fit_a_message_between_agents() {
+    fn truncated_traffic_report_fits_in_peer_message() {
         let counts = |n: u64| VipCounts {
             forwarded: [u64::MAX / 4, n],
             delivered: [u64::MAX / 4; 2],

@@ -1,5 +1,5 @@
-//! The addresses of all nodes with an agent: from the cluster's state while the API server can be reached, otherwise as
-//! last saved.
+//! The addresses of all nodes that run an agent: from the cluster state or, without the API server, from the last saved
+//! copy.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,10 +14,10 @@ use ipnet::IpNet;
 /// Addresses of each node, the most likely one first.
 pub type PeerAddresses = BTreeMap<NodeName, Vec<IpAddr>>;
 
-/// Most addresses that are tried for a node.
+/// Maximum number of addresses tried per node.
 const MAX_ADDRESSES: usize = 4;
 
-/// Name of the file in the run peer_addresses.
+/// File name in the run directory.
 pub const FILE: &str = "peers.json";
 
 /// All other nodes with a heartbeat Lease. Addresses on this node's segments come first.
@@ -39,7 +39,7 @@ pub fn of(state: &ClusterState) -> PeerAddresses {
         .collect()
 }
 
-/// Link-local addresses are left out: they would need a link.
+/// Whether `ip` can address a peer. Link-local addresses are excluded because they need a scope ID.
 fn is_reachable(ip: IpAddr) -> bool {
     match ip {
         IpAddr::V4(ip) => !ip.is_loopback() && !ip.is_link_local() && !ip.is_unspecified(),
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_on_this_nodes_own_segment_come_first() {
+    fn on_link_peer_addresses_sort_first() {
         let mut state = ClusterState::new("n1");
         let link = Link {
             name: "eth0".into(),
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn the_next_run_loads_what_this_one_saved() {
+    fn peer_addresses_round_trip_through_run_directory() {
         let dir = tempfile::tempdir().unwrap();
         assert!(load(dir.path()).is_empty());
         let peer_addresses: PeerAddresses = [("n2".into(), vec![[192, 0, 2, 2].into()])].into();

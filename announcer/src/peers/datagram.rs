@@ -1,17 +1,17 @@
-//! Format of a datagram: a version byte, a tag (HMAC-SHA256 over the rest), then the sender and the content. If the tag
-//! is wrong, nothing else is read.
+//! Datagram format: a version byte, an HMAC-SHA256 tag over the rest, then the sender and the content. Nothing is
+//! parsed unless the tag is valid.
 
 use serde::{Deserialize, Serialize};
 
 use super::key::Keys;
 
-/// Largest datagram: it fits the usual MTU of a LAN (1,500), also inside a tunnel.
+/// Maximum datagram size in bytes. Fits a 1,500-byte MTU, even inside a tunnel.
 pub const MAX_DATAGRAM: usize = 1_399;
 
-/// First byte of every datagram. Raise it when agents of two releases would misunderstand each other.
+/// Protocol version, the first byte of every datagram. Increment it for incompatible changes.
 const VERSION: u8 = 2;
 const TAG_LEN: usize = 32;
-/// Most bytes that the fields around a part's payload take, without the sender's name.
+/// Maximum size in bytes of the fields around a fragment's payload, excluding the sender's name.
 const OVERHEAD: usize = 1 + TAG_LEN + 42;
 
 /// The signed content of a datagram.
@@ -21,7 +21,7 @@ pub(super) struct Datagram<'a> {
     pub(super) node: &'a str,
     /// A random number that identifies one run of the sending agent; chosen when it starts.
     pub(super) run: u64,
-    /// Rises with every datagram of a run.
+    /// Sequence number, incremented for each datagram of a run.
     pub(super) sequence: u64,
     #[serde(borrow)]
     pub(super) content: Content<'a>,
@@ -34,19 +34,19 @@ pub(super) enum Content<'a> {
     Part(Part<'a>),
 }
 
-/// A challenge, its answer, or both: two agents prove to each other that they are running now.
+/// A challenge, a response, or both. The handshake proves that the other agent is running now and is not a replay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Hello {
-    /// The receiver must send this back, which proves that it is running now.
+    /// A nonce that the receiver must echo.
     pub(super) challenge: Option<u64>,
-    /// The receiver's challenge.
+    /// The echoed challenge of the receiver.
     pub(super) answer: Option<u64>,
 }
 
-/// A message, or a part of one that does not fit one datagram.
+/// A whole message, or one fragment of a message that exceeds a datagram.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Part<'a> {
-    /// The receiver's run: a receiver refuses what was sent to an earlier run.
+    /// The receiver's run ID. Datagrams addressed to an earlier run are dropped.
     pub(super) to_run: u64,
     pub(super) message_number: u32,
     pub(super) index: u8,
@@ -67,14 +67,14 @@ pub enum Refused {
     Own,
     /// Seen before.
     Replayed,
-    /// Sent to an earlier run of this agent, or by an earlier run of the peer's, or an answer to no open challenge.
+    /// Sent to or by an earlier agent run, or a response that matches no pending challenge.
     Outdated,
     /// Sent by a run of the peer's agent that has not answered a challenge yet. One or two after a restart are normal.
     Unproven,
 }
 
 impl Refused {
-    /// The metric's label.
+    /// Returns the metric label value.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -89,7 +89,7 @@ impl Refused {
     }
 }
 
-/// Most bytes of a message that fit one datagram sent by `node`.
+/// Returns the maximum payload size in bytes of a datagram sent by `node`.
 pub(super) fn max_payload(node: &str) -> usize {
     MAX_DATAGRAM - OVERHEAD - node.len()
 }
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn the_largest_part_fits() {
+    fn largest_fragment_fits_in_one_datagram() {
         let bytes = vec![7; max_payload("n1")];
         let sealed = seal(&part(&bytes), &keys("key1"));
         assert!(sealed.len() <= MAX_DATAGRAM && sealed.len() > MAX_DATAGRAM - 4, "{}", sealed.len());
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_of_another_release_is_distinguished_from_a_stranger() {
+    fn version_mismatch_is_distinguished_from_wrong_key() {
         let mut sealed = seal(&part(b"hello"), &keys("key1"));
         sealed[0] = 1;
         assert_eq!(open(&sealed, &keys("key1")), Err(Refused::OtherVersion));
@@ -153,7 +153,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whatever_is_changed_cut_or_random_is_refused(
+        fn modified_truncated_and_random_datagrams_are_rejected(
             payload in prop::collection::vec(any::<u8>(), 0..200),
             at in any::<prop::sample::Index>(),
             flip in 1_u8..,
@@ -168,7 +168,7 @@ mod tests {
             prop_assert!(open(&changed, &ours).is_err());
             prop_assert!(open(&sealed[..at], &ours).is_err());
             prop_assert!(open(&noise, &ours).is_err());
-            // Signed nonsense is parsed, which must not panic.
+            // Correctly signed garbage reaches the parser, which must not panic.
             let mut signed = vec![VERSION];
             signed.extend_from_slice(ours.sign(&noise).as_ref());
             signed.extend_from_slice(&noise);

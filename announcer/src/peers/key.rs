@@ -7,19 +7,20 @@ use ring::hmac;
 /// Minimum length of a key, in characters.
 const MIN_LENGTH: usize = 32;
 
-/// Labels by which a separate key for each use is derived from a key of the file.
+/// Key derivation labels, one for each use of a peer key. Changing them breaks compatibility.
 const DATAGRAM_LABEL: &[u8] = b"announcer: datagrams between agents, version 1";
 const PROBE_LABEL: &[u8] = b"announcer: frames between data paths, version 1";
 
 /// Why a key file cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
-    #[error("the peers' key file {path} cannot be read ({reason})")]
+    #[error("cannot read the peer key file {path}: {reason}")]
     Read { path: String, reason: String },
-    #[error("the peers' key file has {0} lines: it must have one key, or two while the key is being changed")]
+    #[error("the peer key file has {0} lines; it must contain one key, or two during a key rotation")]
     Lines(usize),
     #[error(
-        "a key in the peers' key file is too short ({0} of {min} characters): make one with `openssl rand -hex 32`",
+        "a key in the peer key file is too short ({0} characters, minimum {min}); generate one with `openssl rand \
+         -hex 32`",
         min = MIN_LENGTH
     )]
     Short(usize),
@@ -120,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn each_step_of_a_key_rotation_accepts_the_step_before_and_after() {
+    fn adjacent_key_rotation_steps_interoperate() {
         let steps = [keys(&[OLD]), keys(&[OLD, NEW]), keys(&[NEW, OLD]), keys(&[NEW])];
         for pair in steps.windows(2) {
             for (from, to) in [(&pair[0], &pair[1]), (&pair[1], &pair[0])] {
@@ -131,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn probes_have_their_own_key_for_each_line_in_the_same_order() {
+    fn probe_keys_are_derived_per_line_in_file_order() {
         let [old, none] = keys(&[OLD]).probe_keys();
         let [new, _] = keys(&[NEW]).probe_keys();
         assert_eq!(none, [0, 0]);
@@ -142,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn an_invalid_key_is_refused_with_what_to_do() {
+    fn invalid_key_file_is_rejected_with_remedy() {
         assert_eq!(Keys::parse("\n \n").unwrap_err(), KeyError::Lines(0));
         assert_eq!(Keys::parse(&[OLD, NEW, OLD].join("\n")).unwrap_err(), KeyError::Lines(3));
         let error = Keys::parse("secret").unwrap_err();

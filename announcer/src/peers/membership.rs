@@ -1,32 +1,31 @@
-//! Which agents are alive: those that this agent has heard lately.
+//! Agent liveness, based on recently received datagrams.
 //!
-//! Each agent sends every other one a digest of its tables from time to time (see [`super::table_gossip`]). Whatever it
-//! sends shows that it is alive. An agent that misses two digests is asked; if it does not answer, it counts as dead.
-//! Datagrams that have arrived are handled before the time is looked at, so an agent that was itself held up does not take
-//! the others for dead.
+//! Each agent periodically sends a table digest to every peer (see [`super::table_gossip`]), and any datagram counts as
+//! a sign of life. An agent that misses two digests is probed, and is declared dead if it does not respond. Received
+//! datagrams are processed before the timers, so a stalled agent does not declare its peers dead.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use announcer_core::state::{Moment, NodeName};
 
-/// An agent is asked when it has been silent for two digests and this time.
+/// Extra delay after two missed digests before an agent is probed.
 const MARGIN: Duration = Duration::from_millis(500);
-/// How long it may take to answer. It is asked several times, as datagrams may be lost.
+/// Timeout for a probed agent's response. The probe is retransmitted during this time.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// This agent's view of which agents are alive.
 #[derive(Debug, Default)]
 pub struct Membership {
     alive: BTreeMap<NodeName, LivePeer>,
-    /// The runs of agents that have said that they exit. What still arrives of them is late.
+    /// The run ID of each agent that has announced its exit. Late datagrams from that run are ignored.
     ended_runs: BTreeMap<NodeName, u64>,
     changed: Vec<NodeName>,
 }
 
 #[derive(Debug)]
 struct LivePeer {
-    heard_at: Moment,
-    is_asked: bool,
+    last_seen: Moment,
+    is_probed: bool,
 }
 
 impl Membership {
@@ -35,10 +34,10 @@ impl Membership {
         self.alive.contains_key(node)
     }
 
-    /// Whether the agent is alive and need not be asked.
+    /// Whether the agent is alive and is not being probed.
     #[must_use]
-    pub fn is_heard(&self, node: &str) -> bool {
-        self.alive.get(node).is_some_and(|peer| !peer.is_asked)
+    pub fn is_responsive(&self, node: &str) -> bool {
+        self.alive.get(node).is_some_and(|peer| !peer.is_probed)
     }
 
     /// Nodes whose agents are alive, without this node.
@@ -52,17 +51,17 @@ impl Membership {
         self.ended_runs.retain(|node, _| keep(node));
     }
 
-    /// Something authentic has come from that run of a node's agent.
-    pub fn on_heard(&mut self, node: &NodeName, run: u64, now: Moment) {
+    /// Records an authenticated datagram from the given run of a node's agent.
+    pub fn on_received(&mut self, node: &NodeName, run: u64, now: Moment) {
         if self.ended_runs.get(node) == Some(&run) {
             return;
         }
-        if self.alive.insert(node.clone(), LivePeer { heard_at: now, is_asked: false }).is_none() {
+        if self.alive.insert(node.clone(), LivePeer { last_seen: now, is_probed: false }).is_none() {
             self.changed.push(node.clone());
         }
     }
 
-    /// That run of a node's agent exits.
+    /// Records that the given run of a node's agent is exiting.
     pub fn on_leaving(&mut self, node: &NodeName, run: u64) {
         self.ended_runs.insert(node.clone(), run);
         if self.alive.remove(node).is_some() {
@@ -70,15 +69,15 @@ impl Membership {
         }
     }
 
-    /// Removes agents that are dead. Returns those that must be asked now. `interval`: time between two digests of a peer.
+    /// Removes dead agents and returns those that must be probed now. `interval` is the digest interval.
     pub fn tick(&mut self, now: Moment, interval: Duration) -> Vec<NodeName> {
-        let silence = ask_after(interval);
-        let mut asked = Vec::new();
+        let silence = probe_after(interval);
+        let mut probed = Vec::new();
         self.alive.retain(|node, peer| {
-            let silent_for = now.since(peer.heard_at);
-            if silent_for >= silence && !peer.is_asked {
-                peer.is_asked = true;
-                asked.push(node.clone());
+            let silent_for = now.since(peer.last_seen);
+            if silent_for >= silence && !peer.is_probed {
+                peer.is_probed = true;
+                probed.push(node.clone());
             }
             let is_alive = silent_for < silence + ANSWER_TIMEOUT;
             if !is_alive {
@@ -86,26 +85,26 @@ impl Membership {
             }
             is_alive
         });
-        asked
+        probed
     }
 
-    /// When [`Self::tick`] next has something to do.
+    /// Returns the next deadline for [`Self::tick`].
     #[must_use]
     pub fn wakes_at(&self, interval: Duration) -> Option<Moment> {
         let due = |peer: &LivePeer| {
-            let answer = if peer.is_asked { ANSWER_TIMEOUT } else { Duration::ZERO };
-            Moment(peer.heard_at.0 + ask_after(interval) + answer)
+            let answer = if peer.is_probed { ANSWER_TIMEOUT } else { Duration::ZERO };
+            Moment(peer.last_seen.0 + probe_after(interval) + answer)
         };
         self.alive.values().map(due).min()
     }
 
-    /// Takes the nodes whose agents died or came to life since the last call.
+    /// Takes the nodes whose agents went up or down since the last call.
     pub fn take_changed(&mut self) -> Vec<NodeName> {
         std::mem::take(&mut self.changed)
     }
 }
 
-fn ask_after(interval: Duration) -> Duration {
+fn probe_after(interval: Duration) -> Duration {
     // The interval varies by a quarter.
     interval * 5 / 2 + MARGIN
 }
@@ -115,28 +114,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_agent_is_asked_before_it_counts_as_dead_and_a_late_datagram_does_not_bring_it_back() {
+    fn silent_agent_is_probed_and_late_datagram_after_exit_is_ignored() {
         let (node, second) = (NodeName::from("n2"), Duration::from_secs(1));
         let at = |ms| Moment(Duration::from_millis(ms));
         let mut membership = Membership::default();
-        membership.on_heard(&node, 1, at(0));
-        assert!(membership.tick(at(2_999), second).is_empty() && membership.is_heard("n2"));
+        membership.on_received(&node, 1, at(0));
+        assert!(membership.tick(at(2_999), second).is_empty() && membership.is_responsive("n2"));
         assert_eq!(membership.wakes_at(second), Some(at(3_000)));
         assert_eq!(membership.tick(at(3_000), second), ["n2".into()]);
         assert!(
-            membership.is_alive("n2") && !membership.is_heard("n2") && membership.tick(at(4_999), second).is_empty()
+            membership.is_alive("n2")
+                && !membership.is_responsive("n2")
+                && membership.tick(at(4_999), second).is_empty()
         );
-        membership.on_heard(&node, 1, at(4_999));
-        assert!(membership.is_heard("n2"));
+        membership.on_received(&node, 1, at(4_999));
+        assert!(membership.is_responsive("n2"));
         membership.tick(at(9_999), second);
         assert!(!membership.is_alive("n2"));
         assert_eq!(membership.take_changed().len(), 2);
 
-        membership.on_heard(&node, 2, at(10_000));
+        membership.on_received(&node, 2, at(10_000));
         membership.on_leaving(&node, 2);
-        membership.on_heard(&node, 2, at(10_001));
+        membership.on_received(&node, 2, at(10_001));
         assert!(!membership.is_alive("n2"));
-        membership.on_heard(&node, 3, at(10_002));
+        membership.on_received(&node, 3, at(10_002));
         assert!(membership.is_alive("n2"));
     }
 }

@@ -6,7 +6,6 @@ use std::net::IpAddr;
 use announcer_core::{
     forwarding::{
         Frontend,
-        earlier_leads::Connections,
         maglev::{Weights, rows_for},
         table_history::Table,
         table_sync::{PeerTable, SHARDS},
@@ -26,17 +25,15 @@ pub enum PeerMessage {
     TableRequest(TableRequest),
     TableChanges(TableChanges),
     TableInputs(Vec<TableInputs>),
-    /// What the sender announces of its node.
+    /// The sender's node announcement.
     Announcement(AnnouncementMessage),
-    /// Confirms the receiver's announcement of this number.
+    /// Acknowledges the receiver's announcement with this number.
     AnnouncementReceived(u64),
-    /// The datapath of this node has fallen silent, or answers again: the receiver should probe it now.
+    /// The named node's datapath has stopped or resumed answering, so the receiver should probe it now.
     Suspect(String),
-    /// Some of the connections that the receiver has asked for.
-    Connections(Connections),
-    /// Somebody at the sender's node asks the receiver; with the question's number.
+    /// A request on behalf of a CLI command, with its request ID.
     Question(u64, Vec<u8>),
-    /// The answer to the receiver's question of this number.
+    /// The response to the request with this ID.
     Answer(u64, Vec<u8>),
 }
 
@@ -49,15 +46,15 @@ pub struct TableDigest {
     pub digest: u64,
 }
 
-/// Asks for the changes after a number, and for the inputs of tables.
+/// Requests the changes after a version, and the inputs of unknown tables.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TableRequest {
     pub after: u64,
-    /// Fingerprints.
+    /// Fingerprints of the tables whose inputs are requested.
     pub tables: Vec<u64>,
 }
 
-/// All changes after one number, up to and including another. After 0: all histories.
+/// All changes after version `after`, up to and including `until`. If `after` is 0, a full copy of the histories.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TableChanges {
     pub after: u64,
@@ -105,7 +102,7 @@ impl FrontendTables {
         }
     }
 
-    /// None: this version does not know the protocol.
+    /// Returns the frontend, or `None` if this version does not know its protocol.
     pub(super) fn frontend(&self) -> Option<Frontend> {
         let protocol =
             [Protocol::Tcp, Protocol::Udp, Protocol::Sctp].into_iter().find(|p| p.number() == self.protocol)?;
@@ -119,7 +116,8 @@ impl TableInputs {
         Some(Self { rows: *rows, weights: weights.iter().map(|(name, weight)| (name.to_string(), weight)).collect() })
     }
 
-    /// `known_name`: the shared [`NodeName`] of a node, if there is one already. None: no node computes such a table.
+    /// Converts the inputs to a table, or `None` if the size is invalid. `known_name` looks up an existing [`NodeName`]
+    /// to share.
     pub(super) fn into_table(self, known_name: impl Fn(&str) -> Option<NodeName>) -> Option<Table> {
         let node_name = |name: String| known_name(&name).unwrap_or_else(|| name.into());
         let weights: Weights = self.weights.into_iter().map(|(node, weight)| (node_name(node), weight)).collect();

@@ -1,19 +1,16 @@
-//! Agents that talk to each other by UDP: whose agent is alive, what each announces of its node, and the table
-//! histories.
+//! The UDP protocol between agents: agent liveness, node announcements, and table histories.
 //!
-//! Each part is pure: time, datagrams and randomness come from outside, so that tests can run whole clusters under a
-//! simulated clock.
+//! Each part is pure. Time, datagrams and randomness are passed in, so tests can simulate whole clusters.
 //!
-//! - [`key`], [`datagram`], [`session`]: authentication. Every datagram is signed, and a replayed one is refused, also
-//!   after either side has restarted.
-//! - [`membership`]: which agents are alive, by whether they are heard.
-//! - [`table_gossip`]: the table histories. Peers exchange digests, and then what has changed.
-//! - [`node_announcement`]: what each agent announces of its node, such as the VIPs that it leads.
-//! - [`questions`]: what a command at one node asks another node's agent.
+//! - [`key`], [`datagram`], [`session`]: authentication and replay protection, even across restarts.
+//! - [`membership`]: agent liveness.
+//! - [`table_gossip`]: table histories. Peers exchange digests, then changes.
+//! - [`node_announcement`]: each agent's node report and VIP claims.
+//! - [`questions`]: requests to another agent on behalf of a CLI command.
 //! - [`protocol`]: combines these parts.
 //!
-//! [`task`] gives them a socket and a clock. Separately, [`probe`] watches the datapaths of other nodes, which go on
-//! without their agents. Nothing here knows the API server, BPF maps or the leader election.
+//! [`task`] provides the socket and the clock. Separately, [`probe`] monitors other nodes' datapaths, which keep
+//! running without their agents. Nothing here depends on the API server, BPF maps or the leader election.
 
 pub mod addresses;
 pub mod datagram;

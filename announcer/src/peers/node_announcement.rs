@@ -1,5 +1,5 @@
-//! What each agent announces of its node. It sends the whole announcement after each change, and repeats it until the
-//! peer has confirmed it.
+//! Node announcements. An agent sends its whole announcement after each change, and retransmits it until the peer
+//! acknowledges it.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -8,10 +8,10 @@ use serde::{Deserialize, Serialize};
 
 use super::message::PeerMessage;
 
-/// An announcement that a peer has not confirmed is sent again after this time.
+/// Retransmission interval for unacknowledged announcements.
 const RESEND_AFTER: Duration = Duration::from_millis(200);
 
-/// An agent's announcement. The one with the highest number counts.
+/// A numbered announcement. A higher number supersedes a lower one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AnnouncementMessage {
     pub number: u64,
@@ -44,7 +44,7 @@ impl Announcements {
         }
     }
 
-    /// The peer's agent has restarted: it has no announcement yet, and numbers its own from the beginning.
+    /// Resets the state of a restarted peer, which has lost our announcement and restarts its numbering.
     pub fn on_peer_restarted(&mut self, node: &NodeName) {
         self.peers.insert(node.clone(), AnnouncedPeer::default());
     }
@@ -93,7 +93,7 @@ impl Announcements {
         due
     }
 
-    /// When [`Self::tick`] next has something to do, unless peers come to life.
+    /// Returns the next deadline for [`Self::tick`]. A peer that comes up may require an earlier call.
     #[must_use]
     pub fn wakes_at(&self, is_alive: impl Fn(&str) -> bool) -> Option<Moment> {
         let unconfirmed = self.peers.iter().filter(|(node, peer)| peer.confirmed < self.number && is_alive(node));
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn an_announcement_is_repeated_until_it_is_confirmed_and_sent_again_when_it_changes() {
+    fn announcement_is_retransmitted_until_acknowledged_and_after_changes() {
         let (a, b) = (NodeName::from("a"), NodeName::from("b"));
         let (mut here, mut there) = (Announcements::default(), Announcements::default());
         assert!(here.tick(at(0), [&b].into_iter()).is_empty(), "nothing to announce yet");

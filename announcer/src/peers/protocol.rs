@@ -1,5 +1,5 @@
-//! Combines sessions, membership, table gossip and announcements: takes datagrams and the time, and produces datagrams
-//! and what is known of the peers.
+//! Combines sessions, membership, table gossip and announcements. Consumes datagrams and time, and produces datagrams
+//! and peer state.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,7 +9,7 @@ use std::{
 };
 
 use announcer_core::{
-    forwarding::{earlier_leads::Connections, table_sync::NodeTables},
+    forwarding::table_sync::NodeTables,
     state::{Liveness, Moment, NodeName, Peer},
 };
 use announcer_ebpf::abi::Ticks;
@@ -32,7 +32,7 @@ pub struct Now {
     pub ticks: Ticks,
 }
 
-/// One agent among its peers.
+/// One agent's state machine for the peer protocol.
 #[derive(Debug)]
 pub struct PeerProtocol {
     sessions: Sessions,
@@ -40,28 +40,26 @@ pub struct PeerProtocol {
     gossip: TableGossip,
     announcements: Announcements,
     addresses: PeerAddresses,
-    /// Peers of which something has changed since the last [`Self::take_snapshot`].
+    /// Peers whose state has changed since the last [`Self::take_snapshot`].
     changed: BTreeSet<NodeName>,
     peer_tables: BTreeMap<NodeName, Arc<NodeTables>>,
     /// Nodes whose datapath a peer has reported as silent, or as back.
     suspects: BTreeSet<NodeName>,
-    /// Connections of which peers have told.
-    connections: Vec<Connections>,
-    /// What peers have asked and answered.
-    heard: Vec<Spoken>,
+    /// Requests and responses received from peers.
+    received_rpcs: Vec<RpcMessage>,
 }
 
-/// A question to another agent or from it, or its answer; see [`super::questions`].
+/// A request or response exchanged with another agent; see [`super::questions`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Spoken {
-    /// The other agent's.
+pub struct RpcMessage {
+    /// The other agent's node.
     pub node: NodeName,
     pub number: u64,
     pub bytes: Vec<u8>,
     pub is_answer: bool,
 }
 
-/// All that is known of the peers.
+/// The current state of all peers.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PeerSnapshot {
     pub peers: BTreeMap<String, Peer>,
@@ -69,7 +67,7 @@ pub struct PeerSnapshot {
 }
 
 impl PeerProtocol {
-    /// `seed`: random bytes, different at each start.
+    /// Creates the protocol state. `seed` must be random and differ at each start.
     #[must_use]
     pub fn new(node_name: &NodeName, port: u16, keys: Keys, seed: [u8; 32]) -> Self {
         let sessions = Sessions::new(node_name.clone(), port, keys, seed);
@@ -82,8 +80,7 @@ impl PeerProtocol {
             changed: BTreeSet::new(),
             peer_tables: BTreeMap::new(),
             suspects: BTreeSet::new(),
-            connections: Vec::new(),
-            heard: Vec::new(),
+            received_rpcs: Vec::new(),
         }
     }
 
@@ -112,13 +109,12 @@ impl PeerProtocol {
         self.gossip.set_own_tables(tables, now.at);
     }
 
-    /// Sets what this agent announces of its node: JSON of a
-    /// [`NodeAnnouncement`](announcer_core::state::NodeAnnouncement).
+    /// Sets this node's announcement, a JSON-encoded [`NodeAnnouncement`](announcer_core::state::NodeAnnouncement).
     pub fn set_announcement(&mut self, text: Vec<u8>) {
         self.announcements.set_own(text);
     }
 
-    /// This node's prober has found another datapath silent, or back: asks all peers to probe it now.
+    /// Requests that all peers probe `suspect` now, because its datapath has stopped or resumed answering.
     pub fn report_suspect(&mut self, suspect: &str) {
         let others: Vec<NodeName> = self.membership.alive().filter(|node| ***node != *suspect).cloned().collect();
         for node in others {
@@ -126,36 +122,26 @@ impl PeerProtocol {
         }
     }
 
-    /// Takes the nodes whose datapaths this node's prober should probe now, as peers have asked.
+    /// Takes the suspects that peers have reported, for this node's prober.
     pub fn take_suspects(&mut self) -> BTreeSet<NodeName> {
         std::mem::take(&mut self.suspects)
     }
 
-    /// Tells a peer of connections that it has asked for.
-    pub fn send_connections(&mut self, node: &str, connections: Connections) {
-        self.send(node, &PeerMessage::Connections(connections));
-    }
-
-    /// Takes the connections of which peers have told.
-    pub fn take_connections(&mut self) -> Vec<Connections> {
-        std::mem::take(&mut self.connections)
-    }
-
-    /// Sends a question or an answer.
-    pub fn speak(&mut self, Spoken { node, number, bytes, is_answer }: Spoken) {
+    /// Sends a request or a response.
+    pub fn send_rpc(&mut self, RpcMessage { node, number, bytes, is_answer }: RpcMessage) {
         let message = if is_answer { PeerMessage::Answer(number, bytes) } else { PeerMessage::Question(number, bytes) };
         self.send(&node, &message);
     }
 
-    /// Takes what peers have asked and answered.
-    pub fn take_heard(&mut self) -> Vec<Spoken> {
-        std::mem::take(&mut self.heard)
+    /// Takes the requests and responses received from peers.
+    pub fn take_rpcs(&mut self) -> Vec<RpcMessage> {
+        std::mem::take(&mut self.received_rpcs)
     }
 
-    /// Handles a datagram.
+    /// Handles a received datagram.
     ///
     /// # Errors
-    /// Why it was dropped.
+    /// The datagram is malformed, unauthenticated, replayed or outdated.
     pub fn receive(&mut self, from: SocketAddr, bytes: &[u8], now: Now) -> Result<(), Refused> {
         match self.sessions.receive(from, bytes, now.at)? {
             Received::Nothing => {}
@@ -164,12 +150,12 @@ impl PeerProtocol {
                     self.gossip.on_peer_restarted(&node, now.at);
                     self.announcements.on_peer_restarted(&node);
                 }
-                self.on_heard(&node, now);
+                self.on_received(&node, now);
                 self.changed.insert(node);
             }
             Received::Message { node, bytes } => {
                 let message = postcard::from_bytes(&bytes).map_err(|_| Refused::Malformed)?;
-                self.on_heard(&node, now);
+                self.on_received(&node, now);
                 self.on_message(&node, message, now);
             }
         }
@@ -177,9 +163,9 @@ impl PeerProtocol {
         Ok(())
     }
 
-    fn on_heard(&mut self, node: &NodeName, now: Now) {
+    fn on_received(&mut self, node: &NodeName, now: Now) {
         let run = self.sessions.run_of(node).unwrap_or_default();
-        self.membership.on_heard(node, run, now.at);
+        self.membership.on_received(node, run, now.at);
     }
 
     fn on_message(&mut self, node: &NodeName, message: PeerMessage, now: Now) {
@@ -210,12 +196,11 @@ impl PeerProtocol {
                 let known = self.addresses.get_key_value(suspect.as_str()).map(|(name, _)| name.clone());
                 return self.suspects.extend(known);
             }
-            PeerMessage::Connections(connections) => return self.connections.push(connections),
             PeerMessage::Question(number, bytes) => {
-                return self.heard.push(Spoken { node: node.clone(), number, bytes, is_answer: false });
+                return self.received_rpcs.push(RpcMessage { node: node.clone(), number, bytes, is_answer: false });
             }
             PeerMessage::Answer(number, bytes) => {
-                return self.heard.push(Spoken { node: node.clone(), number, bytes, is_answer: true });
+                return self.received_rpcs.push(RpcMessage { node: node.clone(), number, bytes, is_answer: true });
             }
         };
         if let Some(answer) = answer {
@@ -229,7 +214,7 @@ impl PeerProtocol {
             self.sessions.on_peer_silent(&node, now.at);
         }
         self.process_membership(now);
-        self.sessions.send_hello(now.at, |node| self.membership.is_heard(node));
+        self.sessions.send_hello(now.at, |node| self.membership.is_responsive(node));
         self.sessions.use_paths(now.at);
         for (node, message) in self.gossip.tick(now.at, |node| self.membership.is_alive(node)) {
             self.send(&node, &message);
@@ -239,7 +224,7 @@ impl PeerProtocol {
         }
     }
 
-    /// When [`Self::tick`] next has something to do.
+    /// Returns the next deadline for [`Self::tick`].
     #[must_use]
     pub fn wakes_at(&self) -> Option<Moment> {
         let announcements = self.announcements.wakes_at(|node| self.membership.is_alive(node));
@@ -249,7 +234,7 @@ impl PeerProtocol {
         times.flatten().min()
     }
 
-    /// Tells the peers that this agent exits. Its node's datapath goes on.
+    /// Notifies the peers that this agent is exiting. The node's datapath keeps running.
     pub fn leave(&mut self) {
         let peers: Vec<NodeName> = self.membership.alive().cloned().collect();
         for node in peers {
@@ -273,7 +258,7 @@ impl PeerProtocol {
         !self.changed.is_empty()
     }
 
-    /// Returns all that is known of the peers. None: nothing has changed since the last call.
+    /// Returns the state of all peers, or `None` if nothing has changed since the last call.
     pub fn take_snapshot(&mut self) -> Option<PeerSnapshot> {
         if self.changed.is_empty() {
             return None;
@@ -292,7 +277,7 @@ impl PeerProtocol {
         Some(PeerSnapshot { peers: peers.collect(), tables: self.peer_tables.clone() })
     }
 
-    /// Returns what is known of one peer.
+    /// Returns the state of one peer.
     #[must_use]
     pub fn peer(&self, node: &str) -> Peer {
         let address = self.sessions.address_of(node);
@@ -312,7 +297,7 @@ impl PeerProtocol {
         }
     }
 
-    /// Tells the other parts which agents died or came to life.
+    /// Propagates agent liveness changes to the other parts of the protocol.
     fn process_membership(&mut self, now: Now) {
         for node in self.membership.take_changed() {
             if self.membership.is_alive(&node) {

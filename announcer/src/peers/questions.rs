@@ -1,24 +1,24 @@
-//! Questions that an agent asks another one on behalf of a command, such as what its programs would do with a frame. The content is not the
-//! peers' business.
+//! Requests to another agent on behalf of a CLI command, for example to trace a frame through its datapath. The payload
+//! is opaque to this module.
 
 use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
 use futures::future::{BoxFuture, select_ok};
 use tokio::sync::{mpsc, oneshot};
 
-use super::protocol::{PeerProtocol, Spoken};
+use super::protocol::{PeerProtocol, RpcMessage};
 
-/// Answers another agent's question.
-pub type Answerer = Arc<dyn Fn(Vec<u8>) -> BoxFuture<'static, Vec<u8>> + Send + Sync>;
+/// The handler for requests from other agents.
+pub type RequestHandler = Arc<dyn Fn(Vec<u8>) -> BoxFuture<'static, Vec<u8>> + Send + Sync>;
 
-/// A question is asked twice, as datagrams get lost, and each time so much patience is had.
-const PATIENCE: Duration = Duration::from_secs(4);
-/// Questions of others that are worked on at once. Further ones are dropped.
-const MOST: usize = 8;
+/// Timeout for each of a request's two attempts.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
+/// Maximum number of peer requests handled concurrently. Further requests are dropped.
+const MAX_PENDING_REQUESTS: usize = 8;
 
-/// Asks other agents.
+/// A client for sending requests to other agents.
 #[derive(Debug, Clone)]
-pub struct Asker(mpsc::Sender<Question>);
+pub struct PeerClient(mpsc::Sender<Question>);
 
 #[derive(Debug)]
 struct Question {
@@ -27,8 +27,9 @@ struct Question {
     answer: oneshot::Sender<Vec<u8>>,
 }
 
-impl Asker {
-    /// Asks the agent of a node. None: it has not answered within 8 s, or the agents do not talk to each other.
+impl PeerClient {
+    /// Sends a request to a node's agent. Returns `None` if there is no response within 8 s, or the peer protocol is
+    /// unavailable.
     pub async fn ask(&self, node: &str, question: &[u8]) -> Option<Vec<u8>> {
         let mut answers = Vec::new();
         for _ in 0..2 {
@@ -36,7 +37,7 @@ impl Asker {
             answers.push(answer);
             let question = Question { node: node.to_owned(), bytes: question.to_vec(), answer: sender };
             self.0.send(question).await.ok()?;
-            if let Ok(Ok((answer, _))) = tokio::time::timeout(PATIENCE, select_ok(&mut answers)).await {
+            if let Ok(Ok((answer, _))) = tokio::time::timeout(REQUEST_TIMEOUT, select_ok(&mut answers)).await {
                 return Some(answer);
             }
         }
@@ -44,13 +45,13 @@ impl Asker {
     }
 }
 
-/// The questions that are open, on both sides.
+/// The pending inbound and outbound requests.
 pub(super) struct Questions {
-    answerer: Answerer,
+    handler: RequestHandler,
     own: mpsc::Receiver<Question>,
-    /// This agent's answers, when they are ready.
-    answers: (mpsc::Sender<Spoken>, mpsc::Receiver<Spoken>),
-    /// Who waits for the answer to which question.
+    /// Channel for this agent's completed responses.
+    answers: (mpsc::Sender<RpcMessage>, mpsc::Receiver<RpcMessage>),
+    /// The caller waiting for each response, by request ID.
     waiting: BTreeMap<u64, oneshot::Sender<Vec<u8>>>,
     last_number: u64,
 }
@@ -62,39 +63,39 @@ impl fmt::Debug for Questions {
 }
 
 impl Questions {
-    pub(super) fn new(answerer: Answerer) -> (Asker, Self) {
-        let (sender, own) = mpsc::channel(MOST);
-        let answers = mpsc::channel(MOST);
-        (Asker(sender), Self { answerer, own, answers, waiting: BTreeMap::new(), last_number: 0 })
+    pub(super) fn new(handler: RequestHandler) -> (PeerClient, Self) {
+        let (sender, own) = mpsc::channel(MAX_PENDING_REQUESTS);
+        let answers = mpsc::channel(MAX_PENDING_REQUESTS);
+        (PeerClient(sender), Self { handler, own, answers, waiting: BTreeMap::new(), last_number: 0 })
     }
 
-    /// Waits for something to say to another agent.
-    pub(super) async fn next(&mut self) -> Spoken {
+    /// Waits for the next request or response to send.
+    pub(super) async fn next(&mut self) -> RpcMessage {
         tokio::select! {
             Some(Question { node, bytes, answer }) = self.own.recv() => {
                 self.waiting.retain(|_, waiting| !waiting.is_closed());
                 self.last_number += 1;
                 self.waiting.insert(self.last_number, answer);
-                Spoken { node: node.as_str().into(), number: self.last_number, bytes, is_answer: false }
+                RpcMessage { node: node.as_str().into(), number: self.last_number, bytes, is_answer: false }
             }
             Some(answer) = self.answers.1.recv() => answer,
             else => std::future::pending().await,
         }
     }
 
-    /// Takes what other agents have asked and answered.
-    pub(super) fn listen(&mut self, protocol: &mut PeerProtocol) {
-        for Spoken { node, number, bytes, is_answer } in protocol.take_heard() {
+    /// Dispatches the requests and responses received from other agents.
+    pub(super) fn dispatch(&mut self, protocol: &mut PeerProtocol) {
+        for RpcMessage { node, number, bytes, is_answer } in protocol.take_rpcs() {
             if is_answer {
                 // The command may have ended.
                 let _gone = self.waiting.remove(&number).map(|waiting| waiting.send(bytes));
                 continue;
             }
-            // A place for the answer, so that a peer cannot have this agent do without end.
+            // Reserve a slot for the response first, which bounds the work that a peer can cause.
             if let Ok(place) = self.answers.0.clone().try_reserve_owned() {
-                let answer = (self.answerer)(bytes);
+                let answer = (self.handler)(bytes);
                 tokio::spawn(async move {
-                    place.send(Spoken { node, number, bytes: answer.await, is_answer: true });
+                    place.send(RpcMessage { node, number, bytes: answer.await, is_answer: true });
                 });
             }
         }

@@ -3,7 +3,7 @@
 /// How far a sequence number may be behind the newest one.
 const WIDTH: u64 = u128::BITS as u64;
 
-/// Bit n of `seen` stands for the number `newest - n`.
+/// A sliding replay window. Bit n of `seen` represents the sequence number `newest - n`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct ReplayWindow {
     newest: u64,
@@ -16,7 +16,7 @@ impl ReplayWindow {
         Self { newest: first, seen: u128::MAX }
     }
 
-    /// Records `number`. False: it was seen before, or is too old to tell.
+    /// Records `number`. Returns false if it is a duplicate or is older than the window.
     pub(super) fn accept(&mut self, number: u64) -> bool {
         if number > self.newest {
             let distance = number - self.newest;
@@ -42,7 +42,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_number_is_accepted_twice_and_late_ones_are_accepted_once(
+        fn replay_window_accepts_each_sequence_number_once(
             steps in prop::collection::vec((0_u64..200, any::<bool>()), 1..400),
         ) {
             let (mut window, mut accepted, mut newest) = (ReplayWindow::after(1_000), BTreeSet::new(), 1_000);
@@ -57,7 +57,7 @@ mod tests {
     }
 
     #[test]
-    fn a_jump_forgets_what_is_out_of_reach() {
+    fn replay_window_rejects_old_numbers_after_large_jump() {
         let mut window = ReplayWindow::after(0);
         assert!(window.accept(u64::MAX) && !window.accept(u64::MAX) && !window.accept(5));
         assert!(window.accept(u64::MAX - 127) && !window.accept(u64::MAX - 128));

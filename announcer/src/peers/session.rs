@@ -1,9 +1,9 @@
-//! Sessions between agents: each side proves that it is running now, so that replayed datagrams are refused.
+//! Sessions between agents, with a challenge-response handshake for replay protection.
 //!
-//! When an agent starts, it chooses a random number that identifies its run, and it numbers its datagrams. A message is
-//! accepted once, only if it is addressed to the receiver's own run, and only from a run that has answered a challenge.
-//! So a recorded datagram is worthless after a restart of either side, and clocks need not be synchronised. Messages go
-//! to the address from which the peer answered last.
+//! At startup, an agent picks a random run ID, and it numbers its datagrams. A message is accepted only once, only if
+//! it is addressed to the receiver's current run, and only from a run that has answered a challenge. A recorded
+//! datagram is therefore useless after either side restarts, and clocks need not be synchronised. Messages go to the
+//! address from which the peer last answered.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -21,29 +21,29 @@ use super::{
     replay_window::ReplayWindow,
 };
 
-/// A challenge is not replaced for this long. So no replayed datagram can invalidate it before the answer arrives.
+/// Minimum lifetime of a challenge, so that a replayed datagram cannot invalidate it before the response arrives.
 const CHALLENGE_LIFETIME: Duration = Duration::from_millis(200);
-/// First and longest pause between hellos to a node that does not answer.
+/// Initial and maximum interval between hellos to an unresponsive node.
 const HELLO_PAUSE: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(8));
 /// After a node has answered a challenge, it gets no hello for this long.
 const PROOF_PAUSE: Duration = Duration::from_secs(1);
-/// Firewalls at the nodes' ports let a tunnel's packets in as long as both nodes have spoken on its path. Linux forgets one side's word
-/// after 30 s (`nf_conntrack_udp_timeout`).
+/// Keepalive interval for tunnel paths. A hypervisor firewall admits tunnel packets only while it has a conntrack
+/// entry, which Linux expires after 30 s of one-way traffic (`nf_conntrack_udp_timeout`).
 const PATH_INTERVAL: Duration = Duration::from_secs(10);
-/// Messages queued for a peer until it has answered a challenge.
+/// Maximum number of messages queued for a peer that has not answered a challenge yet.
 const MAX_QUEUED: usize = 8;
-/// Remembered runs of a peer that have ended.
+/// Maximum number of former run IDs remembered per peer.
 const MAX_FORMER_RUNS: usize = 8;
-/// Most datagrams for one message.
+/// Maximum number of fragments per message.
 const MAX_PARTS: usize = 100;
 
 /// A datagram to be sent.
 pub type Outgoing = (SocketAddr, Vec<u8>);
 
-/// What a received datagram led to.
+/// The result of handling a received datagram.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Received {
-    /// The peer has proved that it is running now. `is_new_run`: it is another run than before, or the first.
+    /// The peer has answered a challenge. `is_new_run` is set for its first run and after a restart.
     Proved {
         node: NodeName,
         is_new_run: bool,
@@ -70,7 +70,7 @@ pub struct Sessions {
     peers: BTreeMap<NodeName, SessionPeer>,
     /// No hello is due before this time.
     next_hello: Option<Moment>,
-    /// When the paths of tunnels are used next. None: there are no tunnels.
+    /// When the next tunnel keepalives are due. `None` if they are disabled.
     next_path_use: Option<Moment>,
     outgoing: Vec<Outgoing>,
 }
@@ -95,7 +95,7 @@ struct Session {
     assembly: Option<Assembly>,
 }
 
-/// A message of which parts are missing.
+/// A partially reassembled message.
 #[derive(Debug)]
 struct Assembly {
     message_number: u32,
@@ -103,7 +103,7 @@ struct Assembly {
 }
 
 impl Sessions {
-    /// `seed`: random bytes, different at each start.
+    /// Creates the session table for a new run. `seed` must be random and differ at each start.
     #[must_use]
     pub fn new(node_name: NodeName, port: u16, keys: Keys, seed: [u8; 32]) -> Self {
         let mut random = SmallRng::from_seed(seed);
@@ -146,12 +146,12 @@ impl Sessions {
         }
     }
 
-    /// Keeps the paths of tunnels open from now on, whatever the peers say to each other elsewhere.
+    /// Enables keepalives that hold the tunnel paths open in stateful firewalls, regardless of other peer traffic.
     pub fn keep_paths_open(&mut self, now: Moment) {
         self.next_path_use = Some(now);
     }
 
-    /// Says a word to each node at its IPv4 addresses, where tunnels lead, if that is due.
+    /// Sends a keepalive to every IPv4 address of each peer, if one is due.
     pub fn use_paths(&mut self, now: Moment) {
         if self.next_path_use.is_none_or(|at| at > now) {
             return;
@@ -163,7 +163,7 @@ impl Sessions {
         }
     }
 
-    /// When [`Self::use_paths`] next has something to do.
+    /// Returns the next deadline for [`Self::use_paths`].
     #[must_use]
     pub fn next_path_use(&self) -> Option<Moment> {
         self.next_path_use
@@ -181,15 +181,15 @@ impl Sessions {
         self.peers.get(node)?.session.as_ref().map(|session| session.address)
     }
 
-    /// Sends the hellos that are due, but none to nodes for which `is_heard` holds.
-    pub fn send_hello(&mut self, now: Moment, is_heard: impl Fn(&str) -> bool) {
+    /// Sends the hellos that are due, skipping nodes for which `is_responsive` holds.
+    pub fn send_hello(&mut self, now: Moment, is_responsive: impl Fn(&str) -> bool) {
         if self.next_hello.is_none_or(|at| at > now) {
             return;
         }
         let due: Vec<NodeName> = self
             .peers
             .iter()
-            .filter(|(node, peer)| peer.hello_at <= now && !peer.addresses.is_empty() && !is_heard(node))
+            .filter(|(node, peer)| peer.hello_at <= now && !peer.addresses.is_empty() && !is_responsive(node))
             .map(|(node, _)| node.clone())
             .collect();
         for node in due {
@@ -204,17 +204,17 @@ impl Sessions {
                 self.push(address, Content::Hello(Hello { challenge: Some(challenge), answer: None }));
             }
         }
-        let waiting = self.peers.iter().filter(|(node, peer)| !peer.addresses.is_empty() && !is_heard(node));
+        let waiting = self.peers.iter().filter(|(node, peer)| !peer.addresses.is_empty() && !is_responsive(node));
         self.next_hello = waiting.map(|(_, peer)| peer.hello_at).min();
     }
 
-    /// When [`Self::send_hello`] next has something to do.
+    /// Returns the next deadline for [`Self::send_hello`].
     #[must_use]
     pub fn next_hello(&self) -> Option<Moment> {
         self.next_hello
     }
 
-    /// A peer's agent is silent: it gets hellos again soon.
+    /// Resumes sending hellos to a peer whose agent has become unresponsive.
     pub fn on_peer_silent(&mut self, node: &str, now: Moment) {
         if let Some(peer) = self.peers.get_mut(node) {
             peer.hello_at = Moment(now.0 + HELLO_PAUSE.0);
@@ -237,7 +237,7 @@ impl Sessions {
         let max_payload = datagram::max_payload(&self.node_name);
         let parts = bytes.len().div_ceil(max_payload).max(1);
         if parts > MAX_PARTS {
-            tracing::debug!(to, bytes = bytes.len(), "a message to a peer is too long and is not sent");
+            tracing::debug!(to, bytes = bytes.len(), "dropped a message to a peer: it exceeds the maximum size");
             return;
         }
         self.message_number = self.message_number.wrapping_add(1);
@@ -261,10 +261,11 @@ impl Sessions {
         self.outgoing.push((to, datagram::seal(&datagram, &self.keys)));
     }
 
-    /// Handles a datagram.
+    /// Handles a received datagram.
     ///
     /// # Errors
-    /// Why it was dropped. The sender may get a challenge in return; nothing else changes.
+    /// The datagram is malformed, unauthenticated, replayed or outdated. The sender may get a challenge in response; no
+    /// other state changes.
     pub fn receive(&mut self, from: SocketAddr, bytes: &[u8], now: Moment) -> Result<Received, Refused> {
         let Datagram { node, run, sequence, content } = datagram::open(bytes, &self.keys)?;
         if *node == *self.node_name {

@@ -30,7 +30,7 @@ struct Machine {
     protocol: PeerProtocol,
     /// The agent is stalled until then; datagrams for it wait.
     stalled_until: Duration,
-    /// When it next has something to do.
+    /// The agent's next deadline.
     wakes_at: Duration,
     starts: u8,
     refused: BTreeMap<Refused, u64>,
@@ -203,7 +203,7 @@ impl Cluster {
 }
 
 #[test]
-fn a_suspect_of_one_prober_is_reported_to_all_others() {
+fn suspect_is_reported_to_all_other_probers() {
     let mut cluster = Cluster::new(4);
     cluster.run_until(SECOND, |cluster| cluster.all_see(&[0, 1, 2, 3], &[0, 1, 2, 3], Liveness::Alive));
     cluster.machines.get_mut(&0).unwrap().protocol.report_suspect(&name(3));
@@ -217,7 +217,7 @@ fn a_suspect_of_one_prober_is_reported_to_all_others() {
 const SECOND: Duration = Duration::from_secs(1);
 
 #[test]
-fn three_agents_find_each_other_at_once_and_know_a_death_within_8_seconds() {
+fn agents_connect_immediately_and_detect_failure_within_8_seconds() {
     let all = [0, 1, 2];
     let mut cluster = Cluster::new(3);
     let met = cluster.run_until(SECOND, |cluster| cluster.all_see(&all, &all, Liveness::Alive));
@@ -236,13 +236,13 @@ fn three_agents_find_each_other_at_once_and_know_a_death_within_8_seconds() {
 }
 
 #[test]
-fn loss_and_pauses_raise_no_alarm() {
+fn datagram_loss_and_stalls_cause_no_false_positives() {
     let all = [0, 1, 2, 3, 4];
     let mut cluster = Cluster::new(5);
     cluster.run_for(SECOND);
     cluster.loss = 10;
     for round in 0..600_u64 {
-        // The agents are stalled in turn, some of them for long: they must not take the others for dead.
+        // The agents stall in turn, sometimes for long, and must not declare the others dead.
         let stall = if round % 50 == 49 { 10 * SECOND } else { Duration::from_millis(50 * (round % 7)) };
         let n = (round % 5) as u16;
         let until = cluster.now + stall;
@@ -260,7 +260,7 @@ fn loss_and_pauses_raise_no_alarm() {
 }
 
 #[test]
-fn halves_of_a_cluster_find_each_other_again() {
+fn agents_reconnect_after_partition_heals() {
     let all = [0, 1, 2, 3];
     let mut cluster = Cluster::new(4);
     cluster.run_for(2 * SECOND);
@@ -275,7 +275,7 @@ fn halves_of_a_cluster_find_each_other_again() {
 }
 
 /// Measures what an idle cluster of `nodes` agents sends, and how fast the death of one of them is detected.
-fn a_death_among(nodes: u16) {
+fn measure_failure_detection(nodes: u16) {
     let mut cluster = Cluster::new(nodes);
     let everyone: Vec<u16> = (0..nodes).collect();
     let met = cluster.run_until(20 * SECOND, |cluster| cluster.all_see(&everyone, &everyone, Liveness::Alive));
@@ -297,14 +297,14 @@ fn a_death_among(nodes: u16) {
 }
 
 #[test]
-fn fifty_agents_know_a_death_and_cost_little() {
-    a_death_among(50);
+fn fifty_agents_detect_failure_with_bounded_traffic() {
+    measure_failure_detection(50);
 }
 
 #[test]
 #[ignore = "takes half a minute without optimisation: cargo test --release -p announcer --lib -- --ignored"]
-fn two_hundred_agents_know_a_death_and_cost_no_more() {
-    a_death_among(200);
+fn two_hundred_agents_detect_failure_with_bounded_traffic() {
+    measure_failure_detection(200);
 }
 
 fn node_tables(frontends: u16, seed: u32, now: Duration) -> NodeTables {
@@ -323,7 +323,7 @@ fn node_tables(frontends: u16, seed: u32, now: Duration) -> NodeTables {
 }
 
 #[test]
-fn table_histories_reach_all_peers_and_cost_nothing_while_they_do_not_change() {
+fn table_histories_reach_all_peers_without_adding_idle_traffic() {
     let mut cluster = Cluster::new(3);
     cluster.run_for(SECOND);
     let idle = |cluster: &mut Cluster| {

@@ -24,15 +24,16 @@ use rand::{RngExt, SeedableRng, rngs::SmallRng};
 
 use super::message::{FrontendTables, PeerMessage, TableChanges, TableDigest, TableInputs, TableRequest};
 
-/// Pause between two digests to the same peer: the larger one of a fixed time and a time per peer.
+/// Digest interval per peer: the larger of a fixed minimum and a time multiplied by the number of peers.
 const DIGEST_INTERVAL: (Duration, Duration) = (Duration::from_secs(2), Duration::from_millis(100));
-/// After a change, the digests to all peers are spread over the smaller one of a fixed time and a time per peer.
+/// Window over which digests are spread after a change: the smaller of a fixed maximum and a time multiplied by the
+/// number of peers.
 const CHANGE_SPREAD: (Duration, Duration) = (Duration::from_secs(2), Duration::from_millis(5));
 /// A request without an answer is repeated after this time.
 const RETRY_AFTER: Duration = Duration::from_millis(300);
-/// Most tables in the histories of one answer; each takes about 12 bytes.
+/// Maximum number of tables in one response; each takes about 12 bytes.
 const MAX_TABLES: usize = 1_000;
-/// Most tables whose inputs are requested at once, and most weights of nodes in one answer.
+/// Maximum number of tables per request for inputs, and of node weights per response.
 const MAX_INPUTS: (usize, usize) = (64, 2_000);
 
 /// This node's table histories, and copies of its peers'.
@@ -150,13 +151,13 @@ impl TableGossip {
         }
     }
 
-    /// A peer's agent has come to life.
+    /// Schedules a digest for a peer whose agent has come up.
     pub fn on_peer_joined(&mut self, node: &NodeName, now: Moment) {
         self.peers.entry(node.clone()).or_default().digest_at = now;
         self.wake_by(now);
     }
 
-    /// A peer's agent has restarted: it numbers its changes from the beginning.
+    /// Resets the state of a restarted peer, which restarts its change numbering.
     pub fn on_peer_restarted(&mut self, node: &NodeName, now: Moment) {
         if let Some(peer) = self.peers.get_mut(node) {
             *peer = PeerHistories { digest_at: now, ..PeerHistories::default() };
@@ -198,7 +199,7 @@ impl TableGossip {
         messages
     }
 
-    /// When [`Self::tick`] next has something to do.
+    /// Returns the next deadline for [`Self::tick`].
     #[must_use]
     pub fn wakes_at(&self) -> Option<Moment> {
         self.next

@@ -1,4 +1,4 @@
-//! The task that gives a [`PeerProtocol`] its socket, its clock and its key.
+//! The task that runs a [`PeerProtocol`] and provides its socket, clock and keys.
 
 use std::{
     collections::BTreeSet,
@@ -10,7 +10,7 @@ use std::{
 };
 
 use announcer_core::{
-    forwarding::{earlier_leads::Connections, table_sync::NodeTables},
+    forwarding::table_sync::NodeTables,
     state::{Moment, NodeAnnouncement, NodeName, Peering, StateEvent},
 };
 use announcer_ebpf::handover::wire::TUNNEL_MARK;
@@ -29,25 +29,23 @@ use super::{
     key::{KeyError, Keys},
     probe::SuspectChannels,
     protocol::{Now, PeerProtocol, PeerSnapshot},
-    questions::{Answerer, Asker, Questions},
+    questions::{PeerClient, Questions, RequestHandler},
 };
 use crate::datapath;
 
 /// How often the key file is read.
 const KEY_INTERVAL: Duration = Duration::from_secs(5);
-/// Changes are collected for this long before they are published.
+/// Debounce time for publishing peer changes.
 const DEBOUNCE: Duration = Duration::from_millis(10);
-/// Most datagrams that are read before the protocol's timers run.
+/// Maximum number of datagrams to read before running the timers.
 const BATCH: usize = 1_024;
-/// Messages about connections that wait to be sent.
-const CONNECTION_CAPACITY: usize = 64;
 
 #[derive(Debug, Clone)]
 pub struct Settings {
     pub node: String,
     /// UDP port of all agents.
     pub port: u16,
-    /// None: agents do not talk to each other.
+    /// The peer key file. `None` disables the peer protocol.
     pub key_file: Option<PathBuf>,
     /// Where the peers' addresses are saved.
     pub run_dir: PathBuf,
@@ -56,14 +54,11 @@ pub struct Settings {
 /// Counts received datagrams by their outcome.
 pub type DatagramCounter = Arc<dyn Fn(Result<(), Refused>) + Send + Sync>;
 
-/// Takes the connections of which peers tell.
-pub type ConnectionSink = Box<dyn Fn(Connections) + Send + Sync>;
-
 /// Table histories by node.
 pub type PeerTablesByNode = std::collections::BTreeMap<NodeName, Arc<NodeTables>>;
 
-/// The agent's side of the task: what it publishes, and the peers' table histories. All else that is known of the peers
-/// comes as [`StateEvent::Peers`].
+/// The agent's handle to the task, for publishing its state and reading the peers' table histories. All other peer
+/// state arrives as [`StateEvent::Peers`].
 #[derive(Debug)]
 pub struct Handle {
     addresses: watch::Sender<Option<PeerAddresses>>,
@@ -72,8 +67,7 @@ pub struct Handle {
     peer_tables: watch::Receiver<PeerTablesByNode>,
     probe_keys: watch::Receiver<[[u64; 2]; 2]>,
     suspect_channels: mpsc::Sender<SuspectChannels>,
-    connections: mpsc::Sender<(String, Connections)>,
-    asker: Asker,
+    client: PeerClient,
     leave: Option<oneshot::Sender<()>>,
     task: tokio::task::JoinHandle<()>,
 }
@@ -134,26 +128,10 @@ impl Handle {
         let _ended = self.suspect_channels.try_send(suspect_channels);
     }
 
-    /// Tells these peers of connections that they have asked for, slowly enough for them to take all in.
-    pub fn tell_connections(&self, peers: Vec<String>, connections: Vec<Connections>) {
-        const PAUSE: Duration = Duration::from_millis(1);
-        let sender = self.connections.clone();
-        tokio::spawn(async move {
-            for connections in connections {
-                for peer in &peers {
-                    if sender.send((peer.clone(), connections.clone())).await.is_err() {
-                        return;
-                    }
-                }
-                tokio::time::sleep(PAUSE).await;
-            }
-        });
-    }
-
-    /// Asks other agents.
+    /// Returns a client for sending requests to other agents.
     #[must_use]
-    pub fn asker(&self) -> Asker {
-        self.asker.clone()
+    pub fn client(&self) -> PeerClient {
+        self.client.clone()
     }
 
     /// The peers' table histories.
@@ -161,7 +139,7 @@ impl Handle {
         self.peer_tables.borrow_and_update().clone()
     }
 
-    /// Tells the peers that this agent exits. Waits for that, but not longer than 100 ms.
+    /// Notifies the peers that this agent is exiting, waiting at most 100 ms.
     pub async fn leave(mut self) {
         if let Some(leave) = self.leave.take() {
             let _gone = leave.send(());
@@ -171,14 +149,13 @@ impl Handle {
     }
 }
 
-/// Starts the task, which talks to the peers as soon as there is a key. `now`: the agent's clock.
+/// Starts the task, which contacts the peers as soon as a key is available. `now` is the agent's clock.
 pub fn start(
     settings: Settings,
     now: impl Fn() -> Moment + Send + Sync + 'static,
     events: mpsc::Sender<StateEvent>,
     datagram_counter: DatagramCounter,
-    connection_sink: ConnectionSink,
-    answerer: Answerer,
+    handler: RequestHandler,
 ) -> Handle {
     let (address_sender, addresses) = watch::channel(None);
     let (own_table_sender, own_tables) = watch::channel(Arc::default());
@@ -186,16 +163,13 @@ pub fn start(
     let (peer_tables, peer_table_receiver) = watch::channel(PeerTablesByNode::new());
     let (probe_keys, probe_key_receiver) = watch::channel([[0; 2]; 2]);
     let (suspect_channel_sender, suspect_channels) = mpsc::channel(1);
-    let (connection_sender, connections) = mpsc::channel(CONNECTION_CAPACITY);
     let (leave_sender, leave) = oneshot::channel();
-    let (asker, questions) = Questions::new(answerer);
+    let (client, questions) = Questions::new(handler);
     let task = Task {
         settings,
         now: Box::new(now),
         events,
         datagram_counter,
-        connection_sink,
-        connections,
         addresses,
         own_tables,
         own_announcement,
@@ -214,8 +188,7 @@ pub fn start(
         peer_tables: peer_table_receiver,
         probe_keys: probe_key_receiver,
         suspect_channels: suspect_channel_sender,
-        connections: connection_sender,
-        asker,
+        client,
         leave: Some(leave_sender),
         task: tokio::spawn(task.run()),
     }
@@ -226,9 +199,6 @@ struct Task {
     now: Box<dyn Fn() -> Moment + Send + Sync>,
     events: mpsc::Sender<StateEvent>,
     datagram_counter: DatagramCounter,
-    connection_sink: ConnectionSink,
-    /// For peers, by their names.
-    connections: mpsc::Receiver<(String, Connections)>,
     addresses: watch::Receiver<Option<PeerAddresses>>,
     own_tables: watch::Receiver<Arc<NodeTables>>,
     own_announcement: watch::Receiver<Vec<u8>>,
@@ -237,9 +207,9 @@ struct Task {
     suspect_channels: mpsc::Receiver<SuspectChannels>,
     questions: Questions,
     leave: oneshot::Receiver<()>,
-    /// The last logged reason why this agent does not talk to the peers; each is logged once.
+    /// The last logged reason that the peer protocol is unavailable, so that each is logged once.
     last_error: Option<String>,
-    /// Hosts whose agents run a release that this one does not understand; each is logged once.
+    /// Hosts whose agents use an incompatible protocol version. Each is logged once.
     other_versions: BTreeSet<IpAddr>,
 }
 
@@ -247,8 +217,8 @@ impl Task {
     async fn run(mut self) {
         let Some(path) = self.settings.key_file.clone() else {
             self.report_error(
-                "agents do not talk to each other, as --peer-key-file is not set: the crash of a node is detected only \
-                 after 25 s, by its heartbeat Lease"
+                "the peer protocol is disabled because --peer-key-file is not set; node failures are detected \
+                 only through heartbeat Leases, after 25 s"
                     .to_owned(),
             )
             .await;
@@ -270,8 +240,8 @@ impl Task {
                 Err(error) => {
                     let port = self.settings.port;
                     self.report_error(format!(
-                        "agents do not talk to each other: cannot use UDP port {port}: {error}; free the port, or set \
-                         another --peer-port for all agents"
+                        "the peer protocol is unavailable: cannot bind UDP port {port}: {error}; free the port, \
+                         or set a different --peer-port on all agents"
                     ))
                     .await;
                 }
@@ -282,10 +252,10 @@ impl Task {
         };
         let mut seed = [0; 32];
         if SystemRandom::new().fill(&mut seed).is_err() {
-            warn!("the kernel gives no random numbers: agents do not talk to each other");
+            warn!("the peer protocol is unavailable: cannot get random bytes from the kernel");
             return;
         }
-        info!(port = self.settings.port, "listening to other agents");
+        info!(port = self.settings.port, "listening for peer agents");
         let node_name = NodeName::from(self.settings.node.as_str());
         let mut protocol = PeerProtocol::new(&node_name, self.settings.port, keys, seed);
         protocol.keep_paths_open(self.now().at);
@@ -316,18 +286,16 @@ impl Task {
                 }
                 Some(channels) = self.suspect_channels.recv() => suspect_channels = Some(channels),
                 Some(suspect) = next_suspect(&mut suspect_channels) => protocol.report_suspect(&suspect),
-                Some((peer, connections)) = self.connections.recv() => protocol.send_connections(&peer, connections),
-                spoken = self.questions.next() => protocol.speak(spoken),
+                rpc = self.questions.next() => protocol.send_rpc(rpc),
                 _ = &mut self.leave => {
                     left = true;
                     protocol.leave();
                 }
                 () = sleep_until(wake) => {}
             }
-            // Datagrams that have arrived are handled before the timers run: if this agent was slow, peers must not be
-            // taken for dead.
+            // Process received datagrams before the timers, so that a slow agent does not declare peers dead.
             self.receive(&socket, &mut buffer, &mut protocol);
-            self.questions.listen(&mut protocol);
+            self.questions.dispatch(&mut protocol);
             protocol.tick(self.now());
             for (to, bytes) in protocol.take_outgoing() {
                 // The protocol repeats lost datagrams.
@@ -335,7 +303,6 @@ impl Task {
                     debug!(%to, "cannot send a datagram to a peer: {error}");
                 }
             }
-            protocol.take_connections().into_iter().for_each(&self.connection_sink);
             for suspect in protocol.take_suspects() {
                 // If the channel is full, the prober misses only a hint: it probes all nodes from time to time anyway.
                 let _full = suspect_channels.as_ref().map(|channels| channels.to_prober.try_send(suspect));
@@ -345,12 +312,12 @@ impl Task {
                 // A missing or invalid file changes nothing.
                 match Keys::read(&path) {
                     Ok((new, keys)) if new != text => {
-                        info!("the peers' key has changed");
+                        info!("reloaded the peer key");
                         self.probe_keys.send_replace(keys.probe_keys());
                         (text, _) = (new, protocol.set_keys(keys));
                     }
                     Ok(_) => {}
-                    Err(error) => warn!("{error}; the key that was read before stays in use"),
+                    Err(error) => warn!("{error}; continuing with the previous key"),
                 }
             }
             if protocol.has_changed() {
@@ -379,19 +346,20 @@ impl Task {
                     if outcome == Err(Refused::OtherVersion) && self.other_versions.insert(from.ip()) {
                         warn!(
                             peer = %from.ip(),
-                            "the agent there runs another release, whose messages this one ({}) cannot read: upgrade \
-                             all nodes to the same release; until then, these two agents only see each other's Leases",
+                            "the peer uses a protocol version that this release ({}) does not support; upgrade \
+                             all nodes to the same release. Until then, the two agents coordinate only through \
+                             Leases",
                             env!("CARGO_PKG_VERSION")
                         );
                     }
                     if let Err(refused) = outcome {
-                        debug!(%from, reason = refused.name(), "dropped a datagram to the peers' port");
+                        debug!(%from, reason = refused.name(), "dropped a datagram on the peer port");
                     }
                     (self.datagram_counter)(outcome);
                 }
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return,
                 Err(error) => {
-                    debug!("cannot read from the peers' socket: {error}");
+                    debug!("cannot read from the peer socket: {error}");
                     return;
                 }
             }
@@ -401,7 +369,7 @@ impl Task {
     fn update_addresses(&mut self, protocol: &mut PeerProtocol) {
         let Some(addresses) = self.addresses.borrow_and_update().clone() else { return };
         if let Err(error) = addresses::save(&self.settings.run_dir, &addresses) {
-            debug!("cannot save the peers' addresses: {error}");
+            debug!("cannot save the peer addresses: {error}");
         }
         protocol.set_addresses(addresses, self.now());
     }
@@ -417,7 +385,7 @@ impl Task {
         let _ended = self.events.send(StateEvent::Peers(Peering { error: None, peers })).await;
     }
 
-    /// Logs and publishes why this agent does not talk to the peers.
+    /// Logs and publishes the reason that the peer protocol is unavailable.
     async fn report_error(&mut self, error: String) {
         if self.last_error.as_ref() != Some(&error) {
             warn!("{error}");
@@ -427,7 +395,7 @@ impl Task {
         let _ended = self.events.send(StateEvent::Peers(peering)).await;
     }
 
-    /// Waits before the next attempt. True: the agent exits.
+    /// Waits before the next attempt. Returns true if the agent is exiting.
     async fn retry_pause(&mut self) -> bool {
         tokio::time::timeout(KEY_INTERVAL, &mut self.leave).await.is_ok()
     }
@@ -439,7 +407,7 @@ async fn next_suspect(suspect_channels: &mut Option<SuspectChannels>) -> Option<
 }
 
 fn missing_key(error: &KeyError) -> String {
-    format!("agents do not talk to each other yet: {error}; the file is read again every {} s", KEY_INTERVAL.as_secs())
+    format!("the peer protocol is unavailable: {error}; retrying every {} s", KEY_INTERVAL.as_secs())
 }
 
 /// Opens a socket for both IP families, or for IPv4 only if the node has no IPv6.

@@ -42,50 +42,59 @@ spec:
     name: v1alpha1
     schema:
       openAPIV3Schema:
-        description: Says which nodes announcer lets speak BGP, and with which routers.
+        description: >-
+          BGPClusterConfig specifies which nodes establish BGP sessions, and with which
+          peers.
         properties:
           spec:
-            description: >-
-              Which nodes have BGP sessions, and with which routers. Agents call the routers;
-              nothing listens on the nodes.
+            description: |-
+              Specifies which nodes establish BGP sessions, and with which peers. Agents only initiate connections; they do not
+              listen on the BGP port.
             properties:
               addressesOnLink:
                 description: |-
-                  Puts the advertised addresses on link announcer0 of each node, for a routing daemon that the nodes have already: Talos' BGP,
-                  Cilium, FRR or BIRD. A router takes only one session from a node.
+                  If true, the advertised IPs are added to the interface announcer0 on each node, for an existing routing daemon
+                  (Talos BGP, Cilium, FRR or BIRD) to advertise. Use this if the node already peers with the router, which accepts
+                  only one session per node.
                 type: boolean
               bgpInstances:
-                description: "The AS of the nodes, with its peers. One is enough. Absent: agents call no router."
+                description: |-
+                  The BGP instances, each with a local ASN and its peers. Most clusters need only one. If omitted, agents open no
+                  BGP sessions.
                 items:
-                  description: An AS number of the nodes, and the routers that know them by it.
+                  description: A local AS number and its BGP peers.
                   properties:
                     localASN:
-                      description: AS number of the nodes, as the router has it in `remote-as`.
+                      description: Local AS number of the nodes. Must match `remote-as` on the router.
                       format: int64
                       maximum: 4294967295.0
                       minimum: 1.0
                       type: integer
                     name:
-                      description: A name that is unique in this object.
+                      description: Name of the instance. Must be unique within this resource.
                       maxLength: 253
                       minLength: 1
                       type: string
                     peers:
                       default: []
-                      description: The routers.
+                      description: The BGP peers of this instance.
                       items:
-                        description: A router.
+                        description: A BGP peer.
                         properties:
                           autoDiscovery:
-                            description: Finds the router by the node's routes.
+                            description: >-
+                              Discovers the peer's address from the node's default route or from router
+                              advertisements.
                             nullable: true
                             properties:
                               defaultGateway:
-                                description: The default route that leads to the router, or to its link.
+                                description: >-
+                                  Selects the default route whose next hop (DefaultGateway) or interface
+                                  (Unnumbered) is used.
                                 nullable: true
                                 properties:
                                   addressFamily:
-                                    description: Its IP family.
+                                    description: Address family of the default route.
                                     enum:
                                     - ipv4
                                     - ipv6
@@ -94,17 +103,19 @@ spec:
                                 - addressFamily
                                 type: object
                               mode:
-                                description: "DefaultGateway: the next hop of the default route. Unnumbered: the IPv6 router that advertises itself on a link."
+                                description: |-
+                                  The discovery mode. DefaultGateway peers with the next hop of the default route. Unnumbered peers with the
+                                  router that sends IPv6 router advertisements on an interface.
                                 enum:
                                 - DefaultGateway
                                 - Unnumbered
                                 type: string
                               unnumbered:
-                                description: The link on which the router advertises itself.
+                                description: Selects the interface for BGP unnumbered.
                                 nullable: true
                                 properties:
                                   interface:
-                                    description: Its name.
+                                    description: Name of the interface.
                                     maxLength: 15
                                     minLength: 1
                                     type: string
@@ -115,35 +126,37 @@ spec:
                             - mode
                             type: object
                             x-kubernetes-validations:
-                            - message: "defaultGateway: name the addressFamily, ipv4 or ipv6, whose default route leads to the router"
+                            - message: mode DefaultGateway requires defaultGateway.addressFamily (ipv4 or ipv6)
                               rule: self.mode != 'DefaultGateway' || has(self.defaultGateway)
                             - message: >-
-                                mode Unnumbered needs either unnumbered.interface or
+                                mode Unnumbered requires exactly one of unnumbered.interface and
                                 defaultGateway.addressFamily
                               rule: self.mode != 'Unnumbered' || has(self.unnumbered) != has(self.defaultGateway)
                           name:
-                            description: A name that is unique in its instance.
+                            description: Name of the peer. Must be unique within the instance.
                             maxLength: 253
                             minLength: 1
                             type: string
                           peerASN:
                             default: 0
-                            description: "The router's AS number. Absent or 0: whatever the router says."
+                            description: AS number of the peer. If omitted or 0, any AS number is accepted.
                             format: int64
                             maximum: 4294967295.0
                             minimum: 0.0
                             type: integer
                           peerAddress:
-                            description: The router's address.
+                            description: IP address of the peer.
                             maxLength: 45
                             nullable: true
                             type: string
                           peerConfigRef:
-                            description: "The BGPPeerConfig that says how to speak to the router. Absent: defaults, and all advertisements."
+                            description: >-
+                              The BGPPeerConfig with the session settings. If omitted, default settings and
+                              all advertisements are used.
                             nullable: true
                             properties:
                               name:
-                                description: Its name.
+                                description: Name of the BGPPeerConfig.
                                 maxLength: 253
                                 minLength: 1
                                 type: string
@@ -151,7 +164,9 @@ spec:
                             - name
                             type: object
                           peerInterface:
-                            description: The node's link that leads to a router with a link-local address (fe80::/10).
+                            description: >-
+                              The node interface through which a link-local peer address (fe80::/10) is
+                              reached.
                             maxLength: 15
                             minLength: 1
                             nullable: true
@@ -160,10 +175,10 @@ spec:
                         - name
                         type: object
                         x-kubernetes-validations:
-                        - message: "a peer needs either peerAddress or autoDiscovery: remove one of them or add the missing one"
+                        - message: exactly one of peerAddress and autoDiscovery must be set
                           rule: has(self.peerAddress) != has(self.autoDiscovery)
                         - fieldPath: .peerAddress
-                          message: "peerAddress: not an IP address; write the router's, such as 192.168.1.1"
+                          message: peerAddress must be an IP address, such as 192.168.1.1
                           rule: "!has(self.peerAddress) || isIP(self.peerAddress)"
                       maxItems: 16
                       type: array
@@ -174,7 +189,9 @@ spec:
                 maxItems: 4
                 type: array
               nodeSelector:
-                description: "Which nodes have the sessions. Absent or empty: all nodes."
+                description: >-
+                  Selects the nodes that establish the sessions. If omitted or empty, all nodes
+                  are selected.
                 nullable: true
                 properties:
                   matchExpressions:
@@ -209,9 +226,9 @@ spec:
                       - operator
                       type: object
                       x-kubernetes-validations:
-                      - message: "values: operators In and NotIn need at least one value"
+                      - message: values must not be empty when operator is In or NotIn
                         rule: "!(self.operator in ['In', 'NotIn']) || (has(self.values) && size(self.values) > 0)"
-                      - message: "values: operators Exists and DoesNotExist take no values; leave them out"
+                      - message: values must be empty when operator is Exists or DoesNotExist
                         rule: "!(self.operator in ['Exists', 'DoesNotExist']) || !has(self.values) || size(self.values) == 0"
                     maxItems: 64
                     type: array
@@ -227,19 +244,21 @@ spec:
             type: object
             x-kubernetes-validations:
             - fieldPath: .bgpInstances
-              message: "bgpInstances: name the AS number of the nodes and the router, or set addressesOnLink if the nodes' own routing daemon speaks to it"
+              message: >-
+                bgpInstances must specify a local ASN and a peer, unless addressesOnLink is set
+                for an existing routing daemon
               rule: >-
                 (has(self.addressesOnLink) && self.addressesOnLink) || (has(self.bgpInstances)
                 && size(self.bgpInstances) > 0)
           status:
-            description: The sessions that the nodes have, and whether one is missing.
+            description: The observed state of the BGP sessions.
             nullable: true
             properties:
               conditions:
                 default: []
                 description: >-
-                  Ready says whether all sessions stand, Stalled that the object must be
-                  corrected.
+                  Ready indicates that all sessions are established. Stalled indicates that the
+                  spec must be corrected.
                 items:
                   description: >-
                     Condition contains details for one aspect of the current state of this API
@@ -291,8 +310,8 @@ spec:
                 x-kubernetes-list-type: map
               sessions:
                 description: >-
-                  Number of sessions with routers, and of nodes whose own daemon has the
-                  addresses.
+                  Number of established BGP sessions, plus the number of nodes that export the
+                  IPs to a local routing daemon.
                 format: int64
                 nullable: true
                 type: integer

@@ -34,42 +34,52 @@ spec:
     schema:
       openAPIV3Schema:
         description: >-
-          Says how announcer speaks BGP to a router, and which advertisements the router
-          gets.
+          BGPPeerConfig specifies the session settings for a BGP peer and the
+          advertisements that it receives.
         properties:
           spec:
-            description: How agents speak to a router, and what they tell it. Every field has a default.
+            description: >-
+              Specifies the session settings and advertisements for a BGP peer. Every field
+              has a default.
             properties:
               authSecretRef:
-                description: "The name of a password for the session (TCP MD5, RFC 2385): a key of the Secret `announcer-bgp`."
+                description: >-
+                  The key in the Secret `announcer-bgp` that holds the session's TCP MD5 password
+                  (RFC 2385).
                 maxLength: 253
                 minLength: 1
                 nullable: true
                 type: string
               bfd:
-                description: "Whether nodes answer the router's BFD, which must be on there as well. Absent: they do not."
+                description: BFD settings. BFD must also be enabled on the peer. Disabled by default.
                 nullable: true
                 properties:
                   enabled:
-                    description: Whether the router watches the nodes.
+                    description: Whether nodes respond to the peer's BFD session.
                     type: boolean
                 required:
                 - enabled
                 type: object
               ebgpMultihop:
-                description: "Time to live of the session's packets. Absent: 255, which reaches a router at any distance."
+                description: >-
+                  IP TTL of the session's packets. Defaults to 255, which allows a peer any
+                  number of hops away.
                 format: int32
                 maximum: 255.0
                 minimum: 1.0
                 nullable: true
                 type: integer
               families:
-                description: "The IP families that the router is told about. Absent: both, with all advertisements."
+                description: >-
+                  The address families to advertise to the peer. Defaults to IPv4 and IPv6, with
+                  all advertisements.
                 items:
-                  description: An IP family, and what the router is told of it.
+                  description: An address family and the advertisements sent for it.
                   properties:
                     advertisements:
-                      description: "Selects BGPServiceAdvertisements by their labels. Absent or empty: all."
+                      description: >-
+                        Selects BGPServiceAdvertisements by label. If omitted or empty, all are
+                        selected.
                       nullable: true
                       properties:
                         matchExpressions:
@@ -104,9 +114,9 @@ spec:
                             - operator
                             type: object
                             x-kubernetes-validations:
-                            - message: "values: operators In and NotIn need at least one value"
+                            - message: values must not be empty when operator is In or NotIn
                               rule: "!(self.operator in ['In', 'NotIn']) || (has(self.values) && size(self.values) > 0)"
-                            - message: "values: operators Exists and DoesNotExist take no values; leave them out"
+                            - message: values must be empty when operator is Exists or DoesNotExist
                               rule: "!(self.operator in ['Exists', 'DoesNotExist']) || !has(self.values) || size(self.values) == 0"
                           maxItems: 64
                           type: array
@@ -120,13 +130,13 @@ spec:
                           type: object
                       type: object
                     afi:
-                      description: The IP family.
+                      description: The address family identifier (AFI).
                       enum:
                       - ipv4
                       - ipv6
                       type: string
                     safi:
-                      description: Always unicast.
+                      description: The subsequent address family identifier (SAFI). Must be unicast.
                       enum:
                       - unicast
                       type: string
@@ -137,14 +147,18 @@ spec:
                 maxItems: 16
                 type: array
               gracefulRestart:
-                description: "Whether the router keeps the routes while an agent restarts (RFC 4724). Absent: it does."
+                description: >-
+                  Graceful restart (RFC 4724), which makes the peer retain routes while an agent
+                  restarts. Enabled by default.
                 nullable: true
                 properties:
                   enabled:
-                    description: Whether the router keeps the routes.
+                    description: Whether graceful restart is enabled.
                     type: boolean
                   restartTimeSeconds:
-                    description: "For how long. Absent: 15, or 120 where a single node advertises an address when the session begins."
+                    description: |-
+                      How long the peer retains routes, in seconds. Defaults to 15, or to 120 if an IP is advertised by only one node
+                      when the session starts.
                     format: int32
                     maximum: 4095.0
                     minimum: 1.0
@@ -154,24 +168,26 @@ spec:
                 - enabled
                 type: object
               timers:
-                description: "Absent: hold time 9 s, keepalive 3 s."
+                description: BGP timers. Defaults to a hold time of 9 s and a keepalive interval of 3 s.
                 nullable: true
                 properties:
                   connectRetryTimeSeconds:
-                    description: "The longest time between two attempts to reach the router. Absent: 10."
+                    description: Maximum interval between connection attempts, in seconds. Defaults to 10.
                     format: int32
                     minimum: 1.0
                     nullable: true
                     type: integer
                   holdTimeSeconds:
-                    description: "After this silence either side takes the other for dead. Absent: 9. The lower one of both sides counts."
+                    description: >-
+                      Proposed hold time in seconds. The session uses the lower of the two peers'
+                      values. Defaults to 9.
                     format: int32
                     maximum: 65535.0
                     minimum: 3.0
                     nullable: true
                     type: integer
                   keepAliveTimeSeconds:
-                    description: "Absent: a third of the hold time."
+                    description: KEEPALIVE interval in seconds. Defaults to one third of the hold time.
                     format: int32
                     maximum: 65535.0
                     minimum: 1.0
@@ -180,21 +196,25 @@ spec:
                 type: object
                 x-kubernetes-validations:
                 - fieldPath: .keepAliveTimeSeconds
-                  message: "keepAliveTimeSeconds: longer than holdTimeSeconds; a third of it is usual"
+                  message: >-
+                    keepAliveTimeSeconds must not exceed holdTimeSeconds; one third of the hold
+                    time is typical
                   rule: "!has(self.keepAliveTimeSeconds) || !has(self.holdTimeSeconds) || self.keepAliveTimeSeconds <= self.holdTimeSeconds"
               transport:
-                description: The way to the router.
+                description: TCP transport settings for the session.
                 nullable: true
                 properties:
                   peerPort:
-                    description: "The router's TCP port. Absent: 179."
+                    description: TCP port of the peer. Defaults to 179.
                     format: int32
                     maximum: 65535.0
                     minimum: 1.0
                     nullable: true
                     type: integer
                   sourceInterface:
-                    description: "The node's link whose address the session comes from. Absent: the one that leads to the router."
+                    description: |-
+                      The node interface whose address is the session's source address. Defaults to the interface of the route to the
+                      peer.
                     maxLength: 15
                     minLength: 1
                     nullable: true
@@ -202,12 +222,14 @@ spec:
                 type: object
             type: object
           status:
-            description: Whether the object has effect.
+            description: The observed state of the resource.
             nullable: true
             properties:
               conditions:
                 default: []
-                description: Ready says whether the object has effect, Stalled that it must be corrected.
+                description: >-
+                  Ready indicates that the resource is valid. Stalled indicates that the spec
+                  must be corrected.
                 items:
                   description: >-
                     Condition contains details for one aspect of the current state of this API

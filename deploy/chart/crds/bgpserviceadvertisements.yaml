@@ -33,34 +33,36 @@ spec:
     name: v1alpha1
     schema:
       openAPIV3Schema:
-        description: Says which Services' addresses announcer advertises by BGP.
+        description: >-
+          BGPServiceAdvertisement specifies which Service IPs announcer advertises over
+          BGP.
         properties:
           spec:
             description: >-
-              Which Services' addresses routers are told. Its labels are what a BGPPeerConfig
-              selects it by.
+              Specifies which Service IPs are advertised to BGP peers. A BGPPeerConfig
+              selects this resource by its labels.
             properties:
               advertisements:
-                description: >-
-                  A Service that several entries select is advertised with the communities of all
-                  of them.
+                description: |-
+                  The advertisement rules. A Service that matches several entries is advertised with the communities of all of
+                  them.
                 items:
-                  description: Services, and how their addresses are advertised.
+                  description: Selects Services and specifies how their IPs are advertised.
                   properties:
                     advertisementType:
-                      description: Always Service.
+                      description: The advertisement type. Must be Service.
                       maxLength: 32
                       type: string
                     attributes:
-                      description: What routers are told besides the way.
+                      description: BGP path attributes to attach to the routes.
                       nullable: true
                       properties:
                         communities:
-                          description: Marks by which routers choose what to do.
+                          description: BGP communities to attach to the routes.
                           nullable: true
                           properties:
                             large:
-                              description: Such as `65000:1:2` (RFC 8092).
+                              description: Large communities (RFC 8092), such as `65000:1:2`.
                               items:
                                 maxLength: 32
                                 pattern: ^[0-9]+:[0-9]+:[0-9]+$
@@ -68,7 +70,7 @@ spec:
                               maxItems: 32
                               type: array
                             standard:
-                              description: Such as `65000:100` (RFC 1997).
+                              description: Standard communities (RFC 1997), such as `65000:100`.
                               items:
                                 maxLength: 11
                                 pattern: ^[0-9]+(:[0-9]+)?$
@@ -76,9 +78,9 @@ spec:
                               maxItems: 32
                               type: array
                             wellKnown:
-                              description: By their names, such as `no-export`.
+                              description: Well-known communities by name, such as `no-export`.
                               items:
-                                description: Communities with a name (IANA, BGP Well-known Communities).
+                                description: A well-known BGP community, as registered with IANA.
                                 enum:
                                 - internet
                                 - planned-shut
@@ -99,7 +101,7 @@ spec:
                               type: array
                           type: object
                         localPreference:
-                          description: Told only to routers of the nodes' own AS.
+                          description: The LOCAL_PREF attribute. Sent only to iBGP peers.
                           format: int64
                           maximum: 4294967295.0
                           minimum: 0.0
@@ -108,8 +110,8 @@ spec:
                       type: object
                     selector:
                       description: |-
-                        Which Services. Absent or empty: all. Besides a Service's own labels, the selector can use the labels
-                        `io.kubernetes.service.namespace` and `io.kubernetes.service.name`.
+                        Selects the Services to advertise. If omitted or empty, all Services are selected. In addition to a Service's
+                        labels, the selector can match `io.kubernetes.service.namespace` and `io.kubernetes.service.name`.
                       nullable: true
                       properties:
                         matchExpressions:
@@ -144,9 +146,9 @@ spec:
                             - operator
                             type: object
                             x-kubernetes-validations:
-                            - message: "values: operators In and NotIn need at least one value"
+                            - message: values must not be empty when operator is In or NotIn
                               rule: "!(self.operator in ['In', 'NotIn']) || (has(self.values) && size(self.values) > 0)"
-                            - message: "values: operators Exists and DoesNotExist take no values; leave them out"
+                            - message: values must be empty when operator is Exists or DoesNotExist
                               rule: "!(self.operator in ['Exists', 'DoesNotExist']) || !has(self.values) || size(self.values) == 0"
                           maxItems: 64
                           type: array
@@ -160,13 +162,15 @@ spec:
                           type: object
                       type: object
                     service:
-                      description: "Which addresses. Absent: those in `status.loadBalancer`."
+                      description: >-
+                        Which IPs to advertise, and from which nodes. Defaults to the IPs in
+                        `status.loadBalancer`.
                       nullable: true
                       properties:
                         addresses:
-                          description: The kinds of addresses.
+                          description: The types of Service IP to advertise.
                           items:
-                            description: A kind of address of a Service.
+                            description: A type of Service IP.
                             enum:
                             - LoadBalancerIP
                             - ExternalIP
@@ -176,21 +180,23 @@ spec:
                           minItems: 1
                           type: array
                         aggregationLengthIPv4:
-                          description: Sums IPv4 addresses up to networks of this prefix length.
+                          description: Prefix length to which IPv4 addresses are aggregated.
                           format: int32
                           maximum: 31.0
                           minimum: 0.0
                           nullable: true
                           type: integer
                         aggregationLengthIPv6:
-                          description: Sums IPv6 addresses up to networks of this prefix length.
+                          description: Prefix length to which IPv6 addresses are aggregated.
                           format: int32
                           maximum: 127.0
                           minimum: 0.0
                           nullable: true
                           type: integer
                         maxNodes:
-                          description: "At most so many nodes advertise an address: routers take a limited number of ways, often 8 or 16. Absent: all."
+                          description: |-
+                            Maximum number of nodes that advertise each IP. Routers limit the number of ECMP next hops, often to 8 or 16.
+                            Defaults to all nodes.
                           format: int32
                           maximum: 1000.0
                           minimum: 1.0
@@ -198,22 +204,24 @@ spec:
                           type: integer
                         onlyNodesWithEndpoints:
                           description: |-
-                            Only nodes with a ready pod of the Service advertise its address. That saves a hop, and moves more connections when
-                            pods come and go.
+                            If true, only nodes with a ready endpoint of the Service advertise its IP. This saves a hop, but more
+                            connections are rehashed when pods are added or removed.
                           type: boolean
                       required:
                       - addresses
                       type: object
                       x-kubernetes-validations:
                       - fieldPath: .addresses
-                        message: "addresses: a ClusterIP is the cluster's own and is not advertised; remove it"
+                        message: "addresses must not include ClusterIP: announcer does not advertise cluster IPs"
                         rule: "!('ClusterIP' in self.addresses)"
                   required:
                   - advertisementType
                   type: object
                   x-kubernetes-validations:
                   - fieldPath: .advertisementType
-                    message: "advertisementType: announcer advertises Services only; leave other entries to your CNI"
+                    message: >-
+                      advertisementType must be Service; configure other advertisement types in your
+                      CNI
                     rule: self.advertisementType == 'Service'
                 maxItems: 64
                 minItems: 1
@@ -222,12 +230,14 @@ spec:
             - advertisements
             type: object
           status:
-            description: Whether the object has effect.
+            description: The observed state of the resource.
             nullable: true
             properties:
               conditions:
                 default: []
-                description: Ready says whether the object has effect, Stalled that it must be corrected.
+                description: >-
+                  Ready indicates that the resource is valid. Stalled indicates that the spec
+                  must be corrected.
                 items:
                   description: >-
                     Condition contains details for one aspect of the current state of this API

@@ -40,13 +40,13 @@ spec:
     schema:
       openAPIV3Schema:
         description: >-
-          Says which Services announcer announces on the LAN, by which nodes and on which
-          network interfaces.
+          L2AnnouncementPolicy specifies which Services are announced with ARP and NDP,
+          by which nodes, and on which interfaces.
         properties:
           spec:
             description: |-
-              Which Services are announced on the LAN, by which nodes and on which of their network interfaces. If several
-              policies select a Service, it is enough that one of them selects the node.
+              Specifies which Services are announced with ARP and NDP, by which nodes, and on which interfaces. If several
+              policies select a Service, any node selected by one of them can announce it.
             properties:
               externalIPs:
                 default: false
@@ -54,9 +54,7 @@ spec:
                 type: boolean
               failback:
                 default: Never
-                description: >-
-                  Whether an address returns to a more preferred node as soon as that node can
-                  announce it again.
+                description: Whether an IP moves back to a more preferred node when that node recovers.
                 enum:
                 - Auto
                 - Never
@@ -64,8 +62,8 @@ spec:
               interfaces:
                 default: []
                 description: |-
-                  Network interfaces on which addresses are announced: regular expressions that match the whole name. Absent or
-                  empty: all interfaces that the agent serves.
+                  Regular expressions for the interfaces on which IPs are announced. Each must match the whole interface name. If
+                  omitted or empty, all interfaces that the agent uses are selected.
                 items:
                   maxLength: 128
                   minLength: 1
@@ -73,14 +71,18 @@ spec:
                 maxItems: 32
                 type: array
                 x-kubernetes-validations:
-                - message: "interfaces: not a regular expression (RE2 syntax); for one interface write its name, such as eth0"
+                - message: >-
+                    interfaces must be valid RE2 regular expressions or plain interface names, such
+                    as eth0
                   rule: self.all(expression, 'eth0'.matches(expression) in [true, false])
               loadBalancerIPs:
                 default: false
                 description: Whether to announce the addresses in `status.loadBalancer` of the Services.
                 type: boolean
               nodeSelector:
-                description: "Which nodes may announce the Services. Absent or empty: all nodes."
+                description: >-
+                  Selects the nodes that can announce the Services. If omitted or empty, all
+                  nodes are selected.
                 nullable: true
                 properties:
                   matchExpressions:
@@ -115,9 +117,9 @@ spec:
                       - operator
                       type: object
                       x-kubernetes-validations:
-                      - message: "values: operators In and NotIn need at least one value"
+                      - message: values must not be empty when operator is In or NotIn
                         rule: "!(self.operator in ['In', 'NotIn']) || (has(self.values) && size(self.values) > 0)"
-                      - message: "values: operators Exists and DoesNotExist take no values; leave them out"
+                      - message: values must be empty when operator is Exists or DoesNotExist
                         rule: "!(self.operator in ['Exists', 'DoesNotExist']) || !has(self.values) || size(self.values) == 0"
                     maxItems: 64
                     type: array
@@ -132,12 +134,11 @@ spec:
                 type: object
               preferredNodes:
                 description: |-
-                  Nodes that are preferred over the others. Absent or empty: none. A node's weight is the sum over all entries
-                  that select it, in all policies that select the Service. Of the nodes that can announce an address, one with the
-                  highest weight does. Addresses are spread evenly only among nodes of the same weight: none of these gets more
-                  than 125 % of an even share.
+                  Weighted node preferences. A node's weight is the sum of all matching entries, across all policies that select
+                  the Service. An IP is announced by an eligible node with the highest weight. IPs are balanced only among nodes
+                  of equal weight, so that none has more than 125% of an even share.
                 items:
-                  description: Nodes that are preferred over others.
+                  description: A weighted preference for a set of nodes.
                   properties:
                     selector:
                       description: Selects the preferred nodes among those that `nodeSelector` selects.
@@ -174,9 +175,9 @@ spec:
                             - operator
                             type: object
                             x-kubernetes-validations:
-                            - message: "values: operators In and NotIn need at least one value"
+                            - message: values must not be empty when operator is In or NotIn
                               rule: "!(self.operator in ['In', 'NotIn']) || (has(self.values) && size(self.values) > 0)"
-                            - message: "values: operators Exists and DoesNotExist take no values; leave them out"
+                            - message: values must be empty when operator is Exists or DoesNotExist
                               rule: "!(self.operator in ['Exists', 'DoesNotExist']) || !has(self.values) || size(self.values) == 0"
                           maxItems: 64
                           type: array
@@ -190,7 +191,7 @@ spec:
                           type: object
                       type: object
                     weight:
-                      description: From 1 to 100. Nodes with higher weights are preferred.
+                      description: Weight from 1 to 100. Nodes with higher weights are preferred.
                       format: int32
                       type: integer
                   required:
@@ -199,10 +200,10 @@ spec:
                   type: object
                   x-kubernetes-validations:
                   - fieldPath: .weight
-                    message: "weight: out of range; write a number from 1 to 100; nodes with higher numbers are preferred"
+                    message: weight must be between 1 and 100
                     rule: self.weight >= 1 && self.weight <= 100
                   - fieldPath: .selector
-                    message: "selector: selects every node, so it prefers none; name labels that only the preferred nodes have"
+                    message: selector must not be empty; specify labels that only the preferred nodes have
                     rule: >-
                       (has(self.selector.matchLabels) && size(self.selector.matchLabels) > 0) ||
                       (has(self.selector.matchExpressions) && size(self.selector.matchExpressions) > 0)
@@ -210,8 +211,8 @@ spec:
                 type: array
               serviceSelector:
                 description: |-
-                  Which Services are announced. Absent or empty: all Services. Besides a Service's own labels, the selector can
-                  use the labels `io.kubernetes.service.namespace` and `io.kubernetes.service.name`.
+                  Selects the Services to announce. If omitted or empty, all Services are selected. In addition to a Service's
+                  labels, the selector can match `io.kubernetes.service.namespace` and `io.kubernetes.service.name`.
                 nullable: true
                 properties:
                   matchExpressions:
@@ -246,9 +247,9 @@ spec:
                       - operator
                       type: object
                       x-kubernetes-validations:
-                      - message: "values: operators In and NotIn need at least one value"
+                      - message: values must not be empty when operator is In or NotIn
                         rule: "!(self.operator in ['In', 'NotIn']) || (has(self.values) && size(self.values) > 0)"
-                      - message: "values: operators Exists and DoesNotExist take no values; leave them out"
+                      - message: values must be empty when operator is Exists or DoesNotExist
                         rule: "!(self.operator in ['Exists', 'DoesNotExist']) || !has(self.values) || size(self.values) == 0"
                     maxItems: 64
                     type: array
@@ -263,12 +264,14 @@ spec:
                 type: object
             type: object
           status:
-            description: What the policy selects now, and whether it is in effect.
+            description: The observed state of the policy.
             nullable: true
             properties:
               conditions:
                 default: []
-                description: Ready says whether the policy is in effect, Stalled that it must be corrected.
+                description: >-
+                  Ready indicates that the policy is in effect. Stalled indicates that the spec
+                  must be corrected.
                 items:
                   description: >-
                     Condition contains details for one aspect of the current state of this API

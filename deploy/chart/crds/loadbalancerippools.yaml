@@ -54,16 +54,18 @@ spec:
     name: v1alpha1
     schema:
       openAPIV3Schema:
-        description: Addresses that announcer gives to Services of type LoadBalancer.
+        description: >-
+          LoadBalancerIPPool defines the IP addresses that announcer allocates to
+          Services of type LoadBalancer.
         properties:
           spec:
-            description: Addresses that are given to Services of type LoadBalancer.
+            description: A pool of IP addresses for Services of type LoadBalancer.
             properties:
               allowFirstLastIPs:
                 default: "Yes"
                 description: |-
-                  Whether Services may get the first and the last address of a `cidr` block. They may always get all addresses of
-                  a block with only one or two. Services keep their addresses when this changes to No.
+                  Whether the first and last address of a `cidr` block can be allocated. Blocks of one or two addresses are always
+                  fully allocatable. Changing this to No keeps existing assignments.
                 enum:
                 - "Yes"
                 - "No"
@@ -71,32 +73,32 @@ spec:
               autoAssign:
                 default: true
                 description: >-
-                  Whether Services that ask for no particular address or pool may get an address
-                  from this pool.
+                  Whether this pool is used for Services that do not request a specific address
+                  or pool.
                 type: boolean
               avoidBuggyIPs:
                 default: false
-                description: >-
-                  Stops the pool from giving IPv4 addresses that end in .0 or .255. Some old
-                  devices take these for broadcasts.
+                description: |-
+                  If true, IPv4 addresses that end in .0 or .255 are not allocated. Some old devices treat them as broadcast
+                  addresses.
                 type: boolean
               blocks:
                 default: []
                 description: The pool's addresses. IPv4 and IPv6 blocks may be mixed.
                 items:
                   description: |-
-                    A range of addresses: either `cidr`, or `start` with an optional `stop`. IPv6 addresses whose first half is zero, such as
-                    `::1:10`, are suffixes: they follow the prefix that the LAN's router advertises.
+                    A range of addresses: either `cidr`, or `start` with an optional `stop`. IPv6 addresses whose upper 64 bits are
+                    zero, such as `::1:10`, are suffixes, which are combined with the prefix from router advertisements.
                   properties:
                     cidr:
-                      description: A network in CIDR notation, with its first address.
+                      description: A network in CIDR notation. The host bits must be zero.
                       maxLength: 43
                       nullable: true
                       type: string
                     interface:
                       description: |-
-                        For suffixes: the links whose routers' prefixes count, as a regular expression of whole names. Absent: all links that
-                        announcer serves.
+                        For suffixes only: regular expression for the interfaces whose advertised prefixes are used. It must match the
+                        whole interface name. Defaults to all interfaces that the agent uses.
                       maxLength: 64
                       nullable: true
                       type: string
@@ -106,77 +108,85 @@ spec:
                       nullable: true
                       type: string
                     stop:
-                      description: "Last address of the range, inclusive. Absent: the block has only the address `start`."
+                      description: >-
+                        Last address of the range, inclusive. If omitted, the block contains only
+                        `start`.
                       maxLength: 39
                       nullable: true
                       type: string
                   type: object
                   x-kubernetes-validations:
-                  - message: "a block needs either cidr or start (with an optional stop): remove one of them or add the missing one"
+                  - message: a block must have exactly one of cidr and start (with an optional stop)
                     rule: has(self.cidr) != has(self.start)
                   - fieldPath: .stop
-                    message: "stop: needs a start; add it, or use cidr"
+                    message: stop requires start; add start, or use cidr
                     rule: "!has(self.stop) || has(self.start)"
                   - fieldPath: .cidr
-                    message: "cidr: not a network; write an address and a prefix length, such as 10.0.10.0/24 or fd00::/112"
+                    message: cidr must be in CIDR notation, such as 10.0.10.0/24 or fd00::/112
                     rule: "!has(self.cidr) || isCIDR(self.cidr)"
                   - fieldPath: .start
-                    message: "start: not an IP address; write one such as 10.0.10.20 or fd00::20"
+                    message: start must be an IP address, such as 10.0.10.20 or fd00::20
                     rule: "!has(self.start) || isIP(self.start)"
                   - fieldPath: .stop
-                    message: "stop: not an IP address; write one such as 10.0.10.30 or fd00::30"
+                    message: stop must be an IP address, such as 10.0.10.30 or fd00::30
                     rule: "!has(self.stop) || isIP(self.stop)"
-                  - message: "start and stop: one is IPv4 and the other IPv6; give both in one family"
+                  - message: start and stop must be in the same IP family
                     rule: "!has(self.start) || !has(self.stop) || !isIP(self.start) || !isIP(self.stop) || ip(self.start).family() == ip(self.stop).family()"
                   - fieldPath: .start
-                    message: "start: comes after stop; swap them"
+                    message: start must not be greater than stop
                     rule: "!has(self.start) || !has(self.stop) || !isIP(self.start) || !isIP(self.stop) || ip(self.start).family() != 4 || ip(self.stop).family() != 4 || [self.start, self.stop].map(a, int(a.split('.')[0]) * 16777216 + int(a.split('.')[1]) * 65536 + int(a.split('.')[2]) * 256 + int(a.split('.')[3])).isSorted()"
                   - fieldPath: .start
-                    message: "start: comes after stop; swap them"
+                    message: start must not be greater than stop
                     rule: "!has(self.start) || !has(self.stop) || !isIP(self.start) || !isIP(self.stop) || ip(self.start).family() != 6 || ip(self.stop).family() != 6 || self.start.contains('.') || self.stop.contains('.') || [[self.start, self.stop].map(a, a.lowerAscii().split('::').map(half, half.split(':').map(g, '0123456789abcdef'.indexOf(('0000' + g).charAt(size(g))) * 4096 + '0123456789abcdef'.indexOf(('0000' + g).charAt(size(g) + 1)) * 256 + '0123456789abcdef'.indexOf(('0000' + g).charAt(size(g) + 2)) * 16 + '0123456789abcdef'.indexOf(('0000' + g).charAt(size(g) + 3))))).map(h, [0, 1, 2, 3, 4, 5, 6, 7].map(i, i < size(h[0]) ? h[0][i] : size(h) == 2 && i >= 8 - size(h[1]) ? h[1][i + size(h[1]) - 8] : 0))].all(x, [0, 1, 2, 3, 4, 5, 6, 7].all(i, x[0][i] <= x[1][i] || [0, 1, 2, 3, 4, 5, 6, 7].exists(j, j < i && x[0][j] != x[1][j])))"
                   - fieldPath: .cidr
-                    message: "cidr: unspecified, loopback, multicast and link-local IPv6 addresses cannot be given to Services; use unicast addresses of your LAN"
+                    message: >-
+                      cidr must be a unicast range; unspecified, loopback, multicast and IPv6
+                      link-local addresses are not allowed
                     rule: "!has(self.cidr) || !isCIDR(self.cidr) || cidr(self.cidr).ip().isGlobalUnicast() || (cidr(self.cidr).ip().family() == 4 && cidr(self.cidr).ip().isLinkLocalUnicast())"
                   - fieldPath: .start
-                    message: "start: unspecified, loopback, multicast and link-local IPv6 addresses cannot be given to Services; use unicast addresses of your LAN"
+                    message: >-
+                      start must be a unicast address; unspecified, loopback, multicast and IPv6
+                      link-local addresses are not allowed
                     rule: "!has(self.start) || !isIP(self.start) || ip(self.start).isGlobalUnicast() || (ip(self.start).family() == 4 && ip(self.start).isLinkLocalUnicast())"
                   - fieldPath: .stop
-                    message: "stop: unspecified, loopback, multicast and link-local IPv6 addresses cannot be given to Services; use unicast addresses of your LAN"
+                    message: >-
+                      stop must be a unicast address; unspecified, loopback, multicast and IPv6
+                      link-local addresses are not allowed
                     rule: "!has(self.stop) || !isIP(self.stop) || ip(self.stop).isGlobalUnicast() || (ip(self.stop).family() == 4 && ip(self.stop).isLinkLocalUnicast())"
                 maxItems: 256
                 type: array
               cooldownSeconds:
                 default: 60
                 description: |-
-                  How many seconds an address is kept for its Service after that was deleted. A Service of the same namespace and name
-                  gets it again, also later if nobody else needed it.
+                  How long an address stays reserved after its Service is deleted, in seconds. A re-created Service with the same
+                  namespace and name gets the address back, even after the cooldown if it is still free.
                 format: int32
                 maximum: 86400.0
                 minimum: 0.0
                 type: integer
               dhcp:
                 description: |-
-                  Instead of blocks: the LAN's own DHCP server gives the IPv4 addresses. `{}` is enough. Each Service has a lease of its own,
-                  so the router's reservations and its DNS work.
+                  Obtains IPv4 addresses from the LAN's DHCP server instead of from blocks. Set to `{}` for the defaults. Each
+                  Service has a separate lease, so the server's reservations and DNS registration work.
                 nullable: true
                 properties:
                   interface:
-                    description: "The link that leads to it, as a regular expression of whole names. Absent: the link of the default route."
+                    description: |-
+                      Regular expression for the interface that reaches the DHCP server. It must match the whole interface name.
+                      Defaults to the interface of the default route.
                     maxLength: 64
                     nullable: true
                     type: string
                 type: object
               disabled:
                 default: false
-                description: >-
-                  Stops the pool from giving new addresses. Services keep the addresses that they
-                  have.
+                description: If true, the pool allocates no new addresses. Existing assignments are kept.
                 type: boolean
               maxAddressesPerService:
                 default: 1
                 description: |-
-                  How many addresses of each IP family one Service may get, `spec.externalIPs` included. Services keep what they have
-                  when this becomes less.
+                  Maximum number of addresses per IP family for one Service, including `spec.externalIPs`. Lowering it keeps
+                  existing assignments.
                 format: uint8
                 maximum: 32.0
                 minimum: 1.0
@@ -184,14 +194,14 @@ spec:
               priority:
                 default: 100
                 description: >-
-                  Pools with a lower number are used first. Of pools with the same number, the
-                  oldest is used first.
+                  Allocation priority. Pools with a lower value are used first; ties go to the
+                  oldest pool.
                 format: int32
                 type: integer
               serviceSelector:
                 description: |-
-                  Which Services may get addresses from this pool. Absent or empty: all Services. Besides a Service's own labels,
-                  the selector can use the labels `io.kubernetes.service.namespace` and `io.kubernetes.service.name`.
+                  Selects the Services that can use this pool. If omitted or empty, all Services are selected. In addition to a
+                  Service's labels, the selector can match `io.kubernetes.service.namespace` and `io.kubernetes.service.name`.
                 nullable: true
                 properties:
                   matchExpressions:
@@ -226,9 +236,9 @@ spec:
                       - operator
                       type: object
                       x-kubernetes-validations:
-                      - message: "values: operators In and NotIn need at least one value"
+                      - message: values must not be empty when operator is In or NotIn
                         rule: "!(self.operator in ['In', 'NotIn']) || (has(self.values) && size(self.values) > 0)"
-                      - message: "values: operators Exists and DoesNotExist take no values; leave them out"
+                      - message: values must be empty when operator is Exists or DoesNotExist
                         rule: "!(self.operator in ['Exists', 'DoesNotExist']) || !has(self.values) || size(self.values) == 0"
                     maxItems: 64
                     type: array
@@ -244,17 +254,17 @@ spec:
             type: object
             x-kubernetes-validations:
             - fieldPath: .dhcp
-              message: "dhcp: the pool has blocks as well; make two pools, or remove one of them"
+              message: dhcp and blocks are mutually exclusive; remove one, or create two pools
               rule: "!has(self.dhcp) || !has(self.blocks) || size(self.blocks) == 0"
           status:
-            description: How many addresses the pool has, and whether it is in use.
+            description: The observed state of the pool.
             nullable: true
             properties:
               conditions:
                 default: []
                 description: |-
-                  Ready says whether the pool is in order, Stalled that it must be corrected, PoolConflict whether it overlaps an
-                  older pool.
+                  Ready indicates that the pool is usable. Stalled indicates that the spec must be corrected. PoolConflict
+                  indicates an overlap with an older pool.
                 items:
                   description: >-
                     Condition contains details for one aspect of the current state of this API
@@ -305,19 +315,19 @@ spec:
                 - type
                 x-kubernetes-list-type: map
               ipv4:
-                description: Numbers of the pool's IPv4 addresses.
+                description: IPv4 address counts.
                 nullable: true
                 properties:
                   available:
-                    description: Addresses that are free.
+                    description: Number of free addresses.
                     format: int64
                     type: integer
                   total:
-                    description: All addresses that Services may get from the pool.
+                    description: Number of allocatable addresses.
                     format: int64
                     type: integer
                   used:
-                    description: Addresses that Services have now.
+                    description: Number of addresses assigned to Services.
                     format: int64
                     type: integer
                 required:
@@ -326,19 +336,19 @@ spec:
                 - used
                 type: object
               ipv6:
-                description: Numbers of the pool's IPv6 addresses.
+                description: IPv6 address counts.
                 nullable: true
                 properties:
                   available:
-                    description: Addresses that are free.
+                    description: Number of free addresses.
                     format: int64
                     type: integer
                   total:
-                    description: All addresses that Services may get from the pool.
+                    description: Number of allocatable addresses.
                     format: int64
                     type: integer
                   used:
-                    description: Addresses that Services have now.
+                    description: Number of addresses assigned to Services.
                     format: int64
                     type: integer
                 required:

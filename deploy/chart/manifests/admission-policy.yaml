@@ -1,12 +1,12 @@
-# The agents of all nodes have one account, which may write the status of every Service. This policy leaves that to the node
-# that holds Lease `allocator`, so a token that was stolen on another node gives no address away.
+# All agents share one ServiceAccount, which can write the status of every Service. This policy restricts that to the
+# node that holds the Lease `allocator`.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
   name: announcer
 spec:
-  # Until the API server has read the Leases after its start, it could judge nobody: `Fail` would then refuse the status writes of
-  # every controller.
+  # The API server cannot evaluate this policy until it has listed the Leases. `Fail` would reject every controller's
+  # status writes until then.
   failurePolicy: Ignore
   paramKind:
     apiVersion: coordination.k8s.io/v1
@@ -18,7 +18,7 @@ spec:
         resources: [services/status]
         operations: [UPDATE]
         scope: Namespaced
-      # Without the Lease, the API server would have nothing to compare with.
+      # Without the Lease, the policy would have no parameter to check against.
       - apiGroups: [coordination.k8s.io]
         apiVersions: [v1]
         resources: [leases]
@@ -29,7 +29,7 @@ spec:
     - name: is-agent
       expression: request.userInfo.username == 'system:serviceaccount:' + params.metadata.namespace + ':announcer'
   variables:
-    # A token that belongs to no pod names no node.
+    # A token that is not bound to a pod has no node name.
     - name: nodes
       expression: request.userInfo.?extra[?'authentication.kubernetes.io/node-name'].orValue([])
     - name: old
@@ -49,7 +49,8 @@ spec:
       message: an agent may not delete the allocator's Lease
     - expression: variables.nodes.all(node, node == params.spec.?holderIdentity.orValue(''))
       message: only the node that holds Lease allocator may write the status of Services
-    # By the same request, metadata could be written. The allocator only names the leader, and takes off what another one has left.
+    # A status write can also change metadata. The allocator may only set its own annotation and remove those of a
+    # previous allocator.
     - expression: >-
         variables.new.metadata.?labels == variables.old.metadata.?labels
         && variables.new.metadata.?ownerReferences == variables.old.metadata.?ownerReferences
@@ -72,6 +73,7 @@ spec:
   paramRef:
     name: allocator
     namespace: announcer-system
-    # The first agent makes the Lease. `Deny` would refuse everybody's writes until then, other controllers' too.
+    # The first agent creates the Lease. Until then, `Deny` would reject all writes, including those of other
+    # controllers.
     parameterNotFoundAction: Allow
   validationActions: [Deny]

@@ -1,4 +1,4 @@
-# What the agent reads and writes across the cluster. Every verb is used: the lab's agents run with these roles.
+# The agent's cluster-wide permissions. The lab runs its agents with these roles.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -13,22 +13,22 @@ rules:
   - apiGroups: [announcer.dev]
     resources: [loadbalancerippools, l2announcementpolicies, bgpclusterconfigs, bgppeerconfigs, bgpserviceadvertisements]
     verbs: [list, watch]
-  # `announcer explain` names those that keep a client out.
+  # `announcer explain` reports NetworkPolicies that block a client.
   - apiGroups: [networking.k8s.io]
     resources: [networkpolicies]
     verbs: [list]
-  # Its UID is the source of the key by which flows are hashed: the same on all nodes.
+  # All nodes derive the flow hash key from the UID of this namespace.
   - apiGroups: [""]
     resources: [namespaces]
     resourceNames: [kube-system]
     verbs: [get]
-  # Whether Cilium uses XDP, of which a link has room for one program. Cilium may be in any namespace.
+  # Shows whether Cilium needs XDP; an interface takes only one XDP program. Cilium may be in any namespace.
   - apiGroups: [""]
     resources: [configmaps]
     resourceNames: [cilium-config]
     verbs: [list, watch]
-  # The allocator gives addresses and says why it did not. Only status: nothing that a user declares. By the same way it
-  # takes off what another allocator has left on a Service that it takes over.
+  # The allocator writes IPs and conditions to the status, never the spec. It also uses this subresource to remove a
+  # previous allocator's annotations and finalizer.
   - apiGroups: [""]
     resources: [services/status]
     verbs: [patch]

@@ -9,7 +9,7 @@ spec:
   updateStrategy:
     type: RollingUpdate
     rollingUpdate:
-      # The datapath of a node goes on while its agent is replaced; one at a time leaves room to stop.
+      # The datapath keeps forwarding while its agent is replaced. One node at a time leaves time to stop a bad rollout.
       maxUnavailable: 1
   template:
     metadata:
@@ -51,19 +51,19 @@ spec:
             privileged: false
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
-            # Capabilities of a container reach only a process of root.
+            # Added capabilities take effect only for a root process.
             runAsUser: 0
             seccompProfile:
               type: RuntimeDefault
-            # Where SELinux is enforced, an ordinary container may not write to the node's directories.
+            # With SELinux enforcing, an ordinary container cannot write to host directories.
             seLinuxOptions:
               type: spc_t
               level: s0
             capabilities:
               drop: [ALL]
-              # Load programs and maps; attach them to links; gratuitous ARP; let the verifier take pointer arithmetic.
+              # Needed to load and attach the datapath, send gratuitous ARP, and use pointer arithmetic in BPF.
               add: [BPF, NET_ADMIN, NET_RAW, PERFMON]
-          # By the control socket: a port of the node may belong to another program.
+          # Probes use the control socket, because another process may own the TCP port on the node.
           startupProbe:
             exec: {command: [announcer, health]}
             periodSeconds: 1
@@ -83,7 +83,7 @@ spec:
               cpu: 20m
               memory: 96Mi
           volumeMounts:
-            # Not at /sys: the default AppArmor profile of containers forbids to write there.
+            # Not mounted under /sys, where the default AppArmor profile forbids writes.
             - name: bpffs
               mountPath: /bpf
             - name: run
@@ -95,22 +95,23 @@ spec:
               mountPath: /etc/announcer/bgp
               readOnly: true
       volumes:
-        # Programs and maps are pinned here: they outlive the pod.
+        # The datapath is pinned here, so that it outlives the pod.
         - name: bpffs
           hostPath:
             path: /sys/fs/bpf
             type: Directory
-        # The lock, the names behind the maps' indices, the control socket.
+        # The lock file, the index journal and the control socket.
         - name: run
           hostPath:
             path: /run/announcer
             type: DirectoryOrCreate
-        # The key by which agents know each other. The first agent makes the Secret; it appears here within two minutes.
+        # The key that authenticates peers. The first agent creates the Secret; the kubelet mounts it within two
+        # minutes.
         - name: peers
           secret:
             secretName: announcer-peers
             optional: true
-        # Passwords of BGP sessions, if there are any.
+        # Optional passwords for BGP sessions.
         - name: bgp
           secret:
             secretName: announcer-bgp

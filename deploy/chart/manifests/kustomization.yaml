@@ -1,6 +1,6 @@
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
-# The agent's objects. Here, because a chart can read only what lies in it; deploy/base has them by this file.
+# The agent's manifests. They are here because a chart can read only its own files; deploy/base includes them.
 resources:
   - service-account.yaml
   - cluster-role.yaml

@@ -1,4 +1,4 @@
-# In the agent's own namespace only: Leases (the VIPs' claims, the nodes' heartbeats, the allocator's), a Secret, its DaemonSet.
+# Permissions in the agent's namespace: its Leases, one Secret and its DaemonSet.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
@@ -7,11 +7,11 @@ rules:
   - apiGroups: [coordination.k8s.io]
     resources: [leases]
     verbs: [list, watch, create, patch, delete]
-  # The agent that finds no key for the agents among themselves makes one. None can read it: the volume brings it.
+  # An agent creates the peer key if it is missing. Agents read it only through the volume.
   - apiGroups: [""]
     resources: [secrets]
     verbs: [create]
-  # At its end an agent asks whether another will follow, or whether to hand over first.
+  # On exit, an agent checks whether it will be replaced or must give up its VIPs first.
   - apiGroups: [apps]
     resources: [daemonsets]
     resourceNames: [announcer]

@@ -1,4 +1,4 @@
-{{- /* The DaemonSet as it stands in manifests/, with what the values say put into it. */}}
+{{- /* The DaemonSet from manifests/, with the values applied. */}}
 {{- $daemonset := .Files.Get "manifests/daemonset.yaml" | fromYaml }}
 {{- $template := $daemonset.spec.template }}
 {{- $pod := $template.spec }}

@@ -1,9 +1,9 @@
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
-# Cilium is the cluster's CNI and may go on giving addresses. What to set in Cilium itself: deploy/README.md.
+# For clusters where Cilium keeps allocating IPs. See docs/guides/cilium.md for Cilium's own settings.
 patches:
-  # Cilium's LB-IPAM takes every Service without a class as soon as it has a pool. So that no Service changes hands when one
-  # comes or goes, announcer serves those of its own class alone.
+  # Cilium's LB IPAM claims every Service without a class as soon as it has a pool. announcer serves only its own class,
+  # so that no Service changes allocators when a pool is added or removed.
   - target:
       kind: DaemonSet
       name: announcer

@@ -1,5 +1,5 @@
-# The agents go by Cilium's pools and policies as well as by announcer's own. For clusters where Cilium itself does not serve
-# them any more; see "Cilium's objects as they are" in deploy/README.md.
+# The agents use Cilium's pools and policies in addition to announcer's. Cilium must no longer serve them; see
+# docs/guides/cilium.md.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 resources:

@@ -1,4 +1,4 @@
-# Prometheus can read the agents' metrics: by HTTPS at port 7963 of each node, with a token that the API server allows to.
+# Serves metrics over HTTPS on port 7963 of each node. Scrapers need a token that the API server authorizes.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 resources:

@@ -1,4 +1,4 @@
-# What the Prometheus operator reads: where the metrics are, alert rules, and a dashboard for Grafana. Use it with ../metrics.
+# A PodMonitor, alert rules and a Grafana dashboard for the Prometheus operator. Use it with ../metrics.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 resources:

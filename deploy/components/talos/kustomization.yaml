@@ -1,7 +1,7 @@
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 patches:
-  # KubePrism, Talos' own proxy of the API servers on each node: reachable without kube-proxy and without a VIP.
+  # KubePrism, the API server proxy on each Talos node, needs neither kube-proxy nor a VIP.
   - target:
       kind: DaemonSet
       name: announcer

@@ -1,5 +1,5 @@
-//! What is measured. The maps are filled like Katran's in the comparison: 100 VIPs with two protocols each, 100 nodes, a
-//! table of 65,537 rows.
+//! Datapath benchmark cases. The maps match the Katran comparison: 100 VIPs with two protocols each, 100 nodes and a
+//! Maglev table of 65,537 rows.
 
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
@@ -28,16 +28,16 @@ use crate::packets::scene::{
     CLIENT_MAC, Lan, NODE_MACS, OWN, PORT, TCP, UDP, V4, V6, VIP, VIP_INDEX, one, service_key, with_list,
 };
 
-/// One line of the table.
+/// A benchmark case: one row of the report.
 pub(super) struct Case {
     pub name: &'static str,
     pub hook: Hook,
     pub lan: &'static Lan,
     pub arrange: fn(&mut Rig) -> Result<()>,
     pub frame: fn(&Lan) -> Vec<u8>,
-    /// One of `announcer_ebpf::bench`'s.
+    /// How the flow varies between packets; a constant from `announcer_ebpf::bench`.
     pub vary: u32,
-    /// What becomes of every packet.
+    /// Expected outcome of every packet.
     pub outcome: Outcome,
     pub goal: Option<u64>,
     pub katran: Option<&'static str>,
@@ -54,7 +54,7 @@ pub(super) fn all() -> Vec<Case> {
     all
 }
 
-/// A client behind `mac`, whose address's end and port are what the programs vary.
+/// A client with source MAC `mac`. The benchmark program varies its port and the low bits of its IP.
 fn client(lan: &Lan, mac: Mac) -> End {
     let address = match lan.vip {
         IpAddr::V4(_) => Ipv4Addr::new(100, 64, 0, 0).into(),
@@ -63,17 +63,17 @@ fn client(lan: &Lan, mac: Mac) -> End {
     (mac, address, 40_000)
 }
 
-/// The client's packets as they come from the LAN.
+/// The source of packets received directly from the client.
 fn direct(lan: &Lan) -> End {
     client(lan, CLIENT_MAC)
 }
 
-/// The same as another node that leads sends them on.
+/// The source of client packets forwarded by the leader.
 fn by_leader(lan: &Lan) -> End {
     client(lan, NODE_MACS[1])
 }
 
-/// As small as a request for a name.
+/// Payload about the size of a small DNS query.
 const UDP_PAYLOAD: [u8; 18] = [0; 18];
 
 fn leader() -> Vec<Case> {
@@ -97,7 +97,7 @@ fn leader() -> Vec<Case> {
         case("leader: SYN, each of a new flow", &V4, syn, NEW, 67, Some("611 (97 with its flood guard)")),
         case("leader: UDP, one flow", &V4, udp, SAME, 67, Some("103")),
         case("leader: UDP, 262,144 flows", &V4, udp, MANY, 67, None),
-        Case { arrange: watched, goal: None, ..case("leader: TCP, while somebody looks", &V4, tcp, SAME, 0, None) },
+        Case { arrange: watched, goal: None, ..case("leader: TCP, capture enabled", &V4, tcp, SAME, 0, None) },
         case("leader: IPv6 TCP, one flow", &V6, tcp, SAME, 67, Some("70")),
         case("leader: IPv6 TCP, 262,144 flows", &V6, tcp, MANY, 67, None),
         case("leader: IPv6 SYN, each of a new flow", &V6, syn, NEW, 67, None),
@@ -178,7 +178,7 @@ fn request(_: &Lan) -> Vec<u8> {
     arp((CLIENT_MAC, BROADCAST), etherparse::ArpOperation::REQUEST, sender, ([0; 6], VIP))
 }
 
-/// 100 VIPs whose Services have `entry`: the measured one, and those below it.
+/// Adds 100 VIPs whose Services use `entry`: the measured VIP and the 99 addresses below it.
 fn services(rig: &mut Rig, entry: ServiceEntry) -> Result<()> {
     for n in 0..100 {
         let vip: IpAddr = match rig.lan.vip {
@@ -193,7 +193,7 @@ fn services(rig: &mut Rig, entry: ServiceEntry) -> Result<()> {
     Ok(())
 }
 
-/// This node leads, others serve.
+/// Makes this node the leader, with all backends on other nodes.
 fn leading(rig: &mut Rig) -> Result<()> {
     for node in 1..=NODES {
         let mac = [0x02, 0x0d, 0xe0, 0x02, 0, node as u8];
@@ -205,20 +205,22 @@ fn leading(rig: &mut Rig) -> Result<()> {
     services(rig, ServiceEntry { newest, vip: VIP_INDEX, ..ServiceEntry::default() })
 }
 
-/// The same while `announcer monitor` runs, whose buffers are emptied on another CPU.
+/// Makes this node the leader and enables capture, as `announcer monitor` does. Another thread drains the buffers.
 fn watched(rig: &mut Rig) -> Result<()> {
     leading(rig)?;
     let runtime = rig.read_runtime()?;
     rig.runtime(Runtime { flags: RUNTIME_CAPTURING, ..runtime })?;
-    let Some(Map::PerfEventArray(captures)) = rig.bpf.map(map::CAPTURES) else { bail!("no map {}", map::CAPTURES) };
+    let Some(Map::PerfEventArray(captures)) = rig.bpf.map(map::CAPTURES) else {
+        bail!("map {} not found", map::CAPTURES)
+    };
     let captures = MapData::from_fd(captures.fd().as_fd().try_clone_to_owned()?)?;
     let mut captures = PerfEventArray::try_from(Map::PerfEventArray(captures))?;
     let online = online_cpus().map_err(|(_, error)| error)?;
     let mut buffers = online.iter().map(|cpu| captures.open(*cpu, Some(64))).collect::<Result<Vec<_>, _>>()?;
-    // It ends with the process.
+    // The thread runs until the process exits.
     thread::spawn(move || {
         let all = online.iter().try_fold(CpuSet::new(), |mut all, cpu| all.set(*cpu as usize).map(|()| all));
-        // Not on the CPU that is measured.
+        // Unpin the thread, so that it can run off the measured CPU.
         let moved = all.and_then(|all| sched_setaffinity(Pid::from_raw(0), &all));
         while moved.is_ok() {
             buffers.iter_mut().for_each(|buffer| buffer.for_each(|_| ()));
@@ -227,14 +229,14 @@ fn watched(rig: &mut Rig) -> Result<()> {
     Ok(())
 }
 
-/// This node serves with three pods, another leads.
+/// Makes this node a backend node with three pods.
 fn serving(rig: &mut Rig) -> Result<()> {
     rig.pods()?;
     let local = rig.table(0, &[1, 2, 3])?;
     services(rig, with_list(&[0], local)?)
 }
 
-/// This node serves with one pod and knows the flow.
+/// Makes this node a backend node with one pod and an established flow.
 fn knowing(rig: &mut Rig) -> Result<()> {
     rig.pods()?;
     services(rig, with_list(&[0], one(1))?)?;
@@ -245,7 +247,7 @@ fn knowing(rig: &mut Rig) -> Result<()> {
     establish_all(rig)
 }
 
-/// Moves all half-open connections to the flow table, as if their pods had answered and their clients had confirmed that.
+/// Moves all half-open flows to the flow table, as if their handshakes had completed.
 pub(super) fn establish_all(rig: &mut Rig) -> Result<()> {
     let mut places: Array<_, HalfOpenFlow> = rig.map(map::HALF_OPEN)?;
     let mut taken = Vec::new();

@@ -1,4 +1,4 @@
-//! Runs of a case beside its floor and its control.
+//! Measures a case together with its baseline (floor) and control programs.
 
 use announcer_ebpf::abi::Outcome;
 use announcer_ebpf::bench;
@@ -12,41 +12,41 @@ use super::cases::{Case, establish_all};
 use crate::packets::rig::{Hook, LINK_GLOBAL, Rig};
 use crate::packets::scene::LINK;
 
-/// Nanoseconds a packet over all runs of one program, as the kernel reports them: whole.
+/// Nanoseconds per packet across all runs of one program. The kernel reports integers.
 #[derive(Debug, Clone, Copy, Serialize)]
 pub(super) struct Figure {
     pub min: u64,
     pub median: u64,
 }
 
-/// A case, measured.
+/// The result of one case.
 #[derive(Debug, Serialize)]
 pub(super) struct Row {
     pub name: &'static str,
     #[serde(skip)]
     pub hook: Hook,
-    /// A program that only says its verdict.
+    /// Baseline: a program that only returns a verdict.
     pub floor: Figure,
-    /// A program that only puts the frame back.
+    /// Control: a program that only restores the frame.
     pub control: Figure,
-    /// The program, and the frame put back.
+    /// The program under test, including the frame restore.
     pub case: Figure,
-    /// The case's median without the cost of putting the frame back, which no real packet pays.
+    /// The case's median minus the cost of restoring the frame, which real packets do not incur.
     pub net: u64,
-    /// Most nanoseconds by the project's goal, where [`super::report::REFERENCE_FLOOR`] holds.
+    /// Target maximum in nanoseconds, on a machine whose baseline is [`super::report::REFERENCE_FLOOR`].
     pub goal: Option<u64>,
-    /// Katran's figure for the like (measured earlier, on another day).
+    /// Katran's result for the equivalent case, measured separately.
     pub katran: Option<&'static str>,
 }
 
-/// Measures a case: floor, control and case in turn, `runs` times, after one run of each that is not counted.
+/// Runs the baseline, control and case programs alternately `runs` times, after one warm-up run of each.
 pub(super) fn case(object: &[u8], case: &Case, runs: u32, repeat: u32) -> Result<Row> {
     let mut rig = load(object, case.vary, case.lan.vip.is_ipv6())?;
     rig.lan = case.lan;
     rig.set_up()?;
-    (case.arrange)(&mut rig).with_context(|| format!("arranging {:?}", case.name))?;
+    (case.arrange)(&mut rig).with_context(|| format!("cannot set up case {:?}", case.name))?;
     let mut frame = (case.frame)(case.lan);
-    // Ethernet pads as well.
+    // Pad the frame, as Ethernet does.
     frame.resize(frame.len().next_multiple_of(8).max(bench::HEAD_BYTES), 0);
     put_back(&mut rig, &frame)?;
     let programs = match case.hook {
@@ -54,7 +54,7 @@ pub(super) fn case(object: &[u8], case: &Case, runs: u32, repeat: u32) -> Result
         _ => [announcer_ebpf::abi::program::PASS, bench::program::XDP_CONTROL, bench::program::XDP],
     };
     if case.vary == bench::KNOWN {
-        // Flows take each other's half-open places, so it takes some rounds until each had one.
+        // Flows collide in the half-open table, so establishing all of them takes several rounds.
         for _ in 0..8 {
             test_run(&rig, programs[2], &frame, 8 * bench::KNOWN_FLOWS)?;
             establish_all(&mut rig)?;
@@ -87,7 +87,7 @@ pub(super) fn case(object: &[u8], case: &Case, runs: u32, repeat: u32) -> Result
     })
 }
 
-/// Loads the object with maps of the real sizes.
+/// Loads the BPF object with production map sizes.
 pub(super) fn load(object: &[u8], vary: u32, v6: bool) -> Result<Rig> {
     let v6 = u32::from(v6);
     let mut loader = EbpfLoader::new();
@@ -96,11 +96,12 @@ pub(super) fn load(object: &[u8], vary: u32, v6: bool) -> Result<Rig> {
     loader.override_global(LINK_GLOBAL, &LINK, true);
     let mut rig = Rig::load_with(loader, object)?;
     for name in [announcer_ebpf::abi::program::PASS, bench::program::XDP, bench::program::XDP_CONTROL] {
-        let program: &mut Xdp = rig.bpf.program_mut(name).with_context(|| format!("no program {name}"))?.try_into()?;
+        let program: &mut Xdp =
+            rig.bpf.program_mut(name).with_context(|| format!("program {name} not found"))?.try_into()?;
         program.load().with_context(|| format!("loading {name}"))?;
     }
     for name in [bench::program::EGRESS, bench::program::EGRESS_CONTROL, bench::program::EGRESS_FLOOR] {
-        let program = rig.bpf.program_mut(name).with_context(|| format!("no program {name}"))?;
+        let program = rig.bpf.program_mut(name).with_context(|| format!("program {name} not found"))?;
         let program: &mut SchedClassifier = program.try_into()?;
         program.load().with_context(|| format!("loading {name}"))?;
     }
@@ -116,25 +117,25 @@ fn put_back(rig: &mut Rig, frame: &[u8]) -> Result<()> {
     Ok(rig.map::<Array<_, bench::BenchFrame>>(bench::MAP)?.set(0, value, 0)?)
 }
 
-/// Average nanoseconds of `repeat` packets.
+/// Returns the mean nanoseconds per packet over `repeat` packets.
 fn test_run(rig: &Rig, name: &str, frame: &[u8], repeat: u32) -> Result<u64> {
     let options = TestRunOptions { data_in: Some(frame), repeat, ..TestRunOptions::new() };
     let result = match rig.bpf.program(name) {
         Some(Program::Xdp(program)) => program.test_run(options),
         Some(Program::SchedClassifier(program)) => program.test_run(options),
-        _ => bail!("the object has no program {name}"),
+        _ => bail!("program {name} not found in the BPF object"),
     };
     let result = result.with_context(|| format!("test run of {name}"))?;
     Ok(u64::try_from(result.duration.as_nanos())?)
 }
 
-/// A figure counts only if every packet of the run had the outcome that the case is about.
+/// Checks that every packet of the run had the expected outcome.
 fn check(rig: &Rig, case: &Case, had: u64, repeat: u32) -> Result<()> {
     let expected = if case.vary == bench::PAIRS { repeat / 2 } else { repeat };
-    // Each run begins with the same frame, whose flow may still be known.
+    // Every run starts with the same frame, whose flow may already be in the table.
     ensure!(
         had == u64::from(expected) || case.vary != bench::SAME && had + 1 == u64::from(expected),
-        "{:?}: {had} of {expected} packets were {}; counted in all: {:?}",
+        "{:?}: {had} of {expected} packets had outcome {}; all counters: {:?}",
         case.name,
         case.outcome.name(),
         rig.outcomes()?.iter().map(|(outcome, count)| (Outcome::name(*outcome), *count)).collect::<Vec<_>>()

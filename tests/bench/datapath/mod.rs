@@ -1,8 +1,8 @@
-//! What a packet costs, by `BPF_PROG_TEST_RUN`: `announcer-tests bench datapath`.
+//! `announcer-tests bench datapath`: per-packet cost, measured with `BPF_PROG_TEST_RUN`.
 //!
-//! The method is that of `cases`: the kernel runs the program a million times on one CPU and reports whole nanoseconds a
-//! packet; that is done many times, floor, control and case in turn, and the least and the median are printed. No figure
-//! is printed that was not measured in the same run, goals and Katran's figures apart, which are marked as such.
+//! The kernel runs a program a million times on one CPU and reports nanoseconds per packet. The baseline, control and
+//! case programs run alternately, and the report shows the minimum and median. Apart from the labelled goals and Katran
+//! results, all figures come from the same run.
 
 mod cases;
 mod measure;
@@ -14,32 +14,32 @@ use clap::Args;
 use super::{Output, cpu};
 use crate::packets::rig;
 
-/// How it is measured and shown.
+/// Options of `bench datapath`.
 #[derive(Debug, Args)]
 pub struct Options {
-    /// Runs of each case.
+    /// Number of runs per case.
     #[arg(long, default_value_t = 21, value_parser = clap::value_parser!(u32).range(1..))]
     runs: u32,
-    /// Packets of a run.
+    /// Number of packets per run.
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u32).range(1..))]
     repeat: u32,
-    /// The CPU to stay on; default: the last one.
+    /// CPU to pin to. Defaults to the last allowed CPU.
     #[arg(long)]
     cpu: Option<usize>,
-    /// Only cases whose name contains this text.
+    /// Run only the cases whose name contains this text.
     #[arg(long)]
     filter: Option<String>,
     #[arg(long, value_enum, default_value_t = Output::Table)]
     output: Output,
 }
 
-/// Measures every case and prints the table.
+/// Measures every case and prints the report.
 ///
 /// # Errors
-/// The programs cannot be built or loaded, or did not do what the case is about.
+/// Fails if the BPF object cannot be built or loaded, or if a packet has an unexpected outcome.
 pub(super) fn run(options: &Options) -> Result<()> {
     if let Some(why) = rig::unavailable() {
-        bail!("cannot measure: {why}");
+        bail!("cannot run the benchmark: {why}");
     }
     let object = crate::ebpf_build::build("bench")?;
     let cpu = cpu::pin(options.cpu)?;

@@ -1,4 +1,4 @@
-//! The figures as a table or JSON.
+//! Table and JSON output of the datapath benchmark.
 
 use announcer_ebpf::abi::program;
 use announcer_ebpf::bench::SAME;
@@ -9,7 +9,7 @@ use serde::Serialize;
 use super::measure::{self, Row};
 use crate::packets::rig::Hook;
 
-/// All that was measured, and on what.
+/// The results and the machine they were measured on.
 #[derive(Debug, Serialize)]
 pub(super) struct Report {
     kernel: String,
@@ -18,41 +18,40 @@ pub(super) struct Report {
     jit: bool,
     runs: u32,
     repeat: u32,
-    /// Nanoseconds of XDP_PASS in this run.
+    /// Cost of XDP_PASS in this run, in nanoseconds.
     floor: u64,
     rows: Vec<Row>,
     programs: Vec<Size>,
 }
 
-/// Nanoseconds of XDP_PASS for which the goals are given.
+/// Cost of XDP_PASS that the goals assume, in nanoseconds.
 pub(super) const REFERENCE_FLOOR: u64 = 15;
 
-const NOTES: &str = "\
-floor: a program that only returns its verdict (XDP_PASS, TC_ACT_OK), in the same run.
-restore: that, and the frame put back, since a test run gives a program its own output again.
-measured: the agent's function, and the frame put back. net: its median less restore over floor.
-Katran: its figure for the like, by the same method on a machine where XDP_PASS takes 6 ns (2.3 GHz Xeon, kernel 6.18), with its
-wrapper's 2-3 ns included. It was not measured in this run.
-goal: the most that the project allows for net on a machine where XDP_PASS takes 15 ns.";
+const NOTES: &str = "floor: a program that only returns a verdict (XDP_PASS, TC_ACT_OK), measured in the same run.\nrestore: \
+     floor plus restoring the frame, because a test run feeds a program its own output.\nmeasured: the datapath \
+     plus restoring the frame. net: measured - (restore - floor), using medians.\nKatran: the equivalent case, \
+     measured separately with the same method on a machine where XDP_PASS takes 6 ns\n(2.3 GHz Xeon, kernel 6.18). \
+     Includes 2-3 ns for its wrapper.\ngoal: the target maximum for net on a machine where XDP_PASS takes 15 ns.";
 
-/// What the verifier and the JIT say of a program.
+/// Verifier and JIT statistics of a program.
 #[derive(Debug, Serialize)]
 pub(super) struct Size {
     name: &'static str,
-    /// Instructions that the verifier walked through, all paths together.
+    /// Number of instructions that the verifier processed, across all paths.
     verified_instructions: Option<u32>,
     translated_bytes: Option<u32>,
     jited_bytes: u32,
 }
 
-/// Sizes of the agent's own programs, as loaded.
+/// Loads the production BPF programs and returns their sizes.
 pub(super) fn programs(object: &[u8]) -> Result<Vec<Size>> {
     let mut rig = measure::load(object, SAME, false)?;
-    let frags: &mut Xdp = rig.bpf.program_mut(program::XDP_FRAGS).context("no program for frags")?.try_into()?;
+    let frags: &mut Xdp =
+        rig.bpf.program_mut(program::XDP_FRAGS).context("multi-buffer XDP program not found")?.try_into()?;
     frags.load()?;
     let mut sizes = Vec::new();
     for name in [program::XDP, program::XDP_FRAGS, program::EGRESS] {
-        let loaded = rig.bpf.program(name).with_context(|| format!("no program {name}"))?;
+        let loaded = rig.bpf.program(name).with_context(|| format!("program {name} not found"))?;
         let info = match name {
             program::EGRESS => <&SchedClassifier>::try_from(loaded)?.info()?,
             _ => <&Xdp>::try_from(loaded)?.info()?,
@@ -78,7 +77,7 @@ impl Report {
             kernel: line("/proc/sys/kernel/osrelease"),
             processor,
             cpu,
-            // 2 is "on, with traces"; a kernel with the JIT built in for good has no such file.
+            // 2 means enabled with debug output. The file may be missing if the JIT is always on.
             jit: line("/proc/sys/net/core/bpf_jit_enable") != "0",
             runs,
             repeat,
@@ -88,14 +87,14 @@ impl Report {
         }
     }
 
-    /// A goal in proportion to this machine's floor.
+    /// Scales a goal to this machine's baseline.
     fn goal_here(&self, goal: u64) -> u64 {
         (goal * self.floor + REFERENCE_FLOOR / 2) / REFERENCE_FLOOR
     }
 
     pub(super) fn print(&self) {
         println!(
-            "Nanoseconds a packet, BPF_PROG_TEST_RUN, {} packets a run, {} runs, least / median.",
+            "Nanoseconds per packet (BPF_PROG_TEST_RUN), {} packets per run, {} runs, minimum/median.",
             grouped(self.repeat),
             self.runs
         );
@@ -130,8 +129,8 @@ impl Report {
         }
         println!();
         println!(
-            "{NOTES}\ngoal here: the same times {0}/{REFERENCE_FLOOR}, since XDP_PASS took {0} ns in this run. A rule of thumb: \
-             machines differ in more than one speed.\n",
+            "{NOTES}\ngoal here: goal scaled by {0}/{REFERENCE_FLOOR}, because XDP_PASS took {0} ns in this run. \
+             The scaling is approximate.\n",
             self.floor
         );
         for size in &self.programs {
@@ -147,14 +146,14 @@ impl Report {
     }
 }
 
-/// What XDP_PASS took, over all cases.
+/// Median cost of XDP_PASS across all cases.
 fn floor(rows: &[Row]) -> u64 {
     let mut floors: Vec<u64> = rows.iter().filter(|row| row.hook == Hook::Xdp).map(|row| row.floor.median).collect();
     floors.sort_unstable();
     floors.get(floors.len() / 2).copied().unwrap_or(REFERENCE_FLOOR)
 }
 
-/// A number with its thousands apart.
+/// Formats a number with thousands separators.
 pub(super) fn grouped(number: u32) -> String {
     let digits = number.to_string();
     let mut out = String::new();
@@ -170,7 +169,7 @@ pub(super) fn grouped(number: u32) -> String {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn thousands_are_set_apart() {
+    fn formats_thousands_separators() {
         assert_eq!(super::grouped(7), "7");
         assert_eq!(super::grouped(1_000), "1,000");
         assert_eq!(super::grouped(1_234_567), "1,234,567");

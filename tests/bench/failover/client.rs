@@ -1,4 +1,4 @@
-//! What clients on the LAN see meanwhile.
+//! LAN clients that measure the impact of a fault.
 
 use std::{
     fmt,
@@ -17,86 +17,87 @@ use crate::{
     wait::wait_for,
 };
 
-/// A request on a new connection.
-const PACE: Duration = Duration::from_millis(20);
-/// How long one may take: less than the first retransmission of a SYN, which would mend a lost one after a second.
-const PATIENCE: Duration = Duration::from_millis(900);
-/// Without a lost request for so long, trouble is over.
-const CALM: Duration = Duration::from_secs(1);
-/// Trouble that lasts longer is cut off, by mending the fault.
-const LONGEST: Duration = Duration::from_secs(40);
-/// An exchange on each held connection.
+/// Interval between requests, each on a new connection.
+const REQUEST_INTERVAL: Duration = Duration::from_millis(20);
+/// Request timeout. Shorter than the first SYN retransmission (1 s), which would hide a lost SYN.
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(900);
+/// An outage is over once no request has failed for this long.
+const QUIET_PERIOD: Duration = Duration::from_secs(1);
+/// Maximum outage to wait for before reverting the fault.
+const MAX_OUTAGE: Duration = Duration::from_secs(40);
+/// Interval between exchanges on each long-lived connection.
 const EXCHANGE: Duration = Duration::from_secs(1);
-/// After an outage TCP may wait as long again before it tries once more.
-const HELD_PATIENCE: Duration = LONGEST.saturating_mul(3);
-const ARP_PACE: Duration = Duration::from_millis(10);
+/// Timeout of long-lived connections. TCP backoff can double the length of an outage.
+const HELD_TIMEOUT: Duration = MAX_OUTAGE.saturating_mul(3);
+const ARP_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Clients at work.
+/// The running traffic generators.
 pub(super) struct Client {
     requests: Prober,
     held: Held,
-    asked: ArpSampler,
+    arp: ArpSampler,
 }
 
-/// One round of a fault.
+/// The result of one round of a fault.
 #[derive(Debug, Clone, Serialize)]
 pub(super) struct Measured {
-    /// The longest time in which new connections failed, milliseconds.
+    /// Longest period in which new connections failed, in milliseconds.
     pub(super) outage: u64,
-    /// Whether it ended before the fault was mended.
+    /// Whether the outage ended before the fault was reverted.
     pub(super) over: bool,
-    /// Held connections that broke although their pod lived, and those whose pod did not.
+    /// Number of long-lived connections that broke although their pod survived. `died` counts those that lost their
+    /// pod.
     pub(super) broken: usize,
     pub(super) died: usize,
-    /// For how long no node answered ARP for the VIP, and for how long two or more did, milliseconds.
-    pub(super) nobody: u64,
+    /// Milliseconds in which no node answered ARP for the VIP. `several` is the time in which two or more did.
+    pub(super) unanswered: u64,
     pub(super) several: u64,
 }
 
 impl Client {
-    /// Starts them and waits until all have answers.
+    /// Starts the clients and waits for their first requests to complete.
     pub(super) fn start(served: &Served, connections: u32) -> Result<Self> {
         let lab = &served.cluster.lab;
-        let held = Held::open_patiently(lab.client(), served.http(), connections as usize, EXCHANGE, HELD_PATIENCE)?;
+        let held = Held::open_with_timeout(lab.client(), served.http(), connections as usize, EXCHANGE, HELD_TIMEOUT)?;
         let client = Self {
-            requests: Prober::start(lab.client(), served.http(), PACE, PATIENCE),
+            requests: Prober::start(lab.client(), served.http(), REQUEST_INTERVAL, REQUEST_TIMEOUT),
             held,
-            // The answers would tell the first client's kernel what it is to find out by itself.
-            asked: ArpSampler::start(&lab.clients[1], served.vip, ARP_PACE)?,
+            // Sample from the second client, because the replies would update the first client's ARP cache.
+            arp: ArpSampler::start(&lab.clients[1], served.vip, ARP_INTERVAL)?,
         };
         client.wait_requests(50)?;
         Ok(client)
     }
 
-    /// Waits until the fate of `count` more requests is known.
+    /// Waits until `count` more requests have succeeded or failed.
     pub(super) fn wait_requests(&self, count: usize) -> Result<()> {
         let before = self.requests.made();
-        wait_for("requests are made", Duration::from_secs(30), || Ok(self.requests.made() >= before + count))
+        wait_for("requests complete", Duration::from_secs(30), || Ok(self.requests.made() >= before + count))
     }
 
-    /// Waits until no request is lost any more of those begun from now on; false: that takes too long.
-    pub(super) fn wait_calm(&self) -> bool {
+    /// Waits until new requests stop failing. Returns false on timeout.
+    pub(super) fn wait_recovered(&self) -> bool {
         let begun = Instant::now();
-        while begun.elapsed() < LONGEST {
-            // The fate of what was begun later is not known yet.
-            let known = begun.elapsed().saturating_sub(PATIENCE);
+        while begun.elapsed() < MAX_OUTAGE {
+            // Later requests may still be pending.
+            let known = begun.elapsed().saturating_sub(REQUEST_TIMEOUT);
             let lost = self.requests.last_lost().map_or(Duration::ZERO, |at| at.saturating_duration_since(begun));
-            if known >= lost + CALM {
+            if known >= lost + QUIET_PERIOD {
                 return true;
             }
-            std::thread::sleep(PACE);
+            std::thread::sleep(REQUEST_INTERVAL);
         }
         false
     }
 
-    /// Waits no longer for the connections to these pods.
+    /// Stops waiting for the connections to these pods.
     pub(super) fn give_up(&self, pods: &[String]) {
         self.held.give_up(pods);
     }
 
-    /// What they saw; connections to the pods `died` were to break.
+    /// Stops the clients and returns the result. Connections to the pods in `died` are expected to break.
     pub(super) fn finish(self, died: &[String], over: bool) -> Result<Measured> {
-        let asked = self.asked.finish()?;
+        let arp = self.arp.finish()?;
         let requests = self.requests.finish()?;
         let held = self.held.finish()?;
         let pods: Vec<&str> = died.iter().map(String::as_str).collect();
@@ -106,23 +107,24 @@ impl Client {
         }
         let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         Ok(Measured {
-            outage: ms(requests.longest_trouble(CALM)),
+            outage: ms(requests.longest_disruption(QUIET_PERIOD)),
             over,
             broken: broken.len(),
             died: held.broken.len() - broken.len(),
-            nobody: ms(asked.by_nobody()),
-            several: ms(asked.by_several()),
+            unanswered: ms(arp.unanswered()),
+            several: ms(arp.by_several()),
         })
     }
 }
 
 impl fmt::Display for Measured {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { outage, broken, died, nobody, several, .. } = self;
-        let more = if self.over { "" } else { ", ended by mending" };
+        let Self { outage, broken, died, unanswered, several, .. } = self;
+        let more = if self.over { "" } else { " (until the fault was reverted)" };
         write!(
             f,
-            "outage {outage} ms{more}; {broken} broken, {died} with their pod; ARP: nobody {nobody} ms, several {several} ms"
+            "outage {outage} ms{more}; {broken} broken, {died} lost with their pod; ARP: unanswered {unanswered} ms, \
+             duplicate {several} ms"
         )
     }
 }

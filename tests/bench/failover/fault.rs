@@ -1,4 +1,4 @@
-//! What dies, and how it comes back.
+//! Fault injection and recovery.
 
 use std::{fmt, time::Duration};
 
@@ -19,56 +19,56 @@ use crate::{
     wait::wait_for,
 };
 
-/// Requests between two steps of a fault.
-const A_WHILE: usize = 50;
-/// How long an agent may take to leave.
-const FAREWELL: Duration = Duration::from_secs(20);
-/// How long a cluster may take until all is as before a fault.
-const WHOLE: Duration = Duration::from_secs(60);
+/// Number of requests between two steps of a fault.
+const REQUESTS_PER_STEP: usize = 50;
+/// Timeout for an agent's graceful shutdown.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(20);
+/// Timeout for the cluster to recover from a fault.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What is done to a cluster.
+/// A fault to inject into the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub(super) enum Fault {
-    /// The leader's agent is killed, and started again.
+    /// The leader's agent is killed and restarted.
     AgentKilled,
-    /// Each node's agent in turn is told to end, and started again.
+    /// The agents are restarted gracefully, one node at a time.
     AgentRollout,
-    /// The leader of a cluster of two nodes loses its power.
+    /// The leader of a two-node cluster loses power.
     #[value(name = "leader-power-2")]
     LeaderPower2,
-    /// The leader of three nodes loses its power.
+    /// The leader of a three-node cluster loses power.
     #[value(name = "leader-power-3")]
     LeaderPower3,
-    /// The leader of five nodes loses its power.
+    /// The leader of a five-node cluster loses power.
     #[value(name = "leader-power-5")]
     LeaderPower5,
-    /// The leader's cable is pulled.
+    /// The leader's cable is unplugged.
     LeaderLink,
-    /// The leader is drained (cordon, a NoExecute taint, its pods evicted, SIGTERM to its agent), then switched off.
+    /// The leader is drained (cordon, NoExecute taint, pod eviction, SIGTERM to the agent), then powered off.
     Drain,
-    /// A node that does not lead loses its power.
+    /// A node other than the leader loses power.
     BackendPower,
-    /// A pod is deleted, and its server ends before anybody is told.
+    /// A pod is deleted, and its server exits before the EndpointSlice is updated.
     PodDeleted,
-    /// The API server ends, then the leader loses its power.
+    /// The API server stops, then the leader loses power.
     ApiDownLeaderPower,
 }
 
-/// What a fault struck.
+/// The node and pods affected by a fault.
 pub(super) struct Damage {
     node: String,
-    /// Pods that died or were cut off.
+    /// Pods that stopped or became unreachable.
     pub(super) pods: Vec<String>,
 }
 
-/// What the project promises of a fault.
+/// The availability target for a fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Goal {
     /// No request is lost.
     Nothing,
-    /// Half of the outages are shorter than 300 ms, all shorter than 500.
+    /// The median outage is below 300 ms and the maximum below 500 ms.
     Short,
-    /// Of connections alone.
+    /// No outage target; only established connections must survive.
     Whole,
 }
 
@@ -77,7 +77,7 @@ impl Fault {
         Self::value_variants().to_vec()
     }
 
-    /// Size of the cluster.
+    /// Number of nodes in the cluster.
     pub(super) fn nodes(self) -> u8 {
         match self {
             Self::LeaderPower2 => 2,
@@ -94,12 +94,14 @@ impl Fault {
         }
     }
 
-    /// Makes it happen. What is part of the fault and heals by itself (an agent's next start) is waited for.
-    pub(super) fn strike(self, served: &mut Served, client: &Client, carrier: Carrier) -> Result<Damage> {
+    /// Injects the fault. For agent faults, also waits for the restart.
+    pub(super) fn inject(self, served: &mut Served, client: &Client, carrier: Carrier) -> Result<Damage> {
         let leader = served.cluster.leader(served.vip)?;
         let mut nodes = served.cluster.lab.nodes.iter().map(|node| node.name.clone());
         let node = match self {
-            Self::BackendPower | Self::PodDeleted => nodes.find(|name| *name != leader).context("one node alone")?,
+            Self::BackendPower | Self::PodDeleted => {
+                nodes.find(|name| *name != leader).context("the cluster has only one node")?
+            }
             _ => leader,
         };
         let cluster = &mut served.cluster;
@@ -107,7 +109,7 @@ impl Fault {
         match self {
             Self::AgentKilled => {
                 cluster.agent(&node)?.kill();
-                client.wait_requests(A_WHILE)?;
+                client.wait_requests(REQUESTS_PER_STEP)?;
                 start_agent(cluster, &node)?;
                 pods.clear();
             }
@@ -133,15 +135,15 @@ impl Fault {
             }
             Self::ApiDownLeaderPower => {
                 cluster.control.stop_apiserver();
-                client.wait_requests(A_WHILE)?;
+                client.wait_requests(REQUESTS_PER_STEP)?;
                 cluster.power_off(&node, carrier)?;
             }
         }
         Ok(Damage { node, pods })
     }
 
-    /// Brings back what died; does not wait for it.
-    pub(super) fn mend(self, served: &mut Served, Damage { node, .. }: &Damage) -> Result<()> {
+    /// Reverts the fault, without waiting for recovery.
+    pub(super) fn revert(self, served: &mut Served, Damage { node, .. }: &Damage) -> Result<()> {
         let cluster = &mut served.cluster;
         match self {
             Self::AgentKilled | Self::AgentRollout => Ok(()),
@@ -178,18 +180,18 @@ impl Serialize for Fault {
     }
 }
 
-/// Waits until every node's agent and pod takes part and all agree on who leads.
-pub(super) fn wait_whole(served: &mut Served) -> Result<()> {
+/// Waits until all agents and pods are serving and all agents agree on the leader.
+pub(super) fn wait_healthy(served: &mut Served) -> Result<()> {
     served.cluster.wait_agents()?;
     let pods: Vec<&str> = served.cluster.pods.iter().map(|pod| pod.name.as_str()).collect();
     served.wait_pods(&pods)?;
     let cluster = &served.cluster;
-    wait_for("all agents name the leader that the Lease names, and only it announces", WHOLE, || {
+    wait_for("all agents agree with the Lease on the leader, and only the leader announces", RECOVERY_TIMEOUT, || {
         let leader = cluster.leader(served.vip)?;
         for (node, agent) in &cluster.agents {
             let vips = agent.json("vips")?;
             let announces = vips[0]["announcedOn"].as_array().is_some_and(|links| !links.is_empty());
-            ensure!(vips[0]["leader"] == leader.as_str() && announces == (*node == leader), "{node} says {vips}");
+            ensure!(vips[0]["leader"] == leader.as_str() && announces == (*node == leader), "{node} reports {vips}");
         }
         Ok(true)
     })
@@ -205,12 +207,12 @@ fn start_agent(cluster: &mut Cluster, node: &str) -> Result<()> {
 }
 
 fn end_agent(cluster: &mut Cluster, node: &str) -> Result<()> {
-    let status = cluster.agent(node)?.terminate(FAREWELL)?;
-    ensure!(status.success(), "the agent on {node} ended with {status}");
+    let status = cluster.agent(node)?.terminate(SHUTDOWN_TIMEOUT)?;
+    ensure!(status.success(), "the agent on {node} exited with {status}");
     Ok(())
 }
 
-/// Tells how the pods of `node` stand; all others are ready. None: they are gone.
+/// Sets the endpoint state of the pods on `node`, or removes them if `None`. All other pods are ready.
 fn set_pods(cluster: &Cluster, node: &str, state: Option<State>) -> Result<()> {
     let all = cluster.pods.iter();
     let pods: Vec<_> =
@@ -218,14 +220,14 @@ fn set_pods(cluster: &Cluster, node: &str, state: Option<State>) -> Result<()> {
     cluster.api().apply(&objects::slice("web", &pods)).map(drop)
 }
 
-/// As `kubectl drain` and a shutdown: pods end when nothing new comes to them, the agent last.
+/// Simulates `kubectl drain` and a shutdown: removes the pods once they get no new connections, then stops the agent.
 fn drain(served: &mut Served, node: &str, pods: &[String]) -> Result<()> {
     let cluster = &mut served.cluster;
     let away = json!({"spec": {"unschedulable": true, "taints": [{"key": "lab/maintenance", "effect": "NoExecute"}]}});
     cluster.api().merge(Kind::Node, (None, node), away, false)?;
     set_pods(cluster, node, Some(State::Draining))?;
-    wait_for("a drained node's pods get no new connections", WHOLE, || {
-        for _ in 0..A_WHILE {
+    wait_for("a drained node's pods get no new connections", RECOVERY_TIMEOUT, || {
+        for _ in 0..REQUESTS_PER_STEP {
             if pods.contains(&served.fetch()?.pod) {
                 return Ok(false);
             }

@@ -1,8 +1,8 @@
-//! What clients notice when something dies: `announcer-tests bench failover`.
+//! `announcer-tests bench failover`: the impact of faults on clients.
 //!
-//! A cluster serves a VIP with a pod on every node. One client makes a request on a new connection every 20 ms and holds a
-//! thousand connections that talk, another asks by ARP who has the VIP. Then something dies, and comes back, and all the
-//! while they go on.
+//! A cluster serves a VIP with one pod per node. One client opens a new connection every 20 ms and keeps 1,000 active
+//! long-lived connections. Another sends ARP requests for the VIP. Both keep running while a fault is injected and
+//! reverted.
 
 mod client;
 mod fault;
@@ -21,31 +21,31 @@ use crate::{
     lab::{RunId, Shape, reaper},
 };
 
-/// What is measured and how it is shown.
+/// Options of `bench failover`.
 #[derive(Debug, Args)]
 pub struct Options {
-    /// Times that each fault is made.
+    /// Number of rounds per fault.
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..))]
     repeat: u32,
-    /// Only these faults; default: all.
+    /// Faults to inject. Defaults to all.
     #[arg(long, value_enum, value_name = "FAULT", num_args = 1..)]
     only: Vec<Fault>,
-    /// Connections that are held meanwhile.
+    /// Number of long-lived connections.
     #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     connections: u32,
     #[arg(long, value_enum, default_value_t = Output::Table)]
     output: Output,
 }
 
-/// Makes each fault as often as asked and prints the table.
+/// Injects each fault `--repeat` times and prints the report.
 ///
 /// # Errors
-/// No cluster can be made, or a fault could not be made or mended: what was measured is printed before.
+/// Fails if a cluster cannot be created, or, after printing the report, if a fault could not be injected or reverted.
 pub(super) fn run(options: &Options) -> Result<()> {
     reaper::remove_stale();
     let begun = Instant::now();
     let mut faults = if options.only.is_empty() { Fault::all() } else { options.only.clone() };
-    // Those that need as many nodes share a cluster.
+    // Faults with the same node count share a cluster.
     faults.sort_by_key(|fault| (fault.nodes(), *fault));
     faults.dedup();
     let mut stage = Stage::default();
@@ -54,7 +54,7 @@ pub(super) fn run(options: &Options) -> Result<()> {
         let mut row = Row::new(fault);
         for round in 1..=options.repeat {
             let served = stage.with(fault.nodes())?;
-            // With and without a switch that tells of the loss, in turn.
+            // Alternate between rounds with and without carrier loss at the switch.
             let carrier = if round % 2 == 1 { Carrier::Lost } else { Carrier::Kept };
             let started = Instant::now();
             let measured = once(served, fault, carrier, options.connections);
@@ -82,12 +82,12 @@ pub(super) fn run(options: &Options) -> Result<()> {
     }
     let failed: usize = rows.iter().map(|row| row.failed.len()).sum();
     if failed > 0 {
-        bail!("{failed} rounds could not be carried out, see above");
+        bail!("{failed} rounds failed; see the errors above");
     }
     Ok(())
 }
 
-/// The cluster of the moment.
+/// The current test cluster.
 #[derive(Default)]
 struct Stage {
     served: Option<Served>,
@@ -95,7 +95,7 @@ struct Stage {
 }
 
 impl Stage {
-    /// A cluster of this many nodes: the one that is there, if it has them.
+    /// Returns a cluster with `nodes` nodes, reusing the current one if its size matches.
     fn with(&mut self, nodes: u8) -> Result<&mut Served> {
         if self.served.as_ref().is_some_and(|served| served.cluster.lab.nodes.len() != usize::from(nodes)) {
             self.clear();
@@ -105,7 +105,7 @@ impl Stage {
             None => {
                 self.made += 1;
                 let run = RunId::new(std::process::id(), self.made);
-                eprintln!("making a cluster of {nodes} nodes");
+                eprintln!("creating a cluster of {nodes} nodes");
                 Served::on(Cluster::new(run, Shape { nodes, clients: 2 })?)?
             }
         };
@@ -117,15 +117,15 @@ impl Stage {
     }
 }
 
-/// Makes a fault, waits until clients are well again, mends it, waits until all is as before.
+/// Runs one round: injects the fault, waits for clients to recover, reverts it and waits for a healthy cluster.
 fn once(served: &mut Served, fault: Fault, carrier: Carrier, connections: u32) -> Result<Measured> {
-    fault::wait_whole(served)?;
+    fault::wait_healthy(served)?;
     let client = client::Client::start(served, connections)?;
-    let damage = fault.strike(served, &client, carrier)?;
-    let over = client.wait_calm();
+    let damage = fault.inject(served, &client, carrier)?;
+    let over = client.wait_recovered();
     client.give_up(&damage.pods);
-    fault.mend(served, &damage)?;
-    fault::wait_whole(served)?;
-    client.wait_calm();
+    fault.revert(served, &damage)?;
+    fault::wait_healthy(served)?;
+    client.wait_recovered();
     client.finish(&damage.pods, over)
 }

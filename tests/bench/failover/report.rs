@@ -1,4 +1,4 @@
-//! The figures as a table.
+//! Table output of the failover benchmark.
 
 use std::time::Duration;
 
@@ -13,21 +13,19 @@ use super::{
 const MEDIAN_GOAL_MS: u64 = 300;
 const LONGEST_GOAL_MS: u64 = 500;
 
-const NOTES: &str = "
-outage: how long new connections failed, one or more of them, as a client saw it that makes one every 20 ms and gives up after
-900 ms; minimum, median and maximum of the rounds. +: it lasted until the fault was mended.
-broken: held connections that broke, all rounds together: those whose pod lived, and those that ended with their pod.
-ARP: for how long no node answered for the VIP, and for how long two or more did; median and maximum.
-A node's power goes with and without loss of carrier at the switch, in turn. Times include what comes back afterwards.
-Goals: agents and drain lose nothing; else half of the outages are below 300 ms and all below 500. No connection breaks
-whose pod lives.";
+const NOTES: &str = "\noutage: period in which new connections failed (one every 20 ms, 900 ms timeout); minimum, median and \
+     maximum\nof the rounds. +: the outage lasted until the fault was reverted.\nbroken: long-lived connections \
+     that broke in all rounds, by whether their pod lived or died.\nARP: time in which no node, or more than one, \
+     answered for the VIP; median and maximum.\nPower loss alternates between rounds with and without carrier loss \
+     at the switch. Times include the recovery.\nGoals: no outage for agent restarts and drain; otherwise, a \
+     median below 300 ms and a maximum below 500 ms.\nNo connection to a surviving pod breaks.";
 
-/// A fault with all its rounds.
+/// The results of all rounds of one fault.
 #[derive(Debug, Serialize)]
 pub(super) struct Row {
     pub(super) fault: Fault,
     pub(super) measured: Vec<Measured>,
-    /// Why a round could not be carried out.
+    /// Errors of the rounds that failed.
     pub(super) failed: Vec<String>,
 }
 
@@ -56,11 +54,11 @@ impl Row {
 }
 
 pub(super) fn print(rows: &[Row], connections: u32, took: Duration) {
-    println!("{connections} held connections a round.\n");
+    println!("{connections} long-lived connections per round.\n");
     println!("{:<22} {:>6} {:^22} {:^16} {:^29}", "", "", "outage, ms", "broken", "ARP, ms");
     println!(
         "{:<22} {:>6} {:>6} {:>6} {:>7}  {:>6} {:>8}  {:>13} {:>14}  goal",
-        "", "rounds", "min", "median", "max", "lived", "died", "nobody", "several"
+        "", "rounds", "min", "median", "max", "lived", "died", "unanswered", "several"
     );
     for row in rows {
         let [min, median, max] = row.spread(|m| m.outage);
@@ -77,15 +75,15 @@ pub(super) fn print(rows: &[Row], connections: u32, took: Duration) {
             format!("{max}{more}"),
             sum(|m| m.broken),
             sum(|m| m.died),
-            arp(|m| m.nobody),
+            arp(|m| m.unanswered),
             arp(|m| m.several),
             if row.is_met() { "met" } else { "MISSED" }
         );
     }
     for row in rows {
-        row.failed.iter().for_each(|why| println!("{}: a round could not be carried out: {why}", row.fault));
+        row.failed.iter().for_each(|why| println!("{}: round failed: {why}", row.fault));
     }
-    println!("{NOTES}\n\n{:.0} minutes in all.", took.as_secs_f64() / 60.0);
+    println!("{NOTES}\n\nTotal time: {:.0} minutes.", took.as_secs_f64() / 60.0);
 }
 
 #[cfg(test)]
@@ -93,12 +91,12 @@ mod tests {
     use super::*;
 
     fn row(fault: Fault, outages: &[u64]) -> Row {
-        let one = |outage| Measured { outage, over: true, broken: 0, died: 0, nobody: 0, several: 0 };
+        let one = |outage| Measured { outage, over: true, broken: 0, died: 0, unanswered: 0, several: 0 };
         Row { measured: outages.iter().copied().map(one).collect(), ..Row::new(fault) }
     }
 
     #[test]
-    fn a_goal_is_met_by_the_median_and_by_the_longest() {
+    fn goal_checks_median_and_maximum_outage() {
         assert!(row(Fault::LeaderPower3, &[250, 299, 499]).is_met());
         assert!(!row(Fault::LeaderPower3, &[250, 299, 500]).is_met());
         assert!(!row(Fault::LeaderPower3, &[250, 300, 300]).is_met());

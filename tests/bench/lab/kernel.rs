@@ -1,4 +1,4 @@
-//! The kernel's own path on the leader, by the rules of a real kube-proxy.
+//! The comparison path: kernel forwarding on the leader, with rules from a real kube-proxy.
 
 use std::time::Duration;
 
@@ -15,20 +15,21 @@ use crate::{
     wait::wait_for,
 };
 
-/// Takes off the programs by which the lab's LAN receives what XDP sends. Where no node uses XDP nobody needs them, and they make
-/// the kernel copy every packet.
+/// Detaches the XDP_PASS programs that let the lab's veths receive XDP frames. They are unnecessary if no node uses
+/// XDP, and they make the kernel copy every packet.
 pub(super) fn without_xdp(lab: &Lab) -> Result<()> {
-    std::fs::remove_dir_all(lab.run.bpffs().join("lan")).context("taking the pass programs off")
+    std::fs::remove_dir_all(lab.run.bpffs().join("lan")).context("cannot detach the XDP_PASS programs")
 }
 
-/// The first node has the VIP, sends what comes for it to the pod and takes the answers back.
+/// Assigns the VIP to the first node, which forwards requests to the pod and replies to the client.
 ///
-/// kube-proxy and its API server end before anything is measured; its rules stay. The pod's node gets none, as in the other labs.
+/// kube-proxy and the API server stop before the measurement, but the rules remain. As in the other labs, the pod's
+/// node has no rules.
 pub(super) fn set_up(lab: &Lab, pod: &Pod) -> Result<()> {
     let (vip, leader) = (datapath::vip(), lab.node(1));
     leader.namespace.ip(&[format!("addr add {}/{PREFIX} dev eth0", vip.ip())])?;
     for link in ["all", "eth0"] {
-        // Packets leave by the link that they came in by, which is no mistake of the client's.
+        // Packets leave through the ingress interface, which must not trigger ICMP redirects.
         leader.namespace.sysctl(&format!("ipv4/conf/{link}/send_redirects"), "0")?;
     }
     let control = ControlPlane::start(lab)?;
@@ -44,7 +45,7 @@ pub(super) fn set_up(lab: &Lab, pod: &Pod) -> Result<()> {
     let status = json!({"status": {"loadBalancer": {"ingress": [{"ip": vip.ip()}]}}});
     control.api.merge(Kind::Service, (Some(NAMESPACE), "web"), status, true)?;
     let proxy = KubeProxy::start(lab, &control, leader, Rules::Nftables)?;
-    wait_for("kube-proxy's rules lead to the pod", Duration::from_secs(30), || {
+    wait_for("kube-proxy forwards to the pod", Duration::from_secs(30), || {
         traffic::fetch(lab.client(), vip, Duration::from_millis(500)).map(|_| true)
     })
     .with_context(|| proxy.log())

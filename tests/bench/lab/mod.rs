@@ -1,9 +1,9 @@
-//! Packets through a lab's LAN, client to leader to backend to pod and back: `announcer-tests bench lab`.
+//! `announcer-tests bench lab`: end-to-end cost from client through leader and backend node to pod and back.
 //!
-//! Four labs of the same shape stand side by side. In three the nodes run announcer's programs: by XDP, by tc ingress, and by XDP with
-//! tunnels in UDP between the nodes, as through firewalls at their ports. In the last one the leader has kube-proxy's rules for nftables.
-//! They are measured in turn. Everything runs on one CPU, so that the time of client, server and kernel together is the cost of a
-//! packet's whole way.
+//! Four labs with the same topology are measured alternately. Three run the datapath: with XDP, with tc ingress, and
+//! with XDP and UDP tunnels between nodes, as hypervisor firewalls require. In the fourth, the leader uses kube-proxy's
+//! nftables rules. Everything runs on one CPU, so the combined CPU time of client, server and kernel is the cost of the
+//! whole path.
 
 mod kernel;
 mod report;
@@ -24,39 +24,39 @@ use crate::{
 use report::{Measured, Report};
 use traffic::Meter;
 
-/// How it is measured and shown.
+/// Options of `bench lab`.
 #[derive(Debug, Args)]
 pub struct Options {
-    /// Rounds; in each every path is measured once.
+    /// Number of rounds. Each round measures every path once.
     #[arg(long, default_value_t = 9, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: u32,
-    /// Milliseconds of each measurement.
+    /// Duration of each measurement, in milliseconds.
     #[arg(long, default_value_t = 500, value_parser = clap::value_parser!(u64).range(10..))]
     time: u64,
-    /// The CPU to stay on; default: the last one.
+    /// CPU to pin to. Defaults to the last allowed CPU.
     #[arg(long)]
     cpu: Option<usize>,
     #[arg(long, value_enum, default_value_t = Output::Table)]
     output: Output,
 }
 
-/// A way from the client to a pod of the second node.
+/// A forwarding path from the client to a pod on the second node.
 struct Path<'l> {
     name: &'static str,
     lab: &'l Lab,
     pod: &'l Pod,
     to: SocketAddr,
-    /// Client and pod leave segments and checksums to their links, which a veth never makes up for.
+    /// Whether client and pod use segmentation and checksum offload. A veth never performs the offloaded work.
     offload: bool,
 }
 
-/// Measures all paths in turn and prints the table.
+/// Measures all paths and prints the report.
 ///
 /// # Errors
-/// A lab cannot be made, or a path carries nothing.
+/// Fails if a lab cannot be created or a path carries no traffic.
 pub(super) fn run(options: &Options) -> Result<()> {
     reaper::remove_stale();
-    // Whatever is started from here on stays there too.
+    // Child processes and threads inherit the CPU affinity.
     let cpu = cpu::pin(options.cpu)?;
     let shape = Shape { nodes: 2, clients: 1 };
     let [xdp, tc, tunnels, kernels] =
@@ -74,19 +74,19 @@ pub(super) fn run(options: &Options) -> Result<()> {
     kernel::set_up(&kernels, &pods[2])?;
     let path = |name, lab, pod, offload| Path { name, lab, pod, to: datapath::vip(), offload };
     let paths = [
-        path("by XDP", &xdp, &pods[0], false),
-        path("by tc", &tc, &pods[1], false),
+        path("XDP", &xdp, &pods[0], false),
+        path("tc", &tc, &pods[1], false),
         path("kube-proxy", &kernels, &pods[2], false),
-        path("on veth alone", &kernels, &pods[2], true),
-        path("by tunnels", &tunnels, &pods[3], false),
+        path("veth offload", &kernels, &pods[2], true),
+        path("tunnels", &tunnels, &pods[3], false),
     ];
     let time = Duration::from_millis(options.time);
     let mut measured: [Vec<Measured>; 5] = Default::default();
     for round in 0..=options.rounds {
         eprintln!("round {round} of {}", options.rounds);
         for (path, measured) in paths.iter().zip(&mut measured) {
-            let one = path.measure(cpu, time).with_context(|| format!("by the path {:?}", path.name))?;
-            // The first one warms up.
+            let one = path.measure(cpu, time).with_context(|| format!("measuring path {:?}", path.name))?;
+            // Round 0 is a warm-up.
             if round > 0 {
                 measured.push(one);
             }

@@ -1,4 +1,4 @@
-//! The figures as a table or JSON.
+//! Table and JSON output of the lab benchmark.
 
 use serde::Serialize;
 
@@ -8,46 +8,43 @@ use super::{super::median, traffic::Load};
 #[derive(Debug, Clone, Copy, Serialize)]
 pub(super) struct Measured {
     pub(super) small: Load,
-    /// Microseconds.
+    /// Round-trip time in microseconds.
     pub(super) round_trip: f64,
     pub(super) up: Load,
     pub(super) down: Load,
     pub(super) routers_back: i32,
 }
 
-/// All rounds.
+/// The results of all rounds.
 #[derive(Debug, Serialize)]
 pub(super) struct Report {
     cpu: usize,
     rounds: u32,
-    /// By XDP, by tc, the kernel's, and others.
+    /// Results per path, starting with XDP, tc and kube-proxy in that order.
     paths: Vec<(&'static str, Vec<Measured>)>,
 }
 
-/// A line of the table: its name, decimals, and where its figure is.
+/// A table row: name, decimal places and value accessor.
 type Line = (&'static str, usize, fn(&Measured) -> f64);
 
-const NOTES: &str = "
-by XDP, by tc: announcer on the leader and the backend; the pod's node answers the client itself.
-kube-proxy: its rules for nftables on the leader, no XDP anywhere; answers go back through the leader.
-ratio: XDP and tc to kube-proxy, the medians of the rounds' own ratios.
-on veth alone: kube-proxy's path again, but client and pod send 64 KiB at once without checksums, as no wire takes them.
-by tunnels: XDP again, with packets between the nodes in UDP and answers back through the leader, as firewalls at nodes' ports need it.
-CPU: of client, server and all machines' kernels together, so the balancer's own share is less than that.
-
-What the lab does to these figures: its links are veth pairs, not NICs. There the kernel hands on a pointer to a packet, while
-native XDP has to make a frame of it, and the other end a packet of the frame. On a NIC it is the other way round: XDP runs
-before the kernel has made anything of a frame. What a packet costs the programs themselves says `bench datapath`.";
+const NOTES: &str = "\nXDP, tc: announcer on the leader and the backend node, with direct server return.\nkube-proxy: nftables \
+     rules on the leader and no XDP; replies return through the leader.\nratio: XDP and tc relative to kube-proxy; \
+     the median of the per-round ratios.\nveth offload: the kube-proxy path with 64 KiB unchecksummed segments, \
+     which a physical link cannot carry.\ntunnels: XDP with UDP encapsulation between nodes and replies through \
+     the leader, as hypervisor firewalls require.\nCPU: total of client, server and all kernel work; the load \
+     balancer's share is smaller.\nThe lab uses veth pairs, which penalize XDP: the kernel passes an skb by \
+     pointer, while native XDP converts it to a\nframe and back. On a NIC, XDP runs before an skb is allocated. \
+     For the cost of the datapath alone, run `bench datapath`.";
 
 const LINES: [Line; 8] = [
-    ("small UDP: exchanges a second", 0, |measured| measured.small.packets),
-    ("small UDP: CPU an exchange, us", 2, |measured| measured.small.cost / 1_000.0),
+    ("small UDP: exchanges per second", 0, |measured| measured.small.packets),
+    ("small UDP: CPU per exchange, us", 2, |measured| measured.small.cost / 1_000.0),
     ("small UDP: round trip, us", 1, |measured| measured.round_trip),
-    ("TCP to the pod: packets a second", 0, |measured| measured.up.packets),
-    ("TCP to the pod: CPU a packet, ns", 0, |measured| measured.up.cost),
-    ("TCP from the pod: packets a second", 0, |measured| measured.down.packets),
-    ("TCP from the pod: CPU a packet, ns", 0, |measured| measured.down.cost),
-    ("routers on an answer's way", 0, |measured| f64::from(measured.routers_back)),
+    ("TCP to pod: packets per second", 0, |measured| measured.up.packets),
+    ("TCP to pod: CPU per packet, ns", 0, |measured| measured.up.cost),
+    ("TCP from pod: packets per second", 0, |measured| measured.down.packets),
+    ("TCP from pod: CPU per packet, ns", 0, |measured| measured.down.cost),
+    ("hops on the return path", 0, |measured| f64::from(measured.routers_back)),
 ];
 
 impl Report {
@@ -57,7 +54,7 @@ impl Report {
 
     pub(super) fn print(&self) {
         println!(
-            "Client, leader, backend and pod on CPU {}; medians of {} rounds, the paths in turn.\n",
+            "Client, leader, backend and pod on CPU {}; medians of {} interleaved rounds.\n",
             self.cpu, self.rounds
         );
         print!("{:<36}", "");
@@ -75,11 +72,11 @@ impl Report {
         let costs = LINES.iter().filter(|(name, ..)| name.contains("CPU"));
         let is_met =
             costs.map(|(_, _, of)| median(&self.ratios(1, *of))).all(|ratio| ratio.is_some_and(|ratio| ratio < 1.0));
-        println!("\ngoal: by tc less CPU than kube-proxy in every row: {}", if is_met { "met" } else { "NOT met" });
+        println!("\ngoal: tc uses less CPU than kube-proxy in every row: {}", if is_met { "met" } else { "NOT met" });
         println!("{NOTES}");
     }
 
-    /// One of announcer's paths to the kernel's, round by round.
+    /// Per-round ratios of an announcer path to the kube-proxy path.
     fn ratios(&self, ours: usize, of: fn(&Measured) -> f64) -> Vec<f64> {
         let (Some((_, ours)), Some((_, kernels))) = (self.paths.get(ours), self.paths.get(2)) else {
             return Vec::new();

@@ -1,4 +1,4 @@
-//! What the client sends, and what it costs.
+//! Traffic generators and CPU cost measurement.
 
 use std::{
     io::{ErrorKind, IoSliceMut, Read, Write},
@@ -14,26 +14,26 @@ use serde::Serialize;
 use super::super::{cpu, median};
 use crate::lab::Namespace;
 
-/// Requests under way at one time.
+/// Number of requests in flight.
 const WINDOW: usize = 64;
-/// With it a request is the smallest frame of Ethernet.
+/// Payload that yields a minimum-size Ethernet frame.
 const REQUEST: [u8; 18] = [b'.'; 18];
-const PATIENCE: Duration = Duration::from_millis(50);
-/// The TTL with which Linux sends.
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(50);
+/// Linux's default TTL.
 const TTL: i32 = 64;
-/// What a frame of TCP carries on a link with an MTU of 1,500, with timestamps.
+/// TCP payload per segment with an MTU of 1,500 and timestamps.
 const SEGMENT: u64 = 1_448;
 
-/// Packets and what they took.
+/// Packet rate and CPU cost.
 #[derive(Debug, Clone, Copy, Serialize)]
 pub(super) struct Load {
-    /// A second.
+    /// Packets per second.
     pub(super) packets: f64,
-    /// CPU time for each, nanoseconds: of the client, of the server, and of the kernel in between.
+    /// CPU time per packet in nanoseconds, summed over client, server and kernel.
     pub(super) cost: f64,
 }
 
-/// Reads what a measurement costs beside this thread's own time.
+/// Measures the CPU time of this thread and of other processes.
 pub(super) struct Meter {
     others: Vec<u32>,
 }
@@ -47,12 +47,12 @@ impl Meter {
         self.others.iter().try_fold(cpu::time_here()?, |sum, process| Ok(sum + cpu::time_of(*process)?))
     }
 
-    /// Does the work, which says how many packets it was.
+    /// Runs and measures `work`, which returns its packet count.
     fn measure(&self, work: impl FnOnce() -> Result<u64>) -> Result<Load> {
         let (before, begun) = (self.time()?, Instant::now());
         let packets = work()?;
         let (took, cost) = (begun.elapsed(), self.time()?.saturating_sub(before));
-        ensure!(packets > 0, "not a packet came through");
+        ensure!(packets > 0, "no packets were delivered");
         Ok(Load { packets: packets as f64 / took.as_secs_f64(), cost: cost.as_nanos() as f64 / packets as f64 })
     }
 }
@@ -60,11 +60,11 @@ impl Meter {
 fn udp(to: SocketAddr) -> Result<UdpSocket> {
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
     socket.connect(to)?;
-    socket.set_read_timeout(Some(PATIENCE))?;
+    socket.set_read_timeout(Some(REQUEST_TIMEOUT))?;
     Ok(socket)
 }
 
-/// Small requests of one UDP flow with their answers, [`WINDOW`] of them under way at one time.
+/// Measures small UDP exchanges on one flow, with [`WINDOW`] requests in flight.
 pub(super) fn exchange(client: &Namespace, to: SocketAddr, time: Duration, meter: &Meter) -> Result<Load> {
     client.run(|| {
         let socket = udp(to)?;
@@ -78,9 +78,9 @@ pub(super) fn exchange(client: &Namespace, to: SocketAddr, time: Duration, meter
                 }
                 match socket.recv(&mut answer) {
                     Ok(_) => (answers, under_way) = (answers + 1, under_way - 1),
-                    // Lost ones do not come any more.
+                    // After a timeout, treat all outstanding requests as lost.
                     Err(error) if error.kind() == ErrorKind::WouldBlock => under_way = 0,
-                    Err(error) => return Err(error).context("waiting for an answer"),
+                    Err(error) => return Err(error).context("waiting for a reply"),
                 }
             }
             Ok(answers)
@@ -88,7 +88,7 @@ pub(super) fn exchange(client: &Namespace, to: SocketAddr, time: Duration, meter
     })
 }
 
-/// The median time from a request to its answer, microseconds, one at a time.
+/// Median round-trip time of sequential requests, in microseconds.
 pub(super) fn round_trip(client: &Namespace, to: SocketAddr, time: Duration) -> Result<f64> {
     client.run(|| {
         let socket = udp(to)?;
@@ -100,18 +100,18 @@ pub(super) fn round_trip(client: &Namespace, to: SocketAddr, time: Duration) -> 
                 times.push(asked.elapsed().as_secs_f64() * 1e6);
             }
         }
-        median(&times).context("no answer came")
+        median(&times).context("no reply received")
     })
 }
 
-fn tcp(to: SocketAddr, wish: &str) -> Result<TcpStream> {
+fn tcp(to: SocketAddr, command: &str) -> Result<TcpStream> {
     let mut stream = TcpStream::connect_timeout(&to, Duration::from_secs(5))?;
     stream.set_read_timeout(Some(Duration::from_secs(10)))?;
-    stream.write_all(wish.as_bytes())?;
+    stream.write_all(command.as_bytes())?;
     Ok(stream)
 }
 
-/// One TCP stream to the pod, counted in full segments.
+/// Measures one TCP stream to the pod, in full-size segments.
 pub(super) fn send(client: &Namespace, to: SocketAddr, time: Duration, meter: &Meter) -> Result<Load> {
     client.run(|| {
         let mut stream = tcp(to, "TAKE\n")?;
@@ -123,14 +123,14 @@ pub(super) fn send(client: &Namespace, to: SocketAddr, time: Duration, meter: &M
                 bytes += block.len() as u64;
             }
             stream.shutdown(Shutdown::Write)?;
-            // The pod closes when it has read all.
+            // The pod closes the connection after reading all data.
             stream.read_to_end(&mut Vec::new())?;
             Ok(bytes / SEGMENT)
         })
     })
 }
 
-/// One TCP stream from the pod.
+/// Measures one TCP stream from the pod.
 pub(super) fn receive(client: &Namespace, to: SocketAddr, time: Duration, meter: &Meter) -> Result<Load> {
     client.run(|| {
         let mut stream = tcp(to, "GIVE\n")?;
@@ -145,7 +145,7 @@ pub(super) fn receive(client: &Namespace, to: SocketAddr, time: Duration, meter:
     })
 }
 
-/// How many machines routed an answer on its way from the pod: each takes one off its TTL.
+/// Number of routing hops on the return path, derived from a reply's TTL.
 pub(super) fn routers_back(client: &Namespace, to: SocketAddr) -> Result<i32> {
     client.run(|| {
         let socket = udp(to)?;
@@ -160,6 +160,6 @@ pub(super) fn routers_back(client: &Namespace, to: SocketAddr) -> Result<i32> {
                 return Ok(TTL - ttl);
             }
         }
-        bail!("the answer came without its TTL")
+        bail!("the reply has no IP_TTL control message")
     })
 }

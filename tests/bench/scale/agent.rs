@@ -1,4 +1,4 @@
-//! One agent's steps, timed.
+//! Times the stages of one agent's reconciliation.
 
 use std::time::{Duration, Instant};
 
@@ -35,7 +35,7 @@ fn now() -> Moment {
     Moment(datapath::monotonic())
 }
 
-/// Milliseconds of CPU time since `started`, which then begins anew.
+/// Returns the milliseconds of CPU time since `started`, and resets `started`.
 fn lap(started: &mut Duration) -> Result<f64> {
     let now = cpu::time_here()?;
     let took = now.saturating_sub(*started);
@@ -44,7 +44,7 @@ fn lap(started: &mut Duration) -> Result<f64> {
 }
 
 impl Agent {
-    /// Takes messages in and acts upon them, as the agent does at one turn.
+    /// Applies events and reconciles, like one iteration of the agent's main loop.
     fn turn(&mut self, messages: Vec<StateEvent>) -> Result<Steps> {
         let begun = Instant::now();
         let mut step = cpu::time_here()?;
@@ -69,7 +69,7 @@ impl Agent {
     }
 }
 
-/// The first node's agent of such a cluster, from nothing.
+/// Measures the first node's agent in a cluster of this size, from a cold start.
 pub(super) fn measure(nodes: u8, services: u32, changes: u32) -> Result<Row> {
     let cluster = Cluster { nodes, services };
     let lab = Lab::new(RunId::new(std::process::id(), 1), Shape { nodes: 1, clients: 1 })?;
@@ -87,10 +87,10 @@ pub(super) fn measure(nodes: u8, services: u32, changes: u32) -> Result<Row> {
         forwarder,
     };
     let sync = agent.turn(cluster.lists(link))?;
-    ensure!(agent.state.is_complete(), "a first list is missing");
+    ensure!(agent.state.is_complete(), "an initial list is missing");
     let mut steps = Vec::new();
     for change in 0..changes {
-        // Far from each other.
+        // Spread the changes evenly across the Services.
         let (name, mut slice) = cluster.slice((change + 1) * (services / (changes + 1)));
         slice.endpoints.pop();
         steps.push(agent.turn(vec![StateEvent::EndpointSlices(WatchUpdate::Apply(name, slice))])?);

@@ -1,4 +1,4 @@
-//! A cluster as its API server would list it: Services with a VIP each, their endpoints spread over the nodes' pods.
+//! A synthetic cluster: Services with one VIP each and endpoints spread across the nodes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,13 +13,13 @@ use ipnet::IpNet;
 
 use crate::lab::{node_address, node_mac};
 
-/// Endpoints of each Service.
+/// Number of endpoints per Service.
 const ENDPOINTS: u32 = 10;
-/// As many as a kubelet runs unless it is told otherwise.
+/// Number of pods per node: the kubelet's default `maxPods`.
 const PODS: u32 = 110;
-/// Ports on which a pod serves, each for other Services.
+/// Number of ports per pod, each used by different Services.
 const PORTS: u16 = 10;
-/// The LAN: room for every VIP and every node.
+/// Prefix length of the LAN, large enough for all VIPs and nodes.
 const PREFIX: u8 = 15;
 
 pub(super) struct Cluster {
@@ -47,7 +47,7 @@ fn on_lan(address: Ipv4Addr) -> IpNet {
     IpNet::new_assert(address.into(), PREFIX)
 }
 
-/// The own link as the agent of the first node sees it.
+/// The first node's interface, with the synthetic LAN's prefix length.
 pub(super) fn widened(link: Link) -> Link {
     Link { addresses: vec![on_lan(node_address(1))], ..link }
 }
@@ -57,7 +57,7 @@ impl Cluster {
         self.services as usize * ENDPOINTS as usize
     }
 
-    /// The pods of a Service, as a scheduler spreads them: without a pattern.
+    /// The EndpointSlice of a Service, with pseudo-randomly placed pods.
     pub(super) fn slice(&self, number: u32) -> (ObjectName, SliceEndpoints) {
         let service = service(number);
         let pods = u32::from(self.nodes) * PODS;
@@ -133,7 +133,7 @@ impl Cluster {
         (format!("vip-{number}"), Lease::Vip { ip: vip(number), lease: claim })
     }
 
-    /// Every first list.
+    /// The initial list events of all watches.
     pub(super) fn lists(&self, own: Link) -> Vec<StateEvent> {
         let nodes = || 1..=self.nodes;
         let services = || 0..self.services;

@@ -1,8 +1,7 @@
-//! How long an agent takes, and how much memory, for ten thousand ports with a hundred thousand endpoints:
-//! `announcer-tests bench scale`.
+//! `announcer-tests bench scale`: the agent's time and memory for 10,000 ports with 100,000 endpoints.
 //!
-//! The agent's own steps on the kernel's own maps: what the API server would say is folded into the cluster's state, leaders are
-//! elected, the forwarding is planned and written. Only the API client and the network to the API server are missing.
+//! Runs the agent's own code against real BPF maps: it applies watch events to the cluster state, elects leaders, plans
+//! forwarding and writes the maps. Only the API client and its network traffic are left out.
 
 mod agent;
 mod cluster;
@@ -17,61 +16,60 @@ use serde::{Deserialize, Serialize};
 use super::{Output, field, median};
 use crate::lab::reaper;
 
-/// Sizes of clusters.
+/// Default cluster sizes.
 const NODES: [u8; 3] = [3, 10, 100];
-/// Goals of the project: the first sync, one change, all maps.
+/// Targets for the initial sync, a single change and the total map memory.
 const SYNC_GOAL_MS: f64 = 5_000.0;
 const CHANGE_GOAL_MS: f64 = 50.0;
 const MAPS_GOAL_MIB: f64 = 200.0;
 
-const NOTES: &str = "
-first sync: from the API server's lists in memory to all maps written. one change: a pod of a Service is gone.
-agent: the process's own memory (no file or map behind it) with all that it knows, without an API client.
-Maps with counters of each CPU grow with the number of CPUs: VIP_COUNTERS by 1 MiB for each.";
+const NOTES: &str = "\nfirst sync: from in-memory API lists until all maps are written. one change: one endpoint is \
+     removed.\nagent: anonymous memory (RssAnon) with the full cluster state, without an API client.\nPer-CPU maps \
+     grow with the CPU count: VIP_COUNTERS takes 1 MiB per CPU.";
 
-/// What is measured and how it is shown.
+/// Options of `bench scale`.
 #[derive(Debug, Args)]
 pub struct Options {
-    /// Nodes of the cluster; default: 3, 10 and 100, each in a process of its own.
+    /// Number of nodes. Defaults to 3, 10 and 100, each in a separate process.
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=200))]
     nodes: Option<u8>,
-    /// Services with a port each.
+    /// Number of Services, with one port each.
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=16_000))]
     services: u32,
-    /// Changes, one after the other: a pod of a Service is gone.
+    /// Number of sequential changes. Each removes one endpoint.
     #[arg(long, default_value_t = 21, value_parser = clap::value_parser!(u32).range(1..))]
     changes: u32,
     #[arg(long, value_enum, default_value_t = Output::Table)]
     output: Output,
 }
 
-/// What one size of cluster came to.
+/// The results for one cluster size.
 #[derive(Debug, Serialize, Deserialize)]
 struct Row {
     nodes: u8,
     services: u32,
     endpoints: usize,
     sync: Steps,
-    /// By time, the shortest first.
+    /// Sorted by duration, shortest first.
     changes: Vec<Steps>,
-    /// Distinct tables of nodes, and the slots that all tables take.
+    /// Number of distinct Maglev tables. `slots` is their total size.
     tables: usize,
     slots: u32,
-    /// Pinned maps with their bytes, as the kernel counts them.
+    /// Pinned maps and their sizes in bytes, as accounted by the kernel.
     maps: Vec<(String, u64)>,
-    /// Bytes of the process that no file or map is behind.
+    /// Anonymous memory of the process, in bytes.
     memory: u64,
 }
 
-/// Milliseconds: by the clock in all, and of CPU time by step, which other work on the machine does not lengthen.
+/// Total wall-clock time and CPU time per stage, in milliseconds. CPU time is unaffected by other load.
 #[derive(Debug, Clone, Copy, Default, PartialEq, PartialOrd, Serialize, Deserialize)]
 struct Steps {
     clock: f64,
-    /// Folding what the API server says into the cluster's state.
+    /// Applying watch events to the cluster state.
     fold: f64,
     elect: f64,
     plan: f64,
-    /// Writing the difference into the maps.
+    /// Writing the changes to the maps.
     write: f64,
 }
 
@@ -81,10 +79,10 @@ impl Steps {
     }
 }
 
-/// Measures each size and prints the table.
+/// Measures each cluster size and prints the report.
 ///
 /// # Errors
-/// The datapath cannot be set up, or refuses something.
+/// Fails if the datapath cannot be set up or rejects an entry.
 pub(super) fn run(options: &Options) -> Result<()> {
     reaper::remove_stale();
     let rows = match options.nodes {
@@ -98,19 +96,19 @@ pub(super) fn run(options: &Options) -> Result<()> {
     Ok(())
 }
 
-/// Measures in a process of its own, whose memory is then that of this size alone.
+/// Measures one size in a child process, to isolate its memory usage.
 fn apart(nodes: u8, options: &Options) -> Result<Row> {
     eprintln!("measuring: {nodes} nodes");
     let mut command = Command::new("/proc/self/exe");
     command.args(["bench", "scale", "--output", "json", "--nodes", &nodes.to_string()]);
     command.args(["--services", &options.services.to_string(), "--changes", &options.changes.to_string()]);
-    let output = command.stderr(std::process::Stdio::inherit()).output().context("starting itself again")?;
-    ensure!(output.status.success(), "with {nodes} nodes it ended with {}", output.status);
+    let output = command.stderr(std::process::Stdio::inherit()).output().context("cannot start the child process")?;
+    ensure!(output.status.success(), "the benchmark with {nodes} nodes exited with {}", output.status);
     let rows: Vec<Row> = serde_json::from_slice(&output.stdout)?;
     rows.into_iter().next().context("nothing was measured")
 }
 
-/// The maps pinned in `directory` with their bytes, the largest first.
+/// The maps pinned in `directory` and their sizes in bytes, largest first.
 fn pinned(directory: &Path) -> Result<Vec<(String, u64)>> {
     let mut maps = Vec::new();
     for entry in std::fs::read_dir(directory).with_context(|| directory.display().to_string())? {
@@ -126,7 +124,7 @@ fn pinned(directory: &Path) -> Result<Vec<(String, u64)>> {
     Ok(maps)
 }
 
-/// What the kernel charges for a map.
+/// The memory that the kernel charges for a map, in bytes.
 fn bytes(map: &MapData) -> Result<u64> {
     use std::os::fd::{AsFd, AsRawFd};
     let path = format!("/proc/self/fdinfo/{}", map.fd().as_fd().as_raw_fd());
@@ -145,11 +143,11 @@ impl Row {
 
 fn print(rows: &[Row]) {
     if cfg!(debug_assertions) {
-        println!("WITHOUT OPTIMISATION: these times mean nothing. `cargo xtask bench scale` builds it right.\n");
+        println!("DEBUG BUILD: these times are not representative. Use `cargo xtask bench scale`.\n");
     }
     let Some(first) = rows.first() else { return };
     println!("{} Services with a VIP and a port each, {} endpoints.", first.services, first.endpoints);
-    println!("Milliseconds: by the clock, and CPU time in all and by step.\n");
+    println!("Milliseconds: wall clock, total CPU time and CPU time per stage.\n");
     println!(
         "{:>5} {:<12} {:>7} {:>7} {:>7} {:>7} {:>7} {:>7}",
         "nodes", "", "clock", "CPU", "fold", "elect", "plan", "write"
@@ -157,7 +155,7 @@ fn print(rows: &[Row]) {
     for row in rows {
         let change = median(&row.changes).unwrap_or_default();
         let worst = row.changes.last().copied().unwrap_or_default();
-        for (name, steps) in [("first sync", row.sync), ("one change", change), ("the slowest", worst)] {
+        for (name, steps) in [("first sync", row.sync), ("one change", change), ("slowest", worst)] {
             let Steps { clock, fold, elect, plan, write } = steps;
             println!(
                 "{:>5} {name:<12} {clock:>7.1} {:>7.1} {fold:>7.1} {elect:>7.1} {plan:>7.1} {write:>7.1}",

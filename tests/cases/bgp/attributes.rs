@@ -1,4 +1,4 @@
-//! What routers are told of a route besides the way, as GoBGP shows it.
+//! Path attributes of advertised routes, as received by GoBGP.
 
 use anyhow::Context;
 use serde_json::{Value, json};
@@ -18,7 +18,7 @@ const LOCAL_PREFERENCE: u64 = 5;
 const COMMUNITIES: u64 = 8;
 const LARGE_COMMUNITIES: u64 = 32;
 
-/// GoBGP with the AS number `asn`, which takes sessions from the network `nodes`.
+/// Returns a GoBGP configuration for AS `asn` that accepts dynamic neighbors from the subnet `nodes`.
 fn gobgp(asn: u32, nodes: &str) -> String {
     format!(
         r#"
@@ -32,21 +32,21 @@ fn gobgp(asn: u32, nodes: &str) -> String {
     )
 }
 
-/// Waits until GoBGP knows three ways to a prefix. Each must have these attributes, whose JSON has the text.
-fn wait_ways(inside: &Namespace, prefix: &str, attributes: &[(u64, &str)]) -> anyhow::Result<()> {
+/// Waits until GoBGP has three paths to `prefix`, each with the given attributes (type, substring of its JSON).
+fn wait_paths(inside: &Namespace, prefix: &str, attributes: &[(u64, &str)]) -> anyhow::Result<()> {
     let known = || gobgp_table(inside, if prefix.contains(':') { "ipv6" } else { "ipv4" });
-    let has = |way: &Value, (kind, text): &(u64, &str)| {
-        way["attrs"]
+    let has = |path: &Value, (kind, text): &(u64, &str)| {
+        path["attrs"]
             .as_array()
             .into_iter()
             .flatten()
             .any(|found| found["type"] == *kind && found.to_string().contains(text))
     };
-    wait_for(&format!("GoBGP knows three ways to {prefix} with {attributes:?}"), WITHIN, || {
-        let is_right = |way: &Value| attributes.iter().all(|attribute| has(way, attribute));
+    wait_for(&format!("GoBGP has three paths to {prefix} with {attributes:?}"), WITHIN, || {
+        let is_right = |path: &Value| attributes.iter().all(|attribute| has(path, attribute));
         Ok(known()?[prefix].as_array().is_some_and(|ways| ways.len() == 3 && ways.iter().all(is_right)))
     })
-    .with_context(|| format!("it knows {}", known().unwrap_or_default()))
+    .with_context(|| format!("GoBGP table: {}", known().unwrap_or_default()))
 }
 
 fn set_entry(routed: &Routed, entry: Value) -> anyhow::Result<()> {
@@ -62,7 +62,7 @@ pub(super) fn external(scope: &mut Scope) -> anyhow::Result<()> {
         |cluster: &Cluster, far: &Far| Router::gobgp(&cluster.lab, &far.router, &gobgp(ROUTER_AS, "10.25.150.0/24"));
     let mut routed = Routed::new(scope.run, start, json!({}), &[])?;
     routed.serve_both()?;
-    ["10.77.0.0/32", "fd00:77::/128"].iter().try_for_each(|prefix| wait_ways(&routed.far.router, prefix, &[]))?;
+    ["10.77.0.0/32", "fd00:77::/128"].iter().try_for_each(|prefix| wait_paths(&routed.far.router, prefix, &[]))?;
 
     let service = json!({"addresses": ["LoadBalancerIP"], "aggregationLengthIPv4": 24, "aggregationLengthIPv6": 112});
     let communities = json!({"standard": ["1:2"], "wellKnown": ["no-export"], "large": ["4200000513:7:8"]});
@@ -72,10 +72,10 @@ pub(super) fn external(scope: &mut Scope) -> anyhow::Result<()> {
     )?;
     let attributes =
         [(COMMUNITIES, "[65538,4294967041]"), (LARGE_COMMUNITIES, r#""ASN":4200000513,"LocalData1":7,"LocalData2":8"#)];
-    super::SERVICES.iter().try_for_each(|prefix| wait_ways(&routed.far.router, prefix, &attributes))
+    super::SERVICES.iter().try_for_each(|prefix| wait_paths(&routed.far.router, prefix, &attributes))
 }
 
-/// As a route reflector is: far away, and called from the address that a node has whichever of its links works.
+/// Peers like a route reflector client: multihop iBGP, sourced from the node's loopback address.
 pub(super) fn internal(scope: &mut Scope) -> anyhow::Result<()> {
     let start = |cluster: &Cluster, far: &Far| {
         for node in &cluster.lab.nodes {
@@ -91,5 +91,5 @@ pub(super) fn internal(scope: &mut Scope) -> anyhow::Result<()> {
     set_entry(&routed, json!({"advertisementType": "Service", "attributes": {"localPreference": 207}}))?;
     routed.cluster.restart_agents(&[])?;
     let vip = routed.serve()?.ip();
-    wait_ways(&routed.far.client, &format!("{vip}/32"), &[(LOCAL_PREFERENCE, "207"), (NEXT_HOP, "10.25.170.")])
+    wait_paths(&routed.far.client, &format!("{vip}/32"), &[(LOCAL_PREFERENCE, "207"), (NEXT_HOP, "10.25.170.")])
 }

@@ -1,4 +1,4 @@
-//! BFD sessions, which the programs answer without the agent.
+//! BFD sessions, which the datapath answers without the agent.
 
 use std::{
     collections::BTreeMap,
@@ -20,13 +20,13 @@ use crate::{
     wait::wait_for,
 };
 
-/// How long the sessions are watched.
-const WATCHED: Duration = Duration::from_mins(10);
-const LOOK: Duration = Duration::from_millis(200);
-/// Busy processes for each processor, as a build has them.
+/// Duration of the soak test.
+const SOAK_DURATION: Duration = Duration::from_mins(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Number of busy-looping processes per CPU, to simulate load.
 const LOAD: usize = 1;
 
-/// A second router on the LAN: BIRD, which asks ten times a second, too.
+/// Returns the configuration of a second router on the LAN: BIRD, also with a BFD interval of 100 ms.
 fn bird() -> String {
     let neighbor = |node: u8| {
         format!(
@@ -51,10 +51,10 @@ fn bird() -> String {
     )
 }
 
-/// When each session of BIRD came up, by the neighbor's address. Those that are not up are left out. BIRD works the time out anew for each
-/// answer, so it varies by some milliseconds.
+/// Returns when each of BIRD's BFD sessions came up, by neighbor address. Omits sessions that are not Up. BIRD
+/// recomputes the time for each query, so it varies by a few milliseconds.
 fn up_since(routed: &Routed) -> anyhow::Result<BTreeMap<String, Time>> {
-    let text = Router::ask_bird(&routed.cluster.lab, routed.cluster.lab.client(), "show bfd sessions")?;
+    let text = Router::query_bird(&routed.cluster.lab, routed.cluster.lab.client(), "show bfd sessions")?;
     let sessions = text.lines().filter_map(|line| match line.split_whitespace().collect::<Vec<_>>()[..] {
         [address, _, "Up", since, ..] => Some(since.parse().map(|since| (address.to_owned(), since))),
         _ => None,
@@ -62,10 +62,10 @@ fn up_since(routed: &Routed) -> anyhow::Result<BTreeMap<String, Time>> {
     Ok(sessions.collect::<Result<_, _>>()?)
 }
 
-/// Whether these are the same sessions as before.
+/// Whether no session has flapped between the two samples.
 fn are_same(before: &BTreeMap<String, Time>, now: &BTreeMap<String, Time>) -> bool {
     let is_same = |(address, since): (&String, &Time)| {
-        now.get(address).is_some_and(|at| at.duration_since(*since).unsigned_abs() < LOOK)
+        now.get(address).is_some_and(|at| at.duration_since(*since).unsigned_abs() < POLL_INTERVAL)
     };
     before.len() == now.len() && before.iter().all(is_same)
 }
@@ -124,14 +124,14 @@ pub(super) fn soak(scope: &mut Scope) -> anyhow::Result<()> {
     ];
     let begun = Instant::now();
     for (number, step) in (1..).zip(steps) {
-        while begun.elapsed() < WATCHED / 4 * number {
+        while begun.elapsed() < SOAK_DURATION / 4 * number {
             let minutes = || format!("after {:.1} minutes", begun.elapsed().as_secs_f64() / 60.0);
             let now = up_since(&routed)?;
-            ensure!(are_same(&up, &now), "{}: BIRD's sessions were up since {up:?}, and now {now:?}", minutes());
+            ensure!(are_same(&up, &now), "{}: a BIRD session flapped; up since {up:?} before, {now:?} now", minutes());
             let [_, lost] = Router::lost_by_frr(&routed.cluster.lab)?;
             ensure!(lost == 0, "{}: FRR has lost a session", minutes());
             ensure!(routed.next_hops(vip)?.len() == 3, "{}: FRR has lost a route", minutes());
-            std::thread::sleep(LOOK);
+            std::thread::sleep(POLL_INTERVAL);
         }
         step(&mut routed)?;
     }

@@ -1,4 +1,4 @@
-//! Nodes whose own routing daemon speaks to the router, and takes the addresses from a link.
+//! Nodes whose routing daemon peers with the router and redistributes VIPs from the host interface.
 
 use std::{
     io::ErrorKind,
@@ -21,12 +21,12 @@ use crate::{
 
 const LINK: &str = "announcer0";
 const OTHERS: &str = "192.0.2.77";
-/// A port that the nodes themselves serve, on all their addresses.
+/// A port on which the nodes listen on the wildcard address.
 const HOST_PORT: u16 = 9_999;
-/// How long the addresses stay without an agent.
+/// How long the addresses remain after the agent stops.
 const HOLD: &str = "12s";
 
-/// OSPF for both families. Only addresses of Services are taken.
+/// BIRD configuration for OSPFv2 and OSPFv3 that imports only VIPs.
 const OSPF: &str = r#"
     protocol ospf v2 { ipv4 { import where net ~ 10.77.0.0/24; }; area 0 {
         interface "eth0" { hello 1; wait 2; dead 8; }; interface "announcer0" { stub; };
@@ -36,7 +36,7 @@ const OSPF: &str = r#"
     }; }
 "#;
 
-/// BIRD on the router: it takes routes by both protocols.
+/// Returns the router's BIRD configuration, which accepts routes from both BGP and OSPF.
 fn router() -> anyhow::Result<String> {
     Ok(from_page(ROUTER_BIRD)?.replace("source = RTS_BGP", "source ~ [RTS_BGP, RTS_OSPF]") + OSPF)
 }
@@ -45,7 +45,7 @@ fn bird(lab: &Lab, node: &Node, protocols: &str) -> anyhow::Result<Router> {
     Router::bird(lab, &node.namespace, &format!("router id {}; protocol device {{}} {protocols}", node.address))
 }
 
-/// FRR on a node: the session that it has anyway, and what the page adds for each family.
+/// Starts FRR on a node with an ordinary session plus the documented configuration for each family.
 fn frr(lab: &Lab, node: &Node) -> anyhow::Result<Router> {
     let session = format!(
         "router bgp {NODES_AS}
@@ -58,7 +58,7 @@ fn frr(lab: &Lab, node: &Node) -> anyhow::Result<Router> {
         node.address
     );
     let page = from_page(NODE_FRR)?;
-    // The router spreads clients only over routes of the same origin, and this is that of the nodes with BIRD.
+    // ECMP requires equal ORIGIN attributes, and the nodes with BIRD send IGP.
     let origin = "route-map services permit 10\n set origin igp\n";
     Router::frr(lab, &node.namespace, &format!("{session}{page}{}{origin}", page.replace("ipv4", "ipv6")))
 }
@@ -74,7 +74,7 @@ pub(super) fn own_daemon(scope: &mut Scope) -> anyhow::Result<()> {
     for (kind, name, spec) in [
         ("BGPClusterConfig", "nodes", json!({"addressesOnLink": true})),
         ("BGPServiceAdvertisement", "all", json!({"advertisements": advertisements})),
-        // No node leads, so none may answer ARP.
+        // No node is a leader, so none may answer ARP.
         ("L2AnnouncementPolicy", "silent", json!({})),
     ] {
         routed.cluster.api().apply(&json!({"kind": kind, "metadata": {"name": name}, "spec": spec}))?;
@@ -89,18 +89,19 @@ pub(super) fn own_daemon(scope: &mut Scope) -> anyhow::Result<()> {
         routed.wait_answer(*vip)?;
     }
     refused(&routed, &vips)?;
-    // By these marks Talos and Cilium tell that the addresses are not the node's own. A kubelet looks at the default route's link alone.
+    // Talos and Cilium use these properties to exclude the VIPs from the node's addresses. The kubelet only considers
+    // the default route's interface.
     let on_node = |command: &str| routed.cluster.lab.node(1).namespace.text(command);
     let link = on_node(&format!("ip -d -o link show {LINK}"))?;
-    ensure!(link.contains(" bridge "), "the link is no bridge: {link}");
+    ensure!(link.contains(" bridge "), "the interface is not a bridge: {link}");
     let address = on_node(&format!("ip -4 -o address show {LINK}"))?;
     ensure!(address.contains("scope link"), "the scope is wrong: {address}");
-    wait_for("the object counts the nodes", WITHIN, || {
+    wait_for("the BGPClusterConfig status counts three sessions", WITHIN, || {
         let status = routed.cluster.api().get(Kind::BgpCluster, None, "nodes")?.unwrap_or_default()["status"].clone();
         Ok(status["sessions"] == 3 && status["conditions"][0]["reason"] == "BGPReady")
     })?;
 
-    // An address that somebody else has put there for a time.
+    // An address with a finite lifetime that the agent did not add.
     on_node(&format!("ip address add {OTHERS}/32 dev {LINK} valid_lft 3600 preferred_lft 3600"))?;
 
     // An agent that restarts leaves the addresses where they are.
@@ -108,59 +109,67 @@ pub(super) fn own_daemon(scope: &mut Scope) -> anyhow::Result<()> {
     routed.cluster.start_agent(1, &flags)?;
     routed.cluster.wait_agents()?;
     for vip in &vips {
-        ensure!(routed.next_hops(*vip)?.len() == 3, "the router forgot a node whose agent restarts");
+        ensure!(routed.next_hops(*vip)?.len() == 3, "the router lost a next hop during an agent restart");
     }
 
     drop(daemons);
     let lab = &routed.cluster.lab;
     let _daemons = lab.nodes.iter().map(|node| bird(lab, node, OSPF)).collect::<anyhow::Result<Vec<_>>>()?;
-    // OSPF for IPv6 names the nodes by their link-local addresses.
-    let wait_ways = |routed: &Routed, vip: IpAddr, count: usize| {
-        wait_for(&format!("the router has {count} ways to {vip}"), WITHIN, || Ok(routed.next_hops(vip)?.len() == count))
+    // OSPFv3 uses link-local next hops, so only count them.
+    let wait_paths = |routed: &Routed, vip: IpAddr, count: usize| {
+        wait_for(&format!("the router has {count} next hops for {vip}"), WITHIN, || {
+            Ok(routed.next_hops(vip)?.len() == count)
+        })
     };
     for vip in &vips {
-        wait_ways(&routed, *vip, 3)?;
+        wait_paths(&routed, *vip, 3)?;
         routed.wait_answer(*vip)?;
     }
 
     let left = routed.cluster.lab.node(1).namespace.text(&format!("ip -4 -o address show {LINK}"))?;
-    ensure!(left.contains(OTHERS), "the agent has removed another's address: {left}");
+    ensure!(left.contains(OTHERS), "the agent removed an address that it did not add: {left}");
 
-    // One that stays away does not: the kernel removes them.
+    // If the agent stays down, the kernel expires the addresses.
     routed.cluster.agent("n3")?.kill();
     for vip in &vips {
-        wait_ways(&routed, *vip, 2)?;
+        wait_paths(&routed, *vip, 2)?;
     }
     let links = |node: u8| routed.cluster.lab.node(node).namespace.text("ip -o link show");
-    ensure!(links(3)?.contains(LINK), "the link has gone as well");
+    ensure!(links(3)?.contains(LINK), "the interface disappeared along with its addresses");
     let cleanup = routed.cluster.agents["n3"].cli(&["cleanup"])?;
     ensure!(cleanup.status.success(), "cleanup: {}", String::from_utf8_lossy(&cleanup.stderr));
-    ensure!(!links(3)?.contains(LINK), "cleanup has left the link");
+    ensure!(!links(3)?.contains(LINK), "cleanup did not delete the interface");
 
     routed.cluster.api().delete(Kind::BgpCluster, None, "nodes")?;
-    wait_for("the link is gone when no object asks for it", WITHIN, || Ok(!links(1)?.contains(LINK)))
+    wait_for("the interface is deleted along with the BGPClusterConfig", WITHIN, || Ok(!links(1)?.contains(LINK)))
 }
 
-/// What the nodes themselves serve cannot be reached at a Service's address, neither from the LAN nor by a link without announcer's
-/// programs. And no node answers ARP for it.
+/// Checks that host ports are unreachable through a VIP, from the LAN and from unserved interfaces, and that no node
+/// answers ARP for it.
 fn refused(routed: &Routed, vips: &[IpAddr]) -> anyhow::Result<()> {
     let nodes = &routed.cluster.lab.nodes;
     let listen = |node: &Node| node.namespace.run(|| TcpListener::bind((Ipv6Addr::UNSPECIFIED, HOST_PORT)));
     let _listeners: Vec<TcpListener> = nodes.iter().map(listen).collect::<std::io::Result<_>>()?;
     let own = SocketAddr::from((nodes[0].address, HOST_PORT));
-    ensure!(connect(&routed.cluster.pods[0].namespace, own) == Ok(()), "the node's port does not work at all");
+    ensure!(
+        connect(&routed.cluster.pods[0].namespace, own) == Ok(()),
+        "the host port is unreachable even at the node's address"
+    );
     for vip in vips {
         let to = SocketAddr::from((*vip, HOST_PORT));
         for _ in 0..12 {
             let outcome = connect(&routed.far.client, to);
-            ensure!(outcome == Err(ErrorKind::ConnectionRefused), "a client that calls {to} gets {outcome:?}");
+            ensure!(
+                outcome == Err(ErrorKind::ConnectionRefused),
+                "connecting to {to} returned {outcome:?}, expected a refusal"
+            );
         }
         let outcome = connect(&routed.cluster.pods[0].namespace, to);
-        ensure!(outcome.is_err(), "a pod reaches the node's own port at {to}");
+        ensure!(outcome.is_err(), "a pod reached the host port through {to}");
         if let IpAddr::V4(ip) = vip {
             let answers = arp_answers(routed.cluster.lab.client(), *ip, Duration::from_millis(300))
-                .with_context(|| format!("asking for {ip}"))?;
-            ensure!(answers.is_empty(), "{ip} is at {answers:?}");
+                .with_context(|| format!("sending an ARP request for {ip}"))?;
+            ensure!(answers.is_empty(), "unexpected ARP replies for {ip}: {answers:?}");
         }
     }
     Ok(())

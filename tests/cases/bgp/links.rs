@@ -1,4 +1,4 @@
-//! Routers that have a link of its own to each node, without addresses ("unnumbered"), as leaf switches have.
+//! Unnumbered BGP: the router has a point-to-point link to each node, like a leaf switch.
 
 use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 
@@ -13,7 +13,7 @@ use crate::{
     wait::wait_for,
 };
 
-/// The nodes' links to the router.
+/// The name of each node's interface to the router.
 const UPLINK: &str = "uplink0";
 
 /// FRR with a neighbor for each port.
@@ -32,8 +32,8 @@ fn frr() -> String {
     )
 }
 
-/// Joins the router to each node, and starts it. The nodes have their addresses on the loopback link, and everything that is not for
-/// their LAN goes by the router.
+/// Connects the router to each node and starts it. The nodes have loopback addresses and default routes through the
+/// router.
 fn start(cluster: &Cluster, far: &Far) -> anyhow::Result<Router> {
     for node in &cluster.lab.nodes {
         let (number, inside) = (node.number, node.namespace.name());
@@ -43,7 +43,7 @@ fn start(cluster: &Cluster, far: &Far) -> anyhow::Result<Router> {
             format!("link set port{number} up"),
             format!("route add 10.25.170.{number} dev port{number}"),
         ])?;
-        // Else frames that a node sends by XDP do not reach a veth's other side.
+        // Without GRO, a veth does not receive frames that its peer sends with XDP.
         far.router.text(&format!("ethtool -K port{number} gro on"))?;
         node.namespace.ip(&[
             "link set lo up".to_owned(),
@@ -58,19 +58,19 @@ fn start(cluster: &Cluster, far: &Far) -> anyhow::Result<Router> {
     Router::frr(&cluster.lab, &far.router, &frr())
 }
 
-/// The ports by which the router sends packets for an address.
+/// Waits until the router's route to `vip` uses exactly the ports of `nodes`.
 fn wait_ports(routed: &Routed, vip: IpAddr, nodes: &[u8]) -> anyhow::Result<()> {
     let family = if vip.is_ipv4() { "-4" } else { "-6" };
     let routes = || routed.far.router.text(&format!("ip {family} route show {vip}"));
     let expected: BTreeSet<String> = nodes.iter().map(|node| format!("port{node}")).collect();
-    wait_for(&format!("the router knows the way to {vip} by nodes {nodes:?}"), WITHIN, || {
+    wait_for(&format!("the router has a route to {vip} via nodes {nodes:?}"), WITHIN, || {
         let routes = routes()?;
         let words: Vec<&str> = routes.split_whitespace().collect();
         let ports: BTreeSet<String> =
             words.windows(2).filter(|pair| pair[0] == "dev").map(|pair| pair[1].to_owned()).collect();
         Ok(ports == expected)
     })
-    .with_context(|| format!("it knows {:?}", routes()))
+    .with_context(|| format!("routes: {:?}", routes()))
 }
 
 pub(super) fn unnumbered(scope: &mut Scope) -> anyhow::Result<()> {
@@ -86,11 +86,12 @@ pub(super) fn unnumbered(scope: &mut Scope) -> anyhow::Result<()> {
         }
     }
 
-    let held = Held::open_patiently(&routed.far.client, (vips[0], 80).into(), 60, Duration::from_millis(100), WITHIN)?;
-    routed.router.stop_speaking();
+    let held =
+        Held::open_with_timeout(&routed.far.client, (vips[0], 80).into(), 60, Duration::from_millis(100), WITHIN)?;
+    routed.router.stop_bgp_daemon();
     vips.iter().try_for_each(|vip| wait_ports(&routed, *vip, &[]))?;
     let Routed { router, far, cluster } = &mut routed;
-    router.speak_again(&cluster.lab, &far.router)?;
+    router.restart_bgpd(&cluster.lab, &far.router)?;
     vips.iter().try_for_each(|vip| wait_ports(&routed, *vip, &[1, 2, 3]))?;
     let held = held.finish()?;
     ensure!(held.broken_but_for(&[]).is_empty(), "connections broke: {held:?}");

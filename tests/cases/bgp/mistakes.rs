@@ -1,7 +1,8 @@
-//! Mistakes in the objects about BGP or at the router, and what is said of them.
+//! Misconfigured BGP objects and routers, and how they are reported.
 
 use std::fs;
 
+use announcer_core::problem::ProblemKind;
 use anyhow::{Context, bail, ensure};
 use serde_json::{Value, json};
 
@@ -23,17 +24,19 @@ pub(super) fn refused(scope: &mut Scope) -> anyhow::Result<()> {
     let mut routed = Routed::new(scope.run, start, json!({"authSecretRef": "other"}), &flags)?;
     let to = routed.serve()?;
     let api = routed.cluster.api();
-    let says = |what: &str| {
-        wait_for(&format!("the status says {what:?}"), WITHIN, || {
+    let reports = |what: &str| {
+        wait_for(&format!("the session error contains {what:?}"), WITHIN, || {
             Ok(routed.cluster.agents["n1"].json("status")?["bgp"][0]["error"]
                 .as_str()
                 .is_some_and(|why| why.contains(what)))
         })
-        .with_context(|| format!("it says {}", routed.cluster.agents["n1"].json("status").unwrap_or_default()["bgp"]))
+        .with_context(|| {
+            format!("BGP status: {}", routed.cluster.agents["n1"].json("status").unwrap_or_default()["bgp"])
+        })
     };
-    says("there is no password other")?;
+    reports("password other")?;
     api.merge(Kind::BgpPeer, (None, "router"), json!({"spec": {"authSecretRef": "wrong"}}), false)?;
-    says("check its address, its firewall and a password")?;
+    reports("TCP MD5 password, and")?;
     api.merge(Kind::BgpPeer, (None, "router"), json!({"spec": {"authSecretRef": null}}), false)?;
     routed.wait_next_hops(to.ip(), &[1, 2, 3])?;
 
@@ -44,27 +47,27 @@ pub(super) fn refused(scope: &mut Scope) -> anyhow::Result<()> {
         api.merge(Kind::BgpCluster, (None, "lab"), json!({"spec": {"bgpInstances": instances}}), false).map(drop)
     };
     instance(NODES_AS + 1, ROUTER_AS, 179)?;
-    says("it expects another AS number from this node")?;
+    reports("peer sent NOTIFICATION 2/2")?;
     instance(NODES_AS, ROUTER_AS + 1, 179)?;
-    says("the router's AS number is 64512")?;
+    reports("AS 64512")?;
     instance(NODES_AS, ROUTER_AS, 180)?;
-    says("check its address, and that BGP is on there")?;
+    reports("cannot connect to the peer")?;
     let ready = |reason: &str, sessions: u64| {
         let status = || -> anyhow::Result<Value> {
             Ok(api.get(Kind::BgpCluster, None, "lab")?.unwrap_or_default()["status"].clone())
         };
-        wait_for(&format!("the object says {reason}"), WITHIN, || {
+        wait_for(&format!("the BGPClusterConfig has reason {reason}"), WITHIN, || {
             let status = status()?;
             Ok(status["conditions"][0]["reason"] == reason && status["sessions"] == sessions)
         })
-        .with_context(|| format!("it says {:?}", status()))
+        .with_context(|| format!("last value: {:?}", status()))
     };
     ready("BGPSessionFailing", 0)?;
     instance(NODES_AS, 0, 179)?;
     routed.wait_next_hops(to.ip(), &[1, 2, 3])?;
     ready("BGPReady", 3)?;
 
-    // Each node's own trouble is told, also that of the node that writes the status.
+    // Every node's failure is reported, including that of the node that writes the status.
     for node in &routed.cluster.lab.nodes {
         let rule = |verb: &str| {
             routed.far.router.text(&format!(
@@ -77,20 +80,20 @@ pub(super) fn refused(scope: &mut Scope) -> anyhow::Result<()> {
         rule("-D")?;
         ready("BGPReady", 3)?;
     }
-    let says = |kind: Kind, name: &str, reason: &str| {
+    let reports = |kind: Kind, name: &str, reason: &str| {
         let condition = || -> anyhow::Result<Value> {
             Ok(api.get(kind, None, name)?.unwrap_or_default()["status"]["conditions"][0].clone())
         };
-        wait_for(&format!("{name} says {reason}"), WITHIN, || Ok(condition()?["reason"] == reason))
-            .with_context(|| format!("it says {:?}", condition()))
+        wait_for(&format!("{name} has reason {reason}"), WITHIN, || Ok(condition()?["reason"] == reason))
+            .with_context(|| format!("last value: {:?}", condition()))
     };
-    says(Kind::BgpPeer, "router", "BGPConfigReady")?;
-    says(Kind::BgpAdvertisement, "all", "BGPConfigReady")?;
-    // The schema knows the form of a community, but not its greatest number.
+    reports(Kind::BgpPeer, "router", "BGPConfigReady")?;
+    reports(Kind::BgpAdvertisement, "all", "BGPConfigReady")?;
+    // The schema validates a community's format but not its range.
     let attributes = json!({"communities": {"standard": ["65536:1"]}});
     let advertisements = json!([{"advertisementType": "Service", "attributes": attributes}]);
     api.merge(Kind::BgpAdvertisement, (None, "all"), json!({"spec": {"advertisements": advertisements}}), false)?;
-    says(Kind::BgpAdvertisement, "all", "BGPConfigInvalid")?;
+    reports(Kind::BgpAdvertisement, "all", "BGPConfigInvalid")?;
     let events = routed.cluster.events_about("lab")?;
     ensure!(events.iter().any(|(_, reason, _)| reason == "BGPSessionFailing"), "the Events are {events:?}");
     Ok(())
@@ -104,15 +107,15 @@ pub(super) fn half_configured(scope: &mut Scope) -> anyhow::Result<()> {
     cluster.api().apply(&json!({"kind": "L2AnnouncementPolicy", "metadata": {"name": "silent"}, "spec": {}}))?;
     routed.serve_both()?;
     let cluster = &routed.cluster;
-    let says = |who: &str, what: &str, read: &dyn Fn() -> anyhow::Result<String>| {
-        wait_for(&format!("{who} says {what:?}"), 2 * WITHIN, || Ok(read()?.contains(what)))
-            .with_context(|| format!("it says {:?}", read()))
+    let reports = |who: &str, what: &str, read: &dyn Fn() -> anyhow::Result<String>| {
+        wait_for(&format!("{who} reports {what:?}"), 2 * WITHIN, || Ok(read()?.contains(what)))
+            .with_context(|| format!("last value: {:?}", read()))
     };
-    let problems = || Ok(cluster.agents["n1"].json("status")?["problems"].to_string());
-    says("the agent", "carries no IPv6 routes", &problems)?;
-    says("the Service", "carries no IPv6 routes", &|| Ok(cluster.service_status("both")?.to_string()))?;
-    says("the agent", "no router asks", &problems)?;
-    says("an Event", "BFDUnused", &|| Ok(format!("{:?}", cluster.events_about("lab")?)))
+    let problems = |kind| anyhow::Ok(format!("{:?}", cluster.agents["n1"].problems(kind)?));
+    reports("the agent", "IPv6", &|| problems(ProblemKind::BgpFamilyMissing))?;
+    reports("the Service", "carries no IPv6 routes", &|| Ok(cluster.service_status("both")?.to_string()))?;
+    reports("the agent", "BFD", &|| problems(ProblemKind::BfdUnused))?;
+    reports("an Event", "BFDUnused", &|| Ok(format!("{:?}", cluster.events_about("lab")?)))
 }
 
 pub(super) fn bad_fields(scope: &mut Scope) -> anyhow::Result<()> {
@@ -157,12 +160,12 @@ pub(super) fn bad_fields(scope: &mut Scope) -> anyhow::Result<()> {
         ("large", attributes(json!({"communities": {"large": ["1:2"]}}))),
     ] {
         let Err(error) = cluster.api().apply(&json!({"kind": kind, "metadata": {"name": "bad"}, "spec": spec})) else {
-            bail!("the API server takes a {kind} with {spec}")
+            bail!("the API server accepted a {kind} with {spec}")
         };
         let said = format!("{error:#}");
         ensure!(
             said.contains("is invalid") && said.contains(field),
-            "{kind} with {spec} is refused without a word of {field}: {said}"
+            "the validation error for {kind} with {spec} does not mention {field}: {said}"
         );
     }
     Ok(())

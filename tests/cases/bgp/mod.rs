@@ -1,4 +1,4 @@
-//! Addresses outside every node's subnet, which routers learn by BGP.
+//! BGP lab cases: VIPs outside the nodes' subnets, advertised to real routing daemons.
 
 mod attributes;
 mod bfd;
@@ -44,53 +44,24 @@ use crate::{
 const WITHIN: Duration = Duration::from_secs(20);
 const NODES_AS: u32 = 4_200_000_513;
 const ROUTER_AS: u32 = 64_512;
-/// The networks of the Services' addresses.
+/// The prefixes from which VIPs are allocated.
 const SERVICES: [&str; 2] = ["10.77.0.0/24", "fd00:77::/112"];
 
 pub(super) fn cases() -> Vec<Case> {
-    let soak =
-        Case::new(Suite::Lab, "bfd_sessions_last_for_ten_minutes_beside_a_build_a_restart_and_an_upgrade", bfd::soak);
+    let soak = Case::new(Suite::Lab, "bfd_sessions_survive_cpu_load_restart_and_upgrade", bfd::soak);
     let mut cases: Vec<Case> = vec![
-        Case::new(
-            Suite::Lab,
-            "a_router_spreads_clients_over_all_nodes_and_no_change_of_routes_breaks_a_connection",
-            changing_routes,
-        ),
-        Case::new(Suite::Lab, "frr_as_home_routers_have_it_leaves_a_dead_node_by_bfd", dead_node),
-        Case::new(
-            Suite::Lab,
-            "frr_takes_ipv4_and_ipv6_routes_from_nodes_by_links_without_addresses",
-            links::unnumbered,
-        ),
-        Case::new(
-            Suite::Lab,
-            "a_nodes_own_bird_or_frr_takes_the_addresses_by_bgp_and_by_ospf",
-            host_daemon::own_daemon,
-        ),
-        Case::new(Suite::Lab, "a_router_is_told_by_the_nodes_that_were_chosen_beside_arp", which_nodes::chosen),
-        Case::new(Suite::Lab, "a_bgp_session_that_does_not_come_about_says_why", mistakes::refused),
-        Case::new(Suite::Lab, "each_bad_field_of_an_object_about_bgp_is_refused_by_name", mistakes::bad_fields),
-        Case::new(
-            Suite::Lab,
-            "a_router_that_takes_no_ipv6_and_does_not_ask_by_bfd_is_named",
-            mistakes::half_configured,
-        ),
-        Case::new(
-            Suite::Lab,
-            "a_dead_node_among_nodes_on_subnets_of_their_own_is_left_by_the_router_and_by_the_others",
-            subnets::dead_node,
-        ),
-        Case::new(
-            Suite::Lab,
-            "gobgp_takes_routes_of_both_families_with_communities_and_summed_up",
-            attributes::external,
-        ),
-        Case::new(
-            Suite::Lab,
-            "a_router_of_the_same_as_three_hops_away_takes_routes_from_the_nodes_loopback_links",
-            attributes::internal,
-        ),
-        Case::new(Suite::Lab, "a_home_clusters_bgp_objects_for_cilium_work_unchanged", ciliums_objects),
+        Case::new(Suite::Lab, "connections_survive_ecmp_next_hop_changes", changing_routes),
+        Case::new(Suite::Lab, "frr_removes_dead_next_hop_on_bfd_timeout", dead_node),
+        Case::new(Suite::Lab, "frr_accepts_ipv4_and_ipv6_routes_over_unnumbered_bgp", links::unnumbered),
+        Case::new(Suite::Lab, "host_routing_daemon_redistributes_vips_into_bgp_and_ospf", host_daemon::own_daemon),
+        Case::new(Suite::Lab, "only_selected_nodes_advertise_vip_over_bgp_alongside_arp", which_nodes::chosen),
+        Case::new(Suite::Lab, "failed_bgp_session_reports_its_cause", mistakes::refused),
+        Case::new(Suite::Lab, "bgp_crd_validation_names_each_invalid_field", mistakes::bad_fields),
+        Case::new(Suite::Lab, "peer_without_ipv6_family_or_bfd_is_reported", mistakes::half_configured),
+        Case::new(Suite::Lab, "traffic_avoids_dead_node_when_nodes_are_on_separate_subnets", subnets::dead_node),
+        Case::new(Suite::Lab, "gobgp_receives_aggregated_dual_stack_routes_with_communities", attributes::external),
+        Case::new(Suite::Lab, "multihop_ibgp_peer_receives_routes_with_loopback_next_hops", attributes::internal),
+        Case::new(Suite::Lab, "typical_cilium_bgp_objects_work_unchanged", ciliums_objects),
         Case::new(Suite::Lab, "bgp_session_waits_for_other_speaker_and_starts_when_it_stops", other_speaker::takeover),
     ]
     .into_iter()
@@ -100,13 +71,13 @@ pub(super) fn cases() -> Vec<Case> {
     cases
 }
 
-/// A configuration of deploy/bgp.md, with the lab's addresses and AS numbers.
+/// Returns a configuration from docs/guides/bgp.md, adapted to the lab's addresses and AS numbers.
 fn from_page(place: Place) -> anyhow::Result<String> {
     let text = place.text()?.replace("192.168.1.0/24", "10.25.150.0/24").replace("192.168.1.1", &ROUTER.to_string());
     Ok(text.replace("64512", &ROUTER_AS.to_string()).replace("64513", &NODES_AS.to_string()))
 }
 
-/// BIRD: it spreads flows over equal routes, and has a table of its own to tell the nodes of.
+/// Returns a BIRD configuration with ECMP that exports 100,000 static routes to the nodes.
 fn bird() -> anyhow::Result<String> {
     let route = |n: u32| format!("route {}/32 blackhole;", Ipv4Addr::from(u32::from(Ipv4Addr::new(100, 64, 0, 0)) + n));
     let own: String = (0..100_000).map(route).collect();
@@ -114,17 +85,18 @@ fn bird() -> anyhow::Result<String> {
     Ok(format!("{page} protocol static {{ ipv4; {own} }}"))
 }
 
-/// FRR as the page has it. `more`: further lines of the nodes' peer group.
+/// Returns the documented FRR configuration, with the lines `more` added to the nodes' peer group.
 pub(crate) fn frr(more: &str) -> anyhow::Result<String> {
     let line = format!("remote-as {NODES_AS}\n");
     Ok(from_page(ROUTER_FRR)?.replace(&line, &format!("{line} {more}\n")))
 }
 
-/// Has all addresses advertised to a router. `address`: the fields by which the nodes find it. `peer`: how they speak to it.
+/// Creates BGP objects that advertise all VIPs to one peer. `address` holds the peer's address fields, and `peer` is
+/// the BGPPeerConfig spec.
 pub(crate) fn advertise(api: &Api, address: Value, peer: Value) -> anyhow::Result<()> {
     let mut entry = json!({"name": "router", "peerASN": ROUTER_AS, "peerConfigRef": {"name": "router"}});
     let (Some(entry_fields), Value::Object(address)) = (entry.as_object_mut(), address) else {
-        anyhow::bail!("the router's address is no object")
+        anyhow::bail!("`address` is not a JSON object")
     };
     entry_fields.extend(address);
     let instance = json!({"name": "main", "localASN": NODES_AS, "peers": [entry]});
@@ -139,7 +111,7 @@ pub(crate) fn advertise(api: &Api, address: Value, peer: Value) -> anyhow::Resul
     Ok(())
 }
 
-/// Three nodes behind a router that speaks BGP, and a client behind it. The way to the client is narrower than the LAN.
+/// Three nodes, a BGP router, and a client behind the router. The path to the client has a smaller MTU than the LAN.
 pub(crate) struct Routed {
     pub(crate) router: Router,
     pub(crate) far: Far,
@@ -147,7 +119,7 @@ pub(crate) struct Routed {
 }
 
 impl Routed {
-    /// Without agents and objects about BGP. `start`: starts the router's daemons.
+    /// Creates the topology without agents or BGP objects. `start` starts the routing daemons.
     pub(crate) fn without_agents(
         run: RunId,
         start: impl FnOnce(&Cluster, &Far) -> anyhow::Result<Router>,
@@ -170,7 +142,7 @@ impl Routed {
         Ok(Self { router, far, cluster })
     }
 
-    /// `peer`: the configuration by which agents speak to the router. `flags`: of the agents.
+    /// Creates the topology with BGP objects and agents. `peer` is the BGPPeerConfig spec, and `flags` are agent flags.
     pub(crate) fn new(
         run: RunId,
         start: impl FnOnce(&Cluster, &Far) -> anyhow::Result<Router>,
@@ -183,7 +155,7 @@ impl Routed {
         Ok(routed)
     }
 
-    /// A Service with an address of each family, and a pod on each node. Gives its addresses.
+    /// Creates a dual-stack Service with a pod on each node, and returns its VIPs.
     fn serve_both(&mut self) -> anyhow::Result<Vec<IpAddr>> {
         if self.cluster.pods.is_empty() {
             self.cluster.add_pods(&[1, 2, 3])?;
@@ -199,7 +171,7 @@ impl Routed {
         })
     }
 
-    /// Waits until a pod answers the client behind the routers, and sees the client's own address.
+    /// Waits until a pod answers the remote client, and checks that the source IP is preserved.
     fn wait_answer(&self, vip: IpAddr) -> anyhow::Result<()> {
         let seen =
             wait_until(&format!("{vip} answers"), WITHIN, || Ok(fetch(&self.far.client, (vip, 80).into(), SOON).ok()))?;
@@ -207,25 +179,25 @@ impl Routed {
         Ok(())
     }
 
-    /// Waits until `announcer explain` knows that routers know the way, and sees that it does each time.
+    /// Waits until `announcer explain` reports the BGP advertisement, and checks that it does so consistently.
     fn wait_explained(&self, vip: IpAddr) -> anyhow::Result<()> {
-        const KNOWN: &str = "Routers learn the way to";
+        const KNOWN: &str = "BgpAdvertised";
         let arguments = ["explain", "--quiet", "--all", &vip.to_string()];
         explain::expect(&self.cluster, "n1", &arguments[1..], explain::WORKS, KNOWN)?;
         for _ in 0..5 {
-            let output = self.cluster.agents["n1"].exec(&arguments)?;
+            let output = self.cluster.agents["n1"].exec(&[&arguments[..], &["--output", "json"]].concat())?;
             ensure!(String::from_utf8_lossy(&output.stdout).contains(KNOWN), "{output:?}");
         }
         Ok(())
     }
 
-    /// A Service with a pod on each node.
+    /// Creates a Service with a pod on each node.
     pub(crate) fn serve(&mut self) -> anyhow::Result<SocketAddr> {
         let pods = self.cluster.add_pods(&[1, 2, 3])?;
         Ok((self.cluster.serve("web", &pods)?, 80).into())
     }
 
-    /// The nodes to which the router sends packets for an address.
+    /// Returns the router's ECMP next hops for `vip`.
     pub(crate) fn next_hops(&self, vip: IpAddr) -> anyhow::Result<BTreeSet<IpAddr>> {
         let family = if vip.is_ipv4() { "-4" } else { "-6" };
         let routes = self.far.router.text(&format!("ip {family} route show {vip}"))?;
@@ -240,8 +212,8 @@ impl Routed {
         };
         let expected: BTreeSet<IpAddr> = nodes.iter().map(address).collect();
         let known = || Ok(self.next_hops(vip)? == expected);
-        wait_for(&format!("the router knows the way to {vip} by nodes {nodes:?}"), WITHIN, known)
-            .with_context(|| format!("it knows {:?}", self.next_hops(vip)))
+        wait_for(&format!("the router has a route to {vip} via nodes {nodes:?}"), WITHIN, known)
+            .with_context(|| format!("next hops: {:?}", self.next_hops(vip)))
     }
 }
 
@@ -258,28 +230,28 @@ fn changing_routes(scope: &mut Scope) -> anyhow::Result<()> {
     let client = &routed.far.client;
     let seen = wait_until("a pod answers", WITHIN, || Ok(fetch(client, to, SOON).ok()))?;
     ensure!(seen.client.ip() == routed.far.v4, "the pod saw {}", seen.client);
-    // The router tells any node that a pod's packets are too big.
+    // The router may send its ICMP Packet Too Big errors to any node.
     for _ in 0..12 {
         let transfer = download(client, to, 200_000)?;
         ensure!(transfer.sent == transfer.received, "{transfer:?}");
     }
 
-    // A restarted agent's routes stay.
+    // Routes survive an agent restart.
     let held = Held::open(client, to, 60, Duration::from_millis(100))?;
     let prober = Prober::start(client, to, Duration::from_millis(20), SOON);
-    wait_for("the router has told each node its own routes", WITHIN, || {
-        let told = Router::ask_bird(&routed.cluster.lab, &routed.far.router, "show protocols all")?;
-        let numbers = told.split(" exported").filter_map(|before| before.rsplit(' ').next()?.parse::<u32>().ok());
+    wait_for("the router has exported its table to each node", WITHIN, || {
+        let protocols = Router::query_bird(&routed.cluster.lab, &routed.far.router, "show protocols all")?;
+        let numbers = protocols.split(" exported").filter_map(|before| before.rsplit(' ').next()?.parse::<u32>().ok());
         Ok(numbers.filter(|routes| *routes >= 100_000).count() == 3)
     })?;
-    // An End-of-RIB before all routes would have the router drop them for a moment.
+    // A premature End-of-RIB would make the router flush the routes briefly.
     let mut monitor = routed.far.router.command("ip");
     monitor.args(["monitor", "route"]);
     let monitor = Process::start(scope.run, "routes", monitor)?;
     routed.cluster.agent("n1")?.kill();
     let restart = Instant::now();
     while restart.elapsed() < Duration::from_secs(1) {
-        ensure!(routed.next_hops(to.ip())?.len() == 3, "the router forgot a node whose agent restarts");
+        ensure!(routed.next_hops(to.ip())?.len() == 3, "the router lost a next hop during an agent restart");
     }
     routed.cluster.start_agent(1, &[])?;
     routed.cluster.wait_agents()?;
@@ -292,18 +264,18 @@ fn changing_routes(scope: &mut Scope) -> anyhow::Result<()> {
         monitor.log()
     );
 
-    // A node that is drained leaves the route, and its agent waits for a router that is slow to do so.
+    // A drained node withdraws its routes, and its agent waits for a slow router before it exits.
     const SLOW: Duration = Duration::from_secs(3);
     let spec = |unschedulable: bool| json!({"spec": {"unschedulable": unschedulable}});
     routed.cluster.api().merge(Kind::Node, (None, "n2"), spec(true), false)?;
     let Routed { router, cluster, .. } = &mut routed;
     let asked = Instant::now();
-    let took = router.held_up(SLOW, || cluster.agent("n2")?.terminate(WITHIN).map(|_| asked.elapsed()))?;
-    ensure!(took >= SLOW, "the agent ended after {took:.1?}, while the router still sent clients to its node");
+    let took = router.while_paused(SLOW, || cluster.agent("n2")?.terminate(WITHIN).map(|_| asked.elapsed()))?;
+    ensure!(took >= SLOW, "the agent exited after {took:.1?}, while its node was still a next hop");
     routed.wait_next_hops(to.ip(), &[1, 3])?;
-    // Without a word from the agent, the router would keep the route for 15 s.
-    ensure!(asked.elapsed() < Duration::from_secs(14), "the route went only after {:.1?}", asked.elapsed());
-    ensure!(monitor.log().contains(&format!("{} ", to.ip())), "changes of the route are not seen");
+    // Without an explicit withdrawal, graceful restart would retain the route for 15 s.
+    ensure!(asked.elapsed() < Duration::from_secs(14), "the route was withdrawn only after {:.1?}", asked.elapsed());
+    ensure!(monitor.log().contains(&format!("{} ", to.ip())), "`ip monitor` recorded no route change");
     routed.cluster.api().merge(Kind::Node, (None, "n2"), spec(false), false)?;
     routed.cluster.start_agent(2, &[])?;
     routed.wait_next_hops(to.ip(), &[1, 2, 3])?;
@@ -317,7 +289,7 @@ fn changing_routes(scope: &mut Scope) -> anyhow::Result<()> {
     routed.wait_next_hops(to.ip(), &[])
 }
 
-/// The router asks ten times a second, and speaks BGP with a password.
+/// FRR settings for BFD at 100 ms intervals and a TCP MD5 password.
 const BFD: &str = "neighbor k8s bfd 3 100 100\n neighbor k8s password geheim";
 
 fn dead_node(scope: &mut Scope) -> anyhow::Result<()> {
@@ -328,7 +300,7 @@ fn dead_node(scope: &mut Scope) -> anyhow::Result<()> {
     let peer = json!({"authSecretRef": "frr", "bfd": {"enabled": true}, "timers": {"holdTimeSeconds": 90}});
     let flags = ["--bgp-passwords", &passwords.display().to_string()];
     let mut routed = Routed::new(scope.run, start, peer, &flags)?;
-    // The LAN is told of nothing.
+    // Disable L2 announcements.
     let silent = json!({"kind": "L2AnnouncementPolicy", "metadata": {"name": "silent"}, "spec": {}});
     routed.cluster.api().apply(&silent)?;
     let to = routed.serve()?;
@@ -337,31 +309,31 @@ fn dead_node(scope: &mut Scope) -> anyhow::Result<()> {
         routed.wait_next_hops(vip, &[1, 2, 3])?;
         routed.wait_answer(vip)?;
     }
-    wait_for("the Service says how it is announced", WITHIN, || {
+    wait_for("the Service's condition reports the BGP advertisement", WITHIN, || {
         let conditions = routed.cluster.service_status("web")?["conditions"].to_string();
-        Ok(conditions.contains("routers learn the way to the addresses from the nodes"))
+        Ok(conditions.contains("advertised over BGP"))
     })
     .with_context(|| format!("its status is {}", routed.cluster.service_status("web").unwrap_or_default()))?;
 
     routed.wait_explained(to.ip())?;
     let lab = &routed.cluster.lab;
-    wait_for("each node has told all routes, and how long its agent may be away", WITHIN, || {
+    wait_for("FRR has received End-of-RIB and a restart time from each node", WITHIN, || {
         let known = Router::restarts_known_to_frr(lab)?;
         Ok(known == [(15, true); 3])
     })
-    .with_context(|| format!("FRR knows {:?}", Router::restarts_known_to_frr(lab)))?;
+    .with_context(|| format!("FRR reports {:?}", Router::restarts_known_to_frr(lab)))?;
 
-    wait_for("the status says that BFD is answered", WITHIN, || {
+    wait_for("the status reports BFD as active", WITHIN, || {
         Ok(routed.cluster.agents["n1"].json("status")?["bfd"] == true)
     })?;
 
     bfd::survives_endpoint_changes(&routed)?;
 
-    // BFD goes on while the agent is away.
+    // BFD stays up while the agent is down.
     routed.cluster.agent("n3")?.kill();
     let restart = Instant::now();
     while restart.elapsed() < Duration::from_secs(2) {
-        ensure!(routed.next_hops(to.ip())?.len() == 3, "the router forgot a node whose agent restarts");
+        ensure!(routed.next_hops(to.ip())?.len() == 3, "the router lost a next hop during an agent restart");
     }
     routed.cluster.start_agent(3, &flags)?;
     routed.cluster.wait_agents()?;
@@ -374,16 +346,16 @@ fn dead_node(scope: &mut Scope) -> anyhow::Result<()> {
     routed.cluster.lab.set_cable(node, false)?;
     let cut = Instant::now();
     routed.wait_next_hops(to.ip(), &[1, 3])?;
-    eprintln!("the router left the dead node after {} ms", cut.elapsed().as_millis());
+    eprintln!("the router removed the dead next hop after {} ms", cut.elapsed().as_millis());
     routed.cluster.lab.set_cable(node, true)?;
     routed.wait_next_hops(to.ip(), &[1, 2, 3])?;
 
-    // Connections outlive a router without routes.
-    let held = Held::open_patiently(&routed.far.client, to, 60, Duration::from_millis(100), WITHIN)?;
-    routed.router.stop_speaking();
+    // Connections survive a restart of the router's bgpd.
+    let held = Held::open_with_timeout(&routed.far.client, to, 60, Duration::from_millis(100), WITHIN)?;
+    routed.router.stop_bgp_daemon();
     routed.wait_next_hops(to.ip(), &[])?;
     let Routed { router, far, cluster } = &mut routed;
-    router.speak_again(&cluster.lab, &far.router)?;
+    router.restart_bgpd(&cluster.lab, &far.router)?;
     routed.wait_next_hops(to.ip(), &[1, 2, 3])?;
     let held = held.finish()?;
     ensure!(held.broken_but_for(&[]).is_empty(), "connections broke: {held:?}");
@@ -391,7 +363,7 @@ fn dead_node(scope: &mut Scope) -> anyhow::Result<()> {
 }
 
 fn ciliums_objects(scope: &mut Scope) -> anyhow::Result<()> {
-    // As many home routers have it: without `maximum-paths`.
+    // Many home routers do not set `maximum-paths`.
     let configuration = frr("")?.replace("maximum-paths 8", "neighbor k8s soft-reconfiguration inbound");
     ensure!(!configuration.contains("maximum-paths"), "the router's configuration still has that line");
     let start = |cluster: &Cluster, far: &Far| Router::frr(&cluster.lab, &far.router, &configuration);
@@ -408,7 +380,8 @@ fn ciliums_objects(scope: &mut Scope) -> anyhow::Result<()> {
         let metadata = json!({"name": name, "labels": labels});
         json!({"apiVersion": "cilium.io/v2", "kind": format!("CiliumBGP{kind}"), "metadata": metadata, "spec": spec})
     };
-    // Home clusters have one of each. A selector that selects all is needed there, since Cilium announces nothing without one.
+    // A typical home cluster has one object of each kind, with a match-all selector because Cilium advertises nothing
+    // without one.
     let config = json!({"group": "cilium.io", "kind": "CiliumBGPPeerConfig", "name": "unifi"});
     let peer =
         json!({"name": "unifi", "peerASN": ROUTER_AS, "peerAddress": ROUTER.to_string(), "peerConfigRef": config});
@@ -422,7 +395,7 @@ fn ciliums_objects(scope: &mut Scope) -> anyhow::Result<()> {
         object("PeerConfig", "unifi", json!({}), json!({"families": families})),
         object("Advertisement", "services", json!({"advertise": "bgp"}), json!({"advertisements": [services]})),
     ]);
-    wait_until("the API server takes Cilium's objects", WITHIN, || {
+    wait_until("the API server accepts Cilium's objects", WITHIN, || {
         cilium_objects::apply(cluster, "objects.json", &objects).map(Some)
     })?;
     routed.cluster.restart_agents(&cilium_objects::READ)?;

@@ -1,4 +1,4 @@
-//! A migration by BGP: announcer's objects are applied while the previous load balancer still has the session.
+//! BGP migration: announcer's objects are applied while the previous load balancer still has the session.
 
 use anyhow::{Context, ensure};
 use serde_json::json;
@@ -12,7 +12,7 @@ use crate::{
     wait::wait_for,
 };
 
-/// BIRD stands in for the previous speaker on n1. The other nodes have none.
+/// BIRD plays the previous speaker on n1. The other nodes have none.
 pub(super) fn takeover(scope: &mut Scope) -> anyhow::Result<()> {
     let start = |cluster: &Cluster, far: &Far| Router::frr(&cluster.lab, &far.router, &frr("")?);
     let mut routed = Routed::without_agents(scope.run, start)?;

@@ -1,4 +1,4 @@
-//! Routers that speak BGP, as Debian has their software. They take sessions from the nodes' subnet.
+//! Runs Debian's BIRD, FRR and GoBGP as routers that accept sessions from the nodes' subnet.
 
 use std::{
     fs,
@@ -18,17 +18,17 @@ use crate::{
     lab::{Lab, Namespace, Process},
 };
 
-/// A router's daemons; ended when dropped.
+/// A router's daemons, which are stopped on drop.
 #[derive(Debug)]
 pub(crate) struct Router {
     daemons: Vec<Process>,
 }
 
-/// What FRR's daemons look up, whatever accounts this machine has.
+/// An /etc/group with the groups that FRR needs, independent of the host's accounts.
 const GROUPS: &str = "root:x:0:\nfrr:x:990:\nfrrvty:x:991:root\n";
 
 impl Router {
-    /// BIRD with this configuration.
+    /// Starts BIRD with `configuration`.
     pub(super) fn bird(lab: &Lab, inside: &Namespace, configuration: &str) -> anyhow::Result<Self> {
         let (config, socket) = (bird_file(lab, inside, "conf"), bird_file(lab, inside, "ctl"));
         fs::write(&config, configuration)?;
@@ -37,7 +37,7 @@ impl Router {
         Ok(Self { daemons: vec![Process::start(lab.run, "bird", command)?] })
     }
 
-    /// GoBGP with this configuration. It only keeps a table, which [`gobgp_table`] shows.
+    /// Starts GoBGP with `configuration`. It installs no kernel routes; read its table with [`gobgp_table`].
     pub(super) fn gobgp(lab: &Lab, inside: &Namespace, configuration: &str) -> anyhow::Result<Self> {
         let config = lab.run.directory().join("gobgp.toml");
         fs::write(&config, configuration)?;
@@ -46,7 +46,7 @@ impl Router {
         Ok(Self { daemons: vec![Process::start(lab.run, "gobgpd", command)?] })
     }
 
-    /// FRR with this configuration of bgpd, and with BFD.
+    /// Starts FRR's zebra, bfdd and bgpd. `configuration` is for bgpd.
     pub(crate) fn frr(lab: &Lab, inside: &Namespace, configuration: &str) -> anyhow::Result<Self> {
         let directory = lab.run.directory().join("frr");
         fs::create_dir_all(&directory)?;
@@ -65,7 +65,7 @@ impl Router {
         Ok(Self { daemons })
     }
 
-    /// The same with processors of its own, as other machines have: no load on this one holds it up.
+    /// Gives the daemons real-time priority, so that load on the test host does not delay them.
     pub(crate) fn undisturbed(self) -> anyhow::Result<Self> {
         for daemon in &self.daemons {
             let mut command = Command::new("chrt");
@@ -76,8 +76,8 @@ impl Router {
         Ok(self)
     }
 
-    /// Does `meanwhile` while the daemons do nothing for some time.
-    pub(super) fn held_up<T>(
+    /// Runs `meanwhile` while the daemons are paused for `time`.
+    pub(super) fn while_paused<T>(
         &self,
         time: Duration,
         meanwhile: impl FnOnce() -> anyhow::Result<T>,
@@ -93,28 +93,28 @@ impl Router {
         })
     }
 
-    /// What BIRD there answers to a command.
-    pub(super) fn ask_bird(lab: &Lab, inside: &Namespace, question: &str) -> anyhow::Result<String> {
+    /// Runs a `birdc` command and returns its output.
+    pub(super) fn query_bird(lab: &Lab, inside: &Namespace, query: &str) -> anyhow::Result<String> {
         let mut command = Command::new(program("birdc")?);
-        command.arg("-s").arg(bird_file(lab, inside, "ctl")).args(question.split(' '));
+        command.arg("-s").arg(bird_file(lab, inside, "ctl")).args(query.split(' '));
         Ok(String::from_utf8(command.output()?.stdout)?)
     }
 
-    /// What one of FRR's daemons answers to a command. This is what `vtysh` says to it, which needs PAM.
-    fn ask_frr(lab: &Lab, daemon: &str, question: &str) -> anyhow::Result<String> {
-        /// Each answer ends with three zeros and a status.
+    /// Runs a command on an FRR daemon's vty socket and returns its output. Avoids `vtysh`, which needs PAM.
+    fn query_frr(lab: &Lab, daemon: &str, query: &str) -> anyhow::Result<String> {
+        /// Length of the response trailer: three zero bytes and a status.
         const END: usize = 4;
         let mut stream = UnixStream::connect(lab.run.directory().join("frr").join(format!("{daemon}.vty")))?;
         stream.set_read_timeout(Some(Duration::from_secs(10)))?;
         let mut answer = Vec::new();
-        for line in ["enable", question] {
+        for line in ["enable", query] {
             answer.clear();
             stream.write_all(line.as_bytes())?;
             stream.write_all(&[0])?;
             while !answer.len().checked_sub(END).is_some_and(|at| answer[at..].starts_with(&[0; END - 1])) {
                 let mut part = [0; 4_096];
                 let len = stream.read(&mut part)?;
-                anyhow::ensure!(len > 0, "{daemon} has hung up");
+                anyhow::ensure!(len > 0, "{daemon} closed the vty connection");
                 answer.extend_from_slice(&part[..len]);
             }
             answer.truncate(answer.len() - END);
@@ -122,38 +122,41 @@ impl Router {
         Ok(String::from_utf8(answer)?)
     }
 
-    /// What one of FRR's daemons has logged, with times in UTC.
+    /// Returns an FRR daemon's log, with timestamps in UTC.
     pub(crate) fn log(lab: &Lab, daemon: &str) -> anyhow::Result<String> {
         Ok(fs::read_to_string(lab.run.directory().join(format!("{daemon}.log")))?)
     }
 
-    /// What each node has told FRR about restarts: how many seconds to keep its routes (RFC 4724), and whether the first routes of both
-    /// families were all (End-of-RIB).
+    /// Returns FRR's graceful restart state for each node (RFC 4724): the restart time in seconds, and whether
+    /// End-of-RIB was received for both families.
     pub(super) fn restarts_known_to_frr(lab: &Lab) -> anyhow::Result<Vec<(u64, bool)>> {
-        let answer = Self::ask_frr(lab, "bgpd", "show bgp neighbors json")?;
-        let neighbors: Value = serde_json::from_str(&answer).with_context(|| format!("bgpd says {answer}"))?;
+        let answer = Self::query_frr(lab, "bgpd", "show bgp neighbors json")?;
+        let neighbors: Value =
+            serde_json::from_str(&answer).with_context(|| format!("cannot parse bgpd's output: {answer}"))?;
         let nodes = neighbors.as_object().into_iter().flat_map(|all| all.values());
-        let told = nodes.filter(|node| node["bgpState"] == "Established").map(|node| {
+        let restarts = nodes.filter(|node| node["bgpState"] == "Established").map(|node| {
             let restart = &node["gracefulRestartInfo"];
             let has_ended = |family: &str| restart["endOfRibRecv"][family] == true;
             let seconds = restart["timers"]["receivedRestartTimer"].as_u64().unwrap_or_default();
             (seconds, has_ended("ipv4Unicast") && has_ended("ipv6Unicast"))
         });
-        Ok(told.collect())
+        Ok(restarts.collect())
     }
 
-    /// With how many nodes FRR has a BFD session that is up.
+    /// Returns the number of FRR's BFD sessions that are Up.
     pub(crate) fn bfd_sessions_of_frr(lab: &Lab) -> anyhow::Result<usize> {
-        let answer = Self::ask_frr(lab, "bfdd", "show bfd peers json")?;
-        let peers: Vec<Value> = serde_json::from_str(&answer).with_context(|| format!("bfdd says {answer}"))?;
+        let answer = Self::query_frr(lab, "bfdd", "show bfd peers json")?;
+        let peers: Vec<Value> =
+            serde_json::from_str(&answer).with_context(|| format!("cannot parse bfdd's output: {answer}"))?;
         Ok(peers.iter().filter(|peer| peer["status"] == "up").count())
     }
 
-    /// How many sessions with nodes FRR has lost: of BGP, and of BFD. A BFD session that ends with its BGP session does not count.
+    /// Returns how many BGP and BFD sessions FRR has lost. BFD sessions removed along with their BGP session are not
+    /// counted.
     pub(crate) fn lost_by_frr(lab: &Lab) -> anyhow::Result<[u64; 2]> {
-        let ask = |daemon, question| {
-            let answer = Self::ask_frr(lab, daemon, question)?;
-            serde_json::from_str::<Value>(&answer).with_context(|| format!("{daemon} says {answer}"))
+        let ask = |daemon, query| {
+            let answer = Self::query_frr(lab, daemon, query)?;
+            serde_json::from_str::<Value>(&answer).with_context(|| format!("cannot parse {daemon}'s output: {answer}"))
         };
         let (bgp, bfd) =
             (ask("bgpd", "show bgp ipv4 unicast summary json")?, ask("bfdd", "show bfd peers counters json")?);
@@ -165,35 +168,35 @@ impl Router {
         ])
     }
 
-    /// Ends the daemon that speaks BGP, which is the last one.
-    pub(crate) fn stop_speaking(&mut self) {
+    /// Stops the BGP daemon, which is the last in the list.
+    pub(crate) fn stop_bgp_daemon(&mut self) {
         drop(self.daemons.pop());
     }
 
     /// Starts FRR's bgpd again.
-    pub(crate) fn speak_again(&mut self, lab: &Lab, inside: &Namespace) -> anyhow::Result<()> {
+    pub(crate) fn restart_bgpd(&mut self, lab: &Lab, inside: &Namespace) -> anyhow::Result<()> {
         let directory = lab.run.directory().join("frr");
         self.daemons.push(Process::start(lab.run, "bgpd", frr_daemon(inside, &directory, "bgpd")?)?);
         Ok(())
     }
 }
 
-/// The routes of a family that GoBGP knows: by prefix, as JSON.
+/// Returns GoBGP's routes for an address family as JSON, keyed by prefix.
 pub(super) fn gobgp_table(inside: &Namespace, family: &str) -> anyhow::Result<Value> {
     let output = inside.command(program("gobgp")?).args(["global", "rib", "-j", "-a", family]).output()?;
     Ok(serde_json::from_slice(&output.stdout).unwrap_or_default())
 }
 
-/// A file of the BIRD that runs there.
+/// Returns the path of a file of the BIRD instance in namespace `inside`.
 fn bird_file(lab: &Lab, inside: &Namespace, extension: &str) -> PathBuf {
     lab.run.directory().join(format!("bird-{}.{extension}", inside.name()))
 }
 
 fn program(name: &str) -> anyhow::Result<PathBuf> {
-    Binaries::other(name).with_context(|| format!("there is no {name}: `cargo xtask setup` unpacks it"))
+    Binaries::other(name).with_context(|| format!("{name} not found; run `cargo xtask setup`"))
 }
 
-/// The daemon in a mount namespace of its own, in which its group exists.
+/// Returns a command that runs `daemon` in a private mount namespace where FRR's groups exist.
 fn frr_daemon(inside: &Namespace, directory: &Path, daemon: &str) -> anyhow::Result<Command> {
     const SCRIPT: &str = r#"mount --bind "$0/group" /etc/group && exec "$@""#;
     let mut command = inside.command("unshare");

@@ -1,4 +1,4 @@
-//! Nodes that share no segment, as in data centres: each is on a subnet of its own behind the router.
+//! Nodes without a shared L2 segment, as in a routed data center: each has its own subnet behind the router.
 
 use std::time::Duration;
 
@@ -13,12 +13,13 @@ use crate::{
     wait::wait_for,
 };
 
-/// Half a second on a machine of its own, as `announcer-tests bench routes` measures it. Heartbeat Leases would tell after 25.
-const OUTAGE: Duration = Duration::from_secs(3);
-const CALM: Duration = Duration::from_secs(1);
+/// Maximum outage. `announcer-tests bench routes` measures 0.5 s on an idle host; heartbeat Leases alone would take 25
+/// s.
+const MAX_OUTAGE: Duration = Duration::from_secs(3);
+const QUIET_PERIOD: Duration = Duration::from_secs(1);
 
 impl Routed {
-    /// Three nodes on subnets of their own, which find the router by their default routes. The client is on the LAN.
+    /// Creates three nodes on separate subnets that peer with their default gateway. The client is on the LAN.
     pub(crate) fn on_subnets(run: RunId) -> anyhow::Result<Self> {
         let mut cluster = Cluster::without_agents(run, Shape::default())?;
         (1..=3).try_for_each(|node| cluster.route_node(node))?;
@@ -32,12 +33,12 @@ impl Routed {
         Ok(routed)
     }
 
-    /// Waits until the router's BFD and each node hear the nodes' programs: only then can they notice a death.
+    /// Waits until BFD and the failure detector monitor every node, so that both can detect a failure.
     pub(crate) fn wait_watched(&self) -> anyhow::Result<()> {
         let count = self.cluster.agents.len();
         wait_for("all BFD sessions are up", WITHIN, || Ok(Router::bfd_sessions_of_frr(&self.cluster.lab)? == count))?;
         self.cluster.agents.values().try_for_each(|agent| {
-            wait_for("a node hears the others' programs", WITHIN, || {
+            wait_for("the node reports all datapaths as alive", WITHIN, || {
                 let status = agent.json("status")?;
                 Ok(status["nodes"].as_array().is_some_and(|nodes| nodes.iter().all(|node| node["dataPath"] == "alive")))
             })
@@ -56,11 +57,11 @@ pub(super) fn dead_node(scope: &mut Scope) -> anyhow::Result<()> {
     routed.wait_next_hops(to.ip(), &[1, 3])?;
     let made = prober.made();
     wait_for("new connections work again", WITHIN, || {
-        Ok(prober.made() > made + 50 && prober.last_lost().is_none_or(|at| at.elapsed() > 2 * CALM))
+        Ok(prober.made() > made + 50 && prober.last_lost().is_none_or(|at| at.elapsed() > 2 * QUIET_PERIOD))
     })?;
     let requests = prober.finish()?;
-    let outage = requests.longest_trouble(CALM);
+    let outage = requests.longest_disruption(QUIET_PERIOD);
     eprintln!("new connections failed for {} ms", outage.as_millis());
-    ensure!(outage < OUTAGE, "new connections failed for {outage:?}: {}", requests.summary());
+    ensure!(outage < MAX_OUTAGE, "new connections failed for {outage:?}: {}", requests.summary());
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Which nodes tell a router of an address.
+//! Selection of the nodes that advertise a VIP.
 
 use std::{net::IpAddr, time::Duration};
 
@@ -22,13 +22,13 @@ pub(super) fn chosen(scope: &mut Scope) -> anyhow::Result<()> {
     let vip = to.ip();
     routed.wait_next_hops(vip, &[1, 2, 3])?;
 
-    // Clients on the LAN reach the same address by ARP.
+    // Clients on the LAN reach the same VIP through ARP.
     let lan = routed.cluster.lab.client();
     lan.ip(&["route add 10.77.0.0/24 dev eth0".to_owned()])?;
     wait_for("a client on the LAN is served", WITHIN, || fetch(lan, to, SOON).map(|_| true))?;
-    let IpAddr::V4(ip) = vip else { anyhow::bail!("{vip} has no ARP") };
+    let IpAddr::V4(ip) = vip else { anyhow::bail!("{vip} is not an IPv4 address") };
     let answers = arp_answers(lan, ip, Duration::from_millis(300))?;
-    ensure!(answers.len() == 1, "{vip} is at {answers:?}");
+    ensure!(answers.len() == 1, "expected one ARP reply for {vip}, got {answers:?}");
     routed.wait_answer(vip)?;
 
     let api = routed.cluster.api();
@@ -56,7 +56,7 @@ pub(super) fn chosen(scope: &mut Scope) -> anyhow::Result<()> {
 
     api.delete(Kind::BgpAdvertisement, None, "all")?;
     routed.wait_next_hops(vip, &[])?;
-    let output = routed.cluster.agents["n1"].exec(&["explain", "--quiet", "--all", &vip.to_string()])?;
-    ensure!(String::from_utf8_lossy(&output.stdout).contains("no router is told of it by BGP"), "{output:?}");
+    let output = routed.cluster.agents["n1"].exec(&["explain", "--quiet", "--output", "json", &vip.to_string()])?;
+    ensure!(String::from_utf8_lossy(&output.stdout).contains("BgpNotSelected"), "{output:?}");
     Ok(())
 }

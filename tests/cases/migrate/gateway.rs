@@ -1,6 +1,7 @@
-//! Gateways while their cluster moves over from Cilium, and a client that asks for them all the time.
+//! Migrates Gateways from Cilium while clients connect to them continuously.
 //!
-//! With Cilium, every node serves the address, and the holder of its Lease answers ARP for it. Here the nodes' kernels do both.
+//! With Cilium, every node serves the IP, and the holder of its Lease answers ARP. The nodes' kernels simulate both
+//! here.
 
 use std::{net::Ipv4Addr, time::Duration};
 
@@ -8,7 +9,7 @@ use anyhow::{Context, ensure};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
-use super::{WITHIN, install, left::cilium, restart_agents, split_after};
+use super::{WITHIN, install, installation::cilium, restart_agents, split_after};
 use crate::{
     cases::cilium_gateway::{Slice, gateway_labels},
     cluster::{Cluster, pool_address},
@@ -26,33 +27,38 @@ use crate::{
     wait::wait_for,
 };
 
-/// The node on which Cilium announces them all. An election would give it two at most.
+/// The node on which Cilium announces all Gateways. An election would give it at most two of them.
 const HOLDER: u8 = 1;
-/// Less than a client's second try takes, so that one lost packet counts.
-const PATIENCE: Duration = Duration::from_millis(900);
-/// Nodes drop segments of unknown connections for 8 s after a Service's tables have changed. The reset comes at the client's next try.
+/// Shorter than the initial SYN retransmission timeout, so that a single lost packet fails the test.
+const MAX_DELAY: Duration = Duration::from_millis(900);
+/// Nodes drop segments of unknown connections for 8 s after a Service's tables change. The client's next retransmission
+/// then gets the reset.
 const RESET_WITHIN: Duration = Duration::from_secs(20);
-const PACE: Duration = Duration::from_millis(40);
+const PROBE_INTERVAL: Duration = Duration::from_millis(40);
 const CONNECTIONS: usize = 20;
 
-pub(super) fn move_over(scope: &mut Scope) -> anyhow::Result<()> {
+pub(super) fn migrate(scope: &mut Scope) -> anyhow::Result<()> {
     let mut cluster = Cluster::without_agents(scope.run, Shape { nodes: 3, clients: 1 })?;
     let terminal = install(&cluster, &cilium())?;
-    let ciliums = [12, 13, 14].map(pool_address);
+    let cilium_ips = [12, 13, 14].map(pool_address);
     let envoys = pool_address(15);
-    let _envoys = as_cilium_serves(&cluster, &[&ciliums[..], &[envoys]].concat())?;
-    ciliums.iter().zip(Slice::ALL).try_for_each(|(address, slice)| gateway_of_cilium(&cluster, *address, slice))?;
+    let _envoys = simulate_cilium(&cluster, &[&cilium_ips[..], &[envoys]].concat())?;
+    cilium_ips
+        .iter()
+        .zip(Slice::ALL)
+        .try_for_each(|(address, slice)| create_cilium_gateway(&cluster, *address, slice))?;
     service(&cluster, "envoy-home", json!({"gateway.envoyproxy.io/owning-gateway-name": "home"}), envoys)?;
     let pods = cluster.add_pods(&[2, 3])?;
     cluster.set_pods("envoy-home", &pods)?;
     cluster.restart_agents(&[])?;
 
-    let clients: anyhow::Result<Vec<_>> = ciliums.iter().map(|address| Client::start(&cluster, *address)).collect();
-    let (clients, of_envoy) = (clients?, Client::start(&cluster, envoys)?);
-    let open = |address: &Ipv4Addr| Held::open(cluster.lab.client(), (*address, 80).into(), CONNECTIONS, PACE * 5);
-    let held: Vec<Held> = ciliums.iter().map(open).collect::<anyhow::Result<_>>()?;
+    let clients: anyhow::Result<Vec<_>> = cilium_ips.iter().map(|address| Client::start(&cluster, *address)).collect();
+    let (clients, envoy_client) = (clients?, Client::start(&cluster, envoys)?);
+    let open =
+        |address: &Ipv4Addr| Held::open(cluster.lab.client(), (*address, 80).into(), CONNECTIONS, PROBE_INTERVAL * 5);
+    let held: Vec<Held> = cilium_ips.iter().map(open).collect::<anyhow::Result<_>>()?;
 
-    let watch = watch_addresses(&cluster, &terminal, &format!("cilium-gateway-{}", name_of(ciliums[0])))?;
+    let watch = watch_addresses(&cluster, &terminal, &format!("cilium-gateway-{}", name_of(cilium_ips[0])))?;
 
     let block = FROM_CILIUM_WITH_GATEWAYS.text()?;
     let (until_set, rest) = split_after(&block, "set env ds/announcer")?;
@@ -61,10 +67,10 @@ pub(super) fn move_over(scope: &mut Scope) -> anyhow::Result<()> {
     terminal.run(rest)?;
     set_announced_by_cilium(&cluster, false)?;
 
-    for address in ciliums.into_iter().chain([envoys]) {
+    for address in cilium_ips.into_iter().chain([envoys]) {
         let leader = cluster.node(&cluster.leader(address)?)?;
         ensure!(address == envoys || leader.number == HOLDER, "{address} has moved to {}", leader.name);
-        wait_for("announcer's leader alone answers ARP", WITHIN, || {
+        wait_for("only announcer's leader answers ARP", WITHIN, || {
             let answers = arp_answers(cluster.lab.client(), address, Duration::from_millis(300))?;
             Ok(!answers.is_empty() && answers.iter().all(|answer| answer.sender_mac == leader.mac))
         })?;
@@ -77,21 +83,21 @@ pub(super) fn move_over(scope: &mut Scope) -> anyhow::Result<()> {
         let (reset, summary) = client.finish()?;
         ensure!(reset == 0, "{summary}");
     }
-    // Its connections go to the pods from now on, and those do not know the ones that were open.
-    let (_, summary) = of_envoy.finish()?;
+    // Envoy Gateway's traffic now goes to its pods, which reset the connections that were open before.
+    let (_, summary) = envoy_client.finish()?;
     scope.note(format!("Cilium's Gateways lost nothing; Envoy Gateway: {summary}"));
 
     let shown = watch.log();
-    ensure!(shown.lines().count() > 1, "the watch has not seen announcer write: {shown}");
-    ensure!(shown.lines().all(|line| line == ciliums[0].to_string()), "the Service's addresses were {shown:?}");
+    ensure!(shown.lines().count() > 1, "the watch saw no update from announcer: {shown}");
+    ensure!(shown.lines().all(|line| line == cilium_ips[0].to_string()), "the Service's addresses were {shown:?}");
 
-    // The other policies are applied now, so another node can take over.
+    // The remaining policies are now applied, so the Gateway can fail over.
     let holder = cluster.lab.node(HOLDER).name.clone();
     cluster.api().delete(Kind::Node, None, &holder)?;
-    wait_for("another node leads the Gateway", WITHIN, || Ok(cluster.leader(ciliums[0])? != holder))
+    wait_for("another node is the Gateway's leader", WITHIN, || Ok(cluster.leader(cilium_ips[0])? != holder))
 }
 
-/// Prints a Service's addresses at each change.
+/// Starts a process that prints the Service's IPs whenever the Service changes.
 fn watch_addresses(cluster: &Cluster, terminal: &Terminal, service: &str) -> anyhow::Result<Process> {
     let template = r#"{.status.loadBalancer.ingress[*].ip}{"\n"}"#;
     let command = terminal.command(&format!("exec kubectl get service {service} -w -o jsonpath='{template}'"))?;
@@ -100,8 +106,8 @@ fn watch_addresses(cluster: &Cluster, terminal: &Terminal, service: &str) -> any
     Ok(watch)
 }
 
-/// Has every node serve these addresses, and the holder answer ARP for them.
-fn as_cilium_serves(cluster: &Cluster, addresses: &[Ipv4Addr]) -> anyhow::Result<Vec<Process>> {
+/// Makes every node serve these IPs, and only the Lease holder answer ARP for them.
+fn simulate_cilium(cluster: &Cluster, addresses: &[Ipv4Addr]) -> anyhow::Result<Vec<Process>> {
     cluster.api().apply(&json!({
         "apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "cilium-config", "namespace": "kube-system"},
         "data": {"enable-l2-announcements": "true"},
@@ -109,7 +115,8 @@ fn as_cilium_serves(cluster: &Cluster, addresses: &[Ipv4Addr]) -> anyhow::Result
     let mut envoys = Vec::new();
     for node in &cluster.lab.nodes {
         node.namespace.sysctl("ipv4/conf/eth0/arp_ignore", "1")?;
-        // Else a node's own requests would tell the LAN that it has the address.
+        // Otherwise, the node's own ARP requests would use the VIP as their sender address and update the clients'
+        // caches.
         node.namespace.sysctl("ipv4/conf/eth0/arp_announce", "2")?;
         let routes: Vec<String> = addresses.iter().map(|address| format!("route add local {address} dev lo")).collect();
         node.namespace.ip(&routes)?;
@@ -126,7 +133,7 @@ fn set_announced_by_cilium(cluster: &Cluster, is_announced: bool) -> anyhow::Res
     cluster.lab.node(HOLDER).namespace.sysctl("ipv4/conf/eth0/arp_ignore", if is_announced { "0" } else { "1" })
 }
 
-/// A Service with the address that Cilium gave it, and its Lease (Cilium 1.18, pkg/l2announcer).
+/// Creates a Service with a Cilium-assigned IP, and its Lease (Cilium 1.18, pkg/l2announcer).
 fn service(cluster: &Cluster, name: &str, labels: Value, address: Ipv4Addr) -> anyhow::Result<()> {
     let api = cluster.api();
     let mut service = objects::service(name);
@@ -142,20 +149,20 @@ fn service(cluster: &Cluster, name: &str, labels: Value, address: Ipv4Addr) -> a
     .map(drop)
 }
 
-/// The name of the Gateway that has this address.
+/// Returns the name of the Gateway with this IP.
 fn name_of(address: Ipv4Addr) -> String {
     format!("home-{}", address.octets()[3])
 }
 
 /// Creates the Service, Lease and EndpointSlice of a Cilium Gateway.
-fn gateway_of_cilium(cluster: &Cluster, address: Ipv4Addr, slice: Slice) -> anyhow::Result<()> {
+fn create_cilium_gateway(cluster: &Cluster, address: Ipv4Addr, slice: Slice) -> anyhow::Result<()> {
     let gateway = name_of(address);
     let name = format!("cilium-gateway-{gateway}");
     service(cluster, &name, gateway_labels(&gateway), address)?;
     slice.write(cluster, &name, gateway_labels(&gateway))
 }
 
-/// Asks for an address by ARP, and connects to it, again and again.
+/// A client that continuously sends ARP requests for an IP and opens connections to it.
 struct Client {
     address: Ipv4Addr,
     prober: Prober,
@@ -167,26 +174,29 @@ impl Client {
         let client = cluster.lab.client();
         cluster.wait_served(address)?;
         let mut arping = client.command("arping");
-        arping.args(["-i", "eth0", "-W", &PACE.as_secs_f64().to_string(), &address.to_string()]);
+        arping.args(["-i", "eth0", "-W", &PROBE_INTERVAL.as_secs_f64().to_string(), &address.to_string()]);
         let arping = Process::start(cluster.lab.run, &format!("arping-{address}"), arping)?;
-        Ok(Self { address, prober: Prober::start(client, (address, 80).into(), PACE, RESET_WITHIN), arping })
+        Ok(Self { address, prober: Prober::start(client, (address, 80).into(), PROBE_INTERVAL, RESET_WITHIN), arping })
     }
 
-    /// Fails if ARP was silent, or a new connection failed. Gives the number of those that were reset half way, and a summary.
+    /// Stops the client, and returns the number of connections that were reset in flight and a summary. Fails if an ARP
+    /// request went unanswered or a new connection failed.
     fn finish(mut self) -> anyhow::Result<(usize, String)> {
         let report = self.prober.finish()?;
         let lost = report.lost();
         let are_reset = lost.iter().all(|probe| probe.result.as_ref().is_err_and(|why| why.contains("reset")));
-        let are_at_once = lost.first().zip(lost.last()).is_none_or(|(first, last)| last.begun - first.begun < PATIENCE);
-        let are_prompt = report.probes.iter().all(|probe| probe.result.is_err() || probe.took < PATIENCE);
+        let are_at_once =
+            lost.first().zip(lost.last()).is_none_or(|(first, last)| last.begun - first.begun < MAX_DELAY);
+        let are_prompt = report.probes.iter().all(|probe| probe.result.is_err() || probe.took < MAX_DELAY);
         ensure!(are_reset && are_at_once && are_prompt, "requests to {} failed: {}", self.address, report.summary());
         self.arping.signal(Signal::SIGINT)?;
         self.arping.wait(WITHIN)?;
         let log = self.arping.log();
-        let counts = log.lines().find(|line| line.contains("packets transmitted")).context("arping counts nothing")?;
+        let counts =
+            log.lines().find(|line| line.contains("packets transmitted")).context("arping printed no statistics")?;
         let numbers: Vec<usize> = counts.split_whitespace().filter_map(|word| word.parse().ok()).collect();
-        // The last answer may be under way.
-        ensure!(matches!(numbers[..], [asked, answered, ..] if answered > 0 && answered + 1 >= asked), "ARP: {counts}");
+        // The last reply may still be in flight.
+        ensure!(matches!(numbers[..], [sent, answered, ..] if answered > 0 && answered + 1 >= sent), "ARP: {counts}");
         Ok((lost.len(), format!("{}: {}", self.address, report.summary())))
     }
 }

@@ -1,14 +1,14 @@
-//! A cluster that another load balancer served, and the commands of deploy/move-over.md: there and back.
+//! Runs the migration and rollback commands of docs/guides/migrate*.md on a cluster that another load balancer served.
 
 mod gateway;
-mod left;
+mod installation;
 
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 
-use self::left::{Left, Old, cilium, definition, kube_vip, metallb};
+use self::installation::{ExistingService, Installation, cilium, definition, kube_vip, metallb};
 use crate::{
     cluster::{Cluster, agent, pool_address},
     kube::{
@@ -26,8 +26,9 @@ use crate::{
 
 const WITHIN: Duration = Duration::from_secs(30);
 
-/// No pod runs here and no chart is installed. The plugin's commands go to the program, and Helm keeps each value in a file.
-const STAND_INS: &str = r#"
+/// Shell stubs for a cluster without pods or charts. Plugin commands run the binary directly, and `helm` records each
+/// value in a file.
+const STUBS: &str = r#"
 kubectl() {
     case "$*" in
         "announcer "*) shift; "$program" "$@" ;;
@@ -46,60 +47,52 @@ helm() {
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(
-            Suite::Lab,
-            "a_cluster_moves_over_from_cilium_and_back_and_no_service_changes_its_address",
-            |scope| move_over(scope, &cilium()),
-        )
+        Case::new(Suite::Lab, "migration_from_cilium_and_rollback_keep_service_ips", |scope| migrate(scope, &cilium()))
+            .limit(180),
+        Case::new(Suite::Lab, "migration_from_metallb_and_rollback_keep_service_ips", |scope| {
+            migrate(scope, &metallb())
+        })
         .limit(180),
-        Case::new(
-            Suite::Lab,
-            "a_cluster_moves_over_from_metallb_and_back_and_no_service_changes_its_address",
-            |scope| move_over(scope, &metallb()),
-        )
+        Case::new(Suite::Lab, "migration_from_kube_vip_and_rollback_keep_service_ips", |scope| {
+            migrate(scope, &kube_vip())
+        })
         .limit(180),
-        Case::new(
-            Suite::Lab,
-            "a_cluster_moves_over_from_kube_vip_and_back_and_no_service_changes_its_address",
-            |scope| move_over(scope, &kube_vip()),
-        )
-        .limit(180),
-        Case::new(Suite::Lab, "gateways_move_over_from_cilium_without_a_gap", gateway::move_over).limit(180),
-        Case::new(Suite::Lab, "a_cluster_moves_over_from_k3s_servicelb_to_addresses_of_a_pool", from_k3s),
+        Case::new(Suite::Lab, "cilium_gateways_migrate_without_interruption", gateway::migrate).limit(180),
+        Case::new(Suite::Lab, "migration_from_k3s_servicelb_assigns_pool_ips", from_k3s),
         Case::new(Suite::Lab, "migration_from_cilium_applies_bgp_sessions_before_its_speaker_stops", cilium_bgp),
         Case::new(Suite::Lab, "migration_from_metallb_applies_bgp_sessions_before_its_speaker_stops", metallb_bgp),
     ]
 }
 
-/// A load balancer's commands in three parts: until announcer's objects are applied, until the agents have their settings, and the rest.
-fn commands(left: &Left) -> anyhow::Result<[String; 3]> {
-    let block = left.steps[0].text()?;
+/// Splits the migration commands into three parts: applying announcer's objects, configuring the agents, and the rest.
+fn commands(installation: &Installation) -> anyhow::Result<[String; 3]> {
+    let block = installation.steps[0].text()?;
     let (convert, rest) = split_after(&block, "kubectl apply")?;
     let (take_over, finish) = split_after(rest, "set env ds/announcer")?;
     Ok([convert, take_over, finish].map(str::to_owned))
 }
 
-/// Commands up to the end of the first line with these words, and the rest.
+/// Splits `block` after the first line that contains `words`.
 fn split_after<'b>(block: &'b str, words: &str) -> anyhow::Result<(&'b str, &'b str)> {
     let start = block.find(words).with_context(|| format!("no {words:?} in {block}"))?;
     Ok(block.split_at(start + block[start..].find('\n').unwrap_or_default()))
 }
 
-/// Puts the other load balancer's objects into the cluster, and gives the operator's terminal.
-fn install(cluster: &Cluster, left: &Left) -> anyhow::Result<Terminal> {
+/// Creates the other load balancer's objects, and returns the operator's terminal.
+fn install(cluster: &Cluster, installation: &Installation) -> anyhow::Result<Terminal> {
     let mut terminal = Terminal::new(cluster)?;
-    terminal.prelude = format!("program='{}'{STAND_INS}", agent::binary()?.canonicalize()?.display());
-    for (name, items) in [("installed.json", &left.definitions), ("theirs.json", &left.objects)] {
+    terminal.prelude = format!("program='{}'{STUBS}", agent::binary()?.canonicalize()?.display());
+    for (name, items) in [("installed.json", &installation.definitions), ("theirs.json", &installation.objects)] {
         terminal.write(name, &json!({"apiVersion": "v1", "kind": "List", "items": items}).to_string())?;
-        wait_for("the API server takes its objects", WITHIN, || {
+        wait_for("the API server accepts the objects", WITHIN, || {
             terminal.run(&format!("kubectl apply --server-side -f {name}")).map(|_| true)
         })?;
     }
-    left.services.iter().try_for_each(|old| old.create(cluster))?;
+    installation.services.iter().try_for_each(|old| old.create(cluster))?;
     Ok(terminal)
 }
 
-/// The other load balancer's objects, and the values by which a part of it is switched off.
+/// Returns the other load balancer's configuration: its objects, and the Helm values that disable a feature.
 fn settings(terminal: &Terminal) -> anyhow::Result<String> {
     terminal.run(
         "kubectl get -f installed.json -f theirs.json --ignore-not-found -o jsonpath='{..spec}{..data}'
@@ -107,84 +100,90 @@ fn settings(terminal: &Terminal) -> anyhow::Result<String> {
     )
 }
 
-/// Starts the agents again, as their DaemonSet does for its new variables.
+/// Restarts the agents with the DaemonSet's new environment, as a rollout would.
 fn restart_agents(cluster: &mut Cluster, terminal: &Terminal, more: &[&str]) -> anyhow::Result<()> {
     let variables = terminal.run("kubectl -n announcer-system set env ds/announcer --list")?;
     let classless = variables.lines().find_map(|line| line.strip_prefix("ANNOUNCER_CLASSLESS="));
-    cluster.restart_agents(&[&["--classless", classless.context("the agents have no new variable")?], more].concat())
+    cluster.restart_agents(
+        &[&["--classless", classless.context("the DaemonSet does not set ANNOUNCER_CLASSLESS")?], more].concat(),
+    )
 }
 
-fn move_over(scope: &mut Scope, left: &Left) -> anyhow::Result<()> {
+fn migrate(scope: &mut Scope, installation: &Installation) -> anyhow::Result<()> {
     let mut cluster = Cluster::without_agents(scope.run, Shape { nodes: 2, clients: 1 })?;
-    let terminal = install(&cluster, left)?;
+    let terminal = install(&cluster, installation)?;
     let before = settings(&terminal)?;
-    let vips: Vec<String> = left.services.iter().map(|old| format!("{}/32 dev eth0", old.address)).collect();
+    let vips: Vec<String> = installation.services.iter().map(|old| format!("{}/32 dev eth0", old.address)).collect();
     let on_link = |what: &str| vips.iter().map(|vip| format!("addr {what} {vip}")).collect::<Vec<_>>();
-    if left.on_link {
+    if installation.on_link {
         cluster.lab.node(1).namespace.ip(&on_link("add"))?;
     }
 
-    // As the operator does it: install, read, apply, follow the steps.
+    // Follow the guide: install announcer, convert the objects, apply them, and run the printed steps.
     cluster.restart_agents(&[])?;
-    let [convert, take_over, finish] = commands(left)?;
+    let [convert, take_over, finish] = commands(installation)?;
     terminal.run(&convert)?;
-    let report: Value =
-        serde_json::from_slice(&cluster.announcer(&["migrate", "--from", left.from, "--output", "json"])?.stdout)?;
-    let made = report["objects"].as_array().into_iter().flatten().map(|object| &object["metadata"]["name"]);
-    ensure!(made.eq(left.made_of_it.iter()), "{report}");
+    let report: Value = serde_json::from_slice(
+        &cluster.announcer(&["migrate", "--from", installation.from, "--output", "json"])?.stdout,
+    )?;
+    let generated = report["objects"].as_array().into_iter().flatten().map(|object| &object["metadata"]["name"]);
+    ensure!(generated.eq(installation.expected_objects.iter()), "{report}");
     terminal.run(&edits(&report).join("\n"))?;
-    let classes: Vec<&str> = left.services.iter().filter_map(|old| old.class).collect();
+    let classes: Vec<&str> = installation.services.iter().filter_map(|old| old.class).collect();
     let classes = classes.join(",");
     ensure!(report["steps"].to_string().contains(&format!("ANNOUNCER_CLASSES={classes} ")), "{report}");
     terminal.run(&take_over)?;
     restart_agents(&mut cluster, &terminal, &["--classes", &classes])?;
-    wait_for("every address is claimed for its Service", WITHIN, || {
-        left.services.iter().try_fold(true, |all, old| Ok(all && is_claimed(&cluster, old)?))
+    wait_for("announcer has adopted the IP of every Service", WITHIN, || {
+        installation.services.iter().try_fold(true, |all, old| Ok(all && is_claimed(&cluster, old)?))
     })?;
 
-    // The other is gone.
-    if left.on_link {
+    // Remove the other load balancer.
+    if installation.on_link {
         cluster.lab.node(1).namespace.ip(&on_link("del"))?;
     }
     terminal.run(&finish)?;
-    ensure!(settings(&terminal)? != before, "the other load balancer is as it was");
+    ensure!(settings(&terminal)? != before, "the other load balancer's configuration did not change");
     let pods = cluster.add_pods(&[1, 2])?;
-    for old in &left.services {
+    for old in &installation.services {
         cluster.set_pods(old.name, &pods)?;
         cluster.wait_served(old.address).with_context(|| format!("Service {}", old.name))?;
     }
-    // By the default for Services without class they are announcer's own by now.
+    // With the other allocator gone, the default `--classless auto` serves Services without a class.
     cluster.restart_agents(&["--classes", &classes])?;
     let mut new = objects::service("new");
     new["spec"]["loadBalancerClass"] = Value::Null;
     cluster.api().apply(&new)?;
     cluster.address("new", WITHIN)?;
-    for old in &left.services {
+    for old in &installation.services {
         ensure!(is_claimed(&cluster, old)?, "Service {} has lost {}", old.name, old.address);
         let events = cluster.events_about(old.name)?;
         ensure!(!events.iter().any(|(_, reason, _)| reason == "AddressReleased"), "{events:?}");
         let service = cluster.api().get(Kind::Service, Some(NAMESPACE), old.name)?.context("the Service is gone")?;
-        ensure!(service["metadata"]["finalizers"].is_null(), "who removes the finalizer? {service}");
+        ensure!(
+            service["metadata"]["finalizers"].is_null(),
+            "the old load balancer's finalizer was not removed: {service}"
+        );
         cluster.wait_served(old.address)?;
     }
-    go_back(&mut cluster, &terminal, left)?;
+    roll_back(&mut cluster, &terminal, installation)?;
     let after = settings(&terminal)?;
-    ensure!(after == before, "the other load balancer had {before}\nand has {after}");
+    ensure!(after == before, "the rollback did not restore the configuration; before: {before}\nafter: {after}");
     Ok(())
 }
 
-fn go_back(cluster: &mut Cluster, terminal: &Terminal, left: &Left) -> anyhow::Result<()> {
+fn roll_back(cluster: &mut Cluster, terminal: &Terminal, installation: &Installation) -> anyhow::Result<()> {
     cluster.api().apply(&objects::service("own"))?;
     let without_class = json!({"spec": {"loadBalancerClass": null}});
     let changed = cluster.api().merge(Kind::Service, (Some(NAMESPACE), "own"), without_class, false);
-    ensure!(changed.is_err(), "a Service can lose its class, and the page says that it cannot");
-    terminal.run(&left.steps[1].text()?)?;
-    let said = terminal.run(&STOP_AGENTS.text()?)?;
-    ensure!(said.lines().filter(|line| line.contains('/')).eq(["default/own"]), "{said}");
-    // What kubelets do when the DaemonSet is gone.
+    ensure!(changed.is_err(), "loadBalancerClass could be removed, but the docs say that it is immutable");
+    terminal.run(&installation.steps[1].text()?)?;
+    let stdout = terminal.run(&STOP_AGENTS.text()?)?;
+    ensure!(stdout.lines().filter(|line| line.contains('/')).eq(["default/own"]), "{stdout}");
+    // Stop the agents, as the kubelets would after the DaemonSet is deleted.
     cluster.agents.values_mut().try_for_each(|agent| agent.terminate(WITHIN).map(drop))?;
-    for old in &left.services {
-        cluster.wait_served(old.address).context("after the agents have ended")?;
+    for old in &installation.services {
+        cluster.wait_served(old.address).context("after the agents exited")?;
         ensure!(cluster.addresses(old.name)? == [old.address], "Service {} has lost {}", old.name, old.address);
     }
     Ok(())
@@ -201,15 +200,14 @@ fn from_k3s(scope: &mut Scope) -> anyhow::Result<()> {
     let terminal = Terminal::new(&cluster)?;
     terminal.run(&FROM_K3S.text()?)?;
     restart_agents(&mut cluster, &terminal, &[])?;
-    wait_for("the Service has the pool's address and no other", WITHIN, || {
-        Ok(cluster.addresses("web")? == [pool_address(0)])
-    })?;
+    wait_for("the Service has only the pool's IP", WITHIN, || Ok(cluster.addresses("web")? == [pool_address(0)]))?;
     let pods = cluster.add_pods(&[1])?;
     cluster.set_pods("web", &pods)?;
     cluster.wait_served(pool_address(0))
 }
 
-/// Stands in for an API server that only BGP advertises: the old speaker may stop only if announcer's sessions exist.
+/// Simulates an API server that only BGP advertises: stopping the old speaker fails unless announcer's sessions are
+/// configured.
 const NEEDS_SESSIONS: &str = r#"
 eval "unchecked_$(declare -f helm)"
 helm() {
@@ -221,16 +219,16 @@ helm() {
 
 fn metallb_bgp(scope: &mut Scope) -> anyhow::Result<()> {
     let cluster = Cluster::without_agents(scope.run, Shape { nodes: 1, clients: 1 })?;
-    let mut left = metallb();
-    left.definitions.push(definition("metallb.io", &["v1beta2"], "BGPPeer", true));
-    left.objects.push(json!({
+    let mut installation = metallb();
+    installation.definitions.push(definition("metallb.io", &["v1beta2"], "BGPPeer", true));
+    installation.objects.push(json!({
         "apiVersion": "metallb.io/v1beta2", "kind": "BGPPeer", "metadata": {"name": "lan", "namespace": "metallb-system"},
         "spec": {"myASN": 64_513, "peerASN": 64_512, "peerAddress": "10.25.150.1"},
     }));
-    let mut terminal = install(&cluster, &left)?;
+    let mut terminal = install(&cluster, &installation)?;
     terminal.prelude += NEEDS_SESSIONS;
     let before = settings(&terminal)?;
-    terminal.run(&[left.steps[0].text()?, left.steps[1].text()?].concat())?;
+    terminal.run(&[installation.steps[0].text()?, installation.steps[1].text()?].concat())?;
     let after = settings(&terminal)?;
     ensure!(after == before, "MetalLB had {before}\nand has {after}");
     Ok(())
@@ -238,7 +236,7 @@ fn metallb_bgp(scope: &mut Scope) -> anyhow::Result<()> {
 
 fn cilium_bgp(scope: &mut Scope) -> anyhow::Result<()> {
     let cluster = Cluster::without_agents(scope.run, Shape { nodes: 1, clients: 1 })?;
-    let mut left = cilium();
+    let mut installation = cilium();
     let peer = json!({"name": "router", "peerASN": 64_512, "peerAddress": "10.25.150.1"});
     let services =
         json!({"advertisementType": "Service", "service": {"addresses": ["LoadBalancerIP"]}, "selector": {}});
@@ -247,28 +245,32 @@ fn cilium_bgp(scope: &mut Scope) -> anyhow::Result<()> {
         ("CiliumBGPClusterConfig", json!({"bgpInstances": [{"name": "main", "localASN": 64_513, "peers": [peer]}]})),
         ("CiliumBGPAdvertisement", json!({"advertisements": [services]})),
     ] {
-        left.definitions.push(definition("cilium.io", &["v2"], kind, false));
-        left.objects
+        installation.definitions.push(definition("cilium.io", &["v2"], kind, false));
+        installation
+            .objects
             .push(json!({"apiVersion": "cilium.io/v2", "kind": kind, "metadata": {"name": "lan"}, "spec": spec}));
         kinds += &format!("{}s,", kind.to_lowercase());
     }
-    let mut terminal = install(&cluster, &left)?;
+    let mut terminal = install(&cluster, &installation)?;
     terminal.prelude += NEEDS_SESSIONS;
     let before = settings(&terminal)?;
-    let [convert, take_over, finish] = commands(&left)?;
+    let [convert, take_over, finish] = commands(&installation)?;
     let convert = convert.replace("kubectl get ", &format!("kubectl get {kinds}"));
     terminal.run(&(convert + &take_over))?;
-    let made = |kind| cluster.api().list(kind, None).map(|all| all.len());
-    ensure!(made(Kind::BgpAdvertisement)? == 1 && made(Kind::BgpCluster)? == 0, "the first step applies other objects");
+    let generated = |kind| cluster.api().list(kind, None).map(|all| all.len());
+    ensure!(
+        generated(Kind::BgpAdvertisement)? == 1 && generated(Kind::BgpCluster)? == 0,
+        "the first step must apply the advertisement, but not the sessions"
+    );
     terminal.run(&(finish + &BGP_LAST.text()?))?;
 
-    terminal.run(&[BACK_WITH_BGP.text()?, left.steps[1].text()?, STOP_AGENTS.text()?].concat())?;
+    terminal.run(&[BACK_WITH_BGP.text()?, installation.steps[1].text()?, STOP_AGENTS.text()?].concat())?;
     let after = settings(&terminal)?;
     ensure!(after == before, "Cilium had {before}\nand has {after}");
     Ok(())
 }
 
-/// The commands by which Services are told what announcer needs.
+/// Returns the commands in the report that annotate or patch Services.
 fn edits(report: &Value) -> Vec<String> {
     let steps = report["steps"].as_array().into_iter().flatten();
     let commands = steps.flat_map(|step| step["commands"].as_array().into_iter().flatten()).filter_map(Value::as_str);
@@ -278,8 +280,8 @@ fn edits(report: &Value) -> Vec<String> {
         .collect()
 }
 
-/// Whether the Service shows its old address, and only that, and announcer has it in its books.
-fn is_claimed(cluster: &Cluster, old: &Old) -> anyhow::Result<bool> {
+/// Returns whether announcer has adopted the Service's IP. Fails if the Service's IPs have changed.
+fn is_claimed(cluster: &Cluster, old: &ExistingService) -> anyhow::Result<bool> {
     let shown = cluster.addresses(old.name)?;
     ensure!(shown == [old.address], "Service {} had {} and has {shown:?}", old.name, old.address);
     let satisfied = cluster.condition(old.name)?.is_some_and(|(status, ..)| status == "True");

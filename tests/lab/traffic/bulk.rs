@@ -1,4 +1,4 @@
-//! Big transfers of a stream that both ends can make, compared by SHA-256.
+//! Bulk transfers of a deterministic byte stream, verified with SHA-256.
 
 use std::{
     fmt::Write as _,
@@ -14,10 +14,10 @@ use crate::lab::Namespace;
 
 const BLOCK: usize = 1 << 16;
 
-/// A transfer that is done.
+/// A completed transfer.
 #[derive(Debug)]
 pub struct Transfer {
-    /// SHA-256 of what was sent, and of what arrived.
+    /// SHA-256 of the data sent; `received` is that of the data that arrived.
     pub sent: String,
     pub received: String,
     pub took: Duration,
@@ -28,7 +28,7 @@ pub fn download(from: &Namespace, to: SocketAddr, count: u64) -> anyhow::Result<
     Download::open(from, to)?.finish(count)
 }
 
-/// An open connection that has asked for nothing yet.
+/// An open connection on which no request has been sent yet.
 #[derive(Debug)]
 pub struct Download(TcpStream);
 
@@ -37,7 +37,7 @@ impl Download {
         from.run(|| Ok(Self(connect(to)?)))
     }
 
-    /// Fetches `count` bytes by it.
+    /// Downloads `count` bytes over the connection.
     pub fn finish(mut self, count: u64) -> anyhow::Result<Transfer> {
         let begun = Instant::now();
         write!(self.0, "GET /bytes/{count} HTTP/1.1\r\n\r\n")?;
@@ -65,7 +65,7 @@ pub fn upload(from: &Namespace, to: SocketAddr, count: u64) -> anyhow::Result<Tr
     })
 }
 
-/// SHA-256 of all that `reader` gives, in hexadecimal digits.
+/// Returns the hexadecimal SHA-256 of everything read from `reader`.
 pub(super) fn hash(reader: &mut impl Read) -> std::io::Result<String> {
     let mut hasher = Sha256::new();
     let mut buffer = vec![0; BLOCK];
@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_streams_hash_does_not_depend_on_how_it_is_read() {
+    fn stream_hash_is_independent_of_read_size() {
         let mut bytes = Vec::new();
         write_stream(&mut bytes, 200_000).unwrap();
         assert_eq!(hash(&mut bytes.as_slice()).unwrap(), expected(200_000).unwrap());

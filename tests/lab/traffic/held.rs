@@ -19,27 +19,27 @@ use tokio::{
 use super::{Stop, block_on};
 use crate::{lab::Namespace, wait::wait_for};
 
-/// How long a numbered message may take before its connection counts as broken: longer than any retransmission that a
-/// short loss needs.
-const PATIENCE: Duration = Duration::from_secs(20);
-/// Connections that are being opened at once: a pod on an emulated processor has no room for a thousand that wait to be
-/// accepted, and a client that is turned away tries again after ever longer times.
-const OPENING: usize = 100;
-/// How soon a connection that rests sees that it is enough.
-const LOOK: Duration = Duration::from_secs(1);
+/// Time after which an unanswered message marks its connection as broken. It exceeds the retransmission delay after a
+/// brief loss.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
+/// Maximum number of concurrent connection attempts. More would overflow the accept queue of a pod on an emulated CPU
+/// and cause SYN backoff.
+const MAX_CONNECTING: usize = 100;
+/// Interval at which an idle connection checks for the stop signal.
+const STOP_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What a held connection does.
+/// The traffic pattern of a held connection.
 #[derive(Debug, Clone, Copy)]
-struct Manner {
-    /// Between a number and the next.
+struct Pattern {
+    /// Interval between messages.
     pace: Duration,
-    /// How long a number may take.
-    patience: Duration,
-    /// The pod sends the numbers, and the client only listens.
+    /// Timeout for each message.
+    timeout: Duration,
+    /// Whether the pod sends the messages and the client only receives.
     listens: bool,
 }
 
-/// Many TCP connections that stay open, each sending a number now and then and waiting for it to come back.
+/// A set of long-lived TCP connections, each periodically sending a sequence number and waiting for its echo.
 #[derive(Debug)]
 pub struct Held {
     stop: Stop,
@@ -51,16 +51,16 @@ pub struct Held {
 
 #[derive(Debug)]
 pub struct HeldReport {
-    /// Connections that worked to the end, for each pod.
+    /// Number of surviving connections per pod.
     pub whole: BTreeMap<String, usize>,
-    /// Why and after how many exchanges the others broke.
+    /// For each broken connection, the error and the number of completed exchanges.
     pub broken: Vec<String>,
-    /// Numbers that came back right, on all connections together.
+    /// Total number of successful exchanges.
     pub exchanged: u64,
 }
 
 impl HeldReport {
-    /// What broke but for the connections to these pods, which were to break.
+    /// Returns the broken connections, except those to these pods.
     #[must_use]
     pub fn broken_but_for(&self, pods: &[&str]) -> Vec<&str> {
         let is_theirs = |why: &str| pods.iter().any(|pod| why.contains(&format!(" to {pod}:")));
@@ -69,37 +69,42 @@ impl HeldReport {
 }
 
 impl Held {
-    /// Opens `count` connections to `to` and waits until every one has a pod.
+    /// Opens `count` connections to `to` and waits until each has reached a pod.
     pub fn open(from: &Namespace, to: SocketAddr, count: usize, pace: Duration) -> anyhow::Result<Self> {
-        Self::open_patiently(from, to, count, pace, PATIENCE)
+        Self::open_with_timeout(from, to, count, pace, REQUEST_TIMEOUT)
     }
 
-    /// The same with another patience than [`PATIENCE`].
-    pub fn open_patiently(
+    /// Like [`Self::open`], with a custom timeout.
+    pub fn open_with_timeout(
         from: &Namespace,
         to: SocketAddr,
         count: usize,
         pace: Duration,
-        patience: Duration,
+        timeout: Duration,
     ) -> anyhow::Result<Self> {
-        Self::start(from, to, count, Manner { pace, patience, listens: false })
+        Self::start(from, to, count, Pattern { pace, timeout, listens: false })
     }
 
-    /// Opens connections on which, after the client's first line, only the pod speaks.
+    /// Opens connections on which only the pod sends, after the client's first line.
     pub fn open_listening(from: &Namespace, to: SocketAddr, count: usize, pace: Duration) -> anyhow::Result<Self> {
-        Self::start(from, to, count, Manner { pace, patience: PATIENCE, listens: true })
+        Self::start(from, to, count, Pattern { pace, timeout: REQUEST_TIMEOUT, listens: true })
     }
 
-    fn start(from: &Namespace, to: SocketAddr, count: usize, manner: Manner) -> anyhow::Result<Self> {
+    fn start(from: &Namespace, to: SocketAddr, count: usize, pattern: Pattern) -> anyhow::Result<Self> {
         let stop = Stop::default();
         let (connected, exchanged) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
-        let (given_up, told) = watch::channel(BTreeSet::new());
-        let opening = Arc::new(Semaphore::new(OPENING));
-        let shared =
-            Shared { stop: stop.clone(), opening, connected: connected.clone(), exchanged: exchanged.clone(), told };
-        let thread = from.spawn(move || block_on(run(to, count, manner, shared)));
+        let (given_up, abandoned) = watch::channel(BTreeSet::new());
+        let opening = Arc::new(Semaphore::new(MAX_CONNECTING));
+        let shared = Shared {
+            stop: stop.clone(),
+            opening,
+            connected: connected.clone(),
+            exchanged: exchanged.clone(),
+            abandoned,
+        };
+        let thread = from.spawn(move || block_on(run(to, count, pattern, shared)));
         let held = Self { stop, connected, exchanged, given_up, thread };
-        wait_for(&format!("{count} connections to {to} are open"), manner.patience, || {
+        wait_for(&format!("{count} connections to {to} are open"), pattern.timeout, || {
             if held.thread.is_finished() {
                 bail!("the client ended early");
             }
@@ -108,51 +113,51 @@ impl Held {
         Ok(held)
     }
 
-    /// Opens connections that exchange one number and then are silent until the end.
+    /// Opens connections that do one exchange and then stay idle until [`Self::finish`].
     pub fn open_idle(from: &Namespace, to: SocketAddr, count: usize) -> anyhow::Result<Self> {
         Self::open(from, to, count, Duration::MAX)
     }
 
-    /// Numbers that came back so far.
+    /// Number of successful exchanges so far.
     #[must_use]
     pub fn exchanged(&self) -> u64 {
         self.exchanged.load(Ordering::Relaxed)
     }
 
-    /// Ends the connections to pods that are gone, which break instead of being waited for.
+    /// Fails the connections to these pods immediately, instead of waiting for their timeout.
     pub fn give_up(&self, pods: &[String]) {
         self.given_up.send_modify(|all| all.extend(pods.iter().cloned()));
     }
 
-    /// Lets every connection do one more exchange, then counts.
+    /// Does one more exchange on every connection and returns the results.
     pub fn finish(self) -> anyhow::Result<HeldReport> {
         self.stop.set();
         self.thread.join().map_err(|_| anyhow::anyhow!("the held connections' client panicked"))?
     }
 }
 
-/// What connections have in common with the [`Held`] that opened them.
+/// State shared between a [`Held`] and its connections.
 #[derive(Clone)]
 struct Shared {
     stop: Stop,
-    /// One for each connection that may be opened now.
+    /// Limits concurrent connection attempts.
     opening: Arc<Semaphore>,
     connected: Arc<AtomicU64>,
     exchanged: Arc<AtomicU64>,
-    /// Pods that are given up.
-    told: watch::Receiver<BTreeSet<String>>,
+    /// The pods passed to [`Held::give_up`].
+    abandoned: watch::Receiver<BTreeSet<String>>,
 }
 
-async fn run(to: SocketAddr, count: usize, manner: Manner, shared: Shared) -> HeldReport {
+async fn run(to: SocketAddr, count: usize, pattern: Pattern, shared: Shared) -> HeldReport {
     let mut tasks = tokio::task::JoinSet::new();
     for number in 0..count {
         let mut shared = shared.clone();
         tasks.spawn(async move {
-            // Spread over the pace, so that exchanges do not come in bursts.
-            let spread = manner.pace.min(LOOK);
+            // Stagger the connections, so that exchanges do not come in bursts.
+            let spread = pattern.pace.min(STOP_POLL_INTERVAL);
             tokio::time::sleep(spread * u32::try_from(number).unwrap_or(0) / u32::try_from(count).unwrap_or(1)).await;
             let mut done = 0;
-            let result = hold(to, manner, &mut shared, &mut done).await;
+            let result = hold(to, pattern, &mut shared, &mut done).await;
             result.map_err(|error| format!("connection {number} after {done} exchanges: {error:#}"))
         });
     }
@@ -168,23 +173,23 @@ async fn run(to: SocketAddr, count: usize, manner: Manner, shared: Shared) -> He
     report
 }
 
-/// Gives the pod's name when the connection worked to the end.
+/// Runs one connection until it is stopped, and returns its pod's name.
 async fn hold(
     to: SocketAddr,
-    Manner { pace, patience, listens }: Manner,
-    Shared { stop, opening, connected, exchanged, told }: &mut Shared,
+    Pattern { pace, timeout, listens }: Pattern,
+    Shared { stop, opening, connected, exchanged, abandoned }: &mut Shared,
     done: &mut u64,
 ) -> anyhow::Result<String> {
     let turn = opening.acquire().await?;
-    let stream = tokio::time::timeout(patience, TcpStream::connect(to)).await.context("connecting")??;
+    let stream = tokio::time::timeout(timeout, TcpStream::connect(to)).await.context("connecting")??;
     let local = stream.local_addr()?;
     stream.set_nodelay(true)?;
     let mut stream = BufStream::new(stream);
-    let wish = if listens { format!("TELL {}\n", pace.as_millis()) } else { "ECHO\n".to_owned() };
-    stream.write_all(wish.as_bytes()).await?;
+    let command = if listens { format!("TELL {}\n", pace.as_millis()) } else { "ECHO\n".to_owned() };
+    stream.write_all(command.as_bytes()).await?;
     stream.flush().await?;
     let mut pod = String::new();
-    tokio::time::timeout(patience, stream.read_line(&mut pod)).await.context("waiting for the pod's name")??;
+    tokio::time::timeout(timeout, stream.read_line(&mut pod)).await.context("waiting for the pod's name")??;
     let pod = pod.trim().to_owned();
     connected.fetch_add(1, Ordering::Relaxed);
     drop(turn);
@@ -200,10 +205,10 @@ async fn hold(
             stream.read_exact(&mut back).await
         };
         tokio::select! {
-            done = tokio::time::timeout(patience, exchange) => done
-                .with_context(|| format!("{local} to {pod}: nothing came within {patience:?}"))?
+            done = tokio::time::timeout(timeout, exchange) => done
+                .with_context(|| format!("{local} to {pod}: nothing came within {timeout:?}"))?
                 .with_context(|| format!("{local} to {pod}"))?,
-            _ = told.wait_for(|given_up| given_up.contains(&pod)) => bail!("{local} to {pod}: given up"),
+            _ = abandoned.wait_for(|given_up| given_up.contains(&pod)) => bail!("{local} to {pod}: given up"),
         };
         if back != number {
             bail!("{local} to {pod}: expected {number:?}, got {back:?}");
@@ -215,7 +220,7 @@ async fn hold(
         }
         let mut rest = if listens { Duration::ZERO } else { pace };
         while !rest.is_zero() && !stop.is_set() {
-            let nap = rest.min(LOOK);
+            let nap = rest.min(STOP_POLL_INTERVAL);
             tokio::time::sleep(nap).await;
             rest -= nap;
         }

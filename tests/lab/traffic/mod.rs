@@ -1,4 +1,4 @@
-//! Servers in pods and clients on the LAN, and what the clients saw.
+//! Traffic generators: servers in pods, and clients on the LAN that record their results.
 
 mod bulk;
 mod held;
@@ -18,7 +18,7 @@ use std::sync::{
     atomic::{AtomicBool, Ordering},
 };
 
-/// Tells a client in the background that it is enough.
+/// Signals a background client to stop.
 #[derive(Debug, Clone, Default)]
 struct Stop(Arc<AtomicBool>);
 
@@ -32,7 +32,7 @@ impl Stop {
     }
 }
 
-/// Runs `work` on a runtime of this thread alone, so that its sockets belong to this thread's namespace.
+/// Runs `work` on a single-threaded runtime, so that its sockets belong to this thread's namespace.
 fn block_on<T>(work: impl Future<Output = T>) -> anyhow::Result<T> {
     Ok(tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(work))
 }

@@ -14,7 +14,7 @@ use tokio::{
 use super::{Answer, Stop, block_on};
 use crate::lab::Namespace;
 
-/// A client that makes a request on a new connection at a fixed pace, whatever became of the one before.
+/// A client that opens a new connection at a fixed interval, without waiting for earlier requests.
 #[derive(Debug)]
 pub struct Prober {
     stop: Stop,
@@ -27,12 +27,12 @@ pub struct Prober {
 pub struct Probe {
     pub begun: Instant,
     pub took: Duration,
-    /// Who answered, or why nobody did.
+    /// The response, or the reason for the failure.
     pub result: Result<Answer, String>,
 }
 
 impl Prober {
-    /// `timeout`: when a request counts as lost. Below a second, a lost SYN is not mended by its retransmission.
+    /// Starts the client. A request is lost after `timeout`; below one second, a lost SYN is not retransmitted in time.
     #[must_use]
     pub fn start(from: &Namespace, to: SocketAddr, pace: Duration, timeout: Duration) -> Self {
         let stop = Stop::default();
@@ -57,7 +57,7 @@ impl Prober {
         Self { stop, seen, thread }
     }
 
-    /// What was seen so far, in the order of beginning.
+    /// Returns the completed requests, ordered by start time.
     #[must_use]
     pub fn so_far(&self) -> ProberReport {
         let mut probes = self.seen.lock().unwrap_or_else(PoisonError::into_inner).clone();
@@ -65,13 +65,13 @@ impl Prober {
         ProberReport { probes }
     }
 
-    /// Requests whose fate is known.
+    /// Number of requests that have succeeded or failed.
     #[must_use]
     pub fn made(&self) -> usize {
         self.seen.lock().unwrap_or_else(PoisonError::into_inner).len()
     }
 
-    /// When the last of the requests that are known to be lost was begun.
+    /// Start time of the most recent lost request.
     #[must_use]
     pub fn last_lost(&self) -> Option<Instant> {
         let probes = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
@@ -106,7 +106,7 @@ async fn ask(to: SocketAddr) -> anyhow::Result<Answer> {
     Answer::parse(&text)
 }
 
-/// What a prober saw.
+/// The results of a [`Prober`].
 #[derive(Debug, Clone)]
 pub struct ProberReport {
     pub probes: Vec<Probe>,
@@ -119,7 +119,7 @@ impl ProberReport {
         self.probes.iter().filter(|p| p.result.is_err()).collect()
     }
 
-    /// The longest time during which no request that was begun got its answer; zero when none was lost.
+    /// The longest period in which every request failed, or zero if none was lost.
     #[must_use]
     pub fn longest_outage(&self) -> Duration {
         let mut longest = Duration::ZERO;
@@ -141,24 +141,25 @@ impl ProberReport {
         }
     }
 
-    /// The longest time in which requests were lost, one or more: from the first lost one to the first that was answered when
-    /// none was lost any more for `calm`.
+    /// The longest period of full or partial loss. It lasts from the first lost request to the success after which no
+    /// request is lost for `calm`.
     #[must_use]
-    pub fn longest_trouble(&self, calm: Duration) -> Duration {
+    pub fn longest_disruption(&self, calm: Duration) -> Duration {
         let mut longest = Duration::ZERO;
-        // Begin of the first lost request, and of the last one or its end as far as it is known.
-        let mut trouble: Option<(Instant, Instant)> = None;
+        // The start of the current period of loss, and its end as known so far.
+        let mut disruption: Option<(Instant, Instant)> = None;
         for (at, probe) in self.probes.iter().enumerate().filter(|(_, probe)| probe.result.is_err()) {
             let over = self.probes[at..].iter().find(|later| later.result.is_ok());
             let end = over.map_or_else(|| self.probes.last().map_or(probe.begun, |p| p.begun + p.took), |p| p.begun);
-            let since = trouble.filter(|(_, last)| probe.begun - *last < calm).map_or(probe.begun, |(since, _)| since);
-            trouble = Some((since, end));
+            let since =
+                disruption.filter(|(_, last)| probe.begun - *last < calm).map_or(probe.begun, |(since, _)| since);
+            disruption = Some((since, end));
             longest = longest.max(end - since);
         }
         longest
     }
 
-    /// Answers for each pod.
+    /// Number of responses per pod.
     #[must_use]
     pub fn pods(&self) -> std::collections::BTreeMap<String, usize> {
         let mut pods = std::collections::BTreeMap::new();
@@ -168,8 +169,8 @@ impl ProberReport {
         pods
     }
 
-    /// When requests were lost, by the clock that logs go by: "12:00:01.230 to 12:00:03.100 (80)"; those with less than half a
-    /// second between them are one entry.
+    /// Formats the periods of loss in wall-clock time, such as "12:00:01.230 to 12:00:03.100 (80)". Losses less than
+    /// half a second apart are merged.
     #[must_use]
     pub fn lost_when(&self) -> String {
         let mut spans: Vec<(Instant, Instant, usize)> = Vec::new();
@@ -191,7 +192,7 @@ impl ProberReport {
         spans.collect::<Vec<_>>().join(", ")
     }
 
-    /// "412 requests, 0 lost, slowest 3 ms".
+    /// Formats the numbers of requests and losses, the longest outage, the slowest request and the errors.
     #[must_use]
     pub fn summary(&self) -> String {
         let slowest = self.probes.iter().map(|p| p.took).max().unwrap_or_default();
@@ -212,7 +213,7 @@ impl ProberReport {
 mod tests {
     use super::*;
 
-    /// A request every 20 ms that takes 5: `.` was answered, `x` was lost.
+    /// Builds a report with one 5 ms request every 20 ms: `.` succeeded, `x` was lost.
     fn report(requests: &str) -> ProberReport {
         let zero = Instant::now();
         let answer = Answer { pod: "p".to_owned(), client: ([10, 0, 0, 1], 1).into() };
@@ -225,25 +226,26 @@ mod tests {
     }
 
     #[test]
-    fn an_outage_lasts_from_the_first_lost_request_to_the_next_answered_one() {
+    fn outage_spans_first_loss_to_next_success() {
         for (requests, outage) in [("..", 0), (".xx.x.", 40), (".xx", 25)] {
             assert_eq!(report(requests).longest_outage().as_millis(), outage, "{requests}");
         }
     }
 
     #[test]
-    fn losses_close_to_each_other_are_told_as_one() {
+    fn nearby_losses_are_merged() {
         let when = report(&format!(".xx.x{}x.", ".".repeat(30))).lost_when();
         let counts: Vec<&str> = when.split(", ").filter_map(|span| span.split(['(', ')']).nth(1)).collect();
         assert_eq!(counts, ["3", "1"], "{when}");
     }
 
     #[test]
-    fn trouble_lasts_until_no_request_is_lost_any_more() {
+    fn disruption_lasts_until_losses_stop() {
         let calm = Duration::from_millis(100);
-        for (requests, trouble) in [("..", 0), (".x.xx..x...", 140), ("x..........xx.", 40), (".x.x", 45), ("xxx", 45)]
+        for (requests, disruption) in
+            [("..", 0), (".x.xx..x...", 140), ("x..........xx.", 40), (".x.x", 45), ("xxx", 45)]
         {
-            assert_eq!(report(requests).longest_trouble(calm).as_millis(), trouble, "{requests}");
+            assert_eq!(report(requests).longest_disruption(calm).as_millis(), disruption, "{requests}");
         }
     }
 }

@@ -18,7 +18,7 @@ pub struct Answer {
 }
 
 impl Answer {
-    /// Reads `pod=… client=…`.
+    /// Parses `pod=… client=…`.
     pub(super) fn parse(body: &str) -> anyhow::Result<Self> {
         let field = |key: &str| body.split_whitespace().find_map(|w| w.strip_prefix(key));
         Ok(Self {
@@ -28,7 +28,7 @@ impl Answer {
     }
 }
 
-/// One request on a connection of its own.
+/// Sends one request on a new connection.
 pub fn fetch(from: &Namespace, to: SocketAddr, timeout: Duration) -> anyhow::Result<Answer> {
     from.run(|| {
         let stream = TcpStream::connect_timeout(&to, timeout).with_context(|| format!("connecting to {to}"))?;
@@ -36,12 +36,12 @@ pub fn fetch(from: &Namespace, to: SocketAddr, timeout: Duration) -> anyhow::Res
     })
 }
 
-/// The same from one of the client's own addresses (port 0: any port).
+/// Sends one request on a new connection from `source`. Port 0 selects an ephemeral port.
 pub fn fetch_as(from: &Namespace, source: SocketAddr, to: SocketAddr, timeout: Duration) -> anyhow::Result<Answer> {
     from.run(|| ask(connect_as(source, to, timeout)?, timeout).with_context(|| format!("asking {to} as {source}")))
 }
 
-/// Connects from this thread's namespace and the address and port `source`, which other connections may have as well.
+/// Connects from `source` in this thread's namespace. Other connections may share that address and port.
 pub fn connect_as(source: SocketAddr, to: SocketAddr, timeout: Duration) -> anyhow::Result<TcpStream> {
     let socket = Socket::new(Domain::for_address(to), Type::STREAM, None)?;
     socket.set_reuse_address(true)?;

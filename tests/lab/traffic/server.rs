@@ -1,15 +1,14 @@
-//! What a pod runs: one port, TCP and UDP. A TCP client's first line says what it wants:
+//! The server that runs in each pod, on one TCP and UDP port. A TCP client's first line selects the behaviour:
 //!
-//! - `GET / HTTP/1.1`: who answers and whom it sees (`pod=p1-1 client=10.25.150.101:4711`);
-//! - `GET /bytes/N HTTP/1.1`: N bytes of [`super::bulk`]'s stream;
-//! - `PUT /sink HTTP/1.1` with a body: the body's SHA-256;
-//! - `ECHO`: the pod's name and a line's end, then every byte comes back;
-//! - `TELL N`: the pod's name and a line's end, then a number (8 bytes, from 0 on) every N ms, whatever the client
-//!   does;
-//! - `TAKE`: all that follows is read, then the connection closed;
-//! - `GIVE`: zeros until the client goes.
+//! - `GET / HTTP/1.1`: returns the pod's name and the client's address (`pod=p1-1 client=10.25.150.101:4711`).
+//! - `GET /bytes/N HTTP/1.1`: returns N bytes of the [`super::bulk`] stream.
+//! - `PUT /sink HTTP/1.1`: returns the SHA-256 of the request body.
+//! - `ECHO`: sends a line with the pod's name, then echoes every byte.
+//! - `TELL N`: sends a line with the pod's name, then an 8-byte sequence number every N ms.
+//! - `TAKE`: discards all input, then closes the connection.
+//! - `GIVE`: sends zeros until the client disconnects.
 //!
-//! A UDP datagram comes back with the pod's name and the sender's address before it.
+//! A UDP datagram is echoed, prefixed with the pod's name and the sender's address.
 
 use std::{
     io::{BufRead, BufReader, Read, Write},
@@ -22,7 +21,7 @@ use anyhow::Context;
 
 use super::bulk;
 
-/// Serves until it is killed.
+/// Serves TCP and UDP on `port` until the process is killed.
 pub fn serve(name: &str, port: u16) -> anyhow::Result<()> {
     let name: Arc<str> = name.into();
     // Both families.
@@ -34,7 +33,7 @@ pub fn serve(name: &str, port: u16) -> anyhow::Result<()> {
     for stream in tcp.incoming() {
         let Ok(stream) = stream else { continue };
         let name = Arc::clone(&name);
-        // A client that goes away is no error of the server's.
+        // A client that disconnects is not a server error.
         std::thread::Builder::new()
             .stack_size(256 * 1024)
             .spawn(move || drop(serve_tcp(&name, &stream)))
@@ -91,7 +90,7 @@ fn serve_tcp(name: &str, stream: &TcpStream) -> anyhow::Result<()> {
     Ok((&*stream).write_all(body.as_bytes())?)
 }
 
-/// The client's address in its own family, not as an IPv6 socket shows it.
+/// Converts an IPv4-mapped client address to IPv4.
 fn plain(client: SocketAddr) -> SocketAddr {
     SocketAddr::new(client.ip().to_canonical(), client.port())
 }

@@ -10,7 +10,7 @@ use anyhow::Context;
 use super::{Answer, Stop};
 use crate::lab::Namespace;
 
-/// Sends `payload` from a new port and waits for the answer: who answered, and the payload that came back.
+/// Sends `payload` from a new port. Returns the responding pod and the echoed payload.
 pub fn udp_ask(
     from: &Namespace,
     to: SocketAddr,
@@ -19,7 +19,7 @@ pub fn udp_ask(
 ) -> anyhow::Result<(Answer, Vec<u8>)> {
     from.run(|| {
         let socket = UdpSocket::bind(any(to))?;
-        // Connected: an answer from any other address than the one asked is not taken.
+        // A connected socket ignores replies from other addresses.
         socket.connect(to)?;
         socket.set_read_timeout(Some(timeout))?;
         socket.send(payload)?;
@@ -33,13 +33,13 @@ pub fn udp_ask(
     })
 }
 
-/// Any port of the family of `to`.
+/// Returns the wildcard address in the family of `to`, with port 0.
 fn any(to: SocketAddr) -> SocketAddr {
     let ip: IpAddr = if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     SocketAddr::new(ip, 0)
 }
 
-/// Numbered datagrams of one flow, sent at a fixed pace: shows every single loss.
+/// A UDP flow of numbered datagrams at a fixed interval, which detects every lost packet.
 #[derive(Debug)]
 pub struct UdpStream {
     stop: Stop,
@@ -49,7 +49,7 @@ pub struct UdpStream {
 #[derive(Debug)]
 pub struct UdpReport {
     pub sent: u32,
-    /// Numbers that never came back, in order.
+    /// Sequence numbers that got no reply, in ascending order.
     pub lost: Vec<u32>,
     /// The pods that answered.
     pub pods: BTreeSet<String>,
@@ -64,7 +64,7 @@ impl UdpStream {
         Self { stop, thread }
     }
 
-    /// Stops sending, waits for what is under way, counts.
+    /// Stops sending, waits for outstanding replies and returns the results.
     pub fn finish(self) -> anyhow::Result<UdpReport> {
         self.stop.set();
         self.thread.join().map_err(|_| anyhow::anyhow!("the UDP client panicked"))?
@@ -82,7 +82,7 @@ fn run(to: SocketAddr, pace: Duration, stop: &Stop) -> anyhow::Result<UdpReport>
         let due = begun + pace * sent;
         let now = Instant::now();
         if !stop.is_set() && now >= due {
-            // A refusal (ICMP unreachable) shows as an error of the next call: that datagram counts as lost.
+            // An ICMP unreachable error surfaces in the next call, whose datagram then counts as lost.
             let _ = socket.send(format!("#{sent}").as_bytes());
             sent += 1;
             continue;

@@ -1,4 +1,4 @@
-//! ARP for a VIP (RFC 826, RFC 5227): answered where this node leads, silent where another does.
+//! ARP for a VIP (RFC 826, RFC 5227): the leader replies, and other nodes drop the request.
 
 use std::net::Ipv4Addr;
 
@@ -15,25 +15,25 @@ use super::super::scene::{
     VIP_INDEX,
 };
 
-const NOBODY: Mac = [0; 6];
+const ZERO_MAC: Mac = [0; 6];
 const UNSPECIFIED: Ipv4Addr = Ipv4Addr::UNSPECIFIED;
 
-/// "Who has `target`?", as the client asks it.
+/// Builds the client's ARP request for `target`.
 pub(super) fn request(to: Mac, sender: Ipv4Addr, target: Ipv4Addr) -> Vec<u8> {
-    arp((CLIENT_MAC, to), ArpOperation::REQUEST, (CLIENT_MAC, sender), (NOBODY, target))
+    arp((CLIENT_MAC, to), ArpOperation::REQUEST, (CLIENT_MAC, sender), (ZERO_MAC, target))
 }
 
-/// "VIP is at this node", as the client must hear it.
-pub(super) fn reply(asker: Ipv4Addr) -> Vec<u8> {
-    arp((OWN, CLIENT_MAC), ArpOperation::REPLY, (OWN, VIP), (CLIENT_MAC, asker))
+/// Builds this node's expected ARP reply for the VIP.
+pub(super) fn reply(requester: Ipv4Addr) -> Vec<u8> {
+    arp((OWN, CLIENT_MAC), ArpOperation::REPLY, (OWN, VIP), (CLIENT_MAC, requester))
 }
 
-/// An announcement of the VIP by `mac`; a reply carries the target MAC `target`.
+/// Builds a gratuitous ARP for the VIP from `mac`, with target MAC `target`.
 pub(super) fn announcement(operation: ArpOperation, mac: Mac, target: Mac) -> Vec<u8> {
     arp((mac, BROADCAST), operation, (mac, VIP), (target, VIP))
 }
 
-/// Frames on a wire have at least 60 bytes.
+/// Pads a frame to the Ethernet minimum of 60 bytes.
 fn padded(mut frame: Vec<u8>) -> Vec<u8> {
     frame.resize(60, 0);
     frame
@@ -63,31 +63,31 @@ pub fn rows() -> Vec<Row> {
 
 fn requests() -> Vec<Row> {
     vec![
-        Row::new("a broadcast request for a VIP that this node leads is answered with its MAC", Rig::led)
+        Row::new("leader answers broadcast ARP request with its MAC", Rig::led)
             .ingress(request(BROADCAST, CLIENT, VIP), answered(ArpAnswered, reply(CLIENT)))
             .then("no event", no_event),
-        Row::new("a padded request is answered at its own length", Rig::led)
+        Row::new("reply to padded ARP request keeps its length", Rig::led)
             .ingress(padded(request(BROADCAST, CLIENT, VIP)), answered(ArpAnswered, padded(reply(CLIENT)))),
-        Row::new("a unicast request, as hosts confirm a neighbour, is answered", Rig::led)
+        Row::new("leader answers unicast ARP request", Rig::led)
             .ingress(request(OWN, CLIENT, VIP), answered(ArpAnswered, reply(CLIENT))),
-        Row::new("a probe from 0.0.0.0 for a VIP is answered, so that its sender sees the conflict", Rig::led)
+        Row::new("leader answers ARP probe from 0.0.0.0", Rig::led)
             .ingress(request(BROADCAST, UNSPECIFIED, VIP), answered(ArpAnswered, reply(UNSPECIFIED)))
             .then("no event", no_event),
-        Row::new("a request for a VIP that another node leads is dropped, broadcast or unicast", Rig::led_elsewhere)
+        Row::new("non-leader drops broadcast and unicast ARP requests for VIP", Rig::led_elsewhere)
             .ingress(request(BROADCAST, CLIENT, VIP), dropped_uncounted(ArpSuppressed))
             .ingress(request(OWN, CLIENT, VIP), dropped_uncounted(ArpSuppressed))
             .ingress(request(BROADCAST, UNSPECIFIED, VIP), dropped_uncounted(ArpSuppressed)),
-        Row::new("a request for a VIP that Cilium may still announce passes, until this node leads it", |rig| {
+        Row::new("non-leader passes ARP request for VIP that Cilium may announce", |rig| {
             rig.vip(VIP, VIP_INDEX, false, VIP_PASS_REQUESTS)
         })
         .ingress(request(BROADCAST, CLIENT, VIP), pass(NotOurs))
-        .then("it leads", |rig| rig.vip(VIP, VIP_INDEX, true, VIP_PASS_REQUESTS))
+        .then("this node becomes leader", |rig| rig.vip(VIP, VIP_INDEX, true, VIP_PASS_REQUESTS))
         .ingress(request(BROADCAST, CLIENT, VIP), answered(ArpAnswered, reply(CLIENT))),
-        Row::new("a VIP that is led on another link only is not answered on this one", |rig| {
+        Row::new("ARP is not answered on interface where VIP is not announced", |rig| {
             rig.vip_led_on(VIP, VIP_INDEX, !(1 << LINK), 0)
         })
         .ingress(request(BROADCAST, CLIENT, VIP), dropped_uncounted(ArpSuppressed)),
-        Row::new("a request for an address that is no VIP passes", |rig| {
+        Row::new("ARP request for non-VIP address passes", |rig| {
             rig.led()?;
             rig.filter_vip(STRANGER)
         })
@@ -98,7 +98,7 @@ fn requests() -> Vec<Row> {
             .ingress(request(BROADCAST, CLIENT, VIP), pass(Expired))
             .then("another leads", |rig| rig.led_elsewhere())
             .ingress(request(BROADCAST, CLIENT, VIP), pass(Expired)),
-        Row::new("two VIPs are led apart", |rig| {
+        Row::new("leadership of one VIP does not affect ARP for another", |rig| {
             rig.led_elsewhere()?;
             rig.vip(OTHER_VIP, OTHER_VIP_INDEX, true, 0)
         })
@@ -108,31 +108,31 @@ fn requests() -> Vec<Row> {
 
 fn announcements() -> Vec<Row> {
     vec![
-        Row::new("a gratuitous request for a VIP of ours by another MAC passes and is told to the agent", Rig::led)
-            .ingress(announcement(ArpOperation::REQUEST, STRANGER_MAC, NOBODY), pass(ArpForeignClaim))
+        Row::new("conflicting gratuitous ARP request passes and is reported", Rig::led)
+            .ingress(announcement(ArpOperation::REQUEST, STRANGER_MAC, ZERO_MAC), pass(ArpForeignClaim))
             .then("an event", claimed_by(STRANGER_MAC)),
-        Row::new("a gratuitous reply for a VIP of ours by another MAC passes and is told to the agent", Rig::led)
+        Row::new("conflicting gratuitous ARP reply passes and is reported", Rig::led)
             .ingress(announcement(ArpOperation::REPLY, STRANGER_MAC, BROADCAST), pass(ArpForeignClaim))
             .then("an event", claimed_by(STRANGER_MAC)),
-        Row::new("a peer that announces a VIP of ours is told to the agent, which knows the claim", Rig::led)
-            .ingress(announcement(ArpOperation::REQUEST, NODE_MACS[1], NOBODY), pass(ArpForeignClaim))
+        Row::new("peer's gratuitous ARP for own VIP is reported", Rig::led)
+            .ingress(announcement(ArpOperation::REQUEST, NODE_MACS[1], ZERO_MAC), pass(ArpForeignClaim))
             .then("an event", claimed_by(NODE_MACS[1])),
-        Row::new("a request that another MAC sends from a VIP of ours is a claim as well", Rig::led)
+        Row::new("ARP request with VIP as sender is reported as conflict", Rig::led)
             .ingress(
-                arp((STRANGER_MAC, BROADCAST), ArpOperation::REQUEST, (STRANGER_MAC, VIP), (NOBODY, CLIENT)),
+                arp((STRANGER_MAC, BROADCAST), ArpOperation::REQUEST, (STRANGER_MAC, VIP), (ZERO_MAC, CLIENT)),
                 pass(ArpForeignClaim),
             )
             .then("an event", claimed_by(STRANGER_MAC)),
-        Row::new("a unicast reply from another MAC for a VIP of ours is a claim as well", Rig::led)
+        Row::new("unicast ARP reply from another MAC is reported as conflict", Rig::led)
             .ingress(
                 arp((STRANGER_MAC, OWN), ArpOperation::REPLY, (STRANGER_MAC, VIP), (OWN, NODE_ADDRS[0])),
                 pass(ArpForeignClaim),
             )
             .then("an event", claimed_by(STRANGER_MAC)),
-        Row::new("an announcement of our own that comes back is no claim", Rig::led)
+        Row::new("own looped-back gratuitous ARP is not a conflict", Rig::led)
             .ingress(announcement(ArpOperation::REPLY, OWN, BROADCAST), pass(NotOurs))
             .then("no event", no_event),
-        Row::new("the leader's announcement of a VIP that we do not lead passes without an event", Rig::led_elsewhere)
+        Row::new("non-leader passes leader's gratuitous ARP without event", Rig::led_elsewhere)
             .ingress(announcement(ArpOperation::REPLY, NODE_MACS[1], BROADCAST), pass(NotOurs))
             .then("no event", no_event),
     ]
@@ -140,20 +140,20 @@ fn announcements() -> Vec<Row> {
 
 fn odd_frames() -> Vec<Row> {
     let mut rows = vec![
-        Row::new("an ordinary reply for an address that is no VIP passes", Rig::led).ingress(
+        Row::new("ARP reply for non-VIP address passes", Rig::led).ingress(
             arp((CLIENT_MAC, OWN), ArpOperation::REPLY, (CLIENT_MAC, CLIENT), (OWN, NODE_ADDRS[0])),
             pass(NotOurs),
         ),
-        Row::new("an ARP request for a VIP in a frame for another MAC passes", Rig::led)
+        Row::new("ARP request addressed to another MAC passes", Rig::led)
             .ingress(request(NODE_MACS[1], CLIENT, VIP), pass(NotOurs)),
     ];
-    let mut short = Row::new("an ARP frame cut short anywhere passes", Rig::led);
+    let mut short = Row::new("truncated ARP frame passes", Rig::led);
     let whole = request(BROADCAST, CLIENT, VIP);
     for length in 14..whole.len() {
         short = short.ingress(whole[..length].to_vec(), pass(NotOurs));
     }
     rows.push(short);
-    let mut strange = Row::new("ARP of other hardware, protocol, lengths or operation passes", Rig::led);
+    let mut strange = Row::new("ARP with unsupported type, length or operation passes", Rig::led);
     // Offsets in the frame: hardware type, protocol type, their two lengths, operation (RFC 826).
     for (at, value) in [(15, 6), (16, 0x86), (18, 8), (19, 16), (21, 3), (20, 1)] {
         let mut frame = whole.clone();

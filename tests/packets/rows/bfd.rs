@@ -1,4 +1,4 @@
-//! A router asks the node by BFD whether it lives.
+//! The datapath's replies to a router's BFD control packets.
 
 use announcer::datapath::Store;
 use announcer_ebpf::{
@@ -21,11 +21,12 @@ use super::{
     select_node::on_node_one as busy,
 };
 
-/// The router is where the clients come from.
+/// The router uses the client's addresses.
 const ROUTER: Mac = CLIENT_MAC;
 const ROUTERS_PORT: u16 = 49_152;
 
-/// As FRR's bfdd sends it: version 1, 3 packets may be lost, 100 ms. `own`: what this node calls the session.
+/// Builds a control packet like FRR's bfdd: version 1, Detect Mult 3, 100 ms intervals. `own` is this node's
+/// discriminator.
 fn control(state: u8, flags: u8, own: &[u8; 4]) -> Vec<u8> {
     let times = [100_000_u32, 100_000, 50_000].map(u32::to_be_bytes).concat();
     [&[0x20, state << 6 | flags, 3, 24, 1, 2, 3, 4], &own[..], &times].concat()
@@ -53,23 +54,23 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
     let [down, init, up] = [1, 2, 3];
     let to_other = Packet::udp(router, (OWN, lan.stranger, PORT)).own().ttl(255).payload(control(up, 0, b"annc"));
     vec![
-        Row::new("a router that begins is answered until both sides are up, and its poll too", asked)
+        Row::new("BFD handshake reaches Up and Poll is answered with Final", asked)
             .ingress(ask(control(down, 0, &[0; 4])), answered(BfdAnswered, back(answer(init, 0))))
             .ingress(ask(control(init, 0, b"annc")), answered(BfdAnswered, back(answer(up, 0))))
             .ingress(ask(control(up, 0x20, b"annc")), answered(BfdAnswered, back(answer(up, 0x10)))),
-        Row::new("BFD of others passes: another daemon's, from farther away, through this node, cut short", asked)
+        Row::new("foreign, multihop, transit and truncated BFD packets pass", asked)
             .ingress(ask(control(up, 0, &[9; 4])), pass(NotOurs))
             .ingress(ask(control(up, 0, b"annc")).ttl(254), pass(NotOurs))
             .ingress(to_other, pass(NotOurs))
             .ingress(ask(control(up, 0, b"annc")[..20].to_vec()), pass(NotOurs)),
-        Row::new("a router that is to get no answers gets none", |rig| {
+        Row::new("BFD from source that is not a configured router passes", |rig| {
             asked(rig)?;
             let node = SourceEntry { kind: SourceKind::Node as u16, node: 1 };
             Ok(rig.maps.set_source(rig.lan.client.into(), &node)?)
         })
         .ingress(ask(control(up, 0, b"annc")), pass(NotOurs)),
-        Row::new("without a router BFD passes", busy).ingress(ask(control(up, 0, b"annc")), pass(NotOurs)),
-        Row::new("after the hold time the router is not answered any more", |rig| {
+        Row::new("BFD passes when no router is configured", busy).ingress(ask(control(up, 0, b"annc")), pass(NotOurs)),
+        Row::new("BFD is not answered after hold time", |rig| {
             asked(rig)?;
             let runtime = rig.read_runtime()?;
             rig.runtime(Runtime { flags: RUNTIME_EXPIRED, ..runtime })

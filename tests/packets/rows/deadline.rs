@@ -1,4 +1,4 @@
-//! When the agent has been silent for longer than the hold time the node behaves as if announcer were absent.
+//! Once the agent has not extended the deadline for the hold time, the datapath passes all traffic unmodified.
 
 use announcer_ebpf::abi::{
     Outcome::{DeliveredNew, EchoAnswered, Expired, NotOurs},
@@ -17,19 +17,19 @@ use super::{
     select_node::on_node_one as leader,
 };
 
-/// The agent was last heard longer ago than the hold time.
+/// Moves the deadline into the past.
 pub fn silent(rig: &mut Rig) -> Result<()> {
     let runtime = rig.read_runtime()?;
     rig.runtime(Runtime { deadline: monotonic_ns()? - 1_000_000_000, ..runtime })
 }
 
-/// The agent writes a deadline ahead and clears the flag.
+/// Extends the deadline and clears the expired flag, as the agent does.
 fn pushed(rig: &mut Rig) -> Result<()> {
     let runtime = rig.read_runtime()?;
     rig.runtime(Runtime { deadline: monotonic_ns()? + 600_000_000_000, flags: 0, ..runtime })
 }
 
-/// An echo request to the VIP: who answers it reads the clock.
+/// Builds an echo request to the VIP. Answering one always reads the clock.
 fn ping(lan: &Lan) -> Packet {
     Packet::echo((CLIENT_MAC, lan.client), (OWN, lan.vip), 7, 1, false).payload(*b"ping")
 }
@@ -40,10 +40,10 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
     let pong = Packet::echo((OWN, lan.vip), (CLIENT_MAC, lan.client), 7, 1, true).payload(*b"ping");
     let new = || delivered(DeliveredNew, lan.at_pod(syn.clone(), 0));
     vec![
-        Row::new("a new flow is passed up as it came after the deadline", here)
+        Row::new("new flow passes unmodified after deadline", here)
             .then("the agent is silent", silent)
             .ingress(syn.clone(), pass(Expired)),
-        Row::new("a program that finds the deadline passed tells the leader's path by the flag", leader)
+        Row::new("detecting expired deadline sets flag that stops forwarding", leader)
             .then("the agent is silent", silent)
             .ingress(ping(lan), pass(Expired))
             .then("the flag is set", |rig| {
@@ -51,39 +51,39 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
                 Ok(())
             })
             .ingress(data.clone(), pass(Expired)),
-        Row::new("a datapath that was never started passes everything", leader)
+        Row::new("datapath without deadline passes all traffic", leader)
             .then("deadline 0", |rig| {
                 let runtime = rig.read_runtime()?;
                 rig.runtime(Runtime { deadline: 0, ..runtime })
             })
             .ingress(ping(lan), pass(Expired))
             .ingress(syn.clone(), pass(Expired)),
-        Row::new("the agent's next push brings everything back", here)
+        Row::new("extending deadline resumes processing", here)
             .then("the agent is silent", silent)
             .ingress(ping(lan), pass(Expired))
             .ingress(syn.clone(), pass(Expired))
             .then("the agent pushes", pushed)
             .ingress(ping(lan), answered(EchoAnswered, pong))
             .ingress(syn.clone(), new()),
-        Row::new("a reply leaves as it is after the deadline", here)
+        Row::new("reply is not translated after deadline", here)
             .ingress(syn.clone(), new())
             .then("the agent is silent", silent)
             .egress(Packet::tcp(lan.pod(0), (CLIENT_MAC, lan.client, CLIENT_PORT)), pass(Expired)),
-        Row::new("what is not for a VIP passes as ever after the deadline", leader)
+        Row::new("non-VIP traffic still passes after deadline", leader)
             .then("the agent is silent", silent)
             .ingress(ping(lan), pass(Expired))
             .ingress(Packet::tcp(lan.from(), (OWN, lan.nodes[0], 22)), pass(NotOurs)),
-        Row::new("the leader forwards until it is told", leader)
+        Row::new("leader forwards until expired flag is set", leader)
             .ingress(data.clone(), forwarded(data.forwarded(OWN, NODE_MACS[1]))),
     ]
 }
 
-/// The leader's path reads no clock: one packet in 256 of a CPU does, so 256 packets after the deadline all pass.
-pub fn the_leader_notices_within_256_packets() -> Result<()> {
+/// The forwarding path reads the clock once per 256 packets on each CPU, so it must detect expiry within 256 packets.
+pub fn leader_detects_expiry_within_256_packets() -> Result<()> {
     let mut rig = Rig::lan()?;
     leader(&mut rig)?;
     silent(&mut rig)?;
-    // One CPU, since the packets are counted by each.
+    // Pin to one CPU, because the packet counter is per CPU.
     let mut one_cpu = nix::sched::CpuSet::new();
     let here = nix::sched::sched_getaffinity(nix::unistd::Pid::from_raw(0))?;
     let cpu = (0..nix::sched::CpuSet::count()).find(|cpu| here.is_set(*cpu).unwrap_or(false)).unwrap_or(0);
@@ -98,7 +98,7 @@ pub fn the_leader_notices_within_256_packets() -> Result<()> {
     let expired = rig.outcome(Expired)?;
     ensure!(rig.read_runtime()?.flags & RUNTIME_EXPIRED != 0 && expired >= 1, "the flag is not set; {expired} passed");
     let ran = rig.run(Hook::Xdp, &packet)?;
-    ensure!(ran.verdict == Verdict::Pass && ran.frame == packet, "still not as if announcer were absent");
+    ensure!(ran.verdict == Verdict::Pass && ran.frame == packet, "the packet is not passed unmodified");
     let ping = ping(&V4).bytes();
     let ran = rig.run(Hook::Xdp, &ping)?;
     ensure!(ran.verdict == Verdict::Pass && ran.frame == ping, "echo is still answered");

@@ -1,4 +1,4 @@
-//! The programs built with their debug lines, which no release has.
+//! The datapath built with debug logging, which releases do not include.
 
 use std::sync::{Arc, Mutex};
 
@@ -18,7 +18,7 @@ use super::{
 };
 use crate::ebpf_build;
 
-/// Keeps the lines in place of a log.
+/// A logger that collects lines in memory.
 #[derive(Clone, Default)]
 struct Lines(Arc<Mutex<Vec<String>>>);
 
@@ -36,8 +36,8 @@ impl Log for Lines {
     fn flush(&self) {}
 }
 
-/// One line for each frame that concerned a VIP, none for the others; the frames become what they become without.
-pub fn a_line_for_each_frame_to_a_vip() -> Result<()> {
+/// Checks that each VIP frame logs one line, that other frames log none, and that logging does not alter frames.
+pub fn debug_build_logs_each_vip_frame() -> Result<()> {
     let object = ebpf_build::build("log")?;
     let mut loader = EbpfLoader::new();
     loader.override_global(LINK_GLOBAL, &LINK, true);
@@ -50,7 +50,7 @@ pub fn a_line_for_each_frame_to_a_vip() -> Result<()> {
 
     let syn = Packet::syn(FROM, TO);
     let ran = rig.run(Hook::Xdp, &syn.bytes())?;
-    ensure!(ran.frame == syn.forwarded(OWN, NODE_MACS[1]).bytes(), "the frame is not forwarded as without lines");
+    ensure!(ran.frame == syn.forwarded(OWN, NODE_MACS[1]).bytes(), "the debug build forwards the frame differently");
     rig.run(Hook::Xdp, &Packet::syn(FROM, (OWN, STRANGER, 22)).bytes())?;
     rig.run(Hook::Xdp, &Packet::syn(FROM, (OWN, VIP, 81)).bytes())?;
     rig.run(Hook::Xdp, &Packet::syn(V6.from(), (OWN, V6.stranger, 22)).bytes())?;
@@ -70,8 +70,8 @@ pub fn a_line_for_each_frame_to_a_vip() -> Result<()> {
     Ok(())
 }
 
-/// What the agent embeds has no trace of them.
-pub fn the_agents_object_has_no_debug_lines() -> Result<()> {
+/// Checks that the object embedded in the agent has no debug logging.
+pub fn embedded_object_has_no_debug_logging() -> Result<()> {
     let rig = Rig::load(LINK)?;
     ensure!(rig.bpf.map("AYA_LOGS").is_none(), "the agent's object was built with its debug lines");
     Ok(())

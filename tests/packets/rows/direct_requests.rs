@@ -1,4 +1,4 @@
-//! A client's port that has a flow to the VIP reaches the same pod by its own address or a node port.
+//! A client uses one source port both for the VIP and for a direct request to the same pod, by pod IP or node port.
 
 use std::collections::BTreeSet;
 
@@ -20,24 +20,25 @@ use super::{
         },
     },
     flows::{accepted, connect},
-    handover::TAKE_IT,
+    handover::NEW_FLOW,
 };
 
 const NODE_PORT: u16 = 30_080;
 
-/// This node has the Service's only pod, which a node port leads to as well. So does another one, of another Service.
+/// Sets up the Service's only pod on this node, with a node port that maps to it. A second node port belongs to another
+/// Service.
 fn with_node_port(rig: &mut Rig) -> Result<()> {
     rig.pods()?;
     for port in [NODE_PORT, NODE_PORT + 1].map(u16::to_be) {
         rig.filter.endpoints[usize::from(port / 64)] |= 1 << (port % 64);
     }
     rig.led()?;
-    // The client is one that connects to pods themselves, too.
+    // Mark the client as one that also connects to pods directly.
     rig.run(Hook::Xdp, &Packet::syn((CLIENT_MAC, rig.lan.client, 1), (OWN, rig.lan.pods[0], POD_PORT)).bytes())?;
     rig.services(ServiceEntry { node_port: NODE_PORT.to_be(), ..with_list(&[0], one(1))? })
 }
 
-/// Lets time pass for the client's established flow of UDP.
+/// Ages the client's established UDP flow by `ms`.
 fn after(ms: u64) -> impl Fn(&mut Rig) -> Result<()> {
     move |rig| {
         let (key, ticks) = (rig.lan.flow_key(CLIENT_PORT, UDP), ticks_of_ms(ms));
@@ -47,26 +48,27 @@ fn after(ms: u64) -> impl Fn(&mut Rig) -> Result<()> {
     }
 }
 
-/// Sends a request, and gives the client's port as the pod sees it.
+/// Sends a request and returns the source port that the pod sees.
 fn port_at_pod(rig: &Rig, request: &Packet) -> Result<u16> {
     let (frame, at) = (rig.run(Hook::Xdp, &request.bytes())?.frame, if request.is_v6() { 54 } else { 34 });
     ensure!(frame[..6] == OWN, "the request is not delivered here");
     Ok(u16::from_be_bytes([frame[at], frame[at + 1]]))
 }
 
-/// The pod answers a SYN as it does if it has a connection with that port already.
+/// Makes the pod answer a SYN as it does when it already has a connection from that port.
 fn answer_for_another_connection(rig: &Rig, port: u16) -> Result<()> {
     let other = Packet::tcp(rig.lan.pod(0), (CLIENT_MAC, rig.lan.client, port)).bytes();
-    ensure!(rig.run(Hook::Egress, &other)?.frame == other, "port {port}: the other connection is taken");
+    ensure!(rig.run(Hook::Egress, &other)?.frame == other, "port {port}: the direct connection's reply was translated");
     Ok(())
 }
 
-/// Numbers of a connection that the pod does not have.
+/// Gives a segment sequence numbers that match no connection of the pod.
 fn blind(packet: Packet) -> Packet {
     packet.flags(|tcp| (tcp.sequence_number, tcp.acknowledgment_number) = (12_345, 0))
 }
 
-/// A connection moves to another port at the pod and ends there. The next one from the client's port must not meet the direct one.
+/// A connection is remapped to another source port and then closed. The next one from the same client port must not
+/// collide with the direct connection.
 fn reopen_moved(rig: &mut Rig) -> Result<()> {
     let lan = rig.lan;
     let syn = Packet::syn(lan.via_leader(), lan.to());
@@ -81,7 +83,8 @@ fn reopen_moved(rig: &mut Rig) -> Result<()> {
     answer_for_another_connection(rig, CLIENT_PORT)
 }
 
-/// The client's port has a closed connection to the VIP, and has used another VIP before. Then it connects to the pod itself.
+/// The source port has a closed connection to the VIP and was used for another VIP before. It then connects directly to
+/// the pod.
 fn reopen_shared(rig: &mut Rig) -> Result<()> {
     let lan = rig.lan;
     rig.vip(lan.other_vip, OTHER_VIP_INDEX, true, 0)?;
@@ -96,7 +99,8 @@ fn reopen_shared(rig: &mut Rig) -> Result<()> {
     answer_for_another_connection(rig, port_at_pod(rig, &blind(syn))?)
 }
 
-/// The client's port has a closed connection to the VIP. The next one comes to another pod, which has a direct one.
+/// The source port has a closed connection to the VIP. Its next connection goes to another pod, which has a direct
+/// connection from that port.
 fn reopen_at_another_pod(rig: &mut Rig) -> Result<()> {
     let lan = rig.lan;
     connect(rig, CLIENT_PORT)?;
@@ -104,23 +108,23 @@ fn reopen_at_another_pod(rig: &mut Rig) -> Result<()> {
     rig.services(with_list(&[0], one(2))?)?;
     port_at_pod(rig, &blind(Packet::syn(lan.via_leader(), lan.to())))?;
     let other = Packet::tcp(lan.pod(1), lan.from()).bytes();
-    ensure!(rig.run(Hook::Egress, &other)?.frame == other, "the other connection is taken");
+    ensure!(rig.run(Hook::Egress, &other)?.frame == other, "the direct connection's reply was translated");
     Ok(())
 }
 
-/// With affinity, a new client's SYN goes round the earlier owners and comes back. Its repetition must stay here.
+/// With affinity, a new client's SYN visits the earlier owners and returns. Its retransmission must stay on this node.
 fn retry_with_affinity(rig: &mut Rig) -> Result<()> {
     let lan = rig.lan;
     rig.services(ServiceEntry { flags: SERVICE_AFFINITY, affinity_timeout: 100_000, ..with_list(&[0, 2], one(1))? })?;
     let syn = blind(Packet::syn(lan.via_leader(), lan.to()));
-    rig.run(Hook::Xdp, &syn.clone().hop(NODE_MACS[2], OWN).handed(TAKE_IT, 2).bytes())?;
+    rig.run(Hook::Xdp, &syn.clone().hop(NODE_MACS[2], OWN).handed(NEW_FLOW, 2).bytes())?;
     answer_for_another_connection(rig, CLIENT_PORT)?;
     ensure!(port_at_pod(rig, &syn)? != CLIENT_PORT, "the same port is tried again");
     Ok(())
 }
 
 pub fn rows(lan: &'static Lan) -> Vec<Row> {
-    let ways = [("its pod's address", (OWN, lan.pods[0], POD_PORT)), ("a node port", (OWN, lan.nodes[0], NODE_PORT))];
+    let ways = [("pod IP", (OWN, lan.pods[0], POD_PORT)), ("node port", (OWN, lan.nodes[0], NODE_PORT))];
     let client = (CLIENT_MAC, lan.client, CLIENT_PORT);
     let (request, reply) = (Packet::udp(lan.via_leader(), lan.to()), Packet::udp(lan.pod(0), client));
     let known = |packet: &Packet| delivered(DeliveredKnown, lan.at_pod(packet.clone(), 0));
@@ -139,18 +143,18 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
     for (way, to) in ways {
         let (direct, syn) = (Packet::udp(client, to), Packet::syn(client, to));
         rows.extend([
-            asked(&format!("after one question to the VIP, a client's port is answered at once by {way}"))
+            asked(&format!("single-datagram UDP flow yields immediately to request via {way}"))
                 .ingress(direct.clone(), pass(NotOurs))
                 .egress(reply.clone(), pass(ReplyNotOurs))
                 .ingress(request.clone(), delivered(DeliveredNew, lan.at_pod(request.clone(), 0)))
                 .egress(reply.clone(), of_vip(&reply))
                 .ingress(direct.clone(), pass(NotOurs))
                 .egress(reply.clone(), pass(ReplyNotOurs)),
-            in_use(&format!("a UDP flow that has fallen silent gives way at once to {way}"))
+            in_use(&format!("idle UDP flow yields immediately to request via {way}"))
                 .then("17 s pass", after(17_000))
                 .ingress(direct.clone(), pass(NotOurs))
                 .egress(reply.clone(), pass(ReplyNotOurs)),
-            in_use(&format!("a UDP flow in use gives way when requests come only by {way} for half a second"))
+            in_use(&format!("active UDP flow yields after 0.5 s of requests only via {way}"))
                 .ingress(direct.clone(), pass(NotOurs))
                 .egress(reply.clone(), of_vip(&reply))
                 .then("0.6 s pass", after(600))
@@ -158,13 +162,13 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
                 .egress(reply.clone(), pass(ReplyNotOurs))
                 .ingress(request.clone(), known(&request))
                 .egress(reply.clone(), of_vip(&reply)),
-            in_use(&format!("forged datagrams by {way} take no reply from a UDP flow in use"))
+            in_use(&format!("spoofed datagrams via {way} do not divert active UDP flow"))
                 .ingress(direct.clone(), pass(NotOurs))
                 .then("0.6 s pass", after(600))
                 .ingress(request.clone(), known(&request))
                 .ingress(direct.clone(), pass(NotOurs))
                 .egress(reply.clone(), of_vip(&reply)),
-            connected(&format!("a SYN by {way} ends a flow only if both sides have closed it"))
+            connected(&format!("SYN via {way} ends flow only after both sides closed it"))
                 .egress(pod_fin.clone(), of_vip(&pod_fin))
                 .ingress(syn.clone(), pass(NotOurs))
                 .egress(segment.clone(), of_vip(&segment))
@@ -175,18 +179,15 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
     }
     let (data, syn) = (Packet::tcp(lan.via_leader(), lan.to()), Packet::syn(lan.via_leader(), lan.to()));
     let reset = data.clone().flags(|tcp| tcp.rst = true);
-    for (what, forged, outcome) in
+    for (what, spoofed, outcome) in
         [("SYN", syn, DeliveredNew), ("ACK", data, DeliveredUnknown), ("RST", reset, DeliveredUnknown)]
     {
-        let forged = blind(forged);
+        let spoofed = blind(spoofed);
         rows.push(
-            Row::new(
-                format!("a forged {what} to the VIP takes no reply from a connection to the pod itself"),
-                with_node_port,
-            )
-            .ingress(forged.clone(), delivered(outcome, lan.at_pod(forged, 0)))
-            .egress(segment.clone(), pass(ReplyNotOurs))
-            .egress(pod_fin.clone(), pass(ReplyNotOurs)),
+            Row::new(format!("spoofed {what} to VIP does not hijack direct connection"), with_node_port)
+                .ingress(spoofed.clone(), delivered(outcome, lan.at_pod(spoofed, 0)))
+                .egress(segment.clone(), pass(ReplyNotOurs))
+                .egress(pod_fin.clone(), pass(ReplyNotOurs)),
         );
     }
     let (syn, data) = (blind(Packet::syn(lan.via_leader(), lan.to())), Packet::tcp(lan.via_leader(), lan.to()));
@@ -195,22 +196,19 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
     let (usual, old) =
         (syn.clone().source(lan.stranger, CLIENT_PORT), segment.clone().destination(lan.stranger, CLIENT_PORT));
     rows.extend([
-        Row::new(
-            "a client that knows only the VIP hears of the pod's old connection, so that it can reset that",
-            with_node_port,
-        )
-        .ingress(usual.clone(), delivered(DeliveredNew, lan.at_pod(usual, 0)))
-        .egress(old.clone(), of_vip(&old)),
-        connected("forged SYNs do not move a connection whose pod has sent its FIN")
+        Row::new("VIP-only client receives pod's ACK for stale connection", with_node_port)
+            .ingress(usual.clone(), delivered(DeliveredNew, lan.at_pod(usual, 0)))
+            .egress(old.clone(), of_vip(&old)),
+        connected("spoofed SYNs do not remap connection after pod's FIN")
             .egress(pod_fin.clone(), of_vip(&pod_fin))
             .ingress(syn.clone(), new)
             .egress(segment.clone(), of_vip(&segment))
             .ingress(syn.clone(), known(&syn))
             .ingress(data.clone(), known(&data)),
-        Row::new("an upload is taken up half way, however much its client has to repeat", with_node_port)
+        Row::new("upload is adopted mid-stream despite large retransmission gap", with_node_port)
             .ingress(data.clone(), delivered(DeliveredUnknown, lan.at_pod(data.clone(), 0)))
             .egress(far_ahead.clone(), of_vip(&far_ahead)),
-        Row::new("each SYN tries another port while the pod has other connections with them", with_node_port).then(
+        Row::new("each SYN retry uses new port while ports collide at pod", with_node_port).then(
             "three ports are tried",
             move |rig| {
                 let mut tried = BTreeSet::new();
@@ -230,36 +228,38 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
     let [to_node, to_stranger] =
         [lan.nodes[1], lan.stranger].map(|client| segment.clone().destination(client, CLIENT_PORT));
     rows.extend([
-        Row::new("a connection that had to move is reopened at the port that it moved to", with_node_port)
+        Row::new("remapped connection reopens on its remapped port", with_node_port)
             .then("it is reopened", reopen_moved),
-        Row::new("a closed flow of a port with two addresses does not take a later direct connection", with_node_port)
+        Row::new("closed flow of port shared by two VIPs ignores direct connection", with_node_port)
             .then("it is reopened", reopen_shared),
-        Row::new("a closed flow does not take a direct connection to another pod", with_node_port)
+        Row::new("closed flow does not capture direct connection to another pod", with_node_port)
             .then("it is reopened", reopen_at_another_pod),
-        Row::new("a forged SYN to the VIP does not take the next connection to the pod itself", with_node_port)
-            .then("it is forged", |rig| port_at_pod(rig, &blind(Packet::syn(lan.via_leader(), lan.to()))).map(drop))
+        Row::new("spoofed SYN to VIP does not capture next direct connection", with_node_port)
+            .then("the SYN is spoofed", |rig| {
+                port_at_pod(rig, &blind(Packet::syn(lan.via_leader(), lan.to()))).map(drop)
+            })
             .ingress(Packet::syn(client, ways[0].1), pass(NotOurs))
             .egress(accepted(lan, 0, CLIENT_PORT), pass(ReplyNotOurs)),
-        Row::new("with affinity, a SYN that tries another port asks no other owner", with_node_port)
+        Row::new("SYN retry on new port is not handed over with affinity", with_node_port)
             .then("it is repeated", retry_with_affinity),
-        Row::new("a stray reset to the VIP does not take the next connection to the pod itself", with_node_port)
+        Row::new("stray RST to VIP does not capture next direct connection", with_node_port)
             .ingress(stray.clone(), delivered(DeliveredUnknown, lan.at_pod(stray, 0)))
             .ingress(Packet::syn(client, ways[0].1), pass(NotOurs))
             .egress(accepted(lan, 0, CLIENT_PORT), pass(ReplyNotOurs)),
-        Row::new("a forged SYN takes no reply from a connection that another node has with the pod", with_node_port)
+        Row::new("spoofed SYN does not hijack another node's connection to pod", with_node_port)
             .ingress(Packet::syn((NODE_MACS[1], lan.nodes[1], CLIENT_PORT), ways[0].1), pass(NotOurs))
-            .then("the SYN is forged", move |rig| port_at_pod(rig, &of_node).map(drop))
+            .then("the SYN is spoofed", move |rig| port_at_pod(rig, &of_node).map(drop))
             .egress(to_node, pass(ReplyNotOurs)),
-        Row::new("a SYN that a peer has handed over does not make its client a direct one", with_node_port)
+        Row::new("handed-over SYN does not mark its client as direct", with_node_port)
             .ingress(Packet::syn((NODE_MACS[1], lan.stranger, 40_001), ways[0].1), pass(NotOurs))
             .then("the client connects to the VIP", move |rig| port_at_pod(rig, &passed_on).map(drop))
             .egress(to_stranger.clone(), of_vip(&to_stranger)),
-        asked("datagrams to other pods, ports and node ports leave a flow as it is")
+        asked("datagrams to other pods and ports leave flow unchanged")
             .ingress(to_pod.clone().destination(lan.pods[1], POD_PORT), pass(NotOurs))
             .ingress(to_pod.clone().destination(lan.pods[0], POD_PORT + 1), pass(NotOurs))
             .ingress(to_pod.clone().destination(lan.nodes[0], NODE_PORT + 1), pass(NotOurs))
             .egress(reply.clone(), of_vip(&reply)),
-        asked("what XDP or a peer has passed on is not taken for a direct request")
+        asked("packets translated by XDP or peer are not direct requests")
             .ingress(lan.at_pod(request.clone(), 0), pass(NotOurs))
             .then("tc sees what XDP has translated", move |rig| {
                 rig.link(LINK_XDP)?;

@@ -1,4 +1,4 @@
-//! Replies of this node's pods get the VIP back as their source; all else leaves as it is.
+//! The egress program rewrites the source of pod replies to the VIP and leaves other traffic unmodified.
 
 use announcer_ebpf::abi::{
     FlowEntry,
@@ -19,7 +19,7 @@ use super::{
     select_endpoint::here,
 };
 
-/// A flow of both protocols in the flow table.
+/// Sets up one TCP and one UDP flow in the flow table.
 pub fn answering(rig: &mut Rig) -> Result<()> {
     here(rig)?;
     let entry = rig.lan.flow_entry(0, CLIENT_PORT)?;
@@ -27,7 +27,7 @@ pub fn answering(rig: &mut Rig) -> Result<()> {
     rig.set_flow(Table::Full, rig.lan.flow_key(CLIENT_PORT, UDP), entry)
 }
 
-/// The client, as the pod answers it.
+/// The client as the destination of a pod's reply.
 fn back(lan: &Lan) -> End {
     (CLIENT_MAC, lan.client, CLIENT_PORT)
 }
@@ -46,53 +46,49 @@ fn translated(lan: &'static Lan) -> Vec<Row> {
     let zero = zero_as_vip(lan);
     let cut_short = 14 + tcp().ip_len() + 8;
     let mut rows = vec![
-        Row::new("a TCP reply gets VIP and port back with right checksums", answering)
+        Row::new("TCP reply source is rewritten to VIP with valid checksums", answering)
             .egress(tcp(), replied(as_vip(tcp()))),
-        Row::new("a UDP reply gets VIP and port back with a right checksum", answering)
+        Row::new("UDP reply source is rewritten to VIP with valid checksum", answering)
             .egress(udp(), replied(as_vip(udp()))),
-        Row::new(
-            "a reply that leaves by another link than its request came by is translated, and counted apart",
-            |rig| {
-                here(rig)?;
-                rig.other_link()?;
-                // Links are numbered from 1.
-                let entry = FlowEntry { link: LINK as u16 + 2, ..rig.lan.flow_entry(0, CLIENT_PORT)? };
-                rig.set_flow(Table::Full, rig.lan.flow_key(CLIENT_PORT, TCP), entry)
-            },
-        )
+        Row::new("reply through another interface is translated and counted separately", |rig| {
+            here(rig)?;
+            rig.other_link()?;
+            // Interface indices start at 1.
+            let entry = FlowEntry { link: LINK as u16 + 2, ..rig.lan.flow_entry(0, CLIENT_PORT)? };
+            rig.set_flow(Table::Full, rig.lan.flow_key(CLIENT_PORT, TCP), entry)
+        })
         .egress(tcp(), replied_by_other_link(as_vip(tcp()))),
-        Row::new("a UDP reply whose checksum comes out as 0 is sent with 0xffff", answering)
-            .egress(zero.clone(), replied(as_vip(zero))),
-        Row::new("replies of odd and of full size are right", answering)
+        Row::new("UDP reply checksum of 0 is sent as 0xffff", answering).egress(zero.clone(), replied(as_vip(zero))),
+        Row::new("odd-sized and full-sized replies are translated", answering)
             .egress(tcp().payload([0xff; 1_439]), replied(as_vip(tcp().payload([0xff; 1_439]))))
             .egress(udp().payload(vec![1; 1_452]), replied(as_vip(udp().payload(vec![1; 1_452])))),
-        Row::new("a reply with options is translated", answering)
+        Row::new("reply with IP options is translated", answering)
             .egress(tcp().options(), replied(as_vip(tcp().options()))),
-        Row::new("the answer to a SYN is translated by the half-open entry", here)
+        Row::new("SYN-ACK is translated using half-open entry", here)
             .ingress(syn.clone(), delivered(DeliveredNew, lan.at_pod(syn, 0)))
             .egress(tcp().flags(|tcp| tcp.syn = true), replied(as_vip(tcp().flags(|tcp| tcp.syn = true))))
             .ingress(data.clone(), delivered(DeliveredKnown, lan.at_pod(data, 0)))
             .egress(tcp(), replied(as_vip(tcp()))),
-        Row::new("a terminating pod's replies are translated", answering)
+        Row::new("replies of terminating pod are translated", answering)
             .then("terminating", |rig| rig.endpoint(1, 0, TERMINATING, 1))
             .egress(tcp(), replied(as_vip(tcp()))),
-        Row::new("a reply goes back to the VIP that its client asked", |rig| {
+        Row::new("reply uses VIP that its request was sent to", |rig| {
             answering(rig)?;
             rig.vip(rig.lan.other_vip, OTHER_VIP_INDEX, true, 0)
         })
         .egress(tcp(), replied(as_vip(tcp()))),
-        Row::new("a reply cut short behind its ports is dropped: its source would show", answering)
+        Row::new("reply truncated after its ports is dropped to hide pod IP", answering)
             .egress(tcp().bytes()[..cut_short].to_vec(), dropped(DropReplyMalformed)),
     ];
     if !udp().is_v6() {
         let without = udp().without_udp_checksum();
-        let row = Row::new("a UDP reply without checksum stays without", answering);
+        let row = Row::new("UDP reply without checksum stays without checksum", answering);
         rows.push(row.egress(without.clone(), replied(as_vip(without))));
     }
     rows
 }
 
-/// A reply whose checksum comes out as 0 when the VIP is its source.
+/// Builds a reply whose checksum computes to 0 once its source is the VIP.
 fn zero_as_vip(lan: &Lan) -> Packet {
     let with = |word: u16| Packet::udp(lan.pod(0), back(lan)).payload(word.to_be_bytes());
     let packet = with(0).source(lan.vip, PORT);
@@ -104,23 +100,23 @@ fn untouched(lan: &'static Lan) -> Vec<Row> {
     let node = (OWN, lan.nodes[0], 22);
     let other_client = (CLIENT_MAC, lan.stranger, CLIENT_PORT);
     vec![
-        Row::new("the node's own traffic leaves as it is", answering)
+        Row::new("node's own egress traffic is unmodified", answering)
             .egress(Packet::tcp(node, back(lan)), pass(ReplyNotOurs))
             .egress(Packet::udp(node, back(lan)), pass(ReplyNotOurs)),
-        Row::new("a pod's own connections leave as they are", answering)
+        Row::new("connections opened by pod are unmodified", answering)
             .egress(Packet::syn((OWN, lan.pods[0], 50_000), back(lan)), pass(ReplyNotOurs))
             .egress(Packet::tcp(lan.pod(0), other_client), pass(ReplyNotOurs))
             .egress(Packet::udp((OWN, lan.pods[1], POD_PORT), back(lan)), pass(ReplyNotOurs)),
-        Row::new("other protocols of a pod leave as they are", answering).egress(
+        Row::new("pod traffic other than TCP and UDP is unmodified", answering).egress(
             Packet::other((OWN, lan.pods[0]), (CLIENT_MAC, lan.client), 132).payload([0; 24]),
             pass(ReplyNotOurs),
         ),
-        Row::new("ARP leaves as it is", answering).egress(
+        Row::new("outgoing ARP is unmodified", answering).egress(
             arp((OWN, [0xff; 6]), etherparse::ArpOperation::REQUEST, (OWN, NODE_ADDRS[0]), ([0; 6], CLIENT)),
             pass(ReplyNotOurs),
         ),
-        Row::new("a frame of the node cut short anywhere leaves as it is", answering).cut_short(lan),
-        Row::new("without endpoints on this node nothing is touched", |rig| rig.led())
+        Row::new("truncated outgoing node frame is unmodified", answering).cut_short(lan),
+        Row::new("egress is unmodified on node without endpoints", |rig| rig.led())
             .egress(Packet::tcp(lan.pod(0), back(lan)), pass(ReplyNotOurs)),
     ]
 }
@@ -137,8 +133,8 @@ impl Row {
     }
 }
 
-/// Every client port and several lengths: the carry of the incremental checksums is tried in all ways.
-pub fn replies_of_every_client_port_are_right() -> Result<()> {
+/// Tests every client port and several lengths, to cover all carries in the incremental checksum update.
+pub fn reply_checksum_is_valid_for_every_port() -> Result<()> {
     let mut rig = Rig::load_sized(LINK, 131_072)?;
     rig.set_up()?;
     let lan = &V4;

@@ -1,5 +1,5 @@
-//! ICMP errors about a VIP's flows: from the LAN to the node and pod of the flow that they quote, and out of this node with
-//! the VIP in the pod's place.
+//! ICMP errors about a VIP's flows. Incoming errors go to the node and pod of the quoted flow; in outgoing errors, the
+//! VIP replaces the pod's IP.
 
 use announcer_ebpf::abi::{
     Outcome::{
@@ -20,7 +20,8 @@ use super::{
     select_node::{on_node_one, to_one},
 };
 
-/// Type and code with the rest of the header: too big for 1,300 bytes, unreachable, time exceeded.
+/// Returns type, code and remaining header bytes of: Packet Too Big (MTU 1,300), Destination Unreachable, Time
+/// Exceeded.
 fn kinds(lan: &Lan) -> [([u8; 2], u32); 3] {
     if lan.vip.is_ipv4() {
         [([3, 4], 1_300), ([3, 1], 0), ([11, 0], 0)]
@@ -29,8 +30,8 @@ fn kinds(lan: &Lan) -> [([u8; 2], u32); 3] {
     }
 }
 
-/// What a message quotes of a packet that was sent as `was` and has other ends by now. The L4 checksum in it stays as it
-/// was: nobody checks it there.
+/// Returns the quote of `packet`, the translated form of `was`. It keeps the L4 checksum of `was`, which receivers do
+/// not verify.
 fn quote(packet: &Packet, was: &Packet, length: usize) -> Vec<u8> {
     let (mut quoted, was) = (packet.quoted(length), was.quoted(length));
     let at = packet.ip_len() + if matches!(packet.layer4, Layer4::Tcp(_)) { 16 } else { 6 };
@@ -41,12 +42,12 @@ fn quote(packet: &Packet, was: &Packet, length: usize) -> Vec<u8> {
     quoted
 }
 
-/// A router on the way to the client complains of a packet of the VIP.
+/// Builds an ICMP error from a router between the VIP and the client.
 fn complaint(lan: &Lan, from: Mac, (kind, rest): ([u8; 2], u32), quoted: impl Into<Vec<u8>>) -> Packet {
     Packet::error((from, lan.stranger), (OWN, lan.vip), kind, rest.to_be_bytes()).payload(quoted)
 }
 
-/// What the client was sent by the VIP, as TCP and as UDP.
+/// Returns a TCP and a UDP packet from the VIP to the client.
 fn sent(lan: &Lan) -> [Packet; 2] {
     let (vip, client) = ((OWN, lan.vip, PORT), (CLIENT_MAC, lan.client, CLIENT_PORT));
     [Packet::tcp(vip, client).payload(vec![7; 1_400]), Packet::udp(vip, client).payload(vec![7; 1_400])]
@@ -61,12 +62,12 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
     later.truncate(tcp.ip_len() + 16);
     let foreign = tcp.clone().source(lan.nodes[0], PORT).quoted(64);
     let mut rows = vec![
-        Row::new("an error goes to the node of the flow that it quotes, as the flow's packets do", on_node_one)
+        Row::new("ICMP error is forwarded to node of quoted flow", on_node_one)
             .ingress(error.clone(), forwarded(to_one(error.clone()))),
-        known(lan, "errors of every kind with 8 quoted bytes go to the pod of the flow").every_kind(lan, &[8]),
-        known(lan, "errors of every kind with a long quote go to the pod of the flow").every_kind(lan, &[20, 500]),
-        known(lan, "a quote cut short anywhere is of no flow before its ports are there").quotes_cut_short(lan, &udp),
-        Row::new("an error about a flow that this node does not know goes on to the next owner", |rig| {
+        known(lan, "ICMP errors with 8-byte quote reach flow's pod").every_kind(lan, &[8]),
+        known(lan, "ICMP errors with long quote reach flow's pod").every_kind(lan, &[20, 500]),
+        known(lan, "ICMP quote truncated before its ports matches no flow").quotes_cut_short(lan, &udp),
+        Row::new("ICMP error for unknown flow is handed over to next owner", |rig| {
             rig.pods()?;
             rig.services(with_list(&[0, 2], one(1))?)
         })
@@ -74,30 +75,30 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             by_leader.clone(),
             handed(HandoverForwarded, by_leader.clone().forwarded(OWN, NODE_MACS[2]).handed(0x88b5, 1)),
         ),
-        known(lan, "an error that is handed over goes to the pod of its flow").ingress(
+        known(lan, "handed-over ICMP error reaches flow's pod").ingress(
             by_leader.clone().hop(NODE_MACS[2], OWN).handed(0x88b5, 1),
             at_pod(lan, by_leader.clone().hop(NODE_MACS[2], OWN), &tcp, 8),
         ),
-        Row::new("an error about a flow that nobody knows is dropped", here)
+        Row::new("ICMP error for flow that no owner has is dropped", here)
             .ingress(by_leader.clone(), dropped(DropIcmp)),
-        known(lan, "an error about another host's packet, or about a part without ports, is dropped")
+        known(lan, "ICMP error quoting foreign packet or non-first fragment is dropped")
             .ingress(by_leader.clone().payload(foreign), dropped(DropIcmp))
             .ingress(by_leader.clone().payload(later), dropped(DropIcmp)),
     ];
     if tcp.is_v6() {
-        // A datagram that was sent in parts: its ports stand behind an extension.
+        // In a fragmented IPv6 datagram, the ports follow an extension header.
         let first = udp.fragment(0, true);
         let length = first.ip_len() + 8;
         let error = by_leader.payload(first.quoted(length));
         rows.push(
-            known(lan, "an error about the first part of a datagram goes to the pod of the flow")
+            known(lan, "ICMP error quoting first fragment reaches flow's pod")
                 .ingress(error.clone(), at_pod(lan, error, &first, 8)),
         );
     }
     rows
 }
 
-/// The client's flows, TCP and UDP, are known to be pod 0's.
+/// Creates a row in which the client's TCP and UDP flows belong to pod 0.
 fn known(lan: &'static Lan, name: &str) -> Row {
     let new = |packet: &Packet| delivered(DeliveredNew, lan.at_pod(packet.clone(), 0));
     let known = |packet: &Packet| delivered(DeliveredKnown, lan.at_pod(packet.clone(), 0));
@@ -110,7 +111,7 @@ fn known(lan: &'static Lan, name: &str) -> Row {
         .ingress(udp.clone(), known(&udp))
 }
 
-/// The message as pod 0 gets it: about the packet that it sent itself.
+/// Expects pod 0 to receive the error, with the quote translated back to the packet that the pod sent.
 fn at_pod(lan: &Lan, message: Packet, sent: &Packet, behind: usize) -> Expect {
     let by_pod = sent.clone().source(lan.pods[0], POD_PORT);
     let quoted = quote(&by_pod, sent, sent.ip_len() + behind);
@@ -118,7 +119,7 @@ fn at_pod(lan: &Lan, message: Packet, sent: &Packet, behind: usize) -> Expect {
 }
 
 impl Row {
-    /// Errors of all kinds about packets of both protocols, with so many bytes behind the quoted IP header.
+    /// Adds errors of all kinds for TCP and UDP. `behind` lists how many bytes follow the quoted IP header.
     fn every_kind(mut self, lan: &'static Lan, behind: &[usize]) -> Self {
         for kind in kinds(lan) {
             for (sent, behind) in sent(lan).iter().flat_map(|sent| behind.iter().map(move |behind| (sent, *behind))) {
@@ -143,11 +144,11 @@ impl Row {
     }
 }
 
-/// Errors that leave this node.
+/// Returns the rows for outgoing errors.
 pub fn leaving(lan: &'static Lan) -> Vec<Row> {
     let client = (CLIENT_MAC, lan.client);
-    let mut by_pod = Row::new("a pod's error leaves as the VIP's, with the VIP in what it quotes", answering);
-    let mut by_node = Row::new("the node's own error about a pod's flow leaves as the VIP's", answering);
+    let mut by_pod = Row::new("pod's ICMP error has VIP as source and in quote", answering);
+    let mut by_node = Row::new("node's ICMP error about pod's flow has VIP as source", answering);
     let from = (OWN, lan.client, CLIENT_PORT);
     for received in [Packet::tcp(from, lan.pod(0)), Packet::udp(from, lan.pod(0))] {
         let received = received.payload(vec![5; 700]);
@@ -174,7 +175,7 @@ pub fn leaving(lan: &'static Lan) -> Vec<Row> {
     vec![
         by_pod,
         by_node,
-        Row::new("errors about other packets, and other ICMP, leave as they are", answering)
+        Row::new("unrelated outgoing ICMP is unmodified", answering)
             .egress(unreachable(own), pass(ReplyNotOurs))
             .egress(unreachable(other), pass(ReplyNotOurs))
             .egress(Packet::echo((OWN, lan.pods[0]), client, 1, 1, true), pass(ReplyNotOurs))

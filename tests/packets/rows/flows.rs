@@ -1,4 +1,4 @@
-//! What a backend node remembers, where, and for how long.
+//! Flow tracking on a backend node: tables, states and timeouts.
 
 use std::time::Duration;
 
@@ -38,7 +38,7 @@ fn only_in(table: Table, protocol: u8) -> impl Fn(&mut Rig) -> Result<()> {
     }
 }
 
-/// The client's flow has exactly these `FLOW_*` bits, apart from those that say that both sides are there.
+/// Checks that the client's flow has exactly these `FLOW_*` bits, ignoring the handshake bits.
 fn state(expected: u16) -> impl Fn(&mut Rig) -> Result<()> {
     move |rig| {
         let state = rig.flow(Table::Full, rig.lan.flow_key(CLIENT_PORT, TCP))?.context("no flow")?.state
@@ -48,7 +48,7 @@ fn state(expected: u16) -> impl Fn(&mut Rig) -> Result<()> {
     }
 }
 
-/// Ages the client's flow: its entry says that the client was last seen `ms` ago.
+/// Sets the last-seen time of the client's flow to `ms` ago.
 fn last_seen(ms: u64) -> impl Fn(&mut Rig) -> Result<()> {
     move |rig| {
         let key = rig.lan.flow_key(CLIENT_PORT, TCP);
@@ -57,18 +57,18 @@ fn last_seen(ms: u64) -> impl Fn(&mut Rig) -> Result<()> {
     }
 }
 
-/// A pod accepts the connection of a client's port.
+/// Builds a pod's SYN-ACK to a client port.
 pub(super) fn accepted(lan: &Lan, pod: usize, port: u16) -> Packet {
     let reply = Packet::tcp(lan.pod(pod), (CLIENT_MAC, lan.client, port));
     reply.flags(|tcp| (tcp.syn, tcp.sequence_number) = (true, ACKNOWLEDGED - 1))
 }
 
-/// The same as a step of a row. The client's next segment then establishes the flow.
+/// Returns a step that sends the pod's SYN-ACK. The client's next segment then establishes the flow.
 pub(super) fn accepts(pod: usize, port: u16) -> impl Fn(&mut Rig) -> Result<()> {
     move |rig| rig.run(Hook::Egress, &accepted(rig.lan, pod, port).bytes()).map(drop)
 }
 
-/// A client connects from this port, and reaches the first pod.
+/// Completes a TCP handshake from this source port to the first pod.
 pub(in crate::packets) fn connect(rig: &Rig, port: u16) -> Result<()> {
     let lan = rig.lan;
     let send = |packet: Packet| {
@@ -93,34 +93,34 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
     let (pod_fin, pod_rst) = (reply.clone().flags(|tcp| tcp.fin = true), reply.clone().flags(|tcp| tcp.rst = true));
     let accepted = accepted(lan, 0, CLIENT_PORT);
     let acknowledging = |packet: &Packet, number: u32| packet.clone().flags(|tcp| tcp.acknowledgment_number = number);
-    let forged = acknowledging(&data, ACKNOWLEDGED.wrapping_sub(2));
+    let spoofed = acknowledging(&data, ACKNOWLEDGED.wrapping_sub(2));
     let further = |packet: &Packet, bytes: u32| packet.clone().flags(|tcp| tcp.sequence_number += bytes);
     let (own_rst, client_rst) = (client_rst.clone(), further(&client_rst, 1 << 16));
-    // The pod has got a gigabyte, and the client's reset answers a segment that came too late.
+    // The pod has received a gigabyte, and the client's RST answers a delayed segment.
     let all_read = reply.clone().flags(|tcp| tcp.acknowledgment_number = ACKNOWLEDGED + (1 << 30));
     let late_rst = further(&own_rst, 1 << 30).flags(|tcp| (tcp.ack, tcp.acknowledgment_number) = (false, 0));
     let (beyond, datagram) = (acknowledging(&data, ACKNOWLEDGED + (1 << 16)), Packet::udp(lan.pod(0), lan.from()));
     let opened =
         |name| Row::new(name, here).ingress(syn.clone(), new(&syn)).egress(accepted.clone(), sent_on(&accepted));
     vec![
-        Row::new("a SYN is remembered among the half-open, and so is a SYN sent again", here)
+        Row::new("SYN and its retransmission create only half-open entry", here)
             .ingress(syn.clone(), new(&syn))
             .then("half-open", only_in(Table::Half, TCP))
             .ingress(syn.clone(), known(&syn))
             .then("half-open still", only_in(Table::Half, TCP)),
-        opened("the segment that confirms the pod's answer moves the flow to the flow table")
+        opened("handshake ACK moves flow to flow table")
             .ingress(data.clone(), known(&data))
             .then("known", only_in(Table::Full, TCP)),
-        Row::new("the pod's answer alone does not make a flow known", here)
+        Row::new("SYN-ACK alone does not establish flow", here)
             .ingress(syn.clone(), new(&syn))
             .egress(reply.clone(), sent_on(&reply))
             .then("half-open still", only_in(Table::Half, TCP)),
-        Row::new("a UDP flow is known at its second datagram", here)
+        Row::new("UDP flow is established by second datagram", here)
             .ingress(udp.clone(), new(&udp))
             .then("half-open", only_in(Table::Half, UDP))
             .ingress(udp.clone(), known(&udp))
             .then("known", only_in(Table::Full, UDP)),
-        opened("the time of a flow is written once in 8 s")
+        opened("flow timestamp is updated at most every 8 s")
             .ingress(data.clone(), known(&data))
             .then("seen 4 s ago", last_seen(4_000))
             .ingress(data.clone(), known(&data))
@@ -136,7 +136,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
                 ensure!(seen.wrapping_sub(ago(5_000)?) < u32::MAX / 2, "not written although 20 s old");
                 Ok(())
             }),
-        opened("a FIN of the client, then one of the pod, are remembered")
+        opened("client FIN and pod FIN are recorded")
             .ingress(data.clone(), known(&data))
             .then("open", state(0))
             .ingress(client_fin.clone(), known(&client_fin))
@@ -144,42 +144,42 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             .egress(pod_fin.clone(), sent_on(&pod_fin))
             .then("closed", state(FLOW_CLIENT_FIN | FLOW_POD_FIN))
             .ingress(data.clone(), known(&data)),
-        opened("a reset of the client is remembered")
+        opened("client RST is recorded")
             .ingress(data.clone(), known(&data))
             .ingress(client_rst.clone(), known(&client_rst))
             .then("reset", state(FLOW_CLIENT_RESET)),
-        opened("a reset of the pod is remembered")
+        opened("pod RST is recorded")
             .ingress(data.clone(), known(&data))
             .egress(pod_rst.clone(), sent_on(&pod_rst))
             .then("reset", state(FLOW_RESET)),
-        opened("a flow that its pod has reset is forgotten after 10 s of silence")
+        opened("flow reset by pod expires after 10 s idle")
             .ingress(data.clone(), known(&data))
             .egress(pod_rst.clone(), sent_on(&pod_rst))
             .then("seen 5 s ago", last_seen(5_000))
             .ingress(data.clone(), known(&data))
             .then("seen 11 s ago", last_seen(11_000))
             .ingress(data.clone(), delivered(DeliveredUnknown, lan.at_pod(data.clone(), 0))),
-        opened("an idle connection outlives a reset, which anybody can forge")
+        opened("idle connection survives unverified client RST")
             .ingress(data.clone(), known(&data))
             .ingress(client_rst.clone(), known(&client_rst))
             .then("seen 20 minutes ago", last_seen(1_200_000))
             .ingress(data.clone(), known(&data)),
-        opened("a reset that neither side heeds was forged")
+        opened("RST that both sides ignore is treated as spoofed")
             .ingress(data.clone(), known(&data))
             .ingress(client_rst.clone(), known(&client_rst))
             .ingress(data.clone(), known(&data))
-            .then("the client goes on", state(0))
+            .then("the client continues", state(0))
             .ingress(client_rst.clone(), known(&client_rst))
             .egress(reply.clone(), sent_on(&reply))
-            .then("the pod goes on", state(0)),
-        opened("a reset is the client's own however much both sides have sent")
+            .then("the pod continues", state(0)),
+        opened("client RST is verified regardless of bytes transferred")
             .ingress(data.clone(), known(&data))
             .egress(all_read.clone(), sent_on(&all_read))
             .ingress(own_rst.clone(), known(&own_rst))
             .then("an old number", state(FLOW_CLIENT_RESET))
             .ingress(late_rst.clone(), known(&late_rst))
             .then("its own", state(FLOW_CLIENT_RESET | FLOW_RESET_CONFIRMED)),
-        Row::new("a UDP stream that one datagram has asked for is established when its pod goes on", here)
+        Row::new("UDP flow is established when pod keeps streaming", here)
             .ingress(udp.clone(), new(&udp))
             .egress(datagram.clone(), sent_on(&datagram))
             .egress(datagram.clone(), sent_on(&datagram))
@@ -191,35 +191,35 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             })
             .egress(datagram.clone(), sent_on(&datagram))
             .then("a stream", only_in(Table::Full, UDP)),
-        opened("a reset with the client's next sequence number is the client's own, until another one comes")
+        opened("RST with expected sequence number is verified until another arrives")
             .ingress(data.clone(), known(&data))
             .ingress(own_rst.clone(), known(&own_rst))
             .then("its own", state(FLOW_CLIENT_RESET | FLOW_RESET_CONFIRMED))
             .ingress(client_rst.clone(), known(&client_rst))
-            .then("maybe forged", state(FLOW_CLIENT_RESET))
+            .then("possibly spoofed", state(FLOW_CLIENT_RESET))
             .ingress(own_rst.clone(), known(&own_rst))
             .egress(reply.clone(), sent_on(&reply))
-            .then("the pod goes on", state(0)),
-        Row::new("a client that never got its pod's answer gets no place in the flow table", here)
+            .then("the pod continues", state(0)),
+        Row::new("client that does not acknowledge SYN-ACK gets no flow entry", here)
             .ingress(syn.clone(), new(&syn))
             .ingress(data.clone(), known(&data))
-            .then("nobody has answered", only_in(Table::Half, TCP))
+            .then("no SYN-ACK yet", only_in(Table::Half, TCP))
             .egress(accepted.clone(), sent_on(&accepted))
-            .ingress(forged.clone(), known(&forged))
+            .ingress(spoofed.clone(), known(&spoofed))
             .ingress(beyond.clone(), known(&beyond))
             .then("another answer is confirmed", only_in(Table::Half, TCP))
             .ingress(data.clone(), known(&data))
             .then("confirmed", only_in(Table::Full, TCP)),
-        opened("a client's port reaches the pod itself after a connection that was reset half way")
+        opened("source port reaches pod directly after aborted handshake")
             .ingress(own_rst.clone(), known(&own_rst))
             .egress(accepted.clone(), pass(ReplyNotOurs))
             .egress(reply.clone(), pass(ReplyNotOurs)),
-        opened("a SYN on a flow that its pod has ended begins a new one, which is half-open")
+        opened("SYN on flow closed by pod starts new half-open flow")
             .ingress(data.clone(), known(&data))
             .egress(pod_rst.clone(), sent_on(&pod_rst))
             .ingress(syn.clone(), new(&syn))
             .then("half-open", only_in(Table::Half, TCP)),
-        opened("a SYN on a flow that its client has reset opens it again at its pod")
+        opened("SYN on flow reset by client reopens it on same pod")
             .ingress(data.clone(), known(&data))
             .ingress(client_rst.clone(), known(&client_rst))
             .ingress(syn.clone(), known(&syn))
@@ -228,8 +228,8 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
     ]
 }
 
-/// Established flows are all there after a flood of SYNs many times the size of the half-open table.
-pub fn a_syn_flood_evicts_only_half_open_flows() -> Result<()> {
+/// Checks that established flows survive a SYN flood many times larger than the half-open table.
+pub fn syn_flood_evicts_only_half_open_flows() -> Result<()> {
     const ESTABLISHED: u16 = 200;
     const FLOOD: u32 = 20_000;
     let mut rig = Rig::load_sized(LINK, 2_048)?;
@@ -254,7 +254,7 @@ pub fn a_syn_flood_evicts_only_half_open_flows() -> Result<()> {
     Ok(())
 }
 
-/// A client that uses one port towards two addresses has two flows, which end apart from each other.
+/// Checks that one source port used for two VIPs creates two independent flows.
 pub fn one_client_port_serves_two_addresses() -> Result<()> {
     let mut rig = Rig::lan()?;
     for lan in [&V4, &V6] {
@@ -278,7 +278,7 @@ pub fn one_client_port_serves_two_addresses() -> Result<()> {
         };
         let (syn, data) = (Packet::syn(lan.via_leader(), lan.to()), Packet::tcp(lan.via_leader(), lan.to()));
         let reset = data.clone().flags(|tcp| tcp.rst = true);
-        // Twice, as flows change tables with their second packet.
+        // Send twice, because a flow changes tables with its second packet.
         for packet in [&syn, &data, &data] {
             ends.into_iter().try_for_each(|end| deliver(packet, end))?;
         }
@@ -292,7 +292,7 @@ pub fn one_client_port_serves_two_addresses() -> Result<()> {
     Ok(())
 }
 
-/// Invented clients of UDP get the places and affinities that the agent allows them, and TCP gets others.
+/// Checks that spoofed UDP sources are limited to their quota of flow and affinity entries, leaving room for TCP.
 pub fn udp_leaves_room_for_tcp() -> Result<()> {
     const SHARE: usize = 48;
     let mut rig = Rig::load_sized(LINK, 64)?;
@@ -308,7 +308,7 @@ pub fn udp_leaves_room_for_tcp() -> Result<()> {
         ensure!(rig.run(Hook::Xdp, &datagram.bytes())?.frame == V4.at_pod(datagram, 0).bytes(), "datagram {n}");
     }
     connect(&rig, CLIENT_PORT)?;
-    ensure!(rig.flow(Table::Full, V4.flow_key(CLIENT_PORT, TCP))?.is_some(), "the connection has no place");
+    ensure!(rig.flow(Table::Full, V4.flow_key(CLIENT_PORT, TCP))?.is_some(), "the connection has no flow entry");
     let (mut flows, mut affinities) = (0, 0);
     rig.maps.retain_flows(&mut |_, _, is_half_open| {
         flows += usize::from(!is_half_open);
@@ -322,8 +322,9 @@ pub fn udp_leaves_room_for_tcp() -> Result<()> {
     Ok(())
 }
 
-/// A connection changes its map when its client confirms it. If the agent missed it then, it could drop a table that the connection needs.
-pub fn a_scan_meets_flows_that_are_established_meanwhile() -> Result<()> {
+/// A connection moves to another map when its handshake completes. A scan that missed it could make the agent drop a
+/// Maglev table that is still needed.
+pub fn scan_finds_concurrently_established_flows() -> Result<()> {
     const PORTS: std::ops::Range<u16> = 1..50;
     let mut rig = Rig::lan()?;
     here(&mut rig)?;
@@ -347,8 +348,8 @@ pub fn a_scan_meets_flows_that_are_established_meanwhile() -> Result<()> {
     Ok(())
 }
 
-/// A UDP flow that has had to wait gets a free place, however busy both sides are.
-pub fn a_busy_flow_that_waits_gets_a_place() -> Result<()> {
+/// Checks that a waiting UDP flow gets a freed entry even while both sides keep sending.
+pub fn busy_waiting_flow_gets_freed_entry() -> Result<()> {
     let mut rig = Rig::lan()?;
     here(&mut rig)?;
     rig.maps.set_udp_limit(QUOTA_FLOWS, 1);
@@ -357,16 +358,16 @@ pub fn a_busy_flow_that_waits_gets_a_place() -> Result<()> {
         rig.run(Hook::Egress, &Packet::udp(V4.pod(0), (CLIENT_MAC, V4.client, port)).bytes()).map(drop)
     };
     [1, 1, 2, 2].into_iter().try_for_each(|port| exchange(&rig, port))?;
-    ensure!(rig.flow(Table::Full, V4.flow_key(2, UDP))?.is_none(), "it has not had to wait");
+    ensure!(rig.flow(Table::Full, V4.flow_key(2, UDP))?.is_none(), "the flow got an entry without waiting");
     rig.maps.set_udp_limit(QUOTA_FLOWS, 2);
-    wait_for("it has a place", Duration::from_secs(5), || {
+    wait_for("the flow has an entry", Duration::from_secs(5), || {
         exchange(&rig, 2)?;
         Ok(rig.flow(Table::Full, V4.flow_key(2, UDP))?.is_some())
     })
 }
 
-/// A flow table that is full refuses newcomers, who are served all the same, and get the first place that is free.
-pub fn a_full_table_keeps_whom_it_has() -> Result<()> {
+/// Checks that a full flow table evicts nothing. New flows are still served, and get the first free entry.
+pub fn full_table_keeps_existing_flows() -> Result<()> {
     const PLACES: u16 = 64;
     let mut rig = Rig::load_sized(LINK, PLACES.into())?;
     rig.set_up()?;
@@ -375,14 +376,14 @@ pub fn a_full_table_keeps_whom_it_has() -> Result<()> {
     let (first, newcomers) = (1_000..1_000 + PLACES, 2_000..2_000 + 10 * PLACES);
     first.clone().chain(newcomers.clone()).try_for_each(|port| connect(&rig, port))?;
     for port in first.clone() {
-        ensure!(rig.flow(Table::Full, lan.flow_key(port, TCP))?.is_some(), "flow {port} has lost its place");
+        ensure!(rig.flow(Table::Full, lan.flow_key(port, TCP))?.is_some(), "flow {port} was evicted");
     }
     let last = newcomers.end - 1;
-    let waiting = rig.flow(Table::Half, lan.flow_key(last, TCP))?.context("the newcomer is not remembered")?;
+    let waiting = rig.flow(Table::Half, lan.flow_key(last, TCP))?.context("the new flow has no half-open entry")?;
     rig.remove_flow(lan.flow_key(first.start, TCP))?;
     rig.set_flow(Table::Half, lan.flow_key(last, TCP), FlowEntry { seen: ago(2_000)?, ..waiting })?;
     rig.run(Hook::Xdp, &Packet::tcp(lan.via_leader(), lan.to()).from_port(last).bytes())?;
-    let placed = rig.flow(Table::Full, lan.flow_key(last, TCP))?.context("the newcomer did not get the free place")?;
+    let placed = rig.flow(Table::Full, lan.flow_key(last, TCP))?.context("the new flow did not get the free entry")?;
     ensure!(placed.state == FLOW_ANSWERED | FLOW_CONFIRMED, "state {:#x}", placed.state);
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Fragmented packets: every part goes where the first one went.
+//! IP fragments: later fragments follow the first one.
 
 use announcer_ebpf::abi::{
     Outcome::{
@@ -20,7 +20,7 @@ use super::{
     select_node::{on_node_one, to_one},
 };
 
-/// The three parts of a datagram of 8 bytes of header and 129 of data.
+/// Splits a datagram with 129 bytes of payload into three fragments.
 fn parts(first: Packet) -> [Packet; 3] {
     let [source, destination] = first.addresses();
     let (from, to) = ((first.eth.source, source), (first.eth.destination, destination));
@@ -37,37 +37,37 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
     let at_pod = |packet: &Packet| lan.at_pod(by_leader(packet), 0);
     let on_to_two = |packet: &Packet, kind| by_leader(packet).forwarded(OWN, NODE_MACS[2]).handed(kind, 1);
     vec![
-        Row::new("every part of a packet goes to the node of the first", on_node_one)
+        Row::new("all fragments go to same node as first", on_node_one)
             .ingress(first.clone(), forwarded(to_one(first.clone())))
             .ingress(middle.clone(), forwarded(to_one(middle.clone())))
             .ingress(last.clone(), forwarded(to_one(last.clone()))),
-        Row::new("every part of a packet goes to the pod of the first", here)
+        Row::new("all fragments go to same pod as first", here)
             .ingress(by_leader(&first), delivered(DeliveredNew, at_pod(&first)))
             .ingress(by_leader(&middle), delivered(DeliveredFragment, at_pod(&middle)))
             .ingress(by_leader(&last), delivered(DeliveredFragment, at_pod(&last))),
-        Row::new("a later part that comes first is dropped, and so is one that comes long after", on_node_one)
+        Row::new("fragment before first or after timeout is dropped", on_node_one)
             .ingress(last.clone(), dropped(DropFragment))
             .ingress(middle.clone(), dropped(DropFragment))
             .ingress(first.clone(), forwarded(to_one(first.clone())))
             .ingress(middle.clone(), forwarded(to_one(middle)))
             .then("half a minute later", |rig| rig.age_fragments(31_000))
             .ingress(last.clone(), dropped(DropFragment)),
-        Row::new("every part of a packet that another node is to take goes there", |rig| {
+        Row::new("all fragments of reassigned new flow go to same node", |rig| {
             rig.pods()?;
             rig.services(with_list(&[0, 2], TableRef::default())?)
         })
         .ingress(by_leader(&first), handed(HandoverNewFlow, on_to_two(&first, 0x88b6)))
         .ingress(by_leader(&last), handed(HandoverNewFlow, on_to_two(&last, 0x88b6))),
-        Row::new("every part of a packet of an unknown flow is handed over to the same owner", |rig| {
+        Row::new("all fragments of unknown flow are handed over to same owner", |rig| {
             rig.pods()?;
             rig.services(with_list(&[0, 2], one(1))?)
         })
         .ingress(by_leader(&first), handed(HandoverForwarded, on_to_two(&first, 0x88b5)))
         .ingress(by_leader(&last), handed(HandoverForwarded, on_to_two(&last, 0x88b5))),
-        Row::new("every part that is handed over goes to the pod of the first", here)
+        Row::new("all handed-over fragments go to same pod as first", here)
             .ingress(by_leader(&first).handed(0x88b6, 1), delivered(DeliveredNew, at_pod(&first)))
             .ingress(by_leader(&last).handed(0x88b6, 1), delivered(DeliveredFragment, at_pod(&last))),
-        Row::new("a later part at a VIP that the kernel serves as well is passed up", |rig| {
+        Row::new("non-first fragment to kernel path VIP passes", |rig| {
             rig.pods()?;
             rig.vip(rig.lan.vip, VIP_INDEX, true, VIP_KERNEL_PATH)
         })
@@ -75,7 +75,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
     ]
 }
 
-/// Replies that leave in parts.
+/// Returns the rows for fragmented replies.
 pub fn replies(lan: &'static Lan) -> Vec<Row> {
     let [first, middle, last] = parts(Packet::udp(lan.pod(0), (CLIENT_MAC, lan.client, CLIENT_PORT)));
     let later = |packet: &Packet| {
@@ -84,11 +84,11 @@ pub fn replies(lan: &'static Lan) -> Vec<Row> {
     };
     let own = Packet::udp((OWN, lan.pods[0], 50_000), (CLIENT_MAC, lan.client, 53)).payload([7; 56]).fragment(0, true);
     vec![
-        Row::new("every part of a reply is from the VIP", answering)
+        Row::new("all fragments of reply have VIP as source", answering)
             .egress(first.clone(), replied(first.clone().source(lan.vip, PORT)))
             .egress(middle.clone(), later(&middle))
             .egress(last.clone(), later(&last)),
-        Row::new("parts of what a pod sends for itself leave as they are", answering)
+        Row::new("fragments of pod's own traffic are unmodified", answering)
             .egress(own.clone(), pass(ReplyNotOurs))
             .egress(last.clone(), pass(ReplyNotOurs))
             .egress(first.clone(), replied(first.source(lan.vip, PORT)))

@@ -1,4 +1,4 @@
-//! The flow hash on the host and in the kernel are one function: golden flows through tables of every size.
+//! Checks that user space and the datapath compute the same flow hash, for golden flows and all table sizes.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -10,7 +10,7 @@ use super::super::frames::{Layer4, Packet};
 use super::super::rig::{Hook, Rig, Verdict};
 use super::super::scene::{CLIENT_MAC, FLOW_KEY, OWN, TCP, UDP, V4, V6, VIP_INDEX, one, served_by, service_key};
 
-/// The hash of a packet's flow, by the host's copy of the function.
+/// Computes a packet's flow hash in user space.
 pub fn flow_hash(packet: &Packet, affinity: bool) -> u32 {
     let [client, vip] = packet.addresses();
     let (client_port, port, protocol) = match &packet.layer4 {
@@ -27,10 +27,10 @@ pub fn row(packet: &Packet, affinity: bool, rows: u32) -> u32 {
     hash::row(flow_hash(packet, affinity), rows)
 }
 
-/// Sizes of the tables that agents make, and where the rows of this test put them.
+/// The Maglev table sizes that agents use, each preceded by its offset in this test.
 const SIZES: [(u32, u32); 5] = [(0, 251), (256, 1_021), (2_048, 4_093), (8_192, 16_381), (32_768, 65_537)];
 
-/// Row `r` belongs to node `1 + r % NODES`, so that a row off by one is seen.
+/// Row `r` belongs to node `1 + r % NODES`, so that an off-by-one error is detected.
 const NODES: u32 = 7;
 
 fn mac(node: u32) -> [u8; 6] {
@@ -41,7 +41,7 @@ fn mac(node: u32) -> [u8; 6] {
 const GOLDEN_KEY: [u64; 4] =
     [0x243F_6A88_85A3_08D3, 0x1319_8A2E_0370_7344, 0xA409_3822_299F_31D0, 0x082E_FA98_EC4E_6C89];
 
-/// Client, its port, the VIP's port, protocol; and the hash that no version may change.
+/// Client IP, source port, VIP port, protocol, and the expected hash, which must be stable across versions.
 const GOLDEN: [(&str, u16, u16, u8, u32); 7] = [
     ("192.168.1.7", 40_000, 80, TCP, 0x57E3_A888),
     ("192.168.1.7", 40_000, 80, UDP, 0x56EB_A7E1),
@@ -52,7 +52,7 @@ const GOLDEN: [(&str, u16, u16, u8, u32); 7] = [
     ("2001:db8:0:7::", 40_000, 80, TCP, 0x533F_98AD),
 ];
 
-/// Golden flows in the largest table: three tables whose owners are the digits of their rows tell the row.
+/// Checks the rows of the golden flows in the largest table. Each of three tables reveals one digit of the row number.
 pub fn golden_flows_have_their_rows() -> Result<()> {
     const ROWS: u32 = 65_537;
     let mut rig = Rig::lan()?;
@@ -84,8 +84,9 @@ pub fn golden_flows_have_their_rows() -> Result<()> {
     Ok(())
 }
 
-/// Every size of table, both families and protocols, with and without affinity: the program's row is the host's.
-pub fn the_kernel_hashes_as_the_host() -> Result<()> {
+/// Checks that the datapath and user space select the same row, for all table sizes, families, protocols and affinity
+/// modes.
+pub fn datapath_hash_matches_user_space() -> Result<()> {
     let mut rig = Rig::lan()?;
     for lan in [&V4, &V6] {
         rig.lan = lan;

@@ -1,4 +1,4 @@
-//! Handing on what a node does not know, by its own list of owners (frames of EtherType 0x88b5 and 0x88b6).
+//! Handover after a flow miss, along the node's list of owners (EtherTypes 0x88b5 and 0x88b6).
 
 use announcer_ebpf::{
     abi::{
@@ -22,27 +22,27 @@ use crate::packets::{
     },
 };
 
-/// "Handed on", IEEE 802 local experimental EtherType 1.
+/// EtherType of a handover that looks for an existing flow (IEEE 802 Local Experimental EtherType 1).
 const HANDED: u16 = 0x88b5;
-/// "Take it", IEEE 802 local experimental EtherType 2.
-pub(super) const TAKE_IT: u16 = 0x88b6;
+/// EtherType of a handover that the receiver must accept as a new flow (IEEE 802 Local Experimental EtherType 2).
+pub(super) const NEW_FLOW: u16 = 0x88b6;
 
-/// The Service with these owners, newest first, pod 0 the only local endpoint.
+/// Sets up the Service with these owners, newest first, and pod 0 as the only local endpoint.
 fn list<const N: usize>(owners: [u32; N]) -> impl Fn(&mut Rig) -> Result<()> {
     move |rig| rig.services(with_list(&owners, one(1))?)
 }
 
-/// A segment or datagram as `sender` hands it on after `hop` hops.
+/// Builds the handover frame that this node receives from `sender`, with hop count `hop`.
 fn handed(packet: Packet, sender: usize, ether_type: u16, hop: u8) -> Packet {
     packet.hop(NODE_MACS[sender], OWN).handed(ether_type, hop)
 }
 
-/// As this node sends it on to `node`.
+/// Builds the handover frame that this node sends to `node`.
 fn on_to(packet: Packet, node: usize, ether_type: u16, hop: u8) -> Packet {
     packet.forwarded(OWN, NODE_MACS[node]).handed(ether_type, hop)
 }
 
-/// As a kernel or a card sends it that has cut up a joined packet: the IPv4 header's checksum covers what it found there.
+/// Serializes the packet as GSO or TSO would: the IPv4 header checksum covers the modified version nibble.
 fn cut_up(packet: &Packet) -> Vec<u8> {
     let mut bytes = packet.bytes();
     if !packet.is_v6() {
@@ -77,44 +77,44 @@ fn syn(lan: &Lan) -> Packet {
 fn walking(lan: &'static Lan) -> Vec<Row> {
     let (data, udp) = (|| data(lan), || udp(lan));
     let acknowledging = |number: u32| data().flags(|tcp| tcp.acknowledgment_number = number);
-    let forged = Packet::tcp(lan.via_leader(), lan.to()).hop(NODE_MACS[2], OWN);
+    let spoofed = Packet::tcp(lan.via_leader(), lan.to()).hop(NODE_MACS[2], OWN);
     let accepted = Packet::tcp(lan.pod(0), (CLIENT_MAC, lan.client, CLIENT_PORT))
         .flags(|tcp| (tcp.syn, tcp.sequence_number) = (true, 70_000));
     let reset = data().flags(|tcp| (tcp.rst, tcp.ack) = (true, false));
     vec![
-        Row::new("a node hands an unknown flow on to the owner after itself", Rig::pods)
+        Row::new("flow miss is handed over to next owner", Rig::pods)
             .then("list 0 2", list([0, 2]))
             .ingress(data(), sent(HandoverForwarded, on_to(data(), 2, HANDED, 1)))
             .ingress(udp(), sent(HandoverForwarded, on_to(udp(), 2, HANDED, 1))),
-        Row::new("the walk goes round the end of the list", Rig::pods)
+        Row::new("handover wraps around end of owner list", Rig::pods)
             .then("list 2 0", list([2, 0]))
             .ingress(data(), sent(HandoverForwarded, on_to(data(), 2, HANDED, 1))),
-        Row::new("the leader is asked as well when it is an older owner", Rig::pods)
+        Row::new("handover includes leader when it is an earlier owner", Rig::pods)
             .then("list 0 1", list([0, 1]))
             .ingress(data(), sent(HandoverForwarded, on_to(data(), 1, HANDED, 1))),
-        Row::new("a handed frame goes on with the next hop number", Rig::pods)
+        Row::new("repeated handover increments hop count", Rig::pods)
             .then("list 1 0 2", list([1, 0, 2]))
             .ingress(handed(data(), 1, HANDED, 1), sent(HandoverForwarded, on_to(data(), 2, HANDED, 2))),
-        Row::new("a handed frame never goes back to its sender", Rig::pods)
+        Row::new("handover never returns frame to its sender", Rig::pods)
             .then("list 0 1 2", list([0, 1, 2]))
             .ingress(handed(data(), 1, HANDED, 1), sent(HandoverForwarded, on_to(data(), 2, HANDED, 2))),
-        Row::new("a node that is not in its own list begins at the newest owner", Rig::pods)
+        Row::new("handover from non-owner starts at newest owner", Rig::pods)
             .then("list 1 2", list([1, 2]))
             .ingress(data(), sent(HandoverForwarded, on_to(data(), 1, HANDED, 1)))
             .ingress(handed(data(), 1, HANDED, 1), sent(HandoverForwarded, on_to(data(), 2, HANDED, 2)))
             .ingress(handed(data(), 2, HANDED, 2), sent(HandoverForwarded, on_to(data(), 1, HANDED, 3))),
-        Row::new("owners whose datapath is dead are left out", Rig::pods)
+        Row::new("handover skips dead owners", Rig::pods)
             .then("list 0 1 2", list([0, 1, 2]))
             .then("node 1 is dead", |rig| rig.node(1, NODE_PRESENT))
             .ingress(data(), sent(HandoverForwarded, on_to(data(), 2, HANDED, 1))),
-        Row::new("an owner that is twice in the list counts once", Rig::pods)
+        Row::new("handover visits duplicate owner only once", Rig::pods)
             .then("list 0 0 2 0 2", list([0, 0, 2, 0, 2]))
             .ingress(data(), sent(HandoverForwarded, on_to(data(), 2, HANDED, 1)))
             .ingress(
                 handed(data(), 1, HANDED, 2),
                 delivered(DeliveredUnknown, lan.at_pod(data().hop(NODE_MACS[1], OWN), 0)),
             ),
-        Row::new("a table that was superseded an hour ago may have flows in use, of UDP as well", Rig::pods)
+        Row::new("table superseded an hour ago still gets TCP and UDP handovers", Rig::pods)
             .then("superseded an hour ago", |rig| {
                 let mut entry = with_list(&[0, 2], one(1))?;
                 entry.earlier[0] = EarlierTable { table: one(2), superseded: ago(3_600_000)? };
@@ -122,29 +122,26 @@ fn walking(lan: &'static Lan) -> Vec<Row> {
             })
             .ingress(data(), sent(HandoverForwarded, on_to(data(), 2, HANDED, 1)))
             .ingress(udp(), sent(HandoverForwarded, on_to(udp(), 2, HANDED, 1))),
-        Row::new(
-            "a forged SYN takes no connection from an earlier owner: who has not got its answer belongs there",
-            Rig::pods,
-        )
-        .then("list 0 2", list([0, 2]))
-        .ingress(syn(lan), delivered(DeliveredNew, lan.at_pod(syn(lan), 0)))
-        .ingress(acknowledging(70_001), sent(HandoverForwarded, on_to(acknowledging(70_001), 2, HANDED, 1)))
-        .egress(accepted.clone(), replied(accepted.clone().source(lan.vip, PORT)))
-        .ingress(acknowledging(69_999), sent(HandoverForwarded, on_to(acknowledging(69_999), 2, HANDED, 1)))
-        .ingress(syn(lan), delivered(DeliveredKnown, lan.at_pod(syn(lan), 0)))
-        .ingress(reset.clone(), delivered(DeliveredKnown, lan.at_pod(reset, 0)))
-        .ingress(acknowledging(70_001), delivered(DeliveredKnown, lan.at_pod(acknowledging(70_001), 0)))
-        .ingress(acknowledging(9_000_000), delivered(DeliveredKnown, lan.at_pod(acknowledging(9_000_000), 0))),
-        Row::new("a forged handover takes no connection from an earlier owner either", Rig::pods)
+        Row::new("spoofed SYN does not steal connection from earlier owner", Rig::pods)
             .then("list 0 2", list([0, 2]))
-            .ingress(forged.clone().handed(TAKE_IT, 1), delivered(DeliveredNew, lan.at_pod(forged, 0)))
+            .ingress(syn(lan), delivered(DeliveredNew, lan.at_pod(syn(lan), 0)))
+            .ingress(acknowledging(70_001), sent(HandoverForwarded, on_to(acknowledging(70_001), 2, HANDED, 1)))
+            .egress(accepted.clone(), replied(accepted.clone().source(lan.vip, PORT)))
+            .ingress(acknowledging(69_999), sent(HandoverForwarded, on_to(acknowledging(69_999), 2, HANDED, 1)))
+            .ingress(syn(lan), delivered(DeliveredKnown, lan.at_pod(syn(lan), 0)))
+            .ingress(reset.clone(), delivered(DeliveredKnown, lan.at_pod(reset, 0)))
+            .ingress(acknowledging(70_001), delivered(DeliveredKnown, lan.at_pod(acknowledging(70_001), 0)))
+            .ingress(acknowledging(9_000_000), delivered(DeliveredKnown, lan.at_pod(acknowledging(9_000_000), 0))),
+        Row::new("spoofed handover does not steal connection from earlier owner", Rig::pods)
+            .then("list 0 2", list([0, 2]))
+            .ingress(spoofed.clone().handed(NEW_FLOW, 1), delivered(DeliveredNew, lan.at_pod(spoofed, 0)))
             .ingress(acknowledging(70_001), sent(HandoverForwarded, on_to(acknowledging(70_001), 2, HANDED, 1))),
-        Row::new("while flows come over from another layout's maps, TCP waits here and is not handed over", Rig::pods)
+        Row::new("TCP flow miss is dropped while upgrade copies flows", Rig::pods)
             .then("list 0 2", list([0, 2]))
             .then("copying", |rig| rig.policy(POLICY_COPYING))
             .ingress(data(), dropped(DropTablesChanging))
             .ingress(udp(), sent(HandoverForwarded, on_to(udp(), 2, HANDED, 1))),
-        Row::new("TTL 1 is not handed over", Rig::pods)
+        Row::new("packet with TTL 1 is not handed over", Rig::pods)
             .then("list 0 2", list([0, 2]))
             .ingress(data().ttl(1), dropped(DropTtl)),
     ]
@@ -155,10 +152,10 @@ fn ending(lan: &'static Lan) -> Vec<Row> {
     let at_end =
         |packet: Packet, from: usize| delivered(DeliveredUnknown, lan.at_pod(packet.hop(NODE_MACS[from], OWN), 0));
     vec![
-        Row::new("at the end of the list a segment goes to the pod of its hash, whose reset answers", Rig::pods)
+        Row::new("last owner delivers unknown segment to pod chosen by hash", Rig::pods)
             .then("list 0 1", list([0, 1]))
             .ingress(handed(data(), 1, HANDED, 1), at_end(data(), 1)),
-        Row::new("a flow that the pod at the end took without a reset is remembered", Rig::pods)
+        Row::new("flow is recorded when last owner's pod does not reset it", Rig::pods)
             .then("list 0 1", list([0, 1]))
             .ingress(handed(data(), 1, HANDED, 1), at_end(data(), 1))
             .then("the pod answers", |rig| {
@@ -166,21 +163,21 @@ fn ending(lan: &'static Lan) -> Vec<Row> {
                 rig.run(Hook::Egress, &reply.flags(|tcp| tcp.sequence_number = ACKNOWLEDGED).bytes()).map(drop)
             })
             .ingress(data(), delivered(DeliveredKnown, lan.at_pod(data(), 0))),
-        Row::new("within 8 s of a change of the own list the end is a drop", Rig::pods)
+        Row::new("last owner drops unknown segment within 8 s of table change", Rig::pods)
             .then("changed a second ago", |rig| {
                 rig.services(ServiceEntry { tables_changed: ago(1_000)?, ..with_list(&[0, 1], one(1))? })
             })
             .ingress(handed(data(), 1, HANDED, 1), dropped(DropTablesChanging)),
-        Row::new("after 7 hops the walk ends whatever the list says", Rig::pods)
+        Row::new("handover stops after 7 hops", Rig::pods)
             .then("list 0 1 2", list([0, 1, 2]))
             .ingress(handed(data(), 1, HANDED, 7), at_end(data(), 1)),
-        Row::new("at the end UDP goes back to the newest owner to be taken", Rig::pods)
+        Row::new("last owner sends unknown UDP flow to newest owner", Rig::pods)
             .then("list 1 0", list([1, 0]))
-            .ingress(handed(udp(), 2, HANDED, 2), sent(HandoverNewFlow, on_to(udp(), 1, TAKE_IT, 3))),
-        Row::new("at the end UDP stays where this node is the newest owner", Rig::pods)
+            .ingress(handed(udp(), 2, HANDED, 2), sent(HandoverNewFlow, on_to(udp(), 1, NEW_FLOW, 3))),
+        Row::new("last owner keeps unknown UDP flow if it is newest owner", Rig::pods)
             .then("list 0 1", list([0, 1]))
             .ingress(handed(udp(), 1, HANDED, 2), delivered(DeliveredNew, lan.at_pod(udp().hop(NODE_MACS[1], OWN), 0))),
-        Row::new("at the end without a local endpoint a segment is dropped", Rig::pods)
+        Row::new("last owner without local endpoint drops unknown segment", Rig::pods)
             .then("list 0 1, no pod here", |rig| rig.services(with_list(&[0, 1], TableRef::default())?))
             .ingress(handed(data(), 1, HANDED, 1), dropped(DropNoBackend)),
     ]
@@ -190,31 +187,28 @@ fn arriving(lan: &'static Lan) -> Vec<Row> {
     let (data, udp) = (|| data(lan), || udp(lan));
     let from = |packet: Packet| packet.hop(NODE_MACS[2], OWN);
     vec![
-        Row::new("a handed frame of a known flow is delivered with its kind restored", Rig::pods)
+        Row::new("handover frame of known flow is restored and delivered", Rig::pods)
             .then("list 0", list([0]))
             .ingress(syn(lan), delivered(DeliveredNew, lan.at_pod(syn(lan), 0)))
             .ingress(data(), delivered(DeliveredKnown, lan.at_pod(data(), 0)))
             .then("list 0 2", list([0, 2]))
             .ingress(handed(data(), 2, HANDED, 3), delivered(DeliveredKnown, lan.at_pod(from(data()), 0))),
-        Row::new(
-            "a handed frame whose header's checksum was made over the mark is delivered with a right one",
-            Rig::pods,
-        )
-        .then("list 0", list([0]))
-        .ingress(syn(lan), delivered(DeliveredNew, lan.at_pod(syn(lan), 0)))
-        .ingress(data(), delivered(DeliveredKnown, lan.at_pod(data(), 0)))
-        .then("list 0 2", list([0, 2]))
-        .ingress(cut_up(&handed(data(), 2, HANDED, 3)), delivered(DeliveredKnown, lan.at_pod(from(data()), 0))),
-        Row::new("what is to be taken is taken as a new flow, SYN, segment or datagram", Rig::pods)
+        Row::new("IP checksum of segmented handover frame is corrected", Rig::pods)
+            .then("list 0", list([0]))
+            .ingress(syn(lan), delivered(DeliveredNew, lan.at_pod(syn(lan), 0)))
+            .ingress(data(), delivered(DeliveredKnown, lan.at_pod(data(), 0)))
+            .then("list 0 2", list([0, 2]))
+            .ingress(cut_up(&handed(data(), 2, HANDED, 3)), delivered(DeliveredKnown, lan.at_pod(from(data()), 0))),
+        Row::new("new-flow handover is accepted for SYN, segment and datagram", Rig::pods)
             .then("list 2 0", list([2, 0]))
-            .ingress(handed(syn(lan), 2, TAKE_IT, 1), delivered(DeliveredNew, lan.at_pod(from(syn(lan)), 0)))
-            .ingress(handed(udp(), 2, TAKE_IT, 4), delivered(DeliveredNew, lan.at_pod(from(udp()), 0)))
+            .ingress(handed(syn(lan), 2, NEW_FLOW, 1), delivered(DeliveredNew, lan.at_pod(from(syn(lan)), 0)))
+            .ingress(handed(udp(), 2, NEW_FLOW, 4), delivered(DeliveredNew, lan.at_pod(from(udp()), 0)))
             .ingress(udp(), delivered(DeliveredKnown, lan.at_pod(udp(), 0))),
-        Row::new("what is to be taken where nothing is ready is dropped", Rig::pods)
+        Row::new("new-flow handover is dropped without ready endpoint", Rig::pods)
             .then("no pod here", |rig| rig.services(with_list(&[2, 0], TableRef::default())?))
-            .ingress(handed(syn(lan), 2, TAKE_IT, 1), dropped(DropNoBackend))
-            .ingress(handed(udp(), 2, TAKE_IT, 1), dropped(DropNoBackend)),
-        Row::new("the hop number's every value is restored to version 4", Rig::pods)
+            .ingress(handed(syn(lan), 2, NEW_FLOW, 1), dropped(DropNoBackend))
+            .ingress(handed(udp(), 2, NEW_FLOW, 1), dropped(DropNoBackend)),
+        Row::new("IP version is restored for every hop count", Rig::pods)
             .then("list 0", list([0]))
             .ingress(syn(lan), delivered(DeliveredNew, lan.at_pod(syn(lan), 0)))
             .every_hop(lan),
@@ -235,10 +229,10 @@ fn leading(lan: &'static Lan) -> Vec<Row> {
     let data = || data(lan);
     let client = || data().hop(CLIENT_MAC, OWN);
     vec![
-        Row::new("the leader hands an unknown flow on where it is itself the newest owner", Rig::pods)
+        Row::new("leader that is newest owner hands over unknown flow", Rig::pods)
             .then("list 0 1", list([0, 1]))
             .ingress(client(), sent(HandoverForwarded, on_to(client(), 1, HANDED, 1))),
-        Row::new("a leader that is an older owner does not look at its flows: it gets the frame back", Rig::pods)
+        Row::new("leader that is earlier owner forwards to newest owner first", Rig::pods)
             .then("list 0", list([0]))
             .ingress(
                 Packet::syn(lan.from(), lan.to()),
@@ -259,19 +253,19 @@ fn refusing(lan: &'static Lan) -> Vec<Row> {
     let stranger = |packet: Packet| packet.hop(CLIENT_MAC, OWN);
     let elsewhere = |vip| Packet::tcp((NODE_MACS[2], lan.client, 40_123), (OWN, vip, PORT));
     vec![
-        Row::new("a handed frame from a MAC that is no peer's is dropped", Rig::pods)
+        Row::new("handover frame from unknown MAC is dropped", Rig::pods)
             .then("list 0", list([0]))
             .ingress(stranger(data()).handed(HANDED, 1), dropped(DropUntrustedHandover))
-            .ingress(stranger(udp()).handed(TAKE_IT, 1), dropped(DropUntrustedHandover)),
-        Row::new("a frame of the local experimental EtherTypes that is not for a VIP passes", Rig::pods)
+            .ingress(stranger(udp()).handed(NEW_FLOW, 1), dropped(DropUntrustedHandover)),
+        Row::new("non-VIP frame with handover EtherType passes", Rig::pods)
             .then("list 0", list([0]))
             .ingress(stranger(elsewhere(lan.stranger)).handed(HANDED, 1), pass(NotOurs))
-            .ingress(handed(data(), 2, TAKE_IT, 1).bytes()[..14].to_vec(), pass(NotOurs)),
-        Row::new("a peer's MAC of another link is a stranger's here", Rig::pods)
+            .ingress(handed(data(), 2, NEW_FLOW, 1).bytes()[..14].to_vec(), pass(NotOurs)),
+        Row::new("handover from peer MAC of another interface is dropped", Rig::pods)
             .then("list 0", list([0]))
             .then("peer 2 is known on another link only", |rig| rig.move_peer(2))
             .ingress(handed(data(), 2, HANDED, 1), dropped(DropUntrustedHandover)),
-        Row::new("a handed frame for a Service that is not known here is dropped", |rig| {
+        Row::new("handover frame for unknown Service is dropped", |rig| {
             rig.pods()?;
             rig.vip(rig.lan.other_vip, OTHER_VIP_INDEX, true, 0)?;
             rig.service(service_key(rig.lan.vip, PORT + 1, TCP), with_list(&[0], one(1))?)?;
@@ -279,16 +273,16 @@ fn refusing(lan: &'static Lan) -> Vec<Row> {
         })
         .ingress(handed(data(), 2, HANDED, 1), dropped_uncounted(DropUnknownService))
         .ingress(elsewhere(lan.stranger).handed(HANDED, 1), dropped_uncounted(DropUnknownService)),
-        Row::new("a handed frame that is cut short is dropped", Rig::pods)
+        Row::new("truncated handover frame is dropped", Rig::pods)
             .then("list 0", list([0]))
             .ingress(cut_short(handed(data(), 2, HANDED, 1)), dropped_uncounted(DropMalformed)),
-        Row::new("a handed frame in a frame for another MAC passes", Rig::pods)
+        Row::new("handover frame addressed to another MAC passes", Rig::pods)
             .then("list 0", list([0]))
             .ingress(handed(data(), 2, HANDED, 1).hop(NODE_MACS[2], NODE_MACS[1]), pass(NotOurs)),
     ]
 }
 
-/// Within the L4 header.
+/// Truncates the frame within its L4 header.
 fn cut_short(packet: Packet) -> Vec<u8> {
     let length = 14 + packet.ip_len() + 16;
     packet.bytes()[..length].to_vec()

@@ -1,4 +1,4 @@
-//! Packets that lie in several buffers, by the program for links with a large MTU.
+//! Multi-buffer packets in the XDP program for interfaces with a large MTU.
 
 use announcer_ebpf::abi::Outcome::{self, DeliveredNew, Forwarded, RejectedReset, RejectedUnreachable};
 use anyhow::{Result, ensure};
@@ -13,8 +13,8 @@ use super::{
     select_endpoint, select_node,
 };
 
-/// Forwarded, delivered and refused as if they were short.
-pub fn several_buffers_are_like_one() -> Result<()> {
+/// Checks that multi-buffer packets are forwarded, delivered and rejected like single-buffer ones.
+pub fn multi_buffer_packets_are_handled() -> Result<()> {
     let mut rig = Rig::lan()?;
     rig.load_also(Hook::Frags)?;
     let play = |rig: &Rig, packet: &Packet, verdict: Verdict, outcome: Outcome, expected: Vec<u8>| {

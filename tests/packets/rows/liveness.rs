@@ -1,4 +1,4 @@
-//! What nodes ask each other's datapath, with a key: whether it lives, and to yield a VIP.
+//! Authenticated messages between datapaths: liveness probes, and takeover requests for a VIP.
 
 use std::net::IpAddr;
 
@@ -25,20 +25,20 @@ use crate::packets::{
 };
 
 const KEYS: [[u64; 2]; 3] = [[0x1111, 0x2222], [0x3333, 0x4444], [0x5555, 0x6666]];
-/// The protocol of liveness messages in UDP.
+/// The inner protocol number of liveness messages in the UDP tunnel.
 const LIVENESS: u8 = 255;
-/// The urgent pointer of a probe that looks like a client's packet.
+/// The TCP urgent pointer that marks a probe disguised as a client's SYN.
 const MARK: [u8; 2] = [0xA4, 0xFF];
 const NONCE: u64 = 0x0102_0304_0506_0708;
 
-/// The first two keys are valid. The own claim on the VIP has term 1.
+/// Installs the first two keys and makes this node the VIP's leader with term 1.
 fn keyed(rig: &mut Rig) -> Result<()> {
     rig.led()?;
     let runtime = rig.read_runtime()?;
     rig.runtime(Runtime { peer_keys: [KEYS[0], KEYS[1]], ..runtime })
 }
 
-/// A frame as its words lie on the wire, least byte first.
+/// Serializes a liveness message, with little-endian fields.
 fn frame(from: Mac, to: Mac, message: &LivenessMessage, tag: u64) -> Vec<u8> {
     let mut frame = [&to[..], &from[..], &[0x88, 0xb5, message.kind, 0, 0, 0]].concat();
     frame.extend(message.silence.to_le_bytes());
@@ -53,16 +53,19 @@ fn question(lan: &Lan, kind: u8, term: u64) -> LivenessMessage {
     LivenessMessage { kind, silence: 0, nonce: NONCE, vip, term }
 }
 
-/// A question of node 1 by a key.
+/// Builds a request from node 1, signed with `KEYS[key]`.
 fn ask(lan: &Lan, key: usize, kind: u8, term: u64) -> Vec<u8> {
     let message = question(lan, kind, term);
     let tag = message.tag(KEYS[key], ethernet::Mac::new(NODE_MACS[1]), ethernet::Mac::new(OWN));
     frame(NODE_MACS[1], OWN, &message, tag)
 }
 
-/// The answer is of a kind, to node 1, with the question's nonce and a tag by a key, and says that the agent was just heard.
+/// Validates a reply to node 1: its kind, term, nonce and tag, and a recent agent heartbeat.
 fn right<const KEY: usize, const KIND: u8, const TERM: u64>(answer: &[u8]) -> Result<()> {
-    ensure!(answer.len() == 70 && answer[..6] == NODE_MACS[1] && answer[6..12] == OWN, "not to the one who asked");
+    ensure!(
+        answer.len() == 70 && answer[..6] == NODE_MACS[1] && answer[6..12] == OWN,
+        "the reply is not addressed to the requester"
+    );
     let word = |at: usize| u64::from_le_bytes(answer[at..at + 8].try_into().unwrap_or_default());
     let first = word(14);
     let vip = Addr { high: word(30), low: word(38) };
@@ -75,7 +78,7 @@ fn right<const KEY: usize, const KIND: u8, const TERM: u64>(answer: &[u8]) -> Re
     Ok(())
 }
 
-/// A message that a router has passed on; its tag covers no MAC.
+/// Builds a routed message, whose tag does not cover MAC addresses.
 fn routed(key: usize, kind: u8, silence: u32, about: IpAddr) -> Vec<u8> {
     let term = Addr::from(about).as_v4().into();
     let message = LivenessMessage { kind, silence, nonce: NONCE, vip: Addr::default(), term };
@@ -83,7 +86,7 @@ fn routed(key: usize, kind: u8, silence: u32, about: IpAddr) -> Vec<u8> {
     frame([0; 6], [0; 6], &message, message.tag(KEYS[key], no_mac, no_mac))[14..].to_vec()
 }
 
-/// The answer goes back to the router, which knows the way.
+/// Validates a reply that returns through the router.
 fn right_through_router(answer: &[u8]) -> Result<()> {
     let silence = u32::from_le_bytes(answer[50..54].try_into()?);
     let content = routed(0, ALIVE, silence, V4.nodes[0]);
@@ -92,25 +95,25 @@ fn right_through_router(answer: &[u8]) -> Result<()> {
     Ok(())
 }
 
-/// The same in UDP, between the addresses of the nodes.
+/// Validates a reply that is encapsulated in UDP between the nodes' IPs.
 fn right_by_udp(answer: &[u8]) -> Result<()> {
     let expected = udp_tunnels::datagram((OWN, NODE_MACS[1]), (0, 1), &answer[46..], LIVENESS).bytes();
     ensure!(answer == expected, "its headers are not right");
     right::<0, ALIVE, 0>(&[&answer[..12], &[0x88, 0xb5], &answer[46..]].concat())
 }
 
-/// What follows the headers of one in UDP, as its own were longer, is padding.
+/// Validates the reply to a probe in a TCP SYN: a UDP reply, padded to the probe's length.
 fn right_from_segment(answer: &[u8]) -> Result<()> {
     ensure!(answer.len() == 110, "{} bytes", answer.len());
     right_by_udp(&answer[..102])
 }
 
-/// A probe of node 1 as the first packet of a connection to a Service, from any address.
+/// Builds a probe from node 1 that is disguised as a SYN from `client` to the Service.
 fn segment(lan: &Lan, client: IpAddr) -> Packet {
     Packet::syn((NODE_MACS[1], client, 2_000), lan.to()).payload(&ask(lan, 0, PROBE, 0)[14..])
 }
 
-/// `mark`: its urgent pointer.
+/// Serializes a disguised probe with `mark` as its urgent pointer.
 fn in_segment(lan: &Lan, client: IpAddr, mark: [u8; 2]) -> Vec<u8> {
     segment(lan, client).flags(|tcp| tcp.urgent_pointer = u16::from_be_bytes(mark)).bytes()
 }
@@ -126,7 +129,7 @@ pub fn samples(lan: &Lan) -> Vec<Vec<u8>> {
     vec![ask(lan, 0, PROBE, 0), ask(lan, 0, TAKEOVER, 1), ask(lan, 2, TAKEOVER, 9), ask(lan, 0, ALIVE, 0)]
 }
 
-/// Makes [`samples`] right ones.
+/// Installs the keys with which [`samples`] are signed.
 pub fn with_keys(rig: &mut Rig) -> Result<()> {
     let runtime = rig.read_runtime()?;
     rig.runtime(Runtime { peer_keys: [KEYS[0], KEYS[1]], ..runtime })
@@ -139,7 +142,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
     let on_lan = |message: &[u8]| [&OWN[..], &NODE_MACS[1], &[0x88, 0xb5], message].concat();
     let mut by_stranger = probe.clone();
     by_stranger[6..12].copy_from_slice(&STRANGER_MAC);
-    // What was meant for node 2.
+    // A replayed probe that was signed for node 2.
     let message = question(lan, PROBE, 0);
     let tag = message.tag(KEYS[0], ethernet::Mac::new(NODE_MACS[1]), ethernet::Mac::new(NODE_MACS[2]));
     let replayed = frame(NODE_MACS[1], OWN, &message, tag);
@@ -158,16 +161,16 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
         Ok(())
     };
     let mut rows = vec![
-        Row::new("a peer's probe is answered by the program itself, by either key", keyed)
+        Row::new("datapath answers probe signed with either key", keyed)
             .ingress(probe.clone(), judged(ProbeAnswered, right::<0, ALIVE, 0>))
             .ingress(ask(lan, 1, PROBE, 0), judged(ProbeAnswered, right::<1, ALIVE, 0>)),
-        Row::new("a probe in UDP is answered in UDP, and the answer passed up to the agent", |rig| {
+        Row::new("UDP probe gets UDP reply and peer's reply reaches agent", |rig| {
             keyed(rig)?;
             udp_tunnels::open(rig)
         })
         .ingress(by_udp(&probe), judged(ProbeAnswered, right_by_udp))
         .ingress(by_udp(&ask(lan, 0, ALIVE, 0)), pass(PeerAnswer)),
-        Row::new("a probe through a router is answered if it is for this node", |rig| {
+        Row::new("routed probe is answered only if addressed to this node", |rig| {
             keyed(rig)?;
             udp_tunnels::open(rig)
         })
@@ -175,34 +178,34 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
         .ingress(by_router(&routed(0, PROBE, 0, V4.nodes[2])), pass(NotOurs))
         .ingress(by_router(&routed(2, PROBE, 0, V4.nodes[0])), pass(NotOurs))
         .ingress(on_lan(&routed(0, PROBE, 0, V4.nodes[0])), dropped_uncounted(DropBadSignature)),
-        Row::new("somebody else's datagram that looks like a probe is passed up as it is", |rig| {
+        Row::new("unauthenticated datagram resembling probe passes unmodified", |rig| {
             keyed(rig)?;
             udp_tunnels::open(rig)
         })
         .ingress(by_udp(&ask(lan, 2, PROBE, 0)), pass(NotOurs)),
-        Row::new("a probe by a wrong key, from another MAC or meant for another node is dropped", keyed)
+        Row::new("probe with wrong key, source MAC or target is dropped", keyed)
             .ingress(ask(lan, 2, PROBE, 0), dropped_uncounted(DropBadSignature))
             .ingress(by_stranger, dropped_uncounted(DropBadSignature))
             .ingress(replayed, dropped_uncounted(DropBadSignature)),
-        Row::new("without a key the EtherType is somebody else's", |rig| rig.led())
+        Row::new("liveness frames pass when no peer key is set", |rig| rig.led())
             .ingress(probe.clone(), pass(NotOurs))
             .ingress(ask(lan, 0, ALIVE, 0), pass(NotOurs)),
-        Row::new("peers' answers are passed up to the agent", keyed)
+        Row::new("probe replies pass to agent", keyed)
             .ingress(ask(lan, 0, ALIVE, 0), pass(PeerAnswer))
             .ingress(ask(lan, 0, YIELDED, 0), pass(PeerAnswer)),
-        Row::new("a VIP is yielded to a peer with a higher claim, and the peer is told as often as it asks", keyed)
+        Row::new("takeover with higher term yields VIP and is acknowledged repeatedly", keyed)
             .ingress(ask(lan, 0, TAKEOVER, 2), judged(VipYielded, right::<0, YIELDED, 2>))
-            .then("the agent is told, and the VIP is not led", yielded)
+            .then("the agent is notified and the VIP is not announced", yielded)
             .ingress(ask(lan, 0, TAKEOVER, 2), judged(VipYielded, right::<0, YIELDED, 2>))
             .then("no second event", |rig| {
-                ensure!(rig.events().is_empty(), "told twice");
+                ensure!(rig.events().is_empty(), "the event was reported twice");
                 Ok(())
             }),
-        Row::new("a VIP is not yielded to a claim that is not higher, and the peer hears of the own one", keyed)
+        Row::new("takeover without higher term is refused with current term", keyed)
             .ingress(ask(lan, 0, TAKEOVER, 1), judged(ProbeAnswered, right::<0, ALIVE, 1>))
             .ingress(ask(lan, 0, TAKEOVER, 0), judged(ProbeAnswered, right::<0, ALIVE, 1>))
-            .then("it is still led", leading),
-        Row::new("nobody is answered after the deadline", keyed)
+            .then("this node is still the leader", leading),
+        Row::new("probes are not answered after deadline", keyed)
             .then("the agent is silent", super::deadline::silent)
             .ingress(probe, pass(Expired)),
     ];
@@ -210,13 +213,10 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
         let by_client = in_segment(lan, lan.client, MARK);
         let unmarked = delivered(DeliveredNew, lan.at_pod(segment(lan, lan.client), 0));
         rows.push(
-            Row::new(
-                "a probe that looks like a client's first packet is answered in UDP, whoever seems to send it",
-                serving,
-            )
-            .ingress(in_segment(lan, V4.nodes[1], MARK), judged(ProbeAnswered, right_from_segment))
-            .ingress(by_client, judged(ProbeAnswered, right_from_segment))
-            .ingress(in_segment(lan, lan.client, [0, 0]), unmarked),
+            Row::new("probe disguised as client SYN gets UDP reply for any source", serving)
+                .ingress(in_segment(lan, V4.nodes[1], MARK), judged(ProbeAnswered, right_from_segment))
+                .ingress(by_client, judged(ProbeAnswered, right_from_segment))
+                .ingress(in_segment(lan, lan.client, [0, 0]), unmarked),
         );
     }
     rows

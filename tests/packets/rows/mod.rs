@@ -1,4 +1,5 @@
-//! The tables. One file for each subject; each gives its rows, and checks that run too many packets for a row.
+//! The test tables, one module per subject. Each provides rows, and checks for tests that need too many packets for a
+//! row.
 
 use std::net::Ipv4Addr;
 
@@ -13,7 +14,6 @@ use super::{
 
 pub mod address_claims;
 pub mod arp;
-pub mod beside_xdp;
 pub mod bfd;
 pub mod deadline;
 pub mod debug_lines;
@@ -34,16 +34,17 @@ pub mod rejects;
 pub mod select_endpoint;
 pub mod select_node;
 pub mod service_options;
+pub mod tc_behind_xdp;
 pub mod tunnels;
 mod udp_tunnels;
 pub mod vip_only;
 
-/// Where the client speaks from, over IPv4.
+/// The source of the client's IPv4 packets.
 const FROM: (Mac, Ipv4Addr, u16) = (CLIENT_MAC, CLIENT, CLIENT_PORT);
-/// The Service, behind this node's MAC, over IPv4.
+/// The destination of the client's IPv4 packets: the Service, at this node's MAC address.
 const TO: (Mac, Ipv4Addr, u16) = (OWN, VIP, PORT);
 
-/// Every row of every table. What exists in both families and by both programs is described once.
+/// Returns all rows, expanded for both IP families and both ingress programs where they apply.
 #[must_use]
 pub fn all() -> Vec<Row> {
     let mut all = Vec::new();
@@ -68,7 +69,7 @@ pub fn all() -> Vec<Row> {
     all
 }
 
-/// Rows of both programs on the LAN's frames.
+/// Returns the rows that run through both XDP and tc ingress.
 fn of_both(lan: &'static Lan) -> Vec<Row> {
     [
         select_node::rows(lan),
@@ -93,42 +94,34 @@ fn of_both(lan: &'static Lan) -> Vec<Row> {
     .collect()
 }
 
-/// A check by its name.
+/// A check's name and function.
 pub type Check = (&'static str, fn() -> Result<()>);
 
-/// Checks of many packets each.
+/// Tests that need too many packets for a row.
 pub const CHECKS: &[Check] = &[
-    ("the echo reply's checksum is right for every identifier", vip_only::every_echo_id_has_a_right_checksum),
-    ("the leader chooses the row that the host computes", || select_node::every_row_as_the_host_computes_it(false)),
-    ("with ClientIP affinity a client's every port goes to one node", || {
-        select_node::every_row_as_the_host_computes_it(true)
-    }),
-    ("three nodes share new flows by their rows", select_node::three_nodes_share_the_flows),
-    ("the kernel hashes as the host does in tables of every size", golden::the_kernel_hashes_as_the_host),
-    ("golden flows have the same rows in the kernel as on the host", golden::golden_flows_have_their_rows),
-    ("a node's pods are chosen by the second hash", select_endpoint::pods_are_chosen_by_the_second_hash),
-    ("TCP and UDP of one port are apart", select_endpoint::the_two_protocols_are_apart),
-    (
-        "a pod that has the client's port through another VIP sees another port",
-        select_endpoint::a_taken_port_is_replaced,
-    ),
-    ("one client port serves two addresses", flows::one_client_port_serves_two_addresses),
-    ("invented clients of UDP leave room for TCP", flows::udp_leaves_room_for_tcp),
-    ("a scan meets flows that are established meanwhile", flows::a_scan_meets_flows_that_are_established_meanwhile),
-    ("a busy flow that waits for a place gets one", flows::a_busy_flow_that_waits_gets_a_place),
-    ("a full flow table keeps whom it has", flows::a_full_table_keeps_whom_it_has),
-    ("a SYN flood evicts half-open flows only", flows::a_syn_flood_evicts_only_half_open_flows),
-    ("replies to many client ports have right checksums", egress::replies_of_every_client_port_are_right),
-    ("replies are marked, and nothing else of a pod", pod_ingress::replies_alone_are_marked),
-    ("a CPU answers a thousand refused packets in a second and drops the rest", rejects::answers_are_limited),
-    ("packets of several buffers are treated like others", jumbo::several_buffers_are_like_one),
-    ("tc does beside XDP what that left, and nothing twice", beside_xdp::nothing_is_done_twice),
-    ("the fast path does what the slow path does", fast_path::both_ways_agree),
-    ("nothing becomes of a packet that would not if nobody looked", fast_path::looking_changes_nothing),
-    (
-        "built with debug lines, the programs write one for each frame to a VIP",
-        debug_lines::a_line_for_each_frame_to_a_vip,
-    ),
-    ("the agent's own programs have no debug lines", debug_lines::the_agents_object_has_no_debug_lines),
-    ("the leader's path notices the deadline within 256 packets", deadline::the_leader_notices_within_256_packets),
+    ("echo reply checksum is valid for every identifier", vip_only::echo_checksum_is_valid_for_every_id),
+    ("leader selects same Maglev row as user space", || select_node::node_selection_matches_user_space(false)),
+    ("ClientIP affinity sends all source ports to one node", || select_node::node_selection_matches_user_space(true)),
+    ("new flows are distributed in proportion to Maglev rows", select_node::three_nodes_share_the_flows),
+    ("datapath hash matches user space for every table size", golden::datapath_hash_matches_user_space),
+    ("golden flows map to their expected Maglev rows", golden::golden_flows_have_their_rows),
+    ("local pod is selected by second hash", select_endpoint::pods_are_chosen_by_the_second_hash),
+    ("TCP and UDP on one port are independent", select_endpoint::tcp_and_udp_are_independent),
+    ("source port that collides at pod is remapped", select_endpoint::colliding_source_port_is_remapped),
+    ("one source port can reach two VIPs concurrently", flows::one_client_port_serves_two_addresses),
+    ("spoofed UDP flows leave flow table capacity for TCP", flows::udp_leaves_room_for_tcp),
+    ("flow scan finds concurrently established flows", flows::scan_finds_concurrently_established_flows),
+    ("busy waiting flow gets freed table entry", flows::busy_waiting_flow_gets_freed_entry),
+    ("full flow table keeps existing flows", flows::full_table_keeps_existing_flows),
+    ("SYN flood evicts only half-open flows", flows::syn_flood_evicts_only_half_open_flows),
+    ("reply checksums are valid for many client ports", egress::reply_checksum_is_valid_for_every_port),
+    ("only VIP replies from pod are marked", pod_ingress::only_replies_are_marked),
+    ("rejects are limited to 1,000 per second per CPU", rejects::rejects_are_rate_limited),
+    ("multi-buffer packets are handled like single-buffer ones", jumbo::multi_buffer_packets_are_handled),
+    ("tc behind XDP processes only deferred packets", tc_behind_xdp::tc_does_not_repeat_xdp_work),
+    ("fast path matches slow path", fast_path::fast_path_matches_slow_path),
+    ("packet capture does not affect packet handling", fast_path::capture_does_not_affect_packets),
+    ("debug build logs one line per VIP frame", debug_lines::debug_build_logs_each_vip_frame),
+    ("embedded BPF object has no debug logging", debug_lines::embedded_object_has_no_debug_logging),
+    ("leader detects expired deadline within 256 packets", deadline::leader_detects_expiry_within_256_packets),
 ];

@@ -1,4 +1,4 @@
-//! Neighbour discovery for a VIP (RFC 4861, RFC 4862): answered where this node leads, silent where another does.
+//! Neighbour Discovery for a VIP (RFC 4861, RFC 4862): the leader replies, and other nodes drop the solicitation.
 
 use std::net::{IpAddr, Ipv6Addr};
 
@@ -14,11 +14,11 @@ use super::super::scene::{CLIENT_MAC, LINK, NODE_MACS, OWN, STRANGER_MAC, V6, VI
 
 pub(super) const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 pub(super) const ALL_NODES_MAC: Mac = [0x33, 0x33, 0, 0, 0, 1];
-/// Options 1 and 2: the sender's, and the target's, link-layer address.
+/// Option types 1 and 2: source and target link-layer address.
 const SOURCE_MAC: u8 = 1;
 const TARGET_MAC: u8 = 2;
 
-/// The group that an address's owner is asked in, and its MAC (RFC 4291 2.7.1, RFC 2464 7).
+/// Returns an address's solicited-node multicast MAC and group (RFC 4291, section 2.7.1; RFC 2464, section 7).
 pub fn solicited_node(target: IpAddr) -> (Mac, IpAddr) {
     let IpAddr::V6(target) = target else { unreachable!("an IPv6 address") };
     let [.., a, b, c] = target.octets();
@@ -44,22 +44,22 @@ fn message(
     Packet::icmp6(from, to, message).ttl(255).payload(payload)
 }
 
-/// "Who has `target`?", as the client asks it.
+/// Builds the client's Neighbour Solicitation for `target`.
 pub fn solicitation(to: (Mac, IpAddr), target: IpAddr) -> Packet {
     message((CLIENT_MAC, V6.client), to, 135, 0, target, Some((SOURCE_MAC, CLIENT_MAC)))
 }
 
-/// "Is `target` free?" (RFC 4862, 5.4.2).
+/// Builds a duplicate address detection probe for `target` (RFC 4862, section 5.4.2).
 fn probe(target: IpAddr) -> Packet {
     message((CLIENT_MAC, Ipv6Addr::UNSPECIFIED.into()), solicited_node(target), 135, 0, target, None)
 }
 
-/// The VIP is at `mac`; flags: solicited 0x40, override 0x20.
+/// Builds a Neighbour Advertisement of the VIP from `mac`. Flags: Solicited 0x40, Override 0x20.
 pub(super) fn advertisement(mac: Mac, to: (Mac, IpAddr), flags: u8) -> Packet {
     message((mac, V6.vip), to, 136, flags, V6.vip, Some((TARGET_MAC, mac)))
 }
 
-/// With so many nonces (RFC 3971, 5.3.2) behind its own option.
+/// Appends `more` Nonce options (RFC 3971, section 5.3.2).
 fn with_options(message: &Packet, more: usize) -> Packet {
     let mut payload = message.payload.clone();
     payload.extend([14, 1, 1, 2, 3, 4, 5, 6].repeat(more));
@@ -84,11 +84,11 @@ fn claimed_by(mac: Mac) -> impl Fn(&mut Rig) -> Result<()> {
     }
 }
 
-/// Rows by both programs.
+/// Returns the rows for both ingress programs.
 #[must_use]
 pub fn rows() -> Vec<Row> {
-    let both = asked().into_iter().chain(told()).map(|row| row.over(&V6));
-    both.chain(asked().into_iter().chain(told()).map(|row| row.over(&V6).by_tc())).collect()
+    let both = asked().into_iter().chain(advertisements()).map(|row| row.over(&V6));
+    both.chain(asked().into_iter().chain(advertisements()).map(|row| row.over(&V6).by_tc())).collect()
 }
 
 fn asked() -> Vec<Row> {
@@ -101,36 +101,36 @@ fn asked() -> Vec<Row> {
     let mut broken = asked.bytes();
     broken[60] ^= 1;
     vec![
-        Row::new("a solicitation for a VIP that this node leads is answered with its MAC", Rig::led)
+        Row::new("leader answers neighbour solicitation with its MAC", Rig::led)
             .ingress(asked.clone(), answered(NdpAnswered, answer.clone())),
-        Row::new("a unicast solicitation, as hosts confirm a neighbour, is answered", Rig::led)
+        Row::new("leader answers unicast neighbour solicitation", Rig::led)
             .ingress(solicitation((OWN, vip), vip), answered(NdpAnswered, answer.clone()))
             .ingress(message((CLIENT_MAC, V6.client), (OWN, vip), 135, 0, vip, None), answered(NdpAnswered, answer)),
-        Row::new("a solicitation to the group in a frame to this node alone is answered", Rig::led)
+        Row::new("multicast solicitation in unicast frame is answered", Rig::led)
             .ingress(solicitation((OWN, solicited_node(vip).1), vip), answered(NdpAnswered, answer_again)),
-        Row::new("a solicitation with more options than hosts send is answered, one with too many passes", Rig::led)
+        Row::new("solicitation with extra options is answered up to limit", Rig::led)
             .ingress(with_options(&asked, 4), answered(NdpAnswered, again))
             .ingress(with_options(&asked, 5), pass(NotOurs)),
-        Row::new("one who asks whether a VIP is free is told by a word to all", Rig::led)
+        Row::new("DAD probe for VIP is answered to all-nodes group", Rig::led)
             .ingress(probe(vip), answered(NdpAnswered, to_all)),
-        Row::new("a solicitation for a VIP that another node leads is dropped", Rig::led_elsewhere)
+        Row::new("non-leader drops neighbour solicitation for VIP", Rig::led_elsewhere)
             .ingress(asked.clone(), dropped_uncounted(NdpSuppressed))
             .ingress(probe(vip), dropped_uncounted(NdpSuppressed)),
-        Row::new("a solicitation for a VIP that Cilium may still announce passes", |rig| {
+        Row::new("non-leader passes solicitation for VIP that Cilium may announce", |rig| {
             rig.vip(V6.vip, VIP_INDEX, false, VIP_PASS_REQUESTS)
         })
         .ingress(asked.clone(), pass(NotOurs)),
-        Row::new("a VIP that is led on another link only is not answered on this one", |rig| {
+        Row::new("NDP is not answered on interface where VIP is not announced", |rig| {
             rig.vip_led_on(V6.vip, VIP_INDEX, !(1 << LINK), 0)
         })
         .ingress(asked.clone(), dropped_uncounted(NdpSuppressed)),
-        Row::new("a solicitation for an address that is no VIP passes", |rig| {
+        Row::new("solicitation for non-VIP address passes", |rig| {
             rig.led()?;
             rig.filter_vip(V6.stranger)
         })
         .ingress(solicitation(solicited_node(V6.nodes[0]), V6.nodes[0]), pass(NotOurs))
         .ingress(solicitation(solicited_node(V6.stranger), V6.stranger), pass(NotOurs)),
-        Row::new("a solicitation that a router forwarded, or that is broken, is not answered", Rig::led)
+        Row::new("routed or corrupt solicitation is not answered", Rig::led)
             .ingress(forwarded, pass(NotOurs))
             .ingress(broken, pass(NotOurs)),
         Row::new("NDP is neither answered nor suppressed after the deadline", Rig::led)
@@ -139,15 +139,15 @@ fn asked() -> Vec<Row> {
     ]
 }
 
-fn told() -> Vec<Row> {
+fn advertisements() -> Vec<Row> {
     let all = (ALL_NODES_MAC, ALL_NODES.into());
     vec![
-        Row::new("an advertisement of a VIP of ours by another MAC passes and is told to the agent", Rig::led)
+        Row::new("conflicting neighbour advertisement passes and is reported", Rig::led)
             .ingress(advertisement(STRANGER_MAC, all, 0x20), pass(NdpForeignClaim))
             .then("an event", claimed_by(STRANGER_MAC)),
-        Row::new("an advertisement of our own that comes back is no claim", Rig::led)
+        Row::new("own looped-back advertisement is not a conflict", Rig::led)
             .ingress(advertisement(OWN, all, 0x20), pass(NotOurs)),
-        Row::new("the leader's advertisement of a VIP that we do not lead passes without an event", Rig::led_elsewhere)
+        Row::new("non-leader passes leader's advertisement without event", Rig::led_elsewhere)
             .ingress(advertisement(NODE_MACS[1], all, 0x20), pass(NotOurs))
             .then("no event", |rig| {
                 let events = rig.events();

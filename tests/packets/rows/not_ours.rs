@@ -1,4 +1,4 @@
-//! What is not for a VIP is passed up as it came, whatever it is.
+//! All traffic that is not addressed to a VIP passes unmodified.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -13,7 +13,7 @@ use super::{
     select_node::on_node_one as busy,
 };
 
-/// mDNS's group.
+/// Returns the mDNS multicast MAC address, group and port.
 fn mdns(lan: &Lan) -> (Mac, IpAddr, u16) {
     if lan.vip.is_ipv4() {
         ([0x01, 0, 0x5e, 0, 0, 0xfb], Ipv4Addr::new(224, 0, 0, 251).into(), 5353)
@@ -22,7 +22,7 @@ fn mdns(lan: &Lan) -> (Mac, IpAddr, u16) {
     }
 }
 
-/// A host tells routers of a group, with router alert: IGMP, MLD.
+/// Builds an IGMP or MLD membership report, with Router Alert.
 fn membership(lan: &Lan) -> Packet {
     let client = (CLIENT_MAC, lan.client);
     let packet = if lan.vip.is_ipv4() {
@@ -46,32 +46,32 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
         bytes
     };
     vec![
-        Row::new("TCP to the node's own address passes", busy)
+        Row::new("TCP to node IP passes", busy)
             .ingress(Packet::syn(lan.from(), to_node), pass(NotOurs))
             .ingress(Packet::tcp(lan.from(), to_node).payload(*b"SSH-2.0"), pass(NotOurs)),
-        Row::new("UDP to the node's own address passes", busy).ingress(Packet::udp(lan.from(), to_node), pass(NotOurs)),
-        Row::new("an echo request to the node's own address passes", busy).ingress(ping(node), pass(NotOurs)),
-        Row::new("a fragment to the node's own address passes, first, middle and last", busy)
+        Row::new("UDP to node IP passes", busy).ingress(Packet::udp(lan.from(), to_node), pass(NotOurs)),
+        Row::new("echo request to node IP passes", busy).ingress(ping(node), pass(NotOurs)),
+        Row::new("first, middle and last fragments to node IP pass", busy)
             .ingress(Packet::udp(lan.from(), to_node).payload([7; 64]).fragment(0, true), pass(NotOurs))
             .ingress(Packet::other(client, node, 17).payload([7; 64]).fragment(9, true), pass(NotOurs))
             .ingress(Packet::other(client, node, 17).payload([7; 12]).fragment(17, false), pass(NotOurs)),
-        Row::new("options to the node's own address pass", busy)
+        Row::new("packet with IP options to node IP passes", busy)
             .ingress(Packet::tcp(lan.from(), to_node).options(), pass(NotOurs)),
-        Row::new("another IP protocol to the node's own address passes", busy)
+        Row::new("other IP protocols to node IP pass", busy)
             .ingress(Packet::other(client, node, 132).payload([0; 24]), pass(NotOurs)),
-        Row::new("multicast passes: mDNS, and what routers are told of groups", busy)
+        Row::new("mDNS, IGMP and MLD multicast passes", busy)
             .ingress(Packet::udp((CLIENT_MAC, lan.client, 5353), mdns(lan)).ttl(255), pass(NotOurs))
             .ingress(membership(lan), pass(NotOurs)),
-        Row::new("TTL 0 and 1 to the node's own address pass", busy)
+        Row::new("packets with TTL 0 or 1 to node IP pass", busy)
             .ingress(Packet::tcp(lan.from(), to_node).ttl(1), pass(NotOurs))
             .ingress(Packet::tcp(lan.from(), to_node).ttl(0), pass(NotOurs)),
-        Row::new("a packet to the VIP in a frame for another MAC passes", busy)
+        Row::new("packet to VIP addressed to another MAC passes", busy)
             .ingress(Packet::tcp(lan.from(), lan.to()).hop(CLIENT_MAC, NODE_MACS[1]), pass(NotOurs))
             .ingress(Packet::tcp(lan.from(), lan.to()).hop(CLIENT_MAC, [0xff; 6]), pass(NotOurs)),
-        Row::new("a packet to the VIP in a VLAN that is not the link's passes", busy)
+        Row::new("packet to VIP on another VLAN passes", busy)
             .ingress(Packet::tcp(lan.from(), lan.to()).tag(25), pass(NotOurs)),
-        Row::new("an unknown EtherType passes", busy).ingress(lldp(), pass(NotOurs)),
-        Row::new("an address that only shares the filter's bit with a VIP passes", |rig| {
+        Row::new("unknown EtherType passes", busy).ingress(lldp(), pass(NotOurs)),
+        Row::new("Bloom filter false positive for VIP passes", |rig| {
             busy(rig)?;
             rig.filter_vip(rig.lan.stranger)
         })
@@ -79,23 +79,23 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
         .ingress(Packet::other(client, stranger, 132).payload([0; 8]), pass(NotOurs))
         .ingress(Packet::other(client, stranger, 17).payload([0; 8]).fragment(9, true), pass(NotOurs))
         .ingress(ping(stranger), pass(NotOurs)),
-        Row::new("a broken IP header passes when it is not for a VIP", busy)
+        Row::new("non-VIP packet with malformed IP header passes", busy)
             .ingress(with_byte(14, 0x43), pass(NotOurs))
             .ingress(with_byte(14, 0x95), pass(NotOurs))
             .ingress(with_byte(16, 0xff), pass(NotOurs)),
-        Row::new("a packet from a VIP to elsewhere passes", busy)
+        Row::new("packet from VIP to non-VIP address passes", busy)
             .ingress(Packet::tcp((CLIENT_MAC, lan.vip, 80), to_node), pass(NotOurs))
             .ingress(Packet::tcp((CLIENT_MAC, lan.other_vip, 80), to_node), pass(NotOurs)),
     ]
 }
 
-/// Every length from a bare Ethernet header to a whole segment. Too short for a test run of tc.
+/// Returns a row with every truncation of a segment. It runs only through XDP, because a tc test run rejects such
+/// frames.
 pub fn cut_short(lan: &'static Lan) -> Row {
     let whole = Packet::tcp(lan.from(), (OWN, lan.nodes[0], 22)).payload(*b"abcdef").bytes();
-    (14..=whole.len())
-        .fold(Row::new("a frame cut short anywhere passes when it is not for a VIP", busy), |row, length| {
-            row.ingress(whole[..length].to_vec(), pass(NotOurs))
-        })
+    (14..=whole.len()).fold(Row::new("truncated non-VIP frame passes", busy), |row, length| {
+        row.ingress(whole[..length].to_vec(), pass(NotOurs))
+    })
 }
 
 fn lldp() -> Vec<u8> {

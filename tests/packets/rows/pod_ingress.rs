@@ -1,4 +1,4 @@
-//! Replies are told from other packets of a pod before the node's NAT.
+//! The pod ingress program marks VIP replies before the node's NAT sees them.
 
 use announcer_ebpf::abi::{DEFAULT_MARK, program};
 use anyhow::{Context, Result, bail, ensure};
@@ -11,12 +11,12 @@ use crate::packets::{
     scene::{CLIENT_MAC, CLIENT_PORT, OWN, V4, V6},
 };
 
-/// Where `struct __sk_buff` has the mark.
+/// Offset of `mark` in `struct __sk_buff`.
 const MARK_AT: usize = 8;
 /// Marks of other software, with and without our bit.
 const FOREIGN_MARKS: [u32; 3] = [0x200, 0x1bd21, !DEFAULT_MARK];
 
-/// The mark that a packet has after the program, which must change nothing else.
+/// Runs the program and returns the packet's mark. Fails if anything else changed.
 fn marked(rig: &Rig, frame: &[u8], before: u32) -> Result<u32> {
     let Some(Program::SchedClassifier(program)) = rig.bpf.program(program::POD_INGRESS) else {
         bail!("there is no program")
@@ -31,13 +31,13 @@ fn marked(rig: &Rig, frame: &[u8], before: u32) -> Result<u32> {
         ctx_out: Some(&mut after),
         ..TestRunOptions::new()
     })?;
-    ensure!(ran.return_value.cast_signed() == -1, "the answer is {}, not TCX_NEXT", ran.return_value);
+    ensure!(ran.return_value.cast_signed() == -1, "the program returned {}, not TCX_NEXT", ran.return_value);
     ensure!(out == frame, "the packet was changed");
     Ok(u32::from_ne_bytes(*after[MARK_AT..].first_chunk().context("a short context")?))
 }
 
-/// Both families and protocols; a mark of other software stays as it is.
-pub fn replies_alone_are_marked() -> Result<()> {
+/// Checks for both families and protocols that only replies are marked, and that other software's marks are preserved.
+pub fn only_replies_are_marked() -> Result<()> {
     let mut rig = Rig::lan()?;
     let program: &mut SchedClassifier = rig.bpf.program_mut(program::POD_INGRESS).context("no program")?.try_into()?;
     program.load()?;

@@ -1,4 +1,4 @@
-//! What nobody serves: refused by an answer, or dropped where the policy is silence.
+//! Packets to unserved ports are rejected, or dropped with `--unserved-ports drop`.
 
 use announcer_ebpf::abi::{
     NODE_PRESENT,
@@ -33,7 +33,7 @@ fn silent(rig: &mut Rig) -> Result<()> {
     rig.policy(POLICY_SILENT)
 }
 
-/// The reset that answers a segment (RFC 9293, 3.10.7.1), padded to the least length of a frame.
+/// Builds the RST that answers a segment (RFC 9293, section 3.10.7.1), padded to the minimum frame length.
 pub fn reset(to: &Packet, from: End, client: End) -> Vec<u8> {
     let crate::packets::frames::Layer4::Tcp(asked) = &to.layer4 else { unreachable!("a segment") };
     let reset = Packet::tcp((OWN, from.1, from.2), (CLIENT_MAC, client.1, client.2)).own().flags(|tcp| {
@@ -53,19 +53,19 @@ pub fn reset(to: &Packet, from: End, client: End) -> Vec<u8> {
     reset
 }
 
-/// "Port unreachable", or that the protocol is not spoken, with all of the packet quoted.
+/// Builds the ICMP error for an unserved port or an unsupported protocol, quoting the whole packet.
 pub fn unreachable(lan: &Lan, packet: &Packet, has_ports: bool) -> Packet {
     let (kind, rest) = match (packet.is_v6(), has_ports) {
         (false, true) => ([3, 3], 0),
         (false, false) => ([3, 2], 0),
         (true, true) => ([1, 4], 0),
-        // The place of "next header" in what is quoted (RFC 4443, 3.4).
+        // The offset of the Next Header field in the quoted packet (RFC 4443, section 3.4).
         (true, false) => ([4, 1], 6_u32),
     };
     let error = Packet::error((OWN, lan.vip), (CLIENT_MAC, lan.client), kind, rest.to_be_bytes());
     let room = if packet.is_v6() { 1_280 - 48 } else { 576 - 28 };
     let quoted = packet.quoted(room);
-    // Whole words are quoted.
+    // The quote is truncated to whole words.
     let length = quoted.len() & !3;
     error.own().payload(&quoted[..length])
 }
@@ -73,29 +73,26 @@ pub fn unreachable(lan: &Lan, packet: &Packet, has_ports: bool) -> Packet {
 pub fn rows(lan: &'static Lan) -> Vec<Row> {
     let elsewhere = (OWN, lan.vip, 81);
     let (syn, data) = (Packet::syn(lan.from(), elsewhere), Packet::tcp(lan.from(), elsewhere));
-    let udp = Packet::udp(lan.from(), elsewhere).payload(*b"whoever");
+    let udp = Packet::udp(lan.from(), elsewhere).payload(*b"request");
     let sctp = Packet::other((CLIENT_MAC, lan.client), (OWN, lan.vip), 132).payload([7; 24]);
     let rst = data.clone().flags(|tcp| tcp.rst = true);
     let to_service = Packet::syn(lan.from(), lan.to());
     let reset = move |packet: &Packet, port| reset(packet, (OWN, lan.vip, port), lan.from());
     vec![
-        Row::new("a SYN to a port that no Service has is reset", on_node_one)
+        Row::new("SYN to unserved port is rejected with RST", on_node_one)
             .ingress(syn.clone(), refused(RejectedReset, reset(&syn, 81))),
-        Row::new(
-            "a segment to a port that no Service has is reset with the number that its sender expects",
-            on_node_one,
-        )
-        .ingress(data.clone(), refused(RejectedReset, reset(&data, 81))),
-        Row::new("a reset is never answered", on_node_one).ingress(rst, dropped(DropNoService)),
-        Row::new("UDP to a port that no Service has is answered with port unreachable", on_node_one)
+        Row::new("segment to unserved port gets RST with expected sequence number", on_node_one)
+            .ingress(data.clone(), refused(RejectedReset, reset(&data, 81))),
+        Row::new("RST to unserved port is never answered", on_node_one).ingress(rst, dropped(DropNoService)),
+        Row::new("UDP to unserved port gets port unreachable", on_node_one)
             .ingress(udp.clone(), refused(RejectedUnreachable, unreachable(lan, &udp, true))),
-        Row::new("a long datagram is quoted as far as an error may", on_node_one).ingress(
+        Row::new("quote of long datagram is truncated to ICMP limit", on_node_one).ingress(
             udp.clone().payload(vec![0xa5; 1_400]),
             refused(RejectedUnreachable, unreachable(lan, &udp.clone().payload(vec![0xa5; 1_400]), true)),
         ),
-        Row::new("a protocol that no Service speaks is answered as such", on_node_one)
+        Row::new("unsupported IP protocol gets ICMP error", on_node_one)
             .ingress(sctp.clone(), refused(RejectedUnreachable, unreachable(lan, &sctp, false))),
-        Row::new("a Service without endpoints refuses like a port that is closed", empty)
+        Row::new("Service without endpoints rejects like closed port", empty)
             .ingress(to_service.clone(), refused(RejectedReset, reset(&to_service, 80))),
         Row::new("packets are dropped, not rejected, while endpoints are on dead nodes", |rig| {
             only_node_dead(rig, &[1], 0)
@@ -114,7 +111,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
         })
         .ingress(Packet::tcp(lan.from(), lan.to()), dropped(DropNodeUnreachable))
         .ingress(to_service.clone(), refused(RejectedReset, reset(&to_service, 80))),
-        Row::new("where the policy is silence what nobody serves is dropped", |rig| {
+        Row::new("drop policy drops packets to unserved ports", |rig| {
             on_node_one(rig)?;
             silent(rig)
         })
@@ -122,30 +119,30 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
         .ingress(udp.clone(), dropped(DropNoService))
         .ingress(sctp, dropped(DropNoService))
         .ingress(to_service.clone(), forwarded(to_one(to_service.clone()))),
-        Row::new("where the policy is silence a Service without endpoints takes nothing", |rig| {
+        Row::new("drop policy drops packets to Service without endpoints", |rig| {
             empty(rig)?;
             silent(rig)
         })
         .ingress(to_service.clone(), dropped(DropNoBackend))
         .ingress(Packet::udp(lan.from(), lan.to()), dropped(DropNoBackend)),
-        Row::new("a port of one protocol is not the port of the other", |rig| {
+        Row::new("TCP and UDP ports with same number are distinct", |rig| {
             rig.pods()?;
             silent(rig)?;
             rig.service(rig.lan.service_key(TCP), served_by(1, one(1)))
         })
         .ingress(Packet::udp(lan.from(), lan.to()), dropped(DropNoService)),
-        Row::new("nobody is refused at a VIP that the kernel serves as well", |rig| {
+        Row::new("unserved port of kernel path VIP is not rejected", |rig| {
             rig.pods()?;
             rig.vip(rig.lan.vip, VIP_INDEX, true, VIP_KERNEL_PATH)
         })
         .ingress(syn, pass(announcer_ebpf::abi::Outcome::KernelPath)),
-        Row::new("nobody is refused on another node's word", empty)
+        Row::new("handed-over packet is dropped instead of rejected", empty)
             .ingress(to_service.hop(NODE_MACS[1], OWN).handed(0x88b6, 1), dropped(DropNoBackend)),
     ]
 }
 
-/// A flood of packets that nobody serves gets a bounded number of answers.
-pub fn answers_are_limited() -> Result<()> {
+/// Checks that rejects are rate-limited during a flood to an unserved port.
+pub fn rejects_are_rate_limited() -> Result<()> {
     let mut rig = Rig::lan()?;
     on_node_one(&mut rig)?;
     for port in 0..3_000 {
@@ -153,7 +150,7 @@ pub fn answers_are_limited() -> Result<()> {
         rig.run(Hook::Xdp, &syn.bytes())?;
     }
     let (answered, dropped) = (rig.outcome(RejectedReset)?, rig.outcome(DropRejectLimit)?);
-    // A second may have begun anew meanwhile, and the test may have moved to another CPU.
+    // The rate limit window may have restarted, and the test may have moved to another CPU.
     ensure!(answered + dropped == 3_000 && answered >= 1_000 && dropped > 0, "{answered} answered, {dropped} dropped");
     Ok(())
 }

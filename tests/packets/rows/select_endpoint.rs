@@ -1,4 +1,4 @@
-//! The backend node: which pod gets a flow, and what the node remembers.
+//! Endpoint selection and flow entries on the backend node.
 
 use announcer_ebpf::{
     abi::{
@@ -23,7 +23,7 @@ use crate::packets::{
     },
 };
 
-/// The Service on this node alone, pod 0 its only endpoint, the list unchanged for a while.
+/// Sets up the Service with this node as its only owner, pod 0 as its only endpoint, and no recent table change.
 pub fn here(rig: &mut Rig) -> Result<()> {
     rig.pods()?;
     rig.services(with_list(&[0], one(1))?)
@@ -45,34 +45,33 @@ fn delivery(lan: &'static Lan) -> Vec<Row> {
     let known = |packet: &Packet| delivered(DeliveredKnown, lan.at_pod(packet.clone(), 0));
     let (options, jumbo) = (syn.clone().options(), data.clone().payload(vec![0xa5; 2_900]));
     let mut rows = vec![
-        Row::new("a SYN from a peer is given to a local pod with right checksums", here)
-            .ingress(syn.clone(), new(&syn)),
-        Row::new("a new UDP flow is given to a local pod with a right checksum", here)
+        Row::new("forwarded SYN is delivered to local pod with valid checksums", here).ingress(syn.clone(), new(&syn)),
+        Row::new("new UDP flow is delivered to local pod with valid checksum", here)
             .ingress(udp.clone(), new(&udp))
             .ingress(udp.clone(), known(&udp)),
-        Row::new("a UDP checksum that comes out as 0 is written as 0xffff", here)
+        Row::new("computed UDP checksum of 0 is written as 0xffff", here)
             .ingress(zero_at_pod(lan), new(&zero_at_pod(lan))),
-        Row::new("options are delivered with the packet", here).ingress(options.clone(), new(&options)),
-        Row::new("a padded frame is delivered with its padding", here)
+        Row::new("IP options are preserved on delivery", here).ingress(options.clone(), new(&options)),
+        Row::new("Ethernet padding is preserved on delivery", here)
             .ingress(padded(&syn), delivered(DeliveredNew, padded(&lan.at_pod(syn.clone(), 0)))),
-        Row::new("a jumbo segment is delivered with a right checksum", here)
+        Row::new("jumbo segment is delivered with valid checksum", here)
             .ingress(syn.clone(), new(&syn))
             .ingress(jumbo.clone(), known(&jumbo)),
-        Row::new("a known flow stays with its pod although every table changed", here)
+        Row::new("known flow keeps its pod after all tables change", here)
             .ingress(syn.clone(), new(&syn))
             .ingress(data.clone(), known(&data))
             .then("another pod, another node, a change just now", |rig| {
                 rig.services(ServiceEntry { tables_changed: ago(0)?, ..served_by(2, one(2)) })
             })
             .ingress(data.clone(), known(&data)),
-        Row::new("a packet from a peer never has a node selected for it again", |rig| {
+        Row::new("packet from peer skips node selection", |rig| {
             here(rig)?;
             rig.services(served_by(2, one(1)))
         })
         .ingress(syn.clone(), new(&syn)),
-        Row::new("a segment of a flow that no owner knows is given to the pod of its hash", here)
+        Row::new("segment unknown to all owners goes to pod chosen by hash", here)
             .ingress(data.clone(), delivered(DeliveredUnknown, lan.at_pod(data.clone(), 0))),
-        Row::new("a segment that no owner knows is dropped within 8 s of a change of the list", |rig| {
+        Row::new("unknown segment is dropped within 8 s of table change", |rig| {
             here(rig)?;
             rig.services(ServiceEntry { tables_changed: ago(1_000)?, ..with_list(&[0], one(1))? })
         })
@@ -83,9 +82,9 @@ fn delivery(lan: &'static Lan) -> Vec<Row> {
         .ingress(data.clone(), delivered(DeliveredUnknown, lan.at_pod(data, 0))),
     ];
     if !udp.is_v6() {
-        // IPv6 has no packet without one (RFC 8200, 8.1).
+        // The UDP checksum is mandatory in IPv6 (RFC 8200, section 8.1).
         let without = udp.without_udp_checksum();
-        rows.push(Row::new("a UDP checksum of 0 stays 0", here).ingress(without.clone(), new(&without)));
+        rows.push(Row::new("absent UDP checksum stays 0", here).ingress(without.clone(), new(&without)));
     }
     rows
 }
@@ -96,7 +95,7 @@ fn padded(packet: &Packet) -> Vec<u8> {
     frame
 }
 
-/// A datagram whose checksum comes out as 0 towards pod 0: its last word is chosen so.
+/// Builds a datagram whose last word makes the checksum compute to 0 after translation to pod 0.
 fn zero_at_pod(lan: &Lan) -> Packet {
     let with = |word: u16| Packet::udp(lan.via_leader(), lan.to()).payload(word.to_be_bytes());
     let check = |word| {
@@ -125,26 +124,26 @@ fn terminating(lan: &'static Lan) -> Vec<Row> {
     }
     let to = |outcome, packet: &Packet, pod| delivered(outcome, lan.at_pod(packet.clone(), pod));
     vec![
-        Row::new("a terminating pod keeps its flows, new ones avoid it", known)
+        Row::new("terminating pod keeps its flows but gets no new ones", known)
             .then("terminating", no_longer_ready)
             .ingress(data.clone(), to(DeliveredKnown, &data, 0))
             .ingress(other.clone(), to(DeliveredNew, &other, 1)),
-        Row::new("a SYN on an old flow stays with its pod while that is ready", known)
+        Row::new("SYN on existing flow stays with its ready pod", known)
             .ingress(syn.clone(), to(DeliveredKnown, &syn, 0)),
-        Row::new("a SYN, which anybody can forge, takes no connection from a terminating pod", known)
+        Row::new("spoofable SYN does not move connection off terminating pod", known)
             .then("terminating", no_longer_ready)
             .ingress(syn.clone(), to(DeliveredKnown, &syn, 0))
             .ingress(data.clone(), to(DeliveredKnown, &data, 0)),
-        Row::new("a SYN on an old flow chooses anew when its pod is not ready and has ended it", known)
+        Row::new("SYN on flow closed by unready pod selects new pod", known)
             .then("terminating", no_longer_ready)
             .egress(fin.clone(), replied(fin.clone().source(lan.vip, PORT)))
             .ingress(syn.clone(), to(DeliveredNew, &syn, 1))
             .ingress(data.clone(), to(DeliveredKnown, &data, 1)),
-        Row::new("a flow of a pod that is gone is void", known)
+        Row::new("flow of removed pod is invalidated", known)
             .then("gone", |rig| rig.endpoint(1, 0, 0, 1))
             .ingress(data.clone(), to(DeliveredUnknown, &data, 1)),
-        Row::new("a reused index of another generation is never fed the old pod's flow", known)
-            .then("the index has a new tenant", |rig| rig.endpoint(1, 2, READY, 2))
+        Row::new("reused endpoint index never receives previous pod's flows", known)
+            .then("the index is reused", |rig| rig.endpoint(1, 2, READY, 2))
             .ingress(data.clone(), to(DeliveredUnknown, &data, 1)),
     ]
 }
@@ -159,12 +158,12 @@ fn no_endpoint(lan: &'static Lan) -> Vec<Row> {
         rig.services(with_list(&[0, 2], none)?)
     };
     vec![
-        Row::new("a SYN at a node without a ready endpoint goes to the newest other owner to be taken", other_owner)
+        Row::new("node without ready endpoint hands SYN to newest other owner", other_owner)
             .ingress(syn.clone(), handed(HandoverNewFlow, taken(&syn, 1))),
-        Row::new("an unknown UDP flow goes there at once: it could not be taken when it comes back", other_owner)
+        Row::new("node without ready endpoint reassigns unknown UDP flow immediately", other_owner)
             .ingress(udp.clone(), handed(HandoverNewFlow, taken(&udp, 1)))
             .ingress(udp.clone().hop(NODE_MACS[2], OWN).handed(0x88b5, 1), handed(HandoverNewFlow, taken(&udp, 2))),
-        Row::new("with no other owner it is dropped", move |rig| {
+        Row::new("new flow is dropped without ready endpoint or other owner", move |rig| {
             rig.pods()?;
             rig.policy(POLICY_SILENT)?;
             rig.services(with_list(&[0], none)?)
@@ -174,7 +173,7 @@ fn no_endpoint(lan: &'static Lan) -> Vec<Row> {
     ]
 }
 
-/// Pod `pod` already answers the client's port as the other VIP.
+/// Gives pod `pod` an existing flow from this client port through the other VIP.
 fn taken(rig: &mut Rig, pod: usize, port: u16) -> Result<()> {
     let lan = rig.lan;
     rig.vip(lan.other_vip, OTHER_VIP_INDEX, true, 0)?;
@@ -187,7 +186,7 @@ fn collisions(lan: &'static Lan) -> Vec<Row> {
     let syn = Packet::syn(lan.via_leader(), lan.to()).ttl(63);
     let to_pod = delivered(DeliveredNew, lan.at_pod(syn.clone(), 0));
     vec![
-        Row::new("what another VIP's flow left behind when it ended stands in nobody's way", |rig| {
+        Row::new("ended flow of another VIP does not block source port", |rig| {
             here(rig)?;
             taken(rig, 0, CLIENT_PORT)?;
             rig.endpoint(1, 0, READY, 2)
@@ -196,8 +195,8 @@ fn collisions(lan: &'static Lan) -> Vec<Row> {
     ]
 }
 
-/// One pod behind two VIPs, and a client that has the same port towards both: the pod sees two ports, the client its own.
-pub fn a_taken_port_is_replaced() -> Result<()> {
+/// A client uses one source port for two VIPs with the same pod. The pod must see two ports, and the client its own.
+pub fn colliding_source_port_is_remapped() -> Result<()> {
     let mut rig = Rig::lan()?;
     for lan in [&V4, &V6] {
         rig.lan = lan;
@@ -218,10 +217,10 @@ pub fn a_taken_port_is_replaced() -> Result<()> {
         let answer = Packet::tcp(lan.pod(0), (CLIENT_MAC, lan.client, port));
         let ran = rig.run(Hook::Egress, &answer.bytes())?;
         let expected = answer.source(lan.vip, PORT).destination(lan.client, CLIENT_PORT);
-        ensure!(ran.frame == expected.bytes(), "{}: the answer is not the VIP's to the client's port", lan.family);
+        ensure!(ran.frame == expected.bytes(), "{}: the reply is not from the VIP to the client's port", lan.family);
         ensure!(rig.outcome(ReplyTranslated)? > 0, "not counted");
 
-        // Every port that is tried is taken.
+        // All candidate ports are in use.
         let hash = super::golden::flow_hash(&syn.clone().from_port(50_001), false);
         let (mut port, mut all) = (50_001_u16.to_be(), Vec::new());
         for _ in 0..8 {
@@ -240,7 +239,7 @@ pub fn a_taken_port_is_replaced() -> Result<()> {
     Ok(())
 }
 
-/// New flows are spread over the local pods by the second hash, the same for a later segment as for a SYN.
+/// Checks that the second hash distributes new flows over the local pods, equally for a SYN and a later segment.
 pub fn pods_are_chosen_by_the_second_hash() -> Result<()> {
     let mut rig = Rig::lan()?;
     rig.pods()?;
@@ -250,7 +249,7 @@ pub fn pods_are_chosen_by_the_second_hash() -> Result<()> {
     let mut seen = [0_u32; 3];
     for port in 1_024..1_624 {
         let from = (NODE_MACS[1], V4.client, port);
-        // Half of the flows are seen first in their middle.
+        // Half of the flows are first seen mid-connection.
         let packet = if port % 2 == 0 { Packet::syn(from, V4.to()) } else { Packet::tcp(from, V4.to()) };
         let row = hash::row(hash::remix(super::golden::flow_hash(&packet, false)), 3) as usize;
         let ran = rig.run(Hook::Xdp, &packet.bytes())?;
@@ -262,8 +261,8 @@ pub fn pods_are_chosen_by_the_second_hash() -> Result<()> {
     Ok(())
 }
 
-/// TCP and UDP of one port are two Services: each has its own pods and flows.
-pub fn the_two_protocols_are_apart() -> Result<()> {
+/// Checks that TCP and UDP on one port have separate endpoints and flows.
+pub fn tcp_and_udp_are_independent() -> Result<()> {
     let mut rig = Rig::lan()?;
     rig.pods()?;
     rig.service(V4.service_key(TCP), with_list(&[0], one(1))?)?;

@@ -1,4 +1,4 @@
-//! The leader: which node gets a packet, and what it looks like then.
+//! Backend node selection and forwarding on the leader.
 
 use std::collections::BTreeSet;
 
@@ -16,13 +16,13 @@ use crate::packets::{
     scene::{CLIENT_MAC, Lan, NODE_MACS, OWN, V4, V6, VIP_INDEX, one, served_by, with_list},
 };
 
-/// The VIP with its Service on node 1.
+/// Sets up the VIP with its Service's endpoints on node 1.
 pub fn on_node_one(rig: &mut Rig) -> Result<()> {
     rig.pods()?;
     rig.services(served_by(1, one(1)))
 }
 
-/// As node 1 must receive it.
+/// Returns the packet as forwarded to node 1.
 pub fn to_one(packet: Packet) -> Packet {
     packet.forwarded(OWN, NODE_MACS[1])
 }
@@ -41,14 +41,14 @@ fn forwarding(lan: &'static Lan) -> Vec<Row> {
     let options = data.clone().options();
     let jumbo = data.clone().payload(vec![0x5a; 1_440]);
     let at_pod = |packet| lan.at_pod(packet, 0);
-    // Node 1's own process speaks to the VIP: its MAC, its address.
+    // A process on node 1 connects to the VIP, with the node's MAC and IP addresses.
     let peers_own = Packet::syn((NODE_MACS[1], lan.nodes[1], 33_000), lan.to());
-    // A client's SYN from a MAC that has a peer's bit.
+    // A client's SYN from a MAC address that shares a Bloom filter bit with a peer.
     let alike = |flow: u16| Packet::syn((NODE_MACS[1], lan.client, 33_000 + flow), lan.to());
     vec![
-        Row::new("a SYN goes to the row's node with MACs and TTL changed and nothing else", on_node_one)
+        Row::new("forwarding SYN changes only MAC addresses and TTL", on_node_one)
             .ingress(syn.clone(), forwarded(to_one(syn.clone()))),
-        Row::new("any later segment takes the same way without state", on_node_one)
+        Row::new("later segments are forwarded to same node without state", on_node_one)
             .ingress(data.clone(), forwarded(to_one(data.clone())))
             .ingress(
                 data.clone().flags(|tcp| tcp.fin = true),
@@ -58,36 +58,33 @@ fn forwarding(lan: &'static Lan) -> Vec<Row> {
                 data.clone().flags(|tcp| tcp.rst = true),
                 forwarded(to_one(data.clone().flags(|tcp| tcp.rst = true))),
             ),
-        Row::new("a full-sized segment is forwarded without loss of MTU", on_node_one)
+        Row::new("full-sized segment is forwarded without MTU overhead", on_node_one)
             .ingress(jumbo.clone(), forwarded(to_one(jumbo))),
-        Row::new("UDP is forwarded, with a checksum and without", on_node_one)
+        Row::new("UDP is forwarded with and without checksum", on_node_one)
             .ingress(udp.clone(), forwarded(to_one(udp.clone())))
             .ingress(udp.clone().without_udp_checksum(), forwarded(to_one(udp.clone().without_udp_checksum()))),
-        Row::new("a packet with options that nobody needs is forwarded with them", on_node_one)
+        Row::new("IP options are preserved on forwarding", on_node_one)
             .ingress(options.clone(), forwarded(to_one(options))),
-        Row::new("a padded frame is forwarded with its padding", on_node_one)
+        Row::new("Ethernet padding is preserved on forwarding", on_node_one)
             .ingress(padded(&syn), forwarded(padded(&to_one(syn.clone())))),
-        Row::new("a packet keeps its traffic class, to the node and to the pod", on_node_one)
+        Row::new("traffic class is preserved on forwarding and delivery", on_node_one)
             .ingress(syn.clone().urgent(), forwarded(to_one(syn.clone().urgent())))
             .then("this node has the rows", |rig| rig.services(with_list(&[0], one(1))?))
             .ingress(syn.clone().urgent(), delivered(DeliveredNew, at_pod(syn.clone().urgent()))),
-        Row::new("TTL 2 is the last that is forwarded", on_node_one)
+        Row::new("packet with TTL 2 is forwarded", on_node_one)
             .ingress(data.clone().ttl(2), forwarded(to_one(data.clone().ttl(2)))),
-        Row::new("a packet is forwarded right at every TTL", on_node_one).every_ttl(&data),
-        Row::new("traffic that the leader's own row gets is given to its pod", |rig| {
+        Row::new("forwarding is correct for every TTL", on_node_one).every_ttl(&data),
+        Row::new("leader delivers flows of its own rows locally", |rig| {
             rig.pods()?;
             rig.services(served_by(0, one(1)))
         })
         .ingress(syn.clone(), delivered(DeliveredNew, at_pod(syn.clone()))),
-        Row::new("a node is selected for a peer's own traffic", on_node_two)
+        Row::new("traffic originating on peer gets node selection", on_node_two)
             .ingress(peers_own.clone(), forwarded(peers_own.forwarded(OWN, NODE_MACS[2]))),
-        Row::new(
-            "a node is selected for a sender that only the filter takes for a peer, unless its flow is known here",
-            |rig| {
-                rig.pods()?;
-                rig.services(with_list(&[0], one(1))?)
-            },
-        )
+        Row::new("filter false positive for peer MAC gets node selection unless flow is known", |rig| {
+            rig.pods()?;
+            rig.services(with_list(&[0], one(1))?)
+        })
         .ingress(alike(0), delivered(DeliveredNew, at_pod(alike(0))))
         .then("another link's peer, and node 2's pods", |rig| {
             rig.move_peer(1)?;
@@ -95,7 +92,7 @@ fn forwarding(lan: &'static Lan) -> Vec<Row> {
         })
         .ingress(alike(0), delivered(DeliveredKnown, at_pod(alike(0))))
         .ingress(alike(1), forwarded(alike(1).forwarded(OWN, NODE_MACS[2]))),
-        Row::new("a dead newest owner is left out for the next of the list", |rig| {
+        Row::new("leader skips dead newest owner and forwards to next", |rig| {
             rig.pods()?;
             rig.services(with_list(&[1, 2], one(1))?)?;
             rig.node(1, NODE_PRESENT)
@@ -131,22 +128,22 @@ fn unreachable(lan: &'static Lan) -> Vec<Row> {
     let data = Packet::tcp(lan.from(), lan.to());
     let syn = Packet::syn(lan.from(), lan.to());
     vec![
-        Row::new("TTL 0 and 1 are not forwarded", on_node_one)
+        Row::new("packets with TTL 0 or 1 are not forwarded", on_node_one)
             .ingress(data.clone().ttl(1), dropped(DropTtl))
             .ingress(data.clone().ttl(0), dropped(DropTtl)),
-        Row::new("a Service that has lost its last endpoint still leads to who had its flows", |rig| {
+        Row::new("Service without endpoints still forwards to earlier owners", |rig| {
             rig.pods()?;
             let listed = with_list(&[2, 1], one(1))?;
             rig.services(ServiceEntry { newest: TableRef::default(), ..listed })
         })
         .ingress(data.clone(), forwarded(to_one(data.clone()))),
-        Row::new("a node without a live datapath gets nothing", |rig| {
+        Row::new("nothing is forwarded to node with dead datapath", |rig| {
             on_node_one(rig)?;
             rig.node(1, NODE_PRESENT)
         })
         .ingress(data.clone(), dropped(DropNodeUnreachable))
         .ingress(syn, dropped(DropNodeUnreachable)),
-        Row::new("a node that is not known on the link gets nothing", |rig| {
+        Row::new("nothing is forwarded to node unknown on interface", |rig| {
             rig.pods()?;
             rig.services(served_by(900, one(1)))
         })
@@ -160,7 +157,7 @@ fn kernel_path(lan: &'static Lan) -> Vec<Row> {
     let elsewhere = (OWN, lan.vip, 81);
     let sctp = Packet::other((CLIENT_MAC, lan.client), (OWN, lan.vip), 132).payload([0; 24]);
     vec![
-        Row::new("a Service on the kernel path is passed up as it came, at the leader and behind it", |rig| {
+        Row::new("kernel path Service passes unmodified on leader and backend node", |rig| {
             rig.pods()?;
             rig.services(ServiceEntry { flags: SERVICE_KERNEL_PATH, ..served_by(1, one(1)) })
         })
@@ -168,7 +165,7 @@ fn kernel_path(lan: &'static Lan) -> Vec<Row> {
         .ingress(udp, pass(KernelPath))
         .ingress(data.clone().ttl(1), pass(KernelPath))
         .ingress(data.hop(NODE_MACS[1], OWN), pass(KernelPath)),
-        Row::new("an unknown port of a VIP with a kernel path Service is passed up", |rig| {
+        Row::new("unknown port of kernel path VIP passes", |rig| {
             rig.pods()?;
             rig.vip(rig.lan.vip, VIP_INDEX, true, VIP_KERNEL_PATH)?;
             rig.services(served_by(1, one(1)))
@@ -180,15 +177,15 @@ fn kernel_path(lan: &'static Lan) -> Vec<Row> {
     ]
 }
 
-/// Rows of a table per client port: every node is chosen, each as the host computes it.
-pub fn every_row_as_the_host_computes_it(affinity: bool) -> Result<()> {
+/// Checks for each client port that the datapath selects the node that user space computes.
+pub fn node_selection_matches_user_space(affinity: bool) -> Result<()> {
     let mut rig = Rig::lan()?;
     for lan in [&V4, &V6] {
         rig.lan = lan;
         rig.clear()?;
         rig.set_up()?;
         rig.pods()?;
-        // 1,021 rows in turn for the two peers, so that what this node would take does not set up flows.
+        // Alternate the 1,021 rows between the two peers, so that this node creates no flows.
         let owners: Vec<u16> = (0..1_021).map(|row| 1 + row % 2).collect();
         let newest = rig.table(4_096, &owners)?;
         let flags = if affinity { SERVICE_AFFINITY } else { 0 };
@@ -213,7 +210,7 @@ pub fn every_row_as_the_host_computes_it(affinity: bool) -> Result<()> {
     Ok(())
 }
 
-/// Three nodes, this one among them: the shares of random flows are the shares of the rows.
+/// Checks that flows are distributed over three nodes, including this one, in proportion to their rows.
 pub fn three_nodes_share_the_flows() -> Result<()> {
     let mut rig = Rig::lan()?;
     rig.pods()?;
@@ -232,7 +229,7 @@ pub fn three_nodes_share_the_flows() -> Result<()> {
         ensure!((ran.verdict, ran.frame) == (expected.0, expected.1.bytes()), "port {port} of node {owner}");
         shares[usize::from(owner)] += 1;
     }
-    // 3,072 draws of three: a deviation above 150 from 1,024 is one of six standard deviations.
+    // With 3,072 flows over three nodes, 150 is about six standard deviations from the mean of 1,024.
     ensure!(shares.iter().all(|share| share.abs_diff(1_024) < 150), "shares {shares:?}");
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! What a Service may wish: clients of its choice, and clients that keep their pod.
+//! Service options: source ranges and session affinity.
 
 use announcer::datapath::Store;
 use announcer_ebpf::abi::{
@@ -16,7 +16,7 @@ use crate::packets::{
     scene::{CLIENT_MAC, Lan, NODE_MACS, OWN, TERMINATING, one, served_by, with_list},
 };
 
-/// A Service for clients in `range` and for some in another one.
+/// Sets up a Service with `range` and one unrelated source range.
 fn only(range: impl Fn(&Lan) -> IpNet + 'static) -> impl Fn(&mut Rig) -> Result<()> {
     move |rig| {
         rig.pods()?;
@@ -25,7 +25,7 @@ fn only(range: impl Fn(&Lan) -> IpNet + 'static) -> impl Fn(&mut Rig) -> Result<
         rig.maps.add_range(group, IpNet::from(lan.stranger))?;
         let entry = ServiceEntry { flags: SERVICE_SOURCE_RANGES, source_ranges: group, ..served_by(1, one(1)) };
         let written = rig.services(entry);
-        // Another Service's ranges are none of this one's.
+        // Another Service's ranges must not apply to this one.
         rig.maps.add_range(group + 1, IpNet::new(lan.client, 0)?.trunc())?;
         written
     }
@@ -44,7 +44,7 @@ fn host(lan: &Lan) -> IpNet {
     lan.client.into()
 }
 
-/// ClientIP affinity of a minute, three pods here.
+/// Sets up three local pods with ClientIP affinity and a one-minute timeout.
 fn keeping(rig: &mut Rig) -> Result<()> {
     rig.pods()?;
     let local = rig.table(64, &[1, 2, 3])?;
@@ -58,39 +58,36 @@ fn keeping_with(owners: &[u32], local: TableRef) -> Result<ServiceEntry> {
 pub fn rows(lan: &'static Lan) -> Vec<Row> {
     let syn = Packet::syn(lan.from(), lan.to());
     let begin = |port: u16| Packet::syn(lan.via_leader(), lan.to()).from_port(port);
-    let goes_on = |port: u16| Packet::tcp(lan.via_leader(), lan.to()).from_port(port);
+    let segment_from = |port: u16| Packet::tcp(lan.via_leader(), lan.to()).from_port(port);
     let from_two = |port: u16| begin(port).hop(NODE_MACS[2], OWN);
     vec![
-        Row::new("a client in a Service's ranges is served, another is not", only(subnet))
+        Row::new("only clients within source ranges are served", only(subnet))
             .ingress(syn.clone(), forwarded(to_one(syn.clone())))
             .then("its range is gone", gone(subnet))
             .ingress(syn.clone(), dropped(DropSourceRange)),
-        Row::new("a range may be one address", only(host))
+        Row::new("source range can be single address", only(host))
             .ingress(syn.clone(), forwarded(to_one(syn.clone())))
             .then("its range is gone", gone(host))
             .ingress(syn, dropped(DropSourceRange)),
-        Row::new(
-            "a client outside of the ranges is refused by the pod's node as well, whoever its packets come by",
-            |rig| {
-                rig.pods()?;
-                let entry = served_by(0, one(1));
-                rig.services(ServiceEntry { flags: SERVICE_SOURCE_RANGES, source_ranges: 7, ..entry })
-            },
-        )
+        Row::new("backend node enforces source ranges for any sender", |rig| {
+            rig.pods()?;
+            let entry = served_by(0, one(1));
+            rig.services(ServiceEntry { flags: SERVICE_SOURCE_RANGES, source_ranges: 7, ..entry })
+        })
         .ingress(begin(40_001), dropped(DropSourceRange))
         .ingress(begin(40_001).handed(0x88b6, 1), dropped(DropSourceRange)),
-        Row::new("no Service gets what claims to come from a VIP", here)
+        Row::new("packet with VIP as source is dropped", here)
             .ingress(Packet::udp((CLIENT_MAC, lan.vip, 53), lan.to()), dropped(DropMalformed)),
-        Row::new("a client keeps its pod whatever the hash says of its next connection", keeping)
+        Row::new("session affinity overrides flow hash", keeping)
             .then("only pod 1 is chosen", |rig| rig.services(keeping_with(&[0], one(2))?))
             .ingress(begin(40_001), delivered(DeliveredNew, lan.at_pod(begin(40_001), 1)))
             .then("the pod accepts", accepts(1, 40_001))
-            .ingress(goes_on(40_001), delivered(DeliveredKnown, lan.at_pod(goes_on(40_001), 1)))
+            .ingress(segment_from(40_001), delivered(DeliveredKnown, lan.at_pod(segment_from(40_001), 1)))
             .then("only pod 2 would be chosen", |rig| rig.services(keeping_with(&[0], one(3))?))
             .ingress(begin(40_002), delivered(DeliveredNew, lan.at_pod(begin(40_002), 1)))
             .then("the time is over", |rig| rig.age_affinity(61_000))
             .ingress(begin(40_003), delivered(DeliveredNew, lan.at_pod(begin(40_003), 2))),
-        Row::new("a client that is not known here is looked for at the earlier owner before a pod is chosen", |rig| {
+        Row::new("affinity miss queries earlier owner before selecting pod", |rig| {
             rig.pods()?;
             rig.services(keeping_with(&[0, 2], one(1))?)
         })
@@ -98,20 +95,20 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
         .ingress(from_two(40_001).handed(0x88b5, 1), delivered(DeliveredNew, lan.at_pod(from_two(40_001), 0)))
         .then("the pod accepts", accepts(0, 40_001))
         .then("only this node has rows", |rig| rig.services(keeping_with(&[0], one(1))?))
-        .ingress(goes_on(40_001), delivered(DeliveredKnown, lan.at_pod(goes_on(40_001), 0)))
+        .ingress(segment_from(40_001), delivered(DeliveredKnown, lan.at_pod(segment_from(40_001), 0)))
         .then("a new node has the rows", |rig| rig.services(keeping_with(&[2, 0], one(2))?))
         .ingress(from_two(40_002).handed(0x88b5, 1), delivered(DeliveredNew, lan.at_pod(from_two(40_002), 0))),
-        Row::new("a client whose pod takes no new connections gets another", keeping)
+        Row::new("affinity moves client off pod that is not ready", keeping)
             .then("only pod 1 is chosen", |rig| rig.services(keeping_with(&[0], one(2))?))
             .ingress(begin(40_001), delivered(DeliveredNew, lan.at_pod(begin(40_001), 1)))
             .then("the pod accepts", accepts(1, 40_001))
-            .ingress(goes_on(40_001), delivered(DeliveredKnown, lan.at_pod(goes_on(40_001), 1)))
+            .ingress(segment_from(40_001), delivered(DeliveredKnown, lan.at_pod(segment_from(40_001), 1)))
             .then("it is terminating, pod 2 is ready", |rig| {
                 rig.endpoint(2, 1, TERMINATING, 1)?;
                 rig.services(keeping_with(&[0], one(3))?)
             })
             .ingress(begin(40_002), delivered(DeliveredNew, lan.at_pod(begin(40_002), 2))),
-        Row::new("a leader sends every connection of such a client to one node", |rig| {
+        Row::new("leader sends all connections of affinity client to one node", |rig| {
             rig.pods()?;
             let newest = rig.table(0, &[1, 2, 1, 2, 1, 2, 1, 2])?;
             rig.services(ServiceEntry { flags: SERVICE_AFFINITY, newest, ..served_by(1, one(1)) })

@@ -1,4 +1,4 @@
-//! Nodes of another segment: packets go there in IP in IP, and come out of it from peers only.
+//! IP-in-IP tunnels to nodes on other segments. Only packets from peers are decapsulated.
 
 use announcer_ebpf::abi::{
     FlowEntry, NODE_ALIVE, NODE_PRESENT, NODE_REMOTE, NodeEntry,
@@ -24,16 +24,16 @@ use super::{
     select_endpoint::here,
 };
 
-/// The router by which node 1 is reached.
+/// MAC address of the next hop to node 1.
 const ROUTER: Mac = [0x02, 0x40, 0x07, 0, 0, 1];
 
-/// Node 1 is on another segment.
+/// Places node 1 on another segment.
 pub fn remote(rig: &mut Rig) -> Result<()> {
     let lan = rig.lan;
     remote_by(rig, lan)
 }
 
-/// The same, reached by its address in one family.
+/// Places node 1 on another segment, reachable only in the IP family of `lan`.
 fn remote_by(rig: &mut Rig, lan: &Lan) -> Result<()> {
     let (flags, addr) = (NODE_PRESENT | NODE_ALIVE | NODE_REMOTE, lan.nodes[1].into());
     rig.node_entry(1, NodeEntry { mac: ROUTER, flags, addr, ..NodeEntry::default() })
@@ -49,24 +49,24 @@ fn other(lan: &Lan) -> &'static Lan {
     if lan.vip.is_ipv4() { &V6 } else { &V4 }
 }
 
-/// A SYN that names its sender's greatest segment size.
+/// Adds an MSS option to a SYN.
 fn sized(syn: &Packet, size: u16) -> Packet {
     let option = TcpOptionElement::MaximumSegmentSize(size);
     syn.clone().flags(|tcp| tcp.set_options(&[option]).expect("four bytes fit"))
 }
 
-/// The protocol of a packet in a tunnel.
+/// Returns the outer IP protocol number for an encapsulated packet.
 fn protocol(inner: &Packet) -> u8 {
     if inner.is_v6() { 41 } else { 4 }
 }
 
-/// A packet as it is between two nodes.
+/// Encapsulates a packet for the tunnel between two nodes.
 fn tunnel(lan: &Lan, macs: (Mac, Mac), nodes: (usize, usize), inner: &Packet, protocol: u8) -> Packet {
     let ends = ((macs.0, lan.nodes[nodes.0]), (macs.1, lan.nodes[nodes.1]));
     Packet::other(ends.0, ends.1, protocol).own().payload(&inner.bytes()[14..])
 }
 
-/// Sent on in a tunnel; what is counted is the packet itself.
+/// Expects `frame` to be tunnelled. The counters use the size of the inner packet.
 fn tunnelled(packet: &Packet, frame: Packet) -> Expect {
     let forwarded_bytes = packet.bytes().len() as u64;
     let counted = VipCounters { forwarded_packets: 1, forwarded_bytes, ..VipCounters::default() };
@@ -83,7 +83,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
         let inner = packet.clone().forwarded(OWN, ROUTER);
         tunnel(lan, (OWN, ROUTER), (0, 1), &inner, protocol(packet))
     };
-    // From node 1, by the router.
+    // From node 1, through the router.
     let come = |packet: &Packet, protocol| tunnel(lan, (ROUTER, OWN), (1, 0), packet, protocol);
     let by_router = |packet: &Packet| packet.clone().hop(ROUTER, OWN);
     let stranger =
@@ -92,21 +92,21 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
     let handover_forwarded = by_router(&data).handed(0, 1);
     let of_pods = Packet::tcp((ROUTER, lan.remote_pod, 50_000), (OWN, lan.pods[0], 8_080)).payload(*b"between pods");
     let mut rows = vec![
-        Row::new("a packet for a node of another segment goes there in a tunnel", far)
+        Row::new("packet for node on another segment is tunnelled", far)
             .ingress(syn.clone(), tunnelled(&syn, out(&syn)))
             .ingress(fits.clone(), tunnelled(&fits, out(&fits))),
-        Row::new("the sender of a packet that does not fit the tunnel is told what does", far)
-            .ingress(too_big.clone(), refused(RejectedTooBig, told(lan, &too_big, MTU - outer as u16))),
-        Row::new("what a peer's tunnel brings is given to a pod", here)
+        Row::new("packet exceeding tunnel MTU gets ICMP error with MTU", far)
+            .ingress(too_big.clone(), refused(RejectedTooBig, mtu_error(lan, &too_big, MTU - outer as u16))),
+        Row::new("peer's tunnel packet is decapsulated and delivered", here)
             .ingress(come(&syn, protocol(&syn)), delivered(DeliveredNew, lan.at_pod(by_router(&syn), 0))),
-        Row::new("a tunnel from an address that is no peer's is none of ours", here).ingress(stranger, pass(NotOurs)),
-        Row::new("a tunnel from a node of this segment is forged, and none of ours", here)
+        Row::new("tunnel packet from non-peer address passes", here).ingress(stranger, pass(NotOurs)),
+        Row::new("tunnel packet from same-segment node is ignored as spoofed", here)
             .ingress(tunnel(lan, (NODE_MACS[2], OWN), (2, 0), &syn, protocol(&syn)), pass(NotOurs)),
-        Row::new("a peer's tunnel to another address than a VIP is none of ours", here)
+        Row::new("peer's tunnel packet to non-VIP address passes", here)
             .ingress(come(&others, protocol(&others)), pass(NotOurs)),
-        Row::new("what is handed over comes through a tunnel as well", here)
+        Row::new("handover is accepted from tunnel", here)
             .ingress(come(&handover_forwarded, 253), delivered(DeliveredUnknown, lan.at_pod(by_router(&data), 0))),
-        Row::new("an unknown flow is handed over through a tunnel", |rig| {
+        Row::new("unknown flow is handed over through tunnel", |rig| {
             rig.pods()?;
             rig.services(with_list(&[0, 1], one(1))?)?;
             remote(rig)
@@ -117,7 +117,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
         }),
     ];
     rows.extend([
-        Row::new("a packet goes through a tunnel of the other family as well", |rig| {
+        Row::new("packet is encapsulated in other IP family", |rig| {
             far(rig)?;
             let by = other(rig.lan);
             remote_by(rig, by)
@@ -126,14 +126,14 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             let inner = syn.clone().forwarded(OWN, ROUTER);
             tunnelled(&syn, tunnel(other(lan), (OWN, ROUTER), (0, 1), &inner, protocol(&syn)))
         }),
-        Row::new("a packet comes out of a tunnel of the other family as well", here).ingress(
+        Row::new("packet is decapsulated from other IP family", here).ingress(
             tunnel(other(lan), (ROUTER, OWN), (1, 0), &syn, protocol(&syn)),
             delivered(DeliveredNew, lan.at_pod(by_router(&syn), 0)),
         ),
-        Row::new("pods' packets in a network plugin's tunnels between nodes are left alone", here)
+        Row::new("CNI's IP-in-IP traffic between pods passes", here)
             .ingress(come(&of_pods, protocol(&of_pods)), pass(NotOurs))
             .ingress(tunnel(other(lan), (ROUTER, OWN), (1, 0), &of_pods, protocol(&of_pods)), pass(NotOurs)),
-        Row::new("a connection that another node is to take goes there through a tunnel", |rig| {
+        Row::new("new-flow handover to routed node is tunnelled", |rig| {
             rig.pods()?;
             rig.services(with_list(&[0, 1], TableRef::default())?)?;
             remote(rig)
@@ -142,7 +142,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             let inner = syn.clone().forwarded(OWN, ROUTER).handed(0, 1);
             handed(HandoverNewFlow, tunnel(lan, (OWN, ROUTER), (0, 1), &inner, 254))
         }),
-        Row::new("what was handed over goes on through a tunnel where the next owner is far", |rig| {
+        Row::new("repeated handover to routed owner is tunnelled", |rig| {
             rig.pods()?;
             rig.services(with_list(&[2, 0, 1], one(1))?)?;
             remote(rig)
@@ -151,7 +151,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             let inner = data.clone().forwarded(OWN, ROUTER).handed(0, 2);
             handed(HandoverForwarded, tunnel(lan, (OWN, ROUTER), (0, 1), &inner, 253))
         }),
-        Row::new("where replies go back by the leader the pod hears of a segment size that fits", |rig| {
+        Row::new("MSS is clamped when replies return through leader", |rig| {
             here(rig)?;
             remote(rig)?;
             rig.policy(POLICY_REPLY_BY_LEADER)
@@ -165,13 +165,12 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
         }),
     ]);
     rows.extend(fragmentable(too_big).map(|packet| {
-        Row::new("a packet that does not fit and may be fragmented is dropped", far)
-            .ingress(packet, dropped(DropTooBig))
+        Row::new("packet exceeding tunnel MTU without DF is dropped", far).ingress(packet, dropped(DropTooBig))
     }));
     rows
 }
 
-/// The packet as a router might fragment it; IPv6 has none such.
+/// Clears the Don't Fragment bit. Returns `None` for IPv6, which routers never fragment.
 fn fragmentable(mut packet: Packet) -> Option<Packet> {
     match &mut packet.ip {
         Ip::V4(ip) => ip.dont_fragment = false,
@@ -180,14 +179,14 @@ fn fragmentable(mut packet: Packet) -> Option<Packet> {
     Some(packet)
 }
 
-/// "Too big", with the size that fits.
-pub(super) fn told(lan: &Lan, packet: &Packet, fits: u16) -> Packet {
+/// Builds the Packet Too Big or Fragmentation Needed error for MTU `fits`.
+pub(super) fn mtu_error(lan: &Lan, packet: &Packet, fits: u16) -> Packet {
     let (kind, room) = if packet.is_v6() { ([2, 0], 1_280 - 48) } else { ([3, 4], 576 - 28) };
     let error = Packet::error((OWN, lan.vip), (CLIENT_MAC, lan.client), kind, u32::from(fits).to_be_bytes());
     error.own().payload(packet.quoted(room & !3))
 }
 
-/// Rows of replies, which leave by one program and come back by another.
+/// Returns the rows for replies, which the egress program encapsulates and the ingress program relays.
 pub fn replies(lan: &'static Lan) -> Vec<Row> {
     let reply = Packet::tcp(lan.pod(0), (CLIENT_MAC, lan.client, CLIENT_PORT)).payload(*b"answer");
     let by_vip = reply.clone().source(lan.vip, PORT);
@@ -204,23 +203,19 @@ pub fn replies(lan: &'static Lan) -> Vec<Row> {
     let counted = VipCounters { replied_packets: 1, replied_bytes, ..VipCounters::default() };
     let returned = by_vip.clone().hop(ROUTER, OWN).bytes();
     vec![
-        Row::new("a reply to what came through a tunnel leaves by itself", through_leader)
-            .egress(reply.clone(), replied(by_vip)),
-        Row::new("a reply goes back through the tunnel where the policy says so", move |rig| {
+        Row::new("reply to tunnelled request is sent directly", through_leader).egress(reply.clone(), replied(by_vip)),
+        Row::new("reply is tunnelled to leader when configured", move |rig| {
             through_leader(rig)?;
             rig.policy(POLICY_REPLY_BY_LEADER)
         })
         .egress(reply, Expect::new(Verdict::Pass, Some(back.bytes()), ReplyToLeader, counted)),
-        Row::new("XDP leaves a reply out of a tunnel to tc, which finds the client's neighbour", Rig::led)
+        Row::new("XDP defers tunnelled reply to tc for neighbour lookup", Rig::led)
             .ingress(come.clone(), pass(LeftToTc)),
-        Row::new(
-            "a reply in a tunnel from a node of this segment is forged, unless replies go by the leader",
-            Rig::led,
-        )
-        .ingress(of_neighbour.clone(), pass(NotOurs))
-        .then("they do", |rig| rig.policy(POLICY_REPLY_BY_LEADER))
-        .ingress(of_neighbour, pass(LeftToTc)),
-        Row::new("a reply out of a tunnel is sent on to the client", Rig::led).send(
+        Row::new("tunnelled reply from same segment is accepted only in leader reply mode", Rig::led)
+            .ingress(of_neighbour.clone(), pass(NotOurs))
+            .then("leader reply mode", |rig| rig.policy(POLICY_REPLY_BY_LEADER))
+            .ingress(of_neighbour, pass(LeftToTc)),
+        Row::new("tunnelled reply is relayed to client", Rig::led).send(
             Hook::Ingress,
             come.bytes(),
             Expect::new(Verdict::Tx, Some(returned), ReplyRelayed, VipCounters::default()),

@@ -1,4 +1,4 @@
-//! Nodes behind firewalls at their ports: packets go to them in UDP, and replies back through the leader.
+//! Nodes behind hypervisor firewalls: requests are encapsulated in UDP, and replies return through the leader.
 
 use announcer_ebpf::abi::{
     FlowEntry, NODE_ALIVE, NODE_BY_UDP, NODE_PRESENT, NODE_V6_BY_UDP, NodeEntry,
@@ -22,7 +22,7 @@ use super::{
     },
     egress::answering,
     select_endpoint::here,
-    tunnels::told,
+    tunnels::mtu_error,
 };
 
 const TUNNEL_PORT: u16 = 7_962;
@@ -33,7 +33,7 @@ pub(super) fn open(rig: &mut Rig) -> Result<()> {
     rig.runtime(Runtime { tunnel_port: u64::from(TUNNEL_PORT.to_be()), ..runtime })
 }
 
-/// Node 1 is behind a firewall.
+/// Places node 1 behind a hypervisor firewall.
 fn walled(rig: &mut Rig) -> Result<()> {
     open(rig)?;
     let runtime = rig.read_runtime()?;
@@ -47,7 +47,7 @@ fn serving(rig: &mut Rig) -> Result<()> {
     open(rig)
 }
 
-/// A packet as it is between two nodes. Both have IPv4, whatever the packet has.
+/// Encapsulates a packet in UDP between two nodes. The outer header is always IPv4.
 fn tunnel(macs: (Mac, Mac), nodes: (usize, usize), inner: &Packet, protocol: u8) -> Packet {
     datagram(macs, nodes, &inner.bytes()[14..], protocol)
 }
@@ -78,40 +78,42 @@ pub(super) fn rows(lan: &'static Lan) -> Vec<Row> {
     let sent_on = out(&forwarded(&data).handed(0, 1), 253);
     let handed_over = by_leader(&data).handed(0, 1);
     let from_agent = Packet::udp((NODE_MACS[1], V4.nodes[1], TUNNEL_PORT), (OWN, V4.nodes[0], TUNNEL_PORT));
-    let forged = Packet::udp((CLIENT_MAC, V4.nodes[1], TUNNEL_PORT), (OWN, V4.nodes[0], TUNNEL_PORT))
+    let spoofed = Packet::udp((CLIENT_MAC, V4.nodes[1], TUNNEL_PORT), (OWN, V4.nodes[0], TUNNEL_PORT))
         .payload([&[MARK, protocol(&syn), 0, 0][..], &syn.bytes()[14..]].concat());
     vec![
-        Row::new("a packet for a node behind a firewall goes there in UDP", |rig| {
+        Row::new("packet for firewalled node is encapsulated in UDP", |rig| {
             rig.pods()?;
             rig.services(served_by(1, one(1)))?;
             walled(rig)
         })
         .ingress(data.clone(), sent),
-        Row::new("the sender of a packet that does not fit the tunnel in UDP is told what does", |rig| {
+        Row::new("packet exceeding UDP tunnel MTU gets ICMP error with MTU", |rig| {
             rig.pods()?;
             rig.services(served_by(1, one(1)))?;
             walled(rig)
         })
-        .ingress(too_big.clone(), refused(RejectedTooBig, told(lan, &too_big, room))),
-        Row::new("what comes in UDP from a node of this segment is given to a pod", serving)
+        .ingress(too_big.clone(), refused(RejectedTooBig, mtu_error(lan, &too_big, room))),
+        Row::new("UDP tunnel packet from same segment is delivered", serving)
             .ingress(come(&syn, protocol(&syn)), delivered(DeliveredNew, lan.at_pod(by_leader(&syn), 0))),
-        Row::new("what is handed over comes in UDP as well", serving)
+        Row::new("handover is accepted from UDP tunnel", serving)
             .ingress(come(&handed_over, 253), delivered(DeliveredUnknown, lan.at_pod(by_leader(&data), 0))),
-        Row::new("an unknown flow is handed over in UDP", |rig| {
+        Row::new("unknown flow is handed over through UDP tunnel", |rig| {
             rig.pods()?;
             rig.services(with_list(&[0, 1], one(1))?)?;
             walled(rig)
         })
         .ingress(data.clone(), handed(HandoverForwarded, sent_on)),
-        Row::new("an agent's datagram passes", serving).ingress(from_agent.payload([2; 60]), pass(NotOurs)),
-        Row::new("a tunnel in UDP from a MAC that is no node's passes", serving).ingress(forged, pass(NotOurs)),
-        Row::new("a tunnel in UDP that a node has passed on, as for a pod, passes", serving)
+        Row::new("peer protocol datagram on tunnel port passes", serving)
+            .ingress(from_agent.payload([2; 60]), pass(NotOurs)),
+        Row::new("UDP tunnel packet from unknown MAC passes", serving).ingress(spoofed, pass(NotOurs)),
+        Row::new("routed UDP tunnel packet with TTL below 255 passes", serving)
             .ingress(come(&syn, protocol(&syn)).ttl(254), pass(NotOurs)),
-        Row::new("without the setting a tunnel in UDP passes", here).ingress(come(&syn, protocol(&syn)), pass(NotOurs)),
+        Row::new("UDP tunnel packet passes when UDP tunnels are disabled", here)
+            .ingress(come(&syn, protocol(&syn)), pass(NotOurs)),
     ]
 }
 
-/// Rows of replies.
+/// Returns the rows for replies.
 pub(super) fn replies(lan: &'static Lan) -> Vec<Row> {
     let reply = Packet::tcp(lan.pod(0), (CLIENT_MAC, lan.client, CLIENT_PORT)).payload(*b"answer");
     let by_vip = reply.clone().source(lan.vip, PORT);
@@ -129,8 +131,8 @@ pub(super) fn replies(lan: &'static Lan) -> Vec<Row> {
     let too_big = reply.clone().payload(vec![1; usize::from(MTU) - if reply.is_v6() { 60 } else { 40 }]);
     let (kind, quoted) = if reply.is_v6() { ([2, 0], 1_280 - 48) } else { ([3, 4], 576 - 28) };
     let router = (CLIENT_MAC, lan.client);
-    let told = Packet::error(router, (OWN, lan.pods[0]), kind, u32::from(MTU - 32).to_be_bytes());
-    let told = told.own().payload(too_big.quoted(quoted & !3));
+    let mtu_error = Packet::error(router, (OWN, lan.pods[0]), kind, u32::from(MTU - 32).to_be_bytes());
+    let mtu_error = mtu_error.own().payload(too_big.quoted(quoted & !3));
     let udp = Packet::udp(lan.pod(0), (CLIENT_MAC, lan.client, CLIENT_PORT));
     let long = udp.clone().payload([7; 1_441]);
     let first = udp.payload([7; 56]).fragment(0, true);
@@ -142,11 +144,11 @@ pub(super) fn replies(lan: &'static Lan) -> Vec<Row> {
     let first_counted =
         VipCounters { replied_packets: 1, replied_bytes: first.bytes().len() as u64, ..VipCounters::default() };
     vec![
-        Row::new("a pod is told which length of its segments fits the tunnel to the leader", behind_firewall)
-            .egress(too_big, refused(RejectedTooBig, told)),
-        Row::new("a datagram that does not fit the tunnel to the leader leaves by itself", behind_firewall)
+        Row::new("pod's segment exceeding tunnel MTU gets ICMP error with MTU", behind_firewall)
+            .egress(too_big, refused(RejectedTooBig, mtu_error)),
+        Row::new("reply datagram exceeding tunnel MTU is sent directly", behind_firewall)
             .egress(long.clone(), replied(long.source(lan.vip, PORT))),
-        Row::new("all parts of a pod's packet go through the node that leads the VIP", behind_firewall)
+        Row::new("all fragments of reply return through leader", behind_firewall)
             .egress(
                 first.clone(),
                 Expect::new(Verdict::Pass, Some(from_vip(&first, PORT)), ReplyToLeader, first_counted),
@@ -155,8 +157,8 @@ pub(super) fn replies(lan: &'static Lan) -> Vec<Row> {
                 later.clone(),
                 Expect::new(Verdict::Pass, Some(from_vip(&later, 0)), ReplyToLeader, VipCounters::default()),
             ),
-        Row::new("a reply goes through the node that leads the VIP now", behind_firewall).egress(reply.clone(), back),
-        Row::new("a reply goes through no tunnel once a request has come without one", |rig| {
+        Row::new("reply returns through current leader", behind_firewall).egress(reply.clone(), back),
+        Row::new("reply is sent directly after untunnelled request", |rig| {
             here(rig)?;
             let entry = FlowEntry { leader: 1, ..rig.lan.flow_entry(0, CLIENT_PORT)? };
             rig.set_flow(Table::Full, rig.lan.flow_key(CLIENT_PORT, TCP), entry)?;
@@ -164,7 +166,7 @@ pub(super) fn replies(lan: &'static Lan) -> Vec<Row> {
         })
         .ingress(request.clone(), delivered(DeliveredKnown, lan.at_pod(request, 0)))
         .egress(reply, replied(by_vip)),
-        Row::new("XDP leaves a reply that came in UDP to tc", |rig| {
+        Row::new("XDP defers reply from UDP tunnel to tc", |rig| {
             rig.led()?;
             walled(rig)
         })

@@ -1,4 +1,4 @@
-//! What only a VIP can be sent: echo, other ICMP, broken packets.
+//! Echo requests, other ICMP messages and malformed packets addressed to a VIP.
 
 use announcer_ebpf::abi::Outcome::{DropIcmp, DropMalformed, EchoAnswered, NotOurs};
 use anyhow::{Result, ensure};
@@ -17,10 +17,10 @@ fn ping(lan: &Lan, id: u16, seq: u16) -> Packet {
     Packet::echo((CLIENT_MAC, lan.client), (OWN, lan.vip), id, seq, false).ttl(57)
 }
 
-/// The answer, with a fresh TTL.
+/// Builds the expected echo reply, with a fresh TTL.
 ///
-/// Where the checksum comes out as 0 the other zero of one's complement is expected, 0xffff: it verifies as well, and
-/// alone does so when all of the message is zeros.
+/// A checksum that computes to 0 is expected as 0xffff. Both verify in one's complement arithmetic, except for an
+/// all-zero message, which needs 0xffff.
 fn pong(lan: &Lan, id: u16, seq: u16, data: &[u8]) -> Vec<u8> {
     let reply = Packet::echo((OWN, lan.vip), (CLIENT_MAC, lan.client), id, seq, true).payload(data);
     let (mut frame, at) = (reply.bytes(), 14 + reply.ip_len() + 2);
@@ -38,20 +38,19 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
     let unreachable = if lan.vip.is_ipv4() { [3, 4] } else { [2, 0] };
     let (tcp, udp) = (Packet::tcp(lan.from(), lan.to()), Packet::udp(lan.from(), lan.to()));
     let mut rows = vec![
-        echo(Row::new("an echo request to a VIP is answered by the leader", busy), 7, 1, b"abcdefgh"),
-        echo(Row::new("an echo request without data is answered", busy), 0, 0, b""),
-        echo(Row::new("an echo request of odd length is answered", busy), 0xffff, 0xffff, b"odd"),
-        echo(Row::new("a full-sized echo request is answered", busy), 1, 2, &[0xff; 1_452]),
-        Row::new("ICMP that is neither an echo request nor about a flow is dropped", busy)
+        echo(Row::new("leader answers echo request to VIP", busy), 7, 1, b"abcdefgh"),
+        echo(Row::new("echo request without data is answered", busy), 0, 0, b""),
+        echo(Row::new("odd-length echo request is answered", busy), 0xffff, 0xffff, b"odd"),
+        echo(Row::new("full-sized echo request is answered", busy), 1, 2, &[0xff; 1_452]),
+        Row::new("ICMP other than echo request or flow error is dropped", busy)
             .ingress(Packet::error(client, vip, unreachable, [0; 4]).payload([0; 48]), dropped(DropIcmp))
             .ingress(Packet::echo(client, vip, 1, 1, true), dropped(DropIcmp)),
-        Row::new("an echo request with options is dropped: its answer would need their own", busy)
-            .ingress(ping(lan, 1, 1).options(), dropped(DropIcmp)),
-        Row::new("a header of another version is dropped", busy)
+        Row::new("echo request with IP options is dropped", busy).ingress(ping(lan, 1, 1).options(), dropped(DropIcmp)),
+        Row::new("packet with wrong IP version is dropped", busy)
             .ingress(edited(&tcp, |frame| frame[14] ^= 0x30), dropped(DropMalformed)),
     ];
     if let Ip::V4(_) = tcp.ip {
-        let row = Row::new("a header that contradicts itself is dropped", busy)
+        let row = Row::new("packet with inconsistent header lengths is dropped", busy)
             // An IHL below five words, and total lengths shorter than the headers.
             .ingress(edited(&tcp, |frame| frame[14] = 0x44), dropped(DropMalformed))
             .ingress(edited(&tcp, |frame| frame[17] = 30), dropped(DropMalformed))
@@ -61,16 +60,16 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
     rows
 }
 
-/// Frames that are too short for a test run of tc.
+/// Returns a row of truncated frames. It runs only through XDP, because a tc test run rejects such frames.
 pub fn cut_short(lan: &'static Lan) -> Row {
     let (tcp, udp) = (Packet::tcp(lan.from(), lan.to()), Packet::udp(lan.from(), lan.to()));
-    let mut truncated = Row::new("a packet to a VIP is dropped when its headers are cut short anywhere", busy);
+    let mut truncated = Row::new("packet to VIP with truncated headers is dropped", busy);
     for (packet, headers) in
         [(tcp.options().payload(*b"abcdef"), 20), (udp.payload(*b"abcd"), 8), (ping(lan, 1, 1).payload(*b"abcd"), 8)]
     {
         let (whole, ip) = (packet.bytes(), packet.ip_len());
         for length in 14..14 + ip + headers {
-            // Without the whole destination address nobody can tell that it is a VIP's.
+            // Without the complete destination address, the packet cannot be matched to a VIP.
             let least = if packet.is_v6() { 54 } else { 34 };
             let expect = if length < least { pass(NotOurs) } else { dropped(DropMalformed) };
             truncated = truncated.ingress(whole[..length].to_vec(), expect);
@@ -85,9 +84,9 @@ fn edited(packet: &Packet, edit: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     frame
 }
 
-/// Katran answers 7 of 65,536 ids with a wrong checksum: the carry is the trap, so every id is tried, each with even
-/// and odd data.
-pub fn every_echo_id_has_a_right_checksum() -> Result<()> {
+/// Tests every echo identifier with even and odd payload lengths. Katran gets the checksum carry wrong for 7 of 65,536
+/// identifiers.
+pub fn echo_checksum_is_valid_for_every_id() -> Result<()> {
     let mut rig = Rig::lan()?;
     for lan in [&V4, &V6] {
         rig.lan = lan;

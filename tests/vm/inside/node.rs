@@ -1,4 +1,4 @@
-//! The VM as a node of a lab: what the host orders for it.
+//! Executes the host's commands for a VM that is a lab node.
 
 use std::{
     fs::{self, File},
@@ -19,27 +19,27 @@ use crate::{
     vm::protocol::Order,
 };
 
-/// The serial line for what the agent says, which the host keeps.
+/// The serial port for the agent's log, which the host saves.
 const LOG: &str = "/dev/ttyS2";
 
-/// How often it is looked whether the agent has ended.
-const LOOK: Duration = Duration::from_millis(500);
+/// Interval between checks for the agent's exit.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// What runs here.
+/// The pods and the agent that run in this VM.
 #[derive(Debug, Default)]
 pub(super) struct Node {
     itself: Option<lab::Node>,
     pods: Vec<Pod>,
-    agent: Option<Kept>,
+    agent: Option<Supervised>,
 }
 
-/// A process that is started again when it ends, as by a kubelet. It is killed when dropped.
+/// A process that is restarted when it exits, as a kubelet would. Killed on drop.
 #[derive(Debug)]
-struct Kept(Arc<Mutex<Option<Child>>>);
+struct Supervised(Arc<Mutex<Option<Child>>>);
 
 impl Node {
-    /// Does what is ordered; gives what there is to say.
-    pub(super) fn carry_out(&mut self, order: Order) -> anyhow::Result<String> {
+    /// Executes a command and returns its output.
+    pub(super) fn execute(&mut self, order: Order) -> anyhow::Result<String> {
         match order {
             Order::Write { path, content } => write(&path, &content)?,
             Order::Ip(lines) => lab::ip_batch(None, &lines)?,
@@ -51,11 +51,11 @@ impl Node {
             }
             Order::Contained(container) => {
                 self.start_agent(runtime::command(&container)?)?;
-                return Ok(self.agent.as_ref().and_then(Kept::id).context("the agent has ended")?.to_string());
+                return Ok(self.agent.as_ref().and_then(Supervised::id).context("the agent has exited")?.to_string());
             }
             Order::Read(path) => return fs::read_to_string(&path).with_context(|| path.display().to_string()),
             Order::Seal => seal()?,
-            Order::Announcer(arguments) => return announcer_says(&arguments),
+            Order::Announcer(arguments) => return run_announcer(&arguments),
             Order::Relay { from, to } => relay(from, to)?,
             Order::Case(_) | Order::PowerOff => {}
         }
@@ -82,22 +82,22 @@ impl Node {
     }
 
     fn start_agent(&mut self, mut command: Command) -> anyhow::Result<()> {
-        // The old one ends first.
+        // Stop the previous agent first.
         self.agent = None;
         let log = File::options().write(true).open(LOG).with_context(|| format!("opening {LOG}"))?;
         command.stdout(log.try_clone()?).stderr(log);
-        self.agent = Some(Kept::start(command).context("starting the agent")?);
+        self.agent = Some(Supervised::start(command).context("starting the agent")?);
         Ok(())
     }
 }
 
-impl Kept {
+impl Supervised {
     fn start(mut command: Command) -> io::Result<Self> {
         let process = Arc::new(Mutex::new(Some(command.spawn()?)));
         let kept = Arc::clone(&process);
         std::thread::spawn(move || {
             loop {
-                std::thread::sleep(LOOK);
+                std::thread::sleep(POLL_INTERVAL);
                 let mut process = kept.lock().unwrap_or_else(PoisonError::into_inner);
                 let Some(child) = process.as_mut() else { return };
                 if matches!(child.try_wait(), Ok(Some(_)))
@@ -115,7 +115,7 @@ impl Kept {
     }
 }
 
-impl Drop for Kept {
+impl Drop for Supervised {
     fn drop(&mut self) {
         if let Some(mut child) = self.0.lock().unwrap_or_else(PoisonError::into_inner).take() {
             let _ = child.kill();
@@ -124,14 +124,14 @@ impl Drop for Kept {
     }
 }
 
-/// This program, as announcer.
+/// A command that runs this binary as announcer.
 fn announcer() -> Command {
     let mut command = Command::new("/proc/self/exe");
     command.arg0(ANNOUNCER);
     command
 }
 
-fn announcer_says(arguments: &[String]) -> anyhow::Result<String> {
+fn run_announcer(arguments: &[String]) -> anyhow::Result<String> {
     let output = announcer().args(arguments).output()?;
     let said = String::from_utf8_lossy(&output.stdout).into_owned();
     ensure!(output.status.success(), "{}: {said}{}", output.status, String::from_utf8_lossy(&output.stderr));
@@ -139,20 +139,20 @@ fn announcer_says(arguments: &[String]) -> anyhow::Result<String> {
 }
 
 fn write(path: &Path, content: &str) -> anyhow::Result<()> {
-    let directory = path.parent().context("no file's path")?;
+    let directory = path.parent().context("the path has no parent directory")?;
     fs::create_dir_all(directory).with_context(|| directory.display().to_string())?;
     fs::write(path, content).with_context(|| path.display().to_string())
 }
 
-/// As on a node whose system is an image.
+/// Disables module loading and makes the root read-only, as on an immutable OS.
 fn seal() -> anyhow::Result<()> {
     write(Path::new("/proc/sys/kernel/modules_disabled"), "1")?;
     runtime::read_only(Path::new("/"))?;
-    ensure!(fs::write("/written", "").is_err(), "the root file system can be written");
+    ensure!(fs::write("/written", "").is_err(), "the root file system is still writable");
     Ok(())
 }
 
-/// In the background, for good.
+/// Starts a background TCP proxy that runs until power-off.
 fn relay(from: SocketAddr, to: SocketAddr) -> anyhow::Result<()> {
     let listener = TcpListener::bind(from).with_context(|| format!("listening on {from}"))?;
     std::thread::spawn(move || {
@@ -163,7 +163,7 @@ fn relay(from: SocketAddr, to: SocketAddr) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Carries bytes both ways until one side ends.
+/// Copies data in both directions until either side closes.
 fn join(client: &TcpStream, to: SocketAddr) -> io::Result<()> {
     let server = TcpStream::connect(to)?;
     std::thread::scope(|scope| {

@@ -1,5 +1,5 @@
-//! Starts announcer as a container runtime does: a root of its own that cannot be written, no more than the mounts and
-//! capabilities that are given, and no way to more. Left out are namespaces for processes and the filter of system calls.
+//! Starts announcer as a container runtime would: with a private read-only root, only the listed mounts and
+//! capabilities, and `no_new_privs`. PID namespaces and seccomp are not simulated.
 
 use std::{
     fs::{self, File},
@@ -23,10 +23,10 @@ use crate::vm::container::{Container, PROFILE};
 const ROOT: &str = "/run/container";
 const BINARY: &str = "usr/local/bin/announcer";
 const NONE: Option<&str> = None;
-/// What runtimes mount system directories with.
-const CAREFUL: MsFlags = MsFlags::MS_NOSUID.union(MsFlags::MS_NODEV).union(MsFlags::MS_NOEXEC);
+/// The flags that container runtimes use for system mounts.
+const SYSTEM_MOUNT_FLAGS: MsFlags = MsFlags::MS_NOSUID.union(MsFlags::MS_NODEV).union(MsFlags::MS_NOEXEC);
 
-/// The command that becomes the container's process.
+/// The command that starts the container.
 pub(super) fn command(container: &Container) -> anyhow::Result<Command> {
     let file = Path::new("/run/container.json");
     fs::write(file, serde_json::to_vec(container)?)?;
@@ -38,16 +38,16 @@ pub(super) fn command(container: &Container) -> anyhow::Result<Command> {
     Ok(command)
 }
 
-/// Makes this process the container's.
+/// Sets up the container in this process and executes announcer.
 ///
 /// # Errors
-/// It could not be made so, or announcer not be run.
+/// Fails if the container cannot be set up or announcer cannot be executed.
 pub(super) fn run(file: &Path) -> anyhow::Result<()> {
     let container: Container = serde_json::from_slice(&fs::read(file)?)?;
     unshare(CloneFlags::CLONE_NEWNS)?;
     mount(NONE, "/", NONE, MsFlags::MS_PRIVATE | MsFlags::MS_REC, NONE)?;
     fill(Path::new(ROOT), &container)?;
-    // A root that came with the kernel cannot be pivoted away from.
+    // `pivot_root` does not work on an initramfs root.
     chdir(ROOT)?;
     mount(Some("."), "/", NONE, MsFlags::MS_MOVE, NONE).context("moving the root")?;
     chroot(".")?;
@@ -61,7 +61,7 @@ pub(super) fn run(file: &Path) -> anyhow::Result<()> {
     bail!("cannot run announcer: {}", command.exec())
 }
 
-/// Hands a profile to the kernel, in place of one of the same name.
+/// Loads an AppArmor profile, replacing any with the same name.
 fn load_profile(text: &str) -> anyhow::Result<()> {
     let file = "/run/container.profile";
     fs::write(file, text)?;
@@ -70,7 +70,7 @@ fn load_profile(text: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Puts the image's files and all mounts below `root`.
+/// Populates `root` with the image's files and all mounts.
 fn fill(root: &Path, container: &Container) -> anyhow::Result<()> {
     fs::create_dir_all(root)?;
     mount(Some("tmpfs"), root, Some("tmpfs"), MsFlags::empty(), NONE)?;
@@ -80,9 +80,9 @@ fn fill(root: &Path, container: &Container) -> anyhow::Result<()> {
     fs::write(root.join("etc/hosts"), "127.0.0.1 localhost\n")?;
     fs::write(root.join("etc/nsswitch.conf"), "hosts: files dns\n")?;
     bind(Path::new("/init"), &root.join(BINARY), true)?;
-    mount(Some("proc"), &root.join("proc"), Some("proc"), CAREFUL, NONE)?;
+    mount(Some("proc"), &root.join("proc"), Some("proc"), SYSTEM_MOUNT_FLAGS, NONE)?;
     bind(&root.join("proc/sys"), &root.join("proc/sys"), true)?;
-    mount(Some("sysfs"), &root.join("sys"), Some("sysfs"), CAREFUL | MsFlags::MS_RDONLY, NONE)?;
+    mount(Some("sysfs"), &root.join("sys"), Some("sysfs"), SYSTEM_MOUNT_FLAGS | MsFlags::MS_RDONLY, NONE)?;
     for device in ["null", "zero", "full", "random", "urandom"] {
         bind(&Path::new("/dev").join(device), &root.join("dev").join(device), false)?;
     }
@@ -96,7 +96,7 @@ fn fill(root: &Path, container: &Container) -> anyhow::Result<()> {
     read_only(root)
 }
 
-/// Shows a file or directory at another place as well.
+/// Bind-mounts a file or directory.
 fn bind(source: &Path, target: &Path, is_read_only: bool) -> anyhow::Result<()> {
     match (target.exists(), source.is_dir()) {
         (true, _) => {}
@@ -113,11 +113,11 @@ pub(super) fn read_only(mounted: &Path) -> anyhow::Result<()> {
     mount(NONE, mounted, NONE, flags, NONE).with_context(|| format!("making {} read-only", mounted.display()))
 }
 
-/// Leaves this process, and what it becomes, no other capabilities than these.
+/// Drops all other capabilities from this process and its bounding set.
 fn restrict(names: &[String]) -> anyhow::Result<()> {
     let mut kept = CapabilitySet::empty();
     for name in names {
-        kept |= CapabilitySet::from_name(name).with_context(|| format!("there is no capability {name}"))?;
+        kept |= CapabilitySet::from_name(name).with_context(|| format!("unknown capability {name}"))?;
     }
     for (_, other) in CapabilitySet::all().iter_names().filter(|(_, one)| !kept.contains(*one)) {
         remove_capability_from_bounding_set(other)?;

@@ -1,5 +1,5 @@
-//! An image as an OCI archive: a tar file of blobs that are named by their hash. The same input gives the same bytes.
-//! No container tool is needed to write one, and containerd, skopeo, podman and Docker read it.
+//! Writes a container image as a reproducible OCI archive, without a container engine. containerd, skopeo, Podman and
+//! Docker can read the result.
 
 use std::io::Write as _;
 
@@ -13,48 +13,49 @@ const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 const CONFIG: &str = "application/vnd.oci.image.config.v1+json";
 const LAYER: &str = "application/vnd.oci.image.layer.v1.tar+gzip";
 
-/// Where the program lies in the image; in PATH, for `kubectl exec`.
+/// The binary's directory and its parents. The directory is in PATH, for `kubectl exec`.
 const DIRECTORIES: [&str; 3] = ["usr/", "usr/local/", "usr/local/bin/"];
-/// Whoever runs the image without saying as whom needs no rights. The DaemonSet says 0: capabilities reach only root.
+/// The default user is unprivileged. The DaemonSet overrides it with UID 0, because only root receives added
+/// capabilities.
 const USER: &str = "65532:65532";
 
-/// What stands in an image beside its program.
+/// Image metadata.
 #[derive(Debug)]
-pub(crate) struct About {
+pub(crate) struct Metadata {
     /// Repository and tag, as `ctr` and `docker` show them: `docker.io/library/announcer:0.2.0`.
     pub(crate) name: String,
     pub(crate) tag: String,
-    /// RFC 3339; None: not said.
+    /// Creation time in RFC 3339 format, or `None` to omit it.
     pub(crate) created: Option<String>,
     /// `org.opencontainers.image.*`, without that prefix.
     pub(crate) labels: Vec<(&'static str, String)>,
 }
 
-/// One program, for one kind of machine.
+/// The image's binary for one architecture.
 #[derive(Debug)]
 pub(crate) struct Program {
     pub(crate) name: &'static str,
-    /// What it is told unless somebody says otherwise.
+    /// Default arguments (the image's `Cmd`).
     pub(crate) arguments: &'static [&'static str],
-    /// As Go names it: amd64, arm64.
+    /// OCI architecture name: `amd64` or `arm64`.
     pub(crate) architecture: &'static str,
     pub(crate) bytes: Vec<u8>,
 }
 
-/// The archive, and the digest of the image: what a manifest can name instead of the tag.
+/// Returns the archive and the digest of its image index.
 ///
 /// # Errors
-/// None but of the writers into memory.
-pub(crate) fn write(about: &About, programs: &[Program]) -> Result<(Vec<u8>, String)> {
+/// Fails if JSON, tar or gzip encoding fails.
+pub(crate) fn write(metadata: &Metadata, programs: &[Program]) -> Result<(Vec<u8>, String)> {
     let mut blobs = Blobs::default();
     let labels: Value =
-        about.labels.iter().map(|(key, value)| (format!("org.opencontainers.image.{key}"), value.clone())).collect();
+        metadata.labels.iter().map(|(key, value)| (format!("org.opencontainers.image.{key}"), value.clone())).collect();
     let (mut manifests, mut docker) = (Vec::new(), Vec::new());
     for program in programs {
-        let [config, layer] = blobs.add_image(about, &labels, program)?;
-        // Docker's own form, from before there was OCI: it knows one platform for a name.
+        let [config, layer] = blobs.add_image(metadata, &labels, program)?;
+        // Docker's legacy manifest.json supports only one platform per tag.
         if docker.is_empty() {
-            docker.push(json!({"Config": path_of(&config), "RepoTags": [about.name], "Layers": [path_of(&layer)]}));
+            docker.push(json!({"Config": path_of(&config), "RepoTags": [metadata.name], "Layers": [path_of(&layer)]}));
         }
         let manifest = json!({"schemaVersion": 2, "mediaType": MANIFEST, "config": config, "layers": [layer]});
         let mut manifest = blobs.add(MANIFEST, serde_json::to_vec(&manifest)?);
@@ -72,7 +73,7 @@ pub(crate) fn write(about: &About, programs: &[Program]) -> Result<(Vec<u8>, Str
     );
     let digest = image["digest"].as_str().unwrap_or_default().to_owned();
     image["annotations"] =
-        json!({"io.containerd.image.name": about.name, "org.opencontainers.image.ref.name": about.tag});
+        json!({"io.containerd.image.name": metadata.name, "org.opencontainers.image.ref.name": metadata.tag});
     let index = json!({"schemaVersion": 2, "mediaType": INDEX, "manifests": [image]});
     let mut tar = Tar::new();
     tar.add("oci-layout", 0o644, json!({"imageLayoutVersion": "1.0.0"}).to_string().as_bytes())?;
@@ -85,7 +86,7 @@ pub(crate) fn write(about: &About, programs: &[Program]) -> Result<(Vec<u8>, Str
     Ok((tar.finish()?, digest))
 }
 
-/// Where the blob of a descriptor is in the archive.
+/// Returns the path of a descriptor's blob in the archive.
 fn path_of(descriptor: &Value) -> String {
     format!("blobs/{}", descriptor["digest"].as_str().unwrap_or_default().replace(':', "/"))
 }
@@ -95,7 +96,7 @@ fn path_of(descriptor: &Value) -> String {
 struct Blobs(Vec<(Value, Vec<u8>)>);
 
 impl Blobs {
-    /// Adds a blob and gives its descriptor.
+    /// Adds a blob and returns its descriptor.
     fn add(&mut self, media_type: &str, blob: Vec<u8>) -> Value {
         let digest = format!("sha256:{}", sha256(&blob));
         let descriptor = json!({"mediaType": media_type, "digest": digest, "size": blob.len()});
@@ -103,8 +104,8 @@ impl Blobs {
         descriptor
     }
 
-    /// Adds configuration and layer of one program, and gives their descriptors.
-    fn add_image(&mut self, about: &About, labels: &Value, program: &Program) -> Result<[Value; 2]> {
+    /// Adds the image configuration and the layer for one binary, and returns their descriptors.
+    fn add_image(&mut self, metadata: &Metadata, labels: &Value, program: &Program) -> Result<[Value; 2]> {
         let mut layer = Tar::new();
         layer.add_directories(&DIRECTORIES)?;
         let path = format!("{}{}", DIRECTORIES[2], program.name);
@@ -122,14 +123,14 @@ impl Blobs {
             },
             "rootfs": {"type": "layers", "diff_ids": [format!("sha256:{}", sha256(&layer))]},
         });
-        if let Some(created) = &about.created {
+        if let Some(created) = &metadata.created {
             config["created"] = created.as_str().into();
         }
         Ok([self.add(CONFIG, serde_json::to_vec(&config)?), self.add(LAYER, compressed(&layer)?)])
     }
 }
 
-/// A tar file whose entries are root's and from 1970, whoever writes it, and when.
+/// A reproducible tar archive: all entries are owned by root and have an mtime of 0.
 pub(crate) struct Tar(tar::Builder<Vec<u8>>);
 
 impl Tar {
@@ -140,7 +141,7 @@ impl Tar {
     /// Adds a file.
     ///
     /// # Errors
-    /// The path is too long for the format.
+    /// Fails if the path is not valid in a tar archive.
     pub(crate) fn add(&mut self, path: &str, mode: u32, content: &[u8]) -> Result<()> {
         self.entry(path, mode, tar::EntryType::Regular, content)
     }
@@ -157,27 +158,30 @@ impl Tar {
         header.set_mtime(0);
         header.set_uid(0);
         header.set_gid(0);
-        self.0.append_data(&mut header, path, content).with_context(|| format!("cannot put {path} into an archive"))
+        self.0.append_data(&mut header, path, content).with_context(|| format!("cannot add {path} to the archive"))
     }
 
+    /// Returns the finished archive.
+    ///
     /// # Errors
-    /// None but of the writer into memory.
+    /// Fails if the end-of-archive marker cannot be written.
     pub(crate) fn finish(self) -> Result<Vec<u8>> {
-        self.0.into_inner().context("cannot end an archive")
+        self.0.into_inner().context("cannot finish the archive")
     }
 }
 
-/// In gzip's form, without a name or a time. What a registry gets is what was built: nothing compresses it on the way.
+/// Compresses with gzip, without a file name or timestamp. Layers are compressed here so that pushing does not change
+/// their digest.
 ///
 /// # Errors
-/// None but of the writer into memory.
+/// Fails if the encoder reports an error.
 pub(crate) fn compressed(bytes: &[u8]) -> Result<Vec<u8>> {
     let mut writer = GzBuilder::new().mtime(0).write(Vec::new(), Compression::best());
     writer.write_all(bytes).context("cannot compress a layer")?;
     writer.finish().context("cannot compress a layer")
 }
 
-/// In hexadecimal digits.
+/// Returns the SHA-256 digest in hexadecimal.
 pub(crate) fn sha256(bytes: &[u8]) -> String {
     Sha256::digest(bytes).iter().map(|byte| format!("{byte:02x}")).collect()
 }
@@ -190,7 +194,7 @@ mod tests {
     use super::*;
 
     fn archive(programs: &[(&'static str, &[u8])]) -> (Vec<u8>, String) {
-        let about = About {
+        let metadata = Metadata {
             name: "docker.io/library/announcer:1.2.3".to_owned(),
             tag: "1.2.3".to_owned(),
             created: Some("2026-01-02T03:04:05Z".to_owned()),
@@ -202,7 +206,7 @@ mod tests {
             architecture,
             bytes: bytes.to_vec(),
         };
-        write(&about, &programs.iter().map(program).collect::<Vec<_>>()).unwrap()
+        write(&metadata, &programs.iter().map(program).collect::<Vec<_>>()).unwrap()
     }
 
     fn files(tar: &[u8]) -> BTreeMap<String, Vec<u8>> {
@@ -216,7 +220,7 @@ mod tests {
         files
     }
 
-    /// The blob that a descriptor names, once its digest and size are found right.
+    /// Returns a descriptor's blob after verifying its digest and size.
     fn blob<'a>(files: &'a BTreeMap<String, Vec<u8>>, descriptor: &Value) -> &'a [u8] {
         let blob = &files[&path_of(descriptor)];
         assert_eq!(descriptor["digest"], format!("sha256:{}", sha256(blob)));
@@ -229,14 +233,14 @@ mod tests {
     }
 
     #[test]
-    fn the_same_programs_give_the_same_bytes_and_others_another_digest() {
+    fn archive_is_reproducible_and_digest_depends_on_content() {
         let one = archive(&[("amd64", b"program")]);
         assert_eq!(one, archive(&[("amd64", b"program")]));
         assert_ne!(one.1, archive(&[("amd64", b"another")]).1);
     }
 
     #[test]
-    fn from_the_index_one_gets_to_each_platforms_program() {
+    fn image_index_references_binary_for_each_platform() {
         let programs: [(&str, &[u8]); 2] = [("amd64", b"for amd64"), ("arm64", b"for arm64")];
         let (tar, digest) = archive(&programs);
         let files = files(&tar);

@@ -1,31 +1,31 @@
-//! `cargo xtask test image`: the image's program starts on every kind of processor, nodes of both decide alike, and a
-//! second build gives the same image.
+//! `cargo xtask test image`: checks that the binary starts on the other architecture, that the core logic gives the
+//! same results there, and that the image is reproducible.
 
 use std::process::Command;
 
 use anyhow::{Result, ensure};
 
-use super::{Platform, digest, own};
+use super::{Platform, digest, native_platforms};
 use crate::build;
 use crate::progress;
 use crate::setup;
 use crate::tally::Tally;
 use crate::workspace::Workspace;
 
-/// Runs the three, the emulated processor's first.
+/// Runs the image checks, starting with those under emulation.
 ///
 /// # Errors
-/// Cargo cannot be started. What does not build is a failure in the tally.
+/// Fails if cargo cannot be started. Build failures are counted as failed tests instead.
 pub(crate) fn run(workspace: &Workspace) -> Result<Tally> {
     let mut tally = Tally::default();
-    for platform in Platform::ALL.into_iter().filter(|platform| !platform.is_own()) {
-        tally += counted("the program starts on another processor", starts(workspace, platform));
-        // Hashes, tables and the order of nodes depend on the processor, if anything does.
+    for platform in Platform::ALL.into_iter().filter(|platform| !platform.is_native()) {
+        tally += counted("binary starts on the other architecture", starts(workspace, platform));
+        // Hashes, Maglev tables and node ordering are the code most likely to depend on the architecture.
         let decisions = build::unit(&mut build::foreign_core_tests(workspace, platform)?)?;
         tally += if decisions.passed == 0 { Tally::ONE_FAILED } else { decisions };
     }
-    for platform in own() {
-        tally += counted("two builds give the same image", is_reproducible(workspace, platform));
+    for platform in native_platforms() {
+        tally += counted("image is reproducible", is_reproducible(workspace, platform));
     }
     Ok(tally)
 }
@@ -35,8 +35,12 @@ fn starts(workspace: &Workspace, platform: Platform) -> Result<()> {
     setup::emulator(workspace, platform)?;
     let program = build::image_program(workspace, platform)?;
     let output = Command::new(platform.emulator()).arg(&program).arg("--version").output()?;
-    let said = String::from_utf8_lossy(&output.stdout);
-    ensure!(said.trim().ends_with(env!("CARGO_PKG_VERSION")), "it said {said:?} and ended with {}", output.status);
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    ensure!(
+        stdout.trim().ends_with(env!("CARGO_PKG_VERSION")),
+        "unexpected --version output {stdout:?} ({})",
+        output.status
+    );
     Ok(())
 }
 
@@ -53,9 +57,9 @@ fn is_reproducible(workspace: &Workspace, platform: Platform) -> Result<()> {
         "--package",
         "announcer-ebpf",
     ]);
-    progress::step("removing what was built", &mut clean)?;
+    progress::step("removing build artifacts", &mut clean)?;
     let second = digest(workspace, platform)?;
-    ensure!(first == second, "the first build gave {first}, the second {second}");
+    ensure!(first == second, "image digests differ: first build {first}, second build {second}");
     Ok(())
 }
 

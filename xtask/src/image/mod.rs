@@ -1,4 +1,4 @@
-//! `cargo xtask image`: the agent as a container image, in one file, without a container tool.
+//! `cargo xtask image`: builds the agent's container image as an OCI archive, without a container engine.
 
 pub(crate) mod archive;
 pub(crate) mod check;
@@ -13,9 +13,9 @@ use clap::ValueEnum;
 use crate::build;
 use crate::setup::{self, Need};
 use crate::workspace::{Profile, Workspace};
-use archive::{About, Program};
+use archive::{Metadata, Program};
 
-/// A kind of machine, by the name that container tools have for it.
+/// A container image platform.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Platform {
     #[value(name = "linux/amd64")]
@@ -27,35 +27,36 @@ pub(crate) enum Platform {
 impl Platform {
     pub(crate) const ALL: [Self; 2] = [Self::Amd64, Self::Arm64];
 
-    fn architecture(self) -> &'static str {
+    /// Returns the architecture name that OCI and Kubernetes use.
+    pub(crate) fn architecture(self) -> &'static str {
         match self {
             Self::Amd64 => "amd64",
             Self::Arm64 => "arm64",
         }
     }
 
-    /// Rust's target.
+    /// Returns the Rust target triple.
     pub(crate) fn target(self) -> String {
         format!("{}-unknown-linux-gnu", self.processor())
     }
 
-    /// The C compiler that links for it on other machines.
+    /// Returns the name of the cross compiler that is used as the linker.
     pub(crate) fn linker(self) -> String {
         format!("{}-linux-gnu-gcc", self.processor())
     }
 
-    /// What runs its programs on other machines.
+    /// Returns the name of the QEMU user-mode emulator.
     pub(crate) fn emulator(self) -> String {
         format!("qemu-{}-static", self.processor())
     }
 
-    /// Where Debian has its libraries on other machines.
+    /// Returns the directory of Debian's cross libraries.
     pub(crate) fn libraries(self) -> String {
         format!("/usr/{}-linux-gnu", self.processor())
     }
 
-    /// Whether this machine is one.
-    pub(crate) fn is_own(self) -> bool {
+    /// Returns whether this is the host's architecture.
+    pub(crate) fn is_native(self) -> bool {
         self.processor() == std::env::consts::ARCH
     }
 
@@ -67,54 +68,69 @@ impl Platform {
     }
 }
 
-/// `cargo xtask image`: builds for `platforms` (none named: for this machine's), writes the archive and prints its path.
+/// Builds the image for `platforms`, or for the host if the list is empty, and prints the archive's path.
 ///
 /// # Errors
-/// It does not build, or the file cannot be written.
+/// Fails if the build fails or the archive cannot be written.
 pub(crate) fn run(workspace: &Workspace, platforms: &[Platform]) -> Result<()> {
-    let platforms = if platforms.is_empty() { own() } else { platforms.to_vec() };
+    let platforms = if platforms.is_empty() { native_platforms() } else { platforms.to_vec() };
     println!("{}", build_archive(workspace, &platforms)?.display());
     Ok(())
 }
 
-/// Builds the agent's image for `platforms` and gives the archive's path.
+/// Builds the agent's image for `platforms` and returns the archive's path.
 ///
 /// # Errors
-/// As [`run`].
+/// Fails if the build fails or the archive cannot be written.
 pub(crate) fn build_archive(workspace: &Workspace, platforms: &[Platform]) -> Result<PathBuf> {
-    setup::run(workspace, &[Need::Build])?;
-    for platform in platforms.iter().filter(|platform| !platform.is_own()) {
-        setup::cross(workspace, *platform)?;
-    }
+    install_toolchains(workspace, platforms)?;
     let build =
         |platform: &Platform| program("announcer", &[], *platform, &build::image_program(workspace, *platform)?);
     let programs = platforms.iter().map(build).collect::<Result<Vec<_>>>()?;
     write(workspace, Profile::Release, "announcer", &programs)
 }
 
-/// Builds the images of the tests with kubelets: the agent's, and one of what runs in all other containers there.
+/// Builds the image's static binary for `platform` and prints its path. The Dockerfile uses this.
 ///
 /// # Errors
-/// As [`run`].
+/// Fails if a build tool cannot be installed or the build fails.
+pub(crate) fn print_binary(workspace: &Workspace, platform: Platform) -> Result<()> {
+    install_toolchains(workspace, &[platform])?;
+    println!("{}", build::image_program(workspace, platform)?.display());
+    Ok(())
+}
+
+fn install_toolchains(workspace: &Workspace, platforms: &[Platform]) -> Result<()> {
+    setup::run(workspace, &[Need::Build])?;
+    platforms
+        .iter()
+        .filter(|platform| !platform.is_native())
+        .try_for_each(|platform| setup::cross(workspace, *platform))
+}
+
+/// Builds the images for the `kubelets` suite: the agent, and the guest image for all other containers.
+///
+/// # Errors
+/// Fails if the build fails or an archive cannot be written.
 pub(crate) fn for_tests(workspace: &Workspace) -> Result<()> {
     let images: [(_, &[&str], _); 2] =
         [("announcer", &[], "announcer-static"), ("announcer-guest", &["pause"], "announcer-guest")];
     for (name, arguments, built) in images {
         let path = build::guest(workspace, built)?;
-        let programs = own().into_iter().map(|platform| program(name, arguments, platform, &path));
+        let programs = native_platforms().into_iter().map(|platform| program(name, arguments, platform, &path));
         write(workspace, Profile::Debug, name, &programs.collect::<Result<Vec<_>>>()?)?;
     }
     Ok(())
 }
 
-/// What the image of `platform` alone is known by.
+/// Builds a single-platform image and returns its digest.
 fn digest(workspace: &Workspace, platform: Platform) -> Result<String> {
     let program = program("announcer", &[], platform, &build::image_program(workspace, platform)?)?;
-    Ok(archive::write(&about(workspace, "announcer"), &[program])?.1)
+    Ok(archive::write(&metadata(workspace, "announcer"), &[program])?.1)
 }
 
-fn own() -> Vec<Platform> {
-    Platform::ALL.into_iter().filter(|platform| platform.is_own()).collect()
+fn native_platforms() -> Vec<Platform> {
+    Platform::ALL.into_iter().filter(|platform| platform.is_native()).collect()
 }
 
 fn program(name: &'static str, arguments: &'static [&'static str], platform: Platform, path: &Path) -> Result<Program> {
@@ -122,32 +138,32 @@ fn program(name: &'static str, arguments: &'static [&'static str], platform: Pla
     Ok(Program { name, arguments, architecture: platform.architecture(), bytes })
 }
 
-/// Writes the archive and gives its path. The digest is for the reader.
+/// Writes the archive, prints its digest to standard error and returns its path.
 fn write(workspace: &Workspace, profile: Profile, name: &str, programs: &[Program]) -> Result<PathBuf> {
-    let about = about(workspace, name);
-    let (archive, digest) = archive::write(&about, programs)?;
+    let metadata = metadata(workspace, name);
+    let (archive, digest) = archive::write(&metadata, programs)?;
     let path = workspace.image(profile, name);
     fs::write(&path, archive).with_context(|| format!("cannot write {}", path.display()))?;
-    eprintln!("{}@{digest}", about.name);
+    eprintln!("{}@{digest}", metadata.name);
     Ok(path)
 }
 
-fn about(workspace: &Workspace, name: &str) -> About {
-    // The workspace has one version for all its packages.
+fn metadata(workspace: &Workspace, name: &str) -> Metadata {
+    // All packages in the workspace share one version.
     let version = env!("CARGO_PKG_VERSION");
     let git = |arguments: &[&str]| {
         let output = Command::new("git").current_dir(workspace.root()).args(arguments).output().ok()?;
         output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
     };
-    // By the commit and not by the clock, so that the same sources give the same image.
+    // Use the commit time rather than the current time, to keep the image reproducible.
     let created = git(&["log", "-1", "--format=%cI"]);
     let mut labels = vec![
         ("title", name.to_owned()),
-        ("description", "LoadBalancer addresses for Kubernetes on bare metal".to_owned()),
+        ("description", "Load balancer for bare-metal Kubernetes".to_owned()),
         ("version", version.to_owned()),
         ("licenses", "Apache-2.0 OR MIT".to_owned()),
     ];
     labels.extend(created.clone().map(|created| ("created", created)));
     labels.extend(git(&["describe", "--always", "--dirty", "--abbrev=40", "--exclude=*"]).map(|id| ("revision", id)));
-    About { name: format!("docker.io/library/{name}:{version}"), tag: version.to_owned(), created, labels }
+    Metadata { name: format!("docker.io/library/{name}:{version}"), tag: version.to_owned(), created, labels }
 }

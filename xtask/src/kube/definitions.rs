@@ -1,4 +1,5 @@
-//! The CRDs of other projects whose objects stand in the pages. They come from those projects' Go modules; nothing is built.
+//! Third-party CRDs for validating the manifests in the documentation. They are extracted from the projects' Go
+//! modules.
 
 use std::{fs, path::Path};
 
@@ -8,7 +9,7 @@ use serde_json::Value;
 use crate::setup::{Apt, Go};
 use crate::workspace::Workspace;
 
-/// Each module with its version, its hash as go.sum has it, and its files.
+/// Each entry is a module with its version, its go.sum hash, and the CRD files in it.
 const MODULES: [(&str, &str, &[&str]); 7] = [
     (
         "sigs.k8s.io/gateway-api@v1.3.0",
@@ -59,10 +60,10 @@ const MODULES: [(&str, &str, &[&str]); 7] = [
     ),
 ];
 
-/// Writes them all to target/kube/others-crds.yaml. True if there was something to do.
+/// Writes the CRDs to target/kube/others-crds.yaml. Returns whether anything changed.
 ///
 /// # Errors
-/// No Go, or a module cannot be had or has another hash.
+/// Fails if Go cannot be installed, or a module cannot be downloaded or has the wrong hash.
 pub(crate) fn ensure(workspace: &Workspace, apt: &mut Apt) -> Result<bool> {
     let path = workspace.kube().join("others-crds.yaml");
     let mut text = format!("# {MODULES:?}\n");
@@ -71,15 +72,15 @@ pub(crate) fn ensure(workspace: &Workspace, apt: &mut Apt) -> Result<bool> {
     }
     let go = Go::ensure(workspace, apt)?;
     for (module, hash, files) in MODULES {
-        eprintln!("set-up fetches the CRDs of {module} from Go's module proxy");
+        eprintln!("setup: downloading the CRDs of {module} from the Go module proxy");
         let mut command = go.command();
-        // Go does not even download a module that names a newer Go.
+        // Go refuses to download a module that requires a newer toolchain unless it may switch toolchains.
         command.env("GOTOOLCHAIN", "auto").current_dir(workspace.root()).args(["mod", "download", "-json", module]);
         let output = command.output().context("running go")?;
         let found: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
         let errors = String::from_utf8_lossy(&output.stderr);
-        let directory = found["Dir"].as_str().with_context(|| format!("cannot fetch {module}: {found} {errors}"))?;
-        ensure!(found["Sum"] == hash, "{module} is not what was published: its hash is {}", found["Sum"]);
+        let directory = found["Dir"].as_str().with_context(|| format!("cannot download {module}: {found} {errors}"))?;
+        ensure!(found["Sum"] == hash, "checksum mismatch for {module}: got {}", found["Sum"]);
         for file in files {
             text += "\n---\n";
             text += &fs::read_to_string(Path::new(directory).join(file))

@@ -1,4 +1,4 @@
-//! Programs of Kubernetes as others publish them, ready to run. Building them takes minutes.
+//! Downloads prebuilt Kubernetes binaries, which would take minutes to build from source.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,17 +10,17 @@ use crate::image::archive::sha256;
 use crate::progress;
 use crate::setup::{Apt, Tool};
 
-/// Reads every kind of archive, and so also those of conda: a zip file with a tar file in it.
+/// bsdtar reads all the archive formats, including conda packages (a zip file that contains a tar file).
 const UNPACKER: Tool = Tool::new("bsdtar", "libarchive-tools");
 
-/// A file on the net, with the SHA-256 that it must have: nobody can put another in its place.
+/// A downloadable archive, pinned by its SHA-256 digest.
 struct Archive<'a> {
     url: &'a str,
     digest: &'a str,
     programs: &'a [&'a str],
 }
 
-/// The first that is reached and has a program serves.
+/// Each binary comes from the first reachable archive that contains it.
 const ARCHIVES: [Archive<'_>; 5] = [
     Archive {
         url: "https://github.com/kubernetes-sigs/controller-tools/releases/download/envtest-v1.34.1/envtest-v1.34.1-linux-amd64.tar.gz",
@@ -49,10 +49,10 @@ const ARCHIVES: [Archive<'_>; 5] = [
     },
 ];
 
-/// Puts those of `names` into `bin` that can be had, and returns them. The others must be built.
+/// Downloads the available binaries of `names` into `bin` and returns their names. The caller must build the others.
 ///
 /// # Errors
-/// What was fetched cannot be unpacked.
+/// Fails if a downloaded archive cannot be unpacked.
 pub(super) fn fetch<'a>(bin: &Path, apt: &mut Apt, names: &[&'a str]) -> Result<Vec<&'a str>> {
     fetch_from(if std::env::consts::ARCH == "x86_64" { &ARCHIVES } else { &[] }, bin, apt, names)
 }
@@ -66,16 +66,16 @@ fn fetch_from<'a>(archives: &[Archive<'_>], bin: &Path, apt: &mut Apt, names: &[
             continue;
         }
         let Some(bytes) = archive.download() else { continue };
-        apt.install(&if UNPACKER.is_there() { Vec::new() } else { vec![UNPACKER.packages.to_owned()] })?;
+        apt.install(&if UNPACKER.is_installed() { Vec::new() } else { vec![UNPACKER.packages.to_owned()] })?;
         unpack(&bytes, bin, &wanted).with_context(|| format!("cannot unpack {}", archive.url))?;
-        eprintln!("set-up has fetched {} ready to run", wanted.join(", "));
+        eprintln!("setup: downloaded prebuilt {}", wanted.join(", "));
         fetched.extend(wanted);
     }
     Ok(fetched)
 }
 
 impl Archive<'_> {
-    /// None: this machine does not reach it, or somebody has put something else in its place.
+    /// Downloads the archive. Returns `None` if it is unreachable or its digest does not match.
     fn download(&self) -> Option<Vec<u8>> {
         let limits = ["--connect-timeout", "5", "--speed-limit", "100000", "--speed-time", "15", "--max-time", "300"];
         let mut curl = Command::new("curl");
@@ -84,7 +84,7 @@ impl Archive<'_> {
         curl.args(["--fail", "--silent", "--location"]).args(way).args(limits).arg(self.url);
         let bytes = curl.output().ok().filter(|output| output.status.success())?.stdout;
         if sha256(&bytes) != self.digest {
-            eprintln!("set-up does not use what it got from {}: it is not what was published", self.url);
+            eprintln!("setup: ignoring {}: checksum mismatch", self.url);
             return None;
         }
         Some(bytes)
@@ -93,10 +93,10 @@ impl Archive<'_> {
 
 fn unpack(archive: &[u8], bin: &Path, names: &[&str]) -> Result<()> {
     let fresh = bin.with_file_name("fresh");
-    // What an interrupted run left.
+    // Remove leftovers from an interrupted run.
     let _ = fs::remove_dir_all(&fresh);
     for dir in [&fresh, bin] {
-        fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))?;
+        fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
     }
     let packed = fresh.join("archive");
     fs::write(&packed, archive).with_context(|| format!("cannot write {}", packed.display()))?;
@@ -105,17 +105,18 @@ fn unpack(archive: &[u8], bin: &Path, names: &[&str]) -> Result<()> {
         bsdtar(&inner, &fresh)?;
     }
     for name in names {
-        let program = find(&fresh, &|file| file == *name).with_context(|| format!("it lacks {name}"))?;
+        let program =
+            find(&fresh, &|file| file == *name).with_context(|| format!("the archive does not contain {name}"))?;
         fs::rename(program, bin.join(name)).with_context(|| format!("cannot move {name} into place"))?;
     }
     fs::remove_dir_all(&fresh).with_context(|| format!("cannot remove {}", fresh.display()))
 }
 
 fn bsdtar(archive: &Path, to: &Path) -> Result<()> {
-    progress::step("unpacking it", Command::new("bsdtar").arg("-xf").arg(archive).arg("-C").arg(to))
+    progress::step("unpacking the archive", Command::new("bsdtar").arg("-xf").arg(archive).arg("-C").arg(to))
 }
 
-/// A file below `dir` by its name.
+/// Searches `dir` recursively for a file whose name matches.
 fn find(dir: &Path, is_it: &dyn Fn(&str) -> bool) -> Option<PathBuf> {
     let entries: Vec<PathBuf> = fs::read_dir(dir).ok()?.filter_map(|entry| Some(entry.ok()?.path())).collect();
     let of_that_name =
@@ -140,7 +141,7 @@ mod tests {
         compressed(&tar.finish().unwrap()).unwrap()
     }
 
-    /// Answers one request on loopback, and gives its URL. None: with "not found".
+    /// Serves one request on loopback and returns the URL. Responds with 404 if `body` is `None`.
     fn serve(body: Option<Vec<u8>>) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}/archive", listener.local_addr().unwrap());
@@ -155,20 +156,20 @@ mod tests {
     }
 
     #[test]
-    fn a_program_comes_from_the_first_archive_that_is_there_and_genuine_and_others_are_left_to_be_built() {
-        if !UNPACKER.is_there() || !Tool::new("curl", "curl").is_there() {
-            return eprintln!("skipped: there is no bsdtar or no curl");
+    fn download_uses_first_available_archive_with_valid_checksum() {
+        if !UNPACKER.is_installed() || !Tool::new("curl", "curl").is_installed() {
+            return eprintln!("skipped: bsdtar or curl is not installed");
         }
         let plain = packed(&[("tools/etcd", b"first etcd")]);
-        // As conda has it: an archive in an archive.
+        // A nested archive, like a conda package.
         let inner = packed(&[("bin/kubectl", b"kubectl"), ("bin/etcd", b"second etcd")]);
         let nested = packed(&[("pkg-client.tar.gz", &inner)]);
-        let forged = packed(&[("kubectl", b"forged"), ("kubelet", b"forged")]);
+        let corrupted = packed(&[("kubectl", b"corrupted"), ("kubelet", b"corrupted")]);
         let (of_plain, of_nested) = (sha256(&plain), sha256(&nested));
-        let [missing, forged, plain, nested] = [None, Some(forged), Some(plain), Some(nested)].map(serve);
+        let [missing, corrupted, plain, nested] = [None, Some(corrupted), Some(plain), Some(nested)].map(serve);
         let archives = [
             Archive { url: &missing, digest: &of_plain, programs: &["etcd", "kubectl"] },
-            Archive { url: &forged, digest: &of_nested, programs: &["kubectl", "kubelet"] },
+            Archive { url: &corrupted, digest: &of_nested, programs: &["kubectl", "kubelet"] },
             Archive { url: &plain, digest: &of_plain, programs: &["etcd"] },
             Archive { url: &nested, digest: &of_nested, programs: &["kubectl", "etcd"] },
         ];
@@ -182,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn a_program_is_found_below_and_by_its_whole_name() {
+    fn find_searches_recursively_for_exact_name() {
         let dir = std::env::temp_dir().join(format!("announcer-ready-{}", std::process::id()));
         fs::create_dir_all(dir.join("controller-tools/bin")).unwrap();
         for name in ["kubectl-convert", "controller-tools/bin/kubectl"] {

@@ -1,7 +1,8 @@
-//! `cargo xtask release`: all files of a release, so that installing needs no build.
+//! `cargo xtask release`: builds all release artifacts.
 //!
-//! What names the place that they will lie in (manifests, chart, plugin, notes) gets it from the caller. So nothing in a release has to
-//! be filled in, and nothing in the repository names an owner.
+//! The caller provides the image name and the download URL, which are substituted into the manifests, the chart, the
+//! krew manifest and the notes. A release therefore has no placeholders, and the repository does not hard-code an
+//! owner.
 
 mod sbom;
 
@@ -13,7 +14,7 @@ use std::{
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::image::{
     self, Platform,
@@ -27,37 +28,37 @@ const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// Where the image will be, without a tag, such as ghcr.io/OWNER/announcer
+    /// Image name to publish under, without a tag, such as ghcr.io/OWNER/announcer
     #[arg(long)]
     image: String,
-    /// Where these files will be, such as `https://github.com/OWNER/REPOSITORY/releases/download/v0.2.0`
+    /// Download URL of the release files, such as `https://github.com/OWNER/REPOSITORY/releases/download/v0.2.0`
     #[arg(long)]
     url: String,
-    /// Kinds of machines, separated by commas; default: all
+    /// Comma-separated platforms to build for (default: all)
     #[arg(long, value_delimiter = ',')]
     platform: Vec<Platform>,
-    /// Leave out the image, which takes most of the time
+    /// Skip the image, which takes most of the build time
     #[arg(long)]
     without_image: bool,
 }
 
 impl Options {
-    /// Where the workflow pushes the chart: beside the image.
+    /// Returns the OCI repository that the workflow pushes the chart to, alongside the image.
     fn charts(&self) -> String {
         format!("{}/charts", self.image.rsplit_once('/').map_or(self.image.as_str(), |(registry, _)| registry))
     }
 
-    /// The chart's README, with nothing left to fill in.
+    /// Returns the chart's README with its placeholders replaced.
     fn chart_page(&self) -> String {
-        let page = include_str!("../../../deploy/chart/README.md");
-        page.replace("ghcr.io/OWNER/charts", &self.charts()).replace("<your registry>/announcer", &self.image)
+        let page = include_str!("../../../docs/guides/helm.md");
+        page.replace("<your registry>/charts", &self.charts()).replace("<your registry>/announcer", &self.image)
     }
 }
 
 /// Writes the release to target/release/files and prints that path.
 ///
 /// # Errors
-/// Something does not build, or a file cannot be written.
+/// Fails if a build fails or a file cannot be written.
 pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     let files = workspace.binary(Profile::Release, "files");
     write_files(workspace, options, &files, Profile::Release)?;
@@ -65,10 +66,10 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     Ok(())
 }
 
-/// Writes what a release has beside its image, for tests whose nodes have a registry on loopback.
+/// Writes the release files, except the image, for tests that use a registry on loopback.
 ///
 /// # Errors
-/// As [`run`].
+/// Fails if a build fails or a file cannot be written.
 pub(crate) fn for_tests(workspace: &Workspace) -> Result<()> {
     let files = workspace.binary(Profile::Debug, "release-files");
     let (image, url) = ("localhost:5000/announcer".to_owned(), files.display().to_string());
@@ -76,10 +77,10 @@ pub(crate) fn for_tests(workspace: &Workspace) -> Result<()> {
     write_files(workspace, &options, &files, Profile::Debug)
 }
 
-/// `profile`: how the image's program is built.
+/// Writes the release into `files`. `profile` is the build profile of the binaries.
 fn write_files(workspace: &Workspace, options: &Options, files: &Path, profile: Profile) -> Result<()> {
     if files.exists() {
-        fs::remove_dir_all(files).with_context(|| format!("cannot empty {}", files.display()))?;
+        fs::remove_dir_all(files).with_context(|| format!("cannot remove {}", files.display()))?;
     }
     fs::create_dir_all(files)?;
     let write = |name: &str, content: &[u8]| {
@@ -101,9 +102,9 @@ fn write_files(workspace: &Workspace, options: &Options, files: &Path, profile: 
     write("kubectl-announcer.tar.gz", &plugin)?;
     write("kubectl-announcer.krew.yaml", krew(&options.url, &sha256(&plugin)).as_bytes())?;
     write("sbom.spdx.json", &sbom::write(workspace)?)?;
-    // Only an image for this machine's processor has a program that runs here.
-    let is_own = options.platform.is_empty() || options.platform.iter().any(|platform| platform.is_own());
-    if matches!(profile, Profile::Debug) || (is_own && !options.without_image) {
+    // Generating the man pages requires a binary for the host architecture.
+    let is_native = options.platform.is_empty() || options.platform.iter().any(|platform| platform.is_native());
+    if matches!(profile, Profile::Debug) || (is_native && !options.without_image) {
         let programs = [workspace.binary(profile, "announcer-static"), build::demo_program(workspace, profile)?];
         write("announcer-manual.tar.gz", &manual(&programs[0])?)?;
         for (built, name) in programs.iter().zip(demo::released_programs()) {
@@ -114,38 +115,48 @@ fn write_files(workspace: &Workspace, options: &Options, files: &Path, profile: 
     write("sha256sums.txt", sums(files)?.as_bytes())
 }
 
-/// What `kubectl apply -f` installs, with the image where it will be.
+/// Renders a directory of deploy/ with the release's image.
 fn manifests(workspace: &Workspace, overlay: &str, image: &str) -> Result<String> {
-    // A kustomization needs a directory of its own, and takes relative paths alone.
+    kustomize(workspace, |deploy| {
+        json!({
+            "resources": [format!("{deploy}/{overlay}")],
+            "images": [{"name": "announcer", "newName": image, "newTag": VERSION}],
+        })
+    })
+}
+
+/// Renders the kustomization that `overlay` returns for the relative path of the deploy directory.
+///
+/// # Errors
+/// Fails if the kustomization cannot be written or `kubectl kustomize` rejects it.
+pub(crate) fn kustomize(workspace: &Workspace, overlay: impl FnOnce(&str) -> Value) -> Result<String> {
+    // kustomize needs a directory for the kustomization, and rejects absolute resource paths.
     let directory = workspace.binary(Profile::Release, "kustomization");
     fs::create_dir_all(&directory)?;
     let up = "../".repeat(directory.canonicalize()?.components().count() - 1);
-    let deploy = workspace.root().join("deploy").join(overlay).canonicalize()?;
-    let kustomization = json!({
-        "apiVersion": "kustomize.config.k8s.io/v1beta1",
-        "kind": "Kustomization",
-        "resources": [format!("{up}{}", deploy.strip_prefix("/")?.display())],
-        "images": [{"name": "announcer", "newName": image, "newTag": VERSION}],
-    });
+    let deploy = workspace.root().join("deploy").canonicalize()?;
+    let mut kustomization = overlay(&format!("{up}{}", deploy.strip_prefix("/")?.display()));
+    kustomization["apiVersion"] = "kustomize.config.k8s.io/v1beta1".into();
+    kustomization["kind"] = "Kustomization".into();
     fs::write(directory.join("kustomization.yaml"), kustomization.to_string())?;
     let output =
-        Command::new(kubectl(workspace)?).arg("kustomize").arg(&directory).output().context("running kubectl")?;
+        Command::new(kubectl(workspace)?).arg("kustomize").arg(&directory).output().context("cannot run kubectl")?;
     fs::remove_dir_all(&directory)?;
-    ensure!(output.status.success(), "kubectl kustomize: {}", String::from_utf8_lossy(&output.stderr));
-    String::from_utf8(output.stdout).context("kubectl kustomize gave no text")
+    ensure!(output.status.success(), "kubectl kustomize failed: {}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8(output.stdout).context("kubectl kustomize printed invalid UTF-8")
 }
 
-/// The machine's kubectl, or the lab's.
+/// Returns the kubectl in PATH, or installs the lab's kubectl if there is none.
 fn kubectl(workspace: &Workspace) -> Result<PathBuf> {
-    let is_there = Command::new("kubectl").args(["version", "--client"]).output().is_ok_and(|o| o.status.success());
-    if is_there {
+    let is_installed = Command::new("kubectl").args(["version", "--client"]).output().is_ok_and(|o| o.status.success());
+    if is_installed {
         return Ok("kubectl".into());
     }
     setup::run(workspace, &[Need::Kube])?;
     Ok(kube::assets(workspace)?.join("kubectl"))
 }
 
-/// The chart as `helm install` and `helm push` take it, with the image where it will be.
+/// Packages the Helm chart with the release's image as its default.
 fn chart(workspace: &Workspace, options: &Options) -> Result<Vec<u8>> {
     let root = workspace.root().join("deploy/chart");
     let mut tar = Tar::new();
@@ -154,23 +165,22 @@ fn chart(workspace: &Workspace, options: &Options) -> Result<Vec<u8>> {
         let name = file.strip_prefix(&root)?.display().to_string();
         if name == "values.yaml" {
             content = with_image(&String::from_utf8(content)?, &options.image)?.into_bytes();
-        } else if name == "README.md" {
-            content = options.chart_page().into_bytes();
         }
         tar.add(&format!("announcer/{name}"), 0o644, &content)?;
     }
+    tar.add("announcer/README.md", 0o644, options.chart_page().as_bytes())?;
     compressed(&tar.finish()?)
 }
 
 fn with_image(values: &str, image: &str) -> Result<String> {
     const LINE: &str = "  repository: announcer\n";
     if values.matches(LINE).count() != 1 {
-        bail!("deploy/chart/values.yaml has no line {LINE:?}, in which the release names its image");
+        bail!("cannot set the release image: deploy/chart/values.yaml must contain the line {LINE:?} exactly once");
     }
     Ok(values.replace(LINE, &format!("  repository: {image}\n")))
 }
 
-/// Every file, in a fixed order.
+/// Lists the files in a directory recursively, in sorted order.
 fn files_below(directory: &Path) -> Result<Vec<PathBuf>> {
     let mut entries: Vec<PathBuf> =
         fs::read_dir(directory)?.map(|entry| entry.map(|entry| entry.path())).collect::<std::io::Result<_>>()?;
@@ -189,19 +199,23 @@ fn plugin(workspace: &Workspace) -> Result<Vec<u8>> {
     compressed(&tar.finish()?)
 }
 
-/// Man pages and the shells' completions, as the program writes them.
+/// Packages the man pages and shell completions that the binary generates.
 fn manual(program: &Path) -> Result<Vec<u8>> {
-    let ask = |command: &mut Command| {
-        let output = command.output().with_context(|| format!("running {}", program.display()))?;
+    let output_of = |command: &mut Command| {
+        let output = command.output().with_context(|| format!("cannot run {}", program.display()))?;
         ensure!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
         Ok(output.stdout)
     };
     let mut tar = Tar::new();
     for (shell, name) in [("bash", "announcer.bash"), ("fish", "announcer.fish"), ("zsh", "_announcer")] {
-        tar.add(&format!("completions/{name}"), 0o644, &ask(Command::new(program).args(["completions", shell]))?)?;
+        tar.add(
+            &format!("completions/{name}"),
+            0o644,
+            &output_of(Command::new(program).args(["completions", shell]))?,
+        )?;
     }
     let pages = program.with_file_name("man1");
-    ask(Command::new(program).arg("man").arg(&pages))?;
+    output_of(Command::new(program).arg("man").arg(&pages))?;
     for page in files_below(&pages)? {
         tar.add(&format!("man1/{}", page.strip_prefix(&pages)?.display()), 0o644, &fs::read(&page)?)?;
     }
@@ -209,7 +223,7 @@ fn manual(program: &Path) -> Result<Vec<u8>> {
     compressed(&tar.finish()?)
 }
 
-/// The plugin's manifest for krew, kubectl's plugin manager: `kubectl krew install --manifest-url …`.
+/// Returns the plugin manifest for `kubectl krew install --manifest-url`.
 fn krew(url: &str, sha256: &str) -> String {
     let platform = |os: &str| {
         json!({
@@ -225,39 +239,39 @@ fn krew(url: &str, sha256: &str) -> String {
         "metadata": {"name": "announcer"},
         "spec": {
             "version": format!("v{VERSION}"),
-            "shortDescription": "See and explain LoadBalancer addresses on bare metal",
-            "description": "Runs announcer's commands in its pods: status, explain, vips, services, pools.",
+            "shortDescription": "Inspect and troubleshoot the announcer load balancer",
+            "description": "Runs announcer commands, such as status, explain, vips, services and pools, in the agent pods.",
             "platforms": [platform("linux"), platform("darwin")],
         },
     });
-    // JSON is YAML.
+    // JSON is valid YAML.
     format!("{manifest:#}\n")
 }
 
-/// How to install this very release.
+/// Returns the release notes, which are the installation instructions for this release.
 fn notes(options: &Options) -> Result<String> {
     let (Options { image, url, .. }, charts, page) = (options, options.charts(), options.chart_page());
     let section = |title: &str| {
         let found = page.split("\n## ").find(|section| section.starts_with(title));
-        found.with_context(|| format!("deploy/chart/README.md has no section {title:?}, which the notes repeat"))
+        found.with_context(|| format!("cannot write the release notes: docs/guides/helm.md has no section {title:?}"))
     };
     Ok(format!(
         "    release={url}\n    \
          kubectl apply --server-side -f $release/install.yaml    # on Talos Linux: install-talos.yaml\n    \
          kubectl -n announcer-system rollout status ds/announcer\n    \
          kubectl krew install --manifest-url $release/kubectl-announcer.krew.yaml\n\n\
-         Or with Helm, on Talos Linux with `--set k8sServiceHost=localhost --set k8sServicePort=7445`:\n\n    \
+         Or install with Helm. On Talos Linux, add `--set k8sServiceHost=localhost --set k8sServicePort=7445`:\n\n    \
          kubectl create namespace announcer-system\n    \
          kubectl label namespace announcer-system pod-security.kubernetes.io/enforce=privileged\n    \
          helm install announcer oci://{charts}/announcer --version {VERSION} --namespace announcer-system\n\n\
-         The chart is a file too: {url}/announcer-chart-{VERSION}.tgz. The image is `{image}:{VERSION}`.\n\
-         `sha256sum --check --ignore-missing sha256sums.txt` checks the files that you have fetched.\n\n## {}\n## {}",
+         The chart is also available at {url}/announcer-chart-{VERSION}.tgz. The image is `{image}:{VERSION}`.\n\
+         `sha256sum --check --ignore-missing sha256sums.txt` verifies downloaded files.\n\n## {}\n## {}",
         section("Flux")?,
         section("Argo CD")?
     ))
 }
 
-/// As `sha256sum --check` reads them.
+/// Returns the checksums of all files, in the format of `sha256sum --check`.
 fn sums(files: &Path) -> Result<String> {
     let line = |path: PathBuf| {
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
@@ -271,7 +285,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_release_names_its_own_place_everywhere() {
+    fn release_files_use_given_image_and_url() {
         let options = Options {
             image: "ghcr.io/someone/announcer".to_owned(),
             url: "https://example.org/v1".to_owned(),
@@ -285,7 +299,7 @@ mod tests {
             assert!(!text.contains('<') && !text.contains("OWNER"), "{text}");
         }
         assert!(notes.contains(" oci://ghcr.io/someone/charts/announcer --version "), "{notes}");
-        let krew: serde_json::Value = serde_json::from_str(&krew(&options.url, "abc")).unwrap();
+        let krew: Value = serde_json::from_str(&krew(&options.url, "abc")).unwrap();
         assert_eq!(krew["spec"]["platforms"][1]["uri"], "https://example.org/v1/kubectl-announcer.tar.gz");
         let values = fs::read_to_string(Workspace::find().root().join("deploy/chart/values.yaml")).unwrap();
         assert!(with_image(&values, &options.image).unwrap().contains("repository: ghcr.io/someone/announcer\n"));

@@ -1,4 +1,4 @@
-//! The bill of materials: every package that is compiled into the agent, in the form of SPDX 2.3.
+//! Generates an SPDX 2.3 software bill of materials (SBOM) for the agent.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,13 +7,13 @@ use serde_json::{Value, json};
 
 use crate::workspace::Workspace;
 
-/// The document as JSON.
+/// Returns the SBOM as JSON.
 ///
 /// # Errors
-/// cargo does not say what the agent is made of.
+/// Fails if `cargo metadata` fails or does not list the agent.
 pub(super) fn write(workspace: &Workspace) -> Result<Vec<u8>> {
     let output = workspace.cargo().args(["metadata", "--format-version=1", "--locked"]).output()?;
-    ensure!(output.status.success(), "cargo metadata: {}", String::from_utf8_lossy(&output.stderr));
+    ensure!(output.status.success(), "cargo metadata failed: {}", String::from_utf8_lossy(&output.stderr));
     let metadata: Value = serde_json::from_slice(&output.stdout)?;
     Ok(serde_json::to_vec_pretty(&document(&metadata)?)?)
 }
@@ -23,7 +23,7 @@ fn document(metadata: &Value) -> Result<Value> {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let packages: BTreeMap<String, Value> =
         list(&metadata["packages"]).into_iter().map(|package| (text(&package["id"]), package)).collect();
-    // What each package needs at run time or while it is built; not what its tests need.
+    // Normal and build dependencies of each package, without dev-dependencies.
     let needs: BTreeMap<String, Vec<String>> = list(&metadata["resolve"]["nodes"])
         .iter()
         .map(|node| {
@@ -37,7 +37,7 @@ fn document(metadata: &Value) -> Result<Value> {
         })
         .collect();
     let agent = packages.iter().find(|(_, package)| package["name"] == "announcer");
-    let (agent, _) = agent.context("cargo metadata has no package announcer")?;
+    let (agent, _) = agent.context("cargo metadata does not list the package announcer")?;
     let (mut seen, mut next) = (BTreeSet::from([agent.clone()]), vec![agent.clone()]);
     while let Some(id) = next.pop() {
         next.extend(needs.get(&id).into_iter().flatten().filter(|needed| seen.insert((*needed).clone())).cloned());
@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_bill_has_what_the_agent_is_made_of_and_not_what_tests_need() {
+    fn sbom_lists_agent_dependencies_without_dev_dependencies() {
         let document: Value = serde_json::from_slice(&write(&Workspace::find()).unwrap()).unwrap();
         let packages = document["packages"].as_array().unwrap();
         let has = |name: &str| packages.iter().any(|package| package["name"] == name);

@@ -1,4 +1,4 @@
-//! Debian packages: what is missing, and its installation.
+//! Finds and installs missing Debian packages.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -9,10 +9,10 @@ use anyhow::{Context as _, Result, bail};
 
 use crate::progress;
 
-/// Administrators' tools lie here and may not be in PATH.
+/// Directories of system administration tools, which may not be in PATH.
 const ADMIN_DIRS: [&str; 3] = ["/usr/local/sbin", "/usr/sbin", "/sbin"];
 
-/// A program that something runs, and the packages that have it and what it needs.
+/// A required executable and the packages that provide it.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Tool {
     program: &'static str,
@@ -24,23 +24,23 @@ impl Tool {
         Self { program, packages }
     }
 
-    pub(crate) fn is_there(&self) -> bool {
+    pub(crate) fn is_installed(&self) -> bool {
         find_program(self.program).is_some()
     }
 }
 
-/// A program in PATH or among the administrators' tools.
+/// Searches PATH and the sbin directories for an executable.
 pub(crate) fn find_program(name: &str) -> Option<PathBuf> {
     let path = env::var_os("PATH").unwrap_or_default();
     env::split_paths(&path).chain(ADMIN_DIRS.map(PathBuf::from)).map(|dir| dir.join(name)).find(|file| file.is_file())
 }
 
-/// Whether this process may do all: the owner of its /proc entry is its effective user.
+/// Returns whether the effective user is root, based on the owner of /proc/self.
 pub(crate) fn is_root() -> bool {
     fs::metadata("/proc/self").is_ok_and(|metadata| metadata.uid() == 0)
 }
 
-/// The package manager. Its lists are brought up to date at most once.
+/// The apt package manager. Updates the package lists at most once.
 #[derive(Debug)]
 pub(crate) struct Apt {
     updated: bool,
@@ -51,16 +51,16 @@ impl Apt {
         Self { updated: false }
     }
 
-    /// Whether the lists on this machine have a package of that name.
+    /// Returns whether the local package lists contain `package`.
     pub(crate) fn knows(&self, package: &str) -> bool {
         let shown = Command::new("apt-cache").args(["show", "--no-all-versions", package]).output();
         shown.is_ok_and(|output| output.status.success() && !output.stdout.is_empty())
     }
 
-    /// Installs packages; says which before. True if there was something to do.
+    /// Prints the package names and installs them. Returns false if the list is empty.
     ///
     /// # Errors
-    /// Not root, no apt, or apt fails.
+    /// Fails if apt is not available, the user is not root, or the installation fails.
     pub(crate) fn install(&mut self, packages: &[String]) -> Result<bool> {
         if packages.is_empty() {
             return Ok(false);
@@ -68,50 +68,51 @@ impl Apt {
         let list = packages.join(" ");
         if !Path::new("/usr/bin/apt-get").exists() {
             bail!(
-                "missing on this machine, by the names of their Debian packages: {list}. Install them, then try again"
+                "missing dependencies; install your distribution's equivalents of these Debian packages and try \
+                 again: {list}"
             );
         }
         if !is_root() {
             bail!(
-                "missing on this machine: {list}. Run this, then try again:\n  \
-                 sudo sh -c 'apt-get update && apt-get install --yes --no-install-recommends {list}'"
+                "missing packages: {list}. Install them and try again:\n  sudo sh -c 'apt-get update && apt-get \
+                 install --yes --no-install-recommends {list}'"
             );
         }
-        eprintln!("set-up installs Debian packages: {list}");
+        eprintln!("setup: installing Debian packages: {list}");
         self.update();
         let mut command = Command::new("apt-get");
         command
-            // Another apt at work (updates at boot, say) is waited for.
+            // Wait for the dpkg lock, which unattended upgrades may hold after boot.
             .args(["-o", "DPkg::Lock::Timeout=300", "install", "--yes", "--no-install-recommends"])
             .args(packages)
             .env("DEBIAN_FRONTEND", "noninteractive");
         progress::step("apt-get install", &mut command)
-            .with_context(|| format!("installing {list} failed; mend what apt says below, then try again"))?;
+            .with_context(|| format!("cannot install {list}; fix the apt error below and try again"))?;
         Ok(true)
     }
 
-    /// Fetches packages as files, with those that they need and this machine has not. Nothing is installed.
+    /// Downloads packages and their missing dependencies into `to`, without installing them.
     ///
     /// # Errors
-    /// No apt, or apt fails.
+    /// Fails if apt is not available or the download fails.
     pub(crate) fn download(&mut self, packages: &[&str], to: &Path) -> Result<()> {
         self.update();
-        fs::create_dir_all(to.join("partial")).with_context(|| format!("cannot make {}", to.display()))?;
+        fs::create_dir_all(to.join("partial")).with_context(|| format!("cannot create {}", to.display()))?;
         let mut command = Command::new("apt-get");
         command
-            // The machine's packages stay as they are, so nobody has to be kept from them.
+            // No lock is needed, because the installed packages do not change.
             .args(["-o", "Debug::NoLocking=1", "-o", &format!("Dir::Cache::archives={}", to.display())])
             .args(["install", "--download-only", "--reinstall", "--yes", "--no-install-recommends"])
             .args(packages);
-        progress::step(&format!("fetching {}", packages.join(", ")), &mut command)
+        progress::step(&format!("downloading {}", packages.join(", ")), &mut command)
     }
 
-    /// A list that cannot be had (some other software's source) is no reason to stop: installing tells.
+    /// Updates the package lists. A failure is only a warning, because it may come from an unrelated repository.
     pub(crate) fn update(&mut self) {
         if !self.updated && is_root() {
             self.updated = true;
             if let Err(error) = progress::step("apt-get update", Command::new("apt-get").arg("update")) {
-                eprintln!("{error:#}\ngoing on with the lists that are there");
+                eprintln!("{error:#}\ncontinuing with the existing package lists");
             }
         }
     }
@@ -122,13 +123,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_program_is_found_in_path_and_an_unknown_one_is_not() {
-        assert!(Tool::new("sh", "dash").is_there());
-        assert!(!Tool::new("no-such-program-here", "none").is_there());
+    fn tool_is_detected_only_if_in_path() {
+        assert!(Tool::new("sh", "dash").is_installed());
+        assert!(!Tool::new("no-such-program-here", "none").is_installed());
     }
 
     #[test]
-    fn nothing_to_install_is_no_work() {
+    fn installing_empty_package_list_is_noop() {
         assert!(!Apt::new().install(&[]).unwrap());
     }
 }

@@ -1,4 +1,4 @@
-//! bpf-linker: links the programs' LLVM bitcode. Its LLVM must be at least the compiler's, or it cannot read it.
+//! Installs bpf-linker, which links the eBPF bitcode. Its LLVM version must be at least that of the Rust compiler.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -16,25 +16,26 @@ const VERSION: &str = "0.13.0";
 /// The versions of LLVM that this bpf-linker can be built with.
 const LLVM: std::ops::RangeInclusive<u32> = 21..=23;
 
-/// The package of LLVM to install, if none that fits is there.
+/// Returns the LLVM package to install, or `None` if a compatible version is installed.
 ///
 /// # Errors
-/// No LLVM that fits the compiler is to be had.
+/// Fails if the compiler's LLVM version is unknown or too new for bpf-linker.
 pub(crate) fn missing_package(apt: &Apt) -> Result<Option<String>> {
     let compiler = active_compiler();
     let needed = compilers_llvm(&compiler)?;
     if installed_llvm(needed).is_some() {
         return Ok(None);
     }
-    // Without any list yet, the compiler's own version is the best guess.
-    let version = fitting(needed)?.find(|version| apt.knows(&package(*version))).unwrap_or(needed.max(*LLVM.start()));
+    // If the package lists are empty, fall back to the compiler's LLVM version.
+    let version =
+        compatible_versions(needed)?.find(|version| apt.knows(&package(*version))).unwrap_or(needed.max(*LLVM.start()));
     Ok(Some(package(version)))
 }
 
-/// Makes sure that a bpf-linker is there whose LLVM reads what the compiler writes.
+/// Builds bpf-linker unless a compatible one is installed. Returns whether anything changed.
 ///
 /// # Errors
-/// It cannot be built.
+/// Fails if no compatible LLVM can be installed or the build fails.
 pub(crate) fn ensure(workspace: &Workspace, apt: &mut Apt) -> Result<bool> {
     let compiler = chosen_compiler();
     let needed = compilers_llvm(&compiler)?;
@@ -48,24 +49,24 @@ pub(crate) fn ensure(workspace: &Workspace, apt: &mut Apt) -> Result<bool> {
         Some(llvm) => llvm,
         None => {
             apt.update();
-            let found = fitting(needed)?.find(|version| apt.knows(&package(*version)));
+            let found = compatible_versions(needed)?.find(|version| apt.knows(&package(*version)));
             let Some(version) = found else {
                 bail!(
-                    "{} uses LLVM {needed}, and no package llvm-{needed}-dev or newer (to {}) is known here. Add a \
-                     package source that has one, or use a Rust toolchain with an older LLVM",
+                    "{} uses LLVM {needed}, but apt has no llvm-N-dev package for versions {needed} to {}; add a \
+                     repository that provides one, or use a Rust toolchain with an older LLVM",
                     compiler.display(),
                     LLVM.end()
                 );
             };
             apt.install(&[package(version)])?;
-            installed_llvm(needed).context("LLVM was installed and is not in /usr/lib/llvm-*")?
+            installed_llvm(needed).context("LLVM not found in /usr/lib/llvm-* after installation")?
         }
     };
     if llvm != needed {
-        eprintln!("the compiler's LLVM is {needed}, bpf-linker's will be {llvm}: newer is fine");
+        eprintln!("setup: using LLVM {llvm} for bpf-linker, which is compatible with the compiler's LLVM {needed}");
     }
     eprintln!(
-        "set-up builds bpf-linker {VERSION} with LLVM {llvm} (about a minute) into {}",
+        "setup: building bpf-linker {VERSION} with LLVM {llvm} into {} (about a minute)",
         workspace.tools().display()
     );
     let prefix = llvm_prefix(llvm);
@@ -89,12 +90,12 @@ fn llvm_prefix(version: u32) -> PathBuf {
     PathBuf::from(format!("/usr/lib/llvm-{version}"))
 }
 
-/// The versions of LLVM that read the bitcode of a compiler with LLVM `needed`, nearest first.
-fn fitting(needed: u32) -> Result<std::ops::RangeInclusive<u32>> {
+/// Returns the supported LLVM versions that can read bitcode from LLVM `needed`, oldest first.
+fn compatible_versions(needed: u32) -> Result<std::ops::RangeInclusive<u32>> {
     if needed > *LLVM.end() {
         bail!(
-            "the Rust compiler uses LLVM {needed}; bpf-linker {VERSION} knows LLVM only to {}. Use an older Rust \
-             toolchain for this repository, for example: rustup override set 1.95.0",
+            "the Rust compiler uses LLVM {needed}, but bpf-linker {VERSION} supports only up to LLVM {}; use an \
+             older Rust toolchain, for example: rustup override set 1.95.0",
             LLVM.end()
         );
     }
@@ -102,15 +103,15 @@ fn fitting(needed: u32) -> Result<std::ops::RangeInclusive<u32>> {
 }
 
 fn installed_llvm(needed: u32) -> Option<u32> {
-    fitting(needed).ok()?.find(|version| llvm_prefix(*version).join("include/llvm-c/Core.h").exists())
+    compatible_versions(needed).ok()?.find(|version| llvm_prefix(*version).join("include/llvm-c/Core.h").exists())
 }
 
-/// The compiler that a plain `cargo build` uses.
+/// Returns the compiler that `cargo build` uses.
 fn active_compiler() -> PathBuf {
     env::var_os("RUSTC").map_or_else(|| "rustc".into(), PathBuf::from)
 }
 
-/// The compiler that builds the programs; the same as above unless it has no sources.
+/// Returns the compiler for the eBPF programs, which is the active one unless that lacks rust-src.
 fn chosen_compiler() -> PathBuf {
     toolchain::compiler().map_or_else(|_| active_compiler(), |(_, compiler)| compiler)
 }
@@ -121,7 +122,7 @@ fn compilers_llvm(compiler: &Path) -> Result<u32> {
         .output()
         .with_context(|| format!("cannot run {}; install Rust first", compiler.display()))?;
     llvm_major(&String::from_utf8_lossy(&output.stdout))
-        .with_context(|| format!("{} -vV does not name its LLVM", compiler.display()))
+        .with_context(|| format!("cannot find the LLVM version in the output of {} -vV", compiler.display()))
 }
 
 fn llvm_major(version: &str) -> Option<u32> {
@@ -129,14 +130,14 @@ fn llvm_major(version: &str) -> Option<u32> {
     line.split('.').next()?.parse().ok()
 }
 
-/// The LLVM of the bpf-linker that set-up installed: cargo's record names the feature it was built with.
+/// Returns the LLVM version of the installed bpf-linker, from the features that `cargo install` recorded.
 fn linkers_llvm(workspace: &Workspace) -> Option<u32> {
     let record = fs::read(workspace.tools().join(".crates2.json")).ok()?;
     let installed = Installed::find(&record, "bpf-linker", VERSION)?;
     installed.features.iter().find_map(|feature| feature.strip_prefix("llvm-")?.parse().ok())
 }
 
-/// It does not when the LLVM library that it was linked with has gone.
+/// Returns whether bpf-linker runs. It does not if its LLVM shared library was removed.
 fn starts(linker: &Path) -> bool {
     Command::new(linker).arg("--version").output().is_ok_and(|output| output.status.success())
 }
@@ -146,21 +147,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_compilers_llvm_is_read_from_its_verbose_version() {
+    fn parses_llvm_version_from_rustc_output() {
         let text = "rustc 1.95.0 (59807616e 2026-04-14)\nbinary: rustc\nrelease: 1.95.0\nLLVM version: 22.1.2\n";
         assert_eq!(llvm_major(text), Some(22));
         assert_eq!(llvm_major("rustc 1.95.0\n"), None);
     }
 
     #[test]
-    fn no_older_llvm_than_the_compilers_is_ever_taken() {
-        assert_eq!(fitting(22).unwrap().collect::<Vec<_>>(), [22, 23]);
-        assert_eq!(fitting(19).unwrap().collect::<Vec<_>>(), [21, 22, 23]);
+    fn linker_llvm_is_never_older_than_compiler_llvm() {
+        assert_eq!(compatible_versions(22).unwrap().collect::<Vec<_>>(), [22, 23]);
+        assert_eq!(compatible_versions(19).unwrap().collect::<Vec<_>>(), [21, 22, 23]);
     }
 
     #[test]
-    fn a_compiler_that_is_too_new_is_answered_with_what_to_do() {
-        let text = fitting(24).unwrap_err().to_string();
+    fn unsupported_llvm_error_suggests_older_toolchain() {
+        let text = compatible_versions(24).unwrap_err().to_string();
         assert!(text.contains("LLVM 24") && text.contains("rustup override"), "{text}");
     }
 }

@@ -1,4 +1,4 @@
-//! Tools that are crates: installed into the target directory, for this repository alone.
+//! Installs tools with `cargo install` into the workspace's target directory.
 
 use std::fs;
 use std::process::Command;
@@ -11,28 +11,32 @@ use crate::workspace::Workspace;
 
 /// Checks licences, sources and duplicate dependencies.
 pub(crate) const CARGO_DENY: CargoTool = CargoTool { name: "cargo-deny", version: "0.20.2", about: "3 minutes" };
+/// Builds the documentation site.
+pub(crate) const MDBOOK: CargoTool = CargoTool { name: "mdbook", version: "0.5.2", about: "3 minutes" };
+/// Renders the site's diagrams.
+pub(crate) const MDBOOK_MERMAID: CargoTool = CargoTool { name: "mdbook-mermaid", version: "0.17.0", about: "a minute" };
 
-/// A tool of one exact version.
+/// A tool that is pinned to an exact version.
 #[derive(Debug)]
 pub(crate) struct CargoTool {
     name: &'static str,
     version: &'static str,
-    /// How long it takes to build.
+    /// Approximate build time, for the progress message.
     about: &'static str,
 }
 
 impl CargoTool {
-    /// Installs it unless it is there.
+    /// Installs the tool unless it is already installed. Returns whether anything changed.
     ///
     /// # Errors
-    /// It does not build.
+    /// Fails if `cargo install` fails.
     pub(crate) fn ensure(&self, workspace: &Workspace) -> Result<bool> {
         let Self { name, version, about } = self;
         let record = fs::read(workspace.tools().join(".crates2.json")).unwrap_or_default();
         if Installed::find(&record, name, version).is_some() && workspace.tools().join("bin").join(name).is_file() {
             return Ok(false);
         }
-        eprintln!("set-up builds {name} {version} (about {about}) into {}", workspace.tools().display());
+        eprintln!("setup: building {name} {version} into {} (about {about})", workspace.tools().display());
         let mut command = workspace.cargo();
         command.args(["install", name, "--version", version, "--locked", "--force", "--root"]).arg(workspace.tools());
         build_quickly(&mut command);
@@ -41,21 +45,21 @@ impl CargoTool {
     }
 }
 
-/// A tool that runs for seconds is not worth a minute more of optimising it.
+/// Lowers the optimization level. These tools run for seconds, so build time matters more than their speed.
 pub(crate) fn build_quickly(command: &mut Command) {
     for (setting, value) in [("OPT_LEVEL", "1"), ("LTO", "off"), ("CODEGEN_UNITS", "16"), ("DEBUG", "0")] {
         command.env(format!("CARGO_PROFILE_RELEASE_{setting}"), value);
     }
 }
 
-/// An entry of the record that `cargo install` keeps.
+/// An entry in the metadata that `cargo install` maintains.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Installed {
     pub(crate) features: Vec<String>,
 }
 
 impl Installed {
-    /// Looks for a package of that very version in `.crates2.json`.
+    /// Looks up an exact package version in `.crates2.json`.
     pub(crate) fn find(record: &[u8], name: &str, version: &str) -> Option<Self> {
         let record: Value = serde_json::from_slice(record).ok()?;
         let prefix = format!("{name} {version} ");
@@ -73,13 +77,13 @@ mod tests {
         r#"{"installs":{"bpf-linker 0.13.0 (registry+x)":{"bins":["bpf-linker"],"features":["llvm-22"]}}}"#;
 
     #[test]
-    fn an_installed_tool_is_found_with_its_features() {
+    fn finds_installed_tool_and_its_features() {
         let found = Installed::find(RECORD.as_bytes(), "bpf-linker", "0.13.0");
         assert_eq!(found, Some(Installed { features: vec!["llvm-22".into()] }));
     }
 
     #[test]
-    fn another_version_or_a_broken_record_is_not_installed() {
+    fn wrong_version_or_invalid_metadata_counts_as_not_installed() {
         assert_eq!(Installed::find(RECORD.as_bytes(), "bpf-linker", "0.13"), None);
         assert_eq!(Installed::find(b"{", "bpf-linker", "0.13.0"), None);
     }

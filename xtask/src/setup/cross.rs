@@ -1,4 +1,4 @@
-//! What builds programs for other kinds of machines: a linker, and Rust's library for them.
+//! Installs cross-compilation tools: the linker, the Rust standard library and the emulator.
 
 use std::fs;
 use std::process::Command;
@@ -10,10 +10,10 @@ use crate::image::Platform;
 use crate::progress;
 use crate::workspace::Workspace;
 
-/// Makes sure that this machine can build for another kind.
+/// Installs the linker and the Rust standard library for `platform` if they are missing.
 ///
 /// # Errors
-/// A package cannot be installed.
+/// Fails if a package cannot be installed.
 pub(crate) fn ensure(workspace: &Workspace, platform: Platform) -> Result<()> {
     let _lock = workspace.lock()?;
     if find_program(&platform.linker()).is_none() {
@@ -28,16 +28,16 @@ pub(crate) fn ensure(workspace: &Workspace, platform: Platform) -> Result<()> {
         let mut command = Command::new("rustup");
         command.current_dir(workspace.root()).args(["target", "add", &target]);
         if let Err(error) = progress::step(&format!("rustup target add {target}"), &mut command) {
-            eprintln!("{error:#}\nRust's library is compiled for {target} with the program instead");
+            eprintln!("{error:#}\nbuilding the standard library for {target} from source instead");
         }
     }
     Ok(())
 }
 
-/// Makes sure that this machine can run programs of another kind.
+/// Installs the QEMU user-mode emulator for `platform` if it is missing.
 ///
 /// # Errors
-/// The package cannot be installed.
+/// Fails if the package cannot be installed.
 pub(crate) fn emulator(workspace: &Workspace, platform: Platform) -> Result<()> {
     let _lock = workspace.lock()?;
     if find_program(&platform.emulator()).is_none() {
@@ -46,10 +46,10 @@ pub(crate) fn emulator(workspace: &Workspace, platform: Platform) -> Result<()> 
     Ok(())
 }
 
-/// Whether the active Rust toolchain has its library for this kind of machine.
+/// Returns whether the active Rust toolchain has the standard library for `platform`.
 ///
 /// # Errors
-/// There is no Rust compiler.
+/// Fails if rustc cannot be started.
 pub(crate) fn has_library(workspace: &Workspace, platform: Platform) -> Result<bool> {
     let mut command = Command::new("rustc");
     command.current_dir(workspace.root()).args(["--print", "target-libdir", "--target", &platform.target()]);

@@ -1,4 +1,4 @@
-//! Go, which builds the API server and etcd. Any of 1.24 or newer serves; else one is fetched.
+//! Finds or downloads Go 1.24 or later, for building the API server and etcd.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -12,26 +12,27 @@ use super::apt::{Apt, find_program};
 use crate::progress;
 use crate::workspace::Workspace;
 
-/// What Kubernetes 1.34 needs.
-const OLDEST: (u32, u32) = (1, 24);
-/// Fetched where the machine's is older: a toolchain comes as a module, which any Go since 1.11 can fetch.
-const FETCHED: &str = "1.24.11";
+/// Minimum Go version for Kubernetes 1.34.
+const MIN_VERSION: (u32, u32) = (1, 24);
+/// The version to download if the installed Go is too old. Toolchains are published as modules, which Go 1.11 and later
+/// can download.
+const DOWNLOAD_VERSION: &str = "1.24.11";
 
-/// A Go that is new enough.
+/// A Go toolchain of at least the minimum version.
 #[derive(Debug)]
 pub(crate) struct Go {
     program: PathBuf,
 }
 
 impl Go {
-    /// Finds one, or installs it.
+    /// Finds a suitable Go toolchain, or installs one.
     ///
     /// # Errors
-    /// None is there and none can be fetched.
+    /// Fails if none is installed and none can be downloaded.
     pub(crate) fn ensure(workspace: &Workspace, apt: &mut Apt) -> Result<Self> {
         let usual = [find_program("go"), Some(PathBuf::from("/usr/local/go/bin/go"))];
         let fetched = Self::fetched_dir(workspace)?.join("bin/go");
-        let new_enough = |program: &PathBuf| version(program).is_some_and(|version| version >= OLDEST);
+        let new_enough = |program: &PathBuf| version(program).is_some_and(|version| version >= MIN_VERSION);
         if let Some(program) = usual.into_iter().flatten().chain([fetched]).find(new_enough) {
             return Ok(Self { program });
         }
@@ -39,17 +40,17 @@ impl Go {
             Some(old) => old,
             None => {
                 apt.install(&["golang-go".to_string()])?;
-                find_program("go").context("golang-go was installed and there is no go in PATH")?
+                find_program("go").context("go not found in PATH after installing golang-go")?
             }
         };
         if new_enough(&old) {
             return Ok(Self { program: old });
         }
-        eprintln!("set-up fetches Go {FETCHED} into {}", Self::module_cache(workspace).display());
+        eprintln!("setup: downloading Go {DOWNLOAD_VERSION} into {}", Self::module_cache(workspace).display());
         Ok(Self { program: fetch(workspace, &old)? })
     }
 
-    /// A command of this Go, whatever toolchain the environment asks for.
+    /// Returns a `go` command that uses this toolchain, regardless of `GOTOOLCHAIN` and `GOROOT`.
     pub(crate) fn command(&self) -> Command {
         let mut command = Command::new(&self.program);
         command.env("GOTOOLCHAIN", "local").env_remove("GOROOT");
@@ -69,15 +70,15 @@ fn toolchain_module() -> Result<String> {
     let machines = BTreeMap::from([("x86_64", "amd64"), ("aarch64", "arm64")]);
     let machine = std::env::consts::ARCH;
     let Some(name) = machines.get(machine) else {
-        bail!("no Go toolchain is known for {machine}; install Go {}.{} or newer", OLDEST.0, OLDEST.1);
+        bail!("cannot download Go for architecture {machine}; install Go {}.{} or later", MIN_VERSION.0, MIN_VERSION.1);
     };
-    Ok(format!("toolchain@v0.0.1-go{FETCHED}.linux-{name}"))
+    Ok(format!("toolchain@v0.0.1-go{DOWNLOAD_VERSION}.linux-{name}"))
 }
 
 fn fetch(workspace: &Workspace, old: &Path) -> Result<PathBuf> {
-    // Outside of any module, and where `cargo clean` may remove it (modules are read-only otherwise).
+    // Run outside any module. -modcacherw makes the files writable, so that `cargo clean` can remove them.
     let cache = Go::module_cache(workspace);
-    fs::create_dir_all(&cache).with_context(|| format!("cannot make {}", cache.display()))?;
+    fs::create_dir_all(&cache).with_context(|| format!("cannot create {}", cache.display()))?;
     let mut command = Command::new(old);
     command
         .current_dir(&cache)
@@ -85,15 +86,16 @@ fn fetch(workspace: &Workspace, old: &Path) -> Result<PathBuf> {
         .arg(format!("golang.org/{}", toolchain_module()?))
         .env("GOMODCACHE", &cache)
         .env("GOTOOLCHAIN", "local");
-    progress::step(&format!("fetching Go {FETCHED}"), &mut command)
-        .with_context(|| format!("no Go {}.{} or newer here, and none could be fetched", OLDEST.0, OLDEST.1))?;
+    progress::step(&format!("downloading Go {DOWNLOAD_VERSION}"), &mut command).with_context(|| {
+        format!("Go {}.{} or later is not installed and cannot be downloaded", MIN_VERSION.0, MIN_VERSION.1)
+    })?;
     let dir = Go::fetched_dir(workspace)?;
-    // A module's files are never executable; only Go 1.21 and newer put that right by themselves.
+    // Module files are not executable, and only Go 1.21 and later fix the permissions automatically.
     make_executable(&dir.join("bin"))?;
     make_executable(&dir.join("pkg/tool"))?;
     let program = dir.join("bin/go");
     if version(&program).is_none() {
-        bail!("the fetched {} does not run", program.display());
+        bail!("cannot run the downloaded {}", program.display());
     }
     Ok(program)
 }
@@ -111,7 +113,7 @@ fn make_executable(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Major and minor version of a Go, if it runs.
+/// Returns the major and minor version of a Go binary, or `None` if it does not run.
 fn version(program: &Path) -> Option<(u32, u32)> {
     let output = Command::new(program).arg("version").env("GOTOOLCHAIN", "local").output().ok()?;
     output.status.success().then(|| parse_version(&String::from_utf8_lossy(&output.stdout)))?
@@ -134,9 +136,9 @@ mod tests {
     #[case::debian_12("go version go1.19.8 linux/amd64", Some((1, 19)))]
     #[case::new("go version go1.26.8 linux/amd64", Some((1, 26)))]
     #[case::release_candidate("go version go1.25rc1 linux/amd64", Some((1, 25)))]
-    #[case::first_of_a_minor("go version go1.24 linux/arm64", Some((1, 24)))]
+    #[case::no_patch_version("go version go1.24 linux/arm64", Some((1, 24)))]
     #[case::built_from_source("go version devel +abc", None)]
-    fn gos_version_is_read(#[case] text: &str, #[case] expected: Option<(u32, u32)>) {
+    fn parses_go_version(#[case] text: &str, #[case] expected: Option<(u32, u32)>) {
         assert_eq!(parse_version(text), expected);
     }
 }

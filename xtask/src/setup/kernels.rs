@@ -1,5 +1,5 @@
-//! Debian's kernels for the VM tests. An apt configuration of their own fetches them, so that the machine's sources and
-//! packages stay as they are. One that cannot be had is noted with the reason; its tests are skipped.
+//! Downloads Debian kernels for the VM tests, with a separate apt configuration that leaves the host's unchanged. If a
+//! kernel is unavailable, the reason is recorded and its tests are skipped.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,8 +11,8 @@ use anyhow::{Context as _, Result, anyhow, bail};
 use crate::progress;
 use crate::workspace::Workspace;
 
-/// A kernel that the tests know by `name`, and the part of Debian's archive that has the newest of its kind. The suites
-/// of security updates are small and hold every kernel of their release.
+/// A kernel series and the Debian suite that has its latest version. The security suites are used because they are
+/// small and contain every kernel of their release.
 struct Series {
     name: &'static str,
     archive: &'static str,
@@ -25,10 +25,10 @@ const SERIES: [Series; 3] = [
     Series { name: "newest", archive: "debian", suite: "sid" },
 ];
 
-/// The newest kernel for virtual machines: an empty package that depends on it.
+/// The metapackage that depends on the latest cloud kernel.
 const PACKAGE: &str = "linux-image-cloud-amd64";
 const KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
-/// What the tests may load; what these need comes along.
+/// Kernel modules that the tests may load. Their dependencies are included automatically.
 const MODULES: [&str; 12] = [
     "virtio_pci",
     "virtio_net",
@@ -44,61 +44,61 @@ const MODULES: [&str; 12] = [
     "ip6_tunnel",
 ];
 
-/// Fetches the kernels that are not there yet.
+/// Downloads missing kernels. Returns whether anything changed.
 ///
 /// # Errors
-/// The target directory cannot be written.
+/// Fails if the target directory is not writable.
 pub(crate) fn ensure(workspace: &Workspace) -> Result<bool> {
     let mut changed = false;
     let modules = MODULES.join(" ");
     for series in &SERIES {
         let dir = workspace.kernels().join(series.name);
-        // An earlier set-up may have kept fewer modules.
+        // Download again if the module list has changed since the last setup.
         let asked = dir.join("asked");
         if dir.join("release").is_file() && fs::read_to_string(&asked).is_ok_and(|asked| asked == modules) {
             continue;
         }
         changed = true;
-        eprintln!("set-up fetches the kernel {} of Debian's {} into {}", series.name, series.suite, dir.display());
-        // What an interrupted run left.
+        eprintln!("setup: downloading kernel {} from Debian {} into {}", series.name, series.suite, dir.display());
+        // Remove leftovers from an interrupted run.
         let _ = fs::remove_dir_all(&dir);
-        fs::create_dir_all(&dir).with_context(|| format!("cannot make {}", dir.display()))?;
+        fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
         if let Err(error) = series.fetch(&dir) {
             let reason = format!("{error:#}");
-            eprintln!("no kernel {}: {reason}", series.name);
+            eprintln!("kernel {} is unavailable: {reason}", series.name);
             let first = reason.lines().next().unwrap_or_default();
             write(&dir.join("unavailable"), first)?;
         }
         write(&asked, &modules)?;
-        // Only what the tests boot stays.
+        // Keep only the files that the tests boot.
         let _ = fs::remove_dir_all(dir.join("fetched"));
     }
     Ok(changed)
 }
 
 impl Series {
-    /// Leaves `vmlinuz`, `modules/*.ko`, `modules.dep` and, as the last, `release` in `dir`.
+    /// Writes `vmlinuz`, `modules/*.ko` and `modules.dep` to `dir`, followed by `release` to mark completion.
     fn fetch(&self, dir: &Path) -> Result<()> {
         if std::env::consts::ARCH != "x86_64" {
-            bail!("the kernels are those of Debian's amd64, and this machine is another");
+            bail!("the test kernels require an amd64 host");
         }
         let fetched = dir.join("fetched");
         let apt = SeparateApt::create(&fetched, self)?;
-        apt.run("apt-get", &["update"], "reading the list of its packages")?;
+        apt.run("apt-get", &["update"], "updating the package list")?;
         let image = apt.depends(PACKAGE)?.into_iter().find(|name| is_image(name));
-        let image = image.with_context(|| format!("{PACKAGE} of {} depends on no kernel", self.suite))?;
-        // Newer kernels come in parts: the image's own package is empty.
+        let image = image.with_context(|| format!("{PACKAGE} in {} does not depend on a kernel image", self.suite))?;
+        // Newer kernels are split into several packages, and the image package itself is empty.
         let mut packages = apt.depends(&image)?;
         packages.retain(|name| name.starts_with("linux-binary-") || name.starts_with("linux-modules-"));
         if packages.is_empty() {
             packages.push(image);
         }
         let names: Vec<&str> = packages.iter().map(String::as_str).collect();
-        apt.run("apt-get", &[&["download"], names.as_slice()].concat(), &format!("fetching {}", names.join(", ")))?;
+        apt.run("apt-get", &[&["download"], names.as_slice()].concat(), &format!("downloading {}", names.join(", ")))?;
         let root = fetched.join("root");
         let mut version = String::new();
         for package in files(&fetched)?.iter().filter(|path| path.extension().is_some_and(|e| e == "deb")) {
-            progress::step("unpacking it", Command::new("dpkg-deb").arg("-x").arg(package).arg(&root))?;
+            progress::step("unpacking the package", Command::new("dpkg-deb").arg("-x").arg(package).arg(&root))?;
             version = text(Command::new("dpkg-deb").arg("-f").arg(package).arg("Version"))?.trim().to_owned();
         }
         let modules = [root.join("usr/lib/modules"), root.join("lib/modules")].into_iter().find(|dir| dir.is_dir());
@@ -113,12 +113,13 @@ impl Series {
     }
 }
 
-/// Where this machine has its Debian packages from, up to the archive's name.
+/// Returns the URL of the host's Debian mirror, without the archive name.
 fn mirror() -> Result<String> {
     let sites = text(Command::new("apt-get").args(["indextargets", "--format", "$(SITE)", "Created-By: Packages"]))?;
     let mirror = sites.lines().find_map(|site| site.trim_end_matches('/').strip_suffix("/debian"));
     mirror.map(str::to_owned).context(
-        "apt has no source of Debian's archive; name one in ANNOUNCER_DEBIAN_MIRROR, without the /debian at its end",
+        "apt has no Debian mirror configured; set ANNOUNCER_DEBIAN_MIRROR to a mirror URL without the trailing \
+         /debian",
     )
 }
 
@@ -126,7 +127,7 @@ fn is_image(package: &str) -> bool {
     package.strip_prefix("linux-image-").is_some_and(|rest| rest.starts_with(|c: char| c.is_ascii_digit()))
 }
 
-/// apt with sources, lists and caches of its own.
+/// An apt configuration with its own sources, package lists and caches.
 struct SeparateApt {
     dir: PathBuf,
     options: Vec<String>,
@@ -135,7 +136,7 @@ struct SeparateApt {
 impl SeparateApt {
     fn create(dir: &Path, series: &Series) -> Result<Self> {
         for part in ["lists/partial", "cache/archives/partial"] {
-            fs::create_dir_all(dir.join(part)).with_context(|| format!("cannot make {}", dir.display()))?;
+            fs::create_dir_all(dir.join(part)).with_context(|| format!("cannot create {}", dir.display()))?;
         }
         let mirror = std::env::var("ANNOUNCER_DEBIAN_MIRROR").or_else(|_| mirror())?;
         let Series { archive, suite, .. } = series;
@@ -167,19 +168,19 @@ impl SeparateApt {
         progress::step(label, &mut self.command(program, arguments))
     }
 
-    /// Names of the packages that one needs.
+    /// Returns the names of a package's dependencies.
     fn depends(&self, package: &str) -> Result<Vec<String>> {
         let text = text(&mut self.command("apt-cache", &["depends", "--important", package]))?;
         Ok(text.lines().filter_map(|line| Some(line.trim().strip_prefix("Depends: ")?.to_owned())).collect())
     }
 }
 
-/// Puts [`MODULES`] with all that they need into `modules/`, uncompressed, and writes `modules.dep`: a line for each
-/// module, `name: those that must be loaded before`, in that order. A module that is not there is built in.
+/// Copies [`MODULES`] and their dependencies into `modules/`, uncompressed, and writes `modules.dep` with one `name:
+/// dependencies` line per module, in load order. Modules that are not found are assumed to be built in.
 fn copy_modules(from: &Path, to: &Path) -> Result<()> {
     let mut paths = BTreeMap::new();
     find_modules(&from.join("kernel"), &mut paths)?;
-    fs::create_dir_all(to.join("modules")).with_context(|| format!("cannot make {}", to.display()))?;
+    fs::create_dir_all(to.join("modules")).with_context(|| format!("cannot create {}", to.display()))?;
     let mut needs: BTreeMap<String, Vec<String>> = BTreeMap::new();
     let mut open: Vec<String> = MODULES.map(String::from).to_vec();
     while let Some(name) = open.pop() {
@@ -199,7 +200,7 @@ fn copy_modules(from: &Path, to: &Path) -> Result<()> {
     write(&to.join("modules.dep"), &lines.collect::<String>())
 }
 
-/// Adds what a module needs, each after what it needs itself.
+/// Appends a module's transitive dependencies to `before`, in load order.
 fn add_needs(name: &str, needs: &BTreeMap<String, Vec<String>>, before: &mut Vec<String>) {
     for need in needs.get(name).into_iter().flatten().filter(|need| needs.contains_key(*need)) {
         if !before.contains(need) {
@@ -209,7 +210,7 @@ fn add_needs(name: &str, needs: &BTreeMap<String, Vec<String>>, before: &mut Vec
     }
 }
 
-/// Modules by their name: the file's without endings, with underscores, as modules name each other.
+/// Indexes module files by module name: the file name without extensions, with hyphens replaced by underscores.
 fn find_modules(dir: &Path, found: &mut BTreeMap<String, PathBuf>) -> Result<()> {
     for path in files(dir)? {
         if path.is_dir() {
@@ -225,11 +226,11 @@ fn uncompressed(path: &Path) -> Result<Vec<u8>> {
     match path.extension().and_then(|ending| ending.to_str()) {
         Some("ko") => fs::read(path).with_context(|| format!("cannot read {}", path.display())),
         Some("xz") => output(Command::new("xz").arg("-dc").arg(path)),
-        _ => Err(anyhow!("{} is compressed in a way that is not known here", path.display())),
+        _ => Err(anyhow!("{} uses an unsupported compression format", path.display())),
     }
 }
 
-/// What a module says that it needs: `depends=a,b` among the strings of its section `.modinfo`.
+/// Returns a module's dependencies, from the `depends=a,b` string in its `.modinfo` section.
 fn depends_of(module: &[u8]) -> Vec<String> {
     const FIELD: &[u8] = b"\0depends=";
     let Some(at) = module.windows(FIELD.len()).position(|window| window == FIELD) else { return Vec::new() };
@@ -266,7 +267,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_modules_needs_are_read_from_its_information() {
+    fn parses_module_dependencies_from_modinfo() {
         let module = b"\x7fELF..license=GPL\0depends=net-failover,veth\0name=virtio_net\0";
         assert_eq!(depends_of(module), ["net_failover", "veth"]);
         assert!(depends_of(b"license=GPL\0depends=\0name=veth\0").is_empty());
@@ -274,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_module_needs_is_loaded_before_it_and_once() {
+    fn module_dependencies_are_listed_once_in_load_order() {
         let needs = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>();
         let known = BTreeMap::from([
             ("a".to_owned(), needs(&["b", "c"])),
@@ -287,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn the_package_of_one_kernel_is_told_from_the_one_that_names_the_newest() {
+    fn distinguishes_kernel_image_from_metapackage() {
         assert!(is_image("linux-image-6.1.0-58-cloud-amd64"));
         assert!(!is_image(PACKAGE));
     }

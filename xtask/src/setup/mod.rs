@@ -1,4 +1,4 @@
-//! Set-up: finds what is missing, says what it will install, installs it. Under a second when all is there.
+//! Detects, reports and installs missing dependencies. Takes less than a second if nothing is missing.
 
 mod apt;
 mod bpf_linker;
@@ -14,47 +14,48 @@ use std::time::Instant;
 
 use anyhow::{Result, bail};
 
-pub(crate) use apt::{Apt, Tool};
-pub(crate) use cargo_tool::CARGO_DENY;
+pub(crate) use apt::{Apt, Tool, find_program};
+pub(crate) use cargo_tool::{CARGO_DENY, MDBOOK, MDBOOK_MERMAID};
 pub(crate) use cross::{emulator, ensure as cross, has_library};
 pub(crate) use go::Go;
 
 use crate::workspace::Workspace;
 use crate::{kube, progress};
 
-/// What a command is going to do, and so what must be there for it.
+/// A group of dependencies that a command requires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Need {
     /// Build the agent and its eBPF programs.
     Build,
     /// Run an API server.
     Kube,
-    /// Make namespaces and send packets through them.
+    /// Create network namespaces and send traffic through them.
     Lab,
-    /// Have home routers' servers on the lab's LAN.
+    /// Run DHCP, router advertisement and BGP daemons on the lab LAN.
     Routers,
-    /// Have others' rules for Services and their NAT on the lab's nodes.
+    /// Run kube-proxy and install NAT rules on the lab nodes.
     Proxy,
-    /// Publish Services' addresses as others' software does.
+    /// Run third-party software that integrates with announcer, such as external-dns and Prometheus.
     Dns,
     /// Run kubelets with containers.
     Kubelets,
-    /// Boot other kernels.
+    /// Boot the test kernels in VMs.
     Vm,
     /// Check dependencies.
     Lint,
 }
 
 impl Need {
-    /// All but `Dns` and `Kubelets`, which cost much and serve parts of the tests that run only when they are named.
-    pub(crate) const USUAL: [Self; 7] =
+    /// The default dependencies. `Dns` and `Kubelets` are excluded: they are slow to install, and only opt-in suites
+    /// need them.
+    pub(crate) const DEFAULT: [Self; 7] =
         [Self::Build, Self::Kube, Self::Lab, Self::Routers, Self::Proxy, Self::Vm, Self::Lint];
 }
 
 /// ring, a dependency of the agent, compiles C.
 const BUILD_TOOLS: &[Tool] = &[Tool::new("cc", "gcc libc6-dev")];
-/// `ip` makes the lab's namespaces, `ethtool` sets their offloads, `nft` is what the benchmark compares with; a client there
-/// uses the others as anybody would.
+/// `ip` creates the lab's namespaces, `ethtool` configures offloads, and `nft` provides the benchmark baseline. Lab
+/// clients use `arping` and `curl`.
 const LAB_TOOLS: &[Tool] = &[
     Tool::new("ip", "iproute2"),
     Tool::new("nft", "nftables"),
@@ -62,7 +63,7 @@ const LAB_TOOLS: &[Tool] = &[
     Tool::new("arping", "arping"),
     Tool::new("curl", "curl"),
 ];
-/// The machine that boots the kernels, what checks and unpacks their packages, and what loads a profile inside.
+/// QEMU, the tools that unpack kernel packages, and the AppArmor profile loader.
 const VM_TOOLS: &[Tool] = &[
     Tool::new("qemu-system-x86_64", "qemu-system-x86"),
     Tool::new("dpkg-deb", "dpkg"),
@@ -70,13 +71,13 @@ const VM_TOOLS: &[Tool] = &[
     Tool::new("apparmor_parser", "apparmor"),
 ];
 
-/// kube-proxy works by them, and a CNI's rules are installed by them.
+/// Tools that kube-proxy and the simulated CNIs use to install their rules.
 const PROXY_TOOLS: &[Tool] = &[Tool::new("nft", "nftables"), Tool::new("iptables", "iptables")];
 
-/// Makes sure that all of `needs` can be done on this machine.
+/// Installs the missing dependencies of `needs`.
 ///
 /// # Errors
-/// Something cannot be installed. The message has the command to run.
+/// Fails if a dependency cannot be installed. The error includes the command to install it manually.
 pub(crate) fn run(workspace: &Workspace, needs: &[Need]) -> Result<()> {
     let started = Instant::now();
     let _lock = workspace.lock()?;
@@ -92,7 +93,7 @@ pub(crate) fn run(workspace: &Workspace, needs: &[Need]) -> Result<()> {
     let mut packages: Vec<String> = wanted
         .into_iter()
         .flatten()
-        .filter(|tool| !tool.is_there())
+        .filter(|tool| !tool.is_installed())
         .flat_map(|tool| tool.packages.split(' ').map(String::from))
         .collect();
     if needs.contains(&Need::Build) {
@@ -136,21 +137,21 @@ pub(crate) fn run(workspace: &Workspace, needs: &[Need]) -> Result<()> {
     }
     shared::keep(workspace, changed);
     if changed {
-        eprintln!("set-up done in {}", progress::elapsed(started.elapsed()));
+        eprintln!("setup: finished in {}", progress::elapsed(started.elapsed()));
     }
     Ok(())
 }
 
-/// Ends at once where the command cannot work without root.
+/// Checks that the process runs as root.
 ///
 /// # Errors
-/// Not root.
+/// Fails, with the sudo command to use, if it does not.
 pub(crate) fn require_root(command: &str) -> Result<()> {
     if apt::is_root() {
         return Ok(());
     }
     bail!(
-        "{command} makes network namespaces and loads eBPF programs, which only root may. Run:\n  \
-         sudo --preserve-env=PATH,HOME,RUSTUP_HOME,CARGO_HOME {command}"
+        "{command} requires root to create network namespaces and load eBPF programs. Run:\n  sudo \
+         --preserve-env=PATH,HOME,RUSTUP_HOME,CARGO_HOME {command}"
     )
 }

@@ -1,4 +1,4 @@
-//! The sources of Rust's `core`, which is compiled for BPF with the programs.
+//! Installs rust-src, which is needed to compile `core` for the BPF target.
 
 use std::process::Command;
 
@@ -9,30 +9,30 @@ use crate::progress;
 use crate::toolchain;
 use crate::workspace::Workspace;
 
-/// A compiler with its sources from the distribution, where rustup's server is out of reach.
+/// Debian's compiler and its sources, as a fallback if rustup cannot download rust-src.
 const DEBIAN_RUST: [&str; 2] = ["rustc-web", "rust-web-src"];
 
-/// Makes sure that one compiler has its library sources; tries what changes least first.
+/// Ensures that a compiler has rust-src, trying the least invasive method first. Returns whether anything changed.
 ///
 /// # Errors
-/// None of the ways works.
+/// Fails if neither rustup nor apt can provide it.
 pub(crate) fn ensure(workspace: &Workspace, apt: &mut Apt) -> Result<bool> {
-    if is_there() {
+    if is_installed() {
         return Ok(false);
     }
     if find_program("rustup").is_some() {
-        eprintln!("set-up installs rust-src into the active Rust toolchain");
-        if add_component(workspace, None) && is_there() {
+        eprintln!("setup: installing rust-src for the active Rust toolchain");
+        if add_component(workspace, None) && is_installed() {
             return Ok(true);
         }
         if nightly_is_installed() {
-            eprintln!("set-up installs rust-src into the nightly Rust toolchain instead");
-            if add_component(workspace, Some("nightly")) && is_there() {
+            eprintln!("setup: installing rust-src for the nightly Rust toolchain instead");
+            if add_component(workspace, Some("nightly")) && is_installed() {
                 return Ok(true);
             }
         }
     }
-    eprintln!("set-up takes Debian's compiler for the eBPF programs instead");
+    eprintln!("setup: falling back to Debian's Rust compiler for the eBPF programs");
     apt.install(&DEBIAN_RUST.map(String::from))?;
     if let Err(missing) = toolchain::compiler() {
         let looked: Vec<String> = missing.watch().iter().map(|path| path.display().to_string()).collect();
@@ -41,7 +41,7 @@ pub(crate) fn ensure(workspace: &Workspace, apt: &mut Apt) -> Result<bool> {
     Ok(true)
 }
 
-fn is_there() -> bool {
+fn is_installed() -> bool {
     toolchain::compiler().is_ok()
 }
 

@@ -1,39 +1,39 @@
-//! What was built for one checkout serves the user's others: a copy lies in the cache directory.
+//! Shares installed tools between checkouts through the user's cache directory.
 //!
-//! Whoever takes it from there checks versions as if it had been built here, so an old copy does no harm.
+//! Setup checks the versions of restored tools as usual, so a stale cache is harmless.
 
 use std::path::{Path, PathBuf};
 use std::{env, fs, io};
 
 use crate::workspace::Workspace;
 
-/// `$XDG_CACHE_HOME/announcer`, usually ~/.cache/announcer; None: the user has no home.
+/// Returns `$XDG_CACHE_HOME/announcer`, usually ~/.cache/announcer, or `None` if the user has no home directory.
 fn cache() -> Option<PathBuf> {
     let of = |name: &str| env::var_os(name).map(PathBuf::from).filter(|dir| dir.is_absolute());
     Some(of("XDG_CACHE_HOME").or_else(|| Some(of("HOME")?.join(".cache")))?.join("announcer"))
 }
 
-/// Takes over what this checkout has nothing of yet.
+/// Restores from the cache each directory that this checkout lacks.
 pub(super) fn take(workspace: &Workspace) {
     let Some(cache) = cache() else { return };
     for (name, dir) in kept(workspace) {
         let copy = cache.join(name);
         if !dir.exists() && copy.is_dir() {
             match replace(&copy, &dir) {
-                Ok(()) => eprintln!("set-up takes {name} from {}", copy.display()),
-                Err(error) => eprintln!("cannot take {name} from {}: {error}; it is made anew", copy.display()),
+                Ok(()) => eprintln!("setup: restored {name} from {}", copy.display()),
+                Err(error) => eprintln!("cannot restore {name} from {}: {error}; reinstalling", copy.display()),
             }
         }
     }
 }
 
-/// Leaves a copy for others, where there is none or something `changed`.
+/// Saves each directory to the cache if it is not cached yet, or if setup `changed` anything.
 pub(super) fn keep(workspace: &Workspace, changed: bool) {
     let Some(cache) = cache() else { return };
     let is_due = |(name, dir): &(&str, PathBuf)| dir.is_dir() && (changed || !cache.join(name).exists());
     for (name, dir) in kept(workspace).into_iter().filter(is_due) {
         if let Err(error) = replace(&dir, &cache.join(name)) {
-            eprintln!("no copy of {name} is kept in {}: {error}", cache.display());
+            eprintln!("cannot cache {name} in {}: {error}", cache.display());
         }
     }
 }
@@ -42,7 +42,7 @@ fn kept(workspace: &Workspace) -> [(&'static str, PathBuf); 3] {
     [("tools", workspace.tools()), ("kube", workspace.kube()), ("kernels", workspace.kernels())]
 }
 
-/// Puts a copy of `from` in the place of `to`, whole or not at all.
+/// Replaces `to` with a copy of `from`, without ever leaving a partial copy there.
 fn replace(from: &Path, to: &Path) -> io::Result<()> {
     let new = to.with_extension(format!("new-{}", std::process::id()));
     let done = copy(from, &new).and_then(|()| {
@@ -52,7 +52,7 @@ fn replace(from: &Path, to: &Path) -> io::Result<()> {
         fs::rename(&new, to)
     });
     if done.is_err() {
-        // What is left of it is of no use; that it cannot be removed is no other error.
+        // Best-effort cleanup; the original error is the one to report.
         let _ = fs::remove_dir_all(&new);
     }
     done
@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_copy_takes_the_place_of_what_was_there_with_files_below_and_their_rights() {
+    fn replace_copies_recursively_and_preserves_permissions() {
         let dir = env::temp_dir().join(format!("announcer-shared-{}", std::process::id()));
         let (from, to) = (dir.join("from"), dir.join("to"));
         fs::create_dir_all(from.join("bin")).unwrap();
@@ -88,7 +88,7 @@ mod tests {
         let rights = |path: &Path| fs::metadata(path.join("bin/tool")).unwrap().permissions();
         assert_eq!(rights(&from), rights(&to));
         assert!(!to.join("old").exists());
-        assert_eq!(fs::read_dir(&dir).unwrap().count(), 2, "something is left beside it");
+        assert_eq!(fs::read_dir(&dir).unwrap().count(), 2, "a temporary directory was left behind");
         fs::remove_dir_all(dir).unwrap();
     }
 }

@@ -1,5 +1,5 @@
-//! Debian packages that are unpacked beside the lab's other programs and not installed: installed, their servers would run on
-//! this machine itself, at once and after every boot.
+//! Unpacks Debian packages into the target directory instead of installing them, which would start their daemons on the
+//! host.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -12,13 +12,13 @@ use super::apt::Apt;
 use crate::progress;
 use crate::workspace::Workspace;
 
-/// Programs that are unpacked together, with all that they need and this machine has not.
+/// A set of executables that are unpacked together with their missing dependencies.
 #[derive(Debug)]
 pub(crate) struct Unpacked {
-    /// Also the name of the directory.
+    /// Name of the set and of its directory.
     name: &'static str,
     packages: &'static [&'static str],
-    /// Each ends at once with `--version`, whether it knows that or not.
+    /// Each executable must exit immediately when run with `--version`, even if it does not support that flag.
     programs: &'static [&'static str],
     about: &'static str,
 }
@@ -27,7 +27,7 @@ pub(crate) struct Unpacked {
 pub(crate) const KNOT: Unpacked =
     Unpacked { name: "knot", packages: &["knot"], programs: &["knotd"], about: "knotd of Knot DNS" };
 
-/// What reads the metrics, and checks their form and the alert rules.
+/// Prometheus, which scrapes the metrics and validates them and the alert rules.
 pub(crate) const PROMETHEUS: Unpacked = Unpacked {
     name: "prometheus",
     packages: &["prometheus"],
@@ -35,7 +35,7 @@ pub(crate) const PROMETHEUS: Unpacked = Unpacked {
     about: "prometheus and promtool",
 };
 
-/// Where a release's image goes, and what brings it there.
+/// A container registry, and skopeo to push images to it.
 pub(crate) const REGISTRY: Unpacked = Unpacked {
     name: "registry",
     packages: &["docker-registry", "skopeo"],
@@ -43,15 +43,16 @@ pub(crate) const REGISTRY: Unpacked = Unpacked {
     about: "docker-registry and skopeo",
 };
 
-/// The language of Argo CD's health checks, in the version that it has.
+/// The Lua version that Argo CD uses for health checks.
 pub(crate) const LUA: Unpacked =
     Unpacked { name: "lua", packages: &["lua5.1"], programs: &["lua5.1"], about: "lua5.1" };
 
-/// What reads captures.
+/// tshark, which validates packet captures.
 pub(crate) const WIRESHARK: Unpacked =
     Unpacked { name: "wireshark", packages: &["tshark"], programs: &["tshark"], about: "tshark" };
 
-/// What opens the status page. Its program is apart from the others; what they have in /usr/bin only starts an installed one.
+/// A headless browser for the status page. The binary is in /usr/lib/chromium; the wrapper in /usr/bin works only if
+/// installed.
 pub(crate) const CHROMIUM: Unpacked = Unpacked {
     name: "chromium",
     packages: &["chromium-headless-shell"],
@@ -59,7 +60,7 @@ pub(crate) const CHROMIUM: Unpacked = Unpacked {
     about: "chromium-headless-shell",
 };
 
-/// Router advertisements and DHCP, as home routers and data centres have them.
+/// Router advertisement and DHCP daemons that are common in home routers and data centres.
 pub(crate) const ROUTERS: Unpacked = Unpacked {
     name: "routers",
     packages: &["radvd", "dnsmasq-base", "kea-dhcp4-server"],
@@ -67,7 +68,7 @@ pub(crate) const ROUTERS: Unpacked = Unpacked {
     about: "radvd, dnsmasq and kea-dhcp4",
 };
 
-/// BGP as routers speak it: FRR, which UniFi's gateways have, BIRD and GoBGP.
+/// BGP implementations: FRR (also used by UniFi gateways), BIRD and GoBGP.
 pub(crate) const BGP: Unpacked = Unpacked {
     name: "bgp",
     packages: &["frr", "bird2", "gobgpd"],
@@ -75,19 +76,19 @@ pub(crate) const BGP: Unpacked = Unpacked {
     about: "zebra, bgpd and bfdd of FRR, bird and birdc, gobgpd and gobgp",
 };
 
-/// A wall clock that jumps, for one process.
+/// faketime, which simulates wall clock jumps for one process.
 pub(crate) const CLOCK: Unpacked =
     Unpacked { name: "faketime", packages: &["faketime"], programs: &["faketime"], about: "faketime and its library" };
 
-/// What kubelets start containers with.
+/// The container runtime for the kubelets.
 pub(crate) const CONTAINERD: Unpacked = Unpacked {
     name: "containerd",
     packages: &["containerd", "containernetworking-plugins"],
     programs: &["containerd", "ctr", "runc"],
-    about: "containerd and ctr, runc, and beside them ../containerd/usr/lib/cni with CNI's plugins",
+    about: "containerd, ctr and runc (with the CNI plugins in ../containerd/usr/lib/cni)",
 };
 
-/// Starts the program with the others and the libraries that were unpacked with it, wherever the target directory lies.
+/// Relocatable wrapper script that runs an executable with the unpacked binaries and libraries in its search paths.
 const START: &str = r#"#!/bin/sh
 root=$(dirname "$0")/../ROOT
 for libraries in "$root"/usr/lib/*-linux-gnu "$root"/usr/lib/*-linux-gnu/frr "$root"/usr/lib/*-linux-gnu/pulseaudio "$root"/lib/*-linux-gnu; do
@@ -98,47 +99,48 @@ exec PROGRAM "$@"
 "#;
 
 impl Unpacked {
-    /// Makes sure that the programs are beside the lab's others.
+    /// Unpacks the packages and writes wrappers to target/kube/bin, unless working ones exist. Returns whether anything
+    /// changed.
     ///
     /// # Errors
-    /// The packages cannot be had, or a program does not start.
+    /// Fails if the packages cannot be downloaded or an executable does not run.
     pub(crate) fn ensure(&self, workspace: &Workspace, apt: &mut Apt) -> Result<bool> {
         let bin = workspace.kube().join("bin");
         if self.programs.iter().all(|program| starts(&bin.join(program))) {
             return Ok(false);
         }
         if !Path::new("/usr/bin/apt-get").exists() {
-            bail!("missing on this machine: {}. Put them, or links to them, into {}", self.about, bin.display());
+            bail!("missing dependencies: {}; copy or symlink them into {}", self.about, bin.display());
         }
         let root = workspace.kube().join(self.name);
-        eprintln!("set-up unpacks Debian's packages {} into {}", self.packages.join(", "), root.display());
-        // What an interrupted run left.
+        eprintln!("setup: unpacking Debian packages {} into {}", self.packages.join(", "), root.display());
+        // Remove leftovers from an interrupted run.
         let _ = fs::remove_dir_all(&root);
         let archives = root.join("archives");
         apt.download(self.packages, &archives)?;
         for entry in fs::read_dir(&archives).with_context(|| format!("cannot read {}", archives.display()))? {
             let package = entry.with_context(|| format!("cannot read {}", archives.display()))?.path();
             if package.extension().is_some_and(|ending| ending == "deb") {
-                progress::step("unpacking it", Command::new("dpkg-deb").arg("-x").arg(&package).arg(&root))?;
+                progress::step("unpacking the package", Command::new("dpkg-deb").arg("-x").arg(&package).arg(&root))?;
             }
         }
-        fs::create_dir_all(&bin).with_context(|| format!("cannot make {}", bin.display()))?;
+        fs::create_dir_all(&bin).with_context(|| format!("cannot create {}", bin.display()))?;
         for name in self.programs {
             let program = bin.join(name);
             fs::write(&program, START.replace("ROOT", self.name).replace("PROGRAM", name))
                 .and_then(|()| fs::set_permissions(&program, fs::Permissions::from_mode(0o755)))
                 .with_context(|| format!("cannot write {}", program.display()))?;
             if !starts(&program) {
-                bail!("{} was unpacked and does not start: run it with --version to see why", program.display());
+                bail!("cannot run {} after unpacking it; run it with --version to see the error", program.display());
             }
         }
         Ok(true)
     }
 }
 
-/// It does not when a library of the machine's own has gone since.
+/// Returns whether an executable runs. It does not if a host library that it needs was removed.
 fn starts(program: &Path) -> bool {
-    /// Shells and the dynamic linker report so that there is no such program, or no such library.
+    /// Shells and the dynamic linker exit with 126 or higher if an executable or library is missing.
     const NOT_STARTED: i32 = 126;
     let output = Command::new(program).arg("--version").output();
     output.is_ok_and(|output| output.status.code().is_some_and(|code| code < NOT_STARTED))

@@ -13,7 +13,7 @@ fn host(n: u8) -> ConflictingHost {
     ConflictingHost { mac: Mac([2, 0, 0, 0, 0, n]), node: "n1".to_owned(), link: "eth0".to_owned() }
 }
 
-/// A node that is to announce the VIP, on a LAN with other hosts, in steps of a millisecond.
+/// A simulated LAN with the announcing node and other hosts. Time advances in steps of 1 ms.
 #[derive(Default)]
 struct Lan {
     conflicts: Conflicts,
@@ -24,7 +24,7 @@ struct Lan {
     hosts: BTreeSet<u8>,
     /// The probe under way, and its end.
     probe: Option<(AddressQuery, u64)>,
-    /// When each probe began, and the host that it asked.
+    /// The start time and unicast target of each probe.
     probes: Vec<(u64, Option<u8>)>,
     /// Conflicts in the order in which they began and ended.
     events: Vec<String>,
@@ -78,7 +78,7 @@ impl Lan {
 }
 
 #[test]
-fn an_address_that_nobody_has_is_announced_after_one_probe() {
+fn unused_address_is_announced_after_one_probe() {
     let mut lan = Lan::default();
     lan.run_until(200);
     assert!(!lan.announced);
@@ -89,11 +89,11 @@ fn an_address_that_nobody_has_is_announced_after_one_probe() {
 }
 
 #[test]
-fn an_address_that_another_host_has_is_withheld_until_that_host_is_gone() {
+fn conflicting_address_is_withheld_until_other_host_leaves() {
     let mut lan = Lan { hosts: [9].into(), ..Lan::default() };
     lan.run_until(60_000);
     assert!(!lan.announced && lan.events == ["new 9"] && lan.record == Some(host(9)));
-    // Only the host itself is asked, every few seconds.
+    // Only the conflicting host is probed, every few seconds.
     assert!((10..=13).contains(&lan.probes.len()) && lan.probes[1..].iter().all(|(_, host)| *host == Some(9)));
     lan.hosts.clear();
     lan.run_until(68_000);
@@ -101,7 +101,7 @@ fn an_address_that_another_host_has_is_withheld_until_that_host_is_gone() {
 }
 
 #[test]
-fn a_conflict_about_an_announced_address_lasts_as_long_as_the_other_host_answers() {
+fn conflict_on_announced_vip_persists_while_other_host_replies() {
     let mut lan = Lan::default();
     lan.run_until(1_000);
     lan.hosts = [9].into();
@@ -115,7 +115,7 @@ fn a_conflict_about_an_announced_address_lasts_as_long_as_the_other_host_answers
 }
 
 #[test]
-fn of_several_hosts_one_is_named_at_a_time() {
+fn reports_one_conflicting_host_at_a_time() {
     let mut lan = Lan { hosts: [7, 8].into(), ..Lan::default() };
     lan.run_until(20_000);
     assert_eq!(lan.events, ["new 7"]);
@@ -125,7 +125,7 @@ fn of_several_hosts_one_is_named_at_a_time() {
 }
 
 #[test]
-fn a_restarted_agent_resumes_a_recorded_conflict_without_reporting_it_again() {
+fn restarted_agent_resumes_recorded_conflict_without_new_event() {
     let mut lan = Lan { hosts: [9].into(), record: Some(host(9)), ..Lan::default() };
     lan.run_until(10_000);
     assert!(!lan.announced && lan.events.is_empty() && lan.record == Some(host(9)));
@@ -135,7 +135,7 @@ fn a_restarted_agent_resumes_a_recorded_conflict_without_reporting_it_again() {
 }
 
 #[test]
-fn a_claim_of_an_address_that_is_not_checked_changes_nothing() {
+fn claim_for_untracked_address_is_ignored() {
     let mut conflicts = Conflicts::default();
     assert!(!conflicts.observe_claim(VIP, host(9), false, at(0)));
     assert_eq!((conflicts.conflicting_hosts().count(), conflicts.next_deadline(at(0))), (0, None));
@@ -146,7 +146,7 @@ fn a_claim_of_an_address_that_is_not_checked_changes_nothing() {
 }
 
 #[test]
-fn with_very_many_conflicts_hosts_are_probed_less_often() {
+fn probe_interval_grows_with_number_of_conflicts() {
     let mut conflicts = Conflicts::default();
     for n in 0..2_000_u32 {
         conflicts.observe_claim(IpAddr::from((0x0A00_0000 + n).to_be_bytes()), host(9), true, at(0));
@@ -159,9 +159,9 @@ fn with_very_many_conflicts_hosts_are_probed_less_often() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
-    /// Hosts come and go, each for a while.
+    /// Hosts join and leave the LAN at random times.
     #[test]
-    fn a_vip_is_never_first_announced_while_a_host_has_it_and_always_soon_after(
+    fn vip_is_withheld_during_conflict_and_announced_soon_after(
         stays in prop::collection::vec((0_u8..4, 50_u64..9_000), 1..12),
     ) {
         let mut lan = Lan::default();

@@ -1,4 +1,4 @@
-//! Whether routers know the way to an address, for statuses and `announcer explain`.
+//! Whether a VIP is advertised over BGP, for status conditions and `announcer explain`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,18 +14,18 @@ use crate::{
     state::{AdvertisedServices, BgpPeerConfig, ClusterState, Family, Liveness, NodeReport, ObjectName, Service},
 };
 
-/// What becomes of an address by BGP.
+/// The BGP advertisement state of a VIP.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum BgpAnnouncement {
-    /// No object asks for it.
+    /// No advertisement selects the VIP.
     Unwanted,
-    /// These nodes tell a router of it, as long as it has a ready pod.
+    /// The nodes that advertise the VIP while it has a ready endpoint.
     By(BTreeSet<String>),
-    /// No node has one. Why, with what to do about it.
+    /// No node has a usable session. Holds the cause and the remedy.
     Failing(String),
 }
 
-/// What becomes of an address with these Services, as the nodes report their sessions.
+/// Derives the BGP advertisement state of `vip`, which `services` share, from the sessions that the nodes report.
 #[must_use]
 pub fn announcement(state: &ClusterState, vip: IpAddr, services: &BTreeSet<ObjectName>) -> BgpAnnouncement {
     if state.bgp.clusters.is_empty() {
@@ -56,7 +56,9 @@ pub fn announcement(state: &ClusterState, vip: IpAddr, services: &BTreeSet<Objec
         for (node, report) in reports(state) {
             match report.bgp_sessions.get(session) {
                 Some(Some(error)) => {
-                    failing.get_or_insert_with(|| format!("{node} has no BGP session with {session}: {error}"));
+                    failing.get_or_insert_with(|| {
+                        format!("BGP session {session} on node {node} is not Established: {error}")
+                    });
                 }
                 Some(None) if report.bgp_missing_families.get(session) == Some(&Family::of(vip)) => {
                     failing.get_or_insert_with(|| missing_family(session, Family::of(vip)));
@@ -77,27 +79,26 @@ pub fn announcement(state: &ClusterState, vip: IpAddr, services: &BTreeSet<Objec
         }
         connected.extend(up);
     }
-    // Without ready pods no node advertises, and BGP is not to blame.
+    // Without ready endpoints no node advertises the VIP, but that is not a BGP failure.
     let nodes = if advertisers.is_empty() { connected } else { advertisers };
     if !nodes.is_empty() {
         return BgpAnnouncement::By(nodes.into_iter().map(str::to_owned).collect());
     }
-    BgpAnnouncement::Failing(
-        failing
-            .unwrap_or_else(|| "no node has a BGP session yet; `announcer status` says why if this lasts".to_owned()),
-    )
+    BgpAnnouncement::Failing(failing.unwrap_or_else(|| {
+        "no node has an Established BGP session yet; if this persists, run `announcer status`".to_owned()
+    }))
 }
 
-/// Why a router knows no routes of an IP family, and what to do about it.
+/// Returns the message for a session that cannot carry routes of `family`, including the remedy.
 #[must_use]
 pub fn missing_family(session: &str, family: Family) -> String {
     format!(
-        "the BGP session with {session} carries no {family} routes: activate that family for the nodes at the router, and give the nodes an address \
-         of it; or leave it out of `families` in the BGPPeerConfig"
+        "BGP session {session} carries no {family} routes; activate the address family on the router and give the \
+         nodes an {family} address, or remove it from `families` in the BGPPeerConfig"
     )
 }
 
-/// What nodes report whose agents are there, or about to be back. Others' heartbeats still tell of their sessions.
+/// Returns the reports of nodes whose agent is running or restarting. Other nodes' heartbeats list stale sessions.
 pub(crate) fn reports(state: &ClusterState) -> impl Iterator<Item = (&String, &NodeReport)> {
     let is_alive = |name: &str| match state.datapath_of(name).liveness {
         Liveness::Unknown => state.nodes.get(name).is_some_and(|node| node.ready),
@@ -107,7 +108,7 @@ pub(crate) fn reports(state: &ClusterState) -> impl Iterator<Item = (&String, &N
     reports.filter(move |(node, report)| is_alive(node) && !report.leaving)
 }
 
-/// The entries by which a router that is spoken to by `config` is told of the address, each with the Service that it selects.
+/// Returns the advertisement entries that select `vip` for a peer with `config`, each with the selected Service.
 fn entries<'s>(
     state: &'s ClusterState,
     config: &BgpPeerConfig,

@@ -1,7 +1,7 @@
-//! BGP: which routers this node speaks to, and which routes it advertises to each.
+//! BGP planning: this node's peers, and the routes to advertise to each.
 //!
-//! Every node forwards alike, so a router may send a packet to any of them: connections outlive a change of its routes. A
-//! route says that this node's datapath serves the address and that a ready endpoint exists somewhere.
+//! All nodes forward identically, so a router may use any of them as an ECMP next hop, and connections survive route
+//! changes. A node advertises a VIP when its datapath serves the VIP and a ready endpoint exists on any node.
 
 mod announcement;
 mod peer_address;
@@ -30,65 +30,66 @@ use crate::{
     },
 };
 
-/// A route to a lone node lasts through an agent's upgrade, since nobody else serves meanwhile.
+/// Graceful restart time for a VIP's only advertiser. It covers an agent upgrade, since no other node can serve the
+/// VIP.
 const LONE_RESTART_SECONDS: u16 = 120;
-/// A router keeps a node that dies during its agent's restart for this long.
+/// Default graceful restart time. A node that fails during an agent restart remains a next hop for this long.
 const RESTART_SECONDS: u16 = 15;
 
-/// What it means if no router asks a node that is to answer BFD.
-pub const BFD_UNUSED: &str = "BFD is enabled and no router asks, so a dead node stays in the routes for the hold time: switch BFD on for \
-                              the nodes at the router, and allow UDP port 3784";
+/// The warning for a node that has BFD enabled but receives no BFD packets.
+pub const BFD_UNUSED: &str = "BFD is enabled but no peer sends BFD packets, so a failed node remains a next hop until the hold timer \
+     expires; enable BFD for the nodes on the router and allow UDP port 3784";
 
-/// The link from which a node's own routing daemon takes addresses.
+/// The interface from which a routing daemon on the node redistributes VIPs.
 pub const HOST_LINK: &str = "announcer0";
 
-/// What this node tells routers.
+/// The desired BGP sessions and routes of this node.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct BgpPlan {
-    /// By `object/instance/peer`.
+    /// Sessions, keyed by `object/instance/peer`.
     pub sessions: BTreeMap<String, Session>,
-    /// Why there are no sessions with some peers, and what to do about it.
+    /// Configuration problems, each with its remedy.
     pub problems: Vec<String>,
-    /// The same of each session that cannot begin.
+    /// The cause for each session that cannot be opened, keyed by session name.
     pub refused: BTreeMap<String, String>,
-    /// Peers for which there is no session only because something is missing now, such as the default route. A session that
-    /// there is goes on, and the router is told these routes.
+    /// Routes for peers whose settings cannot be resolved at the moment, for example without a default route. An
+    /// existing session stays up and advertises these routes.
     pub unresolved: BTreeMap<String, Routes>,
-    /// None: no object asks for the link.
+    /// `None` if no BGPClusterConfig sets `addressesOnLink`.
     pub host_link: Option<HostLinkPlan>,
-    /// This node can serve. While it cannot, it begins no session: the router would drop the routes that it knows from an
-    /// earlier run of the agent.
+    /// Whether this node can serve traffic. Until it can, it opens no session, because the peer would flush the stale
+    /// routes that it retains from the previous agent run.
     pub is_able: bool,
 }
 
-/// What shall be on [`HOST_LINK`].
+/// The desired state of [`HOST_LINK`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HostLinkPlan {
-    /// What stands for it among the sessions, for each object that asks for it: `object/announcer0`.
+    /// Pseudo-session names (`object/announcer0`), one for each object that sets `addressesOnLink`.
     pub names: BTreeSet<String>,
     pub addresses: BTreeSet<IpAddr>,
 }
 
-/// A session with a router, and what it is told.
+/// A BGP session and the routes to advertise on it.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Session {
     pub settings: SessionSettings,
     pub routes: Routes,
 }
 
-/// Another value needs another session.
+/// Session parameters. Changing any of them resets the session.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SessionSettings {
     pub router_id: Ipv4Addr,
     pub local_asn: u32,
-    /// None: whatever the router says.
+    /// `None` accepts any peer AS.
     pub peer_asn: Option<u32>,
     pub address: IpAddr,
-    /// The link's index, for a link-local address.
+    /// The interface index, for a link-local peer address.
     pub scope: u32,
     pub port: u16,
     pub source: Option<IpAddr>,
-    /// The name of the password.
+    /// The name of the file that holds the TCP MD5 password.
     pub password: Option<String>,
     pub connect_retry: u32,
     pub hold_time: u16,
@@ -98,34 +99,33 @@ pub struct SessionSettings {
 }
 
 impl SessionSettings {
-    /// What tells routers apart.
+    /// Returns the key that identifies the peer: its address and scope ID.
     #[must_use]
     pub const fn router(&self) -> (IpAddr, u32) {
         (self.address, self.scope)
     }
 }
 
-/// The routes that a router is told, and where they lead.
+/// The routes to advertise to a peer, and their candidate next hops.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Routes {
     pub prefixes: BTreeMap<IpNet, RouteAttributes>,
-    /// The addresses of each served link. A route leads to the link by which the session leaves.
+    /// The addresses of each served interface. Next hops are taken from the interface that the session uses.
     pub links: Vec<Vec<IpNet>>,
-    /// Seconds for which the router keeps the routes of an agent that restarts, as it is told when the next session begins. None: it
-    /// does not keep them.
+    /// Graceful restart time in seconds (RFC 4724), sent in the next OPEN. `None` disables graceful restart.
     pub restart_time: Option<u16>,
 }
 
 impl BgpPlan {
-    /// What the router of this session is told, if there is one.
+    /// Returns the routes to advertise on `session`, if it is configured.
     #[must_use]
     pub fn routes(&self, session: &str) -> Option<&Routes> {
         self.sessions.get(session).map(|session| &session.routes).or_else(|| self.unresolved.get(session))
     }
 }
 
-/// Decides what this node tells which routers. None: not all objects are known yet, so nothing may change. `cilium_first`: see
-/// [`ElectionSettings`](crate::election::ElectionSettings::cilium_first).
+/// Computes this node's sessions and routes. Returns `None` until all BGP objects are listed; nothing may change before
+/// then. For `cilium_first`, see [`ElectionSettings`](crate::election::ElectionSettings::cilium_first).
 #[must_use]
 pub fn plan(state: &ClusterState, forwarding: &Forwarding, cilium_first: bool, now: Moment) -> Option<BgpPlan> {
     let is_ciliums = |name: &&String| names::cilium_name(name).is_some();
@@ -162,19 +162,19 @@ pub fn plan(state: &ClusterState, forwarding: &Forwarding, cilium_first: bool, n
     Some(planner.plan)
 }
 
-/// What the sessions of this node have in common, and the plan as far as it is made.
+/// The inputs shared by this node's sessions, and the plan under construction.
 struct Planner<'s> {
     state: &'s ClusterState,
     now: Moment,
     served: ServedAddresses<'s>,
     /// See [`Routes::links`].
     links: Vec<Vec<IpNet>>,
-    /// How many nodes have sessions, now or soon. Those that cannot serve yet count, too: a router hears only once for how long to keep
-    /// the routes of an agent that restarts.
+    /// Number of nodes selected for BGP. Includes nodes that cannot serve yet, because the graceful restart time is
+    /// sent only once, in the OPEN.
     nodes: usize,
-    /// No other node can serve, and this one is leaving or not ready: what its datapath serves is better than nothing.
+    /// This node is leaving or not ready, but no other node can serve, so it keeps advertising as a last resort.
     is_last: bool,
-    /// The session with each router. Several links may have a router with the same link-local address.
+    /// The session name for each peer. Peers on different interfaces may have the same link-local address.
     routers: BTreeMap<(IpAddr, u32), String>,
     plan: BgpPlan,
 }
@@ -200,14 +200,14 @@ impl Planner<'_> {
             match session {
                 Ok(session) => drop(self.plan.sessions.insert(name, session)),
                 Err(problem) => {
-                    self.plan.problems.push(format!("no BGP session can begin with {name}: {problem}"));
+                    self.plan.problems.push(format!("cannot open BGP session {name}: {problem}"));
                     self.plan.refused.insert(name, problem);
                 }
             }
         }
     }
 
-    /// The node's own daemon gets what routers would be told.
+    /// Plans the VIPs on [`HOST_LINK`]: the same ones that would be advertised to a peer.
     fn add_host_link(&mut self, clusters: &[(&String, &BgpClusterConfig)]) {
         let clusters: Vec<_> = clusters.iter().filter(|(_, cluster)| cluster.addresses_on_link).collect();
         if clusters.is_empty() {
@@ -232,7 +232,7 @@ impl Planner<'_> {
         Routes { prefixes, links: self.links.clone(), restart_time: restart_time(config, is_alone) }
     }
 
-    /// The error says what to do.
+    /// Builds one session. Fails if its settings cannot be resolved or the peer already has a session.
     fn session(
         &mut self,
         name: &str,
@@ -245,12 +245,14 @@ impl Planner<'_> {
         })?;
         if let Some(link) = peer_address::unserved_link(self.state, settings.source.unwrap_or(settings.address)) {
             self.plan.problems.push(format!(
-                "BGP: {name} sends clients to link {link}, which announcer does not serve: add it to --interface (ANNOUNCER_INTERFACE)"
+                "BGP: traffic from peer {name} arrives on interface {link}, which announcer does not serve; add \
+                 it to --interface (ANNOUNCER_INTERFACE)"
             ));
         }
         match self.routers.entry(settings.router()) {
             Entry::Occupied(other) => Err(format!(
-                "{} is the router of {} already, and takes one session from a node: remove one of them",
+                "peer {} is already used by session {}, and a router accepts only one session per node; remove \
+                 one of the two",
                 settings.address,
                 other.get()
             )),
@@ -262,7 +264,7 @@ impl Planner<'_> {
     }
 }
 
-/// The routers that this node is to answer by BFD, if they ask. None: not all objects are known yet.
+/// Returns the peers whose BFD packets this node answers, or `None` until all BGP objects are listed.
 #[must_use]
 pub fn bfd_routers(state: &ClusterState) -> Option<BTreeSet<IpAddr>> {
     let node = state.nodes.get(&state.node_name).filter(|_| state.knows_bgp())?;
@@ -273,7 +275,7 @@ pub fn bfd_routers(state: &ClusterState) -> Option<BTreeSet<IpAddr>> {
     Some(routers.filter_map(|(_, peer)| Some(peer_address::find(state, &peer.address).ok()?.0)).collect())
 }
 
-/// How to speak to a peer of the object `cluster`. The error says what to do.
+/// Resolves the BGPPeerConfig of a peer in the object `cluster`. Fails if it is missing or invalid.
 pub(crate) fn config<'s>(
     state: &'s ClusterState,
     cluster: &str,
@@ -283,15 +285,14 @@ pub(crate) fn config<'s>(
     let Some(name) = &peer.config else { return Ok(default) };
     let prefix = if names::cilium_name(cluster).is_some() { names::CILIUM_PREFIX } else { "" };
     let config = state.bgp.peers.get(&format!("{prefix}{name}"));
-    let config =
-        config.ok_or_else(|| format!("there is no peer configuration {name}: create it, or correct peerConfigRef"))?;
+    let config = config.ok_or_else(|| format!("BGPPeerConfig {name} not found; create it or correct peerConfigRef"))?;
     match config.errors.first() {
-        Some(error) => Err(format!("peer configuration {name}: {error}")),
+        Some(error) => Err(format!("BGPPeerConfig {name} is invalid: {error}")),
         None => Ok(config),
     }
 }
 
-/// `is_alone`: no other node tells the router of some address.
+/// Returns the graceful restart time in seconds. `is_alone`: this node is the only advertiser of some VIP.
 fn restart_time(config: &BgpPeerConfig, is_alone: bool) -> Option<u16> {
     match config.graceful_restart {
         GracefulRestart::Off => None,
@@ -321,7 +322,8 @@ fn settings(state: &ClusterState, peer: &BgpPeer, config: &BgpPeerConfig) -> Res
     })
 }
 
-/// The node's first IPv4 address; without one, a number made of its name (RFC 6286 asks only that it is unique in its AS).
+/// Returns the BGP Identifier: the node's first IPv4 address, or a hash of its name if it has none. RFC 6286 only
+/// requires uniqueness within the AS.
 fn router_id(state: &ClusterState) -> Ipv4Addr {
     let node = state.nodes.get(&state.node_name).into_iter().flat_map(|node| node.addresses.iter().copied());
     let links = state.links.values().flat_map(|link| link.addresses.iter().map(IpNet::addr));

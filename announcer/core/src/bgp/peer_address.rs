@@ -1,14 +1,15 @@
-//! Where a router is.
+//! Resolves peer and source addresses.
 
 use std::net::IpAddr;
 
 use crate::state::{BgpPeerAddress, ClusterState, Family, Link};
 
-/// A router's address, and the index of the link that a link-local one needs (else 0). The error says what to do.
+/// Returns the peer's address and scope ID (the interface index for a link-local address, otherwise 0). Fails if the
+/// interface, default route or Router Advertisement that it depends on is missing.
 pub(super) fn find(state: &ClusterState, address: &BgpPeerAddress) -> Result<(IpAddr, u32), String> {
     match address {
         BgpPeerAddress::Ip { ip, link: None } if is_link_local(*ip) => {
-            Err(format!("{ip} is a link-local address: name the link in peerInterface"))
+            Err(format!("peer address {ip} is link-local; set peerInterface"))
         }
         BgpPeerAddress::Ip { ip, link: Some(name) } if is_link_local(*ip) => Ok((*ip, link(state, name)?.index)),
         BgpPeerAddress::Ip { ip, .. } => Ok((*ip, 0)),
@@ -21,15 +22,15 @@ pub(super) fn find(state: &ClusterState, address: &BgpPeerAddress) -> Result<(Ip
     }
 }
 
-/// This node's address on a link of any kind, such as `lo`.
+/// Returns this node's address on the named interface, which may be of any type, including `lo`.
 pub(super) fn of_link(state: &ClusterState, name: &str, family: Family) -> Result<IpAddr, String> {
     let mut addresses = state.link_addresses.get(name).into_iter().flatten().copied();
     addresses.find(|ip| Family::of(*ip) == family).ok_or_else(|| {
-        format!("this node has no link {name} with an {family} address: correct transport.sourceInterface")
+        format!("this node has no interface {name} with an {family} address; check transport.sourceInterface")
     })
 }
 
-/// The link without announcer's programs whose network has this address, unless a served one has it too.
+/// Returns the unserved interface whose subnet contains `ip`, unless a served interface is on that subnet too.
 pub(super) fn unserved_link(state: &ClusterState, ip: IpAddr) -> Option<&String> {
     let has = |link: &&Link| !is_link_local(ip) && link.addresses.iter().any(|net| net.contains(&ip));
     let is_served = state.links.values().any(|link| has(&link));
@@ -42,7 +43,7 @@ fn is_link_local(ip: IpAddr) -> bool {
 
 fn link<'s>(state: &'s ClusterState, name: &str) -> Result<&'s Link, String> {
     let link = state.links.get(name).or_else(|| state.other_links.get(name));
-    link.ok_or_else(|| format!("this node has no link {name} that is up: correct the name, or select other nodes"))
+    link.ok_or_else(|| format!("interface {name} is missing or down on this node; check the name and the nodeSelector"))
 }
 
 fn default_route(state: &ClusterState, family: Family) -> Result<(&Link, IpAddr), String> {
@@ -50,16 +51,16 @@ fn default_route(state: &ClusterState, family: Family) -> Result<(&Link, IpAddr)
     let mut routes = links.filter_map(|link| Some((link, link.gateway(family)?)));
     routes
         .next()
-        .ok_or_else(|| format!("this node has no {family} default route: give the router's address in peerAddress"))
+        .ok_or_else(|| format!("this node has no {family} default route to discover the peer from; set peerAddress"))
 }
 
-/// The router that has advertised itself on a link (RFC 4861).
+/// Returns the router discovered from Router Advertisements on an interface (RFC 4861).
 fn neighbour(state: &ClusterState, link: &Link) -> Result<(IpAddr, u32), String> {
     let by_route = link.gateways.iter().map(|(_, ip)| *ip).find(|ip| is_link_local(*ip));
-    let router = by_route.or_else(|| state.heard_routers.get(&link.index).copied().map(IpAddr::V6));
+    let router = by_route.or_else(|| state.discovered_routers.get(&link.index).copied().map(IpAddr::V6));
     let router = router.ok_or_else(|| {
         format!(
-            "no router advertises itself on link {}: switch router advertisements on there, or give its address in \
+            "no Router Advertisement received on interface {}; enable Router Advertisements on the router, or set \
              peerAddress and peerInterface",
             link.name
         )

@@ -1,4 +1,4 @@
-//! Which addresses are advertised by which nodes.
+//! Selects which nodes advertise which VIPs.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -16,7 +16,7 @@ use crate::{
     },
 };
 
-/// The nodes that have sessions by some objects and can serve.
+/// The nodes that match a set of node selectors and can serve traffic.
 #[derive(Clone)]
 pub(super) struct Advertisers<'s> {
     me: &'s str,
@@ -39,7 +39,7 @@ impl<'s> Advertisers<'s> {
         self.nodes.insert(self.me);
     }
 
-    /// Those that report to have this session. If none does, sessions are only beginning, and all count.
+    /// Returns the nodes that report `session` as Established, or all nodes if none does yet.
     pub(super) fn connected(&self, state: &ClusterState, session: &str) -> Self {
         let is_connected = |node: &&&str| {
             let report = state.heartbeats.get(**node).map(|heartbeat| &heartbeat.report);
@@ -49,7 +49,7 @@ impl<'s> Advertisers<'s> {
         if nodes.is_empty() { self.clone() } else { Self { me: self.me, nodes } }
     }
 
-    /// Whether this node is one of those that advertise an address.
+    /// Whether this node is among the advertisers of `address`.
     fn include_me(&self, address: &ServedAddress<'_>, services: &AdvertisedServices) -> bool {
         let may = |node: &&&str| {
             (!services.only_with_endpoints || address.nodes.contains(**node))
@@ -62,7 +62,7 @@ impl<'s> Advertisers<'s> {
     }
 }
 
-/// Those of `nodes` that advertise an address by an entry: as many as it asks for, spread over the addresses by rank.
+/// Selects up to `maxNodes` advertisers for `ip`. Rendezvous hashing spreads the VIPs over the nodes.
 pub(super) fn chosen<'n>(
     nodes: impl Iterator<Item = &'n str>,
     ip: IpAddr,
@@ -73,15 +73,15 @@ pub(super) fn chosen<'n>(
     ranks.into_iter().take(entry.max_nodes.unwrap_or(usize::MAX)).map(|(_, node)| node)
 }
 
-/// An address with a Service that has ready endpoints.
+/// A VIP and one of its Services that has ready endpoints.
 struct ServedAddress<'s> {
     ip: IpAddr,
     name: &'s ObjectName,
     service: &'s Service,
     labels: BTreeMap<String, String>,
-    /// The nodes with its endpoints.
+    /// The nodes that host the Service's endpoints.
     nodes: BTreeSet<NodeName>,
-    /// Other nodes' kernels drop packets for it. None: any node serves it.
+    /// The only nodes whose kernel accepts packets for the VIP. `None` means every node.
     only_by: Option<BTreeSet<&'s str>>,
 }
 
@@ -115,7 +115,7 @@ impl<'s> ServedAddresses<'s> {
         Self(served)
     }
 
-    /// The routes for a router that is spoken to by `config`.
+    /// Returns the routes to advertise to a peer with `config`.
     pub(super) fn routes(
         &self,
         objects: &BgpObjects,
@@ -129,8 +129,8 @@ impl<'s> ServedAddresses<'s> {
         routes
     }
 
-    /// Whether this node alone may tell such a router of some address. Which nodes have pods is taken as it is now, though a router hears only
-    /// when a session begins for how long to keep its routes.
+    /// Whether this node may be the only advertiser of some VIP to a peer with `config`. Uses the current pod
+    /// placement, although the restart time is sent only when a session opens.
     pub(super) fn has_lone_advertiser(
         &self,
         objects: &BgpObjects,
@@ -147,14 +147,14 @@ impl<'s> ServedAddresses<'s> {
                 .any(|(entry, address)| entry.only_with_endpoints && address.nodes.len() == 1)
     }
 
-    /// All addresses that are advertised, one by one.
+    /// Returns all advertised VIPs, without aggregation.
     pub(super) fn addresses(&self, objects: &BgpObjects, advertisers: &Advertisers<'_>) -> BTreeSet<IpAddr> {
         let config = BgpPeerConfig::default();
         let addresses = self.advertised(objects, &config, advertisers).map(|(_, address)| address.ip);
         addresses.collect()
     }
 
-    /// The addresses that this node advertises by `config`, with each entry that asks for it.
+    /// Returns the VIPs that this node advertises under `config`, once for each entry that selects them.
     fn advertised<'a>(
         &'a self,
         objects: &'a BgpObjects,
@@ -188,14 +188,14 @@ pub(super) fn selects(
     is_wanted && entry.selector.as_ref().is_some_and(|selector| selector.matches(labels))
 }
 
-/// The address itself, or the network to which it is summed up.
+/// Returns the host prefix for `ip`, or its aggregate if aggregation is configured.
 fn prefix(ip: IpAddr, services: &AdvertisedServices) -> IpNet {
     let length = services.aggregation.get(&Family::of(ip));
     length.and_then(|length| IpNet::new(ip, *length).ok()).map_or_else(|| IpNet::from(ip), |net| net.trunc())
 }
 
 impl RouteAttributes {
-    /// Joins what two advertisements say of one route.
+    /// Merges the attributes that another advertisement sets on the same route.
     fn add(&mut self, other: &Self) {
         self.communities.extend(&other.communities);
         self.large_communities.extend(&other.large_communities);

@@ -23,7 +23,8 @@ fn labels(text: &str) -> BTreeMap<String, String> {
     [("app".to_owned(), text.to_owned())].into()
 }
 
-/// What node `me` of three knows. Service s1 has the address 10.9.0.1 and a pod on node n1, and so on up to `services`.
+/// Builds the state of node `me` in a three-node cluster. Service s1 has VIP 10.9.0.1 and a pod on n1, and so on up to
+/// `services`.
 fn cluster(me: &str, services: u8) -> (ClusterState, Forwarding) {
     let mut state = ClusterState::new(me);
     for n in 1..=3_u8 {
@@ -87,7 +88,7 @@ fn prefixes((state, forwarding): &(ClusterState, Forwarding)) -> Vec<String> {
 }
 
 #[test]
-fn a_router_is_told_of_every_address_that_a_pod_serves() {
+fn advertises_every_vip_with_ready_endpoints() {
     let mut cluster = cluster("n2", 2);
     assert_eq!(prefixes(&cluster), ["10.9.0.1/32", "10.9.0.2/32"]);
     let first = cluster.1.services.values_mut().next().unwrap();
@@ -99,7 +100,7 @@ fn a_router_is_told_of_every_address_that_a_pod_serves() {
 }
 
 #[test]
-fn nothing_changes_while_an_object_may_be_missing_and_a_node_that_leaves_takes_its_routes_back() {
+fn plan_waits_for_all_objects_and_leaving_node_withdraws_routes() {
     let (mut state, forwarding) = cluster("n1", 1);
     state.inputs.listed_kinds.remove(&Kind::BgpAdvertisements);
     assert_eq!(plan(&state, &forwarding, false, NOW), None);
@@ -110,7 +111,7 @@ fn nothing_changes_while_an_object_may_be_missing_and_a_node_that_leaves_takes_i
 }
 
 #[test]
-fn a_node_that_leaves_as_the_last_one_keeps_its_routes() {
+fn last_node_keeps_advertising_while_leaving() {
     let (mut state, forwarding) = cluster("n1", 1);
     state.heartbeats.retain(|name, _| name == "n1");
     state.heartbeats.get_mut("n1").unwrap().report.leaving = true;
@@ -119,7 +120,7 @@ fn a_node_that_leaves_as_the_last_one_keeps_its_routes() {
 }
 
 #[test]
-fn a_node_with_a_router_of_its_own_takes_its_routes_back_when_others_serve() {
+fn leaving_node_with_dedicated_peer_withdraws_routes_if_others_serve() {
     let (mut state, forwarding) = cluster("n1", 1);
     let selects = |node: &str| Selector { match_labels: labels(node), ..Selector::default() };
     for node in ["n1", "n2", "n3"] {
@@ -134,7 +135,7 @@ fn a_node_with_a_router_of_its_own_takes_its_routes_back_when_others_serve() {
 }
 
 #[test]
-fn of_many_nodes_those_with_a_session_are_chosen() {
+fn max_nodes_selects_only_nodes_with_established_session() {
     let mut advertised = 0;
     for node in ["n1", "n2"] {
         let mut cluster = cluster(node, 30);
@@ -149,7 +150,7 @@ fn of_many_nodes_those_with_a_session_are_chosen() {
 }
 
 #[test]
-fn a_service_of_the_kernel_path_is_advertised_wherever_the_kernel_serves_it() {
+fn kernel_path_service_is_advertised_when_it_has_ready_endpoint() {
     let (mut state, mut forwarding) = cluster("n1", 1);
     let first = forwarding.services.values_mut().next().unwrap();
     let kernel_path = Some(KernelPath::NoNode);
@@ -172,7 +173,7 @@ fn a_service_of_the_kernel_path_is_advertised_wherever_the_kernel_serves_it() {
 }
 
 #[test]
-fn services_are_selected_by_label_and_summed_up_to_a_network() {
+fn advertisement_selects_services_by_label_and_aggregates_prefixes() {
     let mut cluster = cluster("n1", 3);
     let selector = Selector { match_labels: labels("s2"), ..Selector::default() };
     let mut services = AdvertisedServices { selector: Some(selector), load_balancer_ips: true, ..Default::default() };
@@ -187,7 +188,7 @@ fn services_are_selected_by_label_and_summed_up_to_a_network() {
 }
 
 #[test]
-fn as_many_nodes_as_asked_for_advertise_an_address_and_only_those_with_endpoints_if_asked() {
+fn max_nodes_and_only_with_endpoints_limit_advertisers() {
     let advertised = |change: fn(&mut AdvertisedServices)| {
         let mut nodes: BTreeMap<String, Vec<u8>> = BTreeMap::new();
         for node in 1..=3 {
@@ -205,7 +206,7 @@ fn as_many_nodes_as_asked_for_advertise_an_address_and_only_those_with_endpoints
 }
 
 #[test]
-fn a_peer_is_found_by_the_default_route_or_by_its_link_and_what_is_missing_is_named() {
+fn discovers_peer_from_default_route_or_interface() {
     let find = |address: BgpPeerAddress| {
         let (mut state, forwarding) = cluster("n1", 1);
         state.bgp.clusters.get_mut("home").unwrap().peers[0].address = address;
@@ -218,13 +219,13 @@ fn a_peer_is_found_by_the_default_route_or_by_its_link_and_what_is_missing_is_na
     assert_eq!(find(BgpPeerAddress::DefaultGateway(Family::V6)), Ok(router));
     assert_eq!(find(BgpPeerAddress::Link("eth0".to_owned())), Ok(router));
     assert_eq!(find(BgpPeerAddress::LinkOfDefaultRoute(Family::V4)), Ok(router));
-    assert!(find(BgpPeerAddress::Link("eth9".to_owned())).unwrap_err().contains("no link eth9"));
+    assert!(find(BgpPeerAddress::Link("eth9".to_owned())).unwrap_err().contains("eth9"));
     let lacks_link = BgpPeerAddress::Ip { ip: router.0, link: None };
     assert!(find(lacks_link).unwrap_err().contains("peerInterface"));
 }
 
 #[test]
-fn a_router_gets_one_session_and_a_missing_configuration_is_named() {
+fn reports_duplicate_peer_and_missing_peer_config() {
     let (mut state, forwarding) = cluster("n1", 1);
     let home = state.bgp.clusters.get_mut("home").unwrap();
     let again = BgpPeer { name: "main/again".to_owned(), ..home.peers[0].clone() };
@@ -233,13 +234,13 @@ fn a_router_gets_one_session_and_a_missing_configuration_is_named() {
     home.peers.extend([again, unknown]);
     let plan = plan(&state, &forwarding, false, NOW).unwrap();
     assert_eq!(plan.sessions.len(), 1);
-    assert!(plan.problems[0].contains("is the router of home/main/router already"), "{:?}", plan.problems);
+    assert!(plan.problems[0].contains("home/main/router"), "{:?}", plan.problems);
     assert_eq!(plan.refused.keys().collect::<Vec<_>>(), ["home/main/again", "home/main/other"]);
-    assert!(plan.problems[1].contains("no peer configuration fast"), "{:?}", plan.problems);
+    assert!(plan.problems[1].contains("BGPPeerConfig fast"), "{:?}", plan.problems);
 }
 
 #[test]
-fn routers_on_two_links_may_have_the_same_link_local_address() {
+fn peers_on_different_interfaces_may_share_link_local_address() {
     let (mut state, forwarding) = cluster("n1", 1);
     let second = Link { name: "eth1".to_owned(), index: 3, ..state.links["eth0"].clone() };
     state.links.insert(second.name.clone(), second);
@@ -255,7 +256,7 @@ fn routers_on_two_links_may_have_the_same_link_local_address() {
 }
 
 #[test]
-fn a_lone_node_is_given_time_for_an_upgrade_and_the_first_of_several_is_not() {
+fn long_restart_time_applies_only_when_single_node_is_selected() {
     let (mut state, forwarding) = cluster("n1", 1);
     let restart_time = |state: &ClusterState| {
         plan(state, &forwarding, false, NOW).unwrap().sessions["home/main/router"].routes.restart_time
@@ -272,7 +273,7 @@ fn a_lone_node_is_given_time_for_an_upgrade_and_the_first_of_several_is_not() {
 }
 
 #[test]
-fn a_nodes_own_daemon_finds_each_address_that_the_node_serves_on_a_link() {
+fn addresses_on_link_exports_every_served_vip() {
     let (mut state, forwarding) = cluster("n1", 2);
     let link = |state: &ClusterState| plan(state, &forwarding, false, NOW).unwrap().host_link;
     assert_eq!(link(&state), None);
@@ -285,14 +286,16 @@ fn a_nodes_own_daemon_finds_each_address_that_the_node_serves_on_a_link() {
     assert_eq!(link(&state), Some(HostLinkPlan { names: names.clone(), addresses }));
     assert_eq!(
         announcement(&state, vip(1), &[service("s1")].into()),
-        BgpAnnouncement::Failing("no node has a BGP session yet; `announcer status` says why if this lasts".to_owned())
+        BgpAnnouncement::Failing(
+            "no node has an Established BGP session yet; if this persists, run `announcer status`".to_owned()
+        )
     );
     state.heartbeats.get_mut("n1").unwrap().report.leaving = true;
     assert_eq!(link(&state), Some(HostLinkPlan { names, addresses: BTreeSet::new() }));
 }
 
 #[test]
-fn a_node_that_alone_advertises_an_address_is_given_time_for_an_upgrade() {
+fn sole_advertiser_of_vip_gets_long_restart_time() {
     let restart_time = |me: &str, change: fn(&mut AdvertisedServices)| {
         let (mut state, forwarding) = cluster(me, 1);
         change(&mut state.bgp.advertisements.get_mut("services").unwrap().services[0]);
@@ -304,7 +307,7 @@ fn a_node_that_alone_advertises_an_address_is_given_time_for_an_upgrade() {
 }
 
 #[test]
-fn ciliums_objects_count_only_while_its_own_speaker_is_off() {
+fn cilium_objects_apply_only_while_cilium_bgp_is_disabled() {
     let (mut state, forwarding) = cluster("n1", 1);
     let home = state.bgp.clusters.remove("home").unwrap();
     state.bgp.clusters.insert(format!("{}home", names::CILIUM_PREFIX), home);
@@ -317,7 +320,7 @@ fn ciliums_objects_count_only_while_its_own_speaker_is_off() {
 }
 
 #[test]
-fn a_session_comes_from_any_link_and_one_without_the_programs_is_named() {
+fn source_interface_is_resolved_and_reported_if_unserved() {
     let (mut state, forwarding) = cluster("n1", 1);
     let storage = Link { name: "eth1".to_owned(), addresses: vec!["10.26.0.1/24".parse().unwrap()], ..Link::default() };
     state.other_links.insert(storage.name.clone(), storage);
@@ -333,12 +336,12 @@ fn a_session_comes_from_any_link_and_one_without_the_programs_is_named() {
         (plan.sessions.values().next().and_then(|session| session.settings.source), plan.problems.concat())
     };
     assert_eq!(from("lo"), (Some([10, 0, 0, 1].into()), String::new()));
-    assert!(from("eth1").1.contains("link eth1, which announcer does not serve"));
-    assert!(from("eth9").1.contains("no link eth9 with an IPv4 address"));
+    assert!(from("eth1").1.contains("interface eth1, which announcer does not serve"));
+    assert!(from("eth9").1.contains("no interface eth9 with an IPv4 address"));
 }
 
 #[test]
-fn an_address_counts_as_advertised_by_the_living_nodes_that_tell_a_router_of_it() {
+fn vip_status_counts_only_live_advertisers() {
     const SESSION: &str = "home/main/router";
     let (mut state, _) = cluster("n1", 1);
     state

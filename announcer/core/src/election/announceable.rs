@@ -1,5 +1,4 @@
-//! Whether any node can announce an address, for the Service's status. Without that, an address that nobody answers for
-//! looks like one that works.
+//! Checks whether any node can announce a VIP, so that the Service's status shows when none can.
 
 use std::{
     cell::{Cell, RefCell},
@@ -15,22 +14,22 @@ use super::{
 };
 use crate::state::{ClusterState, Moment, ObjectName, Policy, VipLease};
 
-/// How long a node's agent may take to start before its missing datapath counts as a reason.
-const STARTING_FOR: Duration = Duration::from_secs(30);
-/// Nodes named in a message; of the others only the number.
+/// Grace period before a starting or failed node is reported as a reason.
+const GRACE_PERIOD: Duration = Duration::from_secs(30);
+/// Maximum number of nodes listed in a message; the rest are counted.
 const MAX_NAMED: usize = 10;
 
 /// Whether an address can be announced.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Announceable {
     Yes,
-    /// The reason, with what to do about it.
+    /// The reason and its remedy.
     No(String),
-    /// Nodes are starting or have just failed: the next seconds will tell.
+    /// Undecided, because nodes are starting or have just failed.
     Unknown,
 }
 
-/// Answers for all addresses of one plan.
+/// Checks the VIPs of one plan, sharing cached candidates between them.
 pub struct AnnounceableCheck<'a> {
     state: &'a ClusterState,
     now: Moment,
@@ -55,19 +54,19 @@ impl<'a> AnnounceableCheck<'a> {
         }
     }
 
-    /// Whether an answer was [`Announceable::Unknown`], so that it is worth asking again in some seconds.
+    /// Whether any result was [`Announceable::Unknown`], so that the check should be repeated in a few seconds.
     #[must_use]
     pub fn is_unsettled(&self) -> bool {
         self.is_unsettled.get()
     }
 
-    /// The time at which nodes are judged.
+    /// The time at which node eligibility is evaluated.
     #[must_use]
     pub fn now(&self) -> Moment {
         self.now
     }
 
-    /// The leader of `vip`. None: there is none, or it is about to be replaced.
+    /// Returns the leader of `vip`, or `None` if there is none or it is about to be replaced.
     #[must_use]
     pub fn leader(&self, vip: IpAddr) -> Option<&'a str> {
         self.state.leader(vip).0.filter(|leader| may_lead(self.state, leader, self.now).is_ok())
@@ -95,15 +94,15 @@ impl<'a> AnnounceableCheck<'a> {
             Ok(candidates) if !candidates.nodes.is_empty() => Announceable::Yes,
             Err(Reason::NoPolicy) => Announceable::No(match self.silent_policy(services) {
                 Some(policy) => format!(
-                    "{vip} is not announced: L2AnnouncementPolicy {policy} selects this Service, but announces nothing: set its \
-                     loadBalancerIPs to true"
+                    "{vip} is not announced: L2AnnouncementPolicy {policy} selects this Service but announces \
+                     nothing; set loadBalancerIPs to true"
                 ),
                 None => format!(
-                    "{vip} is not announced, as no L2AnnouncementPolicy selects this Service: add its labels to a policy's \
-                     serviceSelector"
+                    "{vip} is not announced: no L2AnnouncementPolicy selects this Service; add its labels to a \
+                     policy's serviceSelector"
                 ),
             }),
-            // The Service has just gone.
+            // The Service has just been deleted.
             Err(_) => Announceable::Unknown,
             Ok(_) => {
                 let obstacles = index.obstacles(vip, &lease, self.now);
@@ -116,7 +115,8 @@ impl<'a> AnnounceableCheck<'a> {
         }
     }
 
-    /// Why no node can announce `vip` at this moment, although that may be over soon. None: one can, or no policy lets it.
+    /// Returns why no node can announce `vip` right now, including transient reasons. `None` if a node can, or no
+    /// policy selects the VIP.
     #[must_use]
     pub fn obstacles_now(&self, vip: IpAddr, services: &BTreeSet<ObjectName>) -> Option<String> {
         let lease = VipLease { services: services.clone(), ..VipLease::default() };
@@ -132,28 +132,32 @@ impl<'a> AnnounceableCheck<'a> {
         let heartbeat = self.state.heartbeats.get(node);
         match obstacle {
             Obstacle::Ineligible(Ineligible::NotReady) => {
-                heartbeat.is_none_or(|heartbeat| self.now.since(heartbeat.first_seen) < STARTING_FOR)
+                heartbeat.is_none_or(|heartbeat| self.now.since(heartbeat.first_seen) < GRACE_PERIOD)
             }
             Obstacle::Ineligible(Ineligible::Leaving) => true,
-            // The failure detector is faster than a reboot or an unplugged cable is over.
+            // The failure detector reacts at once, but a reboot or a link flap may be over soon.
             Obstacle::Ineligible(Ineligible::Dead) => {
-                heartbeat.is_some_and(|heartbeat| self.now.since(heartbeat.observed) < STARTING_FOR)
+                heartbeat.is_some_and(|heartbeat| self.now.since(heartbeat.observed) < GRACE_PERIOD)
             }
             _ => false,
         }
     }
 }
 
-/// What is wrong on a node that is kept from leading by its datapath.
+/// Returns the problems reported by a node whose datapath or interface makes it ineligible.
 fn problems(state: &ClusterState, node: &str, obstacle: Obstacle) -> Option<String> {
     let is_of_datapath = matches!(obstacle, Obstacle::LinkDown | Obstacle::Ineligible(Ineligible::NotReady));
-    let problems = &state.heartbeats.get(node).filter(|_| is_of_datapath)?.report.problems;
+    let report = &state.heartbeats.get(node).filter(|_| is_of_datapath)?.report;
+    let mut problems: Vec<String> = report.problems.iter().map(|problem| problem.message.clone()).collect();
+    if report.omitted_problems > 0 {
+        problems.push(format!("and {} more", report.omitted_problems));
+    }
     (!problems.is_empty()).then(|| problems.join("; "))
 }
 
 fn describe(state: &ClusterState, obstacles: &[(&str, Obstacle)]) -> String {
     if obstacles.is_empty() {
-        return "announcer runs on no node; see `kubectl -n announcer-system get pods`".to_owned();
+        return "no announcer agent is running; check `kubectl -n announcer-system get pods`".to_owned();
     }
     let name = |(node, obstacle): &(&str, Obstacle)| match problems(state, node, *obstacle) {
         Some(problems) => format!("{node}: {obstacle} ({problems})"),
@@ -169,6 +173,7 @@ fn describe(state: &ClusterState, obstacles: &[(&str, Obstacle)]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::problem::{ObjectKind, Problem, ProblemKind};
     use crate::{
         election::fixtures::{at, node, service, state, vip},
         state::{Node, Policy, Selector},
@@ -189,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_no_policy_announces_says_so_and_without_any_policy_all_are_announced() {
+    fn unselected_vip_is_reported_unless_no_policy_exists() {
         let mut state = state(2, &[None], at(NOW));
         assert_eq!(check(&state, NOW), Announceable::Yes);
         let selector = Selector { match_labels: [("app".to_owned(), "other".to_owned())].into(), expressions: vec![] };
@@ -197,39 +202,41 @@ mod tests {
         assert!(text(&state, NOW).contains("no L2AnnouncementPolicy selects this Service"));
         let silent = Policy { load_balancer_ips: false, ..Policy::default() };
         state.policies.insert("silent".to_owned(), silent);
-        assert!(text(&state, NOW).contains("Policy silent selects this Service, but announces nothing"));
+        assert!(text(&state, NOW).contains("L2AnnouncementPolicy silent"));
         state.policies.clear();
         assert_eq!(check(&state, NOW), Announceable::Yes);
     }
 
     #[test]
-    fn each_node_gives_its_reason() {
+    fn message_lists_reason_for_each_node() {
         let mut state = state(3, &[None], at(NOW));
         state.nodes.insert(node(0), Node { network_unavailable: true, ..Node::default() });
         let only_eth9 = Policy { interfaces: vec!["eth9".to_owned()], load_balancer_ips: true, ..Policy::default() };
         state.policies = [("all".to_owned(), only_eth9)].into();
         state.nodes.remove(&node(2));
         let text = text(&state, NOW);
-        for part in ["n0: its condition NetworkUnavailable", "n1: no link that a policy allows", "n2: its Node object"]
-        {
+        for part in ["n0: condition NetworkUnavailable", "n1: no interface", "n2: Node object"] {
             assert!(text.contains(part), "{part}: {text}");
         }
     }
 
     #[test]
-    fn a_node_that_has_just_failed_or_started_may_be_back_soon_and_one_that_stays_away_is_named() {
+    fn unready_node_is_reported_only_after_grace_period() {
         let mut state = state(1, &[None], at(NOW));
         let report = &mut state.heartbeats.get_mut(&node(0)).unwrap().report;
-        (report.ready, report.problems) = (false, vec!["link eth0 is a port of the bridge br0".to_owned()]);
+        let problem = Problem::new(
+            ProblemKind::AttachFailed,
+            ObjectKind::Interface.named("eth0"),
+            "eth0 is a port of bridge br0",
+        );
+        (report.ready, report.problems) = (false, vec![problem]);
         assert_eq!(check(&state, NOW + 5), Announceable::Unknown);
         let text = text(&state, NOW + 31);
-        assert!(
-            text.contains("n0: its datapath is not ready") && text.ends_with("(link eth0 is a port of the bridge br0)")
-        );
+        assert!(text.contains("n0: datapath is not ready") && text.ends_with("(eth0 is a port of bridge br0)"));
     }
 
     #[test]
-    fn of_many_nodes_ten_are_named() {
+    fn message_lists_at_most_ten_nodes() {
         let mut state = state(14, &[None], at(NOW));
         state.nodes.values_mut().for_each(|node| node.network_unavailable = true);
         let text = text(&state, NOW);

@@ -1,5 +1,5 @@
-//! Assigns a leader to each VIP. Holders stay, the load of each node is bounded, and the other VIPs go to the most
-//! preferred nodes, then by rank.
+//! Assigns a leader to each VIP. Current holders keep their VIPs within the load bound; other VIPs are assigned by node
+//! preference, then by rank.
 
 use std::{
     cmp::Reverse,
@@ -13,12 +13,12 @@ use super::{
     rendezvous,
 };
 
-/// A VIP with the nodes that may lead it.
+/// A VIP and its candidate leaders.
 pub(super) struct VipCandidates<'a> {
     pub(super) vip: IpAddr,
-    /// The present leader, if it is one of the candidates.
+    /// The current leader, if it is a candidate.
     pub(super) holder: Option<&'a str>,
-    /// How many candidates have had their turn to take over the VIP and did not.
+    /// Number of candidates whose turn to take over the VIP has expired.
     pub(super) turns_passed: usize,
     /// Contains at least one node.
     pub(super) candidates: Rc<Candidates<'a>>,
@@ -28,11 +28,11 @@ pub(super) struct VipCandidates<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Assignment<'a> {
     pub(super) leader: &'a str,
-    /// The VIP returns to a preferred node, although its holder could keep it.
+    /// Whether the VIP fails back to a preferred node from a holder that is still eligible.
     pub(super) is_failback: bool,
 }
 
-/// Assigns a leader to each VIP. The result is stable: with the assigned leaders as holders, it is the same again.
+/// Assigns a leader to each VIP. The result is a fixed point: with the assigned leaders as holders, nothing moves.
 pub(super) fn assign<'a>(vips: &[VipCandidates<'a>], load_percent: u32) -> BTreeMap<IpAddr, Assignment<'a>> {
     let mut load_groups: BTreeMap<usize, Vec<&VipCandidates<'a>>> = BTreeMap::new();
     for vip in vips {
@@ -50,7 +50,7 @@ pub(super) fn assign<'a>(vips: &[VipCandidates<'a>], load_percent: u32) -> BTree
 struct LoadGroup<'s, 'a> {
     vips: Vec<&'s VipCandidates<'a>>,
     nodes: &'s BTreeMap<&'a str, Candidate<'a>>,
-    /// The most VIPs that a node may lead, by the node's preference.
+    /// Maximum number of VIPs per node, keyed by the node's preference.
     bounds: BTreeMap<u32, usize>,
     /// How many VIPs each node leads.
     load: BTreeMap<&'a str, usize>,
@@ -85,7 +85,7 @@ impl<'s, 'a> LoadGroup<'s, 'a> {
         self.assignments
     }
 
-    /// Makes `node` the leader of `vip`, in place of an earlier one.
+    /// Makes `node` the leader of `vip`, replacing any earlier assignment.
     fn set_leader(&mut self, vip: IpAddr, node: &'a str, is_failback: bool) {
         if let Some(old) = self.assignments.insert(vip, Assignment { leader: node, is_failback }) {
             *self.load.entry(old.leader).or_default() -= 1;
@@ -117,8 +117,8 @@ impl<'s, 'a> LoadGroup<'s, 'a> {
         }
     }
 
-    /// The first in rank for `vip` among the most preferred nodes with free capacity. With `better_than`, only a node
-    /// that comes before that one.
+    /// Returns the highest-ranked node for `vip` among the most preferred nodes with free capacity. With `better_than`,
+    /// the node must also outrank that one.
     fn first_with_capacity(&self, vip: IpAddr, better_than: Option<&str>) -> Option<&'a str> {
         let (highest, _) = self.bounds.last_key_value()?;
         let has_capacity =
@@ -132,8 +132,8 @@ impl<'s, 'a> LoadGroup<'s, 'a> {
         rank_to_beat.is_none_or(|rank| first < rank).then_some(first.1)
     }
 
-    /// Moves VIPs away from nodes above their bound, first those for which the node ranks lowest. No node gets above
-    /// its bound by that, so the next election has nothing more to move.
+    /// Moves VIPs off overloaded nodes, starting with those for which the node ranks lowest. This overloads no other
+    /// node, so the next election moves nothing.
     fn relieve_overloaded(&mut self) {
         for node in self.nodes.keys().copied() {
             let Some(surplus) = usize::try_from(self.surplus(node)).ok().filter(|surplus| *surplus > 0) else {
@@ -150,9 +150,9 @@ impl<'s, 'a> LoadGroup<'s, 'a> {
         }
     }
 
-    /// Moves VIPs with failback to a better node than their leader. Returns whether any moved.
+    /// Moves VIPs with failback enabled to a better node. Returns whether any moved.
     ///
-    /// Each move brings a VIP nearer to its first node, and none moves away from it, so repeated calls come to an end.
+    /// Every move strictly improves a VIP's leader, so repeated calls terminate.
     fn fail_back(&mut self, vips: &[&VipCandidates<'a>]) -> bool {
         let mut moved = false;
         for vip in vips.iter().filter(|vip| vip.candidates.fail_back) {
@@ -166,7 +166,7 @@ impl<'s, 'a> LoadGroup<'s, 'a> {
     }
 }
 
-/// The most VIPs that one of `nodes` may lead: `percent` of an even share, rounded up.
+/// Returns the maximum number of VIPs per node: `percent` of an even share, rounded up.
 fn load_bound(vips: usize, nodes: usize, percent: u32) -> usize {
     let (vips, nodes, percent) = (vips as u128, nodes.max(1) as u128, u128::from(percent.max(100)));
     usize::try_from((vips * percent).div_ceil(nodes * 100)).unwrap_or(usize::MAX)

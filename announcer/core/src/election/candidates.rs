@@ -1,4 +1,5 @@
-//! The candidates of each VIP: the nodes that may lead it, and the links on which each of them would announce it.
+//! Computes each VIP's candidates: the nodes that may be its leader, and the interfaces on which they would announce
+//! it.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -21,57 +22,57 @@ use crate::state::{ClusterState, Link, LinkReport, Moment, NodeReport, Policy, V
 #[derive(Debug, Default)]
 pub(super) struct Candidates<'a> {
     pub(super) nodes: BTreeMap<&'a str, Candidate<'a>>,
-    /// A policy asks for failback: the VIP returns to its most preferred node, although its leader could keep it.
+    /// Whether a policy enables failback, which moves the VIP to its most preferred node even if its leader is healthy.
     pub(super) fail_back: bool,
-    /// The load is balanced among VIPs with the same number, which have the same nodes.
+    /// ID of the group of VIPs that have the same candidates. Load is balanced within each group.
     pub(super) load_group: usize,
 }
 
 #[derive(Debug)]
 pub(super) struct Candidate<'a> {
-    /// The node's links on which it would announce the VIP.
+    /// The interfaces on which the node would announce the VIP.
     pub(super) links: BTreeSet<&'a str>,
     /// The sum of the weights that the policies give the node.
     pub(super) preference: u32,
-    /// The node's agent does not answer. The node keeps the VIPs that it leads, but takes over none.
+    /// Whether the node's agent is unresponsive. The node keeps its VIPs but takes over no others.
     pub(super) is_agent_absent: bool,
-    /// The node is a candidate only because no better one is there.
+    /// Whether the node is a candidate only if no other node is available.
     is_last_resort: bool,
 }
 
-/// What determines the candidates of a VIP.
+/// The inputs that determine a VIP's candidates.
 #[derive(PartialEq, Eq, Hash)]
 struct CacheKey<'a> {
     /// Indices of the policies that select a Service of the VIP.
     policies: Vec<usize>,
     /// Indices of the networks that contain the VIP.
     networks: Vec<usize>,
-    /// The nodes that can serve the VIP; None: all can. See [`serving_nodes`].
+    /// The nodes that can serve the VIP, or `None` for all. See [`serving_nodes`].
     serving: Option<BTreeSet<&'a str>>,
 }
 
-/// Finds the candidates of each VIP. What they have in common is computed once for each election.
+/// Finds the candidates of each VIP, caching shared results for the duration of one election.
 pub(super) struct CandidateIndex<'a> {
     state: &'a ClusterState,
     /// Nodes that [may lead](may_lead) VIPs.
     eligible: BTreeSet<&'a str>,
     policies: Vec<CompiledPolicy<'a>>,
-    /// The networks of all reported links.
+    /// The subnets of all reported interfaces.
     networks: Vec<IpNet>,
     /// See [`ElectionSettings::cilium_first`].
     cilium_first: bool,
     cache: HashMap<CacheKey<'a>, Rc<Candidates<'a>>>,
-    /// Numbers of load groups, by the group's nodes: name, preference, and whether the node may lead now. Nodes that
-    /// may not lead now are part of the key, so that groups stay apart when a node dies that only one of them has.
+    /// Load group IDs, keyed by each node's name, preference and current eligibility. Ineligible nodes are part of the
+    /// key, so that two groups do not merge when the only node that distinguishes them fails.
     load_groups: HashMap<Vec<(&'a str, u32, bool)>, usize>,
 }
 
-/// Stands for the missing policy in a cluster that has none: every node announces every Service's addresses.
+/// The default policy when none exists: every node announces every Service's load balancer IPs.
 static ANNOUNCE_ALL: LazyLock<Policy> = LazyLock::new(|| Policy { load_balancer_ips: true, ..Policy::default() });
 
 struct CompiledPolicy<'a> {
     policy: &'a Policy,
-    /// Patterns for link names. Invalid ones are left out, so they match nothing; the policy's status reports them.
+    /// Interface name patterns. Invalid patterns are omitted and match nothing; the policy's status reports them.
     interfaces: Vec<LinkPattern>,
 }
 
@@ -81,13 +82,13 @@ impl CompiledPolicy<'_> {
     }
 }
 
-/// Why a node is no candidate for a VIP.
+/// The reason that a node is not a candidate for a VIP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Obstacle {
     Ineligible(Ineligible),
     /// The policies that select the Service do not select the node.
     NotSelected,
-    /// No link is in the VIP's network and allowed by a policy's `interfaces`.
+    /// No interface is both in the VIP's subnet and allowed by a policy's `interfaces`.
     NoLink,
     LinkDown,
     /// See [`serving_nodes`].
@@ -99,11 +100,11 @@ impl fmt::Display for Obstacle {
         match self {
             Self::Ineligible(reason) => reason.fmt(f),
             Self::NotSelected => {
-                f.write_str("not selected by a policy's nodeSelector: change the selector or the node's labels")
+                f.write_str("not selected by a policy's nodeSelector; change the selector or the node's labels")
             }
-            Self::NoLink => f.write_str("no link that a policy allows in the address's network"),
-            Self::LinkDown => f.write_str("its link is down, or does not have announcer's programs"),
-            Self::NoEndpoint => f.write_str("no ready pod of the Service, which has externalTrafficPolicy Local"),
+            Self::NoLink => f.write_str("no interface in the VIP's subnet matches a policy's interfaces"),
+            Self::LinkDown => f.write_str("interface is down, or the datapath is not attached to it"),
+            Self::NoEndpoint => f.write_str("no ready local endpoint, and externalTrafficPolicy is Local"),
         }
     }
 }
@@ -112,7 +113,7 @@ impl<'a> CandidateIndex<'a> {
     pub(super) fn new(state: &'a ClusterState, now: Moment, settings: &ElectionSettings) -> Self {
         let eligible =
             state.heartbeats.keys().map(String::as_str).filter(|node| may_lead(state, node, now).is_ok()).collect();
-        // A pool is enough for the first address. The first policy narrows that.
+        // Without any policy, a pool is enough to get a VIP announced. The first policy replaces this default.
         let any_policy = state.policies.is_empty().then_some(&*ANNOUNCE_ALL);
         let policies = state
             .policies
@@ -142,10 +143,10 @@ impl<'a> CandidateIndex<'a> {
         }
     }
 
-    /// The nodes that may lead `vip`, possibly none at present.
+    /// Returns the candidates for `vip`, which may currently be empty.
     ///
     /// # Errors
-    /// Why no node can ever lead it, whatever state the nodes are in.
+    /// No Service uses the VIP, or no policy selects its Services.
     pub(super) fn candidates(&mut self, vip: IpAddr, lease: &VipLease) -> Result<Rc<Candidates<'a>>, Reason> {
         let key = CacheKey {
             policies: self.policies_of(vip, lease)?,
@@ -183,7 +184,7 @@ impl<'a> CandidateIndex<'a> {
             let links: BTreeSet<&str> = allowed
                 .filter(|link| link.up && self.eligible.contains(node.as_str()))
                 .map(|link| link.name.as_str())
-                // This node knows the state of its own links before its report does.
+                // The local interface state is more current than this node's report.
                 .filter(|name| *node != self.state.node_name || self.own_link_up(name))
                 .collect();
             preferences.push((node.as_str(), preference));
@@ -212,7 +213,8 @@ impl<'a> CandidateIndex<'a> {
         Ok(candidates)
     }
 
-    /// Why each node with announcer is no candidate for `vip`, by node name. Empty if the VIP has no policy.
+    /// Returns the reason that each node is not a candidate for `vip`, sorted by node name. Empty if no policy selects
+    /// the VIP.
     pub(super) fn obstacles(&self, vip: IpAddr, lease: &VipLease, now: Moment) -> Vec<(&'a str, Obstacle)> {
         let Ok(policies) = self.policies_of(vip, lease) else { return Vec::new() };
         let networks = self.networks_of(vip);
@@ -244,8 +246,8 @@ impl<'a> CandidateIndex<'a> {
         nodes.map(|(node, heartbeat)| (node.as_str(), obstacle(node, &heartbeat.report))).collect()
     }
 
-    /// Own links on which the policies allow announcing `vip`. It does not matter whether this node may still lead: it
-    /// has to answer until another node has taken over.
+    /// Returns the local interfaces on which policies allow announcing `vip`. Ignores this node's eligibility, because
+    /// a leader must keep answering until another node takes over.
     pub(super) fn own_links(&self, vip: IpAddr, lease: &VipLease) -> BTreeSet<String> {
         let Ok(policies) = self.policies_of(vip, lease) else { return BTreeSet::new() };
         let networks = self.networks_of(vip);
@@ -268,8 +270,8 @@ impl<'a> CandidateIndex<'a> {
         })
     }
 
-    /// Whether `node` itself reports that it can announce `vip`. True also for a node without a heartbeat Lease: that
-    /// it claimed the VIP is report enough.
+    /// Whether `node` reports that it can announce `vip`. Also true for a node without a heartbeat Lease, whose claim
+    /// is sufficient evidence.
     pub(super) fn reports_it_can_lead(&self, node: &str, vip: IpAddr) -> bool {
         let networks = self.networks_of(vip);
         let is_usable = |link: &LinkReport| link.up && self.is_in_networks(link.networks(), &networks);
@@ -316,13 +318,13 @@ impl<'a> CandidateIndex<'a> {
         (0..self.networks.len()).filter(|index| self.networks[*index].contains(&vip)).collect()
     }
 
-    /// Whether a link in the networks `link` is in one of the networks that contain a VIP. If there are none, any link
-    /// will do: then a router forwards the VIP's packets to the LAN.
+    /// Whether one of an interface's subnets (`link`) is among the `networks` that contain a VIP. If no subnet contains
+    /// the VIP, it is routed to the LAN and any interface matches.
     fn is_in_networks(&self, mut link: impl Iterator<Item = IpNet>, networks: &[usize]) -> bool {
         networks.is_empty() || link.any(|net| networks.iter().any(|index| self.networks[*index] == net))
     }
 
-    /// The networks of a link of this node.
+    /// Returns the subnets of a local interface, including on-link prefixes.
     fn own_networks(&self, link: &Link) -> impl Iterator<Item = IpNet> {
         let reported = self.state.own_report.iter().flat_map(|report| &report.links);
         let advertised = reported.filter(|report| report.name == link.name).flat_map(|report| &report.prefixes);
@@ -330,7 +332,7 @@ impl<'a> CandidateIndex<'a> {
     }
 }
 
-/// Whether `net` is link-local: each link has such a network of its own, so it says nothing about where a VIP belongs.
+/// Whether `net` is IPv6 link-local. Every interface has that prefix, so it does not indicate where a VIP belongs.
 fn is_link_local(net: &IpNet) -> bool {
     matches!(net, IpNet::V6(net) if net.addr().is_unicast_link_local())
 }

@@ -1,4 +1,4 @@
-//! What this node does about each VIP, once the leaders are assigned.
+//! Turns leader assignments into this node's actions for each VIP.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -27,7 +27,7 @@ impl<'d, 'a> Decisions<'d, 'a> {
         Self { state, now, index, is_cut_off: state.is_cut_off(now), may_fail_back }
     }
 
-    /// Decides about a VIP that `assignment.leader` should lead.
+    /// Returns the decision for a VIP that is assigned to `assignment.leader`.
     pub(super) fn with_candidates(
         &mut self,
         vip: &VipCandidates<'_>,
@@ -45,7 +45,7 @@ impl<'d, 'a> Decisions<'d, 'a> {
             Some(holder) if self.state.may_be_alive(holder, self.now) => Reason::HolderIneligible,
             Some(_) => Reason::HolderDead,
         };
-        // A living holder answers for the VIP until the new leader takes over, so that there is always one that does.
+        // A live holder keeps answering until the new leader takes over, so that there is no gap.
         let yielding = holder.filter(|_| !matches!(reason, Reason::HolderStays | Reason::Vacant | Reason::HolderDead));
         let take_over = leader == own_name
             && reason != Reason::HolderStays
@@ -67,7 +67,7 @@ impl<'d, 'a> Decisions<'d, 'a> {
             term,
             leader_links: announce,
             take_over,
-            // Also while another node is to take over: it may wait until the Lease records this leader.
+            // Record even during a pending takeover: the next leader may be waiting for the Lease to name this one.
             record: (leads || yielding == Some(own_name)) && !is_recorded(lease, own_name, term),
             release: false,
             reason,
@@ -76,17 +76,16 @@ impl<'d, 'a> Decisions<'d, 'a> {
 
     /// Whether this node may take over `vip` from `holder`, which is alive.
     ///
-    /// A node that took over the VIP recently had a reason that this node may not know yet. If both acted on what they
-    /// know, they would take the VIP from each other until they know the same. So this node respects recent takeovers,
-    /// and all leaders while it does not hear from the API server. The exception is a holder that itself reports that
-    /// it cannot lead.
+    /// A recent takeover may be based on state that this node has not received yet, and reverting it would make the VIP
+    /// flap until the views converge. This node therefore respects recent takeovers, and all leaders while the API
+    /// server is unreachable, unless the holder itself reports that it cannot be the leader.
     fn may_take_from(&self, holder: &str, vip: IpAddr) -> bool {
         let may_be_behind =
             self.state.recent_takeovers.contains_key(&vip) || self.state.judgement_time(self.now) < self.now;
         !may_be_behind || !self.index.reports_it_can_lead(holder, vip)
     }
 
-    /// Decides about a VIP that no node can take over.
+    /// Returns the decision for a VIP that no node can take over.
     pub(super) fn without_successor(&self, vip: IpAddr, lease: &VipLease, reason: Reason) -> VipDecision {
         let (holder, term) = self.state.leader(vip);
         // A holder that is leaving, or whose datapath is not ready, is better than none.

@@ -1,28 +1,28 @@
-//! Whether a node may lead VIPs at all, and whether only as a last resort.
+//! Node eligibility for VIP leadership, including last-resort nodes.
 
 use std::fmt;
 
 use crate::state::{ClusterState, LinkReport, Moment, Node, NodeReport, Policy, link_pattern::LinkPattern};
 
-/// Label that excludes a node from load balancing where others can do it (KEP-1143). kubeadm and Talos put it on every
-/// control plane node, so it cannot forbid: in a cluster of control planes nobody would be left.
+/// Label that excludes a node from load balancing (KEP-1143). Treated only as a preference, because kubeadm and Talos
+/// set it on all control plane nodes, and a cluster may have no others.
 const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 /// Taint of a node that an administrator knows to be powered off.
 const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
-/// Taints by which the node controller marks nodes whose kubelet does not report. They do not count here: announcer
-/// finds out by itself whether a node's datapath works.
+/// Taints that the node controller sets when a kubelet stops reporting. Ignored, because announcer monitors datapaths
+/// directly.
 const IGNORED_TAINTS: [&str; 2] = ["node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"];
 
-/// Why a node may not lead.
+/// The reason that a node cannot be a leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ineligible {
-    /// Its datapath is dead.
+    /// The node's datapath is dead.
     Dead,
-    /// Its datapath works, but its agent has been away for long.
+    /// The datapath works, but the agent has been down for more than 30 s.
     AgentAbsent,
-    /// Its datapath is not programmed yet.
+    /// The datapath is not programmed yet.
     NotReady,
-    /// Its agent is about to stop for good.
+    /// The agent is shutting down permanently.
     Leaving,
     /// The cluster has no such node, or the node is being deleted.
     Gone,
@@ -33,20 +33,20 @@ pub enum Ineligible {
 impl fmt::Display for Ineligible {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Dead => "does not answer",
-            Self::AgentAbsent => "its agent has been away for more than 30 s",
-            Self::NotReady => "its datapath is not ready; `announcer status` there says why",
-            Self::Leaving => "its agent is being shut down",
-            Self::Gone => "its Node object is gone or being deleted",
+            Self::Dead => "node is unreachable",
+            Self::AgentAbsent => "agent has been down for more than 30 s",
+            Self::NotReady => "datapath is not ready; run `announcer status` on that node",
+            Self::Leaving => "agent is shutting down",
+            Self::Gone => "Node object is missing or being deleted",
             Self::OutOfService => "has taint node.kubernetes.io/out-of-service",
-            Self::NetworkUnavailable => "its condition NetworkUnavailable is true: its CNI is not ready",
+            Self::NetworkUnavailable => "condition NetworkUnavailable is true (the CNI is not ready)",
         })
     }
 }
 
 impl Ineligible {
-    /// Whether the node must stop leading even if no other node can take over, because an administrator or a controller
-    /// wants that.
+    /// Whether the node must give up its VIPs even without a successor, because an administrator or controller has
+    /// excluded it.
     pub(super) fn must_stop(self) -> bool {
         match self {
             Self::Dead | Self::AgentAbsent | Self::NotReady | Self::Leaving => false,
@@ -55,11 +55,11 @@ impl Ineligible {
     }
 }
 
-/// Checks whether `node` may lead, and returns its report. A cordon does not matter, and neither does condition Ready
-/// as long as the node is alive.
+/// Checks whether `node` may be a leader, and returns its report. Ignores a cordon, and the Ready condition while the
+/// node is alive.
 ///
 /// # Errors
-/// Why the node may not lead.
+/// The node is ineligible; the error gives the reason.
 pub fn may_lead<'a>(state: &'a ClusterState, node: &str, now: Moment) -> Result<&'a NodeReport, Ineligible> {
     let object = state.nodes.get(node).filter(|object| !object.deleting).ok_or(Ineligible::Gone)?;
     unusable(object).map_or(Ok(()), Err)?;
@@ -72,7 +72,7 @@ pub fn may_lead<'a>(state: &'a ClusterState, node: &str, now: Moment) -> Result<
     }
 }
 
-/// How many nodes can lead VIPs by `policy`: it selects them, they [may lead](may_lead), and a link that it allows is up.
+/// Counts the nodes that `policy` selects, that are [eligible](may_lead), and that have an allowed interface up.
 #[must_use]
 pub fn count_nodes(state: &ClusterState, policy: &Policy, now: Moment) -> usize {
     let patterns: Vec<LinkPattern> =
@@ -86,7 +86,7 @@ pub fn count_nodes(state: &ClusterState, policy: &Policy, now: Moment) -> usize 
         .count()
 }
 
-/// What in the Node object says that the node cannot carry traffic.
+/// Returns the condition or taint that marks the node as unable to carry traffic, if any.
 #[must_use]
 pub fn unusable(node: &Node) -> Option<Ineligible> {
     if node.network_unavailable {
@@ -95,8 +95,8 @@ pub fn unusable(node: &Node) -> Option<Ineligible> {
     node.taints.iter().any(|(key, _)| key == OUT_OF_SERVICE).then_some(Ineligible::OutOfService)
 }
 
-/// Whether the node leads only where no other node can: somebody asks to keep load balancing, or all pods, away from it.
-/// A policy that chooses the node by name or label overrules that.
+/// Whether the node is a leader of last resort, because it has the exclusion label or a `NoExecute` taint. A policy
+/// that selects the node explicitly overrides this.
 #[must_use]
 pub(super) fn is_last_resort(node: &Node) -> bool {
     // Any value of the label counts, also "false".

@@ -44,8 +44,7 @@ pub(super) fn vip_lease(n: usize, holder: Option<usize>, term: u64) -> VipLease 
     VipLease { resource_version: "1".to_owned(), services, holder: holder.map(node), term, ..VipLease::default() }
 }
 
-/// The state as node 0 knows it: `nodes` nodes that have just sent a heartbeat at `now`, and VIPs with the given
-/// holders.
+/// Builds node 0's state: `nodes` nodes with a heartbeat at `now`, and one VIP for each of `holders`.
 pub(super) fn state(nodes: usize, holders: &[Option<usize>], now: Moment) -> ClusterState {
     let mut state = ClusterState::new(&node(0));
     for n in 0..nodes {
@@ -68,7 +67,7 @@ pub(super) fn state(nodes: usize, holders: &[Option<usize>], now: Moment) -> Clu
     state
 }
 
-/// Turns `state` into that of node `n`, which knows the same.
+/// Switches `state` to the point of view of node `n`.
 pub(super) fn become_node(state: &mut ClusterState, n: usize) {
     state.node_name = node(n);
     let links =

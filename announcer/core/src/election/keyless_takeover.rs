@@ -1,9 +1,9 @@
-//! Takeovers from a silent node while the agents have no common key.
+//! Failover from an unresponsive node when the agents have no peer key.
 //!
-//! Perhaps only the agent of that node has died, and its programs still answer for the VIPs. Without a key, this node
-//! cannot ask them to yield. They yield only to gratuitous ARP and neighbour advertisements, and only for 10 s at a
-//! time. So this node repeats these announcements until the other agent is back, or until the programs have reached
-//! their deadline and stopped.
+//! If only that node's agent has failed, its datapath still answers for the VIPs, and this node cannot send it a yield
+//! request without the key. The datapath also yields to gratuitous ARP and unsolicited Neighbor Advertisements, but
+//! only for 10 s at a time. This node therefore repeats them until the other agent returns or its datapath's deadline
+//! expires.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,8 +20,7 @@ pub struct KeylessTakeovers(BTreeMap<IpAddr, (String, Moment)>);
 
 impl KeylessTakeovers {
     /// Returns the VIPs whose announcements must be repeated. Call this before `state` records the takeovers of
-    /// `election`: it still has to name the former leaders. `hold_time`: how long programs keep working without their
-    /// agent.
+    /// `election`, while it still names the former leaders. `hold_time` is how long a datapath runs without its agent.
     pub fn update(
         &mut self,
         election: &Election,
@@ -61,8 +60,7 @@ mod tests {
         Moment(Duration::from_secs(seconds))
     }
 
-    /// The state of node n1, and an election in which it takes over the VIP from n2. The last heartbeat of n2 came at 0
-    /// s.
+    /// Builds n1's state and an election in which it takes over the VIP from n2, whose last heartbeat was at 0 s.
     fn takeover() -> (ClusterState, Election) {
         let mut state = ClusterState::new("n1");
         state.peering = Peering { error: Some("no key".to_owned()), ..Peering::default() };
@@ -90,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn a_vip_of_a_silent_node_is_announced_repeatedly_until_that_node_is_back_or_its_programs_have_stopped() {
+    fn announcements_repeat_until_former_leader_returns_or_hold_time_expires() {
         let (mut state, mut election) = takeover();
         let mut takeovers = KeylessTakeovers::default();
         assert_eq!(takeovers.update(&election, &state, HOLD_TIME, at(30)), [VIP].into());
@@ -106,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn with_a_key_or_without_a_dead_holder_nothing_is_repeated() {
+    fn announcements_do_not_repeat_with_key_or_live_holder() {
         let (mut state, mut election) = takeover();
         state.peering.error = None;
         assert_eq!(KeylessTakeovers::default().update(&election, &state, HOLD_TIME, at(30)), BTreeSet::new());

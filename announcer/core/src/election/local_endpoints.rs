@@ -50,8 +50,7 @@ pub(crate) fn serving_nodes<'a>(
     nodes.filter(|nodes| !nodes.is_empty() || !is_one_served_anywhere)
 }
 
-/// Whether `service` is left to the kernel path. Same rule as in [`crate::forwarding`], but a change of path takes
-/// effect at once.
+/// Whether `service` uses the kernel path. Applies the rule of [`crate::forwarding`] without its delay on path changes.
 pub(crate) fn uses_kernel_path(state: &ClusterState, service: &Service, endpoints: &[&Endpoint]) -> bool {
     let has_announcer =
         |endpoint: &&Endpoint| endpoint.node.as_ref().is_some_and(|node| state.heartbeats.contains_key(node));

@@ -1,15 +1,15 @@
 //! Leader election: which node answers ARP and NDP for a VIP, and which node takes over in a failover.
 //!
-//! A failover begins in the agent's `peers/probe`, which finds a node dead within 200 ms. [`plan`] then names the next
-//! leader, and the agent's `reconcile` carries that out: maps first, then gratuitous ARP, then the Lease.
+//! A failover begins in the agent's `peers/probe`, which declares a node dead within 200 ms. [`plan`] then selects the
+//! next leader, and the agent's `reconcile` applies the result: maps first, then gratuitous ARP, then the Lease.
 //!
-//! Every node computes the same leader from the same state, so no votes are needed. [`plan`] decides for each VIP who
-//! leads it and what this node has to do about that.
+//! Every node computes the same leader from the same state, so there is no voting. [`plan`] determines each VIP's
+//! leader and this node's actions.
 //!
-//! The leader is the VIP's holder for as long as it is eligible and within the load bound. Otherwise the candidate that
-//! ranks first takes over. It claims the VIP with the next term, tells its peers, and records it in
-//! the VIP's Lease. The former leader yields as soon as it learns of the higher term, from any source. Two leaders for
-//! a moment do no harm, since both forward packets in the same way.
+//! The VIP's holder remains the leader while it is eligible and within the load bound. Otherwise, the highest-ranked
+//! candidate claims the VIP with the next term, notifies its peers, and records the claim in the VIP's Lease. The
+//! former leader yields as soon as it sees the higher term from any source. A brief split brain is harmless, since both
+//! leaders forward identically.
 
 pub mod announceable;
 mod assign;
@@ -46,10 +46,10 @@ use crate::state::{ClusterState, Link, Moment};
 /// Settings of the election. They must be the same on every node of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ElectionSettings {
-    /// The most VIPs that a node may lead, as a percentage of an even share, rounded up.
+    /// Maximum number of VIPs per node, as a percentage of an even share, rounded up.
     pub load_percent: u32,
-    /// Cilium's load balancer in XDP gets frames before announcer does. For a Service with `externalTrafficPolicy:
-    /// Local` it forwards only to endpoints of the same node, so the leader needs one.
+    /// Whether Cilium's XDP load balancer sees frames before announcer does. With `externalTrafficPolicy: Local` it
+    /// forwards only to local endpoints, so the leader must have one.
     pub cilium_first: bool,
 }
 
@@ -62,31 +62,31 @@ impl Default for ElectionSettings {
 /// The result of an election, as seen by one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Election {
-    /// Nodes of the cluster with a working datapath. Whether a node can get rows of Maglev tables is in its report.
+    /// Nodes with a live datapath. Each node's report determines whether it gets rows in Maglev tables.
     pub alive: BTreeSet<String>,
     /// This node is the allocator, as the allocator's Lease records.
     pub is_allocator: bool,
-    /// This node becomes the allocator, with this term.
+    /// If set, this node takes over as the allocator with this term.
     pub take_allocator: Option<u64>,
     /// See [`ClusterState::allocator_turns`].
     pub allocator_turns: usize,
     /// One decision for each VIP that has a Lease.
     pub vips: BTreeMap<IpAddr, VipDecision>,
-    /// For each IPv6 VIP that this node leads or may have to lead: own links that must receive neighbour solicitations
-    /// for it.
+    /// The local interfaces that must receive Neighbor Solicitations, for each IPv6 VIP that this node may have to
+    /// announce.
     pub solicitation_links: BTreeMap<IpAddr, BTreeSet<String>>,
-    /// When to hold the election again, even if nothing else changes.
+    /// When to rerun the election even if its inputs do not change.
     pub next_check: Option<Moment>,
 }
 
-/// The decision about one VIP, and what this node has to do about it.
+/// The election result for one VIP, and this node's resulting actions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VipDecision {
-    /// The node that leads the VIP now or is about to take over. None: no node announces the VIP.
+    /// The current or incoming leader. `None` if no node announces the VIP.
     pub leader: Option<String>,
     /// The leader's term. If `take_over` is set, the term of the new claim.
     pub term: u64,
-    /// Own links on which this node answers for the VIP and announces it. Empty if another node leads.
+    /// The local interfaces on which this node announces the VIP. Empty if another node is the leader.
     pub leader_links: BTreeSet<String>,
     /// This node takes over the VIP: it programs its datapath, then sends gratuitous ARP, then announces the claim with
     /// `term` to its peers and records it in the Lease.
@@ -99,19 +99,19 @@ pub struct VipDecision {
 }
 
 impl VipDecision {
-    /// Whether no node answers for the VIP yet, as far as this node knows.
+    /// Whether, in this node's view, the VIP has no active leader yet.
     #[must_use]
     pub fn is_vacant(&self) -> bool {
         self.leader.is_none() || self.reason == Reason::Vacant
     }
 }
 
-/// Why a VIP has the leader that it has, or none.
+/// The reason for a VIP's election result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Reason {
-    /// The holder goes on leading.
+    /// The holder remains the leader.
     HolderStays,
-    /// No node led the VIP.
+    /// The VIP had no leader.
     Vacant,
     HolderDead,
     HolderIneligible,
@@ -128,7 +128,7 @@ pub enum Reason {
 }
 
 impl Reason {
-    /// The word in JSON and metrics.
+    /// Returns the value used in JSON output and metric labels.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -149,24 +149,24 @@ impl fmt::Display for Reason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::HolderStays => "remains the leader",
-            Self::Vacant => "no node led it before",
+            Self::Vacant => "the VIP had no leader",
             Self::HolderDead => "the former leader is dead",
             Self::HolderIneligible => "the former leader is no longer eligible",
-            Self::HolderOverloaded => "the former leader led more than its share of addresses",
-            Self::FailBack => "a preferred node is available again, and a policy asks for failback",
-            Self::NoService => "no Service uses it",
-            Self::NoPolicy => "no L2AnnouncementPolicy selects its Service",
-            Self::NoCandidate => "no node that a policy selects can announce it",
+            Self::HolderOverloaded => "the former leader had more than its share of VIPs",
+            Self::FailBack => "failback to a preferred node",
+            Self::NoService => "no Service uses the VIP",
+            Self::NoPolicy => "no L2AnnouncementPolicy selects the Service",
+            Self::NoCandidate => "no selected node can announce the VIP",
         })
     }
 }
 
-/// Holds an election only if its inputs have changed. Also remembers for how long this node has waited for other nodes
-/// to take over VIPs.
+/// Reruns the election only when its inputs change, and tracks how long this node has waited for other nodes'
+/// takeovers.
 #[derive(Debug, Default)]
 pub struct ElectionCache {
-    /// Inputs of the last election: the cluster's revision, this node's links, and the settings. The links are compared
-    /// by themselves, since attaching programs to them is no event and does not change the revision.
+    /// Inputs of the last election: the cluster revision, the local interfaces, and the settings. Interfaces are
+    /// compared separately, because attaching the datapath does not change the revision.
     inputs: Option<(u64, BTreeMap<String, Link>, ElectionSettings)>,
     takeover_backoff: TakeoverBackoff,
 }
@@ -193,7 +193,7 @@ impl ElectionCache {
     }
 }
 
-/// Decides who leads each VIP. Pure: nodes with the same state decide the same. `state` must be
+/// Elects the leader of each VIP. Deterministic: nodes with the same state get the same result. `state` must be
 /// [complete](ClusterState::is_complete).
 #[must_use]
 pub fn plan(state: &ClusterState, now: Moment, settings: &ElectionSettings, backoff: &TakeoverBackoff) -> Election {
@@ -269,7 +269,7 @@ fn elect_allocator(state: &ClusterState, turns: usize, now: Moment) -> (bool, Op
     let mut candidates: Vec<&str> = state.heartbeats.keys().map(String::as_str).filter(is_candidate).collect();
     candidates.sort_unstable_by_key(|node| rendezvous::allocator_rank(node));
     let term = state.ipam_lease.as_ref().map_or(0, |lease| lease.term).saturating_add(1);
-    // An allocator that is leaving goes on until another node takes over.
+    // An allocator that is leaving continues until another node takes over.
     (
         holder == Some(state.node_name.as_str()) && is_member(state, &state.node_name, now),
         candidates.iter().take(turns.max(1)).any(|node| *node == state.node_name).then_some(term),

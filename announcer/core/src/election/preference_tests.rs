@@ -27,7 +27,7 @@ fn label(state: &mut ClusterState, n: usize, key: &str, value: &str) {
     state.nodes.get_mut(&node(n)).unwrap().labels.insert(key.to_owned(), value.to_owned());
 }
 
-/// Carries out the nodes' decisions, again and again until no VIP moves.
+/// Applies all nodes' decisions repeatedly until no VIP moves.
 fn settled(mut state: ClusterState, nodes: usize) -> ClusterState {
     for _ in 0..=state.vip_leases.len() {
         if takers(&state, nodes).is_empty() {
@@ -35,11 +35,11 @@ fn settled(mut state: ClusterState, nodes: usize) -> ClusterState {
         }
         state = executed(&state, nodes);
     }
-    panic!("VIPs move without end")
+    panic!("the election does not converge")
 }
 
 #[test]
-fn weights_add_up_over_entries_and_policies_and_the_highest_sum_leads() {
+fn node_with_highest_total_preference_becomes_leader() {
     let mut state = state(3, &[None], at(NOW));
     label(&mut state, 0, "zone", "a");
     label(&mut state, 1, "zone", "a");
@@ -56,7 +56,7 @@ fn weights_add_up_over_entries_and_policies_and_the_highest_sum_leads() {
 }
 
 #[test]
-fn a_holder_stays_although_another_node_is_preferred_unless_a_policy_asks_for_failback() {
+fn vip_moves_to_preferred_node_only_with_failback() {
     let mut state = state(3, &[Some(0), Some(0), Some(1)], at(NOW));
     label(&mut state, 2, "role", "edge");
     state.policies.get_mut("all").unwrap().preferred = vec![prefer(1, "role", "edge")];
@@ -75,7 +75,7 @@ fn a_holder_stays_although_another_node_is_preferred_unless_a_policy_asks_for_fa
 }
 
 #[test]
-fn a_preference_outranks_the_even_share_among_all_nodes_but_equally_preferred_ones_keep_to_it() {
+fn load_is_balanced_only_among_equally_preferred_nodes() {
     let mut state = state(4, &[None; 8], at(NOW));
     label(&mut state, 1, "role", "edge");
     label(&mut state, 2, "role", "edge");
@@ -114,17 +114,17 @@ fn may_lead(state: &ClusterState, settings: &ElectionSettings) -> BTreeSet<usize
 }
 
 #[test]
-fn a_local_service_on_the_kernel_path_is_led_by_a_node_with_a_serving_endpoint() {
+fn local_policy_on_kernel_path_requires_leader_with_endpoint() {
     let mut state = state(3, &[None], at(NOW));
     let cilium = ElectionSettings { cilium_first: true, ..ElectionSettings::default() };
     let all = BTreeSet::from([0, 1, 2]);
     state.endpoints.insert(service(0), vec![endpoint(Some(1), true), endpoint(Some(2), false)]);
-    assert_eq!(may_lead(&state, &cilium), all, "the kernel passes it on to other nodes");
+    assert_eq!(may_lead(&state, &cilium), all, "the kernel forwards to other nodes");
     state.services.get_mut(&service(0)).unwrap().traffic_policy = TrafficPolicy::Local;
     assert_eq!(
         may_lead(&state, &ElectionSettings::default()),
         all,
-        "announcer passes it on, with the client's address"
+        "announcer forwards to other nodes and preserves the source IP"
     );
     assert_eq!(may_lead(&state, &cilium), BTreeSet::from([1]));
     let sctp = ServicePort { name: String::new(), protocol: Protocol::Sctp, port: 80, node_port: None };
@@ -139,7 +139,7 @@ fn a_local_service_on_the_kernel_path_is_led_by_a_node_with_a_serving_endpoint()
 }
 
 #[test]
-fn services_that_share_an_address_are_led_where_the_kernel_serves_all_or_else_the_older_ones() {
+fn shared_vip_leader_serves_all_services_or_prefers_oldest() {
     let mut state = state(3, &[None], at(NOW));
     let sctp = ServicePort { name: String::new(), protocol: Protocol::Sctp, port: 80, node_port: None };
     let local =
@@ -166,7 +166,7 @@ fn services_that_share_an_address_are_led_where_the_kernel_serves_all_or_else_th
 }
 
 #[test]
-fn a_new_election_is_held_when_the_endpoints_of_a_local_service_move() {
+fn election_reruns_when_local_policy_endpoints_move() {
     let cilium = ElectionSettings { cilium_first: true, ..ElectionSettings::default() };
     let mut state = state(2, &[Some(0)], at(NOW));
     state.services.get_mut(&service(0)).unwrap().traffic_policy = TrafficPolicy::Local;
@@ -203,7 +203,7 @@ fn cluster_states() -> impl Strategy<Value = (usize, ClusterState)> {
 
 proptest! {
     #[test]
-    fn with_preferences_too_nodes_agree_and_vips_stop_moving((nodes, state) in cluster_states()) {
+    fn election_with_preferences_agrees_and_converges((nodes, state) in cluster_states()) {
         for takers in takers(&state, nodes).values() {
             prop_assert_eq!(takers.len(), 1);
         }
@@ -219,7 +219,7 @@ proptest! {
     }
 
     #[test]
-    fn with_preferences_too_a_node_that_goes_moves_its_own_vips_only((nodes, state) in cluster_states(), lost in 1..5_usize) {
+    fn node_failure_with_preferences_moves_only_its_vips((nodes, state) in cluster_states(), lost in 1..5_usize) {
         let before = settled(state, nodes);
         let lost = lost.min(nodes - 1);
         let mut after = before.clone();

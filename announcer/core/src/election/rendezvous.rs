@@ -10,7 +10,7 @@ fn score(parts: [&[u8]; 2]) -> u64 {
     finalise(parts.into_iter().fold(FNV_OFFSET_BASIS, |hash, part| fnv1a(hash, part.iter().chain(&[0xff]))))
 }
 
-/// The lowest rank comes first: that of the highest score, then the first name.
+/// Sort key of a node. The lowest value wins: the highest score, with ties broken by name.
 pub(crate) type Rank<'a> = (Reverse<u64>, &'a str);
 
 pub(crate) fn vip_rank(ip: IpAddr, node: &str) -> Rank<'_> {

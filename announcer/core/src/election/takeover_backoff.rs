@@ -1,8 +1,8 @@
-//! How long this node waits for another node to take over a VIP.
+//! Backoff for takeovers that the expected node does not perform.
 //!
-//! Nodes may know different things, for a moment or for as long as some of them do not reach each other. Then each may
-//! expect another node to take over. So the candidates take turns: the first one has a second, and each one after it
-//! has twice the time of the one before. After the last candidate it is the first one's turn again.
+//! Nodes can have different views, briefly or during a partition, and each may then expect another to take over.
+//! Candidates therefore take turns: the first has one second, and each subsequent turn is twice as long. After the last
+//! candidate, the order wraps around.
 
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
@@ -11,7 +11,7 @@ use crate::state::{ClusterState, Moment};
 
 const FIRST_TURN: Duration = Duration::from_secs(1);
 
-/// VIPs that wait for a node to take them over, and since when.
+/// VIPs awaiting a takeover, and when each wait began.
 #[derive(Debug, Clone, Default)]
 pub struct TakeoverBackoff(BTreeMap<IpAddr, Moment>);
 
@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_turn_is_twice_as_long_as_the_one_before() {
+    fn takeover_turns_double_in_length() {
         let vip = IpAddr::from([192, 0, 2, 1]);
         let at = |seconds| Moment(Duration::from_secs(seconds));
         let backoff = TakeoverBackoff([(vip, at(10))].into());

@@ -24,7 +24,7 @@ pub(super) fn decision(state: &ClusterState, n: usize) -> VipDecision {
     plan_at(state, NOW).vips[&vip(n)].clone()
 }
 
-/// The nodes that take over each VIP, if all living nodes plan with the same state.
+/// Returns the nodes that take over each VIP when all live nodes plan from the same state.
 pub(super) fn takers(state: &ClusterState, nodes: usize) -> BTreeMap<IpAddr, Vec<String>> {
     let mut takers: BTreeMap<IpAddr, Vec<String>> = BTreeMap::new();
     for n in living(state, nodes) {
@@ -48,7 +48,7 @@ pub(super) fn kill(state: &mut ClusterState, n: usize) {
 }
 
 #[test]
-fn a_vip_that_nobody_led_is_taken_by_the_first_in_rank_with_term_one() {
+fn vacant_vip_goes_to_highest_ranked_node_with_term_one() {
     let mut state = state(3, &[None], at(NOW));
     let takers = takers(&state, 3);
     let taker = takers[&vip(0)].first().unwrap().clone();
@@ -60,7 +60,7 @@ fn a_vip_that_nobody_led_is_taken_by_the_first_in_rank_with_term_one() {
 }
 
 #[test]
-fn the_holder_stays_and_others_are_silent() {
+fn holder_keeps_vip_and_other_nodes_do_not_announce() {
     let state = state(3, &[Some(0), Some(1)], at(NOW));
     let (mine, theirs) = (decision(&state, 0), decision(&state, 1));
     assert_eq!((mine.reason, mine.take_over, mine.leader_links.len()), (Reason::HolderStays, false, 1));
@@ -68,7 +68,7 @@ fn the_holder_stays_and_others_are_silent() {
 }
 
 #[test]
-fn a_dead_holder_is_replaced_once_its_heartbeats_have_stopped_for_25_seconds() {
+fn holder_is_replaced_after_25_seconds_without_heartbeat() {
     let mut state = state(2, &[Some(1)], at(NOW));
     state.heartbeats.get_mut(&node(1)).unwrap().observed = at(NOW - 25);
     assert!(!decision(&state, 0).take_over);
@@ -78,14 +78,14 @@ fn a_dead_holder_is_replaced_once_its_heartbeats_have_stopped_for_25_seconds() {
 }
 
 #[test]
-fn the_next_checks_are_when_the_own_view_ends_and_when_the_first_node_would_be_dead() {
+fn next_check_is_earliest_heartbeat_deadline() {
     let state = state(2, &[Some(1)], at(NOW));
     let check_after = |now: u64| plan_at(&state, now).next_check.unwrap().since(at(NOW)).as_millis();
     assert_eq!([check_after(NOW), check_after(NOW + 16)], [15_001, 25_001]);
 }
 
 #[test]
-fn a_node_that_does_not_see_its_own_heartbeats_takes_no_other_for_dead_and_keeps_what_it_leads() {
+fn node_with_stale_view_keeps_vips_and_declares_no_node_dead() {
     let mut state = state(3, &[Some(0), Some(1)], at(NOW));
     for heartbeat in state.heartbeats.values_mut() {
         heartbeat.observed = at(NOW - 500);
@@ -98,7 +98,7 @@ fn a_node_that_does_not_see_its_own_heartbeats_takes_no_other_for_dead_and_keeps
 }
 
 #[test]
-fn a_holder_yields_at_once_when_the_lease_names_another() {
+fn holder_yields_immediately_when_lease_names_another_node() {
     let mut state = state(2, &[Some(0)], at(NOW));
     state.vip_leases.insert(vip(0), vip_lease(0, Some(1), 7));
     let decision = decision(&state, 0);
@@ -106,7 +106,7 @@ fn a_holder_yields_at_once_when_the_lease_names_another() {
 }
 
 #[test]
-fn a_cordon_and_a_node_that_is_not_ready_move_nothing() {
+fn cordoned_or_not_ready_node_keeps_its_vips() {
     let mut state = state(2, &[Some(0)], at(NOW));
     let taints = ["not-ready", "unreachable"].map(|t| (format!("node.kubernetes.io/{t}"), "NoExecute".to_owned()));
     let cordon = ("node.kubernetes.io/unschedulable".to_owned(), "NoSchedule".to_owned());
@@ -116,7 +116,7 @@ fn a_cordon_and_a_node_that_is_not_ready_move_nothing() {
 }
 
 #[test]
-fn an_excluded_node_hands_over_and_answers_until_the_other_leads() {
+fn excluded_node_announces_until_successor_takes_over() {
     let exclude = "node.kubernetes.io/exclude-from-external-load-balancers".to_owned();
     let taint = |key: &str, effect: &str| Node { taints: vec![(key.to_owned(), effect.to_owned())], ..Node::default() };
     let excluded = [
@@ -141,7 +141,7 @@ fn an_excluded_node_hands_over_and_answers_until_the_other_leads() {
 
 /// Talos and kubeadm give the label to all control plane nodes.
 #[test]
-fn labelled_nodes_lead_where_all_have_the_label_and_hand_over_to_the_first_that_has_not() {
+fn node_with_exclusion_label_is_leader_only_as_last_resort() {
     let exclude = "node.kubernetes.io/exclude-from-external-load-balancers".to_owned();
     let labelled = Node { labels: BTreeMap::from([(exclude, String::new())]), ..Node::default() };
     let tainted = Node { taints: vec![("dedicated".to_owned(), "NoExecute".to_owned())], ..Node::default() };
@@ -155,7 +155,7 @@ fn labelled_nodes_lead_where_all_have_the_label_and_hand_over_to_the_first_that_
         (0..3).for_each(|n| drop(state.nodes.insert(node(n), object.clone())));
         assert_eq!(takers(&state, 4), BTreeMap::from([(vip(0), vec![node(3)])]));
         assert_eq!(decision(&state, 0).leader_links.len(), 1, "the old leader answers until then");
-        // A policy that chooses nodes knows better than the label.
+        // An explicit nodeSelector overrides the label.
         let chosen =
             Selector { match_labels: BTreeMap::from([("edge".to_owned(), "yes".to_owned())]), expressions: vec![] };
         state.nodes.get_mut(&node(0)).unwrap().labels.insert("edge".to_owned(), "yes".to_owned());
@@ -165,7 +165,7 @@ fn labelled_nodes_lead_where_all_have_the_label_and_hand_over_to_the_first_that_
 }
 
 #[test]
-fn without_a_successor_a_leaving_node_goes_on_and_an_excluded_one_gives_up() {
+fn without_successor_leaving_node_keeps_vip_but_excluded_node_releases() {
     let mut state = state(1, &[Some(0)], at(NOW));
     state.heartbeats.get_mut(&node(0)).unwrap().report.leaving = true;
     let leaving = decision(&state, 0);
@@ -176,7 +176,7 @@ fn without_a_successor_a_leaving_node_goes_on_and_an_excluded_one_gives_up() {
 }
 
 #[test]
-fn without_a_policy_or_a_service_nothing_is_announced_and_the_record_is_cleared() {
+fn vip_without_policy_or_service_is_released() {
     let mut state = state(1, &[Some(0), Some(0)], at(NOW));
     state.services.remove(&service(0));
     let orphan = decision(&state, 0);
@@ -187,7 +187,7 @@ fn without_a_policy_or_a_service_nothing_is_announced_and_the_record_is_cleared(
 }
 
 #[test]
-fn policies_choose_services_nodes_and_links_together() {
+fn policy_must_match_service_node_and_interface() {
     let mut state = state(3, &[None, None], at(NOW));
     let labelled = |key: &str| Selector {
         match_labels: BTreeMap::from([(key.to_owned(), "yes".to_owned())]),
@@ -213,7 +213,7 @@ fn policies_choose_services_nodes_and_links_together() {
 }
 
 #[test]
-fn an_external_ip_is_led_where_a_policy_wants_external_ips() {
+fn external_ip_is_announced_only_if_policy_enables_it() {
     let mut state = state(1, &[None], at(NOW));
     state.services.get_mut(&service(0)).unwrap().external_ips = vec![vip(0)];
     assert_eq!(decision(&state, 0).reason, Reason::NoPolicy);
@@ -222,18 +222,18 @@ fn an_external_ip_is_led_where_a_policy_wants_external_ips() {
 }
 
 #[test]
-fn services_can_be_chosen_by_namespace_and_name() {
+fn service_selector_matches_name_and_ignores_spoofed_label() {
     let mut state = state(1, &[None, None], at(NOW));
     let labels = BTreeMap::from([("io.kubernetes.service.name".to_owned(), "s1".to_owned())]);
     state.policies.get_mut("all").unwrap().service_selector.match_labels = labels;
     // A label of the same name on another Service must not make it selected.
-    let forged = ("io.kubernetes.service.name".to_owned(), "s1".to_owned());
-    state.services.get_mut(&service(0)).unwrap().labels.extend([forged]);
+    let spoofed = ("io.kubernetes.service.name".to_owned(), "s1".to_owned());
+    state.services.get_mut(&service(0)).unwrap().labels.extend([spoofed]);
     assert_eq!((decision(&state, 0).take_over, decision(&state, 1).take_over), (false, true));
 }
 
 #[test]
-fn a_vip_is_led_in_its_subnet_and_anywhere_where_it_has_none() {
+fn leader_must_be_in_vip_subnet_unless_no_node_is() {
     let mut state = state(2, &[None], at(NOW));
     let elsewhere = vec!["198.51.100.1/24".parse().unwrap(), "192.0.2.0/32".parse().unwrap()];
     state.heartbeats.get_mut(&node(0)).unwrap().report.links[0].addresses = elsewhere.clone();
@@ -243,7 +243,7 @@ fn a_vip_is_led_in_its_subnet_and_anywhere_where_it_has_none() {
 }
 
 #[test]
-fn a_link_without_carrier_leads_nothing_and_its_own_node_knows_first() {
+fn carrier_loss_stops_announcements_and_triggers_failover() {
     let mut state = state(2, &[Some(0)], at(NOW));
     state.links.get_mut("eth0").unwrap().up = false;
     let own = decision(&state, 0);
@@ -253,7 +253,7 @@ fn a_link_without_carrier_leads_nothing_and_its_own_node_knows_first() {
 }
 
 #[test]
-fn an_ipv6_vip_is_led_in_its_network_and_all_candidates_receive_solicitations_for_it() {
+fn all_candidates_in_ipv6_vip_subnet_receive_solicitations() {
     let mut state = state(3, &[None], at(NOW));
     let vip: IpAddr = "2001:db8::100".parse().unwrap();
     state.vip_leases.insert(vip, vip_lease(0, None, 0));
@@ -272,7 +272,7 @@ fn an_ipv6_vip_is_led_in_its_network_and_all_candidates_receive_solicitations_fo
 }
 
 #[test]
-fn a_node_that_may_not_lead_for_now_still_receives_solicitations() {
+fn temporarily_ineligible_node_still_receives_solicitations() {
     let mut state = state(2, &[None], at(NOW));
     state.vip_leases.insert("2001:db8::100".parse().unwrap(), vip_lease(0, Some(1), 1));
     state.heartbeats.get_mut(&node(0)).unwrap().report.ready = false;
@@ -282,7 +282,7 @@ fn a_node_that_may_not_lead_for_now_still_receives_solicitations() {
 }
 
 #[test]
-fn one_living_node_allocates_and_is_replaced_when_it_dies() {
+fn single_allocator_is_elected_and_replaced_on_failure() {
     let nodes = 4;
     let mut state = state(nodes, &[], at(NOW));
     let candidates = |state: &ClusterState| -> Vec<usize> {
@@ -301,7 +301,7 @@ fn one_living_node_allocates_and_is_replaced_when_it_dies() {
     become_node(&mut state, first[0]);
     assert!(plan_at(&state, NOW).is_allocator);
     become_node(&mut state, (first[0] + 1) % nodes);
-    // It lives and cannot write. The next may be unable as well.
+    // The allocator is alive but cannot write to the API, and its successors may have the same problem.
     for (silence, takers) in [(10, 0), (20, 1), (30, 2), (300, 3)] {
         let mut silent = state.clone();
         silent.ipam_lease.as_mut().unwrap().renew_time = Some("some time".to_owned());
@@ -335,7 +335,7 @@ fn cluster_states() -> impl Strategy<Value = (usize, ClusterState)> {
     )
 }
 
-/// The state after every node has carried out its decisions.
+/// Returns the state after every node has applied its decisions.
 pub(super) fn executed(state: &ClusterState, nodes: usize) -> ClusterState {
     let mut after = state.clone();
     for (ip, takers) in takers(state, nodes) {
@@ -348,7 +348,7 @@ pub(super) fn executed(state: &ClusterState, nodes: usize) -> ClusterState {
 
 proptest! {
     #[test]
-    fn nodes_that_know_the_same_agree_and_at_most_one_takes_each_vip((nodes, mut state) in cluster_states()) {
+    fn nodes_with_same_state_elect_same_leader((nodes, mut state) in cluster_states()) {
         let mut leading: BTreeMap<IpAddr, BTreeSet<Option<String>>> = BTreeMap::new();
         let mut taking: BTreeMap<IpAddr, usize> = BTreeMap::new();
         let mut reasons: BTreeSet<Vec<Reason>> = BTreeSet::new();
@@ -369,7 +369,7 @@ proptest! {
     }
 
     #[test]
-    fn no_node_leads_more_than_its_share_and_doing_so_ends((nodes, state) in cluster_states()) {
+    fn election_converges_within_load_bound((nodes, state) in cluster_states()) {
         let after = executed(&state, nodes);
         prop_assert_eq!(takers(&after, nodes), BTreeMap::new());
         let eligible = (0..nodes).filter(|n| eligibility::may_lead(&state, &node(*n), at(NOW)).is_ok()).count();
@@ -382,7 +382,7 @@ proptest! {
     }
 
     #[test]
-    fn only_the_vips_of_a_lost_node_move((nodes, state) in cluster_states(), lost in 1..5_usize) {
+    fn node_failure_moves_only_its_vips((nodes, state) in cluster_states(), lost in 1..5_usize) {
         let before = executed(&state, nodes);
         let lost = lost.min(nodes - 1);
         let mut after = before.clone();
@@ -395,7 +395,7 @@ proptest! {
     }
 
     #[test]
-    fn the_order_of_events_does_not_matter((_, state) in cluster_states(), order in any::<u64>()) {
+    fn election_is_independent_of_event_order((_, state) in cluster_states(), order in any::<u64>()) {
         let mut events: Vec<StateEvent> = Vec::new();
         events.extend(state.services.iter().map(|(k, v)| StateEvent::Services(WatchUpdate::Apply(k.clone(), v.clone()))));
         events.extend(state.nodes.iter().map(|(k, v)| StateEvent::Nodes(WatchUpdate::Apply(k.clone(), v.clone()))));
@@ -428,7 +428,7 @@ proptest! {
 
     /// Events and time in any order: a cached election is the same as a new one.
     #[test]
-    fn a_cached_election_equals_a_new_one(
+    fn cached_election_equals_fresh_election(
         steps in prop::collection::vec((0_u8..5, 0_usize..3, 0_u64..20), 1..30),
     ) {
         let mut state = state(3, &[Some(0), Some(1), None], at(NOW));

@@ -1,41 +1,48 @@
-//! Whether a Service is for the client that somebody asks about.
+//! Checks whether a Service accepts traffic from the client given with `--from`.
 
 use std::net::IpAddr;
 
-use super::{Broken, Chain, Link, join};
+use super::{Chain, Failed, Step, join};
 use crate::state::{Family, ObjectName, Service};
 
 impl Chain<'_> {
-    pub(super) fn admits(&mut self, name: &ObjectName, service: &Service, addresses: &[IpAddr]) -> Result<(), Broken> {
+    pub(super) fn admits(&mut self, name: &ObjectName, service: &Service, addresses: &[IpAddr]) -> Result<(), Failed> {
         if let Some(error) = service.source_range_errors().iter().find(|error| error.denies_all()) {
-            return self.broken(Link::Client, format!("{name} does not admit any client: {error}."));
+            return self.broken(Step::Client, cause!(ClientDenied, "{name} denies all clients: {error}."));
         }
         let Some(client) = self.question.client else { return Ok(()) };
         if let Some(who) = self.inside(client) {
-            let text = format!(
-                "{client} is {who}: from inside the cluster kube-proxy or Cilium serves {}, not announcer. Whether it works there says \
-                 nothing of the LAN, and the other way round.",
+            let text = cause!(
+                InClusterClient,
+                "{client} is {who}. In-cluster traffic to {} is handled by kube-proxy or \
+                 Cilium, not by announcer: test from a client outside the cluster.",
                 join(addresses)
             );
-            return self.broken(Link::Client, text);
+            return self.broken(Step::Client, text);
         }
         if !service.admits(client) {
             let remedy = if service.has_deny_list() { "remove it from the deny list in" } else { "add it to" };
-            let text = format!("{name} does not admit {client}: {remedy} `spec.loadBalancerSourceRanges`.");
-            return self.broken(Link::Client, text);
+            let text = cause!(
+                ClientDenied,
+                "{name} does not allow traffic from {client}: {remedy} \
+                 `spec.loadBalancerSourceRanges`."
+            );
+            return self.broken(Step::Client, text);
         }
         if addresses.iter().all(|address| address.is_ipv4() != client.is_ipv4()) {
             let (own, theirs) = (Family::of(client), Family::of(addresses[0]));
-            let text = format!(
-                "{client} speaks {own}, and {name} has only {theirs} addresses: add {own} to `spec.ipFamilies`."
+            let text = cause!(
+                ClientFamilyMismatch,
+                "{client} is an {own} client, but {name} has only {theirs} addresses: add \
+                 {own} to `spec.ipFamilies`."
             );
-            return self.broken(Link::Client, text);
+            return self.broken(Step::Client, text);
         }
-        self.works(Link::Client, format!("{name} admits {client}."));
+        self.works(Step::Client, format!("{name} allows traffic from {client}."));
         Ok(())
     }
 
-    /// What an address of the cluster's own belongs to.
+    /// Describes the node or pod that has this IP address. `None` if the address is outside the cluster.
     fn inside(&self, client: IpAddr) -> Option<String> {
         let node = self.state.nodes.iter().find(|(_, node)| node.addresses.contains(&client));
         let is_pod = || {

@@ -1,4 +1,4 @@
-//! What connections tell that were opened by the LAN, and those of the client that cannot reach the address.
+//! Evaluates the test connections that `explain` opens, and the connections of the client given with `--from`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -8,83 +8,91 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use super::{Finding, Link, Path, Verdict, join};
+use super::{Finding, Message, Path, Step, Verdict, join};
+use crate::problem::{ObjectKind, ProblemKind};
 use crate::state::{ClusterState, Endpoint, LinkReport, Protocol, Service};
 
-/// How far a connection has got, as the node with its pod sees it.
+/// The state of a connection as seen by its backend node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Progress {
-    /// The node has passed the request on to the pod.
+    /// The node has delivered the request to the pod.
     Delivered,
-    /// The pod has answered.
+    /// The pod has replied.
     Answered,
-    /// The client has got the answer.
+    /// The client has acknowledged the reply.
     Confirmed,
 }
 
-/// A connection, as the node with its pod sees it.
+/// A connection as seen by its backend node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Connection {
     pub progress: Progress,
-    /// Time since its last packet, or some seconds less.
+    /// Time since the last packet. May be a few seconds too low.
     pub idle: Duration,
 }
 
-/// What a node knows of a client's connections to an address.
+/// One node's view of a client's connections to a VIP.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Seen {
-    /// By the client's port.
+    /// Connections by client port.
     pub connections: BTreeMap<u16, Connection>,
-    /// The link by which the node's routes lead to the client.
+    /// The outgoing interface of the node's route to the client.
     pub reply_link: Option<String>,
 }
 
-/// What the nodes with pods know of a client's connections. Those that did not say are missing.
+/// Each backend node's view of a client's connections. Nodes that did not respond are omitted.
 pub type SeenByNodes = BTreeMap<String, Seen>;
 
-/// Where the programs lead a connection.
+/// The backend that the datapath selects for a connection.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Target {
     Pod(SocketAddr),
-    /// To this node, which does not say more.
+    /// A pod on this node; the node's agent did not report which one.
     Node(String),
-    /// kube-proxy or Cilium select a pod.
+    /// kube-proxy or Cilium selects the pod.
     Kernel,
-    /// The leader's agent does not say where, so a connection from this port may get to any pod.
+    /// The leader's agent did not respond, so a connection from this source port may reach any pod.
     Unknown(u16),
 }
 
-/// A connection to open: the client's port, and where the programs lead it.
-pub type Trial = (u16, Target);
+/// A test connection: its source port and the backend that the datapath selects for it.
+pub type TestConnection = (u16, Target);
 
-/// How the connection ended.
+/// The result of a test connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ending {
+pub enum ConnectResult {
     Accepted,
     Refused,
-    Silent,
+    TimedOut,
 }
 
-/// Most connections that are opened.
-const MOST: usize = 16;
+/// Maximum number of test connections per Service port.
+const MAX_TEST_CONNECTIONS: usize = 16;
 
-/// Selects the connections to open: one for each pod, and of many pods one on each node first. The asker's own pods are left out: what it
-/// sends to them by the LAN comes back to it, and its kernel drops packets from itself.
+/// Selects the test connections: one per pod, round-robin over the nodes if there are too many pods.
+///
+/// Pods on the local node are skipped: packets to them would return from the LAN with the node's own source IP, and the
+/// kernel drops those.
 #[must_use]
-pub fn to_open(state: &ClusterState, path: &Path, asker: &str, ports: &BTreeMap<Target, u16>) -> Vec<Trial> {
-    let mut by_node = BTreeMap::<&str, Vec<Trial>>::new();
+pub fn to_open(
+    state: &ClusterState,
+    path: &Path,
+    local_node: &str,
+    ports: &BTreeMap<Target, u16>,
+) -> Vec<TestConnection> {
+    let mut by_node = BTreeMap::<&str, Vec<TestConnection>>::new();
     for (target, port) in ports {
         let node = node_of(state, path, target);
-        if node != asker {
+        if node != local_node {
             by_node.entry(node).or_default().push((*port, target.clone()));
         }
     }
     let most = by_node.values().map(Vec::len).max().unwrap_or_default();
     let in_turn = (0..most).flat_map(|turn| by_node.values().filter_map(move |trials| trials.get(turn).cloned()));
-    in_turn.take(MOST).collect()
+    in_turn.take(MAX_TEST_CONNECTIONS).collect()
 }
 
-/// The node from which a connection is answered.
+/// The backend node of a connection.
 fn node_of<'a>(state: &'a ClusterState, path: &'a Path, target: &'a Target) -> &'a str {
     let endpoints = || state.endpoints.get(&path.service).into_iter().flatten();
     let of_pod = |pod: &SocketAddr| endpoints().find(|endpoint: &&Endpoint| endpoint.ip == pod.ip());
@@ -95,68 +103,78 @@ fn node_of<'a>(state: &'a ClusterState, path: &'a Path, target: &'a Target) -> &
     }
 }
 
-/// Judges the connections that `asker` opened to the address of `path`. None: there were none.
+/// Evaluates the test connections from `local_node` to the VIP of `path`. `None` if they allow no conclusion.
 #[must_use]
 pub fn judge(
     state: &ClusterState,
     path: &Path,
-    (asker, client): (&str, IpAddr),
-    endings: &[(Trial, Ending)],
+    (local_node, client): (&str, IpAddr),
+    endings: &[(TestConnection, ConnectResult)],
     seen: &SeenByNodes,
 ) -> Option<Finding> {
     let Path { vip, service, leader, .. } = path;
     let port = &path.port;
-    let of = |wanted: Ending| endings.iter().filter(move |(_, ending)| *ending == wanted).map(|(trial, _)| trial);
-    let is_known = |(_, target): &&Trial| !matches!(target, Target::Unknown(_));
+    let of =
+        |wanted: ConnectResult| endings.iter().filter(move |(_, ending)| *ending == wanted).map(|(trial, _)| trial);
+    let is_known = |(_, target): &&TestConnection| !matches!(target, Target::Unknown(_));
     let nodes =
         |ending| of(ending).filter(is_known).map(|(_, target)| node_of(state, path, target)).collect::<BTreeSet<_>>();
-    let broken = |text: String| Some(Finding::broken(Link::Connection, text));
-    let (accepting, refusing) = (nodes(Ending::Accepted), nodes(Ending::Refused));
-    if of(Ending::Refused).next().is_some() {
+    let broken = |text: Message| Some(Finding::broken(Step::Connection, text));
+    let (accepting, refusing) = (nodes(ConnectResult::Accepted), nodes(ConnectResult::Refused));
+    if of(ConnectResult::Refused).next().is_some() {
         if state.services.get(service).is_some_and(Service::is_cilium_proxy) {
-            return broken(format!(
-                "Cilium{} rejects connections to port {} of {service}: check the status of the Gateway or Ingress, and that \
-                 Cilium's agent and Envoy are ready.",
+            return broken(cause!(
+                ProxyRefused,
+                "Cilium{} rejects connections to port {} of {service}: check the status of the \
+                 Gateway or Ingress, and that the Cilium agent and Envoy are ready.",
                 on(&refusing),
                 port.port
             ));
         }
         return broken(refused(path, &refusing));
     }
-    let is_answered = of(Ending::Accepted).next().is_some();
-    for (client_port, target) in of(Ending::Silent) {
+    let is_answered = of(ConnectResult::Accepted).next().is_some();
+    for (client_port, target) in of(ConnectResult::TimedOut) {
         let node = node_of(state, path, target);
         let pod = match target {
             Target::Pod(pod) => pod,
             Target::Node(_) => {
-                return broken(format!(
-                    "Neither pods of {service} on {node} nor its agent answer {asker}: correct its routes to {client}, or the firewall \
-                     between."
+                return broken(cause!(
+                    NodeUnreachable,
+                    "Neither the pods of {service} on {node} nor that node's agent respond to \
+                     {local_node}: check the node's route to {client} and any firewall between the nodes."
                 ));
             }
             Target::Kernel => {
-                return broken(format!(
-                    "kube-proxy or Cilium on {leader} serves {service}, and no answer came: look at their rules and at the pods, as \
-                     announcer only announces {vip}."
+                return broken(cause!(
+                    KernelPathTimeout,
+                    "The connection to {vip} timed out. announcer only announces this IP; \
+                     kube-proxy or Cilium on {leader} forwards traffic for {service}: check its rules and the \
+                     pods."
                 ));
             }
-            // A pod of the asker's cannot answer it, and others may have got this one connection.
-            Target::Unknown(_) if is_answered || !has_pods_elsewhere(state, path, asker) => continue,
+            // This connection may have gone to a local pod, which cannot reply over the LAN.
+            Target::Unknown(_) if is_answered || !has_pods_elsewhere(state, path, local_node) => continue,
             Target::Unknown(_) => {
-                return broken(format!(
-                    "{asker} gets no answer from {vip}, and the agent of {leader}, which leads it, does not say why: start that agent, or see \
-                     its log."
+                return broken(cause!(
+                    LeaderUnresponsive,
+                    "Connections from {local_node} to {vip} timed out, and the agent on the \
+                     leader {leader} does not respond: start that agent or check its log."
                 ));
             }
         };
-        // Its agent ended just now.
+        // The node's agent exited after the trace.
         let Some(seen) = seen.get(node) else { continue };
         return broken(match seen.connections.get(client_port).map(|connection| connection.progress) {
-            None => format!(
-                "What {asker} sends to {vip} does not reach {node}, which has pods of {service}: a switch or firewall on the way drops it."
+            None => cause!(
+                RequestDropped,
+                "Packets from {local_node} to {vip} do not reach {node}, which runs pods of \
+                 {service}: check for a switch or firewall that drops them."
             ),
-            Some(Progress::Delivered) if accepting.contains(node) => format!(
-                "Pod {} of {service} on {node} counts as ready and does not answer, while others there do: look at that pod.",
+            Some(Progress::Delivered) if accepting.contains(node) => cause!(
+                PodUnresponsive,
+                "Pod {} of {service} on {node} is ready but does not respond, although other \
+                 pods on that node do: check that pod.",
                 pod.ip()
             ),
             Some(progress) => lost(state, path, (node, seen), client, progress),
@@ -167,120 +185,134 @@ pub fn judge(
     }
     let verb = if port.protocol == Protocol::Tcp { "accept connections to" } else { "answer DNS requests to" };
     Some(Finding::works(
-        Link::Connection,
-        format!("Pods of {service}{} {verb} {vip} port {}. {}", on(&accepting), port.port, what_is_left([path])),
+        Step::Connection,
+        cause!(
+            Connected,
+            "Pods of {service}{} {verb} {vip} port {}. {}",
+            on(&accepting),
+            port.port,
+            remaining_causes([path])
+        ),
     ))
 }
 
-/// What can still keep a client from pods that answer a node.
-fn what_is_left<'p>(paths: impl IntoIterator<Item = &'p Path>) -> String {
+/// Names the possible causes that remain for a client once the pods are known to respond to a node.
+fn remaining_causes<'p>(paths: impl IntoIterator<Item = &'p Path>) -> String {
     let policies: BTreeSet<&String> =
         paths.into_iter().flat_map(|path| path.network_policies.iter().flatten()).collect();
     if policies.is_empty() {
         return "If a client gets an error, it comes from the application or the Gateway.".to_owned();
     }
     format!(
-        "NetworkPolicy {} may admit nodes and no clients: let a client try, then ask again with `--from CLIENT`.",
+        "NetworkPolicy {} may allow nodes but block clients: connect from a client, then run this command again \
+         with `--from CLIENT`.",
         join(policies)
     )
 }
 
-/// Sums up connections to all ports that can be tried. They all work.
+/// Summarizes successful test connections to several ports.
 #[must_use]
 pub fn all_work(paths: &[&Path]) -> Finding {
     let tried = paths.iter().map(|path| SocketAddr::new(path.vip, path.port.port));
-    Finding::works(Link::Connection, format!("Pods answer at {}. {}", join(tried), what_is_left(paths.iter().copied())))
+    Finding::works(
+        Step::Connection,
+        cause!(AllPortsConnected, "Pods respond on {}. {}", join(tried), remaining_causes(paths.iter().copied())),
+    )
 }
 
-/// " on n1 and n2", or nothing if the nodes are not known.
+/// Returns " on n1 and n2", or an empty string if the nodes are unknown.
 fn on(nodes: &BTreeSet<&str>) -> String {
     if nodes.is_empty() { String::new() } else { format!(" on {}", join(nodes)) }
 }
 
-fn has_pods_elsewhere(state: &ClusterState, path: &Path, asker: &str) -> bool {
+fn has_pods_elsewhere(state: &ClusterState, path: &Path, local_node: &str) -> bool {
     let mut endpoints = state.endpoints.get(&path.service).into_iter().flatten();
-    endpoints.any(|endpoint| endpoint.ready && endpoint.node.as_deref() != Some(asker))
+    endpoints.any(|endpoint| endpoint.ready && endpoint.node.as_deref() != Some(local_node))
 }
 
-fn refused(path: &Path, nodes: &BTreeSet<&str>) -> String {
-    format!(
-        "Pods of {}{} refuse the connection to port {}: their program does not listen at the Service's `targetPort`, or only on 127.0.0.1.",
+fn refused(path: &Path, nodes: &BTreeSet<&str>) -> Message {
+    cause!(
+        ConnectionRefused,
+        "Pods of {}{} refuse connections to port {}: check that the application listens on \
+         the Service's `targetPort`, and not only on 127.0.0.1.",
         path.service,
         on(nodes),
         path.port.port
     )
 }
 
-/// The warning of a node whose link has a strict `rp_filter`. Other nodes know it by these words.
+/// The warning for an interface with a strict `rp_filter`.
 #[must_use]
 pub fn strict_filter(link: &str) -> String {
     format!(
-        "link {link} has a strict rp_filter: it drops packets of clients that this node reaches through another link; `sysctl -w \
-         net.ipv4.conf.{link}.rp_filter=2` on the node lets them in"
+        "interface {link} has strict rp_filter, which drops packets from clients that this node routes through \
+         another interface; run `sysctl -w net.ipv4.conf.{link}.rp_filter=2` on the node"
     )
 }
 
-/// That warning, if the filter drops the client's requests. It does so only in IPv4, and only if the way back is by another link.
+/// Returns the `rp_filter` warning if the filter drops the client's requests, which requires IPv4 and an asymmetric
+/// route.
 fn dropping_filter(state: &ClusterState, path: &Path, (node, seen): (&str, &Seen)) -> Option<String> {
     let report = &state.heartbeats.get(node)?.report;
     let links = || report.links.iter().filter(|link| link.up);
     let is_near = |link: &&LinkReport| link.networks().any(|net| net.contains(&path.vip));
     let request_link = &links().find(is_near).or_else(|| links().next())?.name;
-    let warning = strict_filter(request_link);
-    (path.vip.is_ipv4() && seen.reply_link.as_ref()? != request_link && report.problems.contains(&warning))
-        .then_some(warning)
+    let is_strict = report.has_problem(ProblemKind::StrictRpFilter, &ObjectKind::Interface.named(request_link));
+    (path.vip.is_ipv4() && seen.reply_link.as_ref()? != request_link && is_strict).then(|| strict_filter(request_link))
 }
 
-/// Why a connection that has got so far on its pod's node gets no further.
-fn lost(state: &ClusterState, path: &Path, (node, seen): (&str, &Seen), client: IpAddr, progress: Progress) -> String {
+/// Diagnoses a connection that stalled in state `progress` on its backend node.
+fn lost(state: &ClusterState, path: &Path, (node, seen): (&str, &Seen), client: IpAddr, progress: Progress) -> Message {
     let Path { vip, leader, service, .. } = path;
     let report = state.heartbeats.get(node).map(|heartbeat| &heartbeat.report);
     let links: Vec<_> = report.into_iter().flat_map(|report| &report.links).filter(|link| link.up).collect();
     let is_delivered = progress == Progress::Delivered;
     if is_delivered && let Some(filter) = dropping_filter(state, path, (node, seen)) {
-        return format!("Pods of {service} on {node} do not get what {client} sends: {filter}.");
+        return cause!(StrictRpFilter, "Packets from {client} do not reach the pods of {service} on {node}: {filter}.");
     }
-    // Replies that reach the other link are sent back to the router that the requests may have come from, if there is one.
+    // If the node has a gateway, replies that leave through another interface are redirected to that gateway.
     let has_router =
         report.is_some_and(|report| report.gateways.iter().any(|router| router.is_ipv4() == vip.is_ipv4()));
     let is_other = |name: &&String| (is_delivered || !has_router) && links.iter().all(|link| link.name != **name);
     if let Some(other) = seen.reply_link.as_ref().filter(is_other) {
-        return format!(
-            "{node} sends its replies to {client} by {other}, where they get lost; requests come by {}: correct the route to {client} on \
-             {node}.",
+        return cause!(
+            AsymmetricRoute,
+            "{node} routes replies to {client} through {other}, where they are lost, but \
+             requests arrive on {}: fix the route to {client} on {node}.",
             join(links.iter().map(|link| &link.name))
         );
     }
     if is_delivered {
         let who = match path.network_policies.as_deref() {
-            None => "a NetworkPolicy or the node's firewall does not admit".to_owned(),
-            Some([]) => {
-                "no NetworkPolicy applies, so the node's firewall or a policy of your CNI's own kind does not admit"
-                    .to_owned()
-            }
-            Some(names) => format!("NetworkPolicy {} applies to them, and seems not to admit", names.join(" or ")),
+            None => "a NetworkPolicy or the host firewall blocks".to_owned(),
+            Some([]) => "no NetworkPolicy applies, so the host firewall or a CNI-specific policy blocks".to_owned(),
+            Some(names) => format!("NetworkPolicy {} selects them and probably blocks", names.join(" or ")),
         };
-        return format!(
-            "Pods of {service} on {node} get the request and do not answer: {who} {client}. Pods see the client's own address: allow that, \
-             not only nodes and pods."
+        return cause!(
+            BlockedByPolicy,
+            "Requests reach {node}, but the pods of {service} do not reply: {who} {client}. \
+             The client's source IP is preserved, so allow it in addition to node and pod IPs."
         );
     }
     if !links.iter().any(|link| link.networks().any(|net| net.contains(vip))) {
-        return format!(
-            "A router or firewall drops the replies of {node}, as it has not seen the requests, which come by {leader}: start the agents with \
-             `--reply leader`."
+        return cause!(
+            StatefulFirewall,
+            "A stateful router or firewall drops the replies from {node} because it did not \
+             see the requests, which go through {leader}: run the agents with `--reply leader`."
         );
     }
-    format!(
-        "Pods on {node} answer, and their replies do not reach {client}: a switch or hypervisor drops what {node} sends as {vip}. Allow the \
-         pool's addresses at the ports of all nodes (port security, source guard, Proxmox' `ipfilter`)."
+    cause!(
+        ReplyDropped,
+        "Pods on {node} reply, but the replies do not reach {client}: a switch or hypervisor \
+         drops packets from {node} with source IP {vip}. Allow the pool's IPs on the ports of all nodes (port \
+         security, IP source guard, Proxmox `ipfilter`)."
     )
 }
 
-/// How long a connection's age may be off (see [`Connection::idle`]).
+/// Maximum error of [`Connection::idle`].
 const AGE_MARGIN: Duration = Duration::from_secs(8);
 
-/// A client's newest connection on a node that has failed, unless a later one has worked.
+/// The state of the client's most recent failed connection on a node. `None` if a later connection succeeded.
 fn failed(seen: &Seen) -> Option<Progress> {
     let is_confirmed = |connection: &&Connection| connection.progress == Progress::Confirmed;
     let worked = seen.connections.values().filter(is_confirmed).map(|connection| connection.idle).min();
@@ -289,19 +321,19 @@ fn failed(seen: &Seen) -> Option<Progress> {
     worked.is_none_or(|worked| newest.idle <= worked + AGE_MARGIN).then_some(newest.progress)
 }
 
-/// Judges the connections of the client that cannot reach the address, after others have worked.
+/// Evaluates the connections of the `--from` client, after the test connections have succeeded.
 #[must_use]
 pub fn of_client(state: &ClusterState, path: &Path, client: IpAddr, seen: &SeenByNodes) -> Finding {
     let Path { vip, leader, service, .. } = path;
     if let Some((node, seen, progress)) = seen.iter().find_map(|(node, seen)| Some((node, seen, failed(seen)?))) {
-        return Finding::broken(Link::Client, lost(state, path, (node, seen), client, progress));
+        return Finding::broken(Step::Client, lost(state, path, (node, seen), client, progress));
     }
     let nodes: Vec<&String> =
         seen.iter().filter(|(_, seen)| !seen.connections.is_empty()).map(|(node, _)| node).collect();
     if !nodes.is_empty() {
         return Finding::works(
-            Link::Client,
-            format!("{client} has connections to pods of {service} on {}.", join(nodes)),
+            Step::Client,
+            cause!(ClientConnected, "{client} has connections to pods of {service} on {}.", join(nodes)),
         );
     }
     let links = state.heartbeats.get(leader).into_iter().flat_map(|heartbeat| &heartbeat.report.links);
@@ -311,36 +343,43 @@ pub fn of_client(state: &ClusterState, path: &Path, client: IpAddr, seen: &SeenB
         if is_on_lan { client.to_string() } else { format!("the router between {client} and {vip}") },
         if vip.is_ipv4() { "ARP" } else { "neighbour" },
     );
-    let otherwise = if is_on_lan { "" } else { " If it does, a firewall on the way drops the client's packets." };
+    let otherwise =
+        if is_on_lan { "" } else { " If the entry is correct, a firewall on the path drops the client's packets." };
     let macs = join(near.iter().map(|link| link.mac));
     Finding::new(
-        Link::Client,
-        Verdict::Unseen,
-        format!(
-            "No node has got a connection from {client} to {vip} within two minutes. If {client} has tried, the {table} entry for {vip} on \
-             {holder} is old: clear it there. It should say {macs}.{otherwise}"
+        Step::Client,
+        Verdict::Unknown,
+        cause!(
+            NoClientTraffic,
+            "No node has seen a connection from {client} to {vip} in the last two minutes. If \
+             {client} did try to connect, the {table} entry for {vip} on {holder} is probably stale: flush it. The \
+             correct MAC address is {macs}.{otherwise}"
         ),
     )
 }
 
-/// Names the connections that were opened, so that whoever watches the LAN knows whose they are.
+/// Lists the test connections, so that an operator can recognize them in logs and packet captures.
 #[must_use]
-pub fn opened(asker: &str, path: &Path, client: IpAddr, trials: &[Trial]) -> Finding {
+pub fn opened(local_node: &str, path: &Path, client: IpAddr, trials: &[TestConnection]) -> Finding {
     let ports = join(trials.iter().map(|(port, _)| port));
     let text = match trials.len() {
-        1 => format!(
-            "{asker} opened a connection to {} from {client}, port {ports}, and had the node forget it.",
+        1 => cause!(
+            TestConnectionsOpened,
+            "{local_node} opened a test connection to {} from {client}, port {ports}, and \
+             then deleted its flow entry.",
             path.vip
         ),
-        _ => format!(
-            "{asker} opened connections to {} from {client}, ports {ports}, and had the nodes forget them.",
+        _ => cause!(
+            TestConnectionsOpened,
+            "{local_node} opened test connections to {} from {client}, ports {ports}, and \
+             then deleted their flow entries.",
             path.vip
         ),
     };
-    Finding::works(Link::Trial, text)
+    Finding::works(Step::TestConnection, text)
 }
 
-/// What the asker's own pods did with a connection that it opened to them directly.
+/// Results of direct connections to the pods on the local node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct OwnPods {
     pub accepted: usize,
@@ -348,73 +387,84 @@ pub struct OwnPods {
     pub silent: usize,
 }
 
-/// Judges them. None: there are none.
+/// Evaluates direct connections to the pods on the local node. `None` if the node has no pods of the Service.
 #[must_use]
-pub fn own_pods(asker: &str, path: &Path, pods: OwnPods) -> Option<Finding> {
+pub fn own_pods(local_node: &str, path: &Path, pods: OwnPods) -> Option<Finding> {
     let service = &path.service;
     let text = match pods {
-        OwnPods { refused: 1.., .. } => refused(path, &[asker].into()),
+        OwnPods { refused: 1.., .. } => refused(path, &[local_node].into()),
         OwnPods { silent: 1.., .. } => {
-            format!(
-                "Pods of {service} on {asker} count as ready and do not answer their own node: look at the pods there."
+            cause!(
+                PodUnresponsive,
+                "Pods of {service} on {local_node} are ready but do not respond to their own node: \
+                 check those pods."
             )
         }
-        // The plugin knows these words, and asks one more node.
         OwnPods { accepted: 1.., .. } => {
-            let text = format!(
-                "For port {}, {asker} connected to its own pods directly, and they accepted. Only another node can try them as a client does.",
+            let text = cause!(
+                LocalPodsConnected,
+                "For port {}, {local_node} connected to its own pods directly, and they \
+                 accepted. Only another node can test them through the load balancer IP.",
                 path.port.port
             );
-            return Some(Finding::works(Link::Trial, text));
+            return Some(Finding::works(Step::TestConnection, text));
         }
         OwnPods { .. } => return None,
     };
-    Some(Finding::broken(Link::Connection, text))
+    Some(Finding::broken(Step::Connection, text))
 }
 
-fn unseen(text: String) -> Finding {
-    Finding::new(Link::Connection, Verdict::Unseen, text)
+fn unseen(text: Message) -> Finding {
+    Finding::new(Step::Connection, Verdict::Unknown, text)
 }
 
-/// No connection was opened by the LAN, which does not bring back what a node sends to its own pods.
+/// Reports that no test connection was opened because all pods are on the local node.
 #[must_use]
-pub fn only_own_pods(asker: &str, path: &Path) -> Finding {
-    unseen(format!(
-        "All pods of {} are on {asker}, which cannot reach them as a client does: ask on another node that does not lead {}.",
-        path.service, path.vip
+pub fn only_own_pods(local_node: &str, path: &Path) -> Finding {
+    unseen(cause!(
+        OnlyLocalPods,
+        "All pods of {} are on {local_node}, which cannot reach them as a client would: run this \
+         command on another node that is not the leader for {}.",
+        path.service,
+        path.vip
     ))
 }
 
-/// There are more ports than are tried at a time. `next`: the first that was not.
+/// Reports that the Service has more ports than one run tests. `next` is the first untested port.
 #[must_use]
 pub fn too_many(next: &Path) -> Finding {
     let port = SocketAddr::new(next.vip, next.port.port);
-    unseen(format!("{} has too many ports to try them all: ask for one, such as {port}.", next.service))
+    unseen(cause!(TooManyPorts, "{} has too many ports to test them all: specify one, such as {port}.", next.service))
 }
 
-/// No node answers for the address on a LAN, so there is nobody to send a packet to.
+/// Reports that a VIP is advertised only over BGP, so there is no L2 leader to send test packets to.
 #[must_use]
 pub fn only_routed(vip: IpAddr) -> Finding {
-    unseen(format!(
-        "Only routers know the way to {vip}, so no packet was tried. Whether they use their routes and whether a pod answers is not known: \
-         try it from a client, and watch with `announcer monitor {vip}`."
+    unseen(cause!(
+        BgpOnly,
+        "{vip} is advertised only over BGP, so no test packets were sent. To verify the routes and the \
+         pods, connect from a client while running `announcer monitor {vip}`."
     ))
 }
 
-/// Nobody answers other UDP than DNS but the application's own client.
+/// Reports that a port cannot be tested because it serves neither TCP nor DNS.
 #[must_use]
 pub fn cannot_try(path: &Path) -> Finding {
-    unseen(format!(
-        "{} takes neither TCP nor DNS there, so whether a pod answers cannot be tried: use the application's own client.",
+    unseen(cause!(
+        UntestableProtocol,
+        "This port of {} serves neither TCP nor DNS, so it cannot be tested: use the \
+         application's own client.",
         path.service
     ))
 }
 
-/// The Service's source ranges do not admit the node that asks.
+/// Reports that the Service's source ranges exclude the local node.
 #[must_use]
-pub fn not_admitted(asker: &str, path: &Path) -> Finding {
-    unseen(format!(
-        "{} does not admit {asker} (`spec.loadBalancerSourceRanges`), so no connection was tried: try one from a client that it admits.",
+pub fn not_admitted(local_node: &str, path: &Path) -> Finding {
+    unseen(cause!(
+        LocalNodeDenied,
+        "`spec.loadBalancerSourceRanges` of {} excludes {local_node}, so no test connection was \
+         opened: connect from an allowed client.",
         path.service
     ))
 }

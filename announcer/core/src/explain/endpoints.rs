@@ -1,47 +1,57 @@
-//! Whether a Service has pods that take connections, and on nodes that can serve them.
+//! Checks that a Service has ready endpoints on nodes that can serve them.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
 };
 
-use super::{GATEWAY_LABEL, Named, Path, join};
+use super::{GATEWAY_LABEL, Message, Named, Path, join};
 use crate::state::{ClusterState, Endpoint, Family, ServicePort};
 
-/// Says where the Service's ready pods are.
+/// Describes where the Service's ready endpoints are.
 ///
 /// # Errors
-/// Why no pod takes connections, as a sentence with the remedy.
+/// Fails if a requested port or IP family has no usable endpoint. The message includes the remedy.
 pub(super) fn judge(
     state: &ClusterState,
     (name, service): Named<'_>,
     ports: &[&ServicePort],
     addresses: &[IpAddr],
-) -> Result<String, String> {
+) -> Result<String, Message> {
     if service.is_cilium_proxy() {
-        return Ok(format!("{name} is a Cilium Gateway or Ingress, which Cilium serves on each node."));
+        return Ok(format!("{name} belongs to a Cilium Gateway or Ingress, which Cilium serves on every node."));
     }
     let all = state.endpoints.get(name).map(Vec::as_slice).unwrap_or_default();
     let namespace = &name.namespace;
     if all.is_empty() {
         return Err(if let Some(gateway) = service.labels.get(GATEWAY_LABEL) {
-            format!("Nobody serves Gateway {gateway}: `kubectl -n {namespace} describe gateway {gateway}` says why.")
+            cause!(
+                GatewayWithoutEndpoints,
+                "Gateway {gateway} has no endpoints: see `kubectl -n {namespace} \
+                 describe gateway {gateway}`."
+            )
         } else if service.has_selector {
-            format!(
-                "No pod has the labels that {name} selects, or none of them has started: compare `kubectl -n {namespace} get pods --show-labels` with its \
-                 selector."
+            cause!(
+                NoMatchingPods,
+                "No running pod matches the selector of {name}: compare it with `kubectl -n \
+                 {namespace} get pods --show-labels`."
             )
         } else {
-            format!("{name} has no selector, and no EndpointSlice gives it an endpoint: add one of them.")
+            cause!(
+                NoEndpoints,
+                "{name} has neither a selector nor an EndpointSlice with endpoints: add one of the \
+                 two."
+            )
         });
     }
     let families: BTreeSet<Family> = addresses.iter().copied().map(Family::of).collect();
     for family in families {
         let of_family = || all.iter().filter(|endpoint| Family::of(endpoint.ip) == family);
         if of_family().next().is_none() {
-            return Err(format!(
-                "{name} has an {family} address, and its pods have none: give the pods' network {family}, or take {family} out of \
-                 `spec.ipFamilies`."
+            return Err(cause!(
+                EndpointFamilyMismatch,
+                "{name} has an {family} address, but its pods do not: enable {family} \
+                 in the pod network, or remove {family} from `spec.ipFamilies`."
             ));
         }
         for port in ports {
@@ -49,15 +59,19 @@ pub(super) fn judge(
                 |endpoint: &&Endpoint| (&endpoint.port_name, endpoint.protocol) == (&port.name, port.protocol);
             let pods: Vec<&Endpoint> = of_family().filter(has_port).collect();
             if pods.is_empty() {
-                return Err(format!(
-                    "No pod serves port {} of {name}: its `targetPort` must be a port's number, or the name that it has in the pods.",
+                return Err(cause!(
+                    NoEndpointForPort,
+                    "No pod serves port {} of {name}: set `targetPort` to a port number or \
+                     to the name of a container port.",
                     port.port
                 ));
             }
             if !pods.iter().any(|endpoint| endpoint.ready || endpoint.serving) {
                 let pods: BTreeSet<_> = pods.iter().map(|endpoint| endpoint.ip).collect();
-                return Err(format!(
-                    "{} of {name}, none is ready: `kubectl -n {namespace} describe pods` shows the readiness probes.",
+                return Err(cause!(
+                    NoReadyEndpoints,
+                    "{name} has {}, but none is ready: check the readiness probes with \
+                     `kubectl -n {namespace} describe pods`.",
                     if pods.len() == 1 { "1 pod".to_owned() } else { format!("{} pods", pods.len()) }
                 ));
             }
@@ -70,8 +84,10 @@ pub(super) fn judge(
     let missing: Vec<&&str> =
         by_node.keys().filter(|node| !node.is_empty() && !state.nodes.contains_key(**node)).collect();
     if !missing.is_empty() && missing.len() == by_node.len() {
-        return Err(format!(
-            "All endpoints of {name} are on {}, of which the cluster has no Node: correct or delete its EndpointSlices.",
+        return Err(cause!(
+            EndpointNodeMissing,
+            "All endpoints of {name} are on nodes that do not exist ({}): fix or delete \
+             its EndpointSlices.",
             join(missing)
         ));
     }
@@ -79,12 +95,15 @@ pub(super) fn judge(
     if has_announcer {
         return Ok(format!("{name} has ready pods on {}.", join(by_node.keys().filter(|node| !node.is_empty()))));
     }
-    Ok(format!("kube-proxy or Cilium on the leading node serves {name}, as its pods are not on announcer's nodes."))
+    Ok(format!(
+        "kube-proxy or Cilium on the leader forwards traffic for {name}, because its pods are on nodes without \
+         announcer."
+    ))
 }
 
-/// Why large packets get lost between the leader and a pod's node; None: they do not.
-pub(super) fn smaller_mtu(state: &ClusterState, paths: &[Path]) -> Option<String> {
-    // By the link in the address's network: storage may have another one with jumbo frames.
+/// Reports a backend node whose MTU is smaller than the leader's. `None` if there is no such node.
+pub(super) fn smaller_mtu(state: &ClusterState, paths: &[Path]) -> Option<Message> {
+    // Only compare interfaces in the VIP's subnet: a storage network may use jumbo frames.
     let mtu = |node: &str, vip: &IpAddr| {
         let links = state.heartbeats.get(node).into_iter().flat_map(|heartbeat| &heartbeat.report.links);
         let near = links.filter(|link| link.up && link.mtu > 0 && link.networks().any(|net| net.contains(vip)));
@@ -95,9 +114,10 @@ pub(super) fn smaller_mtu(state: &ClusterState, paths: &[Path]) -> Option<String
         let nodes: BTreeSet<&str> = endpoints.filter_map(|endpoint| endpoint.node.as_deref()).collect();
         let leaders = mtu(leader, vip)?;
         let (node, less) = nodes.iter().find_map(|node| Some((node, mtu(node, vip).filter(|mtu| *mtu < leaders)?)))?;
-        Some(format!(
-            "The link of {node} has an MTU of {less}, that of {leader}, which leads, of {leaders}: large packets get lost, so that \
-             uploads hang while small requests work. Give all nodes the same MTU."
+        Some(cause!(
+            MtuMismatch,
+            "{node} has MTU {less}, but the leader {leader} has MTU {leaders}: large packets are \
+             dropped, so uploads hang while small requests succeed. Set the same MTU on all nodes."
         ))
     })
 }

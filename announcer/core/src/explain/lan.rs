@@ -1,29 +1,29 @@
-//! What the LAN's answers to a node that leads nothing tell of an address.
+//! Evaluates the replies to ARP and NDP probes for a VIP, sent from a node that is not its leader.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
 };
 
-use super::{Finding, Link, Path, Verdict, join, outside};
+use super::{Finding, Message, Path, Reason, Step, Verdict, join, outside};
 use crate::state::{ClusterState, LinkReport, Mac};
 
-/// Who answered ARP or NDP for an address.
+/// Replies to ARP or NDP probes for a VIP.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NeighbourAnswers {
-    /// The node that asked.
-    pub asker: String,
-    /// MACs that answered a question to everybody.
-    pub to_all: BTreeSet<Mac>,
-    /// Whether the leader answered a question to it alone.
-    pub leader_alone: bool,
-    /// Nodes on which no agent runs.
+    /// The node that sent the probes.
+    pub local_node: String,
+    /// MAC addresses that replied to a broadcast or multicast probe.
+    pub broadcast: BTreeSet<Mac>,
+    /// Whether the leader replied to a unicast probe.
+    pub leader_unicast: bool,
+    /// Names of the nodes without an agent, by MAC address.
     pub without_agent: BTreeMap<Mac, String>,
-    /// MACs that answered for the Service's ClusterIP, as a kernel does that has all Services' addresses on a link.
+    /// MAC addresses that replied for the Service's ClusterIP, as nodes do with kube-proxy in IPVS mode.
     pub to_cluster_ip: BTreeSet<Mac>,
 }
 
-/// The nodes that have this MAC, with the link. There may be several: virtual links can share one.
+/// The first node and interface that have this MAC address. Virtual interfaces can share one.
 pub(super) fn owner(state: &ClusterState, mac: Mac) -> Option<(&str, &str)> {
     state.heartbeats.iter().find_map(|(node, heartbeat)| {
         let link = heartbeat.report.links.iter().find(|link| link.mac == mac)?;
@@ -31,29 +31,33 @@ pub(super) fn owner(state: &ClusterState, mac: Mac) -> Option<(&str, &str)> {
     })
 }
 
-/// Judges who answers for the address of `path`.
+/// Checks that the leader, and no other host, answers ARP or NDP for the VIP of `path`.
 #[must_use]
 pub fn neighbours(state: &ClusterState, path: &Path, answers: &NeighbourAnswers) -> Finding {
     let Path { vip, leader, .. } = path;
-    let broken = |text: String| Finding::broken(Link::Neighbours, text);
+    let broken = |text: Message| Finding::broken(Step::Neighbours, text);
     let (question, filter) = if vip.is_ipv4() {
         (
             "ARP requests",
-            "If its link is Wi-Fi or a virtual machine's, switch on promiscuous mode there, or keep it from leading",
+            "If its interface is Wi-Fi or a virtual NIC, enable promiscuous mode, or exclude the node in the \
+             L2AnnouncementPolicy",
         )
     } else {
         (
             "Neighbour solicitations",
-            "A bridge or switch filters multicast: switch off its snooping (Proxmox: `multicast_snooping`), or give it a querier",
+            "A bridge or switch filters multicast: disable MLD snooping (Proxmox: `multicast_snooping`), or add \
+             an MLD querier",
         )
     };
-    if answers.to_all.is_empty() {
-        return broken(if answers.leader_alone {
-            format!("{question} for {vip} do not reach {leader}, which answers only if it is asked alone. {filter}.")
+    if answers.broadcast.is_empty() {
+        return broken(if answers.leader_unicast {
+            cause!(BroadcastFiltered, "{question} for {vip} reach {leader} only if they are unicast. {filter}.")
         } else {
-            format!(
-                "Nobody answers for {vip}, although {leader} announces it: a switch or hypervisor drops what {leader} sends as {vip}. \
-                 Allow the pool's addresses at the ports of all nodes (port security, source guard, Proxmox' `ipfilter`)."
+            cause!(
+                NoNeighbourReply,
+                "No ARP or NDP reply for {vip} arrives, although {leader} announces it: a \
+                 switch or hypervisor drops the replies from {leader}. Allow the pool's IPs on the ports of all \
+                 nodes (port security, IP source guard, Proxmox `ipfilter`)."
             )
         });
     }
@@ -61,82 +65,104 @@ pub fn neighbours(state: &ClusterState, path: &Path, answers: &NeighbourAnswers)
         let without_agent = || answers.without_agent.get(mac).map(String::as_str);
         owner(state, *mac).map(|(node, _)| node).or_else(without_agent)
     };
-    let strangers: Vec<&Mac> = answers.to_all.iter().filter(|mac| node_of(mac).is_none()).collect();
+    let strangers: Vec<&Mac> = answers.broadcast.iter().filter(|mac| node_of(mac).is_none()).collect();
     if !strangers.is_empty() {
-        return broken(format!(
-            "{vip} is used by {} as well, which is none of your nodes: free it there, or take it out of the pool.",
+        return broken(cause!(
+            AddressConflict,
+            "{vip} is also in use by {}, which is not a cluster node: remove the IP from that \
+             host or from the pool.",
             join(strangers)
         ));
     }
     let others = |macs: &BTreeSet<Mac>| -> BTreeSet<&str> {
         macs.iter().filter_map(node_of).filter(|node| node != leader).collect()
     };
-    let others_here = others(&answers.to_all);
+    let others_here = others(&answers.broadcast);
     if !others_here.is_empty() {
         let with_all_addresses: BTreeSet<&str> = &others_here & &others(&answers.to_cluster_ip);
+        let reason = if with_all_addresses.is_empty() { Reason::OtherLoadBalancer } else { Reason::StrictArpDisabled };
         let (nodes, why) = if with_all_addresses.is_empty() {
             (
                 others_here,
-                "another load balancer announces it there (MetalLB's speaker, Cilium's L2 announcements, kube-vip)",
+                "another load balancer announces it there (MetalLB speaker, Cilium L2 announcements, kube-vip)",
             )
         } else {
             (with_all_addresses, "kube-proxy runs there in IPVS mode without `strictARP: true`")
         };
         let answer = if nodes.len() == 1 { "answers" } else { "answer" };
-        return broken(format!("{} {answer} for {vip} too, which {leader} leads: {why}.", join(nodes)));
+        let text = format!("{} also {answer} ARP or NDP for {vip}, whose leader is {leader}: {why}.", join(nodes));
+        return broken(Message { reason: Some(reason), text });
     }
-    let owners: BTreeSet<(&str, &str)> = answers.to_all.iter().filter_map(|mac| owner(state, *mac)).collect();
+    let owners: BTreeSet<(&str, &str)> = answers.broadcast.iter().filter_map(|mac| owner(state, *mac)).collect();
     if owners.len() > 1 {
-        return broken(format!(
-            "{leader} answers for {vip} from {}, which are in one LAN: name one of them in the policy's `interfaces`.",
+        return broken(cause!(
+            MultipleInterfaces,
+            "{leader} answers ARP or NDP for {vip} on {}, which are on the same L2 segment: \
+             list only one of them in the policy's `interfaces`.",
             join(owners.iter().map(|(_, link)| link))
         ));
     }
-    Finding::works(Link::Neighbours, format!("{} hears that {vip} is at {leader}.", answers.asker))
+    Finding::works(
+        Step::Neighbours,
+        cause!(Resolved, "{} resolves {vip} to the MAC address of {leader}.", answers.local_node),
+    )
 }
 
-/// The leader has heard another host say that it has the address. `text`: see [`Path::conflict`].
+/// Reports an address conflict that the leader detected. For `text`, see [`Path::conflict`].
 #[must_use]
-pub fn conflict(text: &String) -> Finding {
-    Finding::broken(Link::Neighbours, text)
+pub fn conflict(text: &str) -> Finding {
+    Finding::broken(Step::Neighbours, cause!(AddressConflict, "{text}"))
 }
 
-/// Whether the asker hears what others hear.
+/// Whether the local node can probe the VIP like a client. The leader cannot.
 #[must_use]
-pub fn can_ask(asker: &str, path: &Path) -> bool {
-    asker != path.leader
+pub fn can_probe(local_node: &str, path: &Path) -> bool {
+    local_node != path.leader
 }
 
-fn unseen_finding(text: String) -> Finding {
-    Finding::new(Link::Neighbours, Verdict::Unseen, text)
+fn inconclusive(text: Message) -> Finding {
+    Finding::new(Step::Neighbours, Verdict::Unknown, text)
 }
 
-/// The asker leads the address.
+/// Reports that ARP and NDP cannot be checked because the local node is the leader.
 #[must_use]
-pub fn unseen(state: &ClusterState, asker: &str, vip: IpAddr) -> Finding {
-    let others = state.heartbeats.iter().filter(|(node, _)| *node != asker);
+pub fn unseen(state: &ClusterState, local_node: &str, vip: IpAddr) -> Finding {
+    let others = state.heartbeats.iter().filter(|(node, _)| *node != local_node);
     let links: Vec<&LinkReport> = others.flat_map(|(_, other)| &other.report.links).filter(|link| link.up).collect();
     let is_outside = outside(state, vip).is_some();
-    let can_ask = links.iter().any(|link| is_outside || link.networks().any(|net| net.contains(&vip)));
-    unseen_finding(if can_ask {
-        format!("{asker} leads {vip} itself, so it cannot hear what others hear: ask on another node.")
+    let can_probe = links.iter().any(|link| is_outside || link.networks().any(|net| net.contains(&vip)));
+    inconclusive(if can_probe {
+        cause!(
+            LocalNodeIsLeader,
+            "{local_node} is the leader for {vip}, so it cannot test ARP or NDP for it: run this \
+             command on another node."
+        )
     } else {
-        format!("{asker} leads {vip}, and no other node is there to ask the LAN for it: try it from a client.")
+        cause!(
+            NoOtherNode,
+            "{local_node} is the leader for {vip}, and there is no other node on its subnet to test \
+             from: connect from a client."
+        )
     })
 }
 
-/// The command runs on some other machine.
+/// Reports that the command is not running on a node in the VIP's subnet.
 #[must_use]
 pub fn not_a_node(vip: IpAddr) -> Finding {
-    let text = format!(
-        "Whether the LAN reaches {vip} can only be asked on a node of its network: `kubectl -n announcer-system exec ds/announcer -- announcer explain \
-         {vip}`."
+    let text = cause!(
+        NotOnNode,
+        "L2 reachability of {vip} can only be tested from a node in its subnet: run `kubectl -n \
+         announcer-system exec ds/announcer -- announcer explain {vip}`."
     );
-    unseen_finding(text)
+    inconclusive(text)
 }
 
-/// A system call failed.
+/// Reports that sending probes failed with a system error.
 #[must_use]
-pub fn cannot_ask(asker: &str, error: &str) -> Finding {
-    unseen_finding(format!("{asker} could not ask the LAN ({error}): run this as root, or in announcer's pod."))
+pub fn probe_failed(local_node: &str, error: &str) -> Finding {
+    inconclusive(cause!(
+        ProbeFailed,
+        "Cannot send probes from {local_node} ({error}): run this command as root or in the announcer \
+         pod."
+    ))
 }

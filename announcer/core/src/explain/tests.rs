@@ -1,18 +1,19 @@
-//! One case for each cause: the sentence names it and the remedy.
+//! One case per cause. Each checks the step, the reason and the facts in the message.
 
 mod connections;
+mod datapath;
 mod lan;
-mod programs;
 
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
-use super::{Explanation, Link, Question, Target, Verdict, explain};
+use super::{Explanation, Question, Step, Target, Verdict, explain};
+use crate::problem::{ObjectKind, Problem, ProblemKind};
 use crate::{
     ipam::{Classless, IpamSettings},
     names,
     state::{
-        Block, ClusterState, Condition, ConflictingHost, Endpoint, Family, Heartbeat, Ingress, LinkReport, Mac, Moment,
-        Node, NodeReport, ObjectName, Policy, Pool, PortFirewall, Protocol, Selector, Service, ServicePort,
+        Block, ClusterState, Condition, ConflictingHost, Endpoint, Family, Heartbeat, HypervisorFirewall, Ingress,
+        LinkReport, Mac, Moment, Node, NodeReport, ObjectName, Policy, Pool, Protocol, Selector, Service, ServicePort,
         TrafficPolicy, VipLease,
     },
 };
@@ -45,7 +46,7 @@ fn endpoint(node: u8) -> Endpoint {
     }
 }
 
-/// Nodes n1 to n3; n1 leads the address of shop/web, whose pods are on n1 and n2.
+/// A healthy cluster: nodes n1 to n3, with n1 as the leader for shop/web and pods on n1 and n2.
 fn working() -> ClusterState {
     let mut state = ClusterState::default();
     for node in 1..=3_u8 {
@@ -96,16 +97,25 @@ fn question() -> Question {
     Question { target: Target::Address(ip(VIP)), port: Some(80), client: None }
 }
 
-/// The one broken link and its sentence.
-fn broken(state: &ClusterState, question: &Question) -> (Link, String) {
-    let Explanation { findings, paths, .. } = asked(state, question);
-    let (last, before) = findings.split_last().expect("nothing was found");
-    assert!(before.iter().all(|finding| finding.verdict == Verdict::Works), "{findings:#?}");
-    assert!(last.verdict == Verdict::Broken && paths.is_empty(), "{findings:#?}");
-    (last.link, last.text.clone())
+impl super::Finding {
+    /// Whether the finding matches `expected`: a reason, then space-separated facts that the message must contain.
+    fn is(&self, expected: &str) -> bool {
+        let mut words = expected.split(' ');
+        self.reason.map(|reason| format!("{reason:?}")).as_deref() == words.next()
+            && words.all(|fact| self.text.contains(fact))
+    }
 }
 
-/// Changes the Service.
+/// Returns the failed step, after checking that all earlier steps passed.
+fn broken(state: &ClusterState, question: &Question) -> super::Finding {
+    let Explanation { findings, paths, .. } = asked(state, question);
+    let (last, before) = findings.split_last().expect("no findings");
+    assert!(before.iter().all(|finding| finding.verdict == Verdict::Passed), "{findings:#?}");
+    assert!(last.verdict == Verdict::Failed && paths.is_empty(), "{findings:#?}");
+    last.clone()
+}
+
+/// The healthy cluster with a modified Service.
 fn with(change: impl FnOnce(&mut Service)) -> ClusterState {
     let mut state = working();
     change(state.services.get_mut(&web()).unwrap());
@@ -124,28 +134,28 @@ fn condition(kind: &str, message: &str) -> Condition {
 }
 
 #[test]
-fn a_whole_chain_gives_the_way_to_try_on_the_lan() {
+fn healthy_service_passes_all_steps_and_yields_path() {
     for target in [Target::Address(ip(VIP)), Target::Service(web()), Target::Name("web.lan".to_owned(), vec![ip(VIP)])]
     {
         let explanation = asked(&working(), &Question { target, client: Some(ip("192.0.2.77")), ..question() });
-        assert!(explanation.findings.iter().all(|finding| finding.verdict == Verdict::Works), "{explanation:#?}");
+        assert!(explanation.findings.iter().all(|finding| finding.verdict == Verdict::Passed), "{explanation:#?}");
         let [path] = &explanation.paths[..] else { panic!("{explanation:#?}") };
         assert_eq!((path.vip, &*path.leader, path.port.port), (ip(VIP), "n1", 80));
     }
 }
 
 #[test]
-fn without_a_port_the_question_is_about_each_port_of_all_services_that_were_given_the_address() {
+fn target_without_port_checks_all_ports_of_sharing_services() {
     let all = Question { port: None, ..question() };
     let port =
         |name: &str, port: u16| ServicePort { name: name.to_owned(), port, protocol: Protocol::Tcp, node_port: None };
     let mut state = with(|service| service.ports.push(port("https", 443)));
-    assert_eq!(broken(&state, &all), (Link::Endpoints, "No pod serves port 443 of shop/web: its `targetPort` must be a port's number, or the name that it has in the pods.".to_owned()));
+    assert!(broken(&state, &all).is("NoEndpointForPort 443 shop/web targetPort"));
     let https = Endpoint { port_name: "https".to_owned(), ..endpoint(2) };
     state.endpoints.get_mut(&web()).unwrap().push(https.clone());
     let ports = |state: &ClusterState| -> Vec<u16> {
         let explanation = asked(state, &all);
-        assert!(explanation.findings.iter().all(|finding| finding.verdict == Verdict::Works), "{explanation:#?}");
+        assert!(explanation.findings.iter().all(|finding| finding.verdict == Verdict::Passed), "{explanation:#?}");
         explanation.paths.iter().map(|path| path.port.port).collect()
     };
     assert_eq!(ports(&state), [80, 443]);
@@ -153,29 +163,29 @@ fn without_a_port_the_question_is_about_each_port_of_all_services_that_were_give
     let mail = ObjectName { namespace: "shop".to_owned(), name: "mail".to_owned() };
     let other = Service { ports: vec![port("smtp", 25)], ..state.services[&web()].clone() };
     state.services.insert(mail.clone(), Service { external_ips: vec![ip(VIP)], ingress: vec![], ..other.clone() });
-    assert_eq!(ports(&state), [80, 443], "anybody can write the address into externalIPs");
+    assert_eq!(ports(&state), [80, 443], "externalIPs must not override an allocation");
     let of_mail = Question { port: Some(25), ..question() };
-    assert!(broken(&state, &of_mail).1.contains("stands in `spec.externalIPs`, but belongs to shop/web"));
+    assert!(broken(&state, &of_mail).is("ExternalIpInUse spec.externalIPs shop/web"));
     state.services.insert(mail.clone(), other);
-    assert!(broken(&state, &all).1.starts_with("No pod has the labels that shop/mail selects"));
+    assert!(broken(&state, &all).is("NoMatchingPods shop/mail"));
     state.endpoints.insert(mail, vec![Endpoint { port_name: "smtp".to_owned(), ..https }]);
     assert_eq!(ports(&state), [25, 80, 443]);
 }
 
 #[test]
-fn a_client_is_not_told_of_faults_of_the_other_ip_family() {
+fn faults_in_other_ip_family_are_ignored_for_client() {
     let mut state = with(|service| service.ingress.push(Ingress { ip: ip("fd00::200"), ip_mode: None }));
     let lease = state.vip_leases[&ip(VIP)].clone();
     state.vip_leases.insert(ip("fd00::200"), lease);
     let of_service =
         |client: Option<&str>| Question { target: Target::Service(web()), client: client.map(ip), ..question() };
-    assert!(broken(&state, &of_service(None)).1.contains("has an IPv6 address, and its pods have none"));
+    assert!(broken(&state, &of_service(None)).is("EndpointFamilyMismatch IPv6"));
     let explanation = asked(&state, &of_service(Some("192.0.2.77")));
     assert_eq!(explanation.paths.iter().map(|path| path.vip).collect::<Vec<_>>(), [ip(VIP)], "{explanation:#?}");
 }
 
 #[test]
-fn each_cause_in_the_clusters_state_is_named_with_its_remedy() {
+fn each_cluster_state_fault_reports_its_step_and_reason() {
     let named = |host: &str, addresses: &[&str]| {
         let addresses = addresses.iter().map(|text| ip(text)).collect();
         Question { target: Target::Name(host.to_owned(), addresses), ..question() }
@@ -196,49 +206,49 @@ fn each_cause_in_the_clusters_state_is_named_with_its_remedy() {
         state
     };
     let host = || ConflictingHost { mac: mac(99), node: "n1".to_owned(), link: "eth0".to_owned() };
-    let cases: Vec<(ClusterState, Question, Link, &str)> = vec![
-        // It is not the path.
-        (working(), named("web.lan", &["192.0.2.9"]), Link::Target, "web.lan is 192.0.2.9, which no Service has"),
+    let cases: Vec<(ClusterState, Question, Step, &str)> = vec![
+        // Wrong target or client.
+        (working(), named("web.lan", &["192.0.2.9"]), Step::Target, "DnsMismatch web.lan 192.0.2.9"),
         (
             with(|service| {
                 _ = service.annotations.insert("external-dns.alpha.kubernetes.io/hostname".into(), "web.lan".into());
             }),
             named("web.lan", &["192.0.2.9"]),
-            Link::Target,
-            "but shop/web has 192.0.2.200: correct the DNS record",
+            Step::Target,
+            "DnsMismatch shop/web 192.0.2.200",
         ),
-        (working(), named("web.lan", &[]), Link::Target, "The DNS has no address for web.lan"),
+        (working(), named("web.lan", &[]), Step::Target, "DnsNotFound web.lan"),
         (
             working(),
             Question { target: Target::Address(ip("192.0.2.2")), ..question() },
-            Link::Target,
-            "192.0.2.2 is the address of node n2",
+            Step::Target,
+            "NodeAddress 192.0.2.2 n2",
         ),
         (
             working(),
             Question { target: Target::Address(ip("192.0.2.205")), ..question() },
-            Link::Target,
-            "an address of pool lan that nobody uses",
+            Step::Target,
+            "AddressUnassigned 192.0.2.205 lan",
         ),
-        (working(), from("192.0.2.3"), Link::Client, "192.0.2.3 is node n3: from inside the cluster"),
-        (working(), from("10.244.2.9"), Link::Client, "10.244.2.9 is a pod"),
-        (working(), from("fd00::7"), Link::Client, "fd00::7 speaks IPv6, and shop/web has only IPv4 addresses"),
+        (working(), from("192.0.2.3"), Step::Client, "InClusterClient 192.0.2.3 n3"),
+        (working(), from("10.244.2.9"), Step::Client, "InClusterClient 10.244.2.9 pod"),
+        (working(), from("fd00::7"), Step::Client, "ClientFamilyMismatch fd00::7 IPv6 IPv4"),
         (
             with(|service| service.cluster_ips = vec![ip("10.96.0.9")]),
             Question { target: Target::Address(ip("10.96.0.9")), ..question() },
-            Link::Target,
-            "10.96.0.9 is the ClusterIP of shop/web, which only the cluster's own pods and nodes reach: others use 192.0.2.200",
+            Step::Target,
+            "ClusterIp 10.96.0.9 shop/web 192.0.2.200",
         ),
-        // It has no address.
-        (without_address(|state| state.pools.clear()), of_service(), Link::Address, "there is no LoadBalancerIPPool"),
+        // No load balancer IP.
+        (without_address(|state| state.pools.clear()), of_service(), Step::Address, "NoAddress LoadBalancerIPPool"),
         (
             ClusterState {
                 pools: BTreeMap::from([("lan".to_owned(), Pool { selector: selector(), ..Pool::default() })]),
                 ..without_address(|_| {})
             },
             of_service(),
-            Link::Address,
-            "no LoadBalancerIPPool selects this Service",
+            Step::Address,
+            "NoAddress LoadBalancerIPPool select",
         ),
         (
             without_address(|state| {
@@ -251,8 +261,8 @@ fn each_cause_in_the_clusters_state_is_named_with_its_remedy() {
                 state.vip_leases.insert(ip(VIP), VipLease { services: [other].into(), ..VipLease::default() });
             }),
             of_service(),
-            Link::Address,
-            "pool lan has no free IPv4 address",
+            Step::Address,
+            "NoAddress OutOfIPs lan IPv4",
         ),
         (
             without_address(|state| {
@@ -260,26 +270,26 @@ fn each_cause_in_the_clusters_state_is_named_with_its_remedy() {
                 _ = service.annotations.insert(names::IPS_ANNOTATION.to_owned(), "192.0.2.1".to_owned());
             }),
             of_service(),
-            Link::Address,
-            "192.0.2.1 is",
+            Step::Address,
+            "NoAddress 192.0.2.1",
         ),
         (
             without_address(|state| state.services.get_mut(&web()).unwrap().class = Some("other/lb".to_owned())),
             of_service(),
-            Link::Address,
-            "its loadBalancerClass other/lb is not served",
+            Step::Address,
+            "NoAddress OtherClass other/lb",
         ),
         (
             ClusterState { vip_leases: BTreeMap::new(), ..working() },
             question(),
-            Link::Address,
-            "was not given by announcer",
+            Step::Address,
+            "ForeignAddress 192.0.2.200",
         ),
         (
             with(|service| service.external_ips = vec![ip("192.0.2.250")]),
             of_service(),
-            Link::Address,
-            "192.0.2.250 of shop/web stands in `spec.externalIPs`, which no policy announces",
+            Step::Address,
+            "ExternalIpNotAnnounced 192.0.2.250 shop/web",
         ),
         (
             with(|service| {
@@ -287,8 +297,8 @@ fn each_cause_in_the_clusters_state_is_named_with_its_remedy() {
                 _ = service.labels.insert("gateway.networking.k8s.io/gateway-name".to_owned(), "home".to_owned());
             }),
             of_service(),
-            Link::Address,
-            "not of type LoadBalancer, so it gets no address: look at the service type",
+            Step::Address,
+            "NotLoadBalancer GatewayClass",
         ),
         (
             {
@@ -296,15 +306,19 @@ fn each_cause_in_the_clusters_state_is_named_with_its_remedy() {
                 state.vip_leases.get_mut(&ip(VIP)).unwrap().holder = None;
                 for heartbeat in state.heartbeats.values_mut() {
                     heartbeat.report.ready = false;
-                    heartbeat.report.problems = vec!["link eth0 already has an XDP program".to_owned()];
+                    heartbeat.report.problems = vec![Problem::new(
+                        ProblemKind::AttachFailed,
+                        ObjectKind::Interface.named("eth0"),
+                        "link eth0 already has an XDP program",
+                    )];
                 }
                 state
             },
             of_service(),
-            Link::Address,
-            "n1: its datapath is not ready; `announcer status` there says why (link eth0 already has an XDP program)",
+            Step::Address,
+            "NoAddress n1 eth0 XDP",
         ),
-        // Nobody answers for it.
+        // Not announced.
         (
             ClusterState {
                 policies: BTreeMap::from([(
@@ -314,8 +328,8 @@ fn each_cause_in_the_clusters_state_is_named_with_its_remedy() {
                 ..lease(|lease| lease.holder = None)
             },
             question(),
-            Link::Announcement,
-            "no L2AnnouncementPolicy selects this Service",
+            Step::Announcement,
+            "NotAnnounced L2AnnouncementPolicy",
         ),
         (
             ClusterState {
@@ -323,8 +337,8 @@ fn each_cause_in_the_clusters_state_is_named_with_its_remedy() {
                 ..lease(|lease| lease.holder = None)
             },
             question(),
-            Link::Announcement,
-            "Policy lan selects this Service, but announces nothing: set its loadBalancerIPs to true",
+            Step::Announcement,
+            "NotAnnounced lan loadBalancerIPs",
         ),
         (
             ClusterState {
@@ -335,8 +349,8 @@ fn each_cause_in_the_clusters_state_is_named_with_its_remedy() {
                 ..lease(|lease| lease.holder = None)
             },
             question(),
-            Link::Announcement,
-            "n1: no link that a policy allows",
+            Step::Announcement,
+            "NotAnnounced n1 interface",
         ),
         (
             ClusterState {
@@ -347,19 +361,19 @@ fn each_cause_in_the_clusters_state_is_named_with_its_remedy() {
                 ..lease(|lease| lease.holder = None)
             },
             question(),
-            Link::Announcement,
-            "n1: not selected by a policy's nodeSelector",
+            Step::Announcement,
+            "NotAnnounced n1 nodeSelector",
         ),
         (
             {
                 let mut state = lease(|lease| lease.holder = None);
-                let why = "no node can announce it: n1: its datapath is not ready";
+                let why = "no node can announce it: n1: datapath is not ready";
                 state.services.get_mut(&web()).unwrap().conditions = vec![condition(names::CONDITION_ANNOUNCED, why)];
                 state
             },
             question(),
-            Link::Announcement,
-            "n1: its datapath is not ready",
+            Step::Announcement,
+            "NotAnnounced n1 datapath",
         ),
         (
             {
@@ -368,34 +382,29 @@ fn each_cause_in_the_clusters_state_is_named_with_its_remedy() {
                 state
             },
             question(),
-            Link::Announcement,
-            "192.0.2.200 is not announced, as another host has it (02:00:00:00:00:63, heard on eth0 of n1)",
+            Step::Announcement,
+            "AddressConflict 192.0.2.200 02:00:00:00:00:63 eth0 n1",
         ),
-        // The leader has the packet.
-        (
-            working(),
-            Question { port: Some(8080), ..question() },
-            Link::Port,
-            "Nobody serves port 8080: shop/web has 80.",
-        ),
+        // Packets reach the leader but no pod.
+        (working(), Question { port: Some(8080), ..question() }, Step::Port, "PortNotExposed 8080 shop/web 80."),
         (
             with(|service| service.source_ranges = Some(vec!["198.51.100.0/24".parse().unwrap()])),
             from("203.0.113.7"),
-            Link::Client,
-            "shop/web does not admit 203.0.113.7: add it to `spec.loadBalancerSourceRanges`",
+            Step::Client,
+            "ClientDenied 203.0.113.7 spec.loadBalancerSourceRanges",
         ),
         (
             endpoints(vec![Endpoint { node: Some("gone".to_owned()), ..endpoint(2) }]),
             question(),
-            Link::Endpoints,
-            "All endpoints of shop/web are on gone, of which the cluster has no Node",
+            Step::Endpoints,
+            "EndpointNodeMissing shop/web gone",
         ),
-        (endpoints(vec![]), question(), Link::Endpoints, "No pod has the labels that shop/web selects"),
+        (endpoints(vec![]), question(), Step::Endpoints, "NoMatchingPods shop/web"),
         (
             endpoints(vec![Endpoint { ready: false, serving: false, ..endpoint(2) }]),
             question(),
-            Link::Endpoints,
-            "1 pod of shop/web, none is ready",
+            Step::Endpoints,
+            "NoReadyEndpoints shop/web 1",
         ),
         (
             {
@@ -404,8 +413,8 @@ fn each_cause_in_the_clusters_state_is_named_with_its_remedy() {
                 state
             },
             question(),
-            Link::Announcement,
-            "n1: no ready pod of the Service, which has externalTrafficPolicy Local",
+            Step::Announcement,
+            "NotAnnounced n1 externalTrafficPolicy",
         ),
         (
             {
@@ -415,8 +424,8 @@ fn each_cause_in_the_clusters_state_is_named_with_its_remedy() {
                 state
             },
             question(),
-            Link::Endpoints,
-            "describe gateway home",
+            Step::Endpoints,
+            "GatewayWithoutEndpoints home",
         ),
         (
             {
@@ -431,23 +440,23 @@ fn each_cause_in_the_clusters_state_is_named_with_its_remedy() {
                 state
             },
             question(),
-            Link::PacketSize,
-            "The link of n2 has an MTU of 1450",
+            Step::Mtu,
+            "MtuMismatch n2 1450",
         ),
         (
             {
                 let mut state = working();
-                state.heartbeats.get_mut("n2").unwrap().report.port_firewall = PortFirewall::Sources;
+                state.heartbeats.get_mut("n2").unwrap().report.hypervisor_firewall = HypervisorFirewall::Sources;
                 state
             },
             question(),
-            Link::Firewalls,
-            "refuse packets with a client's address as source",
+            Step::Firewalls,
+            "HypervisorFirewall",
         ),
     ];
-    let wrong = cases.into_iter().filter_map(|(state, question, link, expected)| {
-        let (found, text) = broken(&state, &question);
-        (found != link || !text.contains(expected)).then(|| format!("{expected:?} is not what {found:?} says: {text}"))
+    let wrong = cases.into_iter().filter_map(|(state, question, step, expected)| {
+        let found = broken(&state, &question);
+        (found.step != step || !found.is(expected)).then(|| format!("expected {expected:?}, got {found:?}"))
     });
     assert_eq!(wrong.collect::<Vec<_>>(), Vec::<String>::new());
 }
@@ -462,7 +471,7 @@ fn cilium_gateway_needs_no_endpoints() {
         service.has_selector = false;
         state.endpoints.insert(web(), endpoints);
         let Explanation { findings, paths, .. } = asked(&state, &question());
-        assert!(findings.iter().all(|finding| finding.verdict == Verdict::Works) && paths.len() == 1, "{findings:#?}");
+        assert!(findings.iter().all(|finding| finding.verdict == Verdict::Passed) && paths.len() == 1, "{findings:#?}");
     }
 }
 
@@ -474,10 +483,10 @@ fn deny_list_and_unknown_policy_are_explained() {
         service.source_ranges = Some(vec!["198.51.100.0/24".parse().unwrap()]);
         service.annotations.insert(names::SOURCE_RANGES_POLICY_ANNOTATION.to_owned(), policy.to_owned());
         let Explanation { findings, paths, .. } = asked(&state, &Question { client: client.map(ip), ..question() });
-        assert!(paths.iter().all(|path| state.services[&web()].admits(super::programs::some_client(&state, path))));
-        findings.iter().find(|finding| finding.verdict == Verdict::Broken).map(|finding| finding.link)
+        assert!(paths.iter().all(|path| state.services[&web()].admits(super::datapath::some_client(&state, path))));
+        findings.iter().find(|finding| finding.verdict == Verdict::Failed).map(|finding| finding.step)
     };
-    assert_eq!(verdict("deny", Some("198.51.100.7")), Some(Link::Client));
+    assert_eq!(verdict("deny", Some("198.51.100.7")), Some(Step::Client));
     assert_eq!(verdict("deny", Some("203.0.113.7")), None);
-    assert_eq!(verdict("block", None), Some(Link::Client));
+    assert_eq!(verdict("block", None), Some(Step::Client));
 }

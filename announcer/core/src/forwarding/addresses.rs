@@ -1,4 +1,4 @@
-//! Which addresses Services may use, and which belong to pods.
+//! Classifies addresses: those that Services may use, and those of pods.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,7 +9,7 @@ use ipnet::IpNet;
 
 use crate::state::{ClusterState, Family, ObjectName, Service};
 
-/// Addresses that no Service may use, whatever its object says, and what each one is.
+/// Returns the addresses that no Service may use, each with a description of its owner.
 pub(super) fn reserved_addresses(state: &ClusterState) -> BTreeMap<IpAddr, String> {
     let nodes = state.nodes.iter().flat_map(|(name, node)| {
         node.addresses.iter().map(move |address| (*address, format!("an address of node {name}")))
@@ -58,7 +58,7 @@ impl PodRanges {
         self.ranges.iter().copied()
     }
 
-    /// Whether one of the ranges contains an address. This looks up each prefix length, of which there are one or two.
+    /// Whether a pod CIDR contains `address`. Does one lookup per distinct prefix length, typically one or two.
     pub(super) fn contains(&self, address: IpAddr) -> bool {
         self.lengths.iter().any(|(family, length)| {
             *family == Family::of(address)

@@ -19,7 +19,7 @@ use crate::{
     },
 };
 
-/// What backends depend on besides the Service and its endpoints.
+/// The inputs of backend computation other than the Service and its endpoints.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct NodeRoles {
     me: String,
@@ -35,9 +35,9 @@ pub(super) struct NodeRoles {
 /// Whether a node may have rows in Maglev tables.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Eligibility {
-    /// No: it is dead, its datapath is not ready, or it is reached on no link.
+    /// The node is dead, not ready, or unreachable on every interface.
     None,
-    /// Only if no node with `Full` has a ready endpoint: its agent has long been absent, so its datapath is outdated.
+    /// The node's agent is down and its datapath may be outdated. Used only if no `Full` node has a ready endpoint.
     LastResort,
     Full,
 }
@@ -73,8 +73,8 @@ impl NodeRoles {
         Some((name, *eligibility))
     }
 
-    /// Why a Service with these endpoints should take the kernel path; `Some(None)`: it should not. None: it has no
-    /// endpoints, so its path does not matter.
+    /// Returns the path that these endpoints require: `Some(Some(_))` for the kernel path, `Some(None)` for the
+    /// datapath, and `None` if there are no endpoints.
     fn path(&self, endpoints: &[Endpoint], family: Family) -> Option<Option<KernelPath>> {
         let mut of_family = endpoints.iter().filter(|endpoint| Family::of(endpoint.ip) == family).peekable();
         of_family.peek()?;
@@ -94,7 +94,7 @@ impl NodeRoles {
     }
 }
 
-/// What is derived from one Service and its endpoints.
+/// Cached backends derived from one Service and its endpoints.
 #[derive(Debug, Default)]
 pub(super) struct CachedBackends {
     /// Revision of the Service from which this is derived.
@@ -185,7 +185,8 @@ fn is_usable(service: &Service, endpoint: &Endpoint) -> bool {
     endpoint.ready || service.publish_not_ready || endpoint.serving && endpoint.terminating
 }
 
-/// The number of endpoints on each node that take new flows, and this node's endpoints with whether each does.
+/// Returns the number of endpoints per node that accept new flows, and the local endpoints with whether each accepts
+/// them.
 fn count_endpoints<'r>(
     roles: &'r NodeRoles,
     service: &Service,

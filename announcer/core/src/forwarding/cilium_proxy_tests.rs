@@ -9,6 +9,7 @@ use crate::{
     cluster_problems::cluster_problems,
     election::local_endpoints::serving_nodes,
     health_check_node_port,
+    problem::ProblemKind,
     state::{Endpoint, Ingress, TrafficPolicy},
 };
 
@@ -87,7 +88,10 @@ fn local_policy_restricts_nodes_only_for_ready_l4_endpoints() {
 fn missing_endpoints_are_not_reported_as_problem() {
     let about_service = |label| {
         let problems = cluster_problems(&labelled(label, vec![]).0, Moment::default());
-        problems.iter().filter(|problem| problem.about == "Service shop/web").count()
+        problems
+            .iter()
+            .filter(|problem| problem.kind == ProblemKind::NoEndpoints && problem.object.name == "shop/web")
+            .count()
     };
     assert_eq!((about_service(LABELS[0]), about_service(("app", "web"))), (0, 1));
 }

@@ -1,4 +1,5 @@
-//! Updates the previous plan if only endpoints have changed: of ten thousand Services, few change at a time.
+//! Incremental planning: updates the previous plan when only endpoints have changed, which usually affects few
+//! Services.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,7 +12,7 @@ use crate::{
     state::{ClusterState, Link, Moment, ObjectName, Protocol},
 };
 
-/// The previous plan, and what it was made from.
+/// The previous plan and its inputs.
 #[derive(Debug)]
 pub(super) struct PreviousPlan {
     pub(super) plan: Forwarding,
@@ -36,7 +37,7 @@ impl PreviousPlan {
         }
     }
 
-    /// Whether nothing but endpoints has changed since. False if the state's changes were not counted.
+    /// Whether only endpoints have changed since this plan. False if the state does not track revisions.
     pub(super) fn differs_only_by_endpoints(
         &self,
         state: &ClusterState,
@@ -47,7 +48,7 @@ impl PreviousPlan {
         self.cluster_revision == revisions.cluster_revision()
             && self.cluster_revision != 0
             && self.options == options
-            // A pending change of path takes effect by time alone.
+            // A pending path change is triggered by a timer, not by an event.
             && self.plan.recheck_at.is_none()
             && self.links == state.links
             && self.election == *election

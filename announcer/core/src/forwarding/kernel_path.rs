@@ -8,18 +8,18 @@ use crate::state::{Family, Moment, ObjectName};
 /// How long the reason for a change of path must persist.
 pub(super) const CHANGE_DELAY: Duration = Duration::from_secs(60);
 
-/// Why a Service takes the kernel path (kube-proxy, Cilium), in words for users.
+/// The reason that a Service uses the kernel path (kube-proxy or Cilium). `Display` gives the user-facing text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 pub enum KernelPath {
-    #[error("none of its endpoints is on a node that runs announcer")]
+    #[error("no endpoint is on a node that runs announcer")]
     NoAnnouncer,
-    #[error("it is a Cilium Gateway or Ingress, which Cilium serves on each node")]
+    #[error("the Service belongs to a Cilium Gateway or Ingress, which Cilium serves on each node")]
     CiliumProxy,
-    #[error("its endpoints are not on nodes of the cluster, so the kernel's service proxy answers")]
+    #[error("the endpoints are not on cluster nodes, so kube-proxy or Cilium forwards the traffic")]
     NoNode,
     #[error(
-        "Cilium balances it in XDP before announcer sees a frame (loadBalancer.acceleration); announcer announces its \
-         addresses only"
+        "Cilium's XDP load balancer (loadBalancer.acceleration) handles the traffic first; announcer only \
+         announces the VIPs"
     )]
     CiliumFirst,
     #[error("announcer does not handle SCTP")]
@@ -31,7 +31,7 @@ pub enum KernelPath {
 pub struct PathChange {
     pub service: ObjectName,
     pub family: Family,
-    /// Why the kernel handles it now. None: announcer does.
+    /// The reason for using the kernel path, or `None` if the Service moved to the datapath.
     pub to: Option<KernelPath>,
 }
 
@@ -52,9 +52,9 @@ impl fmt::Display for PathChange {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Path {
     current: Option<KernelPath>,
-    /// Since when the Service should take the other path.
+    /// When a change to the other path first became necessary.
     pending_since: Option<Moment>,
-    /// The current plan has this Service.
+    /// Whether the current plan includes this Service.
     in_use: bool,
 }
 
@@ -74,12 +74,13 @@ impl KernelPaths {
         self.paths.values_mut().for_each(|path| path.in_use = false);
     }
 
-    /// Starts a plan that updates the previous one: paths that it does not ask for stay in use.
+    /// Starts an incremental plan, which retains the paths that it does not look up.
     pub(super) fn continue_plan(&mut self, now: Moment) {
         self.now = now;
     }
 
-    /// Decides the path of a Service whose endpoints ask for `wanted`. None: it has no endpoints, so its path stays.
+    /// Returns the effective path of a Service whose endpoints require `wanted`. If `wanted` is `None`, the Service has
+    /// no endpoints and keeps its path.
     pub(super) fn decide(
         &mut self,
         service: &ObjectName,
@@ -110,7 +111,7 @@ impl KernelPaths {
         path.current
     }
 
-    /// Ends the plan and forgets Services that it did not ask for. Returns the changes, and when the next one is due.
+    /// Finishes the plan and drops unused entries. Returns the path changes and when the next one is due.
     pub(super) fn finish_plan(&mut self) -> (Vec<PathChange>, Option<Moment>) {
         self.paths.retain(|_, path| path.in_use);
         (std::mem::take(&mut self.changes), self.recheck_at.take())
@@ -122,19 +123,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_change_of_path_waits_a_minute_and_is_reported_once() {
+    fn path_change_is_delayed_one_minute_and_reported_once() {
         let mut paths = KernelPaths::default();
         let web = ObjectName { namespace: "shop".into(), name: "web".into() };
         let mut at = |seconds, wanted| {
             paths.start_plan(Moment(Duration::from_secs(seconds)));
             let path = paths.decide(&web, Family::V4, wanted);
-            assert_eq!(paths.decide(&web, Family::V4, wanted), path, "the same at a second VIP");
+            assert_eq!(paths.decide(&web, Family::V4, wanted), path, "a second VIP gets the same path");
             let (changes, recheck_at) = paths.finish_plan();
             (path, changes.len(), recheck_at.map(|at| at.0.as_secs()))
         };
         let (kernel, here) = (Some(Some(KernelPath::NoAnnouncer)), Some(None));
         assert_eq!(at(0, None), (None, 0, None));
-        assert_eq!(at(1, kernel), (Some(KernelPath::NoAnnouncer), 0, None), "the first is taken at once");
+        assert_eq!(at(1, kernel), (Some(KernelPath::NoAnnouncer), 0, None), "the initial path applies immediately");
         assert_eq!(at(10, here), (Some(KernelPath::NoAnnouncer), 0, Some(70)));
         assert_eq!(at(20, kernel), (Some(KernelPath::NoAnnouncer), 0, None));
         assert_eq!(at(30, here), (Some(KernelPath::NoAnnouncer), 0, Some(90)));

@@ -45,7 +45,7 @@ impl Weights {
         earlier.iter().all(|(name, weight)| self.get(name) >= weight)
     }
 
-    /// The same proportions in the smallest integers. Services with equal proportions can then share one table.
+    /// Divides the weights by their greatest common divisor, so that Services with equal proportions can share a table.
     #[must_use]
     pub fn reduced(&self) -> Self {
         let divisor = self.iter().fold(0, |divisor, (_, weight)| greatest_common_divisor(divisor, weight));
@@ -78,15 +78,14 @@ fn greatest_common_divisor(a: u32, b: u32) -> u32 {
     if b == 0 { a } else { greatest_common_divisor(b, a % b) }
 }
 
-/// Table sizes, all prime, each with the largest number of nodes that it is for. With up to 655 nodes there are at
-/// least 100 rows for each, so that shares are right within a percent and a change moves few other rows.
+/// Prime table sizes, each with its maximum number of nodes. Up to 655 nodes, each gets at least 100 rows, so shares
+/// are accurate to 1 % and a change moves few unrelated rows.
 const SIZES: [(u32, usize); 5] = [(251, 2), (1_021, 10), (4_093, 40), (16_381, 160), (65_537, usize::MAX)];
 
-/// The size of a table for `nodes` nodes, where the newest table has `previous` rows (0: there is none).
+/// Returns the table size for `nodes` nodes, given that the newest table has `previous` rows (0 if there is none).
 ///
-/// 0 without nodes, and 1 for a single node, which needs no table. A table grows at once. It shrinks only when the
-/// nodes are at most half of the smallest number that its size is for, so that a Service near such a bound does not
-/// change its table's size with every pod.
+/// The size is 0 without nodes and 1 for a single node. A table grows immediately, but shrinks only when the node count
+/// falls to half of its size's lower bound. This hysteresis keeps a Service near a bound from resizing with every pod.
 #[must_use]
 pub fn rows_for(nodes: usize, previous: u32) -> u32 {
     if nodes < 2 {

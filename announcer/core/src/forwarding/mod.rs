@@ -1,8 +1,7 @@
-//! Plans what this node's datapath holds: VIPs, Services, the nodes' weights and the local endpoints.
+//! Plans the contents of this node's datapath: VIPs, Services, node weights and local endpoints.
 
 mod addresses;
 mod backends;
-pub mod earlier_leads;
 mod incremental;
 mod kernel_path;
 pub mod maglev;
@@ -40,15 +39,15 @@ use super::{
 };
 use crate::state::{ClusterState, Family, Mac, Moment, NodeName, ObjectName, Protocol, Service, VipLease};
 
-/// What one node's datapath is to hold.
+/// The desired state of one node's datapath.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Forwarding {
-    /// The cluster's UID, from which the flow key is derived. None: not known yet.
+    /// The cluster's UID, from which the flow key is derived. `None` until it is known.
     pub cluster_uid: Option<String>,
     pub vips: BTreeMap<IpAddr, Vip>,
-    /// The next plan shares every backend that has not changed.
+    /// The backend of each frontend. Unchanged backends are shared between successive plans.
     pub services: BTreeMap<Frontend, Arc<Backend>>,
-    /// This node's own links, by name.
+    /// The local interfaces, by name.
     pub links: BTreeMap<String, OwnLink>,
     /// All nodes that run announcer, alive or dead, this one included.
     pub nodes: BTreeMap<NodeName, ForwardingNode>,
@@ -58,15 +57,18 @@ pub struct Forwarding {
     pub peer_tables: BTreeMap<Frontend, PeerTableView>,
     /// Drop packets that no Service serves, instead of answering with a TCP reset or an ICMP error.
     pub silent: bool,
-    /// Send replies to packets that came through a tunnel back through the leader.
+    /// Return replies to tunneled packets through the leader.
     pub reply_by_leader: bool,
-    /// The UDP port at which tunnels from nodes of the same segment are taken, whatever this node uses: they change over one by one.
+    /// The UDP port on which tunneled packets from the same segment are accepted. Always set, because nodes switch to
+    /// tunnels one at a time.
     pub tunnel_port: u16,
-    /// Routers whose BFD control packets are answered. None: not known yet, so all stays as it is.
+    /// Routers whose BFD control packets are answered. `None` until they are known, which leaves the datapath
+    /// unchanged.
     pub bfd_routers: Option<BTreeSet<IpAddr>>,
-    /// Packets go to these nodes through such tunnels, and replies back by the leader. Else frames go there as they are.
+    /// Tunnel packets to nodes on the same segment, and return replies through the leader. Otherwise, frames are
+    /// forwarded unencapsulated.
     pub uses_tunnels: bool,
-    /// What Kubernetes objects ask for and the datapath does not do.
+    /// Service configuration that the datapath does not apply.
     pub refused: BTreeSet<ServiceRefusal>,
     /// Services that this plan moves from the datapath to the kernel path, or back.
     pub path_changes: Vec<PathChange>,
@@ -76,21 +78,21 @@ pub struct Forwarding {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Vip {
-    /// Names of this node's links on which it leads the VIP.
+    /// The local interfaces on which this node announces the VIP.
     pub leader_links: BTreeSet<String>,
     /// Term of the leader's claim.
     pub term: u64,
-    /// The node that leads it.
+    /// The VIP's leader.
     pub leader: Option<NodeName>,
     /// A Service of the VIP takes the kernel path, so packets to unknown ports are passed to the kernel.
     pub kernel_path: bool,
-    /// This node probes for an address conflict before it leads the VIP: the programs report who answers.
+    /// Whether this node is running duplicate address detection for the VIP, so the datapath reports any replies.
     pub check_conflict: bool,
-    /// ARP and NDP requests go on to Cilium, which may announce the address until a node leads it.
+    /// Pass ARP and NDP requests to Cilium, which may announce the VIP until it has a leader.
     pub pass_requests: bool,
 }
 
-/// What a client connects to.
+/// The VIP, protocol and port that a client connects to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Frontend {
     pub vip: IpAddr,
@@ -102,26 +104,26 @@ pub struct Frontend {
 #[derive(Debug, Clone, PartialEq)]
 pub struct Backend {
     pub service: ObjectName,
-    /// Number of endpoints on each node that take new flows. A node without one has no rows in the Maglev table,
-    /// whatever the traffic policy is.
+    /// Number of endpoints on each node that accept new flows. A node without any has no rows in the Maglev table,
+    /// regardless of the traffic policy.
     pub weights: Weights,
     /// Whether Kubernetes lists a usable endpoint on any node. Unlike `weights`, this does not depend on liveness.
     /// Packets are rejected, and BGP routes withdrawn, only if it is false.
     pub has_endpoints: bool,
-    /// Endpoints on this node, and whether each takes new flows. The flows of an endpoint that is not listed are over.
+    /// Local endpoints, and whether each accepts new flows. Flows to an unlisted endpoint are no longer valid.
     pub local: BTreeMap<SocketAddr, bool>,
-    /// How long a client keeps its pod. With affinity, the client's address alone selects the row.
+    /// Session affinity timeout. With affinity, only the client's IP address selects the Maglev row.
     pub affinity: Option<Duration>,
-    /// Address ranges of the clients that are served. None: all clients.
+    /// Allowed client source ranges. `None` allows all clients.
     pub ranges: Option<BTreeSet<IpNet>>,
-    /// The node port that leads to the same endpoints.
+    /// The node port that maps to the same endpoints.
     pub node_port: Option<u16>,
-    /// Why it takes the kernel path (kube-proxy, Cilium). None: the datapath serves it.
+    /// The reason for using the kernel path (kube-proxy or Cilium). `None` if the datapath serves the frontend.
     pub kernel_path: Option<KernelPath>,
 }
 
 impl Backend {
-    /// How long a client keeps its pod, at most the day that Kubernetes allows. 0: it does not.
+    /// Returns the session affinity timeout, capped at Kubernetes' maximum of one day. 0 means no affinity.
     #[must_use]
     pub fn affinity_ticks(&self) -> Ticks {
         const DAY_MS: u64 = 86_400_000;
@@ -129,32 +131,32 @@ impl Backend {
     }
 }
 
-/// What the programs on a link need to know about it.
+/// The datapath's settings for one local interface.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct OwnLink {
     pub mac: Mac,
     pub mtu: u32,
-    /// One address of each family at which others reach this node on the link.
+    /// This node's routable address on the interface, for each family.
     pub v4: Option<IpAddr>,
     pub v6: Option<IpAddr>,
-    /// The next hop of the default route by this link, for each family.
+    /// The default gateway on this interface, for each family.
     pub gateway_v4: Option<IpAddr>,
     pub gateway_v6: Option<IpAddr>,
 }
 
-/// How a node is reached.
+/// A node's liveness and the paths to it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ForwardingNode {
     pub me: bool,
-    /// Its datapath is alive, so it may own flows.
+    /// Whether the node's datapath is alive, so that it may own flows.
     pub alive: bool,
     /// See [`NodeReport::takes_v6_by_udp`](crate::state::NodeReport::takes_v6_by_udp).
     pub takes_v6_by_udp: bool,
-    /// By the name of this node's link.
+    /// The path to the node, keyed by local interface name.
     pub links: BTreeMap<String, Reach>,
 }
 
-/// How a node is reached on one link.
+/// The path to a node through one local interface.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Reach {
     /// MAC of the node, or of the next hop.
@@ -165,7 +167,7 @@ pub struct Reach {
     pub remote: bool,
 }
 
-/// Whether an address is a node's or a pod's.
+/// The classification of a source address: node, pod or router.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Source {
     pub kind: SourceKind,
@@ -173,13 +175,14 @@ pub struct Source {
     pub node: Option<NodeName>,
 }
 
-/// Why a Service is not programmed as its object asks.
+/// The reason that a Service is not programmed as specified.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 pub enum ServiceRefusal {
-    #[error("{service} cannot use {vip}, which is {owner}: give the Service another address")]
+    #[error("{service} cannot use {vip}, which is {owner}; assign the Service a different IP address")]
     NotForServices { vip: IpAddr, owner: String, service: ObjectName },
     #[error(
-        "{service} is not served at {vip} port {port}/{protocol}, which belongs to {first}: use another port or address"
+        "{service} is not served at {vip} port {port}/{protocol}, which belongs to {first}; use a different port \
+         or IP address"
     )]
     PortTaken { vip: IpAddr, port: u16, protocol: Protocol, service: ObjectName, first: ObjectName },
     #[error("{service}: {error}")]
@@ -189,7 +192,7 @@ pub enum ServiceRefusal {
 /// Settings of the whole datapath.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct DatapathOptions {
-    /// Cilium balances Services in XDP on this node's links, so announcer never sees their frames.
+    /// Whether Cilium load-balances Services in XDP on this node, so that announcer never sees their frames.
     pub cilium_first: bool,
     /// See [`Forwarding::silent`].
     pub silent: bool,
@@ -231,7 +234,7 @@ impl Planner {
         self.previous.insert(previous).plan.clone()
     }
 
-    /// Plans without the previous plan.
+    /// Computes a full plan, ignoring the previous one.
     fn plan_all(
         &mut self,
         state: &ClusterState,
@@ -268,7 +271,7 @@ impl Planner {
         plan
     }
 
-    /// Adds a VIP and the Services at it.
+    /// Adds a VIP and its Services to the plan.
     fn add_vip(
         &mut self,
         plan: &mut Forwarding,

@@ -1,4 +1,4 @@
-//! Which Maglev tables each Service has next. This is decided for all of them before anything is written.
+//! Computes each Service's next Maglev tables. All are computed before any is written to the datapath.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -11,34 +11,34 @@ use super::{
 };
 use crate::state::{Moment, Protocol};
 
-/// What the datapath has of a frontend.
+/// A frontend's current tables in the datapath.
 #[derive(Debug, Clone, Copy)]
 pub struct CurrentTables<'a> {
     pub history: &'a History,
-    /// How many of this node's flows needed each earlier table at the last count. A table without a number is newer than that
-    /// count and counts as needed.
+    /// Number of local flows that needed each earlier table at the last count. A table without an entry is newer than
+    /// that count and is treated as needed.
     pub flows: &'a BTreeMap<Table, u64>,
-    /// The datapath has all of the plan's backend.
+    /// Whether the planned backend is fully written to the datapath.
     pub is_written: bool,
-    /// The datapath chooses a flow's row by its client's address alone.
+    /// Whether the datapath selects the row from the client's IP address only.
     pub has_affinity: bool,
 }
 
-/// What a frontend is to have.
+/// A frontend's desired tables.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NextTables {
     pub history: History,
     /// The tables differ from the current ones.
     pub changed: bool,
-    /// A table goes that this many known flows still need.
+    /// Number of known flows that still need a table that is being dropped.
     pub lost_flows: Option<u64>,
-    /// Decide again at this time.
+    /// When to recompute the tables.
     pub recheck_at: Option<Moment>,
 }
 
 impl Forwarding {
-    /// The next tables of every frontend that may need others, or whose backend is not written yet. `current`: what the datapath has
-    /// of a frontend. `ticks`: `now` by the datapath's clock.
+    /// Returns the next tables of each frontend whose tables may change or whose backend is not written yet. `current`
+    /// looks up a frontend's current tables, and `ticks` is `now` in datapath ticks.
     #[must_use]
     pub fn next_tables<'c>(
         &self,
@@ -65,22 +65,22 @@ impl Forwarding {
             };
             let mut next = NextTables::decide(current, peers, inputs);
             let had_none = current.is_none_or(|current| current.history.tables().all(|table| table.rows() == 0));
-            // A node that hears of a Service late does not know who has clients already.
+            // A node that learns of a Service late does not know which nodes already have clients.
             let is_late = had_none && backend.affinity.is_some() && next.history.earlier.is_empty();
-            // With affinity the ports are not hashed, so every open flow gets another row when it is switched on or off.
+            // With affinity the ports are not hashed, so enabling or disabling it moves every open flow to another row.
             let has_other_rows = current.is_some_and(|current| current.has_affinity != backend.affinity.is_some());
             if is_late || has_other_rows {
                 next.changed |= next.history.assume_earlier_owners(ticks);
             }
             Some((*frontend, next))
         };
-        // The programs do not look up SCTP ports. They pass these packets to the kernel because of the VIP's flags.
+        // The datapath does not look up SCTP ports. It passes these packets to the kernel based on the VIP's flags.
         self.services.iter().filter(|(frontend, _)| frontend.protocol != Protocol::Sctp).filter_map(next).collect()
     }
 }
 
 impl NextTables {
-    /// `inputs`: without the numbers of flows.
+    /// Merges the peers' tables and advances the history. Fills in the flow counts of `inputs`.
     fn decide(current: Option<CurrentTables<'_>>, peers: Option<&PeerTableView>, inputs: Inputs<'_>) -> Self {
         let mut history = current.map(|current| current.history.clone()).unwrap_or_default();
         let none = BTreeMap::new();
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frontend_is_left_alone_once_it_is_written_and_has_one_table() {
+    fn written_frontend_with_single_table_is_skipped() {
         let at = |seconds| Moment(Duration::from_secs(seconds));
         let (frontend, one) = plan(&["a"]);
         let first = one.next_tables(|_, _| None, at(0), 1);
@@ -157,10 +157,13 @@ mod tests {
         let both = &plan(&["a", "b"]).1.next_tables(|_, _| None, at(0), 1)[&frontend].history;
         let before = CurrentTables { history: both, flows, is_written: false, has_affinity: false };
         let switched = &sticky.next_tables(|_, _| Some(before), at(5), 6)[&frontend];
-        assert!(switched.changed && switched.history.tables().skip(1).eq(&owners), "all flows have other rows");
+        assert!(
+            switched.changed && switched.history.tables().skip(1).eq(&owners),
+            "enabling affinity rehashes all flows"
+        );
 
         let (_, other) = plan(&["b"]);
         let next = &other.next_tables(current(false), at(1), 2)[&frontend];
-        assert_eq!(next.history.tables().count(), 2, "flows may need the table before");
+        assert_eq!(next.history.tables().count(), 2, "flows may still need the previous table");
     }
 }

@@ -1,6 +1,6 @@
-//! Services for packets that begin at this node or pass through it, such as a VPN's. They never meet the programs on the
-//! served links: the node itself looks for the VIP. kube-proxy translates such packets; where there is none, the agent
-//! has nftables do so.
+//! Services for locally generated or routed packets, such as VPN traffic. These packets bypass the datapath on the
+//! served interfaces, so the node's own stack must translate the VIP. kube-proxy normally does that; without it, the
+//! agent uses nftables.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,25 +15,26 @@ use crate::{
     state::{ClusterState, Endpoint, Family},
 };
 
-/// A node sends such packets to this number of a frontend's pods at most. Other nodes choose other pods.
+/// Maximum number of endpoints per frontend in a node's nftables rules. Each node selects a different subset.
 pub const MAX_ENDPOINTS: usize = 8;
 
-/// What serves a frontend for such packets.
+/// The backends of a frontend for locally generated or routed packets.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeService {
     /// At least one, and at most [`MAX_ENDPOINTS`]. They may be on any node.
     pub endpoints: Vec<SocketAddr>,
-    /// As in [`super::Backend`].
+    /// Allowed client source ranges. `None` allows all clients.
     pub ranges: Option<BTreeSet<IpNet>>,
 }
 
-/// The frontends that such packets may want. Empty where none is expected: the node has no tunnel by which others' packets
-/// come, and no Service asks kube-proxy to leave its VIP alone (`ipMode: Proxy`).
+/// Returns the frontends that need nftables rules. Empty unless the node has a tunnel interface, or a Service has
+/// `ipMode: Proxy`, which makes kube-proxy ignore its VIP.
 #[must_use]
 pub fn node_services(state: &ClusterState, plan: &Forwarding) -> BTreeMap<Frontend, NodeService> {
     let is_proxy = |mode: &Option<String>| mode.as_deref() == Some("Proxy");
-    let is_left_alone = || state.services.values().flat_map(|service| &service.ingress).any(|at| is_proxy(&at.ip_mode));
-    if state.tunnels.is_empty() && !is_left_alone() {
+    let has_proxy_mode =
+        || state.services.values().flat_map(|service| &service.ingress).any(|at| is_proxy(&at.ip_mode));
+    if state.tunnels.is_empty() && !has_proxy_mode() {
         return BTreeMap::new();
     }
     let served = plan.services.iter().filter(|(_, backend)| backend.kernel_path.is_none());
@@ -45,7 +46,7 @@ pub fn node_services(state: &ClusterState, plan: &Forwarding) -> BTreeMap<Fronte
         .collect()
 }
 
-/// None: no pod takes new connections.
+/// Selects the endpoints of a frontend. Returns `None` if none accepts new connections.
 fn endpoints(state: &ClusterState, frontend: &Frontend, backend: &super::Backend) -> Option<Vec<SocketAddr>> {
     let service = state.services.get(&backend.service)?;
     let port = service.ports.iter().find(|port| (port.protocol, port.port) == (frontend.protocol, frontend.port))?;
@@ -98,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_node_with_a_tunnel_needs_them_or_one_whose_kube_proxy_leaves_a_vip_alone() {
+    fn node_services_require_tunnel_or_proxy_ip_mode() {
         let mut state = with_pods(2, |_| true);
         assert_eq!(chosen(&state).len(), 2);
         state.tunnels.clear();
@@ -109,14 +110,14 @@ mod tests {
     }
 
     #[test]
-    fn ready_pods_are_chosen_and_those_that_end_only_if_there_is_no_other() {
+    fn terminating_pods_are_selected_only_without_ready_pods() {
         assert_eq!(chosen(&with_pods(3, |number| number == 1)), ["10.244.2.1:8080".parse().unwrap()]);
         assert_eq!(chosen(&with_pods(3, |_| false)).len(), 3);
         assert!(chosen(&with_pods(0, |_| true)).is_empty());
     }
 
     #[test]
-    fn each_node_chooses_its_own_of_many_pods() {
+    fn nodes_select_different_endpoint_subsets() {
         let mut state = with_pods(100, |_| true);
         let first = chosen(&state);
         assert_eq!(first.len(), MAX_ENDPOINTS);

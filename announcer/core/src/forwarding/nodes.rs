@@ -1,4 +1,4 @@
-//! How this node reaches each node.
+//! Computes the path from this node to every node.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -10,7 +10,7 @@ use crate::{
     state::{ClusterState, Family, Link, LinkReport, Mac, NodeName, NodeReport},
 };
 
-/// All nodes that run announcer, and how each is reached on each of this node's links.
+/// Returns all nodes that run announcer, with the path to each through every local interface.
 pub(super) fn nodes(state: &ClusterState, election: &Election) -> BTreeMap<NodeName, ForwardingNode> {
     let none = BTreeMap::new();
     let node = |name: &String, report: &NodeReport| {
@@ -38,7 +38,7 @@ impl Forwarding {
     }
 }
 
-/// The addresses without link-local ones, which mean a different host on each link. IPv4 first.
+/// Returns the addresses that are not link-local, IPv4 first.
 fn routable(addresses: &[IpNet]) -> impl Iterator<Item = &IpNet> {
     let is_routable = |net: &&IpNet| match net.addr() {
         IpAddr::V4(ip) => !ip.is_link_local(),
@@ -61,20 +61,20 @@ fn own_reach(own: &Link) -> Option<Reach> {
     Some(Reach { mac: own.mac, address, remote: false })
 }
 
-/// Whether a peer's link is on a segment of this node.
+/// Whether a peer's interface shares a subnet with this node.
 pub(super) fn is_neighbour(state: &ClusterState, link: &LinkReport) -> bool {
     let both_know_it = |own: &IpNet, peer: &IpNet| own.contains(&peer.addr()) && peer.contains(&own.addr());
     let mut own = state.links.values().filter(|own| own.up).flat_map(|own| routable(&own.addresses));
     own.any(|own| routable(&link.addresses).any(|peer| both_know_it(own, peer)))
 }
 
-/// The first address of a peer's link that is in a subnet of `own`.
+/// Returns the first address of a peer's interface that is in a subnet of `own`.
 fn shared_address(own: &Link, link: &LinkReport) -> Option<IpAddr> {
     let is_shared = |net: &&IpNet| routable(&own.addresses).any(|subnet| subnet.contains(&net.addr()));
     routable(&link.addresses).find(is_shared).map(IpNet::addr)
 }
 
-/// How a peer on the segment of `own` is reached: on its first link that has an address in the same subnet.
+/// Returns the direct path to a peer: its first interface with an address in a subnet of `own`.
 fn on_link(own: &Link, report: &NodeReport) -> Option<Reach> {
     report.links.iter().filter(|link| link.up).find_map(|link| {
         let address = shared_address(own, link)?;
@@ -82,7 +82,7 @@ fn on_link(own: &Link, report: &NodeReport) -> Option<Reach> {
     })
 }
 
-/// How a peer on another segment is reached: through a gateway on the segment of `own`.
+/// Returns the routed path to a peer on another segment, through a gateway reachable from `own`.
 fn by_next_hop(own: &Link, next_hops: &BTreeMap<IpAddr, Mac>, report: &NodeReport) -> Option<Reach> {
     let addresses =
         report.links.iter().filter(|link| link.up).flat_map(|link| routable(&link.addresses)).map(IpNet::addr);

@@ -1,5 +1,5 @@
-//! Links by which replies may leave although no request arrives there: a storage or IoT network, for example, in which the
-//! node has an address. The reply program must run on them too, or the client gets the pod's own address.
+//! Unserved interfaces through which replies may leave, such as a storage or IoT network. The egress program must run
+//! on them too; otherwise, the client receives replies from the pod's IP address.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -7,7 +7,8 @@ use ipnet::IpNet;
 
 use crate::state::{ClusterState, Link};
 
-/// These links. `endpoints`: addresses of this node's pods; links that lead to pods only are left out.
+/// Returns the unserved interfaces that need the egress program, omitting pod-facing ones. `endpoints` are the
+/// addresses of local pods.
 pub fn reply_links<'s>(state: &'s ClusterState, endpoints: &'s BTreeSet<IpAddr>) -> impl Iterator<Item = &'s Link> {
     let pod_cidrs = state.nodes.get(&state.node_name).map(|node| node.pod_cidrs.as_slice()).unwrap_or_default();
     let is_to_pods = move |network: &IpNet| {
@@ -23,7 +24,7 @@ mod tests {
     use crate::state::Node;
 
     #[test]
-    fn links_to_pods_are_left_out() {
+    fn reply_interfaces_exclude_pod_facing_interfaces() {
         let mut state = ClusterState::new("n1");
         let net = |text: &str| vec![text.parse::<IpNet>().unwrap()];
         for (name, network) in [("eth1", "10.26.0.1/24"), ("cni0", "10.244.1.1/24"), ("br1", "10.1.0.1/16")] {

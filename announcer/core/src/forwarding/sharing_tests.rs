@@ -1,4 +1,4 @@
-//! Several Services at one VIP.
+//! Services that share a VIP.
 
 use std::collections::BTreeMap;
 
@@ -36,7 +36,7 @@ fn share(state: &mut ClusterState, port: u16) {
 }
 
 #[test]
-fn services_that_share_a_vip_are_each_served_at_their_ports_and_stay_when_another_goes() {
+fn services_sharing_vip_are_served_independently() {
     let (mut state, election) = cluster();
     share(&mut state, 8080);
     assert_eq!(served(&plan(&state, &election)), [(80, &web()), (8080, &other())].into());
@@ -46,7 +46,7 @@ fn services_that_share_a_vip_are_each_served_at_their_ports_and_stay_when_anothe
 }
 
 #[test]
-fn of_two_services_with_one_port_the_older_has_it_unless_it_took_the_port_after_it_got_the_vip() {
+fn older_service_wins_port_conflict_unless_it_changed_ports() {
     let (mut state, election) = cluster();
     share(&mut state, 80);
     let both = plan(&state, &election);

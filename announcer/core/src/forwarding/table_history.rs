@@ -1,11 +1,11 @@
 //! A Service's table history: the newest Maglev table, which selects the nodes of new flows, and the earlier tables
 //! that existing flows may still need. See ARCHITECTURE.md, "Why connections survive".
 //!
-//! A table is identified by its inputs, so Services with equal inputs share it, and it is the same on all nodes. Three
-//! things keep the history short. Tables that no flow needs are dropped. Changes that only add endpoints are collected
-//! for a moment. When the history is full and has at most [`MAX_OWNERS`] nodes, the oldest tables are replaced by
-//! single-owner tables, one for each node. Such a history still leads every flow to its node, though with more hops. So
-//! on that few nodes, no sequence of changes loses a flow.
+//! A table is identified by its inputs, so it is the same on all nodes and is shared by Services with equal inputs.
+//! Three mechanisms keep the history short. Tables that no flow needs are dropped. Changes that only add endpoints are
+//! batched. When the history is full and covers at most [`MAX_OWNERS`] nodes, the oldest tables are replaced by one
+//! single-owner table per node. Every flow then still reaches its node, with more hops, so on that many nodes no
+//! sequence of changes loses a flow.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -14,15 +14,15 @@ use announcer_ebpf::abi::{MAX_EARLIER_TABLES, MAX_OWNERS, TableRef, Ticks};
 use super::maglev::{Weights, rows_for};
 use crate::state::{Moment, NodeName};
 
-/// How long changes that only add endpoints are collected before a new table is made.
-pub const GATHER_ADDITIONS_FOR: Duration = Duration::from_secs(1);
+/// How long endpoint additions are batched before a new table is computed.
+pub const ADDITION_BATCH_DELAY: Duration = Duration::from_secs(1);
 
-/// A Maglev table, identified by what it was made from.
+/// A Maglev table, identified by its inputs.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Table {
     /// Computed from `weights` (as [`Weights::reduced`] gives them) with `rows` rows.
     Computed { weights: Weights, rows: u32 },
-    /// Found in the maps, with unknown inputs.
+    /// Adopted from the BPF maps, with unknown inputs.
     Adopted(TableRef),
 }
 
@@ -33,7 +33,7 @@ impl Default for Table {
 }
 
 impl Table {
-    /// The table for `weights` where the newest one has `previous` rows.
+    /// Returns the table for `weights`, given that the newest table has `previous` rows.
     #[must_use]
     pub fn of(weights: &Weights, previous: u32) -> Self {
         Self::Computed { weights: weights.reduced(), rows: rows_for(weights.len(), previous) }
@@ -66,7 +66,7 @@ impl Table {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EarlierTable {
     pub table: Table,
-    /// When it ceased to be the newest.
+    /// When the table was superseded.
     pub superseded: Ticks,
 }
 
@@ -78,13 +78,13 @@ pub struct History {
     pub earlier: Vec<EarlierTable>,
     /// When the history last changed.
     pub changed: Ticks,
-    /// The weights that `newest` was made for, not reduced.
+    /// The unreduced weights from which `newest` was computed.
     weights: Weights,
-    /// Since when added endpoints wait for a new table.
+    /// When the current batch of endpoint additions began.
     adding_since: Option<Moment>,
 }
 
-/// What [`History::advance`] depends on.
+/// The inputs of [`History::advance`].
 #[derive(Debug, Clone, Copy)]
 pub struct Inputs<'a> {
     /// Ready endpoints by node.
@@ -92,8 +92,8 @@ pub struct Inputs<'a> {
     pub now: Moment,
     /// `now` in the datapath's ticks.
     pub ticks: Ticks,
-    /// How long after it was superseded a table is dropped if no known flow needs it: those that are not known have timed out.
-    /// None: only counts of all nodes tell.
+    /// How long a superseded table is kept if no known flow needs it; by then, uncounted flows have timed out. With
+    /// `None`, only complete flow counts can drop a table.
     pub timeout: Option<Ticks>,
     pub table_use: TableUse<'a>,
 }
@@ -101,27 +101,27 @@ pub struct Inputs<'a> {
 /// Which earlier tables flows still need.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct TableUse<'a> {
-    /// For each of [`History::earlier`], the number of known flows that no newer table leads to their node. Missing
-    /// numbers count as 0.
+    /// For each of [`History::earlier`], the number of known flows that no newer table maps to their node. Missing
+    /// entries count as 0.
     pub flows: &'a [u64],
-    /// The numbers include every node that may have flows, so a table without flows is dropped at once. Otherwise it is
-    /// dropped only when the history is full.
+    /// Whether the counts cover every node that may have flows. If so, an unused table is dropped immediately;
+    /// otherwise, only when the history is full.
     pub complete: bool,
 }
 
-/// What [`History::advance`] did.
+/// The result of [`History::advance`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Step {
     /// The history differs from before.
     pub changed: bool,
-    /// Added endpoints wait for a new table: advance again at this time.
+    /// When to advance again, if endpoint additions are pending.
     pub recheck_at: Option<Moment>,
-    /// A table was dropped that this many known flows still needed.
+    /// Number of known flows that still needed a dropped table.
     pub lost_flows: Option<u64>,
 }
 
 impl History {
-    /// A history found in the maps.
+    /// Creates a history from tables found in the BPF maps.
     #[must_use]
     pub fn adopted(newest: Table, earlier: Vec<EarlierTable>, changed: Ticks) -> Self {
         let weights = match &newest {
@@ -142,7 +142,7 @@ impl History {
         std::iter::once(&self.newest).chain(self.earlier.iter().map(|earlier| &earlier.table))
     }
 
-    /// Applies `inputs`. Lost endpoints take effect at once, added ones after [`GATHER_ADDITIONS_FOR`].
+    /// Applies `inputs`. Endpoint removals take effect immediately, additions after [`ADDITION_BATCH_DELAY`].
     pub fn advance(&mut self, inputs: &Inputs<'_>) -> Step {
         let mut flows = inputs.table_use.flows.to_vec();
         flows.resize(self.earlier.len(), 0);
@@ -154,7 +154,7 @@ impl History {
             self.adding_since = None;
         } else {
             let only_adds = !self.weights.is_empty() && inputs.weights.only_adds_to(&self.weights);
-            let due = Moment(self.adding_since.unwrap_or(inputs.now).0 + GATHER_ADDITIONS_FOR);
+            let due = Moment(self.adding_since.unwrap_or(inputs.now).0 + ADDITION_BATCH_DELAY);
             if only_adds && inputs.now < due {
                 self.adding_since.get_or_insert(inputs.now);
                 step.recheck_at = Some(due);
@@ -164,7 +164,7 @@ impl History {
                 self.weights = inputs.weights.clone();
                 step.changed = true;
             } else {
-                step.recheck_at = Some(Moment(inputs.now.0 + GATHER_ADDITIONS_FOR));
+                step.recheck_at = Some(Moment(inputs.now.0 + ADDITION_BATCH_DELAY));
             }
         }
         if step.changed {
@@ -173,8 +173,8 @@ impl History {
         step
     }
 
-    /// Replaces the earlier tables by one for each node that any table has, in which that node owns every flow. So flows are found whatever
-    /// their rows are. Returns whether it did: not where a flow can have no more owners.
+    /// Replaces the earlier tables with one single-owner table per node, so that flows are found regardless of their
+    /// rows. Returns false, without changes, unless there are 2 to [`MAX_OWNERS`] nodes.
     pub(super) fn assume_earlier_owners(&mut self, now: Ticks) -> bool {
         let nodes: BTreeSet<NodeName> = self.tables().filter_map(Table::nodes).flatten().cloned().collect();
         if !(2..=MAX_OWNERS).contains(&nodes.len()) {
@@ -201,7 +201,8 @@ impl History {
         self.earlier.len() < len_before
     }
 
-    /// The earlier tables once `wanted` is the newest. None: there is no room, and the change can wait (`only_adds`).
+    /// Returns the earlier tables after `wanted` becomes the newest, or `None` if the history is full and the change
+    /// can wait (`only_adds`).
     fn supersede(
         &self,
         wanted: &Table,
@@ -213,7 +214,7 @@ impl History {
         let mut list: Vec<(EarlierTable, u64)> = self.earlier.iter().cloned().zip(flows).collect();
         list.retain(|(earlier, _)| earlier.table != *wanted);
         if self.newest.rows() > 0 {
-            // Flows that need the newest table are not counted, so assume the most.
+            // Flows that need the newest table are not counted, so assume the maximum.
             list.insert(0, (EarlierTable { table: self.newest.clone(), superseded: ticks }, u64::MAX));
         }
         if list.len() > MAX_EARLIER_TABLES {

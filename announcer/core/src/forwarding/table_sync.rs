@@ -44,16 +44,17 @@ pub type PeerTableList = Arc<[PeerTable]>;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerTable {
     pub table: Table,
-    /// When the node superseded the table; for its newest table, when that became the newest. By this machine's clock.
+    /// When the table was superseded or, for the newest table, became the newest. In local ticks.
     pub since: Ticks,
     /// That node's flows that need this table, rounded down to a power of ten. Not counted for the newest table.
     pub flows: u64,
 }
 
-/// Number of shards of frontends in [`NodeTables::newest_digests`]: a difference in one says nothing about the others.
+/// Number of frontend shards in [`NodeTables::newest_digests`]. Sharding confines a mismatch to a subset of the
+/// frontends.
 pub const SHARDS: usize = 16;
 
-/// What one node publishes of its table histories.
+/// The table histories that one node publishes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NodeTables {
     /// The histories with more than the one table that every node computes from the same endpoints.
@@ -62,13 +63,13 @@ pub struct NodeTables {
     pub newest_digests: [u32; SHARDS],
     /// A digest of all histories.
     pub digest: u64,
-    /// Everything that the node has published is here.
+    /// Whether everything that the node published has been received.
     pub complete: bool,
 }
 
 impl NodeTables {
-    /// What this node publishes. `histories`: its histories, and how many flows needed each of their earlier tables at
-    /// the last count. A table without a count is newer than that and counts as needed.
+    /// Builds this node's published histories. `histories` includes the last flow count for each earlier table; a table
+    /// without a count is newer and is treated as needed.
     pub fn of<'a>(
         histories: impl Iterator<Item = (Frontend, &'a History, &'a BTreeMap<Table, u64>)>,
         fingerprints: &mut TableFingerprints,
@@ -133,8 +134,8 @@ impl TableFingerprints {
 }
 
 impl Table {
-    /// Identifies the table by its inputs, in the same way on all nodes. 0: the inputs are unknown. A collision does no
-    /// more harm than a lost datagram, and nobody without the peers' key can cause one.
+    /// Returns a hash of the table's inputs that is the same on all nodes, or 0 if the inputs are unknown. A collision
+    /// is no worse than a lost datagram, and causing one requires the peer key.
     #[must_use]
     pub fn fingerprint(&self) -> u64 {
         let Self::Computed { weights, rows } = self else { return 0 };
@@ -170,12 +171,12 @@ pub struct PeerTableView {
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct PeerViewTable {
     peer_table: PeerTable,
-    /// It is the newest table of some peer.
+    /// Whether this is the newest table of some peer.
     newest: bool,
 }
 
-/// The other nodes' tables of each frontend for which any node has published a history. `lists`: what each node
-/// published, this one (`me`) included. `others`: the other nodes that may have flows.
+/// Returns the peers' tables for each frontend with a published history. `lists` holds every node's publication,
+/// including that of this node (`me`); `others` are the other nodes that may have flows.
 #[must_use]
 pub fn view_of_peers(
     lists: &BTreeMap<NodeName, Arc<NodeTables>>,
@@ -267,7 +268,7 @@ impl PeerTableView {
         history.earlier.iter().map(flows).collect()
     }
 
-    /// A table that other nodes use for new flows, with which a node without any table starts.
+    /// Returns a peer's newest table, which a node without any table starts from.
     fn newest(&self) -> Option<&Table> {
         self.tables
             .iter()
@@ -289,8 +290,7 @@ impl PeerTableView {
 }
 
 impl History {
-    /// Adds tables that peers have and this history lacks, and takes over their order. Returns whether anything
-    /// changed.
+    /// Adds the peers' tables that this history lacks, and adopts their order. Returns whether anything changed.
     pub fn merge_peers(&mut self, view: &PeerTableView, now: Ticks) -> bool {
         let has_no_earlier = self.earlier.is_empty();
         let is_empty = has_no_earlier && self.newest.rows() == 0;

@@ -16,7 +16,7 @@ fn ip(text: &str) -> IpAddr {
     text.parse().unwrap()
 }
 
-/// A plan of a new planner, at time 0.
+/// Returns the plan of a fresh planner at time 0.
 pub(super) fn plan(state: &ClusterState, election: &Election) -> Forwarding {
     Planner::default().plan(state, election, DatapathOptions::default(), Moment::default())
 }
@@ -112,7 +112,7 @@ fn weights(of: &[(&str, u32)]) -> Weights {
 }
 
 #[test]
-fn a_node_weighs_as_many_as_it_has_ready_endpoints() {
+fn node_weight_equals_ready_endpoint_count() {
     let (mut state, election) = cluster();
     let not_ready = Endpoint { ready: false, ..endpoint("n3", "10.244.3.9") };
     let all = [endpoint("n1", "10.244.1.5"), endpoint("n2", "10.244.2.5"), endpoint("n2", "10.244.2.6"), not_ready];
@@ -129,7 +129,11 @@ fn terminating_endpoints_serve_only_when_none_is_ready_anywhere() {
     state.endpoints.insert(web(), vec![terminating("n1", "10.244.1.5"), endpoint("n2", "10.244.2.5")]);
     let with_ready = backend(&state, &election);
     assert_eq!(with_ready.weights, weights(&[("n2", 1)]));
-    assert_eq!(with_ready.local.values().collect::<Vec<_>>(), [&false], "present, so that its flows stay");
+    assert_eq!(
+        with_ready.local.values().collect::<Vec<_>>(),
+        [&false],
+        "the endpoint stays listed so that its flows survive"
+    );
 
     state.endpoints.insert(web(), vec![terminating("n1", "10.244.1.5"), terminating("n2", "10.244.2.5")]);
     let without = backend(&state, &election);
@@ -138,7 +142,7 @@ fn terminating_endpoints_serve_only_when_none_is_ready_anywhere() {
 }
 
 #[test]
-fn a_service_that_publishes_pods_before_they_are_ready_uses_them() {
+fn publish_not_ready_addresses_uses_unready_endpoints() {
     let (mut state, election) = cluster();
     state.services.get_mut(&web()).unwrap().publish_not_ready = true;
     let starting = Endpoint { ready: false, serving: false, ..endpoint("n2", "10.244.2.5") };
@@ -174,9 +178,13 @@ fn dead_unready_and_unreachable_nodes_have_no_rows() {
 }
 
 #[test]
-fn a_service_with_endpoints_only_on_nodes_without_announcer_takes_the_kernel_path_and_says_why() {
+fn service_without_endpoints_on_announcer_nodes_uses_kernel_path() {
     let (mut state, election) = cluster();
-    assert_eq!(backend(&state, &election).kernel_path, None, "no endpoint at all is refused here, not passed on");
+    assert_eq!(
+        backend(&state, &election).kernel_path,
+        None,
+        "the datapath rejects packets for a Service without endpoints"
+    );
     state.endpoints.insert(web(), vec![endpoint("n9", "10.244.9.5")]);
     assert_eq!(backend(&state, &election).kernel_path, Some(KernelPath::NoAnnouncer));
     assert!(plan(&state, &election).vips[&VIP].kernel_path);
@@ -189,7 +197,7 @@ fn a_service_with_endpoints_only_on_nodes_without_announcer_takes_the_kernel_pat
 }
 
 #[test]
-fn a_change_of_path_waits_a_minute_and_is_reported() {
+fn planner_reports_path_change_after_one_minute() {
     let (mut state, election) = cluster();
     let mut planner = Planner::default();
     let mut at = |state: &ClusterState, seconds| {
@@ -205,12 +213,12 @@ fn a_change_of_path_waits_a_minute_and_is_reported() {
     assert_eq!(at(&state, 0), (None, vec![], None));
     state.endpoints.insert(web(), vec![endpoint("n9", "10.244.9.5")]);
     assert_eq!(at(&state, 10), (None, vec![], Some(70)));
-    let change = "shop/web now takes the kernel path for IPv4: none of its endpoints is on a node that runs announcer";
+    let change = "shop/web now takes the kernel path for IPv4: no endpoint is on a node that runs announcer";
     assert_eq!(at(&state, 70), (Some(KernelPath::NoAnnouncer), vec![change.to_owned()], None));
 }
 
 #[test]
-fn where_cilium_balances_first_services_are_announced_and_left_to_the_kernel() {
+fn services_use_kernel_path_when_cilium_xdp_runs_first() {
     let (mut state, election) = cluster();
     state.endpoints.insert(web(), vec![endpoint("n2", "10.244.2.5")]);
     let options = DatapathOptions { cilium_first: true, ..DatapathOptions::default() };
@@ -220,7 +228,7 @@ fn where_cilium_balances_first_services_are_announced_and_left_to_the_kernel() {
 }
 
 #[test]
-fn only_endpoints_of_the_ports_name_and_protocol_count() {
+fn endpoints_must_match_port_name_and_protocol() {
     let (mut state, election) = cluster();
     let other = Endpoint { port_name: "metrics".into(), ..endpoint("n2", "10.244.2.5") };
     let udp = Endpoint { protocol: Protocol::Udp, ..endpoint("n2", "10.244.2.5") };
@@ -247,7 +255,7 @@ fn leadership_and_term_come_from_the_election() {
 }
 
 #[test]
-fn arp_is_passed_up_only_while_cilium_announces_and_no_node_leads() {
+fn arp_is_passed_to_cilium_only_while_vip_has_no_leader() {
     let (mut state, mut election) = cluster();
     let cases = [(true, Reason::Vacant, true), (true, Reason::HolderStays, false), (false, Reason::Vacant, false)];
     for (announces, reason, is_passed) in cases {
@@ -260,7 +268,7 @@ fn arp_is_passed_up_only_while_cilium_announces_and_no_node_leads() {
 }
 
 #[test]
-fn addresses_of_nodes_gateways_and_the_api_server_are_never_programmed() {
+fn node_gateway_and_api_server_addresses_are_never_programmed() {
     let (mut state, election) = cluster();
     let (gateway, api) = (ip("10.25.255.254"), ip("10.25.9.9"));
     state.gateways.insert(gateway);
@@ -274,12 +282,13 @@ fn addresses_of_nodes_gateways_and_the_api_server_are_never_programmed() {
     let refused: Vec<String> = plan.refused.iter().map(ToString::to_string).collect();
     assert_eq!(refused.len(), 4);
     assert!(refused.iter().any(|line| {
-        line == "shop/web cannot use 10.25.255.254, which is the default gateway: give the Service another address"
+        line == "shop/web cannot use 10.25.255.254, which is the default gateway; assign the Service a different IP \
+             address"
     }));
 }
 
 #[test]
-fn what_is_not_tcp_or_udp_is_left_to_the_kernel() {
+fn sctp_uses_kernel_path() {
     let (mut state, election) = cluster();
     state.services.get_mut(&web()).unwrap().ports[0].protocol = Protocol::Sctp;
     let plan = plan(&state, &election);
@@ -288,7 +297,7 @@ fn what_is_not_tcp_or_udp_is_left_to_the_kernel() {
 }
 
 #[test]
-fn a_service_that_left_the_type_or_the_cluster_leaves_nothing() {
+fn vip_is_removed_when_service_is_deleted_or_changes_type() {
     let (mut state, election) = cluster();
     state.services.get_mut(&web()).unwrap().load_balancer = false;
     assert!(plan(&state, &election).vips.is_empty());
@@ -297,7 +306,7 @@ fn a_service_that_left_the_type_or_the_cluster_leaves_nothing() {
 }
 
 #[test]
-fn sources_are_nodes_and_pods_and_no_client() {
+fn sources_include_only_node_and_pod_addresses() {
     let (mut state, election) = cluster();
     let outside = Endpoint { node: None, ..endpoint("", "192.168.1.7") };
     let odd = endpoint("n2", "172.20.0.5");
@@ -323,7 +332,7 @@ fn sources_are_nodes_and_pods_and_no_client() {
 }
 
 #[test]
-fn each_node_is_reached_by_the_mac_it_says_on_the_shared_subnet() {
+fn node_on_same_subnet_is_reached_at_its_reported_mac() {
     let (state, mut election) = cluster();
     election.alive.remove("n3");
     let nodes = plan(&state, &election).nodes;
@@ -337,7 +346,7 @@ fn each_node_is_reached_by_the_mac_it_says_on_the_shared_subnet() {
 }
 
 #[test]
-fn a_node_of_another_segment_is_reached_by_the_next_hop_and_takes_rows() {
+fn node_on_other_segment_is_reached_through_gateway() {
     let (mut state, election) = cluster();
     state.heartbeats.get_mut("n2").unwrap().report.links[0].addresses = vec![net("fe80::2/64"), net("10.26.0.2/16")];
     state.endpoints.insert(web(), vec![endpoint("n2", "10.244.2.5")]);
@@ -349,7 +358,7 @@ fn a_node_of_another_segment_is_reached_by_the_next_hop_and_takes_rows() {
 }
 
 #[test]
-fn a_vip_is_served_by_endpoints_of_its_family() {
+fn vip_uses_only_endpoints_of_its_address_family() {
     let (mut state, election) = cluster();
     let v6 = ip("2001:db8::222");
     claim(&mut state, v6, [web()]);
@@ -364,13 +373,13 @@ fn a_vip_is_served_by_endpoints_of_its_family() {
 }
 
 #[test]
-fn a_service_may_choose_its_clients_and_keep_them_at_their_pods() {
+fn plan_includes_source_ranges_and_session_affinity() {
     let (mut state, election) = cluster();
     let v6 = ip("2001:db8::222");
     claim(&mut state, v6, [web()]);
     let service = state.services.get_mut(&web()).unwrap();
     service.source_ranges = Some(vec![net("192.0.2.0/24"), net("198.51.100.0/24")]);
-    service.bad_source_ranges = vec!["everybody".into()];
+    service.bad_source_ranges = vec!["any".into()];
     service.affinity = Some(Duration::from_secs(10_800));
     let plan = plan(&state, &election);
     let ranges = |vip| plan.services[&Frontend { vip, protocol: Protocol::Tcp, port: 80 }].ranges.clone();
@@ -378,11 +387,11 @@ fn a_service_may_choose_its_clients_and_keep_them_at_their_pods() {
     assert_eq!(ranges(v6), Some(BTreeSet::new()), "no range of this family: no client is served");
     assert!(plan.services.values().all(|backend| backend.affinity == Some(Duration::from_secs(10_800))));
     let refused = plan.refused.first().unwrap().to_string();
-    assert!(refused.contains("\"everybody\"") && refused.contains("shop/web"), "{refused}");
+    assert!(refused.contains("\"any\"") && refused.contains("shop/web"), "{refused}");
 }
 
 #[test]
-fn traffic_policy_local_is_served_over_all_nodes_that_have_an_endpoint_and_no_other() {
+fn local_traffic_policy_uses_all_nodes_with_ready_endpoints() {
     let (mut state, election) = cluster();
     state.services.get_mut(&web()).unwrap().traffic_policy = TrafficPolicy::Local;
     let not_ready = Endpoint { ready: false, ..endpoint("n3", "10.244.3.9") };
@@ -391,7 +400,7 @@ fn traffic_policy_local_is_served_over_all_nodes_that_have_an_endpoint_and_no_ot
 }
 
 #[test]
-fn a_pod_in_its_nodes_network_is_served() {
+fn host_network_pod_is_served() {
     let (mut state, election) = cluster();
     state.endpoints.insert(web(), vec![endpoint("n1", "10.25.0.1")]);
     let backend = backend(&state, &election);
@@ -399,7 +408,7 @@ fn a_pod_in_its_nodes_network_is_served() {
 }
 
 #[test]
-fn an_external_ip_is_served_only_where_a_policy_allows_it_and_a_pool_holds_it() {
+fn external_ip_requires_policy_and_pool() {
     let (mut state, election) = cluster();
     let service = state.services.get_mut(&web()).unwrap();
     (service.load_balancer, service.external_ips) = (false, vec![VIP]);
@@ -430,7 +439,7 @@ pub(super) fn any_endpoints() -> impl Strategy<Value = Vec<Endpoint>> {
 
 proptest! {
     #[test]
-    fn every_node_makes_the_same_weights(endpoints in any_endpoints(), affinity in any::<bool>()) {
+    fn all_nodes_compute_same_weights(endpoints in any_endpoints(), affinity in any::<bool>()) {
         let (mut state, election) = cluster();
         state.endpoints.insert(web(), endpoints);
         state.services.get_mut(&web()).unwrap().affinity = affinity.then_some(Duration::from_secs(10_800));
@@ -443,7 +452,7 @@ proptest! {
     }
 
     #[test]
-    fn a_node_with_rows_has_a_pod_that_takes_new_flows(endpoints in any_endpoints()) {
+    fn node_with_maglev_rows_has_endpoint_accepting_new_flows(endpoints in any_endpoints()) {
         let (mut state, election) = cluster();
         state.endpoints.insert(web(), endpoints);
         for me in ["n1", "n2", "n3"] {

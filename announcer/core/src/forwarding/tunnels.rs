@@ -1,51 +1,62 @@
-//! Whether the nodes of a segment must reach each other through tunnels, since firewalls at their ports refuse what nodes pass on to each
-//! other. That is so where nodes are virtual machines and the hypervisor's firewall is on (Proxmox VE, OpenStack).
+//! Decides whether nodes on one segment must tunnel to each other because a hypervisor firewall (Proxmox VE, OpenStack)
+//! drops forwarded packets.
 //!
-//! The nodes find that out by packets that look like a client's (the agent's `peers/probe/firewall_trial.rs`), and each reports what it has found.
+//! Each node tests this with synthetic client packets (the agent's `peers/probe/firewall_trial.rs`) and reports the
+//! result.
 
-use crate::state::{ClusterState, Moment, PortFirewall};
+use crate::problem::{ObjectKind, Problem, ProblemKind};
+use crate::state::{ClusterState, HypervisorFirewall, Moment};
 
-/// Whether tunnels are needed. One pair of nodes between which something is refused is enough: what a firewall passes may change when a
-/// machine moves, and replies must go by the leader at all nodes or at none.
+/// Whether tunnels are needed. One filtered pair of nodes is enough: filtering can change when a VM migrates, and
+/// either all nodes or none must return replies through the leader.
 #[must_use]
 pub fn are_needed(state: &ClusterState, now: Moment) -> bool {
-    refused(state, now) != PortFirewall::Unknown
+    refused(state, now) != HypervisorFirewall::Unknown
 }
 
-/// What is refused anywhere. [`PortFirewall::Unknown`]: nothing.
+/// Returns the strictest filtering that any live node reports, or [`HypervisorFirewall::Unknown`] if there is none.
 #[must_use]
-pub fn refused(state: &ClusterState, now: Moment) -> PortFirewall {
+pub fn refused(state: &ClusterState, now: Moment) -> HypervisorFirewall {
     let others = state.heartbeats.iter().filter(|(node, _)| **node != state.node_name);
     // A dead node's report may be old.
     let others =
-        others.filter(|(node, _)| state.is_alive(node, now)).map(|(_, heartbeat)| heartbeat.report.port_firewall);
+        others.filter(|(node, _)| state.is_alive(node, now)).map(|(_, heartbeat)| heartbeat.report.hypervisor_firewall);
     others.chain([own(state)]).filter(|firewall| firewall.refuses()).max().unwrap_or_default()
 }
 
-/// What this node has found out; until then, what an earlier run of its agent had.
+/// Returns this node's test result or, until it has one, that of the previous agent run.
 #[must_use]
-pub fn own(state: &ClusterState) -> PortFirewall {
-    if state.port_firewall != PortFirewall::Unknown {
-        return state.port_firewall;
+pub fn own(state: &ClusterState) -> HypervisorFirewall {
+    if state.hypervisor_firewall != HypervisorFirewall::Unknown {
+        return state.hypervisor_firewall;
     }
-    state.heartbeats.get(&state.node_name).map(|heartbeat| heartbeat.report.port_firewall).unwrap_or_default()
+    state.heartbeats.get(&state.node_name).map(|heartbeat| heartbeat.report.hypervisor_firewall).unwrap_or_default()
 }
 
-/// Whether all living nodes say that they use tunnels.
+/// Whether all live nodes report that they use tunnels.
 #[must_use]
 pub fn are_used(state: &ClusterState, now: Moment) -> bool {
     let mut living = state.heartbeats.iter().filter(|(node, _)| **node == state.node_name || state.is_alive(node, now));
     living.all(|(_, heartbeat)| heartbeat.report.tunnels)
 }
 
-/// What is wrong where something is refused and nodes use no tunnels, with the remedy.
+/// Returns the problem message for a hypervisor firewall that drops traffic while tunnels are disabled.
 #[must_use]
-pub fn missing(refused: PortFirewall) -> String {
+pub fn missing(refused: HypervisorFirewall) -> String {
     format!(
-        "firewalls at the nodes' ports refuse {}, so clients do not reach pods of other nodes: let all agents run with ANNOUNCER_TUNNEL=auto, \
-         or switch these firewalls off (Proxmox, OpenStack)",
+        "a hypervisor firewall drops {}, so clients cannot reach pods on other nodes; set ANNOUNCER_TUNNEL=auto \
+         on all agents, or disable the firewall (Proxmox, OpenStack)",
         refused.refused()
     )
+}
+
+/// The warning to show while a hypervisor firewall is detected.
+#[must_use]
+pub fn firewall_warning(state: &ClusterState, now: Moment) -> Option<Problem> {
+    let message = "hypervisor firewall detected; connections survive a rolling reboot only if \
+                   net.netfilter.nf_conntrack_tcp_be_liberal=1 is set on every hypervisor (see docs/guides/proxmox.md). \
+                   Ignore this warning if it is already set";
+    are_needed(state, now).then(|| Problem::new(ProblemKind::HypervisorFirewall, ObjectKind::Cluster, message))
 }
 
 #[cfg(test)]
@@ -57,18 +68,18 @@ mod tests {
 
     const NOW: Moment = Moment(Duration::from_secs(1));
 
-    fn cluster(reports: [PortFirewall; 3]) -> ClusterState {
+    fn cluster(reports: [HypervisorFirewall; 3]) -> ClusterState {
         let mut state = ClusterState::new("n0");
-        for (number, port_firewall) in reports.into_iter().enumerate() {
-            let report = NodeReport { port_firewall, ..NodeReport::default() };
+        for (number, hypervisor_firewall) in reports.into_iter().enumerate() {
+            let report = NodeReport { hypervisor_firewall, ..NodeReport::default() };
             state.heartbeats.insert(format!("n{number}"), Heartbeat { report, ..Heartbeat::default() });
         }
         state
     }
 
     #[test]
-    fn one_node_that_something_is_refused_to_is_enough_unless_it_is_dead() {
-        use PortFirewall::{Connections, Open, Sources, Unknown};
+    fn one_live_filtered_node_enables_tunnels() {
+        use HypervisorFirewall::{Connections, Open, Sources, Unknown};
         assert!(!are_needed(&cluster([Unknown; 3]), NOW) && !are_needed(&cluster([Open; 3]), NOW));
         let mut state = cluster([Open, Connections, Open]);
         assert!(are_needed(&state, NOW));
@@ -79,10 +90,11 @@ mod tests {
     }
 
     #[test]
-    fn what_an_earlier_run_has_found_counts_until_the_next_trial() {
-        let mut state = cluster([PortFirewall::Connections, PortFirewall::Unknown, PortFirewall::Unknown]);
+    fn previous_firewall_result_applies_until_next_test() {
+        let mut state =
+            cluster([HypervisorFirewall::Connections, HypervisorFirewall::Unknown, HypervisorFirewall::Unknown]);
         assert!(are_needed(&state, NOW));
-        assert!(state.apply(StateEvent::PortFirewall(PortFirewall::Open), NOW).any());
+        assert!(state.apply(StateEvent::HypervisorFirewall(HypervisorFirewall::Open), NOW).any());
         assert!(!are_needed(&state, NOW));
     }
 }

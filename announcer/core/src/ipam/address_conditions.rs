@@ -1,4 +1,4 @@
-//! The conditions of a Service about its addresses: which node announces them, and whether another host has one.
+//! Service conditions that report which node announces each address and whether an address is in conflict.
 
 use std::net::IpAddr;
 
@@ -11,24 +11,24 @@ use crate::{
     status_reason::StatusReason,
 };
 
-/// What is known of an address that no status shows yet.
+/// The result of conflict detection for an address that is not yet in a Service's status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum LanAnswer {
-    /// No other host has it, or nobody asks.
+pub(super) enum ProbeVerdict {
+    /// No other host uses the address, or it will not be probed.
     Free,
-    /// A node is about to ask, or to lead it without asking.
+    /// A node is about to probe the address, or to announce it without probing.
     Awaited,
-    /// Another host has it.
+    /// Another host uses the address.
     Taken,
 }
 
-/// What the conditions are made of.
+/// The inputs for computing the address conditions.
 pub(super) struct AddressConditions<'a, 's> {
     state: &'a ClusterState,
     conflicts: AddressConflicts,
     reserved: &'a ReservedAddresses<'a>,
     conflict_detection: bool,
-    /// None: a preview, which leaves the condition as it is.
+    /// `None` in a preview, which leaves the condition unchanged.
     announceable: Option<&'a AnnounceableCheck<'s>>,
 }
 
@@ -42,20 +42,20 @@ impl<'a, 's> AddressConditions<'a, 's> {
         Self { state, conflicts: AddressConflicts::new(state), reserved, conflict_detection, announceable }
     }
 
-    /// Whether the status of a Service that has just got `ip` may show it. Whoever believes the status sends traffic there:
-    /// kube-proxy and Cilium even lead the cluster's own to the Service. Even if nobody asks the LAN, the status waits for the
-    /// leader, so that one write has both address and node.
-    pub(super) fn lan_answer(&self, named: NamedService<'_>, ip: IpAddr) -> LanAnswer {
+    /// Whether the newly assigned `ip` may be published in the Service's status. Publishing attracts traffic:
+    /// kube-proxy and Cilium immediately redirect in-cluster traffic for the address to the Service. Even without
+    /// conflict detection, the status waits for a leader, so that one write carries both the address and the node.
+    pub(super) fn probe_verdict(&self, named: NamedService<'_>, ip: IpAddr) -> ProbeVerdict {
         let Some(check) = self.announceable.filter(|_| self.state.leader(ip).0.is_none()) else {
-            return LanAnswer::Free;
+            return ProbeVerdict::Free;
         };
         if self.conflict_detection && self.conflicts.withheld(ip).is_some() {
-            return LanAnswer::Taken;
+            return ProbeVerdict::Taken;
         }
         match self.check(check, named, ip) {
-            Announceable::No(_) => LanAnswer::Free,
-            Announceable::Unknown if !self.conflict_detection => LanAnswer::Free,
-            Announceable::Yes | Announceable::Unknown => LanAnswer::Awaited,
+            Announceable::No(_) => ProbeVerdict::Free,
+            Announceable::Unknown if !self.conflict_detection => ProbeVerdict::Free,
+            Announceable::Yes | Announceable::Unknown => ProbeVerdict::Awaited,
         }
     }
 
@@ -64,7 +64,8 @@ impl<'a, 's> AddressConditions<'a, 's> {
         self.conflicts.condition(named, addresses, self.reserved)
     }
 
-    /// Which nodes announce the addresses and since when, or why none does. None: there are none, or nothing is known yet.
+    /// The condition that reports which nodes announce the addresses, or why none does. Returns `None` if the Service
+    /// has no addresses or nothing is known yet.
     pub(super) fn announced(&self, named @ (_, service): NamedService<'_>, addresses: &[IpAddr]) -> Option<Condition> {
         let current = announced_condition(service);
         let check = match self.announceable {
@@ -78,7 +79,7 @@ impl<'a, 's> AddressConditions<'a, 's> {
             match (self.check(check, named, *ip), by_bgp) {
                 (Announceable::Yes, _) => match check.leader(*ip) {
                     Some(leader) => leaders.push(format!("{leader} announces {ip}")),
-                    // The time between two leaders is not worth a write.
+                    // Skip the status write during the short gap of a failover.
                     None => is_known = false,
                 },
                 (_, BgpAnnouncement::By(_)) => is_routed = true,
@@ -94,12 +95,12 @@ impl<'a, 's> AddressConditions<'a, 's> {
         }
         let status = reasons.is_empty();
         let (reason, message) = if status {
-            leaders.extend(is_routed.then(|| "routers learn the way to the addresses from the nodes".to_owned()));
+            leaders.extend(is_routed.then(|| "the addresses are advertised over BGP".to_owned()));
             (StatusReason::Announced, cut(leaders.join("; ")))
         } else {
             (StatusReason::NotAnnounced, cut(reasons.join("; ")))
         };
-        // Another leader is a transition, too: its time says since when the node announces.
+        // A leader change also counts as a transition, so `lastTransitionTime` shows when the node took over.
         let unchanged = current.filter(|old| old.status == status && (!status || old.message == message));
         Some(Condition {
             kind: names::CONDITION_ANNOUNCED.to_owned(),
@@ -113,7 +114,7 @@ impl<'a, 's> AddressConditions<'a, 's> {
 
     fn check(&self, check: &AnnounceableCheck<'_>, (name, _): NamedService<'_>, ip: IpAddr) -> Announceable {
         let lease = self.state.vip_leases.get(&ip);
-        // While another host has the address, no node announces it.
+        // An address that another host uses is not announced.
         if let Some(why) = self.conflicts.withheld(ip) {
             return Announceable::No(why.to_owned());
         }
@@ -123,7 +124,7 @@ impl<'a, 's> AddressConditions<'a, 's> {
     }
 }
 
-/// The condition in the Service's status that says whether its addresses are announced.
+/// The Service's current `Announced` condition.
 pub(super) fn announced_condition(service: &Service) -> Option<&Condition> {
     service.conditions.iter().find(|condition| condition.kind == names::CONDITION_ANNOUNCED)
 }
@@ -194,26 +195,26 @@ mod tests {
     }
 
     #[test]
-    fn an_address_says_which_node_announces_it_and_a_warning_tells_when_none_does() {
+    fn announced_condition_names_leader_or_reports_why_there_is_none() {
         let mut state = with_node("10.0.0.1/32");
         state.services.insert(name("web"), service());
         allocate(&mut state, &SETTINGS);
         lead(&mut state, "10.0.0.1");
         allocate(&mut state, &SETTINGS);
         assert_eq!(announced(&state), Some((true, "n2 announces 10.0.0.1".to_owned())));
-        assert!(allocate(&mut state, &SETTINGS).is_empty(), "once is enough");
+        assert!(allocate(&mut state, &SETTINGS).is_empty(), "the Event must not repeat");
 
         state.policies.insert("others".into(), Policy { external_ips: true, ..Policy::default() });
         let events = allocate(&mut state, &SETTINGS);
         let [(reason, severity, note)] = &events[..] else { panic!("{events:?}") };
         assert_eq!((*reason, *severity), ("NotAnnounced", EventSeverity::Warning));
-        assert!(note.contains("no L2AnnouncementPolicy selects this Service"), "{note}");
+        assert!(note.contains("L2AnnouncementPolicy"), "{note}");
         assert_eq!(announced(&state), Some((false, note.clone())));
     }
 
     #[test]
-    fn a_new_service_takes_one_write_and_so_does_each_change_of_its_leader() {
-        for settings in [SETTINGS, ASKING] {
+    fn new_service_and_leader_change_each_take_one_write() {
+        for settings in [SETTINGS, WITH_PROBING] {
             let mut state = with_node("10.0.0.1/32");
             state.heartbeats.insert("n3".into(), state.heartbeats["n2"].clone());
             state.nodes.insert("n3".into(), state.nodes["n2"].clone());
@@ -234,7 +235,7 @@ mod tests {
             state
                 .datapaths
                 .insert("n2".into(), DatapathHealth { liveness: Liveness::Dead, ..DatapathHealth::default() });
-            assert_eq!(writes(&mut state), 0, "its successor is awaited");
+            assert_eq!(writes(&mut state), 0, "no write until there is a new leader");
             state.observe_claim(ip("10.0.0.1"), "n3", 2, Moment(Duration::from_secs(100)));
             assert_eq!((writes(&mut state), since(&state)), (1, None));
             assert_eq!(announced(&state), Some((true, "n3 announces 10.0.0.1".to_owned())));
@@ -244,7 +245,7 @@ mod tests {
         }
     }
 
-    const ASKING: IpamSettings =
+    const WITH_PROBING: IpamSettings =
         IpamSettings { classless: Classless::Auto, classes: Vec::new(), conflict_detection: true, unix_time: 0 };
 
     fn lead(state: &mut ClusterState, address: &str) {
@@ -258,48 +259,48 @@ mod tests {
     }
 
     #[test]
-    fn a_status_shows_an_address_once_a_node_has_asked_the_lan_for_it() {
+    fn address_is_published_only_after_conflict_detection() {
         let mut state = with_node("10.0.0.1-10.0.0.2");
         state.services.insert(name("web"), service());
-        assert!(allocate(&mut state, &ASKING).is_empty());
+        assert!(allocate(&mut state, &WITH_PROBING).is_empty());
         assert!(state.vip_leases.contains_key(&ip("10.0.0.1")) && state.services[&name("web")].conditions.is_empty());
         lead(&mut state, "10.0.0.1");
-        allocate(&mut state, &ASKING);
+        allocate(&mut state, &WITH_PROBING);
         assert_eq!(shown(&state, "web"), ["10.0.0.1"]);
-        // Nobody will ask.
+        // No policy selects this Service, so no node will probe its address.
         state.policies.insert("none".into(), Policy { external_ips: true, ..Policy::default() });
         state.services.insert(name("other"), service());
-        allocate(&mut state, &ASKING);
+        allocate(&mut state, &WITH_PROBING);
         assert_eq!(shown(&state, "other"), ["10.0.0.2"]);
     }
 
     #[test]
-    fn a_service_gets_the_next_address_if_another_host_has_the_first_and_waits_if_there_is_none() {
+    fn conflicting_address_is_skipped_until_pool_is_exhausted() {
         let mut state = with_node("10.0.0.1-10.0.0.2");
         state.services.insert(name("web"), service());
-        allocate(&mut state, &ASKING);
+        allocate(&mut state, &WITH_PROBING);
         find_host(&mut state, "10.0.0.1");
-        allocate(&mut state, &ASKING);
+        allocate(&mut state, &WITH_PROBING);
         assert!(state.freed_addresses.contains_key(&ip("10.0.0.1")), "others do not try it either");
         find_host(&mut state, "10.0.0.2");
-        allocate(&mut state, &ASKING);
+        allocate(&mut state, &WITH_PROBING);
         let (reason, message) = condition(&state, "web");
         assert!(shown(&state, "web").is_empty() && reason == "AddressInUse", "{reason}: {message}");
         lead(&mut state, "10.0.0.2");
-        allocate(&mut state, &ASKING);
+        allocate(&mut state, &WITH_PROBING);
         assert_eq!(shown(&state, "web"), ["10.0.0.2"]);
     }
 
     #[test]
-    fn who_asks_for_an_address_waits_until_the_host_that_has_it_gives_it_up() {
+    fn requested_address_stays_pending_until_conflict_is_resolved() {
         let mut state = with_node("10.0.0.1-10.0.0.2");
         state.services.insert(name("web"), asking("10.0.0.1"));
-        allocate(&mut state, &ASKING);
+        allocate(&mut state, &WITH_PROBING);
         find_host(&mut state, "10.0.0.1");
-        allocate(&mut state, &ASKING);
+        allocate(&mut state, &WITH_PROBING);
         assert!(shown(&state, "web").is_empty() && condition(&state, "web").0 == "AddressInUse");
         lead(&mut state, "10.0.0.1");
-        allocate(&mut state, &ASKING);
+        allocate(&mut state, &WITH_PROBING);
         assert_eq!(shown(&state, "web"), ["10.0.0.1"]);
     }
 }

@@ -1,18 +1,18 @@
-//! IPv6 pools that follow the prefix that the LAN's router advertises. Their blocks are suffixes, such as `::1:10`. A Service has
-//! the same suffix under each prefix: after a change it gets an address under the new one, and keeps the old one for as long
-//! as that is valid.
+//! IPv6 pools that follow the prefixes in router advertisements. Their blocks are suffixes, such as `::1:10`. A Service
+//! has the same suffix under each prefix: after renumbering it gets an address under the new prefix, and keeps the old
+//! address until its valid lifetime expires.
 
 use std::net::{IpAddr, Ipv6Addr};
 
 use crate::state::{ClusterState, SuffixBlock, link_pattern::LinkPattern};
 
-/// What providers give out. Other prefixes, such as those that begin with `fd`, do not change by themselves.
+/// The leading bits of global unicast addresses (2000::/3). Other prefixes, such as ULAs, are not renumbered by an ISP.
 const GLOBAL: u64 = 0b001;
 
 /// The first and the last 64 bits of an address.
 fn split(ip: Ipv6Addr) -> (u64, u64) {
     let bits = ip.to_bits();
-    #[expect(clippy::cast_possible_truncation, reason = "the last 64 bits are meant")]
+    #[expect(clippy::cast_possible_truncation, reason = "truncation to the low 64 bits is intended")]
     ((bits >> 64) as u64, bits as u64)
 }
 
@@ -24,7 +24,7 @@ fn is_global(prefix: u64) -> bool {
     prefix >> 61 == GLOBAL
 }
 
-/// The suffix, if `ip` is one: its first half is zero.
+/// Returns the low 64 bits of `ip` if its high 64 bits are zero.
 pub(super) fn suffix(ip: IpAddr) -> Option<u64> {
     match ip {
         IpAddr::V6(ip) => Some(split(ip)).filter(|(prefix, _)| *prefix == 0).map(|(_, suffix)| suffix),
@@ -32,44 +32,44 @@ pub(super) fn suffix(ip: IpAddr) -> Option<u64> {
     }
 }
 
-/// Whether `ip` has this suffix under a prefix that a provider may have given.
+/// Whether `ip` is a global unicast address with this suffix.
 pub(super) fn has_suffix(ip: IpAddr, suffix: u64) -> bool {
     matches!(ip, IpAddr::V6(ip) if is_global(split(ip).0) && split(ip).1 == suffix)
 }
 
-/// The prefixes that the nodes hear on their links.
+/// The prefixes that the nodes have received in router advertisements.
 #[derive(Debug, Default)]
 pub(super) struct Prefixes<'s> {
-    /// The link's name, the first half of the prefix's addresses, and whether new addresses may begin with it.
-    heard: Vec<(&'s str, u64, bool)>,
-    /// When that changes by the passing of time, in Unix seconds.
+    /// Interface name, /64 prefix, and whether the prefix is preferred.
+    received: Vec<(&'s str, u64, bool)>,
+    /// When the next prefix lifetime expires, in Unix seconds.
     pub(super) next_change: Option<i64>,
 }
 
 impl<'s> Prefixes<'s> {
-    /// `now`: Unix seconds.
+    /// Collects the prefixes that are valid at `now` (Unix seconds).
     pub(super) fn new(state: &'s ClusterState, now: i64) -> Self {
         if state.pools.values().all(|pool| pool.suffixes.is_empty()) {
             return Self::default();
         }
         let reports = state.heartbeats.iter().filter(|(node, _)| state.nodes.contains_key(*node));
-        // A node that is off does not hear that a prefix is deprecated.
+        // A node that is down misses the advertisement that deprecates a prefix.
         let is_up = |node: &String| state.nodes.get(node).is_some_and(|node| node.ready);
         let links =
             reports.flat_map(|(node, heartbeat)| heartbeat.report.links.iter().map(move |link| (is_up(node), link)));
         let all =
             links.flat_map(|(is_up, link)| link.prefixes.iter().map(move |prefix| (is_up, link.name.as_str(), prefix)));
-        let (mut heard, mut changes) = (Vec::<(&str, u64, bool)>::new(), Vec::new());
+        let (mut received, mut changes) = (Vec::<(&str, u64, bool)>::new(), Vec::new());
         for (is_up, link, prefix) in all.filter(|(.., prefix)| prefix.is_valid(now)) {
             let (first, is_preferred) = (split(prefix.net.network()).0, is_up && prefix.is_preferred(now));
             changes.extend([prefix.valid_until, prefix.preferred_until].into_iter().filter(|at| *at > now));
-            match heard.iter_mut().find(|(of, other, _)| (*of, *other) == (link, first)) {
+            match received.iter_mut().find(|(of, other, _)| (*of, *other) == (link, first)) {
                 Some((_, _, known)) => *known |= is_preferred,
-                None => heard.push((link, first, is_preferred)),
+                None => received.push((link, first, is_preferred)),
             }
         }
-        heard.sort_unstable();
-        Self { heard, next_change: changes.into_iter().min() }
+        received.sort_unstable();
+        Self { received, next_change: changes.into_iter().min() }
     }
 }
 
@@ -78,7 +78,7 @@ impl<'s> Prefixes<'s> {
 pub(super) struct Suffixes {
     first: u64,
     last: u64,
-    /// The first halves of addresses, and whether new ones may begin so.
+    /// Each /64 prefix, and whether new addresses may be allocated from it.
     prefixes: Vec<(u64, bool)>,
 }
 
@@ -89,24 +89,25 @@ impl Suffixes {
             None => true,
             Some(pattern) => pattern.as_ref().is_ok_and(|pattern| pattern.matches(link)),
         };
-        let heard = prefixes.heard.iter().filter(|(link, ..)| is_on_link(link));
-        let mut prefixes: Vec<(u64, bool)> = heard.map(|(_, prefix, is_preferred)| (*prefix, *is_preferred)).collect();
+        let received = prefixes.received.iter().filter(|(link, ..)| is_on_link(link));
+        let mut prefixes: Vec<(u64, bool)> =
+            received.map(|(_, prefix, is_preferred)| (*prefix, *is_preferred)).collect();
         prefixes.sort_unstable_by_key(|(prefix, is_preferred)| (*prefix, !is_preferred));
         prefixes.dedup_by_key(|(prefix, _)| *prefix);
-        // Without a preferred one, the others must do.
+        // If no prefix is preferred, fall back to the deprecated ones.
         if prefixes.iter().all(|(_, is_preferred)| !is_preferred) {
             prefixes.iter_mut().for_each(|(_, is_preferred)| *is_preferred = true);
         }
-        // The address whose suffix is zero belongs to all routers (RFC 4291 section 2.6.1).
+        // Suffix zero is the Subnet-Router anycast address (RFC 4291 section 2.6.1).
         Self { first: block.first.max(1), last: block.last, prefixes }
     }
 
-    /// No router has advertised a prefix yet.
+    /// Whether no router has advertised a prefix yet.
     pub(super) fn is_waiting(&self) -> bool {
         self.prefixes.is_empty()
     }
 
-    /// The addresses, or only those that may be given now.
+    /// The block's address ranges. With `only_new`, only those that are open for allocation.
     pub(super) fn ranges(&self, only_new: bool) -> impl Iterator<Item = (u128, u128)> {
         let prefixes = self.prefixes.iter().filter(move |(_, is_current)| *is_current || !only_new);
         prefixes.map(|(prefix, _)| (join(*prefix, self.first), join(*prefix, self.last)))
@@ -116,13 +117,13 @@ impl Suffixes {
         (self.first..=self.last).contains(&suffix)
     }
 
-    /// The addresses with this suffix that may be given now. None if the suffix is not of this block.
+    /// The allocatable addresses with this suffix. Empty if the suffix is outside this block.
     pub(super) fn addresses(&self, suffix: u64) -> impl Iterator<Item = IpAddr> {
         let prefixes = self.prefixes.iter().filter(move |(_, is_current)| *is_current && self.has(suffix));
         prefixes.map(move |(prefix, _)| Ipv6Addr::from_bits(join(*prefix, suffix)).into())
     }
 
-    /// The suffix of `ip`, if it is of this block, whatever its prefix.
+    /// The suffix of `ip` if it is in this block, regardless of the prefix.
     pub(super) fn of(&self, ip: IpAddr) -> Option<u64> {
         let IpAddr::V6(ip) = ip else { return None };
         let (prefix, suffix) = split(ip);
@@ -154,8 +155,8 @@ mod tests {
         state
     }
 
-    /// Node n1 hears these prefixes on `eth0`, each valid and preferred for so many seconds from [`NOW`].
-    fn hear(state: &mut ClusterState, prefixes: &[(&str, u32, u32)]) {
+    /// Makes node n1 report these prefixes on `eth0`, with valid and preferred lifetimes in seconds from [`NOW`].
+    fn advertise(state: &mut ClusterState, prefixes: &[(&str, u32, u32)]) {
         let prefixes = prefixes
             .iter()
             .map(|(net, valid, preferred)| AdvertisedPrefix::new(net.parse().unwrap(), *valid, *preferred, NOW));
@@ -170,15 +171,15 @@ mod tests {
     }
 
     #[test]
-    fn a_service_keeps_its_suffix_under_a_new_prefix_and_the_old_address_as_long_as_it_is_valid() {
+    fn renumbering_keeps_suffix_and_old_address_while_valid() {
         let mut state = cluster(None);
         allocate(&mut state, NOW);
         assert_eq!(condition(&state, "web").0, "NoAdvertisedPrefix");
-        hear(&mut state, &[("2001:db8:1::/64", 600, 300)]);
+        advertise(&mut state, &[("2001:db8:1::/64", 600, 300)]);
         allocate(&mut state, NOW);
         assert_eq!(shown(&state, "web"), ["2001:db8:1::1:10"]);
 
-        hear(&mut state, &[("2001:db8:1::/64", 600, 0), ("2001:db8:2::/64", 900, 900)]);
+        advertise(&mut state, &[("2001:db8:1::/64", 600, 0), ("2001:db8:2::/64", 900, 900)]);
         state.services.insert(name("new"), of_v6(service()));
         allocate(&mut state, NOW);
         assert_eq!(shown(&state, "web"), ["2001:db8:2::1:10", "2001:db8:1::1:10"]);
@@ -188,21 +189,21 @@ mod tests {
         allocate(&mut state, NOW + 600);
         assert_eq!(shown(&state, "web"), ["2001:db8:2::1:10"]);
         // All routers are silent, or all agents have just started.
-        hear(&mut state, &[]);
+        advertise(&mut state, &[]);
         allocate(&mut state, NOW + 600);
         assert_eq!(shown(&state, "web"), ["2001:db8:2::1:10"]);
-        hear(&mut state, &[("2001:db8:3::/64", 900, 900)]);
+        advertise(&mut state, &[("2001:db8:3::/64", 900, 900)]);
         allocate(&mut state, NOW);
         assert_eq!(shown(&state, "web"), ["2001:db8:3::1:10"]);
     }
 
     #[test]
-    fn a_request_names_the_suffix_alone() {
+    fn service_can_request_suffix_without_prefix() {
         let mut state = cluster(None);
         state.services.insert(name("asks"), of_v6(asking("::1:10")));
         state.services.get_mut(&name("asks")).unwrap().created = -1;
         for prefix in ["2001:db8:1::/64", "2001:db8:2::/64"] {
-            hear(&mut state, &[(prefix, 600, 600)]);
+            advertise(&mut state, &[(prefix, 600, 600)]);
             allocate(&mut state, NOW);
             let wanted = prefix.replace("::/64", "::1:10");
             assert_eq!(shown(&state, "asks"), [wanted]);
@@ -213,9 +214,9 @@ mod tests {
     }
 
     #[test]
-    fn a_pool_may_follow_the_prefixes_of_certain_links_only() {
+    fn pool_follows_prefixes_of_matching_interfaces_only() {
         let mut state = cluster(Some("eth1"));
-        hear(&mut state, &[("2001:db8:1::/64", 600, 600)]);
+        advertise(&mut state, &[("2001:db8:1::/64", 600, 600)]);
         allocate(&mut state, NOW);
         assert!(shown(&state, "web").is_empty());
         state.pools.get_mut("provider").unwrap().suffixes[0].interface = Some("eth[0-9]".into());

@@ -1,4 +1,4 @@
-//! Assigns addresses to the Services that lack some, or records why it cannot.
+//! Assigns addresses to Services that need them, or records why allocation failed.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -16,7 +16,7 @@ use crate::{
 };
 
 impl Assignments<'_, '_> {
-    /// Serves all Services, the oldest first.
+    /// Allocates addresses for all Services, oldest first.
     pub(super) fn assign_all(&mut self) {
         for i in 0..self.claims.len() {
             let claim = &self.claims[i];
@@ -59,7 +59,7 @@ impl Assignments<'_, '_> {
         }
     }
 
-    /// Puts the addresses of each Service in their order.
+    /// Sorts each Service's addresses into status order.
     pub(super) fn sort_addresses(&mut self) {
         let pools = self.pools;
         let is_outdated = |ip: &IpAddr| {
@@ -90,15 +90,16 @@ impl Assignments<'_, '_> {
         }
     }
 
-    /// The Service's address that another host has. Without any other, the Service waits for that host to give it up.
+    /// The Service's address that is in conflict with another host. If no other address is available, the Service waits
+    /// for the conflict to be resolved.
     fn contested_address(&self, index: usize, family: Family) -> Option<IpAddr> {
         let own = self.contested.iter().filter(|(ip, of)| **of == index && Family::of(**ip) == family);
-        // A DHCP server gives another one.
+        // DHCP addresses are declined instead, and the server offers another.
         let own = own.map(|(ip, _)| *ip).filter(|ip| self.pools.dhcp.of(*ip).is_none());
         own.into_iter().find(|ip| !self.is_taken(*ip) && self.release_reason(index, *ip).is_none())
     }
 
-    /// Whether the Service may have `ip`, which it asks for.
+    /// Checks whether the requested `ip` can be assigned to the Service.
     fn check(&self, index: usize, ip: IpAddr) -> Result<(), Refusal> {
         let ServiceClaim { named: (_, service), request, .. } = &self.claims[index];
         if !request::families(service).contains(&Family::of(ip)) {
@@ -107,7 +108,7 @@ impl Assignments<'_, '_> {
         if let Some((by, conflict @ SharingConflict::NotServed)) = self.conflicting_service(index, ip) {
             return Err(Refusal::taken(ip, by, self.claims[index].named.0, &conflict));
         }
-        // kube-proxy in IPVS mode puts the Services' addresses on a link of this node.
+        // kube-proxy in IPVS mode adds Service addresses to a local interface.
         let is_used = self.users.contains_key(&ip);
         if let Some(holder) = if is_used { self.reserved.revoked_by(ip) } else { self.reserved.holder(ip) } {
             return Err(Refusal::forbidden(ip, holder));
@@ -234,7 +235,7 @@ impl Assignments<'_, '_> {
         usable.min_by_key(|ip| (oldest(ip).unwrap_or(usize::MAX), *ip))
     }
 
-    /// The address of these pools that was freed first, and until when it is kept for the Services that had it.
+    /// The least recently released address of these pools, and until when it is reserved for its previous Services.
     fn find_freed(&self, pools: &[usize], index: usize, family: Family) -> Option<(IpAddr, Option<i64>)> {
         let is_free = |ip: &IpAddr| {
             let is_open = pools.iter().any(|i| self.pools.list[*i].can_assign(*ip));
@@ -247,7 +248,7 @@ impl Assignments<'_, '_> {
         all.map(|ip| (ip, until(ip))).min_by_key(|(_, until)| *until)
     }
 
-    /// The lowest free address of the pool that nobody had.
+    /// The lowest free address of the pool that has no recorded previous owner.
     fn find_free(&mut self, pool: usize, family: Family) -> Option<IpAddr> {
         let (users, external, reserved) = (&self.users, &self.external_ips, self.reserved);
         let (freed, contested, foreign) = (&self.freed, &self.contested, &self.foreign_ips);
@@ -260,7 +261,7 @@ impl Assignments<'_, '_> {
                 && !freed.contains(ip)
                 && !contested.contains_key(&ip)
         };
-        // No address becomes free while others are assigned, so the search goes on where it ended.
+        // No address is freed during assignment, so the search resumes at the cursor.
         let cursor = self.cursors[pool].entry(family).or_insert(Some(0));
         *cursor = cursor.and_then(|from| self.pools.list[pool].first_free(family, from, is_free));
         cursor.map(|found| address(family, found))
@@ -268,9 +269,9 @@ impl Assignments<'_, '_> {
 }
 
 impl ServiceClaim<'_> {
-    /// Puts the Service's first family first, as many clients read only the first address. In a family, addresses in
-    /// the status keep their order, and new ones follow in the order of the request. So a restart between two writes
-    /// does not change the order. Those that end with their prefix come last.
+    /// Sorts the Service's primary family first, because many clients read only the first address. Within a family,
+    /// addresses already in the status keep their order and new ones follow in request order, so a restart between two
+    /// writes does not reorder them. Addresses under a deprecated prefix come last.
     fn sort_addresses(&mut self, is_outdated: impl Fn(&IpAddr) -> bool) {
         let current: Vec<IpAddr> = status_addresses(self.named).collect();
         let families = request::families(self.named.1);
@@ -293,7 +294,7 @@ impl ServiceClaim<'_> {
         }
     }
 
-    /// Addresses that the Service asks for and does not have.
+    /// Requested addresses that are not assigned yet.
     fn missing(&self) -> impl Iterator<Item = IpAddr> {
         self.request.addresses.iter().copied().filter(|ip| !self.addresses.contains(ip))
     }

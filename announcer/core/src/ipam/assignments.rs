@@ -1,4 +1,5 @@
-//! Which Service has which address. This module keeps the present assignments; [`super::allocate`] makes new ones.
+//! Tracks which Service has which address. This module retains existing assignments; [`super::allocate`] creates new
+//! ones.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -17,12 +18,12 @@ use super::{
     sharing::{MAX_SERVICES, Sharing, SharingConflict, sharing_conflict},
 };
 use crate::{
-    dhcp::DhcpWish,
+    dhcp::DhcpLeaseRequest,
     state::{ClusterState, Family, Mac, ObjectName, Protocol, overwrites::is_foreign},
 };
 
-/// So many addresses are passed over, as other hosts have them, before Services wait for theirs.
-const MAX_PASSED_ON: usize = 8;
+/// Maximum number of conflicting addresses to skip. Beyond it, Services wait for their conflicts to be resolved.
+const MAX_SKIPPED_CONFLICTS: usize = 8;
 
 /// A Service that announcer serves, with its addresses.
 #[derive(Debug)]
@@ -37,30 +38,30 @@ pub(super) struct ServiceClaim<'w> {
     labels: Option<BTreeMap<String, String>>,
     /// Addresses that the Service keeps, in the order of its status, then new ones.
     pub(super) addresses: Vec<IpAddr>,
-    /// Addresses that somebody else has written over those whose Leases name the Service.
+    /// Addresses that another writer put in the status in place of the Service's leased addresses.
     overwriting: Vec<IpAddr>,
-    /// For the Service's status.
+    /// The `ipMode` to write to the Service's status.
     pub(super) ip_mode: IpMode,
-    /// Why the Service does not get all that it asks for.
+    /// Why the Service's request is not fully satisfied.
     pub(super) refusals: Vec<Refusal>,
 }
 
 /// The addresses of all Services that announcer serves. Methods take a Service's index in `claims`.
 #[derive(Debug)]
 pub(super) struct Assignments<'p, 'w> {
-    /// The oldest Service first.
+    /// Sorted by Service age, oldest first.
     pub(super) claims: Vec<ServiceClaim<'w>>,
     claim_index: HashMap<&'w ObjectName, usize>,
-    /// The claims that have an address, in the order in which they got it.
+    /// The claims on each address, in assignment order.
     pub(super) users: HashMap<IpAddr, Vec<usize>>,
-    /// By sharing key.
+    /// Shared addresses, by sharing key.
     pub(super) shared: HashMap<String, SharedAddresses>,
     pub(super) freed: FreedAddresses<'w>,
-    /// Addresses that another host turned out to have before any node announced them, and for which Services did not ask.
-    /// These Services get others if there are any.
+    /// Automatically allocated addresses that were found to be in conflict before they were first announced. Their
+    /// Services get another address if one is available.
     pub(super) contested: BTreeMap<IpAddr, usize>,
-    /// What to ask DHCP servers for, by the clients' hardware addresses.
-    pub(super) dhcp_wishes: BTreeMap<Mac, DhcpWish>,
+    /// DHCP leases to request or renew, by client hardware address.
+    pub(super) dhcp_requests: BTreeMap<Mac, DhcpLeaseRequest>,
     /// Assigned externalIPs.
     pub(super) external_ips: BTreeMap<IpAddr, &'w ObjectName>,
     /// IPs in the status of Services that announcer does not serve. They are never assigned, but a Service whose status
@@ -68,7 +69,7 @@ pub(super) struct Assignments<'p, 'w> {
     pub(super) foreign_ips: HashMap<IpAddr, &'w ObjectName>,
     pub(super) pools: &'p Pools<'w>,
     pub(super) reserved: &'p ReservedAddresses<'w>,
-    /// By pool and family: where the search for a free address goes on. No lower address is free.
+    /// Where the search for a free address resumes, by pool and family. No lower address is free.
     pub(super) cursors: Vec<BTreeMap<Family, Option<u128>>>,
 }
 
@@ -76,7 +77,7 @@ pub(super) struct Assignments<'p, 'w> {
 #[derive(Debug, Default)]
 pub(super) struct SharedAddresses {
     pub(super) addresses: BTreeSet<IpAddr>,
-    /// At how many of the addresses a port is in use.
+    /// Number of addresses on which each port is in use.
     port_usage: HashMap<(Protocol, u16), usize>,
 }
 
@@ -90,30 +91,30 @@ impl SharedAddresses {
 /// Why a Service loses an address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum ReleaseReason {
-    /// A node, gateway or the API server has it. The text says which.
+    /// The address belongs to a node, a gateway or the API server; the string says which.
     Reserved(String),
-    /// No pool holds it.
+    /// No pool contains the address.
     NoPool,
-    /// The LAN's router has given up its prefix.
+    /// The address's IPv6 prefix is no longer advertised.
     NoPrefix,
-    /// Its DHCP lease is over.
-    DhcpLeaseOver,
+    /// The address's DHCP lease has expired.
+    DhcpLeaseExpired,
     /// None of the pools that the Service names exists.
     NoNamedPool,
-    /// No pool that holds it selects the Service. Names one of them.
+    /// No pool that contains the address selects the Service. Holds the name of one such pool.
     NotSelected(String),
-    /// The Service asks for another address or pool.
+    /// The Service requests a different address or pool.
     NotRequested,
     /// The Service does not use this address family.
     Family,
-    /// Another Service keeps it, and the two cannot share.
+    /// The address is assigned to another Service, and the two cannot share it.
     Taken,
-    /// Somebody else has written it over the Service's own address.
+    /// Another writer put the address in the status in place of the assigned one.
     Overwritten,
 }
 
 impl ReleaseReason {
-    /// Whether a change of the pools is the cause.
+    /// Whether the release is caused by a pool change.
     pub(super) fn is_by_pools(&self) -> bool {
         matches!(self, Self::NoPool | Self::NoNamedPool | Self::NotSelected(_))
     }
@@ -122,18 +123,18 @@ impl ReleaseReason {
 impl fmt::Display for ReleaseReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Reserved(holder) => write!(f, "it is {holder}"),
-            Self::Overwritten => f.write_str("somebody else has written it into the status"),
-            Self::NoPool => f.write_str("no pool holds it any more"),
-            Self::DhcpLeaseOver => f.write_str("its DHCP lease is over, and the server has not renewed it"),
-            Self::NoPrefix => f.write_str("its prefix is not valid on the LAN any more"),
-            Self::NoNamedPool => f.write_str("the pool that this Service names does not exist"),
+            Self::Reserved(holder) => write!(f, "the address is {holder}"),
+            Self::Overwritten => f.write_str("the address was written to the status by another controller or user"),
+            Self::NoPool => f.write_str("the address is no longer in any pool"),
+            Self::DhcpLeaseExpired => f.write_str("the DHCP lease expired and the server did not renew it"),
+            Self::NoPrefix => f.write_str("the IPv6 prefix is no longer advertised on the LAN"),
+            Self::NoNamedPool => f.write_str("the requested pool does not exist"),
             Self::NotSelected(pool) => {
-                write!(f, "pool {pool}, which holds it, does not select this Service any more")
+                write!(f, "pool {pool} no longer selects this Service")
             }
-            Self::NotRequested => f.write_str("this Service asks for another address or pool"),
-            Self::Family => f.write_str("this Service does not use its address family"),
-            Self::Taken => f.write_str("another Service has it"),
+            Self::NotRequested => f.write_str("this Service requests a different address or pool"),
+            Self::Family => f.write_str("this Service no longer uses that IP family"),
+            Self::Taken => f.write_str("the address is assigned to another Service"),
         }
     }
 }
@@ -166,7 +167,7 @@ impl<'p, 'w> Assignments<'p, 'w> {
             shared: HashMap::new(),
             freed: FreedAddresses::default(),
             contested: BTreeMap::new(),
-            dhcp_wishes: BTreeMap::new(),
+            dhcp_requests: BTreeMap::new(),
             external_ips: BTreeMap::new(),
             foreign_ips: ownership.foreign_ips(state, pools),
             pools,
@@ -175,8 +176,8 @@ impl<'p, 'w> Assignments<'p, 'w> {
         }
     }
 
-    /// Lets Services keep the addresses that they have, or had before they were deleted, where they may. `now`: Unix
-    /// seconds.
+    /// Retains the addresses that Services have, or had before they were re-created, where still allowed. `now` is in
+    /// Unix seconds.
     pub(super) fn retain_current(&mut self, state: &'w ClusterState, ownership: &ServiceOwnership<'w>, now: i64) {
         self.freed = FreedAddresses::new(state, now);
         // Highest precedence first: addresses in the Service's status and in its Lease, with the same sharing terms as
@@ -216,11 +217,11 @@ impl<'p, 'w> Assignments<'p, 'w> {
                 break;
             }
         }
-        // A router that answers for every address must not send Services through the whole pool.
-        let may_pass_on = self.freed.contested() < MAX_PASSED_ON;
+        // With proxy ARP, every address appears to be in conflict; don't cycle through the whole pool.
+        let may_skip = self.freed.contested() < MAX_SKIPPED_CONFLICTS;
         for (i, ip) in lease_only.into_iter().chain(status_only) {
-            let is_wished_for = self.claims[i].request.addresses.contains(&ip);
-            if self.claims[i].needs(ip) && is_contested(state, ip) && !is_wished_for && may_pass_on {
+            let is_requested = self.claims[i].request.addresses.contains(&ip);
+            if self.claims[i].needs(ip) && is_contested(state, ip) && !is_requested && may_skip {
                 self.contested.insert(ip, i);
             } else if self.claims[i].needs(ip) {
                 self.retain(i, ip);
@@ -234,7 +235,7 @@ impl<'p, 'w> Assignments<'p, 'w> {
         }
     }
 
-    /// Whether the Lease of `ip` names a Service that needs the address and does not show it yet.
+    /// Whether the Lease of `ip` lists a Service that needs the address and does not have it in its status yet.
     fn is_needed(&self, ip: IpAddr, state: &ClusterState) -> bool {
         let names = state.vip_leases.get(&ip).into_iter().flat_map(|lease| &lease.services);
         let mut indices = names.filter_map(|name| self.claim_index.get(name).copied());
@@ -254,7 +255,7 @@ impl<'p, 'w> Assignments<'p, 'w> {
         }
     }
 
-    /// Why the Service may not keep `ip`, other Services aside; None: it may.
+    /// Why the Service must release `ip`, ignoring other Services. Returns `None` if it may keep the address.
     pub(super) fn release_reason(&self, index: usize, ip: IpAddr) -> Option<ReleaseReason> {
         let ServiceClaim { named: (_, service), request, .. } = &self.claims[index];
         // A Service that is being deleted keeps the addresses in its status until it is gone, and gets no others.
@@ -270,7 +271,7 @@ impl<'p, 'w> Assignments<'p, 'w> {
         if let Some(holder) = self.reserved.revoked_by(ip) {
             return Some(ReleaseReason::Reserved(holder.to_owned()));
         }
-        // An unreadable request releases nothing.
+        // An invalid request releases nothing.
         let none = Request::default();
         let request = if request.errors.is_empty() { request } else { &none };
         if !request.addresses.is_empty() && !request.addresses.contains(&ip) {
@@ -278,7 +279,7 @@ impl<'p, 'w> Assignments<'p, 'w> {
         }
         let (is_any, named_pools) = (request.pools.is_empty(), self.pools.named(&request.pools));
         let holding = self.pools.holding(ip);
-        // A pool with unreadable parts may hold the address, so it releases nothing.
+        // An invalid part of a pool might contain the address, so nothing is released.
         let is_unreadable = |i: &usize| self.pools.list[*i].may_hold(ip);
         let may_hold = if is_any {
             self.pools.list.iter().any(|view| view.may_hold(ip))
@@ -286,10 +287,10 @@ impl<'p, 'w> Assignments<'p, 'w> {
             named_pools.iter().any(is_unreadable)
         };
         if holding.is_empty() && self.pools.dhcp.is_over(ip) {
-            return Some(ReleaseReason::DhcpLeaseOver);
+            return Some(ReleaseReason::DhcpLeaseExpired);
         }
         let Some(first) = holding.first() else {
-            // Without any pool, they are yet to come back, or to come.
+            // If there are no pools at all, assume that they are about to be created or restored.
             let reason = if self.pools.has_lost_prefix(ip) { ReleaseReason::NoPrefix } else { ReleaseReason::NoPool };
             return (!may_hold && !self.pools.list.is_empty()).then_some(reason);
         };
@@ -323,13 +324,13 @@ impl<'p, 'w> Assignments<'p, 'w> {
         })
     }
 
-    /// How many addresses of each family a pool that holds `ip` gives to one Service.
+    /// The largest per-Service, per-family address limit among the pools that contain `ip`.
     pub(super) fn max_addresses(&self, ip: IpAddr) -> usize {
         self.pools.holding(ip).iter().map(|i| self.pools.list[*i].pool.max_addresses).max().unwrap_or_default()
     }
 
-    /// How many addresses of the family of `ip` the Service has besides it, externalIPs included. Those with the same suffix
-    /// under several advertised prefixes are one.
+    /// Counts the Service's other addresses in the family of `ip`, including externalIPs. Addresses with the same
+    /// suffix under several advertised prefixes count as one.
     pub(super) fn count_like(&self, service: &ObjectName, ip: IpAddr) -> usize {
         let own = self.claim_of(service).map(|claim| claim.addresses.as_slice()).unwrap_or_default();
         let external = self.external_ips.iter().filter(|(_, name)| *name == &service).map(|(ip, _)| ip);
@@ -355,7 +356,7 @@ impl<'p, 'w> Assignments<'p, 'w> {
         users.map(|claim| (claim.named.0, claim.sharing_terms.as_ref())).chain(external)
     }
 
-    /// [`Self::users_of`] as the Lease of `ip` names them.
+    /// [`Self::users_of`] in the form recorded in the Lease of `ip`.
     pub(super) fn lease_users(&self, ip: IpAddr) -> Users {
         let terms = self.users_of(ip).filter_map(|(name, terms)| Some((name.clone(), terms?.clone())));
         Users {
@@ -377,12 +378,12 @@ impl<'p, 'w> Assignments<'p, 'w> {
         holder.is_none() && !self.users.contains_key(&ip) && (has || !self.foreign_ips.contains_key(&ip)) && is_allowed
     }
 
-    /// None: announcer does not serve the Service.
+    /// The Service's claim, or `None` if announcer does not manage the Service.
     pub(super) fn claim_of(&self, service: &ObjectName) -> Option<&ServiceClaim<'w>> {
         self.claim_index.get(service).map(|i| &self.claims[*i])
     }
 
-    /// The pool that holds `ip`, an open one if there is any.
+    /// The name of a pool that contains `ip`, preferring an open pool.
     pub(super) fn pool_of(&self, ip: IpAddr) -> Option<&str> {
         let holding = self.pools.holding(ip);
         let open = holding.iter().find(|i| self.pools.list[**i].closed().is_none());
@@ -406,7 +407,7 @@ impl<'p, 'w> Assignments<'p, 'w> {
 }
 
 impl ServiceClaim<'_> {
-    /// Whether the Service asks for `ip`, or has no address of its family.
+    /// Whether the Service requests `ip`, or has no address of that family.
     fn needs(&self, ip: IpAddr) -> bool {
         !self.has(Family::of(ip)) || self.request.addresses.contains(&ip)
     }
@@ -417,7 +418,7 @@ impl ServiceClaim<'_> {
     }
 }
 
-/// Whether another host has `ip`, so that no node announces it.
+/// Whether `ip` is withheld because of an address conflict.
 pub(super) fn is_contested(state: &ClusterState, ip: IpAddr) -> bool {
     state.vip_leases.get(&ip).is_some_and(|lease| lease.conflict.is_some()) && state.leader(ip).0.is_none()
 }

@@ -1,4 +1,4 @@
-//! Statuses of the objects about BGP: whether the nodes have their sessions, and which object is in the way.
+//! Status of the BGP resources: whether sessions are established, and which resource is misconfigured.
 
 use super::{
     BgpStatus, EventSeverity, EventSubject, ObjectEvent, Step, Write,
@@ -11,10 +11,10 @@ use crate::{
     status_reason::StatusReason,
 };
 
-/// What the condition Ready says.
+/// Status, reason and message of the `Ready` condition.
 type Verdict = (bool, StatusReason, String);
 
-/// Writes the statuses that have changed. Cilium's own objects get none.
+/// Returns the status updates for resources whose status has changed. Cilium's resources are not updated.
 pub(super) fn steps(state: &ClusterState) -> impl Iterator<Item = Step> {
     let is_own = |name: &String| names::cilium_name(name).is_none();
     let clusters = state.bgp.clusters.iter().filter(move |(name, _)| is_own(name)).filter_map(|(name, cluster)| {
@@ -58,7 +58,7 @@ fn step(
     Some(Step { writes: vec![write], events })
 }
 
-/// How many sessions the nodes have, and whether one is missing.
+/// Returns the number of established sessions and the `Ready` condition of a BGPClusterConfig.
 fn of_cluster(state: &ClusterState, name: &str, cluster: &BgpClusterConfig) -> (u64, Verdict) {
     let of_cluster = format!("{name}/");
     let sessions = bgp::reports(state).flat_map(|(node, report)| {
@@ -70,13 +70,15 @@ fn of_cluster(state: &ClusterState, name: &str, cluster: &BgpClusterConfig) -> (
     let default = BgpPeerConfig::default();
     let mut failing = cluster.peers.iter().find_map(|peer| {
         let problem = bgp::config(state, name, peer, &default).err()?;
-        Some(format!("no session with {name}/{}: {problem}", peer.name))
+        Some(format!("cannot configure BGP peer {name}/{}: {problem}", peer.name))
     });
     let mut up = 0;
     for (node, session, error) in sessions {
         match error {
             None => up += 1,
-            Some(error) => failing = failing.or_else(|| Some(format!("{node} has no session with {session}: {error}"))),
+            Some(error) => {
+                failing = failing.or_else(|| Some(format!("BGP session from {node} to {session} is down: {error}")))
+            }
         }
     }
     let verdict = match (cluster.errors.first(), failing) {
@@ -85,19 +87,19 @@ fn of_cluster(state: &ClusterState, name: &str, cluster: &BgpClusterConfig) -> (
         (None, None) if !state.nodes.values().any(|node| cluster.node_selector.matches(&node.labels)) => (
             false,
             StatusReason::NoBGPSession,
-            "it selects no node: correct nodeSelector, or label the nodes".to_owned(),
+            "nodeSelector matches no node; correct it, or label the nodes".to_owned(),
         ),
         (None, None) if up == 0 => {
-            let why = "no node has a session yet: if this lasts, see `kubectl announcer status`";
+            let why = "no BGP session is established yet; if this persists, run `kubectl announcer status`";
             (false, StatusReason::NoBGPSession, why.to_owned())
         }
         (None, None) => match unwatched {
             Some((node, _)) => (
                 true,
                 StatusReason::BFDUnused,
-                format!("the routers know the nodes, but on {node} {}", bgp::BFD_UNUSED),
+                format!("BGP sessions are established, but on {node} {}", bgp::BFD_UNUSED),
             ),
-            None => (true, StatusReason::BGPReady, "the routers know the nodes".to_owned()),
+            None => (true, StatusReason::BGPReady, "all BGP sessions are established".to_owned()),
         },
     };
     (up, verdict)
@@ -107,18 +109,22 @@ fn of_peer_config(state: &ClusterState, name: &str, config: &BgpPeerConfig) -> V
     let clusters = state.bgp.clusters.iter().filter(|(cluster, _)| names::cilium_name(cluster).is_none());
     let mut peers = clusters.flat_map(|(_, cluster)| &cluster.peers);
     if let Some(error) = config.errors.first() {
-        (false, StatusReason::BGPConfigInvalid, format!("no session begins by it: {error}"))
+        (
+            false,
+            StatusReason::BGPConfigInvalid,
+            format!("invalid configuration, so sessions that use it are not started: {error}"),
+        )
     } else if peers.any(|peer| peer.config.as_deref() == Some(name)) {
-        (true, StatusReason::BGPConfigReady, "routers are spoken to by it".to_owned())
+        (true, StatusReason::BGPConfigReady, "used by at least one BGP peer".to_owned())
     } else {
-        let why = "no router is spoken to by it: name it in peerConfigRef of a BGPClusterConfig's peer";
+        let why = "not used by any BGP peer; reference it in a peer's peerConfigRef in a BGPClusterConfig";
         (true, StatusReason::BGPConfigUnused, why.to_owned())
     }
 }
 
 fn of_advertisement(state: &ClusterState, object: &BgpAdvertisement) -> Verdict {
     if let Some(error) = object.errors.first() {
-        return (false, StatusReason::BGPConfigInvalid, format!("what is right in it has effect: {error}"));
+        return (false, StatusReason::BGPConfigInvalid, format!("invalid entries are ignored: {error}"));
     }
     let default = BgpPeerConfig::default();
     let mut peers =
@@ -136,11 +142,12 @@ fn of_advertisement(state: &ClusterState, object: &BgpAdvertisement) -> Verdict 
         )
     };
     let why = if !is_told {
-        "no router is told of it: add a BGPClusterConfig or see what its condition says, or correct the selector in `families` of the BGPPeerConfig"
+        "not advertised to any BGP peer; create a BGPClusterConfig or check its conditions, or correct the \
+         selector in the BGPPeerConfig's `families`"
     } else if !is_selected() {
-        "it selects no Service: correct its selector, or create the Service"
+        "the selector matches no Service; correct it, or create the Service"
     } else {
-        return (true, StatusReason::BGPConfigReady, "routers are told of the Services that it selects".to_owned());
+        return (true, StatusReason::BGPConfigReady, "the selected Services are advertised to BGP peers".to_owned());
     };
     (true, StatusReason::BGPConfigUnused, why.to_owned())
 }
@@ -154,7 +161,7 @@ mod tests {
     };
 
     #[test]
-    fn the_status_counts_sessions_and_says_why_one_fails() {
+    fn status_counts_established_sessions_and_reports_failures() {
         let mut state = state([]);
         state.bgp.clusters.insert("home".into(), BgpClusterConfig::default());
         state.bgp.clusters.insert("cilium.io/other".into(), BgpClusterConfig::default());
@@ -174,11 +181,11 @@ mod tests {
             (shown.sessions, shown.conditions[0].reason.clone(), shown.conditions.len(), events)
         };
         assert_eq!(shown(&mut state, [None, None]), (Some(0), "NoBGPSession".to_owned(), 1, 0));
-        let failing = [Some(None), Some(Some("it is silent"))];
+        let failing = [Some(None), Some(Some("hold timer expired"))];
         assert_eq!(shown(&mut state, failing), (Some(1), "BGPSessionFailing".to_owned(), 1, 1));
         assert_eq!(
             state.bgp.clusters["home"].shown.conditions[0].message,
-            "n2 has no session with home/main/router: it is silent"
+            "BGP session from n2 to home/main/router is down: hold timer expired"
         );
         assert_eq!(shown(&mut state, [Some(None); 2]), (Some(2), "BGPReady".to_owned(), 1, 0));
         state.heartbeats.get_mut("n2").unwrap().report.is_bfd_unused = true;
@@ -187,11 +194,11 @@ mod tests {
         state.bgp.clusters.get_mut("home").unwrap().errors.push("spec: wrong".into());
         assert_eq!(shown(&mut state, [Some(None); 2]), (Some(2), "BGPConfigInvalid".to_owned(), 2, 1));
         state.heartbeats.get_mut("n2").unwrap().report.leaving = true;
-        assert_eq!(of_cluster(&state, "home", &state.bgp.clusters["home"]).0, 1, "its agent has ended");
+        assert_eq!(of_cluster(&state, "home", &state.bgp.clusters["home"]).0, 1, "n2's agent has stopped");
         let node_selector = Selector { match_labels: [("edge".into(), "yes".into())].into(), ..Selector::default() };
         let (_, (_, _, why)) =
             of_cluster(&state, "other", &BgpClusterConfig { node_selector, ..BgpClusterConfig::default() });
-        assert!(why.contains("selects no node"), "{why}");
+        assert!(why.contains("nodeSelector"), "{why}");
     }
 
     /// The reasons of the BGPClusterConfig, the BGPPeerConfig and the BGPServiceAdvertisement.
@@ -205,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn each_object_says_what_keeps_it_from_having_effect() {
+    fn bgp_resources_report_unused_or_invalid_configuration() {
         let mut state = state([]);
         let address = BgpPeerAddress::Ip { ip: [192, 0, 2, 1].into(), link: None };
         let peer = BgpPeer { name: "main/router".into(), local_asn: 64_513, asn: None, address, config: None };
@@ -232,6 +239,6 @@ mod tests {
         state.bgp.advertisements.get_mut("all").unwrap().errors.push("spec: wrong".into());
         assert_eq!(reasons(&mut state), ["BGPSessionFailing", "BGPConfigInvalid", "BGPConfigInvalid"]);
         let message = &state.bgp.clusters["home"].shown.conditions[0].message;
-        assert_eq!(message, "no session with home/main/router: peer configuration router: spec: wrong");
+        assert!(message.contains("home/main/router") && message.ends_with("spec: wrong"), "{message}");
     }
 }

@@ -1,4 +1,4 @@
-//! The condition of a Service whose address another host outside the cluster has.
+//! The Service condition that reports an address conflict with a host outside the cluster.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -10,7 +10,7 @@ use crate::{
     status_reason::StatusReason,
 };
 
-/// A message for each VIP with an address conflict, as recorded in its Lease, and whether a node leads it all the same.
+/// For each VIP whose Lease records an address conflict: the message, and whether the VIP is announced anyway.
 #[derive(Debug, Default)]
 pub(super) struct AddressConflicts(BTreeMap<IpAddr, (String, bool)>);
 
@@ -24,12 +24,12 @@ impl AddressConflicts {
         Self(conflicts.collect())
     }
 
-    /// Why no node announces `ip`; None: no other host keeps it from that.
+    /// Why `ip` is withheld, or `None` if no conflict prevents its announcement.
     pub(super) fn withheld(&self, ip: IpAddr) -> Option<&str> {
         self.0.get(&ip).filter(|(_, is_led)| !is_led).map(|(text, _)| text.as_str())
     }
 
-    /// The condition of a Service with these addresses; None: no conflict.
+    /// The conflict condition for a Service with these addresses, or `None` if there is no conflict.
     pub(super) fn condition(
         &self,
         (_, service): NamedService<'_>,
@@ -38,7 +38,8 @@ impl AddressConflicts {
     ) -> Option<Condition> {
         let message = |ip: &IpAddr| {
             let other_host = self.0.get(ip).map(|(text, _)| text.clone());
-            let on_node = || Some(format!("{ip} is also {}: remove it there", reserved.on_link(*ip)?));
+            let on_node =
+                || Some(format!("{ip} is also {}; remove the address from that interface", reserved.on_link(*ip)?));
             other_host.or_else(on_node)
         };
         let messages: Vec<String> = addresses.iter().filter_map(message).collect();
@@ -73,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_whose_address_another_host_has_says_so_until_it_is_over() {
+    fn conflict_condition_is_set_until_conflict_is_resolved() {
         let mut state = state([("p", pool(&["10.0.0.1/32"]))]);
         state.services.insert(name("web"), service());
         settle(&mut state);
@@ -85,10 +86,10 @@ mod tests {
         settle(&mut state);
         let text = conflict_condition(&state).unwrap();
         assert!(text.starts_with("true 10.0.0.1 is not announced") && text.contains("02:00:00:00:00:09"), "{text}");
-        assert!(settle(&mut state).is_done(), "once is enough");
+        assert!(settle(&mut state).is_done(), "a second plan must write nothing");
         state.vip_leases.get_mut(&ip("10.0.0.1")).unwrap().holder = Some("n1".to_owned());
         settle(&mut state);
-        assert!(conflict_condition(&state).unwrap().contains("clients may reach either"));
+        assert!(conflict_condition(&state).unwrap().contains("also uses 10.0.0.1"));
         state.vip_leases.get_mut(&ip("10.0.0.1")).unwrap().conflict = None;
         settle(&mut state);
         assert_eq!(conflict_condition(&state), None);

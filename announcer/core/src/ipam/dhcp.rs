@@ -1,5 +1,5 @@
-//! Pools whose addresses the LAN's DHCP server gives. Each Service has a lease of its own, which the allocator holds for it
-//! ([`crate::dhcp`]). The VIP's Lease records it, so that the next allocator goes on.
+//! Pools that obtain addresses from the LAN's DHCP server. The allocator holds a separate DHCP lease for each Service
+//! ([`crate::dhcp`]) and records it in the VIP's Lease, so that the next allocator can renew it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,17 +11,17 @@ use super::{
     refusal::Refusal,
 };
 use crate::{
-    dhcp::DhcpWish,
+    dhcp::DhcpLeaseRequest,
     names,
     stable_hash::{FNV_OFFSET_BASIS, finalise, fnv1a},
     state::{ClusterState, DhcpAnswer, DhcpClientId, DhcpLease, Family, Mac, ObjectName, Service},
 };
 
-/// All DHCP leases that are known.
+/// All known DHCP leases.
 #[derive(Debug, Default)]
 pub(super) struct DhcpLeases<'s> {
     by_address: BTreeMap<IpAddr, &'s DhcpLease>,
-    /// The Services for which each client asks, as the VIPs' Leases record them.
+    /// The Services that use each DHCP client, as recorded in the VIP Leases.
     users: BTreeMap<Mac, &'s BTreeSet<ObjectName>>,
     answers: Option<&'s BTreeMap<Mac, DhcpAnswer>>,
     cluster: &'s str,
@@ -46,24 +46,24 @@ impl<'s> DhcpLeases<'s> {
         }
     }
 
-    /// For the Lease of `ip`; None: it is not from a DHCP server.
+    /// The DHCP lease of `ip`, or `None` if the address did not come from a DHCP server.
     pub(super) fn of(&self, ip: IpAddr) -> Option<&'s DhcpLease> {
         self.by_address.get(&ip).copied()
     }
 
-    /// Whether the lease of `ip` has ended.
+    /// Whether the DHCP lease of `ip` has expired.
     pub(super) fn is_over(&self, ip: IpAddr) -> bool {
         self.of(ip).is_some_and(|lease| lease.expires_at <= self.now)
     }
 
-    /// The addresses that a pool has now.
+    /// The addresses currently leased for a pool.
     pub(super) fn of_pool(&self, pool: &str) -> impl Iterator<Item = IpAddr> {
         let of_pool =
             self.by_address.iter().filter(move |(ip, lease)| lease.client.pool == pool && !self.is_over(**ip));
         of_pool.map(|(ip, _)| *ip)
     }
 
-    /// When the next lease ends, in Unix seconds.
+    /// When the next lease expires, in Unix seconds.
     pub(super) fn next_end(&self) -> Option<i64> {
         self.by_address.values().map(|lease| lease.expires_at).filter(|at| *at > self.now).min()
     }
@@ -72,25 +72,29 @@ impl<'s> DhcpLeases<'s> {
         self.answers?.get(&mac)
     }
 
-    /// As whom a Service asks: always the same, so that the server's reservations and its memory work.
+    /// The Service's DHCP client identity. It is stable, so that server-side reservations and lease history apply.
     fn client_id(&self, name: &ObjectName, service: &Service, pool: &str) -> Result<DhcpClientId, Refusal> {
         let mac = match service.annotations.get(names::DHCP_MAC_ANNOTATION) {
             Some(text) => {
-                // Those of real cards would take a host's own lease.
+                // Require a locally administered unicast MAC: a real NIC's address could steal that host's lease.
                 const LOCAL_NOT_GROUP: u8 = 2;
                 let mac = text.trim().parse::<Mac>().ok().filter(|mac| mac.0[0] & 3 == LOCAL_NOT_GROUP);
                 let refused = |why| Refusal::malformed(why).at(names::DHCP_MAC_ANNOTATION, text);
                 let mac = mac.ok_or_else(|| {
-                    refused("is no locally administered hardware address: write one that begins with 02, as 02:00:00:00:00:01")
+                    refused(
+                        "is not a locally administered unicast MAC address; use one that starts with 02, such as \
+                         02:00:00:00:00:01",
+                    )
                 })?;
                 if self.users.get(&mac).is_some_and(|users| !users.contains(name)) {
-                    return Err(refused("belongs to another Service: write another"));
+                    return Err(refused("is already used by another Service; choose a different MAC address"));
                 }
                 mac
             }
             None => {
                 let text = format!("{}/{pool}/{name}", self.cluster);
-                // Services that share an address have one lease between them, by the name of the first, which may leave.
+                // Services that share an address use one lease, whose MAC derives from the first Service's name. That
+                // Service needs a new MAC if it stops sharing.
                 let is_free = |mac: &Mac| self.users.get(mac).is_none_or(|users| users.contains(name));
                 let mut macs = ["", "/2", "/3"].map(|again| local_mac(&format!("{text}{again}"))).into_iter();
                 macs.find(is_free).unwrap_or_else(|| local_mac(&text))
@@ -100,17 +104,18 @@ impl<'s> DhcpLeases<'s> {
     }
 }
 
-/// A locally administered address that is always the same for this text.
+/// Derives a stable, locally administered MAC address from `text`.
 fn local_mac(text: &str) -> Mac {
     let [.., a, b, c, d, e] = finalise(fnv1a(FNV_OFFSET_BASIS, text.as_bytes())).to_be_bytes();
     Mac([2, a, b, c, d, e])
 }
 
 impl Assignments<'_, '_> {
-    /// The address that the DHCP server of this pool has leased to the Service. `wanted`: the only one that will do.
+    /// Returns the address that this pool's DHCP server has leased to the Service. If `wanted` is set, only that
+    /// address is accepted.
     ///
     /// # Errors
-    /// It has none yet. The plan's wishes have the allocator ask for one.
+    /// The Service has no usable lease. If a lease is pending, the plan includes a DHCP request for it.
     pub(super) fn lease_by_dhcp(
         &mut self,
         pool: usize,
@@ -122,7 +127,7 @@ impl Assignments<'_, '_> {
         let (name, service) = self.claims[index].named;
         let client = leases.client_id(name, service, view.name)?;
         let has_one = self.claims[index].addresses.iter().any(|ip| leases.of(*ip).is_some());
-        if has_one || self.dhcp_wishes.contains_key(&client.mac) {
+        if has_one || self.dhcp_requests.contains_key(&client.mac) {
             return Err(Refusal::one_by_dhcp());
         }
         let answer = leases.answer(client.mac);
@@ -134,7 +139,8 @@ impl Assignments<'_, '_> {
         };
         let interface = view.pool.dhcp.as_ref().and_then(|server| server.interface.clone());
         let declined = leased.filter(|ip| is_contested((*ip).into()));
-        self.dhcp_wishes.insert(client.mac, DhcpWish { client, interface, address: wanted, held: None, declined });
+        self.dhcp_requests
+            .insert(client.mac, DhcpLeaseRequest { client, interface, address: wanted, held: None, declined });
         let usable = leased.filter(|ip| declined.is_none() && wanted.is_none_or(|wanted| wanted == *ip));
         let Some(ip) = usable.map(IpAddr::from) else {
             return Err(Refusal::awaits_dhcp(answer.and_then(|answer| answer.problem.as_deref())));
@@ -151,10 +157,11 @@ impl Assignments<'_, '_> {
         }
     }
 
-    /// Asks a DHCP server for an address that no pool holds.
+    /// Requests an address that is outside all pools from a DHCP server.
     ///
     /// # Errors
-    /// There is no such pool for the Service (then `refusal`), or the server has not given the address.
+    /// Returns `refusal` if no DHCP pool applies to the Service, or another error if the server has not leased the
+    /// address.
     pub(super) fn request_by_dhcp(&mut self, index: usize, ip: IpAddr, refusal: Refusal) -> Result<(), Refusal> {
         let named = self.pools.named(&self.claims[index].request.pools);
         let is_usable = |i: &usize| {
@@ -173,7 +180,7 @@ impl Assignments<'_, '_> {
         }
     }
 
-    /// Whether the server gave `ip` to another Service than this one.
+    /// Whether the DHCP server leased `ip` to a different Service.
     pub(super) fn is_leased_to_another(&self, index: usize, ip: IpAddr) -> bool {
         let (name, service) = self.claims[index].named;
         self.pools.dhcp.of(ip).is_some_and(|lease| {
@@ -182,15 +189,15 @@ impl Assignments<'_, '_> {
         })
     }
 
-    /// Adds the leases that Services have, so that the allocator renews them, and says at the Services what is wrong with them.
-    /// The lease of a Service that was deleted is given back after a while, in which it may be made again: the result says when,
-    /// in Unix seconds.
+    /// Adds the leases in use to the plan so that the allocator renews them, and reports their problems on the
+    /// Services. A deleted Service's lease is released after the cooldown, in case the Service is re-created. Returns
+    /// the time of the next such release, in Unix seconds.
     pub(super) fn keep_dhcp_leases(&mut self) -> Option<i64> {
         let interface = |pool: &str| {
             let view = self.pools.list.iter().find(|view| view.name == pool)?;
             view.pool.dhcp.as_ref()?.interface.clone()
         };
-        // Services that move away from their addresses still show them.
+        // A migrating Service still has its old address in its status.
         let shown: BTreeSet<IpAddr> = self.claims.iter().flat_map(|claim| status_addresses(claim.named)).collect();
         let mut next_return = None;
         for (ip, lease) in &self.pools.dhcp.by_address {
@@ -203,8 +210,9 @@ impl Assignments<'_, '_> {
             next_return = next_return.into_iter().chain(kept_until).min();
             let client = lease.client.clone();
             let held = Some((address, (*lease).clone()));
-            let wish = DhcpWish { interface: interface(&client.pool), client, address: None, held, declined: None };
-            self.dhcp_wishes.insert(wish.client.mac, wish);
+            let request =
+                DhcpLeaseRequest { interface: interface(&client.pool), client, address: None, held, declined: None };
+            self.dhcp_requests.insert(request.client.mac, request);
             let problem = self.pools.dhcp.answer(lease.client.mac).and_then(|answer| answer.problem.as_deref());
             for user in self.users.get(ip).into_iter().flatten() {
                 self.claims[*user].refusals.extend(problem.map(Refusal::dhcp_problem));
@@ -214,7 +222,7 @@ impl Assignments<'_, '_> {
     }
 }
 
-/// Whether a pool can have addresses of this family without any being known yet.
+/// Whether the pool obtains addresses of this family over DHCP.
 pub(super) fn gives(pool: &crate::state::Pool, family: Family) -> bool {
     pool.dhcp.is_some() && family == Family::V4
 }
@@ -222,7 +230,7 @@ pub(super) fn gives(pool: &crate::state::Pool, family: Family) -> bool {
 #[cfg(test)]
 mod tests {
     use crate::{
-        dhcp::DhcpWish,
+        dhcp::DhcpLeaseRequest,
         ipam::{
             IpamSettings,
             fixtures::{SETTINGS, asking, condition, having, ip, name, plans, pool, selecting, service, shown, state},
@@ -243,39 +251,39 @@ mod tests {
         state
     }
 
-    fn wishes(state: &mut ClusterState, now: i64) -> Vec<DhcpWish> {
+    fn requests(state: &mut ClusterState, now: i64) -> Vec<DhcpLeaseRequest> {
         plans(state, &at(now));
         plan(state, &at(now)).dhcp
     }
 
     /// The server gives this client an address for 100 s.
-    fn answer(state: &mut ClusterState, wish: &DhcpWish, address: &str, now: i64) {
+    fn answer(state: &mut ClusterState, request: &DhcpLeaseRequest, address: &str, now: i64) {
         let server = "10.0.0.1".parse().unwrap();
-        let lease = DhcpLease { client: wish.client.clone(), server, expires_at: now + 100 };
+        let lease = DhcpLease { client: request.client.clone(), server, expires_at: now + 100 };
         let lease = Some((address.parse().unwrap(), lease));
-        state.dhcp.insert(wish.client.mac, DhcpAnswer { lease, problem: None });
+        state.dhcp.insert(request.client.mac, DhcpAnswer { lease, problem: None });
         plans(state, &at(now));
     }
 
     #[test]
-    fn a_service_has_a_lease_of_its_own_which_the_next_allocator_goes_on_with() {
+    fn service_lease_survives_allocator_change() {
         let mut state = cluster();
-        let [wish] = &wishes(&mut state, 0)[..] else { panic!() };
-        assert_eq!((wish.client.host.as_str(), wish.client.mac.0[0], &wish.held), ("web", 2, &None));
-        assert_eq!(condition(&state, "web").0, "AwaitsDHCP");
-        answer(&mut state, wish, "10.0.0.50", 0);
+        let [request] = &requests(&mut state, 0)[..] else { panic!() };
+        assert_eq!((request.client.host.as_str(), request.client.mac.0[0], &request.held), ("web", 2, &None));
+        assert_eq!(condition(&state, "web").0, "WaitingForDHCP");
+        answer(&mut state, request, "10.0.0.50", 0);
         assert_eq!(shown(&state, "web"), ["10.0.0.50"]);
-        answer(&mut state, wish, "10.0.0.50", 50);
+        answer(&mut state, request, "10.0.0.50", 50);
         assert_eq!(state.vip_leases[&ip("10.0.0.50")].dhcp.as_ref().unwrap().expires_at, 150);
 
         state.dhcp.clear();
-        let [held] = &wishes(&mut state, 60)[..] else { panic!() };
+        let [held] = &requests(&mut state, 60)[..] else { panic!() };
         assert_eq!(
             (&held.client, held.held.as_ref().map(|(ip, _)| ip.to_string())),
-            (&wish.client, Some("10.0.0.50".into()))
+            (&request.client, Some("10.0.0.50".into()))
         );
         assert_eq!(plan(&state, &at(60)).recheck_at, Some(150));
-        assert!(wishes(&mut state, 150)[0].held.is_none());
+        assert!(requests(&mut state, 150)[0].held.is_none());
         assert!(shown(&state, "web").is_empty());
     }
 
@@ -284,61 +292,61 @@ mod tests {
         let mut state = cluster();
         let theirs = Service { class: Some("other/class".into()), ..service() };
         state.services.insert(name("theirs"), having(theirs, &["10.0.0.50"]));
-        let wish = wishes(&mut state, 0).remove(0);
-        answer(&mut state, &wish, "10.0.0.50", 0);
+        let request = requests(&mut state, 0).remove(0);
+        answer(&mut state, &request, "10.0.0.50", 0);
         assert!(shown(&state, "web").is_empty());
-        assert_eq!(wishes(&mut state, 0)[0].declined, "10.0.0.50".parse().ok());
+        assert_eq!(requests(&mut state, 0)[0].declined, "10.0.0.50".parse().ok());
     }
 
     #[test]
-    fn a_lease_ends_with_its_service_but_not_with_one_that_is_replaced() {
+    fn lease_is_released_after_deletion_but_survives_recreation() {
         let mut state = cluster();
-        let wish = wishes(&mut state, 0).remove(0);
-        answer(&mut state, &wish, "10.0.0.50", 0);
+        let request = requests(&mut state, 0).remove(0);
+        answer(&mut state, &request, "10.0.0.50", 0);
         state.services.remove(&name("web"));
-        assert_eq!(wishes(&mut state, 10).len(), 1);
+        assert_eq!(requests(&mut state, 10).len(), 1);
         state.services.insert(name("other"), service());
-        let other = wishes(&mut state, 10);
-        assert!(other.len() == 2 && shown(&state, "other").is_empty(), "it gets one of its own");
+        let other = requests(&mut state, 10);
+        assert!(other.len() == 2 && shown(&state, "other").is_empty(), "the other Service needs a separate lease");
         state.services.remove(&name("other"));
         state.services.insert(name("web"), service());
-        wishes(&mut state, 20);
+        requests(&mut state, 20);
         assert_eq!(shown(&state, "web"), ["10.0.0.50"]);
         state.services.remove(&name("web"));
-        wishes(&mut state, 30);
+        requests(&mut state, 30);
         assert_eq!(plan(&state, &at(30)).recheck_at, Some(90));
-        assert!(wishes(&mut state, 90).is_empty() && state.freed_addresses.is_empty());
+        assert!(requests(&mut state, 90).is_empty() && state.freed_addresses.is_empty());
     }
 
     #[test]
-    fn what_is_wrong_with_a_lease_is_said_at_its_service() {
+    fn renewal_failure_is_reported_in_service_condition() {
         let mut state = cluster();
-        let wish = wishes(&mut state, 0).remove(0);
-        answer(&mut state, &wish, "10.0.0.50", 0);
-        state.dhcp.get_mut(&wish.client.mac).unwrap().problem = Some("no DHCP server renews".to_owned());
+        let request = requests(&mut state, 0).remove(0);
+        answer(&mut state, &request, "10.0.0.50", 0);
+        state.dhcp.get_mut(&request.client.mac).unwrap().problem = Some("renewal timed out".to_owned());
         plans(&mut state, &at(60));
         let (reason, message) = condition(&state, "web");
-        assert_eq!((shown(&state, "web"), reason.as_str()), (vec!["10.0.0.50".to_owned()], "DHCPLeaseEnds"));
-        assert!(message.contains("no DHCP server renews"), "{message}");
+        assert_eq!((shown(&state, "web"), reason.as_str()), (vec!["10.0.0.50".to_owned()], "DHCPRenewalFailed"));
+        assert!(message.contains("renewal timed out"), "{message}");
     }
 
     #[test]
-    fn an_address_that_another_host_has_is_declined() {
+    fn conflicting_dhcp_address_is_declined() {
         let mut state = cluster();
-        let wish = wishes(&mut state, 0).remove(0);
+        let request = requests(&mut state, 0).remove(0);
         let host = ConflictingHost { mac: Default::default(), node: "n1".into(), link: "eth0".into() };
-        answer(&mut state, &wish, "10.0.0.50", 0);
+        answer(&mut state, &request, "10.0.0.50", 0);
         state.vip_leases.get_mut(&ip("10.0.0.50")).unwrap().conflict = Some(host);
         state.services.get_mut(&name("web")).unwrap().ingress.clear();
-        let declined = wishes(&mut state, 1).remove(0);
+        let declined = requests(&mut state, 1).remove(0);
         assert_eq!(declined.declined, Some("10.0.0.50".parse().unwrap()));
-        answer(&mut state, &wish, "10.0.0.51", 2);
+        answer(&mut state, &request, "10.0.0.51", 2);
         assert_eq!(shown(&state, "web"), ["10.0.0.51"]);
         assert!(!state.freed_addresses.contains_key(&ip("10.0.0.50")), "the server may give it again");
     }
 
     #[test]
-    fn a_hardware_address_is_one_services_own() {
+    fn rejects_duplicate_global_and_multicast_mac_annotations() {
         let with_mac = |mac: &str| {
             let mut service = service();
             service.annotations.insert(names::DHCP_MAC_ANNOTATION.into(), mac.into());
@@ -346,12 +354,12 @@ mod tests {
         };
         let mut state = cluster();
         state.services.insert(name("web"), with_mac("02:00:00:00:00:09"));
-        let wish = wishes(&mut state, 0).remove(0);
-        answer(&mut state, &wish, "10.0.0.50", 0);
+        let request = requests(&mut state, 0).remove(0);
+        answer(&mut state, &request, "10.0.0.50", 0);
         state.services.insert(name("thief"), with_mac("02:00:00:00:00:09"));
         state.services.insert(name("host"), with_mac("00:11:22:33:44:55"));
         state.services.insert(name("group"), with_mac("03:00:00:00:00:01"));
-        assert_eq!(wishes(&mut state, 1).len(), 1, "web's");
+        assert_eq!(requests(&mut state, 1).len(), 1, "web's");
         assert_eq!(shown(&state, "web"), ["10.0.0.50"]);
         for refused in ["thief", "host", "group"] {
             assert_eq!(condition(&state, refused).0, "MalformedRequest");
@@ -359,64 +367,66 @@ mod tests {
     }
 
     #[test]
-    fn a_service_that_names_another_pool_gets_a_lease_there() {
+    fn changing_pool_requests_new_lease() {
         let mut state = cluster();
-        let wish = wishes(&mut state, 0).remove(0);
-        answer(&mut state, &wish, "10.0.0.50", 0);
+        let request = requests(&mut state, 0).remove(0);
+        answer(&mut state, &request, "10.0.0.50", 0);
         state.pools.insert("other".into(), Pool { dhcp: Some(DhcpServer::default()), ..pool(&[]) });
         state.services.get_mut(&name("web")).unwrap().annotations.insert(names::POOL_ANNOTATION.into(), "other".into());
-        let [new] = &wishes(&mut state, 1)[..] else { panic!() };
-        assert!(new.client.pool == "other" && new.client.mac != wish.client.mac);
+        let [new] = &requests(&mut state, 1)[..] else { panic!() };
+        assert!(new.client.pool == "other" && new.client.mac != request.client.mac);
         answer(&mut state, new, "10.0.1.60", 1);
         assert_eq!(shown(&state, "web"), ["10.0.1.60"]);
     }
 
     #[test]
-    fn a_service_that_shares_no_more_gets_a_lease_of_its_own() {
+    fn service_that_stops_sharing_gets_separate_lease() {
         let mut state = cluster();
-        let wish = wishes(&mut state, 0).remove(0);
-        answer(&mut state, &wish, "10.0.0.50", 0);
+        let request = requests(&mut state, 0).remove(0);
+        answer(&mut state, &request, "10.0.0.50", 0);
         let lease = state.vip_leases.get_mut(&ip("10.0.0.50")).unwrap();
         lease.services = [name("other")].into();
         let mut other = service();
         other.ingress = state.services[&name("web")].ingress.clone();
         state.services.insert(name("other"), other);
         state.services.get_mut(&name("web")).unwrap().ingress.clear();
-        let all = wishes(&mut state, 1);
+        let all = requests(&mut state, 1);
         assert!(all.len() == 2 && all[0].client.mac != all[1].client.mac, "{all:?}");
     }
 
     #[test]
-    fn pools_with_blocks_serve_where_no_server_answers() {
+    fn falls_back_to_static_pool_without_dhcp_server() {
         let mut state = cluster();
-        let wish = wishes(&mut state, 0).remove(0);
+        let request = requests(&mut state, 0).remove(0);
         state.pools.insert("static".into(), pool(&["10.0.1.0/30"]));
-        assert!(wishes(&mut state, 1).len() == 1 && shown(&state, "web").is_empty(), "the server has time to answer");
-        state.dhcp.insert(wish.client.mac, DhcpAnswer { lease: None, problem: Some("no DHCP server answers".into()) });
-        wishes(&mut state, 9);
+        assert!(requests(&mut state, 1).len() == 1 && shown(&state, "web").is_empty(), "the server has time to answer");
+        state
+            .dhcp
+            .insert(request.client.mac, DhcpAnswer { lease: None, problem: Some("no DHCP server responded".into()) });
+        requests(&mut state, 9);
         assert_eq!(shown(&state, "web"), ["10.0.1.0"]);
-        assert!(wishes(&mut state, 9).is_empty(), "nobody needs the lease");
+        assert!(requests(&mut state, 9).is_empty(), "the lease is no longer needed");
     }
 
     #[test]
-    fn an_address_of_a_pool_with_blocks_is_not_the_servers_to_give() {
+    fn rejects_dhcp_address_inside_static_pool() {
         let mut state = cluster();
-        let wish = wishes(&mut state, 0).remove(0);
+        let request = requests(&mut state, 0).remove(0);
         let small = Pool { selector: selecting("app", "other"), ..pool(&["10.0.0.50/32"]) };
         state.pools.insert("static".into(), small);
-        answer(&mut state, &wish, "10.0.0.50", 0);
+        answer(&mut state, &request, "10.0.0.50", 0);
         assert!(shown(&state, "web").is_empty());
         assert_eq!(condition(&state, "web").0, "PoolConflict");
     }
 
     #[test]
-    fn a_requested_address_is_asked_for_and_nobody_gets_anothers() {
+    fn requests_specific_address_unless_another_service_has_it() {
         let mut state = cluster();
-        let wish = wishes(&mut state, 0).remove(0);
-        answer(&mut state, &wish, "10.0.0.50", 0);
+        let request = requests(&mut state, 0).remove(0);
+        answer(&mut state, &request, "10.0.0.50", 0);
         state.services.insert(name("asks"), asking("10.0.0.60"));
         state.services.insert(name("thief"), asking("10.0.0.50"));
-        let wanted: Vec<_> = wishes(&mut state, 0).iter().filter_map(|wish| wish.address).collect();
+        let wanted: Vec<_> = requests(&mut state, 0).iter().filter_map(|request| request.address).collect();
         assert_eq!(wanted, ["10.0.0.60".parse::<std::net::Ipv4Addr>().unwrap()]);
         assert_eq!(condition(&state, "thief").0, "AlreadyAllocated");
     }

@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn external_ips_inside_a_pool_are_claimed_for_a_service_of_any_type_and_kept_from_others() {
+    fn external_ip_in_pool_is_reserved_for_any_service_type() {
         let mut state = state([("lan", pool(&["10.0.0.0/30"]))]);
         state.policies.insert("all".into(), announcing(true));
         state.services.insert(name("named"), naming(&["10.0.0.0", "10.9.0.1"]));
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_policy_for_them_external_ips_are_nobodys_business() {
+    fn external_ips_are_ignored_without_matching_policy() {
         let mut state = state([("lan", pool(&["10.0.0.0/30"]))]);
         state.policies.insert("all".into(), announcing(false));
         state.services.insert(name("named"), naming(&["10.0.0.0"]));

@@ -78,16 +78,16 @@ pub(super) fn selecting(key: &str, value: &str) -> Selector {
     Selector { match_labels: [(key.to_owned(), value.to_owned())].into(), expressions: vec![] }
 }
 
-/// Changes `state` as the API server would.
+/// Applies a write to `state` as the API server would.
 ///
 /// # Errors
-/// The API server would refuse the write.
+/// The object is missing, already exists, or has a different resource version.
 pub(super) fn write(state: &mut ClusterState, write: &Write, version: &mut u64) -> Result<(), String> {
     *version += 1;
     match write {
         Write::CreateLease { address, users: Users { services, sharing_terms, dhcp } } => {
             if state.vip_leases.contains_key(address) || state.freed_addresses.contains_key(address) {
-                return Err(format!("{address} has a Lease already"));
+                return Err(format!("the Lease for {address} already exists"));
             }
             let lease = VipLease {
                 services: services.clone(),
@@ -173,7 +173,7 @@ pub(super) fn writes(plan: &IpamPlan) -> Vec<Write> {
     steps.into_iter().flatten().flat_map(|step| step.writes.iter().cloned()).collect()
 }
 
-/// Makes these writes, none of which may fail.
+/// Applies these writes, and panics if one fails.
 pub(super) fn run<'a>(state: &mut ClusterState, list: impl IntoIterator<Item = &'a Write>) {
     let mut version = state
         .vip_leases
@@ -198,7 +198,7 @@ pub(super) fn plans(state: &mut ClusterState, settings: &IpamSettings) -> Vec<Ip
         run(state, &writes(&next));
         plans.push(next);
         // Each Service in turn may need a plan to announce a migration, one to release and one to assign.
-        assert!(plans.len() <= 5 * state.services.len() + 5, "the plans do not end: {:#?}", plans.last());
+        assert!(plans.len() <= 5 * state.services.len() + 5, "planning does not converge: {:#?}", plans.last());
     }
 }
 
@@ -213,7 +213,7 @@ pub(super) fn settle(state: &mut ClusterState) -> IpamPlan {
     })
 }
 
-/// The addresses that the Service's status shows.
+/// The addresses in the Service's status.
 pub(super) fn shown(state: &ClusterState, service: &str) -> Vec<String> {
     state.services[&name(service)].ingress.iter().map(|ingress| ingress.ip.to_string()).collect()
 }

@@ -1,6 +1,6 @@
-//! Freed addresses. Each is kept for the Services that had it, by namespace and name: a Service that is deleted and made
-//! again (`kubectl replace --force`, a chart that is removed and installed, a restore) finds its address. Others get it
-//! after the pool's cooldown, and only if the pool has no address that nobody had.
+//! Released addresses. Each is reserved for its previous Services, by namespace and name, so a Service that is deleted
+//! and re-created (`kubectl replace --force`, a chart reinstall, a restore) gets its address back. Other Services get
+//! it only after the pool's cooldown, and only if the pool has no unused address.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -10,11 +10,11 @@ use std::{
 use super::pools::Pools;
 use crate::state::{ClusterState, ObjectName, VipLease};
 
-/// How many Leases of freed addresses are kept, and for how many seconds.
-const MAX_KEPT: usize = 1_024;
-const KEPT_FOR: i64 = 7 * 24 * 3_600;
-/// For how many seconds nobody gets an address that another host had.
-const AVOIDED_FOR: i64 = 600;
+/// Maximum number of Leases retained for released addresses.
+const MAX_RETAINED: usize = 1_024;
+const RETENTION_SECS: i64 = 7 * 24 * 3_600;
+/// How long a conflicting address is excluded from allocation, in seconds.
+const CONFLICT_QUARANTINE_SECS: i64 = 600;
 
 /// Addresses that no Service has now.
 #[derive(Debug, Default)]
@@ -29,19 +29,19 @@ struct Freed<'w> {
     lease: &'w VipLease,
     /// Unix seconds.
     released_at: i64,
-    /// Another host had it.
+    /// The address was released because of a conflict.
     is_contested: bool,
 }
 
 impl Freed<'_> {
-    /// Whether the Service had the address, also if others with whom it shared had it for longer.
+    /// Whether the Service had the address, even if other Services that shared it kept it longer.
     fn was_of(&self, service: &ObjectName) -> bool {
         self.lease.services.contains(service) || self.lease.sharing_terms.contains_key(service)
     }
 }
 
 impl<'w> FreedAddresses<'w> {
-    /// Those whose Leases say so.
+    /// Collects the addresses whose Leases are marked as released.
     pub(super) fn new(state: &'w ClusterState, now: i64) -> Self {
         let freed = state.freed_addresses.iter().map(|(ip, lease)| {
             let released_at = lease.released_at.unwrap_or(now);
@@ -50,22 +50,25 @@ impl<'w> FreedAddresses<'w> {
         Self { all: freed.collect(), now }
     }
 
-    /// Adds an address that is freed by the present plan.
+    /// Adds an address that the current plan releases.
     pub(super) fn insert(&mut self, ip: IpAddr, lease: &'w VipLease) {
         self.all.insert(ip, Freed { lease, released_at: self.now, is_contested: false });
     }
 
-    /// Whether another host had `ip` lately.
+    /// Whether `ip` was released because of an address conflict.
     pub(super) fn is_contested(&self, ip: IpAddr) -> bool {
         self.all.get(&ip).is_some_and(|freed| freed.is_contested)
     }
 
-    /// How many addresses other hosts had lately.
+    /// Number of addresses that are quarantined after a conflict.
     pub(super) fn contested(&self) -> usize {
-        self.all.values().filter(|freed| freed.is_contested && freed.released_at + AVOIDED_FOR > self.now).count()
+        self.all
+            .values()
+            .filter(|freed| freed.is_contested && freed.released_at + CONFLICT_QUARANTINE_SECS > self.now)
+            .count()
     }
 
-    /// Until when `ip` is there for the Services that had it, in Unix seconds.
+    /// Until when `ip` is reserved for its previous Services, in Unix seconds.
     pub(super) fn kept_for_former(&self, ip: IpAddr, pools: &Pools<'_>) -> Option<i64> {
         let cooldown = pools.holding(ip).iter().map(|i| pools.list[*i].pool.cooldown).max().unwrap_or_default();
         let freed = self.all.get(&ip).filter(|freed| !freed.is_contested)?;
@@ -76,22 +79,22 @@ impl<'w> FreedAddresses<'w> {
         self.all.contains_key(&ip)
     }
 
-    /// The addresses that were this Service's.
+    /// The addresses previously assigned to this Service.
     pub(super) fn of<'a>(&'a self, service: &'a ObjectName) -> impl Iterator<Item = IpAddr> + 'a {
         let is_own = |freed: &Freed<'_>| !freed.is_contested && freed.was_of(service);
         self.all.iter().filter(move |(_, freed)| is_own(freed)).map(|(ip, _)| *ip)
     }
 
-    /// When another Service than `service` may get `ip`, in Unix seconds; None: at once.
+    /// When `ip` becomes available to `service`, in Unix seconds. `None` means immediately.
     pub(super) fn kept_until(&self, ip: IpAddr, service: &ObjectName, pools: &Pools<'_>) -> Option<i64> {
         let freed = self.all.get(&ip).filter(|freed| freed.is_contested || !freed.was_of(service))?;
         let cooldown = pools.holding(ip).iter().map(|i| pools.list[*i].pool.cooldown).max().unwrap_or_default();
-        let cooldown = if freed.is_contested { AVOIDED_FOR } else { cooldown };
-        // A clock that was set back must not keep the address for longer.
+        let cooldown = if freed.is_contested { CONFLICT_QUARANTINE_SECS } else { cooldown };
+        // A backward clock step must not extend the reservation.
         Some(freed.released_at.min(self.now) + cooldown).filter(|until| *until > self.now)
     }
 
-    /// All of them, the one that was freed first before the others.
+    /// All released addresses, least recently released first.
     pub(super) fn oldest_first(&self) -> Vec<IpAddr> {
         let mut all: Vec<(i64, IpAddr)> = self.all.iter().map(|(ip, freed)| (freed.released_at, *ip)).collect();
         all.sort_unstable();
@@ -99,7 +102,7 @@ impl<'w> FreedAddresses<'w> {
     }
 }
 
-/// Leases that are kept for too long, or are too many. Those of a DHCP server's addresses are not needed once it has them back.
+/// The Leases to delete: those beyond the retention time or count, and those of addresses returned to a DHCP server.
 pub(super) fn outdated(state: &ClusterState, now: i64, is_kept: impl Fn(IpAddr) -> bool) -> BTreeMap<IpAddr, &str> {
     let mut all: Vec<_> =
         state.freed_addresses.iter().map(|(ip, lease)| (lease.released_at.unwrap_or(now), *ip, lease)).collect();
@@ -111,13 +114,13 @@ pub(super) fn outdated(state: &ClusterState, now: i64, is_kept: impl Fn(IpAddr) 
             let is_declined = leased.is_none_or(|(held, _)| IpAddr::from(*held) != *ip);
             !is_kept(*ip) && (is_declined || lease.conflict.is_none())
         });
-        *rank >= MAX_KEPT || now.saturating_sub(*released_at) > KEPT_FOR || is_returned
+        *rank >= MAX_RETAINED || now.saturating_sub(*released_at) > RETENTION_SECS || is_returned
     };
     let outdated = all.into_iter().enumerate().filter(is_outdated);
     outdated.map(|(_, (_, ip, lease))| (ip, lease.resource_version.as_str())).collect()
 }
 
-/// A time of day for a message.
+/// Formats a Unix time as a UTC time of day.
 pub(super) fn clock(unix_time: i64) -> String {
     let of_day = unix_time.rem_euclid(86_400);
     format!("{:02}:{:02}:{:02} UTC", of_day / 3_600, of_day / 60 % 60, of_day % 60)
@@ -153,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_that_is_made_again_finds_its_address_though_a_lower_one_is_free() {
+    fn recreated_service_gets_previous_address_back() {
         let mut state = lan(&["10.0.0.1-10.0.0.9"]);
         add(&mut state, "a", service(), 0);
         add(&mut state, "b", service(), 0);
@@ -161,14 +164,14 @@ mod tests {
         delete(&mut state, "b", 10);
         delete(&mut state, "a", 10);
         add(&mut state, "other", service(), 20);
-        assert_eq!(shown(&state, "other"), ["10.0.0.3"], "others get what nobody had");
+        assert_eq!(shown(&state, "other"), ["10.0.0.3"], "other Services get unused addresses first");
         add(&mut state, "b", service(), 100_000);
         assert_eq!(shown(&state, "b"), ["10.0.0.2"]);
         assert_eq!((state.vip_leases.len(), state.freed_addresses.len()), (2, 1));
     }
 
     #[test]
-    fn another_service_gets_a_freed_address_after_the_cooldown_and_is_told_until_when_it_waits() {
+    fn released_address_is_reassigned_only_after_cooldown() {
         for new in [service(), asking("10.0.0.1")] {
             let mut state = lan(&["10.0.0.1/32"]);
             add(&mut state, "a", service(), 3_600);
@@ -176,8 +179,8 @@ mod tests {
             add(&mut state, "other", new, 3_659);
             let (reason, message) = condition(&state, "other");
             assert!(shown(&state, "other").is_empty());
-            assert!(reason == "AddressKept" && message.contains("01:01:00 UTC"), "{reason}: {message}");
-            assert!(!message.contains("shop/a"), "names are not for other namespaces");
+            assert!(reason == "AddressInCooldown" && message.contains("01:01:00 UTC"), "{reason}: {message}");
+            assert!(!message.contains("shop/a"), "must not reveal the previous Service's name");
             let plan = crate::ipam::plan(&state, &at(3_659));
             assert_eq!((plan.is_done(), plan.recheck_at), (true, Some(3_660)));
             plans(&mut state, &at(3_660));
@@ -187,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_of_the_same_name_in_another_namespace_is_another() {
+    fn same_name_in_other_namespace_does_not_inherit_address() {
         let mut state = lan(&["10.0.0.1/32"]);
         add(&mut state, "a", service(), 0);
         delete(&mut state, "a", 0);
@@ -198,12 +201,12 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_is_not_kept_for_ever() {
+    fn released_lease_is_deleted_after_retention_time() {
         let mut state = lan(&["10.0.0.1/32"]);
         add(&mut state, "a", service(), 0);
         delete(&mut state, "a", 0);
         assert!(state.freed_addresses.contains_key(&ip("10.0.0.1")));
-        plans(&mut state, &at(super::KEPT_FOR + 1));
+        plans(&mut state, &at(super::RETENTION_SECS + 1));
         assert!(state.freed_addresses.is_empty());
     }
 }

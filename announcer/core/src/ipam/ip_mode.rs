@@ -8,14 +8,17 @@ use crate::{
 };
 
 impl Assignments<'_, '_> {
-    /// Sets the mode that each Service asks for, or records why it cannot have it.
+    /// Sets each Service's requested `ipMode`, or records why it is not supported.
     pub(super) fn set_ip_modes(&mut self, state: &ClusterState) {
         for claim in &mut self.claims {
             match requested(claim.named.1) {
-                Ok(IpMode::Proxy) if is_left_to_kernel(state, claim.named) => claim.refusals.push(Refusal::malformed(
-                    "is not possible for a Service that the kernel's service proxy forwards, as nobody would answer inside \
-                     the cluster; VIP is used",
-                ).at(names::IP_MODE_ANNOTATION, "Proxy")),
+                Ok(IpMode::Proxy) if is_left_to_kernel(state, claim.named) => claim.refusals.push(
+                    Refusal::malformed(
+                        "is not supported for a Service that kube-proxy or Cilium forwards, because in-cluster \
+                     clients could not reach it; using VIP instead",
+                    )
+                    .at(names::IP_MODE_ANNOTATION, "Proxy"),
+                ),
                 Ok(mode) => claim.ip_mode = mode,
                 Err(refusal) => claim.refusals.push(refusal),
             }
@@ -28,8 +31,7 @@ fn requested(service: &Service) -> Result<IpMode, Refusal> {
     match service.annotations.get(names::IP_MODE_ANNOTATION).map(|text| text.trim()) {
         None | Some("" | "VIP") => Ok(IpMode::Vip),
         Some("Proxy") => Ok(IpMode::Proxy),
-        Some(text) => Err(Refusal::malformed("is neither VIP nor Proxy, so VIP is used: correct it")
-            .at(names::IP_MODE_ANNOTATION, text)),
+        Some(text) => Err(Refusal::malformed("must be VIP or Proxy; using VIP").at(names::IP_MODE_ANNOTATION, text)),
     }
 }
 

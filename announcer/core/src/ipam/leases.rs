@@ -1,6 +1,6 @@
-//! Writes to the Leases of VIPs. A Lease always names every Service whose status shows the VIP: the Lease names a
-//! Service before the status shows the address, and drops it only afterwards. A write that must wait for another is
-//! left to the next plan.
+//! Writes to VIP Leases. A Lease always lists every Service that has the VIP in its status: a Service is added to the
+//! Lease before its status is written, and removed only after the status is cleared. A write that depends on another is
+//! deferred to the next plan.
 
 use std::{
     collections::{BTreeMap, HashMap, HashSet},
@@ -16,7 +16,7 @@ use super::{
 };
 use crate::state::{ClusterState, ObjectName, VipLease};
 
-/// How many Services that shared an address before its Lease keeps in mind.
+/// Maximum number of former sharing Services that a Lease records.
 const MAX_FORMER: usize = 16;
 
 #[derive(Debug)]
@@ -26,7 +26,7 @@ pub(super) struct LeaseWrites<'w> {
     now: i64,
     /// Leases to delete after the status of this Service is written.
     deletes_after_status: HashMap<&'w ObjectName, Vec<Write>>,
-    /// Writes that wait for no status.
+    /// Writes that do not depend on a status update.
     ready: Vec<Write>,
     /// Leases to create: for addresses that have none, or whose old Lease this plan deletes.
     creates: HashMap<IpAddr, Write>,
@@ -181,7 +181,7 @@ impl<'w> LeaseWrites<'w> {
         self.deletes_after_status.remove(name).unwrap_or_default()
     }
 
-    /// The writes that wait for no status.
+    /// The writes that do not depend on a status update.
     pub(super) fn into_ready_steps(self) -> impl Iterator<Item = Step> {
         self.ready.into_iter().map(|write| Step { writes: vec![write], events: vec![] })
     }
@@ -208,7 +208,8 @@ impl<'w> LeaseWrites<'w> {
     }
 }
 
-/// Keeps in mind who shared the address before: Services that are all deleted and made again, one after another, find each other there.
+/// Records the Services that previously shared the address, so that they share it again if they are deleted and
+/// re-created one by one.
 fn with_former(mut users: Users, lease: &VipLease) -> Users {
     let former = lease.sharing_terms.iter().filter(|(name, _)| !users.services.contains(*name));
     let former: Vec<_> = former.take(MAX_FORMER).map(|(name, terms)| (name.clone(), terms.clone())).collect();

@@ -1,7 +1,8 @@
-//! Migrations: Services that lose their addresses because the pools changed. All are told first. After a while, in which
-//! the pools may come back or be put right, one at a time gets its new addresses.
+//! Migrations: Services that lose their addresses because the pools changed. All affected Services are notified first.
+//! After a grace period, in which the pools can be restored or corrected, they move to their new addresses one at a
+//! time.
 //!
-//! The Services' own conditions record who has been told, so a restart changes nothing.
+//! The notification is recorded in each Service's condition, so it survives an allocator restart.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -20,7 +21,7 @@ use crate::{state::ObjectName, status_reason::StatusReason};
 /// The Services that will migrate, but not with this plan.
 #[derive(Debug, Default)]
 pub(super) struct Migrations<'w> {
-    /// With the status that announces the migration; None: the Service shows it already.
+    /// Each waiting Service, with the status that announces its migration, or `None` if that status is already written.
     waiting: HashMap<&'w ObjectName, Option<ServiceStatus>>,
     /// The addresses that these Services lose later.
     pub(super) kept: HashSet<IpAddr>,
@@ -28,11 +29,11 @@ pub(super) struct Migrations<'w> {
     pub(super) recheck_at: Option<i64>,
 }
 
-/// How long a Service keeps its addresses after it was told that they go, in seconds.
-const NOTICE: i64 = 60;
+/// How long a Service keeps its addresses after a migration is announced, in seconds.
+const GRACE_PERIOD_SECS: i64 = 60;
 
 impl<'w> Migrations<'w> {
-    /// `now`: Unix seconds.
+    /// Determines which migrations must wait. `now` is in Unix seconds.
     pub(super) fn new(assignments: &Assignments<'_, 'w>, conditions: &AddressConditions<'_, '_>, now: i64) -> Self {
         let mut migrations = Self::default();
         let mut is_one_under_way = false;
@@ -42,7 +43,8 @@ impl<'w> Migrations<'w> {
             let Some(why) = pool_change_reason(i, &leaving, assignments) else { continue };
             let status = leaving_status(claim, &leaving, &why, conditions);
             let is_announced = is_shown(claim.named, &status);
-            let due = status.condition.last_transition.filter(|_| is_announced).map(|told| told + NOTICE);
+            let due =
+                status.condition.last_transition.filter(|_| is_announced).map(|notified| notified + GRACE_PERIOD_SECS);
             let waits = due.filter(|due| *due > now);
             migrations.recheck_at = migrations.recheck_at.into_iter().chain(waits).min();
             if is_announced && waits.is_none() && !std::mem::replace(&mut is_one_under_way, true) {
@@ -54,8 +56,8 @@ impl<'w> Migrations<'w> {
         migrations
     }
 
-    /// None: the Service need not wait. Some: it waits; the status, if any, announces its migration and is to be
-    /// written.
+    /// Returns `None` if the Service need not wait. Otherwise returns the status that announces its migration, if that
+    /// still has to be written.
     pub(super) fn of(&self, name: &ObjectName) -> Option<Option<&ServiceStatus>> {
         self.waiting.get(name).map(Option::as_ref)
     }
@@ -78,7 +80,7 @@ fn leaving_status(
 ) -> ServiceStatus {
     let addresses: Vec<IpAddr> = status_addresses(claim.named).collect();
     let new: Vec<IpAddr> = claim.addresses.iter().copied().filter(|ip| !addresses.contains(ip)).collect();
-    let what = if new.is_empty() { "taken away".to_owned() } else { format!("replaced by {}", join_addresses(&new)) };
+    let what = if new.is_empty() { "released".to_owned() } else { format!("replaced by {}", join_addresses(&new)) };
     let message = cut(format!("{} will be {what}: {why}", join_addresses(leaving)));
     ServiceStatus {
         ip_mode: claim.ip_mode,
@@ -120,40 +122,41 @@ mod tests {
     }
 
     /// The plans, and the Services' addresses after each write that changes them.
-    fn course(state: &mut ClusterState) -> (Vec<IpamPlan>, Vec<Vec<String>>) {
+    fn history(state: &mut ClusterState) -> (Vec<IpamPlan>, Vec<Vec<String>>) {
         let (mut now, planned) = (state.clone(), plans(state, &SETTINGS));
-        let mut course = vec![all_shown(&now)];
+        let mut history = vec![all_shown(&now)];
         for plan in &planned {
             for write in writes(plan) {
                 run(&mut now, [&write]);
-                if course.last() != Some(&all_shown(&now)) {
-                    course.push(all_shown(&now));
+                if history.last() != Some(&all_shown(&now)) {
+                    history.push(all_shown(&now));
                 }
             }
         }
-        (planned, course)
+        (planned, history)
     }
 
     #[test]
-    fn an_address_that_somebody_else_has_overwritten_comes_back_without_notice() {
+    fn overwritten_status_address_is_restored_immediately() {
         for foreign in ["203.0.113.7", "10.0.0.9"] {
             let mut state = served();
             state.services.get_mut(&name("b")).unwrap().ingress[0].ip = foreign.parse().unwrap();
             let planned = plan(&state, &SETTINGS);
             run(&mut state, &writes(&planned));
             assert_eq!(all_shown(&state), ["10.0.0.1", "10.0.0.2", "10.0.0.3"]);
-            let told = format!("{foreign} released: somebody else has written it into the status");
-            assert!(events(&planned).contains(&("AddressReleased", EventSeverity::Warning, told)), "{planned:?}");
+            let notified =
+                format!("{foreign} released: the address was written to the status by another controller or user");
+            assert!(events(&planned).contains(&("AddressReleased", EventSeverity::Warning, notified)), "{planned:?}");
         }
     }
 
     #[test]
-    fn services_whose_pool_is_replaced_are_told_why_and_then_moved_one_at_a_time_without_a_gap() {
+    fn replacing_pool_warns_then_migrates_services_one_by_one() {
         let mut state = served();
         state.pools = [("new".to_owned(), pool(&["10.1.0.1-10.1.0.9"]))].into();
-        let (planned, course) = course(&mut state);
+        let (planned, history) = history(&mut state);
         assert_eq!(
-            course,
+            history,
             [
                 ["10.0.0.1", "10.0.0.2", "10.0.0.3"],
                 ["10.1.0.1", "10.0.0.2", "10.0.0.3"],
@@ -162,10 +165,14 @@ mod tests {
             ]
         );
         let first = events(&planned[0]);
-        let why = "10.0.0.1 will be replaced by 10.1.0.1: no pool holds it any more".to_owned();
-        assert_eq!((first.len(), &first[0]), (3, &("AddressLeaving", EventSeverity::Warning, why)));
+        let why = "10.0.0.1 will be replaced by 10.1.0.1: the address is no longer in any pool".to_owned();
+        assert_eq!((first.len(), &first[0]), (3, &("AddressReleasePending", EventSeverity::Warning, why)));
         let then = [
-            ("AddressReleased", EventSeverity::Warning, "10.0.0.1 released: no pool holds it any more".to_owned()),
+            (
+                "AddressReleased",
+                EventSeverity::Warning,
+                "10.0.0.1 released: the address is no longer in any pool".to_owned(),
+            ),
             ("AddressAssigned", EventSeverity::Normal, "10.1.0.1 assigned from pool new".to_owned()),
         ];
         assert_eq!(events(&planned[1]), then);
@@ -173,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn services_keep_their_addresses_while_there_is_no_pool_and_for_a_minute_after_they_were_told() {
+    fn addresses_are_kept_without_pools_and_during_grace_period() {
         let mut state = served();
         state.pools.clear();
         assert!(plans(&mut state, &SETTINGS).is_empty());
@@ -183,15 +190,15 @@ mod tests {
         for service in state.services.values_mut() {
             service.conditions[0].last_transition = Some(100);
         }
-        let told = all_shown(&state);
+        let notified = all_shown(&state);
         let later = |unix_time| plan(&state, &IpamSettings { unix_time, ..SETTINGS });
-        assert_eq!((told.join(" ").as_str(), later(159).is_done()), ("10.0.0.1 10.0.0.2 10.0.0.3", true));
+        assert_eq!((notified.join(" ").as_str(), later(159).is_done()), ("10.0.0.1 10.0.0.2 10.0.0.3", true));
         assert_eq!(later(159).recheck_at, Some(160));
         assert!(!later(160).is_done());
     }
 
     #[test]
-    fn a_pool_that_is_put_right_in_time_moves_nobody() {
+    fn restoring_pool_within_grace_period_cancels_migration() {
         let mut state = served();
         state.pools.insert("other".to_owned(), pool(&["10.1.0.1-10.1.0.9"]));
         let lan = state.pools.remove("lan").unwrap();
@@ -199,12 +206,12 @@ mod tests {
         run(&mut state, &writes(&first));
         assert_eq!(condition(&state, "a").0, "PoolChanged");
         state.pools.insert("lan".to_owned(), lan);
-        assert_eq!(course(&mut state).1.len(), 1);
+        assert_eq!(history(&mut state).1.len(), 1);
         assert_eq!(condition(&state, "a").0, "Satisfied");
     }
 
     #[test]
-    fn services_whom_their_pools_do_not_select_any_more_change_places_one_after_the_other() {
+    fn swapping_pool_selectors_migrates_services_one_by_one() {
         let mut state = state([
             ("x", Pool { selector: selecting("app", "x"), ..pool(&["10.0.0.1/32"]) }),
             ("y", Pool { selector: selecting("app", "y"), ..pool(&["10.1.0.1/32"]) }),
@@ -219,14 +226,14 @@ mod tests {
         for (pool, app) in [("x", "y"), ("y", "x")] {
             state.pools.get_mut(pool).unwrap().selector = selecting("app", app);
         }
-        let steps = course(&mut state).1;
+        let steps = history(&mut state).1;
         assert_eq!(steps.last().unwrap(), &["10.1.0.1", "10.0.0.1", ""]);
         let differing = |pair: &[Vec<String>]| pair[0].iter().zip(&pair[1]).filter(|(a, b)| a != b).count();
         assert!(steps.windows(2).all(|pair| differing(pair) == 1), "{steps:?}");
     }
 
     #[test]
-    fn a_service_whose_pool_is_deleted_loses_its_address_only_if_no_other_pool_has_one() {
+    fn service_of_deleted_pool_is_pending_only_if_others_are_full() {
         let mut state = served();
         state.pools = [("new".to_owned(), pool(&["10.1.0.1/32"]))].into();
         plans(&mut state, &SETTINGS);

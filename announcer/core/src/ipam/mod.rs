@@ -58,7 +58,7 @@ pub use self::{
     },
     sharing::Sharing,
 };
-use crate::dhcp::DhcpWish;
+use crate::dhcp::DhcpLeaseRequest;
 use crate::election::announceable::AnnounceableCheck;
 use crate::state::{ClusterState, ObjectName};
 
@@ -66,7 +66,7 @@ use crate::state::{ClusterState, ObjectName};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Classless {
-    /// Unless another allocator serves such Services.
+    /// Serve them unless another allocator does.
     #[default]
     Auto,
     Yes,
@@ -77,9 +77,10 @@ pub enum Classless {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct IpamSettings {
     pub classless: Classless,
-    /// Classes that announcer serves besides [`CLASS`](crate::names::CLASS).
+    /// Load balancer classes to serve in addition to [`CLASS`](crate::names::CLASS).
     pub classes: Vec<String>,
-    /// Nodes ask the LAN before they first announce an address. A Service's status shows it once nobody has answered.
+    /// Whether nodes probe for an address before first announcing it. If so, the address is published in the Service's
+    /// status only after the probe finds no conflict.
     pub conflict_detection: bool,
     /// This node's clock, in Unix seconds.
     pub unix_time: i64,
@@ -88,23 +89,23 @@ pub struct IpamSettings {
 /// What the allocator has to write, and the result.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct IpamPlan {
-    /// Takes addresses away from Services. The steps do not depend on each other.
+    /// Steps that release addresses. They are independent of each other.
     pub releases: Vec<Step>,
-    /// Assigns addresses, or says in a Service's status why it gets none. Comes after all `releases`. The steps do not
-    /// depend on each other.
+    /// Steps that assign addresses or report why allocation failed. They run after all `releases` and are independent
+    /// of each other.
     pub grants: Vec<Step>,
     /// Statuses of pools and policies. May be written at any time.
     pub statuses: Vec<Step>,
     /// The Services of each address once this plan and those that follow it are written.
     pub allocations: BTreeMap<IpAddr, BTreeSet<ObjectName>>,
-    /// What to ask DHCP servers for.
-    pub dhcp: Vec<DhcpWish>,
+    /// DHCP leases to request or renew.
+    pub dhcp: Vec<DhcpLeaseRequest>,
     /// When to plan again even if nothing changes until then, in Unix seconds.
     pub recheck_at: Option<i64>,
 }
 
 impl IpamPlan {
-    /// Nothing to write.
+    /// Whether the plan has no writes.
     #[must_use]
     pub fn is_done(&self) -> bool {
         self.releases.is_empty() && self.grants.is_empty() && self.statuses.is_empty()
@@ -120,7 +121,7 @@ pub fn plan(state: &ClusterState, settings: &IpamSettings) -> IpamPlan {
     plan_and_check(state, settings, None)
 }
 
-/// As [`plan`]; also says at each Service whether a node can announce its addresses.
+/// Like [`plan`], but also reports on each Service whether a node can announce its addresses.
 #[must_use]
 pub fn plan_and_check(
     state: &ClusterState,
@@ -133,7 +134,7 @@ pub fn plan_and_check(
     let mut assignments = Assignments::new(state, &ownership, &pools, &reserved);
     assignments.retain_current(state, &ownership, settings.unix_time);
     assignments.external_ips = external_ips::assign(state, &ownership, &pools, &assignments);
-    // First, as new Services must not get the same suffixes.
+    // Runs before allocation, so that new Services do not take existing suffixes.
     assignments.follow_prefixes();
     assignments.assign_all();
     assignments.follow_prefixes();
@@ -149,7 +150,7 @@ pub fn plan_and_check(
         .chain(pools.next_change)
         .chain(next_return)
         .min();
-    let dhcp = assignments.dhcp_wishes.values().cloned().collect();
+    let dhcp = assignments.dhcp_requests.values().cloned().collect();
     let now = announceable.map(AnnounceableCheck::now).unwrap_or_default();
     let mut statuses = pool_status::steps(state, &pools, &assignments, &reserved, now);
     statuses.extend(bgp_status::steps(state));

@@ -22,14 +22,14 @@ const FOREIGN_ANNOTATIONS: [&str; 4] = [
 
 pub(super) type NamedService<'w> = (&'w ObjectName, &'w Service);
 
-/// The Services by the allocator that serves them.
+/// Services, grouped by whether announcer manages them.
 #[derive(Debug)]
 pub(super) struct ServiceOwnership<'w> {
     /// Services that announcer serves, the oldest first.
     pub(super) ours: Vec<NamedService<'w>>,
     /// Services that announcer does not serve any more, and that still have its condition or a Lease.
     pub(super) disowned: Vec<NamedService<'w>>,
-    /// Addresses whose Leases name the Service, except for mere externalIPs.
+    /// The addresses whose Leases list each Service, excluding addresses that are only externalIPs.
     leased: HashMap<&'w ObjectName, Vec<IpAddr>>,
 }
 
@@ -45,13 +45,14 @@ impl<'w> ServiceOwnership<'w> {
             }
         }
         let mut ownership = Self { ours: Vec::new(), disowned: Vec::new(), leased };
-        // Only an allocator can write an address into a status. Whoever may edit one Service must not stop the others.
+        // Rely on status addresses, which only an allocator can write. A user who can edit one Service must not be able
+        // to block allocation for others.
         let has_foreign_service = || {
             let mut classless =
                 state.services.iter().filter(|(_, service)| service.load_balancer && service.class.is_none());
             classless.any(|(name, service)| ownership.has_foreign_address(name, service, pools))
         };
-        let is_another_at_work = settings.classless == Classless::Auto && has_foreign_service();
+        let has_other_allocator = settings.classless == Classless::Auto && has_foreign_service();
         let ours: HashSet<&ObjectName> = state
             .services
             .iter()
@@ -63,7 +64,7 @@ impl<'w> ServiceOwnership<'w> {
                         (None, Classless::No) => false,
                         (None, Classless::Auto) => match ownership.owner_mark(name, service, pools) {
                             OwnerMark::Ours => true,
-                            OwnerMark::None => !is_another_at_work,
+                            OwnerMark::None => !has_other_allocator,
                             OwnerMark::Other => false,
                         },
                     }
@@ -81,7 +82,7 @@ impl<'w> ServiceOwnership<'w> {
         ownership
     }
 
-    /// Addresses whose Leases name the Service, ascending, except for mere externalIPs.
+    /// The addresses whose Leases list the Service, in ascending order, excluding addresses that are only externalIPs.
     pub(super) fn leased_addresses(&self, name: &ObjectName) -> &[IpAddr] {
         self.leased.get(name).map_or(&[], Vec::as_slice)
     }
@@ -130,8 +131,8 @@ impl<'w> ServiceOwnership<'w> {
 
     /// Which allocator has left its marks on a Service without class.
     fn owner_mark(&self, name: &ObjectName, service: &Service, pools: &Pools<'_>) -> OwnerMark {
-        // Only an address proves that another allocator is at work. Its marks alone may come from a backup, an export or
-        // whoever may edit the Service.
+        // Only an address proves that another allocator is active. Its annotations alone may come from a backup, an
+        // export or a user.
         if self.has_foreign_address(name, service, pools) {
             OwnerMark::Other
         } else if condition(service).is_some() || !service.ingress.is_empty() || !self.leased_addresses(name).is_empty()
@@ -146,7 +147,7 @@ impl<'w> ServiceOwnership<'w> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum OwnerMark {
     Ours,
-    /// Another allocator's.
+    /// The Service belongs to another allocator.
     Other,
     None,
 }
@@ -183,13 +184,13 @@ mod tests {
     }
 
     #[test]
-    fn the_admission_policy_lets_other_allocators_annotations_be_removed() {
+    fn admission_policy_allows_removing_foreign_annotations() {
         let policy = include_str!("../../../../deploy/chart/manifests/admission-policy.yaml");
         assert!(FOREIGN_ANNOTATIONS.iter().all(|key| policy.contains(&format!("'{key}'"))));
     }
 
     #[test]
-    fn services_without_class_are_served_as_the_setting_says() {
+    fn classless_setting_controls_ownership_of_classless_services() {
         let mut state = state([("p", pool(&["10.0.0.0/24"]))]);
         state.services.insert(name("classed"), service());
         state.services.insert(name("classless"), classless());
@@ -202,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn where_another_allocator_is_at_work_only_our_class_and_what_we_serve_already_is_ours() {
+    fn new_classless_services_are_left_to_other_active_allocator() {
         let mut state = state([("p", pool(&["10.0.0.0/24"]))]);
         state.services.insert(name("classed"), service());
         state.services.insert(name("new"), classless());
@@ -215,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mark_without_an_address_stops_nobody_and_the_service_itself_is_served() {
+    fn foreign_annotation_without_address_does_not_block_allocation() {
         let mut state = state([("p", pool(&["10.0.0.0/24"]))]);
         state.services.insert(name("new"), classless());
         let mut restored = classless();
@@ -225,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_is_not_fought_over_once_another_allocator_gives_it_an_address() {
+    fn service_is_disowned_when_other_allocator_assigns_address() {
         let mut state = state([("p", pool(&["10.0.0.0/24"]))]);
         let mut marked = having(classless(), &["10.0.0.5"]);
         marked.annotations.insert("metallb.io/ip-allocated-from-pool".into(), "first".into());
@@ -240,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn services_come_in_the_order_of_their_creation() {
+    fn services_are_sorted_by_creation_time() {
         let mut state = state([]);
         for (text, created) in [("a", 3), ("b", 1), ("c", 2), ("d", 1)] {
             state.services.insert(name(text), Service { created, ..service() });

@@ -23,17 +23,18 @@ pub struct Step {
 /// One write to the API server.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Write {
-    /// Creates the Lease of `address`. If it exists already, another node was faster, and this plan is out of date.
+    /// Creates the Lease of `address`. If it already exists, another node created it first and this plan is stale.
     CreateLease {
         address: IpAddr,
         users: Users,
     },
-    /// Replaces the Services in the Lease of `address`, which may be a freed one's, unless the Lease has changed since `resource_version`.
+    /// Replaces the Services listed in the Lease of `address`, which may be marked as released. Fails if the Lease has
+    /// changed since `resource_version`.
     UpdateLease {
         address: IpAddr,
         users: Users,
         resource_version: String,
-        /// What was known of other hosts with the address is out of date.
+        /// The Lease was marked as released, so its conflict record is stale.
         is_freed: bool,
     },
     /// Notes in the Lease of `address` that its Services are gone, and when (Unix seconds), unless it has changed since
@@ -61,8 +62,7 @@ pub enum Write {
         uid: String,
         addresses: bool,
     },
-    /// Removes the marks of the allocator that served the Service before, so that the Service does not look like that
-    /// one's.
+    /// Removes the annotations and conditions left by the Service's previous allocator.
     Unmark {
         service: ObjectName,
         uid: String,
@@ -118,8 +118,8 @@ pub struct Users {
     pub dhcp: Option<DhcpLease>,
 }
 
-/// `ipMode` of an address: whether traffic from inside the cluster takes a short cut through kube-proxy to the
-/// Service's pods (`VIP`), or goes to the address itself (`Proxy`).
+/// The `ipMode` of an address: whether kube-proxy sends in-cluster traffic directly to the Service's pods (`VIP`), or
+/// the traffic goes to the load balancer (`Proxy`).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum IpMode {
     #[default]
@@ -144,11 +144,12 @@ pub struct ServiceStatus {
     /// `status.loadBalancer.ingress`, each with `ip_mode`.
     pub addresses: Vec<IpAddr>,
     pub ip_mode: IpMode,
-    /// Whether the Service has what it asks for. `last_transition` None: now.
+    /// Whether the Service's request is satisfied. A `last_transition` of `None` means now.
     pub condition: Condition,
     /// Set while another host has one of the addresses.
     pub conflict: Option<Condition>,
-    /// Which nodes announce the addresses, or why none does. None: the Service has none, or the next seconds will tell.
+    /// Which nodes announce the addresses, or why none does. `None` if the Service has no address or the result is not
+    /// known yet.
     pub announced: Option<Condition>,
 }
 
@@ -177,10 +178,10 @@ pub struct PolicyStatus {
     pub conditions: Vec<Condition>,
 }
 
-/// What the allocator writes to the status of an object about BGP.
+/// The status that the allocator writes to a BGP resource.
 #[derive(Debug, Clone, PartialEq)]
 pub struct BgpStatus {
-    /// How many sessions the nodes have by a BGPClusterConfig. None: the object is of another kind.
+    /// Number of established sessions of a BGPClusterConfig. `None` for other kinds.
     pub sessions: Option<u64>,
     pub conditions: Vec<Condition>,
 }

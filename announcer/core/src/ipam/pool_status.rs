@@ -1,4 +1,4 @@
-//! Statuses of pools and policies: counts, and whether they have effect.
+//! Status of pools and policies: counts and conditions.
 
 use std::{collections::HashMap, net::IpAddr};
 
@@ -17,10 +17,10 @@ use crate::{
     status_reason::StatusReason,
 };
 
-/// Statuses have signed 64-bit numbers.
+/// Status counts are signed 64-bit integers.
 const MAX_COUNT: u128 = i64::MAX as u128;
 
-/// Reasons that may end by themselves: a policy without a node, a silent router.
+/// Reasons that can clear without a configuration change, such as a node or router being down.
 const TRANSIENT: [StatusReason; 4] = [
     StatusReason::NoNode,
     StatusReason::NoAdvertisedPrefix,
@@ -78,25 +78,27 @@ fn count(pools: &Pools<'_>, assignments: &Assignments<'_, '_>, reserved: &Reserv
 fn pool_step(view: &PoolView<'_>, counts: PoolCounts) -> Option<Step> {
     let PoolView { name, pool, conflict, .. } = view;
     let (ready, reason, message) = match view.closed() {
-        // Somebody wants it so: nothing has to be corrected.
+        // A disabled pool is intentional, so it stays Ready.
         Some(closed) => (
             closed.reason == StatusReason::PoolDisabled,
             closed.reason,
-            format!("gives no new address: {}", closed.message),
+            format!("cannot allocate new addresses: {}", closed.message),
         ),
         None if view.awaits_prefix() => {
-            let why = "no router has advertised an IPv6 prefix for its suffixes yet";
+            let why = "waiting for a router advertisement with an IPv6 prefix for the pool's suffixes";
             (false, StatusReason::NoAdvertisedPrefix, why.to_owned())
         }
         None if pool.dhcp.is_none() && counts.v4[0] == 0 && counts.v6[0] == 0 => {
-            (false, StatusReason::PoolEmpty, "its blocks hold no address that can be given: add a block".to_owned())
+            (false, StatusReason::PoolEmpty, "the pool has no allocatable addresses; add a block".to_owned())
         }
-        None => (true, StatusReason::PoolReady, "gives addresses".to_owned()),
+        None => (true, StatusReason::PoolReady, "the pool is ready to allocate addresses".to_owned()),
     };
     let ready = condition(&pool.conditions, pool.generation, names::CONDITION_READY, ready, reason, message);
     let conflict = match conflict {
         Some(other) => {
-            let message = format!("overlaps {other}: gives no new address until the blocks of one of them are changed");
+            let message = format!(
+                "the pool overlaps {other} and allocates no new addresses; change the blocks to remove the overlap"
+            );
             condition(
                 &pool.conditions,
                 pool.generation,
@@ -107,7 +109,7 @@ fn pool_step(view: &PoolView<'_>, counts: PoolCounts) -> Option<Step> {
             )
         }
         None => {
-            let message = "overlaps no older pool".to_owned();
+            let message = "the pool does not overlap an older pool".to_owned();
             condition(
                 &pool.conditions,
                 pool.generation,
@@ -158,16 +160,16 @@ fn policy_step<'w>(
 ) -> Option<Step> {
     let nodes = if policy.errors.is_empty() { count_nodes(state, policy, now) as u64 } else { 0 };
     let (ready, reason, message) = if let Some(error) = policy.errors.first() {
-        (false, StatusReason::PolicyInvalid, format!("announces nothing: {error}"))
+        (false, StatusReason::PolicyInvalid, format!("the policy is invalid and announces nothing: {error}"))
     } else if !policy.load_balancer_ips && !policy.external_ips {
-        let why = "announces nothing: set spec.loadBalancerIPs or spec.externalIPs to true";
+        let why = "the policy announces nothing; set spec.loadBalancerIPs or spec.externalIPs to true";
         (false, StatusReason::NothingToAnnounce, why.to_owned())
     } else if nodes == 0 {
-        let why = "announces nothing: no node that spec.nodeSelector selects works and has a link that spec.interfaces allows: \
-                   change these two, or see `announcer status`";
+        let why = "no healthy node matches spec.nodeSelector and has an interface that matches spec.interfaces; correct \
+             these fields, or run `announcer status`";
         (false, StatusReason::NoNode, why.to_owned())
     } else {
-        (true, StatusReason::PolicyReady, "announces the Services that it selects".to_owned())
+        (true, StatusReason::PolicyReady, "the policy announces the selected Services".to_owned())
     };
     let services = state.services.iter().filter(|(_, service)| service.load_balancer);
     let services = services.filter(|(name, service)| {
@@ -188,11 +190,11 @@ fn policy_step<'w>(
     Some(Step { writes: vec![write], events: vec![] })
 }
 
-/// Says that the object must be corrected; None: it is in effect.
+/// The `Stalled` condition, if the object is not ready and needs a configuration change.
 pub(super) fn stalled(shown: &[Condition], ready: &Condition, reason: StatusReason) -> Option<Condition> {
     let generation = ready.observed_generation.unwrap_or_default();
     let message = ready.message.clone();
-    // A node may join, or its agent start, or a router.
+    // Transient reasons clear when a node joins, or an agent or router starts.
     (!ready.status && !TRANSIENT.contains(&reason))
         .then(|| condition(shown, generation, names::CONDITION_STALLED, true, reason, message))
 }
@@ -222,7 +224,7 @@ pub(super) fn are_shown(shown: &[Condition], wanted: &[Condition]) -> bool {
         && wanted.iter().all(|wanted| shown.iter().any(|old| old.kind == wanted.kind && is_same_condition(old, wanted)))
 }
 
-/// Whether the condition has another status or message than the one that is shown.
+/// Whether the condition's status or message differs from the current one.
 pub(super) fn is_new(shown: &[Condition], new: &Condition) -> bool {
     !shown.iter().any(|old| old.kind == new.kind && (old.status, &old.message) == (new.status, &new.message))
 }
@@ -251,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn a_policy_counts_the_nodes_that_can_announce_and_is_not_ready_without_any() {
+    fn policy_counts_eligible_nodes_and_is_not_ready_without_any() {
         let mut state = state([]);
         state.policies.insert("all".into(), Policy { load_balancer_ips: true, ..Policy::default() });
         assert_eq!(policy_status(&state), (0, false, "NoNode".to_owned()), "no node runs announcer");
@@ -282,6 +284,6 @@ mod tests {
             assert_eq!(policy_status(&state), (1, true, "PolicyReady".to_owned()), "fault {number}");
         }
         state.policies.get_mut("all").unwrap().interfaces = vec!["enp.*".into()];
-        assert_eq!(policy_status(&state), (0, false, "NoNode".to_owned()), "no link matches");
+        assert_eq!(policy_status(&state), (0, false, "NoNode".to_owned()), "no interface matches");
     }
 }

@@ -30,7 +30,7 @@ pub(super) struct Pools<'w> {
     v6: Overlay,
     /// Whether any pool has a Service selector.
     pub(super) selective: bool,
-    /// When a router's prefix or a DHCP lease ends, in Unix seconds.
+    /// When the next advertised prefix or DHCP lease expires, in Unix seconds.
     pub(super) next_change: Option<i64>,
     /// Whether a pool follows routers' prefixes.
     pub(super) follows_prefixes: bool,
@@ -57,12 +57,12 @@ pub(super) struct PoolView<'w> {
 pub(super) struct Closed {
     /// The condition's reason.
     pub(super) reason: StatusReason,
-    /// With the remedy.
+    /// The cause and how to fix it.
     pub(super) message: String,
 }
 
 impl<'w> Pools<'w> {
-    /// `now`: Unix seconds.
+    /// Indexes the pools as of `now` (Unix seconds).
     pub(super) fn new(state: &'w ClusterState, now: i64) -> Self {
         let (prefixes, dhcp) = (Prefixes::new(state, now), DhcpLeases::new(state, now));
         let mut list: Vec<PoolView<'w>> =
@@ -79,18 +79,18 @@ impl<'w> Pools<'w> {
         Self { list, v4, v6, selective, next_change, follows_prefixes, dhcp }
     }
 
-    /// The pool whose blocks hold `ip`, whatever a DHCP server does.
+    /// The static (non-DHCP) pool that contains `ip`.
     pub(super) fn with_block(&self, ip: IpAddr) -> Option<&'w str> {
         let mut holding = self.holding(ip).iter().map(|i| &self.list[*i]);
         holding.find(|view| view.pool.dhcp.is_none()).map(|view| view.name)
     }
 
-    /// The DHCP lease by which `ip` is held; None: it is of a pool's blocks.
+    /// The DHCP lease for `ip`. Returns `None` if there is none or the address is in a static pool.
     pub(super) fn dhcp_lease(&self, ip: IpAddr) -> Option<&'w DhcpLease> {
         self.dhcp.of(ip).filter(|_| self.with_block(ip).is_none())
     }
 
-    /// What a request for `ip` stands for: a suffix is asked for under each prefix that routers advertise now.
+    /// Expands a requested address: a suffix becomes one address under each currently advertised prefix.
     pub(super) fn resolve(&self, ip: IpAddr) -> Vec<IpAddr> {
         let blocks = self.list.iter().flat_map(|view| &view.suffixes);
         let found: Vec<IpAddr> = suffix(ip)
@@ -107,12 +107,12 @@ impl<'w> Pools<'w> {
         blocks.filter_map(|block| Some(block.addresses(block.of(ip)?))).flatten().collect()
     }
 
-    /// What counts as one address of a Service: those with the same suffix are.
+    /// The canonical form of `ip` for per-Service limits. Addresses with the same suffix count as one.
     pub(super) fn identity(&self, ip: IpAddr) -> IpAddr {
         self.with_same_suffix(ip).into_iter().min().unwrap_or(ip)
     }
 
-    /// Whether `ip` was of a pool as long as routers advertised its prefix.
+    /// Whether `ip` has a pool's suffix under a prefix that is no longer advertised.
     pub(super) fn has_lost_prefix(&self, ip: IpAddr) -> bool {
         self.holding(ip).is_empty() && !self.with_same_suffix(ip).is_empty()
     }
@@ -136,7 +136,7 @@ fn conflicts(list: &[PoolView<'_>], overlays: [&Overlay; 2]) -> BTreeMap<usize, 
     let age = |i: &usize| (list[*i].pool.created, list[*i].name);
     let mut conflicts = BTreeMap::new();
     for (_, holders) in overlays.into_iter().flat_map(Overlay::shared) {
-        // What a DHCP server gives closes no pool.
+        // DHCP-leased addresses never cause a pool conflict.
         let holders = holders.iter().filter(|i| list[**i].pool.dhcp.is_none());
         let Some(oldest) = holders.clone().min_by_key(|i| age(i)) else { continue };
         for newer in holders.filter(|i| *i != oldest) {
@@ -171,17 +171,17 @@ impl<'w> PoolView<'w> {
         Self { name, pool, holds, assignable, suffixes, conflict }
     }
 
-    /// No router has advertised a prefix for the pool's suffixes yet.
+    /// Whether the pool is still waiting for an advertised prefix for its suffixes.
     pub(super) fn awaits_prefix(&self) -> bool {
         self.suffixes.iter().any(Suffixes::is_waiting)
     }
 
-    /// Whether the pool may hold more addresses than is known.
+    /// Whether the pool may contain unknown addresses, because it is invalid or waiting for a prefix.
     pub(super) fn is_unreadable(&self) -> bool {
         !self.pool.errors.is_empty() || self.awaits_prefix()
     }
 
-    /// Whether the pool may hold `ip`, as far as it is readable.
+    /// Whether `ip` could be among the pool's unknown addresses.
     pub(super) fn may_hold(&self, ip: IpAddr) -> bool {
         let awaits = |block: &Suffixes| block.is_waiting() && block.of(ip).is_some();
         !self.pool.errors.is_empty() || self.suffixes.iter().any(awaits)
@@ -193,9 +193,12 @@ impl<'w> PoolView<'w> {
         if let Some(error) = self.pool.errors.first() {
             closed(StatusReason::PoolInvalid, format!("{error}; correct the pool"))
         } else if let Some(other) = &self.conflict {
-            closed(StatusReason::PoolConflict, format!("it overlaps {other}; change the blocks of one of them"))
+            closed(
+                StatusReason::PoolConflict,
+                format!("the pool overlaps {other}; change the blocks to remove the overlap"),
+            )
         } else if self.pool.disabled {
-            closed(StatusReason::PoolDisabled, "it is disabled; set spec.disabled to false".to_owned())
+            closed(StatusReason::PoolDisabled, "the pool is disabled; set spec.disabled to false".to_owned())
         } else {
             None
         }
@@ -278,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn first_and_last_of_a_network_are_set_aside_on_demand_but_not_of_ranges_and_tiny_networks() {
+    fn first_and_last_ips_are_excluded_only_from_larger_cidrs() {
         let mut sample = pool(&["10.0.0.0/30", "10.0.1.0-10.0.1.1", "10.0.2.0/31", "10.0.3.0/32"]);
         sample.allow_first_last = false;
         let state = state([("p", sample)]);
@@ -294,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_that_old_devices_take_for_broadcasts_are_left_out_on_demand() {
+    fn avoid_buggy_ips_excludes_addresses_ending_in_0_or_255() {
         let mut sample = pool(&["10.0.0.254-10.0.1.1"]);
         sample.avoid_buggy = true;
         let state = state([("p", sample)]);
@@ -304,13 +307,13 @@ mod tests {
     }
 
     #[test]
-    fn loopback_and_multicast_are_never_given() {
+    fn loopback_and_multicast_are_never_allocated() {
         let state = state([("p", pool(&["126.255.255.255-128.0.0.0", "223.255.255.255-240.0.0.0"]))]);
         assert_eq!(assignable(&Pools::new(&state, 0).list[0]), ["126.255.255.255", "128.0.0.0", "223.255.255.255"]);
     }
 
     #[test]
-    fn of_ipv6_only_addresses_that_others_can_reach_are_given() {
+    fn only_routable_ipv6_addresses_are_allocated() {
         let state = state([("p", pool(&["::/126", "::ffff:10.0.0.0/120", "fe80::/64", "ff05::/64", "fd00::/127"]))]);
         let pools = Pools::new(&state, 0);
         // `::2`, `::3`, and those of the last block.
@@ -318,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newer_of_two_overlapping_pools_is_closed_and_names_the_older() {
+    fn newer_overlapping_pool_is_closed_and_names_older_pool() {
         let mut newer = pool(&["10.0.0.128-10.0.1.5"]);
         newer.created = 5;
         newer.priority = -1;
@@ -330,13 +333,13 @@ mod tests {
     }
 
     #[test]
-    fn a_pool_whose_blocks_overlap_each_other_is_closed() {
+    fn pool_with_overlapping_blocks_is_closed() {
         let state = state([("p", pool(&["10.0.0.0/24", "10.0.0.200-10.0.0.210"]))]);
         assert_eq!(Pools::new(&state, 0).list[0].closed().unwrap().reason, StatusReason::PoolConflict);
     }
 
     #[test]
-    fn huge_pools_are_counted_without_being_walked() {
+    fn huge_pools_are_counted_without_iteration() {
         let state = state([("p", pool(&["10.0.0.0/8", "2000::/3"]))]);
         let pools = Pools::new(&state, 0);
         assert_eq!(pools.list[0].total(Family::V4), 1 << 24);

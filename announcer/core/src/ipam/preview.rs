@@ -36,23 +36,23 @@ pub struct AddressPreview {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ServicePreview {
     pub addresses: BTreeSet<IpAddr>,
-    /// None: the Service has all that it asks for.
+    /// `None` if the Service's request is fully satisfied.
     pub unmet: Option<Unmet>,
     /// Texts of the plan's Events.
     pub events: Vec<String>,
 }
 
-/// Why a Service does not have all that it asks for.
+/// Why a Service's request is not fully satisfied.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Unmet {
-    /// For machines: the condition's reason.
+    /// The condition's machine-readable reason.
     pub reason: String,
-    /// For people, with the remedy.
+    /// A human-readable cause and fix.
     pub message: String,
 }
 
 impl IpamSettings {
-    /// The settings of the agent that is the allocator; defaults if there is none. `unix_time`: see the field.
+    /// The current allocator's settings, or the defaults if there is no allocator.
     #[must_use]
     pub fn new(state: &ClusterState, unix_time: i64) -> Self {
         let report = state.allocator_report();
@@ -147,19 +147,22 @@ fn not_served(service: &Service, settings: &IpamSettings) -> Unmet {
         (Some(class), _) => (
             StatusReason::OtherClass,
             format!(
-                "its loadBalancerClass {class} is not served: create it anew with {own}, or run all agents with \
-                 --classes {class} if nobody else serves it"
+                "announcer does not handle loadBalancerClass {class}; re-create the Service with class {own} or, \
+                 if no other controller handles that class, run all agents with --classes {class}"
             ),
         ),
         (None, Classless::No) => (
             StatusReason::NoClass,
-            format!("it has no loadBalancerClass, and the agents run with --classless no: create it anew with {own}"),
+            format!(
+                "the Service has no loadBalancerClass and the agents run with --classless no; re-create it with \
+                 class {own}"
+            ),
         ),
         (None, _) => (
             StatusReason::AnotherAllocator,
             format!(
-                "it has no loadBalancerClass, and Services without one have addresses or marks of another allocator: \
-                 create it anew with {own}, or run all agents with --classless yes if the other is gone"
+                "the Service has no loadBalancerClass and another allocator manages such Services; re-create it \
+                 with class {own} or, if the other allocator has been removed, run all agents with --classless yes"
             ),
         ),
     };
@@ -175,7 +178,7 @@ mod tests {
     };
 
     #[test]
-    fn the_settings_in_force_are_those_of_the_node_that_allocates() {
+    fn preview_uses_settings_of_current_allocator() {
         let mut state = state([]);
         assert_eq!(IpamSettings::new(&state, 0), IpamSettings::default());
         let report = NodeReport { classless: Classless::No, classes: vec!["a/b".into()], ..NodeReport::default() };
@@ -187,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_that_is_not_ours_waits_for_a_reason_of_its_own() {
+    fn preview_explains_why_unmanaged_service_is_pending() {
         let reason = |class: Option<&str>, classless, others: bool| {
             let mut state = state([("lan", pool(&["10.0.0.0/24"]))]);
             state.services.insert(name("web"), Service { class: class.map(Into::into), ..service() });
@@ -205,14 +208,14 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_no_pool_holds_any_more_is_foretold_to_go() {
+    fn preview_shows_replacement_of_address_outside_pools() {
         let mut state = state([("lan", pool(&["10.0.1.0/31"]))]);
         state.services.insert(name("web"), having(service(), &["10.0.0.5"]));
         state.vip_leases.insert(ip("10.0.0.5"), lease(&["web"]));
         let preview = Preview::new(&state, &IpamSettings::default());
         let web = &preview.services[&name("web")];
         assert_eq!(web.addresses, [ip("10.0.1.0")].into());
-        assert_eq!(web.events[0], "10.0.0.5 will be replaced by 10.0.1.0: no pool holds it any more");
+        assert_eq!(web.events[0], "10.0.0.5 will be replaced by 10.0.1.0: the address is no longer in any pool");
         assert_eq!(preview.addresses[&ip("10.0.1.0")].pool.as_deref(), Some("lan"));
         assert_eq!(preview.pools[0].1.counts.v4, [2, 1, 1]);
     }

@@ -1,4 +1,4 @@
-//! Properties that hold for every ClusterState, however odd.
+//! Property tests: invariants that hold for any `ClusterState`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -177,8 +177,8 @@ fn normalized(mut state: ClusterState) -> ClusterState {
     state
 }
 
-/// Whether these writes free an address and give it to another Service. New Services prefer addresses that nobody had,
-/// so a restart in between may exchange theirs.
+/// Whether these writes release an address and reassign it. New Services prefer unused addresses, so a restart between
+/// the writes may change which Service gets which address.
 fn passes_on(all: &[Write]) -> bool {
     let freed = |write: &Write| matches!(write, Write::DeleteLease { .. }).then(|| write.address()).flatten();
     let given = |ip| all.iter().any(|write| matches!(write, Write::CreateLease { address, .. } if *address == ip));
@@ -226,7 +226,7 @@ fn shows(service: &Service, ip: IpAddr) -> bool {
     service.ingress.iter().any(|ingress| ingress.ip == ip)
 }
 
-/// A ClusterState with nothing left to write, and the same after an edit of one Service, or of a pool if `of_pool`.
+/// Generates a converged `ClusterState`, and a copy with one Service (or one pool, if `of_pool`) edited.
 fn an_edit(of_pool: impl Strategy<Value = bool>) -> impl Strategy<Value = (ClusterState, ClusterState, IpamSettings)> {
     let index = any::<prop::sample::Index>();
     (cluster_state(), settings(), index, a_service(), a_pool(), of_pool).prop_map(
@@ -249,7 +249,7 @@ fn an_edit(of_pool: impl Strategy<Value = bool>) -> impl Strategy<Value = (Clust
 
 proptest! {
     #[test]
-    fn what_is_written_comes_to_an_end_where_the_first_plan_said(mut state in cluster_state(), settings in settings()) {
+    fn writes_converge_to_allocations_of_first_plan(mut state in cluster_state(), settings in settings()) {
         let first = plan(&state, &settings);
         plans(&mut state, &settings);
         let leased: BTreeMap<_, _> = state.vip_leases.into_iter().map(|(ip, lease)| (ip, lease.services)).collect();
@@ -257,7 +257,7 @@ proptest! {
     }
 
     #[test]
-    fn no_two_services_have_one_address_unless_they_share_and_each_address_is_claimed_for_its_services(
+    fn addresses_are_leased_and_unique_unless_shared(
         mut state in cluster_state(), settings in settings()
     ) {
         let allocations = plan(&state, &settings).allocations;
@@ -266,7 +266,7 @@ proptest! {
         let mut seen = BTreeMap::<IpAddr, Vec<(&ObjectName, &Service)>>::new();
         for (name, service) in &ours {
             for ip in service.ingress.iter().map(|ingress| ingress.ip) {
-                // A Service that is being deleted is not written, and may show an address that nobody assigned.
+                // A terminating Service's status is not updated, so it may list an unassigned address.
                 if service.deleting && allocations.get(&ip).is_none_or(|of| !of.contains(name)) {
                     continue;
                 }
@@ -279,7 +279,7 @@ proptest! {
     }
 
     #[test]
-    fn what_a_service_gets_is_in_a_pool_not_forbidden_and_what_it_asked_for(
+    fn assigned_address_is_in_pool_allowed_and_matches_request(
         mut state in cluster_state(), settings in settings()
     ) {
         let before = state.clone();
@@ -307,7 +307,7 @@ proptest! {
     }
 
     #[test]
-    fn a_restart_between_any_two_writes_changes_nothing(
+    fn restart_between_any_two_writes_gives_same_result(
         state in cluster_state(), settings in settings(), at in any::<prop::sample::Index>()
     ) {
         let (mut through, mut restarted) = (state.clone(), state);
@@ -330,7 +330,7 @@ proptest! {
     }
 
     #[test]
-    fn which_of_the_grants_were_written_before_a_restart_changes_nothing(
+    fn restart_after_partial_grants_gives_same_result(
         (state, settings, grants) in (cluster_state(), settings()).prop_flat_map(|(state, settings)| {
             let grants = plan(&state, &settings).grants;
             let some = 0..=grants.len();
@@ -372,15 +372,15 @@ proptest! {
     }
 
     #[test]
-    fn the_same_state_has_the_same_plan(state in cluster_state(), settings in settings()) {
+    fn plan_is_deterministic(state in cluster_state(), settings in settings()) {
         prop_assert_eq!(plan(&state, &settings), plan(&state, &settings));
     }
 
     #[test]
-    fn newcomers_and_wider_pools_take_no_address_away(
+    fn adding_services_or_pools_releases_no_address(
         mut state in cluster_state(), mut newcomer in a_service(), settings in settings()
     ) {
-        // The first pool tells which addresses Services may keep.
+        // Ensure that a pool exists; without one, Services keep any address.
         state.pools.entry("pool0".to_owned()).or_insert_with(|| pool(&["10.0.0.0/28"]));
         plans(&mut state, &settings);
         let before = state.clone();
@@ -406,7 +406,7 @@ proptest! {
     }
 
     #[test]
-    fn at_any_moment_of_a_change_an_address_is_claimed_for_whoever_shows_it(
+    fn status_address_is_covered_by_lease_after_every_write(
         (before, mut state, settings) in an_edit(any::<bool>())
     ) {
         let (old, mut ours) = (ours(&before, &settings), ours(&state, &settings));
@@ -423,7 +423,7 @@ proptest! {
     }
 
     #[test]
-    fn an_edit_of_one_service_takes_no_address_from_another(
+    fn editing_service_does_not_release_addresses_of_others(
         (before, mut state, settings) in an_edit(Just(false))
     ) {
         let is_edited = |name: &ObjectName| before.services[name] != state.services[name];

@@ -158,7 +158,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_set_of_ranges_holds_what_its_ranges_hold(a in pairs(), b in pairs()) {
+        fn range_set_matches_naive_model(a in pairs(), b in pairs()) {
             let (set, holes): (Ranges, Ranges) = (a.iter().copied().collect(), b.iter().copied().collect());
             let left = set.without(&holes);
             for n in 0..80 {
@@ -171,7 +171,7 @@ mod tests {
         }
 
         #[test]
-        fn an_overlay_knows_every_set_that_holds_a_number(sets in vec(pairs(), 0..5)) {
+        fn overlay_returns_every_set_containing_number(sets in vec(pairs(), 0..5)) {
             let ranges: Vec<Ranges> = sets.iter().map(|set| set.iter().copied().collect()).collect();
             let overlay = Overlay::new(ranges.iter());
             for n in 0..80 {
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn the_whole_of_ipv6_neither_overflows_nor_is_lost() {
+    fn full_ipv6_range_does_not_overflow() {
         let all: Ranges = [(0, u128::MAX)].into_iter().collect();
         assert_eq!(all.count(), u128::MAX);
         assert!(all.contains(u128::MAX) && Overlay::new([&all].into_iter()).at(u128::MAX) == [0]);

@@ -1,4 +1,4 @@
-//! Why a Service does not get an address: the reason and message of its condition. The message says what to do.
+//! Allocation failures: the reason and message for a Service's condition. Each message includes the fix.
 
 use std::net::IpAddr;
 
@@ -22,7 +22,7 @@ pub(super) struct Refusal {
     /// The condition's reason.
     pub(super) reason: StatusReason,
     pub(super) message: String,
-    /// When it may end by itself, in Unix seconds.
+    /// When the failure may clear on its own, in Unix seconds.
     pub(super) until: Option<i64>,
 }
 
@@ -34,30 +34,30 @@ impl Refusal {
     pub(super) fn no_pool() -> Self {
         Self::new(
             StatusReason::NoPool,
-            "there is no LoadBalancerIPPool: create one whose blocks hold the addresses to give".to_owned(),
+            "no LoadBalancerIPPool exists; create one with the addresses to allocate".to_owned(),
         )
     }
 
     pub(super) fn no_pool_selects() -> Self {
         Self::new(
             StatusReason::PoolSelectorMismatch,
-            "no LoadBalancerIPPool selects this Service: change a pool's serviceSelector or this Service's labels"
+            "no LoadBalancerIPPool selects this Service; change a pool's serviceSelector or this Service's labels"
                 .to_owned(),
         )
     }
 
     pub(super) fn none_in(pools: &[&str], family: Family) -> Self {
-        let holds = pools_with_verb(pools, "holds", "hold");
-        Self::new(StatusReason::NoPool, format!("{holds} no {family} address: add a block with {family} addresses"))
+        let holds = pools_with_verb(pools, "contains", "contain");
+        Self::new(StatusReason::NoPool, format!("{holds} no {family} addresses; add an {family} block"))
     }
 
-    /// The pool's IPv6 blocks are suffixes.
+    /// The pool has IPv6 suffixes, but no prefix has been advertised yet.
     pub(super) fn no_prefix(pool: &str) -> Self {
         Self::new(
             StatusReason::NoAdvertisedPrefix,
             format!(
-                "pool {pool} has suffixes for the IPv6 prefix that the LAN's router advertises, and no node has heard one yet: \
-                 check the router's advertisements, or give the pool whole addresses"
+                "pool {pool} needs an IPv6 prefix, but no node has received one in a router advertisement; check \
+                 the router, or use full addresses in the pool"
             ),
         )
     }
@@ -66,9 +66,9 @@ impl Refusal {
         Self::new(
             StatusReason::NoAutoAssign,
             format!(
-                "{} addresses on request only (autoAssign: false): name the pool in annotation announcer.dev/pool, or \
-                 an address in announcer.dev/ips",
-                pools_with_verb(pools, "gives", "give")
+                "{} autoAssign: false; request the pool with the announcer.dev/pool annotation, or an address \
+                 with announcer.dev/ips",
+                pools_with_verb(pools, "has", "have")
             ),
         )
     }
@@ -77,7 +77,7 @@ impl Refusal {
         let have = pools_with_verb(pools, "has", "have");
         Self::new(
             StatusReason::OutOfIPs,
-            format!("{have} no free {family} address: add a block, or delete a Service that has one"),
+            format!("{have} no free {family} addresses; add a block, or delete an unused Service"),
         )
     }
 
@@ -85,44 +85,46 @@ impl Refusal {
     pub(super) fn too_many(ip: IpAddr, pool: &str, max: usize) -> Self {
         let family = Family::of(ip);
         let message = format!(
-            "{ip} would be one too many, as a Service gets {max} {family} of pool {pool}: raise its maxAddressesPerService, or \
-             ask for fewer"
+            "cannot assign {ip}: pool {pool} allows at most {max} {family} address(es) per Service; raise \
+             maxAddressesPerService, or request fewer addresses"
         );
         Self::new(StatusReason::TooManyAddresses, message)
     }
 
-    /// Another host on the LAN has `ip`. Condition AddressConflict has the details.
+    /// Another host on the LAN uses `ip`. The `AddressConflict` condition has the details.
     pub(super) fn in_use(ip: IpAddr) -> Self {
         Self::new(
             StatusReason::AddressInUse,
             format!(
-                "{ip} is not given, as another host on the LAN has it: free it there, or ask for another; where a router answers \
-                 for every address, set --conflict-detection no"
+                "cannot assign {ip}: another host on the LAN uses it; remove it from that host or request a \
+                 different address (if a router uses proxy ARP for all addresses, set --conflict-detection no)"
             ),
         )
     }
 
-    /// The Service that had `ip` may come back.
+    /// `ip` is in cooldown, reserved for its previous Service.
     pub(super) fn kept(ip: IpAddr, until: i64) -> Self {
-        let message =
-            format!("{ip} is kept until {} for a Service that had it: wait, or ask for another", clock(until));
-        Self { until: Some(until), ..Self::new(StatusReason::AddressKept, message) }
+        let message = format!(
+            "{ip} is reserved for its previous Service until {}; wait, or request a different address",
+            clock(until)
+        );
+        Self { until: Some(until), ..Self::new(StatusReason::AddressInCooldown, message) }
     }
 
-    /// So are all addresses of these pools that are free.
+    /// All free addresses of these pools are in cooldown.
     pub(super) fn all_kept(pools: &[&str], family: Family, until: i64) -> Self {
         let have = pools_with_verb(pools, "has", "have");
         let message = format!(
-            "{have} no free {family} address but those kept for Services that had them, the first until {}: wait, or add a \
-             block",
+            "{have} no free {family} addresses; released addresses are reserved for their previous Services until \
+             at least {}; wait, or add a block",
             clock(until)
         );
-        Self { until: Some(until), ..Self::new(StatusReason::AddressKept, message) }
+        Self { until: Some(until), ..Self::new(StatusReason::AddressInCooldown, message) }
     }
 
     /// All suitable pools are closed. `why` is the message of the first one.
     pub(super) fn closed(reason: StatusReason, pool: &str, why: &str) -> Self {
-        Self::new(reason, format!("pool {pool} gives no new address: {why}"))
+        Self::new(reason, format!("pool {pool} cannot allocate new addresses: {why}"))
     }
 
     /// An annotation or field has an invalid value. [`Self::at`] puts the value in front of `message`.
@@ -130,59 +132,64 @@ impl Refusal {
         Self::new(StatusReason::MalformedRequest, message.to_owned())
     }
 
-    /// The DHCP server has not given an address yet.
+    /// The DHCP server has not leased an address yet.
     pub(super) fn awaits_dhcp(problem: Option<&str>) -> Self {
-        let asked = "the DHCP server is asked for an address";
+        let asked = "waiting for a DHCP lease";
         problem.map_or_else(
-            || Self::new(StatusReason::AwaitsDHCP, asked.to_owned()),
+            || Self::new(StatusReason::WaitingForDHCP, asked.to_owned()),
             |why| Self::new(StatusReason::NoDHCPLease, why.to_owned()),
         )
     }
 
-    /// The Service keeps its address until the lease ends.
+    /// Renewal of the DHCP lease failed. The Service keeps its address until the lease expires.
     pub(super) fn dhcp_problem(problem: &str) -> Self {
-        Self::new(StatusReason::DHCPLeaseEnds, problem.to_owned())
+        Self::new(StatusReason::DHCPRenewalFailed, problem.to_owned())
     }
 
     pub(super) fn one_by_dhcp() -> Self {
         Self::new(
             StatusReason::TooManyAddresses,
-            "a Service gets one address from a DHCP server: ask for one, or for others of a pool with blocks"
+            "a Service can have only one DHCP address; request a single address, or request the others from a \
+             static pool"
                 .to_owned(),
         )
     }
 
-    /// A DHCP server gave an address that a pool's blocks hold.
+    /// A DHCP server leased an address that is also in a static pool.
     pub(super) fn of_other_pool(ip: IpAddr, pool: &str) -> Self {
         Self::new(
             StatusReason::PoolConflict,
-            format!("the DHCP server gave {ip}, which pool {pool} has as well: take the range out of one of them"),
+            format!(
+                "the DHCP server leased {ip}, which is also in pool {pool}; remove the overlap from the pool or \
+                 the server's range"
+            ),
         )
     }
 
     pub(super) fn leased_to_another(ip: IpAddr) -> Self {
         Self::new(
             StatusReason::AlreadyAllocated,
-            format!("the DHCP server has given {ip} to another Service: ask for another"),
+            format!("{ip} is leased over DHCP to another Service; request a different address"),
         )
     }
 
     pub(super) fn no_dhcp_pool() -> Self {
         Self::new(
             StatusReason::NoPool,
-            "this Service asks for an address by DHCP, and no LoadBalancerIPPool for it has one: create a pool with spec.dhcp"
+            "this Service requests a DHCP address, but no DHCP pool is available to it; create a \
+             LoadBalancerIPPool with spec.dhcp"
                 .to_owned(),
         )
     }
 
-    /// The Service asks for any IPv6 address by DHCP, as kube-vip supports it.
+    /// The Service requests a DHCPv6 address, using kube-vip's `::` convention.
     pub(super) fn dhcp(ip: IpAddr) -> Self {
         let family = Family::of(ip);
         Self::new(
             StatusReason::DHCPNotSupported,
             format!(
-                "asks for an {family} address by DHCP, which announcer does not support: remove it to get any address \
-                 of a pool, or ask for a certain one"
+                "requests an {family} address over DHCP, which is not supported; remove it to allocate from a \
+                 pool, or request a specific address"
             ),
         )
     }
@@ -193,13 +200,11 @@ impl Refusal {
         Self { message: format!("{source}: {short:?} {}", self.message), ..self }
     }
 
-    /// Two sources ask for different things.
+    /// Two annotations or fields make conflicting requests.
     pub(super) fn disagreement([one, other]: [&str; 2], [ones, others]: &[String; 2]) -> Self {
         Self::new(
-            StatusReason::RequestsDisagree,
-            format!(
-                "{one} asks for {ones}, and {other} for {others}: remove one of them, or have both ask for the same"
-            ),
+            StatusReason::ConflictingRequests,
+            format!("{one} requests {ones}, but {other} requests {others}; remove one of them, or make them match"),
         )
     }
 
@@ -208,19 +213,19 @@ impl Refusal {
         Self::new(
             StatusReason::PoolNotFound,
             format!(
-                "there is no LoadBalancerIPPool {}, which this Service names: create it, or name another",
+                "the requested LoadBalancerIPPool {} does not exist; create it, or request a different pool",
                 list(named)
             ),
         )
     }
 
-    /// The Service asks for an address that is in none of the pools that it names.
+    /// The requested address is not in any of the requested pools.
     pub(super) fn not_of_named_pool(ip: IpAddr, pool: &str, named: &[&str]) -> Self {
         Self::new(
             StatusReason::OutsideNamedPool,
             format!(
-                "{ip} is in pool {pool}, but this Service names pool {}: ask for an address of that, or name pool \
-                 {pool}",
+                "{ip} is in pool {pool}, but this Service requests pool {}; request an address from that pool, or \
+                 request pool {pool}",
                 list(named)
             ),
         )
@@ -231,7 +236,7 @@ impl Refusal {
         Self::new(
             StatusReason::PoolSelectorMismatch,
             format!(
-                "{} this Service, which names it: change the pool's serviceSelector or this Service's labels",
+                "requested {} this Service; change the pool's serviceSelector or this Service's labels",
                 pools_with_verb(named, "does not select", "do not select")
             ),
         )
@@ -243,8 +248,8 @@ impl Refusal {
         Self::new(
             StatusReason::FamilyMismatch,
             format!(
-                "{ip} is {family}, which this Service does not use: add {family} to spec.ipFamilies, or ask for an \
-                 address of the other family"
+                "{ip} is an {family} address, but spec.ipFamilies does not include {family}; add it, or request \
+                 an address of the other family"
             ),
         )
     }
@@ -254,8 +259,8 @@ impl Refusal {
         Self::new(
             StatusReason::FamilyMismatch,
             format!(
-                "this Service requires both families (spec.ipFamilyPolicy) but asks for no {family} address: ask for \
-                 one as well"
+                "spec.ipFamilyPolicy is RequireDualStack, but no {family} address is requested; add one to the \
+                 request"
             ),
         )
     }
@@ -263,14 +268,17 @@ impl Refusal {
     pub(super) fn forbidden(ip: IpAddr, holder: &str) -> Self {
         Self::new(
             StatusReason::ForbiddenAddress,
-            format!("{ip} is {holder} and is never given to a Service: ask for another"),
+            format!("{ip} is {holder} and cannot be assigned to a Service; request a different address"),
         )
     }
 
     pub(super) fn outside_pools(ip: IpAddr) -> Self {
         Self::new(
             StatusReason::OutsidePools,
-            format!("{ip} is in no LoadBalancerIPPool: ask for an address of a pool, or add a block that holds it"),
+            format!(
+                "{ip} is not in any LoadBalancerIPPool; request an address from a pool, or add a block that \
+                 contains it"
+            ),
         )
     }
 
@@ -278,63 +286,68 @@ impl Refusal {
         Self::new(
             StatusReason::PoolSelectorMismatch,
             format!(
-                "{ip} is in pool {pool}, which does not select this Service: ask for another address, or change the \
-                 pool's serviceSelector or this Service's labels"
+                "{ip} is in pool {pool}, which does not select this Service; request a different address, or \
+                 change the pool's serviceSelector or this Service's labels"
             ),
         )
     }
 
     pub(super) fn closed_for(ip: IpAddr, reason: StatusReason, pool: &str, why: &str) -> Self {
-        Self::new(reason, format!("{ip} is in pool {pool}, which gives no new address: {why}"))
+        Self::new(reason, format!("{ip} is in pool {pool}, which cannot allocate new addresses: {why}"))
     }
 
     pub(super) fn excluded_by_pool(ip: IpAddr, pool: &str) -> Self {
         Self::new(
             StatusReason::ReservedAddress,
             format!(
-                "{ip} is set aside by pool {pool} (allowFirstLastIPs: No or avoidBuggyIPs: true): ask for another \
-                 address"
+                "{ip} is excluded by pool {pool} (allowFirstLastIPs: No or avoidBuggyIPs: true); request a \
+                 different address"
             ),
         )
     }
 
-    /// Service `by` has `ip` and cannot share it with Service `own`, whose owner may not know the names in other namespaces.
+    /// Service `by` has `ip` and cannot share it with Service `own`. The message does not reveal names from other
+    /// namespaces.
     pub(super) fn taken(ip: IpAddr, by: &ObjectName, own: &ObjectName, conflict: &SharingConflict) -> Self {
         let name = |service: &ObjectName| {
             let is_known = service.namespace == own.namespace;
-            if is_known { format!("Service {service}") } else { "a Service of another namespace".to_owned() }
+            if is_known { format!("Service {service}") } else { "a Service in another namespace".to_owned() }
         };
         let by = name(by);
         match conflict {
             SharingConflict::NotShared => Self::new(
                 StatusReason::AlreadyAllocated,
                 format!(
-                    "{ip} is in use by {by}: ask for another, free it there, or give both the same \
-                     announcer.dev/sharing-key"
+                    "{ip} is in use by {by}; request a different address, release it from that Service, or give \
+                     both the same announcer.dev/sharing-key"
                 ),
             ),
             SharingConflict::NotServed => Self::new(
                 StatusReason::AlreadyAllocated,
                 format!(
-                    "{ip} is in the status of {by}, which announcer does not serve: request another IP, or free it there"
+                    "{ip} is in the status of {by}, which announcer does not manage; request a different address, \
+                     or release it from that Service"
                 ),
             ),
             SharingConflict::Namespace(unwilling) => Self::new(
                 StatusReason::SharingNotPermitted,
                 format!(
-                    "{ip} is in use by {by}: for both to have it, announcer.dev/sharing-cross-namespace of {} must name the \
-                     other's namespace",
+                    "{ip} is in use by {by}; to share it, announcer.dev/sharing-cross-namespace on {} must list \
+                     the other Service's namespace",
                     name(unwilling)
                 ),
             ),
             SharingConflict::Port(port, protocol) => Self::new(
                 StatusReason::PortInUse,
-                format!("{ip} port {port}/{protocol} is in use by {by}: use another port or ask for another address"),
+                format!(
+                    "{ip} port {port}/{protocol} is in use by {by}; use a different port or request a different \
+                     address"
+                ),
             ),
             SharingConflict::TooMany => Self::new(
-                StatusReason::TooManyShare,
+                StatusReason::SharingLimitReached,
                 format!(
-                    "{ip} is in use by {MAX_SERVICES} Services, the most that can share an address: ask for another"
+                    "{ip} is already shared by the maximum of {MAX_SERVICES} Services; request a different address"
                 ),
             ),
         }
@@ -348,14 +361,14 @@ impl Refusal {
     }
 }
 
-/// Joins names for a message. Leaves out all but the first few, and the end of what is longer than a name can be.
+/// Joins names for a message, truncating the list and any overlong name.
 pub(super) fn list(names: &[&str]) -> String {
     let short = |name: &&str| name.chars().take(MAX_NAME_CHARS).collect::<String>();
     let shown = names.iter().take(MAX_NAMES).map(short).collect::<Vec<_>>().join(", ");
     if names.len() > MAX_NAMES { format!("{shown} and {} more", names.len() - MAX_NAMES) } else { shown }
 }
 
-/// "pool a has", "pools a, b have".
+/// Formats pool names with a matching verb: "pool a has", "pools a, b have".
 fn pools_with_verb(pools: &[&str], singular: &str, plural: &str) -> String {
     match pools {
         [pool] => format!("pool {pool} {singular}"),
@@ -363,8 +376,8 @@ fn pools_with_verb(pools: &[&str], singular: &str, plural: &str) -> String {
     }
 }
 
-/// Makes a message fit for an Event and for a terminal: at most 1024 bytes, an Event's limit, and no control characters, which an
-/// annotation may have.
+/// Sanitizes a message for Events and terminals: truncates it to 1024 bytes (the Event limit) and replaces control
+/// characters, which may come from annotations.
 pub(super) fn cut(mut message: String) -> String {
     const MAX_BYTES: usize = 1024;
     if message.contains(char::is_control) {
@@ -386,7 +399,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn long_messages_and_long_lists_are_cut() {
+    fn long_messages_and_lists_are_truncated() {
         let cut_one = cut("ü".repeat(600));
         assert!(cut_one.len() <= 1024 && cut_one.ends_with('…'));
         assert_eq!(cut("a\u{1b}[2J\nb".to_owned()), "a\u{fffd}[2J\u{fffd}b");
@@ -394,11 +407,11 @@ mod tests {
     }
 
     #[test]
-    fn several_refusals_are_one_with_the_first_reason_and_all_messages() {
+    fn merged_refusals_keep_first_reason_and_all_messages() {
         let ip = "10.0.0.1".parse().unwrap();
         let all = Refusal::all(&[Refusal::outside_pools(ip), Refusal::no_pool()]).unwrap();
         assert_eq!(all.reason, StatusReason::OutsidePools);
-        assert!(all.message.contains("10.0.0.1 is in no") && all.message.contains("there is no LoadBalancerIPPool"));
+        assert!(all.message.contains("10.0.0.1") && all.message.contains("no LoadBalancerIPPool exists"));
         assert_eq!(Refusal::all(&[]), None);
     }
 }

@@ -1,4 +1,4 @@
-//! What a Service asks for.
+//! Parses the addresses and pools that a Service requests.
 
 use std::{collections::BTreeSet, fmt::Display, net::IpAddr};
 
@@ -12,7 +12,7 @@ use crate::{
     state::{Family, FamilyPolicy, Service},
 };
 
-/// A Service that asks for more addresses or pools than this is a mistake, and its condition would be unreadable.
+/// Maximum number of addresses or pools in a request. More is a mistake, and would make the condition unreadable.
 const MAX_ITEMS: usize = 32;
 
 /// The annotations that ask for addresses, by project: announcer, Cilium, MetalLB, kube-vip.
@@ -22,9 +22,9 @@ const ADDRESS_ANNOTATIONS: [&[&str]; 4] = [
     &[names::IPS_ANNOTATION_METALLB, names::IPS_ANNOTATION_METALLB_OLD],
     &[names::IPS_ANNOTATION_KUBE_VIP],
 ];
-/// With the annotations of this many projects, the first ones of [`ADDRESS_ANNOTATIONS`], `spec.loadBalancerIP` asks
-/// for one more address. That is Cilium's rule. MetalLB refuses the field next to its annotation, and kube-vip ignores
-/// it, so with theirs the field must not ask for another address.
+/// Number of leading entries in [`ADDRESS_ANNOTATIONS`] for which `spec.loadBalancerIP` adds an address, as in Cilium.
+/// MetalLB rejects the field alongside its annotation and kube-vip ignores it, so with their annotations the field must
+/// not request a different address.
 const PROJECTS_WITH_FIELD: usize = 2;
 const FIELD: &str = "spec.loadBalancerIP";
 
@@ -35,13 +35,13 @@ const POOL_ANNOTATIONS: [&[&str]; 2] =
 /// The addresses and pools that a Service asks for.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Request {
-    /// In the order of the annotations, without duplicates. Empty: any address will do.
+    /// Requested addresses in annotation order, without duplicates. Empty means any address.
     pub(super) addresses: Vec<IpAddr>,
     /// The preferred pool first. Empty: any pool with `autoAssign`.
     pub(super) pools: Vec<String>,
     /// An IPv4 address from a DHCP server: kube-vip's `0.0.0.0`.
     pub(super) by_dhcp: bool,
-    /// Why the request is unreadable or contradicts itself. The Service then keeps its addresses and gets no new ones.
+    /// Why the request is malformed or contradictory. The Service then keeps its addresses and gets no new ones.
     pub(super) errors: Vec<Refusal>,
 }
 
@@ -55,14 +55,14 @@ struct RequestedItems<T> {
 }
 
 impl Request {
-    /// Reads the Service's annotations and `spec.loadBalancerIP`. Several annotations of one project add up. Those of
-    /// different projects must ask for the same.
+    /// Parses the Service's annotations and `spec.loadBalancerIP`. Annotations of the same project are merged; those of
+    /// different projects must agree.
     pub(super) fn of(service: &Service) -> Self {
         let mut errors = Vec::new();
         let address = |text: &str| match text.parse::<IpAddr>().map(|ip| ip.to_canonical()) {
             Ok(ip) if ip.is_unspecified() && ip.is_ipv6() => Err(Refusal::dhcp(ip)),
             Ok(ip) => Ok(ip),
-            Err(_) => Err(Refusal::malformed("is not an IP address: write addresses separated by commas")),
+            Err(_) => Err(Refusal::malformed("is not an IP address; use a comma-separated list of addresses")),
         };
         let addresses = requested_items(service, &ADDRESS_ANNOTATIONS, address, &mut errors);
         let field = read([(FIELD, service.load_balancer_ip.as_ref())], address, &mut errors);
@@ -82,7 +82,8 @@ impl Request {
         request
     }
 
-    /// With addresses in place of suffixes such as `::1:10`. The Service may keep those under earlier prefixes.
+    /// Expands suffixes such as `::1:10` to full addresses, including those the Service still has under earlier
+    /// prefixes.
     pub(super) fn resolved(mut self, pools: &Pools<'_>, service: &Service) -> Self {
         if self.addresses.iter().any(|ip| suffix(*ip).is_some()) {
             let kept = |asked: IpAddr| {
@@ -130,7 +131,8 @@ fn read<'a, T: PartialEq>(
         let parts = text.map(String::as_str).unwrap_or_default().split(',').map(str::trim);
         for part in parts.filter(|part| !part.is_empty()) {
             if items.len() >= MAX_ITEMS || errors.len() >= MAX_ITEMS {
-                errors.push(Refusal::malformed("is one item too many: ask for fewer").at(source, part));
+                errors
+                    .push(Refusal::malformed("exceeds the maximum number of items; shorten the list").at(source, part));
                 return items;
             }
             match parse(part) {
@@ -189,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn each_projects_annotations_are_understood_and_add_up() {
+    fn parses_and_merges_annotations_of_each_project() {
         for (annotations, expected) in [
             (&[("announcer.dev/ips", "10.0.0.1, 10.0.0.2,")][..], "10.0.0.1 10.0.0.2"),
             (&[("io.cilium/lb-ipam-ips", "fd00::1"), ("lbipam.cilium.io/ips", "10.0.0.1")], "10.0.0.1 fd00::1"),
@@ -210,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn the_field_adds_to_ciliums_annotation_and_must_agree_with_metallbs_and_kube_vips() {
+    fn load_balancer_ip_extends_cilium_annotation_but_must_match_others() {
         let with = |key: &str, field: &str| asked(&[(key, "10.0.0.1,fd00::1")], Some(field));
         assert_eq!(asked(&[], Some("10.0.0.9")).as_deref(), Ok("10.0.0.9"));
         assert_eq!(asked(&[], Some("")).as_deref(), Ok(""));
@@ -220,28 +222,28 @@ mod tests {
         for key in ["metallb.io/loadBalancerIPs", "kube-vip.io/loadbalancerIPs"] {
             assert_eq!(with(key, "10.0.0.1").as_deref(), Ok("10.0.0.1 fd00::1"));
             let (reason, message) = with(key, "10.0.0.9").unwrap_err();
-            assert_eq!(reason, "RequestsDisagree");
+            assert_eq!(reason, "ConflictingRequests");
             assert!(message.contains(key) && message.contains("spec.loadBalancerIP"), "{message}");
         }
     }
 
     #[test]
-    fn two_projects_annotations_that_disagree_are_both_named() {
+    fn conflicting_annotations_are_both_named_in_error() {
         for [one, other] in [
             ["announcer.dev/ips", "lbipam.cilium.io/ips"],
             ["lbipam.cilium.io/ips", "metallb.universe.tf/loadBalancerIPs"],
             ["metallb.io/loadBalancerIPs", "kube-vip.io/loadbalancerIPs"],
         ] {
             let (reason, message) = asked(&[(one, "10.0.0.1"), (other, "10.0.0.1,10.0.0.2")], None).unwrap_err();
-            assert_eq!(reason, "RequestsDisagree");
+            assert_eq!(reason, "ConflictingRequests");
             assert!(message.contains(one) && message.contains(other), "{message}");
         }
         let pools = request(&[("announcer.dev/pool", "a"), ("metallb.io/address-pool", "b")], None);
-        assert_eq!(pools.errors[0].reason.name(), "RequestsDisagree");
+        assert_eq!(pools.errors[0].reason.name(), "ConflictingRequests");
     }
 
     #[test]
-    fn an_ipv4_address_may_be_asked_for_by_dhcp_and_an_ipv6_one_may_not() {
+    fn dhcp_request_is_supported_for_ipv4_only() {
         let annotation = "kube-vip.io/loadbalancerIPs";
         assert_eq!(asked(&[(annotation, "::")], None).unwrap_err().0, "DHCPNotSupported");
         for request in [request(&[(annotation, "0.0.0.0")], None), request(&[], Some("0.0.0.0"))] {
@@ -250,14 +252,14 @@ mod tests {
     }
 
     #[test]
-    fn pools_are_named_in_the_order_of_preference() {
+    fn requested_pools_keep_preference_order() {
         assert_eq!(request(&[("announcer.dev/pool", "fast, slow,fast")], None).pools, ["fast", "slow"]);
         let both = [("metallb.universe.tf/address-pool", "old"), ("metallb.io/address-pool", "new")];
         assert_eq!(request(&both, None).pools, ["new", "old"]);
     }
 
     #[test]
-    fn a_service_of_a_single_stack_has_its_first_family_and_others_have_theirs_in_their_order() {
+    fn families_follow_ip_family_policy_and_spec_order() {
         let of = |given: &[Family], family_policy| {
             families(&Service { families: given.to_vec(), family_policy, ..Service::default() })
         };
@@ -269,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_address_is_named_with_its_source() {
+    fn invalid_address_error_names_its_annotation() {
         let errors = request(&[("lbipam.cilium.io/ips", "10.0.0.300,10.0.0.1")], None).errors;
         assert_eq!(errors.len(), 1);
         let message = &errors[0].message;
@@ -277,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn an_endless_list_is_an_error_and_is_not_carried_along() {
+    fn oversized_list_is_rejected_and_truncated() {
         let text = (0..60_000u32).map(|n| std::net::Ipv4Addr::from_bits(n + 1).to_string()).collect::<Vec<_>>();
         let long = request(&[("announcer.dev/ips", &text.join(","))], None);
         assert!(long.addresses.len() <= MAX_ITEMS && long.errors.len() == 1, "{:?}", long.errors);

@@ -8,7 +8,7 @@ use super::{
 use crate::state::{Pool, Service};
 
 #[test]
-fn a_service_gets_what_all_annotations_of_one_project_ask_for() {
+fn service_gets_addresses_from_all_annotations_of_one_project() {
     let mut state = state([("lan", pool(&["10.0.0.0/24"]))]);
     let mut several = service();
     several.annotations.insert("lbipam.cilium.io/ips".into(), "10.0.0.51".into());
@@ -20,7 +20,7 @@ fn a_service_gets_what_all_annotations_of_one_project_ask_for() {
 }
 
 #[test]
-fn a_service_gets_an_address_of_the_pools_that_it_names_and_follows_when_it_names_others() {
+fn allocation_follows_pool_annotation_and_its_changes() {
     let closed = Pool { auto_assign: false, ..pool(&["10.1.0.0/31"]) };
     let mut state = state([("lan", pool(&["10.0.0.0/24"])), ("dmz", closed), ("vpn", pool(&["10.2.0.0/24"]))]);
     for (i, (text, pools)) in [("a", "dmz"), ("b", "dmz,vpn"), ("c", "dmz, vpn"), ("d", "vpn")].into_iter().enumerate()
@@ -41,7 +41,7 @@ fn a_service_gets_an_address_of_the_pools_that_it_names_and_follows_when_it_name
 }
 
 #[test]
-fn a_pool_that_is_named_and_cannot_give_is_not_replaced_by_another() {
+fn unavailable_requested_pool_has_no_fallback() {
     let mut state = state([
         ("lan", pool(&["10.0.0.0/24"])),
         ("off", Pool { disabled: true, ..pool(&["10.1.0.0/24"]) }),
@@ -77,7 +77,7 @@ fn refusal(state: &ClusterState, ips: &str) -> (String, String) {
 }
 
 #[test]
-fn each_request_that_fails_has_its_own_reason_and_is_not_replaced() {
+fn failed_address_request_has_specific_reason_and_no_fallback() {
     let mut state = state([
         ("lan", pool(&["10.0.0.0/24", "192.0.2.1-192.0.2.5"])),
         ("off", Pool { disabled: true, ..pool(&["10.1.0.0/24"]) }),
@@ -90,7 +90,7 @@ fn each_request_that_fails_has_its_own_reason_and_is_not_replaced() {
     state.own_addresses.insert(ip("10.0.0.253"));
     state.api_endpoints.insert(ip("10.0.0.252"));
     for (ips, reason, part) in [
-        ("10.9.0.1", "OutsidePools", "in no LoadBalancerIPPool"),
+        ("10.9.0.1", "OutsidePools", "LoadBalancerIPPool"),
         ("10.1.0.1", "PoolDisabled", "pool off"),
         ("10.2.0.1", "PoolSelectorMismatch", "pool picky"),
         ("10.0.1.1", "PoolConflict", "pool lan"),
@@ -109,7 +109,7 @@ fn each_request_that_fails_has_its_own_reason_and_is_not_replaced() {
 }
 
 #[test]
-fn a_service_that_asks_for_nothing_is_told_why_no_pool_gives() {
+fn failed_automatic_allocation_reports_specific_reason() {
     let with = |pools: Vec<(&str, Pool)>| {
         let mut state = state(pools);
         state.services.insert(name("web"), service());
@@ -126,18 +126,18 @@ fn a_service_that_asks_for_nothing_is_told_why_no_pool_gives() {
 }
 
 #[test]
-fn one_of_several_requested_addresses_is_given_while_the_other_is_refused() {
+fn request_for_several_addresses_can_be_partly_satisfied() {
     let mut state = state([("lan", pool(&["10.0.0.0/24"]))]);
     state.services.insert(name("web"), asking("10.0.0.5,10.9.0.5"));
     settle(&mut state);
     assert_eq!(shown(&state, "web"), ["10.0.0.5"]);
     let (reason, message) = condition(&state, "web");
     assert_eq!(reason, "OutsidePools");
-    assert!(message.starts_with("10.0.0.5 assigned, but 10.9.0.5 is in no"), "{message}");
+    assert!(message.starts_with("10.0.0.5 assigned, but 10.9.0.5"), "{message}");
 }
 
 #[test]
-fn two_services_that_swap_their_requests_swap_their_addresses() {
+fn two_services_can_swap_requested_addresses() {
     let mut state = state([("lan", pool(&["10.0.0.0/24"]))]);
     state.services.insert(name("a"), asking("10.0.0.1"));
     state.services.insert(name("b"), asking("10.0.0.2"));
@@ -152,7 +152,7 @@ fn two_services_that_swap_their_requests_swap_their_addresses() {
 }
 
 #[test]
-fn a_request_that_cannot_be_read_takes_nothing_away() {
+fn malformed_request_keeps_existing_address() {
     let mut state = state([("lan", pool(&["10.0.0.0/24"]))]);
     state.services.insert(name("web"), asking("10.0.0.5"));
     settle(&mut state);

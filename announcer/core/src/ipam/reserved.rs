@@ -13,7 +13,7 @@ use crate::state::{ClusterState, Moment};
 #[derive(Debug)]
 pub(super) struct ReservedAddresses<'s> {
     holders: HashMap<IpAddr, Holder>,
-    /// A node had them until a moment ago. They may roam, as that of a control plane does.
+    /// Addresses that a node had recently. They may be floating addresses, such as a control plane VIP.
     recent: &'s BTreeMap<IpAddr, Moment>,
 }
 
@@ -21,7 +21,8 @@ pub(super) struct ReservedAddresses<'s> {
 struct Holder {
     /// For messages: "an address of Node n1".
     description: String,
-    /// Whether a Service must give the address up. What is on a link may have been put there by hand, for a trial.
+    /// Whether a Service that has the address must release it. False for interface addresses, which may have been added
+    /// by hand for testing.
     revokes: bool,
     /// See [`ReservedAddresses::on_link`].
     is_on_link: bool,
@@ -46,15 +47,17 @@ impl<'s> ReservedAddresses<'s> {
         }
         for (name, heartbeat) in &state.heartbeats {
             for link in &heartbeat.report.links {
-                let address = || format!("an address of link {} of Node {name}", link.name);
+                let address = || format!("an address of interface {} on Node {name}", link.name);
                 link.addresses.iter().for_each(|net| add(net.addr(), &address, false));
                 let anycast_address =
-                    || format!("the anycast address of the routers on link {} of Node {name}", link.name);
+                    || format!("the Subnet-Router anycast address of interface {} on Node {name}", link.name);
                 link.addresses.iter().filter_map(anycast).for_each(|ip| add(ip, &anycast_address, true));
             }
             for link in &heartbeat.report.links {
                 for net in link.addresses.iter().filter(|net| net.addr().is_ipv4() && net.prefix_len() < 31) {
-                    let of = |what: &str| format!("the {what} address of the LAN at link {} of Node {name}", link.name);
+                    let of = |what: &str| {
+                        format!("the {what} address of the subnet of interface {} on Node {name}", link.name)
+                    };
                     add(net.network(), &|| of("network"), false);
                     add(net.broadcast(), &|| of("broadcast"), false);
                 }
@@ -77,23 +80,24 @@ impl<'s> ReservedAddresses<'s> {
         Self { holders, recent: &state.recent_node_addresses }
     }
 
-    /// What has `ip`, so that it is not assigned to a Service.
+    /// Describes what reserves `ip`, if it must not be newly assigned to a Service.
     pub(super) fn holder(&self, ip: IpAddr) -> Option<&str> {
         self.holders.get(&ip).map(|holder| holder.description.as_str())
     }
 
-    /// The node's link that has `ip` as its own, with a prefix length; None: no link, or it is there as a VIP (/32, /128).
+    /// Describes the node interface on which `ip` is configured with a subnet prefix. Returns `None` if there is none,
+    /// or if `ip` is only configured as a /32 or /128.
     pub(super) fn on_link(&self, ip: IpAddr) -> Option<&str> {
         self.holders.get(&ip).filter(|holder| holder.is_on_link).map(|holder| holder.description.as_str())
     }
 
-    /// Whether a node had `ip` lately, so that only a Service that asks for it gets it.
+    /// Whether a node had `ip` recently. Such an address is assigned only on request.
     pub(super) fn is_recent(&self, ip: IpAddr) -> bool {
         self.recent.contains_key(&ip)
     }
 
-    /// What has `ip`, so that a Service loses it. Addresses on links do not count: kube-proxy in IPVS mode, kube-vip and
-    /// keepalived put the VIPs themselves there, and people who look for a fault.
+    /// Describes what reserves `ip`, if a Service that has it must release it. Interface addresses do not count:
+    /// kube-proxy in IPVS mode, kube-vip, keepalived and operators who are debugging all add VIPs to interfaces.
     pub(super) fn revoked_by(&self, ip: IpAddr) -> Option<&str> {
         self.holders.get(&ip).filter(|holder| holder.revokes).map(|holder| holder.description.as_str())
     }

@@ -14,7 +14,7 @@ use crate::{
     state::{ObjectName, Protocol, Service, VipLease},
 };
 
-/// How many Services can share an address. A Lease cannot name many more.
+/// Maximum number of Services that can share an address, limited by the size of a Lease.
 pub(super) const MAX_SERVICES: usize = 500;
 
 /// The sharing settings of a Service that may share an address.
@@ -42,7 +42,7 @@ pub(super) enum SharingConflict {
 }
 
 impl Sharing {
-    /// None: the Service does not share addresses.
+    /// Parses the Service's sharing settings. Returns `None` if it has no sharing key.
     #[must_use]
     pub fn of(service: &Service) -> Option<Self> {
         let value = |key: &&str| service.annotations.get(*key).map(|text| text.trim()).filter(|text| !text.is_empty());
@@ -56,9 +56,8 @@ impl Sharing {
         })
     }
 
-    /// A short hash of these settings. The Lease stores it, to show later whether the Service has changed them. If
-    /// another version of announcer computes it differently, all Services have changed, which does as little as if none
-    /// had.
+    /// A short hash of these settings, stored in the Lease to detect later changes. If another announcer version hashes
+    /// differently, all Services appear changed, which has the same effect as none being changed.
     #[must_use]
     pub fn terms(&self) -> String {
         let digest = Sha256::digest(format!("{self:?}"));
@@ -130,7 +129,7 @@ mod tests {
     const OTHERS: &[(Protocol, u16)] = &[(Protocol::Udp, 80), (Protocol::Tcp, 443)];
 
     #[test]
-    fn services_share_by_the_same_key_whoever_named_the_annotation() {
+    fn sharing_key_matches_across_annotation_variants() {
         let keys = names::SHARING_KEY_ANNOTATIONS;
         for (one, other) in keys.iter().flat_map(|one| keys.iter().map(move |other| (one, other))) {
             assert_eq!(between(("a", &service(&[(one, "x")], HTTP)), ("a", &service(&[(other, "x")], OTHERS))), None);
@@ -142,12 +141,12 @@ mod tests {
                 Some(SharingConflict::NotShared)
             );
         }
-        // Two without a key have none in common.
+        // Two Services without a key do not share.
         assert_eq!(between(("a", &service(&[], HTTP)), ("a", &service(&[], OTHERS))), Some(SharingConflict::NotShared));
     }
 
     #[test]
-    fn one_port_of_two_protocols_is_two_ports() {
+    fn same_port_with_different_protocols_does_not_conflict() {
         let with = |ports| service(&[("announcer.dev/sharing-key", "x")], ports);
         assert_eq!(between(("a", &with(HTTP)), ("a", &with(OTHERS))), None);
         let both = with(&[(Protocol::Udp, 53), (Protocol::Tcp, 80)]);
@@ -155,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn services_of_two_namespaces_share_if_both_consent() {
+    fn cross_namespace_sharing_requires_mutual_consent() {
         for key in names::SHARING_NAMESPACES_ANNOTATIONS {
             let with =
                 |namespaces: &str, ports| service(&[("metallb.io/allow-shared-ip", "x"), (key, namespaces)], ports);
@@ -173,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn the_terms_change_with_key_consent_and_ports_and_are_short() {
+    fn sharing_hash_depends_on_key_namespaces_and_ports() {
         let terms = |annotations: &[(&str, &str)], ports| Sharing::of(&service(annotations, ports)).unwrap().terms();
         let key = ("announcer.dev/sharing-key", "x");
         let all = BTreeSet::from([

@@ -34,7 +34,7 @@ fn both(state: &ClusterState) -> [String; 2] {
 }
 
 #[test]
-fn services_with_one_key_have_one_address_whose_claim_names_them_all_until_the_last_is_gone() {
+fn shared_address_is_released_with_last_service() {
     let mut state = pair();
     assert_eq!(state.vip_leases[&ip("10.0.0.0")].services, [name("old"), name("new")].into());
     assert!(plan(&state, &SETTINGS).is_done());
@@ -48,7 +48,7 @@ fn services_with_one_key_have_one_address_whose_claim_names_them_all_until_the_l
 }
 
 #[test]
-fn services_that_are_deleted_and_made_again_one_after_another_share_their_old_address_again() {
+fn recreated_services_share_previous_address_again() {
     for order in [["old", "new"], ["new", "old"]] {
         let mut state = pair();
         let services = state.services.clone();
@@ -68,7 +68,7 @@ fn services_that_are_deleted_and_made_again_one_after_another_share_their_old_ad
 }
 
 #[test]
-fn who_joins_is_named_by_the_claim_before_its_status_shows_the_address() {
+fn joining_service_is_added_to_lease_before_status() {
     let mut state = pair();
     state.services.insert(name("late"), Service { created: 2, ..sharing(service(), "x", 22) });
     let planned = plans(&mut state, &SETTINGS);
@@ -79,7 +79,7 @@ fn who_joins_is_named_by_the_claim_before_its_status_shows_the_address() {
 }
 
 #[test]
-fn a_newcomer_whose_port_is_taken_gets_another_address_or_the_reason_why_not() {
+fn port_conflict_yields_other_address_or_failure_reason() {
     let mut state = pair();
     state.services.insert(name("auto"), Service { created: 2, ..sharing(service(), "x", 80) });
     state.services.insert(name("third"), Service { created: 3, ..sharing(service(), "x", 8080) });
@@ -99,7 +99,7 @@ fn a_newcomer_whose_port_is_taken_gets_another_address_or_the_reason_why_not() {
 }
 
 #[test]
-fn services_of_another_namespace_need_the_consent_of_both() {
+fn cross_namespace_service_joins_only_after_mutual_consent() {
     let mut state = pair();
     let other = ObjectName { namespace: "play".into(), name: "web".into() };
     let consenting = |mut service: Service, to: &str| {
@@ -110,12 +110,11 @@ fn services_of_another_namespace_need_the_consent_of_both() {
     settle(&mut state);
     let reason = &state.services[&other].conditions[0];
     assert!(
-        reason.reason == "SharingNotPermitted"
-            && reason.message.contains("sharing-cross-namespace of a Service of another"),
+        reason.reason == "SharingNotPermitted" && reason.message.contains("announcer.dev/sharing-cross-namespace"),
         "{}",
         reason.message
     );
-    assert!(!reason.message.contains("shop/old"), "its owner may not know that name");
+    assert!(!reason.message.contains("shop/old"), "must not reveal names from other namespaces");
     for text in ["old", "new"] {
         let service = state.services.get_mut(&name(text)).unwrap();
         *service = consenting(service.clone(), "play");
@@ -126,7 +125,7 @@ fn services_of_another_namespace_need_the_consent_of_both() {
 }
 
 #[test]
-fn of_services_that_cannot_share_any_more_the_one_that_changed_moves() {
+fn edited_service_moves_when_sharing_becomes_impossible() {
     for (changed, expected) in [("old", ["10.0.0.1", "10.0.0.0"]), ("new", ["10.0.0.0", "10.0.0.1"])] {
         let other = if changed == "old" { 443 } else { 80 };
         for edited in [sharing(service(), "y", 22), sharing(service(), "x", other), service()] {
@@ -141,7 +140,7 @@ fn of_services_that_cannot_share_any_more_the_one_that_changed_moves() {
 }
 
 #[test]
-fn a_port_more_that_nobody_has_is_noted_and_then_as_good_as_an_old_one() {
+fn added_port_is_recorded_and_wins_later_conflict() {
     let mut state = pair();
     state.services.get_mut(&name("new")).unwrap().ports.push(port(22));
     let planned = plans(&mut state, &SETTINGS);
@@ -153,7 +152,7 @@ fn a_port_more_that_nobody_has_is_noted_and_then_as_good_as_an_old_one() {
 }
 
 #[test]
-fn sharers_keep_their_address_also_without_their_claim() {
+fn shared_address_survives_lease_deletion() {
     let mut state = pair();
     state.vip_leases.clear();
     let planned = settle(&mut state);
@@ -163,7 +162,7 @@ fn sharers_keep_their_address_also_without_their_claim() {
 }
 
 #[test]
-fn a_closed_pool_lets_nobody_join_and_parts_nobody() {
+fn disabled_pool_keeps_existing_sharing_but_blocks_new() {
     let mut state = pair();
     state.pools.insert("lan".into(), Pool { disabled: true, ..pool(&["10.0.0.0/24"]) });
     state.services.insert(name("late"), Service { created: 2, ..sharing(service(), "x", 22) });
@@ -173,7 +172,7 @@ fn a_closed_pool_lets_nobody_join_and_parts_nobody() {
 }
 
 #[test]
-fn services_that_share_move_together_to_another_pool() {
+fn sharing_services_migrate_together_to_new_pool() {
     let mut state = pair();
     state.pools = [("new".to_owned(), pool(&["10.1.0.5-10.1.0.9"]))].into();
     settle(&mut state);
@@ -182,7 +181,7 @@ fn services_that_share_move_together_to_another_pool() {
 }
 
 #[test]
-fn where_kube_proxy_puts_addresses_on_a_link_services_still_share_them() {
+fn sharing_works_when_ipvs_adds_vip_to_interface() {
     let mut state = pair();
     state.own_addresses.insert(ip("10.0.0.0"));
     state.services.insert(name("late"), Service { created: 2, ..sharing(asking("10.0.0.0"), "x", 22) });
@@ -191,7 +190,7 @@ fn where_kube_proxy_puts_addresses_on_a_link_services_still_share_them() {
 }
 
 #[test]
-fn an_address_is_said_to_be_a_proxys_on_demand() {
+fn annotation_sets_ip_mode_proxy() {
     let mut state = pair();
     let mode = |state: &ClusterState| -> Vec<Ingress> { state.services[&name("old")].ingress.clone() };
     for (text, expected, reason) in
@@ -204,7 +203,7 @@ fn an_address_is_said_to_be_a_proxys_on_demand() {
         assert_eq!(condition(&state, "old").0, reason);
     }
 
-    // Cilium forwards all Services, so nobody would answer for a proxy's address inside the cluster.
+    // Cilium forwards all Services, so an address in Proxy mode would be unreachable inside the cluster.
     state.cilium.xdp = CiliumXdp::Used;
     state.services.get_mut(&name("old")).unwrap().annotations.insert(names::IP_MODE_ANNOTATION.into(), "Proxy".into());
     settle(&mut state);

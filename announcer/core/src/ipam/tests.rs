@@ -1,4 +1,4 @@
-//! The allocator's behaviour, case by case.
+//! Unit tests of the allocator.
 
 use std::time::{Duration, Instant};
 
@@ -22,7 +22,7 @@ pub(super) fn notes(plan: &IpamPlan) -> Vec<(&'static str, EventSeverity)> {
 }
 
 #[test]
-fn a_service_gets_the_lowest_free_address_claimed_before_it_is_shown() {
+fn lowest_free_address_is_leased_before_status_write() {
     let mut state = state([("lan", pool(&["10.0.0.8/29"]))]);
     state.services.insert(name("web"), service());
     let plan = settle(&mut state);
@@ -35,7 +35,7 @@ fn a_service_gets_the_lowest_free_address_claimed_before_it_is_shown() {
 }
 
 #[test]
-fn a_service_that_goes_frees_its_address_for_one_that_waits() {
+fn deleted_service_frees_address_for_pending_service() {
     let mut state = state([("lan", pool(&["10.0.0.8/32"]))]);
     state.services.insert(name("first"), service());
     state.services.insert(name("second"), Service { created: 1, ..service() });
@@ -49,7 +49,7 @@ fn a_service_that_goes_frees_its_address_for_one_that_waits() {
 }
 
 #[test]
-fn a_service_whose_type_changes_loses_address_claim_and_condition() {
+fn type_change_removes_address_lease_and_condition() {
     let mut state = state([("lan", pool(&["10.0.0.0/24"]))]);
     state.services.insert(name("web"), service());
     settle(&mut state);
@@ -66,7 +66,7 @@ fn a_service_whose_type_changes_loses_address_claim_and_condition() {
 }
 
 #[test]
-fn a_service_of_another_class_is_never_written() {
+fn service_of_other_class_is_never_modified() {
     let mut state = state([("lan", pool(&["10.0.0.0/24"]))]);
     let foreign = Service { class: Some("metallb".into()), ..service() };
     state.services.insert(name("theirs"), having(foreign, &["10.0.0.9"]));
@@ -75,7 +75,7 @@ fn a_service_of_another_class_is_never_written() {
 }
 
 #[test]
-fn closing_a_pool_in_any_way_leaves_what_it_gave() {
+fn closing_pool_keeps_existing_assignments() {
     let mut state = state([("lan", pool(&["10.0.0.8/29"]))]);
     state.services.insert(name("web"), service());
     settle(&mut state);
@@ -88,7 +88,7 @@ fn closing_a_pool_in_any_way_leaves_what_it_gave() {
 }
 
 #[test]
-fn a_pool_that_shrinks_moves_only_who_stood_outside() {
+fn shrinking_pool_moves_only_services_outside_new_range() {
     let mut state = state([("lan", pool(&["10.0.0.1-10.0.0.2"]))]);
     state.services.insert(name("a"), service());
     state.services.insert(name("b"), Service { created: 1, ..service() });
@@ -98,7 +98,7 @@ fn a_pool_that_shrinks_moves_only_who_stood_outside() {
     assert_eq!(shown(&state, "a"), ["10.0.0.3"]);
     assert_eq!(shown(&state, "b"), ["10.0.0.2"]);
     let expected = [
-        ("AddressLeaving", EventSeverity::Warning),
+        ("AddressReleasePending", EventSeverity::Warning),
         ("AddressReleased", EventSeverity::Warning),
         ("AddressAssigned", EventSeverity::Normal),
     ];
@@ -106,7 +106,7 @@ fn a_pool_that_shrinks_moves_only_who_stood_outside() {
 }
 
 #[test]
-fn a_pool_that_becomes_unreadable_takes_nothing_away() {
+fn invalid_pool_keeps_existing_assignments() {
     let mut state = state([("lan", pool(&["10.0.0.8/29"]))]);
     state.services.insert(name("web"), service());
     settle(&mut state);
@@ -117,7 +117,7 @@ fn a_pool_that_becomes_unreadable_takes_nothing_away() {
 }
 
 #[test]
-fn an_address_that_a_node_takes_is_given_up() {
+fn address_is_released_when_node_acquires_it() {
     let mut state = state([("lan", pool(&["10.0.0.0/24"]))]);
     state.services.insert(name("web"), service());
     settle(&mut state);
@@ -127,7 +127,7 @@ fn an_address_that_a_node_takes_is_given_up() {
 }
 
 #[test]
-fn an_address_that_kube_proxy_puts_on_a_local_link_is_kept() {
+fn address_added_to_interface_by_kube_proxy_is_kept() {
     let mut state = state([("lan", pool(&["10.0.0.0/24"]))]);
     state.services.insert(name("web"), service());
     settle(&mut state);
@@ -150,7 +150,7 @@ fn given(blocks: &[&str], service: Service) -> (Vec<String>, String) {
 }
 
 #[test]
-fn each_family_of_a_service_gets_an_address_in_the_services_order() {
+fn addresses_are_assigned_in_ip_families_order() {
     let blocks = ["10.0.0.0/24", "fd00::/120"];
     let with = |families: &[Family], policy| given(&blocks, of_families(families, policy)).0;
     assert_eq!(with(&BOTH[..1], FamilyPolicy::SingleStack), ["10.0.0.0"]);
@@ -160,7 +160,7 @@ fn each_family_of_a_service_gets_an_address_in_the_services_order() {
 }
 
 #[test]
-fn who_prefers_two_families_is_content_with_either_and_who_requires_them_is_not() {
+fn single_family_satisfies_prefer_but_not_require_dual_stack() {
     let expected = |ip: &str, reason: &str| (vec![ip.to_owned()], reason.to_owned());
     for (block, ip) in [("10.0.0.0/24", "10.0.0.0"), ("fd00::/120", "fd00::")] {
         let with = |policy| given(&[block], of_families(&BOTH, policy));
@@ -173,7 +173,7 @@ fn who_prefers_two_families_is_content_with_either_and_who_requires_them_is_not(
 }
 
 #[test]
-fn a_family_that_can_be_served_later_is_added_and_one_that_the_service_gives_up_is_freed() {
+fn family_is_added_when_available_and_released_when_removed() {
     let mut state = state([("lan", pool(&["fd00::/120"]))]);
     state.services.insert(name("web"), of_families(&BOTH, FamilyPolicy::PreferDualStack));
     settle(&mut state);
@@ -193,7 +193,7 @@ fn a_family_that_can_be_served_later_is_added_and_one_that_the_service_gives_up_
 }
 
 #[test]
-fn the_address_by_which_hosts_reach_the_routers_of_a_network_is_not_given() {
+fn subnet_router_anycast_address_is_not_allocated() {
     let mut state = state([("lan", pool(&["fd00::/64"]))]);
     let link = LinkReport {
         mtu: 1_500,
@@ -211,7 +211,7 @@ fn the_address_by_which_hosts_reach_the_routers_of_a_network_is_not_given() {
 }
 
 #[test]
-fn a_vip_that_another_program_has_put_on_a_nodes_link_stays_with_its_service_and_is_given_to_no_other() {
+fn vip_on_node_interface_is_kept_but_not_reallocated() {
     let mut state = state([("lan", pool(&["10.0.0.0/30"]))]);
     let addresses = ["10.0.0.1/32", "10.0.0.2/24"].map(|text| text.parse().unwrap()).into();
     let link =
@@ -223,21 +223,21 @@ fn a_vip_that_another_program_has_put_on_a_nodes_link_stays_with_its_service_and
     state.services.insert(name("new"), service());
     settle(&mut state);
     assert_eq!(shown(&state, "moved"), ["10.0.0.1"]);
-    // Somebody tries out whether the address works, and is told. The gateway's is not assigned.
+    // An address added to an interface by hand is kept and reported. The gateway's address is not assigned.
     assert_eq!([shown(&state, "nodes"), shown(&state, "new")].concat(), ["10.0.0.2", "10.0.0.3"]);
     let conditions = &state.services[&name("nodes")].conditions;
     let conflict = conditions.iter().find(|condition| condition.kind == names::CONDITION_ADDRESS_CONFLICT).unwrap();
-    assert!(conflict.message.contains("an address of link eth0 of Node n2: remove it there"), "{}", conflict.message);
+    assert!(conflict.message.contains("eth0 on Node n2"), "{}", conflict.message);
     state.nodes.get_mut("n1").unwrap().addresses.push(ip("10.0.0.2"));
     settle(&mut state);
     assert!(shown(&state, "nodes").is_empty(), "it is the node's own address");
     state.api_endpoints.insert(ip("10.0.0.1"));
     settle(&mut state);
-    assert_eq!(shown(&state, "moved"), Vec::<String>::new(), "the API server's VIP is nobody else's");
+    assert_eq!(shown(&state, "moved"), Vec::<String>::new(), "the API server's VIP must be released");
 }
 
 #[test]
-fn the_lans_own_addresses_and_those_that_a_node_had_lately_are_not_given() {
+fn network_broadcast_and_recent_node_addresses_are_skipped() {
     let mut state = state([("lan", pool(&["10.0.0.0/29"]))]);
     let link = LinkReport {
         mtu: 1_500,
@@ -264,7 +264,7 @@ fn the_lans_own_addresses_and_those_that_a_node_had_lately_are_not_given() {
 }
 
 #[test]
-fn a_service_gets_no_more_addresses_of_a_family_than_the_pool_says_and_keeps_what_it_has() {
+fn max_addresses_per_service_limits_only_new_assignments() {
     let mut state = state([("lan", Pool { max_addresses: 1, ..pool(&["10.0.0.0/24", "fd00::/120"]) })]);
     let (families, family_policy) = (vec![Family::V4, Family::V6], FamilyPolicy::RequireDualStack);
     let both = Service { families, family_policy, ..asking("10.0.0.1,10.0.0.2,fd00::1") };
@@ -285,13 +285,13 @@ fn a_service_gets_no_more_addresses_of_a_family_than_the_pool_says_and_keeps_wha
 }
 
 #[test]
-fn what_another_allocator_has_left_on_a_service_goes_when_it_becomes_ours_and_not_again() {
+fn foreign_annotations_are_removed_once_on_adoption() {
     let settings = IpamSettings { classless: Classless::Yes, ..IpamSettings::default() };
     let mut state = state([("lan", pool(&["10.0.0.0/24"]))]);
     let mut web = having(Service { class: None, ..service() }, &["10.0.0.7"]);
     web.annotations.insert("metallb.io/ip-allocated-from-pool".into(), "first".into());
     state.services.insert(name("web"), web.clone());
-    assert!(settle(&mut state).allocations.is_empty(), "by default it is another's");
+    assert!(settle(&mut state).allocations.is_empty(), "by default the Service is left to the other allocator");
     let mut version = 0;
     for step in plan(&state, &settings).grants {
         step.writes.iter().for_each(|one| write(&mut state, one, &mut version).unwrap());
@@ -301,11 +301,11 @@ fn what_another_allocator_has_left_on_a_service_goes_when_it_becomes_ours_and_no
     assert!(settle(&mut state).releases.is_empty());
     assert_eq!(shown(&state, "web"), ["10.0.0.7"]);
     state.services.get_mut(&name("web")).unwrap().annotations = web.annotations;
-    assert!(plan(&state, &settings).is_done(), "one that is still at work is not fought");
+    assert!(plan(&state, &settings).is_done(), "marks that an active allocator restores are not removed again");
 }
 
 #[test]
-fn of_two_services_that_show_one_address_the_one_with_the_claim_keeps_it() {
+fn duplicate_address_stays_with_service_listed_in_lease() {
     let mut state = state([("lan", pool(&["10.0.0.0/24"]))]);
     state.services.insert(name("older"), having(service(), &["10.0.0.5"]));
     state.services.insert(name("claimant"), having(Service { created: 1, ..service() }, &["10.0.0.5"]));
@@ -318,7 +318,7 @@ fn of_two_services_that_show_one_address_the_one_with_the_claim_keeps_it() {
 }
 
 #[test]
-fn a_claim_without_a_status_is_completed_and_one_without_a_service_is_freed() {
+fn interrupted_assignment_is_completed_and_orphaned_lease_released() {
     let mut state = state([("lan", pool(&["10.0.0.0/24"]))]);
     state.services.insert(name("web"), service());
     state.vip_leases.insert(ip("10.0.0.77"), lease(&["web"]));
@@ -330,7 +330,7 @@ fn a_claim_without_a_status_is_completed_and_one_without_a_service_is_freed() {
 }
 
 #[test]
-fn priority_then_age_then_name_says_which_pool_gives_first() {
+fn pools_are_ordered_by_priority_age_and_name() {
     let first_of = |pools: Vec<(&str, Pool)>| {
         let mut state = state(pools);
         state.services.insert(name("web"), service());
@@ -344,7 +344,7 @@ fn priority_then_age_then_name_says_which_pool_gives_first() {
 }
 
 #[test]
-fn a_pool_selects_by_namespace_and_name_which_labels_cannot_imitate() {
+fn service_name_selector_cannot_be_spoofed_with_labels() {
     let picky = Pool { selector: selecting("io.kubernetes.service.name", "web"), ..pool(&["10.0.0.0/24"]) };
     let mut state = state([("lan", picky)]);
     let mut imitator = service();
@@ -357,7 +357,7 @@ fn a_pool_selects_by_namespace_and_name_which_labels_cannot_imitate() {
 }
 
 #[test]
-fn a_pool_counts_what_it_has_and_tells_of_an_overlap() {
+fn pool_status_reports_counts_and_overlap() {
     let mut state = state([
         ("lan", Pool { allow_first_last: false, ..pool(&["10.0.0.0/29", "fd00::/64"]) }),
         ("late", Pool { created: 1, ..pool(&["10.0.0.4-10.0.0.20"]) }),
@@ -376,7 +376,7 @@ fn a_pool_counts_what_it_has_and_tells_of_an_overlap() {
 }
 
 #[test]
-fn the_time_of_a_transition_is_kept_while_the_condition_says_the_same() {
+fn last_transition_time_changes_only_with_condition_status() {
     let mut state = state([("lan", pool(&["10.0.0.8/29"]))]);
     let old = Condition {
         kind: names::CONDITION_IPAM.into(),
@@ -396,7 +396,7 @@ fn the_time_of_a_transition_is_kept_while_the_condition_says_the_same() {
 }
 
 #[test]
-fn ten_thousand_services_are_planned_in_order_and_without_quadratic_work() {
+fn plans_ten_thousand_services_in_linear_time() {
     let mut state = state([("lan", pool(&["10.0.0.0/16"])), ("small", pool(&["10.9.0.0/24"]))]);
     state.pools.get_mut("small").unwrap().selector = selecting("app", "small");
     for i in 0..10_000 {
@@ -411,12 +411,12 @@ fn ten_thousand_services_are_planned_in_order_and_without_quadratic_work() {
     assert_eq!(shown(&state, "s9995"), ["10.9.0.0"]);
     assert_eq!(condition(&state, "s0").0, "OutOfIPs");
     assert!(plan(&state, &SETTINGS).is_done());
-    // The bound is generous: it only has to tell linear from quadratic work.
+    // The limit is generous: it only has to distinguish linear from quadratic time.
     assert!(started.elapsed() < Duration::from_secs(60), "{:?}", started.elapsed());
 }
 
 #[test]
-fn thousands_of_services_with_one_key_are_planned_in_bearable_time() {
+fn plans_thousands_of_sharing_services_within_time_limit() {
     let mut state = state([("lan", pool(&["10.0.0.0/16"]))]);
     for i in 0..4_000 {
         let mut one = Service { created: i, uid: i.to_string(), ..service() };

@@ -7,7 +7,7 @@ use std::{
 
 use super::{
     EventSeverity, EventSubject, IpamSettings, ObjectEvent, ServiceStatus, Step, Write,
-    address_conditions::{AddressConditions, LanAnswer, announced_condition},
+    address_conditions::{AddressConditions, ProbeVerdict, announced_condition},
     assignments::{Assignments, ReleaseReason, ServiceClaim, status_addresses},
     conflict,
     leases::LeaseWrites,
@@ -78,7 +78,7 @@ impl Steps {
                 continue;
             }
             let pool = assignments.pool_of(*ip).unwrap_or_default();
-            let note = format!("{ip} of spec.externalIPs is announced, as pool {pool} holds it");
+            let note = format!("external IP {ip} reserved from pool {pool}");
             let events = vec![service_event(named, EventSeverity::Normal, StatusReason::AddressAssigned, note)];
             self.grants.push(Step { writes, events });
         }
@@ -105,15 +105,14 @@ impl Steps {
         }
         step.writes.extend(lease_writes.take_deletes(name));
         if !released.is_empty() {
-            let note =
-                format!("{} released: announcer does not serve this Service any more", join_addresses(&released));
+            let note = format!("{} released: announcer no longer manages this Service", join_addresses(&released));
             step.events.push(service_event(named, EventSeverity::Normal, StatusReason::AddressReleased, note));
         }
         self.releases.extend((!step.writes.is_empty()).then_some(step));
     }
 
-    /// Tells a Service that it will lose addresses, which it still has. Creates the Leases of its new addresses
-    /// already, so that a node leads them when the status shows them.
+    /// Warns a Service that it will lose its current addresses. Creates the Leases of its new addresses in advance, so
+    /// that they already have a leader when they appear in the status.
     fn announce_migration(
         &mut self,
         claim: &ServiceClaim<'_>,
@@ -126,7 +125,7 @@ impl Steps {
             let note = status.condition.message.clone();
             let (service, uid) = (name.clone(), service.uid.clone());
             step.writes.push(Write::SetService { service, uid, status: Box::new(status.clone()) });
-            step.events.push(service_event(named, EventSeverity::Warning, StatusReason::AddressLeaving, note));
+            step.events.push(service_event(named, EventSeverity::Warning, StatusReason::AddressReleasePending, note));
         }
         self.grants.extend((!step.writes.is_empty()).then_some(step));
     }
@@ -152,11 +151,11 @@ impl Steps {
             return;
         }
         let creates = lease_writes.take_creates(&without(&claim.addresses, &later));
-        // Only when the Service becomes ours. An allocator that still serves it would add its marks again and again.
+        // Only on adoption: an allocator that still manages the Service would keep restoring its marks.
         let becomes_ours = !creates.is_empty() || condition(service).is_none();
         let unmark = unmark(named).filter(|_| !service.deleting && becomes_ours);
         if !awaited.is_empty() && !is_wanted && !needs_status {
-            // The status changes at once when the answers are there.
+            // Write the status once, after conflict detection completes.
             let writes: Vec<Write> = unmark.into_iter().chain(creates).collect();
             self.grants.extend((!writes.is_empty()).then_some(Step { writes, events: vec![] }));
             return;
@@ -210,9 +209,9 @@ struct AddressChange {
     now: Vec<IpAddr>,
     /// New addresses that must wait for a later plan, as their Leases do not name the Service yet.
     later: Vec<IpAddr>,
-    /// New addresses that wait for the LAN's answer.
+    /// New addresses that are waiting for conflict detection.
     awaited: Vec<IpAddr>,
-    /// Addresses that the status does not show, as another host has them.
+    /// Addresses left out of the status because another host uses them.
     taken: Vec<IpAddr>,
 }
 
@@ -221,16 +220,16 @@ impl AddressChange {
         let current: Vec<IpAddr> = status_addresses(claim.named).collect();
         let new = without(&claim.addresses, &current);
         let (reserved, later): (Vec<_>, _) = new.into_iter().partition(|ip| lease_writes.may_show(claim.named.0, *ip));
-        let with = |answer: LanAnswer| {
-            let of_this = |ip: &IpAddr| conditions.lan_answer(claim.named, *ip) == answer;
+        let with = |answer: ProbeVerdict| {
+            let of_this = |ip: &IpAddr| conditions.probe_verdict(claim.named, *ip) == answer;
             reserved.iter().copied().filter(of_this).collect()
         };
         Self {
             released: without(&current, &claim.addresses),
-            now: with(LanAnswer::Free),
+            now: with(ProbeVerdict::Free),
             later,
-            awaited: with(LanAnswer::Awaited),
-            taken: with(LanAnswer::Taken),
+            awaited: with(ProbeVerdict::Awaited),
+            taken: with(ProbeVerdict::Taken),
         }
     }
 }
@@ -239,7 +238,7 @@ fn without(ips: &[IpAddr], others: &[IpAddr]) -> Vec<IpAddr> {
     ips.iter().copied().filter(|ip| !others.contains(ip)).collect()
 }
 
-/// The Service's status once this plan and those that follow it are written. Another host has the addresses `taken`.
+/// The Service's status after this plan and its successors are applied. `taken` lists the addresses in conflict.
 fn final_status(claim: &ServiceClaim<'_>, taken: &[IpAddr], conditions: &AddressConditions<'_, '_>) -> ServiceStatus {
     let addresses = without(&claim.addresses, taken);
     ServiceStatus {
@@ -251,7 +250,7 @@ fn final_status(claim: &ServiceClaim<'_>, taken: &[IpAddr], conditions: &Address
     }
 }
 
-/// Removes another allocator's marks; None: there are none.
+/// The write that removes another allocator's annotations and conditions, if there are any.
 fn unmark((name, service): NamedService<'_>) -> Option<Write> {
     let [annotations, conditions] = foreign_marks(service);
     let (service, uid) = (name.clone(), service.uid.clone());
@@ -263,7 +262,7 @@ fn unmark((name, service): NamedService<'_>) -> Option<Write> {
     })
 }
 
-/// Whether the Service has all that it asks for, and if not, why.
+/// The condition that reports whether the Service's request is satisfied, and if not, why.
 fn satisfied_condition(claim: &ServiceClaim<'_>, addresses: &[IpAddr], taken: &[IpAddr]) -> Condition {
     let refusals: Vec<Refusal> =
         claim.refusals.iter().cloned().chain(taken.iter().copied().map(Refusal::in_use)).collect();
@@ -314,7 +313,8 @@ pub(super) fn is_shown((_, service): NamedService<'_>, status: &ServiceStatus) -
         (Some(old), Some(new)) => is_same_condition(old, new),
         (old, new) => old.is_none() && new.is_none(),
     };
-    // A wrong one may come from an export. One that is missing misleads nobody, and whoever has removed it might do so again and again.
+    // Correct a stale annotation, which may come from an export. Don't restore a missing one: it is harmless, and the
+    // controller that removed it might do so repeatedly.
     let is_true =
         |text: &String| text.rsplit_once(" (since ").is_some_and(|(text, _)| text == status.summary().message);
     addresses
@@ -347,11 +347,11 @@ fn assigned_events(claim: &ServiceClaim<'_>, new: &[IpAddr], assignments: &Assig
 fn refused_event(claim: &ServiceClaim<'_>, new: &Condition) -> Option<ObjectEvent> {
     let (_, service) = claim.named;
     let is_new = condition(service).is_none_or(|old| (&old.reason, &old.message) != (&new.reason, &new.message));
-    (!new.status && is_new && !service.deleting && new.reason != StatusReason::AwaitsDHCP.name())
+    (!new.status && is_new && !service.deleting && new.reason != StatusReason::WaitingForDHCP.name())
         .then(|| service_event(claim.named, EventSeverity::Warning, StatusReason::AddressRefused, new.message.clone()))
 }
 
-/// The Event for addresses that no node announces; None: they are announced, or the Service says so already.
+/// The Event for unannounced addresses. Returns `None` if they are announced or the condition already reports the same.
 fn not_announced_event(named @ (_, service): NamedService<'_>, new: Option<&Condition>) -> Option<ObjectEvent> {
     let new = new.filter(|new| !new.status && !service.deleting)?;
     let is_new = announced_condition(service).is_none_or(|old| old.status || old.message != new.message);

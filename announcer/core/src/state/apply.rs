@@ -19,7 +19,8 @@ use super::{
 };
 use crate::names;
 
-/// How long an address that has gone from a node may come up at another: that of a control plane roams.
+/// How long an address that was removed from a node stays reserved, since a floating control plane IP may reappear on
+/// another node.
 const ROAMING: Duration = Duration::from_secs(600);
 
 impl ClusterState {
@@ -128,13 +129,13 @@ impl ClusterState {
                 ChangeSet { links, ..ChangeSet::default() }
             }
             StateEvent::Routers(new) => {
-                let links = std::mem::replace(&mut self.heard_routers, new) != self.heard_routers;
+                let links = std::mem::replace(&mut self.discovered_routers, new) != self.discovered_routers;
                 ChangeSet { links, ..ChangeSet::default() }
             }
             StateEvent::Peers(peering) => self.apply_peers(peering, now),
             StateEvent::Datapaths(datapaths) => self.apply_datapaths(datapaths, now),
-            StateEvent::PortFirewall(new) => {
-                let peers = std::mem::replace(&mut self.port_firewall, new) != new;
+            StateEvent::HypervisorFirewall(new) => {
+                let peers = std::mem::replace(&mut self.hypervisor_firewall, new) != new;
                 ChangeSet { peers, ..ChangeSet::default() }
             }
             StateEvent::LeaderClaimed { vip, node, term } => {
@@ -143,7 +144,7 @@ impl ClusterState {
             StateEvent::Restored(snapshot) => {
                 let mut change = ChangeSet::default();
                 for event in snapshot.into_events() {
-                    // What the API server has said since is newer.
+                    // Data from the API server is newer than the snapshot.
                     if matches!(event, StateEvent::Cilium(_)) && self.cilium.xdp != CiliumXdp::Unknown {
                         continue;
                     }
@@ -366,7 +367,7 @@ impl ClusterState {
             return change;
         }
         heartbeat.renew_time = renew_time;
-        // After such a gap, this node may have taken the other for dead.
+        // After such a gap, this node may have declared the other dead.
         change.heartbeats |= now.since(heartbeat.observed) > VIEW_GRACE;
         if node == self.node_name {
             self.resume_view(now);
@@ -375,8 +376,7 @@ impl ClusterState {
             change.heartbeats |= self.recent_node_addresses.len() != count;
             self.prune_unrecorded_leaders(now);
             change.vip_leases |= self.drop_disowned_claims(now);
-            // Have the election check at each of this node's own heartbeats whether unreachable nodes still send
-            // theirs.
+            // Rerun the election on each local heartbeat, to check whether unreachable nodes still renew their Leases.
             change.heartbeats |= !self.alive_but_unreachable.is_empty();
             let datapaths = &self.datapaths;
             self.alive_but_unreachable
@@ -417,7 +417,8 @@ impl ClusterState {
 
     fn apply_links(&mut self, mut table: LinkTable) -> ChangeSet {
         for (name, link) in &mut table.links {
-            // The watcher does not know how a link is attached, so keep that. A new device has no programs yet.
+            // The watcher does not know the attach mode, so preserve it. A re-created interface has nothing attached
+            // yet.
             link.attached = self.links.get(name).filter(|old| old.index == link.index).and_then(|old| old.attached);
         }
         let changed = self.links != table.links

@@ -1,4 +1,4 @@
-//! Objects about BGP: who speaks to which routers, how, and which Services' addresses the routers are told.
+//! BGP configuration objects: which nodes peer with which routers, the session settings, and which VIPs are advertised.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -7,7 +7,7 @@ use std::{
 
 use super::{ClusterState, Condition, Family, Kind, Selector};
 
-/// All objects about BGP, by name. Those of Cilium's have names with the prefix
+/// All BGP objects, by name. The names of Cilium's objects have the prefix
 /// [`CILIUM_PREFIX`](crate::names::CILIUM_PREFIX).
 #[derive(Debug, Clone, PartialEq, Default, serde::Serialize, serde::Deserialize)]
 pub struct BgpObjects {
@@ -16,7 +16,7 @@ pub struct BgpObjects {
     pub advertisements: BTreeMap<String, BgpAdvertisement>,
 }
 
-/// announcer's kinds of objects about BGP.
+/// The kinds of announcer's BGP objects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum BgpKind {
     ClusterConfig,
@@ -36,7 +36,7 @@ impl BgpKind {
     }
 }
 
-/// What an object's status shows, and of which object.
+/// An object's current status, with its UID and generation.
 #[derive(Debug, Clone, PartialEq, Default, serde::Serialize, serde::Deserialize)]
 pub struct ShownStatus {
     pub uid: String,
@@ -46,86 +46,86 @@ pub struct ShownStatus {
     pub sessions: Option<u64>,
 }
 
-/// Which nodes have sessions, and with whom.
+/// A BGPClusterConfig: the selected nodes and their peers.
 #[derive(Debug, Clone, PartialEq, Default, serde::Serialize, serde::Deserialize)]
 pub struct BgpClusterConfig {
     pub node_selector: Selector,
     pub peers: Vec<BgpPeer>,
-    /// The nodes' own routing daemons take the addresses from a link, [`HOST_LINK`](crate::bgp::HOST_LINK).
+    /// Export VIPs on [`HOST_LINK`](crate::bgp::HOST_LINK) for a routing daemon on the node to redistribute.
     #[serde(default)]
     pub addresses_on_link: bool,
     #[serde(default)]
     pub shown: ShownStatus,
-    /// Why parts of the spec cannot be used. Each text names the field.
+    /// Validation errors in the spec. Each names the field.
     pub errors: Vec<String>,
 }
 
-/// A router.
+/// A BGP peer.
 #[derive(Debug, Clone, PartialEq, serde::Serialize, serde::Deserialize)]
 pub struct BgpPeer {
-    /// Unique in its object: the instance's name and the peer's.
+    /// `instance/peer`, unique within its object.
     pub name: String,
     pub local_asn: u32,
-    /// None: whatever the router says.
+    /// The expected peer AS. `None` accepts any.
     pub asn: Option<u32>,
     pub address: BgpPeerAddress,
-    /// The [`BgpPeerConfig`] that says how to speak to it.
+    /// The name of the peer's [`BgpPeerConfig`].
     pub config: Option<String>,
 }
 
-/// Where a router is.
+/// A peer's address, or how to discover it.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum BgpPeerAddress {
-    /// `link`: the name of this node's link that leads there, which a link-local address needs.
+    /// A fixed address. `link` names the local interface, which a link-local address requires.
     Ip { ip: IpAddr, link: Option<String> },
     /// The next hop of the node's default route.
     DefaultGateway(Family),
-    /// The IPv6 router on the link of this name.
+    /// The IPv6 router discovered on the named interface (unnumbered BGP).
     Link(String),
-    /// The IPv6 router on the link of the default route.
+    /// The IPv6 router discovered on the default route's interface.
     LinkOfDefaultRoute(Family),
 }
 
-/// How to speak to a router.
+/// A BGPPeerConfig: session settings for a peer.
 #[derive(Debug, Clone, PartialEq, serde::Serialize, serde::Deserialize)]
 pub struct BgpPeerConfig {
-    /// Its TCP port.
+    /// The peer's TCP port.
     pub port: u16,
-    /// The link whose address the session comes from.
+    /// The interface whose address is the session's source address.
     pub source_link: Option<String>,
-    /// The name of the password.
+    /// The name of the TCP MD5 password.
     pub password: Option<String>,
-    /// The longest time between two attempts, in seconds.
+    /// Maximum interval between connection attempts, in seconds (`ConnectRetryTime`).
     pub connect_retry: u32,
-    /// Seconds of silence after which either side takes the other for dead.
+    /// Hold time in seconds.
     pub hold_time: u16,
-    /// Seconds between messages without content.
+    /// KEEPALIVE interval in seconds.
     pub keepalive: u16,
     pub graceful_restart: GracefulRestart,
     /// Time to live of the session's packets.
     pub ttl: u8,
     pub families: BTreeMap<Family, AdvertisementSelector>,
-    /// The router watches this node by BFD.
+    /// Whether to answer the peer's BFD packets.
     pub bfd: bool,
     #[serde(default)]
     pub shown: ShownStatus,
     pub errors: Vec<String>,
 }
 
-/// Whether a router keeps the routes of an agent that restarts (RFC 4724).
+/// Graceful restart setting: how long a peer retains routes while the agent restarts (RFC 4724).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum GracefulRestart {
     Off,
-    /// For as long as seems right.
+    /// 15 s, or 120 s if this node is the only advertiser of a VIP.
     Automatic,
     Seconds(u16),
 }
 
-/// Which [`BgpAdvertisement`]s count, by their labels. None: none.
+/// Selects [`BgpAdvertisement`]s by label. `None` selects nothing.
 pub type AdvertisementSelector = Option<Selector>;
 
 impl Default for BgpPeerConfig {
-    /// What counts for a peer without a configuration: both families, and everything that is advertised.
+    /// The settings for a peer without a BGPPeerConfig: both address families and all advertisements.
     fn default() -> Self {
         Self {
             port: 179,
@@ -144,7 +144,7 @@ impl Default for BgpPeerConfig {
     }
 }
 
-/// Which Services' addresses are advertised.
+/// A BGPServiceAdvertisement: selects the Services whose VIPs are advertised.
 #[derive(Debug, Clone, PartialEq, Default, serde::Serialize, serde::Deserialize)]
 pub struct BgpAdvertisement {
     pub labels: BTreeMap<String, String>,
@@ -157,33 +157,33 @@ pub struct BgpAdvertisement {
 /// An entry of a [`BgpAdvertisement`].
 #[derive(Debug, Clone, PartialEq, Default, serde::Serialize, serde::Deserialize)]
 pub struct AdvertisedServices {
-    /// None: no Service.
+    /// The Service selector. `None` selects nothing.
     pub selector: Option<Selector>,
     pub load_balancer_ips: bool,
     pub external_ips: bool,
-    /// Prefix lengths to which the addresses of a family are summed up.
+    /// The aggregation prefix length for each address family.
     pub aggregation: BTreeMap<Family, u8>,
-    /// At most so many nodes advertise an address.
+    /// Maximum number of nodes that advertise each VIP.
     pub max_nodes: Option<usize>,
     /// Only nodes with a ready endpoint of the Service advertise its address.
     pub only_with_endpoints: bool,
     pub attributes: RouteAttributes,
 }
 
-/// What a router is told about a route besides the way.
+/// The configurable path attributes of a route.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default, serde::Serialize, serde::Deserialize)]
 pub struct RouteAttributes {
-    /// RFC 1997.
+    /// Standard communities (RFC 1997).
     pub communities: BTreeSet<u32>,
-    /// RFC 8092.
+    /// Large communities (RFC 8092).
     pub large_communities: BTreeSet<[u32; 3]>,
-    /// Told only to routers of the same AS.
+    /// `LOCAL_PREF`, sent only to iBGP peers.
     pub local_preference: Option<u32>,
 }
 
 impl ClusterState {
-    /// Whether the first lists of all objects about BGP have arrived. Until then no router may be told anything: it would
-    /// drop the routes that an earlier run of the agent has told it.
+    /// Whether the initial lists of all BGP objects have arrived. Until then, nothing may be advertised, because peers
+    /// would flush the routes retained from the previous agent run.
     #[must_use]
     pub fn knows_bgp(&self) -> bool {
         Kind::BGP.iter().all(|kind| self.inputs.listed_kinds.contains(kind))

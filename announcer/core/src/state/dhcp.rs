@@ -1,4 +1,4 @@
-//! Addresses that the LAN's DHCP server gives.
+//! VIPs leased from the LAN's DHCP server.
 
 use std::net::Ipv4Addr;
 
@@ -10,26 +10,26 @@ use super::Mac;
 pub struct DhcpLease {
     pub client: DhcpClientId,
     pub server: Ipv4Addr,
-    /// In Unix seconds.
+    /// Expiry time in Unix seconds.
     pub expires_at: i64,
 }
 
-/// As whom the allocator asks for an address.
+/// The client identity under which the allocator requests a lease.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct DhcpClientId {
-    /// The hardware address by which the server knows the client. No host has it.
+    /// The synthetic client hardware address (`chaddr`), which no interface has.
     pub mac: Mac,
     /// The host name, for the router's DNS.
     pub host: String,
-    /// The pool that says that there is a DHCP server.
+    /// The name of the pool that enables DHCP.
     pub pool: String,
 }
 
-/// What the server has said to one client so far.
+/// The current DHCP result for one client.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DhcpAnswer {
     pub lease: Option<(Ipv4Addr, DhcpLease)>,
-    /// What is wrong, with the remedy. The lease holds all the same.
+    /// The current problem and its remedy, if any. An existing lease remains valid.
     pub problem: Option<String>,
 }

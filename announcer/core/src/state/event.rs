@@ -9,8 +9,8 @@ use std::{
 
 use super::{
     AdvertisedPrefix, AllocatorLease, BgpAdvertisement, BgpClusterConfig, BgpPeerConfig, CiliumSettings,
-    DatapathHealth, DhcpAnswer, Endpoint, Link, Mac, Node, NodeReport, ObjectName, Peering, Policy, Pool, PortFirewall,
-    Service, VipLease, snapshot::Snapshot,
+    DatapathHealth, DhcpAnswer, Endpoint, HypervisorFirewall, Link, Mac, Node, NodeReport, ObjectName, Peering, Policy,
+    Pool, Service, VipLease, snapshot::Snapshot,
 };
 
 /// One change, as a watcher reports it.
@@ -24,12 +24,12 @@ pub enum StateEvent {
     Policies(WatchUpdate<String, Policy>),
     /// Cilium's pools, by names with the prefix [`CILIUM_PREFIX`](crate::names::CILIUM_PREFIX).
     CiliumPools(WatchUpdate<String, Pool>),
-    /// Cilium's policies, by names with the same prefix.
+    /// Cilium's policies, keyed by names with the prefix [`CILIUM_PREFIX`](crate::names::CILIUM_PREFIX).
     CiliumPolicies(WatchUpdate<String, Policy>),
     BgpClusterConfigs(WatchUpdate<String, BgpClusterConfig>),
     BgpPeerConfigs(WatchUpdate<String, BgpPeerConfig>),
     BgpAdvertisements(WatchUpdate<String, BgpAdvertisement>),
-    /// Cilium's objects about BGP, by names with the same prefix.
+    /// Cilium's BGP objects, keyed by names with the prefix [`CILIUM_PREFIX`](crate::names::CILIUM_PREFIX).
     CiliumBgpClusterConfigs(WatchUpdate<String, BgpClusterConfig>),
     CiliumBgpPeerConfigs(WatchUpdate<String, BgpPeerConfig>),
     CiliumBgpAdvertisements(WatchUpdate<String, BgpAdvertisement>),
@@ -39,31 +39,31 @@ pub enum StateEvent {
     Cluster(String),
     /// Addresses at which this agent reaches the API server.
     ApiServer(BTreeSet<IpAddr>),
-    /// All links and addresses of this node.
+    /// All interfaces and addresses of this node.
     Links(LinkTable),
     Cilium(CiliumSettings),
-    /// What DHCP servers have said to the allocator's clients, by their hardware addresses.
+    /// The allocator's DHCP results, by client hardware address.
     Dhcp(BTreeMap<Mac, DhcpAnswer>),
-    /// All prefixes that routers advertise on this node's links, by the link's index.
+    /// Prefixes from Router Advertisements, by interface index.
     Prefixes(BTreeMap<u32, Vec<AdvertisedPrefix>>),
-    /// The router that advertises itself on each of this node's links, by the link's index.
+    /// The IPv6 router discovered on each interface, by interface index.
     Routers(BTreeMap<u32, Ipv6Addr>),
     /// All peers' agents.
     Peers(Peering),
     /// The datapaths of all nodes that are probed.
     Datapaths(BTreeMap<String, DatapathHealth>),
-    /// What a trial between this node and others has shown.
-    PortFirewall(PortFirewall),
-    /// `node` claims to lead `vip` with `term`. Its programs said so when they were asked, or its claim made the
-    /// programs of this node yield.
+    /// The result of this node's hypervisor firewall test.
+    HypervisorFirewall(HypervisorFirewall),
+    /// `node` claims leadership of `vip` with `term`. The claim came from its datapath's probe reply, or made the local
+    /// datapath yield.
     LeaderClaimed {
         vip: IpAddr,
         node: String,
         term: u64,
     },
-    /// What an earlier run of the agent knew. It does not replace what has been listed since.
+    /// The snapshot of a previous agent run. It does not replace kinds that have been listed since.
     Restored(Box<Snapshot>),
-    /// A watch fails (the text says why, and what to do), or works again (None). What it delivered before stays valid.
+    /// A watch failed (with the cause and remedy) or recovered (`None`). Its earlier data remains valid.
     WatchError(Kind, Option<String>),
 }
 
@@ -100,7 +100,7 @@ impl StateEvent {
 /// A change of the objects of one kind.
 #[derive(Debug, Clone, PartialEq)]
 pub enum WatchUpdate<K, V> {
-    /// The complete list, at the start and whenever the watch had to start over. Objects that are not in it are gone.
+    /// The complete list, sent initially and after each relist. Objects that are not in it have been deleted.
     Replace(Vec<(K, V)>),
     Apply(K, V),
     Delete(K),
@@ -152,7 +152,7 @@ impl Kind {
         Self::Links,
     ];
 
-    /// Those about BGP, which nothing else waits for.
+    /// The BGP kinds. Only BGP waits for their initial lists.
     pub const BGP: [Self; 6] = [
         Self::BgpClusterConfigs,
         Self::BgpPeerConfigs,
@@ -200,7 +200,7 @@ pub struct SliceEndpoints {
     pub endpoints: Vec<Endpoint>,
 }
 
-/// A Lease of announcer's namespace. Label `announcer.dev/kind` tells which.
+/// A Lease in announcer's namespace. The label `announcer.dev/kind` gives its type.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum Lease {
     Vip {
@@ -218,23 +218,22 @@ pub enum Lease {
     Allocator(AllocatorLease),
 }
 
-/// This node's links, addresses and default routes, read together.
+/// A consistent view of this node's interfaces, addresses and default routes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LinkTable {
-    /// The links that the settings select. `attached` is None here: the netlink watcher does not know it.
+    /// The served interfaces, by name. `attached` is always `None`, because the netlink watcher does not track it.
     pub links: BTreeMap<String, Link>,
-    /// Addresses of all links of the node.
+    /// The addresses of all interfaces on the node.
     pub addresses: BTreeSet<IpAddr>,
-    /// Those that other machines can reach, by the name of their link.
+    /// The addresses that other hosts can reach, by interface name.
     pub link_addresses: BTreeMap<String, Vec<IpAddr>>,
     /// Next hops of the default routes.
     pub gateways: BTreeSet<IpAddr>,
-    /// Other Ethernet links of this node that are up and have an address, by name.
+    /// Unserved Ethernet interfaces that are up and have an address, by name.
     pub other_links: BTreeMap<String, Link>,
-    /// Links that carry IP packets alone, are up and have an address, such as WireGuard's: others' packets may come by
-    /// them.
+    /// Layer 3 interfaces, such as WireGuard, that are up and have an address. Client traffic may arrive on them.
     pub tunnels: BTreeSet<String>,
-    /// The gateways with a known MAC, by the name of the served link that leads to them.
+    /// Gateways with a resolved MAC address, by the name of the served interface that reaches them.
     pub next_hops: BTreeMap<String, BTreeMap<IpAddr, Mac>>,
 }
 
@@ -246,13 +245,13 @@ pub struct ChangeSet {
     /// A Service, pool or policy was created or deleted, or more than its status changed.
     pub specs: bool,
     pub endpoints: bool,
-    /// Something can no longer be used: an endpoint is gone or no longer ready, a Service, node or VIP is gone, a link
-    /// is down, a datapath is dead. Apply this at once; other changes may be debounced.
+    /// Something became unusable: an endpoint was removed or is not ready, a Service, node or VIP was deleted, an
+    /// interface is down, or a datapath is dead. Apply this immediately; other changes may be debounced.
     pub loss: bool,
     pub nodes: bool,
     pub pools: bool,
     pub policies: bool,
-    /// An object about BGP.
+    /// A BGP object changed.
     pub bgp: bool,
     pub vip_leases: bool,
     /// A VIP's Lease was created or deleted, or more than its leader changed.

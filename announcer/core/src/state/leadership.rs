@@ -7,16 +7,16 @@ use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Duration};
 
 use super::{AllocatorLease, ClusterState, Liveness, Moment, NodeAnnouncement, UnrecordedLeader, VipLease};
 
-/// How long an [`UnrecordedLeader`] is kept after its Lease has caught up: another node's watch may be late, or the
-/// Lease may be deleted and created again.
+/// How long an [`UnrecordedLeader`] is kept after its Lease has caught up, in case another node's watch lags or the
+/// Lease is deleted and re-created.
 const RECORDED_LEADER_KEPT_FOR: Duration = Duration::from_secs(60);
 /// A takeover is recent for at least this long, and until the next event from the API server after that.
 const RECENT_TAKEOVER: Duration = Duration::from_secs(1);
-/// A leader announces its claim to its peers within this time.
+/// Maximum time that a leader takes to announce its claim to its peers.
 const ANNOUNCED_WITHIN: Duration = Duration::from_secs(5);
 
 impl ClusterState {
-    /// The leader of a VIP and its term, as far as this node knows. (None, 0) if nobody has ever led the VIP.
+    /// Returns the VIP's leader and term in this node's view, or `(None, 0)` if it has never had a leader.
     #[must_use]
     pub fn leader(&self, vip: IpAddr) -> (Option<&str>, u64) {
         let (holder, term) = self.vip_leases.get(&vip).map_or((None, 0), |lease| (lease.holder.as_deref(), lease.term));
@@ -45,11 +45,11 @@ impl ClusterState {
         is_new_leader
     }
 
-    /// Records that the programs of `node` lead `vip` with `term`. Returns whether this changes anything.
+    /// Records that the datapath of `node` claims `vip` with `term`. Returns whether this changes anything.
     ///
-    /// Programs yield only to a higher term. Suppose that two nodes claimed the same term, the Lease decided for this
-    /// node, and the other's agent died before it learned of that. Then the other's programs never yield to the present
-    /// claim, so this node claims the VIP again with the next term.
+    /// A datapath yields only to a higher term. If two nodes claimed the same term, this node won the Lease, and the
+    /// other agent failed before it saw that, the other datapath would never yield. This node then claims the VIP again
+    /// with the next term.
     pub(super) fn observe_datapath_claim(&mut self, vip: IpAddr, node: &str, term: u64, now: Moment) -> bool {
         let is_own = |lease: &VipLease| lease.term == term && lease.holder.as_ref() == Some(&self.node_name);
         if node == self.node_name || self.leader(vip).1 != term || !self.vip_leases.get(&vip).is_some_and(is_own) {
@@ -73,10 +73,10 @@ impl ClusterState {
         let Some(old) = self.vip_leases.insert(vip, lease) else { return true };
         let Some(lease) = self.vip_leases.get(&vip) else { return true };
         let changed = old != *lease;
-        // No node writes such a change, so something else did. The leader stays, with a term above both.
-        let is_forged =
+        // Agents never write such a change, so it is an external edit. Keep the leader, with a term above both.
+        let is_external_edit =
             lease.term < old.term || lease.term == old.term && lease.holder.is_some() && lease.holder != old.holder;
-        if let Some(node) = old.holder.filter(|_| is_forged) {
+        if let Some(node) = old.holder.filter(|_| is_external_edit) {
             let term = old.term.max(lease.term).saturating_add(1);
             if self.unrecorded_leaders.get(&vip).is_none_or(|leader| leader.term < term) {
                 self.unrecorded_leaders
@@ -109,7 +109,7 @@ impl ClusterState {
         }
     }
 
-    /// `node` has just done something that only a living node does, even if this node cannot reach it.
+    /// Records evidence that `node` is alive, even if this node cannot reach it.
     fn mark_alive(&mut self, node: &str) {
         let is_reachable = match self.datapath_of(node).liveness {
             Liveness::Alive => true,
@@ -137,10 +137,10 @@ impl ClusterState {
         }
     }
 
-    /// Finds leaders that no longer know that they lead. Returns whether this changes the leader of a VIP.
+    /// Marks claims that their nodes no longer announce. Returns whether this changes the leader of a VIP.
     ///
     /// If an agent is replaced before the Lease records its claim, the new agent knows only the Lease. Agents do not
-    /// announce claims that the Leases record, so this works only while this node sees the Leases.
+    /// announce recorded claims, so this check requires a working Lease watch.
     pub(super) fn drop_disowned_claims(&mut self, now: Moment) -> bool {
         let sees_leases = self.judgement_time(now) == now;
         let is_disowned = |vip: &IpAddr, leader: &UnrecordedLeader| {
@@ -191,12 +191,12 @@ mod tests {
     }
 
     #[test]
-    fn the_higher_term_leads_and_of_equal_ones_the_leases() {
+    fn higher_term_wins_and_lease_breaks_ties() {
         let mut state = state("n1", 3);
         assert!(!state.observe_claim(VIP, "n2", 3, at(0)));
         assert_eq!(state.leader(VIP), (Some("n1"), 3));
         assert!(state.observe_claim(VIP, "n3", 4, at(0)));
-        assert!(state.observe_claim(VIP, "n2", 4, at(0)), "the first name, whoever was heard first");
+        assert!(state.observe_claim(VIP, "n2", 4, at(0)), "the first node by name wins, regardless of arrival order");
         assert!(!state.observe_claim(VIP, "n3", 4, at(0)));
         assert_eq!(state.leader(VIP), (Some("n2"), 4));
         state.vip_leases.insert(VIP, VipLease { holder: Some("n3".to_owned()), term: 4, ..VipLease::default() });
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unrecorded_leader_is_kept_as_long_as_its_lease_is_behind() {
+    fn unrecorded_leader_is_kept_until_lease_catches_up() {
         let mut state = state("n1", 3);
         state.observe_claim(VIP, "n2", 4, at(0));
         state.prune_unrecorded_leaders(at(3_600));
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_that_is_made_anew_keeps_its_leader() {
+    fn recreated_lease_keeps_its_leader() {
         let mut state = state("n2", 7);
         state.keep_leader_of_deleted_lease(VIP, at(0));
         state.vip_leases.insert(VIP, VipLease::default());
@@ -225,11 +225,11 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_that_no_node_wrote_changes_no_leader() {
+    fn external_lease_edit_does_not_change_leader() {
         for (holder, term) in [(Some("n9"), 7), (Some("n9"), 0), (None, 0), (Some("n2"), 3)] {
             let mut state = state("n2", 7);
-            let forged = VipLease { holder: holder.map(str::to_owned), term, ..VipLease::default() };
-            state.apply_vip_lease(VIP, forged, at(0));
+            let edited = VipLease { holder: holder.map(str::to_owned), term, ..VipLease::default() };
+            state.apply_vip_lease(VIP, edited, at(0));
             assert_eq!(state.leader(VIP), (Some("n2"), 8), "{holder:?} {term}");
         }
         let mut state = state("n2", 7);
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn a_takeover_is_recent_for_a_second_and_until_the_next_event_from_the_api_server() {
+    fn recent_takeover_expires_on_first_api_event_after_one_second() {
         let mut state = state("n2", 7);
         state.observe_claim(VIP, "n3", 8, at(10));
         assert!(!state.expire_recent_takeovers(at(10)) && state.recent_takeovers.contains_key(&VIP));
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_claims_a_vip_is_alive_though_its_datapath_does_not_answer() {
+    fn claim_keeps_unreachable_node_eligible_as_leader() {
         let mut state = state("n1", 7);
         state.heartbeats.insert("n2".to_owned(), Heartbeat::default());
         state
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn the_holder_of_the_lease_raises_its_term_against_programs_with_an_equal_claim() {
+    fn lease_holder_raises_term_when_other_datapath_claims_same_term() {
         let mut winner = state("n1", 7);
         assert!(winner.observe_datapath_claim(VIP, "n2", 7, at(0)));
         assert_eq!(winner.leader(VIP), (Some("n1"), 8));
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn when_a_leader_has_forgotten_its_claim_the_holder_of_the_lease_leads() {
+    fn leadership_reverts_to_lease_holder_when_claim_is_dropped() {
         let mut state = state("n1", 7);
         state.observe_claim(VIP, "n2", 8, at(0));
         let peering = |claims: &[(IpAddr, u64)]| {

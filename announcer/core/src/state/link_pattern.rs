@@ -1,8 +1,8 @@
-//! Regular expressions for link names, in settings and in policies.
+//! Regular expressions for interface names, used in flags and policies.
 
 use regex::{Regex, RegexBuilder};
 
-/// An anchored regular expression for link names: `eth.*` matches `eth0`, not `veth0`.
+/// An anchored regular expression for interface names: `eth.*` matches `eth0` but not `veth0`.
 #[derive(Debug, Clone)]
 pub struct LinkPattern {
     text: String,
@@ -11,13 +11,15 @@ pub struct LinkPattern {
 
 /// An invalid or too large regular expression.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{text:?} is not a valid regular expression for link names ({reason}): correct it, e.g. \"eth[0-9]+\"")]
+#[error(
+    "{text:?} is not a valid regular expression for interface names ({reason}); use a pattern such as \"eth[0-9]+\""
+)]
 pub struct PatternError {
     pub text: String,
     pub reason: String,
 }
 
-/// Size limit of a compiled expression, in bytes. That is plenty: a link's name has at most 15 letters.
+/// Maximum size of a compiled expression in bytes. Ample for interface names, which have at most 15 characters.
 const SIZE_LIMIT: usize = 64 << 10;
 
 impl PartialEq for LinkPattern {
@@ -68,14 +70,14 @@ mod tests {
     use super::LinkPattern;
 
     #[test]
-    fn a_pattern_must_match_the_whole_name() {
+    fn pattern_must_match_whole_interface_name() {
         let pattern = LinkPattern::parse("eth[0-9]|bond0").unwrap();
         assert!(pattern.matches("eth1") && pattern.matches("bond0"));
         assert!(!pattern.matches("veth1") && !pattern.matches("eth10") && !pattern.matches("bond0.5"));
     }
 
     #[test]
-    fn a_bad_or_huge_pattern_is_an_error_that_names_it() {
+    fn invalid_or_oversized_pattern_is_rejected() {
         let error = LinkPattern::parse("eth[0-").unwrap_err().to_string();
         assert!(error.contains("eth[0-") && error.contains("unclosed"), "{error}");
         assert!(LinkPattern::parse("(((a{100}){100}){100})").is_err());

@@ -1,4 +1,4 @@
-//! This node's links.
+//! This node's network interfaces.
 
 use std::{
     fmt,
@@ -51,7 +51,7 @@ impl<'de> serde::Deserialize<'de> for Mac {
     }
 }
 
-/// A link of this node that announcer serves.
+/// A local network interface.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Link {
     pub name: String,
@@ -63,22 +63,22 @@ pub struct Link {
     /// Addresses of both families, including link-local ones. IPv6 addresses that are not permanently in use
     /// (tentative, deprecated, temporary) are left out.
     pub addresses: Vec<IpNet>,
-    /// Next hops of the default routes by this link, the preferred one first. Each is with the family of its route: IPv4 packets may
-    /// go to a router that has only an IPv6 address (RFC 5549).
+    /// Default gateways on this interface, the preferred one first, each with its route's address family. An IPv4 route
+    /// may have an IPv6 next hop (RFC 5549).
     pub gateways: Vec<(Family, IpAddr)>,
-    /// How the programs are attached; None: they are not, or not yet.
+    /// How the datapath is attached. `None` if it is not attached.
     pub attached: Option<AttachMode>,
 }
 
 impl Link {
-    /// The router for packets of a family.
+    /// Returns the preferred default gateway for `family`.
     #[must_use]
     pub fn gateway(&self, family: Family) -> Option<IpAddr> {
         self.gateways.iter().find(|(of, _)| *of == family).map(|(_, ip)| *ip)
     }
 }
 
-/// The hook at which the programs get frames from the LAN.
+/// The hook at which the datapath receives frames.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum AttachMode {
@@ -88,9 +88,9 @@ pub enum AttachMode {
     NativeFrags,
     /// XDP in the network stack, for drivers without XDP.
     Generic,
-    /// tc ingress, by a tcx link at the head of the chain.
+    /// tc ingress, as a tcx link at the head of the chain.
     Tcx,
-    /// tc ingress, by a filter of a clsact qdisc.
+    /// tc ingress, as a filter on a clsact qdisc.
     Clsact,
 }
 
@@ -114,7 +114,7 @@ impl AttachMode {
 }
 
 impl Link {
-    /// The first IPv4 address, at which peers reach this node on the link.
+    /// Returns the interface's first IPv4 address, at which peers reach this node.
     #[must_use]
     pub fn ipv4(&self) -> Option<Ipv4Addr> {
         self.addresses.iter().find_map(|net| match net {

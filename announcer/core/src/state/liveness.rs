@@ -1,11 +1,11 @@
-//! Which nodes are alive.
+//! Node liveness.
 //!
-//! A node is alive if its programs answer this node's probes. A node that cannot be probed is judged by its heartbeat
-//! Lease: by the time since this agent last saw the Lease change, on its own monotonic clock.
+//! A node is alive if its datapath answers this node's probes. For a node that cannot be probed, liveness depends on
+//! the time since this agent last saw its heartbeat Lease change, measured on the local monotonic clock.
 //!
-//! Missing heartbeats prove something only while this node would see them. The proof is its own heartbeat, which goes
-//! to the API server and comes back by the same watch. While it does not come back, the clock for judging others stands
-//! still. So a node that is cut off from the API server takes no other node for dead.
+//! Missing heartbeats are evidence only while this node's watch works. It verifies that through its own heartbeat,
+//! which returns from the API server on the same watch. While that heartbeat is overdue, the liveness clock is paused,
+//! so a node that loses the API server declares no other node dead.
 
 use std::time::Duration;
 
@@ -17,24 +17,24 @@ pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 pub const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(25);
 /// An allocator that has not renewed its Lease for this long is replaced. It renews it every 5 s.
 const ALLOCATOR_TIMEOUT: Duration = Duration::from_secs(20);
-/// When one more node may replace it.
+/// Interval after which one more node may replace an unresponsive allocator.
 const ALLOCATOR_TURN: Duration = Duration::from_secs(10);
-/// A node that hears no other datapath for this long is not cut off: something on the network, such as a firewall, now
-/// drops the probes. Leases then decide alone.
+/// Maximum time that a node considers itself isolated. If no datapath answers for longer, a firewall is assumed to drop
+/// the probes, and only Leases determine liveness.
 const MAX_CUT_OFF: Duration = Duration::from_secs(60);
-/// For how long after seeing its own heartbeat this node still judges others: one interval, its jitter, and a slow API
-/// server.
+/// How long this node trusts its view after seeing its own heartbeat. Covers one interval, jitter, and API server
+/// latency.
 pub const VIEW_GRACE: Duration = Duration::from_secs(15);
 
 impl ClusterState {
-    /// The time at which the heartbeats of other nodes are judged: `now`, or the time when this node stopped seeing its
-    /// own.
+    /// Returns the time at which other nodes' heartbeats are evaluated: `now`, or the time at which this node's view
+    /// went stale.
     #[must_use]
     pub fn judgement_time(&self, now: Moment) -> Moment {
         self.view_end().map_or(now, |end| now.min(end))
     }
 
-    /// Whether `node`'s datapath works. Whether the node may lead is another question.
+    /// Whether the datapath of `node` is alive. This does not imply that the node is eligible as a leader.
     #[must_use]
     pub fn is_alive(&self, node: &str, now: Moment) -> bool {
         match self.datapath_of(node).liveness {
@@ -44,20 +44,19 @@ impl ClusterState {
         }
     }
 
-    /// Whether `node` can lead VIPs, although this node may not reach it.
+    /// Whether `node` may be alive and able to announce VIPs, even if this node cannot reach it.
     ///
-    /// If two nodes that do not reach each other took each other for dead, each would keep taking over the other's
-    /// VIPs.
+    /// If two partitioned nodes declared each other dead, each would keep taking over the other's VIPs.
     #[must_use]
     pub fn may_be_alive(&self, node: &str, now: Moment) -> bool {
         let is_not_stale = || self.has_recent_heartbeat(node, now) || !self.heartbeats.contains_key(node);
         self.is_alive(node, now) || self.alive_but_unreachable.contains(node) && is_not_stale()
     }
 
-    /// Whether this node is cut off from the others, and so must not take over VIPs that clients could not reach here.
+    /// Whether this node is isolated, and so must not take over VIPs that clients could not reach here.
     ///
-    /// That is so if no datapath answers it any more, none is known to be dead, and at least one of these nodes still
-    /// sends heartbeats. If it stays so, the reason is another one ([`MAX_CUT_OFF`]).
+    /// A node is isolated if no datapath answers it any more, although at least one of those nodes is not known to be
+    /// dead and still sends heartbeats. The state ends after [`MAX_CUT_OFF`].
     #[must_use]
     pub fn is_cut_off(&self, now: Moment) -> bool {
         let is_beating = |node: &String| {
@@ -67,14 +66,15 @@ impl ClusterState {
             && self.silent_datapaths.iter().any(is_beating)
     }
 
-    /// Other nodes whose programs answer and whose heartbeats do not reach the API server.
-    pub fn mute_nodes(&self, now: Moment) -> impl Iterator<Item = &String> {
+    /// Returns the other nodes whose datapath answers probes but whose heartbeats do not reach the API server.
+    pub fn nodes_without_heartbeat(&self, now: Moment) -> impl Iterator<Item = &String> {
         let others = self.heartbeats.keys().filter(|node| **node != self.node_name);
         let is_alive = |node: &&String| self.datapath_of(node).liveness == Liveness::Alive;
         others.filter(is_alive).filter(move |node| !self.has_recent_heartbeat(node, now))
     }
 
-    /// Names that this machine had before: nodes that send no heartbeats any more and reported one of its own MACs.
+    /// Returns this machine's previous node names: nodes without recent heartbeats that reported one of its MAC
+    /// addresses.
     pub fn former_names(&self, now: Moment) -> impl Iterator<Item = &String> {
         let is_own = |mac: Mac| mac != Mac::default() && self.links.values().any(|link| link.mac == mac);
         let others = self.heartbeats.iter().filter(|(node, _)| **node != self.node_name);
@@ -82,11 +82,12 @@ impl ClusterState {
         former.map(|(node, _)| node).filter(move |node| !self.has_recent_heartbeat(node, now))
     }
 
-    /// Whether no other datapath of those that `counts` answers this node's probes, although such a node is alive.
+    /// Whether none of the datapaths selected by `counts` answers this node's probes, although one of those nodes sends
+    /// heartbeats.
     #[must_use]
-    pub fn hears_no_datapath(&self, now: Moment, counts: impl Fn(&str) -> bool) -> bool {
+    pub fn reaches_no_datapath(&self, now: Moment, counts: impl Fn(&str) -> bool) -> bool {
         let mut datapaths = self.datapaths.iter().filter(|(node, _)| counts(node));
-        // A node that has just died has sent heartbeats until now.
+        // A node that has just failed still has a recent heartbeat.
         self.silent_since.is_none_or(|since| now.since(since) > HEARTBEAT_TIMEOUT + HEARTBEAT_INTERVAL)
             && datapaths.clone().all(|(_, datapath)| datapath.liveness != Liveness::Alive)
             && datapaths
@@ -99,12 +100,12 @@ impl ClusterState {
         self.heartbeats.get(node).is_some_and(|heartbeat| judged_at.since(heartbeat.observed) <= HEARTBEAT_TIMEOUT)
     }
 
-    /// How many nodes may take over the allocation now, in their order: one when the allocator has not renewed its Lease for
-    /// a while, then more, as those may be unable to write too. 0: it renews.
+    /// Returns how many nodes, in rank order, may take over as the allocator: 0 while it renews its Lease, 1 after the
+    /// timeout, and then more, in case the first successors cannot write either.
     #[must_use]
     pub fn allocator_turns(&self, now: Moment) -> usize {
         let lease = self.ipam_lease.as_ref().filter(|lease| lease.renew_time.is_some());
-        // The holder itself goes on until another has taken over.
+        // The holder continues until another node has taken over.
         if lease.is_none_or(|lease| lease.holder.as_ref() == Some(&self.node_name)) {
             return 0;
         }
@@ -135,13 +136,13 @@ impl ClusterState {
             .min()
     }
 
-    /// Until when this node can judge others, by the last heartbeat of its own that came back.
+    /// Returns when this node's view goes stale, based on the last of its own heartbeats that it saw.
     fn view_end(&self) -> Option<Moment> {
         self.heartbeats.get(&self.node_name).map(|own| Moment(own.observed.0 + VIEW_GRACE))
     }
 
-    /// Resumes judging others: this node has seen its own heartbeat again at `now`. If it had stopped to judge, nodes
-    /// that were alive then get the full timeout for their next heartbeat. Dead ones stay dead.
+    /// Resumes liveness evaluation after this node has seen its own heartbeat at `now`. If the view was stale, nodes
+    /// that were alive get a full timeout for their next heartbeat, and dead nodes stay dead.
     pub(super) fn resume_view(&mut self, now: Moment) {
         let Some(end) = self.view_end().filter(|end| *end < now) else { return };
         self.allocator_renewed = now;

@@ -44,8 +44,8 @@ pub use self::{
     event::{ChangeSet, Kind, Lease, SliceEndpoints, StateEvent, WatchUpdate},
     links::{AttachMode, Link, Mac},
     nodes::{
-        AllocatorLease, ConflictingHost, DatapathHealth, Heartbeat, LinkReport, Liveness, Node, NodeAnnouncement,
-        NodeReport, Peer, Peering, PortFirewall, UnrecordedLeader, VipLease,
+        AllocatorLease, ConflictingHost, DatapathHealth, Heartbeat, HypervisorFirewall, LinkReport, Liveness, Node,
+        NodeAnnouncement, NodeReport, Peer, Peering, UnrecordedLeader, VipLease,
     },
     pools::{Block, DhcpServer, Operator, Policy, Pool, PoolCounts, Preferred, Requirement, Selector, SuffixBlock},
     prefixes::AdvertisedPrefix,
@@ -81,7 +81,7 @@ impl Moment {
     }
 }
 
-/// All that one agent knows of the cluster.
+/// One agent's view of the cluster.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct ClusterState {
     /// This node's name.
@@ -99,26 +99,26 @@ pub struct ClusterState {
     pub bgp: BgpObjects,
     /// The Lease of each VIP. It records the VIP's Services and its leader.
     pub vip_leases: BTreeMap<IpAddr, VipLease>,
-    /// Leases of addresses whose Services are gone. Nobody announces them.
+    /// Leases of released addresses, which are not announced.
     pub freed_addresses: BTreeMap<IpAddr, VipLease>,
     /// The heartbeat Lease of each node that runs announcer.
     pub heartbeats: BTreeMap<String, Heartbeat>,
     /// The Lease that the allocator holds.
     pub ipam_lease: Option<AllocatorLease>,
-    /// When this node last saw that Lease renewed or taken.
+    /// When this node last saw the allocator Lease renewed or acquired.
     pub allocator_renewed: Moment,
-    /// What this node reports of itself.
+    /// This node's current report.
     pub own_report: Option<NodeReport>,
     /// The other nodes' agents and their announcements, which do not need the API server.
     pub peering: Peering,
-    /// The other nodes' datapaths, as their programs answer this node's probes.
+    /// The health of the other nodes' datapaths, according to this node's probes.
     pub datapaths: BTreeMap<String, DatapathHealth>,
-    /// Nodes whose programs answered this node before and no longer do.
+    /// Nodes whose datapath has stopped answering this node's probes.
     pub silent_datapaths: BTreeSet<String>,
-    /// Since when no datapath has answered although some did before.
+    /// When the last responsive datapath stopped answering. `None` if one answers or none ever did.
     pub silent_since: Option<Moment>,
-    /// What this node has found out about firewalls at nodes' ports.
-    pub port_firewall: PortFirewall,
+    /// The result of this node's hypervisor firewall test.
+    pub hypervisor_firewall: HypervisorFirewall,
     /// Leaders known from a claim that may be newer than the VIP's Lease.
     pub unrecorded_leaders: BTreeMap<IpAddr, UnrecordedLeader>,
     /// VIPs that another node took over recently, and when this node learned of it. The reason for the takeover may not
@@ -127,11 +127,11 @@ pub struct ClusterState {
     /// Nodes that this node's probes do not reach, but that must be alive, since they took over a VIP or the
     /// allocation.
     pub alive_but_unreachable: BTreeSet<String>,
-    /// This node's links that the settings select, by name.
+    /// The served interfaces, by name.
     pub links: BTreeMap<String, Link>,
-    /// All addresses on this node's links. None of them can be a VIP.
+    /// All addresses on this node's interfaces. None of them can be a VIP.
     pub own_addresses: BTreeSet<IpAddr>,
-    /// Addresses that the links of nodes had until a moment ago, and when they were last there.
+    /// Addresses recently removed from nodes, and when each was last seen.
     pub recent_node_addresses: BTreeMap<IpAddr, Moment>,
     /// See [`event::LinkTable::link_addresses`].
     pub link_addresses: BTreeMap<String, Vec<IpAddr>>,
@@ -141,14 +141,14 @@ pub struct ClusterState {
     pub tunnels: BTreeSet<String>,
     /// Next hops of this node's default routes. None of them can be a VIP.
     pub gateways: BTreeSet<IpAddr>,
-    /// Gateways to other segments and their MACs, by the name of this node's link.
+    /// Gateways to other segments and their MAC addresses, by local interface name.
     pub next_hops: BTreeMap<String, BTreeMap<IpAddr, Mac>>,
-    /// What DHCP servers have said to this node as the allocator, by the clients' hardware addresses.
+    /// This node's DHCP results as the allocator, by client hardware address.
     pub dhcp: BTreeMap<Mac, DhcpAnswer>,
-    /// The prefixes that routers advertise on this node's links, by the link's index.
+    /// Prefixes from Router Advertisements, by interface index.
     pub advertised: BTreeMap<u32, Vec<AdvertisedPrefix>>,
-    /// The router that advertises itself on each of this node's links, by the link's index.
-    pub heard_routers: BTreeMap<u32, Ipv6Addr>,
+    /// The IPv6 router discovered on each interface, by interface index.
+    pub discovered_routers: BTreeMap<u32, Ipv6Addr>,
     /// Addresses of the API server, from the kubeconfig and from Service default/kubernetes. None of them can be a VIP.
     pub api_endpoints: BTreeSet<IpAddr>,
     /// The raw data from which fields above are derived. Planners use only its revisions.

@@ -1,4 +1,4 @@
-//! Nodes, the Leases of announcer's namespace, and what nodes report of themselves.
+//! Nodes, the Leases in announcer's namespace, and node reports.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,6 +10,7 @@ use ipnet::IpNet;
 
 use super::{AdvertisedPrefix, DhcpLease, Family, Mac, Moment, ObjectName};
 use crate::ipam::Classless;
+use crate::problem::{Object, Problem, ProblemKind};
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
 pub struct Node {
@@ -33,9 +34,9 @@ pub struct VipLease {
     pub resource_version: String,
     /// Services that use the address.
     pub services: BTreeSet<ObjectName>,
-    /// For each Service that shares the address: a hash of the sharing key, consent and ports that it had when it got
-    /// the address. If two Services can no longer share, the one that has changed since loses the address. Also of some that
-    /// shared it before: they find it when they are made again.
+    /// For each Service that shares the address, a hash of its sharing key, consent and ports at the time of
+    /// allocation. If two Services become incompatible, the one that changed loses the address. Some former sharers are
+    /// kept too, so that they get the address back when re-created.
     pub sharing_terms: BTreeMap<ObjectName, String>,
     /// `spec.holderIdentity`: the leading node.
     pub holder: Option<String>,
@@ -43,10 +44,10 @@ pub struct VipLease {
     pub term: u64,
     /// A host outside the cluster that uses the address, as reported by the node that leads the VIP or is about to.
     pub conflict: Option<ConflictingHost>,
-    /// Since when `services` are gone, in Unix seconds. None: the address is in use.
+    /// When the address was released, in Unix seconds. `None` while it is in use.
     #[serde(default)]
     pub released_at: Option<i64>,
-    /// The DHCP lease of the address; None: no DHCP server gave it.
+    /// The address's DHCP lease, if it came from a DHCP server.
     #[serde(default)]
     pub dhcp: Option<DhcpLease>,
 }
@@ -65,7 +66,7 @@ impl VipLease {
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct ConflictingHost {
     pub mac: Mac,
-    /// The node that heard the host, and that node's link.
+    /// The node that detected the conflict, on its interface `link`.
     pub node: String,
     pub link: String,
 }
@@ -83,47 +84,47 @@ pub struct Heartbeat {
     pub report: NodeReport,
 }
 
-/// What a firewall at nodes' ports refuses of what nodes pass on to each other. Later ones have more reasons to name them.
+/// The kind of node-to-node traffic that a hypervisor firewall drops. Later variants take precedence in reports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub enum PortFirewall {
-    /// There is no other node, or nothing to try it with.
+pub enum HypervisorFirewall {
+    /// Not tested: there is no other node, or nothing to test with.
     #[default]
     Unknown,
-    /// Nothing is refused.
+    /// Nothing is dropped.
     Open,
-    /// Datagrams between agents' ports, in which nodes would go round firewalls.
+    /// UDP datagrams between the agents' ports, which tunnels use.
     Tunnels,
-    /// Frames with the EtherTypes by which nodes probe each other and hand packets over.
+    /// Frames with the EtherTypes used for probes and handovers.
     EtherTypes,
-    /// Packets of connections that the firewall has not seen begin, or not whole.
+    /// Packets that conntrack considers invalid because it has not seen the whole connection.
     Connections,
-    /// Packets with a client's address as source.
+    /// Packets with a client's source IP (anti-spoofing).
     Sources,
 }
 
-impl PortFirewall {
-    /// Whether it refuses what nodes can send through tunnels instead.
+impl HypervisorFirewall {
+    /// Whether the firewall drops traffic that a tunnel could carry instead.
     #[must_use]
     pub fn refuses(self) -> bool {
         self > Self::Tunnels
     }
 
-    /// What is refused, for people.
+    /// Describes the dropped traffic, for messages.
     #[must_use]
     pub fn refused(self) -> &'static str {
         match self {
             Self::Unknown | Self::Open => "nothing",
-            Self::Tunnels => "datagrams between agents",
+            Self::Tunnels => "UDP datagrams between agents",
             Self::EtherTypes => "frames with the EtherTypes 0x88B5 and 0x88B6",
-            Self::Connections => "packets of connections of which they have not seen every part",
-            Self::Sources => "packets with a client's address as source",
+            Self::Connections => "packets of connections that it sees only in part",
+            Self::Sources => "packets with a client's source IP",
         }
     }
 }
 
-/// What a node reports of itself. JSON in annotation `announcer.dev/node` of its heartbeat Lease, and in its
-/// announcements to peers; in the snapshot's binary form no field may be left out.
+/// A node's status report. Stored as JSON in the annotation `announcer.dev/node` of its heartbeat Lease, and sent in
+/// announcements to peers. Fields must not be skipped, because the snapshot's binary format is not self-describing.
 #[derive(Debug, Clone, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct NodeReport {
@@ -131,7 +132,7 @@ pub struct NodeReport {
     pub version: String,
     /// The datapath is programmed, so the node can get rows of Maglev tables.
     pub ready: bool,
-    /// The agent is about to stop for good: other nodes take over its VIPs, and it takes over none.
+    /// The agent is shutting down permanently: other nodes take over its VIPs, and it takes over none.
     pub leaving: bool,
     pub links: Vec<LinkReport>,
     /// Next hops of the node's default routes.
@@ -142,42 +143,56 @@ pub struct NodeReport {
     pub classes: Vec<String>,
     /// Whether this agent also uses Cilium's pools and policies.
     pub cilium_objects: bool,
-    /// What is wrong on the node, each with its remedy.
-    pub problems: Vec<String>,
-    /// What firewalls between this node and others do with what nodes pass on to each other.
-    pub port_firewall: PortFirewall,
+    /// The node's most important problems, errors first. The JSON key is not `problems`, because older agents expect
+    /// strings there and would discard the whole report during a rolling upgrade.
+    #[serde(rename = "nodeProblems", deserialize_with = "crate::problem::deserialize_lenient")]
+    pub problems: Vec<Problem>,
+    /// Number of problems omitted from `problems` to keep the report small.
+    pub omitted_problems: usize,
+    /// The result of the node's hypervisor firewall test.
+    #[serde(rename = "portFirewall")]
+    pub hypervisor_firewall: HypervisorFirewall,
     /// This node reaches the others of its segment through tunnels.
     pub tunnels: bool,
-    /// The node's kernel can take IPv6 packets out of the IPv4 tunnels in which nodes behind such firewalls send them (Linux 6.4).
+    /// Whether the kernel can decapsulate IPv6 packets from the IPv4 UDP tunnels used behind hypervisor firewalls
+    /// (Linux 6.4).
     pub takes_v6_by_udp: bool,
-    /// BGP sessions that this node is to have, by name. None: there is one; else why not.
+    /// The node's configured BGP sessions, by name: `None` if Established, otherwise the error.
     pub bgp_sessions: BTreeMap<String, Option<String>>,
-    /// Those of them that cannot carry this node's routes of an IP family.
+    /// The sessions that cannot carry the node's routes of an address family.
     pub bgp_missing_families: BTreeMap<String, Family>,
-    /// This node is to answer BFD, and no router asks.
+    /// Whether BFD is enabled but no peer sends BFD packets.
     pub is_bfd_unused: bool,
 }
 
-/// One of a node's served links, as the node reports it.
+impl NodeReport {
+    /// Whether the report lists a problem of this kind for `object`.
+    #[must_use]
+    pub fn has_problem(&self, kind: ProblemKind, object: &Object) -> bool {
+        self.problems.iter().any(|problem| problem.kind == kind && problem.object == *object)
+    }
+}
+
+/// A served interface in a node's report.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct LinkReport {
     pub name: String,
-    /// As text: `02:00:00:00:00:01`.
+    /// The MAC address, serialized as `02:00:00:00:00:01`.
     pub mac: Mac,
     /// Addresses with their prefixes.
     pub addresses: Vec<IpNet>,
-    /// The link is up and has a carrier, and the programs are attached.
+    /// Whether the interface is up, has carrier, and has the datapath attached.
     pub up: bool,
-    /// Bytes of the largest IP packet. 0: the node's version does not report it.
+    /// The MTU in bytes. 0 if the node's version does not report it.
     #[serde(default)]
     pub mtu: u32,
-    /// What routers advertise there. The node may have no address with such a prefix.
+    /// Prefixes from Router Advertisements on the interface. The node need not have an address in them.
     #[serde(default)]
     pub prefixes: Vec<AdvertisedPrefix>,
 }
 
 impl LinkReport {
-    /// The networks that the link is in.
+    /// Returns the interface's subnets, including advertised prefixes.
     pub fn networks(&self) -> impl Iterator<Item = IpNet> {
         let advertised = self.prefixes.iter().map(|prefix| prefix.net.into());
         self.addresses.iter().map(IpNet::trunc).chain(advertised)
@@ -187,7 +202,7 @@ impl LinkReport {
 /// The other nodes' agents, with which this one exchanges announcements.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Peering {
-    /// Why the agents cannot talk to each other, and what to do about it. None: they can.
+    /// Why the peer protocol is unavailable, and the remedy. `None` if it works.
     pub error: Option<String>,
     pub peers: BTreeMap<String, Peer>,
 }
@@ -210,17 +225,15 @@ pub struct NodeAnnouncement {
     pub report: NodeReport,
     /// VIPs that the node leads by a claim that their Leases may not record yet, with the claim's term.
     pub claims: BTreeMap<IpAddr, u64>,
-    /// Asks for all connections to the other nodes' pods; see [`crate::forwarding::earlier_leads`]. Each question has another number.
-    pub asks_for_connections: Option<i64>,
 }
 
-/// Another node's datapath, as its programs answer this node's probes. It keeps working without its agent.
+/// The health of another node's datapath, according to this node's probes. A datapath keeps working without its agent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct DatapathHealth {
     pub liveness: Liveness,
-    /// The programs report that their agent has been away for long. They keep working with their last state.
+    /// The datapath reports that its agent has been down for a long time. It keeps forwarding with its last state.
     pub agent_absent: bool,
-    /// Of a dead one: when the first probe was sent that it did not answer.
+    /// For a dead datapath, when the first unanswered probe was sent.
     pub silent_since: Option<Moment>,
 }
 
@@ -231,8 +244,8 @@ pub struct UnrecordedLeader {
     pub term: u64,
     /// When this agent learned of the claim.
     pub announced_at: Moment,
-    /// The node's agent is alive but no longer announces the claim: it was restarted, and goes by the Lease. So does
-    /// this node.
+    /// The node's agent is alive but no longer announces the claim, because it restarted. Both nodes then follow the
+    /// Lease.
     pub disowned: bool,
 }
 
@@ -240,7 +253,8 @@ pub struct UnrecordedLeader {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Liveness {
-    /// It has never answered, or this node cannot judge now. Its silence proves nothing.
+    /// The peer has never answered, or this node cannot tell at the moment. Missing replies are not evidence of
+    /// failure.
     #[default]
     Unknown,
     Alive,

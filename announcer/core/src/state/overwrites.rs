@@ -1,42 +1,49 @@
-//! Notices another allocator that takes announcer's Services for its own: each then overwrites what the other has written.
+//! Detects another load balancer controller that handles the same Services, so that the two overwrite each other's
+//! status.
 
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
 use super::{Moment, ObjectName, Service};
-use crate::names;
+use crate::{
+    names,
+    problem::{ObjectKind, Problem, ProblemKind},
+};
 
 /// How long an overwrite is remembered.
-const REMEMBERED: Duration = Duration::from_secs(300);
-/// Most Services whose overwrites are counted.
-const MOST: usize = 1_000;
+const RETENTION: Duration = Duration::from_secs(300);
+/// Maximum number of Services whose overwrites are counted.
+const MAX_SERVICES: usize = 1_000;
 
-/// For each Service, how often somebody else has replaced its addresses, and when last.
+/// For each Service, how often another controller has replaced its addresses, and when it last did.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Overwrites(BTreeMap<ObjectName, (u32, Moment)>);
 
 impl Overwrites {
-    /// Looks at a change of a Service.
+    /// Records a Service update if it is an overwrite.
     pub(super) fn see(&mut self, name: &ObjectName, (old, new): (&Service, &Service), now: Moment) {
         let is_overwritten = |service: &Service| service.ingress.iter().any(|one| is_foreign(service, one.ip));
         if is_overwritten(new) && !is_overwritten(old) {
-            self.0.retain(|_, (_, last)| now.since(*last) < REMEMBERED);
-            if self.0.len() < MOST || self.0.contains_key(name) {
+            self.0.retain(|_, (_, last)| now.since(*last) < RETENTION);
+            if self.0.len() < MAX_SERVICES || self.0.contains_key(name) {
                 let (times, last) = self.0.entry(name.clone()).or_default();
                 (*times, *last) = (times.saturating_add(1), now);
             }
         }
     }
 
-    /// The warning for the first Service that was overwritten again after announcer had put it right. Once may be somebody's edit.
+    /// Returns the warning for the first Service that was overwritten again after announcer restored it. A single
+    /// overwrite may be a manual edit.
     #[must_use]
-    pub fn problem(&self, now: Moment) -> Option<String> {
-        let mut contested = self.0.iter().filter(|(_, (times, last))| *times > 1 && now.since(*last) < REMEMBERED);
-        contested.next().map(|(name, _)| contested_service(name))
+    pub fn problem(&self, now: Moment) -> Option<Problem> {
+        let mut contested = self.0.iter().filter(|(_, (times, last))| *times > 1 && now.since(*last) < RETENTION);
+        contested.next().map(|(name, _)| {
+            Problem::new(ProblemKind::CompetingAllocator, ObjectKind::Service.named(name), contested_service(name))
+        })
     }
 }
 
-/// Whether somebody else has written an address into the status of a Service that announcer has satisfied. announcer writes addresses along with a
-/// condition that names them.
+/// Whether another writer put `address` into the status of a Service that announcer has allocated for. announcer always
+/// writes addresses together with a condition that lists them.
 #[must_use]
 pub fn is_foreign(service: &Service, address: IpAddr) -> bool {
     let satisfied = service.conditions.iter().find(|one| one.kind == names::CONDITION_IPAM && one.status);
@@ -44,12 +51,12 @@ pub fn is_foreign(service: &Service, address: IpAddr) -> bool {
         && satisfied.is_some_and(|one| one.message.split([' ', ',']).all(|word| word.parse() != Ok(address)))
 }
 
-/// The warning about a Service. `announcer explain` finds it in the nodes' reports by these words.
+/// The warning for a Service whose status another controller keeps overwriting.
 #[must_use]
 pub fn contested_service(name: &ObjectName) -> String {
     format!(
-        "another load balancer and announcer overwrite the address of {name} in turn: switch the other one off (k3s' ServiceLB, MetalLB, \
-         kube-vip, Cilium's LB IPAM), or have it serve only a loadBalancerClass of its own"
+        "another load balancer controller keeps overwriting the IP address of {name}; disable it (k3s ServiceLB, \
+         MetalLB, kube-vip, Cilium LB IPAM) or restrict it to its own loadBalancerClass"
     )
 }
 
@@ -58,7 +65,7 @@ mod tests {
     use super::*;
     use crate::state::{Condition, Ingress};
 
-    /// `assigned`: by announcer's condition.
+    /// Builds a Service with `address` in its status and `assigned` in announcer's condition.
     fn showing(address: &str, assigned: &str) -> Service {
         let condition = Condition {
             kind: names::CONDITION_IPAM.to_owned(),
@@ -73,18 +80,18 @@ mod tests {
     }
 
     #[test]
-    fn only_the_second_overwrite_by_somebody_else_is_told_and_only_for_a_while() {
+    fn second_overwrite_is_reported_for_five_minutes() {
         let name = ObjectName { namespace: "shop".into(), name: "web".into() };
         let (ours, theirs) = (showing("10.0.0.1", "10.0.0.1"), showing("10.0.0.9", "10.0.0.1"));
         let moved = showing("10.0.0.2", "10.0.0.2");
-        let told = |versions: &[&Service], seconds| {
+        let warns = |versions: &[&Service], seconds| {
             let mut overwrites = Overwrites::default();
             versions.windows(2).for_each(|two| overwrites.see(&name, (two[0], two[1]), Moment::default()));
             overwrites.problem(Moment(Duration::from_secs(seconds))).is_some()
         };
-        assert!(!told(&[&ours, &moved, &ours, &moved], 0));
-        assert!(!told(&[&ours, &theirs, &ours], 0));
-        assert!(told(&[&ours, &theirs, &ours, &theirs], 299));
-        assert!(!told(&[&ours, &theirs, &ours, &theirs], 300));
+        assert!(!warns(&[&ours, &moved, &ours, &moved], 0));
+        assert!(!warns(&[&ours, &theirs, &ours], 0));
+        assert!(warns(&[&ours, &theirs, &ours, &theirs], 299));
+        assert!(!warns(&[&ours, &theirs, &ours, &theirs], 300));
     }
 }

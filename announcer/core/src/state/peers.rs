@@ -47,7 +47,7 @@ impl ClusterState {
         true
     }
 
-    /// The newest report of `node`: what it announces itself, else `from_lease`.
+    /// Returns the newest report of `node`: the one it announced directly, or otherwise `from_lease`.
     pub(super) fn newest_report(&self, node: &str, from_lease: NodeReport) -> NodeReport {
         let own = self.own_report.as_ref().filter(|_| node == self.node_name);
         let announced = || self.announcement_of(node).map(|announcement| &announcement.report);
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn a_living_agents_announcement_counts_before_its_lease() {
+    fn live_agent_announcement_overrides_its_lease() {
         let mut state = ClusterState::new("n1");
         state.heartbeats.insert("n2".to_owned(), Heartbeat::default());
         assert!(state.apply_peers(peering(Liveness::Alive, true), Moment::default()).heartbeats);
@@ -121,9 +121,9 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_acknowledged_when_the_agents_of_all_living_nodes_answer() {
+    fn node_is_acknowledged_when_all_live_agents_respond() {
         let (mut state, now) = (ClusterState::new("n1"), Moment::default());
-        assert!(state.is_acknowledged_by_all(now), "it is alone");
+        assert!(state.is_acknowledged_by_all(now), "there are no other nodes");
         state.heartbeats.insert("n2".to_owned(), Heartbeat::default());
         assert!(state.is_alive("n2", now) && !state.is_acknowledged_by_all(now));
         state.apply_peers(peering(Liveness::Alive, true), now);
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn a_nodes_own_report_counts_before_its_lease() {
+    fn local_report_overrides_own_lease() {
         let mut state = ClusterState::new("n1");
         state.heartbeats.insert("n1".to_owned(), Heartbeat::default());
         let leaving = NodeReport { leaving: true, ..NodeReport::default() };
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_hears_no_datapath_for_long_is_not_cut_off() {
+    fn isolation_ends_after_one_minute_without_probe_replies() {
         let mut state = ClusterState::new("n1");
         let at = |seconds| Moment(std::time::Duration::from_secs(seconds));
         let datapaths = |liveness| {
@@ -152,17 +152,17 @@ mod tests {
         };
         state.heartbeats.insert("n2".to_owned(), Heartbeat { observed: at(100), ..Heartbeat::default() });
         state.apply_datapaths(datapaths(Liveness::Unknown), at(0));
-        assert!(!state.is_cut_off(at(1)), "nobody ever answered");
+        assert!(!state.is_cut_off(at(1)), "no datapath has ever answered");
         state.apply_datapaths(datapaths(Liveness::Alive), at(2));
         state.apply_datapaths(datapaths(Liveness::Unknown), at(50));
         assert!(state.is_cut_off(at(51)));
         state.apply_datapaths(datapaths(Liveness::Unknown), at(100));
         assert!(state.is_cut_off(at(109)) && !state.is_cut_off(at(110)));
-        assert!(state.hears_no_datapath(at(110), |_| true));
+        assert!(state.reaches_no_datapath(at(110), |_| true));
     }
 
     #[test]
-    fn a_dead_datapath_is_a_loss_once() {
+    fn dead_datapath_is_reported_as_loss_once() {
         let mut state = ClusterState::new("n1");
         let datapaths = |liveness| [("n2".to_owned(), DatapathHealth { liveness, ..DatapathHealth::default() })].into();
         assert!(!state.apply_datapaths(datapaths(Liveness::Alive), Moment::default()).loss);

@@ -16,10 +16,10 @@ pub struct Pool {
     pub generation: i64,
     pub created: i64,
     pub blocks: Vec<Block>,
-    /// IPv6 addresses without their first half, which is the prefix that the LAN's router advertises.
+    /// IPv6 interface identifiers (the low 64 bits), combined with the prefix that the LAN's router advertises.
     #[serde(default)]
     pub suffixes: Vec<SuffixBlock>,
-    /// The LAN's DHCP server gives the addresses.
+    /// If set, addresses are leased from the LAN's DHCP server.
     #[serde(default)]
     pub dhcp: Option<DhcpServer>,
     pub selector: Selector,
@@ -37,7 +37,7 @@ pub struct Pool {
     pub cooldown: i64,
     pub conditions: Vec<Condition>,
     pub counts: Option<PoolCounts>,
-    /// Why parts of the spec cannot be used. Each text names the field.
+    /// Validation errors in the spec. Each names the field.
     pub errors: Vec<String>,
 }
 
@@ -50,10 +50,11 @@ pub struct Block {
     pub cidr: Option<IpNet>,
 }
 
-/// Where a DHCP server is.
+/// A pool's DHCP settings.
 #[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct DhcpServer {
-    /// Anchored regular expression for the link that leads to it. None: the first that the agents serve.
+    /// Anchored regular expression for the interface that reaches the server. `None` selects the first served
+    /// interface.
     pub interface: Option<String>,
 }
 
@@ -62,7 +63,7 @@ pub struct DhcpServer {
 pub struct SuffixBlock {
     pub first: u64,
     pub last: u64,
-    /// Anchored regular expression for the links whose prefixes count. None: all links that the agents serve.
+    /// Anchored regular expression for the interfaces whose prefixes are used. `None` selects all served interfaces.
     pub interface: Option<String>,
 }
 
@@ -126,7 +127,7 @@ impl Selector {
     }
 }
 
-/// A policy: which nodes may announce the addresses of which Services, and on which links.
+/// An L2AnnouncementPolicy: which nodes may announce which Services' VIPs, and on which interfaces.
 #[derive(Debug, Clone, PartialEq, Default, serde::Serialize, serde::Deserialize)]
 pub struct Policy {
     pub uid: String,
@@ -137,7 +138,7 @@ pub struct Policy {
     /// A VIP returns to its most preferred node as soon as that node can lead it, although the present leader could
     /// keep it.
     pub fail_back: bool,
-    /// Anchored regular expressions for link names. Empty: all links that the agent serves.
+    /// Anchored regular expressions for interface names. Empty selects all served interfaces.
     pub interfaces: Vec<String>,
     pub external_ips: bool,
     pub load_balancer_ips: bool,
@@ -148,7 +149,7 @@ pub struct Policy {
     pub errors: Vec<String>,
 }
 
-/// An entry of `preferredNodes`: nodes that should lead rather than others.
+/// An entry of `preferredNodes`: nodes that are preferred as leaders.
 #[derive(Debug, Clone, PartialEq, Default, serde::Serialize, serde::Deserialize)]
 pub struct Preferred {
     pub weight: u32,

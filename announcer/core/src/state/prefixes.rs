@@ -1,31 +1,32 @@
-//! IPv6 prefixes that routers advertise on the nodes' links. An agent hears the advertisements itself, since the kernel of a
-//! node that forwards packets often ignores them.
+//! IPv6 prefixes from Router Advertisements. The agent processes these itself, because the kernel usually ignores them
+//! when forwarding is enabled.
 
 use std::{collections::BTreeMap, net::Ipv6Addr};
 
 use ipnet::Ipv6Net;
 
-/// A router advertisement cannot shorten a prefix's remaining life below this, in seconds: anybody on the LAN could send one
-/// (RFC 4862 section 5.5.3 (e)).
-const SHORTEST: i64 = 2 * 3_600;
-/// A time that moves by less than this part of the lifetime stays as it is, so that not every advertisement is a change.
+/// Minimum to which a Router Advertisement can shorten a prefix's valid lifetime, in seconds, since any host can spoof
+/// one (RFC 4862 section 5.5.3 (e)).
+const MIN_VALID_LIFETIME_SECS: i64 = 2 * 3_600;
+/// An expiry time that moves by less than 1/`PRECISION` of the lifetime is not updated, so that most advertisements
+/// cause no change.
 const PRECISION: i64 = 8;
 
-/// How many routers of a link are heard, and how many prefixes of each: anybody on the LAN can be a router.
+/// Maximum number of routers tracked per interface, since any host can send Router Advertisements.
 const MAX_ROUTERS: usize = 4;
 const MAX_PREFIXES: usize = 4;
-/// In so many advertisements of its router running, a prefix must be missing to be deprecated: a router may name them by turns
-/// (RFC 4861 section 6.2.3).
-const MISSING_TWICE: u8 = 2;
+/// Number of consecutive advertisements that must omit a prefix before it is deprecated. A router may spread its
+/// prefixes over several advertisements (RFC 4861 section 6.2.3).
+const MAX_MISSES: u8 = 2;
 
 /// A prefix from an advertisement (Prefix Information, RFC 4861 section 4.6.2).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct AdvertisedPrefix {
     pub net: Ipv6Net,
-    /// Until when its addresses can be reached, in Unix seconds.
+    /// End of the valid lifetime, in Unix seconds.
     pub valid_until: i64,
-    /// Until when new addresses may begin with it, in Unix seconds.
+    /// End of the preferred lifetime, in Unix seconds.
     pub preferred_until: i64,
 }
 
@@ -49,12 +50,12 @@ impl AdvertisedPrefix {
     /// The prefix after another advertisement of it.
     fn renewed(self, new: Self, now: i64) -> Self {
         let (left, valid) = (self.valid_until - now, new.valid_until - now);
-        let valid_until = if valid > SHORTEST || valid > left {
+        let valid_until = if valid > MIN_VALID_LIFETIME_SECS || valid > left {
             new.valid_until
-        } else if left <= SHORTEST {
+        } else if left <= MIN_VALID_LIFETIME_SECS {
             self.valid_until
         } else {
-            now + SHORTEST
+            now + MIN_VALID_LIFETIME_SECS
         };
         let settled = |old: i64, new: i64| if (new - old).abs() * PRECISION < new - now { old } else { new };
         let is_deprecated_still = !self.is_preferred(now) && !new.is_preferred(now);
@@ -70,19 +71,21 @@ impl AdvertisedPrefix {
     }
 }
 
-/// What is heard on a node's links.
+/// The prefixes learned from Router Advertisements on a node's interfaces.
 #[derive(Debug, Default)]
-pub struct HeardPrefixes {
-    /// By the link's index and the router's address. The number says in how many advertisements the prefix was missing.
+pub struct DiscoveredPrefixes {
+    /// Prefixes by interface index and router address, each with the number of consecutive advertisements that omitted
+    /// it.
     routers: BTreeMap<(u32, Ipv6Addr), Vec<(AdvertisedPrefix, u8)>>,
 }
 
-impl HeardPrefixes {
-    /// Takes an advertisement: each prefix with its valid and its preferred lifetime in seconds. `now`: Unix seconds.
+impl DiscoveredPrefixes {
+    /// Processes a Router Advertisement: each prefix with its valid and preferred lifetimes in seconds. `now` is in
+    /// Unix seconds.
     ///
-    /// A prefix that is missing twice is deprecated: a home router that got another one while it was off does not know the old
-    /// one, and cannot withdraw it (RFC 8978).
-    pub fn hear(&mut self, link: u32, router: Ipv6Addr, advertised: &[(Ipv6Net, u32, u32)], now: i64) {
+    /// A prefix that is omitted twice is deprecated, because a home router that was renumbered during a reboot cannot
+    /// withdraw its old prefix (RFC 8978).
+    pub fn on_advertisement(&mut self, link: u32, router: Ipv6Addr, advertised: &[(Ipv6Net, u32, u32)], now: i64) {
         self.forget(now);
         let new = advertised.iter().filter(|(net, ..)| is_from_provider(*net));
         let new: Vec<_> =
@@ -100,7 +103,7 @@ impl HeardPrefixes {
                 (*old, *missing) = (old.renewed(*new, now), 0);
             } else {
                 *missing = missing.saturating_add(1);
-                if *missing >= MISSING_TWICE {
+                if *missing >= MAX_MISSES {
                     *old = old.renewed(AdvertisedPrefix::new(old.net, 0, 0, now), now);
                 }
             }
@@ -113,13 +116,14 @@ impl HeardPrefixes {
         self.forget(now);
     }
 
-    /// Whether a router was heard on this link.
+    /// Whether a router has advertised a prefix on this interface.
     #[must_use]
-    pub fn is_heard(&self, link: u32) -> bool {
+    pub fn has_router(&self, link: u32) -> bool {
         self.routers.keys().any(|(of, _)| *of == link)
     }
 
-    /// The prefixes of each link, sorted. Of several routers' claims, the longest hold.
+    /// Returns the sorted prefixes of each interface. If several routers advertise a prefix, the longest lifetimes
+    /// apply.
     #[must_use]
     pub fn by_link(&self) -> BTreeMap<u32, Vec<AdvertisedPrefix>> {
         let mut links = BTreeMap::<u32, BTreeMap<Ipv6Net, AdvertisedPrefix>>::new();
@@ -141,8 +145,8 @@ impl HeardPrefixes {
     }
 }
 
-/// Whether the LAN's hosts take addresses with this prefix, and a provider may have given it (2000::/3). Others, such as those that
-/// begin with `fd`, do not change by themselves.
+/// Whether `net` is a global unicast /64 (2000::/3), which a provider may have delegated. Other prefixes, such as ULAs,
+/// are not renumbered.
 fn is_from_provider(net: Ipv6Net) -> bool {
     net.prefix_len() == 64 && net.network().segments()[0] >> 13 == 1
 }
@@ -162,66 +166,70 @@ mod tests {
         Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, number)
     }
 
-    /// The link's prefixes after the first router has advertised one with these valid and preferred lifetimes, at these times.
+    /// Returns the interface's prefixes after one router has advertised a prefix with each (valid, preferred, time).
     fn after(advertisements: &[(u32, u32, i64)]) -> Vec<AdvertisedPrefix> {
-        let mut heard = HeardPrefixes::default();
+        let mut discovered = DiscoveredPrefixes::default();
         for (valid, preferred, at) in advertisements {
-            heard.hear(LINK, router(1), &[(net("2001:db8:1::/64"), *valid, *preferred)], NOW + at);
+            discovered.on_advertisement(LINK, router(1), &[(net("2001:db8:1::/64"), *valid, *preferred)], NOW + at);
         }
-        heard.by_link().remove(&LINK).unwrap_or_default()
+        discovered.by_link().remove(&LINK).unwrap_or_default()
     }
 
     #[test]
-    fn a_router_may_deprecate_a_prefix_at_once_but_ends_it_in_two_hours_at_the_earliest() {
+    fn prefix_is_deprecated_immediately_but_stays_valid_two_hours() {
         let [prefix] = after(&[(86_400, 14_400, 0), (0, 0, 10)])[..] else { panic!() };
         assert!(!prefix.is_preferred(NOW + 10));
         assert_eq!(prefix.valid_until, NOW + 10 + 7_200);
-        assert_eq!(after(&[(9_000, 0, 0), (9_000, 0, 60)]), after(&[(9_000, 0, 0)]), "no news");
+        assert_eq!(
+            after(&[(9_000, 0, 0), (9_000, 0, 60)]),
+            after(&[(9_000, 0, 0)]),
+            "a repeated advertisement changes nothing"
+        );
         let [prefix] = after(&[(60, 60, 0), (0, 0, 10)])[..] else { panic!() };
-        assert_eq!(prefix.valid_until, NOW + 60, "a short life is not shortened");
+        assert_eq!(prefix.valid_until, NOW + 60, "a short lifetime is not reduced further");
         assert!(after(&[(0, 0, 0)]).is_empty());
     }
 
     #[test]
-    fn repeated_advertisements_are_a_change_only_now_and_then() {
+    fn small_lifetime_refreshes_cause_no_change() {
         let first = after(&[(86_400, 14_400, 0)]);
         assert_eq!(after(&[(86_400, 14_400, 0), (86_400, 14_400, 600)]), first);
         assert_ne!(after(&[(86_400, 14_400, 0), (86_400, 14_400, 12_000)]), first);
     }
 
     #[test]
-    fn a_prefix_that_its_router_has_forgotten_is_deprecated() {
+    fn prefix_missing_from_two_advertisements_is_deprecated() {
         let (old, new) = (net("2001:db8:1::/64"), net("2001:db8:2::/64"));
-        let mut heard = HeardPrefixes::default();
-        let preferred = |heard: &HeardPrefixes| -> Vec<Ipv6Net> {
-            let all = heard.by_link().remove(&LINK).unwrap();
+        let mut discovered = DiscoveredPrefixes::default();
+        let preferred = |discovered: &DiscoveredPrefixes| -> Vec<Ipv6Net> {
+            let all = discovered.by_link().remove(&LINK).unwrap();
             all.iter().filter(|prefix| prefix.is_preferred(NOW)).map(|prefix| prefix.net).collect()
         };
-        heard.hear(LINK, router(1), &[(old, 600, 600)], NOW);
-        heard.hear(LINK, router(1), &[], NOW);
-        heard.hear(LINK, router(2), &[(new, 600, 600)], NOW);
-        heard.hear(LINK, router(2), &[(new, 600, 600)], NOW);
-        heard.hear(LINK, router(1), &[(new, 600, 600)], NOW);
-        assert_eq!(preferred(&heard), [old, new], "a router may name them by turns");
-        heard.hear(LINK, router(1), &[(new, 600, 600)], NOW);
-        assert_eq!(preferred(&heard), [new]);
-        heard.hear(LINK, router(1), &[(old, 600, 600)], NOW);
-        assert_eq!(preferred(&heard), [old, new], "it has it again");
+        discovered.on_advertisement(LINK, router(1), &[(old, 600, 600)], NOW);
+        discovered.on_advertisement(LINK, router(1), &[], NOW);
+        discovered.on_advertisement(LINK, router(2), &[(new, 600, 600)], NOW);
+        discovered.on_advertisement(LINK, router(2), &[(new, 600, 600)], NOW);
+        discovered.on_advertisement(LINK, router(1), &[(new, 600, 600)], NOW);
+        assert_eq!(preferred(&discovered), [old, new], "one omission does not deprecate a prefix");
+        discovered.on_advertisement(LINK, router(1), &[(new, 600, 600)], NOW);
+        assert_eq!(preferred(&discovered), [new]);
+        discovered.on_advertisement(LINK, router(1), &[(old, 600, 600)], NOW);
+        assert_eq!(preferred(&discovered), [old, new], "the prefix is advertised again");
     }
 
     #[test]
-    fn a_flood_of_advertisements_fills_no_memory_and_local_prefixes_are_none() {
-        let mut heard = HeardPrefixes::default();
+    fn prefix_table_is_bounded_and_ignores_non_global_prefixes() {
+        let mut discovered = DiscoveredPrefixes::default();
         for number in 0..100 {
             let nets: Vec<_> = (0..100).map(|n| (net(&format!("2001:db8:{number:x}:{n:x}::/64")), 600, 600)).collect();
-            heard.hear(LINK, router(number), &nets, NOW);
+            discovered.on_advertisement(LINK, router(number), &nets, NOW);
         }
-        assert_eq!(heard.by_link()[&LINK].len(), MAX_ROUTERS * MAX_PREFIXES);
+        assert_eq!(discovered.by_link()[&LINK].len(), MAX_ROUTERS * MAX_PREFIXES);
         for local in ["fd00:1::/64", "fe80::/64", "2001:db8::/56"] {
-            heard.hear(9, router(1), &[(net(local), 600, 600)], NOW);
+            discovered.on_advertisement(9, router(1), &[(net(local), 600, 600)], NOW);
         }
-        assert!(!heard.is_heard(9));
-        heard.hear(9, router(1), &[(net("2001:db8::/64"), 60, 60)], NOW + 600);
-        assert!(heard.is_heard(9) && !heard.is_heard(LINK), "their time is over");
+        assert!(!discovered.has_router(9));
+        discovered.on_advertisement(9, router(1), &[(net("2001:db8::/64"), 60, 60)], NOW + 600);
+        assert!(discovered.has_router(9) && !discovered.has_router(LINK), "the old prefixes have expired");
     }
 }

@@ -1,4 +1,4 @@
-//! Change counters, by which planners find out what they need not compute again.
+//! Revision counters that let planners skip unchanged inputs.
 
 use std::collections::BTreeMap;
 

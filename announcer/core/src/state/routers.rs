@@ -1,31 +1,31 @@
-//! The routers that advertise themselves on this node's links (RFC 4861): how a BGP peer is found that has no address of its own
-//! there. An agent hears the advertisements itself, since the kernel of a node that forwards packets often ignores them.
+//! IPv6 router discovery (RFC 4861), used to find unnumbered BGP peers. The agent processes Router Advertisements
+//! itself, because the kernel usually ignores them when forwarding is enabled.
 
 use std::{collections::BTreeMap, net::Ipv6Addr, time::Duration};
 
-/// For how long an advertisement counts at least. One that is for no default route names a lifetime of 0.
-const SHORTEST: Duration = Duration::from_secs(30);
+/// Minimum lifetime of a discovered router. A router that is not a default router advertises a lifetime of 0.
+const MIN_LIFETIME: Duration = Duration::from_secs(30);
 
-/// The router of each link.
+/// The router discovered on each interface.
 #[derive(Debug, Default)]
-pub struct HeardRouters {
-    /// By the link's index: the router's address, and until when its last advertisement counts.
+pub struct DiscoveredRouters {
+    /// Each router's address and expiry time, by interface index.
     routers: BTreeMap<u32, (Ipv6Addr, Duration)>,
 }
 
-impl HeardRouters {
-    /// Takes an advertisement. `lifetime`: the Router Lifetime in it, in seconds. `now`: since any fixed moment, by a clock that does
-    /// not jump.
+impl DiscoveredRouters {
+    /// Processes a Router Advertisement. `lifetime` is its Router Lifetime in seconds, and `now` is monotonic time.
     ///
-    /// Of several routers on a link, the first one stays for as long as it advertises itself, as a session would end at each change.
-    pub fn hear(&mut self, link: u32, router: Ipv6Addr, lifetime: u16, now: Duration) {
+    /// With several routers on an interface, the first is kept until it expires, because each change resets the BGP
+    /// session.
+    pub fn on_advertisement(&mut self, link: u32, router: Ipv6Addr, lifetime: u16, now: Duration) {
         let known = self.routers.entry(link).or_insert((router, now));
         if known.0 == router || known.1 <= now {
-            *known = (router, now + Duration::from_secs(lifetime.into()).max(SHORTEST));
+            *known = (router, now + Duration::from_secs(lifetime.into()).max(MIN_LIFETIME));
         }
     }
 
-    /// The router of each link, by the link's index.
+    /// Returns the router on each interface, by interface index.
     #[must_use]
     pub fn by_link(&self) -> BTreeMap<u32, Ipv6Addr> {
         self.routers.iter().map(|(link, (router, _))| (*link, *router)).collect()
@@ -37,17 +37,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_router_stays_until_it_is_silent_and_another_one_speaks() {
+    fn router_is_replaced_only_after_its_lifetime_expires() {
         let [first, second] = [1, 2].map(|n| Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, n));
-        let mut heard = HeardRouters::default();
+        let mut discovered = DiscoveredRouters::default();
         let mut after = |router, lifetime, now| {
-            heard.hear(7, router, lifetime, Duration::from_secs(now));
-            heard.by_link()[&7]
+            discovered.on_advertisement(7, router, lifetime, Duration::from_secs(now));
+            discovered.by_link()[&7]
         };
         assert_eq!(after(first, 90, 1_000), first);
         assert_eq!(after(second, 90, 1_089), first);
         assert_eq!(after(first, 0, 1_090), first);
-        assert_eq!(after(second, 90, 1_119), first, "a lifetime of 0 is that of a default route");
+        assert_eq!(after(second, 90, 1_119), first, "a lifetime of 0 only means that it is not a default router");
         assert_eq!(after(second, 90, 1_120), second);
     }
 }

@@ -113,7 +113,7 @@ impl Snapshot {
     }
 }
 
-/// Each list without those of the other owner.
+/// Returns the BGP objects as watch events, split into announcer's and Cilium's.
 fn bgp_lists(objects: BgpObjects) -> [StateEvent; 6] {
     let (cilium_clusters, clusters) = by_owner(objects.clusters);
     let (cilium_peers, peers) = by_owner(objects.peers);
@@ -128,7 +128,7 @@ fn bgp_lists(objects: BgpObjects) -> [StateEvent; 6] {
     ]
 }
 
-/// Cilium's objects, then announcer's own.
+/// Splits `objects` into Cilium's and announcer's, in that order.
 fn by_owner<V>(objects: BTreeMap<String, V>) -> (WatchUpdate<String, V>, WatchUpdate<String, V>) {
     let (ciliums, own) = objects.into_iter().partition(|(name, _)| names::cilium_name(name).is_some());
     (WatchUpdate::Replace(ciliums), WatchUpdate::Replace(own))
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_restores_the_state() {
+    fn snapshot_round_trip_restores_state() {
         let before = state();
         let snapshot = Snapshot::from_bytes(&Snapshot::of(&before).unwrap().to_bytes()).unwrap();
         let mut after = ClusterState::new("n1");
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_of_another_version_or_a_truncated_one_is_no_snapshot() {
+    fn truncated_or_other_version_snapshot_is_rejected() {
         let bytes = Snapshot::of(&state()).unwrap().to_bytes();
         assert_eq!(Snapshot::from_bytes(&bytes[..bytes.len() / 2]), None);
         assert_eq!(Snapshot::from_bytes(&postcard::to_allocvec(&("0.0.1", 7)).unwrap()), None);

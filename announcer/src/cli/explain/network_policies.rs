@@ -1,4 +1,4 @@
-//! Finds the NetworkPolicies that may keep clients from a Service's pods.
+//! Finds the NetworkPolicies that may block clients from a Service's pods.
 
 use std::collections::BTreeMap;
 
@@ -6,21 +6,21 @@ use announcer_core::state::ObjectName;
 use k8s_openapi::api::{core::v1::Service, networking::v1::NetworkPolicy};
 use kube::{Api, Client, ResourceExt, api::ListParams};
 
-/// Their names. None: they cannot be read.
+/// Names of the policies that may select the Service's pods. `None` if they cannot be read.
 pub(super) async fn of_service(client: &Client, service: &ObjectName) -> Option<Vec<String>> {
     let policies: Api<NetworkPolicy> = Api::namespaced(client.clone(), &service.namespace);
     let policies = policies.list(&ListParams::default()).await.ok()?.items;
     if policies.is_empty() {
         return Some(Vec::new());
     }
-    // Agents may list Services, and not get them.
+    // The agent's RBAC role allows `list` on Services, but not `get`.
     let by_name = ListParams::default().fields(&format!("metadata.name={}", service.name));
     let found = Api::<Service>::namespaced(client.clone(), &service.namespace).list(&by_name).await.ok()?;
     let labels = found.items.into_iter().next()?.spec?.selector.unwrap_or_default();
     Some(policies.iter().filter(|policy| may_isolate(policy, &labels)).map(ResourceExt::name_any).collect())
 }
 
-/// Whether a policy may limit who reaches pods with these labels. They may have further ones.
+/// Whether a policy may restrict ingress to pods that have at least these labels.
 fn may_isolate(policy: &NetworkPolicy, labels: &BTreeMap<String, String>) -> bool {
     let Some(spec) = &policy.spec else { return false };
     let mut wanted = spec.pod_selector.iter().flat_map(|selector| selector.match_labels.iter().flatten());

@@ -1,4 +1,4 @@
-//! What a frame says, in a few words.
+//! One-line descriptions of Ethernet frames.
 
 use std::net::IpAddr;
 
@@ -14,7 +14,7 @@ use pnet::packet::{
     udp::UdpPacket,
 };
 
-/// An IP packet's protocol, addresses and payload. `bytes` begin with its header.
+/// Parses the protocol, addresses and payload of an IP packet. `bytes` starts at the IP header.
 fn ip(bytes: &[u8]) -> Option<(IpNextHeaderProtocol, [IpAddr; 2], &[u8])> {
     let at = |offset: usize| bytes.get(offset..);
     match bytes.first()? >> 4 {
@@ -32,13 +32,13 @@ fn ip(bytes: &[u8]) -> Option<(IpNextHeaderProtocol, [IpAddr; 2], &[u8])> {
     }
 }
 
-/// The innermost IP packet of a frame, which may come by a tunnel between nodes.
+/// The innermost IP packet of a frame, after removing any node-to-node tunnel header.
 fn innermost(frame: &[u8]) -> Option<(IpNextHeaderProtocol, [IpAddr; 2], &[u8])> {
     let outer = ip(frame.get(EthernetPacket::minimum_packet_size()..)?)?;
     let inner = match outer.0 {
         IpNextHeaderProtocols::Ipv4 | IpNextHeaderProtocols::Ipv6 => outer.2,
         IpNextHeaderProtocols::Udp if outer.2.get(UdpPacket::minimum_packet_size()) == Some(&TUNNEL_MARK) => {
-            // Behind the UDP header and the mark with its three bytes.
+            // Skip the UDP header and the four-byte tunnel header.
             outer.2.get(UDP_TUNNEL_LEN - Ipv4Packet::minimum_packet_size()..).unwrap_or_default()
         }
         _ => return Some(outer),
@@ -46,7 +46,7 @@ fn innermost(frame: &[u8]) -> Option<(IpNextHeaderProtocol, [IpAddr; 2], &[u8])>
     ip(inner).or(Some(outer))
 }
 
-/// Who speaks of or to whom: the addresses of an IP packet, or of an ARP or NDP question.
+/// The source and destination IP of a packet, or the sender and target IP of an ARP or NDP message.
 pub(super) fn ends(frame: &[u8]) -> [Option<IpAddr>; 2] {
     if let Some(arp) = arp(frame) {
         return [Some(arp.get_sender_proto_addr().into()), Some(arp.get_target_proto_addr().into())];
@@ -61,13 +61,13 @@ fn arp(frame: &[u8]) -> Option<ArpPacket<'_>> {
     if is_arp { ArpPacket::new(frame.get(EthernetPacket::minimum_packet_size()..)?) } else { None }
 }
 
-/// The address that a neighbour solicitation asks for.
+/// The target address of a neighbour solicitation.
 fn solicited(payload: &[u8]) -> Option<IpAddr> {
     let message = NeighborSolicitPacket::new(payload)?;
     (message.get_icmpv6_type() == Icmpv6Types::NeighborSolicit).then(|| message.get_target_addr().into())
 }
 
-/// A frame that belongs to no flow.
+/// Describes a frame that does not belong to a flow.
 pub(super) fn describe(frame: &[u8]) -> String {
     if let Some(arp) = arp(frame) {
         let (sender, target) = (arp.get_sender_proto_addr(), arp.get_target_proto_addr());
@@ -95,7 +95,7 @@ fn name(protocol: IpNextHeaderProtocol) -> String {
     }
 }
 
-/// The protocol of a flow's packet, with TCP's flags.
+/// Describes the protocol of a flow's packet, including the TCP flags.
 pub(super) fn describe_payload(protocol: u8, frame: &[u8]) -> String {
     let name = name(IpNextHeaderProtocol(protocol));
     let segment = innermost(frame).filter(|(protocol, ..)| *protocol == IpNextHeaderProtocols::Tcp);
@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn arp_and_tcp_are_told_in_words() {
+    fn describes_arp_and_tcp_frames() {
         let ethernet = |kind: [u8; 2]| [&[2; 12][..], &kind].concat();
         let arp = [0, 1, 8, 0, 6, 4, 0, 1, 2, 2, 2, 2, 2, 2, 10, 0, 0, 50, 0, 0, 0, 0, 0, 0, 10, 0, 0, 200];
         let arp = [ethernet([8, 6]), arp.to_vec()].concat();
@@ -122,6 +122,6 @@ mod tests {
         let frame = [ethernet([8, 0]), ip.to_vec(), tcp.to_vec()].concat();
         assert_eq!(describe_payload(6, &frame), "TCP SYN ACK");
         assert_eq!(describe_payload(17, &[]), "UDP");
-        assert_eq!(describe(&frame[..20]), "EtherType Ipv4", "cut short");
+        assert_eq!(describe(&frame[..20]), "EtherType Ipv4", "truncated frame");
     }
 }

@@ -1,4 +1,4 @@
-//! `announcer monitor` and `announcer capture`: the packets of addresses, and what became of each.
+//! `announcer monitor` and `announcer capture`: show load balancer packets with their datapath outcomes.
 
 mod frame;
 mod pcapng;
@@ -23,33 +23,33 @@ use crate::{
     },
 };
 
-/// Which packets, and until when.
+/// Packet filter and stop conditions.
 #[derive(Debug, clap::Args)]
 struct PacketQuery {
-    /// Only packets to or from this address: a Service's, or a client's
+    /// Show only packets to or from this load balancer IP or client IP
     #[arg(value_name = "ADDRESS")]
     address: Option<IpAddr>,
-    /// Only packets of this client
+    /// Show only packets of this client IP
     #[arg(long, value_name = "ADDRESS")]
     client: Option<IpAddr>,
-    /// Only packets with these outcomes, such as `forwarded`, or `drop` for all that were dropped
+    /// Show only packets with these outcomes, such as `forwarded`; `drop` matches all dropped packets
     #[arg(long, value_name = "OUTCOME", value_delimiter = ',', value_parser = outcomes)]
     outcome: Vec<Outcomes>,
-    /// End after so many packets
+    /// Exit after this number of packets
     #[arg(long, short, value_name = "NUMBER")]
     count: Option<u64>,
-    /// End after this time: every packet for an address takes longer meanwhile
+    /// Exit after this duration; monitoring adds overhead to every load balancer packet
     #[arg(long, value_name = "TIME", default_value = "10m")]
     duration: jiff::SignedDuration,
     #[command(flatten)]
     paths: PathFlags,
 }
 
-/// A set of outcomes by their values.
+/// A bit set of outcomes.
 #[derive(Debug, Clone, Copy)]
 struct Outcomes(u64);
 
-/// Parses the name of an outcome, or of what the programs do with a packet.
+/// Parses an outcome name, or a verdict (`pass`, `drop`, `transmit`) that stands for all its outcomes.
 fn outcomes(text: &str) -> Result<Outcomes, String> {
     let verdict = match text {
         "pass" => Some(Verdict::Pass),
@@ -60,22 +60,23 @@ fn outcomes(text: &str) -> Result<Outcomes, String> {
     let named = || Outcome::ALL.iter().find(|outcome| outcome.name() == text).map(|outcome| 1 << *outcome as u32);
     verdict.map(Outcome::set_of).or_else(named).map(Outcomes).ok_or_else(|| {
         let names: Vec<&str> = Outcome::ALL.iter().map(|outcome| outcome.name()).collect();
-        format!("there is no such outcome: give pass, drop, transmit or one of {}", names.join(", "))
+        format!("unknown outcome: expected pass, drop, transmit or one of {}", names.join(", "))
     })
 }
 
 impl PacketQuery {
-    /// Gives each packet to `each`, with its frame and the number of packets that were lost before it. `max_len`: bytes of a frame.
+    /// Calls `each` with every matching packet, its frame, and the number of packets lost since the previous call.
+    /// `max_len` is the snapshot length in bytes.
     fn run(&self, max_len: u32, mut each: impl FnMut(&Packet, &[u8], u64) -> anyhow::Result<()>) -> anyhow::Result<()> {
         let address = self.address.or(self.client).map_or_else(|| "all".to_owned(), |address| address.to_string());
         let socket = self.paths.load()?.control_socket();
         let mut stream = control::stream(&socket, &format!("{}/{max_len}/{address}", path::PACKETS))?;
         let end = self.duration.try_into().ok().and_then(|duration| Instant::now().checked_add(duration));
         let (mut seen, mut lost) = (0, 0);
-        // While nothing happens, a record that nothing was lost comes each second.
+        // When idle, the agent sends `Lost(0)` every second as a keepalive.
         while end.is_none_or(|end| Instant::now() < end) && self.count.is_none_or(|count| seen < count) {
-            match Record::read(&mut stream).context("the agent's stream of packets is broken")? {
-                None => bail!("the agent has ended"),
+            match Record::read(&mut stream).context("cannot read the packet stream from the agent")? {
+                None => bail!("the agent closed the connection"),
                 Some(Record::Lost(0)) if show::is_abandoned() => return Ok(()),
                 Some(Record::Lost(more)) => lost += more,
                 Some(Record::Packet(packet, frame)) => {
@@ -93,7 +94,7 @@ impl PacketQuery {
         let outcome = Outcome::ALL.iter().find(|outcome| outcome.name() == packet.outcome);
         let bit = outcome.map_or(0, |outcome| 1 << *outcome as u32);
         let is_chosen = self.outcome.iter().any(|Outcomes(set)| set & bit != 0);
-        // Nodes ask each other 20 times a second whether they live.
+        // Hide liveness probes by default: nodes send 20 per second.
         let is_probe = matches!(outcome, Some(Outcome::ProbeAnswered | Outcome::PeerAnswer));
         if !(is_chosen || self.outcome.is_empty() && !is_probe) {
             return false;
@@ -111,7 +112,7 @@ impl PacketQuery {
 pub(super) struct Monitor {
     #[command(flatten)]
     query: PacketQuery,
-    /// Output format; JSON has one packet on each line
+    /// Output format; JSON prints one packet per line
     #[arg(long, short, value_enum, default_value_t)]
     output: Output,
 }
@@ -120,7 +121,7 @@ impl Monitor {
     pub(super) fn run(&self) -> anyhow::Result<()> {
         self.query.run(0, |packet, frame, lost| {
             if lost > 0 {
-                eprintln!("announcer: {lost} packets came too fast to be shown; name an address");
+                eprintln!("announcer: {lost} packets not shown because the rate is too high; filter by IP address");
             }
             match self.output {
                 Output::Table => show::write(&line(packet, frame)),
@@ -131,7 +132,7 @@ impl Monitor {
     }
 }
 
-/// One line for people: when, where, who, and what became of the packet.
+/// Formats a packet as one line: time, node, interface, flow and outcome.
 fn line(packet: &Packet, frame: &[u8]) -> String {
     let Packet { time, node, link, outcome, .. } = packet;
     let what = match &packet.flow {
@@ -155,10 +156,10 @@ fn line(packet: &Packet, frame: &[u8]) -> String {
 pub(super) struct Capture {
     #[command(flatten)]
     query: PacketQuery,
-    /// File to write; `-` is standard output, as for `| wireshark -k -i -`
+    /// Output file, or `-` for standard output (for example, `| wireshark -k -i -`)
     #[arg(long, short, value_name = "FILE", default_value = "-")]
     write: PathBuf,
-    /// Bytes to keep of each frame
+    /// Maximum number of bytes to capture per frame
     #[arg(long, short, value_name = "BYTES", default_value_t = 16_384, value_parser = clap::value_parser!(u32).range(1..=16_384))]
     snaplen: u32,
 }
@@ -169,14 +170,14 @@ impl Capture {
             let file = File::create(&self.write);
             Box::new(file.with_context(|| format!("cannot write to {}", self.write.display()))?)
         } else if stdout().is_terminal() {
-            bail!("a capture is no text: name a file with --write, or pipe it into `tshark -r -`");
+            bail!("refusing to write a binary capture to a terminal: use --write FILE, or pipe it to `tshark -r -`");
         } else {
             Box::new(stdout())
         };
         let mut file = pcapng::Writer::new(to, self.snaplen)?;
         let ended = self.query.run(self.snaplen, |packet, frame, lost| file.write(packet, frame, lost));
         match ended {
-            // The reader has enough.
+            // The reader closed the pipe.
             Err(_) if show::is_abandoned() => Ok(()),
             ended => ended,
         }
@@ -216,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn a_query_chooses_by_address_client_and_outcome() {
+    fn filters_packets_by_address_client_and_outcome() {
         let wants = |arguments: &[&str], outcome| {
             let command = Command::try_parse_from(["monitor"].iter().chain(arguments)).unwrap();
             command.query.wants(&packet(Hook::Xdp, outcome), &[])
@@ -232,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_says_who_speaks_and_what_became_of_it() {
+    fn packet_line_shows_flow_and_outcome() {
         let request = Packet { to_node: Some("n2".to_owned()), ..packet(Hook::Xdp, Outcome::Forwarded) };
         assert_eq!(
             line(&request, &[]),

@@ -1,4 +1,5 @@
-//! Writes packets as pcapng, with what the programs did with each: Wireshark's `frame.verdict.ebpf_xdp` and `frame.verdict.ebpf_tc`.
+//! Writes packets in pcapng format, with the verdicts that Wireshark shows as `frame.verdict.ebpf_xdp` and
+//! `frame.verdict.ebpf_tc`.
 
 use std::{borrow::Cow, collections::BTreeMap, io::Write, time::Duration};
 
@@ -17,10 +18,10 @@ use pcap_file::{
 
 use crate::observe::packets::{Hook, Packet};
 
-/// Option `epb_verdict` of draft-ietf-opsawg-pcapng, which the crate does not know.
+/// The `epb_verdict` option of draft-ietf-opsawg-pcapng, which the pcapng crate does not support.
 const VERDICT: u16 = 7;
 
-/// A file that is whole after each packet, whenever the command is ended.
+/// A pcapng writer that flushes after each packet, so the file is valid even if the command is killed.
 pub(super) struct Writer {
     blocks: PcapNgWriter<Vec<u8>>,
     to: Box<dyn Write>,
@@ -35,7 +36,7 @@ impl Writer {
         Ok(writer)
     }
 
-    /// Writes a packet. `lost`: how many were lost before it.
+    /// Writes a packet. `lost` is the number of packets lost since the previous one.
     pub(super) fn write(&mut self, packet: &Packet, frame: &[u8], lost: u64) -> anyhow::Result<()> {
         let interface_id = self.interface(packet)?;
         let mut options = vec![
@@ -60,7 +61,7 @@ impl Writer {
         self.flush()
     }
 
-    /// The number of the link and hook that the packet was seen on.
+    /// The pcapng interface ID for the packet's interface and hook. Writes the description block on first use.
     fn interface(&mut self, packet: &Packet) -> anyhow::Result<u32> {
         let number = u32::try_from(self.interfaces.len())?;
         let key = (packet.link.clone(), packet.hook);
@@ -92,7 +93,7 @@ fn comment(packet: &Packet) -> String {
     packet.outcome.clone() + &known.collect::<String>()
 }
 
-/// The kind of program, and what it has returned.
+/// Encodes the `epb_verdict` value: the hook type and the program's return code.
 fn verdict(packet: &Packet) -> Vec<u8> {
     let outcome = Outcome::ALL.iter().find(|outcome| outcome.name() == packet.outcome);
     let verdict = outcome.map_or(Verdict::Pass, |outcome| outcome.verdict());

@@ -1,4 +1,4 @@
-//! `announcer pools diff`: which Services would get other addresses if pools were changed.
+//! `announcer pools diff`: previews how a pool change would affect the Services' IPs.
 
 use std::{collections::BTreeSet, net::IpAddr, path::PathBuf, process::ExitCode};
 
@@ -24,26 +24,26 @@ pub(super) const FAILED: u8 = 2;
 
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "This command changes nothing. Exit code: 0 if no Service would get other addresses, 1 if some would, 2 \
-                  after an error."
+    after_help = "This command does not modify the cluster. Exit codes: 0 if no Service's IPs would change, 1 if any \
+         would, 2 on error."
 )]
 pub(super) struct Diff {
-    /// File with the LoadBalancerIPPools that you want to apply, or `-` for standard input; can be repeated
+    /// File with the LoadBalancerIPPools to apply, or `-` for standard input; can be repeated
     #[arg(long, short, value_name = "FILE", required_unless_present = "delete")]
     file: Vec<PathBuf>,
-    /// Name of a pool that you want to delete; can be repeated
+    /// Name of a pool to delete; can be repeated
     #[arg(long, value_name = "POOL")]
     delete: Vec<String>,
     #[command(flatten)]
     query: PoolsQuery,
 }
 
-/// The output. Users rely on the names of the JSON fields: do not change them.
+/// The command's output. The JSON field names are a stable interface.
 #[derive(Debug, PartialEq, Serialize)]
 pub(super) struct Report {
     /// Services whose addresses would change.
     pub(super) services: Vec<AddressChange>,
-    /// Pools in the files that would give no addresses.
+    /// Pools in the files that would not become ready.
     pub(super) pools: Vec<PoolReport>,
 }
 
@@ -52,7 +52,7 @@ pub(super) struct AddressChange {
     pub(super) service: String,
     pub(super) now: Vec<IpAddr>,
     pub(super) then: Vec<IpAddr>,
-    /// Texts of the Events that would be written.
+    /// Messages of the Events that would be recorded.
     pub(super) why: Vec<String>,
 }
 
@@ -67,25 +67,26 @@ impl Diff {
     }
 }
 
-/// The pools among `objects`. Refuses those that the API server would refuse.
+/// Extracts the pools from `objects`. Fails for pools that the API server would reject.
 pub(super) fn pools(objects: Vec<Value>) -> anyhow::Result<Vec<LoadBalancerIPPool>> {
     let mut pools = Vec::new();
     for object in objects.into_iter().filter(|object| object["kind"] == "LoadBalancerIPPool") {
         let name = object["metadata"]["name"].as_str().unwrap_or_default().to_owned();
-        ensure!(!name.is_empty(), "a LoadBalancerIPPool has no metadata.name: give it one");
+        ensure!(!name.is_empty(), "a LoadBalancerIPPool is missing metadata.name");
         let definition = LoadBalancerIPPool::crd();
         let schema =
             definition.spec.versions.first().and_then(|version| version.schema.as_ref()?.open_api_v3_schema.as_ref());
         let spec = schema.and_then(|schema| schema.properties.as_ref()?.get("spec"));
         if let Some(field) = spec.and_then(|spec| unknown_field(spec, &object["spec"], "spec")) {
             bail!(
-                "LoadBalancerIPPool {name} has the unknown field {field}: `kubectl explain loadbalancerippools.announcer.dev.spec` lists all fields"
+                "LoadBalancerIPPool {name} has unknown field {field}: see `kubectl explain \
+                 loadbalancerippools.announcer.dev.spec`"
             );
         }
         let pool: LoadBalancerIPPool =
             serde_json::from_value(object).with_context(|| format!("cannot parse LoadBalancerIPPool {name}"))?;
         if let Some(error) = Pool::from(&pool).errors.first() {
-            bail!("the API server would refuse LoadBalancerIPPool {name}: {error}");
+            bail!("LoadBalancerIPPool {name} is invalid: {error}");
         }
         pools.push(pool);
     }
@@ -117,7 +118,7 @@ pub(super) fn compare(state: &ClusterState, pools: &[LoadBalancerIPPool], delete
     let settings = IpamSettings::new(state, jiff::Timestamp::now().as_second());
     let mut changed = state.clone();
     for name in delete {
-        ensure!(changed.pools.remove(name).is_some(), "there is no LoadBalancerIPPool {name} to delete");
+        ensure!(changed.pools.remove(name).is_some(), "cannot delete LoadBalancerIPPool {name}: not found");
     }
     for pool in pools {
         let new = Pool::from(pool);
@@ -130,7 +131,7 @@ pub(super) fn compare(state: &ClusterState, pools: &[LoadBalancerIPPool], delete
                 counts: old.counts,
                 ..new
             },
-            // The newest pool: if it overlaps another one, it is the one that gives no addresses.
+            // Treat it as the newest pool, which is the one that is disabled if two overlap.
             None => Pool { generation: 1, created: i64::MAX, ..new },
         };
         changed.pools.insert(pool.name_any(), new);
@@ -170,7 +171,6 @@ pub(super) fn format_report(report: &Report) -> String {
     for pool in &report.pools {
         notes += &format!("pool {}: {} ({})\n", pool.name, pool.message, pool.reason);
     }
-    let rows =
-        if report.services.is_empty() { "No Service would get other addresses.\n".to_owned() } else { text(&rows) };
+    let rows = if report.services.is_empty() { "No Service's IPs would change.\n".to_owned() } else { text(&rows) };
     with_notes(&rows, &notes)
 }

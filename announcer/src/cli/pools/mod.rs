@@ -1,4 +1,4 @@
-//! `announcer pools`: which Service has which address, what is free, and why a Service waits for an address.
+//! `announcer pools`: shows allocated and free IPs, and why Services are pending.
 
 mod diff;
 
@@ -33,7 +33,7 @@ pub(super) struct Pools {
 
 #[derive(Debug, clap::Subcommand)]
 enum Command {
-    /// Show which Services would get, lose or change an address if you changed the pools
+    /// Preview which Services would gain, lose or change an IP if the pools were changed
     Diff(diff::Diff),
 }
 
@@ -46,20 +46,20 @@ struct PoolsQuery {
     output: Output,
 }
 
-/// The output. Users rely on the names of the JSON fields: do not change them.
+/// The command's output. The JSON field names are a stable interface.
 #[derive(Debug, PartialEq, Serialize)]
 struct Report {
-    /// In the order in which they are used.
+    /// Pools in allocation order.
     pools: Vec<PoolReport>,
     addresses: Vec<AddressReport>,
-    /// Services that wait for an address.
+    /// Services that are waiting for an IP.
     pending: Vec<Pending>,
 }
 
 #[derive(Debug, PartialEq, Serialize)]
 struct PoolReport {
     name: String,
-    /// Whether it gives addresses.
+    /// Whether IPs can be allocated from the pool.
     ready: bool,
     reason: String,
     message: String,
@@ -77,7 +77,7 @@ struct AddressReport {
 #[derive(Debug, PartialEq, Serialize)]
 struct Pending {
     service: String,
-    /// Addresses that it has already.
+    /// IPs that the Service already has.
     addresses: Vec<IpAddr>,
     reason: String,
     message: String,
@@ -94,7 +94,7 @@ impl Pools {
         Ok(ExitCode::SUCCESS)
     }
 
-    /// The exit code for errors. For `diff`, code 1 has another meaning.
+    /// The exit code for errors. `diff` uses 2, because 1 means that there are differences.
     pub(super) fn error_code(&self) -> ExitCode {
         if self.command.is_some() { ExitCode::from(diff::FAILED) } else { ExitCode::FAILURE }
     }
@@ -135,17 +135,17 @@ impl PoolReport {
 
 fn format_report(report: &Report) -> String {
     if report.pools.is_empty() && report.addresses.is_empty() && report.pending.is_empty() {
-        return "There is no LoadBalancerIPPool, and no Service needs one.\n".to_owned();
+        return "No LoadBalancerIPPools found, and no Service is waiting for an IP.\n".to_owned();
     }
     let mut notes = String::new();
-    let mut pools = table(&["POOL", "GIVES", "FREE IPV4", "FREE IPV6"]);
+    let mut pools = table(&["POOL", "READY", "FREE IPV4", "FREE IPV6"]);
     for pool in &report.pools {
         let free = |counts: &FamilyCounts| match counts.total {
             0 => "-".to_owned(),
             total => format!("{} of {total}", counts.available),
         };
-        let gives = if pool.ready { "yes" } else { "no" };
-        pools.add_row([pool.name.clone(), gives.to_owned(), free(&pool.ipv4), free(&pool.ipv6)]);
+        let ready = if pool.ready { "yes" } else { "no" };
+        pools.add_row([pool.name.clone(), ready.to_owned(), free(&pool.ipv4), free(&pool.ipv6)]);
         if !pool.ready {
             notes += &format!("pool {}: {} ({})\n", pool.name, pool.message, pool.reason);
         }

@@ -42,21 +42,21 @@ fn report(state: &ClusterState) -> Report {
 }
 
 #[test]
-fn pools_shows_who_has_what_and_why_others_wait() {
+fn pools_table_shows_allocations_and_pending_services() {
     insta::assert_snapshot!(format_report(&report(&state("[{cidr: 10.0.0.1/32}]"))), @r"
-    POOL  GIVES  FREE IPV4  FREE IPV6
+    POOL  READY  FREE IPV4  FREE IPV6
     lan   yes    0 of 1     -
 
     ADDRESS   POOL  SERVICES
     10.0.0.1  lan   shop/web
 
-    shop/cloud is pending: its loadBalancerClass example.com/cloud is not served: create it anew with announcer.dev/l2, or run all agents with --classes example.com/cloud if nobody else serves it (OtherClass)
-    shop/late is pending: pool lan has no free IPv4 address: add a block, or delete a Service that has one (OutOfIPs)
+    shop/cloud is pending: announcer does not handle loadBalancerClass example.com/cloud; re-create the Service with class announcer.dev/l2 or, if no other controller handles that class, run all agents with --classes example.com/cloud (OtherClass)
+    shop/late is pending: pool lan has no free IPv4 addresses; add a block, or delete an unused Service (OutOfIPs)
     ");
 }
 
 #[test]
-fn the_json_names_pools_addresses_and_reasons() {
+fn pools_json_includes_counts_addresses_and_reasons() {
     let json = serde_json::to_value(report(&state("[{cidr: 10.0.0.0/31}]"))).unwrap();
     assert_eq!(json["pools"][0]["ipv4"], json!({"total": 2, "available": 0, "used": 2}));
     assert_eq!(json["addresses"][1], json!({"address": "10.0.0.1", "pool": "lan", "services": ["shop/web"]}));
@@ -67,20 +67,20 @@ fn the_json_names_pools_addresses_and_reasons() {
 }
 
 #[test]
-fn the_pools_own_counts_are_shown_while_no_address_changes() {
+fn counts_from_pool_status_are_used_while_current() {
     let mut state = state("[{cidr: 10.0.0.0/29}]");
     state.services.clear();
     let ready = Condition {
         kind: names::CONDITION_READY.into(),
         status: true,
         reason: "PoolReady".into(),
-        message: "gives addresses".into(),
+        message: "the pool is ready to allocate addresses".into(),
         observed_generation: Some(1),
         last_transition: None,
     };
     let lan = state.pools.get_mut("lan").unwrap();
     lan.conditions = vec![ready];
-    // One address belongs to a link of the allocator's node, which only the allocator knows.
+    // One IP is configured on an interface of the allocator's node, which only the allocator can see.
     lan.counts = Some(announcer_core::state::PoolCounts { v4: [8, 7, 0], v6: [0; 3] });
     assert_eq!(report(&state).pools[0].ipv4.available, 7);
     state.pools.get_mut("lan").unwrap().generation = 2;
@@ -88,7 +88,7 @@ fn the_pools_own_counts_are_shown_while_no_address_changes() {
 }
 
 #[test]
-fn diff_shows_changed_and_new_addresses_and_pools_that_give_none() {
+fn diff_shows_ip_changes_and_conflicting_pools() {
     let state = state("[{cidr: 10.0.0.1/32}]");
     let moved = compare(&state, &pool("lan", "[{start: 10.0.1.1, stop: 10.0.1.2}]"), &[]).unwrap();
     insta::assert_snapshot!(diff::format_report(&moved), @r"
@@ -97,7 +97,7 @@ fn diff_shows_changed_and_new_addresses_and_pools_that_give_none() {
     shop/web   moves   10.0.0.1  10.0.1.2
 
     shop/late: 10.0.1.1 assigned from pool lan
-    shop/web: 10.0.0.1 will be replaced by 10.0.1.2: no pool holds it any more
+    shop/web: 10.0.0.1 will be replaced by 10.0.1.2: the address is no longer in any pool
     ");
     let wider = compare(&state, &pool("lan", "[{cidr: 10.0.0.0/30}]"), &[]).unwrap();
     assert_eq!(wider.services.iter().map(|change| change.service.as_str()).collect::<Vec<_>>(), ["shop/late"]);
@@ -106,10 +106,10 @@ fn diff_shows_changed_and_new_addresses_and_pools_that_give_none() {
 }
 
 #[test]
-fn diff_shows_addresses_that_are_lost_with_a_deleted_pool() {
+fn diff_shows_ips_lost_when_pool_is_deleted() {
     let mut state = state("[{cidr: 10.0.0.1/32}]");
     let delete = |state: &ClusterState| compare(state, &[], &["lan".to_owned()]).unwrap();
-    assert!(delete(&state).services.is_empty(), "without any pool, Services keep what they have");
+    assert!(delete(&state).services.is_empty(), "Services keep their IPs if no pool exists");
     state.pools.extend(named(&pool("v6", "[{cidr: 'fd00::/120'}]")));
     let report = delete(&state);
     assert_eq!((report.services[0].now.len(), report.services[0].then.len()), (1, 0));
@@ -118,7 +118,7 @@ fn diff_shows_addresses_that_are_lost_with_a_deleted_pool() {
 }
 
 #[test]
-fn pools_that_the_api_server_would_refuse_are_refused_with_the_field() {
+fn invalid_pool_is_rejected_with_field_path() {
     let refused = |spec: serde_json::Value| {
         let object = json!({"apiVersion": "announcer.dev/v1alpha1", "kind": "LoadBalancerIPPool", "metadata": {"name": "lan"}, "spec": spec});
         format!("{:#}", pools(vec![object]).unwrap_err())

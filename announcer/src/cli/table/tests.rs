@@ -1,4 +1,7 @@
-use announcer_core::{cluster_problems::ClusterProblem, state::ConflictingHost};
+use announcer_core::{
+    problem::{ObjectKind, Problem, ProblemKind},
+    state::ConflictingHost,
+};
 
 use super::*;
 use crate::observe::status::{BgpSessionStatus, MapStatus, NodeStatus, NodeWeight, PathStatus};
@@ -13,17 +16,22 @@ fn known() -> Status {
         uptime_seconds: 3_671,
         complete: true,
         programmed: true,
-        problems: vec!["link eth1 has no carrier".to_owned()],
-        cluster_problems: vec![ClusterProblem {
-            severity: Severity::Error,
-            about: "Service shop/web".to_owned(),
-            message: "no pool selects this Service".to_owned(),
-        }],
-        peers_trouble: Some("agents do not talk to each other".to_owned()),
+        problems: vec![Problem::new(
+            ProblemKind::AttachFailed,
+            ObjectKind::Interface.named("eth1"),
+            "cannot attach to eth1",
+        )],
+        cluster_problems: vec![Problem::new(
+            ProblemKind::ServiceConditionFailed,
+            ObjectKind::Service.named("shop/web"),
+            "no pool selects this Service",
+        )],
+        omitted_cluster_problems: 3,
+        peering_error: Some("no peer key is configured".to_owned()),
         tunnels: true,
-        firewalls_untried: false,
+        firewall_detection_pending: false,
         bfd: Some(true),
-        refused_between_nodes: Some("packets with a client's address as source".to_owned()),
+        refused_between_nodes: Some("packets with a client source IP".to_owned()),
         links: vec![LinkStatus {
             name: "eth0".to_owned(),
             mac: "02:00:00:00:00:01".parse().unwrap(),
@@ -56,52 +64,53 @@ fn known() -> Status {
             BgpSessionStatus {
                 name: "home/main/spare".to_owned(),
                 routes: None,
-                error: Some("it does not answer".to_owned()),
+                error: Some("connection timed out".to_owned()),
             },
         ],
     }
 }
 
 #[test]
-fn status_shows_the_clusters_problems_and_nodes() {
+fn cluster_status_shows_problems_and_nodes() {
     insta::assert_snapshot!(status(&known()), @r"
     1 node, 2 addresses, 2 Services with 6 endpoints. Allocator: n1
 
-    PROBLEM  WITH              WHAT TO DO
-    error    Service shop/web  no pool selects this Service
+    SEVERITY  OBJECT            MESSAGE
+    error     Service shop/web  no pool selects this Service
+    3 more problems not shown; see `status --node`, `services` and `pools`.
 
     NODE  ALIVE  AGENT  DATAPATH  READY  LEAVING  TABLES  VERSION
     n1    yes    alive  -         yes    no       same    0.1.0
     ");
-    let healthy = Status { cluster_problems: vec![], ..known() };
+    let healthy = Status { cluster_problems: vec![], omitted_cluster_problems: 0, ..known() };
     assert!(status(&healthy).contains("No problems."));
 }
 
 #[test]
-fn the_status_of_a_node_shows_its_links_and_maps() {
+fn node_status_shows_interfaces_and_maps() {
     insta::assert_snapshot!(node(&known()), @r"
     Node n1 · announcer 0.1.0 · Linux 6.12.41 · pid 42 · up 1h 1m
     State: up to date with the API server
-    Problem: link eth1 has no carrier
-    Peers: agents do not talk to each other
-    Other nodes are reached in UDP, because firewalls at the nodes' ports refuse packets with a client's address as source.
-    BFD: a router asks, and is answered.
-    Addresses led here: 1 of 2
+    Problem (error): cannot attach to eth1
+    Peers: no peer key is configured
+    Traffic to other nodes is encapsulated in UDP because a hypervisor firewall drops packets with a client source IP.
+    BFD: active
+    VIPs announced by this node: 1 of 2
 
-    LINK  MODE          MAC                MTU   UP   OTHER XDP PROGRAM    ADDRESSES
-    eth0  native + tcx  02:00:00:00:00:01  1500  yes  cil_xdp_entry, id 7  192.0.2.1/24
+    INTERFACE  MODE          MAC                MTU   UP   OTHER XDP PROGRAM    ADDRESSES
+    eth0       native + tcx  02:00:00:00:00:01  1500  yes  cil_xdp_entry, id 7  192.0.2.1/24
 
     MAP    USED  CAPACITY
     flows  3     262144
 
     BGP SESSION       ROUTES  PROBLEM
     home/main/router  8       -
-    home/main/spare   -       it does not answer
+    home/main/spare   -       connection timed out
     ");
 }
 
 #[test]
-fn vips_shows_who_leads() {
+fn vips_table_shows_leaders_and_conflicts() {
     let vip = VipStatus {
         address: "192.0.2.100".parse().unwrap(),
         leader: Some("n1".to_owned()),
@@ -114,7 +123,7 @@ fn vips_shows_who_leads() {
     };
     let host =
         ConflictingHost { mac: "02:00:00:00:00:09".parse().unwrap(), node: "n1".to_owned(), link: "eth0".to_owned() };
-    let nobody = VipStatus {
+    let leaderless = VipStatus {
         leader: None,
         reason: "no_node".to_owned(),
         announced_on: vec![],
@@ -123,23 +132,24 @@ fn vips_shows_who_leads() {
         routed_by: vec![],
         ..vip.clone()
     };
-    insta::assert_snapshot!(vips(&[vip, nobody]), @r"
-    VIP          LEADER  TERM  ANNOUNCED HERE ON  SERVICES                  REASON
-    192.0.2.100  n1      3     eth0               default/web, default/dns  leads
-    192.0.2.100  none    3     -                  -                         no_node
+    let conflict = describe_conflict(vip.address, leaderless.conflict.as_ref().unwrap(), false);
+    insta::assert_snapshot!(vips(&[vip, leaderless]).replace(&conflict, "[conflict]"), @r"
+    VIP          LEADER  TERM  LOCAL INTERFACES  SERVICES                  REASON
+    192.0.2.100  n1      3     eth0              default/web, default/dns  leads
+    192.0.2.100  none    3     -                 -                         no_node
 
-    Routers learn the way to 192.0.2.100 by BGP from n1, n2.
-    192.0.2.100 is not announced, as another host has it (02:00:00:00:00:09, heard on eth0 of n1): free the address there, or take it out of the pool
+    192.0.2.100 is advertised over BGP by n1, n2.
+    [conflict]
     ");
 }
 
 #[test]
-fn services_shows_nodes_and_why_a_service_has_no_address() {
+fn services_table_shows_backends_and_allocation_failures() {
     let web = ServiceStatus {
         namespace: "default".to_owned(),
         name: "web".to_owned(),
         addresses: vec!["192.0.2.100".parse().unwrap()],
-        path: PathStatus { kind: PathKind::Datapath, why: String::new() },
+        path: PathStatus { kind: PathKind::Datapath, why: String::new(), by_design: false },
         ports: vec![PortStatus {
             address: "192.0.2.100".parse().unwrap(),
             port: 80,
@@ -154,7 +164,7 @@ fn services_shows_nodes_and_why_a_service_has_no_address() {
     let waits = ServiceStatus {
         name: "waits".to_owned(),
         addresses: vec![],
-        path: PathStatus { kind: PathKind::None, why: String::new() },
+        path: PathStatus { kind: PathKind::None, why: String::new(), by_design: false },
         ports: vec![],
         conditions: vec![ConditionStatus {
             kind: "announcer.dev/IPAMRequestSatisfied".to_owned(),
@@ -165,9 +175,9 @@ fn services_shows_nodes_and_why_a_service_has_no_address() {
         ..web.clone()
     };
     insta::assert_snapshot!(services(&[web, waits]), @r"
-    SERVICE        ADDRESS      PORT    PATH      NODES (WEIGHT)  ENDPOINTS HERE   FLOWS HERE  TABLES
-    default/web    192.0.2.100  80/TCP  datapath  n1 (2)          10.244.1.5:8080  12          1
-    default/waits  -            -       none      -               -                -           -
+    SERVICE        ADDRESS      PORT    PATH      NODES (WEIGHT)  LOCAL ENDPOINTS  LOCAL FLOWS  TABLES
+    default/web    192.0.2.100  80/TCP  datapath  n1 (2)          10.244.1.5:8080  12           1
+    default/waits  -            -       none      -               -                -            -
 
     default/waits: no pool selects this Service (NoPool)
     ");

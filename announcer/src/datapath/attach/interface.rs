@@ -1,4 +1,4 @@
-//! Reads from the kernel the attributes of a link that decide how programs can be attached to it.
+//! Reads the interface attributes that determine how the datapath can be attached.
 
 use std::{
     ffi::{CStr, CString},
@@ -22,25 +22,25 @@ const LINK_HEADER: usize = 16;
 /// The type of an attribute without its flags.
 const TYPE: u16 = 0x3FFF;
 
-/// Kinds of links that receive the traffic of their ports, so that none of it reaches the port's own stack.
+/// Kinds of master devices that take over their ports' traffic, so that none reaches the port's own stack.
 const TRAFFIC_MASTERS: [&str; 3] = ["bridge", "bond", "team"];
 
-/// A link's attributes, as far as attaching depends on them.
+/// The attributes of an interface that affect attaching.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Interface {
     /// ID of the attached XDP program.
     pub(super) xdp: Option<u32>,
     /// Whether that program runs in generic mode.
     pub(super) generic: bool,
-    /// The link that it is a port of: index and kind.
+    /// Index and kind of the master device, if the interface is a port.
     pub(super) master: Option<(u32, String)>,
 }
 
 impl Interface {
-    /// Reads the link with this index in this thread's network namespace.
+    /// Reads the interface with this index in this thread's network namespace.
     ///
     /// # Errors
-    /// ENODEV if the link is gone; else those of the system calls.
+    /// Returns ENODEV if the interface does not exist, or the error of a failed system call.
     pub(super) fn read(index: u32) -> io::Result<Self> {
         let mut query = Vec::with_capacity(LINK_HEADER);
         // Family, padding, type.
@@ -67,25 +67,25 @@ impl Interface {
         }
     }
 
-    /// The link that receives this one's traffic: index and kind.
+    /// Index and kind of the master device that receives this interface's traffic.
     pub(super) fn traffic_master(&self) -> Option<&(u32, String)> {
         self.master.as_ref().filter(|(_, kind)| TRAFFIC_MASTERS.contains(&kind.as_str()))
     }
 }
 
-/// The index of the link with this name in this thread's network namespace.
+/// The index of the named interface in this thread's network namespace.
 pub(super) fn index_of(link: &str) -> Option<u32> {
     let name = CString::new(link).ok()?;
     // SAFETY: the name is NUL-terminated and lives until the call returns.
     Some(unsafe { libc::if_nametoindex(name.as_ptr()) }).filter(|index| *index != 0)
 }
 
-/// The name of the link with this index in this thread's network namespace.
+/// The name of the interface with this index in this thread's network namespace.
 pub(super) fn name_of(index: u32) -> Option<String> {
     let mut name = [0; libc::IF_NAMESIZE];
     // SAFETY: the buffer is as large as the call requires. The call returns null or the buffer, NUL-terminated.
     let found = unsafe { libc::if_indextoname(index, name.as_mut_ptr()) };
-    // SAFETY: as above.
+    // SAFETY: a non-null result points to the NUL-terminated buffer.
     (!found.is_null()).then(|| unsafe { CStr::from_ptr(found) }.to_string_lossy().into_owned())
 }
 
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn an_attribute_is_found_among_others_and_broken_lists_end() {
+    fn attribute_lookup_finds_values_and_stops_at_malformed_data() {
         let list = [5, 0, 1, 0, 9, 0, 0, 0, 8, 0, 43, 0x80, 1, 2, 3, 4];
         assert_eq!(attribute(&list, 43), Some(&[1, 2, 3, 4][..]));
         assert_eq!(attribute(&list, 1), Some(&[9][..]));
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn loopback_has_no_program_and_is_no_port_and_a_link_that_is_gone_is_an_error() {
+    fn reads_loopback_and_reports_enodev_for_missing_interface() {
         let interface = Interface::read(1).unwrap();
         assert_eq!((interface.xdp, interface.master), (None, None));
         assert_eq!(Interface::read(i32::MAX as u32).unwrap_err().raw_os_error(), Some(libc::ENODEV));
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_of_a_bridge_is_told_from_a_member_of_a_vrf() {
+    fn distinguishes_bridge_port_from_vrf_member() {
         let port = |kind: &[u8]| {
             let info = with(IFLA_LINKINFO, &with(IFLA_INFO_SLAVE_KIND, kind));
             Interface::parse(&[with(IFLA_MASTER, &7_u32.to_ne_bytes()), info].concat())

@@ -1,14 +1,14 @@
-//! Attaches the programs to a link, and replaces those of an earlier run without a gap.
+//! Attaches the datapath to an interface, and replaces an earlier run's programs without interrupting traffic.
 //!
-//! Replies are translated at tc egress. Frames from the LAN are handled by the same code at two hooks:
+//! Replies are translated at tc egress. Incoming frames are handled by the same code at two hooks:
 //!
-//! - XDP in the driver, which costs least. It passes up what it cannot handle: frames with unfinished checksums, replies in
-//!   tunnels, priority-tagged frames (VLAN 0).
-//! - tc ingress, which handles the rest. It also hides frames between nodes from the programs that follow, such as
-//!   Cilium's. Packets that XDP has delivered are addressed to a pod by then, so none is handled twice.
+//! - Native XDP, which is the cheapest. It defers what it cannot handle to tc: frames with partial checksums, tunnelled
+//!   replies, and priority-tagged frames (VLAN 0).
+//! - tc ingress, which handles the rest. It also hides node-to-node frames from later programs, such as Cilium's.
+//!   Packets delivered by XDP are already addressed to a pod, so none is processed twice.
 //!
-//! tc ingress does all where XDP is not possible, belongs to another program, or would not see the tags of the link's
-//! VLANs. XDP in generic mode is used only if the settings say so: it switches off GRO for all of the node's traffic.
+//! tc ingress handles everything if XDP is unsupported, is used by another program, or would not see the interface's
+//! VLAN tags. Generic XDP is used only on request, because it disables GRO for all of the node's traffic.
 
 mod interface;
 mod removal;
@@ -36,20 +36,20 @@ use self::{
 };
 use super::{Error, Pins, Sizes, device::may_have_partial_checksums, error::os_error, load::load, packet_log, sys};
 
-/// How the programs may be attached to links.
+/// The hook to attach the datapath to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ModeSetting {
-    /// XDP in the driver if the link supports it, else tc.
+    /// Native XDP if the driver supports it, otherwise tc.
     #[default]
     Auto,
-    /// XDP in the driver only.
+    /// Native (driver) XDP only.
     Native,
-    /// XDP outside the driver, at the start of the kernel's stack.
+    /// Generic XDP, which works with any driver.
     Generic,
-    /// tc ingress by a tcx link, which needs Linux 6.6.
+    /// tc ingress with a tcx link (requires Linux 6.6).
     Tcx,
-    /// tc ingress by a clsact filter.
+    /// tc ingress with a clsact filter.
     Clsact,
 }
 
@@ -59,14 +59,14 @@ impl ModeSetting {
     }
 }
 
-/// How the programs are attached to a link.
+/// How the datapath is attached to an interface.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Attached {
-    /// Where frames from the LAN are handled first.
+    /// The first hook that handles incoming frames.
     pub mode: AttachMode,
-    /// How they are attached to tc ingress beside XDP; None: `mode` is tc.
+    /// The tc ingress mode used in addition to XDP. `None` if `mode` is a tc mode.
     pub beside: Option<AttachMode>,
-    /// Another owner's XDP program, which sees frames before announcer's.
+    /// A third-party XDP program, which sees frames before announcer does.
     pub occupant: Option<XdpProgram>,
 }
 
@@ -77,7 +77,7 @@ impl Attached {
         self.occupant.as_ref().is_some_and(|program| program.description.starts_with("cil_xdp"))
     }
 
-    /// Looks again whether another owner's XDP program is on the link, which has this index.
+    /// Rechecks whether a third-party XDP program is attached to the interface with this index.
     pub fn update_occupant(&mut self, index: u32) {
         let id = if self.mode.is_xdp() { None } else { Interface::read(index).ok().and_then(|link| link.xdp) };
         if self.occupant.as_ref().map(|program| program.id) != id {
@@ -94,15 +94,15 @@ pub struct XdpProgram {
     pub description: String,
 }
 
-/// How to attach to a link.
+/// Options for attaching to an interface.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AttachOptions {
     pub mode: ModeSetting,
-    /// Another program needs XDP on this node, which has room for one. Counts if `mode` is [`ModeSetting::Auto`].
+    /// Leave the XDP hook free for another program on this node. Applies only to [`ModeSetting::Auto`].
     pub leave_xdp: bool,
 }
 
-/// What the choice of a mode depends on besides the options. After a change, the programs must be attached anew.
+/// Interface properties that affect the choice of attach mode. When they change, the datapath must be reattached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Conditions {
     mtu: u32,
@@ -116,17 +116,17 @@ impl Conditions {
     }
 }
 
-/// Attaches the programs to a link.
+/// Attaches the datapath to an interface.
 ///
-/// Egress comes first, so that no flow is accepted whose replies would not be translated.
+/// Egress is attached first, so that no flow is accepted whose replies would not be translated.
 ///
 /// # Errors
-/// The link is gone, a bridge or bond receives its traffic, the link supports no mode that `options` allows, or the
-/// kernel refuses a program.
+/// Fails if the interface no longer exists, is a bridge or bond port, or supports no mode that `options` allows, or if
+/// the kernel rejects a program.
 pub fn attach(pins: &Pins, sizes: Sizes, slot: u32, link: &Link, options: AttachOptions) -> Result<Attached, Error> {
     let interface = Interface::read(link.index).map_err(|source| match source.raw_os_error() {
         Some(libc::ENODEV) => Error::NoLink { link: link.name.clone() },
-        _ => Error::Kernel { what: format!("reading link {}", link.name), source: source.into() },
+        _ => Error::Kernel { what: format!("reading interface {}", link.name), source: source.into() },
     })?;
     if let Some((index, kind)) = interface.traffic_master() {
         let master = name_of(*index).unwrap_or_else(|| format!("with index {index}"));
@@ -139,7 +139,7 @@ pub fn attach(pins: &Pins, sizes: Sizes, slot: u32, link: &Link, options: Attach
     tc::attach(&mut object, Hook::Egress, link, &dir, options.mode)?;
     let attached = attach_ingress(&mut object, link, &interface, &dir, options);
     if attached.is_err() && !has_ingress(&dir) {
-        // Leave no program on a link that is not served.
+        // Leave no program on an interface that is not served.
         tc::remove(Hook::Egress, &link.name, &dir)?;
         let _not_empty: io::Result<()> = std::fs::remove_dir(&dir);
     }
@@ -160,18 +160,21 @@ fn attach_ingress(
     let tc_mode = tc::attach(object, Hook::Ingress, link, dir, tc_setting)?;
     let is_left = options.leave_xdp && options.mode == ModeSetting::Auto;
     if !takes_xdp || is_left {
-        info!(link = link.name, setting = ?options.mode, is_left, "using tc ingress without XDP");
+        info!(link = link.name, setting = ?options.mode, is_left, "XDP is disabled by configuration; using tc ingress");
     } else if vlan_offload::always_hides_tags(&link.name) {
-        info!(link = link.name, "using tc ingress without XDP, which would not see the tags of the link's VLANs");
+        info!(link = link.name, "using tc ingress: VLAN offload on this interface hides VLAN tags from XDP");
     } else {
         match xdp::attach(object, link, interface, &xdp_pin(dir), options.mode) {
-            // Only now, as some cards start anew when the offload changes.
+            // Do this last, because some NICs reset when the offload changes.
             Ok(mode) if vlan_offload::disable(&link.name, dir) => {
                 return Ok(Attached { mode, beside: Some(tc_mode), occupant: None });
             }
-            Ok(_) => info!(link = link.name, "giving XDP up: it does not see the tags of the link's VLANs"),
+            Ok(_) => info!(
+                link = link.name,
+                "falling back to tc ingress: VLAN offload cannot be disabled and hides VLAN tags from XDP"
+            ),
             Err(refused @ (Error::LinkTaken { .. } | Error::Attach { .. })) if options.mode == ModeSetting::Auto => {
-                info!(link = link.name, reason = %refused, "using tc ingress instead of XDP");
+                info!(link = link.name, reason = %refused, "cannot attach XDP; falling back to tc ingress");
             }
             Err(error) => {
                 if !had_ingress {
@@ -189,20 +192,21 @@ fn attach_ingress(
     Ok(attached)
 }
 
-/// Whether this thread's network namespace has a link with this name.
+/// Whether this thread's network namespace has an interface with this name.
 #[must_use]
 pub fn has_link(name: &str) -> bool {
     index_of(name).is_some()
 }
 
-/// Whether the link's card runs the XDP program with a pin in `dir`, so that it may lose its link for seconds when that goes.
-pub(super) fn has_xdp_in_card(link: &str, dir: &Path) -> bool {
+/// Whether the XDP program pinned in `dir` runs natively on a physical NIC, which may lose link for several seconds
+/// when the program is detached.
+pub(super) fn has_xdp_on_physical_nic(link: &str, dir: &Path) -> bool {
     let in_driver = |index| Interface::read(index).is_ok_and(|link| link.xdp.is_some() && !link.generic);
     xdp_pin(dir).exists() && index_of(link).is_some_and(in_driver) && !may_have_partial_checksums(link)
 }
 
-/// Whether the programs are still attached to the interface with this index, as `attached` says. Others may have
-/// detached them or removed their pins.
+/// Whether the datapath is still attached to the interface as recorded in `attached`. Another process may have detached
+/// it or removed its pins.
 #[must_use]
 pub fn is_in_place(pins: &Pins, link: &str, index: u32, attached: &Attached) -> bool {
     let dir = pins.link(link);
@@ -210,15 +214,15 @@ pub fn is_in_place(pins: &Pins, link: &str, index: u32, attached: &Attached) -> 
         && Hook::ALL.into_iter().all(|hook| tc::is_attached(hook, index, &dir))
 }
 
-/// Whether a pinned link is attached to an interface.
+/// Whether a pinned BPF link is attached to the interface with this index.
 fn is_attached_to(pin: &Path, index: u32) -> bool {
     sys::open_pin(pin).and_then(|link| sys::link_ifindex(link.as_fd())).is_ok_and(|attached| attached == index)
 }
 
-/// Detaches the programs from a link. Ingress comes first, which ends the forwarding.
+/// Detaches the datapath from an interface. Ingress is detached first, which stops forwarding.
 ///
 /// # Errors
-/// A pin cannot be removed.
+/// Fails if a pin cannot be removed.
 pub fn detach(pins: &Pins, link: &str) -> Result<(), Error> {
     let dir = pins.link(link);
     detach_all(pins.layout(), link, &dir)?;
@@ -249,7 +253,7 @@ pub fn attached_ifindex(pins: &Pins, link: &str) -> Option<u32> {
         let pinned = sys::open_pin(&pin).ok()?;
         sys::link_ifindex(pinned.as_fd()).ok().filter(|index| *index != 0)
     });
-    // A filter's pin does not tell the interface. Assume the one that has the link's name now.
+    // A filter's pin does not identify the interface. Assume it is the one that currently has this name.
     by_link.or_else(|| Hook::Ingress.filter_pin(&dir).exists().then(|| index_of(link)).flatten())
 }
 
@@ -266,7 +270,7 @@ fn has_ingress(dir: &Path) -> bool {
 /// # Errors
 /// The pin cannot be removed.
 pub(super) fn unpin(pin: &Path) -> Result<bool, Error> {
-    // Removing the pin would detach the link only if nobody else holds it.
+    // Removing the pin detaches the link only if no process holds a reference to it.
     if let Ok(link) = sys::open_pin(pin) {
         let _lowered_mtu = sys::xdp_ifindex(link.as_fd()).ok().flatten().and_then(LoweredMtu::for_removal);
         let _fails_if_interface_is_gone: io::Result<()> = sys::detach_link(link.as_fd());
@@ -278,14 +282,14 @@ pub(super) fn unpin(pin: &Path) -> Result<bool, Error> {
     }
 }
 
-/// The pinned link, if it is attached to `ifindex`. If it is not, because its interface is gone or was renamed, it is
-/// removed.
+/// Returns the pinned BPF link if it is attached to `ifindex`. Otherwise its interface was deleted or renamed, and the
+/// link is removed.
 fn adopt_pinned(pin: &Path, ifindex: u32) -> Result<Option<FdLink>, Error> {
     let Ok(found) = sys::open_pin(pin) else { return Ok(None) };
     match sys::link_ifindex(found.as_fd()) {
         Ok(attached) if attached == ifindex => Ok(PinnedLink::from_pin(pin).ok().map(FdLink::from)),
         other => {
-            info!(pin = %pin.display(), attached_to = ?other.ok(), "removing the pinned link of another interface");
+            info!(pin = %pin.display(), attached_to = ?other.ok(), "removing a stale BPF link pinned for a different interface");
             drop(found);
             unpin(pin)?;
             Ok(None)
@@ -294,10 +298,10 @@ fn adopt_pinned(pin: &Path, ifindex: u32) -> Result<Option<FdLink>, Error> {
 }
 
 fn missing_program(name: &str) -> Error {
-    Error::Kernel { what: format!("program {name}"), source: anyhow::anyhow!("the eBPF object does not have it") }
+    Error::Kernel { what: format!("program {name}"), source: anyhow::anyhow!("not found in the eBPF object") }
 }
 
-/// Replaces an error by [`Error::NoLink`] if its cause is that the link is gone.
+/// Maps the error to [`Error::NoLink`] if the interface no longer exists.
 fn no_link(link: &Link, error: Error) -> Error {
     let gone = match &error {
         Error::Kernel { source, .. } => os_error(source.as_ref()) == Some(libc::ENODEV),

@@ -1,8 +1,8 @@
-//! Detaches XDP from a driver that would otherwise keep the program.
+//! Works around a virtio_net bug that prevents detaching XDP.
 //!
-//! Before Linux 6.3 virtio_net refuses every change of its XDP program, even its removal, while the MTU is larger than
-//! a page has room for (`virtnet_xdp_set` in drivers/net/virtio_net.c). The kernel ignores that error: the program
-//! stays without an owner, and the driver drops every large frame. So the MTU is lowered during the removal.
+//! Before Linux 6.3, virtio_net rejects every change of its XDP program, including removal, while the MTU exceeds what
+//! fits in a page (`virtnet_xdp_set` in drivers/net/virtio_net.c). The kernel ignores that error, so the orphaned
+//! program stays attached and the driver drops every large frame. The MTU is therefore lowered during the removal.
 
 use aya::util::KernelVersion;
 use tracing::{error, info, warn};
@@ -15,12 +15,12 @@ const LOWERED_MTU: u32 = 1_500;
 /// The driver refuses changes from an MTU a little above this one.
 const LARGEST_SAFE_MTU: u32 = 3_500;
 
-/// Links and their original MTUs, which are restored on drop.
+/// Interfaces and their original MTUs, which are restored on drop.
 #[derive(Debug)]
 pub(super) struct LoweredMtu(Vec<(String, u32)>);
 
 impl LoweredMtu {
-    /// Lowers the MTU of the link with this index if its driver would otherwise keep the XDP program.
+    /// Lowers the MTU of the interface with this index if its driver would otherwise keep the XDP program.
     pub(super) fn for_removal(index: u32) -> Option<Self> {
         let is_old = KernelVersion::current().is_ok_and(|version| version < KernelVersion::new(6, 3, 0));
         let in_driver = |link: &Interface| link.xdp.is_some() && !link.generic;
@@ -32,13 +32,13 @@ impl LoweredMtu {
         if !device::is_virtio(&link) {
             return None;
         }
-        // The kernel lowers the MTUs of the link's VLANs as well, and does not raise them again.
+        // The kernel also lowers the MTUs of the interface's VLANs, and does not restore them.
         let vlans =
             device::vlans_on(&link).into_iter().filter_map(|vlan| device::mtu(&vlan).ok().map(|mtu| (vlan, mtu)));
         let original = [(link.clone(), mtu)].into_iter().chain(vlans).collect();
         match device::set_mtu(&link, LOWERED_MTU) {
             Ok(()) => {
-                info!(link, mtu, "the MTU is lowered for a moment, so that the driver gives up its XDP program");
+                info!(link, mtu, "temporarily lowering the MTU so that virtio_net can detach the XDP program");
                 Some(Self(original))
             }
             Err(error) => {
@@ -46,7 +46,8 @@ impl LoweredMtu {
                     link,
                     mtu,
                     %error,
-                    "cannot lower the MTU: the driver keeps its XDP program and drops large frames until a reboot"
+                    "cannot lower the MTU; virtio_net will keep the XDP program and drop large frames until the \
+                     node reboots"
                 );
                 None
             }
@@ -58,7 +59,7 @@ impl Drop for LoweredMtu {
     fn drop(&mut self) {
         for (link, mtu) in &self.0 {
             if let Err(error) = device::set_mtu(link, *mtu) {
-                error!(link, %error, "cannot restore the MTU, which was lowered to remove XDP; set it to {mtu}");
+                error!(link, %error, "cannot restore the MTU after detaching XDP; set it to {mtu} manually");
             }
         }
     }

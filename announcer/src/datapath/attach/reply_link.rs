@@ -1,4 +1,4 @@
-//! Links by which only replies leave: they have the egress program alone. Their pins lie under
+//! Reply-only interfaces, which carry replies but no requests and have only the egress program. Their pins are under
 //! `<bpffs>/v6/reply-links/<interface>/`.
 
 use std::{fs, io, path::Path};
@@ -8,10 +8,11 @@ use announcer_core::state::Link;
 use super::{Hook, ModeSetting, index_of, tc};
 use crate::datapath::{Cleaned, Error, Pins, Sizes, load::load};
 
-/// Attaches the program, or replaces an earlier run's. `slot`: of a served link, whose address is used for tunnels.
+/// Attaches the egress program, or replaces an earlier run's. `slot` is that of a served interface, whose address is
+/// used as the tunnel source.
 ///
 /// # Errors
-/// The link is gone, or the kernel refuses the program.
+/// Fails if the interface no longer exists or the kernel rejects the program.
 pub fn attach(pins: &Pins, sizes: Sizes, slot: u32, link: &Link) -> Result<(), Error> {
     let mut object = load(pins, sizes, &[("LINK", slot)])?;
     let dir = pins.reply_link(&link.name);
@@ -19,28 +20,28 @@ pub fn attach(pins: &Pins, sizes: Sizes, slot: u32, link: &Link) -> Result<(), E
     tc::attach(&mut object, Hook::Egress, link, &dir, ModeSetting::Auto).map(drop)
 }
 
-/// Attaches the program before another layout's on the link with this name.
+/// Attaches the egress program to the named interface, ahead of another layout's program.
 pub(in crate::datapath) fn take_over(pins: &Pins, sizes: Sizes, name: &str) -> Result<(), Error> {
-    // The link may be gone.
+    // The interface may no longer exist.
     let Some(index) = index_of(name) else { return Ok(()) };
     attach(pins, sizes, 0, &Link { name: name.to_owned(), index, ..Link::default() })
 }
 
-/// Whether the program is still attached to the link.
+/// Whether the egress program is still attached to the interface.
 #[must_use]
 pub fn is_in_place(pins: &Pins, link: &Link) -> bool {
     tc::is_attached(Hook::Egress, link.index, &pins.reply_link(&link.name))
 }
 
-/// Detaches the program from a link.
+/// Detaches the egress program from an interface.
 ///
 /// # Errors
-/// A pin cannot be removed.
+/// Fails if a pin cannot be removed.
 pub fn detach(pins: &Pins, link: &str) -> Result<(), Error> {
     detach_dir(pins.layout(), link, &pins.reply_link(link)).map(drop)
 }
 
-/// Detaches a layout's programs from all such links.
+/// Detaches a layout's programs from all reply-only interfaces.
 pub(in crate::datapath) fn detach_all(pins: &Pins, cleaned: &mut Cleaned) -> Result<(), Error> {
     for (link, dir) in pins.reply_links()? {
         if detach_dir(pins.layout(), &link, &dir)? {

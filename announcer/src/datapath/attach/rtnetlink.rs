@@ -9,11 +9,12 @@ const REQUEST: u16 = 1;
 /// `struct nlmsghdr`.
 const HEADER: usize = 16;
 
-/// Sends a request of the first type with `body`, in this thread's network namespace. Returns the body of the reply,
-/// which must have the second type.
+/// Sends an rtnetlink request in this thread's network namespace, and returns the body of the reply, which must be of
+/// `reply_type`.
 ///
 /// # Errors
-/// The errno that the kernel replies, such as ENODEV for a link that is gone; else those of the system calls.
+/// Returns the errno in the kernel's reply, such as ENODEV for a missing interface, or the error of a failed system
+/// call.
 pub(super) fn request((request_type, reply_type): (u16, u16), body: &[u8]) -> io::Result<Vec<u8>> {
     let socket = Socket::new(Domain::from(libc::AF_NETLINK), Type::RAW, Some(Protocol::from(libc::NETLINK_ROUTE)))?;
     socket.set_read_timeout(Some(Duration::from_secs(1)))?;

@@ -1,9 +1,9 @@
-//! Attaches to the two tc hooks: by a link at the head of the chain (tcx, Linux 6.6), else by a filter of the clsact
-//! queueing discipline.
+//! Attaches to the two tc hooks, with a tcx link at the head of the chain (Linux 6.6) or otherwise with a clsact
+//! filter.
 //!
-//! A filter cannot be pinned, but it outlives the process that created it. Its program is pinned instead, under a name
-//! of its own, which tells a later run and the cleanup that there is a filter. Programs of two layouts can run at a
-//! hook for a moment: the second ignores packets that the first has rewritten.
+//! A filter cannot be pinned, but it outlives the process that created it. Its program is pinned under a separate name
+//! instead, so that later runs and the cleanup know about the filter. Programs of two layouts may briefly share a hook;
+//! the second ignores packets that the first has rewritten.
 
 use std::path::{Path, PathBuf};
 
@@ -85,7 +85,7 @@ pub(super) fn load_program(object: &mut Ebpf, hook: Hook) -> Result<&mut SchedCl
     }
 }
 
-/// Attaches the hook's program to a link, or replaces an earlier run's.
+/// Attaches the hook's program to an interface, or replaces an earlier run's.
 pub(super) fn attach(
     object: &mut Ebpf,
     hook: Hook,
@@ -101,7 +101,7 @@ pub(super) fn attach(
                 remove_filter(LAYOUT_VERSION, hook, &link.name, dir)?;
                 return Ok(AttachMode::Tcx);
             }
-            // Linux before 6.6 does not know tcx links.
+            // Linux before 6.6 does not support tcx links.
             Err(Error::Kernel { source, .. })
                 if os_error(source.as_ref()) == Some(libc::EINVAL) && setting != ModeSetting::Tcx => {}
             Err(error) => return Err(no_link(link, error)),
@@ -112,12 +112,12 @@ pub(super) fn attach(
     Ok(AttachMode::Clsact)
 }
 
-/// Whether the hook's program is attached to the link with this index, by either method.
+/// Whether the hook's program is attached to the interface with this index, through tcx or clsact.
 pub(super) fn is_attached(hook: Hook, index: u32, dir: &Path) -> bool {
     is_attached_to(&hook.link_pin(dir), index) || hook.filter_pin(dir).exists() && has_filter(hook, index)
 }
 
-/// Whether the link has announcer's filter. Others remove it when they remove the queueing discipline.
+/// Whether the interface has announcer's filter. Deleting the qdisc, as other software may do, removes it.
 fn has_filter(hook: Hook, index: u32) -> bool {
     // From <linux/rtnetlink.h>, <linux/pkt_sched.h>: clsact with its ingress or egress side.
     const RTM_NEWTFILTER: u16 = 44;
@@ -133,7 +133,7 @@ fn has_filter(hook: Hook, index: u32) -> bool {
     rtnetlink::request((RTM_GETTFILTER, RTM_NEWTFILTER), &request).is_ok()
 }
 
-/// Detaches the hook's program from a link, by either method. Returns whether it was attached.
+/// Detaches the hook's program from an interface, whether tcx or clsact. Returns whether it was attached.
 pub(super) fn remove(hook: Hook, link: &str, dir: &Path) -> Result<bool, Error> {
     remove_of_layout(LAYOUT_VERSION, hook, link, dir)
 }
@@ -145,7 +145,7 @@ pub(super) fn remove_of_layout(layout: u32, hook: Hook, link: &str, dir: &Path) 
 }
 
 fn attach_tcx(program: &mut SchedClassifier, hook: Hook, link: &Link, pin: &Path) -> Result<(), Error> {
-    let what = |what: &str| format!("{what} the {} program by tcx", hook.program());
+    let what = |what: &str| format!("{what} program {} with tcx", hook.program());
     if let Some(found) = adopt_pinned(pin, link.index)? {
         if is_first(&found, hook, link) {
             let replaced = found.try_into().map_err(|error| Error::of_bpf(what("adopting"), error)).and_then(|found| {
@@ -153,10 +153,14 @@ fn attach_tcx(program: &mut SchedClassifier, hook: Hook, link: &Link, pin: &Path
             });
             match replaced {
                 Ok(_) => return Ok(()),
-                Err(error) => warn!(link = link.name, %error, "cannot replace the program; attaching it anew"),
+                Err(error) => warn!(link = link.name, %error, "cannot replace the tc program in place; reattaching it"),
             }
         } else {
-            warn!(link = link.name, ?hook, "another program runs before this one; moving this one to the head again");
+            warn!(
+                link = link.name,
+                ?hook,
+                "another tc program runs before announcer's; moving announcer's back to the head of the chain"
+            );
         }
         // Both run for a moment. The second ignores what the first has rewritten, which no longer concerns a VIP.
         let new = attach_first(program, hook, link).map_err(|error| Error::of_bpf(what("attaching"), error))?;
@@ -175,12 +179,12 @@ fn attach_first(program: &mut SchedClassifier, hook: Hook, link: &Link) -> Resul
 }
 
 fn pin_link(link: SchedClassifierLink, pin: &Path) -> Result<(), Error> {
-    let link: FdLink = link.try_into().map_err(|error| Error::of_bpf("attaching by tcx", error))?;
+    let link: FdLink = link.try_into().map_err(|error| Error::of_bpf("attaching with tcx", error))?;
     link.pin(pin).map_err(|error| Error::of_bpf(format!("pinning {}", pin.display()), error))?;
     Ok(())
 }
 
-/// Whether the link's program is the first of its chain, or the kernel does not say.
+/// Whether the BPF link's program is first in its chain. True if the order cannot be determined.
 fn is_first(found: &FdLink, hook: Hook, link: &Link) -> bool {
     let chain = SchedClassifier::query_tcx(&link.name, hook.attach_type());
     let own = found.info().ok().map(|info| info.program_id());
@@ -191,10 +195,10 @@ fn is_first(found: &FdLink, hook: Hook, link: &Link) -> bool {
 }
 
 fn attach_filter(program: &mut SchedClassifier, hook: Hook, link: &Link, pin: &Path) -> Result<(), Error> {
-    let what = || format!("attaching the {} program by clsact", hook.program());
+    let what = || format!("attaching program {} with clsact", hook.program());
     match qdisc_add_clsact(&link.name) {
         Err(TcError::NetlinkError(error)) if error.raw_os_error() == Some(libc::EEXIST) => {}
-        added => added.map_err(|error| Error::of_bpf("adding the clsact queueing discipline", error))?,
+        added => added.map_err(|error| Error::of_bpf("adding the clsact qdisc", error))?,
     }
     let options = NlOptions { priority: PRIORITY, handle: handle(LAYOUT_VERSION), classid: None };
     let new = program.attach_with_options(&link.name, hook.attach_type(), TcAttachOptions::Netlink(options));
@@ -212,7 +216,7 @@ fn attach_filter(program: &mut SchedClassifier, hook: Hook, link: &Link, pin: &P
     program.pin(pin).map_err(|error| Error::of_bpf(format!("pinning {}", pin.display()), error))
 }
 
-/// A layout's filter on a link of this thread's network namespace.
+/// A layout's filter on an interface in this thread's network namespace.
 fn filter(layout: u32, hook: Hook, link: &str) -> std::io::Result<SchedClassifierLink> {
     SchedClassifierLink::attached(link, hook.attach_type(), PRIORITY, handle(layout), None)
 }
@@ -222,12 +226,12 @@ fn remove_filter(layout: u32, hook: Hook, link: &str, dir: &Path) -> Result<bool
     if sys::open_pin(&pin).is_err() {
         return Ok(false);
     }
-    // If the link is gone, so are its filters.
+    // Deleting an interface also deletes its filters.
     if let Ok(found) = filter(layout, hook, link)
         && let Err(error) = found.detach()
         && !matches!(os_error(&error), Some(libc::ENOENT | libc::EINVAL | libc::ENODEV))
     {
-        return Err(Error::of_bpf(format!("removing the filter of {link}"), error));
+        return Err(Error::of_bpf(format!("removing the tc filter from {link}"), error));
     }
     remove_pin(&pin)
 }

@@ -1,8 +1,8 @@
-//! Replaces another layout's programs by this layout's, on all links at once.
+//! Replaces another layout's programs with this layout's, on all interfaces at once.
 //!
-//! Each layout's programs use only their own maps. At egress both run on a link for a moment, the new one first: each
-//! translates the replies that it knows and leaves the others alone. At ingress only one of them runs: for XDP the
-//! program is replaced within the link that the other layout pinned, and the pin moves.
+//! Each layout's programs use only their own maps. At egress both run briefly, the new one first; each translates the
+//! replies that it knows and ignores the rest. At ingress only one runs: the XDP program is replaced inside the BPF
+//! link that the other layout pinned, and the pin is moved.
 
 use std::{
     collections::BTreeMap,
@@ -21,21 +21,22 @@ use super::{
 };
 use crate::datapath::{Error, Pins, Sizes, load::load};
 
-/// This layout's programs for one link, loaded but not yet attached.
+/// This layout's programs for one interface, loaded but not yet attached.
 pub(in crate::datapath) struct LinkUpgrade {
     object: Ebpf,
     link: Link,
     interface: Interface,
-    /// This layout's pins for the link.
+    /// This layout's pin directory for the interface.
     own_dir: PathBuf,
-    /// Other layouts' pins for the link, with the layouts' versions.
+    /// Other layouts' versions and their pin directories for the interface.
     other_dirs: Vec<(u32, PathBuf)>,
 }
 
-/// Loads the programs for every link that has pinned programs in `pins` or `others`. `links` are the links in `TABLES`.
+/// Loads the datapath for every interface that has pinned programs in `pins` or `others`. `links` are the interface
+/// entries in `TABLES`.
 ///
 /// # Errors
-/// The kernel refuses a program. Nothing has changed then.
+/// Fails without changing anything if the kernel rejects a program.
 pub(in crate::datapath) fn load_all(
     pins: &Pins,
     others: &[Pins],
@@ -51,7 +52,7 @@ pub(in crate::datapath) fn load_all(
     let mut upgrades = Vec::new();
     for (index, pinned) in served {
         let Some(slot) = links.iter().position(|link| link.ifindex == index) else { continue };
-        // The link may be gone, or may have been renamed.
+        // The interface may have been deleted or renamed.
         let (Some(name), Ok(interface)) = (name_of(index), Interface::read(index)) else { continue };
         let mut upgrade = LinkUpgrade {
             object: load(pins, sizes, &[("LINK", slot as u32)])?,
@@ -76,12 +77,12 @@ pub(in crate::datapath) fn load_all(
 }
 
 impl LinkUpgrade {
-    /// The link's name.
+    /// The interface name.
     pub(in crate::datapath) fn name(&self) -> &str {
         &self.link.name
     }
 
-    /// Loads the programs before anything changes, because the kernel takes long to verify them.
+    /// Loads all programs before anything is changed, because verification is slow.
     fn load(&mut self) -> Result<(), Error> {
         tc::load_program(&mut self.object, Hook::Egress)?;
         if self.has_pin(|dir| Hook::Ingress.link_pin(dir)) || self.has_pin(|dir| Hook::Ingress.filter_pin(dir)) {
@@ -95,15 +96,15 @@ impl LinkUpgrade {
         Ok(())
     }
 
-    /// Whether any layout has this pin for the link.
+    /// Whether any layout has this pin for the interface.
     fn has_pin(&self, pin: impl Fn(&Path) -> PathBuf) -> bool {
         self.other_dirs.iter().map(|(_, dir)| dir).chain([&self.own_dir]).any(|dir| pin(dir).exists())
     }
 
-    /// Attaches the egress program before the other layouts'.
+    /// Attaches the egress program ahead of the other layouts'.
     ///
     /// # Errors
-    /// The link is gone or does not accept the program.
+    /// Fails if the interface no longer exists or rejects the program.
     pub(in crate::datapath) fn attach_egress(&mut self) -> Result<(), Error> {
         fs::create_dir_all(&self.own_dir).map_err(|source| Error::File { path: self.own_dir.clone(), source })?;
         tc::attach(&mut self.object, Hook::Egress, &self.link, &self.own_dir, ModeSetting::Auto).map(drop)
@@ -112,7 +113,7 @@ impl LinkUpgrade {
     /// Replaces the other layouts' ingress programs, at the same hooks and in the same mode.
     ///
     /// # Errors
-    /// The link is gone or does not accept a program.
+    /// Fails if the interface no longer exists or rejects a program.
     pub(in crate::datapath) fn attach_ingress(&mut self) -> Result<(), Error> {
         let own_pin = xdp_pin(&self.own_dir);
         for (_, dir) in &self.other_dirs {
@@ -136,7 +137,7 @@ impl LinkUpgrade {
         for (layout, dir) in other_dirs {
             tc::remove_of_layout(*layout, Hook::Ingress, &link.name, dir)?;
         }
-        debug!(link = link.name, mode = attached.mode.name(), "this layout's ingress programs are attached");
+        debug!(link = link.name, mode = attached.mode.name(), "attached the ingress programs of the new layout");
         Ok(())
     }
 }

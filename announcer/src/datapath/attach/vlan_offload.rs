@@ -1,8 +1,8 @@
-//! Keeps VLAN tags in the frames that XDP sees.
+//! Keeps VLAN tags visible to XDP.
 //!
-//! Most cards take the tag off a frame and hand it over beside the frame. XDP then sees an untagged frame, and would take
-//! one of another VLAN for one of its own link. So that offload (`rx-vlan-offload` in `ethtool -k`) is switched off
-//! while XDP is attached. A directory beside the link's pins remembers that it was on.
+//! Most NICs strip the tag from a frame and pass it as metadata. XDP would then mistake a frame of another VLAN for an
+//! untagged one. This offload (`rx-vlan-offload` in `ethtool -k`) is therefore disabled while XDP is attached. A marker
+//! directory among the interface's pins records that it was enabled.
 
 use std::{fs, path::Path};
 
@@ -10,40 +10,40 @@ use tracing::{info, warn};
 
 use crate::datapath::device;
 
-/// Name of that directory.
+/// Name of the marker directory that records that the offload was enabled.
 pub(super) const MARKER: &str = "rx-vlan-offload";
 
-/// Whether XDP cannot tell the frames of the link's VLANs from untagged ones.
+/// Whether the interface has VLANs whose frames look untagged to XDP.
 pub(super) fn hides_tags(link: &str) -> bool {
     device::has_rx_vlan_offload(link) && !device::vlans_on(link).is_empty()
 }
 
-/// Whether that is so whatever the offload's setting is.
+/// Whether VLAN tags are hidden from XDP regardless of the offload setting.
 pub(super) fn always_hides_tags(link: &str) -> bool {
     !device::can_change_rx_vlan_offload(link) && hides_tags(link)
 }
 
-/// Switches the offload off, if possible. Returns whether XDP can then tell the link's frames from those of its VLANs.
+/// Disables the offload if possible. Returns whether XDP can then distinguish VLAN frames from untagged ones.
 pub(super) fn disable(link: &str, dir: &Path) -> bool {
     if device::has_rx_vlan_offload(link) && device::can_change_rx_vlan_offload(link) {
         match device::set_rx_vlan_offload(link, false) {
             Ok(()) => {
-                info!(link, "rx-vlan-offload is off while XDP is attached, so that it sees VLAN tags");
+                info!(link, "disabled rx-vlan-offload so that XDP sees VLAN tags");
                 if let Err(error) = fs::create_dir(dir.join(MARKER)) {
-                    warn!(link, %error, "rx-vlan-offload will stay off after a cleanup");
+                    warn!(link, %error, "cannot record the original rx-vlan-offload setting; cleanup will not re-enable it");
                 }
             }
-            Err(error) => info!(link, %error, "rx-vlan-offload cannot be switched off"),
+            Err(error) => info!(link, %error, "cannot disable rx-vlan-offload"),
         }
     }
     !hides_tags(link)
 }
 
-/// Switches the offload on again if it was on.
+/// Re-enables the offload if [`disable`] disabled it.
 pub(super) fn restore(link: &str, dir: &Path) {
     let was_on = fs::remove_dir(dir.join(MARKER)).is_ok();
     if was_on && let Err(error) = device::set_rx_vlan_offload(link, true) {
-        // The link may be gone.
-        info!(link, %error, "rx-vlan-offload stays off");
+        // The interface may no longer exist.
+        info!(link, %error, "cannot re-enable rx-vlan-offload");
     }
 }

@@ -1,4 +1,4 @@
-//! Attaches XDP, in the driver unless the settings say otherwise.
+//! Attaches XDP, in native mode unless configured otherwise.
 
 use std::path::Path;
 
@@ -21,10 +21,10 @@ use super::{
 };
 use crate::datapath::{Error, error::os_error};
 
-/// Attaches the XDP program to a link, or replaces an earlier run's.
+/// Attaches the XDP program to an interface, or replaces an earlier run's.
 ///
-/// The multi-buffer program is tried first, whatever the MTU is. With the other one attached some drivers refuse a
-/// larger MTU, so an operator could not raise it.
+/// The multi-buffer program is tried first, regardless of the MTU. With the single-buffer program attached, some
+/// drivers would not let an operator raise the MTU.
 pub(super) fn attach(
     object: &mut Ebpf,
     link: &Link,
@@ -44,10 +44,12 @@ pub(super) fn attach(
                 PinnedLink::from_pin(pin).map_err(|error| Error::of_bpf("opening the pinned XDP link", error))?;
             match replace(object, found.into(), *mode) {
                 Ok(()) => return Ok(*mode),
-                Err(error) => info!(link = link.name, ?mode, reason = %error, "cannot replace the program so"),
+                Err(error) => {
+                    info!(link = link.name, ?mode, reason = %error, "cannot replace the XDP program in this mode")
+                }
             }
         }
-        warn!(link = link.name, "cannot replace the XDP program; attaching it anew");
+        warn!(link = link.name, "cannot replace the XDP program in place; reattaching it");
         unpin(pin)?;
     }
     let mut reason = None;
@@ -60,13 +62,13 @@ pub(super) fn attach(
             Err(Error::Kernel { source, .. }) => {
                 match os_error(source.as_ref()) {
                     Some(libc::EBUSY | libc::EEXIST) => {
-                        let program = interface.xdp.map_or_else(|| "of another owner".to_owned(), describe_program);
+                        let program = interface.xdp.map_or_else(|| "unknown program".to_owned(), describe_program);
                         return Err(Error::LinkTaken { link: link.name.clone(), program });
                     }
                     Some(libc::ENODEV) => return Err(Error::NoLink { link: link.name.clone() }),
                     _ => {}
                 }
-                info!(link = link.name, ?mode, reason = %source, "XDP is not possible in this mode");
+                info!(link = link.name, ?mode, reason = %source, "cannot attach XDP in this mode");
                 reason = Some(source);
             }
             Err(other) => return Err(other),
@@ -87,7 +89,7 @@ pub(super) fn load_program(object: &mut Ebpf, mode: AttachMode) -> Result<&mut X
     }
 }
 
-/// Replaces the program of an attached link, without a gap.
+/// Atomically replaces the program of an attached BPF link.
 fn replace(object: &mut Ebpf, link: FdLink, mode: AttachMode) -> Result<(), Error> {
     let program = load_program(object, mode)?;
     let link: XdpLink = link.try_into().map_err(|error| Error::of_bpf("adopting the pinned XDP link", error))?;
@@ -107,5 +109,5 @@ fn attach_new(object: &mut Ebpf, link: &Link, mode: AttachMode) -> Result<FdLink
         .take_link(id)
         .map_err(|error| Error::of_bpf("attaching XDP", error))?
         .try_into()
-        .map_err(|error| Error::of_bpf("attaching XDP by a BPF link", error))
+        .map_err(|error| Error::of_bpf("attaching XDP with a BPF link", error))
 }

@@ -1,5 +1,5 @@
-//! Adopts the Services' entries that an earlier run left. Their tables are known by their inputs if the index journal
-//! agrees with the arena, and otherwise by their place in the arena.
+//! Adopts the Service entries left by an earlier run. A table is identified by its inputs if the index journal agrees
+//! with the arena, and otherwise by its position in the arena.
 
 use std::collections::BTreeMap;
 
@@ -39,7 +39,7 @@ pub(super) fn services(
             .map(|earlier| Some(EarlierTable { table: table(earlier.table, arena)?, superseded: earlier.superseded }))
             .collect();
         let (Some(newest), Some(earlier), true) = (newest, earlier, arena.adopt_slice(entry.local_endpoints)) else {
-            warn!(key = ?entry.key, "a Service's entry in the datapath overlaps another one: it is written again");
+            warn!(key = ?entry.key, "a Service entry in the datapath overlaps another entry; rewriting it");
             continue;
         };
         let history = History::adopted(newest, earlier, entry.tables_changed);

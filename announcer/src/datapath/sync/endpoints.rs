@@ -9,7 +9,7 @@ use announcer_ebpf::abi::{ENDPOINT_PRESENT, ENDPOINT_READY, ENDPOINT_SERVICE, En
 use super::{Refusal, SyncPass};
 use crate::datapath::{Contents, Error, IndexPool, Store};
 
-/// The endpoints as the maps have them.
+/// The endpoints programmed in the maps.
 #[derive(Debug)]
 pub(super) struct Endpoints {
     index_of: BTreeMap<EndpointKey, u16>,
@@ -76,7 +76,7 @@ impl Endpoints {
             .is_some_and(|entry| entry.generation == generation && entry.flags & ENDPOINT_PRESENT != 0)
     }
 
-    /// Writes endpoints that are new or whose readiness has changed. To be called before any Service leads to them.
+    /// Writes endpoints that are new or whose readiness has changed. Must be called before any Service refers to them.
     pub(super) fn write(
         &mut self,
         wanted: &WantedEndpoints<'_>,
@@ -92,7 +92,7 @@ impl Endpoints {
                     of: "endpoints",
                     most: MAX_ENDPOINTS,
                     what: format!("endpoint {address}"),
-                    remedy: "run fewer endpoints of LoadBalancer Services on one node",
+                    remedy: "run fewer LoadBalancer Service endpoints on this node",
                     service: Some((*service).clone()),
                 });
                 continue;
@@ -115,7 +115,7 @@ impl Endpoints {
         Ok(())
     }
 
-    /// Invalidates endpoints that the plan does not have. To be called when no Service leads to them any more.
+    /// Invalidates endpoints that are not in the plan. Must be called after no Service refers to them.
     pub(super) fn remove(
         &mut self,
         wanted: &WantedEndpoints<'_>,

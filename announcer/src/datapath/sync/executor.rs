@@ -51,7 +51,7 @@ pub(super) struct SyncPass {
 }
 
 impl SyncPass {
-    /// Asks for another pass at this time.
+    /// Requests another pass at this time.
     pub(super) fn recheck_at(&mut self, at: Option<Moment>) {
         self.applied.recheck_at = self.applied.recheck_at.into_iter().chain(at).min();
     }
@@ -78,7 +78,7 @@ pub(super) struct MapSync<S> {
     pub(super) journal: IndexJournal,
     pub(super) runtime: Runtime,
     pub(super) links: Links,
-    /// Each with its index.
+    /// The VIP entries and their indices.
     pub(super) vips: BTreeMap<Addr, (u32, VipEntry)>,
     pub(super) services: BTreeMap<ServiceKey, ProgrammedService>,
     pub(super) arena: TableArena,
@@ -102,8 +102,8 @@ impl<S: Store> MapSync<S> {
         let names = IndexJournal::read(run_dir, contents.id)?;
         if names.is_none() && !contents.services.is_empty() {
             warn!(
-                "the index journal is missing: existing tables are kept for their flows, and nodes are recognised by \
-                 their MACs"
+                "the index journal is missing; keeping existing Maglev tables for their flows and identifying \
+                 nodes by MAC address"
             );
         }
         let names = names.unwrap_or_default();
@@ -117,7 +117,7 @@ impl<S: Store> MapSync<S> {
         let Contents { filter, runtime, vips, id, .. } = &contents;
         Ok(Self {
             journal: IndexJournal::create(run_dir, *id, &names)?,
-            // An earlier run may have ended while somebody looked at packets.
+            // An earlier run may have exited during a packet capture.
             runtime: Runtime { flags: runtime.flags & !RUNTIME_CAPTURING, ..*runtime },
             links: Links::adopt(&contents, &names.links),
             vips: vips.iter().map(|(index, entry)| (entry.addr, (*index, *entry))).collect(),
@@ -205,8 +205,8 @@ impl<S: Store> MapSync<S> {
                 self.warned_of_key = true;
                 warn!(
                     uid,
-                    "the datapath has the flow key of another cluster and keeps it for existing flows: if this node \
-                     has moved to another cluster, run `announcer cleanup` on it"
+                    "the datapath has another cluster's flow hash key and keeps it for existing flows; if this \
+                     node has moved between clusters, run `announcer cleanup` on it"
                 );
             }
         }
@@ -227,12 +227,12 @@ impl<S: Store> MapSync<S> {
         Ok(())
     }
 
-    /// Until when the datapath works without the agent, in ns of CLOCK_MONOTONIC. 0: this was never set.
+    /// The time until which the datapath runs without the agent, in ns of CLOCK_MONOTONIC. 0 if never set.
     pub(super) fn deadline(&self) -> u64 {
         self.runtime.deadline
     }
 
-    /// Sets until when the datapath works without the agent, in ns of CLOCK_MONOTONIC.
+    /// Sets the time until which the datapath runs without the agent, in ns of CLOCK_MONOTONIC.
     pub(super) fn push_deadline(&mut self, deadline: u64) -> Result<(), Error> {
         let runtime = Runtime { deadline, flags: self.runtime.flags & !RUNTIME_EXPIRED, ..self.runtime };
         self.store.set_runtime(&runtime)?;
@@ -240,7 +240,7 @@ impl<S: Store> MapSync<S> {
         Ok(())
     }
 
-    /// Has the programs hand over the packets that `filter` lets through. None: no packets.
+    /// Makes the datapath capture packets that match `filter`. `None` stops the capture.
     pub(super) fn set_capture(&mut self, filter: Option<CaptureFilter>) -> Result<(), Error> {
         let capturing = if filter.is_some() { RUNTIME_CAPTURING } else { 0 };
         let flags = self.runtime.flags & !RUNTIME_CAPTURING | capturing;
@@ -250,8 +250,8 @@ impl<S: Store> MapSync<S> {
         Ok(())
     }
 
-    /// Records that the agent is alive at `now`, in ns of CLOCK_MONOTONIC. The programs tell peers how long ago that
-    /// was.
+    /// Records that the agent is alive at `now`, in ns of CLOCK_MONOTONIC. The datapath reports the age of this
+    /// timestamp to peers.
     pub(super) fn set_agent_stamp(&mut self, now: u64) -> Result<(), Error> {
         let runtime = Runtime { agent_heartbeat: now, ..self.runtime };
         self.store.set_runtime(&runtime)?;
@@ -267,7 +267,7 @@ impl<S: Store> MapSync<S> {
         Ok(())
     }
 
-    /// Gives new VIPs an index, and an entry without leadership. The filter still hides them.
+    /// Allocates an index and an entry without leadership for each new VIP. The Bloom filter still hides them.
     fn add_vips(&mut self, plan: &Forwarding, pass: &mut SyncPass) -> Result<(), Error> {
         for (vip, wanted) in &plan.vips {
             let addr = Addr::from(*vip);
@@ -311,7 +311,7 @@ impl<S: Store> MapSync<S> {
             let entry = VipEntry { flags: entry.flags | replies_by, ..entry };
             let now = self.store.vip(*index);
             if is_yielded(written, &now) && entry.leader_links != 0 && entry.term < now.term {
-                // The programs have yielded to a higher claim that this plan does not know yet.
+                // The datapath has yielded to a higher claim that this plan does not reflect yet.
                 continue;
             }
             // Compare with the map and not with the copy, as something else may have changed the map.
@@ -324,13 +324,12 @@ impl<S: Store> MapSync<S> {
         Ok(())
     }
 
-    /// The links on which the programs answer for a VIP, read from the map: one bit for each link slot.
+    /// The interfaces on which the datapath answers for a VIP, read from the map: one bit per interface slot.
     pub(super) fn lead_of(&self, vip: IpAddr) -> u32 {
         self.vips.get(&Addr::from(vip)).map_or(0, |(index, _)| self.store.vip(*index).leader_links)
     }
 
-    /// Whether a VIP's entry differs from what was written last, although the programs have not yielded it to a higher
-    /// claim.
+    /// Whether a VIP's entry differs from what was last written, other than by the datapath yielding to a higher claim.
     pub(super) fn was_modified_externally(&self) -> bool {
         self.vips.values().any(|(index, written)| {
             let now = self.store.vip(*index);
@@ -417,7 +416,7 @@ fn refuse_vip(vip: IpAddr, plan: &Forwarding, pass: &mut SyncPass) {
         of: "VIPs",
         most: MAX_VIPS - 1,
         what: vip.to_string(),
-        remedy: "let Services share addresses",
+        remedy: "share IP addresses between Services",
         service: service.map(|(_, backend)| backend.service.clone()),
     });
 }
@@ -433,7 +432,7 @@ fn entry(addr: Addr, vip: &Vip, slots: &BTreeMap<String, u32>) -> VipEntry {
     }
 }
 
-/// Whether the programs have yielded a VIP since `written` was written.
+/// Whether the datapath has yielded a VIP since `written` was written.
 fn is_yielded(written: &VipEntry, now: &VipEntry) -> bool {
     now.leader_links == 0 && written.leader_links != 0
 }

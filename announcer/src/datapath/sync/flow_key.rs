@@ -27,14 +27,14 @@ mod tests {
     const UID: &str = "2c1f6ed4-9a55-4a4f-8f5e-0f2d3f6f8a11";
 
     #[test]
-    fn the_key_of_a_cluster_never_changes() {
+    fn flow_key_matches_golden_value() {
         assert_eq!(flow_key(UID), PINNED);
     }
     const PINNED: [u64; 4] =
         [10_255_037_164_241_596_589, 1_972_574_796_915_035_149, 11_881_512_634_183_102_499, 15_799_266_693_325_322_911];
 
     #[test]
-    fn clusters_have_different_keys_in_every_word() {
+    fn different_cluster_uids_change_every_key_word() {
         let other = flow_key("2c1f6ed4-9a55-4a4f-8f5e-0f2d3f6f8a12");
         assert!(flow_key(UID).iter().zip(other).all(|(a, b)| (a ^ b).count_ones() > 8));
     }

@@ -1,20 +1,16 @@
-//! Counts this node's flows, and which of the Services' tables they need. Removes what is over, so that it takes no place from
-//! idle flows, and a client's port can be used for the pod itself again.
+//! Garbage-collects this node's flow table, and counts the flows that depend on each Maglev table. Removing expired
+//! flows frees capacity for idle ones, and lets a client reuse the port for a direct connection to the pod.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
-    net::SocketAddr,
+    collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
 
-use announcer_core::{
-    explain::connections::{Connection, Progress},
-    forwarding::earlier_leads::Connections,
-};
+use announcer_core::explain::connections::{Connection, Progress};
 use announcer_ebpf::{
     abi::{
         BOTH_WAYS, CLIENT_RESET_TIMEOUT_MS, CLOSED_TIMEOUT_MS, CONFIRMED_RESET_TIMEOUT_MS, FLOW_ANSWERED,
-        FLOW_AWAITS_PLACE, FLOW_CLIENT_RESET, FLOW_CONFIRMED, FLOW_POD_FIN, FLOW_RESET, FLOW_RESET_CONFIRMED,
+        FLOW_AWAITS_INSERT, FLOW_CLIENT_RESET, FLOW_CONFIRMED, FLOW_POD_FIN, FLOW_RESET, FLOW_RESET_CONFIRMED,
         FlowEntry, FlowKey, MAX_AFFINITIES, NO_NODE, POD_FIN_TIMEOUT_MS, QUOTA_AFFINITIES, QUOTA_FLOWS, REPLIES,
         SERVICE_AFFINITY, ServiceKey, TCP_TIMEOUT_MS, TICK_SHIFT, Ticks, UDP_TIMEOUT_MS, VipEntry, elapsed, is_closed,
         shared_ports_index, ticks_of_ms,
@@ -26,13 +22,10 @@ use announcer_ebpf::{
 use super::{FlowScan, executor::MapSync, services};
 use crate::datapath::{Error, Store};
 
-/// Most connections of which other nodes are told.
-const MOST_TOLD: usize = 100_000;
-
 /// Flows of one Service, by the position of the table that they need: 0 is the newest table, 1 the first earlier one.
 type FlowsByPosition = BTreeMap<usize, u64>;
 
-/// What a scan leaves for the next one.
+/// State carried from one scan to the next.
 #[derive(Debug, Default)]
 pub(super) struct LastScan {
     /// Established TCP connections.
@@ -43,10 +36,11 @@ pub(super) struct LastScan {
 }
 
 impl<S: Store> MapSync<S> {
-    /// Counts the flows that are not over at `now`, and for each Service how many of them need each table. A flow needs
-    /// the newest table that leads it to this node. `capacity`: entries of the flow table.
+    /// Removes the flows that have expired at `now` and counts the rest, including how many depend on each table of
+    /// each Service. A flow depends on the newest table that maps it to this node. `capacity` is the size of the flow
+    /// table.
     pub(super) fn scan(&mut self, now: Ticks, capacity: u32) -> Result<FlowScan, Error> {
-        // Flows of UDP do not count: anybody can invent them, and would so have forged resets believed.
+        // UDP flows are not counted. Otherwise an attacker could spoof them to shorten the timeout for spoofed RSTs.
         let is_half_full = self.last_scan.connections > u64::from(capacity / 2);
         let after_client_reset = if is_half_full { CLOSED_TIMEOUT_MS } else { CLIENT_RESET_TIMEOUT_MS };
         let is_over = |protocol, state, seen, half_open| {
@@ -94,12 +88,12 @@ impl<S: Store> MapSync<S> {
             *scan.by_frontend.entry(services::frontend(&key)).or_default() += 1;
             true
         })?;
-        // What is over and not removed yet has its place still.
+        // Expired entries still use capacity until they are removed.
         if has_removed_all {
             self.store.set_udp_limit(QUOTA_FLOWS, quota.next_limit(scan.udp_flows, capacity));
         }
-        scan.has_left_some = !has_removed_all;
-        // A flow may have begun, or changed its table, behind the scan.
+        scan.has_backlog = !has_removed_all;
+        // A flow may have started, or moved to another map, after the scan passed it.
         let is_recent = |set| elapsed(now, set) <= ticks_of_ms(UDP_TIMEOUT_MS);
         let were_sharing = std::mem::replace(&mut self.last_scan.sharing, sharing);
         let is_sharing = |at| self.last_scan.sharing.contains(&at) || were_sharing.contains(&at);
@@ -122,7 +116,7 @@ impl<S: Store> MapSync<S> {
         Ok(scan)
     }
 
-    /// The same for the clients that keep their pods.
+    /// Removes expired session affinity entries, and counts the tables that the rest depend on.
     fn scan_affinities(
         &mut self,
         now: Ticks,
@@ -135,7 +129,7 @@ impl<S: Store> MapSync<S> {
             let key = service_of(client);
             let mut timeout = self.services.get(&key).map_or(0, |service| service.entry.affinity_timeout);
             if is_crowded && client.protocol != TCP && entry.has_returned == 0 {
-                // Whoever has sent a single datagram may be invented.
+                // A client that has sent only one datagram may be spoofed.
                 timeout = timeout.min(ticks_of_ms(UDP_TIMEOUT_MS));
             }
             let is_kept =
@@ -151,39 +145,11 @@ impl<S: Store> MapSync<S> {
         if has_removed_all {
             self.store.set_udp_limit(QUOTA_AFFINITIES, quota.next_limit(scan.udp_affinities, MAX_AFFINITIES));
         }
-        scan.has_left_some |= !has_removed_all;
+        scan.has_backlog |= !has_removed_all;
         Ok(())
     }
 
-    /// The TCP connections that this node's pods have accepted, as their clients see them: at most [`MOST_TOLD`], established ones first. A
-    /// firewall remembers half-open ones too, and would take the next connection from the same port for wrong.
-    pub(super) fn connections(&self) -> Result<Vec<Connections>, Error> {
-        let mut told = VecDeque::new();
-        self.store.retain_flows(&mut |at, entry, half_open| {
-            let is_accepted = !half_open || entry.state & FLOW_ANSWERED != 0;
-            if at.protocol == TCP && at.direction != REPLIES && is_accepted {
-                // The scan meets half-open flows first, so they are at the front and are left out first.
-                if told.len() == MOST_TOLD {
-                    told.pop_front();
-                }
-                let vip = SocketAddr::new(entry.vip.ip(), u16::from_be(entry.port));
-                let client = SocketAddr::new(at.client.ip(), u16::from_be(entry.client_port));
-                told.push_back((vip, client));
-            }
-            true
-        })?;
-        let mut by_frontend = BTreeMap::<SocketAddr, Vec<SocketAddr>>::new();
-        for (vip, client) in told.into_iter().rev() {
-            by_frontend.entry(vip).or_default().push(client);
-        }
-        let connections = by_frontend.into_iter().flat_map(|(to, clients)| {
-            let some = clients.chunks(Connections::MOST_CLIENTS).map(<[SocketAddr]>::to_vec);
-            some.map(|clients| Connections { to, clients }).collect::<Vec<_>>()
-        });
-        Ok(connections.collect())
-    }
-
-    /// The position of the newest table that leads a flow to this node.
+    /// The position of the newest table that maps a flow to this node.
     fn table_position(&self, key: &ServiceKey, flow: &FlowKey) -> Option<usize> {
         let entry = &self.services.get(key)?.entry;
         let hash = hash_flow(&self.runtime.flow_hash_key, flow, entry.flags & SERVICE_AFFINITY != 0);
@@ -199,15 +165,15 @@ fn service_of(flow: &FlowKey) -> ServiceKey {
     ServiceKey { addr: flow.vip, port: flow.port, protocol: flow.protocol, ..ServiceKey::default() }
 }
 
-/// For how many milliseconds a flow with this `FLOW_*` state is kept after its last packet. `after_client_reset`: the same if its
-/// client has sent an RST that may be forged.
+/// The idle timeout, in milliseconds, of a flow with this `FLOW_*` state. `after_client_reset` is the timeout after an
+/// unvalidated client RST.
 #[must_use]
 pub fn flow_lifetime_ms(protocol: u8, state: u16, half_open: bool, after_client_reset: u64) -> u64 {
     if is_closed(state) {
         CLOSED_TIMEOUT_MS
     } else if state & FLOW_RESET_CONFIRMED != 0 {
         CONFIRMED_RESET_TIMEOUT_MS
-    } else if half_open && state & FLOW_AWAITS_PLACE == 0 || protocol != TCP || state & FLOW_CONFIRMED == 0 {
+    } else if half_open && state & FLOW_AWAITS_INSERT == 0 || protocol != TCP || state & FLOW_CONFIRMED == 0 {
         UDP_TIMEOUT_MS
     } else if state & FLOW_CLIENT_RESET != 0 {
         after_client_reset
@@ -218,7 +184,7 @@ pub fn flow_lifetime_ms(protocol: u8, state: u16, half_open: bool, after_client_
     }
 }
 
-/// How far a TCP connection has got, for people.
+/// The state of a TCP connection, for display.
 pub(super) fn connection(flow: &FlowEntry, now: Ticks) -> Connection {
     let progress = if flow.state & FLOW_CONFIRMED != 0 {
         Progress::Confirmed
@@ -238,7 +204,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn closed_flows_and_silent_udp_are_over_and_idle_tcp_is_not() {
+    fn flow_timeout_depends_on_protocol_and_state() {
         let (tcp, udp, both) = (6, 17, FLOW_CLIENT_FIN | FLOW_POD_FIN);
         let of = |protocol, state, half_open| flow_lifetime_ms(protocol, state, half_open, 7);
         let open = FLOW_ANSWERED | FLOW_CONFIRMED;

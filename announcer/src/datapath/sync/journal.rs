@@ -1,9 +1,9 @@
-//! The index journal: which links, nodes and tables the numbers in the maps stand for. It is kept in the run directory,
-//! so that a restarted agent can interpret the maps that it adopts.
+//! The index journal, which maps the indices used in the BPF maps to interfaces, nodes and tables. It is kept in the
+//! run directory, so that a restarted agent can interpret the maps that it adopts.
 //!
-//! Each line is a JSON value. A line is written before the maps use its number, and the last line for a number counts,
-//! so a crash between the two does no harm. A line that was cut short is the last one, and is ignored. The first line
-//! identifies the maps that the journal belongs to: after a reboot or a clean-up there are others, and it is not used.
+//! Each line is a JSON value. A line is written before the maps use its index, and the last line for an index wins, so
+//! a crash in between is harmless. A truncated line can only be the last one, and is ignored. The first line identifies
+//! the maps, so the journal is discarded after a reboot or cleanup.
 
 use std::{
     collections::BTreeMap,
@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::datapath::{Error, INDEX_JOURNAL};
 
-/// Number of outdated lines that never cause the file to be rewritten.
+/// Number of obsolete lines tolerated before the file is compacted.
 const SLACK: usize = 4_096;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -44,10 +44,10 @@ enum Line {
     },
 }
 
-/// What the numbers stand for, as read from the journal.
+/// The names behind the indices, as read from the journal.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Names {
-    /// By link slot.
+    /// By interface slot.
     pub(super) links: BTreeMap<u32, (String, Option<AttachMode>)>,
     /// By index.
     pub(super) nodes: BTreeMap<u16, String>,
@@ -156,7 +156,7 @@ impl IndexJournal {
         }
     }
 
-    /// Whether the file has so many more than `in_use` lines that it should be rewritten.
+    /// Whether the file has grown so far beyond `in_use` lines that it should be compacted.
     pub(super) fn has_outgrown(&self, in_use: usize) -> bool {
         self.lines > 2 * in_use + SLACK
     }
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_were_written_are_read_back() {
+    fn journal_round_trips_names() {
         let dir = tempfile::tempdir().unwrap();
         let mut journal = IndexJournal::create(dir.path(), 7, &names()).unwrap();
         journal.node(2, "n3");
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn a_journal_of_other_maps_is_not_used() {
+    fn journal_of_different_maps_is_ignored() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(IndexJournal::read(dir.path(), 7).unwrap(), None);
         IndexJournal::create(dir.path(), 7, &names()).unwrap();
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn maps_that_replace_others_inherit_their_names() {
+    fn replacement_maps_inherit_journal() {
         let dir = tempfile::tempdir().unwrap();
         IndexJournal::inherit(dir.path(), 9, &[7]).unwrap();
         assert_eq!(IndexJournal::read(dir.path(), 9).unwrap(), None);
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_cut_short_and_all_after_it_are_ignored() {
+    fn truncated_journal_line_is_ignored() {
         let dir = tempfile::tempdir().unwrap();
         IndexJournal::create(dir.path(), 7, &names()).unwrap();
         let mut file = OpenOptions::new().append(true).open(dir.path().join(INDEX_JOURNAL)).unwrap();
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_has_the_last_index_that_it_was_given() {
+    fn last_index_recorded_for_node_wins() {
         let dir = tempfile::tempdir().unwrap();
         let mut journal = IndexJournal::create(dir.path(), 7, &names()).unwrap();
         journal.node(1, "n9");

@@ -1,5 +1,5 @@
-//! Whether connections go on when another node takes their VIP over. A firewall at that node's port may drop them, if it wants to have seen
-//! them begin, or remembers them from an earlier time.
+//! Detects whether connections survive a failover. A hypervisor firewall in front of the new leader may drop them if it
+//! did not see their handshake or has stale state for them.
 
 use std::collections::HashMap;
 
@@ -7,42 +7,43 @@ use announcer_ebpf::abi::{
     FLOW_CLIENT_FIN, FLOW_CLIENT_RESET, FLOW_POD_FIN, FLOW_RESET, FlowEntry, FlowTableKey, Ticks, elapsed, ticks_of_ms,
 };
 
-/// Connections that are watched.
-const MOST: usize = 64;
-/// Fewer say nothing.
-const ENOUGH: usize = 5;
-/// A connection in use is seen more often. (What it says of that may be 8 s old.)
-const IN_USE: Ticks = ticks_of_ms(10_000);
-/// A connection that ends says nothing of the next takeover.
+/// Maximum number of connections to track.
+const MAX_TRACKED: usize = 64;
+/// Minimum number of connections needed for a verdict.
+const MIN_SAMPLES: usize = 5;
+/// Maximum idle time of an active connection. The flow's timestamp can lag by 8 s.
+const MAX_IDLE: Ticks = ticks_of_ms(10_000);
+/// Flags of a closing connection, which is not useful for judging the next failover.
 const ENDING: u16 = FLOW_CLIENT_FIN | FLOW_CLIENT_RESET | FLOW_POD_FIN | FLOW_RESET;
-/// Scans in a row in which a connection must have been in use. They are 5 s apart.
-const STEADY: u8 = 4;
-/// When it shows which connections go on.
-const SOON: Ticks = ticks_of_ms(25_000);
+/// Number of consecutive scans, 5 s apart, in which a connection must have been active.
+const MIN_ACTIVE_SCANS: u8 = 4;
+/// Delay after a failover before judging which connections survived.
+const VERDICT_DELAY: Ticks = ticks_of_ms(25_000);
 
 #[derive(Debug, Default)]
 pub(super) struct LeaderChange {
-    /// By the VIPs' indices: the nodes through which replies go.
+    /// The node that replies return through, by VIP index.
     leaders: HashMap<u16, u16>,
-    /// Connections, each with its VIP's index and the number of scans in a row in which it was in use. After a change: those that were,
-    /// by VIPs whose leader has changed.
+    /// Active connections, each with its VIP index and the number of consecutive scans in which it was active. After a
+    /// failover, only the long-lived connections of the affected VIPs.
     in_use: HashMap<FlowTableKey, (u16, u8)>,
-    /// The same as the last scan left them. What this one does not meet again is over.
+    /// `in_use` from the previous scan. Connections that the current scan does not find have ended.
     before: HashMap<FlowTableKey, (u16, u8)>,
     changed_at: Option<Ticks>,
-    /// Of the connections that were in use: how many are still there, and how many of them have come by the new leader.
+    /// Number of tracked connections that still exist. `followed` counts those that have arrived through the new
+    /// leader.
     left: usize,
     followed: usize,
     breaks: bool,
 }
 
 impl LeaderChange {
-    /// Begins a scan. `leaders`: as [`Self::leaders`].
+    /// Starts a scan. `leaders` is the new value of [`Self::leaders`].
     pub(super) fn begin(&mut self, leaders: HashMap<u16, u16>, now: Ticks) {
         let has_changed = |vip: &u16| self.leaders.get(vip).is_some_and(|before| leaders.get(vip) != Some(before));
         if self.changed_at.is_none() && leaders.keys().any(has_changed) {
             self.changed_at = Some(now);
-            self.in_use.retain(|_, (vip, scans)| *scans >= STEADY && has_changed(vip));
+            self.in_use.retain(|_, (vip, scans)| *scans >= MIN_ACTIVE_SCANS && has_changed(vip));
         }
         if self.changed_at.is_none() {
             self.before = std::mem::take(&mut self.in_use);
@@ -51,25 +52,25 @@ impl LeaderChange {
         (self.left, self.followed) = (0, 0);
     }
 
-    /// Takes an established connection.
+    /// Records an established connection.
     pub(super) fn see(&mut self, at: &FlowTableKey, entry: &FlowEntry, now: Ticks) {
         if self.changed_at.is_some() {
             if self.in_use.contains_key(at) {
                 self.left += 1;
                 self.followed += usize::from(self.leaders.get(&entry.vip_index) == Some(&entry.leader));
             }
-        } else if elapsed(now, entry.seen) <= IN_USE && entry.state & ENDING == 0 {
+        } else if elapsed(now, entry.seen) <= MAX_IDLE && entry.state & ENDING == 0 {
             let scans = self.before.remove(at).map(|(_, scans)| scans);
-            if scans.is_some() || self.in_use.len() + self.before.len() < MOST {
+            if scans.is_some() || self.in_use.len() + self.before.len() < MAX_TRACKED {
                 self.in_use.insert(*at, (entry.vip_index, scans.unwrap_or(0).saturating_add(1)));
             }
         }
     }
 
-    /// Ends a scan. Returns whether most connections broke at the last change of a leader.
+    /// Finishes a scan. Returns whether most connections broke in the last failover.
     pub(super) fn end(&mut self, now: Ticks) -> bool {
-        if self.changed_at.is_some_and(|at| elapsed(now, at) >= SOON) {
-            if self.left >= ENOUGH {
+        if self.changed_at.is_some_and(|at| elapsed(now, at) >= VERDICT_DELAY) {
+            if self.left >= MIN_SAMPLES {
                 self.breaks = self.followed * 2 < self.left;
             }
             (self.changed_at, self.in_use) = (None, HashMap::new());
@@ -84,16 +85,17 @@ mod tests {
 
     const TICKS: Ticks = ticks_of_ms(5_000);
 
-    /// Plays scans with ten connections that are always in use. After the change of the leader, `followed` of them go on by the new one.
+    /// Simulates scans with ten active connections, of which `followed` continue through the new leader after a
+    /// failover.
     fn breaks(change: &mut LeaderChange, followed: u16, leaders: [u16; 2], begin: Ticks) -> bool {
         let mut breaks = false;
         for scan in 0..12 {
             let (now, has_changed) = (begin + scan * TICKS, scan >= 5);
             change.begin([(1, leaders[usize::from(has_changed)])].into(), now);
             for number in 0..10 {
-                let goes_on = !has_changed || number < followed;
+                let survives = !has_changed || number < followed;
                 let (leader, seen) =
-                    if goes_on { (leaders[usize::from(has_changed)], now) } else { (leaders[0], begin) };
+                    if survives { (leaders[usize::from(has_changed)], now) } else { (leaders[0], begin) };
                 let at = FlowTableKey { client_port: number, ..FlowTableKey::default() };
                 change.see(&at, &FlowEntry { vip_index: 1, leader, seen, ..FlowEntry::default() }, now);
             }
@@ -103,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn short_connections_leave_room_for_those_that_last() {
+    fn short_connections_do_not_displace_long_lived_ones() {
         let mut change = LeaderChange::default();
         change.begin([(1, 3)].into(), 0);
         for client_port in 1_000..2_000 {
@@ -114,10 +116,10 @@ mod tests {
     }
 
     #[test]
-    fn connections_break_if_most_that_were_in_use_never_come_by_the_new_leader() {
+    fn reports_breakage_when_most_connections_miss_new_leader() {
         let mut change = LeaderChange::default();
         assert!(!breaks(&mut change, 10, [3, 4], 0));
         assert!(breaks(&mut change, 2, [4, 5], 20 * TICKS));
-        assert!(!breaks(&mut change, 9, [5, 6], 40 * TICKS), "somebody has set up the firewall");
+        assert!(!breaks(&mut change, 9, [5, 6], 40 * TICKS), "the firewall has been fixed");
     }
 }

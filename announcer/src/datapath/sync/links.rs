@@ -1,4 +1,4 @@
-//! Links in the maps. Each has a slot, by which the programs on it know their link.
+//! Interface entries in the maps. Each interface has a slot number, which its programs use to find its entry.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,18 +11,18 @@ use announcer_ebpf::abi::{Addr, LINK_PARTIAL_CHECKSUMS, LINK_XDP, LinkEntry, MAX
 use super::journal::IndexJournal;
 use crate::datapath::{Contents, Error, Store};
 
-/// A link that has programs, or had them.
+/// An interface that is or was attached.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct ProgrammedLink {
     slot: u32,
     mode: Option<AttachMode>,
-    /// It has programs now.
+    /// Whether the datapath is currently attached.
     attached: bool,
     /// The entry in the map.
     entry: LinkEntry,
 }
 
-/// A link's entry; `flags`: `LINK_*`.
+/// Builds an interface's map entry. `flags` are `LINK_*`.
 pub(super) fn entry(own: &OwnLink, ifindex: u32, flags: u32) -> LinkEntry {
     LinkEntry {
         mac: own.mac.0,
@@ -36,7 +36,7 @@ pub(super) fn entry(own: &OwnLink, ifindex: u32, flags: u32) -> LinkEntry {
     }
 }
 
-/// A link's flags for an attach mode. Generic XDP may get packets whose checksums the kernel has not completed yet.
+/// The interface flags for an attach mode. Generic XDP may see packets with partial checksums.
 pub(super) fn flags_of(mode: AttachMode) -> u32 {
     match mode {
         AttachMode::Native | AttachMode::NativeFrags => LINK_XDP,
@@ -45,7 +45,7 @@ pub(super) fn flags_of(mode: AttachMode) -> u32 {
     }
 }
 
-/// The links as the maps have them, by name.
+/// The interfaces programmed in the maps, by name.
 #[derive(Debug)]
 pub(super) struct Links {
     links: BTreeMap<String, ProgrammedLink>,
@@ -63,9 +63,9 @@ impl Links {
         Self { links: links.collect(), found: contents.links.clone() }
     }
 
-    /// Adopts the programs of an earlier run, which are pinned for link `name` and attached to the interface with
-    /// `index`. Their slot is the one in the journal if its entry has this index, otherwise any other slot whose entry
-    /// has it. Without such a slot, the link counts as having no programs.
+    /// Adopts programs that an earlier run pinned for interface `name` and attached to ifindex `index`. Uses the
+    /// slot from the journal if its entry has this ifindex, and otherwise any other slot that does. If there is none,
+    /// the interface is treated as not attached.
     pub(super) fn adopt_pinned(&mut self, name: &str, index: u32) {
         if let Some(link) = self.links.get_mut(name)
             && link.entry.ifindex == index
@@ -79,7 +79,7 @@ impl Links {
         }
     }
 
-    /// Writes a link's entry and returns its slot, which is a new one if it had none. None: all slots are taken.
+    /// Writes an interface's entry and returns its slot, allocating one if needed. `None` if all slots are in use.
     pub(super) fn slot(
         &mut self,
         name: &str,
@@ -103,12 +103,12 @@ impl Links {
         Ok(Some(slot))
     }
 
-    /// The mode in which this or an earlier run attached the programs.
+    /// The attach mode used by this or an earlier run.
     pub(super) fn mode(&self, name: &str) -> Option<AttachMode> {
         self.links.get(name)?.mode
     }
 
-    /// Records that the programs are attached to a link.
+    /// Records that the datapath is attached to an interface.
     pub(super) fn set_attached(
         &mut self,
         name: &str,
@@ -128,7 +128,7 @@ impl Links {
         journal.flush()
     }
 
-    /// Frees the slot of a link whose programs were detached.
+    /// Frees the slot of a detached interface.
     pub(super) fn remove(&mut self, name: &str, store: &mut impl Store) -> Result<(), Error> {
         match self.links.remove(name) {
             Some(link) => store.set_link(link.slot, &LinkEntry::default()),
@@ -136,29 +136,29 @@ impl Links {
         }
     }
 
-    /// Links with programs, and their attach modes.
+    /// The attached interfaces and their attach modes.
     pub(super) fn attached(&self) -> impl Iterator<Item = (&String, Option<AttachMode>)> {
         self.links.iter().filter(|(_, link)| link.attached).map(|(name, link)| (name, link.mode))
     }
 
-    /// Slots of links with programs.
+    /// The slots of the attached interfaces.
     pub(super) fn slots(&self) -> BTreeMap<String, u32> {
         let attached = self.links.iter().filter(|(_, link)| link.attached);
         attached.map(|(name, link)| (name.clone(), link.slot)).collect()
     }
 
-    /// Slots and entries of links with programs.
+    /// The slots and entries of the attached interfaces.
     pub(super) fn entries(&self) -> impl Iterator<Item = (u32, LinkEntry)> {
         self.links.values().filter(|link| link.attached).map(|link| (link.slot, link.entry))
     }
 
-    /// Links with programs in a set of slots, which has one bit for each.
+    /// The attached interfaces whose bit is set in the bitmap `slots`.
     pub(super) fn in_slots(&self, slots: u32) -> impl Iterator<Item = &String> {
         let attached = self.links.iter().filter(|(_, link)| link.attached);
         attached.filter(move |(_, link)| slots >> link.slot & 1 != 0).map(|(name, _)| name)
     }
 
-    /// Writes the entries of links whose MAC, MTU or addresses have changed. Returns how many there were.
+    /// Rewrites the entries of interfaces whose MAC, MTU or addresses have changed. Returns the number of writes.
     pub(super) fn update(&mut self, plan: &Forwarding, store: &mut impl Store) -> Result<usize, Error> {
         let mut writes = 0;
         for (name, own) in &plan.links {

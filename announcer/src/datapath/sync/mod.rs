@@ -21,7 +21,6 @@ use announcer_core::{
     explain::connections::Connection,
     forwarding::{
         Forwarding, Frontend, OwnLink,
-        earlier_leads::Connections,
         table_history::{History, Table},
     },
     state::{AttachMode, Link, Moment},
@@ -49,15 +48,15 @@ pub struct Datapath {
     settings: Settings,
     pins: Pins,
     map_sync: MapSync<Maps>,
-    /// How programs may be attached to links.
+    /// Options for attaching to interfaces.
     options: AttachOptions,
-    /// The links to which this run has attached the programs.
+    /// The interfaces that this run has attached to.
     attached: BTreeMap<String, AttachedLink>,
-    /// Other links that were given the reply program: their indices, and why they refused it.
+    /// Reply-only interfaces, each with its ifindex and the error if attaching failed.
     reply_links: BTreeMap<String, (u32, Option<String>)>,
 }
 
-/// A link with programs.
+/// An interface that the datapath is attached to.
 #[derive(Debug)]
 struct AttachedLink {
     index: u32,
@@ -67,12 +66,12 @@ struct AttachedLink {
 }
 
 impl Datapath {
-    /// Creates the maps, or adopts those pinned under `<bpffs>/v6` with their contents. A datapath with another layout
-    /// is upgraded, with its links.
+    /// Creates the maps, or adopts those pinned under `<bpffs>/v6` with their contents. A datapath with a different
+    /// layout is upgraded in place.
     ///
     /// # Errors
-    /// There is no bpffs, capabilities are missing, the kernel is too old, or the layout is unknown. Each error names
-    /// the remedy.
+    /// Fails if there is no bpffs, capabilities are missing, the kernel is too old, or the existing layout is
+    /// incompatible.
     pub fn open(settings: Settings) -> Result<Self, Error> {
         let pins = Pins::new(&settings.bpffs);
         let previous = datapath::upgrade_layout(&settings.bpffs, sizes(&settings))?;
@@ -97,24 +96,24 @@ impl Datapath {
         })
     }
 
-    /// Sets how programs may be attached to links.
+    /// Sets the attach mode.
     #[must_use]
     pub fn with_mode(mut self, mode: ModeSetting) -> Self {
         self.options.mode = mode;
         self
     }
 
-    /// Leaves XDP to another program on this node from the next [`Self::attach`] on, or takes it again.
+    /// Sets whether to leave the XDP hook free for another program. Takes effect at the next [`Self::attach`].
     pub fn leave_xdp(&mut self, leave: bool) {
         self.options.leave_xdp = leave;
     }
 
-    /// Attaches the programs to a link of this thread's network namespace. Replaces those of an earlier run without a
-    /// gap. Does nothing if this run has attached the programs already, they are still in
-    /// place, and nothing has changed on which their mode depends.
+    /// Attaches the datapath to an interface in this thread's network namespace, replacing an earlier run's programs
+    /// without interrupting traffic. Does nothing if this run's programs are still attached and nothing that affects
+    /// their mode has changed.
     ///
     /// # Errors
-    /// The link is gone, is a port of a bridge or bond, or supports none of the allowed attach modes.
+    /// Fails if the interface no longer exists, is a bridge or bond port, or supports none of the allowed attach modes.
     pub fn attach(&mut self, link: &Link) -> Result<AttachMode, Error> {
         let MapSync { links, store, journal, .. } = &mut self.map_sync;
         let previous_mode = links.mode(&link.name);
@@ -140,18 +139,18 @@ impl Datapath {
         let mode = attached.mode;
         let MapSync { links, store, journal, .. } = &mut self.map_sync;
         links.set_attached(&link.name, mode, store, journal)?;
-        // Attaching may have changed the card's settings.
+        // Attaching may have changed the NIC's offload settings.
         let conditions = Conditions::of(link);
         let known = AttachedLink { index: link.index, options: self.options, conditions, attached };
         self.attached.insert(link.name.clone(), known);
         Ok(mode)
     }
 
-    /// Has the reply program run on exactly these other links. Returns why it does not. A link that refused it is tried
-    /// again when it was made anew, as loading takes long.
+    /// Attaches the egress program to exactly these reply-only interfaces, and returns the per-interface errors.
+    /// Loading is slow, so a failed interface is retried only after it has been re-created.
     ///
     /// # Errors
-    /// A pin cannot be read or removed.
+    /// Fails if a pin cannot be read or removed.
     pub fn set_reply_links<'l>(
         &mut self,
         links: impl Iterator<Item = &'l Link>,
@@ -161,7 +160,7 @@ impl Datapath {
             reply_link::detach(&self.pins, name)?;
         }
         self.reply_links.retain(|name, (index, _)| links.get(name.as_str()).is_some_and(|link| link.index == *index));
-        // The program needs some served link, whose address it uses for tunnels.
+        // The program needs a served interface, whose address it uses as the tunnel source.
         if let Some(slot) = self.map_sync.links.slots().into_values().min() {
             for (name, link) in links {
                 let is_done = match self.reply_links.get(name) {
@@ -179,13 +178,13 @@ impl Datapath {
         Ok(self.reply_links.values().filter_map(|(_, refused)| refused.as_ref()))
     }
 
-    /// How this run attached the programs to a link.
+    /// How this run attached the datapath to an interface.
     #[must_use]
     pub fn attachment(&self, link: &str) -> Option<&Attached> {
         self.attached.get(link).map(|known| &known.attached)
     }
 
-    /// Whether a link still has all programs that this run attached.
+    /// Whether an interface still has all programs that this run attached.
     #[must_use]
     pub fn is_in_place(&self, link: &str) -> bool {
         self.attached.get(link).is_some_and(|known| attach::is_in_place(&self.pins, link, known.index, &known.attached))
@@ -202,74 +201,74 @@ impl Datapath {
         }
     }
 
-    /// Whether something other than this agent and the programs has changed a VIP's entry in the maps.
+    /// Whether something other than this agent or the datapath has changed a VIP's entry in the maps.
     #[must_use]
     pub fn was_modified_externally(&self) -> bool {
         self.map_sync.was_modified_externally()
     }
 
-    /// The links on which the programs answer ARP and NDP for a VIP, read from the maps.
+    /// The interfaces on which the datapath answers ARP and NDP for a VIP, read from the maps.
     pub fn answers_on(&self, vip: IpAddr) -> impl Iterator<Item = &String> {
         let lead = self.map_sync.lead_of(vip);
         self.map_sync.links.in_slots(lead)
     }
 
-    /// The link with this slot.
+    /// The name of the interface in this slot.
     #[must_use]
     pub fn link_of(&self, slot: u32) -> Option<&String> {
         self.map_sync.links.in_slots(1_u32.checked_shl(slot).unwrap_or(0)).next()
     }
 
-    /// Detaches the programs from a link. Does nothing if there are none.
+    /// Detaches the datapath from an interface, if it is attached.
     ///
     /// # Errors
-    /// A pin cannot be removed.
+    /// Fails if a pin cannot be removed.
     pub fn detach(&mut self, link: &str) -> Result<(), Error> {
         attach::detach(&self.pins, link)?;
         self.attached.remove(link);
         self.map_sync.links.remove(link, &mut self.map_sync.store)
     }
 
-    /// All links with programs and their attach modes, including those of an earlier run. An unknown mode is given as
-    /// native.
+    /// All attached interfaces and their attach modes, including those of an earlier run. An unknown mode is reported
+    /// as native.
     #[must_use]
     pub fn attached(&self) -> BTreeMap<String, AttachMode> {
         let attached = self.map_sync.links.attached();
         attached.map(|(name, mode)| (name.clone(), mode.unwrap_or(AttachMode::Native))).collect()
     }
 
-    /// Updates the maps to match `plan`. What does not fit is left out and reported in [`Applied::refused`]. Leadership
-    /// and nodes are written only for links with programs, so attach those first.
+    /// Updates the maps to match `plan`. Entries that do not fit are skipped and reported in [`Applied::refused`].
+    /// Leadership and nodes are written only for attached interfaces, so attach first.
     ///
     /// # Errors
-    /// A system call on a map fails, or the index journal cannot be written. The next call continues where this one
+    /// Fails if a map operation fails or the index journal cannot be written. The next call resumes where this one
     /// stopped.
     pub fn apply(&mut self, plan: &Forwarding, now: Moment) -> Result<Applied, Error> {
         self.map_sync.apply(plan, now, datapath::ticks())
     }
 
-    /// Lets the datapath work for `hold` from now on without the agent.
+    /// Extends the deadline, so that the datapath keeps running for `hold` from now without the agent.
     ///
     /// # Errors
-    /// A system call on a map fails.
+    /// Fails if the map cannot be written.
     pub fn push_deadline(&mut self, hold: Duration) -> Result<(), Error> {
         let deadline = (datapath::monotonic() + hold).as_nanos();
         self.map_sync.push_deadline(u64::try_from(deadline).unwrap_or(u64::MAX))
     }
 
-    /// Records that the agent is alive. The programs tell peers how long ago that was.
+    /// Records that the agent is alive. The datapath reports the age of this timestamp to peers.
     ///
     /// # Errors
-    /// A system call on a map fails.
+    /// Fails if the map cannot be written.
     pub fn set_agent_stamp(&mut self) -> Result<(), Error> {
         self.map_sync.set_agent_stamp(u64::try_from(datapath::monotonic().as_nanos()).unwrap_or(u64::MAX))
     }
 
-    /// Has the programs hand over the packets that `filter` lets through, to whoever has [`Self::captured_packets`] open. Every packet
-    /// for a VIP takes the slow path then. None: no packets any more.
+    /// Makes the datapath copy packets that match `filter` to [`Self::captured_packets`]. During a capture, every
+    /// packet for a VIP takes the slow path. `None` stops the capture.
     ///
     /// # Errors
-    /// A system call on a map fails.
+    /// Fails if the map cannot be written.
     pub fn set_capture(&mut self, filter: Option<CaptureFilter>) -> Result<(), Error> {
         self.map_sync.set_capture(filter)
     }
@@ -282,16 +281,17 @@ impl Datapath {
         CapturedPackets::open(&self.pins)
     }
 
-    /// Lets frames be tried on copies of the programs.
+    /// Returns a handle for running test frames through a private copy of the datapath.
     #[must_use]
     pub fn dry_run(&self) -> DryRun {
         DryRun::new(self.pins.clone(), self.map_sync.links.entries().collect())
     }
 
-    /// How far a client's connections to a VIP from these ports have got, by port. `forget`: they are removed.
+    /// The state of a client's connections to a VIP from these source ports, by port. With `forget`, the flows are also
+    /// removed.
     ///
     /// # Errors
-    /// A system call on a map fails.
+    /// Fails if a flow table cannot be read or written.
     pub fn connections_of(
         &self,
         client: IpAddr,
@@ -312,7 +312,7 @@ impl Datapath {
         Ok(connections)
     }
 
-    /// The names behind the indices of nodes.
+    /// The node indices and their node names.
     pub fn node_names(&self) -> impl Iterator<Item = (u16, String)> {
         self.map_sync.nodes.named().map(|(index, name)| (index, name.to_string()))
     }
@@ -325,7 +325,7 @@ impl Datapath {
         self.map_sync.set_peer_keys(keys)
     }
 
-    /// The term of a VIP's claim, read from the maps. The programs raise it when they yield to a higher claim.
+    /// The term of a VIP's claim, read from the maps. The datapath raises it when it yields to a higher claim.
     #[must_use]
     pub fn term_of(&self, vip: IpAddr) -> Option<u64> {
         let (index, _) = self.map_sync.vips.get(&vip.into())?;
@@ -370,18 +370,10 @@ impl Datapath {
         self.map_sync.scan(datapath::ticks(), self.max_flows()[0])
     }
 
-    /// Slots of the Maglev tables: those in use, and all.
+    /// The number of Maglev table slots in use, and in total.
     #[must_use]
     pub fn slots(&self) -> [u32; 2] {
         self.map_sync.arena.slots()
-    }
-
-    /// The established TCP connections to this node's pods, as their clients see them.
-    ///
-    /// # Errors
-    /// A system call on a map fails.
-    pub fn connections(&self) -> Result<Vec<Connections>, Error> {
-        self.map_sync.connections()
     }
 
     /// The table histories of all frontends, each with the number of this node's flows that needed its earlier tables
@@ -399,7 +391,7 @@ impl Datapath {
         self.map_sync.store.events_fd()
     }
 
-    /// The next event from the programs.
+    /// The next event from the datapath.
     pub fn next_event(&mut self) -> Option<Event> {
         self.map_sync.store.next_event()
     }
@@ -411,13 +403,13 @@ impl Datapath {
         service.map_or(0, |service| 1 + usize::from(service.entry.earlier_len))
     }
 
-    /// How many ports of Services there is room for.
+    /// Maximum number of Service ports.
     #[must_use]
     pub fn max_services(&self) -> u32 {
         self.map_sync.store.max_services()
     }
 
-    /// The most flows, and the most of which only one packet has been seen.
+    /// The capacities of the flow table and the half-open table.
     #[must_use]
     pub fn max_flows(&self) -> [u32; 2] {
         self.map_sync.store.max_flows()

@@ -1,4 +1,4 @@
-//! Nodes in the maps: their indices, how each is reached on each link, and the MACs of peers.
+//! Node entries in the maps: their indices, how each is reached from each interface, and the peers' MACs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +14,7 @@ use announcer_ebpf::abi::{
 use super::{Refusal, SyncPass, journal::IndexJournal};
 use crate::datapath::{Contents, Error, IndexPool, Store};
 
-/// The nodes as the maps have them.
+/// The nodes programmed in the maps.
 #[derive(Debug)]
 pub(super) struct Nodes {
     index_of: BTreeMap<NodeName, u16>,
@@ -66,7 +66,7 @@ impl Nodes {
         self.name_of.iter().map(|(index, name)| (*index, name))
     }
 
-    /// Gives every node of the plan an index. `links`: slots of the links with programs, by name.
+    /// Assigns an index to every node in the plan. `links` maps the attached interfaces to their slots.
     pub(super) fn assign(
         &mut self,
         plan: &BTreeMap<NodeName, ForwardingNode>,
@@ -84,7 +84,7 @@ impl Nodes {
                     of: "nodes",
                     most: MAX_NODES,
                     what: format!("node {name}"),
-                    remedy: "announcer supports no larger clusters",
+                    remedy: "announcer does not support larger clusters",
                     service: None,
                 });
                 continue;
@@ -130,7 +130,7 @@ impl Nodes {
         wanted
     }
 
-    /// Writes nodes and peers that are new or have changed. To be called before any table leads to them.
+    /// Writes nodes and peers that are new or have changed. Must be called before any table refers to them.
     pub(super) fn write(
         &mut self,
         plan: &Forwarding,
@@ -155,7 +155,7 @@ impl Nodes {
         Ok(())
     }
 
-    /// Removes nodes and peers that the plan does not have. To be called when no table leads to them any more.
+    /// Removes nodes and peers that are not in the plan. Must be called after no table refers to them.
     pub(super) fn remove(
         &mut self,
         plan: &Forwarding,
@@ -204,8 +204,8 @@ impl Nodes {
         self.peers.keys().map(|key| key.mac)
     }
 
-    /// Frees the indices of nodes that the plan does not have. `in_use` returns the nodes that tables still lead to;
-    /// None: they are unknown, so no index is freed.
+    /// Frees the indices of nodes that are not in the plan. `in_use` returns the nodes that tables still refer to, or
+    /// `None` if they are unknown, in which case no index is freed.
     pub(super) fn release(
         &mut self,
         plan: &BTreeMap<NodeName, ForwardingNode>,

@@ -25,7 +25,7 @@ use super::{
 };
 use crate::datapath::{Error, Store};
 
-/// A Service's entry in the map, and what it was made from.
+/// A Service's entry in the map, and the inputs it was built from.
 #[derive(Debug, Clone, Default)]
 pub(super) struct ProgrammedService {
     pub(super) entry: ServiceEntry,
@@ -35,7 +35,7 @@ pub(super) struct ProgrammedService {
     /// How many of this node's flows needed each earlier table at the last scan. A table without a number is newer than
     /// that scan and counts as needed.
     pub(super) flows_by_table: BTreeMap<Table, u64>,
-    /// The backend that the entry was made from. None: the maps had no room for some part of it.
+    /// The backend that the entry was built from. `None` if part of it did not fit in the maps.
     backend: Option<Arc<Backend>>,
 }
 
@@ -45,7 +45,7 @@ struct StagedService {
     service: ProgrammedService,
 }
 
-/// What is needed to make Services' entries and to place their tables in the arena.
+/// The state needed to build Service entries and place their tables in the arena.
 pub(super) struct ArenaAccess<'a, S> {
     pub(super) nodes: &'a Nodes,
     pub(super) endpoints: &'a Endpoints,
@@ -132,7 +132,7 @@ pub(super) fn write<S: Store>(
                         refuse(of_services(access.store.max_services()), &frontend, &backend.service, pass);
                     }
                     // Entries that other changes have replaced are free again soon.
-                    pass.recheck_at(Some(Moment(pass.now.0 + table_history::GATHER_ADDITIONS_FOR)));
+                    pass.recheck_at(Some(Moment(pass.now.0 + table_history::ADDITION_BATCH_DELAY)));
                 }
                 Err(error) => (done, written) = (false, Err(error)),
             }
@@ -148,7 +148,8 @@ pub(super) fn write<S: Store>(
     written
 }
 
-/// Denies all clients of each entry that admits a client that the plan excludes, as it could not be replaced.
+/// Fails closed: if an entry could not be replaced and still admits a client that the plan excludes, makes it deny all
+/// clients.
 pub(super) fn fail_closed(
     services: &mut BTreeMap<ServiceKey, ProgrammedService>,
     plan: &Forwarding,
@@ -177,10 +178,10 @@ fn release(unused: &ProgrammedService, kept: Option<&ProgrammedService>, arena: 
     }
 }
 
-/// What is to be done for a Service.
+/// The pending update for a Service.
 enum Staged {
     Entry(Box<ProgrammedService>),
-    /// Nothing to write. `complete`: nor is anything left out for lack of room.
+    /// Nothing to write. `complete` is false if something was skipped for lack of capacity.
     Unchanged {
         complete: bool,
     },
@@ -262,7 +263,7 @@ fn add_table_user<S: Store>(table: &Table, access: &mut ArenaAccess<'_, S>) {
     let _placed: Result<TableRef, ArenaFull> = access.arena.place(table, access.nodes, access.store, access.journal);
 }
 
-/// The newest table, the number of earlier ones, and these.
+/// The newest table, the number of earlier tables, and the earlier tables.
 type TableRefs = (TableRef, u16, [EarlierTable; MAX_EARLIER_TABLES]);
 
 /// Places all tables of a history, or none.
@@ -294,22 +295,21 @@ fn local_indices(backend: &Backend, endpoints: &Endpoints) -> Vec<u16> {
 
 fn arena_full<S: Store>(frontend: &Frontend, backend: &Backend, access: &ArenaAccess<'_, S>, pass: &mut SyncPass) {
     let [_, most] = access.arena.slots();
-    refuse(("rows of Maglev tables", most, "run fewer nodes or Services"), frontend, &backend.service, pass);
+    refuse(("Maglev table rows", most, "reduce the number of nodes or Services"), frontend, &backend.service, pass);
     if access.arena.is_reclaiming() {
-        pass.recheck_at(Some(Moment(pass.now.0 + table_history::GATHER_ADDITIONS_FOR)));
+        pass.recheck_at(Some(Moment(pass.now.0 + table_history::ADDITION_BATCH_DELAY)));
     }
 }
 
-/// What there is too little of, how many there can be, and how to need fewer.
+/// The exhausted resource, its capacity, and the remedy.
 type Limit = (&'static str, u32, &'static str);
 
 fn of_services(most: u32) -> Limit {
-    ("ports of Services", most, "use fewer ports")
+    ("Service ports", most, "reduce the number of Service ports")
 }
 
 fn refuse((of, most, remedy): Limit, frontend: &Frontend, service: &ObjectName, pass: &mut SyncPass) {
-    let what =
-        format!("the latest state of {service} at {} port {}/{}", frontend.vip, frontend.port, frontend.protocol);
+    let what = format!("Service {service} ({} port {}/{})", frontend.vip, frontend.port, frontend.protocol);
     pass.refused.insert(Refusal::Full { of, most, what, remedy, service: Some(service.clone()) });
 }
 

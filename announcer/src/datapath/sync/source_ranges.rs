@@ -23,7 +23,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(1_100);
 
 type RangeSet = BTreeSet<IpNet>;
 
-/// The groups as the map has them.
+/// The source range groups programmed in the map.
 #[derive(Debug)]
 pub(super) struct Ranges {
     groups: BTreeMap<RangeSet, u32>,
@@ -82,7 +82,7 @@ impl Ranges {
                 || current().is_some_and(|(set, _)| set.iter().all(is_wanted)))
     }
 
-    /// Writes the groups that the plan needs and the map lacks. To be called before any Service uses them.
+    /// Writes the groups that the plan needs and the map lacks. Must be called before any Service uses them.
     pub(super) fn write(
         &mut self,
         plan: &Forwarding,
@@ -100,7 +100,7 @@ impl Ranges {
                 pass.refused.insert(Refusal::Full {
                     of: "source ranges",
                     most: MAX_RANGES,
-                    what: format!("the source ranges of {}, so it drops clients that they admit", backend.service),
+                    what: format!("the source ranges of Service {} (allowed clients may be dropped)", backend.service),
                     remedy: "use fewer ranges in loadBalancerSourceRanges, in this or other Services (a deny list counts as its complement)",
                     service: Some(backend.service.clone()),
                 });

@@ -49,10 +49,10 @@ impl Sources {
             let is_full = current.is_none() && self.0.len() >= MAX_SOURCES as usize;
             if is_full && (is_pod || !self.evict_pod(store, pass)?) {
                 pass.refused.insert(Refusal::Full {
-                    of: "address ranges of nodes and pods",
+                    of: "node and pod prefixes",
                     most: MAX_SOURCES,
-                    what: format!("the source {net}"),
-                    remedy: "give the nodes pod CIDRs that contain their pods' addresses",
+                    what: format!("source prefix {net}"),
+                    remedy: "assign each node a pod CIDR that covers its pods' IP addresses",
                     service: None,
                 });
                 continue;

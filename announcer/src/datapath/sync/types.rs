@@ -18,31 +18,31 @@ pub struct Settings {
     /// Directory of the index journal. Created if it is missing.
     pub run_dir: PathBuf,
     pub node_name: String,
-    /// Entries of the flow tables.
+    /// Capacity of the flow table.
     pub flows: u32,
 }
 
-/// What one call of [`super::Datapath::apply`] did.
+/// The result of one call to [`super::Datapath::apply`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Applied {
     /// Number of map entries written or removed. 0: the maps were up to date.
     pub writes: usize,
     /// When to apply again even if the plan has not changed.
     pub recheck_at: Option<Moment>,
-    /// What the datapath had no room for. Everything else was applied.
+    /// Entries that did not fit in the datapath. Everything else was applied.
     pub refused: BTreeSet<Refusal>,
     /// Earlier tables that were dropped although flows needed them.
     pub dropped: Vec<DroppedTable>,
 }
 
-/// What the datapath has no room for. The text is for a Kubernetes Event.
+/// An entry that did not fit in the datapath. The message is used in a Kubernetes Event.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 pub enum Refusal {
-    #[error("this node's datapath is full and leaves out {what}: it has room for {most} {of}; {remedy}")]
+    #[error("cannot program {what}: this node's datapath is full (limit: {most} {of}); {remedy}")]
     Full { of: &'static str, most: u32, what: String, remedy: &'static str, service: Option<ObjectName> },
 }
 
-/// An earlier table that a full history had no room for.
+/// An earlier Maglev table that was evicted from a full table history.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DroppedTable {
     pub frontend: Frontend,
@@ -50,7 +50,7 @@ pub struct DroppedTable {
     pub flows: u64,
 }
 
-/// What the programs counted since they were first loaded.
+/// The datapath's counters since it was first loaded.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Counters {
     /// In the order of [`Outcome::ALL`].
@@ -62,23 +62,23 @@ pub struct Counters {
     pub tables: usize,
 }
 
-/// The flows in this node's flow table.
+/// The result of a scan of this node's flow table.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FlowScan {
     /// Entries of the flow table. A flow that shares its client's port has two.
     pub flows: u64,
-    /// Those of UDP.
+    /// Number of UDP entries in the flow table.
     pub udp_flows: u64,
     /// Flows that are not established yet.
     pub half_open: u64,
-    /// Clients that keep their pod by session affinity.
+    /// Number of session affinity entries.
     pub affinities: usize,
-    /// Those of UDP.
+    /// Number of session affinity entries for UDP.
     pub udp_affinities: u64,
-    /// With tunnels: most connections broke when another node took their VIP over.
+    /// With UDP tunnels: whether most connections broke in the last failover.
     pub breaks_at_takeover: bool,
     /// Flows by frontend.
     pub by_frontend: BTreeMap<Frontend, u64>,
-    /// There are more flows that are over than one scan removes.
-    pub has_left_some: bool,
+    /// Whether expired entries remain because the scan reached its removal limit.
+    pub has_backlog: bool,
 }

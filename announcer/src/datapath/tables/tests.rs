@@ -19,7 +19,7 @@ impl ProgramView {
         Tables::adopt(TablesView(self.0.clone()), MAX_SERVICES)
     }
 
-    /// Every index that a key leads to. Searches as the programs do: by tag in both buckets, then by the entry's key.
+    /// Every index that a key maps to. Searches like the datapath: by tag in both buckets, then by the entry's key.
     fn find(&self, key: &ServiceKey) -> Vec<u32> {
         let hash = KeyHash::of(key);
         let mut buckets = vec![hash.first_bucket(), hash.second_bucket()];
@@ -75,16 +75,16 @@ impl Expected {
             assert!(found.len() < 2, "two entries of port {port}");
             let state = found.first().map(|index| {
                 let found = view.service(*index);
-                assert_eq!(found, entry(*port, found.vip), "half an entry");
+                assert_eq!(found, entry(*port, found.vip), "torn entry");
                 self.reading.push((self.now, *index, found));
                 found.vip
             });
-            assert!(states.contains(&state), "port {port}: {state:?} is none of {states:?}");
+            assert!(states.contains(&state), "port {port}: found {state:?}, expected one of {states:?}");
         }
         let now = self.now;
         self.reading.retain(|(since, _, _)| now - since <= ticks_of_ms(1_000));
         for (_, index, found) in &self.reading {
-            assert_eq!(view.service(*index), *found, "entry {index} was written under a program that reads it");
+            assert_eq!(view.service(*index), *found, "entry {index} was overwritten during its grace period");
         }
         self.reading.dedup();
     }
@@ -93,9 +93,9 @@ impl Expected {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
-    /// A program that looks between any two writes sees the state before or the state after, whole.
+    /// A program that reads between any two writes sees either the complete old state or the complete new one.
     #[test]
-    fn no_program_meets_half_a_change(
+    fn service_updates_are_atomic_for_readers(
         changes in prop::collection::vec((1_u16..6, prop::option::of(1_u32..1_000), 0_u64..900), 1..40),
     ) {
         let (view, expected) = (ProgramView::new(), Rc::new(RefCell::new(Expected::default())));
@@ -137,7 +137,7 @@ proptest! {
 }
 
 #[test]
-fn every_entry_but_the_first_can_be_used_and_a_full_map_keeps_what_it_has() {
+fn full_service_map_rejects_writes_and_keeps_existing_entries() {
     let view = ProgramView::new();
     let mut tables = view.tables();
     // All but four are in use.
@@ -146,7 +146,7 @@ fn every_entry_but_the_first_can_be_used_and_a_full_map_keeps_what_it_has() {
         assert_eq!(tables.set_service(&entry(port, 1), 5), Ok(()));
     }
     assert_eq!(tables.set_service(&entry(99, 1), 5), Err(Full));
-    assert_eq!(tables.set_service(&entry(3, 2), 5), Err(Full), "a change needs an entry for a moment");
+    assert_eq!(tables.set_service(&entry(3, 2), 5), Err(Full), "an update temporarily needs a second entry");
     assert_eq!(view.find(&key(3)).len(), 1);
     tables.remove_service(&key(1), 5);
     assert_eq!(tables.set_service(&entry(99, 1), 5), Err(Full), "a program may still read it");
@@ -155,7 +155,7 @@ fn every_entry_but_the_first_can_be_used_and_a_full_map_keeps_what_it_has() {
 }
 
 #[test]
-fn slots_are_read_back_and_the_last_word_is_filled_up() {
+fn slots_round_trip_and_last_word_is_zero_padded() {
     let mut tables = ProgramView::new().tables();
     tables.write_slots(8, &[1, 2, 3, 4, 5]);
     assert_eq!((7..14).map(|slot| tables.slot(slot)).collect::<Vec<_>>(), [0, 1, 2, 3, 4, 5, 0].map(Some));
@@ -163,7 +163,7 @@ fn slots_are_read_back_and_the_last_word_is_filled_up() {
 }
 
 #[test]
-fn a_vip_keeps_its_entry_and_a_leader_is_seen_with_its_term() {
+fn vip_update_writes_term_before_leadership() {
     let view = ProgramView::new();
     let mut tables = view.tables();
     let addr: Addr = Ipv4Addr::new(10, 25, 150, 222).into();

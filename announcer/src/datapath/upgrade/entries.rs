@@ -1,5 +1,5 @@
-//! Copies the maps besides `TABLES`, entry by entry: the agent's peers, sources and ranges, and the programs' flows,
-//! affinities and fragments.
+//! Copies the maps other than `TABLES`, entry by entry: peers, sources and ranges (written by the agent), and flows,
+//! affinities and fragments (written by the datapath).
 
 use std::{
     fs::File,
@@ -36,14 +36,14 @@ struct StampOffsets {
     state: Option<usize>,
 }
 
-/// The maps that the agent writes, besides `TABLES`.
+/// The maps that the agent writes, other than `TABLES`.
 pub(super) const CONFIG_MAPS: [MapKind; 3] = [
     MapKind { map: map::PEERS, prefix: 0, key: Some("PeerKey"), value: Some("PeerEntry"), stamp: None },
     MapKind { map: map::SOURCES, prefix: 4, key: Some("Addr"), value: Some("SourceEntry"), stamp: None },
     MapKind { map: map::RANGES, prefix: 4, key: Some("RangeKey"), value: None, stamp: None },
 ];
 
-/// The maps that the programs write.
+/// The maps that the datapath writes.
 pub(super) const FLOW_STATE_MAPS: [MapKind; 5] = [
     MapKind {
         map: map::FLOWS,
@@ -81,7 +81,7 @@ const fn flow_stamp(at: usize) -> StampOffsets {
     StampOffsets { seen: at + offset_of!(FlowEntry, seen), state: Some(at + offset_of!(FlowEntry, state)) }
 }
 
-/// Whether this value of `HALF_OPEN` is a free place.
+/// Whether this value of `HALF_OPEN` is a free slot.
 fn is_free(value: &[u8]) -> bool {
     const CHECK: usize = offset_of!(HalfOpenFlow, flow) + offset_of!(FlowEntry, check);
     value[CHECK..CHECK + 2] == [0, 0]
@@ -98,12 +98,12 @@ impl MapKind {
     }
 }
 
-/// Tells which of two entries for the same key is newer.
+/// The fields that determine which of two entries with the same key is newer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Stamp {
     /// When a packet last changed it.
     seen: Ticks,
-    /// `FLOW_*`: how far the flow has ended.
+    /// The `FLOW_*` flags, which accumulate as the flow progresses.
     state: u16,
 }
 
@@ -200,7 +200,7 @@ impl MapCopy {
                 Err(error)
                     if stamp_at.is_some() && matches!(error.raw_os_error(), Some(libc::E2BIG | libc::ENOMEM)) =>
                 {
-                    // The node's other connections must not wait for a place for this one.
+                    // Skip this flow rather than delay the node's other connections.
                     left_out += 1;
                     return Ok(());
                 }
@@ -228,7 +228,9 @@ impl MapCopy {
         if left_out > 0 {
             warn!(
                 map = self.kind.map,
-                left_out, "the map is full, or the pod's memory is: some of the old layout's entries are left out"
+                left_out,
+                "the map is full or the pod has reached its memory limit; some entries of the old layout were \
+                     not copied"
             );
         }
         failed.map_or(Ok(copied), Err)
@@ -240,13 +242,13 @@ impl MapCopy {
     }
 }
 
-/// How often a copy tries again in all when the kernel has no memory.
+/// Maximum number of retries per copy after ENOMEM.
 const RETRIES: u32 = 64;
 
-/// Adds an entry that is not there yet.
+/// Inserts an entry if its key does not exist.
 ///
-/// The kernel reclaims nothing for a map's entry. So under a memory limit it refuses one while the agent's own file, which it has just read
-/// ahead, fills the page cache. Those pages are given up then.
+/// The kernel does not reclaim memory to allocate a map entry. Under a memory limit, the insertion can fail while
+/// readahead of the agent's own binary fills the page cache, so those pages are dropped before retrying.
 fn insert(map: BorrowedFd<'_>, key: &[u8], value: &[u8], retries: &mut u32) -> io::Result<()> {
     loop {
         match sys::update(map, key, value, sys::BPF_NOEXIST) {
@@ -260,7 +262,7 @@ fn insert(map: BorrowedFd<'_>, key: &[u8], value: &[u8], retries: &mut u32) -> i
     }
 }
 
-/// Overlap of two copies, because the clocks of the agent and the programs differ by a tick or two.
+/// Overlap of two copies, because the clocks of the agent and the datapath differ by a tick or two.
 pub(super) const SLACK: Ticks = ticks_of_ms(50);
 
 #[cfg(test)]
@@ -268,7 +270,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_later_of_two_states_of_a_flow_is_the_one_seen_last_or_more_of_which_has_ended() {
+    fn newer_flow_entry_is_chosen_by_timestamp_then_state() {
         let at = |seen, state| Stamp { seen, state };
         assert!(at(5, 0).is_later_than(at(4, 7)) && !at(4, 7).is_later_than(at(5, 0)));
         assert!(at(1, 0).is_later_than(at(Ticks::MAX, 0)), "across the wrap");
@@ -277,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flows_stamp_is_read_where_its_entry_has_it() {
+    fn stamp_offsets_match_flow_entry_layout() {
         let entry = FlowEntry { seen: 0x0102_0304, state: 5, ..FlowEntry::default() };
         // SAFETY: plain data, read as bytes.
         let bytes: [u8; size_of::<FlowEntry>()] = unsafe { std::mem::transmute(entry) };

@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, ops::Range};
 use announcer_ebpf::abi::{FORMAT, LAYOUT_VERSION, RECORDS, map};
 use serde::{Deserialize, Serialize};
 
-/// The description of a layout that its agent pins beside the maps, as JSON.
+/// The description of a layout that its agent pins alongside the maps, as JSON.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Layout {
     /// Version of the announcer that uses this layout.
@@ -36,11 +36,11 @@ struct Field {
 /// Why the records of a layout cannot be converted.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Incompatible {
-    #[error("its fields have other meanings (format {theirs}, not {FORMAT})")]
+    #[error("its record format is {theirs}, but this version requires format {FORMAT}")]
     Format { theirs: u32 },
-    #[error("it has no record {record}")]
+    #[error("its layout has no record {record}")]
     Record { record: String },
-    #[error("field {field} of {record} has another type or size")]
+    #[error("field {field} of {record} has a different type or size")]
     Field { record: String, field: String },
 }
 

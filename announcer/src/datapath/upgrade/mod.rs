@@ -1,18 +1,19 @@
-//! Replaces a datapath of another layout, older or newer, while packets pass through it.
+//! Replaces a running datapath that has a different map layout, older or newer, without interrupting traffic.
 //!
-//! This decides nothing: it copies the other layout's maps into this layout's, and attaches this layout's programs
-//! where the other's are. After that the agent starts as if it had found pins of its own layout. The steps are:
+//! The upgrade copies the other layout's maps into this layout's, and attaches this layout's programs at the same
+//! hooks. The agent then starts as if it had found pins of its own layout. The steps are:
 //!
-//! 1. Check that this version can read the other layout. If it cannot, the agent ends and nothing has changed.
-//! 2. Create this layout's maps, marked as unfinished, fill them, and load the programs. The old datapath goes on.
-//! 3. Remove the mark. From here on the maps of both layouts may have flows.
-//! 4. Attach the new egress programs on all links, before the old ones.
-//! 5. Replace the ingress programs, link by link. Copy what packets have changed in the old maps meanwhile, until
-//!    nothing new is found.
+//! 1. Check that this version can read the other layout. If not, the agent exits without changing anything.
+//! 2. Create this layout's maps, marked as unfinished, fill them, and load its programs. The old datapath keeps
+//!    running.
+//! 3. Remove the mark. From now on, both layouts' maps may hold flows.
+//! 4. Attach the new egress programs to all interfaces, ahead of the old ones.
+//! 5. Replace the ingress programs, one interface at a time. Copy entries that have changed in the old maps until none
+//!    is left.
 //! 6. Mark the old pins as unfinished and remove them.
 //!
-//! If the agent is killed at any point, the next start continues, whichever layout is its own: it removes pins that are
-//! marked, and if two layouts are complete, its own replaces the other. An agent reconciles only when one is left.
+//! If the agent is killed at any point, the next agent resumes, whichever layout it uses: it removes marked pins, and
+//! if two layouts are complete, its own replaces the other. An agent starts reconciling only when one layout is left.
 
 mod entries;
 mod layout;
@@ -59,12 +60,12 @@ struct Copier {
     flows: u64,
 }
 
-/// Replaces what agents of other layouts left on the links of this thread's network namespace. Returns None if there is
-/// nothing.
+/// Replaces any datapath of a different layout on the interfaces in this thread's network namespace. Returns `None` if
+/// there is none.
 ///
 /// # Errors
-/// [`Error::OtherLayout`] if this version cannot read that layout; else the kernel refuses something. The next call
-/// continues from there.
+/// Returns [`Error::OtherLayout`] if this version cannot read that layout, or another error if a kernel operation
+/// fails. The next call resumes the upgrade.
 pub fn upgrade_layout(bpffs: &Path, sizes: Sizes) -> Result<Option<LayoutUpgrade>, Error> {
     let started = Instant::now();
     let own = Pins::new(bpffs);
@@ -79,12 +80,12 @@ pub fn upgrade_layout(bpffs: &Path, sizes: Sizes) -> Result<Option<LayoutUpgrade
             from = theirs.version,
             to = own.layout(),
             made_by = theirs.announcer,
-            "taking over another layout's datapath"
+            "migrating the datapath from a different map layout"
         );
     }
 
-    // If this layout has programs on links, an earlier start was killed after filling its maps. They are complete, and
-    // no agent has run since.
+    // If this layout's programs are attached, an earlier start was killed after filling its maps. They are complete,
+    // and no agent has run since.
     let is_new = !own.has_programs()?;
     if is_new {
         remove_layout(&own, &mut Cleaned::default())?;
@@ -98,16 +99,16 @@ pub fn upgrade_layout(bpffs: &Path, sizes: Sizes) -> Result<Option<LayoutUpgrade
     if is_new {
         copier.copy_config(&own)?;
     }
-    step("the maps are made");
+    step("created the new maps");
     let mut links = upgrade::load_all(&own, &others, sizes, &tables_of(&own)?.read_all(LINKS))?;
     if is_new {
-        // The programs may have given up VIPs since the first copy.
+        // The datapath may have yielded VIPs since the first copy.
         copier.copy_config(&own)?;
     }
     copier.copy_changes()?;
     set_copying(&own, true)?;
     own.set_unfinished(false)?;
-    step("the maps are filled");
+    step("populated the new maps");
 
     for link in &mut links {
         let result = link.attach_egress();
@@ -119,16 +120,16 @@ pub fn upgrade_layout(bpffs: &Path, sizes: Sizes) -> Result<Option<LayoutUpgrade
             warn_failed(&name, result);
         }
     }
-    step("replies are taken over");
+    step("attached the new egress programs");
     copier.copy_changes()?;
     let switch_started = Instant::now();
     for link in &mut links {
         let result = link.attach_ingress();
         warn_failed(link.name(), result);
     }
-    step("frames are taken over");
+    step("replaced the ingress programs");
     // A replaced program may still be running and write after the first copy. More than a few rounds are needed only if
-    // a link could not be switched and its old program continues.
+    // an interface could not be switched and still runs the old program.
     for _ in 0..20 {
         if copier.copy_changes()? == 0 {
             break;
@@ -137,7 +138,7 @@ pub fn upgrade_layout(bpffs: &Path, sizes: Sizes) -> Result<Option<LayoutUpgrade
     let switch = switch_started.elapsed();
     set_copying(&own, false)?;
     others.iter().try_for_each(|other| pod_link::move_pins(other, &own))?;
-    step("all flows are copied");
+    step("copied all flows");
     let ids = copier.sources.iter().map(|source| source.id).collect();
     Ok(Some(LayoutUpgrade { others, ids, flows: copier.flows, started, switch }))
 }
@@ -156,14 +157,14 @@ impl LayoutUpgrade {
     pub fn finish(self) -> Result<(), Error> {
         for other in &self.others {
             other.set_unfinished(true)?;
-            step("the other layout is given up");
+            step("marked the old layout for removal");
             remove_layout(other, &mut Cleaned::default())?;
         }
         info!(
             flows = self.flows,
             seconds = format!("{:.2}", self.started.elapsed().as_secs_f32()),
             switched_in = format!("{} ms", self.switch.as_millis()),
-            "the datapath is taken over with its flows"
+            "migrated the datapath and its flows"
         );
         Ok(())
     }
@@ -179,7 +180,7 @@ fn step(done: &str) {
     }
 }
 
-/// The other layouts that have programs on links. Removes the pins of unfinished and unused layouts.
+/// The other layouts that have attached programs. Removes the pins of unfinished and unused layouts.
 fn other_layouts(bpffs: &Path, own: &Pins) -> Result<Vec<Pins>, Error> {
     // `Pins::create` reports this error later.
     if !is_bpffs(bpffs).unwrap_or(false) {
@@ -189,7 +190,7 @@ fn other_layouts(bpffs: &Path, own: &Pins) -> Result<Vec<Pins>, Error> {
     for layout in Pins::all(bpffs)? {
         let is_other = layout != *own;
         if layout.is_unfinished() || (is_other && !layout.has_programs()?) {
-            info!(layout = layout.layout(), "removing the remains of an unused datapath");
+            info!(layout = layout.layout(), "removing stale pins of an unused datapath");
             remove_layout(&layout, &mut Cleaned::default())?;
         } else if is_other {
             others.push(layout);
@@ -204,7 +205,7 @@ impl Copier {
         let Some(source) = self.sources.first() else { return Ok(()) };
         let TablesView(mut to) = tables_of(own)?;
         if tables::copy(&source.sections, &source.tables, &mut to).is_err() {
-            return Err(source.unsupported("it holds more than this version has room for"));
+            return Err(source.unsupported("its maps hold more entries than this version supports"));
         }
         source.config.iter().try_for_each(|map_copy| map_copy.copy(None).map(drop))
     }
@@ -227,7 +228,7 @@ fn tables_of(pins: &Pins) -> Result<TablesView, Error> {
     map_tables(&|name| MapData::from_pin(pins.map(name))).map(|(memory, _)| TablesView(memory))
 }
 
-/// Tells the programs whether flows may still be missing in their maps.
+/// Sets the flag that indicates to the datapath that its maps may still lack some flows.
 fn set_copying(own: &Pins, copying: bool) -> Result<(), Error> {
     let mut tables = tables_of(own)?;
     let policy = tables.read(RUNTIME, 0).unwrap_or_default().policy & !POLICY_COPYING;
@@ -236,9 +237,9 @@ fn set_copying(own: &Pins, copying: bool) -> Result<(), Error> {
     Ok(())
 }
 
-/// A failure is only logged: the agent tries again when it attaches to its links.
+/// Logs a failure. The agent retries when it attaches to its interfaces.
 fn warn_failed(link: &str, result: Result<(), Error>) {
     if let Err(error) = result {
-        warn!(link, %error, "cannot switch a link to this layout's programs yet; the agent will try again");
+        warn!(link, %error, "cannot switch the interface to the new datapath; will retry");
     }
 }

@@ -15,13 +15,13 @@ use crate::datapath::{
     sys,
 };
 
-/// Size of the value in which a layout describes itself.
+/// Size of the map value that holds a layout's description.
 pub(super) const DESCRIPTION_BYTES: usize = 32_768;
 
-/// Pins a description of this layout beside its maps, unless there is one.
+/// Pins a description of this layout alongside its maps, unless it is already there.
 ///
 /// # Errors
-/// The kernel refuses the map or its pin.
+/// Fails if the map cannot be created or pinned.
 pub(in crate::datapath) fn describe(pins: &Pins) -> Result<(), Error> {
     let own = Layout::own();
     if read_layout(pins).is_some_and(|pinned| pinned == own) {
@@ -29,7 +29,7 @@ pub(in crate::datapath) fn describe(pins: &Pins) -> Result<(), Error> {
     }
     let text = serde_json::to_vec(&own).map_err(|error| Error::of_map(map::LAYOUT, error))?;
     let mut value = [0; DESCRIPTION_BYTES];
-    let room = value.get_mut(..text.len()).ok_or(Error::Full { of: "text in the layout's description" })?;
+    let room = value.get_mut(..text.len()).ok_or(Error::Full { of: "bytes to the layout description" })?;
     room.copy_from_slice(&text);
     let failed = |error| Error::of_map(map::LAYOUT, error);
     let mut description = Array::<MapData, [u8; DESCRIPTION_BYTES]>::create(1, 0).map_err(failed)?;
@@ -59,7 +59,7 @@ fn read_layout(pins: &Pins) -> Option<Layout> {
 /// [`Error::OtherLayout`], which names the possible next steps.
 pub(super) fn read_compatible(from: &Pins) -> Result<Layout, Error> {
     let Some(theirs) = read_layout(from) else {
-        return Err(unsupported_layout(from.layout(), None, "it has no description of its records"));
+        return Err(unsupported_layout(from.layout(), None, "its layout description is missing or unreadable"));
     };
     let own = Layout::own();
     let mut maps = CONFIG_MAPS.iter().chain(&FLOW_STATE_MAPS);
@@ -109,7 +109,7 @@ impl Source {
             let info = MapData::from_pin(to.map(name)).and_then(|map| map.info());
             let info = info.map_err(|error| Error::of_map(name, error))?;
             let end = offset + info.value_size() as usize * info.max_entries() as usize;
-            // Only a part with one section may be smaller than this version's most.
+            // Only a part with a single section may be smaller than this version's maximum.
             for section in sections.iter_mut().filter(|section| section.to == offset && offset > 0) {
                 section.room = section.room.min((end - offset) / section.element.to);
             }

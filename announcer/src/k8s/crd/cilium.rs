@@ -33,13 +33,13 @@ const CONDITIONS: [(&str, &str); 3] = [
     (names::CONDITION_STALLED, "announcer.dev/Stalled"),
 ];
 
-/// The most that a pool can allow.
+/// The highest allowed value of `maxAddressesPerService`.
 const MAX_ADDRESSES: u8 = 32;
 
-/// Finds the most stable version of a kind that the API server serves. None: it does not know the kind.
+/// Finds the most stable version of a kind that the API server serves. Returns `None` if the kind is not installed.
 ///
 /// # Errors
-/// The API server refuses the request or does not answer.
+/// The discovery request fails.
 pub async fn discover_kind(client: &Client, group: &str, kind: &str) -> Result<Option<ApiResource>, kube::Error> {
     let discovered = match discovery::group(client, group).await {
         Ok(discovered) => discovered,
@@ -74,10 +74,10 @@ pub fn pool_spec(object: &Value) -> Result<LoadBalancerIPPoolSpec, serde_json::E
     serde_json::from_value(spec)
 }
 
-/// The spec of a policy.
+/// Parses the spec of a Cilium policy.
 ///
 /// # Errors
-/// As [`pool_spec`].
+/// A field has a value of the wrong type.
 pub fn policy_spec(object: &Value) -> Result<L2AnnouncementPolicySpec, serde_json::Error> {
     let spec = if object["spec"].is_null() { json!({}) } else { object["spec"].clone() };
     let spec: L2AnnouncementPolicySpec = serde_json::from_value(spec)?;
@@ -99,7 +99,8 @@ fn match_whole_name(expression: &str) -> String {
     format!("{}{rest}{}", if is_start_anchored { "" } else { ".*" }, if is_end_anchored { "" } else { ".*" })
 }
 
-/// Converts a pool and its status. A pool whose spec cannot be parsed gives no addresses, and its status says why.
+/// Converts a Cilium pool and its status. If the spec cannot be parsed, the pool allocates nothing and reports the
+/// error.
 #[must_use]
 pub fn pool(object: &DynamicObject) -> state::Pool {
     let mut pool = match pool_spec(&object.data) {
@@ -145,7 +146,7 @@ fn conditions(object: &DynamicObject) -> Vec<state::Condition> {
     conditions
 }
 
-/// Conditions in the API's form under the names that they have in the status of Cilium's kinds.
+/// Renames conditions to the types used in the status of Cilium's resources.
 pub fn renamed(conditions: impl IntoIterator<Item = Value>) -> impl Iterator<Item = Value> {
     conditions.into_iter().map(|mut condition| {
         if let Some((_, ciliums)) = CONDITIONS.iter().find(|(own, _)| condition["type"] == **own) {
@@ -155,7 +156,7 @@ pub fn renamed(conditions: impl IntoIterator<Item = Value>) -> impl Iterator<Ite
     })
 }
 
-/// A pool's `status.conditions`: the given ones, in the API's form, under Cilium's names, and the numbers of addresses.
+/// Builds a Cilium pool's `status.conditions`: the given conditions with Cilium's type names, plus the address counts.
 #[must_use]
 pub fn pool_conditions(conditions: Vec<Value>, counts: PoolCounts, now: &str) -> Vec<Value> {
     let counted = COUNTS.iter().zip(counts.families_summed().v4).map(|(kind, count)| {
@@ -178,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pool_is_read_with_the_status_that_cilium_writes() {
+    fn parses_pool_with_status_written_by_cilium() {
         let count = |kind: &str, count: u8| {
             format!(
                 "{{type: cilium.io/{kind}, status: Unknown, reason: noreason, message: '{count}', \
@@ -202,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn the_status_that_is_written_for_a_pool_is_read_as_the_same() {
+    fn cilium_pool_status_round_trips() {
         let given = PoolCounts { v4: [9, 7, 2], v6: [100, 99, 1] };
         let time = "2026-01-01T00:00:00Z";
         let conflict = json!({
@@ -221,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn specs_that_cannot_be_read_have_an_error() {
+    fn unparsable_specs_report_error() {
         let pool = pool(&object("{metadata: {name: lan}, spec: {blocks: 7}}"));
         assert!(pool.disabled && pool.errors[0].contains("cannot be read"), "{:?}", pool.errors);
         let policy = policy(&object("{metadata: {name: lan}, spec: {loadBalancerIPs: 7}}"));
@@ -234,7 +235,7 @@ mod tests {
     #[case("eth0", &["eth0", "veth01"], &["eth1"])]
     #[case("^eth0$|^bond0$", &["eth0", "bond0"], &["eth01", "xbond0"])]
     #[case("^(eth|ens)[0-9]", &["eth0", "ens18"], &["veth0"])]
-    fn an_expression_matches_the_same_links_as_in_cilium(
+    fn converted_regex_matches_same_interfaces_as_cilium(
         #[case] theirs: &str,
         #[case] links: &[&str],
         #[case] others: &[&str],

@@ -44,7 +44,7 @@ fn to_file(crd: &CustomResourceDefinition) -> (String, String) {
     (format!("{}.yaml", crd.spec.names.plural), yaml)
 }
 
-/// A pool whose spec cannot be parsed: it gives no addresses, and its status says why.
+/// The state of a pool whose spec cannot be parsed. It allocates nothing and reports the error.
 pub(crate) fn unreadable_pool(meta: &v1::ObjectMeta, error: &dyn std::fmt::Display) -> state::Pool {
     state::Pool {
         uid: meta.uid.clone().unwrap_or_default(),
@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_definition_is_a_file_named_by_its_plural() {
+    fn crd_files_are_named_after_plurals() {
         let names: Vec<String> = crds().into_iter().map(|(name, _)| name).collect();
         let expected = [
             "loadbalancerippools.yaml",
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn every_list_and_string_with_rules_is_bounded() {
+    fn crds_with_cel_rules_bound_lists_and_strings() {
         for (name, yaml) in crds() {
             assert!(yaml.contains("x-kubernetes-validations"), "{name}");
             assert!(yaml.contains("maxItems") && yaml.contains("maxLength"), "{name}");

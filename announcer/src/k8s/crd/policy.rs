@@ -1,5 +1,5 @@
-//! `L2AnnouncementPolicy`: which Services are announced, by which nodes, on which links. It has all fields of Cilium's
-//! `CiliumL2AnnouncementPolicy` and more.
+//! `L2AnnouncementPolicy`: which Services are announced, by which nodes, and on which interfaces. Its fields are a
+//! superset of Cilium's `CiliumL2AnnouncementPolicy`.
 
 use announcer_core::state::{self, link_pattern::LinkPattern};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use super::LabelSelector;
 
-/// Which Services are announced on the LAN, by which nodes and on which of their network interfaces. If several
-/// policies select a Service, it is enough that one of them selects the node.
+/// Specifies which Services are announced with ARP and NDP, by which nodes, and on which interfaces. If several
+/// policies select a Service, any node selected by one of them can announce it.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, CustomResource, KubeSchema)]
 #[kube(
     group = "announcer.dev",
@@ -20,7 +20,8 @@ use super::LabelSelector;
     singular = "l2announcementpolicy",
     shortname = "anpolicy",
     category = "announcer",
-    doc = "Says which Services announcer announces on the LAN, by which nodes and on which network interfaces.",
+    doc = "L2AnnouncementPolicy specifies which Services are announced with ARP and NDP, by which nodes, and on \
+         which interfaces.",
     status = "L2AnnouncementPolicyStatus",
     derive = "PartialEq",
     printcolumn(name = "Ready", type_ = "string", json_path = ".status.conditions[?(@.type=='Ready')].status"),
@@ -31,29 +32,28 @@ use super::LabelSelector;
 )]
 #[serde(rename_all = "camelCase")]
 pub struct L2AnnouncementPolicySpec {
-    /// Which Services are announced. Absent or empty: all Services. Besides a Service's own labels, the selector can
-    /// use the labels `io.kubernetes.service.namespace` and `io.kubernetes.service.name`.
+    /// Selects the Services to announce. If omitted or empty, all Services are selected. In addition to a Service's
+    /// labels, the selector can match `io.kubernetes.service.namespace` and `io.kubernetes.service.name`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service_selector: Option<LabelSelector>,
-    /// Which nodes may announce the Services. Absent or empty: all nodes.
+    /// Selects the nodes that can announce the Services. If omitted or empty, all nodes are selected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node_selector: Option<LabelSelector>,
-    /// Nodes that are preferred over the others. Absent or empty: none. A node's weight is the sum over all entries
-    /// that select it, in all policies that select the Service. Of the nodes that can announce an address, one with the
-    /// highest weight does. Addresses are spread evenly only among nodes of the same weight: none of these gets more
-    /// than 125 % of an even share.
+    /// Weighted node preferences. A node's weight is the sum of all matching entries, across all policies that select
+    /// the Service. An IP is announced by an eligible node with the highest weight. IPs are balanced only among nodes
+    /// of equal weight, so that none has more than 125% of an even share.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 32))]
     pub preferred_nodes: Vec<PreferredNodes>,
-    /// Whether an address returns to a more preferred node as soon as that node can announce it again.
+    /// Whether an IP moves back to a more preferred node when that node recovers.
     #[serde(default)]
     pub failback: Failback,
-    /// Network interfaces on which addresses are announced: regular expressions that match the whole name. Absent or
-    /// empty: all interfaces that the agent serves.
+    /// Regular expressions for the interfaces on which IPs are announced. Each must match the whole interface name. If
+    /// omitted or empty, all interfaces that the agent uses are selected.
     #[serde(default)]
     #[schemars(length(max = 32), inner(length(min = 1, max = 128)))]
     #[x_kube(validation = Rule::new("self.all(expression, 'eth0'.matches(expression) in [true, false])")
-        .message("interfaces: not a regular expression (RE2 syntax); for one interface write its name, such as eth0"))]
+        .message("interfaces must be valid RE2 regular expressions or plain interface names, such as eth0"))]
     pub interfaces: Vec<String>,
     /// Whether to announce the addresses in `spec.externalIPs` of the Services.
     #[serde(default)]
@@ -65,33 +65,32 @@ pub struct L2AnnouncementPolicySpec {
     pub load_balancer_ips: bool,
 }
 
-/// Nodes that are preferred over others.
+/// A weighted preference for a set of nodes.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 #[x_kube(validation = Rule::new("self.weight >= 1 && self.weight <= 100")
-    .message("weight: out of range; write a number from 1 to 100; nodes with higher numbers are preferred").field_path(".weight"))]
+    .message("weight must be between 1 and 100").field_path(".weight"))]
 #[x_kube(validation = Rule::new("(has(self.selector.matchLabels) && size(self.selector.matchLabels) > 0) || (has(self.selector.matchExpressions) && size(self.selector.matchExpressions) > 0)")
-    .message("selector: selects every node, so it prefers none; name labels that only the preferred nodes have").field_path(".selector"))]
+    .message("selector must not be empty; specify labels that only the preferred nodes have").field_path(".selector"))]
 pub struct PreferredNodes {
-    /// From 1 to 100. Nodes with higher weights are preferred.
+    /// Weight from 1 to 100. Nodes with higher weights are preferred.
     pub weight: i32,
     /// Selects the preferred nodes among those that `nodeSelector` selects.
     pub selector: LabelSelector,
 }
 
-/// Whether addresses return to preferred nodes.
+/// Whether IPs move back to preferred nodes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum Failback {
-    /// Addresses return one at a time, as soon as the preferred node can announce them again. Among nodes of the same
-    /// weight, each address has its own order of preference. If several policies select a Service, one with Auto is
-    /// enough.
+    /// IPs move back one at a time when the preferred node recovers. Among nodes of equal weight, each IP has its own
+    /// order of preference. If several policies select a Service, Auto in any of them applies.
     Auto,
     /// A node keeps an address as long as it can announce it.
     #[default]
     Never,
 }
 
-/// What the policy selects now, and whether it is in effect.
+/// The observed state of the policy.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct L2AnnouncementPolicyStatus {
@@ -101,14 +100,14 @@ pub struct L2AnnouncementPolicyStatus {
     /// Number of selected nodes that can announce an address now.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nodes: Option<i64>,
-    /// Ready says whether the policy is in effect, Stalled that it must be corrected.
+    /// Ready indicates that the policy is in effect. Stalled indicates that the spec must be corrected.
     #[serde(default)]
     #[x_kube(merge_strategy = ListMerge::Map(vec!["type".into()]))]
     pub conditions: Vec<Condition>,
 }
 
 impl From<&L2AnnouncementPolicy> for state::Policy {
-    /// Never fails: mistakes are listed in `errors`, with their fields.
+    /// Converts the policy. Invalid fields are listed in the result's `errors`.
     fn from(policy: &L2AnnouncementPolicy) -> Self {
         let spec = &policy.spec;
         let mut errors = Vec::new();
@@ -148,7 +147,7 @@ impl PreferredNodes {
         let selector = LabelSelector::to_state(Some(&self.selector), &format!("{field}.selector"), errors);
         let weight = u32::try_from(self.weight).ok().filter(|weight| (1..=100).contains(weight));
         if weight.is_none() {
-            errors.push(format!("{field}.weight: {} is not from 1 to 100", self.weight));
+            errors.push(format!("{field}.weight: {} is not between 1 and 100", self.weight));
         }
         state::Preferred { weight: weight.unwrap_or(0), selector }
     }
@@ -164,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn a_policy_is_read_field_by_field() {
+    fn parses_policy_fields() {
         let policy = policy(
             "{nodeSelector: {matchLabels: {role: edge}}, interfaces: ['^eth[0-9]+'], externalIPs: true, loadBalancerIPs: true}",
         );
@@ -174,17 +173,17 @@ mod tests {
     }
 
     #[test]
-    fn preferred_nodes_have_weights_and_addresses_stay_where_they_are_unless_told_otherwise() {
+    fn parses_node_weights_and_defaults_failback_to_never() {
         let edge = "{weight: 50, selector: {matchLabels: {role: edge}}}";
         let policy = policy(&format!("preferredNodes: [{edge}, {{weight: 101, selector: {{}}}}]"));
         assert_eq!((policy.preferred[0].weight, policy.fail_back), (50, false));
         assert_eq!(policy.preferred[0].selector.match_labels["role"], "edge");
-        assert_eq!(policy.errors, ["spec.preferredNodes[1].weight: 101 is not from 1 to 100"]);
+        assert_eq!(policy.errors, ["spec.preferredNodes[1].weight: 101 is not between 1 and 100"]);
         assert!(self::policy("failback: Auto").fail_back);
     }
 
     #[test]
-    fn a_broken_expression_is_named() {
+    fn invalid_interface_regex_is_reported_with_index() {
         let errors = policy("interfaces: ['eth0', 'eth[']").errors;
         assert_eq!(errors.len(), 1);
         assert!(errors[0].starts_with("spec.interfaces[1]"), "{errors:?}");

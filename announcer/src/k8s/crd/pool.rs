@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::LabelSelector;
 
-/// Addresses that are given to Services of type LoadBalancer.
+/// A pool of IP addresses for Services of type LoadBalancer.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, CustomResource, KubeSchema)]
 #[kube(
     group = "announcer.dev",
@@ -21,7 +21,7 @@ use super::LabelSelector;
     singular = "loadbalancerippool",
     shortname = "anpool",
     category = "announcer",
-    doc = "Addresses that announcer gives to Services of type LoadBalancer.",
+    doc = "LoadBalancerIPPool defines the IP addresses that announcer allocates to Services of type LoadBalancer.",
     status = "LoadBalancerIPPoolStatus",
     derive = "PartialEq",
     printcolumn(name = "Ready", type_ = "string", json_path = ".status.conditions[?(@.type=='Ready')].status"),
@@ -36,54 +36,56 @@ use super::LabelSelector;
 )]
 #[serde(rename_all = "camelCase")]
 #[x_kube(validation = Rule::new("!has(self.dhcp) || !has(self.blocks) || size(self.blocks) == 0")
-    .message("dhcp: the pool has blocks as well; make two pools, or remove one of them").field_path(".dhcp"))]
+    .message("dhcp and blocks are mutually exclusive; remove one, or create two pools").field_path(".dhcp"))]
 pub struct LoadBalancerIPPoolSpec {
     /// The pool's addresses. IPv4 and IPv6 blocks may be mixed.
     #[serde(default)]
     #[schemars(length(max = 256))]
     pub blocks: Vec<AddressBlock>,
-    /// Instead of blocks: the LAN's own DHCP server gives the IPv4 addresses. `{}` is enough. Each Service has a lease of its own,
-    /// so the router's reservations and its DNS work.
+    /// Obtains IPv4 addresses from the LAN's DHCP server instead of from blocks. Set to `{}` for the defaults. Each
+    /// Service has a separate lease, so the server's reservations and DNS registration work.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dhcp: Option<DhcpServer>,
-    /// Which Services may get addresses from this pool. Absent or empty: all Services. Besides a Service's own labels,
-    /// the selector can use the labels `io.kubernetes.service.namespace` and `io.kubernetes.service.name`.
+    /// Selects the Services that can use this pool. If omitted or empty, all Services are selected. In addition to a
+    /// Service's labels, the selector can match `io.kubernetes.service.namespace` and `io.kubernetes.service.name`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service_selector: Option<LabelSelector>,
-    /// Stops the pool from giving new addresses. Services keep the addresses that they have.
+    /// If true, the pool allocates no new addresses. Existing assignments are kept.
     #[serde(default)]
     pub disabled: bool,
-    /// Whether Services may get the first and the last address of a `cidr` block. They may always get all addresses of
-    /// a block with only one or two. Services keep their addresses when this changes to No.
+    /// Whether the first and last address of a `cidr` block can be allocated. Blocks of one or two addresses are always
+    /// fully allocatable. Changing this to No keeps existing assignments.
     #[serde(default)]
     #[serde(rename = "allowFirstLastIPs")]
     pub allow_first_last_ips: YesNo,
-    /// Stops the pool from giving IPv4 addresses that end in .0 or .255. Some old devices take these for broadcasts.
+    /// If true, IPv4 addresses that end in .0 or .255 are not allocated. Some old devices treat them as broadcast
+    /// addresses.
     #[serde(default)]
     #[serde(rename = "avoidBuggyIPs")]
     pub avoid_buggy_ips: bool,
-    /// Whether Services that ask for no particular address or pool may get an address from this pool.
+    /// Whether this pool is used for Services that do not request a specific address or pool.
     #[serde(default = "yes")]
     pub auto_assign: bool,
-    /// Pools with a lower number are used first. Of pools with the same number, the oldest is used first.
+    /// Allocation priority. Pools with a lower value are used first; ties go to the oldest pool.
     #[serde(default = "default_priority")]
     pub priority: i32,
-    /// How many seconds an address is kept for its Service after that was deleted. A Service of the same namespace and name
-    /// gets it again, also later if nobody else needed it.
+    /// How long an address stays reserved after its Service is deleted, in seconds. A re-created Service with the same
+    /// namespace and name gets the address back, even after the cooldown if it is still free.
     #[serde(default = "default_cooldown")]
     #[schemars(range(min = 0, max = 86_400))]
     pub cooldown_seconds: i32,
-    /// How many addresses of each IP family one Service may get, `spec.externalIPs` included. Services keep what they have
-    /// when this becomes less.
+    /// Maximum number of addresses per IP family for one Service, including `spec.externalIPs`. Lowering it keeps
+    /// existing assignments.
     #[serde(default = "default_max_addresses")]
     #[schemars(range(min = 1, max = 32))]
     pub max_addresses_per_service: u8,
 }
 
-/// Where the DHCP server is.
+/// DHCP client settings.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct DhcpServer {
-    /// The link that leads to it, as a regular expression of whole names. Absent: the link of the default route.
+    /// Regular expression for the interface that reaches the DHCP server. It must match the whole interface name.
+    /// Defaults to the interface of the default route.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 64))]
     pub interface: Option<String>,
@@ -138,32 +140,35 @@ const START_BEFORE_STOP_V6: &str = concat!(
     " || [0, 1, 2, 3, 4, 5, 6, 7].exists(j, j < i && x[0][j] != x[1][j])))"
 );
 
-/// A range of addresses: either `cidr`, or `start` with an optional `stop`. IPv6 addresses whose first half is zero, such as
-/// `::1:10`, are suffixes: they follow the prefix that the LAN's router advertises.
+/// A range of addresses: either `cidr`, or `start` with an optional `stop`. IPv6 addresses whose upper 64 bits are
+/// zero, such as `::1:10`, are suffixes, which are combined with the prefix from router advertisements.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 #[x_kube(validation = Rule::new("has(self.cidr) != has(self.start)")
-    .message("a block needs either cidr or start (with an optional stop): remove one of them or add the missing one"))]
+    .message("a block must have exactly one of cidr and start (with an optional stop)"))]
 #[x_kube(validation = Rule::new("!has(self.stop) || has(self.start)")
-    .message("stop: needs a start; add it, or use cidr").field_path(".stop"))]
+    .message("stop requires start; add start, or use cidr").field_path(".stop"))]
 #[x_kube(validation = Rule::new("!has(self.cidr) || isCIDR(self.cidr)")
-    .message("cidr: not a network; write an address and a prefix length, such as 10.0.10.0/24 or fd00::/112").field_path(".cidr"))]
+    .message("cidr must be in CIDR notation, such as 10.0.10.0/24 or fd00::/112").field_path(".cidr"))]
 #[x_kube(validation = Rule::new("!has(self.start) || isIP(self.start)")
-    .message("start: not an IP address; write one such as 10.0.10.20 or fd00::20").field_path(".start"))]
+    .message("start must be an IP address, such as 10.0.10.20 or fd00::20").field_path(".start"))]
 #[x_kube(validation = Rule::new("!has(self.stop) || isIP(self.stop)")
-    .message("stop: not an IP address; write one such as 10.0.10.30 or fd00::30").field_path(".stop"))]
+    .message("stop must be an IP address, such as 10.0.10.30 or fd00::30").field_path(".stop"))]
 #[x_kube(validation = Rule::new("!has(self.start) || !has(self.stop) || !isIP(self.start) || !isIP(self.stop) || ip(self.start).family() == ip(self.stop).family()")
-    .message("start and stop: one is IPv4 and the other IPv6; give both in one family"))]
-#[x_kube(validation = Rule::new(START_BEFORE_STOP_V4).message("start: comes after stop; swap them").field_path(".start"))]
-#[x_kube(validation = Rule::new(START_BEFORE_STOP_V6).message("start: comes after stop; swap them").field_path(".start"))]
+    .message("start and stop must be in the same IP family"))]
+#[x_kube(validation = Rule::new(START_BEFORE_STOP_V4).message("start must not be greater than stop").field_path(".start"))]
+#[x_kube(validation = Rule::new(START_BEFORE_STOP_V6).message("start must not be greater than stop").field_path(".start"))]
 #[x_kube(validation = Rule::new("!has(self.cidr) || !isCIDR(self.cidr) || cidr(self.cidr).ip().isGlobalUnicast() || (cidr(self.cidr).ip().family() == 4 && cidr(self.cidr).ip().isLinkLocalUnicast())")
-    .message("cidr: unspecified, loopback, multicast and link-local IPv6 addresses cannot be given to Services; use unicast addresses of your LAN").field_path(".cidr"))]
+    .message("cidr must be a unicast range; unspecified, loopback, multicast and IPv6 link-local addresses are not \
+         allowed").field_path(".cidr"))]
 #[x_kube(validation = Rule::new("!has(self.start) || !isIP(self.start) || ip(self.start).isGlobalUnicast() || (ip(self.start).family() == 4 && ip(self.start).isLinkLocalUnicast())")
-    .message("start: unspecified, loopback, multicast and link-local IPv6 addresses cannot be given to Services; use unicast addresses of your LAN").field_path(".start"))]
+    .message("start must be a unicast address; unspecified, loopback, multicast and IPv6 link-local addresses are not \
+         allowed").field_path(".start"))]
 #[x_kube(validation = Rule::new("!has(self.stop) || !isIP(self.stop) || ip(self.stop).isGlobalUnicast() || (ip(self.stop).family() == 4 && ip(self.stop).isLinkLocalUnicast())")
-    .message("stop: unspecified, loopback, multicast and link-local IPv6 addresses cannot be given to Services; use unicast addresses of your LAN").field_path(".stop"))]
+    .message("stop must be a unicast address; unspecified, loopback, multicast and IPv6 link-local addresses are not \
+         allowed").field_path(".stop"))]
 pub struct AddressBlock {
-    /// A network in CIDR notation, with its first address.
+    /// A network in CIDR notation. The host bits must be zero.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 43))]
     pub cidr: Option<String>,
@@ -171,42 +176,42 @@ pub struct AddressBlock {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 39))]
     pub start: Option<String>,
-    /// Last address of the range, inclusive. Absent: the block has only the address `start`.
+    /// Last address of the range, inclusive. If omitted, the block contains only `start`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 39))]
     pub stop: Option<String>,
-    /// For suffixes: the links whose routers' prefixes count, as a regular expression of whole names. Absent: all links that
-    /// announcer serves.
+    /// For suffixes only: regular expression for the interfaces whose advertised prefixes are used. It must match the
+    /// whole interface name. Defaults to all interfaces that the agent uses.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 64))]
     pub interface: Option<String>,
 }
 
-/// How many addresses the pool has, and whether it is in use.
+/// The observed state of the pool.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct LoadBalancerIPPoolStatus {
-    /// Numbers of the pool's IPv4 addresses.
+    /// IPv4 address counts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ipv4: Option<FamilyCounts>,
-    /// Numbers of the pool's IPv6 addresses.
+    /// IPv6 address counts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ipv6: Option<FamilyCounts>,
-    /// Ready says whether the pool is in order, Stalled that it must be corrected, PoolConflict whether it overlaps an
-    /// older pool.
+    /// Ready indicates that the pool is usable. Stalled indicates that the spec must be corrected. PoolConflict
+    /// indicates an overlap with an older pool.
     #[serde(default)]
     #[x_kube(merge_strategy = ListMerge::Map(vec!["type".into()]))]
     pub conditions: Vec<Condition>,
 }
 
-/// Numbers of addresses of one IP family. Numbers above 2^63-1 are shown as 2^63-1.
+/// Address counts for one IP family, capped at 2^63-1.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 pub struct FamilyCounts {
-    /// All addresses that Services may get from the pool.
+    /// Number of allocatable addresses.
     pub total: i64,
-    /// Addresses that are free.
+    /// Number of free addresses.
     pub available: i64,
-    /// Addresses that Services have now.
+    /// Number of addresses assigned to Services.
     pub used: i64,
 }
 
@@ -223,14 +228,14 @@ impl FamilyCounts {
     }
 }
 
-/// What a block stands for.
+/// A parsed block.
 enum Range {
     Addresses(state::Block),
     Suffixes(SuffixBlock),
 }
 
 impl AddressBlock {
-    /// The error names the field.
+    /// Parses the block. An error message starts with the field name.
     fn to_state(&self) -> Result<Range, String> {
         let block = self.block()?;
         let suffix = |ip: IpAddr| match ip {
@@ -246,10 +251,14 @@ impl AddressBlock {
                 Ok(Range::Suffixes(SuffixBlock { first, last, interface }))
             }
             (None, None) if interface.is_some() => {
-                Err("interface: only suffixes such as ::1:10 follow a link's prefix; remove it".to_owned())
+                Err("interface: only valid for IPv6 suffixes such as ::1:10; remove it".to_owned())
             }
             (None, None) => Ok(Range::Addresses(block)),
-            _ => Err(format!("start: {} is a suffix, and {} is not; give both in one form", block.first, block.last)),
+            _ => Err(format!(
+                "start: {} is a suffix but {} is not; start and stop must both be suffixes or both be full \
+                 addresses",
+                block.first, block.last
+            )),
         }
     }
 
@@ -261,9 +270,9 @@ impl AddressBlock {
             (Some(cidr), None, None) => {
                 let net: IpNet = cidr
                     .parse()
-                    .map_err(|_| format!("cidr: {cidr:?} is not a network; write one such as 10.0.10.0/24"))?;
+                    .map_err(|_| format!("cidr: {cidr:?} is not in CIDR notation, such as 10.0.10.0/24"))?;
                 if net != net.trunc() {
-                    return Err(format!("cidr: {cidr} begins within a network; write {} or a range", net.trunc()));
+                    return Err(format!("cidr: {cidr} has host bits set; use {}, or start and stop", net.trunc()));
                 }
                 Ok(state::Block { first: net.network(), last: net.broadcast(), cidr: Some(net) })
             }
@@ -271,20 +280,20 @@ impl AddressBlock {
                 let first = parse("start", start)?;
                 let last = stop.as_deref().map_or(Ok(first), |stop| parse("stop", stop))?;
                 if first.is_ipv4() != last.is_ipv4() {
-                    return Err(format!("start and stop: {first} and {last} are of two families"));
+                    return Err(format!("start and stop: {first} and {last} are in different IP families"));
                 }
                 if first > last {
-                    return Err(format!("start: {first} comes after stop {last}; swap them"));
+                    return Err(format!("start: {first} is greater than stop {last}; swap them"));
                 }
                 Ok(state::Block { first, last, cidr: None })
             }
-            _ => Err("needs either cidr or start (with an optional stop)".into()),
+            _ => Err("cidr or start: exactly one must be set, and stop requires start".into()),
         }
     }
 }
 
 impl From<&LoadBalancerIPPool> for state::Pool {
-    /// Never fails: mistakes are listed in `errors`, with their fields.
+    /// Converts the pool. Invalid fields are listed in the result's `errors`.
     fn from(pool: &LoadBalancerIPPool) -> Self {
         let spec = &pool.spec;
         let mut errors = Vec::new();
@@ -346,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn blocks_are_networks_ranges_and_single_addresses_of_both_families() {
+    fn parses_cidr_range_and_single_address_blocks() {
         let pool = pool(
             "blocks: [{cidr: 10.0.10.0/24}, {start: 10.0.20.5, stop: 10.0.20.9}, {start: 10.0.30.1}, {cidr: 'fd00::/112'}]",
         );
@@ -363,22 +372,22 @@ mod tests {
     }
 
     #[test]
-    fn a_network_that_does_not_begin_with_its_first_address_is_refused_with_the_right_one() {
+    fn cidr_with_host_bits_is_rejected_with_suggestion() {
         let pool = pool("blocks: [{cidr: 10.0.10.7/24}]");
         assert!(pool.blocks.is_empty() && pool.errors[0].contains("10.0.10.0/24"), "{:?}", pool.errors);
     }
 
     #[test]
-    fn ipv6_addresses_without_a_prefix_are_suffixes_which_may_be_of_certain_links() {
+    fn parses_ipv6_suffix_blocks_with_optional_interface() {
         let pool = pool("blocks: [{start: '::1:10', stop: '::1:1f'}, {cidr: '::2:0/112', interface: 'eth[01]'}]");
         assert_eq!((pool.errors, pool.blocks), (vec![], vec![]));
         let block =
             |first, last, interface: Option<&str>| SuffixBlock { first, last, interface: interface.map(Into::into) };
         assert_eq!(pool.suffixes, [block(0x1_0010, 0x1_001f, None), block(0x2_0000, 0x2_ffff, Some("eth[01]"))]);
         for (block, why) in [
-            ("{start: '::1:10', stop: 'fd00::1'}", "one form"),
-            ("{start: '::1:10', interface: 'eth('}", "regular expression"),
-            ("{start: 10.0.0.1, interface: eth0}", "only suffixes"),
+            ("{start: '::1:10', stop: 'fd00::1'}", "start: ::1:10"),
+            ("{start: '::1:10', interface: 'eth('}", "blocks[0].interface: "),
+            ("{start: 10.0.0.1, interface: eth0}", "interface: only"),
         ] {
             let pool = self::pool(&format!("blocks: [{block}]"));
             assert!(pool.errors[0].contains(why), "{:?}", pool.errors);
@@ -386,14 +395,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_out_has_the_documented_default() {
+    fn omitted_pool_fields_have_documented_defaults() {
         let pool = pool("blocks: []");
         assert!(pool.allow_first_last && pool.auto_assign && !pool.disabled && !pool.avoid_buggy);
         assert_eq!((pool.priority, pool.selector), (100, state::Selector::default()));
     }
 
     #[test]
-    fn a_broken_block_is_named_and_the_others_stand() {
+    fn invalid_blocks_are_reported_and_valid_ones_kept() {
         let pool = pool(
             "blocks: [{cidr: 10.0.10.0/33}, {start: 10.0.20.9, stop: 10.0.20.5}, {start: 10.0.0.1, stop: 'fd00::1'}, {}, \
              {cidr: 10.0.0.0/8, start: 10.0.0.1}, {start: 10.0.30.1}]",
@@ -405,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn a_selector_with_a_wrong_number_of_values_is_an_error() {
+    fn selector_with_wrong_value_count_is_rejected() {
         let pool =
             pool("serviceSelector: {matchExpressions: [{key: app, operator: In}, {key: app, operator: Exists}]}");
         assert_eq!(pool.errors.len(), 1);
@@ -413,7 +422,7 @@ mod tests {
     }
 
     #[test]
-    fn counts_beyond_the_range_of_an_integer_are_shown_as_its_largest() {
+    fn counts_saturate_at_i64_max() {
         assert_eq!(
             FamilyCounts::from_state([u128::MAX, 5, 0]),
             FamilyCounts { total: i64::MAX, available: 5, used: 0 }

@@ -28,9 +28,9 @@ pub struct LabelSelector {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 #[x_kube(validation = Rule::new("!(self.operator in ['In', 'NotIn']) || (has(self.values) && size(self.values) > 0)")
-    .message("values: operators In and NotIn need at least one value"))]
+    .message("values must not be empty when operator is In or NotIn"))]
 #[x_kube(validation = Rule::new("!(self.operator in ['Exists', 'DoesNotExist']) || !has(self.values) || size(self.values) == 0")
-    .message("values: operators Exists and DoesNotExist take no values; leave them out"))]
+    .message("values must be empty when operator is Exists or DoesNotExist"))]
 pub struct LabelSelectorRequirement {
     /// The label's key.
     #[schemars(length(min = 1, max = 317))]
@@ -53,8 +53,8 @@ pub enum LabelSelectorOperator {
 }
 
 impl LabelSelector {
-    /// Converts the selector. An absent one selects everything. Mistakes that the schema should have refused are added
-    /// to `errors`; `field` is the selector's path in the object.
+    /// Converts the selector. An absent selector matches everything. Errors that the schema should have rejected are
+    /// added to `errors`; `field` is the selector's path in the object.
     pub(crate) fn to_state(selector: Option<&Self>, field: &str, errors: &mut Vec<String>) -> state::Selector {
         let Some(selector) = selector else { return state::Selector::default() };
         let expressions = selector

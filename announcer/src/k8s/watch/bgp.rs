@@ -1,4 +1,4 @@
-//! Watches the objects about BGP, announcer's own and Cilium's.
+//! Watches announcer's and Cilium's BGP resources.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ use crate::k8s::crd::{
     cilium::GROUP,
 };
 
-/// What there is of a kind of objects: announcer's, then Cilium's.
+/// Watch parameters for a resource that has an announcer kind (index 0) and a Cilium kind (index 1).
 struct BothKinds<V> {
     kinds: [Kind; 2],
     names: [&'static str; 2],
@@ -27,7 +27,7 @@ struct BothKinds<V> {
     events: [fn(WatchUpdate<String, V>) -> StateEvent; 2],
 }
 
-/// Starts a task for each kind of one owner. The API server need not know them.
+/// Starts a watch for each of the owner's BGP kinds. Their CRDs need not be installed.
 pub(super) fn watch(
     tasks: &mut JoinSet<()>,
     owner: Owner,

@@ -25,9 +25,9 @@ use crate::k8s::crd::{
     cilium::{self, GROUP, POLICY, POOL},
 };
 
-/// How often to check whether the API server knows the kinds by now.
+/// Interval between checks for a missing CRD.
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(60);
-/// The same, while the API server does not answer.
+/// Interval between discovery attempts while the API server is unreachable.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 const INSTALL: &str = "install Cilium's CRDs, or run without --cilium-objects";
 
@@ -40,12 +40,12 @@ pub(super) async fn report_none(sender: mpsc::Sender<StateEvent>) {
         StateEvent::CiliumBgpPeerConfigs(WatchUpdate::Replace(vec![])),
         StateEvent::CiliumBgpAdvertisements(WatchUpdate::Replace(vec![])),
     ] {
-        // It fails only when the agent ends.
+        // Sending fails only when the agent is shutting down.
         let _closed = sender.send(event).await;
     }
 }
 
-/// A kind of objects that the API server may not know, or not yet.
+/// A kind whose CRD may not be installed.
 pub(super) struct OptionalKind<V> {
     pub(super) kind: Kind,
     pub(super) group: &'static str,
@@ -53,7 +53,7 @@ pub(super) struct OptionalKind<V> {
     pub(super) id: fn(&DynamicObject) -> String,
     pub(super) read: fn(&DynamicObject) -> Option<V>,
     pub(super) event: fn(WatchUpdate<String, V>) -> StateEvent,
-    /// What to do if the kind is missing. None: it need not be there.
+    /// The fix to suggest if the CRD is missing. `None` if the CRD is optional.
     pub(super) remedy: Option<&'static str>,
 }
 
@@ -66,7 +66,7 @@ impl<V: Send> OptionalKind<V> {
         run(WatchSpec { kind, api, id, read, event, max_silence: None }, restarts, sender).await;
     }
 
-    /// Waits until the API server knows the kind, and meanwhile reports that it has no objects. None: `sender` is closed.
+    /// Waits until the CRD is installed, reporting an empty list in the meantime. Returns `None` if `sender` is closed.
     async fn wait(&self, client: &Client, sender: &mpsc::Sender<StateEvent>) -> Option<ApiResource> {
         let kind = self.kind;
         let mut is_reported = false;
@@ -88,7 +88,7 @@ impl<V: Send> OptionalKind<V> {
                 Ok(None) => {
                     sender.send((self.event)(WatchUpdate::Replace(vec![]))).await.ok()?;
                     if let Some(remedy) = self.remedy {
-                        let error = format!("the API server does not know {kind}: {remedy}");
+                        let error = format!("the CRD for {kind} is not installed; {remedy}");
                         tracing::warn!(%kind, "{error}");
                         sender.send(StateEvent::WatchError(kind, Some(error))).await.ok()?;
                     }
@@ -129,10 +129,10 @@ pub(super) const POLICIES: OptionalKind<Policy> = OptionalKind {
     remedy: Some(INSTALL),
 };
 
-/// Lists all kinds once, for commands that need no agent.
+/// Lists all Cilium kinds once, for commands that run without an agent.
 ///
 /// # Errors
-/// The API server refuses the request or does not answer.
+/// A discovery or list request fails.
 pub(super) async fn read(client: &Client) -> Result<[StateEvent; 5], ReadError> {
     let peer = |object: &_| bgp::peer_config(object, Owner::Cilium);
     let advertisement = |object: &_| bgp::advertisement(object, Owner::Cilium);

@@ -1,4 +1,4 @@
-//! Watches Cilium's settings, as far as announcer must leave something to Cilium.
+//! Watches Cilium's ConfigMap for the settings that affect announcer.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -22,7 +22,7 @@ const KUBE_PROXY_REPLACEMENT: &str = "kube-proxy-replacement";
 const L2_ANNOUNCEMENTS: &str = "enable-l2-announcements";
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 const FORBIDDEN: u16 = 403;
-/// After this many errors in a row the settings count as unreadable.
+/// Number of consecutive API errors after which the settings are considered unreadable.
 const MAX_REFUSALS: u32 = 6;
 
 /// Watches until `sender` is closed.
@@ -65,8 +65,8 @@ pub(super) async fn run(client: Client, sender: mpsc::Sender<StateEvent>) {
                 sleep(RETRY_DELAY).await;
                 let code = status_code(&error);
                 refusals = if code.is_some() { refusals + 1 } else { 0 };
-                // While the API server does not answer, what is known stays. An error that lasts must not keep this node
-                // from ever attaching its programs.
+                // Keep the known settings while the API server is unreachable. A persistent error must not prevent this
+                // node from ever attaching its datapath.
                 if code != Some(FORBIDDEN) && !(known.xdp == CiliumXdp::Unknown && refusals >= MAX_REFUSALS) {
                     continue;
                 }
@@ -77,10 +77,12 @@ pub(super) async fn run(client: Client, sender: mpsc::Sender<StateEvent>) {
         if new != known {
             match new.xdp {
                 CiliumXdp::Unreadable => warn!(
-                    "cannot read ConfigMap {NAME}, so XDP is left to Cilium wherever Cilium is: {reason}; if this agent may \
-                     not read it, apply deploy/, as its ClusterRole is too old"
+                    "cannot read ConfigMap {NAME}: {reason}; XDP will not be used on nodes that run Cilium; if \
+                     access is forbidden, apply deploy/ to update the ClusterRole"
                 ),
-                CiliumXdp::Used => info!("Cilium uses XDP ({ACCELERATION}), so announcer leaves it to Cilium"),
+                CiliumXdp::Used => {
+                    info!("Cilium uses XDP ({ACCELERATION}), so announcer will not attach its XDP program")
+                }
                 _ => {}
             }
             known = new;
@@ -91,8 +93,8 @@ pub(super) async fn run(client: Client, sender: mpsc::Sender<StateEvent>) {
     }
 }
 
-/// Cilium attaches XDP programs unless the setting is absent or `disabled`. Before 1.14 the replacement was `strict`, not
-/// `true`.
+/// Parses Cilium's settings. Cilium attaches XDP programs unless acceleration is unset or `disabled`. Before Cilium
+/// 1.14, kube-proxy replacement was enabled with `strict` instead of `true`.
 fn read(config: &ConfigMap) -> CiliumSettings {
     let setting = |key| config.data.as_ref().and_then(|data| data.get(key)).map_or("", |text| text.trim());
     let uses_xdp = !matches!(setting(ACCELERATION), "" | "disabled");
@@ -104,7 +106,7 @@ fn read(config: &ConfigMap) -> CiliumSettings {
     }
 }
 
-/// The API server's answer. None: it gave none.
+/// The HTTP status code of the error, or `None` if there was no response.
 fn status_code(error: &watcher::Error) -> Option<u16> {
     match error {
         watcher::Error::WatchError(status) => Some(status.code),

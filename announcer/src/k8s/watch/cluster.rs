@@ -27,10 +27,12 @@ pub(super) async fn run(client: Client, addresses: BTreeSet<IpAddr>, sender: mps
                     let _ = sender.send(StateEvent::Cluster(uid)).await;
                     return;
                 }
-                None => Some(format!("namespace {NAMESPACE} has no UID: is this a Kubernetes API server?")),
+                None => Some(format!(
+                    "namespace {NAMESPACE} has no UID; check that the URL is that of a Kubernetes API server"
+                )),
             },
             Ok(Err(error)) => errors::describe_request_error(Kind::Cluster, &error),
-            Err(_) => Some("the API server does not answer".to_owned()),
+            Err(_) => Some("cannot reach the API server: the request timed out".to_owned()),
         };
         if error != reported {
             if let Some(error) = &error {

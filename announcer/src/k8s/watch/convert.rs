@@ -17,12 +17,12 @@ pub(super) fn addresses<'a>(texts: impl IntoIterator<Item = &'a String>) -> Vec<
     texts.into_iter().filter_map(|text| text.trim().parse().ok()).collect()
 }
 
-/// None for numbers that are no port: the API's field is an `i32`.
+/// Converts the API's `i32` to a port number. Returns `None` if it is out of range.
 pub(super) fn port(number: i32) -> Option<u16> {
     u16::try_from(number).ok().filter(|port| *port != 0)
 }
 
-/// The API's default is TCP.
+/// Parses a protocol name, defaulting to TCP as the API does.
 pub(super) fn protocol(text: Option<&str>) -> Option<Protocol> {
     match text {
         None | Some("TCP") => Some(Protocol::Tcp),

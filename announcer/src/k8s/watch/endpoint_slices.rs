@@ -5,10 +5,10 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 
 use super::convert::{addresses, port, protocol};
 
-/// Its value is the name of the slice's Service.
+/// The label whose value is the name of the slice's Service.
 const SERVICE_LABEL: &str = "kubernetes.io/service-name";
 
-/// None for a slice without a Service, and for one of hostnames (`addressType: FQDN`).
+/// Converts an EndpointSlice. Returns `None` if it has no Service or has `addressType: FQDN`.
 pub(super) fn read(object: &EndpointSlice) -> Option<SliceEndpoints> {
     let service = object.metadata.labels.as_ref()?.get(SERVICE_LABEL).filter(|name| !name.is_empty())?;
     if !matches!(object.address_type.as_str(), "IPv4" | "IPv6") {
@@ -58,7 +58,7 @@ mod tests {
     }
 
     #[test]
-    fn each_address_is_an_endpoint_for_each_port() {
+    fn creates_endpoint_for_each_address_and_port() {
         let slice = slice(serde_json::json!({
             "metadata": {"name": "web-1", "namespace": "shop", "labels": {SERVICE_LABEL: "web"}}, "addressType": "IPv4",
             "ports": [{"name": "http", "port": 8080}, {"name": "dns", "protocol": "UDP", "port": 53}],
@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_address_or_port_is_left_out() {
+    fn invalid_addresses_and_ports_are_skipped() {
         let slice = slice(serde_json::json!({
             "metadata": {"labels": {SERVICE_LABEL: "web"}}, "addressType": "IPv4",
             "ports": [{"port": 0}, {"port": -1}, {"port": 65536}, {"protocol": "QUIC", "port": 1}, {}, {"port": 80}],
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn slices_without_a_service_and_of_hostnames_are_none() {
+    fn fqdn_slices_and_slices_without_service_are_ignored() {
         let labels = serde_json::json!({SERVICE_LABEL: "web"});
         assert!(slice(serde_json::json!({"metadata": {}, "addressType": "IPv4", "endpoints": []})).is_none());
         assert!(

@@ -1,11 +1,11 @@
-//! Describes errors of the API server in plain words, with the remedy.
+//! Formats API server errors, with a suggested fix.
 
 use std::error::Error;
 
 use announcer_core::state::event::Kind;
 use kube::runtime::watcher;
 
-/// None: the watch had expired (410) and lists again by itself, which is no error.
+/// Describes a watch error. Returns `None` for an expired watch (410 Gone), which relists automatically.
 pub(super) fn describe_watch_error(kind: Kind, error: &watcher::Error) -> Option<String> {
     match error {
         watcher::Error::WatchError(status) if status.code == 410 => None,
@@ -13,9 +13,9 @@ pub(super) fn describe_watch_error(kind: Kind, error: &watcher::Error) -> Option
         watcher::Error::InitialListFailed(error)
         | watcher::Error::WatchStartFailed(error)
         | watcher::Error::WatchFailed(error) => describe_request_error(kind, error),
-        watcher::Error::NoResourceVersion => {
-            Some(format!("the API server's list of {kind} has no resourceVersion: is it a Kubernetes API server?"))
-        }
+        watcher::Error::NoResourceVersion => Some(format!(
+            "the list of {kind} has no resourceVersion; check that the URL is that of a Kubernetes API server"
+        )),
     }
 }
 
@@ -23,21 +23,21 @@ pub(super) fn describe_request_error(kind: Kind, error: &kube::Error) -> Option<
     match error {
         kube::Error::Api(status) if status.code == 410 => None,
         kube::Error::Api(status) => Some(describe_status(kind, status.code, &status.message)),
-        other => Some(format!("the API server does not answer requests for {kind}: {}", with_causes(other))),
+        other => Some(format!("cannot reach the API server to read {kind}: {}", with_causes(other))),
     }
 }
 
 fn describe_status(kind: Kind, code: u16, message: &str) -> String {
     match (code, kind) {
-        (401, _) => "the API server refuses this agent's credentials: renew its token or kubeconfig".to_owned(),
+        (401, _) => "the API server rejected the agent's credentials (401); renew the token or kubeconfig".to_owned(),
         (403, Kind::CiliumPools | Kind::CiliumPolicies) => format!(
-            "this agent may not read {kind}: add deploy/components/cilium-objects to your overlay, or run without \
-             --cilium-objects"
+            "reading {kind} is forbidden (403); add deploy/components/cilium-objects to your overlay, or run \
+             without --cilium-objects"
         ),
-        (403, _) => format!("this agent may not read {kind}: apply deploy/ (its ClusterRole is missing or too old)"),
-        (404, Kind::Pools | Kind::Policies) => format!("the API server does not know {kind}: apply deploy/crds"),
-        (429, _) => format!("the API server is too busy for requests for {kind}; the agent retries"),
-        _ => format!("the API server failed a request for {kind}: {code} {message}; the agent retries"),
+        (403, _) => format!("reading {kind} is forbidden (403); apply deploy/ to create or update the ClusterRole"),
+        (404, Kind::Pools | Kind::Policies) => format!("the CRD for {kind} is not installed; apply deploy/crds"),
+        (429, _) => format!("the API server is throttling requests for {kind} (429); retrying"),
+        _ => format!("request for {kind} failed: {code} {message}; retrying"),
     }
 }
 
@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_missing_crd_names_the_remedy() {
+    fn missing_crd_and_rbac_errors_suggest_fix() {
         assert!(describe_status(Kind::Pools, 404, "not found").contains("apply deploy/crds"));
         assert!(describe_status(Kind::Services, 403, "forbidden").contains("apply deploy/"));
         assert!(describe_status(Kind::CiliumPools, 403, "forbidden").contains("components/cilium-objects"));

@@ -8,8 +8,8 @@ use announcer_core::{
 };
 use k8s_openapi::api::coordination::v1 as api;
 
-/// None for a Lease that is not announcer's, or whose name and content disagree: otherwise two Leases could claim one
-/// address.
+/// Converts a Lease. Returns `None` if it is not announcer's, or if its name and content disagree, which would let two
+/// Leases claim one address.
 pub(super) fn read(object: &api::Lease) -> Option<Lease> {
     let meta = &object.metadata;
     let kind = meta.labels.as_ref()?.get(names::KIND_LABEL)?.as_str();
@@ -24,7 +24,7 @@ pub(super) fn read(object: &api::Lease) -> Option<Lease> {
             let ip: IpAddr = annotation(names::ADDRESS_ANNOTATION).and_then(|text| text.parse().ok())?;
             let services = annotation(names::SERVICES_ANNOTATION).map(names::parse_services).unwrap_or_default();
             let terms = annotation(names::TERMS_ANNOTATION).map(names::parse_terms).unwrap_or_default();
-            // Unreadable counts as absent: the node that found the conflict writes it again.
+            // Treat a malformed record as absent: the node that detected the conflict rewrites it.
             let conflict = annotation(names::CONFLICT_ANNOTATION).and_then(|text| serde_json::from_str(text).ok());
             let released_at = annotation(names::RELEASED_ANNOTATION).and_then(|text| text.parse().ok());
             (names::vip_lease(ip) == name).then_some(Lease::Vip {
@@ -37,7 +37,7 @@ pub(super) fn read(object: &api::Lease) -> Option<Lease> {
                     term,
                     conflict,
                     released_at,
-                    // Without it the address is given up and asked for anew.
+                    // If the record is malformed, the address is released and requested again.
                     dhcp: annotation(names::DHCP_ANNOTATION).and_then(|text| serde_json::from_str(text).ok()),
                 },
             })
@@ -61,16 +61,16 @@ pub(super) fn read(object: &api::Lease) -> Option<Lease> {
         _ => None,
     };
     if read.is_none() {
-        tracing::debug!(lease = name, kind, "ignoring a Lease whose name does not fit its label or address");
+        tracing::debug!(lease = name, kind, "ignoring Lease whose name does not match its label or address");
     }
     read
 }
 
-/// A node whose report cannot be read counts as not ready: it gets no connections and leads no VIP.
+/// Parses a node report. A node with a malformed report is not ready: it gets no connections and announces no VIP.
 fn node_report(text: Option<&str>, lease: &str) -> NodeReport {
     let Some(text) = text else { return NodeReport::default() };
     serde_json::from_str(text).unwrap_or_else(|error| {
-        tracing::debug!(lease, %error, "cannot read a node's report");
+        tracing::debug!(lease, %error, "cannot parse node report");
         NodeReport::default()
     })
 }
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn a_vip_lease_has_its_address_services_and_leader() {
+    fn parses_vip_lease_address_services_and_leader() {
         let annotations =
             serde_json::json!({"announcer.dev/address": "10.25.150.222", "announcer.dev/services": "a/b, c/d,x,/y,"});
         let spec = serde_json::json!({"holderIdentity": "n1", "leaseTransitions": 4});
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn a_vip_lease_says_which_other_host_has_its_address() {
+    fn parses_conflict_annotation_of_vip_lease() {
         let conflict = |text: &str| {
             let annotations =
                 serde_json::json!({"announcer.dev/address": "10.25.150.222", "announcer.dev/conflict": text});
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn a_vip_lease_under_another_name_is_ignored() {
+    fn lease_with_mismatched_name_is_ignored() {
         let annotations = serde_json::json!({"announcer.dev/address": "10.25.150.222"});
         assert_eq!(lease("vip-10-25-150-223", "vip", annotations.clone(), serde_json::json!({})), None);
         assert_eq!(lease("allocator", "vip", annotations, serde_json::json!({})), None);
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn a_heartbeat_changes_with_its_renew_time() {
+    fn parses_heartbeat_report_and_renew_time() {
         let report = r#"{"ready":true,"links":[{"name":"eth0","mac":"02:00:00:00:00:01","addresses":["192.0.2.1/24"],"up":true}]}"#;
         let annotations = serde_json::json!({"announcer.dev/node": report});
         let spec = serde_json::json!({"renewTime": "2026-01-01T00:00:00.000001Z"});
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_whose_report_cannot_be_read_is_not_ready() {
+    fn node_with_malformed_report_is_not_ready() {
         for text in ["", "[]", "{\"links\":[{\"mac\":\"zz\"}]}", "{\"ready\":\"yes\"}"] {
             let annotations = serde_json::json!({"announcer.dev/node": text});
             let Some(Lease::Node { report, .. }) = lease("node-n1", "node", annotations, serde_json::json!({})) else {
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn a_negative_term_is_none() {
+    fn negative_term_is_read_as_zero() {
         let spec = serde_json::json!({"leaseTransitions": i32::MIN, "holderIdentity": ""});
         let Some(Lease::Allocator(lease)) = lease("allocator", "allocator", serde_json::json!({}), spec) else {
             panic!()

@@ -23,15 +23,15 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(60);
 pub enum ReadError {
     #[error("{0}")]
     Failed(String),
-    #[error("the API server did not list {missing} within {} s: try again", LIST_TIMEOUT.as_secs())]
+    #[error("timed out listing {missing} after {} s; try again", LIST_TIMEOUT.as_secs())]
     TimedOut { missing: String },
 }
 
-/// The state that an agent knows, without its own node's links and routes. `namespace` has announcer's Leases. A kind
-/// in `optional` that cannot be read counts as an empty list.
+/// Reads the cluster state as an agent sees it, without local interfaces and routes. `namespace` contains announcer's
+/// Leases. An unreadable kind in `optional` is treated as an empty list.
 ///
 /// # Errors
-/// A kind cannot be read; the message says what to do.
+/// A required kind cannot be listed, or listing times out.
 pub async fn read(api: &ApiServer, namespace: &str, optional: &[Kind]) -> Result<ClusterState, ReadError> {
     let (sender, mut events) = mpsc::channel(64);
     let _watches = watch(api, namespace, CiliumObjects::Ignore, sender);
@@ -84,7 +84,7 @@ pub fn from_objects(objects: &[Value]) -> ClusterState {
     state
 }
 
-/// None: the object is of another kind, or cannot be parsed.
+/// Parses `object` as a `K`. Returns `None` if it has another kind or is malformed.
 fn typed<K: Resource<DynamicType = ()> + DeserializeOwned>(object: &Value) -> Option<K> {
     (object["apiVersion"] == K::api_version(&()).as_ref() && object["kind"] == K::kind(&()).as_ref())
         .then(|| K::deserialize(object).ok())

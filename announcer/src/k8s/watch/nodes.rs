@@ -6,10 +6,11 @@ use kube::{Api, Client, api::ListParams};
 
 use super::convert::addresses;
 
-/// The node as the API server has it now, which a watch may not have told yet. Listed, as agents may not `get` nodes.
+/// Fetches the Node directly from the API server, because the watch may lag. Uses `list`, because agents are not
+/// allowed to `get` Nodes.
 ///
 /// # Errors
-/// The API server does not answer or refuses.
+/// The list request fails.
 pub(crate) async fn latest(client: Client, name: &str) -> kube::Result<Option<Node>> {
     let selected = ListParams::default().fields(&format!("metadata.name={name}"));
     let nodes = Api::<core::Node>::all(client).list(&selected).await?;
@@ -55,7 +56,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_read() {
+    fn parses_node_fields() {
         let node = node(serde_json::json!({
             "metadata": {"name": "n1", "uid": "u", "labels": {"zone": "a"}},
             "spec": {"podCIDRs": ["10.1.0.0/24", "nonsense"], "unschedulable": true, "taints": [{"key": "k", "effect": "NoExecute"}]},
@@ -68,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn a_kubelet_that_shuts_down_says_so_in_its_ready_condition() {
+    fn detects_node_shutdown_from_ready_condition() {
         let ready = |status: &str, message: &str| {
             let conditions = serde_json::json!([{"type": "Ready", "status": status, "message": message}]);
             node(serde_json::json!({"metadata": {"name": "n1"}, "status": {"conditions": conditions}}))
@@ -79,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_without_spec_and_status_is_not_ready() {
+    fn node_without_spec_and_status_is_not_ready() {
         assert_eq!(node(serde_json::json!({"metadata": {"name": "n1"}})), Node::default());
     }
 }

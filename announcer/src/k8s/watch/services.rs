@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_is_read_with_all_that_is_used() {
+    fn parses_all_used_service_fields() {
         let service = from_json(serde_json::json!({
             "metadata": {"name": "web", "namespace": "shop", "uid": "u", "generation": 3,
                 "creationTimestamp": "1970-01-01T00:01:00Z", "labels": {"a": "b"}},
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn odd_and_hostile_fields_are_left_out() {
+    fn invalid_service_fields_are_skipped() {
         let service = from_json(serde_json::json!({
             "metadata": {},
             "spec": {"clusterIP": "None", "externalIPs": ["999.1.1.1", "", "192.0.2.7"], "ipFamilies": ["IPv9"],
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_that_cannot_be_read_admits_nobody_and_is_reported() {
+    fn invalid_source_range_admits_no_client_and_is_reported() {
         let ranges = |given: serde_json::Value| {
             let service = from_json(serde_json::json!({"metadata": {}, "spec": {"loadBalancerSourceRanges": given}}));
             (service.source_ranges, service.bad_source_ranges)
@@ -178,7 +178,7 @@ mod tests {
         let (good, bad) = ranges(serde_json::json!([" 10.1.2.3/8", "2001:db8::/32", "10.0.0.0/40", "all"]));
         assert_eq!(good, Some(vec!["10.0.0.0/8".parse().unwrap(), "2001:db8::/32".parse().unwrap()]));
         assert_eq!(bad, ["10.0.0.0/40", "all"]);
-        assert_eq!(ranges(serde_json::json!(["nobody"])).0, Some(vec![]));
+        assert_eq!(ranges(serde_json::json!(["invalid"])).0, Some(vec![]));
     }
 
     #[test]
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_without_spec_and_status_is_read() {
+    fn parses_service_without_spec_and_status() {
         assert_eq!(from_json(serde_json::json!({"metadata": {"name": "empty"}})).ports, []);
     }
 }

@@ -22,14 +22,15 @@ use super::errors;
 
 /// Objects in one page of a list. Bounds the memory for reading a large cluster.
 const PAGE_SIZE: u32 = 500;
-/// kube's own default grows to 30 s: longer than the 25 s after which a node without a heartbeat counts as dead.
+/// Maximum retry delay. kube's default of 30 s exceeds the 25 s after which a node without a heartbeat is declared
+/// dead.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// After this time a page is requested again: its connection may have died while it was idle.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A watch that works again is silent until an object changes. Without an error for this long, it counts as recovered.
 const RECOVERED_AFTER: Duration = Duration::from_secs(30);
 
-/// When its value changes, all watches restart that do not detect a dead connection themselves.
+/// A counter whose change restarts all watches that cannot detect a dead connection themselves.
 pub(super) type Restarts = Arc<watch::Sender<u64>>;
 
 /// kube's default delays (growing, with jitter, reset after a while without errors), limited to [`MAX_RETRY_DELAY`].
@@ -55,10 +56,10 @@ pub(super) struct WatchSpec<K, Id, V> {
     pub(super) kind: Kind,
     pub(super) api: Api<K>,
     pub(super) id: fn(&K) -> Id,
-    /// None: the object is not ours, or of no use.
+    /// Converts an object. Returns `None` for objects to ignore.
     pub(super) read: fn(&K) -> Option<V>,
     pub(super) event: fn(WatchUpdate<Id, V>) -> StateEvent,
-    /// Longer silence means that the connection has died. None: silence is normal for this kind.
+    /// Idle timeout after which the connection is considered dead. `None` if the kind may be idle indefinitely.
     pub(super) max_silence: Option<Duration>,
 }
 
@@ -95,7 +96,7 @@ where
             };
             let event = match event {
                 Err(_) => {
-                    tracing::debug!(kind = %spec.kind, "the watch is silent: restarting it");
+                    tracing::debug!(kind = %spec.kind, "watch timed out; restarting it");
                     // Not before the first change: while no node renews its Lease, silence is normal.
                     if has_changed {
                         restarts.send_modify(|count| *count += 1);
@@ -169,7 +170,7 @@ impl EventSender {
         if self.reported_error.take().is_none() {
             return true;
         }
-        tracing::info!(kind = %self.kind, "the watch works again");
+        tracing::info!(kind = %self.kind, "watch recovered");
         self.sender.send(StateEvent::WatchError(self.kind, None)).await.is_ok()
     }
 

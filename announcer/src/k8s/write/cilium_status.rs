@@ -31,10 +31,10 @@ impl CiliumStatuses {
         Self { client, pools: Arc::default(), policies: Arc::default() }
     }
 
-    /// Sets the conditions of a pool, which include its counts. A pool that is gone is no error.
+    /// Sets a Cilium pool's conditions, which include its counts. A deleted pool is not an error.
     ///
     /// # Errors
-    /// Any [`WriteError`].
+    /// Discovery or the status patch fails.
     pub(super) async fn set_pool(&self, name: &str, uid: &str, status: &PoolStatus) -> Result<(), WriteError> {
         let now = Timestamp::now();
         let conditions = status.conditions.iter().map(|condition| condition_json(condition, now)).collect();
@@ -42,10 +42,10 @@ impl CiliumStatuses {
         self.set(POOL, &self.pools, name, uid, &conditions).await
     }
 
-    /// Sets the conditions of a policy.
+    /// Sets a Cilium policy's conditions.
     ///
     /// # Errors
-    /// As [`Self::set_pool`].
+    /// Discovery or the status patch fails.
     pub(super) async fn set_policy(&self, name: &str, uid: &str, status: &PolicyStatus) -> Result<(), WriteError> {
         let now = Timestamp::now();
         let conditions = status.conditions.iter().map(|condition| condition_json(condition, now));

@@ -29,7 +29,7 @@ pub struct ConflictWriter {
 }
 
 impl ConflictWriter {
-    /// Must be called within a tokio runtime.
+    /// Starts the writer task. Must be called within a tokio runtime.
     #[must_use]
     pub fn start(client: Client, namespace: &str) -> Self {
         let (desired, receiver) = watch::channel(Records::new());
@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_record_is_one_annotation_and_nothing_else() {
+    fn conflict_patch_changes_only_its_annotation() {
         let conflicting_host =
             ConflictingHost { mac: "02:00:00:00:00:09".parse().unwrap(), node: "n1".into(), link: "eth0".into() };
         let names = patch(&ConflictRecord::Set(conflicting_host.clone()));

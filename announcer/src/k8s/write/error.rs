@@ -8,20 +8,21 @@ pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug, thiserror::Error)]
 pub enum WriteError {
     /// The object changed after the plan was made. The watch shows the change, and the next plan takes it into account.
-    #[error("cannot {action}: it has changed meanwhile")]
+    #[error("cannot {action}: the object was modified concurrently")]
     Stale { action: String },
-    #[error("cannot {action}: {message}; apply deploy/ again, its roles are missing or too old")]
+    #[error("cannot {action}: {message}; apply deploy/ to create or update the RBAC roles")]
     Forbidden { action: String, message: String },
-    /// By an admission policy. That of announcer does so for a moment after another node has become the allocator.
-    #[error("cannot {action}: {message}; the agent retries")]
+    /// Denied by an admission policy. announcer's own policy does this briefly after the allocator changes.
+    #[error("cannot {action}: {message}; retrying")]
     Denied { action: String, message: String },
     #[error(
-        "cannot {action}: the API server refused it: {message}; apply deploy/crds if they are older than the agent"
+        "cannot {action}: the API server rejected the request: {message}; apply deploy/crds if the CRDs are older \
+         than the agent"
     )]
     Refused { action: String, message: String },
-    #[error("cannot {action}: {source}; the agent retries")]
+    #[error("cannot {action}: {source}; retrying")]
     Failed { action: String, source: Box<kube::Error> },
-    #[error("cannot {action}: no answer from the API server within {REQUEST_TIMEOUT:?}; the agent retries")]
+    #[error("cannot {action}: the request timed out after {REQUEST_TIMEOUT:?}; retrying")]
     TimedOut { action: String },
 }
 
@@ -65,13 +66,13 @@ impl WriteError {
         }
     }
 
-    /// Whether it needs no attention unless it happens again.
+    /// Whether an admission policy denied the write. This needs attention only if it persists.
     #[must_use]
     pub fn is_denied(&self) -> bool {
         matches!(self, Self::Denied { .. })
     }
 
-    /// Whether the object had merely changed, which needs no attention.
+    /// Whether the write lost to a concurrent update, which needs no attention.
     #[must_use]
     pub fn is_stale(&self) -> bool {
         matches!(self, Self::Stale { .. })

@@ -26,14 +26,15 @@ use crate::k8s::crd::cilium;
 
 /// Length of the queue. More Events are dropped.
 const MAX_QUEUED: usize = 4_096;
-/// While more than this wait, Events that are no warnings are dropped: the objects show the same, and warnings would come late.
+/// Queue length above which Normal Events are dropped, so that warnings are not delayed. Conditions carry the same
+/// information.
 const MAX_QUEUED_NORMAL: usize = 256;
 /// After each Event the task pauses this many times as long as the request took, to spare a slow API server.
 const PAUSE_FACTOR: u32 = 3;
 const MAX_PAUSE: Duration = Duration::from_secs(2);
 /// An Event that is repeated within this time is counted, not written again.
 const REPEAT_WINDOW: Duration = Duration::from_secs(600);
-/// Most Events whose repetitions are counted.
+/// Maximum number of Events tracked for deduplication.
 const MAX_RECENT: usize = 4_096;
 
 /// Writes Events in its own task.
@@ -55,11 +56,11 @@ impl EventWriter {
         Self(sender)
     }
 
-    /// Queues an Event. Never waits: if too many wait already, the Event is dropped, as conditions say the same.
+    /// Queues an Event without blocking. Drops it if the queue is full; conditions carry the same information.
     pub(super) fn publish(&self, event: &ObjectEvent) {
         let is_late = self.0.max_capacity() - self.0.capacity() > MAX_QUEUED_NORMAL;
         if is_late && event.severity == EventSeverity::Normal || self.0.try_send(event.clone()).is_err() {
-            debug!(note = event.note, "dropped an Event: too many wait");
+            debug!(note = event.note, "dropped Event: queue is full");
         }
     }
 }
@@ -114,7 +115,7 @@ impl EventTask {
             }
             Err(_) => {
                 self.recent.remove(event);
-                debug!("cannot write an Event: the API server does not answer");
+                debug!("cannot write an Event: the request timed out");
             }
         }
     }
@@ -174,7 +175,7 @@ fn action(reason: StatusReason) -> &'static str {
     match reason {
         StatusReason::DataPath | StatusReason::DataPathFull | StatusReason::KernelPath => "Forward",
         StatusReason::AddressConflict
-        | StatusReason::AddressConflictOver
+        | StatusReason::AddressConflictResolved
         | StatusReason::Announced
         | StatusReason::BGPSessionFailing => "Announce",
         _ => "Allocate",
@@ -201,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn an_event_names_its_service_and_its_time() {
+    fn service_event_references_service_in_its_namespace() {
         let name = ObjectName { namespace: "shop".into(), name: "web".into() };
         let value =
             event_json(&sample(EventSubject::Service { name, uid: "u1".into() }), "web.1", "n1", Timestamp::UNIX_EPOCH);
@@ -213,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn an_event_of_a_pool_is_kept_in_the_default_namespace_under_a_legal_name() {
+    fn pool_event_uses_default_namespace_and_valid_name() {
         let subject = EventSubject::Pool { name: "p".repeat(253), uid: "u1".into() };
         let name = event_name(&subject, Timestamp::now());
         assert!(name.len() <= 253, "{}", name.len());

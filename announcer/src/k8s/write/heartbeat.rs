@@ -23,7 +23,7 @@ use tracing::debug;
 
 use super::FIELD_MANAGER;
 
-/// What the heartbeat says. A change is written at once, not at the next interval.
+/// The content of the heartbeat. Changes are written immediately, not at the next interval.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HeartbeatStatus {
     pub report: NodeReport,
@@ -43,7 +43,7 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
 pub async fn delete_heartbeat(client: Client, namespace: String, node: String) {
     let api: Api<Lease> = Api::namespaced(client, &namespace);
     if let Err(error) = api.delete(&names::node_lease(&node), &DeleteParams::default()).await {
-        debug!(node, %error, "the heartbeat Lease is not deleted");
+        debug!(node, %error, "cannot delete heartbeat Lease");
     }
 }
 
@@ -78,7 +78,7 @@ pub fn spawn_heartbeat(
     })
 }
 
-/// Says when to write next, and logs each error once.
+/// Schedules heartbeat writes, and logs each distinct error once.
 #[derive(Debug, Default)]
 struct HeartbeatTimer {
     failures: u32,
@@ -86,7 +86,7 @@ struct HeartbeatTimer {
 }
 
 impl HeartbeatTimer {
-    /// `jitter` is in 0..1000. It spreads the heartbeats of agents that started at the same time.
+    /// Returns the delay until the next write. `jitter` is in 0..1000 and spreads out agents that started together.
     fn next(&mut self, has_failed: bool, jitter: u32) -> Duration {
         if has_failed {
             let delay = FIRST_RETRY_DELAY.saturating_mul(1 << self.failures.min(8)).min(MAX_RETRY_DELAY);
@@ -101,17 +101,18 @@ impl HeartbeatTimer {
         match error {
             Some(reason) if self.logged_error.as_deref() != Some(reason) => {
                 tracing::warn!(
-                    "cannot write this node's heartbeat: {reason}; after 25 s other nodes take over its VIPs"
+                    "cannot renew this node's heartbeat Lease: {reason}; its VIPs may fail over to other nodes \
+                     after 25 s"
                 );
             }
-            None if self.logged_error.is_some() => tracing::info!("this node's heartbeat is written again"),
+            None if self.logged_error.is_some() => tracing::info!("heartbeat Lease renewal recovered"),
             _ => {}
         }
         self.logged_error = error.map(str::to_owned);
     }
 }
 
-/// Less than 1000, from the clock: random enough to spread heartbeats.
+/// A value in 0..1000 derived from the clock, which is random enough to spread heartbeats.
 fn jitter() -> u32 {
     Timestamp::now().subsec_nanosecond().unsigned_abs() / 1000 % 1000
 }
@@ -123,10 +124,10 @@ async fn write(api: &Api<Lease>, node: &str, status: &HeartbeatStatus) -> Result
     match timeout(REQUEST_TIMEOUT, api.patch(&name, &params, &Patch::Apply(content))).await {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(kube::Error::Api(error))) if error.code == 403 => {
-            Err(format!("{}; apply deploy/ (its Role is missing or too old)", error.message))
+            Err(format!("{}; apply deploy/ to create or update the Role", error.message))
         }
         Ok(Err(error)) => Err(error.to_string()),
-        Err(_) => Err("the API server does not answer".to_owned()),
+        Err(_) => Err("the request to the API server timed out".to_owned()),
     }
 }
 
@@ -155,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failing_server_is_tried_again_soon_and_then_every_five_seconds() {
+    fn heartbeat_retries_back_off_to_five_seconds() {
         let mut timer = HeartbeatTimer::default();
         let delays: Vec<u128> = (0..6).map(|_| timer.next(true, 0).as_millis()).collect();
         assert_eq!(delays, [500, 1000, 2000, 4000, 5000, 5000]);
@@ -164,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn heartbeats_stay_frequent_enough_for_two_to_be_lost() {
+    fn jitter_never_lengthens_heartbeat_interval() {
         let mut timer = HeartbeatTimer::default();
         for jitter in [0, 500, 999] {
             let interval = timer.next(false, jitter);
@@ -173,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn the_lease_is_owned_by_its_node_and_has_the_report() {
+    fn heartbeat_lease_has_node_owner_and_report() {
         let status = HeartbeatStatus { node_uid: Some("u".to_owned()), ..HeartbeatStatus::default() };
         let value = lease("n1", &status, Timestamp::UNIX_EPOCH).unwrap();
         assert_eq!(value["metadata"]["name"], "node-n1");

@@ -27,13 +27,13 @@ use super::FIELD_MANAGER;
 pub struct HolderWrite {
     /// Name of the Lease.
     pub lease: String,
-    /// None: this node gives the Lease up.
+    /// The new holder, or `None` to release the Lease.
     pub holder: Option<String>,
     pub term: u64,
-    /// The version on which the decision was made. If the Lease has another one, the write fails. None: create the
-    /// Lease, which only the allocator's needs.
+    /// The resource version on which the decision is based; the write fails if the Lease has changed. `None` creates
+    /// the Lease, which is needed only for the allocator's Lease.
     pub resource_version: Option<String>,
-    /// Some node can learn of the holder only from the Lease.
+    /// Whether some node depends on the Lease to learn the holder.
     pub is_urgent: bool,
 }
 
@@ -135,16 +135,16 @@ async fn persist(api: Api<Lease>, permits: Option<Arc<Semaphore>>, write: Holder
         }
         match outcome {
             HolderOutcome::Written => {
-                tracing::info!(lease = write.lease, holder = write.holder, term = write.term, "holder written");
+                tracing::info!(lease = write.lease, holder = write.holder, term = write.term, "updated Lease holder");
                 return;
             }
             HolderOutcome::Lost => {
-                tracing::debug!(lease = write.lease, term = write.term, "another node was faster");
+                tracing::debug!(lease = write.lease, term = write.term, "Lease was updated by another node first");
                 return;
             }
             HolderOutcome::Failed(reason) => {
                 if logged_error.as_ref() != Some(&reason) {
-                    tracing::warn!(lease = write.lease, "cannot write the holder: {reason}; the agent retries");
+                    tracing::warn!(lease = write.lease, "cannot update Lease holder: {reason}; retrying");
                     logged_error = Some(reason);
                 }
             }
@@ -174,10 +174,10 @@ async fn attempt(api: &Api<Lease>, write: &HolderWrite) -> HolderOutcome {
         // 409: the Lease has a newer version, or exists already. 404: it is gone.
         Ok(Err(kube::Error::Api(status))) if matches!(status.code, 404 | 409) => HolderOutcome::Lost,
         Ok(Err(kube::Error::Api(status))) if status.code == 403 => {
-            HolderOutcome::Failed(format!("{}; apply deploy/ (its Role is missing or too old)", status.message))
+            HolderOutcome::Failed(format!("{}; apply deploy/ to create or update the Role", status.message))
         }
         Ok(Err(error)) => HolderOutcome::Failed(error.to_string()),
-        Err(_) => HolderOutcome::Failed("the API server does not answer".to_owned()),
+        Err(_) => HolderOutcome::Failed("the request to the API server timed out".to_owned()),
     }
 }
 
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn a_holder_is_written_only_over_the_version_that_was_seen() {
+    fn holder_patch_is_conditional_on_resource_version() {
         let patch = patch(&write(Some("n1"), 3), "7", Timestamp::UNIX_EPOCH);
         assert_eq!(patch["metadata"]["resourceVersion"], "7");
         assert_eq!(patch["spec"]["holderIdentity"], "n1");
@@ -237,14 +237,14 @@ mod tests {
     }
 
     #[test]
-    fn giving_up_clears_the_holder_and_keeps_the_term() {
+    fn releasing_lease_clears_holder_and_keeps_term() {
         let patch = patch(&write(None, u64::MAX), "7", Timestamp::UNIX_EPOCH);
         assert!(patch["spec"]["holderIdentity"].is_null() && patch["spec"]["acquireTime"].is_null());
         assert_eq!(patch["spec"]["leaseTransitions"], i32::MAX);
     }
 
     #[test]
-    fn the_allocators_lease_is_created_with_its_label() {
+    fn allocator_lease_is_created_with_kind_label() {
         let lease: Lease = serde_json::from_value(creation(&write(Some("n1"), 1), Timestamp::UNIX_EPOCH)).unwrap();
         assert_eq!(lease.metadata.labels.unwrap()[names::KIND_LABEL], names::KIND_ALLOCATOR);
         assert_eq!(lease.spec.unwrap().lease_duration_seconds, None);
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn holders_that_are_not_urgent_are_written_one_after_the_other() {
+    async fn non_urgent_holder_writes_are_serialized() {
         assert_eq!(concurrent_requests(false).await, (1, 40));
         let (most, seen) = concurrent_requests(true).await;
         assert!((2..=MAX_CONCURRENT as usize).contains(&most) && seen == 40, "{most} at once, {seen} in all");

@@ -17,7 +17,7 @@ use tracing::{debug, info, warn};
 
 use super::{error::WriteError, events::EventWriter, leases::VipLeases, recent::RecentWrites, status::Statuses};
 
-/// Steps in progress at the same time.
+/// Maximum number of steps in progress at the same time.
 const MAX_CONCURRENT: usize = 16;
 
 /// How often the allocator's Lease is renewed while there is a plan, written or not.
@@ -85,7 +85,7 @@ impl Allocator {
         self.busy.load(Ordering::Relaxed)
     }
 
-    /// Why the last plan could not be written completely, with the remedy. None: it was.
+    /// Why the last plan could not be fully applied, with a suggested fix. `None` if it succeeded.
     #[must_use]
     pub fn last_error(&self) -> Option<String> {
         self.error.lock().unwrap_or_else(PoisonError::into_inner).clone()
@@ -114,7 +114,7 @@ struct StepOutcome<'p> {
     step: &'p Step,
     /// How many of its writes are done, including those from earlier.
     done: usize,
-    /// The write that the step's Events report was made just now, not earlier.
+    /// Whether this attempt performed the write that the step's Events report.
     has_news: bool,
     error: Option<WriteError>,
 }
@@ -283,7 +283,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_step_is_reported_when_the_service_has_changed_though_an_old_lease_is_left() {
+    fn events_follow_status_write_not_lease_deletion() {
         let address = "10.0.0.1".parse().unwrap();
         let create = Write::CreateLease { address, users: Users::default() };
         let service = ObjectName { namespace: "shop".into(), name: "web".into() };

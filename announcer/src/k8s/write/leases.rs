@@ -25,7 +25,7 @@ impl VipLeases {
     /// Creates the Lease of `address` for `users`, without a leader.
     ///
     /// # Errors
-    /// [`WriteError::Stale`] if the Lease exists already, whoever uses it; any other [`WriteError`].
+    /// [`WriteError::Stale`] if the Lease already exists; another variant if the request fails.
     pub(super) async fn create(&self, address: IpAddr, users: &Users) -> Result<(), WriteError> {
         let action = || format!("reserve {address} for {}", names::format_services(&users.services));
         let lease: Lease = match serde_json::from_value(lease(address, users)) {
@@ -37,7 +37,7 @@ impl VipLeases {
             Found::Yes => Ok(()),
             Found::No => Err(WriteError::Refused {
                 action: action(),
-                message: "its namespace does not exist: create it, or set --namespace".to_owned(),
+                message: "the Lease namespace does not exist; create it, or set --namespace".to_owned(),
             }),
         }
     }
@@ -68,11 +68,10 @@ impl VipLeases {
         }
     }
 
-    /// Notes that the users of `address` are gone since `released_at`, in Unix seconds, if its Lease still has
-    /// `resource_version`.
+    /// Marks the Lease of `address` as released at `released_at` (Unix seconds), if it still has `resource_version`.
     ///
     /// # Errors
-    /// As [`Self::change`].
+    /// [`WriteError::Stale`] if the Lease has changed or was deleted; another variant if the request fails.
     pub(super) async fn release(
         &self,
         address: IpAddr,
@@ -92,10 +91,10 @@ impl VipLeases {
         }
     }
 
-    /// Renews the allocator's Lease, which shows the other nodes that this one can write.
+    /// Renews the allocator's Lease, which shows other nodes that this node can still write.
     ///
     /// # Errors
-    /// Any [`WriteError`].
+    /// The request fails or times out.
     pub(super) async fn renew_allocator(&self) -> Result<(), WriteError> {
         let params = PatchParams { field_manager: Some(names::MANAGER_IPAM.to_owned()), ..PatchParams::default() };
         let patch = Patch::Merge(json!({"spec": {"renewTime": format!("{:.6}", Timestamp::now())}}));
@@ -144,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_vip_lease_has_its_address_and_its_service_and_never_expires() {
+    fn vip_lease_records_address_and_service_without_expiry() {
         let services = names::parse_services("shop/web");
         let users = Users { services, ..Users::default() };
         let lease: Lease = serde_json::from_value(lease("10.25.150.222".parse().unwrap(), &users)).unwrap();

@@ -26,16 +26,16 @@ pub async fn ensure(client: Client, namespace: String, name: String, file: PathB
     let params = PostParams { field_manager: Some(names::MANAGER_NODE.to_owned()), ..PostParams::default() };
     while !has_content(&file) {
         let Some(secret) = secret(&name) else {
-            warn!("cannot create the agents' key: the kernel returned no random numbers");
+            warn!("cannot generate the peer key: the system random number generator failed");
             return;
         };
         match secrets.create(&params, &secret).await {
             Ok(_) => {
-                info!(secret = name, "created the agents' key");
+                info!(secret = name, "created the peer key Secret");
                 return;
             }
             Err(kube::Error::Api(status)) if status.code == 409 => return,
-            Err(error) => warn!(secret = name, "cannot create the agents' key: {error}; the agent retries"),
+            Err(error) => warn!(secret = name, "cannot create the peer key Secret: {error}; retrying"),
         }
         sleep(RETRY_DELAY).await;
     }
@@ -62,7 +62,7 @@ mod tests {
     use crate::peers::key::Keys;
 
     #[test]
-    fn the_secret_holds_a_key_of_its_own() {
+    fn each_generated_secret_has_distinct_valid_key() {
         let key = |secret: &Secret| secret.string_data.as_ref().unwrap()[FIELD].clone();
         let (one, two) = (secret("announcer-peers").unwrap(), secret("announcer-peers").unwrap());
         Keys::parse(&key(&one)).unwrap();

@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_is_not_repeated_before_the_watch_must_show_it_but_another_one_is_made() {
+    fn identical_write_is_suppressed_until_watch_catches_up() {
         let (mut recent, now) = (RecentWrites::default(), Instant::now());
         recent.record_success(&create("web"), now);
         let (soon, late) = (now + Duration::from_secs(4), now + VISIBLE_WITHIN);
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn delays_after_failures_grow_up_to_a_bound_and_end_with_success() {
+    fn retry_backoff_is_capped_and_resets_on_success() {
         let (mut recent, mut now) = (RecentWrites::default(), Instant::now());
         let mut delays = Vec::new();
         for attempt in 0..9 {
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stale_write_does_not_block_others() {
+    fn stale_write_does_not_block_other_writes() {
         let (mut recent, now) = (RecentWrites::default(), Instant::now());
         recent.record_failure(&create("web"), true, now);
         assert!(recent.retry_at(&create("web"), now).is_some());

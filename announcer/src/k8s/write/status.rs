@@ -49,10 +49,10 @@ impl Statuses {
         send(action, self.service(service).patch_status(&service.name, &apply(), &patch)).await.map(|_| ())
     }
 
-    /// Removes our conditions from a Service that is not ours any more, and with `addresses` its addresses too.
+    /// Removes our conditions from a Service that we no longer manage and, if `addresses` is set, its addresses.
     ///
     /// # Errors
-    /// As [`Self::set_service`].
+    /// [`WriteError::Stale`] if the Service was re-created; another variant if the request fails.
     pub(super) async fn clear_service(
         &self,
         service: &ObjectName,
@@ -66,11 +66,11 @@ impl Statuses {
         send(action, self.service(service).patch_status(&service.name, &params, &patch)).await.map(|_| ())
     }
 
-    /// Removes another allocator's annotations and conditions from a Service, and its finalizer: nobody else would
-    /// remove that when the Service is deleted.
+    /// Removes another allocator's annotations, conditions and finalizer from a Service. The finalizer would otherwise
+    /// block the Service's deletion.
     ///
     /// # Errors
-    /// As [`Self::set_service`].
+    /// [`WriteError::Stale`] if the Service was re-created; another variant if the request fails.
     pub(super) async fn unmark(
         &self,
         service: &ObjectName,
@@ -84,10 +84,10 @@ impl Statuses {
         send(action, self.service(service).patch_status(&service.name, &params, &patch)).await.map(|_| ())
     }
 
-    /// Sets counts and conditions of a pool.
+    /// Sets a pool's counts and conditions.
     ///
     /// # Errors
-    /// As [`Self::set_service`].
+    /// [`WriteError::Stale`] if the pool was re-created; another variant if the request fails.
     pub(super) async fn set_pool(&self, name: &str, uid: &str, status: &PoolStatus) -> Result<(), WriteError> {
         if let Some(name) = names::cilium_name(name) {
             return self.cilium.set_pool(name, uid, status).await;
@@ -98,10 +98,10 @@ impl Statuses {
         send(action, api.patch_status(name, &apply(), &patch)).await.map(|_| ())
     }
 
-    /// Sets counts and conditions of a policy.
+    /// Sets a policy's counts and conditions.
     ///
     /// # Errors
-    /// As [`Self::set_service`].
+    /// [`WriteError::Stale`] if the policy was re-created; another variant if the request fails.
     pub(super) async fn set_policy(&self, name: &str, uid: &str, status: &PolicyStatus) -> Result<(), WriteError> {
         if let Some(name) = names::cilium_name(name) {
             return self.cilium.set_policy(name, uid, status).await;
@@ -112,10 +112,10 @@ impl Statuses {
         send(action, api.patch_status(name, &apply(), &patch)).await.map(|_| ())
     }
 
-    /// Sets the conditions of an object about BGP, and the number of sessions of a BGPClusterConfig.
+    /// Sets a BGP resource's conditions and, for a BGPClusterConfig, its session count.
     ///
     /// # Errors
-    /// As [`Self::set_service`].
+    /// [`WriteError::Stale`] if the resource was re-created; another variant if the request fails.
     pub(super) async fn set_bgp(
         &self,
         kind: BgpKind,
@@ -140,7 +140,7 @@ impl Statuses {
     }
 }
 
-/// Forced: our fields become ours even if another manager wrote them before.
+/// Server-side apply parameters. `force` takes ownership of fields that another manager wrote.
 pub(super) fn apply() -> PatchParams {
     PatchParams::apply(names::MANAGER_IPAM).force()
 }
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_gets_its_addresses_as_vips_and_one_condition() {
+    fn service_status_patch_has_addresses_ip_mode_and_conditions() {
         let name = ObjectName { namespace: "shop".into(), name: "web".into() };
         let addresses = vec!["10.0.0.1".parse().unwrap()];
         let status = ServiceStatus {
@@ -279,13 +279,13 @@ mod tests {
     }
 
     #[test]
-    fn a_new_transition_is_now() {
+    fn missing_transition_time_defaults_to_now() {
         let now = Timestamp::from_second(100).unwrap();
         assert_eq!(condition_json(&sample(None), now)["lastTransitionTime"], "1970-01-01T00:01:40Z");
     }
 
     #[test]
-    fn clearing_names_our_conditions_only() {
+    fn clearing_status_removes_only_announcer_conditions() {
         assert_eq!(
             service_cleared("u1", false)["status"],
             json!({"conditions": [
@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn another_allocators_marks_are_removed_with_its_finalizer() {
+    fn unmark_removes_foreign_annotations_conditions_and_finalizer() {
         let value = service_unmarked("u1", &["metallb.io/ip-allocated-from-pool"], &["cilium.io/IPAMRequestSatisfied"]);
         let metadata = &value["metadata"];
         assert!(metadata["annotations"]["metallb.io/ip-allocated-from-pool"].is_null());
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn statuses_of_our_own_kinds_fit_their_types() {
+    fn pool_and_policy_status_patches_match_crd_types() {
         let counts = PoolCounts { v4: [6, 4, 2], v6: [u128::MAX, 1, 0] };
         let pool = pool_status("lan", "u1", &PoolStatus { counts, conditions: vec![sample(None)] }, Timestamp::now());
         let status: crate::k8s::crd::LoadBalancerIPPoolStatus = serde_json::from_value(pool["status"].clone()).unwrap();

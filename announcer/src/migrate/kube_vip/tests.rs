@@ -14,7 +14,7 @@ fn of(text: &str) -> Migration {
 }
 
 #[test]
-fn global_and_namespaced_blocks_become_pools_that_select_by_namespace() {
+fn namespaced_ranges_become_pools_with_namespace_selectors() {
     let migration = of(&config(
         "{cidr-global: '10.0.1.0/24,fd00::/120', cidr-dev: 10.0.2.0/25, range-test: 10.0.3.1-10.0.3.9, interface-dev: eth1}",
     ));
@@ -24,16 +24,12 @@ fn global_and_namespaced_blocks_become_pools_that_select_by_namespace() {
     policy kube-vip {"loadBalancerIPs":true,"serviceSelector":{"matchExpressions":[{"key":"io.kubernetes.service.namespace","operator":"NotIn","values":["dev"]}]}}
     policy kube-vip-dev {"interfaces":["eth1"],"loadBalancerIPs":true,"serviceSelector":{"matchExpressions":[{"key":"io.kubernetes.service.namespace","operator":"In","values":["dev"]}]}}
     "#);
-    // For every namespace a cidr comes before a range.
-    assert!(
-        migration.notes.iter().any(|note| note.text.starts_with("range-test has no effect")),
-        "{:?}",
-        migration.notes
-    );
+    // A cidr key takes precedence over a range key in every namespace.
+    assert!(migration.notes.iter().any(|note| note.text.starts_with("range-test")), "{:?}", migration.notes);
 }
 
 #[test]
-fn ranges_that_overlap_become_pools_that_do_not() {
+fn overlapping_ranges_become_disjoint_pools() {
     let migration =
         of(&config("{range-global: 10.0.0.0-10.0.0.99, range-a: 10.0.0.50-10.0.0.59, range-b: 10.0.0.55-10.0.0.120}"));
     insta::assert_snapshot!(specs(&migration), @r#"
@@ -47,7 +43,7 @@ fn ranges_that_overlap_become_pools_that_do_not() {
 }
 
 #[test]
-fn the_ends_of_networks_are_left_out_where_they_were() {
+fn skip_end_ips_excludes_network_and_broadcast_addresses() {
     let migration = of(&config("{cidr-global: '10.0.1.0/29,10.0.2.0/31,10.0.3.7/32', skip-end-ips-in-cidr: 'true'}"));
     insta::assert_snapshot!(specs(&migration), @r#"
     pool kube-vip-global {"blocks":[{"start":"10.0.1.1","stop":"10.0.1.6"},{"cidr":"10.0.2.0/31"},{"start":"10.0.3.7"}]}
@@ -56,7 +52,7 @@ fn the_ends_of_networks_are_left_out_where_they_were() {
 }
 
 #[test]
-fn addresses_given_by_hand_are_kept_wherever_they_are() {
+fn manually_assigned_ips_are_preserved() {
     let text = [
         config("{range-global: 10.0.0.10-10.0.0.20, range-dev: 10.0.0.30-10.0.0.40}"),
         service("dev/web", "10.0.0.30", "labels: {implementation: kube-vip}", "loadBalancerIP: 10.0.0.30"),
@@ -78,7 +74,7 @@ fn addresses_given_by_hand_are_kept_wherever_they_are() {
 }
 
 #[test]
-fn services_with_an_address_by_dhcp_are_told_to_ask_for_it() {
+fn dhcp_services_are_edited_to_request_current_ip() {
     let text = [
         config("{cidr-global: 0.0.0.0/32}"),
         service(
@@ -96,11 +92,11 @@ fn services_with_an_address_by_dhcp_are_told_to_ask_for_it() {
     kubectl -n shop annotate --overwrite service web 'kube-vip.io/loadbalancerIPs=10.0.0.77'
     kubectl -n shop patch service web --type merge -p '{"spec":{"loadBalancerIP":"10.0.0.77"}}'
     "#);
-    assert!(migration.notes.iter().any(|note| note.text.contains("Reserve them at the DHCP server")));
+    assert!(migration.notes.iter().any(|note| note.text.contains("DHCP server")));
 }
 
 #[test]
-fn without_a_cloud_provider_the_addresses_in_use_are_the_pool() {
+fn pool_is_built_from_assigned_ips_without_cloud_provider() {
     let migration = of(&service("shop/web", "10.0.0.77", "annotations: {kube-vip.io/egress: 'true'}", ""));
     insta::assert_snapshot!(specs(&migration), @r#"
     pool kube-vip-in-use {"autoAssign":false,"blocks":[{"start":"10.0.0.77"}]}

@@ -6,7 +6,7 @@ use crate::migrate::{
 };
 
 #[test]
-fn a_usual_installation_becomes_a_pool_and_a_policy() {
+fn converts_typical_metallb_pool_and_l2_advertisement() {
     let migration = convert(&objects(
         "
 apiVersion: metallb.io/v1beta1
@@ -29,7 +29,7 @@ spec: {ipAddressPools: [first], interfaces: [eth0.10], nodeSelectors: [{matchLab
 }
 
 #[test]
-fn pools_for_some_services_come_before_the_others_and_select_them() {
+fn restricted_pools_get_selectors_and_higher_priority() {
     let migration = convert(&objects(
         "
 apiVersion: v1
@@ -56,7 +56,7 @@ spec:
     serviceSelectors: [{matchLabels: {app: web}}, {matchLabels: {app: dns}}]
 ---
 kind: IPAddressPool
-metadata: {name: nobodys}
+metadata: {name: unused}
 spec: {addresses: [10.0.4.0/24], serviceAllocation: {namespaceSelectors: [{matchLabels: {team: z}}]}}
 ",
     ));
@@ -64,15 +64,15 @@ spec: {addresses: [10.0.4.0/24], serviceAllocation: {namespaceSelectors: [{match
     pool general {"blocks":[{"cidr":"10.0.1.0/24"}],"priority":300}
     pool last-of-some {"blocks":[{"cidr":"10.0.2.0/24"}],"priority":200,"serviceSelector":{"matchExpressions":[{"key":"io.kubernetes.service.namespace","operator":"In","values":["lab"]}]}}
     pool first-of-some {"autoAssign":false,"blocks":[{"cidr":"10.0.3.0/24"}],"serviceSelector":{"matchExpressions":[{"key":"app","operator":"In","values":["dns","web"]},{"key":"io.kubernetes.service.namespace","operator":"In","values":["lab","shop"]}]}}
-    pool nobodys {"blocks":[{"cidr":"10.0.4.0/24"}],"priority":200,"serviceSelector":{"matchExpressions":[{"key":"io.kubernetes.service.namespace","operator":"DoesNotExist"}]}}
+    pool unused {"blocks":[{"cidr":"10.0.4.0/24"}],"priority":200,"serviceSelector":{"matchExpressions":[{"key":"io.kubernetes.service.namespace","operator":"DoesNotExist"}]}}
     "#);
     let about: Vec<&str> = migration.notes.iter().map(|note| note.about.as_str()).collect();
-    assert_eq!(about, ["IPAddressPool first-of-some", "IPAddressPool nobodys", "L2Advertisement"]);
-    assert!(migration.notes[2].text.contains("announcer would announce nothing"));
+    assert_eq!(about, ["IPAddressPool first-of-some", "IPAddressPool unused", "L2Advertisement"]);
+    assert!(migration.notes[2].text.contains("loadBalancerIPs"));
 }
 
 #[test]
-fn an_advertisement_for_some_pools_selects_their_services_or_says_that_it_cannot() {
+fn pool_restricted_advertisement_becomes_selector_or_note() {
     let pools = "
 kind: IPAddressPool
 metadata: {name: pinned}
@@ -98,13 +98,11 @@ spec: {ipAddressPoolSelectors: [{matchLabels: {zone: a}}], nodeSelectors: [{matc
     policy two {"loadBalancerIPs":true,"nodeSelector":{"matchLabels":{"role":"edge"}}}
     "#);
     assert_eq!(migration.notes.len(), 1, "{:?}", migration.notes);
-    assert!(
-        migration.notes[0].about == "L2Advertisement two" && migration.notes[0].text.contains("pool general alone")
-    );
+    assert!(migration.notes[0].about == "L2Advertisement two" && migration.notes[0].text.contains("pool general"));
 }
 
 #[test]
-fn the_old_configuration_and_pools_without_l2_are_named_with_a_remedy() {
+fn legacy_configmap_and_non_l2_pools_produce_notes() {
     let migration = convert(&objects(
         "
 kind: ConfigMap
@@ -127,11 +125,11 @@ spec: {ipAddressPools: [lan]}
     let notes: Vec<String> = migration.notes.iter().map(|note| format!("{}: {}", note.about, note.text)).collect();
     let says = |part: &str| notes.iter().any(|note| note.contains(part));
     assert!(says("ConfigMap metallb-system/config") && says("configmaptocrs"), "{notes:?}");
-    assert!(says("IPAddressPool routed: MetalLB does not announce its addresses by L2"), "{notes:?}");
+    assert!(says("IPAddressPool routed:"), "{notes:?}");
 }
 
 #[test]
-fn every_service_keeps_its_address_and_classes_are_served_further() {
+fn migration_preserves_service_ips_and_classes() {
     let mark = "annotations: {metallb.io/ip-allocated-from-pool: first}";
     let text = [
         "
@@ -156,7 +154,7 @@ spec: {addresses: [10.0.0.0/28]}
 }
 
 #[test]
-fn a_service_that_cannot_keep_its_address_is_named() {
+fn service_that_would_lose_its_ip_is_reported() {
     let text = [
         "
 kind: IPAddressPool
@@ -175,5 +173,5 @@ status: {addresses: [{type: InternalIP, address: 10.0.0.7}]}
     let migration = migrate(Provider::Metallb, &objects(&text), &state(&text));
     assert_eq!(migration.address_changes.len(), 1);
     assert_eq!(migration.address_changes[0].service, "shop/web");
-    assert!(migration.address_changes[0].why[0].contains("an address of Node n1"), "{:?}", migration.address_changes);
+    assert!(migration.address_changes[0].why[0].contains("n1"), "{:?}", migration.address_changes);
 }

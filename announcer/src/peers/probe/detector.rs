@@ -29,31 +29,31 @@ use super::{
 #[derive(Debug)]
 pub(super) struct FailureDetector {
     targets: ProbeTargets,
-    /// The time by which peers are judged. It stands still while this prober is stalled.
+    /// The detector's clock, which is paused while this thread is stalled.
     now: Moment,
     /// Total time of all stalls.
     stalled: Duration,
-    /// When the next thing is due, by the time of `now`.
+    /// The next deadline, on the detector's clock.
     next: Option<Moment>,
     segments: Segments,
     peers: BTreeMap<NodeName, ProbedPeer>,
-    /// The node of each MAC address, by link.
+    /// The node of each MAC address, by interface.
     nodes_by_mac: BTreeMap<String, BTreeMap<Mac, NodeName>>,
     /// The nodes on other segments, by [`PeerAddress::term`](super::targets::PeerAddress::term).
     routed_nodes: BTreeMap<u64, NodeName>,
     yield_requests: YieldRequests,
     firewall_trials: FirewallTrials,
     outbox: Outbox,
-    /// What the agent was last told of the peers' health.
+    /// The peer health last reported to the agent.
     reported: BTreeMap<String, DatapathHealth>,
-    /// Since when there may be changes that the agent was not told yet.
+    /// When the oldest unreported change occurred.
     changed: Option<Moment>,
     events: Vec<StateEvent>,
     suspects: BTreeSet<NodeName>,
 }
 
 impl FailureDetector {
-    /// `nonce`: a random number.
+    /// Creates a detector without targets. `nonce` is a random initial probe nonce.
     pub(super) fn new(nonce: u64) -> Self {
         Self {
             targets: ProbeTargets::default(),
@@ -141,13 +141,13 @@ impl FailureDetector {
         self.targets = targets;
     }
 
-    /// Probes `node` at once, as another node has found it silent, or back.
+    /// Probes `node` immediately, because a peer reported that it has stopped or resumed answering.
     pub(super) fn probe_now(&mut self, node: &str) {
         let paths = self.peers.get_mut(node).into_iter().flat_map(|peer| peer.paths.values_mut());
         paths.for_each(|path| path.is_urgent = true);
     }
 
-    /// Handles a frame that has arrived on a link. Returns whether it answers a frame of this node.
+    /// Handles a frame received on an interface. Returns whether it is a valid reply to one of this node's probes.
     pub(super) fn receive(&mut self, link: &str, frame: &[u8]) -> bool {
         match frames::read(frame) {
             Some(frame) => self.on_datapath_answer(link, &frame).is_some(),
@@ -249,19 +249,19 @@ impl FailureDetector {
             no_later_than(peer.send_probes(&mut self.segments, now, &mut self.outbox));
         }
         self.yield_requests.tick(now, |vip, takeover| {
-            let (name, way) = self.peers.get(&takeover.from)?.best_path(now)?;
+            let (name, transport) = self.peers.get(&takeover.from)?.best_path(now)?;
             let segment = self.segments.get(name)?;
             let message =
                 LivenessMessage { kind: TAKEOVER, silence: 0, nonce: 0, vip: vip.into(), term: takeover.term };
-            Some(self.outbox.send_message(name, &segment.port, way, message))
+            Some(self.outbox.send_message(name, &segment.port, transport, message))
         });
         no_later_than(self.yield_requests.wakes_at());
         no_later_than(self.firewall_trials.tick(&self.targets, now, &mut self.outbox));
-        self.events.extend(self.firewall_trials.take_news().map(StateEvent::PortFirewall));
+        self.events.extend(self.firewall_trials.take_changed_result().map(StateEvent::HypervisorFirewall));
         self.next = next;
     }
 
-    /// When [`Self::tick`] next has something to do, unless frames or new targets arrive before.
+    /// Returns the next deadline for [`Self::tick`]. Frames or new targets may require an earlier call.
     pub(super) fn wakes_at(&self) -> Option<Moment> {
         self.next.map(|next| Moment(next.0 + self.stalled))
     }
@@ -287,12 +287,12 @@ impl FailureDetector {
         std::mem::take(&mut self.events)
     }
 
-    /// Takes the nodes that peers should probe now, as they have fallen silent or are back.
+    /// Takes the nodes that peers should probe now, because they have stopped or resumed answering.
     pub(super) fn take_suspects(&mut self) -> BTreeSet<NodeName> {
         std::mem::take(&mut self.suspects)
     }
 
-    /// The sockets that this detector needs, by link and kind of frame.
+    /// Returns the sockets that this detector needs, by interface and frame kind.
     pub(super) fn wanted_sockets(&self) -> BTreeMap<(String, FrameKind), OwnPort> {
         let is_recent = |at: Option<Moment>| at.is_some_and(|at| self.now.since(at) < KERNEL_LISTEN);
         let kinds = |name: &String, segment: &Segment| {

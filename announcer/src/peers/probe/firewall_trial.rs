@@ -1,13 +1,14 @@
-//! Finds out what firewalls at nodes' ports refuse of what nodes pass on to each other, with no client's help.
+//! Tests which node-to-node traffic a hypervisor firewall drops, without needing a client.
 //!
-//! This node plays a client, and then a leader that passes a client's packet on. Another node's programs take each packet before its kernel sees it,
-//! and answer in UDP, which passes such firewalls. Whatever gets no answer, although the step before got one, was refused:
+//! This node sends synthetic packets, first as a client and then as a leader that forwards a client's packet. The other
+//! node's datapath intercepts each one and replies over UDP, which such firewalls allow. The first step without a reply
+//! identifies what is filtered:
 //!
-//! 1. a probe in UDP: the other node is there, and tunnels would reach it. (If it answers one in a frame alone, they would not.)
-//! 2. a probe in a frame of its own EtherType;
-//! 3. a SYN to a Service: the firewall lets clients reach that port;
-//! 4. the ACK that a client would send after an answer which came by another node;
-//! 5. a SYN with the address of another machine as source.
+//! 1. A probe over UDP: the node is up and tunnels would reach it. (If only a raw frame is answered, they would not.)
+//! 2. A probe in a raw frame with announcer's EtherType.
+//! 3. A SYN to a Service: the firewall allows that port.
+//! 4. The ACK that a client would send after a SYN-ACK that came through another node.
+//! 5. A SYN with another host's source address.
 
 use std::{
     collections::BTreeMap,
@@ -15,39 +16,39 @@ use std::{
     time::Duration,
 };
 
-use announcer_core::state::{Mac, Moment, PortFirewall};
+use announcer_core::state::{HypervisorFirewall, Mac, Moment};
 use announcer_ebpf::packet::transport::{ACK, SYN};
 
 use super::{
     frames::ClientSegment,
-    outbox::{Outbox, Way},
+    outbox::{Outbox, Transport},
     targets::{OwnPort, PeerAddress, ProbeTargets},
 };
 
-/// How often the ways to another node are tried, on each link. Until a firewall that was switched on is found, clients lose packets, and
-/// established connections wait ever longer before they try again.
-const OFTEN: Duration = Duration::from_secs(2);
-/// The same while something is refused; and how often another machine's address is used, which switches may report.
-const SELDOM: Duration = Duration::from_secs(10);
-/// The next trial follows sooner if this one has shown nothing, or something new that may be chance.
-const SOON: Duration = Duration::from_millis(500);
-/// A packet that is not answered within this time is sent again, this often in all.
-const ANSWERED_WITHIN: Duration = Duration::from_millis(100);
-const TRIES: usize = 3;
-/// So many Services are tried one soon after another, if their ports are closed.
-const QUICKLY: usize = 16;
-/// Nothing is refused any more when that was so for this time.
-const GONE_AFTER: Duration = Duration::from_secs(25);
+/// Interval between trials on each interface. Short, because clients lose packets and TCP backs off until a newly
+/// enabled firewall is detected.
+const TRIAL_INTERVAL: Duration = Duration::from_secs(2);
+/// Interval between trials while filtering is detected, and between spoofed-source probes, which switches may log.
+const SLOW_TRIAL_INTERVAL: Duration = Duration::from_secs(10);
+/// Interval after an inconclusive trial, or after a new result that needs confirmation.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// Time to wait for a reply before retransmitting, up to `MAX_ATTEMPTS` transmissions in total.
+const REPLY_TIMEOUT: Duration = Duration::from_millis(100);
+const MAX_ATTEMPTS: usize = 3;
+/// Maximum number of Services with closed ports that are tried at the short retry interval.
+const MAX_FAST_RETRIES: usize = 16;
+/// How long filtering must be absent before it counts as disabled.
+const HOLD_DOWN: Duration = Duration::from_secs(25);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Step {
     InUdp,
-    /// Only if the other node does not answer in UDP.
+    /// Runs only if the other node does not answer over UDP.
     InFrameAlone,
     InFrame,
-    Begins,
-    GoesOn,
-    FromAnother,
+    Syn,
+    Ack,
+    SpoofedSyn,
 }
 
 #[derive(Debug)]
@@ -55,38 +56,38 @@ struct Trial {
     link: String,
     port: OwnPort,
     peer: PeerAddress,
-    /// The client that this node plays: itself.
+    /// The synthetic client's address, which is this node's own.
     client: SocketAddrV4,
-    /// Whose address it uses in the last step.
+    /// The spoofed source address for the last step.
     other: Option<Ipv4Addr>,
     service: Option<SocketAddrV4>,
     step: Step,
-    /// Of the packets of this step.
+    /// The nonces of the packets sent in this step.
     nonces: Vec<u64>,
     sent_at: Moment,
 }
 
-/// The trials on all links. Of a virtual machine's cards, often only some have a firewall.
+/// The trials on all interfaces. Often only some of a VM's NICs have a firewall.
 #[derive(Debug, Default)]
 pub(super) struct FirewallTrials {
     links: BTreeMap<String, LinkTrials>,
-    told: PortFirewall,
+    reported: HypervisorFirewall,
 }
 
 #[derive(Debug, Default)]
 struct LinkTrials {
     trial: Option<Trial>,
     next_at: Moment,
-    /// Silent neighbours that were skipped; Services that no node lets in.
+    /// Number of unresponsive neighbours skipped. `closed` counts the Services whose port was filtered.
     skipped: usize,
     closed: usize,
-    /// What the last trial has shown, if it was new.
-    suspected: PortFirewall,
-    found: PortFirewall,
+    /// A new result that awaits confirmation by the next trial.
+    suspected: HypervisorFirewall,
+    found: HypervisorFirewall,
     refused_at: Moment,
-    /// When another machine's address is to be used again.
+    /// When the next spoofed-source probe is due.
     sources_at: Moment,
-    /// Since when living nodes are not reached in UDP. None: one was.
+    /// Since when live nodes have been unreachable over UDP. `None` if one was reached.
     unreached_since: Option<Moment>,
 }
 
@@ -100,14 +101,14 @@ impl FirewallTrials {
         trial.is_some_and(|trial| trial.nonces.contains(&nonce))
     }
 
-    /// A packet of the step on this link was answered.
+    /// Handles a reply to the current step on this interface.
     pub(super) fn on_answer(&mut self, link: &str, now: Moment) {
         self.links.get_mut(link).into_iter().for_each(|trials| trials.on_answer(now));
     }
 
-    /// Sends what is due. Returns when the next thing is.
+    /// Sends the packets that are due, and returns the next deadline.
     pub(super) fn tick(&mut self, targets: &ProbeTargets, now: Moment, outbox: &mut Outbox) -> Option<Moment> {
-        // A link may be down only for a moment.
+        // Keep a recent result while the interface is briefly down.
         self.links.retain(|link, trials| targets.links.contains_key(link) || trials.has_refused_lately(now));
         let ticks = targets
             .links
@@ -116,16 +117,16 @@ impl FirewallTrials {
         ticks.flatten().min()
     }
 
-    /// What has been found out, if that is new.
-    pub(super) fn take_news(&mut self) -> Option<PortFirewall> {
+    /// Returns the combined result if it has changed since the last call.
+    pub(super) fn take_changed_result(&mut self) -> Option<HypervisorFirewall> {
         let found = self.links.values().map(|trials| trials.found).max().unwrap_or_default();
-        (std::mem::replace(&mut self.told, found) != found).then_some(found)
+        (std::mem::replace(&mut self.reported, found) != found).then_some(found)
     }
 }
 
 impl LinkTrials {
     fn has_refused_lately(&self, now: Moment) -> bool {
-        self.found.refuses() && now.since(self.refused_at) < GONE_AFTER
+        self.found.refuses() && now.since(self.refused_at) < HOLD_DOWN
     }
 
     fn on_answer(&mut self, now: Moment) {
@@ -136,11 +137,11 @@ impl LinkTrials {
                 Some(Step::InFrame)
             }
             Step::InFrameAlone => return self.finish(Some(Step::InUdp), now),
-            Step::InFrame => Some(Step::Begins),
-            Step::Begins => Some(Step::GoesOn),
-            Step::GoesOn => trial.other.map(|_| Step::FromAnother),
-            Step::FromAnother => {
-                self.sources_at = Moment(now.0 + SELDOM);
+            Step::InFrame => Some(Step::Syn),
+            Step::Syn => Some(Step::Ack),
+            Step::Ack => trial.other.map(|_| Step::SpoofedSyn),
+            Step::SpoofedSyn => {
+                self.sources_at = Moment(now.0 + SLOW_TRIAL_INTERVAL);
                 None
             }
         };
@@ -165,21 +166,21 @@ impl LinkTrials {
             self.trial = Some(self.start(targets, on, now, outbox.next_nonce())?);
         }
         let trial = self.trial.as_mut()?;
-        let is_awaited = !trial.nonces.is_empty() && now.since(trial.sent_at) < ANSWERED_WITHIN;
-        let is_refused = !is_awaited && trial.nonces.len() >= TRIES;
+        let is_awaited = !trial.nonces.is_empty() && now.since(trial.sent_at) < REPLY_TIMEOUT;
+        let is_refused = !is_awaited && trial.nonces.len() >= MAX_ATTEMPTS;
         if is_refused && trial.step == Step::InUdp {
             (trial.step, trial.nonces) = (Step::InFrameAlone, Vec::new());
-        } else if is_refused || trial.step == Step::Begins && trial.service.is_none() {
+        } else if is_refused || trial.step == Step::Syn && trial.service.is_none() {
             let step = trial.step;
             self.finish(Some(step), now);
             return Some(self.next_at);
         }
         if !is_awaited {
-            let way = trial.way()?;
-            trial.nonces.push(outbox.send_probe(&trial.link, &trial.port, &trial.peer, way));
+            let transport = trial.transport()?;
+            trial.nonces.push(outbox.send_probe(&trial.link, &trial.port, &trial.peer, transport));
             trial.sent_at = now;
         }
-        Some(Moment(trial.sent_at.0 + ANSWERED_WITHIN))
+        Some(Moment(trial.sent_at.0 + REPLY_TIMEOUT))
     }
 
     fn start(
@@ -192,7 +193,7 @@ impl LinkTrials {
         // Without a port there are no tunnels that could help.
         (targets.tunnel_port != 0).then_some(())?;
         let peer = neighbour(targets, link, port, self.skipped)?;
-        // Below the ports of the kernel's own connections.
+        // Stay below the kernel's ephemeral port range.
         let client = SocketAddrV4::new(port.ipv4?, 1_024 + (seed % 30_000) as u16);
         let is_other = |ip: &IpAddr| *ip != IpAddr::V4(*client.ip()) && *ip != peer.ip;
         let nodes = targets.nodes.values().filter_map(|links| links.get(link)).map(|address| address.ip);
@@ -212,74 +213,75 @@ impl LinkTrials {
         })
     }
 
-    /// `silent`: the step that got no answer.
+    /// Ends the trial. `silent` is the step that got no reply, if any.
     fn finish(&mut self, silent: Option<Step>, now: Moment) {
         self.trial = None;
         self.next_at = Moment(now.0 + self.judge(silent, now));
     }
 
-    /// Takes a trial's result. Returns the pause before the next one.
+    /// Records a trial's result, and returns the delay before the next trial.
     fn judge(&mut self, silent: Option<Step>, now: Moment) -> Duration {
         let refused = match silent {
             Some(Step::InFrameAlone) => {
                 self.skipped += 1;
-                return SOON;
+                return RETRY_INTERVAL;
             }
-            // A firewall may let it pass only once both nodes have sent something.
+            // A stateful firewall may allow UDP only after both nodes have sent a datagram.
             Some(Step::InUdp) => {
                 self.skipped += 1;
-                if now.since(*self.unreached_since.get_or_insert(now)) >= GONE_AFTER {
-                    self.found = PortFirewall::Tunnels;
+                if now.since(*self.unreached_since.get_or_insert(now)) >= HOLD_DOWN {
+                    self.found = HypervisorFirewall::Tunnels;
                 }
-                return SOON;
+                return RETRY_INTERVAL;
             }
-            // It says nothing of connections.
-            Some(Step::Begins) => {
+            // A closed port reveals nothing about connection tracking.
+            Some(Step::Syn) => {
                 self.closed += 1;
-                if matches!(self.found, PortFirewall::Tunnels | PortFirewall::EtherTypes) {
+                if matches!(self.found, HypervisorFirewall::Tunnels | HypervisorFirewall::EtherTypes) {
                     self.on_all_passed(now);
                 }
-                return if self.closed < QUICKLY { SOON } else { SELDOM };
+                return if self.closed < MAX_FAST_RETRIES { RETRY_INTERVAL } else { SLOW_TRIAL_INTERVAL };
             }
-            Some(Step::InFrame) => PortFirewall::EtherTypes,
-            Some(Step::GoesOn) => PortFirewall::Connections,
-            Some(Step::FromAnother) => PortFirewall::Sources,
+            Some(Step::InFrame) => HypervisorFirewall::EtherTypes,
+            Some(Step::Ack) => HypervisorFirewall::Connections,
+            Some(Step::SpoofedSyn) => HypervisorFirewall::Sources,
             None => {
                 self.on_all_passed(now);
-                return if self.found.refuses() { SELDOM } else { OFTEN };
+                return if self.found.refuses() { SLOW_TRIAL_INTERVAL } else { TRIAL_INTERVAL };
             }
         };
         if !self.found.refuses() && self.suspected != refused {
             self.suspected = refused;
-            return SOON;
+            return RETRY_INTERVAL;
         }
         (self.found, self.refused_at) = (refused, now);
-        SELDOM
+        SLOW_TRIAL_INTERVAL
     }
 
     fn on_all_passed(&mut self, now: Moment) {
-        self.suspected = PortFirewall::Unknown;
+        self.suspected = HypervisorFirewall::Unknown;
         if !self.has_refused_lately(now) {
-            self.found = PortFirewall::Open;
+            self.found = HypervisorFirewall::Open;
         }
     }
 }
 
 impl Trial {
-    /// How the packet of this step is sent. None: the step cannot be.
-    fn way(&self) -> Option<Way> {
-        let segment = |client, flags| Some(Way::Segment(ClientSegment { client, service: self.service?, flags }));
+    /// Returns how this step's packet is sent, or `None` if the step cannot run.
+    fn transport(&self) -> Option<Transport> {
+        let segment = |client, flags| Some(Transport::Segment(ClientSegment { client, service: self.service?, flags }));
         match self.step {
-            Step::InUdp => Some(Way::Udp),
-            Step::InFrame | Step::InFrameAlone => Some(Way::Frame),
-            Step::Begins => segment(self.client, SYN),
-            Step::GoesOn => segment(self.client, ACK),
-            Step::FromAnother => segment(SocketAddrV4::new(self.other?, self.client.port()), SYN),
+            Step::InUdp => Some(Transport::Udp),
+            Step::InFrame | Step::InFrameAlone => Some(Transport::Frame),
+            Step::Syn => segment(self.client, SYN),
+            Step::Ack => segment(self.client, ACK),
+            Step::SpoofedSyn => segment(SocketAddrV4::new(self.other?, self.client.port()), SYN),
         }
     }
 }
 
-/// The node behind this one on a link, in the order of their MACs. So each node's port is tried from both sides, and by the same nodes each time.
+/// Returns this node's successor on an interface, in MAC address order. Every node's firewall is thus tested in both
+/// directions, always by the same nodes.
 fn neighbour<'t>(targets: &'t ProbeTargets, link: &str, port: &OwnPort, skipped: usize) -> Option<&'t PeerAddress> {
     let distance = |Mac(mac): Mac| {
         let number = |mac: [u8; 6]| mac.into_iter().fold(0_u64, |number, byte| number << 8 | u64::from(byte));
@@ -333,30 +335,36 @@ mod tests {
         }
     }
 
-    struct Play {
+    struct Simulation {
         trials: FirewallTrials,
-        /// What the agent was told last.
-        told: PortFirewall,
+        /// The result last reported to the agent.
+        reported: HypervisorFirewall,
         outbox: Outbox,
-        /// Everything so far.
+        /// All frames sent so far.
         sent: Vec<Outgoing>,
         now: Moment,
     }
 
-    impl Play {
+    impl Simulation {
         fn new() -> Self {
             let mut outbox = Outbox::new(0);
             (outbox.key, outbox.tunnel_port) = ([1, 2], 7_962);
             let now = Moment(Duration::from_secs(100));
-            Self { trials: FirewallTrials::default(), told: PortFirewall::Unknown, outbox, sent: Vec::new(), now }
+            Self {
+                trials: FirewallTrials::default(),
+                reported: HypervisorFirewall::Unknown,
+                outbox,
+                sent: Vec::new(),
+                now,
+            }
         }
 
-        fn on(&mut self, seconds: u64, firewall: Firewall) -> PortFirewall {
+        fn on(&mut self, seconds: u64, firewall: Firewall) -> HypervisorFirewall {
             self.on_links(seconds, &[(LINK, firewall)])
         }
 
-        /// The nodes have all these links.
-        fn on_links(&mut self, seconds: u64, firewalls: &[(&str, Firewall)]) -> PortFirewall {
+        /// Runs for `seconds` with one interface for each entry of `firewalls`, and returns the result.
+        fn on_links(&mut self, seconds: u64, firewalls: &[(&str, Firewall)]) -> HypervisorFirewall {
             let services = vec!["10.0.1.1:80".parse().unwrap()];
             let mut targets = ProbeTargets { services, tunnel_port: 7_962, ..targets(0, 3) };
             let port = targets.links[LINK];
@@ -377,91 +385,91 @@ mod tests {
                     }
                     self.sent.push(sent);
                 }
-                self.told = self.trials.take_news().unwrap_or(self.told);
+                self.reported = self.trials.take_changed_result().unwrap_or(self.reported);
                 self.now.0 += Duration::from_millis(10);
             }
-            self.told
+            self.reported
         }
     }
 
     #[test]
-    fn what_a_firewall_refuses_is_named_within_seconds_and_given_up_within_a_minute() {
+    fn filtering_is_detected_in_seconds_and_cleared_within_one_minute() {
         for (firewall, expected) in [
-            (OPEN, PortFirewall::Open),
-            (Firewall { udp: false, ..OPEN }, PortFirewall::Unknown),
-            (Firewall { udp: false, frames: false, ..OPEN }, PortFirewall::Unknown),
-            (Firewall { port: false, ..OPEN }, PortFirewall::Unknown),
-            (Firewall { frames: false, ..OPEN }, PortFirewall::EtherTypes),
-            (Firewall { connections: false, ..OPEN }, PortFirewall::Connections),
-            (Firewall { sources: false, ..OPEN }, PortFirewall::Sources),
-            (Firewall { connections: false, sources: false, ..OPEN }, PortFirewall::Connections),
+            (OPEN, HypervisorFirewall::Open),
+            (Firewall { udp: false, ..OPEN }, HypervisorFirewall::Unknown),
+            (Firewall { udp: false, frames: false, ..OPEN }, HypervisorFirewall::Unknown),
+            (Firewall { port: false, ..OPEN }, HypervisorFirewall::Unknown),
+            (Firewall { frames: false, ..OPEN }, HypervisorFirewall::EtherTypes),
+            (Firewall { connections: false, ..OPEN }, HypervisorFirewall::Connections),
+            (Firewall { sources: false, ..OPEN }, HypervisorFirewall::Sources),
+            (Firewall { connections: false, sources: false, ..OPEN }, HypervisorFirewall::Connections),
         ] {
-            let mut play = Play::new();
-            assert_eq!(play.on(3, firewall), expected);
+            let mut simulation = Simulation::new();
+            assert_eq!(simulation.on(3, firewall), expected);
             if expected.refuses() {
-                assert_eq!(play.on(20, OPEN), expected, "it may come back");
-                assert_eq!(play.on(25, OPEN), PortFirewall::Open);
-                assert_eq!(play.on(12, firewall), expected);
+                assert_eq!(simulation.on(20, OPEN), expected, "the result is held down in case the filtering returns");
+                assert_eq!(simulation.on(25, OPEN), HypervisorFirewall::Open);
+                assert_eq!(simulation.on(12, firewall), expected);
             }
         }
     }
 
     #[test]
-    fn a_firewall_that_is_switched_on_at_any_time_is_found_within_four_seconds() {
-        let mut play = Play::new();
+    fn newly_enabled_firewall_is_detected_within_four_seconds() {
+        let mut simulation = Simulation::new();
         for seconds in 11..40 {
-            assert_eq!(play.on(seconds, OPEN), PortFirewall::Open);
-            assert_eq!(play.on(4, Firewall { connections: false, ..OPEN }), PortFirewall::Connections);
-            play.on(40, OPEN);
+            assert_eq!(simulation.on(seconds, OPEN), HypervisorFirewall::Open);
+            assert_eq!(simulation.on(4, Firewall { connections: false, ..OPEN }), HypervisorFirewall::Connections);
+            simulation.on(40, OPEN);
         }
     }
 
     #[test]
-    fn another_machines_address_is_seldom_used() {
-        let mut play = Play::new();
-        play.on(100, OPEN);
+    fn spoofed_source_probes_are_rate_limited() {
+        let mut simulation = Simulation::new();
+        simulation.on(100, OPEN);
         let is_foreign = |sent: &&Outgoing| sent.frame[23] == 6 && sent.frame[26..30] != [10, 0, 0, 0];
-        assert!((9..=11).contains(&play.sent.iter().filter(is_foreign).count()));
+        assert!((9..=11).contains(&simulation.sent.iter().filter(is_foreign).count()));
     }
 
     #[test]
-    fn one_failed_trial_may_be_chance() {
-        let mut play = Play::new();
-        assert_eq!(play.on(1, Firewall { connections: false, ..OPEN }), PortFirewall::Unknown);
-        assert_eq!(play.on(5, OPEN), PortFirewall::Open);
+    fn single_failed_trial_is_not_reported() {
+        let mut simulation = Simulation::new();
+        assert_eq!(simulation.on(1, Firewall { connections: false, ..OPEN }), HypervisorFirewall::Unknown);
+        assert_eq!(simulation.on(5, OPEN), HypervisorFirewall::Open);
     }
 
     #[test]
-    fn tunnels_are_given_up_where_no_datagram_gets_through() {
-        let mut play = Play::new();
-        assert_eq!(play.on(3, Firewall { connections: false, ..OPEN }), PortFirewall::Connections);
-        assert_eq!(play.on(20, Firewall { udp: false, frames: false, ..OPEN }), PortFirewall::Connections);
-        assert_eq!(play.on(40, Firewall { udp: false, ..OPEN }), PortFirewall::Tunnels);
-        assert_eq!(play.on(4, Firewall { port: false, ..OPEN }), PortFirewall::Open);
-        assert_eq!(play.on(4, Firewall { connections: false, ..OPEN }), PortFirewall::Connections);
+    fn tunnels_are_disabled_when_udp_is_blocked() {
+        let mut simulation = Simulation::new();
+        assert_eq!(simulation.on(3, Firewall { connections: false, ..OPEN }), HypervisorFirewall::Connections);
+        assert_eq!(simulation.on(20, Firewall { udp: false, frames: false, ..OPEN }), HypervisorFirewall::Connections);
+        assert_eq!(simulation.on(40, Firewall { udp: false, ..OPEN }), HypervisorFirewall::Tunnels);
+        assert_eq!(simulation.on(4, Firewall { port: false, ..OPEN }), HypervisorFirewall::Open);
+        assert_eq!(simulation.on(4, Firewall { connections: false, ..OPEN }), HypervisorFirewall::Connections);
     }
 
     #[test]
-    fn one_of_several_links_may_have_a_firewall() {
+    fn firewall_on_any_one_interface_is_detected() {
         let refusing = Firewall { connections: false, ..OPEN };
         for firewalls in [[(LINK, OPEN), (SECOND_LINK, refusing)], [(LINK, refusing), (SECOND_LINK, OPEN)]] {
-            let mut play = Play::new();
-            assert_eq!(play.on_links(3, &firewalls), PortFirewall::Connections);
-            assert_eq!(play.on_links(60, &firewalls), PortFirewall::Connections);
-            assert_eq!(play.on_links(45, &[(LINK, OPEN), (SECOND_LINK, OPEN)]), PortFirewall::Open);
+            let mut simulation = Simulation::new();
+            assert_eq!(simulation.on_links(3, &firewalls), HypervisorFirewall::Connections);
+            assert_eq!(simulation.on_links(60, &firewalls), HypervisorFirewall::Connections);
+            assert_eq!(simulation.on_links(45, &[(LINK, OPEN), (SECOND_LINK, OPEN)]), HypervisorFirewall::Open);
         }
     }
 
     #[test]
-    fn a_silent_neighbour_is_skipped() {
-        let (mut trials, mut outbox) = (FirewallTrials::default(), Play::new().outbox);
-        let mut asked = Vec::new();
+    fn firewall_trial_skips_unresponsive_neighbour() {
+        let (mut trials, mut outbox) = (FirewallTrials::default(), Simulation::new().outbox);
+        let mut probed = Vec::new();
         let targets = ProbeTargets { tunnel_port: 7_962, ..targets(1, 4) };
         for tenths in 0..30 {
             trials.tick(&targets, Moment(Duration::from_millis(100 * tenths)), &mut outbox);
-            asked.extend(outbox.frames.drain(..).filter_map(|sent| frames::mac(&sent.frame)));
+            probed.extend(outbox.frames.drain(..).filter_map(|sent| frames::mac(&sent.frame)));
         }
-        asked.dedup();
-        assert_eq!(asked.iter().map(|mac| mac.0[5]).collect::<Vec<_>>(), [2, 3, 0]);
+        probed.dedup();
+        assert_eq!(probed.iter().map(|mac| mac.0[5]).collect::<Vec<_>>(), [2, 3, 0]);
     }
 }

@@ -17,7 +17,7 @@ use pnet::packet::{
     util::{checksum, ipv4_checksum},
 };
 
-/// In host byte order.
+/// The EtherType of liveness frames, in host byte order.
 pub(super) const ETHER_TYPE: u16 = u16::from_be(wire::ETHER_TYPE_HANDOVER);
 
 const IPV4: [u8; 2] = [8, 0];
@@ -27,9 +27,9 @@ const IPV4: [u8; 2] = [8, 0];
 pub(super) enum FrameKind {
     /// Messages to datapaths, and their answers.
     Datapath,
-    /// The same in UDP.
+    /// Messages to datapaths and their replies, encapsulated in UDP.
     DatapathByUdp,
-    /// Probes of kernels by IPv4 and by IPv6, and their answers.
+    /// ARP probes of a peer's kernel, and their replies. `Ndp` is the IPv6 equivalent.
     Arp,
     Ndp,
 }
@@ -59,7 +59,8 @@ pub(super) fn write(from: Mac, to: Mac, message: &LivenessMessage, key: [u64; 2]
     header.into_iter().chain(words.into_iter().flat_map(u64::to_le_bytes)).collect()
 }
 
-/// Puts a message into UDP, as packets go to nodes behind firewalls (see [`wire::UDP_TUNNEL_LEN`]). `port`: at both ends.
+/// Encapsulates a message in UDP, like packets to nodes behind a hypervisor firewall (see [`wire::UDP_TUNNEL_LEN`]).
+/// `port` is both the source and the destination port.
 pub(super) fn in_udp(frame: &[u8], from: Ipv4Addr, to: Ipv4Addr, port: u16) -> Vec<u8> {
     let (macs, message) = frame.split_at(ethernet::ETHER_TYPE);
     let message = &message[2..];
@@ -70,7 +71,7 @@ pub(super) fn in_udp(frame: &[u8], from: Ipv4Addr, to: Ipv4Addr, port: u16) -> V
     [macs, &IPV4, &ip, &udp, message].concat()
 }
 
-/// The first or second packet of a client's connection to a Service, which a message can be put into (see [`wire::PROBE_IN_SEGMENT`]).
+/// A synthetic client SYN or ACK to a Service that carries a liveness message (see [`wire::PROBE_IN_SEGMENT`]).
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ClientSegment {
     pub(super) client: SocketAddrV4,
@@ -113,7 +114,7 @@ fn ipv4_header(from: Ipv4Addr, to: Ipv4Addr, protocol: u8, content: usize) -> Ve
     ip
 }
 
-/// None: it is another kind of frame.
+/// Parses a liveness frame. Returns `None` for any other frame.
 pub(super) fn read(frame: &[u8]) -> Option<Frame> {
     let (header, content) = frame.split_at_checked(ethernet::LEN)?;
     let content = match header[ethernet::ETHER_TYPE..].try_into() {
@@ -155,7 +156,7 @@ mod tests {
     const KEY: [u64; 2] = [1, 2];
 
     #[test]
-    fn a_frame_has_the_datapaths_format_and_is_valid_with_its_key_only() {
+    fn frame_matches_datapath_format_and_verifies_only_with_its_key() {
         let message = LivenessMessage {
             kind: liveness::TAKEOVER,
             silence: 7,

@@ -26,10 +26,9 @@ pub(super) struct KernelProbe {
     pub(super) frame: Vec<u8>,
 }
 
-/// A probe for the address of `peer`, sent to its MAC address only. A broadcast might be answered by a switch that does
-/// ARP suppression.
+/// Builds a unicast probe for `peer`. A broadcast might be answered by a switch with ARP suppression.
 ///
-/// None: this node has no address of that family on the link, or the peer is on another segment.
+/// Returns `None` if the interface has no address of that family, or the peer is on another segment.
 pub(super) fn to_host(peer: &PeerAddress, port: &OwnPort) -> Option<KernelProbe> {
     match peer.ip {
         _ if peer.is_routed => None,
@@ -38,7 +37,7 @@ pub(super) fn to_host(peer: &PeerAddress, port: &OwnPort) -> Option<KernelProbe>
     }
 }
 
-/// A probe for a next hop, whose MAC address is not known. None: this node has no address of that family on the link.
+/// Builds a broadcast or multicast probe for a gateway. Returns `None` if the interface has no address of that family.
 pub(super) fn to_gateway(gateway: IpAddr, port: &OwnPort) -> Option<KernelProbe> {
     match gateway {
         IpAddr::V4(ip) => Some(arp(BROADCAST, ip, port.mac, port.ipv4?)),
@@ -67,8 +66,8 @@ fn solicitation((mac, to): (Mac, Ipv6Addr), target: Ipv6Addr, own_mac: Mac, sour
     KernelProbe { kind: FrameKind::Ndp, frame }
 }
 
-/// Reads a kernel's answer. Returns the probed address and the MAC address that answered. None: it is no answer to
-/// `own_mac`.
+/// Parses an ARP reply or Neighbor Advertisement into the probed address and the sender's MAC address. Returns `None`
+/// unless it is addressed to `own_mac`.
 pub(super) fn parse_answer(frame: &[u8], own_mac: Mac) -> Option<(IpAddr, Mac)> {
     let (to, from) = (mac(frame)?, mac(frame.get(6..)?)?);
     let address = match [*frame.get(12)?, *frame.get(13)?] {
@@ -93,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_is_probed_by_unicast_and_a_gateway_by_broadcast() {
+    fn arp_probe_is_unicast_to_host_and_broadcast_to_gateway() {
         let peer = PeerAddress { mac: PEER, ip: [192, 0, 2, 2].into(), is_routed: false };
         let probe = to_host(&peer, &port()).unwrap().frame;
         let expected = [
@@ -108,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn an_ipv6_host_is_solicited_with_a_right_checksum() {
+    fn neighbor_solicitation_has_valid_checksum() {
         let address = "2001:db8::12:3456".parse().unwrap();
         let host = to_host(&PeerAddress { mac: PEER, ip: address, is_routed: false }, &port()).unwrap().frame;
         assert_eq!((host.len(), &host[..6], &host[38..54]), (86, &PEER.0[..], &host[62..78]));
@@ -126,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn only_answers_to_this_host_are_read() {
+    fn parser_accepts_only_replies_addressed_to_this_host() {
         let mut reply = arp(OWN, [192, 0, 2, 1].into(), PEER, [192, 0, 2, 2].into()).frame;
         assert_eq!(parse_answer(&reply, OWN), None, "a request");
         reply[21] = 2;

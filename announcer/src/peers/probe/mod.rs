@@ -1,20 +1,18 @@
-//! The failure detector: probes the datapaths of other nodes. The BPF programs answer without waiting for any process.
-//! So an answer proves that the programs, their maps and the link work, and the death of a node is detected in 120 to
-//! 170 ms.
+//! The failure detector, which probes other nodes' datapaths. The datapath replies without involving any process, so a
+//! reply proves that its BPF programs, maps and interface work. A node failure is detected in 120 to 170 ms.
 //!
-//! Silence alone proves nothing. A silent peer is dead only if its kernel is silent too, and if the link works. A
-//! witness shows that the link works: another peer or a gateway that answers. Without a witness, this node itself may
-//! be cut off. If the kernel answers, the programs are detached or the LAN filters their frames. In both cases the peer
-//! is unknown, and its heartbeat Lease decides. A kernel is probed by ARP or by Neighbor Solicitations, depending on
-//! its address. If this node has no address of that family on the link, the datapath's silence and a witness are
-//! enough.
+//! Missing replies alone prove nothing. A peer is declared dead only if its kernel does not answer either, and a
+//! witness (another peer or a gateway that answers) shows that the local interface works. Without a witness, this node
+//! may be the isolated one. If the kernel answers, the datapath is detached or the LAN filters its frames. In both
+//! cases the peer's liveness is unknown, and its heartbeat Lease decides. The kernel is probed with ARP or Neighbor
+//! Solicitations; if the local interface has no address of that family, an unresponsive datapath and a witness suffice.
 //!
-//! A peer on another segment is probed through routers, in UDP, if both nodes have IPv4 addresses. Its kernel is not asked, and only other
-//! peers behind routers are witnesses. A peer whose answers take longer than a probe's timeout is left to its Lease.
+//! A peer on another segment is probed over UDP if both nodes have IPv4 addresses. Its kernel is not probed, and only
+//! other routed peers are witnesses. If its round-trip time exceeds the probe timeout, its Lease decides.
 //!
-//! All decisions are in the pure [`detector`], which judges each [`peer`] by its [`pending`] probes on each link
-//! ([`segment`]). [`yield_requests`] tells nodes that their VIPs were taken over. The thread here gives the detector
-//! its sockets ([`socket`]) and its clock.
+//! All decisions are made in the pure [`detector`], which evaluates each [`peer`] from its [`pending`] probes on each
+//! interface ([`segment`]). [`yield_requests`] notifies former leaders of a takeover. The thread in this module
+//! provides the sockets ([`socket`]) and the clock.
 
 mod detector;
 mod firewall_trial;
@@ -50,18 +48,18 @@ use self::{detector::FailureDetector, socket::Sockets};
 
 /// The thread wakes up at least this often, to reopen sockets that have failed.
 const IDLE: Duration = Duration::from_secs(1);
-/// Most suspects that wait in a channel. A lost one does no harm: each node finds all dead nodes by itself, only later.
+/// Capacity of the suspect channels. Losing a suspect only delays detection, since each node also probes every other.
 const SUSPECT_CAPACITY: usize = 256;
 
-/// The thread that probes other nodes. It ends when this is dropped.
+/// Handle to the probe thread, which exits when the handle is dropped.
 #[derive(Debug)]
 pub struct Prober {
     targets: watch::Sender<ProbeTargets>,
     suspect_channels: Option<SuspectChannels>,
 }
 
-/// Through the agents' datagrams, the probers of a large cluster tell each other which nodes to probe now. Only a few
-/// nodes watch each node closely; if they suspect it, all others probe it too.
+/// Channels over which the probers of a large cluster share suspects through the peer protocol. Only a few nodes
+/// monitor each node closely; when they suspect it, all others probe it too.
 #[derive(Debug)]
 pub struct SuspectChannels {
     /// Suspects found by this node's prober, for the peers.
@@ -71,14 +69,16 @@ pub struct SuspectChannels {
 }
 
 impl Prober {
-    /// Starts the thread in the caller's network namespace. `now`: the agent's clock. The results are sent to `events`,
-    /// as [`StateEvent::Datapaths`] and [`StateEvent::LeaderClaimed`].
+    /// Starts the thread in the caller's network namespace. `now` is the agent's clock. Results are sent to `events` as
+    /// [`StateEvent::Datapaths`] and [`StateEvent::LeaderClaimed`].
     ///
     /// # Errors
-    /// The thread cannot be started, or the kernel gives no random numbers.
+    /// The thread cannot be started, or the kernel's random number generator fails.
     pub fn start(now: impl Fn() -> Moment + Send + 'static, events: mpsc::Sender<StateEvent>) -> io::Result<Self> {
         let mut nonce = [0; 8];
-        SystemRandom::new().fill(&mut nonce).map_err(|_| io::Error::other("the kernel gives no random numbers"))?;
+        SystemRandom::new()
+            .fill(&mut nonce)
+            .map_err(|_| io::Error::other("cannot get random bytes from the kernel"))?;
         let (target_sender, targets) = watch::channel(ProbeTargets::default());
         let (to_peers, from_prober) = mpsc::channel(SUSPECT_CAPACITY);
         let (to_prober, from_peers) = mpsc::channel(SUSPECT_CAPACITY);
@@ -100,7 +100,7 @@ impl Prober {
             let _waits = start_sender.send(outcome);
             runtime.map(|runtime| runtime.block_on(task.run()))
         })?;
-        started.recv().unwrap_or_else(|_| Err(io::Error::other("the thread has ended")))?;
+        started.recv().unwrap_or_else(|_| Err(io::Error::other("the probe thread exited during startup")))?;
         Ok(Self { targets: target_sender, suspect_channels: Some(SuspectChannels { from_prober, to_prober }) })
     }
 
@@ -154,8 +154,7 @@ impl<N: Fn() -> Moment> Task<N> {
                 () = sleep_until(Instant::now() + wake) => {}
             }
             self.detector.advance((self.now)());
-            // Frames that have arrived are handled before the timers run: if this thread was slow, peers must not be
-            // taken for dead.
+            // Process received frames before the timers, so that a slow thread does not declare peers dead.
             let detector = &mut self.detector;
             self.sockets.receive(|link, frame| _ = detector.receive(link, frame));
             new_targets.into_iter().for_each(|targets| detector.set_targets(targets));

@@ -15,20 +15,20 @@ use super::{
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Outgoing {
-    /// Name of this node's link.
+    /// Name of the local interface.
     pub(super) link: String,
     pub(super) kind: FrameKind,
     pub(super) frame: Vec<u8>,
 }
 
-/// How a message goes to a datapath.
+/// How a message is carried to a datapath.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Way {
-    /// In a frame of its own EtherType.
+pub(super) enum Transport {
+    /// In a raw frame with announcer's EtherType.
     Frame,
-    /// If both ends have an IPv4 address, else in a frame.
+    /// Over UDP if both ends have an IPv4 address, otherwise in a raw frame.
     Udp,
-    /// As a client's packet to a Service.
+    /// Inside a synthetic client TCP segment to a Service.
     Segment(ClientSegment),
 }
 
@@ -61,14 +61,14 @@ impl Outbox {
         self.push(link, probe.kind, probe.frame);
     }
 
-    /// Probes a datapath once, by the given way. Returns the probe's nonce.
-    pub(super) fn send_probe(&mut self, link: &str, from: &OwnPort, to: &PeerAddress, way: Way) -> u64 {
+    /// Sends one probe to a datapath over the given transport. Returns the probe's nonce.
+    pub(super) fn send_probe(&mut self, link: &str, from: &OwnPort, to: &PeerAddress, transport: Transport) -> u64 {
         let message = LivenessMessage { kind: PROBE, silence: 0, nonce: 0, vip: Addr::default(), term: to.term() };
-        self.send(link, from, to, way, message)
+        self.send(link, from, to, transport, message)
     }
 
-    /// Sends a message to a datapath, in UDP if there are routers between, or if the settings say so and `by_frame` does not. Returns its nonce, which replaces that of
-    /// `message`.
+    /// Sends a message to a datapath. Uses UDP if the peer is routed, or if tunnels are enabled and `by_frame` is
+    /// false. Returns the nonce, which replaces that of `message`.
     pub(super) fn send_message(
         &mut self,
         link: &str,
@@ -76,21 +76,28 @@ impl Outbox {
         (to, by_frame): (&PeerAddress, bool),
         message: LivenessMessage,
     ) -> u64 {
-        let way = if to.is_routed || self.uses_tunnels && !by_frame { Way::Udp } else { Way::Frame };
-        self.send(link, from, to, way, message)
+        let transport = if to.is_routed || self.uses_tunnels && !by_frame { Transport::Udp } else { Transport::Frame };
+        self.send(link, from, to, transport, message)
     }
 
-    fn send(&mut self, link: &str, from: &OwnPort, to: &PeerAddress, way: Way, message: LivenessMessage) -> u64 {
+    fn send(
+        &mut self,
+        link: &str,
+        from: &OwnPort,
+        to: &PeerAddress,
+        transport: Transport,
+        message: LivenessMessage,
+    ) -> u64 {
         let nonce = self.next_nonce;
         self.next_nonce = nonce.wrapping_add(1);
         let message = LivenessMessage { nonce, ..message };
         let frame = frames::write(from.mac, to.mac, &message, self.key);
-        match (way, from.ipv4, to.ip) {
-            (Way::Udp, Some(from), IpAddr::V4(ip)) => {
+        match (transport, from.ipv4, to.ip) {
+            (Transport::Udp, Some(from), IpAddr::V4(ip)) => {
                 self.push(link, FrameKind::DatapathByUdp, frames::in_udp(&frame, from, ip, self.tunnel_port));
             }
-            // The answer comes in UDP.
-            (Way::Segment(segment), ..) => self.push(link, FrameKind::DatapathByUdp, segment.around(&frame)),
+            // The reply arrives over UDP.
+            (Transport::Segment(segment), ..) => self.push(link, FrameKind::DatapathByUdp, segment.around(&frame)),
             _ => self.push(link, FrameKind::Datapath, frame),
         }
         nonce

@@ -1,4 +1,4 @@
-//! Another node: judges its health by whether its datapath and its kernel answer.
+//! The health of one peer, derived from the replies of its datapath and its kernel.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -31,35 +31,35 @@ pub(super) enum ProbePhase {
     /// The peer answers, or was not probed yet.
     #[default]
     Answering,
-    /// The peer is silent and may soon be found dead.
+    /// The peer is not answering and may soon be declared dead.
     Suspected,
-    /// The peer is dead, unknown or has never answered: frequent probes would tell nothing new.
+    /// The peer is dead, unknown or has never answered, so it is probed less often.
     Settled,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct ProbedPeer {
-    /// What the agent is told of the peer.
+    /// The health reported to the agent.
     pub(super) health: DatapathHealth,
     pub(super) phase: ProbePhase,
-    /// By this node's link.
+    /// The paths to the peer, by local interface.
     pub(super) paths: BTreeMap<String, PeerPath>,
     /// This node is one of those that watch the peer closely.
     pub(super) closely_watched: bool,
-    /// The peer has answered before, so its silence means something.
+    /// Whether the peer has ever answered. Only then are missing replies significant.
     has_answered: bool,
-    /// Other nodes have been told that the peer is silent.
+    /// Whether the peer has been reported to other nodes as a suspect.
     is_reported: bool,
-    /// When the peer was last found dead.
+    /// When the peer was last declared dead.
     died_at: Option<Moment>,
-    /// Answers in a row after which the dead peer is alive again, and when that last happened.
+    /// Number of consecutive replies that a dead peer needs to count as alive again.
     recovery_answers: u32,
     recovered_at: Option<Moment>,
     /// Since when the peer is no longer in the targets.
     pub(super) untargeted_since: Option<Moment>,
 }
 
-/// How a peer is reached on one link, and the probes sent there.
+/// The path to a peer on one interface, and its pending probes.
 #[derive(Debug)]
 pub(super) struct PeerPath {
     pub(super) address: PeerAddress,
@@ -69,9 +69,10 @@ pub(super) struct PeerPath {
     kernel_answered: bool,
     /// When the kernel and the gateways were last due to be probed.
     kernel_probed_at: Option<Moment>,
-    /// Answers of the datapath since the last missed probe.
+    /// Number of consecutive datapath replies since the last missed probe.
     answers_in_row: u32,
-    /// The peer answers in frames and not in UDP, or the last probe in UDP has no answer. Matters only if messages go in UDP.
+    /// Whether to use raw frames although tunnels are enabled. Toggles after each missed probe, so it settles on the
+    /// transport that works.
     by_frame: bool,
     /// The next probe is urgent.
     pub(super) is_urgent: bool,
@@ -92,11 +93,11 @@ impl PeerPath {
         }
     }
 
-    fn way(&self) -> (&PeerAddress, bool) {
+    fn transport(&self) -> (&PeerAddress, bool) {
         (&self.address, self.by_frame)
     }
 
-    /// What is added to [`RARE_INTERVAL`]: a different time for each peer.
+    /// Returns the per-peer jitter that is added to [`RARE_INTERVAL`].
     fn rare_spread(&self) -> Duration {
         RARE_SPREAD * u32::from(self.address.mac.0[5] ^ self.address.mac.0[4]) / 256
     }
@@ -105,18 +106,18 @@ impl PeerPath {
         self.probes.silent_since(now).is_some()
     }
 
-    /// After this many missed probes, the kernel counts as dead.
+    /// Returns the number of missed probes after which the kernel counts as dead.
     fn required_kernel_misses(&self) -> usize {
         if self.kernel_answered { KERNEL_MISSED_AFTER_ANSWER } else { KERNEL_MISSED }
     }
 
-    /// The kernel answers, but the datapath does not: the programs are detached, or the LAN filters their frames.
+    /// Whether the kernel answers but the datapath does not, because it is detached or the LAN filters its frames.
     fn is_filtered(&self, segment: &Segment, now: Moment) -> bool {
         self.kernel_answered && self.kernel_probes.missed_with_witness(segment, now) < self.required_kernel_misses()
     }
 
-    /// Neither the datapath nor the kernel answers, although the link works. If this node has no address from which it
-    /// could probe the kernel, the datapath's silence is enough.
+    /// Whether neither the datapath nor the kernel answers although the local interface works. If this node has no
+    /// address from which to probe the kernel, only the datapath counts.
     fn is_dead(&self, segment: &Segment, now: Moment) -> bool {
         self.probes.missed_with_witness(segment, now) >= DEAD_WITNESSED
             && (self.kernel_probes.missed_with_witness(segment, now) >= self.required_kernel_misses()
@@ -125,14 +126,14 @@ impl PeerPath {
 }
 
 impl ProbedPeer {
-    /// Whether the probe with this nonce, sent by that link, has no answer yet.
+    /// Whether the probe with this nonce on the given interface is still unanswered.
     pub(super) fn is_pending(&self, link: &str, nonce: u64) -> bool {
         self.paths.get(link).is_some_and(|path| path.probes.is_pending(nonce))
     }
 
-    /// Handles an answer of the datapath. Returns when the probe was sent. None: no such probe is pending.
+    /// Handles a datapath reply. Returns when the probe was sent, or `None` if no such probe is pending.
     ///
-    /// A peer that is so far away that each probe times out stays unknown.
+    /// A peer whose round-trip time always exceeds the probe timeout stays unknown.
     pub(super) fn on_answer(&mut self, link: &str, nonce: u64, agent_absent: bool, now: Moment) -> Option<Moment> {
         let path = self.paths.get_mut(link)?;
         let sent_at = path.probes.on_answer(nonce)?;
@@ -157,7 +158,7 @@ impl ProbedPeer {
         Some(sent_at)
     }
 
-    /// The kernel has answered on a link. Returns when it was probed. None: no probe is pending.
+    /// Handles a kernel reply on an interface. Returns when the probe was sent, or `None` if no probe is pending.
     pub(super) fn on_kernel_answer(&mut self, link: &str) -> Option<Moment> {
         let path = self.paths.get_mut(link)?;
         let sent_at = path.kernel_probes.on_any_answer()?;
@@ -165,7 +166,7 @@ impl ProbedPeer {
         Some(sent_at)
     }
 
-    /// Updates the phase and the health by the probes that have no answer.
+    /// Updates the phase and the health from the unanswered probes.
     pub(super) fn update(&mut self, segments: &Segments, now: Moment) {
         for path in self.paths.values_mut().filter(|path| path.is_silent(now)) {
             path.answers_in_row = 0;
@@ -186,8 +187,8 @@ impl ProbedPeer {
         }
     }
 
-    /// The peer is silent on all links. If it is found dead on one of them, it is dead: the other links may have no
-    /// witness that they work.
+    /// Evaluates a peer that answers on no interface. A dead verdict on one interface is enough, since the others may
+    /// lack a witness.
     fn update_silent(&mut self, segments: &Segments, now: Moment) -> ProbePhase {
         if !self.paths.values().all(|path| path.probes.has_timed_out(now)) {
             return ProbePhase::Suspected;
@@ -213,7 +214,7 @@ impl ProbedPeer {
         if paths().any(|(segment, _)| segment.is_working(now)) { ProbePhase::Suspected } else { ProbePhase::Settled }
     }
 
-    /// How long the peer has been silent on all links.
+    /// Returns how long the peer has been unresponsive on all interfaces.
     fn silence(&self, now: Moment) -> Duration {
         let each =
             self.paths.values().map(|path| path.probes.silent_since(now).map_or(Duration::ZERO, |at| now.since(at)));
@@ -246,7 +247,7 @@ impl ProbedPeer {
                 if path.is_silent(now) {
                     path.by_frame = !path.by_frame;
                 }
-                path.probes.add(outbox.send_message(name, &segment.port, path.way(), message), now);
+                path.probes.add(outbox.send_message(name, &segment.port, path.transport(), message), now);
                 path.is_urgent = false;
                 due_at = Moment(now.0 + PROBE_TIMEOUT);
             }
@@ -261,12 +262,12 @@ impl ProbedPeer {
         next
     }
 
-    /// The link on which the peer's datapath is reached best, and how. None: it does not answer, or is on another segment, where other
-    /// VIPs are announced.
+    /// Returns the best interface and transport for reaching the peer's datapath. `None` if it is not alive or is on
+    /// another segment, where different VIPs are announced.
     pub(super) fn best_path(&self, now: Moment) -> Option<(&str, (&PeerAddress, bool))> {
         let is_alive = self.health.liveness == Liveness::Alive;
         let paths = self.paths.iter().filter(|(_, path)| is_alive && !path.address.is_routed);
-        paths.min_by_key(|(_, path)| path.is_silent(now)).map(|(link, path)| (link.as_str(), path.way()))
+        paths.min_by_key(|(_, path)| path.is_silent(now)).map(|(link, path)| (link.as_str(), path.transport()))
     }
 }
 
@@ -280,8 +281,8 @@ struct PeerState {
 }
 
 impl PeerPath {
-    /// When the next probe of the datapath is due. `needs_witness`: another peer on the link is silent, and this one's
-    /// answers show whether the link works.
+    /// Returns when the next datapath probe is due. `needs_witness`: another peer on the interface is unresponsive, so
+    /// this peer's replies are needed to show that the interface works.
     fn next_probe(&self, peer: PeerState, needs_witness: bool, now: Moment) -> Moment {
         let Some(last_sent_at) = self.probes.last_sent_at() else { return now };
         let silence = self.probes.silent_since(now).map_or(Duration::ZERO, |since| now.since(since));

@@ -1,4 +1,4 @@
-//! Probes to one address that have no answer yet.
+//! Unanswered probes to one address.
 
 use std::collections::VecDeque;
 
@@ -9,14 +9,14 @@ use super::{
     timing::{DEAD_AFTER, DEAD_MISSED, PROBE_TIMEOUT},
 };
 
-/// Most probes that are remembered. An answer to an older one is ignored.
+/// Maximum number of pending probes. Replies to older ones are ignored.
 const MAX_PENDING: usize = 32;
 
 #[derive(Debug, Default)]
 pub(super) struct PendingProbes {
     /// Nonces, and when they were sent; oldest first.
     pending: VecDeque<(u64, Moment)>,
-    /// When the first probe without an answer was sent, also if it is no longer in `pending`.
+    /// When the first unanswered probe was sent, even if it is no longer in `pending`.
     unanswered_since: Moment,
     /// When the last probe was sent, answered or not.
     last_sent_at: Option<Moment>,
@@ -68,17 +68,17 @@ impl PendingProbes {
         self.pending.iter().map(|(_, sent_at)| *sent_at).take_while(move |sent_at| now.since(*sent_at) >= PROBE_TIMEOUT)
     }
 
-    /// How many missed probes were sent while the link was seen to work.
+    /// Counts the missed probes that were sent while the interface was known to work.
     pub(super) fn missed_with_witness(&self, segment: &Segment, now: Moment) -> usize {
         self.missed(now).filter(|sent_at| segment.worked_at(*sent_at)).count()
     }
 
-    /// Since when there was no answer. None: no probe was missed.
+    /// Returns when the first unanswered probe was sent, or `None` if no probe was missed.
     pub(super) fn silent_since(&self, now: Moment) -> Option<Moment> {
         self.missed(now).next().map(|_| self.unanswered_since)
     }
 
-    /// Whether the silence is long enough to take the peer for dead.
+    /// Whether enough probes were missed, for long enough, to declare the peer dead.
     pub(super) fn has_timed_out(&self, now: Moment) -> bool {
         self.missed(now).count() >= DEAD_MISSED && now.since(self.unanswered_since) >= DEAD_AFTER
     }
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_settles_its_probe_and_those_before_it_once() {
+    fn reply_clears_its_probe_and_earlier_ones_once() {
         let mut probes = PendingProbes::default();
         (1..=4).for_each(|nonce| probes.add(nonce, at(20 * nonce)));
         assert_eq!(probes.missed(at(80)).count(), 3);
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn silence_counts_from_its_first_probe_however_long_it_lasts() {
+    fn silence_is_measured_from_first_unanswered_probe() {
         let mut probes = PendingProbes::default();
         (0..200).for_each(|nonce| probes.add(nonce, at(20 * nonce)));
         assert_eq!(probes.silent_since(at(4_000)), Some(at(0)));

@@ -1,4 +1,4 @@
-//! Tests of large clusters, and of replayed and forged frames.
+//! Tests of large clusters, and of replayed and spoofed frames.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ const SECOND: Duration = Duration::from_secs(1);
 
 /// Measures how fast the death of one of `nodes` nodes is detected. Returns how many frames each node sends per second
 /// while nothing happens.
-fn a_death_among(nodes: u16) -> u64 {
+fn measure_failure_detection(nodes: u16) -> u64 {
     let mut lan = Lan::new(nodes, 1);
     let all: Vec<u16> = (0..nodes).collect();
     let met = lan.run_until(SECOND, |lan| lan.all_see(&all, &all, Liveness::Alive));
@@ -29,24 +29,24 @@ fn a_death_among(nodes: u16) -> u64 {
     lan.machine(dies).is_on = true;
     let back = lan.run_until(2 * SECOND, |lan| lan.all_see(&rest, &[dies], Liveness::Alive));
     println!(
-        "{nodes} nodes: met after {met:?}; each sends {each} frames a second, its programs' answers included; a death \
-         is known to all after {known:?}, the return after {back:?}"
+        "{nodes} nodes: converged after {met:?}; {each} frames/s per node including replies; failure detected by \
+         all after {known:?}, recovery after {back:?}"
     );
     assert!(known < Duration::from_millis(300) && back < Duration::from_millis(400));
     each
 }
 
 #[test]
-fn a_large_cluster_detects_a_death_as_fast_as_a_small_one_and_sends_few_probes() {
-    assert!(a_death_among(3) < 100);
-    assert!(a_death_among(16) < 700);
-    assert!(a_death_among(40) < 450);
+fn detection_time_and_probe_rate_stay_bounded_as_cluster_grows() {
+    assert!(measure_failure_detection(3) < 100);
+    assert!(measure_failure_detection(16) < 700);
+    assert!(measure_failure_detection(40) < 450);
 }
 
 #[test]
 #[ignore = "takes a minute without optimisation: cargo test --release -p announcer --lib -- --ignored"]
-fn two_hundred_nodes_detect_a_death_and_send_little_more_than_forty() {
-    assert!(a_death_among(200) < 550);
+fn probe_rate_stays_bounded_with_200_nodes() {
+    assert!(measure_failure_detection(200) < 550);
 }
 
 #[test]
@@ -74,7 +74,7 @@ fn replayed_frames_do_not_revive_a_dead_node() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
     #[test]
-    fn changed_forged_and_random_frames_are_ignored(
+    fn modified_spoofed_and_random_frames_are_ignored(
         seed in any::<u64>(),
         noise in prop::collection::vec(any::<u8>(), 0..100),
     ) {
@@ -97,11 +97,11 @@ proptest! {
         let mut changed = valid.clone();
         changed[at] ^= bit;
         prop_assert!(!detector.receive(LINK, &changed), "byte {}", at);
-        prop_assert!(!detector.receive("eth1", &valid), "by another link");
+        prop_assert!(!detector.receive("eth1", &valid), "the frame arrived on another interface");
         prop_assert!(!detector.receive(LINK, &valid[..at]));
         prop_assert!(!detector.receive(LINK, &noise));
-        let forged = super::frames::write(mac_of(1), mac_of(0), &message, [1, 2]);
-        prop_assert!(!detector.receive(LINK, &forged));
+        let spoofed = super::frames::write(mac_of(1), mac_of(0), &message, [1, 2]);
+        prop_assert!(!detector.receive(LINK, &spoofed));
         prop_assert!(detector.receive(LINK, &valid), "the valid frame counts");
         prop_assert!(!detector.receive(LINK, &valid), "but only once");
     }

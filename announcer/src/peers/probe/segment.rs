@@ -1,4 +1,4 @@
-//! A link of this node, and whether it works: only then does a peer's silence on it mean anything.
+//! Tracks whether a local interface works. Missing replies on it are significant only while it does.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -15,15 +15,16 @@ use super::{
 #[derive(Debug)]
 pub(super) struct Segment {
     pub(super) port: OwnPort,
-    /// Its peers are on other segments.
+    /// Whether the peers reached through this interface are on other segments.
     pub(super) is_routed: bool,
     gateways: BTreeSet<IpAddr>,
     gateways_probed_at: Option<Moment>,
     /// The last period without a [`WITNESS_GAP`] between answers. Its bounds are the times when the probes were sent.
     worked: Option<(Moment, Moment)>,
-    /// A peer on this link is silent and may soon be found dead, so answers of other peers are needed as witnesses.
+    /// Whether a peer on this interface may soon be declared dead, so that other peers' replies are needed as
+    /// witnesses.
     pub(super) needs_witness: bool,
-    /// When a kernel on this link was last probed, by either protocol.
+    /// When the last ARP probe was sent on this interface.
     pub(super) arp_sent_at: Option<Moment>,
     pub(super) ndp_sent_at: Option<Moment>,
 }
@@ -47,7 +48,7 @@ impl Segment {
         self.gateways = gateways.cloned().unwrap_or_default();
     }
 
-    /// A probe that was sent at `sent_at` has been answered: the link worked then, in both directions.
+    /// Records a reply to a probe sent at `sent_at`, which shows that the interface worked in both directions then.
     pub(super) fn on_answer(&mut self, sent_at: Moment) {
         self.worked = match self.worked {
             Some((from, until)) if sent_at.since(until) <= WITNESS_GAP => Some((from, until.max(sent_at))),
@@ -55,24 +56,24 @@ impl Segment {
         };
     }
 
-    /// Whether the link was seen to work before and after `at`.
+    /// Whether the interface was known to work both before and after `at`.
     pub(super) fn worked_at(&self, at: Moment) -> bool {
         self.worked.is_some_and(|(from, until)| from <= at && at <= until)
     }
 
-    /// Whether the link was seen to work just now.
+    /// Whether a recent reply shows that the interface works.
     pub(super) fn is_working(&self, now: Moment) -> bool {
         self.worked.is_some_and(|(_, until)| now.since(until) <= WITNESS_GAP)
     }
 
-    /// Sends a probe to a kernel by this link, whose name is `name`.
+    /// Sends a kernel probe on this interface, whose name is `name`.
     pub(super) fn probe_kernel(&mut self, name: &str, probe: KernelProbe, now: Moment, outbox: &mut Outbox) {
         let sent_at = if probe.kind == FrameKind::Ndp { &mut self.ndp_sent_at } else { &mut self.arp_sent_at };
         *sent_at = Some(now);
         outbox.send_kernel_probe(name, probe);
     }
 
-    /// Probes the gateways, unless a recent answer shows that the link works.
+    /// Probes the gateways, unless a recent reply shows that the interface works.
     pub(super) fn probe_gateways(&mut self, name: &str, now: Moment, outbox: &mut Outbox) {
         let is_recent = |at: Option<Moment>| at.is_some_and(|at| now.since(at) < KERNEL_INTERVAL);
         if is_recent(self.gateways_probed_at) || is_recent(self.worked.map(|(_, until)| until)) {
@@ -84,7 +85,7 @@ impl Segment {
         probes.into_iter().for_each(|probe| self.probe_kernel(name, probe, now, outbox));
     }
 
-    /// A kernel has answered for its address. Returns whether it is a gateway that was probed.
+    /// Handles an ARP or NDP reply. Returns whether it came from a probed gateway.
     pub(super) fn on_kernel_answer(&mut self, address: IpAddr, from: Mac) -> bool {
         let Some(sent_at) =
             self.gateways_probed_at.filter(|_| self.gateways.contains(&address) && from != self.port.mac)
@@ -103,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_link_worked_between_answers_that_are_close_and_not_across_a_gap() {
+    fn interface_counts_as_working_only_between_closely_spaced_replies() {
         let at = |ms| Moment(Duration::from_millis(ms));
         let port = OwnPort { index: 2, mac: Mac([2, 0, 0, 0, 0, 1]), ipv4: None, link_local: None };
         let mut segment = Segment::new(port);

@@ -45,7 +45,7 @@ pub(super) struct Machine {
     pub(super) stalled_until: Duration,
     inbox: Vec<(&'static str, Vec<u8>)>,
     wakes_at: Duration,
-    /// What its agent was told of the other nodes.
+    /// The other nodes' health, as reported to this node's agent.
     pub(super) health: BTreeMap<String, DatapathHealth>,
     pub(super) claims: Vec<(IpAddr, String, u64)>,
 }
@@ -65,9 +65,9 @@ pub(super) struct Lan {
     pub(super) has_gateway: bool,
     /// All frames that were sent. None: they are not recorded.
     pub(super) record: Option<Vec<Vec<u8>>>,
-    /// Every death that an agent was told of: when, the agent's node, the dead node.
+    /// Every reported failure: the time, the observing node, and the dead node.
     pub(super) deaths: Vec<(Duration, u16, u16)>,
-    /// Probers tell each other which nodes they suspect.
+    /// Whether probers share their suspects.
     pub(super) shares_suspects: bool,
 }
 
@@ -219,7 +219,7 @@ impl Lan {
         }
         machine.detector.tick();
         machine.wakes_at = machine.detector.wakes_at().map_or(Duration::MAX, |at| at.0);
-        assert!(machine.wakes_at > self.now, "it would never sleep");
+        assert!(machine.wakes_at > self.now, "the prober would busy-loop");
         for event in machine.detector.take_events() {
             match event {
                 StateEvent::Datapaths(paths) => {

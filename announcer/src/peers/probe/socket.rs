@@ -1,4 +1,4 @@
-//! Packet sockets, one for each kind of frame on each link.
+//! Packet sockets, one for each frame kind on each interface.
 
 use std::{
     collections::BTreeMap,
@@ -20,32 +20,32 @@ use super::{
 };
 use crate::l2::packet_socket;
 
-/// Most bytes that are read of a frame: enough for a Neighbor Advertisement with its option.
+/// Maximum number of bytes read per frame. Enough for a Neighbor Advertisement with its option.
 const MAX_FRAME: usize = 128;
-/// Most frames that are read from one socket before the next one's turn.
+/// Maximum number of frames read from one socket before moving to the next.
 const BATCH: usize = 1_024;
-/// `TC_PRIO_INTERACTIVE`: the link's queue sends such frames first. It is the highest priority that needs no
+/// `TC_PRIO_INTERACTIVE`: the interface's queue sends such frames first. It is the highest priority that needs no
 /// capability.
 const PRIORITY: u32 = 6;
 
 /// Time until a socket that failed, or could not be opened, is opened again.
 const REOPEN_AFTER: Duration = Duration::from_millis(200);
 
-/// The sockets, by link and kind of frame.
+/// The sockets, by interface and frame kind.
 #[derive(Debug, Default)]
 pub(super) struct Sockets(BTreeMap<(String, FrameKind), LinkSocket>);
 
 #[derive(Debug)]
 struct LinkSocket {
     port: OwnPort,
-    /// None: the link cannot be used now.
+    /// `None` while the interface is unusable.
     socket: Option<AsyncFd<Socket>>,
     /// When the socket was last opened or closed.
     changed_at: Instant,
 }
 
 impl Sockets {
-    /// Opens and closes sockets so that exactly the `wanted` ones are open, as far as the links allow.
+    /// Opens and closes sockets to match `wanted`, where the interfaces allow it.
     pub(super) fn set(&mut self, wanted: &BTreeMap<(String, FrameKind), OwnPort>) {
         let is_same = |old: &OwnPort, new: &OwnPort| (old.index, old.mac) == (new.index, new.mac);
         let is_wanted =
@@ -83,13 +83,13 @@ impl Sockets {
                     Ok(len) => handle(link, &frame[..len]),
                     Err(error) if error.kind() == ErrorKind::WouldBlock => break,
                     // The kernel reports this once when the link goes down. The socket works again when the link is up.
-                    Err(error) => debug!(link, "cannot read from the socket that watches other nodes: {error}"),
+                    Err(error) => debug!(link, "cannot read from the probe socket: {error}"),
                 }
             }
         }
     }
 
-    /// Sends a frame. If the link does not accept it, the frame is lost.
+    /// Sends a frame, or drops it if the interface does not accept it.
     pub(super) fn send(&mut self, outgoing: &Outgoing) {
         let key = (outgoing.link.clone(), outgoing.kind);
         let Some(link_socket) = self.0.get_mut(&key) else { return };
@@ -107,7 +107,7 @@ impl Sockets {
 impl LinkSocket {
     fn new(kind: FrameKind, port: OwnPort) -> Self {
         let socket = open(kind, &port)
-            .inspect_err(|error| debug!(index = port.index, "cannot open a socket to watch other nodes: {error}"))
+            .inspect_err(|error| debug!(index = port.index, "cannot open a probe socket: {error}"))
             .ok();
         Self { port, socket, changed_at: Instant::now() }
     }

@@ -1,4 +1,4 @@
-//! What the prober must do. The agent always sets all of it at once.
+//! The prober's configuration, which the agent always replaces as a whole.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,18 +13,18 @@ pub struct ProbeTargets {
     /// Keys that sign probes and their answers, as in [`Runtime::peer_keys`](announcer_ebpf::abi::Runtime::peer_keys).
     /// The first one that is not zero signs, all are accepted. All zero: no node is probed, and all are unknown.
     pub keys: [[u64; 2]; 2],
-    /// The UDP port at both ends of messages that do not go in frames of their own EtherType.
+    /// The source and destination port of messages that are encapsulated in UDP.
     pub tunnel_port: u16,
-    /// Messages to nodes with IPv4 addresses go in UDP, as the firewalls at their ports pass nothing else.
+    /// Whether messages to IPv4 nodes are encapsulated in UDP to pass a hypervisor firewall.
     pub uses_tunnels: bool,
-    /// Some Services, by which it is tried what firewalls at nodes' ports refuse.
+    /// A sample of Services, used as destinations in hypervisor firewall trials.
     pub services: Vec<SocketAddrV4>,
-    /// This node's links that are up, by name. One that also leads to nodes on other segments is there once more for them, under another
-    /// name and without gateways: only who is behind a router shows whether that passes packets on.
+    /// The local interfaces that are up, by name. An interface that also reaches routed nodes has a second entry for
+    /// them, under another name and without gateways, because only routed peers can show that the router forwards.
     pub links: BTreeMap<String, OwnPort>,
-    /// The other nodes with an agent that are reached, with their addresses by this node's link.
+    /// The other reachable nodes that run an agent, with their addresses by local interface.
     pub nodes: BTreeMap<NodeName, BTreeMap<String, PeerAddress>>,
-    /// Next hops by this node's link. If one answers, the link works.
+    /// The gateways on each local interface. A reply from one shows that the interface works.
     pub gateways: BTreeMap<String, BTreeSet<IpAddr>>,
     /// VIPs that this node has taken over. The previous leader gets yield requests until it yields.
     pub takeovers: BTreeMap<IpAddr, Takeover>,
@@ -45,7 +45,7 @@ impl fmt::Debug for ProbeTargets {
     }
 }
 
-/// This node's end of a link.
+/// The index and addresses of a local interface.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct OwnPort {
     pub index: u32,
@@ -54,7 +54,7 @@ pub struct OwnPort {
     pub link_local: Option<Ipv6Addr>,
 }
 
-/// A peer's addresses on a link.
+/// A peer's addresses, as seen from one local interface.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PeerAddress {
     /// MAC of the peer, or of the router through which it is reached.

@@ -1,4 +1,4 @@
-//! Tests which nodes are found dead on a simulated LAN, and how fast.
+//! Tests of which nodes are declared dead on a simulated LAN, and how fast.
 
 use std::time::Duration;
 
@@ -41,7 +41,7 @@ fn deaths(lan: &mut Lan, by: &[u16], limit: Duration) -> Vec<Duration> {
 }
 
 #[test]
-fn a_crash_is_known_in_time_with_another_node_or_the_gateway_as_witness() {
+fn crash_is_detected_in_time_with_peer_or_gateway_witness() {
     for (nodes, by) in [(3, &[0, 2][..]), (2, &[0]), (5, &[0, 2, 3, 4])] {
         let times = deaths(&mut connected_lan(nodes, 1), by, ms(300));
         let [min, median, max] = [times[0], times[12], times[23]];
@@ -65,7 +65,7 @@ fn routed(delay: Duration) -> Lan {
 }
 
 #[test]
-fn a_crash_behind_a_router_is_known_in_time() {
+fn crash_of_routed_peer_is_detected_in_time() {
     let mut lan = routed(ms(2));
     lan.run_until(SECOND, |lan| lan.all_see(&[0, 1, 2], &[0, 1, 2], Liveness::Alive));
     let times = deaths(&mut lan, &[0, 2], ms(300));
@@ -73,7 +73,7 @@ fn a_crash_behind_a_router_is_known_in_time() {
 }
 
 #[test]
-fn nobody_is_dead_behind_a_router_that_passes_nothing_on() {
+fn isolated_node_declares_no_routed_peer_dead() {
     let mut lan = routed(ms(2));
     lan.run_until(SECOND, |lan| lan.all_see(&[0, 1, 2], &[0, 1, 2], Liveness::Alive));
     lan.machine(0).is_connected = false;
@@ -82,7 +82,7 @@ fn nobody_is_dead_behind_a_router_that_passes_nothing_on() {
 }
 
 #[test]
-fn a_node_behind_a_router_that_only_stops_answering_is_left_to_its_lease_after_a_while() {
+fn unresponsive_routed_peer_eventually_falls_back_to_lease() {
     let mut lan = routed(ms(2));
     lan.run_until(SECOND, |lan| lan.all_see(&[0, 1, 2], &[0, 1, 2], Liveness::Alive));
     lan.machine(1).receives_probes = false;
@@ -90,7 +90,7 @@ fn a_node_behind_a_router_that_only_stops_answering_is_left_to_its_lease_after_a
     lan.run_until(60 * SECOND, |lan| lan.all_see(&[0, 2], &[1], Liveness::Unknown));
     lan.run_for(60 * SECOND);
     assert!(lan.all_see(&[0, 2], &[1], Liveness::Unknown));
-    // Its packets take a longer way now.
+    // The path's latency increases.
     lan.machine(1).receives_probes = true;
     lan.run_until(10 * SECOND, |lan| lan.all_see(&[0, 2], &[1], Liveness::Alive));
     lan.delay = ms(80);
@@ -99,14 +99,14 @@ fn a_node_behind_a_router_that_only_stops_answering_is_left_to_its_lease_after_a
 }
 
 #[test]
-fn a_node_so_far_away_that_each_probe_times_out_is_left_to_its_lease() {
+fn peer_with_rtt_above_probe_timeout_stays_unknown() {
     let mut lan = routed(ms(15));
     lan.run_for(10 * SECOND);
     assert!(lan.all_see(&[0, 1, 2], &[0, 1, 2], Liveness::Unknown) && lan.deaths.is_empty());
 }
 
 #[test]
-fn a_crash_is_known_in_time_on_a_lan_that_loses_frames() {
+fn crash_is_detected_in_time_despite_packet_loss() {
     let mut lan = connected_lan(3, 2);
     lan.loss = 5;
     let times = deaths(&mut lan, &[0, 2], SECOND);
@@ -115,7 +115,7 @@ fn a_crash_is_known_in_time_on_a_lan_that_loses_frames() {
 }
 
 #[test]
-fn a_node_that_is_cut_off_finds_nobody_dead_and_is_right_again_when_it_is_back() {
+fn isolated_node_declares_no_peer_dead_and_recovers_on_reconnect() {
     for away in [ms(30), ms(90), ms(130), ms(400), 10 * SECOND, 70 * SECOND] {
         let mut lan = connected_lan(4, 3);
         for round in 0..4 {
@@ -124,7 +124,7 @@ fn a_node_that_is_cut_off_finds_nobody_dead_and_is_right_again_when_it_is_back()
             lan.run_for(away);
             assert!([1, 2, 3].iter().all(|other| lan.sees(0, *other) != Liveness::Dead));
             lan.machine(0).is_connected = true;
-            // It was often away, so the others need more answers before they see it alive again.
+            // The node has been flapping, so the others require more replies before it counts as alive.
             lan.run_until(3 * SECOND, |lan| lan.all_see(&[0, 1, 2, 3], &[0, 1, 2, 3], Liveness::Alive));
             assert!(lan.deaths.iter().all(|(_, by, dead)| *by != 0 && *dead == 0), "{:?}", lan.deaths);
         }
@@ -141,7 +141,7 @@ fn a_node_that_is_cut_off_finds_nobody_dead_and_is_right_again_when_it_is_back()
 }
 
 #[test]
-fn without_a_witness_the_last_peer_is_unknown_until_there_is_one() {
+fn unresponsive_peer_stays_unknown_until_witness_answers() {
     let mut lan = connected_lan(2, 4);
     lan.has_gateway = false;
     lan.machine(1).is_on = false;
@@ -154,18 +154,18 @@ fn without_a_witness_the_last_peer_is_unknown_until_there_is_one() {
 }
 
 #[test]
-fn a_lan_that_filters_probes_causes_no_failover() {
+fn filtered_probes_cause_no_failover() {
     // The LAN filters probes to one node, its answers, both, probes to all nodes, and answers of all nodes.
-    for (nodes, asked, answers) in
+    for (nodes, probed, answers) in
         [(1, false, true), (1, true, false), (1, false, false), (3, false, true), (3, true, false)]
     {
         let mut lan = connected_lan(3, 5);
-        let change = |lan: &mut Lan, asked: bool, answers: bool| {
+        let change = |lan: &mut Lan, probed: bool, answers: bool| {
             for n in 0..nodes {
-                (lan.machine(n).receives_probes, lan.machine(n).sends_answers) = (asked, answers);
+                (lan.machine(n).receives_probes, lan.machine(n).sends_answers) = (probed, answers);
             }
         };
-        change(&mut lan, asked, answers);
+        change(&mut lan, probed, answers);
         lan.run_until(SECOND, |lan| lan.all_see(&[1, 2], &[0], Liveness::Unknown));
         lan.run_for(100 * SECOND);
         assert_eq!(lan.deaths, []);
@@ -179,7 +179,7 @@ fn a_lan_that_filters_probes_causes_no_failover() {
 }
 
 #[test]
-fn a_filtered_node_is_not_dead_on_a_lan_that_loses_frames() {
+fn filtered_node_is_not_declared_dead_under_packet_loss() {
     let mut lan = connected_lan(3, 15);
     lan.loss = 5;
     lan.machine(0).sends_answers = false;
@@ -188,7 +188,7 @@ fn a_filtered_node_is_not_dead_on_a_lan_that_loses_frames() {
 }
 
 #[test]
-fn a_peer_that_never_answered_is_unknown_whatever_happens_to_it() {
+fn peer_that_never_answered_stays_unknown() {
     let mut lan = Lan::new(3, 6);
     lan.machine(2).sends_answers = false;
     lan.run_for(3 * SECOND);
@@ -198,7 +198,7 @@ fn a_peer_that_never_answered_is_unknown_whatever_happens_to_it() {
 }
 
 #[test]
-fn busy_probers_and_lost_frames_raise_no_alarm() {
+fn prober_stalls_and_packet_loss_cause_no_false_positives() {
     let mut lan = connected_lan(3, 7);
     lan.loss = 2;
     for round in 0..2_000_u64 {
@@ -214,7 +214,7 @@ fn busy_probers_and_lost_frames_raise_no_alarm() {
 }
 
 #[test]
-fn a_prober_that_is_often_late_still_finds_the_dead() {
+fn frequently_stalled_prober_still_detects_failure() {
     let mut lan = connected_lan(3, 8);
     lan.machine(1).is_on = false;
     let start = lan.now;
@@ -227,7 +227,7 @@ fn a_prober_that_is_often_late_still_finds_the_dead() {
 }
 
 #[test]
-fn a_flapping_peer_needs_more_and_more_time_to_count_as_alive() {
+fn flapping_peer_is_dampened() {
     let mut lan = connected_lan(3, 9);
     for _ in 0..200 {
         lan.machine(1).is_on = false;
@@ -242,7 +242,7 @@ fn a_flapping_peer_needs_more_and_more_time_to_count_as_alive() {
 }
 
 #[test]
-fn a_peer_on_two_links_is_alive_while_it_answers_on_one() {
+fn multihomed_peer_is_alive_while_any_interface_answers() {
     let mut lan = connected_lan(2, 14);
     for n in 0..2 {
         lan.change_targets(n, |targets| {
@@ -271,7 +271,7 @@ fn a_peer_on_two_links_is_alive_while_it_answers_on_one() {
 }
 
 #[test]
-fn a_datapath_reports_that_its_agent_is_absent_until_the_agent_is_back() {
+fn datapath_reports_absent_agent_until_it_returns() {
     let mut lan = connected_lan(2, 10);
     let shown = |lan: &Lan| lan.machines[&0].health[&*name(1)];
     for (silence, agent_absent) in [(29, false), (31, true), (3_600, true), (0, false)] {
@@ -282,7 +282,7 @@ fn a_datapath_reports_that_its_agent_is_absent_until_the_agent_is_back() {
 }
 
 #[test]
-fn a_death_is_remembered_when_the_link_is_down_for_a_moment_or_replaced() {
+fn dead_verdict_survives_local_interface_flap_or_replacement() {
     let mut lan = connected_lan(3, 11);
     lan.machine(1).is_on = false;
     lan.run_until(SECOND, |lan| lan.sees(0, 1) == Liveness::Dead);
@@ -301,7 +301,7 @@ fn a_death_is_remembered_when_the_link_is_down_for_a_moment_or_replaced() {
 }
 
 #[test]
-fn without_a_key_no_node_is_probed_and_all_are_unknown() {
+fn missing_key_disables_probing() {
     let mut lan = connected_lan(2, 12);
     lan.change_targets(0, |targets| targets.keys = [[0; 2]; 2]);
     lan.change_targets(1, |targets| targets.keys = [[0; 2]; 2]);
@@ -314,7 +314,7 @@ fn without_a_key_no_node_is_probed_and_all_are_unknown() {
 }
 
 #[test]
-fn a_node_yields_vips_that_were_taken_over_as_soon_as_it_is_back() {
+fn former_leader_yields_vips_as_soon_as_it_returns() {
     use super::targets::Takeover;
     let mut lan = connected_lan(3, 13);
     lan.loss = 5;
@@ -348,5 +348,5 @@ fn a_node_yields_vips_that_were_taken_over_as_soon_as_it_is_back() {
     lan.run_for(SECOND);
     lan.count = 0;
     lan.run_for(SECOND);
-    assert!(lan.count < 300, "it goes on sending requests: {}", lan.count);
+    assert!(lan.count < 300, "yield requests are still being sent: {}", lan.count);
 }

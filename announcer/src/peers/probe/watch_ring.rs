@@ -17,8 +17,8 @@ pub(super) fn is_full_mesh(targets: &ProbeTargets) -> bool {
     targets.nodes.len() < FULL_MESH_NODES
 }
 
-/// The nodes that this one watches closely. Each link has its own ring, in the order of hashed addresses, which all nodes of the link
-/// know: MAC addresses, or IPv4 addresses of nodes on other segments. Previous leaders of this node's VIPs are added.
+/// Returns the nodes that this node monitors closely, including the previous leaders of its VIPs. Each interface has
+/// its own ring, ordered by hashed MAC address, or by hashed IPv4 address for routed nodes.
 pub(super) fn closely_watched(targets: &ProbeTargets) -> BTreeSet<NodeName> {
     if is_full_mesh(targets) {
         return targets.nodes.keys().cloned().collect();
@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn each_node_of_a_large_cluster_is_watched_by_the_same_number() {
+    fn every_node_has_same_number_of_watchers() {
         for (nodes, watchers) in [(3, 2), (16, 15), (17, SUCCESSORS), (200, SUCCESSORS)] {
             let mut watched = BTreeMap::<NodeName, usize>::new();
             for n in 0..nodes {
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn the_previous_leader_of_a_vip_is_watched_closely() {
+    fn previous_leader_is_watched_closely() {
         let mut targets = targets(0, 100);
         let far = targets.nodes.keys().find(|node| !closely_watched(&targets).contains(*node)).cloned().unwrap();
         targets.takeovers.insert([192, 0, 2, 1].into(), Takeover { from: far.clone(), term: 1 });

@@ -1,4 +1,4 @@
-//! Yield requests: when this node has taken a VIP over, it tells the previous leader's datapath until that yields.
+//! Yield requests: after a takeover, this node notifies the previous leader's datapath until it yields the VIP.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -82,8 +82,8 @@ impl YieldRequests {
         }
     }
 
-    /// Sends the requests that are due. `send` returns the request's nonce. None: the node does not answer; it gets the
-    /// request when it is back.
+    /// Sends the requests that are due. `send` returns the request's nonce, or `None` if the node is unreachable; the
+    /// request is then deferred until it returns.
     pub(super) fn tick(&mut self, now: Moment, mut send: impl FnMut(IpAddr, &Takeover) -> Option<u64>) {
         if now.since(self.burst.0) >= BURST {
             self.burst = (now, 0);
@@ -104,7 +104,7 @@ impl YieldRequests {
         }
     }
 
-    /// When [`Self::tick`] next has something to do.
+    /// Returns the next deadline for [`Self::tick`].
     pub(super) fn wakes_at(&self) -> Option<Moment> {
         let (due_at, _) = self.due.first()?;
         let is_full = self.burst.1 >= BURST_FRAMES;
@@ -126,8 +126,9 @@ impl YieldRequests {
         self.schedule(vip, None);
     }
 
-    /// The previous leader refuses: it leads the VIP with `term`. Returns whether that claim is new, and its term not
-    /// lower than this node's. The requests go on, as this node's agent may claim the VIP with a higher term.
+    /// Handles a refusal from the previous leader, which claims the VIP with `term`. Returns whether that claim is new
+    /// and its term is at least this node's. Requests continue, because this node's agent may claim the VIP with a
+    /// higher term.
     pub(super) fn on_refused(&mut self, vip: IpAddr, term: u64) -> bool {
         let Some(request) = self.vips.get_mut(&vip).filter(|request| term >= request.takeover.term) else {
             return false;
@@ -153,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_is_repeated_until_the_node_yields() {
+    fn yield_request_is_retransmitted_with_backoff_until_node_yields() {
         let mut requests = YieldRequests::default();
         requests.set(&takeovers(1, 3), at(0));
         let (vip, mut sent_at) = ([10, 0, 0, 0].into(), Vec::new());
@@ -170,13 +171,13 @@ mod tests {
         assert_eq!(requests.wakes_at(), None);
         assert!(!requests.is_answer(vip, "n2", 7));
         requests.set(&takeovers(1, 3), at(5_000));
-        assert_eq!(requests.wakes_at(), None, "the same again");
+        assert_eq!(requests.wakes_at(), None, "an unchanged takeover sends no new request");
         requests.set(&takeovers(1, 4), at(5_000));
-        assert_eq!(requests.wakes_at(), Some(at(5_000)), "another claim");
+        assert_eq!(requests.wakes_at(), Some(at(5_000)), "a new term sends a new request");
     }
 
     #[test]
-    fn a_node_that_does_not_answer_gets_its_requests_at_once_when_it_is_back() {
+    fn deferred_yield_requests_are_sent_when_node_returns() {
         let mut requests = YieldRequests::default();
         requests.set(&takeovers(2, 3), at(0));
         requests.tick(at(0), |_, _| None);
@@ -188,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_for_thousands_of_vips_are_sent_in_small_bursts_and_each_soon() {
+    fn yield_requests_for_thousands_of_vips_are_paced_in_bursts() {
         let mut requests = YieldRequests::default();
         requests.set(&takeovers(5_000, 3), at(0));
         let mut requested = BTreeSet::new();

@@ -56,7 +56,7 @@ fn deliver_all(one: &mut Sessions, two: &mut Sessions, now: Moment) -> (Vec<Vec<
 }
 
 #[test]
-fn a_message_waits_for_the_proof_and_arrives_whatever_its_length() {
+fn queued_messages_of_any_length_arrive_after_handshake() {
     let (mut one, mut two) = (agent(1, 0, "key1"), agent(2, 0, "key1"));
     let long: Vec<u8> = (0..50_000_u32).map(|n| n as u8).collect();
     one.send("n2", b"hello");
@@ -71,7 +71,7 @@ fn a_message_waits_for_the_proof_and_arrives_whatever_its_length() {
 }
 
 #[test]
-fn nothing_recorded_is_accepted_again_before_or_after_a_restart_of_either_side() {
+fn replayed_datagrams_are_rejected_across_restarts() {
     let (mut one, mut two) = (agent(1, 0, "key1"), agent(2, 0, "key1"));
     one.send("n2", b"once");
     one.send_hello(ms(0), |_| false);
@@ -103,7 +103,7 @@ fn nothing_recorded_is_accepted_again_before_or_after_a_restart_of_either_side()
 }
 
 #[test]
-fn an_agent_that_restarted_is_recognised_at_its_first_message() {
+fn first_message_to_restarted_agent_triggers_new_handshake() {
     let (mut one, mut two) = (agent(1, 0, "key1"), agent(2, 0, "key1"));
     one.send_hello(ms(0), |_| false);
     deliver_all(&mut one, &mut two, ms(1));
@@ -129,7 +129,7 @@ fn datagrams_signed_with_another_key_are_not_answered() {
 }
 
 #[test]
-fn hellos_to_a_silent_node_become_rare() {
+fn hellos_to_unresponsive_node_back_off() {
     let mut one = agent(1, 0, "key1");
     let mut hellos = 0;
     for second in 0..100 {
@@ -144,7 +144,7 @@ fn hellos_to_a_silent_node_become_rare() {
 proptest! {
     /// An attacker replays recorded datagrams in any order: no message is delivered twice, and none is made up.
     #[test]
-    fn no_order_of_recorded_datagrams_delivers_anything_twice(
+    fn replay_in_any_order_delivers_no_message_twice(
         order in prop::collection::vec((any::<prop::sample::Index>(), 0_u8..6), 1..200),
     ) {
         let (mut one, mut two) = (agent(1, 0, "key1"), agent(2, 0, "key1"));
@@ -177,7 +177,7 @@ proptest! {
 }
 
 #[test]
-fn the_paths_of_tunnels_are_used_by_both_sides_every_ten_seconds() {
+fn tunnel_keepalives_are_sent_every_ten_seconds() {
     let mut sessions = agent(1, 1, "01234567");
     let addresses = BTreeMap::from([("n2".into(), vec![ip(2), "fd00::2".parse().unwrap()])]);
     sessions.set_addresses(&addresses, ms(0));

@@ -1,4 +1,4 @@
-# The agents ask the API server whose token a scraper shows, and what its owner may do.
+# The agents authenticate and authorize scrapers with TokenReviews and SubjectAccessReviews.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
 metadata:
@@ -12,7 +12,7 @@ subjects:
     name: announcer
     namespace: announcer-system
 ---
-# Who may read the metrics: bind it to your Prometheus' own ServiceAccount, or use the one below.
+# Grants access to the metrics. Bind it to your Prometheus ServiceAccount, or use the one below.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -40,7 +40,7 @@ subjects:
     name: announcer-metrics
     namespace: announcer-system
 ---
-# Kubernetes writes the token into it. A PodMonitor can show a token only from a Secret.
+# Kubernetes fills in the token. A PodMonitor can read a token only from a Secret.
 apiVersion: v1
 kind: Secret
 metadata:

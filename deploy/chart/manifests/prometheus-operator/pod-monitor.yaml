@@ -12,7 +12,7 @@ spec:
       scheme: https
       authorization:
         credentials: {name: announcer-metrics, key: token}
-      # Each agent makes its own certificate, as kubelets do.
+      # Each agent generates a self-signed certificate, as kubelets do.
       tlsConfig:
         insecureSkipVerify: true
       relabelings:

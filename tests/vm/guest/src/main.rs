@@ -1,4 +1,4 @@
-//! What runs alone: in a VM of the tests, in place of a distribution, and in their containers.
+//! A standalone binary that serves as init in the test VMs and as the entry point of test containers.
 
 use std::{env, process::ExitCode, thread};
 
@@ -23,7 +23,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Its name is the pod's.
+/// Runs the test server, named after the pod.
 fn serve(port: &str) -> anyhow::Result<()> {
     server::serve(&env::var("HOSTNAME")?, port.parse()?)
 }

@@ -280,7 +280,7 @@ impl Agent {
         kernel.is_programmed = true;
         let own = self.state.unrecorded_leaders.iter().filter(|(_, leader)| leader.node == self.state.node_name);
         let claims = own.map(|(vip, leader)| (*vip, leader.term)).collect();
-        let announcement = NodeAnnouncement { report: report(self.n), claims, ..NodeAnnouncement::default() };
+        let announcement = NodeAnnouncement { report: report(self.n), claims };
         if self.announcement.as_deref() != Some(&announcement) {
             self.announcement = Some(Arc::new(announcement));
         }

@@ -39,7 +39,7 @@ fn history_of(len: u32) -> History {
 }
 
 #[test]
-fn the_first_endpoints_are_published_at_once() {
+fn first_endpoints_apply_immediately() {
     let mut history = History::default();
     let done = step(&mut history, &weights(&[("n1", 1)]), at(5));
     assert_eq!(done, Step { changed: true, ..Step::default() });
@@ -48,7 +48,7 @@ fn the_first_endpoints_are_published_at_once() {
 }
 
 #[test]
-fn additions_are_gathered_for_a_second() {
+fn endpoint_additions_are_batched_for_one_second() {
     let mut history = History::default();
     step(&mut history, &weights(&[("n1", 1)]), at(0));
     let two = weights(&[("n1", 1), ("n2", 1)]);
@@ -62,7 +62,7 @@ fn additions_are_gathered_for_a_second() {
 }
 
 #[test]
-fn losses_apply_at_once_and_take_waiting_additions_along() {
+fn removal_applies_immediately_with_pending_additions() {
     let mut history = History::default();
     step(&mut history, &weights(&[("n1", 1), ("n2", 2)]), at(0));
     step(&mut history, &weights(&[("n1", 1), ("n2", 3)]), at(10));
@@ -72,17 +72,20 @@ fn losses_apply_at_once_and_take_waiting_additions_along() {
 }
 
 #[test]
-fn a_service_that_loses_all_pods_keeps_the_table_of_their_flows() {
+fn previous_table_is_kept_when_all_endpoints_are_removed() {
     let mut history = History::default();
     step(&mut history, &weights(&[("n1", 1)]), at(0));
     assert!(step(&mut history, &Weights::default(), at(1)).changed);
     assert_eq!((history.newest.rows(), history.earlier.len()), (0, 1));
-    assert!(step(&mut history, &weights(&[("n2", 1)]), at(2)).changed, "nothing serves: no reason to wait");
+    assert!(
+        step(&mut history, &weights(&[("n2", 1)]), at(2)).changed,
+        "additions are not batched while there are no endpoints"
+    );
     assert_eq!(history.earlier.len(), 1, "an empty table is not kept");
 }
 
 #[test]
-fn a_table_that_comes_back_moves_to_the_front() {
+fn recurring_table_moves_to_front_of_history() {
     let mut history = History::default();
     let (one, both) = (weights(&[("n1", 1)]), weights(&[("n1", 1), ("n2", 1)]));
     step(&mut history, &both, at(0));
@@ -95,7 +98,7 @@ fn a_table_that_comes_back_moves_to_the_front() {
 }
 
 #[test]
-fn equal_proportions_are_no_change() {
+fn proportional_weight_change_keeps_table() {
     let mut history = History::default();
     step(&mut history, &weights(&[("n1", 1), ("n2", 1)]), at(0));
     assert_eq!(step(&mut history, &weights(&[("n1", 3), ("n2", 3)]), at(1)), Step::default());
@@ -104,9 +107,9 @@ fn equal_proportions_are_no_change() {
 }
 
 #[test]
-fn a_full_history_makes_additions_wait_while_all_of_it_is_needed() {
+fn full_history_defers_additions_while_all_tables_are_needed() {
     let mut history = history_of(16);
-    let Table::Computed { weights: now, .. } = history.newest.clone() else { panic!("made") };
+    let Table::Computed { weights: now, .. } = history.newest.clone() else { panic!("expected a computed table") };
     let more: Weights = now.iter().map(|(name, w)| (name.clone(), w)).chain([("n77".into(), 5)]).collect();
     step_with_flows(&mut history, &more, at(0), &[1; 16], false);
     let waits = step_with_flows(&mut history, &more, at(9), &[1; 16], false);
@@ -122,9 +125,9 @@ fn a_full_history_makes_additions_wait_while_all_of_it_is_needed() {
 }
 
 #[test]
-fn a_loss_drops_from_a_full_history_what_the_fewest_flows_need_and_counts_it() {
+fn removal_evicts_least_needed_table_and_counts_lost_flows() {
     let mut history = history_of(16);
-    let Table::Computed { weights: now, .. } = history.newest.clone() else { panic!("made") };
+    let Table::Computed { weights: now, .. } = history.newest.clone() else { panic!("expected a computed table") };
     let less: Weights = now.iter().skip(1).map(|(name, w)| (name.clone(), w)).collect();
     let mut needed = [9; 16];
     needed[5] = 2;
@@ -135,18 +138,18 @@ fn a_loss_drops_from_a_full_history_what_the_fewest_flows_need_and_counts_it() {
 }
 
 #[test]
-fn tables_that_no_flow_needs_are_dropped_once_all_nodes_have_counted() {
+fn unused_tables_are_dropped_once_flow_counts_are_complete() {
     let mut history = history_of(3);
-    let Table::Computed { weights: now, .. } = history.newest.clone() else { panic!("made") };
+    let Table::Computed { weights: now, .. } = history.newest.clone() else { panic!("expected a computed table") };
     assert_eq!(step_with_flows(&mut history, &now, at(0), &[0, 1, 0], false), Step::default());
     assert!(step_with_flows(&mut history, &now, at(0), &[0, 1, 0], true).changed);
     assert_eq!(history.earlier.len(), 1);
 }
 
 #[test]
-fn udp_forgets_tables_with_its_flows() {
+fn udp_tables_expire_with_their_flows() {
     let mut history = history_of(2);
-    let Table::Computed { weights: now, .. } = history.newest.clone() else { panic!("made") };
+    let Table::Computed { weights: now, .. } = history.newest.clone() else { panic!("expected a computed table") };
     let age = ticks_of_ms(UDP_TIMEOUT_MS);
     let mut udp = |ticks, flows: &[u64]| {
         let table_use = TableUse { flows, complete: false };
@@ -174,11 +177,11 @@ impl Simulation {
         self.pods.iter().map(|(node, pods)| (node.to_string(), *pods)).collect()
     }
 
-    /// The owners that the BPF programs would find.
+    /// Returns the owners that the datapath would find for `hash`.
     fn owners(&self, hash: u32) -> Vec<u8> {
         let mut slots = Vec::<u16>::new();
         let mut write_table = |table: &Table| {
-            let Table::Computed { weights, rows } = table else { panic!("made") };
+            let Table::Computed { weights, rows } = table else { panic!("expected a computed table") };
             let names: Vec<u16> = weights.iter().map(|(name, _)| name.parse().unwrap()).collect();
             if *rows < 2 {
                 return TableRef { base: names.first().copied().unwrap_or(NO_NODE).into(), rows: *rows };
@@ -205,7 +208,7 @@ impl Simulation {
     /// How many flows need each earlier table, as all nodes together count them.
     fn flows_by_table(&self) -> Vec<u64> {
         let leads = |table: &Table, hash: u32, node: u8| {
-            let Table::Computed { weights, rows } = table else { panic!("made") };
+            let Table::Computed { weights, rows } = table else { panic!("expected a computed table") };
             let owner = usize::from(maglev::table(weights, *rows)[row(hash, *rows) as usize]);
             weights.iter().nth(owner).is_some_and(|(name, _)| **name == *node.to_string())
         };
@@ -261,9 +264,9 @@ impl Simulation {
     }
 }
 
-/// A game or a VPN that goes on while its Service is rolled out again and again.
+/// Models a long-lived game or VPN session whose Service is rolled out repeatedly.
 #[test]
-fn udp_flows_in_use_keep_their_nodes_through_a_day_of_changes_and_only_their_tables_stay() {
+fn active_udp_flows_keep_their_node_through_repeated_rollouts() {
     let hashes: Vec<u32> = (0..20_u32).map(|n| n.wrapping_mul(0x9E37_79B1)).collect();
     let mut simulation = Simulation { pods: [(0, 1), (1, 1), (2, 1)].into(), ..Simulation::default() };
     simulation.settle();
@@ -291,7 +294,7 @@ fn udp_flows_in_use_keep_their_nodes_through_a_day_of_changes_and_only_their_tab
 }
 
 #[test]
-fn from_one_pod_to_ten_and_back_loses_no_flow() {
+fn scaling_up_and_down_loses_no_flow() {
     let mut simulation = Simulation::default();
     let hashes: Vec<u32> = (0..20_u32).map(|n| n.wrapping_mul(0x9E37_79B1)).collect();
     for pod in 0..10 {
@@ -307,7 +310,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(16))]
 
     #[test]
-    fn no_sequence_of_changes_on_at_most_eight_nodes_loses_a_flow_whose_pod_stays(
+    fn endpoint_changes_on_up_to_eight_nodes_lose_no_flow(
         nodes in 2_u8..=8,
         changes in prop::collection::vec((0_u8..8, any::<bool>(), any::<bool>()), 1..60),
         hashes in prop::collection::vec(any::<u32>(), 1..5),
@@ -319,7 +322,7 @@ proptest! {
     }
 
     #[test]
-    fn a_history_has_no_table_twice_and_never_more_than_fit(
+    fn history_is_bounded_and_has_no_duplicates(
         changes in prop::collection::vec((0_u8..14, any::<bool>()), 1..80),
         flows in prop::collection::vec(0_u64..3, 16),
         complete in any::<bool>(),
@@ -330,7 +333,7 @@ proptest! {
             *pods_there = if add { *pods_there + 1 } else { pods_there.saturating_sub(1) };
             let weights: Weights = pods.iter().map(|(node, pods)| (node.to_string(), *pods)).collect();
             step_with_flows(&mut history, &weights, now, &flows, complete);
-            now = Moment(now.0 + GATHER_ADDITIONS_FOR);
+            now = Moment(now.0 + ADDITION_BATCH_DELAY);
             step_with_flows(&mut history, &weights, now, &flows, complete);
             prop_assert!(history.earlier.len() <= MAX_EARLIER_TABLES);
             let distinct: BTreeSet<_> = history.tables().collect();

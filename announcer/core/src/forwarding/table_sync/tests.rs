@@ -99,7 +99,7 @@ impl Cluster {
         }
     }
 
-    /// New flows reach a pod by the leader's newest table.
+    /// Starts flows, which the leader's newest table assigns to nodes.
     fn start_flows(&mut self, leader: u8, hashes: &[u32]) {
         let Some(node) = self.nodes.get(&name(leader)) else { return };
         for hash in hashes {
@@ -111,7 +111,7 @@ impl Cluster {
         }
     }
 
-    /// All nodes see all pods.
+    /// Gives every node the current set of pods.
     fn update_all(&mut self) {
         let pods = self.pods.clone();
         self.nodes.values_mut().for_each(|node| node.pods.clone_from(&pods));
@@ -124,7 +124,7 @@ impl Cluster {
 }
 
 #[test]
-fn an_idle_service_has_one_table_and_publishes_nothing() {
+fn idle_service_converges_to_one_unpublished_table() {
     let mut cluster = Cluster::new(3);
     for pods in [1, 2, 3, 2] {
         cluster.pods = (0..pods).map(|node| (node, 1)).collect();
@@ -133,7 +133,7 @@ fn an_idle_service_has_one_table_and_publishes_nothing() {
     }
     assert!(
         cluster.published().values().all(|tables| !tables.lists.is_empty()),
-        "young tables are kept, needed or not"
+        "recently superseded tables are kept even if unused"
     );
     cluster.pass(30);
     // Two nodes keep the table size of three, so their histories are published.
@@ -145,7 +145,7 @@ fn an_idle_service_has_one_table_and_publishes_nothing() {
 }
 
 #[test]
-fn tables_stay_while_another_node_needs_them_or_has_published_nothing() {
+fn table_is_kept_while_peer_needs_it_or_has_not_published() {
     let mut cluster = Cluster::new(3);
     cluster.pods = [(0, 1), (1, 1), (2, 1)].into();
     cluster.update_all();
@@ -166,7 +166,7 @@ fn tables_stay_while_another_node_needs_them_or_has_published_nothing() {
 }
 
 #[test]
-fn a_node_without_memory_gets_the_others_histories_and_table_size() {
+fn restarted_node_adopts_peer_history_and_table_size() {
     let mut cluster = Cluster::new(4);
     cluster.pods = [(0, 1), (1, 1), (2, 1)].into();
     cluster.update_all();
@@ -183,7 +183,7 @@ fn a_node_without_memory_gets_the_others_histories_and_table_size() {
 }
 
 #[test]
-fn a_node_that_saw_no_endpoint_forgets_with_the_others_those_that_came_and_went() {
+fn histories_converge_after_short_lived_endpoints_some_nodes_missed() {
     let mut cluster = Cluster::new(4);
     let known = |pods: &[u8]| pods.iter().map(|node| (*node, 1)).collect::<BTreeMap<_, _>>();
     for (node, pods) in [("n2", &[0][..]), ("n3", &[0][..])] {
@@ -199,7 +199,7 @@ fn a_node_that_saw_no_endpoint_forgets_with_the_others_those_that_came_and_went(
 }
 
 #[test]
-fn fingerprints_are_the_same_in_every_version() {
+fn table_fingerprints_are_stable_across_releases() {
     assert_eq!(Table::of(&weights(&[("n1", 1), ("n2", 3)]), 0).fingerprint(), 0x1408_2ce9_3785_8915);
     assert_ne!(Table::of(&weights(&[("n1", 1)]), 0).fingerprint(), Table::of(&weights(&[("n2", 1)]), 0).fingerprint());
 }
@@ -208,7 +208,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
     #[test]
-    fn nodes_that_combined_changes_differently_agree_in_the_end_and_lose_no_flow(
+    fn diverged_histories_converge_without_losing_flows(
         nodes in 2_u8..=5,
         changes in prop::collection::vec((0_u8..5, 0_u32..3, any::<u8>(), 0_u32..4), 1..16),
         hashes in prop::collection::vec(any::<u32>(), 1..6),

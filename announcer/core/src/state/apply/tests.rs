@@ -46,7 +46,7 @@ fn heartbeat(state: &mut ClusterState, node: &str, renew_time: &str, now: Moment
 }
 
 #[test]
-fn a_services_slices_are_one_list_without_duplicates_whatever_their_order() {
+fn endpoint_slices_merge_without_duplicates_in_any_order() {
     let moving = Endpoint { terminating: true, ..endpoint(1, false) };
     let slices = [
         ("a", slice("web", &[endpoint(2, true), endpoint(1, true)])),
@@ -65,7 +65,7 @@ fn a_services_slices_are_one_list_without_duplicates_whatever_their_order() {
 }
 
 #[test]
-fn the_loss_of_an_endpoint_is_distinguished_from_a_gain() {
+fn only_endpoint_removal_or_degradation_counts_as_loss() {
     let mut state = ClusterState::new("n1");
     assert!(!apply_slice(&mut state, "a", slice("web", &[endpoint(1, true)])).loss);
     let gain = apply_slice(&mut state, "a", slice("web", &[endpoint(1, true), endpoint(2, false)]));
@@ -80,7 +80,7 @@ fn the_loss_of_an_endpoint_is_distinguished_from_a_gain() {
 }
 
 #[test]
-fn a_slice_that_changes_its_service_leaves_the_old_one() {
+fn relabeled_slice_moves_to_new_service() {
     let mut state = ClusterState::new("n1");
     apply_slice(&mut state, "a", slice("web", &[endpoint(1, true)]));
     apply_slice(&mut state, "a", slice("api", &[endpoint(1, true)]));
@@ -88,7 +88,7 @@ fn a_slice_that_changes_its_service_leaves_the_old_one() {
 }
 
 #[test]
-fn the_state_is_complete_when_every_first_list_has_arrived_and_stays_so() {
+fn state_becomes_and_stays_complete_after_initial_lists() {
     let mut state = ClusterState::new("n1");
     let lists = [
         StateEvent::Services(WatchUpdate::Replace(Vec::new())),
@@ -110,7 +110,7 @@ fn the_state_is_complete_when_every_first_list_has_arrived_and_stays_so() {
 }
 
 #[test]
-fn a_new_list_removes_what_is_not_in_it() {
+fn relist_removes_missing_objects() {
     let mut state = ClusterState::new("n1");
     let service = |n: &str| (name(n), Service::default());
     state.apply(StateEvent::Services(WatchUpdate::Replace(vec![service("a"), service("b")])), at(0));
@@ -123,7 +123,7 @@ fn a_new_list_removes_what_is_not_in_it() {
 }
 
 #[test]
-fn a_new_list_of_announcers_own_pools_leaves_ciliums_and_the_other_way_round() {
+fn announcer_and_cilium_pools_are_relisted_independently() {
     let mut state = ClusterState::new("n1");
     let pool = |name: &str| (name.to_owned(), Pool::default());
     state.apply(StateEvent::CiliumPools(WatchUpdate::Replace(vec![pool("cilium.io/lan")])), at(0));
@@ -135,7 +135,7 @@ fn a_new_list_of_announcers_own_pools_leaves_ciliums_and_the_other_way_round() {
 }
 
 #[test]
-fn a_change_of_status_is_no_change_of_spec() {
+fn status_update_is_not_spec_change() {
     let mut state = ClusterState::new("n1");
     let mut set =
         |service: &Service| state.apply(StateEvent::Services(WatchUpdate::Apply(name("web"), service.clone())), at(0));
@@ -161,7 +161,7 @@ fn a_change_of_status_is_no_change_of_spec() {
 }
 
 #[test]
-fn leases_are_removed_by_name_and_by_a_new_list() {
+fn leases_are_removed_by_delete_and_by_relist() {
     let ip: IpAddr = "192.0.2.1".parse().unwrap();
     let vip = |state: &mut ClusterState| {
         let lease = Lease::Vip { ip, lease: VipLease::default() };
@@ -187,7 +187,7 @@ fn leases_are_removed_by_name_and_by_a_new_list() {
 }
 
 #[test]
-fn a_regular_heartbeat_is_no_change_but_one_after_a_gap_is() {
+fn heartbeat_counts_as_change_only_after_gap() {
     let mut state = ClusterState::new("n1");
     assert!(heartbeat(&mut state, "n2", "1", at(0)).heartbeats);
     assert!(!heartbeat(&mut state, "n2", "2", at(10)).heartbeats);
@@ -199,7 +199,7 @@ fn a_regular_heartbeat_is_no_change_but_one_after_a_gap_is() {
 }
 
 #[test]
-fn after_a_gap_in_its_own_view_living_nodes_get_the_full_timeout_again_and_dead_ones_stay_dead() {
+fn watch_outage_restarts_heartbeat_timeout_for_live_nodes_only() {
     let mut state = ClusterState::new("n1");
     for node in ["n1", "n2", "n3"] {
         heartbeat(&mut state, node, "1", at(0));
@@ -209,7 +209,7 @@ fn after_a_gap_in_its_own_view_living_nodes_get_the_full_timeout_again_and_dead_
         heartbeat(&mut state, "n2", &format!("{now}"), at(now));
     }
     assert!(!state.is_alive("n3", at(30)) && state.is_alive("n2", at(30)));
-    // This node hears nothing for an hour: no other node counts as dead for that.
+    // An hour without watch events does not make any other node count as dead.
     assert!(state.is_alive("n2", at(3630)) && !state.is_alive("n3", at(3630)));
     heartbeat(&mut state, "n1", "back", at(3630));
     assert!(state.is_alive("n2", at(3630)) && !state.is_alive("n3", at(3630)));
@@ -221,7 +221,7 @@ fn after_a_gap_in_its_own_view_living_nodes_get_the_full_timeout_again_and_dead_
 }
 
 #[test]
-fn a_link_keeps_its_programs_only_as_the_same_device() {
+fn attach_mode_is_reset_when_interface_index_changes() {
     let link = |index: u32| Link {
         name: "eth0".to_owned(),
         index,
@@ -245,7 +245,7 @@ fn a_link_keeps_its_programs_only_as_the_same_device() {
 }
 
 #[test]
-fn the_api_servers_addresses_come_from_kubeconfig_and_service() {
+fn api_server_addresses_come_from_kubeconfig_and_service() {
     let kubernetes = ObjectName { namespace: "default".to_owned(), name: "kubernetes".to_owned() };
     let mut state = ClusterState::new("n1");
     state.apply(StateEvent::ApiServer(BTreeSet::from(["192.0.2.1".parse().unwrap()])), at(0));

@@ -1,11 +1,11 @@
-//! Applies what a watch says to a map of objects.
+//! Applies watch updates to maps of objects.
 
 use std::collections::BTreeMap;
 
 use crate::{names, state::event::WatchUpdate};
 
-/// Applies an update of Cilium's objects (`is_cilium`), or of announcer's own, to the map that holds both. Returns
-/// whether anything changed, and whether a spec did: then an object's `version`, its UID and generation, is new.
+/// Applies an update of either Cilium's objects (`is_cilium`) or announcer's to the map that holds both. Returns
+/// whether anything changed, and whether a spec changed, as detected by `version` (UID and generation).
 pub(super) fn apply_update_of_owner<V: PartialEq + Clone>(
     map: &mut BTreeMap<String, V>,
     mut update: WatchUpdate<String, V>,

@@ -1,4 +1,4 @@
-//! Maps in memory that check after every write what a packet would find.
+//! In-memory fake maps that check after every write that the datapath would see a consistent state.
 
 use std::{
     cell::RefCell,
@@ -57,7 +57,7 @@ impl Fake {
         let mut kernel = self.0.borrow_mut();
         if kernel.fails_after == Some(0) {
             kernel.fails_after = None;
-            return Err(Error::Map { map: "FAKE", source: anyhow::anyhow!("as asked") });
+            return Err(Error::Map { map: "FAKE", source: anyhow::anyhow!("injected failure") });
         }
         kernel.fails_after = kernel.fails_after.map(|left| left - 1);
         kernel.writes += 1;
@@ -87,10 +87,16 @@ impl Kernel {
             })
         };
         for (key, entry) in &self.services {
-            assert!(self.vips.get(&key.addr).is_some_and(|(index, _)| *index == entry.vip), "{key:?} has its VIP");
+            assert!(
+                self.vips.get(&key.addr).is_some_and(|(index, _)| *index == entry.vip),
+                "{key:?} refers to a missing VIP"
+            );
             let group = entry.source_ranges;
             let restricted = entry.flags & SERVICE_SOURCE_RANGES != 0 && group != 0;
-            assert!(!restricted || self.ranges.iter().any(|(of, _)| *of == group), "{key:?} has its ranges");
+            assert!(
+                !restricted || self.ranges.iter().any(|(of, _)| *of == group),
+                "{key:?} refers to missing source ranges"
+            );
             let newest = entry.newest;
             let owners = match newest.rows {
                 0 => Vec::new(),
@@ -98,7 +104,7 @@ impl Kernel {
                 rows => self.slots[newest.base as usize..(newest.base + rows) as usize].to_vec(),
             };
             for owner in owners {
-                assert!(owner != NO_NODE && present(owner), "{key:?} leads to node {owner}, which is there");
+                assert!(owner != NO_NODE && present(owner), "{key:?} refers to missing node {owner}");
             }
             let local = match entry.local_endpoints.rows {
                 0 => Vec::new(),
@@ -108,7 +114,7 @@ impl Kernel {
             };
             for endpoint in local {
                 let entry = self.endpoints.get(&endpoint.into()).copied().unwrap_or_default();
-                assert!(entry.flags & ENDPOINT_PRESENT != 0, "{key:?} leads to endpoint {endpoint}, which is there");
+                assert!(entry.flags & ENDPOINT_PRESENT != 0, "{key:?} refers to missing endpoint {endpoint}");
             }
         }
         for entry in self.services.values() {
@@ -183,7 +189,7 @@ impl Store for Fake {
 
     fn remove_vip(&mut self, addr: Addr) -> Result<(), Error> {
         self.write(|kernel| {
-            assert!(kernel.services.keys().all(|key| key.addr != addr), "its Services go first");
+            assert!(kernel.services.keys().all(|key| key.addr != addr), "a VIP's Services must be removed first");
             kernel.vips.remove(&addr);
         })
     }
@@ -215,7 +221,7 @@ impl Store for Fake {
     fn add_range(&mut self, group: u32, net: IpNet) -> Result<(), Error> {
         self.write(|kernel| {
             let named = kernel.services.values().any(|entry| entry.source_ranges == group && group != 0);
-            assert!(!named, "group {group} is in use and does not change");
+            assert!(!named, "group {group} was modified while in use");
             kernel.ranges.insert((group, net));
         })
     }

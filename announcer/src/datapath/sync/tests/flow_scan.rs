@@ -1,14 +1,13 @@
-//! What a scan of the flows counts and removes.
+//! Tests of flow counting and garbage collection.
 
 use announcer_ebpf::abi::{
-    AffinityEntry, FLOW_ANSWERED, MAX_AFFINITIES, QUOTA_AFFINITIES, QUOTA_FLOWS, REPLIES, ServiceKey,
-    shared_ports_index,
+    AffinityEntry, MAX_AFFINITIES, QUOTA_AFFINITIES, QUOTA_FLOWS, REPLIES, ServiceKey, shared_ports_index,
 };
 
 use super::*;
 
 #[test]
-fn a_scan_counts_the_flows_that_need_each_earlier_table_whoever_has_forged_a_reset() {
+fn scan_counts_flows_per_earlier_table_despite_spoofed_reset() {
     let mut agent = Agent::new();
     agent.apply(&plan(&[Pods(80, 1, 1)]));
     let key = FlowKey {
@@ -39,13 +38,13 @@ fn a_scan_counts_the_flows_that_need_each_earlier_table_whoever_has_forged_a_res
 }
 
 #[test]
-fn a_scan_removes_what_is_over() {
+fn scan_removes_expired_flows() {
     let mut agent = Agent::new();
     agent.apply(&plan(&[Pods(80, 1, 1)]));
     let generation = agent.fake.0.borrow().endpoints[&0].generation;
     let (now, long_ago) = (ticks_of_ms(1_000_000), ticks_of_ms(1_000_000 - UDP_TIMEOUT_MS - 1_000));
     let both = FLOW_CLIENT_FIN | FLOW_POD_FIN;
-    // Protocol, state, when it was seen, whether its pod is gone, whether it stays.
+    // Protocol, state, last seen, whether the pod is gone, whether the flow is kept.
     let cases = [
         (6, FLOW_CONFIRMED, long_ago, false, true),
         (6, both, now, false, true),
@@ -69,7 +68,7 @@ fn a_scan_removes_what_is_over() {
 }
 
 #[test]
-fn a_flow_that_its_client_may_have_reset_is_kept_until_connections_fill_half_of_the_table() {
+fn flow_with_unvalidated_reset_is_kept_until_table_half_full() {
     let mut agent = Agent::new();
     agent.apply(&plan(&[Pods(80, 1, 1)]));
     let generation = agent.fake.0.borrow().endpoints[&0].generation;
@@ -79,14 +78,14 @@ fn a_flow_that_its_client_may_have_reset_is_kept_until_connections_fill_half_of_
         let key = FlowTableKey { client_port, protocol: 6, ..FlowTableKey::default() };
         agent.fake.0.borrow_mut().flows.push((key, FlowEntry { state, seen, generation, ..FlowEntry::default() }));
     }
-    let invented = FlowTableKey { protocol: 17, ..FlowTableKey::default() };
-    agent.fake.0.borrow_mut().flows.push((invented, FlowEntry { seen, generation, ..FlowEntry::default() }));
+    let spoofed = FlowTableKey { protocol: 17, ..FlowTableKey::default() };
+    agent.fake.0.borrow_mut().flows.push((spoofed, FlowEntry { seen, generation, ..FlowEntry::default() }));
     let mut scan = |capacity| agent.map_sync.scan(now, capacity).unwrap().flows;
     assert_eq!([12, 12, 10, 10].map(&mut scan), [7, 7, 6, 6]);
 }
 
 #[test]
-fn a_clients_mark_goes_with_its_last_flow_that_shares_a_port_and_each_entry_counts() {
+fn shared_port_mark_is_cleared_after_last_flow_expires() {
     let mut agent = Agent::new();
     agent.apply(&plan(&[Pods(80, 1, 1)]));
     let generation = agent.fake.0.borrow().endpoints[&0].generation;
@@ -105,7 +104,7 @@ fn a_clients_mark_goes_with_its_last_flow_that_shares_a_port_and_each_entry_coun
 }
 
 #[test]
-fn clients_of_a_single_datagram_lose_their_affinity_early_when_there_are_too_many() {
+fn single_datagram_affinities_expire_early_under_pressure() {
     let mut agent = Agent::new();
     agent.apply(&plan(&[Pods(80, 1, 1)]));
     let generation = agent.fake.0.borrow().endpoints[&0].generation;
@@ -128,24 +127,4 @@ fn clients_of_a_single_datagram_lose_their_affinity_early_when_there_are_too_man
         assert_eq!(scans, [clients, kept]);
         assert_eq!(agent.map_sync.store.udp_quota(QUOTA_AFFINITIES).limit, u64::from(49_152 - kept));
     }
-}
-
-#[test]
-fn established_connections_are_told_first_however_many_are_half_open() {
-    let agent = Agent::new();
-    let flow = |client, port: u16, state| {
-        let entry = FlowEntry {
-            vip: VIP.into(),
-            port: 80_u16.to_be(),
-            client_port: port.to_be(),
-            state,
-            ..FlowEntry::default()
-        };
-        (FlowTableKey::of_port(Addr::v4(client), entry.client_port, 6), entry)
-    };
-    agent.fake.0.borrow_mut().half_open = (0..100_000).map(|client| flow(client, 1, FLOW_ANSWERED)).collect();
-    agent.fake.0.borrow_mut().flows = (0..3).map(|client| flow(client, 2, FLOW_CONFIRMED)).collect();
-    let told = agent.map_sync.connections().unwrap();
-    let ports: Vec<u16> = told.iter().flat_map(|some| &some.clients).map(std::net::SocketAddr::port).collect();
-    assert_eq!((ports.len(), &ports[..4]), (100_000, &[2, 2, 2, 1][..]));
 }

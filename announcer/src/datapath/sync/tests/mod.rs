@@ -24,7 +24,7 @@ use self::{
 use super::*;
 use crate::datapath::{INDEX_JOURNAL, Store};
 
-/// An agent on maps in memory, with a clock.
+/// A test agent with fake maps and a fake clock.
 struct Agent {
     fake: Fake,
     map_sync: MapSync<Fake>,
@@ -65,7 +65,7 @@ impl Agent {
                 None => return,
             }
         }
-        panic!("additions wait for ever");
+        panic!("the plan did not converge");
     }
 
     fn restart(&mut self) {
@@ -91,7 +91,7 @@ impl Agent {
         rows
     }
 
-    /// Addresses and ports of the endpoints to which an entry leads.
+    /// Addresses and ports of an entry's local endpoints.
     fn local(&self, entry: &ServiceEntry) -> Vec<String> {
         let kernel = self.fake.0.borrow();
         let indices: Vec<u32> = match entry.local_endpoints.rows {
@@ -111,7 +111,7 @@ impl Agent {
 use Change::{Gone, Pods};
 
 #[test]
-fn a_service_is_programmed_as_a_whole() {
+fn apply_programs_service_vip_nodes_and_endpoints() {
     let mut agent = Agent::new();
     let plan = plan(&[Pods(80, 1, 2), Pods(80, 2, 1)]);
     assert!(agent.apply(&plan).writes > 0);
@@ -128,7 +128,7 @@ fn a_service_is_programmed_as_a_whole() {
 }
 
 #[test]
-fn a_second_pass_writes_nothing() {
+fn reapplying_same_plan_writes_nothing() {
     let mut agent = Agent::new();
     let plan = plan(&[Pods(80, 1, 2), Pods(80, 2, 1), Pods(443, 3, 4)]);
     agent.apply(&plan);
@@ -136,7 +136,7 @@ fn a_second_pass_writes_nothing() {
 }
 
 #[test]
-fn a_restarted_agent_takes_over_what_it_finds_and_writes_nothing() {
+fn restarted_agent_adopts_maps_without_writes() {
     let mut agent = Agent::new();
     agent.apply(&plan(&[Pods(80, 1, 2), Pods(80, 2, 1), Pods(443, 3, 4)]));
     let plan = plan(&[Pods(80, 1, 1), Pods(80, 2, 1), Pods(443, 2, 1)]);
@@ -149,7 +149,7 @@ fn a_restarted_agent_takes_over_what_it_finds_and_writes_nothing() {
 }
 
 #[test]
-fn without_its_index_journal_an_agent_keeps_tables_and_nodes() {
+fn tables_and_nodes_survive_loss_of_index_journal() {
     let mut agent = Agent::new();
     let plan = plan(&[Pods(80, 1, 2), Pods(80, 2, 1), Pods(80, 4, 1)]);
     agent.apply(&plan);
@@ -165,7 +165,7 @@ fn without_its_index_journal_an_agent_keeps_tables_and_nodes() {
 }
 
 #[test]
-fn a_removed_endpoint_invalidates_its_flows_and_its_index_is_reused_with_another_generation() {
+fn removed_endpoint_index_is_reused_with_new_generation() {
     let mut agent = Agent::new();
     agent.apply(&plan(&[Pods(80, 1, 2)]));
     let first = agent.fake.0.borrow().endpoints[&1];
@@ -179,7 +179,7 @@ fn a_removed_endpoint_invalidates_its_flows_and_its_index_is_reused_with_another
 }
 
 #[test]
-fn a_pod_that_leaves_one_of_its_services_loses_that_ones_flows_alone() {
+fn pod_leaving_one_service_keeps_flows_of_other_services() {
     let mut agent = Agent::new();
     // The same two pods behind both.
     agent.apply(&plan(&[Pods(80, 1, 2), Pods(81, 1, 2)]));
@@ -198,7 +198,7 @@ fn a_pod_that_leaves_one_of_its_services_loses_that_ones_flows_alone() {
 }
 
 #[test]
-fn a_service_that_is_gone_leaves_nothing() {
+fn deleted_service_leaves_no_map_entries() {
     let mut agent = Agent::new();
     agent.apply(&plan(&[Pods(80, 1, 2), Pods(80, 3, 1)]));
     agent.apply(&plan(&[Gone]));
@@ -211,7 +211,7 @@ fn a_service_that_is_gone_leaves_nothing() {
 }
 
 #[test]
-fn a_node_that_is_gone_is_no_peer_and_its_index_is_free_when_no_table_leads_there() {
+fn deleted_node_index_is_freed_once_no_table_uses_it() {
     let mut agent = Agent::new();
     let mut with = plan(&[Pods(80, 1, 1), Pods(80, 4, 1)]);
     agent.apply(&with);
@@ -229,7 +229,7 @@ fn a_node_that_is_gone_is_no_peer_and_its_index_is_free_when_no_table_leads_ther
 }
 
 #[test]
-fn a_vip_that_the_programs_yielded_is_taken_back_only_by_a_claim_as_high() {
+fn yielded_vip_is_not_reclaimed_with_lower_term() {
     let mut agent = Agent::new();
     let mut plan = plan(&[Pods(80, 1, 1)]);
     agent.apply(&plan);
@@ -245,7 +245,7 @@ fn a_vip_that_the_programs_yielded_is_taken_back_only_by_a_claim_as_high() {
 }
 
 #[test]
-fn a_vip_that_something_else_has_changed_is_detected_and_written_again() {
+fn externally_modified_vip_is_detected_and_rewritten() {
     let mut agent = Agent::new();
     let mut plan = plan(&[Pods(80, 1, 1)]);
     agent.apply(&plan);
@@ -270,7 +270,7 @@ fn a_vip_that_something_else_has_changed_is_detected_and_written_again() {
 }
 
 #[test]
-fn services_with_equal_ranges_share_a_group_that_goes_with_the_last() {
+fn identical_source_ranges_share_group_until_last_user_leaves() {
     let mut agent = Agent::new();
     let mut plan = plan(&[Pods(80, 1, 1), Pods(81, 1, 1), Pods(82, 1, 1)]);
     let mut restrict = |port: u16, ranges: &[&str]| {
@@ -305,7 +305,7 @@ fn equal_services_share_one_table() {
 }
 
 #[test]
-fn a_full_arena_refuses_what_is_new_and_keeps_the_rest() {
+fn full_arena_rejects_new_services_and_keeps_existing_ones() {
     let mut agent = Agent::new();
     let all: Vec<Change> =
         (1..=100).flat_map(|port| [Pods(port, 1, 1), Pods(port, 2, port.into()), Pods(port, 3, 1)]).collect();
@@ -315,8 +315,7 @@ fn a_full_arena_refuses_what_is_new_and_keeps_the_rest() {
     assert_eq!(applied.refused.len(), 100 - served);
     let refused = applied.refused.first().unwrap().to_string();
     assert!(
-        refused.starts_with("this node's datapath is full and leaves out the latest state of shop/web-")
-            && refused.contains("room for 65536 rows of Maglev tables"),
+        refused.starts_with("cannot program Service shop/web-") && refused.contains("65536 Maglev table rows"),
         "{refused}"
     );
     // Freed room is used again.
@@ -328,7 +327,7 @@ fn a_full_arena_refuses_what_is_new_and_keeps_the_rest() {
 }
 
 #[test]
-fn without_the_clusters_uid_nothing_is_forwarded() {
+fn nothing_is_forwarded_until_cluster_uid_is_known() {
     let mut agent = Agent::new();
     let mut early = plan(&[Pods(80, 1, 1)]);
     early.cluster_uid = None;
@@ -337,7 +336,7 @@ fn without_the_clusters_uid_nothing_is_forwarded() {
 }
 
 #[test]
-fn the_flow_key_never_changes_once_it_is_set() {
+fn flow_key_is_immutable_once_set() {
     let mut agent = Agent::new();
     let mut plan = plan(&[Pods(80, 1, 1)]);
     agent.apply(&plan);
@@ -358,7 +357,7 @@ proptest! {
 
     /// The fake maps check after every write that a packet would find a consistent state.
     #[test]
-    fn whatever_fails_and_whenever_the_agent_restarts_the_maps_reach_the_plan(
+    fn maps_converge_despite_write_failures_and_restarts(
         plans in prop::collection::vec(
             (any_changes(), prop::option::of(0_usize..12), any::<bool>(), any::<bool>(), 0_u64..3), 1..10),
     ) {
@@ -407,7 +406,7 @@ proptest! {
 }
 
 #[test]
-fn weights_of_the_test_plans_are_those_of_the_planner() {
+fn test_plan_weights_match_planner() {
     let plan = plan(&[Pods(80, 1, 2)]);
     let weights: Weights = [("n1", 2)].into_iter().collect();
     assert_eq!(plan.services[&frontend(80)].weights, weights);

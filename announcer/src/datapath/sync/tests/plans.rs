@@ -1,4 +1,4 @@
-//! Plans of a small cluster: nodes n1 (this one) to n4 on one link, one VIP.
+//! Test plans for a small cluster: nodes n1 (the local one) to n4 on one segment, and one VIP.
 
 use std::{
     collections::BTreeMap,

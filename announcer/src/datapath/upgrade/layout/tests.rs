@@ -45,7 +45,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
 
     #[test]
-    fn a_record_comes_back_from_another_layout_as_it_was(bytes in prop::collection::vec(any::<u8>(), 256)) {
+    fn record_round_trips_through_different_layout(bytes in prop::collection::vec(any::<u8>(), 256)) {
         let own = Layout::own();
         let next = next(&own);
         for name in own.records.keys().filter(|name| !["Tables", "TablesHeader"].contains(&name.as_str())) {
@@ -66,7 +66,7 @@ proptest! {
 }
 
 #[test]
-fn what_is_new_in_a_layout_is_zero_in_records_of_another() {
+fn fields_missing_from_source_layout_are_zeroed() {
     let own = Layout::own();
     let next = next(&own);
     let there = convert(&own.conversion(&next, "FlowKey").unwrap(), &[0xFF; 40]).unwrap();
@@ -75,7 +75,7 @@ fn what_is_new_in_a_layout_is_zero_in_records_of_another() {
 }
 
 #[test]
-fn it_is_known_where_a_field_was() {
+fn source_offset_locates_field_in_old_layout() {
     let own = Layout::own();
     let next = next(&own);
     let conversion = next.conversion(&own, "FlowEntry").unwrap();
@@ -85,7 +85,7 @@ fn it_is_known_where_a_field_was() {
 }
 
 #[test]
-fn a_layout_that_means_something_else_is_not_read() {
+fn incompatible_layout_is_rejected() {
     let own = Layout::own();
     let newer = Layout { format: FORMAT + 1, ..own.clone() };
     assert_eq!(newer.conversion(&own, "FlowKey"), Err(Incompatible::Format { theirs: FORMAT + 1 }));
@@ -100,14 +100,14 @@ fn a_layout_that_means_something_else_is_not_read() {
     let message = wider.conversion(&own, "FlowEntry").unwrap_err().to_string();
     assert!(message.contains("generation of FlowEntry"), "{message}");
 
-    // A wrong description must not lead beyond the end of a record.
+    // A corrupt description must not cause a read beyond the end of a record.
     let mut broken = own.clone();
     broken.records.get_mut("FlowEntry").unwrap().fields.get_mut("seen").unwrap().at = usize::MAX;
     assert!(broken.conversion(&own, "FlowEntry").is_err());
 }
 
 #[test]
-fn an_array_that_is_longer_there_may_hold_no_more_than_fits() {
+fn longer_source_array_converts_only_if_excess_is_empty() {
     let own = Layout::own();
     let mut larger = own.clone();
     let service = larger.records.get_mut("ServiceEntry").unwrap();
@@ -124,7 +124,7 @@ fn an_array_that_is_longer_there_may_hold_no_more_than_fits() {
 }
 
 #[test]
-fn a_layout_is_read_back_from_its_description() {
+fn layout_round_trips_through_json() {
     let own = Layout::own();
     let text = serde_json::to_vec(&own).unwrap();
     assert_eq!(serde_json::from_slice::<Layout>(&text).unwrap(), own);
@@ -146,7 +146,7 @@ impl WordStore for Plain {
 }
 
 #[test]
-fn all_that_an_agent_decided_comes_back_from_another_layout_as_it_was() {
+fn tables_round_trip_through_different_layout() {
     let own = Layout::own();
     let next = next(&own);
     let words = Watched::new();

@@ -1,4 +1,4 @@
-//! `BGPServiceAdvertisement`: which Services' addresses routers are told.
+//! `BGPServiceAdvertisement`: which Service IPs are advertised over BGP.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::{BGPConfigStatus, Owner};
 use crate::k8s::crd::LabelSelector;
 
-/// Which Services' addresses routers are told. Its labels are what a BGPPeerConfig selects it by.
+/// Specifies which Service IPs are advertised to BGP peers. A BGPPeerConfig selects this resource by its labels.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, CustomResource, KubeSchema)]
 #[kube(
     group = "announcer.dev",
@@ -20,7 +20,7 @@ use crate::k8s::crd::LabelSelector;
     singular = "bgpserviceadvertisement",
     shortname = "anbgpadvert",
     category = "announcer",
-    doc = "Says which Services' addresses announcer advertises by BGP.",
+    doc = "BGPServiceAdvertisement specifies which Service IPs announcer advertises over BGP.",
     status = "BGPConfigStatus",
     derive = "PartialEq",
     printcolumn(name = "Ready", type_ = "string", json_path = ".status.conditions[?(@.type=='Ready')].status"),
@@ -28,78 +28,80 @@ use crate::k8s::crd::LabelSelector;
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp")
 )]
 pub struct BGPServiceAdvertisementSpec {
-    /// A Service that several entries select is advertised with the communities of all of them.
+    /// The advertisement rules. A Service that matches several entries is advertised with the communities of all of
+    /// them.
     #[schemars(length(min = 1, max = 64))]
     pub advertisements: Vec<Advertisement>,
 }
 
-/// Services, and how their addresses are advertised.
+/// Selects Services and specifies how their IPs are advertised.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 #[x_kube(validation = Rule::new("self.advertisementType == 'Service'")
-    .message("advertisementType: announcer advertises Services only; leave other entries to your CNI").field_path(".advertisementType"))]
+    .message("advertisementType must be Service; configure other advertisement types in your CNI").field_path(".advertisementType"))]
 pub struct Advertisement {
-    /// Always Service.
+    /// The advertisement type. Must be Service.
     #[schemars(length(max = 32))]
     pub advertisement_type: String,
-    /// Which addresses. Absent: those in `status.loadBalancer`.
+    /// Which IPs to advertise, and from which nodes. Defaults to the IPs in `status.loadBalancer`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service: Option<ServiceOptions>,
-    /// Which Services. Absent or empty: all. Besides a Service's own labels, the selector can use the labels
-    /// `io.kubernetes.service.namespace` and `io.kubernetes.service.name`.
+    /// Selects the Services to advertise. If omitted or empty, all Services are selected. In addition to a Service's
+    /// labels, the selector can match `io.kubernetes.service.namespace` and `io.kubernetes.service.name`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub selector: Option<LabelSelector>,
-    /// What routers are told besides the way.
+    /// BGP path attributes to attach to the routes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub attributes: Option<Attributes>,
 }
 
-/// Which addresses, and by which nodes.
+/// Specifies which Service IPs are advertised, and from which nodes.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 #[x_kube(validation = Rule::new("!('ClusterIP' in self.addresses)")
-    .message("addresses: a ClusterIP is the cluster's own and is not advertised; remove it").field_path(".addresses"))]
+    .message("addresses must not include ClusterIP: announcer does not advertise cluster IPs").field_path(".addresses"))]
 pub struct ServiceOptions {
-    /// The kinds of addresses.
+    /// The types of Service IP to advertise.
     #[schemars(length(min = 1, max = 3))]
     pub addresses: Vec<ServiceAddress>,
-    /// Sums IPv4 addresses up to networks of this prefix length.
+    /// Prefix length to which IPv4 addresses are aggregated.
     #[serde(rename = "aggregationLengthIPv4", default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 0, max = 31))]
     pub aggregation_length_ipv4: Option<i32>,
-    /// Sums IPv6 addresses up to networks of this prefix length.
+    /// Prefix length to which IPv6 addresses are aggregated.
     #[serde(rename = "aggregationLengthIPv6", default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 0, max = 127))]
     pub aggregation_length_ipv6: Option<i32>,
-    /// At most so many nodes advertise an address: routers take a limited number of ways, often 8 or 16. Absent: all.
+    /// Maximum number of nodes that advertise each IP. Routers limit the number of ECMP next hops, often to 8 or 16.
+    /// Defaults to all nodes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 1_000))]
     pub max_nodes: Option<i32>,
-    /// Only nodes with a ready pod of the Service advertise its address. That saves a hop, and moves more connections when
-    /// pods come and go.
+    /// If true, only nodes with a ready endpoint of the Service advertise its IP. This saves a hop, but more
+    /// connections are rehashed when pods are added or removed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub only_nodes_with_endpoints: bool,
 }
 
-/// A kind of address of a Service.
+/// A type of Service IP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum ServiceAddress {
-    /// Those in `status.loadBalancer`.
+    /// The IPs in `status.loadBalancer`.
     LoadBalancerIP,
-    /// Those in `spec.externalIPs`.
+    /// The IPs in `spec.externalIPs`.
     ExternalIP,
-    /// Not advertised: a cluster IP is the cluster's own. Cilium's objects may have it.
+    /// Never advertised. Recognized only for compatibility with Cilium's resources.
     ClusterIP,
 }
 
-/// What routers are told of a route.
+/// BGP path attributes of a route.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Attributes {
-    /// Marks by which routers choose what to do.
+    /// BGP communities to attach to the routes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub communities: Option<Communities>,
-    /// Told only to routers of the nodes' own AS.
+    /// The LOCAL_PREF attribute. Sent only to iBGP peers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 0, max = 4_294_967_295_u32))]
     pub local_preference: Option<i64>,
@@ -109,21 +111,21 @@ pub struct Attributes {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Communities {
-    /// Such as `65000:100` (RFC 1997).
+    /// Standard communities (RFC 1997), such as `65000:100`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 32), inner(length(max = 11), regex(pattern = r"^[0-9]+(:[0-9]+)?$")))]
     pub standard: Vec<String>,
-    /// By their names, such as `no-export`.
+    /// Well-known communities by name, such as `no-export`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 14))]
     pub well_known: Vec<WellKnown>,
-    /// Such as `65000:1:2` (RFC 8092).
+    /// Large communities (RFC 8092), such as `65000:1:2`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 32), inner(length(max = 32), regex(pattern = r"^[0-9]+:[0-9]+:[0-9]+$")))]
     pub large: Vec<String>,
 }
 
-/// Communities with a name (IANA, BGP Well-known Communities).
+/// A well-known BGP community, as registered with IANA.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 #[repr(u32)]
@@ -145,7 +147,7 @@ pub enum WellKnown {
 }
 
 impl BGPServiceAdvertisementSpec {
-    /// Never fails: mistakes are listed in `errors`, with their fields.
+    /// Converts the spec. Invalid fields are listed in the result's `errors`.
     pub(super) fn to_state(&self, owner: Owner, labels: BTreeMap<String, String>) -> BgpAdvertisement {
         let mut errors = Vec::new();
         let services =
@@ -168,8 +170,9 @@ impl Advertisement {
         let communities = attributes.communities.unwrap_or_default();
         let mut parse = |name: &str, texts: &[String], sizes: &[u64]| -> Vec<Vec<u64>> {
             let parsed = texts.iter().enumerate().map(|(i, text)| {
-                numbers(text, sizes)
-                    .ok_or_else(|| format!("{field}.attributes.communities.{name}[{i}]: {text:?} is no community"))
+                numbers(text, sizes).ok_or_else(|| {
+                    format!("{field}.attributes.communities.{name}[{i}]: {text:?} is not a valid community")
+                })
             });
             parsed.filter_map(|parsed| parsed.map_err(|error| errors.push(error)).ok()).collect()
         };
@@ -193,7 +196,8 @@ impl Advertisement {
     }
 }
 
-/// The numbers of a community, none greater than its limit. A single number stands for both halves of a standard one.
+/// Parses the colon-separated parts of a community and checks them against `limits`. A standard community may also be a
+/// single 32-bit number.
 fn numbers(text: &str, limits: &[u64]) -> Option<Vec<u64>> {
     let numbers: Vec<u64> = text.split(':').map(|part| part.parse().ok()).collect::<Option<_>>()?;
     let numbers = match (numbers.as_slice(), limits) {

@@ -1,4 +1,4 @@
-//! `BGPClusterConfig`: which nodes speak BGP, and with which routers.
+//! `BGPClusterConfig`: which nodes run BGP, and their peers.
 
 use announcer_core::state::{BgpClusterConfig, BgpPeer, BgpPeerAddress, Family};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::k8s::crd::LabelSelector;
 
-/// Which nodes have BGP sessions, and with which routers. Agents call the routers; nothing listens on the nodes.
+/// Specifies which nodes establish BGP sessions, and with which peers. Agents only initiate connections; they do not
+/// listen on the BGP port.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, CustomResource, KubeSchema)]
 #[kube(
     group = "announcer.dev",
@@ -18,7 +19,7 @@ use crate::k8s::crd::LabelSelector;
     singular = "bgpclusterconfig",
     shortname = "anbgp",
     category = "announcer",
-    doc = "Says which nodes announcer lets speak BGP, and with which routers.",
+    doc = "BGPClusterConfig specifies which nodes establish BGP sessions, and with which peers.",
     status = "BGPClusterConfigStatus",
     derive = "PartialEq",
     printcolumn(name = "Ready", type_ = "string", json_path = ".status.conditions[?(@.type=='Ready')].status"),
@@ -30,102 +31,106 @@ use crate::k8s::crd::LabelSelector;
 )]
 #[serde(rename_all = "camelCase")]
 #[x_kube(validation = Rule::new("(has(self.addressesOnLink) && self.addressesOnLink) || (has(self.bgpInstances) && size(self.bgpInstances) > 0)")
-    .message("bgpInstances: name the AS number of the nodes and the router, or set addressesOnLink if the nodes' own routing daemon speaks to it")
+    .message("bgpInstances must specify a local ASN and a peer, unless addressesOnLink is set for an existing routing \
+         daemon")
     .field_path(".bgpInstances"))]
 pub struct BGPClusterConfigSpec {
-    /// Which nodes have the sessions. Absent or empty: all nodes.
+    /// Selects the nodes that establish the sessions. If omitted or empty, all nodes are selected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node_selector: Option<LabelSelector>,
-    /// Puts the advertised addresses on link announcer0 of each node, for a routing daemon that the nodes have already: Talos' BGP,
-    /// Cilium, FRR or BIRD. A router takes only one session from a node.
+    /// If true, the advertised IPs are added to the interface announcer0 on each node, for an existing routing daemon
+    /// (Talos BGP, Cilium, FRR or BIRD) to advertise. Use this if the node already peers with the router, which accepts
+    /// only one session per node.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub addresses_on_link: bool,
-    /// The AS of the nodes, with its peers. One is enough. Absent: agents call no router.
+    /// The BGP instances, each with a local ASN and its peers. Most clusters need only one. If omitted, agents open no
+    /// BGP sessions.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 4))]
     pub bgp_instances: Vec<BGPInstance>,
 }
 
-/// The sessions that the nodes have, and whether one is missing.
+/// The observed state of the BGP sessions.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct BGPClusterConfigStatus {
-    /// Number of sessions with routers, and of nodes whose own daemon has the addresses.
+    /// Number of established BGP sessions, plus the number of nodes that export the IPs to a local routing daemon.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sessions: Option<i64>,
-    /// Ready says whether all sessions stand, Stalled that the object must be corrected.
+    /// Ready indicates that all sessions are established. Stalled indicates that the spec must be corrected.
     #[serde(default)]
     #[x_kube(merge_strategy = ListMerge::Map(vec!["type".into()]))]
     pub conditions: Vec<Condition>,
 }
 
-/// An AS number of the nodes, and the routers that know them by it.
+/// A local AS number and its BGP peers.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct BGPInstance {
-    /// A name that is unique in this object.
+    /// Name of the instance. Must be unique within this resource.
     #[schemars(length(min = 1, max = 253))]
     pub name: String,
-    /// AS number of the nodes, as the router has it in `remote-as`.
+    /// Local AS number of the nodes. Must match `remote-as` on the router.
     #[serde(rename = "localASN")]
     #[schemars(range(min = 1, max = 4_294_967_295_u32))]
     pub local_asn: i64,
-    /// The routers.
+    /// The BGP peers of this instance.
     #[serde(default)]
     #[schemars(length(max = 16))]
     pub peers: Vec<BGPPeer>,
 }
 
-/// A router.
+/// A BGP peer.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 #[x_kube(validation = Rule::new("has(self.peerAddress) != has(self.autoDiscovery)")
-    .message("a peer needs either peerAddress or autoDiscovery: remove one of them or add the missing one"))]
+    .message("exactly one of peerAddress and autoDiscovery must be set"))]
 #[x_kube(validation = Rule::new("!has(self.peerAddress) || isIP(self.peerAddress)")
-    .message("peerAddress: not an IP address; write the router's, such as 192.168.1.1").field_path(".peerAddress"))]
+    .message("peerAddress must be an IP address, such as 192.168.1.1").field_path(".peerAddress"))]
 pub struct BGPPeer {
-    /// A name that is unique in its instance.
+    /// Name of the peer. Must be unique within the instance.
     #[schemars(length(min = 1, max = 253))]
     pub name: String,
-    /// The router's address.
+    /// IP address of the peer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 45))]
     pub peer_address: Option<String>,
-    /// The router's AS number. Absent or 0: whatever the router says.
+    /// AS number of the peer. If omitted or 0, any AS number is accepted.
     #[serde(rename = "peerASN", default)]
     #[schemars(range(min = 0, max = 4_294_967_295_u32))]
     pub peer_asn: i64,
-    /// Finds the router by the node's routes.
+    /// Discovers the peer's address from the node's default route or from router advertisements.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub auto_discovery: Option<AutoDiscovery>,
-    /// The node's link that leads to a router with a link-local address (fe80::/10).
+    /// The node interface through which a link-local peer address (fe80::/10) is reached.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 15))]
     pub peer_interface: Option<String>,
-    /// The BGPPeerConfig that says how to speak to the router. Absent: defaults, and all advertisements.
+    /// The BGPPeerConfig with the session settings. If omitted, default settings and all advertisements are used.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub peer_config_ref: Option<PeerConfigRef>,
 }
 
-/// Where to look for the router.
+/// Settings for discovering the peer's address.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 #[x_kube(validation = Rule::new("self.mode != 'DefaultGateway' || has(self.defaultGateway)")
-    .message("defaultGateway: name the addressFamily, ipv4 or ipv6, whose default route leads to the router"))]
+    .message("mode DefaultGateway requires defaultGateway.addressFamily (ipv4 or ipv6)"))]
 #[x_kube(validation = Rule::new("self.mode != 'Unnumbered' || has(self.unnumbered) != has(self.defaultGateway)")
-    .message("mode Unnumbered needs either unnumbered.interface or defaultGateway.addressFamily"))]
+    .message("mode Unnumbered requires exactly one of unnumbered.interface and defaultGateway.addressFamily"))]
 pub struct AutoDiscovery {
-    /// DefaultGateway: the next hop of the default route. Unnumbered: the IPv6 router that advertises itself on a link.
+    /// The discovery mode. DefaultGateway peers with the next hop of the default route. Unnumbered peers with the
+    /// router that sends IPv6 router advertisements on an interface.
     pub mode: AutoDiscoveryMode,
-    /// The default route that leads to the router, or to its link.
+    /// Selects the default route whose next hop (DefaultGateway) or interface (Unnumbered) is used.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub default_gateway: Option<DefaultGateway>,
-    /// The link on which the router advertises itself.
+    /// Selects the interface for BGP unnumbered.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unnumbered: Option<Unnumbered>,
 }
 
-/// How the router is found.
+/// How the peer's address is discovered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum AutoDiscoveryMode {
     DefaultGateway,
@@ -136,7 +141,7 @@ pub enum AutoDiscoveryMode {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct DefaultGateway {
-    /// Its IP family.
+    /// Address family of the default route.
     pub address_family: AddressFamily,
 }
 
@@ -148,18 +153,18 @@ pub enum AddressFamily {
     Ipv6,
 }
 
-/// A link without addresses of its own for BGP.
+/// An interface for BGP unnumbered.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct Unnumbered {
-    /// Its name.
+    /// Name of the interface.
     #[schemars(length(min = 1, max = 15))]
     pub interface: String,
 }
 
-/// Names a BGPPeerConfig.
+/// A reference to a BGPPeerConfig.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct PeerConfigRef {
-    /// Its name.
+    /// Name of the BGPPeerConfig.
     #[schemars(length(min = 1, max = 253))]
     pub name: String,
 }
@@ -174,7 +179,7 @@ impl AddressFamily {
 }
 
 impl BGPClusterConfigSpec {
-    /// Never fails: peers that cannot be used are left out, and their mistakes are listed in `errors`, with their fields.
+    /// Converts the spec. Invalid peers are omitted and listed in the result's `errors`.
     pub(super) fn to_state(&self) -> BgpClusterConfig {
         let mut errors = Vec::new();
         let node_selector = LabelSelector::to_state(self.node_selector.as_ref(), "spec.nodeSelector", &mut errors);
@@ -199,10 +204,11 @@ impl BGPClusterConfigSpec {
 
 impl BGPPeer {
     fn to_state(&self, instance: &BGPInstance) -> Result<BgpPeer, String> {
-        let asn = |field: &str, asn: i64| u32::try_from(asn).map_err(|_| format!("{field}: {asn} is no AS number"));
+        let asn =
+            |field: &str, asn: i64| u32::try_from(asn).map_err(|_| format!("{field}: {asn} is not a valid AS number"));
         let local_asn = asn("localASN", instance.local_asn)?;
         if local_asn == 0 {
-            return Err("localASN: name the AS number of the nodes, which the router knows".to_owned());
+            return Err("localASN: must be set to the nodes' AS number".to_owned());
         }
         Ok(BgpPeer {
             name: format!("{}/{}", instance.name, self.name),
@@ -218,13 +224,13 @@ impl BGPPeer {
             let ip = address.trim().parse().map_err(|_| format!("peerAddress: {address:?} is not an IP address"))?;
             return Ok(BgpPeerAddress::Ip { ip, link: self.peer_interface.clone() });
         }
-        let discovery = self.auto_discovery.as_ref().ok_or("peerAddress: give the router's address")?;
+        let discovery = self.auto_discovery.as_ref().ok_or("peerAddress: required unless autoDiscovery is set")?;
         let family = discovery.default_gateway.as_ref().map(|gateway| gateway.address_family.to_state());
         match (discovery.mode, family, &discovery.unnumbered) {
             (AutoDiscoveryMode::DefaultGateway, Some(family), _) => Ok(BgpPeerAddress::DefaultGateway(family)),
             (AutoDiscoveryMode::Unnumbered, _, Some(link)) => Ok(BgpPeerAddress::Link(link.interface.clone())),
             (AutoDiscoveryMode::Unnumbered, Some(family), None) => Ok(BgpPeerAddress::LinkOfDefaultRoute(family)),
-            _ => Err("autoDiscovery: name defaultGateway.addressFamily".to_owned()),
+            _ => Err("autoDiscovery: defaultGateway.addressFamily is required".to_owned()),
         }
     }
 }

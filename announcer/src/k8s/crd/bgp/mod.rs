@@ -1,5 +1,5 @@
-//! announcer's kinds about BGP. They have the fields of Cilium's `CiliumBGPClusterConfig`, `CiliumBGPPeerConfig` and
-//! `CiliumBGPAdvertisement`, which are read by the same code.
+//! announcer's BGP resources. They have the fields of Cilium's `CiliumBGPClusterConfig`, `CiliumBGPPeerConfig` and
+//! `CiliumBGPAdvertisement`, which are parsed by the same code.
 
 pub mod advertisement;
 pub mod cluster;
@@ -17,16 +17,16 @@ pub use self::{
 };
 use super::{LabelSelector, conditions};
 
-/// Whether the object has effect.
+/// The observed state of the resource.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, KubeSchema)]
 pub struct BGPConfigStatus {
-    /// Ready says whether the object has effect, Stalled that it must be corrected.
+    /// Ready indicates that the resource is valid. Stalled indicates that the spec must be corrected.
     #[serde(default)]
     #[x_kube(merge_strategy = ListMerge::Map(vec!["type".into()]))]
     pub conditions: Vec<Condition>,
 }
 
-/// Whose kind an object is of.
+/// The project that defines a resource's kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Owner {
     Announcer,
@@ -34,7 +34,7 @@ pub enum Owner {
 }
 
 impl Owner {
-    /// A selector. An absent one selects everything, as in announcer's other kinds. In Cilium's it selects nothing.
+    /// Converts a selector. An absent selector matches everything in announcer's resources, and nothing in Cilium's.
     fn selector(
         self,
         selector: Option<&LabelSelector>,
@@ -53,7 +53,7 @@ fn spec<S: DeserializeOwned>(object: &DynamicObject) -> Result<S, String> {
     serde_json::from_value(object.data["spec"].clone()).map_err(|error| format!("spec cannot be read: {error}"))
 }
 
-/// Converts an object. One that cannot be parsed has its error.
+/// Converts a BGPClusterConfig. Parse failures are listed in the result's `errors`.
 #[must_use]
 pub fn cluster_config(object: &DynamicObject) -> state::BgpClusterConfig {
     let config = match spec::<BGPClusterConfigSpec>(object) {
@@ -64,7 +64,7 @@ pub fn cluster_config(object: &DynamicObject) -> state::BgpClusterConfig {
 }
 
 fn shown(object: &DynamicObject) -> state::ShownStatus {
-    // The other kinds' statuses are a part of this one. Cilium's have other fields.
+    // The status of the other kinds is a subset of this one. Cilium's resources have different fields.
     let status: BGPClusterConfigStatus = serde_json::from_value(object.data["status"].clone()).unwrap_or_default();
     state::ShownStatus {
         uid: object.metadata.uid.clone().unwrap_or_default(),
@@ -74,7 +74,7 @@ fn shown(object: &DynamicObject) -> state::ShownStatus {
     }
 }
 
-/// As [`cluster_config`].
+/// Converts the resource and its status. Parse failures are listed in the result's `errors`.
 #[must_use]
 pub fn peer_config(object: &DynamicObject, owner: Owner) -> state::BgpPeerConfig {
     let config = match spec::<BGPPeerConfigSpec>(object) {
@@ -84,7 +84,7 @@ pub fn peer_config(object: &DynamicObject, owner: Owner) -> state::BgpPeerConfig
     state::BgpPeerConfig { shown: shown(object), ..config }
 }
 
-/// As [`cluster_config`].
+/// Converts the resource and its status. Parse failures are listed in the result's `errors`.
 #[must_use]
 pub fn advertisement(object: &DynamicObject, owner: Owner) -> state::BgpAdvertisement {
     let labels = object.metadata.labels.clone().unwrap_or_default();
@@ -108,9 +108,9 @@ mod tests {
             .unwrap()
     }
 
-    /// As home clusters have them for Cilium: the selector that selects all, since without one Cilium selects nothing.
+    /// A typical Cilium configuration, with a match-all selector because Cilium selects nothing without one.
     #[test]
-    fn ciliums_objects_of_a_home_cluster_are_understood() {
+    fn parses_typical_cilium_bgp_resources() {
         let cluster = cluster_config(&object(
             "{nodeSelector: {matchLabels: {kubernetes.io/os: linux}}, bgpInstances: [{name: cilium, localASN: 64514, peers: \
              [{name: unifi, peerASN: 64513, peerAddress: 192.168.1.1, peerConfigRef: {group: cilium.io, kind: CiliumBGPPeerConfig, \
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn communities_are_read_in_each_of_their_forms() {
+    fn parses_standard_well_known_and_large_communities() {
         let spec = "{advertisements: [{advertisementType: Service, attributes: {localPreference: 200, communities: \
                     {standard: ['65000:100', '7', '65536:1'], wellKnown: [no-export], large: ['65000:1:2']}}}]}";
         let advertised = advertisement(&object(spec), Owner::Announcer);
@@ -151,12 +151,12 @@ mod tests {
         );
         assert_eq!(
             advertised.errors,
-            ["spec.advertisements[0].attributes.communities.standard[2]: \"65536:1\" is no community"]
+            ["spec.advertisements[0].attributes.communities.standard[2]: \"65536:1\" is not a valid community"]
         );
     }
 
     #[test]
-    fn mistakes_are_named_with_their_fields() {
+    fn validation_errors_include_field_paths() {
         let errors = cluster_config(&object(
             "{bgpInstances: [{name: a, localASN: 0, peers: [{name: b, peerAddress: router}]}]}",
         ))

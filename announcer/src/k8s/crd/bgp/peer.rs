@@ -1,4 +1,4 @@
-//! `BGPPeerConfig`: how to speak to a router.
+//! `BGPPeerConfig`: BGP session settings.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::{BGPConfigStatus, Owner, cluster::AddressFamily};
 use crate::k8s::crd::LabelSelector;
 
-/// How agents speak to a router, and what they tell it. Every field has a default.
+/// Specifies the session settings and advertisements for a BGP peer. Every field has a default.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, CustomResource, KubeSchema)]
 #[kube(
     group = "announcer.dev",
@@ -20,7 +20,7 @@ use crate::k8s::crd::LabelSelector;
     singular = "bgppeerconfig",
     shortname = "anbgppeer",
     category = "announcer",
-    doc = "Says how announcer speaks BGP to a router, and which advertisements the router gets.",
+    doc = "BGPPeerConfig specifies the session settings for a BGP peer and the advertisements that it receives.",
     status = "BGPConfigStatus",
     derive = "PartialEq",
     printcolumn(name = "Ready", type_ = "string", json_path = ".status.conditions[?(@.type=='Ready')].status"),
@@ -29,101 +29,103 @@ use crate::k8s::crd::LabelSelector;
 )]
 #[serde(rename_all = "camelCase")]
 pub struct BGPPeerConfigSpec {
-    /// The way to the router.
+    /// TCP transport settings for the session.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub transport: Option<Transport>,
-    /// Absent: hold time 9 s, keepalive 3 s.
+    /// BGP timers. Defaults to a hold time of 9 s and a keepalive interval of 3 s.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timers: Option<Timers>,
-    /// The name of a password for the session (TCP MD5, RFC 2385): a key of the Secret `announcer-bgp`.
+    /// The key in the Secret `announcer-bgp` that holds the session's TCP MD5 password (RFC 2385).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 253))]
     pub auth_secret_ref: Option<String>,
-    /// Whether the router keeps the routes while an agent restarts (RFC 4724). Absent: it does.
+    /// Graceful restart (RFC 4724), which makes the peer retain routes while an agent restarts. Enabled by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub graceful_restart: Option<GracefulRestartSpec>,
-    /// Whether nodes answer the router's BFD, which must be on there as well. Absent: they do not.
+    /// BFD settings. BFD must also be enabled on the peer. Disabled by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bfd: Option<Bfd>,
-    /// Time to live of the session's packets. Absent: 255, which reaches a router at any distance.
+    /// IP TTL of the session's packets. Defaults to 255, which allows a peer any number of hops away.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 255))]
     pub ebgp_multihop: Option<i32>,
-    /// The IP families that the router is told about. Absent: both, with all advertisements.
+    /// The address families to advertise to the peer. Defaults to IPv4 and IPv6, with all advertisements.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 16))]
     pub families: Vec<AdvertisedFamily>,
 }
 
-/// The way to the router.
+/// TCP transport settings for the session.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Transport {
-    /// The router's TCP port. Absent: 179.
+    /// TCP port of the peer. Defaults to 179.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 65_535))]
     pub peer_port: Option<i32>,
-    /// The node's link whose address the session comes from. Absent: the one that leads to the router.
+    /// The node interface whose address is the session's source address. Defaults to the interface of the route to the
+    /// peer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 15))]
     pub source_interface: Option<String>,
 }
 
-/// Times in seconds.
+/// BGP timers, in seconds.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 #[x_kube(validation = Rule::new("!has(self.keepAliveTimeSeconds) || !has(self.holdTimeSeconds) || self.keepAliveTimeSeconds <= self.holdTimeSeconds")
-    .message("keepAliveTimeSeconds: longer than holdTimeSeconds; a third of it is usual").field_path(".keepAliveTimeSeconds"))]
+    .message("keepAliveTimeSeconds must not exceed holdTimeSeconds; one third of the hold time is typical").field_path(".keepAliveTimeSeconds"))]
 pub struct Timers {
-    /// The longest time between two attempts to reach the router. Absent: 10.
+    /// Maximum interval between connection attempts, in seconds. Defaults to 10.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1))]
     pub connect_retry_time_seconds: Option<i32>,
-    /// After this silence either side takes the other for dead. Absent: 9. The lower one of both sides counts.
+    /// Proposed hold time in seconds. The session uses the lower of the two peers' values. Defaults to 9.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 3, max = 65_535))]
     pub hold_time_seconds: Option<i32>,
-    /// Absent: a third of the hold time.
+    /// KEEPALIVE interval in seconds. Defaults to one third of the hold time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 65_535))]
     pub keep_alive_time_seconds: Option<i32>,
 }
 
-/// Graceful restart.
+/// Graceful restart settings (RFC 4724).
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct GracefulRestartSpec {
-    /// Whether the router keeps the routes.
+    /// Whether graceful restart is enabled.
     pub enabled: bool,
-    /// For how long. Absent: 15, or 120 where a single node advertises an address when the session begins.
+    /// How long the peer retains routes, in seconds. Defaults to 15, or to 120 if an IP is advertised by only one node
+    /// when the session starts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 4_095))]
     pub restart_time_seconds: Option<i32>,
 }
 
-/// Bidirectional forwarding detection (RFC 5880). The router's own times count.
+/// Bidirectional Forwarding Detection (RFC 5880). The timers configured on the peer apply.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Bfd {
-    /// Whether the router watches the nodes.
+    /// Whether nodes respond to the peer's BFD session.
     pub enabled: bool,
 }
 
-/// An IP family, and what the router is told of it.
+/// An address family and the advertisements sent for it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct AdvertisedFamily {
-    /// The IP family.
+    /// The address family identifier (AFI).
     pub afi: AddressFamily,
-    /// Always unicast.
+    /// The subsequent address family identifier (SAFI). Must be unicast.
     #[schemars(extend("enum" = ["unicast"]))]
     pub safi: String,
-    /// Selects BGPServiceAdvertisements by their labels. Absent or empty: all.
+    /// Selects BGPServiceAdvertisements by label. If omitted or empty, all are selected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub advertisements: Option<LabelSelector>,
 }
 
 impl BGPPeerConfigSpec {
-    /// Never fails: mistakes are listed in `errors`, with their fields.
+    /// Converts the spec. Invalid fields are listed in the result's `errors`.
     pub(super) fn to_state(&self, owner: Owner) -> BgpPeerConfig {
         let default = BgpPeerConfig::default();
         let mut errors = Vec::new();
@@ -177,7 +179,7 @@ impl BGPPeerConfigSpec {
     }
 }
 
-/// A number that the schema has checked, in the type that has room for it.
+/// Converts a number to a narrower type, and records an error if it is out of range.
 fn number<N: TryFrom<i32>>(field: &str, number: Option<i32>, errors: &mut Vec<String>) -> Option<N> {
     let number = number?;
     let converted = N::try_from(number).ok();

@@ -1,0 +1,196 @@
+//! Evaluates traces of synthetic packets, which each node runs through a copy of its datapath.
+
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+};
+
+use announcer_ebpf::abi::Outcome;
+
+use super::{Finding, Message, Path, Step, Verdict, join, lan::owner};
+use crate::state::{ClusterState, Mac};
+
+/// What a node's datapath did with a packet.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum TraceResult {
+    /// Delivered to this local pod.
+    Pod(SocketAddr),
+    /// Forwarded to this node.
+    Node(String),
+    /// Passed to kube-proxy or Cilium.
+    Kernel,
+    /// Not delivered; holds the name of the outcome.
+    Lost(String),
+}
+
+/// One hop of a trace: a node and its results, or the error if its agent did not respond.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Hop {
+    pub node: String,
+    pub results: Result<BTreeSet<TraceResult>, String>,
+}
+
+/// The source IP of synthetic packets if no client is given: a documentation address (RFC 5737, RFC 3849), or an
+/// address from the Service's source ranges if they exclude it.
+#[must_use]
+pub fn some_client(state: &ClusterState, path: &Path) -> IpAddr {
+    let any: IpAddr = match path.vip {
+        IpAddr::V4(_) => Ipv4Addr::new(198, 51, 100, 1).into(),
+        IpAddr::V6(_) => Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1).into(),
+    };
+    let service = state.services.get(&path.service).filter(|service| !service.admits(any));
+    let ranges = service.and_then(|service| service.admitted_ranges(crate::state::Family::of(any))).unwrap_or_default();
+    // The complement of a deny list begins and ends with addresses that no client has, so stay close to `any`.
+    let below = ranges.iter().rfind(|range| range.addr() < any);
+    below.or(ranges.first()).and_then(|range| range.hosts().next()).unwrap_or(any)
+}
+
+/// Derives the result for a packet from its outcome and the frame that the datapath produced.
+#[must_use]
+pub fn fate(state: &ClusterState, outcome: &str, frame: &[u8]) -> TraceResult {
+    let known = Outcome::ALL.iter().find(|known| known.name() == outcome);
+    let to = destination(frame);
+    let fate = match known {
+        Some(Outcome::DeliveredNew | Outcome::DeliveredKnown | Outcome::DeliveredUnknown) => to.map(TraceResult::Pod),
+        Some(Outcome::KernelPath) => Some(TraceResult::Kernel),
+        Some(Outcome::Tunnelled) => to.and_then(|to| node_with(state, to.ip())).map(TraceResult::Node),
+        Some(Outcome::Forwarded | Outcome::HandoverForwarded | Outcome::HandoverNewFlow) => {
+            let mac = frame.first_chunk().copied().map(Mac);
+            mac.and_then(|mac| owner(state, mac)).map(|(node, _)| TraceResult::Node(node.to_owned()))
+        }
+        _ => None,
+    };
+    fate.unwrap_or_else(|| TraceResult::Lost(outcome.to_owned()))
+}
+
+fn node_with(state: &ClusterState, address: IpAddr) -> Option<String> {
+    let of_link = |node: &str| {
+        let links = state.heartbeats.get(node).into_iter().flat_map(|heartbeat| &heartbeat.report.links);
+        links.flat_map(|link| &link.addresses).any(|net| net.addr() == address)
+    };
+    let has = |(name, node): &(&String, &crate::state::Node)| node.addresses.contains(&address) || of_link(name);
+    state.nodes.iter().find(has).map(|(name, _)| name.clone())
+}
+
+/// The destination IP and port of a frame. IPv6 extension headers are not supported.
+fn destination(frame: &[u8]) -> Option<SocketAddr> {
+    let packet = frame.get(14..)?;
+    let (ip, l4): (IpAddr, usize) = match frame.get(12..14)? {
+        [0x08, 0x00] => ((*packet.get(16..)?.first_chunk::<4>()?).into(), usize::from(packet.first()? & 15) * 4),
+        [0x86, 0xdd] => ((*packet.get(24..)?.first_chunk::<16>()?).into(), 40),
+        _ => return None,
+    };
+    Some(SocketAddr::new(ip, u16::from_be_bytes(*packet.get(l4 + 2..)?.first_chunk()?)))
+}
+
+/// Evaluates the leader's outcome for a synthetic ARP request or neighbour solicitation. `None` if it was answered.
+#[must_use]
+pub fn question(path: &Path, outcome: &str) -> Option<Finding> {
+    let answers = [Outcome::ArpAnswered, Outcome::NdpAnswered];
+    let is_answered = answers.iter().any(|answer| answer.name() == outcome);
+    (!is_answered).then(|| Finding::broken(Step::Datapath, lost(path, &path.leader, outcome)))
+}
+
+/// Evaluates the trace of packets from `client`.
+#[must_use]
+pub fn way(state: &ClusterState, path: &Path, client: IpAddr, hops: &[Hop]) -> Finding {
+    let said = || hops.iter().filter_map(|stop| Some((&stop.node, stop.results.as_ref().ok()?)));
+    let results = || said().flat_map(|(node, results)| results.iter().map(move |fate| (node, fate)));
+    let endpoints = state.endpoints.get(&path.service);
+    let is_gone = |pod: &SocketAddr| !endpoints.into_iter().flatten().any(|endpoint| endpoint.ip == pod.ip());
+    for (node, fate) in results() {
+        let text = match fate {
+            TraceResult::Lost(outcome) => lost(path, node, outcome),
+            TraceResult::Pod(pod) if is_gone(pod) => cause!(
+                StaleEndpoint,
+                "{node} forwards connections to {pod}, which is no longer an endpoint of {}: its \
+                 agent is out of sync with the API server. Check that node with `announcer status --node`.",
+                path.service
+            ),
+            _ => continue,
+        };
+        return Finding::broken(Step::Datapath, text);
+    }
+    if let Some((node, why)) = hops.iter().find_map(|stop| Some((&stop.node, stop.results.as_ref().err()?))) {
+        return Finding::new(
+            Step::Datapath,
+            Verdict::Unknown,
+            cause!(TraceFailed, "Cannot trace packets for {} on {node}: {why}.", path.vip),
+        );
+    }
+    let pods: BTreeSet<&SocketAddr> =
+        results().filter_map(|(_, fate)| if let TraceResult::Pod(pod) = fate { Some(pod) } else { None }).collect();
+    let kernel: BTreeSet<&String> =
+        results().filter(|(_, fate)| **fate == TraceResult::Kernel).map(|(node, _)| node).collect();
+    Finding::works(
+        Step::Datapath,
+        if kernel.is_empty() {
+            let nodes: BTreeSet<&String> = said().map(|(node, _)| node).collect();
+            cause!(Delivered, "Packets from {client} are forwarded through {} to {}.", join(nodes), join(pods))
+        } else {
+            cause!(KernelPath, "{} passes packets for {} to kube-proxy or Cilium.", join(kernel), path.vip)
+        },
+    )
+}
+
+/// Explains why a node's datapath does not forward packets that it should forward according to the cluster state.
+fn lost(path: &Path, node: &str, outcome: &str) -> Message {
+    let Path { vip, service, .. } = path;
+    let known = Outcome::ALL.iter().find(|known| known.name() == outcome);
+    match known {
+        Some(Outcome::Expired) => cause!(
+            HoldTimeExpired,
+            "The agent on {node} has been down for longer than the hold time, so the node has \
+             stopped forwarding: check the agent's log and restart it."
+        ),
+        Some(Outcome::DropSourceRange) => {
+            cause!(
+                ClientDenied,
+                "{node} drops the client's packets to {service}: check \
+                 `spec.loadBalancerSourceRanges`."
+            )
+        }
+        Some(Outcome::DropNodeUnreachable) => cause!(
+            NodeUnreachable,
+            "{node} cannot reach a backend node of {service}: run `announcer status` to see \
+             which node is down."
+        ),
+        Some(
+            Outcome::NotOurs
+            | Outcome::ArpSuppressed
+            | Outcome::NdpSuppressed
+            | Outcome::DropNoService
+            | Outcome::DropUnknownService
+            | Outcome::DropNoBackend
+            | Outcome::RejectedReset
+            | Outcome::RejectedUnreachable,
+        ) => cause!(
+            DatapathOutOfSync,
+            "The datapath on {node} is not programmed for {vip} ({outcome}): its agent is \
+             out of sync with the API server. Check that node with `announcer status --node`."
+        ),
+        _ => cause!(
+            PacketDropped,
+            "{node} drops packets for {vip} ({outcome}): inspect them with `kubectl announcer \
+             monitor {vip}`."
+        ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parses_destination_with_ipv4_options_and_ipv6() {
+        let mut v4 = vec![0; 14 + 24 + 20];
+        (v4[12], v4[14]) = (8, 0x46);
+        v4[30..34].copy_from_slice(&[10, 244, 1, 7]);
+        v4[14 + 24 + 2..14 + 24 + 4].copy_from_slice(&8080_u16.to_be_bytes());
+        assert_eq!(destination(&v4), Some("10.244.1.7:8080".parse().unwrap()));
+        let mut v6 = vec![0; 14 + 40 + 20];
+        (v6[12], v6[13], v6[53], v6[57]) = (0x86, 0xdd, 9, 80);
+        assert_eq!(destination(&v6), Some("[::9]:80".parse().unwrap()));
+        assert_eq!(destination(&v6[..50]), None);
+    }
+}

@@ -1,0 +1,93 @@
+//! The steps of `explain` and their results.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Message, Reason};
+
+/// A check on the path from a client to a pod, in the order in which the checks run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Step {
+    /// The name or IP address maps to a Service.
+    Target,
+    /// The Service has a load balancer IP.
+    Address,
+    /// A node announces the IP.
+    Announcement,
+    /// The Service has the port.
+    Port,
+    /// The Service allows traffic from the client.
+    Client,
+    /// The Service has ready endpoints.
+    Endpoints,
+    /// Hypervisor firewalls do not block traffic between nodes.
+    Firewalls,
+    /// No backend node has a smaller MTU than the leader.
+    Mtu,
+    /// The datapath delivers synthetic packets to a pod.
+    Datapath,
+    /// ARP or NDP resolves the IP to the leader's MAC address.
+    Neighbours,
+    /// Informational: lists the test connections that were opened.
+    TestConnection,
+    /// A pod accepts a test connection to the load balancer IP.
+    Connection,
+}
+
+impl fmt::Display for Step {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Target => "target",
+            Self::Address => "address",
+            Self::Announcement => "announcement",
+            Self::Port => "port",
+            Self::Client => "client",
+            Self::Endpoints => "endpoints",
+            Self::Firewalls => "firewalls",
+            Self::Mtu => "MTU",
+            Self::Datapath => "datapath",
+            Self::Neighbours => "ARP and NDP",
+            Self::TestConnection => "test connection",
+            Self::Connection => "connection",
+        })
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Verdict {
+    Passed,
+    Failed,
+    /// The check could not run from here. The message describes how to run it.
+    Unknown,
+}
+
+/// The result of one step.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Finding {
+    pub step: Step,
+    pub verdict: Verdict,
+    /// The cause. Always set unless the step passed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reason: Option<Reason>,
+    /// Human-readable message, with the remedy if the step failed.
+    pub text: String,
+}
+
+impl Finding {
+    pub(super) fn new(step: Step, verdict: Verdict, text: impl Into<Message>) -> Self {
+        let Message { reason, text } = text.into();
+        Self { step, verdict, reason, text }
+    }
+
+    pub(super) fn works(step: Step, text: impl Into<Message>) -> Self {
+        Self::new(step, Verdict::Passed, text)
+    }
+
+    pub(super) fn broken(step: Step, text: impl Into<Message>) -> Self {
+        Self::new(step, Verdict::Failed, text)
+    }
+}

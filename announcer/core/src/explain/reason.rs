@@ -1,0 +1,171 @@
+//! Machine-readable reasons for the findings of `explain`.
+
+use serde::{Deserialize, Serialize};
+
+/// Formats a [`Message`] with a [`Reason`]: `cause!(NoAddress, "{name} has no load balancer IP.")`.
+macro_rules! cause {
+    ($reason:ident, $($format:tt)+) => {
+        $crate::explain::Message { reason: Some($crate::explain::Reason::$reason), text: format!($($format)+) }
+    };
+}
+
+/// The text of a finding and its reason. Messages of passed steps may have no reason.
+pub(crate) struct Message {
+    pub(crate) reason: Option<Reason>,
+    pub(crate) text: String,
+}
+
+impl From<String> for Message {
+    fn from(text: String) -> Self {
+        Self { reason: None, text }
+    }
+}
+
+/// Identifies the cause of a finding. Scripts and tests use it instead of the message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Reason {
+    /// The Service does not exist.
+    ServiceNotFound,
+    /// The target is a node's IP.
+    NodeAddress,
+    /// The target is a `ClusterIP`.
+    ClusterIp,
+    /// No Service has the IP.
+    AddressUnassigned,
+    /// The host name does not resolve.
+    DnsNotFound,
+    /// The host name does not resolve to a Service's IP.
+    DnsMismatch,
+    /// No Service exposes the port on this IP.
+    PortNotExposed,
+    /// The Service is not of type `LoadBalancer`.
+    NotLoadBalancer,
+    /// Another allocator keeps overwriting the Service's status.
+    CompetingAllocator,
+    /// The Service has no load balancer IP.
+    NoAddress,
+    /// An external IP is assigned to another Service.
+    ExternalIpInUse,
+    /// No policy announces the Service's external IPs.
+    ExternalIpNotAnnounced,
+    /// Another load balancer assigned the IP.
+    ForeignAddress,
+    /// No node announces the IP.
+    NotAnnounced,
+    /// Another host on the LAN uses the IP.
+    AddressConflict,
+    /// The IP is outside the node subnets and needs a static route.
+    OutsideNodeSubnets,
+    /// The IP is advertised over BGP.
+    BgpAdvertised,
+    /// The IP should be advertised over BGP, but is not.
+    BgpFailing,
+    /// The IP is outside the node subnets and no BGP advertisement selects it.
+    BgpNotSelected,
+    /// The IP is advertised only over BGP and cannot be tested from a node.
+    BgpOnly,
+    /// The source ranges exclude the client.
+    ClientDenied,
+    /// The client is a node or a pod.
+    InClusterClient,
+    /// The Service has no IP of the client's family.
+    ClientFamilyMismatch,
+    /// The client has established connections.
+    ClientConnected,
+    /// No node has seen a connection from the client.
+    NoClientTraffic,
+    /// The Gateway's Service has no endpoints.
+    GatewayWithoutEndpoints,
+    /// No running pod matches the selector.
+    NoMatchingPods,
+    /// The Service has neither a selector nor endpoints.
+    NoEndpoints,
+    /// No endpoint has the IP family of the load balancer IP.
+    EndpointFamilyMismatch,
+    /// No endpoint serves the port.
+    NoEndpointForPort,
+    /// No endpoint is ready.
+    NoReadyEndpoints,
+    /// All endpoints are on nodes that do not exist.
+    EndpointNodeMissing,
+    /// A hypervisor firewall drops traffic between nodes.
+    HypervisorFirewall,
+    /// Nodes tunnel traffic through hypervisor firewalls.
+    Tunnelled,
+    /// A backend node has a smaller MTU than the leader.
+    MtuMismatch,
+    /// The datapath delivers synthetic packets to the pods.
+    Delivered,
+    /// The datapath passes packets to kube-proxy or Cilium.
+    KernelPath,
+    /// An agent did not respond to the trace request.
+    TraceFailed,
+    /// A datapath stopped because its agent is down.
+    HoldTimeExpired,
+    /// A datapath is not programmed for the IP.
+    DatapathOutOfSync,
+    /// A datapath forwards to an endpoint that no longer exists.
+    StaleEndpoint,
+    /// A backend node is unreachable.
+    NodeUnreachable,
+    /// A datapath drops the packets for another reason.
+    PacketDropped,
+    /// ARP or NDP resolves the IP to the leader.
+    Resolved,
+    /// The leader receives only unicast ARP requests or neighbour solicitations.
+    BroadcastFiltered,
+    /// The leader's ARP or NDP replies do not arrive.
+    NoNeighbourReply,
+    /// Another load balancer announces the IP from a node.
+    OtherLoadBalancer,
+    /// kube-proxy in IPVS mode answers ARP for the IP.
+    StrictArpDisabled,
+    /// The leader answers on several interfaces of one segment.
+    MultipleInterfaces,
+    /// The command runs on the leader, which cannot probe its own VIP.
+    LocalNodeIsLeader,
+    /// The leader is the only node on the subnet.
+    NoOtherNode,
+    /// The command does not run on a node in the IP's subnet.
+    NotOnNode,
+    /// Probes could not be sent.
+    ProbeFailed,
+    /// Test connections were opened over the LAN.
+    TestConnectionsOpened,
+    /// Pods on the local node accepted direct connections.
+    LocalPodsConnected,
+    /// Pods accepted the test connections.
+    Connected,
+    /// Pods accepted test connections on all testable ports.
+    AllPortsConnected,
+    /// Pods refuse connections.
+    ConnectionRefused,
+    /// Cilium's proxy refuses connections.
+    ProxyRefused,
+    /// A connection through kube-proxy or Cilium timed out.
+    KernelPathTimeout,
+    /// Connections time out and the leader's agent does not respond.
+    LeaderUnresponsive,
+    /// A ready pod does not respond.
+    PodUnresponsive,
+    /// Requests do not reach the backend node.
+    RequestDropped,
+    /// Reverse path filtering drops the requests.
+    StrictRpFilter,
+    /// A network policy or host firewall drops the requests.
+    BlockedByPolicy,
+    /// Replies leave through the wrong interface.
+    AsymmetricRoute,
+    /// A stateful router or firewall drops DSR replies.
+    StatefulFirewall,
+    /// A switch or hypervisor drops DSR replies.
+    ReplyDropped,
+    /// All pods are on the local node and cannot be tested over the LAN.
+    OnlyLocalPods,
+    /// The source ranges exclude the local node.
+    LocalNodeDenied,
+    /// The port serves neither TCP nor DNS.
+    UntestableProtocol,
+    /// Some ports were not tested.
+    TooManyPorts,
+}

@@ -1,0 +1,290 @@
+//! Typed problems, as listed in node reports and by `announcer status`.
+//!
+//! Code and tests branch on [`Problem::kind`] and [`Problem::object`]. The message is only for display.
+
+use std::{collections::BTreeMap, fmt};
+
+use serde::{Deserialize, Deserializer, Serialize, de::IgnoredAny};
+
+/// How serious a problem is. Errors sort first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Severity {
+    /// Something does not work.
+    Error,
+    /// Something is degraded or likely to fail. Unknown severities are read as warnings.
+    #[serde(other)]
+    Warning,
+}
+
+impl fmt::Display for Severity {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Error => "error",
+            Self::Warning => "warning",
+        })
+    }
+}
+
+/// The machine-readable cause of a problem. Within a severity, problems are listed in this order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum ProblemKind {
+    /// A watch on the API server failed.
+    WatchFailed,
+    /// This node's heartbeat updates do not come back through its watch.
+    HeartbeatOverdue,
+    /// A node is unreachable.
+    NodeDown,
+    /// A node's datapath runs without its agent.
+    AgentDown,
+    /// A node's datapath is not ready for traffic.
+    NodeNotReady,
+    /// The datapath cannot be attached to an interface, or detached from it.
+    AttachFailed,
+    /// The forwarding plan cannot be written to the BPF maps.
+    MapUpdateFailed,
+    /// The datapath's deadline cannot be extended.
+    DeadlineUpdateFailed,
+    /// The agent's liveness timestamp cannot be written to the datapath.
+    TimestampUpdateFailed,
+    /// The peer keys cannot be written to the datapath.
+    PeerKeyUpdateFailed,
+    /// The egress program cannot be attached to an interface that replies use.
+    EgressAttachFailed,
+    /// The nftables rules that exempt replies from masquerading cannot be installed.
+    NatRulesFailed,
+    /// A hypervisor firewall drops traffic between nodes, and tunnels are disabled.
+    TunnelRequired,
+    /// A BPF map has no room for part of the forwarding plan.
+    MapFull,
+    /// The planner left part of the configuration out of the forwarding plan.
+    ForwardingRefused,
+    /// The allocator cannot write to the API server.
+    AllocatorFailed,
+    /// A condition of a Service reports a failure.
+    ServiceConditionFailed,
+    /// No node announces a VIP.
+    VipNotAnnounced,
+    /// Another load balancer controller overwrites the status of a Service.
+    CompetingAllocator,
+    /// An interface has strict reverse path filtering.
+    StrictRpFilter,
+    /// Replies leave through a different interface than their requests arrived on.
+    AsymmetricReturnPath,
+    /// The flow table is more than 80% full.
+    FlowTableNearlyFull,
+    /// Another datapath table is more than 80% full.
+    TableNearlyFull,
+    /// The flow table cannot be scanned.
+    FlowScanFailed,
+    /// Most connections broke during a recent failover.
+    FailoverBrokeConnections,
+    /// The agents' UDP port is blocked between nodes.
+    PeerPortBlocked,
+    /// No other node answers liveness probes.
+    ProbesUnanswered,
+    /// The agents cannot communicate with each other.
+    PeeringFailed,
+    /// A node is alive but does not renew its heartbeat Lease.
+    HeartbeatMissing,
+    /// The BGP configuration is invalid or cannot be applied on this node.
+    BgpConfigInvalid,
+    /// A BGP session is not established.
+    BgpSessionDown,
+    /// A BGP session cannot carry the routes of one address family.
+    BgpFamilyMissing,
+    /// BFD is enabled, but no router sends BFD packets.
+    BfdUnused,
+    /// Another XDP program is attached to an interface.
+    ForeignXdpProgram,
+    /// The agent cannot listen on one of its ports.
+    ListenFailed,
+    /// The node's clock differs from the API server's.
+    ClockSkew,
+    /// A Service has no endpoint that accepts connections.
+    NoEndpoints,
+    /// A pool is not ready.
+    PoolNotReady,
+    /// A pool has no free addresses in one address family.
+    PoolExhausted,
+    /// A hypervisor firewall was detected. This is advisory: a node cannot check the hypervisor's conntrack settings.
+    HypervisorFirewall,
+    /// Reported by an agent of another version.
+    #[serde(other)]
+    Unknown,
+}
+
+impl ProblemKind {
+    /// The severity of problems of this kind.
+    #[must_use]
+    pub fn severity(self) -> Severity {
+        match self {
+            Self::WatchFailed
+            | Self::HeartbeatOverdue
+            | Self::NodeDown
+            | Self::AgentDown
+            | Self::NodeNotReady
+            | Self::AttachFailed
+            | Self::MapUpdateFailed
+            | Self::DeadlineUpdateFailed
+            | Self::TimestampUpdateFailed
+            | Self::PeerKeyUpdateFailed
+            | Self::EgressAttachFailed
+            | Self::NatRulesFailed
+            | Self::TunnelRequired
+            | Self::MapFull
+            | Self::ForwardingRefused
+            | Self::AllocatorFailed
+            | Self::ServiceConditionFailed
+            | Self::VipNotAnnounced => Severity::Error,
+            _ => Severity::Warning,
+        }
+    }
+
+    /// Whether the problem stays listed even after the operator has followed its advice. Such problems never fail
+    /// `status --check`, and are not counted in the metrics.
+    #[must_use]
+    pub fn is_advisory(self) -> bool {
+        self == Self::HypervisorFirewall
+    }
+}
+
+/// The type of object that a problem affects.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum ObjectKind {
+    ApiServer,
+    Cluster,
+    Node,
+    Interface,
+    BgpSession,
+    Service,
+    Pool,
+    Vip,
+    /// Reported by an agent of another version.
+    #[serde(other)]
+    Unknown,
+}
+
+impl ObjectKind {
+    /// The object of this kind with the given name.
+    #[must_use]
+    pub fn named(self, name: impl fmt::Display) -> Object {
+        Object { kind: self, name: name.to_string() }
+    }
+}
+
+/// The object that a problem affects.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Object {
+    pub kind: ObjectKind,
+    /// `namespace/name` for a Service. Empty for the API server and the cluster.
+    pub name: String,
+}
+
+impl From<ObjectKind> for Object {
+    fn from(kind: ObjectKind) -> Self {
+        Self { kind, name: String::new() }
+    }
+}
+
+impl fmt::Display for Object {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self.kind {
+            ObjectKind::ApiServer => "API server",
+            ObjectKind::Cluster => "cluster",
+            ObjectKind::Node => "node",
+            ObjectKind::Interface => "interface",
+            ObjectKind::BgpSession => "BGP session",
+            ObjectKind::Service => "Service",
+            ObjectKind::Pool => "pool",
+            ObjectKind::Vip => "VIP",
+            ObjectKind::Unknown => "object",
+        })?;
+        if self.name.is_empty() { Ok(()) } else { write!(f, " {}", self.name) }
+    }
+}
+
+/// A current fault or risk. Problems sort by severity, then by kind and object.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Problem {
+    pub severity: Severity,
+    pub kind: ProblemKind,
+    pub object: Object,
+    /// What failed and how to fix it. The wording may change between versions.
+    pub message: String,
+}
+
+impl Problem {
+    /// Creates a problem with the severity of its kind.
+    #[must_use]
+    pub fn new(kind: ProblemKind, object: impl Into<Object>, message: impl Into<String>) -> Self {
+        Self { severity: kind.severity(), kind, object: object.into(), message: message.into() }
+    }
+}
+
+/// Sorts `problems` and keeps at most `max` of them. Returns the number omitted.
+///
+/// One problem of each kind is kept before a second of any kind, so that many similar problems cannot hide a different
+/// one.
+pub fn truncate(problems: &mut Vec<Problem>, max: usize) -> usize {
+    problems.sort();
+    let omitted = problems.len().saturating_sub(max);
+    let mut counts = BTreeMap::<ProblemKind, usize>::new();
+    let rank = |problem: Problem| (*counts.entry(problem.kind).and_modify(|count| *count += 1).or_default(), problem);
+    let mut ranked: Vec<_> = problems.drain(..).map(rank).collect();
+    ranked.sort();
+    problems.extend(ranked.into_iter().take(max).map(|(_, problem)| problem));
+    problems.sort();
+    omitted
+}
+
+/// Deserializes the problems in a node report, which may come from another version. Entries that cannot be read
+/// are skipped.
+///
+/// # Errors
+/// The input is not a list.
+pub(crate) fn deserialize_lenient<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Problem>, D::Error> {
+    #[derive(Deserialize)]
+    #[serde(untagged)]
+    enum Entry {
+        Typed(Problem),
+        Other(IgnoredAny),
+    }
+    // The snapshot's binary format is not self-describing, and only the version that wrote it reads it.
+    if !deserializer.is_human_readable() {
+        return Vec::deserialize(deserializer);
+    }
+    let problems = Vec::<Entry>::deserialize(deserializer)?.into_iter().filter_map(|entry| match entry {
+        Entry::Typed(problem) => Some(problem),
+        Entry::Other(_) => None,
+    });
+    Ok(problems.collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::NodeReport;
+
+    fn problem(kind: ProblemKind, name: usize) -> Problem {
+        Problem::new(kind, ObjectKind::Node.named(name), "text")
+    }
+
+    #[test]
+    fn truncation_sorts_by_severity_keeps_each_kind_and_counts_omitted() {
+        use ProblemKind::{AttachFailed, BgpSessionDown, ClockSkew};
+        let mut problems: Vec<_> = (0..5).map(|n| problem(BgpSessionDown, n)).collect();
+        problems.extend([problem(ClockSkew, 0), problem(AttachFailed, 0)]);
+        assert_eq!(truncate(&mut problems, 4), 3);
+        let kinds: Vec<_> = problems.iter().map(|problem| problem.kind).collect();
+        assert_eq!(kinds, [AttachFailed, BgpSessionDown, BgpSessionDown, ClockSkew]);
+        assert_eq!(truncate(&mut problems, 4), 0);
+    }
+
+    #[test]
+    fn report_with_problems_survives_binary_round_trip() {
+        let report = NodeReport { problems: vec![problem(ProblemKind::ClockSkew, 1)], ..NodeReport::default() };
+        let bytes = postcard::to_allocvec(&report).unwrap();
+        assert_eq!(postcard::from_bytes::<NodeReport>(&bytes).unwrap(), report);
+    }
+}

@@ -1,0 +1,210 @@
+//! Traces synthetic packets from the leader to the pods, through a copy of each node's datapath.
+
+use std::{
+    cell::RefCell,
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    path::PathBuf,
+    thread,
+};
+
+use announcer_core::{
+    explain::{
+        Finding, Path,
+        connections::{SeenByNodes, Target},
+        datapath::{self, Hop, TraceResult},
+    },
+    state::{ClusterState, Mac, Protocol},
+};
+
+use super::mac_of;
+use crate::{
+    datapath::Tried,
+    l2::client_probe::{self, FIRST_PORT, Request},
+    observe::{
+        control::{self, ControlError, path::DRY_RUN},
+        dry_run::{Answer, Connections, Frames, Question},
+    },
+};
+
+/// Number of flows to trace per client: enough to hash to every backend node.
+const CONNECTIONS: u16 = 64;
+/// Maximum number of nodes on a packet's path: the leader, the backend node, and handover targets.
+const MAX_HOPS: usize = 4;
+
+/// A client for the agents on all nodes. The local agent relays the requests.
+pub(super) struct Agents {
+    socket: PathBuf,
+    /// Errors of agents that did not respond, cached so that each times out only once.
+    silent: RefCell<BTreeMap<String, String>>,
+}
+
+impl Agents {
+    /// `socket` is the local agent's control socket.
+    pub(super) fn new(socket: PathBuf) -> Self {
+        Self { socket, silent: RefCell::default() }
+    }
+
+    /// Queries the nodes in parallel.
+    fn ask(&self, questions: BTreeMap<String, Question>) -> Vec<(String, Result<Answer, String>)> {
+        let socket = &self.socket;
+        let ask = |node: &str, question: &Question| {
+            control::ask_with(socket, &format!("{DRY_RUN}/{node}"), question).map_err(|error| match error {
+                ControlError::Refused { message, .. } => message,
+                other => other.to_string(),
+            })
+        };
+        let (silent, asked): (BTreeMap<_, _>, _) =
+            questions.into_iter().partition(|(node, _)| self.silent.borrow().contains_key(node));
+        let mut answers: Vec<_> = thread::scope(|scope| {
+            let asked: Vec<_> =
+                asked.iter().map(|(node, question)| (node, scope.spawn(move || ask(node, question)))).collect();
+            let answer = |thread: thread::ScopedJoinHandle<'_, _>| {
+                thread.join().unwrap_or_else(|_| Err("the query thread panicked".to_owned()))
+            };
+            asked.into_iter().map(|(node, thread)| (node.clone(), answer(thread))).collect()
+        });
+        let mut known = self.silent.borrow_mut();
+        known.extend(answers.iter().filter_map(|(node, answer)| Some((node.clone(), answer.as_ref().err()?.clone()))));
+        answers.extend(silent.into_keys().map(|node| (node.clone(), Err(known[&node].clone()))));
+        answers
+    }
+}
+
+/// The result of a trace.
+pub(super) struct Followed {
+    /// `None` if the datapath does not handle this port.
+    pub(super) finding: Option<Finding>,
+    /// For each backend, a local source port that hashes to it.
+    pub(super) ports: BTreeMap<Target, u16>,
+}
+
+/// A packet being traced. `port` is its source port on the local node, or `None` for a packet of the client.
+struct InFlight {
+    port: Option<u16>,
+    frame: Vec<u8>,
+}
+
+/// Traces packets from `client`, the affected client, and from `local_node`, this node's IP if the Service allows it.
+pub(super) fn follow(
+    state: &ClusterState,
+    path: &Path,
+    (client, local_node): (Option<IpAddr>, Option<IpAddr>),
+    agents: &Agents,
+) -> Followed {
+    let mut ports = BTreeMap::new();
+    let finding = packets(state, path, (client, local_node), agents, &mut ports);
+    Followed { finding, ports }
+}
+
+fn packets(
+    state: &ClusterState,
+    path: &Path,
+    (client, local_node): (Option<IpAddr>, Option<IpAddr>),
+    agents: &Agents,
+    ports: &mut BTreeMap<Target, u16>,
+) -> Option<Finding> {
+    let port = &path.port;
+    let request = match port.protocol {
+        Protocol::Tcp => Request::Tcp,
+        Protocol::Udp => Request::Dns,
+        Protocol::Sctp => return None,
+    };
+    let leader = mac_of(state, &path.leader, path.vip)?;
+    let client = client.filter(|client| client.is_ipv4() == path.vip.is_ipv4());
+    let client = client.or(local_node).unwrap_or_else(|| datapath::some_client(state, path));
+    let to = (path.vip, port.port, request);
+    let own_ports = || FIRST_PORT..FIRST_PORT + CONNECTIONS;
+    let of_client = own_ports().filter(|_| local_node != Some(client)).map(|port| (None, client, port));
+    let local_ports =
+        local_node.into_iter().flat_map(|local_node| own_ports().map(move |port| (Some(port), local_node, port)));
+    let begun = of_client
+        .chain(local_ports)
+        .map(|(port, from, from_port)| InFlight { port, frame: client_probe::request((from, from_port), to, leader) });
+    let mut next = BTreeMap::<String, Vec<InFlight>>::from([(path.leader.clone(), begun.collect())]);
+    let mut hops: Vec<Hop> = Vec::new();
+    for hop in 0..MAX_HOPS {
+        // The leader also gets a synthetic ARP request or neighbour solicitation.
+        let question = (hop == 0).then(|| client_probe::question(path.vip, leader));
+        for (node, local_ports, answer) in try_all(std::mem::take(&mut next), question.as_ref(), agents) {
+            let mut tried = match answer {
+                Ok(tried) => tried.into_iter(),
+                Err(why) => {
+                    let local_ports = local_ports.into_iter().flatten();
+                    if hop == 0 {
+                        ports.extend(local_ports.map(|port| (Target::Unknown(port), port)));
+                    } else {
+                        ports.extend(local_ports.take(1).map(|port| (Target::Node(node.clone()), port)));
+                    }
+                    hops.push(Hop { node, results: Err(why) });
+                    continue;
+                }
+            };
+            let question = question.as_ref().and_then(|_| tried.next());
+            if let Some(broken) = question.and_then(|question| datapath::question(path, &question.outcome)) {
+                return Some(broken);
+            }
+            let mut results = BTreeSet::new();
+            for (port, Tried { outcome, mut frame }) in local_ports.into_iter().zip(tried) {
+                let fate = datapath::fate(state, &outcome, &frame);
+                let target = match &fate {
+                    TraceResult::Pod(pod) => Some(Target::Pod(*pod)),
+                    TraceResult::Kernel => Some(Target::Kernel),
+                    TraceResult::Node(_) | TraceResult::Lost(_) => None,
+                };
+                if let (Some(target), Some(port)) = (target, port) {
+                    ports.entry(target).or_insert(port);
+                }
+                if let TraceResult::Node(to) = &fate {
+                    // Rewrite the destination MAC, as a router on the path would.
+                    if let (Some(to), Some(Mac(mac))) = (frame.first_chunk_mut(), mac_of(state, to, path.vip)) {
+                        *to = mac;
+                    }
+                    next.entry(to.clone()).or_default().push(InFlight { port, frame });
+                }
+                results.insert(fate);
+            }
+            hops.push(Hop { node, results: Ok(results) });
+        }
+    }
+    Some(datapath::way(state, path, client, &hops))
+}
+
+/// A node, the local source ports of the frames sent to it, and its results.
+type NodeTried = (String, Vec<Option<u16>>, Result<Vec<Tried>, String>);
+
+/// Runs each node's frames through its datapath, preceded by the ARP or NDP frame `question`.
+fn try_all(
+    ways: BTreeMap<String, Vec<InFlight>>,
+    question: Option<&Vec<u8>>,
+    agents: &Agents,
+) -> impl Iterator<Item = NodeTried> {
+    let (mut ports, mut questions) = (BTreeMap::new(), BTreeMap::new());
+    for (node, ways) in ways {
+        let (of_node, frames): (Vec<_>, Frames) = ways.into_iter().map(|way| (way.port, way.frame)).unzip();
+        let frames = question.into_iter().cloned().chain(frames).collect();
+        questions.insert(node.clone(), Question::Try(frames));
+        ports.insert(node, of_node);
+    }
+    agents.ask(questions).into_iter().map(move |(node, answer)| {
+        let tried = answer.and_then(|answer| match answer {
+            Answer::Tried(tried) => Ok(tried),
+            Answer::Seen(_) => Err("its agent runs a different version".to_owned()),
+        });
+        let ports = ports.remove(&node).unwrap_or_default();
+        (node, ports, tried)
+    })
+}
+
+/// Queries the leader and the backend nodes for connections. On nodes that do not respond, the flows expire after two
+/// minutes.
+pub(super) fn seen(state: &ClusterState, path: &Path, connections: Connections, agents: &Agents) -> SeenByNodes {
+    let endpoints = state.endpoints.get(&path.service).into_iter().flatten();
+    let nodes = endpoints.filter_map(|endpoint| endpoint.node.clone()).chain([path.leader.clone()]);
+    let answers = agents.ask(nodes.map(|node| (node, Question::Connections(connections))).collect());
+    let seen = answers.into_iter().filter_map(|(node, answer)| match answer {
+        Ok(Answer::Seen(seen)) => Some((node, seen)),
+        _ => None,
+    });
+    seen.collect()
+}

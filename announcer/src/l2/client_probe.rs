@@ -1,0 +1,397 @@
+//! Blocking probes that test a VIP like a LAN client: ARP or NDP resolution, and TCP or DNS connectivity. Used by CLI
+//! commands.
+//!
+//! An ordinary connection from a node never reaches the LAN, because kube-proxy or Cilium translates it locally. So
+//! this module builds the first packet itself and sends it to the leader's MAC address. The kernel has no socket for
+//! the connection and resets it when the reply arrives.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io::{self, ErrorKind, Read},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    ops::ControlFlow,
+    time::{Duration, Instant},
+};
+
+use announcer_core::state::{Mac, Protocol, ServicePort};
+use ipnet::IpNet;
+use pnet::packet::{
+    ip::{IpNextHeaderProtocol, IpNextHeaderProtocols},
+    ipv4::{self, MutableIpv4Packet},
+    ipv6::MutableIpv6Packet,
+    tcp::{self, MutableTcpPacket, TcpFlags, TcpPacket},
+    udp::{self, MutableUdpPacket, UdpPacket},
+};
+use socket2::{SockFilter, Socket};
+
+use super::packet_socket;
+
+/// A network interface of this machine.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Interface {
+    pub name: String,
+    pub index: u32,
+    pub mac: Mac,
+    pub addresses: Vec<IpNet>,
+}
+
+/// All interfaces that have a MAC.
+#[must_use]
+pub fn interfaces() -> Vec<Interface> {
+    let convert = |interface: pnet::datalink::NetworkInterface| {
+        let mac = interface.mac?.octets();
+        let networks = interface.ips.iter().filter_map(|net| IpNet::new(net.ip(), net.prefix()).ok());
+        Some(Interface { name: interface.name, index: interface.index, mac: Mac(mac), addresses: networks.collect() })
+    };
+    pnet::datalink::interfaces().into_iter().filter_map(convert).collect()
+}
+
+/// The kind of test request to send to a port.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Request {
+    /// A TCP SYN.
+    Tcp,
+    /// A DNS query for the root name servers. Every DNS server responds to it, even if only with REFUSED.
+    Dns,
+}
+
+/// The port of DNS servers.
+const DNS_PORT: u16 = 53;
+
+impl Request {
+    /// The test request for a port. `None` for protocols other than TCP and DNS, which have no generic request.
+    #[must_use]
+    pub fn of(port: &ServicePort) -> Option<Self> {
+        match (port.protocol, port.port) {
+            (Protocol::Tcp, _) => Some(Self::Tcp),
+            (Protocol::Udp, DNS_PORT) => Some(Self::Dns),
+            _ => None,
+        }
+    }
+
+    const fn protocol(self) -> IpNextHeaderProtocol {
+        match self {
+            Self::Tcp => IpNextHeaderProtocols::Tcp,
+            Self::Dns => IpNextHeaderProtocols::Udp,
+        }
+    }
+}
+
+/// Timeout for the reply to a test request.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long to collect ARP or NDP replies after each probe.
+const PROBE_WINDOW: Duration = Duration::from_millis(250);
+/// First source port of test connections. It is above the default `ip_local_port_range`, to avoid collisions.
+pub const FIRST_PORT: u16 = 61_100;
+
+const ETHERNET: usize = 14;
+const ARP: u16 = 0x0806;
+const IPV4: u16 = 0x0800;
+const IPV6: u16 = 0x86dd;
+
+/// Probes `vip` with ARP or NDP and returns the MAC addresses that reply. If `host` is set, the probe is unicast to it.
+///
+/// # Errors
+/// Fails if the interface does not exist or the process lacks `CAP_NET_RAW`.
+pub fn who_has(interface: &Interface, vip: IpAddr, host: Option<Mac>) -> io::Result<BTreeSet<Mac>> {
+    let ether_type = if vip.is_ipv4() { ARP } else { IPV6 };
+    let socket = packet_socket::open_blocking(ether_type, interface.index, &[EVERYTHING])?;
+    let mut answers = BTreeSet::new();
+    // Repeat the probe to tolerate packet loss.
+    for _ in 0..3 {
+        socket.send(&super::probe(vip, interface.mac, host))?;
+        receive(&socket, PROBE_WINDOW, |frame| {
+            answers.extend(answer_for(vip, frame));
+            ControlFlow::Continue(())
+        })?;
+    }
+    answers.remove(&interface.mac);
+    Ok(answers)
+}
+
+/// The sender's MAC address, if the frame is an ARP reply or a Neighbor Advertisement for `vip`.
+fn answer_for(vip: IpAddr, frame: &[u8]) -> Option<Mac> {
+    let payload = frame.get(ETHERNET..)?;
+    match vip {
+        // RFC 826: operation 2, then the sender's MAC and address.
+        IpAddr::V4(vip) => {
+            (payload.get(6..8)? == [0, 2] && payload.get(14..18)? == vip.octets()).then(|| mac(payload, 8))?
+        }
+        // RFC 4861, 4.4: next header 58, type 136, then the target address.
+        IpAddr::V6(vip) => {
+            let is_answer = payload.get(6)? == &58 && payload.get(40)? == &136 && payload.get(48..64)? == vip.octets();
+            is_answer.then(|| mac(frame, 6))?
+        }
+    }
+}
+
+fn mac(bytes: &[u8], at: usize) -> Option<Mac> {
+    bytes.get(at..)?.first_chunk().copied().map(Mac)
+}
+
+/// Sends a test request to `vip` from each source port in `own_ports`, addressed to the MAC `leader`. Returns the
+/// source ports that got a reply, each with whether the connection was refused.
+///
+/// # Errors
+/// Fails if the interface does not exist or has no address of the VIP's family, or if the process lacks `CAP_NET_RAW`.
+pub fn connect(
+    interface: &Interface,
+    (vip, port, request): (IpAddr, u16, Request),
+    leader: Mac,
+    own_ports: &BTreeSet<u16>,
+) -> io::Result<BTreeMap<u16, bool>> {
+    let own = own_address(interface, vip).ok_or_else(|| {
+        io::Error::other(format!("interface {} has no address in the IP family of {vip}", interface.name))
+    })?;
+    let ether_type = if vip.is_ipv4() { IPV4 } else { IPV6 };
+    let socket = packet_socket::open_blocking(ether_type, interface.index, &from(vip))?;
+    let mut answers = BTreeMap::new();
+    for _ in 0..2 {
+        for own_port in own_ports.iter().filter(|port| !answers.contains_key(*port)) {
+            socket.send(&first_packet(request, (interface.mac, own, *own_port), (leader, vip, port)))?;
+        }
+        receive(&socket, REPLY_TIMEOUT, |frame| {
+            answers.extend(answer(request, vip, port, frame).filter(|(own_port, _)| own_ports.contains(own_port)));
+            if answers.len() == own_ports.len() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        })?;
+        if answers.len() == own_ports.len() {
+            break;
+        }
+    }
+    Ok(answers)
+}
+
+/// The source IP for connections to `vip`, preferably in the same subnet.
+#[must_use]
+pub fn own_address(interface: &Interface, vip: IpAddr) -> Option<IpAddr> {
+    let usable = |net: &&IpNet| match net {
+        IpNet::V4(_) => vip.is_ipv4(),
+        IpNet::V6(net) => vip.is_ipv6() && !net.addr().is_unicast_link_local(),
+    };
+    let addresses = || interface.addresses.iter().filter(usable);
+    addresses().find(|net| net.contains(&vip)).or_else(|| addresses().next()).map(IpNet::addr)
+}
+
+/// Parses a reply from the VIP's port. Returns the local port and whether the connection was refused.
+fn answer(request: Request, vip: IpAddr, port: u16, frame: &[u8]) -> Option<(u16, bool)> {
+    let (protocol, segment) = payload(vip, frame.get(ETHERNET..)?)?;
+    // ICMP port unreachable (RFC 792, RFC 4443 section 3.1): an 8-byte header, then the start of the request.
+    if matches!((protocol, segment), (1, [3, 3, ..]) | (58, [1, 4, ..])) {
+        let (protocol, quoted) = payload(vip, segment.get(8..)?)?;
+        let quoted = UdpPacket::new(quoted).filter(|_| protocol == Request::Dns.protocol().0)?;
+        return (quoted.get_destination() == port).then_some((quoted.get_source(), true));
+    }
+    if protocol != request.protocol().0 {
+        return None;
+    }
+    let (source, answer) = match request {
+        Request::Tcp => {
+            let tcp = TcpPacket::new(segment)?;
+            (tcp.get_source(), (tcp.get_destination(), tcp.get_flags() & TcpFlags::RST != 0))
+        }
+        Request::Dns => {
+            let udp = UdpPacket::new(segment)?;
+            (udp.get_source(), (udp.get_destination(), false))
+        }
+    };
+    (source == port).then_some(answer)
+}
+
+/// The protocol number and payload of an IP packet in the family of `vip`.
+fn payload(vip: IpAddr, packet: &[u8]) -> Option<(u8, &[u8])> {
+    let (header, protocol) = if vip.is_ipv4() { (usize::from(packet.first()? & 15) * 4, 9) } else { (40, 6) };
+    Some((*packet.get(protocol)?, packet.get(header..)?))
+}
+
+/// The locally administered source MAC address of synthetic frames.
+const SYNTHETIC_MAC: Mac = Mac([2, 0, 0, 0, 0, 1]);
+
+/// Builds a synthetic ARP or NDP probe for `vip`, addressed to the MAC `leader`. Used for tracing and never sent.
+#[must_use]
+pub fn question(vip: IpAddr, leader: Mac) -> Vec<u8> {
+    super::probe(vip, SYNTHETIC_MAC, Some(leader))
+}
+
+/// Builds a client's first packet from source port `own_port`, addressed to the MAC `leader`. Used for tracing and
+/// never sent.
+#[must_use]
+pub fn request(
+    (client, own_port): (IpAddr, u16),
+    (vip, port, request): (IpAddr, u16, Request),
+    leader: Mac,
+) -> Vec<u8> {
+    first_packet(request, (SYNTHETIC_MAC, client, own_port), (leader, vip, port))
+}
+
+/// Builds the frame with a TCP SYN or a DNS query.
+fn first_packet(request: Request, from: (Mac, IpAddr, u16), to: (Mac, IpAddr, u16)) -> Vec<u8> {
+    let addresses = (from.1, to.1);
+    let segment = match request {
+        Request::Tcp => syn(from.2, to.2, addresses),
+        Request::Dns => dns_query(from.2, to.2, addresses),
+    };
+    let len = segment.len() as u16;
+    let (ether_type, header) = match addresses {
+        (IpAddr::V4(from), IpAddr::V4(to)) => (IPV4, ipv4_header(from, to, request.protocol(), len)),
+        (IpAddr::V6(from), IpAddr::V6(to)) => (IPV6, ipv6_header(from, to, request.protocol(), len)),
+        _ => (0, Vec::new()),
+    };
+    [&to.0.0[..], &from.0.0, &ether_type.to_be_bytes(), &header, &segment].concat()
+}
+
+fn syn(from: u16, to: u16, addresses: (IpAddr, IpAddr)) -> Vec<u8> {
+    let mut segment = vec![0; 20];
+    if let Some(mut tcp) = MutableTcpPacket::new(&mut segment) {
+        tcp.set_source(from);
+        tcp.set_destination(to);
+        tcp.set_sequence(u32::from(from) << 8);
+        tcp.set_data_offset(5);
+        tcp.set_flags(TcpFlags::SYN);
+        tcp.set_window(1_024);
+        let sum = match addresses {
+            (IpAddr::V4(from), IpAddr::V4(to)) => tcp::ipv4_checksum(&tcp.to_immutable(), &from, &to),
+            (IpAddr::V6(from), IpAddr::V6(to)) => tcp::ipv6_checksum(&tcp.to_immutable(), &from, &to),
+            _ => 0,
+        };
+        tcp.set_checksum(sum);
+    }
+    segment
+}
+
+/// Builds a DNS query for the root zone, type NS (2), class IN (1) (RFC 1035 section 4.1).
+fn dns_query(from: u16, to: u16, addresses: (IpAddr, IpAddr)) -> Vec<u8> {
+    const HEADER: usize = 8;
+    let [high, low] = from.to_be_bytes();
+    let query = [high, low, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 2, 0, 1];
+    let mut datagram = [&[0; HEADER][..], &query].concat();
+    let len = datagram.len() as u16;
+    if let Some(mut udp) = MutableUdpPacket::new(&mut datagram) {
+        udp.set_source(from);
+        udp.set_destination(to);
+        udp.set_length(len);
+        let sum = match addresses {
+            (IpAddr::V4(from), IpAddr::V4(to)) => udp::ipv4_checksum(&udp.to_immutable(), &from, &to),
+            (IpAddr::V6(from), IpAddr::V6(to)) => udp::ipv6_checksum(&udp.to_immutable(), &from, &to),
+            _ => 0,
+        };
+        udp.set_checksum(sum);
+    }
+    datagram
+}
+
+fn ipv4_header(from: Ipv4Addr, to: Ipv4Addr, protocol: IpNextHeaderProtocol, payload: u16) -> Vec<u8> {
+    let mut header = vec![0; 20];
+    if let Some(mut ip) = MutableIpv4Packet::new(&mut header) {
+        ip.set_version(4);
+        ip.set_header_length(5);
+        ip.set_total_length(20 + payload);
+        ip.set_ttl(64);
+        ip.set_next_level_protocol(protocol);
+        ip.set_source(from);
+        ip.set_destination(to);
+        let sum = ipv4::checksum(&ip.to_immutable());
+        ip.set_checksum(sum);
+    }
+    header
+}
+
+fn ipv6_header(from: Ipv6Addr, to: Ipv6Addr, protocol: IpNextHeaderProtocol, payload: u16) -> Vec<u8> {
+    let mut header = vec![0; 40];
+    if let Some(mut ip) = MutableIpv6Packet::new(&mut header) {
+        ip.set_version(6);
+        ip.set_payload_length(payload);
+        ip.set_next_header(protocol);
+        ip.set_hop_limit(64);
+        ip.set_source(from);
+        ip.set_destination(to);
+    }
+    header
+}
+
+/// Classic BPF: return the first 256 bytes of every frame.
+const EVERYTHING: SockFilter = SockFilter::new(0x06, 0, 0, 256);
+
+/// Classic BPF: accept only frames with this source IP, so that a busy node's other traffic does not fill the socket.
+fn from(address: IpAddr) -> Vec<SockFilter> {
+    let (first, words): (u32, Vec<[u8; 4]>) = match address {
+        IpAddr::V4(address) => (ETHERNET as u32 + 12, vec![address.octets()]),
+        IpAddr::V6(address) => (ETHERNET as u32 + 8, address.octets().as_chunks().0.to_vec()),
+    };
+    let last = words.len() as u8 - 1;
+    let compare = |(at, word): (u32, &[u8; 4])| {
+        // Load the word; if it differs, jump to the last instruction.
+        let to_end = (last - at as u8) * 2 + 1;
+        [SockFilter::new(0x20, 0, 0, first + at * 4), SockFilter::new(0x15, 0, to_end, u32::from_be_bytes(*word))]
+    };
+    let all = (0..).zip(&words).flat_map(compare);
+    all.chain([EVERYTHING, SockFilter::new(0x06, 0, 0, 0)]).collect()
+}
+
+/// Calls `each` with every frame that arrives within `time`, until it returns `Break`.
+fn receive(mut socket: &Socket, time: Duration, mut each: impl FnMut(&[u8]) -> ControlFlow<()>) -> io::Result<()> {
+    let end = Instant::now() + time;
+    let mut frame = [0; 256];
+    loop {
+        let left = end.saturating_duration_since(Instant::now());
+        if left < Duration::from_millis(1) {
+            return Ok(());
+        }
+        socket.set_read_timeout(Some(left))?;
+        match socket.read(&mut frame) {
+            Ok(len) if each(&frame[..len]).is_break() => return Ok(()),
+            Ok(_) => {}
+            Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => return Ok(()),
+            Err(error) if error.kind() == ErrorKind::Interrupted => {}
+            Err(error) => return Err(error),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const CLIENT: Mac = Mac([2, 0, 0, 0, 0, 7]);
+    const LEADER: Mac = Mac([2, 0, 0, 0, 0, 1]);
+
+    fn ip(text: &str) -> IpAddr {
+        text.parse().unwrap()
+    }
+
+    #[test]
+    fn replies_for_other_addresses_are_ignored() {
+        for (vip, other) in [("192.0.2.9", "192.0.2.8"), ("2001:db8::9", "2001:db8::8")] {
+            let answer = match ip(vip) {
+                IpAddr::V4(vip) => super::super::frame::gratuitous(vip, LEADER, super::super::Form::Reply).to_vec(),
+                IpAddr::V6(vip) => super::super::icmpv6::advertisement(vip, LEADER),
+            };
+            assert_eq!((answer_for(ip(vip), &answer), answer_for(ip(other), &answer)), (Some(LEADER), None), "{vip}");
+            let question = super::super::probe(ip(vip), CLIENT, None);
+            assert_eq!(answer_for(ip(vip), &question), None, "a probe must not be parsed as a reply");
+        }
+    }
+
+    #[test]
+    fn reply_is_matched_by_port_and_protocol() {
+        for (own, vip) in [("192.0.2.7", "192.0.2.9"), ("2001:db8::7", "2001:db8::9")] {
+            let (own, vip) = (ip(own), ip(vip));
+            for (request, other) in [(Request::Tcp, Request::Dns), (Request::Dns, Request::Tcp)] {
+                let sent = first_packet(request, (CLIENT, own, FIRST_PORT), (LEADER, vip, 80));
+                assert_eq!((&sent[..6], &sent[6..12]), (&LEADER.0[..], &CLIENT.0[..]));
+                let back = first_packet(request, (LEADER, vip, 80), (CLIENT, own, FIRST_PORT));
+                assert_eq!(answer(request, vip, 80, &back), Some((FIRST_PORT, false)));
+                assert_eq!(answer(request, vip, 81, &back), None);
+                assert_eq!(answer(other, vip, 80, &back), None);
+            }
+        }
+    }
+
+    #[test]
+    fn source_ip_in_vip_subnet_is_preferred() {
+        let addresses = ["198.51.100.7/24", "192.0.2.7/24", "fe80::7/64"].map(|text| text.parse().unwrap()).to_vec();
+        let interface = Interface { name: "eth0".to_owned(), index: 2, mac: CLIENT, addresses };
+        assert_eq!(own_address(&interface, ip("192.0.2.9")), Some(ip("192.0.2.7")));
+        assert_eq!(own_address(&interface, ip("203.0.113.9")), Some(ip("198.51.100.7")));
+        assert_eq!(own_address(&interface, ip("2001:db8::9")), None);
+    }
+}

@@ -1,0 +1,74 @@
+//! Reference tables whose descriptions are doc comments in the source.
+
+use super::table;
+
+/// Returns each doc comment in `source` with the declaration that follows it, up to `terminator`.
+fn documented(source: &str, terminator: char) -> Vec<(String, String)> {
+    let (mut items, mut comment, mut declaration) = (Vec::new(), String::new(), String::new());
+    for line in source.lines().map(str::trim) {
+        if let Some(text) = line.strip_prefix("///") {
+            if !std::mem::take(&mut declaration).is_empty() {
+                comment.clear();
+            }
+            comment += text;
+        } else if !comment.is_empty() {
+            declaration += line;
+            if line.ends_with(terminator) {
+                items.push((std::mem::take(&mut comment), std::mem::take(&mut declaration)));
+            }
+        }
+    }
+    items
+}
+
+/// The string literals of a declaration, as code spans.
+fn literals(declaration: &str) -> String {
+    declaration.split('"').skip(1).step_by(2).map(|text| format!("`{text}`")).collect::<Vec<_>>().join(", ")
+}
+
+/// Replaces rustdoc links with plain code spans.
+fn without_links(comment: &str) -> String {
+    let mut parts = comment.split("](");
+    let first = parts.next().unwrap_or_default().to_owned();
+    let rest = parts.map(|part| part.split_once(')').map_or(part, |(_, after)| after));
+    rest.fold(first, |text, part| text + part).replace("[`", "`").replace("`]", "`")
+}
+
+pub(super) fn annotations() -> String {
+    let items = documented(include_str!("../../core/src/names.rs"), ';');
+    let constants: Vec<(&str, String, &String)> = items
+        .iter()
+        .filter_map(|(comment, declaration)| {
+            Some((declaration.strip_prefix("pub const ")?.split(':').next()?, literals(declaration), comment))
+        })
+        .collect();
+    let rows = constants.iter().filter(|(name, ..)| name.contains("_ANNOTATION")).map(|(_, keys, comment)| {
+        let resolve = |text: String, (name, value, _): &(&str, String, _)| text.replace(&format!("`{name}`"), value);
+        [keys.clone(), constants.iter().fold(without_links(comment), resolve)]
+    });
+    let (on_leases, on_services): (Vec<_>, Vec<_>) = rows.partition(|[_, comment]| comment.contains(" Lease"));
+    assert!(on_leases.len() > 3 && on_services.len() > 10, "the layout of names.rs has changed");
+    format!(
+        "## Services\n\n{}## Leases\n\nannouncer writes these annotations on its own Leases. Do not edit them.\n\n{}",
+        table(["Annotation", "Description"], on_services),
+        table(["Annotation", "Description"], on_leases)
+    )
+}
+
+/// The variants of the enum `name` in `source`, except `Unknown`, which stands for a variant of a newer version.
+pub(super) fn variants(source: &str, name: &str) -> String {
+    let body = source.split_once(&format!("pub enum {name} {{")).unwrap().1.split_once("\n}").unwrap().0;
+    let rows = documented(body, ',').into_iter().filter(|(_, variant)| !variant.ends_with("Unknown,"));
+    table(
+        ["Name", "Meaning"],
+        rows.map(|(comment, variant)| [format!("`{}`", variant.trim_end_matches(',')), without_links(&comment)]),
+    )
+}
+
+/// The values of the `outcome` label.
+pub(super) fn outcomes() -> String {
+    let source = include_str!("../../../announcer-ebpf/src/abi/outcome.rs");
+    let items = documented(source.split_once("\noutcomes! {").unwrap().1.split_once("\n}").unwrap().0, ',');
+    assert_eq!(items.len(), announcer_ebpf::abi::Outcome::ALL.len(), "every outcome needs a doc comment");
+    table(["Outcome", "Meaning"], items.iter().map(|(comment, variant)| [literals(variant), without_links(comment)]))
+}

@@ -1,0 +1,92 @@
+//! Coexistence with Cilium's XDP load balancer on the same interfaces.
+
+use std::time::Duration;
+
+use announcer_core::problem::ProblemKind;
+use anyhow::{Context, ensure};
+use serde_json::json;
+
+use crate::{
+    cluster::Cluster,
+    lab::{
+        Shape,
+        foreign::{Foreign, Place},
+        wire::arp_answers,
+    },
+    runner::{Case, Scope, Suite},
+    wait::{wait_for, wait_until},
+};
+
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
+
+pub(super) fn cases() -> Vec<Case> {
+    vec![
+        Case::new(Suite::Lab, "service_uses_kernel_path_when_cilium_holds_xdp", accelerated).limit(120),
+        Case::new(Suite::Lab, "xdp_use_follows_cilium_acceleration_setting", left).limit(120),
+    ]
+}
+
+/// Cilium's agent exits if another program holds the XDP hook, which leaves the node without a CNI.
+fn left(scope: &mut Scope) -> anyhow::Result<()> {
+    let mut cluster = Cluster::without_agents(scope.run, Shape { nodes: 1, clients: 1 })?;
+    let setting = |value: &str| {
+        json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "cilium-config", "namespace": "kube-system"},
+            "data": {"bpf-lb-acceleration": value}})
+    };
+    cluster.api().apply(&setting("native"))?;
+    cluster.start()?;
+    let pods = cluster.add_pods(&[1])?;
+    let vip = cluster.serve("web", &pods)?;
+    cluster.wait_served(vip)?;
+    let link = cluster.lab.node(1).namespace.clone();
+    let attach = || Foreign::named(&link, "eth0", Place::Xdp, "cil_xdp_entry");
+    let mode = |cluster: &Cluster| Ok::<_, anyhow::Error>(cluster.agents["n1"].json("status")?["links"][0].clone());
+    drop(attach().context("Cilium starts after announcer")?);
+
+    cluster.api().apply(&setting("disabled"))?;
+    wait_for("announcer uses XDP once Cilium does not", WAIT_TIMEOUT, || {
+        Ok(mode(&cluster)?["mode"].as_str().is_some_and(|mode| mode.starts_with("native")))
+    })?;
+    ensure!(attach().is_err(), "a second XDP program could be attached to the interface");
+    cluster.api().apply(&setting("best-effort"))?;
+    let _cilium =
+        wait_until("Cilium can attach XDP once acceleration is enabled", WAIT_TIMEOUT, || attach().map(Some))?;
+    wait_for("status names Cilium's program and the setting", WAIT_TIMEOUT, || {
+        let status = format!("{:?}", cluster.agents["n1"].problems(ProblemKind::ForeignXdpProgram)?);
+        ensure!(status.contains("cil_xdp_entry") && status.contains("loadBalancer.acceleration"), "{status}");
+        Ok(true)
+    })
+}
+
+fn accelerated(scope: &mut Scope) -> anyhow::Result<()> {
+    let mut cluster = Cluster::without_agents(scope.run, Shape { nodes: 2, clients: 1 })?;
+    let cilium = |node| Foreign::named(node, "eth0", Place::Xdp, "cil_xdp_entry");
+    let _cilium = cluster.lab.nodes.iter().map(|node| cilium(&node.namespace)).collect::<anyhow::Result<Vec<_>>>()?;
+    cluster.start()?;
+    let pods = cluster.add_pods(&[1, 2])?;
+    let vip = cluster.serve("web", &pods)?;
+
+    wait_for("one node announces the address", WAIT_TIMEOUT, || {
+        Ok(arp_answers(cluster.lab.client(), vip, Duration::from_millis(200))?.len() == 1)
+    })?;
+    for agent in cluster.agents.values() {
+        wait_for("status shows the kernel path", WAIT_TIMEOUT, || {
+            let services = agent.json("services")?;
+            let path = &services[0]["path"];
+            ensure!(path["kind"] == "kernel", "{path}");
+            ensure!(path["why"].as_str().is_some_and(|why| why.contains("loadBalancer.acceleration")), "{path}");
+            Ok(true)
+        })?;
+        wait_for("a metric shows it", WAIT_TIMEOUT, || {
+            let metrics = agent.metrics()?;
+            let shown = metrics.lines().find(|line| line.starts_with("announcer_service_kernel_path{"));
+            Ok(shown.context("there is no such metric")?.contains("service=\"web\""))
+        })?;
+    }
+    wait_for("a KernelPath Event is recorded", WAIT_TIMEOUT, || {
+        let events = cluster.events_about("web")?;
+        Ok(events.iter().any(|(kind, reason, note)| {
+            kind == "Warning" && reason == "KernelPath" && note.contains("loadBalancer.acceleration")
+        }))
+    })
+}

@@ -1,0 +1,427 @@
+//! Coexistence with kube-proxy (iptables and nftables modes) and a masquerading CNI.
+
+mod reply_rule;
+
+use std::{
+    collections::BTreeSet,
+    io::{Read, Write},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket},
+    time::Duration,
+};
+
+use announcer_core::state::Family;
+use anyhow::{Context, ensure};
+use aya::programs::{SchedClassifier, TcAttachType};
+use serde_json::json;
+use socket2::{Domain, Socket, Type};
+
+use super::shared_cluster::SOON;
+use crate::{
+    cluster::{Build, Cluster, POOL_V6},
+    kube::{
+        KubeProxy, Rules, masquerade,
+        objects::{self, State},
+    },
+    lab::{Namespace, Node, Shape, client_address, lan_v6, node_address, pod_v6, traffic},
+    runner::{Case, Scope, Suite, skip},
+    wait::{wait_for, wait_until},
+};
+
+/// Port of Service `late`, and of its pods.
+const LATE: u16 = 5300;
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
+
+type Show = fn(&mut KubeProxyCluster) -> anyhow::Result<()>;
+
+pub(super) fn cases() -> Vec<Case> {
+    let behaviours: [(&str, Show); 5] = [
+        ("source_ip_is_preserved", source_ip),
+        ("nodes_and_pods_reach_vip", in_cluster),
+        ("replies_use_vip_after_conntrack_expiry", late_replies),
+        ("pod_egress_is_still_masqueraded", masqueraded),
+        ("source_port_is_reusable_for_node_port", node_port),
+    ];
+    let case = |name: String, rules, show: Show| {
+        Case::new(Suite::Lab, name, move |scope| show(KubeProxyCluster::of(scope, rules)?)).group("kube-proxy")
+    };
+    let mut cases = Vec::new();
+    for rules in [Rules::Iptables, Rules::Nftables] {
+        for (what, show) in behaviours {
+            cases.push(case(format!("{what}_with_kube_proxy_{}", rules.name()), rules, show));
+        }
+    }
+    cases.push(
+        Case::new(Suite::Lab, "reply_rule_ignores_marks_of_other_software", reply_rule::foreign_marks)
+            .group("kube-proxy"),
+    );
+    cases.push(case(
+        "reply_rule_follows_thousands_of_endpoints".to_owned(),
+        Rules::Nftables,
+        reply_rule::many_endpoints,
+    ));
+    let name = "late_replies_from_bridged_pod_use_vip";
+    cases.push(case(name.to_owned(), Rules::Nftables, behind_a_bridge));
+    let name = "masquerade_exemption_survives_agent_exit_until_cleanup";
+    cases.push(case(name.to_owned(), Rules::Nftables, outlives));
+    cases
+}
+
+/// Two nodes with an agent, a pod and kube-proxy each; Service `web` on both pods, Service `late` on the second's.
+struct KubeProxyCluster {
+    cluster: Cluster,
+    /// One VIP per IP family, as for `late`.
+    web: Vec<IpAddr>,
+    late: Vec<IpAddr>,
+    rules: Option<Rules>,
+    proxies: Vec<KubeProxy>,
+}
+
+impl KubeProxyCluster {
+    /// Returns the group's cluster with kube-proxy in the given mode.
+    fn of(scope: &mut Scope, rules: Rules) -> anyhow::Result<&mut Self> {
+        if KubeProxy::program().is_none() {
+            return skip("kube-proxy is not installed; run `cargo xtask setup`");
+        }
+        let fixture = scope.shared(|scope| {
+            let mut cluster = Cluster::new(scope.run, Shape { nodes: 2, clients: 1 })?;
+            cluster.api().apply(&objects::pool("lan-v6", json!([{"cidr": POOL_V6}])))?;
+            cluster.add_pods(&[1, 2])?;
+            let web = serve(&cluster, "web", &[0, 1], None)?;
+            let late = serve(&cluster, "late", &[1], Some(LATE))?;
+            for timeout in ["udp_timeout", "udp_timeout_stream", "tcp_timeout_established"] {
+                cluster.lab.node(2).namespace.sysctl(&format!("netfilter/nf_conntrack_{timeout}"), "1")?;
+            }
+            Ok(Self { cluster, web, late, rules: None, proxies: Vec::new() })
+        })?;
+        fixture.cluster.ensure_agents_run()?;
+        if fixture.rules != Some(rules) {
+            fixture.change_rules(rules)?;
+        }
+        for vip in &fixture.web {
+            wait_for(&format!("{vip} answers"), WAIT_TIMEOUT, || {
+                traffic::fetch(fixture.cluster.lab.client(), (*vip, 80).into(), SOON).map(|_| true)
+            })?;
+        }
+        Ok(fixture)
+    }
+
+    /// Flushes all rules, including announcer's, and restarts kube-proxy in the given mode.
+    fn change_rules(&mut self, rules: Rules) -> anyhow::Result<()> {
+        self.proxies.clear();
+        let Cluster { lab, control, .. } = &self.cluster;
+        for node in &lab.nodes {
+            node.namespace.text("nft flush ruleset")?;
+            masquerade(node, rules)?;
+            self.proxies.push(KubeProxy::start(lab, control, node, rules)?);
+        }
+        for node in &lab.nodes {
+            for vip in &self.web {
+                wait_for(&format!("{} reaches {vip} through kube-proxy's rules", node.name), WAIT_TIMEOUT, || {
+                    traffic::fetch(&node.namespace, (*vip, 80).into(), SOON).map(|_| true)
+                })
+                .with_context(|| self.proxies.iter().map(KubeProxy::log).collect::<String>())?;
+            }
+            wait_chain(node)?;
+        }
+        self.rules = Some(rules);
+        Ok(())
+    }
+
+    /// The node with the pod of Service `late`.
+    fn late_node(&self) -> &Node {
+        self.cluster.lab.node(2)
+    }
+
+    fn late_pod(&self) -> &Namespace {
+        &self.cluster.pods[1].namespace
+    }
+
+    /// Returns the in-cluster clients: all nodes and pods.
+    fn insiders(&self) -> impl Iterator<Item = &Namespace> {
+        let nodes = self.cluster.lab.nodes.iter().map(|node| &node.namespace);
+        nodes.chain(self.cluster.pods.iter().map(|pod| &pod.namespace))
+    }
+
+    /// Sends one request per IP family to Service `late`.
+    fn ask(&self) -> anyhow::Result<Vec<UdpExchange>> {
+        self.late.iter().map(|vip| UdpExchange::ask(self, *vip)).collect()
+    }
+}
+
+/// Creates a dual-stack Service. If `port` is set, the test itself listens on that port in the pods.
+fn serve(cluster: &Cluster, name: &str, pods: &[usize], port: Option<u16>) -> anyhow::Result<Vec<IpAddr>> {
+    let ports = |target: &str| {
+        port.map(|port| {
+            json!(["TCP", "UDP"].map(|p| json!({"name": p.to_lowercase(), "protocol": p, "port": port, target: port})))
+        })
+    };
+    let mut service = objects::dual_stack_service(name, Family::V4);
+    if let Some(ports) = ports("targetPort") {
+        service["spec"]["ports"] = ports;
+    }
+    cluster.api().apply(&service)?;
+    let pods: Vec<_> = pods.iter().map(|pod| (&cluster.pods[*pod], State::Ready)).collect();
+    for family in [Family::V4, Family::V6] {
+        let mut slice = objects::slice_of(name, &pods, family);
+        if let Some(ports) = ports("port") {
+            slice["ports"] = ports;
+        }
+        cluster.api().apply(&slice)?;
+    }
+    wait_until(&format!("Service {name} has two addresses"), WAIT_TIMEOUT, || {
+        Ok(Some(cluster.addresses(name)?).filter(|addresses| addresses.len() == 2))
+    })
+}
+
+/// Returns the client's source IP in the family of `vip`.
+fn client_of(vip: IpAddr) -> IpAddr {
+    if vip.is_ipv4() { client_address(1).into() } else { lan_v6(client_address(1)).into() }
+}
+
+fn source_ip(fixture: &mut KubeProxyCluster) -> anyhow::Result<()> {
+    let client = fixture.cluster.lab.client();
+    for vip in &fixture.web {
+        let mut pods = BTreeSet::new();
+        for _ in 0..20 {
+            let tcp = traffic::fetch(client, (*vip, 80).into(), SOON)?;
+            // The client accepts replies only from the VIP.
+            let (udp, _) = traffic::udp_ask(client, (*vip, 53).into(), b"who", SOON)?;
+            for answer in [tcp, udp] {
+                ensure!(answer.client.ip().to_canonical() == client_of(*vip), "{} saw {}", answer.pod, answer.client);
+                pods.insert(answer.pod);
+            }
+        }
+        ensure!(pods.len() == 2, "only {pods:?} answered through {vip}");
+    }
+    Ok(())
+}
+
+fn in_cluster(fixture: &mut KubeProxyCluster) -> anyhow::Result<()> {
+    for insider in fixture.insiders() {
+        for vip in &fixture.web {
+            let mut pods = BTreeSet::new();
+            wait_for(&format!("{} reaches both pods through {vip}", insider.name()), WAIT_TIMEOUT, || {
+                pods.insert(traffic::fetch(insider, (*vip, 80).into(), SOON)?.pod);
+                pods.insert(traffic::udp_ask(insider, (*vip, 53).into(), b"who", SOON)?.0.pod);
+                Ok(pods.len() == 2)
+            })?;
+        }
+    }
+    Ok(())
+}
+
+/// A UDP client of Service `late` and the pod that it has reached.
+struct UdpExchange {
+    client_socket: UdpSocket,
+    pod: UdpSocket,
+    /// The client as the pod sees it.
+    client: SocketAddr,
+}
+
+impl UdpExchange {
+    fn ask(fixture: &KubeProxyCluster, vip: IpAddr) -> anyhow::Result<Self> {
+        let pod = fixture.late_pod().run(|| udp(LATE, vip))?;
+        let client_socket = fixture.cluster.lab.client().run(|| udp(0, vip))?;
+        // A connected socket accepts datagrams only from the VIP.
+        client_socket.connect((vip, LATE))?;
+        client_socket.send(b"question")?;
+        let (_, client) = receive(&pod).with_context(|| format!("the request to {vip} did not reach the pod"))?;
+        ensure!(
+            client == SocketAddr::from((client_of(vip), client_socket.local_addr()?.port())),
+            "the pod saw {client}"
+        );
+        Ok(Self { client_socket, pod, client })
+    }
+
+    /// Sends the pod's reply after the node's conntrack entry has expired.
+    fn answer_late(&self, fixture: &KubeProxyCluster) -> anyhow::Result<()> {
+        wait_forgotten(fixture.late_node(), self.client.port())?;
+        self.pod.send_to(b"answer", self.client)?;
+        receive(&self.client_socket)
+            .map(drop)
+            .with_context(|| format!("the late answer to {} does not come from the VIP", self.client))
+    }
+}
+
+fn late_replies(fixture: &mut KubeProxyCluster) -> anyhow::Result<()> {
+    for question in fixture.ask()? {
+        // Test the first reply, when the flow is half-open, and a later one, when it is established.
+        for _ in 0..2 {
+            question.answer_late(fixture)?;
+            question.client_socket.send(b"thanks")?;
+            receive(&question.pod).context("the pod waits for the next request")?;
+        }
+    }
+
+    let listener = fixture.late_pod().run(|| TcpListener::bind((Ipv6Addr::UNSPECIFIED, LATE)))?;
+    for vip in &fixture.late {
+        let client = fixture.cluster.lab.client();
+        let mut client_socket = client.run(|| TcpStream::connect_timeout(&(*vip, LATE).into(), SOON))?;
+        let (mut pod, seen) = listener.accept()?;
+        ensure!(seen.ip().to_canonical() == client_of(*vip), "the pod saw {seen}");
+        wait_forgotten(fixture.late_node(), seen.port())?;
+        pod.write_all(b"late")?;
+        client_socket.set_read_timeout(Some(SOON))?;
+        client_socket.read_exact(&mut [0; 4]).with_context(|| format!("reading the late TCP reply from {vip}"))?;
+    }
+    Ok(())
+}
+
+fn masqueraded(fixture: &mut KubeProxyCluster) -> anyhow::Result<()> {
+    let nodes = [IpAddr::from(node_address(2)), lan_v6(node_address(2)).into()];
+    for (vip, node) in fixture.late.iter().zip(nodes) {
+        let stranger = fixture.cluster.lab.client().run(|| udp(0, *vip))?;
+        // Send from the port on which the pod serves the VIP's clients.
+        let pod = fixture.late_pod().run(|| udp(LATE, *vip))?;
+        pod.send_to(b"hello", (client_of(*vip), stranger.local_addr()?.port()))?;
+        let (_, seen) = receive(&stranger)?;
+        ensure!(seen.ip() == node, "the pod's own datagram came from {seen}");
+    }
+    Ok(())
+}
+
+/// With the source IP preserved, the pod sees the same 5-tuple through the node port as through the VIP.
+fn node_port(fixture: &mut KubeProxyCluster) -> anyhow::Result<()> {
+    const NODE_PORT: u16 = 30_080;
+    let cluster = &fixture.cluster;
+    let mut service = objects::dual_stack_service("node-port", Family::V4);
+    service["spec"]["externalTrafficPolicy"] = "Local".into();
+    service["spec"]["ports"][0]["nodePort"] = NODE_PORT.into();
+    cluster.api().apply(&service)?;
+    for family in [Family::V4, Family::V6] {
+        let pods: Vec<_> = cluster.pods.iter().map(|pod| (pod, State::Ready)).collect();
+        cluster.api().apply(&objects::slice_of("node-port", &pods, family))?;
+    }
+    let addresses = wait_until("the Service has two addresses", WAIT_TIMEOUT, || {
+        Ok(Some(cluster.addresses("node-port")?).filter(|addresses| addresses.len() == 2))
+    })?;
+    let client = cluster.lab.client();
+    for vip in addresses {
+        let by_node = |node: &Node| {
+            let address = if vip.is_ipv4() { node.address.into() } else { IpAddr::from(lan_v6(node.address)) };
+            SocketAddr::new(address, NODE_PORT)
+        };
+        wait_for(&format!("{vip} and the node ports answer"), WAIT_TIMEOUT, || {
+            traffic::fetch(client, (vip, 80).into(), SOON)?;
+            cluster.lab.nodes.iter().try_for_each(|node| traffic::fetch(client, by_node(node), SOON).map(drop))?;
+            Ok(true)
+        })?;
+        for port in 21_000..21_010 {
+            let from = SocketAddr::new(client_of(vip), port);
+            let pod = traffic::fetch_as(client, from, (vip, 80).into(), SOON)?.pod;
+            let node = cluster.pods.iter().find(|known| known.name == pod).context("an unknown pod answered")?;
+            let direct =
+                traffic::fetch_as(client, from, by_node(cluster.node(&node.node)?), SOON).with_context(|| {
+                    format!("source port {port}, used for {vip} before, does not reach {pod} through the node port")
+                })?;
+            ensure!(
+                direct.client.ip().to_canonical() == from.ip(),
+                "invalid test setup: the pod sees source {}",
+                direct.client
+            );
+            // The pod may still have state for the earlier connection; the retransmitted SYN then succeeds.
+            traffic::fetch_as(client, from, (vip, 80).into(), 5 * SOON).context("the VIP, after the node port")?;
+        }
+    }
+    Ok(())
+}
+
+/// Attaches the pod to a bridge, as the bridge CNI plugin (and so flannel) does.
+fn behind_a_bridge(fixture: &mut KubeProxyCluster) -> anyhow::Result<()> {
+    let (node, pod) = (&fixture.late_node().namespace, &fixture.cluster.pods[1]);
+    let (link, v4, v6) = (pod.link(), pod.address, pod_v6(pod.address));
+    let routes =
+        |link: &str| [format!("route replace {v4}/32 dev {link}"), format!("route replace {v6}/128 dev {link}")];
+    let mac = "ee:ee:ee:ee:ee:ee";
+    node.ip(&[format!("link add cni0 address {mac} type bridge"), "link set cni0 up".to_owned()])?;
+    // The bridge is the pod's next hop now; its link-local address follows from the same MAC.
+    node.ip(&[format!("link set {link} address 02:00:00:00:00:01 master cni0")])?;
+    node.ip(&routes("cni0"))?;
+    wait_for("the program moves to the bridge", WAIT_TIMEOUT, || {
+        Ok(programs(node, "cni0")? == 1 && programs(node, link)? == 0)
+    })?;
+    fixture.ask()?.iter().try_for_each(|question| question.answer_late(fixture))?;
+    node.ip(&[format!("link set {link} nomaster address {mac}")])?;
+    node.ip(&routes(link))?;
+    node.ip(&["link del cni0".to_owned()])?;
+    wait_for("the program moves back", WAIT_TIMEOUT, || Ok(programs(node, link)? == 1))
+}
+
+/// Returns the number of programs on an interface's tcx ingress hook.
+fn programs(node: &Namespace, link: &str) -> anyhow::Result<usize> {
+    Ok(node.run(|| SchedClassifier::query_tcx(link, TcAttachType::Ingress))?.1.len())
+}
+
+fn outlives(fixture: &mut KubeProxyCluster) -> anyhow::Result<()> {
+    let name = fixture.late_node().name.clone();
+    let end = Duration::from_secs(10);
+    wait_chain(fixture.late_node())?;
+    wait_for("the program is attached to the pod's interface", WAIT_TIMEOUT, || {
+        Ok(programs(&fixture.late_node().namespace, fixture.cluster.pods[1].link())? == 1)
+    })?;
+    fixture.cluster.agent(&name)?.terminate(end)?;
+    fixture.ask()?.iter().try_for_each(|question| question.answer_late(fixture)).context("without the agent")?;
+
+    fixture.late_node().namespace.text("nft delete table inet announcer")?;
+    for question in fixture.ask()? {
+        ensure!(
+            question.answer_late(fixture).is_err(),
+            "invalid test setup: late replies are not masqueraded without the rule"
+        );
+    }
+
+    fixture.cluster.start_agent(2, &[])?;
+    fixture.cluster.wait_agents()?;
+    wait_chain(fixture.late_node())?;
+    fixture.ask()?.iter().try_for_each(|question| question.answer_late(fixture)).context("with the agent back")?;
+
+    // Send the request before an upgrade that changes the map layout, and the reply after it.
+    let questions = fixture.ask()?;
+    fixture.cluster.replace_agent(&name, Build::NextLayout, &[])?;
+    fixture.cluster.wait_agents()?;
+    questions.iter().try_for_each(|question| question.answer_late(fixture)).context("after an upgrade")?;
+
+    fixture.cluster.agent(&name)?.terminate(end)?;
+    let cleanup = fixture.cluster.agent(&name)?.cli(&["cleanup"])?;
+    ensure!(cleanup.status.success(), "cleanup: {}", String::from_utf8_lossy(&cleanup.stderr));
+    let node = &fixture.late_node().namespace;
+    let tables = node.text("nft list tables")?;
+    ensure!(!tables.contains("announcer") && tables.contains("flannel"), "tables after cleanup: {tables}");
+    let left = programs(node, fixture.cluster.pods[1].link())?;
+    ensure!(left == 0, "{left} programs are still attached to the pod's interface");
+    Ok(())
+}
+
+/// Binds a single-stack UDP socket in the family of `like`.
+fn udp(port: u16, like: IpAddr) -> std::io::Result<UdpSocket> {
+    let any = if like.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { IpAddr::from(Ipv6Addr::UNSPECIFIED) };
+    let socket = Socket::new(Domain::for_address((any, port).into()), Type::DGRAM, None)?;
+    if like.is_ipv6() {
+        socket.set_only_v6(true)?;
+    }
+    socket.bind(&SocketAddr::from((any, port)).into())?;
+    socket.set_read_timeout(Some(SOON))?;
+    Ok(socket.into())
+}
+
+fn receive(socket: &UdpSocket) -> anyhow::Result<(String, SocketAddr)> {
+    let mut buffer = [0; 64];
+    let (length, from) = socket.recv_from(&mut buffer).context("no datagram came")?;
+    Ok((String::from_utf8_lossy(&buffer[..length]).into_owned(), from))
+}
+
+fn wait_chain(node: &Node) -> anyhow::Result<()> {
+    wait_for(&format!("announcer's chain is on {}", node.name), WAIT_TIMEOUT, || {
+        node.namespace.text("nft list chain inet announcer replies").map(|_| true)
+    })
+}
+
+/// Waits until the node's conntrack entry for this client port has expired.
+fn wait_forgotten(node: &Node, port: u16) -> anyhow::Result<()> {
+    wait_for("the conntrack entry expires", WAIT_TIMEOUT, || {
+        let flows = node.namespace.run(|| std::fs::read_to_string("/proc/thread-self/net/nf_conntrack"))?;
+        // The agents' own connections may have the same port.
+        let is_flow = |line: &str| [port, LATE].iter().all(|port| line.contains(&format!("port={port} ")));
+        Ok(!flows.lines().any(is_flow))
+    })
+}

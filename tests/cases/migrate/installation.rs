@@ -1,0 +1,233 @@
+//! The cluster state that each of the other load balancers leaves behind.
+
+use std::net::Ipv4Addr;
+
+use serde_json::{Value, json};
+
+use crate::{
+    cluster::{Cluster, pool_address},
+    kube::{
+        Kind,
+        objects::{self, NAMESPACE},
+    },
+    pages::{Place, blocks},
+};
+
+/// An installation of another load balancer, with its configuration and Services.
+pub(super) struct Installation {
+    /// The value of `announcer migrate --from`.
+    pub(super) from: &'static str,
+    /// The documented commands for the migration and for the rollback.
+    pub(super) steps: [Place; 2],
+    /// The CRDs, namespace and workloads that its installation creates.
+    pub(super) definitions: Vec<Value>,
+    pub(super) objects: Vec<Value>,
+    pub(super) services: Vec<ExistingService>,
+    /// The names of the objects that `migrate` is expected to generate.
+    pub(super) expected_objects: &'static [&'static str],
+    /// Whether it adds its VIPs to a node's interface until it is removed.
+    pub(super) on_link: bool,
+}
+
+/// A Service that the previous load balancer served.
+pub(super) struct ExistingService {
+    pub(super) name: &'static str,
+    pub(super) address: Ipv4Addr,
+    pub(super) class: Option<&'static str>,
+    /// Metadata to merge into the Service.
+    metadata: Value,
+    load_balancer_ip: Option<Ipv4Addr>,
+    conditions: Value,
+}
+
+pub(super) fn definition(group: &str, versions: &[&str], kind: &str, namespaced: bool) -> Value {
+    let plural = if kind.ends_with("Policy") {
+        format!("{}ies", kind[..kind.len() - 1].to_lowercase())
+    } else {
+        format!("{}s", kind.to_lowercase())
+    };
+    let versions: Vec<Value> = versions
+        .iter()
+        .enumerate()
+        .map(|(i, name)| {
+            let schema = json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true});
+            json!({"name": name, "served": true, "storage": i == 0, "schema": {"openAPIV3Schema": schema}})
+        })
+        .collect();
+    json!({
+        "apiVersion": "apiextensions.k8s.io/v1",
+        "kind": "CustomResourceDefinition",
+        "metadata": {"name": format!("{plural}.{group}")},
+        "spec": {
+            "group": group,
+            "names": {"kind": kind, "plural": plural, "singular": kind.to_lowercase()},
+            "scope": if namespaced { "Namespaced" } else { "Cluster" },
+            "versions": versions,
+        },
+    })
+}
+
+pub(super) fn cilium() -> Installation {
+    let satisfied = json!([{
+        "type": "cilium.io/IPAMRequestSatisfied", "status": "True", "reason": "satisfied", "message": "",
+        "lastTransitionTime": "2026-01-01T00:00:00Z",
+    }]);
+    let old = |name, number, class| ExistingService {
+        name,
+        address: pool_address(number),
+        class,
+        metadata: json!({}),
+        load_balancer_ip: None,
+        conditions: satisfied.clone(),
+    };
+    Installation {
+        from: "cilium",
+        steps: [blocks::FROM_CILIUM, blocks::BACK_TO_CILIUM],
+        definitions: vec![
+            definition("cilium.io", &["v2", "v2alpha1"], "CiliumLoadBalancerIPPool", false),
+            definition("cilium.io", &["v2alpha1"], "CiliumL2AnnouncementPolicy", false),
+        ],
+        objects: vec![
+            json!({
+                "apiVersion": "cilium.io/v2", "kind": "CiliumLoadBalancerIPPool", "metadata": {"name": "lan"},
+                "spec": {"blocks": [{"start": pool_address(0), "stop": pool_address(20)}]},
+            }),
+            json!({
+                "apiVersion": "cilium.io/v2alpha1", "kind": "CiliumL2AnnouncementPolicy", "metadata": {"name": "lan"},
+                "spec": {"loadBalancerIPs": true, "interfaces": ["^eth[0-9]+"]},
+            }),
+        ],
+        services: vec![old("plain", 7, None), old("classed", 3, Some("io.cilium/l2-announcer"))],
+        expected_objects: &["lan", "lan"],
+        on_link: false,
+    }
+}
+
+pub(super) fn metallb() -> Installation {
+    let old = |name, number, class, annotations: Value| ExistingService {
+        name,
+        address: pool_address(number),
+        class,
+        metadata: json!({"annotations": annotations}),
+        load_balancer_ip: None,
+        conditions: json!([]),
+    };
+    let namespace = "metallb-system";
+    Installation {
+        from: "metallb",
+        steps: [blocks::FROM_METALLB, blocks::BACK_TO_METALLB],
+        definitions: vec![
+            json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": namespace}}),
+            definition("metallb.io", &["v1beta1"], "IPAddressPool", true),
+            definition("metallb.io", &["v1beta1"], "L2Advertisement", true),
+            workload("Deployment", namespace, "controller", &json!([])),
+        ],
+        objects: vec![
+            json!({
+                "apiVersion": "metallb.io/v1beta1", "kind": "IPAddressPool",
+                "metadata": {"name": "first", "namespace": namespace},
+                "spec": {"addresses": [format!("{}-{}", pool_address(0), pool_address(9))]},
+            }),
+            json!({
+                "apiVersion": "metallb.io/v1beta1", "kind": "IPAddressPool",
+                "metadata": {"name": "by-hand", "namespace": namespace},
+                "spec": {"addresses": [format!("{}/32", pool_address(15))], "autoAssign": false},
+            }),
+            json!({
+                "apiVersion": "metallb.io/v1beta1", "kind": "L2Advertisement",
+                "metadata": {"name": "lan", "namespace": namespace},
+                "spec": {"ipAddressPools": ["first", "by-hand"], "interfaces": ["eth0"]},
+            }),
+        ],
+        services: vec![
+            old("plain", 7, None, json!({"metallb.io/ip-allocated-from-pool": "first"})),
+            old("classed", 3, Some("example.com/metal"), json!({"metallb.io/ip-allocated-from-pool": "first"})),
+            old(
+                "named",
+                15,
+                None,
+                json!({
+                    "metallb.io/ip-allocated-from-pool": "by-hand",
+                    "metallb.universe.tf/loadBalancerIPs": pool_address(15),
+                }),
+            ),
+        ],
+        expected_objects: &["by-hand", "first", "lan"],
+        on_link: false,
+    }
+}
+
+pub(super) fn kube_vip() -> Installation {
+    // The cloud provider writes this metadata whether it or the user chose the IP.
+    let old = |name, number, asked: Ipv4Addr, class| ExistingService {
+        name,
+        address: pool_address(number),
+        class,
+        metadata: json!({
+            "labels": {"implementation": "kube-vip"},
+            "annotations": {"kube-vip.io/loadbalancerIPs": asked, "kube-vip.io/vipHost": "n1"},
+            "finalizers": ["service.kubernetes.io/load-balancer-cleanup"],
+        }),
+        load_balancer_ip: Some(asked),
+        conditions: json!([]),
+    };
+    Installation {
+        from: "kube-vip",
+        steps: [blocks::FROM_KUBE_VIP, blocks::BACK_TO_KUBE_VIP],
+        definitions: vec![
+            workload("Deployment", "kube-system", "kube-vip-cloud-provider", &json!([])),
+            workload("DaemonSet", "kube-system", "kube-vip-ds", &json!([{"name": "svc_enable", "value": "true"}])),
+        ],
+        objects: vec![json!({
+            "apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "kubevip", "namespace": "kube-system"},
+            "data": {
+                "range-global": format!("{}-{}", pool_address(0), pool_address(9)),
+                "range-other": format!("{}-{}", pool_address(5), pool_address(12)),
+            },
+        })],
+        services: vec![
+            old("plain", 7, pool_address(7), None),
+            old("classed", 3, pool_address(3), Some("kube-vip.io/kube-vip-class")),
+            // An IP from another namespace's range, an IP outside all ranges, and an IP from DHCP.
+            old("guest", 11, pool_address(11), None),
+            old("by-hand", 25, pool_address(25), None),
+            old("leased", 28, Ipv4Addr::UNSPECIFIED, None),
+        ],
+        expected_objects: &[
+            "kube-vip-global",
+            "kube-vip-global-2",
+            "kube-vip-default-other",
+            "kube-vip-other",
+            "kube-vip-in-use",
+            "kube-vip",
+        ],
+        on_link: true,
+    }
+}
+
+impl ExistingService {
+    /// Creates the Service with the IP, annotations and conditions that the previous load balancer wrote.
+    pub(super) fn create(&self, cluster: &Cluster) -> anyhow::Result<()> {
+        let mut service = objects::service(self.name);
+        service["spec"]["loadBalancerClass"] = self.class.into();
+        service["spec"]["loadBalancerIP"] = json!(self.load_balancer_ip);
+        for (key, value) in self.metadata.as_object().into_iter().flatten() {
+            service["metadata"][key] = value.clone();
+        }
+        cluster.api().apply(&service)?;
+        let status = json!({"loadBalancer": {"ingress": [{"ip": self.address}]}, "conditions": self.conditions});
+        cluster.api().merge(Kind::Service, (Some(NAMESPACE), self.name), json!({"status": status}), true)?;
+        Ok(())
+    }
+}
+
+/// Returns a Deployment or DaemonSet. This cluster runs no pods for it.
+fn workload(kind: &str, namespace: &str, name: &str, env: &Value) -> Value {
+    let labels = json!({"app": name});
+    let pod =
+        json!({"metadata": {"labels": labels}, "spec": {"containers": [{"name": name, "image": name, "env": env}]}});
+    json!({
+        "apiVersion": "apps/v1", "kind": kind, "metadata": {"name": name, "namespace": namespace},
+        "spec": {"selector": {"matchLabels": labels}, "template": pod},
+    })
+}

@@ -1,0 +1,66 @@
+//! `cargo xtask deploy`, run with the commands of the installation guide.
+
+use std::time::Duration;
+
+use anyhow::ensure;
+
+use super::{
+    kubernetes::Kubernetes,
+    machine::{image, reference},
+    release,
+};
+use crate::{
+    cluster::SYSTEM,
+    pages::{
+        Terminal,
+        blocks::{XTASK_DEPLOY, XTASK_DEPLOY_PRINT, XTASK_DEPLOY_PULL_SECRET},
+    },
+    runner::Scope,
+    wait::wait_for,
+};
+
+pub(super) fn installs(scope: &mut Scope) -> anyhow::Result<()> {
+    let kubernetes = Kubernetes::bare(scope)?;
+    let _registries = release::registries(kubernetes)?;
+    let archive = image("announcer")?;
+    // The test image replaces the release build, and the registry has no TLS.
+    let prelude = |flags: &str| {
+        format!(
+            r#"REGISTRY_USER=user REGISTRY_TOKEN=token
+            cargo() {{ shift; CARGO_TARGET_DIR="$PWD/target" '{}' "$@" --archive '{}' --insecure-registry {flags}; }}"#,
+            archive.with_file_name("xtask").display(),
+            archive.display()
+        )
+    };
+    let mut terminal = Terminal::new(&kubernetes.cluster)?;
+    let deploy = XTASK_DEPLOY.text()?;
+    for (flags, remedy) in [("", "--yes"), ("--yes --pull-secret absent", "announcer-system/absent")] {
+        terminal.prelude = prelude(flags);
+        let output = terminal.command(&deploy)?.output()?;
+        ensure!(!output.status.success() && String::from_utf8_lossy(&output.stderr).contains(remedy), "{output:?}");
+    }
+
+    terminal.prelude = prelude("--yes");
+    let print = XTASK_DEPLOY_PRINT.text()?;
+    wait_for("the registry accepts the image", Duration::from_secs(60), || terminal.run(&print).map(|_| true))?;
+    release::ensure_removed(kubernetes)?;
+
+    let output = terminal.run(&format!("exec 2>&1\n{deploy}"))?;
+    let context = kubernetes.kubectl(&["config", "current-context"])?;
+    ensure!(output.contains(&format!("--context {}", context.trim())), "the context is not named: {output}");
+    ensure!(output.contains("LoadBalancerIPPool"), "the next step is missing: {output}");
+    let daemonset = || kubernetes.get(&["--namespace", SYSTEM, "daemonset/announcer"]);
+    let installed = daemonset()?;
+    ensure!(installed["status"]["numberReady"] == 3, "the rollout is incomplete: {}", installed["status"]);
+    let pulled = installed["spec"]["template"]["spec"]["containers"][0]["image"].as_str().unwrap_or_default();
+    let pinned = format!("localhost:5000/{}@sha256:", reference("announcer"));
+    ensure!(pulled.starts_with(&pinned), "the image {pulled} is not pinned by digest");
+    // The printed manifests are those that were installed, so applying them does not change the DaemonSet.
+    terminal.run("kubectl apply --server-side -f announcer.yaml")?;
+    ensure!(daemonset()?["spec"] == installed["spec"], "--print wrote a different DaemonSet");
+
+    terminal.run(&XTASK_DEPLOY_PULL_SECRET.text()?)?;
+    let secrets = &daemonset()?["spec"]["template"]["spec"]["imagePullSecrets"];
+    ensure!(secrets[0]["name"] == "registry-credentials", "unexpected imagePullSecrets: {secrets}");
+    release::uninstall(kubernetes)
+}

@@ -1,0 +1,21 @@
+//! `cargo xtask generate`: runs the tests that compare generated files with the code, in a mode that writes the files.
+
+use anyhow::Result;
+
+use crate::progress;
+use crate::workspace::Workspace;
+
+/// Writes deploy/crds, the chart's copies of the CRDs, and the generated pages in docs/reference.
+///
+/// # Errors
+/// Fails if the agent does not compile or a file cannot be written.
+pub(crate) fn write(workspace: &Workspace) -> Result<()> {
+    for (label, selection) in
+        [("writing deploy/crds", ["--test", "crds"]), ("writing docs/reference", ["--lib", "reference::"])]
+    {
+        let mut command = workspace.cargo();
+        command.args(["test", "--locked", "--workspace"]).args(selection).env("ANNOUNCER_GENERATE", "1");
+        progress::step(label, &mut command)?;
+    }
+    Ok(())
+}
