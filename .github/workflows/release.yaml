@@ -1,4 +1,4 @@
-# At a tag vX.Y.Z: builds the release and publishes it. Image, chart and files belong to whoever's repository this runs in.
+# Builds and publishes a release for each tag vX.Y.Z. In a fork, the image, chart and files are published under the fork's owner.
 name: release
 
 on:
@@ -14,10 +14,10 @@ jobs:
     runs-on: ubuntu-24.04
     steps:
       - uses: actions/checkout@v4
-      - name: Check that the tag is the workspace's version
+      - name: Check that the tag matches the workspace version
         run: grep --fixed-strings --line-regexp "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
-      # bpf-linker needs an LLVM that is not older than the compiler's.
-      - name: Add LLVM's packages
+      # bpf-linker needs an LLVM version at least as new as the compiler's.
+      - name: Add the LLVM apt repository
         run: |
           llvm=$(rustc --version --verbose | sed -n 's/^LLVM version: \([0-9]*\).*/\1/p')
           . /etc/os-release

@@ -1,0 +1,45 @@
+# Runs lint and the default test suites on pull requests and on the main branch.
+name: ci
+
+on:
+  pull_request:
+  push:
+    branches: [main]
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ci-${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+
+jobs:
+  test:
+    name: ${{ matrix.suite }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        # `lab` includes `packets`.
+        suite: [lint, unit, lab, vm]
+    container:
+      # xtask installs its dependencies from Debian 12. The tests create network namespaces and load BPF programs.
+      image: rust:1.95.0-bookworm
+      options: --privileged --init
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - name: Trust the checkout
+        run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - name: Cache tools, Kubernetes binaries and kernels
+        uses: actions/cache@v4
+        with:
+          path: ~/.cache/announcer
+          key: tools-${{ matrix.suite }}-${{ hashFiles('rust-toolchain.toml', 'xtask/src/setup/**', 'xtask/src/kube*', 'xtask/src/kube/**') }}
+          restore-keys: tools-${{ matrix.suite }}-
+      - name: Install rustfmt and Clippy
+        if: matrix.suite == 'lint'
+        run: rustup component add rustfmt clippy
+      - run: cargo xtask test ${{ matrix.suite }}
