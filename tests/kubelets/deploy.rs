@@ -1,4 +1,4 @@
-//! `cargo xtask deploy`, run with the commands of the installation guide.
+//! Tests `cargo xtask deploy` with the commands from the installation guide.
 
 use std::time::Duration;
 
@@ -47,8 +47,11 @@ pub(super) fn installs(scope: &mut Scope) -> anyhow::Result<()> {
 
     let output = terminal.run(&format!("exec 2>&1\n{deploy}"))?;
     let context = kubernetes.kubectl(&["config", "current-context"])?;
-    ensure!(output.contains(&format!("--context {}", context.trim())), "the context is not named: {output}");
-    ensure!(output.contains("LoadBalancerIPPool"), "the next step is missing: {output}");
+    ensure!(
+        output.contains(&format!("--context {}", context.trim())),
+        "the output does not name the kubeconfig context: {output}"
+    );
+    ensure!(output.contains("LoadBalancerIPPool"), "the output does not show the next step: {output}");
     let daemonset = || kubernetes.get(&["--namespace", SYSTEM, "daemonset/announcer"]);
     let installed = daemonset()?;
     ensure!(installed["status"]["numberReady"] == 3, "the rollout is incomplete: {}", installed["status"]);
@@ -56,7 +59,7 @@ pub(super) fn installs(scope: &mut Scope) -> anyhow::Result<()> {
     let pinned = format!("localhost:5000/{}@sha256:", reference("announcer"));
     ensure!(pulled.starts_with(&pinned), "the image {pulled} is not pinned by digest");
     // The printed manifests are those that were installed, so applying them does not change the DaemonSet.
-    terminal.run("kubectl apply --server-side -f announcer.yaml")?;
+    terminal.run("kubectl apply --server-side -f announcer-install.yaml")?;
     ensure!(daemonset()?["spec"] == installed["spec"], "--print wrote a different DaemonSet");
 
     terminal.run(&XTASK_DEPLOY_PULL_SECRET.text()?)?;

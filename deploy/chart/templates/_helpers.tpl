@@ -4,7 +4,7 @@ app.kubernetes.io/part-of: announcer
 app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
 {{- end }}
 
-{{- /* One setting as an environment variable has it. YAML takes a bare yes or no for a boolean. */}}
+{{- /* Formats a setting for an environment variable. YAML parses a bare yes or no as a boolean. */}}
 {{- define "announcer.setting" -}}
 {{- if kindIs "slice" . }}{{ join "," . }}
 {{- else if kindIs "bool" . }}{{ ternary "yes" "no" . }}
@@ -13,7 +13,7 @@ app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
 {{- end }}
 {{- end }}
 
-{{- /* What the values add to the agent's environment, a list. */}}
+{{- /* The environment variables that the values add to the agent, as a list. */}}
 {{- define "announcer.env" -}}
 {{- range $name, $value := .Values.settings }}
 {{- /* The node's /sys/fs/bpf is the container's /bpf. */}}

@@ -1,5 +1,4 @@
-{{- /* ServiceAccount, roles and admission policy as they stand in manifests/, in the release's namespace, and what Prometheus
-       needs. */}}
+{{- /* The ServiceAccount, roles and admission policy from manifests/, in the release's namespace, plus access for Prometheus. */}}
 {{- $files := list "service-account" "cluster-role" "role" "admission-policy" }}
 {{- if eq (index .Values.settings "cilium-objects" | default "ignore") "read" }}
 {{- $files = append $files "cilium-objects/cluster-role" }}
@@ -24,7 +23,7 @@
 {{- $_ := set . "namespace" $.Release.Namespace }}
 {{- end }}
 {{- if and (eq $object.kind "Role") $.Values.peerKey.existingSecret }}
-{{- /* No agent makes a key then. */}}
+{{- /* With an existing Secret, the agents do not create a key. */}}
 {{- $rules := list }}
 {{- range $object.rules }}
 {{- if not (has "secrets" .resources) }}{{ $rules = append $rules . }}{{ end }}

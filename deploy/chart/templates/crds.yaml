@@ -1,7 +1,7 @@
 {{- /*
-Helm installs what is in crds/ before all else, so that the first release can have pools, and never looks at it again. So an
-upgrade has the CRDs as part of the release, where they are this release's, as their annotations say, or new. They stay for ever
-(helm.sh/resource-policy), and with them every pool.
+Helm installs crds/ first, so that the first release can contain pools, but never upgrades it. An upgrade therefore includes
+each CRD that is new or is annotated as belonging to this release. helm.sh/resource-policy keeps the CRDs, and so the pools,
+when the release is uninstalled.
 */}}
 {{- if and .Release.IsUpgrade .Values.crds.upgrade }}
 {{- range $path, $_ := .Files.Glob "crds/*.yaml" }}

@@ -7,7 +7,8 @@ use crate::workspace::Workspace;
 
 const BANNED_PHRASES: &str = include_str!("banned-phrases.txt");
 
-/// Path prefixes of text that is exempt because it is about to be replaced. This list must only shrink.
+/// Path prefixes that are exempt from the banned-phrase check because their text is about to be replaced. This list
+/// must only shrink.
 const EXEMPT: [&str; 3] =
     ["deploy/kubectl-announcer", "announcer/src/observe/page.html", "announcer/core/src/election/simulation"];
 /// Path prefixes of third-party text, and of this check itself.
@@ -17,7 +18,7 @@ const NOT_PROSE: [&str; 4] =
 /// Prints each banned phrase with its location and replacement.
 ///
 /// # Errors
-/// Fails if there is any, or if the checkout cannot be read.
+/// Fails if a banned phrase is found or the checkout cannot be read.
 pub(super) fn check(workspace: &Workspace) -> Result<()> {
     let mut count = 0;
     for (path, text) in text_files(workspace.root())? {

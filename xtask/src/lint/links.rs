@@ -13,7 +13,7 @@ const SUMMARY: &str = "docs/SUMMARY.md";
 /// Prints each broken link, and each page that is missing from the site's navigation.
 ///
 /// # Errors
-/// Fails if there is any, or if the checkout cannot be read.
+/// Fails if a link is broken, a page is unlisted, or the checkout cannot be read.
 pub(crate) fn check(workspace: &Workspace) -> Result<()> {
     let pages = text_files(workspace.root())?.into_iter().filter(|(path, _)| path.ends_with(".md")).collect();
     let faults = faults(&pages, |path| workspace.root().join(path).exists());
@@ -22,7 +22,8 @@ pub(crate) fn check(workspace: &Workspace) -> Result<()> {
     Ok(())
 }
 
-/// `pages`: the text of each Markdown file, by path. `exists`: whether any other path exists.
+/// Returns a message for each broken link and each page that is missing from the navigation. `pages` maps each Markdown
+/// file's path to its text, and `exists` checks whether any other path exists.
 fn faults(pages: &BTreeMap<String, String>, exists: impl Fn(&str) -> bool) -> Vec<String> {
     let mut faults = Vec::new();
     for (page, text) in pages {
@@ -31,7 +32,9 @@ fn faults(pages: &BTreeMap<String, String>, exists: impl Fn(&str) -> bool) -> Ve
             let target = resolve(page, file);
             let fault = match pages.get(&target) {
                 // The site contains only docs/.
-                _ if page.starts_with("docs/") && !target.starts_with("docs/") => "leaves the documentation site",
+                _ if page.starts_with("docs/") && !target.starts_with("docs/") => {
+                    "points outside the documentation site"
+                }
                 None if !exists(&target) => "points to a file that does not exist",
                 Some(text) if !anchor.is_empty() && !anchors(text).any(|found| found == anchor) => {
                     "points to a heading that does not exist"
@@ -48,7 +51,7 @@ fn faults(pages: &BTreeMap<String, String>, exists: impl Fn(&str) -> bool) -> Ve
     faults
 }
 
-/// The lines outside fenced code blocks.
+/// Returns the lines that are outside fenced code blocks.
 fn prose(text: &str) -> impl Iterator<Item = &str> {
     let mut is_code = false;
     text.lines().filter(move |line| {
@@ -57,12 +60,12 @@ fn prose(text: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-/// The destinations of inline links and images.
+/// Returns the destinations of inline links and images.
 fn links(text: &str) -> impl Iterator<Item = &str> {
     prose(text).flat_map(|line| line.split("](").skip(1)).filter_map(|rest| rest.split([')', ' ']).next())
 }
 
-/// The anchors that GitHub and mdBook derive from the headings.
+/// Returns the anchors that GitHub and mdBook derive from the headings.
 fn anchors(text: &str) -> impl Iterator<Item = String> {
     prose(text).filter(|line| line.starts_with('#')).map(|line| {
         let title = line.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
@@ -70,7 +73,7 @@ fn anchors(text: &str) -> impl Iterator<Item = String> {
     })
 }
 
-/// The path from the repository's root of `file`, which is relative to `page`.
+/// Resolves `file`, a link relative to `page`, to a path relative to the repository root.
 fn resolve(page: &str, file: &str) -> String {
     let mut parts: Vec<&str> = page.split('/').collect();
     if !file.is_empty() {

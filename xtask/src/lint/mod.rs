@@ -53,7 +53,8 @@ fn clippy(workspace: &Workspace) -> Result<()> {
     progress::step("cargo clippy", workspace.cargo().args(arguments))
 }
 
-/// The XDP and tc programs are compiled only for the BPF target, so the check above does not cover them.
+/// Runs Clippy on the XDP and tc programs. They are compiled only for the BPF target, so the host run does not cover
+/// them.
 fn clippy_bpf(workspace: &Workspace) -> Result<()> {
     let toolchain = toolchain::find(workspace.root()).map_err(|missing| anyhow!("{missing}"))?;
     let mut command = toolchain.cargo(workspace.root(), "clippy");
