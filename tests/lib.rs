@@ -18,7 +18,7 @@ pub mod wait;
 
 use runner::Case;
 
-/// Every case of every suite.
+/// Returns the test cases of all suites.
 #[must_use]
 pub fn registry() -> Vec<Case> {
     let mut all = Vec::new();

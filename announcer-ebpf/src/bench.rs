@@ -1,7 +1,7 @@
-//! What the benchmark shares with its BPF programs (feature `bench`). The agent does not use it.
+//! Definitions shared by the benchmark and its BPF programs (feature `bench`). The agent does not use them.
 
-/// Value of `BENCH` (one entry). The kernel's test run gives a program its own output as the next input, so the frame
-/// must be restored after each packet.
+/// Value of the `BENCH` map (one entry): the original test frame. `BPF_PROG_TEST_RUN` reuses a program's output as its
+/// next input, so the frame must be restored after each run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(C)]
 pub struct BenchFrame {
@@ -15,39 +15,41 @@ pub struct BenchFrame {
     pub _pad: u32,
 }
 
-/// Restored bytes of every frame, which must be at least as long: Ethernet, IPv4 and TCP, or IPv6 and both ports.
+/// Number of bytes that are restored in every frame, and thus the minimum frame length. Covers the Ethernet, IPv4 and
+/// TCP headers, or the IPv6 header and both ports.
 pub const HEAD_BYTES: usize = 64;
-/// Restored bytes of frames that are at least as long, such as a padded neighbour solicitation.
+/// Number of bytes that are restored in longer frames, such as a padded neighbour solicitation.
 pub const LONG_BYTES: usize = 88;
 
 /// Name of the map.
 pub const MAP: &str = "BENCH";
-/// Name of the global that holds one of [`SAME`], [`MANY`], [`NEW`], [`KNOWN`], [`PAIRS`].
+/// Name of the global variable that selects the traffic pattern: [`SAME`], [`MANY`], [`NEW`], [`KNOWN`] or [`PAIRS`].
 pub const VARY: &str = "VARY";
-/// Name of the global that is not 0 for an IPv6 frame.
+/// Name of the global variable that is non-zero if the frame is IPv6.
 pub const IPV6: &str = "IPV6";
 /// All packets belong to one flow.
 pub const SAME: u32 = 0;
-/// Packets of [`MANY_FLOWS`] flows in mixed order.
+/// Packets are spread over [`MANY_FLOWS`] flows in pseudo-random order.
 pub const MANY: u32 = 1;
 /// Each packet belongs to a new flow (2^32 of them).
 pub const NEW: u32 = 2;
 /// Number of flows for [`MANY`].
 pub const MANY_FLOWS: u32 = 1 << 18;
-/// Packets of [`KNOWN_FLOWS`] flows that the node already knows, in mixed order.
+/// Packets are spread over [`KNOWN_FLOWS`] existing flows in pseudo-random order.
 pub const KNOWN: u32 = 3;
 /// Number of flows for [`KNOWN`].
 pub const KNOWN_FLOWS: u32 = 1 << 16;
-/// Two packets of each new flow: a SYN and the next segment. IPv4 only.
+/// Each new flow sends two TCP segments: a SYN, then an ACK. IPv4 only.
 pub const PAIRS: u32 = 4;
 
-/// The benchmark's programs: each runs the agent's program and restores the frame. The controls only restore it.
+/// Names of the benchmark's BPF programs. Each runs a datapath program and restores the test frame; the control
+/// programs only restore the frame.
 pub mod program {
     pub const XDP: &str = "bench_xdp";
     pub const XDP_CONTROL: &str = "bench_xdp_control";
     pub const EGRESS: &str = "bench_egress";
     pub const EGRESS_CONTROL: &str = "bench_egress_control";
-    /// A tc program that does nothing. For XDP that is `announcer_pass`.
+    /// An empty tc program, used as the baseline. The XDP baseline is `announcer_pass`.
     pub const EGRESS_FLOOR: &str = "bench_egress_floor";
 }
 

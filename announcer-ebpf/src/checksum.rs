@@ -11,8 +11,8 @@ const fn add(a: u32, b: u32) -> u32 {
     (sum as u32).wrapping_add((sum >> 32) as u32)
 }
 
-/// Folds a 32-bit sum to 16 bits with end-around carry. The result is the third base-2^16 digit of this product, which
-/// takes fewer instructions than two additions.
+/// Folds a 32-bit sum to 16 bits with end-around carry. Multiplying by 0x1_0001_0001 leaves the result in bits 32 to
+/// 47, which takes fewer instructions than two additions.
 #[inline(always)]
 const fn fold32(sum: u32) -> u16 {
     ((sum as u64).wrapping_mul(0x1_0001_0001) >> 32) as u16
@@ -31,27 +31,27 @@ pub const fn update16(check: u16, old: u16, new: u16) -> u16 {
     !fold(!check as u64 + !old as u64 + new as u64)
 }
 
-/// A change of the data, as a term to add to its one's-complement sum. Several changes can be combined and then applied
-/// to the checksum at once.
+/// The difference that a data change makes to a one's-complement sum. Several deltas can be combined and applied to a
+/// checksum at once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ChecksumDelta(u32);
 
 impl ChecksumDelta {
-    /// The change of a 16-bit word.
+    /// Returns the delta for replacing a 16-bit word.
     #[inline(always)]
     #[must_use]
     pub const fn word16(old: u16, new: u16) -> Self {
         Self(!old as u32 + new as u32)
     }
 
-    /// The change of a 32-bit word.
+    /// Returns the delta for replacing a 32-bit word.
     #[inline(always)]
     #[must_use]
     pub const fn word32(old: u32, new: u32) -> Self {
         Self(add(!old, new))
     }
 
-    /// The change of an address. Both addresses must be of the same family.
+    /// Returns the delta for replacing an IP address. Both addresses must be of the same family.
     #[inline(always)]
     #[must_use]
     pub const fn addr(old: Addr, new: Addr) -> Self {
@@ -62,21 +62,21 @@ impl ChecksumDelta {
         Self(add(sum as u32, (sum >> 32) as u32))
     }
 
-    /// Combines two changes.
+    /// Combines two deltas.
     #[inline(always)]
     #[must_use]
     pub const fn and(self, other: Self) -> Self {
         Self(add(self.0, other.0))
     }
 
-    /// The change as a 32-bit sum, for the kernel's checksum helpers.
+    /// Returns the delta as a 32-bit sum, for the kernel's checksum helpers.
     #[inline(always)]
     #[must_use]
     pub const fn sum(self) -> u32 {
         self.0
     }
 
-    /// Whether this leaves every checksum as it is.
+    /// Returns whether applying this delta leaves a checksum unchanged.
     #[inline(always)]
     #[must_use]
     pub const fn is_none(self) -> bool {
@@ -103,8 +103,8 @@ impl ChecksumDelta {
     }
 }
 
-/// The sum of an L4 pseudo header (RFC 9293 3.1, RFC 8200 8.1), folded but not complemented. A packet whose checksum
-/// the hardware will complete has exactly this value in its checksum field. `len`: bytes from the L4 header on.
+/// Returns the L4 pseudo-header sum (RFC 9293 3.1, RFC 8200 8.1), folded but not complemented. With checksum offload, a
+/// packet's checksum field holds exactly this value. `len` is the length of the L4 header and payload in bytes.
 #[inline(always)]
 #[must_use]
 pub const fn pseudo_header(source: Addr, destination: Addr, protocol: u8, len: u32) -> u16 {
@@ -116,15 +116,14 @@ pub const fn pseudo_header(source: Addr, destination: Addr, protocol: u8, len: u
     fold(source + destination + ((protocol as u16).to_be() as u64) + (len as u16).to_be() as u64)
 }
 
-/// The checksum for a plain sum of words, at most 2^31 of them.
+/// Folds and complements a sum of at most 2^31 words to produce the final checksum.
 #[inline(always)]
 #[must_use]
 pub const fn complete(sum: u64) -> u16 {
     !fold(sum)
 }
 
-/// Updates the IPv4 header checksum after the TTL was decremented: the word with TTL and protocol loses 0x0100 as sent,
-/// so the checksum gains it, with end-around carry (RFC 1141).
+/// Updates the IPv4 header checksum after a TTL decrement, by adding 0x0100 with end-around carry (RFC 1141).
 #[inline(always)]
 #[must_use]
 pub const fn ttl_decremented(check: u16) -> u16 {
@@ -153,8 +152,8 @@ mod tests {
     use proptest::prelude::*;
 
     proptest! {
-        /// The datapath relies on this to distinguish a complete checksum from a pseudo-header sum. Both formulas are
-        /// from Linux (`inet_proto_csum_replace_by_diff`).
+        /// A change updates a complete checksum and a partial one (a pseudo-header sum) differently, which the datapath
+        /// uses to tell them apart. Both formulas are from Linux (`inet_proto_csum_replace_by_diff`).
         #[test]
         fn update_distinguishes_complete_from_partial_checksum(old: u16, from: u32, to: u32) {
             let change = ChecksumDelta::word32(from, to);
@@ -182,7 +181,7 @@ mod tests {
         assert_eq!(of(&[0xFF]), u16::from_ne_bytes([0x00, 0xFF]));
     }
 
-    /// Type 8 becomes type 0. All 65,536 identifiers together produce every carry.
+    /// An echo request (ICMP type 8) becomes a reply (type 0). Trying all 65,536 identifiers covers every carry.
     #[test]
     fn echo_reply_checksum_is_correct_for_every_identifier() {
         for id in 0..=u16::MAX {
@@ -196,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn udp_checksum_preserves_zero_and_encodes_computed_zero_as_ones() {
+    fn udp_checksum_update_keeps_zero_and_sends_computed_zero_as_ffff() {
         assert_eq!(ChecksumDelta::word32(1, 2).apply_udp(0), 0);
         // A change that makes the computed checksum 0.
         let found = (0..=u16::MAX).map(|port| ChecksumDelta::word16(1, port)).find(|change| change.apply(1) == 0);

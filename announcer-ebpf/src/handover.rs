@@ -1,19 +1,21 @@
-//! Handover: which nodes may own a flow, and where a node sends a packet whose flow it does not know (a flow miss).
+//! Handover: forwarding a packet that has no local flow entry (a flow miss) to another node that may have one.
 //!
-//! A Service has a table history: its newest Maglev table and earlier ones. **The owners of a flow are the nodes in its
-//! rows of these tables, newest first**, without duplicates and without nodes whose datapath is dead, at most
-//! [`MAX_OWNERS`]. Each node uses its own copy of the history. If all copies are equal, a packet reaches every owner;
-//! if they differ, it stops after [`MAX_HOPS`] hops at the latest.
+//! Each Service has a current Maglev table and a history of previous ones. **The owners of a flow are the nodes that
+//! these tables select for it, newest table first.** Duplicates and nodes whose datapath is dead are skipped, and at
+//! most [`MAX_OWNERS`] are used. Each node has its own copy of the tables. If all copies are equal, a packet can reach
+//! every owner; if they differ, forwarding stops after at most [`MAX_HOPS`] hops.
 
 use crate::abi::{EarlierTable, MAX_EARLIER_TABLES, MAX_OWNERS, NO_NODE, ServiceEntry, TableRef};
 use crate::hash::row;
 
-/// Maximum number of handovers per packet (3 bits).
+/// Maximum number of times that a packet is forwarded between nodes after a flow miss. The hop count has 3 bits.
 pub const MAX_HOPS: u32 = 7;
 
-/// The owners of a flow, newest first: eight 16-bit lanes in two words. The newest owner is in the highest used lane;
-/// unused lanes are [`NO_NODE`]. This avoids a stack array with a variable index and a loop to find duplicates, so the
-/// verifier has few states to track.
+/// The owners of a flow: its current and previous backend nodes, newest first.
+///
+/// The list is packed into eight 16-bit lanes in two words. The newest owner is in the highest used lane; unused lanes
+/// are [`NO_NODE`]. This avoids a stack array with a variable index and a loop to find duplicates, so the verifier has
+/// few states to track.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Owners {
     high: u64,
@@ -32,21 +34,21 @@ const LOW_BITS: u64 = 0x0001_0001_0001_0001;
 const TOP_BITS: u64 = 0x8000_8000_8000_8000;
 
 impl Owners {
-    /// Number of owners.
+    /// Returns the number of nodes in the list.
     #[inline(always)]
     #[must_use]
     pub const fn len(&self) -> u32 {
         self.len as u32
     }
 
-    /// Whether there is no owner.
+    /// Returns whether the list is empty.
     #[inline(always)]
     #[must_use]
     pub const fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// The owner at `index` (0 = newest), or [`NO_NODE`] beyond the end.
+    /// Returns the node at `index` (0 is the newest), or [`NO_NODE`] if the index is out of range.
     #[inline(always)]
     #[must_use]
     pub const fn get(&self, index: u32) -> u16 {
@@ -58,10 +60,9 @@ impl Owners {
         (word >> ((lane & 3) * 16)) as u16
     }
 
-    /// Adds an owner if `wanted` is 1, unless it is a duplicate or eight owners are in the list.
+    /// Appends `node` if `wanted` is 1, unless the node is already listed or the list is full.
     ///
-    /// This function has no branches: the verifier would follow both sides of each one, again for every table of the
-    /// history.
+    /// This function is branchless, because the verifier would explore both sides of each branch once per Maglev table.
     #[inline(always)]
     pub const fn push(&mut self, node: u16, wanted: u64) {
         let found = self.lanes_of(node);
@@ -77,7 +78,7 @@ impl Owners {
         self.len += add;
     }
 
-    /// The index of a node in the list.
+    /// Returns the index of a node in the list.
     #[inline(always)]
     #[must_use]
     pub const fn position(&self, node: u16) -> Option<u32> {
@@ -95,14 +96,14 @@ impl Owners {
         self.position(node).is_some()
     }
 
-    /// Finds a node: the top bit is set in each lane of `high` and `low` that holds it.
+    /// Returns masks for `high` and `low` in which the top bit is set in each lane that holds `node`.
     #[inline(always)]
     const fn lanes_of(&self, node: u16) -> (u64, u64) {
         let pattern = node as u64 * LOW_BITS;
         (zero_lanes(self.high ^ pattern), zero_lanes(self.low ^ pattern))
     }
 
-    /// The newest owner other than `node`, or [`NO_NODE`].
+    /// Returns the most recent backend node other than `node`, or [`NO_NODE`] if there is none.
     #[inline(always)]
     #[must_use]
     pub const fn newest_other_than(&self, node: u16) -> u16 {
@@ -110,9 +111,11 @@ impl Owners {
         if newest == node { self.get(1) } else { newest }
     }
 
-    /// The next hop of a packet whose flow `own_node` does not know: the owner after this node, wrapping around at the
-    /// end, but never the `sender` ([`NO_NODE`] if the packet was not handed over). A node that is not an owner itself
-    /// starts with the newest owner. `None` after as many hops as there are owners, and after [`MAX_HOPS`] in any case.
+    /// Returns the node to try next after a flow miss on `own_node`.
+    ///
+    /// This is the node that follows `own_node` in the list, wrapping around and skipping `sender` ([`NO_NODE`] on the
+    /// first hop). If `own_node` is not listed, the search starts at the newest node. Returns `None` once every node
+    /// has been tried, or after [`MAX_HOPS`] hops.
     #[inline(always)]
     #[must_use]
     pub const fn next_after(&self, own_node: u16, sender: u16, hop: u32) -> Option<u16> {
@@ -132,20 +135,20 @@ impl Owners {
     }
 }
 
-/// Sets the top bit of each 16-bit lane that is zero. Exact, as no carry crosses a lane.
+/// Sets the top bit of each 16-bit lane that is zero. There are no false positives, because no carry crosses lanes.
 #[inline(always)]
 const fn zero_lanes(word: u64) -> u64 {
     !(((word & !TOP_BITS) + !TOP_BITS) | word | !TOP_BITS)
 }
 
-/// The index (0 = lowest) of the lane whose top bit is set. Exactly one must be.
+/// Returns the index (0 = lowest) of the 16-bit lane whose top bit is set. Exactly one lane must have that bit set.
 #[inline(always)]
 const fn lane_of(top: u64) -> u32 {
     // The multiplication moves the constant's entry for this lane into the product's top lane.
     ((top >> 15).wrapping_mul(0x0000_0001_0002_0003) >> 48) as u32
 }
 
-/// The node that a Maglev table selects for a flow, or [`NO_NODE`]. `slot` reads the slot arena.
+/// Returns the node that a Maglev table selects for a flow hash, or [`NO_NODE`]. `slot` reads a table slot by index.
 #[inline(always)]
 pub fn owner(table: TableRef, hash: u32, slot: impl Fn(u32) -> u16) -> u16 {
     match table.rows {
@@ -155,8 +158,9 @@ pub fn owner(table: TableRef, hash: u32, slot: impl Fn(u32) -> u16) -> u16 {
     }
 }
 
-/// The owners of a flow, from a Service's table history. `alive` returns 1 if a node's datapath is alive on this
-/// interface, and 0 otherwise or for [`NO_NODE`]. It returns a number because [`Owners::push`] is branchless.
+/// Returns the live nodes that a Service's current and previous Maglev tables select for a flow. `alive` must return 1
+/// if a node's datapath is alive on this interface, and 0 otherwise or for [`NO_NODE`]. It returns a number because
+/// [`Owners::push`] is branchless.
 #[inline(always)]
 pub fn owners(service: &ServiceEntry, hash: u32, slot: impl Fn(u32) -> u16, alive: impl Fn(u16) -> u64) -> Owners {
     let mut owners = Owners::default();
@@ -174,14 +178,14 @@ pub fn owners(service: &ServiceEntry, hash: u32, slot: impl Fn(u32) -> u16, aliv
     owners
 }
 
-/// Where a node can send a packet whose flow it does not know. [`NO_NODE`] = nowhere.
+/// The nodes that a packet can be forwarded to after a flow miss. A field is [`NO_NODE`] if there is no such node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NextHops {
-    /// [`Owners::next_after`].
+    /// The next node to try; see [`Owners::next_after`].
     pub next: u16,
-    /// The newest owner.
+    /// The flow's most recent backend node.
     pub newest: u16,
-    /// The newest owner other than this node.
+    /// The flow's most recent backend node other than this node.
     pub newest_other: u16,
 }
 
@@ -197,24 +201,26 @@ impl NextHops {
     }
 }
 
-/// How a handover is encoded in the packet: by its own EtherType, or in a tunnel by its own protocol number. The IP
-/// version field carries the address family and the hop number.
+/// The wire format of handover packets, which are forwarded between nodes after a flow miss. They have a dedicated
+/// EtherType or, in a tunnel, a dedicated protocol number. The IP version field carries the address family and the hop
+/// count.
 pub mod wire {
     use super::MAX_HOPS;
 
-    /// Handover of a packet whose flow the sender does not know: IEEE 802 local experimental EtherType 1, as loaded
-    /// from the packet.
+    /// EtherType of a packet that is forwarded after a flow miss (IEEE 802 Local Experimental EtherType 1), in network
+    /// byte order.
     pub const ETHER_TYPE_HANDOVER: u16 = 0x88B5_u16.to_be();
-    /// Handover of a new flow, which the receiver must accept: IEEE 802 local experimental EtherType 2, as loaded from
-    /// the packet.
+    /// EtherType of a forwarded new flow that the receiver must accept (IEEE 802 Local Experimental EtherType 2), in
+    /// network byte order.
     pub const ETHER_TYPE_NEW_FLOW: u16 = 0x88B6_u16.to_be();
 
-    /// [`ETHER_TYPE_HANDOVER`] in a tunnel: a protocol number for experiments (RFC 3692 2.1).
+    /// The IP protocol number that replaces [`ETHER_TYPE_HANDOVER`] in a tunnel. It is reserved for experiments (RFC
+    /// 3692 2.1).
     pub const PROTOCOL_HANDOVER: u8 = 253;
-    /// [`ETHER_TYPE_NEW_FLOW`] in a tunnel.
+    /// The IP protocol number that replaces [`ETHER_TYPE_NEW_FLOW`] in a tunnel.
     pub const PROTOCOL_NEW_FLOW: u8 = 254;
 
-    /// A liveness message in a UDP tunnel.
+    /// The inner protocol number of a liveness message in a UDP tunnel.
     pub const PROTOCOL_LIVENESS: u8 = 255;
 
     /// Encapsulation overhead of a UDP tunnel in bytes: IPv4 and UDP headers, [`TUNNEL_MARK`], the inner protocol
@@ -230,8 +236,8 @@ pub mod wire {
     /// Firewalls between the nodes treat such a probe like a client's packet.
     pub const PROBE_IN_SEGMENT: u16 = u16::from_ne_bytes([TUNNEL_MARK, PROTOCOL_LIVENESS]);
 
-    /// Encodes the first byte of the IP header: the family (1 bit) and the hop number (3 bits) replace the version; the
-    /// lower half stays.
+    /// Encodes the address family (1 bit) and the hop count (3 bits) into the version nibble of an IP header's first
+    /// byte. The low nibble is preserved.
     #[inline(always)]
     #[must_use]
     pub const fn encode_first_byte(first_byte: u8, v6: bool, hop: u32) -> u8 {

@@ -1,14 +1,14 @@
-//! The flow hash, which selects a flow's row in a Maglev table. All nodes of a cluster must compute the same row for a
-//! flow, so these functions must never change. The golden vectors in the tests ensure that.
+//! The flow hash, which selects a flow's slot in a Maglev table. All nodes of a cluster must select the same slot for a
+//! flow, so these functions must never change. The golden vectors in the tests enforce that.
 
 use crate::abi::{Addr, FlowKey};
 
-/// The keyed hash of a flow. `addresses` is from [`addresses_v4`] or [`addresses_v6`], `ports` from [`ports`]; with
-/// session affinity (ClientIP) `ports` is 0.
+/// Returns the keyed hash of a flow. `addresses` is from [`addresses_v4`] or [`addresses_v6`], `ports` from [`ports`];
+/// with session affinity (ClientIP) `ports` is 0.
 ///
-/// It multiplies three times by odd numbers from the key. It needs no rotation and no upper half of a product, which
-/// BPF does not have. After each product, the well-mixed upper half is folded into the lower half, so that the next
-/// product spreads it again. The result is the upper half, which depends on every input bit.
+/// The hash consists of three multiplications by odd numbers from the key. It avoids rotations and 128-bit products,
+/// which BPF lacks. After each multiplication, the well-mixed upper 32 bits are folded into the lower 32 bits, so that
+/// the next multiplication spreads them again. The result is the upper 32 bits, which depend on every input bit.
 #[inline(always)]
 #[must_use]
 pub const fn flow_hash(key: &[u64; 4], addresses: u64, ports: u64) -> u32 {
@@ -19,15 +19,15 @@ pub const fn flow_hash(key: &[u64; 4], addresses: u64, ports: u64) -> u32 {
     (hash.wrapping_mul(key[3] | 1) >> 32) as u32
 }
 
-/// Both IPv4 addresses of a flow, as loaded from the packet.
+/// Packs a flow's client IPv4 address and VIP, both in network byte order, into one hash input word.
 #[inline(always)]
 #[must_use]
 pub const fn addresses_v4(client: u32, vip: u32) -> u64 {
     client as u64 | (vip as u64) << 32
 }
 
-/// Both IPv6 addresses of a flow. The upper half of the client's address is multiplied first. Otherwise a client could
-/// choose colliding addresses by moving a difference from one half to the other.
+/// Folds a flow's client IPv6 address and VIP into one hash input word. The upper half of the client address is
+/// multiplied first; otherwise, a client could construct colliding addresses by changing both halves in the same way.
 #[inline(always)]
 #[must_use]
 pub const fn addresses_v6(key: &[u64; 4], client: Addr, vip: Addr) -> u64 {
@@ -35,14 +35,14 @@ pub const fn addresses_v6(key: &[u64; 4], client: Addr, vip: Addr) -> u64 {
     high ^ high >> 32 ^ client.low ^ vip.high ^ vip.low.rotate_left(32)
 }
 
-/// Ports (network byte order) and protocol of a flow.
+/// Packs a flow's ports (in network byte order) and protocol into one hash input word.
 #[inline(always)]
 #[must_use]
 pub const fn ports(client_port: u16, port: u16, protocol: u8) -> u64 {
     client_port as u64 | (port as u64) << 16 | (protocol as u64) << 32
 }
 
-/// The hash of a flow of either family. With session affinity (ClientIP) it depends on the addresses only.
+/// Returns the hash of a flow of either family. With session affinity (ClientIP) it depends on the addresses only.
 #[inline(always)]
 #[must_use]
 pub const fn hash_flow(key: &[u64; 4], flow: &FlowKey, affinity: bool) -> u32 {
@@ -54,8 +54,8 @@ pub const fn hash_flow(key: &[u64; 4], flow: &FlowKey, affinity: bool) -> u32 {
     flow_hash(key, addresses, if affinity { 0 } else { ports(flow.client_port, flow.port, flow.protocol) })
 }
 
-/// Derives a second hash, which selects the pod on the backend node. All flows of a node share the upper bits of the
-/// first hash, because those selected the row.
+/// Derives a second hash, which selects the pod on the backend node. The flow hash cannot be reused, because its upper
+/// bits have already selected the node.
 #[inline(always)]
 #[must_use]
 pub const fn remix(hash: u32) -> u32 {
@@ -65,7 +65,7 @@ pub const fn remix(hash: u32) -> u32 {
     hash ^ hash >> 16
 }
 
-/// The row of a hash in a Maglev table with `rows` rows: less than `rows`, or 0 if `rows` is 0. Cheaper than a modulo.
+/// Maps a hash to an index into a Maglev table of size `rows`, or to 0 if the table is empty. Cheaper than a modulo.
 #[inline(always)]
 #[must_use]
 pub const fn row(hash: u32, rows: u32) -> u32 {

@@ -15,7 +15,7 @@ use aya_ebpf::bindings::{BPF_F_MMAPABLE, BPF_F_NO_PREALLOC};
 use aya_ebpf::macros::map;
 use aya_ebpf::maps::{Array, HashMap, LpmTrie, LruHashMap, PerCpuArray, PerfEventByteArray, ProgramArray, RingBuf};
 
-/// Slot of the interface that this instance is attached to, below `MAX_LINKS`. Set by the loader.
+/// Index of the interface that this program instance is attached to, less than `MAX_LINKS`. Set by the loader.
 #[unsafe(no_mangle)]
 pub(crate) static LINK: Global<u32> = Global::new(0);
 
@@ -23,8 +23,8 @@ pub(crate) static LINK: Global<u32> = Global::new(0);
 #[unsafe(no_mangle)]
 pub(crate) static MARK: Global<u32> = Global::new(abi::DEFAULT_MARK);
 
-/// State of the packet on the slow path. Private to each loaded instance, so it is neither pinned nor part of the
-/// layout. One value per CPU is enough, because programs on one hook do not preempt each other.
+/// State of the packet on the slow path. This map is private to each loaded instance, so it is neither pinned nor part
+/// of the versioned map layout. One value per CPU is enough, because programs on one hook do not preempt each other.
 #[map]
 pub(crate) static PACKET_CONTEXT: PerCpuArray<PacketContext> = PerCpuArray::with_max_entries(1, 0);
 
@@ -32,7 +32,7 @@ pub(crate) static PACKET_CONTEXT: PerCpuArray<PacketContext> = PerCpuArray::with
 #[derive(Clone, Copy)]
 #[repr(C)]
 pub(crate) struct RejectBudget {
-    /// When the current second began.
+    /// Start of the current one-second rate limit window.
     pub(crate) since: u32,
     pub(crate) sent: u32,
 }

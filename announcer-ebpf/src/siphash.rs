@@ -1,7 +1,7 @@
-//! SipHash-2-4 (Aumasson and Bernstein, 2012), the keyed hash that signs the liveness messages between nodes. Written
-//! here, because the BPF programs cannot use a crate that works on slices.
+//! SipHash-2-4 (Aumasson and Bernstein, 2012), the keyed hash that authenticates liveness messages between nodes. It is
+//! implemented here because BPF programs cannot use the slice-based crates.
 
-/// The hash of whole words. As in the paper, the last block has the message's length.
+/// Computes the SipHash-2-4 of a message that consists of whole 64-bit words.
 #[inline(always)]
 #[must_use]
 pub fn siphash<const N: usize>(key: [u64; 2], words: [u64; N]) -> u64 {
@@ -48,7 +48,7 @@ fn round(v: &mut [u64; 4]) {
 mod tests {
     use super::*;
 
-    /// Key 00 01 … 0f, messages 00 01 … of 0 and 8 bytes: from the authors' reference implementation.
+    /// The vectors are from the reference implementation: key 00 01 … 0f, with messages 00 01 … of 0 and 8 bytes.
     #[test]
     fn siphash_matches_reference_vectors() {
         let key = [0x0706_0504_0302_0100, 0x0F0E_0D0C_0B0A_0908];

@@ -1,4 +1,5 @@
-//! Serves the health check node ports of Services as kube-proxy does, unless another process on the node serves them.
+//! Serves each Service's `healthCheckNodePort` as kube-proxy does, unless another process on the node already serves
+//! it.
 
 use std::{collections::BTreeMap, io, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -18,7 +19,7 @@ use tokio::{
 };
 use tracing::{debug, info};
 
-/// How often to check again for kube-proxy and for ports that another process uses.
+/// Interval for rechecking whether kube-proxy is running and for retrying ports that are in use.
 const RETRY_DELAY: Duration = if cfg!(test) { Duration::from_millis(100) } else { Duration::from_secs(5) };
 /// Default address of kube-proxy's health endpoint. If it accepts connections, kube-proxy serves the node ports.
 const KUBE_PROXY: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 10_256);
@@ -30,11 +31,11 @@ const BACKLOG: i32 = 64;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Checks {
     ports: BTreeMap<u16, HealthCheck>,
-    /// This node's datapath is programmed and up to date.
+    /// Whether this node's datapath is programmed and up to date.
     healthy: bool,
 }
 
-/// Handle of the task that serves the ports. Dropping it stops the task and closes the ports.
+/// Handle to the task that serves the health check node ports. Dropping it stops the task and closes the ports.
 #[derive(Debug)]
 pub struct HealthChecks {
     checks: watch::Sender<Arc<Checks>>,
@@ -49,7 +50,8 @@ impl HealthChecks {
         Self { checks, task: tokio::spawn(run(receiver, KUBE_PROXY)) }
     }
 
-    /// Replaces the ports to serve. `healthy`: this node's datapath is programmed and up to date.
+    /// Replaces the set of health check ports to serve. `healthy` is true if this node's datapath is programmed and up
+    /// to date.
     pub fn set(&self, ports: BTreeMap<u16, HealthCheck>, healthy: bool) {
         let new = Checks { ports, healthy };
         self.checks.send_if_modified(|old| {
@@ -68,7 +70,7 @@ impl Drop for HealthChecks {
     }
 }
 
-/// Serves one port until it is dropped.
+/// The HTTP server for one health check port. Dropping it stops the server.
 struct Server(JoinHandle<io::Result<()>>);
 
 impl Drop for Server {
@@ -123,7 +125,7 @@ fn serve(port: u16, checks: watch::Receiver<Arc<Checks>>) -> io::Result<Server> 
     Ok(Server(tokio::spawn(async move { axum::serve(listener, app).await })))
 }
 
-/// Listens on all addresses of both families, or only of IPv4 if the kernel has no IPv6.
+/// Opens a dual-stack listener on all addresses, falling back to IPv4 if the kernel has no IPv6 support.
 fn listen(port: u16) -> io::Result<TcpListener> {
     let open = |domain: Domain, address: SocketAddr| {
         let socket = Socket::new(domain, Type::STREAM, None)?;
@@ -171,7 +173,7 @@ mod tests {
 
     use super::*;
 
-    /// A port that was free a moment ago.
+    /// Returns a TCP port that is currently unused.
     fn free_port() -> u16 {
         std::net::TcpListener::bind("[::]:0").unwrap().local_addr().unwrap().port()
     }
@@ -181,7 +183,7 @@ mod tests {
         BTreeMap::from([(port, HealthCheck { service, local_endpoints: local })])
     }
 
-    /// Status line and body.
+    /// Sends a health check request and returns the response's status line and body.
     async fn get(port: u16) -> io::Result<(String, String)> {
         let mut stream = TcpStream::connect(("127.0.0.1", port)).await?;
         stream.write_all(b"GET /healthz HTTP/1.1\r\nHost: node\r\n\r\n").await?;
@@ -230,7 +232,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn port_is_served_after_other_process_releases_it() {
+    async fn health_check_port_is_bound_after_other_process_releases_it() {
         let other = std::net::TcpListener::bind("0.0.0.0:0").unwrap();
         let port = other.local_addr().unwrap().port();
         assert_eq!(listen(port).unwrap_err().kind(), io::ErrorKind::AddrInUse);
@@ -241,7 +243,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn ports_are_not_bound_while_kube_proxy_runs() {
+    async fn health_check_ports_are_not_bound_while_kube_proxy_runs() {
         let kube_proxy = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let checks = start(kube_proxy.local_addr().unwrap());
         let port = free_port();

@@ -8,7 +8,8 @@ use announcer::config::Flags;
 use clap::Args as _;
 use serde_json::Value;
 
-/// Flags that the manifests or other values of the chart set, or that name files which a pod does not have.
+/// Agent flags that are not exposed under `settings` in the chart's values. They are set by the manifests or by other
+/// values, or refer to files that do not exist in the pod.
 const NOT_IN_VALUES: [&str; 9] = [
     "node-name",
     "kubeconfig",

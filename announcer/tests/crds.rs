@@ -1,5 +1,5 @@
-//! Compares the files in `deploy` that are generated from the Rust types: the CRDs, the chart's copies of them, and the
-//! schema of pools and policies in the chart's values.
+//! Checks that the generated files in `deploy` match the Rust types: the CRDs, the chart's copies of them, and their
+//! schemas in the chart's values.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "test code")]
 
@@ -8,7 +8,7 @@ use std::{env, fs};
 
 use serde_json::{Map, Value, json};
 
-/// Set by `cargo xtask generate`: write the files instead of comparing them.
+/// Environment variable that makes the tests write the files instead of comparing them. Set by `cargo xtask generate`.
 const WRITE: &str = "ANNOUNCER_GENERATE";
 
 /// Makes the CRDs part of the Helm release `announcer`, so that Helm upgrades them but never deletes them.
@@ -21,7 +21,7 @@ const OWNED_BY_HELM: &str = "metadata:
     app.kubernetes.io/managed-by: Helm
 ";
 
-/// Begins the last part of values.schema.json. All before it is written by hand.
+/// Marks the start of the generated section of values.schema.json. Everything before it is handwritten.
 const DEFINITIONS: &str = "\n  \"definitions\": ";
 
 fn assert_up_to_date(name: &str, text: &str) {
@@ -30,7 +30,7 @@ fn assert_up_to_date(name: &str, text: &str) {
         fs::write(&path, text).unwrap();
     }
     let actual = fs::read_to_string(&path).unwrap_or_default();
-    assert!(actual == text, "deploy/{name} differs from the Rust types: run `cargo xtask generate` and commit");
+    assert!(actual == text, "deploy/{name} is out of date; run `cargo xtask generate` and commit the result");
 }
 
 #[test]
@@ -58,7 +58,8 @@ fn chart_values_schema_matches_crds() {
     assert_up_to_date("chart/values.schema.json", &format!("{handwritten}{DEFINITIONS}{definitions}\n}}\n"));
 }
 
-/// Converts a CRD's schema to JSON Schema that refuses unknown fields, which the API server would drop.
+/// Converts a CRD's OpenAPI schema to a JSON Schema that rejects unknown fields, which the API server would silently
+/// prune.
 fn strict(schema: &Value) -> Value {
     let Value::Object(fields) = schema else { return schema.clone() };
     let mut kept = Map::new();

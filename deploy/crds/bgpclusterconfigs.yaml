@@ -191,7 +191,7 @@ spec:
                   matchExpressions:
                     description: Rules that an object's labels must satisfy.
                     items:
-                      description: A rule for one label.
+                      description: A selector requirement that relates a label key to a set of values.
                       properties:
                         key:
                           description: The label's key.

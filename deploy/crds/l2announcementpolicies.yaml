@@ -82,7 +82,7 @@ spec:
                   matchExpressions:
                     description: Rules that an object's labels must satisfy.
                     items:
-                      description: A rule for one label.
+                      description: A selector requirement that relates a label key to a set of values.
                       properties:
                         key:
                           description: The label's key.
@@ -140,7 +140,7 @@ spec:
                         matchExpressions:
                           description: Rules that an object's labels must satisfy.
                           items:
-                            description: A rule for one label.
+                            description: A selector requirement that relates a label key to a set of values.
                             properties:
                               key:
                                 description: The label's key.
@@ -212,7 +212,7 @@ spec:
                   matchExpressions:
                     description: Rules that an object's labels must satisfy.
                     items:
-                      description: A rule for one label.
+                      description: A selector requirement that relates a label key to a set of values.
                       properties:
                         key:
                           description: The label's key.

@@ -19,20 +19,20 @@ pub(super) fn pin(cpu: Option<usize>) -> Result<usize> {
     Ok(cpu)
 }
 
-/// CPU time of all threads of a process. Includes softirq work done while they ran, such as forwarding packets through
-/// other lab namespaces.
+/// Returns the CPU time of all threads of a process. This includes softirq work done while they ran, such as forwarding
+/// packets through other lab namespaces.
 pub(super) fn time_of(process: u32) -> Result<Duration> {
     let clock = clock_getcpuclockid(Pid::from_raw(i32::try_from(process)?))
         .with_context(|| format!("cannot get the CPU clock of process {process}"))?;
     Ok(clock.now()?.into())
 }
 
-/// CPU time of the calling thread.
+/// Returns the CPU time of the calling thread.
 pub(super) fn time_here() -> Result<Duration> {
     Ok(ClockId::CLOCK_THREAD_CPUTIME_ID.now()?.into())
 }
 
-/// PID of the CPU's ksoftirqd thread, which processes packets under sustained load.
+/// Returns the PID of the CPU's ksoftirqd thread, which processes packets under sustained load.
 pub(super) fn ksoftirqd(cpu: usize) -> Result<u32> {
     let name = format!("ksoftirqd/{cpu}");
     let processes = std::fs::read_dir("/proc")?.flatten();

@@ -20,14 +20,14 @@ use crate::{
     wait::{wait_for, wait_until},
 };
 
-/// Target time until all Services have an IP. `PLANS_GOAL` is the allocator's share of it.
+/// Target time for all Services to get an IP. `PLANS_GOAL` is the target for computing the allocations.
 const ADDRESSED_GOAL: Duration = Duration::from_secs(35);
 const PLANS_GOAL: Duration = Duration::from_secs(1);
 /// Size of the undersized pool.
 const SMALL_POOL_SIZE: u32 = 254;
 /// Timeout for each phase.
 const LIMIT: Duration = Duration::from_secs(600);
-/// The agent is idle once it has written only heartbeats for this long.
+/// Time without API writes, other than heartbeats, after which the agent is considered idle.
 const REST: Duration = Duration::from_secs(5);
 /// How long to count the writes of an idle agent.
 const IDLE: Duration = Duration::from_secs(30);
@@ -40,7 +40,7 @@ pub struct Options {
     services: u32,
 }
 
-/// The work that an agent did before becoming idle.
+/// Measurements of the agent's work during one benchmark phase.
 struct Work {
     /// Time until every Service had a status.
     took: Duration,
@@ -175,7 +175,7 @@ impl Work {
     }
 }
 
-/// Number of mutating API requests that the agent has sent.
+/// Returns the number of mutating API requests that the agent has sent.
 fn writes(agent: &Agent) -> Result<u64> {
     let metrics = agent.metrics()?;
     let requests = metrics.lines().filter(|line| line.starts_with("announcer_api_requests_total{"));
@@ -192,7 +192,7 @@ fn sum(metrics: &str, name: &str) -> Result<f64> {
     values.reduce(|a, b| a + b).with_context(|| format!("the agent has no metric {name}"))
 }
 
-/// The distinct load balancer IPs of all Services.
+/// Returns the distinct load balancer IPs of all Services.
 fn addresses(cluster: &Cluster) -> Result<BTreeSet<String>> {
     let services = cluster.api().list(Kind::Service, Some(NAMESPACE))?;
     let shown = services.iter().filter_map(|one| one["status"]["loadBalancer"]["ingress"][0]["ip"].as_str());

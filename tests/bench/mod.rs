@@ -51,7 +51,7 @@ pub fn run(command: &Command) -> Result<()> {
     }
 }
 
-/// The median; the lower middle value for an even count.
+/// Returns the median, using the lower middle value for an even count.
 fn median<T: PartialOrd + Copy>(values: &[T]) -> Option<T> {
     let mut values = values.to_vec();
     values.sort_by(|a, b| a.partial_cmp(b).unwrap_or(std::cmp::Ordering::Equal));

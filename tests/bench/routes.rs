@@ -38,7 +38,7 @@ const QUIET_PERIOD: Duration = Duration::from_secs(1);
 const WITHIN: Duration = Duration::from_secs(60);
 /// Number of pods per node.
 const PODS: usize = 2;
-/// The Service on the datapath and the Service on the kernel path.
+/// Names of the two Services: one served by the datapath and one by kube-proxy.
 const SERVICES: [&str; 2] = ["web", "kernel"];
 
 impl Fault {
@@ -65,7 +65,7 @@ pub struct Options {
 enum Fault {
     /// An agent is killed and restarted.
     AgentKilled,
-    /// Each agent is upgraded to a version with a different map layout, then rolled back.
+    /// Each agent is upgraded to a version with a different BPF map layout, then rolled back.
     Upgrade,
     /// A node is drained, and its agent is stopped and restarted.
     Drain,
@@ -86,16 +86,16 @@ impl fmt::Display for Fault {
 /// The result of one round.
 struct Measured {
     /// One entry for each of [`SERVICES`].
-    seen: [Seen; 2],
-    /// Time until the router updated the route.
+    seen: [ClientImpact; 2],
+    /// Time from the power loss until the router removed the node's next hop from its route.
     left: Duration,
     /// Time until the router's BFD detected the power loss.
     noticed: Duration,
 }
 
-/// The impact on the clients of one Service.
+/// The impact of a fault on the clients of one Service.
 #[derive(Clone, Copy)]
-struct Seen {
+struct ClientImpact {
     /// Longest period in which new connections failed.
     outage: Duration,
     /// Number of long-lived connections that broke although their pod survived.
@@ -186,14 +186,14 @@ impl Client {
     }
 
     /// Stops the client. `died` lists the pods whose node lost power.
-    fn finish(self, died: &[String]) -> Result<Seen> {
+    fn finish(self, died: &[String]) -> Result<ClientImpact> {
         let (held, requests) = (self.held.finish()?, self.requests.finish()?);
         let died: Vec<&str> = died.iter().map(String::as_str).collect();
         let broken = held.broken_but_for(&died);
         broken.iter().take(3).for_each(|why| eprintln!("broken: {why}"));
         ensure!(held.exchanged > 0, "no long-lived connection exchanged data");
         ensure!(!requests.pods().is_empty(), "no request was answered");
-        Ok(Seen { outage: requests.longest_disruption(QUIET_PERIOD), broken: broken.len() })
+        Ok(ClientImpact { outage: requests.longest_disruption(QUIET_PERIOD), broken: broken.len() })
     }
 }
 

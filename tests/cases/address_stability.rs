@@ -20,8 +20,9 @@ const WITHIN: Duration = Duration::from_secs(20);
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(Suite::Lab, "splitting_and_widening_pool_modifies_no_service", edited).group("keeping"),
-        Case::new(Suite::Lab, "restarted_allocator_completes_assignments_and_releases_orphans", left).group("keeping"),
+        Case::new(Suite::Lab, "splitting_and_widening_pool_leaves_services_unchanged", edited).group("keeping"),
+        Case::new(Suite::Lab, "restarted_allocator_completes_assignments_and_releases_orphaned_leases", left)
+            .group("keeping"),
         Case::new(Suite::Lab, "recreated_service_keeps_address_despite_competing_request", replaced),
         Case::new(Suite::Lab, "assignments_survive_temporary_removal_of_pool_crd", without_kind),
     ]
@@ -83,7 +84,7 @@ fn without_kind(scope: &mut Scope) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// One node, and Services `a`, `b` and `c` with the pool's first addresses.
+/// Returns a shared one-node cluster in which Services `a`, `b` and `c` have the pool's first three addresses.
 fn cluster(scope: &mut Scope) -> anyhow::Result<&mut Cluster> {
     scope.shared(|scope| {
         let cluster = Cluster::new(scope.run, Shape { nodes: 1, clients: 1 })?;

@@ -11,7 +11,7 @@ use announcer_core::{names, state::Family};
 use anyhow::{Context, ensure};
 use serde_json::json;
 
-use super::shared_cluster::SOON;
+use super::shared_cluster::FETCH_TIMEOUT;
 use crate::{
     cluster::{Cluster, pool_address},
     kube::{
@@ -27,11 +27,11 @@ use crate::{
 };
 
 const WITHIN: Duration = Duration::from_secs(30);
-/// How long a prefix is valid after the last advertisement.
+/// Valid lifetime of an advertised IPv6 prefix, in seconds.
 const VALID: u32 = 20;
 
 pub(super) fn cases() -> Vec<Case> {
-    vec![Case::new(Suite::Lab, "services_follow_advertised_ipv6_prefix", followed).limit(120)]
+    vec![Case::new(Suite::Lab, "service_ips_are_renumbered_when_advertised_ipv6_prefix_changes", followed).limit(120)]
 }
 
 /// The LAN's router, implemented with radvd.
@@ -51,7 +51,7 @@ impl Router {
         Ok(Self { config, daemon: Process::start(lab.run, "radvd", command)? })
     }
 
-    /// Advertises `new` and deprecates `old`.
+    /// Advertises the IPv6 prefix `new` and deprecates the prefix `old`.
     fn renumber(&self, lab: &Lab, old: u16, new: u16) -> anyhow::Result<()> {
         Self::write(lab, &self.config, &[(old, 0), (new, VALID)])?;
         self.daemon.signal(nix::sys::signal::Signal::SIGHUP)
@@ -82,7 +82,9 @@ fn shows(cluster: &Cluster, service: &str, wanted: &[IpAddr]) -> anyhow::Result<
 
 fn answers(cluster: &Cluster, ip: Ipv6Addr) -> anyhow::Result<()> {
     let client = cluster.lab.client();
-    wait_for(&format!("{ip} answers"), WITHIN, || fetch(client, SocketAddr::new(ip.into(), 80), SOON).map(|_| true))
+    wait_for(&format!("{ip} answers"), WITHIN, || {
+        fetch(client, SocketAddr::new(ip.into(), 80), FETCH_TIMEOUT).map(|_| true)
+    })
 }
 
 fn followed(scope: &mut Scope) -> anyhow::Result<()> {

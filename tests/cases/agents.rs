@@ -17,7 +17,7 @@ use crate::{
     wait::wait_for,
 };
 
-/// Interval between requests. Their timeout is shorter than the first SYN retransmission, so any loss is noticed.
+/// Interval between client requests.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(10);
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(900);
 
@@ -26,7 +26,7 @@ pub(super) fn cases() -> Vec<Case> {
         Case::new(Suite::Lab, "killing_leader_agent_loses_no_requests", killed),
         Case::new(Suite::Lab, "agent_restart_under_load_loses_no_packets", restarted),
         Case::new(Suite::Lab, "sigterm_leaves_datapath_attached", terminated),
-        Case::new(Suite::Lab, "status_reports_strict_rp_filter_with_fix", strict),
+        Case::new(Suite::Lab, "status_reports_strict_rp_filter_and_suggests_sysctl", strict),
         Case::new(Suite::Lab, "cli_shows_interfaces_vips_and_services", shown),
     ]
     .into_iter()
@@ -149,7 +149,7 @@ fn asymmetric_return_path(scope: &mut Scope) -> anyhow::Result<()> {
     cluster.wait_served(vip)
 }
 
-/// After a power failure, a node may boot before the router that provides its default route.
+/// Tests an agent on a node without a default route, as when the node boots before its router after a power failure.
 fn without_router(scope: &mut Scope) -> anyhow::Result<()> {
     let mut cluster = Cluster::without_agents(scope.run, Shape { nodes: 1, clients: 1 })?;
     let set_routes = |cluster: &Cluster, verb: &str| {

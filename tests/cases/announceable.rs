@@ -25,7 +25,8 @@ pub(super) fn cases() -> Vec<Case> {
     ]
 }
 
-/// Renames a node, as Talos' `hostname` or the kubelet's `--hostname-override` does. The old Node object remains.
+/// Tests renaming a node, as with Talos' `hostname` or the kubelet's `--hostname-override`. The old Node object
+/// remains.
 fn renamed(scope: &mut Scope) -> anyhow::Result<()> {
     let mut cluster = Cluster::new(scope.run, Shape { nodes: 2, clients: 1 })?;
     let mut node = objects::node(cluster.lab.node(2));
@@ -46,7 +47,7 @@ fn workers(scope: &mut Scope) -> anyhow::Result<()> {
     for node in ["n1", "n2", "n3"] {
         cluster.api().merge(Kind::Node, (None, node), label.clone(), false)?;
     }
-    // A pool is enough for the first address, and one node.
+    // One pool and one node are enough to serve the first VIP.
     cluster.start_pool()?;
     cluster.start_agent(1, &[])?;
     cluster.wait_agents()?;

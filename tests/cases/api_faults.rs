@@ -11,8 +11,8 @@ use k8s_openapi::jiff::Timestamp;
 use serde_json::json;
 
 use super::{
-    client_load::{Meanwhile, Seen},
-    shared_cluster::{SOON, Served},
+    client_load::{BackgroundLoad, LoadReport},
+    shared_cluster::{FETCH_TIMEOUT, Served},
 };
 use crate::{
     cluster::{Cluster, SYSTEM},
@@ -22,14 +22,15 @@ use crate::{
     wait::wait_for,
 };
 
-/// Longer than the heartbeat Lease's duration. No node may be declared dead because the API server is unavailable.
+/// Duration of a long API server fault. It exceeds the heartbeat Lease duration, to check that no node is declared
+/// dead.
 const LONG: Duration = Duration::from_secs(30);
 const SHORT: Duration = Duration::from_secs(10);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum time for which a VIP may have no leader, or two, after its Lease was tampered with.
+/// Maximum time for which a VIP may have no leader or multiple leaders after its Lease was tampered with.
 const MAX_DISRUPTION: Duration = Duration::from_secs(1);
-/// Maximum requests per second from all agents to a failing API server. Allows for 3 agents with 6 watches each, but
-/// not for a retry loop without backoff.
+/// Maximum requests per second from all agents to a failing API server. Three agents with six watches each stay below
+/// this limit; a retry loop without backoff exceeds it.
 const MAX_REQUEST_RATE: f64 = 60.0;
 
 pub(super) fn cases() -> Vec<Case> {
@@ -51,10 +52,10 @@ pub(super) fn cases() -> Vec<Case> {
         })
         .collect();
     cases.extend([
-        Case::new(Suite::Lab, "agent_restarts_while_api_server_is_unresponsive", restarts),
+        Case::new(Suite::Lab, "agent_can_restart_while_api_server_is_unresponsive", restarts),
         Case::new(Suite::Lab, "deleted_vip_lease_is_recreated_with_one_leader", deleted),
-        Case::new(Suite::Lab, "tampered_lease_holder_converges_to_one_leader", wrong_holder),
-        Case::new(Suite::Lab, "nonexistent_lease_holder_converges_to_one_leader", unknown_holder),
+        Case::new(Suite::Lab, "vip_converges_to_one_leader_after_lease_holder_is_overwritten", wrong_holder),
+        Case::new(Suite::Lab, "vip_converges_to_one_leader_if_lease_names_nonexistent_node", unknown_holder),
         Case::new(Suite::Lab, "heartbeat_clock_skew_of_one_hour_has_no_effect", clocks),
     ]);
     cases.into_iter().map(|case| case.group("api-faults").limit(150)).collect()
@@ -86,7 +87,7 @@ impl Gated {
         cluster.set_pods(name, &[0, 1, 2])?;
         let vip = cluster.address(name, RECOVERY_TIMEOUT)?;
         wait_for(&format!("the new Service {name} answers"), RECOVERY_TIMEOUT, || {
-            fetch(cluster.lab.client(), (vip, 80).into(), SOON).map(|_| true)
+            fetch(cluster.lab.client(), (vip, 80).into(), FETCH_TIMEOUT).map(|_| true)
         })?;
         cluster.remove(name)
     }
@@ -94,7 +95,7 @@ impl Gated {
 
 fn survives_fault(scope: &mut Scope, trouble: ApiFault, time: Duration) -> anyhow::Result<()> {
     let gated = Gated::of(scope)?;
-    let meanwhile = Meanwhile::start(&gated.served)?;
+    let background = BackgroundLoad::start(&gated.served)?;
     let (calls, begun) = (gated.gate.calls(), Instant::now());
     gated.gate.set(trouble);
     if matches!(trouble, ApiFault::Slow(_) | ApiFault::Expires | ApiFault::EndsWatches(_)) {
@@ -107,8 +108,8 @@ fn survives_fault(scope: &mut Scope, trouble: ApiFault, time: Duration) -> anyho
     gated.serves_another("after").context("after the fault")?;
     let took = healed.elapsed().as_secs_f64();
     // A wrong verdict based on missed heartbeats would appear only once the heartbeats resume.
-    meanwhile.wait_more(250)?;
-    meanwhile.finish()?.ensure_nothing()?;
+    background.wait_more(250)?;
+    background.finish()?.ensure_nothing()?;
     ensure!(pace < MAX_REQUEST_RATE, "the agents sent {pace:.0} requests per second");
     scope
         .note(format!("{pace:.1} requests/s during the fault; a Service was created and deleted {took:.1} s after it"));
@@ -117,7 +118,7 @@ fn survives_fault(scope: &mut Scope, trouble: ApiFault, time: Duration) -> anyho
 
 fn restarts(scope: &mut Scope) -> anyhow::Result<()> {
     let gated = Gated::of(scope)?;
-    let meanwhile = Meanwhile::start(&gated.served)?;
+    let background = BackgroundLoad::start(&gated.served)?;
     gated.gate.set(ApiFault::Silent);
     for number in 1..=3 {
         gated.served.cluster.start_agent(number, &[])?;
@@ -127,12 +128,12 @@ fn restarts(scope: &mut Scope) -> anyhow::Result<()> {
             agent.json("status").map(|status| status["node"] == node.as_str())
         })?;
     }
-    meanwhile.wait_more(500)?;
+    background.wait_more(500)?;
     gated.served.cluster.ensure_agents_run()?;
     gated.gate.set(ApiFault::None);
     gated.served.cluster.wait_agents()?;
     gated.serves_another("after")?;
-    meanwhile.finish()?.ensure_nothing()
+    background.finish()?.ensure_nothing()
 }
 
 /// Tampers with the VIP's Lease. Checks that the Lease soon names the announcing node again, and that the VIP had
@@ -140,16 +141,16 @@ fn restarts(scope: &mut Scope) -> anyhow::Result<()> {
 fn heals(scope: &mut Scope, write: impl Fn(&Served, &str) -> anyhow::Result<()>) -> anyhow::Result<()> {
     let served = &Gated::of(scope)?.served;
     let lease = names::vip_lease(served.vip.into());
-    let meanwhile = Meanwhile::start(served)?;
+    let background = BackgroundLoad::start(served)?;
     write(served, &lease)?;
     wait_for("the Lease names the one node that answers", RECOVERY_TIMEOUT, || {
         Ok(served.answered_by()? == served.cluster.leader(served.vip)?)
     })?;
     // The leader must then remain stable.
-    meanwhile.wait_more(250)?;
+    background.wait_more(250)?;
     ensure!(served.answered_by()? == served.cluster.leader(served.vip)?, "the leader changed again");
-    let seen: Seen = meanwhile.finish()?;
-    ensure!(seen.asked.unanswered() < MAX_DISRUPTION && seen.asked.by_several() < MAX_DISRUPTION, "{}", seen.summary());
+    let seen: LoadReport = background.finish()?;
+    ensure!(seen.arp.unanswered() < MAX_DISRUPTION && seen.arp.by_several() < MAX_DISRUPTION, "{}", seen.summary());
     scope.note(seen.summary());
     Ok(())
 }
@@ -176,17 +177,17 @@ fn set_holder(served: &Served, lease: &str, holder: &str) -> anyhow::Result<()> 
     served.cluster.api().merge(Kind::Lease, (Some(SYSTEM), lease), wrong_holder, false).map(drop)
 }
 
-/// Writes heartbeats with the timestamps of a node whose clock is wrong.
+/// Simulates clock skew by writing heartbeat Leases with timestamps one hour in the future and in the past.
 fn clocks(scope: &mut Scope) -> anyhow::Result<()> {
     let served = &Gated::of(scope)?.served;
-    let meanwhile = Meanwhile::start(served)?;
+    let background = BackgroundLoad::start(served)?;
     let (now, hour) = (Timestamp::now(), Duration::from_secs(3_600));
     for time in [now + hour, now - hour] {
         for node in served.cluster.agents.keys() {
             let beat = json!({"spec": {"renewTime": format!("{time:.6}")}});
             served.cluster.api().merge(Kind::Lease, (Some(SYSTEM), &names::node_lease(node)), beat, false)?;
         }
-        meanwhile.wait_more(250)?;
+        background.wait_more(250)?;
     }
-    meanwhile.finish()?.ensure_nothing()
+    background.finish()?.ensure_nothing()
 }

@@ -28,9 +28,9 @@ pub(super) fn cases() -> Vec<Case> {
     let case = |name, body: fn(&mut Scope) -> anyhow::Result<()>| Case::new(Suite::Lab, name, body).limit(60);
     let mut all = vec![
         case("interface_without_native_xdp_falls_back_to_tc", without_xdp),
-        case("bridge_port_is_rejected_and_error_names_bridge", port),
-        case("occupied_xdp_hook_falls_back_to_tcx_and_reports_program", occupied),
-        case("datapath_attaches_at_head_of_both_tcx_chains", chained),
+        case("attaching_to_bridge_port_fails_and_suggests_bridge", port),
+        case("datapath_falls_back_to_tcx_and_reports_existing_xdp_program", occupied),
+        case("datapath_attaches_first_in_tcx_ingress_and_egress_chains", chained),
         case("clients_on_same_host_work_with_checksum_offload", unfinished),
         case("only_leader_answers_arp_for_vip_on_kube_ipvs0", ipvs),
     ];
@@ -59,7 +59,7 @@ fn set_mtu(lab: &Lab, pods: &[Pod], mtu: u32) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Changes the MTU twice while the datapath is attached, as could happen under a running agent.
+/// Tests forwarding in one attach mode while the MTU changes from 1500 to 9000 and back.
 fn served(scope: &mut Scope, setting: ModeSetting, expected: AttachMode) -> anyhow::Result<()> {
     let lab = Lab::new(scope.run, Shape { nodes: 2, clients: 1 })?;
     let pods = pods(&lab)?;
@@ -82,7 +82,7 @@ fn served(scope: &mut Scope, setting: ModeSetting, expected: AttachMode) -> anyh
     Ok(())
 }
 
-/// Describes an interface that the test itself added to a node.
+/// Builds the `Link` description of an extra interface that the test added to a node.
 fn own_link(node: &Node, name: &str, number: u8) -> anyhow::Result<Link> {
     let index = node.namespace.run(|| nix::net::if_::if_nametoindex(name))?;
     Ok(Link {

@@ -12,7 +12,7 @@ use announcer_ebpf::handover::wire as wire_format;
 use anyhow::{Context, bail, ensure};
 use serde_json::json;
 
-use super::shared_cluster::{SOON, Served, outcome};
+use super::shared_cluster::{FETCH_TIMEOUT, Served, outcome};
 use crate::{
     cluster::{Agent, Cluster, POOL_V6},
     kube::{
@@ -29,7 +29,7 @@ use crate::{
     wait::{wait_for, wait_until},
 };
 
-/// Number of active connections per IP family. The same number of idle connections is held as well.
+/// Number of active connections per IP family. The test also opens the same number of idle connections.
 const HELD: usize = 250;
 /// Number of spoofed source IPs in each flood.
 const SPOOFED_SOURCES: u32 = 25_000;
@@ -37,16 +37,17 @@ const SPOOFED_SOURCES: u32 = 25_000;
 const FLOWS: usize = 4_096;
 /// A MAC address that no lab machine uses.
 const UNKNOWN_MAC: [u8; 6] = [2, 0x66, 0, 0, 0, 1];
-/// Frames per millisecond. A higher rate saturates the node's interface, and its peers declare it dead.
+/// Flood rate in frames per millisecond. A higher rate would saturate the node's interface, and its peers would declare
+/// it dead.
 const FRAMES_PER_MS: usize = 100;
-/// The attacker's port.
+/// The attacker's UDP source port.
 const PORT: u16 = 40_000;
-/// The EtherTypes and IP protocol numbers of handover packets.
+/// The EtherTypes and IP protocol numbers that mark a packet as handed over from one node to another.
 const HANDED_OVER: [(u16, u8); 2] = [(0x88b5, 253), (0x88b6, 254)];
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(super) fn cases() -> Vec<Case> {
-    let name = "spoofing_from_lan_breaks_no_connection_during_endpoint_changes";
+    let name = "connections_survive_spoofing_attack_during_endpoint_changes";
     // Runs alone: CPU contention with another lab would make the nodes declare each other dead.
     vec![
         Case::new(Suite::Lab, name, attacked).limit(180).alone(),
@@ -59,16 +60,16 @@ type End = (Mac, IpAddr);
 
 /// The addresses known to the attacker.
 struct Target {
-    /// The leader, and another node.
+    /// The addresses of the VIP's leader. `peer` holds those of another node.
     leader: End,
     peer: End,
-    /// A VIP open to all clients, and one whose source ranges exclude the attacker.
+    /// A VIP that accepts all clients. `closed` is a VIP whose source ranges exclude the attacker.
     open: IpAddr,
     closed: IpAddr,
 }
 
 impl Target {
-    /// Builds a datagram for the restricted Service in each node-to-node encapsulation.
+    /// Builds spoofed datagrams for the restricted Service, one for each node-to-node encapsulation.
     fn intrusions(&self, own: IpAddr) -> Vec<Packet> {
         let of_peer =
             Packet::udp((self.peer.0.0, own, PORT), (self.leader.0.0, self.closed, 53)).payload(*b"let me in");
@@ -86,9 +87,11 @@ impl Target {
         all
     }
 
-    /// Builds the flood. For every ephemeral port of `client`, it has a SYN and a RST, and for every eighth an ICMP
-    /// error and a fragment. Then follow two segments from each spoofed source IP, half of them with a node's source
-    /// MAC.
+    /// Builds the packets of the flood attack.
+    ///
+    /// The first part spoofs `client`: a SYN and a RST from every ephemeral port, plus an ICMP error and a fragment
+    /// from every eighth port. The second part has two TCP segments from each spoofed source IP; half of these use a
+    /// node's source MAC.
     fn floods(&self, client: IpAddr) -> impl Iterator<Item = Packet> {
         let (to, peer) = ((self.leader.0.0, self.open, 80), self.peer.0.0);
         let unreachable = if client.is_ipv4() { [3, 3] } else { [1, 4] };
@@ -129,7 +132,7 @@ fn max_flows(cluster: &Cluster) -> anyhow::Result<usize> {
     cluster.agents.values().try_fold(0, |most, agent| Ok(of(agent)?.max(most)))
 }
 
-/// Returns an unused IP address in the family of `like`.
+/// Returns the spoofed source IP with index `number`, in the same address family as `like`.
 fn spoofed(number: u32, like: IpAddr) -> IpAddr {
     match like {
         IpAddr::V4(_) => Ipv4Addr::from_bits(0xc612_0000 + number).into(),
@@ -137,7 +140,7 @@ fn spoofed(number: u32, like: IpAddr) -> IpAddr {
     }
 }
 
-/// Returns a machine's address in the family of `like`.
+/// Returns `v4` if `like` is an IPv4 address, and otherwise the same machine's IPv6 address.
 fn address(v4: Ipv4Addr, like: IpAddr) -> IpAddr {
     if like.is_ipv4() { v4.into() } else { lan_v6(v4).into() }
 }
@@ -239,7 +242,7 @@ fn attacked(scope: &mut Scope) -> anyhow::Result<()> {
     ensure!(flows > before + HELD / 8, "later connections got no flow entries: {before} entries, then {flows}");
     set_pods(cluster, "web", &[0, 1], &[2])?;
     wait_for("the remaining pods serve new clients despite the flood", WAIT_TIMEOUT, || {
-        let mut answers = (0..30).map(|_| fetch(victim, (open[0], 80).into(), SOON));
+        let mut answers = (0..30).map(|_| fetch(victim, (open[0], 80).into(), FETCH_TIMEOUT));
         Ok(answers.all(|answer| answer.is_ok_and(|answer| answer.pod != cluster.pods[2].name)))
     })?;
 
@@ -257,7 +260,7 @@ fn attacked(scope: &mut Scope) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A pod's packets to another node carry its node's source MAC, just like tunnel packets between nodes.
+/// Tests that a pod cannot inject tunnel packets, even though its packets carry its node's source MAC.
 fn by_pod(scope: &mut Scope) -> anyhow::Result<()> {
     const REPLY_TIMEOUT: Duration = Duration::from_millis(500);
     let served = Served::on(Cluster::new(scope.run, Shape { nodes: 2, clients: 1 })?)?;

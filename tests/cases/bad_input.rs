@@ -17,7 +17,7 @@ const METRICS_PORT: u16 = 7962;
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(Suite::Lab, "agent_exits_and_lists_interfaces_if_pattern_matches_none", no_link),
+        Case::new(Suite::Lab, "agent_exits_and_lists_interfaces_if_no_interface_matches", no_link),
         Case::new(Suite::Lab, "agent_exits_with_mount_hint_if_bpffs_is_missing", no_bpffs),
         Case::new(Suite::Lab, "agent_exits_with_clear_error_for_invalid_kubeconfig", bad_kubeconfig).limit(90),
         Case::new(Suite::Lab, "second_agent_on_node_exits_and_first_keeps_running", second_agent),
@@ -83,7 +83,8 @@ fn bad_kubeconfig(scope: &mut Scope) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Simulates a reboot, when kube-proxy or the CNI has not yet set up connectivity to the API server.
+/// Tests an agent that starts before the API server is reachable, as after a reboot when kube-proxy or the CNI is not
+/// ready.
 fn early(scope: &mut Scope) -> anyhow::Result<()> {
     let mut cluster = Cluster::without_agents(scope.run, Shape { nodes: 1, clients: 1 })?;
     let gate = cluster.control.put_gate()?;

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::{
     ipv6::{DualStack, addresses},
-    shared_cluster::SOON,
+    shared_cluster::FETCH_TIMEOUT,
 };
 use crate::{
     cluster::Cluster,
@@ -27,25 +27,26 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 const PORT: u16 = 8_443;
 
 pub(super) fn cases() -> Vec<Case> {
-    let case = Case::new(Suite::Lab, "cilium_gateways_and_ingresses_are_served_with_any_endpoint_slice", served);
+    let case = Case::new(Suite::Lab, "cilium_gateways_and_ingresses_are_served_regardless_of_endpoint_slice", served);
     vec![case.group("dual-stack").limit(120)]
 }
 
-/// How Cilium writes the EndpointSlice with its placeholder endpoint, which is always IPv4.
+/// The forms of the EndpointSlice that Cilium creates for a Gateway or Ingress. Its placeholder endpoint is always
+/// IPv4.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Slice {
-    /// With the label `kubernetes.io/service-name`, as in 1.20.5.
+    /// The slice has the label `kubernetes.io/service-name`, as in Cilium 1.20.5.
     Linked,
-    /// Without that label, as in 1.19.4.
+    /// The slice lacks the label `kubernetes.io/service-name`, as in Cilium 1.19.4.
     Unlinked,
-    /// No slice, as before Cilium's operator has written it.
+    /// The slice does not exist, because Cilium's operator has not created it yet.
     Absent,
 }
 
 impl Slice {
     pub(super) const ALL: [Self; 3] = [Self::Linked, Self::Unlinked, Self::Absent];
 
-    /// Writes the slice of the Service `name`, which has these labels.
+    /// Creates the EndpointSlice for Service `name`, with the given labels.
     pub(super) fn write(self, cluster: &Cluster, name: &str, mut labels: Value) -> anyhow::Result<()> {
         let mut endpoint = json!({"addresses": ["192.192.192.192"]});
         match self {
@@ -65,7 +66,7 @@ impl Slice {
     }
 }
 
-/// The labels of a Gateway's Service.
+/// Returns the labels that Cilium sets on a Gateway's Service.
 pub(super) fn gateway_labels(gateway: &str) -> Value {
     json!({"io.cilium.gateway/owning-gateway": gateway, "gateway.networking.k8s.io/gateway-name": gateway})
 }
@@ -98,7 +99,7 @@ fn served(scope: &mut Scope) -> anyhow::Result<()> {
         routes("add")?;
         let served = vips.iter().try_for_each(|vip| {
             wait_for(&format!("Envoy answers for {name} at {vip}"), TIMEOUT, || {
-                Ok(fetch(cluster.lab.client(), SocketAddr::new(*vip, PORT), SOON)?.pod == "envoy")
+                Ok(fetch(cluster.lab.client(), SocketAddr::new(*vip, PORT), FETCH_TIMEOUT)?.pod == "envoy")
             })
         });
         routes("del")?;

@@ -19,12 +19,14 @@ pub(super) const READ: [&str; 2] = ["--cilium-objects", "read"];
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(Suite::Lab, "cilium_pools_and_policies_work_unmodified_and_get_status", served).limit(120),
-        Case::new(Suite::Lab, "reading_cilium_objects_keeps_existing_services_and_their_ips", existing_services),
+        Case::new(Suite::Lab, "cilium_pools_and_policies_work_unmodified_and_receive_status_updates", served)
+            .limit(120),
+        Case::new(Suite::Lab, "existing_services_keep_their_ips_when_agents_use_cilium_pools", existing_services),
     ]
 }
 
-/// Builds a minimal Cilium CRD: its versions, and validated status conditions that are merged by type.
+/// Builds a minimal Cilium CRD with the given versions. The schema validates only the status conditions, which are
+/// merged by type.
 pub(super) fn definition(kind: &str, plural: &str, versions: &[&str]) -> Value {
     let text = || json!({"type": "string"});
     let condition = json!({
@@ -160,7 +162,8 @@ fn served(scope: &mut Scope) -> anyhow::Result<()> {
     cluster.ensure_agents_run()
 }
 
-/// The first four IPs of Cilium's pool are in use when the agents start. The last of them belongs to another allocator.
+/// Tests that existing Services keep their IPs when the agents start. Three IPs were assigned by Cilium and one by
+/// another allocator.
 fn existing_services(scope: &mut Scope) -> anyhow::Result<()> {
     let mut cluster = Cluster::without_agents(scope.run, Shape { nodes: 1, clients: 1 })?;
     add_component(&cluster)?;
@@ -196,7 +199,7 @@ fn existing_services(scope: &mut Scope) -> anyhow::Result<()> {
     let new = cluster.serve("new", &pods)?;
     ensure!(new == pool_address(4), "the new Service got {new}");
 
-    // A status that changes while the agent runs counts, too.
+    // The allocator also notices status changes made while it is running.
     let mut waiting = objects::service("waiting");
     waiting["spec"]["loadBalancerIP"] = json!(pool_address(3));
     cluster.api().apply(&waiting)?;

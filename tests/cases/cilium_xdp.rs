@@ -21,12 +21,13 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(Suite::Lab, "service_uses_kernel_path_when_cilium_holds_xdp", accelerated).limit(120),
-        Case::new(Suite::Lab, "xdp_use_follows_cilium_acceleration_setting", left).limit(120),
+        Case::new(Suite::Lab, "service_uses_kernel_path_when_cilium_xdp_program_is_attached", accelerated).limit(120),
+        Case::new(Suite::Lab, "agent_uses_xdp_only_while_cilium_acceleration_is_disabled", left).limit(120),
     ]
 }
 
-/// Cilium's agent exits if another program holds the XDP hook, which leaves the node without a CNI.
+/// Tests that announcer leaves the XDP hook free while Cilium's XDP acceleration is enabled. Cilium's agent exits if
+/// the hook is taken, which leaves the node without a CNI.
 fn left(scope: &mut Scope) -> anyhow::Result<()> {
     let mut cluster = Cluster::without_agents(scope.run, Shape { nodes: 1, clients: 1 })?;
     let setting = |value: &str| {

@@ -14,27 +14,27 @@ use crate::{
 };
 
 const SEND_INTERVAL: Duration = Duration::from_millis(20);
-/// Shorter than the first SYN retransmission.
+/// Request timeout. It is shorter than the first SYN retransmission, so that a lost packet fails the request.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(900);
 
 /// Background load: one client keeps opening connections while another samples ARP for the VIP. Requires a lab with two
 /// clients.
-pub(super) struct Meanwhile {
+pub(super) struct BackgroundLoad {
     requests: Prober,
-    asked: ArpSampler,
+    arp: ArpSampler,
 }
 
 /// The results of the background load.
-pub(super) struct Seen {
+pub(super) struct LoadReport {
     pub(super) requests: ProberReport,
-    pub(super) asked: Answers,
+    pub(super) arp: Answers,
 }
 
-impl Meanwhile {
+impl BackgroundLoad {
     pub(super) fn start(served: &Served) -> anyhow::Result<Self> {
         let lab = &served.cluster.lab;
-        let asked = ArpSampler::start(&lab.clients[1], served.vip, SEND_INTERVAL / 2)?;
-        let all = Self { requests: Prober::start(lab.client(), served.http(), SEND_INTERVAL, REQUEST_TIMEOUT), asked };
+        let arp = ArpSampler::start(&lab.clients[1], served.vip, SEND_INTERVAL / 2)?;
+        let all = Self { requests: Prober::start(lab.client(), served.http(), SEND_INTERVAL, REQUEST_TIMEOUT), arp };
         all.wait_more(50)?;
         Ok(all)
     }
@@ -45,23 +45,23 @@ impl Meanwhile {
         wait_for("requests are made", Duration::from_secs(60), || Ok(self.requests.made() >= before + count))
     }
 
-    pub(super) fn finish(self) -> anyhow::Result<Seen> {
+    pub(super) fn finish(self) -> anyhow::Result<LoadReport> {
         self.wait_more(50)?;
-        Ok(Seen { requests: self.requests.finish()?, asked: self.asked.finish()? })
+        Ok(LoadReport { requests: self.requests.finish()?, arp: self.arp.finish()? })
     }
 }
 
-impl Seen {
+impl LoadReport {
     /// Summarizes how long new connections failed and which nodes answered ARP.
     pub(super) fn summary(&self) -> String {
         let disruption = self.requests.longest_disruption(Duration::from_secs(1)).as_secs_f64();
-        format!("new connections failed for {disruption:.2} s; {}", self.asked.summary())
+        format!("new connections failed for {disruption:.2} s; {}", self.arp.summary())
     }
 
-    /// Checks that every request was answered, and that the VIP stayed where it was.
+    /// Checks that no request was lost and that the VIP did not fail over.
     pub(super) fn ensure_nothing(&self) -> anyhow::Result<()> {
         ensure!(self.requests.lost().is_empty(), "requests were lost: {}", self.requests.summary());
-        ensure!(self.asked.in_turn().len() == 1, "the VIP moved: {}", self.asked.summary());
+        ensure!(self.arp.in_turn().len() == 1, "the VIP moved: {}", self.arp.summary());
         Ok(())
     }
 }

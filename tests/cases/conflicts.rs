@@ -31,31 +31,31 @@ use crate::{
 };
 
 const WITHIN: Duration = Duration::from_secs(20);
-/// Time for a conflict to clear after the other host leaves. The host is probed every 5 s, and the final probes take 2
-/// s.
+/// Maximum time for a conflict to clear after the other host releases the address. The host is probed every 5 s, and
+/// the final probes take 2 s.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub(super) fn cases() -> Vec<Case> {
     let mut all: Vec<Case> = vec![
-        Case::new(Suite::Lab, "conflicting_vip_is_withheld_until_other_host_releases_it", taken),
+        Case::new(Suite::Lab, "conflicting_vip_is_not_announced_until_other_host_releases_it", taken),
         Case::new(Suite::Lab, "ipv6_conflict_does_not_block_ipv4_vip", taken_v6),
         Case::new(Suite::Lab, "automatic_allocation_skips_conflicting_address", passed),
-        Case::new(Suite::Lab, "later_conflict_is_defended_and_reported", claimed),
+        Case::new(Suite::Lab, "leader_defends_announced_vip_and_reports_conflict", claimed),
         Case::new(Suite::Lab, "conflicting_vip_is_announced_when_detection_is_disabled", unasked),
         Case::new(Suite::Lab, "periodic_announcement_detects_silent_conflicting_host", silent).limit(150).long(),
     ]
     .into_iter()
     .map(|case| if case.long { case } else { case.limit(90) }.group("conflicts"))
     .collect();
-    let name = "datapath_without_agent_yields_vip_to_new_leader_for_10_seconds";
+    let name = "datapath_without_agent_suppresses_arp_for_10_s_after_new_leader_announces";
     all.push(Case::new(Suite::Lab, name, inherited).limit(120).long());
     all
 }
 
-/// Three nodes with a pod each, a client, and another host.
+/// A test cluster with three nodes (one pod each), a client, and a LAN host that causes address conflicts.
 struct ConflictLab {
     cluster: Cluster,
-    /// The other host's MAC.
+    /// The MAC address of the conflicting host.
     mac: Mac,
 }
 
@@ -74,13 +74,13 @@ impl ConflictLab {
         &self.cluster.lab.clients[1]
     }
 
-    /// Adds the address to the other host, or removes it.
+    /// Adds `vip` to the conflicting host's interface if `has` is true, and removes it otherwise.
     fn host_has(&self, vip: IpAddr, has: bool) -> anyhow::Result<()> {
         let (what, length) = (if has { "add" } else { "del" }, if vip.is_ipv4() { 32 } else { 128 });
         self.host().ip(&[format!("addr {what} {vip}/{length} dev eth0")])
     }
 
-    /// The message of the Service's `AddressConflict` condition, if it has one.
+    /// Returns the message of the Service's `AddressConflict` condition, if it has one.
     fn condition(&self, service: &str) -> anyhow::Result<Option<String>> {
         let status = self.cluster.service_status(service)?;
         let all = status["conditions"].as_array().cloned().unwrap_or_default();
@@ -132,7 +132,7 @@ impl ConflictLab {
         Ok(())
     }
 
-    /// The MACs that answer ARP requests for an address.
+    /// Returns the MAC addresses that answer an ARP request for `vip`.
     fn answers(&self, vip: Ipv4Addr) -> anyhow::Result<Vec<Mac>> {
         let answers = wire::arp_answers(self.cluster.lab.client(), vip, Duration::from_millis(300))?;
         Ok(answers.iter().map(|answer| answer.sender_mac).collect())
@@ -271,7 +271,8 @@ fn claimed(scope: &mut Scope) -> anyhow::Result<()> {
     cluster.remove("claimed")
 }
 
-/// No peer key is configured. The node's agent ran once and then stopped.
+/// Tests that a datapath whose agent has stopped yields its VIP when another node announces it. No peer key is
+/// configured.
 fn inherited(scope: &mut Scope) -> anyhow::Result<()> {
     let lab = Lab::new(scope.run, Shape { nodes: 2, clients: 1 })?;
     let (node, heir) = (lab.node(1), lab.node(2));
@@ -306,7 +307,7 @@ fn silent(scope: &mut Scope) -> anyhow::Result<()> {
     cluster.set_pods("silent", &[0, 1, 2])?;
     cluster.wait_served(vip)?;
     let mac = cluster.node(&cluster.leader(vip)?)?.mac;
-    // The repetitions after a take-over end after 4 s.
+    // The gratuitous ARP repetitions end 4 s after a node becomes the leader.
     std::thread::sleep(Duration::from_secs(5));
     let announced = |seen: Vec<ArpSeen>| {
         let to_all = |frame: &ArpSeen| frame.sender == vip && frame.target == vip;

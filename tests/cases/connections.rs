@@ -6,7 +6,7 @@ use announcer_core::state::Family;
 use anyhow::{Context, bail, ensure};
 use serde_json::json;
 
-use super::shared_cluster::{SOON, Served, outcome};
+use super::shared_cluster::{FETCH_TIMEOUT, Served, outcome};
 use crate::{
     cluster::{Cluster, POOL_V6},
     kube::{
@@ -24,7 +24,7 @@ use crate::{
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 const SEND_INTERVAL: Duration = Duration::from_secs(1);
-/// Indices into `pods`: the first pod of each node, then the second of each.
+/// Indices of all ten pods. Indices 0 to 4 are each node's first pod, and 5 to 9 are each node's second pod.
 const ALL: [usize; 10] = [0, 1, 2, 3, 4, 5, 6, 7, 8, 9];
 
 pub(super) fn cases() -> Vec<Case> {
@@ -37,7 +37,7 @@ pub(super) fn cases() -> Vec<Case> {
     .collect()
 }
 
-/// Five nodes with two pods each; Service `web` with an address of each family.
+/// A test cluster with five nodes, two pods per node, and the dual-stack Service `web`.
 struct Five {
     served: Served,
     v6: SocketAddr,
@@ -75,8 +75,9 @@ impl Five {
         self.served.wait_pods(&names)?;
         let client = self.served.cluster.lab.client();
         wait_for("IPv6 connections reach only these pods", WAIT_TIMEOUT, || {
-            let pods =
-                (0..30).map(|_| Ok(fetch(client, self.v6, SOON)?.pod)).collect::<anyhow::Result<BTreeSet<_>>>()?;
+            let pods = (0..30)
+                .map(|_| Ok(fetch(client, self.v6, FETCH_TIMEOUT)?.pod))
+                .collect::<anyhow::Result<BTreeSet<_>>>()?;
             Ok(pods.iter().all(|pod| names.contains(&pod.as_str())))
         })
     }
@@ -85,7 +86,7 @@ impl Five {
         pods.iter().map(|at| self.served.cluster.pods[*at].name.as_str()).collect()
     }
 
-    /// Makes this node the only candidate and waits until it is the leader.
+    /// Restricts the L2AnnouncementPolicy to `node` and waits until that node is the leader for both VIPs.
     fn lead(&self, node: &str) -> anyhow::Result<()> {
         let mut policy = objects::policy("all");
         policy["spec"]["nodeSelector"] = json!({"matchLabels": {"kubernetes.io/hostname": node}});
@@ -119,7 +120,7 @@ impl Five {
     }
 }
 
-/// Waits until every connection has completed another exchange.
+/// Waits until each of the `count` connections has exchanged more data.
 fn turn(held: &Held, count: u64) -> anyhow::Result<()> {
     let before = held.exchanged();
     wait_for("the connections make progress", WAIT_TIMEOUT, || Ok(held.exchanged() >= before + 2 * count))
@@ -137,7 +138,7 @@ fn outlive(scope: &mut Scope) -> anyhow::Result<()> {
         ("of the first pod, IPv6", Held::open(&client, v6, 50, SEND_INTERVAL)?),
     ];
 
-    // Twice in quick succession, then all ten.
+    // Change the endpoints twice in quick succession, then scale to all ten pods.
     five.set(&[0, 1, 2], &[])?;
     five.set(&[0, 3, 5, 7], &[])?;
     five.set(&ALL, &[])?;
@@ -227,7 +228,7 @@ fn reused(scope: &mut Scope) -> anyhow::Result<()> {
     cluster.pods.push(new);
     let vip = cluster.serve("heir", &[9])?;
     cluster.wait_served(vip)?;
-    let (answer, _) = udp_ask(&client, (vip, 53).into(), b"who", SOON)?;
+    let (answer, _) = udp_ask(&client, (vip, 53).into(), b"who", FETCH_TIMEOUT)?;
     ensure!(answer.pod == name, "{answer:?}");
     cluster.api().delete(Kind::Service, Some(NAMESPACE), "heir")
 }

@@ -15,7 +15,7 @@ use crate::{
     wait::wait_for,
 };
 
-const SOON: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
@@ -31,11 +31,11 @@ fn cluster(scope: &mut Scope) -> anyhow::Result<&mut Cluster> {
     scope.shared(|scope| Cluster::without_agents(scope.run, Shape { nodes: 1, clients: 1 }))
 }
 
-/// The allocator's node loses only its connection to the API server.
+/// Tests allocator failover when the allocator's node loses its API server connection but stays on the LAN.
 fn mute(scope: &mut Scope) -> anyhow::Result<()> {
     let mut cluster = Cluster::new(scope.run, Shape { nodes: 3, clients: 1 })?;
     cluster.api().apply(&objects::service("before"))?;
-    cluster.address("before", SOON)?;
+    cluster.address("before", WAIT_TIMEOUT)?;
     let holder = |cluster: &Cluster| -> anyhow::Result<String> {
         let lease = cluster.api().get(Kind::Lease, Some(SYSTEM), names::ALLOCATOR_LEASE)?.context("no Lease")?;
         Ok(lease["spec"]["holderIdentity"].as_str().context("the allocator Lease has no holder")?.to_owned())
@@ -73,7 +73,7 @@ fn takes_manifests(scope: &mut Scope) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Incomplete, contradictory or unusable blocks, each with the field that the error must name.
+/// Returns invalid pool blocks, each with the field that the validation error must name.
 fn broken_blocks() -> Vec<(Value, &'static str)> {
     vec![
         (json!({}), "cidr"),

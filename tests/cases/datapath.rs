@@ -35,11 +35,11 @@ pub(super) fn cases() -> Vec<Case> {
     let case = |name, body: fn(&mut Scope) -> anyhow::Result<()>| Case::new(Suite::Lab, name, body).limit(60);
     vec![
         case("datapath_forwards_tcp_and_udp_to_pods_on_every_node", carries),
-        case("reopened_datapath_is_adopted_without_packet_loss", adopted),
+        case("reopening_pinned_datapath_causes_no_packet_loss", adopted),
         case("connections_survive_scaling_and_leader_changes", survives),
         case("cleanup_removes_everything_and_is_idempotent", cleaned),
-        case("datapath_rejects_non_bpffs_path_with_mount_command", no_bpffs),
-        case("programs_10000_services_in_seconds_and_updates_in_milliseconds", scale).alone(),
+        case("datapath_rejects_non_bpffs_path_and_suggests_mount_command", no_bpffs),
+        case("datapath_loads_10000_services_in_seconds_and_updates_in_milliseconds", scale).alone(),
     ]
 }
 
@@ -120,7 +120,7 @@ impl<'l> Machine<'l> {
     }
 }
 
-/// How a node is reached on the lab's LAN.
+/// Returns the MAC and IP address at which node `number` is reachable through `eth0`.
 fn by_eth0(number: u8) -> BTreeMap<String, Reach> {
     let reach = Reach { mac: node_mac(number), address: node_address(number).into(), remote: false };
     BTreeMap::from([("eth0".to_owned(), reach)])
@@ -130,7 +130,7 @@ fn own_link(node: &Node) -> OwnLink {
     OwnLink { mac: node.mac, mtu: 1_500, v4: Some(node.address.into()), ..OwnLink::default() }
 }
 
-/// A plan that maps TCP and UDP port 80 of the VIP to `pods`.
+/// Builds the forwarding state that maps TCP and UDP port 80 of the VIP to `pods`.
 fn plan(lab: &Lab, me: &Node, leader: u8, pods: &[&Pod]) -> Forwarding {
     let mut plan = Forwarding { cluster_uid: Some("a-lab-of-its-own".into()), ..Forwarding::default() };
     for node in &lab.nodes {
@@ -228,7 +228,7 @@ fn adopted(scope: &mut Scope) -> anyhow::Result<()> {
     for _ in 0..3 {
         for machine in &mut machines {
             let node = machine.node;
-            // Replaced only once the new one is open: a map's last user need not be the pin.
+            // Open the new handle before dropping the old one, so that the maps always have a user.
             machine.forwarder = Datapath::open(settings(&lab, node))?;
             ensure!(machine.forwarder.attached().contains_key("eth0"), "{} did not adopt its interface", node.name);
             let applied = machine.apply(1, &pods)?;
@@ -289,7 +289,7 @@ fn cleaned(scope: &mut Scope) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Whether a node's interface has an XDP program, and its number of tcx egress programs.
+/// Returns whether the node's interface has an XDP program, and the number of its tcx egress programs.
 fn programs(node: &Node) -> anyhow::Result<(bool, usize)> {
     let xdp = node.namespace.text("ip -d link show dev eth0")?.contains("prog/xdp");
     let egress = node.namespace.run(|| {
@@ -310,7 +310,7 @@ fn no_bpffs(scope: &mut Scope) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A plan with this many Services, each with a different distribution of endpoints over ten nodes.
+/// Builds the forwarding state for `services` Services, each with a different distribution of endpoints over ten nodes.
 fn many(services: u32, changed: u32) -> Forwarding {
     let mut plan = Forwarding { cluster_uid: Some("a-lab-of-its-own".into()), ..Forwarding::default() };
     let names: Vec<NodeName> = (1..=10).map(|n| NodeName::from(format!("n{n}"))).collect();
@@ -346,7 +346,7 @@ fn many(services: u32, changed: u32) -> Forwarding {
 fn scale(scope: &mut Scope) -> anyhow::Result<()> {
     let lab = Lab::new(scope.run, Shape { nodes: 1, clients: 1 })?;
     let node = lab.node(1);
-    // A table of 1,021 rows for each Service, twice.
+    // Each Service needs two Maglev tables of 1,021 entries.
     let mut forwarder = Datapath::open(settings(&lab, node))?;
     let link = link(node)?;
     node.namespace.run(|| forwarder.attach(&link))?;
@@ -363,7 +363,7 @@ fn scale(scope: &mut Scope) -> anyhow::Result<()> {
     };
     ensure!(timed(&many(10_000, 0), Duration::from_secs(5))? > 10_000);
     ensure!(timed(&many(10_000, 0), Duration::from_millis(50))? == 0);
-    // One pod less.
+    // Remove one pod.
     let mut plan = many(10_000, 0);
     if let Some(backend) = plan.services.values_mut().nth(5_000).map(Arc::make_mut) {
         backend.weights = backend.weights.iter().skip(1).map(|(name, weight)| (name.clone(), weight)).collect();

@@ -67,14 +67,14 @@ fn missed(scope: &mut Scope) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The pin directory of a node's LAN interface.
+/// Returns the bpffs directory that holds the pinned BPF links of a node's LAN interface.
 fn pins(served: &Served, node: &str) -> anyhow::Result<PathBuf> {
     let agent = served.cluster.agents.get(node).context("no agent runs there")?;
     let layout = announcer_ebpf::abi::LAYOUT_VERSION;
     Ok(agent.bpffs().join(format!("v{layout}/links/eth0")))
 }
 
-/// The MACs that answer ARP requests for the VIP.
+/// Returns the MAC addresses that answer an ARP request for the VIP.
 fn answers(served: &Served) -> anyhow::Result<Vec<Mac>> {
     let answers = wire::arp_answers(served.cluster.lab.client(), served.vip, Duration::from_millis(50))?;
     Ok(answers.iter().map(|answer| answer.sender_mac).collect())
@@ -148,7 +148,7 @@ fn unpinned(scope: &mut Scope) -> anyhow::Result<()> {
     ensure!(!status.success(), "the agent exited with status 0");
     let message = agent.log();
     ensure!(message.contains("pins") && message.contains("were removed"), "its log ends: {}", agent.last_line());
-    // As the kubelet does.
+    // Restart the agent, as the kubelet would.
     served.cluster.start_agent(number, &[])?;
     served.cluster.wait_agents()?;
     served.cluster.wait_served(served.vip)

@@ -1,4 +1,4 @@
-//! Addresses from the LAN's own DHCP server: dnsmasq, which most home routers have, and Kea.
+//! Tests IP allocation from the LAN's DHCP server, with dnsmasq (common on home routers) and Kea.
 
 use std::{
     collections::BTreeSet,
@@ -35,7 +35,7 @@ fn address(last: u8) -> Ipv4Addr {
     Ipv4Addr::new(10, 25, 150, last)
 }
 
-/// Nodes, pods and a pool that has a DHCP server instead of blocks.
+/// Creates a cluster with one pod and a pool that gets its addresses from DHCP.
 fn home(scope: &Scope, nodes: u8) -> anyhow::Result<Cluster> {
     let mut cluster = Cluster::without_agents(scope.run, Shape { nodes, clients: 2 })?;
     cluster.add_pods(&[1])?;
@@ -150,7 +150,7 @@ fn kea(scope: &mut Scope) -> anyhow::Result<()> {
     drop(server);
     condition("DHCPRenewalFailed", "renewal")?;
     ensure!(shown(&cluster, "web")? == Some(first), "the address was released before its lease expired");
-    // The same network with other addresses, and no memory of the lease.
+    // Restart the server with a different address range and an empty lease database.
     let server = start_kea(&cluster.lab, 80, 89)?;
     let second = wait_until("the Service has one of the new addresses", Duration::from_secs(90), || {
         Ok(shown(&cluster, "web")?.filter(|ip| *ip != first))

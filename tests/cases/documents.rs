@@ -24,7 +24,7 @@ pub(super) fn cases() -> Vec<Case> {
         Case::new(Suite::Lab, "every_docs_code_block_is_tested_or_exempt", |_| all_taken()),
         Case::new(Suite::Lab, "docs_list_conditions_of_cilium_objects", |_| ciliums_conditions()),
         Case::new(Suite::Lab, "api_server_accepts_every_docs_manifest", accepted).group("control-plane"),
-        Case::new(Suite::Lab, "docs_commands_create_secrets_that_agents_mount", secrets).group("control-plane"),
+        Case::new(Suite::Lab, "documented_commands_create_secrets_that_agents_mount", secrets).group("control-plane"),
     ]
 }
 
@@ -48,7 +48,8 @@ fn all_taken() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Checks the table of conditions on Cilium's objects. A unit test in `status_reason.rs` checks the main table.
+/// Checks that the docs list every condition type that announcer writes to Cilium's objects. A unit test in
+/// `status_reason.rs` checks announcer's own conditions.
 fn ciliums_conditions() -> anyhow::Result<()> {
     let page = fs::read_to_string(repository().join("docs/reference/conditions.md"))?;
     let types = |title: &str| -> BTreeSet<&str> {

@@ -13,15 +13,15 @@ use crate::{
     wait::wait_for,
 };
 
-/// Longer than a terminating agent waits for failover.
+/// Maximum time for an agent to exit after SIGTERM. It exceeds the time that the agent waits for failover.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(Suite::Lab, "cordon_keeps_vips_and_drain_moves_them_before_exit", drained),
+        Case::new(Suite::Lab, "cordoned_node_keeps_vips_and_fails_over_before_agent_exits", drained),
         Case::new(Suite::Lab, "excluded_node_gives_up_its_vips_immediately", kept_out),
-        Case::new(Suite::Lab, "daemonset_deletion_moves_vips_and_keeps_last_datapath", uninstalled),
+        Case::new(Suite::Lab, "deleting_daemonset_moves_vips_and_last_node_keeps_forwarding", uninstalled),
     ]
     .into_iter()
     .map(|case| case.group("leaving").limit(90))

@@ -16,10 +16,10 @@ use crate::{
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(Suite::Lab, "new_connections_follow_added_and_removed_pods", add_and_remove),
+        Case::new(Suite::Lab, "new_connections_use_current_endpoints_after_scaling", add_and_remove),
         Case::new(Suite::Lab, "500_connections_survive_endpoint_changes_on_other_nodes", hold).limit(120),
         Case::new(Suite::Lab, "flows_keep_their_pods_when_affinity_is_toggled", affinity_switched).limit(120),
-        Case::new(Suite::Lab, "service_without_endpoints_recovers_with_first_pod", no_pods),
+        Case::new(Suite::Lab, "service_without_endpoints_recovers_when_pods_are_added", no_pods),
     ]
     .into_iter()
     .map(|case| case.group("serving"))

@@ -32,10 +32,10 @@ pub(super) fn cases() -> Vec<Case> {
     ]
 }
 
-/// The group of cases that share the cluster from [`served`].
+/// Name of the test group whose cases share the cluster from [`served`].
 pub(super) const GROUP: &str = "explain on the LAN";
 
-/// The group's cluster of three nodes and two clients.
+/// Returns the test group's shared cluster, which has three nodes and two clients.
 pub(super) fn served(scope: &mut Scope) -> anyhow::Result<&mut Served> {
     let served = scope.shared(|scope| Served::on(Cluster::new(scope.run, Shape { nodes: 3, clients: 2 })?))?;
     served.cluster.ensure_agents_run()?;
@@ -63,10 +63,12 @@ pub(super) fn expect(cluster: &Cluster, node: &str, arguments: &[&str], code: i3
     })
 }
 
-/// Calls `ask`, which runs `explain --output json`, until it exits with `code` and reports the finding `text`.
+/// Repeatedly calls `ask`, which runs `explain --output json`, until the exit code is `code` and a finding matches
+/// `text`.
 ///
-/// `text` is `step/Reason`, followed by space-separated facts that the message must contain. Unless all steps pass, the
-/// finding must be the first one with its verdict, which is the one that `explain` prints as its summary.
+/// `text` is `step/Reason`, followed by space-separated words that the message must contain. Unless all steps pass,
+/// only the first finding with the expected verdict is considered, because `explain` prints that finding as its
+/// summary.
 pub(super) fn expect_of(
     arguments: &[&str],
     code: i32,
@@ -93,7 +95,8 @@ pub(super) fn expect_of(
     Ok(())
 }
 
-/// Whether a JSON finding matches `step/Reason fact...`. The step may be omitted.
+/// Returns whether a JSON finding matches `expected`, which has the form `step/Reason word...`. The step is optional,
+/// and the message must contain each word.
 fn is_expected(finding: &Value, expected: &str) -> bool {
     let mut words = expected.split(' ');
     let kind = words.next().unwrap_or_default();
@@ -104,8 +107,8 @@ fn is_expected(finding: &Value, expected: &str) -> bool {
         && words.all(|fact| text.contains(fact))
 }
 
-/// The state that packets to VIPs can change: packet counters and VIP Leases. Probe and ARP counters are excluded
-/// because they always increase.
+/// Records the packet counters and VIP Leases, to detect side effects of an `explain` trace. Probe and ARP counters are
+/// excluded because they always increase.
 fn traces(cluster: &Cluster) -> anyhow::Result<Vec<String>> {
     const OUTCOMES: [&str; 6] = ["forwarded", "delivered", "drop", "rejected", "handover", "kernel_path"];
     let mut traces = Vec::new();

@@ -35,7 +35,7 @@ pub(super) fn cases() -> Vec<Case> {
     .collect()
 }
 
-/// A fresh installation: there is no pool yet, and another XDP program is attached to the node's interface.
+/// Tests `explain` on a fresh one-node installation that has no pool and whose XDP hook is taken by another program.
 fn on_a_lone_node(scope: &mut Scope) -> anyhow::Result<()> {
     let mut cluster = Cluster::without_agents(scope.run, Shape { nodes: 1, clients: 1 })?;
     let _other = Foreign::attach(&cluster.lab.node(1).namespace, "eth0", Place::Xdp)?;
@@ -47,7 +47,7 @@ fn on_a_lone_node(scope: &mut Scope) -> anyhow::Result<()> {
     expect(&cluster, "n1", &["default/web:80"], BROKEN, occupied)
 }
 
-/// A Service with additional metadata and spec fields.
+/// Builds a Service with additional metadata and spec fields.
 fn service(name: &str, metadata: Value, spec: Value) -> Value {
     let mut service = objects::service(name);
     for (part, fields) in [("metadata", metadata), ("spec", spec)] {

@@ -13,7 +13,7 @@ use socket2::SockRef;
 
 use super::{
     explain::{BROKEN, Dropping, GROUP, INCONCLUSIVE, WORKS, expect, expect_of, roles, served},
-    shared_cluster::SOON,
+    shared_cluster::FETCH_TIMEOUT,
 };
 use crate::{
     cluster::{Cluster, POOL_V6},
@@ -124,11 +124,12 @@ fn start_failing_server(pod: &Pod, port: u16, refusal: Refusal) -> anyhow::Resul
     Ok(())
 }
 
-/// The failure that a client observes. `None` for any other response.
+/// Sends an HTTP request and returns how the application failed. Returns `None` if there was neither a 503 response nor
+/// a reset.
 fn refusal(client: &Namespace, to: SocketAddr) -> anyhow::Result<Option<Refusal>> {
     client.run(|| {
-        let mut stream = TcpStream::connect_timeout(&to, SOON)?;
-        stream.set_read_timeout(Some(SOON))?;
+        let mut stream = TcpStream::connect_timeout(&to, FETCH_TIMEOUT)?;
+        stream.set_read_timeout(Some(FETCH_TIMEOUT))?;
         let mut answer = String::new();
         let read = stream.write_all(b"GET / HTTP/1.1\r\n\r\n").and_then(|()| stream.read_to_string(&mut answer));
         Ok(match read {

@@ -28,8 +28,9 @@ use crate::{
 };
 
 const KEYS: [[u64; 2]; 2] = [[0x1111, 0x2222], [0; 2]];
-const SOON: Duration = Duration::from_secs(5);
-/// The documented bound is 250 ms. The margin allows for load left over from other cases.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum time to detect a node failure. The documented bound is 250 ms; the margin allows for CPU load from other
+/// tests.
 const MAX_DETECTION_TIME: Duration = Duration::from_millis(400);
 
 pub(super) fn cases() -> Vec<Case> {
@@ -37,14 +38,14 @@ pub(super) fn cases() -> Vec<Case> {
     vec![
         case("power_loss_is_detected_in_under_one_second", dies),
         case("cpu_load_causes_no_false_failure_detection", busy),
-        case("node_with_silent_datapath_but_live_kernel_is_not_dead", filtered),
+        case("reachable_node_is_not_declared_dead_if_datapath_ignores_probes", filtered),
         case("isolated_node_declares_no_peer_dead", cut_off),
         case("probing_resumes_on_recreated_interface", made_again),
-        case("datapath_yields_vip_to_higher_term", yields),
+        case("datapath_yields_vip_to_leader_with_higher_election_term", yields),
     ]
 }
 
-/// A prober on node 1 and the state that it has reported.
+/// The failure detector's prober on node 1, and the latest liveness states that it reported.
 struct Watch {
     prober: Prober,
     targets: ProbeTargets,
@@ -93,7 +94,11 @@ impl Watch {
                 Err(mpsc::error::TryRecvError::Empty) => thread::sleep(Duration::from_micros(500)),
                 Err(error) => return Err(error).context("the prober has stopped"),
             }
-            ensure!(start.elapsed() < SOON, "timed out after {SOON:?} waiting until {what}: {:?}", self.shown);
+            ensure!(
+                start.elapsed() < WAIT_TIMEOUT,
+                "timed out after {WAIT_TIMEOUT:?} waiting until {what}: {:?}",
+                self.shown
+            );
         }
         Ok(start.elapsed())
     }
@@ -107,7 +112,7 @@ impl Watch {
         self.until(&format!("all are {life:?}"), all)
     }
 
-    /// Updates the prober with the index of the re-created interface.
+    /// Passes the new interface index to the prober after the interface was re-created.
     fn follow_link(&mut self, lab: &Lab) -> anyhow::Result<()> {
         let port = self.targets.links.get_mut("eth0").context("no link")?;
         port.index = link(lab.node(1))?.index;
@@ -128,7 +133,7 @@ impl Watch {
     }
 }
 
-/// Starts a datapath that answers probes on every node.
+/// Starts the datapath on every node and configures it to answer liveness probes.
 fn answering(lab: &Lab) -> anyhow::Result<Vec<Machine<'_>>> {
     let mut machines = start(lab, 3, &[])?;
     for machine in &mut machines {
@@ -292,7 +297,7 @@ fn yields(scope: &mut Scope) -> anyhow::Result<()> {
     };
     ensure!(yielded().is_none());
     take(&mut watch, 2);
-    let event = wait_until("node 3 yields", SOON, || Ok(yielded()))?;
+    let event = wait_until("node 3 yields", WAIT_TIMEOUT, || Ok(yielded()))?;
     ensure!(event.addr.ip() == vip && event.mac == node_mac(1).0, "{event:?}");
     Ok(())
 }

@@ -21,7 +21,7 @@ use crate::{
 pub(super) fn cases() -> Vec<Case> {
     vec![
         Case::new(Suite::Lab, "cleanup_removes_pins_and_detaches_xdp_and_tcx", cleanup).group("agents"),
-        Case::new(Suite::Lab, "idle_api_request_rate_is_low_for_any_service_count", idle).limit(150),
+        Case::new(Suite::Lab, "idle_api_request_rate_stays_low_as_services_are_added", idle).limit(150),
     ]
 }
 

@@ -46,7 +46,7 @@ spec:
   ports: [{port: 80, targetPort: 8080}]
 "#;
 
-/// The kubectl flags that imitate a GitOps controller, and the name and IP of its test objects.
+/// A simulated GitOps controller: its kubectl flags, and the name and IP address of its test objects.
 #[derive(Clone, Copy)]
 struct Controller {
     name: &'static str,
@@ -59,7 +59,7 @@ const FLUX: Controller = Controller {
     address: "10.25.150.231",
     flags: &["--server-side", "--field-manager=kustomize-controller"],
 };
-/// Argo CD defaults to client-side apply, which diffs against the last-applied annotation.
+/// Simulates Argo CD, which defaults to client-side apply and diffs against the last-applied annotation.
 const ARGO_CD: Controller =
     Controller { name: "argo-cd", address: "10.25.150.232", flags: &["--field-manager=argocd-controller"] };
 
@@ -70,8 +70,8 @@ pub(super) fn cases() -> Vec<Case> {
     vec![
         case("flux_sees_no_drift_while_agents_run", |cluster| no_drift(cluster, FLUX)),
         case("argo_cd_sees_no_drift_while_agents_run", |cluster| no_drift(cluster, ARGO_CD)),
-        case("invalid_pool_is_stalled_and_not_ready", waited_for),
-        case("only_agents_manage_leases_and_peer_key", own_objects),
+        case("invalid_pool_reports_stalled_and_not_ready_conditions", waited_for),
+        case("agents_are_sole_field_managers_of_leases_and_peer_key_secret", own_objects),
         Case::new(Suite::Lab, "agents_do_not_overwrite_user_provided_peer_key", declared_key),
     ]
 }
@@ -98,8 +98,8 @@ fn file(cluster: &Cluster, name: &str, text: &str) -> anyhow::Result<PathBuf> {
     Ok(path)
 }
 
-/// Waits for the conditions that Flux (kstatus), `kubectl wait` and the Argo CD health check in docs/guides/gitops.md
-/// use.
+/// Tests the pool's `Ready` and `Stalled` conditions, which Flux (kstatus), `kubectl wait` and the Argo CD health check
+/// in docs/guides/gitops.md rely on.
 fn waited_for(cluster: &mut Cluster) -> anyhow::Result<()> {
     let wait = |name: &str, condition: &str| {
         let (pool, condition) = (format!("loadbalancerippool/{name}"), format!("--for=condition={condition}"));

@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::{
     explain, ipv6,
-    shared_cluster::{SOON, Served, outcome},
+    shared_cluster::{FETCH_TIMEOUT, Served, outcome},
 };
 use crate::{
     cluster::{Agent, Carrier, Cluster, POOL_V6},
@@ -23,8 +23,8 @@ use crate::{
 };
 
 pub(super) fn cases() -> Vec<Case> {
-    let switched = "tunnels_follow_hypervisor_firewall_being_enabled_and_disabled";
-    let frames = "blocked_ethertypes_cause_lossless_switch_to_tunnels_and_back";
+    let switched = "nodes_use_tunnels_only_while_hypervisor_firewall_is_enabled";
+    let frames = "nodes_switch_to_tunnels_without_loss_while_ethertypes_are_blocked";
     let blocked = "blocked_peer_port_disables_tunnels_and_is_reported";
     let strict = "status_reports_broken_failover_without_conntrack_tcp_loose";
     let returns = "status_reports_broken_failback_without_conntrack_tcp_be_liberal";
@@ -38,7 +38,8 @@ pub(super) fn cases() -> Vec<Case> {
     ]
 }
 
-/// Nodes detect the firewalls over IPv4, then encapsulate both address families in IPv4 tunnels.
+/// Tests IPv6 behind hypervisor firewalls. The nodes detect the firewalls over IPv4, then tunnel both address families
+/// over IPv4.
 fn v6(scope: &mut Scope) -> anyhow::Result<()> {
     const BYTES: u64 = 20_000_000;
     let mut cluster = Cluster::without_agents(scope.run, Shape { nodes: 3, clients: 1 })?;
@@ -51,15 +52,16 @@ fn v6(scope: &mut Scope) -> anyhow::Result<()> {
     cluster.api().apply(&objects::pool("lan-v6", json!([{"cidr": POOL_V6}])))?;
     let (_, vip) = ipv6::serve(&cluster, "web")?;
     let to = SocketAddr::from((vip, 80));
-    wait_for("the leader's own pod answers", TIMEOUT, || Ok(fetch(cluster.lab.client(), to, SOON).is_ok()))?;
-    let is_lost = |_| fetch(cluster.lab.client(), to, SOON).is_err();
+    wait_for("the leader's own pod answers", TIMEOUT, || Ok(fetch(cluster.lab.client(), to, FETCH_TIMEOUT).is_ok()))?;
+    let is_lost = |_| fetch(cluster.lab.client(), to, FETCH_TIMEOUT).is_err();
     ensure!((0..30).any(is_lost), "the firewalls let everything through");
 
     cluster.flags = &[];
     cluster.restart_agents(&[])?;
     let client = cluster.lab.client();
     wait_for("pods on all nodes answer over IPv6 without loss", TIMEOUT, || {
-        let pods: anyhow::Result<BTreeSet<String>> = (0..30).map(|_| Ok(fetch(client, to, SOON)?.pod)).collect();
+        let pods: anyhow::Result<BTreeSet<String>> =
+            (0..30).map(|_| Ok(fetch(client, to, FETCH_TIMEOUT)?.pod)).collect();
         Ok(pods?.len() == 3)
     })?;
     for _ in 0..4 {
@@ -100,7 +102,7 @@ fn takeover_breaks(scope: &mut Scope) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Waits until the agents, which scan every 5 s, have seen the 100 connections in steady use.
+/// Waits until the 100 connections have been active for several flow table scans, which the agents run every 5 s.
 fn wait_steady(held: &Held) -> anyhow::Result<()> {
     let exchanged = held.exchanged() + 70 * 100;
     wait_for("the connections are in steady use", 2 * TIMEOUT, || Ok(held.exchanged() >= exchanged))
@@ -141,7 +143,7 @@ fn return_breaks(scope: &mut Scope) -> anyhow::Result<()> {
 }
 
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum detection time. Nodes probe every two seconds and require two consecutive failures.
+/// Maximum time to detect a hypervisor firewall. Nodes probe every two seconds and require two consecutive failures.
 const MAX_DETECTION_TIME: Duration = Duration::from_secs(7);
 
 fn wait_for_tunnels(served: &Served, wanted: bool) -> anyhow::Result<()> {
@@ -158,7 +160,7 @@ fn drop_on(lan: &Namespace, frames: &str) -> anyhow::Result<()> {
     lan.text(&format!("nft add rule bridge switch forward {frames} drop")).map(drop)
 }
 
-/// The tunnel port is blocked while tunnels are in use.
+/// Tests that nodes stop tunnelling and report the problem when the tunnel's UDP port is blocked.
 fn port_blocked(scope: &mut Scope) -> anyhow::Result<()> {
     let served = Served::on(Cluster::new(scope.run, Shape { nodes: 3, clients: 1 })?)?;
     let lan = &served.cluster.lab.lan;
@@ -180,14 +182,14 @@ fn port_blocked(scope: &mut Scope) -> anyhow::Result<()> {
     named(false)
 }
 
-/// The LAN passes only IP and ARP, like some hypervisor firewalls. Traffic to pods is unaffected, so any loss is caused
-/// by switching to or from tunnels.
+/// Tests that switching to tunnels and back loses no packets. The LAN passes only IP and ARP, like some hypervisor
+/// firewalls. This makes the nodes use tunnels without affecting traffic to pods.
 fn frames_dropped(scope: &mut Scope) -> anyhow::Result<()> {
     let served = Served::on(Cluster::new(scope.run, Shape { nodes: 3, clients: 1 })?)?;
     served.wait_pods(&["p1-1", "p2-1", "p3-1"])?;
     let (client, lan) = (served.cluster.lab.client(), &served.cluster.lab.lan);
     let held = Held::open(client, served.http(), 200, Duration::from_millis(100))?;
-    let prober = Prober::start(client, served.http(), Duration::from_millis(20), SOON);
+    let prober = Prober::start(client, served.http(), Duration::from_millis(20), FETCH_TIMEOUT);
     // TCP retransmissions would hide a loss.
     let streams: Vec<_> = (0..6).map(|_| UdpStream::start(client, served.dns(), Duration::from_millis(20))).collect();
     drop_on(lan, "ether type != { ip, ip6, arp }")?;
@@ -267,11 +269,11 @@ fn firewalls_switched(scope: &mut Scope) -> anyhow::Result<()> {
     }
     served.wait_pods(&["p1-1", "p2-1", "p3-1"])?;
     let client = served.cluster.lab.client();
-    let (answer, _) = udp_ask(client, served.dns(), b"who", SOON)?;
+    let (answer, _) = udp_ask(client, served.dns(), b"who", FETCH_TIMEOUT)?;
     ensure!(answer.client.ip() == client_address(1), "the pod sees {}", answer.client);
 
     let held = Held::open(client, served.http(), 200, Duration::from_millis(100))?;
-    let prober = Prober::start(client, served.http(), Duration::from_millis(20), SOON);
+    let prober = Prober::start(client, served.http(), Duration::from_millis(20), FETCH_TIMEOUT);
     hypervisors.iter().try_for_each(Hypervisor::disable_firewall)?;
     wait_for_tunnels(&served, false)?;
     let made = prober.made();
@@ -280,7 +282,7 @@ fn firewalls_switched(scope: &mut Scope) -> anyhow::Result<()> {
     ensure!(requests.lost().is_empty(), "requests were lost after the firewalls were disabled: {}", requests.summary());
 
     // The firewalls have stale conntrack entries, and may drop these connections until replies go through the leader.
-    let prober = Prober::start(client, served.http(), Duration::from_millis(20), SOON);
+    let prober = Prober::start(client, served.http(), Duration::from_millis(20), FETCH_TIMEOUT);
     // Without segmentation offload, oversized segments reach the datapath unchanged.
     for pod in &served.cluster.pods {
         pod.namespace.text("ethtool -K eth0 tso off gso off")?;

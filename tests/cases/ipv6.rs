@@ -42,7 +42,7 @@ pub(super) fn cases() -> Vec<Case> {
     .collect()
 }
 
-/// Three nodes with a pod each, Service `web` with an address of each family.
+/// A test cluster with three nodes, one pod per node, and the dual-stack Service `web`.
 #[derive(Debug)]
 pub(super) struct DualStack {
     pub(super) cluster: Cluster,
@@ -109,7 +109,7 @@ fn carried(scope: &mut Scope) -> anyhow::Result<()> {
     ensure!(answers[0].mac == Some(cluster.node(&leader)?.mac) && answers[0].hop_limit == 255, "{answers:?}");
     let own = IpAddr::from(lan_v6(client_address(1)));
     let (mut pods, mut clients) = (BTreeSet::new(), BTreeSet::new());
-    // A node gets Maglev rows shortly after it joins.
+    // A node is added to the Maglev table shortly after it joins.
     wait_until("pods on all three nodes answer", WAIT_TIMEOUT, || {
         let answer = traffic::fetch(client, http, REQUEST_TIMEOUT)?;
         clients.insert(answer.client.ip());

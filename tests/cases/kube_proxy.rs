@@ -15,7 +15,7 @@ use aya::programs::{SchedClassifier, TcAttachType};
 use serde_json::json;
 use socket2::{Domain, Socket, Type};
 
-use super::shared_cluster::SOON;
+use super::shared_cluster::FETCH_TIMEOUT;
 use crate::{
     cluster::{Build, Cluster, POOL_V6},
     kube::{
@@ -27,7 +27,7 @@ use crate::{
     wait::{wait_for, wait_until},
 };
 
-/// Port of Service `late`, and of its pods.
+/// The Service port and target port of Service `late`, which is used to test delayed replies.
 const LATE: u16 = 5300;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -51,25 +51,26 @@ pub(super) fn cases() -> Vec<Case> {
         }
     }
     cases.push(
-        Case::new(Suite::Lab, "reply_rule_ignores_marks_of_other_software", reply_rule::foreign_marks)
+        Case::new(Suite::Lab, "masquerade_exemption_ignores_marks_set_by_other_software", reply_rule::foreign_marks)
             .group("kube-proxy"),
     );
     cases.push(case(
-        "reply_rule_follows_thousands_of_endpoints".to_owned(),
+        "masquerade_exemption_scales_to_thousands_of_endpoints".to_owned(),
         Rules::Nftables,
         reply_rule::many_endpoints,
     ));
-    let name = "late_replies_from_bridged_pod_use_vip";
+    let name = "replies_from_bridged_pod_use_vip_after_conntrack_expiry";
     cases.push(case(name.to_owned(), Rules::Nftables, behind_a_bridge));
     let name = "masquerade_exemption_survives_agent_exit_until_cleanup";
     cases.push(case(name.to_owned(), Rules::Nftables, outlives));
     cases
 }
 
-/// Two nodes with an agent, a pod and kube-proxy each; Service `web` on both pods, Service `late` on the second's.
+/// A test cluster with two nodes, each running an agent, kube-proxy and one pod. Service `web` selects both pods, and
+/// Service `late` selects only the second.
 struct KubeProxyCluster {
     cluster: Cluster,
-    /// One VIP per IP family, as for `late`.
+    /// The VIPs of Service `web`, one per IP family. `late` holds those of Service `late`.
     web: Vec<IpAddr>,
     late: Vec<IpAddr>,
     rules: Option<Rules>,
@@ -77,7 +78,7 @@ struct KubeProxyCluster {
 }
 
 impl KubeProxyCluster {
-    /// Returns the group's cluster with kube-proxy in the given mode.
+    /// Returns the test group's shared cluster, with kube-proxy running in the given mode.
     fn of(scope: &mut Scope, rules: Rules) -> anyhow::Result<&mut Self> {
         if KubeProxy::program().is_none() {
             return skip("kube-proxy is not installed; run `cargo xtask setup`");
@@ -99,13 +100,13 @@ impl KubeProxyCluster {
         }
         for vip in &fixture.web {
             wait_for(&format!("{vip} answers"), WAIT_TIMEOUT, || {
-                traffic::fetch(fixture.cluster.lab.client(), (*vip, 80).into(), SOON).map(|_| true)
+                traffic::fetch(fixture.cluster.lab.client(), (*vip, 80).into(), FETCH_TIMEOUT).map(|_| true)
             })?;
         }
         Ok(fixture)
     }
 
-    /// Flushes all rules, including announcer's, and restarts kube-proxy in the given mode.
+    /// Flushes each node's nftables ruleset, including announcer's rules, and restarts kube-proxy in the given mode.
     fn change_rules(&mut self, rules: Rules) -> anyhow::Result<()> {
         self.proxies.clear();
         let Cluster { lab, control, .. } = &self.cluster;
@@ -117,7 +118,7 @@ impl KubeProxyCluster {
         for node in &lab.nodes {
             for vip in &self.web {
                 wait_for(&format!("{} reaches {vip} through kube-proxy's rules", node.name), WAIT_TIMEOUT, || {
-                    traffic::fetch(&node.namespace, (*vip, 80).into(), SOON).map(|_| true)
+                    traffic::fetch(&node.namespace, (*vip, 80).into(), FETCH_TIMEOUT).map(|_| true)
                 })
                 .with_context(|| self.proxies.iter().map(KubeProxy::log).collect::<String>())?;
             }
@@ -127,7 +128,7 @@ impl KubeProxyCluster {
         Ok(())
     }
 
-    /// The node with the pod of Service `late`.
+    /// Returns the node that runs the pod of Service `late`.
     fn late_node(&self) -> &Node {
         self.cluster.lab.node(2)
     }
@@ -183,9 +184,9 @@ fn source_ip(fixture: &mut KubeProxyCluster) -> anyhow::Result<()> {
     for vip in &fixture.web {
         let mut pods = BTreeSet::new();
         for _ in 0..20 {
-            let tcp = traffic::fetch(client, (*vip, 80).into(), SOON)?;
+            let tcp = traffic::fetch(client, (*vip, 80).into(), FETCH_TIMEOUT)?;
             // The client accepts replies only from the VIP.
-            let (udp, _) = traffic::udp_ask(client, (*vip, 53).into(), b"who", SOON)?;
+            let (udp, _) = traffic::udp_ask(client, (*vip, 53).into(), b"who", FETCH_TIMEOUT)?;
             for answer in [tcp, udp] {
                 ensure!(answer.client.ip().to_canonical() == client_of(*vip), "{} saw {}", answer.pod, answer.client);
                 pods.insert(answer.pod);
@@ -201,8 +202,8 @@ fn in_cluster(fixture: &mut KubeProxyCluster) -> anyhow::Result<()> {
         for vip in &fixture.web {
             let mut pods = BTreeSet::new();
             wait_for(&format!("{} reaches both pods through {vip}", insider.name()), WAIT_TIMEOUT, || {
-                pods.insert(traffic::fetch(insider, (*vip, 80).into(), SOON)?.pod);
-                pods.insert(traffic::udp_ask(insider, (*vip, 53).into(), b"who", SOON)?.0.pod);
+                pods.insert(traffic::fetch(insider, (*vip, 80).into(), FETCH_TIMEOUT)?.pod);
+                pods.insert(traffic::udp_ask(insider, (*vip, 53).into(), b"who", FETCH_TIMEOUT)?.0.pod);
                 Ok(pods.len() == 2)
             })?;
         }
@@ -210,11 +211,11 @@ fn in_cluster(fixture: &mut KubeProxyCluster) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A UDP client of Service `late` and the pod that it has reached.
+/// The client socket and pod socket of a UDP flow to Service `late`.
 struct UdpExchange {
     client_socket: UdpSocket,
     pod: UdpSocket,
-    /// The client as the pod sees it.
+    /// The client's source address as seen by the pod.
     client: SocketAddr,
 }
 
@@ -256,12 +257,12 @@ fn late_replies(fixture: &mut KubeProxyCluster) -> anyhow::Result<()> {
     let listener = fixture.late_pod().run(|| TcpListener::bind((Ipv6Addr::UNSPECIFIED, LATE)))?;
     for vip in &fixture.late {
         let client = fixture.cluster.lab.client();
-        let mut client_socket = client.run(|| TcpStream::connect_timeout(&(*vip, LATE).into(), SOON))?;
+        let mut client_socket = client.run(|| TcpStream::connect_timeout(&(*vip, LATE).into(), FETCH_TIMEOUT))?;
         let (mut pod, seen) = listener.accept()?;
         ensure!(seen.ip().to_canonical() == client_of(*vip), "the pod saw {seen}");
         wait_forgotten(fixture.late_node(), seen.port())?;
         pod.write_all(b"late")?;
-        client_socket.set_read_timeout(Some(SOON))?;
+        client_socket.set_read_timeout(Some(FETCH_TIMEOUT))?;
         client_socket.read_exact(&mut [0; 4]).with_context(|| format!("reading the late TCP reply from {vip}"))?;
     }
     Ok(())
@@ -280,7 +281,8 @@ fn masqueraded(fixture: &mut KubeProxyCluster) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// With the source IP preserved, the pod sees the same 5-tuple through the node port as through the VIP.
+/// Tests reusing a source port for both the VIP and the node port. The source IP is preserved, so the pod sees the same
+/// 5-tuple in both cases.
 fn node_port(fixture: &mut KubeProxyCluster) -> anyhow::Result<()> {
     const NODE_PORT: u16 = 30_080;
     let cluster = &fixture.cluster;
@@ -302,16 +304,20 @@ fn node_port(fixture: &mut KubeProxyCluster) -> anyhow::Result<()> {
             SocketAddr::new(address, NODE_PORT)
         };
         wait_for(&format!("{vip} and the node ports answer"), WAIT_TIMEOUT, || {
-            traffic::fetch(client, (vip, 80).into(), SOON)?;
-            cluster.lab.nodes.iter().try_for_each(|node| traffic::fetch(client, by_node(node), SOON).map(drop))?;
+            traffic::fetch(client, (vip, 80).into(), FETCH_TIMEOUT)?;
+            cluster
+                .lab
+                .nodes
+                .iter()
+                .try_for_each(|node| traffic::fetch(client, by_node(node), FETCH_TIMEOUT).map(drop))?;
             Ok(true)
         })?;
         for port in 21_000..21_010 {
             let from = SocketAddr::new(client_of(vip), port);
-            let pod = traffic::fetch_as(client, from, (vip, 80).into(), SOON)?.pod;
+            let pod = traffic::fetch_as(client, from, (vip, 80).into(), FETCH_TIMEOUT)?.pod;
             let node = cluster.pods.iter().find(|known| known.name == pod).context("an unknown pod answered")?;
-            let direct =
-                traffic::fetch_as(client, from, by_node(cluster.node(&node.node)?), SOON).with_context(|| {
+            let direct = traffic::fetch_as(client, from, by_node(cluster.node(&node.node)?), FETCH_TIMEOUT)
+                .with_context(|| {
                     format!("source port {port}, used for {vip} before, does not reach {pod} through the node port")
                 })?;
             ensure!(
@@ -320,13 +326,14 @@ fn node_port(fixture: &mut KubeProxyCluster) -> anyhow::Result<()> {
                 direct.client
             );
             // The pod may still have state for the earlier connection; the retransmitted SYN then succeeds.
-            traffic::fetch_as(client, from, (vip, 80).into(), 5 * SOON).context("the VIP, after the node port")?;
+            traffic::fetch_as(client, from, (vip, 80).into(), 5 * FETCH_TIMEOUT)
+                .context("the VIP, after the node port")?;
         }
     }
     Ok(())
 }
 
-/// Attaches the pod to a bridge, as the bridge CNI plugin (and so flannel) does.
+/// Tests delayed replies from a pod that is attached to a bridge, as with the bridge CNI plugin or flannel.
 fn behind_a_bridge(fixture: &mut KubeProxyCluster) -> anyhow::Result<()> {
     let (node, pod) = (&fixture.late_node().namespace, &fixture.cluster.pods[1]);
     let (link, v4, v6) = (pod.link(), pod.address, pod_v6(pod.address));
@@ -392,7 +399,7 @@ fn outlives(fixture: &mut KubeProxyCluster) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Binds a single-stack UDP socket in the family of `like`.
+/// Binds a single-stack UDP socket to `port`, in the same address family as `like`.
 fn udp(port: u16, like: IpAddr) -> std::io::Result<UdpSocket> {
     let any = if like.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { IpAddr::from(Ipv6Addr::UNSPECIFIED) };
     let socket = Socket::new(Domain::for_address((any, port).into()), Type::DGRAM, None)?;
@@ -400,7 +407,7 @@ fn udp(port: u16, like: IpAddr) -> std::io::Result<UdpSocket> {
         socket.set_only_v6(true)?;
     }
     socket.bind(&SocketAddr::from((any, port)).into())?;
-    socket.set_read_timeout(Some(SOON))?;
+    socket.set_read_timeout(Some(FETCH_TIMEOUT))?;
     Ok(socket.into())
 }
 

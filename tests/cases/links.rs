@@ -5,7 +5,7 @@ use std::{net::Ipv4Addr, thread::sleep, time::Duration};
 use announcer_core::state::Mac;
 use anyhow::ensure;
 
-use super::{client_load::Meanwhile, shared_cluster::Served};
+use super::{client_load::BackgroundLoad, shared_cluster::Served};
 use crate::{
     cluster::{Carrier, Cluster},
     kube::{Kind, objects},
@@ -14,7 +14,7 @@ use crate::{
     wait::wait_for,
 };
 
-/// A generous upper bound. Each case reports the measured time.
+/// Maximum time to recover from a fault. The limit is generous; each test reports the measured time.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 type Event = fn(&mut Served, leader: u8, other: u8) -> anyhow::Result<()>;
@@ -25,7 +25,7 @@ pub(super) fn cases() -> Vec<Case> {
         ("cluster_recovers_from_10_second_lan_outage", |served, _, _| bounce(served, Duration::from_secs(10))),
         ("peers_learn_changed_node_mac", new_mac),
         ("peers_learn_changed_node_ip", new_address),
-        ("recreated_interface_is_served_again", new_link),
+        ("datapath_reattaches_to_recreated_interface", new_link),
         ("powered_off_node_rejoins_after_boot", boot),
         ("cluster_recovers_from_one_minute_lan_outage", |served, _, _| bounce(served, Duration::from_secs(60))),
     ];
@@ -36,7 +36,7 @@ pub(super) fn cases() -> Vec<Case> {
             if name.contains("minute") { case.long().limit(300) } else { case }
         })
         .collect();
-    let name = "stale_or_flushed_neighbour_entries_lose_no_request";
+    let name = "stale_or_flushed_neighbour_entries_cause_no_request_loss";
     cases.push(Case::new(Suite::Lab, name, neighbours).group("links"));
     cases.push(Case::new(Suite::Lab, "interface_can_be_selected_by_alias_or_altname", by_alias));
     cases
@@ -55,14 +55,14 @@ fn heals(scope: &mut Scope, event: Event) -> anyhow::Result<()> {
     let served = served(scope)?;
     let leader = served.cluster.node(&served.cluster.leader(served.vip)?)?.number;
     let other = leader % 3 + 1;
-    let meanwhile = Meanwhile::start(served)?;
+    let background = BackgroundLoad::start(served)?;
     event(served, leader, other)?;
     wait_for("one node answers for the VIP, and all pods are reached", RECOVERY_TIMEOUT, || {
         served.answered_by()?;
         served.wait_pods(&["p1-1", "p2-1", "p3-1"]).map(|()| true)
     })?;
     served.cluster.ensure_agents_run()?;
-    let summary = meanwhile.finish()?.summary();
+    let summary = background.finish()?.summary();
     scope.note(summary);
     Ok(())
 }
@@ -133,7 +133,7 @@ fn boot(served: &mut Served, leader: u8, other: u8) -> anyhow::Result<()> {
 
 fn neighbours(scope: &mut Scope) -> anyhow::Result<()> {
     let served = served(scope)?;
-    let meanwhile = Meanwhile::start(served)?;
+    let background = BackgroundLoad::start(served)?;
     for _ in 0..5 {
         for node in &served.cluster.lab.nodes {
             let entries = node.namespace.text("ip -4 neigh show dev eth0")?;
@@ -141,15 +141,15 @@ fn neighbours(scope: &mut Scope) -> anyhow::Result<()> {
             let stale = known.map(|(ip, mac)| format!("neigh replace {ip} lladdr {mac} dev eth0 nud stale"));
             node.namespace.ip(&stale.collect::<Vec<_>>())?;
         }
-        meanwhile.wait_more(25)?;
+        background.wait_more(25)?;
         for node in &served.cluster.lab.nodes {
             node.namespace.ip(&["neigh flush dev eth0".to_owned()])?;
             let left = node.namespace.text("ip -4 neigh show dev eth0 nud permanent")?;
             ensure!(left.is_empty(), "permanent neighbour entries remain: {left}");
         }
-        meanwhile.wait_more(25)?;
+        background.wait_more(25)?;
     }
-    let seen = meanwhile.finish()?;
+    let seen = background.finish()?;
     seen.ensure_nothing()
 }
 

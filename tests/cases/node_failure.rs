@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::ensure;
 use serde_json::json;
 
-use super::shared_cluster::{SOON, Served, outcome};
+use super::shared_cluster::{FETCH_TIMEOUT, Served, outcome};
 use crate::{
     cluster::Cluster,
     kube::objects,
@@ -18,16 +18,17 @@ use crate::{
     wait::{wait_for, wait_until},
 };
 
-/// The bound with heartbeat Leases alone: they expire after 25 s, which leaves 5 s for failover.
+/// Maximum failover time if only heartbeat Leases detect the failure: 25 s for the Lease to expire, plus a margin of 5
+/// s.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(Suite::Lab, "disconnected_leader_fails_over_and_yields_on_return", cut_off)
+        Case::new(Suite::Lab, "vip_fails_over_from_disconnected_leader_and_does_not_move_back", cut_off)
             .group("agents")
             .limit(150),
-        Case::new(Suite::Lab, "datapath_stops_serving_after_hold_time", deadline).limit(90),
-        Case::new(Suite::Lab, "network_gap_on_only_pods_node_resets_no_connection", gap).limit(90),
+        Case::new(Suite::Lab, "datapath_without_agent_stops_forwarding_after_hold_time", deadline).limit(90),
+        Case::new(Suite::Lab, "connections_survive_brief_outage_of_only_backend_node", gap).limit(90),
     ]
 }
 
@@ -94,7 +95,8 @@ fn cut_off(scope: &mut Scope) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The node of a Service's only pod passes no frames until the leader has declared it dead, as during a VM snapshot.
+/// Tests that connections survive a brief outage of the only backend node, as during a VM snapshot. The outage lasts
+/// until the leader declares the node dead.
 fn gap(scope: &mut Scope) -> anyhow::Result<()> {
     const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
     let mut cluster = Cluster::new(scope.run, Shape::default())?;
@@ -111,8 +113,12 @@ fn gap(scope: &mut Scope) -> anyhow::Result<()> {
         let nodes = services[0]["ports"][0]["nodes"].as_array();
         Ok(nodes.into_iter().flatten().map(|node| node["name"].clone()).collect())
     };
-    wait_for("only the pod's node has rows", WAIT_TIMEOUT, || Ok(weighted_nodes()? == [node.name.as_str()]))?;
-    wait_for("the pod answers", WAIT_TIMEOUT, || Ok(traffic::fetch(client, to, SOON)?.pod == cluster.pods[pod].name))?;
+    wait_for("only the pod's node is in the Maglev table", WAIT_TIMEOUT, || {
+        Ok(weighted_nodes()? == [node.name.as_str()])
+    })?;
+    wait_for("the pod answers", WAIT_TIMEOUT, || {
+        Ok(traffic::fetch(client, to, FETCH_TIMEOUT)?.pod == cluster.pods[pod].name)
+    })?;
 
     let resets = || outcome(&cluster.agents[&leader], "rejected_reset");
     let resets_before = resets()?;
@@ -122,7 +128,7 @@ fn gap(scope: &mut Scope) -> anyhow::Result<()> {
         wait_for("the leader has declared the node dead", 2 * WAIT_TIMEOUT, || Ok(weighted_nodes()?.is_empty()))?;
         ensure!(traffic::fetch(client, to, Duration::from_millis(300)).is_err(), "the node is still reachable");
         cluster.lab.set_port(node, true)?;
-        wait_for("the node has rows again", WAIT_TIMEOUT, || Ok(!weighted_nodes()?.is_empty()))?;
+        wait_for("the node is in the Maglev table again", WAIT_TIMEOUT, || Ok(!weighted_nodes()?.is_empty()))?;
     }
     let report = held.finish()?;
     ensure!(report.broken.is_empty(), "{} of 12 connections broke: {:#?}", report.broken.len(), report.broken);
@@ -152,11 +158,11 @@ fn deadline(scope: &mut Scope) -> anyhow::Result<()> {
     ensure!(passed_up == 0, "{passed_up} packets were passed up as expired while the agent ran");
     cluster.agent("n1")?.kill();
     let client = cluster.lab.client();
-    traffic::fetch(client, (vip, 80).into(), SOON)?;
+    traffic::fetch(client, (vip, 80).into(), FETCH_TIMEOUT)?;
     wait_for("the VIP is answered no more", HOLD + Duration::from_secs(5), || {
         Ok(wire::arp_answers(client, vip, Duration::from_millis(100))?.is_empty())
     })?;
-    ensure!(traffic::fetch(client, (vip, 80).into(), SOON).is_err(), "the VIP is served past the deadline");
+    ensure!(traffic::fetch(client, (vip, 80).into(), FETCH_TIMEOUT).is_err(), "the VIP is served past the deadline");
 
     // Another load balancer can now use the node. Configure it as kube-vip and kube-proxy would.
     let (node, pod) = (&cluster.lab.node(1).namespace, cluster.pods[0].address);
@@ -168,8 +174,8 @@ fn deadline(scope: &mut Scope) -> anyhow::Result<()> {
     ] {
         node.text(&line)?;
     }
-    wait_until("the replacement serves the VIP from this node", SOON * 5, || {
-        traffic::fetch(client, (vip, 80).into(), SOON).map(Some)
+    wait_until("the replacement serves the VIP from this node", FETCH_TIMEOUT * 5, || {
+        traffic::fetch(client, (vip, 80).into(), FETCH_TIMEOUT).map(Some)
     })?;
     node.text(&format!("ip addr del {vip}/32 dev eth0"))?;
     node.text("nft delete table ip heir")?;

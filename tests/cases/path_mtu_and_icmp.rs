@@ -12,7 +12,7 @@ use serde_json::json;
 
 use super::{
     ipv6::{DualStack, addresses},
-    shared_cluster::SOON,
+    shared_cluster::FETCH_TIMEOUT,
 };
 use crate::{
     kube::{
@@ -29,7 +29,7 @@ use crate::{
 };
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
-/// The MTU between the remote client's routers.
+/// The reduced MTU on the path to the remote client.
 const NARROW: u32 = 1_400;
 const BYTES: u64 = 5_000_000;
 
@@ -37,7 +37,7 @@ pub(super) fn cases() -> Vec<Case> {
     vec![
         Case::new(Suite::Lab, "path_mtu_discovery_works_for_routed_dual_stack_client", narrow),
         Case::new(Suite::Lab, "fragmented_udp_request_and_reply_arrive_intact", fragmented),
-        Case::new(Suite::Lab, "pod_port_unreachable_reaches_client_from_vip", unreachable),
+        Case::new(Suite::Lab, "icmp_port_unreachable_from_pod_reaches_client_with_vip_as_source", unreachable),
     ]
     .into_iter()
     .map(|case| case.group("dual-stack").limit(120))
@@ -49,7 +49,9 @@ fn narrow(scope: &mut Scope) -> anyhow::Result<()> {
     let far = Far::new(&dual.cluster.lab, NARROW)?;
     for (vip, own) in [(IpAddr::from(dual.v4), far.v4), (dual.v6.into(), far.v6)] {
         let to = SocketAddr::new(vip, 80);
-        wait_for(&format!("{vip} answers"), WAIT_TIMEOUT, || Ok(fetch(&far.client, to, SOON)?.client.ip() == own))?;
+        wait_for(&format!("{vip} answers"), WAIT_TIMEOUT, || {
+            Ok(fetch(&far.client, to, FETCH_TIMEOUT)?.client.ip() == own)
+        })?;
         // Each pod discovers the path MTU separately.
         for _ in 0..6 {
             let down = download(&far.client, to, BYTES).with_context(|| format!("downloading from {vip}"))?;
@@ -76,10 +78,12 @@ fn fragmented(scope: &mut Scope) -> anyhow::Result<()> {
     let client = dual.cluster.lab.client();
     for vip in [IpAddr::from(dual.v4), dual.v6.into()] {
         let mut reached = std::collections::BTreeSet::new();
-        wait_for(&format!("{vip} answers"), WAIT_TIMEOUT, || Ok(udp_ask(client, (vip, 53).into(), b"", SOON).is_ok()))?;
+        wait_for(&format!("{vip} answers"), WAIT_TIMEOUT, || {
+            Ok(udp_ask(client, (vip, 53).into(), b"", FETCH_TIMEOUT).is_ok())
+        })?;
         for size in (0..24).map(|n| 1_500 + 450 * n) {
             let payload: Vec<u8> = (0..size).map(|n: u32| n.to_le_bytes()[n as usize % 2]).collect();
-            let (answer, back) = udp_ask(client, (vip, 53).into(), &payload, 2 * SOON)
+            let (answer, back) = udp_ask(client, (vip, 53).into(), &payload, 2 * FETCH_TIMEOUT)
                 .with_context(|| format!("a request of {size} bytes"))?;
             ensure!(back == payload, "{size} bytes by {vip} came back as {}, or changed", back.len());
             reached.insert(answer.pod);
@@ -95,7 +99,7 @@ fn refusal(from: &Namespace, to: SocketAddr) -> anyhow::Result<ErrorKind> {
         let any = if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
         let socket = UdpSocket::bind(any)?;
         socket.connect(to)?;
-        socket.set_read_timeout(Some(SOON))?;
+        socket.set_read_timeout(Some(FETCH_TIMEOUT))?;
         socket.send(b"request")?;
         match socket.recv(&mut [0; 64]) {
             Ok(length) => anyhow::bail!("an answer of {length} bytes"),

@@ -16,9 +16,10 @@ use crate::{
     wait::{wait_for, wait_until},
 };
 
-/// The agents' default port.
+/// The default UDP port of the agents' peer protocol.
 const PORT: u16 = 7962;
-/// A generous bound for loaded machines. The case prints the measured time.
+/// Maximum time to detect that an agent has died. The limit allows for a loaded host; the test prints the measured
+/// time.
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub(super) fn cases() -> Vec<Case> {
@@ -26,14 +27,14 @@ pub(super) fn cases() -> Vec<Case> {
         Case::new(Suite::Lab, "agents_discover_peers_and_detect_killed_agent", missed),
         Case::new(Suite::Lab, "tampered_and_replayed_peer_datagrams_are_dropped_and_counted", tampered),
         Case::new(Suite::Lab, "blocked_peer_port_causes_no_failover_or_loss", filtered).limit(120),
-        Case::new(Suite::Lab, "rebooted_node_learns_table_history_from_peers", learns).limit(150),
+        Case::new(Suite::Lab, "rebooted_node_learns_previous_maglev_tables_from_peers", learns).limit(150),
     ]
     .into_iter()
     .map(|case| case.group("peers"))
     .collect()
 }
 
-/// Returns the nodes whose agent has liveness `life`, according to `agent`.
+/// Returns the nodes whose agents `agent` reports in the liveness state `life` ("alive" or "dead").
 fn seen(agent: &Agent, life: &str) -> anyhow::Result<BTreeSet<String>> {
     let status = agent.json("status")?;
     let nodes = status["nodes"].as_array().context("status names no nodes")?;

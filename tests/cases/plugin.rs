@@ -79,7 +79,7 @@ impl Plugin {
         fs::read_to_string(self.directory.path().join(file)).unwrap_or_default().lines().map(str::to_owned).collect()
     }
 
-    /// Sends SIGINT once `waiting` kubectl calls are blocked and the plugin is waiting for them.
+    /// Sends SIGINT to the plugin once it is blocked on `waiting` kubectl calls, and returns its exit status.
     fn interrupt(&mut self, waiting: usize) -> anyhow::Result<ExitStatus> {
         wait_for("kubectl waits", WITHIN, || {
             let calls = self.lines("waiting");
@@ -94,7 +94,7 @@ impl Plugin {
     }
 }
 
-/// The process state letter from `/proc`. `None` if the process does not exist.
+/// Returns the process state letter from `/proc`, or `None` if the process does not exist.
 fn state(process: &str) -> Option<char> {
     fs::read_to_string(format!("/proc/{process}/stat")).ok()?.rsplit_once(") ")?.1.chars().next()
 }

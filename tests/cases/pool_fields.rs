@@ -82,7 +82,7 @@ fn fields(scope: &mut Scope) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Creates a Service, which must get `address`.
+/// Creates a Service and checks that it is assigned `address`.
 fn serve(cluster: &Cluster, name: &str, address: &str) -> anyhow::Result<()> {
     cluster.api().apply(&objects::service(name))?;
     let given = cluster.address(name, WITHIN)?;

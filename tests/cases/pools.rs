@@ -1,4 +1,4 @@
-//! `announcer pools`, from an administrator's machine and with the rights of an agent's pod.
+//! Tests `announcer pools`, both with an administrator's credentials and with an agent's ServiceAccount.
 
 use std::time::Duration;
 
@@ -16,7 +16,9 @@ use crate::{
 const WITHIN: Duration = Duration::from_secs(20);
 
 pub(super) fn cases() -> Vec<Case> {
-    vec![Case::new(Suite::Lab, "pools_command_lists_assignments_and_diff_predicts_moves", list_and_diff).limit(120)]
+    vec![
+        Case::new(Suite::Lab, "pools_command_lists_assignments_and_diff_predicts_ip_changes", list_and_diff).limit(120),
+    ]
 }
 
 fn list_and_diff(scope: &mut Scope) -> anyhow::Result<()> {

@@ -18,13 +18,13 @@ use crate::{
 };
 
 const WITHIN: Duration = Duration::from_secs(20);
-/// How long a Service keeps its addresses after a migration is announced.
+/// How long a Service keeps its old addresses after a pool change makes them invalid.
 const GRACE_PERIOD: Duration = Duration::from_secs(60);
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(Suite::Lab, "failed_requests_report_reason_and_succeed_once_fixed", refused),
-        Case::new(Suite::Lab, "pool_change_warns_services_then_migrates_them", moved),
+        Case::new(Suite::Lab, "failed_ip_requests_report_reason_and_succeed_once_fixed", refused),
+        Case::new(Suite::Lab, "pool_change_emits_warning_events_before_reassigning_service_ips", moved),
         Case::new(Suite::Lab, "changing_type_from_load_balancer_clears_status_and_lease", left),
     ]
     .into_iter()
@@ -42,7 +42,7 @@ fn pool(name: &str, cidr: &str, rest: Value) -> Value {
     objects::pool_with(name, json!({"cidr": cidr}), rest)
 }
 
-/// Failing requests: the annotations, the expected reason, and a fact that the message must contain.
+/// Returns IP requests that must fail, as tuples of annotations, expected reason and expected message substring.
 fn requests() -> Vec<(Value, &'static str, &'static str)> {
     let (free, own) = (pool_address(29).to_string(), node_address(1).to_string());
     vec![
@@ -106,7 +106,7 @@ fn refused(scope: &mut Scope) -> anyhow::Result<()> {
     ["off", "picky", "later"].into_iter().try_for_each(|pool| api.delete(Kind::Pool, None, pool))
 }
 
-/// The notes of a Service's Events with this reason.
+/// Returns the messages of the Service's Events that have the given reason.
 fn notes(cluster: &Cluster, service: &str, reason: &str) -> anyhow::Result<Vec<String>> {
     let events = cluster.events_about(service)?.into_iter();
     Ok(events.filter(|(_, is, _)| is == reason).map(|(.., note)| note).collect())

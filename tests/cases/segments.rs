@@ -10,7 +10,7 @@ use anyhow::{Context, ensure};
 
 use super::{
     explain::{BROKEN, Dropping, WORKS, expect},
-    shared_cluster::{SOON, outcome},
+    shared_cluster::{FETCH_TIMEOUT, outcome},
 };
 use crate::{
     cluster::{Carrier, Cluster},
@@ -27,17 +27,19 @@ const BYTES: u64 = 20_000_000;
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(Suite::Lab, "routed_pod_is_reached_by_tunnel_and_replies_directly", directly),
+        Case::new(Suite::Lab, "pod_on_other_subnet_is_reached_through_tunnel_and_replies_directly", directly),
         Case::new(Suite::Lab, "explain_detects_stateful_router_that_drops_direct_replies", half_seen),
-        Case::new(Suite::Lab, "routed_replies_return_through_leader_when_configured", by_leader),
+        Case::new(Suite::Lab, "replies_from_other_subnet_return_through_leader_when_configured", by_leader),
     ]
     .into_iter()
     .map(|case| case.group("segments").limit(180))
-    .chain([Case::new(Suite::Lab, "routed_node_failure_is_detected_before_lease_expiry", dead_node).limit(120)])
+    .chain(
+        [Case::new(Suite::Lab, "node_failure_on_other_subnet_is_detected_before_lease_expiry", dead_node).limit(120)],
+    )
     .collect()
 }
 
-/// Nodes 1 and 2 on the LAN, node 3 behind its gateway; the only pod is there.
+/// A test cluster in which the backend nodes are on other L2 segments, behind the LAN's gateway.
 struct Routed {
     cluster: Cluster,
     to: SocketAddr,
@@ -48,7 +50,7 @@ impl Routed {
         scope.shared(|scope| Self::new(scope, &[3]))
     }
 
-    /// Creates a cluster in which each of the `routed` nodes is on its own segment and has a pod.
+    /// Creates a cluster in which each of the `routed` nodes is on its own L2 segment and runs a pod.
     fn new(scope: &Scope, routed: &[u8]) -> anyhow::Result<Self> {
         let mut cluster = Cluster::without_agents(scope.run, Shape::default())?;
         for number in routed {
@@ -60,13 +62,13 @@ impl Routed {
         Ok(Self { cluster, to: (vip, 80).into() })
     }
 
-    /// Checks requests, and bulk transfers with full-size packets in both directions.
+    /// Checks that TCP and UDP requests succeed, as well as bulk transfers with full-size packets in both directions.
     fn carries(&self) -> anyhow::Result<()> {
         let client = self.cluster.lab.client();
         wait_for("the pod answers", WAIT_TIMEOUT, || {
-            Ok(fetch(client, self.to, SOON)?.client.ip() == client_address(1))
+            Ok(fetch(client, self.to, FETCH_TIMEOUT)?.client.ip() == client_address(1))
         })?;
-        udp_ask(client, (self.to.ip(), 53).into(), b"who", SOON)?;
+        udp_ask(client, (self.to.ip(), 53).into(), b"who", FETCH_TIMEOUT)?;
         // The client's packets exceed the tunnel MTU until it receives an ICMP error.
         let up = upload(client, self.to, BYTES).context("uploading")?;
         ensure!(up.sent == up.received, "{up:?}");
@@ -91,7 +93,7 @@ fn directly(scope: &mut Scope) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The router sees the pod's replies, and the requests only inside the tunnel.
+/// Tests `explain` with a stateful router that drops the pod's replies because the requests were tunnelled.
 fn half_seen(scope: &mut Scope) -> anyhow::Result<()> {
     let routed = Routed::of(scope)?;
     let leader = routed.cluster.leader(routed.to.ip())?;
@@ -113,15 +115,16 @@ fn dead_node(scope: &mut Scope) -> anyhow::Result<()> {
     let mut routed = Routed::new(scope, &[2, 3])?;
     let client = routed.cluster.lab.client().clone();
     wait_for("both pods answer", WAIT_TIMEOUT, || {
-        let pods =
-            (0..10).map(|_| Ok(fetch(&client, routed.to, SOON)?.pod)).collect::<anyhow::Result<BTreeSet<_>>>()?;
+        let pods = (0..10)
+            .map(|_| Ok(fetch(&client, routed.to, FETCH_TIMEOUT)?.pod))
+            .collect::<anyhow::Result<BTreeSet<_>>>()?;
         Ok(pods.len() == 2)
     })?;
     wait_for("the leader sees all datapaths as alive", WAIT_TIMEOUT, || {
         let status = routed.cluster.agents["n1"].json("status")?;
         Ok(status["nodes"].as_array().is_some_and(|nodes| nodes.iter().all(|node| node["dataPath"] == "alive")))
     })?;
-    let prober = Prober::start(&client, routed.to, Duration::from_millis(20), SOON);
+    let prober = Prober::start(&client, routed.to, Duration::from_millis(20), FETCH_TIMEOUT);
     routed.cluster.power_off("n3", Carrier::Lost)?;
     let off = Instant::now();
     wait_for("new connections go to the other node alone", WAIT_TIMEOUT, || {

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use super::{
     ipv6::{DualStack, addresses},
-    shared_cluster::{SOON, outcome},
+    shared_cluster::{FETCH_TIMEOUT, outcome},
 };
 use crate::{
     cluster::{Agent, Cluster},
@@ -39,8 +39,8 @@ pub(super) fn cases() -> Vec<Case> {
         Case::new(Suite::Lab, "session_affinity_survives_endpoint_changes_until_timeout", affinity),
         Case::new(Suite::Lab, "source_ranges_are_enforced_for_both_ip_families", ranges),
         Case::new(Suite::Lab, "host_network_pod_is_served", host_network),
-        Case::new(Suite::Lab, "same_source_port_reaches_one_pod_through_two_vips", one_port),
-        Case::new(Suite::Lab, "unsupported_services_are_reported_as_kernel_path", kernel_path),
+        Case::new(Suite::Lab, "client_can_reach_same_pod_through_two_vips_from_one_source_port", one_port),
+        Case::new(Suite::Lab, "unsupported_services_are_reported_as_using_kernel_path", kernel_path),
         Case::new(Suite::Lab, "unserved_ports_are_rejected_or_dropped_as_configured", refused),
     ]
     .into_iter()
@@ -74,7 +74,7 @@ fn remove(cluster: &Cluster, name: &str) -> anyhow::Result<()> {
 
 fn wait_answers(cluster: &Cluster, to: SocketAddr) -> anyhow::Result<()> {
     let client = cluster.lab.client();
-    wait_for(&format!("{to} answers"), WAIT_TIMEOUT, || Ok(fetch(client, to, SOON).is_ok()))
+    wait_for(&format!("{to} answers"), WAIT_TIMEOUT, || Ok(fetch(client, to, FETCH_TIMEOUT).is_ok()))
 }
 
 /// Starts an additional server in the namespace of a pod or node.
@@ -109,10 +109,10 @@ fn named(scope: &mut Scope) -> anyhow::Result<()> {
     wait_for("TCP and UDP reach both pods, each at its own port", WAIT_TIMEOUT, || {
         let (mut tcp, mut udp) = (BTreeSet::new(), BTreeSet::new());
         for _ in 0..24 {
-            let answer = fetch(client, to, SOON)?;
+            let answer = fetch(client, to, FETCH_TIMEOUT)?;
             ensure!(answer.client.ip() == client_address(1), "the pod sees {}", answer.client);
             tcp.insert(answer.pod);
-            udp.insert(udp_ask(client, to, b"name?", SOON)?.0.pod);
+            udp.insert(udp_ask(client, to, b"name?", FETCH_TIMEOUT)?.0.pod);
         }
         Ok(tcp == wanted && udp == wanted)
     })?;
@@ -135,8 +135,8 @@ fn clients(cluster: &Cluster, family: Family) -> anyhow::Result<Vec<SocketAddr>>
     Ok(given)
 }
 
-/// Creates the Service as envoyproxy/gateway does (`internal/infrastructure/kubernetes/proxy`), with the class set in
-/// its `EnvoyProxy`.
+/// Tests a Service as Envoy Gateway creates it (`internal/infrastructure/kubernetes/proxy`), with the load balancer
+/// class set in the `EnvoyProxy` resource.
 fn envoy_gateway(scope: &mut Scope) -> anyhow::Result<()> {
     const NAME: &str = "envoy-default-37a8eec1";
     const LISTENER: &str = "http-80";
@@ -168,7 +168,7 @@ fn envoy_gateway(scope: &mut Scope) -> anyhow::Result<()> {
     let _envoy = server(cluster, cluster.pods[1].namespace.command("/proc/self/exe"), "envoy", LISTENS_AT)?;
     let to = SocketAddr::new(cluster.address(NAME, WAIT_TIMEOUT)?.into(), 80);
     wait_answers(cluster, to)?;
-    let answer = fetch(cluster.lab.client(), to, SOON)?;
+    let answer = fetch(cluster.lab.client(), to, FETCH_TIMEOUT)?;
     ensure!(answer.pod == "envoy" && answer.client.ip() == client_address(1), "{answer:?}");
     remove(cluster, NAME)
 }
@@ -194,7 +194,7 @@ fn affinity(scope: &mut Scope) -> anyhow::Result<()> {
     let mut others = cluster.lab.nodes.iter().map(|node| &node.name);
     let late = others.find(|name| **name != leader && **name != cluster.pods[0].node).context("two nodes only")?;
     let who = || -> anyhow::Result<Vec<String>> {
-        let pods = clients.iter().map(|own| Ok(fetch_as(cluster.lab.client(), *own, to, SOON)?.pod));
+        let pods = clients.iter().map(|own| Ok(fetch_as(cluster.lab.client(), *own, to, FETCH_TIMEOUT)?.pod));
         pods.collect()
     };
     let without_it = || -> anyhow::Result<Vec<String>> {
@@ -252,14 +252,16 @@ fn ranges(scope: &mut Scope) -> anyhow::Result<()> {
         || -> anyhow::Result<u64> { cluster.agents.values().map(|agent| outcome(agent, "drop_source_range")).sum() };
     for ((vip, inside), outside) in vips.into_iter().zip(admitted).zip([v4[1], v6[1]]) {
         let to = SocketAddr::new(vip, 80);
-        wait_for(&format!("{vip} answers {inside}"), WAIT_TIMEOUT, || Ok(fetch_as(client, inside, to, SOON).is_ok()))?;
+        wait_for(&format!("{vip} answers {inside}"), WAIT_TIMEOUT, || {
+            Ok(fetch_as(client, inside, to, FETCH_TIMEOUT).is_ok())
+        })?;
         let before = dropped()?;
         for _ in 0..3 {
-            let Err(error) = fetch_as(client, outside, to, SOON / 2) else {
+            let Err(error) = fetch_as(client, outside, to, FETCH_TIMEOUT / 2) else {
                 anyhow::bail!("{outside} is served by {vip}")
             };
             ensure!(kind(&error) == Some(ErrorKind::TimedOut), "{error:#}");
-            ensure!(fetch_as(client, inside, to, SOON)?.client.ip() == inside.ip());
+            ensure!(fetch_as(client, inside, to, FETCH_TIMEOUT)?.client.ip() == inside.ip());
         }
         ensure!(dropped()? >= before + 3, "the dropped packets are not counted");
     }
@@ -268,7 +270,8 @@ fn ranges(scope: &mut Scope) -> anyhow::Result<()> {
     for ((vip, listed), other) in vips.into_iter().zip(admitted).zip([v4[1], v6[1]]) {
         let to = SocketAddr::new(vip, 80);
         wait_for(&format!("{vip} answers {other} and denies {listed}"), WAIT_TIMEOUT, || {
-            Ok(fetch_as(client, other, to, SOON).is_ok() && fetch_as(client, listed, to, SOON / 2).is_err())
+            Ok(fetch_as(client, other, to, FETCH_TIMEOUT).is_ok()
+                && fetch_as(client, listed, to, FETCH_TIMEOUT / 2).is_err())
         })?;
     }
     remove(cluster, "choosy")
@@ -290,22 +293,22 @@ fn host_network(scope: &mut Scope) -> anyhow::Result<()> {
     let to = SocketAddr::new(vip, 80);
     wait_answers(cluster, to)?;
     for _ in 0..5 {
-        let answer = fetch(cluster.lab.client(), to, SOON)?;
+        let answer = fetch(cluster.lab.client(), to, FETCH_TIMEOUT)?;
         ensure!(answer.pod == "host" && answer.client.ip() == client_address(1), "{answer:?}");
-        let (answer, _) = udp_ask(cluster.lab.client(), (vip, 53).into(), b"who", SOON)?;
+        let (answer, _) = udp_ask(cluster.lab.client(), (vip, 53).into(), b"who", FETCH_TIMEOUT)?;
         ensure!(answer.pod == "host", "{answer:?}");
     }
     // A source port that was used for the VIP also works for the node's IP.
     for port in 20_000..20_005 {
         let own = SocketAddr::from((client_address(1), port));
         for to in [to, (node_address(2), POD_PORT).into()] {
-            fetch_as(cluster.lab.client(), own, to, SOON)?;
+            fetch_as(cluster.lab.client(), own, to, FETCH_TIMEOUT)?;
         }
     }
     remove(cluster, "host")
 }
 
-/// Sends a line on an echoing connection and reads it back.
+/// Sends a line to an echo server and returns the reply.
 fn echoed(stream: &mut BufReader<TcpStream>, text: &str) -> anyhow::Result<String> {
     stream.get_mut().write_all(format!("{text}\n").as_bytes())?;
     let mut line = String::new();
@@ -324,8 +327,8 @@ fn one_port(scope: &mut Scope) -> anyhow::Result<()> {
         cluster.lab.client().run(|| -> anyhow::Result<()> {
             let mut open = Vec::new();
             for to in to {
-                let stream = connect_as((own, 20_000).into(), to, SOON)?;
-                stream.set_read_timeout(Some(2 * SOON))?;
+                let stream = connect_as((own, 20_000).into(), to, FETCH_TIMEOUT)?;
+                stream.set_read_timeout(Some(2 * FETCH_TIMEOUT))?;
                 let mut stream = BufReader::new(stream);
                 let pod = echoed(&mut stream, "ECHO").with_context(|| format!("greeting {to}"))?;
                 ensure!(pod == cluster.pods[0].name, "{to} is {pod:?}");
@@ -379,14 +382,14 @@ fn kernel_path(scope: &mut Scope) -> anyhow::Result<()> {
 /// Returns the errors of a TCP connection and of a UDP request to `to`.
 fn failures(cluster: &Cluster, to: SocketAddr) -> anyhow::Result<[ErrorKind; 2]> {
     cluster.lab.client().run(|| {
-        let tcp = match TcpStream::connect_timeout(&to, SOON) {
+        let tcp = match TcpStream::connect_timeout(&to, FETCH_TIMEOUT) {
             Ok(_) => anyhow::bail!("{to} accepts connections"),
             Err(error) => error.kind(),
         };
         let any = if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
         let socket = UdpSocket::bind(any)?;
         socket.connect(to)?;
-        socket.set_read_timeout(Some(SOON))?;
+        socket.set_read_timeout(Some(FETCH_TIMEOUT))?;
         socket.send(b"request")?;
         match socket.recv(&mut [0; 64]) {
             Ok(_) => anyhow::bail!("{to} answers datagrams"),

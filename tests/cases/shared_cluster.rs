@@ -12,7 +12,7 @@ use crate::{
 };
 
 /// Request timeout. Shorter than the first SYN retransmission, so that a lost packet fails the request.
-pub(crate) const SOON: Duration = Duration::from_millis(800);
+pub(crate) const FETCH_TIMEOUT: Duration = Duration::from_millis(800);
 
 #[derive(Debug)]
 pub(crate) struct Served {
@@ -21,7 +21,7 @@ pub(crate) struct Served {
 }
 
 impl Served {
-    /// Returns the group's cluster once its agents are running and Service `web` responds.
+    /// Returns the test group's shared cluster once its agents are running and Service `web` responds.
     pub(crate) fn of(scope: &mut Scope) -> anyhow::Result<&mut Self> {
         let served = scope.shared(|scope| Self::on(Cluster::new(scope.run, Shape::default())?))?;
         served.cluster.ensure_agents_run()?;
@@ -29,7 +29,7 @@ impl Served {
         Ok(served)
     }
 
-    /// Starts a pod on every node and creates Service `web` with all of them.
+    /// Starts a pod on every node and creates Service `web` with these pods as endpoints.
     pub(crate) fn on(mut cluster: Cluster) -> anyhow::Result<Self> {
         let nodes: Vec<u8> = cluster.lab.nodes.iter().map(|node| node.number).collect();
         let pods = cluster.add_pods(&nodes)?;
@@ -37,22 +37,22 @@ impl Served {
         Ok(Self { cluster, vip })
     }
 
-    /// The Service's TCP port.
+    /// Returns the VIP and TCP port of the Service.
     pub(crate) fn http(&self) -> SocketAddr {
         (self.vip, 80).into()
     }
 
-    /// The Service's UDP port.
+    /// Returns the VIP and UDP port of the Service.
     pub(crate) fn dns(&self) -> SocketAddr {
         (self.vip, 53).into()
     }
 
     /// Sends one request to the Service.
     pub(crate) fn fetch(&self) -> anyhow::Result<traffic::Answer> {
-        traffic::fetch(self.cluster.lab.client(), self.http(), SOON)
+        traffic::fetch(self.cluster.lab.client(), self.http(), FETCH_TIMEOUT)
     }
 
-    /// Waits until new connections reach exactly these pods, by name.
+    /// Waits until new connections reach all of the named pods and no others.
     pub(crate) fn wait_pods(&self, pods: &[&str]) -> anyhow::Result<()> {
         let mut wanted: Vec<&str> = pods.to_vec();
         wanted.sort_unstable();
@@ -80,7 +80,7 @@ impl Served {
     }
 }
 
-/// Returns the agent's `announcer_packets_total` for one outcome.
+/// Returns the agent's `announcer_packets_total` counter for one value of the `outcome` label.
 pub(crate) fn outcome(agent: &Agent, outcome: &str) -> anyhow::Result<u64> {
     let metrics = agent.metrics()?;
     let series = format!("announcer_packets_total{{outcome=\"{outcome}\"}} ");

@@ -1,4 +1,4 @@
-//! Several Services at one address.
+//! Tests Services that share an IP address.
 
 use std::{
     io::ErrorKind,
@@ -9,7 +9,7 @@ use std::{
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 
-use super::shared_cluster::{SOON, Served};
+use super::shared_cluster::{FETCH_TIMEOUT, Served};
 use crate::{
     cluster::Cluster,
     kube::{
@@ -34,7 +34,7 @@ pub(super) fn cases() -> Vec<Case> {
     .collect()
 }
 
-/// A Service with one TCP port that shares its address by key `lan`.
+/// Builds a Service with one TCP port and the sharing key `lan`.
 fn sharing(name: &str, annotation: &str, port: u16) -> Value {
     let mut service = objects::service(name);
     service["metadata"]["annotations"] = json!({annotation: "lan"});
@@ -55,7 +55,7 @@ fn share(cluster: &Cluster, [front, back]: [&str; 2]) -> anyhow::Result<Ipv4Addr
     Ok(vip)
 }
 
-/// The Services that the address's Lease names.
+/// Returns the Services listed in the VIP's Lease.
 fn users(cluster: &Cluster, vip: Ipv4Addr) -> anyhow::Result<String> {
     let lease = cluster.lease(vip)?.context("the address has no Lease")?;
     Ok(lease["metadata"]["annotations"]["announcer.dev/services"].as_str().unwrap_or_default().to_owned())
@@ -63,12 +63,12 @@ fn users(cluster: &Cluster, vip: Ipv4Addr) -> anyhow::Result<String> {
 
 fn wait_served(cluster: &Cluster, to: (Ipv4Addr, u16), pod: usize) -> anyhow::Result<()> {
     let (client, pod) = (cluster.lab.client(), &cluster.pods[pod].name);
-    wait_for(&format!("{to:?} is served by {pod}"), WITHIN, || Ok(fetch(client, to.into(), SOON)?.pod == *pod))
+    wait_for(&format!("{to:?} is served by {pod}"), WITHIN, || Ok(fetch(client, to.into(), FETCH_TIMEOUT)?.pod == *pod))
 }
 
 fn wait_refused(cluster: &Cluster, to: (Ipv4Addr, u16)) -> anyhow::Result<()> {
     let to = SocketAddr::from(to);
-    let error = || TcpStream::connect_timeout(&to, SOON).err().map(|error| error.kind());
+    let error = || TcpStream::connect_timeout(&to, FETCH_TIMEOUT).err().map(|error| error.kind());
     wait_for(&format!("{to} is refused"), WITHIN, || {
         Ok(cluster.lab.client().run(error) == Some(ErrorKind::ConnectionRefused))
     })

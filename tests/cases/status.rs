@@ -22,7 +22,7 @@ pub(super) fn cases() -> Vec<Case> {
         Case::new(Suite::Lab, "status_shows_dead_agent_and_report_omits_peer_key", dead_agent)
             .group("agents")
             .limit(120),
-        Case::new(Suite::Lab, "service_status_names_leader_with_one_write_per_change", leaders).limit(120),
+        Case::new(Suite::Lab, "service_status_shows_leader_and_is_written_once_per_leader_change", leaders).limit(120),
         Case::new(Suite::Lab, "cli_generates_shell_completions_and_man_pages", manuals),
     ]
 }
@@ -66,7 +66,7 @@ fn dead_agent(scope: &mut Scope) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Number of successful Service status writes, from the API server's metrics.
+/// Returns the number of successful Service status writes, from the API server's metrics.
 fn status_writes(cluster: &Cluster) -> anyhow::Result<u64> {
     const LABELS: [&str; 4] =
         [r#"code="200""#, r#"resource="services""#, r#"subresource="status""#, "apiserver_request_total{"];

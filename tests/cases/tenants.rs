@@ -45,7 +45,7 @@ fn owner(cluster: &Cluster) -> anyhow::Result<Api> {
     Api::new(&cluster.lab.lan, &cluster.control.kubeconfig_of((TENANT, "owner"), "owner")?)
 }
 
-/// The tenant's Service `name`, with these annotations and further fields of its spec.
+/// Builds a Service in the tenant's namespace, with the given annotations and additional spec fields.
 fn service(name: &str, annotations: Value, spec: Value) -> Value {
     let mut service = objects::service(name);
     service["metadata"]["namespace"] = TENANT.into();

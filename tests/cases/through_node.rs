@@ -9,7 +9,7 @@ use std::{
 use anyhow::{Context, ensure};
 use serde_json::json;
 
-use super::{ipv6::DualStack, shared_cluster::SOON};
+use super::{ipv6::DualStack, shared_cluster::FETCH_TIMEOUT};
 use crate::{
     kube::{Kind, objects::NAMESPACE},
     lab::{
@@ -25,8 +25,8 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
 pub(super) fn cases() -> Vec<Case> {
     vec![
         Case::new(Suite::Lab, "vpn_client_reaches_vips_through_any_node", vpn),
-        Case::new(Suite::Lab, "routed_traffic_keeps_its_pod_and_obeys_source_ranges", ranges),
-        Case::new(Suite::Lab, "vip_translation_ignores_and_preserves_marks_of_other_software", foreign_marks),
+        Case::new(Suite::Lab, "source_ranges_apply_to_vpn_clients_without_breaking_open_connections", ranges),
+        Case::new(Suite::Lab, "vip_dnat_preserves_packet_marks_set_by_other_software", foreign_marks),
         Case::new(Suite::Lab, "nodes_and_pods_reach_vip_with_ip_mode_proxy", proxy),
     ]
     .into_iter()
@@ -38,7 +38,7 @@ pub(super) fn cases() -> Vec<Case> {
 fn reaches(client: &Namespace, dual: &DualStack, who: &str) -> anyhow::Result<()> {
     [IpAddr::from(dual.v4), dual.v6.into()].into_iter().try_for_each(|vip| {
         wait_for(&format!("{who} reaches {vip} 30 times"), RECOVERY_TIMEOUT, || {
-            (0..30).try_for_each(|_| fetch(client, SocketAddr::new(vip, 80), SOON).map(drop)).map(|()| true)
+            (0..30).try_for_each(|_| fetch(client, SocketAddr::new(vip, 80), FETCH_TIMEOUT).map(drop)).map(|()| true)
         })
     })
 }
@@ -85,7 +85,9 @@ fn ranges(scope: &mut Scope) -> anyhow::Result<()> {
     only(json!(["10.25.0.0/16", "fd00:25::/32"]))?;
     wait_for("a client outside the source ranges is refused", RECOVERY_TIMEOUT, || {
         let vips = [IpAddr::from(dual.v4), dual.v6.into()];
-        Ok(vips.iter().all(|vip| (0..5).all(|_| fetch(&road.client, SocketAddr::new(*vip, 80), SOON).is_err())))
+        Ok(vips
+            .iter()
+            .all(|vip| (0..5).all(|_| fetch(&road.client, SocketAddr::new(*vip, 80), FETCH_TIMEOUT).is_err())))
     })?;
     // One range contains another.
     only(json!(["10.28.0.0/16", "10.28.0.0/24", "10.25.0.0/16", "fd00:28::/64"]))?;
@@ -98,7 +100,7 @@ fn ranges(scope: &mut Scope) -> anyhow::Result<()> {
     policy("deny".into())?;
     wait_for("a client in the deny list is not served", RECOVERY_TIMEOUT, || {
         let vips = [IpAddr::from(dual.v4), dual.v6.into()];
-        Ok(vips.iter().all(|vip| fetch(&road.client, SocketAddr::new(*vip, 80), SOON).is_err()))
+        Ok(vips.iter().all(|vip| fetch(&road.client, SocketAddr::new(*vip, 80), FETCH_TIMEOUT).is_err()))
     })?;
     // This many intervals need several nftables transactions, and they overlap the intervals that they replace.
     let hosts = (0..400).map(|n| format!("10.{}.{}.1/32", n / 200, n % 200));
@@ -112,8 +114,8 @@ fn ranges(scope: &mut Scope) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The node's firewall forwards a VPN's packets only with the exact mark that it gave them, and has a port forward to a
-/// pod, which must see the client's source IP.
+/// Tests that packet marks set by other software are preserved. The node's firewall forwards VPN packets only if their
+/// mark is unchanged, and a pod behind a port forward must still see the client's source IP.
 fn foreign_marks(scope: &mut Scope) -> anyhow::Result<()> {
     let run = scope.run;
     let dual = DualStack::of(scope)?;
@@ -131,7 +133,7 @@ fn foreign_marks(scope: &mut Scope) -> anyhow::Result<()> {
         ))?;
         reaches(&road.client, dual, &format!("a VPN client with mark {mark}"))?;
         for (forward, client) in [("10.28.0.1:81", "10.28.0.2"), ("[fd00:28::1]:81", "fd00:28::2")] {
-            let seen = fetch(&road.client, forward.parse()?, SOON)?.client.ip().to_canonical();
+            let seen = fetch(&road.client, forward.parse()?, FETCH_TIMEOUT)?.client.ip().to_canonical();
             ensure!(seen == client.parse::<IpAddr>()?, "with mark {mark}, the pod behind {forward} saw {seen}");
         }
         gateway.text("nft delete table inet vpn")?;
@@ -141,7 +143,7 @@ fn foreign_marks(scope: &mut Scope) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// With `ipMode: Proxy`, kube-proxy and Cilium ignore the VIP.
+/// Tests that nodes and pods reach the VIP with `ipMode: Proxy`, which makes kube-proxy and Cilium ignore it.
 fn proxy(scope: &mut Scope) -> anyhow::Result<()> {
     let dual = DualStack::of(scope)?;
     let mode = |value: serde_json::Value| {

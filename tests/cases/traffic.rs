@@ -12,13 +12,14 @@ use announcer_ebpf::abi::{TAIL_CALL_KNOWN_REPLY, map};
 use anyhow::{Context, ensure};
 use aya::maps::{Array, Map, MapData};
 
-use super::shared_cluster::{SOON, Served};
+use super::shared_cluster::{FETCH_TIMEOUT, Served};
 use crate::{
     lab::{Namespace, POD_PORT, client_address, ping, traffic, wire},
     runner::{Case, Scope, Suite, skip},
 };
 
-/// Allows for one SYN retransmission, needed if the pod has, or just had, a connection from the same source port.
+/// Request timeout that allows for one SYN retransmission. The retransmission is needed if the pod has a current or
+/// recent connection from the same source port.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(4);
 const MEGABYTES: u64 = 200;
 
@@ -26,7 +27,7 @@ pub(super) fn cases() -> Vec<Case> {
     vec![
         Case::new(Suite::Lab, "only_leader_answers_arp", one_answer),
         Case::new(Suite::Lab, "arping_gets_replies_only_from_leader", arping),
-        Case::new(Suite::Lab, "pods_on_all_nodes_respond_and_see_source_ip", three_pods),
+        Case::new(Suite::Lab, "pods_on_all_nodes_respond_and_see_client_source_ip", three_pods),
         Case::new(Suite::Lab, "curl_request_to_vip_succeeds", curl),
         Case::new(Suite::Lab, "udp_preserves_source_ip_and_replies_from_vip", udp),
         Case::new(Suite::Lab, "reply_fast_path_is_installed_on_every_node", has_tail_call),
@@ -41,7 +42,8 @@ pub(super) fn cases() -> Vec<Case> {
     .collect()
 }
 
-/// Without the tail call, replies are correct but slower, so no other case would detect its absence.
+/// Checks that the tail call for the reply fast path is installed. Without it, replies are correct but slower, so no
+/// other test would fail.
 fn has_tail_call(scope: &mut Scope) -> anyhow::Result<()> {
     for (node, agent) in &Served::of(scope)?.cluster.agents {
         // From user space, a program array reads as an array of program IDs.
@@ -51,7 +53,7 @@ fn has_tail_call(scope: &mut Scope) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Connects to a pod's IP directly, like a metrics scraper or a proxy that uses a node port.
+/// Tests reusing a source port for the VIP and for a direct connection to the pod IP, as a metrics scraper might.
 fn directly(scope: &mut Scope) -> anyhow::Result<()> {
     let served = Served::of(scope)?;
     let client = served.cluster.lab.client();
@@ -60,13 +62,13 @@ fn directly(scope: &mut Scope) -> anyhow::Result<()> {
     }
     for port in 20_000..20_020 {
         let from = SocketAddr::from((client_address(1), port));
-        let name = traffic::fetch_as(client, from, served.http(), SOON)?.pod;
+        let name = traffic::fetch_as(client, from, served.http(), FETCH_TIMEOUT)?.pod;
         let pod = served.cluster.pods.iter().find(|pod| pod.name == name).context("an unknown pod answered")?;
-        let direct = traffic::fetch_as(client, from, (pod.address, POD_PORT).into(), SOON);
+        let direct = traffic::fetch_as(client, from, (pod.address, POD_PORT).into(), FETCH_TIMEOUT);
         direct.with_context(|| format!("port {port}, used for the VIP before, does not reach {name} itself"))?;
         traffic::fetch_as(client, from, served.http(), RETRY_TIMEOUT).context("the VIP, after the pod itself")?;
         let socket = client.run(|| UdpSocket::bind(from))?;
-        socket.set_read_timeout(Some(SOON))?;
+        socket.set_read_timeout(Some(FETCH_TIMEOUT))?;
         let ask = |to: SocketAddr| -> anyhow::Result<String> {
             let mut answer = [0; 512];
             socket.send_to(b"who", to)?;
@@ -89,12 +91,12 @@ fn at_once(scope: &mut Scope) -> anyhow::Result<()> {
     let mut direct = Vec::new();
     for pod in &served.cluster.pods {
         client.ip(&[format!("route replace {}/32 via {}", pod.address, served.cluster.node(&pod.node)?.address)])?;
-        direct.push(client.run(|| traffic::connect_as(from, (pod.address, POD_PORT).into(), SOON))?);
+        direct.push(client.run(|| traffic::connect_as(from, (pod.address, POD_PORT).into(), FETCH_TIMEOUT))?);
     }
     let answer = traffic::fetch_as(client, from, served.http(), RETRY_TIMEOUT)?;
     ensure!(answer.client.ip() == from.ip() && answer.client != from, "the pod sees {}", answer.client);
     for mut stream in direct {
-        stream.set_read_timeout(Some(SOON))?;
+        stream.set_read_timeout(Some(FETCH_TIMEOUT))?;
         stream.write_all(b"GET / HTTP/1.1\r\n\r\n")?;
         ensure!(std::io::read_to_string(stream)?.contains(&from.to_string()), "the pod lost the direct connection");
     }
@@ -151,7 +153,7 @@ fn udp(scope: &mut Scope) -> anyhow::Result<()> {
     let mut pods = BTreeSet::new();
     for size in [0, 1, 2, 3, 64, 511, 1024, 1200].into_iter().cycle().take(48) {
         let payload: Vec<u8> = (0..size).map(|n: u32| n.to_le_bytes()[0]).collect();
-        let (answer, back) = traffic::udp_ask(served.cluster.lab.client(), served.dns(), &payload, SOON)?;
+        let (answer, back) = traffic::udp_ask(served.cluster.lab.client(), served.dns(), &payload, FETCH_TIMEOUT)?;
         ensure!(back == payload, "{size} bytes came back as {}", back.len());
         ensure!(answer.client.ip() == IpAddr::V4(client_address(1)), "the pod sees {}", answer.client);
         pods.insert(answer.pod);
@@ -187,7 +189,8 @@ fn bulk(scope: &mut Scope) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A veth receiver trusts an offloaded checksum, which would hide a wrong one. This case disables the offload.
+/// Tests transfers with checksum offload disabled in the pods. A veth receiver does not verify offloaded checksums,
+/// which would hide an incorrect one.
 fn pod_without_offload(scope: &mut Scope) -> anyhow::Result<()> {
     let served = Served::of(scope)?;
     let pods: Vec<&Namespace> = served.cluster.pods.iter().map(|p| &p.namespace).collect();
@@ -199,7 +202,7 @@ fn pod_without_offload(scope: &mut Scope) -> anyhow::Result<()> {
     for _ in 0..12 {
         let transfer = traffic::download(client, served.http(), 1_000_000)?;
         ensure!(transfer.sent == transfer.received, "{transfer:?}");
-        let (answer, _) = traffic::udp_ask(client, served.dns(), b"checksum", SOON)?;
+        let (answer, _) = traffic::udp_ask(client, served.dns(), b"checksum", FETCH_TIMEOUT)?;
         reached.insert(answer.pod);
     }
     ensure!(wire::checksum_errors(client)? == before, "replies came with wrong checksums");

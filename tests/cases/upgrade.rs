@@ -19,16 +19,17 @@ use crate::{
 };
 
 const REQUEST_INTERVAL: Duration = Duration::from_millis(20);
-/// Shorter than the first SYN retransmission, so that a lost packet is detected.
+/// Request timeout. It is shorter than the first SYN retransmission, so that a lost packet fails the request.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(900);
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(Suite::Lab, "layout_upgrade_and_downgrade_preserve_1000_connections", there_and_back).limit(480),
-        Case::new(Suite::Lab, "interrupted_upgrade_is_completed_by_either_version", killed).limit(480),
+        Case::new(Suite::Lab, "map_layout_upgrade_and_downgrade_preserve_1000_connections", there_and_back).limit(480),
+        Case::new(Suite::Lab, "old_or_new_agent_recovers_from_interrupted_upgrade", killed).limit(480),
         Case::new(Suite::Lab, "upgrade_migrates_all_interfaces_in_every_attach_mode", every_link).limit(360),
-        Case::new(Suite::Lab, "incompatible_datapath_keeps_forwarding_and_agent_logs_remedy", refused).limit(180),
+        Case::new(Suite::Lab, "agent_exits_on_incompatible_map_layout_and_datapath_keeps_forwarding", refused)
+            .limit(180),
     ]
     .into_iter()
     .map(|case| case.group("upgrade"))
@@ -40,13 +41,14 @@ pub(super) fn cases() -> Vec<Case> {
 struct Load {
     requests: Prober,
     datagrams: UdpStream,
-    /// Long-lived connections, labelled by behaviour.
+    /// Long-lived connections, each group labelled with its traffic pattern.
     held: Vec<(&'static str, Held)>,
     connections: usize,
 }
 
 impl Load {
-    /// Half of the connections begin while one node has all pods: they need an earlier table afterwards.
+    /// Starts the client traffic. Half of the connections are opened while the Service has a single pod, so they depend
+    /// on a previous Maglev table after the scale-up.
     fn start(served: &Served, connections: usize) -> anyhow::Result<Self> {
         let (client, to) = (served.cluster.lab.client(), served.http());
         let interval = Duration::from_secs(1);
@@ -106,13 +108,14 @@ impl Load {
     }
 }
 
-/// The layouts that have pins on an agent's node.
+/// Returns the BPF map layout versions that are pinned on the agent's node.
 fn layouts(agent: &Agent) -> anyhow::Result<Vec<String>> {
     let entries = fs::read_dir(agent.bpffs())?;
     entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
 }
 
-/// Waits until a node's agent is ready, checks that only its own layout is pinned, and returns that layout version.
+/// Waits until a node's agent is ready, checks that only the BPF maps of its own layout version are pinned, and returns
+/// that version.
 fn settled(served: &mut Served, node: &str) -> anyhow::Result<u64> {
     let agent = served.cluster.agent(node)?;
     agent.wait_ready(WAIT_TIMEOUT)?;
@@ -122,7 +125,7 @@ fn settled(served: &mut Served, node: &str) -> anyhow::Result<u64> {
     Ok(layout)
 }
 
-/// Replaces a node's agent, and returns the layout versions before and after.
+/// Replaces a node's agent, and returns the BPF map layout versions before and after.
 fn replace(served: &mut Served, node: &str, build: Build, extra: &[&str]) -> anyhow::Result<(u64, u64)> {
     let before = settled(served, node)?;
     served.cluster.replace_agent(node, build, extra)?;
@@ -252,7 +255,7 @@ fn many(scope: &mut Scope) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The fields of the agent's log line about its last datapath migration.
+/// Returns the statistics that the agent logged for its most recent datapath migration.
 fn migration_summary(agent: &Agent) -> anyhow::Result<String> {
     let log = agent.log();
     let summary = log.lines().rfind(|line| line.contains("switched_in"));

@@ -37,11 +37,11 @@ pub struct Agent {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Build {
     Usual,
-    /// A build with the next map layout version.
+    /// A build with the next BPF map layout version.
     NextLayout,
-    /// A build with the next map layout version that is killed after this step of the upgrade.
+    /// A build with the next BPF map layout version. The agent is killed after the named upgrade step.
     NextLayoutKilled(&'static str),
-    /// The normal build, with its wall clock offset by [`set_clock`].
+    /// The normal build, with its wall clock offset by `set_clock`.
     OwnClock,
 }
 
@@ -144,7 +144,7 @@ impl Agent {
         Self::start_build(build, lab, node, &self.kubeconfig, extra)
     }
 
-    /// Opens the node's table of established flows. The agent must have the current map layout.
+    /// Opens the node's BPF map of established flows. The agent must use the current BPF map layout version.
     pub fn flows(&self) -> anyhow::Result<HashMap<MapData, FlowTableKey, FlowEntry>> {
         Ok(Map::HashMap(MapData::from_pin(Pins::new(&self.bpffs).map(map::FLOWS))?).try_into()?)
     }
@@ -163,7 +163,7 @@ impl Agent {
         .with_context(|| format!("the agent's log ends: {}", tail(&self.process.log(), 8)))
     }
 
-    /// The body of `/metrics`.
+    /// Returns the response body of `/metrics`.
     pub fn metrics(&self) -> anyhow::Result<String> {
         let answer = get(&self.namespace, LISTEN, "/metrics")?;
         Ok(answer.split_once("\r\n\r\n").context("no body")?.1.to_owned())
@@ -199,7 +199,7 @@ impl Agent {
         Ok(serde_json::from_slice(&output.stdout)?)
     }
 
-    /// The node's current problems of one kind, from `announcer status`.
+    /// Returns the node's current problems of one kind, as reported by `announcer status`.
     pub fn problems(&self, kind: ProblemKind) -> anyhow::Result<Vec<Problem>> {
         let problems: Vec<Problem> = serde_json::from_value(self.json("status")?["problems"].take())?;
         Ok(problems.into_iter().filter(|problem| problem.kind == kind).collect())
@@ -231,7 +231,7 @@ impl Agent {
         self.process.kill();
     }
 
-    /// Pauses (SIGSTOP) or resumes (SIGCONT) the process, to simulate a starved node.
+    /// Pauses (SIGSTOP) or resumes (SIGCONT) the agent process, to simulate CPU starvation.
     pub fn hold(&self, held: bool) -> anyhow::Result<()> {
         self.process.signal(if held { Signal::SIGSTOP } else { Signal::SIGCONT })
     }

@@ -1,4 +1,4 @@
-//! A cluster on the lab's LAN: API server, agents, Services with pods.
+//! A test cluster on the lab's LAN, consisting of an API server, agents, and Services with pods.
 
 pub(crate) mod agent;
 mod power;
@@ -65,7 +65,8 @@ impl Cluster {
         Ok(Self { agents: BTreeMap::new(), flags: &[], pods: Vec::new(), control, lab })
     }
 
-    /// Creates a cluster with a ready agent on every node, a pool (10.25.150.200 to .230) and a catch-all policy.
+    /// Creates a cluster with a ready agent on every node, an IP pool (10.25.150.200 to .230) and a catch-all
+    /// L2AnnouncementPolicy.
     pub fn new(run: RunId, shape: Shape) -> anyhow::Result<Self> {
         let mut cluster = Self::without_agents(run, shape)?;
         cluster.start()?;
@@ -86,7 +87,7 @@ impl Cluster {
         self.restart_agents(&[])
     }
 
-    /// Creates only the pool. Without a policy, every node is a candidate for every VIP.
+    /// Creates only the IP pool. Without an L2AnnouncementPolicy, every node is a leader candidate for every VIP.
     pub fn start_pool(&self) -> anyhow::Result<()> {
         let block = json!([{"start": pool_address(0).to_string(), "stop": pool_address(30).to_string()}]);
         self.control.api.apply(&objects::pool("lan", block)).map(drop)
@@ -137,12 +138,12 @@ impl Cluster {
         self.agents.values_mut().try_for_each(|agent| agent.wait_ready(READY_TIMEOUT))
     }
 
-    /// The agent of the node with this name.
+    /// Returns the agent on the named node.
     pub fn agent(&mut self, node: &str) -> anyhow::Result<&mut Agent> {
         self.agents.get_mut(node).with_context(|| format!("no agent runs on {node}"))
     }
 
-    /// The node with this name.
+    /// Returns the named node.
     pub fn node(&self, name: &str) -> anyhow::Result<&Node> {
         self.lab.nodes.iter().find(|n| n.name == name).with_context(|| format!("there is no node {name}"))
     }
@@ -186,26 +187,26 @@ impl Cluster {
         Ok(())
     }
 
-    /// Waits for the Service's address.
+    /// Waits until the Service has a load balancer IP and returns it.
     pub fn address(&self, service: &str, limit: Duration) -> anyhow::Result<Ipv4Addr> {
         wait_until(&format!("Service {service} has an address"), limit, || self.ingress(service))
             .with_context(|| format!("its status: {}", self.service_status(service).unwrap_or_default()))
     }
 
-    /// `status.loadBalancer.ingress[0].ip`.
+    /// Returns the Service's first load balancer IP (`status.loadBalancer.ingress[0].ip`), if any.
     pub fn ingress(&self, service: &str) -> anyhow::Result<Option<Ipv4Addr>> {
         let status = self.service_status(service)?;
         Ok(status["loadBalancer"]["ingress"][0]["ip"].as_str().map(str::parse).transpose()?)
     }
 
-    /// Every address of `status.loadBalancer.ingress`, in its order.
+    /// Returns all IPs in the Service's `status.loadBalancer.ingress`, in order.
     pub fn addresses(&self, service: &str) -> anyhow::Result<Vec<IpAddr>> {
         let status = self.service_status(service)?;
         let ingress = status["loadBalancer"]["ingress"].as_array().cloned().unwrap_or_default();
         ingress.iter().filter_map(|one| one["ip"].as_str()).map(|ip| Ok(ip.parse()?)).collect()
     }
 
-    /// The Service's status; null when there is no such Service.
+    /// Returns the Service's status, or JSON null if the Service does not exist.
     pub fn service_status(&self, service: &str) -> anyhow::Result<Value> {
         Ok(self.api().get(Kind::Service, Some(NAMESPACE), service)?.map_or(Value::Null, |s| s["status"].clone()))
     }

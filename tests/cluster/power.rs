@@ -26,7 +26,8 @@ impl Cluster {
         self.pods.iter_mut().filter(|pod| pod.node == node).try_for_each(Pod::remove)
     }
 
-    /// Boots a powered-off node with nothing pinned, re-creates its pods, and starts its agent without waiting for it.
+    /// Boots a powered-off node without pinned BPF objects, re-creates its pods, and starts its agent. Does not wait
+    /// for readiness.
     pub fn power_on(&mut self, node: &str) -> anyhow::Result<()> {
         let number = self.node(node)?.number;
         self.lab.reboot(number)?;

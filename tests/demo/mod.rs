@@ -266,8 +266,15 @@ fn pull_cable(
         Ok(answers.first().map(|a| a.sender_mac))
     })?;
     let answered_after = cut.elapsed();
-    let next = cluster.lab.nodes.iter().find(|n| n.mac == mac).context("the answer is from no node")?.name.clone();
-    ensure!(next != leader, "the node that was cut off answers");
+    let next = cluster
+        .lab
+        .nodes
+        .iter()
+        .find(|n| n.mac == mac)
+        .context("the ARP reply came from an unknown MAC address")?
+        .name
+        .clone();
+    ensure!(next != leader, "the disconnected node still answers ARP");
     wait_until("requests are answered again", Duration::from_secs(20), || {
         (0..30)
             .try_for_each(|_| traffic::fetch(cluster.lab.client(), (vip, 80).into(), REQUEST_TIMEOUT).map(drop))

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, path::Path, process::Command, thread, time::Dur
 use anyhow::{Context, anyhow, ensure};
 
 use crate::{
-    cases::shared_cluster::{SOON, Served},
+    cases::shared_cluster::{FETCH_TIMEOUT, Served},
     cluster::Cluster,
     kube::Binaries,
     lab::{Shape, traffic::udp_ask, wire},
@@ -36,7 +36,7 @@ fn captured(scope: &mut Scope) -> anyhow::Result<()> {
         let captures: Vec<_> = served.cluster.agents.keys().map(|node| threads.spawn(move || capture(node))).collect();
         while captures.iter().any(|capture| !capture.is_finished()) {
             served.fetch()?;
-            udp_ask(client, served.dns(), &PAYLOAD, SOON)?;
+            udp_ask(client, served.dns(), &PAYLOAD, FETCH_TIMEOUT)?;
             wire::arp_answers(client, served.vip, Duration::from_millis(50))?;
         }
         for capture in captures {
@@ -75,7 +75,7 @@ fn captured(scope: &mut Scope) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The values of a field in the packets that a filter selects.
+/// Returns the values of `field` in the packets that match the tshark display filter.
 fn fields(tshark: &Path, file: &Path, filter: &str, field: &str) -> anyhow::Result<BTreeSet<String>> {
     // The lab's server on port 53 does not use the DNS protocol.
     let arguments = ["-n", "--disable-protocol", "dns", "-Y", filter, "-T", "fields", "-e", field, "-r"];

@@ -140,7 +140,8 @@ fn every_value(cluster: &mut Cluster) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The cluster has no Prometheus Operator CRDs, so these objects are only parsed, not applied.
+/// Checks the chart's monitoring objects. They are only parsed, not applied, because the cluster has no Prometheus
+/// Operator CRDs.
 fn monitored(cluster: &mut Cluster) -> anyhow::Result<()> {
     let values =
         json!({"metrics": {"enabled": true, "podMonitor": true, "rules": true, "labels": {"release": "stack"}}});

@@ -17,7 +17,7 @@ pub(super) struct ExternalDns {
 }
 
 impl ExternalDns {
-    /// Path of the binary, if setup has built it.
+    /// Returns the path of the external-dns binary, if `cargo xtask` has built it.
     pub(super) fn program() -> Option<PathBuf> {
         Binaries::other("external-dns")
     }
@@ -52,7 +52,7 @@ impl ExternalDns {
         Ok(Self { process: Process::start(lab.run, "external-dns", command)? })
     }
 
-    /// The last lines of the log.
+    /// Returns the last lines of the external-dns log.
     pub(super) fn log_tail(&self) -> String {
         self.process.log_end(10)
     }

@@ -15,11 +15,12 @@ pub(super) const NAME: &str = "cilium-gateway-home";
 pub(super) const LISTENERS: [(&str, u16); 4] = [("http", 80), (TLS, 443), ("mqtt", 1883), ("mqtts", 8883)];
 /// The TLS passthrough listener.
 pub(super) const TLS: &str = "tls";
-/// A name in the certificate of the TLS listener's backend. The API server is used because every lab has one.
+/// A hostname in the certificate of the TLS listener's backend. The API server acts as that backend, because every lab
+/// has one.
 pub(super) const TLS_HOST: &str = "kubernetes";
 const TLS_PORT: u16 = 6443;
 
-/// The Service with these listeners.
+/// Builds the Gateway's Service with the given listeners.
 pub(super) fn service(listeners: &[(&str, u16)]) -> Value {
     let ports: Vec<Value> =
         listeners.iter().map(|(name, port)| json!({"name": name, "protocol": "TCP", "port": port})).collect();
@@ -40,7 +41,8 @@ pub(super) fn service(listeners: &[(&str, u16)]) -> Value {
     })
 }
 
-/// The Service's EndpointSlices, without node names: a pod for the plaintext listeners and an external host for TLS.
+/// Builds the Gateway's EndpointSlices, without node names. They list a pod for the plaintext listeners and an external
+/// host for TLS.
 pub(super) fn slices(pod: &Pod) -> [Value; 3] {
     let plain: Vec<(&str, u16)> =
         LISTENERS.iter().filter(|(name, _)| *name != TLS).map(|(name, _)| (*name, POD_PORT)).collect();

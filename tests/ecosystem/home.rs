@@ -23,13 +23,14 @@ use crate::{
     wait::{wait_for, wait_until},
 };
 
-/// An ordinary Service, with endpoints on nodes, that the datapath serves.
+/// Name of an ordinary Service that is served by the datapath.
 pub(super) const WEB: &str = "web";
 
 /// Address of the LAN's DNS server, which runs on the router.
 const DNS: SocketAddr = SocketAddr::new(IpAddr::V4(GATEWAY), 53);
 
-/// Two nodes, each with an agent, a pod and kube-proxy. A Gateway's Service and Service `web` have DNS names.
+/// A two-node cluster with an agent, a pod and kube-proxy on each node. The Gateway's Service and Service `web` have
+/// DNS names.
 pub(super) struct Home {
     // Declared first, so that the processes stop before the lab is removed.
     external_dns: ExternalDns,
@@ -91,7 +92,7 @@ impl Home {
         Ok(())
     }
 
-    /// A LAN client that uses this environment's DNS server.
+    /// Returns a LAN client that uses this environment's DNS server.
     pub(super) fn visitor(&self) -> DnsClient<'_> {
         DnsClient::new(&self.cluster.lab, DNS.ip())
     }
@@ -110,12 +111,12 @@ impl Home {
     }
 }
 
-/// The hostname of a Service.
+/// Returns the DNS name of a Service.
 pub(super) fn host(service: &str) -> String {
     format!("{service}.{ZONE}")
 }
 
-/// The annotation that makes external-dns publish a Service.
+/// Returns the annotation that makes external-dns publish a Service.
 pub(super) fn published(service: &str) -> Value {
     json!({"external-dns.alpha.kubernetes.io/hostname": host(service)})
 }

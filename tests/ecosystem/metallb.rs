@@ -18,7 +18,7 @@ use crate::{
 
 const NAMESPACE: &str = "metallb-system";
 const SPEAKER: &str = "speaker";
-/// The datapath's hold time in this test.
+/// The datapath hold time in this test.
 const HOLD: Duration = Duration::from_secs(4);
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout for the speaker to load its configuration.
@@ -36,12 +36,12 @@ const KINDS: [(&str, &str, &[&str]); 8] = [
     ("ServiceL2Status", "servicel2statuses", &["v1beta1"]),
 ];
 
-/// Path of the speaker binary, if setup has built it.
+/// Returns the path of the MetalLB speaker binary, if `cargo xtask` has built it.
 fn program() -> Option<PathBuf> {
     Binaries::other(SPEAKER)
 }
 
-/// MetalLB's CRDs, without schema validation.
+/// Returns MetalLB's CRDs, without schema validation.
 fn definitions() -> Vec<Value> {
     let definition = |(kind, plural, versions): &(&str, &str, &[&str])| {
         let versions = versions.iter().enumerate().map(|(i, version)| {
@@ -65,7 +65,7 @@ fn definitions() -> Vec<Value> {
     KINDS.iter().map(definition).collect()
 }
 
-/// MetalLB's configuration, and the speaker's own Pod object, which it looks up.
+/// Returns MetalLB's configuration objects and the Pod object that the speaker looks up for itself.
 fn settings(addresses: &str) -> Vec<Value> {
     let own = |kind: &str, spec: Value| {
         let metadata = json!({"name": "lan", "namespace": NAMESPACE});

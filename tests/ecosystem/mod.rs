@@ -33,7 +33,7 @@ const ZONE: &str = "home.arpa";
 /// Timeout for a change to propagate through the API server, external-dns and the DNS server.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The cases of suite `ecosystem`.
+/// Returns the test cases of the `ecosystem` suite.
 #[must_use]
 pub fn all() -> Vec<Case> {
     let case = |name: &str, show: fn(&mut Home) -> anyhow::Result<()>| {
@@ -44,7 +44,8 @@ pub fn all() -> Vec<Case> {
         case("every_gateway_listener_is_reachable_by_hostname", found_by_name),
         case("dns_records_follow_service_ip_change", followed),
         case("deleting_service_removes_only_its_dns_records", forgotten),
-        Case::new(Suite::Ecosystem, "metallb_serves_vip_on_same_node_after_hold_time", metallb::takes_over).limit(180),
+        Case::new(Suite::Ecosystem, "metallb_takes_over_vip_after_datapath_hold_time_expires", metallb::takes_over)
+            .limit(180),
     ];
     cases.extend(capture::cases());
     cases.extend(chart::cases());

@@ -25,7 +25,7 @@ pub(super) struct NameServer {
 }
 
 impl NameServer {
-    /// Path of the binary, if setup has fetched it.
+    /// Returns the path of the Knot DNS binary, if `cargo xtask` has fetched it.
     pub(super) fn program() -> Option<PathBuf> {
         Binaries::other("knotd")
     }
@@ -53,7 +53,7 @@ impl NameServer {
         Ok(Self { listen, zone: zone.to_owned(), secret, process })
     }
 
-    /// The last lines of the log.
+    /// Returns the last lines of the DNS server's log.
     pub(super) fn log_tail(&self) -> String {
         self.process.log_end(10)
     }

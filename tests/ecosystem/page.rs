@@ -6,7 +6,7 @@ use anyhow::{Context, ensure};
 use serde_json::json;
 
 use crate::{
-    cases::shared_cluster::{SOON, Served},
+    cases::shared_cluster::{FETCH_TIMEOUT, Served},
     cluster::Cluster,
     kube::{
         Binaries, Kind,
@@ -23,7 +23,7 @@ pub(super) fn cases() -> Vec<Case> {
 }
 
 const PAGE: &str = "http://localhost:7962/";
-/// An XSS payload for an annotation that the page displays.
+/// An XSS payload for an annotation that the status page displays.
 const MARKUP: &str = "<script>document.title='taken'</script>";
 
 fn opened(scope: &mut Scope) -> anyhow::Result<()> {
@@ -37,7 +37,7 @@ fn opened(scope: &mut Scope) -> anyhow::Result<()> {
     served.cluster.api().apply(&service)?;
     let leader = served.cluster.leader(served.vip)?;
     let client = served.cluster.lab.client();
-    let requests = Prober::start(client, served.http(), Duration::from_millis(10), SOON);
+    let requests = Prober::start(client, served.http(), Duration::from_millis(10), FETCH_TIMEOUT);
     let profile = scope.run.directory().join("chromium");
     for node in &served.cluster.lab.nodes {
         let rows = wait_until("the page shows traffic and the invalid annotation", Duration::from_secs(40), || {
@@ -59,7 +59,7 @@ fn opened(scope: &mut Scope) -> anyhow::Result<()> {
     requests.finish().map(drop)
 }
 
-/// Opens the page on a node and returns its DOM a few seconds later.
+/// Opens the agent's status page in Chromium on a node, and returns its DOM a few seconds later.
 fn open(chromium: &Path, on: &Namespace, profile: &Path) -> anyhow::Result<String> {
     let mut command = on.command(chromium);
     // Chromium's sandbox does not work as root.

@@ -31,7 +31,7 @@ pub(super) fn cases() -> Vec<Case> {
     ]
 }
 
-/// A cluster with announcer installed as described in the Helm guide.
+/// Returns a cluster with announcer installed as described in the Helm guide.
 fn cluster(scope: &mut Scope) -> anyhow::Result<&mut Cluster> {
     if let Some(missing) = ["helm", "lua5.1", CRDS].into_iter().find(|name| Binaries::other(name).is_none()) {
         return skip(format!("{missing} is missing; run `cargo xtask test ecosystem` to fetch it"));

@@ -79,7 +79,7 @@ impl Monitored {
     }
 
     /// Calls the Prometheus HTTP API and returns the `data` field.
-    fn ask(&self, path: &str, form: &[&str]) -> anyhow::Result<Value> {
+    fn call_api(&self, path: &str, form: &[&str]) -> anyhow::Result<Value> {
         let mut command = self.cluster.lab.lan.command("curl");
         command.args(["--silent", "--max-time", "5", "--get"]);
         for field in form {
@@ -92,11 +92,11 @@ impl Monitored {
     }
 
     fn query(&self, expression: &str) -> anyhow::Result<Value> {
-        Ok(self.ask("query", &[&format!("query={expression}")])?["result"].clone())
+        Ok(self.call_api("query", &[&format!("query={expression}")])?["result"].clone())
     }
 
     fn firing(&self) -> anyhow::Result<BTreeSet<String>> {
-        let alerts = self.ask("alerts", &[])?;
+        let alerts = self.call_api("alerts", &[])?;
         let alerts = alerts["alerts"].as_array().context("no alerts")?;
         let firing = alerts.iter().filter(|alert| alert["state"] == "firing");
         Ok(firing.filter_map(|alert| Some(alert["labels"]["alertname"].as_str()?.to_owned())).collect())
@@ -111,7 +111,7 @@ fn manifests(part: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/chart/manifests").join(part)
 }
 
-/// The alert rules in Prometheus' rule file format.
+/// Returns the alert rules in the Prometheus rule file format.
 fn rules() -> anyhow::Result<Value> {
     let text = fs::read_to_string(manifests("prometheus-operator").join("rules.yaml"))?;
     let object: Value = serde_saphyr::from_str(&text)?;

@@ -24,7 +24,7 @@ pub(super) struct DnsClient<'a> {
 }
 
 impl<'a> DnsClient<'a> {
-    /// The lab's first client, with `server` as its DNS server.
+    /// Configures the lab's first client to use `server` as its DNS server.
     pub(super) fn new(lab: &'a Lab, server: IpAddr) -> Self {
         Self { namespace: lab.client(), directory: lab.run.directory(), server }
     }
@@ -55,7 +55,7 @@ impl<'a> DnsClient<'a> {
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
-    /// A command that runs with private copies of `resolv.conf` and `nsswitch.conf`.
+    /// Builds a command that runs with private copies of `resolv.conf` and `nsswitch.conf`.
     fn command(&self, program: &str) -> anyhow::Result<Command> {
         let (resolver, order) = (self.directory.join("resolv.conf"), self.directory.join("nsswitch.conf"));
         fs::write(&resolver, format!("nameserver {}\noptions timeout:1 attempts:2\n", self.server))?;

@@ -1,4 +1,4 @@
-//! Nodes with Cilium that peer with a BGP router while their wall clocks jump.
+//! Tests BGP peering on nodes with Cilium while their wall clocks jump.
 
 use std::time::{Duration, Instant};
 
@@ -20,7 +20,7 @@ use crate::{
 const CONNECTIONS: usize = 1_000;
 const SEND_INTERVAL: Duration = Duration::from_millis(500);
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
-/// Longer than the sessions' hold time of 9 s.
+/// How long to observe the BGP sessions. This exceeds the BGP hold time of 9 s.
 const WATCHED: Duration = Duration::from_secs(12);
 const DAY: i64 = 24 * 60 * 60;
 

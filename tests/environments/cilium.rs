@@ -20,8 +20,8 @@ pub(super) const ENVIRONMENT: Environment = Environment {
     set_up,
 };
 
-/// Simulates the behaviour of Cilium 1.19-dev (`bpf_host.c`). The stand-in accepts flooded Service frames, and the
-/// kernel resets their connections, as the pod that Cilium selects would.
+/// Simulates Cilium 1.19-dev (`bpf_host.c`). The simulated program accepts flooded Service frames, and the kernel
+/// resets their connections, as the pod selected by Cilium would.
 fn set_up(_: &Cluster, node: &Node) -> anyhow::Result<Box<dyn Any>> {
     node.namespace.sysctl("ipv4/conf/all/arp_ignore", "1")?;
     let mut lines = vec![

@@ -15,7 +15,8 @@ pub(super) const ENVIRONMENT: Environment = Environment {
     set_up,
 };
 
-/// The LAN host routes between the VLAN (`eth0`), the nodes' main network (`eth1`) and the client's network.
+/// Configures the LAN host to route between the VLAN (`eth0`), the nodes' main network (`eth1`) and the client's
+/// network.
 pub(crate) fn set_up(cluster: &Cluster, node: &Node) -> anyhow::Result<Box<dyn Any>> {
     let (lan, client) = (&cluster.lab.lan, cluster.lab.client());
     if lan.text("ip link show client").is_err() {

@@ -59,13 +59,13 @@ pub(crate) struct Rules {
     only_ip: bool,
 }
 
-/// Which packets must have the VM's IP or a pool IP as their source.
+/// Anti-spoofing scope: which outbound packets must have the VM's IP or a pool IP as their source.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Sources {
     Any,
     OfNewConnections,
     All,
-    /// All packets, checked before conntrack.
+    /// All outbound packets, with the source IP checked before conntrack.
     AllFirst,
 }
 
@@ -79,7 +79,7 @@ impl Rules {
     /// The behaviour of Neutron's Open vSwitch driver.
     pub(crate) const OPEN_VSWITCH: Self = Self { drops_invalid: true, sources: Sources::AllFirst, only_ip: true };
 
-    /// The rules in iptables-restore or ip6tables-restore format. `vm` is the VM's bridge port.
+    /// Returns the firewall rules in iptables-restore or ip6tables-restore format. The VM's bridge port is named `vm`.
     fn text(self, node: &Node, v6: bool) -> String {
         // Anti-spoofing, as with OpenStack's `allowed_address_pairs`.
         let allowed = if v6 {

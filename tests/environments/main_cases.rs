@@ -7,7 +7,7 @@ use serde_json::json;
 
 use super::Environment;
 use crate::{
-    cases::shared_cluster::{SOON, Served},
+    cases::shared_cluster::{FETCH_TIMEOUT, Served},
     cluster::{Build, Carrier, Cluster},
     kube::objects,
     lab::{
@@ -30,7 +30,8 @@ const REBOOTS: usize = 3;
 
 type Body = fn(Environment, &mut Scope) -> anyhow::Result<()>;
 
-/// The main cases. Each description is both part of the case's name and a column heading in `ENVIRONMENTS.md`.
+/// The test cases that run in every environment. Each description is part of the case's name and a column heading in
+/// `ENVIRONMENTS.md`.
 pub(super) const MAIN_CASES: [(&str, Body); 6] = [
     ("pods are reachable and see source IP", reached),
     ("connections survive leader power loss", leader_lost),
@@ -39,7 +40,7 @@ pub(super) const MAIN_CASES: [(&str, Body); 6] = [
     ("datapath upgrade loses no traffic", datapath_upgraded),
     ("connections survive repeated leader reboots", all_rebooted),
 ];
-/// Number of leading main cases that also run in suite `lab`.
+/// Number of cases, from the start of [`MAIN_CASES`], that also run in the `lab` suite.
 const IN_LAB: usize = 2;
 
 pub(super) fn case_name(environment: &str, what: &str) -> String {
@@ -101,7 +102,7 @@ fn reached(environment: Environment, scope: &mut Scope) -> anyhow::Result<()> {
     let served = &fixture.served;
     for road in fixture.guards.values().filter_map(|guards| guards.downcast_ref::<RoadWarrior>()) {
         wait_for("a client of the VPN reaches the VIP 20 times", WAIT_TIMEOUT, || {
-            (0..20).try_for_each(|_| fetch(&road.client, served.http(), SOON).map(drop)).map(|()| true)
+            (0..20).try_for_each(|_| fetch(&road.client, served.http(), FETCH_TIMEOUT).map(drop)).map(|()| true)
         })?;
     }
     let client = served.cluster.lab.client();
@@ -112,7 +113,7 @@ fn reached(environment: Environment, scope: &mut Scope) -> anyhow::Result<()> {
     }
     // The replies fit the LAN's MTU, but not that of a tunnel between nodes.
     for _ in 0..30 {
-        udp_ask(client, served.dns(), &[b'l'; 1_430], SOON).context("a long answer")?;
+        udp_ask(client, served.dns(), &[b'l'; 1_430], FETCH_TIMEOUT).context("a long answer")?;
     }
     // An untranslated reply would reach the client with the pod's IP as its source.
     for line in [
@@ -136,7 +137,7 @@ fn reached(environment: Environment, scope: &mut Scope) -> anyhow::Result<()> {
 fn lose(fixture: &mut Fixture, node: &str) -> anyhow::Result<Duration> {
     let client = fixture.served.cluster.lab.client();
     let held = Held::open(client, fixture.served.http(), CONNECTIONS, SEND_INTERVAL)?;
-    let prober = Prober::start(client, fixture.served.http(), Duration::from_millis(20), SOON);
+    let prober = Prober::start(client, fixture.served.http(), Duration::from_millis(20), FETCH_TIMEOUT);
     wait_for("requests are made", WAIT_TIMEOUT, || Ok(prober.made() >= 50))?;
     let pod = format!("p{}-1", fixture.served.cluster.node(node)?.number);
     fixture.without(node, |served| {
@@ -183,7 +184,7 @@ fn unnoticed(
     let served = &mut Fixture::of(environment, scope)?.served;
     let client = served.cluster.lab.client();
     let held = Held::open(client, served.http(), CONNECTIONS, SEND_INTERVAL)?;
-    let prober = Prober::start(client, served.http(), Duration::from_millis(20), SOON);
+    let prober = Prober::start(client, served.http(), Duration::from_millis(20), FETCH_TIMEOUT);
     for node in ["n1", "n2", "n3"] {
         change(&mut served.cluster, node)?;
         served.cluster.wait_agents()?;
@@ -206,8 +207,8 @@ fn datapath_upgraded(environment: Environment, scope: &mut Scope) -> anyhow::Res
     unnoticed(environment, scope, |cluster, node| cluster.replace_agent(node, Build::Usual, &[]))
 }
 
-/// The pod's node never reboots and is never the leader, so all connections must survive. Leadership alternates between
-/// the other two nodes, so each failover after the first returns it to a former leader.
+/// Checks that all connections survive repeated leader reboots. The pod's node never reboots and is never the leader.
+/// Leadership alternates between the other two nodes, so it returns to a former leader.
 fn all_rebooted(environment: Environment, scope: &mut Scope) -> anyhow::Result<()> {
     let fixture = Fixture::of(environment, scope)?;
     let cluster = &fixture.served.cluster;

@@ -14,7 +14,7 @@ pub(super) const ENVIRONMENT: Environment = Environment {
     set_up,
 };
 
-/// The LAN host routes between the two networks.
+/// Adds the node's second interface and configures the LAN host to route between the two networks.
 fn set_up(cluster: &Cluster, node: &Node) -> anyhow::Result<Box<dyn Any>> {
     let (lan, client) = (&cluster.lab.lan, cluster.lab.client());
     let connect = |machine: &crate::lab::Namespace, port: &str, number: u8| {

@@ -22,8 +22,8 @@ reports the setting.
 
 ";
 
-/// Writes `ENVIRONMENTS.md`. `results` maps the name of each case that ran to its notes, or to `None` if it failed. The
-/// cells of other cases keep their previous values.
+/// Writes `ENVIRONMENTS.md`. `results` maps the name of each case that ran to its notes, or to `None` if it failed.
+/// Table cells for cases that did not run keep their previous values.
 ///
 /// # Errors
 /// Fails if the file cannot be written.
@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn table_distinguishes_failed_from_not_run() {
+    fn results_table_distinguishes_failed_cases_from_cases_not_run() {
         let name = |case: usize| case_name("Cilium", MAIN_CASES[case].0);
         let results = [(name(0), Some(String::new())), (name(1), Some("0.2 s".to_owned())), (name(2), None)];
         let first = text(&results.into(), "").unwrap();

@@ -11,13 +11,14 @@ pub struct Binaries {
 }
 
 impl Binaries {
-    /// Path of an optional binary, if it is in one of the search directories.
+    /// Returns the path of an optional binary, if it is in one of the search directories.
     #[must_use]
     pub fn other(name: &str) -> Option<PathBuf> {
         Self::directories().into_iter().map(|directory| directory.join(name)).find(|path| path.is_file())
     }
 
-    /// The search directories: `KUBEBUILDER_ASSETS`, then setup's output directory.
+    /// Returns the directories to search for binaries: `KUBEBUILDER_ASSETS`, then the output directory of `cargo
+    /// xtask`.
     pub(crate) fn directories() -> Vec<PathBuf> {
         let built = Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("target").join("kube/bin");
         std::env::var_os("KUBEBUILDER_ASSETS").map(PathBuf::from).into_iter().chain([built]).collect()

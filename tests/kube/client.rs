@@ -140,7 +140,7 @@ impl Api {
         receive.recv().context("the API client thread exited")?
     }
 
-    /// The body of a GET of `path` (`/readyz`, `/metrics`).
+    /// Sends a GET request for `path`, such as `/readyz` or `/metrics`, and returns the response body.
     pub fn text(&self, path: &str) -> anyhow::Result<String> {
         let path = path.to_owned();
         self.call(|client| async move {
@@ -197,7 +197,7 @@ impl Api {
         })
     }
 
-    /// The object, if it exists.
+    /// Returns the named object, or `None` if it does not exist.
     pub fn get(&self, kind: Kind, namespace: Option<&str>, name: &str) -> anyhow::Result<Option<Value>> {
         let (namespace, name) = (namespace.map(str::to_owned), name.to_owned());
         self.call(move |client| async move {
@@ -206,7 +206,7 @@ impl Api {
         })
     }
 
-    /// All objects of the kind, in all namespaces unless one is named.
+    /// Lists all objects of a kind in `namespace`, or in all namespaces if it is `None`.
     pub fn list(&self, kind: Kind, namespace: Option<&str>) -> anyhow::Result<Vec<Value>> {
         let namespace = namespace.map(str::to_owned);
         self.call(move |client| async move {

@@ -2,7 +2,7 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-/// A kubeconfig with one cluster and one user (JSON, which is YAML).
+/// Builds a kubeconfig with one cluster and one user, as JSON.
 pub(super) fn kubeconfig(server: &str, authority: &Path, token: &str) -> Value {
     json!({
         "apiVersion": "v1",

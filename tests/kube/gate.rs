@@ -47,7 +47,7 @@ pub enum ApiFault {
     Fails(u16),
     /// Every watch fails with 410 Gone (resource version too old).
     Expires,
-    /// Watches end after this time.
+    /// The proxy closes each watch after this duration.
     EndsWatches(Duration),
 }
 
@@ -179,7 +179,7 @@ fn until_changed(body: Body, mut faults: watch::Receiver<ApiFault>, fault: ApiFa
     Body::from_stream(body.into_data_stream().take_until(end).chain(silence))
 }
 
-/// Waits until the server is no longer silent.
+/// Waits until the [`ApiFault::Silent`] fault is cleared.
 async fn over(faults: &mut watch::Receiver<ApiFault>) {
     let _ = faults.wait_for(|fault| *fault != ApiFault::Silent).await;
 }
@@ -190,7 +190,7 @@ fn refusal(code: StatusCode, message: &str) -> Response {
     (code, [(header::CONTENT_TYPE, "application/json")], body).into_response()
 }
 
-/// A Kubernetes `Status` object for an error.
+/// Builds a Kubernetes `Status` object for an error.
 fn status(code: u16, reason: &str, message: &str) -> Value {
     json!({
         "kind": "Status",

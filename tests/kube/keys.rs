@@ -24,7 +24,7 @@ pub(super) fn signing_key(private: &Path, public: &Path) -> anyhow::Result<()> {
     write_pem(public, "PUBLIC KEY", &[&P256_HEAD, pair.public_key().as_ref()].concat())
 }
 
-/// A random token, in base64.
+/// Generates a random base64-encoded token.
 pub fn token() -> anyhow::Result<String> {
     let mut bytes = [0; 24];
     SystemRandom::new().fill(&mut bytes).map_err(|_| anyhow!("cannot generate random bytes"))?;

@@ -12,7 +12,7 @@ pub const NAMESPACE: &str = "default";
 /// The `loadBalancerClass` that selects announcer.
 pub const CLASS: &str = announcer_core::names::CLASS;
 
-/// A Node object. Its status is written separately with [`node_status`].
+/// Builds a Node object. Its status is written separately with [`node_status`].
 #[must_use]
 pub fn node(node: &Node) -> Value {
     let pods = [format!("10.244.{}.0/24", node.number), format!("fd00:244:{:x}::/64", node.number)];
@@ -23,7 +23,7 @@ pub fn node(node: &Node) -> Value {
     })
 }
 
-/// A Node status, as a kubelet reports it.
+/// Builds a Node status, as a kubelet reports it.
 #[must_use]
 pub fn node_status(address: Ipv4Addr, ready: bool) -> Value {
     json!({"status": {
@@ -39,7 +39,7 @@ pub fn node_status(address: Ipv4Addr, ready: bool) -> Value {
     }})
 }
 
-/// A LoadBalancer Service of class announcer.dev/l2 with port 80, TCP and UDP.
+/// Builds a LoadBalancer Service of class announcer.dev/l2 with TCP and UDP port 80.
 #[must_use]
 pub fn service(name: &str) -> Value {
     json!({
@@ -57,7 +57,7 @@ pub fn service(name: &str) -> Value {
     })
 }
 
-/// A dual-stack LoadBalancer Service whose primary family is `first`.
+/// Builds a dual-stack LoadBalancer Service whose primary IP family is `first`.
 #[must_use]
 pub fn dual_stack_service(name: &str, first: Family) -> Value {
     let families = if first == Family::V4 { ["IPv4", "IPv6"] } else { ["IPv6", "IPv4"] };
@@ -75,13 +75,13 @@ pub enum State {
     Draining,
 }
 
-/// The Service's IPv4 EndpointSlice for these pods.
+/// Builds the Service's IPv4 EndpointSlice for the given pods.
 #[must_use]
 pub fn slice(service: &str, pods: &[(&Pod, State)]) -> Value {
     slice_of(service, pods, Family::V4)
 }
 
-/// The Service's EndpointSlice for these pods in one IP family.
+/// Builds the Service's EndpointSlice for the given pods and IP family.
 #[must_use]
 pub fn slice_of(service: &str, pods: &[(&Pod, State)], family: Family) -> Value {
     let address = |pod: &Pod| match family {
@@ -117,15 +117,15 @@ pub fn slice_of(service: &str, pods: &[(&Pod, State)], family: Family) -> Value 
     })
 }
 
-/// A pool with these blocks (`{"cidr": …}` or `{"start": …, "stop": …}`). It has no cooldown, because consecutive tests
-/// reuse addresses.
+/// Builds an IP pool with the given blocks (`{"cidr": …}` or `{"start": …, "stop": …}`). The pool has no cooldown,
+/// because consecutive tests reuse addresses.
 #[must_use]
 pub fn pool(name: &str, blocks: Value) -> Value {
     let spec = json!({"blocks": blocks, "cooldownSeconds": 0});
     json!({"kind": "LoadBalancerIPPool", "metadata": {"name": name}, "spec": spec})
 }
 
-/// A pool with one block and additional spec fields.
+/// Builds an IP pool with one block and additional spec fields.
 #[must_use]
 pub fn pool_with(name: &str, block: Value, rest: Value) -> Value {
     let mut pool = pool(name, Value::Array(vec![block]));
@@ -135,7 +135,7 @@ pub fn pool_with(name: &str, block: Value, rest: Value) -> Value {
     pool
 }
 
-/// A policy that announces every Service's LoadBalancer addresses from every node.
+/// Builds an L2AnnouncementPolicy that allows every node to announce all load balancer IPs.
 #[must_use]
 pub fn policy(name: &str) -> Value {
     json!({"kind": "L2AnnouncementPolicy", "metadata": {"name": name}, "spec": {"loadBalancerIPs": true}})

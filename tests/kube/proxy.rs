@@ -31,7 +31,7 @@ pub struct KubeProxy {
 }
 
 impl KubeProxy {
-    /// Path of the binary, if setup has built it.
+    /// Returns the path of the kube-proxy binary, if `cargo xtask` has built it.
     #[must_use]
     pub fn program() -> Option<PathBuf> {
         Binaries::other("kube-proxy")
@@ -60,7 +60,7 @@ impl KubeProxy {
         Ok(Self { process: Process::start(lab.run, &format!("kube-proxy-{}", node.name), command)? })
     }
 
-    /// The complete log.
+    /// Returns the complete kube-proxy log.
     #[must_use]
     pub fn log(&self) -> String {
         self.process.log()

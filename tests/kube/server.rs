@@ -23,7 +23,7 @@ const SIGNING_KEY: &str = "sa.key";
 /// The Kubernetes components that run alongside the API server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Components {
-    /// None: the lab writes Nodes, EndpointSlices and other objects itself.
+    /// No other components run. The lab writes Nodes, EndpointSlices and other objects itself.
     Alone,
     /// Controllers, a scheduler and kubelets, with their standard permissions.
     Cluster,
@@ -124,7 +124,8 @@ impl ControlPlane {
         Start { binaries, directory, token, components: self.components, etcd_servers }
     }
 
-    /// Applies the project's manifests: CRDs, namespace, ServiceAccount, RBAC, DaemonSet (which nothing here runs).
+    /// Applies announcer's manifests: the CRDs, namespace, ServiceAccount, RBAC rules and DaemonSet. The DaemonSet
+    /// starts no pods here.
     pub fn apply_manifests(&self) -> anyhow::Result<()> {
         let base = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/base");
         // A release's demo uses that release's manifests.
@@ -156,12 +157,12 @@ impl ControlPlane {
         Ok(gate)
     }
 
-    /// A kubeconfig with the ServiceAccount token that an agent Pod on this node would have.
+    /// Writes a kubeconfig with the ServiceAccount token that an agent pod on `node` would have, and returns its path.
     pub fn agent_kubeconfig(&self, node: &str) -> anyhow::Result<PathBuf> {
         self.kubeconfig_with(&self.api.token("announcer-system", "announcer", Some(node))?, node)
     }
 
-    /// A kubeconfig for the ServiceAccount with this namespace and name.
+    /// Writes a kubeconfig for the ServiceAccount `account` (namespace, name), and returns its path.
     pub fn kubeconfig_of(&self, account: (&str, &str), name: &str) -> anyhow::Result<PathBuf> {
         self.kubeconfig_with(&self.api.token(account.0, account.1, None)?, name)
     }
@@ -172,7 +173,7 @@ impl ControlPlane {
         Ok(path)
     }
 
-    /// A kubeconfig for a Kubernetes system user, such as `system:node:n1`.
+    /// Writes a kubeconfig for a Kubernetes system user, such as `system:node:n1`, and returns its path.
     pub fn kubeconfig_as(&self, user: &str) -> anyhow::Result<PathBuf> {
         let path = self.directory.join(format!("{}.kubeconfig", user.replace(':', "-")));
         write_kubeconfig(&path, &self.server, &self.authority, &token_of(&self.token, user))?;
@@ -184,7 +185,7 @@ impl ControlPlane {
         &self.binaries.kubectl
     }
 
-    /// The key that signs ServiceAccounts' tokens.
+    /// Returns the path of the ServiceAccount token signing key.
     #[must_use]
     pub fn signing_key(&self) -> PathBuf {
         self.directory.join(SIGNING_KEY)
@@ -218,7 +219,7 @@ impl ControlPlane {
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
-    /// The command line for running kubectl manually against this API server.
+    /// Returns the command line for running kubectl manually against this API server.
     #[must_use]
     pub fn kubectl_line(&self) -> String {
         format!(
@@ -269,7 +270,7 @@ fn start_etcd(lab: &Lab, binaries: &Binaries, directory: &Path, place: Etcd) -> 
     Ok((members.iter().map(start).collect::<anyhow::Result<_>>()?, servers.join(",")))
 }
 
-/// The token of a Kubernetes system user, derived from the administrator's token.
+/// Derives a Kubernetes system user's token from the administrator's token.
 fn token_of(token: &str, user: &str) -> String {
     format!("{token}-{user}")
 }

@@ -24,7 +24,8 @@ use crate::{
 
 const WATCHERS: usize = 12;
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum outage. The documented bound is 0.5 s, doubled to allow for a busy host.
+/// Maximum time for which the API may be unreachable after the leader loses power. The documented bound is 0.5 s,
+/// doubled to allow for a busy host.
 const MAX_OUTAGE: Duration = Duration::from_secs(1);
 
 pub(super) fn outlives_its_leader(scope: &mut Scope) -> anyhow::Result<()> {

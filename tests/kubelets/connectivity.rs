@@ -1,4 +1,4 @@
-//! `kubectl announcer connectivity test`, as an administrator runs it.
+//! Tests `kubectl announcer connectivity test` with administrator credentials.
 
 use std::{os::unix::process::CommandExt, path::Path, process::Command, time::Duration};
 

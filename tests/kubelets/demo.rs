@@ -34,7 +34,8 @@ fn serve(files: PathBuf, corrupted: &'static str) -> anyhow::Result<String> {
     Ok(url)
 }
 
-/// Runs the documented command with an empty target directory, first with corrupted binaries and then with intact ones.
+/// Runs the documented demo command with an empty Cargo target directory, first with corrupted release binaries and
+/// then with intact ones.
 pub(super) fn from_release(scope: &mut Scope) -> anyhow::Result<()> {
     let built = image("announcer")?;
     let line = DEMO_OF_RELEASE.text()?;

@@ -37,14 +37,14 @@ pub(super) struct Kubernetes {
 }
 
 impl Kubernetes {
-    /// Returns the group's cluster with announcer installed and three pods behind the Service.
+    /// Returns the test group's shared cluster, with announcer installed and three pods behind the Service.
     pub(super) fn of(scope: &mut Scope) -> anyhow::Result<&mut Self> {
         let kubernetes = Self::bare(scope)?;
         kubernetes.install()?;
         Ok(kubernetes)
     }
 
-    /// Returns the group's cluster in the state that the previous case left it in.
+    /// Returns the test group's shared cluster in the state that the previous case left it in.
     pub(super) fn bare(scope: &mut Scope) -> anyhow::Result<&mut Self> {
         Self::with(scope, Etcd::Alone)
     }

@@ -17,11 +17,12 @@ use crate::{
     wait::{wait_for, wait_until},
 };
 
-/// Duration of the outage, measured from the start of the agent pods.
+/// How long the API server's ClusterIP is unreachable, measured from the start of the agent pods.
 const OUTAGE: Duration = Duration::from_secs(180);
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Drops traffic to the API server's ClusterIP before kube-proxy translates it. The kubelet does not use that IP.
+/// nft command that drops traffic to the API server's ClusterIP before kube-proxy translates it. The kubelet does not
+/// use that IP.
 const CUT: &str = "nft add table inet lab ; \
                    add chain inet lab out { type filter hook output priority raw ; } ; \
                    add rule inet lab out ip daddr 10.96.0.1 drop";

@@ -36,8 +36,8 @@ impl Load {
         wait_for("more requests complete", Duration::from_secs(30), || Ok(self.requests.made() >= begun + count))
     }
 
-    /// Stops the traffic and returns a summary. Fails if a request was lost, or a connection broke to a pod that is not
-    /// in `gone`.
+    /// Stops the traffic and returns a summary. Fails if a request was lost or a connection broke, except for
+    /// connections to the pods in `gone`.
     pub(super) fn finish(self, gone: &[&str]) -> anyhow::Result<String> {
         self.held.give_up(&gone.iter().map(|pod| (*pod).to_owned()).collect::<Vec<_>>());
         let (requests, held) = (self.requests.finish()?, self.held.finish()?);
@@ -49,7 +49,8 @@ impl Load {
         Ok(format!("{}, {whole} connections kept, {} to removed pods", requests.summary().trim(), held.broken.len()))
     }
 
-    /// Stops the traffic and returns the longest outage. Fails if a connection broke to a pod that is not in `gone`.
+    /// Stops the traffic and returns the longest outage. Fails if a connection broke, except for connections to the
+    /// pods in `gone`.
     pub(super) fn finish_after_outage(self, gone: &[String]) -> anyhow::Result<Duration> {
         self.held.give_up(gone);
         let (requests, held) = (self.requests.finish()?, self.held.finish()?);

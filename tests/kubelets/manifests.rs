@@ -30,7 +30,7 @@ const PRIORITY: u64 = 2_000_001_000;
 /// Bit mask of CAP_NET_ADMIN, CAP_NET_RAW, CAP_PERFMON and CAP_BPF.
 const CAPABILITIES: u64 = 1 << 12 | 1 << 13 | 1 << 38 | 1 << 39;
 
-/// Maximum memory in MiB for an agent and its maps, with a 96 MiB limit and up to four CPUs.
+/// Maximum memory use in MiB of an agent and its BPF maps, given a pod memory limit of 96 MiB and up to four CPUs.
 const MAX_MEMORY_MIB: u64 = 48;
 const SERVICES: usize = 10;
 
@@ -96,7 +96,7 @@ pub(super) fn run(scope: &mut Scope) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Runs `kubectl announcer` with only the permissions of deploy/operators.
+/// Checks that `kubectl announcer` works with only the permissions granted by deploy/operators.
 pub(super) fn plugin(scope: &mut Scope) -> anyhow::Result<()> {
     let kubernetes = Kubernetes::of(scope)?;
     let operator = Operator::new(kubernetes)?;
@@ -147,7 +147,7 @@ pub(super) fn plugin(scope: &mut Scope) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Follows "Uninstall" in docs/guides/operations.md.
+/// Uninstalls announcer as described in docs/guides/operations.md and checks that nothing is left behind.
 pub(super) fn removed(scope: &mut Scope) -> anyhow::Result<()> {
     let kubernetes = Kubernetes::of(scope)?;
     let (vip, cleanup) = (kubernetes.vip()?, kubernetes.overlay("cleanup")?);

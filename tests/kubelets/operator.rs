@@ -75,7 +75,8 @@ impl Operator {
     }
 }
 
-/// Stops the agent that the plugin queries first. Uses SIGSTOP, because the kubelet would restart an agent that exits.
+/// Checks the kubectl plugin when the first agent that it queries is unresponsive. The agent is paused with SIGSTOP,
+/// because the kubelet would restart it if it exited.
 pub(super) fn agent_unresponsive(scope: &mut Scope) -> anyhow::Result<()> {
     let kubernetes = Kubernetes::of(scope)?;
     kubernetes.wait_for_peers()?;
@@ -118,7 +119,8 @@ pub(super) fn api_server_unreachable(scope: &mut Scope) -> anyhow::Result<()> {
     operator.expect(&CHECK, 0, "3 nodes")
 }
 
-/// Runs the command from docs/troubleshooting.md with an explicit PID, because the nodes share a PID namespace.
+/// Runs the on-node command from docs/troubleshooting.md and checks that it reports the API server outage. The agent's
+/// PID replaces the `pgrep` lookup, because the nodes share a PID namespace.
 fn on_a_node(agent: u32) -> anyhow::Result<()> {
     const FINDER: &str = "$(pgrep -ox announcer)";
     let line = ON_A_NODE.text()?.replace(FINDER, &agent.to_string());

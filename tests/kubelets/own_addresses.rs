@@ -1,5 +1,5 @@
-//! A kubelet without `--node-ip` detects the node's IP itself. It must not select a VIP that announcer added to an
-//! interface.
+//! Checks that a kubelet without `--node-ip`, which detects the node's IP itself, does not select a VIP that announcer
+//! added to an interface.
 
 use std::time::Duration;
 

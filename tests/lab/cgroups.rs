@@ -38,7 +38,8 @@ pub fn with_memory_limit<T>(
     let (root, is_v2) = memory_hierarchy()?;
     let (parent, own) = (root.join(name(run)), fs::read_to_string("/proc/self/cgroup")?);
     let controller = if is_v2 { "0::/" } else { ":memory:/" };
-    let own = own.lines().find_map(|line| Some(line.split_once(controller)?.1)).context("this process has no group")?;
+    let own =
+        own.lines().find_map(|line| Some(line.split_once(controller)?.1)).context("this process is not in a cgroup")?;
     let group = parent.join(part);
     fs::create_dir_all(&group)?;
     if is_v2 {
@@ -52,7 +53,7 @@ pub fn with_memory_limit<T>(
     started
 }
 
-/// Sets the limit, in bytes, of a cgroup from [`with_memory_limit`]. `None` sets it to the current usage.
+/// Sets the memory limit, in bytes, of a cgroup created by [`with_memory_limit`]. `None` sets it to the current usage.
 pub fn limit_memory(run: RunId, part: &str, bytes: Option<u64>) -> anyhow::Result<()> {
     let (root, is_v2) = memory_hierarchy()?;
     let files =
@@ -110,7 +111,7 @@ pub fn memory(process: u32) -> anyhow::Result<u64> {
             Some(usage.saturating_sub(files))
         })
     });
-    counted.with_context(|| format!("no group of {path} counts memory"))
+    counted.with_context(|| format!("no cgroup of {path} has memory accounting"))
 }
 
 /// Removes a run's cgroups. Their processes must have exited.

@@ -14,11 +14,11 @@ const BPF_PROG_LOAD: libc::c_long = 5;
 const BPF_LINK_CREATE: libc::c_long = 28;
 const BPF_PROG_TYPE_SCHED_CLS: u32 = 3;
 const BPF_PROG_TYPE_XDP: u32 = 6;
-/// Ends the chain: no later program sees the packet.
+/// The tc verdict that accepts a packet and skips all later programs in the chain.
 const TC_ACT_OK: i32 = 0;
 const XDP_PASS: i32 = 2;
 
-/// The attach point of a foreign program. The values are the kernel's `enum bpf_attach_type`.
+/// The attach point of a simulated third-party program. The values are those of the kernel's `enum bpf_attach_type`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Place {
     Xdp = 37,
@@ -29,7 +29,7 @@ pub enum Place {
 /// `BPF_F_BEFORE`: attach ahead of all existing programs.
 const FIRST: u32 = 1 << 3;
 
-/// A foreign program, which stays attached until this value is dropped.
+/// A simulated third-party BPF program. Dropping this value detaches it.
 #[derive(Debug)]
 pub struct Foreign {
     _link: OwnedFd,

@@ -7,7 +7,7 @@ use anyhow::Context;
 
 use super::{Lab, Namespace, Node, PREFIX, namespace::ip_batch, network::routes_to_pods, reaper, xdp_pass};
 
-/// States of a bridge's port, from <linux/if_bridge.h>.
+/// Bridge port states, from <linux/if_bridge.h>.
 const DISABLED: u8 = 0;
 const FORWARDING: u8 = 3;
 
@@ -72,8 +72,8 @@ impl Lab {
         others.into_iter().try_for_each(|other| other.namespace.ip(&routes_to_pods(other.address, node)))
     }
 
-    /// Resets a node as a reboot would: it keeps its name and addresses, is connected, and has nothing pinned. Its
-    /// processes must have exited.
+    /// Simulates a node reboot. The node keeps its name and addresses, is reconnected, and loses its pinned BPF
+    /// objects. Its processes must already have exited.
     pub fn reboot(&mut self, number: u8) -> anyhow::Result<()> {
         let node = self.node(number);
         let (name, old) = (node.name.clone(), node.namespace.name().to_owned());

@@ -11,7 +11,7 @@ use nix::sched::{CloneFlags, setns};
 
 use super::RunId;
 
-/// A network namespace of a lab. It exists until the reaper removes it by its name.
+/// A lab network namespace. It exists until the lab's cleanup deletes it.
 #[derive(Debug, Clone)]
 pub struct Namespace {
     name: String,
@@ -125,7 +125,7 @@ impl Namespace {
     }
 }
 
-/// Runs lines of `ip -batch`, which stops at the first that fails.
+/// Runs commands with `ip -batch`, which stops at the first failure.
 pub(crate) fn ip_batch(namespace: Option<&str>, lines: &[String]) -> anyhow::Result<()> {
     let file = tempfile::NamedTempFile::new().context("a file for ip -batch")?;
     std::fs::write(file.path(), lines.join("\n") + "\n")?;

@@ -23,7 +23,7 @@ use super::{
 /// A received Neighbor Advertisement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Advertisement {
-    /// The frame's source.
+    /// The Ethernet source address.
     pub frame_source: Mac,
     pub source: Ipv6Addr,
     pub hop_limit: u8,
@@ -85,7 +85,7 @@ impl NdpWatch {
     }
 }
 
-/// A Neighbor Solicitation (RFC 4861 section 4.3) to the solicited-node group.
+/// Builds a Neighbor Solicitation (RFC 4861, section 4.3) addressed to the solicited-node multicast group.
 fn solicitation(mac: [u8; 6], own: Ipv6Addr, target: Ipv6Addr) -> anyhow::Result<Vec<u8>> {
     let [.., a, b, c] = target.octets();
     let group = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00 | u16::from(a), u16::from_be_bytes([b, c]));

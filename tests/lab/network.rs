@@ -98,31 +98,31 @@ impl Lab {
         Ok(lab)
     }
 
-    /// Node `number`, from 1.
+    /// Returns node `number`, counting from 1.
     #[must_use]
     pub fn node(&self, number: u8) -> &Node {
         &self.nodes[usize::from(number) - 1]
     }
 
-    /// The first client.
+    /// Returns the first client's network namespace.
     #[must_use]
     pub fn client(&self) -> &Namespace {
         &self.clients[0]
     }
 
-    /// Pin directory of a node's agent (`--bpffs`).
+    /// Returns the BPF pin directory (`--bpffs`) of a node's agent.
     #[must_use]
     pub fn bpffs(&self, node: &Node) -> PathBuf {
         self.run.bpffs().join(&node.name)
     }
 
-    /// Directory of a node's agent (`--run-dir`).
+    /// Returns the run directory (`--run-dir`) of a node's agent.
     #[must_use]
     pub fn run_dir(&self, node: &Node) -> PathBuf {
         self.run.directory().join(&node.name)
     }
 
-    /// Keeps the lab until it is removed explicitly.
+    /// Marks the lab as kept, so that dropping this value does not remove it.
     pub fn keep(&mut self) -> anyhow::Result<()> {
         reaper::keep(self.run).context("marking the lab as kept")?;
         self.kept = true;
@@ -194,7 +194,7 @@ impl Drop for Lab {
 }
 
 impl Node {
-    /// Whether the node is on its own subnet.
+    /// Whether the node is on its own routed subnet instead of the LAN.
     pub(super) fn is_routed(&self) -> bool {
         gateway_of(self.address) != GATEWAY
     }

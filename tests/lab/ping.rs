@@ -42,7 +42,8 @@ const IDENTIFIER: u16 = 0x616e;
 
 fn request(sequence: u16, data: &[u8]) -> anyhow::Result<Vec<u8>> {
     let mut bytes = vec![0; MutableEchoRequestPacket::minimum_packet_size() + data.len()];
-    let mut packet = MutableEchoRequestPacket::new(&mut bytes).context("no room for an echo request")?;
+    let mut packet =
+        MutableEchoRequestPacket::new(&mut bytes).context("the buffer is too small for an echo request")?;
     packet.set_icmp_type(IcmpTypes::EchoRequest);
     packet.set_icmp_code(IcmpCodes::NoCode);
     packet.set_identifier(IDENTIFIER);
@@ -62,7 +63,7 @@ fn wait_answer(socket: &mut Socket, sequence: u16, data: &[u8]) -> anyhow::Resul
             Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => continue,
             Err(error) => return Err(error).context("reading echo replies"),
         };
-        let packet = Ipv4Packet::new(&buffer[..length]).context("a packet that is cut short")?;
+        let packet = Ipv4Packet::new(&buffer[..length]).context("received a truncated packet")?;
         let Some(reply) = EchoReplyPacket::new(packet.payload()) else { continue };
         if reply.get_icmp_type() == IcmpTypes::EchoReply
             && (reply.get_identifier(), reply.get_sequence_number()) == (IDENTIFIER, sequence)

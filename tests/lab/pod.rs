@@ -13,7 +13,7 @@ const NEXT_HOP: &str = "169.254.1.1";
 /// The pod's IPv6 next hop: the link-local address derived from [`NODE_SIDE_MAC`].
 const NEXT_HOP_V6: &str = "fe80::ecee:eeff:feee:eeee";
 
-/// A pod: a namespace behind a node with a server in it (see [`super::traffic::server`]).
+/// A simulated pod: a network namespace attached to a node, running the test server (see [`super::traffic::server`]).
 #[derive(Debug)]
 pub struct Pod {
     pub name: String,
@@ -28,7 +28,7 @@ pub struct Pod {
     node_namespace: Namespace,
 }
 
-/// The port on which every pod serves, TCP and UDP.
+/// The TCP and UDP port on which every pod listens.
 pub const POD_PORT: u16 = 8080;
 
 impl Pod {

@@ -17,7 +17,7 @@ use nix::{
 
 use super::{RunId, cgroups};
 
-/// Holds one directory per lab. It is on a tmpfs, so a reboot clears it along with the namespaces.
+/// Parent directory of the labs' state directories. It is on a tmpfs, so a reboot clears it along with the namespaces.
 pub const STATE: &str = "/run/announcer-lab";
 /// Prefix of the labs' pin directories.
 pub const PINS: &str = "/sys/fs/bpf/announcer-lab-";
@@ -54,7 +54,7 @@ pub fn runs() -> BTreeSet<RunId> {
     runs
 }
 
-/// Removes the labs whose owner has exited, unless they are marked as kept.
+/// Removes the labs whose owning process has exited, unless they are marked as kept.
 pub fn remove_stale() {
     for run in runs() {
         if !owner_lives(run) && !is_kept(&run) {
@@ -110,7 +110,8 @@ pub fn end_node(run: RunId, name: &str) {
     end_processes(|| members(run, name, std::slice::from_ref(&namespace)));
 }
 
-/// Returns the PID and start time of the run's members and of its recorded processes that are still running.
+/// Returns the PID and start time of every running process that is in the run's namespaces or cgroups, or was recorded
+/// for the run.
 fn processes(run: RunId, namespaces: &[PathBuf]) -> BTreeSet<(u32, u64)> {
     let mut found = members(run, "", namespaces);
     for line in fs::read_to_string(run.directory().join(PIDS)).unwrap_or_default().lines() {
@@ -124,7 +125,7 @@ fn processes(run: RunId, namespaces: &[PathBuf]) -> BTreeSet<(u32, u64)> {
     found
 }
 
-/// Returns the processes in these namespaces or in the cgroups of this part of the run.
+/// Returns the PID and start time of each process in `namespaces` or in the cgroups of the run's `part`.
 fn members(run: RunId, part: &str, namespaces: &[PathBuf]) -> BTreeSet<(u32, u64)> {
     let inodes: BTreeSet<u64> = namespaces.iter().filter_map(|p| Some(fs::metadata(p).ok()?.ino())).collect();
     let inside = |pid: &u32| fs::metadata(format!("/proc/{pid}/ns/net")).is_ok_and(|m| inodes.contains(&m.ino()));

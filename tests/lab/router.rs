@@ -1,4 +1,4 @@
-//! Routed topologies: a client behind a low-MTU path, and nodes on other segments.
+//! Routed topologies: a client behind a low-MTU path, and nodes on other L2 segments.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -80,8 +80,8 @@ impl Far {
         Ok(Self { router: near, client, v4: Ipv4Addr::new(10, 25, 151, 101).into(), v6: v6.into() })
     }
 
-    /// Uses the lab's own client, for nodes that are all on their own subnets. `services` are the prefixes that it
-    /// routes through its gateway.
+    /// Uses the lab's own client as the remote client, for labs in which every node has its own subnet. The client
+    /// routes the `services` prefixes through its gateway.
     pub fn on_lan(lab: &Lab, services: [&str; 2]) -> anyhow::Result<Self> {
         let (router, client, address) = (lab.lan.clone(), lab.client().clone(), client_address(1));
         let [v4, v6] = services;
@@ -89,7 +89,7 @@ impl Far {
         Ok(Self { router, client, v4: address.into(), v6: lan_v6(address).into() })
     }
 
-    /// Adds a node's routes to the client. Call it after each boot.
+    /// Adds return routes from a node to the remote client. Call this after each node boot.
     pub fn add_way_back(node: &Node) -> anyhow::Result<()> {
         node.namespace.ip(&[
             format!("route add 10.25.151.0/24 via {ROUTER}"),

@@ -1,6 +1,6 @@
 use std::{fmt, path::PathBuf, str::FromStr};
 
-/// Identifies a lab on this machine by its owner's PID and a number that the owner assigned.
+/// Identifies a lab on this machine by the PID of the owning process and a number assigned by that process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RunId {
     owner: u32,
@@ -13,7 +13,8 @@ impl RunId {
         Self { owner, number }
     }
 
-    /// The PID of the process that removes this lab. Once it has exited, any process may do so.
+    /// Returns the PID of the process responsible for removing this lab. After that process exits, any process may
+    /// remove the lab.
     #[must_use]
     pub fn owner(self) -> u32 {
         self.owner
@@ -24,7 +25,7 @@ impl RunId {
         self.number
     }
 
-    /// Name of this lab's namespace `part` (`lan`, `n1`, `p1`, `c1`).
+    /// Returns the name of this lab's network namespace for `part`, such as `lan`, `n1`, `p1` or `c1`.
     #[must_use]
     pub fn namespace(self, part: &str) -> String {
         format!("an{self}-{part}")
@@ -36,7 +37,7 @@ impl RunId {
         PathBuf::from(format!("{}/{self}", super::reaper::STATE))
     }
 
-    /// The lab's part of the BPF file system; each node has a directory in it.
+    /// Returns the lab's directory in the BPF file system, which has one subdirectory per node.
     #[must_use]
     pub fn bpffs(self) -> PathBuf {
         PathBuf::from(format!("{}{self}", super::reaper::PINS))

@@ -110,7 +110,7 @@ impl Answers {
         self.time(|answering| answering > 1)
     }
 
-    /// The sequence of nodes that were the only one to reply.
+    /// Returns the MAC addresses that were the sole ARP responder, in chronological order.
     #[must_use]
     pub fn in_turn(&self) -> Vec<Mac> {
         let alone = self.samples.iter().map(Sample::answering).filter(|answering| answering.len() == 1);
@@ -129,7 +129,7 @@ impl Answers {
         format!("{turns} answered; none for {none:.2} s, several for {several:.2} s of {all:.2} s")
     }
 
-    /// Sums the intervals of the requests whose number of responders satisfies `holds`.
+    /// Returns the total time during which the number of ARP responders satisfied the predicate `holds`.
     fn time(&self, holds: impl Fn(usize) -> bool) -> Duration {
         let ends = self.samples.iter().skip(1).map(|next| next.at).chain([self.end]);
         let all = self.samples.iter().zip(ends);
@@ -164,14 +164,14 @@ mod tests {
     }
 
     #[test]
-    fn sums_time_with_no_reply_and_with_several() {
+    fn sampler_sums_time_with_zero_and_multiple_responders() {
         let seen = answers(&[&[A], &[], &[], &[B], &[A, B], &[B]]);
         assert_eq!(times(&seen), [20, 10]);
         assert_eq!(seen.in_turn(), [A, B]);
     }
 
     #[test]
-    fn delayed_replies_count_for_earlier_requests() {
+    fn delayed_arp_reply_is_attributed_to_earlier_request() {
         assert_eq!(times(&answers(&[&[A], &[], &[], &[A, A, A], &[A]])), [0, 0]);
         assert_eq!(times(&answers(&[&[], &[A, B, A, B]])), [0, 20]);
         // Two replies from one machine count as one responder, and a lost reply stays missing.

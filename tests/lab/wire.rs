@@ -33,7 +33,7 @@ use super::Namespace;
 /// A captured ARP frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ArpSeen {
-    /// The frame's source.
+    /// The Ethernet source address.
     pub frame_source: Mac,
     pub sender_mac: Mac,
     pub sender: Ipv4Addr,
@@ -163,7 +163,7 @@ impl ArpWatch {
 }
 
 pub(super) fn link() -> anyhow::Result<NetworkInterface> {
-    datalink::interfaces().into_iter().find(|l| l.name == "eth0").context("there is no eth0 here")
+    datalink::interfaces().into_iter().find(|l| l.name == "eth0").context("interface eth0 not found in this namespace")
 }
 
 /// The sending and receiving halves of a packet socket.
@@ -245,8 +245,8 @@ pub(super) fn parse(frame: &[u8]) -> Option<ArpSeen> {
     })
 }
 
-/// Counters of /proc/net/snmp and /proc/net/netstat in the namespace, named like `Tcp.InCsumErrors`, and of /proc/net/snmp6,
-/// named like `Udp6InErrors`.
+/// Returns the namespace's counters from /proc/net/snmp and /proc/net/netstat (named like `Tcp.InCsumErrors`) and from
+/// /proc/net/snmp6 (named like `Udp6InErrors`).
 pub fn counters(namespace: &Namespace) -> anyhow::Result<BTreeMap<String, u64>> {
     let (text, v6) = namespace.run(|| -> std::io::Result<_> {
         // /proc/net shows the process's namespace, so read the thread's instead.
@@ -269,7 +269,7 @@ pub fn counters(namespace: &Namespace) -> anyhow::Result<BTreeMap<String, u64>> 
     Ok(counters)
 }
 
-/// Packets that arrived with a wrong checksum, all protocols together.
+/// Returns the number of packets received with an invalid checksum, summed over all protocols.
 pub fn checksum_errors(namespace: &Namespace) -> anyhow::Result<u64> {
     let counters = counters(namespace)?;
     Ok(counters.iter().filter(|(name, _)| name.ends_with("CsumErrors")).map(|(_, value)| value).sum())

@@ -27,13 +27,14 @@ pub(super) fn attach(run: RunId, namespace: &Namespace, ports: &[String]) -> any
             loader.map_max_entries(map, 64);
         }
         let mut object = loader.load(OBJECT).context("loading the eBPF object")?;
-        let pass: &mut Xdp = object.program_mut(program::PASS).context("the object has no pass program")?.try_into()?;
+        let pass: &mut Xdp =
+            object.program_mut(program::PASS).context("the BPF object has no announcer_pass program")?.try_into()?;
         pass.load()?;
         for port in ports {
             let link = pass
                 .attach(port, XdpMode::Driver)
                 .with_context(|| format!("attaching the pass program to {port} in {}", namespace.name()))?;
-            let link: FdLink = pass.take_link(link)?.try_into().context("the kernel gave no BPF link")?;
+            let link: FdLink = pass.take_link(link)?.try_into().context("the kernel did not return a BPF link")?;
             let pin = pins.join(port);
             // A deleted port leaves a stale pin behind.
             let _ = fs::remove_file(&pin);

@@ -1,6 +1,6 @@
-//! Simulates a day at a busy site in seconds: connections to two VIPs and directly to pods, from few source ports, with
-//! a pod replaced every half hour. The real datapath handles the packets. The test advances time by ageing the flow
-//! entries and applies the agent's expiry rule.
+//! Simulates one day of traffic at a busy site in a few seconds. Clients connect to two VIPs and directly to pods from
+//! a small set of source ports, and one pod is replaced every 30 minutes. The real datapath handles the packets. The
+//! test advances time by ageing the flow entries and applying the agent's expiry rule.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -41,7 +41,7 @@ struct Site {
     random: Random,
     /// Open connections by source port.
     open: BTreeMap<u16, Connection>,
-    /// The pod of each UDP flow.
+    /// Backend pod index of each UDP flow, keyed by source port.
     udp_flows: BTreeMap<u16, usize>,
     generations: [u32; PODS],
     /// The terminating pod, which gets no new connections.
@@ -83,7 +83,7 @@ impl Site {
         Ok(site)
     }
 
-    /// Writes the endpoints and Services to the maps, as the agent does.
+    /// Writes the endpoints and Services to the BPF maps, as the agent does.
     fn program(&mut self) -> Result<()> {
         let ready: Vec<u16> =
             (0..PODS).filter(|pod| Some(*pod) != self.terminating).map(|pod| pod as u16 + 1).collect();
@@ -173,19 +173,19 @@ impl Site {
         let Connection { vip, pod, .. } = self.open[&port];
         let segment = Packet::tcp(V4.via_leader(), V4.to()).from_port(port).flags(flags);
         let now = self.request(&segment.flags(|tcp| tcp.acknowledgment_number = 1), vip)?;
-        ensure!(now == pod, "the connection of port {port} has moved from pod {pod} to {now}");
+        ensure!(now == pod, "connection from port {port} moved from pod {pod} to pod {now}");
         Ok(())
     }
 
-    /// Sends a packet to a VIP and returns the pod that gets it.
+    /// Sends a packet to a VIP and returns the index of the pod that receives it.
     fn request(&self, packet: &Packet, vip: IpAddr) -> Result<usize> {
         let ran = self.rig.run(Hook::Xdp, &packet.clone().destination(vip, PORT).bytes())?;
         ensure!(ran.verdict == Verdict::Pass, "{:?}", ran.verdict);
         let pod = (0..PODS).find(|pod| ran.frame == V4.at_pod(packet.clone(), *pod).bytes());
-        pod.context("the packet reached no pod intact")
+        pod.context("the packet was not delivered intact to any pod")
     }
 
-    /// Sends the pod's SYN-ACK. Its source must be the VIP, or unchanged for a direct connection.
+    /// Sends the pod's SYN-ACK and checks that its source is rewritten to `vip`, or left unchanged if `vip` is `None`.
     fn answer(&self, pod: usize, port: u16, vip: Option<IpAddr>) -> Result<()> {
         let accepted = Packet::syn(V4.pod(pod), (CLIENT_MAC, V4.client, port));
         let accepted = accepted.flags(|tcp| (tcp.ack, tcp.sequence_number) = (true, 0));
@@ -196,7 +196,7 @@ impl Site {
     fn reply(&self, packet: &Packet, vip: Option<IpAddr>) -> Result<()> {
         let ran = self.rig.run(Hook::Egress, &packet.bytes())?;
         let expected = vip.map_or_else(|| packet.clone(), |vip| packet.clone().source(vip, PORT));
-        ensure!(ran.frame == expected.bytes(), "a reply for {vip:?} leaves with another source");
+        ensure!(ran.frame == expected.bytes(), "reply for VIP {vip:?} has the wrong source address");
         Ok(())
     }
 

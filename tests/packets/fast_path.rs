@@ -1,4 +1,4 @@
-//! Differential test: the fast path and the slow path treat common packets identically.
+//! Differential test that checks that the XDP fast path and slow path handle common packets identically.
 
 use announcer_ebpf::abi::{RUNTIME_CAPTURING, Runtime, ServiceEntry, TableRef};
 use anyhow::{Context, Result, ensure};
@@ -17,18 +17,18 @@ type Arrange = fn(&mut Rig) -> Result<ServiceEntry>;
 
 /// The Service configurations under test.
 static SCENES: [(&str, Arrange); 5] = [
-    ("one node has all rows", |_| Ok(served_by(1, one(1)))),
-    ("this node has all rows", |_| with_list(&[0], one(1))),
-    ("three nodes share the rows", |rig| {
+    ("all flows map to one peer", |_| Ok(served_by(1, one(1)))),
+    ("all flows map to this node", |_| with_list(&[0], one(1))),
+    ("flows are spread over three nodes", |rig| {
         let owners: Vec<u16> = (0..251).map(|row| row % 3).collect();
         let local = rig.table(1_024, &[1, 2, 3])?;
         Ok(ServiceEntry { newest: rig.table(0, &owners)?, ..with_list(&[0, 1], local)? })
     }),
-    ("other nodes had rows before", |_| with_list(&[0, 2, 1], one(2))),
-    ("no node has rows", |_| Ok(ServiceEntry { newest: TableRef::default(), ..served_by(0, one(1)) })),
+    ("previous Maglev tables select other nodes", |_| with_list(&[0, 2, 1], one(2))),
+    ("empty Maglev table", |_| Ok(ServiceEntry { newest: TableRef::default(), ..served_by(0, one(1)) })),
 ];
 
-/// Generates a common packet from a client or a leader. There are few flows, so most of them recur.
+/// Generates a random TCP or UDP packet from a client or a VIP leader. The set of flows is small, so most flows recur.
 fn usual(random: &mut Random, lan: &Lan) -> Vec<u8> {
     let mac = *random.of(&[CLIENT_MAC, CLIENT_MAC, NODE_MACS[1], NODE_MACS[2]]);
     let client = *random.of(&[lan.client, lan.client, lan.stranger, lan.nodes[1]]);
@@ -56,7 +56,8 @@ fn usual(random: &mut Random, lan: &Lan) -> Vec<u8> {
     frame
 }
 
-/// Runs each packet through both paths, with separate maps, and compares verdicts, bytes and counters.
+/// Runs each packet through the fast path and the slow path, with separate BPF maps, and compares the verdicts, output
+/// frames and counters.
 pub fn fast_path_matches_slow_path() -> Result<()> {
     agree(0)
 }
@@ -66,7 +67,8 @@ pub fn capture_does_not_affect_packets() -> Result<()> {
     agree(RUNTIME_CAPTURING)
 }
 
-/// Compares both paths. `flags` are the runtime flags of the datapath that uses the fast path.
+/// Checks that the fast path and the slow path produce the same results. `flags` are the runtime flags for the fast
+/// path.
 fn agree(flags: u32) -> Result<()> {
     let (mut fast, mut slow) = (Rig::lan()?, Rig::lan()?);
     slow.load_also(Hook::SlowPath)?;

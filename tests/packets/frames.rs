@@ -54,7 +54,7 @@ pub struct Packet {
     pub payload: Vec<u8>,
     /// Overwrites the IP version nibble after the checksums are computed.
     pub nibble: Option<u8>,
-    /// 802.1Q tag with this VLAN id.
+    /// VLAN ID of the 802.1Q tag, or `None` for an untagged frame.
     pub vlan: Option<u16>,
 }
 
@@ -86,7 +86,7 @@ impl Packet {
                 };
                 (Ip::V6 { header, extensions: Vec::new() }, EtherType::IPV6)
             }
-            (from, to) => unreachable!("a packet from {from} to {to}"),
+            (from, to) => unreachable!("{from} and {to} belong to different IP families"),
         };
         Self {
             eth: Ethernet2Header { source: from.0, destination: to.0, ether_type },
@@ -98,7 +98,7 @@ impl Packet {
         }
     }
 
-    /// A TCP segment with ACK, as in the middle of a connection.
+    /// Builds a mid-connection TCP segment with the ACK flag set.
     pub fn tcp(from: (Mac, impl Into<IpAddr>, u16), to: (Mac, impl Into<IpAddr>, u16)) -> Self {
         let mut tcp = TcpHeader::new(from.2, to.2, ACKNOWLEDGED, 29_200);
         tcp.ack = true;
@@ -106,7 +106,7 @@ impl Packet {
         Self::new((from.0, from.1.into()), (to.0, to.1.into()), IpNumber::TCP, Layer4::Tcp(tcp))
     }
 
-    /// A TCP SYN.
+    /// Builds a TCP SYN.
     pub fn syn(from: (Mac, impl Into<IpAddr>, u16), to: (Mac, impl Into<IpAddr>, u16)) -> Self {
         Self::tcp(from, to).flags(|tcp| {
             tcp.ack = false;
@@ -128,7 +128,7 @@ impl Packet {
         Self::new((from.0, from.1.into()), (to.0, to.1.into()), IpNumber::IPV6_ICMP, Layer4::Icmp6(message))
     }
 
-    /// An ICMP or ICMPv6 echo request, or an echo reply if `answer` is set.
+    /// Builds an ICMP or ICMPv6 echo request, or an echo reply if `answer` is set.
     pub fn echo(from: (Mac, IpAddr), to: (Mac, IpAddr), id: u16, seq: u16, answer: bool) -> Self {
         let echo = IcmpEchoHeader { id, seq };
         match (from.1, answer) {
@@ -139,7 +139,8 @@ impl Packet {
         }
     }
 
-    /// An ICMP or ICMPv6 error with the given type, code and remaining header bytes. The payload is the quoted packet.
+    /// Builds an ICMP or ICMPv6 error with the given type, code and remaining header bytes. The caller adds the quoted
+    /// packet as the payload.
     pub fn error(from: (Mac, IpAddr), to: (Mac, IpAddr), [type_u8, code_u8]: [u8; 2], bytes5to8: [u8; 4]) -> Self {
         match from.1 {
             IpAddr::V4(_) => Self::icmp(from, to, Icmpv4Type::Unknown { type_u8, code_u8, bytes5to8 }),
@@ -147,8 +148,7 @@ impl Packet {
         }
     }
 
-    /// Clears the IPv4 identification, as in the packets that announcer generates, which are never fragmented (RFC
-    /// 6864).
+    /// Sets the IPv4 Identification field to 0, as announcer does in the packets that it generates (RFC 6864).
     #[must_use]
     pub fn own(mut self) -> Self {
         if let Ip::V4(ip) = &mut self.ip {
@@ -157,7 +157,7 @@ impl Packet {
         self
     }
 
-    /// A packet of another IP protocol, without a layer 4 header.
+    /// Builds a packet with the given IP protocol number and no layer 4 header.
     pub fn other(from: (Mac, impl Into<IpAddr>), to: (Mac, impl Into<IpAddr>), protocol: u8) -> Self {
         Self::new((from.0, from.1.into()), (to.0, to.1.into()), IpNumber(protocol), Layer4::Other)
     }
@@ -167,7 +167,7 @@ impl Packet {
         matches!(self.ip, Ip::V6 { .. })
     }
 
-    /// Source and destination address.
+    /// Returns the source and destination IP addresses.
     pub fn addresses(&self) -> [IpAddr; 2] {
         match &self.ip {
             Ip::V4(ip) => [ip.source.into(), ip.destination.into()],
@@ -241,7 +241,7 @@ impl Packet {
         match (&mut self.ip, addr.into()) {
             (Ip::V4(ip), IpAddr::V4(addr)) => ip.destination = addr.octets(),
             (Ip::V6 { header, .. }, IpAddr::V6(addr)) => header.destination = addr.octets(),
-            (_, addr) => unreachable!("{addr} is of the other family"),
+            (_, addr) => unreachable!("{addr} does not match the packet's IP family"),
         }
         match &mut self.layer4 {
             Layer4::Tcp(tcp) => tcp.destination_port = port,
@@ -256,7 +256,7 @@ impl Packet {
         match (&mut self.ip, addr.into()) {
             (Ip::V4(ip), IpAddr::V4(addr)) => ip.source = addr.octets(),
             (Ip::V6 { header, .. }, IpAddr::V6(addr)) => header.source = addr.octets(),
-            (_, addr) => unreachable!("{addr} is of the other family"),
+            (_, addr) => unreachable!("{addr} does not match the packet's IP family"),
         }
         match &mut self.layer4 {
             Layer4::Tcp(tcp) => tcp.source_port = port,
@@ -287,7 +287,7 @@ impl Packet {
         self
     }
 
-    /// A fragment at `offset` units of 8 bytes.
+    /// Marks the packet as a fragment. `offset` is in units of 8 bytes, and `more` sets the More Fragments flag.
     #[must_use]
     pub fn fragment(mut self, offset: u16, more: bool) -> Self {
         match &mut self.ip {
@@ -425,7 +425,7 @@ impl Packet {
     }
 }
 
-/// An ARP frame for Ethernet and IPv4 (RFC 826); `eth` is (source, destination) of the frame itself.
+/// Builds an ARP frame for Ethernet and IPv4 (RFC 826). `eth` holds the Ethernet source and destination addresses.
 pub fn arp(eth: (Mac, Mac), operation: ArpOperation, sender: (Mac, Ipv4Addr), target: (Mac, Ipv4Addr)) -> Vec<u8> {
     let packet = ArpEthIpv4Packet {
         operation,

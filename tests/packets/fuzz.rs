@@ -20,21 +20,23 @@ use super::{
     },
 };
 
-/// Number of frames for each of the [`CASES`].
+/// Number of frames in each fuzzing run.
 const FRAMES: u32 = 250_000;
 
-/// The fuzzing runs. They are separate cases so that they run in parallel.
+/// The fuzzing runs, as (test name, program, IP family). Each is a separate test case, so that they can run in
+/// parallel.
 pub const CASES: [(&str, Hook, &Lan); 4] = [
-    ("XDP handles 250,000 fuzzed IPv4 frames consistently", Hook::Xdp, &V4),
-    ("XDP handles 250,000 fuzzed IPv6 frames consistently", Hook::Xdp, &V6),
-    ("tc ingress handles 250,000 fuzzed frames consistently", Hook::Ingress, &V4),
-    ("tc egress handles 250,000 fuzzed frames consistently", Hook::Egress, &V4),
+    ("XDP verdicts match counters for 250,000 fuzzed IPv4 frames", Hook::Xdp, &V4),
+    ("XDP verdicts match counters for 250,000 fuzzed IPv6 frames", Hook::Xdp, &V6),
+    ("tc ingress verdicts match counters for 250,000 fuzzed frames", Hook::Ingress, &V4),
+    ("tc egress verdicts match counters for 250,000 fuzzed frames", Hook::Egress, &V4),
 ];
 
 /// Number of frames between counter checks.
 const ROUND: u32 = 1_000;
 
-/// Outcomes that guarantee an unmodified frame. `KernelPath` does not, because it restores handover frames.
+/// Datapath outcomes that guarantee an unmodified frame. `KernelPath` is not one of them, because a handover frame is
+/// converted back to an IP packet before it is passed to the kernel.
 const UNTOUCHED: [Outcome; 7] = [
     Outcome::NotOurs,
     Outcome::Expired,
@@ -47,16 +49,16 @@ const UNTOUCHED: [Outcome; 7] = [
 
 type Arrange = fn(&mut Rig) -> Result<ServiceEntry>;
 
-/// The node configurations under test. Each gets an equal share of a case's frames.
+/// The node configurations under test. The frames of a fuzzing run are divided equally among them.
 static SCENES: [(&str, Arrange); 8] = [
     ("leader", |_| Ok(served_by(1, one(1)))),
-    ("the pods' node", |rig| {
+    ("backend node", |rig| {
         let local = rig.table(64, &[1, 2, 3])?;
         with_list(&[0], local)
     }),
-    ("earlier owners", |_| with_list(&[0, 2, 1], one(1))),
-    ("no pod here", |_| with_list(&[0, 2], TableRef::default())),
-    ("a node of another segment", |rig| {
+    ("previous backend nodes", |_| with_list(&[0, 2, 1], one(1))),
+    ("no local pod", |_| with_list(&[0, 2], TableRef::default())),
+    ("node on another L2 segment", |rig| {
         tunnels::remote(rig)?;
         rig.policy(POLICY_REPLY_BY_LEADER)?;
         with_list(&[1, 0], one(1))
@@ -127,8 +129,8 @@ fn all_seeds(lan: &Lan) -> Vec<Vec<u8>> {
     all
 }
 
-/// Generates a frame. One in eight is random after a short prefix; the others are a seed with bytes changed, cut off or
-/// appended.
+/// Generates a fuzzed frame. One in eight frames is random apart from a short prefix; the others are mutated, truncated
+/// or extended copies of a seed frame.
 fn frame(random: &mut Random, seeds: &[Vec<u8>]) -> Vec<u8> {
     let mut frame = random.of(seeds).clone();
     if random.one_in(8) {
@@ -153,7 +155,7 @@ fn frame(random: &mut Random, seeds: &[Vec<u8>]) -> Vec<u8> {
     frame
 }
 
-/// Runs [`FRAMES`] frames through a program in all configurations. The tc programs get both IP families.
+/// Runs `FRAMES` frames through a program in all configurations. The tc programs get both IP families.
 pub fn play(hook: Hook, lan: &'static Lan) -> Result<()> {
     let seed = seed()?;
     let mut rig = Rig::lan()?;
@@ -190,7 +192,7 @@ fn part_of(
     let entry = arrange(rig)?;
     rig.services(entry)?;
     let seeds = all_seeds(lan);
-    let (mut seen, mut before) = (Seen::default(), rig.outcomes()?);
+    let (mut seen, mut before) = (VerdictCounts::default(), rig.outcomes()?);
     for n in 1..=frames {
         let frame = frame(&mut random, &seeds);
         match rig.run(hook, &frame) {
@@ -202,7 +204,7 @@ fn part_of(
         if n.is_multiple_of(round) || n == frames {
             let after = rig.outcomes()?;
             seen.check(hook, &before, &after).with_context(|| format!("up to frame {n}: {frame:02x?}"))?;
-            (seen, before) = (Seen::default(), after);
+            (seen, before) = (VerdictCounts::default(), after);
             // Reset the reject rate limit, or nearly all rejects after the first thousand would become drops.
             rig.reset_reject_limit()?;
             rig.events();
@@ -211,16 +213,16 @@ fn part_of(
     Ok(())
 }
 
-/// Frame counts by result.
+/// Number of frames observed with each verdict.
 #[derive(Debug, Default)]
-struct Seen {
+struct VerdictCounts {
     passed_as_it_came: u64,
     passed_changed: u64,
     dropped: u64,
     sent: u64,
 }
 
-impl Seen {
+impl VerdictCounts {
     fn add(&mut self, out: &[u8], verdict: Verdict, frame: &[u8]) {
         match verdict {
             Verdict::Pass if out == frame => self.passed_as_it_came += 1,
@@ -230,8 +232,8 @@ impl Seen {
         }
     }
 
-    /// Checks that the verdicts match the counted outcomes, and that frames with an [`UNTOUCHED`] outcome are
-    /// unmodified.
+    /// Checks that the observed verdicts match the increase of the outcome counters, and that frames with an
+    /// [`UNTOUCHED`] outcome are unmodified.
     fn check(&self, hook: Hook, before: &BTreeMap<Outcome, u64>, after: &BTreeMap<Outcome, u64>) -> Result<()> {
         let more = |outcome: &Outcome| {
             after.get(outcome).copied().unwrap_or_default() - before.get(outcome).copied().unwrap_or_default()

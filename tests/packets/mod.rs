@@ -19,10 +19,10 @@ use anyhow::{Result, ensure};
 
 use crate::runner::{Case, Scope, Suite, skip};
 
-/// The group of cases that share one process. The rows also share one loaded BPF object.
+/// Name of the group of packet tests that share one process. The table-driven tests also share one loaded BPF object.
 const GROUP: &str = "packets";
 
-/// Every case of suite `packets`.
+/// Returns all test cases of the `packets` suite.
 #[must_use]
 pub fn all() -> Vec<Case> {
     let rows = rows::all().into_iter().map(|row| {
@@ -33,13 +33,13 @@ pub fn all() -> Vec<Case> {
     let checks = rows::CHECKS.iter().map(|(name, check)| case(*name, |_| check()).limit(300));
     let mut all: Vec<_> = rows.chain(checks).collect();
     all.push(case(verifier::NAME, verifier::every_program_loads));
-    let busy_day = "simulated busy day moves no flow and breaks no direct connection";
+    let busy_day = "flows keep their pods throughout simulated day of heavy traffic";
     // Millions of packets, which are slow on a loaded machine.
     all.push(alone(busy_day, |_| busy_day::play()).limit(300));
     all.push(alone("connections are served when flow entry allocation fails", no_memory::play));
     all.extend(fuzz::CASES.into_iter().map(|(name, hook, lan)| alone(name, move |_| fuzz::play(hook, lan)).limit(120)));
     all.push(
-        Case::new(Suite::Packets, "every datapath outcome is covered by a row", |_| every_outcome_has_a_row())
+        Case::new(Suite::Packets, "every datapath outcome is covered by a packet test", |_| every_outcome_has_a_row())
             .group(GROUP),
     );
     all
@@ -58,7 +58,7 @@ fn alone(name: impl Into<String>, body: impl Fn(&mut Scope) -> Result<()> + 'sta
     })
 }
 
-/// Outcomes that are covered by a check instead of a row, each with the reason.
+/// Datapath outcomes that are covered by a standalone test instead of a table-driven one, each with the reason.
 const SHOWN_BY_CHECKS: &[(Outcome, &str)] = &[
     (Outcome::DropPortsTaken, "the candidate ports depend on the flow hash"),
     (Outcome::DropRejectLimit, "it takes a thousand packets"),
@@ -77,7 +77,7 @@ fn every_outcome_has_a_row() -> Result<()> {
 
 #[cfg(test)]
 mod tests {
-    /// The second column of each row in CASES.md names existing cases, or explains why there is none.
+    /// Checks that each row of CASES.md names existing test cases, or explains why there is none.
     #[test]
     fn cases_md_names_only_existing_cases() {
         let names: Vec<String> = crate::registry().into_iter().map(|case| case.name).collect();

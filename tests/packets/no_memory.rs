@@ -16,7 +16,7 @@ use crate::{
 };
 
 const AMPLE: u64 = 1 << 30;
-/// Their entries take 4 MiB, far more than the kernel preallocates.
+/// Number of connections to open. Their flow entries need 4 MiB, far more than the kernel preallocates.
 const CONNECTIONS: u16 = 30_000;
 
 /// Checks that connections are served in both directions when allocating their flow entry fails, and that they get an
@@ -34,11 +34,14 @@ pub fn play(scope: &mut Scope) -> Result<()> {
     (1..=CONNECTIONS).try_for_each(|port| connect(&rig, port))?;
 
     let key = V4.flow_key(CONNECTIONS, TCP);
-    ensure!(rig.flow(Table::Full, key)?.is_none(), "no allocation has failed");
+    ensure!(rig.flow(Table::Full, key)?.is_none(), "expected a flow entry allocation to fail, but none did");
     let waiting = rig.flow(Table::Half, key)?.context("the last connection has no half-open entry")?;
     ensure!(waiting.state & FLOW_AWAITS_INSERT != 0, "state {:#x}", waiting.state);
     let reply = Packet::tcp(V4.pod(0), (CLIENT_MAC, V4.client, CONNECTIONS));
-    ensure!(rig.run(Hook::Egress, &reply.bytes())?.frame == reply.source(V4.vip, PORT).bytes(), "its reply is lost");
+    ensure!(
+        rig.run(Hook::Egress, &reply.bytes())?.frame == reply.source(V4.vip, PORT).bytes(),
+        "the reply was not translated"
+    );
 
     cgroups::limit_memory(scope.run, "pod", Some(AMPLE))?;
     // The first attempt only makes the kernel refill its allocation cache.

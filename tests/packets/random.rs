@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result};
 
-/// xorshift64*.
+/// A xorshift64* pseudo-random number generator.
 #[derive(Debug, Clone)]
 pub struct Random(u64);
 

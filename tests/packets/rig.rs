@@ -15,15 +15,15 @@ use super::scene::{Lan, V4};
 /// The program that receives a test packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Hook {
-    /// `announcer_xdp`: a frame from the LAN.
+    /// The XDP program `announcer_xdp`, which receives frames from the LAN.
     Xdp,
     /// `announcer_slow_path`: the XDP program without the fast path. Loaded by [`Rig::load_also`].
     SlowPath,
     /// `announcer_frags`: the XDP program for multi-buffer packets. Loaded by [`Rig::load_also`].
     Frags,
-    /// `announcer_ingress`: a frame from the LAN on an interface without XDP.
+    /// The tc ingress program `announcer_ingress`, which receives frames from the LAN on an interface without XDP.
     Ingress,
-    /// `announcer_egress`: an outgoing frame.
+    /// The tc egress program `announcer_egress`, which processes outgoing frames.
     Egress,
 }
 
@@ -75,7 +75,7 @@ impl std::fmt::Debug for Rig {
     }
 }
 
-/// Name of the BPF global that holds the interface slot.
+/// Name of the BPF global that holds the interface slot: the interface's index in the datapath's per-interface tables.
 pub const LINK_GLOBAL: &str = "LINK";
 
 /// Default capacity of the flow tables.
@@ -84,7 +84,7 @@ const FLOWS: u32 = 8_192;
 /// Returns the reason why this machine cannot load BPF programs, or `None` if it can.
 pub fn unavailable() -> Option<String> {
     if announcer::datapath::OBJECT.is_empty() {
-        return Some("built without its eBPF programs: run `cargo xtask setup`, then build again".to_owned());
+        return Some("the binary was built without the eBPF programs; run `cargo xtask setup` and rebuild".to_owned());
     }
     let status = std::fs::read_to_string("/proc/self/status").ok()?;
     let effective = status.lines().find_map(|line| line.strip_prefix("CapEff:"))?;
@@ -96,7 +96,7 @@ pub fn unavailable() -> Option<String> {
 }
 
 impl Rig {
-    /// Loads the datapath for interface slot `link`, with flow tables of [`FLOWS`] entries.
+    /// Loads the datapath for interface slot `link`, with flow tables of `FLOWS` entries.
     pub fn load(link: u32) -> Result<Self> {
         Self::load_sized(link, FLOWS)
     }
@@ -133,14 +133,14 @@ impl Rig {
         program.load().with_context(|| format!("load {}", name(hook)))
     }
 
-    /// Resets the reject rate limit on all CPUs.
+    /// Resets the rate limiter for reject replies (TCP RST and ICMP errors) on all CPUs.
     pub fn reset_reject_limit(&mut self) -> Result<()> {
         let mut sent: PerCpuArray<_, u64> = self.map("REJECT_BUDGET")?;
         let none = sent.get(&0, 0)?.iter().map(|_| 0).collect::<Vec<u64>>();
         Ok(sent.set(0, none.try_into()?, 0)?)
     }
 
-    /// Runs one frame through a program. No counter is read.
+    /// Runs one frame through a program and returns the verdict and the output frame.
     pub fn run(&self, hook: Hook, frame: &[u8]) -> Result<Ran> {
         let mut out = vec![0; frame.len() + 256];
         let options = TestRunOptions { data_in: Some(frame), data_out: Some(&mut out), ..TestRunOptions::new() };
@@ -169,12 +169,12 @@ impl Rig {
         PerCpuArray::try_from(map).with_context(|| format!("map {name}"))
     }
 
-    /// The count of one outcome over all CPUs.
+    /// Returns the counter of one datapath outcome, summed over all CPUs.
     pub fn outcome(&self, outcome: Outcome) -> Result<u64> {
         Ok(self.per_cpu::<u64>(map::OUTCOMES)?.get(&(outcome as u32), 0)?.iter().sum())
     }
 
-    /// Every outcome that was counted, with its count over all CPUs.
+    /// Returns all non-zero outcome counters, summed over all CPUs.
     pub fn outcomes(&self) -> Result<BTreeMap<Outcome, u64>> {
         let counters = self.per_cpu::<u64>(map::OUTCOMES)?;
         let mut counted = BTreeMap::new();
@@ -187,7 +187,7 @@ impl Rig {
         Ok(counted)
     }
 
-    /// The counters of a VIP's index over all CPUs.
+    /// Returns the counters of the VIP at `index`, summed over all CPUs.
     pub fn vip_counters(&self, index: u32) -> Result<VipCounters> {
         Ok(self.maps.vip_counters(index)?)
     }

@@ -1,4 +1,5 @@
-//! A row of a table-driven test: a map setup, then a sequence of packets with their expected results.
+//! A row of a table-driven packet test. It sets up the BPF maps, then sends a sequence of packets and checks each
+//! result.
 
 use std::fmt;
 
@@ -11,12 +12,12 @@ use super::scene::{Lan, OTHER_VIP_INDEX, V4, VIP_INDEX};
 
 type Act = Box<dyn Fn(&mut Rig) -> Result<()>>;
 
-/// Validates an output frame.
+/// A function that validates an output frame.
 type Judge = fn(&[u8]) -> Result<()>;
 
 /// A test of one datapath behaviour.
 pub struct Row {
-    /// The test name, as a plain phrase.
+    /// The test name.
     pub name: String,
     lan: &'static Lan,
     /// The program that receives frames from the LAN.
@@ -96,7 +97,7 @@ pub fn forwarded(frame: impl Frame) -> Expect {
     Expect::new(Verdict::Tx, Some(frame), Outcome::Forwarded, counted)
 }
 
-/// Expects `frame` to be handed over to another owner. VIP counters change only on forwarding and delivery.
+/// Expects `frame` to be handed over to another backend node, without changing the VIP's counters.
 pub fn handed(outcome: Outcome, frame: impl Frame) -> Expect {
     Expect::new(Verdict::Tx, Some(frame.frame()), outcome, VipCounters::default())
 }
@@ -123,7 +124,7 @@ pub fn answered(outcome: Outcome, frame: impl Frame) -> Expect {
     Expect::new(Verdict::Tx, Some(frame.frame()), outcome, counted)
 }
 
-/// Expects a reply that `judge` accepts.
+/// Expects the datapath itself to reply with a frame that passes the validation function `judge`.
 pub fn judged(outcome: Outcome, judge: Judge) -> Expect {
     Expect { judge: Some(judge), ..Expect::new(Verdict::Tx, None, outcome, VipCounters::default()) }
 }
@@ -142,25 +143,26 @@ pub fn replied(frame: impl Frame) -> Expect {
     Expect::new(Verdict::Pass, Some(frame), Outcome::ReplyTranslated, counted)
 }
 
-/// Expects a translated reply that leaves through another interface than the request's, one without a gateway.
+/// Expects a translated reply that leaves through a different interface than the request arrived on, because the
+/// ingress interface has no known gateway.
 pub fn replied_by_other_link(frame: impl Frame) -> Expect {
     Expect { outcome: Outcome::ReplyByOtherLink, ..replied(frame) }
 }
 
 impl Row {
-    /// Creates a row that runs over IPv4 through XDP.
+    /// Creates a packet test that runs over IPv4 through XDP. `arrange` sets up the BPF maps.
     pub fn new(name: impl Into<String>, arrange: impl Fn(&mut Rig) -> Result<()> + 'static) -> Self {
         let name = name.into();
         Self { name, lan: &V4, ingress: Hook::Xdp, arrange: Box::new(arrange), steps: Vec::new() }
     }
 
-    /// Runs the row in the IP family of `lan`.
+    /// Makes this packet test use the IP family of `lan`.
     #[must_use]
     pub fn over(self, lan: &'static Lan) -> Self {
         Self { name: format!("{}, over {}", self.name, lan.family), lan, ..self }
     }
 
-    /// Runs the row through the tc ingress program instead of XDP.
+    /// Makes this packet test use the tc ingress program instead of XDP.
     #[must_use]
     pub fn by_tc(self) -> Self {
         Self { name: format!("{}, via tc", self.name), ingress: Hook::Ingress, ..self }
@@ -178,21 +180,21 @@ impl Row {
         self.send(Hook::Egress, frame.frame(), expect)
     }
 
-    /// Adds a step that runs a frame through `hook`. [`Hook::Xdp`] stands for the row's ingress program.
+    /// Adds a step that runs a frame through `hook`. [`Hook::Xdp`] stands for this test's ingress program, XDP or tc.
     #[must_use]
     pub fn send(mut self, hook: Hook, frame: Vec<u8>, expect: Expect) -> Self {
         self.steps.push(Step::Send { hook, frame, expect });
         self
     }
 
-    /// Adds a step that changes or inspects the maps.
+    /// Adds a step that changes or inspects the BPF maps.
     #[must_use]
     pub fn then(mut self, what: &'static str, act: impl Fn(&mut Rig) -> Result<()> + 'static) -> Self {
         self.steps.push(Step::Act(what, Box::new(act)));
         self
     }
 
-    /// The outcomes that the row covers.
+    /// Returns the datapath outcomes that this test covers.
     pub fn outcomes(&self) -> impl Iterator<Item = Outcome> {
         self.steps.iter().filter_map(|step| match step {
             Step::Send { expect, .. } => Some(expect.outcome),
@@ -200,7 +202,7 @@ impl Row {
         })
     }
 
-    /// Resets the rig and runs the row.
+    /// Resets the BPF maps and runs all steps of this test.
     pub fn play(&self, rig: &mut Rig) -> Result<()> {
         rig.lan = self.lan;
         rig.clear()?;
@@ -251,7 +253,7 @@ impl Expect {
         }
         let difference = difference(&vip, &vip_after);
         ensure!(difference == self.counted, "VIP counters: expected {:?}, got {difference:?}", self.counted);
-        ensure!(other == other_after, "another VIP's counters rose: {other:?} to {other_after:?}");
+        ensure!(other == other_after, "counters of an unrelated VIP changed from {other:?} to {other_after:?}");
         Ok(())
     }
 }

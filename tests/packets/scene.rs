@@ -1,4 +1,4 @@
-//! The simulated LAN for the rows, in either IP family, written to the maps by the agent's own code.
+//! The simulated LAN for the packet tests, in either IP family. The agent's own code writes it to the BPF maps.
 //!
 //! There are three nodes on interface slot [`LINK`]: index 0 is this node, and 1 and 2 are peers. There are also a
 //! client, a VIP and local pods.
@@ -21,7 +21,8 @@ use ipnet::IpNet;
 use super::frames::{End, Mac, Packet};
 use super::rig::{Rig, monotonic_ns};
 
-/// The interface slot that rows use. It is not 0, so that a missing stride in an index calculation is detected.
+/// The interface slot used by the tests. It is non-zero, so that tests fail if a map index omits the interface's
+/// offset.
 pub const LINK: u32 = 2;
 /// The ifindex that `BPF_PROG_TEST_RUN` uses: the loopback interface.
 const TEST_RUN_IFINDEX: u32 = 1;
@@ -50,12 +51,12 @@ pub const PORT: u16 = 80;
 pub const TCP: u8 = 6;
 pub const UDP: u8 = 17;
 
-/// Pods of this node by endpoint index + 1, all on port [`POD_PORT`].
+/// IP addresses of the local pods. Pod `n` has endpoint index `n + 1` and listens on [`POD_PORT`].
 pub const PODS: [Ipv4Addr; 3] =
     [Ipv4Addr::new(10, 244, 0, 21), Ipv4Addr::new(10, 244, 0, 22), Ipv4Addr::new(10, 244, 0, 23)];
 pub const POD_PORT: u16 = 8_080;
 
-/// The cluster's flow hash key, used by all rows.
+/// The cluster's flow hash key, used by all table-driven packet tests.
 pub const FLOW_KEY: [u64; 4] =
     [0x0123_4567_89ab_cdef, 0x0f1e_2d3c_4b5a_6978, 0xdead_beef_cafe_f00d, 0x5bd1_e995_9e37_79b1];
 
@@ -133,12 +134,12 @@ impl Lan {
         packet.destination(self.pods[pod], POD_PORT)
     }
 
-    /// The key of the Service.
+    /// Returns the Service's map key for `protocol`.
     pub fn service_key(&self, protocol: u8) -> ServiceKey {
         service_key(self.vip, PORT, protocol)
     }
 
-    /// The key of the client's flow to the Service.
+    /// Returns the flow key for a client connection to the Service.
     pub fn flow_key(&self, client_port: u16, protocol: u8) -> FlowKey {
         FlowKey {
             client: self.client.into(),
@@ -150,7 +151,7 @@ impl Lan {
         }
     }
 
-    /// The entry of the client's flow to a pod of this node.
+    /// Returns a flow entry for a client connection to a local pod.
     pub fn flow_entry(&self, pod: usize, client_port: u16) -> Result<FlowEntry> {
         Ok(FlowEntry {
             vip: self.vip.into(),
@@ -167,17 +168,17 @@ impl Lan {
     }
 }
 
-/// A table with one owner.
+/// Returns a Maglev table with the single entry `owner`.
 pub fn one(owner: u32) -> TableRef {
     TableRef { base: owner, rows: 1 }
 }
 
-/// A Service whose newest owner is `owner`, with endpoint `local` on this node.
+/// Returns a Service entry with backend node `owner` and the local endpoint table `local`.
 pub fn served_by(owner: u32, local: TableRef) -> ServiceEntry {
     ServiceEntry { newest: one(owner), vip: VIP_INDEX, local_endpoints: local, ..ServiceEntry::default() }
 }
 
-/// A Service with these owners, newest first. The list last changed 10 s ago, so it has settled.
+/// Returns a Service entry with backend nodes `owners`, newest first, whose Maglev table last changed 10 s ago.
 pub fn with_list(owners: &[u32], local: TableRef) -> Result<ServiceEntry> {
     let mut entry = served_by(owners[0], local);
     entry.tables_changed = ago(10_000)?;
@@ -202,7 +203,7 @@ fn ticks() -> Result<Ticks> {
     Ok((monotonic_ns()? >> TICK_SHIFT) as Ticks)
 }
 
-/// A flow table that a row can inspect.
+/// Selects the half-open or the established flow table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Table {
     Half,
@@ -210,14 +211,14 @@ pub enum Table {
 }
 
 impl Rig {
-    /// Loads a rig with the [simulated LAN](super::scene) and no VIPs.
+    /// Loads the datapath with the [simulated LAN](super::scene) and no VIPs.
     pub fn lan() -> Result<Self> {
         let mut rig = Self::load(LINK)?;
         rig.set_up()?;
         Ok(rig)
     }
 
-    /// Removes what an earlier row wrote, except counters. Reloading the object would take 100 times as long.
+    /// Clears the maps between tests, except for the counters. Reloading the BPF object would take 100 times as long.
     pub fn clear(&mut self) -> Result<()> {
         let now = ticks()?;
         for key in std::mem::take(&mut self.services) {
@@ -241,7 +242,8 @@ impl Rig {
         Ok(())
     }
 
-    /// Writes the nodes, peers, sources, local interface and a deadline ten minutes ahead.
+    /// Writes the simulated LAN's nodes, pod CIDRs and interface to the BPF maps, and a datapath deadline ten minutes
+    /// ahead.
     pub fn set_up(&mut self) -> Result<()> {
         let now = monotonic_ns()?;
         let runtime = Runtime {
@@ -281,7 +283,7 @@ impl Rig {
         Ok(())
     }
 
-    /// Writes the local interface with these `LINK_*` flags.
+    /// Writes the local interface's BPF map entry with these `LINK_*` flags.
     pub fn link(&mut self, flags: u32) -> Result<()> {
         let entry = LinkEntry {
             mac: OWN,
@@ -301,7 +303,7 @@ impl Rig {
         Ok(self.maps.set_link(LINK + 1, &entry)?)
     }
 
-    /// Moves the MAC address of peer `index` to the interface in the slot after [`LINK`].
+    /// Moves the `PEERS` entry of node `index` to the interface in the slot after [`LINK`].
     pub fn move_peer(&mut self, index: u16) -> Result<()> {
         let (mac, link) = (NODE_MACS[usize::from(index)], u16::try_from(LINK)?);
         self.maps.remove_peer(&PeerKey { mac, link })?;
@@ -316,13 +318,13 @@ impl Rig {
         Ok(self.maps.runtime())
     }
 
-    /// Sets `POLICY_*`.
+    /// Sets the `POLICY_*` flags.
     pub fn policy(&mut self, policy: u64) -> Result<()> {
         let runtime = self.maps.runtime();
         self.runtime(Runtime { policy, ..runtime })
     }
 
-    /// Writes the entry of node `index` with these `NODE_*` flags.
+    /// Writes the BPF map entry of node `index` with these `NODE_*` flags.
     pub fn node(&mut self, index: u32, flags: u16) -> Result<()> {
         let addr = self.lan.nodes[index as usize].into();
         self.node_entry(index, NodeEntry { mac: NODE_MACS[index as usize], flags, addr, ..NodeEntry::default() })
@@ -343,12 +345,12 @@ impl Rig {
         self.write_filter()
     }
 
-    /// Writes a VIP. With `lead`, this node announces it on [`LINK`].
+    /// Writes a VIP's BPF map entry. If `lead` is set, this node announces the VIP on [`LINK`].
     pub fn vip(&mut self, vip: impl Into<IpAddr>, index: u32, lead: bool, flags: u32) -> Result<()> {
         self.vip_led_on(vip, index, u32::from(lead) << LINK, flags)
     }
 
-    /// Writes a VIP that this node announces on the interfaces in bit mask `lead`.
+    /// Writes the BPF map entry of a VIP that this node announces on the interfaces in bit mask `lead`.
     pub fn vip_led_on(&mut self, vip: impl Into<IpAddr>, index: u32, lead: u32, flags: u32) -> Result<()> {
         let vip = vip.into();
         let addr = Addr::from(vip);
@@ -357,12 +359,12 @@ impl Rig {
         self.filter_vip(vip)
     }
 
-    /// Writes the VIP with this node as its leader.
+    /// Writes the VIP's BPF map entry with this node as its leader.
     pub fn led(&mut self) -> Result<()> {
         self.vip(self.lan.vip, VIP_INDEX, true, 0)
     }
 
-    /// Writes the VIP with another node as its leader.
+    /// Writes the VIP's BPF map entry with another node as its leader.
     pub fn led_elsewhere(&mut self) -> Result<()> {
         self.vip(self.lan.vip, VIP_INDEX, false, 0)
     }
@@ -372,7 +374,7 @@ impl Rig {
         Ok(self.maps.set_service(&ServiceEntry { key, ..entry }, ticks()?)?)
     }
 
-    /// Writes the VIP's Service for TCP and UDP.
+    /// Writes `entry` to the `SERVICES` map for the VIP's TCP and UDP ports.
     pub fn services(&mut self, entry: ServiceEntry) -> Result<()> {
         self.service(self.lan.service_key(TCP), entry)?;
         self.service(self.lan.service_key(UDP), entry)
@@ -393,7 +395,8 @@ impl Rig {
         (0..PODS.len()).try_for_each(|pod| self.endpoint(pod as u32 + 1, pod, READY, 1))
     }
 
-    /// Writes `owners` as consecutive slots from `base`, a multiple of four.
+    /// Writes a Maglev table with the entries `owners` to the `SLOTS` map at index `base`, which must be a multiple of
+    /// four.
     pub fn table(&mut self, base: u32, owners: &[u16]) -> Result<TableRef> {
         self.maps.write_slots(base, owners);
         Ok(TableRef { base, rows: u32::try_from(owners.len())? })
@@ -461,7 +464,7 @@ impl Rig {
         Ok(())
     }
 
-    /// Events in the ring since the last call.
+    /// Returns the events that the datapath has written to the ring buffer since the last call.
     pub fn events(&mut self) -> Vec<Event> {
         std::iter::from_fn(|| self.maps.next_event()).collect()
     }

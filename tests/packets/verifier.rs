@@ -1,5 +1,5 @@
-//! Checks the BPF verifier's instruction count for each program. It varies between kernels, and the kernel's limit is
-//! one million.
+//! Checks the BPF verifier's instruction count for each program. The count varies between kernels; the limit is one
+//! million.
 
 use std::borrow::Cow;
 
@@ -9,7 +9,7 @@ use aya::{EbpfLoader, programs::Program};
 
 use crate::runner::Scope;
 
-pub const NAME: &str = "all programs verify within a quarter of instruction limit";
+pub const NAME: &str = "all BPF programs use at most a quarter of verifier instruction limit";
 
 /// Environment variable with the path of a BPF object to use instead of the embedded one. It avoids a full rebuild
 /// during development.
@@ -47,6 +47,6 @@ pub fn every_program_loads(scope: &mut Scope) -> Result<()> {
         counts.iter().map(|(name, count)| format!("{} {count}", name.trim_start_matches("announcer_"))).collect();
     scope.note(said.join(", "));
     let over: Vec<_> = counts.iter().filter(|(_, count)| *count > BOUND).collect();
-    ensure!(over.is_empty(), "above the bound of {BOUND}: {over:?}");
+    ensure!(over.is_empty(), "programs exceed the limit of {BOUND} verified instructions: {over:?}");
     Ok(())
 }

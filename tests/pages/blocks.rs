@@ -21,12 +21,12 @@ const PROXMOX: &str = "docs/guides/proxmox.md";
 const TALOS: &str = "docs/guides/talos.md";
 const TROUBLESHOOTING: &str = "docs/troubleshooting.md";
 
-/// Declares a constant for each tested block. `TAKEN` does not refer to the constants, so the compiler warns about any
-/// that no test uses.
+/// Declares a constant for each documentation code block that a test runs. `TAKEN` does not refer to these constants,
+/// so the compiler warns about any that no test uses.
 macro_rules! taken {
     ($($name:ident: $page:ident $words:literal,)*) => {
         $(pub(crate) const $name: Place = Place($page, $words);)*
-        /// The blocks that tests refer to by name.
+        /// The documentation code blocks that the tests run.
         pub(crate) const TAKEN: &[Place] = &[$(Place($page, $words)),*];
     };
 }
@@ -81,7 +81,7 @@ taken! {
     REPORT: TROUBLESHOOTING "announcer report",
 }
 
-/// The blocks that no test runs, each with the reason.
+/// The documentation code blocks that no test runs, each with the reason.
 pub(crate) const NOT_RUN: &[(Place, &str)] = &[
     (Place(INSTALL, "docker buildx build"), "needs Docker and the public Rust image"),
     (Place(INSTALL, "podman build"), "needs Podman and the public Rust image"),
@@ -100,6 +100,7 @@ pub(crate) const NOT_RUN: &[(Place, &str)] = &[
     (Place(TALOS, "NetworkRuleConfig"), "needs talosctl"),
 ];
 
-/// The kinds that no API server validates, each with the reason. Their chart references and values are still checked.
+/// The resource kinds that cannot be validated against an API server, each with the reason. Their chart references and
+/// values are still checked.
 pub(crate) const WITHOUT_CRD: &[(&str, &str)] =
     &[("HelmRelease", "not every Go module proxy serves Flux's helm-controller, which has the CRD")];

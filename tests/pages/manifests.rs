@@ -8,7 +8,7 @@ use super::{
     blocks::{ARGO_HEALTH, NOT_RUN, SCRAPE_CONFIG},
 };
 
-/// Third-party API groups, and the kustomize component that contains objects from one.
+/// Substrings that identify manifests that need third-party CRDs: API groups, and one kustomize component.
 const THIRD_PARTY: [&str; 6] = [
     "argoproj.io/",
     "cilium.io/v",
@@ -28,7 +28,8 @@ pub(crate) enum Manifest {
     Values(Value),
 }
 
-/// Returns every Kubernetes, kustomize or Helm document in the docs, with its page. Unrecognized YAML is an error.
+/// Returns every Kubernetes, kustomize or Helm document in the docs, with the path of its Markdown file. Fails on
+/// unrecognized YAML.
 pub(crate) fn all() -> anyhow::Result<Vec<(String, Manifest)>> {
     let excluded = || NOT_RUN.iter().map(|(place, _)| place).chain(&[ARGO_HEALTH, SCRAPE_CONFIG]);
     let mut all = Vec::new();
@@ -43,7 +44,7 @@ pub(crate) fn of(block: &Block) -> anyhow::Result<Vec<Manifest>> {
     block.text.split("\n---\n").map(|part| read(part).with_context(|| format!("{}:\n{part}", block.page))).collect()
 }
 
-/// Embeds a fragment in the kind of manifest that it belongs to.
+/// Expands a YAML fragment from the docs into a complete manifest.
 fn complete(mut part: Value) -> anyhow::Result<Manifest> {
     let object = |version: &str, kind: &str, spec: &Value| json!({"apiVersion": version, "kind": kind, "metadata": {"name": "fragment"}, "spec": spec});
     let has = |pointer: &str| part.pointer(pointer).is_some();

@@ -40,7 +40,7 @@ impl Place {
     }
 }
 
-/// Returns the code blocks of the README and of docs/, except for diagrams, the reference and the design records.
+/// Returns the code blocks in the README and docs/, excluding diagrams, docs/reference and docs/design.
 pub(crate) fn all() -> anyhow::Result<Vec<Block>> {
     let mut blocks = read("README.md")?;
     let mut paths = vec!["docs".to_owned()];

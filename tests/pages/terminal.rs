@@ -12,7 +12,7 @@ use anyhow::ensure;
 use super::repository;
 use crate::{cluster::Cluster, kube::Binaries, lab::Namespace};
 
-/// The replacement for `<your registry>`. Nodes with kubelets run a registry at this address.
+/// The address that replaces the `<your registry>` placeholder. Test nodes with kubelets run a registry there.
 const REGISTRY: &str = "localhost:5000";
 
 /// A shell on a LAN host, with kubectl, the plugin and Helm. Its working directory contains `deploy`, as a checkout
@@ -21,7 +21,8 @@ const REGISTRY: &str = "localhost:5000";
 pub(crate) struct Terminal {
     machine: Namespace,
     directory: PathBuf,
-    /// The replacement for `<this repository>`. The path is relative, because kustomize rejects absolute paths.
+    /// The path that replaces the `<this repository>` placeholder. It is relative, because kustomize rejects absolute
+    /// paths.
     checkout: String,
     /// The kubeconfig for the commands. Defaults to the administrator's.
     pub(crate) kubeconfig: PathBuf,
@@ -52,14 +53,14 @@ impl Terminal {
         text.replace("<this repository>", &self.checkout).replace("<your registry>", REGISTRY)
     }
 
-    /// Writes a file, with the placeholders filled in.
+    /// Writes a file to the working directory, after replacing the documentation placeholders in `text`.
     pub(crate) fn write(&self, name: &str, text: &str) -> anyhow::Result<()> {
         let path = self.directory.join(name);
         path.parent().map(fs::create_dir_all).transpose()?;
         Ok(fs::write(path, self.filled_in(text))?)
     }
 
-    /// Returns a shell that runs `commands` and exits at the first failure.
+    /// Builds a bash command that runs `commands` and exits at the first failure.
     pub(crate) fn command(&self, commands: &str) -> anyhow::Result<Command> {
         let others = [repository().join("deploy"), "/usr/bin".into(), "/bin".into()];
         let mut shell = self.machine.command("bash");

@@ -43,7 +43,7 @@ pub fn run_child(
     // SAFETY: the runner opened this descriptor for us, and nothing else in this process uses it.
     let mut report = unsafe { File::from_raw_fd(REPORT_FD) };
     nix::fcntl::fcntl(&report, nix::fcntl::FcntlArg::F_SETFD(nix::fcntl::FdFlag::FD_CLOEXEC))
-        .context("the report descriptor is not open: `case` is started by `announcer-tests run` only")?;
+        .context("the report file descriptor is not open; `case` must be started by `announcer-tests run`")?;
     logs::save_on_drop(log_directory);
     let mut scope = Scope::new(run, keep, log_directory.to_owned());
     for name in names {
@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn report_round_trips_name_with_spaces() {
+    fn report_line_preserves_case_name_with_spaces() {
         let name = "the echo reply's checksum is right";
         let why = one_line("not this one:\n\tgot 1");
         assert_eq!(read_report(&report_line("fail", name, &why)), ("fail", name, "not this one: got 1"));

@@ -22,7 +22,7 @@ use crate::lab::RunId;
 /// The test suite that a case belongs to: the first argument of `announcer-tests run`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
 pub enum Suite {
-    /// Network namespaces, a real API server, real agents.
+    /// Tests with real agents and a real API server in network namespaces.
     Lab,
     /// The main lab cases in simulated real-world environments.
     Environments,
@@ -70,9 +70,9 @@ pub struct Case {
     pub name: String,
     /// Time after which the child is killed. Setting up a shared lab counts towards the group's first case.
     pub limit: Duration,
-    /// Cases of one group run one after another in one process.
+    /// The case's group. Cases in the same group run sequentially in one process.
     pub group: Option<&'static str>,
-    /// Whether the case must run with no other, because it measures time or load.
+    /// Whether the case must run exclusively, because it measures time or load.
     pub alone: bool,
     /// Whether the case runs only with `--long`.
     pub long: bool,

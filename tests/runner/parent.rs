@@ -61,9 +61,9 @@ pub struct Options {
 struct Unit {
     names: VecDeque<String>,
     alone: bool,
-    /// Number of job slots that the unit occupies.
+    /// Number of job slots that the child process occupies.
     weight: usize,
-    /// Sum of its cases' time limits.
+    /// Sum of the time limits of the unit's cases.
     limit: Duration,
 }
 
@@ -162,7 +162,8 @@ fn default_slots() -> usize {
     (2 * processors).min(fit)
 }
 
-/// Groups the cases into units, ordered by descending time limit to minimize the total time. `alone` units come last.
+/// Groups the cases into one [`Unit`] per child process, ordered by descending time limit to minimize the total run
+/// time. Units that must run exclusively come last.
 fn units(selected: &[&Case], repeat: u32) -> VecDeque<Unit> {
     let mut all = VecDeque::new();
     for _ in 0..repeat {
@@ -196,7 +197,7 @@ struct Runner<'a> {
     running: Vec<Running>,
     next: u32,
     tally: Tally,
-    /// Each case's notes, or `None` if it did not pass.
+    /// Each case's notes, or `None` if the case did not pass.
     results: BTreeMap<String, Option<String>>,
     /// Number of job slots.
     slots: usize,
@@ -391,7 +392,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn units_merge_groups_and_sort_longest_first_alone_last() {
+    fn runner_schedules_longest_groups_first_and_exclusive_cases_last() {
         let case = |name: &str| Case::new(Suite::Lab, name, |_| Ok(()));
         let cases = [case("a").group("g"), case("b").alone(), case("c"), case("d").group("g"), case("e").limit(150)];
         let names = |repeat| -> Vec<String> {

@@ -9,7 +9,7 @@ use crate::{
     runner::Scope,
 };
 
-/// File that caches the choice, so that KVM is probed only once per host boot.
+/// Name of the file that caches the selected accelerator, so that KVM is probed only once per host boot.
 const NOTE: &str = "accelerator";
 
 /// The QEMU accelerator.

@@ -1,4 +1,4 @@
-//! A Debian or Ubuntu node, where containerd confines every container with AppArmor.
+//! Tests the agent on a Debian or Ubuntu node, where containerd confines every container with AppArmor.
 
 use std::{fs, net::SocketAddr, time::Duration};
 
@@ -7,7 +7,7 @@ use anyhow::ensure;
 use super::{
     container::{Container, bring_volumes},
     kernel::KERNELS,
-    nodes::{Hardware, Nodes, SOON},
+    nodes::{Hardware, Nodes, WAIT_TIMEOUT},
     protocol::Order,
 };
 use crate::{
@@ -39,7 +39,7 @@ fn confined(scope: &mut Scope, kernel: &str) -> anyhow::Result<()> {
     // Verify that the profile is enforced: with bpffs mounted under /sys, the agent cannot pin anything.
     nodes.execute(NODE, &Order::Contained(with_pins_below_sys(agent.clone())))?;
     let log = nodes.cluster.lab.run.directory().join(format!("agent-{NODE}.log"));
-    wait_for("the agent is denied writes under /sys", SOON, || {
+    wait_for("the agent is denied writes under /sys", WAIT_TIMEOUT, || {
         let said = fs::read_to_string(&log)?;
         let refused = said.lines().any(|line| line.contains(PINS[1]) && line.contains("Permission denied"));
         ensure!(refused, "agent log:\n{said}");
@@ -50,19 +50,19 @@ fn confined(scope: &mut Scope, kernel: &str) -> anyhow::Result<()> {
     let vip = nodes.serve("web", NODE, &[NODE])?;
     nodes.wait_leader(vip, NODE)?;
     nodes.cluster.wait_served(vip)?;
-    let answer = traffic::fetch(nodes.cluster.lab.client(), SocketAddr::from((vip, 80)), SOON)?;
+    let answer = traffic::fetch(nodes.cluster.lab.client(), SocketAddr::from((vip, 80)), WAIT_TIMEOUT)?;
     ensure!(answer.client.ip() == client_address(1), "the pod sees {}", answer.client);
     let profile = nodes.execute(NODE, &Order::Read(format!("/proc/{process}/attr/apparmor/current").into()))?;
     ensure!(profile.trim() == "container (enforce)", "the agent's profile is {profile}");
 
     // Without cleanup, the datapath would keep answering for the whole hold time.
     nodes.execute(NODE, &Order::Contained(cleanup))?;
-    wait_for("the node is clean", SOON, || {
+    wait_for("the node is clean", WAIT_TIMEOUT, || {
         Ok(wire::arp_answers(nodes.cluster.lab.client(), vip, Duration::from_millis(500))?.is_empty())
     })
 }
 
-/// Returns the container with bpffs mounted at the node's path.
+/// Returns the container with bpffs mounted at /sys/fs/bpf, as on the node, instead of /bpf.
 fn with_pins_below_sys(mut container: Container) -> Container {
     let moved = |path: &str| path.strip_prefix(PINS[0]).map(|rest| format!("{}{rest}", PINS[1]));
     for mount in &mut container.mounts {

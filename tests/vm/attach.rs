@@ -94,7 +94,8 @@ fn replaced(_: &mut Scope) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Migrates from a layout that differs only in its version, which needs the same kernel operations as a real change.
+/// Checks that the attachment and map entries are migrated from a BPF map layout that differs only in its version
+/// number. This needs the same kernel operations as a real layout change.
 fn taken_over(_: &mut Scope) -> anyhow::Result<()> {
     set_up(INTERFACE)?;
     open()?.attach(&read(INTERFACE)?)?;

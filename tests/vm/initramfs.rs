@@ -57,7 +57,7 @@ impl<W: Write> Archive<W> {
         self.to.flush()
     }
 
-    /// A header of thirteen numbers in hex, the name, the content; name and content are padded to 4 bytes
+    /// Writes one cpio entry: a header of 13 hexadecimal fields, then the name and the content, each padded to 4 bytes
     /// (Documentation/driver-api/early-userspace/buffer-format.rst).
     fn entry(&mut self, name: &str, mode: u32, device: (u32, u32), content: &[u8]) -> io::Result<()> {
         self.inode += 1;

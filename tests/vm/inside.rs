@@ -1,5 +1,5 @@
-//! The guest side. As init, it sets up the system and executes the host's commands until power-off. With other
-//! arguments, the same binary runs the VM's other processes.
+//! The program that runs inside the test VM. As init, it sets up the system and executes the host's commands until
+//! power-off. With other arguments, the same binary runs the VM's other processes.
 
 mod node;
 mod runtime;
@@ -209,7 +209,7 @@ fn make_raw(line: &File) -> io::Result<()> {
     Ok(())
 }
 
-/// This kernel's release.
+/// Returns the release string of the running kernel.
 pub(super) fn release() -> String {
     fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default().trim().to_owned()
 }

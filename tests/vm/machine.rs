@@ -206,8 +206,8 @@ impl Drop for Machine {
     }
 }
 
-/// The kernel command line. Enables lockdown, as Talos does, and stops the VM on a panic, an oops or a one-minute CPU
-/// stall (emulated CPUs are slow). Arguments after `--` go to init.
+/// Builds the kernel command line. It enables lockdown, as Talos does, and stops the VM on a panic, an oops or a
+/// one-minute CPU stall (emulated CPUs are slow). Arguments after `--` go to init.
 fn command_line(variables: &str, modules: &[String]) -> String {
     let kernel = "console=ttyS0 lockdown=confidentiality random.trust_cpu=on panic=-1 oops=panic softlockup_panic=1 \
                   watchdog_thresh=60 rcupdate.rcu_cpu_stall_timeout=60 sysctl.kernel.panic_on_rcu_stall=1";

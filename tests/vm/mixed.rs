@@ -9,7 +9,7 @@ use anyhow::{Context, ensure};
 
 use super::{
     kernel::KERNELS,
-    nodes::{Nodes, SOON},
+    nodes::{Nodes, WAIT_TIMEOUT},
 };
 use crate::{
     lab::{
@@ -58,7 +58,7 @@ fn together(scope: &mut Scope) -> anyhow::Result<()> {
         nodes.cluster.wait_served(vip)?;
         let (client, to) = (nodes.cluster.lab.client(), SocketAddr::from((vip, 80)));
         for _ in 0..20 {
-            let answer = traffic::fetch(client, to, SOON)?;
+            let answer = traffic::fetch(client, to, WAIT_TIMEOUT)?;
             ensure!(answer.pod == format!("p{}-1", &backend[1..]), "{} answers", answer.pod);
             ensure!(answer.client.ip() == IpAddr::V4(client_address(1)), "the pod sees {}", answer.client);
         }
@@ -89,10 +89,10 @@ fn power_cut(scope: &mut Scope) -> anyhow::Result<()> {
     let (client, to) = (nodes.cluster.lab.client().clone(), SocketAddr::from((vip, 80)));
     let (held, opened) = hold(nodes, &client, to)?;
     let prober = Prober::start(&client, to, Duration::from_millis(100), Duration::from_millis(900));
-    wait_for("the prober has completed requests", SOON, || Ok(prober.made() > 20))?;
+    wait_for("the prober has completed requests", WAIT_TIMEOUT, || Ok(prober.made() > 20))?;
     nodes.cut("n1");
     let before = prober.made();
-    wait_for("new connections succeed again", SOON, || {
+    wait_for("new connections succeed again", WAIT_TIMEOUT, || {
         let probes = prober.so_far().probes;
         Ok(probes.len() > before + 20 && probes.iter().rev().take(20).all(|probe| probe.result.is_ok()))
     })?;
@@ -103,7 +103,7 @@ fn power_cut(scope: &mut Scope) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A node reboots with empty maps and becomes the leader again, while connections that it has never seen are open.
+/// Checks that open connections survive when a node reboots with empty maps and becomes the leader again.
 fn boots_again(scope: &mut Scope) -> anyhow::Result<()> {
     let nodes = nodes(scope)?;
     if nodes.runs("n1") {
@@ -118,11 +118,13 @@ fn boots_again(scope: &mut Scope) -> anyhow::Result<()> {
     nodes.wait_ready("n1")?;
     nodes.wait_leader(vip, "n1")?;
     let before = held.exchanged();
-    wait_for("every connection has exchanged data through the new leader", SOON, || {
+    wait_for("every connection has exchanged data through the new leader", WAIT_TIMEOUT, || {
         Ok(held.exchanged() > before + 2 * CONNECTIONS as u64)
     })?;
     nodes.serve("held", "n1", &["n1", "n2", "n3"])?;
-    wait_for("the rebooted node's pod is reachable", SOON, || Ok(traffic::fetch(&client, to, SOON)?.pod == "p1-1"))?;
+    wait_for("the rebooted node's pod is reachable", WAIT_TIMEOUT, || {
+        Ok(traffic::fetch(&client, to, WAIT_TIMEOUT)?.pod == "p1-1")
+    })?;
     let report = held.finish()?;
     ensure!(report.broken.is_empty(), "{} broke: {:#?}", report.broken.len(), report.broken);
     scope.note(opened);

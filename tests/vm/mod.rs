@@ -45,14 +45,14 @@ type Body = Box<dyn Fn(&mut Scope) -> anyhow::Result<()>>;
 /// Timeout for one case. Emulated CPUs on a busy host have taken more than a minute.
 const LIMIT: Duration = Duration::from_secs(240);
 
-/// Stop after this many failed rows, because each failure may reload the datapath.
+/// Maximum number of failed packet tests before the run stops. Each failure may reload the datapath.
 const MAX_FAILED_ROWS: usize = 5;
 
-/// Rows that need tc to decapsulate a packet whose inner IP family differs, which requires Linux 6.4.
+/// Packet tests in which tc decapsulates a packet of the other IP family, which requires Linux 6.4.
 const NOT_ON_OLDEST: [&str; 3] = [
-    "packet is decapsulated from other IP family",
+    "packet is decapsulated when tunnel uses other IP family",
     // UDP tunnels have an outer IPv4 header.
-    "UDP tunnel packet from same segment is delivered, over IPv6",
+    "UDP tunnel packet from same L2 segment is delivered, over IPv6",
     "handover is accepted from UDP tunnel, over IPv6",
 ];
 
@@ -62,7 +62,7 @@ const VM_CONFIG: VmConfig<'static> = VmConfig {
     nics: Nics::Nowhere,
 };
 
-/// Every case of suite `vm`.
+/// Returns the test cases of the `vm` suite.
 #[must_use]
 pub fn all() -> Vec<Case> {
     let mut all = Vec::new();
@@ -91,7 +91,7 @@ pub fn all() -> Vec<Case> {
     all
 }
 
-/// Cases that only a VM can run.
+/// Returns the test cases that can run only inside a VM.
 pub(crate) fn own_cases() -> Vec<Case> {
     attach::cases().into_iter().chain([vlan_tags::inside()]).collect()
 }
@@ -107,7 +107,7 @@ fn ordered(scope: &mut Scope, kernel: &'static str, name: &str) -> anyhow::Resul
     }
 }
 
-/// Runs every `nth` packet table row.
+/// Runs every `nth` table-driven packet test in the VM.
 fn packet_tables(scope: &mut Scope, kernel: &'static str, nth: usize) -> anyhow::Result<()> {
     let is_beyond = |name: &str| {
         kernel == KERNELS[0] && NOT_ON_OLDEST.iter().any(|row| name.starts_with(row)) && name.ends_with("via tc")
@@ -136,7 +136,7 @@ fn power_off(scope: &mut Scope) -> anyhow::Result<()> {
     }
 }
 
-/// The VM that the cases on `kernel` share.
+/// Returns the VM that is shared by all test cases for `kernel`.
 fn vm<'a>(scope: &'a mut Scope, kernel: &'static str) -> anyhow::Result<&'a mut Machine> {
     scope.shared(|scope| {
         let kernel = Kernel::find(kernel)?;

@@ -34,7 +34,7 @@ const MODULES: &[&str] = &["virtio_pci", "virtio_net", "veth", "sch_ingress", "c
 /// Host binaries for each node. `apparmor_parser` loads AppArmor profiles.
 const PROGRAMS: &[&str] = &["ip", "apparmor_parser"];
 /// Default timeout. Emulated CPUs are slow and share the host's cores.
-pub(super) const SOON: Duration = Duration::from_secs(120);
+pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// The Service label that selects the preferred leader.
 const LED_BY: &str = "lab.example/led-by";
 /// Port of the agent's metrics and health endpoints.
@@ -97,7 +97,7 @@ impl Nodes {
         Ok(nodes)
     }
 
-    /// The tap devices of a node's NICs. The first is named after the node.
+    /// Returns the tap device names for a node's NICs. The first is named after the node.
     fn taps(&self, name: &str) -> Vec<String> {
         (0..self.hardware.nics).map(|nic| if nic == 0 { name.to_owned() } else { format!("{name}-{nic}") }).collect()
     }
@@ -181,7 +181,7 @@ impl Nodes {
 
     pub(super) fn wait_ready(&self, name: &str) -> anyhow::Result<()> {
         let at = SocketAddr::from((self.cluster.node(name)?.address, PORT));
-        wait_for(&format!("the agent on {name} is ready"), SOON, || {
+        wait_for(&format!("the agent on {name} is ready"), WAIT_TIMEOUT, || {
             let answer = get(&self.cluster.lab.lan, at, "/readyz")?;
             ensure!(answer.starts_with("HTTP/1.1 200"), "/readyz: {answer}");
             Ok(true)
@@ -193,7 +193,7 @@ impl Nodes {
         get(&self.cluster.lab.lan, at, "/metrics")
     }
 
-    /// The non-zero packet counters of all nodes, for failure messages.
+    /// Returns the non-zero packet counters of all nodes, for failure messages.
     pub(super) fn packets(&self) -> String {
         let mut text = String::new();
         for name in self.running.keys() {
@@ -224,7 +224,7 @@ impl Nodes {
     /// Creates a Service with a preferred leader and endpoints on `backends`, and returns its VIP.
     pub(super) fn serve(&self, name: &str, leader: &str, backends: &[&str]) -> anyhow::Result<Ipv4Addr> {
         self.publish(name, leader, backends)?;
-        self.cluster.address(name, SOON)
+        self.cluster.address(name, WAIT_TIMEOUT)
     }
 
     /// Creates a Service with a preferred leader and endpoints on `backends`, without waiting for a VIP.
@@ -244,7 +244,7 @@ impl Nodes {
     /// Waits until only this node answers ARP for the VIP.
     pub(super) fn wait_leader(&self, vip: Ipv4Addr, name: &str) -> anyhow::Result<()> {
         let mac = self.cluster.node(name)?.mac;
-        wait_until(&format!("{name} answers for {vip}"), SOON, || {
+        wait_until(&format!("{name} answers for {vip}"), WAIT_TIMEOUT, || {
             let answers = wire::arp_answers(self.cluster.lab.client(), vip, Duration::from_millis(500))?;
             let macs: Vec<_> = answers.iter().map(|answer| answer.sender_mac).collect();
             ensure!(!macs.is_empty() && macs.iter().all(|one| *one == mac), "answered by {macs:?}");
@@ -253,7 +253,7 @@ impl Nodes {
     }
 }
 
-/// A policy that makes `node` the preferred leader of the Services labelled with its name.
+/// Builds a policy that makes `node` the preferred leader for Services labelled with its name.
 fn led_by(node: &str) -> Value {
     let mut policy = objects::policy(node);
     policy["spec"]["serviceSelector"] = json!({"matchLabels": {LED_BY: node}});

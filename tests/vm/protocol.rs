@@ -22,7 +22,7 @@ pub(super) enum Order {
         path: PathBuf,
         content: String,
     },
-    /// Run lines of `ip -batch`.
+    /// Run commands with `ip -batch`.
     Ip(Vec<String>),
     /// Start the node's pod with this number.
     Pod {
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn command_completes_after_verdict_and_ready() {
+    fn vm_command_completes_after_verdict_and_ready_messages() {
         let note = Answer::Note("12 instructions".to_owned());
         assert!(!feed(&[note.clone(), Answer::Verdict(Verdict::Passed)]).unwrap());
         assert!(feed(&[note, Answer::Verdict(Verdict::Passed), Answer::Ready]).unwrap());

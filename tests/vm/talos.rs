@@ -1,4 +1,5 @@
-//! A Talos-like node: no module loading, a read-only root and no shell. The agent runs as its manifest specifies.
+//! Tests the agent on a Talos-like node with no module loading, a read-only root and no shell. The agent runs as its
+//! manifest specifies.
 
 use std::net::SocketAddr;
 
@@ -8,7 +9,7 @@ use rustix::thread::CapabilitySet;
 use super::{
     container::{Container, bring_volumes},
     kernel::KERNELS,
-    nodes::{Hardware, Nodes, SOON},
+    nodes::{Hardware, Nodes, WAIT_TIMEOUT},
     protocol::Order,
 };
 use crate::{
@@ -40,7 +41,7 @@ fn sealed(scope: &mut Scope, kernel: &str) -> anyhow::Result<()> {
     let vip = nodes.serve("web", NODE, &[NODE])?;
     nodes.wait_leader(vip, NODE)?;
     nodes.cluster.wait_served(vip)?;
-    let answer = traffic::fetch(nodes.cluster.lab.client(), SocketAddr::from((vip, 80)), SOON)?;
+    let answer = traffic::fetch(nodes.cluster.lab.client(), SocketAddr::from((vip, 80)), WAIT_TIMEOUT)?;
     ensure!(answer.client.ip() == client_address(1), "the pod sees {}", answer.client);
 
     let status = nodes.execute(NODE, &Order::Read(format!("/proc/{process}/status").into()))?;

@@ -64,7 +64,7 @@ impl Trunk {
     }
 }
 
-/// `struct bpf_insn`; `registers` has the source in its upper half.
+/// A BPF instruction (`struct bpf_insn`). The upper four bits of `registers` hold the source register.
 #[repr(C)]
 struct Instruction {
     code: u8,

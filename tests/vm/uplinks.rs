@@ -6,7 +6,7 @@ use anyhow::{Context, ensure};
 
 use super::{
     kernel::KERNELS,
-    nodes::{Hardware, Nodes, SOON},
+    nodes::{Hardware, Nodes, WAIT_TIMEOUT},
     protocol::Order,
     trunk::Trunk,
 };
@@ -28,11 +28,11 @@ struct Uplink {
     made: &'static [&'static str],
     /// `ip` commands to run in the LAN namespace.
     lan: &'static [&'static str],
-    /// The LAN's port is a trunk for this VLAN.
+    /// VLAN ID for which the LAN's switch port is a trunk, or `None` for an access port.
     vlan: Option<u16>,
     /// Interfaces that must keep an MTU of 9,000 while the agent runs.
     large: &'static [&'static str],
-    /// `ip` commands that undo the changes on the node. `lan_again` undoes those on the LAN.
+    /// `ip` commands that remove the uplink from the node. `lan_again` holds the commands that undo `lan`.
     gone: &'static [&'static str],
     lan_again: &'static [&'static str],
 }
@@ -133,11 +133,11 @@ fn serve_by(nodes: &mut Nodes, uplink: &Uplink) -> anyhow::Result<String> {
     nodes.start_agent(NODE, &["--interface", uplink.link])?;
     nodes.wait_ready(NODE)?;
 
-    let vip = nodes.cluster.address("web", SOON)?;
+    let vip = nodes.cluster.address("web", WAIT_TIMEOUT)?;
     nodes.wait_leader(vip, NODE)?;
     let (client, to) = (nodes.cluster.lab.client(), SocketAddr::from((vip, 80)));
-    wait_for(&format!("the VIP responds with uplink {}", uplink.what), SOON, || {
-        let answer = traffic::fetch(client, to, SOON)?;
+    wait_for(&format!("the VIP responds with uplink {}", uplink.what), WAIT_TIMEOUT, || {
+        let answer = traffic::fetch(client, to, WAIT_TIMEOUT)?;
         ensure!(answer.client.ip() == client_address(1), "the pod sees {}", answer.client);
         Ok(true)
     })?;

@@ -33,7 +33,7 @@ const VIP: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
 const VLAN: u16 = 7;
 /// The node's IP in the VLAN.
 const IN_VLAN: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 7);
-const SOON: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 const VM_CONFIG: VmConfig<'static> = VmConfig {
     // The NIC of the first driver becomes eth0.
@@ -57,7 +57,7 @@ fn boot(scope: &mut Scope, kernel: &str) -> anyhow::Result<()> {
     vm.power_off()
 }
 
-/// The part of the case that runs in the VM.
+/// Returns the part of the test case that runs inside the VM.
 pub(super) fn inside() -> Case {
     Case::new(Suite::Vm, NAME, tags_are_seen)
 }
@@ -88,13 +88,13 @@ fn tags_are_seen(scope: &mut Scope) -> anyhow::Result<()> {
         ..Forwarding::default()
     };
     datapath.apply(&plan, Moment(monotonic()))?;
-    datapath.push_deadline(4 * SOON)?;
+    datapath.push_deadline(4 * WAIT_TIMEOUT)?;
 
     let answers = |address| wire::arp_answers(&client, address, Duration::from_millis(500));
-    wait_for("untagged ARP requests for the VIP are answered", SOON, || Ok(!answers(VIP)?.is_empty()))?;
+    wait_for("untagged ARP requests for the VIP are answered", WAIT_TIMEOUT, || Ok(!answers(VIP)?.is_empty()))?;
     let tags = vlan_tag_program(VLAN);
     let _tags = Foreign::attach_program(&client, "eth0", foreign::Place::TcxEgress, "tags", &tags)?;
-    wait_for("the VLAN interface answers tagged ARP requests", SOON, || Ok(!answers(IN_VLAN)?.is_empty()))?;
+    wait_for("the VLAN interface answers tagged ARP requests", WAIT_TIMEOUT, || Ok(!answers(IN_VLAN)?.is_empty()))?;
     let wrong = answers(VIP)?;
     ensure!(wrong.is_empty(), "ARP for the VIP was answered on another VLAN: {wrong:?}");
     ensure!(!has_rx_vlan_offload(INTERFACE), "RX VLAN offload is enabled while XDP is attached");

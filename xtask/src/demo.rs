@@ -74,7 +74,8 @@ fn of_release(workspace: &Workspace, files: &Path) -> Result<Command> {
     Ok(command)
 }
 
-/// Downloads the release files that the demo needs, except those in `directory` that have the right checksum.
+/// Downloads the release files for the demo into `directory`, skipping files that are already present with the correct
+/// checksum.
 fn fetch(url: &str, directory: &Path) -> Result<()> {
     // The binaries run as root, so require TLS for anything but loopback.
     let is_local = url.strip_prefix("http://127.0.0.1:").is_some_and(|rest| !rest.contains('@'));

@@ -50,7 +50,7 @@ const PROXY: Module = Module {
     about: "kube-proxy (about a minute)",
 };
 
-/// The components that are needed to schedule and run pods.
+/// The Kubernetes components that are needed to schedule and run pods.
 const KUBELETS: Module = Module {
     dir: "tests/kube/kubernetes",
     packages: &[

@@ -16,7 +16,7 @@ pub(crate) enum Bench {
     Datapath,
     /// Forwarding performance in the lab, compared with kube-proxy's rules
     Lab,
-    /// Time and memory for 10,000 ports with 100,000 endpoints
+    /// Time and memory for 10,000 Service ports with 100,000 endpoints
     Scale,
     /// Client impact of agent, node, link and pod failures
     Failover,

@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn stream_preserves_line_order_and_exit_status() {
+    fn streaming_command_output_preserves_line_order_and_exit_status() {
         let mut seen = Vec::new();
         let status = stream(Command::new("sh").args(["-c", "echo 1; echo 2; exit 4"]), |line| {
             seen.push(line.to_string());

@@ -202,7 +202,7 @@ fn counted(done: Result<()>) -> Tally {
 
 struct Row {
     name: &'static str,
-    /// `None` for steps that are not tests.
+    /// The test counts, or `None` for steps that are not tests.
     tally: Option<Tally>,
     time: Duration,
 }

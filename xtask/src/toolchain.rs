@@ -46,7 +46,7 @@ impl fmt::Display for Missing {
 }
 
 impl Missing {
-    /// Returns the paths to watch: if one appears, the toolchain may be complete.
+    /// Returns the paths to watch for the missing part of the toolchain to be installed.
     pub(crate) fn watch(&self) -> Vec<PathBuf> {
         match self {
             Self::CoreSources(paths) => paths.clone(),

@@ -2,33 +2,33 @@ use core::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use super::plain;
 
-/// An address of either family as stored in the maps: 16 bytes in network byte order, IPv4 as an IPv4-mapped address
-/// (RFC 4291, 2.5.5.2). With one form for both families, keys, entries and the functions on them exist only once.
+/// An IPv4 or IPv6 address as stored in the BPF maps: 16 bytes in network byte order, with IPv4 as an IPv4-mapped
+/// address (RFC 4291, 2.5.5.2). One representation lets both families share the same map keys, values and functions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[repr(C)]
 pub struct Addr {
-    /// Bytes 0 to 7 as loaded from the packet; 0 for IPv4.
+    /// Bytes 0 to 7 in network byte order; 0 for IPv4.
     pub high: u64,
-    /// Bytes 8 to 15 as loaded from the packet.
+    /// Bytes 8 to 15 in network byte order.
     pub low: u64,
 }
 plain!(Addr = 16);
 
-/// Bytes 8 to 11 of an IPv4-mapped address, as loaded from the packet.
+/// Bytes 8 to 11 of an IPv4-mapped address, in network byte order.
 const MAPPED: u64 = u32::from_ne_bytes([0, 0, 0xFF, 0xFF]) as u64;
 
 // `Addr::v4` builds a mapped address by shifts, which depends on the byte order.
 const _: () = assert!(cfg!(target_endian = "little"), "only little-endian targets are supported");
 
 impl Addr {
-    /// An IPv4 address as loaded from the packet.
+    /// Creates an address from an IPv4 address in network byte order.
     #[inline(always)]
     #[must_use]
     pub const fn v4(addr: u32) -> Self {
         Self { high: 0, low: (addr as u64) << 32 | MAPPED }
     }
 
-    /// The IPv4 address as it is in a packet. Meaningless for an IPv6 address.
+    /// Returns the IPv4 address in network byte order. The result is meaningless for an IPv6 address.
     #[inline(always)]
     #[must_use]
     pub const fn as_v4(self) -> u32 {
@@ -41,15 +41,15 @@ impl Addr {
         self.high == 0 && self.low & 0xFFFF_FFFF == MAPPED
     }
 
-    /// Whether this is `::` or unset.
+    /// Returns whether this is `::` or unset.
     #[inline(always)]
     #[must_use]
     pub const fn is_unspecified(self) -> bool {
         self.high | self.low == 0
     }
 
-    /// Whether this can be the address of a single host, which may then receive an ICMP error (RFC 1122 3.2.2, RFC 4443
-    /// 2.4). False for unspecified, loopback, multicast and broadcast addresses.
+    /// Returns whether this is a unicast address, to which an ICMP error may be sent (RFC 1122 3.2.2, RFC 4443 2.4).
+    /// False for unspecified, loopback, multicast and broadcast addresses.
     #[inline(always)]
     #[must_use]
     pub const fn is_unicast(self) -> bool {
@@ -62,13 +62,13 @@ impl Addr {
         }
     }
 
-    /// The bytes in network byte order.
+    /// Returns the bytes in network byte order.
     #[must_use]
     pub const fn octets(self) -> [u8; 16] {
         (self.high as u128 | (self.low as u128) << 64).to_ne_bytes()
     }
 
-    /// The address as the standard library's type.
+    /// Converts the address to an [`IpAddr`].
     #[must_use]
     pub const fn ip(self) -> IpAddr {
         if self.is_v4() {

@@ -14,14 +14,14 @@ pub const CAPTURED_HEAD: usize = 512;
 pub struct CapturedPacket {
     /// CLOCK_MONOTONIC in ns.
     pub time: u64,
-    /// The flow as the client sees it. All zeros for ARP, NDP and ICMP errors from pods; parse the frame instead.
+    /// The client-side 5-tuple. It is all zeros for ARP, NDP and ICMP errors from pods; parse the frame instead.
     pub flow: FlowKey,
     /// The destination or source pod. Unspecified if no local pod is involved.
     pub pod: Addr,
     pub pod_port: u16,
     /// Index of the node that the packet was forwarded to, or `NO_NODE`.
     pub to_node: u16,
-    /// [`super::Outcome`].
+    /// The packet's [`super::Outcome`], as an integer.
     pub outcome: u32,
     /// Length of the frame.
     pub frame_len: u32,
@@ -29,15 +29,16 @@ pub struct CapturedPacket {
     pub len_after: u32,
     /// Number of bytes that follow this record.
     pub rest_len: u32,
-    /// Bytes in `head`.
+    /// Number of valid bytes in `head`.
     pub head_len: u32,
     pub hook: CaptureHook,
-    /// Interface slot. At egress, the slot of an interface that the datapath is attached to.
+    /// Index of the interface in [`super::TablesHeader::links`]. At egress, this may be any interface that the datapath
+    /// is attached to.
     pub link: u32,
     pub head: [u8; CAPTURED_HEAD],
 }
 
-/// Where a packet was seen.
+/// The hook at which a packet was captured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(transparent)]
 pub struct CaptureHook(pub u32);

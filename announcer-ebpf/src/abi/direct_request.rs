@@ -3,7 +3,7 @@ use super::{
     plain, ticks_of_ms,
 };
 
-/// A Bloom filter of clients, indexed by [`super::addr_bit`].
+/// A Bloom filter of the clients that connect directly to a pod IP or node port, indexed by [`super::addr_bit`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(C)]
 pub struct DirectClients(pub [u64; (FILTER_ADDR_BITS / 64) as usize]);
@@ -16,17 +16,17 @@ impl Default for DirectClients {
     }
 }
 
-/// How long a client must send only direct requests before an active UDP flow stops translating replies. Games and VoIP
-/// send more often than this.
+/// How long a client must send only to the pod directly, and not to the VIP, before the datapath stops translating the
+/// replies of its active UDP flow. Games and VoIP clients send at shorter intervals than this.
 pub const CONTEST_MS: u64 = 500;
 
 /// The effect on a UDP flow of a direct request: a datagram from the flow's client port that reaches the pod without
 /// using the VIP. Such datagrams are easy to spoof, so a single one does not affect an active flow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DirectRequest {
-    /// This is the first direct request since the last request to the VIP.
+    /// This is the first direct request since the last request to the VIP, so it starts the [`CONTEST_MS`] timer.
     Contests,
-    /// The first direct request arrived less than [`CONTEST_MS`] ago.
+    /// The first direct request arrived less than [`CONTEST_MS`] ago, so replies are still translated.
     Waits,
     /// Replies are not translated until the next request to the VIP.
     Wins,
@@ -57,7 +57,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn active_flow_yields_only_to_sustained_direct_requests(now: Ticks, silent in 0..2_000_u32, since in 0..60_u32) {
+        fn only_sustained_requests_to_pod_ip_end_nat_of_active_udp_flow(now: Ticks, silent in 0..2_000_u32, since in 0..60_u32) {
             let flow = FlowEntry { seen: now.wrapping_sub(silent), ..FlowEntry::default() };
             let is_in_use = silent < ticks_of_ms(16_000);
             prop_assert_eq!(DirectRequest::of(&flow, false, now) == DirectRequest::Wins, !is_in_use);

@@ -1,19 +1,19 @@
 use super::{Addr, plain};
 
-/// Maximum number of endpoints per node. An index fits in a 16-bit slot.
+/// Maximum number of endpoints per node, chosen so that an endpoint index fits in a 16-bit Maglev table slot.
 pub const MAX_ENDPOINTS: u32 = 65_536;
 
 /// The pod accepts new flows.
 pub const ENDPOINT_READY: u16 = 1 << 0;
-/// The pod exists, ready or terminating, and keeps its existing flows. If clear, the index is free and all of its flows
-/// are invalid.
+/// The pod exists (ready or terminating) and keeps its existing flows. If this flag is clear, the endpoint entry is
+/// free and all flows that refer to it are invalid.
 pub const ENDPOINT_PRESENT: u16 = 1 << 1;
-/// The remaining bits identify the entry's Service for the agent, because a pod has one entry per Service. The datapath
-/// ignores them.
+/// Mask of the flag bits in which the agent records the entry's Service, because a pod has one entry per Service. The
+/// datapath ignores these bits.
 pub const ENDPOINT_SERVICE: u16 = !(ENDPOINT_READY | ENDPOINT_PRESENT);
 
-/// An entry of [`super::Tables::endpoints`]: the port of a pod on this node that serves one Service. It is written once
-/// for each generation of the index; after that only the flags change. Port, flags and generation are one word.
+/// An entry of [`super::Tables::endpoints`]: a local pod's address and port for one Service. The entry is written once
+/// per generation; afterwards only its flags change. The port, flags and generation share one 64-bit word.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[repr(C)]
 pub struct EndpointEntry {
@@ -21,9 +21,9 @@ pub struct EndpointEntry {
     pub addr: Addr,
     /// The target port, network byte order.
     pub port: u16,
-    /// `ENDPOINT_*`.
+    /// A bit set of `ENDPOINT_*` flags.
     pub flags: u16,
-    /// Incremented when the index is reused, which invalidates the flows of the previous endpoint.
+    /// Incremented when this entry is reused for another endpoint, which invalidates the previous endpoint's flows.
     pub generation: u32,
 }
 plain!(EndpointEntry = 24);

@@ -4,9 +4,9 @@ use super::{Addr, plain};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u32)]
 pub enum EventKind {
-    /// Another MAC claims, by ARP or NDP, a VIP that this node leads or probes for.
+    /// Address conflict: another MAC address claims, in ARP or NDP, a VIP that this node announces or is probing.
     ForeignClaim = 1,
-    /// The datapath has yielded a VIP to a peer with a higher claim.
+    /// The datapath has stopped announcing a VIP because a peer claimed it with a higher election term.
     Yielded = 2,
 }
 
@@ -14,9 +14,9 @@ pub enum EventKind {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[repr(C)]
 pub struct Event {
-    /// [`EventKind`].
+    /// The [`EventKind`], as an integer.
     pub kind: u32,
-    /// Interface slot.
+    /// Index of the interface in [`super::TablesHeader::links`].
     pub link: u32,
     /// The VIP.
     pub addr: Addr,

@@ -1,13 +1,14 @@
 use super::{Addr, SPARE, Ticks, hash_addr, plain};
 
-/// Default capacity of `FLOWS`; configurable in the agent.
+/// Default capacity of the flow table (the `FLOWS` map); configurable in the agent.
 pub const DEFAULT_FLOWS: u32 = 262_144;
-/// Capacity of `AFFINITY`.
+/// Maximum number of session affinity entries (the capacity of the `AFFINITY` map).
 pub const MAX_AFFINITIES: u32 = 65_536;
-/// Entries of `SHARED_PORTS`.
+/// Number of entries in the `SHARED_PORTS` map.
 pub const SHARED_PORTS: u32 = 4_096;
 
-/// A flow as its client sees it: the 5-tuple of a request, in network byte order. With client port 0, the key of `AFFINITY`.
+/// The 5-tuple of a client request, in network byte order. With the client port set to 0, it is also the key of the
+/// `AFFINITY` map.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[repr(C)]
 pub struct FlowKey {
@@ -21,7 +22,7 @@ pub struct FlowKey {
     pub _pad: [u8; 3],
 }
 
-/// A flow as its pod sees it: the 5-tuple of a reply, in network byte order.
+/// The 5-tuple of a pod's reply before translation, in network byte order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct ReplyKey {
     pub pod: Addr,
@@ -55,14 +56,14 @@ pub const REQUESTS: u8 = 1;
 pub const REPLIES: u8 = 2;
 
 impl FlowTableKey {
-    /// The key of a flow that does not share its client port.
+    /// Returns the flow table key for a flow that is the only one using its client address and port.
     #[inline(always)]
     #[must_use]
     pub const fn of_port(client: Addr, client_port: u16, protocol: u8) -> Self {
         Self { client, client_port, protocol, direction: BOTH_WAYS, other_end: 0 }
     }
 
-    /// The request-direction key of a flow that shares its client port.
+    /// Returns the request-direction key for a flow that shares its client port with another flow.
     #[inline(always)]
     #[must_use]
     pub const fn of_request(flow: &FlowKey) -> Self {
@@ -70,7 +71,7 @@ impl FlowTableKey {
         Self { client, client_port, protocol, direction: REQUESTS, other_end: hash_end(flow.vip, flow.port) }
     }
 
-    /// The reply-direction key of a flow that shares its client port.
+    /// Returns the reply-direction key for a flow that shares its client port with another flow.
     #[inline(always)]
     #[must_use]
     pub const fn of_reply(reply: &ReplyKey) -> Self {
@@ -84,15 +85,15 @@ const fn hash_end(addr: Addr, port: u16) -> u32 {
     hash_addr(addr) ^ (port as u32).wrapping_mul(0x85EB_CA6B)
 }
 
-/// Index in `SHARED_PORTS` for a client.
+/// Returns the index in `SHARED_PORTS` for a client.
 #[inline(always)]
 #[must_use]
 pub const fn shared_ports_index(client: Addr) -> u32 {
     hash_addr(client) >> 20 & (SHARED_PORTS - 1)
 }
 
-/// Value of `FLOWS`, and part of [`super::HalfOpenFlow`]: the endpoint that serves the flow, and what its client expects in a reply. Network
-/// byte order.
+/// A flow table entry: the endpoint that serves the flow, and the VIP and ports to restore in replies. Stored in
+/// `FLOWS` and in [`super::HalfOpenFlow`]. Addresses and ports are in network byte order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[repr(C)]
 pub struct FlowEntry {
@@ -112,13 +113,13 @@ pub struct FlowEntry {
     /// The endpoint's [`super::EndpointEntry::generation`] when it was selected. The entry is stale if the generation
     /// has changed since.
     pub generation: u32,
-    /// When a packet of the flow was last seen, in either direction; written at most once in [`SEEN_INTERVAL_MS`].
+    /// Time of the flow's last packet in either direction. Updated at most once per [`SEEN_INTERVAL_MS`].
     pub seen: Ticks,
-    /// `FLOW_*`.
+    /// A bit set of `FLOW_*` flags.
     pub state: u16,
     /// Index in `VIP_COUNTERS`.
     pub vip_index: u16,
-    /// Index of the leader whose tunnel the flow arrives through. [`super::NO_NODE`] = it arrives without a tunnel.
+    /// Index of the leader node that tunnels this flow, or [`super::NO_NODE`] if the flow is not tunnelled.
     pub leader: u16,
     /// Ingress interface slot of the flow's last packet, plus 1. 0 if unknown.
     pub link: u16,
@@ -130,23 +131,26 @@ pub struct FlowEntry {
     ///
     /// For UDP: the time at which [`FLOW_CONTESTED`] was set.
     pub answer: u32,
-    /// IP protocol number, and [`FlowTableKey::direction`], of a half-open flow, whose key is stored only in part.
+    /// The IP protocol number. This field and `direction` are set only for half-open flows, whose slot does not store
+    /// the full [`FlowTableKey`].
     pub protocol: u8,
     pub direction: u8,
-    /// Consistency check of a half-open flow; see [`super::HalfOpenFlow`]. 0 marks a free slot.
+    /// Checksum that detects torn writes to a [`super::HalfOpenFlow`]. 0 marks a free slot.
     pub check: u16,
 }
 
 impl FlowEntry {
-    /// Whether a TCP segment from the pod belongs to a direct connection (to the pod IP) with the same client port,
-    /// rather than to this flow. Without this check, a spoofed segment to the VIP could hijack that connection's
+    /// Returns whether a TCP segment from the pod belongs to a direct connection (to the pod IP) with the same client
+    /// port, rather than to this flow. Without this check, a spoofed segment to the VIP could hijack that connection's
     /// replies.
     ///
-    /// For clients that never connect directly, a mismatch means a stale connection on the pod. Those clients must
-    /// receive the segment, so that their RST closes it immediately.
+    /// The segment belongs to another connection if its ACK number is far from `answer`. For a client that never
+    /// connects directly, such a mismatch indicates a stale connection on the pod. This function then returns false, so
+    /// that the client receives the segment and resets the stale connection immediately.
     ///
-    /// For a flow adopted mid-connection, the pod may have received far more than the client retransmits. The pod's
-    /// sequence number is compared instead: it matches the client's ACK, at the latest on retransmission.
+    /// For a flow adopted mid-connection, the pod's ACK number may be far ahead of the data that the client
+    /// retransmits. The pod's sequence number is therefore compared with the client's ACK number instead; they match at
+    /// the latest when the pod retransmits.
     #[inline(always)]
     #[must_use]
     pub const fn is_other_connection(&self, sequence: u32, acknowledged: u32) -> bool {
@@ -156,7 +160,7 @@ impl FlowEntry {
             && distance > 2 * FIRST_ANSWER_WINDOW
     }
 
-    /// Whether `answer` must be updated for a TCP segment from the pod with this ACK number.
+    /// Returns whether `answer` must be updated for a TCP segment from the pod with this ACK number.
     #[inline(always)]
     #[must_use]
     pub const fn lags_behind(&self, acknowledged: u32) -> bool {
@@ -169,7 +173,7 @@ impl FlowEntry {
 #[repr(C)]
 pub struct KnownReply {
     pub vip: Addr,
-    /// The VIP's port and the client's, as one word like in the packet.
+    /// The VIP port and the client port, packed into one word in TCP/UDP header order.
     pub ports: u32,
     /// Index in `VIP_COUNTERS`; host byte order.
     pub vip_index: u32,
@@ -182,11 +186,11 @@ pub const TAIL_CALL_KNOWN_REPLY: u32 = 0;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[repr(C)]
 pub struct AffinityEntry {
-    /// As in [`FlowEntry`].
+    /// Identifies the endpoint, like the field of the same name in [`FlowEntry`].
     pub endpoint: u16,
     /// 1 if the client has had more than one flow or datagram, otherwise 0.
     pub has_returned: u16,
-    /// As in [`FlowEntry`].
+    /// Identifies the endpoint, like the field of the same name in [`FlowEntry`].
     pub generation: u32,
     /// When the client last opened a connection.
     pub seen: Ticks,
@@ -201,32 +205,36 @@ pub const FLOW_RESET: u16 = 1 << 2;
 /// An RST arrived from the client's address. It may be spoofed, and the pod accepts it only if the sequence number
 /// matches (RFC 5961). The next packet in either direction clears this flag.
 pub const FLOW_CLIENT_RESET: u16 = 1 << 3;
-/// The pod has replied with something other than an RST. For UDP: it has replied to the last request of a half-open
-/// flow.
+/// The pod has replied with a packet other than an RST. For a half-open UDP flow, the pod has replied to the most
+/// recent request.
 pub const FLOW_ANSWERED: u16 = 1 << 6;
 /// The client has acknowledged the pod's reply. Until then a TCP flow may be spoofed, and stays half-open.
 pub const FLOW_CONFIRMED: u16 = 1 << 8;
 /// Set with [`FLOW_CLIENT_RESET`] if the RST's sequence number is within [`FIRST_ANSWER_WINDOW`] of
-/// [`FlowEntry::answer`], so the RST is genuine. Only the last RST counts, so an attacker who scans sequence numbers
-/// undoes a lucky guess with the next one.
+/// [`FlowEntry::answer`], so the RST is considered genuine. Each RST overwrites this flag, so if an attacker scans
+/// sequence numbers, the next wrong guess clears it again.
 pub const FLOW_RESET_CONFIRMED: u16 = 1 << 9;
-/// UDP: since its last request to the VIP, the client has sent one directly to the same pod; see
+/// Set on a UDP flow if the client has sent a datagram directly to the pod since its last request to the VIP; see
 /// [`super::DirectRequest`].
 pub const FLOW_CONTESTED: u16 = 1 << 10;
-/// UDP: the client has switched to direct requests, so the pod's replies are not translated.
+/// Set on a UDP flow if the client now addresses the pod directly, so the pod's replies are not translated.
 pub const FLOW_DIRECT: u16 = 1 << 11;
-/// In `HALF_OPEN`: the pod has another connection with this client port, so the next SYN is mapped to a different port.
+/// Set on a half-open flow if the pod already has a connection from this client port. The next SYN is mapped to a
+/// different port.
 pub const FLOW_PORT_TAKEN: u16 = 1 << 12;
-/// In `HALF_OPEN`: the client also connects to pods directly, so the pod may have a direct connection with this port.
+/// Set on a half-open flow if the client also connects to pod IPs, so the pod may have a direct connection from the
+/// same client port.
 pub const FLOW_MAY_BE_DIRECT: u16 = 1 << 13;
-/// In `HALF_OPEN`: the Service has session affinity, which is recorded once the flow is established.
+/// Set on a half-open flow if the Service uses session affinity. The affinity entry is written once the flow is
+/// established.
 pub const FLOW_HAS_AFFINITY: u16 = 1 << 4;
-/// In `HALF_OPEN`: the flow was adopted mid-connection (without a SYN) because no other node knows it.
+/// Set on a half-open flow that was picked up mid-connection (without a SYN) because no other node has an entry for it.
 pub const FLOW_ADOPTED: u16 = 1 << 7;
-/// In `HALF_OPEN`: the flow is established, but `FLOWS` had no room for it.
+/// Set on an established flow that remains in `HALF_OPEN` because the flow table (`FLOWS`) was full.
 pub const FLOW_AWAITS_INSERT: u16 = 1 << 5;
 
-/// Whether a flow with these `FLOW_*` was closed: RST from the pod, or FIN from both sides.
+/// Returns whether the `FLOW_*` flags in `state` indicate a closed connection: an RST from the pod, or a FIN from both
+/// sides.
 #[inline(always)]
 #[must_use]
 pub const fn is_closed(state: u16) -> bool {
@@ -237,7 +245,7 @@ pub const fn is_closed(state: u16) -> bool {
 /// How long a UDP flow is kept after its last packet; the same as conntrack's timeout for a UDP stream.
 pub const UDP_TIMEOUT_MS: u64 = 120_000;
 
-/// How long a closed flow (RST from the pod, or FIN from both sides) is kept for its last packets.
+/// How long a closed flow (RST from the pod, or FIN from both sides) is kept, so that late packets still match it.
 pub const CLOSED_TIMEOUT_MS: u64 = 10_000;
 /// How long a flow is kept after a validated client RST ([`FLOW_RESET_CONFIRMED`]).
 pub const CONFIRMED_RESET_TIMEOUT_MS: u64 = 60_000;
@@ -249,15 +257,16 @@ pub const TCP_TIMEOUT_MS: u64 = 5 * 24 * 3_600_000;
 /// How long a TCP flow is kept after the pod's FIN. A client that has disappeared never sends its own FIN.
 pub const POD_FIN_TIMEOUT_MS: u64 = 3_600_000;
 
-/// How long after a change of a Service's table history a TCP packet of an unknown flow is dropped instead of being
-/// answered; the client retransmits it. Table histories reach all nodes within 4 s (2 s until they are announced, 2 s
-/// of debounce), and the announcement may be lost once.
+/// Grace period after a Service's Maglev tables change. During this period, TCP segments with no flow entry are dropped
+/// instead of reset, and the client retransmits them. A change reaches all nodes within 4 s (2 s until it is announced,
+/// plus 2 s of debounce); the period allows for one lost announcement.
 pub const TABLES_SETTLE_MS: u64 = 8_000;
 
-/// How often `seen` is updated for a flow.
+/// Minimum interval between updates of [`FlowEntry::seen`].
 pub const SEEN_INTERVAL_MS: u64 = 8_000;
 
-/// Maximum distance of a client's ACK beyond [`FlowEntry::answer`] that confirms a flow adopted mid-connection.
+/// Sequence window for confirming a flow that was picked up mid-connection: the client's ACK number may exceed
+/// [`FlowEntry::answer`] by at most this much.
 pub const ANSWER_WINDOW: u32 = 1 << 20;
 /// Sequence window for confirming a flow that began with a SYN, and for validating RSTs. Few pods send data before the
 /// handshake completes (RFC 7413).
@@ -275,7 +284,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_differ_by_protocol_direction_and_other_end() {
+    fn flow_table_keys_differ_by_protocol_direction_and_service_port() {
         let (client, vip) = (Addr::v4(1), Addr::v4(2));
         let flow = |port| FlowKey { client, vip, client_port: 7, port, protocol: 6, _pad: [0; 3] };
         let reply = ReplyKey { pod: vip, client, pod_port: 80, client_port: 7, protocol: 6 };

@@ -1,18 +1,18 @@
 use super::{Addr, Ticks, plain};
 
-/// Entries of `FRAGMENTS`.
+/// Capacity of the `FRAGMENTS` map.
 pub const MAX_FRAGMENTS: u32 = 8_192;
 
-/// How long later fragments can follow the first one; the same as Linux's reassembly timeout.
+/// How long after the first fragment the remaining fragments are accepted. Matches Linux's reassembly timeout.
 pub const FRAGMENT_TIMEOUT_MS: u64 = 30_000;
 
-/// Key of `FRAGMENTS`: what all fragments of a packet have in common (RFC 791, RFC 8200 4.5).
+/// Key of the `FRAGMENTS` map: the header fields that identify a fragmented packet (RFC 791, RFC 8200 4.5).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[repr(C)]
 pub struct FragmentKey {
     pub source: Addr,
     pub destination: Addr,
-    /// As loaded from the packet; IPv4 has 16 bits.
+    /// The Identification field, in network byte order. IPv4 uses only 16 bits.
     pub id: u32,
     /// Protocol number of the packet, from the first fragment. 0 for IPv6.
     pub protocol: u8,
@@ -20,34 +20,34 @@ pub struct FragmentKey {
     pub _pad: [u8; 3],
 }
 
-/// Value of `FRAGMENTS`: where the first fragment went.
+/// Value of the `FRAGMENTS` map: the forwarding decision for the first fragment, which also applies to later fragments.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[repr(C)]
 pub struct FragmentEntry {
-    /// The address to write into the later fragments: the pod's as their destination, or at egress the VIP as their
-    /// source.
+    /// The translated address for later fragments: the pod IP as the destination at ingress, or the VIP as the source
+    /// at egress.
     pub addr: Addr,
     /// When the first fragment was seen.
     pub seen: Ticks,
-    /// [`PacketRoute`].
+    /// The [`PacketRoute`], as an integer.
     pub route: u8,
-    /// The hop number to use when the fragments are handed over.
+    /// The hop count to encode when the fragments are forwarded to another node after a flow miss.
     pub hop: u8,
     /// Index of the node that the fragments are sent to.
     pub node: u16,
 }
 
-/// Where a packet goes, and with it the later fragments.
+/// The forwarding decision for a packet. Later fragments follow the decision for the first fragment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum PacketRoute {
-    /// Up to a pod of this node; at egress, out to the client.
+    /// Delivered to a local pod or, at egress, sent to the client.
     Local = 1,
-    /// From the leader to the backend node.
+    /// Forwarded by the leader to the backend node.
     Forwarded = 2,
-    /// Handover to another owner that may know the flow.
+    /// Forwarded after a flow miss to another node that may have the flow entry.
     HandedOver = 3,
-    /// Handover of a new flow, which the receiving owner must accept.
+    /// Forwarded as a new flow to another backend node, which must accept it.
     HandedOverNew = 4,
 }
 

@@ -18,7 +18,7 @@ pub struct HalfOpenFlow {
     pub flow: FlowEntry,
 }
 
-/// Parameters for hashing half-open flows to slots; part of [`super::Runtime`].
+/// Parameters for hashing flows to slots of the `HALF_OPEN` map; part of [`super::Runtime`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[repr(C)]
 pub struct HalfOpenPlaces {
@@ -31,7 +31,7 @@ pub struct HalfOpenPlaces {
 }
 
 impl HalfOpenPlaces {
-    /// The hash of a flow's key.
+    /// Returns the hash of a flow's key.
     #[inline(always)]
     #[must_use]
     pub const fn hash(&self, key: &FlowTableKey) -> u32 {
@@ -40,7 +40,7 @@ impl HalfOpenPlaces {
         flow_hash(&self.key, addresses_v6(&self.key, key.client, Addr { high: 0, low: 0 }), rest)
     }
 
-    /// The first of the [`HALF_OPEN_WAYS`] slots for a hash.
+    /// Returns the index of the first of the [`HALF_OPEN_WAYS`] consecutive slots that `hash` maps to.
     #[inline(always)]
     #[must_use]
     pub const fn first(&self, hash: u32) -> u32 {
@@ -49,7 +49,7 @@ impl HalfOpenPlaces {
 }
 
 impl HalfOpenFlow {
-    /// Builds the slot contents for a flow.
+    /// Builds the `HALF_OPEN` map value for a flow.
     #[must_use]
     pub const fn new(key: &FlowTableKey, hash: u32, flow: &FlowEntry) -> Self {
         let [.., protocol, direction, low, high] = Self::last_word(key, hash, flow).to_le_bytes();
@@ -57,7 +57,7 @@ impl HalfOpenFlow {
         Self { client: key.client, flow }
     }
 
-    /// The last word of a flow's slot. It contains the check, so writing it commits the slot.
+    /// Returns the last 64-bit word of a flow's slot. This word contains the checksum, so writing it commits the slot.
     #[inline(always)]
     #[must_use]
     pub const fn last_word(key: &FlowTableKey, hash: u32, flow: &FlowEntry) -> u64 {
@@ -79,7 +79,7 @@ impl HalfOpenFlow {
         }
     }
 
-    /// Whether this is the flow of a key with this hash.
+    /// Returns whether this slot holds the flow identified by `key` and `hash`.
     #[inline(always)]
     #[must_use]
     pub const fn is_of(&self, key: &FlowTableKey, hash: u32) -> bool {
@@ -98,7 +98,8 @@ impl HalfOpenFlow {
         self.flow.check == 0
     }
 
-    /// The flow's key without [`FlowTableKey::other_end`], which is covered only by the check.
+    /// Returns the flow's key with [`FlowTableKey::other_end`] set to 0. The slot does not store that field; only the
+    /// checksum covers it.
     #[inline(always)]
     #[must_use]
     pub const fn key(&self) -> FlowTableKey {
@@ -108,7 +109,7 @@ impl HalfOpenFlow {
     }
 }
 
-/// A checksum over the flow's key and its immutable fields; never 0.
+/// Returns a checksum over the flow's key and its immutable fields; never 0.
 #[inline(always)]
 const fn check(hash: u32, flow: &FlowEntry) -> u16 {
     let FlowEntry { vip, port, port_at_pod, endpoint, generation, vip_index, .. } = *flow;
@@ -157,7 +158,7 @@ mod tests {
         }
     }
 
-    /// When two CPUs write a slot concurrently, each word comes from one or the other.
+    /// When two CPUs write a slot concurrently, the slot can end up with words from both flows.
     #[test]
     fn torn_entry_matches_no_flow() {
         let (mut found, mut mixtures) = (0, 0);

@@ -1,27 +1,28 @@
 use super::{ServiceKey, hash_addr, plain};
 
-/// Buckets of the hash index: 2 MiB, less than a third full with 65,536 Services and 16,384 VIPs.
+/// Number of buckets in the hash index, which maps Service and VIP keys to their entries. The index takes 2 MiB and is
+/// less than a third full with 65,536 Services and 16,384 VIPs.
 pub const BUCKETS: u32 = 32_768;
-/// Entries in a bucket.
+/// Number of entries per bucket.
 pub const BUCKET_ENTRIES: usize = 8;
 
 /// A bucket of [`super::Tables::hash_index`]: one cache line of entries. A key can be in either of two buckets
 /// ([`KeyHash`]), so no bucket overflows before all are nearly full (Azar et al., Balanced Allocations, 1994).
 ///
-/// The upper half of an entry is the key's tag. The lower half is an index into the services, or into the VIPs for a
-/// key without a protocol. 0 = free. Several keys can have the same tag, so the full key must be compared with the one
-/// in the Service's or VIP's entry.
+/// The upper 32 bits of an entry are the key's tag, a fingerprint taken from its hash. The lower 32 bits are an index
+/// into the Service array or, for a key with protocol 0, into the VIP array. An entry of 0 is free. Tags can collide,
+/// so a lookup must also compare the full key in the Service or VIP entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[repr(C, align(64))]
 pub struct Bucket(pub [u64; BUCKET_ENTRIES]);
 plain!(Bucket = 64);
 
-/// Determines the two buckets and the tag of a key.
+/// The hash of a lookup key, from which its two candidate buckets and its tag are derived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct KeyHash(u64);
 
 impl KeyHash {
-    /// From the address's [`hash_addr`], the port (network byte order) and the protocol.
+    /// Hashes a key, given its address hash (see [`hash_addr`]), port (in network byte order) and protocol.
     #[inline(always)]
     #[must_use]
     pub const fn new(addr_hash: u32, port: u16, protocol: u8) -> Self {
@@ -34,21 +35,21 @@ impl KeyHash {
         Self::new(hash_addr(key.addr), key.port, key.protocol)
     }
 
-    /// The bucket to search first.
+    /// Returns the bucket to search first.
     #[inline(always)]
     #[must_use]
     pub const fn first_bucket(self) -> u32 {
         (self.0 >> 49) as u32
     }
 
-    /// The bucket to search next; sometimes the same one.
+    /// Returns the second bucket to search, which may be the same as the first.
     #[inline(always)]
     #[must_use]
     pub const fn second_bucket(self) -> u32 {
         (self.0.wrapping_mul(0xD6E8_FEB8_6659_FD93) >> 49) as u32
     }
 
-    /// The upper half of the key's entry in the bucket.
+    /// Returns the key's tag, which is stored in the upper 32 bits of its bucket entry.
     #[inline(always)]
     #[must_use]
     pub const fn tag(self) -> u32 {

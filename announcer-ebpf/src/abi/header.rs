@@ -3,16 +3,16 @@ use super::{Addr, BloomFilter, DirectClients, HalfOpenPlaces, Quota, plain};
 /// Maximum number of interfaces that announcer can attach to on one node.
 pub const MAX_LINKS: u32 = 8;
 
-/// The part of [`super::Tables`] that every packet needs; at its beginning.
+/// The first part of [`super::Tables`], which is read for every packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[repr(C)]
 pub struct TablesHeader {
     pub runtime: Runtime,
-    /// Indexed by interface slot.
+    /// The interfaces that the datapath is attached to. An index into this array is called an interface slot.
     pub links: [LinkEntry; MAX_LINKS as usize],
     pub bloom_filter: BloomFilter,
-    /// Indexed by `QUOTA_*`. The datapath writes these, so they are kept away from the cache lines that every packet
-    /// reads.
+    /// The UDP entry quotas of the `FLOWS` and `AFFINITY` maps, indexed by `QUOTA_*`. The datapath writes them, so they
+    /// are kept out of the cache lines that are read for every packet.
     pub udp_quotas: [Quota; 2],
     /// Clients that have sent a SYN to a pod IP or a node port. The datapath sets the bits and never clears them,
     /// because such a connection can last indefinitely.
@@ -26,30 +26,32 @@ pub struct Runtime {
     /// The key of the flow hash, derived from the UID of the namespace kube-system. It is the same on every node and
     /// never changes.
     pub flow_hash_key: [u64; 4],
-    /// CLOCK_MONOTONIC time in ns after which the node behaves as if announcer were absent. 0 = not started.
+    /// The CLOCK_MONOTONIC time in ns at which the datapath hold time expires. After it, the node behaves as if
+    /// announcer were not installed. 0 means that the datapath has not been started.
     pub deadline: u64,
-    /// `RUNTIME_*`. While one is set, the slow path handles every packet.
+    /// A bit set of `RUNTIME_*` flags. While any flag is set, all packets take the slow path.
     pub flags: u32,
     /// This node's index.
     pub own_node: u32,
-    /// `POLICY_*`.
+    /// A bit set of `POLICY_*` flags.
     pub policy: u64,
-    /// Cached clock: the jiffy at which the datapath last read the time (upper half), and that time in
-    /// [`super::Ticks`]. 0 forces a new read.
+    /// The cached coarse clock. The upper 32 bits are the jiffies value when the clock was last read, and the lower 32
+    /// bits are the result, in [`super::Ticks`]. 0 forces a new read.
     pub clock: u64,
     /// The agent's last heartbeat, CLOCK_MONOTONIC in ns.
     pub agent_heartbeat: u64,
-    /// Keys that sign the liveness messages between peers. All of them are valid; zeros = none.
+    /// Keys that authenticate liveness messages between peers. Either key is accepted; an all-zero key is unset.
     pub peer_keys: [[u64; 2]; 2],
     pub half_open: HalfOpenPlaces,
     pub capture: CaptureFilter,
-    /// The UDP port that receives tunnelled packets from nodes on this segment, in network byte order. 0 disables it.
+    /// The UDP port that receives tunnelled packets from nodes on the same L2 segment, in network byte order. 0
+    /// disables UDP tunnelling.
     pub tunnel_port: u64,
     /// The UDP port of BFD control packets, in network byte order. 0 disables BFD.
     pub bfd_port: u64,
 }
 
-/// Set by the datapath when the deadline has passed. The agent clears it after extending the deadline.
+/// Set by the datapath when its hold time has expired. The agent clears the flag after extending the deadline.
 pub const RUNTIME_EXPIRED: u32 = 1 << 0;
 /// A packet capture is running; see [`super::CapturedPacket`].
 pub const RUNTIME_CAPTURING: u32 = 1 << 1;
@@ -58,7 +60,7 @@ pub const RUNTIME_CAPTURING: u32 = 1 << 1;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[repr(C)]
 pub struct CaptureFilter {
-    /// A VIP or a client; unspecified = all.
+    /// Only packets with this VIP or client address are captured. The unspecified address matches all packets.
     pub addr: Addr,
     /// Maximum number of bytes to capture per frame.
     pub max_len: u32,
@@ -70,11 +72,12 @@ pub struct CaptureFilter {
 pub const POLICY_SILENT: u64 = 1 << 0;
 /// Replies to flows that arrived through a tunnel go back through the leader that sent them.
 pub const POLICY_REPLY_BY_LEADER: u64 = 1 << 1;
-/// Flows are still being copied from the maps of another layout, so this node may own a flow that it does not know yet.
+/// An upgrade is still copying flow entries from the previous maps, so a flow miss does not prove that the flow belongs
+/// to another node.
 pub const POLICY_COPYING: u64 = 1 << 2;
 
-/// Nodes on this segment are reached over UDP tunnels (see [`super::NODE_BY_UDP`]), and replies return through the
-/// leader.
+/// Nodes on the same L2 segment are reached over UDP tunnels (see [`super::NODE_BY_UDP`]), and replies return through
+/// the leader.
 pub const POLICY_BY_UDP: u64 = 1 << 3;
 
 /// An interface that the datapath is attached to.
@@ -86,7 +89,7 @@ pub struct LinkEntry {
     /// Size of the largest IP packet in bytes.
     pub mtu: u16,
     pub ifindex: u32,
-    /// `LINK_*`.
+    /// A bit set of `LINK_*` flags.
     pub flags: u32,
     /// The node's addresses on the interface, used as tunnel sources. Unspecified if it has no address of that family.
     pub v4: Addr,
@@ -96,8 +99,8 @@ pub struct LinkEntry {
     pub gateway_v6: Addr,
 }
 
-/// Frames can arrive with an incomplete L4 checksum, which happens with other namespaces and virtual machines on this
-/// host.
+/// Frames on this interface can arrive with a partial (offloaded) L4 checksum. This happens if the sender is another
+/// network namespace or a virtual machine on the same host.
 pub const LINK_PARTIAL_CHECKSUMS: u32 = 1 << 0;
 /// XDP is attached to this interface, so tc sees only the frames that XDP passes up.
 pub const LINK_XDP: u32 = 1 << 1;

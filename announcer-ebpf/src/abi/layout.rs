@@ -12,28 +12,31 @@ use super::{
     RangeKey, Runtime, ServiceEntry, ServiceKey, SourceEntry, TableRef, Tables, TablesHeader, VipEntry,
 };
 
-/// Version of the field semantics; an agent only reads records of its own format. Increment it when a field changes
-/// meaning so that an old value would misdirect packets, when a new field is mandatory, or when hashes or strides
-/// change.
+/// Version of the meaning of the fields in BPF map keys and values. An agent reads only maps that have its own format
+/// version. Increment it if a field changes meaning so that an old value would misdirect packets, if a new field is
+/// mandatory, or if hash functions or array strides change.
 pub const FORMAT: u32 = 4;
-const _: () = assert!(MAX_NODES == 1_024 && BUCKETS == 32_768, "strides have changed: raise FORMAT");
+const _: () = assert!(
+    MAX_NODES == 1_024 && BUCKETS == 32_768,
+    "MAX_NODES or BUCKETS has changed, which changes the BPF map strides: raise FORMAT"
+);
 
-/// A record of a map.
+/// Describes the layout of a struct that is stored in a BPF map.
 #[derive(Debug, Clone, Copy)]
 pub struct Record {
     pub name: &'static str,
-    /// Bytes.
+    /// Size of the record in bytes.
     pub size: usize,
     pub fields: &'static [Field],
 }
 
-/// A field of a record. A name that begins with `_` is padding.
+/// A field of a struct that is stored in a BPF map. A name that begins with `_` marks padding.
 #[derive(Debug, Clone, Copy)]
 pub struct Field {
     pub name: &'static str,
     /// Offset in bytes from the beginning of the record.
     pub offset: usize,
-    /// In bytes.
+    /// Size of the field in bytes.
     pub size: usize,
     /// Name of the record type if the field is one record or an array of them.
     pub of: Option<&'static str>,
@@ -54,7 +57,8 @@ macro_rules! name {
 
 macro_rules! records {
     ($($record:ident { $($(#[$when:meta])? $field:ident $(: $of:ident)?),+ $(,)? })+) => {
-        /// Every record that another version may need to read.
+        /// The layouts of all BPF map structs that another announcer version may need to read in an upgrade or
+        /// downgrade.
         pub const RECORDS: &[Record] = &[$(Record {
             name: stringify!($record),
             size: size_of::<$record>(),

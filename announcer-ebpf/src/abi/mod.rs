@@ -49,15 +49,15 @@ pub use vip::*;
 pub use self::layout::*;
 pub use self::{bloom_filter::*, hash_index::*, header::*};
 
-/// Version of everything that is pinned, and part of the pin directory's name (`<bpffs>/v6`).
+/// Layout version of the pinned BPF objects. It is part of the pin directory's name (`<bpffs>/v6`).
 pub const LAYOUT_VERSION: u32 = 6 + NEXT as u32;
 
-/// True in the build used by the upgrade tests, in which some records have an extra word.
+/// True in the build used by the upgrade tests, in which some BPF map structs have an extra word.
 const NEXT: bool = cfg!(feature = "next-layout");
-/// Number of extra bytes in some records of the `next-layout` build.
+/// Number of extra bytes in some BPF map structs of the `next-layout` build.
 const SPARE: usize = if NEXT { 8 } else { 0 };
 
-/// Names of the maps in the object file and of their pins.
+/// Names of the BPF maps, both in the object file and in the pin directory.
 pub mod map {
     /// `Array<MainTables>`, 1 entry, `BPF_F_MMAPABLE`: the configuration written by the agent; see [`super::Tables`].
     pub const TABLES: &str = "TABLES";
@@ -65,11 +65,11 @@ pub mod map {
     pub const SERVICES: &str = "SERVICES";
     /// `Array<u64>`, `BPF_F_MMAPABLE`: [`super::Tables::slots`].
     pub const SLOTS: &str = "SLOTS";
-    /// `PerCpuArray<VipCounters>` by index in [`super::Tables::vips`].
+    /// `PerCpuArray<VipCounters>`: traffic counters per VIP, indexed like [`super::Tables::vips`].
     pub const VIP_COUNTERS: &str = "VIP_COUNTERS";
-    /// `PerCpuArray<u64>` by [`super::Outcome`].
+    /// `PerCpuArray<u64>`: packet counters, indexed by [`super::Outcome`].
     pub const OUTCOMES: &str = "OUTCOMES";
-    /// `HashMap<PeerKey, PeerEntry>`.
+    /// `HashMap<PeerKey, PeerEntry>`: maps peer MAC addresses to node indices.
     pub const PEERS: &str = "PEERS";
     /// `LpmTrie<Addr, SourceEntry>`: the addresses of nodes and pods.
     pub const SOURCES: &str = "SOURCES";
@@ -78,24 +78,29 @@ pub mod map {
     /// The flow table. `HashMap<FlowTableKey, FlowEntry>`, not preallocated: flows whose client has sent a second
     /// packet. Entries are never evicted; the agent removes expired ones.
     pub const FLOWS: &str = "FLOWS";
-    /// `Array<HalfOpenFlow>`, `BPF_F_MMAPABLE`: flows of which only one packet has been seen. Newer ones replace older ones.
+    /// `Array<HalfOpenFlow>`, `BPF_F_MMAPABLE`: the half-open flow table, for flows that the client has not confirmed
+    /// yet. New entries evict old ones.
     pub const HALF_OPEN: &str = "HALF_OPEN";
-    /// `Array<u32>` by [`super::shared_ports_index`]: start time of the client's last flow with a shared port, or 0 if
-    /// it has none. The agent clears the entry when these flows have ended.
+    /// `Array<u32>`, indexed by [`super::shared_ports_index`]: the start time of the client's most recent flow that
+    /// shares its source port with another flow, or 0 if there is none. The agent clears the entry when these flows
+    /// have ended.
     pub const SHARED_PORTS: &str = "SHARED_PORTS";
     /// `HashMap<FlowKey, AffinityEntry>`, not preallocated: each client's endpoint under session affinity.
     pub const AFFINITY: &str = "AFFINITY";
-    /// `LruHashMap<FragmentKey, FragmentEntry>`: where the first fragment of a packet went.
+    /// `LruHashMap<FragmentKey, FragmentEntry>`: the forwarding decision for the first fragment of each packet.
     pub const FRAGMENTS: &str = "FRAGMENTS";
-    /// `ProgramArray`, 1 entry. The kernel empties it unless it is pinned.
+    /// `ProgramArray`, 1 entry: the tail call target of the egress fast path. The kernel empties it unless it is
+    /// pinned.
     pub const TAIL_CALLS: &str = "TAIL_CALLS";
-    /// `PerCpuArray<KnownReply>`, 1 entry: the argument of the known-reply tail call.
+    /// `PerCpuArray<KnownReply>`, 1 entry: the arguments of the tail call that rewrites a reply on the egress fast
+    /// path.
     pub const KNOWN_REPLY: &str = "KNOWN_REPLY";
     /// Ring buffer of [`super::Event`].
     pub const EVENTS: &str = "EVENTS";
     /// `PerfEventByteArray` of [`super::CapturedPacket`]. Its buffers exist only during a capture.
     pub const CAPTURES: &str = "CAPTURES";
-    /// An array with one value that describes all records in JSON. The agent creates it and no program reads it.
+    /// A single-entry array with a JSON description of the struct layouts in all BPF maps. The agent creates it, and no
+    /// BPF program reads it.
     pub const LAYOUT: &str = "LAYOUT";
 }
 
@@ -113,9 +118,9 @@ pub mod program {
     pub const EGRESS: &str = "announcer_egress";
     /// The egress fast path, which rewrites most replies; reached by a tail call.
     pub const KNOWN_REPLY: &str = "announcer_known_reply";
-    /// tc ingress on the host side of pod interfaces: marks replies for the node's NAT.
+    /// tc ingress on the host side of pod interfaces: sets the packet mark by which the node's NAT recognises replies.
     pub const POD_INGRESS: &str = "announcer_pod_ingress";
-    /// XDP that passes every packet. The far side of a veth needs a program for XDP_TX towards it.
+    /// An XDP program that passes every packet. XDP_TX on a veth works only if the peer interface has an XDP program.
     pub const PASS: &str = "announcer_pass";
 }
 
@@ -140,14 +145,14 @@ pub type Ticks = u32;
 /// Shift that turns nanoseconds into [`Ticks`].
 pub const TICK_SHIFT: u32 = 24;
 
-/// Ticks in `ms` milliseconds, rounded down.
+/// Converts milliseconds to [`Ticks`], rounding down.
 #[must_use]
 pub const fn ticks_of_ms(ms: u64) -> Ticks {
     ((ms * 1_000_000) >> TICK_SHIFT) as Ticks
 }
 
-/// Ticks from `then` to `now`. A `then` that is less than a minute ahead counts as now: the clocks that both sides read
-/// (one of them coarse) differ by a tick.
+/// Returns the number of ticks from `then` to `now`. Returns 0 if `then` is less than a minute in the future, because
+/// the datapath's coarse clock can differ from the agent's clock by a tick.
 #[inline(always)]
 #[must_use]
 pub const fn elapsed(now: Ticks, then: Ticks) -> Ticks {

@@ -2,32 +2,34 @@ use super::{Addr, MAX_LINKS, SPARE, plain};
 
 /// Maximum number of nodes, and the number of entries per interface slot in [`super::Tables::nodes`].
 pub const MAX_NODES: u32 = 1_024;
-/// Capacity of `PEERS`.
+/// Maximum number of peer MAC addresses (the capacity of the `PEERS` map).
 pub const MAX_PEERS: u32 = MAX_NODES * MAX_LINKS;
-/// A slot without a node.
+/// The node index that means "no node".
 pub const NO_NODE: u16 = u16::MAX;
 
 /// The entry is in use.
 pub const NODE_PRESENT: u16 = 1 << 0;
-/// The node's datapath is alive, so the node can own flows.
+/// The node's datapath is alive, so the node can be selected as a backend node.
 pub const NODE_ALIVE: u16 = 1 << 1;
-/// This node itself.
+/// The entry describes the local node.
 pub const NODE_SELF: u16 = 1 << 2;
-/// The node is on another segment: packets go through a tunnel to `addr`, by way of the next hop `mac`.
+/// The node is on another L2 segment, so packets are tunnelled to `addr` via the next hop `mac`.
 pub const NODE_REMOTE: u16 = 1 << 3;
 
-/// The node is on this segment but is reached over a UDP tunnel, for example because of a hypervisor firewall.
+/// The node is on the same L2 segment but is reached over a UDP tunnel, for example because of a hypervisor firewall.
 pub const NODE_BY_UDP: u16 = 1 << 4;
-/// With [`NODE_BY_UDP`]: IPv6 packets are tunnelled too. Linux before 6.4 cannot decapsulate them from IPv4 at tc.
+/// Set with [`NODE_BY_UDP`] if IPv6 packets also use the UDP tunnel. Before Linux 6.4, a tc program cannot decapsulate
+/// IPv6 from IPv4.
 pub const NODE_V6_BY_UDP: u16 = 1 << 5;
 
 /// An entry of [`super::Tables::nodes`]: how to reach a node from one interface.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[repr(C)]
 pub struct NodeEntry {
-    /// The node's MAC, or the next hop's for a node on another segment. One word with `flags`.
+    /// The node's MAC address, or the next hop's if the node is on another L2 segment. Shares a 64-bit word with
+    /// `flags`.
     pub mac: [u8; 6],
-    /// `NODE_*`.
+    /// A bit set of `NODE_*` flags.
     pub flags: u16,
     #[doc(hidden)]
     pub _pad: u64,
@@ -38,7 +40,7 @@ pub struct NodeEntry {
     pub addr: Addr,
 }
 
-/// Key of `PEERS`.
+/// Key of the `PEERS` map: a peer's MAC address and the local interface on which it is seen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[repr(C)]
 pub struct PeerKey {
@@ -47,7 +49,7 @@ pub struct PeerKey {
     pub link: u16,
 }
 
-/// Value of `PEERS`.
+/// Value of the `PEERS` map: the node that a MAC address belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[repr(C)]
 pub struct PeerEntry {

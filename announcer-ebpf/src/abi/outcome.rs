@@ -1,4 +1,4 @@
-/// Declares the enum together with the names, so that none can be forgotten.
+/// Declares [`Outcome`] together with each variant's name, so that no variant can lack a name.
 macro_rules! outcomes {
     ($($(#[$doc:meta])* $variant:ident = $name:literal),+ $(,)?) => {
         /// What happened to a packet: the index in `OUTCOMES`, the label of the metric and the name that the CLI
@@ -13,7 +13,7 @@ macro_rules! outcomes {
             /// Every outcome, in the order of their values.
             pub const ALL: &'static [Self] = &[$(Self::$variant),+];
 
-            /// The name in metrics and in the CLI.
+            /// Returns the name that metrics and the CLI use for this outcome.
             #[must_use]
             pub const fn name(self) -> &'static str {
                 match self {
@@ -27,7 +27,7 @@ macro_rules! outcomes {
 outcomes! {
     /// Passed to the kernel unchanged: not addressed to a VIP, or a packet type that announcer does not handle.
     NotOurs = "not_ours",
-    /// Passed to the kernel: the datapath has expired because no agent has run for longer than the hold time.
+    /// Passed to the kernel: the agent has been down for longer than the datapath hold time.
     Expired = "expired",
     /// Passed to the kernel: the Service, or another Service on the same VIP, is handled by kube-proxy or Cilium.
     KernelPath = "kernel_path",
@@ -49,7 +49,8 @@ outcomes! {
     NdpForeignClaim = "ndp_foreign_claim",
     /// Answered a peer's liveness probe of this datapath.
     ProbeAnswered = "probe_answered",
-    /// Yielded a VIP to a peer with a higher claim, and sent that peer an acknowledgement.
+    /// Stopped announcing a VIP because a peer claimed it with a higher election term, and sent that peer an
+    /// acknowledgement.
     VipYielded = "vip_yielded",
     /// A peer's reply to a liveness probe, passed to the agent.
     PeerAnswer = "peer_answer",
@@ -59,20 +60,20 @@ outcomes! {
     RejectedReset = "rejected_reset",
     /// Rejected with ICMP "unreachable": no Service has the port or protocol, or the Service has no endpoint.
     RejectedUnreachable = "rejected_unreachable",
-    /// Rejected with ICMP "packet too big": the packet exceeds the MTU of the tunnel to the backend node, or a reply
-    /// exceeds that of the tunnel to the leader.
+    /// Rejected with ICMP "packet too big": a request exceeds the MTU of the tunnel to the backend node, or a reply
+    /// exceeds the MTU of the tunnel to the leader.
     RejectedTooBig = "rejected_too_big",
     /// Leader: forwarded to the backend node.
     Forwarded = "forwarded",
-    /// Leader: sent through a tunnel to a backend node on another segment.
+    /// Leader: tunnelled to a backend node on another L2 segment.
     Tunnelled = "tunnelled",
     /// Backend node: known flow, delivered to its pod.
     DeliveredKnown = "delivered_known",
     /// Backend node: new flow, delivered to a newly selected pod.
     DeliveredNew = "delivered_new",
-    /// Backend node: no node knows the flow; delivered to the pod selected by the flow hash.
+    /// Backend node: no node has a flow entry for the packet, so it was delivered to the pod selected by the flow hash.
     DeliveredUnknown = "delivered_unknown",
-    /// Backend node: a later fragment, delivered to the pod that got the first one.
+    /// Backend node: a non-initial fragment, delivered to the pod that received the first fragment.
     DeliveredFragment = "delivered_fragment",
     /// Backend node: an ICMP error about a known flow, delivered to its pod.
     DeliveredError = "delivered_error",
@@ -81,7 +82,7 @@ outcomes! {
     HandoverForwarded = "handover_forwarded",
     /// New flow: handed over to the node selected by the newest Maglev table, which must accept it.
     HandoverNewFlow = "handover_new_flow",
-    /// Dropped: a header is truncated or inconsistent, or the packet claims to come from a VIP.
+    /// Dropped: a header is truncated or inconsistent, or the packet's source address is a VIP.
     DropMalformed = "drop_malformed",
     /// Dropped: a later fragment of a packet whose first fragment was not seen.
     DropFragment = "drop_fragment",
@@ -108,8 +109,8 @@ outcomes! {
     DropUntrustedHandover = "drop_untrusted_handover",
     /// Dropped: a handover for a Service that this node does not know.
     DropUnknownService = "drop_unknown_service",
-    /// Dropped: no node knows the flow, but the Service's Maglev tables changed less than 8 s ago and may not be in
-    /// sync yet. The client retransmits.
+    /// Dropped: no node has a flow entry for the packet, but the Service's Maglev tables changed less than 8 s ago and
+    /// may not be in sync yet. The client retransmits.
     DropTablesChanging = "drop_tables_changing",
     /// Dropped: source port collision. The client already uses all candidate ports to reach the same pod through other
     /// VIPs.
@@ -136,7 +137,7 @@ outcomes! {
 /// What a program does with a packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
-    /// Up to the kernel's network stack; at egress, out.
+    /// Pass the packet to the kernel's network stack or, at egress, let it be transmitted.
     Pass,
     Drop,
     /// Transmit on the ingress interface.
@@ -199,7 +200,7 @@ impl Outcome {
         }
     }
 
-    /// The outcomes that have this verdict, as a bit set. In BPF, a bit test is cheaper than a jump table.
+    /// Returns the outcomes that have this verdict, as a bit set. In BPF, a bit test is cheaper than a jump table.
     #[must_use]
     pub const fn set_of(verdict: Verdict) -> u64 {
         let (mut set, mut index) = (0, 0);
@@ -213,6 +214,7 @@ impl Outcome {
     }
 }
 
-/// Length of `OUTCOMES`, with room to grow within a layout version.
+/// Number of counters in the `OUTCOMES` map. It has spare entries, so that adding an outcome does not require a new map
+/// layout version.
 pub const MAX_OUTCOMES: u32 = 64;
 const _: () = assert!(Outcome::ALL.len() <= MAX_OUTCOMES as usize);

@@ -1,7 +1,8 @@
 use super::plain;
 
-/// Limits the number of UDP entries in a map. Spoofed UDP clients cannot be told from real ones, so UDP must leave room
-/// for TCP. The datapath counts insertions; at each scan the agent counts the remaining entries and updates the limit.
+/// Limits the number of UDP entries in a map. Spoofed UDP clients are indistinguishable from real ones, so capacity
+/// must be reserved for TCP. The datapath counts insertions; whenever the agent scans the map, it counts the remaining
+/// entries and updates the limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[repr(C)]
 pub struct Quota {
@@ -16,7 +17,7 @@ pub const QUOTA_FLOWS: usize = 0;
 /// Index in [`super::TablesHeader::udp_quotas`] for `AFFINITY`.
 pub const QUOTA_AFFINITIES: usize = 1;
 
-/// Maximum number of UDP entries in a map of the given `capacity`.
+/// Returns the maximum number of UDP entries in a map of the given `capacity`.
 #[must_use]
 pub const fn udp_share(capacity: u32) -> u32 {
     capacity - capacity / 4
@@ -29,7 +30,8 @@ impl Quota {
         self.limit == 0 || self.added < self.limit
     }
 
-    /// The limit after a scan that began at this quota and left `entries` of UDP in a map with room for `capacity`.
+    /// Returns the new limit after a map scan. `self` is the quota at the start of the scan, `entries` is the number of
+    /// UDP entries that remain, and `capacity` is the size of the map.
     #[must_use]
     pub const fn next_limit(&self, entries: u64, capacity: u32) -> u64 {
         let limit = self.added + (udp_share(capacity) as u64).saturating_sub(entries);
@@ -46,7 +48,8 @@ mod tests {
     use super::*;
 
     proptest! {
-        /// Each round has a number of expiring entries, and of new clients before and during the scan.
+        /// Each round generates three numbers: the entries that expire, the new clients before the agent's map scan,
+        /// and the new clients during the scan.
         #[test]
         fn udp_flood_never_exceeds_its_quota(rounds in prop::collection::vec((0..500_u64, 0..2_000_u32, 0..2_000_u32), 1..20)) {
             let (mut quota, mut entries) = (Quota::default(), 0);

@@ -1,40 +1,40 @@
 use super::{Addr, plain};
 
-/// Maximum number of prefixes in `SOURCES`.
+/// Maximum number of node, pod and router prefixes (the capacity of the `SOURCES` map).
 pub const MAX_SOURCES: u32 = 16_384;
-/// Maximum number of prefixes in `RANGES`.
+/// Maximum number of `loadBalancerSourceRanges` prefixes (the capacity of the `RANGES` map).
 pub const MAX_RANGES: u32 = 65_536;
 
-/// Value of `SOURCES`: which node, pod or router has an address.
+/// Value of the `SOURCES` map: identifies the node, pod or router that an IP address belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[repr(C)]
 pub struct SourceEntry {
-    /// [`SourceKind`].
+    /// The [`SourceKind`], as an integer.
     pub kind: u16,
     /// Index of the node with this address, if announcer runs there, or [`super::NO_NODE`]. Tunnelled packets are
     /// accepted only from such nodes.
     pub node: u16,
 }
 
-/// A frame from a peer whose source address is a node's or a pod's was sent by that peer itself, not forwarded by it.
-/// So it is treated like a client's: a backend node is selected for it.
+/// The kind of host that a source IP address belongs to. If a frame from a peer has a node or pod source IP, the peer
+/// originated it rather than forwarded it. Such a frame is load-balanced like a client's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u16)]
 pub enum SourceKind {
     Node = 1,
     Pod = 2,
-    /// A node's address on a segment shared with this node. That node tunnels nothing except replies.
+    /// A node on the same L2 segment as this node. Such a node tunnels only replies.
     Neighbour = 3,
-    /// A router whose BFD control packets this node answers. Clients may have its address.
+    /// A router whose BFD control packets this node answers. Client traffic may also use this source address.
     Router = 4,
 }
 
-/// Key data of `RANGES`. The prefix length is 32 bits more than the one of the address, which is 128 for a single
-/// address and 96 + n for IPv4.
+/// Key data of the `RANGES` map. The trie prefix length is 32 (for the group) plus the address prefix length, which is
+/// 128 for a single address and 96 + n for an IPv4 /n.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[repr(C)]
 pub struct RangeKey {
-    /// [`super::ServiceEntry::source_ranges`].
+    /// The prefix group ID; see [`super::ServiceEntry::source_ranges`].
     pub group: u32,
     /// The address as 32-bit words.
     pub addr: [u32; 4],

@@ -14,21 +14,22 @@ use super::{
 #[repr(C)]
 #[expect(missing_debug_implementations, reason = "never held by value")]
 pub struct Tables {
-    /// The part that every packet needs.
+    /// The settings and Bloom filters that are read for every packet.
     pub header: TablesHeader,
     #[doc(hidden)]
     pub _pad: [u64; TO_PAGE / 8],
-    /// Finds the entries of Services and VIPs by their key.
+    /// The hash table that maps Service and VIP keys to entry indices.
     pub hash_index: [Bucket; BUCKETS as usize],
-    /// Found through `hash_index`. Entry 0 is never used.
+    /// Indexed by the result of a lookup in `hash_index`. Entry 0 is never used.
     pub vips: [VipEntry; MAX_VIPS as usize],
     /// Indexed by interface slot * [`MAX_NODES`] + node index.
     pub nodes: [NodeEntry; (MAX_LINKS * MAX_NODES) as usize],
-    /// Indexed by endpoint index.
+    /// The local endpoints, which flow entries refer to by index.
     pub endpoints: [EndpointEntry; MAX_ENDPOINTS as usize],
-    /// Found through `hash_index`. Entry 0 is never used.
+    /// Indexed by the result of a lookup in `hash_index`. Entry 0 is never used.
     pub services: [ServiceEntry; MAX_SERVICES as usize],
-    /// The arena of all Maglev tables, of nodes and of local endpoints. Each element has four slots of 16 bits.
+    /// Backing storage for all Maglev tables, both of nodes and of local endpoints. Each element holds four 16-bit
+    /// slots.
     pub slots: [u64; (MAX_SLOTS / SLOTS_PER_WORD) as usize],
 }
 

@@ -3,8 +3,8 @@ use super::{Addr, Ticks, plain, ticks_of_ms};
 /// Length of [`super::Tables::vips`] and of `VIP_COUNTERS`. Entry 0 is never used.
 pub const MAX_VIPS: u32 = 16_384;
 
-/// An entry of [`super::Tables::vips`]. The hash index finds it by the address, with port and protocol 0.
-/// `leader_links` and `flags` are one word.
+/// An entry of [`super::Tables::vips`]. Its hash index key is the address with port and protocol 0. `leader_links` and
+/// `flags` share one 64-bit word.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[repr(C)]
 pub struct VipEntry {
@@ -12,10 +12,10 @@ pub struct VipEntry {
     /// One bit per interface slot on which this node is the VIP's leader and answers ARP and NDP. Requests on other
     /// interfaces are dropped, unless [`VIP_PASS_REQUESTS`] is set.
     pub leader_links: u32,
-    /// `VIP_*`. The upper half belongs to [`VIP_YIELDED`].
+    /// A bit set of `VIP_*` flags. The upper 16 bits hold the timestamp for [`VIP_YIELDED`].
     pub flags: u32,
-    /// The term of this node's claim as written by the agent, or the higher term that the datapath has since yielded
-    /// to.
+    /// The election term of this node's claim, as written by the agent. If the datapath has since yielded the VIP to a
+    /// peer, this is the peer's higher term.
     pub term: u64,
 }
 
@@ -28,7 +28,8 @@ pub const VIP_CONFLICT_CHECK: u32 = 1 << 1;
 /// Set by the datapath when a peer announces the VIP while this node's agent is unresponsive: the VIP is yielded to
 /// that peer for 10 s. The upper half of the flags holds the timestamp, in units of 64 ticks (1.07 s).
 pub const VIP_YIELDED: u32 = 1 << 2;
-/// No node leads the VIP yet, and Cilium may still answer for it: ARP and NDP requests are passed up, not dropped.
+/// The VIP has no leader yet, and Cilium may still announce it: ARP and NDP requests are passed to the kernel, not
+/// dropped.
 pub const VIP_PASS_REQUESTS: u32 = 1 << 3;
 
 /// Position of an 11-bit field in the flags: the leader's node index plus 1 if replies must return through the leader
@@ -39,31 +40,31 @@ const _: () = assert!(super::MAX_NODES < LEADER_MASK && LEADER_MASK << LEADER_SH
 
 /// Time without a heartbeat after which peers and the local datapath consider an agent dead: 25 s.
 pub const AGENT_TIMEOUT: Ticks = ticks_of_ms(25_000);
-/// How long a yielded VIP is left to the peer, in units of 64 ticks.
+/// How long this node stops answering ARP and NDP for a VIP after yielding it, in units of 64 ticks (1.07 s).
 const YIELD_DURATION: u16 = 10;
 
 impl VipEntry {
-    /// The flag bits that route replies through `leader`.
+    /// Returns the flag bits that route replies through `leader`.
     #[must_use]
     pub const fn replies_by(leader: u16) -> u32 {
         (leader as u32 + 1) << LEADER_SHIFT
     }
 
-    /// The node through which replies go, or `NO_NODE`.
+    /// Returns the index of the node that replies are routed through, or `NO_NODE` if there is none.
     #[inline(always)]
     #[must_use]
     pub const fn reply_leader(flags: u32) -> u16 {
         ((flags >> LEADER_SHIFT & LEADER_MASK) as u16).wrapping_sub(1)
     }
 
-    /// The flags of an entry whose VIP is yielded at `now`.
+    /// Returns `flags` with [`VIP_YIELDED`] set and timestamped with `now`.
     #[inline(always)]
     #[must_use]
     pub const fn yield_at(flags: u32, now: Ticks) -> u32 {
         flags & 0xFFFF | VIP_YIELDED | (now >> 6) << 16
     }
 
-    /// Whether an entry with these flags is yielded at `now`.
+    /// Returns whether `flags` indicate that the VIP is still yielded to a peer at `now`.
     #[inline(always)]
     #[must_use]
     pub const fn is_paused(flags: u32, now: Ticks) -> bool {
@@ -75,13 +76,13 @@ impl VipEntry {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[repr(C)]
 pub struct VipCounters {
-    /// Sent to a backend node by this node as the leader.
+    /// Number of packets that this node, as the leader, forwarded to a backend node.
     pub forwarded_packets: u64,
     pub forwarded_bytes: u64,
-    /// Delivered to a pod of this node.
+    /// Number of packets delivered to local pods.
     pub delivered_packets: u64,
     pub delivered_bytes: u64,
-    /// Replies from pods of this node.
+    /// Number of reply packets from local pods.
     pub replied_packets: u64,
     pub replied_bytes: u64,
     /// ARP and NDP requests answered.
@@ -97,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn yield_lasts_ten_seconds_regardless_of_clock_and_flags() {
+    fn yielded_vip_stays_paused_for_ten_seconds_even_across_clock_wraparound() {
         for then in [0, 63, 1_000, Ticks::MAX - 5] {
             let flags = VipEntry::yield_at(VIP_KERNEL_PATH | 0xABCD_0000, then);
             assert_eq!(flags & 0xFFFF, VIP_KERNEL_PATH | VIP_YIELDED);

@@ -2,12 +2,12 @@ use super::*;
 
 use proptest::prelude::*;
 
-/// A table with one row, which holds the owner itself.
+/// Returns a single-slot Maglev table that always selects `node`.
 fn inline(node: u16) -> TableRef {
     TableRef { base: u32::from(node), rows: 1 }
 }
 
-/// A Service whose table history selects these nodes for the flow, newest first.
+/// Returns a Service whose current and previous Maglev tables select the given nodes, newest first.
 fn service(history: &[u16]) -> ServiceEntry {
     let mut entry = ServiceEntry { newest: inline(history[0]), ..Default::default() };
     for (earlier, &node) in entry.earlier.iter_mut().zip(&history[1..]) {
@@ -27,14 +27,14 @@ fn to_vec(owners: &Owners) -> Vec<u16> {
 
 #[derive(Debug, PartialEq)]
 enum RouteEnd {
-    /// A node that knows the flow, after this many hops.
+    /// The packet reached a node that has the flow entry, after this many hops.
     Known(u32),
     Exhausted(u32),
     NoOwner,
 }
 
-/// Follows a packet from the node that the leader selects; each node uses its own table history. Asserts that no node
-/// sends it back to the sender.
+/// Traces a packet from the node that the leader selects, with each node using its own Maglev tables. Asserts that no
+/// node returns the packet to its sender.
 fn route(leader: u16, histories: &[Vec<u16>], known: &[u16], dead: Option<u16>) -> RouteEnd {
     let first = owners_of(&histories[leader as usize], dead).get(0);
     if first == NO_NODE {
@@ -53,7 +53,7 @@ fn route(leader: u16, histories: &[Vec<u16>], known: &[u16], dead: Option<u16>) 
     }
 }
 
-/// Two to eight nodes, of which one may be dead, and a leader that is alive.
+/// Generates a cluster of two to eight nodes with a live leader and at most one dead node.
 fn cluster() -> impl Strategy<Value = (u16, Option<u16>, u16)> {
     (2..=8_u16).prop_flat_map(|nodes| (Just(nodes), proptest::option::of(0..nodes), 0..nodes)).prop_map(
         |(nodes, dead, leader)| {
@@ -68,7 +68,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(20_000))]
 
     #[test]
-    fn owners_are_first_eight_distinct_live_nodes_newest_first(
+    fn flow_owners_are_eight_newest_distinct_live_backend_nodes(
         history in proptest::collection::vec(0..20_u16, 1..=17),
         dead in proptest::option::of(0..20_u16),
     ) {
@@ -88,9 +88,9 @@ proptest! {
         prop_assert_eq!(owners.newest_other_than(expected.first().copied().unwrap_or(NO_NODE)), other);
     }
 
-    /// Whichever node is the leader, and whichever owner knows the flow.
+    /// A handover must find the flow regardless of which node is the leader and which node has the flow entry.
     #[test]
-    fn identical_table_histories_reach_every_owner(
+    fn handover_reaches_every_previous_backend_when_maglev_tables_are_in_sync(
         (nodes, dead, leader) in cluster(),
         history in proptest::collection::vec(0..8_u16, 1..=16),
         which: prop::sample::Index,
@@ -104,9 +104,9 @@ proptest! {
         prop_assert!(matches!(end, RouteEnd::Known(hop) if hop <= MAX_HOPS), "{:?}", end);
     }
 
-    /// No disagreement between the nodes makes a packet circulate forever.
+    /// A packet must not loop, even if the nodes have inconsistent Maglev tables.
     #[test]
-    fn handover_stops_within_seven_hops_for_any_table_histories(
+    fn handover_stops_within_seven_hops_even_with_inconsistent_maglev_tables(
         (nodes, dead, leader) in cluster(),
         histories in proptest::collection::vec(proptest::collection::vec(0..8_u16, 1..=17), 8),
     ) {
@@ -126,9 +126,9 @@ proptest! {
     }
 }
 
-/// If some table histories lack the last one or two changes, at most a few flows in a hundred are lost.
+/// If some nodes have missed the last one or two Maglev table updates, fewer than 5% of flows are lost.
 #[test]
-fn histories_lagging_two_changes_still_reach_most_flows() {
+fn most_flows_survive_when_nodes_lag_two_maglev_updates_behind() {
     use proptest::strategy::ValueTree;
     use proptest::test_runner::TestRunner;
 
@@ -159,7 +159,7 @@ fn histories_lagging_two_changes_still_reach_most_flows() {
 }
 
 #[test]
-fn owner_is_read_from_table_row_in_arena() {
+fn maglev_lookup_returns_node_in_slot_selected_by_hash() {
     let table = TableRef { base: 100, rows: 4 };
     let slot = |slot: u32| if (100..104).contains(&slot) { slot as u16 } else { NO_NODE };
     assert_eq!(owner(table, 0, slot), 100);
@@ -170,14 +170,14 @@ fn owner_is_read_from_table_row_in_arena() {
 }
 
 #[test]
-fn packet_returns_to_leader_that_is_earlier_owner() {
+fn flow_miss_is_forwarded_to_leader_if_it_was_previous_backend() {
     // Node 2 leads; the newest owner is 1, the leader is the earlier one and knows the flow.
     let histories = vec![vec![1, 2]; 3];
     assert_eq!(route(2, &histories, &[2], None), RouteEnd::Known(1));
 }
 
 #[test]
-fn non_owner_hands_over_to_newest_owner_first() {
+fn non_owner_forwards_flow_miss_to_newest_backend_node_first() {
     let owners = owners_of(&[4, 5], None);
     assert_eq!(owners.next_after(9, NO_NODE, 0), Some(4));
     assert_eq!(owners.next_after(9, 4, 1), Some(5));
@@ -186,7 +186,7 @@ fn non_owner_hands_over_to_newest_owner_first() {
 }
 
 #[test]
-fn first_byte_encodes_address_family() {
+fn handover_packet_encodes_address_family_in_version_nibble() {
     assert_eq!(wire::encode_first_byte(0x45, false, 3), 0x35);
     assert_eq!(wire::encode_first_byte(0x45, false, 12), 0x75, "never into the family bit");
     assert_eq!((wire::encode_first_byte(0x6B, true, 3), wire::decode_first_byte(0xBB)), (0xBB, (0x6B, true, 3)));

@@ -79,7 +79,7 @@ fn flow_hash_satisfies_avalanche_criterion() {
     });
 }
 
-/// Chi-square test over rows, for flows that differ like real ones: by port, by address, or by both.
+/// Runs a chi-square test to check that the flow hashes are spread evenly over a table of size `rows`.
 fn assert_even(rows: u32, flows: impl Iterator<Item = u32>) {
     let mut counts = vec![0_u32; rows as usize];
     let mut total = 0_u32;
@@ -96,7 +96,7 @@ fn assert_even(rows: u32, flows: impl Iterator<Item = u32>) {
 }
 
 #[test]
-fn similar_flows_spread_evenly_over_rows_and_endpoints() {
+fn similar_flows_spread_evenly_over_maglev_slots_and_endpoints() {
     let hash = |client, vip, from, affinity| hash_flow(&KEY, &flow(client, vip, from, 80, 6), affinity);
     for rows in [2, 3, 10, 251, 1021, 4093] {
         assert_even(rows, (1024..65_535).map(|from| hash(v4(CLIENT), v4(VIP), from, false)));
@@ -117,7 +117,7 @@ fn similar_flows_spread_evenly_over_rows_and_endpoints() {
 
 proptest! {
     #[test]
-    fn row_index_is_within_table_bounds(hash: u32, rows in 1..=65_537_u32) {
+    fn maglev_slot_index_is_within_table_bounds(hash: u32, rows in 1..=65_537_u32) {
         prop_assert!(row(hash, rows) < rows);
     }
 

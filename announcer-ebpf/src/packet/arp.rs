@@ -1,13 +1,12 @@
-//! ARP for IPv4 over Ethernet (RFC 826, RFC 5227). All functions take the part of the frame that begins with the ARP
-//! message.
+//! ARP for IPv4 over Ethernet (RFC 826, RFC 5227). All functions take a frame slice that starts at the ARP header.
 
 use super::Frame;
 use super::ethernet::Mac;
 
-/// Bytes of a message.
+/// Length of an ARP message in bytes.
 pub const LEN: usize = 28;
 
-/// Hardware type Ethernet, protocol type IPv4, address lengths 6 and 4, as loaded from the packet.
+/// Hardware type Ethernet, protocol type IPv4, address lengths 6 and 4, in network byte order.
 const ETHERNET_IPV4: [u8; 6] = [0, 1, 8, 0, 6, 4];
 const REQUEST: u16 = 1_u16.to_be();
 const REPLY: u16 = 2_u16.to_be();
@@ -17,20 +16,20 @@ const SENDER: usize = 14;
 const TARGET_MAC: usize = 18;
 const TARGET: usize = 24;
 
-/// A request or a reply.
+/// A parsed ARP request or reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ArpMessage {
     pub is_request: bool,
     pub sender_mac: Mac,
-    /// Network byte order; 0 in a probe (RFC 5227).
+    /// The sender IP address in network byte order. It is 0 in an ARP probe (RFC 5227).
     pub sender: u32,
-    /// Network byte order.
+    /// The target IP address in network byte order.
     pub target: u32,
 }
 
 impl ArpMessage {
-    /// Whether this is a request that must be answered. A gratuitous ARP request announces the sender's own address and
-    /// is never answered.
+    /// Returns whether this is a request that must be answered. A gratuitous ARP request announces the sender's own
+    /// address and is never answered.
     #[inline(always)]
     #[must_use]
     pub const fn wants_reply(&self) -> bool {
@@ -41,7 +40,7 @@ impl ArpMessage {
 /// Parses a message. `None` for other hardware types, protocol types or operations.
 ///
 /// # Safety
-/// The part has [`LEN`] bytes.
+/// The frame slice must be at least [`LEN`] bytes long.
 #[inline(always)]
 pub unsafe fn parse(arp: impl Frame) -> Option<ArpMessage> {
     // SAFETY: guaranteed by the caller.
@@ -63,7 +62,7 @@ pub unsafe fn parse(arp: impl Frame) -> Option<ArpMessage> {
 /// is 0 like the probe's sender address.
 ///
 /// # Safety
-/// The part has [`LEN`] bytes.
+/// The frame slice must be at least [`LEN`] bytes long.
 #[inline(always)]
 pub unsafe fn write_reply(arp: impl Frame, request: ArpMessage, mac: Mac) {
     // SAFETY: guaranteed by the caller.

@@ -7,7 +7,7 @@ use super::Frame;
 
 /// The UDP port of single-hop BFD control packets.
 pub const PORT: u16 = 3_784;
-/// Bytes of a control packet without authentication.
+/// Length in bytes of a BFD control packet without authentication.
 pub const LEN: usize = 24;
 /// The required TTL of single-hop control packets, which proves that they were not routed (RFC 5881 section 5).
 pub const TTL: u8 = 255;
@@ -28,7 +28,8 @@ const DOWN: u8 = 1;
 const INIT: u8 = 2;
 const UP: u8 = 3;
 
-/// The local session state, derived from the router's. A router that has left [`DOWN`] has received our packets.
+/// Derives the local session state from the router's state. A router that is no longer [`DOWN`] has received our
+/// packets.
 #[inline(always)]
 const fn state_after(theirs: u8) -> u8 {
     match theirs {
@@ -42,7 +43,7 @@ const fn state_after(theirs: u8) -> u8 {
 /// another session. The reply uses the router's transmit interval, because one is sent for each packet received.
 ///
 /// # Safety
-/// The part has [`LEN`] bytes.
+/// The frame slice must be at least [`LEN`] bytes long.
 #[inline(always)]
 #[must_use]
 pub unsafe fn answer(packet: impl Frame) -> bool {
@@ -80,7 +81,7 @@ mod tests {
         unsafe { answer(Buffer::new(packet)) }
     }
 
-    /// A control packet from a router in `state`, with `ours` as Your Discriminator.
+    /// Returns a control packet from a router in `state`, with `ours` as Your Discriminator.
     fn control(state: u8, flags: u8, ours: u32) -> [u8; LEN] {
         let mut packet = [0; LEN];
         packet[..4].copy_from_slice(&[0x20, state << 6 | flags, 3, 24]);
@@ -91,9 +92,9 @@ mod tests {
         packet
     }
 
-    /// A state machine as in RFC 5880 6.8.6 comes up against this one in three packets.
+    /// Simulates the router's state machine (RFC 5880 6.8.6) for three packet exchanges with the responder.
     #[test]
-    fn bfd_session_comes_up_and_poll_gets_final() {
+    fn bfd_session_comes_up_and_poll_is_answered_with_final_bit() {
         let mut state = DOWN;
         let mut seen = vec![state];
         for _ in 0..3 {
@@ -118,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn foreign_and_malformed_bfd_packets_are_unchanged() {
+    fn bfd_responder_ignores_malformed_packets_and_other_sessions() {
         let broken = |at: usize, value: u8| {
             let mut packet = control(UP, 0, DISCRIMINATOR);
             packet[at] = value;

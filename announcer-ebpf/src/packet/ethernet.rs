@@ -2,27 +2,27 @@
 
 use super::Frame;
 
-/// Bytes of the header.
+/// Length of the Ethernet header in bytes.
 pub const LEN: usize = 14;
 /// Offset of the EtherType.
 pub const ETHER_TYPE: usize = 12;
 
-/// EtherType of IPv4, as loaded from the packet.
+/// EtherType of IPv4, in network byte order.
 pub const IPV4: u16 = 0x0800_u16.to_be();
-/// EtherType of IPv6, as loaded from the packet.
+/// EtherType of IPv6, in network byte order.
 pub const IPV6: u16 = 0x86DD_u16.to_be();
-/// EtherType of ARP, as loaded from the packet.
+/// EtherType of ARP, in network byte order.
 pub const ARP: u16 = 0x0806_u16.to_be();
 
 /// A MAC address as one integer, which BPF can compare and copy in a single instruction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Mac(u64);
 
-/// The bits of a word that a MAC uses.
+/// Mask of the 48 bits that a MAC address occupies in a word.
 const MAC: u64 = 0xFFFF_FFFF_FFFF;
 
 impl Mac {
-    /// From the bytes as sent.
+    /// Creates a MAC address from its bytes in wire order.
     #[inline(always)]
     #[must_use]
     pub const fn new(bytes: [u8; 6]) -> Self {
@@ -30,14 +30,14 @@ impl Mac {
         Self(u64::from_ne_bytes([a, b, c, d, e, f, 0, 0]))
     }
 
-    /// From a word that begins with the MAC. The rest is ignored.
+    /// Creates a MAC address from the first six bytes of a word.
     #[inline(always)]
     #[must_use]
     pub const fn from_word(word: u64) -> Self {
         Self(word & MAC)
     }
 
-    /// The bytes as sent.
+    /// Returns the bytes in wire order.
     #[inline(always)]
     #[must_use]
     pub const fn bytes(self) -> [u8; 6] {
@@ -45,7 +45,7 @@ impl Mac {
         [a, b, c, d, e, f]
     }
 
-    /// A word that begins with the MAC; the rest is 0.
+    /// Returns the MAC address in the first six bytes of a zero-padded word.
     #[inline(always)]
     #[must_use]
     pub const fn word(self) -> u64 {
@@ -55,7 +55,7 @@ impl Mac {
     /// Reads the MAC at `offset`.
     ///
     /// # Safety
-    /// The frame has `offset + 8` bytes.
+    /// The frame must be at least `offset + 8` bytes long.
     #[inline(always)]
     pub unsafe fn load(frame: impl Frame, offset: usize) -> Self {
         // SAFETY: guaranteed by the caller.
@@ -65,7 +65,7 @@ impl Mac {
     /// Writes the MAC at `offset`.
     ///
     /// # Safety
-    /// The frame has `offset + 6` bytes.
+    /// The frame must be at least `offset + 6` bytes long.
     #[inline(always)]
     pub unsafe fn store(self, frame: impl Frame, offset: usize) {
         // SAFETY: guaranteed by the caller.
@@ -75,14 +75,14 @@ impl Mac {
         }
     }
 
-    /// The MAC's bit in the Bloom filter of peers.
+    /// Returns the MAC's bit in the Bloom filter of peers.
     #[inline(always)]
     #[must_use]
     pub const fn bit(self) -> u32 {
         crate::abi::mac_bit(self.0)
     }
 
-    /// Whether this is a multicast or broadcast address, which the lowest bit of the first byte tells.
+    /// Returns whether this is a multicast or broadcast address, that is, whether the I/G bit is set.
     #[inline(always)]
     #[must_use]
     pub const fn is_group(self) -> bool {
@@ -93,7 +93,7 @@ impl Mac {
 /// Copies the Ethernet header.
 ///
 /// # Safety
-/// Both have [`LEN`] bytes.
+/// Both frames must be at least [`LEN`] bytes long.
 #[inline(always)]
 pub unsafe fn copy<F: Frame>(from: F, to: F) {
     // SAFETY: guaranteed by the caller. Read whole before it is written, as the two may overlap.
@@ -105,20 +105,20 @@ pub unsafe fn copy<F: Frame>(from: F, to: F) {
     }
 }
 
-/// The destination MAC.
+/// Returns the destination MAC.
 ///
 /// # Safety
-/// The frame has [`LEN`] bytes.
+/// The frame must be at least [`LEN`] bytes long.
 #[inline(always)]
 pub unsafe fn destination(frame: impl Frame) -> Mac {
     // SAFETY: guaranteed by the caller.
     unsafe { Mac::load(frame, 0) }
 }
 
-/// The source MAC.
+/// Returns the source MAC.
 ///
 /// # Safety
-/// The frame has [`LEN`] bytes.
+/// The frame must be at least [`LEN`] bytes long.
 #[inline(always)]
 pub unsafe fn source(frame: impl Frame) -> Mac {
     // SAFETY: guaranteed by the caller.
@@ -128,7 +128,7 @@ pub unsafe fn source(frame: impl Frame) -> Mac {
 /// Writes both MACs.
 ///
 /// # Safety
-/// The frame has [`LEN`] bytes.
+/// The frame must be at least [`LEN`] bytes long.
 #[inline(always)]
 pub unsafe fn set_addresses(frame: impl Frame, destination: Mac, source: Mac) {
     // SAFETY: guaranteed by the caller.

@@ -1,33 +1,34 @@
-//! ICMP of both families: echo (RFC 792, RFC 4443) and errors. All functions take the part of the frame that begins
-//! with the ICMP header.
+//! ICMP and ICMPv6 echo and error messages (RFC 792, RFC 4443). All functions take a frame slice that starts at the
+//! ICMP header.
 
 use super::Frame;
 use crate::checksum;
 
-/// Bytes of the header.
+/// Length of the ICMP header in bytes.
 pub const LEN: usize = 8;
 /// Offset of the checksum.
 pub const CHECKSUM: usize = 2;
 
-/// Type and code of an echo request and of its reply, as loaded from the packet.
+/// Type and code of an echo request and of its reply, in network byte order.
 const fn echo(v6: bool) -> (u16, u16) {
     if v6 { (u16::from_ne_bytes([128, 0]), u16::from_ne_bytes([129, 0])) } else { (u16::from_ne_bytes([8, 0]), 0) }
 }
 
-/// Whether this is an echo request.
+/// Returns whether this is an echo request.
 ///
 /// # Safety
-/// The part has [`LEN`] bytes.
+/// The frame slice must be at least [`LEN`] bytes long.
 #[inline(always)]
 pub unsafe fn is_echo_request(icmp: impl Frame, v6: bool) -> bool {
     // SAFETY: guaranteed by the caller.
     unsafe { icmp.load::<u16>(0) == echo(v6).0 }
 }
 
-/// Turns an echo request into its reply. The checksum is updated and not recomputed, so that a wrong one stays wrong.
+/// Turns an echo request into its reply. The checksum is updated incrementally, so a corrupt request produces a reply
+/// with an invalid checksum.
 ///
 /// # Safety
-/// The part has [`LEN`] bytes.
+/// The frame slice must be at least [`LEN`] bytes long.
 #[inline(always)]
 pub unsafe fn answer_echo(icmp: impl Frame, v6: bool) {
     let (request, reply) = echo(v6);
@@ -41,16 +42,16 @@ pub unsafe fn answer_echo(icmp: impl Frame, v6: bool) {
     }
 }
 
-/// Whether messages of this type are errors that quote a packet. In IPv4 these are unreachable, source quench, time
-/// exceeded and parameter problem; redirects are left to the kernel. In IPv6 all types below 128 are errors.
+/// Returns whether messages of this type are errors that quote a packet. In IPv4 these are unreachable, source quench,
+/// time exceeded and parameter problem; redirects are left to the kernel. In IPv6 all types below 128 are errors.
 #[inline(always)]
 #[must_use]
 pub const fn is_error(kind: u8, v6: bool) -> bool {
     if v6 { kind >= 1 && kind < 128 } else { matches!(kind, 3 | 4 | 11 | 12) }
 }
 
-/// An ICMP error that announcer sends: type and code as sent, and the second half of the header, which has the MTU of
-/// "packet too big".
+/// The header of an ICMP error that announcer sends, in network byte order. `rest` is the last four header bytes, which
+/// hold the MTU in a "packet too big" error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Error {
     pub type_and_code: u16,
@@ -58,7 +59,7 @@ pub struct Error {
 }
 
 impl Error {
-    /// Port unreachable, or protocol unreachable for protocols other than TCP and UDP.
+    /// Returns a "port unreachable" error, or "protocol unreachable" for protocols other than TCP and UDP.
     #[inline(always)]
     #[must_use]
     pub const fn unreachable(v6: bool, has_ports: bool) -> Self {
@@ -74,7 +75,7 @@ impl Error {
         Self { type_and_code: u16::from_ne_bytes(type_and_code), rest }
     }
 
-    /// "Packet too big" for packets longer than `mtu` bytes.
+    /// Returns a "packet too big" error that reports `mtu`.
     #[inline(always)]
     #[must_use]
     pub const fn too_big(v6: bool, mtu: u32) -> Self {

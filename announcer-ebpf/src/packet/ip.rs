@@ -2,16 +2,16 @@
 
 use crate::abi::Addr;
 
-/// Parsed by [`super::ipv4::header`] or [`super::ipv6::header`].
+/// An IP header, as parsed by [`super::ipv4::header`] or [`super::ipv6::header`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Header {
     pub source: Addr,
     pub destination: Addr,
-    /// Bytes of the whole packet, IP header included, as its length field says.
+    /// Total packet length in bytes, including the IP header, according to the length field.
     pub total_len: u32,
-    /// Bytes of the IP header with all options or extensions, that is, the offset of the L4 header.
+    /// Length of the IP header in bytes, including options or extension headers. This is the offset of the L4 header.
     pub header_len: u32,
-    /// The fragments' common identification, as loaded from the packet; 0 if not fragmented.
+    /// The fragment Identification field in network byte order, or 0 if the packet is not fragmented.
     pub id: u32,
     /// Protocol of the payload.
     pub protocol: u8,
@@ -23,7 +23,7 @@ pub struct Header {
 pub const UNFRAGMENTED: u8 = 0;
 /// The first fragment, which has the L4 header.
 pub const FIRST_FRAGMENT: u8 = 1;
-/// Any other fragment, which has no ports.
+/// A non-initial fragment, which has no L4 header.
 pub const LATER_FRAGMENT: u8 = 2;
 
 /// IP protocol number of ICMP.

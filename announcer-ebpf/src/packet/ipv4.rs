@@ -1,11 +1,11 @@
-//! The IPv4 header (RFC 791). All functions take the part of the frame that begins with it.
+//! The IPv4 header (RFC 791). All functions take a frame slice that starts at this header.
 
 use super::Frame;
 use super::ip::{DEFAULT_TTL, FIRST_FRAGMENT, Header, LATER_FRAGMENT, UNFRAGMENTED};
 use crate::abi::Addr;
 use crate::checksum;
 
-/// Bytes of a header without options.
+/// Length in bytes of an IPv4 header without options.
 pub const MIN_LEN: usize = 20;
 /// Offset of the source address; the destination follows it.
 pub const SOURCE: usize = 12;
@@ -18,15 +18,15 @@ pub const TTL: usize = 8;
 /// Offset of the protocol.
 pub const PROTOCOL: usize = 9;
 
-/// The fragment offset in the flags word, as loaded from the packet.
+/// The fragment offset in the flags word, in network byte order.
 const FRAGMENT_OFFSET: u16 = 0x1FFF_u16.to_be();
-/// The flag "more fragments", as loaded from the packet.
+/// The More Fragments (MF) flag, in network byte order.
 const MORE_FRAGMENTS: u16 = 0x2000_u16.to_be();
-/// The flag "don't fragment", as loaded from the packet.
+/// The Don't Fragment (DF) flag, in network byte order.
 const DONT_FRAGMENT: u16 = 0x4000_u16.to_be();
 /// Offset of the flags word.
 pub const FLAGS: usize = 6;
-/// The bits of the flags word that are 0 in an unfragmented packet, as loaded from the packet.
+/// The bits of the flags word that are 0 in an unfragmented packet, in network byte order.
 pub const FRAGMENT_BITS: u16 = FRAGMENT_OFFSET | MORE_FRAGMENTS;
 
 /// Parses the header. `None` if this is not IPv4 or its lengths are inconsistent.
@@ -35,7 +35,8 @@ pub fn header(ip: impl Frame) -> Option<Header> {
     header_of(ip, 0)
 }
 
-/// Like [`header`]. `big_tcp_len`: the packet's length if its length field is 0, as it is in Linux's BIG TCP.
+/// Parses the header like [`header`], but uses `big_tcp_len` as the packet length if the length field is 0 (Linux BIG
+/// TCP).
 #[inline(always)]
 pub fn header_of(ip: impl Frame, big_tcp_len: u32) -> Option<Header> {
     if !ip.has(MIN_LEN) {
@@ -71,18 +72,20 @@ pub fn header_of(ip: impl Frame, big_tcp_len: u32) -> Option<Header> {
     Some(Header { source, destination, total_len, header_len, id: u32::from(id), protocol, fragment })
 }
 
-/// Whether the packet must not be fragmented. If it is too big, its sender must get an ICMP error.
+/// Returns whether the packet must not be fragmented. If it is too big, its sender must get an ICMP error.
 ///
 /// # Safety
-/// The part has [`MIN_LEN`] bytes.
+/// The frame slice must be at least [`MIN_LEN`] bytes long.
 #[inline(always)]
 pub unsafe fn has_dont_fragment(ip: impl Frame) -> bool {
     // SAFETY: guaranteed by the caller.
     unsafe { ip.load::<u16>(FLAGS) & DONT_FRAGMENT != 0 }
 }
 
+/// Returns the TTL.
+///
 /// # Safety
-/// The part has [`MIN_LEN`] bytes.
+/// The frame slice must be at least [`MIN_LEN`] bytes long.
 #[inline(always)]
 pub unsafe fn ttl(ip: impl Frame) -> u8 {
     // SAFETY: guaranteed by the caller.
@@ -92,7 +95,7 @@ pub unsafe fn ttl(ip: impl Frame) -> u8 {
 /// Decrements the TTL, which must not be 0, and updates the checksum.
 ///
 /// # Safety
-/// The part has [`MIN_LEN`] bytes.
+/// The frame slice must be at least [`MIN_LEN`] bytes long.
 #[inline(always)]
 pub unsafe fn decrement_ttl(ip: impl Frame, ttl: u8) {
     // SAFETY: guaranteed by the caller.
@@ -102,10 +105,10 @@ pub unsafe fn decrement_ttl(ip: impl Frame, ttl: u8) {
     }
 }
 
-/// Writes a header without options for `len` bytes of `protocol`, with "don't fragment".
+/// Writes an IPv4 header with the DF flag and no options, for a `protocol` payload of `len` bytes.
 ///
 /// # Safety
-/// The part has [`MIN_LEN`] bytes.
+/// The frame slice must be at least [`MIN_LEN`] bytes long.
 #[inline(always)]
 pub unsafe fn write(ip: impl Frame, source: u32, destination: u32, (ttl, protocol): (u8, u8), len: u32) {
     let total = ((MIN_LEN as u32 + len) as u16).to_be();
@@ -127,7 +130,7 @@ pub unsafe fn write(ip: impl Frame, source: u32, destination: u32, (ttl, protoco
 /// Swaps the addresses, which does not change the checksum, and sets a fresh TTL.
 ///
 /// # Safety
-/// The part has [`MIN_LEN`] bytes.
+/// The frame slice must be at least [`MIN_LEN`] bytes long.
 #[inline(always)]
 pub unsafe fn turn_into_reply(ip: impl Frame) {
     // SAFETY: guaranteed by the caller.
@@ -143,11 +146,12 @@ pub unsafe fn turn_into_reply(ip: impl Frame) {
     }
 }
 
-/// Restores the first byte of a packet that was handed over. If the kernel or a NIC segmented a GRO packet on the way,
-/// it computed the header checksum over the encoded byte, and that checksum is corrected. GRO packets have no options.
+/// Restores the version/IHL byte, which is overwritten when a packet is forwarded after a flow miss. If the kernel or a
+/// NIC segmented a GRO packet in transit, the header checksum covers the overwritten byte and is corrected here. GRO
+/// packets have no IP options.
 ///
 /// # Safety
-/// The part has [`MIN_LEN`] bytes.
+/// The frame slice must be at least [`MIN_LEN`] bytes long.
 #[inline(always)]
 pub unsafe fn restore_first_byte(ip: impl Frame, first_byte: u8) {
     // SAFETY: guaranteed by the caller.
@@ -226,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn restoring_first_byte_yields_valid_checksum_even_after_segmentation() {
+    fn restoring_ip_version_yields_valid_checksum_even_after_segmentation() {
         for made_over_mark in [false, true] {
             let mut bytes = packet();
             bytes[0] = 0x25;
@@ -242,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn restoring_first_byte_keeps_invalid_checksum_invalid() {
+    fn restoring_ip_version_does_not_repair_invalid_checksum() {
         let mut bytes = packet();
         (bytes[0], bytes[10]) = (0x25, bytes[10] ^ 0x10);
         // SAFETY: the buffer has 20 bytes.

@@ -1,14 +1,14 @@
-//! The IPv6 header and its extensions (RFC 8200). All functions take the part of the frame that begins with it.
+//! The IPv6 header and extension headers (RFC 8200). All functions take a frame slice that starts at the IPv6 header.
 
 use super::Frame;
 use super::ip::{self, FIRST_FRAGMENT, Header, LATER_FRAGMENT, MAX_LEN, UNFRAGMENTED};
 use crate::abi::Addr;
 
-/// Bytes of the header.
+/// Length of the fixed IPv6 header in bytes.
 pub const LEN: usize = 40;
-/// Offset of the payload's length.
+/// Offset of the Payload Length field.
 pub const PAYLOAD_LEN: usize = 4;
-/// Offset of the next header's number.
+/// Offset of the Next Header field.
 pub const NEXT_HEADER: usize = 6;
 /// Offset of the hop limit.
 pub const HOP_LIMIT: usize = 7;
@@ -25,15 +25,15 @@ const DESTINATION_OPTIONS: u8 = 60;
 /// Maximum number of extension headers to parse. RFC 8200 4.1 defines six before L4.
 const MAX_EXTENSIONS: u32 = 6;
 
-/// The fragment offset in the fragment header, as loaded from the packet.
+/// The fragment offset in the fragment header, in network byte order.
 const FRAGMENT_OFFSET: u16 = 0xFFF8_u16.to_be();
-/// The flag "more fragments", as loaded from the packet.
+/// The M (more fragments) flag, in network byte order.
 const MORE_FRAGMENTS: u16 = 1_u16.to_be();
 
 /// Reads an address.
 ///
 /// # Safety
-/// The part has `offset + 16` bytes.
+/// The frame slice must be at least `offset + 16` bytes long.
 #[inline(always)]
 pub unsafe fn addr(ip: impl Frame, offset: usize) -> Addr {
     // SAFETY: guaranteed by the caller.
@@ -43,7 +43,7 @@ pub unsafe fn addr(ip: impl Frame, offset: usize) -> Addr {
 /// Writes an address.
 ///
 /// # Safety
-/// The part has `offset + 16` bytes.
+/// The frame slice must be at least `offset + 16` bytes long.
 #[inline(always)]
 pub unsafe fn set_addr(ip: impl Frame, offset: usize, addr: Addr) {
     // SAFETY: guaranteed by the caller.
@@ -59,7 +59,8 @@ pub fn header(ip: impl Frame) -> Option<Header> {
     header_of(ip, 0)
 }
 
-/// Like [`header`]. `big_tcp_len`: the packet's length if its length field is 0, as it is in Linux's BIG TCP.
+/// Parses the header like [`header`], but uses `big_tcp_len` as the packet length if the length field is 0 (Linux BIG
+/// TCP).
 #[inline(always)]
 pub fn header_of(ip: impl Frame, big_tcp_len: u32) -> Option<Header> {
     if !ip.has(LEN) {
@@ -125,10 +126,10 @@ pub fn header_of(ip: impl Frame, big_tcp_len: u32) -> Option<Header> {
     if header.header_len > total_len { None } else { Some(header) }
 }
 
-/// Writes a header without extensions for `len` bytes of `protocol`.
+/// Writes an IPv6 header without extension headers, for a `protocol` payload of `len` bytes.
 ///
 /// # Safety
-/// The part has [`LEN`] bytes.
+/// The frame slice must be at least [`LEN`] bytes long.
 #[inline(always)]
 pub unsafe fn write(ip: impl Frame, source: Addr, destination: Addr, protocol: u8, len: u32) {
     // SAFETY: guaranteed by the caller.
@@ -144,7 +145,7 @@ pub unsafe fn write(ip: impl Frame, source: Addr, destination: Addr, protocol: u
 /// Swaps the addresses, which does not change any checksum, and sets a fresh hop limit.
 ///
 /// # Safety
-/// The part has [`LEN`] bytes.
+/// The frame slice must be at least [`LEN`] bytes long.
 #[inline(always)]
 pub unsafe fn turn_into_reply(ip: impl Frame) {
     // SAFETY: guaranteed by the caller.
@@ -163,7 +164,7 @@ mod tests {
     use crate::packet::buffer::Buffer;
     use crate::packet::ip::{TCP, UDP};
 
-    /// A packet with these extension headers and `rest` more bytes.
+    /// Returns a packet with these extension headers and `rest` more bytes.
     fn packet(next: u8, extensions: &[&[u8]], rest: usize) -> Vec<u8> {
         let mut bytes = vec![0x60, 0, 0, 0, 0, 0, next, 64];
         bytes.extend("2001:db8::7".parse::<core::net::Ipv6Addr>().unwrap().octets());

@@ -10,39 +10,40 @@ use super::ethernet::Mac;
 use crate::abi::Addr;
 use crate::siphash::siphash;
 
-/// Bytes of every message, without the Ethernet header.
+/// Length of a liveness message in bytes, excluding the Ethernet header.
 pub const LEN: usize = 56;
 
 /// A request that checks whether the datapath is alive.
 pub const PROBE: u8 = 1;
-/// The answer to [`PROBE`]. As the answer to [`TAKEOVER`], it rejects the takeover: the sender still leads the VIP,
-/// with the term in the answer, which is not lower.
+/// The reply to [`PROBE`]. In reply to [`TAKEOVER`], it rejects the takeover: the replying node is still the VIP's
+/// leader, with an equal or higher election term, which the reply carries.
 pub const ALIVE: u8 = 2;
 /// Notifies the former leader of a VIP that the sender is now the leader.
 pub const TAKEOVER: u8 = 3;
-/// The answer to [`TAKEOVER`] that accepts it.
+/// The reply that accepts a [`TAKEOVER`].
 pub const YIELDED: u8 = 4;
 
-/// Whether a frame with this first byte is a liveness message, not a handover.
+/// Returns whether a frame with this first byte is a liveness message, not a handover.
 #[inline(always)]
 #[must_use]
 pub const fn is_liveness_message(first_byte: u8) -> bool {
     first_byte & 0x8F < 5 && first_byte & 0x70 == 0
 }
 
-/// The content of a liveness message: words in host byte order (all targets are little-endian), followed by the tag.
+/// The content of a liveness message. On the wire, it consists of words in host byte order (all targets are
+/// little-endian), followed by the authentication tag.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LivenessMessage {
     /// [`PROBE`], [`ALIVE`], [`TAKEOVER`] or [`YIELDED`].
     pub kind: u8,
-    /// In an answer: ticks since the last heartbeat of the answering node's agent. 0 in a request.
+    /// In a reply, the number of ticks since the last heartbeat of the replying node's agent. 0 in a request.
     pub silence: u32,
-    /// Chosen by the requester and never reused; the answer repeats it.
+    /// A unique value chosen by the requester and echoed in the reply.
     pub nonce: u64,
     /// The VIP of a takeover; unspecified in a probe.
     pub vip: Addr,
-    /// The term of the claim to the VIP. In a routed probe and its reply: the probed node's IPv4 address, in network
-    /// byte order. 0 in other probes.
+    /// The election term of the claim to the VIP. In a routed probe and its reply, this field instead holds the probed
+    /// node's IPv4 address in network byte order. It is 0 in other probes.
     pub term: u64,
 }
 
@@ -52,16 +53,16 @@ impl LivenessMessage {
         self.kind as u64 | (self.silence as u64) << 32
     }
 
-    /// Whether this is a routed probe or its reply.
+    /// Returns whether this is a routed probe or its reply.
     #[inline(always)]
     #[must_use]
     pub const fn is_routed(&self) -> bool {
         self.term != 0 && self.vip.is_unspecified()
     }
 
-    /// The authentication tag of a message between two MAC addresses. It covers both, so the message cannot be replayed
-    /// to another node or back to its sender. Routers rewrite MACs, so a routed probe relies on the probed node's IP
-    /// address instead.
+    /// Returns the authentication tag of a message. The tag covers the source and destination MAC addresses, so the
+    /// message cannot be replayed to another node or back to its sender. Routers rewrite MACs, so a routed probe relies
+    /// on the probed node's IP address instead.
     #[inline(always)]
     #[must_use]
     pub fn tag(&self, key: [u64; 2], from: Mac, to: Mac) -> u64 {
@@ -72,7 +73,7 @@ impl LivenessMessage {
     /// Writes the message and its tag.
     ///
     /// # Safety
-    /// The part has [`LEN`] bytes.
+    /// The frame slice must be at least [`LEN`] bytes long.
     #[inline(always)]
     pub unsafe fn write(&self, frame: impl Frame, tag: u64) {
         // SAFETY: guaranteed by the caller.
@@ -90,7 +91,7 @@ impl LivenessMessage {
     /// Reads a message and its tag.
     ///
     /// # Safety
-    /// The part has [`LEN`] bytes.
+    /// The frame slice must be at least [`LEN`] bytes long.
     #[inline(always)]
     #[must_use]
     pub unsafe fn read(frame: impl Frame) -> (Self, u64) {
@@ -121,7 +122,7 @@ mod tests {
     const B: Mac = Mac::new([2, 0, 0, 0, 0, 2]);
 
     #[test]
-    fn liveness_message_round_trips_and_differs_from_handover() {
+    fn liveness_message_round_trips_and_is_distinguishable_from_handover_packet() {
         let message =
             LivenessMessage { kind: TAKEOVER, silence: 7, nonce: 8, vip: Addr { high: 9, low: 10 }, term: 11 };
         let mut bytes = [0xFF; LEN];
@@ -139,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn tag_depends_on_direction_key_and_content() {
+    fn authentication_tag_depends_on_direction_key_and_content() {
         let message = LivenessMessage { kind: PROBE, silence: 0, nonce: 8, vip: Addr::default(), term: 0 };
         let tag = message.tag(KEY, A, B);
         assert_ne!(tag, message.tag(KEY, B, A));

@@ -19,20 +19,20 @@ pub(crate) mod buffer;
 /// between them.
 pub const MAX_PART: usize = 508;
 
-/// A frame, or a part of it that begins with some header. Copies refer to the same bytes.
+/// A view of a frame, or of the part of a frame that starts at some header. Copies of the view refer to the same bytes.
 pub trait Frame: Copy {
-    /// Whether the frame has at least `len` bytes.
+    /// Returns whether the frame has at least `len` bytes.
     fn has(self, len: usize) -> bool;
 
-    /// The part from `offset` on.
+    /// Returns the part of the frame that starts at `offset`.
     ///
     /// # Safety
     /// `has(offset)` has returned true, or is called before the part is read.
     #[must_use]
     unsafe fn part(self, offset: usize) -> Self;
 
-    /// The part from a variable offset on, which must be a multiple of 4 and at most [`MAX_PART`]. Call [`Self::has`]
-    /// on the part before reading it.
+    /// Returns the part of the frame that starts at a variable offset, which must be a multiple of 4 and at most
+    /// [`MAX_PART`]. Call [`Self::has`] on the result before reading it.
     #[must_use]
     fn part_at(self, offset: usize) -> Self;
 

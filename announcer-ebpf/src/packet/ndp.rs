@@ -6,9 +6,9 @@ use super::{Frame, ip, ipv6};
 use crate::abi::Addr;
 use crate::checksum;
 
-/// Bytes of a message without options.
+/// Length in bytes of an NDP message without options.
 pub const MIN_LEN: usize = 24;
-/// Bytes of an advertisement with the option for the link-layer address.
+/// Length in bytes of a neighbour advertisement with a Target Link-Layer Address option.
 pub const ADVERTISEMENT_LEN: usize = 32;
 
 const SOLICITATION: u16 = u16::from_ne_bytes([135, 0]);
@@ -20,20 +20,20 @@ const OPTIONS: usize = 24;
 
 const SOLICITED: u32 = u32::from_ne_bytes([0x40, 0, 0, 0]);
 const OVERRIDE: u32 = u32::from_ne_bytes([0x20, 0, 0, 0]);
-/// Option 2 (target link-layer address) of 8 bytes.
+/// Type and length of the Target Link-Layer Address option (type 2, 8 bytes).
 const TARGET_MAC: u16 = u16::from_ne_bytes([2, 1]);
 
 /// Hosts accept only this hop limit, which proves that no router has forwarded the message (RFC 4861 7.1).
 const HOP_LIMIT: u8 = 255;
 
-/// All nodes on the link, `ff02::1`.
+/// The link-local all-nodes multicast address, `ff02::1`.
 pub const ALL_NODES: Addr =
     Addr { high: u64::from_ne_bytes([0xFF, 2, 0, 0, 0, 0, 0, 0]), low: u64::from_ne_bytes([0, 0, 0, 0, 0, 0, 0, 1]) };
 /// The MAC of [`ALL_NODES`].
 pub const ALL_NODES_MAC: Mac = Mac::new([0x33, 0x33, 0, 0, 0, 1]);
 
-/// Longest message that is accepted, with five options of 8 bytes. Hosts send at most two. The limit bounds the
-/// checksum loop.
+/// Maximum accepted length of an NDP message in bytes, enough for five 8-byte options. Hosts send at most two. The
+/// limit bounds the checksum loop.
 const MAX_LEN: u32 = 64;
 
 /// A neighbour solicitation or advertisement.
@@ -43,10 +43,10 @@ pub struct NdpMessage {
     pub target: Addr,
 }
 
-/// The target address of a message.
+/// Returns the target address of a message.
 ///
 /// # Safety
-/// `message` has [`MIN_LEN`] bytes.
+/// `message` must be at least [`MIN_LEN`] bytes long.
 #[inline(always)]
 pub unsafe fn target(message: impl Frame) -> Addr {
     // SAFETY: guaranteed by the caller.
@@ -57,7 +57,7 @@ pub unsafe fn target(message: impl Frame) -> Addr {
 /// or length).
 ///
 /// # Safety
-/// `ip` has [`ipv6::LEN`] bytes, `message` has [`MIN_LEN`].
+/// `ip` must be at least [`ipv6::LEN`] bytes long, and `message` at least [`MIN_LEN`].
 #[inline(always)]
 pub unsafe fn parse<F: Frame>(ip: F, message: F, header: &ip::Header) -> Option<NdpMessage> {
     // SAFETY: guaranteed by the caller.
@@ -90,7 +90,7 @@ pub unsafe fn parse<F: Frame>(ip: F, message: F, header: &ip::Header) -> Option<
 /// solicitations from the unspecified address (RFC 4862 5.4); the reply then goes to all nodes.
 ///
 /// # Safety
-/// `ip` has [`ipv6::LEN`] plus [`ADVERTISEMENT_LEN`] bytes.
+/// `ip` must be at least [`ipv6::LEN`] plus [`ADVERTISEMENT_LEN`] bytes long.
 #[inline(always)]
 pub unsafe fn write_advertisement(ip: impl Frame, target: Addr, requester: Addr, mac: Mac) {
     let solicited = !requester.is_unspecified();

@@ -1,12 +1,12 @@
-//! TCP (RFC 9293) and UDP (RFC 768) headers. All functions take the part of the frame that begins with them.
+//! TCP (RFC 9293) and UDP (RFC 768) headers. All functions take a frame slice that starts at the L4 header.
 
 use super::{Frame, ip, ipv4, ipv6};
 use crate::abi::Addr;
 use crate::checksum::ChecksumDelta;
 
-/// Bytes of a TCP header without options.
+/// Length in bytes of a TCP header without options.
 pub const TCP_LEN: usize = 20;
-/// Bytes of a UDP header.
+/// Length of a UDP header in bytes.
 pub const UDP_LEN: usize = 8;
 /// Offset of the source port.
 pub const SOURCE_PORT: usize = 0;
@@ -16,7 +16,7 @@ pub const DESTINATION_PORT: usize = 2;
 pub const SEQUENCE: usize = 4;
 /// Offset of TCP's acknowledgement number.
 pub const ACKNOWLEDGEMENT: usize = 8;
-/// Offset of the byte whose upper half is the length of the TCP header in words of 4 bytes.
+/// Offset of the byte whose high nibble is the TCP Data Offset (the header length in 32-bit words).
 pub const DATA_OFFSET: usize = 12;
 /// Offset of TCP's flags.
 pub const TCP_FLAGS: usize = 13;
@@ -27,7 +27,7 @@ pub const URGENT_POINTER: usize = 18;
 /// Offset of UDP's checksum.
 pub const UDP_CHECKSUM: usize = 6;
 
-/// Kind and length of TCP's option for the maximum segment size, as loaded from the packet.
+/// Kind and length of the TCP MSS option, in network byte order.
 pub const MSS_OPTION: u16 = u16::from_ne_bytes([2, 4]);
 
 /// The TCP FIN flag.
@@ -39,14 +39,14 @@ pub const RST: u8 = 0x04;
 /// The TCP ACK flag.
 pub const ACK: u8 = 0x10;
 
-/// Whether a segment with these TCP flags opens a connection.
+/// Returns whether a segment with these TCP flags opens a connection.
 #[inline(always)]
 #[must_use]
 pub const fn is_new_connection(flags: u8) -> bool {
     flags & (SYN | ACK | RST) == SYN
 }
 
-/// Minimum header length of this protocol, in bytes.
+/// Returns the minimum header length of this protocol, in bytes.
 #[inline(always)]
 #[must_use]
 pub const fn min_len(protocol: u8) -> usize {
@@ -64,7 +64,7 @@ pub struct Target {
 /// Translates the destination from the VIP to a pod (DNAT): rewrites addresses and ports, and updates all checksums.
 ///
 /// # Safety
-/// `ip` has the IP header of its family. `l4` has [`min_len`] bytes of the protocol, which is TCP or UDP.
+/// `ip` must contain a complete IP header. `protocol` must be TCP or UDP, and `l4` at least [`min_len`] bytes long.
 #[inline(always)]
 pub unsafe fn rewrite_target<F: Frame>(ip: F, l4: F, v6: bool, protocol: u8, to: Target) {
     // SAFETY: guaranteed by the caller.
@@ -81,11 +81,11 @@ pub unsafe fn rewrite_target<F: Frame>(ip: F, l4: F, v6: bool, protocol: u8, to:
     }
 }
 
-/// Writes another destination address and updates the IPv4 header checksum. Returns the change for the L4 checksum,
-/// which covers the address through its pseudo header.
+/// Rewrites the destination address and updates the IPv4 header checksum. Returns the delta to apply to the L4
+/// checksum, which covers the address through the pseudo-header.
 ///
 /// # Safety
-/// `ip` has the IP header of its family.
+/// `ip` must contain a complete IP header.
 #[inline(always)]
 pub unsafe fn set_destination(ip: impl Frame, v6: bool, to: Addr) -> ChecksumDelta {
     // SAFETY: guaranteed by the caller.
@@ -127,7 +127,7 @@ mod tests {
         head
     }
 
-    /// The L4 checksum, computed from scratch. 0 if the packet's own checksum is right.
+    /// Recomputes the L4 checksum over the packet. The result is 0 if the packet's checksum is valid.
     fn l4_check(v6: bool, packet: &[u8]) -> u16 {
         let (addresses, l4, protocol) =
             if v6 { (&packet[8..40], &packet[40..], packet[6]) } else { (&packet[12..20], &packet[20..], packet[9]) };

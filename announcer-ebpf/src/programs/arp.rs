@@ -66,7 +66,7 @@ pub(super) fn arp<H: Hook>(hook: H) -> u32 {
     Outcome::ArpAnswered as u32
 }
 
-/// Whether this node currently answers for a VIP on this interface.
+/// Returns whether this node currently answers ARP and NDP requests for a VIP on this interface.
 #[inline(always)]
 pub(super) fn should_answer(vip: *const VipEntry, now: Ticks) -> bool {
     // SAFETY: the pointer refers to a valid map value.
@@ -74,7 +74,8 @@ pub(super) fn should_answer(vip: *const VipEntry, now: Ticks) -> bool {
     leader_links >> link_slot() & 1 != 0 && !VipEntry::is_paused(flags, now)
 }
 
-/// The outcome of a request that this node does not answer.
+/// Returns the outcome of an ARP or NDP request that this node does not answer: `suppressed`, unless the VIP's requests
+/// are passed to the kernel.
 #[inline(always)]
 pub(super) fn unanswered(vip: *const VipEntry, suppressed: Outcome) -> u32 {
     // SAFETY: the pointer refers to a valid map value.
@@ -85,9 +86,9 @@ pub(super) fn unanswered(vip: *const VipEntry, suppressed: Outcome) -> u32 {
 /// Returned by [`check_conflict`] if there is an address conflict. Not the value of any outcome.
 pub(super) const CONFLICT: u32 = 64;
 
-/// Checks another MAC's claim to an address. If this node leads or is probing the VIP, notifies the agent and returns
-/// [`CONFLICT`]; otherwise returns an outcome. The event is lost if the ring buffer is full, but the other host will
-/// repeat its claim.
+/// Checks an ARP or NDP packet in which another MAC claims an address. If this node announces or is probing that VIP,
+/// notifies the agent and returns [`CONFLICT`]; otherwise returns an outcome. The event is lost if the ring buffer is
+/// full, but the other host will repeat its claim.
 #[inline(always)]
 pub(super) fn check_conflict(addr: Addr, mac: Mac) -> u32 {
     let Some((_, vip)) = find_vip(addr) else { return Outcome::NotOurs as u32 };
@@ -111,8 +112,9 @@ pub(super) fn check_conflict(addr: Addr, mac: Mac) -> u32 {
     CONFLICT
 }
 
-/// Whether the sender may take over a VIP that this node leads: it is a peer, and this node's agent is dead. This
-/// applies only without a peer key. With a key, peers take over by signed messages, see [`super::liveness`].
+/// Returns whether the sender may take over a VIP that this node announces: the sender must be a peer, and this node's
+/// agent must be dead. This applies only without a peer key. With a key, peers take over with signed messages; see
+/// [`super::liveness`].
 #[inline(always)]
 fn may_take_over(mac: Mac, now: Ticks) -> bool {
     let Some(tables_header) = tables_header() else { return false };

@@ -19,7 +19,7 @@ use aya_ebpf::{
 
 use super::{egress, half_open, hook::Xdp, ingress, packet_pointer::PacketPointer};
 
-/// How the packets differ. A constant at load time, so the verifier removes unused branches.
+/// Selects how consecutive packets differ. It is constant at load time, so the verifier removes unused branches.
 #[unsafe(no_mangle)]
 static VARY: Global<u32> = Global::new(0);
 
@@ -71,7 +71,7 @@ fn bench_egress_floor(_: TcContext) -> i32 {
     TC_ACT_OK
 }
 
-/// Notes that the pod has answered a SYN, as its reply would. The next segment then establishes the flow.
+/// Marks a half-open flow as answered, as the pod's SYN-ACK would. The next TCP segment then establishes the flow.
 #[inline(never)]
 fn answer_syn(frame: PacketPointer) -> u32 {
     // SAFETY: the length is checked before the headers are read; a map value.
@@ -98,8 +98,8 @@ fn restore_skb(skb: *mut __sk_buff) {
     restore(PacketPointer::of_skb(skb));
 }
 
-/// Restores the beginning of the frame, with another client if `VARY` says so. The L4 checksums become wrong, but no
-/// program checks them.
+/// Restores the start of the frame, and varies the client address and port according to `VARY`. This invalidates the L4
+/// checksum, but no program verifies it.
 #[inline(always)]
 fn restore(frame: PacketPointer) {
     let Some(bench) = BENCH.get_ptr_mut(0) else { return };

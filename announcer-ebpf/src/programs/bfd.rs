@@ -16,7 +16,8 @@ use super::{
 /// Offset of the length in a UDP header.
 const UDP_LENGTH: usize = 4;
 
-/// Whether BFD is enabled and a UDP packet is addressed to its control port. `l4` is the offset of the UDP header.
+/// Returns whether BFD is enabled and a UDP packet is addressed to its control port. `l4` is the offset of the UDP
+/// header.
 #[inline(always)]
 pub(super) fn is_to_bfd_port(tables_header: *const TablesHeader, frame: PacketPointer, l4: usize) -> bool {
     let port = l4 + transport::DESTINATION_PORT;
@@ -24,7 +25,7 @@ pub(super) fn is_to_bfd_port(tables_header: *const TablesHeader, frame: PacketPo
     frame.has(port + 2) && unsafe { (*tables_header).runtime.bfd_port == u64::from(frame.load::<u16>(port)) }
 }
 
-/// Whether the frame is a BFD control packet without IP options or extensions.
+/// Returns whether the frame is a BFD control packet without IP options or extensions.
 #[inline(always)]
 pub(super) fn is_control_packet<H: Hook>(hook: H, tables_header: *const TablesHeader) -> bool {
     let frame = hook.frame();
@@ -78,7 +79,7 @@ pub(super) fn answer<H: Hook>(hook: H) -> u32 {
     if v6 { answer_at::<H, { ipv6::LEN }>(frame, pseudo) } else { answer_at::<H, { ipv4::MIN_LEN }>(frame, pseudo) }
 }
 
-/// Bytes of a control packet with its UDP header.
+/// Length in bytes of a BFD control packet, including its UDP header.
 const UDP_LEN: u16 = (transport::UDP_LEN + bfd::LEN) as u16;
 
 /// Rewrites a control packet into its reply. `IP_LEN` is the IP header length, and `pseudo` the pseudo-header sum,

@@ -36,7 +36,7 @@ const TO_NODE: u64 = 1 << Outcome::Forwarded as u64
     | 1 << Outcome::HandoverNewFlow as u64;
 const _: () = assert!(Outcome::set_of(Verdict::Transmit) & TO_NODE == TO_NODE);
 
-/// Whether a capture is running.
+/// Returns whether a capture is running.
 #[inline(always)]
 pub(super) fn is_on() -> bool {
     // SAFETY: the pointer refers to a valid map value.
@@ -56,7 +56,7 @@ pub(super) fn observed<H: Hook>(hook: H, handle: impl FnOnce(H) -> u32) -> u32 {
     outcome
 }
 
-/// Saves the frame's head. BPF global function, see [`super::hook`].
+/// Saves the start of the frame for capture. This is a BPF global function; see [`super::hook`].
 #[inline(always)]
 pub(super) fn save_frame<H: Hook>(hook: H) -> u32 {
     let Some(packet) = CAPTURED.get_ptr_mut(0) else { return 0 };
@@ -74,7 +74,8 @@ pub(super) fn save_frame<H: Hook>(hook: H) -> u32 {
     0
 }
 
-/// Sends the saved frame to the agent, with the slow path's decision. BPF global function, see [`super::hook`].
+/// Sends the saved frame to the agent, with the slow path's decision. This is a BPF global function; see
+/// [`super::hook`].
 #[inline(always)]
 pub(super) fn hand_over<H: Hook>(hook: H, outcome: u32) -> u32 {
     let bit = 1_u64 << (outcome & 63);
@@ -117,7 +118,7 @@ pub(super) fn note_reply(key: &ReplyKey, entry: &FlowEntry) {
     }
 }
 
-/// Captures an outgoing packet as it is sent. BPF global function, see [`super::hook`].
+/// Captures an outgoing packet as it is sent. This is a BPF global function; see [`super::hook`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub(super) extern "C" fn announcer_hand_over_reply(skb: *mut aya_ebpf::bindings::__sk_buff, outcome: u32) -> u32 {
@@ -141,7 +142,7 @@ pub(super) extern "C" fn announcer_hand_over_reply(skb: *mut aya_ebpf::bindings:
     0
 }
 
-/// The context in the form that aya's maps take.
+/// Adapts a hook to the `EbpfContext` trait that aya's maps require.
 struct Context<H>(H);
 
 impl<H: Hook> EbpfContext for Context<H> {

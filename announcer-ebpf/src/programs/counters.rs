@@ -7,7 +7,7 @@ use super::debug_log;
 use crate::maps::{OUTCOMES, TABLES, VIP_COUNTERS};
 
 const DROPS: u64 = Outcome::set_of(Verdict::Drop);
-/// Outcomes that answer with a rejection. The VIP counts them as dropped.
+/// The outcomes that send a TCP reset or an ICMP error. The per-VIP counters count them as drops.
 const REFUSALS: u64 =
     1 << Outcome::RejectedReset as u64 | 1 << Outcome::RejectedUnreachable as u64 | 1 << Outcome::RejectedTooBig as u64;
 const DELIVERIES: u64 = 1 << Outcome::DeliveredKnown as u64
@@ -17,7 +17,7 @@ const DELIVERIES: u64 = 1 << Outcome::DeliveredKnown as u64
     | 1 << Outcome::DeliveredError as u64;
 const FORWARDS: u64 = 1 << Outcome::Forwarded as u64 | 1 << Outcome::Tunnelled as u64;
 
-/// Counts an outcome, and returns how often this CPU has counted it.
+/// Increments this CPU's counter for an outcome and returns the new value.
 #[inline(always)]
 pub(super) fn count(outcome: u32) -> u64 {
     debug_log::record_outcome(outcome);
@@ -38,7 +38,7 @@ pub(super) fn count_vip(index: u32, change: impl FnOnce(&mut VipCounters)) {
     }
 }
 
-/// Counts an outcome of the slow path in the VIP's counters.
+/// Updates a VIP's delivered, forwarded or dropped counters, according to a packet's outcome on the slow path.
 #[inline(always)]
 pub(super) fn count_outcome(index: u32, outcome: u32, bytes: u32) {
     let bit = 1_u64 << (outcome & 63);
@@ -55,7 +55,8 @@ pub(super) fn count_outcome(index: u32, outcome: u32, bytes: u32) {
     });
 }
 
-/// The current time, or `None` if the deadline has passed. Then also sets [`RUNTIME_EXPIRED`], for the paths that read no clock.
+/// Returns the current time. If the datapath hold time has expired, returns `None` and sets [`RUNTIME_EXPIRED`] for the
+/// code paths that do not read the clock.
 #[inline(always)]
 pub(super) fn now() -> Option<Ticks> {
     now_by(TABLES.get_ptr(0)?.cast())

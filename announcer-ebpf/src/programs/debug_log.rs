@@ -36,8 +36,8 @@ mod on {
         announcer_log_frame(ctx.ctx);
     }
 
-    /// The line begins with the outcome's number, which the agent replaces with its name. BPF global function, see
-    /// [`super::hook`], so that its stack is not in use while the packet is handled.
+    /// Logs one line for a frame. The line starts with the outcome number, which the agent replaces with its name. This
+    /// is a BPF global function (see [`super::hook`]), so it uses no stack while the packet is being processed.
     #[unsafe(no_mangle)]
     #[inline(never)]
     extern "C" fn announcer_log_frame(ctx: *mut xdp_md) -> u32 {

@@ -27,8 +27,8 @@ use super::{
 };
 use crate::maps::FLOWS;
 
-/// Whether a packet that is not for a VIP may be a direct request: a SYN or datagram to a possible pod IP or node port.
-/// `addr_hash` is the hash of its destination.
+/// Returns whether a packet that is not for a VIP may be a direct request: a SYN or datagram to a possible pod IP or
+/// node port. `addr_hash` is the hash of its destination.
 #[inline(always)]
 pub(super) fn may_be<const V6: bool>(
     tables_header: *const TablesHeader,
@@ -52,7 +52,7 @@ pub(super) fn may_be<const V6: bool>(
     }
 }
 
-/// A client's word and bit in [`TablesHeader::direct_clients`].
+/// Returns the word pointer and bit mask for a client in [`TablesHeader::direct_clients`].
 #[inline(always)]
 fn bit_of(tables_header: *const TablesHeader, client: Addr) -> (*mut u64, u64) {
     let bit = addr_bit(hash_addr(client));
@@ -68,7 +68,8 @@ fn add_client(tables_header: *const TablesHeader, client: Addr) {
     unsafe { *word |= bit };
 }
 
-/// [`FLOW_MAY_BE_DIRECT`] for a new TCP flow of this client, or 0.
+/// Returns the initial flags for a new TCP flow: [`FLOW_MAY_BE_DIRECT`] if the client also connects to pods directly,
+/// otherwise 0.
 #[inline(always)]
 pub(super) fn state_of(tables_header: *const TablesHeader, client: Addr) -> u16 {
     let (word, bit) = bit_of(tables_header, client);
@@ -76,7 +77,8 @@ pub(super) fn state_of(tables_header: *const TablesHeader, client: Addr) -> u16 
     if unsafe { *word } & bit != 0 { FLOW_MAY_BE_DIRECT } else { 0 }
 }
 
-/// The key of the client's port, and the destination. None: the packet has IP options, or is a later fragment.
+/// Returns the packet's flow table key, destination address and destination port. Returns `None` if the packet has IP
+/// options or is a non-initial fragment.
 #[inline(always)]
 fn ends<const V6: bool>(frame: PacketPointer) -> Option<(FlowTableKey, Addr, u16)> {
     let l4 = ethernet::LEN + if V6 { ipv6::LEN } else { ipv4::MIN_LEN };
@@ -98,14 +100,15 @@ fn ends<const V6: bool>(frame: PacketPointer) -> Option<(FlowTableKey, Addr, u16
     }
 }
 
-/// Whether a half-open TCP flow with these `FLOW_*` flags could result solely from stray or spoofed segments.
+/// Returns whether a half-open TCP flow with these `FLOW_*` flags could result solely from stray or spoofed segments.
 #[inline(always)]
 const fn may_be_spoofed(state: u16) -> bool {
     const ADOPTED_AND_ANSWERED: u16 = FLOW_ADOPTED | FLOW_ANSWERED;
     state & FLOW_CONFIRMED == 0 && state & ADOPTED_AND_ANSWERED != ADOPTED_AND_ANSWERED
 }
 
-/// Makes the flow of the client's port yield to a direct request for the same pod. Returns 0.
+/// Handles a packet that is addressed directly to a pod. If a load-balanced flow uses the same client port and pod,
+/// updates or removes its entry so that the pod's replies are not translated. Always returns 0.
 #[inline(always)]
 pub(super) fn note<H: Hook>(hook: H) -> u32 {
     let (frame, Some(tables)) = (hook.frame(), tables()) else { return 0 };

@@ -37,14 +37,14 @@ use crate::maps::{FLOWS, FRAGMENTS, TAIL_CALLS};
 
 const NOT_OURS: u32 = Outcome::ReplyNotOurs as u32;
 const MALFORMED: u32 = Outcome::DropReplyMalformed as u32;
-/// Flag on an outcome: the packet is redirected to another interface.
+/// A flag that is combined with an outcome if the packet is redirected to another interface.
 pub(super) const REDIRECTED: u32 = 1 << 16;
-/// Returned with the maximum length instead of an outcome: the pod must get an ICMP "packet too big".
+/// A return flag, combined with the tunnel MTU, that requests an ICMP "packet too big" error for the pod.
 const TOO_BIG: u32 = 1 << 17;
-/// Returned with the leader's index instead of an outcome: the packet is translated and must be tunnelled to the
-/// leader.
+/// A return flag, combined with the leader's node index, which indicates that the translated packet must be tunnelled
+/// to the leader.
 const BY_LEADER: u32 = 1 << 18;
-/// Returned instead of an outcome: the fast path has found the reply's flow, and no capture is running.
+/// A return value indicating that the fast path found the reply's flow entry and no capture is running.
 const KNOWN: u32 = 1 << 19;
 
 /// Handles an outgoing packet. Unless it is dropped, it continues to the next program.
@@ -88,7 +88,7 @@ pub(super) fn reply(context: &TcContext) -> i32 {
     }
 }
 
-/// The contiguous part of the packet, extended to at least `len` bytes if necessary.
+/// Returns the linear part of the packet, pulling in data if it is shorter than `len` bytes.
 #[inline(always)]
 pub(super) fn linear(skb: *mut __sk_buff, len: usize) -> Option<PacketPointer> {
     let frame = PacketPointer::of_skb(skb);
@@ -128,8 +128,8 @@ fn translate(skb: *mut __sk_buff) -> u32 {
     NOT_OURS
 }
 
-/// Selects the function for the packet: it may be from a pod, or an ICMP error about a pod's flow, which the node
-/// itself can send too.
+/// Dispatches an outgoing packet to the handler for pod replies or for ICMP errors. An ICMP error about a pod's flow
+/// can come from the pod or from the node itself.
 #[inline(always)]
 fn dispatch<const V6: bool>(skb: *mut __sk_buff, source: Addr, icmp: bool) -> u32 {
     if icmp {
@@ -158,7 +158,7 @@ pub(super) fn headers(skb: *mut __sk_buff) -> Option<Headers> {
     Some(Headers { ip: if v6 { ipv6::header_of(ip, len) } else { ipv4::header_of(ip, len) }?, v6 })
 }
 
-/// Handles a packet from an address that may be a local endpoint's. BPF global function, see [`super::hook`].
+/// Handles a packet from an address that may be a local endpoint's. This is a BPF global function; see [`super::hook`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn announcer_translate_reply(skb: *mut __sk_buff) -> u32 {
@@ -303,10 +303,10 @@ extern "C" fn announcer_translate_reply(skb: *mut __sk_buff) -> u32 {
     }
 }
 
-/// The key by which a pod's reply is found.
+/// Builds the flow lookup key for a pod's reply.
 ///
 /// # Safety
-/// `l4` begins with the ports.
+/// `l4` must contain at least the source and destination ports.
 #[inline(always)]
 pub(super) unsafe fn reply_key(header: &ip::Header, l4: PacketPointer) -> ReplyKey {
     // SAFETY: guaranteed by the caller.
@@ -377,7 +377,7 @@ fn later_fragment(skb: *mut __sk_buff, fragment_key: &FragmentKey, v6: bool) -> 
     }
 }
 
-/// The part of the packet from the L4 header on, with at least `min_len` bytes.
+/// Returns the part of the packet that starts at the L4 header, or `None` if it is shorter than `min_len` bytes.
 #[inline(always)]
 pub(super) fn l4_header(skb: *mut __sk_buff, ip_len: u32, min_len: usize) -> Option<PacketPointer> {
     // SAFETY: the part is only read after `has`.
@@ -394,7 +394,7 @@ pub(super) fn l4_header(skb: *mut __sk_buff, ip_len: u32, min_len: usize) -> Opt
     l4.has(min_len).then_some(l4)
 }
 
-/// The key by which a reply has found its flow.
+/// Returns the flow table key for a reply whose flow entry has the given `direction`.
 #[inline(always)]
 fn table_key(reply: &ReplyKey, direction: u8) -> FlowTableKey {
     if direction == BOTH_WAYS {
@@ -404,8 +404,8 @@ fn table_key(reply: &ReplyKey, direction: u8) -> FlowTableKey {
     }
 }
 
-/// Stores that the pod has answered, its FIN and RST, and when the flow was seen. `tcp_flags`: 0 for UDP. `numbers`: the sequence number
-/// in the upper half, the acknowledgement in the lower.
+/// Updates a flow entry's flags and timestamp for a reply from the pod. `tcp_flags` is 0 for UDP. `numbers` holds the
+/// TCP sequence number in its upper 32 bits and the acknowledgement number in its lower 32 bits.
 #[inline(never)]
 fn update_entry(entry: *mut FlowEntry, tcp_flags: u32, now: u32, numbers: u64) -> u32 {
     let has = |flag: u8| tcp_flags & u32::from(flag) != 0;

@@ -22,18 +22,18 @@ use super::{
 const NOT_OURS: u32 = Outcome::ReplyNotOurs as u32;
 const MALFORMED: u32 = Outcome::DropReplyMalformed as u32;
 
-/// The packet that an ICMP error quotes, from the client to a pod.
+/// The original client-to-pod packet that is quoted in an ICMP error.
 struct Quoted {
-    /// Offset of its IP header from the beginning of the frame.
+    /// Offset of the quoted IP header from the start of the frame.
     ip_offset: u32,
     l4_offset: u32,
     pod: Addr,
-    /// Both ports as one word, as in the packet.
+    /// The source and destination ports, packed into one word in TCP/UDP header order.
     ports: u32,
     key: ReplyKey,
 }
 
-/// Handles an outgoing ICMP packet. BPF global function, see [`super::hook`].
+/// Handles an outgoing ICMP packet. This is a BPF global function; see [`super::hook`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub(super) extern "C" fn announcer_translate_icmp_error(skb: *mut __sk_buff) -> u32 {
@@ -133,7 +133,7 @@ fn parse_quoted(skb: *mut __sk_buff, header: &ip::Header, v6: bool) -> Option<Qu
     }
 }
 
-/// The part of the packet at an offset from the IP header.
+/// Returns the part of the packet that starts `offset` bytes after the start of the IP header.
 #[inline(always)]
 fn frame_at(skb: *mut __sk_buff, offset: usize) -> PacketPointer {
     // SAFETY: the part is only read after `has`.

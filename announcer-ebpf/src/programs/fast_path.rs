@@ -37,16 +37,16 @@ use super::{
 };
 use crate::maps::FLOWS;
 
-/// Returned instead of an action: the packet must take the slow path.
+/// A return value indicating that the packet must take the slow path.
 pub(super) const SLOW_PATH: i32 = i32::MIN;
 
-/// Whether this can be a tunnel between nodes, see `tunnel`: protocols 4, 41, 253 and 254.
+/// Returns whether an IP protocol number is one that tunnels between nodes use: 4, 41, 253 or 254.
 #[inline(always)]
 const fn maybe_tunnel(protocol: u8) -> bool {
     protocol == ip::IPV4_IN_IP || protocol == ip::IPV6_IN_IP || protocol >= wire::PROTOCOL_HANDOVER
 }
 
-/// Whether an IPv4 UDP packet is addressed to the tunnel port.
+/// Returns whether an IPv4 UDP packet is addressed to the tunnel port.
 #[inline(always)]
 fn is_to_tunnel_port(tables_header: *const TablesHeader, frame: PacketPointer) -> bool {
     const PORT: usize = ethernet::LEN + ipv4::MIN_LEN + transport::DESTINATION_PORT;
@@ -54,8 +54,8 @@ fn is_to_tunnel_port(tables_header: *const TablesHeader, frame: PacketPointer) -
     frame.has(PORT + 2) && unsafe { (*tables_header).runtime.tunnel_port == u64::from(frame.load::<u16>(PORT)) }
 }
 
-/// Returns the program's action or [`SLOW_PATH`]. `frame` must have the Ethernet header and an IPv4 header without
-/// options.
+/// Processes an IP packet on the fast path and returns the XDP or tc action, or [`SLOW_PATH`]. `frame` must be long
+/// enough for an Ethernet header and a minimal IPv4 header.
 #[inline(always)]
 pub(super) fn packet<H: Hook, const V6: bool>(hook: H, frame: PacketPointer) -> i32 {
     let Some(tables) = tables() else { return hook.finish(Outcome::NotOurs as u32) };
@@ -157,7 +157,7 @@ pub(super) fn packet<H: Hook, const V6: bool>(hook: H, frame: PacketPointer) -> 
     if H::TC { deliver_by_tc::<H, V6>(hook, &flow) } else { deliver::<H, V6>(hook, tables, ip, &flow) }
 }
 
-/// [`deliver`] with a stack frame of its own, as the helpers that change a packet in tc need much of it.
+/// Calls [`deliver`] in a separate stack frame, because the tc helpers that rewrite packets need a lot of stack.
 #[inline(never)]
 fn deliver_by_tc<H: Hook, const V6: bool>(hook: H, flow: &FlowKey) -> i32 {
     let (frame, l4_offset) = (hook.frame(), ethernet::LEN + if V6 { ipv6::LEN } else { ipv4::MIN_LEN });
@@ -170,7 +170,7 @@ fn deliver_by_tc<H: Hook, const V6: bool>(hook: H, flow: &FlowKey) -> i32 {
     deliver::<H, V6>(hook, tables, ip, flow)
 }
 
-/// Returned instead of an action: this node is the backend node.
+/// A return value indicating that this node is the flow's backend node.
 const LOCAL_NODE: i32 = i32::MIN + 1;
 
 /// Forwards a packet to its backend node. This needs no flow state and no clock, and writes only the frame and the
@@ -233,7 +233,7 @@ fn forward<H: Hook, const V6: bool>(
     hook.into_action(Outcome::Forwarded as u32, false)
 }
 
-/// Length of the frame without padding.
+/// Returns the length of the frame without padding.
 #[inline(always)]
 fn frame_len<const V6: bool>(ip: PacketPointer) -> u64 {
     // SAFETY: the frame length was checked to cover the header.
@@ -275,7 +275,7 @@ fn deliver<H: Hook, const V6: bool>(hook: H, tables: *const Tables, ip: PacketPo
     hook.finish(Outcome::DeliveredKnown as u32)
 }
 
-/// Marks the datapath as expired if its deadline has passed.
+/// Marks the datapath as expired if the datapath hold time has elapsed.
 #[inline(never)]
 fn check_deadline() -> u32 {
     u32::from(now().is_none())

@@ -1,5 +1,6 @@
-//! Flow miss: the backend node does not know the flow, as for the first packet of a connection. It either accepts the
-//! flow as new, or hands the packet over to another possible owner, until all owners have been tried.
+//! Flow miss handling: the backend node has no flow entry for a packet, as for the first packet of a connection. The
+//! node either accepts the flow as new, or forwards the packet to the flow's other current and previous backend nodes
+//! until all have been tried.
 
 use announcer_ebpf::{
     abi::{
@@ -116,7 +117,8 @@ pub(super) fn packet<H: Hook>(hook: H, packet: *mut PacketContext, service: *con
     next::SELECT_ENDPOINT
 }
 
-/// Whether the frame is really from a peer, which the Bloom filter cannot tell.
+/// Returns whether the frame's source MAC belongs to a peer. Unlike the Bloom filter, this lookup has no false
+/// positives.
 #[inline(always)]
 fn is_from_peer<H: Hook>(hook: H) -> bool {
     let frame = hook.frame();
@@ -124,15 +126,16 @@ fn is_from_peer<H: Hook>(hook: H) -> bool {
     frame.has(ethernet::LEN) && handover_receive::find_peer(unsafe { ethernet::source(frame) }).is_some()
 }
 
-/// Where the packet can go next, by this node's table history.
+/// Returns the nodes that the packet can be forwarded to next, according to this node's current and previous Maglev
+/// tables.
 #[inline(always)]
 pub(super) fn next_hops(packet: &PacketContext, service: *const ServiceEntry, own_node: u16) -> NextHops {
     let packed = announcer_next_hops(packet, service, u32::from(own_node));
     NextHops { next: packed as u16, newest: (packed >> 16) as u16, newest_other: (packed >> 32) as u16 }
 }
 
-/// Returns [`NextHops`] as one number with `next` in the lowest bits, then `newest` and `newest_other`. BPF global
-/// function, see [`super::hook`].
+/// Returns [`NextHops`] packed into one integer: `next` in the lowest 16 bits, then `newest` and `newest_other`. This
+/// is a BPF global function; see [`super::hook`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn announcer_next_hops(packet: *const PacketContext, service: *const ServiceEntry, own_node: u32) -> u64 {

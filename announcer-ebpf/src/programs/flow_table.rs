@@ -1,4 +1,4 @@
-//! The flow table: where a flow's entry is, and how a request or a reply finds it.
+//! Flow table lookups for requests and replies.
 
 use announcer_ebpf::{
     abi::{
@@ -11,18 +11,19 @@ use announcer_ebpf::{
 use super::{half_open, lookup::endpoint};
 use crate::maps::{FLOWS, SHARED_PORTS};
 
-/// An entry, and where it was found.
+/// The result of a flow lookup: the flow entry and the map that holds it.
 #[derive(Clone, Copy)]
 pub(super) struct Found {
     pub(super) entry: *mut FlowEntry,
-    /// 1 if it is in `HALF_OPEN`, 0 if it is in `FLOWS`.
+    /// 1 if the entry is in `HALF_OPEN`, or 0 if it is in `FLOWS`.
     pub(super) half_open: u32,
     /// The direction of the entry's key.
     pub(super) direction: u8,
 }
 
-/// Finds a flow in either map. It misses one that another CPU establishes between the two lookups, which are nanoseconds apart; that
-/// packet then counts as one without a flow. A third lookup would prevent it, but every packet without a flow would pay for it.
+/// Looks up a flow in the flow table, then in the half-open table. If another CPU establishes the flow between the two
+/// lookups, the packet is treated as a flow miss. A third lookup would close this race of a few nanoseconds, but would
+/// slow down every flow miss.
 #[inline(always)]
 pub(super) fn find(key: &FlowTableKey) -> Option<Found> {
     let direction = key.direction;
@@ -32,7 +33,7 @@ pub(super) fn find(key: &FlowTableKey) -> Option<Found> {
     }
 }
 
-/// Finds the flow of a request. `by_port` is the result of [`find`] for the client's port.
+/// Looks up the flow entry for a request. `by_port` is the result of [`find`] for the client's address and port.
 #[inline(always)]
 pub(super) fn find_request(flow: &FlowKey, by_port: Option<Found>) -> Option<Found> {
     let is_this = |found: &Found| is_request_of(found.entry, flow);
@@ -45,7 +46,7 @@ pub(super) fn find_request(flow: &FlowKey, by_port: Option<Found>) -> Option<Fou
     find(&FlowTableKey::of_request(flow)).filter(is_this)
 }
 
-/// Finds the flow of a reply.
+/// Looks up the flow entry for a pod's reply.
 #[inline(always)]
 pub(super) fn find_reply(tables: *const Tables, reply: &ReplyKey) -> Option<Found> {
     // SAFETY: the pointer refers to a valid map value.
@@ -61,14 +62,14 @@ pub(super) fn find_reply(tables: *const Tables, reply: &ReplyKey) -> Option<Foun
     find(&FlowTableKey::of_reply(reply)).filter(is_this)
 }
 
-/// Whether the entry is this flow's, and not another one's of the same client port.
+/// Returns whether the entry belongs to `flow` rather than to another flow that uses the same client port.
 #[inline(always)]
 pub(super) fn is_request_of(entry: *const FlowEntry, flow: &FlowKey) -> bool {
     // SAFETY: the pointer refers to a valid map value.
     unsafe { (*entry).vip == flow.vip && (*entry).port == flow.port && (*entry).client_port == flow.client_port }
 }
 
-/// Whether the reply belongs to the entry's flow.
+/// Returns whether the reply belongs to the entry's flow.
 #[inline(always)]
 pub(super) fn is_reply_of(tables: *const Tables, entry: *const FlowEntry, reply: &ReplyKey) -> bool {
     // SAFETY: the pointers refer to valid map values.
@@ -80,14 +81,14 @@ pub(super) fn is_reply_of(tables: *const Tables, entry: *const FlowEntry, reply:
     }
 }
 
-/// Whether this client may have flows that share a port.
+/// Returns whether this client may be using one source port for several flows.
 #[inline(always)]
 pub(super) fn may_share_ports(client: Addr) -> bool {
     // SAFETY: the pointer refers to a valid map value.
     SHARED_PORTS.get_ptr(shared_ports_index(client)).is_some_and(|flag| unsafe { *flag } != 0)
 }
 
-/// The key of a flow's entry for requests.
+/// Returns the flow table key under which a flow's requests are looked up.
 #[inline(always)]
 pub(super) fn request_key(flow: &FlowKey, direction: u8) -> FlowTableKey {
     if direction == BOTH_WAYS {
@@ -119,13 +120,13 @@ pub(super) fn reply_key_of(
     FlowTableKey::of_reply(&ReplyKey { pod, client, pod_port, client_port, protocol })
 }
 
-/// Whether a flow was closed so long ago that its last packets have arrived.
+/// Returns whether a flow is closed and has been idle for longer than the closed-flow timeout.
 #[inline(always)]
 pub(super) const fn is_over(state: u16, seen: Ticks, now: Ticks) -> bool {
     is_closed(state) && elapsed(now, seen) > ticks_of_ms(CLOSED_TIMEOUT_MS)
 }
 
-/// The endpoint with this index, if it still exists and the index was not reused.
+/// Returns the endpoint with this index, if it still exists and the index was not reused.
 #[inline(always)]
 pub(super) fn valid_endpoint(tables: *const Tables, index: u16, generation: u32) -> Option<*const EndpointEntry> {
     let endpoint = endpoint(tables, index);
@@ -134,7 +135,7 @@ pub(super) fn valid_endpoint(tables: *const Tables, index: u16, generation: u32)
     is_valid.then_some(endpoint)
 }
 
-/// Whether an entry's flow still appears to be active.
+/// Returns whether a flow entry is still valid: it has not timed out, and its endpoint still exists.
 #[inline(always)]
 pub(super) fn is_alive(tables: *const Tables, entry: *const FlowEntry, protocol: u8, now: Ticks) -> bool {
     // SAFETY: the pointer refers to a valid map value.

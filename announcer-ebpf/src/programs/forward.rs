@@ -1,4 +1,4 @@
-//! Sends a packet to another node: directly on the same segment, or through a tunnel to another segment.
+//! Forwards a packet to another node, directly on the same L2 segment or through a tunnel.
 
 use announcer_ebpf::{
     abi::{Addr, FragmentEntry, LinkEntry, NO_NODE, NODE_BY_UDP, NODE_REMOTE, NodeEntry, Outcome, PacketRoute},
@@ -105,7 +105,7 @@ pub(super) fn packet<H: Hook>(hook: H, packet: *mut PacketContext) -> u32 {
     }
 }
 
-/// Length of the headers that a tunnel to this node adds.
+/// Returns the length of the headers that a tunnel to this node adds.
 #[inline(always)]
 pub(super) fn outer_header_len(node: *const NodeEntry) -> u32 {
     // SAFETY: the pointer refers to a valid map value.
@@ -119,7 +119,8 @@ pub(super) fn outer_header_len(node: *const NodeEntry) -> u32 {
     }
 }
 
-/// Checks whether the packet fits the tunnel to a node. Returns 0 if it does, otherwise the next step or the outcome.
+/// Checks a packet against the MTU of the tunnel to a node. Returns 0 if the packet fits. Otherwise, returns the step
+/// that sends ICMP "packet too big", or a drop outcome if no ICMP error may be sent.
 #[inline(always)]
 unsafe fn check_tunnel_mtu<H: Hook>(
     hook: H,
@@ -142,7 +143,7 @@ unsafe fn check_tunnel_mtu<H: Hook>(
     packet.set_icmp_error(error, Outcome::RejectedTooBig)
 }
 
-/// Encapsulates the packet, which has `len` bytes, for the tunnel to a node.
+/// Encapsulates a packet of `len` bytes for the tunnel to `node`. Returns false on failure.
 #[inline(always)]
 pub(super) fn encapsulate<H: Hook>(
     hook: H,
@@ -187,7 +188,7 @@ pub(super) fn encapsulate<H: Hook>(
     true
 }
 
-/// Encapsulates the packet in UDP for a node on this segment; the agent enables this only for nodes with an IPv4
+/// Encapsulates the packet in UDP for a node on the same L2 segment. The agent enables this only for nodes with an IPv4
 /// address. `addr` and `mac` are (local, remote) pairs.
 #[inline(always)]
 fn encapsulate_in_udp<H: Hook>(hook: H, len: u32, addr: (Addr, Addr), mac: (Mac, Mac), protocol: u8) -> bool {
@@ -215,7 +216,7 @@ fn encapsulate_in_udp<H: Hook>(hook: H, len: u32, addr: (Addr, Addr), mac: (Mac,
 /// ports.
 ///
 /// # Safety
-/// The part has [`wire::UDP_TUNNEL_LEN`] bytes.
+/// The frame slice must be at least [`wire::UDP_TUNNEL_LEN`] bytes long.
 #[inline(always)]
 pub(super) unsafe fn write_udp_tunnel(ip: PacketPointer, addr: (u32, u32), port: u32, len: u32, protocol: u8) {
     let len = len + (wire::UDP_TUNNEL_LEN - ipv4::MIN_LEN) as u32;

@@ -1,4 +1,4 @@
-//! Later fragments of a packet. They have no ports, so they follow the first fragment.
+//! Handles non-initial IP fragments. They have no ports, so they follow the forwarding decision for the first fragment.
 
 use announcer_ebpf::abi::{
     FRAGMENT_TIMEOUT_MS, FragmentEntry, Outcome, PacketRoute, VIP_KERNEL_PATH, elapsed, ticks_of_ms,
@@ -12,7 +12,7 @@ use super::{
 };
 use crate::maps::FRAGMENTS;
 
-/// Finds out where the first fragment of this packet went.
+/// Returns the forwarding decision for this packet's first fragment, unless it has expired.
 #[inline(always)]
 pub(super) fn first_fragment(packet: &PacketContext, now: u32) -> Option<FragmentEntry> {
     // SAFETY: the pointer refers to a valid map value.
@@ -20,8 +20,8 @@ pub(super) fn first_fragment(packet: &PacketContext, now: u32) -> Option<Fragmen
     (elapsed(now, entry.seen) <= ticks_of_ms(FRAGMENT_TIMEOUT_MS)).then_some(entry)
 }
 
-/// Handles a later fragment to a VIP. If it arrives before the first one, it is dropped and counted, and the client
-/// retransmits the packet.
+/// Handles a non-initial fragment addressed to a VIP. A fragment that arrives before the first fragment is dropped and
+/// counted; the client must retransmit the packet.
 #[inline(always)]
 pub(super) fn later_fragment<H: Hook>(hook: H, packet: *mut PacketContext) -> u32 {
     if packet.is_null() {

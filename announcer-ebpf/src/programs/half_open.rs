@@ -17,10 +17,10 @@ fn places() -> Option<&'static HalfOpenPlaces> {
     tables_header().map(|header| unsafe { &(*header).runtime.half_open })
 }
 
-/// The flow with this key.
+/// Looks up a half-open flow by its key.
 #[inline(always)]
 pub(super) fn find(key: &FlowTableKey) -> Option<*mut FlowEntry> {
-    /// Not inlined, so that it takes no room on its callers' stacks while they call others.
+    /// Returns the flow entry, or null. This function is not inlined, so it does not enlarge its callers' stack frames.
     #[inline(never)]
     fn find_or_null(key: &FlowTableKey) -> *mut FlowEntry {
         find_inlined(key).unwrap_or(null_mut())
@@ -47,7 +47,7 @@ pub(super) fn find_inlined(key: &FlowTableKey) -> Option<*mut FlowEntry> {
     None
 }
 
-/// Stores a flow. Returns its entry; None only if the tables are missing.
+/// Inserts a half-open flow and returns its entry. Returns `None` only if a map lookup fails.
 #[inline(always)]
 pub(super) fn store(key: &FlowTableKey, flow: *const FlowEntry, now: Ticks) -> Option<*mut FlowEntry> {
     let candidates = Candidates::of(key)?;
@@ -81,7 +81,7 @@ impl Candidates {
         }
     }
 
-    /// Stores a new flow. Returns false if there is one with this key.
+    /// Inserts a new half-open flow. Returns false if a flow with this key already exists.
     #[inline(always)]
     pub(super) fn store_new(&self, key: &FlowTableKey, flow: *const FlowEntry, now: Ticks) -> bool {
         let (one, other) = self.ranks(key, now);

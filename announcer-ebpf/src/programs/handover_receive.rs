@@ -1,4 +1,4 @@
-//! Receives packets that another node has handed over, and looks up peers by MAC.
+//! Receives packets that another node forwarded after a flow miss, and looks up peers by MAC address.
 
 use announcer_ebpf::{
     abi::{Addr, Outcome, PeerEntry, PeerKey, RUNTIME_EXPIRED, hash_addr},
@@ -20,9 +20,11 @@ pub(super) fn find_peer(mac: Mac) -> Option<*const PeerEntry> {
     PEERS.get_ptr(PeerKey { mac: mac.bytes(), link: link_slot() as u16 })
 }
 
-/// Restores the IP packet of a handover and stores in `packet` how it arrived. Returns [`next::PARSE`], another step,
-/// or the outcome of a frame that needs no more work. Others may use the same experimental EtherTypes on the LAN, so a
-/// frame that is neither from a peer nor to a VIP is passed up untouched.
+/// Restores the original IP packet from a frame that a peer forwarded after a flow miss, and records its origin in
+/// `packet`. Returns the next step, usually [`next::PARSE`], or the final outcome.
+///
+/// Other software on the LAN may use the same experimental EtherTypes, so a frame that is neither from a peer nor to a
+/// VIP is passed to the kernel unchanged.
 #[inline(always)]
 pub(super) fn receive<H: Hook>(hook: H, packet: &mut PacketContext, ether_type: u16) -> u32 {
     let frame = hook.frame();
@@ -67,7 +69,7 @@ pub(super) fn receive<H: Hook>(hook: H, packet: &mut PacketContext, ether_type: 
     next::PARSE
 }
 
-/// The outcome of a handover whose source MAC is not a peer's.
+/// Returns the outcome for a frame that has a handover EtherType but does not come from a peer's MAC address.
 #[inline(always)]
 fn not_from_peer(maybe_vip: bool, to: Addr) -> u32 {
     if !maybe_vip {

@@ -36,17 +36,17 @@ pub(super) trait Hook: GlobalFunctions {
     /// Whether this hook is tc.
     const TC: bool;
 
-    /// The contiguous part of the packet, which has all headers.
+    /// Returns the linear part of the packet, which contains all headers.
     fn frame(self) -> PacketPointer;
 
-    /// Adds `bytes` of room between the Ethernet and the IP header, or removes them if negative. `v6`: the family of
-    /// the IP header that comes first afterwards. Invalidates pointers into the packet.
+    /// Inserts `bytes` bytes between the Ethernet and IP headers, or removes them if `bytes` is negative. `v6` is true
+    /// if the outermost IP header is IPv6 afterwards. Invalidates pointers into the packet.
     fn adjust_room(self, bytes: i32, v6: bool) -> bool;
 
     /// Shortens or extends the frame to `len` bytes. Invalidates pointers into the packet.
     fn resize(self, len: u32) -> bool;
 
-    /// Copies bytes of the packet, also from parts that are not contiguous.
+    /// Copies `len` bytes at `offset` out of the packet, including from non-linear data.
     fn load_bytes(self, offset: u32, to: *mut u8, len: u32) -> bool;
 
     /// Translates the destination to a pod (DNAT).
@@ -55,33 +55,33 @@ pub(super) trait Hook: GlobalFunctions {
     /// Like [`Self::rewrite_target`], for a packet with contiguous headers and no IP options or extensions.
     fn rewrite_plain_target<const V6: bool>(self, flow: &FlowKey, to: Target) -> bool;
 
-    /// Writes another destination address, for later fragments, which have no L4 header.
+    /// Rewrites only the destination address. Used for non-initial fragments, which have no L4 header.
     fn rewrite_destination(self, packet: &PacketContext, to: Addr) -> bool;
 
     /// Replaces a 16-bit word of the TCP header and updates the TCP checksum. `at` must be a constant.
     fn rewrite_tcp_word(self, packet: &PacketContext, at: u32, old: u16, new: u16) -> bool;
 
-    /// Length of the frame in bytes.
+    /// Returns the length of the frame in bytes.
     fn len(self) -> u32;
 
-    /// The context pointer that BPF helpers take.
+    /// Returns the context pointer that BPF helpers take.
     fn context(self) -> *mut c_void;
 
-    /// Whether the kernel has merged several packets of a flow into this one (GRO).
+    /// Returns whether the kernel has merged several packets of a flow into this one (GRO).
     fn is_gro_packet(self) -> bool;
 
-    /// Length in bytes of a GRO or GSO packet from its IP header on, or 0 for other packets. With BIG TCP it can exceed
-    /// the IP length field, which is then 0.
+    /// Returns the length in bytes of a GRO or GSO packet, excluding the Ethernet header, or 0 for other packets. With
+    /// BIG TCP, the length may not fit in the IP length field, which is then 0.
     fn big_tcp_len(self) -> u32;
 
-    /// Updates the kernel's protocol field to the current EtherType after a handover. Must be called before
-    /// [`Self::adjust_room`].
+    /// Sets `skb->protocol` to the frame's current EtherType, after the EtherType has been restored. Must be called
+    /// before [`Self::adjust_room`].
     fn set_packet_type(self) -> bool;
 
-    /// Whether XDP has already seen this frame, and therefore already handled ARP, NDP and liveness messages.
+    /// Returns whether XDP has already seen this frame, and therefore already handled ARP, NDP and liveness messages.
     fn runs_after_xdp(self) -> bool;
 
-    /// Whether XDP has already counted this outcome of the packet, and passed it up untouched.
+    /// Returns whether XDP has already counted this outcome for the packet and passed it on unchanged.
     fn has_counted(self, outcome: u32) -> bool;
 
     /// Counts the outcome of a packet. Each packet has exactly one.
@@ -92,7 +92,8 @@ pub(super) trait Hook: GlobalFunctions {
         }
     }
 
-    /// Translates the outcome into the program's action. `restored`: the EtherType was changed back after a handover.
+    /// Converts an outcome to an XDP or tc action. `restored` is true if the frame arrived with a handover EtherType
+    /// and its original EtherType has been restored.
     fn into_action(self, outcome: u32, restored: bool) -> i32;
 
     /// Counts the outcome of a packet and returns the program's action.
@@ -103,8 +104,8 @@ pub(super) trait Hook: GlobalFunctions {
     }
 }
 
-/// BPF global functions, one for each hook. The verifier checks a global function once, and not again on every path
-/// that calls it. Such functions take plain pointers and return a number.
+/// Declares BPF global functions, each in an XDP and a tc variant. The verifier checks a global function once, instead
+/// of on every path that calls it. Such functions take plain pointers and return an integer.
 macro_rules! global_functions {
     ($($(#[$doc:meta])* fn $name:ident($($arg:ident: $kind:ty),*) = $body:path as $xdp:ident, $tc:ident;)+) => {
         pub(super) trait GlobalFunctions: Copy {
@@ -186,7 +187,7 @@ global_functions! {
         reject::icmp_error as announcer_xdp_icmp_error, announcer_tc_icmp_error;
 }
 
-/// XDP, native or generic.
+/// The XDP hook, in native or generic mode.
 #[derive(Clone, Copy)]
 pub(super) struct Xdp(pub(super) *mut xdp_md);
 

@@ -99,8 +99,8 @@ pub(super) fn slow_path<H: Hook>(hook: H) -> u32 {
     next
 }
 
-/// Finds the next step for a packet of a Service: [`next::FORWARD`], [`next::DELIVER`] or [`next::REJECT`], or an
-/// outcome.
+/// Decides the next step for a packet addressed to a Service. Returns [`next::FORWARD`], [`next::DELIVER`],
+/// [`next::REJECT`] or a final outcome.
 #[inline(always)]
 fn service_packet<H: Hook>(hook: H, packet: *mut PacketContext, service: *const ServiceEntry) -> u32 {
     // SAFETY: map values; the context is this CPU's, as in `slow_path`.
@@ -151,7 +151,7 @@ fn service_packet<H: Hook>(hook: H, packet: *mut PacketContext, service: *const 
     }
 }
 
-/// Whether the frame may be from a peer, by the Bloom filter.
+/// Returns whether the frame's source MAC matches the peer Bloom filter.
 #[inline(always)]
 fn maybe_from_peer<H: Hook>(hook: H) -> bool {
     let frame = hook.frame();
@@ -160,8 +160,8 @@ fn maybe_from_peer<H: Hook>(hook: H) -> bool {
         && tables_header().is_some_and(|header| maybe_peer(header, unsafe { ethernet::source(frame) }))
 }
 
-/// Finds out how a frame arrived. Restores a packet that was handed over or tunnelled to what the client sent. Returns
-/// [`next::PARSE`], another step, or the outcome of a frame that needs no more work.
+/// Determines whether a frame came from a client or from another node, and restores the client's original packet if it
+/// was encapsulated. Returns the next step, usually [`next::PARSE`], or the final outcome.
 #[inline(always)]
 pub(super) fn classify<H: Hook>(hook: H, packet: *mut PacketContext) -> u32 {
     let frame = hook.frame();
@@ -205,11 +205,11 @@ pub(super) fn classify<H: Hook>(hook: H, packet: *mut PacketContext) -> u32 {
     }
 }
 
-/// Whether later tc programs must not see a frame that was passed up:
+/// Returns whether a frame must be hidden from subsequent tc programs. This applies to:
 ///
-/// - a frame between nodes, which Cilium's host firewall would drop for its EtherType;
-/// - a frame to a VIP that the network has flooded to a node that does not lead it. The kernel drops it, but Cilium's
-///   kube-proxy replacement would serve it before, and its pod would reset the connection.
+/// - a node-to-node frame, which Cilium's host firewall would drop because of its EtherType;
+/// - a frame to a VIP that a switch has flooded to a node other than the leader. The kernel would drop it, but Cilium's
+///   kube-proxy replacement would first deliver it to a pod, which would reset the connection.
 #[inline(always)]
 pub(super) fn concerns_only_nodes(hook: Tc) -> bool {
     // From <linux/if_packet.h>: addressed to another host's MAC.
@@ -223,7 +223,7 @@ pub(super) fn concerns_only_nodes(hook: Tc) -> bool {
     is_between_nodes(ether_type) || kind == PACKET_OTHERHOST && destination(hook).is_some_and(maybe_led_vip)
 }
 
-/// Whether announcer's nodes send frames with this EtherType to each other.
+/// Returns whether announcer's nodes send frames with this EtherType to each other.
 #[inline(always)]
 pub(super) const fn is_between_nodes(ether_type: u16) -> bool {
     ether_type == wire::ETHER_TYPE_HANDOVER || ether_type == wire::ETHER_TYPE_NEW_FLOW
@@ -234,7 +234,7 @@ fn maybe_led_vip(addr: Addr) -> bool {
     tables_header().is_some_and(|header| maybe_vip(header, hash_addr(addr)))
 }
 
-/// Whether this is an ICMPv6 packet without extension headers.
+/// Returns whether this is an ICMPv6 packet without extension headers.
 #[inline(always)]
 fn is_icmpv6<H: Hook>(hook: H) -> bool {
     let frame = hook.frame();
@@ -246,8 +246,8 @@ fn is_icmpv6<H: Hook>(hook: H) -> bool {
         }
 }
 
-/// Whether the destination may be a VIP, by the Bloom filter. Stores the address, which is needed even if the packet
-/// cannot be parsed.
+/// Returns whether the destination matches the VIP Bloom filter. Also stores the destination in `packet`, because it is
+/// needed even if parsing fails.
 #[inline(always)]
 fn is_to_vip<H: Hook>(hook: H, packet: &mut PacketContext) -> bool {
     let Some(addr) = destination(hook) else { return false };
@@ -255,7 +255,7 @@ fn is_to_vip<H: Hook>(hook: H, packet: &mut PacketContext) -> bool {
     maybe_led_vip(addr)
 }
 
-/// The destination address of an IP packet. None: the frame is too short.
+/// Returns the packet's destination IP address, or `None` if the frame is too short.
 #[inline(always)]
 fn destination<H: Hook>(hook: H) -> Option<Addr> {
     let frame = hook.frame();

@@ -23,7 +23,7 @@ use super::{
 };
 use crate::maps::{AFFINITY, FLOWS};
 
-/// Finds the flow's pod, or returns [`next::FLOW_MISS`]. BPF global function, see [`super::hook`].
+/// Finds the flow's pod, or returns [`next::FLOW_MISS`]. This is a BPF global function; see [`super::hook`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub(super) extern "C" fn announcer_find_flow(packet: *mut PacketContext, service: *const ServiceEntry) -> u32 {
@@ -83,8 +83,8 @@ pub(super) extern "C" fn announcer_find_flow(packet: *mut PacketContext, service
     next::DELIVER
 }
 
-/// Returns 1 if the packet starts a different flow than the entry found for its client port, otherwise 0. In
-/// `half_open`, bit 0 marks a half-open entry and bit 1 a ready pod.
+/// Returns 1 if the packet starts a new flow instead of continuing `entry`, which has the same client port; otherwise
+/// 0. In `half_open`, bit 0 is set if the entry is half-open, and bit 1 if its pod is ready.
 #[inline(never)]
 fn is_other_flow(packet: &PacketContext, entry: &FlowEntry, half_open: u32) -> u32 {
     let (half_open, ready) = (half_open & 1, half_open & 2 != 0);
@@ -95,20 +95,21 @@ fn is_other_flow(packet: &PacketContext, entry: &FlowEntry, half_open: u32) -> u
     u32::from(is_port_reused || is_over(entry.state, entry.seen, packet.now))
 }
 
-/// Whether an entry is backed by more than a first packet, which could be spoofed.
+/// Returns whether a flow entry represents a real connection, rather than a single initial packet that could be
+/// spoofed.
 #[inline(always)]
 const fn is_connection(entry: &FlowEntry, half_open: u32) -> bool {
     half_open == 0 || entry.state & (FLOW_AWAITS_INSERT | FLOW_ADOPTED) != 0
 }
 
-/// Whether this ACK number proves that the client has received the pod's reply.
+/// Returns whether this ACK number proves that the client has received the pod's reply.
 #[inline(always)]
 fn is_confirmed(entry: &FlowEntry, ack: u32, window: u32) -> bool {
     entry.state & FLOW_ANSWERED != 0 && ack.wrapping_sub(entry.answer) < window
 }
 
-/// Whether a segment's ACK does not match the pod's reply to the half-open flow's first segment. That first segment may
-/// have been spoofed, and the real connection may be on an earlier owner, which must be tried first.
+/// Returns whether a TCP segment fails to acknowledge the pod's reply on a half-open flow. If so, the half-open flow
+/// may be spoofed and the real connection may be on a previous backend node, which must be tried first.
 #[inline(always)]
 fn lacks_answer(packet: &PacketContext, entry: &FlowEntry) -> bool {
     packet.tcp_flags & (transport::SYN | transport::ACK) == transport::ACK
@@ -117,7 +118,7 @@ fn lacks_answer(packet: &PacketContext, entry: &FlowEntry) -> bool {
         && !is_confirmed(entry, packet.tcp_ack, FIRST_ANSWER_WINDOW)
 }
 
-/// The flow's `FLOW_*` after a packet from the client.
+/// Returns the flow's new `FLOW_*` flags after a packet from the client.
 #[inline(always)]
 fn state_after(packet: &PacketContext, entry: &FlowEntry) -> u16 {
     const RESET: u16 = FLOW_CLIENT_RESET | FLOW_RESET_CONFIRMED;
@@ -188,8 +189,8 @@ fn update_flow(packet: &PacketContext, entry: *mut FlowEntry, endpoint: *const E
 }
 
 /// Records that the pod has replied to a half-open UDP flow; `high` and `low` are the halves of the client's [`Addr`].
-/// If the pod keeps replying, the flow becomes established, so a stream needs no second request. BPF global function,
-/// see [`super::hook`].
+/// If the pod keeps replying, the flow becomes established, so a stream needs no second request. This is a BPF global
+/// function; see [`super::hook`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub(super) extern "C" fn announcer_note_udp_reply(high: u64, low: u64, client_port: u32, now: u32) -> u32 {
@@ -273,13 +274,13 @@ pub(super) fn keep_endpoint(flow: &FlowKey, entry: *const FlowEntry) {
     }
 }
 
-/// The session affinity key: the flow without the client port.
+/// Returns the session affinity key: the flow without the client port.
 #[inline(always)]
 pub(super) fn affinity_key(flow: &FlowKey) -> FlowKey {
     FlowKey { client_port: 0, ..*flow }
 }
 
-/// Removes the entry that the packet's flow had in the table of established flows, as it would hide a new one.
+/// Removes the packet's stale entry from the flow table, where it would shadow a new half-open entry.
 #[inline(always)]
 pub(super) fn forget_stale(packet: &PacketContext) {
     if packet.stale != 0 {

@@ -1,8 +1,8 @@
-//! The fast path of pods' replies: TCP and UDP without IP options or extensions, of a flow whose state stays as it is. The slow path in
-//! [`super::egress`] can also handle these packets, but takes longer.
+//! The egress fast path for pod replies: TCP and UDP packets without IP options or extension headers that do not change
+//! the flow state. The slow path in [`super::egress`] can also handle these packets, but takes longer.
 //!
-//! It has two programs. The kernel unshares each cloned packet that comes to a program with direct writes, so [`find`] only reads, and
-//! [`rewrite`] gets nothing but our replies, by a tail call.
+//! The fast path is split into two programs, because the kernel copies every cloned packet that enters a program with
+//! direct packet writes. [`find`] only reads, and tail-calls [`rewrite`] for load-balanced replies only.
 
 use announcer_ebpf::{
     abi::{
@@ -122,8 +122,8 @@ fn rewrite_source<const V6: bool>(skb: *mut __sk_buff, reply: &KnownReply) -> bo
     rewrite_plain::<V6, true>(skb, protocol, (pod, reply.vip), (ports, reply.ports))
 }
 
-/// Whether the flow's requests arrive on a different interface than the reply's egress interface, which may have no
-/// slot of its own.
+/// Returns whether the reply is leaving through a different interface than the one on which the flow's requests arrive.
+/// The egress interface need not be one of the datapath's uplinks.
 #[inline(always)]
 fn leaves_by_other_link(skb: *mut __sk_buff, header: *const TablesHeader, link: u16) -> bool {
     // SAFETY: a map value; the kernel passes a valid context.

@@ -121,7 +121,7 @@ pub(super) fn take_out_of_segment<H: Hook>(hook: H) -> bool {
     true
 }
 
-/// The peer key that signed a message, if any did.
+/// Returns the peer key that authenticates a message, or `None` if neither key matches its tag.
 #[inline(always)]
 fn signing_key(
     tables_header: *const TablesHeader,
@@ -140,9 +140,9 @@ fn signing_key(
     None
 }
 
-/// Yields a VIP to a peer that claims it with a higher term; the agent then rewrites the entry. Returns `None` if the
-/// VIP is yielded, including for a repeated message. Returns this node's term if it is not lower, in which case this
-/// node remains the leader.
+/// Yields a VIP to a peer that claims it with a higher election term; the agent then rewrites the entry. Returns `None`
+/// if the VIP is yielded, including for a repeated message. If this node's term is equal or higher, returns that term,
+/// and this node remains the leader.
 #[inline(always)]
 fn yield_vip(addr: Addr, term: u64, to: Mac) -> Option<u64> {
     let (_, vip) = find_vip(addr)?;

@@ -11,14 +11,14 @@ use aya_ebpf::maps::lpm_trie::Key;
 
 use crate::maps::{LINK, SERVICES, SLOTS, SOURCES, TABLES};
 
-/// The configuration tables written by the agent.
+/// Returns the configuration tables written by the agent.
 #[inline(always)]
 pub(super) fn tables() -> Option<*const Tables> {
     // Only the part that this map has is accessed.
     TABLES.get_ptr(0).map(<*const MainTables>::cast)
 }
 
-/// An element of one of the arrays. The mask keeps the index in bounds.
+/// Returns a pointer to an element of a [`Tables`] array, masking the index to keep it in bounds.
 macro_rules! element {
     ($tables:expr, $table:ident, $element:ty, $len:expr, $index:expr) => {{
         // SAFETY: a map value; the length is a power of two, so the masked index is below it.
@@ -26,7 +26,7 @@ macro_rules! element {
     }};
 }
 
-/// The part of the tables that every packet needs.
+/// Returns the [`TablesHeader`], which holds the settings and Bloom filters.
 #[inline(always)]
 pub(super) fn tables_header() -> Option<*const TablesHeader> {
     TABLES.get_ptr(0).map(<*const MainTables>::cast)
@@ -34,20 +34,20 @@ pub(super) fn tables_header() -> Option<*const TablesHeader> {
 
 const _: () = assert!(core::mem::offset_of!(Tables, header) == 0);
 
-/// Slot of the interface that this program is attached to.
+/// Returns the index in `TablesHeader::links` of the interface that this program is attached to.
 #[inline(always)]
 pub(super) fn link_slot() -> u32 {
     LINK.load() & (MAX_LINKS - 1)
 }
 
-/// The entry of the interface that this program is attached to.
+/// Returns the entry for the interface that this program is attached to.
 #[inline(always)]
 pub(super) fn link(tables_header: *const TablesHeader) -> *const LinkEntry {
     // SAFETY: a map value; the slot is below the array's length.
     unsafe { (&raw const (*tables_header).links).cast::<LinkEntry>().add(link_slot() as usize) }
 }
 
-/// A flow's ingress interface, given a non-zero [`FlowEntry::link`](announcer_ebpf::abi::FlowEntry::link).
+/// Returns a flow's ingress interface, given a non-zero [`FlowEntry::link`](announcer_ebpf::abi::FlowEntry::link).
 #[inline(always)]
 pub(super) fn link_of_flow(tables_header: *const TablesHeader, link: u16) -> *const LinkEntry {
     // SAFETY: a map value; the slot is kept within the array.
@@ -58,7 +58,7 @@ pub(super) fn link_of_flow(tables_header: *const TablesHeader, link: u16) -> *co
     }
 }
 
-/// The interface's MAC address.
+/// Returns the interface's MAC address.
 #[inline(always)]
 pub(super) fn own_mac(link: *const LinkEntry) -> Mac {
     const { assert!(core::mem::offset_of!(LinkEntry, mac) == 0) };
@@ -66,7 +66,7 @@ pub(super) fn own_mac(link: *const LinkEntry) -> Mac {
     Mac::from_word(unsafe { *link.cast::<u64>() })
 }
 
-/// A node's MAC and flags, read as one word.
+/// Returns a node's MAC and flags, read as one word.
 #[inline(always)]
 pub(super) fn mac_and_flags(node: *const NodeEntry) -> (Mac, u16) {
     const { assert!(core::mem::offset_of!(NodeEntry, mac) == 0 && core::mem::offset_of!(NodeEntry, flags) == 6) };
@@ -75,7 +75,7 @@ pub(super) fn mac_and_flags(node: *const NodeEntry) -> (Mac, u16) {
     (Mac::from_word(word), (word >> 48) as u16)
 }
 
-/// A node's entry for this interface. `NO_NODE` maps to the last node's entry, so callers must exclude it.
+/// Returns a node's entry for this interface. `NO_NODE` maps to the last node's entry, so callers must exclude it.
 #[inline(always)]
 pub(super) fn node(tables: *const Tables, index: u16) -> *const NodeEntry {
     // In two steps, as Linux 6.1 loses the bounds of the sum.
@@ -85,26 +85,26 @@ pub(super) fn node(tables: *const Tables, index: u16) -> *const NodeEntry {
     unsafe { row.add((u32::from(index) & (MAX_NODES - 1)) as usize) }
 }
 
-/// A VIP by its index.
+/// Returns the VIP entry at `index`.
 #[inline(always)]
 pub(super) fn vip(tables: *const Tables, index: u32) -> *const VipEntry {
     element!(tables, vips, VipEntry, MAX_VIPS, index)
 }
 
-/// An endpoint on this node.
+/// Returns the local endpoint entry at `index`.
 #[inline(always)]
 pub(super) fn endpoint(tables: *const Tables, index: u16) -> *const EndpointEntry {
     element!(tables, endpoints, EndpointEntry, MAX_ENDPOINTS, u32::from(index))
 }
 
-/// Whether packets of this family reach a node over a UDP tunnel. `flags` are `NODE_*`.
+/// Returns whether a node with these `NODE_*` flags is reached over a UDP tunnel for the given address family.
 #[inline(always)]
 pub(super) const fn is_by_udp(flags: u16, v6: bool) -> bool {
     flags & if v6 { NODE_V6_BY_UDP } else { NODE_BY_UDP } != 0
 }
 
-/// 1 if a node's entry is present and its datapath is alive, or 0, computed without a branch. This node itself always
-/// counts as alive.
+/// Returns 1 if the flags describe a node that is present and alive, otherwise 0. The local node always counts as
+/// alive. This function is branchless.
 #[inline(always)]
 pub(super) fn is_alive(flags: u16) -> u64 {
     const { assert!(NODE_PRESENT == 1 && NODE_ALIVE == 2 && NODE_SELF == 4) };
@@ -112,7 +112,7 @@ pub(super) fn is_alive(flags: u16) -> u64 {
     flags & (flags >> 1 | flags >> 2) & 1
 }
 
-/// A slot of the Maglev tables.
+/// Returns the value of the Maglev table slot at `index`.
 #[inline(always)]
 pub(super) fn slot(index: u32) -> u16 {
     // The agent never refers to a slot beyond the end of the map.
@@ -121,7 +121,7 @@ pub(super) fn slot(index: u32) -> u16 {
     unsafe { *word.cast::<u16>().add((index % SLOTS_PER_WORD) as usize) }
 }
 
-/// Whether an address may be a VIP, by the Bloom filter. `addr_hash` is the address's `hash_addr`.
+/// Returns whether an address hash (from `hash_addr`) matches the VIP Bloom filter.
 #[inline(always)]
 pub(super) fn maybe_vip(tables_header: *const TablesHeader, addr_hash: u32) -> bool {
     let bit = addr_bit(addr_hash);
@@ -129,7 +129,7 @@ pub(super) fn maybe_vip(tables_header: *const TablesHeader, addr_hash: u32) -> b
     unsafe { (*tables_header).bloom_filter.vips[(bit / 64) as usize] >> (bit % 64) & 1 != 0 }
 }
 
-/// Whether an address may be an endpoint's on this node, by the Bloom filter.
+/// Returns whether an address hash matches the local endpoint Bloom filter.
 #[inline(always)]
 pub(super) fn maybe_endpoint(tables_header: *const TablesHeader, addr_hash: u32) -> bool {
     let bit = addr_bit(addr_hash);
@@ -137,15 +137,15 @@ pub(super) fn maybe_endpoint(tables_header: *const TablesHeader, addr_hash: u32)
     unsafe { (*tables_header).bloom_filter.endpoints[(bit / 64) as usize] >> (bit % 64) & 1 != 0 }
 }
 
-/// Whether a port, in network byte order, may be a node port with an endpoint on this node, according to the Bloom
-/// filter.
+/// Returns whether a port, in network byte order, may be a node port with an endpoint on this node, according to the
+/// Bloom filter.
 #[inline(always)]
 pub(super) fn maybe_node_port(tables_header: *const TablesHeader, port: u16) -> bool {
     // SAFETY: the pointer refers to a valid map value, and the index is in bounds by construction.
     unsafe { (*tables_header).bloom_filter.endpoints[usize::from(port / 64)] >> (port % 64) & 1 != 0 }
 }
 
-/// Whether a MAC may be a peer's, by the Bloom filter.
+/// Returns whether a MAC address matches the peer Bloom filter.
 #[inline(always)]
 pub(super) fn maybe_peer(tables_header: *const TablesHeader, mac: Mac) -> bool {
     let bit = mac.bit();
@@ -153,8 +153,8 @@ pub(super) fn maybe_peer(tables_header: *const TablesHeader, mac: Mac) -> bool {
     unsafe { (*tables_header).bloom_filter.peers[(bit / 64) as usize] >> (bit % 64) & 1 != 0 }
 }
 
-/// Looks for a key in its first bucket only, where most keys are. The result may belong to another key with the same
-/// tag.
+/// Looks up a key in its first hash bucket only, which holds most keys. Returns a Service or VIP index, or 0. The
+/// caller must compare the full key, because the index may belong to another key with the same tag.
 #[inline(always)]
 fn index_first_bucket(tables: *const Tables, key_hash: KeyHash) -> u32 {
     let bucket = element!(tables, hash_index, Bucket, BUCKETS, key_hash.first_bucket());
@@ -168,7 +168,8 @@ fn index_first_bucket(tables: *const Tables, key_hash: KeyHash) -> u32 {
     0
 }
 
-/// Finds a Service in the first bucket. `None` if it is not there; the second bucket may still have it.
+/// Looks up a Service in its first hash bucket only. If this returns `None`, the Service may still be in its second
+/// bucket.
 #[inline(always)]
 pub(super) fn service_first_bucket(
     tables: *const Tables,
@@ -216,7 +217,7 @@ pub(super) fn find_vip(addr: Addr) -> Option<(u32, *const VipEntry)> {
     }
 }
 
-/// Finds the index of a Service; 0 = not found. BPF global function, see [`super::hook`].
+/// Returns the index of a Service, or 0 if it is not found. This is a BPF global function; see [`super::hook`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn announcer_find_service(key: *const ServiceKey) -> u32 {
@@ -234,8 +235,8 @@ extern "C" fn announcer_find_service(key: *const ServiceKey) -> u32 {
     })
 }
 
-/// Finds the index of the VIP whose [`Addr`] has these halves, or 0. BPF global function, see [`super::hook`]. Separate
-/// from the Service lookup because it needs less stack.
+/// Returns the index of a VIP, or 0 if it is not found. `high` and `low` are the halves of its [`Addr`]. This is
+/// separate from the Service lookup because it needs less stack. This is a BPF global function; see [`super::hook`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn announcer_find_vip(high: u64, low: u64) -> u32 {
@@ -248,8 +249,8 @@ extern "C" fn announcer_find_vip(high: u64, low: u64) -> u32 {
     })
 }
 
-/// Searches both buckets of a key and returns its index, or 0. `is_of_key` tests whether an index belongs to the key.
-/// Free bucket entries have index 0, which belongs to no key.
+/// Searches both hash buckets of a key and returns its Service or VIP index, or 0. `is_of_key` tests whether the entry
+/// at an index has that key. Free bucket entries have index 0, which matches no key.
 #[inline(always)]
 fn find_index(tables: *const Tables, key_hash: KeyHash, is_of_key: impl Fn(u32) -> bool) -> u32 {
     let mut bucket = element!(tables, hash_index, Bucket, BUCKETS, key_hash.first_bucket());
@@ -266,13 +267,13 @@ fn find_index(tables: *const Tables, key_hash: KeyHash, is_of_key: impl Fn(u32) 
     0
 }
 
-/// Finds out whether an address is a node's or a pod's.
+/// Looks up the node, pod or router that an IP address belongs to.
 #[inline(always)]
 pub(super) fn find_source(addr: Addr) -> Option<SourceEntry> {
     SOURCES.get(Key::new(128, addr)).copied()
 }
 
-/// Whether an address is this node's own.
+/// Returns whether an IP address belongs to this node.
 #[inline(always)]
 pub(super) fn is_own_address(tables_header: *const TablesHeader, addr: Addr) -> bool {
     // SAFETY: the pointer refers to a valid map value.
@@ -280,14 +281,14 @@ pub(super) fn is_own_address(tables_header: *const TablesHeader, addr: Addr) -> 
     find_source(addr).is_some_and(|source| u32::from(source.node) == own_node)
 }
 
-/// Whether XDP handles this interface's frames before tc.
+/// Returns whether XDP handles this interface's frames before tc.
 #[inline(always)]
 pub(super) fn has_xdp(tables_header: *const TablesHeader) -> bool {
     // SAFETY: the pointer refers to a valid map value.
     unsafe { (*link(tables_header)).flags & LINK_XDP != 0 }
 }
 
-/// Whether packets on an interface can have partial checksums.
+/// Returns whether packets on an interface can have partial checksums.
 #[inline(always)]
 pub(super) fn maybe_partial_checksum(link: *const LinkEntry) -> bool {
     // SAFETY: the pointer refers to a valid map value.

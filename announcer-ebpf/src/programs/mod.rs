@@ -90,7 +90,8 @@ fn announcer_frags(ctx: XdpContext) -> u32 {
     action as u32
 }
 
-/// The slow path only. Tests compare the fast path with it; it is never attached.
+/// An XDP program that runs only the slow path, so that tests can compare it with the fast path. It is never
+/// attached.
 #[xdp]
 fn announcer_slow_path(ctx: XdpContext) -> u32 {
     let hook = Xdp(ctx.ctx);
@@ -131,8 +132,8 @@ fn announcer_pod_ingress(ctx: TcContext) -> i32 {
     pod_ingress::reply(ctx.skb.skb)
 }
 
-/// XDP that passes every packet, including packets in several buffers. The far side of a veth needs a program for
-/// XDP_TX towards it.
+/// An XDP program that passes every packet, including multi-buffer packets. XDP_TX on a veth works only if the
+/// peer interface has an XDP program.
 #[xdp(frags)]
 fn announcer_pass(_: XdpContext) -> u32 {
     XDP_PASS

@@ -12,7 +12,7 @@ use super::{
     lookup::{find_vip, link, maybe_vip, own_mac, tables_header},
 };
 
-/// Whether an ICMPv6 type is a neighbour solicitation or advertisement.
+/// Returns whether an ICMPv6 type is a neighbour solicitation or advertisement.
 #[inline(always)]
 pub(super) const fn is_ndp(kind: u8) -> bool {
     kind == 135 || kind == 136

@@ -25,7 +25,7 @@ use super::{
 };
 use crate::maps::FLOWS;
 
-/// Returned instead of an outcome: the packet must take the slow path.
+/// A return value indicating that the packet must take the slow path.
 pub(super) const SLOW_PATH: u32 = u32::MAX;
 
 #[inline(always)]
@@ -34,7 +34,8 @@ fn is_ipv6(frame: PacketPointer) -> bool {
     frame.has(ethernet::LEN) && unsafe { frame.load::<u16>(ethernet::ETHER_TYPE) } == ethernet::IPV6
 }
 
-/// The flow and the sequence number of a TCP segment without IP options or extensions. None: the frame is too short.
+/// Returns the 5-tuple and sequence number of a TCP segment without IP options or extension headers, or `None` if the
+/// frame is too short.
 #[inline(always)]
 fn flow_of<const V6: bool>(frame: PacketPointer) -> Option<(FlowKey, u32)> {
     let l4_offset = ethernet::LEN + if V6 { ipv6::LEN } else { ipv4::MIN_LEN };
@@ -55,7 +56,7 @@ fn flow_of<const V6: bool>(frame: PacketPointer) -> Option<(FlowKey, u32)> {
     }
 }
 
-/// Delivers the packet to a pod of this node and returns the outcome, or [`SLOW_PATH`]. `frame_len`: without padding.
+/// Delivers a SYN to a local pod and returns the outcome, or [`SLOW_PATH`]. `frame_len` excludes Ethernet padding.
 #[inline(always)]
 pub(super) fn packet<H: Hook>(hook: H, frame_len: u32) -> u32 {
     let (frame, Some(tables)) = (hook.frame(), tables()) else { return SLOW_PATH };

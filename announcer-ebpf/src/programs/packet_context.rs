@@ -1,4 +1,4 @@
-//! The context of a packet on the slow path: what was parsed from its headers, how it arrived, and what was decided.
+//! Per-packet state for the slow path: the parsed headers, the packet's origin and the forwarding decision.
 
 use announcer_ebpf::{
     abi::{
@@ -25,23 +25,23 @@ pub(crate) struct PacketContext {
     pub(super) frame_len: u32,
     /// The time in ticks; set by the backend node.
     pub(super) now: u32,
-    /// The flow hash, which selects the row of a Maglev table. Set by [`row_hash`] when it is needed.
+    /// The flow hash for Maglev lookups. Computed on demand by [`row_hash`].
     pub(super) hash: u32,
     /// Identification of a fragmented packet.
     pub(super) fragment_id: u32,
-    /// Offset of the L4 header from the IP header.
+    /// Offset of the L4 header from the start of the IP header.
     pub(super) l4_offset: u16,
-    /// Offset of the quoted packet's IP header from the IP header. 0 = not an ICMP error.
+    /// Offset of the quoted IP header from the start of the outer IP header, or 0 if the packet is not an ICMP error.
     pub(super) quoted_ip_offset: u16,
-    /// Offset of the quoted packet's L4 header from the IP header.
+    /// Offset of the quoted L4 header from the start of the outer IP header.
     pub(super) quoted_l4_offset: u16,
     /// Index of the VIP; 0 until it is found.
     pub(super) vip_index: u16,
-    /// The node that handed the packet over, or `NO_NODE`.
+    /// The node that forwarded the packet after a flow miss, or `NO_NODE`.
     pub(super) sender: u16,
     /// The leader whose tunnel the packet came through, or `NO_NODE`.
     pub(super) leader: u16,
-    /// Number of handovers so far.
+    /// Number of times that the packet has been forwarded after a flow miss.
     pub(super) hop: u8,
     /// [`FROM_CLIENT`], [`FROM_PEER`], [`HANDED_OVER`], [`HANDED_OVER_NEW`] or [`FROM_TUNNEL`].
     pub(super) origin: u8,
@@ -49,24 +49,24 @@ pub(crate) struct PacketContext {
     pub(super) tcp_flags: u8,
     /// `ip::UNFRAGMENTED`, `FIRST_FRAGMENT` or `LATER_FRAGMENT`.
     pub(super) fragment: u8,
-    /// Not 0 for IPv6.
+    /// Non-zero if the packet is IPv6.
     pub(super) v6: u8,
-    /// Not 0 if `FLOWS` has an entry for the flow that may be invalid.
+    /// Non-zero if `FLOWS` has a possibly stale entry for this flow.
     pub(super) stale: u8,
     /// Direction of the key that found the flow; see [`announcer_ebpf::abi::FlowTableKey`].
     pub(super) direction: u8,
-    /// Not 0 if there is a flow with the client's port, this one or another.
+    /// Non-zero if any flow entry exists for the client's address and port.
     pub(super) port_in_use: u8,
     /// Non-zero if the flow is half-open here but may be established on another node, which must be checked first.
     pub(super) doubtful: u8,
     /// The selected endpoint's index, and the client port that the pod will see.
     pub(super) endpoint: u16,
     pub(super) client_port: u16,
-    /// The node to forward to, the number of handovers including this one, and the [`PacketRoute`].
+    /// The node to forward to. `to_hop` is the hop count including this hop, and `route` is the [`PacketRoute`].
     pub(super) to_node: u16,
     pub(super) to_hop: u8,
     pub(super) route: u8,
-    /// Type and code of the ICMP error to send, and the rest of its header.
+    /// Type and code of the ICMP error to send. `icmp_rest` holds the last four bytes of its header.
     pub(super) icmp_type_code: u16,
     /// The outcome to report if the next step succeeds.
     pub(super) outcome: u16,
@@ -77,13 +77,13 @@ pub(crate) struct PacketContext {
     pub(super) tcp_sequence: u32,
     /// A client port that the pod already uses for another connection, or 0.
     pub(super) taken_port: u16,
-    /// If the client is reusing the port of a recent connection to the VIP, the port that its pod (`endpoint`) saw.
-    /// Otherwise 0.
+    /// If the client is reusing the source port of a recent connection to the VIP, this is the client port that the pod
+    /// (`endpoint`) saw for that connection. Otherwise, it is 0.
     pub(super) reopened_port: u16,
 }
 
-/// The next step for a packet, returned instead of an outcome. Each function of the slow path decides on one step, and
-/// [`super::ingress::slow_path`] executes the steps one after another. So their stack frames do not add up.
+/// Return codes that select the next processing step for a packet. Each slow path function returns its successor to
+/// [`super::ingress::slow_path`] instead of calling it, which keeps the stack shallow.
 pub(super) mod next {
     /// Parse the packet's flow.
     pub(in crate::programs) const PARSE: u32 = 64;
@@ -109,14 +109,14 @@ pub(super) mod next {
     pub(in crate::programs) const DELIVER: u32 = 70;
     /// Send the packet to another node.
     pub(in crate::programs) const FORWARD: u32 = 71;
-    /// Reject the packet with an answer, or drop it silently.
+    /// Reject the packet with a TCP reset or an ICMP error, or drop it silently.
     pub(in crate::programs) const REJECT: u32 = 72;
     /// Answer with an ICMP error.
     pub(in crate::programs) const ICMP_ERROR: u32 = 73;
 }
 
 impl PacketContext {
-    /// An empty context.
+    /// Returns an empty context.
     #[inline(always)]
     pub(super) fn new() -> Self {
         Self {
@@ -155,7 +155,7 @@ impl PacketContext {
         }
     }
 
-    /// Decides to send the packet to another node.
+    /// Records that the packet is to be forwarded to node `to`, and returns the next step.
     #[inline(always)]
     pub(super) fn set_forward(&mut self, to: u16, route: PacketRoute) -> u32 {
         let hop = if matches!(route, PacketRoute::Forwarded) { 0 } else { self.hop + 1 };
@@ -163,14 +163,15 @@ impl PacketContext {
         next::FORWARD
     }
 
-    /// Decides to reject the packet. `otherwise`: the outcome if it is dropped silently instead.
+    /// Records that the packet is to be rejected, and returns the next step. `otherwise` is the outcome to report if
+    /// the packet is dropped silently instead.
     #[inline(always)]
     pub(super) fn set_reject(&mut self, otherwise: Outcome) -> u32 {
         self.outcome = otherwise as u16;
         next::REJECT
     }
 
-    /// Decides to answer with an ICMP error. `outcome`: the packet's outcome then.
+    /// Records the ICMP error to send and the outcome to report, and returns the next step.
     #[inline(always)]
     pub(super) fn set_icmp_error(&mut self, error: icmp::Error, outcome: Outcome) -> u32 {
         (self.icmp_type_code, self.icmp_rest, self.outcome) = (error.type_and_code, error.rest, outcome as u16);
@@ -182,19 +183,19 @@ impl PacketContext {
         self.v6 != 0
     }
 
-    /// Length of an IP header without options or extensions.
+    /// Returns the length of an IP header without options or extensions.
     #[inline(always)]
     pub(super) const fn ip_min_len(&self) -> usize {
         if self.is_v6() { ipv6::LEN } else { ipv4::MIN_LEN }
     }
 
-    /// Whether the packet opens a TCP connection.
+    /// Returns whether the packet opens a TCP connection.
     #[inline(always)]
     pub(super) const fn is_new_connection(&self) -> bool {
         self.flow.protocol == ip::TCP && transport::is_new_connection(self.tcp_flags)
     }
 
-    /// Whether this is an ICMP error that quotes a packet of the flow.
+    /// Returns whether this is an ICMP error that quotes a packet of the flow.
     #[inline(always)]
     pub(super) const fn is_error(&self) -> bool {
         self.quoted_ip_offset != 0
@@ -205,7 +206,8 @@ impl PacketContext {
         ServiceKey { addr: self.flow.vip, port: self.flow.port, protocol: self.flow.protocol, _pad: [0; 5] }
     }
 
-    /// What all fragments of this packet have in common. In IPv6 the protocol is not part of it (RFC 8200 4.5).
+    /// Returns the key that identifies all fragments of this packet. For IPv6, the key excludes the protocol (RFC 8200
+    /// 4.5).
     #[inline(always)]
     pub(super) const fn fragment_key(&self) -> FragmentKey {
         let protocol = if self.is_v6() { 0 } else { self.flow.protocol };
@@ -219,31 +221,31 @@ impl PacketContext {
     }
 }
 
-/// From a client, to this node as the leader.
+/// The packet came from a client, so this node acts as the leader.
 pub(super) const FROM_CLIENT: u8 = 0;
-/// From a peer, according to the Bloom filter. Unless that is a false positive or the peer itself is the client, the
-/// peer is the leader and has selected this node as the backend node.
+/// The source MAC matches the peer Bloom filter. Unless the match is a false positive or the peer is itself the client,
+/// the peer is the leader and has selected this node as the backend node.
 pub(super) const FROM_PEER: u8 = 1;
-/// Handed over by a node that does not know the flow.
+/// The packet was forwarded by a node that has no flow entry for it.
 pub(super) const HANDED_OVER: u8 = 2;
-/// Handed over as a new flow, which this node must accept.
+/// The packet was forwarded by another backend node as a new flow, which this node must accept.
 pub(super) const HANDED_OVER_NEW: u8 = 3;
-/// From a leader on another segment, which has selected this node as the backend node.
+/// The packet was tunnelled by the leader, which has selected this node as the backend node.
 pub(super) const FROM_TUNNEL: u8 = 4;
 
-/// Why a packet to a possible VIP does not belong to a Service.
+/// Reasons why a packet that matched the VIP Bloom filter cannot be mapped to a Service.
 pub(super) mod reason {
     pub(in crate::programs) const MALFORMED: u32 = 1;
-    /// Neither TCP nor UDP, nor an ICMP error about one of them.
+    /// The packet is not TCP, UDP, or an ICMP error about a TCP or UDP packet.
     pub(in crate::programs) const UNKNOWN_PROTOCOL: u32 = 2;
-    /// No Service has the port.
+    /// No Service uses the destination port.
     pub(in crate::programs) const UNKNOWN_PORT: u32 = 3;
     /// The checksum may be incomplete, which only tc can handle.
     pub(in crate::programs) const PARTIAL_CHECKSUM: u32 = 4;
 }
 
-/// Parses the packet's flow. Returns 0, or one of the constants in [`reason`]. The addresses are set even then, except
-/// if the packet is malformed.
+/// Parses the packet's headers into `packet`. Returns 0 on success, or a constant from [`reason`]. The addresses are
+/// set in either case, unless the packet is malformed.
 #[inline(always)]
 pub(super) fn parse<H: Hook>(hook: H, packet: *mut PacketContext) -> u32 {
     if packet.is_null() {
@@ -310,8 +312,8 @@ pub(super) fn parse<H: Hook>(hook: H, packet: *mut PacketContext) -> u32 {
     }
 }
 
-/// Parses the flow of the packet that an ICMP error quotes, which was sent by the VIP. The error needs to quote only
-/// the ports.
+/// Extracts the flow from the packet that is quoted in an ICMP error. The quoted packet must have the VIP as its
+/// source, and may be truncated after the ports.
 #[inline(always)]
 fn parse_quoted(ip: PacketPointer, icmp: PacketPointer, header: &ip::Header, packet: &mut PacketContext) -> u32 {
     let v6 = packet.is_v6();
@@ -350,7 +352,7 @@ fn parse_quoted(ip: PacketPointer, icmp: PacketPointer, header: &ip::Header, pac
     }
 }
 
-/// The hash that selects the flow's row in the Service's Maglev tables.
+/// Returns the flow hash for lookups in the Service's Maglev tables.
 #[inline(always)]
 pub(super) fn row_hash(tables_header: *const TablesHeader, service: *const ServiceEntry, flow: &FlowKey) -> u32 {
     // SAFETY: the pointers refer to valid map values.

@@ -16,10 +16,10 @@ pub(super) struct PacketPointer {
 }
 
 impl PacketPointer {
-    /// The packet of an XDP program.
+    /// Returns a pointer to the packet of an XDP program.
     ///
-    /// The reads are volatile, so that the optimizer passes the context to functions and not these two fields. They are
-    /// declared as 32 bits wide, but the kernel turns them into pointers.
+    /// The reads are volatile, so that the optimizer passes the context itself to functions instead of its `data` and
+    /// `data_end` fields. These fields are declared as 32-bit integers, but the kernel turns them into pointers.
     #[inline(always)]
     pub(super) fn of_xdp(ctx: *mut xdp_md) -> Self {
         // SAFETY: the kernel passes a valid context.
@@ -28,7 +28,7 @@ impl PacketPointer {
         Self { data: data as usize as *mut u8, end: end as usize as *mut u8 }
     }
 
-    /// The contiguous part of a tc program's packet.
+    /// Returns the contiguous part of a tc program's packet.
     #[inline(always)]
     pub(super) fn of_skb(skb: *mut __sk_buff) -> Self {
         // SAFETY: the kernel passes a valid context.
@@ -52,8 +52,8 @@ impl Frame for PacketPointer {
     }
 
     /// The verifier remembers a length check only for the register that was checked, so the pointer must be computed
-    /// once. The assembly keeps the compiler from computing it again for each access. The mask gives the verifier the
-    /// upper bound.
+    /// only once. Inline assembly keeps the compiler from recomputing it for each access, and masking the offset gives
+    /// the verifier an upper bound.
     #[inline(always)]
     #[expect(clippy::pointers_in_nomem_asm_block, reason = "the block only adds to the pointer")]
     fn part_at(self, offset: usize) -> Self {

@@ -15,7 +15,7 @@ use super::{
 };
 use crate::maps::MARK;
 
-/// Marks the packet if it is a reply and has no mark yet. The next program always gets it.
+/// Sets the packet mark on an unmarked load-balanced reply. The packet always continues to the next tc program.
 #[inline(always)]
 pub(super) fn reply(skb: *mut __sk_buff) -> i32 {
     // SAFETY: the kernel passes a valid context.
@@ -26,7 +26,7 @@ pub(super) fn reply(skb: *mut __sk_buff) -> i32 {
     TC_ACT_UNSPEC
 }
 
-/// Whether this is a reply to a client of a VIP, which egress would translate.
+/// Returns `Some` if this is a pod's reply to a client of a VIP, which the egress program would translate.
 #[inline(always)]
 fn is_reply(skb: *mut __sk_buff) -> Option<()> {
     // SAFETY: the kernel passes a valid context.

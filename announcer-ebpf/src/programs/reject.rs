@@ -26,7 +26,7 @@ use crate::maps::{REJECT_BUDGET, SCRATCH};
 /// Rate limit for rejections, per CPU.
 const MAX_REPLIES_PER_SECOND: u32 = 1_000;
 
-/// Counts one more answer. Returns whether this CPU may send it.
+/// Charges one TCP reset or ICMP error to this CPU's rate limit, and returns whether it may be sent.
 #[inline(always)]
 fn take_reply_budget(now: Ticks) -> bool {
     let Some(budget) = REJECT_BUDGET.get_ptr_mut(0) else { return false };
@@ -124,8 +124,8 @@ fn write_reset<H: Hook>(hook: H, packet: &PacketContext) -> bool {
 /// Minimum length of an Ethernet frame, without the frame check sequence.
 const MIN_FRAME_LEN: u32 = 60;
 
-/// Writes the Ethernet and IP headers of an answer from the VIP to the client, without IP options or extensions. `len`:
-/// bytes after the IP header.
+/// Writes the Ethernet and IP headers of a reply from the VIP to the client, without IP options or extension headers.
+/// `len` is the IP payload length in bytes.
 #[inline(always)]
 fn write_headers<H: Hook>(hook: H, packet: &PacketContext, protocol: u8, len: u32) -> bool {
     let frame = hook.frame();
@@ -149,12 +149,12 @@ fn write_headers<H: Hook>(hook: H, packet: &PacketContext, protocol: u8, len: u3
     true
 }
 
-/// Maximum length of an ICMP error, including its IP header: RFC 1812 4.3.2.3, RFC 4443 2.4.
+/// Returns the maximum length of an ICMP error, including its IP header: RFC 1812 4.3.2.3, RFC 4443 2.4.
 const fn max_icmp_error_len(v6: bool) -> u32 {
     if v6 { 1_280 } else { 576 }
 }
 
-/// Turns a packet into the ICMP error that was decided on, which quotes as much of the packet as is allowed.
+/// Rewrites a packet into the ICMP error that is recorded in `packet`, quoting as much of the original as is allowed.
 #[inline(always)]
 pub(super) fn icmp_error<H: Hook>(hook: H, packet: *const PacketContext) -> u32 {
     if packet.is_null() {
@@ -205,7 +205,7 @@ pub(super) fn icmp_error<H: Hook>(hook: H, packet: *const PacketContext) -> u32 
     u32::from(packet.outcome)
 }
 
-/// The checksum sum of the packet's first `len` bytes, from the IP header on. `len` must be a multiple of 4.
+/// Returns the one's-complement sum of the first `len` bytes of the IP packet. `len` must be a multiple of 4.
 #[inline(always)]
 fn sum_packet<H: Hook>(hook: H, len: u32) -> Option<u32> {
     let scratch: *mut u8 = SCRATCH.get_ptr_mut(0)?.cast();

@@ -21,7 +21,8 @@ use super::{
 };
 use crate::maps::PACKET_CONTEXT;
 
-/// The node through which a flow's replies go, or [`NO_NODE`] if they go straight to the client (DSR).
+/// Returns the leader that a flow's replies are tunnelled through, or [`NO_NODE`] if they go directly to the client
+/// (DSR).
 #[inline(always)]
 pub(super) fn leader_of(tables: *const Tables, entry: &FlowEntry, v6: bool) -> u16 {
     // SAFETY: the pointer refers to a valid map value.
@@ -36,8 +37,8 @@ pub(super) fn leader_of(tables: *const Tables, entry: &FlowEntry, v6: bool) -> u
     if is_wanted && is_alive(flags) != 0 { leader } else { NO_NODE }
 }
 
-/// The node that forwarded the last request. If that node is dead, the VIP's current leader, provided that packets of
-/// this family reach it through a tunnel.
+/// Returns the leader that forwarded the flow's last request. If that node is dead, returns the VIP's current leader
+/// instead, provided that it is reached over a UDP tunnel for this address family.
 #[inline(always)]
 fn leader_now(tables: *const Tables, entry: &FlowEntry, v6: bool) -> u16 {
     // SAFETY: the pointers refer to valid map values.
@@ -50,7 +51,7 @@ fn leader_now(tables: *const Tables, entry: &FlowEntry, v6: bool) -> u16 {
     }
 }
 
-/// The MTU of the tunnel to a node, in bytes.
+/// Returns the MTU of the tunnel to a node, in bytes.
 #[inline(always)]
 pub(super) fn max_len(tables: *const Tables, leader: u16) -> u32 {
     // SAFETY: the pointer refers to a valid map value.
@@ -58,7 +59,7 @@ pub(super) fn max_len(tables: *const Tables, leader: u16) -> u32 {
 }
 
 /// Sends a translated reply through the leader's tunnel. Returns the outcome, with [`REDIRECTED`] if it leaves through
-/// another interface. BPF global function, see [`super::hook`].
+/// another interface. This is a BPF global function; see [`super::hook`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub(super) extern "C" fn announcer_reply_by_leader(skb: *mut __sk_buff, leader: u16) -> u32 {
@@ -95,8 +96,8 @@ pub(super) fn send_too_big_to_pod(skb: *mut __sk_buff, max_len: u32) -> i32 {
     unsafe { bpf_redirect((*skb).ifindex, u64::from(BPF_F_INGRESS)) as i32 }
 }
 
-/// Turns a pod's packet into the ICMP error "packet too big", from the next hop's MAC and the client's address. BPF global function,
-/// see [`super::hook`].
+/// Rewrites a pod's packet into an ICMP "packet too big" error whose source is the next hop's MAC and the client's IP
+/// address. This is a BPF global function; see [`super::hook`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn announcer_reply_too_big(skb: *mut __sk_buff, max_len: u32) -> u32 {

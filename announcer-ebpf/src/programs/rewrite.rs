@@ -61,8 +61,8 @@ pub(super) fn deliver<H: Hook>(hook: H, packet: *const PacketContext) -> u32 {
     u32::from(packet.outcome)
 }
 
-/// Clamps the MSS in the client's SYN, as seen by the pod: replies that go back through a tunnel have less room than
-/// the client knows. The MSS is always the first TCP option, if there is one.
+/// Clamps the MSS in the client's SYN, so that the pod's replies fit in the tunnel to the leader. The MSS option is
+/// recognised only as the first TCP option.
 #[inline(always)]
 fn clamp_mss<H: Hook>(hook: H, packet: &PacketContext, tables: *const Tables) {
     // SAFETY: the pointers refer to valid map values.
@@ -88,8 +88,8 @@ fn clamp_mss<H: Hook>(hook: H, packet: &PacketContext, tables: *const Tables) {
     }
 }
 
-/// Delivers an ICMP error to a pod, and makes the pod the sender of the quoted packet. The checksum of an ICMP message
-/// is always complete, as no hardware computes it, so tc can write it directly too.
+/// Translates an ICMP error for delivery to a pod, rewriting the quoted packet's source to the pod. ICMP checksums are
+/// never offloaded, so direct packet writes are also safe in tc.
 #[inline(always)]
 fn rewrite_icmp_error<H: Hook>(hook: H, packet: &PacketContext, to: Target) -> bool {
     let frame = hook.frame();
@@ -146,12 +146,11 @@ pub(super) struct HeaderRewrite {
     pub(super) addr_offset: u32,
     /// Old and new address.
     pub(super) addr: (Addr, Addr),
-    /// Old and new ports, both as one word like in the packet.
+    /// The old and new port pairs, each packed into one word in TCP/UDP header order.
     pub(super) ports: (u32, u32),
 }
 
-/// Changes addresses and ports with the kernel's helpers, which handle checksums that are completed later (by hardware
-/// or segmentation).
+/// Rewrites addresses and ports with BPF helpers, which also handle partial checksums that the NIC or GSO completes.
 #[inline(always)]
 pub(super) fn rewrite_with_helpers(skb: *mut __sk_buff, change: &HeaderRewrite) -> bool {
     let tcp = change.protocol == ip::TCP;
@@ -176,9 +175,9 @@ pub(super) fn rewrite_with_helpers(skb: *mut __sk_buff, change: &HeaderRewrite) 
 }
 
 /// Rewrites the source (`SOURCE`) or destination address and the ports of a TCP or UDP packet without IP options or
-/// extensions, in a tc program with direct packet writes. Only the checksum update uses a helper, which knows whether
-/// the checksum is partial; a helper copy would cost as much as a map lookup. Returns false, leaving the packet
-/// unchanged, unless [`is_plain_change`].
+/// extension headers, in a tc program. It writes to the packet directly, because writing through a helper would cost as
+/// much as a map lookup. Only the checksum update uses a helper, which knows whether the checksum is partial. Returns
+/// false, leaving the packet unchanged, if [`is_plain_change`] is false.
 #[inline(always)]
 pub(super) fn rewrite_plain<const V6: bool, const SOURCE: bool>(
     skb: *mut __sk_buff,
@@ -198,8 +197,9 @@ fn addr_delta<const V6: bool>((old, new): (Addr, Addr)) -> ChecksumDelta {
     if V6 { ChecksumDelta::addr(old, new) } else { ChecksumDelta::word32(old.as_v4(), new.as_v4()) }
 }
 
-/// Whether [`rewrite_plain`] can make this change. If the ports change, the address change must alter the checksum,
-/// which reveals whether it is partial. `addr` and `ports` are (old, new) pairs, as in [`HeaderRewrite`].
+/// Returns whether [`rewrite_plain`] can make this change. If the ports change, the address change must have a non-zero
+/// checksum delta, because its effect on the checksum reveals whether the checksum is partial. `addr` and `ports` are
+/// (old, new) pairs, as in [`HeaderRewrite`].
 #[inline(always)]
 pub(super) fn is_plain_change<const V6: bool>(addr: (Addr, Addr), ports: (u32, u32)) -> bool {
     ports.0 == ports.1 || !addr_delta::<V6>(addr).is_none()

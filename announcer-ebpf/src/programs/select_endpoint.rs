@@ -23,11 +23,11 @@ use super::{
 };
 use crate::maps::{AFFINITY, FLOWS, SHARED_PORTS};
 
-/// Maximum number of client ports to try if the pod already sees this client port through another VIP.
+/// Maximum number of source ports to try if the client already uses its port to reach the same pod through another VIP.
 pub(super) const MAX_PORT_TRIES: u32 = 8;
 
 /// Returns [`next::SELECT_ENDPOINT`] if the client may open a new flow, otherwise an outcome. The leader also checks
-/// the source ranges, but not every packet passes through it. BPF global function, see [`super::hook`].
+/// the source ranges, but not every packet passes through it. This is a BPF global function; see [`super::hook`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub(super) extern "C" fn announcer_admit_client(packet: *const PacketContext, service: *const ServiceEntry) -> u32 {
@@ -47,8 +47,8 @@ pub(super) extern "C" fn announcer_admit_client(packet: *const PacketContext, se
     next::SELECT_ENDPOINT
 }
 
-/// Selects a local pod, by session affinity if possible and otherwise by the flow hash. BPF global function, see
-/// [`super::hook`].
+/// Selects a local pod, by session affinity if possible and otherwise by the flow hash. This is a BPF global function;
+/// see [`super::hook`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub(super) extern "C" fn announcer_select_endpoint(packet: *mut PacketContext, service: *const ServiceEntry) -> u32 {
@@ -87,8 +87,9 @@ pub(super) extern "C" fn announcer_select_endpoint(packet: *mut PacketContext, s
     next::FIND_PORT
 }
 
-/// Chooses the client port that the pod will see: the original one, unless the pod already sees it through another VIP.
-/// Returns [`next::FIND_PORT`] to try another port. BPF global function, see [`super::hook`].
+/// Chooses the client port that the pod will see: the original one, unless the client already uses that port to reach
+/// the same pod through another VIP. Returns [`next::FIND_PORT`] to try another port. This is a BPF global function;
+/// see [`super::hook`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub(super) extern "C" fn announcer_find_port(packet: *mut PacketContext) -> u32 {
@@ -139,14 +140,15 @@ pub(super) extern "C" fn announcer_find_port(packet: *mut PacketContext) -> u32 
     next::STORE_FLOW
 }
 
-/// The port to try if one is taken: a random one from 32768 up. The client's own port is restored in the pod's replies.
+/// Returns the next client port to try after a collision: a pseudo-random port of at least 32768. The original client
+/// port is restored in the pod's replies.
 #[inline(always)]
 fn port_after(packet: &PacketContext, taken: u16) -> u16 {
     (remix(packet.hash ^ u32::from(taken)) as u16 | 0x8000).to_be()
 }
 
-/// Stores the flow. New flows go into the half-open table, so that a SYN flood cannot evict established flows. BPF
-/// global function, see [`super::hook`].
+/// Stores the flow. New flows go into the half-open table, so that a SYN flood cannot evict established flows. This is
+/// a BPF global function; see [`super::hook`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub(super) extern "C" fn announcer_store_flow(packet: *mut PacketContext, service: *const ServiceEntry) -> u32 {
@@ -197,7 +199,7 @@ pub(super) extern "C" fn announcer_store_flow(packet: *mut PacketContext, servic
     next::DELIVER
 }
 
-/// The client's session affinity endpoint, if it is on this node and ready.
+/// Returns the client's session affinity endpoint, if it is on this node and ready.
 #[inline(always)]
 pub(super) fn affinity_endpoint(
     tables: *const Tables,

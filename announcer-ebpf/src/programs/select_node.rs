@@ -18,7 +18,7 @@ use super::{
 };
 use crate::maps::RANGES;
 
-/// Selects the backend node. Returns [`next::FIND_FLOW`] if that is this node. BPF global function, see
+/// Selects the backend node. Returns [`next::FIND_FLOW`] if that is this node. This is a BPF global function; see
 /// [`super::hook`].
 #[unsafe(no_mangle)]
 #[inline(never)]
@@ -68,7 +68,7 @@ pub(super) extern "C" fn announcer_select_node(packet: *mut PacketContext, servi
     packet.set_forward(backend_node, PacketRoute::Forwarded)
 }
 
-/// Whether the Service's `loadBalancerSourceRanges` admit this client.
+/// Returns whether the Service's `loadBalancerSourceRanges` admit this client.
 #[inline(always)]
 pub(super) fn is_in_source_ranges(service: &ServiceEntry, client: Addr) -> bool {
     service.flags & SERVICE_SOURCE_RANGES == 0

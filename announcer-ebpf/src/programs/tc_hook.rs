@@ -29,8 +29,8 @@ use super::{
 #[derive(Clone, Copy)]
 pub(super) struct Tc(pub(super) *mut __sk_buff);
 
-/// Bytes to make contiguous. Enough for the headers of every packet that is parsed: Ethernet, IPv6 with a limited
-/// length of extensions, an ICMP error and the headers that it quotes.
+/// Number of bytes to pull into the linear area. This covers all parsed headers: Ethernet, IPv6 with extension headers
+/// up to the supported length, and an ICMP error with its quoted headers.
 const PULL_LEN: u32 = 384;
 
 impl Tc {
@@ -48,13 +48,14 @@ impl Tc {
     }
 }
 
-/// The ports of a flow's request, before and after it is translated to a pod; both as one word like in the packet.
+/// Returns a request's port pairs before and after DNAT, each packed into one word in TCP/UDP header order.
 #[inline(always)]
 fn ports(flow: &FlowKey, to: Target) -> (u32, u32) {
     (u32::from(flow.client_port) | u32::from(flow.port) << 16, u32::from(to.client_port) | u32::from(to.port) << 16)
 }
 
-/// Whether this begins with all headers of an unfragmented TCP or UDP packet without IP options or extensions.
+/// Returns whether `frame` contains all headers of an unfragmented TCP or UDP packet without IP options or extension
+/// headers.
 #[inline(always)]
 fn has_plain_headers(frame: PacketPointer) -> bool {
     if !frame.has(ethernet::LEN + ipv4::MIN_LEN + transport::UDP_LEN) {
@@ -75,9 +76,11 @@ fn has_plain_headers(frame: PacketPointer) -> bool {
         || protocol == ip::UDP && frame.has(l4_offset + transport::UDP_LEN)
 }
 
-/// Sets the packet's type in the kernel (`skb->protocol`) to the EtherType that the frame has now. Returns 1, or 0 on
-/// failure. No helper does only that. But popping a VLAN tag that is inside the packet sets the type to the EtherType
-/// behind the tag, and a second pushed tag moves the first one inside. BPF global function.
+/// Sets `skb->protocol` to the frame's current EtherType. Returns 1 on success and 0 on failure. This is a BPF global
+/// function.
+///
+/// No helper does this directly, so two VLAN tags are pushed and popped. The second push moves the first tag into the
+/// packet data, and popping an in-band tag sets `skb->protocol` to the EtherType that follows it.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn announcer_set_packet_type(skb: *mut __sk_buff) -> u32 {
@@ -92,7 +95,8 @@ extern "C" fn announcer_set_packet_type(skb: *mut __sk_buff) -> u32 {
     u32::from(done)
 }
 
-/// Adds or removes bytes behind the Ethernet header. Returns 1, or 0 on failure. BPF global function.
+/// Inserts or removes bytes after the Ethernet header. Returns 1 on success and 0 on failure. This is a BPF global
+/// function.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn announcer_adjust_room(skb: *mut __sk_buff, bytes: i32, flags: u64) -> u32 {

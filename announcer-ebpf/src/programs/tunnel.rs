@@ -1,8 +1,8 @@
-//! Receives packets through tunnels from nodes on other segments: IP in IP, with separate protocol numbers for
-//! handovers.
+//! Receives IP-in-IP packets from nodes on other L2 segments. Packets that are forwarded after a flow miss use separate
+//! protocol numbers.
 //!
-//! Other IP-in-IP packets may belong to a CNI. Ours come from a node that runs announcer, and the inner packet is to or
-//! from a VIP.
+//! The CNI may also use IP-in-IP. A packet is decapsulated only if it comes from a node that runs announcer and the
+//! inner packet is to or from a VIP.
 
 use announcer_ebpf::{
     abi::{Addr, NO_NODE, Outcome, POLICY_REPLY_BY_LEADER, RUNTIME_EXPIRED, SourceKind, TablesHeader, hash_addr},
@@ -17,14 +17,14 @@ use super::{
     packet_context::{FROM_TUNNEL, HANDED_OVER, HANDED_OVER_NEW, PacketContext, next},
 };
 
-/// Whether an address really is a VIP, which the Bloom filter cannot tell.
+/// Returns whether an address is a VIP. Unlike the Bloom filter, this lookup has no false positives.
 #[inline(always)]
 fn is_vip(tables_header: *const TablesHeader, addr: Addr) -> bool {
     maybe_vip(tables_header, hash_addr(addr)) && find_vip(addr).is_some()
 }
 
-/// Removes the tunnel header from a peer's packet and stores in `packet` how it arrived. Returns [`next::PARSE`], or
-/// the outcome of a packet that is not ours.
+/// Decapsulates a packet from a peer and records its origin in `packet`. Returns the next step, usually
+/// [`next::PARSE`], or the final outcome.
 #[inline(always)]
 pub(super) fn decapsulate<H: Hook>(hook: H, packet: &mut PacketContext) -> u32 {
     const NOT_OURS: u32 = Outcome::NotOurs as u32;

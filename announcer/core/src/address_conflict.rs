@@ -24,24 +24,24 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
 const CONFLICT_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval between a conflicting host's reply and the next probe.
 const REPROBE_INTERVAL: Duration = Duration::from_secs(5);
-/// At most 50 probes start in a second on average. With many conflicts, as when a router answers for every address,
-/// each host is therefore probed less often.
+/// Minimum average interval between probes (50 per second). With many conflicts, for example behind a proxy ARP router,
+/// this rate limit lengthens the probe interval of each host.
 const MIN_PROBE_SPACING: Duration = Duration::from_millis(20);
 /// Delay after a probe's timeout before checking whether the probe has completed.
 const PROBE_END_DELAY: Duration = Duration::from_millis(10);
 /// Polling interval for a probe that has not completed on time.
 const LATE_PROBE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A VIP that this node is about to announce, or announces, and that has to be probed.
+/// A VIP that needs conflict detection and that this node announces or is about to announce.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Candidate {
-    /// No node has led the VIP yet.
+    /// Whether the VIP has never had a leader, so that this is its first announcement.
     pub first: bool,
-    /// The conflicting host that the VIP's Lease records.
+    /// The conflicting host recorded in the VIP's Lease, if any.
     pub recorded: Option<ConflictingHost>,
 }
 
-/// A probe to send: does another host use `vip`?
+/// An ARP or NDP probe that checks whether another host uses `vip`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AddressQuery {
     pub vip: IpAddr,
@@ -51,14 +51,14 @@ pub struct AddressQuery {
     pub timeout: Duration,
 }
 
-/// What the VIP's Lease should record about conflicts.
+/// An update to the conflict annotation of a VIP's Lease.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ConflictRecord {
     Set(ConflictingHost),
     Clear,
 }
 
-/// All addresses that are being probed or are in conflict.
+/// Conflict detection state for all addresses that are being probed or are in conflict.
 #[derive(Debug, Default)]
 pub struct Conflicts {
     checks: BTreeMap<IpAddr, AddressCheck>,
@@ -66,7 +66,7 @@ pub struct Conflicts {
 
 #[derive(Debug)]
 struct AddressCheck {
-    /// The VIP is not announced until this check is over.
+    /// Whether announcing the VIP is deferred until this check completes.
     withheld: bool,
     /// The host that claims the address.
     host: Option<ConflictingHost>,
@@ -77,9 +77,9 @@ struct AddressCheck {
 enum Phase {
     /// A probe has to be sent.
     Due(Target),
-    /// A probe was sent and is expected to complete at this time.
+    /// A probe is in flight and is expected to complete at the given time.
     Probing(Target, Moment),
-    /// The conflicting host has answered. It is probed again at this time.
+    /// The conflicting host has replied and will be probed again at the given time.
     Conflict(Moment),
     /// No other host uses the address.
     Free,
@@ -107,12 +107,11 @@ pub fn describe_conflict(vip: IpAddr, host: &ConflictingHost, led: bool) -> Stri
 }
 
 impl Conflicts {
-    /// Advances all checks to `now`. Returns the conflicts that are over.
+    /// Advances all checks to `now`, and returns the conflicts that have been resolved.
     ///
-    /// - `candidates`: VIPs to check. A VIP must stay among them until it is announced and its Lease records no
-    ///   conflict.
-    /// - `announces`: whether this node is to announce a VIP. Checks of other VIPs are dropped.
-    /// - `probing`: addresses with a probe under way.
+    /// - `candidates`: the VIPs to check. Keep a VIP in this map until it is announced and its Lease has no conflict.
+    /// - `announces`: whether this node should announce a VIP. Checks for other VIPs are dropped.
+    /// - `probing`: the addresses with a probe in flight.
     pub fn update(
         &mut self,
         candidates: &BTreeMap<IpAddr, Candidate>,
@@ -143,7 +142,7 @@ impl Conflicts {
         over
     }
 
-    /// The probes that are due. The caller must send them now.
+    /// Returns the probes that are due. The caller must send them immediately.
     pub fn next_probes(&mut self, now: Moment) -> Vec<AddressQuery> {
         let mut queries = Vec::new();
         for (vip, check) in &mut self.checks {
@@ -180,18 +179,18 @@ impl Conflicts {
         is_new
     }
 
-    /// VIPs that must not be announced yet.
+    /// Returns the VIPs that must not be announced because conflict detection is pending or has found a conflict.
     pub fn withheld(&self) -> impl Iterator<Item = IpAddr> {
         self.checks.iter().filter(|(_, check)| check.withheld && check.phase != Phase::Free).map(|(vip, _)| *vip)
     }
 
-    /// The current conflicts.
+    /// Returns each address that is in conflict, with the conflicting host.
     pub fn conflicting_hosts(&self) -> impl Iterator<Item = (IpAddr, &ConflictingHost)> {
         self.checks.iter().filter_map(|(vip, check)| Some((*vip, check.host.as_ref()?)))
     }
 
-    /// The conflict state to record in each VIP's Lease. Omits addresses whose first probe is still running, so that
-    /// their records stay unchanged.
+    /// Returns the conflict state to record in each VIP's Lease. Omits VIPs whose first probe is still running, so that
+    /// their conflict annotations stay unchanged.
     pub fn records(&self) -> impl Iterator<Item = (IpAddr, ConflictRecord)> {
         self.checks.iter().filter_map(|(vip, check)| match &check.host {
             Some(host) => Some((*vip, ConflictRecord::Set(host.clone()))),
@@ -199,7 +198,8 @@ impl Conflicts {
         })
     }
 
-    /// When to call [`update`](Self::update) again, even if nothing happens until then.
+    /// Returns the latest time at which [`update`](Self::update) must be called again, or `None` if no timer is
+    /// running.
     #[must_use]
     pub fn next_deadline(&self, now: Moment) -> Option<Moment> {
         let next = |check: &AddressCheck| match check.phase {

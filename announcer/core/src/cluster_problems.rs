@@ -10,19 +10,19 @@ use crate::{
     state::{ClusterState, Condition, Endpoint, Moment},
 };
 
-/// Maximum number of problems listed for each severity and kind of object.
+/// Maximum number of problems listed per combination of severity and object kind.
 const MAX_PER_GROUP: usize = 20;
-/// How long this node's own heartbeat may be overdue before it is reported.
+/// Grace period before this node's own overdue heartbeat is reported as a problem.
 const HEARTBEAT_OVERDUE: Duration = Duration::from_secs(10);
 
-/// One problem for each failing watch.
+/// Returns one problem for each failing API watch.
 pub fn watch_problems(state: &ClusterState) -> impl Iterator<Item = Problem> {
     state.inputs.watch_errors.iter().map(|(kind, error)| {
         Problem::new(ProblemKind::WatchFailed, ObjectKind::ApiServer, format!("cannot watch {kind}: {error}"))
     })
 }
 
-/// All problems known to this agent, errors first.
+/// Returns all problems known to this agent, with errors before warnings.
 #[must_use]
 pub fn cluster_problems(state: &ClusterState, now: Moment) -> Vec<Problem> {
     let mut problems: Vec<Problem> = watch_problems(state).chain(tunnels::firewall_warning(state, now)).collect();
@@ -55,8 +55,8 @@ pub fn cluster_problems(state: &ClusterState, now: Moment) -> Vec<Problem> {
             add(ProblemKind::NodeDown, object, message);
         } else if is_agent_down && !heartbeat.report.leaving {
             let message = format!(
-                "agent is not responding; the datapath keeps forwarding with its last configuration until the hold time \
-                 expires; check {pods}"
+                "agent is not responding; the datapath keeps forwarding with its last configuration until the \
+                 datapath hold time expires; check {pods}"
             );
             add(ProblemKind::AgentDown, object, message);
         } else if !heartbeat.report.ready && !heartbeat.report.leaving {
@@ -104,7 +104,7 @@ pub fn cluster_problems(state: &ClusterState, now: Moment) -> Vec<Problem> {
     problems
 }
 
-/// Whether one of announcer's conditions of a Service reports a failure.
+/// Whether `condition` is an announcer Service condition that reports a failure.
 fn is_bad(condition: &Condition) -> bool {
     match condition.kind.as_str() {
         names::CONDITION_IPAM | names::CONDITION_ANNOUNCED => !condition.status,
@@ -113,8 +113,8 @@ fn is_bad(condition: &Condition) -> bool {
     }
 }
 
-/// The cluster's problems, cut to fit on a screen, and the number omitted. The count includes problems that nodes omitted
-/// from their reports.
+/// Returns the cluster's problems, truncated for display, and the number of omitted problems. That number includes
+/// problems that nodes omitted from their reports.
 #[must_use]
 pub fn summary(state: &ClusterState, now: Moment) -> (Vec<Problem>, usize) {
     let mut groups = BTreeMap::<(Severity, ObjectKind), Vec<Problem>>::new();
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn hypervisor_firewall_causes_one_warning_that_names_sysctl() {
+    fn hypervisor_firewall_is_reported_once_with_sysctl_hint() {
         let mut state = two_nodes();
         state.heartbeats.get_mut("n2").unwrap().report.hypervisor_firewall =
             crate::state::HypervisorFirewall::Connections;
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn dead_agent_is_error_even_if_datapath_responds() {
+    fn dead_agent_is_reported_as_error_even_if_its_datapath_responds() {
         let problems = |agent, agent_absent, leaving| {
             let mut state = two_nodes();
             state.peering.peers.insert("n2".to_owned(), Peer { agent, ..Peer::default() });
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn unresponsive_api_server_is_error() {
+    fn unresponsive_api_server_is_reported_as_error() {
         let at = |seconds| cluster_problems(&two_nodes(), Moment(Duration::from_secs(seconds)));
         assert_eq!(at(25), []);
         let found = at(26);

@@ -16,8 +16,8 @@ const INITIAL_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 /// Number of unanswered messages after which a problem is reported.
 const MAX_UNANSWERED: u32 = 3;
-/// Delay after a DHCPDECLINE (RFC 2131 section 3.1), doubled after each further one. Servers quarantine declined
-/// addresses, some for a day.
+/// Initial delay after a DHCPDECLINE (RFC 2131 section 3.1), doubled after each subsequent decline. Servers quarantine
+/// declined addresses, some for a day.
 const DECLINE_BACKOFF: Duration = Duration::from_secs(10);
 /// Number of declined addresses after which a problem is reported.
 const MAX_DECLINED: u32 = 3;
@@ -26,12 +26,12 @@ const MAX_DECLINED: u32 = 3;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DhcpLeaseRequest {
     pub client: DhcpClientId,
-    /// Anchored regular expression for the interface that reaches the server. `None` selects the agent's first
-    /// interface.
+    /// Anchored regular expression that selects the interface on which to send DHCP messages. If `None`, the agent's
+    /// first interface is used.
     pub interface: Option<String>,
-    /// The required address. `None` accepts any address.
+    /// The address to request. If `None`, any offered address is accepted.
     pub address: Option<Ipv4Addr>,
-    /// The lease obtained by a previous allocator.
+    /// The DHCP lease that the previous allocator agent obtained.
     pub held: Option<(Ipv4Addr, DhcpLease)>,
     /// An address to decline because another host uses it.
     pub declined: Option<Ipv4Addr>,
@@ -86,7 +86,7 @@ pub struct DhcpClients(BTreeMap<Mac, Client>);
 struct Client {
     desired: DhcpLeaseRequest,
     phase: Phase,
-    /// Messages sent in this phase.
+    /// Number of messages sent in the current phase.
     sent: u32,
     transaction: u32,
     next: Duration,
@@ -98,7 +98,7 @@ struct Client {
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Phase {
     Discovering,
-    /// A server has offered this address.
+    /// An offer was received and is being requested. Holds the offered address and the server's address.
     Requesting(Ipv4Addr, Ipv4Addr),
     /// The lease is valid. The next message renews it.
     Bound(Ipv4Addr, DhcpLease),
@@ -125,17 +125,17 @@ impl DhcpClients {
         messages
     }
 
-    /// Stops all clients without releasing their leases, which the next allocator renews.
+    /// Stops all clients without releasing their leases, so that the next allocator agent can renew them.
     pub fn hand_over(&mut self) {
         self.0.clear();
     }
 
-    /// The messages that are due.
+    /// Returns the messages that are due for transmission at `now`.
     pub fn due(&mut self, now: Duration) -> Vec<DhcpMessage> {
         self.0.values_mut().filter(|client| client.next <= now).map(|client| client.send(now)).collect()
     }
 
-    /// When the next message is due.
+    /// Returns the Unix time at which the next message is due, or `None` if there are no clients.
     #[must_use]
     pub fn next(&self) -> Option<Duration> {
         self.0.values().map(|client| client.next).min()
@@ -154,7 +154,7 @@ impl DhcpClients {
         }
     }
 
-    /// The current lease and problem of each client.
+    /// Returns each client's current lease and last error, keyed by MAC address.
     #[must_use]
     pub fn answers(&self) -> BTreeMap<Mac, DhcpAnswer> {
         self.0.iter().map(|(mac, client)| (*mac, client.answer())).collect()
@@ -353,13 +353,13 @@ mod tests {
         DhcpReply { kind, transaction, mac, address, server: SERVER, lease: 100, renew: None }
     }
 
-    /// The one message that is due.
+    /// Returns the message that is due, and panics unless there is exactly one.
     fn due(clients: &mut DhcpClients, now: Duration) -> DhcpMessage {
         let [message] = &clients.due(now)[..] else { panic!("expected exactly one message") };
         message.clone()
     }
 
-    /// A client that has [`FIRST`] since second 0, for 100 s.
+    /// Returns a client that obtained a 100 s lease for [`FIRST`] at time 0.
     fn bound() -> DhcpClients {
         let mut clients = DhcpClients::default();
         assert!(clients.set(vec![desired()], at(0)).is_empty());

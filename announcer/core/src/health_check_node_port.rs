@@ -12,12 +12,13 @@ use crate::state::{ClusterState, Endpoint, ObjectName, TrafficPolicy};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HealthCheck {
     pub service: ObjectName,
-    /// Ready endpoints on this node, each pod counted once. Cilium's proxy counts as one, unless the Gateway has ready
-    /// endpoints on nodes (TCPRoutes, UDPRoutes).
+    /// Number of pods with a ready endpoint on this node. A Service that is backed by Cilium's proxy reports 1, unless
+    /// its Gateway has ready pod endpoints (TCPRoutes, UDPRoutes) on some node.
     pub local_endpoints: usize,
 }
 
-/// The health check node ports to serve, for Services that have an announcer VIP. Empty if Cilium serves them.
+/// Returns the health check node ports to serve, for Services that have an announcer VIP. The map is empty if Cilium
+/// replaces kube-proxy, because Cilium then serves these ports.
 #[must_use]
 pub fn plan(state: &ClusterState) -> BTreeMap<u16, HealthCheck> {
     if state.cilium.replaces_kube_proxy {
@@ -59,7 +60,7 @@ mod tests {
     }
 
     #[test]
-    fn counts_ready_local_pods_once_for_local_policy_services() {
+    fn health_check_counts_each_ready_local_pod_once() {
         let mut state = ClusterState::new("n1");
         let name = |name: &str| ObjectName { namespace: "shop".to_owned(), name: name.to_owned() };
         let local = Service {

@@ -12,8 +12,8 @@ pub const GROUP: &str = "announcer.dev";
 /// Version of the custom resources.
 pub const VERSION: &str = "v1alpha1";
 
-/// announcer always serves Services with this `spec.loadBalancerClass`. Whether it serves those without a class is a
-/// setting.
+/// The `spec.loadBalancerClass` that announcer always handles. The `--classless` flag controls whether it also handles
+/// Services without a class.
 pub const CLASS: &str = "announcer.dev/l2";
 /// The values of `spec.loadBalancerClass` that Cilium's LB-IPAM serves.
 pub const CILIUM_CLASSES: [&str; 2] = ["io.cilium/l2-announcer", "io.cilium/bgp-control-plane"];
@@ -21,7 +21,8 @@ pub const CILIUM_CLASSES: [&str; 2] = ["io.cilium/l2-announcer", "io.cilium/bgp-
 /// Default namespace of the Leases.
 pub const NAMESPACE: &str = "announcer-system";
 
-/// Label of every Lease that announcer owns. Its value, one of `KIND_*`, is the Lease's purpose.
+/// Label on every Lease that announcer owns. Its value is one of the `KIND_*` constants and identifies the Lease's
+/// purpose.
 pub const KIND_LABEL: &str = "announcer.dev/kind";
 pub const KIND_VIP: &str = "vip";
 pub const KIND_NODE: &str = "node";
@@ -30,48 +31,65 @@ pub const KIND_ALLOCATOR: &str = "allocator";
 /// Name of the Lease that the allocator holds.
 pub const ALLOCATOR_LEASE: &str = "allocator";
 
-/// On a VIP's Lease: the address, in its canonical text form.
+/// The IP address that a VIP Lease represents, in canonical text form.
 pub const ADDRESS_ANNOTATION: &str = "announcer.dev/address";
-/// On a VIP's Lease: the Services that use the address, `namespace/name,namespace/name`.
+/// The Services that use the IP address of a VIP Lease, as a comma-separated list of `namespace/name`.
 pub const SERVICES_ANNOTATION: &str = "announcer.dev/services";
-/// On a VIP's Lease: when the address was released, in Unix seconds.
+/// The Unix time, in seconds, at which the IP address was released. Set on a VIP Lease that is retained so that a
+/// re-created Service gets its previous address back.
 pub const RELEASED_ANNOTATION: &str = "announcer.dev/released-at";
-/// On a VIP's Lease: a host outside the cluster that uses the address,
-/// [`ConflictingHost`](crate::state::ConflictingHost) as JSON.
+/// Set on a VIP Lease while a host outside the cluster uses the IP address. The value is a JSON object with the host's
+/// MAC address, and the node and interface that detected the conflict.
 pub const CONFLICT_ANNOTATION: &str = "announcer.dev/conflict";
-/// On a VIP's Lease: its lease from the LAN's DHCP server, [`DhcpLease`](crate::state::DhcpLease) as JSON.
+/// Set on a VIP Lease if the IP address came from a DHCP server. The value is a JSON object with the DHCP client
+/// identity, the server's address and the expiry time.
 pub const DHCP_ANNOTATION: &str = "announcer.dev/dhcp";
-/// On a Service: the client MAC address to use for its DHCP lease.
+/// The client MAC address for the Service's DHCP requests, for example to match an existing reservation on the DHCP
+/// server. It must be a locally administered unicast address, such as `02:00:00:00:00:01`, that no other Service uses.
+/// A change takes effect the next time the Service obtains an address. By default, announcer derives a stable MAC
+/// address from the cluster, the pool, and the Service's namespace and name.
 pub const DHCP_MAC_ANNOTATION: &str = "announcer.dev/dhcp-mac";
-/// On a heartbeat Lease: [`NodeReport`](crate::state::NodeReport) as JSON.
+/// The node's status report, as JSON, on its heartbeat Lease. The report includes the node's interfaces, readiness and
+/// problems.
 pub const NODE_ANNOTATION: &str = "announcer.dev/node";
 
-/// On a VIP's Lease: for each Service that shares the address, a hash of the sharing terms that it had when it got the
-/// address, `namespace/name=hash,namespace/name=hash`.
+/// A hash of each Service's IP sharing settings (key, namespaces and ports) on a VIP Lease, as a comma-separated list
+/// of `namespace/name=hash`. If Services can no longer share the address, the hashes identify the one that was edited.
 pub const TERMS_ANNOTATION: &str = "announcer.dev/sharing-terms";
 
-/// On a Service: the addresses that it requests, separated by commas.
+/// Requests specific IP addresses, as a comma-separated list such as `192.0.2.10,2001:db8::10`. By default, the Service
+/// gets a free address for each of its IP families. If a requested address is unavailable, no other address is assigned
+/// in its place, and the [`CONDITION_IPAM`] condition gives the reason. `spec.loadBalancerIP` adds one more address to
+/// the list. If the Service also has Cilium, MetalLB or kube-vip address annotations, they must all request the same
+/// addresses.
 pub const IPS_ANNOTATION: &str = "announcer.dev/ips";
-/// Cilium's equivalent of [`IPS_ANNOTATION`].
+/// Cilium's equivalent of [`IPS_ANNOTATION`], with the same value and effect.
 pub const IPS_ANNOTATION_CILIUM: &str = "lbipam.cilium.io/ips";
-/// Cilium's legacy equivalent of [`IPS_ANNOTATION`].
+/// Legacy name for [`IPS_ANNOTATION_CILIUM`]. If both are set, their lists are merged.
 pub const IPS_ANNOTATION_CILIUM_OLD: &str = "io.cilium/lb-ipam-ips";
-/// MetalLB's equivalent of [`IPS_ANNOTATION`].
+/// MetalLB's equivalent of [`IPS_ANNOTATION`]. If `spec.loadBalancerIP` is also set, it must be one of the listed
+/// addresses.
 pub const IPS_ANNOTATION_METALLB: &str = "metallb.io/loadBalancerIPs";
-/// MetalLB's legacy name for the same annotation, under `metallb.universe.tf`.
+/// Legacy name for [`IPS_ANNOTATION_METALLB`]. If both are set, their lists are merged.
 pub const IPS_ANNOTATION_METALLB_OLD: &str = "metallb.universe.tf/loadBalancerIPs";
-/// kube-vip's equivalent of [`IPS_ANNOTATION`].
+/// kube-vip's equivalent of [`IPS_ANNOTATION`]. The value `0.0.0.0` requests an IPv4 address from a pool with
+/// `spec.dhcp`. If `spec.loadBalancerIP` is also set, it must be one of the listed addresses.
 pub const IPS_ANNOTATION_KUBE_VIP: &str = "kube-vip.io/loadbalancerIPs";
 
-/// On a Service: the pools from which it may get an address, separated by commas, the preferred one first.
+/// Restricts allocation to the given pools, as a comma-separated list of pool names in order of preference. The list
+/// may include pools with `autoAssign: false`, but a pool's `serviceSelector` still applies. By default, any matching
+/// pool with `autoAssign` enabled can be used. If the Service's current address is not in a listed pool, it is
+/// replaced.
 pub const POOL_ANNOTATION: &str = "announcer.dev/pool";
-/// MetalLB's equivalent of [`POOL_ANNOTATION`].
+/// MetalLB's equivalent of [`POOL_ANNOTATION`]. If both are set, they must list the same pools.
 pub const POOL_ANNOTATION_METALLB: &str = "metallb.io/address-pool";
-/// MetalLB's legacy name for the same annotation, under `metallb.universe.tf`.
+/// Legacy name for [`POOL_ANNOTATION_METALLB`]. If both are set, their lists are merged.
 pub const POOL_ANNOTATION_METALLB_OLD: &str = "metallb.universe.tf/address-pool";
 
-/// On a Service: Services with the same sharing key may share an address. If a Service has several of these
-/// annotations, the first in this list counts.
+/// Lets Services share an IP address. The value is any non-empty string. Services with the same value can share an
+/// address if they have no port and protocol in common, regardless of their `externalTrafficPolicy`. If an edit causes
+/// a conflict, the edited Service loses the shared address. By default, addresses are not shared. If a Service has
+/// several of these annotations, the first one listed here takes precedence.
 pub const SHARING_KEY_ANNOTATIONS: [&str; 5] = [
     "announcer.dev/sharing-key",
     "lbipam.cilium.io/sharing-key",
@@ -79,54 +97,61 @@ pub const SHARING_KEY_ANNOTATIONS: [&str; 5] = [
     "metallb.io/allow-shared-ip",
     "metallb.universe.tf/allow-shared-ip",
 ];
-/// On a Service: other namespaces whose Services may share its address, separated by commas; `*` means all.
+/// The other namespaces whose Services may share this Service's IP address, as a comma-separated list, or `*` for all
+/// namespaces. Both Services must allow each other's namespace and have the same sharing key. By default, an address is
+/// shared only within a namespace.
 pub const SHARING_NAMESPACES_ANNOTATIONS: [&str; 3] = [
     "announcer.dev/sharing-cross-namespace",
     "lbipam.cilium.io/sharing-cross-namespace",
     "io.cilium/lb-ipam-sharing-cross-namespace",
 ];
 
-/// On a Service: the `ipMode` to write to its status, `VIP` or `Proxy`.
+/// Sets `ipMode` in the Service's status: `VIP` (default) or `Proxy`. With `VIP`, kube-proxy or Cilium handles
+/// in-cluster traffic to the load balancer IP. With `Proxy`, they ignore the IP, and announcer's own rules direct
+/// traffic from nodes and pods to the Service. `Proxy` is not supported for Services that kube-proxy or Cilium must
+/// forward, such as Cilium Gateways; these use `VIP`.
 pub const IP_MODE_ANNOTATION: &str = "announcer.dev/ip-mode";
 
-/// On a Service, written by announcer: a copy of the [`CONDITION_ANNOUNCED`] message, because `kubectl describe` does
-/// not show Service conditions.
+/// Set by announcer; do not edit. Shows which nodes announce the Service's IP addresses, or why none does. It repeats
+/// the message of the [`CONDITION_ANNOUNCED`] condition, because `kubectl describe` does not show Service conditions.
 pub const ANNOUNCED_ANNOTATION: &str = "announcer.dev/announced";
 
-/// Finalizer that load balancer controllers put on a Service, so that it stays until they have cleaned up.
+/// Finalizer that load balancer controllers add to a Service to block its deletion until they have cleaned up.
 pub const CLEANUP_FINALIZER: &str = "service.kubernetes.io/load-balancer-cleanup";
 
-/// Synthetic label for a pool's or policy's `serviceSelector`: the Service's namespace. It overrides a label of that
-/// name.
+/// Synthetic label that lets a `serviceSelector` match a Service's namespace. It overrides a real label with this key.
 pub const SELECTOR_NAMESPACE: &str = "io.kubernetes.service.namespace";
-/// Synthetic label for a pool's or policy's `serviceSelector`: the Service's name. It overrides a label of that name.
+/// Synthetic label that lets a `serviceSelector` match a Service's name. It overrides a real label with this key.
 pub const SELECTOR_NAME: &str = "io.kubernetes.service.name";
 
-/// Condition of a Service: whether it has the addresses that it requests.
+/// Service condition that reports whether all requested addresses are assigned.
 pub const CONDITION_IPAM: &str = "announcer.dev/IPAMRequestSatisfied";
-/// Condition of a Service: another host uses one of its addresses. Removed when the conflict is over.
+/// Service condition that is present while another host uses one of the Service's addresses.
 pub const CONDITION_ADDRESS_CONFLICT: &str = "announcer.dev/AddressConflict";
-/// Condition of a Service: which nodes announce its addresses, or why none does.
+/// Service condition that reports which nodes announce the Service's addresses, or why none does.
 pub const CONDITION_ANNOUNCED: &str = "announcer.dev/Announced";
-/// Condition of a pool: whether its blocks overlap each other or those of an older pool.
+/// Pool condition that reports whether the pool's blocks overlap each other or an older pool.
 pub const CONDITION_POOL_CONFLICT: &str = "PoolConflict";
-/// Condition of a pool or policy: whether it is in effect. `kubectl wait`, Flux and Argo CD look for this name.
+/// Condition that reports whether a pool or policy is in effect. `kubectl wait`, Flux and Argo CD recognize this type.
 pub const CONDITION_READY: &str = "Ready";
-/// Condition of a pool or policy that must be corrected. Flux then stops waiting for [`CONDITION_READY`]
+/// Condition set on a pool or policy whose spec must be corrected. It makes Flux stop waiting for [`CONDITION_READY`]
 /// (<https://github.com/kubernetes-sigs/cli-utils/blob/master/pkg/kstatus/README.md>).
 pub const CONDITION_STALLED: &str = "Stalled";
 
 /// Field manager of the allocator, which writes the status of Services and pools.
 pub const MANAGER_IPAM: &str = "announcer-ipam";
-/// Field manager of each node's agent, which writes Leases and the peers' common key.
+/// Field manager of each node's agent, which writes Leases and the Secret with the shared peer key.
 pub const MANAGER_NODE: &str = "announcer-node";
 
 /// `reportingController` of announcer's Events.
 pub const REPORTER: &str = "announcer.dev/announcer";
 
-/// Whether a Service's source ranges are an allow list (`allow`, the default) or a deny list (`deny`).
+/// How the Service's source ranges are applied. With `allow` (default), only clients in the ranges can connect. With
+/// `deny`, clients in the ranges are blocked and all others can connect.
 pub const SOURCE_RANGES_POLICY_ANNOTATION: &str = "service.cilium.io/src-ranges-policy";
-/// Comma-separated source ranges, used if `spec.loadBalancerSourceRanges` is empty.
+/// The client source ranges to filter on, as a comma-separated list of CIDRs such as `192.0.2.0/24,2001:db8::/32`. Used
+/// only if `spec.loadBalancerSourceRanges` is empty. If neither is set, all clients can connect.
+/// [`SOURCE_RANGES_POLICY_ANNOTATION`] selects whether the ranges are allowed or denied.
 pub const SOURCE_RANGES_ANNOTATION: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 
 /// Label of the Service that Cilium creates for a Gateway. The value is the Gateway's name.
@@ -141,13 +166,14 @@ pub const CILIUM_PREFIX: &str = "cilium.io/";
 const VIP_PREFIX: &str = "vip-";
 const NODE_PREFIX: &str = "node-";
 
-/// The API name of one of Cilium's pools or policies. None if `name` is one of announcer's own.
+/// Strips [`CILIUM_PREFIX`] from a pool or policy name. Returns `None` if `name` is not that of a Cilium object.
 #[must_use]
 pub fn cilium_name(name: &str) -> Option<&str> {
     name.strip_prefix(CILIUM_PREFIX)
 }
 
-/// Name of a VIP's Lease: `vip-10-25-150-222`; for IPv6 all eight groups, `vip-fd00-0000-…-0001`.
+/// Returns the name of a VIP's Lease, such as `vip-10-25-150-222`. IPv6 addresses are fully expanded, as in
+/// `vip-fd00-0000-…-0001`.
 #[must_use]
 pub fn vip_lease(vip: IpAddr) -> String {
     let groups: Vec<String> = match vip {
@@ -157,7 +183,7 @@ pub fn vip_lease(vip: IpAddr) -> String {
     format!("{VIP_PREFIX}{}", groups.join("-"))
 }
 
-/// The address in the name of a VIP's Lease; None for any other name.
+/// Parses the IP address from a VIP Lease name. Returns `None` for any other name.
 #[must_use]
 pub fn vip_of_lease(name: &str) -> Option<IpAddr> {
     let groups: Vec<&str> = name.strip_prefix(VIP_PREFIX)?.split('-').collect();
@@ -176,7 +202,7 @@ pub fn node_lease(node: &str) -> String {
     format!("{NODE_PREFIX}{node}")
 }
 
-/// The node in the name of a heartbeat Lease; None for any other name.
+/// Extracts the node name from a heartbeat Lease name. Returns `None` for any other name.
 #[must_use]
 pub fn node_of_lease(name: &str) -> Option<&str> {
     name.strip_prefix(NODE_PREFIX).filter(|node| !node.is_empty())

@@ -31,11 +31,11 @@ impl fmt::Display for Severity {
 pub enum ProblemKind {
     /// A watch on the API server failed.
     WatchFailed,
-    /// This node's heartbeat updates do not come back through its watch.
+    /// This node does not receive its own heartbeat updates from the API server, so its cluster state may be stale.
     HeartbeatOverdue,
     /// A node is unreachable.
     NodeDown,
-    /// A node's datapath runs without its agent.
+    /// A node's agent is not responding, but its datapath is still forwarding.
     AgentDown,
     /// A node's datapath is not ready for traffic.
     NodeNotReady,
@@ -43,7 +43,7 @@ pub enum ProblemKind {
     AttachFailed,
     /// The forwarding plan cannot be written to the BPF maps.
     MapUpdateFailed,
-    /// The datapath's deadline cannot be extended.
+    /// The agent cannot renew the datapath's hold timer.
     DeadlineUpdateFailed,
     /// The agent's liveness timestamp cannot be written to the datapath.
     TimestampUpdateFailed,
@@ -57,11 +57,11 @@ pub enum ProblemKind {
     TunnelRequired,
     /// A BPF map has no room for part of the forwarding plan.
     MapFull,
-    /// The planner left part of the configuration out of the forwarding plan.
+    /// Part of the configuration could not be included in the forwarding plan.
     ForwardingRefused,
     /// The allocator cannot write to the API server.
     AllocatorFailed,
-    /// A condition of a Service reports a failure.
+    /// A Service condition reports an allocation failure, an announcement failure or an address conflict.
     ServiceConditionFailed,
     /// No node announces a VIP.
     VipNotAnnounced,
@@ -73,7 +73,7 @@ pub enum ProblemKind {
     AsymmetricReturnPath,
     /// The flow table is more than 80% full.
     FlowTableNearlyFull,
-    /// Another datapath table is more than 80% full.
+    /// A datapath table other than the flow table is more than 80% full.
     TableNearlyFull,
     /// The flow table cannot be scanned.
     FlowScanFailed,
@@ -95,7 +95,7 @@ pub enum ProblemKind {
     BgpFamilyMissing,
     /// BFD is enabled, but no router sends BFD packets.
     BfdUnused,
-    /// Another XDP program is attached to an interface.
+    /// A third-party XDP program is attached to an interface.
     ForeignXdpProgram,
     /// The agent cannot listen on one of its ports.
     ListenFailed,
@@ -109,7 +109,7 @@ pub enum ProblemKind {
     PoolExhausted,
     /// A hypervisor firewall was detected. This is advisory: a node cannot check the hypervisor's conntrack settings.
     HypervisorFirewall,
-    /// Reported by an agent of another version.
+    /// A kind that this version does not know, reported by an agent of another version.
     #[serde(other)]
     Unknown,
 }
@@ -160,7 +160,7 @@ pub enum ObjectKind {
     Service,
     Pool,
     Vip,
-    /// Reported by an agent of another version.
+    /// A kind that this version does not know, reported by an agent of another version.
     #[serde(other)]
     Unknown,
 }

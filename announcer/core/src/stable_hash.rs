@@ -1,10 +1,10 @@
-//! A hash that is the same on all nodes and in all versions: FNV-1a, then the finaliser of MurmurHash3. FNV alone gives
-//! similar names similar hashes.
+//! A hash that is stable across nodes and versions: FNV-1a followed by the MurmurHash3 finaliser, because FNV alone
+//! gives similar names similar hashes.
 //!
-//! It chooses leaders, fills Maglev tables and computes their identifiers. Golden vectors in the tests of each use keep
-//! it from changing. It does not resist an attacker who chooses the input.
+//! It is used to elect leaders, fill Maglev tables and compute table IDs. Golden vectors in the tests for each use pin
+//! its output. It is not resistant to attacker-chosen input.
 
-/// The 64-bit FNV-1a offset basis: the hash of no bytes, from which every hash starts.
+/// The 64-bit FNV-1a offset basis, which is the initial hash value.
 pub const FNV_OFFSET_BASIS: u64 = 0xCBF2_9CE4_8422_2325;
 const FNV_PRIME: u64 = 0x0000_0100_0000_01B3;
 
@@ -26,9 +26,9 @@ pub const fn finalise(mut h: u64) -> u64 {
 mod tests {
     use super::*;
 
-    /// Vectors from FNV's own test suite, and from SMHasher's `fmix64`.
+    /// The test vectors come from FNV's own test suite and from SMHasher's `fmix64`.
     #[test]
-    fn both_hashes_match_their_reference_implementations() {
+    fn fnv1a_and_fmix64_match_reference_vectors() {
         assert_eq!(fnv1a(FNV_OFFSET_BASIS, b""), 0xCBF2_9CE4_8422_2325);
         assert_eq!(fnv1a(FNV_OFFSET_BASIS, b"a"), 0xAF63_DC4C_8601_EC8C);
         assert_eq!(fnv1a(FNV_OFFSET_BASIS, b"foobar"), 0x8594_4171_F739_67E8);

@@ -1,9 +1,10 @@
 //! The machine-readable reasons of Events and conditions. `docs/reference/reasons.md` is generated from this list.
 
-/// Declares [`StatusReason`]: each value's name is the text in the API, and its comment the meaning for users.
+/// Declares [`StatusReason`]. Each entry gives a variant name, which is also its API string, and a description for
+/// users.
 macro_rules! reasons {
     ($($name:ident: $meaning:literal,)*) => {
-        /// `reason` of an Event, or of a condition of a Service, pool or policy.
+        /// The `reason` field of a Kubernetes Event or status condition.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
         pub enum StatusReason {
             $(#[doc = $meaning] $name,)*
@@ -12,7 +13,7 @@ macro_rules! reasons {
         impl StatusReason {
             pub const ALL: &[Self] = &[$(Self::$name),*];
 
-            /// The text in the Kubernetes API.
+            /// Returns the reason as it appears in the Kubernetes API.
             #[must_use]
             pub const fn name(self) -> &'static str {
                 match self { $(Self::$name => stringify!($name),)* }
@@ -37,7 +38,7 @@ reasons! {
     AddressReleasePending: "The Service will soon lose an IP address because its pool changed.",
     AddressReleased: "An IP address was released from the Service.",
     AlreadyAllocated: "The IP address is assigned to another Service.",
-    Announced: "The Service's IP address is announced; the message names the node, or BGP.",
+    Announced: "The Service's IP address is announced. The message names the announcing node, or says that BGP is used.",
     AnotherAllocator: "The Service has no loadBalancerClass, and another load balancer manages such Services.",
     BFDUnused: "BFD is enabled on a node, but the node receives no BFD packets from its peers.",
     BGPConfigInvalid: "The BGP resource is invalid; the message names the field to correct.",
@@ -49,15 +50,16 @@ reasons! {
     ConflictingRequests: "Two annotations or fields request different IP addresses or pools.",
     DHCPNotSupported: "The Service requests an IPv6 address over DHCP, which is not supported.",
     DHCPRenewalFailed: "The DHCP lease could not be renewed; the Service keeps its IP address until the lease expires.",
-    DataPath: "announcer's eBPF datapath forwards the Service's traffic again.",
-    DataPathFull: "A datapath table is full and has no room for the Service.",
+    DataPath: "The Service's traffic is forwarded by announcer's eBPF datapath again, instead of by kube-proxy or Cilium.",
+    DataPathFull: "The Service cannot be added to the datapath because a BPF map is full.",
     FamilyMismatch: "The requested IP addresses do not match the Service's ipFamilies or ipFamilyPolicy.",
-    ForbiddenAddress: "The IP address belongs to a node, a gateway, the API server or the subnet itself.",
+    ForbiddenAddress: "The IP address belongs to a node, a gateway or the API server, or is a subnet's network, broadcast or \
+         anycast address.",
     KernelPath: "kube-proxy or Cilium forwards the Service's traffic; pods may see a node's IP instead of the client's \
          source IP.",
     MalformedRequest: "An annotation or field of the Service has an invalid value.",
     Moving: "The Service is moving to a new IP address.",
-    NoAdvertisedPrefix: "No router has advertised the IPv6 prefix that the pool follows.",
+    NoAdvertisedPrefix: "The pool has IPv6 suffix blocks, but no node has received a prefix in a router advertisement.",
     NoAutoAssign: "All matching pools have autoAssign: false, and the Service requests none of them.",
     NoBGPSession: "No BGP session is established yet.",
     NoClass: "The Service has no loadBalancerClass, and announcer is configured to ignore such Services.",
@@ -80,12 +82,13 @@ reasons! {
     PoolInvalid: "The pool is invalid and allocates no new IP addresses.",
     PoolNotFound: "The Service requests a pool that does not exist.",
     PoolReady: "The pool is ready to allocate IP addresses.",
-    PoolSelectorMismatch: "The serviceSelector of the candidate pools does not match the Service.",
+    PoolSelectorMismatch: "No candidate pool has a serviceSelector that matches the Service.",
     PortInUse: "Another Service uses the same port on the shared IP address.",
     ReservedAddress: "The pool excludes the IP address (allowFirstLastIPs or avoidBuggyIPs).",
     Satisfied: "The Service has all the IP addresses that it requests.",
     SharingLimitReached: "The IP address is already shared by the maximum number of Services.",
-    SharingNotPermitted: "A Service in another namespace has the IP address, and cross-namespace sharing is not allowed by both.",
+    SharingNotPermitted: "The IP address is used by a Service in another namespace, and at least one of the two Services does not \
+         allow sharing with the other's namespace.",
     TooManyAddresses: "The Service requests more IP addresses than the pool allows.",
     WaitingForDHCP: "The Service is waiting for a DHCP lease.",
 }
@@ -102,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn reference_page_lists_exactly_our_condition_types() {
+    fn conditions_reference_page_matches_condition_types_in_code() {
         let constants = include_str!("names.rs").lines().filter(|line| line.starts_with("pub const CONDITION_"));
         let in_code: BTreeSet<&str> = constants.map(|line| line.split('"').nth(1).expect(line)).collect();
         let document = include_str!("../../../docs/reference/conditions.md");

@@ -29,7 +29,8 @@ use crate::{
 #[derive(Debug)]
 pub(super) struct AddressConflicts {
     pub(super) conflicts: Conflicts,
-    /// The election's original decisions for the withheld VIPs.
+    /// The leader election results for the VIPs that are withheld (not announced) because of a possible address
+    /// conflict, saved so that they can be restored.
     withheld: BTreeMap<IpAddr, VipDecision>,
     writer: ConflictWriter,
     keyless_takeovers: KeylessTakeovers,
@@ -48,7 +49,7 @@ impl AddressConflicts {
     }
 }
 
-/// Minimum interval between two defences of an address (DEFEND_INTERVAL, RFC 5227 section 2.4 (c)).
+/// Minimum interval between gratuitous ARPs that defend an IP address (DEFEND_INTERVAL, RFC 5227 section 2.4 (c)).
 const DEFEND_INTERVAL: Duration = Duration::from_secs(10);
 
 /// When each VIP was last defended.
@@ -56,7 +57,7 @@ const DEFEND_INTERVAL: Duration = Duration::from_secs(10);
 pub(super) struct DefenceTimers(BTreeMap<IpAddr, Moment>);
 
 impl DefenceTimers {
-    /// Whether `vip` may be defended at `now`. If so, the timer restarts and the caller must send the defence.
+    /// Returns whether `vip` may be defended at `now`. If so, restarts its timer, and the caller must announce the VIP.
     pub(super) fn take_due(&mut self, vip: IpAddr, now: Moment) -> bool {
         self.0.retain(|_, at| now.since(*at) < DEFEND_INTERVAL);
         !self.0.contains_key(&vip) && self.0.insert(vip, now).is_none()
@@ -64,14 +65,14 @@ impl DefenceTimers {
 }
 
 impl Agent {
-    /// Restores the withheld VIPs' decisions before the election is updated, because the update may reuse the cached
-    /// result.
+    /// Restores the election results of the withheld VIPs. Call this before updating the election, which may reuse
+    /// cached results.
     pub(super) fn restore_withheld_vips(&mut self) {
         self.election.vips.append(&mut self.address_conflicts.withheld);
     }
 
-    /// Withholds VIPs that another host uses, and new VIPs that have not been probed yet. Probing never delays a
-    /// failover.
+    /// Withholds (does not announce) VIPs that another host uses, and new VIPs that are waiting for duplicate address
+    /// detection. Detection never delays a failover.
     pub(super) fn withhold_contested_vips(&mut self, now: Moment) {
         // Pending events may contain replies to the probes.
         self.read_bpf_events();
@@ -114,8 +115,8 @@ impl Agent {
         self.address_conflicts.writer.set_desired(records.collect());
     }
 
-    /// Repeats the announcements for VIPs whose previous leader's agent is unresponsive, because its datapath may still
-    /// answer for them.
+    /// Repeats the ARP and NDP announcements for VIPs that were taken over from a node with an unresponsive agent,
+    /// because that node's datapath may still answer for them.
     pub(super) fn repeat_keyless_announcements(&mut self, now: Moment) {
         let hold = self.settings.hold_time;
         self.announcer.set_repeated(self.address_conflicts.keyless_takeovers.update(
@@ -126,7 +127,8 @@ impl Agent {
         ));
     }
 
-    /// Makes the datapath report hosts that answer for withheld VIPs.
+    /// Makes the datapath report other hosts' ARP and NDP replies for the VIPs that are withheld because of a possible
+    /// address conflict.
     pub(super) fn report_answers_for_withheld(&mut self) {
         for vip in self.address_conflicts.withheld.keys() {
             if let Some(entry) = self.forwarding.vips.get_mut(vip) {
@@ -212,7 +214,7 @@ impl Agent {
         self.on_conflicting_host(vip, &ConflictingHost { mac, node: self.settings.node_name.clone(), link });
     }
 
-    /// The node that has an interface with this MAC address, or `None` if no node running announcer does.
+    /// Returns the node that has an interface with this MAC address, or `None` if no known node has one.
     fn node_by_mac(&self, mac: Mac) -> Option<&str> {
         let own = self.state.links.values().any(|link| link.mac == mac).then_some(self.state.node_name.as_str());
         own.or_else(|| {

@@ -12,8 +12,8 @@ use announcer_ebpf::abi::Outcome;
 use super::{idle_timer::IdleTimer, tick::Agent};
 use crate::{bgp::SessionState, observe::status::BgpSessionStatus};
 
-/// BFD counts as unused after this long without a packet. Routers send at least one per second once the BGP session is
-/// up.
+/// Timeout after which BFD is considered unused if no BFD packet has arrived. Routers send at least one packet per
+/// second once the BGP session is established.
 const BFD_IDLE_TIMEOUT: Duration = Duration::from_secs(9);
 
 /// Tracks whether any router monitors this node with BFD.
@@ -25,22 +25,23 @@ pub(super) struct BfdWatch {
 }
 
 impl Agent {
-    /// Plans this node's routes, and withdraws those that the datapath is about to stop serving.
+    /// Computes this node's BGP routes, and withdraws the routes to VIPs that the datapath is about to stop serving.
     pub(super) fn plan_routes(&mut self, now: Moment) -> Option<BgpPlan> {
         let plan = bgp::plan(&self.state, &self.forwarding, self.election_settings().cilium_first, now)?;
         self.speaker.withdraw(&plan);
         Some(plan)
     }
 
-    /// Advertises the routes that the datapath now serves. With `None` (the state is incomplete), nothing changes.
+    /// Advertises the BGP routes in `plan`. Does nothing if `plan` is `None`, which means that the cluster state is
+    /// incomplete.
     pub(super) fn advertise(&mut self, plan: Option<&BgpPlan>) {
         let Some(plan) = plan else { return };
         self.speaker.set(plan);
         self.problems.set(ProblemKind::BgpConfigInvalid, plan.problems.iter().cloned());
     }
 
-    /// The state of each configured session: `None` if it is established, otherwise the error. During its first
-    /// connection attempt, a session keeps the state in this node's last report, which may predate an agent restart.
+    /// Returns each configured BGP session with its error, or with `None` if it is established. During its first
+    /// connection attempt, a session keeps its state from the last node report, which may predate an agent restart.
     pub(super) fn bgp_sessions(&self) -> BTreeMap<String, Option<String>> {
         let reported = self.state.heartbeats.get(&self.state.node_name).map(|heartbeat| &heartbeat.report.bgp_sessions);
         let session = |(name, state): (String, SessionState)| {
@@ -54,12 +55,13 @@ impl Agent {
         self.speaker.states().into_iter().chain(self.speaker.refused()).filter_map(session).collect()
     }
 
-    /// The sessions that cannot carry all routes, each with its missing address family.
+    /// Returns the BGP sessions that have not negotiated a required address family, each with that family.
     pub(super) fn bgp_missing_families(&self) -> BTreeMap<String, Family> {
         self.speaker.states().into_iter().filter_map(|(name, state)| Some((name, state.missing_family?))).collect()
     }
 
-    /// Records problems for sessions that are down or incomplete, and schedules a new node report if they changed.
+    /// Records problems for BGP sessions that are down or lack an address family. Schedules a new node report if any
+    /// session state has changed.
     pub(super) fn report_bgp_sessions(&mut self, now: Moment) {
         self.watch_bfd(now);
         let (missing, is_bfd_unused) = (self.bgp_missing_families(), self.bfd.is_active == Some(false));
@@ -92,7 +94,7 @@ impl Agent {
         }
     }
 
-    /// The sessions for `announcer status`.
+    /// Returns the BGP session states shown by `announcer status`.
     pub(super) fn bgp_status(&self) -> Vec<BgpSessionStatus> {
         let states = self.speaker.states().into_iter().chain(self.speaker.refused());
         let status =

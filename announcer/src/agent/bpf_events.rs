@@ -6,7 +6,7 @@ use tokio::io::{Interest, unix::AsyncFd};
 
 use crate::datapath::sync::Datapath;
 
-/// The ring buffer's descriptor, registered with the async runtime.
+/// The file descriptor of the BPF event ring buffer, registered with the async runtime.
 #[derive(Debug)]
 pub(super) struct BpfEvents(AsyncFd<OwnedFd>);
 

@@ -1,16 +1,16 @@
-//! Schedules reconciles: immediately after a loss, and after a short delay for other changes so that they are batched.
-//! No I/O.
+//! Schedules reconciles. The loss of an endpoint or a node triggers one immediately; other changes are batched for a
+//! short time. This module performs no I/O.
 
 use std::time::Duration;
 
 use announcer_core::state::{ChangeSet, Moment};
 
-/// Delay for changes that arrive together, such as a Service and its EndpointSlice.
+/// Debounce delay that batches related changes, such as a Service and its EndpointSlice.
 const DELAY: Duration = Duration::from_millis(15);
-/// Delay for new endpoints. Each further endpoint restarts it.
+/// Debounce delay for new endpoints. Each additional endpoint restarts the delay.
 const ENDPOINTS_DELAY: Duration = Duration::from_millis(100);
-/// Maximum total delay for new endpoints. Batching matters because each change of weights adds a table to the Service's
-/// table history.
+/// Maximum total debounce delay for new endpoints. Batching matters because each change of node weights adds a table to
+/// the Service's Maglev table history.
 const MAX_ENDPOINTS_DELAY: Duration = Duration::from_secs(1);
 /// Ratio of the cooldown after a reconcile to the time that the reconcile took. Under a constant stream of changes,
 /// such as allocating IPs to 10,000 Services, this leaves CPU time for the API server and the pods on this node.
@@ -20,15 +20,15 @@ const MAX_COOLDOWN: Duration = Duration::from_secs(4);
 /// Delay before retrying a failed map update.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// When the next reconcile is due, given the changes since the last one.
+/// Tracks when the next reconcile is due, based on the changes since the last reconcile.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Debounce {
     /// When the first change since the last reconcile arrived.
     first_change: Option<Moment>,
     due: Option<Moment>,
-    /// Like `due`, but deferred until the cooldown ends.
+    /// Deadline of a non-urgent reconcile, which is deferred until the cooldown ends.
     due_after_cooldown: Option<Moment>,
-    /// End of the cooldown. Only losses and endpoint changes trigger a reconcile before then.
+    /// End of the cooldown. Until then, only urgent changes and endpoint changes trigger a reconcile.
     cooldown_until: Moment,
 }
 
@@ -55,7 +55,7 @@ impl Debounce {
         self.cooldown_until = Moment(now.0 + (took * COOLDOWN_FACTOR).min(MAX_COOLDOWN));
     }
 
-    /// Schedules a reconcile for `at` at the latest.
+    /// Schedules a reconcile no later than `at`.
     pub(super) fn no_later_than(&mut self, at: Moment) {
         self.due = Some(self.due.map_or(at, |due| due.min(at)));
     }
@@ -70,13 +70,13 @@ impl Debounce {
         self.no_later_than(Moment(now.0 + RETRY_DELAY));
     }
 
-    /// When the next reconcile is due, or `None` if none is scheduled.
+    /// Returns when the next reconcile is due, or `None` if none is scheduled.
     #[must_use]
     pub(super) fn due(&self) -> Option<Moment> {
         self.due.into_iter().chain(self.due_after_cooldown.map(|at| at.max(self.cooldown_until))).min()
     }
 
-    /// Whether a reconcile is due at `now`. If so, the schedule is cleared and the caller must reconcile.
+    /// Returns whether a reconcile is due at `now`. If so, clears the schedule, and the caller must reconcile.
     pub(super) fn take_due(&mut self, now: Moment) -> bool {
         let is_due = self.due().is_some_and(|due| due <= now);
         if is_due {
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn loss_triggers_immediate_reconcile() {
+    fn endpoint_loss_triggers_immediate_reconcile() {
         let mut debounce = Debounce::default();
         debounce.changed(ENDPOINTS, at(0));
         assert!(!debounce.take_due(at(0)));
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn cooldown_delays_ordinary_changes_but_not_losses() {
+    fn cooldown_delays_service_changes_but_not_endpoint_loss() {
         let services = ChangeSet { services: true, ..ChangeSet::default() };
         let mut debounce = Debounce::default();
         debounce.reconciled(at(1_000), Duration::from_millis(40));
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn timer_waits_for_cooldown_without_delaying_urgent_reconcile() {
+    fn urgent_reconcile_runs_before_deferred_reconcile() {
         let mut debounce = Debounce::default();
         debounce.after_cooldown(at(1_010));
         debounce.reconciled(at(1_000), Duration::from_millis(100));
@@ -184,7 +184,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn continuous_endpoint_changes_delay_reconcile_at_most_one_second(gaps in prop::collection::vec(0u64..99, 1..200)) {
+        fn endpoint_churn_delays_reconcile_by_at_most_one_second(gaps in prop::collection::vec(0u64..99, 1..200)) {
             let mut debounce = Debounce::default();
             let (mut now, mut first) = (0, 0);
             for gap in gaps {

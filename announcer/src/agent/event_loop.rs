@@ -10,7 +10,7 @@ use crate::observe::Query;
 
 /// Maximum number of events to apply per iteration, so that a burst cannot delay the reaction to a lost endpoint.
 const MAX_BATCH: usize = 4_096;
-/// Maximum time between iterations. The liveness check relies on regular iterations.
+/// Maximum time between event loop iterations. The liveness check fails if the loop stops iterating.
 const MAX_IDLE: Duration = Duration::from_secs(1);
 
 /// A request to shut the agent down.

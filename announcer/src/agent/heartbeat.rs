@@ -13,11 +13,12 @@ use crate::{
     k8s::write::{self, HeartbeatStatus},
 };
 
-/// The heartbeat task. It starts once the maps are programmed; until then, the previous run's Lease is left unchanged.
+/// The task that renews this node's heartbeat Lease. It starts once the BPF maps are programmed; until then, the Lease
+/// stays as the previous agent run left it.
 pub(super) struct HeartbeatTask {
     pub(super) api: kube::Client,
     pub(super) sender: Option<watch::Sender<HeartbeatStatus>>,
-    /// Number of times the Lease was deleted externally.
+    /// Number of times that something other than this agent deleted the heartbeat Lease.
     pub(super) times_lost: u64,
 }
 
@@ -26,8 +27,8 @@ pub(super) struct HeartbeatTask {
 const V6_IN_V4: (u32, u32) = (6, 4);
 
 impl Agent {
-    /// Deletes heartbeat Leases that this machine left under a previous node name. The old Node object may linger, and
-    /// would otherwise be reported as a dead node.
+    /// Deletes the heartbeat Leases that this machine created under a previous node name. The old Node object may still
+    /// exist, and would otherwise be reported as a dead node.
     pub(super) fn delete_former_leases(&self, now: Moment) {
         for node in self.state.former_names(now) {
             info!(node, "node was renamed; deleting the heartbeat Lease of its previous name");

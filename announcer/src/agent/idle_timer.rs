@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use announcer_core::state::Moment;
 
-/// A counter's last value and when that value was first read. `None` before the first reading.
+/// Tracks a counter's last value and when it last changed. Holds `None` until the first reading.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct IdleTimer(Option<(u64, Moment)>);
 
 impl IdleTimer {
-    /// Records a reading, and returns how long the counter has had this value.
+    /// Records the counter's current value, and returns how long that value has been unchanged.
     pub(super) fn read(&mut self, count: u64, now: Moment) -> Duration {
         let since = self.0.filter(|(before, _)| *before == count).map_or(now, |(_, since)| since);
         self.0 = Some((count, since));

@@ -19,41 +19,43 @@ use ipnet::IpNet;
 use super::{service_events, tick::Agent};
 use crate::{config::ConflictDetection, dhcp::DhcpLink};
 
-/// Ratio of the cooldown after a plan to the time that planning took. Each write comes back as a watch event, which
-/// adds up with 10,000 Services.
+/// Ratio of the cooldown after an IP allocation run to the duration of that run. The cooldown is needed because each
+/// API write triggers a watch event, which is costly with 10,000 Services.
 const COOLDOWN_FACTOR: u32 = 64;
-/// Maximum cooldown after a plan.
+/// Maximum cooldown after an IP allocation run.
 const MAX_COOLDOWN: Duration = Duration::from_secs(8);
-/// Maximum age of a plan that is still being written, provided that only the allocator's own writes changed the state.
+/// Maximum time to postpone the next IP allocation run while the last run's results are still being written to the API
+/// server. A change made by a user is handled without this delay.
 const MAX_AGE_WHILE_WRITING: Duration = Duration::from_secs(60);
-/// Interval between checks for whether the plan has been written.
+/// Interval for polling whether the last IP allocation run's results have been written to the API server.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Interval between checks of addresses for which it is not yet known whether any node can announce them.
+/// Interval for rechecking IP addresses when it is not yet known whether any node can announce them.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// Delay between a leader change and the status update, so that planning never slows a failover and the Leases are
-/// written first.
+/// Delay between a leader change and the resulting status update, so that the VIP Leases are written first and the IP
+/// allocation run does not slow the failover.
 const LEADERS_DELAY: Duration = Duration::from_secs(2);
 
-/// When the allocator plans next.
+/// Tracks when the next IP allocation run is due.
 #[derive(Debug, Default, Clone)]
 pub(super) struct AllocationSchedule {
-    /// End of the cooldown after the last plan.
+    /// End of the cooldown after the last allocation run.
     not_before: Moment,
     planned_at: Moment,
-    /// A user has changed something since the last plan.
+    /// Whether a user has changed an object since the last allocation run.
     has_new_request: bool,
-    /// The last plan left nothing to write, and none of its inputs has changed since.
+    /// Whether the last IP allocation run required no API writes and its inputs are unchanged.
     is_up_to_date: bool,
-    /// When to check again whether a plan is due.
+    /// When to check again whether an allocation run is due.
     next_check: Option<Moment>,
-    /// When the last plan expires even if nothing changes.
+    /// When IP allocation must run again even if its inputs are unchanged.
     recheck_at: Option<Moment>,
-    /// VIPs that had no elected leader or no current leader at the time of the last plan.
+    /// VIPs that lacked a leader during the last IP allocation run, as (VIP, no node is elected, no node has claimed
+    /// it).
     leaderless: BTreeSet<(IpAddr, bool, bool)>,
-    /// See [`leaders_hash`].
+    /// Hash of the current VIP leaders and node eligibility; see [`leaders_hash`].
     leaders: u64,
-    /// When the statuses must be updated with the current leaders. `None` if the last plan already included them.
+    /// When object statuses must be updated with the current leaders. `None` if they are up to date.
     leaders_due: Option<Moment>,
 }
 
@@ -66,12 +68,13 @@ impl AllocationSchedule {
         self.is_up_to_date &= !other.any();
     }
 
-    /// When [`Agent::allocate`] must next run even if nothing changes.
+    /// Returns when [`Agent::allocate`] must run next, even if the cluster state does not change.
     pub(super) fn next_check(&self) -> Option<Moment> {
         self.next_check
     }
 
-    /// Records a plan that finished at `now` and lasted `took`. `is_done` means that it requires no writes.
+    /// Records an IP allocation run that finished at `now` and lasted `took`. `is_done` is true if the run requires no
+    /// API writes.
     fn planned(&mut self, now: Moment, took: Duration, is_done: bool) {
         let not_before = Moment(now.0 + (took * COOLDOWN_FACTOR).min(MAX_COOLDOWN));
         let leaderless = std::mem::take(&mut self.leaderless);
@@ -85,9 +88,10 @@ impl AllocationSchedule {
         };
     }
 
-    /// When the next plan is due, which may be in the past. `None` if it would equal the last plan.
+    /// Returns when the next IP allocation run is due, which may be in the past, or `None` if the last run's results
+    /// are still valid.
     ///
-    /// `is_writing` means that the last plan is still being written.
+    /// `is_writing` is true while those results are being written to the API server.
     fn due(&self, now: Moment, is_writing: bool) -> Option<Moment> {
         let waits = is_writing && !self.has_new_request && now.since(self.planned_at) < MAX_AGE_WHILE_WRITING;
         let at = if waits { self.not_before.max(Moment(now.0 + CHECK_INTERVAL)) } else { self.not_before };
@@ -95,13 +99,14 @@ impl AllocationSchedule {
         changed.into_iter().chain(self.recheck_at).min()
     }
 
-    /// Records which VIPs have no leader. Their Services report that in a condition, or do not list the VIP yet.
+    /// Records which VIPs have no leader. A change triggers an allocation run, because it affects the Services' status.
     fn set_leaderless(&mut self, leaderless: BTreeSet<(IpAddr, bool, bool)>) {
         self.is_up_to_date &= self.leaderless == leaderless;
         self.leaderless = leaderless;
     }
 
-    /// Records the current leaders and candidates, which appear in the status of Services and policies.
+    /// Records the hash of the current VIP leaders and eligible nodes, which appear in the status of Services and
+    /// policies.
     fn set_leaders(&mut self, leaders: u64, now: Moment) {
         if std::mem::replace(&mut self.leaders, leaders) != leaders {
             self.leaders_due.get_or_insert(Moment(now.0 + LEADERS_DELAY));
@@ -154,7 +159,8 @@ impl Agent {
         }
     }
 
-    /// Publishes Events about Services that moved between the datapath and the kernel path.
+    /// Publishes Events for Services whose forwarding switched between the eBPF datapath and the kernel's network
+    /// stack.
     pub(super) fn publish_path_events(&mut self) {
         let events =
             self.service_paths.update(&self.state, service_events::service_paths(&self.state, &self.forwarding));
@@ -165,7 +171,7 @@ impl Agent {
     }
 }
 
-/// A hash that changes when a VIP's leader or a node's eligibility changes.
+/// Returns a hash that changes whenever a VIP's leader or a node's eligibility changes.
 fn leaders_hash(state: &ClusterState, now: Moment) -> u64 {
     let mut hasher = DefaultHasher::new();
     state.vip_leases.keys().for_each(|vip| state.leader(*vip).0.hash(&mut hasher));
@@ -173,7 +179,7 @@ fn leaders_hash(state: &ClusterState, now: Moment) -> u64 {
     hasher.finish()
 }
 
-/// The served interfaces that are up, starting with those that have a default route.
+/// Returns the interfaces to use for DHCP: the selected interfaces that are up, those with a default route first.
 fn dhcp_links(state: &ClusterState) -> Vec<DhcpLink> {
     let mut links: Vec<&Link> = state.links.values().filter(|link| link.up).collect();
     links.sort_by_key(|link| link.gateways.is_empty());
@@ -202,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn own_writes_defer_replanning_but_new_service_does_not() {
+    fn only_user_changes_trigger_replanning_during_pending_writes() {
         let mut schedule = AllocationSchedule::default();
         let at = |seconds| Moment(Duration::from_secs(seconds));
         schedule.planned(at(100), Duration::from_millis(100), false);
@@ -217,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn leader_changes_are_batched_into_one_delayed_plan() {
+    fn leader_changes_are_batched_into_one_allocation_run() {
         let mut schedule = AllocationSchedule::default();
         let at = |seconds| Moment(Duration::from_secs(seconds));
         schedule.planned(at(100), Duration::ZERO, true);
@@ -230,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn lease_or_endpoint_change_does_not_invalidate_finished_plan() {
+    fn lease_or_endpoint_change_does_not_trigger_allocation_run() {
         let mut schedule = AllocationSchedule::default();
         let now = Moment(Duration::from_secs(100));
         assert!(schedule.due(now, false).is_some(), "nothing is planned yet");

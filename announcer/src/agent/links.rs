@@ -67,7 +67,8 @@ impl Agent {
 }
 
 impl Agent {
-    /// Sends Router Solicitations if a pool tracks an advertised prefix or a BGP peer is discovered by interface.
+    /// Sends Router Solicitations if an IP pool uses an advertised IPv6 prefix, or if a BGP peer's address must be
+    /// discovered on an interface.
     pub(super) fn solicit_routers(&mut self) {
         let is_by_link =
             |peer: &BgpPeer| matches!(peer.address, BgpPeerAddress::Link(_) | BgpPeerAddress::LinkOfDefaultRoute(_));
@@ -81,7 +82,7 @@ impl Agent {
     }
 }
 
-/// The warning for an interface that has another XDP program attached, if any.
+/// Returns a warning if another XDP program is attached to the interface.
 fn describe_occupant(link: &str, attached: &Attached) -> Option<String> {
     let program = &attached.occupant.as_ref()?.description;
     let advice = if attached.is_after_cilium() {

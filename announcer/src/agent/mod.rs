@@ -85,7 +85,7 @@ fn exit_on_panic() {
         print(panic);
         eprintln!(
             "announcer: this is a bug; please report it with the output above. The datapath keeps forwarding \
-             until the agent restarts or the hold time expires"
+             until the agent restarts or the datapath hold time expires"
         );
         std::process::exit(101);
     }));

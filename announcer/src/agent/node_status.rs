@@ -4,8 +4,9 @@ use announcer_core::state::{AdvertisedPrefix, ClusterState, Link, LinkReport, No
 
 use crate::config::{CiliumObjects, Settings};
 
-/// Builds the report without the agent's settings. `programmed` means that the maps hold a plan based on complete watch
-/// data. For `leaving`, see [`NodeReport`]. `unix_time` is the current time in seconds.
+/// Builds the node report, without the fields that come from the agent's settings. `programmed` is true once the BPF
+/// maps have been programmed after the initial sync. For `leaving`, see [`NodeReport`]. `unix_time` is the current time
+/// in seconds.
 #[must_use]
 pub(super) fn report(state: &ClusterState, programmed: bool, leaving: bool, unix_time: i64) -> NodeReport {
     let links: Vec<LinkReport> = state
@@ -30,8 +31,8 @@ pub(super) fn report(state: &ClusterState, programmed: bool, leaving: bool, unix
     }
 }
 
-/// The IPv6 prefixes advertised on an interface. Prefixes learned by a previous run, or no longer advertised, are kept
-/// until their valid lifetime expires.
+/// Returns the IPv6 prefixes learned from Router Advertisements on an interface. Prefixes that were learned before an
+/// agent restart, or are no longer advertised, are kept until their valid lifetime expires.
 fn prefixes(state: &ClusterState, link: &Link, unix_time: i64) -> Vec<AdvertisedPrefix> {
     let mut prefixes = state.advertised.get(&link.index).cloned().unwrap_or_default();
     let before = state.heartbeats.get(&state.node_name).into_iter().flat_map(|heartbeat| &heartbeat.report.links);
@@ -48,7 +49,7 @@ fn prefixes(state: &ClusterState, link: &Link, unix_time: i64) -> Vec<Advertised
     prefixes
 }
 
-/// Builds the report, including the agent's settings.
+/// Builds the node report, including the fields that come from the agent's settings.
 #[must_use]
 pub(super) fn report_with_settings(
     state: &ClusterState,
@@ -88,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn prefix_from_previous_run_is_deprecated_after_new_advertisement() {
+    fn old_prefix_is_deprecated_when_router_advertises_new_prefix() {
         let prefix = |net: &str| AdvertisedPrefix::new(net.parse().unwrap(), 600, 600, 0);
         let (old, new) = (prefix("2001:db8:1::/64"), prefix("2001:db8:2::/64"));
         let mut state = state(true, Some(AttachMode::Native));
@@ -102,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn readiness_requires_attached_interface_up_and_programmed_maps() {
+    fn node_is_ready_only_with_programmed_maps_and_working_interface() {
         assert!(report(&state(true, Some(AttachMode::Native)), true, false, 0).ready);
         assert!(!report(&state(true, Some(AttachMode::Native)), false, false, 0).ready);
         assert!(!report(&state(true, None), true, false, 0).ready);

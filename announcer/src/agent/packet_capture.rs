@@ -27,7 +27,8 @@ use crate::{
     },
 };
 
-/// Maximum number of records (up to 16 KiB each) buffered for a slow listener. This bounds a capture's memory use.
+/// Maximum number of captured packet records (up to 16 KiB each) buffered for a slow listener. This bounds a capture's
+/// memory use.
 const MAX_BACKLOG: usize = 1_024;
 /// Timeout of each read, after which the reader thread checks whether it should stop.
 const READ_TIMEOUT: Duration = Duration::from_millis(200);
@@ -47,7 +48,7 @@ impl Drop for PacketCapture {
     }
 }
 
-/// Lookup tables that resolve a record's indices and addresses to names.
+/// Lookup tables that resolve the indices and addresses in a captured packet record to names.
 #[derive(Debug, Default)]
 struct Names {
     node: String,
@@ -58,7 +59,7 @@ struct Names {
 }
 
 impl Agent {
-    /// Adds a listener, starting the capture if necessary.
+    /// Subscribes to captured packets, and starts the capture if it is not running.
     pub(super) fn listen_to_packets(&mut self, wanted: PacketFilter) -> anyhow::Result<Records> {
         let filter = match &self.packet_capture {
             Some(capture) => common(capture.filter, wanted),
@@ -91,7 +92,7 @@ impl Agent {
         }
     }
 
-    /// Refreshes the capture's name tables from the current plan.
+    /// Refreshes the tables that map captured packets to node, interface, Service and pod names.
     pub(super) fn name_captured_packets(&self) {
         let Some(capture) = &self.packet_capture else { return };
         let services = self.forwarding.services.iter().map(|(frontend, backend)| {
@@ -113,7 +114,7 @@ impl Agent {
     }
 }
 
-/// A filter that matches every packet that either filter matches.
+/// Returns a filter that matches at least the union of the two filters.
 fn common(one: PacketFilter, other: PacketFilter) -> PacketFilter {
     PacketFilter {
         address: one.address.filter(|address| Some(*address) == other.address),
@@ -188,7 +189,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn merged_capture_filter_covers_both_listeners() {
+    fn merged_capture_filter_matches_packets_of_both_filters() {
         let filter = |address: Option<&str>, max_len| PacketFilter {
             address: address.map(|address| address.parse().unwrap()),
             max_len,

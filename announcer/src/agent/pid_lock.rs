@@ -6,7 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Why the run directory cannot be locked.
+/// An error locking the run directory.
 #[derive(Debug, thiserror::Error)]
 pub enum LockError {
     #[error(
@@ -18,23 +18,23 @@ pub enum LockError {
     RunDir { run_dir: PathBuf, source: io::Error },
 }
 
-/// Holds the lock until dropped. The kernel releases it if the process dies.
+/// An exclusive lock on the run directory. It is released when dropped, or by the kernel if the process dies.
 #[derive(Debug)]
 pub struct RunDirLock {
     _file: File,
 }
 
 impl RunDirLock {
-    /// The locked file, which holds the agent's process id.
+    /// Returns the path of the lock file, which contains the agent's PID.
     #[must_use]
     pub fn file(run_dir: &Path) -> PathBuf {
         run_dir.join("agent.pid")
     }
 
-    /// Creates the run directory if it is missing, locks it and writes this process's id to `agent.pid`.
+    /// Creates the run directory if necessary, locks it, and writes this process's PID to `agent.pid`.
     ///
     /// # Errors
-    /// Another process holds the lock, or the directory cannot be used.
+    /// Fails if another process holds the lock, or if the directory cannot be created or written to.
     pub fn take(run_dir: &Path) -> Result<Self, LockError> {
         let failed = |source| LockError::RunDir { run_dir: run_dir.to_owned(), source };
         std::fs::create_dir_all(run_dir).map_err(failed)?;
@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lock_error_names_pid_of_running_agent() {
+    fn lock_error_includes_pid_of_running_agent() {
         let dir = tempfile::tempdir().unwrap();
         let run_dir = dir.path().join("run");
         let first = RunDirLock::take(&run_dir).unwrap();
@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn lock_error_names_unusable_run_directory() {
+    fn lock_error_includes_path_of_unusable_run_directory() {
         let error = RunDirLock::take(Path::new("/proc/announcer")).unwrap_err().to_string();
         assert!(error.contains("/proc/announcer") && error.contains("--run-dir"), "{error}");
     }

@@ -61,7 +61,7 @@ fn version(release: &str) -> Option<(u32, u32)> {
     Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
 }
 
-/// Whether the kernel is this version or a later one.
+/// Returns whether the running kernel is at least the given (major, minor) version.
 pub(super) fn has_kernel(first: (u32, u32)) -> bool {
     read("/proc/sys/kernel/osrelease").and_then(|release| version(&release)).is_some_and(|version| version >= first)
 }
@@ -80,7 +80,7 @@ fn capabilities(mask: u64) -> Result<(), CheckError> {
 /// interface.
 const STRICT: u8 = 1;
 
-/// The warning for an interface with a strict `rp_filter`, or `None` if it is not strict.
+/// Returns a warning if the interface uses strict reverse path filtering (`rp_filter`).
 pub(super) fn reverse_path_problem(link: &str) -> Option<String> {
     let read_setting = |name: &str| {
         let text = std::fs::read_to_string(format!("/proc/sys/net/ipv4/conf/{name}/rp_filter")).ok()?;
@@ -89,7 +89,7 @@ pub(super) fn reverse_path_problem(link: &str) -> Option<String> {
     is_strict(read_setting("all")?, read_setting(link)?).then(|| strict_filter(link))
 }
 
-/// The warning for a flow table that is more than 80% full. `limit` is its capacity.
+/// Returns a warning if the flow table is more than 80% full. `limit` is the table's capacity.
 pub(super) fn full_flow_table(flows: u64, limit: u32) -> Option<&'static str> {
     (flows > u64::from(limit / 5) * 4).then_some(
         "the flow table is over 80% full; once it is full, new connections may break when endpoints change; \
@@ -97,7 +97,8 @@ pub(super) fn full_flow_table(flows: u64, limit: u32) -> Option<&'static str> {
     )
 }
 
-/// Warnings for other tables that are more than 80% full. Each table is given as (contents, used, capacity, fix).
+/// Returns a warning for each datapath table that is more than 80% full. Each table is given as (description, used,
+/// capacity, remedy).
 pub(super) fn full_tables<const N: usize>(
     tables: [(&'static str, usize, u32, &'static str); N],
 ) -> impl Iterator<Item = String> {
@@ -107,13 +108,13 @@ pub(super) fn full_tables<const N: usize>(
     })
 }
 
-/// The warning for a hypervisor firewall that drops traffic between nodes while tunnels are disabled. For `refused`,
+/// Returns a warning if a hypervisor firewall drops traffic between nodes while tunnels are disabled. For `refused`,
 /// see [`announcer_core::forwarding::tunnels`].
 pub(super) fn hypervisor_firewall_problem(refused: HypervisorFirewall, uses_tunnels: bool) -> Option<String> {
     (refused.refuses() && !uses_tunnels).then(|| tunnels::missing(refused))
 }
 
-/// The warning for a blocked peer port. `found` is the result of this node's firewall detection.
+/// Returns a warning if the agents' UDP port is blocked. `found` is the result of this node's firewall detection.
 pub(super) fn datagrams_problem(found: HypervisorFirewall, port: u16) -> Option<String> {
     (found == HypervisorFirewall::Tunnels).then(|| {
         format!(
@@ -123,7 +124,7 @@ pub(super) fn datagrams_problem(found: HypervisorFirewall, port: u16) -> Option<
     })
 }
 
-/// The warning to show if most connections broke during the last failover.
+/// Returns a warning if most connections broke during the last failover.
 pub(super) fn takeover_problem(breaks: bool) -> Option<&'static str> {
     breaks.then_some(
         "most connections broke during a failover: the new leader's hypervisor firewall drops connections whose \
@@ -132,8 +133,8 @@ pub(super) fn takeover_problem(breaks: bool) -> Option<&'static str> {
     )
 }
 
-/// The warning for replies that cannot leave through the interface on which their requests arrived. `links` are this
-/// node's served interfaces.
+/// Returns the warning about asymmetric routing, where replies leave through a different interface than the requests
+/// arrived on. `links` are the interfaces that announcer uses on this node.
 pub(super) fn return_path_problem<'l>(links: impl Iterator<Item = &'l Link>) -> String {
     let lacks_router = |link: &&Link| [Family::V4, Family::V6].iter().any(|family| link.gateway(*family).is_none());
     let without: Vec<&str> = links.filter(lacks_router).map(|link| link.name.as_str()).collect();
@@ -145,7 +146,8 @@ pub(super) fn return_path_problem<'l>(links: impl Iterator<Item = &'l Link>) -> 
     )
 }
 
-/// Whether the effective `rp_filter` is strict. The kernel uses the maximum of the two settings (see ip-sysctl).
+/// Whether the effective `rp_filter` is strict. The kernel uses the maximum of `conf/all/rp_filter` and the interface's
+/// own value (see ip-sysctl).
 fn is_strict(all: u8, link: u8) -> bool {
     all.max(link) == STRICT
 }
@@ -155,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn table_warning_appears_above_80_percent() {
+    fn bpf_map_usage_above_80_percent_causes_warning() {
         assert!(full_flow_table(800, 1_000).is_none() && full_flow_table(801, 1_000).is_some());
         let tables = [("addresses", 800, 1_000, "share them"), ("ports", 9, 10, "use fewer")];
         let warnings: Vec<_> = full_tables(tables).collect();
@@ -166,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_capabilities_are_named() {
+    fn capability_error_lists_missing_capabilities() {
         assert!(capabilities(u64::MAX).is_ok());
         assert!(capabilities(1 << SYS_ADMIN | 1 << 12 | 1 << 13).is_ok());
         let error = capabilities(1 << 12).unwrap_err().to_string();
@@ -174,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn old_kernel_is_rejected_and_unparsable_release_accepted() {
+    fn kernel_check_rejects_only_versions_known_to_be_too_old() {
         assert!(kernel("5.15.0-139-generic").unwrap_err().to_string().contains("5.15.0-139-generic"));
         for release in ["6.1.0-33-amd64", "6.6.0", "6.12.0-41-cloud-amd64", "7.2", "custom"] {
             assert!(kernel(release).is_ok(), "{release}");
@@ -182,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn effective_rp_filter_is_maximum_of_both_settings() {
+    fn effective_rp_filter_is_maximum_of_global_and_interface_settings() {
         assert!(is_strict(0, 1) && is_strict(1, 0) && is_strict(1, 1));
         assert!(!is_strict(0, 0) && !is_strict(1, 2) && !is_strict(2, 1));
     }

@@ -22,10 +22,10 @@ const MAX_FIREWALL_TEST_SERVICES: usize = 16;
 /// Interval between updates of the agent's liveness timestamp in the datapath.
 const STAMP_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The prober, and the configuration last sent to it and to the datapath.
+/// The liveness prober, and the probe configuration that was last sent to the prober and to the datapath.
 pub(super) struct ProbeState {
     prober: Prober,
-    /// The keys that sign probes, as they are in the maps.
+    /// The probe authentication keys that are currently in the BPF maps.
     keys: [[u64; 2]; 2],
     /// VIPs that this node took over, with their previous leaders.
     takeovers: BTreeMap<IpAddr, Takeover>,
@@ -39,8 +39,8 @@ impl ProbeState {
 }
 
 impl Agent {
-    /// Writes a fresh timestamp to the maps, from which peers learn that this node's agent is alive. Also writes the
-    /// peers' keys if they have changed.
+    /// Updates the agent's liveness timestamp in the BPF maps, so that peers can tell that the agent is running. Also
+    /// updates the probe authentication keys if they have changed.
     pub(super) fn renew_agent_stamp(&mut self, now: Moment) {
         // An agent that cannot program the maps counts as absent.
         let is_due = self.probe_state.stamped_at.is_none_or(|at| now.since(at) >= STAMP_INTERVAL);
@@ -60,7 +60,8 @@ impl Agent {
         }
     }
 
-    /// Remembers from which node each VIP is taken over. This must run before the claim replaces the previous leader.
+    /// Records the previous leader of each VIP that this node takes over. This must run before the new claim replaces
+    /// the previous leader in the cluster state.
     pub(super) fn record_takeovers(&mut self) {
         let (me, vips) = (&self.settings.node_name, &self.election.vips);
         self.probe_state.takeovers.retain(|vip, takeover| {
@@ -73,7 +74,7 @@ impl Agent {
         }
     }
 
-    /// When the previous leader of a VIP that this node took over stopped responding.
+    /// Returns when the VIP's previous leader stopped responding, or `None` if this node did not take over the VIP.
     pub(super) fn former_leader_silent_since(&self, vip: IpAddr) -> Option<Moment> {
         let node: &str = &self.probe_state.takeovers.get(&vip)?.from;
         self.state.datapath_of(node).silent_since.or_else(|| Some(self.state.heartbeats.get(node)?.observed))
@@ -106,7 +107,7 @@ impl Agent {
         });
     }
 
-    /// The warning to show if no other node answers probes.
+    /// Returns a warning if no other node answers liveness probes.
     pub(super) fn unanswered_probes_problem(&self, now: Moment) -> Option<&'static str> {
         let is_expected = self.probe_state.keys != [[0; 2]; 2]
             && self.programmed_at.is_some_and(|at| now.since(at) > PROBE_GRACE_PERIOD);
@@ -117,7 +118,7 @@ impl Agent {
         )
     }
 
-    /// Handles the datapath yielding a VIP to a node whose claim has a higher term.
+    /// Handles the datapath's notification that it has given up a VIP to a node with a higher election term.
     pub(super) fn on_yielded(&mut self, vip: IpAddr, to: Option<String>) {
         let (Some(node), Some(term)) = (to, self.datapath.term_of(vip)) else { return };
         tracing::info!(%vip, to = node, term, "another node took over this VIP");
@@ -138,8 +139,8 @@ fn services_to_try<'f>(frontends: impl Iterator<Item = &'f Frontend>) -> Vec<Soc
     by_port.into_values().take(MAX_FIREWALL_TEST_SERVICES).collect()
 }
 
-/// The other nodes' addresses, by interface. Nodes on other segments are probed over IPv4, through extra entries added
-/// to `links` (see [`ProbeTargets::links`]).
+/// Returns the other nodes' addresses, by interface. Nodes on other L2 segments are probed over IPv4, through extra
+/// entries that this function adds to `links` (see [`ProbeTargets::links`]).
 fn peer_addresses(
     forwarding: &Forwarding,
     links: &mut BTreeMap<String, OwnPort>,

@@ -16,7 +16,7 @@ const MAX_REPORTED_CHARS: usize = 400;
 /// The current problems, by kind.
 #[derive(Debug)]
 pub(super) struct Problems {
-    /// This node, the default object of a problem.
+    /// This node, to which problems are attributed by default.
     node: Object,
     by_kind: BTreeMap<ProblemKind, BTreeSet<Problem>>,
 }
@@ -26,18 +26,18 @@ impl Problems {
         Self { node: ObjectKind::Node.named(node), by_kind: BTreeMap::new() }
     }
 
-    /// Replaces all problems of `kind` with one problem of this node for each message.
+    /// Replaces all problems of `kind` with one problem per message, attributed to this node.
     pub(super) fn set(&mut self, kind: ProblemKind, messages: impl IntoIterator<Item = impl Display>) {
         let node = self.node.clone();
         self.replace(kind, messages.into_iter().map(|message| Problem::new(kind, node.clone(), message.to_string())));
     }
 
-    /// Replaces all problems of `kind` with one problem for each object and message.
+    /// Replaces all problems of `kind` with one problem per (object, message) pair.
     pub(super) fn set_each(&mut self, kind: ProblemKind, problems: impl IntoIterator<Item = (Object, String)>) {
         self.replace(kind, problems.into_iter().map(|(object, message)| Problem::new(kind, object, message)));
     }
 
-    /// Sets or clears the problem of `kind` for one object. Other objects keep theirs.
+    /// Sets or clears the problem of `kind` for one object. Problems of other objects are unchanged.
     pub(super) fn set_for(&mut self, kind: ProblemKind, object: &Object, message: Option<impl Display>) {
         let others = self.by_kind.get(&kind).into_iter().flatten().filter(|problem| problem.object != *object);
         let new = message.map(|message| Problem::new(kind, object.clone(), message.to_string()));
@@ -49,7 +49,7 @@ impl Problems {
         self.replace(kind, None);
     }
 
-    /// Replaces all problems of `kind`. Logs each new problem, and each object that no longer has one.
+    /// Replaces all problems of `kind`, and logs those that are new or resolved.
     pub(super) fn replace(&mut self, kind: ProblemKind, problems: impl IntoIterator<Item = Problem>) {
         let new: BTreeSet<Problem> = problems.into_iter().collect();
         let old = self.by_kind.remove(&kind).unwrap_or_default();
@@ -63,8 +63,8 @@ impl Problems {
         self.by_kind.insert(kind, new);
     }
 
-    /// The most important problems for the node report, and the number omitted. Advisory problems are left out, because
-    /// every agent derives them itself.
+    /// Returns the most severe problems for the node report, and the number of problems omitted. Advisory problems are
+    /// excluded, because every agent computes them locally.
     pub(super) fn for_report(&self) -> (Vec<Problem>, usize) {
         let mut problems: Vec<Problem> = self.iter().filter(|problem| !problem.kind.is_advisory()).cloned().collect();
         let omitted = truncate(&mut problems, MAX_REPORTED);
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn report_with_unknown_or_untyped_problems_is_readable() {
+    fn node_report_with_unknown_problem_kinds_can_be_parsed() {
         let known = Problem::new(ProblemKind::AttachFailed, ObjectKind::Interface.named("eth0"), "known");
         let newer =
             json!({"severity": "notice", "kind": "New", "object": {"kind": "Rack", "name": "r1"}, "message": "newer"});

@@ -1,9 +1,9 @@
-//! What the agent does after a change of the cluster's state: it elects leaders, programs the maps, then announces VIPs
-//! and writes to the API server.
+//! Reconciles this node after a cluster state change: elects leaders, programs the BPF maps, then announces VIPs and
+//! writes to the API server.
 //!
-//! The order of the steps matters: a node claims a VIP first, then forwards for it, and only then announces it. The
-//! compiler enforces this order, as each step takes the value that the step before it returned: [`Elected`] →
-//! [`Claimed`] → [`Planned`] → [`Programmed`].
+//! The order of the steps matters: a node first claims a VIP, then forwards its traffic, and only then announces it.
+//! The compiler enforces this order, because each step consumes the previous step's result: [`Elected`] → [`Claimed`] →
+//! [`Planned`] → [`Programmed`].
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -29,16 +29,16 @@ use crate::{
     nat::ServedHere,
 };
 
-/// [`Agent::election`] is up to date.
+/// Proof that [`Agent::election`] is up to date.
 struct Elected(DatapathOptions);
 
-/// This node's claims are recorded, and so are the nodes from which it takes VIPs over.
+/// Proof that this node's leadership claims, and the previous leaders, have been recorded.
 struct Claimed(DatapathOptions);
 
-/// [`Agent::forwarding`] is the plan for that election.
+/// Proof that [`Agent::forwarding`] reflects the current election result.
 struct Planned;
 
-/// The maps hold that plan.
+/// Proof that the forwarding plan has been written to the BPF maps.
 struct Programmed;
 
 impl Agent {
@@ -103,7 +103,7 @@ impl Agent {
         Planned
     }
 
-    /// Writes the plan to the maps. On failure, schedules a retry and returns `None`.
+    /// Writes the forwarding plan to the BPF maps. On failure, schedules a retry and returns `None`.
     fn program(&mut self, _: Planned, now: Moment) -> Option<Programmed> {
         let started = Instant::now();
         let applied = self.datapath.apply(&self.forwarding, now);
@@ -130,7 +130,7 @@ impl Agent {
             self.debounce.after_cooldown(at);
         }
         for dropped in &applied.dropped {
-            warn!(?dropped, "dropped a superseded Maglev table because there is no room for it");
+            warn!(?dropped, "evicted a superseded Maglev table because the BPF map has no room for more tables");
         }
         self.problems.set(ProblemKind::MapFull, applied.refused.iter().map(ToString::to_string));
         for event in self.capacity_refusals.update(&self.state, applied.refused) {
@@ -192,7 +192,7 @@ impl Agent {
         }
     }
 
-    /// Whether nodes of this segment are reached through tunnels.
+    /// Returns whether traffic to nodes on the same L2 segment is tunnelled.
     fn uses_tunnels(&self, now: Moment) -> bool {
         match self.settings.tunnel {
             Tunnel::Auto => tunnels::are_needed(&self.state, now),
@@ -201,7 +201,7 @@ impl Agent {
         }
     }
 
-    /// Pairs each VIP with each of its interfaces that exists, and looks up the interface's device.
+    /// Returns the network device for each (VIP, interface) pair. Interfaces that do not exist are skipped.
     pub(super) fn vips_on_links<'a>(
         &self,
         vips: impl IntoIterator<Item = (&'a IpAddr, &'a BTreeSet<String>)>,
@@ -219,7 +219,7 @@ impl Agent {
             .collect()
     }
 
-    /// The inputs for this node's NAT rules.
+    /// Collects the local endpoints, interfaces and Services from which this node's NAT rules are generated.
     fn served_here(&self) -> ServedHere {
         let local = self
             .forwarding

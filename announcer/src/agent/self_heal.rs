@@ -8,7 +8,8 @@ use tracing::{debug, warn};
 use super::tick::Agent;
 use crate::l2::VipOnLink;
 
-/// Interval between checks. It bounds how long a leader with a detached datapath drops traffic.
+/// Interval between datapath integrity checks. It limits how long a leader drops traffic after its datapath is
+/// detached.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Agent {

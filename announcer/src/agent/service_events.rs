@@ -1,4 +1,5 @@
-//! Events on Services: path changes between the datapath and the kernel, exceeded capacity, and new leaders.
+//! Generates Kubernetes Events on Services when the forwarding path changes, a BPF map is full, or a new leader is
+//! elected.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,11 +19,11 @@ use crate::{
     observe::status::{PathKind, PathStatus},
 };
 
-/// The path of each Service at the last update.
+/// The forwarding path (datapath or kernel) of each Service at the last update.
 #[derive(Debug, Default)]
 pub(super) struct ServicePaths(BTreeMap<ObjectName, PathStatus>);
 
-/// The path of each Service that has an address from announcer.
+/// Returns the forwarding path of each Service that has an IP address from announcer.
 pub(super) fn service_paths(state: &ClusterState, forwarding: &Forwarding) -> BTreeMap<ObjectName, PathStatus> {
     let mut reasons = BTreeMap::<&ObjectName, Vec<Option<KernelPath>>>::new();
     for backend in forwarding.services.values() {
@@ -33,7 +34,8 @@ pub(super) fn service_paths(state: &ClusterState, forwarding: &Forwarding) -> BT
     claimed.map(|(name, _)| (name.clone(), path(&reasons.remove(name).unwrap_or_default()))).collect()
 }
 
-/// The path of a Service. `ports` has, for each port, the reason it takes the kernel path, or `None` if it does not.
+/// Returns a Service's forwarding path. `ports` has one entry per port: the reason why the port uses the kernel path,
+/// or `None` if it uses the datapath.
 fn path(ports: &[Option<KernelPath>]) -> PathStatus {
     let why: BTreeSet<KernelPath> = ports.iter().copied().flatten().collect();
     let by_design =
@@ -43,14 +45,14 @@ fn path(ports: &[Option<KernelPath>]) -> PathStatus {
         _ if ports.is_empty() => (PathKind::None, "this node does not forward the Service's IPs".to_owned()),
         why if ports.iter().all(Option::is_some) => (PathKind::Kernel, why),
         why if why.is_empty() => (PathKind::Datapath, why),
-        why => (PathKind::Datapath, format!("some ports take the kernel path: {why}")),
+        why => (PathKind::Datapath, format!("some ports are forwarded by kube-proxy or Cilium: {why}")),
     };
     PathStatus { kind, why, by_design }
 }
 
 impl ServicePaths {
-    /// Stores the current paths and returns an Event for each change. A new Service gets one only if it takes the
-    /// kernel path.
+    /// Stores the current forwarding paths and returns an Event for each change. A new Service gets an Event only if it
+    /// uses the kernel path.
     pub(super) fn update(&mut self, state: &ClusterState, now: BTreeMap<ObjectName, PathStatus>) -> Vec<ObjectEvent> {
         let changed = now.iter().filter_map(|(name, path)| {
             let before = self.0.get(name).map(|path| path.kind);
@@ -82,12 +84,13 @@ impl ServicePaths {
     }
 }
 
-/// The entries that did not fit into the datapath at the last update.
+/// The entries that did not fit in a BPF map at the last update.
 #[derive(Debug, Default)]
 pub(super) struct CapacityRefusals(BTreeSet<Refusal>);
 
 impl CapacityRefusals {
-    /// Stores the current refusals and returns one Event for each Service with a new one.
+    /// Stores the entries that currently do not fit in the BPF maps, and returns one Event for each newly affected
+    /// Service.
     pub(super) fn update(&mut self, state: &ClusterState, now: BTreeSet<Refusal>) -> Vec<ObjectEvent> {
         let mut new = BTreeMap::<&ObjectName, &Refusal>::new();
         for refusal in now.difference(&self.0) {
@@ -111,13 +114,14 @@ impl CapacityRefusals {
     }
 }
 
-/// The term of each VIP for which this node has already published a leader Event.
+/// For each VIP, the election term for which this node last published an `Announced` Event.
 #[derive(Debug, Default)]
 pub(super) struct LeaderEvents(BTreeMap<IpAddr, u64>);
 
 impl LeaderEvents {
-    /// Returns the VIPs for which this node just became leader, each with the reason and the Events to publish on its
-    /// Services. `claimed` are the VIPs that its datapath answers for and whose Leases do not record that yet.
+    /// Returns the VIPs for which this node has just become leader, each with the reason and the Events to publish on
+    /// its Services. `claimed` lists the VIPs that this node announces but whose Leases do not name it as the holder
+    /// yet.
     pub(super) fn update<'a>(
         &mut self,
         state: &ClusterState,
@@ -165,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn path_change_or_new_kernel_path_service_emits_one_event() {
+    fn forwarding_path_change_emits_one_event() {
         let mut state = ClusterState::new("n1");
         state.services.insert(name(), Service::default());
         let mut paths = ServicePaths::default();
@@ -181,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn new_leader_emits_one_event_per_term() {
+    fn new_leader_emits_one_event_per_election_term() {
         let mut state = ClusterState::new("n1");
         let vip = IpAddr::from([192, 0, 2, 1]);
         state.services.insert(name(), Service::default());
@@ -224,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn full_datapath_emits_one_event_per_service_and_occurrence() {
+    fn each_map_overflow_emits_one_event_per_service() {
         let web = ObjectName { namespace: "shop".to_owned(), name: "web".to_owned() };
         let mut state = ClusterState::new("n1");
         state.services.insert(web.clone(), Service::default());

@@ -21,7 +21,7 @@ const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(7);
 /// Timeout for API requests during shutdown.
 const API_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Routers are assumed to have processed the route withdrawal after this long without a client packet.
+/// Time without client packets after which routers are assumed to have processed the route withdrawal.
 const DRAIN_IDLE_TIME: Duration = Duration::from_secs(1);
 
 /// Progress of the shutdown.
@@ -29,8 +29,8 @@ const DRAIN_IDLE_TIME: Duration = Duration::from_secs(1);
 pub(super) enum Shutdown {
     #[default]
     NotStarted,
-    /// Waiting for other nodes to take over. `from_routers` tracks client packets if this node had advertised BGP
-    /// routes.
+    /// Waiting for other nodes to take over the VIPs. If this node had advertised BGP routes, `from_routers` measures
+    /// the time since the last client packet.
     WaitingForTakeover { since: Moment, from_routers: Option<IdleTimer> },
 }
 
@@ -39,30 +39,31 @@ impl Shutdown {
         self != Self::NotStarted
     }
 
-    /// When to check again whether the agent may exit.
+    /// Returns when to check again whether the agent may exit, or `None` if it is not shutting down.
     pub(super) fn next_check(self, now: Moment) -> Option<Moment> {
         self.is_leaving().then_some(Moment(now.0 + DRAIN_IDLE_TIME / 4))
     }
 }
 
-/// State fetched from the API server at shutdown. A node that shuts down stops its pods before the watches report it.
+/// State fetched directly from the API server at shutdown. The watches may be out of date, because a node that is
+/// shutting down stops its pods before the watches report the shutdown.
 #[derive(Debug, Default)]
 pub(super) struct ShutdownContext {
-    /// The agent's DaemonSet was deleted, so the agent will not be restarted on this node.
+    /// Whether the agent's DaemonSet was deleted, in which case the agent will not be restarted on this node.
     is_uninstalled: bool,
     /// This node's Node object, or `None` if it could not be fetched.
     node: Option<Node>,
 }
 
 impl ShutdownContext {
-    pub(super) async fn ask(client: Client, namespace: &str, daemonset: Option<&str>, node: &str) -> Self {
+    pub(super) async fn fetch(client: Client, namespace: &str, daemonset: Option<&str>, node: &str) -> Self {
         let node = timeout(API_TIMEOUT, nodes::latest(client.clone(), node));
         let (is_uninstalled, node) = tokio::join!(is_uninstalled(client, namespace, daemonset), node);
         Self { is_uninstalled, node: node.ok().and_then(Result::ok).flatten() }
     }
 }
 
-/// Whether the DaemonSet of this name is gone or being deleted. False if the API server does not answer.
+/// Returns whether the DaemonSet has been deleted or is being deleted. Returns false if the API server is unreachable.
 async fn is_uninstalled(client: Client, namespace: &str, daemonset: Option<&str>) -> bool {
     let Some(name) = daemonset else { return false };
     let daemonsets: Api<DaemonSet> = Api::namespaced(client, namespace);
@@ -72,7 +73,7 @@ async fn is_uninstalled(client: Client, namespace: &str, daemonset: Option<&str>
     }
 }
 
-/// Why this node is leaving for longer than a restart, or `None` if the agent is expected to restart.
+/// Returns the reason why this node is being taken out of service, or `None` if the agent is only restarting.
 fn leave_reason(state: &ClusterState, is_uninstalled: bool) -> Option<&'static str> {
     if is_uninstalled {
         return Some("the DaemonSet was deleted");
@@ -108,8 +109,8 @@ impl Agent {
         false
     }
 
-    /// Whether the agent may exit: all VIPs with another candidate have moved and routers have stopped sending traffic,
-    /// or the timeout has expired.
+    /// Whether the agent may exit. It may once every VIP that another node can announce has failed over and routers
+    /// have stopped sending traffic, or once the timeout has expired.
     pub(super) fn may_exit(&mut self) -> bool {
         let Shutdown::WaitingForTakeover { since, from_routers } = &mut self.shutdown else { return false };
         let since = *since;
@@ -119,7 +120,7 @@ impl Agent {
         if waiting > 0 && now.since(since) >= TAKEOVER_TIMEOUT {
             warn!(
                 vips = waiting,
-                "timed out waiting for other nodes to take over VIPs; the datapath keeps forwarding until the \
+                "timed out waiting for other nodes to take over VIPs; forwarding continues until the datapath \
                  hold time expires"
             );
             return true;
@@ -143,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shutdown_distinguishes_restart_from_permanent_departure() {
+    fn shutdown_distinguishes_agent_restart_from_node_removal() {
         let mut state = ClusterState::new("n1");
         assert_eq!(leave_reason(&state, false), None, "nothing is known yet");
         assert!(leave_reason(&state, true).is_some());

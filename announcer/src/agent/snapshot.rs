@@ -1,4 +1,5 @@
-//! Saves the cluster's state in the run directory. The next agent starts from it if the API server does not answer.
+//! Saves a snapshot of the cluster state in the run directory. After a restart, the agent uses the snapshot if the API
+//! server is unreachable.
 
 use std::{
     io,
@@ -12,11 +13,11 @@ use tracing::{debug, info};
 
 use super::tick::Agent;
 
-/// Name of the file in the run directory.
+/// Name of the snapshot file in the run directory.
 pub(crate) const FILE: &str = "cluster";
 /// Minimum interval between snapshots, which take several megabytes with thousands of Services.
 const SAVE_INTERVAL: Duration = Duration::from_secs(15);
-/// Delay before the snapshot is used, so that peers can first report newer state.
+/// Delay after startup before the saved snapshot is loaded, so that peers can first report newer state.
 const LOAD_DELAY: Duration = Duration::from_secs(3);
 
 /// The revision and time of the last saved snapshot.
@@ -26,7 +27,8 @@ pub(super) struct SavedRevision {
     at: Moment,
 }
 
-/// Sends the event loop the snapshot that an earlier run saved. Newer data from the API server takes precedence.
+/// Loads the snapshot saved before the agent restarted and sends it to the event loop. Newer data from the API server
+/// takes precedence.
 pub(super) async fn load_snapshot(run_dir: PathBuf, events: mpsc::Sender<StateEvent>) {
     tokio::time::sleep(LOAD_DELAY).await;
     let Some(snapshot) = read(&run_dir) else { return };
@@ -36,7 +38,7 @@ pub(super) async fn load_snapshot(run_dir: PathBuf, events: mpsc::Sender<StateEv
 }
 
 impl Agent {
-    /// Saves the cluster's state if it has changed, but not more often than [`SAVE_INTERVAL`].
+    /// Saves the cluster state if it has changed, at most once per [`SAVE_INTERVAL`].
     pub(super) fn save_snapshot(&mut self, now: Moment) {
         if now.since(self.saved_revision.at) < SAVE_INTERVAL {
             return;
@@ -46,7 +48,7 @@ impl Agent {
         }
     }
 
-    /// Saves the cluster's state before the agent exits.
+    /// Saves the cluster state before the agent exits.
     pub(super) fn save_final_snapshot(&mut self) {
         if let Some((run_dir, bytes)) = self.unsaved_snapshot(self.clock.now()) {
             write_or_log(run_dir, &bytes);
@@ -76,7 +78,7 @@ pub(crate) fn read(run_dir: &Path) -> Option<Snapshot> {
     Snapshot::from_bytes(&std::fs::read(run_dir.join(FILE)).ok()?)
 }
 
-/// Replaces the file atomically, so that a crash leaves either the old or the new one.
+/// Writes the snapshot file atomically, so that a crash never leaves a partial file.
 pub(crate) fn write(run_dir: &Path, bytes: &[u8]) -> io::Result<()> {
     let new = run_dir.join(format!("{FILE}.new"));
     std::fs::write(&new, bytes)?;

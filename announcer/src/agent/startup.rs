@@ -39,13 +39,14 @@ use crate::{
     peers::{self, probe::Prober},
 };
 
-/// Capacity of the channel from the watches to the event loop. If it is full, the watches wait; nothing is lost.
+/// Capacity of the channel from the watches to the event loop. When it is full, the watches block; no events are
+/// dropped.
 const EVENT_CAPACITY: usize = 1_024;
-/// Capacity of the channel from the control socket and the metrics to the event loop.
+/// Capacity of the channel that carries control socket and metrics queries to the event loop.
 const QUERY_CAPACITY: usize = 16;
 
-/// Makes malloc return large blocks to the kernel as soon as they are freed. By default glibc would keep 27 MiB that
-/// are needed only once, for the kernel's type information while the datapath is loaded.
+/// Makes malloc return large blocks to the kernel as soon as they are freed. By default, glibc would retain the 27 MiB
+/// used to parse the kernel's BTF while loading the datapath.
 fn return_freed_memory() {
     #[cfg(target_env = "gnu")]
     // SAFETY: this only sets one of malloc's parameters and accesses none of this program's memory.
@@ -112,7 +113,7 @@ pub(super) async fn run(settings: Settings) -> anyhow::Result<()> {
     if let (Some(file), Some(secret)) = (&settings.peer_key_file, &settings.peer_key_secret) {
         tokio::spawn(peer_secret::ensure(api.client.clone(), settings.namespace.clone(), secret.clone(), file.clone()));
     }
-    let (metrics, asked) = (Arc::clone(&observer.metrics), observer.clone());
+    let (metrics, query_observer) = (Arc::clone(&observer.metrics), observer.clone());
     let mut prober =
         Prober::start(move || clock.now(), event_sender.clone()).context("cannot start the prober thread")?;
     let suspect_channels = prober.take_suspect_channels();
@@ -127,7 +128,7 @@ pub(super) async fn run(settings: Settings) -> anyhow::Result<()> {
         move || clock.now(),
         event_sender.clone(),
         Arc::new(move |outcome| metrics.peer_datagram(outcome)),
-        Arc::new(move |question| other_agents::answer(asked.clone(), question).boxed()),
+        Arc::new(move |question| other_agents::answer(query_observer.clone(), question).boxed()),
     );
     suspect_channels.into_iter().for_each(|channels| peers.connect_prober(channels));
     let announcer = Announcer::start().context("cannot start the L2 announcement thread")?;
@@ -140,7 +141,7 @@ pub(super) async fn run(settings: Settings) -> anyhow::Result<()> {
     }
     let nat =
         NatRules::start(nat::Settings { pins: Pins::new(&settings.paths.bpffs), sizes, mark: settings.reply_mark })
-            .context("cannot start the NAT rules thread")?;
+            .context("cannot start the thread that manages the nftables rules")?;
     let dhcp = DhcpTask::start(event_sender.clone());
     let advertisements = router_advertisements::listen(event_sender).inspect_err(|error| {
         warn!("cannot listen for IPv6 Router Advertisements: {error}; pools cannot track advertised prefixes");
@@ -152,7 +153,7 @@ pub(super) async fn run(settings: Settings) -> anyhow::Result<()> {
             _ = terminate.recv() => "SIGTERM",
             _ = interrupt.recv() => "SIGINT",
         };
-        ExitRequest { signal, context: ShutdownContext::ask(client, &namespace, daemonset.as_deref(), &node).await }
+        ExitRequest { signal, context: ShutdownContext::fetch(client, &namespace, daemonset.as_deref(), &node).await }
     };
     info!(node = settings.node_name, adopted, version = env!("CARGO_PKG_VERSION"), "agent started");
     let workers = Workers {

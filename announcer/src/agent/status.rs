@@ -197,7 +197,7 @@ impl Agent {
         }
     }
 
-    /// Services that have an IP from announcer or are waiting for one.
+    /// Returns the Services that have an IP address from announcer or are waiting for one.
     fn served_services(&self) -> impl Iterator<Item = (&ObjectName, &Service)> {
         let claimed: BTreeSet<&ObjectName> = self.state.vip_leases.values().flat_map(|lease| &lease.services).collect();
         self.state.services.iter().filter(move |(name, service)| {
@@ -208,7 +208,7 @@ impl Agent {
         })
     }
 
-    /// Total number of endpoints of the served Services.
+    /// Returns the total number of endpoints of all Services that announcer manages.
     fn endpoint_count(&self) -> usize {
         self.served_services().filter_map(|(name, _)| self.state.endpoints.get(name)).map(Vec::len).sum()
     }

@@ -1,4 +1,4 @@
-//! Exchanges table histories with the other nodes, and announces this node's report and claims to them.
+//! Exchanges Maglev table histories with the other nodes, and sends them this node's report and leadership claims.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,26 +20,27 @@ use crate::{
     peers::{self, Handle},
 };
 
-/// Maximum time that a node starting without pinned maps waits for its peers' tables. It gets no Maglev rows until
-/// then.
+/// Maximum time that a node without pinned maps waits for its peers' Maglev tables at startup. It receives no new flows
+/// while it waits.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a node's tables may differ from this node's before they are reported as out of sync.
+/// How long a peer's Maglev tables may differ from this node's before they are reported as out of sync.
 const OUT_OF_SYNC_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
-/// The table histories of all nodes, this one included.
+/// The Maglev table histories of all nodes, including this node.
 #[derive(Debug)]
 pub(super) struct PeerTables {
     pub(super) handle: Handle,
     fingerprints: TableFingerprints,
     by_node: BTreeMap<NodeName, Arc<NodeTables>>,
-    /// Nodes whose tables differ from this node's, and since when.
+    /// Nodes whose Maglev tables differ from this node's, with the time when the difference was first seen.
     differing_since: BTreeMap<NodeName, Moment>,
-    /// Whether this node has received the superseded tables that flows may need, or has stopped waiting for them.
+    /// Whether the initial Maglev table sync with the peers has completed or timed out.
     is_synced: bool,
 }
 
 impl PeerTables {
-    /// `adopted` means that a previous run left its tables in the maps.
+    /// Creates the table sync state. If `adopted` is true, the pinned maps already contain the Maglev tables, so no
+    /// initial sync is needed.
     pub(super) fn new(handle: Handle, adopted: bool) -> Self {
         Self {
             handle,
@@ -50,7 +51,8 @@ impl PeerTables {
         }
     }
 
-    /// Nodes whose tables have differed from this node's for longer than [`OUT_OF_SYNC_GRACE_PERIOD`].
+    /// Returns the nodes whose Maglev tables have differed from this node's for longer than
+    /// [`OUT_OF_SYNC_GRACE_PERIOD`].
     pub(super) fn differing(&self, now: Moment) -> BTreeSet<&str> {
         let differing = self.differing_since.iter().filter(|(_, since)| now.since(**since) > OUT_OF_SYNC_GRACE_PERIOD);
         differing.map(|(node, _)| &**node).collect()
@@ -68,7 +70,7 @@ impl PeerTables {
 }
 
 impl Agent {
-    /// Sends the peers this node's table histories, as they are in the maps.
+    /// Sends the Maglev table histories in this node's BPF maps to the peers.
     pub(super) fn publish_tables(&mut self, now: Moment) {
         let own = NodeTables::of(self.datapath.histories(), &mut self.peer_tables.fingerprints);
         self.peer_tables.handle.publish_tables(own.clone());
@@ -79,7 +81,7 @@ impl Agent {
         }
     }
 
-    /// Reloads the peers' tables after a change.
+    /// Reloads the peers' Maglev tables after they have changed, and schedules a reconcile.
     pub(super) fn on_peer_tables(&mut self) {
         let now = self.clock.now();
         let me = NodeName::from(self.settings.node_name.as_str());
@@ -95,7 +97,7 @@ impl Agent {
         });
     }
 
-    /// The peers' tables for each frontend, as input to the forwarding plan.
+    /// Returns the peers' Maglev tables for each frontend, as input to the forwarding plan.
     pub(super) fn view_of_peers(&self, now: Moment) -> BTreeMap<Frontend, PeerTableView> {
         if self.peer_tables.by_node.len() < 2 {
             return BTreeMap::new();
@@ -103,13 +105,14 @@ impl Agent {
         table_sync::view_of_peers(&self.peer_tables.by_node, &self.settings.node_name, &self.nodes_with_flows(now))
     }
 
-    /// Whether a reconcile would drop superseded tables that no node needs any more.
+    /// Returns whether there are superseded Maglev tables that no node needs any more.
     pub(super) fn has_unneeded_tables(&self, now: Moment) -> bool {
         let (by_node, me) = (&self.peer_tables.by_node, &self.settings.node_name);
         by_node.len() > 1 && table_sync::is_any_unneeded(by_node, me, &self.nodes_with_flows(now), datapath::ticks())
     }
 
-    /// The other nodes, except those whose heartbeat is so old that their datapath must have stopped.
+    /// Returns the other nodes that may still have flows. A node is excluded if its heartbeat is so old that its
+    /// datapath must have stopped.
     fn nodes_with_flows(&self, now: Moment) -> BTreeSet<NodeName> {
         let judgement_time = self.state.judgement_time(now);
         let others = self.state.heartbeats.iter().filter(|(node, _)| **node != self.settings.node_name);
@@ -119,14 +122,14 @@ impl Agent {
             .collect()
     }
 
-    /// Whether this node may own Maglev rows. Without its peers' tables, it could not hand over flows that a superseded
-    /// table sent to another node.
+    /// Returns whether the initial Maglev table sync is complete. Until then, this node must not receive new flows,
+    /// because it could not forward packets of existing flows to their previous backend node.
     pub(super) fn has_peer_tables(&self) -> bool {
         self.peer_tables.is_synced
     }
 
-    /// Checks whether a node that started without pinned maps can stop waiting for its peers' tables. Returns true
-    /// once, when the wait ends.
+    /// Checks whether the initial Maglev table sync has completed or timed out. Returns true only on the call that ends
+    /// the wait.
     pub(super) fn await_peer_tables(&mut self, now: Moment) -> bool {
         if self.peer_tables.is_synced || !self.is_programmed {
             return false;
@@ -140,7 +143,8 @@ impl Agent {
         self.peer_tables.is_synced
     }
 
-    /// Records this node's claims immediately, so that they apply even if the Leases cannot be written.
+    /// Records this node's leadership claims in the local state, so that they apply even if the Leases cannot be
+    /// written.
     pub(super) fn record_own_claims(&mut self, now: Moment) {
         let me = &self.settings.node_name;
         for (vip, decision) in self.election.vips.iter().filter(|(_, decision)| decision.record) {
@@ -148,7 +152,7 @@ impl Agent {
         }
     }
 
-    /// Announces this node's report and claims to the peers.
+    /// Sends this node's report and leadership claims to the peers.
     pub(super) fn publish_announcement(&self, report: &NodeReport) {
         let own = self.state.unrecorded_leaders.iter().filter(|(_, leader)| leader.node == self.settings.node_name);
         let claims = own.map(|(vip, leader)| (*vip, leader.term)).collect();

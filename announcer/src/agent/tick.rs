@@ -51,10 +51,10 @@ use crate::{
 const SCAN_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval between flow table scans while flows expire faster than one scan can remove them.
 const BUSY_SCAN_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum interval between extensions of the datapath's deadline.
+/// Maximum interval between restarts of the datapath hold timer.
 const MAX_PUSH_INTERVAL: Duration = Duration::from_secs(10);
 
-/// One node's agent.
+/// The state and components of the node agent.
 pub(super) struct Agent {
     pub(super) settings: Settings,
     pub(super) clock: Clock,
@@ -80,7 +80,7 @@ pub(super) struct Agent {
     pub(super) probe_state: ProbeState,
     pub(super) shutdown: Shutdown,
     pub(super) saved_revision: SavedRevision,
-    /// Whether the maps hold a plan based on complete watch data.
+    /// Whether the BPF maps have been programmed since the initial sync with the API server completed.
     pub(super) is_programmed: bool,
     /// When the maps were first programmed.
     pub(super) programmed_at: Option<Moment>,
@@ -96,17 +96,17 @@ pub(super) struct Agent {
     pub(super) packet_capture: Option<PacketCapture>,
     pub(super) next_deadline_push: Moment,
     pub(super) next_scan: Moment,
-    /// Value of the [`abi::Outcome::ReplyByOtherLink`] counter at the last scan.
+    /// Value of the [`abi::Outcome::ReplyByOtherLink`] counter at the last flow table scan.
     replies_by_other_links: Option<u64>,
     pub(super) next_verification: Moment,
     pub(super) bfd: BfdWatch,
 }
 
-/// Components that start before the agent itself.
+/// Components that are started before the [`Agent`] is constructed.
 pub(super) struct Workers {
     pub(super) datapath: Datapath,
     pub(super) announcer: Announcer,
-    /// `None` if the kernel has no IPv6 support.
+    /// The receiver of Router Advertisements, or `None` if the kernel has no IPv6 support.
     pub(super) advertisements: Option<RouterAdvertisements>,
     pub(super) speaker: Speaker,
     pub(super) dhcp: DhcpTask,
@@ -169,7 +169,7 @@ impl Agent {
         }
     }
 
-    /// When the event loop must wake up even if no event arrives.
+    /// Returns when the event loop must next wake up, even if no event arrives.
     pub(super) fn next_wakeup(&self) -> Option<tokio::time::Instant> {
         let complete = self.state.is_complete();
         let times = [
@@ -183,7 +183,7 @@ impl Agent {
         times.into_iter().flatten().min().map(|at| self.clock.instant(at))
     }
 
-    /// Applies one event to the cluster's state.
+    /// Applies one event to the cluster state.
     pub(super) fn on_event(&mut self, event: StateEvent) {
         let now = self.clock.now();
         if let StateEvent::WatchError(kind, Some(text)) = &event {
@@ -267,7 +267,7 @@ impl Agent {
             || self.election.allocator_turns != self.state.allocator_turns(now)
     }
 
-    /// Extends the datapath's deadline by the full hold time and saves the snapshot before the agent exits.
+    /// Restarts the datapath's hold timer and saves the snapshot before the agent exits.
     pub(super) fn extend_deadline_on_exit(&mut self) {
         if self.are_maps_current() {
             self.push_deadline(self.clock.now());
@@ -275,13 +275,13 @@ impl Agent {
         self.save_final_snapshot();
     }
 
-    /// Whether the datapath's deadline may be extended. Maps that an earlier run left behind, and whose deadline has
-    /// passed, are outdated: they must be programmed first.
+    /// Returns whether the datapath's hold timer may be restarted. If the timer expired before this agent started, the
+    /// maps are stale and must be programmed first.
     fn are_maps_current(&self) -> bool {
         self.is_programmed || !self.datapath.deadline_passed()
     }
 
-    /// Why this node is not ready for traffic, or `None` if it is ready.
+    /// Returns the reason why this node is not ready for traffic, or `None` if it is ready.
     pub(super) fn missing_for_readiness(&self) -> Option<String> {
         let listed = &self.state.inputs.listed_kinds;
         let missing: Vec<&str> =
@@ -292,9 +292,9 @@ impl Agent {
         } else if !self.is_programmed {
             Some("the BPF maps are not programmed yet".to_owned())
         } else if !node_status::report(&self.state, true, false, 0).ready {
-            Some("no interface with the datapath attached is up".to_owned())
+            Some("the datapath is not attached to any interface that is up".to_owned())
         } else if !self.has_peer_tables() {
-            Some("waiting for the other nodes' forwarding tables".to_owned())
+            Some("waiting for the initial Maglev table sync with the other nodes".to_owned())
         } else {
             None
         }
@@ -365,7 +365,7 @@ impl Agent {
         }
     }
 
-    /// The VIPs that this node's datapath currently answers for.
+    /// Returns the VIPs for which this node's datapath currently answers ARP or NDP requests.
     pub(super) fn led_vips(&self) -> BTreeSet<IpAddr> {
         self.election.vips.keys().copied().filter(|vip| self.is_answered(*vip)).collect()
     }

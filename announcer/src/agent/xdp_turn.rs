@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 
-/// Length of each node's time slot.
+/// Length of the time slot in which a node may attach or detach XDP.
 const TURN: Duration = Duration::from_secs(15);
-/// A change may start only this early in the node's slot, so that its link is back up before the next slot even with a
-/// few seconds of clock skew.
+/// Window at the start of a node's time slot in which an XDP change may begin. It is short enough for the link to come
+/// back up before the next slot, even with a few seconds of clock skew.
 const START_WINDOW: Duration = Duration::from_secs(5);
-/// Maximum number of slots. In larger clusters, nodes share slots so that all finish within five minutes.
+/// Maximum number of time slots. In larger clusters, nodes share slots so that all nodes finish within five minutes.
 const MAX_TURNS: usize = 20;
 
 /// Whether this node may change its XDP attachment now. `nodes` are the sorted names of all nodes.
@@ -32,7 +32,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_node_gets_non_overlapping_xdp_slot() {
+    fn nodes_change_xdp_attachment_in_non_overlapping_time_slots() {
         for nodes in 1..6 {
             let changes: Vec<(u64, usize)> = (1_000_000..1_000_000 + 15 * nodes as u64)
                 .flat_map(|second| (0..nodes).map(move |rank| (second, rank)))
@@ -47,7 +47,7 @@ mod tests {
     }
 
     #[test]
-    fn hundred_nodes_finish_in_five_minutes_five_at_once() {
+    fn staggered_xdp_change_on_100_nodes_completes_within_five_minutes() {
         let mut done = std::collections::BTreeSet::new();
         for second in 1_000_000..1_000_300 {
             let now: Vec<usize> = (0..100).filter(|rank| has_come(*rank, 100, Duration::from_secs(second))).collect();

@@ -7,7 +7,7 @@ use tokio_util::{
     codec::{Decoder, Encoder},
 };
 
-/// Marker, length and type (RFC 4271 4.1).
+/// Length of the BGP message header: marker, length and type (RFC 4271 section 4.1).
 const HEADER_LEN: usize = 19;
 /// Maximum message length. Extended messages (RFC 8654) are not negotiated.
 const MAX_LEN: usize = 4_096;
@@ -23,7 +23,7 @@ pub(super) enum Received {
     Notification(Notification),
     /// ROUTE-REFRESH: the peer requests all routes again (RFC 2918).
     RouteRefresh,
-    /// KEEPALIVE, UPDATE or an unknown type. Only restarts the hold timer.
+    /// A KEEPALIVE, an UPDATE or a message of unknown type. Its only effect is to restart the hold timer.
     Other,
 }
 
@@ -155,7 +155,7 @@ const fn error_name(code: u8, subcode: u8) -> &'static str {
     }
 }
 
-/// Returns what an operator should do about a NOTIFICATION, if anything.
+/// Returns the suggested remedy for a NOTIFICATION code and subcode, if there is one.
 const fn remedy(code: u8, subcode: u8) -> Option<&'static str> {
     Some(match (code, subcode) {
         (2, 2) => "check localASN, and remote-as on the router",
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn skips_updates_that_arrive_byte_by_byte() {
+    fn codec_discards_update_messages_received_byte_by_byte() {
         let mut codec = Codec::new();
         let mut buffer = BytesMut::new();
         let mut seen = Vec::new();

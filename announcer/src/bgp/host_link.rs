@@ -78,7 +78,8 @@ pub(super) async fn set(wanted: &BTreeSet<IpAddr>, lifetime: Duration) -> Result
     Ok(())
 }
 
-/// Deletes the interface, or only our addresses if no agent created it. Returns whether anything was removed.
+/// Deletes the interface if an agent created it. Otherwise, removes only the addresses that agents added. Returns
+/// whether anything was removed.
 pub(super) async fn remove() -> Result<bool, HostLinkError> {
     let handle = connect()?;
     let Some(link) = HostLink::find(&handle).await? else { return Ok(false) };
@@ -133,8 +134,8 @@ impl HostLink {
         Ok(Self { is_own: true, is_up: true, ..link })
     }
 
-    /// Returns the addresses added by agents, with their remaining lifetimes. Other addresses are permanent or have a
-    /// nonzero preferred lifetime.
+    /// Returns the addresses added by agents, with their remaining lifetimes. They can be recognized because all other
+    /// addresses are permanent or have a nonzero preferred lifetime.
     async fn addresses(&self) -> Result<BTreeMap<IpAddr, (Duration, AddressMessage)>, Error> {
         let all: Vec<AddressMessage> =
             self.handle.address().get().set_link_index_filter(self.index).execute().try_collect().await?;

@@ -37,7 +37,7 @@ const FIRST_DELAY: Duration = Duration::from_secs(1);
 /// Maximum reconnect delay, except for errors that need an operator.
 const MAX_DELAY: Duration = Duration::from_secs(2);
 
-/// Maximum interval between reconciliations of the host interface.
+/// Maximum interval between reconciliations of the interface that exports VIPs to the node's routing daemon.
 const LINK_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// A timeout that never expires in practice (more than 100 years).
 const FOREVER: Duration = Duration::from_secs(u32::MAX as u64);
@@ -45,11 +45,11 @@ const FOREVER: Duration = Duration::from_secs(u32::MAX as u64);
 /// The current state of a session.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct SessionState {
-    /// Number of prefixes advertised to the peer. `None` if the session is not Established.
+    /// Number of prefixes advertised to the peer, or `None` if the session is not Established.
     pub(crate) routes: Option<usize>,
     /// The cause of the last failure, and its remedy.
     pub(crate) error: Option<String>,
-    /// The address family of routes that the session cannot carry.
+    /// An address family whose routes this session cannot carry, if any.
     pub(crate) missing_family: Option<Family>,
 }
 
@@ -66,13 +66,15 @@ pub(crate) struct Speaker {
     passwords: PathBuf,
     sessions: BTreeMap<String, RunningSession>,
     states: States,
-    /// See [`BgpPlan::refused`].
+    /// Error messages for the sessions that cannot be opened. See [`BgpPlan::refused`].
     refused: BTreeMap<String, String>,
-    /// The desired state of the host interface. `None` until the first plan is applied.
+    /// The desired state of the interface that exports VIPs to the node's routing daemon. `None` until the first BGP
+    /// plan is applied.
     host_link: Option<watch::Sender<Option<HostLinkPlan>>>,
-    /// Lifetime of the addresses on the host interface when the agent is down.
+    /// The datapath hold time. It is used as the address lifetime of the VIPs that are exported to the node's routing
+    /// daemon, so they remain for this long after the agent stops.
     hold_time: Duration,
-    /// Whether a previous agent run left a datapath, so that peers may hold stale routes.
+    /// Whether the agent has restarted with its datapath still running, so that peers may hold stale routes.
     is_restart: bool,
 }
 
@@ -83,7 +85,7 @@ impl Speaker {
         Self { passwords, sessions, states, refused: BTreeMap::new(), host_link: None, hold_time, is_restart }
     }
 
-    /// Withdraws the routes that are not in `plan`. Call this before the datapath stops serving them.
+    /// Withdraws the BGP routes that are not in `plan`. Call this before the datapath stops serving their VIPs.
     pub(crate) fn withdraw(&self, plan: &BgpPlan) {
         for (name, session) in &self.sessions {
             let wanted = plan.routes(name).map(|routes| &routes.prefixes);
@@ -109,7 +111,7 @@ impl Speaker {
         }
     }
 
-    /// Opens and closes sessions and advertises route changes. Call this once the datapath serves the routes.
+    /// Opens and closes BGP sessions and advertises route changes. Call this once the datapath serves the routes' VIPs.
     pub(crate) fn set(&mut self, plan: &BgpPlan) {
         self.set_host_link(plan);
         self.refused.clone_from(&plan.refused);
@@ -196,7 +198,8 @@ impl Drop for Speaker {
     }
 }
 
-/// Reconciles the host interface until the agent exits. The addresses then remain until their lifetime expires.
+/// Reconciles the interface that exports VIPs to the node's routing daemon, until the agent exits. The addresses then
+/// remain until their lifetime expires.
 async fn keep_host_link(mut wanted: watch::Receiver<Option<HostLinkPlan>>, lifetime: Duration, states: States) {
     let mut last_error = None;
     loop {
@@ -227,7 +230,7 @@ async fn keep_host_link(mut wanted: watch::Receiver<Option<HostLinkPlan>>, lifet
     }
 }
 
-/// Removes the host interface. Returns whether there was anything to remove.
+/// Removes the interface that exports VIPs to the node's routing daemon. Returns whether there was anything to remove.
 pub(crate) fn remove_host_link() -> anyhow::Result<bool> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     Ok(runtime.block_on(host_link::remove())?)

@@ -24,7 +24,7 @@ pub(super) struct Negotiated {
     pub(super) is_internal: bool,
     /// Whether IPv4 routes may have an IPv6 next hop (RFC 8950).
     pub(super) extended_next_hop: bool,
-    /// `None` for a hold time of 0, which disables the hold timer and KEEPALIVE messages.
+    /// The negotiated BGP hold time. `None` if it is 0, which disables the hold timer and KEEPALIVE messages.
     pub(super) hold_time: Option<Duration>,
 }
 

@@ -12,7 +12,7 @@ use std::{
 
 /// The port on which a speaker accepts connections (RFC 4271 section 8.2.1).
 const BGP_PORT: u16 = 179;
-/// `TCP_ESTABLISHED` in the column `st` of /proc/net/tcp.
+/// The value of the `st` column in /proc/net/tcp for `TCP_ESTABLISHED`.
 const ESTABLISHED: &str = "01";
 
 /// An established TCP connection in this network namespace.
@@ -23,11 +23,12 @@ struct Connection {
     inode: u64,
 }
 
-/// Returns the local end of another process's BGP connection between `source` and `peer`, whichever side opened it.
-/// `source` None: the IP that the kernel selects for `peer`. Blocks while it reads the socket table.
+/// Returns the local address of a BGP connection that another process has between `source` and `peer`, regardless of
+/// which side opened it. If `source` is `None`, the kernel's default source IP for `peer` is used. Blocks while reading
+/// the socket table.
 ///
 /// # Errors
-/// There is no route to `peer`, or /proc cannot be read.
+/// Fails if there is no route to `peer`, or if /proc cannot be read.
 pub(super) fn find(source: Option<IpAddr>, peer: SocketAddr) -> io::Result<Option<SocketAddr>> {
     let source = source.map_or_else(|| default_source(peer), Ok)?;
     // IPv4 connections of dual-stack sockets are in tcp6, which is absent if IPv6 is disabled.
@@ -37,7 +38,7 @@ pub(super) fn find(source: Option<IpAddr>, peer: SocketAddr) -> io::Result<Optio
     Ok(sessions.find(|one| !is_own_socket(one.inode)).map(|one| one.local))
 }
 
-/// Connecting a UDP socket selects a source IP and sends nothing.
+/// Returns the source IP that the kernel selects for `peer`. Connects a UDP socket to find it, which sends no packets.
 fn default_source(peer: SocketAddr) -> io::Result<IpAddr> {
     let any: IpAddr = if peer.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, 0))?;
@@ -52,8 +53,8 @@ fn is_own_socket(inode: u64) -> bool {
 }
 
 impl Connection {
-    /// Parses a line of /proc/net/tcp or tcp6 (Documentation/networking/proc_net_tcp.rst). None: the heading, or a
-    /// socket in another state.
+    /// Parses a line of /proc/net/tcp or tcp6 (Documentation/networking/proc_net_tcp.rst). Returns `None` for the
+    /// header line and for sockets that are not established.
     fn parse(line: &str) -> Option<Self> {
         let columns: Vec<&str> = line.split_whitespace().collect();
         let [_, local, remote, ESTABLISHED, _, _, _, _, _, inode, ..] = columns[..] else { return None };
@@ -66,7 +67,8 @@ impl Connection {
     }
 }
 
-/// The kernel prints an IP as 32-bit hexadecimal words in host byte order.
+/// Parses an `address:port` field of /proc/net/tcp. The kernel prints the address as 32-bit hexadecimal words in host
+/// byte order.
 fn parse_address(text: &str) -> Option<SocketAddr> {
     let (ip, port) = text.split_once(':')?;
     let word = |at: usize| Some(u32::from_str_radix(ip.get(at..at + 8)?, 16).ok()?.to_ne_bytes());
@@ -89,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn finds_connection_of_another_process_from_same_source_only() {
+    fn other_bgp_speaker_is_detected_only_if_it_uses_same_source_ip() {
         let router = TcpListener::bind("127.0.0.1:0").unwrap();
         let peer = router.local_addr().unwrap();
         let stream = TcpStream::connect(peer).unwrap();

@@ -89,7 +89,7 @@ pub(super) enum SessionError {
 }
 
 impl SessionError {
-    /// Maps an I/O error before Established to a rejection by the peer.
+    /// Converts an I/O error that occurred before the Established state into [`Self::ClosedBeforeEstablished`].
     fn before_session(self) -> Self {
         match self {
             Self::Connection(CodecError::Io(_)) => Self::ClosedBeforeEstablished,
@@ -193,7 +193,7 @@ impl Connection {
         }
     }
 
-    /// Sends a message. A peer that does not read for `send_timeout` is treated like an expired hold timer.
+    /// Sends a BGP message. If the write blocks for `send_timeout`, fails as if the hold timer had expired.
     async fn send(&mut self, message: BgpMessage, send_timeout: Duration) -> Result<(), SessionError> {
         timeout(send_timeout, self.0.send(message)).await.map_err(|_| SessionError::HoldTimerExpired)??;
         Ok(())
@@ -287,7 +287,8 @@ mod tests {
 
     use super::*;
 
-    /// Runs a session against a peer implemented by `behave`. Returns the session's error and the number of reports.
+    /// Runs a session against a peer implemented by `behave`. Returns the session's error and the number of calls to
+    /// its `report` callback.
     async fn session<F: Future<Output = ()>>(behave: impl FnOnce(TcpStream) -> F) -> (SessionError, usize) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let settings = settings(listener.local_addr().unwrap().port());

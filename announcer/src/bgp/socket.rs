@@ -15,7 +15,7 @@ use tokio::{
 };
 use tracing::debug;
 
-/// `struct tcp_md5sig` of linux/tcp.h.
+/// The kernel's `struct tcp_md5sig`, from linux/tcp.h.
 #[repr(C)]
 struct TcpMd5Sig {
     address: libc::sockaddr_storage,
@@ -26,13 +26,14 @@ struct TcpMd5Sig {
     key: [u8; MAX_PASSWORD],
 }
 
-/// `TCP_MD5SIG_MAXKEYLEN`.
+/// Maximum length of a TCP MD5 password in bytes (`TCP_MD5SIG_MAXKEYLEN`).
 const MAX_PASSWORD: usize = 80;
 
-/// Delay between the Router Advertisement and connecting. FRR rejects the connection until zebra has notified bgpd.
+/// Delay between sending the Router Advertisement and connecting to the peer. FRR rejects the connection until zebra
+/// has notified bgpd.
 const ROUTER_ADVERTISEMENT_DELAY: Duration = Duration::from_millis(250);
 
-/// The peer's IP and port, with the interface index for a link-local IP.
+/// Returns the peer's socket address, including the scope ID for a link-local address.
 pub(super) fn peer(settings: &SessionSettings) -> SocketAddr {
     match settings.address {
         IpAddr::V4(ip) => SocketAddr::new(ip.into(), settings.port),

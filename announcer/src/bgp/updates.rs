@@ -25,7 +25,7 @@ use super::open::Negotiated;
 
 /// Maximum number of prefixes per UPDATE, so that it fits in 4,096 bytes with all attributes.
 const MAX_PREFIXES: usize = 72;
-/// Maximum number of standard and large communities per route (2,560 bytes in total).
+/// Maximum number of communities per route, as `[standard, large]`. Together they take 2,560 bytes.
 const MAX_COMMUNITIES: [usize; 2] = [256, 128];
 /// Default `LOCAL_PREF`, as on most routers.
 const LOCAL_PREFERENCE: u32 = 100;

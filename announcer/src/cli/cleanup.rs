@@ -46,7 +46,7 @@ pub(super) struct Cleanup {
     wait: bool,
 }
 
-/// What was removed.
+/// The resources that `announcer cleanup` removed from this node.
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Removed {
@@ -54,13 +54,13 @@ struct Removed {
     cleaned: Cleaned,
     /// Number of solicited-node multicast memberships that were removed.
     groups: usize,
-    /// Names of the nftables tables.
+    /// Names of the removed nftables tables.
     tables: Vec<&'static str>,
     /// Name of the interface that held VIPs for an external routing daemon.
     link: Option<&'static str>,
-    /// Name of the heartbeat Lease.
+    /// Name of the deleted heartbeat Lease, if any.
     lease: Option<String>,
-    /// Items that could not be removed, each with a remedy.
+    /// One message for each resource that could not be removed, with a remedy.
     notes: Vec<String>,
 }
 
@@ -74,7 +74,8 @@ impl Cleanup {
         match remove_multicast_groups() {
             Ok(groups) => removed.groups = groups,
             Err(error) => removed.notes.push(format!(
-                "cannot leave the multicast groups of IPv6 VIPs ({error}): `ip maddress` lists them as static"
+                "cannot leave the multicast groups of IPv6 VIPs: {error}; `ip maddress` shows the remaining \
+                 static entries"
             )),
         }
         for table in nat::TABLES {
@@ -169,8 +170,8 @@ impl Cleanup {
     }
 }
 
-/// Removes our files from the run directory, and the directory if it is then empty. The caller still holds the lock,
-/// which belongs to the open file and not to its name.
+/// Removes announcer's files from the run directory, and the directory itself if it is then empty. Deleting the lock
+/// file does not release the caller's lock.
 fn remove_run_dir(paths: &Paths, cleaned: &mut Cleaned) {
     let caches = [peers::addresses::FILE, snapshot::FILE].map(|name| paths.run_dir.join(name));
     for file in caches.into_iter().chain([paths.control_socket(), RunDirLock::file(&paths.run_dir)]) {
@@ -191,7 +192,7 @@ fn table(removed: &Removed) -> String {
         text.extend(paths.iter().map(|path| format!("removed {what} {}\n", path.display())));
     }
     if removed.groups > 0 {
-        text += &format!("left {} multicast groups of IPv6 VIPs\n", removed.groups);
+        text += &format!("removed {} multicast memberships for IPv6 VIPs\n", removed.groups);
     }
     for table in &removed.tables {
         text += &format!("removed nftables table inet {table}\n");

@@ -38,7 +38,7 @@ impl ClusterAccess {
         })
     }
 
-    /// Reads the same cluster state as an agent; see [`list::read`].
+    /// Reads the cluster state that an agent would watch; see [`list::read`].
     pub(super) async fn state(&self, api: &ApiServer, optional: &[Kind]) -> anyhow::Result<ClusterState> {
         Ok(list::read(api, self.announcer_namespace.as_deref().unwrap_or(DEFAULT_NAMESPACE), optional).await?)
     }

@@ -1,4 +1,5 @@
-//! `announcer explain`: reports the first failing step between a client and a pod, with a remedy.
+//! `announcer explain`: checks each step on the path from a client to a pod, and reports the first failure and how to
+//! fix it.
 
 mod datapath;
 mod network_policies;
@@ -71,7 +72,7 @@ const INCONCLUSIVE: u8 = 3;
 /// The command's output. The JSON field names are a stable interface.
 #[derive(Debug, PartialEq, Serialize)]
 struct Report {
-    /// Whether no step failed.
+    /// True if no check failed.
     works: bool,
     /// The first failure and its remedy, or a success message.
     summary: String,
@@ -181,9 +182,9 @@ fn is_broken(findings: &[Finding]) -> bool {
 struct LocalNode<'a> {
     name: String,
     interface: Interface,
-    /// The node's IP address, if the Service's source ranges allow it.
+    /// The local node's IP address, or `None` if the Service's source ranges exclude that address.
     own: Option<IpAddr>,
-    /// See [`Followed::ports`].
+    /// For each backend, a local source port that hashes to it.
     ports: BTreeMap<connections::Target, u16>,
     agents: &'a Agents,
 }
@@ -210,7 +211,7 @@ impl LocalNode<'_> {
     }
 
     fn who_answers(&self, state: &ClusterState, path: &Path, leader: Mac) -> std::io::Result<NeighbourAnswers> {
-        /// Maximum number of nodes without an agent whose MAC addresses are resolved.
+        /// Maximum number of agentless nodes whose MAC addresses are resolved with ARP or NDP.
         const MAX_NODES: usize = 8;
         let who_has = |address, host| client_probe::who_has(&self.interface, address, host);
         let broadcast = who_has(path.vip, None)?;
@@ -235,7 +236,7 @@ impl LocalNode<'_> {
         Ok(answers)
     }
 
-    /// Opens test connections like a LAN client: the fewest that reach every pod.
+    /// Opens test connections as a LAN client would, using the minimum number needed to reach every pod.
     fn connect(&self, state: &ClusterState, path: &Path, leader: Mac) -> Vec<Finding> {
         let Self { name, interface, own, ports, agents } = self;
         let port = &path.port;
@@ -288,7 +289,8 @@ fn admits(state: &ClusterState, path: &Path, client: IpAddr) -> bool {
     state.services.get(&path.service).is_none_or(|service| service.admits(client))
 }
 
-/// Connects directly to the Service's pods on this node, which cannot reach them through the VIP over the LAN.
+/// Connects directly to the Service's pods on this node, because this node cannot test them through the VIP over the
+/// LAN.
 fn own_pods(state: &ClusterState, path: &Path, local_node: &str) -> Option<Finding> {
     const MAX_PODS: usize = 8;
     const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -309,8 +311,8 @@ fn own_pods(state: &ClusterState, path: &Path, local_node: &str) -> Option<Findi
     connections::own_pods(local_node, path, pods)
 }
 
-/// This node's name and its interface for a VIP. `None` if this machine is not a cluster node, or if only other nodes
-/// are in the VIP's subnet.
+/// Returns this node's name and the interface through which it reaches `vip`. Returns `None` if this machine is not a
+/// cluster node, or if only other nodes are in the VIP's subnet.
 fn own_interface(state: &ClusterState, vip: IpAddr) -> Option<(String, Interface)> {
     let interfaces = client_probe::interfaces();
     let served = state.heartbeats.iter().flat_map(|(node, heartbeat)| {
@@ -330,7 +332,7 @@ fn own_interface(state: &ClusterState, vip: IpAddr) -> Option<(String, Interface
     own.first().map(|(node, _, interface)| ((*node).clone(), (*interface).clone()))
 }
 
-/// The MAC address of the node's interface for a VIP.
+/// Returns the MAC address of the interface on which `node` would announce `vip`.
 fn mac_of(state: &ClusterState, node: &str, vip: IpAddr) -> Option<Mac> {
     let links = || state.heartbeats.get(node).into_iter().flat_map(|heartbeat| &heartbeat.report.links);
     let is_near = |link: &&LinkReport| link.up && link.networks().any(|net| net.contains(&vip));
@@ -387,7 +389,7 @@ impl Report {
         Self { works, summary, findings }
     }
 
-    /// The exit code for the kubectl plugin, which uses it to decide whether to query another node.
+    /// Returns the detailed exit code, which the kubectl plugin uses to decide whether to query another node.
     fn detailed_code(&self) -> u8 {
         let has = |reason| self.findings.iter().any(|finding| finding.reason == Some(reason));
         let first_unseen = self.findings.iter().find(|finding| finding.verdict == Verdict::Unknown);

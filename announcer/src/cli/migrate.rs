@@ -162,7 +162,7 @@ fn instructions(provider: Provider, migration: &Migration) -> String {
     text
 }
 
-/// Formats an entry of a list and wraps its lines.
+/// Formats a list item with word wrapping.
 fn list_item(bullet: &str, text: &str) -> String {
     const WIDTH: usize = 110;
     let mut lines = vec![bullet.to_owned()];
@@ -182,7 +182,7 @@ mod tests {
     use crate::k8s::crd::LoadBalancerIPPool;
 
     #[test]
-    fn list_items_wrap_at_word_boundaries() {
+    fn numbered_list_text_wraps_at_word_boundaries() {
         let text = list_item("1. ", &"word ".repeat(30));
         assert!(text.lines().all(|line| line.len() <= 110) && text.lines().count() == 2, "{text}");
         assert!(text.starts_with("1. word word") && text.contains("\n   word"), "{text}");

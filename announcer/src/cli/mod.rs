@@ -48,7 +48,7 @@ enum Command {
     /// Diagnose why a Service is unreachable: report the first failing step between a client and a pod, and how to fix
     /// it
     Explain(explain::Explain),
-    /// Print load balancer packets on this node, with the datapath's outcome for each
+    /// Print load balancer packets on this node, and what the datapath did with each
     Monitor(packets::Monitor),
     /// Capture load balancer packets on this node to a pcapng file, annotated with the datapath's verdicts
     Capture(packets::Capture),

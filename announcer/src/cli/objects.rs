@@ -29,7 +29,7 @@ fn parse(text: &str) -> anyhow::Result<Vec<Value>> {
     Ok(documents.into_iter().flat_map(items).collect())
 }
 
-/// The objects of a List, or the object itself. An empty document has none.
+/// Returns the items of a List, or the object itself if it is not a List. An empty document yields no objects.
 fn items(object: Value) -> Vec<Value> {
     match object {
         Value::Null => vec![],

@@ -21,7 +21,7 @@ pub(super) fn show<T: Serialize + DeserializeOwned>(
     print(query.output, &answer, table)
 }
 
-/// Prints `value` as JSON, as YAML or with `table`.
+/// Prints `value` as JSON, as YAML, or as text formatted by `table`.
 pub(super) fn print<T: Serialize>(output: Output, value: &T, table: impl FnOnce(&T) -> String) -> anyhow::Result<()> {
     let text = match output {
         Output::Json => serde_json::to_string_pretty(value)?,

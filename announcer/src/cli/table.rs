@@ -43,7 +43,8 @@ fn liveness(liveness: Liveness) -> &'static str {
     }
 }
 
-/// The interface's attach mode. With `native-frags + tcx`, XDP handles most frames and tc the rest.
+/// Formats the interface's attach mode. For example, `native-frags + tcx` means that XDP handles most frames and tc
+/// handles the rest.
 fn mode(link: &LinkStatus) -> String {
     let Some(mode) = link.mode else { return "not attached".to_owned() };
     [Some(mode), link.beside].into_iter().flatten().map(AttachMode::name).collect::<Vec<_>>().join(" + ")

@@ -149,7 +149,7 @@ fn short(value: f64) -> String {
     format!("{value:.0}T")
 }
 
-/// Columns and rows of the terminal.
+/// Returns the terminal size as columns and rows.
 fn terminal_size() -> [usize; 2] {
     let size = rustix::termios::tcgetwinsize(stdout()).ok().filter(|size| size.ws_col > 0 && size.ws_row > 0);
     size.map_or([80, 24], |size| [size.ws_col.into(), size.ws_row.into()])

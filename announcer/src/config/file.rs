@@ -15,7 +15,7 @@ use super::{
 };
 use crate::datapath::attach::ModeSetting;
 
-/// Content of a settings file. The keys are the names of the flags.
+/// The contents of a configuration file. Its keys are the flag names.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields, default)]
 pub struct FileSettings {
@@ -69,7 +69,7 @@ impl FileSettings {
         Self::parse(&text).map_err(|message| ConfigError::File { path: path.to_owned(), message })
     }
 
-    /// Parses the content of a file. A file with only comments is valid.
+    /// Parses the contents of a configuration file. A file that contains only comments is valid.
     pub(super) fn parse(text: &str) -> Result<Self, String> {
         let is_blank =
             |line: &str| line.trim().is_empty() || line.trim_start().starts_with('#') || line.trim() == "---";
@@ -88,7 +88,7 @@ enum Scalar {
     Text(String),
 }
 
-/// One value or a list of them.
+/// A single value or a list of values.
 #[derive(Deserialize)]
 #[serde(untagged)]
 enum OneOrMany {

@@ -75,8 +75,8 @@ pub struct Flags {
     pub classes: Vec<String>,
 
     /// Whether to use CiliumLoadBalancerIPPools and CiliumL2AnnouncementPolicies as configuration, once these features
-    /// are disabled in Cilium; read also handles Cilium's loadBalancerClasses; must be the same on all nodes [default:
-    /// ignore]
+    /// are disabled in Cilium; with `read`, Cilium's loadBalancerClasses are handled too; must be the same on all nodes
+    /// [default: ignore]
     #[arg(long, env = "ANNOUNCER_CILIUM_OBJECTS", value_enum)]
     pub cilium_objects: Option<CiliumObjects>,
 

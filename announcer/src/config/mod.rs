@@ -19,27 +19,27 @@ use crate::datapath::attach::ModeSetting;
 pub const DEFAULT_BPFFS: &str = "/sys/fs/bpf/announcer";
 /// Default directory for the lock and the control socket.
 pub const DEFAULT_RUN_DIR: &str = "/run/announcer";
-/// Default directory for the passwords of BGP sessions.
+/// Default directory for BGP session passwords.
 pub const DEFAULT_BGP_PASSWORDS: &str = "/etc/announcer/bgp";
-/// Default address for metrics and health.
+/// Default listen address for the metrics and health endpoints.
 pub const DEFAULT_LISTEN: &str = "127.0.0.1:7962";
 /// Default namespace of announcer's Leases.
 pub const DEFAULT_NAMESPACE: &str = "announcer-system";
 /// Default UDP port for traffic between agents.
 pub const DEFAULT_PEER_PORT: u16 = 7962;
-/// Default time for which the datapath keeps forwarding without its agent.
+/// Default datapath hold time: how long the datapath keeps forwarding while the agent is down.
 pub const DEFAULT_HOLD_TIME: Duration = Duration::from_secs(600);
 
-/// Default bit of the packet mark that keeps replies from being masqueraded.
+/// Default packet mark bit that exempts replies from masquerading.
 ///
-/// Other projects use these bits: kube-proxy 0xC000, the CNI plugin portmap 0x2000, AWS VPC CNI 0x80, Calico 0xFFFF0000
-/// (by default), Weave 0x60000, Tailscale 0xC0000, Antrea 0x800 as a whole value. Cilium may write all bits but 0xE000,
-/// after our program has run. That is harmless: where Cilium handles a node's Services and masquerading, nothing reads
-/// our bit. NetBird's values (0x1BDxx) contain the bit, so the NAT rule checks the neighbouring bits too.
-/// (<https://github.com/fwmark/registry>)
+/// Other projects use these bits: kube-proxy 0xC000, the portmap CNI plugin 0x2000, AWS VPC CNI 0x80, Calico 0xFFFF0000
+/// (by default), Weave 0x60000, Tailscale 0xC0000, Antrea 0x800 (as the whole mark). Cilium may overwrite all bits
+/// except 0xE000 after announcer's program has run. That is harmless, because the bit is not read on nodes where Cilium
+/// handles Services and masquerading. NetBird's marks (0x1BDxx) include the bit, so the NAT rule also checks the
+/// neighbouring bits. See <https://github.com/fwmark/registry>.
 pub const DEFAULT_REPLY_MARK: u32 = announcer_ebpf::abi::DEFAULT_MARK;
 
-/// An error in the settings.
+/// A configuration error.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     #[error("cannot read the configuration file {path}: {source}; check --config (or ANNOUNCER_CONFIG)")]
@@ -67,7 +67,7 @@ pub struct Settings {
     /// How the datapath is attached to interfaces.
     pub attach_mode: ModeSetting,
     pub paths: Paths,
-    /// Where `/metrics`, `/healthz` and `/readyz` are served.
+    /// Listen address for `/metrics`, `/healthz` and `/readyz`.
     pub listen: SocketAddr,
     /// TCP port that serves metrics to other hosts. `None` disables it.
     pub metrics_port: Option<u16>,
@@ -81,17 +81,17 @@ pub struct Settings {
     pub namespace: String,
     /// How long the datapath keeps forwarding without its agent.
     pub hold_time: Duration,
-    /// Whether Services without `spec.loadBalancerClass` are served.
+    /// Whether to handle Services that have no `spec.loadBalancerClass`.
     pub classless: Classless,
     /// Values of `spec.loadBalancerClass` to handle in addition to announcer's own.
     pub classes: Vec<String>,
-    /// Whether Cilium's pools and policies are used like announcer's own.
+    /// Whether to use Cilium's pools and policies in addition to announcer's.
     pub cilium_objects: CiliumObjects,
     /// Whether packets to a port that no Service exposes are rejected or dropped.
     pub unserved_ports: UnservedPorts,
     /// Whether to run duplicate address detection before first announcing an IP.
     pub conflict_detection: ConflictDetection,
-    /// How nodes on other segments send replies to the client.
+    /// Whether backend nodes on other L2 segments reply directly or through the leader.
     pub reply: Reply,
     /// When packets between nodes are tunnelled.
     pub tunnel: Tunnel,
@@ -102,8 +102,7 @@ pub struct Settings {
     /// The packet mark bit that exempts replies from masquerading.
     pub reply_mark: u32,
     pub log_format: LogFormat,
-    /// The agents' DaemonSet. None: the agent does not run in a pod, so it never checks whether the DaemonSet was
-    /// deleted.
+    /// Name of the agent DaemonSet. If `None`, the agent does not check at shutdown whether it is being uninstalled.
     pub daemonset: Option<String>,
 }
 

@@ -62,7 +62,7 @@ fn file_values_apply_when_flags_are_absent() {
 }
 
 #[test]
-fn flags_override_file() {
+fn flags_override_config_file() {
     let file = file("node-name: from-file\ninterface: eth9\nrun-dir: /run/x\nflows: 4096");
     let line =
         ["--node-name", "n1", "--interface", "eth0", "--interface", "eth1", "--run-dir", "/r", "--flows", "2048"];
@@ -74,7 +74,7 @@ fn flags_override_file() {
 }
 
 #[test]
-fn additional_classes_come_from_flag_or_file() {
+fn classes_flag_overrides_classes_in_config_file() {
     let given = file("node-name: n1\nclasses: [io.cilium/l2-announcer, plain]");
     let settings = Settings::merge(flags(&[]), given.clone()).unwrap();
     assert_eq!(settings.classes, ["io.cilium/l2-announcer", "plain"]);
@@ -84,7 +84,7 @@ fn additional_classes_come_from_flag_or_file() {
 }
 
 #[test]
-fn missing_node_name_error_names_flag_and_variable() {
+fn missing_node_name_error_mentions_flag_and_environment_variable() {
     let error = Settings::merge(flags(&[]), file("")).unwrap_err().to_string();
     assert!(error.contains("--node-name") && error.contains("NODE_NAME"), "{error}");
 }
@@ -103,11 +103,11 @@ fn missing_kubeconfig_error_includes_path() {
 #[case::time_too_short("hold-time: 1s", "2s", "line 1")]
 #[case::bad_listen("listen: here", "127.0.0.1:7962", "line 1")]
 #[case::bad_classless("classless: maybe", "maybe", "line 1")]
-#[case::bad_refuse("unserved-ports: sometimes", "sometimes", "line 1")]
+#[case::bad_unserved_ports("unserved-ports: sometimes", "sometimes", "line 1")]
 #[case::bad_class("classes: [io.cilium/l2-announcer, a/b/c]", "a/b/c", "line 1")]
 #[case::bad_flows("flows: 3", "1024", "line 1")]
-#[case::mark_of_two_bits("reply-mark: 0x3000", "single bit", "line 1")]
-#[case::mark_of_kube_proxy("reply-mark: 0x4000", "kube-proxy", "line 1")]
+#[case::mark_with_two_bits("reply-mark: 0x3000", "single bit", "line 1")]
+#[case::mark_used_by_kube_proxy("reply-mark: 0x4000", "kube-proxy", "line 1")]
 #[case::bad_port("peer-port: 70000", "65535", "line 1")]
 #[case::not_a_map("- a\n- b", "", "line 1")]
 fn invalid_file_is_rejected_with_line_and_hint(#[case] text: &str, #[case] says: &str, #[case] place: &str) {

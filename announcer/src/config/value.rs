@@ -38,7 +38,7 @@ pub enum CiliumObjects {
     Read,
 }
 
-/// How nodes on other segments send replies to the client.
+/// Whether backend nodes on other L2 segments reply directly or through the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Reply {
@@ -69,11 +69,11 @@ pub enum LogFormat {
     Json,
 }
 
-/// Allowed hold times. Below the minimum, a busy agent could miss the deadline. Above the maximum, a node without an
-/// agent would forward with very stale state.
+/// Valid range of the datapath hold time. With a shorter time, a busy agent could fail to restart the timer before it
+/// expires. With a longer one, a node without an agent would forward with very stale state.
 const HOLD_TIMES: std::ops::RangeInclusive<Duration> = Duration::from_secs(2)..=Duration::from_secs(24 * 3600);
 
-/// Allowed sizes of the flow table. 16 Mi flows take 2.25 GiB of kernel memory.
+/// Valid range of the flow table size. 16 Mi flows use 2.25 GiB of kernel memory.
 const FLOWS: std::ops::RangeInclusive<u32> = 1_024..=16_777_216;
 
 /// Parses `--classless`. Written by hand because the core crate, which defines `Classless`, does not depend on clap.
@@ -109,7 +109,7 @@ pub(super) fn flows(text: &str) -> Result<u32, String> {
     })
 }
 
-/// The bits that kube-proxy uses: "masquerade this packet" and "drop this packet".
+/// The packet mark bits that kube-proxy uses for masquerading and dropping packets.
 const KUBE_PROXY: u32 = 0xC000;
 
 pub(super) fn reply_mark(text: &str) -> Result<u32, String> {
@@ -158,7 +158,7 @@ pub(super) fn class(text: &str) -> Result<String, String> {
         is_valid(prefix, &['-', '.']) && prefix.len() <= 253 && is_valid(name, &['-', '.', '_']) && name.len() <= 63;
     valid.then(|| text.to_owned()).ok_or_else(|| {
         format!(
-            "{text:?} is not a valid loadBalancerClass: write it as in the Services, such as io.cilium/l2-announcer"
+            "{text:?} is not a valid loadBalancerClass: expected a label-style name, such as io.cilium/l2-announcer"
         )
     })
 }

@@ -1,4 +1,4 @@
-//! The paths of announcer's pins, and the check that they are on a BPF file system.
+//! Builds the paths of announcer's BPF pins, and verifies that they are on a BPF file system.
 
 use std::{
     ffi::CString,
@@ -14,10 +14,11 @@ use super::Error;
 /// `BPF_FS_MAGIC` of <linux/magic.h>.
 const BPF_FS_MAGIC: u64 = 0xCAFE_4A11;
 
-/// Name of a directory that marks a layout's pins as incomplete: they are being created or removed.
+/// Name of a directory that marks the pins of a BPF map layout version as incomplete: they are being created or
+/// removed.
 const UNFINISHED: &str = "unfinished";
 
-/// The pins of one layout: `<bpffs>/v6/<MAP>` and `<bpffs>/v6/links/<interface>/{xdp,egress}`.
+/// The pins of one BPF map layout version: `<bpffs>/v6/<MAP>` and `<bpffs>/v6/links/<interface>/{xdp,egress}`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pins {
     root: PathBuf,
@@ -25,13 +26,13 @@ pub struct Pins {
 }
 
 impl Pins {
-    /// This version's pins under `bpffs`, which need not exist yet.
+    /// Returns the pin paths of the current BPF map layout version under `bpffs`. The directory need not exist yet.
     #[must_use]
     pub fn new(bpffs: &Path) -> Self {
         Self { root: bpffs.join(format!("v{LAYOUT_VERSION}")), layout: LAYOUT_VERSION }
     }
 
-    /// Every layout that has pins under `bpffs`, sorted by version.
+    /// Lists all BPF map layout versions that have pins under `bpffs`, in ascending order.
     ///
     /// # Errors
     /// Fails if the directory exists but cannot be read.
@@ -49,12 +50,12 @@ impl Pins {
         Ok(all)
     }
 
-    /// The layout's directory.
+    /// The root pin directory of this BPF map layout version.
     pub(super) fn root(&self) -> &Path {
         &self.root
     }
 
-    /// The layout's version.
+    /// The BPF map layout version that these pins belong to.
     pub(super) fn layout(&self) -> u32 {
         self.layout
     }
@@ -73,10 +74,10 @@ impl Pins {
         self.root.join(UNFINISHED).is_dir()
     }
 
-    /// Marks the pins as incomplete, or as complete, in one step.
+    /// Atomically sets or clears the marker that flags the pins as incomplete.
     ///
     /// # Errors
-    /// The mark cannot be created or removed.
+    /// Fails if the marker directory cannot be created or removed.
     pub(super) fn set_unfinished(&self, unfinished: bool) -> Result<(), Error> {
         let mark = self.root.join(UNFINISHED);
         let result = if unfinished { fs::create_dir_all(&mark) } else { fs::remove_dir(&mark) };
@@ -112,7 +113,7 @@ impl Pins {
         self.root.join("links")
     }
 
-    /// Directory of an interface's link pins.
+    /// The directory in which an interface's BPF links are pinned.
     #[must_use]
     pub fn link(&self, interface: &str) -> PathBuf {
         self.links().join(encoded(interface))
@@ -144,7 +145,7 @@ impl Pins {
     }
 }
 
-/// The sorted entries of a directory; none if it does not exist.
+/// Lists a directory's entries in sorted order. A missing directory yields an empty list.
 pub(super) fn children(dir: &Path) -> Result<Vec<PathBuf>, Error> {
     match fs::read_dir(dir) {
         Ok(entries) => {
@@ -157,7 +158,7 @@ pub(super) fn children(dir: &Path) -> Result<Vec<PathBuf>, Error> {
     }
 }
 
-/// Encodes an interface's name as a file name: a BPF file system allows no dots, and names of VLAN interfaces have one.
+/// Escapes an interface name for use as a file name. VLAN interface names contain dots, which bpffs does not allow.
 fn encoded(interface: &str) -> String {
     interface.replace('%', "%25").replace('.', "%2E")
 }
@@ -205,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_layouts_by_version_and_ignores_other_entries() {
+    fn lists_versioned_pin_directories_in_order_and_ignores_other_entries() {
         let dir = tempfile::tempdir().unwrap();
         for name in ["v10", "v2", "v", "v2x", "maps"] {
             fs::create_dir(dir.path().join(name)).unwrap();
@@ -217,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn unfinished_marker_is_set_and_cleared_idempotently() {
+    fn marking_pin_directory_as_unfinished_or_finished_is_idempotent() {
         let dir = tempfile::tempdir().unwrap();
         let pins = Pins::new(dir.path());
         assert!(!pins.is_unfinished());

@@ -26,7 +26,7 @@ impl fmt::Debug for CapturedPackets {
     }
 }
 
-/// An item read from a perf buffer.
+/// A captured packet or a loss count, read from a perf buffer.
 #[derive(Debug)]
 pub enum Captured {
     /// A packet and its frame, which may be truncated.
@@ -82,7 +82,8 @@ impl CapturedPackets {
     }
 }
 
-/// Parses a record, and reassembles the frame from its head and the trailing bytes.
+/// Parses a capture record, and reassembles the original frame from its first bytes, which were saved before the
+/// datapath modified them, and the bytes that follow the record.
 fn read_record(bytes: &[u8]) -> Option<(CapturedPacket, Vec<u8>)> {
     let (record, rest) = bytes.split_at_checked(size_of::<CapturedPacket>())?;
     // SAFETY: `record` has exactly the size of this plain data type, and the read is unaligned.
@@ -97,7 +98,7 @@ fn read_record(bytes: &[u8]) -> Option<(CapturedPacket, Vec<u8>)> {
     Some((packet, frame))
 }
 
-/// Whether the datapath rewrote the packet into a reply, discarding its tail.
+/// Whether the datapath rewrote the packet into a TCP reset or an ICMP error, discarding the rest of the frame.
 fn is_replaced(outcome: u32) -> bool {
     const ANSWERS: [Outcome; 3] = [Outcome::RejectedReset, Outcome::RejectedUnreachable, Outcome::RejectedTooBig];
     const { assert!(matches!(Outcome::RejectedReset.verdict(), Verdict::Transmit)) };
@@ -110,7 +111,8 @@ mod tests {
 
     use super::*;
 
-    /// A record of a frame of `len` bytes that has become `len_after` bytes long, followed by the first `rest_len` of these and by padding.
+    /// Builds a capture record for a frame that the datapath resized from `len` to `len_after` bytes. The record is
+    /// followed by the first `rest_len` bytes of the resized frame, and by padding.
     fn record(outcome: Outcome, len: usize, len_after: usize, rest_len: usize) -> Vec<u8> {
         let frame: Vec<u8> = (0..len).map(|at| at as u8).collect();
         let mut after = vec![0xFF; len_after.saturating_sub(len)];

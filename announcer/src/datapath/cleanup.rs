@@ -1,4 +1,5 @@
-//! Removes what any version of announcer left on a node. It opens no map, so it need not know their layout.
+//! Removes the datapath state that any announcer version left on a node. Maps are never opened, so their layout is
+//! irrelevant.
 
 use std::{
     collections::BTreeSet,
@@ -13,16 +14,16 @@ use super::{
     pod_link,
 };
 
-/// What [`cleanup`] removed.
+/// The paths that [`cleanup`] removed.
 #[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize)]
 pub struct Cleaned {
     /// Pinned BPF links, whose programs are now detached.
     pub links: Vec<PathBuf>,
     /// Pinned maps and programs.
     pub maps: Vec<PathBuf>,
-    /// Directories, the deepest first.
+    /// Removed directories, deepest first.
     pub directories: Vec<PathBuf>,
-    /// Files of the run directory.
+    /// Files removed from the run directory.
     pub files: Vec<PathBuf>,
 }
 
@@ -68,8 +69,8 @@ pub fn cleanup(bpffs: &Path, run_dir: &Path) -> Result<Cleaned, Error> {
     Ok(cleaned)
 }
 
-/// Removes BPF links first, so that every program is detached before its maps are unpinned. The mark of an
-/// unfinished layout goes last.
+/// Removes all pins of one BPF map layout version. BPF links are removed first, so that every program is detached
+/// before its maps are unpinned. The `unfinished` marker is removed last.
 pub(super) fn remove_layout(pins: &Pins, cleaned: &mut Cleaned) -> Result<(), Error> {
     let layout = pins.root();
     for pin in children(&layout.join(pod_link::DIRECTORY))? {

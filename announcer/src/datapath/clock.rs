@@ -13,7 +13,7 @@ pub fn monotonic() -> Duration {
     Duration::new(time.tv_sec.unsigned_abs(), time.tv_nsec as u32)
 }
 
-/// [`monotonic`] in ticks.
+/// Returns the current CLOCK_MONOTONIC time in datapath ticks.
 #[must_use]
 pub fn ticks() -> Ticks {
     ticks_at(monotonic())

@@ -17,11 +17,12 @@ const GET_VLAN_REALDEV_NAME_CMD: i32 = 8;
 /// same host.
 const PARTIAL_CHECKSUM_DRIVERS: [&str; 9] =
     ["veth", "virtio_net", "vmxnet3", "hv_netvsc", "vif", "tun", "macvlan", "bridge", "openvswitch"];
-/// Drivers that deliver stripped VLAN tags regardless of their own setting, because another device did the stripping.
+/// Drivers that may deliver frames with the VLAN tag stripped regardless of their own `rx-vlan-offload` setting,
+/// because another device stripped it.
 const FORWARDING_DRIVERS: [&str; 3] = ["veth", "bonding", "team"];
 const VLAN_DRIVER: &str = "802.1Q VLAN Support";
 
-/// `struct ethtool_drvinfo`.
+/// Mirrors the kernel's `struct ethtool_drvinfo`.
 #[repr(C)]
 struct DriverInfo {
     command: u32,
@@ -29,14 +30,14 @@ struct DriverInfo {
     _rest: [u8; 160],
 }
 
-/// `struct ethtool_value`.
+/// Mirrors the kernel's `struct ethtool_value`.
 #[repr(C)]
 struct EthtoolValue {
     command: u32,
     data: u32,
 }
 
-/// `struct vlan_ioctl_args`.
+/// Mirrors the kernel's `struct vlan_ioctl_args`.
 #[repr(C)]
 struct VlanArgs {
     command: i32,
@@ -145,7 +146,7 @@ fn link_request(link: &str) -> io::Result<libc::ifreq> {
     Ok(request)
 }
 
-/// Sends a request to the kernel by ioctl(2).
+/// Issues an interface ioctl(2).
 ///
 /// # Safety
 /// If this kind of request holds a pointer, it must point to a live structure of the type that the kernel expects.
@@ -170,7 +171,7 @@ fn lower_link(link: &str) -> io::Result<String> {
     Ok(nul_terminated(&args.lower))
 }
 
-/// The bytes of an interface name, if they leave room for a NUL in `size` bytes.
+/// Returns the bytes of an interface name. Fails if the name and its NUL terminator do not fit in `size` bytes.
 fn name_bytes(link: &str, size: usize) -> io::Result<impl Iterator<Item = u8> + '_> {
     if link.len() < size { Ok(link.bytes()) } else { Err(io::ErrorKind::InvalidInput.into()) }
 }

@@ -17,7 +17,7 @@ use super::{Error, Pins, load::load_copy};
 #[derive(Debug, Clone)]
 pub struct DryRun {
     pins: Pins,
-    /// The interfaces and their slots.
+    /// The interface entries from the BPF maps, each with its slot number.
     links: Vec<(u32, LinkEntry)>,
 }
 
@@ -35,8 +35,8 @@ impl DryRun {
         Self { pins, links }
     }
 
-    /// Runs each frame as if it had arrived on the interface that has its destination MAC. Loading the copy takes
-    /// some time, and temporarily 30 MiB of memory for the kernel's BTF.
+    /// Runs each frame through a private copy of the datapath, as if it had arrived on the interface that has its
+    /// destination MAC. Loading the copy takes some time, and temporarily uses 30 MiB of memory for the kernel's BTF.
     ///
     /// # Errors
     /// Fails if the datapath is not pinned or the kernel rejects a program.
@@ -63,7 +63,7 @@ struct CopiedPrograms {
     object: Ebpf,
     /// Program names in processing order.
     programs: &'static [&'static str],
-    /// What the copy has counted so far, by outcome.
+    /// The last values read from the copied datapath's packet counters, indexed by packet outcome.
     counted: Vec<u64>,
 }
 
@@ -88,7 +88,7 @@ impl CopiedPrograms {
 
     /// Returns the frame after the program has processed it.
     fn run_program(&mut self, name: &str, frame: &[u8]) -> Result<Vec<u8>, Error> {
-        /// Output headroom in bytes; more than any tunnel overhead.
+        /// Extra space in the output buffer, in bytes, for a frame that grows. It exceeds any tunnel overhead.
         const ROOM: usize = 256;
         let mut out = vec![0; frame.len() + ROOM];
         let options = TestRunOptions { data_in: Some(frame), data_out: Some(&mut out), ..TestRunOptions::new() };
@@ -114,7 +114,7 @@ impl CopiedPrograms {
         Ok(out)
     }
 
-    /// The outcome that was counted since the last call.
+    /// Returns the packet outcome whose counter has increased since the previous call.
     fn new_outcome(&mut self) -> Result<Outcome, Error> {
         let named = |error| Error::of_map(map::OUTCOMES, error);
         let counters = self.object.map(map::OUTCOMES).ok_or(Error::NoObject)?;

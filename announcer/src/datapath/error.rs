@@ -25,10 +25,10 @@ pub enum Error {
     )]
     Layout { path: PathBuf, found: String, expected: String },
     #[error(
-        "cannot adopt the datapath (layout {layout}) that {announcer} of announcer left on this node: {why}. This \
-         is version {version} (layout {own}). Either roll back to the previous version, which keeps all \
-         connections, or run `announcer cleanup` on this node, which breaks connections to its pods, and restart \
-         this version. Nothing was changed; the existing datapath keeps forwarding until its hold time expires",
+        "cannot adopt the datapath (BPF map layout {layout}) that {announcer} of announcer left on this node: \
+         {why}. This is version {version} (BPF map layout {own}). Either roll back to the previous version, which \
+         keeps all connections, or run `announcer cleanup` on this node, which breaks connections to its pods, and \
+         restart this version. Nothing was changed; forwarding continues until the datapath hold time expires",
         version = env!("CARGO_PKG_VERSION")
     )]
     OtherLayout { announcer: String, layout: u32, own: u32, why: String },
@@ -58,7 +58,8 @@ pub enum Error {
 }
 
 impl Error {
-    /// A failed call of bpf(2): the process lacks a capability, or the kernel a feature.
+    /// Wraps a bpf(2) error. EPERM is reported as a missing capability, and any other error as a missing kernel
+    /// feature.
     pub(super) fn of_bpf(what: impl Into<String>, error: impl std::error::Error + Send + Sync + 'static) -> Self {
         let what = what.into();
         if os_error(&error) == Some(libc::EPERM) {
@@ -75,13 +76,13 @@ impl Error {
         Self::Layout { path, found: sizes(found), expected: sizes(expected) }
     }
 
-    /// A failed access to a map.
+    /// Wraps an error from accessing the named BPF map.
     pub(super) fn of_map(map: &'static str, error: impl std::error::Error + Send + Sync + 'static) -> Self {
         Self::Map { map, source: error.into() }
     }
 }
 
-/// The errno at the root of a chain of errors.
+/// Returns the first errno in an error's source chain.
 pub(super) fn os_error(error: &(dyn std::error::Error + 'static)) -> Option<i32> {
     std::iter::successors(Some(error), |error| error.source())
         .find_map(|error| error.downcast_ref::<io::Error>().and_then(io::Error::raw_os_error))

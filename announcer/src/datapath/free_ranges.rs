@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The free ranges within `0..size`. The smallest range that fits is used first.
+/// A best-fit allocator that tracks the free ranges within `0..size`.
 #[derive(Debug, Clone, Default)]
 pub struct FreeRanges {
     size: u32,
@@ -11,7 +11,7 @@ pub struct FreeRanges {
 }
 
 impl FreeRanges {
-    /// All of `0..size` is free at first.
+    /// Creates an allocator in which all of `0..size` is free.
     #[must_use]
     pub fn new(size: u32) -> Self {
         let mut ranges = Self { size, ..Self::default() };
@@ -19,7 +19,7 @@ impl FreeRanges {
         ranges
     }
 
-    /// How many numbers are allocated.
+    /// Returns the total length of all allocated ranges.
     #[must_use]
     pub fn used(&self) -> u32 {
         self.size - self.by_start.values().sum::<u32>()

@@ -13,16 +13,16 @@ const SLOTS_PER_BUCKET: u32 = BUCKET_ENTRIES as u32;
 /// first bucket first.
 const FIRST_BUCKET_LIMIT: usize = BUCKET_ENTRIES - 2;
 
-/// Both buckets of a key are full.
+/// Error returned when both hash buckets for a key are full.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Full;
 
-/// The key of a VIP: its address, without port and protocol.
+/// Returns the hash index key for a VIP, which has the address but no port or protocol.
 pub(super) fn vip_key(addr: Addr) -> ServiceKey {
     ServiceKey { addr, ..ServiceKey::default() }
 }
 
-/// Whether the entry at `index`, of a Service or of a VIP, has this key.
+/// Whether the Service or VIP entry at `index` has this key.
 fn has_key<W: WordStore>(memory: &TablesView<W>, index: u32, key: &ServiceKey) -> bool {
     if key.protocol == 0 {
         memory.read(VIPS, index).is_some_and(|entry| entry.addr == key.addr)
@@ -35,13 +35,13 @@ fn word(hash: KeyHash, index: u32) -> u64 {
     u64::from(hash.tag()) << 32 | u64::from(index)
 }
 
-/// The slots of a bucket: their indices in [`HASH_INDEX`] and their words.
+/// Iterates over a bucket's slots, yielding each slot's index in [`HASH_INDEX`] and its value.
 fn bucket<W: WordStore>(memory: &TablesView<W>, bucket: u32) -> impl Iterator<Item = (u32, u64)> {
     let first = bucket * SLOTS_PER_BUCKET;
     (first..first + SLOTS_PER_BUCKET).map(|slot| (slot, memory.read(HASH_INDEX, slot).unwrap_or_default()))
 }
 
-/// The slot of a key, and the index of the key's entry.
+/// Looks up a key, and returns its hash slot and the index of its entry.
 fn find_slot<W: WordStore>(memory: &TablesView<W>, key: &ServiceKey) -> Option<(u32, u32)> {
     let hash = KeyHash::of(key);
     let mut slots = [hash.first_bucket(), hash.second_bucket()].into_iter().flat_map(|number| bucket(memory, number));
@@ -51,7 +51,7 @@ fn find_slot<W: WordStore>(memory: &TablesView<W>, key: &ServiceKey) -> Option<(
     })
 }
 
-/// The index of a key's entry.
+/// Looks up a key, and returns the index of its Service or VIP entry.
 pub(super) fn find<W: WordStore>(memory: &TablesView<W>, key: &ServiceKey) -> Option<u32> {
     find_slot(memory, key).map(|(_, index)| index)
 }
@@ -112,7 +112,7 @@ mod tests {
         ServiceKey { addr, port: port.to_be(), protocol: if port == 0 { 0 } else { 6 }, ..ServiceKey::default() }
     }
 
-    /// Adds key `n` with an entry of its own.
+    /// Writes an entry for test key `n`, and inserts the key into the hash index.
     fn add(memory: &mut TablesView<Watched>, n: u32) -> Result<Option<u32>, Full> {
         let (key, index) = (key(n), n % MAX_VIPS + 1);
         if key.protocol == 0 {
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn all_keys_fit_at_capacity_mostly_in_first_bucket() {
+    fn full_hash_index_stores_90_percent_of_keys_in_first_choice_bucket() {
         let mut memory = TablesView(Watched::new());
         // No entry has index 0.
         let all: Vec<u32> = (0..MAX_VIPS - 1).chain(MAX_VIPS..MAX_VIPS + MAX_SERVICES - 1).collect();

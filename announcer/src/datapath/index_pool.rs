@@ -1,4 +1,4 @@
-//! An allocator for indices of entries that programs read. A freed index is reused only after a grace period.
+//! An allocator for indices of map entries that the datapath reads. A freed index is reused only after a grace period.
 
 use std::collections::VecDeque;
 
@@ -6,19 +6,20 @@ use announcer_ebpf::abi::{Ticks, ticks_of_ms};
 
 use super::FreeRanges;
 
-/// Grace period. A program runs for microseconds, but it may be interrupted while it reads an entry.
+/// Delay before a freed index is reused. A BPF program runs for microseconds, but it may be interrupted while reading
+/// an entry.
 const GRACE: Ticks = ticks_of_ms(1_000);
 
-/// A range of indices to allocate from.
+/// An allocator for BPF map indices that delays the reuse of freed indices.
 #[derive(Debug)]
 pub struct IndexPool {
     free: FreeRanges,
-    /// Freed indices in their grace period: when freed, first index, count.
+    /// Freed index ranges that are in their grace period, as (time freed, first index, count).
     retired: VecDeque<(Ticks, u32, u32)>,
 }
 
 impl IndexPool {
-    /// All of `0..size` is free at first.
+    /// Creates a pool in which all indices in `0..size` are free.
     #[must_use]
     pub fn new(size: u32) -> Self {
         Self { free: FreeRanges::new(size), retired: VecDeque::new() }
@@ -45,12 +46,13 @@ impl IndexPool {
         self.free.release(first, count);
     }
 
-    /// Frees indices whose entries programs may still be reading at `now`. Their grace period starts.
+    /// Frees indices after a grace period that starts at `now`, because the datapath may still be reading their
+    /// entries.
     pub fn retire(&mut self, first: u32, count: u32, now: Ticks) {
         self.retired.push_back((now, first, count));
     }
 
-    /// Makes indices available whose grace period is over at `now`.
+    /// Returns retired indices to the pool if their grace period has expired at `now`.
     pub fn reclaim(&mut self, now: Ticks) {
         while let Some((since, first, count)) = self.retired.front().copied()
             && now.wrapping_sub(since) > GRACE
@@ -60,7 +62,7 @@ impl IndexPool {
         }
     }
 
-    /// Whether some indices are still in their grace period, so that there will be more room soon.
+    /// Whether any retired indices are in their grace period and will soon become free.
     #[must_use]
     pub fn is_reclaiming(&self) -> bool {
         !self.retired.is_empty()

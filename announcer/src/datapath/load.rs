@@ -31,11 +31,11 @@ const LAYOUT: [(&str, usize, usize); 17] = [
     (map::CAPTURES, 4, 4),
 ];
 
-/// Loads the object with the given global variables. Reuses pinned maps, and creates and pins missing ones. No
+/// Loads the eBPF object with the given global variables. Reuses pinned maps, and creates and pins missing ones. No
 /// program is loaded into the kernel yet.
 ///
 /// # Errors
-/// Fails if a map cannot be created or a pinned map has a different layout.
+/// Fails if a map cannot be created, or a pinned map has an unexpected key or value size.
 pub(super) fn load(pins: &Pins, sizes: Sizes, globals: &[(&str, u32)]) -> Result<Ebpf, Error> {
     let chosen = |name| match name {
         map::FLOWS => Some(sizes.flows.max(1)),
@@ -68,7 +68,8 @@ pub(super) fn load(pins: &Pins, sizes: Sizes, globals: &[(&str, u32)]) -> Result
     loader.load(OBJECT).map_err(|error| Error::of_bpf("loading the eBPF maps", error))
 }
 
-/// Loads the egress program's tail call and stores it in `TAIL_CALLS`. Without it, replies take the slow path.
+/// Loads the program that the egress program tail-calls, and stores it in `TAIL_CALLS`. Without it, replies take the
+/// slow path.
 ///
 /// # Errors
 /// Fails if the kernel rejects the program.
@@ -86,15 +87,15 @@ pub fn load_tail_calls(object: &mut Ebpf) -> Result<(), Error> {
     set.map_err(|error| Error::of_map(map::TAIL_CALLS, error))
 }
 
-/// Maps that hold the agent's configuration, which the datapath only reads. (Exception: a synthetic datagram may
-/// consume one unit of the UDP quota until the next scan.)
+/// Maps that hold the agent's configuration, which the datapath only reads. As an exception, a synthetic UDP datagram
+/// may count against the quota for UDP entries until the next flow table scan.
 const CONFIG_MAPS: [&str; 6] = [map::TABLES, map::SERVICES, map::SLOTS, map::PEERS, map::SOURCES, map::RANGES];
 
-/// Loads a private copy of the object for the interface in `slot`. It shares the pinned configuration maps, and gets
-/// minimal private instances of all others. No program is loaded into the kernel yet.
+/// Loads a private copy of the eBPF object for the interface in `slot`. The copy shares the pinned configuration maps,
+/// and gets minimal private instances of all other maps. No program is loaded into the kernel yet.
 ///
 /// # Errors
-/// Fails if a map is not pinned, has a different layout, or cannot be created.
+/// Fails if a map is not pinned, has an unexpected key or value size, or cannot be created.
 pub(super) fn load_copy(pins: &Pins, slot: u32) -> Result<Ebpf, Error> {
     let mut loader = EbpfLoader::new();
     loader.override_global("LINK", &slot, true);
@@ -108,10 +109,10 @@ pub(super) fn load_copy(pins: &Pins, slot: u32) -> Result<Ebpf, Error> {
             loader.map_max_entries(name, abi::HALF_OPEN_WAYS);
         }
     }
-    loader.load(OBJECT).map_err(|error| Error::of_bpf("loading a copy of the eBPF maps", error))
+    loader.load(OBJECT).map_err(|error| Error::of_bpf("loading a copy of the datapath for test runs", error))
 }
 
-/// The capacity of a pinned map. Fails if its layout differs from this version's.
+/// Returns the capacity of a pinned map. Fails if its key or value size differs from this version's.
 fn pinned_size(path: &std::path::Path, name: &str, key: usize, value: usize) -> Result<u32, Error> {
     let info =
         MapInfo::from_pin(path).map_err(|error| Error::of_bpf(format!("opening the pinned map {name}"), error))?;

@@ -52,8 +52,8 @@ impl Maps {
     /// Opens the pinned maps, and creates and pins those that are missing.
     ///
     /// # Errors
-    /// Fails if the pins are not on a BPF file system, a map cannot be created or opened, or a pinned map has a
-    /// different layout.
+    /// Fails if the pins are not on a BPF file system, a map cannot be created or opened, or a pinned map's layout
+    /// differs from this version's.
     pub fn open(pins: &Pins, sizes: Sizes) -> Result<Self, Error> {
         if OBJECT.is_empty() {
             return Err(Error::NoObject);
@@ -64,10 +64,10 @@ impl Maps {
         Self::from_maps(&|name| MapData::from_pin(pins.map(name)))
     }
 
-    /// Opens the maps of a loaded object, which keeps its own handles.
+    /// Opens the maps of a loaded eBPF object by duplicating their file descriptors.
     ///
     /// # Errors
-    /// The object lacks a map, or a map has another layout.
+    /// Fails if a map is missing from the object or has a different layout.
     pub fn from_object(object: &Ebpf) -> Result<Self, Error> {
         Self::from_maps(&|name| {
             let map = object.map(name).ok_or(MapError::KeyNotFound)?;
@@ -107,13 +107,13 @@ impl Maps {
         })
     }
 
-    /// Identifies this set of maps, see [`Contents::id`].
+    /// Returns the ID of this set of maps; see [`Contents::id`].
     #[must_use]
     pub fn id(&self) -> u32 {
         self.info.id
     }
 
-    /// The capacities of the flow table and the half-open table; 0 if unknown.
+    /// The capacities of the flow table and of the table of half-open connections; 0 if unknown.
     #[must_use]
     pub fn max_flows(&self) -> [u32; 2] {
         [&self.flows, &self.half_open].map(|map| map.info().map_or(0, |info| info.max_entries()))
@@ -125,15 +125,16 @@ impl Maps {
         self.tables.runtime()
     }
 
-    /// Forgets which clients have connected to pods directly. For tests: on a node, such connections may still be open.
+    /// Clears the record of clients that connected directly to pods. Only for tests, because on a real node those
+    /// connections may still be open.
     pub fn forget_direct_clients(&mut self) {
         self.tables.forget_direct_clients();
     }
 
-    /// Number of packets with this outcome, summed over all CPUs.
+    /// Returns the number of packets with this outcome, summed over all CPUs.
     ///
     /// # Errors
-    /// The map cannot be read.
+    /// Fails if the map cannot be read.
     pub fn outcome(&self, outcome: Outcome) -> Result<u64, Error> {
         let by_cpu = self.outcomes.get(&(outcome as u32), 0).map_err(|error| Error::of_map(map::OUTCOMES, error))?;
         Ok(by_cpu.iter().sum())
@@ -147,10 +148,10 @@ impl Maps {
         Outcome::ALL.iter().map(|outcome| Ok((*outcome, self.outcome(*outcome)?))).collect()
     }
 
-    /// A VIP's counters, summed over all CPUs.
+    /// Returns a VIP's counters, summed over all CPUs.
     ///
     /// # Errors
-    /// The map cannot be read.
+    /// Fails if the map cannot be read.
     pub fn vip_counters(&self, index: u32) -> Result<VipCounters, Error> {
         let by_cpu = self.vip_counters.get(&index, 0).map_err(|error| Error::of_map(map::VIP_COUNTERS, error))?;
         Ok(by_cpu.iter().fold(VipCounters::default(), |sum, cpu| VipCounters {
@@ -173,7 +174,7 @@ impl Maps {
         (bytes.len() >= size_of::<Event>()).then(|| unsafe { bytes.as_ptr().cast::<Event>().read_unaligned() })
     }
 
-    /// A descriptor that is readable when an event is waiting.
+    /// Returns a file descriptor that becomes readable when a datapath event is pending.
     #[must_use]
     pub fn events_fd(&self) -> BorrowedFd<'_> {
         // SAFETY: the ring buffer keeps its descriptor open as long as it lives, and `self` is borrowed.
@@ -181,7 +182,8 @@ impl Maps {
     }
 }
 
-/// Sets the hash key and mask of the half-open table. The random key is generated once and lasts as long as the maps.
+/// Sets the hash key and mask of the table of half-open connections. The random key is generated once and lasts as long
+/// as the maps.
 fn init_half_open_table(tables: &mut Tables, places: u32) -> Result<(), Error> {
     let runtime = tables.runtime();
     let HalfOpenPlaces { mut key, .. } = runtime.half_open;
@@ -203,10 +205,10 @@ fn init_half_open_table(tables: &mut Tables, places: u32) -> Result<(), Error> {
 #[error("cannot get random bytes from the kernel")]
 struct NoRandomNumbers;
 
-/// The kernel's ID of the pinned map `TABLES`.
+/// Returns the kernel's ID of the pinned `TABLES` map.
 ///
 /// # Errors
-/// [`Error::File`] with `NotFound` if the map is not pinned.
+/// Returns [`Error::File`] with `NotFound` if the map is not pinned.
 pub fn pinned_id(pins: &Pins) -> Result<u32, Error> {
     let path = pins.map(map::TABLES);
     if let Err(source) = std::fs::symlink_metadata(&path) {
@@ -227,7 +229,7 @@ fn collect<T>(name: &'static str, items: impl Iterator<Item = Result<T, MapError
     items.collect::<Result<_, _>>().map_err(|error| Error::of_map(name, error))
 }
 
-/// An entry that is already missing counts as removed.
+/// Converts the result of a map deletion, ignoring "not found" errors.
 fn check_removed(name: &'static str, result: Result<(), MapError>) -> Result<(), Error> {
     match result {
         Err(MapError::KeyNotFound | MapError::ElementNotFound) => Ok(()),
@@ -392,12 +394,12 @@ impl Store for Maps {
     }
 }
 
-/// Bits of the group, which precede the address in a key of `RANGES`.
+/// Length in bits of the source range group ID, which precedes the address in a `RANGES` key.
 const GROUP_BITS: u32 = 32;
-/// Bits that precede an IPv4 address in an [`Addr`].
+/// Length in bits of the IPv4-mapped prefix in an [`Addr`].
 const MAPPED_BITS: u32 = 96;
 
-/// The prefix length of a network as an [`Addr`].
+/// Returns a network's prefix length in the 128-bit [`Addr`] form, where IPv4 is IPv4-mapped.
 fn bits(net: IpNet) -> u32 {
     u32::from(net.prefix_len()) + if net.addr().is_ipv4() { MAPPED_BITS } else { 0 }
 }

@@ -26,17 +26,17 @@ use aya::{
 
 use super::Error;
 
-/// Bytes of a word.
+/// Word size in bytes.
 const WORD: usize = size_of::<u64>();
 
-/// Memory whose words programs may read at any moment. Tests implement it to check every state between two writes.
+/// Word-addressed memory that the datapath may read concurrently. Tests implement this trait to check consistency after
+/// every write.
 pub(super) trait WordStore: fmt::Debug {
-    /// Loads a word; everything stored before it is then visible, too. `at` must be within [`Tables`], as in
-    /// [`Self::store`].
+    /// Loads the word at index `at` with acquire ordering. The index must be within [`Tables`].
     fn load(&self, at: usize) -> u64;
-    /// Stores a word, after everything stored before.
+    /// Stores the word at index `at` with release ordering. The index must be within [`Tables`].
     fn store(&mut self, at: usize, word: u64);
-    /// Whether `count` words from `at` on are zero.
+    /// Whether the `count` words starting at index `at` are all zero.
     fn are_zero(&self, at: usize, count: usize) -> bool {
         (at..at + count).all(|at| self.load(at) == 0)
     }
@@ -53,14 +53,14 @@ unsafe impl Send for MappedWords {}
 // SAFETY: all access to the mapping is atomic.
 unsafe impl Sync for MappedWords {}
 
-/// The maps that make up [`Tables`], each with the offset in bytes at which it begins.
+/// The BPF maps that make up [`Tables`], with their byte offsets.
 pub(super) const PARTS: [(&str, usize); 3] =
     [(map::TABLES, 0), (map::SERVICES, offset_of!(Tables, services)), (map::SLOTS, offset_of!(Tables, slots))];
 
-/// Opens the maps of [`PARTS`] and maps them into memory.
+/// Opens the BPF maps listed in [`PARTS`] and mmaps them.
 ///
 /// # Errors
-/// A map cannot be opened or mapped, or has another layout.
+/// Fails if a map cannot be opened or mmapped, or has a different layout.
 pub(super) fn map_tables(
     open: &dyn Fn(&'static str) -> Result<MapData, MapError>,
 ) -> Result<(MappedWords, TablesInfo), Error> {
@@ -86,7 +86,7 @@ pub(super) struct TablesInfo {
     pub(super) id: u32,
     /// Number of entries in [`Tables::services`], including the unused entry 0.
     pub(super) services: u32,
-    /// Slots of [`Tables::slots`].
+    /// Number of slots in [`Tables::slots`].
     pub(super) slots: u32,
 }
 
@@ -168,7 +168,7 @@ impl fmt::Debug for MappedWords {
 /// An array inside [`Tables`].
 #[derive(Debug)]
 pub(super) struct Section<T> {
-    /// The index of its first word.
+    /// Index of the array's first word.
     first: usize,
     len: u32,
     of: PhantomData<fn() -> T>,
@@ -185,7 +185,7 @@ impl<T> Copy for Section<T> {}
 impl<T> Section<T> {
     /// Words per element.
     const STRIDE: usize = {
-        assert!(size_of::<T>().is_multiple_of(WORD), "elements are whole words");
+        assert!(size_of::<T>().is_multiple_of(WORD), "element size must be a multiple of the word size");
         size_of::<T>() / WORD
     };
 
@@ -205,14 +205,14 @@ pub(super) const LINKS: Section<LinkEntry> = Section::new(offset_of!(Tables, hea
 pub(super) const FILTER: Section<BloomFilter> = Section::new(offset_of!(Tables, header.bloom_filter), 1);
 pub(super) const UDP_QUOTAS: Section<Quota> = Section::new(offset_of!(Tables, header.udp_quotas), 2);
 pub(super) const DIRECT_CLIENTS: Section<DirectClients> = Section::new(offset_of!(Tables, header.direct_clients), 1);
-/// The slots of all buckets, one after another.
+/// The hash index for looking up Services and VIPs, as a flat array of all bucket slots.
 pub(super) const HASH_INDEX: Section<u64> =
     Section::new(offset_of!(Tables, hash_index), BUCKETS * BUCKET_ENTRIES as u32);
 pub(super) const SERVICES: Section<ServiceEntry> = Section::new(offset_of!(Tables, services), MAX_SERVICES);
 pub(super) const VIPS: Section<VipEntry> = Section::new(offset_of!(Tables, vips), MAX_VIPS);
 pub(super) const NODES: Section<NodeEntry> = Section::new(offset_of!(Tables, nodes), MAX_LINKS * MAX_NODES);
 pub(super) const ENDPOINTS: Section<EndpointEntry> = Section::new(offset_of!(Tables, endpoints), MAX_ENDPOINTS);
-/// In words of four slots each.
+/// The slots of the Maglev and endpoint tables, packed four per word.
 pub(super) const SLOTS: Section<u64> = Section::new(offset_of!(Tables, slots), MAX_SLOTS / SLOTS_PER_WORD);
 
 /// Typed access to [`Tables`].
@@ -220,7 +220,7 @@ pub(super) const SLOTS: Section<u64> = Section::new(offset_of!(Tables, slots), M
 pub(super) struct TablesView<W = MappedWords>(pub(super) W);
 
 impl<W: WordStore> TablesView<W> {
-    /// Reads an element; None beyond the end. Each word is read atomically, the element as a whole is not.
+    /// Reads an element, or returns `None` if the index is out of bounds. Only individual words are read atomically.
     pub(super) fn read<T: Pod>(&self, section: Section<T>, index: u32) -> Option<T> {
         if index >= section.len {
             return None;
@@ -241,17 +241,17 @@ impl<W: WordStore> TablesView<W> {
         (0..section.len).filter_map(|index| self.read(section, index)).collect()
     }
 
-    /// Writes an element, from its first word to its last. An index beyond the end is ignored.
+    /// Writes an element word by word, in ascending order. An out-of-bounds index is ignored.
     pub(super) fn write<T: Pod>(&mut self, section: Section<T>, index: u32, value: &T) {
         self.write_part(section, index, 0, value);
     }
 
-    /// Writes `part` at this byte offset of an element, from its first word to its last. Both offset and size are whole
-    /// words. Words that do not change are not written, so that they stay in other processors' caches.
+    /// Writes `part` at a byte offset within an element, in ascending word order. The offset and size must be
+    /// word-aligned. Unchanged words are skipped to avoid invalidating other CPUs' caches.
     pub(super) fn write_part<T, P: Pod>(&mut self, section: Section<T>, index: u32, offset: usize, part: &P) {
-        const { assert!(size_of::<P>().is_multiple_of(WORD), "parts are whole words") };
+        const { assert!(size_of::<P>().is_multiple_of(WORD), "part size must be a multiple of the word size") };
         if index >= section.len || !offset.is_multiple_of(WORD) || offset + size_of::<P>() > size_of::<T>() {
-            debug_assert!(false, "no such part: element {index}, byte {offset}");
+            debug_assert!(false, "out-of-bounds or misaligned write at element {index}, byte offset {offset}");
             return;
         }
         let first = section.first + index as usize * Section::<T>::STRIDE + offset / WORD;
@@ -274,7 +274,7 @@ pub(super) mod tests {
 
     type Watcher = Rc<RefCell<Option<Box<dyn Fn()>>>>;
 
-    /// Words in memory that call a function after every store.
+    /// An in-memory word store that invokes a callback after every write.
     #[derive(Clone)]
     pub(in crate::datapath) struct Watched {
         pub(in crate::datapath) words: Rc<RefCell<Vec<u64>>>,

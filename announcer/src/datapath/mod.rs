@@ -26,7 +26,8 @@ mod sys;
 mod tables;
 mod upgrade;
 
-/// File in the run directory that maps the indices used in the BPF maps to interfaces, nodes and tables.
+/// Name of the index journal: a file in the run directory that records which interface, node or Maglev table each index
+/// in the BPF maps refers to.
 pub const INDEX_JOURNAL: &str = "ledger.jsonl";
 
 pub use bpffs::Pins;

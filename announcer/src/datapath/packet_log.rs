@@ -12,7 +12,7 @@ use tracing::{debug, warn};
 /// Poll timeout in milliseconds.
 const POLL_MS: libc::c_int = 1_000;
 
-/// Starts a thread that logs the debug output of a loaded object until the process exits.
+/// Starts a thread that logs the debug output of a loaded eBPF object until the process exits.
 pub(super) fn follow(object: &mut Ebpf, link: &str) {
     let mut lines = match EbpfLogger::init_with_logger(object, PacketLogger { link: link.to_owned() }) {
         Ok(lines) => lines,
@@ -56,7 +56,7 @@ impl Log for PacketLogger {
     fn flush(&self) {}
 }
 
-/// Replaces the outcome number at the start of a datapath log line with its name.
+/// Replaces the packet outcome number at the start of a datapath log line with the outcome's name.
 #[must_use]
 pub fn with_outcome_name(line: &str) -> String {
     let outcome = line.split_once(' ').and_then(|(number, rest)| Some((number.parse::<usize>().ok()?, rest)));
@@ -71,13 +71,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn outcome_number_is_replaced_with_its_name() {
+    fn datapath_outcome_number_in_log_line_is_replaced_with_name() {
         let line = format!("{} 10.0.0.1 to 10.0.0.2", Outcome::Forwarded as u32);
         assert_eq!(with_outcome_name(&line), "forwarded: 10.0.0.1 to 10.0.0.2");
     }
 
     #[test]
-    fn line_without_outcome_number_is_unchanged() {
+    fn log_line_without_datapath_outcome_number_is_unchanged() {
         for line in ["", "boo", "9999 10.0.0.1", "forwarded 1"] {
             assert_eq!(with_outcome_name(line), line);
         }

@@ -11,7 +11,7 @@ use aya::programs::{
 
 use super::{Error, Pins, Sizes, attach::unpin, bpffs::children, load::load, sys};
 
-/// Name of the pins' directory.
+/// Name of the directory that holds the pins for pod interfaces.
 pub(super) const DIRECTORY: &str = "pod-links";
 
 fn directory(pins: &Pins) -> PathBuf {
@@ -22,23 +22,23 @@ fn pin(pins: &Pins, index: u32) -> PathBuf {
     directory(pins).join(index.to_string())
 }
 
-/// The indices of the interfaces that have a pinned link, including interfaces that are gone.
+/// Returns the indices of all pod interfaces that have a pinned BPF link, including deleted interfaces.
 #[must_use]
 pub fn pinned(pins: &Pins) -> BTreeSet<u32> {
     let entries = fs::read_dir(directory(pins)).into_iter().flatten().flatten();
     entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()
 }
 
-/// Detaches the program from an interface and removes the pin.
+/// Detaches the program from a pod interface and removes the pin.
 ///
 /// # Errors
-/// The pin cannot be removed.
+/// Fails if the pin cannot be removed.
 pub fn detach(pins: &Pins, index: u32) -> Result<(), Error> {
     unpin(&pin(pins, index)).map(drop)
 }
 
-/// Moves another layout's pinned BPF links to this layout. Their programs keep marking packets, using the old maps,
-/// until [`attach`] replaces them.
+/// Moves the pinned BPF links of pod interfaces from one BPF map layout version to another. Their programs keep marking
+/// packets, using the old maps, until [`attach`] replaces them.
 pub(super) fn move_pins(from: &Pins, to: &Pins) -> Result<(), Error> {
     let dir = directory(to);
     for pin in children(&directory(from))? {
@@ -54,11 +54,11 @@ pub(super) fn move_pins(from: &Pins, to: &Pins) -> Result<(), Error> {
     Ok(())
 }
 
-/// The result for each interface, by index.
+/// The attach result for each interface, paired with its ifindex.
 pub type LinkResults = Vec<(u32, Result<(), Error>)>;
 
-/// Attaches the program to tcx ingress of these interfaces, before all other programs, or replaces an earlier run's. It
-/// marks packets with the bits of `mark`.
+/// Attaches the pod ingress program at the head of each interface's tcx chain, or replaces the program from a previous
+/// agent run. The program sets the bits of `mark` in the packet mark.
 pub fn attach(pins: &Pins, sizes: Sizes, mark: u32, interfaces: &[u32]) -> LinkResults {
     if interfaces.is_empty() {
         return Vec::new();
@@ -106,7 +106,7 @@ fn attach_program(program: &mut SchedClassifier, pins: &Pins, index: u32) -> Res
     Ok(())
 }
 
-/// An interface's name, or `interface <index>` if it is gone.
+/// Returns an interface's name, or `interface <index>` if the interface no longer exists.
 #[must_use]
 pub fn interface_name(index: u32) -> String {
     let mut name = [0; libc::IF_NAMESIZE];

@@ -22,7 +22,7 @@ pub struct Sizes {
 
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
-/// What the kernel allocates for an entry of `FLOWS`.
+/// Kernel memory used per `FLOWS` entry, in bytes.
 const FLOW_BYTES: u64 = 128;
 
 impl Sizes {
@@ -32,7 +32,7 @@ impl Sizes {
         Self::for_memory(flows, memory_of_node().unwrap_or(u64::MAX), limit_of_pod().unwrap_or(u64::MAX))
     }
 
-    /// Enlarges the sizes to hold everything in the maps pinned by `others`.
+    /// Increases the map sizes so that the contents of the maps pinned in `others` fit.
     pub(super) fn with_room_for(mut self, others: &[Pins]) -> Self {
         let entries = |pins: &Pins, name| MapInfo::from_pin(pins.map(name)).map_or(0, |info| info.max_entries());
         for pins in others {
@@ -44,7 +44,7 @@ impl Sizes {
         self
     }
 
-    /// The sizes for a node with `memory` bytes, of which the pod may use `limit`.
+    /// Computes the map sizes from the node's memory and the pod's memory limit, both in bytes.
     fn for_memory(flows: u32, memory: u64, limit: u64) -> Self {
         let by_node = match memory {
             0..GIB => 16,
@@ -65,7 +65,7 @@ impl Sizes {
     }
 }
 
-/// Bytes of memory that this machine has.
+/// Returns the node's total memory in bytes.
 fn memory_of_node() -> Option<u64> {
     let text = fs::read_to_string("/proc/meminfo").ok()?;
     let total = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;

@@ -1,4 +1,4 @@
-//! The interface through which the agent writes the maps. Tests replace them by a fake.
+//! The trait through which the agent writes the BPF maps. Tests substitute a fake implementation.
 
 use announcer_ebpf::abi::{
     Addr, AffinityEntry, BloomFilter, EndpointEntry, FlowEntry, FlowKey, FlowTableKey, LinkEntry, NodeEntry, PeerEntry,
@@ -16,27 +16,29 @@ pub trait Store {
     /// # Errors
     /// Fails if a map cannot be read.
     fn contents(&self) -> Result<Contents, Error>;
-    /// Writes every field, including the flags, one of which the datapath also sets.
+    /// Overwrites all runtime settings, including the flags. The datapath also writes the flags: it sets
+    /// `RUNTIME_EXPIRED`.
     ///
     /// # Errors
-    /// This and the other setters fail if the map cannot be written.
+    /// Fails if the map cannot be written, as do the other setters.
     fn set_runtime(&mut self, runtime: &Runtime) -> Result<(), Error>;
     fn set_filter(&mut self, filter: &BloomFilter) -> Result<(), Error>;
     fn set_link(&mut self, slot: u32, link: &LinkEntry) -> Result<(), Error>;
-    /// Replaces a Service's entry.
+    /// Inserts or replaces a Service's entry.
     ///
     /// # Errors
-    /// [`Error::Full`]: nothing has changed. There may be room a second later, when replaced entries become free.
+    /// Returns [`Error::Full`], without changing anything, if no entry is free. A retry may succeed a second later,
+    /// when replaced entries are reclaimed.
     fn set_service(&mut self, entry: &ServiceEntry, now: Ticks) -> Result<(), Error>;
     /// Makes a Service's entry deny all clients. Needs no free entry and no system call, so it cannot fail.
     fn deny_all_clients(&mut self, key: &ServiceKey);
     fn remove_service(&mut self, key: &ServiceKey, now: Ticks) -> Result<(), Error>;
-    /// Writes a new VIP, or the leadership, flags and term of an existing one.
+    /// Inserts a VIP, or updates the leadership, flags and election term of an existing VIP.
     ///
     /// # Errors
-    /// [`Error::Full`]: nothing has changed.
+    /// Returns [`Error::Full`], without changing anything, if the VIP does not fit.
     fn set_vip(&mut self, index: u32, entry: &VipEntry) -> Result<(), Error>;
-    /// A VIP's current entry. The datapath may have yielded its leadership.
+    /// Reads a VIP's current entry, which differs from the last write if the datapath has yielded leadership.
     fn vip(&self, index: u32) -> VipEntry;
     fn remove_vip(&mut self, addr: Addr) -> Result<(), Error>;
     fn clear_vip_counters(&mut self, index: u32) -> Result<(), Error>;
@@ -45,15 +47,15 @@ pub trait Store {
     fn remove_peer(&mut self, key: &PeerKey) -> Result<(), Error>;
     fn set_source(&mut self, net: IpNet, entry: &SourceEntry) -> Result<(), Error>;
     fn remove_source(&mut self, net: IpNet) -> Result<(), Error>;
-    /// Allows clients in `net` to reach the Services of a group.
+    /// Adds `net` to a source range group, which allows its clients to reach the Services that use the group.
     fn add_range(&mut self, group: u32, net: IpNet) -> Result<(), Error>;
     fn remove_range(&mut self, group: u32, net: IpNet) -> Result<(), Error>;
     fn set_endpoint(&mut self, index: u32, entry: &EndpointEntry) -> Result<(), Error>;
-    /// Writes slots of Maglev and endpoint tables from `base` on, which must be a multiple of four.
+    /// Writes Maglev or endpoint table slots, starting at slot `base`, which must be a multiple of four.
     fn write_slots(&mut self, base: u32, slots: &[u16]);
     /// Maximum number of Service ports.
     fn max_services(&self) -> u32;
-    /// A slot of the tables; None beyond the last.
+    /// Reads a Maglev or endpoint table slot. Returns `None` if the index is out of bounds.
     fn slot(&self, slot: u32) -> Option<u16>;
     /// Removes the flows for which `keep` is false, unless the datapath changed them concurrently. `keep` sees every
     /// entry; its last argument is true for a half-open flow. Half-open flows come first, and one that becomes
@@ -68,13 +70,13 @@ pub trait Store {
     /// # Errors
     /// Fails if the map cannot be read or written.
     fn retain_affinities(&self, keep: &mut dyn FnMut(&FlowKey, &AffinityEntry) -> bool) -> Result<bool, Error>;
-    /// Clears the shared-port marks for which `keep` is false. `keep` receives each mark's index and the time it was
-    /// set.
+    /// Clears the `SHARED_PORTS` entries for which `keep` is false. They mark clients that use one source port for
+    /// several flows. `keep` receives each entry's index and the time it was set.
     ///
     /// # Errors
     /// Fails if the map cannot be read or written.
     fn retain_shared_ports(&self, keep: &mut dyn FnMut(u32, Ticks) -> bool) -> Result<(), Error>;
-    /// The UDP quota of a map; `map` is one of `QUOTA_*`.
+    /// Returns the quota for UDP entries in the map that `map` (a `QUOTA_*` constant) selects.
     fn udp_quota(&self, map: usize) -> Quota;
     fn set_udp_limit(&mut self, map: usize, limit: u64);
 }
@@ -91,11 +93,11 @@ pub struct Contents {
     pub nodes: Vec<NodeEntry>,
     pub peers: Vec<(PeerKey, PeerEntry)>,
     pub sources: Vec<(IpNet, SourceEntry)>,
-    /// The source ranges and their groups.
+    /// The source ranges, each with the ID of its source range group.
     pub ranges: Vec<(u32, IpNet)>,
     pub endpoints: Vec<EndpointEntry>,
-    /// Number of slots for tables.
+    /// Total number of slots available for Maglev and endpoint tables.
     pub slots: u32,
-    /// Identifies this set of maps: the kernel's ID of one of them, which is unique until the node reboots.
+    /// The kernel's ID of the `TABLES` map, which uniquely identifies this set of maps until the node reboots.
     pub id: u32,
 }

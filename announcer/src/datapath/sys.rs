@@ -1,4 +1,4 @@
-//! Calls of bpf(2) that aya does not offer.
+//! Wrappers for the bpf(2) commands that aya does not expose.
 
 use std::{
     ffi::CString,
@@ -20,13 +20,13 @@ const BPF_OBJ_GET: libc::c_int = 7;
 const BPF_OBJ_GET_INFO_BY_FD: libc::c_int = 15;
 const BPF_MAP_LOOKUP_BATCH: libc::c_int = 24;
 const BPF_LINK_DETACH: libc::c_int = 34;
-/// From enum bpf_link_type.
+/// The XDP link type in the kernel's `enum bpf_link_type`.
 const BPF_LINK_TYPE_XDP: u32 = 6;
 
 /// Flag of [`update`]: fail with EEXIST if the key exists.
 pub(super) const BPF_NOEXIST: u64 = 1;
 
-/// The structure of `union bpf_attr` for calls on one element.
+/// The member of `union bpf_attr` for the `BPF_MAP_*_ELEM` commands.
 #[repr(C)]
 #[derive(Default)]
 struct ElementAttr {
@@ -37,7 +37,7 @@ struct ElementAttr {
     flags: u64,
 }
 
-/// `struct { … } batch` of `union bpf_attr`.
+/// The `batch` member of `union bpf_attr`, for the `BPF_MAP_*_BATCH` commands.
 #[repr(C)]
 #[derive(Default)]
 struct BatchAttr {
@@ -85,7 +85,7 @@ struct LinkInfo {
     _rest: [u32; 27],
 }
 
-/// bpf(2) with one of the structures above.
+/// Invokes bpf(2) with `attr` as its `union bpf_attr` argument.
 ///
 /// # Safety
 /// Every pointer inside `attr` must be valid for what `command` does with it.
@@ -95,17 +95,17 @@ unsafe fn bpf<A>(command: libc::c_int, attr: &mut A) -> io::Result<i32> {
     if done < 0 { Err(io::Error::last_os_error()) } else { Ok(done as i32) }
 }
 
-/// The bytes of a key or value.
+/// Returns the raw bytes of a map key or value.
 pub(super) fn bytes_of<T: Pod>(value: &T) -> &[u8] {
     // SAFETY: plain data without padding, alive as long as the reference.
     unsafe { std::slice::from_raw_parts(std::ptr::from_ref(value).cast(), size_of::<T>()) }
 }
 
-/// Reads the value of a key. Returns false if the key does not exist. Both must have the map's sizes (a per-CPU map's
-/// value is larger).
+/// Looks up a key, and returns false if it does not exist. The buffers must match the map's key and value sizes; a
+/// per-CPU map needs a larger value buffer.
 ///
 /// # Errors
-/// The system call fails.
+/// Fails if bpf(2) fails.
 pub(super) fn lookup(map: BorrowedFd<'_>, key: &[u8], value: &mut [u8]) -> io::Result<bool> {
     let (key, value) = (key.as_ptr() as u64, value.as_mut_ptr() as u64);
     let mut attr = ElementAttr { map_fd: map.as_raw_fd() as u32, key, value, ..ElementAttr::default() };
@@ -117,10 +117,10 @@ pub(super) fn lookup(map: BorrowedFd<'_>, key: &[u8], value: &mut [u8]) -> io::R
     }
 }
 
-/// Writes the value of a key. Both must have the map's sizes.
+/// Writes a map entry. The buffers must match the map's key and value sizes.
 ///
 /// # Errors
-/// The system call fails.
+/// Fails if bpf(2) fails.
 pub(super) fn update(map: BorrowedFd<'_>, key: &[u8], value: &[u8], flags: u64) -> io::Result<()> {
     let (key, value) = (key.as_ptr() as u64, value.as_ptr() as u64);
     let mut attr = ElementAttr { map_fd: map.as_raw_fd() as u32, key, value, flags, ..ElementAttr::default() };
@@ -128,10 +128,10 @@ pub(super) fn update(map: BorrowedFd<'_>, key: &[u8], value: &[u8], flags: u64) 
     unsafe { bpf(BPF_MAP_UPDATE_ELEM, &mut attr) }.map(drop)
 }
 
-/// Deletes a key, which must have the map's size. Returns false if it does not exist.
+/// Deletes a map entry, and returns false if it does not exist. `key` must match the map's key size.
 ///
 /// # Errors
-/// The system call fails.
+/// Fails if bpf(2) fails.
 pub(super) fn delete(map: BorrowedFd<'_>, key: &[u8]) -> io::Result<bool> {
     let mut attr = ElementAttr { map_fd: map.as_raw_fd() as u32, key: key.as_ptr() as u64, ..ElementAttr::default() };
     // SAFETY: the buffers outlive the call, and the function's contract requires them to have the map's sizes.
@@ -157,11 +157,11 @@ pub(super) fn remove(map: BorrowedFd<'_>, key: &[u8], value: &mut [u8]) -> io::R
     }
 }
 
-/// Calls `each` with every entry of a hash map. Entries that are added or removed during the call may be missed. Needs
-/// Linux 5.6.
+/// Calls `each` for every entry of a hash map. `K` and `V` must match the map's key and value sizes. Entries that are
+/// added or removed concurrently may be missed. Requires Linux 5.6.
 ///
 /// # Errors
-/// The system call fails. `K` and `V` must have the map's sizes.
+/// Fails if bpf(2) fails.
 pub(super) fn for_each<K: Pod, V: Pod>(map: BorrowedFd<'_>, mut each: impl FnMut(&K, &V)) -> io::Result<()> {
     for_each_entry(map, size_of::<K>(), size_of::<V>(), |key, value| {
         let (key, value) = (key.as_ptr().cast::<K>(), value.as_ptr().cast::<V>());
@@ -224,10 +224,10 @@ pub(super) fn for_each_entry(
     Ok(())
 }
 
-/// Opens the object that is pinned at `path`.
+/// Opens the BPF object pinned at `path`.
 ///
 /// # Errors
-/// The system call fails: with ENOENT, EACCES if the file is not a pin, or EPERM without CAP_BPF.
+/// Fails with ENOENT if the path does not exist, EACCES if it is not a pin, or EPERM without CAP_BPF.
 pub(super) fn open_pin(path: &Path) -> io::Result<OwnedFd> {
     let path = CString::new(path.as_os_str().as_bytes())?;
     let mut attr = ObjAttr { pathname: path.as_ptr() as u64, ..ObjAttr::default() };
@@ -237,18 +237,18 @@ pub(super) fn open_pin(path: &Path) -> io::Result<OwnedFd> {
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
 
-/// The index of the interface that an XDP or tcx link is attached to; 0 if that interface is gone.
+/// Returns the ifindex that an XDP or tcx link is attached to, or 0 if the interface was deleted.
 ///
 /// # Errors
-/// The system call fails.
+/// Fails if bpf(2) fails.
 pub(super) fn link_ifindex(link: BorrowedFd<'_>) -> io::Result<u32> {
     link_info(link).map(|info| info.ifindex)
 }
 
-/// Like [`link_ifindex`] for an XDP link; None for a link of another kind.
+/// Returns the ifindex that an XDP link is attached to, or `None` for any other link type.
 ///
 /// # Errors
-/// The system call fails.
+/// Fails if bpf(2) fails.
 pub(super) fn xdp_ifindex(link: BorrowedFd<'_>) -> io::Result<Option<u32>> {
     link_info(link).map(|info| (info.kind == BPF_LINK_TYPE_XDP).then_some(info.ifindex))
 }
@@ -265,10 +265,10 @@ fn link_info(link: BorrowedFd<'_>) -> io::Result<LinkInfo> {
     Ok(info)
 }
 
-/// Detaches a link's program at once, even if others still hold the link.
+/// Detaches a BPF link immediately, even if other processes hold references to it.
 ///
 /// # Errors
-/// The system call fails: with EINVAL if `link` is not a link, or ENOLINK if the interface is gone.
+/// Fails with EINVAL if `link` is not a BPF link, or ENOLINK if the interface was deleted.
 pub(super) fn detach_link(link: BorrowedFd<'_>) -> io::Result<()> {
     let mut attr = LinkAttr { link_fd: link.as_raw_fd() as u32 };
     // SAFETY: the structure has no pointers.

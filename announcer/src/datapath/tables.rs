@@ -16,11 +16,11 @@ use super::{
     },
 };
 
-/// The map `TABLES`.
+/// Typed access to the `TABLES` map.
 ///
-/// A Service's entry changes in place only in [`Self::deny_all_clients`]. Otherwise, its next state is written to a free
-/// entry, then one word of the hash index refers to that one, and the earlier entry is free after a grace period. VIPs,
-/// nodes and endpoints keep their entries; what must change together there is one word.
+/// Service entries are copy-on-write, except in [`Self::deny_all_clients`]: the new state is written to a free entry, a
+/// single-word write points the hash index at it, and the old entry is freed after a grace period. VIP, node and
+/// endpoint entries are updated in place, and fields that must change atomically share one word.
 #[derive(Debug)]
 pub(super) struct Tables<W = MappedWords> {
     memory: TablesView<W>,
@@ -29,7 +29,8 @@ pub(super) struct Tables<W = MappedWords> {
 }
 
 impl<W: WordStore> Tables<W> {
-    /// Adopts the tables in `memory`. `services` is its capacity for Service entries.
+    /// Takes over the existing contents of the `TABLES` map in `memory`. `services` is its capacity for Service
+    /// entries.
     pub(super) fn adopt(memory: TablesView<W>, services: u32) -> Self {
         let mut tables = Self { memory, service_indices: IndexPool::new(services.min(SERVICES.len())) };
         // Index 0 stands for a free slot of the hash index.
@@ -42,7 +43,7 @@ impl<W: WordStore> Tables<W> {
         tables
     }
 
-    /// Calls `each` with every index in the hash index and the entry that it refers to, of a Service or of a VIP.
+    /// Calls `each` for every entry number stored in the hash index, with the Service or VIP entry that it refers to.
     fn for_each_entry(&self, mut each: impl FnMut(u32, Option<ServiceEntry>, Option<VipEntry>)) {
         hash_index::for_each(&self.memory, |index, can_have_slot| {
             let service = self.memory.read(SERVICES, index);
@@ -52,7 +53,7 @@ impl<W: WordStore> Tables<W> {
         });
     }
 
-    /// Every Service and every VIP, the latter with their indices.
+    /// Returns all Service entries, and all VIP entries with their indices.
     pub(super) fn entries(&self) -> (Vec<ServiceEntry>, Vec<(u32, VipEntry)>) {
         let (mut services, mut vips) = (Vec::new(), Vec::new());
         self.for_each_entry(|index, service, vip| {
@@ -62,10 +63,10 @@ impl<W: WordStore> Tables<W> {
         (services, vips)
     }
 
-    /// Replaces a Service's entry.
+    /// Inserts or replaces a Service's entry.
     ///
     /// # Errors
-    /// No entry is free, perhaps only for a second, or the hash index has no room for a new key.
+    /// Fails if no entry is free (replaced entries are reclaimed after a second), or if the hash index is full.
     pub(super) fn set_service(&mut self, entry: &ServiceEntry, now: Ticks) -> Result<(), Full> {
         self.service_indices.reclaim(now);
         let index = self.service_indices.take(1).ok_or(Full)?;
@@ -82,8 +83,8 @@ impl<W: WordStore> Tables<W> {
         }
     }
 
-    /// Makes a Service's entry admit no client, in place. Only one word changes: an entry without source ranges already
-    /// has group 0, and any other already has the flag.
+    /// Updates a Service's entry in place to deny all clients. The update is atomic because only one word changes: an
+    /// entry without source ranges already has group 0, and any other entry already has the source range flag.
     pub(super) fn deny_all_clients(&mut self, key: &ServiceKey) {
         if let Some(index) = hash_index::find(&self.memory, key)
             && let Some(entry) = self.memory.read(SERVICES, index)
@@ -99,11 +100,11 @@ impl<W: WordStore> Tables<W> {
         }
     }
 
-    /// Writes a VIP's entry. A new one is complete before the hash index refers to it. In an existing one the term
-    /// changes first, then leadership and flags, which depend on it.
+    /// Writes a VIP's entry. A new entry is fully written before it is added to the hash index. In an existing entry,
+    /// the election term is written before the leadership and flags that depend on it.
     ///
     /// # Errors
-    /// The hash index has no room for a new key.
+    /// Fails if the VIP is new and the hash index is full.
     pub(super) fn set_vip(&mut self, index: u32, entry: &VipEntry) -> Result<(), Full> {
         let key = vip_key(entry.addr);
         if hash_index::find(&self.memory, &key) != Some(index) {
@@ -137,7 +138,8 @@ impl<W: WordStore> Tables<W> {
         self.memory.read(UDP_QUOTAS, map as u32).unwrap_or_default()
     }
 
-    /// Writes only the limit, because the datapath updates the count concurrently.
+    /// Sets the maximum number of UDP entries in the BPF map that `map` (a `QUOTA_*` index) selects. The current count
+    /// is left untouched, because the datapath updates it concurrently.
     pub(super) fn set_udp_limit(&mut self, map: usize, limit: u64) {
         self.memory.write_part(UDP_QUOTAS, map as u32, std::mem::offset_of!(Quota, limit), &limit);
     }
@@ -180,13 +182,14 @@ impl<W: WordStore> Tables<W> {
         self.memory.read_all(ENDPOINTS)
     }
 
-    /// Writes the address first. Flags and generation, in the last word, make it valid.
+    /// Writes an endpoint entry. The address is written first; the flags and generation in the last word then make the
+    /// entry valid.
     pub(super) fn set_endpoint(&mut self, index: u32, entry: &EndpointEntry) {
         self.memory.write(ENDPOINTS, index, entry);
     }
 
-    /// Writes slots from `base` on, a multiple of four. The last word is filled up with zeros. Slots beyond the end are
-    /// ignored.
+    /// Writes table slots, starting at slot `base`, which must be a multiple of four. The last word is zero-padded, and
+    /// out-of-bounds slots are ignored.
     pub(super) fn write_slots(&mut self, base: u32, slots: &[u16]) {
         for (word, four) in (base / SLOTS_PER_WORD..SLOTS.len()).zip(slots.chunks(SLOTS_PER_WORD as usize)) {
             let packed: u64 = four.iter().rev().fold(0, |word, slot| word << 16 | u64::from(*slot));
@@ -194,7 +197,7 @@ impl<W: WordStore> Tables<W> {
         }
     }
 
-    /// A slot; None beyond the end.
+    /// Reads a Maglev or endpoint table slot. Returns `None` if the index is out of bounds.
     pub(super) fn slot(&self, slot: u32) -> Option<u16> {
         const { assert!(SLOTS.len() * SLOTS_PER_WORD == MAX_SLOTS) };
         let word = self.memory.read(SLOTS, slot / SLOTS_PER_WORD)?;

@@ -29,7 +29,7 @@ const MAX_FRAME: usize = 1_600;
 /// Maximum time to sleep before reading the wall clock again, because it may jump.
 const MAX_SLEEP: Duration = Duration::from_secs(60);
 
-/// An interface that may reach a DHCP server.
+/// A node interface on which DHCP messages can be sent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DhcpLink {
     pub name: String,
@@ -45,17 +45,17 @@ impl DhcpLink {
     }
 }
 
-/// The leases to hold and the interfaces to use.
+/// The DHCP leases to request or renew, and the available interfaces.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct DesiredState {
     requests: Vec<DhcpLeaseRequest>,
     links: Vec<DhcpLink>,
 }
 
-/// Handle of the task that holds the DHCP leases. Dropping it stops the task.
+/// Handle for the task that requests and renews DHCP leases. Dropping the handle stops the task.
 #[derive(Debug)]
 pub struct DhcpTask {
-    /// `None` while another node is the allocator.
+    /// Sends the desired state to the task. The value is `None` while another node is the allocator.
     desired: watch::Sender<Option<DesiredState>>,
     task: JoinHandle<()>,
 }
@@ -141,7 +141,7 @@ fn now() -> Duration {
 struct Wire {
     links: Vec<DhcpLink>,
     sockets: BTreeMap<u32, AsyncFd<Socket>>,
-    /// Why a client's last message could not be sent.
+    /// The last send error of each DHCP client, keyed by client MAC address.
     unsent: BTreeMap<Mac, String>,
 }
 
@@ -159,7 +159,8 @@ impl Wire {
         }
     }
 
-    /// Closes the sockets, because an open packet socket filters every IPv4 packet on its interface.
+    /// Closes the sockets, because the kernel runs an open packet socket's filter on every IPv4 packet on its
+    /// interface.
     fn close(&mut self) {
         for socket in std::mem::take(&mut self.sockets).into_values() {
             packet_socket::close(socket.into_inner());

@@ -42,7 +42,7 @@ pub(super) fn frame(message: &DhcpMessage, from: Mac) -> Vec<u8> {
         router: None,
         subnet_mask: None,
         relay_agent_ip: none,
-        // No host has the client's hardware address.
+        // Request a broadcast reply, because no interface has the client's MAC address.
         broadcast: true,
         requested_ip: message.address.filter(|_| !is_release),
         client_identifier: Some(client),
@@ -149,7 +149,7 @@ mod tests {
     #[test]
     fn parses_only_complete_server_replies() {
         let mut frame = frame(&request(), Mac([2, 0, 0, 0, 0, 1]));
-        assert_eq!(reply(&frame), None, "a client's message");
+        assert_eq!(reply(&frame), None, "a client message must not be parsed as a reply");
         let kind = frame.windows(3).position(|part| part == [53, 1, 3]).unwrap();
         frame[kind + 2] = 5;
         frame[42] = 2;

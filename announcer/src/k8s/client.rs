@@ -15,7 +15,7 @@ use super::{
     watch::errors::with_causes,
 };
 
-/// Why the API server cannot be used.
+/// An error in configuring or connecting the Kubernetes API client.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
     #[error("cannot load kubeconfig {path}: {reason}; correct the file, or omit --kubeconfig when running in a pod")]
@@ -29,7 +29,7 @@ pub enum ConnectError {
     NotInCluster { reason: String },
     #[error("the API server {url} rejected the agent's credentials ({reason}); renew the token or kubeconfig")]
     Unauthorized { url: String, reason: String },
-    #[error("the API server {url} is unreachable: {reason}; retrying, and using the last known state")]
+    #[error("the API server {url} is unreachable: {reason}; using the last known state while retrying")]
     Unreachable { url: String, reason: String },
 }
 
@@ -46,7 +46,7 @@ impl ConnectError {
 pub struct ApiServer {
     pub client: Client,
     pub url: String,
-    /// The server's own addresses, which must never become VIPs.
+    /// The API server's IP addresses, which must never be allocated as VIPs.
     pub addresses: BTreeSet<IpAddr>,
 }
 
@@ -56,7 +56,8 @@ impl std::fmt::Debug for ApiServer {
     }
 }
 
-/// Kept short because SYN retransmissions back off exponentially; after an outage, a new attempt connects sooner.
+/// TCP connect timeout. It is short because SYN retransmissions back off exponentially, so after an outage a fresh
+/// attempt connects sooner.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -133,7 +134,7 @@ pub async fn check_credentials(api: &ApiServer) -> Result<(), ConnectError> {
     }
 }
 
-/// The server's addresses. A name is resolved once; if that fails, there are none.
+/// Resolves the API server's host to its IP addresses. Returns an empty set if the lookup fails.
 async fn resolve(host: Option<&str>) -> BTreeSet<IpAddr> {
     let Some(host) = host else { return BTreeSet::new() };
     let name = host.trim_start_matches('[').trim_end_matches(']');

@@ -1,4 +1,4 @@
-//! Reports all requests to the API server.
+//! Client middleware that counts API server requests for the metrics.
 
 use std::{
     fmt,
@@ -10,7 +10,8 @@ use axum::http::{HeaderMap, Method, Request, Response, StatusCode};
 use futures::{FutureExt, future::BoxFuture};
 use tower_service::Service;
 
-/// Called for each request when its response begins, with the method, the status code and the headers. None: there was no response.
+/// Callback invoked once per API request, with the HTTP method and the response's status code and headers. The second
+/// argument is `None` if no response was received.
 pub type RequestCounter = Arc<dyn Fn(&Method, Option<(StatusCode, &HeaderMap)>) + Send + Sync>;
 
 /// Client middleware that reports each request to a [`RequestCounter`].

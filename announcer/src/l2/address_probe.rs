@@ -1,4 +1,4 @@
-//! Schedules the probes for duplicate address detection. Pure: time is an input.
+//! Schedules the probes for duplicate address detection. This module performs no I/O; the caller passes in the time.
 
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
@@ -15,7 +15,7 @@ pub struct AddressProbe {
     pub vip: IpAddr,
     /// The interfaces on which to send the probe.
     pub links: BTreeMap<VipOnLink, LinkDevice>,
-    /// Destination MAC of a unicast probe. `None` probes all hosts.
+    /// Destination MAC address for a unicast probe. If `None`, the probe is broadcast (ARP) or multicast (NDP).
     pub host: Option<Mac>,
     /// Time after the first frame at which the address is considered free if no host has replied.
     pub timeout: Duration,
@@ -34,7 +34,7 @@ struct RunningProbe {
     next: Duration,
 }
 
-/// The frames and timeouts that are due.
+/// The probes to send now, and those that have timed out.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Due {
     /// Probes to send, with the destination MAC if they are unicast.
@@ -49,8 +49,8 @@ impl AddressProbes {
         self.running.insert(probe.vip, RunningProbe { probe, sent: 0, next: now });
     }
 
-    /// Returns what is due at `now`. Each interval starts when its frame is actually sent, so a delayed thread does not
-    /// shorten the time to reply.
+    /// Returns the probes to send at `now`, and those that have timed out. Each interval starts when a frame is
+    /// actually sent, so scheduling delays do not shorten the time that hosts have to reply.
     pub(super) fn due(&mut self, now: Duration) -> Due {
         let mut due = Due::default();
         self.running.retain(|vip, running| {
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn probe_is_sent_three_times_with_full_intervals() {
+    fn late_wakeups_do_not_shorten_probe_intervals() {
         assert_eq!(times(0), (vec![0, 70, 140], 210));
         assert_eq!(times(100), (vec![100, 270, 440], 610));
     }

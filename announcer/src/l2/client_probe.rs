@@ -35,7 +35,7 @@ pub struct Interface {
     pub addresses: Vec<IpNet>,
 }
 
-/// All interfaces that have a MAC.
+/// Returns all interfaces that have a MAC address.
 #[must_use]
 pub fn interfaces() -> Vec<Interface> {
     let convert = |interface: pnet::datalink::NetworkInterface| {
@@ -55,11 +55,11 @@ pub enum Request {
     Dns,
 }
 
-/// The port of DNS servers.
+/// The well-known DNS port.
 const DNS_PORT: u16 = 53;
 
 impl Request {
-    /// The test request for a port. `None` for protocols other than TCP and DNS, which have no generic request.
+    /// Returns the test request for a Service port, or `None` if the port is neither TCP nor DNS over UDP.
     #[must_use]
     pub fn of(port: &ServicePort) -> Option<Self> {
         match (port.protocol, port.port) {
@@ -109,7 +109,7 @@ pub fn who_has(interface: &Interface, vip: IpAddr, host: Option<Mac>) -> io::Res
     Ok(answers)
 }
 
-/// The sender's MAC address, if the frame is an ARP reply or a Neighbor Advertisement for `vip`.
+/// Returns the sender's MAC address if the frame is an ARP reply or a Neighbor Advertisement for `vip`.
 fn answer_for(vip: IpAddr, frame: &[u8]) -> Option<Mac> {
     let payload = frame.get(ETHERNET..)?;
     match vip {
@@ -129,11 +129,12 @@ fn mac(bytes: &[u8], at: usize) -> Option<Mac> {
     bytes.get(at..)?.first_chunk().copied().map(Mac)
 }
 
-/// Sends a test request to `vip` from each source port in `own_ports`, addressed to the MAC `leader`. Returns the
-/// source ports that got a reply, each with whether the connection was refused.
+/// Sends a test request to `vip` from each source port in `own_ports`, with `leader` as the destination MAC address.
+/// Returns a map from each source port that received a reply to whether the connection was refused.
 ///
 /// # Errors
-/// Fails if the interface does not exist or has no address of the VIP's family, or if the process lacks `CAP_NET_RAW`.
+/// Fails if the interface does not exist or has no address in the VIP's IP family, or if the process lacks
+/// `CAP_NET_RAW`.
 pub fn connect(
     interface: &Interface,
     (vip, port, request): (IpAddr, u16, Request),
@@ -161,7 +162,7 @@ pub fn connect(
     Ok(answers)
 }
 
-/// The source IP for connections to `vip`, preferably in the same subnet.
+/// Selects the source IP for connections to `vip`, preferring an address in the same subnet.
 #[must_use]
 pub fn own_address(interface: &Interface, vip: IpAddr) -> Option<IpAddr> {
     let usable = |net: &&IpNet| match net {
@@ -197,7 +198,7 @@ fn answer(request: Request, vip: IpAddr, port: u16, frame: &[u8]) -> Option<(u16
     (source == port).then_some(answer)
 }
 
-/// The protocol number and payload of an IP packet in the family of `vip`.
+/// Returns the protocol number and payload of an IP packet that has the same IP version as `vip`.
 fn payload(vip: IpAddr, packet: &[u8]) -> Option<(u8, &[u8])> {
     let (header, protocol) = if vip.is_ipv4() { (usize::from(packet.first()? & 15) * 4, 9) } else { (40, 6) };
     Some((*packet.get(protocol)?, packet.get(header..)?))
@@ -308,10 +309,11 @@ fn ipv6_header(from: Ipv6Addr, to: Ipv6Addr, protocol: IpNextHeaderProtocol, pay
     header
 }
 
-/// Classic BPF: return the first 256 bytes of every frame.
+/// Classic BPF instruction that accepts a frame, truncated to 256 bytes.
 const EVERYTHING: SockFilter = SockFilter::new(0x06, 0, 0, 256);
 
-/// Classic BPF: accept only frames with this source IP, so that a busy node's other traffic does not fill the socket.
+/// Builds a classic BPF filter that accepts only frames with this source IP, so that other traffic on a busy node does
+/// not fill the socket buffer.
 fn from(address: IpAddr) -> Vec<SockFilter> {
     let (first, words): (u32, Vec<[u8; 4]>) = match address {
         IpAddr::V4(address) => (ETHERNET as u32 + 12, vec![address.octets()]),
@@ -359,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn replies_for_other_addresses_are_ignored() {
+    fn arp_and_ndp_replies_for_other_addresses_are_ignored() {
         for (vip, other) in [("192.0.2.9", "192.0.2.8"), ("2001:db8::9", "2001:db8::8")] {
             let answer = match ip(vip) {
                 IpAddr::V4(vip) => super::super::frame::gratuitous(vip, LEADER, super::super::Form::Reply).to_vec(),

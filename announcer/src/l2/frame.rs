@@ -19,7 +19,7 @@ const ARP: usize = 28;
 pub(super) enum Form {
     /// ARP Announcement (RFC 5227 section 2.3): the target MAC is zero.
     Request,
-    /// RFC 5944 section 4.6: the target MAC is the sender's.
+    /// Gratuitous ARP reply (RFC 5944 section 4.6): the target MAC equals the sender MAC.
     Reply,
 }
 
@@ -52,7 +52,7 @@ fn mac_addr(Mac([a, b, c, d, e, f]): Mac) -> MacAddr {
     MacAddr::new(a, b, c, d, e, f)
 }
 
-/// An ARP frame from `mac`; `fill` sets the remaining fields.
+/// Builds an ARP frame with source address `mac`. `fill` sets the remaining ARP fields.
 fn arp_frame(to: MacAddr, mac: MacAddr, fill: impl FnOnce(&mut MutableArpPacket<'_>)) -> [u8; ETHERNET + ARP] {
     let mut frame = [0; ETHERNET + ARP];
     let (ethernet, arp) = frame.split_at_mut(ETHERNET);

@@ -7,13 +7,13 @@ use pnet::packet::{ip::IpNextHeaderProtocols, util::ipv6_checksum};
 
 /// The link-local all-nodes multicast address, ff02::1.
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
-/// Hosts accept Neighbour Discovery messages only with this hop limit, which proves that no router forwarded them.
+/// Hop limit of Neighbor Discovery messages. Hosts accept only 255, which proves that no router forwarded the message.
 const NDP_HOP_LIMIT: u8 = 255;
-/// MLD reports must not leave the link.
+/// Hop limit of MLD reports, which must not leave the local link.
 const MLD_HOP_LIMIT: u8 = 1;
 const HOP_BY_HOP: u8 = 0;
 const ICMPV6: u8 = 58;
-/// Hop-by-hop header with the Router Alert of MLD (RFC 2711) and two bytes of padding.
+/// Hop-by-Hop Options header with the MLD Router Alert option (RFC 2711) and two bytes of padding.
 const ROUTER_ALERT: [u8; 8] = [ICMPV6, 0, 5, 2, 0, 0, 1, 0];
 
 /// Builds an unsolicited Neighbor Advertisement with the Override flag that maps `vip` to `mac` (RFC 4861 section
@@ -60,7 +60,8 @@ pub(super) fn group_mac(group: Ipv6Addr) -> Mac {
     Mac([0x33, 0x33, a, b, c, d])
 }
 
-/// Builds the frame from Ethernet and IPv6 headers, `extension` and the ICMPv6 `message`, whose checksum it sets.
+/// Builds an Ethernet frame that carries the IPv6 `extension` header and the ICMPv6 `message`, and sets the ICMPv6
+/// checksum.
 fn frame(mac: Mac, [source, group]: [Ipv6Addr; 2], hop_limit: u8, extension: &[u8], mut message: Vec<u8>) -> Vec<u8> {
     let sum = ipv6_checksum(&message, 1, &[], &source, &group, IpNextHeaderProtocols::Icmpv6);
     message[2..4].copy_from_slice(&sum.to_be_bytes());
@@ -136,7 +137,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn checksums_verify(vip in any::<u128>(), source in any::<u128>(), mac in any::<[u8; 6]>()) {
+        fn icmpv6_checksums_are_valid(vip in any::<u128>(), source in any::<u128>(), mac in any::<[u8; 6]>()) {
             let vip = Ipv6Addr::from(vip);
             prop_assert!(verifies(&advertisement(vip, Mac(mac)), 54));
             prop_assert!(verifies(&probe(vip, Mac(mac), None), 54));

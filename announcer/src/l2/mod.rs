@@ -52,12 +52,12 @@ pub struct LinkDevice {
     pub link_local: Ipv6Addr,
 }
 
-/// Counters since the start, and current errors.
+/// Announcement counters since startup, and the current send errors.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AnnounceStats {
     /// Frames sent.
     pub sent: u64,
-    /// Failed attempts to send a VIP's frames.
+    /// Number of failed attempts to send a VIP's announcement or probe.
     pub failed: u64,
     /// Interfaces on which sending currently fails, with the error.
     pub errors: BTreeMap<String, String>,
@@ -108,10 +108,10 @@ pub fn remove_multicast_groups() -> io::Result<usize> {
 }
 
 impl Announcer {
-    /// Starts the thread, in the caller's network namespace.
+    /// Starts the announcement thread in the caller's network namespace.
     ///
     /// # Errors
-    /// The thread cannot be started.
+    /// Fails if the thread cannot be spawned.
     pub fn start() -> io::Result<Self> {
         let (commands, receiver) = mpsc::channel();
         let shared = Arc::<Shared>::default();
@@ -141,7 +141,8 @@ impl Announcer {
         self.send(Command::AnnounceOnce(vips_on_links));
     }
 
-    /// Sets the VIPs that are announced every 3 s. Only affects VIPs that were also passed to [`Self::set`].
+    /// Sets the VIPs whose announcements are repeated every 3 s. VIPs that were not passed to [`Self::set`] are
+    /// ignored.
     pub fn set_repeated(&mut self, vips: BTreeSet<IpAddr>) {
         if self.repeated != vips {
             self.repeated.clone_from(&vips);
@@ -230,7 +231,7 @@ fn run(commands: &mpsc::Receiver<Command>, shared: &Shared, io: &mut impl Packet
     }
 }
 
-/// The gratuitous ARP frames or the unsolicited Neighbor Advertisement for `vip`.
+/// Builds the gratuitous ARP frames or the unsolicited Neighbor Advertisement for `vip`.
 fn announcement(vip: IpAddr, mac: Mac) -> Vec<Vec<u8>> {
     match vip {
         IpAddr::V4(vip) => [Form::Request, Form::Reply].map(|form| frame::gratuitous(vip, mac, form).to_vec()).into(),
@@ -238,7 +239,7 @@ fn announcement(vip: IpAddr, mac: Mac) -> Vec<Vec<u8>> {
     }
 }
 
-/// The ARP or DAD probe for `vip`, sent to all hosts or unicast to `host`.
+/// Builds the ARP or DAD probe for `vip`. It is unicast to `host` if given, and otherwise sent to all hosts.
 fn probe(vip: IpAddr, mac: Mac, host: Option<Mac>) -> Vec<u8> {
     match vip {
         IpAddr::V4(vip) => frame::probe(vip, mac, host).to_vec(),
@@ -366,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn probe_finishes_after_timeout() {
+    fn address_probe_finishes_after_timeout() {
         let mut announcer = Announcer::start().unwrap();
         let vip = IpAddr::from([192, 0, 2, 1]);
         // No interfaces, so that no frame is sent.

@@ -13,15 +13,16 @@ use socket2::{Domain, Socket, Type};
 /// An interface name and a multicast MAC address.
 pub(super) type Group = (String, Mac);
 
-/// The membership table. Uses `thread-self`, because threads may be in different network namespaces.
+/// Path of the kernel's multicast membership table. It uses `thread-self` because threads may be in different network
+/// namespaces.
 const TABLE: &str = "/proc/thread-self/net/dev_mcast";
 
-/// Sets announcer's memberships to exactly `wanted`, skipping interfaces that no longer exist. Returns the number of
-/// changes.
+/// Adds and removes multicast memberships so that announcer's memberships match `wanted`. Interfaces that no longer
+/// exist are skipped. Returns the number of changes.
 ///
 /// # Errors
-/// Fails if the table cannot be read, or with the last error if the kernel rejects entries. The other entries are still
-/// applied.
+/// Fails if the membership table cannot be read. If the kernel rejects some entries, the others are still applied and
+/// the last error is returned.
 pub(super) fn set(wanted: &BTreeSet<Group>) -> io::Result<usize> {
     let present = own_entries(&fs::read_to_string(TABLE)?);
     let mut changed = 0;
@@ -43,7 +44,7 @@ pub(super) fn set(wanted: &BTreeSet<Group>) -> io::Result<usize> {
     result.map(|()| changed)
 }
 
-/// Parses announcer's entries: static memberships (column 4) of solicited-node groups.
+/// Parses the membership table and returns announcer's entries, which are the static (column 4) solicited-node groups.
 fn own_entries(table: &str) -> BTreeSet<Group> {
     let entry = |line: &str| {
         let mut columns = line.split_ascii_whitespace();

@@ -1,4 +1,4 @@
-//! When to announce each VIP. Pure: time is an input.
+//! Schedules the ARP and NDP announcements of each VIP. This module performs no I/O; the caller passes in the time.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,10 +20,11 @@ const INITIAL_ANNOUNCEMENTS: [Duration; 6] = [
 ];
 /// Interval between refresh announcements. Shorter than typical MAC table ageing (300 s) and ARP cache timeouts.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
-/// Announcement interval for VIPs that another node's datapath still answers for. Each announcement suppresses its
-/// replies for 10 s.
+/// Announcement interval for VIPs for which the previous leader's datapath still answers ARP or NDP. Each announcement
+/// suppresses that datapath's replies for 10 s.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(3);
-/// Maximum time by which a refresh is advanced, to spread out VIPs that failed over together.
+/// Maximum jitter subtracted from the refresh interval, to spread out the announcements of VIPs that failed over
+/// together.
 const MAX_JITTER: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
@@ -36,7 +37,8 @@ pub(super) struct Schedule {
 #[derive(Debug)]
 struct Entry {
     device: LinkDevice,
-    /// When the VIP was taken over.
+    /// When the initial announcement burst last started: when this node became the VIP's leader, or at a later restart
+    /// of the burst.
     since: Duration,
     next: Duration,
 }
@@ -83,7 +85,7 @@ impl Schedule {
         }
     }
 
-    /// Returns the announcements due at `now`. Each VIP appears once, even if it has missed several.
+    /// Returns the announcements due at `now`. Missed announcements of the same VIP are coalesced into one.
     pub(super) fn due(&mut self, now: Duration) -> Vec<Due> {
         let mut due = Vec::new();
         for (vip_on_link, entry) in self.entries.iter_mut().filter(|(_, entry)| entry.next <= now) {
@@ -127,7 +129,7 @@ mod tests {
         vips.iter().map(|n| (VipOnLink { vip: [192, 0, 2, *n].into(), link: "eth0".to_owned() }, device)).collect()
     }
 
-    /// The times at which the first VIP is announced, up to `until`, when woken exactly at each.
+    /// Runs the schedule up to `until` and returns the announcement times in milliseconds.
     fn times(schedule: &mut Schedule, until: Duration) -> Vec<u128> {
         let mut times = Vec::new();
         while let Some(next) = schedule.next().filter(|next| *next <= until) {
@@ -147,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn only_new_vips_and_mac_changes_restart_burst() {
+    fn announcement_burst_starts_only_for_new_vip_or_changed_mac() {
         let mut schedule = Schedule::default();
         schedule.set(on_eth0(&[1], 1), Duration::ZERO);
         times(&mut schedule, Duration::from_secs(5));
@@ -183,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn repeated_vip_is_announced_every_three_seconds() {
+    fn vip_marked_for_repetition_is_announced_every_three_seconds() {
         let mut schedule = Schedule::default();
         schedule.set(on_eth0(&[1], 1), Duration::ZERO);
         times(&mut schedule, Duration::from_secs(5));

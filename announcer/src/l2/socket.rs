@@ -18,7 +18,7 @@ use super::{
     multicast::{self, Group},
 };
 
-/// Access to the interfaces: kernel sockets, or a fake in tests.
+/// Packet I/O on network interfaces, implemented with kernel sockets or with a fake in tests.
 pub(super) trait PacketIo {
     fn send(&mut self, link: &str, device: LinkDevice, frame: &[u8]) -> io::Result<()>;
     /// Sets the multicast memberships to exactly `groups`. Returns the number of changes.
@@ -53,8 +53,8 @@ impl PacketIo for Sockets {
     }
 }
 
-/// Opens a socket that only sends. pnet's own socket would receive a copy of every packet on the link, in promiscuous
-/// mode; a socket of protocol 0 receives none (packet(7)).
+/// Opens a send-only packet socket. pnet's default socket is promiscuous and would receive a copy of every packet; a
+/// socket with protocol 0 receives nothing (packet(7)).
 fn open(link: &str, device: LinkDevice) -> io::Result<Box<dyn DataLinkSender>> {
     let socket = Socket::new(Domain::from(libc::AF_PACKET), Type::from(libc::SOCK_RAW), None)?;
     let Mac([a, b, c, d, e, f]) = device.mac;
@@ -76,6 +76,6 @@ fn open(link: &str, device: LinkDevice) -> io::Result<Box<dyn DataLinkSender>> {
     };
     match datalink::channel(&interface, config)? {
         Channel::Ethernet(sender, _) => Ok(sender),
-        _ => Err(io::Error::other("the interface has no Ethernet channel")),
+        _ => Err(io::Error::other("cannot open an Ethernet packet socket on the interface")),
     }
 }

@@ -29,7 +29,7 @@ use self::{
 };
 use crate::datapath::pod_link::interface_name;
 
-/// An error in reading or selecting interfaces.
+/// An error reading or selecting network interfaces.
 #[derive(Debug, thiserror::Error)]
 pub enum LinkError {
     #[error(
@@ -53,11 +53,11 @@ fn list(names: &[String]) -> String {
     names.join(", ")
 }
 
-/// Delay before reading, as the kernel reports one change in several messages.
+/// Debounce delay before re-reading the interfaces, because the kernel reports one change in several netlink messages.
 const DEBOUNCE: Duration = Duration::from_millis(20);
 /// Resync interval, for changes that generate no netlink event.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
-/// Delay after a failed read.
+/// Delay before retrying a failed netlink dump.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long to wait for a default route at startup. After a power failure, nodes often boot before their router. When
 /// the timeout expires, the agent exits, so that the error appears in the pod's status.
@@ -65,7 +65,8 @@ const DEFAULT_ROUTE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Delay before retrying neighbour resolution for an unresolved next hop.
 const NEXT_HOP_RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// The outgoing interface of this node's route to `address`. `None` if there is no route or the netlink request fails.
+/// Returns the outgoing interface of this node's route to `address`, or `None` if there is no route or the netlink
+/// request fails.
 pub async fn link_to(address: IpAddr) -> Option<String> {
     let (connection, handle, _) = new_connection().ok()?;
     let connection = tokio::spawn(connection);
@@ -74,13 +75,14 @@ pub async fn link_to(address: IpAddr) -> Option<String> {
     found.ok()?.map(interface_name)
 }
 
-/// Watches interfaces, addresses and default routes. The first [`StateEvent::Links`] is sent before this returns.
+/// Watches interfaces, addresses and default routes. The first [`StateEvent::Links`] is sent before this function
+/// returns.
 ///
-/// If `interfaces` is empty, the interfaces of the default routes are selected. While there is no default route,
-/// `served`, the selection of the previous agent, is used.
+/// If `interfaces` is empty, the interfaces with a default route are selected. While there is no default route, the
+/// function falls back to `served`, the interfaces that were in use before the agent restarted.
 ///
 /// # Errors
-/// Fails if netlink fails, no interface matches, or no default route appears within 30 seconds.
+/// Fails if a netlink request fails, no interface matches, or no default route appears within 30 seconds.
 pub async fn watch(
     interfaces: Vec<LinkPattern>,
     served: BTreeSet<String>,

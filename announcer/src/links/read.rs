@@ -91,7 +91,7 @@ pub(super) async fn link_to(handle: &Handle, address: IpAddr) -> Result<Option<u
     Ok(links.await?.first().copied())
 }
 
-/// Makes the kernel resolve the neighbour's MAC, as if it had a packet for it (NTF_USE).
+/// Triggers neighbour resolution for `ip`, as if the kernel had a packet to send to it (NTF_USE).
 pub(super) async fn resolve(handle: &Handle, link: u32, ip: IpAddr) -> Result<(), Error> {
     let request = handle.neighbours().add(link, ip).state(NeighbourState::None).flags(NeighbourFlags::Use);
     request.replace().execute().await
@@ -134,7 +134,7 @@ fn address(message: &AddressMessage) -> Option<RawAddress> {
     Some(RawAddress { link: message.header.index, net, settled })
 }
 
-/// The interface index and prefix of an on-link IPv6 route. `None` for other routes.
+/// Returns the interface index and prefix of an on-link IPv6 route, or `None` for any other route.
 pub(super) fn on_link_network(message: &RouteMessage) -> Option<(u32, Ipv6Net)> {
     let length = message.header.destination_prefix_length;
     let has_next_hop = message

@@ -33,9 +33,9 @@ const SOLICITATION_INTERVAL: Duration = Duration::from_secs(4);
 /// Handle for sending Router Solicitations. Dropping it stops the task that receives advertisements.
 #[derive(Debug)]
 pub struct RouterAdvertisements {
-    /// Indexes of the interfaces on which to solicit.
+    /// Channel for the indexes of the interfaces on which to send Router Solicitations.
     ask: mpsc::UnboundedSender<u32>,
-    asked: Vec<u32>,
+    solicited_links: Vec<u32>,
 }
 
 /// Starts a task that reports the routers on this node's interfaces and their prefixes whenever they change.
@@ -57,9 +57,9 @@ pub fn listen(events: mpsc::Sender<StateEvent>) -> io::Result<RouterAdvertisemen
     socket.set_multicast_hops_v6(HOP_LIMIT.unsigned_abs())?;
     // SAFETY: the socket owns its descriptor and is closed only when the AsyncFd is dropped.
     let socket = unsafe { AsyncFd::register_with_interest(socket, Interest::READABLE) }?;
-    let (ask, questions) = mpsc::unbounded_channel();
-    tokio::spawn(run(socket, questions, events));
-    Ok(RouterAdvertisements { ask, asked: Vec::new() })
+    let (ask, requests) = mpsc::unbounded_channel();
+    tokio::spawn(run(socket, requests, events));
+    Ok(RouterAdvertisements { ask, solicited_links: Vec::new() })
 }
 
 impl RouterAdvertisements {
@@ -67,8 +67,8 @@ impl RouterAdvertisements {
     /// advertisement can take up to 30 minutes to arrive.
     pub fn ask(&mut self, links: impl IntoIterator<Item = u32>) {
         for link in links {
-            if !self.asked.contains(&link) {
-                self.asked.push(link);
+            if !self.solicited_links.contains(&link) {
+                self.solicited_links.push(link);
                 // Fails only if the task has exited, which happens at shutdown.
                 let _ = self.ask.send(link);
             }
@@ -76,7 +76,7 @@ impl RouterAdvertisements {
     }
 }
 
-async fn run(socket: AsyncFd<Socket>, mut questions: mpsc::UnboundedReceiver<u32>, events: mpsc::Sender<StateEvent>) {
+async fn run(socket: AsyncFd<Socket>, mut requests: mpsc::UnboundedReceiver<u32>, events: mpsc::Sender<StateEvent>) {
     let (mut discovered, mut reported) = (DiscoveredPrefixes::default(), BTreeMap::new());
     let (mut routers, mut reported_routers) = (DiscoveredRouters::default(), BTreeMap::new());
     let begun = Instant::now();
@@ -87,7 +87,7 @@ async fn run(socket: AsyncFd<Socket>, mut questions: mpsc::UnboundedReceiver<u32
     loop {
         let next = due.iter().map(|(at, _)| *at).min();
         tokio::select! {
-            question = questions.recv() => match question {
+            request = requests.recv() => match request {
                 Some(link) => {
                     links.insert(link);
                     due.extend((0..SOLICITATIONS).map(|n| (Instant::now() + SOLICITATION_INTERVAL * n, link)));
@@ -199,7 +199,8 @@ fn parse(message: &[u8]) -> Option<Advertisement> {
 mod tests {
     use super::*;
 
-    /// A Router Advertisement with a source address and a prefix, byte by byte from the RFC.
+    /// Builds a Router Advertisement with a Source Link-Layer Address option and a Prefix Information option (RFC
+    /// 4861).
     fn message() -> Vec<u8> {
         let header = [134, 0, 0, 0, 64, 0, 7, 8, 0, 0, 0, 0, 0, 0, 0, 0];
         let source = [1, 1, 2, 0, 0, 0, 0, 1];

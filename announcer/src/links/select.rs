@@ -1,4 +1,4 @@
-//! Selects announcer's interfaces from a netlink snapshot. Pure.
+//! Selects the interfaces that announcer uses from a netlink snapshot. This module performs no I/O.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,7 +19,7 @@ const SERVICE_LINKS: [&str; 2] = ["kube-ipvs0", HOST_LINK];
 
 const LOOPBACK: &str = "lo";
 
-/// Everything that was read from netlink at one time.
+/// A snapshot of this node's interfaces, addresses, routes and neighbours, as read from netlink.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct NetlinkSnapshot {
     pub(super) links: Vec<RawLink>,
@@ -77,15 +77,16 @@ pub(super) struct DefaultRoute {
 #[derive(Debug)]
 pub(super) enum Selection {
     Patterns(Vec<LinkPattern>),
-    /// The interfaces of the default routes. `last` is the latest result, which is kept while there is no default
-    /// route.
+    /// Selects the interfaces that have a default route. `last` is the most recent selection, which is kept while there
+    /// is no default route.
     DefaultRoute {
         last: BTreeSet<String>,
     },
 }
 
 impl Selection {
-    /// `served` holds the interfaces that the previous agent used.
+    /// Creates a selection by `patterns`, or by default route if there are none. `served` lists the interfaces that
+    /// were in use before the agent restarted.
     pub(super) fn new(patterns: Vec<LinkPattern>, served: BTreeSet<String>) -> Self {
         if patterns.is_empty() { Self::DefaultRoute { last: served } } else { Self::Patterns(patterns) }
     }
@@ -157,7 +158,7 @@ fn with_network(address: &RawAddress, networks: &[(u32, Ipv6Net)]) -> IpNet {
     length.and_then(|length| Ipv6Net::new(net.addr(), length).ok()).unwrap_or(net).into()
 }
 
-/// Next hops of the default routes through an interface: the main table first, then by ascending metric.
+/// Returns an interface's default gateways: those in the main routing table first, then by ascending metric.
 fn gateways_by(snapshot: &NetlinkSnapshot, link: u32) -> Vec<(Family, IpAddr)> {
     let mut routes: Vec<&DefaultRoute> =
         snapshot.default_routes.iter().filter(|route| route.link == Some(link) && route.gateway.is_some()).collect();
@@ -166,7 +167,7 @@ fn gateways_by(snapshot: &NetlinkSnapshot, link: u32) -> Vec<(Family, IpAddr)> {
     routes.iter().filter_map(|route| Some((family(route), route.gateway?))).collect()
 }
 
-/// See [`LinkTable::link_addresses`].
+/// Returns each interface's routable addresses; see [`LinkTable::link_addresses`].
 fn link_addresses(snapshot: &NetlinkSnapshot) -> BTreeMap<String, Vec<IpAddr>> {
     let mut by_link = BTreeMap::<String, Vec<IpAddr>>::new();
     for address in snapshot.addresses.iter().filter(|address| address.settled && is_from_outside(address)) {
@@ -183,7 +184,7 @@ fn is_from_outside(address: &RawAddress) -> bool {
     !address.net.addr().is_loopback() && !is_link_local(address.net.addr())
 }
 
-/// Ethernet interfaces that are up and have an address, but are not selected.
+/// Returns the Ethernet interfaces that are up and have an address, but that announcer does not use.
 fn other_links(snapshot: &NetlinkSnapshot, served: &BTreeMap<String, Link>) -> BTreeMap<String, Link> {
     let is_other = |link: &&RawLink| {
         link.up
@@ -196,7 +197,7 @@ fn other_links(snapshot: &NetlinkSnapshot, served: &BTreeMap<String, Link>) -> B
     others.filter(|link| link.addresses.iter().any(is_network)).map(|link| (link.name.clone(), link)).collect()
 }
 
-/// See [`LinkTable::tunnels`]. Interfaces of Cilium and kube-proxy are excluded, because they carry no other traffic.
+/// Returns the tunnel interfaces; see [`LinkTable::tunnels`]. Cilium's and kube-proxy's interfaces are excluded.
 fn tunnels(snapshot: &NetlinkSnapshot) -> BTreeSet<String> {
     let is_tunnel = |link: &&RawLink| {
         let mut addresses = snapshot.addresses.iter().filter(|address| address.link == link.index);
@@ -236,7 +237,7 @@ fn is_link_local(ip: IpAddr) -> bool {
     }
 }
 
-/// The next hops on the selected interfaces.
+/// Returns the default gateways of the selected interfaces.
 fn served_next_hops<'a>(
     snapshot: &'a NetlinkSnapshot,
     links: &'a BTreeMap<String, Link>,
@@ -281,8 +282,8 @@ pub(super) fn is_new_mac(table: &LinkTable, entry: &Neighbour) -> bool {
     })
 }
 
-/// The interfaces of the IPv4 default routes with the lowest metric, or of the IPv6 default routes if there are none.
-/// Only the main table counts, because Cilium has default routes in its own tables.
+/// Returns the interfaces of the lowest-metric IPv4 default routes, falling back to IPv6. Only the main routing table
+/// is considered, because Cilium adds default routes to its own tables.
 fn default_links(snapshot: &NetlinkSnapshot) -> BTreeSet<String> {
     for v4 in [true, false] {
         let routes =
@@ -389,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn default_route_interface_is_selected_and_survives_route_loss() {
+    fn interface_stays_selected_after_losing_default_route() {
         let mut selection = patterns(&[]);
         assert_eq!(names(&selection.choose(&snapshot()).unwrap()), ["eth0"]);
         let without = NetlinkSnapshot { default_routes: Vec::new(), ..snapshot() };
@@ -399,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_other_interfaces_and_prefers_main_table_gateways() {
+    fn unselected_interfaces_are_listed_and_main_table_gateways_preferred() {
         let mut snapshot = snapshot();
         snapshot.addresses.push(address(3, "10.26.0.5/24", true));
         let router = "192.0.2.9".parse().unwrap();
@@ -447,7 +448,7 @@ mod tests {
     }
 
     #[test]
-    fn interface_reports_only_stable_addresses() {
+    fn tentative_addresses_are_not_reported() {
         let table = patterns(&["eth0"]).table(&snapshot());
         let addresses: Vec<String> = table.links["eth0"].addresses.iter().map(ToString::to_string).collect();
         assert_eq!(addresses, ["192.0.2.5/24", "2001:db8::5/64"]);
@@ -474,7 +475,7 @@ mod tests {
     }
 
     #[test]
-    fn next_hop_mac_survives_garbage_collection_but_not_failure() {
+    fn next_hop_mac_is_kept_unless_neighbor_resolution_fails() {
         let before = patterns(&["eth0"]).table(&snapshot());
         for (neighbours, kept) in [(vec![], 1), (vec![neighbour(2, "192.0.2.1", None, false)], 0)] {
             let snapshot = NetlinkSnapshot { neighbours, ..snapshot() };

@@ -14,7 +14,7 @@ use crate::k8s::crd::bgp::{BGPClusterConfigSpec, BGPPeerConfigSpec, BGPServiceAd
 const CILIUM_CLUSTER: &str = "CiliumBGPClusterConfig";
 const CILIUM_PEER: &str = "CiliumBGPPeerConfig";
 const CILIUM_ADVERTISEMENT: &str = "CiliumBGPAdvertisement";
-/// Cilium's legacy BGP kind, which the three kinds above replace.
+/// Cilium's legacy BGP CRD, superseded by CiliumBGPClusterConfig and its related kinds.
 const CILIUM_OLD: &str = "CiliumBGPPeeringPolicy";
 pub(super) const CILIUM: [&str; 4] = [CILIUM_CLUSTER, CILIUM_PEER, CILIUM_ADVERTISEMENT, CILIUM_OLD];
 
@@ -26,16 +26,16 @@ pub(super) const METALLB: [&str; 3] = [METALLB_PEER, METALLB_ADVERTISEMENT, META
 /// Label with which a BGPPeerConfig selects the advertisements that MetalLB restricted to that peer.
 const PEER_LABEL: &str = "bgp-peer";
 
-/// The note for every peer that has a password.
+/// Migration note for BGP peers that use a password.
 const PASSWORD: &str =
     "store the password in Secret announcer-bgp in announcer's namespace, under the key that authSecretRef names";
 
-/// Selects all objects except the BGPClusterConfigs. Those must wait until announcer serves the Services: if the old
-/// speaker restarted before that, an agent would take over its session and advertise no routes.
+/// Label selector for all objects except the BGPClusterConfigs, which must be applied only after announcer handles the
+/// Services. Otherwise, if the old BGP speaker restarted, an agent would take over its session and advertise no routes.
 pub(super) const NOT_LAST: &str = "announcer.dev/apply!=last";
 
-/// Applies the BGPClusterConfigs. Must precede every step that stops the old speaker, because the API server may be
-/// reachable only by a route that it advertises.
+/// Returns the step that applies the BGPClusterConfigs. It must precede any step that stops the old BGP speaker,
+/// because the API server may be reachable only through a route that the speaker advertises.
 pub(super) fn apply_sessions(provider: Provider) -> Step {
     let name = provider.name();
     let text = format!(
@@ -46,14 +46,16 @@ pub(super) fn apply_sessions(provider: Provider) -> Step {
     Step::new(&text, &["kubectl apply -f FILE"])
 }
 
-/// Whether the old speaker can be stopped: it has no peers, or `converted` has both a session and an advertisement.
+/// Returns whether the old BGP speaker can be stopped safely: either it has no peers, or `converted` contains both a
+/// BGP session and an advertisement.
 pub(super) fn is_replaced(objects: &[Value], converted: &[Value]) -> bool {
     let has = |objects: &[Value], kind: &str| of_kind(objects, kind).next().is_some();
     let has_peers = [CILIUM_CLUSTER, "CiliumBGPPeeringPolicy", METALLB_PEER].iter().any(|kind| has(objects, kind));
     !has_peers || has(converted, "BGPClusterConfig") && has(converted, "BGPServiceAdvertisement")
 }
 
-/// Replaces the steps that would stop the old speaker if announcer would not advertise any route.
+/// Returns a step that tells the user to keep the old BGP speaker. It is used if announcer would not advertise any
+/// routes.
 pub(super) fn keep_old_speaker(provider: Provider) -> Step {
     let text = format!(
         "Do not remove {} yet: its BGP configuration was not fully converted, so the router would lose all \
@@ -63,7 +65,8 @@ pub(super) fn keep_old_speaker(provider: Provider) -> Step {
     Step::new(&text, &[])
 }
 
-/// Must be the last step: routes are missing for a few seconds on each node.
+/// Returns the step that disables Cilium's BGP control plane. It must come last, because each node's routes are
+/// withdrawn for a few seconds.
 pub(super) fn disable_cilium() -> Step {
     Step::new(
         "Disable Cilium's BGP control plane. The agents take over the sessions automatically.",
@@ -327,7 +330,7 @@ spec: {aggregationLength: 32, aggregationLengthV6: 64, localPref: 200, communiti
     }
 
     #[test]
-    fn conversion_keeps_selectors_and_drops_cluster_ips() {
+    fn bgp_conversion_keeps_selectors_and_drops_cluster_ips() {
         let mut notes = Vec::new();
         let all = objects(
             "

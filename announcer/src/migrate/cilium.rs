@@ -1,4 +1,4 @@
-//! Converts the objects of Cilium's LB-IPAM and L2 announcements. announcer's objects have the same fields and more.
+//! Converts Cilium's LB-IPAM and L2 announcement objects. announcer's CRDs have a superset of their fields.
 
 use serde_json::Value;
 
@@ -44,7 +44,8 @@ pub(super) fn convert(objects: &[Value]) -> Migration {
     migration
 }
 
-/// Cilium's allocator removes the addresses of Services whose pool is deleted, so it must be stopped first.
+/// Returns the steps that stop Cilium's IP allocator. It must be stopped first, because it removes the IPs of Services
+/// whose pool is deleted.
 pub(super) fn stop() -> Vec<Step> {
     vec![Step::new(
         "Stop Cilium's allocator. Do not delete its pools first, or the Services lose their IPs. (If your Cilium \

@@ -29,7 +29,7 @@ status: {{loadBalancer: {{ingress: [{{ip: {ip}}}]}}}}
     )
 }
 
-/// The objects to apply, one per line.
+/// Formats the converted objects, one per line.
 pub(super) fn specs(migration: &Migration) -> String {
     let line = |object: Value| {
         let kind = if object["kind"] == "LoadBalancerIPPool" { "pool" } else { "policy" };

@@ -17,15 +17,16 @@ use serde_json::{Value, json};
 use super::{Migration, Note, ObjectQuery, Step, abbreviated_list, bgp, name_of, of_kind, served};
 use crate::k8s::crd::{L2AnnouncementPolicy, L2AnnouncementPolicySpec};
 
-/// Cilium has a Lease for each Service that it announces.
+/// Query for Leases. Cilium creates one for each Service that it announces.
 pub(super) const LEASES: ObjectQuery = ObjectQuery { group: "coordination.k8s.io", kind: "Lease", only: None };
 const HOSTNAME: &str = "kubernetes.io/hostname";
-/// The label of the policies that are applied second, and the selector of the objects that are applied first.
+/// Label for the policies that are applied in the second phase. [`FIRST`] selects the objects of the first phase.
 const SECOND: (&str, &str) = ("announcer.dev/apply", "second");
 pub(super) const FIRST: &str = "!announcer.dev/apply";
 
-/// Adds a policy per Gateway and Ingress that pins it to the holder of its Lease. Returns the step that applies the
-/// other policies, or `None` without any change if `objects` has no such Lease.
+/// Adds an L2AnnouncementPolicy for each Gateway and Ingress, which pins its IP to the node that holds its Cilium
+/// Lease. Returns the migration step that applies the remaining policies. If `objects` contains no such Lease, changes
+/// nothing and returns `None`.
 pub(super) fn pin(
     migration: &mut Migration,
     objects: &[Value],
@@ -84,7 +85,7 @@ fn announcing<'p>(
         .find(|policy| policy.spec.load_balancer_ips && Policy::from(*policy).service_selector.matches(&labels))
 }
 
-/// Commands that wait until these Services are announced, one for each namespace.
+/// Returns one `kubectl wait` command per namespace, which waits until these Services are announced.
 fn waits<'n>(services: impl IntoIterator<Item = &'n ObjectName>) -> impl Iterator<Item = String> {
     let mut by_namespace: BTreeMap<&str, String> = BTreeMap::new();
     for ObjectName { namespace, name } in services {
@@ -95,7 +96,7 @@ fn waits<'n>(services: impl IntoIterator<Item = &'n ObjectName>) -> impl Iterato
     })
 }
 
-/// A policy like `selecting`, for one Service and one node.
+/// Builds a copy of the policy `selecting` that is restricted to one Service and one node.
 fn policy(service: &ObjectName, hostname: &str, selecting: &L2AnnouncementPolicySpec) -> Option<L2AnnouncementPolicy> {
     let ObjectName { namespace, name } = service;
     let node = json!({"matchLabels": {HOSTNAME: hostname}});
@@ -119,7 +120,7 @@ mod tests {
     };
 
     #[test]
-    fn only_gateways_are_pinned_to_lease_holder() {
+    fn only_cilium_gateway_services_get_current_node_as_preferred_node() {
         let lease = |service: &str| {
             format!(
                 "---\n{{kind: Lease, metadata: {{name: cilium-l2announce-web-{service}}}, spec: {{holderIdentity: n2}}}}\n"

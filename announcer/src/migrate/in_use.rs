@@ -16,7 +16,8 @@ use kube::ResourceExt;
 use super::{Migration, Note, Provider, default_pool, served};
 use crate::k8s::crd::{AddressBlock, LoadBalancerIPPool, LoadBalancerIPPoolSpec};
 
-/// Adds a pool for these addresses. A Service gets one of them only if it requests it.
+/// Adds a pool for the Service IPs that are outside all other pools. Its IPs are assigned only to Services that request
+/// them.
 pub(super) fn add_pool(provider: Provider, migration: &mut Migration, state: &ClusterState, settings: &IpamSettings) {
     let name = format!("{}-in-use", provider.name().to_lowercase());
     // The pool of an earlier migration is ignored, so that a second run gives the same result.
@@ -60,7 +61,7 @@ fn contains(first: IpAddr, last: IpAddr, ip: IpAddr) -> bool {
     Family::of(first) == Family::of(ip) && (first..=last).contains(&ip)
 }
 
-/// The ranges as a pool's blocks.
+/// Converts address ranges to pool blocks.
 pub(super) fn blocks(family: Family, ranges: &Ranges) -> Vec<AddressBlock> {
     let block = |(first, last): (u128, u128)| {
         let (start, stop) = (address(family, first), address(family, last));
@@ -77,7 +78,7 @@ pub(super) fn blocks(family: Family, ranges: &Ranges) -> Vec<AddressBlock> {
     ranges.iter().map(block).collect()
 }
 
-/// The network whose first and last addresses are these, if there is one.
+/// Returns the CIDR prefix that spans exactly `first` to `last`, if there is one.
 fn network(first: IpAddr, last: IpAddr) -> Option<IpNet> {
     let max_prefix = if first.is_ipv4() { 32 } else { 128 };
     let nets = (0..=max_prefix).filter_map(|prefix| IpNet::new(first, prefix).ok());

@@ -1,4 +1,4 @@
-//! Converts kube-vip's settings: the ConfigMap of its cloud provider, and annotations of Services.
+//! Converts kube-vip's configuration: the cloud provider's ConfigMap and the Service annotations.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -73,7 +73,7 @@ impl Scope {
         unless_all(in_namespaces(LabelSelector::default(), operator, namespaces.iter().cloned().collect()))
     }
 
-    /// The name of the object for this scope.
+    /// Returns the name of the pool or policy generated for this scope.
     fn name(&self) -> String {
         let suffix = match self {
             Self::AllBut(_) => GLOBAL.to_owned(),
@@ -202,9 +202,9 @@ fn range(text: &str, skip_ends: bool) -> Option<(IpAddr, IpAddr)> {
     }
 }
 
-/// The pools for these sources. kube-vip's ranges may overlap, while pools may not. So ranges are cut into pieces, and
-/// each piece goes to a pool for all namespaces that may use it. An address in use also belongs to the namespace of its
-/// Service.
+/// Converts the ConfigMap's address ranges to pools. kube-vip's ranges may overlap but pools may not, so the ranges are
+/// split into disjoint parts, and each part goes to a pool that selects all namespaces allowed to use it. An IP that is
+/// already assigned is also made available to its Service's namespace.
 fn pools(sources: &[Source], state: &ClusterState) -> Vec<LoadBalancerIPPool> {
     let mut by_scope = BTreeMap::<Scope, Vec<_>>::new();
     for (i, family) in [Family::V4, Family::V6].into_iter().enumerate() {
@@ -319,7 +319,8 @@ pub(super) fn stop() -> Vec<Step> {
     )]
 }
 
-/// Never deletes kube-vip, which may hold the control plane VIP. The restart moves that VIP, so no command may follow.
+/// Returns the step that disables kube-vip for Services. kube-vip is not deleted, because it may hold the control plane
+/// VIP. This must be the last step, because the restart moves that VIP.
 pub(super) fn remove() -> Step {
     Step::new(
         "Disable kube-vip for Services; for a static pod, set the variable in its manifest. kube-vip restarts and keeps the \

@@ -84,7 +84,7 @@ fn pool(object: &Value, objects: &[Value], notes: &mut Vec<Note>) -> LoadBalance
     }
 }
 
-/// Reads `10.0.0.0/24` or `10.0.0.1-10.0.0.9`.
+/// Parses `10.0.0.0/24` or `10.0.0.1-10.0.0.9` into a pool block.
 pub(super) fn block(text: &str) -> AddressBlock {
     match text.split_once('-') {
         Some((start, stop)) => {
@@ -130,8 +130,8 @@ fn namespaces(object: &Value, objects: &[Value], notes: &mut Vec<Note>) -> Optio
     Some(all)
 }
 
-/// The pools' priorities. Pools for certain Services come first, in the order of their MetalLB priority; among them,
-/// those without a priority come last.
+/// Computes a priority for each pool. Pools with a `serviceAllocation` come first, ordered by their MetalLB priority,
+/// with unprioritized ones last. General pools follow.
 fn priorities(pools: &[&Value]) -> Vec<i32> {
     let rank = |pool: &&Value| {
         let allocation = &pool["spec"]["serviceAllocation"];
@@ -144,8 +144,8 @@ fn priorities(pools: &[&Value]) -> Vec<i32> {
     pools.iter().map(priority).collect()
 }
 
-/// The policies for one advertisement. Each combination of alternative selectors becomes a policy of its own, as
-/// several policies add up.
+/// Converts one L2Advertisement to policies. Policies are additive, so each combination of ORed selectors becomes a
+/// separate policy.
 fn policies(
     object: &Value,
     pools: &[&Value],
@@ -244,7 +244,8 @@ fn unsupported(objects: &[Value], pools: &[&Value]) -> Vec<Note> {
     notes
 }
 
-/// MetalLB's controller removes the addresses of Services whose pool is deleted, so it must be stopped first.
+/// Returns the steps that stop MetalLB's controller. It must be stopped first, because it removes the IPs of Services
+/// whose pool is deleted.
 pub(super) fn stop(objects: &[Value]) -> Vec<Step> {
     let namespace = of_kind(objects, POOL).find_map(|pool| pool["metadata"]["namespace"].as_str()).unwrap_or(NAMESPACE);
     vec![Step::new(

@@ -1,7 +1,7 @@
-//! Migration from another load balancer: converts its objects to announcer's, notes what cannot be converted, and lists
-//! the steps with which every Service keeps its address.
+//! Plans the migration from another load balancer: converts its objects, reports what cannot be converted, and lists
+//! the steps that preserve every Service's IP.
 //!
-//! Pure: objects in, objects and steps out. Must not know: where the objects come from, how the result is printed.
+//! This module performs no I/O. The caller reads the objects and prints the result.
 
 mod bgp;
 mod cilium;
@@ -46,27 +46,27 @@ pub struct ObjectQuery {
     pub only: Option<(&'static str, &'static str)>,
 }
 
-/// A migration plan: the converted objects, the differences and the steps.
+/// A migration plan: the converted objects, the differences in behaviour, and the steps for the user to perform.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Migration {
     pub pools: Vec<LoadBalancerIPPool>,
     pub policies: Vec<L2AnnouncementPolicy>,
     /// BGPClusterConfigs, BGPPeerConfigs and BGPServiceAdvertisements.
     pub bgp: Vec<Value>,
-    /// Changes that some Services need.
+    /// Changes that the user must make to Services before migrating.
     pub edits: Vec<ServiceEdit>,
-    /// What cannot be converted, or not exactly.
+    /// Notes on settings that cannot be converted, or can be converted only approximately.
     pub notes: Vec<Note>,
     /// The steps of the migration, in order.
     pub steps: Vec<Step>,
-    /// Services that would not keep their addresses. There should be none.
+    /// Services whose IPs would change. This is empty for a safe migration.
     pub address_changes: Vec<AddressChange>,
 }
 
 /// A difference in behaviour after the migration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Note {
-    /// The object, such as `BGPPeer metallb-system/router`.
+    /// The object that the note refers to, such as `BGPPeer metallb-system/router`.
     pub about: String,
     /// What differs, and what to do about it.
     pub text: String,
@@ -146,7 +146,7 @@ impl Provider {
     }
 }
 
-/// Plans the migration of `objects`. `state` holds the cluster's Services and Nodes, as far as they are known.
+/// Plans the migration of `objects`. `state` holds the cluster's Services and Nodes, if they are available.
 #[must_use]
 pub fn migrate(provider: Provider, objects: &[Value], state: &ClusterState) -> Migration {
     let settings = settings(provider, state);
@@ -187,7 +187,7 @@ fn without_defaults<K: Resource<DynamicType = ()> + Serialize + DeserializeOwned
     Ok(object)
 }
 
-/// The settings with which announcer serves the Services that the provider served.
+/// Returns the IPAM settings that announcer needs to take over the provider's Services.
 fn settings(provider: Provider, state: &ClusterState) -> IpamSettings {
     let load_balancers = state.services.values().filter(|service| service.load_balancer);
     let mut classes: Vec<String> = load_balancers
@@ -203,7 +203,7 @@ fn settings(provider: Provider, state: &ClusterState) -> IpamSettings {
     IpamSettings { classless: Classless::Yes, classes, conflict_detection: false, unix_time }
 }
 
-/// Services that announcer serves with these settings.
+/// Returns the Services that announcer would manage with these settings.
 fn served<'a>(state: &'a ClusterState, settings: &IpamSettings) -> impl Iterator<Item = (&'a ObjectName, &'a Service)> {
     let is_served = |class: &Option<String>| class.as_ref().is_none_or(|class| settings.classes.contains(class));
     state.services.iter().filter(move |(_, service)| service.load_balancer && is_served(&service.class))
@@ -340,7 +340,7 @@ impl Note {
 }
 
 impl ServiceEdit {
-    /// The command lines that make the change.
+    /// Returns the kubectl commands that apply this edit.
     #[must_use]
     pub fn commands(&self) -> Vec<String> {
         let ObjectName { namespace, name } = &self.service;
@@ -362,7 +362,7 @@ fn default_pool() -> LoadBalancerIPPoolSpec {
     serde_json::from_value(json!({})).unwrap_or_default()
 }
 
-/// Lists the first names, as in `Service a/b, c/d and 7 more`.
+/// Formats a truncated list of names, such as `Service a/b, c/d and 7 more`.
 fn abbreviated_list(kind: &str, names: Vec<String>) -> String {
     const SHOWN: usize = 5;
     let shown = names.iter().take(SHOWN).cloned().collect::<Vec<_>>().join(", ");

@@ -61,12 +61,12 @@ pub(super) fn in_namespaces(
     requiring(selector, names::SELECTOR_NAMESPACE, operator, namespaces)
 }
 
-/// None if the selector selects everything, as the field is then left out.
+/// Returns `None` if the selector matches everything, so that the field can be omitted.
 pub(super) fn unless_all(selector: LabelSelector) -> Option<LabelSelector> {
     Some(selector).filter(|selector| *selector != LabelSelector::default())
 }
 
-/// Converts the selector to the type that matches labels.
+/// Converts a Kubernetes label selector to a [`Selector`] that can be evaluated against labels.
 pub(super) fn matcher(selector: &LabelSelector) -> Selector {
     LabelSelector::to_state(Some(selector), "", &mut Vec::new())
 }

@@ -1,4 +1,4 @@
-//! Services that share an address, and the annotations that they need for it.
+//! Generates the annotations that Services need in order to keep sharing an IP.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,8 +13,8 @@ use announcer_core::{
 
 use super::{ServiceEdit, served};
 
-/// Adds the missing annotations to Services that already share an address: kube-vip needs no sharing key, and MetalLB
-/// no consent between namespaces.
+/// Returns the edits that add missing sharing annotations to Services that already share an IP. They may be missing
+/// because kube-vip requires no sharing key, and MetalLB requires no opt-in for sharing across namespaces.
 pub(super) fn edits(state: &ClusterState, settings: &IpamSettings) -> Vec<ServiceEdit> {
     let mut sharers = BTreeMap::<IpAddr, Vec<(&ObjectName, &Service)>>::new();
     for (name, service) in served(state, settings) {

@@ -12,7 +12,7 @@ fn commands(provider: Provider, yaml: &str) -> Vec<String> {
 }
 
 #[test]
-fn sessions_are_applied_after_takeover_and_before_old_speaker_stops() {
+fn bgp_config_is_applied_between_service_takeover_and_speaker_shutdown() {
     let cilium = "{kind: CiliumBGPClusterConfig, metadata: {name: home}, spec: {bgpInstances: [{name: main, localASN: 1, \
                   peers: [{name: tor, peerASN: 2, peerAddress: 10.0.0.254}]}]}}";
     let metallb = "{kind: BGPPeer, metadata: {name: tor}, spec: {myASN: 1, peerASN: 2, peerAddress: 10.0.0.254}}";
@@ -35,7 +35,7 @@ fn sessions_are_applied_after_takeover_and_before_old_speaker_stops() {
 }
 
 #[test]
-fn kube_vip_is_never_deleted_and_restarts_last() {
+fn migration_restarts_kube_vip_last_and_never_deletes_it() {
     let commands = commands(Provider::KubeVip, "{kind: ConfigMap, metadata: {name: kubevip}}");
     assert!(!commands.iter().any(|line| line.contains("delete")), "{commands:#?}");
     assert!(commands.last().unwrap().ends_with("svc_enable=false"), "{commands:#?}");

@@ -43,7 +43,7 @@ pub(super) fn equals(register: Register, bytes: &[u8]) -> Expressions {
     Expressions::Cmp(vec![Cmp::SourceRegister(register), Cmp::Op(Operator::Equal), Cmp::Data(value(bytes))])
 }
 
-/// Keeps the bits of `mask`, which is in host byte order, as packet marks are.
+/// Builds a bitwise AND of the register with `mask`. Like packet marks, `mask` is in host byte order.
 pub(super) fn bits(register: Register, mask: u32) -> Expressions {
     Expressions::Bitwise(vec![
         Bitwise::SourceRegister(register),

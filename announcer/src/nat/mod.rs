@@ -51,22 +51,22 @@ pub fn remove(table: &str) -> io::Result<bool> {
     nftables::remove(table)
 }
 
-/// Settings of the thread.
+/// Settings for the NAT rules thread.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// Where the datapath's maps are pinned. They must exist.
+    /// Location of the datapath's pinned maps, which must already exist.
     pub pins: Pins,
     pub sizes: Sizes,
-    /// The bit of the packet mark that announcer uses.
+    /// The packet mark bit that identifies replies from VIPs.
     pub mark: u32,
 }
 
-/// The local endpoints and Services from which the rules are built.
+/// The local endpoints and Services from which the nftables NAT rules are built.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ServedHere {
     /// Addresses of endpoints on this node. Their replies must not be masqueraded.
     pub endpoints: BTreeSet<IpAddr>,
-    /// The same endpoints with their ports and protocols. The rule for replies matches no other source.
+    /// Address, port and protocol of each local endpoint. The masquerade exemption applies only to these sources.
     pub endpoint_ports: BTreeSet<(SocketAddr, Protocol)>,
     /// Indexes of the interfaces on which client traffic arrives. They are never treated as pod interfaces.
     pub uplinks: BTreeSet<u32>,
@@ -74,20 +74,21 @@ pub struct ServedHere {
     pub services: BTreeMap<Frontend, NodeService>,
 }
 
-/// Handle of the thread that maintains the nftables tables and tc programs. Both remain after it exits.
+/// Handle to the thread that maintains the nftables tables and tc programs. The tables and programs stay in place after
+/// the thread exits.
 #[derive(Debug)]
 pub struct NatRules {
-    /// The thread ends when this is dropped.
+    /// Channel for updates to the thread. Dropping it stops the thread.
     updates: mpsc::Sender<ServedHere>,
     last_sent: ServedHere,
     errors: Arc<Mutex<BTreeSet<String>>>,
 }
 
 impl NatRules {
-    /// Starts the thread, in the caller's network namespace.
+    /// Starts the NAT rules thread in the caller's network namespace.
     ///
     /// # Errors
-    /// The thread cannot be started.
+    /// Fails if the thread cannot be spawned.
     pub fn start(settings: Settings) -> io::Result<Self> {
         let (updates, receiver) = mpsc::channel();
         let errors = Arc::new(Mutex::new(BTreeSet::new()));
@@ -98,7 +99,7 @@ impl NatRules {
         Ok(Self { updates, last_sent: ServedHere::default(), errors })
     }
 
-    /// Replaces the endpoints and Services from which the rules are built.
+    /// Replaces the endpoints and Services from which the nftables NAT rules are built.
     pub fn set(&mut self, served: ServedHere) {
         if self.last_sent != served {
             self.last_sent.clone_from(&served);
@@ -108,7 +109,7 @@ impl NatRules {
         }
     }
 
-    /// Current errors, with their consequences.
+    /// Returns the current error messages.
     #[must_use]
     pub fn errors(&self) -> BTreeSet<String> {
         self.errors.lock().unwrap_or_else(PoisonError::into_inner).clone()

@@ -12,13 +12,14 @@ use rtnetlink::{
 /// Receive timeout. The kernel responds immediately, so this only keeps a bug from blocking the thread.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Maximum datagram size in bytes for which the default send buffer (net.core.wmem_default, 208 KiB) is used.
+/// Maximum size in bytes of a netlink datagram that is sent without enlarging the default send buffer
+/// (net.core.wmem_default, 208 KiB).
 const MAX_DEFAULT_DATAGRAM: usize = 64 * 1024;
 
 /// A request: its flags (including NLM_F_REQUEST) and the message.
 pub(super) type Request<T> = (u16, T);
 
-/// A socket for messages of one protocol.
+/// A netlink socket for one netlink protocol.
 pub(super) struct Netlink<T> {
     socket: Socket,
     messages: PhantomData<T>,
@@ -34,8 +35,8 @@ impl<T: NetlinkSerializable + NetlinkDeserializable> Netlink<T> {
         Ok(Self { socket, messages: PhantomData })
     }
 
-    /// Sends `requests` in one datagram and collects the answers up to the end of a dump, the first acknowledgement, or
-    /// a message that is not part of a dump.
+    /// Sends `requests` in one datagram and collects the responses. Stops at the end of a dump, the first
+    /// acknowledgement, or the first single-part message.
     pub(super) fn request(&self, requests: Vec<Request<T>>) -> io::Result<Vec<T>> {
         let bytes = serialize(requests);
         if bytes.len() > MAX_DEFAULT_DATAGRAM {
@@ -79,7 +80,7 @@ fn set_option<V>(socket: &Socket, option: libc::c_int, value: &V) -> io::Result<
     if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Serialises the messages one after the other, numbered from 1, each at a multiple of 4 bytes.
+/// Serializes the requests into one buffer, with 4-byte alignment and sequence numbers starting at 1.
 fn serialize<T: NetlinkSerializable>(requests: Vec<Request<T>>) -> Vec<u8> {
     let mut bytes = Vec::new();
     for (number, (flags, request)) in (1..).zip(requests) {
@@ -107,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn splits_aligned_messages_and_stops_at_invalid_length() {
+    fn netlink_datagram_splitting_honors_alignment_and_rejects_invalid_length() {
         let mut datagram = vec![0_u8; 40];
         datagram[0] = 18;
         datagram[20] = 20;

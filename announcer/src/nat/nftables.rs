@@ -24,7 +24,7 @@ fn request(flags: u16, family: NetfilterProtoFamily, message: NfTablesMessage) -
     Netlink::open(NETLINK_NETFILTER)?.request(vec![(NLM_F_REQUEST | flags, message)])
 }
 
-/// The ruleset's generation, which every change of any table increments.
+/// Returns the ruleset generation ID, which the kernel increments on every change to any table.
 pub(super) fn generation() -> io::Result<u32> {
     let get_generation = NfTablesMessage::GetGen(GenMessage { attributes: Vec::new() });
     let answers = request(0, NetfilterProtoFamily::Unspec, get_generation)?;
@@ -40,23 +40,23 @@ pub(super) fn generation() -> io::Result<u32> {
     found.ok_or_else(|| io::Error::other("the nf_tables response contains no generation ID"))
 }
 
-/// Whether chains of other software may masquerade.
+/// Returns whether other software has a NAT chain that may masquerade packets.
 pub(super) fn others_masquerade() -> io::Result<bool> {
     Ok(rules::others_masquerade(&request(NLM_F_DUMP, NetfilterProtoFamily::Unspec, rules::all_chains())?))
 }
 
-/// Whether announcer's rules are installed completely.
+/// Whether all rules of the masquerade exemption chain are installed.
 pub(super) fn is_installed(mark: u32) -> io::Result<bool> {
     Ok(rules::is_installed(&request(NLM_F_DUMP, NetfilterProtoFamily::Inet, rules::own_rules())?, mark))
 }
 
-/// Installs announcer's table, replacing an existing one.
+/// Installs the nftables table for the masquerade exemption, replacing an existing one.
 pub(super) fn install(mark: u32, elements: &Elements) -> Result<(), Error> {
-    transact(rules::install(mark, elements)).map_err(|source| Error::Chain { doing: "installed", source })
+    transact(rules::install(mark, elements)).map_err(|source| Error::Chain { doing: "install", source })
 }
 
-/// Makes the installed sets of local endpoints contain exactly `wanted`. Compares with the kernel's sets, so that
-/// changes by other software are undone too.
+/// Updates the local endpoint sets to match `wanted`. The current contents are read from the kernel, so external
+/// changes are reverted too.
 pub(super) fn update_endpoints(wanted: &Elements) -> io::Result<()> {
     let mut installed = Elements::new();
     for set in rules::set_names() {

@@ -13,8 +13,8 @@ use rtnetlink::{
 
 use super::{ServedHere, netlink::Netlink};
 
-/// The interfaces through which the endpoints are reached without a next hop: each pod's own, or the bridge that they
-/// share.
+/// Returns the indexes of the interfaces to which the local endpoints are directly connected: each pod's veth, or a
+/// shared bridge.
 pub(super) fn links(served: &ServedHere) -> io::Result<BTreeSet<u32>> {
     let netlink = Netlink::open(NETLINK_ROUTE)?;
     let mut links = BTreeSet::new();
@@ -28,8 +28,8 @@ pub(super) fn links(served: &ServedHere) -> io::Result<BTreeSet<u32>> {
     Ok(links.difference(&served.uplinks).copied().collect())
 }
 
-/// Whether there is no route to an endpoint: the pod is already gone, the route is unreachable, prohibited or a
-/// blackhole, or this node does not have the address family.
+/// Returns whether a route lookup error means that the endpoint has no route: the pod was deleted, the route type is
+/// unreachable, prohibit or blackhole, or this node lacks the address family.
 fn is_unreachable(error: &io::Error) -> bool {
     matches!(
         error.raw_os_error(),
@@ -54,8 +54,8 @@ fn route_request(ip: IpAddr) -> RouteMessage {
     message
 }
 
-/// The outgoing interface of a directly connected route. A host-network pod has a local route and needs no program,
-/// because node IPs are never masqueraded.
+/// Returns the outgoing interface of a directly connected route. A host-network pod has a local route and needs no tc
+/// program to mark its replies, because node IPs are never masqueraded.
 fn link(answer: &RouteNetlinkMessage) -> Option<u32> {
     let RouteNetlinkMessage::NewRoute(route) = answer else { return None };
     let is_next_hop =

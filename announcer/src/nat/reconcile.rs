@@ -8,16 +8,17 @@ use tracing::info;
 use super::{Error, ServedHere, Settings, nftables, pod_links, rules, services, sets::Elements};
 use crate::datapath::pod_link;
 
-/// Interval at which a flushed chain is detected and restored. If nothing has changed, a check reads only the ruleset
-/// generation.
+/// Interval between checks that detect and restore a flushed nftables chain. If nothing has changed, a check reads only
+/// the ruleset generation ID.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// Delay after a failure. It is long, as the usual cause is the kernel's version, and each attempt loads programs.
+/// Delay before retrying after a failure. It is long because the usual cause is missing kernel support, and each
+/// attempt loads BPF programs.
 pub(super) const RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// Lists the legacy iptables tables of this network namespace. Only root can read it.
 const LEGACY_TABLES: &str = "/proc/self/net/ip_tables_names";
 
-/// Shows whether any chain has changed since the last check.
+/// Identifies a version of the node's ruleset, to detect changes between checks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct RulesetVersion {
     generation: Option<u32>,
@@ -30,16 +31,17 @@ pub(super) struct Reconciler {
     checked_version: Option<RulesetVersion>,
     /// The local endpoints at the last successful check.
     checked_endpoints: BTreeSet<(SocketAddr, Protocol)>,
-    /// Whether other software may masquerade, so that the chain is needed. `None` until the first check.
+    /// Whether the masquerade exemption chain is needed, because other software may masquerade packets. `None` until
+    /// the first check.
     is_needed: Option<bool>,
-    /// Whether this process has installed the chain.
+    /// Whether this process has installed the masquerade exemption chain.
     is_installed: bool,
-    /// Interfaces to which this process has attached the program.
+    /// Pod interfaces to which this process has attached the tc program that marks replies.
     attached: BTreeSet<u32>,
     services: ServicesTable,
 }
 
-/// The known state of the table for packets that bypass the datapath.
+/// The last known state of the nftables table that translates VIPs for packets that bypass the datapath.
 #[derive(Debug, Default)]
 enum ServicesTable {
     /// A table from a previous agent may exist.
@@ -65,7 +67,8 @@ impl Reconciler {
         }
     }
 
-    /// Installs or removes the chain and the tc programs as needed. The caller retries after errors.
+    /// Installs or removes the masquerade exemption chain and the tc programs on the pod interfaces, as needed. The
+    /// caller retries after errors.
     pub(super) fn reconcile(&mut self, served: &ServedHere) -> Vec<Error> {
         let mut errors = Vec::new();
         if let Err(source) = self.reconcile_services(served) {
@@ -124,17 +127,23 @@ impl Reconciler {
         let is_needed = others_masquerade || version.has_legacy_nat;
         self.is_needed = Some(is_needed);
         if !is_needed {
-            if nftables::remove(rules::TABLE).map_err(|source| Error::Chain { doing: "removed", source })? {
-                info!("removed the nftables chain for replies because this node no longer masquerades");
+            if nftables::remove(rules::TABLE).map_err(|source| Error::Chain { doing: "remove", source })? {
+                info!(
+                    "removed the nftables chain that exempts replies from masquerading, because this node no \
+                     longer masquerades"
+                );
             }
             self.is_installed = false;
         } else if self.is_installed && nftables::is_installed(self.settings.mark).map_err(inspect_error)? {
             nftables::update_endpoints(&rules::elements(endpoints))
-                .map_err(|source| Error::Chain { doing: "updated", source })?;
+                .map_err(|source| Error::Chain { doing: "update", source })?;
         } else {
             nftables::install(self.settings.mark, &rules::elements(endpoints))?;
             if self.is_installed {
-                info!("reinstalled the nftables chain for replies, which another process had removed");
+                info!(
+                    "another process removed the nftables chain that exempts replies from masquerading; \
+                     reinstalled it"
+                );
             }
             self.is_installed = true;
         }
@@ -144,8 +153,8 @@ impl Reconciler {
         Ok(())
     }
 
-    /// Attaches the program to these interfaces and detaches it from all others. Returns the first error, with the
-    /// names of all interfaces that failed.
+    /// Attaches the tc program that marks replies to these interfaces, and detaches it from all others. Returns the
+    /// first error, with the names of all interfaces that failed.
     fn reconcile_programs(&mut self, links: &BTreeSet<u32>) -> Result<(), Error> {
         let Settings { pins, sizes, mark } = &self.settings;
         let gone: Vec<u32> = pod_link::pinned(pins).difference(links).copied().collect();
@@ -169,7 +178,7 @@ impl Reconciler {
     }
 }
 
-/// Whether this network namespace has a nat table of legacy iptables, which nf_tables does not show.
+/// Returns whether this network namespace has an iptables-legacy `nat` table, which is not visible through nf_tables.
 fn has_legacy_nat() -> bool {
     std::fs::read_to_string(LEGACY_TABLES).is_ok_and(|tables| tables.lines().any(|table| table == "nat"))
 }

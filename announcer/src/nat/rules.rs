@@ -1,4 +1,4 @@
-//! announcer's table as nf_tables messages, and what the tables of other software mean. Pure.
+//! Builds the nf_tables messages for the masquerade exemption, and detects other software's NAT chains. No I/O.
 //!
 //! ```text
 //! table inet announcer {
@@ -38,20 +38,21 @@ use super::{
     sets::{self, Elements, FAMILIES, Family, INET_PROTO, INET_SERVICE, fields, octets},
 };
 
-/// Name of announcer's table, of family inet.
+/// Name of the nftables table (family inet) for the masquerade exemption.
 pub(super) const TABLE: &str = "announcer";
 const CHAIN: &str = "replies";
-/// Name of the sets of local endpoints, without the family's suffix.
+/// Base name of the local endpoint sets, without the IP family suffix.
 const ENDPOINTS: &str = "endpoints";
 
-/// Bits that CNIs add to the mark of a pod's packet while leaving ours in place: Calico 0xFFFF0000, Cilium 0xFFFF0F00,
-/// AWS VPC CNI 0x80 (<https://github.com/fwmark/registry>). The rules ignore them. Any other bit besides ours means
-/// that the mark belongs to other software.
+/// Mark bits that CNIs may add to a pod's packet without clearing announcer's bit: Calico 0xFFFF0000, Cilium
+/// 0xFFFF0F00, AWS VPC CNI 0x80 (<https://github.com/fwmark/registry>). The rules ignore these bits. If any other bit
+/// is set in addition to announcer's, the mark belongs to other software.
 const SHARED_MARK_BITS: u32 = 0xFFFF_0F80;
 
 /// `NFNL_SUBSYS_NFTABLES`: the subsystem that a batch is for.
 const NFTABLES: u16 = 10;
-/// Just before other software's chains, which have srcnat (100).
+/// Priority of the masquerade exemption chain, just before the standard `srcnat` priority (100) that other software
+/// uses.
 const PRIORITY: u32 = 99;
 
 // From <linux/netfilter/nf_tables.h>.
@@ -88,8 +89,8 @@ pub(super) fn new_table(name: &str) -> Vec<Request<Message>> {
     ]
 }
 
-/// Requests that replace the table and fill its sets in one transaction, so that every packet meets the complete old or
-/// the complete new table. The last request is acknowledged.
+/// Builds a transaction that atomically replaces the table and populates its sets. Only the last request is
+/// acknowledged.
 pub(super) fn install(mark: u32, elements: &Elements) -> Vec<Request<Message>> {
     let create = NLM_F_REQUEST | NLM_F_CREATE;
     let mut requests = new_table(TABLE);
@@ -121,14 +122,14 @@ pub(super) fn change(before: &Elements, after: &Elements) -> Option<Vec<Request<
     (before != after).then(|| batch(sets::change(TABLE, before, after).into_iter().flatten().collect()))
 }
 
-/// Requests that remove a table in one transaction, whether it exists or not.
+/// Builds a transaction that removes a table. It succeeds even if the table does not exist.
 pub(super) fn remove(name: &str) -> Vec<Request<Message>> {
     let mut requests = new_table(name);
     requests.truncate(2);
     batch(requests)
 }
 
-/// One transaction. The last of its requests is acknowledged.
+/// Wraps `requests` in a batch, which the kernel applies atomically. Only the last request is acknowledged.
 pub(super) fn batch(mut requests: Vec<Request<Message>>) -> Vec<Request<Message>> {
     if let Some((flags, _)) = requests.last_mut() {
         *flags |= NLM_F_ACK;
@@ -198,7 +199,7 @@ fn rule(mark: u32, family: &Family) -> RuleMessage {
     }
 }
 
-/// A rule's comment, by which [`is_installed`] recognises it.
+/// Encodes the rule comment that [`is_installed`] uses to identify announcer's rules.
 fn comment(mark: u32) -> Vec<u8> {
     let text = format!("replies from a VIP keep their source (mark {mark:#x})\0");
     let mut bytes = vec![COMMENT, text.len() as u8];
@@ -206,7 +207,7 @@ fn comment(mark: u32) -> Vec<u8> {
     bytes
 }
 
-/// Request for all rules of announcer's chain.
+/// Builds the request that lists the rules in announcer's chain.
 pub(super) fn own_rules() -> NfTablesMessage {
     let attributes = vec![RuleAttribute::Table(TABLE.to_owned()), RuleAttribute::Chain(CHAIN.to_owned())];
     NfTablesMessage::GetRule(RuleMessage { attributes })
@@ -222,7 +223,7 @@ pub(super) fn is_installed(answers: &[Message], mark: u32) -> bool {
     answers.iter().filter(is_own).count() == FAMILIES.len()
 }
 
-/// Request for all chains of all tables.
+/// Builds the request that lists the chains in all tables.
 pub(super) fn all_chains() -> NfTablesMessage {
     NfTablesMessage::GetChain(ChainMessage { attributes: Vec::new() })
 }
@@ -270,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn chain_is_installed_only_with_both_rules_and_matching_mark() {
+    fn nftables_chain_counts_as_installed_only_with_both_rules_and_matching_mark() {
         let rules = |mark: u32| -> Vec<Message> {
             let is_rule = |m: &Message| matches!(m.inner, NetfilterMessageInner::NfTables(NfTablesMessage::NewRule(_)));
             install(mark, &Elements::new()).into_iter().map(|(_, message)| message).filter(is_rule).collect()

@@ -1,18 +1,18 @@
-//! The table that sends packets of this node, and those that pass through it, from a VIP to a pod. Pure.
+//! Builds the nftables table that DNATs locally generated and routed packets from a VIP to a pod. No I/O.
 //!
 //! ```text
 //! table inet announcer-services {
-//!     map open4 { type ipv4_addr . inet_proto . inet_service . mark : ipv4_addr . inet_service; }   # VIP, row : pod
-//!     map limited4 { … }                                   # the same, of Services with loadBalancerSourceRanges
+//!     map open4 { type ipv4_addr . inet_proto . inet_service . mark : ipv4_addr . inet_service; }   # VIP, hash : pod
+//!     map limited4 { … }                                   # the same, for Services with loadBalancerSourceRanges
 //!     set clients4 { type ipv4_addr . inet_proto . inet_service . ipv4_addr; flags interval; }      # VIP, client
 //!     set vips4 { type ipv4_addr; }
 //!     set translated { typeof ct id; flags dynamic, timeout; timeout 2s; }                          # conntrack IDs
 //!     chain services {
 //!         meta nfproto ipv4 update @translated { ct id } dnat ip to                      # only if the map has the key
 //!             ip daddr . meta l4proto . th dport . jhash ip saddr mod 8 map @open4
-//!         … the same by @limited4, if the client is in @clients4
+//!         … the same with @limited4, if the client is in @clients4
 //!         meta nfproto ipv4 meta l4proto icmp ip daddr @vips4 redirect
-//!         … and all for IPv6
+//!         … and the same rules for IPv6
 //!     }
 //!     chain passing { type nat hook prerouting priority dstnat + 1; iif SERVED return; jump services; }
 //!     chain own { type nat hook output priority dstnat + 1; jump services; }
@@ -23,9 +23,9 @@
 //! }
 //! ```
 //!
-//! kube-proxy's chains run first, so flows that they translate skip these. A client keeps its pod, since its address
-//! alone selects the row. Pods see this node's address, as with kube-proxy, so replies come back through it. ICMP is answered
-//! by the node itself.
+//! kube-proxy's chains run first, so flows that they translate skip these. A client always gets the same pod: its IP
+//! alone selects the hash bucket. As with kube-proxy, pods see this node's IP, so replies return through this node. The
+//! node itself answers ICMP.
 //!
 //! These rules neither read nor write the packet mark: a VPN's packets often carry a mark that its own rules compare as
 //! a whole. The set `translated` distinguishes our flows from those that other software has translated, even from the
@@ -54,7 +54,7 @@ use super::{
     sets::{self, Element, Elements, FAMILIES, Family, INET_PROTO, INET_SERVICE, INTEGER, MARK, fields, octets},
 };
 
-/// Name of the table, of family inet.
+/// Name of the nftables table (family inet) that translates VIPs for packets that bypass the datapath.
 pub(super) const TABLE: &str = "announcer-services";
 const SERVICES: &str = "services";
 
@@ -79,9 +79,9 @@ const NF_NAT_RANGE_PROTO_RANDOM_FULLY: u32 = 1 << 4;
 const NFTA_SET_FIELD_LEN: u16 = 1;
 const NFTA_LIST_ELEM: u16 = 1 | (1 << 15);
 
-/// Number of hash buckets (rows) per frontend. A client hashes to a row, and each row maps to a pod.
+/// Number of hash buckets per frontend. Each client IP hashes to a bucket, and each bucket maps to a pod.
 const ROWS: u32 = MAX_ENDPOINTS as u32;
-/// A fixed hash seed, so that a client keeps its pod when the table is re-created.
+/// A fixed hash seed, so that a client still maps to the same pod after the table is re-created.
 const SEED: u32 = 1;
 
 /// The set of conntrack IDs of the flows that [`to_pod`] has just translated.
@@ -91,7 +91,7 @@ const TRANSLATED_TIMEOUT_MS: u64 = 2_000;
 /// Maximum number of elements of [`TRANSLATED`]. While the set is full, new flows are not translated.
 const MAX_TRANSLATED: u32 = 1 << 18;
 
-/// All elements for these Services.
+/// Returns the nftables set and map elements for these Services.
 pub(super) fn elements(services: &BTreeMap<Frontend, NodeService>) -> Elements {
     let mut elements = Elements::new();
     for (Frontend { vip, protocol, port }, service) in services {
@@ -113,12 +113,13 @@ pub(super) fn elements(services: &BTreeMap<Frontend, NodeService>) -> Elements {
     elements
 }
 
-/// Transactions that change the sets from `before` to `after`.
+/// Builds the transactions that update the sets from `before` to `after`.
 pub(super) fn change(before: &Elements, after: &Elements) -> Vec<Vec<Request<NetfilterMessage>>> {
     sets::change(TABLE, before, after).into_iter().map(batch).collect()
 }
 
-/// Requests that re-create the table, with empty sets. `uplinks`: indexes of the served interfaces.
+/// Builds the requests that re-create the table with empty sets. `uplinks` are the indexes of the interfaces to which
+/// the datapath is attached.
 pub(super) fn install(uplinks: &BTreeSet<u32>) -> Vec<Request<NetfilterMessage>> {
     let mut messages = Vec::new();
     let sets = FAMILIES.iter().flat_map(sets).chain([translated()]).zip(1..);
@@ -171,7 +172,7 @@ fn rule(chain: &str, expressions: Vec<Expressions>) -> NfTablesMessage {
     })
 }
 
-/// The sets of a family.
+/// Builds the set and map definitions for one IP family.
 fn sets(family: &Family) -> [SetMessage; 4] {
     let key_type = |last: u32| ((family.address_type << 6 | INET_PROTO) << 6 | INET_SERVICE) << 6 | last;
     let set = |name: &str, flags: SetFlags, key_type: u32, key_len: u32| {
@@ -197,7 +198,7 @@ fn sets(family: &Family) -> [SetMessage; 4] {
     [map("open"), map("limited"), clients, vips].map(|attributes| SetMessage { attributes })
 }
 
-/// The set [`TRANSLATED`].
+/// Builds the definition of the [`TRANSLATED`] set.
 fn translated() -> SetMessage {
     let attributes = vec![
         SetAttribute::Table(TABLE.to_owned()),
@@ -244,7 +245,8 @@ fn with_id(mut set: SetMessage, id: u32) -> SetMessage {
     set
 }
 
-/// Translates a VIP to the pod of the client's row. `limited`: for Services with source ranges.
+/// Builds the DNAT rule that translates a VIP to the pod in the client's hash bucket. If `limited` is true, the rule is
+/// for Services with source ranges.
 fn to_pod(family: &Family, limited: bool) -> Vec<Expressions> {
     // After the VIP: protocol, port, and first the client, then its row.
     let words = family.length / 4;
@@ -288,7 +290,7 @@ fn to_pod(family: &Family, limited: bool) -> Vec<Expressions> {
     rule
 }
 
-/// Redirects ICMP to a VIP to the node itself, which answers echo requests.
+/// Builds the rule that redirects ICMP packets for a VIP to the node itself, which answers echo requests.
 fn to_self(family: &Family) -> Vec<Expressions> {
     let register = register(0);
     vec![

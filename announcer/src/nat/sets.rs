@@ -1,4 +1,4 @@
-//! Keys and elements of nftables sets, for both of announcer's tables. Pure.
+//! Encodes the keys and elements of the sets in both of announcer's nftables tables. This module performs no I/O.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,7 +21,7 @@ pub(super) const INET_PROTO: u32 = 12;
 pub(super) const INET_SERVICE: u32 = 13;
 pub(super) const MARK: u32 = 19;
 
-/// From <linux/netfilter/nf_tables.h>.
+/// The netlink attribute type for a plain data value, from <linux/netfilter/nf_tables.h>.
 const NFTA_DATA_VALUE: u16 = 1;
 /// Maximum number of elements in one group of requests. The netlink attribute that lists them is limited to 64 KiB.
 const MAX_GROUP_ELEMENTS: usize = 300;
@@ -75,13 +75,13 @@ pub(super) type Elements = BTreeMap<(String, Vec<u8>), Option<Element>>;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Element {
-    /// The pod of a row.
+    /// A map value: the address and port of the pod for a hash bucket.
     Data(Vec<u8>),
-    /// The key of the last client in a range.
+    /// The inclusive end key of a source range interval.
     End(Vec<u8>),
 }
 
-/// A key or a map's data: fields, each a multiple of 4 bytes.
+/// Concatenates fields into a set key or map value, padding each field to a multiple of 4 bytes.
 pub(super) fn fields(fields: &[&[u8]]) -> Vec<u8> {
     let mut bytes = Vec::new();
     for field in fields {
@@ -98,7 +98,8 @@ pub(super) fn octets(ip: IpAddr) -> Vec<u8> {
     }
 }
 
-/// Requests that change the sets of `table` from `before` to `after`, in groups. Each group is valid as a transaction.
+/// Builds the requests that update the sets in `table` from `before` to `after`. The requests are grouped, and each
+/// group can be sent as a separate transaction.
 pub(super) fn change(table: &str, before: &Elements, after: &Elements) -> Vec<Vec<Request<NetfilterMessage>>> {
     let keys: BTreeSet<_> = before.keys().chain(after.keys()).filter(|key| before.get(key) != after.get(key)).collect();
     let mut keys: Vec<_> = keys.into_iter().collect();
@@ -140,13 +141,13 @@ fn attributes(key: &[u8], element: Option<&Element>) -> Vec<SetElementAttribute>
     attributes
 }
 
-/// Request for all elements of a set.
+/// Builds the request that lists a set's elements.
 pub(super) fn get_elements(table: &str, set: &str) -> NfTablesMessage {
     let attributes = vec![SetElementList::Table(table.to_owned()), SetElementList::Set(set.to_owned())];
     NfTablesMessage::GetSetElement(SetElementMessage { attributes })
 }
 
-/// The keys in the kernel's answers to [`get_elements`].
+/// Extracts the element keys from the kernel's responses to [`get_elements`].
 pub(super) fn keys(answers: &[NetfilterMessage]) -> Vec<Vec<u8>> {
     let mut keys = Vec::new();
     for answer in answers {

@@ -22,8 +22,8 @@ pub(super) const MAX_CONNECTIONS: usize = 32;
 /// Maximum lifetime of a connection, from accept to the end of the response.
 pub(super) const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Serves `app` forever. `max_per_ip` limits the concurrent connections per client IP, and `time` the lifetime of each.
-/// `secure` wraps the stream, for example in TLS.
+/// Serves `app` forever. `max_per_ip` limits the number of concurrent connections per client IP, and `time` limits each
+/// connection's lifetime. `secure` wraps each accepted stream, for example in TLS.
 pub(super) async fn serve<S, F>(
     listener: TcpListener,
     app: Router,
@@ -68,7 +68,7 @@ where
 #[derive(Debug, Clone, Default)]
 struct Callers(Arc<Mutex<BTreeMap<IpAddr, usize>>>);
 
-/// A connection slot of one client, released on drop.
+/// A connection slot held by a client. Dropping it releases the slot.
 struct Slot(Callers, IpAddr);
 
 impl Callers {
@@ -102,28 +102,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn per_client_limit_leaves_slots_for_other_clients() {
+    fn per_client_connection_limit_does_not_block_other_clients() {
         let callers = Callers::default();
-        let [stranger, other] = [[10, 0, 0, 1], [10, 0, 0, 2]].map(IpAddr::from);
-        let mut places: Vec<Slot> = std::iter::from_fn(|| callers.admit(stranger, 4)).take(100).collect();
+        let [busy_client, other] = [[10, 0, 0, 1], [10, 0, 0, 2]].map(IpAddr::from);
+        let mut places: Vec<Slot> = std::iter::from_fn(|| callers.admit(busy_client, 4)).take(100).collect();
         assert_eq!(places.len(), 4);
         assert!(callers.admit(other, 4).is_some());
         places.pop();
-        assert!(callers.admit(stranger, 4).is_some());
+        assert!(callers.admit(busy_client, 4).is_some());
     }
 
     #[tokio::test]
     async fn idle_connections_time_out() {
-        const SOON: Duration = Duration::from_secs(1);
+        const TIMEOUT: Duration = Duration::from_secs(1);
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let app = Router::new().route("/", get(|| async { "here" }));
-        tokio::spawn(async move { serve(listener, app, (MAX_CONNECTIONS, SOON), |stream| async { Ok(stream) }).await });
+        tokio::spawn(
+            async move { serve(listener, app, (MAX_CONNECTIONS, TIMEOUT), |stream| async { Ok(stream) }).await },
+        );
         let mut silent = Vec::new();
         for _ in 0..MAX_CONNECTIONS {
             silent.push(TcpStream::connect(address).await.unwrap());
         }
-        let ask = async || {
+        let request = async || {
             let mut stream = TcpStream::connect(address).await.unwrap();
             let mut answer = String::new();
             // A rejected client may see a reset.
@@ -131,10 +133,10 @@ mod tests {
             let _reset = stream.read_to_string(&mut answer).await;
             answer
         };
-        assert_eq!(ask().await, "", "all connection slots are in use");
+        assert_eq!(request().await, "", "all connection slots are in use");
         // Idle connections time out and release their slots.
         let mut end = [0];
         assert!(matches!(silent[0].read(&mut end).await, Ok(0) | Err(_)));
-        assert!(ask().await.ends_with("here"));
+        assert!(request().await.ends_with("here"));
     }
 }

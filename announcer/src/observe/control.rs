@@ -30,27 +30,28 @@ use super::{
     packets::{PacketFilter, Record},
 };
 
-/// Paths of the control socket.
+/// HTTP paths served on the control socket.
 pub mod path {
-    /// [`super::super::status::Status`].
+    /// Returns the agent's [`super::super::status::Status`].
     pub const STATUS: &str = "/v1/status";
-    /// List of [`super::super::status::VipStatus`].
+    /// Returns a list of [`super::super::status::VipStatus`].
     pub const VIPS: &str = "/v1/vips";
-    /// List of [`super::super::status::ServiceStatus`].
+    /// Returns a list of [`super::super::status::ServiceStatus`].
     pub const SERVICES: &str = "/v1/services";
-    /// Followed by `/SECONDS`: a stream of [`super::super::top::Top`]s, one per line, with rates averaged over that
-    /// interval.
+    /// Streams one [`super::super::top::Top`] per line. Append `/SECONDS` to the path to set the interval over which
+    /// rates are averaged.
     pub const TOP: &str = "/v1/top";
-    /// The text of `/metrics`, as lines.
+    /// Returns the output of `/metrics` as a list of lines.
     pub const METRICS: &str = "/v1/metrics";
-    /// Followed by `/LENGTH/ADDRESS` or `/LENGTH/all`: a stream of [`super::super::packets::Record`]s, with frames
+    /// Streams [`super::super::packets::Record`]s. Append `/LENGTH/ADDRESS` or `/LENGTH/all` to the path; frames are
     /// truncated to `LENGTH` bytes.
     pub const PACKETS: &str = "/v1/packets";
-    /// Followed by `/NODE`, with a [`super::super::dry_run::Question`] as the request's body: a [`super::super::dry_run::Answer`].
+    /// Accepts a [`super::super::dry_run::Question`] as the request body and returns a
+    /// [`super::super::dry_run::Answer`]. Append `/NODE` to the path to select the node.
     pub const DRY_RUN: &str = "/v1/dry-run";
-    /// `"ok"`, or the error that `/healthz` returns.
+    /// Liveness check. Returns `"ok"`, or the same error as `/healthz`.
     pub const ALIVE: &str = "/v1/healthz";
-    /// `"ok"`, or the reason why the agent is not ready.
+    /// Readiness check. Returns `"ok"`, or the reason why the agent is not ready.
     pub const READY: &str = "/v1/readyz";
 }
 

@@ -23,7 +23,7 @@ pub struct DryRunners {
 /// Ethernet frames as received from the LAN.
 pub type Frames = Vec<Vec<u8>>;
 
-/// A request to a node.
+/// A diagnostic request to a node's agent.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Question {
     /// Run these frames through a copy of the datapath.
@@ -45,7 +45,7 @@ pub struct Connections {
     pub forget: bool,
 }
 
-/// A node's response.
+/// An agent's response to a diagnostic request.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Answer {
     /// The result for each frame.

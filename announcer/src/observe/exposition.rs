@@ -15,7 +15,8 @@ pub(super) fn negotiate(accept: Option<&str>, openmetrics: String) -> (&'static 
     }
 }
 
-/// The highest weight that an `Accept` header gives to a media type (RFC 9110 12.4.2); 0 if it does not name it.
+/// Returns the highest quality value that an `Accept` header assigns to a media type (RFC 9110 section 12.4.2), or 0 if
+/// the type is not listed.
 fn weight(accept: &str, media_type: &str) -> f32 {
     let of_range = |range: &str| {
         let mut parts = range.split(';').map(str::trim);

@@ -17,7 +17,7 @@ const STUCK_AFTER: Duration = Duration::from_secs(15);
 /// Maximum tolerated clock skew in seconds. The `Date` header has one-second resolution, and responses may be delayed.
 const CLOCK_TOLERANCE: u64 = 10;
 
-/// Written by the event loop, read by the HTTP servers.
+/// The agent's liveness and readiness state. The event loop writes it, and the HTTP servers read it.
 #[derive(Debug)]
 pub struct Health {
     started: Instant,
@@ -54,8 +54,8 @@ impl Health {
         self.last_turn.store(age, Ordering::Relaxed);
     }
 
-    /// Sets the reason why the agent is not ready. `None` means ready: all kinds have been listed, the maps are
-    /// programmed, and the datapath is attached to an interface.
+    /// Sets the reason why the agent is not ready. `None` means that it is ready: the initial sync has completed, the
+    /// BPF maps are programmed, and the datapath is attached to an interface.
     pub fn set_ready(&self, waiting: Option<String>) {
         *self.waiting.lock().unwrap_or_else(PoisonError::into_inner) = waiting;
     }
@@ -83,7 +83,7 @@ impl Health {
         }
     }
 
-    /// A warning if the clock skew exceeds the tolerance.
+    /// Returns a warning if the clock skew between this node and the API server exceeds the tolerance.
     #[must_use]
     pub fn clock_problem(&self) -> Option<String> {
         let both = *self.clock_ahead.lock().unwrap_or_else(PoisonError::into_inner);

@@ -16,7 +16,7 @@ use super::{Observer, Query, connections, exposition::negotiate, page};
 /// Delay before retrying to bind the listen address.
 pub(super) const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// Serves until the agent exits. If the port is in use, the agent keeps running and this server retries.
+/// Runs the HTTP server until the agent exits. If the port is in use, reports the error and keeps retrying.
 pub async fn serve(listen: SocketAddr, observer: Observer) {
     let app = Router::new()
         .route("/metrics", get(metrics))

@@ -1,4 +1,4 @@
-//! The registry of the metrics. The datapath's counters are read only for a scrape.
+//! Defines the Prometheus metrics. The datapath's counters are read only when the metrics are scraped.
 
 use std::{
     collections::BTreeMap,
@@ -27,7 +27,7 @@ use prometheus_client::{
 use super::status::{BgpSessionStatus, LinkStatus, MapStatus};
 use crate::peers::Refused;
 
-/// What the event loop reports for one scrape.
+/// The values that the event loop collects for one scrape.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Readings {
     pub outcomes: Vec<(Outcome, u64)>,
@@ -43,13 +43,13 @@ pub struct Readings {
     pub problems: [(&'static str, usize); 2],
     pub pools: Vec<PoolReading>,
     pub endpoints: usize,
-    /// Services that are left to kube-proxy or Cilium.
+    /// Services whose traffic is forwarded by kube-proxy or Cilium instead of the datapath.
     pub kernel_path: Vec<ObjectName>,
     /// Address conflicts on VIPs whose current or prospective leader is this node.
     pub conflicts: Vec<(IpAddr, ConflictingHost)>,
     /// Number of peers that respond to this agent.
     pub peers_alive: usize,
-    /// Nodes whose table histories have differed from this node's for a while.
+    /// Number of nodes whose Maglev tables have differed from this node's for longer than the grace period.
     pub peers_out_of_sync: usize,
     pub maps: Vec<MapStatus>,
     pub bgp: Vec<BgpSessionStatus>,
@@ -76,30 +76,30 @@ pub struct VipReading {
     pub dropped: u64,
 }
 
-/// Labels of a request to the API server.
+/// Metric labels for an API server request.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct Request {
-    /// HTTP method, in capitals.
+    /// HTTP method, in upper case.
     pub method: String,
-    /// HTTP status code of the response, or `none` without one.
+    /// HTTP status code, or `none` if there was no response.
     pub code: String,
 }
 
-/// Labels of a datagram that the peer port received.
+/// Metric labels for a datagram received on the peer port.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct Datagram {
-    /// `accepted`, or why the agent dropped it.
+    /// `accepted`, or the reason why the agent dropped the datagram.
     pub result: &'static str,
 }
 
-/// Labels of a change of leader.
+/// Metric labels for a leader change.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct Takeover {
-    /// Why this node took the VIP over.
+    /// The reason why this node became the VIP's leader.
     pub reason: &'static str,
 }
 
-/// The registry, and the metrics that are updated as things happen.
+/// The Prometheus registry, and the metrics that are updated on events instead of at scrape time.
 #[derive(Debug)]
 pub struct Metrics {
     registry: Registry,
@@ -111,7 +111,7 @@ pub struct Metrics {
     peer_datagrams: Family<Datagram, Counter>,
     takeovers: Family<Takeover, Counter>,
     takeover_seconds: Histogram,
-    /// Unix time when the maps last held a plan based on the complete state.
+    /// Unix time of the last complete sync of the cluster state to the BPF maps.
     pub last_sync: Gauge<f64, AtomicU64>,
 }
 
@@ -202,7 +202,7 @@ impl Metrics {
         }
     }
 
-    /// Records that the maps now match the complete state.
+    /// Records a complete sync of the cluster state to the BPF maps.
     pub fn record_sync(&self) {
         let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or(Duration::ZERO);
         self.last_sync.set(now.as_secs_f64());
@@ -224,7 +224,7 @@ impl Metrics {
 #[derive(Debug)]
 struct ReadingsCollector(Arc<Mutex<Readings>>);
 
-/// Names and values of labels.
+/// A fixed-size set of metric labels, as name and value pairs.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 struct Labels<const N: usize>([(&'static str, String); N]);
 
@@ -378,7 +378,7 @@ impl Collector for ReadingsCollector {
 pub(crate) mod tests {
     use super::*;
 
-    /// An exposition with at least one sample of every metric.
+    /// Returns OpenMetrics text with at least one sample of every metric.
     pub(crate) fn sample_exposition() -> String {
         let metrics = Metrics::default();
         metrics.api_request("PATCH", Some(409));
@@ -429,7 +429,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn exports_series_for_every_outcome_and_vip() {
+    fn exports_series_for_every_datapath_outcome_and_vip() {
         let text = sample_exposition();
         for line in [
             "announcer_packets_total{outcome=\"arp_answered\"} 7",

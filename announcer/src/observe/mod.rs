@@ -1,7 +1,7 @@
 //! Observability: metrics, health endpoints and the control socket.
 //!
-//! Each request is passed to the event loop as a [`Query`], so data is collected only on demand. Must not know: how the
-//! loop makes its decisions.
+//! Each request is passed to the event loop as a [`Query`], so data is collected only on demand. This module does not
+//! depend on the event loop's decision logic.
 
 mod connections;
 pub mod control;

@@ -37,7 +37,7 @@ pub async fn answer(observer: Observer, question: Vec<u8>) -> Vec<u8> {
     }
 }
 
-/// Serialising plain data to memory cannot fail.
+/// Serializes `value` with postcard, which cannot fail for plain data.
 fn to_bytes(value: &impl Serialize) -> Vec<u8> {
     postcard::to_allocvec(value).unwrap_or_default()
 }

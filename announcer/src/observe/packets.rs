@@ -19,7 +19,7 @@ pub struct PacketFilter {
     pub max_len: u32,
 }
 
-/// A record of the stream.
+/// A record in the packet capture stream.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Record {
     /// A captured packet and its frame.
@@ -28,7 +28,7 @@ pub enum Record {
     Lost(u64),
 }
 
-/// A packet to or from a VIP, and its outcome. The JSON field names are a stable interface.
+/// A packet to or from a VIP, and what the datapath did with it. The JSON field names are a stable interface.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Packet {
@@ -36,11 +36,11 @@ pub struct Packet {
     pub node: String,
     pub link: String,
     pub hook: Hook,
-    /// The outcome, as in the label of `announcer_packets_total`.
+    /// What the datapath did with the packet, named as in the label of `announcer_packets_total`.
     pub outcome: String,
     /// `None` for packets that belong to no flow, such as ARP requests.
     pub flow: Option<Flow>,
-    /// The name of the pod that receives or sent the packet, or its IP if the name is unknown.
+    /// Name of the destination pod (for requests) or source pod (for replies), or its IP if the name is unknown.
     pub pod: Option<String>,
     /// The node to which the packet was forwarded.
     pub to_node: Option<String>,

@@ -24,7 +24,7 @@ const NONCE: &str = "NONCE";
 /// Time over which the page's rates are averaged.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// What the page shows.
+/// The data shown on the status page.
 #[derive(Debug, Serialize)]
 struct Overview {
     status: Status,
@@ -42,7 +42,7 @@ pub(super) fn routes(listen: IpAddr) -> Router<Observer> {
     Router::new().route("/", get(page)).route("/overview", get(overview)).route_layer(guard)
 }
 
-/// The reason for denying a request, if any.
+/// Returns the reason for denying a status page request, or `None` if it is allowed.
 fn refusal(listen: IpAddr, headers: &HeaderMap) -> Option<&'static str> {
     if !listen.is_loopback() {
         return Some(

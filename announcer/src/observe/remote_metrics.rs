@@ -95,7 +95,7 @@ struct Tokens {
     /// Time of each token's last successful review, by SHA-256 digest.
     allowed: BTreeMap<Vec<u8>, Instant>,
     /// Time of the last review of an unknown token.
-    asked: Option<Instant>,
+    last_review: Option<Instant>,
 }
 
 impl Tokens {
@@ -104,10 +104,10 @@ impl Tokens {
         if let Some(at) = self.allowed.get(digest) {
             return Ok(now.duration_since(*at) >= TOKEN_CACHE_TTL);
         }
-        if self.asked.is_some_and(|at| now.duration_since(at) < MIN_REVIEW_INTERVAL) {
+        if self.last_review.is_some_and(|at| now.duration_since(at) < MIN_REVIEW_INTERVAL) {
             return Err(Refusal::TooMany);
         }
-        self.asked = Some(now);
+        self.last_review = Some(now);
         Ok(true)
     }
 
@@ -221,7 +221,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unknown_tokens_are_rate_limited_without_blocking_known_ones() {
+    fn unknown_bearer_tokens_are_rate_limited_without_blocking_known_ones() {
         let (mut tokens, start) = (Tokens::default(), Instant::now());
         let after = |millis| start + Duration::from_millis(millis);
         assert_eq!(tokens.must_review(b"known", start), Ok(true));

@@ -15,17 +15,17 @@ use serde::{Deserialize, Serialize};
 pub struct Status {
     pub node: String,
     pub version: String,
-    /// Version of the layout of the datapath's maps.
+    /// Version of the BPF map layout.
     #[serde(default)]
     pub layout: u32,
     pub pid: u32,
-    /// Release of the node's kernel.
+    /// The node's kernel release, as in `uname -r`.
     #[serde(default)]
     pub kernel: String,
     pub uptime_seconds: u64,
-    /// Whether the initial list of every watched kind has been received.
+    /// Whether the initial sync with the API server has completed.
     pub complete: bool,
-    /// Whether the maps hold a plan based on those lists.
+    /// Whether the BPF maps have been programmed since the initial sync.
     pub programmed: bool,
     /// All problems of this node, errors first.
     pub problems: Vec<Problem>,
@@ -37,13 +37,13 @@ pub struct Status {
     pub omitted_cluster_problems: usize,
     /// Why this agent cannot communicate with its peers, or `None` if it can.
     pub peering_error: Option<String>,
-    /// Whether traffic to other nodes on this segment is tunnelled, usually because of a hypervisor firewall.
+    /// Whether traffic to other nodes on the same L2 segment is tunnelled, usually because of a hypervisor firewall.
     #[serde(default)]
     pub tunnels: bool,
     /// The traffic that hypervisor firewalls drop between nodes, or `None` if none was detected.
     #[serde(default)]
     pub refused_between_nodes: Option<String>,
-    /// Whether hypervisor firewall detection has not run yet, although there are other nodes on this segment.
+    /// Whether hypervisor firewall detection is still pending. False if there are no other nodes on this L2 segment.
     #[serde(default)]
     pub firewall_detection_pending: bool,
     pub links: Vec<LinkStatus>,
@@ -68,7 +68,7 @@ pub struct Status {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct BgpSessionStatus {
-    /// `object/instance/peer`.
+    /// Session name, in the form `BGPClusterConfig/instance/peer`.
     pub name: String,
     /// Number of prefixes advertised to the peer, or `None` if the session is down.
     pub routes: Option<usize>,
@@ -76,7 +76,7 @@ pub struct BgpSessionStatus {
     pub error: Option<String>,
 }
 
-/// An interface served by announcer.
+/// The status of a network interface that announcer uses.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct LinkStatus {
@@ -106,14 +106,14 @@ pub struct NodeStatus {
     pub ready: bool,
     pub leaving: bool,
     pub version: String,
-    /// Whether the node's agent responds to this agent. Always alive for the local node.
+    /// The liveness of the node's agent, as seen by this agent. The local node is always reported as alive.
     pub agent: Liveness,
     /// Whether the node's datapath answers this node's probes.
     pub data_path: Liveness,
     /// Whether the node's datapath reports that its agent is not running.
     #[serde(default)]
     pub agent_absent: bool,
-    /// Whether the node's table histories have differed from this node's for longer than the grace period.
+    /// Whether the node's Maglev tables have differed from this node's for longer than the grace period.
     pub tables_out_of_sync: bool,
 }
 
@@ -166,7 +166,7 @@ pub struct PathStatus {
     pub kind: PathKind,
     /// Human-readable reason for this path. Empty if the datapath forwards all ports.
     pub why: String,
-    /// The Service is expected to take the kernel path, so no warning is needed.
+    /// Whether the Service is expected to use the kernel path, in which case no warning is issued.
     #[serde(default)]
     pub by_design: bool,
 }
@@ -182,7 +182,7 @@ pub enum PathKind {
     None,
 }
 
-/// One (address, port, protocol) of a Service.
+/// The status of one Service frontend (IP address, port and protocol).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct PortStatus {
@@ -192,13 +192,14 @@ pub struct PortStatus {
     pub nodes: Vec<NodeWeight>,
     /// Endpoints on this node.
     pub local: Vec<SocketAddr>,
-    /// Number of Maglev tables in the port's history, including the newest.
+    /// Number of Maglev tables kept for this port, including the current table.
     pub tables: usize,
     /// Number of flows to pods on this node, updated every few seconds.
     pub flows: u64,
 }
 
-/// A backend node. Its weight, the number of its ready endpoints, is its share of new flows.
+/// A backend node and its weight. The weight is the node's number of ready endpoints, and determines its share of new
+/// flows.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct NodeWeight {

@@ -20,9 +20,9 @@ use super::{
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Top {
-    /// Time over which the rates are averaged.
+    /// Time over which the rates are averaged, in seconds.
     pub seconds: f64,
-    /// Nodes whose traffic is counted here.
+    /// Nodes whose traffic is included in the rates.
     pub nodes: Vec<String>,
     /// Nodes whose traffic is missing because their agents did not respond.
     pub missing_nodes: Vec<String>,
@@ -38,11 +38,11 @@ pub struct VipTraffic {
     pub vip: VipStatus,
     /// Total over all nodes.
     pub traffic: Rates,
-    /// By node. Nodes without traffic are left out.
+    /// Traffic rates per node. Nodes without traffic are omitted.
     pub nodes: BTreeMap<String, Rates>,
 }
 
-/// A VIP's traffic rates, by the directions of `announcer_vip_packets_total`.
+/// A VIP's traffic rates, split by the `direction` label of `announcer_vip_packets_total`.
 #[derive(Debug, Clone, Copy, PartialEq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Rates {
@@ -110,7 +110,7 @@ struct Sample {
     missing: Vec<String>,
 }
 
-/// The rates of each VIP on each node that is in both samples.
+/// Computes the traffic rates per VIP and node. Only nodes that appear in both samples are included.
 fn rates(before: &BTreeMap<String, NodeTraffic>, after: &BTreeMap<String, NodeTraffic>) -> ByVip {
     let mut by_vip = ByVip::new();
     for (node, now) in after {
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn no_rate_after_restart_counter_reset_or_single_sample() {
+    fn rate_is_omitted_without_two_comparable_samples() {
         let before = all([("restarted", node(9_000, [0, 0])), ("reset", node(1_000, [500, 500]))]);
         let after =
             all([("restarted", node(100, [50, 50])), ("reset", node(2_000, [5, 5])), ("new", node(2_000, [5, 5]))]);
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn vip_missing_from_first_sample_starts_at_zero() {
+    fn counters_of_vip_missing_from_first_sample_start_at_zero() {
         let before = all([("a", NodeTraffic { at_millis: 1_000, ..NodeTraffic::default() })]);
         let rates = rates(&before, &all([("a", node(2_000, [5, 500]))]));
         assert_eq!(rates[&VIP]["a"].delivered, Rate { packets: 5.0, bytes: 500.0 });

@@ -35,12 +35,12 @@ pub struct VipCounts {
     pub dropped: u64,
 }
 
-/// The counters of a node at one moment.
+/// A snapshot of one node's traffic counters.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct NodeTraffic {
     /// When the counters were read, in milliseconds since an epoch that is local to the agent.
     pub at_millis: u64,
-    /// VIPs without traffic are left out.
+    /// Counters per VIP. VIPs without traffic are omitted.
     pub vips: BTreeMap<IpAddr, VipCounts>,
 }
 

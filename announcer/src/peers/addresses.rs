@@ -1,5 +1,5 @@
-//! The addresses of all nodes that run an agent: from the cluster state or, without the API server, from the last saved
-//! copy.
+//! The addresses of all nodes that run an agent. They come from the cluster state, or from a saved copy if the API
+//! server is unavailable.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,16 +11,16 @@ use std::{
 use announcer_core::state::{ClusterState, NodeName};
 use ipnet::IpNet;
 
-/// Addresses of each node, the most likely one first.
+/// The addresses of each node, in order of preference.
 pub type PeerAddresses = BTreeMap<NodeName, Vec<IpAddr>>;
 
 /// Maximum number of addresses tried per node.
 const MAX_ADDRESSES: usize = 4;
 
-/// File name in the run directory.
+/// Name of the file in the run directory that stores the peer addresses.
 pub const FILE: &str = "peers.json";
 
-/// All other nodes with a heartbeat Lease. Addresses on this node's segments come first.
+/// Returns the addresses of all other nodes that have a heartbeat Lease. On-link addresses are listed first.
 #[must_use]
 pub fn of(state: &ClusterState) -> PeerAddresses {
     let own_networks: Vec<&IpNet> = state.links.values().flat_map(|link| &link.addresses).collect();
@@ -55,10 +55,10 @@ pub fn load(run_dir: &Path) -> PeerAddresses {
     nodes.into_iter().map(|(node, addresses)| (node.into(), addresses)).collect()
 }
 
-/// Saves the addresses for the next run, and replaces the file atomically.
+/// Saves the peer addresses for the next agent start, replacing the file atomically.
 ///
 /// # Errors
-/// The file cannot be written.
+/// Fails if the file cannot be written.
 pub fn save(run_dir: &Path, peer_addresses: &PeerAddresses) -> io::Result<()> {
     let nodes: BTreeMap<&str, &Vec<IpAddr>> =
         peer_addresses.iter().map(|(node, addresses)| (&**node, addresses)).collect();

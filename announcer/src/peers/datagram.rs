@@ -19,9 +19,9 @@ const OVERHEAD: usize = 1 + TAG_LEN + 42;
 pub(super) struct Datagram<'a> {
     /// Name of the sending node.
     pub(super) node: &'a str,
-    /// A random number that identifies one run of the sending agent; chosen when it starts.
+    /// The run ID, a random number that the sending agent chooses at startup.
     pub(super) run: u64,
-    /// Sequence number, incremented for each datagram of a run.
+    /// Sequence number, incremented for each datagram that the agent process sends.
     pub(super) sequence: u64,
     #[serde(borrow)]
     pub(super) content: Content<'a>,
@@ -39,7 +39,7 @@ pub(super) enum Content<'a> {
 pub(super) struct Hello {
     /// A nonce that the receiver must echo.
     pub(super) challenge: Option<u64>,
-    /// The echoed challenge of the receiver.
+    /// The response, which echoes the nonce from the receiver's challenge.
     pub(super) answer: Option<u64>,
 }
 
@@ -57,19 +57,19 @@ pub(super) struct Part<'a> {
 /// Why a datagram was dropped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Refused {
-    /// Too short, too long or not parseable.
+    /// The datagram is too short, too long or unparseable.
     Malformed,
-    /// Signed with a valid key, by a release of announcer with another datagram format.
+    /// The datagram has a valid signature but an unsupported protocol version.
     OtherVersion,
-    /// Signed with none of the keys.
+    /// The signature does not match any configured key.
     WrongKey,
-    /// Sent by this node.
+    /// The datagram was sent by this node.
     Own,
-    /// Seen before.
+    /// The sequence number is a duplicate or is older than the replay window.
     Replayed,
-    /// Sent to or by an earlier agent run, or a response that matches no pending challenge.
+    /// The datagram carries a stale run ID, or is a response that matches no pending challenge.
     Outdated,
-    /// Sent by a run of the peer's agent that has not answered a challenge yet. One or two after a restart are normal.
+    /// The sending agent has not completed the handshake yet. One or two such drops are normal after a restart.
     Unproven,
 }
 

@@ -26,7 +26,7 @@ pub enum KeyError {
     Short(usize),
 }
 
-/// One key, or two that are both accepted. The first one signs.
+/// The peer keys: one key, or two during a key rotation. The first key is used for signing, and both are accepted.
 #[derive(Clone)]
 pub struct Keys {
     datagram_keys: Vec<hmac::Key>,
@@ -40,10 +40,10 @@ impl fmt::Debug for Keys {
 }
 
 impl Keys {
-    /// Parses keys, one per line; blank lines are ignored.
+    /// Parses one key per line, ignoring blank lines.
     ///
     /// # Errors
-    /// There is no key, there are more than two, or one is too short.
+    /// Fails if there is no key, there are more than two keys, or a key is too short.
     pub fn parse(text: &str) -> Result<Self, KeyError> {
         let lines: Vec<&str> = text.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
         if lines.is_empty() || lines.len() > 2 {
@@ -59,11 +59,11 @@ impl Keys {
         Ok(Self { datagram_keys: lines.into_iter().map(datagram_key).collect(), probe_keys })
     }
 
-    /// Reads the key file by its path, as a Secret volume replaces the file through a symbolic link. Also returns the
-    /// file's text.
+    /// Reads and parses the key file, and returns its text along with the keys. The path is reopened on each call,
+    /// because Secret volumes are updated by swapping a symbolic link.
     ///
     /// # Errors
-    /// The file cannot be read or has no valid keys.
+    /// Fails if the file cannot be read or is invalid.
     pub fn read(path: &Path) -> Result<(String, Self), KeyError> {
         let text = std::fs::read_to_string(path)
             .map_err(|error| KeyError::Read { path: path.display().to_string(), reason: error.to_string() })?;
@@ -84,7 +84,7 @@ impl Keys {
         hmac::sign(&self.datagram_keys[0], data)
     }
 
-    /// Whether `tag` is the signature of `data` with any of the keys.
+    /// Whether `tag` is a valid HMAC of `data` under any of the keys.
     #[must_use]
     pub(super) fn verify(&self, data: &[u8], tag: &[u8]) -> bool {
         self.datagram_keys.iter().any(|key| hmac::verify(key, data, tag).is_ok())
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_key_file_is_rejected_with_remedy() {
+    fn invalid_key_file_is_rejected_with_actionable_error() {
         assert_eq!(Keys::parse("\n \n").unwrap_err(), KeyError::Lines(0));
         assert_eq!(Keys::parse(&[OLD, NEW, OLD].join("\n")).unwrap_err(), KeyError::Lines(3));
         let error = Keys::parse("secret").unwrap_err();

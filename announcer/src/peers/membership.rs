@@ -8,12 +8,12 @@ use std::{collections::BTreeMap, time::Duration};
 
 use announcer_core::state::{Moment, NodeName};
 
-/// Extra delay after two missed digests before an agent is probed.
+/// Extra delay before an agent is probed, after it has missed two of its periodic Maglev table digests.
 const MARGIN: Duration = Duration::from_millis(500);
 /// Timeout for a probed agent's response. The probe is retransmitted during this time.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// This agent's view of which agents are alive.
+/// Tracks which peer agents are alive.
 #[derive(Debug, Default)]
 pub struct Membership {
     alive: BTreeMap<NodeName, LivePeer>,
@@ -40,18 +40,18 @@ impl Membership {
         self.alive.get(node).is_some_and(|peer| !peer.is_probed)
     }
 
-    /// Nodes whose agents are alive, without this node.
+    /// Returns the other nodes whose agents are alive.
     pub fn alive(&self) -> impl Iterator<Item = &NodeName> {
         self.alive.keys()
     }
 
-    /// Forgets the nodes for which `keep` does not hold.
+    /// Removes the nodes for which `keep` returns false.
     pub fn retain(&mut self, keep: impl Fn(&str) -> bool) {
         self.alive.retain(|node, _| keep(node));
         self.ended_runs.retain(|node, _| keep(node));
     }
 
-    /// Records an authenticated datagram from the given run of a node's agent.
+    /// Records an authenticated datagram from a node's agent, identified by its run ID.
     pub fn on_received(&mut self, node: &NodeName, run: u64, now: Moment) {
         if self.ended_runs.get(node) == Some(&run) {
             return;
@@ -61,7 +61,7 @@ impl Membership {
         }
     }
 
-    /// Records that the given run of a node's agent is exiting.
+    /// Records that the node's agent with this run ID is exiting.
     pub fn on_leaving(&mut self, node: &NodeName, run: u64) {
         self.ended_runs.insert(node.clone(), run);
         if self.alive.remove(node).is_some() {
@@ -69,7 +69,8 @@ impl Membership {
         }
     }
 
-    /// Removes dead agents and returns those that must be probed now. `interval` is the digest interval.
+    /// Removes dead agents and returns those that must be probed now. `interval` is the interval between the Maglev
+    /// table digests that each agent sends.
     pub fn tick(&mut self, now: Moment, interval: Duration) -> Vec<NodeName> {
         let silence = probe_after(interval);
         let mut probed = Vec::new();
@@ -114,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn silent_agent_is_probed_and_late_datagram_after_exit_is_ignored() {
+    fn membership_probes_silent_agents_and_ignores_datagrams_from_exited_agents() {
         let (node, second) = (NodeName::from("n2"), Duration::from_secs(1));
         let at = |ms| Moment(Duration::from_millis(ms));
         let mut membership = Membership::default();

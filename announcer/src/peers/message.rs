@@ -19,15 +19,15 @@ use super::node_announcement::AnnouncementMessage;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PeerMessage {
-    /// The sender exits.
+    /// The sending agent is shutting down.
     Leaving,
     TableDigest(TableDigest),
     TableRequest(TableRequest),
     TableChanges(TableChanges),
     TableInputs(Vec<TableInputs>),
-    /// The sender's node announcement.
+    /// The sender's node announcement: the state that an agent publishes to its peers.
     Announcement(AnnouncementMessage),
-    /// Acknowledges the receiver's announcement with this number.
+    /// Acknowledges the node announcement with this sequence number.
     AnnouncementReceived(u64),
     /// The named node's datapath has stopped or resumed answering, so the receiver should probe it now.
     Suspect(String),
@@ -37,16 +37,16 @@ pub enum PeerMessage {
     Answer(u64, Vec<u8>),
 }
 
-/// The state of the sender's table histories.
+/// A summary of the sender's Maglev table histories.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TableDigest {
-    /// Number of the sender's last change.
+    /// Version number of the sender's latest table history change.
     pub version: u64,
     pub newest_digests: [u32; SHARDS],
     pub digest: u64,
 }
 
-/// Requests the changes after a version, and the inputs of unknown tables.
+/// Requests the table history changes since a given version, and the inputs of any unknown Maglev tables.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TableRequest {
     pub after: u64,
@@ -54,7 +54,8 @@ pub struct TableRequest {
     pub tables: Vec<u64>,
 }
 
-/// All changes after version `after`, up to and including `until`. If `after` is 0, a full copy of the histories.
+/// The table history changes after version `after`, up to and including `until`. If `after` is 0, the message starts a
+/// full sync.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TableChanges {
     pub after: u64,
@@ -62,7 +63,7 @@ pub struct TableChanges {
     pub entries: Vec<FrontendTables>,
 }
 
-/// A frontend's table history. Empty: the sender does not publish it any more.
+/// A frontend's Maglev table history. An empty list means that the sender has withdrawn it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FrontendTables {
     pub vip: IpAddr,
@@ -74,12 +75,13 @@ pub struct FrontendTables {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListedTable {
     pub fingerprint: u64,
-    /// Time since [`PeerTable::since`], in ticks. An age needs no synchronised clocks.
+    /// Time since the Maglev table was superseded or, for the newest table, installed ([`PeerTable::since`]), in
+    /// datapath ticks. It is sent as an age so that clocks need not be synchronised.
     pub age: Ticks,
     pub flows: u64,
 }
 
-/// The inputs from which every node computes the same table.
+/// The size and node weights from which every node computes the same Maglev table.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TableInputs {
     pub rows: u32,

@@ -8,18 +8,18 @@ use serde::{Deserialize, Serialize};
 
 use super::message::PeerMessage;
 
-/// Retransmission interval for unacknowledged announcements.
+/// Retransmission interval for unacknowledged node announcements.
 const RESEND_AFTER: Duration = Duration::from_millis(200);
 
-/// A numbered announcement. A higher number supersedes a lower one.
+/// A node announcement with its sequence number. A higher sequence number supersedes a lower one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AnnouncementMessage {
     pub number: u64,
-    /// JSON of a [`NodeAnnouncement`].
+    /// The JSON-encoded [`NodeAnnouncement`].
     pub text: Vec<u8>,
 }
 
-/// This agent's announcement and those of its peers.
+/// The node announcements (the state that each agent publishes to its peers) of this agent and of its peers.
 #[derive(Debug, Default)]
 pub struct Announcements {
     number: u64,
@@ -29,14 +29,14 @@ pub struct Announcements {
 
 #[derive(Debug, Default)]
 struct AnnouncedPeer {
-    /// The highest number of this agent's announcements that the peer has confirmed.
+    /// The highest announcement sequence number acknowledged by the peer.
     confirmed: u64,
     sent_at: Option<Moment>,
     received: Option<(u64, Arc<NodeAnnouncement>)>,
 }
 
 impl Announcements {
-    /// Announces `text` from now on, if it has changed.
+    /// Sets this node's announcement. If it has changed, it is sent to all peers.
     pub fn set_own(&mut self, text: Vec<u8>) {
         if text != self.text {
             (self.number, self.text) = (self.number + 1, text);
@@ -53,7 +53,7 @@ impl Announcements {
         self.peers.retain(|node, _| keep(node));
     }
 
-    /// Handles a peer's announcement. Returns the confirmation, and whether the announcement is new.
+    /// Handles a peer's announcement. Returns the acknowledgement to send, and whether the announcement is new.
     pub fn on_message(&mut self, node: &NodeName, message: &AnnouncementMessage) -> (PeerMessage, bool) {
         let peer = self.peers.entry(node.clone()).or_default();
         let is_newer = peer.received.as_ref().is_none_or(|(number, _)| *number < message.number);
@@ -66,14 +66,14 @@ impl Announcements {
         (PeerMessage::AnnouncementReceived(message.number), is_new)
     }
 
-    /// A peer has confirmed this agent's announcement of that number.
+    /// Records a peer's acknowledgement of the announcement with this sequence number.
     pub fn on_confirmation(&mut self, node: &str, number: u64) {
         if let Some(peer) = self.peers.get_mut(node) {
             peer.confirmed = peer.confirmed.max(number);
         }
     }
 
-    /// A peer's last announcement.
+    /// Returns the latest announcement received from a peer.
     #[must_use]
     pub fn of(&self, node: &str) -> Option<Arc<NodeAnnouncement>> {
         self.peers.get(node)?.received.as_ref().map(|(_, announcement)| Arc::clone(announcement))
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn announcement_is_retransmitted_until_acknowledged_and_after_changes() {
+    fn changed_node_announcement_is_retransmitted_until_peer_acknowledges_it() {
         let (a, b) = (NodeName::from("a"), NodeName::from("b"));
         let (mut here, mut there) = (Announcements::default(), Announcements::default());
         assert!(here.tick(at(0), [&b].into_iter()).is_empty(), "nothing to announce yet");
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_fields_of_another_version_are_ignored() {
+    fn unknown_announcement_fields_are_ignored() {
         let mut announcements = Announcements::default();
         let mut receive = |number, text: &str| {
             announcements.on_message(&"a".into(), &AnnouncementMessage { number, text: text.as_bytes().to_vec() }).1

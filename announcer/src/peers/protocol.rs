@@ -25,7 +25,7 @@ use super::{
     table_gossip::{self, TableGossip},
 };
 
-/// The current time, by the agent's clock and by the datapath's.
+/// The current time on both the agent's clock and the datapath's clock.
 #[derive(Debug, Clone, Copy)]
 pub struct Now {
     pub at: Moment,
@@ -43,7 +43,7 @@ pub struct PeerProtocol {
     /// Peers whose state has changed since the last [`Self::take_snapshot`].
     changed: BTreeSet<NodeName>,
     peer_tables: BTreeMap<NodeName, Arc<NodeTables>>,
-    /// Nodes whose datapath a peer has reported as silent, or as back.
+    /// Nodes whose datapath has stopped or resumed replying, as reported by peers.
     suspects: BTreeSet<NodeName>,
     /// Requests and responses received from peers.
     received_rpcs: Vec<RpcMessage>,
@@ -84,7 +84,7 @@ impl PeerProtocol {
         }
     }
 
-    /// See [`Sessions::keep_paths_open`].
+    /// Enables the keepalives that hold tunnel paths open in stateful firewalls; see [`Sessions::keep_paths_open`].
     pub fn keep_paths_open(&mut self, now: Moment) {
         self.sessions.keep_paths_open(now);
     }
@@ -93,7 +93,7 @@ impl PeerProtocol {
         self.sessions.set_keys(keys);
     }
 
-    /// Sets the nodes with an agent and their addresses.
+    /// Replaces the set of peer nodes and their addresses.
     pub fn set_addresses(&mut self, peer_addresses: PeerAddresses, now: Now) {
         self.sessions.set_addresses(&peer_addresses, now.at);
         self.gossip.retain(|node| peer_addresses.contains_key(node));
@@ -104,7 +104,7 @@ impl PeerProtocol {
         self.addresses = peer_addresses;
     }
 
-    /// Sets this node's table histories.
+    /// Sets this node's Maglev table histories.
     pub fn set_tables(&mut self, tables: Arc<NodeTables>, now: Now) {
         self.gossip.set_own_tables(tables, now.at);
     }
@@ -141,7 +141,7 @@ impl PeerProtocol {
     /// Handles a received datagram.
     ///
     /// # Errors
-    /// The datagram is malformed, unauthenticated, replayed or outdated.
+    /// Fails if the datagram is malformed, unauthenticated, replayed or outdated.
     pub fn receive(&mut self, from: SocketAddr, bytes: &[u8], now: Now) -> Result<(), Refused> {
         match self.sessions.receive(from, bytes, now.at)? {
             Received::Nothing => {}
@@ -208,7 +208,7 @@ impl PeerProtocol {
         }
     }
 
-    /// Sends what is due. Call it after all datagrams that have arrived were handled.
+    /// Runs the protocol timers and queues any messages that are due. Call this after handling all received datagrams.
     pub fn tick(&mut self, now: Now) {
         for node in self.membership.tick(now.at, self.digest_interval()) {
             self.sessions.on_peer_silent(&node, now.at);
@@ -242,7 +242,7 @@ impl PeerProtocol {
         }
     }
 
-    /// Time between two digests of a peer.
+    /// Returns the interval at which each peer is expected to send table digests.
     fn digest_interval(&self) -> Duration {
         table_gossip::digest_interval(self.membership.alive().count())
     }

@@ -1,6 +1,6 @@
-//! Remembers which sequence numbers of a peer's run were seen, to detect replays (RFC 4303, section 3.4.3).
+//! A sliding window of the sequence numbers received from a peer, for replay detection (RFC 4303, section 3.4.3).
 
-/// How far a sequence number may be behind the newest one.
+/// Size of the replay window, in sequence numbers.
 const WIDTH: u64 = u128::BITS as u64;
 
 /// A sliding replay window. Bit n of `seen` represents the sequence number `newest - n`.
@@ -11,7 +11,7 @@ pub(super) struct ReplayWindow {
 }
 
 impl ReplayWindow {
-    /// Accepts only numbers above `first`.
+    /// Creates a replay window that accepts only sequence numbers above `first`.
     pub(super) fn after(first: u64) -> Self {
         Self { newest: first, seen: u128::MAX }
     }

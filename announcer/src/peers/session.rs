@@ -25,7 +25,7 @@ use super::{
 const CHALLENGE_LIFETIME: Duration = Duration::from_millis(200);
 /// Initial and maximum interval between hellos to an unresponsive node.
 const HELLO_PAUSE: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(8));
-/// After a node has answered a challenge, it gets no hello for this long.
+/// Minimum delay before the next hello to a node that has just completed the handshake.
 const PROOF_PAUSE: Duration = Duration::from_secs(1);
 /// Keepalive interval for tunnel paths. A hypervisor firewall admits tunnel packets only while it has a conntrack
 /// entry, which Linux expires after 30 s of one-way traffic (`nf_conntrack_udp_timeout`).
@@ -43,7 +43,7 @@ pub type Outgoing = (SocketAddr, Vec<u8>);
 /// The result of handling a received datagram.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Received {
-    /// The peer has answered a challenge. `is_new_run` is set for its first run and after a restart.
+    /// The peer has completed the handshake. `is_new_run` is true on first contact and after the peer restarts.
     Proved {
         node: NodeName,
         is_new_run: bool,
@@ -52,7 +52,7 @@ pub enum Received {
         node: NodeName,
         bytes: Vec<u8>,
     },
-    /// Nothing to do, for example because other parts of the message are still missing.
+    /// No action is needed, for example because fragments of the message are still missing.
     Nothing,
 }
 
@@ -63,12 +63,12 @@ pub struct Sessions {
     run: u64,
     port: u16,
     keys: Keys,
-    /// Numbers of the last datagram and of the last message.
+    /// Sequence number of the last datagram sent. `message_number` is the number of the last message sent.
     sequence: u64,
     message_number: u32,
     random: SmallRng,
     peers: BTreeMap<NodeName, SessionPeer>,
-    /// No hello is due before this time.
+    /// The earliest time at which a hello may be due.
     next_hello: Option<Moment>,
     /// When the next tunnel keepalives are due. `None` if they are disabled.
     next_path_use: Option<Moment>,
@@ -77,7 +77,7 @@ pub struct Sessions {
 
 #[derive(Debug, Default)]
 struct SessionPeer {
-    /// Addresses to try. Empty: the node has no heartbeat Lease, or none that this agent has seen yet.
+    /// The peer addresses to try. Empty if this agent has not seen a heartbeat Lease for the node.
     addresses: Vec<IpAddr>,
     session: Option<Session>,
     former_runs: VecDeque<u64>,
@@ -103,7 +103,7 @@ struct Assembly {
 }
 
 impl Sessions {
-    /// Creates the session table for a new run. `seed` must be random and differ at each start.
+    /// Creates an empty session table with a new run ID. `seed` must be random and differ at each start.
     #[must_use]
     pub fn new(node_name: NodeName, port: u16, keys: Keys, seed: [u8; 32]) -> Self {
         let mut random = SmallRng::from_seed(seed);
@@ -131,7 +131,7 @@ impl Sessions {
         self.keys = keys;
     }
 
-    /// Replaces the nodes and the addresses at which they may be reached; other nodes are forgotten.
+    /// Replaces the set of peer nodes and their addresses. Sessions with any other nodes are removed.
     pub fn set_addresses(&mut self, peer_addresses: &PeerAddresses, now: Moment) {
         self.peers.retain(|node, _| peer_addresses.contains_key(node));
         for (node, addresses) in peer_addresses.iter().filter(|(node, _)| **node != self.node_name) {
@@ -169,19 +169,19 @@ impl Sessions {
         self.next_path_use
     }
 
-    /// The current run of a peer's agent, once it has answered a challenge.
+    /// Returns the run ID of a peer's agent, or `None` until the handshake has completed.
     #[must_use]
     pub fn run_of(&self, node: &str) -> Option<u64> {
         self.peers.get(node)?.session.as_ref().map(|session| session.run)
     }
 
-    /// The address from which a peer answered.
+    /// Returns the source address of a peer's last handshake response.
     #[must_use]
     pub fn address_of(&self, node: &str) -> Option<SocketAddr> {
         self.peers.get(node)?.session.as_ref().map(|session| session.address)
     }
 
-    /// Sends the hellos that are due, skipping nodes for which `is_responsive` holds.
+    /// Sends the hellos that are due, skipping nodes for which `is_responsive` returns true.
     pub fn send_hello(&mut self, now: Moment, is_responsive: impl Fn(&str) -> bool) {
         if self.next_hello.is_none_or(|at| at > now) {
             return;
@@ -237,7 +237,7 @@ impl Sessions {
         let max_payload = datagram::max_payload(&self.node_name);
         let parts = bytes.len().div_ceil(max_payload).max(1);
         if parts > MAX_PARTS {
-            tracing::debug!(to, bytes = bytes.len(), "dropped a message to a peer: it exceeds the maximum size");
+            tracing::debug!(to, bytes = bytes.len(), "dropped a message to another agent: it exceeds the maximum size");
             return;
         }
         self.message_number = self.message_number.wrapping_add(1);
@@ -264,8 +264,8 @@ impl Sessions {
     /// Handles a received datagram.
     ///
     /// # Errors
-    /// The datagram is malformed, unauthenticated, replayed or outdated. The sender may get a challenge in response; no
-    /// other state changes.
+    /// Fails if the datagram is malformed, unauthenticated, replayed or outdated. A challenge may be sent in response;
+    /// no other state changes.
     pub fn receive(&mut self, from: SocketAddr, bytes: &[u8], now: Moment) -> Result<Received, Refused> {
         let Datagram { node, run, sequence, content } = datagram::open(bytes, &self.keys)?;
         if *node == *self.node_name {
@@ -344,13 +344,13 @@ struct ReceivedHello {
     from: SocketAddr,
     run: u64,
     sequence: u64,
-    /// Sent by the run that has already answered a challenge.
+    /// Whether the sender's run ID has already been verified by a handshake.
     proved: bool,
     hello: Hello,
 }
 
 impl SessionPeer {
-    /// The challenge to send now: the last one, or a new one if that is too old.
+    /// Returns the current challenge nonce, generating a new one if it has expired.
     fn challenge(&mut self, random: &mut SmallRng, now: Moment) -> u64 {
         match self.challenge {
             Some((challenge, since)) if now.since(since) < CHALLENGE_LIFETIME => challenge,
@@ -360,7 +360,7 @@ impl SessionPeer {
 }
 
 impl Session {
-    /// Returns the whole message once its last part has arrived. Only the newest message of several parts is
+    /// Adds a fragment, and returns the message once it is complete. Only the most recent fragmented message is
     /// reassembled.
     fn assemble(&mut self, part: &Part<'_>) -> Option<Vec<u8>> {
         if part.parts == 1 {

@@ -28,7 +28,7 @@ const PORT: u16 = 7_962;
 
 struct Machine {
     protocol: PeerProtocol,
-    /// The agent is stalled until then; datagrams for it wait.
+    /// The time until which the agent is stalled. Received datagrams are queued until then.
     stalled_until: Duration,
     /// The agent's next deadline.
     wakes_at: Duration,
@@ -40,14 +40,14 @@ struct Cluster {
     now: Duration,
     machines: BTreeMap<u16, Machine>,
     addresses: PeerAddresses,
-    /// Sender, receiver and datagram, by time of arrival.
+    /// Datagrams in flight, as (sender, receiver, bytes), keyed by arrival time.
     wire: BTreeMap<(Duration, u64), (u16, u16, Vec<u8>)>,
     count: u64,
     bytes: u64,
     random: SmallRng,
     /// Percentage of datagrams that are lost.
     loss: u32,
-    /// Machines that are cut off from all others, but reach each other.
+    /// The nodes on one side of a network partition, which can reach only each other.
     partition: BTreeSet<u16>,
 }
 
@@ -137,7 +137,7 @@ impl Cluster {
         }
     }
 
-    /// Lets time pass until `done`, and returns how long that took. Panics after `limit`.
+    /// Runs the simulation until `done` returns true, and returns the elapsed time. Panics if it exceeds `limit`.
     fn run_until(&mut self, limit: Duration, mut done: impl FnMut(&mut Self) -> bool) -> Duration {
         let start = self.now;
         while !done(self) {
@@ -203,7 +203,7 @@ impl Cluster {
 }
 
 #[test]
-fn suspect_is_reported_to_all_other_probers() {
+fn suspected_node_is_reported_to_all_other_nodes() {
     let mut cluster = Cluster::new(4);
     cluster.run_until(SECOND, |cluster| cluster.all_see(&[0, 1, 2, 3], &[0, 1, 2, 3], Liveness::Alive));
     cluster.machines.get_mut(&0).unwrap().protocol.report_suspect(&name(3));
@@ -274,7 +274,7 @@ fn agents_reconnect_after_partition_heals() {
     cluster.run_until(12 * SECOND, |cluster| cluster.all_see(&all, &all, Liveness::Alive));
 }
 
-/// Measures what an idle cluster of `nodes` agents sends, and how fast the death of one of them is detected.
+/// Measures the idle traffic in a cluster of `nodes` agents, and how quickly an agent failure is detected.
 fn measure_failure_detection(nodes: u16) {
     let mut cluster = Cluster::new(nodes);
     let everyone: Vec<u16> = (0..nodes).collect();

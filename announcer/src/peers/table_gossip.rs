@@ -1,9 +1,9 @@
-//! Exchanges the table histories of all nodes: a digest from time to time, then only what has changed.
+//! Synchronizes Maglev table histories between nodes, using periodic digests and incremental updates.
 //!
-//! An agent numbers its changes. It sends each peer the number of the last one, with digests of all its histories. A
-//! peer that lacks changes requests those after the last one that it has. Histories name tables by their fingerprints;
-//! a peer that does not know a table requests its inputs. So in an idle cluster, each pair of nodes exchanges one small
-//! datagram from time to time, whatever the number of Services.
+//! Each agent assigns a version number to every change, and sends its latest version and history digests to each peer.
+//! A peer that is behind requests the changes since its own version. Histories refer to tables by fingerprint, and a
+//! peer requests the inputs of any table that it does not know. In an idle cluster, each pair of nodes therefore
+//! exchanges only a small periodic datagram, regardless of the number of Services.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,56 +24,58 @@ use rand::{RngExt, SeedableRng, rngs::SmallRng};
 
 use super::message::{FrontendTables, PeerMessage, TableChanges, TableDigest, TableInputs, TableRequest};
 
-/// Digest interval per peer: the larger of a fixed minimum and a time multiplied by the number of peers.
+/// The digest interval, as (minimum, time per peer). The interval is the time per peer multiplied by the peer count,
+/// but at least the minimum.
 const DIGEST_INTERVAL: (Duration, Duration) = (Duration::from_secs(2), Duration::from_millis(100));
-/// Window over which digests are spread after a change: the smaller of a fixed maximum and a time multiplied by the
-/// number of peers.
+/// The jitter window for digests after a change, as (maximum, time per peer). The window is the time per peer
+/// multiplied by the peer count, capped at the maximum.
 const CHANGE_SPREAD: (Duration, Duration) = (Duration::from_secs(2), Duration::from_millis(5));
-/// A request without an answer is repeated after this time.
+/// Retransmission timeout for unanswered table requests.
 const RETRY_AFTER: Duration = Duration::from_millis(300);
 /// Maximum number of tables in one response; each takes about 12 bytes.
 const MAX_TABLES: usize = 1_000;
-/// Maximum number of tables per request for inputs, and of node weights per response.
+/// Limits on exchanging the inputs from which Maglev tables are computed, as (maximum tables per request, maximum node
+/// weights per response).
 const MAX_INPUTS: (usize, usize) = (64, 2_000);
 
-/// This node's table histories, and copies of its peers'.
+/// This node's Maglev table histories, and replicas of its peers' histories.
 #[derive(Debug)]
 pub struct TableGossip {
     random: SmallRng,
     own: Arc<NodeTables>,
-    /// Number of the last change.
+    /// Version number of this node's latest table history change.
     version: u64,
-    /// Each frontend whose history was ever published, by the number of its last change; and the reverse.
+    /// Every frontend ever published, keyed by the version of its latest change. `versions` is the reverse mapping.
     changes: BTreeMap<u64, Frontend>,
     versions: BTreeMap<Frontend, u64>,
-    /// All tables that a history here refers to, by fingerprint.
+    /// All Maglev tables in local or peer table histories, keyed by fingerprint.
     tables: BTreeMap<u64, Table>,
     peers: BTreeMap<NodeName, PeerHistories>,
-    /// Nothing is due before this time.
+    /// The earliest time at which a digest or retransmission may be due.
     next: Option<Moment>,
     /// Peers whose [`TableGossip::tables_of`] may have changed.
     changed: BTreeSet<NodeName>,
 }
 
-/// The table histories that a peer has published.
+/// The Maglev table histories that a peer has published.
 #[derive(Debug, Default)]
 struct PeerHistories {
-    /// Number of the last change that is included here.
+    /// The version of the peer's Maglev table histories up to which this replica is synchronized.
     version: u64,
-    /// Number of the peer's last change.
+    /// The latest version of its Maglev table histories that the peer has advertised.
     latest: u64,
     newest_digests: [u32; SHARDS],
     digest: u64,
     histories: BTreeMap<Frontend, Vec<TableRef>>,
-    /// The peer has sent a digest.
+    /// Whether a digest has been received from the peer.
     is_known: bool,
-    /// When the request was sent that has no answer yet.
+    /// When the outstanding table request was sent, if there is one.
     requested_at: Option<Moment>,
-    /// When this agent's next digest is due.
+    /// When the next digest to this peer is due.
     digest_at: Moment,
 }
 
-/// A table of a history, by its fingerprint. The other fields are those of [`PeerTable`].
+/// A reference to a current or previous Maglev table, by fingerprint. The other fields match those of [`PeerTable`].
 #[derive(Debug, Clone)]
 struct TableRef {
     fingerprint: u64,
@@ -87,7 +89,7 @@ impl PeerHistories {
     }
 }
 
-/// Time between two digests to the same peer, for this number of peers. It varies by a quarter.
+/// Returns the interval between digests to each peer, given the number of peers. Jitter is applied separately.
 #[must_use]
 pub fn digest_interval(peers: usize) -> Duration {
     DIGEST_INTERVAL.0.max(DIGEST_INTERVAL.1 * u32::try_from(peers).unwrap_or(u32::MAX))
@@ -114,7 +116,7 @@ impl TableGossip {
         self.next = Some(self.next.map_or(at, |next| next.min(at)));
     }
 
-    /// Sets this node's table histories.
+    /// Sets this node's Maglev table histories, and schedules digests if they have changed.
     pub fn set_own_tables(&mut self, tables: Arc<NodeTables>, now: Moment) {
         let before = std::mem::replace(&mut self.own, tables);
         if *before == *self.own {
@@ -138,7 +140,7 @@ impl TableGossip {
         self.wake_by(now);
     }
 
-    /// Drops the tables that no history refers to.
+    /// Drops the Maglev tables that no table history refers to.
     fn prune_tables(&mut self) {
         let used: BTreeSet<u64> = self
             .peers
@@ -170,7 +172,7 @@ impl TableGossip {
         self.peers.retain(|node, _| keep(node));
     }
 
-    /// Returns the messages that are due, for peers for which `is_alive` holds.
+    /// Returns the digests and retransmitted requests that are due for live peers.
     pub fn tick(&mut self, now: Moment, is_alive: impl Fn(&str) -> bool) -> Vec<(NodeName, PeerMessage)> {
         if self.next.is_none_or(|at| at > now) {
             return Vec::new();
@@ -205,7 +207,7 @@ impl TableGossip {
         self.next
     }
 
-    /// Handles a peer's digests. Returns a request if this agent lacks anything.
+    /// Handles a peer's table digest. Returns a request if the local replica is out of date.
     pub fn on_digest(&mut self, node: &NodeName, digest: &TableDigest, now: Moment) -> Option<PeerMessage> {
         let peer = self.peers.entry(node.clone()).or_default();
         let before = (peer.newest_digests, peer.digest, peer.latest, peer.is_known);
@@ -217,7 +219,7 @@ impl TableGossip {
         if peer.requested_at.is_some() { None } else { self.request_missing(node, now) }
     }
 
-    /// Returns a request for what is missing of a peer's histories. None: they are complete.
+    /// Returns a request for a peer's missing changes and table inputs, or `None` if the local replica is complete.
     fn request_missing(&mut self, node: &NodeName, now: Moment) -> Option<PeerMessage> {
         let peer = self.peers.get_mut(node)?;
         let used: BTreeSet<u64> = peer.histories.values().flatten().map(|table_ref| table_ref.fingerprint).collect();
@@ -232,7 +234,7 @@ impl TableGossip {
         request
     }
 
-    /// Answers a peer's request.
+    /// Builds the responses to a peer's table request.
     #[must_use]
     pub fn answer(&self, request: &TableRequest, ticks: Ticks) -> Vec<PeerMessage> {
         let mut answers = Vec::new();
@@ -272,7 +274,7 @@ impl TableGossip {
         answers
     }
 
-    /// Applies a peer's changes. Returns a request for what is still missing.
+    /// Applies a peer's table history changes. Returns a follow-up request if the local replica is still incomplete.
     pub fn on_changes(
         &mut self,
         node: &NodeName,
@@ -309,7 +311,8 @@ impl TableGossip {
         self.request_missing(node, now)
     }
 
-    /// Adds tables by their inputs. Returns a request for what is still missing.
+    /// Stores the Maglev tables whose inputs (node weights) a peer has sent. Returns a follow-up request if the local
+    /// replica is still incomplete.
     pub fn on_inputs(&mut self, node: &NodeName, inputs: Vec<TableInputs>, now: Moment) -> Option<PeerMessage> {
         for inputs in inputs {
             if let Some(table) = inputs.into_table(|name| self.peers.get_key_value(name).map(|(name, _)| name.clone()))
@@ -327,8 +330,8 @@ impl TableGossip {
         std::mem::take(&mut self.changed)
     }
 
-    /// Returns the table histories of a peer, as far as they are known. None: it has published nothing yet. `is_alive`:
-    /// the peer's agent is alive, so that its histories can be complete.
+    /// Returns a peer's known Maglev table histories, or `None` if it has published nothing yet. The result is marked
+    /// complete only if it is fully synchronized and `is_alive` is true.
     #[must_use]
     pub fn tables_of(&self, node: &str, is_alive: bool) -> Option<NodeTables> {
         let peer = self.peers.get(node).filter(|peer| peer.is_known)?;

@@ -47,18 +47,18 @@ pub struct Settings {
     pub port: u16,
     /// The peer key file. `None` disables the peer protocol.
     pub key_file: Option<PathBuf>,
-    /// Where the peers' addresses are saved.
+    /// Directory in which the peer addresses are saved.
     pub run_dir: PathBuf,
 }
 
-/// Counts received datagrams by their outcome.
+/// Callback that counts received peer datagrams as accepted, or as dropped with a reason.
 pub type DatagramCounter = Arc<dyn Fn(Result<(), Refused>) + Send + Sync>;
 
-/// Table histories by node.
+/// Maglev table histories, keyed by node name.
 pub type PeerTablesByNode = std::collections::BTreeMap<NodeName, Arc<NodeTables>>;
 
-/// The agent's handle to the task, for publishing its state and reading the peers' table histories. All other peer
-/// state arrives as [`StateEvent::Peers`].
+/// The agent's handle to the peer protocol task, for publishing this node's state and reading the peers' Maglev table
+/// histories. All other peer state arrives as [`StateEvent::Peers`].
 #[derive(Debug)]
 pub struct Handle {
     addresses: watch::Sender<Option<PeerAddresses>>,
@@ -73,7 +73,7 @@ pub struct Handle {
 }
 
 impl Handle {
-    /// Sets the nodes with an agent and their addresses, as the cluster's state has them.
+    /// Updates the peer nodes and their addresses from the cluster state.
     pub fn set_addresses(&self, addresses: PeerAddresses) {
         self.addresses.send_if_modified(|old| {
             let changed = old.as_ref() != Some(&addresses);
@@ -82,7 +82,7 @@ impl Handle {
         });
     }
 
-    /// Publishes this node's table histories to the peers.
+    /// Publishes this node's Maglev table histories to the peers.
     pub fn publish_tables(&self, tables: NodeTables) {
         self.own_tables.send_if_modified(|old| {
             let changed = **old != tables;
@@ -104,7 +104,7 @@ impl Handle {
         });
     }
 
-    /// Returns when [`Self::peer_tables`] or [`Self::probe_keys`] have changed.
+    /// Waits until [`Self::peer_tables`] or [`Self::probe_keys`] changes.
     pub async fn changed(&mut self) {
         let changed = tokio::select! {
             changed = self.peer_tables.changed() => changed,
@@ -116,13 +116,14 @@ impl Handle {
         }
     }
 
-    /// The keys that sign probes between datapaths, from the key file as last read. All zeros: no key was read yet.
+    /// Returns the keys that sign datapath probes, or all zeros if the key file has not been read yet.
     #[must_use]
     pub fn probe_keys(&self) -> [[u64; 2]; 2] {
         *self.probe_keys.borrow()
     }
 
-    /// Lets the probers of all nodes exchange suspects through the agents' datagrams.
+    /// Connects the local prober to the peer protocol, so that it can exchange suspected node failures with other
+    /// nodes.
     pub fn connect_prober(&self, suspect_channels: SuspectChannels) {
         // Fails only if the task has ended.
         let _ended = self.suspect_channels.try_send(suspect_channels);
@@ -134,7 +135,7 @@ impl Handle {
         self.client.clone()
     }
 
-    /// The peers' table histories.
+    /// Returns the peers' Maglev table histories.
     pub fn peer_tables(&mut self) -> PeerTablesByNode {
         self.peer_tables.borrow_and_update().clone()
     }
@@ -149,7 +150,7 @@ impl Handle {
     }
 }
 
-/// Starts the task, which contacts the peers as soon as a key is available. `now` is the agent's clock.
+/// Starts the peer protocol task, which contacts the peers as soon as a key is available. `now` is the agent's clock.
 pub fn start(
     settings: Settings,
     now: impl Fn() -> Moment + Send + Sync + 'static,
@@ -300,7 +301,7 @@ impl Task {
             for (to, bytes) in protocol.take_outgoing() {
                 // The protocol repeats lost datagrams.
                 if let Err(error) = socket.try_send_to(&bytes, to) {
-                    debug!(%to, "cannot send a datagram to a peer: {error}");
+                    debug!(%to, "cannot send a datagram to another agent: {error}");
                 }
             }
             for suspect in protocol.take_suspects() {
@@ -346,9 +347,9 @@ impl Task {
                     if outcome == Err(Refused::OtherVersion) && self.other_versions.insert(from.ip()) {
                         warn!(
                             peer = %from.ip(),
-                            "the peer uses a protocol version that this release ({}) does not support; upgrade \
-                             all nodes to the same release. Until then, the two agents coordinate only through \
-                             Leases",
+                            "another agent uses a peer protocol version that this release ({}) does not support; \
+                             upgrade all nodes to the same release. Until then, the two agents coordinate only \
+                             through Leases",
                             env!("CARGO_PKG_VERSION")
                         );
                     }
@@ -369,7 +370,7 @@ impl Task {
     fn update_addresses(&mut self, protocol: &mut PeerProtocol) {
         let Some(addresses) = self.addresses.borrow_and_update().clone() else { return };
         if let Err(error) = addresses::save(&self.settings.run_dir, &addresses) {
-            debug!("cannot save the peer addresses: {error}");
+            debug!("cannot save the other agents' addresses: {error}");
         }
         protocol.set_addresses(addresses, self.now());
     }
@@ -401,7 +402,7 @@ impl Task {
     }
 }
 
-/// The next node that this node's prober suspects. None: there is no prober.
+/// Waits for the next node that the local prober suspects has failed. Returns `None` if no prober is connected.
 async fn next_suspect(suspect_channels: &mut Option<SuspectChannels>) -> Option<NodeName> {
     suspect_channels.as_mut()?.from_prober.recv().await
 }

@@ -55,7 +55,8 @@ pub(super) fn annotations() -> String {
     )
 }
 
-/// The variants of the enum `name` in `source`, except `Unknown`, which stands for a variant of a newer version.
+/// Renders a Markdown table of the variants of the enum `name` in `source`. Omits `Unknown`, which stands for a variant
+/// of a newer version.
 pub(super) fn variants(source: &str, name: &str) -> String {
     let body = source.split_once(&format!("pub enum {name} {{")).unwrap().1.split_once("\n}").unwrap().0;
     let rows = documented(body, ',').into_iter().filter(|(_, variant)| !variant.ends_with("Unknown,"));
@@ -65,7 +66,7 @@ pub(super) fn variants(source: &str, name: &str) -> String {
     )
 }
 
-/// The values of the `outcome` label.
+/// Renders a Markdown table of the values of the `outcome` label of `announcer_packets_total`.
 pub(super) fn outcomes() -> String {
     let source = include_str!("../../../announcer-ebpf/src/abi/outcome.rs");
     let items = documented(source.split_once("\noutcomes! {").unwrap().1.split_once("\n}").unwrap().0, ',');

@@ -35,9 +35,9 @@ pub(super) struct Case {
     pub lan: &'static Lan,
     pub arrange: fn(&mut Rig) -> Result<()>,
     pub frame: fn(&Lan) -> Vec<u8>,
-    /// How the flow varies between packets; a constant from `announcer_ebpf::bench`.
+    /// Selects how the flow varies between packets. The value is a constant from `announcer_ebpf::bench`.
     pub vary: u32,
-    /// Expected outcome of every packet.
+    /// The datapath outcome counter that every packet is expected to increment.
     pub outcome: Outcome,
     pub goal: Option<u64>,
     pub katran: Option<&'static str>,
@@ -54,7 +54,7 @@ pub(super) fn all() -> Vec<Case> {
     all
 }
 
-/// A client with source MAC `mac`. The benchmark program varies its port and the low bits of its IP.
+/// Returns a client address with source MAC `mac`. The benchmark program varies the port and the low bits of the IP.
 fn client(lan: &Lan, mac: Mac) -> End {
     let address = match lan.vip {
         IpAddr::V4(_) => Ipv4Addr::new(100, 64, 0, 0).into(),
@@ -63,12 +63,12 @@ fn client(lan: &Lan, mac: Mac) -> End {
     (mac, address, 40_000)
 }
 
-/// The source of packets received directly from the client.
+/// Returns the source addresses of a packet received directly from the client.
 fn direct(lan: &Lan) -> End {
     client(lan, CLIENT_MAC)
 }
 
-/// The source of client packets forwarded by the leader.
+/// Returns the source addresses of a client packet forwarded by the leader.
 fn by_leader(lan: &Lan) -> End {
     client(lan, NODE_MACS[1])
 }

@@ -19,7 +19,7 @@ pub(super) struct Figure {
     pub median: u64,
 }
 
-/// The result of one case.
+/// The result of one benchmark case.
 #[derive(Debug, Serialize)]
 pub(super) struct Row {
     pub name: &'static str,
@@ -27,13 +27,14 @@ pub(super) struct Row {
     pub hook: Hook,
     /// Baseline: a program that only returns a verdict.
     pub floor: Figure,
-    /// Control: a program that only restores the frame.
+    /// Control: a program that only restores the test frame to its original contents.
     pub control: Figure,
     /// The program under test, including the frame restore.
     pub case: Figure,
-    /// The case's median minus the cost of restoring the frame, which real packets do not incur.
+    /// Median nanoseconds per packet, minus the cost of restoring the frame, which real packets do not incur.
     pub net: u64,
-    /// Target maximum in nanoseconds, on a machine whose baseline is [`super::report::REFERENCE_FLOOR`].
+    /// Target maximum time per packet in nanoseconds, on a machine whose baseline is
+    /// [`super::report::REFERENCE_FLOOR`].
     pub goal: Option<u64>,
     /// Katran's result for the equivalent case, measured separately.
     pub katran: Option<&'static str>,
@@ -129,7 +130,7 @@ fn test_run(rig: &Rig, name: &str, frame: &[u8], repeat: u32) -> Result<u64> {
     Ok(u64::try_from(result.duration.as_nanos())?)
 }
 
-/// Checks that every packet of the run had the expected outcome.
+/// Checks that every packet of the run incremented the expected datapath outcome counter.
 fn check(rig: &Rig, case: &Case, had: u64, repeat: u32) -> Result<()> {
     let expected = if case.vary == bench::PAIRS { repeat / 2 } else { repeat };
     // Every run starts with the same frame, whose flow may already be in the table.

@@ -24,7 +24,7 @@ pub(super) struct Report {
     programs: Vec<Size>,
 }
 
-/// Cost of XDP_PASS that the goals assume, in nanoseconds.
+/// Cost of XDP_PASS on the reference machine for which the per-packet targets are defined, in nanoseconds.
 pub(super) const REFERENCE_FLOOR: u64 = 15;
 
 const NOTES: &str = "floor: a program that only returns a verdict (XDP_PASS, TC_ACT_OK), measured in the same run.\nrestore: \
@@ -87,7 +87,7 @@ impl Report {
         }
     }
 
-    /// Scales a goal to this machine's baseline.
+    /// Scales a target time by this machine's baseline XDP_PASS cost.
     fn goal_here(&self, goal: u64) -> u64 {
         (goal * self.floor + REFERENCE_FLOOR / 2) / REFERENCE_FLOOR
     }
@@ -146,7 +146,7 @@ impl Report {
     }
 }
 
-/// Median cost of XDP_PASS across all cases.
+/// Returns the median cost of XDP_PASS across all cases, in nanoseconds.
 fn floor(rows: &[Row]) -> u64 {
     let mut floors: Vec<u64> = rows.iter().filter(|row| row.hook == Hook::Xdp).map(|row| row.floor.median).collect();
     floors.sort_unstable();

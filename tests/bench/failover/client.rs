@@ -21,7 +21,7 @@ use crate::{
 const REQUEST_INTERVAL: Duration = Duration::from_millis(20);
 /// Request timeout. Shorter than the first SYN retransmission (1 s), which would hide a lost SYN.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(900);
-/// An outage is over once no request has failed for this long.
+/// Time without failed requests after which an outage is considered over.
 const QUIET_PERIOD: Duration = Duration::from_secs(1);
 /// Maximum outage to wait for before reverting the fault.
 const MAX_OUTAGE: Duration = Duration::from_secs(40);
@@ -38,18 +38,19 @@ pub(super) struct Client {
     arp: ArpSampler,
 }
 
-/// The result of one round of a fault.
+/// The result of one fault injection round.
 #[derive(Debug, Clone, Serialize)]
 pub(super) struct Measured {
     /// Longest period in which new connections failed, in milliseconds.
     pub(super) outage: u64,
     /// Whether the outage ended before the fault was reverted.
     pub(super) over: bool,
-    /// Number of long-lived connections that broke although their pod survived. `died` counts those that lost their
-    /// pod.
+    /// Number of long-lived connections that broke although their pod survived. `died` counts the connections whose pod
+    /// stopped.
     pub(super) broken: usize,
     pub(super) died: usize,
-    /// Milliseconds in which no node answered ARP for the VIP. `several` is the time in which two or more did.
+    /// Milliseconds during which no node answered ARP for the VIP. `several` is the time during which multiple nodes
+    /// answered.
     pub(super) unanswered: u64,
     pub(super) several: u64,
 }

@@ -19,7 +19,7 @@ use crate::{
     wait::wait_for,
 };
 
-/// Number of requests between two steps of a fault.
+/// Number of client requests to wait for between two steps of a fault injection.
 const REQUESTS_PER_STEP: usize = 50;
 /// Timeout for an agent's graceful shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(20);
@@ -212,7 +212,8 @@ fn end_agent(cluster: &mut Cluster, node: &str) -> Result<()> {
     Ok(())
 }
 
-/// Sets the endpoint state of the pods on `node`, or removes them if `None`. All other pods are ready.
+/// Sets the endpoint state of the pods on `node`, or removes their endpoints if `state` is `None`. All other pods are
+/// ready.
 fn set_pods(cluster: &Cluster, node: &str, state: Option<State>) -> Result<()> {
     let all = cluster.pods.iter();
     let pods: Vec<_> =

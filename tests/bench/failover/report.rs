@@ -20,7 +20,7 @@ const NOTES: &str = "\noutage: period in which new connections failed (one every
      at the switch. Times include the recovery.\nGoals: no outage for agent restarts and drain; otherwise, a \
      median below 300 ms and a maximum below 500 ms.\nNo connection to a surviving pod breaks.";
 
-/// The results of all rounds of one fault.
+/// The results of all rounds for one fault.
 #[derive(Debug, Serialize)]
 pub(super) struct Row {
     pub(super) fault: Fault,
@@ -34,7 +34,7 @@ impl Row {
         Self { fault, measured: Vec::new(), failed: Vec::new() }
     }
 
-    /// Minimum, median, maximum.
+    /// Returns the minimum, median and maximum of a value across all rounds.
     fn spread(&self, of: fn(&Measured) -> u64) -> [u64; 3] {
         let values: Vec<u64> = self.measured.iter().map(of).collect();
         let [min, max] = [values.iter().min(), values.iter().max()].map(|value| value.copied().unwrap_or_default());
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn goal_checks_median_and_maximum_outage() {
+    fn failover_benchmark_target_limits_both_median_and_maximum_outage() {
         assert!(row(Fault::LeaderPower3, &[250, 299, 499]).is_met());
         assert!(!row(Fault::LeaderPower3, &[250, 299, 500]).is_met());
         assert!(!row(Fault::LeaderPower3, &[250, 300, 300]).is_met());

@@ -1,4 +1,4 @@
-//! The comparison path: kernel forwarding on the leader, with rules from a real kube-proxy.
+//! The baseline for comparison, in which the leader's kernel forwards packets using rules from a real kube-proxy.
 
 use std::time::Duration;
 
@@ -21,10 +21,11 @@ pub(super) fn without_xdp(lab: &Lab) -> Result<()> {
     std::fs::remove_dir_all(lab.run.bpffs().join("lan")).context("cannot detach the XDP_PASS programs")
 }
 
-/// Assigns the VIP to the first node, which forwards requests to the pod and replies to the client.
+/// Assigns the VIP to the first node, where kube-proxy's nftables rules forward requests to the pod and forward its
+/// replies to the client.
 ///
 /// kube-proxy and the API server stop before the measurement, but the rules remain. As in the other labs, the pod's
-/// node has no rules.
+/// node has no kube-proxy rules.
 pub(super) fn set_up(lab: &Lab, pod: &Pod) -> Result<()> {
     let (vip, leader) = (datapath::vip(), lab.node(1));
     leader.namespace.ip(&[format!("addr add {}/{PREFIX} dev eth0", vip.ip())])?;

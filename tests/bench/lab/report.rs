@@ -4,7 +4,7 @@ use serde::Serialize;
 
 use super::{super::median, traffic::Load};
 
-/// One round of one path.
+/// The measurements of one forwarding path in one round.
 #[derive(Debug, Clone, Copy, Serialize)]
 pub(super) struct Measured {
     pub(super) small: Load,
@@ -76,7 +76,7 @@ impl Report {
         println!("{NOTES}");
     }
 
-    /// Per-round ratios of an announcer path to the kube-proxy path.
+    /// Returns the per-round ratios between an announcer path and the kube-proxy path.
     fn ratios(&self, ours: usize, of: fn(&Measured) -> f64) -> Vec<f64> {
         let (Some((_, ours)), Some((_, kernels))) = (self.paths.get(ours), self.paths.get(2)) else {
             return Vec::new();

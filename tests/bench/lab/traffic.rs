@@ -88,7 +88,7 @@ pub(super) fn exchange(client: &Namespace, to: SocketAddr, time: Duration, meter
     })
 }
 
-/// Median round-trip time of sequential requests, in microseconds.
+/// Measures the median round-trip time of sequential requests, in microseconds.
 pub(super) fn round_trip(client: &Namespace, to: SocketAddr, time: Duration) -> Result<f64> {
     client.run(|| {
         let socket = udp(to)?;
@@ -145,7 +145,7 @@ pub(super) fn receive(client: &Namespace, to: SocketAddr, time: Duration, meter:
     })
 }
 
-/// Number of routing hops on the return path, derived from a reply's TTL.
+/// Returns the number of routing hops on the return path, derived from a reply's TTL.
 pub(super) fn routers_back(client: &Namespace, to: SocketAddr) -> Result<i32> {
     client.run(|| {
         let socket = udp(to)?;

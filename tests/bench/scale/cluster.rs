@@ -47,7 +47,7 @@ fn on_lan(address: Ipv4Addr) -> IpNet {
     IpNet::new_assert(address.into(), PREFIX)
 }
 
-/// The first node's interface, with the synthetic LAN's prefix length.
+/// Returns the first node's interface with the synthetic LAN's prefix length.
 pub(super) fn widened(link: Link) -> Link {
     Link { addresses: vec![on_lan(node_address(1))], ..link }
 }
@@ -57,7 +57,7 @@ impl Cluster {
         self.services as usize * ENDPOINTS as usize
     }
 
-    /// The EndpointSlice of a Service, with pseudo-randomly placed pods.
+    /// Builds a Service's EndpointSlice, with pods placed pseudo-randomly.
     pub(super) fn slice(&self, number: u32) -> (ObjectName, SliceEndpoints) {
         let service = service(number);
         let pods = u32::from(self.nodes) * PODS;
@@ -133,7 +133,7 @@ impl Cluster {
         (format!("vip-{number}"), Lease::Vip { ip: vip(number), lease: claim })
     }
 
-    /// The initial list events of all watches.
+    /// Returns the initial list events for all watches.
     pub(super) fn lists(&self, own: Link) -> Vec<StateEvent> {
         let nodes = || 1..=self.nodes;
         let services = || 0..self.services;

@@ -18,7 +18,7 @@ use crate::lab::reaper;
 
 /// Default cluster sizes.
 const NODES: [u8; 3] = [3, 10, 100];
-/// Targets for the initial sync, a single change and the total map memory.
+/// Performance targets for the initial sync time, the time per endpoint change, and the total BPF map memory.
 const SYNC_GOAL_MS: f64 = 5_000.0;
 const CHANGE_GOAL_MS: f64 = 50.0;
 const MAPS_GOAL_MIB: f64 = 200.0;
@@ -50,9 +50,9 @@ struct Row {
     services: u32,
     endpoints: usize,
     sync: Steps,
-    /// Sorted by duration, shortest first.
+    /// Timings of the single-endpoint changes, shortest first.
     changes: Vec<Steps>,
-    /// Number of distinct Maglev tables. `slots` is their total size.
+    /// Number of distinct Maglev tables. `slots` is their total number of slots.
     tables: usize,
     slots: u32,
     /// Pinned maps and their sizes in bytes, as accounted by the kernel.
@@ -65,11 +65,11 @@ struct Row {
 #[derive(Debug, Clone, Copy, Default, PartialEq, PartialOrd, Serialize, Deserialize)]
 struct Steps {
     clock: f64,
-    /// Applying watch events to the cluster state.
+    /// CPU time spent applying watch events to the cluster state.
     fold: f64,
     elect: f64,
     plan: f64,
-    /// Writing the changes to the maps.
+    /// CPU time spent writing the changes to the BPF maps.
     write: f64,
 }
 
@@ -108,7 +108,7 @@ fn apart(nodes: u8, options: &Options) -> Result<Row> {
     rows.into_iter().next().context("nothing was measured")
 }
 
-/// The maps pinned in `directory` and their sizes in bytes, largest first.
+/// Returns the maps pinned in `directory` and their sizes in bytes, largest first.
 fn pinned(directory: &Path) -> Result<Vec<(String, u64)>> {
     let mut maps = Vec::new();
     for entry in std::fs::read_dir(directory).with_context(|| directory.display().to_string())? {
@@ -124,7 +124,7 @@ fn pinned(directory: &Path) -> Result<Vec<(String, u64)>> {
     Ok(maps)
 }
 
-/// The memory that the kernel charges for a map, in bytes.
+/// Returns the memory that the kernel charges for a map, in bytes.
 fn bytes(map: &MapData) -> Result<u64> {
     use std::os::fd::{AsFd, AsRawFd};
     let path = format!("/proc/self/fdinfo/{}", map.fd().as_fd().as_raw_fd());

@@ -32,7 +32,8 @@ fn gobgp(asn: u32, nodes: &str) -> String {
     )
 }
 
-/// Waits until GoBGP has three paths to `prefix`, each with the given attributes (type, substring of its JSON).
+/// Waits until GoBGP has three paths to `prefix` that all carry `attributes`. Each attribute is given as its type code
+/// and a substring of its JSON.
 fn wait_paths(inside: &Namespace, prefix: &str, attributes: &[(u64, &str)]) -> anyhow::Result<()> {
     let known = || gobgp_table(inside, if prefix.contains(':') { "ipv6" } else { "ipv4" });
     let has = |path: &Value, (kind, text): &(u64, &str)| {
@@ -75,7 +76,7 @@ pub(super) fn external(scope: &mut Scope) -> anyhow::Result<()> {
     super::SERVICES.iter().try_for_each(|prefix| wait_paths(&routed.far.router, prefix, &attributes))
 }
 
-/// Peers like a route reflector client: multihop iBGP, sourced from the node's loopback address.
+/// Tests a multihop iBGP session sourced from the node's loopback address, as used with a route reflector.
 pub(super) fn internal(scope: &mut Scope) -> anyhow::Result<()> {
     let start = |cluster: &Cluster, far: &Far| {
         for node in &cluster.lab.nodes {

@@ -51,8 +51,8 @@ fn bird() -> String {
     )
 }
 
-/// Returns when each of BIRD's BFD sessions came up, by neighbor address. Omits sessions that are not Up. BIRD
-/// recomputes the time for each query, so it varies by a few milliseconds.
+/// Returns the time at which each of BIRD's BFD sessions came up, by neighbor address. Sessions that are not Up are
+/// omitted. The times vary by a few milliseconds between calls, because BIRD recomputes them.
 fn up_since(routed: &Routed) -> anyhow::Result<BTreeMap<String, Time>> {
     let text = Router::query_bird(&routed.cluster.lab, routed.cluster.lab.client(), "show bfd sessions")?;
     let sessions = text.lines().filter_map(|line| match line.split_whitespace().collect::<Vec<_>>()[..] {
@@ -62,7 +62,7 @@ fn up_since(routed: &Routed) -> anyhow::Result<BTreeMap<String, Time>> {
     Ok(sessions.collect::<Result<_, _>>()?)
 }
 
-/// Whether no session has flapped between the two samples.
+/// Returns `true` if no BFD session flapped between the two samples.
 fn are_same(before: &BTreeMap<String, Time>, now: &BTreeMap<String, Time>) -> bool {
     let is_same = |(address, since): (&String, &Time)| {
         now.get(address).is_some_and(|at| at.duration_since(*since).unsigned_abs() < POLL_INTERVAL)
@@ -70,9 +70,10 @@ fn are_same(before: &BTreeMap<String, Time>, now: &BTreeMap<String, Time>) -> bo
     before.len() == now.len() && before.iter().all(is_same)
 }
 
-/// Changes endpoints outside the nodes' pod CIDRs, one of them to the router's own IP. FRR must not lose a BFD session.
+/// Checks that FRR keeps its BFD sessions while endpoints outside the pod CIDRs change. One endpoint uses the router's
+/// IP.
 pub(super) fn survives_endpoint_changes(routed: &Routed) -> anyhow::Result<()> {
-    /// Twice the router's detection time.
+    /// How long to watch the sessions after each change: twice the router's BFD detection time.
     const OBSERVATION: Duration = Duration::from_millis(600);
     let cluster = &routed.cluster;
     let [_, lost_before] = Router::lost_by_frr(&cluster.lab)?;

@@ -21,9 +21,9 @@ use crate::{
 
 const LINK: &str = "announcer0";
 const OTHERS: &str = "192.0.2.77";
-/// A port on which the nodes listen on the wildcard address.
+/// A TCP port that each node listens on, bound to the wildcard address.
 const HOST_PORT: u16 = 9_999;
-/// How long the addresses remain after the agent stops.
+/// The agents' datapath hold time (`--hold-time`): how long the VIPs remain on the interface after the agent stops.
 const HOLD: &str = "12s";
 
 /// BIRD configuration for OSPFv2 and OSPFv3 that imports only VIPs.
@@ -45,7 +45,7 @@ fn bird(lab: &Lab, node: &Node, protocols: &str) -> anyhow::Result<Router> {
     Router::bird(lab, &node.namespace, &format!("router id {}; protocol device {{}} {protocols}", node.address))
 }
 
-/// Starts FRR on a node with an ordinary session plus the documented configuration for each family.
+/// Starts FRR on a node, with a BGP session to the router and the documented configuration for IPv4 and IPv6.
 fn frr(lab: &Lab, node: &Node) -> anyhow::Result<Router> {
     let session = format!(
         "router bgp {NODES_AS}
@@ -104,7 +104,7 @@ pub(super) fn own_daemon(scope: &mut Scope) -> anyhow::Result<()> {
     // An address with a finite lifetime that the agent did not add.
     on_node(&format!("ip address add {OTHERS}/32 dev {LINK} valid_lft 3600 preferred_lft 3600"))?;
 
-    // An agent that restarts leaves the addresses where they are.
+    // An agent restart does not remove the addresses.
     routed.cluster.agent("n1")?.kill();
     routed.cluster.start_agent(1, &flags)?;
     routed.cluster.wait_agents()?;
@@ -144,8 +144,7 @@ pub(super) fn own_daemon(scope: &mut Scope) -> anyhow::Result<()> {
     wait_for("the interface is deleted along with the BGPClusterConfig", WITHIN, || Ok(!links(1)?.contains(LINK)))
 }
 
-/// Checks that host ports are unreachable through a VIP, from the LAN and from unserved interfaces, and that no node
-/// answers ARP for it.
+/// Checks that a VIP does not expose the nodes' host ports to clients or pods, and that no node answers ARP for it.
 fn refused(routed: &Routed, vips: &[IpAddr]) -> anyhow::Result<()> {
     let nodes = &routed.cluster.lab.nodes;
     let listen = |node: &Node| node.namespace.run(|| TcpListener::bind((Ipv6Addr::UNSPECIFIED, HOST_PORT)));

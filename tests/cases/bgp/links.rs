@@ -16,7 +16,7 @@ use crate::{
 /// The name of each node's interface to the router.
 const UPLINK: &str = "uplink0";
 
-/// FRR with a neighbor for each port.
+/// Returns an FRR configuration with an unnumbered BGP neighbor on each router port.
 fn frr() -> String {
     let ports: String = (1..=3).map(|n| format!(" neighbor port{n} interface peer-group nodes\n")).collect();
     format!(
@@ -32,8 +32,8 @@ fn frr() -> String {
     )
 }
 
-/// Connects the router to each node and starts it. The nodes have loopback addresses and default routes through the
-/// router.
+/// Connects the router to each node with a point-to-point link and starts FRR. Each node gets a loopback address and
+/// default routes through the router.
 fn start(cluster: &Cluster, far: &Far) -> anyhow::Result<Router> {
     for node in &cluster.lab.nodes {
         let (number, inside) = (node.number, node.namespace.name());
@@ -58,7 +58,7 @@ fn start(cluster: &Cluster, far: &Far) -> anyhow::Result<Router> {
     Router::frr(&cluster.lab, &far.router, &frr())
 }
 
-/// Waits until the router's route to `vip` uses exactly the ports of `nodes`.
+/// Waits until the router's ECMP route to `vip` uses exactly the interfaces that connect to `nodes`.
 fn wait_ports(routed: &Routed, vip: IpAddr, nodes: &[u8]) -> anyhow::Result<()> {
     let family = if vip.is_ipv4() { "-4" } else { "-6" };
     let routes = || routed.far.router.text(&format!("ip {family} route show {vip}"));

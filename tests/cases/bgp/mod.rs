@@ -22,7 +22,7 @@ use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 
 use self::router::Router;
-use super::{cilium_objects, explain, shared_cluster::SOON};
+use super::{cilium_objects, explain, shared_cluster::FETCH_TIMEOUT};
 use crate::{
     cluster::Cluster,
     kube::{
@@ -54,15 +54,15 @@ pub(super) fn cases() -> Vec<Case> {
         Case::new(Suite::Lab, "frr_removes_dead_next_hop_on_bfd_timeout", dead_node),
         Case::new(Suite::Lab, "frr_accepts_ipv4_and_ipv6_routes_over_unnumbered_bgp", links::unnumbered),
         Case::new(Suite::Lab, "host_routing_daemon_redistributes_vips_into_bgp_and_ospf", host_daemon::own_daemon),
-        Case::new(Suite::Lab, "only_selected_nodes_advertise_vip_over_bgp_alongside_arp", which_nodes::chosen),
+        Case::new(Suite::Lab, "only_selected_nodes_advertise_vip_over_bgp_and_arp_still_works", which_nodes::chosen),
         Case::new(Suite::Lab, "failed_bgp_session_reports_its_cause", mistakes::refused),
         Case::new(Suite::Lab, "bgp_crd_validation_names_each_invalid_field", mistakes::bad_fields),
-        Case::new(Suite::Lab, "peer_without_ipv6_family_or_bfd_is_reported", mistakes::half_configured),
+        Case::new(Suite::Lab, "bgp_peer_without_ipv6_family_or_bfd_is_reported", mistakes::half_configured),
         Case::new(Suite::Lab, "traffic_avoids_dead_node_when_nodes_are_on_separate_subnets", subnets::dead_node),
         Case::new(Suite::Lab, "gobgp_receives_aggregated_dual_stack_routes_with_communities", attributes::external),
         Case::new(Suite::Lab, "multihop_ibgp_peer_receives_routes_with_loopback_next_hops", attributes::internal),
         Case::new(Suite::Lab, "typical_cilium_bgp_objects_work_unchanged", ciliums_objects),
-        Case::new(Suite::Lab, "bgp_session_waits_for_other_speaker_and_starts_when_it_stops", other_speaker::takeover),
+        Case::new(Suite::Lab, "bgp_session_starts_only_after_other_speaker_on_node_stops", other_speaker::takeover),
     ]
     .into_iter()
     .map(|case| case.group("bgp").limit(180))
@@ -173,8 +173,9 @@ impl Routed {
 
     /// Waits until a pod answers the remote client, and checks that the source IP is preserved.
     fn wait_answer(&self, vip: IpAddr) -> anyhow::Result<()> {
-        let seen =
-            wait_until(&format!("{vip} answers"), WITHIN, || Ok(fetch(&self.far.client, (vip, 80).into(), SOON).ok()))?;
+        let seen = wait_until(&format!("{vip} answers"), WITHIN, || {
+            Ok(fetch(&self.far.client, (vip, 80).into(), FETCH_TIMEOUT).ok())
+        })?;
         ensure!([self.far.v4, self.far.v6].contains(&seen.client.ip()), "the pod saw {}", seen.client);
         Ok(())
     }
@@ -225,10 +226,10 @@ fn changing_routes(scope: &mut Scope) -> anyhow::Result<()> {
     for vip in routed.serve_both()? {
         routed.wait_next_hops(vip, &[1, 2, 3])?;
     }
-    // One node announces the address to the LAN as well.
+    // One node also announces the VIP on the LAN.
     routed.wait_explained(to.ip())?;
     let client = &routed.far.client;
-    let seen = wait_until("a pod answers", WITHIN, || Ok(fetch(client, to, SOON).ok()))?;
+    let seen = wait_until("a pod answers", WITHIN, || Ok(fetch(client, to, FETCH_TIMEOUT).ok()))?;
     ensure!(seen.client.ip() == routed.far.v4, "the pod saw {}", seen.client);
     // The router may send its ICMP Packet Too Big errors to any node.
     for _ in 0..12 {
@@ -238,7 +239,7 @@ fn changing_routes(scope: &mut Scope) -> anyhow::Result<()> {
 
     // Routes survive an agent restart.
     let held = Held::open(client, to, 60, Duration::from_millis(100))?;
-    let prober = Prober::start(client, to, Duration::from_millis(20), SOON);
+    let prober = Prober::start(client, to, Duration::from_millis(20), FETCH_TIMEOUT);
     wait_for("the router has exported its table to each node", WITHIN, || {
         let protocols = Router::query_bird(&routed.cluster.lab, &routed.far.router, "show protocols all")?;
         let numbers = protocols.split(" exported").filter_map(|before| before.rsplit(' ').next()?.parse::<u32>().ok());
@@ -284,7 +285,7 @@ fn changing_routes(scope: &mut Scope) -> anyhow::Result<()> {
     ensure!(held.broken_but_for(&[]).is_empty(), "connections broke: {held:?}");
     ensure!(prober.lost().is_empty(), "new connections failed: {}", prober.summary());
 
-    // Without a ready pod there is no route.
+    // The route is withdrawn when the Service has no ready pod.
     routed.cluster.api().delete(Kind::EndpointSlice, Some(NAMESPACE), "web-lab")?;
     routed.wait_next_hops(to.ip(), &[])
 }
@@ -338,7 +339,7 @@ fn dead_node(scope: &mut Scope) -> anyhow::Result<()> {
     routed.cluster.start_agent(3, &flags)?;
     routed.cluster.wait_agents()?;
 
-    // The hold time would keep a dead node for 90 s.
+    // Without BFD, the route to a dead node would remain for the BGP hold time of 90 s.
     wait_for("all sessions are back", WITHIN, || {
         Ok(routed.cluster.agents["n3"].json("status")?["bgp"][0]["routes"] == 3)
     })?;
@@ -402,5 +403,5 @@ fn ciliums_objects(scope: &mut Scope) -> anyhow::Result<()> {
     let to = routed.serve()?;
     routed.wait_next_hops(to.ip(), &[1, 2, 3])?;
     routed.wait_explained(to.ip())?;
-    wait_until("a pod answers", WITHIN, || Ok(fetch(&routed.far.client, to, SOON).ok())).map(drop)
+    wait_until("a pod answers", WITHIN, || Ok(fetch(&routed.far.client, to, FETCH_TIMEOUT).ok())).map(drop)
 }

@@ -12,7 +12,7 @@ use crate::{
     wait::wait_for,
 };
 
-/// BIRD plays the previous speaker on n1. The other nodes have none.
+/// Tests taking over a BGP session from another speaker, which BIRD simulates on n1 only.
 pub(super) fn takeover(scope: &mut Scope) -> anyhow::Result<()> {
     let start = |cluster: &Cluster, far: &Far| Router::frr(&cluster.lab, &far.router, &frr("")?);
     let mut routed = Routed::without_agents(scope.run, start)?;

@@ -18,13 +18,13 @@ use crate::{
     lab::{Lab, Namespace, Process},
 };
 
-/// A router's daemons, which are stopped on drop.
+/// The running routing daemons of a test router. Dropping this value stops them.
 #[derive(Debug)]
 pub(crate) struct Router {
     daemons: Vec<Process>,
 }
 
-/// An /etc/group with the groups that FRR needs, independent of the host's accounts.
+/// Contents of an `/etc/group` file with the groups that FRR needs, so that the host does not have to define them.
 const GROUPS: &str = "root:x:0:\nfrr:x:990:\nfrrvty:x:991:root\n";
 
 impl Router {
@@ -46,7 +46,7 @@ impl Router {
         Ok(Self { daemons: vec![Process::start(lab.run, "gobgpd", command)?] })
     }
 
-    /// Starts FRR's zebra, bfdd and bgpd. `configuration` is for bgpd.
+    /// Starts FRR's zebra, bfdd and bgpd, using `configuration` as the bgpd configuration.
     pub(crate) fn frr(lab: &Lab, inside: &Namespace, configuration: &str) -> anyhow::Result<Self> {
         let directory = lab.run.directory().join("frr");
         fs::create_dir_all(&directory)?;
@@ -76,7 +76,7 @@ impl Router {
         Ok(self)
     }
 
-    /// Runs `meanwhile` while the daemons are paused for `time`.
+    /// Pauses the routing daemons for `time`, and runs the given closure concurrently.
     pub(super) fn while_paused<T>(
         &self,
         time: Duration,
@@ -151,8 +151,8 @@ impl Router {
         Ok(peers.iter().filter(|peer| peer["status"] == "up").count())
     }
 
-    /// Returns how many BGP and BFD sessions FRR has lost. BFD sessions removed along with their BGP session are not
-    /// counted.
+    /// Returns FRR's session-down counts as `[BGP, BFD]`. BFD sessions that were removed along with their BGP session
+    /// are not counted.
     pub(crate) fn lost_by_frr(lab: &Lab) -> anyhow::Result<[u64; 2]> {
         let ask = |daemon, query| {
             let answer = Self::query_frr(lab, daemon, query)?;
@@ -168,12 +168,12 @@ impl Router {
         ])
     }
 
-    /// Stops the BGP daemon, which is the last in the list.
+    /// Stops FRR's bgpd and leaves the other daemons running.
     pub(crate) fn stop_bgp_daemon(&mut self) {
         drop(self.daemons.pop());
     }
 
-    /// Starts FRR's bgpd again.
+    /// Restarts FRR's bgpd after it was stopped.
     pub(crate) fn restart_bgpd(&mut self, lab: &Lab, inside: &Namespace) -> anyhow::Result<()> {
         let directory = lab.run.directory().join("frr");
         self.daemons.push(Process::start(lab.run, "bgpd", frr_daemon(inside, &directory, "bgpd")?)?);
@@ -187,7 +187,7 @@ pub(super) fn gobgp_table(inside: &Namespace, family: &str) -> anyhow::Result<Va
     Ok(serde_json::from_slice(&output.stdout).unwrap_or_default())
 }
 
-/// Returns the path of a file of the BIRD instance in namespace `inside`.
+/// Returns the path of the configuration file or control socket for the BIRD instance in namespace `inside`.
 fn bird_file(lab: &Lab, inside: &Namespace, extension: &str) -> PathBuf {
     lab.run.directory().join(format!("bird-{}.{extension}", inside.name()))
 }

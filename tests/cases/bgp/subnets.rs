@@ -13,8 +13,8 @@ use crate::{
     wait::wait_for,
 };
 
-/// Maximum outage. `announcer-tests bench routes` measures 0.5 s on an idle host; heartbeat Leases alone would take 25
-/// s.
+/// Maximum acceptable outage after a node failure. `announcer-tests bench routes` measures 0.5 s on an idle host.
+/// Detection by heartbeat Lease expiry alone would take 25 s.
 const MAX_OUTAGE: Duration = Duration::from_secs(3);
 const QUIET_PERIOD: Duration = Duration::from_secs(1);
 
@@ -33,7 +33,7 @@ impl Routed {
         Ok(routed)
     }
 
-    /// Waits until BFD and the failure detector monitor every node, so that both can detect a failure.
+    /// Waits until all BFD sessions are up and the failure detector reports every node as alive.
     pub(crate) fn wait_watched(&self) -> anyhow::Result<()> {
         let count = self.cluster.agents.len();
         wait_for("all BFD sessions are up", WITHIN, || Ok(Router::bfd_sessions_of_frr(&self.cluster.lab)? == count))?;

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::{Routed, Router, WITHIN, frr};
 use crate::{
-    cases::shared_cluster::SOON,
+    cases::shared_cluster::FETCH_TIMEOUT,
     cluster::Cluster,
     kube::Kind,
     lab::{Far, traffic::fetch, wire::arp_answers},
@@ -25,7 +25,7 @@ pub(super) fn chosen(scope: &mut Scope) -> anyhow::Result<()> {
     // Clients on the LAN reach the same VIP through ARP.
     let lan = routed.cluster.lab.client();
     lan.ip(&["route add 10.77.0.0/24 dev eth0".to_owned()])?;
-    wait_for("a client on the LAN is served", WITHIN, || fetch(lan, to, SOON).map(|_| true))?;
+    wait_for("a client on the LAN is served", WITHIN, || fetch(lan, to, FETCH_TIMEOUT).map(|_| true))?;
     let IpAddr::V4(ip) = vip else { anyhow::bail!("{vip} is not an IPv4 address") };
     let answers = arp_answers(lan, ip, Duration::from_millis(300))?;
     ensure!(answers.len() == 1, "expected one ARP reply for {vip}, got {answers:?}");

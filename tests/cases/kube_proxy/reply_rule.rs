@@ -17,7 +17,7 @@ use crate::{
     wait::wait_for,
 };
 
-/// Checks masquerading with NetBird's marking rules and variations of them.
+/// Checks that packets marked by other software, such as NetBird, are still masqueraded.
 pub(super) fn foreign_marks(scope: &mut Scope) -> anyhow::Result<()> {
     let run = scope.run;
     let fixture = KubeProxyCluster::of(scope, Rules::Nftables)?;
@@ -33,7 +33,7 @@ pub(super) fn foreign_marks(scope: &mut Scope) -> anyhow::Result<()> {
                  meta mark {{ 0x1bd21, 0x1000 }} masquerade ; }} ; }}"
         ))
     };
-    // Even announcer's own value means nothing on a packet that is not from an endpoint's port.
+    // Even announcer's own mark has no effect unless the packet comes from an endpoint's port.
     for value in ["0x1bd21", "0x1000"] {
         for (interface, sender) in [("wg0", &road.client), (pod_link.as_str(), fixture.late_pod())] {
             mark(interface, value)?;
@@ -61,7 +61,7 @@ fn is_masqueraded(fixture: &KubeProxyCluster, sender: &Namespace) -> anyhow::Res
     Ok(())
 }
 
-/// 8,000 IPv6 elements do not fit into a netlink socket's default send buffer.
+/// Tests an nftables set with 8,000 IPv6 elements, which exceeds a netlink socket's default send buffer.
 pub(super) fn many_endpoints(fixture: &mut KubeProxyCluster) -> anyhow::Result<()> {
     let (name, node) = (fixture.late_node().name.clone(), fixture.late_node().namespace.clone());
     let list = || node.text("nft -a list table inet announcer");

@@ -27,12 +27,14 @@ use crate::{
     wait::wait_for,
 };
 
-/// The node on which Cilium announces all Gateways. An election would give it at most two of them.
+/// The node on which Cilium announces all Gateways. A fresh leader election would assign at most two of them to this
+/// node.
 const HOLDER: u8 = 1;
-/// Shorter than the initial SYN retransmission timeout, so that a single lost packet fails the test.
+/// Maximum request latency. It is shorter than the initial SYN retransmission timeout, so that a single lost packet
+/// fails the test.
 const MAX_DELAY: Duration = Duration::from_millis(900);
-/// Nodes drop segments of unknown connections for 8 s after a Service's tables change. The client's next retransmission
-/// then gets the reset.
+/// Maximum time for a stale connection to be reset. Nodes drop TCP segments without a flow entry for 8 s after a Maglev
+/// table change, and reset the connection on the next retransmission.
 const RESET_WITHIN: Duration = Duration::from_secs(20);
 const PROBE_INTERVAL: Duration = Duration::from_millis(40);
 const CONNECTIONS: usize = 20;
@@ -106,7 +108,7 @@ fn watch_addresses(cluster: &Cluster, terminal: &Terminal, service: &str) -> any
     Ok(watch)
 }
 
-/// Makes every node serve these IPs, and only the Lease holder answer ARP for them.
+/// Simulates Cilium's L2 announcements: every node serves `addresses`, but only the Lease holder answers ARP for them.
 fn simulate_cilium(cluster: &Cluster, addresses: &[Ipv4Addr]) -> anyhow::Result<Vec<Process>> {
     cluster.api().apply(&json!({
         "apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "cilium-config", "namespace": "kube-system"},
@@ -179,7 +181,7 @@ impl Client {
         Ok(Self { address, prober: Prober::start(client, (address, 80).into(), PROBE_INTERVAL, RESET_WITHIN), arping })
     }
 
-    /// Stops the client, and returns the number of connections that were reset in flight and a summary. Fails if an ARP
+    /// Stops the client. Returns the number of connections that were reset in flight, and a summary. Fails if an ARP
     /// request went unanswered or a new connection failed.
     fn finish(mut self) -> anyhow::Result<(usize, String)> {
         let report = self.prober.finish()?;

@@ -19,13 +19,13 @@ pub(super) struct Installation {
     pub(super) from: &'static str,
     /// The documented commands for the migration and for the rollback.
     pub(super) steps: [Place; 2],
-    /// The CRDs, namespace and workloads that its installation creates.
+    /// The CRDs, namespace and workloads that the load balancer installs.
     pub(super) definitions: Vec<Value>,
     pub(super) objects: Vec<Value>,
     pub(super) services: Vec<ExistingService>,
     /// The names of the objects that `migrate` is expected to generate.
     pub(super) expected_objects: &'static [&'static str],
-    /// Whether it adds its VIPs to a node's interface until it is removed.
+    /// Whether the load balancer adds its VIPs to a node's interface while it is installed.
     pub(super) on_link: bool,
 }
 
@@ -221,7 +221,7 @@ impl ExistingService {
     }
 }
 
-/// Returns a Deployment or DaemonSet. This cluster runs no pods for it.
+/// Builds a Deployment or DaemonSet manifest. The test cluster has no kubelets, so no pods are started.
 fn workload(kind: &str, namespace: &str, name: &str, env: &Value) -> Value {
     let labels = json!({"app": name});
     let pod =

@@ -59,8 +59,8 @@ pub(super) fn cases() -> Vec<Case> {
         .limit(180),
         Case::new(Suite::Lab, "cilium_gateways_migrate_without_interruption", gateway::migrate).limit(180),
         Case::new(Suite::Lab, "migration_from_k3s_servicelb_assigns_pool_ips", from_k3s),
-        Case::new(Suite::Lab, "migration_from_cilium_applies_bgp_sessions_before_its_speaker_stops", cilium_bgp),
-        Case::new(Suite::Lab, "migration_from_metallb_applies_bgp_sessions_before_its_speaker_stops", metallb_bgp),
+        Case::new(Suite::Lab, "cilium_migration_configures_bgp_before_stopping_old_speaker", cilium_bgp),
+        Case::new(Suite::Lab, "metallb_migration_configures_bgp_before_stopping_old_speaker", metallb_bgp),
     ]
 }
 
@@ -78,7 +78,7 @@ fn split_after<'b>(block: &'b str, words: &str) -> anyhow::Result<(&'b str, &'b 
     Ok(block.split_at(start + block[start..].find('\n').unwrap_or_default()))
 }
 
-/// Creates the other load balancer's objects, and returns the operator's terminal.
+/// Creates the previous load balancer's objects, and returns a shell for running the documented commands.
 fn install(cluster: &Cluster, installation: &Installation) -> anyhow::Result<Terminal> {
     let mut terminal = Terminal::new(cluster)?;
     terminal.prelude = format!("program='{}'{STUBS}", agent::binary()?.canonicalize()?.display());
@@ -206,8 +206,8 @@ fn from_k3s(scope: &mut Scope) -> anyhow::Result<()> {
     cluster.wait_served(pool_address(0))
 }
 
-/// Simulates an API server that only BGP advertises: stopping the old speaker fails unless announcer's sessions are
-/// configured.
+/// Shell stub for `helm` that returns an error if the old BGP speaker is stopped before announcer's BGP sessions are
+/// configured. This simulates an API server that is reachable only through BGP.
 const NEEDS_SESSIONS: &str = r#"
 eval "unchecked_$(declare -f helm)"
 helm() {
@@ -270,7 +270,7 @@ fn cilium_bgp(scope: &mut Scope) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns the commands in the report that annotate or patch Services.
+/// Returns the commands in the `announcer migrate` report that annotate or patch Services.
 fn edits(report: &Value) -> Vec<String> {
     let steps = report["steps"].as_array().into_iter().flatten();
     let commands = steps.flat_map(|step| step["commands"].as_array().into_iter().flatten()).filter_map(Value::as_str);

@@ -28,7 +28,7 @@ pub fn download(from: &Namespace, to: SocketAddr, count: u64) -> anyhow::Result<
     Download::open(from, to)?.finish(count)
 }
 
-/// An open connection on which no request has been sent yet.
+/// An open connection for a download, on which no request has been sent yet.
 #[derive(Debug)]
 pub struct Download(TcpStream);
 
@@ -112,7 +112,7 @@ fn skip_head(reader: &mut impl BufRead) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// xorshift64*: bytes that do not compress or repeat within a transfer, the same at both ends.
+/// A deterministic xorshift64* byte stream that does not compress or repeat within a transfer.
 struct Stream(u64);
 
 impl Default for Stream {

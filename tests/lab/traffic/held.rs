@@ -28,7 +28,7 @@ const MAX_CONNECTING: usize = 100;
 /// Interval at which an idle connection checks for the stop signal.
 const STOP_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The traffic pattern of a held connection.
+/// The traffic pattern of a long-lived connection.
 #[derive(Debug, Clone, Copy)]
 struct Pattern {
     /// Interval between messages.
@@ -60,7 +60,7 @@ pub struct HeldReport {
 }
 
 impl HeldReport {
-    /// Returns the broken connections, except those to these pods.
+    /// Returns the broken connections, excluding those to `pods`.
     #[must_use]
     pub fn broken_but_for(&self, pods: &[&str]) -> Vec<&str> {
         let is_theirs = |why: &str| pods.iter().any(|pod| why.contains(&format!(" to {pod}:")));
@@ -206,7 +206,7 @@ async fn hold(
         };
         tokio::select! {
             done = tokio::time::timeout(timeout, exchange) => done
-                .with_context(|| format!("{local} to {pod}: nothing came within {timeout:?}"))?
+                .with_context(|| format!("{local} to {pod}: no response within {timeout:?}"))?
                 .with_context(|| format!("{local} to {pod}"))?,
             _ = abandoned.wait_for(|given_up| given_up.contains(&pod)) => bail!("{local} to {pod}: given up"),
         };

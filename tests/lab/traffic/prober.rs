@@ -22,7 +22,7 @@ pub struct Prober {
     thread: JoinHandle<anyhow::Result<()>>,
 }
 
-/// One request.
+/// The timing and result of one request.
 #[derive(Debug, Clone)]
 pub struct Probe {
     pub begun: Instant,
@@ -32,7 +32,8 @@ pub struct Probe {
 }
 
 impl Prober {
-    /// Starts the client. A request is lost after `timeout`; below one second, a lost SYN is not retransmitted in time.
+    /// Starts the client. A request counts as lost after `timeout`. If that is below one second, a lost SYN is not
+    /// retransmitted in time.
     #[must_use]
     pub fn start(from: &Namespace, to: SocketAddr, pace: Duration, timeout: Duration) -> Self {
         let stop = Stop::default();
@@ -113,13 +114,13 @@ pub struct ProberReport {
 }
 
 impl ProberReport {
-    /// Requests without an answer.
+    /// Returns the requests that got no response.
     #[must_use]
     pub fn lost(&self) -> Vec<&Probe> {
         self.probes.iter().filter(|p| p.result.is_err()).collect()
     }
 
-    /// The longest period in which every request failed, or zero if none was lost.
+    /// Returns the longest period in which every request failed, or zero if none failed.
     #[must_use]
     pub fn longest_outage(&self) -> Duration {
         let mut longest = Duration::ZERO;
@@ -141,8 +142,8 @@ impl ProberReport {
         }
     }
 
-    /// The longest period of full or partial loss. It lasts from the first lost request to the success after which no
-    /// request is lost for `calm`.
+    /// Returns the longest period of full or partial loss. A period starts with a lost request and ends with the first
+    /// successful request after which none is lost for the duration `calm`.
     #[must_use]
     pub fn longest_disruption(&self, calm: Duration) -> Duration {
         let mut longest = Duration::ZERO;
@@ -233,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn nearby_losses_are_merged() {
+    fn losses_close_in_time_are_reported_as_one_period() {
         let when = report(&format!(".xx.x{}x.", ".".repeat(30))).lost_when();
         let counts: Vec<&str> = when.split(", ").filter_map(|span| span.split(['(', ')']).nth(1)).collect();
         assert_eq!(counts, ["3", "1"], "{when}");

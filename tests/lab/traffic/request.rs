@@ -9,11 +9,11 @@ use socket2::{Domain, Socket, Type};
 
 use crate::lab::Namespace;
 
-/// A pod's answer to a plain request.
+/// A pod's response to `GET /`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Answer {
     pub pod: String,
-    /// The client as the pod sees it.
+    /// The client's source address and port, as seen by the pod.
     pub client: SocketAddr,
 }
 

@@ -28,7 +28,7 @@ pub fn udp_ask(
         let mut parts = buffer[..length].splitn(3, |b| *b == b' ');
         let mut word = || Some(String::from_utf8_lossy(parts.next()?).into_owned());
         let pod = word().context("an empty answer")?;
-        let client = word().context("an answer without the client")?.parse()?;
+        let client = word().context("the response does not include the client address")?.parse()?;
         Ok((Answer { pod, client }, parts.next().unwrap_or_default().to_vec()))
     })
 }

@@ -1,5 +1,5 @@
-//! Other hosts' claims to a VIP. They are reported during conflict detection, and honoured when a peer takes over from
-//! an unresponsive agent.
+//! Tests for ARP and NDP announcements of a VIP by other hosts. The datapath reports them during conflict detection,
+//! and honours them when a peer takes over from an unresponsive agent.
 
 use announcer::datapath::Store;
 use announcer_ebpf::abi::{
@@ -21,10 +21,10 @@ use crate::packets::{
     scene::{CLIENT, CLIENT_MAC, LINK, Lan, NODE_MACS, OWN, STRANGER_MAC, V4, V6, VIP, VIP_INDEX, ago},
 };
 
-/// The ARP or NDP frames and outcomes of one IP family.
+/// The ARP (IPv4) or NDP (IPv6) test frames, and the datapath outcomes that are expected for them.
 struct Frames {
     lan: &'static Lan,
-    /// A client's request for the VIP; `answer` is this node's reply.
+    /// A client's ARP request or Neighbour Solicitation for the VIP. `answer` is this node's expected reply.
     asked: Vec<u8>,
     answer: Vec<u8>,
     /// Builds another host's reply to this node's conflict probe.
@@ -63,7 +63,7 @@ fn v6() -> Frames {
     }
 }
 
-/// Returns the rows for both IP families and both ingress programs.
+/// Returns the packet tests for VIP address conflicts, for both IP families and for both XDP and tc ingress.
 #[must_use]
 pub fn rows() -> Vec<Row> {
     let of = |frames: fn() -> Frames| {
@@ -84,7 +84,7 @@ fn reported(mac: Mac) -> impl Fn(&mut Rig) -> Result<()> {
     }
 }
 
-/// Rows for conflict detection, before this node is the leader.
+/// Returns the packet tests for address conflict detection, which runs before this node becomes the leader.
 fn first(frames: &Frames) -> Vec<Row> {
     let asks = |rig: &mut Rig| rig.vip(rig.lan.vip, VIP_INDEX, false, VIP_CONFLICT_CHECK | VIP_KERNEL_PATH);
     vec![
@@ -105,7 +105,7 @@ fn silent_for(rig: &mut Rig, seconds: u64, peer_keys: [[u64; 2]; 2]) -> Result<(
     rig.runtime(Runtime { agent_heartbeat: monotonic_ns()? - seconds * 1_000_000_000, peer_keys, ..runtime })
 }
 
-/// Rows for a leader whose agent is unresponsive.
+/// Returns the packet tests for a leader whose agent is unresponsive.
 fn lost(frames: &Frames) -> Vec<Row> {
     const NONE: [[u64; 2]; 2] = [[0; 2]; 2];
     let peer = (frames.announced)(NODE_MACS[1]);
@@ -115,25 +115,27 @@ fn lost(frames: &Frames) -> Vec<Row> {
             .ingress(frames.asked.clone(), answered(frames.answered, frames.answer.clone()))
     };
     vec![
-        Row::new("peer's announcement makes leader without agent yield for 10 s", |rig| silent_for(rig, 26, NONE))
-            .ingress(frames.asked.clone(), answered(frames.answered, frames.answer.clone()))
-            .ingress(peer.clone(), pass(frames.claim))
-            .ingress(frames.asked.clone(), dropped_uncounted(frames.suppressed))
-            .then("11 s later", |rig| {
-                let entry = rig.maps.vip(VIP_INDEX);
-                let flags = VipEntry::yield_at(entry.flags, ago(11_000)?);
-                Ok(rig.maps.set_vip(VIP_INDEX, &VipEntry { flags, ..entry })?)
-            })
-            .ingress(frames.asked.clone(), answered(frames.answered, frames.answer.clone()))
-            .ingress(peer.clone(), pass(frames.claim))
-            .ingress(frames.asked.clone(), dropped_uncounted(frames.suppressed)),
+        Row::new("leader with unresponsive agent releases VIP for 10 s after peer announces it", |rig| {
+            silent_for(rig, 26, NONE)
+        })
+        .ingress(frames.asked.clone(), answered(frames.answered, frames.answer.clone()))
+        .ingress(peer.clone(), pass(frames.claim))
+        .ingress(frames.asked.clone(), dropped_uncounted(frames.suppressed))
+        .then("11 s later", |rig| {
+            let entry = rig.maps.vip(VIP_INDEX);
+            let flags = VipEntry::yield_at(entry.flags, ago(11_000)?);
+            Ok(rig.maps.set_vip(VIP_INDEX, &VipEntry { flags, ..entry })?)
+        })
+        .ingress(frames.asked.clone(), answered(frames.answered, frames.answer.clone()))
+        .ingress(peer.clone(), pass(frames.claim))
+        .ingress(frames.asked.clone(), dropped_uncounted(frames.suppressed)),
         keeps_answering(
-            "unknown host's announcement does not make leader yield",
+            "leader keeps VIP when unknown host announces it",
             |rig| silent_for(rig, 26, NONE),
             &(frames.announced)(STRANGER_MAC),
         ),
         keeps_answering(
-            "peer's announcement is not honoured while agent is alive",
+            "leader with responsive agent ignores peer's VIP announcement",
             |rig| silent_for(rig, 20, NONE),
             &peer,
         ),
@@ -143,7 +145,7 @@ fn lost(frames: &Frames) -> Vec<Row> {
             &peer,
         ),
         keeps_answering(
-            "peer's announcement is not honoured before first agent heartbeat",
+            "leader ignores peer's VIP announcement before first agent heartbeat",
             |rig| {
                 rig.led()?;
                 let runtime = rig.read_runtime()?;

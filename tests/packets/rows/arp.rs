@@ -87,16 +87,16 @@ fn requests() -> Vec<Row> {
             rig.vip_led_on(VIP, VIP_INDEX, !(1 << LINK), 0)
         })
         .ingress(request(BROADCAST, CLIENT, VIP), dropped_uncounted(ArpSuppressed)),
-        Row::new("ARP request for non-VIP address passes", |rig| {
+        Row::new("ARP request for non-VIP address is passed to the stack", |rig| {
             rig.led()?;
             rig.filter_vip(STRANGER)
         })
         .ingress(request(BROADCAST, CLIENT, NODE_ADDRS[0]), pass(NotOurs))
         .ingress(request(BROADCAST, CLIENT, STRANGER), pass(NotOurs)),
-        Row::new("ARP is neither answered nor suppressed after the deadline", Rig::led)
+        Row::new("ARP request is passed to the stack after datapath hold time expires", Rig::led)
             .then("the agent is silent", super::deadline::silent)
             .ingress(request(BROADCAST, CLIENT, VIP), pass(Expired))
-            .then("another leads", |rig| rig.led_elsewhere())
+            .then("another node becomes leader", |rig| rig.led_elsewhere())
             .ingress(request(BROADCAST, CLIENT, VIP), pass(Expired)),
         Row::new("leadership of one VIP does not affect ARP for another", |rig| {
             rig.led_elsewhere()?;
@@ -108,13 +108,13 @@ fn requests() -> Vec<Row> {
 
 fn announcements() -> Vec<Row> {
     vec![
-        Row::new("conflicting gratuitous ARP request passes and is reported", Rig::led)
+        Row::new("conflicting gratuitous ARP request is reported and passed to the stack", Rig::led)
             .ingress(announcement(ArpOperation::REQUEST, STRANGER_MAC, ZERO_MAC), pass(ArpForeignClaim))
             .then("an event", claimed_by(STRANGER_MAC)),
-        Row::new("conflicting gratuitous ARP reply passes and is reported", Rig::led)
+        Row::new("conflicting gratuitous ARP reply is reported and passed to the stack", Rig::led)
             .ingress(announcement(ArpOperation::REPLY, STRANGER_MAC, BROADCAST), pass(ArpForeignClaim))
             .then("an event", claimed_by(STRANGER_MAC)),
-        Row::new("peer's gratuitous ARP for own VIP is reported", Rig::led)
+        Row::new("leader reports peer's gratuitous ARP for its VIP as conflict", Rig::led)
             .ingress(announcement(ArpOperation::REQUEST, NODE_MACS[1], ZERO_MAC), pass(ArpForeignClaim))
             .then("an event", claimed_by(NODE_MACS[1])),
         Row::new("ARP request with VIP as sender is reported as conflict", Rig::led)
@@ -129,10 +129,10 @@ fn announcements() -> Vec<Row> {
                 pass(ArpForeignClaim),
             )
             .then("an event", claimed_by(STRANGER_MAC)),
-        Row::new("own looped-back gratuitous ARP is not a conflict", Rig::led)
+        Row::new("leader does not report its own looped-back gratuitous ARP as conflict", Rig::led)
             .ingress(announcement(ArpOperation::REPLY, OWN, BROADCAST), pass(NotOurs))
             .then("no event", no_event),
-        Row::new("non-leader passes leader's gratuitous ARP without event", Rig::led_elsewhere)
+        Row::new("non-leader does not report leader's gratuitous ARP as conflict", Rig::led_elsewhere)
             .ingress(announcement(ArpOperation::REPLY, NODE_MACS[1], BROADCAST), pass(NotOurs))
             .then("no event", no_event),
     ]
@@ -140,20 +140,20 @@ fn announcements() -> Vec<Row> {
 
 fn odd_frames() -> Vec<Row> {
     let mut rows = vec![
-        Row::new("ARP reply for non-VIP address passes", Rig::led).ingress(
+        Row::new("ARP reply for non-VIP address is passed to the stack", Rig::led).ingress(
             arp((CLIENT_MAC, OWN), ArpOperation::REPLY, (CLIENT_MAC, CLIENT), (OWN, NODE_ADDRS[0])),
             pass(NotOurs),
         ),
-        Row::new("ARP request addressed to another MAC passes", Rig::led)
+        Row::new("ARP request addressed to another MAC is passed to the stack", Rig::led)
             .ingress(request(NODE_MACS[1], CLIENT, VIP), pass(NotOurs)),
     ];
-    let mut short = Row::new("truncated ARP frame passes", Rig::led);
+    let mut short = Row::new("truncated ARP frame is passed to the stack", Rig::led);
     let whole = request(BROADCAST, CLIENT, VIP);
     for length in 14..whole.len() {
         short = short.ingress(whole[..length].to_vec(), pass(NotOurs));
     }
     rows.push(short);
-    let mut strange = Row::new("ARP with unsupported type, length or operation passes", Rig::led);
+    let mut strange = Row::new("ARP with unsupported type, length or operation is passed to the stack", Rig::led);
     // Offsets in the frame: hardware type, protocol type, their two lengths, operation (RFC 826).
     for (at, value) in [(15, 6), (16, 0x86), (18, 8), (19, 16), (21, 3), (20, 1)] {
         let mut frame = whole.clone();

@@ -21,7 +21,7 @@ use super::{
     select_node::on_node_one as busy,
 };
 
-/// The router uses the client's addresses.
+/// The router's MAC address. The router reuses the test client's addresses.
 const ROUTER: Mac = CLIENT_MAC;
 const ROUTERS_PORT: u16 = 49_152;
 
@@ -58,19 +58,20 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             .ingress(ask(control(down, 0, &[0; 4])), answered(BfdAnswered, back(answer(init, 0))))
             .ingress(ask(control(init, 0, b"annc")), answered(BfdAnswered, back(answer(up, 0))))
             .ingress(ask(control(up, 0x20, b"annc")), answered(BfdAnswered, back(answer(up, 0x10)))),
-        Row::new("foreign, multihop, transit and truncated BFD packets pass", asked)
+        Row::new("unknown-session, multihop, transit and truncated BFD packets are passed to the stack", asked)
             .ingress(ask(control(up, 0, &[9; 4])), pass(NotOurs))
             .ingress(ask(control(up, 0, b"annc")).ttl(254), pass(NotOurs))
             .ingress(to_other, pass(NotOurs))
             .ingress(ask(control(up, 0, b"annc")[..20].to_vec()), pass(NotOurs)),
-        Row::new("BFD from source that is not a configured router passes", |rig| {
+        Row::new("BFD packet from unconfigured router is passed to the stack", |rig| {
             asked(rig)?;
             let node = SourceEntry { kind: SourceKind::Node as u16, node: 1 };
             Ok(rig.maps.set_source(rig.lan.client.into(), &node)?)
         })
         .ingress(ask(control(up, 0, b"annc")), pass(NotOurs)),
-        Row::new("BFD passes when no router is configured", busy).ingress(ask(control(up, 0, b"annc")), pass(NotOurs)),
-        Row::new("BFD is not answered after hold time", |rig| {
+        Row::new("BFD packet is passed to the stack when no router is configured", busy)
+            .ingress(ask(control(up, 0, b"annc")), pass(NotOurs)),
+        Row::new("BFD is not answered after datapath hold time expires", |rig| {
             asked(rig)?;
             let runtime = rig.read_runtime()?;
             rig.runtime(Runtime { flags: RUNTIME_EXPIRED, ..runtime })

@@ -1,4 +1,5 @@
-//! Once the agent has not extended the deadline for the hold time, the datapath passes all traffic unmodified.
+//! Tests for hold time expiry. If the agent does not extend its deadline in time, the datapath passes all traffic
+//! unmodified.
 
 use announcer_ebpf::abi::{
     Outcome::{DeliveredNew, EchoAnswered, Expired, NotOurs},
@@ -17,19 +18,19 @@ use super::{
     select_node::on_node_one as leader,
 };
 
-/// Moves the deadline into the past.
+/// Simulates expiry of the datapath hold time by moving the datapath's deadline into the past.
 pub fn silent(rig: &mut Rig) -> Result<()> {
     let runtime = rig.read_runtime()?;
     rig.runtime(Runtime { deadline: monotonic_ns()? - 1_000_000_000, ..runtime })
 }
 
-/// Extends the deadline and clears the expired flag, as the agent does.
+/// Extends the datapath's deadline and clears its expired flag, as the agent does.
 fn pushed(rig: &mut Rig) -> Result<()> {
     let runtime = rig.read_runtime()?;
     rig.runtime(Runtime { deadline: monotonic_ns()? + 600_000_000_000, flags: 0, ..runtime })
 }
 
-/// Builds an echo request to the VIP. Answering one always reads the clock.
+/// Builds an echo request to the VIP. The datapath checks its deadline for every echo request.
 fn ping(lan: &Lan) -> Packet {
     Packet::echo((CLIENT_MAC, lan.client), (OWN, lan.vip), 7, 1, false).payload(*b"ping")
 }
@@ -40,10 +41,10 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
     let pong = Packet::echo((OWN, lan.vip), (CLIENT_MAC, lan.client), 7, 1, true).payload(*b"ping");
     let new = || delivered(DeliveredNew, lan.at_pod(syn.clone(), 0));
     vec![
-        Row::new("new flow passes unmodified after deadline", here)
+        Row::new("new flow is passed to the stack after datapath hold time expires", here)
             .then("the agent is silent", silent)
             .ingress(syn.clone(), pass(Expired)),
-        Row::new("detecting expired deadline sets flag that stops forwarding", leader)
+        Row::new("datapath sets expired flag and stops forwarding when its hold time expires", leader)
             .then("the agent is silent", silent)
             .ingress(ping(lan), pass(Expired))
             .then("the flag is set", |rig| {
@@ -51,34 +52,35 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
                 Ok(())
             })
             .ingress(data.clone(), pass(Expired)),
-        Row::new("datapath without deadline passes all traffic", leader)
+        Row::new("datapath passes all traffic to the stack until agent starts its hold timer", leader)
             .then("deadline 0", |rig| {
                 let runtime = rig.read_runtime()?;
                 rig.runtime(Runtime { deadline: 0, ..runtime })
             })
             .ingress(ping(lan), pass(Expired))
             .ingress(syn.clone(), pass(Expired)),
-        Row::new("extending deadline resumes processing", here)
+        Row::new("datapath resumes forwarding when agent restarts its expired hold timer", here)
             .then("the agent is silent", silent)
             .ingress(ping(lan), pass(Expired))
             .ingress(syn.clone(), pass(Expired))
-            .then("the agent pushes", pushed)
+            .then("the agent extends the deadline", pushed)
             .ingress(ping(lan), answered(EchoAnswered, pong))
             .ingress(syn.clone(), new()),
-        Row::new("reply is not translated after deadline", here)
+        Row::new("reply is not translated after datapath hold time expires", here)
             .ingress(syn.clone(), new())
             .then("the agent is silent", silent)
             .egress(Packet::tcp(lan.pod(0), (CLIENT_MAC, lan.client, CLIENT_PORT)), pass(Expired)),
-        Row::new("non-VIP traffic still passes after deadline", leader)
+        Row::new("non-VIP traffic is passed to the stack after datapath hold time expires", leader)
             .then("the agent is silent", silent)
             .ingress(ping(lan), pass(Expired))
             .ingress(Packet::tcp(lan.from(), (OWN, lan.nodes[0], 22)), pass(NotOurs)),
-        Row::new("leader forwards until expired flag is set", leader)
+        Row::new("leader forwards packets until datapath hold time expires", leader)
             .ingress(data.clone(), forwarded(data.forwarded(OWN, NODE_MACS[1]))),
     ]
 }
 
-/// The forwarding path reads the clock once per 256 packets on each CPU, so it must detect expiry within 256 packets.
+/// Checks that the leader detects expiry of the datapath hold time within 256 packets. The forwarding path reads the
+/// clock once per 256 packets on each CPU.
 pub fn leader_detects_expiry_within_256_packets() -> Result<()> {
     let mut rig = Rig::lan()?;
     leader(&mut rig)?;

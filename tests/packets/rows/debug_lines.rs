@@ -1,4 +1,4 @@
-//! The datapath built with debug logging, which releases do not include.
+//! Tests for the datapath's debug logging, which release builds do not include.
 
 use std::sync::{Arc, Mutex};
 
@@ -73,6 +73,6 @@ pub fn debug_build_logs_each_vip_frame() -> Result<()> {
 /// Checks that the object embedded in the agent has no debug logging.
 pub fn embedded_object_has_no_debug_logging() -> Result<()> {
     let rig = Rig::load(LINK)?;
-    ensure!(rig.bpf.map("AYA_LOGS").is_none(), "the agent's object was built with its debug lines");
+    ensure!(rig.bpf.map("AYA_LOGS").is_none(), "the embedded BPF object was built with debug logging");
     Ok(())
 }

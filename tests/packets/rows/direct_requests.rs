@@ -1,4 +1,5 @@
-//! A client uses one source port both for the VIP and for a direct request to the same pod, by pod IP or node port.
+//! Tests in which a client uses the same source port to reach a pod both through a VIP and directly (by pod IP or node
+//! port).
 
 use std::collections::BTreeSet;
 
@@ -55,20 +56,21 @@ fn port_at_pod(rig: &Rig, request: &Packet) -> Result<u16> {
     Ok(u16::from_be_bytes([frame[at], frame[at + 1]]))
 }
 
-/// Makes the pod answer a SYN as it does when it already has a connection from that port.
+/// Simulates the challenge ACK with which a pod answers a SYN if it already has a connection from client port `port`.
+/// Checks that the egress program does not translate the ACK.
 fn answer_for_another_connection(rig: &Rig, port: u16) -> Result<()> {
     let other = Packet::tcp(rig.lan.pod(0), (CLIENT_MAC, rig.lan.client, port)).bytes();
     ensure!(rig.run(Hook::Egress, &other)?.frame == other, "port {port}: the direct connection's reply was translated");
     Ok(())
 }
 
-/// Gives a segment sequence numbers that match no connection of the pod.
+/// Sets sequence numbers that match none of the pod's connections, as in a blind spoofing attack.
 fn blind(packet: Packet) -> Packet {
     packet.flags(|tcp| (tcp.sequence_number, tcp.acknowledgment_number) = (12_345, 0))
 }
 
-/// A connection is remapped to another source port and then closed. The next one from the same client port must not
-/// collide with the direct connection.
+/// Checks that after a connection with a remapped source port closes, the next connection from the same client port
+/// does not collide with the direct connection to the pod.
 fn reopen_moved(rig: &mut Rig) -> Result<()> {
     let lan = rig.lan;
     let syn = Packet::syn(lan.via_leader(), lan.to());
@@ -83,8 +85,7 @@ fn reopen_moved(rig: &mut Rig) -> Result<()> {
     answer_for_another_connection(rig, CLIENT_PORT)
 }
 
-/// The source port has a closed connection to the VIP and was used for another VIP before. It then connects directly to
-/// the pod.
+/// Checks that a direct connection to the pod is not translated if its source port was previously used for two VIPs.
 fn reopen_shared(rig: &mut Rig) -> Result<()> {
     let lan = rig.lan;
     rig.vip(lan.other_vip, OTHER_VIP_INDEX, true, 0)?;
@@ -99,8 +100,8 @@ fn reopen_shared(rig: &mut Rig) -> Result<()> {
     answer_for_another_connection(rig, port_at_pod(rig, &blind(syn))?)
 }
 
-/// The source port has a closed connection to the VIP. Its next connection goes to another pod, which has a direct
-/// connection from that port.
+/// Checks that reopening a closed VIP connection on another pod does not affect that pod's direct connection from the
+/// same source port.
 fn reopen_at_another_pod(rig: &mut Rig) -> Result<()> {
     let lan = rig.lan;
     connect(rig, CLIENT_PORT)?;
@@ -112,7 +113,8 @@ fn reopen_at_another_pod(rig: &mut Rig) -> Result<()> {
     Ok(())
 }
 
-/// With affinity, a new client's SYN visits the earlier owners and returns. Its retransmission must stay on this node.
+/// Checks that with session affinity, a retransmitted SYN is delivered on this node, with a remapped source port. The
+/// first SYN arrived by handover from a previous backend node and collided with a direct connection to the pod.
 fn retry_with_affinity(rig: &mut Rig) -> Result<()> {
     let lan = rig.lan;
     rig.services(ServiceEntry { flags: SERVICE_AFFINITY, affinity_timeout: 100_000, ..with_list(&[0, 2], one(1))? })?;
@@ -143,18 +145,18 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
     for (way, to) in ways {
         let (direct, syn) = (Packet::udp(client, to), Packet::syn(client, to));
         rows.extend([
-            asked(&format!("single-datagram UDP flow yields immediately to request via {way}"))
+            asked(&format!("direct request via {way} immediately replaces single-datagram UDP flow"))
                 .ingress(direct.clone(), pass(NotOurs))
                 .egress(reply.clone(), pass(ReplyNotOurs))
                 .ingress(request.clone(), delivered(DeliveredNew, lan.at_pod(request.clone(), 0)))
                 .egress(reply.clone(), of_vip(&reply))
                 .ingress(direct.clone(), pass(NotOurs))
                 .egress(reply.clone(), pass(ReplyNotOurs)),
-            in_use(&format!("idle UDP flow yields immediately to request via {way}"))
+            in_use(&format!("direct request via {way} immediately replaces idle UDP flow"))
                 .then("17 s pass", after(17_000))
                 .ingress(direct.clone(), pass(NotOurs))
                 .egress(reply.clone(), pass(ReplyNotOurs)),
-            in_use(&format!("active UDP flow yields after 0.5 s of requests only via {way}"))
+            in_use(&format!("direct requests via {way} replace active UDP flow after 0.5 s without VIP traffic"))
                 .ingress(direct.clone(), pass(NotOurs))
                 .egress(reply.clone(), of_vip(&reply))
                 .then("0.6 s pass", after(600))
@@ -168,7 +170,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
                 .ingress(request.clone(), known(&request))
                 .ingress(direct.clone(), pass(NotOurs))
                 .egress(reply.clone(), of_vip(&reply)),
-            connected(&format!("SYN via {way} ends flow only after both sides closed it"))
+            connected(&format!("direct SYN via {way} replaces VIP flow only after both FINs"))
                 .egress(pod_fin.clone(), of_vip(&pod_fin))
                 .ingress(syn.clone(), pass(NotOurs))
                 .egress(segment.clone(), of_vip(&segment))
@@ -196,19 +198,19 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
     let (usual, old) =
         (syn.clone().source(lan.stranger, CLIENT_PORT), segment.clone().destination(lan.stranger, CLIENT_PORT));
     rows.extend([
-        Row::new("VIP-only client receives pod's ACK for stale connection", with_node_port)
+        Row::new("pod's ACK on stale connection is translated if client never used pod IP directly", with_node_port)
             .ingress(usual.clone(), delivered(DeliveredNew, lan.at_pod(usual, 0)))
             .egress(old.clone(), of_vip(&old)),
-        connected("spoofed SYNs do not remap connection after pod's FIN")
+        connected("spoofed SYN does not change source port of half-closed connection")
             .egress(pod_fin.clone(), of_vip(&pod_fin))
             .ingress(syn.clone(), new)
             .egress(segment.clone(), of_vip(&segment))
             .ingress(syn.clone(), known(&syn))
             .ingress(data.clone(), known(&data)),
-        Row::new("upload is adopted mid-stream despite large retransmission gap", with_node_port)
+        Row::new("reply of adopted connection gets VIP as source despite TCP sequence gap", with_node_port)
             .ingress(data.clone(), delivered(DeliveredUnknown, lan.at_pod(data.clone(), 0)))
             .egress(far_ahead.clone(), of_vip(&far_ahead)),
-        Row::new("each SYN retry uses new port while ports collide at pod", with_node_port).then(
+        Row::new("retransmitted SYN is remapped to new source port after each port collision", with_node_port).then(
             "three ports are tried",
             move |rig| {
                 let mut tried = BTreeSet::new();
@@ -228,21 +230,21 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
     let [to_node, to_stranger] =
         [lan.nodes[1], lan.stranger].map(|client| segment.clone().destination(client, CLIENT_PORT));
     rows.extend([
-        Row::new("remapped connection reopens on its remapped port", with_node_port)
+        Row::new("reopened connection reuses its remapped source port", with_node_port)
             .then("it is reopened", reopen_moved),
-        Row::new("closed flow of port shared by two VIPs ignores direct connection", with_node_port)
+        Row::new("direct connection is not translated after its source port was used for two VIPs", with_node_port)
             .then("it is reopened", reopen_shared),
-        Row::new("closed flow does not capture direct connection to another pod", with_node_port)
+        Row::new("reopened VIP flow does not hijack direct connection to another pod", with_node_port)
             .then("it is reopened", reopen_at_another_pod),
-        Row::new("spoofed SYN to VIP does not capture next direct connection", with_node_port)
+        Row::new("spoofed SYN to VIP does not hijack subsequent direct connection", with_node_port)
             .then("the SYN is spoofed", |rig| {
                 port_at_pod(rig, &blind(Packet::syn(lan.via_leader(), lan.to()))).map(drop)
             })
             .ingress(Packet::syn(client, ways[0].1), pass(NotOurs))
             .egress(accepted(lan, 0, CLIENT_PORT), pass(ReplyNotOurs)),
-        Row::new("SYN retry on new port is not handed over with affinity", with_node_port)
+        Row::new("retransmitted SYN with session affinity stays on same node after port collision", with_node_port)
             .then("it is repeated", retry_with_affinity),
-        Row::new("stray RST to VIP does not capture next direct connection", with_node_port)
+        Row::new("stray RST to VIP does not hijack subsequent direct connection", with_node_port)
             .ingress(stray.clone(), delivered(DeliveredUnknown, lan.at_pod(stray, 0)))
             .ingress(Packet::syn(client, ways[0].1), pass(NotOurs))
             .egress(accepted(lan, 0, CLIENT_PORT), pass(ReplyNotOurs)),
@@ -250,16 +252,16 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             .ingress(Packet::syn((NODE_MACS[1], lan.nodes[1], CLIENT_PORT), ways[0].1), pass(NotOurs))
             .then("the SYN is spoofed", move |rig| port_at_pod(rig, &of_node).map(drop))
             .egress(to_node, pass(ReplyNotOurs)),
-        Row::new("handed-over SYN does not mark its client as direct", with_node_port)
+        Row::new("SYN relayed by peer does not count as direct connection to pod", with_node_port)
             .ingress(Packet::syn((NODE_MACS[1], lan.stranger, 40_001), ways[0].1), pass(NotOurs))
             .then("the client connects to the VIP", move |rig| port_at_pod(rig, &passed_on).map(drop))
             .egress(to_stranger.clone(), of_vip(&to_stranger)),
-        asked("datagrams to other pods and ports leave flow unchanged")
+        asked("direct datagrams to other pods or ports do not affect VIP flow")
             .ingress(to_pod.clone().destination(lan.pods[1], POD_PORT), pass(NotOurs))
             .ingress(to_pod.clone().destination(lan.pods[0], POD_PORT + 1), pass(NotOurs))
             .ingress(to_pod.clone().destination(lan.nodes[0], NODE_PORT + 1), pass(NotOurs))
             .egress(reply.clone(), of_vip(&reply)),
-        asked("packets translated by XDP or peer are not direct requests")
+        asked("packets already translated by XDP or peer do not count as direct requests")
             .ingress(lan.at_pod(request.clone(), 0), pass(NotOurs))
             .then("tc sees what XDP has translated", move |rig| {
                 rig.link(LINK_XDP)?;

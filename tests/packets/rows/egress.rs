@@ -27,7 +27,7 @@ pub fn answering(rig: &mut Rig) -> Result<()> {
     rig.set_flow(Table::Full, rig.lan.flow_key(CLIENT_PORT, UDP), entry)
 }
 
-/// The client as the destination of a pod's reply.
+/// Returns the client's addresses and port, as the destination of a pod's reply.
 fn back(lan: &Lan) -> End {
     (CLIENT_MAC, lan.client, CLIENT_PORT)
 }
@@ -58,13 +58,14 @@ fn translated(lan: &'static Lan) -> Vec<Row> {
             rig.set_flow(Table::Full, rig.lan.flow_key(CLIENT_PORT, TCP), entry)
         })
         .egress(tcp(), replied_by_other_link(as_vip(tcp()))),
-        Row::new("UDP reply checksum of 0 is sent as 0xffff", answering).egress(zero.clone(), replied(as_vip(zero))),
+        Row::new("computed UDP reply checksum of 0 is sent as 0xffff", answering)
+            .egress(zero.clone(), replied(as_vip(zero))),
         Row::new("odd-sized and full-sized replies are translated", answering)
             .egress(tcp().payload([0xff; 1_439]), replied(as_vip(tcp().payload([0xff; 1_439]))))
             .egress(udp().payload(vec![1; 1_452]), replied(as_vip(udp().payload(vec![1; 1_452])))),
         Row::new("reply with IP options is translated", answering)
             .egress(tcp().options(), replied(as_vip(tcp().options()))),
-        Row::new("SYN-ACK is translated using half-open entry", here)
+        Row::new("SYN-ACK is translated using half-open flow entry", here)
             .ingress(syn.clone(), delivered(DeliveredNew, lan.at_pod(syn, 0)))
             .egress(tcp().flags(|tcp| tcp.syn = true), replied(as_vip(tcp().flags(|tcp| tcp.syn = true))))
             .ingress(data.clone(), delivered(DeliveredKnown, lan.at_pod(data, 0)))
@@ -72,17 +73,17 @@ fn translated(lan: &'static Lan) -> Vec<Row> {
         Row::new("replies of terminating pod are translated", answering)
             .then("terminating", |rig| rig.endpoint(1, 0, TERMINATING, 1))
             .egress(tcp(), replied(as_vip(tcp()))),
-        Row::new("reply uses VIP that its request was sent to", |rig| {
+        Row::new("reply source is the VIP that received the request", |rig| {
             answering(rig)?;
             rig.vip(rig.lan.other_vip, OTHER_VIP_INDEX, true, 0)
         })
         .egress(tcp(), replied(as_vip(tcp()))),
-        Row::new("reply truncated after its ports is dropped to hide pod IP", answering)
+        Row::new("reply with truncated TCP header is dropped to avoid leaking pod IP", answering)
             .egress(tcp().bytes()[..cut_short].to_vec(), dropped(DropReplyMalformed)),
     ];
     if !udp().is_v6() {
         let without = udp().without_udp_checksum();
-        let row = Row::new("UDP reply without checksum stays without checksum", answering);
+        let row = Row::new("zero UDP checksum is preserved in translated reply", answering);
         rows.push(row.egress(without.clone(), replied(as_vip(without))));
     }
     rows
@@ -115,8 +116,8 @@ fn untouched(lan: &'static Lan) -> Vec<Row> {
             arp((OWN, [0xff; 6]), etherparse::ArpOperation::REQUEST, (OWN, NODE_ADDRS[0]), ([0; 6], CLIENT)),
             pass(ReplyNotOurs),
         ),
-        Row::new("truncated outgoing node frame is unmodified", answering).cut_short(lan),
-        Row::new("egress is unmodified on node without endpoints", |rig| rig.led())
+        Row::new("truncated frame sent by node is not modified", answering).cut_short(lan),
+        Row::new("egress traffic is not modified on node without endpoints", |rig| rig.led())
             .egress(Packet::tcp(lan.pod(0), back(lan)), pass(ReplyNotOurs)),
     ]
 }

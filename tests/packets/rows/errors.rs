@@ -20,8 +20,8 @@ use super::{
     select_node::{on_node_one, to_one},
 };
 
-/// Returns type, code and remaining header bytes of: Packet Too Big (MTU 1,300), Destination Unreachable, Time
-/// Exceeded.
+/// Returns the ICMP type, code and remaining header bytes of three errors: Packet Too Big (MTU 1,300), Destination
+/// Unreachable and Time Exceeded.
 fn kinds(lan: &Lan) -> [([u8; 2], u32); 3] {
     if lan.vip.is_ipv4() {
         [([3, 4], 1_300), ([3, 1], 0), ([11, 0], 0)]
@@ -30,8 +30,8 @@ fn kinds(lan: &Lan) -> [([u8; 2], u32); 3] {
     }
 }
 
-/// Returns the quote of `packet`, the translated form of `was`. It keeps the L4 checksum of `was`, which receivers do
-/// not verify.
+/// Returns the first `length` bytes of `packet` as quoted in an ICMP error. The quote keeps the L4 checksum of the
+/// untranslated packet `was`, because receivers do not verify it.
 fn quote(packet: &Packet, was: &Packet, length: usize) -> Vec<u8> {
     let (mut quoted, was) = (packet.quoted(length), was.quoted(length));
     let at = packet.ip_len() + if matches!(packet.layer4, Layer4::Tcp(_)) { 16 } else { 6 };
@@ -62,12 +62,12 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
     later.truncate(tcp.ip_len() + 16);
     let foreign = tcp.clone().source(lan.nodes[0], PORT).quoted(64);
     let mut rows = vec![
-        Row::new("ICMP error is forwarded to node of quoted flow", on_node_one)
+        Row::new("ICMP error is forwarded to backend node of quoted flow", on_node_one)
             .ingress(error.clone(), forwarded(to_one(error.clone()))),
-        known(lan, "ICMP errors with 8-byte quote reach flow's pod").every_kind(lan, &[8]),
-        known(lan, "ICMP errors with long quote reach flow's pod").every_kind(lan, &[20, 500]),
-        known(lan, "ICMP quote truncated before its ports matches no flow").quotes_cut_short(lan, &udp),
-        Row::new("ICMP error for unknown flow is handed over to next owner", |rig| {
+        known(lan, "ICMP error quoting 8 bytes of L4 header is delivered to pod").every_kind(lan, &[8]),
+        known(lan, "ICMP error quoting full L4 header is delivered to pod").every_kind(lan, &[20, 500]),
+        known(lan, "ICMP error is dropped if quoted packet lacks ports").quotes_cut_short(lan, &udp),
+        Row::new("ICMP error for unknown flow is handed over to previous backend node", |rig| {
             rig.pods()?;
             rig.services(with_list(&[0, 2], one(1))?)
         })
@@ -75,13 +75,13 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             by_leader.clone(),
             handed(HandoverForwarded, by_leader.clone().forwarded(OWN, NODE_MACS[2]).handed(0x88b5, 1)),
         ),
-        known(lan, "handed-over ICMP error reaches flow's pod").ingress(
+        known(lan, "handed-over ICMP error is delivered to pod").ingress(
             by_leader.clone().hop(NODE_MACS[2], OWN).handed(0x88b5, 1),
             at_pod(lan, by_leader.clone().hop(NODE_MACS[2], OWN), &tcp, 8),
         ),
-        Row::new("ICMP error for flow that no owner has is dropped", here)
+        Row::new("ICMP error for flow unknown to all backend nodes is dropped", here)
             .ingress(by_leader.clone(), dropped(DropIcmp)),
-        known(lan, "ICMP error quoting foreign packet or non-first fragment is dropped")
+        known(lan, "ICMP error quoting non-VIP packet or non-first fragment is dropped")
             .ingress(by_leader.clone().payload(foreign), dropped(DropIcmp))
             .ingress(by_leader.clone().payload(later), dropped(DropIcmp)),
     ];
@@ -91,14 +91,14 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
         let length = first.ip_len() + 8;
         let error = by_leader.payload(first.quoted(length));
         rows.push(
-            known(lan, "ICMP error quoting first fragment reaches flow's pod")
+            known(lan, "ICMP error quoting first fragment is delivered to pod")
                 .ingress(error.clone(), at_pod(lan, error, &first, 8)),
         );
     }
     rows
 }
 
-/// Creates a row in which the client's TCP and UDP flows belong to pod 0.
+/// Creates a packet test in which the client's TCP and UDP flows belong to pod 0.
 fn known(lan: &'static Lan, name: &str) -> Row {
     let new = |packet: &Packet| delivered(DeliveredNew, lan.at_pod(packet.clone(), 0));
     let known = |packet: &Packet| delivered(DeliveredKnown, lan.at_pod(packet.clone(), 0));
@@ -111,7 +111,7 @@ fn known(lan: &'static Lan, name: &str) -> Row {
         .ingress(udp.clone(), known(&udp))
 }
 
-/// Expects pod 0 to receive the error, with the quote translated back to the packet that the pod sent.
+/// Expects pod 0 to receive the ICMP error, with the quoted packet translated back to the one that the pod sent.
 fn at_pod(lan: &Lan, message: Packet, sent: &Packet, behind: usize) -> Expect {
     let by_pod = sent.clone().source(lan.pods[0], POD_PORT);
     let quoted = quote(&by_pod, sent, sent.ip_len() + behind);
@@ -119,7 +119,8 @@ fn at_pod(lan: &Lan, message: Packet, sent: &Packet, behind: usize) -> Expect {
 }
 
 impl Row {
-    /// Adds errors of all kinds for TCP and UDP. `behind` lists how many bytes follow the quoted IP header.
+    /// Adds steps that send each kind of ICMP error about a TCP and a UDP packet. `behind` lists the numbers of bytes
+    /// to quote after the IP header.
     fn every_kind(mut self, lan: &'static Lan, behind: &[usize]) -> Self {
         for kind in kinds(lan) {
             for (sent, behind) in sent(lan).iter().flat_map(|sent| behind.iter().map(move |behind| (sent, *behind))) {
@@ -144,11 +145,11 @@ impl Row {
     }
 }
 
-/// Returns the rows for outgoing errors.
+/// Returns the packet tests for ICMP errors that a pod or the node sends to the client.
 pub fn leaving(lan: &'static Lan) -> Vec<Row> {
     let client = (CLIENT_MAC, lan.client);
-    let mut by_pod = Row::new("pod's ICMP error has VIP as source and in quote", answering);
-    let mut by_node = Row::new("node's ICMP error about pod's flow has VIP as source", answering);
+    let mut by_pod = Row::new("pod IP is rewritten to VIP in outer and quoted headers of pod's ICMP error", answering);
+    let mut by_node = Row::new("source of node's ICMP error about VIP flow is rewritten to VIP", answering);
     let from = (OWN, lan.client, CLIENT_PORT);
     for received in [Packet::tcp(from, lan.pod(0)), Packet::udp(from, lan.pod(0))] {
         let received = received.payload(vec![5; 700]);

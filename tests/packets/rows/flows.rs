@@ -25,7 +25,7 @@ use super::{
 };
 use crate::wait::wait_for;
 
-/// The client's flow is in `table` and not in the other.
+/// Returns a step that checks that the client's flow is in `table` and not in the other flow table.
 fn only_in(table: Table, protocol: u8) -> impl Fn(&mut Rig) -> Result<()> {
     move |rig| {
         let other = if table == Table::Half { Table::Full } else { Table::Half };
@@ -103,12 +103,12 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
     let opened =
         |name| Row::new(name, here).ingress(syn.clone(), new(&syn)).egress(accepted.clone(), sent_on(&accepted));
     vec![
-        Row::new("SYN and its retransmission create only half-open entry", here)
+        Row::new("SYN and its retransmission create only half-open flow entry", here)
             .ingress(syn.clone(), new(&syn))
             .then("half-open", only_in(Table::Half, TCP))
             .ingress(syn.clone(), known(&syn))
             .then("half-open still", only_in(Table::Half, TCP)),
-        opened("handshake ACK moves flow to flow table")
+        opened("final handshake ACK promotes half-open flow to established")
             .ingress(data.clone(), known(&data))
             .then("known", only_in(Table::Full, TCP)),
         Row::new("SYN-ACK alone does not establish flow", here)
@@ -126,17 +126,17 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             .ingress(data.clone(), known(&data))
             .then("not written", |rig| {
                 let seen = rig.flow(Table::Full, rig.lan.flow_key(CLIENT_PORT, TCP))?.context("no flow")?.seen;
-                ensure!(ago(3_000)?.wrapping_sub(seen) < u32::MAX / 2, "written although 4 s young");
+                ensure!(ago(3_000)?.wrapping_sub(seen) < u32::MAX / 2, "the timestamp was updated after only 4 s");
                 Ok(())
             })
             .then("seen 20 s ago", last_seen(20_000))
             .ingress(data.clone(), known(&data))
             .then("written", |rig| {
                 let seen = rig.flow(Table::Full, rig.lan.flow_key(CLIENT_PORT, TCP))?.context("no flow")?.seen;
-                ensure!(seen.wrapping_sub(ago(5_000)?) < u32::MAX / 2, "not written although 20 s old");
+                ensure!(seen.wrapping_sub(ago(5_000)?) < u32::MAX / 2, "the timestamp was not updated after 20 s");
                 Ok(())
             }),
-        opened("client FIN and pod FIN are recorded")
+        opened("client and pod FINs are recorded in flow state")
             .ingress(data.clone(), known(&data))
             .then("open", state(0))
             .ingress(client_fin.clone(), known(&client_fin))
@@ -144,27 +144,27 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             .egress(pod_fin.clone(), sent_on(&pod_fin))
             .then("closed", state(FLOW_CLIENT_FIN | FLOW_POD_FIN))
             .ingress(data.clone(), known(&data)),
-        opened("client RST is recorded")
+        opened("client RST is recorded in flow state")
             .ingress(data.clone(), known(&data))
             .ingress(client_rst.clone(), known(&client_rst))
             .then("reset", state(FLOW_CLIENT_RESET)),
-        opened("pod RST is recorded")
+        opened("pod RST is recorded in flow state")
             .ingress(data.clone(), known(&data))
             .egress(pod_rst.clone(), sent_on(&pod_rst))
             .then("reset", state(FLOW_RESET)),
-        opened("flow reset by pod expires after 10 s idle")
+        opened("flow expires after 10 s of inactivity following pod RST")
             .ingress(data.clone(), known(&data))
             .egress(pod_rst.clone(), sent_on(&pod_rst))
             .then("seen 5 s ago", last_seen(5_000))
             .ingress(data.clone(), known(&data))
             .then("seen 11 s ago", last_seen(11_000))
             .ingress(data.clone(), delivered(DeliveredUnknown, lan.at_pod(data.clone(), 0))),
-        opened("idle connection survives unverified client RST")
+        opened("idle connection survives client RST with unexpected sequence number")
             .ingress(data.clone(), known(&data))
             .ingress(client_rst.clone(), known(&client_rst))
             .then("seen 20 minutes ago", last_seen(1_200_000))
             .ingress(data.clone(), known(&data)),
-        opened("RST that both sides ignore is treated as spoofed")
+        opened("RST is treated as spoofed if either side keeps sending")
             .ingress(data.clone(), known(&data))
             .ingress(client_rst.clone(), known(&client_rst))
             .ingress(data.clone(), known(&data))
@@ -172,14 +172,14 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             .ingress(client_rst.clone(), known(&client_rst))
             .egress(reply.clone(), sent_on(&reply))
             .then("the pod continues", state(0)),
-        opened("client RST is verified regardless of bytes transferred")
+        opened("client RST sequence number is validated after 1 GiB transfer")
             .ingress(data.clone(), known(&data))
             .egress(all_read.clone(), sent_on(&all_read))
             .ingress(own_rst.clone(), known(&own_rst))
-            .then("an old number", state(FLOW_CLIENT_RESET))
+            .then("old sequence number", state(FLOW_CLIENT_RESET))
             .ingress(late_rst.clone(), known(&late_rst))
-            .then("its own", state(FLOW_CLIENT_RESET | FLOW_RESET_CONFIRMED)),
-        Row::new("UDP flow is established when pod keeps streaming", here)
+            .then("expected sequence number", state(FLOW_CLIENT_RESET | FLOW_RESET_CONFIRMED)),
+        Row::new("UDP flow is established if pod is still sending after 2 s", here)
             .ingress(udp.clone(), new(&udp))
             .egress(datagram.clone(), sent_on(&datagram))
             .egress(datagram.clone(), sent_on(&datagram))
@@ -191,35 +191,35 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             })
             .egress(datagram.clone(), sent_on(&datagram))
             .then("a stream", only_in(Table::Full, UDP)),
-        opened("RST with expected sequence number is verified until another arrives")
+        opened("valid client RST is confirmed until invalid RST or pod traffic follows")
             .ingress(data.clone(), known(&data))
             .ingress(own_rst.clone(), known(&own_rst))
-            .then("its own", state(FLOW_CLIENT_RESET | FLOW_RESET_CONFIRMED))
+            .then("expected sequence number", state(FLOW_CLIENT_RESET | FLOW_RESET_CONFIRMED))
             .ingress(client_rst.clone(), known(&client_rst))
             .then("possibly spoofed", state(FLOW_CLIENT_RESET))
             .ingress(own_rst.clone(), known(&own_rst))
             .egress(reply.clone(), sent_on(&reply))
             .then("the pod continues", state(0)),
-        Row::new("client that does not acknowledge SYN-ACK gets no flow entry", here)
+        Row::new("flow stays half-open until client acknowledges SYN-ACK", here)
             .ingress(syn.clone(), new(&syn))
             .ingress(data.clone(), known(&data))
             .then("no SYN-ACK yet", only_in(Table::Half, TCP))
             .egress(accepted.clone(), sent_on(&accepted))
             .ingress(spoofed.clone(), known(&spoofed))
             .ingress(beyond.clone(), known(&beyond))
-            .then("another answer is confirmed", only_in(Table::Half, TCP))
+            .then("wrong acknowledgment numbers are ignored", only_in(Table::Half, TCP))
             .ingress(data.clone(), known(&data))
             .then("confirmed", only_in(Table::Full, TCP)),
-        opened("source port reaches pod directly after aborted handshake")
+        opened("pod traffic is not translated after client aborts handshake")
             .ingress(own_rst.clone(), known(&own_rst))
             .egress(accepted.clone(), pass(ReplyNotOurs))
             .egress(reply.clone(), pass(ReplyNotOurs)),
-        opened("SYN on flow closed by pod starts new half-open flow")
+        opened("SYN after pod RST starts new half-open flow")
             .ingress(data.clone(), known(&data))
             .egress(pod_rst.clone(), sent_on(&pod_rst))
             .ingress(syn.clone(), new(&syn))
             .then("half-open", only_in(Table::Half, TCP)),
-        opened("SYN on flow reset by client reopens it on same pod")
+        opened("SYN after client RST reopens flow on same pod")
             .ingress(data.clone(), known(&data))
             .ingress(client_rst.clone(), known(&client_rst))
             .ingress(syn.clone(), known(&syn))
@@ -322,8 +322,8 @@ pub fn udp_leaves_room_for_tcp() -> Result<()> {
     Ok(())
 }
 
-/// A connection moves to another map when its handshake completes. A scan that missed it could make the agent drop a
-/// Maglev table that is still needed.
+/// Checks that a flow table scan finds flows that move from the half-open to the established table during the scan. If
+/// it missed one, the agent could delete a Maglev table that is still needed.
 pub fn scan_finds_concurrently_established_flows() -> Result<()> {
     const PORTS: std::ops::Range<u16> = 1..50;
     let mut rig = Rig::lan()?;
@@ -343,12 +343,13 @@ pub fn scan_finds_concurrently_established_flows() -> Result<()> {
     confirmed.transpose()?;
     for port in PORTS {
         ensure!(rig.flow(Table::Full, V4.flow_key(port, TCP))?.is_some(), "flow {port} is not established");
-        ensure!(met.contains(&port), "the scan has missed flow {port}");
+        ensure!(met.contains(&port), "the flow table scan missed flow {port}");
     }
     Ok(())
 }
 
-/// Checks that a waiting UDP flow gets a freed entry even while both sides keep sending.
+/// Checks that a UDP flow that was denied a flow entry by the UDP quota gets one once the quota allows it, even while
+/// the client and the pod keep sending.
 pub fn busy_waiting_flow_gets_freed_entry() -> Result<()> {
     let mut rig = Rig::lan()?;
     here(&mut rig)?;

@@ -37,37 +37,37 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
     let at_pod = |packet: &Packet| lan.at_pod(by_leader(packet), 0);
     let on_to_two = |packet: &Packet, kind| by_leader(packet).forwarded(OWN, NODE_MACS[2]).handed(kind, 1);
     vec![
-        Row::new("all fragments go to same node as first", on_node_one)
+        Row::new("later fragments are forwarded to same node as first fragment", on_node_one)
             .ingress(first.clone(), forwarded(to_one(first.clone())))
             .ingress(middle.clone(), forwarded(to_one(middle.clone())))
             .ingress(last.clone(), forwarded(to_one(last.clone()))),
-        Row::new("all fragments go to same pod as first", here)
+        Row::new("later fragments are delivered to same pod as first fragment", here)
             .ingress(by_leader(&first), delivered(DeliveredNew, at_pod(&first)))
             .ingress(by_leader(&middle), delivered(DeliveredFragment, at_pod(&middle)))
             .ingress(by_leader(&last), delivered(DeliveredFragment, at_pod(&last))),
-        Row::new("fragment before first or after timeout is dropped", on_node_one)
+        Row::new("fragment is dropped if first fragment is missing or expired", on_node_one)
             .ingress(last.clone(), dropped(DropFragment))
             .ingress(middle.clone(), dropped(DropFragment))
             .ingress(first.clone(), forwarded(to_one(first.clone())))
             .ingress(middle.clone(), forwarded(to_one(middle)))
             .then("half a minute later", |rig| rig.age_fragments(31_000))
             .ingress(last.clone(), dropped(DropFragment)),
-        Row::new("all fragments of reassigned new flow go to same node", |rig| {
+        Row::new("all fragments of new flow are handed over to same node", |rig| {
             rig.pods()?;
             rig.services(with_list(&[0, 2], TableRef::default())?)
         })
         .ingress(by_leader(&first), handed(HandoverNewFlow, on_to_two(&first, 0x88b6)))
         .ingress(by_leader(&last), handed(HandoverNewFlow, on_to_two(&last, 0x88b6))),
-        Row::new("all fragments of unknown flow are handed over to same owner", |rig| {
+        Row::new("all fragments of unknown flow are handed over to same node", |rig| {
             rig.pods()?;
             rig.services(with_list(&[0, 2], one(1))?)
         })
         .ingress(by_leader(&first), handed(HandoverForwarded, on_to_two(&first, 0x88b5)))
         .ingress(by_leader(&last), handed(HandoverForwarded, on_to_two(&last, 0x88b5))),
-        Row::new("all handed-over fragments go to same pod as first", here)
+        Row::new("handed-over fragments are delivered to same pod as first fragment", here)
             .ingress(by_leader(&first).handed(0x88b6, 1), delivered(DeliveredNew, at_pod(&first)))
             .ingress(by_leader(&last).handed(0x88b6, 1), delivered(DeliveredFragment, at_pod(&last))),
-        Row::new("non-first fragment to kernel path VIP passes", |rig| {
+        Row::new("non-first fragment to kernel-path VIP is passed to the stack", |rig| {
             rig.pods()?;
             rig.vip(rig.lan.vip, VIP_INDEX, true, VIP_KERNEL_PATH)
         })
@@ -75,7 +75,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
     ]
 }
 
-/// Returns the rows for fragmented replies.
+/// Returns the packet tests for a pod's fragmented replies.
 pub fn replies(lan: &'static Lan) -> Vec<Row> {
     let [first, middle, last] = parts(Packet::udp(lan.pod(0), (CLIENT_MAC, lan.client, CLIENT_PORT)));
     let later = |packet: &Packet| {

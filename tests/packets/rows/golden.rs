@@ -22,22 +22,22 @@ pub fn flow_hash(packet: &Packet, affinity: bool) -> u32 {
     hash::hash_flow(&FLOW_KEY, &key, affinity)
 }
 
-/// The row of a packet's flow in a table of `rows` rows.
+/// Returns the index of the entry that the packet's flow selects in a Maglev table with `rows` entries.
 pub fn row(packet: &Packet, affinity: bool, rows: u32) -> u32 {
     hash::row(flow_hash(packet, affinity), rows)
 }
 
-/// The Maglev table sizes that agents use, each preceded by its offset in this test.
+/// The Maglev table sizes that agents use, as (the table's start index in the `SLOTS` map, number of entries).
 const SIZES: [(u32, u32); 5] = [(0, 251), (256, 1_021), (2_048, 4_093), (8_192, 16_381), (32_768, 65_537)];
 
-/// Row `r` belongs to node `1 + r % NODES`, so that an off-by-one error is detected.
+/// Number of backend nodes. Maglev entry `r` selects node `1 + r % NODES`, so that an off-by-one error is detected.
 const NODES: u32 = 7;
 
 fn mac(node: u32) -> [u8; 6] {
     [0x02, 0x0d, 0xe0, 0x01, 0, node as u8]
 }
 
-/// The cluster key of the host's golden vectors (`announcer-ebpf/src/hash/tests.rs`).
+/// The flow hash key of the golden vectors in `announcer-ebpf/src/hash/tests.rs`.
 const GOLDEN_KEY: [u64; 4] =
     [0x243F_6A88_85A3_08D3, 0x1319_8A2E_0370_7344, 0xA409_3822_299F_31D0, 0x082E_FA98_EC4E_6C89];
 
@@ -52,7 +52,8 @@ const GOLDEN: [(&str, u16, u16, u8, u32); 7] = [
     ("2001:db8:0:7::", 40_000, 80, TCP, 0x533F_98AD),
 ];
 
-/// Checks the rows of the golden flows in the largest table. Each of three tables reveals one digit of the row number.
+/// Checks that the golden flows map to the expected entries of the largest Maglev table. Each of three test tables
+/// reveals one base-100 digit of the entry index.
 pub fn golden_flows_have_their_rows() -> Result<()> {
     const ROWS: u32 = 65_537;
     let mut rig = Rig::lan()?;
@@ -84,8 +85,8 @@ pub fn golden_flows_have_their_rows() -> Result<()> {
     Ok(())
 }
 
-/// Checks that the datapath and user space select the same row, for all table sizes, families, protocols and affinity
-/// modes.
+/// Checks that the datapath and user space select the same Maglev entry for all table sizes, IP families, protocols and
+/// affinity modes.
 pub fn datapath_hash_matches_user_space() -> Result<()> {
     let mut rig = Rig::lan()?;
     for lan in [&V4, &V6] {

@@ -1,4 +1,5 @@
-//! Handover after a flow miss, along the node's list of owners (EtherTypes 0x88b5 and 0x88b6).
+//! Tests for handover: after a flow table miss, a node forwards the packet to the flow's other possible backend nodes
+//! in turn (EtherTypes 0x88b5 and 0x88b6).
 
 use announcer_ebpf::{
     abi::{
@@ -27,7 +28,8 @@ const HANDED: u16 = 0x88b5;
 /// EtherType of a handover that the receiver must accept as a new flow (IEEE 802 Local Experimental EtherType 2).
 pub(super) const NEW_FLOW: u16 = 0x88b6;
 
-/// Sets up the Service with these owners, newest first, and pod 0 as the only local endpoint.
+/// Sets up the Service with `owners` as its current and previous backend nodes, newest first, and pod 0 as the only
+/// local endpoint.
 fn list<const N: usize>(owners: [u32; N]) -> impl Fn(&mut Rig) -> Result<()> {
     move |rig| rig.services(with_list(&owners, one(1))?)
 }
@@ -42,7 +44,8 @@ fn on_to(packet: Packet, node: usize, ether_type: u16, hop: u8) -> Packet {
     packet.forwarded(OWN, NODE_MACS[node]).handed(ether_type, hop)
 }
 
-/// Serializes the packet as GSO or TSO would: the IPv4 header checksum covers the modified version nibble.
+/// Serializes a handover frame as GSO or TSO would: the IPv4 header checksum is recomputed over the modified version
+/// nibble.
 fn cut_up(packet: &Packet) -> Vec<u8> {
     let mut bytes = packet.bytes();
     if !packet.is_v6() {
@@ -82,14 +85,14 @@ fn walking(lan: &'static Lan) -> Vec<Row> {
         .flags(|tcp| (tcp.syn, tcp.sequence_number) = (true, 70_000));
     let reset = data().flags(|tcp| (tcp.rst, tcp.ack) = (true, false));
     vec![
-        Row::new("flow miss is handed over to next owner", Rig::pods)
+        Row::new("packet without flow entry is handed over to previous backend node", Rig::pods)
             .then("list 0 2", list([0, 2]))
             .ingress(data(), sent(HandoverForwarded, on_to(data(), 2, HANDED, 1)))
             .ingress(udp(), sent(HandoverForwarded, on_to(udp(), 2, HANDED, 1))),
-        Row::new("handover wraps around end of owner list", Rig::pods)
+        Row::new("handover wraps around at end of backend node list", Rig::pods)
             .then("list 2 0", list([2, 0]))
             .ingress(data(), sent(HandoverForwarded, on_to(data(), 2, HANDED, 1))),
-        Row::new("handover includes leader when it is an earlier owner", Rig::pods)
+        Row::new("handover includes leader if it is a previous backend node", Rig::pods)
             .then("list 0 1", list([0, 1]))
             .ingress(data(), sent(HandoverForwarded, on_to(data(), 1, HANDED, 1))),
         Row::new("repeated handover increments hop count", Rig::pods)
@@ -98,23 +101,23 @@ fn walking(lan: &'static Lan) -> Vec<Row> {
         Row::new("handover never returns frame to its sender", Rig::pods)
             .then("list 0 1 2", list([0, 1, 2]))
             .ingress(handed(data(), 1, HANDED, 1), sent(HandoverForwarded, on_to(data(), 2, HANDED, 2))),
-        Row::new("handover from non-owner starts at newest owner", Rig::pods)
+        Row::new("node that is not a backend for flow hands over to current backend node first", Rig::pods)
             .then("list 1 2", list([1, 2]))
             .ingress(data(), sent(HandoverForwarded, on_to(data(), 1, HANDED, 1)))
             .ingress(handed(data(), 1, HANDED, 1), sent(HandoverForwarded, on_to(data(), 2, HANDED, 2)))
             .ingress(handed(data(), 2, HANDED, 2), sent(HandoverForwarded, on_to(data(), 1, HANDED, 3))),
-        Row::new("handover skips dead owners", Rig::pods)
+        Row::new("handover skips dead backend nodes", Rig::pods)
             .then("list 0 1 2", list([0, 1, 2]))
             .then("node 1 is dead", |rig| rig.node(1, NODE_PRESENT))
             .ingress(data(), sent(HandoverForwarded, on_to(data(), 2, HANDED, 1))),
-        Row::new("handover visits duplicate owner only once", Rig::pods)
+        Row::new("handover visits each backend node only once", Rig::pods)
             .then("list 0 0 2 0 2", list([0, 0, 2, 0, 2]))
             .ingress(data(), sent(HandoverForwarded, on_to(data(), 2, HANDED, 1)))
             .ingress(
                 handed(data(), 1, HANDED, 2),
                 delivered(DeliveredUnknown, lan.at_pod(data().hop(NODE_MACS[1], OWN), 0)),
             ),
-        Row::new("table superseded an hour ago still gets TCP and UDP handovers", Rig::pods)
+        Row::new("Maglev table replaced an hour ago is still used for TCP and UDP handover", Rig::pods)
             .then("superseded an hour ago", |rig| {
                 let mut entry = with_list(&[0, 2], one(1))?;
                 entry.earlier[0] = EarlierTable { table: one(2), superseded: ago(3_600_000)? };
@@ -122,7 +125,7 @@ fn walking(lan: &'static Lan) -> Vec<Row> {
             })
             .ingress(data(), sent(HandoverForwarded, on_to(data(), 2, HANDED, 1)))
             .ingress(udp(), sent(HandoverForwarded, on_to(udp(), 2, HANDED, 1))),
-        Row::new("spoofed SYN does not steal connection from earlier owner", Rig::pods)
+        Row::new("spoofed SYN does not steal connection from previous backend node", Rig::pods)
             .then("list 0 2", list([0, 2]))
             .ingress(syn(lan), delivered(DeliveredNew, lan.at_pod(syn(lan), 0)))
             .ingress(acknowledging(70_001), sent(HandoverForwarded, on_to(acknowledging(70_001), 2, HANDED, 1)))
@@ -132,11 +135,11 @@ fn walking(lan: &'static Lan) -> Vec<Row> {
             .ingress(reset.clone(), delivered(DeliveredKnown, lan.at_pod(reset, 0)))
             .ingress(acknowledging(70_001), delivered(DeliveredKnown, lan.at_pod(acknowledging(70_001), 0)))
             .ingress(acknowledging(9_000_000), delivered(DeliveredKnown, lan.at_pod(acknowledging(9_000_000), 0))),
-        Row::new("spoofed handover does not steal connection from earlier owner", Rig::pods)
+        Row::new("spoofed handover does not steal connection from previous backend node", Rig::pods)
             .then("list 0 2", list([0, 2]))
             .ingress(spoofed.clone().handed(NEW_FLOW, 1), delivered(DeliveredNew, lan.at_pod(spoofed, 0)))
             .ingress(acknowledging(70_001), sent(HandoverForwarded, on_to(acknowledging(70_001), 2, HANDED, 1))),
-        Row::new("TCP flow miss is dropped while upgrade copies flows", Rig::pods)
+        Row::new("TCP segment without flow entry is dropped while upgrade copies flow table", Rig::pods)
             .then("list 0 2", list([0, 2]))
             .then("copying", |rig| rig.policy(POLICY_COPYING))
             .ingress(data(), dropped(DropTablesChanging))
@@ -152,10 +155,10 @@ fn ending(lan: &'static Lan) -> Vec<Row> {
     let at_end =
         |packet: Packet, from: usize| delivered(DeliveredUnknown, lan.at_pod(packet.hop(NODE_MACS[from], OWN), 0));
     vec![
-        Row::new("last owner delivers unknown segment to pod chosen by hash", Rig::pods)
+        Row::new("last node in handover chain delivers unknown TCP segment to pod selected by hash", Rig::pods)
             .then("list 0 1", list([0, 1]))
             .ingress(handed(data(), 1, HANDED, 1), at_end(data(), 1)),
-        Row::new("flow is recorded when last owner's pod does not reset it", Rig::pods)
+        Row::new("last node searched for unknown TCP segment creates flow once pod replies", Rig::pods)
             .then("list 0 1", list([0, 1]))
             .ingress(handed(data(), 1, HANDED, 1), at_end(data(), 1))
             .then("the pod answers", |rig| {
@@ -163,7 +166,7 @@ fn ending(lan: &'static Lan) -> Vec<Row> {
                 rig.run(Hook::Egress, &reply.flags(|tcp| tcp.sequence_number = ACKNOWLEDGED).bytes()).map(drop)
             })
             .ingress(data(), delivered(DeliveredKnown, lan.at_pod(data(), 0))),
-        Row::new("last owner drops unknown segment within 8 s of table change", Rig::pods)
+        Row::new("last node in handover chain drops unknown TCP segment for 8 s after Maglev table change", Rig::pods)
             .then("changed a second ago", |rig| {
                 rig.services(ServiceEntry { tables_changed: ago(1_000)?, ..with_list(&[0, 1], one(1))? })
             })
@@ -171,13 +174,13 @@ fn ending(lan: &'static Lan) -> Vec<Row> {
         Row::new("handover stops after 7 hops", Rig::pods)
             .then("list 0 1 2", list([0, 1, 2]))
             .ingress(handed(data(), 1, HANDED, 7), at_end(data(), 1)),
-        Row::new("last owner sends unknown UDP flow to newest owner", Rig::pods)
+        Row::new("last node in handover chain returns unknown UDP flow to current backend node", Rig::pods)
             .then("list 1 0", list([1, 0]))
             .ingress(handed(udp(), 2, HANDED, 2), sent(HandoverNewFlow, on_to(udp(), 1, NEW_FLOW, 3))),
-        Row::new("last owner keeps unknown UDP flow if it is newest owner", Rig::pods)
+        Row::new("current backend node accepts unknown UDP flow at end of handover chain", Rig::pods)
             .then("list 0 1", list([0, 1]))
             .ingress(handed(udp(), 1, HANDED, 2), delivered(DeliveredNew, lan.at_pod(udp().hop(NODE_MACS[1], OWN), 0))),
-        Row::new("last owner without local endpoint drops unknown segment", Rig::pods)
+        Row::new("last node in handover chain drops unknown TCP segment if it has no endpoint", Rig::pods)
             .then("list 0 1, no pod here", |rig| rig.services(with_list(&[0, 1], TableRef::default())?))
             .ingress(handed(data(), 1, HANDED, 1), dropped(DropNoBackend)),
     ]
@@ -187,28 +190,28 @@ fn arriving(lan: &'static Lan) -> Vec<Row> {
     let (data, udp) = (|| data(lan), || udp(lan));
     let from = |packet: Packet| packet.hop(NODE_MACS[2], OWN);
     vec![
-        Row::new("handover frame of known flow is restored and delivered", Rig::pods)
+        Row::new("handover frame of known flow is converted back to IP and delivered", Rig::pods)
             .then("list 0", list([0]))
             .ingress(syn(lan), delivered(DeliveredNew, lan.at_pod(syn(lan), 0)))
             .ingress(data(), delivered(DeliveredKnown, lan.at_pod(data(), 0)))
             .then("list 0 2", list([0, 2]))
             .ingress(handed(data(), 2, HANDED, 3), delivered(DeliveredKnown, lan.at_pod(from(data()), 0))),
-        Row::new("IP checksum of segmented handover frame is corrected", Rig::pods)
+        Row::new("IPv4 header checksum is corrected in handover frame segmented by GSO", Rig::pods)
             .then("list 0", list([0]))
             .ingress(syn(lan), delivered(DeliveredNew, lan.at_pod(syn(lan), 0)))
             .ingress(data(), delivered(DeliveredKnown, lan.at_pod(data(), 0)))
             .then("list 0 2", list([0, 2]))
             .ingress(cut_up(&handed(data(), 2, HANDED, 3)), delivered(DeliveredKnown, lan.at_pod(from(data()), 0))),
-        Row::new("new-flow handover is accepted for SYN, segment and datagram", Rig::pods)
+        Row::new("TCP SYN or UDP packet handed over as new flow is delivered", Rig::pods)
             .then("list 2 0", list([2, 0]))
             .ingress(handed(syn(lan), 2, NEW_FLOW, 1), delivered(DeliveredNew, lan.at_pod(from(syn(lan)), 0)))
             .ingress(handed(udp(), 2, NEW_FLOW, 4), delivered(DeliveredNew, lan.at_pod(from(udp()), 0)))
             .ingress(udp(), delivered(DeliveredKnown, lan.at_pod(udp(), 0))),
-        Row::new("new-flow handover is dropped without ready endpoint", Rig::pods)
+        Row::new("packet handed over as new flow is dropped if node has no ready endpoint", Rig::pods)
             .then("no pod here", |rig| rig.services(with_list(&[2, 0], TableRef::default())?))
             .ingress(handed(syn(lan), 2, NEW_FLOW, 1), dropped(DropNoBackend))
             .ingress(handed(udp(), 2, NEW_FLOW, 1), dropped(DropNoBackend)),
-        Row::new("IP version is restored for every hop count", Rig::pods)
+        Row::new("IP version field of handover frame is restored for every hop count", Rig::pods)
             .then("list 0", list([0]))
             .ingress(syn(lan), delivered(DeliveredNew, lan.at_pod(syn(lan), 0)))
             .every_hop(lan),
@@ -229,10 +232,10 @@ fn leading(lan: &'static Lan) -> Vec<Row> {
     let data = || data(lan);
     let client = || data().hop(CLIENT_MAC, OWN);
     vec![
-        Row::new("leader that is newest owner hands over unknown flow", Rig::pods)
+        Row::new("leader that is also current backend node hands over unknown flow", Rig::pods)
             .then("list 0 1", list([0, 1]))
             .ingress(client(), sent(HandoverForwarded, on_to(client(), 1, HANDED, 1))),
-        Row::new("leader that is earlier owner forwards to newest owner first", Rig::pods)
+        Row::new("leader that is a previous backend node forwards to current backend node first", Rig::pods)
             .then("list 0", list([0]))
             .ingress(
                 Packet::syn(lan.from(), lan.to()),
@@ -257,11 +260,11 @@ fn refusing(lan: &'static Lan) -> Vec<Row> {
             .then("list 0", list([0]))
             .ingress(stranger(data()).handed(HANDED, 1), dropped(DropUntrustedHandover))
             .ingress(stranger(udp()).handed(NEW_FLOW, 1), dropped(DropUntrustedHandover)),
-        Row::new("non-VIP frame with handover EtherType passes", Rig::pods)
+        Row::new("non-VIP frame with handover EtherType is passed to the stack", Rig::pods)
             .then("list 0", list([0]))
             .ingress(stranger(elsewhere(lan.stranger)).handed(HANDED, 1), pass(NotOurs))
             .ingress(handed(data(), 2, NEW_FLOW, 1).bytes()[..14].to_vec(), pass(NotOurs)),
-        Row::new("handover from peer MAC of another interface is dropped", Rig::pods)
+        Row::new("handover frame is dropped if peer's MAC is known only on another interface", Rig::pods)
             .then("list 0", list([0]))
             .then("peer 2 is known on another link only", |rig| rig.move_peer(2))
             .ingress(handed(data(), 2, HANDED, 1), dropped(DropUntrustedHandover)),
@@ -276,7 +279,7 @@ fn refusing(lan: &'static Lan) -> Vec<Row> {
         Row::new("truncated handover frame is dropped", Rig::pods)
             .then("list 0", list([0]))
             .ingress(cut_short(handed(data(), 2, HANDED, 1)), dropped_uncounted(DropMalformed)),
-        Row::new("handover frame addressed to another MAC passes", Rig::pods)
+        Row::new("handover frame addressed to another MAC is passed to the stack", Rig::pods)
             .then("list 0", list([0]))
             .ingress(handed(data(), 2, HANDED, 1).hop(NODE_MACS[2], NODE_MACS[1]), pass(NotOurs)),
     ]

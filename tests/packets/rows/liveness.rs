@@ -27,11 +27,11 @@ use crate::packets::{
 const KEYS: [[u64; 2]; 3] = [[0x1111, 0x2222], [0x3333, 0x4444], [0x5555, 0x6666]];
 /// The inner protocol number of liveness messages in the UDP tunnel.
 const LIVENESS: u8 = 255;
-/// The TCP urgent pointer that marks a probe disguised as a client's SYN.
+/// The TCP urgent pointer value that marks a liveness probe disguised as a client's SYN.
 const MARK: [u8; 2] = [0xA4, 0xFF];
 const NONCE: u64 = 0x0102_0304_0506_0708;
 
-/// Installs the first two keys and makes this node the VIP's leader with term 1.
+/// Installs the first two peer keys and makes this node the VIP's leader with election term 1.
 fn keyed(rig: &mut Rig) -> Result<()> {
     rig.led()?;
     let runtime = rig.read_runtime()?;
@@ -53,14 +53,15 @@ fn question(lan: &Lan, kind: u8, term: u64) -> LivenessMessage {
     LivenessMessage { kind, silence: 0, nonce: NONCE, vip, term }
 }
 
-/// Builds a request from node 1, signed with `KEYS[key]`.
+/// Builds a liveness request from node 1, signed with `KEYS[key]`.
 fn ask(lan: &Lan, key: usize, kind: u8, term: u64) -> Vec<u8> {
     let message = question(lan, kind, term);
     let tag = message.tag(KEYS[key], ethernet::Mac::new(NODE_MACS[1]), ethernet::Mac::new(OWN));
     frame(NODE_MACS[1], OWN, &message, tag)
 }
 
-/// Validates a reply to node 1: its kind, term, nonce and tag, and a recent agent heartbeat.
+/// Validates the kind, election term, nonce and authentication tag of a reply to node 1, and checks that it reports a
+/// recent agent heartbeat.
 fn right<const KEY: usize, const KIND: u8, const TERM: u64>(answer: &[u8]) -> Result<()> {
     ensure!(
         answer.len() == 70 && answer[..6] == NODE_MACS[1] && answer[6..12] == OWN,
@@ -74,11 +75,11 @@ fn right<const KEY: usize, const KIND: u8, const TERM: u64>(answer: &[u8]) -> Re
     ensure!((message.kind, message.nonce, message.term) == (KIND, NONCE, TERM), "{message:?}");
     ensure!(message.silence < 600, "silent for {} ticks", message.silence);
     let tag = message.tag(KEYS[KEY], ethernet::Mac::new(OWN), ethernet::Mac::new(NODE_MACS[1]));
-    ensure!(word(54) == tag, "the tag is not right");
+    ensure!(word(54) == tag, "the authentication tag is invalid");
     Ok(())
 }
 
-/// Builds a routed message, whose tag does not cover MAC addresses.
+/// Builds a liveness message for a peer behind a router. Its authentication tag does not cover MAC addresses.
 fn routed(key: usize, kind: u8, silence: u32, about: IpAddr) -> Vec<u8> {
     let term = Addr::from(about).as_v4().into();
     let message = LivenessMessage { kind, silence, nonce: NONCE, vip: Addr::default(), term };
@@ -86,7 +87,7 @@ fn routed(key: usize, kind: u8, silence: u32, about: IpAddr) -> Vec<u8> {
     frame([0; 6], [0; 6], &message, message.tag(KEYS[key], no_mac, no_mac))[14..].to_vec()
 }
 
-/// Validates a reply that returns through the router.
+/// Validates a liveness reply that returns through the router.
 fn right_through_router(answer: &[u8]) -> Result<()> {
     let silence = u32::from_le_bytes(answer[50..54].try_into()?);
     let content = routed(0, ALIVE, silence, V4.nodes[0]);
@@ -95,25 +96,26 @@ fn right_through_router(answer: &[u8]) -> Result<()> {
     Ok(())
 }
 
-/// Validates a reply that is encapsulated in UDP between the nodes' IPs.
+/// Validates a liveness reply that is encapsulated in UDP between the nodes' IPs.
 fn right_by_udp(answer: &[u8]) -> Result<()> {
     let expected = udp_tunnels::datagram((OWN, NODE_MACS[1]), (0, 1), &answer[46..], LIVENESS).bytes();
-    ensure!(answer == expected, "its headers are not right");
+    ensure!(answer == expected, "the reply has unexpected headers");
     right::<0, ALIVE, 0>(&[&answer[..12], &[0x88, 0xb5], &answer[46..]].concat())
 }
 
-/// Validates the reply to a probe in a TCP SYN: a UDP reply, padded to the probe's length.
+/// Validates the reply to a liveness probe disguised as a TCP SYN. The reply uses UDP and is padded to the probe's
+/// length.
 fn right_from_segment(answer: &[u8]) -> Result<()> {
     ensure!(answer.len() == 110, "{} bytes", answer.len());
     right_by_udp(&answer[..102])
 }
 
-/// Builds a probe from node 1 that is disguised as a SYN from `client` to the Service.
+/// Builds a liveness probe from node 1 that is disguised as a SYN from `client` to the Service.
 fn segment(lan: &Lan, client: IpAddr) -> Packet {
     Packet::syn((NODE_MACS[1], client, 2_000), lan.to()).payload(&ask(lan, 0, PROBE, 0)[14..])
 }
 
-/// Serializes a disguised probe with `mark` as its urgent pointer.
+/// Serializes a liveness probe disguised as a TCP SYN, with `mark` as its urgent pointer.
 fn in_segment(lan: &Lan, client: IpAddr, mark: [u8; 2]) -> Vec<u8> {
     segment(lan, client).flags(|tcp| tcp.urgent_pointer = u16::from_be_bytes(mark)).bytes()
 }
@@ -124,7 +126,7 @@ fn serving(rig: &mut Rig) -> Result<()> {
     udp_tunnels::open(rig)
 }
 
-/// Frames for the fuzzer.
+/// Returns liveness messages as seed frames for the fuzzer.
 pub fn samples(lan: &Lan) -> Vec<Vec<u8>> {
     vec![ask(lan, 0, PROBE, 0), ask(lan, 0, TAKEOVER, 1), ask(lan, 2, TAKEOVER, 9), ask(lan, 0, ALIVE, 0)]
 }
@@ -161,16 +163,16 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
         Ok(())
     };
     let mut rows = vec![
-        Row::new("datapath answers probe signed with either key", keyed)
+        Row::new("datapath answers liveness probe signed with either peer key", keyed)
             .ingress(probe.clone(), judged(ProbeAnswered, right::<0, ALIVE, 0>))
             .ingress(ask(lan, 1, PROBE, 0), judged(ProbeAnswered, right::<1, ALIVE, 0>)),
-        Row::new("UDP probe gets UDP reply and peer's reply reaches agent", |rig| {
+        Row::new("liveness probe over UDP is answered and peer's reply is passed to agent", |rig| {
             keyed(rig)?;
             udp_tunnels::open(rig)
         })
         .ingress(by_udp(&probe), judged(ProbeAnswered, right_by_udp))
         .ingress(by_udp(&ask(lan, 0, ALIVE, 0)), pass(PeerAnswer)),
-        Row::new("routed probe is answered only if addressed to this node", |rig| {
+        Row::new("routed liveness probe is answered only if addressed to this node", |rig| {
             keyed(rig)?;
             udp_tunnels::open(rig)
         })
@@ -178,22 +180,22 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
         .ingress(by_router(&routed(0, PROBE, 0, V4.nodes[2])), pass(NotOurs))
         .ingress(by_router(&routed(2, PROBE, 0, V4.nodes[0])), pass(NotOurs))
         .ingress(on_lan(&routed(0, PROBE, 0, V4.nodes[0])), dropped_uncounted(DropBadSignature)),
-        Row::new("unauthenticated datagram resembling probe passes unmodified", |rig| {
+        Row::new("UDP liveness probe with unknown key is passed to the stack", |rig| {
             keyed(rig)?;
             udp_tunnels::open(rig)
         })
         .ingress(by_udp(&ask(lan, 2, PROBE, 0)), pass(NotOurs)),
-        Row::new("probe with wrong key, source MAC or target is dropped", keyed)
+        Row::new("liveness probe with wrong key, source MAC or target is dropped", keyed)
             .ingress(ask(lan, 2, PROBE, 0), dropped_uncounted(DropBadSignature))
             .ingress(by_stranger, dropped_uncounted(DropBadSignature))
             .ingress(replayed, dropped_uncounted(DropBadSignature)),
-        Row::new("liveness frames pass when no peer key is set", |rig| rig.led())
+        Row::new("liveness frames are passed to the stack when no peer key is set", |rig| rig.led())
             .ingress(probe.clone(), pass(NotOurs))
             .ingress(ask(lan, 0, ALIVE, 0), pass(NotOurs)),
-        Row::new("probe replies pass to agent", keyed)
+        Row::new("liveness probe replies are passed to agent", keyed)
             .ingress(ask(lan, 0, ALIVE, 0), pass(PeerAnswer))
             .ingress(ask(lan, 0, YIELDED, 0), pass(PeerAnswer)),
-        Row::new("takeover with higher term yields VIP and is acknowledged repeatedly", keyed)
+        Row::new("leader releases VIP on takeover request with higher term and acknowledges retries", keyed)
             .ingress(ask(lan, 0, TAKEOVER, 2), judged(VipYielded, right::<0, YIELDED, 2>))
             .then("the agent is notified and the VIP is not announced", yielded)
             .ingress(ask(lan, 0, TAKEOVER, 2), judged(VipYielded, right::<0, YIELDED, 2>))
@@ -201,11 +203,11 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
                 ensure!(rig.events().is_empty(), "the event was reported twice");
                 Ok(())
             }),
-        Row::new("takeover without higher term is refused with current term", keyed)
+        Row::new("leader refuses takeover request with equal or lower election term", keyed)
             .ingress(ask(lan, 0, TAKEOVER, 1), judged(ProbeAnswered, right::<0, ALIVE, 1>))
             .ingress(ask(lan, 0, TAKEOVER, 0), judged(ProbeAnswered, right::<0, ALIVE, 1>))
             .then("this node is still the leader", leading),
-        Row::new("probes are not answered after deadline", keyed)
+        Row::new("liveness probes are not answered after datapath hold time expires", keyed)
             .then("the agent is silent", super::deadline::silent)
             .ingress(probe, pass(Expired)),
     ];
@@ -213,7 +215,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
         let by_client = in_segment(lan, lan.client, MARK);
         let unmarked = delivered(DeliveredNew, lan.at_pod(segment(lan, lan.client), 0));
         rows.push(
-            Row::new("probe disguised as client SYN gets UDP reply for any source", serving)
+            Row::new("liveness probe disguised as client SYN is answered over UDP for any source IP", serving)
                 .ingress(in_segment(lan, V4.nodes[1], MARK), judged(ProbeAnswered, right_from_segment))
                 .ingress(by_client, judged(ProbeAnswered, right_from_segment))
                 .ingress(in_segment(lan, lan.client, [0, 0]), unmarked),

@@ -1,5 +1,5 @@
-//! The test tables, one module per subject. Each provides rows, and checks for tests that need too many packets for a
-//! row.
+//! The packet tests, one module per subject. Each module provides table-driven tests (rows), and standalone tests
+//! (checks) for scenarios that need many packets.
 
 use std::net::Ipv4Addr;
 
@@ -44,7 +44,7 @@ const FROM: (Mac, Ipv4Addr, u16) = (CLIENT_MAC, CLIENT, CLIENT_PORT);
 /// The destination of the client's IPv4 packets: the Service, at this node's MAC address.
 const TO: (Mac, Ipv4Addr, u16) = (OWN, VIP, PORT);
 
-/// Returns all rows, expanded for both IP families and both ingress programs where they apply.
+/// Returns all table-driven packet tests, expanded for both IP families and for XDP and tc ingress where they apply.
 #[must_use]
 pub fn all() -> Vec<Row> {
     let mut all = Vec::new();
@@ -69,7 +69,7 @@ pub fn all() -> Vec<Row> {
     all
 }
 
-/// Returns the rows that run through both XDP and tc ingress.
+/// Returns the packet tests that run through both XDP and tc ingress.
 fn of_both(lan: &'static Lan) -> Vec<Row> {
     [
         select_node::rows(lan),
@@ -94,34 +94,40 @@ fn of_both(lan: &'static Lan) -> Vec<Row> {
     .collect()
 }
 
-/// A check's name and function.
+/// The name and function of a standalone packet test.
 pub type Check = (&'static str, fn() -> Result<()>);
 
-/// Tests that need too many packets for a row.
+/// Standalone tests that send too many packets to be table-driven.
 pub const CHECKS: &[Check] = &[
     ("echo reply checksum is valid for every identifier", vip_only::echo_checksum_is_valid_for_every_id),
-    ("leader selects same Maglev row as user space", || select_node::node_selection_matches_user_space(false)),
+    ("leader selects same Maglev entry as user space", || select_node::node_selection_matches_user_space(false)),
     ("ClientIP affinity sends all source ports to one node", || select_node::node_selection_matches_user_space(true)),
-    ("new flows are distributed in proportion to Maglev rows", select_node::three_nodes_share_the_flows),
-    ("datapath hash matches user space for every table size", golden::datapath_hash_matches_user_space),
-    ("golden flows map to their expected Maglev rows", golden::golden_flows_have_their_rows),
-    ("local pod is selected by second hash", select_endpoint::pods_are_chosen_by_the_second_hash),
-    ("TCP and UDP on one port are independent", select_endpoint::tcp_and_udp_are_independent),
-    ("source port that collides at pod is remapped", select_endpoint::colliding_source_port_is_remapped),
+    ("new flows are distributed in proportion to Maglev entries", select_node::three_nodes_share_the_flows),
+    ("datapath hash matches user space for every Maglev table size", golden::datapath_hash_matches_user_space),
+    ("golden flows map to their expected Maglev entries", golden::golden_flows_have_their_rows),
+    (
+        "backend node distributes flows over local pods by secondary hash",
+        select_endpoint::pods_are_chosen_by_the_second_hash,
+    ),
+    ("TCP and UDP on same port have separate endpoints and flows", select_endpoint::tcp_and_udp_are_independent),
+    (
+        "source port is remapped if it collides with another flow to same pod",
+        select_endpoint::colliding_source_port_is_remapped,
+    ),
     ("one source port can reach two VIPs concurrently", flows::one_client_port_serves_two_addresses),
     ("spoofed UDP flows leave flow table capacity for TCP", flows::udp_leaves_room_for_tcp),
-    ("flow scan finds concurrently established flows", flows::scan_finds_concurrently_established_flows),
-    ("busy waiting flow gets freed table entry", flows::busy_waiting_flow_gets_freed_entry),
+    ("flow table scan finds flows established during scan", flows::scan_finds_concurrently_established_flows),
+    ("active UDP flow over quota gets flow entry once one is free", flows::busy_waiting_flow_gets_freed_entry),
     ("full flow table keeps existing flows", flows::full_table_keeps_existing_flows),
     ("SYN flood evicts only half-open flows", flows::syn_flood_evicts_only_half_open_flows),
     ("reply checksums are valid for many client ports", egress::reply_checksum_is_valid_for_every_port),
-    ("only VIP replies from pod are marked", pod_ingress::only_replies_are_marked),
+    ("pod ingress program marks only replies of VIP flows", pod_ingress::only_replies_are_marked),
     ("rejects are limited to 1,000 per second per CPU", rejects::rejects_are_rate_limited),
     ("multi-buffer packets are handled like single-buffer ones", jumbo::multi_buffer_packets_are_handled),
-    ("tc behind XDP processes only deferred packets", tc_behind_xdp::tc_does_not_repeat_xdp_work),
+    ("tc ingress processes only packets deferred by XDP", tc_behind_xdp::tc_does_not_repeat_xdp_work),
     ("fast path matches slow path", fast_path::fast_path_matches_slow_path),
     ("packet capture does not affect packet handling", fast_path::capture_does_not_affect_packets),
     ("debug build logs one line per VIP frame", debug_lines::debug_build_logs_each_vip_frame),
     ("embedded BPF object has no debug logging", debug_lines::embedded_object_has_no_debug_logging),
-    ("leader detects expired deadline within 256 packets", deadline::leader_detects_expiry_within_256_packets),
+    ("leader detects hold time expiry within 256 packets", deadline::leader_detects_expiry_within_256_packets),
 ];

@@ -66,7 +66,7 @@ fn with_options(message: &Packet, more: usize) -> Packet {
     message.clone().payload(payload)
 }
 
-/// Frames for the fuzzer.
+/// Returns NDP messages as seed frames for the fuzzer.
 pub fn samples() -> Vec<Vec<u8>> {
     let (vip, group) = (V6.vip, solicited_node(V6.vip));
     let all = (ALL_NODES_MAC, ALL_NODES.into());
@@ -84,7 +84,7 @@ fn claimed_by(mac: Mac) -> impl Fn(&mut Rig) -> Result<()> {
     }
 }
 
-/// Returns the rows for both ingress programs.
+/// Returns the NDP packet tests for both XDP and tc ingress.
 #[must_use]
 pub fn rows() -> Vec<Row> {
     let both = asked().into_iter().chain(advertisements()).map(|row| row.over(&V6));
@@ -108,10 +108,10 @@ fn asked() -> Vec<Row> {
             .ingress(message((CLIENT_MAC, V6.client), (OWN, vip), 135, 0, vip, None), answered(NdpAnswered, answer)),
         Row::new("multicast solicitation in unicast frame is answered", Rig::led)
             .ingress(solicitation((OWN, solicited_node(vip).1), vip), answered(NdpAnswered, answer_again)),
-        Row::new("solicitation with extra options is answered up to limit", Rig::led)
+        Row::new("neighbour solicitation with up to four extra options is answered", Rig::led)
             .ingress(with_options(&asked, 4), answered(NdpAnswered, again))
             .ingress(with_options(&asked, 5), pass(NotOurs)),
-        Row::new("DAD probe for VIP is answered to all-nodes group", Rig::led)
+        Row::new("reply to DAD probe for VIP is sent to all-nodes group", Rig::led)
             .ingress(probe(vip), answered(NdpAnswered, to_all)),
         Row::new("non-leader drops neighbour solicitation for VIP", Rig::led_elsewhere)
             .ingress(asked.clone(), dropped_uncounted(NdpSuppressed))
@@ -124,7 +124,7 @@ fn asked() -> Vec<Row> {
             rig.vip_led_on(V6.vip, VIP_INDEX, !(1 << LINK), 0)
         })
         .ingress(asked.clone(), dropped_uncounted(NdpSuppressed)),
-        Row::new("solicitation for non-VIP address passes", |rig| {
+        Row::new("neighbour solicitation for non-VIP address is passed to the stack", |rig| {
             rig.led()?;
             rig.filter_vip(V6.stranger)
         })
@@ -133,7 +133,7 @@ fn asked() -> Vec<Row> {
         Row::new("routed or corrupt solicitation is not answered", Rig::led)
             .ingress(forwarded, pass(NotOurs))
             .ingress(broken, pass(NotOurs)),
-        Row::new("NDP is neither answered nor suppressed after the deadline", Rig::led)
+        Row::new("neighbour solicitation is passed to the stack after datapath hold time expires", Rig::led)
             .then("the agent is silent", super::deadline::silent)
             .ingress(asked, pass(Expired)),
     ]
@@ -142,12 +142,12 @@ fn asked() -> Vec<Row> {
 fn advertisements() -> Vec<Row> {
     let all = (ALL_NODES_MAC, ALL_NODES.into());
     vec![
-        Row::new("conflicting neighbour advertisement passes and is reported", Rig::led)
+        Row::new("conflicting neighbour advertisement is reported and passed to the stack", Rig::led)
             .ingress(advertisement(STRANGER_MAC, all, 0x20), pass(NdpForeignClaim))
             .then("an event", claimed_by(STRANGER_MAC)),
-        Row::new("own looped-back advertisement is not a conflict", Rig::led)
+        Row::new("leader does not report its own looped-back neighbour advertisement as conflict", Rig::led)
             .ingress(advertisement(OWN, all, 0x20), pass(NotOurs)),
-        Row::new("non-leader passes leader's advertisement without event", Rig::led_elsewhere)
+        Row::new("non-leader does not report leader's neighbour advertisement as conflict", Rig::led_elsewhere)
             .ingress(advertisement(NODE_MACS[1], all, 0x20), pass(NotOurs))
             .then("no event", |rig| {
                 let events = rig.events();

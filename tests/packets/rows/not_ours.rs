@@ -46,32 +46,33 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
         bytes
     };
     vec![
-        Row::new("TCP to node IP passes", busy)
+        Row::new("TCP to node IP is passed to the stack", busy)
             .ingress(Packet::syn(lan.from(), to_node), pass(NotOurs))
             .ingress(Packet::tcp(lan.from(), to_node).payload(*b"SSH-2.0"), pass(NotOurs)),
-        Row::new("UDP to node IP passes", busy).ingress(Packet::udp(lan.from(), to_node), pass(NotOurs)),
-        Row::new("echo request to node IP passes", busy).ingress(ping(node), pass(NotOurs)),
-        Row::new("first, middle and last fragments to node IP pass", busy)
+        Row::new("UDP to node IP is passed to the stack", busy)
+            .ingress(Packet::udp(lan.from(), to_node), pass(NotOurs)),
+        Row::new("echo request to node IP is passed to the stack", busy).ingress(ping(node), pass(NotOurs)),
+        Row::new("fragments to node IP are passed to the stack", busy)
             .ingress(Packet::udp(lan.from(), to_node).payload([7; 64]).fragment(0, true), pass(NotOurs))
             .ingress(Packet::other(client, node, 17).payload([7; 64]).fragment(9, true), pass(NotOurs))
             .ingress(Packet::other(client, node, 17).payload([7; 12]).fragment(17, false), pass(NotOurs)),
-        Row::new("packet with IP options to node IP passes", busy)
+        Row::new("packet with IP options to node IP is passed to the stack", busy)
             .ingress(Packet::tcp(lan.from(), to_node).options(), pass(NotOurs)),
-        Row::new("other IP protocols to node IP pass", busy)
+        Row::new("other IP protocols to node IP are passed to the stack", busy)
             .ingress(Packet::other(client, node, 132).payload([0; 24]), pass(NotOurs)),
-        Row::new("mDNS, IGMP and MLD multicast passes", busy)
+        Row::new("mDNS, IGMP and MLD multicast is passed to the stack", busy)
             .ingress(Packet::udp((CLIENT_MAC, lan.client, 5353), mdns(lan)).ttl(255), pass(NotOurs))
             .ingress(membership(lan), pass(NotOurs)),
-        Row::new("packets with TTL 0 or 1 to node IP pass", busy)
+        Row::new("packets with TTL 0 or 1 to node IP are passed to the stack", busy)
             .ingress(Packet::tcp(lan.from(), to_node).ttl(1), pass(NotOurs))
             .ingress(Packet::tcp(lan.from(), to_node).ttl(0), pass(NotOurs)),
-        Row::new("packet to VIP addressed to another MAC passes", busy)
+        Row::new("packet to VIP with another destination MAC is passed to the stack", busy)
             .ingress(Packet::tcp(lan.from(), lan.to()).hop(CLIENT_MAC, NODE_MACS[1]), pass(NotOurs))
             .ingress(Packet::tcp(lan.from(), lan.to()).hop(CLIENT_MAC, [0xff; 6]), pass(NotOurs)),
-        Row::new("packet to VIP on another VLAN passes", busy)
+        Row::new("packet to VIP on another VLAN is passed to the stack", busy)
             .ingress(Packet::tcp(lan.from(), lan.to()).tag(25), pass(NotOurs)),
-        Row::new("unknown EtherType passes", busy).ingress(lldp(), pass(NotOurs)),
-        Row::new("Bloom filter false positive for VIP passes", |rig| {
+        Row::new("frame with unknown EtherType is passed to the stack", busy).ingress(lldp(), pass(NotOurs)),
+        Row::new("non-VIP packet is passed to the stack despite Bloom filter false positive", |rig| {
             busy(rig)?;
             rig.filter_vip(rig.lan.stranger)
         })
@@ -79,21 +80,21 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
         .ingress(Packet::other(client, stranger, 132).payload([0; 8]), pass(NotOurs))
         .ingress(Packet::other(client, stranger, 17).payload([0; 8]).fragment(9, true), pass(NotOurs))
         .ingress(ping(stranger), pass(NotOurs)),
-        Row::new("non-VIP packet with malformed IP header passes", busy)
+        Row::new("non-VIP packet with malformed IP header is passed to the stack", busy)
             .ingress(with_byte(14, 0x43), pass(NotOurs))
             .ingress(with_byte(14, 0x95), pass(NotOurs))
             .ingress(with_byte(16, 0xff), pass(NotOurs)),
-        Row::new("packet from VIP to non-VIP address passes", busy)
+        Row::new("packet from VIP to non-VIP address is passed to the stack", busy)
             .ingress(Packet::tcp((CLIENT_MAC, lan.vip, 80), to_node), pass(NotOurs))
             .ingress(Packet::tcp((CLIENT_MAC, lan.other_vip, 80), to_node), pass(NotOurs)),
     ]
 }
 
-/// Returns a row with every truncation of a segment. It runs only through XDP, because a tc test run rejects such
-/// frames.
+/// Returns a packet test that sends a non-VIP TCP segment truncated to every possible length. It runs only through XDP,
+/// because `BPF_PROG_TEST_RUN` rejects such frames for tc programs.
 pub fn cut_short(lan: &'static Lan) -> Row {
     let whole = Packet::tcp(lan.from(), (OWN, lan.nodes[0], 22)).payload(*b"abcdef").bytes();
-    (14..=whole.len()).fold(Row::new("truncated non-VIP frame passes", busy), |row, length| {
+    (14..=whole.len()).fold(Row::new("truncated non-VIP frame is passed to the stack", busy), |row, length| {
         row.ingress(whole[..length].to_vec(), pass(NotOurs))
     })
 }

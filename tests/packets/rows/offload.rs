@@ -17,7 +17,7 @@ use super::{
     select_node::{on_node_one, to_one},
 };
 
-/// Sets up an interface that may receive partial checksums.
+/// Runs `arrange`, then marks the interface as one that may receive packets with partial L4 checksums.
 fn to_neighbours(arrange: fn(&mut Rig) -> Result<()>) -> impl Fn(&mut Rig) -> Result<()> {
     move |rig| {
         arrange(rig)?;
@@ -39,16 +39,16 @@ fn partial(packet: &Packet, at: usize) -> Vec<u8> {
     frame
 }
 
-/// Returns the rows, which apply only to XDP: tc has the checksum state in the skb.
+/// Returns the checksum offload tests. They apply only to XDP, because tc can read the checksum state from the skb.
 pub fn rows(lan: &'static Lan) -> Vec<Row> {
     let (syn, udp) = (Packet::syn(lan.from(), lan.to()), Packet::udp(lan.from(), lan.to()).payload(*b"query"));
     let by_leader = Packet::syn(lan.via_leader(), lan.to());
     vec![
-        Row::new("XDP on leader defers partial checksum to tc", to_neighbours(on_node_one))
+        Row::new("XDP on leader defers packet with partial checksum to tc", to_neighbours(on_node_one))
             .ingress(partial(&syn, 16), pass(LeftToTc))
             .ingress(partial(&udp, 6), pass(LeftToTc))
             .ingress(syn.clone(), forwarded(to_one(syn.clone()))),
-        Row::new("tc forwards deferred packet without changing checksummed data", to_neighbours(on_node_one))
+        Row::new("tc preserves partial checksum when forwarding deferred packet", to_neighbours(on_node_one))
             .ingress(partial(&syn, 16), pass(LeftToTc))
             .send(Hook::Ingress, partial(&syn, 16), forwarded(patched(to_one(syn.clone()), &partial(&syn, 16)))),
         Row::new("XDP defers handover frames to tc if checksums may be partial", to_neighbours(here))
@@ -58,7 +58,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
                 by_leader.clone().handed(0x88b6, 1).bytes(),
                 delivered(DeliveredNew, lan.at_pod(by_leader.clone(), 0)),
             ),
-        Row::new("XDP on backend node defers partial checksum to tc", to_neighbours(here))
+        Row::new("XDP on backend node defers packet with partial checksum to tc", to_neighbours(here))
             .ingress(partial(&by_leader, 16), pass(LeftToTc))
             .ingress(by_leader.clone(), delivered(DeliveredNew, lan.at_pod(by_leader, 0))),
         Row::new("checksum on physical interface is never treated as partial", on_node_one)

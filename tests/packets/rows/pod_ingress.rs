@@ -13,10 +13,11 @@ use crate::packets::{
 
 /// Offset of `mark` in `struct __sk_buff`.
 const MARK_AT: usize = 8;
-/// Marks of other software, with and without our bit.
+/// Packet marks set by other software, with and without announcer's mark bit.
 const FOREIGN_MARKS: [u32; 3] = [0x200, 0x1bd21, !DEFAULT_MARK];
 
-/// Runs the program and returns the packet's mark. Fails if anything else changed.
+/// Runs the pod ingress program on a frame with packet mark `before`, and returns the resulting mark. Fails if anything
+/// else changed.
 fn marked(rig: &Rig, frame: &[u8], before: u32) -> Result<u32> {
     let Some(Program::SchedClassifier(program)) = rig.bpf.program(program::POD_INGRESS) else {
         bail!("there is no program")

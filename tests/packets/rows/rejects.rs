@@ -15,13 +15,13 @@ use crate::packets::{
     scene::{CLIENT_MAC, CLIENT_PORT, Lan, NODE_MACS, OWN, TCP, V4, VIP_INDEX, one, served_by, with_list},
 };
 
-/// A Service without any endpoint.
+/// Sets up a Service without endpoints.
 fn empty(rig: &mut Rig) -> Result<()> {
     rig.pods()?;
     rig.services(ServiceEntry { vip: VIP_INDEX, flags: SERVICE_NO_ENDPOINTS, ..ServiceEntry::default() })
 }
 
-/// A Service whose only pod is on node 1, which is declared dead. `owners`: the nodes of its earlier tables.
+/// Sets up a Service whose only pod is on node 1, which is declared dead. `owners` lists the previous backend nodes.
 fn only_node_dead(rig: &mut Rig, owners: &[u32], flags: u16) -> Result<()> {
     rig.pods()?;
     let listed = with_list(&[&[1], owners].concat(), TableRef::default())?;
@@ -81,18 +81,18 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
     vec![
         Row::new("SYN to unserved port is rejected with RST", on_node_one)
             .ingress(syn.clone(), refused(RejectedReset, reset(&syn, 81))),
-        Row::new("segment to unserved port gets RST with expected sequence number", on_node_one)
+        Row::new("TCP segment to unserved port is rejected with RST with valid sequence number", on_node_one)
             .ingress(data.clone(), refused(RejectedReset, reset(&data, 81))),
         Row::new("RST to unserved port is never answered", on_node_one).ingress(rst, dropped(DropNoService)),
-        Row::new("UDP to unserved port gets port unreachable", on_node_one)
+        Row::new("UDP to unserved port is rejected with ICMP port unreachable", on_node_one)
             .ingress(udp.clone(), refused(RejectedUnreachable, unreachable(lan, &udp, true))),
-        Row::new("quote of long datagram is truncated to ICMP limit", on_node_one).ingress(
+        Row::new("ICMP error truncates long quoted datagram to size limit", on_node_one).ingress(
             udp.clone().payload(vec![0xa5; 1_400]),
             refused(RejectedUnreachable, unreachable(lan, &udp.clone().payload(vec![0xa5; 1_400]), true)),
         ),
-        Row::new("unsupported IP protocol gets ICMP error", on_node_one)
+        Row::new("unsupported IP protocol is rejected with ICMP error", on_node_one)
             .ingress(sctp.clone(), refused(RejectedUnreachable, unreachable(lan, &sctp, false))),
-        Row::new("Service without endpoints rejects like closed port", empty)
+        Row::new("SYN to Service without endpoints is rejected with RST", empty)
             .ingress(to_service.clone(), refused(RejectedReset, reset(&to_service, 80))),
         Row::new("packets are dropped, not rejected, while endpoints are on dead nodes", |rig| {
             only_node_dead(rig, &[1], 0)
@@ -100,7 +100,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
         .ingress(Packet::tcp(lan.from(), lan.to()), dropped(DropNodeUnreachable))
         .ingress(Packet::syn(lan.from(), lan.to()), dropped(DropNodeUnreachable))
         .ingress(Packet::udp(lan.from(), lan.to()), dropped(DropNodeUnreachable)),
-        Row::new("earlier owner without endpoints does not reject while endpoints are on dead nodes", |rig| {
+        Row::new("previous backend node drops instead of rejecting while all endpoints are on dead nodes", |rig| {
             only_node_dead(rig, &[1, 0], 0)
         })
         .ingress(Packet::tcp(lan.from(), lan.to()), dropped(DropNoBackend))
@@ -111,7 +111,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
         })
         .ingress(Packet::tcp(lan.from(), lan.to()), dropped(DropNodeUnreachable))
         .ingress(to_service.clone(), refused(RejectedReset, reset(&to_service, 80))),
-        Row::new("drop policy drops packets to unserved ports", |rig| {
+        Row::new("packets to unserved ports are silently dropped in drop mode", |rig| {
             on_node_one(rig)?;
             silent(rig)
         })
@@ -119,24 +119,24 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
         .ingress(udp.clone(), dropped(DropNoService))
         .ingress(sctp, dropped(DropNoService))
         .ingress(to_service.clone(), forwarded(to_one(to_service.clone()))),
-        Row::new("drop policy drops packets to Service without endpoints", |rig| {
+        Row::new("packets to Service without endpoints are silently dropped in drop mode", |rig| {
             empty(rig)?;
             silent(rig)
         })
         .ingress(to_service.clone(), dropped(DropNoBackend))
         .ingress(Packet::udp(lan.from(), lan.to()), dropped(DropNoBackend)),
-        Row::new("TCP and UDP ports with same number are distinct", |rig| {
+        Row::new("UDP packet does not match TCP Service port with same number", |rig| {
             rig.pods()?;
             silent(rig)?;
             rig.service(rig.lan.service_key(TCP), served_by(1, one(1)))
         })
         .ingress(Packet::udp(lan.from(), lan.to()), dropped(DropNoService)),
-        Row::new("unserved port of kernel path VIP is not rejected", |rig| {
+        Row::new("packet to unserved port of kernel-path VIP is not rejected", |rig| {
             rig.pods()?;
             rig.vip(rig.lan.vip, VIP_INDEX, true, VIP_KERNEL_PATH)
         })
         .ingress(syn, pass(announcer_ebpf::abi::Outcome::KernelPath)),
-        Row::new("handed-over packet is dropped instead of rejected", empty)
+        Row::new("handed-over packet to Service without endpoints is dropped, not rejected", empty)
             .ingress(to_service.hop(NODE_MACS[1], OWN).handed(0x88b6, 1), dropped(DropNoBackend)),
     ]
 }

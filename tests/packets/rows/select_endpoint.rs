@@ -23,7 +23,8 @@ use crate::packets::{
     },
 };
 
-/// Sets up the Service with this node as its only owner, pod 0 as its only endpoint, and no recent table change.
+/// Sets up the Service with this node as its only backend node, pod 0 as its only endpoint, and no recent Maglev table
+/// change.
 pub fn here(rig: &mut Rig) -> Result<()> {
     rig.pods()?;
     rig.services(with_list(&[0], one(1))?)
@@ -57,21 +58,21 @@ fn delivery(lan: &'static Lan) -> Vec<Row> {
         Row::new("jumbo segment is delivered with valid checksum", here)
             .ingress(syn.clone(), new(&syn))
             .ingress(jumbo.clone(), known(&jumbo)),
-        Row::new("known flow keeps its pod after all tables change", here)
+        Row::new("existing flow keeps its pod after Maglev tables change", here)
             .ingress(syn.clone(), new(&syn))
             .ingress(data.clone(), known(&data))
             .then("another pod, another node, a change just now", |rig| {
                 rig.services(ServiceEntry { tables_changed: ago(0)?, ..served_by(2, one(2)) })
             })
             .ingress(data.clone(), known(&data)),
-        Row::new("packet from peer skips node selection", |rig| {
+        Row::new("packet forwarded by peer bypasses backend node selection", |rig| {
             here(rig)?;
             rig.services(served_by(2, one(1)))
         })
         .ingress(syn.clone(), new(&syn)),
-        Row::new("segment unknown to all owners goes to pod chosen by hash", here)
+        Row::new("TCP segment unknown to all backend nodes is delivered to pod selected by hash", here)
             .ingress(data.clone(), delivered(DeliveredUnknown, lan.at_pod(data.clone(), 0))),
-        Row::new("unknown segment is dropped within 8 s of table change", |rig| {
+        Row::new("TCP segment without flow entry is dropped for 8 s after Maglev table change", |rig| {
             here(rig)?;
             rig.services(ServiceEntry { tables_changed: ago(1_000)?, ..with_list(&[0], one(1))? })
         })
@@ -84,7 +85,7 @@ fn delivery(lan: &'static Lan) -> Vec<Row> {
     if !udp.is_v6() {
         // The UDP checksum is mandatory in IPv6 (RFC 8200, section 8.1).
         let without = udp.without_udp_checksum();
-        rows.push(Row::new("absent UDP checksum stays 0", here).ingress(without.clone(), new(&without)));
+        rows.push(Row::new("zero UDP checksum is preserved on delivery", here).ingress(without.clone(), new(&without)));
     }
     rows
 }
@@ -130,11 +131,11 @@ fn terminating(lan: &'static Lan) -> Vec<Row> {
             .ingress(other.clone(), to(DeliveredNew, &other, 1)),
         Row::new("SYN on existing flow stays with its ready pod", known)
             .ingress(syn.clone(), to(DeliveredKnown, &syn, 0)),
-        Row::new("spoofable SYN does not move connection off terminating pod", known)
+        Row::new("SYN on open connection does not move it off terminating pod", known)
             .then("terminating", no_longer_ready)
             .ingress(syn.clone(), to(DeliveredKnown, &syn, 0))
             .ingress(data.clone(), to(DeliveredKnown, &data, 0)),
-        Row::new("SYN on flow closed by unready pod selects new pod", known)
+        Row::new("SYN selects new pod after terminating pod closed connection", known)
             .then("terminating", no_longer_ready)
             .egress(fin.clone(), replied(fin.clone().source(lan.vip, PORT)))
             .ingress(syn.clone(), to(DeliveredNew, &syn, 1))
@@ -158,12 +159,12 @@ fn no_endpoint(lan: &'static Lan) -> Vec<Row> {
         rig.services(with_list(&[0, 2], none)?)
     };
     vec![
-        Row::new("node without ready endpoint hands SYN to newest other owner", other_owner)
+        Row::new("node without ready endpoint hands SYN over to previous backend node", other_owner)
             .ingress(syn.clone(), handed(HandoverNewFlow, taken(&syn, 1))),
-        Row::new("node without ready endpoint reassigns unknown UDP flow immediately", other_owner)
+        Row::new("node without ready endpoint immediately hands over unknown UDP flow as new flow", other_owner)
             .ingress(udp.clone(), handed(HandoverNewFlow, taken(&udp, 1)))
             .ingress(udp.clone().hop(NODE_MACS[2], OWN).handed(0x88b5, 1), handed(HandoverNewFlow, taken(&udp, 2))),
-        Row::new("new flow is dropped without ready endpoint or other owner", move |rig| {
+        Row::new("new flow is dropped if there is no ready endpoint and no other backend node", move |rig| {
             rig.pods()?;
             rig.policy(POLICY_SILENT)?;
             rig.services(with_list(&[0], none)?)
@@ -173,7 +174,7 @@ fn no_endpoint(lan: &'static Lan) -> Vec<Row> {
     ]
 }
 
-/// Gives pod `pod` an existing flow from this client port through the other VIP.
+/// Creates a flow entry from client port `port` to pod `pod` through the second VIP.
 fn taken(rig: &mut Rig, pod: usize, port: u16) -> Result<()> {
     let lan = rig.lan;
     rig.vip(lan.other_vip, OTHER_VIP_INDEX, true, 0)?;
@@ -186,7 +187,7 @@ fn collisions(lan: &'static Lan) -> Vec<Row> {
     let syn = Packet::syn(lan.via_leader(), lan.to()).ttl(63);
     let to_pod = delivered(DeliveredNew, lan.at_pod(syn.clone(), 0));
     vec![
-        Row::new("ended flow of another VIP does not block source port", |rig| {
+        Row::new("stale flow of another VIP does not cause source port remapping", |rig| {
             here(rig)?;
             taken(rig, 0, CLIENT_PORT)?;
             rig.endpoint(1, 0, READY, 2)
@@ -195,7 +196,8 @@ fn collisions(lan: &'static Lan) -> Vec<Row> {
     ]
 }
 
-/// A client uses one source port for two VIPs with the same pod. The pod must see two ports, and the client its own.
+/// Checks that the source port is remapped when a client uses it for two VIPs served by the same pod, and that replies
+/// restore the original port.
 pub fn colliding_source_port_is_remapped() -> Result<()> {
     let mut rig = Rig::lan()?;
     for lan in [&V4, &V6] {
@@ -211,7 +213,7 @@ pub fn colliding_source_port_is_remapped() -> Result<()> {
         ensure!(ran.verdict == Verdict::Pass && port >= 32_768 && port != CLIENT_PORT, "port {port}");
         ensure!(
             ran.frame == lan.at_pod(syn.clone(), 0).from_port(port).bytes(),
-            "{}: the frame is not right",
+            "{}: the delivered frame differs from the expected one",
             lan.family
         );
         let answer = Packet::tcp(lan.pod(0), (CLIENT_MAC, lan.client, port));
@@ -239,7 +241,8 @@ pub fn colliding_source_port_is_remapped() -> Result<()> {
     Ok(())
 }
 
-/// Checks that the second hash distributes new flows over the local pods, equally for a SYN and a later segment.
+/// Checks that the remixed flow hash distributes flows over the local pods, whether the first packet is a SYN or a
+/// later TCP segment.
 pub fn pods_are_chosen_by_the_second_hash() -> Result<()> {
     let mut rig = Rig::lan()?;
     rig.pods()?;

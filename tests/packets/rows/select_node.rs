@@ -48,7 +48,7 @@ fn forwarding(lan: &'static Lan) -> Vec<Row> {
     vec![
         Row::new("forwarding SYN changes only MAC addresses and TTL", on_node_one)
             .ingress(syn.clone(), forwarded(to_one(syn.clone()))),
-        Row::new("later segments are forwarded to same node without state", on_node_one)
+        Row::new("leader statelessly forwards later TCP segments to same node", on_node_one)
             .ingress(data.clone(), forwarded(to_one(data.clone())))
             .ingress(
                 data.clone().flags(|tcp| tcp.fin = true),
@@ -58,7 +58,7 @@ fn forwarding(lan: &'static Lan) -> Vec<Row> {
                 data.clone().flags(|tcp| tcp.rst = true),
                 forwarded(to_one(data.clone().flags(|tcp| tcp.rst = true))),
             ),
-        Row::new("full-sized segment is forwarded without MTU overhead", on_node_one)
+        Row::new("MTU-sized TCP segment is forwarded without encapsulation", on_node_one)
             .ingress(jumbo.clone(), forwarded(to_one(jumbo))),
         Row::new("UDP is forwarded with and without checksum", on_node_one)
             .ingress(udp.clone(), forwarded(to_one(udp.clone())))
@@ -74,14 +74,14 @@ fn forwarding(lan: &'static Lan) -> Vec<Row> {
         Row::new("packet with TTL 2 is forwarded", on_node_one)
             .ingress(data.clone().ttl(2), forwarded(to_one(data.clone().ttl(2)))),
         Row::new("forwarding is correct for every TTL", on_node_one).every_ttl(&data),
-        Row::new("leader delivers flows of its own rows locally", |rig| {
+        Row::new("leader delivers flow locally when Maglev table selects it", |rig| {
             rig.pods()?;
             rig.services(served_by(0, one(1)))
         })
         .ingress(syn.clone(), delivered(DeliveredNew, at_pod(syn.clone()))),
-        Row::new("traffic originating on peer gets node selection", on_node_two)
+        Row::new("connection originating on peer node is load-balanced like client traffic", on_node_two)
             .ingress(peers_own.clone(), forwarded(peers_own.forwarded(OWN, NODE_MACS[2]))),
-        Row::new("filter false positive for peer MAC gets node selection unless flow is known", |rig| {
+        Row::new("MAC Bloom filter false positive does not bypass node selection for new flows", |rig| {
             rig.pods()?;
             rig.services(with_list(&[0], one(1))?)
         })
@@ -92,7 +92,7 @@ fn forwarding(lan: &'static Lan) -> Vec<Row> {
         })
         .ingress(alike(0), delivered(DeliveredKnown, at_pod(alike(0))))
         .ingress(alike(1), forwarded(alike(1).forwarded(OWN, NODE_MACS[2]))),
-        Row::new("leader skips dead newest owner and forwards to next", |rig| {
+        Row::new("leader forwards to previous backend node when current one is dead", |rig| {
             rig.pods()?;
             rig.services(with_list(&[1, 2], one(1))?)?;
             rig.node(1, NODE_PRESENT)
@@ -131,19 +131,19 @@ fn unreachable(lan: &'static Lan) -> Vec<Row> {
         Row::new("packets with TTL 0 or 1 are not forwarded", on_node_one)
             .ingress(data.clone().ttl(1), dropped(DropTtl))
             .ingress(data.clone().ttl(0), dropped(DropTtl)),
-        Row::new("Service without endpoints still forwards to earlier owners", |rig| {
+        Row::new("packets to Service without endpoints are still forwarded to previous backend nodes", |rig| {
             rig.pods()?;
             let listed = with_list(&[2, 1], one(1))?;
             rig.services(ServiceEntry { newest: TableRef::default(), ..listed })
         })
         .ingress(data.clone(), forwarded(to_one(data.clone()))),
-        Row::new("nothing is forwarded to node with dead datapath", |rig| {
+        Row::new("packets are dropped when only backend node is dead", |rig| {
             on_node_one(rig)?;
             rig.node(1, NODE_PRESENT)
         })
         .ingress(data.clone(), dropped(DropNodeUnreachable))
         .ingress(syn, dropped(DropNodeUnreachable)),
-        Row::new("nothing is forwarded to node unknown on interface", |rig| {
+        Row::new("packets are dropped when backend node has no known MAC on ingress interface", |rig| {
             rig.pods()?;
             rig.services(served_by(900, one(1)))
         })
@@ -157,7 +157,7 @@ fn kernel_path(lan: &'static Lan) -> Vec<Row> {
     let elsewhere = (OWN, lan.vip, 81);
     let sctp = Packet::other((CLIENT_MAC, lan.client), (OWN, lan.vip), 132).payload([0; 24]);
     vec![
-        Row::new("kernel path Service passes unmodified on leader and backend node", |rig| {
+        Row::new("packets to kernel-path Service are passed to the stack on leader and backend node", |rig| {
             rig.pods()?;
             rig.services(ServiceEntry { flags: SERVICE_KERNEL_PATH, ..served_by(1, one(1)) })
         })
@@ -165,7 +165,7 @@ fn kernel_path(lan: &'static Lan) -> Vec<Row> {
         .ingress(udp, pass(KernelPath))
         .ingress(data.clone().ttl(1), pass(KernelPath))
         .ingress(data.hop(NODE_MACS[1], OWN), pass(KernelPath)),
-        Row::new("unknown port of kernel path VIP passes", |rig| {
+        Row::new("packet to unknown port of kernel-path VIP is passed to the stack", |rig| {
             rig.pods()?;
             rig.vip(rig.lan.vip, VIP_INDEX, true, VIP_KERNEL_PATH)?;
             rig.services(served_by(1, one(1)))
@@ -199,7 +199,7 @@ pub fn node_selection_matches_user_space(affinity: bool) -> Result<()> {
             let expected = packet.forwarded(OWN, NODE_MACS[usize::from(owner)]).bytes();
             ensure!(
                 ran.verdict == Verdict::Tx && ran.frame == expected,
-                "port {port}: row {row} is node {owner}'s, the program chose MAC {:02x?}",
+                "port {port}: Maglev entry {row} selects node {owner}, but the datapath sent to MAC {:02x?}",
                 &ran.frame[..6]
             );
             chosen.insert(owner);
@@ -210,7 +210,7 @@ pub fn node_selection_matches_user_space(affinity: bool) -> Result<()> {
     Ok(())
 }
 
-/// Checks that flows are distributed over three nodes, including this one, in proportion to their rows.
+/// Checks that flows are distributed over three nodes, including this one, in proportion to their Maglev entries.
 pub fn three_nodes_share_the_flows() -> Result<()> {
     let mut rig = Rig::lan()?;
     rig.pods()?;

@@ -16,7 +16,7 @@ use crate::packets::{
     scene::{CLIENT_MAC, Lan, NODE_MACS, OWN, TERMINATING, one, served_by, with_list},
 };
 
-/// Sets up a Service with `range` and one unrelated source range.
+/// Sets up a Service whose `loadBalancerSourceRanges` are `range` and one unrelated prefix.
 fn only(range: impl Fn(&Lan) -> IpNet + 'static) -> impl Fn(&mut Rig) -> Result<()> {
     move |rig| {
         rig.pods()?;
@@ -65,7 +65,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             .ingress(syn.clone(), forwarded(to_one(syn.clone())))
             .then("its range is gone", gone(subnet))
             .ingress(syn.clone(), dropped(DropSourceRange)),
-        Row::new("source range can be single address", only(host))
+        Row::new("source range with single address is enforced", only(host))
             .ingress(syn.clone(), forwarded(to_one(syn.clone())))
             .then("its range is gone", gone(host))
             .ingress(syn, dropped(DropSourceRange)),
@@ -87,7 +87,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             .ingress(begin(40_002), delivered(DeliveredNew, lan.at_pod(begin(40_002), 1)))
             .then("the time is over", |rig| rig.age_affinity(61_000))
             .ingress(begin(40_003), delivered(DeliveredNew, lan.at_pod(begin(40_003), 2))),
-        Row::new("affinity miss queries earlier owner before selecting pod", |rig| {
+        Row::new("previous backend node is queried for session affinity before pod is selected", |rig| {
             rig.pods()?;
             rig.services(keeping_with(&[0, 2], one(1))?)
         })
@@ -98,7 +98,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
         .ingress(segment_from(40_001), delivered(DeliveredKnown, lan.at_pod(segment_from(40_001), 0)))
         .then("a new node has the rows", |rig| rig.services(keeping_with(&[2, 0], one(2))?))
         .ingress(from_two(40_002).handed(0x88b5, 1), delivered(DeliveredNew, lan.at_pod(from_two(40_002), 0))),
-        Row::new("affinity moves client off pod that is not ready", keeping)
+        Row::new("session affinity is reassigned when pod is not ready", keeping)
             .then("only pod 1 is chosen", |rig| rig.services(keeping_with(&[0], one(2))?))
             .ingress(begin(40_001), delivered(DeliveredNew, lan.at_pod(begin(40_001), 1)))
             .then("the pod accepts", accepts(1, 40_001))
@@ -108,7 +108,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
                 rig.services(keeping_with(&[0], one(3))?)
             })
             .ingress(begin(40_002), delivered(DeliveredNew, lan.at_pod(begin(40_002), 2))),
-        Row::new("leader sends all connections of affinity client to one node", |rig| {
+        Row::new("leader sends all connections of one client to same node with session affinity", |rig| {
             rig.pods()?;
             let newest = rig.table(0, &[1, 2, 1, 2, 1, 2, 1, 2])?;
             rig.services(ServiceEntry { flags: SERVICE_AFFINITY, newest, ..served_by(1, one(1)) })

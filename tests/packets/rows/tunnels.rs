@@ -1,4 +1,4 @@
-//! IP-in-IP tunnels to nodes on other segments. Only packets from peers are decapsulated.
+//! Tests for IP-in-IP tunnels to nodes on other L2 segments. Only packets from peers are decapsulated.
 
 use announcer_ebpf::abi::{
     FlowEntry, NODE_ALIVE, NODE_PRESENT, NODE_REMOTE, NodeEntry,
@@ -27,13 +27,13 @@ use super::{
 /// MAC address of the next hop to node 1.
 const ROUTER: Mac = [0x02, 0x40, 0x07, 0, 0, 1];
 
-/// Places node 1 on another segment.
+/// Places node 1 on another L2 segment.
 pub fn remote(rig: &mut Rig) -> Result<()> {
     let lan = rig.lan;
     remote_by(rig, lan)
 }
 
-/// Places node 1 on another segment, reachable only in the IP family of `lan`.
+/// Places node 1 on another L2 segment, reachable only in the IP family of `lan`.
 fn remote_by(rig: &mut Rig, lan: &Lan) -> Result<()> {
     let (flags, addr) = (NODE_PRESENT | NODE_ALIVE | NODE_REMOTE, lan.nodes[1].into());
     rig.node_entry(1, NodeEntry { mac: ROUTER, flags, addr, ..NodeEntry::default() })
@@ -92,19 +92,19 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
     let handover_forwarded = by_router(&data).handed(0, 1);
     let of_pods = Packet::tcp((ROUTER, lan.remote_pod, 50_000), (OWN, lan.pods[0], 8_080)).payload(*b"between pods");
     let mut rows = vec![
-        Row::new("packet for node on another segment is tunnelled", far)
+        Row::new("packet for node on another L2 segment is tunnelled", far)
             .ingress(syn.clone(), tunnelled(&syn, out(&syn)))
             .ingress(fits.clone(), tunnelled(&fits, out(&fits))),
-        Row::new("packet exceeding tunnel MTU gets ICMP error with MTU", far)
+        Row::new("packet exceeding tunnel MTU is rejected with ICMP packet too big", far)
             .ingress(too_big.clone(), refused(RejectedTooBig, mtu_error(lan, &too_big, MTU - outer as u16))),
         Row::new("peer's tunnel packet is decapsulated and delivered", here)
             .ingress(come(&syn, protocol(&syn)), delivered(DeliveredNew, lan.at_pod(by_router(&syn), 0))),
-        Row::new("tunnel packet from non-peer address passes", here).ingress(stranger, pass(NotOurs)),
-        Row::new("tunnel packet from same-segment node is ignored as spoofed", here)
+        Row::new("tunnel packet from non-peer address is passed to the stack", here).ingress(stranger, pass(NotOurs)),
+        Row::new("tunnel packet from node on same L2 segment is not decapsulated", here)
             .ingress(tunnel(lan, (NODE_MACS[2], OWN), (2, 0), &syn, protocol(&syn)), pass(NotOurs)),
-        Row::new("peer's tunnel packet to non-VIP address passes", here)
+        Row::new("peer's tunnel packet to non-VIP address is passed to the stack", here)
             .ingress(come(&others, protocol(&others)), pass(NotOurs)),
-        Row::new("handover is accepted from tunnel", here)
+        Row::new("tunnelled handover packet is accepted", here)
             .ingress(come(&handover_forwarded, 253), delivered(DeliveredUnknown, lan.at_pod(by_router(&data), 0))),
         Row::new("unknown flow is handed over through tunnel", |rig| {
             rig.pods()?;
@@ -117,7 +117,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
         }),
     ];
     rows.extend([
-        Row::new("packet is encapsulated in other IP family", |rig| {
+        Row::new("packet is encapsulated when tunnel uses other IP family", |rig| {
             far(rig)?;
             let by = other(rig.lan);
             remote_by(rig, by)
@@ -126,14 +126,14 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             let inner = syn.clone().forwarded(OWN, ROUTER);
             tunnelled(&syn, tunnel(other(lan), (OWN, ROUTER), (0, 1), &inner, protocol(&syn)))
         }),
-        Row::new("packet is decapsulated from other IP family", here).ingress(
+        Row::new("packet is decapsulated when tunnel uses other IP family", here).ingress(
             tunnel(other(lan), (ROUTER, OWN), (1, 0), &syn, protocol(&syn)),
             delivered(DeliveredNew, lan.at_pod(by_router(&syn), 0)),
         ),
-        Row::new("CNI's IP-in-IP traffic between pods passes", here)
+        Row::new("CNI's IP-in-IP traffic between pods is passed to the stack", here)
             .ingress(come(&of_pods, protocol(&of_pods)), pass(NotOurs))
             .ingress(tunnel(other(lan), (ROUTER, OWN), (1, 0), &of_pods, protocol(&of_pods)), pass(NotOurs)),
-        Row::new("new-flow handover to routed node is tunnelled", |rig| {
+        Row::new("new-flow handover to node behind router is tunnelled", |rig| {
             rig.pods()?;
             rig.services(with_list(&[0, 1], TableRef::default())?)?;
             remote(rig)
@@ -142,7 +142,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             let inner = syn.clone().forwarded(OWN, ROUTER).handed(0, 1);
             handed(HandoverNewFlow, tunnel(lan, (OWN, ROUTER), (0, 1), &inner, 254))
         }),
-        Row::new("repeated handover to routed owner is tunnelled", |rig| {
+        Row::new("second handover hop to node behind router is tunnelled", |rig| {
             rig.pods()?;
             rig.services(with_list(&[2, 0, 1], one(1))?)?;
             remote(rig)
@@ -186,7 +186,8 @@ pub(super) fn mtu_error(lan: &Lan, packet: &Packet, fits: u16) -> Packet {
     error.own().payload(packet.quoted(room & !3))
 }
 
-/// Returns the rows for replies, which the egress program encapsulates and the ingress program relays.
+/// Returns the packet tests for a pod's replies, which the backend node's egress program may tunnel to the leader,
+/// whose ingress program relays them to the client.
 pub fn replies(lan: &'static Lan) -> Vec<Row> {
     let reply = Packet::tcp(lan.pod(0), (CLIENT_MAC, lan.client, CLIENT_PORT)).payload(*b"answer");
     let by_vip = reply.clone().source(lan.vip, PORT);
@@ -203,15 +204,16 @@ pub fn replies(lan: &'static Lan) -> Vec<Row> {
     let counted = VipCounters { replied_packets: 1, replied_bytes, ..VipCounters::default() };
     let returned = by_vip.clone().hop(ROUTER, OWN).bytes();
     vec![
-        Row::new("reply to tunnelled request is sent directly", through_leader).egress(reply.clone(), replied(by_vip)),
-        Row::new("reply is tunnelled to leader when configured", move |rig| {
+        Row::new("reply to tunnelled request is sent directly to client", through_leader)
+            .egress(reply.clone(), replied(by_vip)),
+        Row::new("reply is tunnelled to leader in reply-via-leader mode", move |rig| {
             through_leader(rig)?;
             rig.policy(POLICY_REPLY_BY_LEADER)
         })
         .egress(reply, Expect::new(Verdict::Pass, Some(back.bytes()), ReplyToLeader, counted)),
         Row::new("XDP defers tunnelled reply to tc for neighbour lookup", Rig::led)
             .ingress(come.clone(), pass(LeftToTc)),
-        Row::new("tunnelled reply from same segment is accepted only in leader reply mode", Rig::led)
+        Row::new("tunnelled reply from same L2 segment is accepted only in reply-via-leader mode", Rig::led)
             .ingress(of_neighbour.clone(), pass(NotOurs))
             .then("leader reply mode", |rig| rig.policy(POLICY_REPLY_BY_LEADER))
             .ingress(of_neighbour, pass(LeftToTc)),

@@ -33,7 +33,7 @@ pub(super) fn open(rig: &mut Rig) -> Result<()> {
     rig.runtime(Runtime { tunnel_port: u64::from(TUNNEL_PORT.to_be()), ..runtime })
 }
 
-/// Places node 1 behind a hypervisor firewall.
+/// Simulates a hypervisor firewall in front of node 1, so that packets to that node must use the UDP tunnel.
 fn walled(rig: &mut Rig) -> Result<()> {
     open(rig)?;
     let runtime = rig.read_runtime()?;
@@ -87,13 +87,13 @@ pub(super) fn rows(lan: &'static Lan) -> Vec<Row> {
             walled(rig)
         })
         .ingress(data.clone(), sent),
-        Row::new("packet exceeding UDP tunnel MTU gets ICMP error with MTU", |rig| {
+        Row::new("packet exceeding UDP tunnel MTU is rejected with ICMP packet too big", |rig| {
             rig.pods()?;
             rig.services(served_by(1, one(1)))?;
             walled(rig)
         })
         .ingress(too_big.clone(), refused(RejectedTooBig, mtu_error(lan, &too_big, room))),
-        Row::new("UDP tunnel packet from same segment is delivered", serving)
+        Row::new("UDP tunnel packet from same L2 segment is delivered", serving)
             .ingress(come(&syn, protocol(&syn)), delivered(DeliveredNew, lan.at_pod(by_leader(&syn), 0))),
         Row::new("handover is accepted from UDP tunnel", serving)
             .ingress(come(&handed_over, 253), delivered(DeliveredUnknown, lan.at_pod(by_leader(&data), 0))),
@@ -103,17 +103,17 @@ pub(super) fn rows(lan: &'static Lan) -> Vec<Row> {
             walled(rig)
         })
         .ingress(data.clone(), handed(HandoverForwarded, sent_on)),
-        Row::new("peer protocol datagram on tunnel port passes", serving)
+        Row::new("peer protocol datagram on tunnel port is passed to the stack", serving)
             .ingress(from_agent.payload([2; 60]), pass(NotOurs)),
-        Row::new("UDP tunnel packet from unknown MAC passes", serving).ingress(spoofed, pass(NotOurs)),
-        Row::new("routed UDP tunnel packet with TTL below 255 passes", serving)
+        Row::new("UDP tunnel packet from unknown MAC is not decapsulated", serving).ingress(spoofed, pass(NotOurs)),
+        Row::new("UDP tunnel packet with TTL below 255 is not decapsulated", serving)
             .ingress(come(&syn, protocol(&syn)).ttl(254), pass(NotOurs)),
-        Row::new("UDP tunnel packet passes when UDP tunnels are disabled", here)
+        Row::new("UDP tunnel packet is not decapsulated when UDP tunnels are disabled", here)
             .ingress(come(&syn, protocol(&syn)), pass(NotOurs)),
     ]
 }
 
-/// Returns the rows for replies.
+/// Returns the packet tests for a pod's replies that return to the leader through the UDP tunnel.
 pub(super) fn replies(lan: &'static Lan) -> Vec<Row> {
     let reply = Packet::tcp(lan.pod(0), (CLIENT_MAC, lan.client, CLIENT_PORT)).payload(*b"answer");
     let by_vip = reply.clone().source(lan.vip, PORT);
@@ -144,9 +144,9 @@ pub(super) fn replies(lan: &'static Lan) -> Vec<Row> {
     let first_counted =
         VipCounters { replied_packets: 1, replied_bytes: first.bytes().len() as u64, ..VipCounters::default() };
     vec![
-        Row::new("pod's segment exceeding tunnel MTU gets ICMP error with MTU", behind_firewall)
+        Row::new("pod's TCP segment exceeding tunnel MTU is rejected with ICMP packet too big", behind_firewall)
             .egress(too_big, refused(RejectedTooBig, mtu_error)),
-        Row::new("reply datagram exceeding tunnel MTU is sent directly", behind_firewall)
+        Row::new("UDP reply exceeding tunnel MTU is sent directly to client", behind_firewall)
             .egress(long.clone(), replied(long.source(lan.vip, PORT))),
         Row::new("all fragments of reply return through leader", behind_firewall)
             .egress(
@@ -158,7 +158,7 @@ pub(super) fn replies(lan: &'static Lan) -> Vec<Row> {
                 Expect::new(Verdict::Pass, Some(from_vip(&later, 0)), ReplyToLeader, VipCounters::default()),
             ),
         Row::new("reply returns through current leader", behind_firewall).egress(reply.clone(), back),
-        Row::new("reply is sent directly after untunnelled request", |rig| {
+        Row::new("reply is sent directly to client if latest request was not tunnelled", |rig| {
             here(rig)?;
             let entry = FlowEntry { leader: 1, ..rig.lan.flow_entry(0, CLIENT_PORT)? };
             rig.set_flow(Table::Full, rig.lan.flow_key(CLIENT_PORT, TCP), entry)?;

@@ -42,7 +42,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
         echo(Row::new("echo request without data is answered", busy), 0, 0, b""),
         echo(Row::new("odd-length echo request is answered", busy), 0xffff, 0xffff, b"odd"),
         echo(Row::new("full-sized echo request is answered", busy), 1, 2, &[0xff; 1_452]),
-        Row::new("ICMP other than echo request or flow error is dropped", busy)
+        Row::new("ICMP to VIP is dropped unless it is an echo request or an error about a flow", busy)
             .ingress(Packet::error(client, vip, unreachable, [0; 4]).payload([0; 48]), dropped(DropIcmp))
             .ingress(Packet::echo(client, vip, 1, 1, true), dropped(DropIcmp)),
         Row::new("echo request with IP options is dropped", busy).ingress(ping(lan, 1, 1).options(), dropped(DropIcmp)),
@@ -60,7 +60,8 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
     rows
 }
 
-/// Returns a row of truncated frames. It runs only through XDP, because a tc test run rejects such frames.
+/// Returns a packet test that sends packets with truncated headers to the VIP. It runs only through XDP, because
+/// `BPF_PROG_TEST_RUN` rejects such frames for tc programs.
 pub fn cut_short(lan: &'static Lan) -> Row {
     let (tcp, udp) = (Packet::tcp(lan.from(), lan.to()), Packet::udp(lan.from(), lan.to()));
     let mut truncated = Row::new("packet to VIP with truncated headers is dropped", busy);

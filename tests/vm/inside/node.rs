@@ -124,7 +124,7 @@ impl Drop for Supervised {
     }
 }
 
-/// A command that runs this binary as announcer.
+/// Builds a command that runs this binary as announcer.
 fn announcer() -> Command {
     let mut command = Command::new("/proc/self/exe");
     command.arg0(ANNOUNCER);

@@ -23,10 +23,10 @@ use crate::vm::container::{Container, PROFILE};
 const ROOT: &str = "/run/container";
 const BINARY: &str = "usr/local/bin/announcer";
 const NONE: Option<&str> = None;
-/// The flags that container runtimes use for system mounts.
+/// The mount flags that container runtimes use for system file systems.
 const SYSTEM_MOUNT_FLAGS: MsFlags = MsFlags::MS_NOSUID.union(MsFlags::MS_NODEV).union(MsFlags::MS_NOEXEC);
 
-/// The command that starts the container.
+/// Builds the command that starts the container.
 pub(super) fn command(container: &Container) -> anyhow::Result<Command> {
     let file = Path::new("/run/container.json");
     fs::write(file, serde_json::to_vec(container)?)?;
@@ -113,7 +113,7 @@ pub(super) fn read_only(mounted: &Path) -> anyhow::Result<()> {
     mount(NONE, mounted, NONE, flags, NONE).with_context(|| format!("making {} read-only", mounted.display()))
 }
 
-/// Drops all other capabilities from this process and its bounding set.
+/// Drops all capabilities except `names` from this process and its bounding set.
 fn restrict(names: &[String]) -> anyhow::Result<()> {
     let mut kept = CapabilitySet::empty();
     for name in names {

@@ -30,7 +30,7 @@ impl Cluster {
         Ok(Self { context: text(&config, "/contexts/0/name"), server: text(&config, "/clusters/0/cluster/server") })
     }
 
-    /// Reads the cluster state that the plan depends on.
+    /// Reads the cluster state that the deployment plan depends on.
     ///
     /// # Errors
     /// Fails if the API server is unreachable or denies a request.

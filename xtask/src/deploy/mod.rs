@@ -59,7 +59,7 @@ pub(crate) struct Options {
     timeout: u32,
 }
 
-/// Runs the command. Only the manifests of `--print` are written to standard output.
+/// Runs `cargo xtask deploy`. Standard output is used only for the manifests from `--print`.
 ///
 /// # Errors
 /// Fails with an [`Error`] if a check, the push or the installation fails or the user declines, and with the compiler's
@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_explicit_yes_confirms() {
+    fn confirmation_prompt_accepts_only_y_or_yes() {
         assert!(["y\n", "YES\n"].into_iter().all(is_yes));
         assert!(!["", "\n", "n\n", "yesterday\n"].into_iter().any(is_yes));
     }

@@ -61,12 +61,13 @@ pub(super) struct Plan<'a> {
     options: &'a Options,
     facts: Option<&'a Facts>,
     pub(super) action: Action,
-    /// Empty if an existing archive is pushed.
+    /// The platforms to build for. Empty if an existing archive is pushed.
     pub(super) platforms: Vec<Platform>,
     components: Vec<Component>,
 }
 
-/// Returns whether the command needs a cluster. `--print` does not if the options leave nothing to detect.
+/// Returns whether the command needs cluster access. `--print` works offline if the components and platforms (or an
+/// archive) are given explicitly.
 pub(super) fn needs_cluster(options: &Options) -> bool {
     !options.print || options.components.is_none() || (options.platform.is_empty() && options.archive.is_none())
 }
@@ -237,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn builds_each_node_architecture_once() {
+    fn plan_builds_one_image_per_distinct_node_architecture() {
         let mixed = cluster(&[("arm64", DEBIAN), ("amd64", DEBIAN), ("arm64", DEBIAN)]);
         assert_eq!(platforms(&mixed).unwrap(), Platform::ALL);
         assert_eq!(platforms(&cluster(&[("arm64", DEBIAN)])).unwrap(), [Platform::Arm64]);
@@ -257,12 +258,16 @@ mod tests {
     #[case::talos_with_cilium([TALOS, TALOS], Some(json!({})), &[Talos, CiliumCoexistence])]
     #[case::cilium_without_ipam([DEBIAN, DEBIAN], Some(json!({"enable-lb-ipam": "false"})), &[])]
     #[case::cilium_needs_class([DEBIAN, DEBIAN], Some(json!({"default-lb-service-ipam": "none"})), &[])]
-    fn detects_components(#[case] os: [&str; 2], #[case] cilium_config: Option<Value>, #[case] expected: &[Component]) {
+    fn plan_selects_components_for_talos_and_cilium(
+        #[case] os: [&str; 2],
+        #[case] cilium_config: Option<Value>,
+        #[case] expected: &[Component],
+    ) {
         assert_eq!(components(&Facts { cilium_config, ..cluster(&os.map(|os| ("amd64", os))) }), expected);
     }
 
     #[test]
-    fn flags_override_detection() {
+    fn flags_override_detected_platforms_and_components() {
         let (options, facts) = (options("--platform linux/arm64 --components"), cluster(&[("amd64", TALOS)]));
         let plan = Plan::new(&options, Some(&facts)).unwrap();
         assert_eq!((plan.platforms, plan.components), (vec![Platform::Arm64], vec![]));
@@ -273,7 +278,7 @@ mod tests {
     #[case("--print --platform linux/amd64", true)]
     #[case("--print --components talos", true)]
     #[case("--print --platform linux/amd64 --components talos", false)]
-    fn only_fully_specified_print_works_offline(#[case] flags: &str, #[case] expected: bool) {
+    fn print_needs_no_cluster_only_if_platform_and_components_are_given(#[case] flags: &str, #[case] expected: bool) {
         assert_eq!(needs_cluster(&options(flags)), expected);
     }
 
@@ -282,7 +287,7 @@ mod tests {
     #[case("", true, Ok(Action::Upgrade))]
     #[case("--print --pull-secret other", true, Ok(Action::Print))]
     #[case("--pull-secret other", false, Err(Error::MissingPullSecret { context: "home".into(), name: "other".into() }))]
-    fn selects_action_and_requires_pull_secret_to_apply(
+    fn plan_selects_action_and_rejects_missing_pull_secret_unless_printing(
         #[case] flags: &str,
         #[case] is_installed: bool,
         #[case] expected: Result<Action, Error>,
@@ -292,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn summary_names_context_server_image_and_components() {
+    fn plan_summary_lists_context_server_image_and_components() {
         let summary = Plan::new(&options(""), Some(&cluster(&[("arm64", TALOS)]))).unwrap().to_string();
         for fact in ["home", "https://192.0.2.1:6443", "example.org/lb:v1", "linux/arm64", "talos"] {
             assert!(summary.contains(fact), "{fact} is missing from {summary}");

@@ -27,7 +27,7 @@ pub(crate) struct Metadata {
     pub(crate) tag: String,
     /// Creation time in RFC 3339 format, or `None` to omit it.
     pub(crate) created: Option<String>,
-    /// `org.opencontainers.image.*`, without that prefix.
+    /// The `org.opencontainers.image.*` labels, with that prefix omitted from the keys.
     pub(crate) labels: Vec<(&'static str, String)>,
 }
 

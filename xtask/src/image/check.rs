@@ -12,7 +12,8 @@ use crate::setup;
 use crate::tally::Tally;
 use crate::workspace::Workspace;
 
-/// Runs the image checks, starting with those under emulation.
+/// Runs the `image` suite: checks the cross-compiled binaries under emulation, then checks that the image is
+/// reproducible.
 ///
 /// # Errors
 /// Fails if cargo cannot be started. Build failures are counted as failed tests instead.

@@ -76,7 +76,7 @@ pub(crate) fn ensure(workspace: &Workspace, apt: &mut Apt) -> Result<bool> {
         let mut command = go.command();
         // Go refuses to download a module that requires a newer toolchain unless it may switch toolchains.
         command.env("GOTOOLCHAIN", "auto").current_dir(workspace.root()).args(["mod", "download", "-json", module]);
-        let output = command.output().context("running go")?;
+        let output = command.output().context("cannot run go")?;
         let found: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
         let errors = String::from_utf8_lossy(&output.stderr);
         let directory = found["Dir"].as_str().with_context(|| format!("cannot download {module}: {found} {errors}"))?;
@@ -84,7 +84,7 @@ pub(crate) fn ensure(workspace: &Workspace, apt: &mut Apt) -> Result<bool> {
         for file in files {
             text += "\n---\n";
             text += &fs::read_to_string(Path::new(directory).join(file))
-                .with_context(|| format!("{module} lacks {file}"))?;
+                .with_context(|| format!("module {module} does not contain {file}"))?;
         }
     }
     fs::write(&path, text).with_context(|| format!("cannot write {}", path.display()))?;

@@ -10,7 +10,8 @@ use crate::image::archive::sha256;
 use crate::progress;
 use crate::setup::{Apt, Tool};
 
-/// bsdtar reads all the archive formats, including conda packages (a zip file that contains a tar file).
+/// The archive extractor. bsdtar reads all the required formats, including conda packages (a zip file that contains a
+/// tar file).
 const UNPACKER: Tool = Tool::new("bsdtar", "libarchive-tools");
 
 /// A downloadable archive, pinned by its SHA-256 digest.
@@ -20,7 +21,7 @@ struct Archive<'a> {
     programs: &'a [&'a str],
 }
 
-/// Each binary comes from the first reachable archive that contains it.
+/// The archives of prebuilt binaries. Each binary comes from the first reachable archive that contains it.
 const ARCHIVES: [Archive<'_>; 5] = [
     Archive {
         url: "https://github.com/kubernetes-sigs/controller-tools/releases/download/envtest-v1.34.1/envtest-v1.34.1-linux-amd64.tar.gz",
@@ -49,7 +50,8 @@ const ARCHIVES: [Archive<'_>; 5] = [
     },
 ];
 
-/// Downloads the available binaries of `names` into `bin` and returns their names. The caller must build the others.
+/// Downloads the binaries in `names` that are available prebuilt into `bin`, and returns their names. The caller must
+/// build the others.
 ///
 /// # Errors
 /// Fails if a downloaded archive cannot be unpacked.

@@ -125,7 +125,8 @@ fn manifests(workspace: &Workspace, overlay: &str, image: &str) -> Result<String
     })
 }
 
-/// Renders the kustomization that `overlay` returns for the relative path of the deploy directory.
+/// Renders a kustomization with `kubectl kustomize`. `overlay` builds the kustomization, given the relative path of the
+/// deploy directory.
 ///
 /// # Errors
 /// Fails if the kustomization cannot be written or `kubectl kustomize` rejects it.

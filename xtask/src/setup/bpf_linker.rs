@@ -137,7 +137,7 @@ fn linkers_llvm(workspace: &Workspace) -> Option<u32> {
     installed.features.iter().find_map(|feature| feature.strip_prefix("llvm-")?.parse().ok())
 }
 
-/// Returns whether bpf-linker runs. It does not if its LLVM shared library was removed.
+/// Returns whether bpf-linker can be executed. It fails to start if its LLVM shared library has been removed.
 fn starts(linker: &Path) -> bool {
     Command::new(linker).arg("--version").output().is_ok_and(|output| output.status.success())
 }

@@ -41,7 +41,7 @@ pub(crate) enum Need {
     Kubelets,
     /// Boot the test kernels in VMs.
     Vm,
-    /// Check dependencies.
+    /// Check dependency licences and sources with cargo-deny.
     Lint,
 }
 
@@ -52,10 +52,10 @@ impl Need {
         [Self::Build, Self::Kube, Self::Lab, Self::Routers, Self::Proxy, Self::Vm, Self::Lint];
 }
 
-/// ring, a dependency of the agent, compiles C.
+/// The C toolchain, which is needed to build the agent's `ring` dependency.
 const BUILD_TOOLS: &[Tool] = &[Tool::new("cc", "gcc libc6-dev")];
-/// `ip` creates the lab's namespaces, `ethtool` configures offloads, and `nft` provides the benchmark baseline. Lab
-/// clients use `arping` and `curl`.
+/// The tools that the lab needs. `ip` creates the namespaces, `ethtool` configures offloads, `nft` provides the
+/// benchmark baseline, and clients use `arping` and `curl`.
 const LAB_TOOLS: &[Tool] = &[
     Tool::new("ip", "iproute2"),
     Tool::new("nft", "nftables"),

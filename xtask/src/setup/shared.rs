@@ -13,7 +13,7 @@ fn cache() -> Option<PathBuf> {
     Some(of("XDG_CACHE_HOME").or_else(|| Some(of("HOME")?.join(".cache")))?.join("announcer"))
 }
 
-/// Restores from the cache each directory that this checkout lacks.
+/// Restores from the user's cache the tool, Kubernetes and kernel directories that this checkout lacks.
 pub(super) fn take(workspace: &Workspace) {
     let Some(cache) = cache() else { return };
     for (name, dir) in kept(workspace) {
@@ -27,7 +27,8 @@ pub(super) fn take(workspace: &Workspace) {
     }
 }
 
-/// Saves each directory to the cache if it is not cached yet, or if setup `changed` anything.
+/// Saves the tool, Kubernetes and kernel directories to the user's cache: all of them if `changed` is set, otherwise
+/// only those that are not cached yet.
 pub(super) fn keep(workspace: &Workspace, changed: bool) {
     let Some(cache) = cache() else { return };
     let is_due = |(name, dir): &(&str, PathBuf)| dir.is_dir() && (changed || !cache.join(name).exists());
@@ -77,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn replace_copies_recursively_and_preserves_permissions() {
+    fn replacing_directory_copies_recursively_and_preserves_permissions() {
         let dir = env::temp_dir().join(format!("announcer-shared-{}", std::process::id()));
         let (from, to) = (dir.join("from"), dir.join("to"));
         fs::create_dir_all(from.join("bin")).unwrap();

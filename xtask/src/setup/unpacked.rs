@@ -18,7 +18,8 @@ pub(crate) struct Unpacked {
     /// Name of the set and of its directory.
     name: &'static str,
     packages: &'static [&'static str],
-    /// Each executable must exit immediately when run with `--version`, even if it does not support that flag.
+    /// The executables to provide. Each must exit immediately when run with `--version`, even if it does not support
+    /// that flag.
     programs: &'static [&'static str],
     about: &'static str,
 }
@@ -138,9 +139,9 @@ impl Unpacked {
     }
 }
 
-/// Returns whether an executable runs. It does not if a host library that it needs was removed.
+/// Returns whether an executable can be run. It fails to start if a host library that it needs has been removed.
 fn starts(program: &Path) -> bool {
-    /// Shells and the dynamic linker exit with 126 or higher if an executable or library is missing.
+    /// The lowest exit code that shells and the dynamic linker use for a missing executable or library.
     const NOT_STARTED: i32 = 126;
     let output = Command::new(program).arg("--version").output();
     output.is_ok_and(|output| output.status.code().is_some_and(|code| code < NOT_STARTED))

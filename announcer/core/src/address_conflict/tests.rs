@@ -20,18 +20,18 @@ struct Lan {
     now: u64,
     announced: bool,
     record: Option<ConflictingHost>,
-    /// Hosts that have the VIP.
+    /// The other hosts that have the VIP configured.
     hosts: BTreeSet<u8>,
-    /// The probe under way, and its end.
+    /// The probe in flight, and its completion time in milliseconds.
     probe: Option<(AddressQuery, u64)>,
     /// The start time and unicast target of each probe.
     probes: Vec<(u64, Option<u8>)>,
-    /// Conflicts in the order in which they began and ended.
+    /// Log of conflict start and end events.
     events: Vec<String>,
 }
 
 impl Lan {
-    /// Plans as the agent does, and lets the hosts answer.
+    /// Simulates one millisecond: updates conflict detection as the agent does, and delivers the hosts' replies.
     fn step(&mut self) {
         let now = at(self.now);
         if self.probe.as_ref().is_some_and(|(_, end)| *end <= self.now) {
@@ -63,7 +63,7 @@ impl Lan {
         self.now += 1;
     }
 
-    /// A host claims the VIP.
+    /// Simulates an ARP packet in which host `n` claims the VIP.
     fn claim(&mut self, n: u8) {
         if self.conflicts.observe_claim(VIP, host(n), self.announced, at(self.now)) {
             self.events.push(format!("new {n}"));
@@ -125,7 +125,7 @@ fn reports_one_conflicting_host_at_a_time() {
 }
 
 #[test]
-fn restarted_agent_resumes_recorded_conflict_without_new_event() {
+fn restarted_agent_does_not_report_known_conflict_again() {
     let mut lan = Lan { hosts: [9].into(), record: Some(host(9)), ..Lan::default() };
     lan.run_until(10_000);
     assert!(!lan.announced && lan.events.is_empty() && lan.record == Some(host(9)));
@@ -135,7 +135,7 @@ fn restarted_agent_resumes_recorded_conflict_without_new_event() {
 }
 
 #[test]
-fn claim_for_untracked_address_is_ignored() {
+fn arp_claim_for_address_not_announced_by_this_node_is_ignored() {
     let mut conflicts = Conflicts::default();
     assert!(!conflicts.observe_claim(VIP, host(9), false, at(0)));
     assert_eq!((conflicts.conflicting_hosts().count(), conflicts.next_deadline(at(0))), (0, None));
@@ -161,7 +161,7 @@ proptest! {
 
     /// Hosts join and leave the LAN at random times.
     #[test]
-    fn vip_is_withheld_during_conflict_and_announced_soon_after(
+    fn vip_is_announced_only_after_conflict_is_resolved(
         stays in prop::collection::vec((0_u8..4, 50_u64..9_000), 1..12),
     ) {
         let mut lan = Lan::default();

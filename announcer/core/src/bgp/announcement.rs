@@ -1,4 +1,4 @@
-//! Whether a VIP is advertised over BGP, for status conditions and `announcer explain`.
+//! Determines whether a VIP is advertised over BGP. Used for status conditions and `announcer explain`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,15 +17,16 @@ use crate::{
 /// The BGP advertisement state of a VIP.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum BgpAnnouncement {
-    /// No advertisement selects the VIP.
+    /// No BGPServiceAdvertisement selects the VIP.
     Unwanted,
-    /// The nodes that advertise the VIP while it has a ready endpoint.
+    /// The VIP is advertised by these nodes whenever it has a ready endpoint.
     By(BTreeSet<String>),
-    /// No node has a usable session. Holds the cause and the remedy.
+    /// No node has a usable BGP session. The message gives the cause and the remedy.
     Failing(String),
 }
 
-/// Derives the BGP advertisement state of `vip`, which `services` share, from the sessions that the nodes report.
+/// Determines the BGP advertisement state of `vip` from the session states in the node reports. `services` are the
+/// Services that share the VIP.
 #[must_use]
 pub fn announcement(state: &ClusterState, vip: IpAddr, services: &BTreeSet<ObjectName>) -> BgpAnnouncement {
     if state.bgp.clusters.is_empty() {
@@ -89,7 +90,7 @@ pub fn announcement(state: &ClusterState, vip: IpAddr, services: &BTreeSet<Objec
     }))
 }
 
-/// Returns the message for a session that cannot carry routes of `family`, including the remedy.
+/// Returns the error message for a BGP session that cannot carry routes of the given address family.
 #[must_use]
 pub fn missing_family(session: &str, family: Family) -> String {
     format!(
@@ -98,7 +99,8 @@ pub fn missing_family(session: &str, family: Family) -> String {
     )
 }
 
-/// Returns the reports of nodes whose agent is running or restarting. Other nodes' heartbeats list stale sessions.
+/// Returns the reports of nodes whose agent is running or restarting. Other nodes are skipped, because their reported
+/// session states are stale.
 pub(crate) fn reports(state: &ClusterState) -> impl Iterator<Item = (&String, &NodeReport)> {
     let is_alive = |name: &str| match state.datapath_of(name).liveness {
         Liveness::Unknown => state.nodes.get(name).is_some_and(|node| node.ready),
@@ -108,7 +110,8 @@ pub(crate) fn reports(state: &ClusterState) -> impl Iterator<Item = (&String, &N
     reports.filter(move |(node, report)| is_alive(node) && !report.leaving)
 }
 
-/// Returns the advertisement entries that select `vip` for a peer with `config`, each with the selected Service.
+/// Returns the BGPServiceAdvertisement entries that select `vip` for a peer that uses `config`, each paired with the
+/// Service that it matches.
 fn entries<'s>(
     state: &'s ClusterState,
     config: &BgpPeerConfig,

@@ -30,17 +30,18 @@ use crate::{
     },
 };
 
-/// Graceful restart time for a VIP's only advertiser. It covers an agent upgrade, since no other node can serve the
-/// VIP.
+/// Graceful restart time, in seconds, for a node that is the only advertiser of a VIP. It is long enough to cover an
+/// agent upgrade, because no other node can serve the VIP.
 const LONE_RESTART_SECONDS: u16 = 120;
-/// Default graceful restart time. A node that fails during an agent restart remains a next hop for this long.
+/// Default graceful restart time in seconds. If a node fails during an agent restart, it remains a next hop for this
+/// long.
 const RESTART_SECONDS: u16 = 15;
 
 /// The warning for a node that has BFD enabled but receives no BFD packets.
 pub const BFD_UNUSED: &str = "BFD is enabled but no peer sends BFD packets, so a failed node remains a next hop until the hold timer \
      expires; enable BFD for the nodes on the router and allow UDP port 3784";
 
-/// The interface from which a routing daemon on the node redistributes VIPs.
+/// Name of the interface that holds the VIPs, so that a routing daemon on the node can redistribute them.
 pub const HOST_LINK: &str = "announcer0";
 
 /// The desired BGP sessions and routes of this node.
@@ -50,22 +51,23 @@ pub struct BgpPlan {
     pub sessions: BTreeMap<String, Session>,
     /// Configuration problems, each with its remedy.
     pub problems: Vec<String>,
-    /// The cause for each session that cannot be opened, keyed by session name.
+    /// Error messages for the sessions that cannot be opened, keyed by session name.
     pub refused: BTreeMap<String, String>,
-    /// Routes for peers whose settings cannot be resolved at the moment, for example without a default route. An
-    /// existing session stays up and advertises these routes.
+    /// Routes for peers whose settings cannot currently be resolved, for example because the default route is missing.
+    /// An existing session to such a peer stays up and advertises these routes.
     pub unresolved: BTreeMap<String, Routes>,
-    /// `None` if no BGPClusterConfig sets `addressesOnLink`.
+    /// The desired state of [`HOST_LINK`], or `None` if no BGPClusterConfig sets `addressesOnLink`.
     pub host_link: Option<HostLinkPlan>,
-    /// Whether this node can serve traffic. Until it can, it opens no session, because the peer would flush the stale
-    /// routes that it retains from the previous agent run.
+    /// Whether this node is ready to serve traffic. No session is opened until it is, because the peer would then flush
+    /// the stale routes that it has retained during the graceful restart.
     pub is_able: bool,
 }
 
 /// The desired state of [`HOST_LINK`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HostLinkPlan {
-    /// Pseudo-session names (`object/announcer0`), one for each object that sets `addressesOnLink`.
+    /// The session names (`object/announcer0`) under which the interface's status is reported, one for each
+    /// BGPClusterConfig that sets `addressesOnLink`.
     pub names: BTreeSet<String>,
     pub addresses: BTreeSet<IpAddr>,
 }
@@ -82,10 +84,10 @@ pub struct Session {
 pub struct SessionSettings {
     pub router_id: Ipv4Addr,
     pub local_asn: u32,
-    /// `None` accepts any peer AS.
+    /// The expected peer AS number. If `None`, any AS number is accepted.
     pub peer_asn: Option<u32>,
     pub address: IpAddr,
-    /// The interface index, for a link-local peer address.
+    /// IPv6 scope ID: the interface index if the peer address is link-local, otherwise 0.
     pub scope: u32,
     pub port: u16,
     pub source: Option<IpAddr>,
@@ -110,7 +112,8 @@ impl SessionSettings {
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Routes {
     pub prefixes: BTreeMap<IpNet, RouteAttributes>,
-    /// The addresses of each served interface. Next hops are taken from the interface that the session uses.
+    /// The addresses of each interface that announcer serves. Next hops are taken from the interface that the session
+    /// uses.
     pub links: Vec<Vec<IpNet>>,
     /// Graceful restart time in seconds (RFC 4724), sent in the next OPEN. `None` disables graceful restart.
     pub restart_time: Option<u16>,
@@ -124,8 +127,9 @@ impl BgpPlan {
     }
 }
 
-/// Computes this node's sessions and routes. Returns `None` until all BGP objects are listed; nothing may change before
-/// then. For `cilium_first`, see [`ElectionSettings`](crate::election::ElectionSettings::cilium_first).
+/// Computes this node's BGP sessions and routes. Returns `None` until the initial sync of all BGP objects has
+/// completed; the caller must then leave the sessions unchanged. For `cilium_first`, see
+/// [`ElectionSettings`](crate::election::ElectionSettings::cilium_first).
 #[must_use]
 pub fn plan(state: &ClusterState, forwarding: &Forwarding, cilium_first: bool, now: Moment) -> Option<BgpPlan> {
     let is_ciliums = |name: &&String| names::cilium_name(name).is_some();
@@ -162,19 +166,21 @@ pub fn plan(state: &ClusterState, forwarding: &Forwarding, cilium_first: bool, n
     Some(planner.plan)
 }
 
-/// The inputs shared by this node's sessions, and the plan under construction.
+/// Builds a [`BgpPlan`] from the inputs that all of this node's sessions share.
 struct Planner<'s> {
     state: &'s ClusterState,
     now: Moment,
     served: ServedAddresses<'s>,
-    /// See [`Routes::links`].
+    /// The addresses of each interface that announcer serves. See [`Routes::links`].
     links: Vec<Vec<IpNet>>,
     /// Number of nodes selected for BGP. Includes nodes that cannot serve yet, because the graceful restart time is
     /// sent only once, in the OPEN.
     nodes: usize,
-    /// This node is leaving or not ready, but no other node can serve, so it keeps advertising as a last resort.
+    /// Whether this node keeps advertising as a last resort: it is shutting down or not ready, but no other node can
+    /// serve traffic.
     is_last: bool,
-    /// The session name for each peer. Peers on different interfaces may have the same link-local address.
+    /// Session names, keyed by peer address and scope ID. The scope ID is needed because peers on different interfaces
+    /// may have the same link-local address.
     routers: BTreeMap<(IpAddr, u32), String>,
     plan: BgpPlan,
 }
@@ -207,7 +213,7 @@ impl Planner<'_> {
         }
     }
 
-    /// Plans the VIPs on [`HOST_LINK`]: the same ones that would be advertised to a peer.
+    /// Computes the VIPs to assign to [`HOST_LINK`]. These are the VIPs that would be advertised to a BGP peer.
     fn add_host_link(&mut self, clusters: &[(&String, &BgpClusterConfig)]) {
         let clusters: Vec<_> = clusters.iter().filter(|(_, cluster)| cluster.addresses_on_link).collect();
         if clusters.is_empty() {
@@ -264,7 +270,8 @@ impl Planner<'_> {
     }
 }
 
-/// Returns the peers whose BFD packets this node answers, or `None` until all BGP objects are listed.
+/// Returns the addresses of the peers that have BFD enabled, or `None` until the initial sync of all BGP objects has
+/// completed.
 #[must_use]
 pub fn bfd_routers(state: &ClusterState) -> Option<BTreeSet<IpAddr>> {
     let node = state.nodes.get(&state.node_name).filter(|_| state.knows_bgp())?;
@@ -275,7 +282,8 @@ pub fn bfd_routers(state: &ClusterState) -> Option<BTreeSet<IpAddr>> {
     Some(routers.filter_map(|(_, peer)| Some(peer_address::find(state, &peer.address).ok()?.0)).collect())
 }
 
-/// Resolves the BGPPeerConfig of a peer in the object `cluster`. Fails if it is missing or invalid.
+/// Returns the BGPPeerConfig that a peer of the BGPClusterConfig `cluster` refers to. Fails if the BGPPeerConfig is
+/// missing or invalid.
 pub(crate) fn config<'s>(
     state: &'s ClusterState,
     cluster: &str,
@@ -292,7 +300,8 @@ pub(crate) fn config<'s>(
     }
 }
 
-/// Returns the graceful restart time in seconds. `is_alone`: this node is the only advertiser of some VIP.
+/// Returns the graceful restart time in seconds, or `None` if graceful restart is disabled. `is_alone` is true if this
+/// node is the only advertiser of at least one VIP.
 fn restart_time(config: &BgpPeerConfig, is_alone: bool) -> Option<u16> {
     match config.graceful_restart {
         GracefulRestart::Off => None,

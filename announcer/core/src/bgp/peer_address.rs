@@ -1,4 +1,4 @@
-//! Resolves peer and source addresses.
+//! Resolves the peer address and the source address of a BGP session.
 
 use std::net::IpAddr;
 
@@ -30,7 +30,8 @@ pub(super) fn of_link(state: &ClusterState, name: &str, family: Family) -> Resul
     })
 }
 
-/// Returns the unserved interface whose subnet contains `ip`, unless a served interface is on that subnet too.
+/// Returns the name of an interface that is in the subnet of `ip` but is not served by announcer. Returns `None` if a
+/// served interface is also in that subnet.
 pub(super) fn unserved_link(state: &ClusterState, ip: IpAddr) -> Option<&String> {
     let has = |link: &&Link| !is_link_local(ip) && link.addresses.iter().any(|net| net.contains(&ip));
     let is_served = state.links.values().any(|link| has(&link));

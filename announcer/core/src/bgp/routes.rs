@@ -39,7 +39,7 @@ impl<'s> Advertisers<'s> {
         self.nodes.insert(self.me);
     }
 
-    /// Returns the nodes that report `session` as Established, or all nodes if none does yet.
+    /// Returns the advertisers that report `session` as Established, or all advertisers if none does yet.
     pub(super) fn connected(&self, state: &ClusterState, session: &str) -> Self {
         let is_connected = |node: &&&str| {
             let report = state.heartbeats.get(**node).map(|heartbeat| &heartbeat.report);
@@ -73,7 +73,7 @@ pub(super) fn chosen<'n>(
     ranks.into_iter().take(entry.max_nodes.unwrap_or(usize::MAX)).map(|(_, node)| node)
 }
 
-/// A VIP and one of its Services that has ready endpoints.
+/// A VIP, paired with a Service that uses it and has ready endpoints.
 struct ServedAddress<'s> {
     ip: IpAddr,
     name: &'s ObjectName,
@@ -81,7 +81,7 @@ struct ServedAddress<'s> {
     labels: BTreeMap<String, String>,
     /// The nodes that host the Service's endpoints.
     nodes: BTreeSet<NodeName>,
-    /// The only nodes whose kernel accepts packets for the VIP. `None` means every node.
+    /// If set, only these nodes can serve the VIP, because the kernel on other nodes drops its packets.
     only_by: Option<BTreeSet<&'s str>>,
 }
 
@@ -92,7 +92,7 @@ impl<'s> ServedAddresses<'s> {
         let mut addresses: HashMap<(IpAddr, &ObjectName), BTreeSet<NodeName>> = HashMap::new();
         for (frontend, backend) in &forwarding.services {
             let (ip, name) = (frontend.vip, &backend.service);
-            // The kernel also reaches endpoints that are on no node of announcer's.
+            // The kernel path can also reach endpoints outside the nodes that run announcer.
             let is_served = || {
                 let mut endpoints = state.endpoints.get(name).into_iter().flatten();
                 endpoints.any(|endpoint| endpoint.ready && endpoint.ip.is_ipv4() == ip.is_ipv4())
@@ -129,8 +129,9 @@ impl<'s> ServedAddresses<'s> {
         routes
     }
 
-    /// Whether this node may be the only advertiser of some VIP to a peer with `config`. Uses the current pod
-    /// placement, although the restart time is sent only when a session opens.
+    /// Whether this node may be the only one that advertises a VIP to a peer that uses `config`. This determines the
+    /// graceful restart time. The result reflects the current pod placement, but the peer learns of a change only in
+    /// the next OPEN.
     pub(super) fn has_lone_advertiser(
         &self,
         objects: &BgpObjects,
@@ -154,7 +155,8 @@ impl<'s> ServedAddresses<'s> {
         addresses.collect()
     }
 
-    /// Returns the VIPs that this node advertises under `config`, once for each entry that selects them.
+    /// Returns the VIPs that this node advertises to a peer that uses `config`. A VIP appears once for each
+    /// BGPServiceAdvertisement entry that selects it.
     fn advertised<'a>(
         &'a self,
         objects: &'a BgpObjects,
@@ -177,7 +179,7 @@ impl<'s> ServedAddresses<'s> {
     }
 }
 
-/// Whether an entry advertises the address of a Service with these labels.
+/// Whether a BGPServiceAdvertisement entry selects the address `ip` of a Service that has these labels.
 pub(super) fn selects(
     entry: &AdvertisedServices,
     ip: IpAddr,

@@ -23,8 +23,8 @@ fn labels(text: &str) -> BTreeMap<String, String> {
     [("app".to_owned(), text.to_owned())].into()
 }
 
-/// Builds the state of node `me` in a three-node cluster. Service s1 has VIP 10.9.0.1 and a pod on n1, and so on up to
-/// `services`.
+/// Builds a three-node cluster as seen by node `me`, with `services` Services. Service s1 has VIP 10.9.0.1 and a pod on
+/// n1, s2 has VIP 10.9.0.2 and a pod on n2, and so on.
 fn cluster(me: &str, services: u8) -> (ClusterState, Forwarding) {
     let mut state = ClusterState::new(me);
     for n in 1..=3_u8 {
@@ -100,7 +100,7 @@ fn advertises_every_vip_with_ready_endpoints() {
 }
 
 #[test]
-fn plan_waits_for_all_objects_and_leaving_node_withdraws_routes() {
+fn bgp_waits_for_initial_sync_and_withdraws_routes_on_shutdown() {
     let (mut state, forwarding) = cluster("n1", 1);
     state.inputs.listed_kinds.remove(&Kind::BgpAdvertisements);
     assert_eq!(plan(&state, &forwarding, false, NOW), None);
@@ -111,7 +111,7 @@ fn plan_waits_for_all_objects_and_leaving_node_withdraws_routes() {
 }
 
 #[test]
-fn last_node_keeps_advertising_while_leaving() {
+fn last_available_node_keeps_advertising_during_shutdown() {
     let (mut state, forwarding) = cluster("n1", 1);
     state.heartbeats.retain(|name, _| name == "n1");
     state.heartbeats.get_mut("n1").unwrap().report.leaving = true;
@@ -120,7 +120,7 @@ fn last_node_keeps_advertising_while_leaving() {
 }
 
 #[test]
-fn leaving_node_with_dedicated_peer_withdraws_routes_if_others_serve() {
+fn node_with_dedicated_peer_withdraws_routes_on_shutdown() {
     let (mut state, forwarding) = cluster("n1", 1);
     let selects = |node: &str| Selector { match_labels: labels(node), ..Selector::default() };
     for node in ["n1", "n2", "n3"] {
@@ -188,7 +188,7 @@ fn advertisement_selects_services_by_label_and_aggregates_prefixes() {
 }
 
 #[test]
-fn max_nodes_and_only_with_endpoints_limit_advertisers() {
+fn node_limit_and_local_endpoint_option_restrict_advertising_nodes() {
     let advertised = |change: fn(&mut AdvertisedServices)| {
         let mut nodes: BTreeMap<String, Vec<u8>> = BTreeMap::new();
         for node in 1..=3 {
@@ -256,13 +256,13 @@ fn peers_on_different_interfaces_may_share_link_local_address() {
 }
 
 #[test]
-fn long_restart_time_applies_only_when_single_node_is_selected() {
+fn graceful_restart_time_is_long_only_if_single_node_is_selected() {
     let (mut state, forwarding) = cluster("n1", 1);
     let restart_time = |state: &ClusterState| {
         plan(state, &forwarding, false, NOW).unwrap().sessions["home/main/router"].routes.restart_time
     };
     assert_eq!(restart_time(&state), Some(15));
-    // The others' agents have not started yet.
+    // The agents on the other nodes have not started yet.
     state.heartbeats.retain(|name, _| name == "n1");
     assert_eq!(restart_time(&state), Some(15));
     state.nodes.get_mut("n2").unwrap().deleting = true;
@@ -273,7 +273,7 @@ fn long_restart_time_applies_only_when_single_node_is_selected() {
 }
 
 #[test]
-fn addresses_on_link_exports_every_served_vip() {
+fn addresses_on_link_option_assigns_all_served_vips_to_interface() {
     let (mut state, forwarding) = cluster("n1", 2);
     let link = |state: &ClusterState| plan(state, &forwarding, false, NOW).unwrap().host_link;
     assert_eq!(link(&state), None);
@@ -295,7 +295,7 @@ fn addresses_on_link_exports_every_served_vip() {
 }
 
 #[test]
-fn sole_advertiser_of_vip_gets_long_restart_time() {
+fn sole_advertiser_of_vip_gets_long_graceful_restart_time() {
     let restart_time = |me: &str, change: fn(&mut AdvertisedServices)| {
         let (mut state, forwarding) = cluster(me, 1);
         change(&mut state.bgp.advertisements.get_mut("services").unwrap().services[0]);
@@ -320,7 +320,7 @@ fn cilium_objects_apply_only_while_cilium_bgp_is_disabled() {
 }
 
 #[test]
-fn source_interface_is_resolved_and_reported_if_unserved() {
+fn bgp_source_interface_sets_source_ip_and_warns_if_unserved_or_missing() {
     let (mut state, forwarding) = cluster("n1", 1);
     let storage = Link { name: "eth1".to_owned(), addresses: vec!["10.26.0.1/24".parse().unwrap()], ..Link::default() };
     state.other_links.insert(storage.name.clone(), storage);

@@ -14,22 +14,22 @@ use super::{
 };
 use crate::state::{ClusterState, Moment, ObjectName, Policy, VipLease};
 
-/// Grace period before a starting or failed node is reported as a reason.
+/// How long a node may be starting or down before it is reported as the reason that a VIP is not announced.
 const GRACE_PERIOD: Duration = Duration::from_secs(30);
-/// Maximum number of nodes listed in a message; the rest are counted.
+/// Maximum number of nodes listed by name in a message. Further nodes are only counted.
 const MAX_NAMED: usize = 10;
 
 /// Whether an address can be announced.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Announceable {
     Yes,
-    /// The reason and its remedy.
+    /// No node can announce the address. The message gives the cause and the remedy.
     No(String),
-    /// Undecided, because nodes are starting or have just failed.
+    /// The result is not known yet, because nodes are starting or have just failed.
     Unknown,
 }
 
-/// Checks the VIPs of one plan, sharing cached candidates between them.
+/// Checks whether VIPs can be announced. Candidate nodes are cached across checks.
 pub struct AnnounceableCheck<'a> {
     state: &'a ClusterState,
     now: Moment,
@@ -60,7 +60,7 @@ impl<'a> AnnounceableCheck<'a> {
         self.is_unsettled.get()
     }
 
-    /// The time at which node eligibility is evaluated.
+    /// Returns the time at which node eligibility is evaluated.
     #[must_use]
     pub fn now(&self) -> Moment {
         self.now
@@ -72,7 +72,8 @@ impl<'a> AnnounceableCheck<'a> {
         self.state.leader(vip).0.filter(|leader| may_lead(self.state, leader, self.now).is_ok())
     }
 
-    /// A policy that selects one of the Services and announces no addresses at all.
+    /// Returns the name of a policy that selects one of the Services but enables neither `loadBalancerIPs` nor
+    /// `externalIPs`.
     fn silent_policy(&self, services: &BTreeSet<ObjectName>) -> Option<&'a String> {
         let services = services.iter().filter_map(|name| Some((name, self.state.services.get(name)?)));
         let labels: Vec<_> = services.map(|(name, service)| service.selectable_labels(name)).collect();
@@ -85,7 +86,7 @@ impl<'a> AnnounceableCheck<'a> {
         self.state.policies.iter().find(|(_, policy)| is_silent(policy)).map(|(name, _)| name)
     }
 
-    /// Whether a node can announce `vip` for `services`, which may not have the address yet.
+    /// Checks whether any node can announce `vip` for `services`. The VIP does not have to be allocated to them yet.
     #[must_use]
     pub fn check(&self, vip: IpAddr, services: &BTreeSet<ObjectName>) -> Announceable {
         let lease = VipLease { services: services.clone(), ..VipLease::default() };
@@ -115,8 +116,8 @@ impl<'a> AnnounceableCheck<'a> {
         }
     }
 
-    /// Returns why no node can announce `vip` right now, including transient reasons. `None` if a node can, or no
-    /// policy selects the VIP.
+    /// Explains why no node can currently announce `vip`, including transient reasons. Returns `None` if a node can
+    /// announce the VIP or no policy selects it.
     #[must_use]
     pub fn obstacles_now(&self, vip: IpAddr, services: &BTreeSet<ObjectName>) -> Option<String> {
         let lease = VipLease { services: services.clone(), ..VipLease::default() };
@@ -135,7 +136,7 @@ impl<'a> AnnounceableCheck<'a> {
                 heartbeat.is_none_or(|heartbeat| self.now.since(heartbeat.first_seen) < GRACE_PERIOD)
             }
             Obstacle::Ineligible(Ineligible::Leaving) => true,
-            // The failure detector reacts at once, but a reboot or a link flap may be over soon.
+            // The failure detector reacts immediately, but the node may recover soon from a reboot or a link flap.
             Obstacle::Ineligible(Ineligible::Dead) => {
                 heartbeat.is_some_and(|heartbeat| self.now.since(heartbeat.observed) < GRACE_PERIOD)
             }
@@ -144,7 +145,8 @@ impl<'a> AnnounceableCheck<'a> {
     }
 }
 
-/// Returns the problems reported by a node whose datapath or interface makes it ineligible.
+/// Returns the problems that a node reports, if it is ineligible because its datapath is not ready or its interface is
+/// down.
 fn problems(state: &ClusterState, node: &str, obstacle: Obstacle) -> Option<String> {
     let is_of_datapath = matches!(obstacle, Obstacle::LinkDown | Obstacle::Ineligible(Ineligible::NotReady));
     let report = &state.heartbeats.get(node).filter(|_| is_of_datapath)?.report;
@@ -194,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn unselected_vip_is_reported_unless_no_policy_exists() {
+    fn vip_matching_no_policy_is_reported_only_if_policies_exist() {
         let mut state = state(2, &[None], at(NOW));
         assert_eq!(check(&state, NOW), Announceable::Yes);
         let selector = Selector { match_labels: [("app".to_owned(), "other".to_owned())].into(), expressions: vec![] };
@@ -208,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn message_lists_reason_for_each_node() {
+    fn unannounced_vip_message_lists_why_each_node_is_ineligible() {
         let mut state = state(3, &[None], at(NOW));
         state.nodes.insert(node(0), Node { network_unavailable: true, ..Node::default() });
         let only_eth9 = Policy { interfaces: vec!["eth9".to_owned()], load_balancer_ips: true, ..Policy::default() };
@@ -236,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn message_lists_at_most_ten_nodes() {
+    fn unannounced_vip_message_lists_at_most_ten_nodes() {
         let mut state = state(14, &[None], at(NOW));
         state.nodes.values_mut().for_each(|node| node.network_unavailable = true);
         let text = text(&state, NOW);

@@ -1,5 +1,5 @@
-//! Assigns a leader to each VIP. Current holders keep their VIPs within the load bound; other VIPs are assigned by node
-//! preference, then by rank.
+//! Assigns a leader to each VIP. Current leaders keep their VIPs, up to a per-node limit. The other VIPs are assigned
+//! by node preference, then by rendezvous hash.
 
 use std::{
     cmp::Reverse,
@@ -18,21 +18,21 @@ pub(super) struct VipCandidates<'a> {
     pub(super) vip: IpAddr,
     /// The current leader, if it is a candidate.
     pub(super) holder: Option<&'a str>,
-    /// Number of candidates whose turn to take over the VIP has expired.
+    /// Number of candidates that failed to take over the VIP within their time slot.
     pub(super) turns_passed: usize,
-    /// Contains at least one node.
+    /// The nodes that are eligible to be the leader. Never empty.
     pub(super) candidates: Rc<Candidates<'a>>,
 }
 
-/// The node that should lead a VIP.
+/// The node that is selected as a VIP's leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Assignment<'a> {
     pub(super) leader: &'a str,
-    /// Whether the VIP fails back to a preferred node from a holder that is still eligible.
+    /// Whether this is a failback: the VIP moves to a preferred node although its current leader is still eligible.
     pub(super) is_failback: bool,
 }
 
-/// Assigns a leader to each VIP. The result is a fixed point: with the assigned leaders as holders, nothing moves.
+/// Assigns a leader to each VIP. The result is stable: repeating the assignment with the new leaders moves no VIP.
 pub(super) fn assign<'a>(vips: &[VipCandidates<'a>], load_percent: u32) -> BTreeMap<IpAddr, Assignment<'a>> {
     let mut load_groups: BTreeMap<usize, Vec<&VipCandidates<'a>>> = BTreeMap::new();
     for vip in vips {
@@ -45,14 +45,14 @@ pub(super) fn assign<'a>(vips: &[VipCandidates<'a>], load_percent: u32) -> BTree
         .collect()
 }
 
-/// VIPs with the same candidates and the same preferences among them. The load is balanced within each group, so a
-/// change of one group's nodes moves no VIP of another group.
+/// A group of VIPs that have the same candidate nodes and node preferences. Load is balanced within each group, so a
+/// node change in one group does not move the VIPs of another.
 struct LoadGroup<'s, 'a> {
     vips: Vec<&'s VipCandidates<'a>>,
     nodes: &'s BTreeMap<&'a str, Candidate<'a>>,
-    /// Maximum number of VIPs per node, keyed by the node's preference.
+    /// Maximum number of VIPs per node, keyed by the node's preference weight.
     bounds: BTreeMap<u32, usize>,
-    /// How many VIPs each node leads.
+    /// Number of VIPs assigned to each node.
     load: BTreeMap<&'a str, usize>,
     assignments: BTreeMap<IpAddr, Assignment<'a>>,
 }
@@ -79,8 +79,8 @@ impl<'s, 'a> LoadGroup<'s, 'a> {
         vips.iter().filter(|vip| vip.holder.is_none()).for_each(|vip| self.assign_to_best(vip));
         self.relieve_overloaded();
         while self.fail_back(&vips) {}
-        // VIPs that the first candidates did not take over go to the next one, even if it is full. The load can be
-        // balanced later.
+        // If the first candidates failed to take over a VIP, assign it to the next one, even if that node is at its
+        // limit. The load is rebalanced later.
         passed_on.iter().for_each(|vip| self.assign_to_best(vip));
         self.assignments
     }
@@ -93,15 +93,15 @@ impl<'s, 'a> LoadGroup<'s, 'a> {
         *self.load.entry(node).or_default() += 1;
     }
 
-    /// How many VIPs `node` leads beyond its bound. A negative number is its free capacity.
+    /// Returns the number of VIPs by which `node` exceeds its limit. A negative value is the node's free capacity.
     fn surplus(&self, node: &str) -> i64 {
         let bound = self.nodes.get(node).and_then(|candidate| self.bounds.get(&candidate.preference));
         let load = self.load.get(node).copied().unwrap_or(0);
         bound.map_or(0, |bound| load as i64 - *bound as i64)
     }
 
-    /// Assigns a VIP to the best candidate: by preference, then by free capacity, then by rank. Skips as many
-    /// candidates as have had their turn.
+    /// Assigns a VIP to the best candidate, ordered by preference, free capacity and rendezvous hash. Skips the
+    /// candidates that already failed to take over in time.
     fn assign_to_best(&mut self, vip: &VipCandidates<'a>) {
         let takers = self.nodes.iter().filter(|(_, candidate)| !candidate.is_agent_absent);
         let mut order: Vec<_> = takers
@@ -117,8 +117,8 @@ impl<'s, 'a> LoadGroup<'s, 'a> {
         }
     }
 
-    /// Returns the highest-ranked node for `vip` among the most preferred nodes with free capacity. With `better_than`,
-    /// the node must also outrank that one.
+    /// Among the most preferred nodes that have free capacity, returns the one that ranks highest for `vip`. If
+    /// `better_than` is set, the result must also rank higher than that node.
     fn first_with_capacity(&self, vip: IpAddr, better_than: Option<&str>) -> Option<&'a str> {
         let (highest, _) = self.bounds.last_key_value()?;
         let has_capacity =
@@ -132,8 +132,8 @@ impl<'s, 'a> LoadGroup<'s, 'a> {
         rank_to_beat.is_none_or(|rank| first < rank).then_some(first.1)
     }
 
-    /// Moves VIPs off overloaded nodes, starting with those for which the node ranks lowest. This overloads no other
-    /// node, so the next election moves nothing.
+    /// Moves VIPs off overloaded nodes, starting with the VIPs for which the node ranks lowest. No other node becomes
+    /// overloaded, so the result is stable.
     fn relieve_overloaded(&mut self) {
         for node in self.nodes.keys().copied() {
             let Some(surplus) = usize::try_from(self.surplus(node)).ok().filter(|surplus| *surplus > 0) else {

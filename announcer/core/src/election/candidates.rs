@@ -18,7 +18,7 @@ use super::{
 };
 use crate::state::{ClusterState, Link, LinkReport, Moment, NodeReport, Policy, VipLease, link_pattern::LinkPattern};
 
-/// The nodes that may lead a VIP.
+/// The nodes that are eligible to be a VIP's leader.
 #[derive(Debug, Default)]
 pub(super) struct Candidates<'a> {
     pub(super) nodes: BTreeMap<&'a str, Candidate<'a>>,
@@ -32,7 +32,7 @@ pub(super) struct Candidates<'a> {
 pub(super) struct Candidate<'a> {
     /// The interfaces on which the node would announce the VIP.
     pub(super) links: BTreeSet<&'a str>,
-    /// The sum of the weights that the policies give the node.
+    /// The sum of the node's preference weights in all matching policies.
     pub(super) preference: u32,
     /// Whether the node's agent is unresponsive. The node keeps its VIPs but takes over no others.
     pub(super) is_agent_absent: bool,
@@ -45,7 +45,7 @@ pub(super) struct Candidate<'a> {
 struct CacheKey<'a> {
     /// Indices of the policies that select a Service of the VIP.
     policies: Vec<usize>,
-    /// Indices of the networks that contain the VIP.
+    /// Indices of the subnets that contain the VIP.
     networks: Vec<usize>,
     /// The nodes that can serve the VIP, or `None` for all. See [`serving_nodes`].
     serving: Option<BTreeSet<&'a str>>,
@@ -54,12 +54,12 @@ struct CacheKey<'a> {
 /// Finds the candidates of each VIP, caching shared results for the duration of one election.
 pub(super) struct CandidateIndex<'a> {
     state: &'a ClusterState,
-    /// Nodes that [may lead](may_lead) VIPs.
+    /// The nodes that are [eligible](may_lead) for VIP leadership.
     eligible: BTreeSet<&'a str>,
     policies: Vec<CompiledPolicy<'a>>,
     /// The subnets of all reported interfaces.
     networks: Vec<IpNet>,
-    /// See [`ElectionSettings::cilium_first`].
+    /// Whether Cilium's XDP program runs before announcer. See [`ElectionSettings::cilium_first`].
     cilium_first: bool,
     cache: HashMap<CacheKey<'a>, Rc<Candidates<'a>>>,
     /// Load group IDs, keyed by each node's name, preference and current eligibility. Ineligible nodes are part of the
@@ -67,7 +67,8 @@ pub(super) struct CandidateIndex<'a> {
     load_groups: HashMap<Vec<(&'a str, u32, bool)>, usize>,
 }
 
-/// The default policy when none exists: every node announces every Service's load balancer IPs.
+/// The default policy, used when no L2AnnouncementPolicy exists: any node may announce the load balancer IPs of any
+/// Service.
 static ANNOUNCE_ALL: LazyLock<Policy> = LazyLock::new(|| Policy { load_balancer_ips: true, ..Policy::default() });
 
 struct CompiledPolicy<'a> {
@@ -91,7 +92,7 @@ pub(super) enum Obstacle {
     /// No interface is both in the VIP's subnet and allowed by a policy's `interfaces`.
     NoLink,
     LinkDown,
-    /// See [`serving_nodes`].
+    /// The Service requires a local endpoint, and the node has none. See [`serving_nodes`].
     NoEndpoint,
 }
 
@@ -143,10 +144,10 @@ impl<'a> CandidateIndex<'a> {
         }
     }
 
-    /// Returns the candidates for `vip`, which may currently be empty.
+    /// Returns the candidate nodes for `vip`. The set may be empty.
     ///
     /// # Errors
-    /// No Service uses the VIP, or no policy selects its Services.
+    /// Fails if no Service uses the VIP, or if no policy selects any of its Services.
     pub(super) fn candidates(&mut self, vip: IpAddr, lease: &VipLease) -> Result<Rc<Candidates<'a>>, Reason> {
         let key = CacheKey {
             policies: self.policies_of(vip, lease)?,
@@ -213,8 +214,8 @@ impl<'a> CandidateIndex<'a> {
         Ok(candidates)
     }
 
-    /// Returns the reason that each node is not a candidate for `vip`, sorted by node name. Empty if no policy selects
-    /// the VIP.
+    /// Returns, for each node, the reason that it is not a candidate for `vip`, sorted by node name. The list is empty
+    /// if no policy selects the VIP.
     pub(super) fn obstacles(&self, vip: IpAddr, lease: &VipLease, now: Moment) -> Vec<(&'a str, Obstacle)> {
         let Ok(policies) = self.policies_of(vip, lease) else { return Vec::new() };
         let networks = self.networks_of(vip);
@@ -262,7 +263,7 @@ impl<'a> CandidateIndex<'a> {
             .collect()
     }
 
-    /// Whether a policy that selects a Service of `vip` also selects `node`.
+    /// Whether any policy selects both `node` and a Service that uses `vip`.
     pub(super) fn selects_node(&self, vip: IpAddr, lease: &VipLease, node: &str) -> bool {
         let Some(object) = self.state.nodes.get(node) else { return false };
         self.policies_of(vip, lease).is_ok_and(|policies| {
@@ -270,8 +271,8 @@ impl<'a> CandidateIndex<'a> {
         })
     }
 
-    /// Whether `node` reports that it can announce `vip`. Also true for a node without a heartbeat Lease, whose claim
-    /// is sufficient evidence.
+    /// Whether `node` reports that it can announce `vip`. Also returns true if the node has no heartbeat Lease, because
+    /// its leadership claim is then sufficient evidence.
     pub(super) fn reports_it_can_lead(&self, node: &str, vip: IpAddr) -> bool {
         let networks = self.networks_of(vip);
         let is_usable = |link: &LinkReport| link.up && self.is_in_networks(link.networks(), &networks);
@@ -287,7 +288,7 @@ impl<'a> CandidateIndex<'a> {
         self.state.links.get(name).is_some_and(|link| link.up && link.attached.is_some())
     }
 
-    /// Indices of the policies that select a Service of `vip`.
+    /// Returns the indices of the policies that select a Service that uses `vip`.
     fn policies_of(&self, vip: IpAddr, lease: &VipLease) -> Result<Vec<usize>, Reason> {
         let services: Vec<_> = lease
             .services
@@ -313,13 +314,13 @@ impl<'a> CandidateIndex<'a> {
         if selecting.is_empty() { Err(Reason::NoPolicy) } else { Ok(selecting) }
     }
 
-    /// Indices of the networks that contain `vip`.
+    /// Returns the indices of the subnets that contain `vip`.
     fn networks_of(&self, vip: IpAddr) -> Vec<usize> {
         (0..self.networks.len()).filter(|index| self.networks[*index].contains(&vip)).collect()
     }
 
-    /// Whether one of an interface's subnets (`link`) is among the `networks` that contain a VIP. If no subnet contains
-    /// the VIP, it is routed to the LAN and any interface matches.
+    /// Whether an interface is in a VIP's subnet. `link` yields the interface's subnets, and `networks` indexes the
+    /// subnets that contain the VIP. If `networks` is empty, the VIP is routed to the LAN and any interface matches.
     fn is_in_networks(&self, mut link: impl Iterator<Item = IpNet>, networks: &[usize]) -> bool {
         networks.is_empty() || link.any(|net| networks.iter().any(|index| self.networks[*index] == net))
     }

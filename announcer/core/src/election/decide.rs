@@ -15,7 +15,8 @@ pub(super) struct Decisions<'d, 'a> {
     now: Moment,
     index: &'d CandidateIndex<'a>,
     is_cut_off: bool,
-    /// VIPs fail back to a node one at a time: the next one once the Leases record all that the node has taken over.
+    /// Whether this node may start a failback. VIPs fail back one at a time, so all of this node's earlier takeovers
+    /// must already be recorded in their Leases.
     may_fail_back: bool,
 }
 
@@ -67,18 +68,20 @@ impl<'d, 'a> Decisions<'d, 'a> {
             term,
             leader_links: announce,
             take_over,
-            // Record even during a pending takeover: the next leader may be waiting for the Lease to name this one.
+            // Update the Lease even during a pending takeover: the next leader may be waiting for the Lease to name
+            // this node.
             record: (leads || yielding == Some(own_name)) && !is_recorded(lease, own_name, term),
             release: false,
             reason,
         }
     }
 
-    /// Whether this node may take over `vip` from `holder`, which is alive.
+    /// Whether this node may take over `vip` from the live leader `holder`.
     ///
     /// A recent takeover may be based on state that this node has not received yet, and reverting it would make the VIP
-    /// flap until the views converge. This node therefore respects recent takeovers, and all leaders while the API
-    /// server is unreachable, unless the holder itself reports that it cannot be the leader.
+    /// flap until the nodes converge. This node therefore does not preempt a leader that took over recently, and
+    /// preempts no leader while the API server is unreachable. Neither restriction applies if the leader reports itself
+    /// as ineligible.
     fn may_take_from(&self, holder: &str, vip: IpAddr) -> bool {
         let may_be_behind =
             self.state.recent_takeovers.contains_key(&vip) || self.state.judgement_time(self.now) < self.now;
@@ -88,7 +91,7 @@ impl<'d, 'a> Decisions<'d, 'a> {
     /// Returns the decision for a VIP that no node can take over.
     pub(super) fn without_successor(&self, vip: IpAddr, lease: &VipLease, reason: Reason) -> VipDecision {
         let (holder, term) = self.state.leader(vip);
-        // A holder that is leaving, or whose datapath is not ready, is better than none.
+        // A leader that is shutting down, or whose datapath is not ready, is better than no leader.
         let may_stay = |node: &str| {
             reason == Reason::NoCandidate
                 && self.state.may_be_alive(node, self.now)
@@ -110,7 +113,7 @@ impl<'d, 'a> Decisions<'d, 'a> {
     }
 }
 
-/// Whether the Lease records that `node` leads with `term`.
+/// Whether the Lease records `node` as the leader, with an election term of at least `term`.
 fn is_recorded(lease: &VipLease, node: &str, term: u64) -> bool {
     lease.holder.as_deref() == Some(node) && lease.term >= term
 }

@@ -7,7 +7,7 @@ use crate::state::{ClusterState, LinkReport, Moment, Node, NodeReport, Policy, l
 /// Label that excludes a node from load balancing (KEP-1143). Treated only as a preference, because kubeadm and Talos
 /// set it on all control plane nodes, and a cluster may have no others.
 const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
-/// Taint of a node that an administrator knows to be powered off.
+/// Taint that an administrator sets on a node that is known to be powered off.
 const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 /// Taints that the node controller sets when a kubelet stops reporting. Ignored, because announcer monitors datapaths
 /// directly.
@@ -24,7 +24,7 @@ pub enum Ineligible {
     NotReady,
     /// The agent is shutting down permanently.
     Leaving,
-    /// The cluster has no such node, or the node is being deleted.
+    /// The Node object does not exist or is being deleted.
     Gone,
     OutOfService,
     NetworkUnavailable,
@@ -55,11 +55,11 @@ impl Ineligible {
     }
 }
 
-/// Checks whether `node` may be a leader, and returns its report. Ignores a cordon, and the Ready condition while the
-/// node is alive.
+/// Checks whether `node` is eligible to be a leader, and returns its report. Cordoning is ignored, as is the Ready
+/// condition while the node is alive.
 ///
 /// # Errors
-/// The node is ineligible; the error gives the reason.
+/// Returns the reason if the node is ineligible.
 pub fn may_lead<'a>(state: &'a ClusterState, node: &str, now: Moment) -> Result<&'a NodeReport, Ineligible> {
     let object = state.nodes.get(node).filter(|object| !object.deleting).ok_or(Ineligible::Gone)?;
     unusable(object).map_or(Ok(()), Err)?;
@@ -72,7 +72,8 @@ pub fn may_lead<'a>(state: &'a ClusterState, node: &str, now: Moment) -> Result<
     }
 }
 
-/// Counts the nodes that `policy` selects, that are [eligible](may_lead), and that have an allowed interface up.
+/// Counts the [eligible](may_lead) nodes that `policy` selects and on which at least one of the policy's interfaces is
+/// up.
 #[must_use]
 pub fn count_nodes(state: &ClusterState, policy: &Policy, now: Moment) -> usize {
     let patterns: Vec<LinkPattern> =
@@ -99,7 +100,7 @@ pub fn unusable(node: &Node) -> Option<Ineligible> {
 /// that selects the node explicitly overrides this.
 #[must_use]
 pub(super) fn is_last_resort(node: &Node) -> bool {
-    // Any value of the label counts, also "false".
+    // The label's value is ignored, even if it is "false".
     node.labels.contains_key(EXCLUDE_LABEL)
         || node.taints.iter().any(|(key, effect)| effect == "NoExecute" && !IGNORED_TAINTS.contains(&key.as_str()))
 }

@@ -1,4 +1,4 @@
-//! Cluster states for the election's tests.
+//! Cluster state fixtures for the election tests.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -44,7 +44,8 @@ pub(super) fn vip_lease(n: usize, holder: Option<usize>, term: u64) -> VipLease 
     VipLease { resource_version: "1".to_owned(), services, holder: holder.map(node), term, ..VipLease::default() }
 }
 
-/// Builds node 0's state: `nodes` nodes with a heartbeat at `now`, and one VIP for each of `holders`.
+/// Builds the cluster state as seen by node 0. It has `nodes` nodes, each with a heartbeat at `now`, and one VIP for
+/// each entry in `holders`.
 pub(super) fn state(nodes: usize, holders: &[Option<usize>], now: Moment) -> ClusterState {
     let mut state = ClusterState::new(&node(0));
     for n in 0..nodes {

@@ -14,13 +14,14 @@ use std::{
 use super::{Election, Reason, VipDecision};
 use crate::state::{ClusterState, Moment};
 
-/// For each VIP that was taken over: the former leader, and the time of the takeover.
+/// The VIPs that this node took over without a peer key, each with its former leader and the takeover time.
 #[derive(Debug, Default)]
 pub struct KeylessTakeovers(BTreeMap<IpAddr, (String, Moment)>);
 
 impl KeylessTakeovers {
-    /// Returns the VIPs whose announcements must be repeated. Call this before `state` records the takeovers of
-    /// `election`, while it still names the former leaders. `hold_time` is how long a datapath runs without its agent.
+    /// Returns the VIPs whose gratuitous ARP or Neighbor Advertisement must be repeated. Call this before the takeovers
+    /// in `election` are applied to `state`, because it needs the former leaders. `hold_time` is how long a datapath
+    /// keeps forwarding without its agent.
     pub fn update(
         &mut self,
         election: &Election,
@@ -60,7 +61,8 @@ mod tests {
         Moment(Duration::from_secs(seconds))
     }
 
-    /// Builds n1's state and an election in which it takes over the VIP from n2, whose last heartbeat was at 0 s.
+    /// Builds the cluster state of n1 and an election result in which n1 takes over the VIP from n2. The last heartbeat
+    /// of n2 was at 0 s.
     fn takeover() -> (ClusterState, Election) {
         let mut state = ClusterState::new("n1");
         state.peering = Peering { error: Some("no key".to_owned()), ..Peering::default() };
@@ -79,7 +81,7 @@ mod tests {
         (state, Election { vips: [(VIP, decision)].into(), ..Election::default() })
     }
 
-    /// Records the takeover, as the next election sees it.
+    /// Applies the takeover to the cluster state and the election result.
     fn record(state: &mut ClusterState, election: &mut Election) {
         state.observe_claim(VIP, "n1", 5, at(30));
         for decision in election.vips.values_mut() {
@@ -88,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn announcements_repeat_until_former_leader_returns_or_hold_time_expires() {
+    fn announcements_repeat_until_former_leader_returns_or_datapath_hold_time_expires() {
         let (mut state, mut election) = takeover();
         let mut takeovers = KeylessTakeovers::default();
         assert_eq!(takeovers.update(&election, &state, HOLD_TIME, at(30)), [VIP].into());
@@ -104,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn announcements_do_not_repeat_with_key_or_live_holder() {
+    fn announcements_are_not_repeated_with_peer_key_or_live_former_leader() {
         let (mut state, mut election) = takeover();
         state.peering.error = None;
         assert_eq!(KeylessTakeovers::default().update(&election, &state, HOLD_TIME, at(30)), BTreeSet::new());

@@ -1,19 +1,19 @@
-//! VIPs that only nodes with endpoints can serve.
+//! Restricts a VIP to nodes with local endpoints, where `externalTrafficPolicy: Local` requires it.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
 use crate::state::{ClusterState, Endpoint, Family, Protocol, Service, TrafficPolicy, VipLease};
 
-/// The nodes that can serve `vip`; None: any node can.
+/// Returns the nodes that can serve `vip`, or `None` if any node can.
 ///
-/// The kernel path drops packets for a Service with `externalTrafficPolicy: Local` on nodes without endpoints of it. So
-/// if `vip` has such Services, only nodes with serving endpoints of all of them can serve it. If there is no such node,
-/// the older Services take precedence.
+/// With `externalTrafficPolicy: Local`, the kernel path drops a Service's packets on nodes that have no local endpoint.
+/// Only nodes with a serving endpoint for every such Service can therefore serve the VIP. If there is no such node,
+/// older Services take precedence.
 ///
-/// A Cilium Gateway has endpoints on nodes only for its TCPRoutes and UDPRoutes. If none of them is serving, any node
-/// can serve its other listeners.
+/// A Cilium Gateway has endpoints on nodes only for its TCPRoutes and UDPRoutes. If none of those endpoints is serving,
+/// any node can serve the Gateway's other listeners.
 ///
-/// `cilium_first`: all Services use the kernel path, see [`super::ElectionSettings::cilium_first`].
+/// If `cilium_first` is set, all Services use the kernel path. See [`super::ElectionSettings::cilium_first`].
 pub(crate) fn serving_nodes<'a>(
     state: &'a ClusterState,
     vip: IpAddr,
@@ -28,7 +28,7 @@ pub(crate) fn serving_nodes<'a>(
         let endpoints: Vec<&Endpoint> =
             endpoints.iter().filter(|endpoint| Family::of(endpoint.ip) == Family::of(vip)).collect();
         if service.traffic_policy != TrafficPolicy::Local
-            // Endpoints outside the cluster's nodes can be reached from all nodes alike.
+            // Endpoints outside the cluster are equally reachable from all nodes.
             || endpoints.iter().all(|endpoint| endpoint.node.is_none())
             || !(cilium_first || uses_kernel_path(state, service, &endpoints))
         {
@@ -50,7 +50,8 @@ pub(crate) fn serving_nodes<'a>(
     nodes.filter(|nodes| !nodes.is_empty() || !is_one_served_anywhere)
 }
 
-/// Whether `service` uses the kernel path. Applies the rule of [`crate::forwarding`] without its delay on path changes.
+/// Whether `service` uses the kernel path. Uses the same rule as [`crate::forwarding`], but does not delay path
+/// changes.
 pub(crate) fn uses_kernel_path(state: &ClusterState, service: &Service, endpoints: &[&Endpoint]) -> bool {
     let has_announcer =
         |endpoint: &&Endpoint| endpoint.node.as_ref().is_some_and(|node| state.heartbeats.contains_key(node));

@@ -43,7 +43,7 @@ use self::{
 };
 use crate::state::{ClusterState, Link, Moment};
 
-/// Settings of the election. They must be the same on every node of the cluster.
+/// Leader election settings. They must be the same on every node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ElectionSettings {
     /// Maximum number of VIPs per node, as a percentage of an even share, rounded up.
@@ -62,18 +62,20 @@ impl Default for ElectionSettings {
 /// The result of an election, as seen by one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Election {
-    /// Nodes with a live datapath. Each node's report determines whether it gets rows in Maglev tables.
+    /// The nodes whose datapath is alive. Such a node is included in Maglev tables only if it also reports that it is
+    /// ready.
     pub alive: BTreeSet<String>,
-    /// This node is the allocator, as the allocator's Lease records.
+    /// Whether this node holds the allocator Lease.
     pub is_allocator: bool,
-    /// If set, this node takes over as the allocator with this term.
+    /// If set, this node acquires the allocator Lease with this election term.
     pub take_allocator: Option<u64>,
-    /// See [`ClusterState::allocator_turns`].
+    /// Number of candidates, in rank order, that may take over as the allocator. 0 while the allocator renews its
+    /// Lease. See [`ClusterState::allocator_turns`].
     pub allocator_turns: usize,
     /// One decision for each VIP that has a Lease.
     pub vips: BTreeMap<IpAddr, VipDecision>,
-    /// The local interfaces that must receive Neighbor Solicitations, for each IPv6 VIP that this node may have to
-    /// announce.
+    /// For each IPv6 VIP that this node may have to announce, the local interfaces that must receive its Neighbor
+    /// Solicitations.
     pub solicitation_links: BTreeMap<IpAddr, BTreeSet<String>>,
     /// When to rerun the election even if its inputs do not change.
     pub next_check: Option<Moment>,
@@ -84,22 +86,22 @@ pub struct Election {
 pub struct VipDecision {
     /// The current or incoming leader. `None` if no node announces the VIP.
     pub leader: Option<String>,
-    /// The leader's term. If `take_over` is set, the term of the new claim.
+    /// The leader's election term. If `take_over` is set, this is the term of the new claim.
     pub term: u64,
     /// The local interfaces on which this node announces the VIP. Empty if another node is the leader.
     pub leader_links: BTreeSet<String>,
-    /// This node takes over the VIP: it programs its datapath, then sends gratuitous ARP, then announces the claim with
-    /// `term` to its peers and records it in the Lease.
+    /// Whether this node takes over the VIP. It then programs its datapath, sends gratuitous ARP, sends its claim to
+    /// the other agents, and updates the Lease, in that order.
     pub take_over: bool,
-    /// This node leads, but the Lease does not record that yet.
+    /// Whether this node must record its leadership in the VIP Lease.
     pub record: bool,
-    /// The Lease names this node, which no longer leads and has no successor: clear the Lease's holder.
+    /// Whether this node must clear the Lease's holder, because it is no longer the leader and has no successor.
     pub release: bool,
     pub reason: Reason,
 }
 
 impl VipDecision {
-    /// Whether, in this node's view, the VIP has no active leader yet.
+    /// Whether the VIP has no active leader, as far as this node knows.
     #[must_use]
     pub fn is_vacant(&self) -> bool {
         self.leader.is_none() || self.reason == Reason::Vacant
@@ -109,19 +111,19 @@ impl VipDecision {
 /// The reason for a VIP's election result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Reason {
-    /// The holder remains the leader.
+    /// The current leader keeps the VIP.
     HolderStays,
     /// The VIP had no leader.
     Vacant,
     HolderDead,
     HolderIneligible,
-    /// The holder led more VIPs than the load bound allows.
+    /// The former leader exceeded the per-node VIP limit.
     HolderOverloaded,
     /// The VIP returns to a preferred node.
     FailBack,
     /// No Service uses the VIP.
     NoService,
-    /// No policy selects a Service of the VIP.
+    /// No policy selects any Service that uses the VIP.
     NoPolicy,
     /// No eligible node can announce the VIP.
     NoCandidate,
@@ -161,8 +163,8 @@ impl fmt::Display for Reason {
     }
 }
 
-/// Reruns the election only when its inputs change, and tracks how long this node has waited for other nodes'
-/// takeovers.
+/// Caches the election result until its inputs change, and tracks how long this node has waited for other nodes to take
+/// over VIPs.
 #[derive(Debug, Default)]
 pub struct ElectionCache {
     /// Inputs of the last election: the cluster revision, the local interfaces, and the settings. Interfaces are
@@ -172,8 +174,8 @@ pub struct ElectionCache {
 }
 
 impl ElectionCache {
-    /// Updates `election` to the result of [`plan`] for the present state. `election` must be the result of the
-    /// previous call.
+    /// Updates `election` by calling [`plan`] if the inputs have changed or a timer has expired. `election` must be the
+    /// result of the previous call.
     pub fn update(&mut self, election: &mut Election, state: &ClusterState, now: Moment, settings: &ElectionSettings) {
         let revision = state.inputs.revisions.cluster_revision();
         let is_unchanged = |(last_revision, links, last_settings): &(u64, _, _)| {
@@ -254,8 +256,8 @@ fn is_member(state: &ClusterState, node: &str, now: Moment) -> bool {
     state.may_be_alive(node, now) && state.nodes.get(node).is_some_and(|object| !object.deleting)
 }
 
-/// Whether this node is the allocator, and the term with which it takes over that role. `turns`: see
-/// [`ClusterState::allocator_turns`].
+/// Returns whether this node is the allocator and, if it should take over that role, the new election term. `turns` is
+/// the result of [`ClusterState::allocator_turns`].
 fn elect_allocator(state: &ClusterState, turns: usize, now: Moment) -> (bool, Option<u64>) {
     let is_eligible = |node: &str| {
         let stays = state.heartbeats.get(node).is_some_and(|heartbeat| !heartbeat.report.leaving);

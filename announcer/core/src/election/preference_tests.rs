@@ -1,4 +1,4 @@
-//! Preferred nodes, failback, and Services whose leader needs an endpoint.
+//! Tests for preferred nodes, failback, and Services whose leader needs a local endpoint.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -62,7 +62,7 @@ fn vip_moves_to_preferred_node_only_with_failback() {
     state.policies.get_mut("all").unwrap().preferred = vec![prefer(1, "role", "edge")];
     assert_eq!(takers(&state, 3), BTreeMap::new());
     state.policies.insert("auto".to_owned(), Policy { fail_back: true, load_balancer_ips: true, ..Policy::default() });
-    // VIPs fail back one at a time, and the holder answers until the other node leads.
+    // VIPs fail back one at a time, and the old leader keeps answering until the new one takes over.
     assert_eq!(takers(&state, 3), BTreeMap::from([(vip(0), vec![node(2)])]));
     let old = decision(&state, 0);
     assert_eq!((old.reason, old.leader, old.leader_links.len()), (Reason::FailBack, Some(node(0)), 1));
@@ -102,7 +102,7 @@ fn endpoint(on_node: Option<usize>, serving: bool) -> Endpoint {
     }
 }
 
-/// The nodes that would take over VIP 0 if no other node were ready.
+/// Returns each node that would take over the first VIP if it were the only ready node.
 fn may_lead(state: &ClusterState, settings: &ElectionSettings) -> BTreeSet<usize> {
     let alone = |n: &usize| {
         let mut theirs = state.clone();
@@ -114,7 +114,7 @@ fn may_lead(state: &ClusterState, settings: &ElectionSettings) -> BTreeSet<usize
 }
 
 #[test]
-fn local_policy_on_kernel_path_requires_leader_with_endpoint() {
+fn local_traffic_policy_on_kernel_path_requires_leader_with_endpoint() {
     let mut state = state(3, &[None], at(NOW));
     let cilium = ElectionSettings { cilium_first: true, ..ElectionSettings::default() };
     let all = BTreeSet::from([0, 1, 2]);
@@ -139,7 +139,7 @@ fn local_policy_on_kernel_path_requires_leader_with_endpoint() {
 }
 
 #[test]
-fn shared_vip_leader_serves_all_services_or_prefers_oldest() {
+fn shared_vip_leader_needs_endpoints_of_all_services_or_oldest_service() {
     let mut state = state(3, &[None], at(NOW));
     let sctp = ServicePort { name: String::new(), protocol: Protocol::Sctp, port: 80, node_port: None };
     let local =
@@ -160,13 +160,13 @@ fn shared_vip_leader_serves_all_services_or_prefers_oldest() {
         BTreeSet::from([2]),
         "the oldest Service is served, and another one if a node can serve both"
     );
-    // Node 7 has no announcer, so it cannot lead. The Services without endpoints can be led by any node.
+    // Node 7 does not run announcer, so it cannot be the leader. Services without endpoints accept any leader.
     assert_eq!(with([&[7], &[], &[]]), BTreeSet::from([0, 1, 2]));
     assert_eq!(with([&[7], &[7], &[7]]), BTreeSet::new());
 }
 
 #[test]
-fn election_reruns_when_local_policy_endpoints_move() {
+fn election_reruns_when_endpoints_move_under_local_traffic_policy() {
     let cilium = ElectionSettings { cilium_first: true, ..ElectionSettings::default() };
     let mut state = state(2, &[Some(0)], at(NOW));
     state.services.get_mut(&service(0)).unwrap().traffic_policy = TrafficPolicy::Local;
@@ -179,8 +179,8 @@ fn election_reruns_when_local_policy_endpoints_move() {
     }
 }
 
-/// Up to 5 nodes in 3 zones, VIPs with any holder, and two policies that prefer zones. The second one selects only the
-/// first VIP.
+/// Generates clusters of up to 5 nodes in 3 zones, with arbitrary VIP leaders and two policies that prefer zones. The
+/// second policy selects only the first VIP.
 fn cluster_states() -> impl Strategy<Value = (usize, ClusterState)> {
     let preferred = || prop::collection::vec((1..4_u32, 0..3_usize), 0..4);
     let holders = prop::collection::vec(prop::option::of(0..5_usize), 1..16);
@@ -203,7 +203,7 @@ fn cluster_states() -> impl Strategy<Value = (usize, ClusterState)> {
 
 proptest! {
     #[test]
-    fn election_with_preferences_agrees_and_converges((nodes, state) in cluster_states()) {
+    fn election_with_node_preferences_converges_on_one_leader_per_vip((nodes, state) in cluster_states()) {
         for takers in takers(&state, nodes).values() {
             prop_assert_eq!(takers.len(), 1);
         }
@@ -219,7 +219,7 @@ proptest! {
     }
 
     #[test]
-    fn node_failure_with_preferences_moves_only_its_vips((nodes, state) in cluster_states(), lost in 1..5_usize) {
+    fn only_failed_nodes_vips_move_when_preferences_are_set((nodes, state) in cluster_states(), lost in 1..5_usize) {
         let before = settled(state, nodes);
         let lost = lost.min(nodes - 1);
         let mut after = before.clone();

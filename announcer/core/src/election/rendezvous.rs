@@ -1,5 +1,5 @@
-//! Rendezvous hashing: ranks the nodes for a VIP, or for the allocator's role. The result is the same on every node and
-//! in every version.
+//! Rendezvous hashing, which ranks the nodes for a VIP or for the allocator role. The ranking is the same on every node
+//! and in every version.
 
 use std::{cmp::Reverse, net::IpAddr};
 
@@ -10,7 +10,7 @@ fn score(parts: [&[u8]; 2]) -> u64 {
     finalise(parts.into_iter().fold(FNV_OFFSET_BASIS, |hash, part| fnv1a(hash, part.iter().chain(&[0xff]))))
 }
 
-/// Sort key of a node. The lowest value wins: the highest score, with ties broken by name.
+/// A node's sort key. The node with the highest score sorts first, and ties are broken by name.
 pub(crate) type Rank<'a> = (Reverse<u64>, &'a str);
 
 pub(crate) fn vip_rank(ip: IpAddr, node: &str) -> Rank<'_> {
@@ -30,7 +30,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn scores_never_change_between_versions() {
+    fn rendezvous_scores_match_golden_values() {
         let (Reverse(a), _) = vip_rank("10.0.0.1".parse().unwrap(), "n1");
         let (Reverse(b), _) = allocator_rank("n1");
         assert_eq!((a, b), (GOLDEN_VIP, GOLDEN_ALLOCATOR));

@@ -1,8 +1,8 @@
-//! Backoff for takeovers that the expected node does not perform.
+//! Lets the next candidate take over a VIP when the expected node does not.
 //!
-//! Nodes can have different views, briefly or during a partition, and each may then expect another to take over.
-//! Candidates therefore take turns: the first has one second, and each subsequent turn is twice as long. After the last
-//! candidate, the order wraps around.
+//! Nodes can disagree about the cluster state, briefly or during a partition, and each may then expect another to take
+//! over. Each candidate therefore gets a time slot (a turn). The first slot lasts one second, and each subsequent slot
+//! is twice as long. After the last candidate, the order wraps around.
 
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
@@ -11,12 +11,12 @@ use crate::state::{ClusterState, Moment};
 
 const FIRST_TURN: Duration = Duration::from_secs(1);
 
-/// VIPs awaiting a takeover, and when each wait began.
+/// The VIPs that are waiting for a takeover, each with the time at which the wait began.
 #[derive(Debug, Clone, Default)]
 pub struct TakeoverBackoff(BTreeMap<IpAddr, Moment>);
 
 impl TakeoverBackoff {
-    /// How many candidates have had their turn for `vip`.
+    /// Returns the number of candidates that have missed their time slot to take over `vip`.
     pub(super) fn turns_passed(&self, vip: IpAddr, now: Moment) -> usize {
         self.0.get(&vip).map_or(0, |since| turns_within(now.since(*since)) as usize)
     }
@@ -28,14 +28,15 @@ impl TakeoverBackoff {
         self.0 = vips.map(|(vip, _)| (*vip, self.0.get(vip).copied().unwrap_or(now))).collect();
     }
 
-    /// When the next turn ends.
+    /// Returns the earliest time at which a takeover time slot expires.
     pub(super) fn next_end(&self, now: Moment) -> Option<Moment> {
         let end = |since: &Moment| Moment(since.0 + FIRST_TURN * ((2 << turns_within(now.since(*since))) - 1));
         self.0.values().map(end).min()
     }
 }
 
-/// How many turns end within `waited`: they end after 1, 3, 7, 15, … seconds.
+/// Returns the number of takeover time slots that have expired after `waited`. Slots expire after 1, 3, 7, 15, …
+/// seconds.
 fn turns_within(waited: Duration) -> u32 {
     (waited.as_secs() / FIRST_TURN.as_secs() + 1).ilog2().min(30)
 }
@@ -49,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn takeover_turns_double_in_length() {
+    fn takeover_backoff_doubles_for_each_candidate() {
         let vip = IpAddr::from([192, 0, 2, 1]);
         let at = |seconds| Moment(Duration::from_secs(seconds));
         let backoff = TakeoverBackoff([(vip, at(10))].into());

@@ -60,7 +60,7 @@ fn vacant_vip_goes_to_highest_ranked_node_with_term_one() {
 }
 
 #[test]
-fn holder_keeps_vip_and_other_nodes_do_not_announce() {
+fn leader_keeps_vip_and_other_nodes_do_not_announce_it() {
     let state = state(3, &[Some(0), Some(1)], at(NOW));
     let (mine, theirs) = (decision(&state, 0), decision(&state, 1));
     assert_eq!((mine.reason, mine.take_over, mine.leader_links.len()), (Reason::HolderStays, false, 1));
@@ -68,7 +68,7 @@ fn holder_keeps_vip_and_other_nodes_do_not_announce() {
 }
 
 #[test]
-fn holder_is_replaced_after_25_seconds_without_heartbeat() {
+fn leader_is_replaced_after_25_seconds_without_heartbeat() {
     let mut state = state(2, &[Some(1)], at(NOW));
     state.heartbeats.get_mut(&node(1)).unwrap().observed = at(NOW - 25);
     assert!(!decision(&state, 0).take_over);
@@ -85,7 +85,7 @@ fn next_check_is_earliest_heartbeat_deadline() {
 }
 
 #[test]
-fn node_with_stale_view_keeps_vips_and_declares_no_node_dead() {
+fn node_with_stale_cluster_state_keeps_vips_and_declares_no_node_dead() {
     let mut state = state(3, &[Some(0), Some(1)], at(NOW));
     for heartbeat in state.heartbeats.values_mut() {
         heartbeat.observed = at(NOW - 500);
@@ -98,7 +98,7 @@ fn node_with_stale_view_keeps_vips_and_declares_no_node_dead() {
 }
 
 #[test]
-fn holder_yields_immediately_when_lease_names_another_node() {
+fn leader_steps_down_immediately_when_lease_names_another_node() {
     let mut state = state(2, &[Some(0)], at(NOW));
     state.vip_leases.insert(vip(0), vip_lease(0, Some(1), 7));
     let decision = decision(&state, 0);
@@ -139,7 +139,7 @@ fn excluded_node_announces_until_successor_takes_over() {
     }
 }
 
-/// Talos and kubeadm give the label to all control plane nodes.
+/// Talos and kubeadm label all control plane nodes with `node.kubernetes.io/exclude-from-external-load-balancers`.
 #[test]
 fn node_with_exclusion_label_is_leader_only_as_last_resort() {
     let exclude = "node.kubernetes.io/exclude-from-external-load-balancers".to_owned();
@@ -165,7 +165,7 @@ fn node_with_exclusion_label_is_leader_only_as_last_resort() {
 }
 
 #[test]
-fn without_successor_leaving_node_keeps_vip_but_excluded_node_releases() {
+fn only_node_keeps_vip_during_shutdown_but_releases_it_when_excluded() {
     let mut state = state(1, &[Some(0)], at(NOW));
     state.heartbeats.get_mut(&node(0)).unwrap().report.leaving = true;
     let leaving = decision(&state, 0);
@@ -233,7 +233,7 @@ fn service_selector_matches_name_and_ignores_spoofed_label() {
 }
 
 #[test]
-fn leader_must_be_in_vip_subnet_unless_no_node_is() {
+fn node_in_vip_subnet_is_preferred_as_leader() {
     let mut state = state(2, &[None], at(NOW));
     let elsewhere = vec!["198.51.100.1/24".parse().unwrap(), "192.0.2.0/32".parse().unwrap()];
     state.heartbeats.get_mut(&node(0)).unwrap().report.links[0].addresses = elsewhere.clone();
@@ -316,7 +316,7 @@ fn single_allocator_is_elected_and_replaced_on_failure() {
     assert_eq!(plan_at(&state, NOW).take_allocator, Some(5));
 }
 
-/// Up to 5 nodes, some of them dead or excluded, and VIPs with any holder.
+/// Generates clusters of up to 5 nodes, some of them dead or excluded, with arbitrary VIP leaders.
 fn cluster_states() -> impl Strategy<Value = (usize, ClusterState)> {
     (1..6_usize, proptest::collection::vec(proptest::option::of(0..6_usize), 0..20), any::<u8>(), any::<u8>()).prop_map(
         |(nodes, holders, dead, excluded)| {
@@ -369,7 +369,7 @@ proptest! {
     }
 
     #[test]
-    fn election_converges_within_load_bound((nodes, state) in cluster_states()) {
+    fn election_converges_and_respects_per_node_vip_limit((nodes, state) in cluster_states()) {
         let after = executed(&state, nodes);
         prop_assert_eq!(takers(&after, nodes), BTreeMap::new());
         let eligible = (0..nodes).filter(|n| eligibility::may_lead(&state, &node(*n), at(NOW)).is_ok()).count();
@@ -426,7 +426,7 @@ proptest! {
         prop_assert_eq!(in_order, elect_after(&events));
     }
 
-    /// Events and time in any order: a cached election is the same as a new one.
+    /// The cached election result must equal a recomputed one after any sequence of events and delays.
     #[test]
     fn cached_election_equals_fresh_election(
         steps in prop::collection::vec((0_u8..5, 0_usize..3, 0_u64..20), 1..30),

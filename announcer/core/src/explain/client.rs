@@ -42,7 +42,8 @@ impl Chain<'_> {
         Ok(())
     }
 
-    /// Describes the node or pod that has this IP address. `None` if the address is outside the cluster.
+    /// Describes the node or pod that has the IP address `client`. Returns `None` if the address is outside the
+    /// cluster.
     fn inside(&self, client: IpAddr) -> Option<String> {
         let node = self.state.nodes.iter().find(|(_, node)| node.addresses.contains(&client));
         let is_pod = || {

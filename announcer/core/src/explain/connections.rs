@@ -27,11 +27,11 @@ pub enum Progress {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Connection {
     pub progress: Progress,
-    /// Time since the last packet. May be a few seconds too low.
+    /// Time since the connection's last packet. The value may be a few seconds too low.
     pub idle: Duration,
 }
 
-/// One node's view of a client's connections to a VIP.
+/// A client's connections to a VIP, as reported by one backend node.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Seen {
     /// Connections by client port.
@@ -40,7 +40,7 @@ pub struct Seen {
     pub reply_link: Option<String>,
 }
 
-/// Each backend node's view of a client's connections. Nodes that did not respond are omitted.
+/// A client's connections, keyed by the backend node that reported them. Nodes that did not respond are omitted.
 pub type SeenByNodes = BTreeMap<String, Seen>;
 
 /// The backend that the datapath selects for a connection.
@@ -51,7 +51,7 @@ pub enum Target {
     Node(String),
     /// kube-proxy or Cilium selects the pod.
     Kernel,
-    /// The leader's agent did not respond, so a connection from this source port may reach any pod.
+    /// The backend is unknown because the leader's agent did not respond. Holds the connection's source port.
     Unknown(u16),
 }
 
@@ -92,7 +92,7 @@ pub fn to_open(
     in_turn.take(MAX_TEST_CONNECTIONS).collect()
 }
 
-/// The backend node of a connection.
+/// Returns the name of the backend node for `target`, or of the leader if the backend node is unknown.
 fn node_of<'a>(state: &'a ClusterState, path: &'a Path, target: &'a Target) -> &'a str {
     let endpoints = || state.endpoints.get(&path.service).into_iter().flatten();
     let of_pod = |pod: &SocketAddr| endpoints().find(|endpoint: &&Endpoint| endpoint.ip == pod.ip());
@@ -103,7 +103,8 @@ fn node_of<'a>(state: &'a ClusterState, path: &'a Path, target: &'a Target) -> &
     }
 }
 
-/// Evaluates the test connections from `local_node` to the VIP of `path`. `None` if they allow no conclusion.
+/// Evaluates the test connections from `local_node` to the VIP of `path`. Returns `None` if the results are
+/// inconclusive.
 #[must_use]
 pub fn judge(
     state: &ClusterState,
@@ -141,16 +142,15 @@ pub fn judge(
             Target::Node(_) => {
                 return broken(cause!(
                     NodeUnreachable,
-                    "Neither the pods of {service} on {node} nor that node's agent respond to \
-                     {local_node}: check the node's route to {client} and any firewall between the nodes."
+                    "Neither the pods of {service} on {node} nor that node's agent respond to {local_node}. Check \
+                     the node's route to {client} and any firewall between the nodes."
                 ));
             }
             Target::Kernel => {
                 return broken(cause!(
                     KernelPathTimeout,
-                    "The connection to {vip} timed out. announcer only announces this IP; \
-                     kube-proxy or Cilium on {leader} forwards traffic for {service}: check its rules and the \
-                     pods."
+                    "The connection to {vip} timed out. Traffic for {service} is forwarded by kube-proxy or \
+                     Cilium on {leader}, not by announcer. Check their forwarding rules and the pods."
                 ));
             }
             // This connection may have gone to a local pod, which cannot reply over the LAN.
@@ -158,8 +158,8 @@ pub fn judge(
             Target::Unknown(_) => {
                 return broken(cause!(
                     LeaderUnresponsive,
-                    "Connections from {local_node} to {vip} timed out, and the agent on the \
-                     leader {leader} does not respond: start that agent or check its log."
+                    "Connections from {local_node} to {vip} timed out, and the agent on the leader {leader} does \
+                     not respond. Start that agent or check its log."
                 ));
             }
         };
@@ -196,7 +196,7 @@ pub fn judge(
     ))
 }
 
-/// Names the possible causes that remain for a client once the pods are known to respond to a node.
+/// Describes why a client might still fail even though the test connections from a node succeeded.
 fn remaining_causes<'p>(paths: impl IntoIterator<Item = &'p Path>) -> String {
     let policies: BTreeSet<&String> =
         paths.into_iter().flat_map(|path| path.network_policies.iter().flatten()).collect();
@@ -220,7 +220,7 @@ pub fn all_work(paths: &[&Path]) -> Finding {
     )
 }
 
-/// Returns " on n1 and n2", or an empty string if the nodes are unknown.
+/// Formats node names as a message suffix such as " on n1 and n2". Returns an empty string if `nodes` is empty.
 fn on(nodes: &BTreeSet<&str>) -> String {
     if nodes.is_empty() { String::new() } else { format!(" on {}", join(nodes)) }
 }
@@ -241,7 +241,7 @@ fn refused(path: &Path, nodes: &BTreeSet<&str>) -> Message {
     )
 }
 
-/// The warning for an interface with a strict `rp_filter`.
+/// Returns the warning message for an interface with strict reverse path filtering (`rp_filter`).
 #[must_use]
 pub fn strict_filter(link: &str) -> String {
     format!(
@@ -250,8 +250,8 @@ pub fn strict_filter(link: &str) -> String {
     )
 }
 
-/// Returns the `rp_filter` warning if the filter drops the client's requests, which requires IPv4 and an asymmetric
-/// route.
+/// Returns the `rp_filter` warning if reverse path filtering drops the client's requests. This happens only for IPv4
+/// with asymmetric routing.
 fn dropping_filter(state: &ClusterState, path: &Path, (node, seen): (&str, &Seen)) -> Option<String> {
     let report = &state.heartbeats.get(node)?.report;
     let links = || report.links.iter().filter(|link| link.up);
@@ -277,8 +277,8 @@ fn lost(state: &ClusterState, path: &Path, (node, seen): (&str, &Seen), client: 
     if let Some(other) = seen.reply_link.as_ref().filter(is_other) {
         return cause!(
             AsymmetricRoute,
-            "{node} routes replies to {client} through {other}, where they are lost, but \
-             requests arrive on {}: fix the route to {client} on {node}.",
+            "{node} routes replies to {client} through {other}, but the requests arrive on {}, so the replies are \
+             lost: fix the route to {client} on {node}.",
             join(links.iter().map(|link| &link.name))
         );
     }
@@ -286,7 +286,7 @@ fn lost(state: &ClusterState, path: &Path, (node, seen): (&str, &Seen), client: 
         let who = match path.network_policies.as_deref() {
             None => "a NetworkPolicy or the host firewall blocks".to_owned(),
             Some([]) => "no NetworkPolicy applies, so the host firewall or a CNI-specific policy blocks".to_owned(),
-            Some(names) => format!("NetworkPolicy {} selects them and probably blocks", names.join(" or ")),
+            Some(names) => format!("NetworkPolicy {} selects the pods and probably blocks", names.join(" or ")),
         };
         return cause!(
             BlockedByPolicy,
@@ -297,22 +297,23 @@ fn lost(state: &ClusterState, path: &Path, (node, seen): (&str, &Seen), client: 
     if !links.iter().any(|link| link.networks().any(|net| net.contains(vip))) {
         return cause!(
             StatefulFirewall,
-            "A stateful router or firewall drops the replies from {node} because it did not \
-             see the requests, which go through {leader}: run the agents with `--reply leader`."
+            "A stateful router or firewall drops the replies from {node} because it did not see the requests, \
+             which go through {leader}. Run the agents with `--reply leader`."
         );
     }
     cause!(
         ReplyDropped,
-        "Pods on {node} reply, but the replies do not reach {client}: a switch or hypervisor \
-         drops packets from {node} with source IP {vip}. Allow the pool's IPs on the ports of all nodes (port \
-         security, IP source guard, Proxmox `ipfilter`)."
+        "Pods on {node} reply, but the replies do not reach {client}. A switch or hypervisor drops packets from \
+         {node} with source IP {vip}. Allow the pool's IPs on every node's switch port (port security, IP source \
+         guard, Proxmox `ipfilter`)."
     )
 }
 
-/// Maximum error of [`Connection::idle`].
+/// Maximum measurement error of [`Connection::idle`].
 const AGE_MARGIN: Duration = Duration::from_secs(8);
 
-/// The state of the client's most recent failed connection on a node. `None` if a later connection succeeded.
+/// Returns the state in which the client's most recent failed connection stalled. Returns `None` if no connection
+/// failed or a later one succeeded.
 fn failed(seen: &Seen) -> Option<Progress> {
     let is_confirmed = |connection: &&Connection| connection.progress == Progress::Confirmed;
     let worked = seen.connections.values().filter(is_confirmed).map(|connection| connection.idle).min();
@@ -358,7 +359,7 @@ pub fn of_client(state: &ClusterState, path: &Path, client: IpAddr, seen: &SeenB
     )
 }
 
-/// Lists the test connections, so that an operator can recognize them in logs and packet captures.
+/// Reports the test connections that were opened, so that an operator can recognize them in logs and packet captures.
 #[must_use]
 pub fn opened(local_node: &str, path: &Path, client: IpAddr, trials: &[TestConnection]) -> Finding {
     let ports = join(trials.iter().map(|(port, _)| port));
@@ -387,7 +388,7 @@ pub struct OwnPods {
     pub silent: usize,
 }
 
-/// Evaluates direct connections to the pods on the local node. `None` if the node has no pods of the Service.
+/// Evaluates direct connections to the pods on the local node. Returns `None` if the Service has no local pods.
 #[must_use]
 pub fn own_pods(local_node: &str, path: &Path, pods: OwnPods) -> Option<Finding> {
     let service = &path.service;
@@ -403,8 +404,8 @@ pub fn own_pods(local_node: &str, path: &Path, pods: OwnPods) -> Option<Finding>
         OwnPods { accepted: 1.., .. } => {
             let text = cause!(
                 LocalPodsConnected,
-                "For port {}, {local_node} connected to its own pods directly, and they \
-                 accepted. Only another node can test them through the load balancer IP.",
+                "For port {}, {local_node} connected to its own pods directly, and they accepted the connection. \
+                 Only another node can test them through the load balancer IP.",
                 path.port.port
             );
             return Some(Finding::works(Step::TestConnection, text));
@@ -423,14 +424,14 @@ fn unseen(text: Message) -> Finding {
 pub fn only_own_pods(local_node: &str, path: &Path) -> Finding {
     unseen(cause!(
         OnlyLocalPods,
-        "All pods of {} are on {local_node}, which cannot reach them as a client would: run this \
-         command on another node that is not the leader for {}.",
+        "All pods of {} are on {local_node}, which cannot reach them as a client would. Run this command on \
+         another node that is not the leader for {}.",
         path.service,
         path.vip
     ))
 }
 
-/// Reports that the Service has more ports than one run tests. `next` is the first untested port.
+/// Reports that the Service has too many ports to test in one run. `next` is the first untested port.
 #[must_use]
 pub fn too_many(next: &Path) -> Finding {
     let port = SocketAddr::new(next.vip, next.port.port);

@@ -13,25 +13,28 @@ use crate::state::{ClusterState, Mac};
 /// What a node's datapath did with a packet.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TraceResult {
-    /// Delivered to this local pod.
+    /// The packet was delivered to the local pod with this address.
     Pod(SocketAddr),
-    /// Forwarded to this node.
+    /// The packet was forwarded to the named node.
     Node(String),
-    /// Passed to kube-proxy or Cilium.
+    /// The packet was passed to kube-proxy or Cilium.
     Kernel,
-    /// Not delivered; holds the name of the outcome.
+    /// The packet was not delivered. Holds the name of the datapath's result code, such as `drop_ttl`.
     Lost(String),
 }
 
-/// One hop of a trace: a node and its results, or the error if its agent did not respond.
+/// One hop of a packet trace: a node and what its datapath did with the packets, or the error if its agent did not
+/// respond.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hop {
     pub node: String,
     pub results: Result<BTreeSet<TraceResult>, String>,
 }
 
-/// The source IP of synthetic packets if no client is given: a documentation address (RFC 5737, RFC 3849), or an
-/// address from the Service's source ranges if they exclude it.
+/// Returns the default source IP for synthetic packets.
+///
+/// This is a documentation address (RFC 5737, RFC 3849). If the Service's source ranges exclude that address, an
+/// allowed address is used instead.
 #[must_use]
 pub fn some_client(state: &ClusterState, path: &Path) -> IpAddr {
     let any: IpAddr = match path.vip {
@@ -45,7 +48,7 @@ pub fn some_client(state: &ClusterState, path: &Path) -> IpAddr {
     below.or(ranges.first()).and_then(|range| range.hosts().next()).unwrap_or(any)
 }
 
-/// Derives the result for a packet from its outcome and the frame that the datapath produced.
+/// Determines where a traced packet went, from the datapath's result code (`outcome`) and output frame.
 #[must_use]
 pub fn fate(state: &ClusterState, outcome: &str, frame: &[u8]) -> TraceResult {
     let known = Outcome::ALL.iter().find(|known| known.name() == outcome);
@@ -72,7 +75,7 @@ fn node_with(state: &ClusterState, address: IpAddr) -> Option<String> {
     state.nodes.iter().find(has).map(|(name, _)| name.clone())
 }
 
-/// The destination IP and port of a frame. IPv6 extension headers are not supported.
+/// Parses the destination IP and port from an Ethernet frame. IPv6 extension headers are not supported.
 fn destination(frame: &[u8]) -> Option<SocketAddr> {
     let packet = frame.get(14..)?;
     let (ip, l4): (IpAddr, usize) = match frame.get(12..14)? {
@@ -83,7 +86,8 @@ fn destination(frame: &[u8]) -> Option<SocketAddr> {
     Some(SocketAddr::new(ip, u16::from_be_bytes(*packet.get(l4 + 2..)?.first_chunk()?)))
 }
 
-/// Evaluates the leader's outcome for a synthetic ARP request or neighbour solicitation. `None` if it was answered.
+/// Checks that the leader answered a synthetic ARP request or neighbour solicitation. Returns a finding only if it did
+/// not.
 #[must_use]
 pub fn question(path: &Path, outcome: &str) -> Option<Finding> {
     let answers = [Outcome::ArpAnswered, Outcome::NdpAnswered];
@@ -91,7 +95,7 @@ pub fn question(path: &Path, outcome: &str) -> Option<Finding> {
     (!is_answered).then(|| Finding::broken(Step::Datapath, lost(path, &path.leader, outcome)))
 }
 
-/// Evaluates the trace of packets from `client`.
+/// Evaluates the hops that synthetic packets from `client` took through the nodes' datapaths.
 #[must_use]
 pub fn way(state: &ClusterState, path: &Path, client: IpAddr, hops: &[Hop]) -> Finding {
     let said = || hops.iter().filter_map(|stop| Some((&stop.node, stop.results.as_ref().ok()?)));
@@ -103,8 +107,8 @@ pub fn way(state: &ClusterState, path: &Path, client: IpAddr, hops: &[Hop]) -> F
             TraceResult::Lost(outcome) => lost(path, node, outcome),
             TraceResult::Pod(pod) if is_gone(pod) => cause!(
                 StaleEndpoint,
-                "{node} forwards connections to {pod}, which is no longer an endpoint of {}: its \
-                 agent is out of sync with the API server. Check that node with `announcer status --node`.",
+                "{node} forwards connections to {pod}, which is no longer an endpoint of {}. The node's agent is \
+                 out of sync with the API server. Check that node with `announcer status --node`.",
                 path.service
             ),
             _ => continue,
@@ -133,15 +137,15 @@ pub fn way(state: &ClusterState, path: &Path, client: IpAddr, hops: &[Hop]) -> F
     )
 }
 
-/// Explains why a node's datapath does not forward packets that it should forward according to the cluster state.
+/// Explains why the datapath on `node` did not forward a packet that it should forward according to the cluster state.
 fn lost(path: &Path, node: &str, outcome: &str) -> Message {
     let Path { vip, service, .. } = path;
     let known = Outcome::ALL.iter().find(|known| known.name() == outcome);
     match known {
         Some(Outcome::Expired) => cause!(
             HoldTimeExpired,
-            "The agent on {node} has been down for longer than the hold time, so the node has \
-             stopped forwarding: check the agent's log and restart it."
+            "The agent on {node} has been down for longer than the datapath hold time, so the node has stopped \
+             forwarding. Check the agent's log and restart it."
         ),
         Some(Outcome::DropSourceRange) => {
             cause!(
@@ -166,8 +170,8 @@ fn lost(path: &Path, node: &str, outcome: &str) -> Message {
             | Outcome::RejectedUnreachable,
         ) => cause!(
             DatapathOutOfSync,
-            "The datapath on {node} is not programmed for {vip} ({outcome}): its agent is \
-             out of sync with the API server. Check that node with `announcer status --node`."
+            "The datapath on {node} is not programmed for {vip} ({outcome}). The node's agent is out of sync with \
+             the API server. Check that node with `announcer status --node`."
         ),
         _ => cause!(
             PacketDropped,

@@ -27,8 +27,7 @@ pub(super) fn judge(
         return Err(if let Some(gateway) = service.labels.get(GATEWAY_LABEL) {
             cause!(
                 GatewayWithoutEndpoints,
-                "Gateway {gateway} has no endpoints: see `kubectl -n {namespace} \
-                 describe gateway {gateway}`."
+                "Gateway {gateway} has no endpoints. See `kubectl -n {namespace} describe gateway {gateway}`."
             )
         } else if service.has_selector {
             cause!(
@@ -39,8 +38,8 @@ pub(super) fn judge(
         } else {
             cause!(
                 NoEndpoints,
-                "{name} has neither a selector nor an EndpointSlice with endpoints: add one of the \
-                 two."
+                "{name} has neither a selector nor an EndpointSlice with endpoints. Add a selector or an \
+                 EndpointSlice."
             )
         });
     }
@@ -101,7 +100,7 @@ pub(super) fn judge(
     ))
 }
 
-/// Reports a backend node whose MTU is smaller than the leader's. `None` if there is no such node.
+/// Reports a backend node whose MTU is smaller than the leader's. Returns `None` if there is no such node.
 pub(super) fn smaller_mtu(state: &ClusterState, paths: &[Path]) -> Option<Message> {
     // Only compare interfaces in the VIP's subnet: a storage network may use jumbo frames.
     let mtu = |node: &str, vip: &IpAddr| {
@@ -116,8 +115,8 @@ pub(super) fn smaller_mtu(state: &ClusterState, paths: &[Path]) -> Option<Messag
         let (node, less) = nodes.iter().find_map(|node| Some((node, mtu(node, vip).filter(|mtu| *mtu < leaders)?)))?;
         Some(cause!(
             MtuMismatch,
-            "{node} has MTU {less}, but the leader {leader} has MTU {leaders}: large packets are \
-             dropped, so uploads hang while small requests succeed. Set the same MTU on all nodes."
+            "{node} has MTU {less}, but the leader {leader} has MTU {leaders}. Large packets are dropped, so \
+             uploads hang while small requests succeed. Set the same MTU on all nodes."
         ))
     })
 }

@@ -60,17 +60,17 @@ impl fmt::Display for Step {
 pub enum Verdict {
     Passed,
     Failed,
-    /// The check could not run from here. The message describes how to run it.
+    /// The check could not be run from this host. The message describes how to run it.
     Unknown,
 }
 
-/// The result of one step.
+/// The result of one `explain` check.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Finding {
     pub step: Step,
     pub verdict: Verdict,
-    /// The cause. Always set unless the step passed.
+    /// The machine-readable reason. May be `None` only if the step passed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reason: Option<Reason>,
     /// Human-readable message, with the remedy if the step failed.

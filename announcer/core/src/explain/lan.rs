@@ -23,7 +23,8 @@ pub struct NeighbourAnswers {
     pub to_cluster_ip: BTreeSet<Mac>,
 }
 
-/// The first node and interface that have this MAC address. Virtual interfaces can share one.
+/// Returns the node and interface that have this MAC address. If several virtual interfaces share it, returns the
+/// first.
 pub(super) fn owner(state: &ClusterState, mac: Mac) -> Option<(&str, &str)> {
     state.heartbeats.iter().find_map(|(node, heartbeat)| {
         let link = heartbeat.report.links.iter().find(|link| link.mac == mac)?;
@@ -55,9 +56,9 @@ pub fn neighbours(state: &ClusterState, path: &Path, answers: &NeighbourAnswers)
         } else {
             cause!(
                 NoNeighbourReply,
-                "No ARP or NDP reply for {vip} arrives, although {leader} announces it: a \
-                 switch or hypervisor drops the replies from {leader}. Allow the pool's IPs on the ports of all \
-                 nodes (port security, IP source guard, Proxmox `ipfilter`)."
+                "No ARP or NDP reply was received for {vip}, although {leader} announces it. A switch or \
+                 hypervisor drops the replies from {leader}. Allow the pool's IPs on every node's switch port \
+                 (port security, IP source guard, Proxmox `ipfilter`)."
             )
         });
     }
@@ -108,13 +109,13 @@ pub fn neighbours(state: &ClusterState, path: &Path, answers: &NeighbourAnswers)
     )
 }
 
-/// Reports an address conflict that the leader detected. For `text`, see [`Path::conflict`].
+/// Reports an address conflict that the leader detected. `text` is the description from [`Path::conflict`].
 #[must_use]
 pub fn conflict(text: &str) -> Finding {
     Finding::broken(Step::Neighbours, cause!(AddressConflict, "{text}"))
 }
 
-/// Whether the local node can probe the VIP like a client. The leader cannot.
+/// Returns whether the local node can send ARP or NDP probes for the VIP. The leader cannot probe its own VIP.
 #[must_use]
 pub fn can_probe(local_node: &str, path: &Path) -> bool {
     local_node != path.leader
@@ -134,14 +135,14 @@ pub fn unseen(state: &ClusterState, local_node: &str, vip: IpAddr) -> Finding {
     inconclusive(if can_probe {
         cause!(
             LocalNodeIsLeader,
-            "{local_node} is the leader for {vip}, so it cannot test ARP or NDP for it: run this \
-             command on another node."
+            "{local_node} is the leader for {vip}, so it cannot test ARP or NDP for it. Run this command on \
+             another node."
         )
     } else {
         cause!(
             NoOtherNode,
-            "{local_node} is the leader for {vip}, and there is no other node on its subnet to test \
-             from: connect from a client."
+            "{local_node} is the leader for {vip}, and there is no other node on its subnet to test from. Test \
+             from a client instead."
         )
     })
 }

@@ -42,7 +42,7 @@ use crate::{
     },
 };
 
-/// The destination to diagnose, and optionally the client.
+/// The input to `explain`: the destination to diagnose and, optionally, the client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Question {
     pub target: Target,
@@ -81,7 +81,7 @@ pub struct Explanation {
     pub routed: BTreeSet<IpAddr>,
 }
 
-/// A VIP and port that passed all checks of the cluster state.
+/// A VIP and port that passed all cluster state checks and can be tested on the network.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Path {
     pub vip: IpAddr,
@@ -109,7 +109,7 @@ struct Chain<'a> {
     routed: BTreeSet<IpAddr>,
 }
 
-/// A step failed; the last finding has the details.
+/// Marker error for a failed step. The details are in the most recent finding.
 struct Failed;
 
 impl<'a> Chain<'a> {
@@ -156,8 +156,8 @@ impl<'a> Chain<'a> {
         Ok(paths)
     }
 
-    /// Drops Services that only list the IP in `externalIPs`, which any tenant can set, if another Service was
-    /// allocated that IP.
+    /// Filters out Services that merely list the IP in `externalIPs` if the IP is allocated to another Service. Any
+    /// tenant can set that field.
     fn owners(&self, mut services: Vec<Named<'a>>) -> Vec<Named<'a>> {
         let is_given =
             |(_, service): &Named<'_>| service.ingress.iter().any(|ingress| self.question.is_about(ingress.ip));
@@ -167,7 +167,7 @@ impl<'a> Chain<'a> {
         services
     }
 
-    /// Checks one Service and returns a path for each requested VIP and port.
+    /// Checks one Service and returns a [`Path`] for each requested VIP and port.
     fn of_service(
         &mut self,
         name: &ObjectName,
@@ -204,7 +204,7 @@ impl<'a> Chain<'a> {
         Ok(paths)
     }
 
-    /// Selects the Services that expose the requested port, among those that share an IP.
+    /// Returns those of `services` that expose the requested port. The step fails if none does.
     fn with_port(&mut self, services: &[Named<'a>]) -> Result<Vec<Named<'a>>, Failed> {
         let Some(port) = self.question.port else { return Ok(services.to_vec()) };
         let having: Vec<_> = services
@@ -224,7 +224,7 @@ impl<'a> Chain<'a> {
         Ok(having)
     }
 
-    /// Checks and returns the Service's requested IP addresses.
+    /// Checks that the Service has valid load balancer or external IPs, and returns those that match the query.
     fn addresses(
         &mut self,
         name: &ObjectName,
@@ -280,8 +280,8 @@ impl<'a> Chain<'a> {
         if let Some((external, owners)) = service.external_ips.iter().find_map(others) {
             let text = cause!(
                 ExternalIpInUse,
-                "{name} lists {external} in `spec.externalIPs`, but that IP is assigned to \
-                 {owners}: remove it, and let {name} get an IP from a pool."
+                "{name} lists {external} in `spec.externalIPs`, but that IP is assigned to {owners}. Remove it, \
+                 and let {name} get an IP from a pool."
             );
             return self.broken(Step::Address, text);
         }
@@ -289,31 +289,31 @@ impl<'a> Chain<'a> {
         if let Some(external) = service.external_ips.iter().find(is_foreign) {
             let text = cause!(
                 ExternalIpNotAnnounced,
-                "{name} lists {external} in `spec.externalIPs`, but no policy announces \
-                 external IPs: set `externalIPs: true` in an L2AnnouncementPolicy, or use an IP from a pool."
+                "{name} lists {external} in `spec.externalIPs`, but no policy announces external IPs. Set \
+                 `externalIPs: true` in an L2AnnouncementPolicy, or use an IP from a pool."
             );
             return self.broken(Step::Address, text);
         }
         if let Some(foreign) = all.iter().find(is_foreign) {
             let text = cause!(
                 ForeignAddress,
-                "{foreign} was assigned to {name} by another load balancer (such as k3s \
-                 ServiceLB, MetalLB or Cilium), so announcer does not announce it: leave the Service to that load \
-                 balancer, or disable it."
+                "{foreign} was assigned to {name} by another load balancer (such as k3s ServiceLB, MetalLB or \
+                 Cilium), so announcer does not announce it. To use announcer for this Service, disable the other \
+                 load balancer."
             );
             return self.broken(Step::Address, text);
         }
-        let mut asked: Vec<IpAddr> = all.into_iter().filter(|ip| self.question.is_about(*ip)).collect();
+        let mut requested: Vec<IpAddr> = all.into_iter().filter(|ip| self.question.is_about(*ip)).collect();
         // A client only uses addresses of its own IP family.
         let is_usable = |ip: &IpAddr| self.question.client.is_none_or(|client| client.is_ipv4() == ip.is_ipv4());
-        if asked.iter().any(is_usable) {
-            asked.retain(is_usable);
+        if requested.iter().any(is_usable) {
+            requested.retain(is_usable);
         }
-        self.works(Step::Address, format!("{name} has {}.", join(&asked)));
-        Ok(asked)
+        self.works(Step::Address, format!("{name} has {}.", join(&requested)));
+        Ok(requested)
     }
 
-    /// Checks that the VIP is announced and returns its leader. `None` if it is advertised only over BGP.
+    /// Checks that the VIP is announced and returns its leader. Returns `None` if the VIP is advertised only over BGP.
     fn announced(
         &mut self,
         vip: IpAddr,
@@ -364,8 +364,8 @@ impl<'a> Chain<'a> {
         }
     }
 
-    /// Reports a VIP that is outside all node subnets and therefore needs a route. Only BGP routes can be verified
-    /// here. `None` if the VIP is in a node subnet.
+    /// Checks the routing of a VIP that is outside all node subnets. Only BGP routes can be verified. Returns `None` if
+    /// the VIP is in a node subnet.
     fn outside(&self, vip: IpAddr, leader: &str, services: &BTreeSet<ObjectName>) -> Option<Finding> {
         let networks = outside(self.state, vip)?;
         let (verdict, text) = match announcement(self.state, vip, services) {
@@ -389,9 +389,9 @@ impl<'a> Chain<'a> {
             BgpAnnouncement::Unwanted => {
                 let text = cause!(
                     OutsideNodeSubnets,
-                    "{leader} announces {vip}, which is outside the node subnets ({}): \
-                     clients can reach it only if their router has an on-link route for it. Add that route, or use \
-                     a pool within these subnets.",
+                    "{leader} announces {vip}, which is outside the node subnets ({}). Clients can reach it only \
+                     if their router has an on-link route for it. Add that route, or use a pool within these \
+                     subnets.",
                     join(&networks)
                 );
                 (Verdict::Unknown, text)
@@ -414,7 +414,7 @@ type Named<'a> = (&'a ObjectName, &'a Service);
 /// Label of the Services that belong to a Gateway (Gateway API, GEP-1762).
 const GATEWAY_LABEL: &str = "gateway.networking.k8s.io/gateway-name";
 
-/// The message of one of the Service's conditions, if it has this status.
+/// Returns the message of the Service's condition of type `kind`, if that condition has the given status.
 fn condition<'s>(service: &'s Service, kind: &str, status: bool) -> Option<&'s str> {
     let found = service.conditions.iter().find(|condition| condition.kind == kind && condition.status == status);
     found.map(|condition| condition.message.as_str())

@@ -100,15 +100,15 @@ pub enum Reason {
     KernelPath,
     /// An agent did not respond to the trace request.
     TraceFailed,
-    /// A datapath stopped because its agent is down.
+    /// A node stopped forwarding because its agent has been down for longer than the datapath hold time.
     HoldTimeExpired,
-    /// A datapath is not programmed for the IP.
+    /// A node's datapath is not programmed for the VIP.
     DatapathOutOfSync,
-    /// A datapath forwards to an endpoint that no longer exists.
+    /// A node's datapath forwards to an endpoint that no longer exists.
     StaleEndpoint,
     /// A backend node is unreachable.
     NodeUnreachable,
-    /// A datapath drops the packets for another reason.
+    /// A node's datapath drops the packets, and no more specific reason applies.
     PacketDropped,
     /// ARP or NDP resolves the IP to the leader.
     Resolved,
@@ -120,7 +120,7 @@ pub enum Reason {
     OtherLoadBalancer,
     /// kube-proxy in IPVS mode answers ARP for the IP.
     StrictArpDisabled,
-    /// The leader answers on several interfaces of one segment.
+    /// The leader answers ARP or NDP on several interfaces in the same L2 segment.
     MultipleInterfaces,
     /// The command runs on the leader, which cannot probe its own VIP.
     LocalNodeIsLeader,
@@ -164,7 +164,7 @@ pub enum Reason {
     OnlyLocalPods,
     /// The source ranges exclude the local node.
     LocalNodeDenied,
-    /// The port serves neither TCP nor DNS.
+    /// The port cannot be tested, because it serves neither TCP nor DNS.
     UntestableProtocol,
     /// Some ports were not tested.
     TooManyPorts,

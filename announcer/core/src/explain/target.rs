@@ -8,7 +8,7 @@ use crate::state::{ClusterState, ObjectName, Service};
 /// The external-dns annotation that holds a Service's host names.
 const HOST_ANNOTATION: &str = "external-dns.alpha.kubernetes.io/hostname";
 
-/// Returns a description of how the target resolves, and the matching Services (at least one).
+/// Resolves the target to one or more Services, and returns them with a message that describes the match.
 ///
 /// # Errors
 /// Fails if no Service matches the target.
@@ -26,7 +26,7 @@ pub(super) fn services<'a>(state: &'a ClusterState, question: &Question) -> Resu
     }
 }
 
-/// The Services that have this IP address.
+/// Returns the Services that have `ip` as a load balancer IP or external IP.
 fn having(state: &ClusterState, ip: IpAddr) -> Vec<Named<'_>> {
     let has = |service: &Service| {
         service.external_ips.contains(&ip) || service.ingress.iter().any(|ingress| ingress.ip == ip)

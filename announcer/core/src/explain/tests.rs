@@ -1,4 +1,4 @@
-//! One case per cause. Each checks the step, the reason and the facts in the message.
+//! Tests each failure cause, checking the step, the reason and the key values in the message.
 
 mod connections;
 mod datapath;
@@ -46,7 +46,7 @@ fn endpoint(node: u8) -> Endpoint {
     }
 }
 
-/// A healthy cluster: nodes n1 to n3, with n1 as the leader for shop/web and pods on n1 and n2.
+/// Returns a healthy cluster with nodes n1 to n3. Service shop/web has n1 as its leader, and pods on n1 and n2.
 fn working() -> ClusterState {
     let mut state = ClusterState::default();
     for node in 1..=3_u8 {
@@ -88,7 +88,7 @@ fn working() -> ClusterState {
     state
 }
 
-fn asked(state: &ClusterState, question: &Question) -> Explanation {
+fn run_explain(state: &ClusterState, question: &Question) -> Explanation {
     let settings = IpamSettings { classless: Classless::Auto, ..IpamSettings::default() };
     explain(state, &settings, Moment(Duration::ZERO), question)
 }
@@ -98,7 +98,8 @@ fn question() -> Question {
 }
 
 impl super::Finding {
-    /// Whether the finding matches `expected`: a reason, then space-separated facts that the message must contain.
+    /// Returns whether the finding matches `expected`, which is a reason followed by words that the message must
+    /// contain.
     fn is(&self, expected: &str) -> bool {
         let mut words = expected.split(' ');
         self.reason.map(|reason| format!("{reason:?}")).as_deref() == words.next()
@@ -108,14 +109,14 @@ impl super::Finding {
 
 /// Returns the failed step, after checking that all earlier steps passed.
 fn broken(state: &ClusterState, question: &Question) -> super::Finding {
-    let Explanation { findings, paths, .. } = asked(state, question);
+    let Explanation { findings, paths, .. } = run_explain(state, question);
     let (last, before) = findings.split_last().expect("no findings");
     assert!(before.iter().all(|finding| finding.verdict == Verdict::Passed), "{findings:#?}");
     assert!(last.verdict == Verdict::Failed && paths.is_empty(), "{findings:#?}");
     last.clone()
 }
 
-/// The healthy cluster with a modified Service.
+/// Returns the healthy test cluster with `change` applied to its Service.
 fn with(change: impl FnOnce(&mut Service)) -> ClusterState {
     let mut state = working();
     change(state.services.get_mut(&web()).unwrap());
@@ -134,10 +135,10 @@ fn condition(kind: &str, message: &str) -> Condition {
 }
 
 #[test]
-fn healthy_service_passes_all_steps_and_yields_path() {
+fn healthy_service_passes_all_checks() {
     for target in [Target::Address(ip(VIP)), Target::Service(web()), Target::Name("web.lan".to_owned(), vec![ip(VIP)])]
     {
-        let explanation = asked(&working(), &Question { target, client: Some(ip("192.0.2.77")), ..question() });
+        let explanation = run_explain(&working(), &Question { target, client: Some(ip("192.0.2.77")), ..question() });
         assert!(explanation.findings.iter().all(|finding| finding.verdict == Verdict::Passed), "{explanation:#?}");
         let [path] = &explanation.paths[..] else { panic!("{explanation:#?}") };
         assert_eq!((path.vip, &*path.leader, path.port.port), (ip(VIP), "n1", 80));
@@ -145,7 +146,7 @@ fn healthy_service_passes_all_steps_and_yields_path() {
 }
 
 #[test]
-fn target_without_port_checks_all_ports_of_sharing_services() {
+fn query_without_port_checks_every_service_port_on_shared_ip() {
     let all = Question { port: None, ..question() };
     let port =
         |name: &str, port: u16| ServicePort { name: name.to_owned(), port, protocol: Protocol::Tcp, node_port: None };
@@ -154,7 +155,7 @@ fn target_without_port_checks_all_ports_of_sharing_services() {
     let https = Endpoint { port_name: "https".to_owned(), ..endpoint(2) };
     state.endpoints.get_mut(&web()).unwrap().push(https.clone());
     let ports = |state: &ClusterState| -> Vec<u16> {
-        let explanation = asked(state, &all);
+        let explanation = run_explain(state, &all);
         assert!(explanation.findings.iter().all(|finding| finding.verdict == Verdict::Passed), "{explanation:#?}");
         explanation.paths.iter().map(|path| path.port.port).collect()
     };
@@ -173,14 +174,14 @@ fn target_without_port_checks_all_ports_of_sharing_services() {
 }
 
 #[test]
-fn faults_in_other_ip_family_are_ignored_for_client() {
+fn ipv6_faults_are_ignored_for_ipv4_client() {
     let mut state = with(|service| service.ingress.push(Ingress { ip: ip("fd00::200"), ip_mode: None }));
     let lease = state.vip_leases[&ip(VIP)].clone();
     state.vip_leases.insert(ip("fd00::200"), lease);
     let of_service =
         |client: Option<&str>| Question { target: Target::Service(web()), client: client.map(ip), ..question() };
     assert!(broken(&state, &of_service(None)).is("EndpointFamilyMismatch IPv6"));
-    let explanation = asked(&state, &of_service(Some("192.0.2.77")));
+    let explanation = run_explain(&state, &of_service(Some("192.0.2.77")));
     assert_eq!(explanation.paths.iter().map(|path| path.vip).collect::<Vec<_>>(), [ip(VIP)], "{explanation:#?}");
 }
 
@@ -470,19 +471,20 @@ fn cilium_gateway_needs_no_endpoints() {
         service.labels.insert(names::CILIUM_GATEWAY_LABEL.to_owned(), "home".to_owned());
         service.has_selector = false;
         state.endpoints.insert(web(), endpoints);
-        let Explanation { findings, paths, .. } = asked(&state, &question());
+        let Explanation { findings, paths, .. } = run_explain(&state, &question());
         assert!(findings.iter().all(|finding| finding.verdict == Verdict::Passed) && paths.len() == 1, "{findings:#?}");
     }
 }
 
 #[test]
-fn deny_list_and_unknown_policy_are_explained() {
+fn client_check_fails_for_denied_source_or_invalid_source_range_policy() {
     let mut state = working();
     let mut verdict = |policy: &str, client: Option<&str>| {
         let service = state.services.get_mut(&web()).unwrap();
         service.source_ranges = Some(vec!["198.51.100.0/24".parse().unwrap()]);
         service.annotations.insert(names::SOURCE_RANGES_POLICY_ANNOTATION.to_owned(), policy.to_owned());
-        let Explanation { findings, paths, .. } = asked(&state, &Question { client: client.map(ip), ..question() });
+        let Explanation { findings, paths, .. } =
+            run_explain(&state, &Question { client: client.map(ip), ..question() });
         assert!(paths.iter().all(|path| state.services[&web()].admits(super::datapath::some_client(&state, path))));
         findings.iter().find(|finding| finding.verdict == Verdict::Failed).map(|finding| finding.step)
     };

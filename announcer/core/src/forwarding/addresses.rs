@@ -1,4 +1,4 @@
-//! Classifies addresses: those that Services may use, and those of pods.
+//! Identifies reserved addresses, the addresses at which a Service may be served, and pod addresses.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,7 +9,7 @@ use ipnet::IpNet;
 
 use crate::state::{ClusterState, Family, ObjectName, Service};
 
-/// Returns the addresses that no Service may use, each with a description of its owner.
+/// Returns the addresses that no Service may use, each with a description such as "the default gateway".
 pub(super) fn reserved_addresses(state: &ClusterState) -> BTreeMap<IpAddr, String> {
     let nodes = state.nodes.iter().flat_map(|(name, node)| {
         node.addresses.iter().map(move |address| (*address, format!("an address of node {name}")))
@@ -24,8 +24,8 @@ pub(super) fn reserved_addresses(state: &ClusterState) -> BTreeMap<IpAddr, Strin
     own.chain(nodes).chain(links).chain(gateways).chain(api).collect()
 }
 
-/// Whether a Service may be served at an address whose Lease names it: as a LoadBalancer, or at one of its externalIPs
-/// if a policy announces those and a pool contains the address.
+/// Whether a Service that is listed in the Lease of `vip` may be served at that address. The Service must either be a
+/// LoadBalancer, or have the address as an external IP that is in a pool and is enabled by a policy.
 pub(super) fn may_serve_at(state: &ClusterState, name: &ObjectName, service: &Service, vip: IpAddr) -> bool {
     service.load_balancer
         || service.external_ips.contains(&vip)

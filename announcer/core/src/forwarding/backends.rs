@@ -19,20 +19,21 @@ use crate::{
     },
 };
 
-/// The inputs of backend computation other than the Service and its endpoints.
+/// The node information needed to compute a Service's backends, such as which nodes run announcer and may receive
+/// flows.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct NodeRoles {
     me: String,
-    /// Nodes that run announcer, alive or dead: those with a heartbeat Lease.
+    /// The nodes that run announcer (those with a heartbeat Lease), including dead ones.
     with_announcer: BTreeMap<NodeName, Eligibility>,
-    /// Names of all nodes of the cluster.
+    /// The names of all cluster nodes.
     nodes: BTreeSet<String>,
     pub(super) pod_ranges: PodRanges,
-    /// See [`super::DatapathOptions::cilium_first`].
+    /// Whether Cilium's XDP program runs before announcer. See [`super::DatapathOptions::cilium_first`].
     cilium_first: bool,
 }
 
-/// Whether a node may have rows in Maglev tables.
+/// Whether a node may be included in Maglev tables.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Eligibility {
     /// The node is dead, not ready, or unreachable on every interface.
@@ -67,14 +68,14 @@ impl NodeRoles {
         }
     }
 
-    /// The endpoint's node, if it runs announcer.
+    /// Returns the endpoint's node and its eligibility, if the node runs announcer.
     fn node(&self, endpoint: &Endpoint) -> Option<(&NodeName, Eligibility)> {
         let (name, eligibility) = self.with_announcer.get_key_value(endpoint.node.as_deref()?)?;
         Some((name, *eligibility))
     }
 
-    /// Returns the path that these endpoints require: `Some(Some(_))` for the kernel path, `Some(None)` for the
-    /// datapath, and `None` if there are no endpoints.
+    /// Returns whether these endpoints require the kernel path: `Some(Some(reason))` if so, `Some(None)` if the
+    /// datapath can serve them, and `None` if there are no endpoints.
     fn path(&self, endpoints: &[Endpoint], family: Family) -> Option<Option<KernelPath>> {
         let mut of_family = endpoints.iter().filter(|endpoint| Family::of(endpoint.ip) == family).peekable();
         of_family.peek()?;
@@ -97,19 +98,19 @@ impl NodeRoles {
 /// Cached backends derived from one Service and its endpoints.
 #[derive(Debug, Default)]
 pub(super) struct CachedBackends {
-    /// Revision of the Service from which this is derived.
+    /// The Service revision from which the backends were computed.
     pub(super) revision: Option<u64>,
-    /// Addresses of pods that are in no node's pod CIDR.
+    /// Pod IPs that are outside every node's pod CIDR.
     pub(super) pods_outside_ranges: Vec<IpAddr>,
     families: BTreeMap<Family, FamilyBackends>,
 }
 
-/// The backends for VIPs of one family.
+/// A Service's backends for one address family.
 #[derive(Debug)]
 struct FamilyBackends {
     wanted_path: Option<Option<KernelPath>>,
     path: Option<KernelPath>,
-    /// In the order of the Service's ports.
+    /// One backend for each Service port, in port order.
     backends: Vec<Arc<Backend>>,
 }
 
@@ -124,7 +125,7 @@ impl CachedBackends {
         }
     }
 
-    /// The backends of the Service's ports, in their order, for VIPs of `family`.
+    /// Returns one backend for each Service port, in port order, for the given address family.
     pub(super) fn backends(
         &mut self,
         roles: &NodeRoles,
@@ -185,8 +186,8 @@ fn is_usable(service: &Service, endpoint: &Endpoint) -> bool {
     endpoint.ready || service.publish_not_ready || endpoint.serving && endpoint.terminating
 }
 
-/// Returns the number of endpoints per node that accept new flows, and the local endpoints with whether each accepts
-/// them.
+/// Returns the number of endpoints on each node that accept new flows. Also returns this node's endpoints, each with a
+/// flag that is set if it accepts new flows.
 fn count_endpoints<'r>(
     roles: &'r NodeRoles,
     service: &Service,

@@ -1,4 +1,4 @@
-//! Cilium's Gateways and Ingresses are recognized by their Services, whatever their EndpointSlices contain.
+//! Tests that Cilium Gateways and Ingresses are recognized by their Service, regardless of its EndpointSlices.
 
 use super::{
     node_services::node_services,
@@ -15,7 +15,7 @@ use crate::{
 
 const LABELS: [(&str, &str); 2] = [("io.cilium.gateway/owning-gateway", "home"), ("cilium.io/ingress", "true")];
 
-/// A dual-stack Service with this label and `externalTrafficPolicy: Local`.
+/// Builds a cluster with a dual-stack Service that has the given label and `externalTrafficPolicy: Local`.
 fn labelled((key, value): (&str, &str), endpoints: Vec<Endpoint>) -> (ClusterState, Election) {
     let (mut state, election) = cluster();
     claim(&mut state, "2001:db8::222".parse().unwrap(), [web()]);
@@ -36,7 +36,7 @@ fn paths(plan: &Forwarding) -> Vec<Option<KernelPath>> {
 }
 
 #[test]
-fn both_families_take_kernel_path_whatever_the_endpoints() {
+fn cilium_proxy_service_uses_kernel_path_regardless_of_endpoints() {
     for label in LABELS {
         for endpoints in [vec![], vec![placeholder()], vec![endpoint("n2", "10.244.2.1")]] {
             let (mut state, election) = labelled(label, endpoints);
@@ -50,7 +50,7 @@ fn both_families_take_kernel_path_whatever_the_endpoints() {
 }
 
 #[test]
-fn label_changes_path_without_delay() {
+fn cilium_gateway_label_switches_to_kernel_path_immediately() {
     let mut planner = Planner::default();
     for (label, path) in [(("app", "web"), None), (LABELS[0], Some(KernelPath::CiliumProxy)), (("app", "web"), None)] {
         let (state, election) = labelled(label, vec![endpoint("n2", "10.244.2.1")]);
@@ -60,7 +60,7 @@ fn label_changes_path_without_delay() {
 }
 
 #[test]
-fn lookalike_services_stay_in_datapath() {
+fn service_that_only_resembles_cilium_proxy_uses_datapath() {
     for (label, has_selector) in [(LABELS[0], true), (("cilium.io/ingress", "false"), false)] {
         let (mut state, election) = labelled(label, vec![endpoint("n2", "10.244.2.1")]);
         state.services.get_mut(&web()).unwrap().has_selector = has_selector;
@@ -69,7 +69,7 @@ fn lookalike_services_stay_in_datapath() {
 }
 
 #[test]
-fn local_policy_restricts_nodes_only_for_ready_l4_endpoints() {
+fn cilium_gateway_honors_local_traffic_policy_only_with_ready_endpoints() {
     let pod = endpoint("n2", "10.244.2.1");
     let not_ready = Endpoint { ready: false, serving: false, ..pod.clone() };
     for (endpoints, nodes, local_endpoints) in [
@@ -85,7 +85,7 @@ fn local_policy_restricts_nodes_only_for_ready_l4_endpoints() {
 }
 
 #[test]
-fn missing_endpoints_are_not_reported_as_problem() {
+fn cilium_gateway_without_endpoints_is_not_reported_as_problem() {
     let about_service = |label| {
         let problems = cluster_problems(&labelled(label, vec![]).0, Moment::default());
         problems

@@ -1,4 +1,4 @@
-//! Incremental planning: updates the previous plan when only endpoints have changed, which usually affects few
+//! Updates the previous forwarding plan incrementally when only endpoints have changed. Such changes usually affect few
 //! Services.
 
 use std::{
@@ -12,11 +12,11 @@ use crate::{
     state::{ClusterState, Link, Moment, ObjectName, Protocol},
 };
 
-/// The previous plan and its inputs.
+/// The previous forwarding plan and its inputs.
 #[derive(Debug)]
 pub(super) struct PreviousPlan {
     pub(super) plan: Forwarding,
-    /// See `state::revisions`.
+    /// The cluster revision from which the plan was computed. See `state::revisions`.
     cluster_revision: u64,
     revision: u64,
     links: BTreeMap<String, Link>,
@@ -37,7 +37,8 @@ impl PreviousPlan {
         }
     }
 
-    /// Whether only endpoints have changed since this plan. False if the state does not track revisions.
+    /// Whether only endpoints have changed since this plan was computed. Returns false if the state does not track
+    /// revisions.
     pub(super) fn differs_only_by_endpoints(
         &self,
         state: &ClusterState,
@@ -55,7 +56,7 @@ impl PreviousPlan {
     }
 }
 
-/// The range of all frontends that a VIP can have.
+/// Returns the key range that covers all frontends of `vip`.
 fn frontends_of(vip: IpAddr) -> std::ops::RangeInclusive<Frontend> {
     Frontend { vip, protocol: Protocol::Tcp, port: 0 }..=Frontend { vip, protocol: Protocol::Sctp, port: u16::MAX }
 }

@@ -1,4 +1,4 @@
-//! The incremental plan must equal the full plan, whatever was planned before.
+//! Tests that an incrementally updated forwarding plan always equals a fully recomputed one.
 
 use std::net::Ipv4Addr;
 
@@ -19,7 +19,7 @@ fn peer_config(bfd: bool) -> StateEvent {
     StateEvent::BgpPeerConfigs(WatchUpdate::Apply("router".into(), BgpPeerConfig { bfd, ..BgpPeerConfig::default() }))
 }
 
-/// [`cluster`], whose nodes have a BGP session with BFD to [`ROUTER`].
+/// Builds a [`cluster`] whose nodes have a BFD-enabled BGP session to [`ROUTER`].
 fn cluster_with_bfd() -> (ClusterState, Election) {
     let (mut state, election) = cluster();
     state.inputs.listed_kinds.extend(Kind::BGP);
@@ -36,13 +36,13 @@ fn cluster_with_bfd() -> (ClusterState, Election) {
 }
 
 #[test]
-fn endpoint_with_routers_address_does_not_stop_bfd() {
+fn endpoint_with_router_ip_does_not_disable_bfd() {
     let (mut state, election) = cluster_with_bfd();
     state.endpoints.insert(web(), vec![endpoint("n2", &ROUTER.to_string())]);
     assert_eq!(plan(&state, &election).sources[&ROUTER.into()].kind, SourceKind::Router);
 }
 
-/// A change in the cluster. The number selects a Service.
+/// A change to the cluster state. The `u8` is a Service index.
 #[derive(Debug, Clone)]
 enum Change {
     ApplyService(u8, bool),
@@ -83,8 +83,8 @@ impl Change {
     }
 }
 
-/// Endpoints inside the nodes' pod CIDRs, outside them as with Cilium's and Calico's IPAM, and at the addresses of the
-/// router and of a node.
+/// Generates endpoints inside the nodes' pod CIDRs, outside them (as with Cilium or Calico IPAM), and with the router's
+/// or a node's IP.
 fn endpoints_anywhere() -> impl Strategy<Value = Vec<Endpoint>> {
     let outside = prop_oneof![
         4 => (1_u8..9).prop_map(|pod| format!("172.20.0.{pod}")),
@@ -97,7 +97,7 @@ fn endpoints_anywhere() -> impl Strategy<Value = Vec<Endpoint>> {
     })
 }
 
-/// Mostly changes of EndpointSlices, since only those are planned incrementally.
+/// Generates a cluster change. Most are EndpointSlice changes, because only those are applied incrementally.
 fn any_change() -> impl Strategy<Value = Change> {
     let service = || 0_u8..4;
     prop_oneof![
@@ -114,7 +114,7 @@ fn any_change() -> impl Strategy<Value = Change> {
 proptest! {
     /// The agent debounces events, so each plan follows a batch of changes.
     #[test]
-    fn incremental_plan_equals_full_plan(
+    fn incremental_forwarding_plan_equals_full_recomputation(
         batches in prop::collection::vec(prop::collection::vec(any_change(), 1..4), 1..20),
     ) {
         let (mut state, mut election) = cluster_with_bfd();

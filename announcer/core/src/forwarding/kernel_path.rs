@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fmt, time::Duration};
 
 use crate::state::{Family, Moment, ObjectName};
 
-/// How long the reason for a change of path must persist.
+/// How long a Service must require the other path (datapath or kernel path) before it is switched.
 pub(super) const CHANGE_DELAY: Duration = Duration::from_secs(60);
 
 /// The reason that a Service uses the kernel path (kube-proxy or Cilium). `Display` gives the user-facing text.
@@ -48,17 +48,17 @@ impl fmt::Display for PathChange {
     }
 }
 
-/// The path of a Service for one address family.
+/// Tracks whether a Service uses the datapath or the kernel path, for one address family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Path {
     current: Option<KernelPath>,
-    /// When a change to the other path first became necessary.
+    /// When the Service first required a switch between the datapath and the kernel path, if one is pending.
     pending_since: Option<Moment>,
-    /// Whether the current plan includes this Service.
+    /// Whether the current forwarding plan includes this Service.
     in_use: bool,
 }
 
-/// The paths of all Services that have, or have had, endpoints.
+/// Tracks the path (datapath or kernel path) of every Service that has, or has had, endpoints.
 #[derive(Debug, Clone, Default)]
 pub(super) struct KernelPaths {
     now: Moment,
@@ -68,19 +68,19 @@ pub(super) struct KernelPaths {
 }
 
 impl KernelPaths {
-    /// Starts a plan of all Services.
+    /// Begins a full recomputation of the forwarding plan, and marks all tracked Services as unused.
     pub(super) fn start_plan(&mut self, now: Moment) {
         self.now = now;
         self.paths.values_mut().for_each(|path| path.in_use = false);
     }
 
-    /// Starts an incremental plan, which retains the paths that it does not look up.
+    /// Begins an incremental update of the forwarding plan. Services that the update does not look up stay tracked.
     pub(super) fn continue_plan(&mut self, now: Moment) {
         self.now = now;
     }
 
-    /// Returns the effective path of a Service whose endpoints require `wanted`. If `wanted` is `None`, the Service has
-    /// no endpoints and keeps its path.
+    /// Decides whether a Service uses the datapath or the kernel path, given that its endpoints require `wanted`. If
+    /// `wanted` is `None`, the Service has no endpoints and does not switch.
     pub(super) fn decide(
         &mut self,
         service: &ObjectName,
@@ -111,7 +111,8 @@ impl KernelPaths {
         path.current
     }
 
-    /// Finishes the plan and drops unused entries. Returns the path changes and when the next one is due.
+    /// Completes the forwarding plan and forgets Services that it does not include. Returns the Services that switched
+    /// between the datapath and the kernel path, and the time at which the next pending switch is due.
     pub(super) fn finish_plan(&mut self) -> (Vec<PathChange>, Option<Moment>) {
         self.paths.retain(|_, path| path.in_use);
         (std::mem::take(&mut self.changes), self.recheck_at.take())
@@ -123,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn path_change_is_delayed_one_minute_and_reported_once() {
+    fn forwarding_path_change_is_delayed_one_minute_and_reported_once() {
         let mut paths = KernelPaths::default();
         let web = ObjectName { namespace: "shop".into(), name: "web".into() };
         let mut at = |seconds, wanted| {

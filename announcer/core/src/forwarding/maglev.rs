@@ -1,9 +1,9 @@
-//! Weighted Maglev tables of nodes (NSDI 2016, section 3.4) with exact weights.
+//! Weighted Maglev tables that map flows to nodes (NSDI 2016, section 3.4).
 //!
-//! Every node must compute the same table from the same inputs, on any machine. So a node is identified by its name
-//! alone, the hash is [`stable_hash`](crate::stable_hash), and all arithmetic uses integers. A node's quota is its
-//! share of the rows: `rows * weight / sum`, rounded down or up. Nodes take turns in proportion to their quotas, which
-//! spreads the rows of each evenly.
+//! Every node must compute the same table from the same inputs, on any architecture. A node is therefore identified
+//! only by its name, the hash is [`stable_hash`](crate::stable_hash), and all arithmetic uses integers. A node's quota
+//! is its share of the table rows: `rows * weight / sum`, rounded down or up. Nodes claim rows at a rate proportional
+//! to their quotas, which spreads each node's rows evenly.
 
 use std::{cmp::Reverse, collections::BTreeMap, fmt, sync::Arc};
 
@@ -12,12 +12,12 @@ use crate::{
     state::NodeName,
 };
 
-/// The number of ready endpoints on each node: sorted by name, without zeros and duplicates.
+/// The number of ready endpoints on each node, sorted by node name. Nodes with no endpoints are omitted.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Weights(Arc<[(NodeName, u32)]>);
 
 impl Weights {
-    /// Number of nodes.
+    /// Returns the number of nodes.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
@@ -28,18 +28,18 @@ impl Weights {
         self.0.is_empty()
     }
 
-    /// Nodes and their weights, sorted by name.
+    /// Iterates over the nodes and their weights, sorted by node name.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = (&NodeName, u32)> {
         self.0.iter().map(|(name, weight)| (name, *weight))
     }
 
-    /// The weight of a node; 0 if it is not listed.
+    /// Returns the weight of `node`, or 0 if it is not listed.
     #[must_use]
     pub fn get(&self, node: &str) -> u32 {
         self.0.binary_search_by(|(name, _)| (**name).cmp(node)).map_or(0, |at| self.0[at].1)
     }
 
-    /// Whether no node has fewer endpoints than in `earlier`.
+    /// Whether every node has at least as many endpoints as it has in `earlier`.
     #[must_use]
     pub fn only_adds_to(&self, earlier: &Self) -> bool {
         earlier.iter().all(|(name, weight)| self.get(name) >= weight)
@@ -57,7 +57,7 @@ impl Weights {
 }
 
 impl<N: Into<NodeName>> FromIterator<(N, u32)> for Weights {
-    /// Adds up the weights of a repeated name, and leaves out zeros.
+    /// Sums the weights of duplicate node names and omits zero weights.
     fn from_iter<I: IntoIterator<Item = (N, u32)>>(weights: I) -> Self {
         let mut by_name = BTreeMap::<NodeName, u32>::new();
         for (name, weight) in weights.into_iter().filter(|(_, weight)| *weight > 0) {
@@ -78,14 +78,15 @@ fn greatest_common_divisor(a: u32, b: u32) -> u32 {
     if b == 0 { a } else { greatest_common_divisor(b, a % b) }
 }
 
-/// Prime table sizes, each with its maximum number of nodes. Up to 655 nodes, each gets at least 100 rows, so shares
-/// are accurate to 1 % and a change moves few unrelated rows.
+/// The supported Maglev table sizes (all prime), each with its maximum node count. With up to 655 nodes there are at
+/// least 100 table rows per node. Each node's traffic share is then accurate to 1 %, and changing one node moves few
+/// rows between the others.
 const SIZES: [(u32, usize); 5] = [(251, 2), (1_021, 10), (4_093, 40), (16_381, 160), (65_537, usize::MAX)];
 
-/// Returns the table size for `nodes` nodes, given that the newest table has `previous` rows (0 if there is none).
+/// Returns the Maglev table size for `nodes` nodes. `previous` is the size of the current table, or 0 if there is none.
 ///
-/// The size is 0 without nodes and 1 for a single node. A table grows immediately, but shrinks only when the node count
-/// falls to half of its size's lower bound. This hysteresis keeps a Service near a bound from resizing with every pod.
+/// The size is 0 for no nodes and 1 for a single node. A table grows immediately, but shrinks only when the node count
+/// falls to half the minimum for its size. This hysteresis prevents repeated resizing near a threshold.
 #[must_use]
 pub fn rows_for(nodes: usize, previous: u32) -> u32 {
     if nodes < 2 {
@@ -99,8 +100,8 @@ pub fn rows_for(nodes: usize, previous: u32) -> u32 {
     SIZES[kept.unwrap_or(fitting)].0
 }
 
-/// Computes the owner of every row, as an index into `weights`. `rows` is a size from [`rows_for`], or another prime
-/// that fits 32 bits. The table is empty if there are no nodes or no rows.
+/// Computes a Maglev table in which each row holds a node's index in `weights`. `rows` must be a result of [`rows_for`]
+/// or another prime. The table is empty if there are no nodes or no rows.
 #[must_use]
 pub fn table(weights: &Weights, rows: u32) -> Vec<u16> {
     if weights.is_empty() || rows == 0 {
@@ -116,8 +117,8 @@ pub fn table(weights: &Weights, rows: u32) -> Vec<u16> {
         .collect();
     let most = nodes.iter().map(|node| node.quota).max().unwrap_or(0);
     let mut table = vec![NO_OWNER; rows as usize];
-    // A round gives a node quota/most of a turn. After `most` rounds each node has exactly its quota, and the table is
-    // full, since the quotas add up to the rows.
+    // In each round, a node earns quota/most of a row. After `most` rounds, each node has exactly its quota, and the
+    // table is full because the quotas sum to the table size.
     for _ in 0..most {
         for (index, node) in nodes.iter_mut().enumerate() {
             node.credit += node.quota;
@@ -131,13 +132,15 @@ pub fn table(weights: &Weights, rows: u32) -> Vec<u16> {
     table
 }
 
-/// Marks a free row. No node has this index, since a cluster has at most 1,024 nodes.
+/// Marks a Maglev table row that no node has claimed yet. No node has this index, since a cluster has at most 1,024
+/// nodes.
 const NO_OWNER: u16 = u16::MAX;
 
-/// A node's permutation of the rows, in which it claims free ones until it has its quota.
+/// A node's Maglev permutation: the order in which it claims free table rows until it has its share of the table.
 struct NodePermutation {
     quota: u32,
-    /// The node takes a turn when this reaches the largest quota.
+    /// Credit for the weighted round-robin. The node claims a Maglev table row whenever its credit reaches the largest
+    /// row quota of any node.
     credit: u32,
     /// The next row of the permutation, `(offset + j * skip) mod rows`.
     row: u32,
@@ -152,7 +155,7 @@ impl NodePermutation {
         Self { quota, credit: 0, row, skip }
     }
 
-    /// The next free row of the permutation. There is one, since the quotas add up to the rows.
+    /// Returns the next free table row in the permutation. One always exists, because the quotas sum to the table size.
     fn next_free(&mut self, table: &[u16], rows: u32) -> u32 {
         // `rows` is prime, so the permutation visits each row once in `rows` steps.
         for _ in 0..rows {
@@ -167,8 +170,8 @@ impl NodePermutation {
     }
 }
 
-/// The number of rows of each node, in the order of `weights`: `rows * weight / sum` rounded down. The rows left over
-/// go to the largest remainders, and between equal ones by the hash of the name.
+/// Returns the number of table rows for each node, in the order of `weights`. Uses the largest remainder method, with
+/// ties broken by the hash of the node name.
 fn quotas(weights: &Weights, rows: u32) -> Vec<u32> {
     let sum: u64 = weights.iter().map(|(_, weight)| u64::from(weight)).sum();
     let scaled = |weight: u32| u64::from(rows) * u64::from(weight);

@@ -1,4 +1,5 @@
-//! Plans the contents of this node's datapath: VIPs, Services, node weights and local endpoints.
+//! Computes the forwarding plan, which is the desired content of this node's datapath: VIPs, Services, node weights and
+//! local endpoints.
 
 mod addresses;
 mod backends;
@@ -42,37 +43,40 @@ use crate::state::{ClusterState, Family, Mac, Moment, NodeName, ObjectName, Prot
 /// The desired state of one node's datapath.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Forwarding {
-    /// The cluster's UID, from which the flow key is derived. `None` until it is known.
+    /// The cluster UID, from which the flow hash key is derived. `None` until the UID is known.
     pub cluster_uid: Option<String>,
     pub vips: BTreeMap<IpAddr, Vip>,
-    /// The backend of each frontend. Unchanged backends are shared between successive plans.
+    /// The backend for each frontend. Unchanged backends are shared between successive forwarding plans.
     pub services: BTreeMap<Frontend, Arc<Backend>>,
     /// The local interfaces, by name.
     pub links: BTreeMap<String, OwnLink>,
-    /// All nodes that run announcer, alive or dead, this one included.
+    /// All nodes that run announcer, including this node and dead nodes.
     pub nodes: BTreeMap<NodeName, ForwardingNode>,
-    /// Addresses and ranges of nodes, pods and BFD routers. Traffic from nodes and pods originates in the cluster.
+    /// The IP addresses and CIDRs of nodes, pods and BFD peers. The datapath uses them to recognize traffic that
+    /// originates in the cluster.
     pub sources: BTreeMap<IpNet, Source>,
-    /// The peers' Maglev tables of each frontend. For a frontend that is missing, this node decides alone.
+    /// The Maglev tables that other nodes have published for each frontend. If a frontend has no entry, this node uses
+    /// only its own table history.
     pub peer_tables: BTreeMap<Frontend, PeerTableView>,
-    /// Drop packets that no Service serves, instead of answering with a TCP reset or an ICMP error.
+    /// Whether packets that match no Service are dropped silently, instead of being rejected with a TCP RST or an ICMP
+    /// error.
     pub silent: bool,
-    /// Return replies to tunneled packets through the leader.
+    /// Whether replies to tunneled packets are sent back through the VIP's leader.
     pub reply_by_leader: bool,
-    /// The UDP port on which tunneled packets from the same segment are accepted. Always set, because nodes switch to
-    /// tunnels one at a time.
+    /// The UDP port on which tunneled packets from the same L2 segment are accepted. It is set even if this node does
+    /// not use tunnels yet, because other nodes may enable them first.
     pub tunnel_port: u16,
-    /// Routers whose BFD control packets are answered. `None` until they are known, which leaves the datapath
-    /// unchanged.
+    /// The routers whose BFD control packets are answered. If `None` (not yet known), the datapath keeps its current
+    /// set.
     pub bfd_routers: Option<BTreeSet<IpAddr>>,
-    /// Tunnel packets to nodes on the same segment, and return replies through the leader. Otherwise, frames are
-    /// forwarded unencapsulated.
+    /// Whether packets to nodes on the same L2 segment are tunneled, with replies sent back through the leader.
+    /// Otherwise, frames are forwarded unencapsulated.
     pub uses_tunnels: bool,
-    /// Service configuration that the datapath does not apply.
+    /// Service settings that were rejected and are not programmed into the datapath.
     pub refused: BTreeSet<ServiceRefusal>,
-    /// Services that this plan moves from the datapath to the kernel path, or back.
+    /// Services that have just switched between the datapath and the kernel path.
     pub path_changes: Vec<PathChange>,
-    /// When to plan again even if nothing changes until then.
+    /// When to recompute the forwarding plan even if its inputs do not change.
     pub recheck_at: Option<Moment>,
 }
 
@@ -80,15 +84,16 @@ pub struct Forwarding {
 pub struct Vip {
     /// The local interfaces on which this node announces the VIP.
     pub leader_links: BTreeSet<String>,
-    /// Term of the leader's claim.
+    /// The leader's election term.
     pub term: u64,
     /// The VIP's leader.
     pub leader: Option<NodeName>,
-    /// A Service of the VIP takes the kernel path, so packets to unknown ports are passed to the kernel.
+    /// Whether any Service on this VIP uses the kernel path. If so, packets to unknown ports are passed to the kernel.
     pub kernel_path: bool,
-    /// Whether this node is running duplicate address detection for the VIP, so the datapath reports any replies.
+    /// Whether this node is running duplicate address detection for the VIP. If so, the datapath reports ARP and NDP
+    /// replies for it.
     pub check_conflict: bool,
-    /// Pass ARP and NDP requests to Cilium, which may announce the VIP until it has a leader.
+    /// Whether ARP and NDP requests are passed to Cilium, which may announce the VIP until a leader is elected.
     pub pass_requests: bool,
 }
 
@@ -104,15 +109,16 @@ pub struct Frontend {
 #[derive(Debug, Clone, PartialEq)]
 pub struct Backend {
     pub service: ObjectName,
-    /// Number of endpoints on each node that accept new flows. A node without any has no rows in the Maglev table,
-    /// regardless of the traffic policy.
+    /// Number of endpoints on each node that accept new flows. A node with no such endpoint is left out of the Maglev
+    /// table, regardless of the traffic policy.
     pub weights: Weights,
-    /// Whether Kubernetes lists a usable endpoint on any node. Unlike `weights`, this does not depend on liveness.
-    /// Packets are rejected, and BGP routes withdrawn, only if it is false.
+    /// Whether Kubernetes lists a usable endpoint on any node. Unlike `weights`, this ignores node liveness. Packets
+    /// are rejected and BGP routes are withdrawn only if this is false.
     pub has_endpoints: bool,
-    /// Local endpoints, and whether each accepts new flows. Flows to an unlisted endpoint are no longer valid.
+    /// This node's endpoints, each with a flag that is set if it accepts new flows. Existing flows to an endpoint that
+    /// is not listed become invalid.
     pub local: BTreeMap<SocketAddr, bool>,
-    /// Session affinity timeout. With affinity, only the client's IP address selects the Maglev row.
+    /// Session affinity timeout. If set, the Maglev lookup hashes only the client's IP address.
     pub affinity: Option<Duration>,
     /// Allowed client source ranges. `None` allows all clients.
     pub ranges: Option<BTreeSet<IpNet>>,
@@ -144,13 +150,14 @@ pub struct OwnLink {
     pub gateway_v6: Option<IpAddr>,
 }
 
-/// A node's liveness and the paths to it.
+/// A node's liveness and how to reach it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ForwardingNode {
     pub me: bool,
-    /// Whether the node's datapath is alive, so that it may own flows.
+    /// Whether the node's datapath is alive. Only live nodes can serve flows.
     pub alive: bool,
-    /// See [`NodeReport::takes_v6_by_udp`](crate::state::NodeReport::takes_v6_by_udp).
+    /// Whether IPv6 packets to the node are encapsulated in UDP. See
+    /// [`NodeReport::takes_v6_by_udp`](crate::state::NodeReport::takes_v6_by_udp).
     pub takes_v6_by_udp: bool,
     /// The path to the node, keyed by local interface name.
     pub links: BTreeMap<String, Reach>,
@@ -159,11 +166,11 @@ pub struct ForwardingNode {
 /// The path to a node through one local interface.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Reach {
-    /// MAC of the node, or of the next hop.
+    /// The MAC address of the node, or of the next hop if the node is on another L2 segment.
     pub mac: Mac,
     /// The node's address.
     pub address: IpAddr,
-    /// The node is on another segment, so packets reach it through a tunnel.
+    /// Whether the node is on another L2 segment, so that packets to it must be tunneled.
     pub remote: bool,
 }
 
@@ -189,23 +196,23 @@ pub enum ServiceRefusal {
     SourceRanges { service: ObjectName, error: crate::state::source_ranges::SourceRangeError },
 }
 
-/// Settings of the whole datapath.
+/// Global datapath settings.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct DatapathOptions {
     /// Whether Cilium load-balances Services in XDP on this node, so that announcer never sees their frames.
     pub cilium_first: bool,
-    /// See [`Forwarding::silent`].
+    /// Whether packets that match no Service are dropped silently. See [`Forwarding::silent`].
     pub silent: bool,
-    /// See [`Forwarding::reply_by_leader`].
+    /// Whether replies to tunneled packets are sent through the leader. See [`Forwarding::reply_by_leader`].
     pub reply_by_leader: bool,
-    /// See [`Forwarding::tunnel_port`].
+    /// The UDP port for tunneled packets. See [`Forwarding::tunnel_port`].
     pub tunnel_port: u16,
-    /// See [`Forwarding::uses_tunnels`].
+    /// Whether packets to nodes on the same L2 segment are tunneled. See [`Forwarding::uses_tunnels`].
     pub uses_tunnels: bool,
 }
 
-/// Plans incrementally: the cost depends on what has changed. The result does not depend on earlier plans, except that
-/// a Service changes between datapath and kernel path only after a delay.
+/// Computes forwarding plans incrementally, so that the cost depends on what has changed. The result is independent of
+/// earlier plans, except that a switch between the datapath and the kernel path is delayed.
 #[derive(Debug, Default)]
 pub struct Planner {
     kernel_paths: KernelPaths,
@@ -215,8 +222,8 @@ pub struct Planner {
 }
 
 impl Planner {
-    /// Plans this node's datapath. Nodes with the same cluster state get the same weights and kernel paths, and so
-    /// compute the same Maglev tables.
+    /// Computes this node's forwarding plan. Nodes with the same cluster state get the same weights and kernel paths,
+    /// and therefore the same Maglev tables.
     #[must_use]
     pub fn plan(
         &mut self,
@@ -234,7 +241,7 @@ impl Planner {
         self.previous.insert(previous).plan.clone()
     }
 
-    /// Computes a full plan, ignoring the previous one.
+    /// Computes the forwarding plan from scratch.
     fn plan_all(
         &mut self,
         state: &ClusterState,
@@ -271,7 +278,7 @@ impl Planner {
         plan
     }
 
-    /// Adds a VIP and its Services to the plan.
+    /// Adds a VIP and its Services to the forwarding plan.
     fn add_vip(
         &mut self,
         plan: &mut Forwarding,
@@ -297,8 +304,8 @@ impl Planner {
             }));
             return;
         }
-        // If two Services at the VIP have the same port, the one that changed after it got the VIP will lose the VIP.
-        // Until then the other one gets the port.
+        // If two Services on the VIP use the same port, the Service that was modified after allocation will lose the
+        // VIP. Until then, the other Service gets the port.
         let has_changed = |(name, service): (&ObjectName, &Service)| {
             lease.services.len() > 1 && !Sharing::is_unchanged(lease, name, service)
         };
@@ -318,7 +325,7 @@ impl Planner {
         plan.vips.insert(vip, entry);
     }
 
-    /// Adds a Service's ports at one VIP. Returns whether one of them takes the kernel path.
+    /// Adds a Service's ports on `vip` to the forwarding plan. Returns whether any of them uses the kernel path.
     fn serve(
         &mut self,
         plan: &mut Forwarding,
@@ -351,8 +358,8 @@ impl Planner {
         kernel_path
     }
 
-    /// Classifies the addresses of pods, BFD routers and nodes, in ascending order of precedence. Pods come first because
-    /// any tenant can put any address into an EndpointSlice.
+    /// Classifies source addresses as pods, BFD routers or nodes. If an address matches several, nodes take precedence
+    /// over routers, and routers over pods, because any tenant can put any address into an EndpointSlice.
     fn sources(&mut self, state: &ClusterState, plan: &Forwarding) -> BTreeMap<IpNet, Source> {
         let pod = || Source { kind: SourceKind::Pod, node: None };
         let mut sources = BTreeMap::new();
@@ -379,7 +386,7 @@ impl Planner {
     }
 }
 
-/// The cached backends of a Service, replaced if the Service or its endpoints have changed.
+/// Returns a Service's cached backends, resetting the cache entry if the Service or its endpoints have changed.
 fn cached_backends<'k>(
     cache: &'k mut BTreeMap<ObjectName, CachedBackends>,
     roles: &NodeRoles,

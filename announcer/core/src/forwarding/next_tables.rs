@@ -1,4 +1,5 @@
-//! Computes each Service's next Maglev tables. All are computed before any is written to the datapath.
+//! Computes the next Maglev table history for each Service. All histories are computed before any is written to the
+//! datapath.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -11,34 +12,34 @@ use super::{
 };
 use crate::state::{Moment, Protocol};
 
-/// A frontend's current tables in the datapath.
+/// The Maglev tables that are currently programmed for a frontend.
 #[derive(Debug, Clone, Copy)]
 pub struct CurrentTables<'a> {
     pub history: &'a History,
-    /// Number of local flows that needed each earlier table at the last count. A table without an entry is newer than
-    /// that count and is treated as needed.
+    /// Number of local flows that depended on each previous Maglev table in the last flow table scan. A table with no
+    /// entry was superseded after that scan and is assumed to be in use.
     pub flows: &'a BTreeMap<Table, u64>,
-    /// Whether the planned backend is fully written to the datapath.
+    /// Whether the desired backend has been fully written to the datapath.
     pub is_written: bool,
-    /// Whether the datapath selects the row from the client's IP address only.
+    /// Whether session affinity is programmed, so that the datapath hashes only the client's IP address.
     pub has_affinity: bool,
 }
 
-/// A frontend's desired tables.
+/// A frontend's desired Maglev tables.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NextTables {
     pub history: History,
-    /// The tables differ from the current ones.
+    /// Whether the desired Maglev tables differ from the current ones.
     pub changed: bool,
-    /// Number of known flows that still need a table that is being dropped.
+    /// Number of known flows that still depend on a Maglev table that is being evicted.
     pub lost_flows: Option<u64>,
     /// When to recompute the tables.
     pub recheck_at: Option<Moment>,
 }
 
 impl Forwarding {
-    /// Returns the next tables of each frontend whose tables may change or whose backend is not written yet. `current`
-    /// looks up a frontend's current tables, and `ticks` is `now` in datapath ticks.
+    /// Returns the desired Maglev tables for each frontend that may need an update. `current` looks up a frontend's
+    /// current tables, and `ticks` is `now` in datapath ticks.
     #[must_use]
     pub fn next_tables<'c>(
         &self,
@@ -80,7 +81,8 @@ impl Forwarding {
 }
 
 impl NextTables {
-    /// Merges the peers' tables and advances the history. Fills in the flow counts of `inputs`.
+    /// Merges the peers' Maglev tables into the table history, then advances it. The flow counts in `inputs` are
+    /// replaced with the current ones.
     fn decide(current: Option<CurrentTables<'_>>, peers: Option<&PeerTableView>, inputs: Inputs<'_>) -> Self {
         let mut history = current.map(|current| current.history.clone()).unwrap_or_default();
         let none = BTreeMap::new();
@@ -131,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn written_frontend_with_single_table_is_skipped() {
+    fn maglev_update_skips_programmed_service_port_without_previous_tables() {
         let at = |seconds| Moment(Duration::from_secs(seconds));
         let (frontend, one) = plan(&["a"]);
         let first = one.next_tables(|_, _| None, at(0), 1);

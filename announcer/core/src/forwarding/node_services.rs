@@ -15,13 +15,13 @@ use crate::{
     state::{ClusterState, Endpoint, Family},
 };
 
-/// Maximum number of endpoints per frontend in a node's nftables rules. Each node selects a different subset.
+/// Maximum number of endpoints per frontend in a node's nftables rules. Each node selects its own subset.
 pub const MAX_ENDPOINTS: usize = 8;
 
 /// The backends of a frontend for locally generated or routed packets.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeService {
-    /// At least one, and at most [`MAX_ENDPOINTS`]. They may be on any node.
+    /// Between 1 and [`MAX_ENDPOINTS`] endpoints, which may be on any node.
     pub endpoints: Vec<SocketAddr>,
     /// Allowed client source ranges. `None` allows all clients.
     pub ranges: Option<BTreeSet<IpNet>>,
@@ -80,7 +80,7 @@ mod tests {
         state::Ingress,
     };
 
-    /// shop/web with this number of pods, on a node with a tunnel.
+    /// Builds a cluster in which shop/web has `pods` pods and this node has a tunnel interface.
     fn with_pods(pods: u8, ready: impl Fn(u8) -> bool) -> ClusterState {
         let (mut state, _) = cluster();
         state.tunnels.insert("wg0".to_owned());
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn node_services_require_tunnel_or_proxy_ip_mode() {
+    fn nftables_rules_are_needed_only_with_tunnel_interface_or_proxy_ip_mode() {
         let mut state = with_pods(2, |_| true);
         assert_eq!(chosen(&state).len(), 2);
         state.tunnels.clear();
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_select_different_endpoint_subsets() {
+    fn nodes_select_different_endpoint_subsets_above_endpoint_limit() {
         let mut state = with_pods(100, |_| true);
         let first = chosen(&state);
         assert_eq!(first.len(), MAX_ENDPOINTS);

@@ -1,4 +1,4 @@
-//! Computes the path from this node to every node.
+//! Computes how this node reaches each node that runs announcer.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -31,7 +31,7 @@ pub(super) fn nodes(state: &ClusterState, election: &Election) -> BTreeMap<NodeN
 }
 
 impl Forwarding {
-    /// Whether this node reaches another without a router.
+    /// Whether `node` is on the same L2 segment as this node.
     #[must_use]
     pub fn is_on_segment(&self, node: &str) -> bool {
         self.nodes.get(node).is_some_and(|node| node.links.values().any(|reach| !reach.remote))
@@ -74,7 +74,7 @@ fn shared_address(own: &Link, link: &LinkReport) -> Option<IpAddr> {
     routable(&link.addresses).find(is_shared).map(IpNet::addr)
 }
 
-/// Returns the direct path to a peer: its first interface with an address in a subnet of `own`.
+/// Returns the on-link path to a peer, using the peer's first interface that shares a subnet with `own`.
 fn on_link(own: &Link, report: &NodeReport) -> Option<Reach> {
     report.links.iter().filter(|link| link.up).find_map(|link| {
         let address = shared_address(own, link)?;
@@ -82,7 +82,7 @@ fn on_link(own: &Link, report: &NodeReport) -> Option<Reach> {
     })
 }
 
-/// Returns the routed path to a peer on another segment, through a gateway reachable from `own`.
+/// Returns the routed path to a peer on another L2 segment, through a gateway on the interface `own`.
 fn by_next_hop(own: &Link, next_hops: &BTreeMap<IpAddr, Mac>, report: &NodeReport) -> Option<Reach> {
     let addresses =
         report.links.iter().filter(|link| link.up).flat_map(|link| routable(&link.addresses)).map(IpNet::addr);

@@ -1,5 +1,5 @@
-//! Unserved interfaces through which replies may leave, such as a storage or IoT network. The egress program must run
-//! on them too; otherwise, the client receives replies from the pod's IP address.
+//! Finds the interfaces that announcer does not serve but through which replies may leave, such as a storage or IoT
+//! network. The egress program must run on them too; otherwise, clients receive replies from the pod's IP address.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -7,8 +7,8 @@ use ipnet::IpNet;
 
 use crate::state::{ClusterState, Link};
 
-/// Returns the unserved interfaces that need the egress program, omitting pod-facing ones. `endpoints` are the
-/// addresses of local pods.
+/// Returns the interfaces that announcer does not serve, but that need the egress program because replies may leave
+/// through them. Pod-facing interfaces are omitted. `endpoints` are the addresses of local pods.
 pub fn reply_links<'s>(state: &'s ClusterState, endpoints: &'s BTreeSet<IpAddr>) -> impl Iterator<Item = &'s Link> {
     let pod_cidrs = state.nodes.get(&state.node_name).map(|node| node.pod_cidrs.as_slice()).unwrap_or_default();
     let is_to_pods = move |network: &IpNet| {

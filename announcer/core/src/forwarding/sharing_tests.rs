@@ -1,4 +1,4 @@
-//! Services that share a VIP.
+//! Tests for Services that share a VIP.
 
 use std::collections::BTreeMap;
 
@@ -15,12 +15,12 @@ fn other() -> ObjectName {
     ObjectName { namespace: "a".into(), name: "b".into() }
 }
 
-/// The Service that each port of the VIP belongs to.
+/// Returns the Service that is served on each port of the VIP.
 fn served(plan: &Forwarding) -> BTreeMap<u16, &ObjectName> {
     plan.services.iter().map(|(Frontend { port, .. }, backend)| (*port, &backend.service)).collect()
 }
 
-/// Adds a newer Service with this port to the VIP of `shop/web`, which has port 80.
+/// Adds a newer Service on `port` that shares its VIP with `shop/web`, which uses port 80.
 fn share(state: &mut ClusterState, port: u16) {
     let ports = vec![ServicePort { name: "http".into(), protocol: Protocol::Tcp, port, node_port: None }];
     let web_service = state.services.get_mut(&web()).unwrap();

@@ -1,11 +1,10 @@
-//! A Service's table history: the newest Maglev table, which selects the nodes of new flows, and the earlier tables
-//! that existing flows may still need. See ARCHITECTURE.md, "Why connections survive".
+//! A Service's Maglev table history: the newest table, which assigns new flows to nodes, and the previous tables that
+//! existing flows may still need. See ARCHITECTURE.md, "Why connections survive".
 //!
 //! A table is identified by its inputs, so it is the same on all nodes and is shared by Services with equal inputs.
-//! Three mechanisms keep the history short. Tables that no flow needs are dropped. Changes that only add endpoints are
-//! batched. When the history is full and covers at most [`MAX_OWNERS`] nodes, the oldest tables are replaced by one
-//! single-owner table per node. Every flow then still reaches its node, with more hops, so on that many nodes no
-//! sequence of changes loses a flow.
+//! Three mechanisms keep the history short. Unused tables are dropped. Endpoint additions are batched. If the history
+//! is full and covers at most [`MAX_OWNERS`] nodes, the oldest tables are replaced by one single-node table per node.
+//! Every flow then still reaches its backend node, at the cost of more hops, so no sequence of changes loses a flow.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -14,15 +13,15 @@ use announcer_ebpf::abi::{MAX_EARLIER_TABLES, MAX_OWNERS, TableRef, Ticks};
 use super::maglev::{Weights, rows_for};
 use crate::state::{Moment, NodeName};
 
-/// How long endpoint additions are batched before a new table is computed.
+/// How long endpoint additions are batched before a new Maglev table is computed.
 pub const ADDITION_BATCH_DELAY: Duration = Duration::from_secs(1);
 
 /// A Maglev table, identified by its inputs.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Table {
-    /// Computed from `weights` (as [`Weights::reduced`] gives them) with `rows` rows.
+    /// A Maglev table of size `rows`, computed from `weights`. The weights are normalized by [`Weights::reduced`].
     Computed { weights: Weights, rows: u32 },
-    /// Adopted from the BPF maps, with unknown inputs.
+    /// A table that was found in the BPF maps at startup, and whose inputs are unknown.
     Adopted(TableRef),
 }
 
@@ -33,13 +32,13 @@ impl Default for Table {
 }
 
 impl Table {
-    /// Returns the table for `weights`, given that the newest table has `previous` rows.
+    /// Returns the Maglev table for `weights`. `previous` is the size of the current table.
     #[must_use]
     pub fn of(weights: &Weights, previous: u32) -> Self {
         Self::Computed { weights: weights.reduced(), rows: rows_for(weights.len(), previous) }
     }
 
-    /// A table in which one node owns every flow.
+    /// Returns a Maglev table that maps every flow to `node`.
     #[must_use]
     pub fn single(node: NodeName) -> Self {
         Self::Computed { weights: [(node, 1)].into_iter().collect(), rows: 1 }
@@ -53,7 +52,7 @@ impl Table {
         }
     }
 
-    /// The nodes in the table. None: they are unknown.
+    /// Returns the nodes in this Maglev table, or `None` if its inputs are unknown.
     fn nodes(&self) -> Option<impl Iterator<Item = &NodeName>> {
         match self {
             Self::Computed { weights, .. } => Some(weights.iter().map(|(name, _)| name)),
@@ -62,7 +61,7 @@ impl Table {
     }
 }
 
-/// A superseded table.
+/// A Maglev table that has been superseded by a newer one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EarlierTable {
     pub table: Table,
@@ -70,15 +69,16 @@ pub struct EarlierTable {
     pub superseded: Ticks,
 }
 
-/// The tables of one Service port.
+/// The current and previous Maglev tables of one Service port.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct History {
     pub newest: Table,
-    /// Newest first, at most [`MAX_EARLIER_TABLES`], without duplicates of each other or of `newest`.
+    /// The previous Maglev tables, newest first. There are at most [`MAX_EARLIER_TABLES`], all distinct from each other
+    /// and from `newest`.
     pub earlier: Vec<EarlierTable>,
-    /// When the history last changed.
+    /// When the table history last changed.
     pub changed: Ticks,
-    /// The unreduced weights from which `newest` was computed.
+    /// The node weights from which `newest` was computed, before normalization.
     weights: Weights,
     /// When the current batch of endpoint additions began.
     adding_since: Option<Moment>,
@@ -87,41 +87,41 @@ pub struct History {
 /// The inputs of [`History::advance`].
 #[derive(Debug, Clone, Copy)]
 pub struct Inputs<'a> {
-    /// Ready endpoints by node.
+    /// Number of ready endpoints on each node.
     pub weights: &'a Weights,
     pub now: Moment,
-    /// `now` in the datapath's ticks.
+    /// The current time in datapath ticks.
     pub ticks: Ticks,
-    /// How long a superseded table is kept if no known flow needs it; by then, uncounted flows have timed out. With
-    /// `None`, only complete flow counts can drop a table.
+    /// How long to keep a superseded Maglev table that no known flow needs. After this time, any uncounted flows have
+    /// expired. If `None`, such a table is dropped only once the flow counts cover all nodes.
     pub timeout: Option<Ticks>,
     pub table_use: TableUse<'a>,
 }
 
-/// Which earlier tables flows still need.
+/// Flow counts for the previous Maglev tables.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct TableUse<'a> {
-    /// For each of [`History::earlier`], the number of known flows that no newer table maps to their node. Missing
-    /// entries count as 0.
+    /// For each table in [`History::earlier`], the number of known flows that depend on it because no newer table maps
+    /// them to their backend node. Missing entries count as 0.
     pub flows: &'a [u64],
-    /// Whether the counts cover every node that may have flows. If so, an unused table is dropped immediately;
-    /// otherwise, only when the history is full.
+    /// Whether the flow counts cover every node that may have flows. If so, an unused Maglev table is dropped
+    /// immediately. Otherwise, it is dropped only when it times out or the table history is full.
     pub complete: bool,
 }
 
 /// The result of [`History::advance`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Step {
-    /// The history differs from before.
+    /// Whether the Maglev table history changed.
     pub changed: bool,
-    /// When to advance again, if endpoint additions are pending.
+    /// When to call [`History::advance`] again, if endpoint additions are pending.
     pub recheck_at: Option<Moment>,
-    /// Number of known flows that still needed a dropped table.
+    /// Number of known flows that still depended on an evicted Maglev table.
     pub lost_flows: Option<u64>,
 }
 
 impl History {
-    /// Creates a history from tables found in the BPF maps.
+    /// Creates a table history from the Maglev tables found in the BPF maps.
     #[must_use]
     pub fn adopted(newest: Table, earlier: Vec<EarlierTable>, changed: Ticks) -> Self {
         let weights = match &newest {
@@ -131,18 +131,19 @@ impl History {
         Self { newest, earlier, changed, weights, adding_since: None }
     }
 
-    /// Whether the history stays as it is until the weights change.
+    /// Whether there are no previous Maglev tables and no pending endpoint additions.
     #[must_use]
     pub fn is_settled(&self) -> bool {
         self.earlier.is_empty() && self.adding_since.is_none()
     }
 
-    /// All tables, newest first.
+    /// Iterates over the current and previous Maglev tables, newest first.
     pub fn tables(&self) -> impl Iterator<Item = &Table> {
         std::iter::once(&self.newest).chain(self.earlier.iter().map(|earlier| &earlier.table))
     }
 
-    /// Applies `inputs`. Endpoint removals take effect immediately, additions after [`ADDITION_BATCH_DELAY`].
+    /// Updates the Maglev table history from `inputs`. Endpoint removals take effect immediately, and additions after
+    /// [`ADDITION_BATCH_DELAY`].
     pub fn advance(&mut self, inputs: &Inputs<'_>) -> Step {
         let mut flows = inputs.table_use.flows.to_vec();
         flows.resize(self.earlier.len(), 0);
@@ -173,8 +174,8 @@ impl History {
         step
     }
 
-    /// Replaces the earlier tables with one single-owner table per node, so that flows are found regardless of their
-    /// rows. Returns false, without changes, unless there are 2 to [`MAX_OWNERS`] nodes.
+    /// Replaces the previous Maglev tables with one single-node table per node, so that a flow's backend node is found
+    /// regardless of its hash. Does nothing and returns false unless there are 2 to [`MAX_OWNERS`] nodes.
     pub(super) fn assume_earlier_owners(&mut self, now: Ticks) -> bool {
         let nodes: BTreeSet<NodeName> = self.tables().filter_map(Table::nodes).flatten().cloned().collect();
         if !(2..=MAX_OWNERS).contains(&nodes.len()) {
@@ -188,7 +189,7 @@ impl History {
         true
     }
 
-    /// Drops tables that no flow can need any more, with their counts in `flows`. Returns whether there were any.
+    /// Removes the Maglev tables that no flow needs, and their entries in `flows`. Returns whether any were removed.
     fn drop_unneeded(&mut self, inputs: &Inputs<'_>, flows: &mut Vec<u64>) -> bool {
         let needed = |earlier: &EarlierTable, flows: u64| {
             let age = inputs.ticks.wrapping_sub(earlier.superseded);
@@ -201,8 +202,8 @@ impl History {
         self.earlier.len() < len_before
     }
 
-    /// Returns the earlier tables after `wanted` becomes the newest, or `None` if the history is full and the change
-    /// can wait (`only_adds`).
+    /// Returns the previous Maglev tables as they will be once `wanted` becomes the newest table. Returns `None` if the
+    /// table history is full and the change can be deferred because it only adds endpoints (`only_adds`).
     fn supersede(
         &self,
         wanted: &Table,
@@ -235,8 +236,8 @@ impl History {
     }
 }
 
-/// Shortens a list of earlier tables so that it fits: replaces the oldest ones by single-owner tables, one for each
-/// node in the list. None if there are more nodes than a flow can have owners.
+/// Shortens a list of previous Maglev tables by replacing the oldest with one single-node table per node. Returns
+/// `None` if the tables cover unknown nodes or more than [`MAX_OWNERS`] nodes.
 pub(super) fn collapsed_to_nodes(list: &[(EarlierTable, u64)], wanted: &Table) -> Option<Vec<EarlierTable>> {
     let mut nodes: BTreeSet<&NodeName> = wanted.nodes()?.collect();
     for (earlier, _) in list {
@@ -254,7 +255,7 @@ pub(super) fn collapsed_to_nodes(list: &[(EarlierTable, u64)], wanted: &Table) -
             fits
         })
     };
-    // The time of the newest table that was replaced, so that no UDP flow loses its table too early.
+    // Use the timestamp of the newest replaced table, so that no UDP flow loses its table too early.
     let superseded = replaced.first()?.superseded;
     let singles = nodes.into_iter().map(|node| EarlierTable { table: Table::single(node.clone()), superseded });
     let singles = singles.filter(|single| single.table != *wanted);

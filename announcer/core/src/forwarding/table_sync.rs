@@ -1,12 +1,12 @@
-//! Synchronises the table histories of all nodes. See ARCHITECTURE.md, "Why connections survive".
+//! Synchronizes Maglev table histories between nodes. See ARCHITECTURE.md, "Why connections survive".
 //!
-//! Nodes see the same changes at different times and combine them differently, so their histories diverge. Each node
-//! publishes its histories, and which of their tables its own flows need. All nodes then apply the same rules: a node
-//! adds the tables that it lacks and that some node needs, in the order of the first node by name. It drops the tables
-//! that no node needs, so that an idle Service has one table.
+//! Nodes see endpoint changes at different times and batch them differently, so their histories diverge. Each node
+//! publishes its histories, and which tables its own flows need. Each node then adds any missing tables that are still
+//! in use, following the table order of the node whose name sorts first. Tables that no node needs are dropped, so an
+//! idle Service ends up with one table.
 //!
-//! Most histories have just the one table that every node computes from the same endpoints. These are not published one
-//! by one: equal digests show that they are equal.
+//! Most histories contain only the table that every node computes from the same endpoints. These histories are not
+//! published individually; nodes compare digests instead.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -27,11 +27,11 @@ use crate::{
     state::NodeName,
 };
 
-/// An earlier table is kept for at least this long, whatever peers publish: flows are counted every few seconds, and
-/// the counts take a while to reach all peers.
+/// Minimum time to keep a superseded Maglev table, regardless of the peers' flow counts. Flows are counted only every
+/// few seconds, and the counts take time to reach all peers.
 pub const KEEP_SUPERSEDED: Duration = Duration::from_secs(20);
-/// A table that a peer has had for this long is merged into this node's history. Before that, this node will probably
-/// compute the same table itself.
+/// Minimum age of a peer's Maglev table before it is merged into the local table history. The delay gives this node
+/// time to compute the same table itself.
 pub const MERGE_AFTER: Duration = Duration::from_secs(2);
 
 const KEEP_SUPERSEDED_TICKS: Ticks = ticks_of_ms(KEEP_SUPERSEDED.as_millis() as u64);
@@ -40,13 +40,14 @@ const MERGE_AFTER_TICKS: Ticks = ticks_of_ms(MERGE_AFTER.as_millis() as u64);
 /// A node's table history for one frontend, newest first.
 pub type PeerTableList = Arc<[PeerTable]>;
 
-/// One table of a node's history.
+/// A current or previous Maglev table, as published by a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerTable {
     pub table: Table,
-    /// When the table was superseded or, for the newest table, became the newest. In local ticks.
+    /// When the table was superseded or, for the newest table, installed. The unit is local datapath ticks.
     pub since: Ticks,
-    /// That node's flows that need this table, rounded down to a power of ten. Not counted for the newest table.
+    /// Number of flows on the publishing node that depend on this table, rounded down to a power of ten. Always 0 for
+    /// the newest table.
     pub flows: u64,
 }
 
@@ -54,22 +55,22 @@ pub struct PeerTable {
 /// frontends.
 pub const SHARDS: usize = 16;
 
-/// The table histories that one node publishes.
+/// The Maglev table histories that a node publishes to its peers.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NodeTables {
-    /// The histories with more than the one table that every node computes from the same endpoints.
+    /// The table histories that peers cannot derive from the current endpoints, by frontend.
     pub lists: BTreeMap<Frontend, PeerTableList>,
-    /// A digest for each shard of frontends, of their newest tables.
+    /// Digests of the frontends' newest Maglev tables, one for each shard.
     pub newest_digests: [u32; SHARDS],
-    /// A digest of all histories.
+    /// A digest of all of the node's Maglev table histories.
     pub digest: u64,
-    /// Whether everything that the node published has been received.
+    /// Whether all of the node's published table histories have been received.
     pub complete: bool,
 }
 
 impl NodeTables {
-    /// Builds this node's published histories. `histories` includes the last flow count for each earlier table; a table
-    /// without a count is newer and is treated as needed.
+    /// Builds the Maglev table histories that this node publishes. `histories` includes the latest flow count for each
+    /// previous table. A table with no count is assumed to be in use.
     pub fn of<'a>(
         histories: impl Iterator<Item = (Frontend, &'a History, &'a BTreeMap<Table, u64>)>,
         fingerprints: &mut TableFingerprints,
@@ -93,7 +94,7 @@ impl NodeTables {
     }
 }
 
-/// Whether the history has just the table that every node computes from the same endpoints.
+/// Whether the history contains only the Maglev table that every node computes from the current endpoints.
 fn is_plain(history: &History) -> bool {
     let has_usual_size = match &history.newest {
         Table::Computed { weights, rows } => *rows == rows_for(weights.len(), 0),
@@ -113,12 +114,13 @@ fn peer_table_list(history: &History, flows: &BTreeMap<Table, u64>) -> PeerTable
     std::iter::once(newest).chain(earlier.filter(|earlier| !matches!(earlier.table, Table::Adopted(_)))).collect()
 }
 
-/// Rounds down to a power of ten, so that a busy Service is not published again after every count.
+/// Rounds a flow count down to a power of ten, so that a busy Service's table history is not republished after every
+/// flow table scan.
 fn magnitude(flows: u64) -> u64 {
     flows.checked_ilog10().map_or(0, |zeros| 10_u64.pow(zeros))
 }
 
-/// Fingerprints of the newest tables, cached from one publication to the next.
+/// Caches the fingerprint of each frontend's newest Maglev table.
 #[derive(Debug, Clone, Default)]
 pub struct TableFingerprints(BTreeMap<Frontend, (Table, u64)>);
 
@@ -134,8 +136,9 @@ impl TableFingerprints {
 }
 
 impl Table {
-    /// Returns a hash of the table's inputs that is the same on all nodes, or 0 if the inputs are unknown. A collision
-    /// is no worse than a lost datagram, and causing one requires the peer key.
+    /// Returns a hash of the Maglev table's size and weights that is the same on all nodes, or 0 if they are unknown.
+    /// The hash need not be cryptographic: a collision is no worse than a lost datagram, and causing one requires the
+    /// peer key.
     #[must_use]
     pub fn fingerprint(&self) -> u64 {
         let Self::Computed { weights, rows } = self else { return 0 };
@@ -157,14 +160,15 @@ fn frontend_hash(frontend: &Frontend) -> u64 {
     )
 }
 
-/// The other nodes' tables of one frontend.
+/// The Maglev tables that other nodes have published for one frontend.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PeerTableView {
-    /// Without duplicates. First come the tables of the node whose order all nodes follow, in that order.
+    /// The peers' tables, deduplicated. The tables of the reference node (the first by name) come first, in that node's
+    /// order.
     tables: Vec<PeerViewTable>,
-    /// How many of `tables` are in the order to follow. 0: this node keeps its own order.
+    /// Number of leading entries in `tables` whose order this node must adopt. If 0, this node keeps its own order.
     ordered: usize,
-    /// Every other node that may have flows has published which tables it needs.
+    /// Whether every peer that may have flows has published which Maglev tables it needs.
     pub complete: bool,
 }
 
@@ -175,8 +179,8 @@ struct PeerViewTable {
     newest: bool,
 }
 
-/// Returns the peers' tables for each frontend with a published history. `lists` holds every node's publication,
-/// including that of this node (`me`); `others` are the other nodes that may have flows.
+/// Returns the peers' Maglev tables for each frontend that has a published table history. `lists` holds the tables
+/// published by every node, including this node (`me`). `others` are the other nodes that may have flows.
 #[must_use]
 pub fn view_of_peers(
     lists: &BTreeMap<NodeName, Arc<NodeTables>>,
@@ -187,8 +191,8 @@ pub fn view_of_peers(
     frontends.into_iter().map(|frontend| (frontend, view_of_peers_for(frontend, lists, me, others))).collect()
 }
 
-/// Whether this node's next plan would drop a table that no node needs any more. [`view_of_peers`] explains the
-/// arguments.
+/// Whether this node has a previous Maglev table that no node needs any more, so that the next update would drop it.
+/// See [`view_of_peers`] for the arguments.
 #[must_use]
 pub fn is_any_unneeded(
     lists: &BTreeMap<NodeName, Arc<NodeTables>>,
@@ -252,12 +256,13 @@ impl PeerTableView {
         }
     }
 
-    /// Flows of other nodes that need a table.
+    /// Returns the number of flows on other nodes that depend on `table`.
     fn flows(&self, table: &Table) -> u64 {
         self.tables.iter().find(|peer| peer.peer_table.table == *table).map_or(0, |peer| peer.peer_table.flows)
     }
 
-    /// Flows on all nodes that need each earlier table of `history`. `own`: those of this node, as last counted.
+    /// Returns the cluster-wide number of flows that depend on each previous Maglev table in `history`. `own` holds
+    /// this node's latest flow counts.
     #[must_use]
     pub fn flows_needing(&self, history: &History, own: &BTreeMap<Table, u64>, now: Ticks) -> Vec<u64> {
         let flows = |earlier: &EarlierTable| {
@@ -268,7 +273,7 @@ impl PeerTableView {
         history.earlier.iter().map(flows).collect()
     }
 
-    /// Returns a peer's newest table, which a node without any table starts from.
+    /// Returns a peer's newest Maglev table, for use by a node that has no table yet.
     fn newest(&self) -> Option<&Table> {
         self.tables
             .iter()
@@ -276,8 +281,9 @@ impl PeerTableView {
             .map(|peer| &peer.peer_table.table)
     }
 
-    /// A peer's newest table that equals `newest` but has more rows. The size depends on earlier sizes, so a node that
-    /// has restarted computes another one; all nodes take the largest.
+    /// Among the peers' newest Maglev tables with the same weights as `newest`, returns the largest, if it is larger
+    /// than `newest`. The table size depends on earlier sizes, so a restarted node may compute a different size. All
+    /// nodes converge on the largest.
     fn larger(&self, newest: &Table) -> Option<&Table> {
         let Table::Computed { weights: own_weights, rows: own_rows } = newest else { return None };
         let peers = self.tables.iter().filter(|peer| peer.newest).map(|peer| &peer.peer_table.table);
@@ -290,7 +296,8 @@ impl PeerTableView {
 }
 
 impl History {
-    /// Adds the peers' tables that this history lacks, and adopts their order. Returns whether anything changed.
+    /// Merges missing Maglev tables from the peers into this table history, and adopts the peers' order. Returns
+    /// whether anything changed.
     pub fn merge_peers(&mut self, view: &PeerTableView, now: Ticks) -> bool {
         let has_no_earlier = self.earlier.is_empty();
         let is_empty = has_no_earlier && self.newest.rows() == 0;
@@ -303,7 +310,8 @@ impl History {
                 let previous = std::mem::replace(&mut self.newest, replacement);
                 self.earlier.insert(0, EarlierTable { table: previous, superseded: now });
             } else {
-                // The table is for the peers' endpoints. The next `advance` compares them with those known here.
+                // The table reflects the peers' endpoints. The next `advance` compares them with the locally known
+                // endpoints.
                 *self = Self::adopted(replacement, std::mem::take(&mut self.earlier), now);
             }
         }
@@ -360,14 +368,15 @@ impl History {
     }
 }
 
-/// Inserts an earlier table before the first one that is older.
+/// Inserts a superseded Maglev table into `list`, before the first older table.
 fn insert(list: &mut Vec<EarlierTable>, new: EarlierTable, now: Ticks) {
     let older = |earlier: &EarlierTable| age(earlier.superseded, now) > age(new.superseded, now);
     let position = list.iter().position(older).unwrap_or(list.len());
     list.insert(position, new);
 }
 
-/// Ticks since `then`. 0 if `then` is up to a minute ahead of `now`, since clocks are read one after the other.
+/// Returns the ticks elapsed since `then`. Returns 0 if `then` is up to a minute in the future, because the two
+/// timestamps are not read at the same instant.
 fn age(then: Ticks, now: Ticks) -> Ticks {
     let ticks = now.wrapping_sub(then);
     if ticks > Ticks::MAX - ticks_of_ms(60_000) { 0 } else { ticks }

@@ -16,7 +16,7 @@ fn ip(text: &str) -> IpAddr {
     text.parse().unwrap()
 }
 
-/// Returns the plan of a fresh planner at time 0.
+/// Returns the forwarding plan that a new planner computes at time 0.
 pub(super) fn plan(state: &ClusterState, election: &Election) -> Forwarding {
     Planner::default().plan(state, election, DatapathOptions::default(), Moment::default())
 }
@@ -33,7 +33,8 @@ pub(super) fn web() -> ObjectName {
     ObjectName { namespace: "shop".into(), name: "web".into() }
 }
 
-/// Nodes n1 to n3 with announcer on 10.25.0.0/16, seen from n1; Service shop/web with the VIP and port 80.
+/// Builds a cluster as seen by n1. Nodes n1 to n3 run announcer on 10.25.0.0/16, and Service shop/web uses port 80 on
+/// the VIP.
 pub(super) fn cluster() -> (ClusterState, Election) {
     let mut state = ClusterState::new("n1");
     let link = Link {
@@ -151,7 +152,7 @@ fn publish_not_ready_addresses_uses_unready_endpoints() {
 }
 
 #[test]
-fn dead_unready_and_unreachable_nodes_have_no_rows() {
+fn dead_unready_and_unreachable_nodes_are_excluded_from_maglev_table() {
     let all = ["n1", "n2", "n3"].map(|node| endpoint(node, &format!("10.244.{}.5", &node[1..]))).to_vec();
     let break_n2: [fn(&mut ClusterState, &mut Election); 4] = [
         |_, election| _ = election.alive.remove("n2"),
@@ -197,7 +198,7 @@ fn service_without_endpoints_on_announcer_nodes_uses_kernel_path() {
 }
 
 #[test]
-fn planner_reports_path_change_after_one_minute() {
+fn planner_reports_forwarding_path_change_after_one_minute() {
     let (mut state, election) = cluster();
     let mut planner = Planner::default();
     let mut at = |state: &ClusterState, seconds| {
@@ -237,7 +238,7 @@ fn endpoints_must_match_port_name_and_protocol() {
 }
 
 #[test]
-fn leadership_and_term_come_from_the_election() {
+fn forwarding_plan_uses_leader_and_term_from_election_result() {
     let (state, mut election) = cluster();
     assert_eq!(plan(&state, &election).vips[&VIP], Vip { term: 4, ..Vip::default() });
     let decision = VipDecision {
@@ -306,7 +307,7 @@ fn vip_is_removed_when_service_is_deleted_or_changes_type() {
 }
 
 #[test]
-fn sources_include_only_node_and_pod_addresses() {
+fn only_node_and_pod_addresses_are_classified_as_cluster_sources() {
     let (mut state, election) = cluster();
     let outside = Endpoint { node: None, ..endpoint("", "192.168.1.7") };
     let odd = endpoint("n2", "172.20.0.5");
@@ -346,7 +347,7 @@ fn node_on_same_subnet_is_reached_at_its_reported_mac() {
 }
 
 #[test]
-fn node_on_other_segment_is_reached_through_gateway() {
+fn node_on_other_l2_segment_is_reached_through_gateway() {
     let (mut state, election) = cluster();
     state.heartbeats.get_mut("n2").unwrap().report.links[0].addresses = vec![net("fe80::2/64"), net("10.26.0.2/16")];
     state.endpoints.insert(web(), vec![endpoint("n2", "10.244.2.5")]);
@@ -373,7 +374,7 @@ fn vip_uses_only_endpoints_of_its_address_family() {
 }
 
 #[test]
-fn plan_includes_source_ranges_and_session_affinity() {
+fn forwarding_plan_includes_source_ranges_and_session_affinity() {
     let (mut state, election) = cluster();
     let v6 = ip("2001:db8::222");
     claim(&mut state, v6, [web()]);
@@ -452,7 +453,7 @@ proptest! {
     }
 
     #[test]
-    fn node_with_maglev_rows_has_endpoint_accepting_new_flows(endpoints in any_endpoints()) {
+    fn every_node_in_maglev_table_has_endpoint_that_accepts_new_flows(endpoints in any_endpoints()) {
         let (mut state, election) = cluster();
         state.endpoints.insert(web(), endpoints);
         for me in ["n1", "n2", "n3"] {

@@ -1,20 +1,21 @@
-//! Decides whether nodes on one segment must tunnel to each other because a hypervisor firewall (Proxmox VE, OpenStack)
-//! drops forwarded packets.
+//! Decides whether nodes on the same L2 segment must tunnel to each other, because a hypervisor firewall (Proxmox VE,
+//! OpenStack) drops forwarded packets.
 //!
-//! Each node tests this with synthetic client packets (the agent's `peers/probe/firewall_trial.rs`) and reports the
-//! result.
+//! Each node probes for such a firewall with synthetic client packets (see the agent's `peers/probe/firewall_trial.rs`)
+//! and reports the result.
 
 use crate::problem::{ObjectKind, Problem, ProblemKind};
 use crate::state::{ClusterState, HypervisorFirewall, Moment};
 
-/// Whether tunnels are needed. One filtered pair of nodes is enough: filtering can change when a VM migrates, and
-/// either all nodes or none must return replies through the leader.
+/// Whether tunnels are needed. A hypervisor firewall between any two nodes enables them for the whole cluster, because
+/// filtering can change when a VM migrates, and all nodes must agree on whether replies go through the leader.
 #[must_use]
 pub fn are_needed(state: &ClusterState, now: Moment) -> bool {
     refused(state, now) != HypervisorFirewall::Unknown
 }
 
-/// Returns the strictest filtering that any live node reports, or [`HypervisorFirewall::Unknown`] if there is none.
+/// Returns the strictest hypervisor firewall filtering that any live node reports, or [`HypervisorFirewall::Unknown`]
+/// if no node reports filtering.
 #[must_use]
 pub fn refused(state: &ClusterState, now: Moment) -> HypervisorFirewall {
     let others = state.heartbeats.iter().filter(|(node, _)| **node != state.node_name);
@@ -24,7 +25,8 @@ pub fn refused(state: &ClusterState, now: Moment) -> HypervisorFirewall {
     others.chain([own(state)]).filter(|firewall| firewall.refuses()).max().unwrap_or_default()
 }
 
-/// Returns this node's test result or, until it has one, that of the previous agent run.
+/// Returns this node's hypervisor firewall probe result. Until the first probe completes, returns the result from the
+/// previous agent run.
 #[must_use]
 pub fn own(state: &ClusterState) -> HypervisorFirewall {
     if state.hypervisor_firewall != HypervisorFirewall::Unknown {
@@ -50,7 +52,7 @@ pub fn missing(refused: HypervisorFirewall) -> String {
     )
 }
 
-/// The warning to show while a hypervisor firewall is detected.
+/// Returns the warning to show if a hypervisor firewall has been detected.
 #[must_use]
 pub fn firewall_warning(state: &ClusterState, now: Moment) -> Option<Problem> {
     let message = "hypervisor firewall detected; connections survive a rolling reboot only if \
@@ -78,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn one_live_filtered_node_enables_tunnels() {
+    fn firewall_detected_by_any_live_node_enables_tunnels() {
         use HypervisorFirewall::{Connections, Open, Sources, Unknown};
         assert!(!are_needed(&cluster([Unknown; 3]), NOW) && !are_needed(&cluster([Open; 3]), NOW));
         let mut state = cluster([Open, Connections, Open]);
@@ -90,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn previous_firewall_result_applies_until_next_test() {
+    fn previous_firewall_probe_result_is_used_until_next_probe() {
         let mut state =
             cluster([HypervisorFirewall::Connections, HypervisorFirewall::Unknown, HypervisorFirewall::Unknown]);
         assert!(are_needed(&state, NOW));

@@ -14,21 +14,22 @@ use crate::{
 /// The result of conflict detection for an address that is not yet in a Service's status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ProbeVerdict {
-    /// No other host uses the address, or it will not be probed.
+    /// The address may be published: it already has a leader, or no node is about to probe or announce it.
     Free,
-    /// A node is about to probe the address, or to announce it without probing.
+    /// The address has no leader yet. A node is expected to announce it soon, after probing it if conflict detection is
+    /// enabled.
     Awaited,
     /// Another host uses the address.
     Taken,
 }
 
-/// The inputs for computing the address conditions.
+/// The inputs for computing a Service's `Announced` and `AddressConflict` conditions.
 pub(super) struct AddressConditions<'a, 's> {
     state: &'a ClusterState,
     conflicts: AddressConflicts,
     reserved: &'a ReservedAddresses<'a>,
     conflict_detection: bool,
-    /// `None` in a preview, which leaves the condition unchanged.
+    /// Checks whether an address can be announced. `None` in a preview, where the `Announced` condition is not updated.
     announceable: Option<&'a AnnounceableCheck<'s>>,
 }
 
@@ -42,9 +43,10 @@ impl<'a, 's> AddressConditions<'a, 's> {
         Self { state, conflicts: AddressConflicts::new(state), reserved, conflict_detection, announceable }
     }
 
-    /// Whether the newly assigned `ip` may be published in the Service's status. Publishing attracts traffic:
+    /// Decides whether the newly assigned `ip` may be published in the Service's status. Once it is published,
     /// kube-proxy and Cilium immediately redirect in-cluster traffic for the address to the Service. Even without
-    /// conflict detection, the status waits for a leader, so that one write carries both the address and the node.
+    /// conflict detection, publishing waits until a leader is elected, so that one status write carries both the
+    /// address and the announcing node.
     pub(super) fn probe_verdict(&self, named: NamedService<'_>, ip: IpAddr) -> ProbeVerdict {
         let Some(check) = self.announceable.filter(|_| self.state.leader(ip).0.is_none()) else {
             return ProbeVerdict::Free;
@@ -59,7 +61,7 @@ impl<'a, 's> AddressConditions<'a, 's> {
         }
     }
 
-    /// See [`AddressConflicts::condition`].
+    /// Returns the `AddressConflict` condition for the Service's addresses, or `None` if there is no conflict.
     pub(super) fn conflict(&self, named: NamedService<'_>, addresses: &[IpAddr]) -> Option<Condition> {
         self.conflicts.condition(named, addresses, self.reserved)
     }
@@ -150,7 +152,7 @@ mod tests {
         allocate_and_count(state, settings).0
     }
 
-    /// The Events, and the number of writes to Services.
+    /// Runs the allocator, and returns the emitted Events and the number of Service status writes.
     fn allocate_and_count(
         state: &mut ClusterState,
         settings: &IpamSettings,
@@ -170,7 +172,7 @@ mod tests {
         (events, writes)
     }
 
-    /// A pool, and node n2, which can announce its addresses.
+    /// Returns a cluster with one pool and a node, n2, that can announce the pool's addresses.
     fn with_node(block: &str) -> ClusterState {
         let mut state = state([("p", pool(&[block]))]);
         let link = LinkReport {
@@ -213,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn new_service_and_leader_change_each_take_one_write() {
+    fn service_status_is_written_once_on_creation_and_once_per_failover() {
         for settings in [SETTINGS, WITH_PROBING] {
             let mut state = with_node("10.0.0.1/32");
             state.heartbeats.insert("n3".into(), state.heartbeats["n2"].clone());
@@ -224,13 +226,17 @@ mod tests {
             lead(&mut state, "10.0.0.1");
             assert_eq!(writes(&mut state), 1);
 
-            // The writer puts the time where there is none.
+            // The API writer sets a missing `lastTransitionTime`.
             let since =
                 |state: &ClusterState| super::announced_condition(&state.services[&name("web")])?.last_transition;
             let web = state.services.get_mut(&name("web")).unwrap();
             web.conditions.iter_mut().for_each(|condition| condition.last_transition = Some(60));
             web.generation += 1;
-            assert_eq!((writes(&mut state), since(&state)), (1, Some(60)), "an edit changes no leader");
+            assert_eq!(
+                (writes(&mut state), since(&state)),
+                (1, Some(60)),
+                "editing the Service must not change the transition time"
+            );
 
             state
                 .datapaths
@@ -241,7 +247,7 @@ mod tests {
             assert_eq!(announced(&state), Some((true, "n3 announces 10.0.0.1".to_owned())));
             let lease = state.vip_leases.get_mut(&ip("10.0.0.1")).unwrap();
             (lease.holder, lease.term) = (Some("n3".to_owned()), 2);
-            assert_eq!(writes(&mut state), 0, "the Lease records what was known");
+            assert_eq!(writes(&mut state), 0, "recording the known leader in the Lease must not cause a write");
         }
     }
 
@@ -281,7 +287,10 @@ mod tests {
         allocate(&mut state, &WITH_PROBING);
         find_host(&mut state, "10.0.0.1");
         allocate(&mut state, &WITH_PROBING);
-        assert!(state.freed_addresses.contains_key(&ip("10.0.0.1")), "others do not try it either");
+        assert!(
+            state.freed_addresses.contains_key(&ip("10.0.0.1")),
+            "the address must be quarantined for other Services too"
+        );
         find_host(&mut state, "10.0.0.2");
         allocate(&mut state, &WITH_PROBING);
         let (reason, message) = condition(&state, "web");

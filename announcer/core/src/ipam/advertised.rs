@@ -9,7 +9,7 @@ use crate::state::{ClusterState, SuffixBlock, link_pattern::LinkPattern};
 /// The leading bits of global unicast addresses (2000::/3). Other prefixes, such as ULAs, are not renumbered by an ISP.
 const GLOBAL: u64 = 0b001;
 
-/// The first and the last 64 bits of an address.
+/// Splits an IPv6 address into its high and low 64 bits.
 fn split(ip: Ipv6Addr) -> (u64, u64) {
     let bits = ip.to_bits();
     #[expect(clippy::cast_possible_truncation, reason = "truncation to the low 64 bits is intended")]
@@ -73,7 +73,7 @@ impl<'s> Prefixes<'s> {
     }
 }
 
-/// A block of suffixes, with the prefixes under which they are served now.
+/// A range of IPv6 suffixes (interface IDs), and the currently advertised prefixes to combine them with.
 #[derive(Debug)]
 pub(super) struct Suffixes {
     first: u64,
@@ -107,7 +107,8 @@ impl Suffixes {
         self.prefixes.is_empty()
     }
 
-    /// The block's address ranges. With `only_new`, only those that are open for allocation.
+    /// Returns the block's address range under each prefix. If `only_new` is set, prefixes that are closed to new
+    /// allocations are skipped.
     pub(super) fn ranges(&self, only_new: bool) -> impl Iterator<Item = (u128, u128)> {
         let prefixes = self.prefixes.iter().filter(move |(_, is_current)| *is_current || !only_new);
         prefixes.map(|(prefix, _)| (join(*prefix, self.first), join(*prefix, self.last)))
@@ -117,13 +118,15 @@ impl Suffixes {
         (self.first..=self.last).contains(&suffix)
     }
 
-    /// The allocatable addresses with this suffix. Empty if the suffix is outside this block.
+    /// Returns the allocatable addresses with this IPv6 suffix, one per prefix. Empty if the suffix is outside this
+    /// range.
     pub(super) fn addresses(&self, suffix: u64) -> impl Iterator<Item = IpAddr> {
         let prefixes = self.prefixes.iter().filter(move |(_, is_current)| *is_current && self.has(suffix));
         prefixes.map(move |(prefix, _)| Ipv6Addr::from_bits(join(*prefix, suffix)).into())
     }
 
-    /// The suffix of `ip` if it is in this block, regardless of the prefix.
+    /// Returns the suffix (low 64 bits) of `ip` if it is in this range and `ip` is a global unicast address. The prefix
+    /// need not be currently advertised.
     pub(super) fn of(&self, ip: IpAddr) -> Option<u64> {
         let IpAddr::V6(ip) = ip else { return None };
         let (prefix, suffix) = split(ip);
@@ -171,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn renumbering_keeps_suffix_and_old_address_while_valid() {
+    fn renumbering_preserves_suffix_and_keeps_old_address_until_prefix_expires() {
         let mut state = cluster(None);
         allocate(&mut state, NOW);
         assert_eq!(condition(&state, "web").0, "NoAdvertisedPrefix");

@@ -41,7 +41,7 @@ impl Assignments<'_, '_> {
         }
     }
 
-    /// Gives each Service the same suffix under every prefix that the LAN's routers advertise now.
+    /// Assigns each Service an address with its existing IPv6 suffix under every currently advertised prefix.
     pub(super) fn follow_prefixes(&mut self) {
         if !self.pools.follows_prefixes {
             return;
@@ -59,7 +59,7 @@ impl Assignments<'_, '_> {
         }
     }
 
-    /// Sorts each Service's addresses into status order.
+    /// Sorts each Service's addresses into the order in which its status lists them.
     pub(super) fn sort_addresses(&mut self) {
         let pools = self.pools;
         let is_outdated = |ip: &IpAddr| {
@@ -69,7 +69,8 @@ impl Assignments<'_, '_> {
         self.claims.iter_mut().for_each(|claim| claim.sort_addresses(is_outdated));
     }
 
-    /// Assigns any address of each family that the Service lacks. With `PreferDualStack`, one family is enough.
+    /// Allocates an address for each IP family that the Service still needs. With `PreferDualStack`, one family is
+    /// enough.
     fn assign_any(&mut self, index: usize) {
         let (_, service) = self.claims[index].named;
         let mut refusals = Vec::new();
@@ -90,8 +91,8 @@ impl Assignments<'_, '_> {
         }
     }
 
-    /// The Service's address that is in conflict with another host. If no other address is available, the Service waits
-    /// for the conflict to be resolved.
+    /// Returns the address that was allocated to the Service but is in conflict with another host. The Service falls
+    /// back to it, and waits for the conflict to be resolved, if no other address is available.
     fn contested_address(&self, index: usize, family: Family) -> Option<IpAddr> {
         let own = self.contested.iter().filter(|(ip, of)| **of == index && Family::of(**ip) == family);
         // DHCP addresses are declined instead, and the server offers another.
@@ -147,7 +148,7 @@ impl Assignments<'_, '_> {
         Err(furthest.1)
     }
 
-    /// An address of the family for the Service: one that it can share if there is any, else a free one.
+    /// Finds an address in `family` for the Service, preferring a shareable address to a free one.
     fn find(&mut self, index: usize, family: Family) -> Result<IpAddr, Refusal> {
         let (pools, is_named) = (self.pools, !self.claims[index].request.pools.is_empty());
         let candidates =
@@ -156,7 +157,7 @@ impl Assignments<'_, '_> {
         let (mut on_request, mut without_family) = (Vec::new(), Vec::new());
         for i in candidates.iter().copied().filter(|i| self.selects(*i, index)) {
             let pool = &pools.list[i];
-            // The unreadable part of a pool may have addresses of the family.
+            // The invalid part of a pool might contain addresses of this family.
             if pool.total(family) == 0 && !pool.is_unreadable() && !dhcp::gives(pool.pool, family) {
                 without_family.push(pool.name);
             } else if let Some(why) = pool.closed() {
@@ -222,8 +223,8 @@ impl Assignments<'_, '_> {
         })
     }
 
-    /// An address of these pools that the Service can share: that of the oldest Service, else the lowest. Services
-    /// younger than this one do not count, so that the order in which they are written does not matter.
+    /// Finds an address in `pools` that the Service can share. Prefers the oldest Service's address, then the lowest
+    /// address. The age of newer Services is ignored, so that the result does not depend on the order of status writes.
     fn find_shared(&self, pools: &[usize], index: usize, family: Family) -> Option<IpAddr> {
         let sharing = self.claims[index].sharing.as_ref()?;
         let shared = self.shared.get(&sharing.key).filter(|shared| !shared.is_full_for(sharing))?;
@@ -235,7 +236,8 @@ impl Assignments<'_, '_> {
         usable.min_by_key(|ip| (oldest(ip).unwrap_or(usize::MAX), *ip))
     }
 
-    /// The least recently released address of these pools, and until when it is reserved for its previous Services.
+    /// Finds the least recently released address in `pools`. Also returns the end of its cooldown in Unix seconds, or
+    /// `None` if the address is available now.
     fn find_freed(&self, pools: &[usize], index: usize, family: Family) -> Option<(IpAddr, Option<i64>)> {
         let is_free = |ip: &IpAddr| {
             let is_open = pools.iter().any(|i| self.pools.list[*i].can_assign(*ip));
@@ -248,7 +250,7 @@ impl Assignments<'_, '_> {
         all.map(|ip| (ip, until(ip))).min_by_key(|(_, until)| *until)
     }
 
-    /// The lowest free address of the pool that has no recorded previous owner.
+    /// Finds the lowest free address in the pool, skipping addresses that are remembered for a previous Service.
     fn find_free(&mut self, pool: usize, family: Family) -> Option<IpAddr> {
         let (users, external, reserved) = (&self.users, &self.external_ips, self.reserved);
         let (freed, contested, foreign) = (&self.freed, &self.contested, &self.foreign_ips);
@@ -283,7 +285,7 @@ impl ServiceClaim<'_> {
         });
     }
 
-    /// Adds a refusal if the Service requires both families and asks for addresses of one only.
+    /// Records an allocation failure if the Service is `RequireDualStack` but requests addresses of only one family.
     fn refuse_missing_family(&mut self) {
         let (_, service) = self.named;
         let is_requested = |family: &Family| self.request.addresses.iter().any(|ip| Family::of(*ip) == *family);

@@ -22,23 +22,24 @@ use crate::{
     state::{ClusterState, Family, Mac, ObjectName, Protocol, overwrites::is_foreign},
 };
 
-/// Maximum number of conflicting addresses to skip. Beyond it, Services wait for their conflicts to be resolved.
+/// Maximum number of addresses in quarantine after a conflict. At this limit, a Service whose address is in conflict
+/// waits for the conflict to be resolved instead of getting another address.
 const MAX_SKIPPED_CONFLICTS: usize = 8;
 
-/// A Service that announcer serves, with its addresses.
+/// Allocation state of one Service that announcer manages: its request, assigned addresses and failures.
 #[derive(Debug)]
 pub(super) struct ServiceClaim<'w> {
     pub(super) named: NamedService<'w>,
     pub(super) request: Request,
-    /// None: the Service does not share addresses.
+    /// The Service's IP sharing settings, or `None` if it does not share addresses.
     pub(super) sharing: Option<Sharing>,
-    /// See [`Sharing::terms`].
+    /// Hash of the Service's IP sharing settings; see [`Sharing::terms`].
     sharing_terms: Option<String>,
-    /// The labels that pools select by; None if no pool has a selector.
+    /// The Service's labels for matching pool selectors, or `None` if no pool has a selector.
     labels: Option<BTreeMap<String, String>>,
-    /// Addresses that the Service keeps, in the order of its status, then new ones.
+    /// The assigned addresses: retained ones in status order, followed by newly allocated ones.
     pub(super) addresses: Vec<IpAddr>,
-    /// Addresses that another writer put in the status in place of the Service's leased addresses.
+    /// Addresses that another controller or user wrote to the Service's status in place of the assigned ones.
     overwriting: Vec<IpAddr>,
     /// The `ipMode` to write to the Service's status.
     pub(super) ip_mode: IpMode,
@@ -46,30 +47,31 @@ pub(super) struct ServiceClaim<'w> {
     pub(super) refusals: Vec<Refusal>,
 }
 
-/// The addresses of all Services that announcer serves. Methods take a Service's index in `claims`.
+/// Address assignments for all Services that announcer manages. Methods identify a Service by its index in `claims`.
 #[derive(Debug)]
 pub(super) struct Assignments<'p, 'w> {
-    /// Sorted by Service age, oldest first.
+    /// The allocation state of each Service, oldest Service first.
     pub(super) claims: Vec<ServiceClaim<'w>>,
     claim_index: HashMap<&'w ObjectName, usize>,
-    /// The claims on each address, in assignment order.
+    /// The Services that use each address, as indices into `claims`, in assignment order.
     pub(super) users: HashMap<IpAddr, Vec<usize>>,
     /// Shared addresses, by sharing key.
     pub(super) shared: HashMap<String, SharedAddresses>,
     pub(super) freed: FreedAddresses<'w>,
-    /// Automatically allocated addresses that were found to be in conflict before they were first announced. Their
-    /// Services get another address if one is available.
+    /// Automatically allocated addresses that were found to be in conflict before they were first announced, each with
+    /// its Service's index in `claims`. These Services get another address if one is available.
     pub(super) contested: BTreeMap<IpAddr, usize>,
     /// DHCP leases to request or renew, by client hardware address.
     pub(super) dhcp_requests: BTreeMap<Mac, DhcpLeaseRequest>,
-    /// Assigned externalIPs.
+    /// The assigned `spec.externalIPs` addresses, each with its Service.
     pub(super) external_ips: BTreeMap<IpAddr, &'w ObjectName>,
     /// IPs in the status of Services that announcer does not serve. They are never assigned, but a Service whose status
     /// already lists one keeps it.
     pub(super) foreign_ips: HashMap<IpAddr, &'w ObjectName>,
     pub(super) pools: &'p Pools<'w>,
     pub(super) reserved: &'p ReservedAddresses<'w>,
-    /// Where the search for a free address resumes, by pool and family. No lower address is free.
+    /// The address at which to resume the search for a free address, per pool and IP family. All lower addresses are
+    /// taken.
     pub(super) cursors: Vec<BTreeMap<Family, Option<u128>>>,
 }
 
@@ -82,7 +84,7 @@ pub(super) struct SharedAddresses {
 }
 
 impl SharedAddresses {
-    /// Whether a port of `sharing` is in use at every address.
+    /// Whether one of the ports in `sharing` is already in use on every shared address.
     pub(super) fn is_full_for(&self, sharing: &Sharing) -> bool {
         sharing.ports.iter().any(|port| self.port_usage.get(port) == Some(&self.addresses.len()))
     }
@@ -91,7 +93,7 @@ impl SharedAddresses {
 /// Why a Service loses an address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum ReleaseReason {
-    /// The address belongs to a node, a gateway or the API server; the string says which.
+    /// The address belongs to a node, a gateway or the API server. The string describes which one.
     Reserved(String),
     /// No pool contains the address.
     NoPool,
@@ -109,7 +111,7 @@ pub(super) enum ReleaseReason {
     Family,
     /// The address is assigned to another Service, and the two cannot share it.
     Taken,
-    /// Another writer put the address in the status in place of the assigned one.
+    /// Another controller or user wrote this address to the Service's status in place of the assigned one.
     Overwritten,
 }
 
@@ -176,13 +178,13 @@ impl<'p, 'w> Assignments<'p, 'w> {
         }
     }
 
-    /// Retains the addresses that Services have, or had before they were re-created, where still allowed. `now` is in
-    /// Unix seconds.
+    /// Lets each Service keep its current addresses, or those it had before it was re-created, if it is still allowed
+    /// to use them. `now` is in Unix seconds.
     pub(super) fn retain_current(&mut self, state: &'w ClusterState, ownership: &ServiceOwnership<'w>, now: i64) {
         self.freed = FreedAddresses::new(state, now);
-        // Highest precedence first: addresses in the Service's status and in its Lease, with the same sharing terms as
-        // in the Lease; with other terms; in the status only; in the Lease only, left by a crash before the status was
-        // written.
+        // In order of precedence: addresses in both the status and the Lease whose sharing settings are unchanged;
+        // those whose settings have changed; those only in the status; those only in the Lease, left by a crash before
+        // the status was written.
         let (mut unchanged, mut changed, mut status_only, mut lease_only) = (vec![], vec![], vec![], vec![]);
         for (i, claim) in self.claims.iter_mut().enumerate() {
             let (name, service) = claim.named;
@@ -206,8 +208,8 @@ impl<'p, 'w> Assignments<'p, 'w> {
             lease_only.extend(self.freed.of(name).map(|ip| (i, ip)));
         }
         unchanged.into_iter().chain(changed).for_each(|(i, ip)| self.retain(i, ip));
-        // If the Lease names another Service that needs the address, that one gets it. A Service that keeps an address
-        // may need no other any more, so repeat until nothing changes.
+        // If the Lease lists another Service that needs the address, that Service gets it. A Service that keeps one
+        // address may no longer need another, so repeat until nothing changes.
         loop {
             let (needed, free): (Vec<_>, Vec<_>) =
                 status_only.iter().copied().partition(|(_, ip)| self.is_needed(*ip, state));
@@ -255,7 +257,8 @@ impl<'p, 'w> Assignments<'p, 'w> {
         }
     }
 
-    /// Why the Service must release `ip`, ignoring other Services. Returns `None` if it may keep the address.
+    /// Returns why the Service must release `ip`, or `None` if it may keep the address. Conflicts with other Services
+    /// are not considered.
     pub(super) fn release_reason(&self, index: usize, ip: IpAddr) -> Option<ReleaseReason> {
         let ServiceClaim { named: (_, service), request, .. } = &self.claims[index];
         // A Service that is being deleted keeps the addresses in its status until it is gone, and gets no others.
@@ -302,7 +305,7 @@ impl<'p, 'w> Assignments<'p, 'w> {
         (!is_in_named_pool).then_some(reason)
     }
 
-    /// A Service that has `ip` and cannot share it with this one, and why.
+    /// Returns a Service that already uses `ip` and cannot share it with the Service at `index`, along with the reason.
     pub(super) fn conflicting_service(&self, index: usize, ip: IpAddr) -> Option<(&'w ObjectName, SharingConflict)> {
         if let Some(name) = self.external_ips.get(&ip) {
             return Some((name, SharingConflict::NotShared));
@@ -324,7 +327,8 @@ impl<'p, 'w> Assignments<'p, 'w> {
         })
     }
 
-    /// The largest per-Service, per-family address limit among the pools that contain `ip`.
+    /// Returns the maximum number of addresses per Service and IP family. If several pools contain `ip`, the highest
+    /// limit applies.
     pub(super) fn max_addresses(&self, ip: IpAddr) -> usize {
         self.pools.holding(ip).iter().map(|i| self.pools.list[*i].pool.max_addresses).max().unwrap_or_default()
     }
@@ -349,14 +353,14 @@ impl<'p, 'w> Assignments<'p, 'w> {
         self.is_used(ip) || self.foreign_ips.contains_key(&ip)
     }
 
-    /// The Services to which `ip` is assigned, with their sharing terms.
+    /// Returns the Services to which `ip` is assigned, each with the hash of its sharing settings.
     pub(super) fn users_of(&self, ip: IpAddr) -> impl Iterator<Item = (&'w ObjectName, Option<&String>)> {
         let users = self.users.get(&ip).into_iter().flatten().map(|user| &self.claims[*user]);
         let external = self.external_ips.get(&ip).map(|name| (*name, None));
         users.map(|claim| (claim.named.0, claim.sharing_terms.as_ref())).chain(external)
     }
 
-    /// [`Self::users_of`] in the form recorded in the Lease of `ip`.
+    /// Returns the Services, sharing hashes and DHCP lease to record in the Lease for `ip`.
     pub(super) fn lease_users(&self, ip: IpAddr) -> Users {
         let terms = self.users_of(ip).filter_map(|(name, terms)| Some((name.clone(), terms?.clone())));
         Users {
@@ -366,8 +370,8 @@ impl<'p, 'w> Assignments<'p, 'w> {
         }
     }
 
-    /// Whether a Service with these labels may have `ip` as an externalIP. A Service that `has` it keeps it even if the
-    /// pool is closed.
+    /// Whether a Service with `labels` may use `ip` as an externalIP. If `has` is set, the Service already uses the
+    /// address, and may keep it even if the pool no longer allocates addresses.
     pub(super) fn allows_external(&self, ip: IpAddr, labels: &BTreeMap<String, String>, has: bool) -> bool {
         let holder = if has { self.reserved.revoked_by(ip) } else { self.reserved.holder(ip) };
         let allows = |i: &usize| {
@@ -378,12 +382,12 @@ impl<'p, 'w> Assignments<'p, 'w> {
         holder.is_none() && !self.users.contains_key(&ip) && (has || !self.foreign_ips.contains_key(&ip)) && is_allowed
     }
 
-    /// The Service's claim, or `None` if announcer does not manage the Service.
+    /// Returns the Service's allocation state, or `None` if announcer does not manage the Service.
     pub(super) fn claim_of(&self, service: &ObjectName) -> Option<&ServiceClaim<'w>> {
         self.claim_index.get(service).map(|i| &self.claims[*i])
     }
 
-    /// The name of a pool that contains `ip`, preferring an open pool.
+    /// Returns the name of a pool that contains `ip`, preferring one that still allocates addresses.
     pub(super) fn pool_of(&self, ip: IpAddr) -> Option<&str> {
         let holding = self.pools.holding(ip);
         let open = holding.iter().find(|i| self.pools.list[**i].closed().is_none());
@@ -412,13 +416,13 @@ impl ServiceClaim<'_> {
         !self.has(Family::of(ip)) || self.request.addresses.contains(&ip)
     }
 
-    /// Whether the Service has an address of the family.
+    /// Whether the Service has been assigned an address in `family`.
     pub(super) fn has(&self, family: Family) -> bool {
         self.addresses.iter().any(|ip| Family::of(*ip) == family)
     }
 }
 
-/// Whether `ip` is withheld because of an address conflict.
+/// Whether `ip` has an address conflict and therefore no leader.
 pub(super) fn is_contested(state: &ClusterState, ip: IpAddr) -> bool {
     state.vip_leases.get(&ip).is_some_and(|lease| lease.conflict.is_some()) && state.leader(ip).0.is_none()
 }

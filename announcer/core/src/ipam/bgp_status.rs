@@ -14,7 +14,7 @@ use crate::{
 /// Status, reason and message of the `Ready` condition.
 type Verdict = (bool, StatusReason, String);
 
-/// Returns the status updates for resources whose status has changed. Cilium's resources are not updated.
+/// Returns the status updates for BGP resources whose status has changed. Cilium's resources are not updated.
 pub(super) fn steps(state: &ClusterState) -> impl Iterator<Item = Step> {
     let is_own = |name: &String| names::cilium_name(name).is_none();
     let clusters = state.bgp.clusters.iter().filter(move |(name, _)| is_own(name)).filter_map(|(name, cluster)| {
@@ -176,7 +176,7 @@ mod tests {
             let steps: Vec<Step> = steps(state).collect();
             let events = steps.iter().map(|step| step.events.len()).sum::<usize>();
             run(state, steps.iter().flat_map(|step| &step.writes));
-            assert_eq!(super::steps(state).count(), 0, "written twice");
+            assert_eq!(super::steps(state).count(), 0, "a second plan must write nothing");
             let shown = &state.bgp.clusters["home"].shown;
             (shown.sessions, shown.conditions[0].reason.clone(), shown.conditions.len(), events)
         };
@@ -201,11 +201,11 @@ mod tests {
         assert!(why.contains("nodeSelector"), "{why}");
     }
 
-    /// The reasons of the BGPClusterConfig, the BGPPeerConfig and the BGPServiceAdvertisement.
+    /// Returns the `Ready` reasons of the BGPClusterConfig, the BGPPeerConfig and the BGPServiceAdvertisement.
     fn reasons(state: &mut ClusterState) -> [String; 3] {
         let steps: Vec<Step> = steps(state).collect();
         run(state, steps.iter().flat_map(|step| &step.writes));
-        assert_eq!(super::steps(state).count(), 0, "written twice");
+        assert_eq!(super::steps(state).count(), 0, "a second plan must write nothing");
         let bgp = &state.bgp;
         [&bgp.clusters["home"].shown, &bgp.peers["router"].shown, &bgp.advertisements["all"].shown]
             .map(|shown| shown.conditions[0].reason.clone())

@@ -24,7 +24,7 @@ impl AddressConflicts {
         Self(conflicts.collect())
     }
 
-    /// Why `ip` is withheld, or `None` if no conflict prevents its announcement.
+    /// Returns a description of the conflict that prevents `ip` from being announced, or `None` if there is none.
     pub(super) fn withheld(&self, ip: IpAddr) -> Option<&str> {
         self.0.get(&ip).filter(|(_, is_led)| !is_led).map(|(text, _)| text.as_str())
     }

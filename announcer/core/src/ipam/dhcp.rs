@@ -25,7 +25,7 @@ pub(super) struct DhcpLeases<'s> {
     users: BTreeMap<Mac, &'s BTreeSet<ObjectName>>,
     answers: Option<&'s BTreeMap<Mac, DhcpAnswer>>,
     cluster: &'s str,
-    /// Unix seconds.
+    /// The current time in Unix seconds.
     now: i64,
 }
 
@@ -63,7 +63,7 @@ impl<'s> DhcpLeases<'s> {
         of_pool.map(|(ip, _)| *ip)
     }
 
-    /// When the next lease expires, in Unix seconds.
+    /// Returns the earliest upcoming DHCP lease expiry, in Unix seconds.
     pub(super) fn next_end(&self) -> Option<i64> {
         self.by_address.values().map(|lease| lease.expires_at).filter(|at| *at > self.now).min()
     }
@@ -115,7 +115,7 @@ impl Assignments<'_, '_> {
     /// address is accepted.
     ///
     /// # Errors
-    /// The Service has no usable lease. If a lease is pending, the plan includes a DHCP request for it.
+    /// The Service has no usable DHCP lease. If one is pending, a DHCP request for it is added to the allocator's plan.
     pub(super) fn lease_by_dhcp(
         &mut self,
         pool: usize,
@@ -157,7 +157,7 @@ impl Assignments<'_, '_> {
         }
     }
 
-    /// Requests an address that is outside all pools from a DHCP server.
+    /// Asks a DHCP server for `ip`, a requested address that is not in any pool.
     ///
     /// # Errors
     /// Returns `refusal` if no DHCP pool applies to the Service, or another error if the server has not leased the
@@ -189,9 +189,9 @@ impl Assignments<'_, '_> {
         })
     }
 
-    /// Adds the leases in use to the plan so that the allocator renews them, and reports their problems on the
-    /// Services. A deleted Service's lease is released after the cooldown, in case the Service is re-created. Returns
-    /// the time of the next such release, in Unix seconds.
+    /// Adds the DHCP leases in use to the allocator's plan so that they are renewed, and reports renewal failures on
+    /// the affected Services. A deleted Service's DHCP lease is released only after the cooldown, in case the Service
+    /// is re-created. Returns the time of the next such release, in Unix seconds.
     pub(super) fn keep_dhcp_leases(&mut self) -> Option<i64> {
         let interface = |pool: &str| {
             let view = self.pools.list.iter().find(|view| view.name == pool)?;
@@ -244,7 +244,7 @@ mod tests {
         IpamSettings { unix_time, ..SETTINGS }
     }
 
-    /// A pool with a DHCP server, and Service `web`.
+    /// Returns a cluster with a DHCP pool and the Service `web`.
     fn cluster() -> ClusterState {
         let mut state = state([("home", Pool { dhcp: Some(DhcpServer::default()), cooldown: 60, ..pool(&[]) })]);
         state.services.insert(name("web"), service());
@@ -256,7 +256,7 @@ mod tests {
         plan(state, &at(now)).dhcp
     }
 
-    /// The server gives this client an address for 100 s.
+    /// Simulates the DHCP server granting the client a 100 s lease for `address`.
     fn answer(state: &mut ClusterState, request: &DhcpLeaseRequest, address: &str, now: i64) {
         let server = "10.0.0.1".parse().unwrap();
         let lease = DhcpLease { client: request.client.clone(), server, expires_at: now + 100 };
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn service_lease_survives_allocator_change() {
+    fn dhcp_lease_survives_allocator_failover() {
         let mut state = cluster();
         let [request] = &requests(&mut state, 0)[..] else { panic!() };
         assert_eq!((request.client.host.as_str(), request.client.mac.0[0], &request.held), ("web", 2, &None));
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn declines_lease_of_ip_in_status_of_foreign_service() {
+    fn declines_dhcp_address_used_by_unmanaged_service() {
         let mut state = cluster();
         let theirs = Service { class: Some("other/class".into()), ..service() };
         state.services.insert(name("theirs"), having(theirs, &["10.0.0.50"]));
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn lease_is_released_after_deletion_but_survives_recreation() {
+    fn dhcp_lease_of_deleted_service_is_released_only_after_cooldown() {
         let mut state = cluster();
         let request = requests(&mut state, 0).remove(0);
         answer(&mut state, &request, "10.0.0.50", 0);
@@ -342,7 +342,7 @@ mod tests {
         assert_eq!(declined.declined, Some("10.0.0.50".parse().unwrap()));
         answer(&mut state, &request, "10.0.0.51", 2);
         assert_eq!(shown(&state, "web"), ["10.0.0.51"]);
-        assert!(!state.freed_addresses.contains_key(&ip("10.0.0.50")), "the server may give it again");
+        assert!(!state.freed_addresses.contains_key(&ip("10.0.0.50")), "the server may offer the address again");
     }
 
     #[test]
@@ -380,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn service_that_stops_sharing_gets_separate_lease() {
+    fn service_that_stops_sharing_ip_gets_its_own_dhcp_lease() {
         let mut state = cluster();
         let request = requests(&mut state, 0).remove(0);
         answer(&mut state, &request, "10.0.0.50", 0);
@@ -395,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn falls_back_to_static_pool_without_dhcp_server() {
+    fn falls_back_to_static_pool_when_no_dhcp_server_responds() {
         let mut state = cluster();
         let request = requests(&mut state, 0).remove(0);
         state.pools.insert("static".into(), pool(&["10.0.1.0/30"]));
@@ -420,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_specific_address_unless_another_service_has_it() {
+    fn requested_address_is_requested_over_dhcp_unless_already_assigned() {
         let mut state = cluster();
         let request = requests(&mut state, 0).remove(0);
         answer(&mut state, &request, "10.0.0.50", 0);

@@ -1,8 +1,8 @@
-//! externalIPs: addresses that a Service of any type lists in its own spec.
+//! Allocation of externalIPs: the addresses in `spec.externalIPs` of a Service of any type.
 //!
-//! The allocator reserves an externalIP with a Lease if a policy announces externalIPs and a pool that selects the
-//! Service holds the address. So no other Service gets the address, and one node leads it. The Service itself is not
-//! written.
+//! The allocator reserves an externalIP with a Lease if a policy announces externalIPs and the address is in a pool
+//! that selects the Service. The Lease keeps the address from being assigned to another Service and lets the nodes
+//! elect a leader for it. The Service object is not modified.
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -21,8 +21,8 @@ pub(super) fn is_only_external((_, service): NamedService<'_>, ip: IpAddr) -> bo
     service.external_ips.contains(&ip) && service.ingress.iter().all(|ingress| ingress.ip != ip)
 }
 
-/// Assigns externalIPs. If several Services list the same one, a Service that the Lease names keeps it, else the oldest
-/// Service gets it.
+/// Assigns externalIPs. If several Services list the same address, the Service recorded in the Lease keeps it.
+/// Otherwise, the oldest Service gets it.
 pub(super) fn assign<'w>(
     state: &'w ClusterState,
     ownership: &ServiceOwnership<'w>,

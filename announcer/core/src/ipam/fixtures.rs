@@ -49,7 +49,7 @@ pub(super) fn state<'a>(pools: impl IntoIterator<Item = (&'a str, Pool)>) -> Clu
     state
 }
 
-/// A Service of announcer's class.
+/// Returns a LoadBalancer Service with announcer's `loadBalancerClass`.
 pub(super) fn service() -> Service {
     Service { uid: "uid".into(), load_balancer: true, class: Some(names::CLASS.into()), ..Service::default() }
 }
@@ -167,7 +167,7 @@ pub(super) fn write(state: &mut ClusterState, write: &Write, version: &mut u64) 
     Ok(())
 }
 
-/// The writes of a plan, in their order.
+/// Returns the API writes of the allocator's plan in execution order.
 pub(super) fn writes(plan: &IpamPlan) -> Vec<Write> {
     let steps = [&plan.releases, &plan.grants, &plan.statuses];
     steps.into_iter().flatten().flat_map(|step| step.writes.iter().cloned()).collect()
@@ -187,7 +187,7 @@ pub(super) fn run<'a>(state: &mut ClusterState, list: impl IntoIterator<Item = &
     }
 }
 
-/// Plans and writes until there is nothing left to write. Returns every plan.
+/// Runs the allocator and applies its API writes until the state converges. Returns the plan of each run.
 pub(super) fn plans(state: &mut ClusterState, settings: &IpamSettings) -> Vec<IpamPlan> {
     let mut plans = Vec::new();
     loop {
@@ -202,7 +202,7 @@ pub(super) fn plans(state: &mut ClusterState, settings: &IpamSettings) -> Vec<Ip
     }
 }
 
-/// Like [`plans`], but joins the plans into one.
+/// Runs the allocator until the state converges, and returns all plans merged into one.
 pub(super) fn settle(state: &mut ClusterState) -> IpamPlan {
     plans(state, &SETTINGS).into_iter().fold(IpamPlan::default(), |mut all, next| {
         all.releases.extend(next.releases);
@@ -218,7 +218,7 @@ pub(super) fn shown(state: &ClusterState, service: &str) -> Vec<String> {
     state.services[&name(service)].ingress.iter().map(|ingress| ingress.ip.to_string()).collect()
 }
 
-/// Reason and message of announcer's condition on the Service.
+/// Returns the reason and message of the Service's `IPAMRequestSatisfied` condition.
 pub(super) fn condition(state: &ClusterState, service: &str) -> (String, String) {
     let conditions = &state.services[&name(service)].conditions;
     let ours = conditions.iter().find(|condition| condition.kind == names::CONDITION_IPAM);

@@ -1,4 +1,4 @@
-//! IPs in the status of Services that another allocator serves, or served before announcer.
+//! Tests for IPs of Services that another allocator manages or used to manage.
 
 use super::{
     fixtures::{SETTINGS, asking, condition, having, ip, lease, name, pool, service, settle, shown, state},
@@ -14,7 +14,8 @@ fn classless(ips: &[&str]) -> Service {
     having(Service { class: None, ..service() }, ips)
 }
 
-/// A pool of two IPs. Service `theirs`, of another class, has the first.
+/// Returns a cluster with a pool of two IPs. The first is used by the Service `theirs`, which has another
+/// `loadBalancerClass`.
 fn with_foreign_service() -> ClusterState {
     let mut state = state([("lan", pool(&["10.0.0.1-10.0.0.2"]))]);
     let theirs = Service { class: Some("other/class".into()), ..service() };
@@ -23,7 +24,7 @@ fn with_foreign_service() -> ClusterState {
 }
 
 #[test]
-fn automatic_assignment_and_pool_counts_exclude_foreign_ip() {
+fn ip_of_unmanaged_service_is_neither_allocated_nor_counted_as_available() {
     let mut state = with_foreign_service();
     assert_eq!(Preview::new(&state, &SETTINGS).pools[0].1.counts.v4, [2, 1, 1]);
     state.services.extend([(name("a"), service()), (name("b"), service())]);
@@ -32,7 +33,7 @@ fn automatic_assignment_and_pool_counts_exclude_foreign_ip() {
 }
 
 #[test]
-fn requested_foreign_ip_is_refused_until_it_is_free() {
+fn request_for_ip_of_unmanaged_service_is_pending_until_ip_is_released() {
     let mut state = with_foreign_service();
     state.services.insert(name("web"), asking("10.0.0.1"));
     settle(&mut state);
@@ -44,7 +45,7 @@ fn requested_foreign_ip_is_refused_until_it_is_free() {
 }
 
 #[test]
-fn freed_ip_is_not_reused_while_foreign_service_has_it() {
+fn released_ip_is_not_reused_while_unmanaged_service_uses_it() {
     let mut state = with_foreign_service();
     state.vip_leases.insert(ip("10.0.0.1"), lease(&["web"]));
     settle(&mut state);
@@ -54,7 +55,7 @@ fn freed_ip_is_not_reused_while_foreign_service_has_it() {
 }
 
 #[test]
-fn foreign_ip_is_not_leased_as_external_ip() {
+fn ip_of_unmanaged_service_is_not_reserved_as_external_ip() {
     let mut state = with_foreign_service();
     state.policies.insert("all".into(), Policy { external_ips: true, ..Policy::default() });
     let external_ips = vec![ip("10.0.0.1"), ip("10.0.0.2")];
@@ -63,7 +64,7 @@ fn foreign_ip_is_not_leased_as_external_ip() {
 }
 
 #[test]
-fn service_keeps_its_ip_when_foreign_service_also_lists_it() {
+fn service_keeps_its_ip_when_unmanaged_service_also_lists_it() {
     let mut state = with_foreign_service();
     state.services.insert(name("web"), having(service(), &["10.0.0.1"]));
     settle(&mut state);

@@ -16,25 +16,25 @@ const RETENTION_SECS: i64 = 7 * 24 * 3_600;
 /// How long a conflicting address is excluded from allocation, in seconds.
 const CONFLICT_QUARANTINE_SECS: i64 = 600;
 
-/// Addresses that no Service has now.
+/// Released addresses that are remembered for their previous Services.
 #[derive(Debug, Default)]
 pub(super) struct FreedAddresses<'w> {
     all: HashMap<IpAddr, Freed<'w>>,
-    /// Unix seconds.
+    /// Time in Unix seconds.
     now: i64,
 }
 
 #[derive(Debug)]
 struct Freed<'w> {
     lease: &'w VipLease,
-    /// Unix seconds.
+    /// Time in Unix seconds.
     released_at: i64,
     /// The address was released because of a conflict.
     is_contested: bool,
 }
 
 impl Freed<'_> {
-    /// Whether the Service had the address, even if other Services that shared it kept it longer.
+    /// Whether `service` used this address, even if it stopped sharing the address before the release.
     fn was_of(&self, service: &ObjectName) -> bool {
         self.lease.services.contains(service) || self.lease.sharing_terms.contains_key(service)
     }
@@ -50,7 +50,7 @@ impl<'w> FreedAddresses<'w> {
         Self { all: freed.collect(), now }
     }
 
-    /// Adds an address that the current plan releases.
+    /// Adds an address that is being released in this allocator run.
     pub(super) fn insert(&mut self, ip: IpAddr, lease: &'w VipLease) {
         self.all.insert(ip, Freed { lease, released_at: self.now, is_contested: false });
     }
@@ -68,7 +68,8 @@ impl<'w> FreedAddresses<'w> {
             .count()
     }
 
-    /// Until when `ip` is reserved for its previous Services, in Unix seconds.
+    /// Returns the end of the cooldown during which `ip` is reserved for its previous Services, in Unix seconds, or
+    /// `None` if it is not reserved.
     pub(super) fn kept_for_former(&self, ip: IpAddr, pools: &Pools<'_>) -> Option<i64> {
         let cooldown = pools.holding(ip).iter().map(|i| pools.list[*i].pool.cooldown).max().unwrap_or_default();
         let freed = self.all.get(&ip).filter(|freed| !freed.is_contested)?;
@@ -85,7 +86,7 @@ impl<'w> FreedAddresses<'w> {
         self.all.iter().filter(move |(_, freed)| is_own(freed)).map(|(ip, _)| *ip)
     }
 
-    /// When `ip` becomes available to `service`, in Unix seconds. `None` means immediately.
+    /// Returns the Unix time at which `ip` becomes available to `service`, or `None` if it is available now.
     pub(super) fn kept_until(&self, ip: IpAddr, service: &ObjectName, pools: &Pools<'_>) -> Option<i64> {
         let freed = self.all.get(&ip).filter(|freed| freed.is_contested || !freed.was_of(service))?;
         let cooldown = pools.holding(ip).iter().map(|i| pools.list[*i].pool.cooldown).max().unwrap_or_default();
@@ -102,13 +103,15 @@ impl<'w> FreedAddresses<'w> {
     }
 }
 
-/// The Leases to delete: those beyond the retention time or count, and those of addresses returned to a DHCP server.
+/// Returns the released addresses whose Leases should be deleted, with each Lease's resource version. A Lease is
+/// deleted if its retention time has passed, if it is not among the [`MAX_RETAINED`] most recently released, or if its
+/// address was returned to a DHCP server.
 pub(super) fn outdated(state: &ClusterState, now: i64, is_kept: impl Fn(IpAddr) -> bool) -> BTreeMap<IpAddr, &str> {
     let mut all: Vec<_> =
         state.freed_addresses.iter().map(|(ip, lease)| (lease.released_at.unwrap_or(now), *ip, lease)).collect();
     all.sort_unstable_by_key(|(released_at, ip, _)| (std::cmp::Reverse(*released_at), *ip));
     let is_outdated = |(rank, (released_at, ip, lease)): &(usize, (i64, IpAddr, &VipLease))| {
-        // A contested address must be known as such until it is declined.
+        // Remember a conflicting address until the DHCP client has declined it.
         let is_returned = lease.dhcp.as_ref().is_some_and(|dhcp| {
             let leased = state.dhcp.get(&dhcp.client.mac).and_then(|answer| answer.lease.as_ref());
             let is_declined = leased.is_none_or(|(held, _)| IpAddr::from(*held) != *ip);
@@ -140,7 +143,7 @@ mod tests {
         IpamSettings { unix_time, ..SETTINGS }
     }
 
-    /// Pool `lan` of these addresses, with a cooldown of 60 s.
+    /// Returns a cluster with the pool `lan`, which has the given blocks and a cooldown of 60 s.
     fn lan(blocks: &[&str]) -> ClusterState {
         state([("lan", Pool { cooldown: 60, ..pool(blocks) })])
     }
@@ -201,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn released_lease_is_deleted_after_retention_time() {
+    fn vip_lease_of_released_address_is_deleted_after_retention_time() {
         let mut state = lan(&["10.0.0.1/32"]);
         add(&mut state, "a", service(), 0);
         delete(&mut state, "a", 0);

@@ -26,7 +26,7 @@ impl Assignments<'_, '_> {
     }
 }
 
-/// The mode in the Service's annotation.
+/// Parses the Service's `ip-mode` annotation. The default is `VIP`.
 fn requested(service: &Service) -> Result<IpMode, Refusal> {
     match service.annotations.get(names::IP_MODE_ANNOTATION).map(|text| text.trim()) {
         None | Some("" | "VIP") => Ok(IpMode::Vip),
@@ -35,7 +35,8 @@ fn requested(service: &Service) -> Result<IpMode, Refusal> {
     }
 }
 
-/// Whether kube-proxy or Cilium forwards the Service. With `Proxy` they would not, and announcer does not either.
+/// Whether kube-proxy or Cilium, rather than the datapath, forwards the Service's traffic. Such a Service cannot use
+/// `ipMode: Proxy`, because both ignore addresses in that mode.
 fn is_left_to_kernel(state: &ClusterState, (name, service): NamedService<'_>) -> bool {
     let endpoints: Vec<&Endpoint> = state.endpoints.get(name).into_iter().flatten().collect();
     state.cilium.xdp == CiliumXdp::Used

@@ -16,25 +16,26 @@ use super::{
 };
 use crate::state::{ClusterState, ObjectName, VipLease};
 
-/// Maximum number of former sharing Services that a Lease records.
+/// Maximum number of Services that a Lease remembers as former users of a shared address.
 const MAX_FORMER: usize = 16;
 
 #[derive(Debug)]
 pub(super) struct LeaseWrites<'w> {
     state: &'w ClusterState,
-    /// Unix seconds.
+    /// The current time in Unix seconds.
     now: i64,
-    /// Leases to delete after the status of this Service is written.
+    /// Lease deletions, keyed by the Service whose status must be written first.
     deletes_after_status: HashMap<&'w ObjectName, Vec<Write>>,
-    /// Writes that do not depend on a status update.
+    /// Lease writes that do not have to wait for a Service status update.
     ready: Vec<Write>,
-    /// Leases to create: for addresses that have none, or whose old Lease this plan deletes.
+    /// Pending Lease creations, for addresses that have no Lease or whose old Lease is deleted in this allocator run.
     creates: HashMap<IpAddr, Write>,
-    /// Addresses whose Leases name all their Services once `ready` and [`Self::create_shared`] are written.
+    /// Addresses whose Leases will list all their Services once the writes in `ready` and from [`Self::create_shared`]
+    /// are applied.
     complete_next: HashSet<IpAddr>,
-    /// Addresses assigned to a Service that their Lease does not name yet.
+    /// Addresses that are assigned to a Service which is not yet listed in the address's Lease.
     wanted: HashSet<IpAddr>,
-    /// Services whose status must be written before a Lease can drop them.
+    /// Services whose status must be written before they can be removed from a Lease.
     status_first: HashSet<&'w ObjectName>,
 }
 
@@ -77,7 +78,7 @@ impl<'w> LeaseWrites<'w> {
         writes
     }
 
-    /// Updates or deletes a Lease that names the wrong Services.
+    /// Updates or deletes a Lease whose list of Services is out of date.
     fn correct(
         &mut self,
         ip: IpAddr,
@@ -122,7 +123,7 @@ impl<'w> LeaseWrites<'w> {
         self.create_if_used(ip, assignments);
     }
 
-    /// Whether the Service's status must be written before the Lease of `ip` can drop it.
+    /// Whether the Service's status must be written before the Service can be removed from the Lease for `ip`.
     fn must_write_status_first(
         &self,
         name: &ObjectName,
@@ -153,9 +154,9 @@ impl<'w> LeaseWrites<'w> {
         }
     }
 
-    /// Creates the Leases of Services that may share addresses: one step for each sharing key, the oldest Service's
-    /// address first. In another order, a restart between two writes would make older Services join younger ones. The
-    /// next plan writes the statuses.
+    /// Returns the steps that create Leases for shareable addresses, one step per sharing key. The oldest Service's
+    /// address comes first; otherwise, a restart between two writes could make older Services join a newer Service's
+    /// address. The Service statuses are written in the next allocator run.
     pub(super) fn create_shared(&mut self, assignments: &Assignments<'_, '_>) -> Vec<Step> {
         let mut by_key = BTreeMap::<&str, Step>::new();
         for claim in &assignments.claims {
@@ -170,8 +171,8 @@ impl<'w> LeaseWrites<'w> {
         by_key.into_values().collect()
     }
 
-    /// Takes the writes that create the Leases of these addresses, except for those that another step has taken. They
-    /// come before the status that shows the addresses.
+    /// Takes the pending Lease creations for `addresses`. The caller must apply them before it publishes the addresses
+    /// in a Service's status.
     pub(super) fn take_creates(&mut self, addresses: &[IpAddr]) -> Vec<Write> {
         addresses.iter().filter_map(|ip| self.creates.remove(ip)).collect()
     }
@@ -181,28 +182,28 @@ impl<'w> LeaseWrites<'w> {
         self.deletes_after_status.remove(name).unwrap_or_default()
     }
 
-    /// The writes that do not depend on a status update.
+    /// Returns the Lease writes that do not have to wait for a Service status update.
     pub(super) fn into_ready_steps(self) -> impl Iterator<Item = Step> {
         self.ready.into_iter().map(|write| Step { writes: vec![write], events: vec![] })
     }
 
-    /// Whether the Service's status may show `ip` once the writes of [`Self::take_creates`] are made.
+    /// Whether `ip` may be published in the Service's status once the writes from [`Self::take_creates`] are applied.
     pub(super) fn may_show(&self, name: &ObjectName, ip: IpAddr) -> bool {
         self.creates.contains_key(&ip)
             || self.state.vip_leases.get(&ip).is_some_and(|lease| lease.services.contains(name))
     }
 
-    /// Whether the Lease of `ip` will name all its Services when the next plan is made.
+    /// Whether the Lease for `ip` will list all its Services after this allocator run.
     pub(super) fn is_complete_next(&self, ip: IpAddr) -> bool {
         self.complete_next.contains(&ip)
     }
 
-    /// Whether a Service that the Lease does not name yet waits for `ip`.
+    /// Whether `ip` is assigned to a Service that is not yet listed in its Lease.
     pub(super) fn is_wanted(&self, ip: IpAddr) -> bool {
         self.wanted.contains(&ip)
     }
 
-    /// Whether the Service's status must be written before a Lease can drop it.
+    /// Whether the Service's status must be written before the Service can be removed from a Lease.
     pub(super) fn needs_status_first(&self, name: &ObjectName) -> bool {
         self.status_first.contains(name)
     }
@@ -217,7 +218,8 @@ fn with_former(mut users: Users, lease: &VipLease) -> Users {
     users
 }
 
-/// Whether the Lease names exactly the Services to which `ip` is assigned, with their present sharing terms.
+/// Whether the Lease is up to date: it lists exactly the Services assigned to `ip`, with their current sharing hashes
+/// and DHCP lease.
 fn is_correct(lease: &VipLease, ip: IpAddr, assignments: &Assignments<'_, '_>) -> bool {
     let is_named = |(name, terms): (&ObjectName, Option<&String>)| {
         lease.services.contains(name) && lease.sharing_terms.get(name) == terms

@@ -18,22 +18,22 @@ use super::{
 };
 use crate::{state::ObjectName, status_reason::StatusReason};
 
-/// The Services that will migrate, but not with this plan.
+/// Pending migrations: Services that must move to other addresses in a later allocator run.
 #[derive(Debug, Default)]
 pub(super) struct Migrations<'w> {
     /// Each waiting Service, with the status that announces its migration, or `None` if that status is already written.
     waiting: HashMap<&'w ObjectName, Option<ServiceStatus>>,
-    /// The addresses that these Services lose later.
+    /// The old addresses that the waiting Services keep until they migrate.
     pub(super) kept: HashSet<IpAddr>,
-    /// When the next one is due, in Unix seconds.
+    /// When the next grace period ends, in Unix seconds.
     pub(super) recheck_at: Option<i64>,
 }
 
-/// How long a Service keeps its addresses after a migration is announced, in seconds.
+/// How long a Service keeps its addresses after it is notified of a migration, in seconds.
 const GRACE_PERIOD_SECS: i64 = 60;
 
 impl<'w> Migrations<'w> {
-    /// Determines which migrations must wait. `now` is in Unix seconds.
+    /// Determines which Services must wait before they migrate to other addresses. `now` is in Unix seconds.
     pub(super) fn new(assignments: &Assignments<'_, 'w>, conditions: &AddressConditions<'_, '_>, now: i64) -> Self {
         let mut migrations = Self::default();
         let mut is_one_under_way = false;
@@ -56,22 +56,22 @@ impl<'w> Migrations<'w> {
         migrations
     }
 
-    /// Returns `None` if the Service need not wait. Otherwise returns the status that announces its migration, if that
-    /// still has to be written.
+    /// Looks up the Service's pending migration. Returns `None` if there is none, `Some(None)` if the Service has been
+    /// notified, and otherwise the status to write as its notification.
     pub(super) fn of(&self, name: &ObjectName) -> Option<Option<&ServiceStatus>> {
         self.waiting.get(name).map(Option::as_ref)
     }
 }
 
-/// Why the Service loses these addresses, if a change of the pools is the only cause. For other causes it loses them at
-/// once.
+/// Returns why the Service must release `leaving`, if a pool change is the only cause. Otherwise, returns `None`, and
+/// the addresses are released without a grace period.
 fn pool_change_reason(index: usize, leaving: &[IpAddr], assignments: &Assignments<'_, '_>) -> Option<String> {
     let reasons = leaving.iter().map(|ip| assignments.release_reason(index, *ip).filter(ReleaseReason::is_by_pools));
     let reasons: Vec<ReleaseReason> = reasons.collect::<Option<_>>()?;
     reasons.first().map(ReleaseReason::to_string)
 }
 
-/// The status of a Service that still has the addresses that it will lose.
+/// Builds the status that warns a Service of its migration. It still lists the old addresses.
 fn leaving_status(
     claim: &ServiceClaim<'_>,
     leaving: &[IpAddr],
@@ -102,7 +102,7 @@ mod tests {
         state::{ClusterState, Pool, Service},
     };
 
-    /// Three Services at the addresses 10.0.0.1 to 3 of pool `lan`.
+    /// Returns a cluster in which three Services have 10.0.0.1 to 10.0.0.3 from the pool `lan`.
     fn served() -> ClusterState {
         let mut state = state([("lan", pool(&["10.0.0.1-10.0.0.9"]))]);
         for (created, text) in ["a", "b", "c"].into_iter().enumerate() {
@@ -121,7 +121,7 @@ mod tests {
         events.map(|event| (event.reason.name(), event.severity, event.note.clone())).collect()
     }
 
-    /// The plans, and the Services' addresses after each write that changes them.
+    /// Runs the allocator until the state converges. Returns the plans, and the Services' addresses after each change.
     fn history(state: &mut ClusterState) -> (Vec<IpamPlan>, Vec<Vec<String>>) {
         let (mut now, planned) = (state.clone(), plans(state, &SETTINGS));
         let mut history = vec![all_shown(&now)];
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn service_of_deleted_pool_is_pending_only_if_others_are_full() {
+    fn service_from_deleted_pool_stays_pending_only_if_remaining_pools_are_full() {
         let mut state = served();
         state.pools = [("new".to_owned(), pool(&["10.1.0.1/32"]))].into();
         plans(&mut state, &SETTINGS);

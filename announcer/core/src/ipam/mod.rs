@@ -1,11 +1,12 @@
 //! LB IPAM: assigns addresses from pools to Services.
 //!
-//! Each assigned address has a Lease that names its Services. A Service keeps the addresses in its status and Leases as
-//! long as a pool holds them. Services that lack an address follow, the oldest first.
+//! Each assigned address has a Lease that lists its Services. A Service keeps the addresses in its status and Leases as
+//! long as they are in a pool. Services that need an address are then handled oldest first.
 //!
-//! The result is a plan: writes in an order that a crash may interrupt anywhere. A Lease is created before a status
-//! shows its address, and deleted afterwards. Some writes must wait until others are seen: where Services share an
-//! address, and where a change of the pools moves many Services. They are left to the next plan.
+//! The result is a plan: a sequence of writes that is safe to interrupt at any point. A Lease is created before its
+//! address is published in a status, and deleted after the address is removed. When Services share an address, or a
+//! pool change moves many Services, some writes must wait until earlier ones have been observed. These are deferred to
+//! the next plan.
 
 mod address_conditions;
 mod advertised;
@@ -66,14 +67,14 @@ use crate::state::{ClusterState, ObjectName};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Classless {
-    /// Serve them unless another allocator does.
+    /// Manage Services without a class, unless another allocator is active.
     #[default]
     Auto,
     Yes,
     No,
 }
 
-/// Settings of the allocator. Apart from the time, they must be the same on every node of the cluster.
+/// Settings of the allocator. Apart from `unix_time`, they must be the same on every node of the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct IpamSettings {
     pub classless: Classless,
@@ -86,7 +87,7 @@ pub struct IpamSettings {
     pub unix_time: i64,
 }
 
-/// What the allocator has to write, and the result.
+/// The API writes that the allocator must perform, and the resulting allocations.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct IpamPlan {
     /// Steps that release addresses. They are independent of each other.
@@ -94,28 +95,28 @@ pub struct IpamPlan {
     /// Steps that assign addresses or report why allocation failed. They run after all `releases` and are independent
     /// of each other.
     pub grants: Vec<Step>,
-    /// Statuses of pools and policies. May be written at any time.
+    /// Status updates for pools, policies and BGP resources. They can be applied in any order.
     pub statuses: Vec<Step>,
-    /// The Services of each address once this plan and those that follow it are written.
+    /// The Services assigned to each address once this plan and its follow-up plans are applied.
     pub allocations: BTreeMap<IpAddr, BTreeSet<ObjectName>>,
     /// DHCP leases to request or renew.
     pub dhcp: Vec<DhcpLeaseRequest>,
-    /// When to plan again even if nothing changes until then, in Unix seconds.
+    /// The Unix time at which to recompute the plan even if the cluster state does not change.
     pub recheck_at: Option<i64>,
 }
 
 impl IpamPlan {
-    /// Whether the plan has no writes.
+    /// Whether the allocator has no API writes to perform.
     #[must_use]
     pub fn is_done(&self) -> bool {
         self.releases.is_empty() && self.grants.is_empty() && self.statuses.is_empty()
     }
 }
 
-/// Decides which Service has which address. A pure function: nodes with the same state make the same plan, except that
-/// each also avoids the addresses of its own links and routes.
+/// Computes the address assignments and the API writes that apply them. This is a pure function: nodes with the same
+/// state compute the same plan, except that each also avoids its own interface and gateway addresses.
 ///
-/// `state` must be complete: a Service that is not in it counts as deleted, and its addresses are given to others.
+/// `state` must be complete. A missing Service is treated as deleted, and its addresses are released.
 #[must_use]
 pub fn plan(state: &ClusterState, settings: &IpamSettings) -> IpamPlan {
     plan_and_check(state, settings, None)

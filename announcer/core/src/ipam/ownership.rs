@@ -1,4 +1,4 @@
-//! Which Services this allocator serves, and which it served before.
+//! Determines which Services this allocator manages, and which it has stopped managing.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -27,7 +27,7 @@ pub(super) type NamedService<'w> = (&'w ObjectName, &'w Service);
 pub(super) struct ServiceOwnership<'w> {
     /// Services that announcer serves, the oldest first.
     pub(super) ours: Vec<NamedService<'w>>,
-    /// Services that announcer does not serve any more, and that still have its condition or a Lease.
+    /// Services that announcer no longer manages, but that still have its condition or are listed in a Lease.
     pub(super) disowned: Vec<NamedService<'w>>,
     /// The addresses whose Leases list each Service, excluding addresses that are only externalIPs.
     leased: HashMap<&'w ObjectName, Vec<IpAddr>>,
@@ -87,7 +87,8 @@ impl<'w> ServiceOwnership<'w> {
         self.leased.get(name).map_or(&[], Vec::as_slice)
     }
 
-    /// The addresses in the status of a disowned Service that announcer assigned.
+    /// Returns the addresses that announcer assigned to a Service it no longer manages and that are still in its
+    /// status.
     pub(super) fn assigned_addresses(&self, named: NamedService<'_>, pools: &Pools<'_>) -> Vec<IpAddr> {
         let (name, service) = named;
         let (leased, marked) = (self.leased_addresses(name), condition(service).is_some());
@@ -98,8 +99,8 @@ impl<'w> ServiceOwnership<'w> {
         status_addresses(named).filter(is_ours).collect()
     }
 
-    /// The IPs in the status of Services that announcer does not serve, each with the first Service that lists it. Omits
-    /// disowned Services whose status the plan clears before it assigns any IP.
+    /// Maps each IP in the status of an unmanaged Service to the first Service that lists it. Skips Services that
+    /// announcer used to manage, because the allocator clears their status before it assigns any IP.
     pub(super) fn foreign_ips(&self, state: &'w ClusterState, pools: &Pools<'_>) -> HashMap<IpAddr, &'w ObjectName> {
         let cleared = self.disowned.iter().filter(|named| !self.assigned_addresses(**named, pools).is_empty());
         let managed: HashSet<&ObjectName> = self.ours.iter().chain(cleared).map(|named| named.0).collect();
@@ -115,8 +116,8 @@ impl<'w> ServiceOwnership<'w> {
     /// Whether another allocator has given the Service an address.
     fn has_foreign_address(&self, name: &ObjectName, service: &Service, pools: &Pools<'_>) -> bool {
         let leased = self.leased_addresses(name);
-        // An address is ours if its Lease names the Service. If the Lease is lost, our condition and a pool that holds
-        // the address are enough, unless another allocator has left its marks too.
+        // An address is ours if its Lease lists the Service. If the Lease is lost, our condition and a pool that
+        // contains the address are enough, unless another allocator's annotations or conditions are also present.
         let [other_annotations, cilium_conditions] = foreign_marks(service);
         let is_marked_ours =
             condition(service).is_some() && other_annotations.is_empty() && cilium_conditions.is_empty();
@@ -129,7 +130,7 @@ impl<'w> ServiceOwnership<'w> {
         !service.ingress.iter().all(|ingress| is_ours(&ingress.ip))
     }
 
-    /// Which allocator has left its marks on a Service without class.
+    /// Determines which allocator owns a Service that has no `loadBalancerClass`.
     fn owner_mark(&self, name: &ObjectName, service: &Service, pools: &Pools<'_>) -> OwnerMark {
         // Only an address proves that another allocator is active. Its annotations alone may come from a backup, an
         // export or a user.
@@ -161,7 +162,7 @@ pub(super) fn foreign_marks(service: &Service) -> [Vec<&'static str>; 2] {
     ]
 }
 
-/// Announcer's condition on the Service.
+/// Returns the Service's `IPAMRequestSatisfied` condition, if announcer has set it.
 pub(super) fn condition(service: &Service) -> Option<&Condition> {
     service.conditions.iter().find(|condition| condition.kind == names::CONDITION_IPAM)
 }
@@ -184,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn admission_policy_allows_removing_foreign_annotations() {
+    fn admission_policy_allows_removing_annotations_of_other_allocators() {
         let policy = include_str!("../../../../deploy/chart/manifests/admission-policy.yaml");
         assert!(FOREIGN_ANNOTATIONS.iter().all(|key| policy.contains(&format!("'{key}'"))));
     }
@@ -203,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn new_classless_services_are_left_to_other_active_allocator() {
+    fn new_classless_services_are_ignored_while_another_allocator_is_active() {
         let mut state = state([("p", pool(&["10.0.0.0/24"]))]);
         state.services.insert(name("classed"), service());
         state.services.insert(name("new"), classless());
@@ -216,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn foreign_annotation_without_address_does_not_block_allocation() {
+    fn stale_metallb_annotation_does_not_block_allocation() {
         let mut state = state([("p", pool(&["10.0.0.0/24"]))]);
         state.services.insert(name("new"), classless());
         let mut restored = classless();
@@ -226,13 +227,17 @@ mod tests {
     }
 
     #[test]
-    fn service_is_disowned_when_other_allocator_assigns_address() {
+    fn service_becomes_unmanaged_when_another_allocator_assigns_its_address() {
         let mut state = state([("p", pool(&["10.0.0.0/24"]))]);
         let mut marked = having(classless(), &["10.0.0.5"]);
         marked.annotations.insert("metallb.io/ip-allocated-from-pool".into(), "first".into());
         state.services.insert(name("web"), marked.clone());
         state.vip_leases.insert(ip("10.0.0.5"), lease(&["web"]));
-        assert_eq!(ours(&state, Classless::Auto), ["web"], "a mark alone takes no address away");
+        assert_eq!(
+            ours(&state, Classless::Auto),
+            ["web"],
+            "another allocator's annotation alone must not change ownership"
+        );
         state.services.insert(name("web"), having(marked, &["10.0.0.6"]));
         assert_eq!(ours(&state, Classless::Auto), Vec::<String>::new());
         let pools = Pools::new(&state, 0);

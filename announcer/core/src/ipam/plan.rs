@@ -12,18 +12,19 @@ use crate::{
     status_reason::StatusReason,
 };
 
-/// Writes that must be made in this order. The first that fails ends the step.
+/// An ordered sequence of API writes. The first failed write aborts the step.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Step {
     pub writes: Vec<Write>,
-    /// To be published once the writes are made.
+    /// Events to publish after all writes have succeeded.
     pub events: Vec<ObjectEvent>,
 }
 
 /// One write to the API server.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Write {
-    /// Creates the Lease of `address`. If it already exists, another node created it first and this plan is stale.
+    /// Creates the Lease of `address`. If it already exists, another node created it first and the allocator's plan is
+    /// stale.
     CreateLease {
         address: IpAddr,
         users: Users,
@@ -34,10 +35,10 @@ pub enum Write {
         address: IpAddr,
         users: Users,
         resource_version: String,
-        /// The Lease was marked as released, so its conflict record is stale.
+        /// Whether the Lease was marked as released. If so, the address conflict that it records is stale.
         is_freed: bool,
     },
-    /// Notes in the Lease of `address` that its Services are gone, and when (Unix seconds), unless it has changed since
+    /// Marks the Lease for `address` as released at `released_at` (Unix seconds). Fails if the Lease has changed since
     /// `resource_version`.
     ReleaseLease {
         address: IpAddr,
@@ -55,8 +56,8 @@ pub enum Write {
         uid: String,
         status: Box<ServiceStatus>,
     },
-    /// Removes our condition from a Service that announcer does not serve any more, and with `addresses` also the
-    /// addresses in its status.
+    /// Removes announcer's conditions from a Service that it no longer manages. If `addresses` is set, also clears the
+    /// addresses in the Service's status.
     ClearService {
         service: ObjectName,
         uid: String,
@@ -90,7 +91,7 @@ pub enum Write {
 }
 
 impl Write {
-    /// The address whose Lease is written.
+    /// Returns the VIP whose Lease this write modifies, or `None` if it modifies another kind of object.
     #[must_use]
     pub fn address(&self) -> Option<IpAddr> {
         match self {
@@ -108,13 +109,13 @@ impl Write {
     }
 }
 
-/// The Services that the Lease of an address names.
+/// The allocation data recorded in a VIP's Lease.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Users {
     pub services: BTreeSet<ObjectName>,
-    /// See [`crate::state::VipLease::sharing_terms`].
+    /// Hash of each Service's IP sharing settings; see [`crate::state::VipLease::sharing_terms`].
     pub sharing_terms: BTreeMap<ObjectName, String>,
-    /// See [`crate::state::VipLease::dhcp`].
+    /// The address's DHCP lease, if it came from a DHCP server.
     pub dhcp: Option<DhcpLease>,
 }
 
@@ -138,15 +139,15 @@ impl IpMode {
     }
 }
 
-/// What the allocator writes to a Service's status.
+/// The status that the allocator writes to a Service.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ServiceStatus {
-    /// `status.loadBalancer.ingress`, each with `ip_mode`.
+    /// The addresses for `status.loadBalancer.ingress`. Each entry gets `ip_mode`.
     pub addresses: Vec<IpAddr>,
     pub ip_mode: IpMode,
-    /// Whether the Service's request is satisfied. A `last_transition` of `None` means now.
+    /// The `IPAMRequestSatisfied` condition. If its `last_transition` is `None`, the current time is written.
     pub condition: Condition,
-    /// Set while another host has one of the addresses.
+    /// The `AddressConflict` condition, present while another host uses one of the addresses.
     pub conflict: Option<Condition>,
     /// Which nodes announce the addresses, or why none does. `None` if the Service has no address or the result is not
     /// known yet.
@@ -154,26 +155,26 @@ pub struct ServiceStatus {
 }
 
 impl ServiceStatus {
-    /// The condition that says which node announces the Service, or why none does.
+    /// Returns the `Announced` condition, or the `IPAMRequestSatisfied` condition if there is none.
     #[must_use]
     pub fn summary(&self) -> &Condition {
         self.announced.as_ref().unwrap_or(&self.condition)
     }
 }
 
-/// What the allocator writes to a pool's status.
+/// The status that the allocator writes to a pool.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct PoolStatus {
     pub counts: PoolCounts,
     pub conditions: Vec<Condition>,
 }
 
-/// What the allocator writes to a policy's status.
+/// The status that the allocator writes to a policy.
 #[derive(Debug, Clone, PartialEq)]
 pub struct PolicyStatus {
     /// How many Services the policy selects.
     pub services: u64,
-    /// How many nodes the policy selects that can lead an address now.
+    /// Number of selected nodes that are currently eligible to announce a VIP.
     pub nodes: u64,
     pub conditions: Vec<Condition>,
 }

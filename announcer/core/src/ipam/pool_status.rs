@@ -17,10 +17,10 @@ use crate::{
     status_reason::StatusReason,
 };
 
-/// Status counts are signed 64-bit integers.
+/// Maximum address count in a pool's status, whose fields are signed 64-bit integers.
 const MAX_COUNT: u128 = i64::MAX as u128;
 
-/// Reasons that can clear without a configuration change, such as a node or router being down.
+/// Reasons for `Ready=False` that can clear without a configuration change, such as a node or router being down.
 const TRANSIENT: [StatusReason; 4] = [
     StatusReason::NoNode,
     StatusReason::NoAdvertisedPrefix,
@@ -28,7 +28,7 @@ const TRANSIENT: [StatusReason; 4] = [
     StatusReason::BGPSessionFailing,
 ];
 
-/// Writes the statuses of pools and policies that have changed.
+/// Returns the status updates for pools and policies whose status has changed.
 pub(super) fn steps(
     state: &ClusterState,
     pools: &Pools<'_>,
@@ -45,7 +45,8 @@ pub(super) fn steps(
 }
 
 fn count(pools: &Pools<'_>, assignments: &Assignments<'_, '_>, reserved: &ReservedAddresses<'_>) -> Vec<PoolCounts> {
-    // By pool and family: addresses that Services have, and assignable addresses that are not available.
+    // Per pool and family: the number of addresses in use by Services, and the number of allocatable addresses that are
+    // taken.
     let mut used = vec![[0u128; 2]; pools.list.len()];
     let mut unavailable = vec![[0u128; 2]; pools.list.len()];
     let mut add = |ip: IpAddr, by_service: bool| {
@@ -224,7 +225,7 @@ pub(super) fn are_shown(shown: &[Condition], wanted: &[Condition]) -> bool {
         && wanted.iter().all(|wanted| shown.iter().any(|old| old.kind == wanted.kind && is_same_condition(old, wanted)))
 }
 
-/// Whether the condition's status or message differs from the current one.
+/// Whether `new` differs in status or message from the condition of the same type in `shown`, or `shown` has none.
 pub(super) fn is_new(shown: &[Condition], new: &Condition) -> bool {
     !shown.iter().any(|old| old.kind == new.kind && (old.status, &old.message) == (new.status, &new.message))
 }

@@ -1,4 +1,4 @@
-//! Pools prepared for lookups: which pools hold an address, which may assign one, which overlap.
+//! An index of the pools: which pools contain an address, which can allocate it, and which overlap.
 
 use std::{
     collections::{BTreeMap, btree_map::Entry},
@@ -15,16 +15,17 @@ use crate::{
     status_reason::StatusReason,
 };
 
-/// Addresses that no host can have: "this network" (0.0.0.0/8), loopback, multicast and reserved ones.
+/// IPv4 ranges that are never allocated: "this network" (0.0.0.0/8), loopback, multicast and reserved.
 const UNUSABLE_V4: [(u128, u128); 3] = [(0, 0x00ff_ffff), (0x7f00_0000, 0x7fff_ffff), (0xe000_0000, 0xffff_ffff)];
-/// Unspecified and loopback, IPv4-mapped (`::ffff:0:0/96`), link-local (valid on one link only), multicast.
+/// IPv6 ranges that are never allocated: unspecified, loopback, IPv4-mapped (`::ffff:0:0/96`), link-local and
+/// multicast.
 const UNUSABLE_V6: [(u128, u128); 4] =
     [(0, 1), (0xffff << 32, (1 << 48) - 1), (0xfe80 << 112, (0xfec0 << 112) - 1), (0xff << 120, u128::MAX)];
 
-/// All pools.
+/// All pools, indexed for lookup by address.
 #[derive(Debug)]
 pub(super) struct Pools<'w> {
-    /// In the order in which the allocator tries them: by priority, age, name.
+    /// The pools in allocation order: by priority, then age, then name.
     pub(super) list: Vec<PoolView<'w>>,
     v4: Overlay,
     v6: Overlay,
@@ -32,30 +33,30 @@ pub(super) struct Pools<'w> {
     pub(super) selective: bool,
     /// When the next advertised prefix or DHCP lease expires, in Unix seconds.
     pub(super) next_change: Option<i64>,
-    /// Whether a pool follows routers' prefixes.
+    /// Whether any pool derives its addresses from prefixes in router advertisements.
     pub(super) follows_prefixes: bool,
     pub(super) dhcp: DhcpLeases<'w>,
 }
 
-/// A pool with its addresses as ranges.
+/// A pool, with its blocks converted to address ranges.
 #[derive(Debug)]
 pub(super) struct PoolView<'w> {
     pub(super) name: &'w str,
     pub(super) pool: &'w Pool,
     /// All addresses of the pool, by family.
     holds: [Ranges; 2],
-    /// Addresses that the pool may assign, by family. `avoidBuggyIPs` is applied on top, see [`Self::avoids`].
+    /// The allocatable addresses, per IP family. `avoidBuggyIPs` is applied separately, by [`Self::avoids`].
     assignable: [Ranges; 2],
-    /// Blocks that follow the routers' prefixes.
+    /// The IPv6 suffix blocks, which are combined with prefixes from router advertisements.
     suffixes: Vec<Suffixes>,
-    /// What the pool overlaps, for messages: an older pool, or one of its own blocks.
+    /// If the pool has an overlap, a description of what it overlaps: an older pool, or another of its own blocks.
     pub(super) conflict: Option<String>,
 }
 
-/// Why a pool assigns no new address.
+/// The reason why a pool cannot allocate new addresses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Closed {
-    /// The condition's reason.
+    /// The reason to report in the status condition.
     pub(super) reason: StatusReason,
     /// The cause and how to fix it.
     pub(super) message: String,
@@ -90,7 +91,8 @@ impl<'w> Pools<'w> {
         self.dhcp.of(ip).filter(|_| self.with_block(ip).is_none())
     }
 
-    /// Expands a requested address: a suffix becomes one address under each currently advertised prefix.
+    /// Expands a requested address: an IPv6 suffix such as `::1:10` becomes one address under each currently advertised
+    /// prefix.
     pub(super) fn resolve(&self, ip: IpAddr) -> Vec<IpAddr> {
         let blocks = self.list.iter().flat_map(|view| &view.suffixes);
         let found: Vec<IpAddr> = suffix(ip)
@@ -100,19 +102,20 @@ impl<'w> Pools<'w> {
         if found.is_empty() { vec![ip] } else { found }
     }
 
-    /// The addresses with the suffix of `ip` under the prefixes that routers advertise now. Empty if `ip` is of no pool that
-    /// follows them.
+    /// Returns the addresses that have the same IPv6 suffix as `ip` under each currently advertised prefix. The result
+    /// is empty if the suffix is not in any pool's suffix block.
     pub(super) fn with_same_suffix(&self, ip: IpAddr) -> Vec<IpAddr> {
         let blocks = self.list.iter().flat_map(|view| &view.suffixes);
         blocks.filter_map(|block| Some(block.addresses(block.of(ip)?))).flatten().collect()
     }
 
-    /// The canonical form of `ip` for per-Service limits. Addresses with the same suffix count as one.
+    /// Returns the key under which `ip` counts towards the per-Service address limit. Addresses with the same IPv6
+    /// suffix count as one.
     pub(super) fn identity(&self, ip: IpAddr) -> IpAddr {
         self.with_same_suffix(ip).into_iter().min().unwrap_or(ip)
     }
 
-    /// Whether `ip` has a pool's suffix under a prefix that is no longer advertised.
+    /// Whether `ip` combines one of a pool's IPv6 suffixes with a prefix that routers no longer advertise.
     pub(super) fn has_lost_prefix(&self, ip: IpAddr) -> bool {
         self.holding(ip).is_empty() && !self.with_same_suffix(ip).is_empty()
     }
@@ -122,7 +125,7 @@ impl<'w> Pools<'w> {
         names.iter().filter_map(|name| self.list.iter().position(|view| view.name == name)).collect()
     }
 
-    /// Indices of the pools that hold `ip`.
+    /// Returns the indices of the pools that contain `ip`.
     pub(super) fn holding(&self, ip: IpAddr) -> &[usize] {
         match Family::of(ip) {
             Family::V4 => self.v4.at(number(ip)),
@@ -131,7 +134,7 @@ impl<'w> Pools<'w> {
     }
 }
 
-/// The pools that overlap an older one, with that one's name.
+/// Maps the index of each pool that overlaps an older pool to a description of the older pool.
 fn conflicts(list: &[PoolView<'_>], overlays: [&Overlay; 2]) -> BTreeMap<usize, String> {
     let age = |i: &usize| (list[*i].pool.created, list[*i].name);
     let mut conflicts = BTreeMap::new();
@@ -171,23 +174,23 @@ impl<'w> PoolView<'w> {
         Self { name, pool, holds, assignable, suffixes, conflict }
     }
 
-    /// Whether the pool is still waiting for an advertised prefix for its suffixes.
+    /// Whether the pool has IPv6 suffixes, but no router has advertised a prefix for them yet.
     pub(super) fn awaits_prefix(&self) -> bool {
         self.suffixes.iter().any(Suffixes::is_waiting)
     }
 
-    /// Whether the pool may contain unknown addresses, because it is invalid or waiting for a prefix.
+    /// Whether the pool's address set is incomplete, because its spec is invalid or it is waiting for an IPv6 prefix.
     pub(super) fn is_unreadable(&self) -> bool {
         !self.pool.errors.is_empty() || self.awaits_prefix()
     }
 
-    /// Whether `ip` could be among the pool's unknown addresses.
+    /// Whether `ip` might be in the part of the pool that is invalid or waiting for an IPv6 prefix.
     pub(super) fn may_hold(&self, ip: IpAddr) -> bool {
         let awaits = |block: &Suffixes| block.is_waiting() && block.of(ip).is_some();
         !self.pool.errors.is_empty() || self.suffixes.iter().any(awaits)
     }
 
-    /// Why the pool assigns no new address; None: the pool is open.
+    /// Returns why the pool cannot allocate new addresses, or `None` if it can.
     pub(super) fn closed(&self) -> Option<Closed> {
         let closed = |reason, message| Some(Closed { reason, message });
         if let Some(error) = self.pool.errors.first() {
@@ -204,12 +207,12 @@ impl<'w> PoolView<'w> {
         }
     }
 
-    /// Whether the pool may assign `ip`, regardless of who has it now.
+    /// Whether `ip` is allocatable from this pool, regardless of whether it is in use.
     pub(super) fn can_assign(&self, ip: IpAddr) -> bool {
         self.assignable[of_family(Family::of(ip))].contains(number(ip)) && !self.avoids(Family::of(ip), number(ip))
     }
 
-    /// The lowest address, at or after `from`, that the pool may assign and for which `is_free` holds.
+    /// Returns the lowest allocatable address that is at least `from` and satisfies `is_free`.
     pub(super) fn first_free(&self, family: Family, from: u128, is_free: impl Fn(IpAddr) -> bool) -> Option<u128> {
         let mut at = from;
         loop {
@@ -221,7 +224,7 @@ impl<'w> PoolView<'w> {
         }
     }
 
-    /// How many addresses the pool may assign.
+    /// Returns the number of allocatable addresses in `family`, including those in use.
     pub(super) fn total(&self, family: Family) -> u128 {
         let ranges = &self.assignable[of_family(family)];
         let avoided = match family {
@@ -239,7 +242,7 @@ impl<'w> PoolView<'w> {
     }
 }
 
-/// How many numbers from 0 to `n` inclusive end in the byte 0 or 255.
+/// Counts the IPv4 addresses in `0..=n` that end in .0 or .255, which `avoidBuggyIPs` excludes.
 fn buggy_up_to(n: u128) -> u128 {
     n / 256 + 1 + (n + 1) / 256
 }
@@ -281,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn first_and_last_ips_are_excluded_only_from_larger_cidrs() {
+    fn first_and_last_ips_are_excluded_except_in_ranges_and_31_or_32_bit_prefixes() {
         let mut sample = pool(&["10.0.0.0/30", "10.0.1.0-10.0.1.1", "10.0.2.0/31", "10.0.3.0/32"]);
         sample.allow_first_last = false;
         let state = state([("p", sample)]);
@@ -321,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn newer_overlapping_pool_is_closed_and_names_older_pool() {
+    fn newer_pool_stops_allocating_when_it_overlaps_older_pool() {
         let mut newer = pool(&["10.0.0.128-10.0.1.5"]);
         newer.created = 5;
         newer.priority = -1;
@@ -333,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn pool_with_overlapping_blocks_is_closed() {
+    fn pool_with_overlapping_blocks_stops_allocating() {
         let state = state([("p", pool(&["10.0.0.0/24", "10.0.0.200-10.0.0.210"]))]);
         assert_eq!(Pools::new(&state, 0).list[0].closed().unwrap().reason, StatusReason::PoolConflict);
     }

@@ -14,13 +14,13 @@ use crate::{
     status_reason::StatusReason,
 };
 
-/// The assignments once the plan is written.
+/// The address assignments that would result from applying the allocator's plan.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Preview {
-    /// Services that have an address, lack one, or are named in an Event of the plan.
+    /// Services that have an address, are waiting for one, or would receive an Event.
     pub services: BTreeMap<ObjectName, ServicePreview>,
     pub addresses: BTreeMap<IpAddr, AddressPreview>,
-    /// In the order in which the allocator tries them.
+    /// The name and status of each pool, in allocation order.
     pub pools: Vec<(String, PoolStatus)>,
 }
 
@@ -28,7 +28,7 @@ pub struct Preview {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AddressPreview {
     pub services: BTreeSet<ObjectName>,
-    /// None: no pool holds the address any more, or only an unreadable part of one.
+    /// The pool that contains the address, or `None` if it is not in any valid pool block.
     pub pool: Option<String>,
 }
 
@@ -38,14 +38,14 @@ pub struct ServicePreview {
     pub addresses: BTreeSet<IpAddr>,
     /// `None` if the Service's request is fully satisfied.
     pub unmet: Option<Unmet>,
-    /// Texts of the plan's Events.
+    /// Messages of the Events that the allocator would publish for this Service.
     pub events: Vec<String>,
 }
 
 /// Why a Service's request is not fully satisfied.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Unmet {
-    /// The condition's machine-readable reason.
+    /// The machine-readable reason of the Service's `IPAMRequestSatisfied` condition.
     pub reason: String,
     /// A human-readable cause and fix.
     pub message: String,
@@ -62,7 +62,7 @@ impl IpamSettings {
 }
 
 impl Preview {
-    /// Makes a plan for `state` and assumes that it is written.
+    /// Computes the address assignments that the allocator would make for `state`, without applying them.
     #[must_use]
     pub fn new(state: &ClusterState, settings: &IpamSettings) -> Self {
         let plan = plan(state, settings);
@@ -106,7 +106,7 @@ impl Preview {
     }
 }
 
-/// Announcer's condition on each Service once the plan is written.
+/// Returns each Service's `IPAMRequestSatisfied` condition as it will be after the plan is applied.
 fn planned_conditions<'a>(state: &'a ClusterState, plan: &'a IpamPlan) -> BTreeMap<&'a ObjectName, &'a Condition> {
     let mut conditions: BTreeMap<_, _> =
         state.services.iter().filter_map(|(name, service)| Some((name, condition(service)?))).collect();
@@ -120,8 +120,9 @@ fn planned_conditions<'a>(state: &'a ClusterState, plan: &'a IpamPlan) -> BTreeM
     conditions
 }
 
-/// The pool's status once the plan is written. If the plan changes no assignment, prefer the status that the allocator
-/// has written: it also counts the addresses on its own node's links, which are not known here.
+/// Returns the pool's status after the allocator's plan is applied. If no assignment changes, returns the status that
+/// the allocator wrote, because that also accounts for the allocator node's interface addresses, which are unknown
+/// here.
 fn pool_status(state: &ClusterState, plan: &IpamPlan, name: &str) -> PoolStatus {
     let pool = &state.pools[name];
     let shown = pool.counts.map(|counts| PoolStatus { counts, conditions: pool.conditions.clone() });
@@ -140,7 +141,7 @@ fn pool_status(state: &ClusterState, plan: &IpamPlan, name: &str) -> PoolStatus 
     current.or(planned).or(shown).unwrap_or_default()
 }
 
-/// Why announcer does not serve a Service that has no address.
+/// Explains why announcer does not manage a pending Service.
 fn not_served(service: &Service, settings: &IpamSettings) -> Unmet {
     let own = names::CLASS;
     let (reason, message) = match (&service.class, settings.classless) {
@@ -198,7 +199,7 @@ mod tests {
                 state.services.insert(name("theirs"), having(Service { class: None, ..service() }, &["10.9.0.1"]));
             }
             let preview = Preview::new(&state, &IpamSettings { classless, ..IpamSettings::default() });
-            assert!(!preview.services.contains_key(&name("theirs")), "it has what it needs");
+            assert!(!preview.services.contains_key(&name("theirs")), "a Service with an address is not pending");
             preview.services[&name("web")].unmet.as_ref().map(|unmet| unmet.reason.clone())
         };
         assert_eq!(reason(Some("x/y"), Classless::Yes, false).as_deref(), Some("OtherClass"));

@@ -14,7 +14,7 @@ use crate::{
     state::{Block, Condition, Family, FamilyPolicy, Ingress, Policy, Pool, Protocol, Service, ServicePort, VipLease},
 };
 
-/// One of few addresses, so that Services and pools often collide.
+/// Generates an address from a small set, so that Services and pools often collide.
 fn address() -> impl Strategy<Value = String> {
     prop_oneof![
         4 => (0u8..24).prop_map(|last| format!("10.0.0.{last}")),
@@ -58,7 +58,7 @@ fn mark(kind: &str) -> Condition {
     }
 }
 
-/// Annotations of several projects, valid or not.
+/// Generates valid and invalid request annotations in announcer, Cilium, MetalLB and kube-vip syntax.
 fn requests() -> impl Strategy<Value = Vec<(&'static str, String)>> {
     let ips = || vec(address(), 1..3).prop_map(|ips| ips.join(","));
     prop_oneof![
@@ -73,7 +73,7 @@ fn requests() -> impl Strategy<Value = Vec<(&'static str, String)>> {
     ]
 }
 
-/// Sharing annotations, and ports that often collide.
+/// Generates IP sharing annotations, and ports from a small set so that they often collide.
 fn sharing() -> impl Strategy<Value = (Vec<(&'static str, String)>, Vec<ServicePort>)> {
     let key = prop_oneof![2 => Just(None), 3 => Just(Some("x")), 1 => Just(Some("y"))];
     let port = prop_oneof![Just((Protocol::Tcp, 80)), Just((Protocol::Udp, 80)), Just((Protocol::Tcp, 443))];
@@ -122,7 +122,7 @@ fn a_service() -> impl Strategy<Value = Service> {
     )
 }
 
-/// The name of the Service with this number. Every fourth is in another namespace.
+/// Returns the name of the `i`th Service. Every fourth Service is in a second namespace.
 fn nth(i: usize) -> ObjectName {
     ObjectName { namespace: if i % 4 == 3 { "play" } else { "shop" }.to_owned(), name: format!("s{i}") }
 }
@@ -201,7 +201,7 @@ fn holds(pool: &Pool, ip: IpAddr) -> bool {
     pool.blocks.iter().any(holds)
 }
 
-/// Whether the Service's status shows the address, or its Lease names the Service.
+/// Whether `ip` is in the Service's status, or the Lease for `ip` lists the Service.
 fn in_service(state: &ClusterState, name: &ObjectName, ip: IpAddr) -> bool {
     let shown = state.services[name].ingress.iter().any(|ingress| ingress.ip == ip);
     shown || state.vip_leases.get(&ip).is_some_and(|lease| lease.services.contains(name))
@@ -249,7 +249,7 @@ fn an_edit(of_pool: impl Strategy<Value = bool>) -> impl Strategy<Value = (Clust
 
 proptest! {
     #[test]
-    fn writes_converge_to_allocations_of_first_plan(mut state in cluster_state(), settings in settings()) {
+    fn allocator_converges_to_allocations_of_first_run(mut state in cluster_state(), settings in settings()) {
         let first = plan(&state, &settings);
         plans(&mut state, &settings);
         let leased: BTreeMap<_, _> = state.vip_leases.into_iter().map(|(ip, lease)| (ip, lease.services)).collect();
@@ -257,7 +257,7 @@ proptest! {
     }
 
     #[test]
-    fn addresses_are_leased_and_unique_unless_shared(
+    fn every_assigned_address_has_lease_and_is_unique_unless_shared(
         mut state in cluster_state(), settings in settings()
     ) {
         let allocations = plan(&state, &settings).allocations;
@@ -279,7 +279,7 @@ proptest! {
     }
 
     #[test]
-    fn assigned_address_is_in_pool_allowed_and_matches_request(
+    fn assigned_address_is_in_pool_not_reserved_and_matches_request(
         mut state in cluster_state(), settings in settings()
     ) {
         let before = state.clone();
@@ -307,7 +307,7 @@ proptest! {
     }
 
     #[test]
-    fn restart_between_any_two_writes_gives_same_result(
+    fn allocator_restart_between_any_two_writes_gives_same_allocations(
         state in cluster_state(), settings in settings(), at in any::<prop::sample::Index>()
     ) {
         let (mut through, mut restarted) = (state.clone(), state);
@@ -330,7 +330,7 @@ proptest! {
     }
 
     #[test]
-    fn restart_after_partial_grants_gives_same_result(
+    fn allocator_restart_after_partial_writes_gives_same_allocations(
         (state, settings, grants) in (cluster_state(), settings()).prop_flat_map(|(state, settings)| {
             let grants = plan(&state, &settings).grants;
             let some = 0..=grants.len();
@@ -348,7 +348,7 @@ proptest! {
     }
 
     #[test]
-    fn no_write_assigns_ip_in_status_of_another_service(mut state in cluster_state(), settings in settings()) {
+    fn ip_used_by_another_service_is_never_assigned_unless_shared(mut state in cluster_state(), settings in settings()) {
         // Random IPs rarely collide, so give a foreign Service the IPs that would be assigned without it.
         let mut without = state.clone();
         plans(&mut without, &settings);
@@ -372,7 +372,7 @@ proptest! {
     }
 
     #[test]
-    fn plan_is_deterministic(state in cluster_state(), settings in settings()) {
+    fn ip_allocation_is_deterministic(state in cluster_state(), settings in settings()) {
         prop_assert_eq!(plan(&state, &settings), plan(&state, &settings));
     }
 
@@ -406,7 +406,7 @@ proptest! {
     }
 
     #[test]
-    fn status_address_is_covered_by_lease_after_every_write(
+    fn every_address_in_service_status_has_lease_after_each_write(
         (before, mut state, settings) in an_edit(any::<bool>())
     ) {
         let (old, mut ours) = (ours(&before, &settings), ours(&state, &settings));

@@ -7,7 +7,7 @@ use std::{
 
 use crate::state::Family;
 
-/// The address as a number. Within a family, numbers have the order of the addresses.
+/// Converts an address to an integer, preserving the order within each IP family.
 #[must_use]
 pub fn number(ip: IpAddr) -> u128 {
     match ip {
@@ -16,7 +16,7 @@ pub fn number(ip: IpAddr) -> u128 {
     }
 }
 
-/// The inverse of [`number()`]. A number that is too high for the family gives its last address.
+/// Converts an integer to an address; the inverse of [`number()`]. Saturates at the family's highest address.
 #[must_use]
 pub fn address(family: Family, number: u128) -> IpAddr {
     match family {
@@ -25,12 +25,12 @@ pub fn address(family: Family, number: u128) -> IpAddr {
     }
 }
 
-/// Sorted, disjoint, inclusive ranges, no two adjacent.
+/// A set of integers, stored as sorted, inclusive ranges that neither overlap nor touch.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Ranges(Vec<(u128, u128)>);
 
 impl FromIterator<(u128, u128)> for Ranges {
-    /// The ranges may have any order and may overlap. Ignores a range whose end is before its start.
+    /// Builds a set from ranges, which may be unsorted and may overlap. Ranges that end before they start are ignored.
     fn from_iter<I: IntoIterator<Item = (u128, u128)>>(ranges: I) -> Self {
         let mut ranges: Vec<(u128, u128)> = ranges.into_iter().filter(|(first, last)| first <= last).collect();
         ranges.sort_unstable();
@@ -72,14 +72,14 @@ impl Ranges {
         self.at_or_after(number) == Some(number)
     }
 
-    /// The lowest number of the set that is `number` or higher.
+    /// Returns the smallest member that is greater than or equal to `number`.
     #[must_use]
     pub fn at_or_after(&self, number: u128) -> Option<u128> {
         let i = self.0.partition_point(|range| range.1 < number);
         self.0.get(i).map(|range| range.0.max(number))
     }
 
-    /// How many numbers the set has. Saturates at `u128::MAX`.
+    /// Returns the number of members, saturating at `u128::MAX`.
     #[must_use]
     pub fn count(&self) -> u128 {
         self.0.iter().fold(0u128, |sum, (first, last)| sum.saturating_add((last - first).saturating_add(1)))
@@ -90,7 +90,7 @@ impl Ranges {
     }
 }
 
-/// Which of several sets (by index) hold a number.
+/// An interval map from each integer to the indices of the range sets that contain it.
 #[derive(Debug, Default)]
 pub struct Overlay(Vec<(u128, u128, Vec<usize>)>);
 
@@ -124,19 +124,21 @@ impl Overlay {
         Self(segments)
     }
 
-    /// Indices of the sets that hold `number`, ascending.
+    /// Returns the indices of the sets that contain `number`, in ascending order.
     #[must_use]
     pub fn at(&self, number: u128) -> &[usize] {
         let i = self.0.partition_point(|segment| segment.1 < number);
         self.0.get(i).filter(|segment| segment.0 <= number).map_or(&[], |segment| &segment.2)
     }
 
-    /// The pieces within which the same sets overlap: first number, last number, and the sets' indices, ascending.
+    /// Iterates over the intervals as `(first, last, sets)`, where `sets` holds the ascending indices of the sets that
+    /// cover the interval.
     pub fn pieces(&self) -> impl Iterator<Item = (u128, u128, &[usize])> {
         self.0.iter().map(|(first, last, sets)| (*first, *last, sets.as_slice()))
     }
 
-    /// The pieces that several sets hold: first number and the sets' indices, ascending.
+    /// Iterates over the intervals that are covered by more than one set, as `(first, sets)` with ascending set
+    /// indices.
     pub fn shared(&self) -> impl Iterator<Item = (u128, &[usize])> {
         self.0.iter().filter(|segment| segment.2.len() > 1).map(|segment| (segment.0, segment.2.as_slice()))
     }
@@ -171,7 +173,7 @@ mod tests {
         }
 
         #[test]
-        fn overlay_returns_every_set_containing_number(sets in vec(pairs(), 0..5)) {
+        fn overlay_lookup_returns_every_range_set_containing_value(sets in vec(pairs(), 0..5)) {
             let ranges: Vec<Ranges> = sets.iter().map(|set| set.iter().copied().collect()).collect();
             let overlay = Overlay::new(ranges.iter());
             for n in 0..80 {

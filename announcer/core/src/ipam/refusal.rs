@@ -16,10 +16,10 @@ const MAX_NAMES: usize = 5;
 /// The longest name of a Kubernetes object (RFC 1123).
 const MAX_NAME_CHARS: usize = 253;
 
-/// Why a request, or a part of it, is not satisfied.
+/// An allocation failure: the reason why all or part of a Service's request cannot be satisfied.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Refusal {
-    /// The condition's reason.
+    /// The reason to report in the Service's `IPAMRequestSatisfied` condition.
     pub(super) reason: StatusReason,
     pub(super) message: String,
     /// When the failure may clear on its own, in Unix seconds.
@@ -122,12 +122,12 @@ impl Refusal {
         Self { until: Some(until), ..Self::new(StatusReason::AddressInCooldown, message) }
     }
 
-    /// All suitable pools are closed. `why` is the message of the first one.
+    /// None of the matching pools can allocate new addresses. `why` gives the cause for the first of them.
     pub(super) fn closed(reason: StatusReason, pool: &str, why: &str) -> Self {
         Self::new(reason, format!("pool {pool} cannot allocate new addresses: {why}"))
     }
 
-    /// An annotation or field has an invalid value. [`Self::at`] puts the value in front of `message`.
+    /// An annotation or field has an invalid value. Use [`Self::at`] to prefix `message` with that value.
     pub(super) fn malformed(message: &str) -> Self {
         Self::new(StatusReason::MalformedRequest, message.to_owned())
     }
@@ -194,7 +194,7 @@ impl Refusal {
         )
     }
 
-    /// Puts the annotation or field, and the beginning of its value, in front of the message.
+    /// Prefixes the message with the annotation or field name and its value, truncated to 48 characters.
     pub(super) fn at(self, source: &str, value: &str) -> Self {
         let short: String = value.chars().take(48).collect();
         Self { message: format!("{source}: {short:?} {}", self.message), ..self }
@@ -231,7 +231,7 @@ impl Refusal {
         )
     }
 
-    /// The pools that the Service names do not select it.
+    /// The requested pools' selectors do not match the Service.
     pub(super) fn named_not_selecting(named: &[&str]) -> Self {
         Self::new(
             StatusReason::PoolSelectorMismatch,
@@ -242,7 +242,7 @@ impl Refusal {
         )
     }
 
-    /// The Service asks for an address of a family that it does not use.
+    /// The Service requests an address of a family that is not in its `spec.ipFamilies`.
     pub(super) fn other_family(ip: IpAddr) -> Self {
         let family = Family::of(ip);
         Self::new(
@@ -254,7 +254,7 @@ impl Refusal {
         )
     }
 
-    /// The Service requires both families and asks for addresses of one.
+    /// The Service is `RequireDualStack`, but requests no address in `family`.
     pub(super) fn not_requested(family: Family) -> Self {
         Self::new(
             StatusReason::FamilyMismatch,
@@ -353,7 +353,8 @@ impl Refusal {
         }
     }
 
-    /// Joins refusals for the Service's condition: the first one's reason, and all messages. None: there are none.
+    /// Merges failures into one, with the first failure's reason and all messages. Returns `None` if `refusals` is
+    /// empty.
     pub(super) fn all(refusals: &[Self]) -> Option<Self> {
         let first = refusals.first()?;
         let messages: Vec<&str> = refusals.iter().map(|refusal| refusal.message.as_str()).collect();
@@ -407,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn merged_refusals_keep_first_reason_and_all_messages() {
+    fn merged_allocation_failures_keep_first_reason_and_all_messages() {
         let ip = "10.0.0.1".parse().unwrap();
         let all = Refusal::all(&[Refusal::outside_pools(ip), Refusal::no_pool()]).unwrap();
         assert_eq!(all.reason, StatusReason::OutsidePools);

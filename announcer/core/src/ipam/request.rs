@@ -12,44 +12,45 @@ use crate::{
     state::{Family, FamilyPolicy, Service},
 };
 
-/// Maximum number of addresses or pools in a request. More is a mistake, and would make the condition unreadable.
+/// Maximum number of addresses or pools that a Service can request. A longer list is probably a mistake, and would make
+/// the condition message unreadable.
 const MAX_ITEMS: usize = 32;
 
-/// The annotations that ask for addresses, by project: announcer, Cilium, MetalLB, kube-vip.
+/// The annotations that request addresses, grouped by project: announcer, Cilium, MetalLB, kube-vip.
 const ADDRESS_ANNOTATIONS: [&[&str]; 4] = [
     &[names::IPS_ANNOTATION],
     &[names::IPS_ANNOTATION_CILIUM, names::IPS_ANNOTATION_CILIUM_OLD],
     &[names::IPS_ANNOTATION_METALLB, names::IPS_ANNOTATION_METALLB_OLD],
     &[names::IPS_ANNOTATION_KUBE_VIP],
 ];
-/// Number of leading entries in [`ADDRESS_ANNOTATIONS`] for which `spec.loadBalancerIP` adds an address, as in Cilium.
-/// MetalLB rejects the field alongside its annotation and kube-vip ignores it, so with their annotations the field must
-/// not request a different address.
+/// Number of projects at the start of [`ADDRESS_ANNOTATIONS`] whose annotations can be combined with
+/// `spec.loadBalancerIP`. For these, the field adds an address, as in Cilium. MetalLB rejects the combination and
+/// kube-vip ignores the field, so with their annotations the field must be one of the listed addresses.
 const PROJECTS_WITH_FIELD: usize = 2;
 const FIELD: &str = "spec.loadBalancerIP";
 
-/// The annotations that name pools, by project: announcer, MetalLB.
+/// The annotations that request pools, grouped by project: announcer, MetalLB.
 const POOL_ANNOTATIONS: [&[&str]; 2] =
     [&[names::POOL_ANNOTATION], &[names::POOL_ANNOTATION_METALLB, names::POOL_ANNOTATION_METALLB_OLD]];
 
-/// The addresses and pools that a Service asks for.
+/// The addresses and pools that a Service requests.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Request {
     /// Requested addresses in annotation order, without duplicates. Empty means any address.
     pub(super) addresses: Vec<IpAddr>,
-    /// The preferred pool first. Empty: any pool with `autoAssign`.
+    /// Requested pools in order of preference. If empty, any pool with `autoAssign` may be used.
     pub(super) pools: Vec<String>,
-    /// An IPv4 address from a DHCP server: kube-vip's `0.0.0.0`.
+    /// Whether the Service requests an IPv4 address over DHCP, using kube-vip's `0.0.0.0` convention.
     pub(super) by_dhcp: bool,
     /// Why the request is malformed or contradictory. The Service then keeps its addresses and gets no new ones.
     pub(super) errors: Vec<Refusal>,
 }
 
-/// What the annotations of one project ask for.
+/// The addresses or pools requested with the annotations of one project, such as MetalLB.
 struct RequestedItems<T> {
     /// Index in [`ADDRESS_ANNOTATIONS`] or [`POOL_ANNOTATIONS`].
     project: usize,
-    /// The first annotation that is set.
+    /// The key of the project's first annotation that is set, for error messages.
     source: &'static str,
     items: Vec<T>,
 }
@@ -86,9 +87,9 @@ impl Request {
     /// prefixes.
     pub(super) fn resolved(mut self, pools: &Pools<'_>, service: &Service) -> Self {
         if self.addresses.iter().any(|ip| suffix(*ip).is_some()) {
-            let kept = |asked: IpAddr| {
+            let kept = |requested: IpAddr| {
                 let ingress = service.ingress.iter().map(|ingress| ingress.ip);
-                ingress.filter(move |ip| suffix(asked).is_some_and(|suffix| has_suffix(*ip, suffix)))
+                ingress.filter(move |ip| suffix(requested).is_some_and(|suffix| has_suffix(*ip, suffix)))
             };
             let all = self.addresses.iter().flat_map(|ip| pools.resolve(*ip).into_iter().chain(kept(*ip)));
             let mut resolved = Vec::new();
@@ -103,7 +104,7 @@ impl Request {
     }
 }
 
-/// What the annotations of each project ask for. Leaves out projects without annotations.
+/// Parses the addresses or pools requested with each project's annotations. Projects that request none are omitted.
 fn requested_items<T: PartialEq>(
     service: &Service,
     projects: &[&[&'static str]],
@@ -145,7 +146,8 @@ fn read<'a, T: PartialEq>(
     items
 }
 
-/// The items on which all projects' annotations agree. If they differ, adds an error and returns the first project's.
+/// Returns the addresses or pools requested with the first project's annotations. Adds an error if another project's
+/// annotations request different ones.
 fn agreed<T: Ord + Clone + Display>(mut requested: Vec<RequestedItems<T>>, errors: &mut Vec<Refusal>) -> Vec<T> {
     let set = |one: &RequestedItems<T>| one.items.iter().cloned().collect::<BTreeSet<T>>();
     if let Some(first) = requested.first()
@@ -161,7 +163,7 @@ fn join<T: Display>(items: &[T]) -> String {
     list(&texts.iter().map(String::as_str).collect::<Vec<_>>())
 }
 
-/// The address families of the Service, in its own order. The API server sets `spec.ipFamilies`; if it is empty, IPv4.
+/// Returns the Service's IP families, primary family first. Defaults to IPv4 if `spec.ipFamilies` is empty.
 pub(super) fn families(service: &Service) -> Vec<Family> {
     let first = service.families.first().copied().unwrap_or(Family::V4);
     let others = service.families.iter().copied().find(|family| *family != first);
@@ -182,7 +184,7 @@ mod tests {
     }
 
     /// The requested addresses, or the reason and message of the first error.
-    fn asked(annotations: &[(&str, &str)], field: Option<&str>) -> Result<String, (&'static str, String)> {
+    fn parse_ips(annotations: &[(&str, &str)], field: Option<&str>) -> Result<String, (&'static str, String)> {
         let request = request(annotations, field);
         match request.errors.into_iter().next() {
             None => Ok(request.addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ")),
@@ -191,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn parses_and_merges_annotations_of_each_project() {
+    fn parses_announcer_cilium_metallb_and_kube_vip_ip_annotations() {
         for (annotations, expected) in [
             (&[("announcer.dev/ips", "10.0.0.1, 10.0.0.2,")][..], "10.0.0.1 10.0.0.2"),
             (&[("io.cilium/lb-ipam-ips", "fd00::1"), ("lbipam.cilium.io/ips", "10.0.0.1")], "10.0.0.1 fd00::1"),
@@ -207,15 +209,15 @@ mod tests {
             ),
             (&[("announcer.dev/ips", " , ")], ""),
         ] {
-            assert_eq!(asked(annotations, None).as_deref(), Ok(expected), "{annotations:?}");
+            assert_eq!(parse_ips(annotations, None).as_deref(), Ok(expected), "{annotations:?}");
         }
     }
 
     #[test]
-    fn load_balancer_ip_extends_cilium_annotation_but_must_match_others() {
-        let with = |key: &str, field: &str| asked(&[(key, "10.0.0.1,fd00::1")], Some(field));
-        assert_eq!(asked(&[], Some("10.0.0.9")).as_deref(), Ok("10.0.0.9"));
-        assert_eq!(asked(&[], Some("")).as_deref(), Ok(""));
+    fn spec_load_balancer_ip_adds_to_cilium_annotation_but_must_match_metallb_and_kube_vip() {
+        let with = |key: &str, field: &str| parse_ips(&[(key, "10.0.0.1,fd00::1")], Some(field));
+        assert_eq!(parse_ips(&[], Some("10.0.0.9")).as_deref(), Ok("10.0.0.9"));
+        assert_eq!(parse_ips(&[], Some("")).as_deref(), Ok(""));
         for key in ["announcer.dev/ips", "lbipam.cilium.io/ips"] {
             assert_eq!(with(key, "10.0.0.9").as_deref(), Ok("10.0.0.1 fd00::1 10.0.0.9"));
         }
@@ -234,7 +236,7 @@ mod tests {
             ["lbipam.cilium.io/ips", "metallb.universe.tf/loadBalancerIPs"],
             ["metallb.io/loadBalancerIPs", "kube-vip.io/loadbalancerIPs"],
         ] {
-            let (reason, message) = asked(&[(one, "10.0.0.1"), (other, "10.0.0.1,10.0.0.2")], None).unwrap_err();
+            let (reason, message) = parse_ips(&[(one, "10.0.0.1"), (other, "10.0.0.1,10.0.0.2")], None).unwrap_err();
             assert_eq!(reason, "ConflictingRequests");
             assert!(message.contains(one) && message.contains(other), "{message}");
         }
@@ -245,7 +247,7 @@ mod tests {
     #[test]
     fn dhcp_request_is_supported_for_ipv4_only() {
         let annotation = "kube-vip.io/loadbalancerIPs";
-        assert_eq!(asked(&[(annotation, "::")], None).unwrap_err().0, "DHCPNotSupported");
+        assert_eq!(parse_ips(&[(annotation, "::")], None).unwrap_err().0, "DHCPNotSupported");
         for request in [request(&[(annotation, "0.0.0.0")], None), request(&[], Some("0.0.0.0"))] {
             assert!(request.by_dhcp && request.addresses.is_empty() && request.errors.is_empty());
         }
@@ -279,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn oversized_list_is_rejected_and_truncated() {
+    fn oversized_ips_annotation_is_truncated_and_reported() {
         let text = (0..60_000u32).map(|n| std::net::Ipv4Addr::from_bits(n + 1).to_string()).collect::<Vec<_>>();
         let long = request(&[("announcer.dev/ips", &text.join(","))], None);
         assert!(long.addresses.len() <= MAX_ITEMS && long.errors.len() == 1, "{:?}", long.errors);

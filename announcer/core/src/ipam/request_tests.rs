@@ -1,4 +1,4 @@
-//! Requests for addresses and pools, and the reasons of those that fail.
+//! Tests for address and pool requests, and for the reasons reported when they fail.
 
 use super::{
     fixtures::{asking, condition, ip, name, pool, selecting, service, settle, shown, state},
@@ -8,7 +8,7 @@ use super::{
 use crate::state::{Pool, Service};
 
 #[test]
-fn service_gets_addresses_from_all_annotations_of_one_project() {
+fn current_and_legacy_cilium_annotations_are_merged_with_spec_load_balancer_ip() {
     let mut state = state([("lan", pool(&["10.0.0.0/24"]))]);
     let mut several = service();
     several.annotations.insert("lbipam.cilium.io/ips".into(), "10.0.0.51".into());
@@ -20,7 +20,7 @@ fn service_gets_addresses_from_all_annotations_of_one_project() {
 }
 
 #[test]
-fn allocation_follows_pool_annotation_and_its_changes() {
+fn pool_annotation_selects_pool_and_changing_it_moves_service() {
     let closed = Pool { auto_assign: false, ..pool(&["10.1.0.0/31"]) };
     let mut state = state([("lan", pool(&["10.0.0.0/24"])), ("dmz", closed), ("vpn", pool(&["10.2.0.0/24"]))]);
     for (i, (text, pools)) in [("a", "dmz"), ("b", "dmz,vpn"), ("c", "dmz, vpn"), ("d", "vpn")].into_iter().enumerate()
@@ -41,7 +41,7 @@ fn allocation_follows_pool_annotation_and_its_changes() {
 }
 
 #[test]
-fn unavailable_requested_pool_has_no_fallback() {
+fn service_stays_pending_when_requested_pool_is_unavailable() {
     let mut state = state([
         ("lan", pool(&["10.0.0.0/24"])),
         ("off", Pool { disabled: true, ..pool(&["10.1.0.0/24"]) }),
@@ -66,7 +66,7 @@ fn unavailable_requested_pool_has_no_fallback() {
     }
 }
 
-/// Reason and message for a Service that asks for `ips` and gets none.
+/// Adds a Service that requests `ips`, asserts that it gets no address, and returns its condition's reason and message.
 fn refusal(state: &ClusterState, ips: &str) -> (String, String) {
     let mut state = state.clone();
     state.services.insert(name("web"), Service { created: 9, ..asking(ips) });
@@ -77,7 +77,7 @@ fn refusal(state: &ClusterState, ips: &str) -> (String, String) {
 }
 
 #[test]
-fn failed_address_request_has_specific_reason_and_no_fallback() {
+fn service_stays_pending_with_specific_reason_when_requested_ip_is_unavailable() {
     let mut state = state([
         ("lan", pool(&["10.0.0.0/24", "192.0.2.1-192.0.2.5"])),
         ("off", Pool { disabled: true, ..pool(&["10.1.0.0/24"]) }),

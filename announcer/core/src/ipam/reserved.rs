@@ -19,17 +19,17 @@ pub(super) struct ReservedAddresses<'s> {
 
 #[derive(Debug)]
 struct Holder {
-    /// For messages: "an address of Node n1".
+    /// Describes the address in messages, for example "an address of Node n1".
     description: String,
     /// Whether a Service that has the address must release it. False for interface addresses, which may have been added
     /// by hand for testing.
     revokes: bool,
-    /// See [`ReservedAddresses::on_link`].
+    /// Whether the address is configured on a node interface with a subnet prefix, rather than as a /32 or /128.
     is_on_link: bool,
 }
 
-/// The Subnet-Router anycast address of an IPv6 network (RFC 4291 section 2.6.1). Nodes answer for it, as they are
-/// routers.
+/// Returns the Subnet-Router anycast address of an IPv6 network (RFC 4291 section 2.6.1). Nodes respond to this address
+/// because they have IPv6 forwarding enabled.
 fn anycast(net: &IpNet) -> Option<IpAddr> {
     (net.addr().is_ipv6() && net.prefix_len() < 127).then(|| net.network())
 }
@@ -80,7 +80,7 @@ impl<'s> ReservedAddresses<'s> {
         Self { holders, recent: &state.recent_node_addresses }
     }
 
-    /// Describes what reserves `ip`, if it must not be newly assigned to a Service.
+    /// Returns a description of `ip`, such as "a default gateway", if it is reserved and must not be newly assigned.
     pub(super) fn holder(&self, ip: IpAddr) -> Option<&str> {
         self.holders.get(&ip).map(|holder| holder.description.as_str())
     }
@@ -96,8 +96,9 @@ impl<'s> ReservedAddresses<'s> {
         self.recent.contains_key(&ip)
     }
 
-    /// Describes what reserves `ip`, if a Service that has it must release it. Interface addresses do not count:
-    /// kube-proxy in IPVS mode, kube-vip, keepalived and operators who are debugging all add VIPs to interfaces.
+    /// Returns a description of `ip` if it is reserved and a Service that already has it must release it. Interface
+    /// addresses are exempt, because kube-proxy in IPVS mode, kube-vip, keepalived and operators all add VIPs to
+    /// interfaces.
     pub(super) fn revoked_by(&self, ip: IpAddr) -> Option<&str> {
         self.holders.get(&ip).filter(|holder| holder.revokes).map(|holder| holder.description.as_str())
     }

@@ -1,9 +1,9 @@
-//! Which Services may share an address.
+//! Rules for sharing an IP address between Services.
 //!
-//! Services can share an address if they have the same sharing key and no common port. Services of different namespaces
-//! must both consent. Their traffic policies do not matter: even with `externalTrafficPolicy: Local`, announcer
-//! forwards from any node to any pod and keeps the client's address. If such a Service is left to the kernel path
-//! instead, the election looks for a leader that can serve all Services of the address.
+//! Services can share an address if they have the same sharing key and no port in common. Services in different
+//! namespaces must each allow the other's namespace. Traffic policies do not matter: even with `externalTrafficPolicy:
+//! Local`, announcer forwards from any node to any pod and preserves the client's source IP. If kube-proxy or Cilium
+//! forwards such a Service instead, the election looks for a leader that can serve all Services on the address.
 
 use std::{collections::BTreeSet, fmt::Write as _};
 
@@ -21,7 +21,7 @@ pub(super) const MAX_SERVICES: usize = 500;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sharing {
     pub(super) key: String,
-    /// Other namespaces whose Services may share the address; `*`: all.
+    /// Other namespaces whose Services may share the address. `*` allows all namespaces.
     namespaces: BTreeSet<String>,
     pub(super) ports: BTreeSet<(Protocol, u16)>,
 }
@@ -29,15 +29,15 @@ pub struct Sharing {
 /// Why two Services cannot share an address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum SharingConflict {
-    /// One of them does not share, or has another key.
+    /// One Service has no sharing key, or the keys differ.
     NotShared,
     /// announcer does not serve the other Service, so it cannot forward that Service's ports.
     NotServed,
-    /// This Service does not consent to share with the other's namespace.
+    /// The given Service does not allow sharing with the other Service's namespace.
     Namespace(ObjectName),
-    /// Both use this port.
+    /// Both Services use this port and protocol.
     Port(u16, Protocol),
-    /// The address already has [`MAX_SERVICES`].
+    /// The address is already shared by [`MAX_SERVICES`] Services.
     TooMany,
 }
 
@@ -56,8 +56,9 @@ impl Sharing {
         })
     }
 
-    /// A short hash of these settings, stored in the Lease to detect later changes. If another announcer version hashes
-    /// differently, all Services appear changed, which has the same effect as none being changed.
+    /// Returns a short hash of these sharing settings, which is stored in the VIP Lease to identify a Service that was
+    /// edited later. If another announcer version hashes differently, all Services appear edited, so none takes
+    /// precedence over another.
     #[must_use]
     pub fn terms(&self) -> String {
         let digest = Sha256::digest(format!("{self:?}"));
@@ -68,7 +69,7 @@ impl Sharing {
         })
     }
 
-    /// Whether the Service has the same sharing settings as when the Lease began to name it.
+    /// Whether the Service's sharing settings still match the hash recorded in the Lease.
     #[must_use]
     pub fn is_unchanged(lease: &VipLease, name: &ObjectName, service: &Service) -> bool {
         lease.sharing_terms.get(name) == Self::of(service).map(|sharing| sharing.terms()).as_ref()
@@ -79,7 +80,7 @@ impl Sharing {
     }
 }
 
-/// Why two Services cannot share an address; None: they can.
+/// Returns why two Services cannot share an address, or `None` if they can.
 pub(super) fn sharing_conflict(
     one: (&ObjectName, Option<&Sharing>),
     other: (&ObjectName, Option<&Sharing>),

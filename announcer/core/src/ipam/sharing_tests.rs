@@ -13,13 +13,13 @@ fn port(port: u16) -> ServicePort {
     ServicePort { name: String::new(), protocol: Protocol::Tcp, port, node_port: None }
 }
 
-/// The Service with this sharing key and one TCP port.
+/// Returns `service` with the given sharing key and a single TCP port.
 fn sharing(mut service: Service, key: &str, number: u16) -> Service {
     service.annotations.insert(names::SHARING_KEY_ANNOTATIONS[0].into(), key.into());
     Service { ports: vec![port(number)], ..service }
 }
 
-/// `old` and `new` share 10.0.0.0 by key `x`, with the ports 80 and 443.
+/// Returns a cluster in which the Services `old` (port 80) and `new` (port 443) share 10.0.0.0 with the key `x`.
 fn pair() -> ClusterState {
     let mut state = state([("lan", pool(&["10.0.0.0/24"]))]);
     state.services.insert(name("old"), sharing(service(), "x", 80));
@@ -34,7 +34,7 @@ fn both(state: &ClusterState) -> [String; 2] {
 }
 
 #[test]
-fn shared_address_is_released_with_last_service() {
+fn shared_address_is_released_when_last_service_is_deleted() {
     let mut state = pair();
     assert_eq!(state.vip_leases[&ip("10.0.0.0")].services, [name("old"), name("new")].into());
     assert!(plan(&state, &SETTINGS).is_done());
@@ -68,7 +68,7 @@ fn recreated_services_share_previous_address_again() {
 }
 
 #[test]
-fn joining_service_is_added_to_lease_before_status() {
+fn service_joining_shared_ip_is_added_to_lease_before_status_is_written() {
     let mut state = pair();
     state.services.insert(name("late"), Service { created: 2, ..sharing(service(), "x", 22) });
     let planned = plans(&mut state, &SETTINGS);
@@ -79,7 +79,7 @@ fn joining_service_is_added_to_lease_before_status() {
 }
 
 #[test]
-fn port_conflict_yields_other_address_or_failure_reason() {
+fn service_with_port_conflict_gets_another_address_or_stays_pending() {
     let mut state = pair();
     state.services.insert(name("auto"), Service { created: 2, ..sharing(service(), "x", 80) });
     state.services.insert(name("third"), Service { created: 3, ..sharing(service(), "x", 8080) });
@@ -140,7 +140,7 @@ fn edited_service_moves_when_sharing_becomes_impossible() {
 }
 
 #[test]
-fn added_port_is_recorded_and_wins_later_conflict() {
+fn first_service_to_add_port_keeps_shared_address_on_conflict() {
     let mut state = pair();
     state.services.get_mut(&name("new")).unwrap().ports.push(port(22));
     let planned = plans(&mut state, &SETTINGS);
@@ -162,7 +162,7 @@ fn shared_address_survives_lease_deletion() {
 }
 
 #[test]
-fn disabled_pool_keeps_existing_sharing_but_blocks_new() {
+fn disabled_pool_keeps_shared_address_but_rejects_new_services() {
     let mut state = pair();
     state.pools.insert("lan".into(), Pool { disabled: true, ..pool(&["10.0.0.0/24"]) });
     state.services.insert(name("late"), Service { created: 2, ..sharing(service(), "x", 22) });

@@ -22,7 +22,7 @@ pub(super) fn notes(plan: &IpamPlan) -> Vec<(&'static str, EventSeverity)> {
 }
 
 #[test]
-fn lowest_free_address_is_leased_before_status_write() {
+fn lowest_free_address_is_allocated_and_lease_is_written_before_status() {
     let mut state = state([("lan", pool(&["10.0.0.8/29"]))]);
     state.services.insert(name("web"), service());
     let plan = settle(&mut state);
@@ -49,7 +49,7 @@ fn deleted_service_frees_address_for_pending_service() {
 }
 
 #[test]
-fn type_change_removes_address_lease_and_condition() {
+fn changing_service_type_releases_address_and_removes_condition() {
     let mut state = state([("lan", pool(&["10.0.0.0/24"]))]);
     state.services.insert(name("web"), service());
     settle(&mut state);
@@ -75,7 +75,7 @@ fn service_of_other_class_is_never_modified() {
 }
 
 #[test]
-fn closing_pool_keeps_existing_assignments() {
+fn disabling_pool_keeps_existing_assignments() {
     let mut state = state([("lan", pool(&["10.0.0.8/29"]))]);
     state.services.insert(name("web"), service());
     settle(&mut state);
@@ -141,7 +141,7 @@ fn of_families(families: &[Family], family_policy: FamilyPolicy) -> Service {
     Service { families: families.to_vec(), family_policy, ..service() }
 }
 
-/// The Service's addresses and its condition's reason, with a pool of these blocks.
+/// Allocates addresses for `service` from a pool with `blocks`. Returns the addresses and the condition's reason.
 fn given(blocks: &[&str], service: Service) -> (Vec<String>, String) {
     let mut state = state([("lan", pool(blocks))]);
     state.services.insert(name("web"), service);
@@ -173,7 +173,7 @@ fn single_family_satisfies_prefer_but_not_require_dual_stack() {
 }
 
 #[test]
-fn family_is_added_when_available_and_released_when_removed() {
+fn prefer_dual_stack_service_gains_and_releases_second_ip_family() {
     let mut state = state([("lan", pool(&["fd00::/120"]))]);
     state.services.insert(name("web"), of_families(&BOTH, FamilyPolicy::PreferDualStack));
     settle(&mut state);
@@ -211,7 +211,7 @@ fn subnet_router_anycast_address_is_not_allocated() {
 }
 
 #[test]
-fn vip_on_node_interface_is_kept_but_not_reallocated() {
+fn address_on_node_interface_stays_assigned_but_is_not_newly_allocated() {
     let mut state = state([("lan", pool(&["10.0.0.0/30"]))]);
     let addresses = ["10.0.0.1/32", "10.0.0.2/24"].map(|text| text.parse().unwrap()).into();
     let link =
@@ -230,7 +230,7 @@ fn vip_on_node_interface_is_kept_but_not_reallocated() {
     assert!(conflict.message.contains("eth0 on Node n2"), "{}", conflict.message);
     state.nodes.get_mut("n1").unwrap().addresses.push(ip("10.0.0.2"));
     settle(&mut state);
-    assert!(shown(&state, "nodes").is_empty(), "it is the node's own address");
+    assert!(shown(&state, "nodes").is_empty(), "a Node's address must be released");
     state.api_endpoints.insert(ip("10.0.0.1"));
     settle(&mut state);
     assert_eq!(shown(&state, "moved"), Vec::<String>::new(), "the API server's VIP must be released");
@@ -285,7 +285,7 @@ fn max_addresses_per_service_limits_only_new_assignments() {
 }
 
 #[test]
-fn foreign_annotations_are_removed_once_on_adoption() {
+fn previous_allocator_annotations_are_removed_once_when_service_is_adopted() {
     let settings = IpamSettings { classless: Classless::Yes, ..IpamSettings::default() };
     let mut state = state([("lan", pool(&["10.0.0.0/24"]))]);
     let mut web = having(Service { class: None, ..service() }, &["10.0.0.7"]);
@@ -301,7 +301,7 @@ fn foreign_annotations_are_removed_once_on_adoption() {
     assert!(settle(&mut state).releases.is_empty());
     assert_eq!(shown(&state, "web"), ["10.0.0.7"]);
     state.services.get_mut(&name("web")).unwrap().annotations = web.annotations;
-    assert!(plan(&state, &settings).is_done(), "marks that an active allocator restores are not removed again");
+    assert!(plan(&state, &settings).is_done(), "annotations that another allocator restores must not be removed again");
 }
 
 #[test]
@@ -396,7 +396,7 @@ fn last_transition_time_changes_only_with_condition_status() {
 }
 
 #[test]
-fn plans_ten_thousand_services_in_linear_time() {
+fn allocates_ips_for_ten_thousand_services_in_linear_time() {
     let mut state = state([("lan", pool(&["10.0.0.0/16"])), ("small", pool(&["10.9.0.0/24"]))]);
     state.pools.get_mut("small").unwrap().selector = selecting("app", "small");
     for i in 0..10_000 {
@@ -416,7 +416,7 @@ fn plans_ten_thousand_services_in_linear_time() {
 }
 
 #[test]
-fn plans_thousands_of_sharing_services_within_time_limit() {
+fn allocates_shared_ips_for_thousands_of_services_within_time_limit() {
     let mut state = state([("lan", pool(&["10.0.0.0/16"]))]);
     for i in 0..4_000 {
         let mut one = Service { created: i, uid: i.to_string(), ..service() };

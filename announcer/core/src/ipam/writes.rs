@@ -23,7 +23,7 @@ use crate::{
     status_reason::StatusReason,
 };
 
-/// See [`super::IpamPlan`].
+/// The Service and Lease writes of an [`IpamPlan`](super::IpamPlan), grouped into steps.
 #[derive(Debug, Default)]
 pub(super) struct Steps {
     pub(super) releases: Vec<Step>,
@@ -63,7 +63,7 @@ impl Steps {
         steps
     }
 
-    /// Creates the Leases of externalIPs. No status shows these addresses.
+    /// Creates the Leases for externalIPs. These addresses are not written to any Service's status.
     fn lease_external_ips(
         &mut self,
         state: &ClusterState,
@@ -130,7 +130,7 @@ impl Steps {
         self.grants.extend((!step.writes.is_empty()).then_some(step));
     }
 
-    /// Brings the status of a Service that announcer serves, and the Leases of its addresses, up to date.
+    /// Adds the steps that update a managed Service's status and the Leases for its addresses.
     fn write_service(
         &mut self,
         index: usize,
@@ -175,7 +175,8 @@ impl Steps {
             .collect();
         let set_final = is_changed.then(|| set(status));
 
-        // One write replaces the old addresses by the new ones, unless another Service waits for the old ones.
+        // Replace the old addresses with the new ones in a single write, unless another Service is waiting for the old
+        // ones.
         let at_once = !now.is_empty() && later.is_empty() && !is_wanted;
         let is_release_first = !at_once && (!released.is_empty() || needs_status);
         let (mut release, mut grant) = (Step::default(), Step::default());
@@ -202,12 +203,12 @@ impl Steps {
     }
 }
 
-/// How the addresses in a Service's status change.
+/// The difference between the addresses in a Service's status and its assigned addresses.
 struct AddressChange {
     released: Vec<IpAddr>,
-    /// New addresses that the status can show with this plan.
+    /// New addresses that can be published in the Service's status in this allocator run.
     now: Vec<IpAddr>,
-    /// New addresses that must wait for a later plan, as their Leases do not name the Service yet.
+    /// New addresses that are deferred to a later allocator run, because their Leases do not list the Service yet.
     later: Vec<IpAddr>,
     /// New addresses that are waiting for conflict detection.
     awaited: Vec<IpAddr>,
@@ -238,7 +239,7 @@ fn without(ips: &[IpAddr], others: &[IpAddr]) -> Vec<IpAddr> {
     ips.iter().copied().filter(|ip| !others.contains(ip)).collect()
 }
 
-/// The Service's status after this plan and its successors are applied. `taken` lists the addresses in conflict.
+/// Returns the Service's status as it will be once allocation has converged. `taken` lists the addresses in conflict.
 fn final_status(claim: &ServiceClaim<'_>, taken: &[IpAddr], conditions: &AddressConditions<'_, '_>) -> ServiceStatus {
     let addresses = without(&claim.addresses, taken);
     ServiceStatus {
@@ -279,8 +280,8 @@ fn satisfied_condition(claim: &ServiceClaim<'_>, addresses: &[IpAddr], taken: &[
     }
 }
 
-/// The status after the old addresses are released and before the `new` ones are assigned. Another Service may still
-/// have the new ones.
+/// Builds the intermediate status, in which the old addresses are released but the `new` ones are not yet published
+/// because another Service may still have them.
 fn interim_status(claim: &ServiceClaim<'_>, new: &[IpAddr]) -> ServiceStatus {
     let condition =
         condition_of(claim, false, StatusReason::Moving, cut(format!("{} will be assigned next", join_addresses(new))));
@@ -302,7 +303,7 @@ pub(super) fn condition_of(claim: &ServiceClaim<'_>, status: bool, reason: Statu
     }
 }
 
-/// Whether the Service has this status already.
+/// Whether the Service's current status already matches `status`.
 pub(super) fn is_shown((_, service): NamedService<'_>, status: &ServiceStatus) -> bool {
     let addresses = service.ingress.len() == status.addresses.len()
         && service.ingress.iter().zip(&status.addresses).all(|(ingress, ip)| {
@@ -324,7 +325,7 @@ pub(super) fn is_shown((_, service): NamedService<'_>, status: &ServiceStatus) -
         && condition(service).is_some_and(|old| is_same_condition(old, &status.condition))
 }
 
-/// Ignores the time of the last transition.
+/// Compares two conditions, ignoring their type and `lastTransitionTime`.
 pub(super) fn is_same_condition(a: &Condition, b: &Condition) -> bool {
     (a.status, &a.reason, &a.message, a.observed_generation) == (b.status, &b.reason, &b.message, b.observed_generation)
 }
@@ -343,7 +344,8 @@ fn assigned_events(claim: &ServiceClaim<'_>, new: &[IpAddr], assignments: &Assig
         .collect()
 }
 
-/// The Event for a condition that is false; None: the Service shows the same reason and message already.
+/// Returns the warning Event for a failed allocation, or `None` if the request is satisfied or the Service's condition
+/// already reports this failure.
 fn refused_event(claim: &ServiceClaim<'_>, new: &Condition) -> Option<ObjectEvent> {
     let (_, service) = claim.named;
     let is_new = condition(service).is_none_or(|old| (&old.reason, &old.message) != (&new.reason, &new.message));
@@ -351,7 +353,8 @@ fn refused_event(claim: &ServiceClaim<'_>, new: &Condition) -> Option<ObjectEven
         .then(|| service_event(claim.named, EventSeverity::Warning, StatusReason::AddressRefused, new.message.clone()))
 }
 
-/// The Event for unannounced addresses. Returns `None` if they are announced or the condition already reports the same.
+/// Returns the Event that reports unannounced addresses, or `None` if they are announced or the Service's `Announced`
+/// condition already reports the same cause.
 fn not_announced_event(named @ (_, service): NamedService<'_>, new: Option<&Condition>) -> Option<ObjectEvent> {
     let new = new.filter(|new| !new.status && !service.deleting)?;
     let is_new = announced_condition(service).is_none_or(|old| old.status || old.message != new.message);
@@ -381,7 +384,7 @@ pub(super) fn join_addresses(ips: &[IpAddr]) -> String {
     ips.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
 
-/// See [`super::IpamPlan::allocations`].
+/// Returns the Services assigned to each address, including externalIPs.
 pub(super) fn allocations(assignments: &Assignments<'_, '_>) -> BTreeMap<IpAddr, BTreeSet<ObjectName>> {
     let all = assignments.users.keys().chain(assignments.external_ips.keys());
     all.map(|ip| (*ip, assignments.users_of(*ip).map(|(name, _)| name.clone()).collect())).collect()

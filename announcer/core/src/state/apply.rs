@@ -1,4 +1,4 @@
-//! Applies events to the cluster's state and returns what they changed.
+//! Applies events to the cluster state and reports what changed.
 
 mod update;
 
@@ -230,7 +230,7 @@ impl ClusterState {
         self.inputs.service_of_slice.insert(name, slice.service);
     }
 
-    /// Removes a slice and returns its Service.
+    /// Removes an EndpointSlice and returns the name of its Service.
     fn remove_slice(&mut self, name: &ObjectName) -> Option<ObjectName> {
         let service = self.inputs.service_of_slice.remove(name)?;
         if let Some(slices) = self.inputs.endpoint_slices.get_mut(&service) {
@@ -257,8 +257,8 @@ impl ClusterState {
         let loss = before.iter().any(|old| !after.contains(old) && !after.iter().any(|new| serves_as_well(old, new)));
         if changed {
             let is_local = |service: &Service| service.traffic_policy == TrafficPolicy::Local;
-            // If the kernel path serves such a Service, only nodes with endpoints may lead its addresses, so the
-            // election depends on where the endpoints are.
+            // On the kernel path, only nodes with endpoints may be the leader for such a Service's VIPs, so the
+            // election depends on endpoint placement.
             if self.services.get(service).is_some_and(is_local) && nodes(&before) != nodes(after) {
                 self.inputs.revisions.bump_cluster();
             }
@@ -267,7 +267,7 @@ impl ClusterState {
         ChangeSet { endpoints: changed, loss, ..ChangeSet::default() }
     }
 
-    /// Marks as outdated what was derived from `service`.
+    /// Invalidates the cached data that was derived from `service`.
     fn bump_revision(&mut self, service: &ObjectName) {
         if self.services.contains_key(service) || self.endpoints.contains_key(service) {
             self.inputs.revisions.bump_service(service);
@@ -452,12 +452,12 @@ impl ClusterState {
     }
 }
 
-/// The nodes that have endpoints, each with whether they can serve.
+/// Returns the node of each endpoint, paired with whether the endpoint is ready or serving.
 fn nodes(endpoints: &[Endpoint]) -> BTreeSet<(Option<&str>, bool)> {
     endpoints.iter().map(|endpoint| (endpoint.node.as_deref(), endpoint.ready || endpoint.serving)).collect()
 }
 
-/// Whether `new` is the same endpoint as `old` and is no less able to serve.
+/// Whether `new` is the same endpoint as `old` and has lost neither its ready nor its serving condition.
 fn serves_as_well(old: &Endpoint, new: &Endpoint) -> bool {
     old.ip == new.ip
         && old.port == new.port
@@ -468,10 +468,10 @@ fn serves_as_well(old: &Endpoint, new: &Endpoint) -> bool {
         && (new.serving || !old.serving)
 }
 
-/// Merges slices into one list without duplicates, in an order that depends only on the endpoints.
+/// Merges EndpointSlices into one sorted, deduplicated endpoint list.
 fn merge(slices: &BTreeMap<String, Vec<Endpoint>>) -> Vec<Endpoint> {
     let mut all: Vec<Endpoint> = slices.values().flatten().cloned().collect();
-    // An endpoint may be in two slices while it moves between them. Keep the entry that is more able to serve.
+    // An endpoint may briefly be in two slices. Keep the healthier entry.
     let rank = |e: &Endpoint| (!e.ready, !e.serving, e.terminating);
     all.sort_by(|a, b| identity(a).cmp(&identity(b)).then_with(|| rank(a).cmp(&rank(b))).then_with(|| a.cmp(b)));
     all.dedup_by(|b, a| identity(a) == identity(b));

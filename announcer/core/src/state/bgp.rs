@@ -25,7 +25,7 @@ pub enum BgpKind {
 }
 
 impl BgpKind {
-    /// The kind's name in the Kubernetes API.
+    /// Returns the kind's name in the Kubernetes API.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -42,7 +42,7 @@ pub struct ShownStatus {
     pub uid: String,
     pub generation: i64,
     pub conditions: Vec<Condition>,
-    /// The number of sessions. Only a [`BgpClusterConfig`] has it.
+    /// The number of BGP sessions. Set only for a [`BgpClusterConfig`].
     pub sessions: Option<u64>,
 }
 
@@ -51,22 +51,23 @@ pub struct ShownStatus {
 pub struct BgpClusterConfig {
     pub node_selector: Selector,
     pub peers: Vec<BgpPeer>,
-    /// Export VIPs on [`HOST_LINK`](crate::bgp::HOST_LINK) for a routing daemon on the node to redistribute.
+    /// Whether VIPs are assigned to [`HOST_LINK`](crate::bgp::HOST_LINK), so that a routing daemon on the node can
+    /// redistribute them.
     #[serde(default)]
     pub addresses_on_link: bool,
     #[serde(default)]
     pub shown: ShownStatus,
-    /// Validation errors in the spec. Each names the field.
+    /// Validation errors in the spec. Each message names the invalid field.
     pub errors: Vec<String>,
 }
 
 /// A BGP peer.
 #[derive(Debug, Clone, PartialEq, serde::Serialize, serde::Deserialize)]
 pub struct BgpPeer {
-    /// `instance/peer`, unique within its object.
+    /// The peer's name in the form `instance/peer`, unique within its BGPClusterConfig.
     pub name: String,
     pub local_asn: u32,
-    /// The expected peer AS. `None` accepts any.
+    /// The expected peer AS number. If `None`, any AS number is accepted.
     pub asn: Option<u32>,
     pub address: BgpPeerAddress,
     /// The name of the peer's [`BgpPeerConfig`].
@@ -93,16 +94,16 @@ pub struct BgpPeerConfig {
     pub port: u16,
     /// The interface whose address is the session's source address.
     pub source_link: Option<String>,
-    /// The name of the TCP MD5 password.
+    /// The name of the file that holds the TCP MD5 password.
     pub password: Option<String>,
     /// Maximum interval between connection attempts, in seconds (`ConnectRetryTime`).
     pub connect_retry: u32,
-    /// Hold time in seconds.
+    /// BGP hold time in seconds.
     pub hold_time: u16,
     /// KEEPALIVE interval in seconds.
     pub keepalive: u16,
     pub graceful_restart: GracefulRestart,
-    /// Time to live of the session's packets.
+    /// The IP TTL or hop limit of outgoing BGP packets.
     pub ttl: u8,
     pub families: BTreeMap<Family, AdvertisementSelector>,
     /// Whether to answer the peer's BFD packets.
@@ -116,7 +117,7 @@ pub struct BgpPeerConfig {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum GracefulRestart {
     Off,
-    /// 15 s, or 120 s if this node is the only advertiser of a VIP.
+    /// Use a restart time of 15 s, or 120 s if this node is the only advertiser of a VIP.
     Automatic,
     Seconds(u16),
 }
@@ -125,7 +126,8 @@ pub enum GracefulRestart {
 pub type AdvertisementSelector = Option<Selector>;
 
 impl Default for BgpPeerConfig {
-    /// The settings for a peer without a BGPPeerConfig: both address families and all advertisements.
+    /// Returns the settings for a peer without a BGPPeerConfig, which enable both address families and all
+    /// advertisements.
     fn default() -> Self {
         Self {
             port: 179,
@@ -165,7 +167,7 @@ pub struct AdvertisedServices {
     pub aggregation: BTreeMap<Family, u8>,
     /// Maximum number of nodes that advertise each VIP.
     pub max_nodes: Option<usize>,
-    /// Only nodes with a ready endpoint of the Service advertise its address.
+    /// Whether the VIP is advertised only by nodes that have a ready endpoint for the Service.
     pub only_with_endpoints: bool,
     pub attributes: RouteAttributes,
 }
@@ -182,8 +184,8 @@ pub struct RouteAttributes {
 }
 
 impl ClusterState {
-    /// Whether the initial lists of all BGP objects have arrived. Until then, nothing may be advertised, because peers
-    /// would flush the routes retained from the previous agent run.
+    /// Whether the initial sync of all BGP objects has completed. Nothing may be advertised before then, because peers
+    /// would flush the routes that they retained during the graceful restart.
     #[must_use]
     pub fn knows_bgp(&self) -> bool {
         Kind::BGP.iter().all(|kind| self.inputs.listed_kinds.contains(kind))

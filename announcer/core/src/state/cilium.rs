@@ -3,12 +3,13 @@
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
 pub struct CiliumSettings {
     pub xdp: CiliumXdp,
-    /// Cilium serves the health check node ports, as kube-proxy does elsewhere (`kube-proxy-replacement`).
+    /// Whether Cilium replaces kube-proxy (`kube-proxy-replacement`), and therefore serves the health check node ports.
     pub replaces_kube_proxy: bool,
     /// Whether Cilium's BGP control plane is enabled (`enable-bgp-control-plane`). A router accepts only one session
     /// per node.
     pub speaks_bgp: bool,
-    /// Cilium may answer ARP and NDP for Services' addresses (`enable-l2-announcements`).
+    /// Whether Cilium's L2 announcements are enabled (`enable-l2-announcements`), so that it may answer ARP and NDP for
+    /// VIPs.
     #[serde(default)]
     pub announces: bool,
 }
@@ -17,19 +18,19 @@ pub struct CiliumSettings {
 /// have only one XDP program, and Cilium's agent exits if it cannot attach its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
 pub enum CiliumXdp {
-    /// The API server has not answered yet.
+    /// Cilium's ConfigMap has not been read yet.
     #[default]
     Unknown,
     /// This agent lacks permission to read the ConfigMap.
     Unreadable,
-    /// Cilium does not use XDP, or there is no Cilium.
+    /// Cilium does not use XDP, or is not installed.
     Unused,
     Used,
 }
 
 impl CiliumXdp {
-    /// Whether announcer must leave XDP to Cilium, or `None` if that is not known yet. `has_cilium`: Cilium's
-    /// interfaces exist on this node.
+    /// Whether Cilium needs the XDP hook, or `None` if that is not known yet. If the ConfigMap is unreadable, the
+    /// result is `has_cilium`, which tells whether Cilium's interfaces exist on this node.
     #[must_use]
     pub fn needs_xdp(self, has_cilium: bool) -> Option<bool> {
         match self {

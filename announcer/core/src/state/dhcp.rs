@@ -4,7 +4,8 @@ use std::net::Ipv4Addr;
 
 use super::Mac;
 
-/// A DHCP lease. JSON in annotation `announcer.dev/dhcp` of the VIP's Lease, so that the next allocator renews it.
+/// A DHCP lease. It is stored as JSON in the VIP Lease's `announcer.dev/dhcp` annotation, so that a new allocator can
+/// renew it.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct DhcpLease {
@@ -18,9 +19,9 @@ pub struct DhcpLease {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct DhcpClientId {
-    /// The synthetic client hardware address (`chaddr`), which no interface has.
+    /// The client hardware address (`chaddr`). It is synthetic and does not belong to any interface.
     pub mac: Mac,
-    /// The host name, for the router's DNS.
+    /// The host name sent to the DHCP server, which may register it in DNS.
     pub host: String,
     /// The name of the pool that enables DHCP.
     pub pool: String,
@@ -30,6 +31,6 @@ pub struct DhcpClientId {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DhcpAnswer {
     pub lease: Option<(Ipv4Addr, DhcpLease)>,
-    /// The current problem and its remedy, if any. An existing lease remains valid.
+    /// The current DHCP error and its remedy, if any. An error does not invalidate an existing lease.
     pub problem: Option<String>,
 }

@@ -1,4 +1,4 @@
-//! The events by which watchers report changes of the cluster, the peers and this node.
+//! Events that report changes to the cluster, the peers and this node.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,16 +13,16 @@ use super::{
     Pool, Service, VipLease, snapshot::Snapshot,
 };
 
-/// One change, as a watcher reports it.
+/// A state change reported by a watcher.
 #[derive(Debug, Clone, PartialEq)]
 pub enum StateEvent {
     Services(WatchUpdate<ObjectName, Service>),
-    /// By the slice's own name. A Service's endpoints may be spread over several slices.
+    /// An EndpointSlice update, keyed by slice name. A Service's endpoints may be spread over several slices.
     EndpointSlices(WatchUpdate<ObjectName, SliceEndpoints>),
     Nodes(WatchUpdate<String, Node>),
     Pools(WatchUpdate<String, Pool>),
     Policies(WatchUpdate<String, Policy>),
-    /// Cilium's pools, by names with the prefix [`CILIUM_PREFIX`](crate::names::CILIUM_PREFIX).
+    /// Cilium's IP pools, keyed by names with the prefix [`CILIUM_PREFIX`](crate::names::CILIUM_PREFIX).
     CiliumPools(WatchUpdate<String, Pool>),
     /// Cilium's policies, keyed by names with the prefix [`CILIUM_PREFIX`](crate::names::CILIUM_PREFIX).
     CiliumPolicies(WatchUpdate<String, Policy>),
@@ -33,9 +33,9 @@ pub enum StateEvent {
     CiliumBgpClusterConfigs(WatchUpdate<String, BgpClusterConfig>),
     CiliumBgpPeerConfigs(WatchUpdate<String, BgpPeerConfig>),
     CiliumBgpAdvertisements(WatchUpdate<String, BgpAdvertisement>),
-    /// Leases of announcer's own namespace, by name.
+    /// The Leases in announcer's namespace, keyed by name.
     Leases(WatchUpdate<String, Lease>),
-    /// UID of namespace kube-system.
+    /// The UID of the kube-system namespace, which identifies the cluster.
     Cluster(String),
     /// Addresses at which this agent reaches the API server.
     ApiServer(BTreeSet<IpAddr>),
@@ -48,27 +48,28 @@ pub enum StateEvent {
     Prefixes(BTreeMap<u32, Vec<AdvertisedPrefix>>),
     /// The IPv6 router discovered on each interface, by interface index.
     Routers(BTreeMap<u32, Ipv6Addr>),
-    /// All peers' agents.
+    /// The state of all peer agents.
     Peers(Peering),
-    /// The datapaths of all nodes that are probed.
+    /// The datapath health of each probed node.
     Datapaths(BTreeMap<String, DatapathHealth>),
     /// The result of this node's hypervisor firewall test.
     HypervisorFirewall(HypervisorFirewall),
-    /// `node` claims leadership of `vip` with `term`. The claim came from its datapath's probe reply, or made the local
-    /// datapath yield.
+    /// `node` claims leadership of `vip` with the election term `term`. The claim either arrived in a probe reply from
+    /// that node's datapath, or was reported by the local datapath, which stepped down on receiving it.
     LeaderClaimed {
         vip: IpAddr,
         node: String,
         term: u64,
     },
-    /// The snapshot of a previous agent run. It does not replace kinds that have been listed since.
+    /// The snapshot saved by a previous agent run. It is ignored for resource kinds that have already been synced from
+    /// the API server.
     Restored(Box<Snapshot>),
-    /// A watch failed (with the cause and remedy) or recovered (`None`). Its earlier data remains valid.
+    /// A watch failed (`Some`, with the error message) or recovered (`None`). Previously received objects remain valid.
     WatchError(Kind, Option<String>),
 }
 
 impl StateEvent {
-    /// The kind of object that the event lists. None for events that list nothing.
+    /// Returns the resource kind that the event updates, or `None` if the event does not come from a watch.
     pub(super) fn kind(&self) -> Option<Kind> {
         Some(match self {
             Self::Services(_) => Kind::Services,
@@ -91,13 +92,13 @@ impl StateEvent {
         })
     }
 
-    /// Whether the event comes from the API server, and so proves that this node receives its watches.
+    /// Whether the event comes from the API server, which shows that this node's watches are working.
     pub(super) fn is_from_api(&self) -> bool {
         self.kind().is_some_and(|kind| kind != Kind::Links)
     }
 }
 
-/// A change of the objects of one kind.
+/// An update to the watched objects of one kind.
 #[derive(Debug, Clone, PartialEq)]
 pub enum WatchUpdate<K, V> {
     /// The complete list, sent initially and after each relist. Objects that are not in it have been deleted.
@@ -107,7 +108,7 @@ pub enum WatchUpdate<K, V> {
 }
 
 impl<K: Clone, V> WatchUpdate<K, V> {
-    /// The names of the objects in this update.
+    /// Returns the names of the objects in this update.
     pub(super) fn names(&self) -> Vec<K> {
         match self {
             Self::Replace(list) => list.iter().map(|(name, _)| name.clone()).collect(),
@@ -138,7 +139,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// A [`ClusterState`](super::ClusterState) is complete once it has the first list of each of these.
+    /// The kinds whose initial sync must finish before a [`ClusterState`](super::ClusterState) is complete.
     pub const ALL: [Self; 10] = [
         Self::Services,
         Self::EndpointSlices,
@@ -152,7 +153,7 @@ impl Kind {
         Self::Links,
     ];
 
-    /// The BGP kinds. Only BGP waits for their initial lists.
+    /// The BGP resource kinds. Only BGP waits for their initial sync.
     pub const BGP: [Self; 6] = [
         Self::BgpClusterConfigs,
         Self::BgpPeerConfigs,
@@ -162,7 +163,7 @@ impl Kind {
         Self::CiliumBgpAdvertisements,
     ];
 
-    /// The resource's name as kubectl accepts it.
+    /// Returns the resource name in the form that kubectl accepts.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -195,7 +196,7 @@ impl fmt::Display for Kind {
 /// The endpoints of one EndpointSlice.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct SliceEndpoints {
-    /// From label `kubernetes.io/service-name`.
+    /// The Service that owns the slice, from the `kubernetes.io/service-name` label.
     pub service: ObjectName,
     pub endpoints: Vec<Endpoint>,
 }
@@ -211,7 +212,8 @@ pub enum Lease {
     Node {
         node: String,
         resource_version: String,
-        /// Changes with every heartbeat; see [`Heartbeat::renew_time`](super::Heartbeat::renew_time).
+        /// The Lease's renew time, which changes with every heartbeat. See
+        /// [`Heartbeat::renew_time`](super::Heartbeat::renew_time).
         renew_time: String,
         report: NodeReport,
     },
@@ -221,15 +223,16 @@ pub enum Lease {
 /// A consistent view of this node's interfaces, addresses and default routes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LinkTable {
-    /// The served interfaces, by name. `attached` is always `None`, because the netlink watcher does not track it.
+    /// The interfaces that announcer serves, by name. `attached` is always `None`, because the netlink watcher does not
+    /// track it.
     pub links: BTreeMap<String, Link>,
     /// The addresses of all interfaces on the node.
     pub addresses: BTreeSet<IpAddr>,
-    /// The addresses that other hosts can reach, by interface name.
+    /// The routable addresses of each interface, by interface name.
     pub link_addresses: BTreeMap<String, Vec<IpAddr>>,
     /// Next hops of the default routes.
     pub gateways: BTreeSet<IpAddr>,
-    /// Unserved Ethernet interfaces that are up and have an address, by name.
+    /// Ethernet interfaces that are up and have an address, but that announcer does not serve, by name.
     pub other_links: BTreeMap<String, Link>,
     /// Layer 3 interfaces, such as WireGuard, that are up and have an address. Client traffic may arrive on them.
     pub tunnels: BTreeSet<String>,
@@ -237,16 +240,16 @@ pub struct LinkTable {
     pub next_hops: BTreeMap<String, BTreeMap<IpAddr, Mac>>,
 }
 
-/// What an event changed. `|=` joins the changes of several events.
+/// Flags that record which parts of the cluster state an event changed. `|=` merges the flags of several events.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[allow(clippy::struct_excessive_bools, reason = "a set of flags, each read by its name")]
 pub struct ChangeSet {
     pub services: bool,
-    /// A Service, pool or policy was created or deleted, or more than its status changed.
+    /// A Service, pool or policy was created, deleted or modified. Status updates do not count.
     pub specs: bool,
     pub endpoints: bool,
-    /// Something became unusable: an endpoint was removed or is not ready, a Service, node or VIP was deleted, an
-    /// interface is down, or a datapath is dead. Apply this immediately; other changes may be debounced.
+    /// An endpoint, Service, node, VIP, interface or datapath became unavailable. Such a change must be applied
+    /// immediately; other changes may be debounced.
     pub loss: bool,
     pub nodes: bool,
     pub pools: bool,
@@ -254,12 +257,12 @@ pub struct ChangeSet {
     /// A BGP object changed.
     pub bgp: bool,
     pub vip_leases: bool,
-    /// A VIP's Lease was created or deleted, or more than its leader changed.
+    /// A VIP Lease was created, deleted or modified. Leader changes do not count.
     pub vip_users: bool,
-    /// A heartbeat Lease was created or deleted, its report changed, or a heartbeat came after a gap. A regular
-    /// heartbeat is no change.
+    /// A heartbeat Lease was created or deleted, its report changed, or heartbeats resumed after a gap. Routine
+    /// renewals do not count.
     pub heartbeats: bool,
-    /// This node's own heartbeat Lease was deleted, but not by this agent: write it again at once.
+    /// Another client deleted this node's heartbeat Lease, which must be re-created immediately.
     pub own_heartbeat_lost: bool,
     pub ipam_lease: bool,
     pub links: bool,
@@ -267,14 +270,14 @@ pub struct ChangeSet {
     pub peers: bool,
     /// The cluster's UID or the API server's addresses changed.
     pub cluster: bool,
-    /// The last missing list has arrived: the state is complete from now on.
+    /// The initial sync has just completed.
     pub completed: bool,
-    /// A watch began to fail, or works again.
+    /// A watch failed or recovered.
     pub watch_errors: bool,
 }
 
 impl ChangeSet {
-    /// Whether anything changed that plans depend on.
+    /// Whether anything other than watch errors changed.
     #[must_use]
     pub fn any(self) -> bool {
         self != Self { watch_errors: self.watch_errors, ..Self::default() }

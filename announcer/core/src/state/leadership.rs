@@ -1,22 +1,25 @@
-//! The leader of each VIP: as its Lease records it, or by a newer claim that no Lease records yet.
+//! Tracks each VIP's leader, from its Lease or from a newer leadership claim that is not in the Lease yet.
 //!
-//! A claim is (term, node), and the highest term wins. Of two claims with the same term, the one in the Lease wins,
-//! since only one node can have written it. While no Lease records either, the first node by name wins.
+//! A claim consists of an election term and a node, and the highest term wins. If two claims have the same term, the
+//! one in the Lease wins, because only one node can have written it. If neither is in the Lease, the node whose name
+//! sorts first wins.
 
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Duration};
 
 use super::{AllocatorLease, ClusterState, Liveness, Moment, NodeAnnouncement, UnrecordedLeader, VipLease};
 
-/// How long an [`UnrecordedLeader`] is kept after its Lease has caught up, in case another node's watch lags or the
-/// Lease is deleted and re-created.
+/// How long an [`UnrecordedLeader`] is kept even though the VIP Lease already records its claim, in case another node's
+/// watch lags or the Lease is deleted and re-created.
 const RECORDED_LEADER_KEPT_FOR: Duration = Duration::from_secs(60);
-/// A takeover is recent for at least this long, and until the next event from the API server after that.
+/// Minimum time for which a takeover counts as recent. It stops being recent at the first API server event after this
+/// time.
 const RECENT_TAKEOVER: Duration = Duration::from_secs(1);
-/// Maximum time that a leader takes to announce its claim to its peers.
+/// Maximum time that a leader takes to send its leadership claim to the other agents.
 const ANNOUNCED_WITHIN: Duration = Duration::from_secs(5);
 
 impl ClusterState {
-    /// Returns the VIP's leader and term in this node's view, or `(None, 0)` if it has never had a leader.
+    /// Returns the VIP's leader and election term as known to this node, or `(None, 0)` if the VIP has never had a
+    /// leader.
     #[must_use]
     pub fn leader(&self, vip: IpAddr) -> (Option<&str>, u64) {
         let (holder, term) = self.vip_leases.get(&vip).map_or((None, 0), |lease| (lease.holder.as_deref(), lease.term));
@@ -28,7 +31,7 @@ impl ClusterState {
         }
     }
 
-    /// Records the claim that `node` leads `vip` with `term`. Returns whether this changes the leader.
+    /// Records a leadership claim by `node` for `vip` with the given election term. Returns whether the leader changed.
     pub fn observe_claim(&mut self, vip: IpAddr, node: &str, term: u64, now: Moment) -> bool {
         let recorded_term = self.vip_leases.get(&vip).map_or(0, |lease| lease.term);
         let (leader, known_term) = self.leader(vip);
@@ -45,11 +48,11 @@ impl ClusterState {
         is_new_leader
     }
 
-    /// Records that the datapath of `node` claims `vip` with `term`. Returns whether this changes anything.
+    /// Records a leadership claim for `vip` that came from the datapath of `node`. Returns whether anything changed.
     ///
-    /// A datapath yields only to a higher term. If two nodes claimed the same term, this node won the Lease, and the
-    /// other agent failed before it saw that, the other datapath would never yield. This node then claims the VIP again
-    /// with the next term.
+    /// A datapath steps down only for a higher election term. Suppose that two nodes claim the same term, this node
+    /// wins the Lease, and the other agent fails before it notices. The other datapath would never step down, so this
+    /// node claims the VIP again with the next term.
     pub(super) fn observe_datapath_claim(&mut self, vip: IpAddr, node: &str, term: u64, now: Moment) -> bool {
         let is_own = |lease: &VipLease| lease.term == term && lease.holder.as_ref() == Some(&self.node_name);
         if node == self.node_name || self.leader(vip).1 != term || !self.vip_leases.get(&vip).is_some_and(is_own) {
@@ -67,7 +70,7 @@ impl ClusterState {
         true
     }
 
-    /// Stores a new version of `vip`'s Lease. Returns whether it differs from the one before.
+    /// Stores a new version of the VIP's Lease. Returns whether it differs from the previous version.
     pub(super) fn apply_vip_lease(&mut self, vip: IpAddr, lease: VipLease, now: Moment) -> bool {
         let leader_before = self.leader(vip).0.map(str::to_owned);
         let Some(old) = self.vip_leases.insert(vip, lease) else { return true };
@@ -89,7 +92,7 @@ impl ClusterState {
         changed
     }
 
-    /// Notes that `vip` has a new leader, and that this leader is alive.
+    /// Records a recent takeover of `vip` by another node, and marks that node as alive.
     fn mark_recent_takeover(&mut self, vip: IpAddr, now: Moment) {
         let Some(leader) = self.leader(vip).0.map(str::to_owned) else { return };
         if leader == self.node_name {
@@ -99,7 +102,7 @@ impl ClusterState {
         self.mark_alive(&leader);
     }
 
-    /// Notes that the allocator is alive if `lease` shows that it has just taken over.
+    /// Marks the holder of the allocator Lease as alive if it has just acquired the Lease.
     pub(super) fn mark_new_allocator_alive(&mut self, lease: &AllocatorLease) {
         if let (Some(old), Some(holder)) = (&self.ipam_lease, &lease.holder)
             && old.holder != lease.holder
@@ -121,15 +124,16 @@ impl ClusterState {
         }
     }
 
-    /// Called at each event from the API server. Returns whether a takeover is no longer recent.
+    /// Expires old entries from the list of recent takeovers, and returns whether there were any. Called on each API
+    /// server event.
     pub(super) fn expire_recent_takeovers(&mut self, now: Moment) -> bool {
         let before = self.recent_takeovers.len();
         self.recent_takeovers.retain(|_, since| now.since(*since) < RECENT_TAKEOVER);
         self.recent_takeovers.len() < before
     }
 
-    /// Remembers the leader of `vip`, whose Lease is gone. If it was deleted by mistake, the leader stays when the
-    /// Lease is created again.
+    /// Remembers the leader of a VIP whose Lease was deleted, so that the leader does not change if the Lease is
+    /// re-created.
     pub(super) fn keep_leader_of_deleted_lease(&mut self, vip: IpAddr, now: Moment) {
         if let (Some(node), term) = self.leader(vip) {
             let node = node.to_owned();
@@ -137,10 +141,11 @@ impl ClusterState {
         }
     }
 
-    /// Marks claims that their nodes no longer announce. Returns whether this changes the leader of a VIP.
+    /// Marks leadership claims that the claiming node no longer sends to its peers. Returns whether this changes the
+    /// leader of a VIP.
     ///
-    /// If an agent is replaced before the Lease records its claim, the new agent knows only the Lease. Agents do not
-    /// announce recorded claims, so this check requires a working Lease watch.
+    /// If an agent is replaced before the Lease records its claim, the new agent knows only the Lease. Agents also stop
+    /// sending a claim once the Lease records it, so this check requires a working Lease watch.
     pub(super) fn drop_disowned_claims(&mut self, now: Moment) -> bool {
         let sees_leases = self.judgement_time(now) == now;
         let is_disowned = |vip: &IpAddr, leader: &UnrecordedLeader| {
@@ -163,7 +168,7 @@ impl ClusterState {
         changed
     }
 
-    /// Forgets leaders whose Leases have caught up.
+    /// Removes old leadership claims that have since been recorded in their Leases.
     pub(super) fn prune_unrecorded_leaders(&mut self, now: Moment) {
         let vip_leases = &self.vip_leases;
         self.unrecorded_leaders.retain(|vip, leader| {
@@ -204,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn unrecorded_leader_is_kept_until_lease_catches_up() {
+    fn leader_learned_from_claim_is_kept_until_vip_lease_records_it() {
         let mut state = state("n1", 3);
         state.observe_claim(VIP, "n2", 4, at(0));
         state.prune_unrecorded_leaders(at(3_600));
@@ -248,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn claim_keeps_unreachable_node_eligible_as_leader() {
+    fn leadership_claim_keeps_unreachable_node_eligible() {
         let mut state = state("n1", 7);
         state.heartbeats.insert("n2".to_owned(), Heartbeat::default());
         state

@@ -9,7 +9,7 @@ pub struct LinkPattern {
     regex: Regex,
 }
 
-/// An invalid or too large regular expression.
+/// The error for a regular expression that is invalid or too large.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{text:?} is not a valid regular expression for interface names ({reason}); use a pattern such as \"eth[0-9]+\""
@@ -31,10 +31,10 @@ impl PartialEq for LinkPattern {
 impl Eq for LinkPattern {}
 
 impl LinkPattern {
-    /// Compiles `text`.
+    /// Compiles `text` as an anchored regular expression.
     ///
     /// # Errors
-    /// [`PatternError`] for bad syntax and for an expression that would need too much memory.
+    /// Returns [`PatternError`] if the syntax is invalid or the compiled expression would be too large.
     pub fn parse(text: &str) -> Result<Self, PatternError> {
         let compile = |expression: &str| {
             RegexBuilder::new(expression)
@@ -53,14 +53,15 @@ impl LinkPattern {
         self.regex.is_match(link)
     }
 
-    /// The expression as it was written.
+    /// Returns the original expression text.
     #[must_use]
     pub fn text(&self) -> &str {
         &self.text
     }
 }
 
-/// The regex crate shows an error's position on several lines; only the last line says what is wrong.
+/// Returns the last line of a regex error, which holds the description. The preceding lines only show the error's
+/// position.
 fn last_line(message: &str) -> String {
     message.lines().last().unwrap_or(message).trim().trim_start_matches("error: ").to_owned()
 }

@@ -9,7 +9,7 @@ use ipnet::IpNet;
 
 use super::Family;
 
-/// A link-layer address. Its text form has colons: `02:00:00:00:00:01`.
+/// A MAC address, formatted as `02:00:00:00:00:01`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Mac(pub [u8; 6]);
 
@@ -58,10 +58,10 @@ pub struct Link {
     pub index: u32,
     pub mac: Mac,
     pub mtu: u32,
-    /// Administratively up and with carrier.
+    /// Whether the interface is administratively up and has carrier.
     pub up: bool,
-    /// Addresses of both families, including link-local ones. IPv6 addresses that are not permanently in use
-    /// (tentative, deprecated, temporary) are left out.
+    /// The interface's IPv4 and IPv6 addresses, including link-local ones. Tentative, deprecated and temporary IPv6
+    /// addresses are omitted.
     pub addresses: Vec<IpNet>,
     /// Default gateways on this interface, the preferred one first, each with its route's address family. An IPv4 route
     /// may have an IPv6 next hop (RFC 5549).
@@ -82,11 +82,11 @@ impl Link {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum AttachMode {
-    /// XDP in the driver, for frames that fit into one buffer.
+    /// Native (driver) XDP, for single-buffer frames only.
     Native,
-    /// XDP in the driver, for frames of any size.
+    /// Native (driver) XDP with multi-buffer support.
     NativeFrags,
-    /// XDP in the network stack, for drivers without XDP.
+    /// Generic XDP, for drivers without native XDP support.
     Generic,
     /// tc ingress, as a tcx link at the head of the chain.
     Tcx,
@@ -100,7 +100,7 @@ impl AttachMode {
         matches!(self, Self::Native | Self::NativeFrags | Self::Generic)
     }
 
-    /// The mode's name in commands and metrics.
+    /// Returns the mode's name as used in the CLI and in metrics.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -123,7 +123,8 @@ impl Link {
         })
     }
 
-    /// The link-local IPv6 address. None while IPv6 is off, or while duplicate address detection runs.
+    /// Returns the link-local IPv6 address, or `None` if IPv6 is disabled or duplicate address detection is still
+    /// running.
     #[must_use]
     pub fn link_local(&self) -> Option<Ipv6Addr> {
         self.addresses.iter().find_map(|net| match net {

@@ -11,24 +11,24 @@ use std::time::Duration;
 
 use super::{ClusterState, Liveness, Mac, Moment};
 
-/// Time between two heartbeats of a node.
+/// Interval at which each agent renews its heartbeat Lease.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
-/// A node whose heartbeat Lease has not changed for longer than this is dead.
+/// A node is declared dead if its heartbeat Lease has not changed for this long.
 pub const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(25);
-/// An allocator that has not renewed its Lease for this long is replaced. It renews it every 5 s.
+/// The allocator is replaced if it has not renewed its Lease for this long. It normally renews the Lease every 5 s.
 const ALLOCATOR_TIMEOUT: Duration = Duration::from_secs(20);
-/// Interval after which one more node may replace an unresponsive allocator.
+/// While the allocator is unresponsive, the interval at which one more candidate becomes eligible to replace it.
 const ALLOCATOR_TURN: Duration = Duration::from_secs(10);
 /// Maximum time that a node considers itself isolated. If no datapath answers for longer, a firewall is assumed to drop
 /// the probes, and only Leases determine liveness.
 const MAX_CUT_OFF: Duration = Duration::from_secs(60);
-/// How long this node trusts its view after seeing its own heartbeat. Covers one interval, jitter, and API server
-/// latency.
+/// How long this node considers its cluster state current after the watch delivers its own heartbeat. Covers one
+/// heartbeat interval, jitter, and API server latency.
 pub const VIEW_GRACE: Duration = Duration::from_secs(15);
 
 impl ClusterState {
-    /// Returns the time at which other nodes' heartbeats are evaluated: `now`, or the time at which this node's view
-    /// went stale.
+    /// Returns the reference time for heartbeat timeouts. This is `now`, unless the cluster state is stale, in which
+    /// case it is the time at which the state became stale.
     #[must_use]
     pub fn judgement_time(&self, now: Moment) -> Moment {
         self.view_end().map_or(now, |end| now.min(end))
@@ -53,10 +53,10 @@ impl ClusterState {
         self.is_alive(node, now) || self.alive_but_unreachable.contains(node) && is_not_stale()
     }
 
-    /// Whether this node is isolated, and so must not take over VIPs that clients could not reach here.
+    /// Whether this node is isolated from the network, and therefore must not take over VIPs.
     ///
-    /// A node is isolated if no datapath answers it any more, although at least one of those nodes is not known to be
-    /// dead and still sends heartbeats. The state ends after [`MAX_CUT_OFF`].
+    /// A node is isolated if all datapaths have stopped answering its probes, although at least one of those nodes is
+    /// not declared dead and still sends heartbeats. Isolation ends after `MAX_CUT_OFF`.
     #[must_use]
     pub fn is_cut_off(&self, now: Moment) -> bool {
         let is_beating = |node: &String| {
@@ -82,8 +82,8 @@ impl ClusterState {
         former.map(|(node, _)| node).filter(move |node| !self.has_recent_heartbeat(node, now))
     }
 
-    /// Whether none of the datapaths selected by `counts` answers this node's probes, although one of those nodes sends
-    /// heartbeats.
+    /// Whether no datapath answers this node's probes, although at least one of the probed nodes still sends
+    /// heartbeats. Only nodes for which `counts` returns true are considered.
     #[must_use]
     pub fn reaches_no_datapath(&self, now: Moment, counts: impl Fn(&str) -> bool) -> bool {
         let mut datapaths = self.datapaths.iter().filter(|(node, _)| counts(node));
@@ -94,14 +94,15 @@ impl ClusterState {
                 .any(|(node, datapath)| datapath.liveness == Liveness::Unknown && self.has_recent_heartbeat(node, now))
     }
 
-    /// Whether `node` has sent a heartbeat recently. The first sight of its Lease counts as one.
+    /// Whether `node` has sent a heartbeat recently. Seeing its Lease for the first time counts as a heartbeat.
     fn has_recent_heartbeat(&self, node: &str, now: Moment) -> bool {
         let judged_at = self.judgement_time(now);
         self.heartbeats.get(node).is_some_and(|heartbeat| judged_at.since(heartbeat.observed) <= HEARTBEAT_TIMEOUT)
     }
 
-    /// Returns how many nodes, in rank order, may take over as the allocator: 0 while it renews its Lease, 1 after the
-    /// timeout, and then more, in case the first successors cannot write either.
+    /// Returns how many nodes, in rank order, may take over as the allocator. The result is 0 while the allocator
+    /// renews its Lease. It becomes 1 after the timeout and then keeps growing, in case the first candidates cannot
+    /// write to the API server either.
     #[must_use]
     pub fn allocator_turns(&self, now: Moment) -> usize {
         let lease = self.ipam_lease.as_ref().filter(|lease| lease.renew_time.is_some());
@@ -114,15 +115,16 @@ impl ClusterState {
         1 + (overdue.as_secs() / ALLOCATOR_TURN.as_secs()) as usize
     }
 
-    /// When the next node will be dead unless it sends a heartbeat. The caller must check again then, since a missing
-    /// heartbeat causes no event.
+    /// Returns the next time at which a liveness timeout expires. The caller must re-evaluate liveness then, because a
+    /// missed heartbeat causes no event.
     ///
-    /// None: no deadline is pending, or this node does not see its own heartbeats, whose return will cause an event.
+    /// Returns `None` if no timeout is pending, or if timeouts are paused because this node's own heartbeats are not
+    /// arriving.
     #[must_use]
     pub fn next_liveness_deadline(&self, now: Moment) -> Option<Moment> {
         let judged_at = self.judgement_time(now);
         let end_of_cut_off = self.silent_since.map(|since| Moment(since.0 + MAX_CUT_OFF));
-        // From then on this node respects every leader that is alive.
+        // Once the cluster state is stale, this node no longer preempts any live leader.
         let view_end = self.view_end().map(|end| Moment(end.0 + Duration::from_millis(1)));
         self.heartbeats
             .iter()
@@ -136,13 +138,14 @@ impl ClusterState {
             .min()
     }
 
-    /// Returns when this node's view goes stale, based on the last of its own heartbeats that it saw.
+    /// Returns the time at which the cluster state becomes stale, unless the watch delivers another of this node's
+    /// heartbeats.
     fn view_end(&self) -> Option<Moment> {
         self.heartbeats.get(&self.node_name).map(|own| Moment(own.observed.0 + VIEW_GRACE))
     }
 
-    /// Resumes liveness evaluation after this node has seen its own heartbeat at `now`. If the view was stale, nodes
-    /// that were alive get a full timeout for their next heartbeat, and dead nodes stay dead.
+    /// Resumes heartbeat timeouts after the watch has delivered this node's own heartbeat at `now`. If the cluster
+    /// state was stale, the timeout restarts for nodes that were alive, and dead nodes stay dead.
     pub(super) fn resume_view(&mut self, now: Moment) {
         let Some(end) = self.view_end().filter(|end| *end < now) else { return };
         self.allocator_renewed = now;

@@ -53,7 +53,7 @@ pub use self::{
     services::{Condition, Endpoint, Family, FamilyPolicy, Ingress, Protocol, Service, ServicePort, TrafficPolicy},
 };
 
-/// Namespace and name of an object.
+/// The namespace and name of a Kubernetes object.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]
 pub struct ObjectName {
     pub namespace: String,
@@ -69,12 +69,13 @@ impl fmt::Display for ObjectName {
 /// A node's name, cheap to clone.
 pub type NodeName = Arc<str>;
 
-/// Time since the start of the agent's monotonic clock. Every decision that depends on time gets it as an argument.
+/// A point in time on the agent's monotonic clock. Time-dependent functions take it as an argument instead of reading a
+/// clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Moment(pub Duration);
 
 impl Moment {
-    /// Time from `earlier` to `self`; zero if `earlier` is later.
+    /// Returns the time elapsed since `earlier`, or zero if `earlier` is in the future.
     #[must_use]
     pub fn since(self, earlier: Self) -> Duration {
         self.0.saturating_sub(earlier.0)
@@ -86,12 +87,12 @@ impl Moment {
 pub struct ClusterState {
     /// This node's name.
     pub node_name: String,
-    /// UID of namespace kube-system, which identifies the cluster. The key of the flow hash is derived from it.
+    /// The UID of the kube-system namespace, which identifies the cluster. The flow hash key is derived from it.
     pub cluster_uid: Option<String>,
     pub cilium: CiliumSettings,
     pub services: BTreeMap<ObjectName, Service>,
     pub overwrites: overwrites::Overwrites,
-    /// Endpoints of each Service: its EndpointSlices merged, without duplicates, in a stable order.
+    /// Each Service's endpoints, merged from its EndpointSlices, deduplicated and sorted.
     pub endpoints: BTreeMap<ObjectName, Vec<Endpoint>>,
     pub nodes: BTreeMap<String, Node>,
     pub pools: BTreeMap<String, Pool>,
@@ -99,7 +100,7 @@ pub struct ClusterState {
     pub bgp: BgpObjects,
     /// The Lease of each VIP. It records the VIP's Services and its leader.
     pub vip_leases: BTreeMap<IpAddr, VipLease>,
-    /// Leases of released addresses, which are not announced.
+    /// The Leases of released IP addresses. These addresses are not announced.
     pub freed_addresses: BTreeMap<IpAddr, VipLease>,
     /// The heartbeat Lease of each node that runs announcer.
     pub heartbeats: BTreeMap<String, Heartbeat>,
@@ -109,41 +110,42 @@ pub struct ClusterState {
     pub allocator_renewed: Moment,
     /// This node's current report.
     pub own_report: Option<NodeReport>,
-    /// The other nodes' agents and their announcements, which do not need the API server.
+    /// The state of the peer agents, learned directly from them rather than through the API server.
     pub peering: Peering,
     /// The health of the other nodes' datapaths, according to this node's probes.
     pub datapaths: BTreeMap<String, DatapathHealth>,
     /// Nodes whose datapath has stopped answering this node's probes.
     pub silent_datapaths: BTreeSet<String>,
-    /// When the last responsive datapath stopped answering. `None` if one answers or none ever did.
+    /// When the last responsive datapath stopped answering probes. `None` if any datapath still answers, or if none has
+    /// ever answered.
     pub silent_since: Option<Moment>,
     /// The result of this node's hypervisor firewall test.
     pub hypervisor_firewall: HypervisorFirewall,
-    /// Leaders known from a claim that may be newer than the VIP's Lease.
+    /// VIP leaders learned from leadership claims that may not be recorded in the VIP's Lease yet.
     pub unrecorded_leaders: BTreeMap<IpAddr, UnrecordedLeader>,
     /// VIPs that another node took over recently, and when this node learned of it. The reason for the takeover may not
     /// have reached this node yet.
     pub recent_takeovers: BTreeMap<IpAddr, Moment>,
-    /// Nodes that this node's probes do not reach, but that must be alive, since they took over a VIP or the
-    /// allocation.
+    /// Nodes that do not answer this node's probes but are known to be alive, because they took over a VIP or the
+    /// allocator role.
     pub alive_but_unreachable: BTreeSet<String>,
-    /// The served interfaces, by name.
+    /// The interfaces that announcer serves, by name.
     pub links: BTreeMap<String, Link>,
     /// All addresses on this node's interfaces. None of them can be a VIP.
     pub own_addresses: BTreeSet<IpAddr>,
     /// Addresses recently removed from nodes, and when each was last seen.
     pub recent_node_addresses: BTreeMap<IpAddr, Moment>,
-    /// See [`event::LinkTable::link_addresses`].
+    /// The routable addresses of each interface, by interface name. See [`event::LinkTable::link_addresses`].
     pub link_addresses: BTreeMap<String, Vec<IpAddr>>,
-    /// See [`event::LinkTable::other_links`].
+    /// The Ethernet interfaces that announcer does not serve. See [`event::LinkTable::other_links`].
     pub other_links: BTreeMap<String, Link>,
-    /// See [`event::LinkTable::tunnels`].
+    /// The names of layer 3 interfaces, such as WireGuard. See [`event::LinkTable::tunnels`].
     pub tunnels: BTreeSet<String>,
     /// Next hops of this node's default routes. None of them can be a VIP.
     pub gateways: BTreeSet<IpAddr>,
-    /// Gateways to other segments and their MAC addresses, by local interface name.
+    /// The gateways to other L2 segments and their MAC addresses, by local interface name.
     pub next_hops: BTreeMap<String, BTreeMap<IpAddr, Mac>>,
-    /// This node's DHCP results as the allocator, by client hardware address.
+    /// The DHCP results that this node obtained as the allocator, by client hardware address.
     pub dhcp: BTreeMap<Mac, DhcpAnswer>,
     /// Prefixes from Router Advertisements, by interface index.
     pub advertised: BTreeMap<u32, Vec<AdvertisedPrefix>>,
@@ -151,20 +153,21 @@ pub struct ClusterState {
     pub discovered_routers: BTreeMap<u32, Ipv6Addr>,
     /// Addresses of the API server, from the kubeconfig and from Service default/kubernetes. None of them can be a VIP.
     pub api_endpoints: BTreeSet<IpAddr>,
-    /// The raw data from which fields above are derived. Planners use only its revisions.
+    /// The raw watch data from which the other fields are derived. Planners use only its revision counters.
     pub inputs: WatchInputs,
 }
 
-/// What the watches delivered, before it is merged.
+/// The raw data received from the watches, before it is merged into the cluster state.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct WatchInputs {
-    /// Kinds whose first list has arrived.
+    /// The resource kinds whose initial sync has completed.
     pub listed_kinds: BTreeSet<Kind>,
-    /// Why a watch fails at present, and what to do about it.
+    /// The current error message of each failing watch.
     pub watch_errors: BTreeMap<Kind, String>,
     /// The EndpointSlices of each Service, by the slice's name.
     pub endpoint_slices: BTreeMap<ObjectName, BTreeMap<String, Vec<Endpoint>>>,
-    /// The Service of each EndpointSlice. A deletion names only the slice, and a slice's label may change.
+    /// Maps each EndpointSlice to its Service. This is needed because a delete event names only the slice, and because
+    /// a slice's Service label may change.
     pub service_of_slice: BTreeMap<ObjectName, ObjectName>,
     /// The API server's addresses from the kubeconfig.
     pub api_server: BTreeSet<IpAddr>,
@@ -172,20 +175,21 @@ pub struct WatchInputs {
 }
 
 impl ClusterState {
-    /// The state of a new agent on node `node_name`, before any event.
+    /// Creates an empty cluster state for the agent on `node_name`.
     #[must_use]
     pub fn new(node_name: &str) -> Self {
         Self { node_name: node_name.to_owned(), ..Self::default() }
     }
 
-    /// The report of the node that is the allocator.
+    /// Returns the report of the node that holds the allocator Lease.
     #[must_use]
     pub fn allocator_report(&self) -> Option<&NodeReport> {
         let holder = self.ipam_lease.as_ref()?.holder.as_ref()?;
         Some(&self.heartbeats.get(holder)?.report)
     }
 
-    /// Whether the first list of every kind has arrived. Until then, nothing may be deleted, taken over or released.
+    /// Whether the initial sync with the API server has completed. Until then, the agent must not delete, take over or
+    /// release anything.
     #[must_use]
     pub fn is_complete(&self) -> bool {
         Kind::ALL.iter().all(|kind| self.inputs.listed_kinds.contains(kind))

@@ -20,11 +20,11 @@ pub struct Node {
     pub pod_cidrs: Vec<IpNet>,
     pub ready: bool,
     pub unschedulable: bool,
-    /// The kubelet reports a shutdown of the machine.
+    /// Whether the kubelet reports that the node is shutting down.
     pub shutting_down: bool,
     pub deleting: bool,
     pub network_unavailable: bool,
-    /// (key, effect).
+    /// The node's taints, as (key, effect) pairs.
     pub taints: Vec<(String, String)>,
 }
 
@@ -34,15 +34,15 @@ pub struct VipLease {
     pub resource_version: String,
     /// Services that use the address.
     pub services: BTreeSet<ObjectName>,
-    /// For each Service that shares the address, a hash of its sharing key, consent and ports at the time of
-    /// allocation. If two Services become incompatible, the one that changed loses the address. Some former sharers are
-    /// kept too, so that they get the address back when re-created.
+    /// For each Service that shares the address, a hash of its sharing settings and ports at allocation time. If two
+    /// Services become incompatible, the one that changed loses the address. Some deleted Services keep their entry, so
+    /// that they get the address back when they are re-created.
     pub sharing_terms: BTreeMap<ObjectName, String>,
-    /// `spec.holderIdentity`: the leading node.
+    /// The name of the leader node (`spec.holderIdentity`).
     pub holder: Option<String>,
-    /// `spec.leaseTransitions`: the term of the leader's claim.
+    /// The leader's election term (`spec.leaseTransitions`).
     pub term: u64,
-    /// A host outside the cluster that uses the address, as reported by the node that leads the VIP or is about to.
+    /// A host outside the cluster that also uses this address, as reported by the VIP's current or incoming leader.
     pub conflict: Option<ConflictingHost>,
     /// When the address was released, in Unix seconds. `None` while it is in use.
     #[serde(default)]
@@ -53,7 +53,7 @@ pub struct VipLease {
 }
 
 impl VipLease {
-    /// Whether `other` differs at most in its leader, term and resource version.
+    /// Whether the two Leases are equal, ignoring the leader, election term and resource version.
     #[must_use]
     pub fn equals_except_leader(&self, other: &Self) -> bool {
         (&self.services, &self.sharing_terms, &self.conflict, &self.dhcp)
@@ -61,12 +61,12 @@ impl VipLease {
     }
 }
 
-/// A host outside the cluster that claims a VIP's address. JSON in annotation `announcer.dev/conflict` of the VIP's
-/// Lease.
+/// A host outside the cluster that uses a VIP's address. Stored as JSON in the VIP Lease's `announcer.dev/conflict`
+/// annotation.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct ConflictingHost {
     pub mac: Mac,
-    /// The node that detected the conflict, on its interface `link`.
+    /// The node that detected the conflict. `link` names the interface on which it was detected.
     pub node: String,
     pub link: String,
 }
@@ -75,31 +75,33 @@ pub struct ConflictingHost {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Heartbeat {
     pub resource_version: String,
-    /// `spec.renewTime`, which changes with every heartbeat. It is another machine's clock, so only a change counts.
+    /// The Lease's `spec.renewTime`. It comes from another node's clock, so it is only checked for changes and never
+    /// compared with local time.
     pub renew_time: String,
     /// When this agent last saw `renew_time` change.
     pub observed: Moment,
-    /// When this agent first saw the Lease. The heartbeat in it may have been old already.
+    /// When this agent first saw the Lease. The heartbeat may already have been stale at that time.
     pub first_seen: Moment,
     pub report: NodeReport,
 }
 
-/// The kind of node-to-node traffic that a hypervisor firewall drops. Later variants take precedence in reports.
+/// The kind of node-to-node traffic that a hypervisor firewall drops. If several apply, the one declared last is
+/// reported.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum HypervisorFirewall {
-    /// Not tested: there is no other node, or nothing to test with.
+    /// Firewall detection has not run, for example because there is no other node.
     #[default]
     Unknown,
-    /// Nothing is dropped.
+    /// No traffic is dropped.
     Open,
-    /// UDP datagrams between the agents' ports, which tunnels use.
+    /// The firewall drops UDP datagrams between agents, which tunnels depend on.
     Tunnels,
-    /// Frames with the EtherTypes used for probes and handovers.
+    /// The firewall drops frames with announcer's own EtherTypes.
     EtherTypes,
-    /// Packets that conntrack considers invalid because it has not seen the whole connection.
+    /// The firewall drops packets that conntrack marks as invalid because it has seen only part of the connection.
     Connections,
-    /// Packets with a client's source IP (anti-spoofing).
+    /// The firewall drops packets that have a client's source IP (anti-spoofing).
     Sources,
 }
 
@@ -117,7 +119,7 @@ impl HypervisorFirewall {
             Self::Unknown | Self::Open => "nothing",
             Self::Tunnels => "UDP datagrams between agents",
             Self::EtherTypes => "frames with the EtherTypes 0x88B5 and 0x88B6",
-            Self::Connections => "packets of connections that it sees only in part",
+            Self::Connections => "packets of connections that its conntrack sees only in part",
             Self::Sources => "packets with a client's source IP",
         }
     }
@@ -130,9 +132,10 @@ impl HypervisorFirewall {
 pub struct NodeReport {
     /// Version of the agent.
     pub version: String,
-    /// The datapath is programmed, so the node can get rows of Maglev tables.
+    /// Whether the datapath is programmed, so that the node can be included in Maglev tables.
     pub ready: bool,
-    /// The agent is shutting down permanently: other nodes take over its VIPs, and it takes over none.
+    /// Whether the agent is shutting down permanently. Other nodes then take over its VIPs, and it takes on no new
+    /// ones.
     pub leaving: bool,
     pub links: Vec<LinkReport>,
     /// Next hops of the node's default routes.
@@ -152,14 +155,15 @@ pub struct NodeReport {
     /// The result of the node's hypervisor firewall test.
     #[serde(rename = "portFirewall")]
     pub hypervisor_firewall: HypervisorFirewall,
-    /// This node reaches the others of its segment through tunnels.
+    /// Whether this node uses tunnels to reach other nodes on its L2 segment.
     pub tunnels: bool,
-    /// Whether the kernel can decapsulate IPv6 packets from the IPv4 UDP tunnels used behind hypervisor firewalls
-    /// (Linux 6.4).
+    /// Whether the kernel can decapsulate IPv6 packets from the IPv4 UDP tunnels that are used behind hypervisor
+    /// firewalls. Requires Linux 6.4 or later.
     pub takes_v6_by_udp: bool,
-    /// The node's configured BGP sessions, by name: `None` if Established, otherwise the error.
+    /// The state of each configured BGP session, by name. The value is `None` if the session is Established, and the
+    /// error message otherwise.
     pub bgp_sessions: BTreeMap<String, Option<String>>,
-    /// The sessions that cannot carry the node's routes of an address family.
+    /// The BGP sessions that cannot carry some of the node's routes, each with the affected address family.
     pub bgp_missing_families: BTreeMap<String, Family>,
     /// Whether BFD is enabled but no peer sends BFD packets.
     pub is_bfd_unused: bool,
@@ -173,13 +177,13 @@ impl NodeReport {
     }
 }
 
-/// A served interface in a node's report.
+/// An interface that announcer uses, as listed in a node's report.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct LinkReport {
     pub name: String,
     /// The MAC address, serialized as `02:00:00:00:00:01`.
     pub mac: Mac,
-    /// Addresses with their prefixes.
+    /// The interface's IP addresses, with prefix lengths.
     pub addresses: Vec<IpNet>,
     /// Whether the interface is up, has carrier, and has the datapath attached.
     pub up: bool,
@@ -199,15 +203,15 @@ impl LinkReport {
     }
 }
 
-/// The other nodes' agents, with which this one exchanges announcements.
+/// The state of the peer agents on the other nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Peering {
-    /// Why the peer protocol is unavailable, and the remedy. `None` if it works.
+    /// The error message if the peer protocol is unavailable, or `None` if it works.
     pub error: Option<String>,
     pub peers: BTreeMap<String, Peer>,
 }
 
-/// Another node's agent.
+/// The state of another node's agent, as seen by this agent.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Peer {
     pub agent: Liveness,
@@ -217,13 +221,13 @@ pub struct Peer {
     pub announcement: Option<Arc<NodeAnnouncement>>,
 }
 
-/// What an agent announces to its peers. It travels as JSON, so that different versions understand each other.
+/// The state that an agent sends to its peers. It is encoded as JSON for compatibility between versions.
 #[derive(Debug, Clone, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
 #[serde(default)]
 pub struct NodeAnnouncement {
-    /// The report that also goes to the heartbeat Lease. Peers get it sooner.
+    /// The node's report. It is also written to the heartbeat Lease, but reaches peers sooner this way.
     pub report: NodeReport,
-    /// VIPs that the node leads by a claim that their Leases may not record yet, with the claim's term.
+    /// The node's leadership claims that may not be recorded in a Lease yet: the election term for each VIP.
     pub claims: BTreeMap<IpAddr, u64>,
 }
 
@@ -231,25 +235,26 @@ pub struct NodeAnnouncement {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct DatapathHealth {
     pub liveness: Liveness,
-    /// The datapath reports that its agent has been down for a long time. It keeps forwarding with its last state.
+    /// Whether the datapath reports that its agent has been down for an extended time. The datapath keeps forwarding
+    /// with its last state.
     pub agent_absent: bool,
     /// For a dead datapath, when the first unanswered probe was sent.
     pub silent_since: Option<Moment>,
 }
 
-/// A leader known from a claim, not from the VIP's Lease.
+/// A VIP leader that is known from a leadership claim rather than from the VIP's Lease.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UnrecordedLeader {
     pub node: String,
     pub term: u64,
     /// When this agent learned of the claim.
     pub announced_at: Moment,
-    /// The node's agent is alive but no longer announces the claim, because it restarted. Both nodes then follow the
-    /// Lease.
+    /// Whether the claim was abandoned: the node's agent is alive but no longer sends the claim, because it has
+    /// restarted. The Lease then determines the leader.
     pub disowned: bool,
 }
 
-/// Whether an agent or a datapath answers.
+/// The liveness of a peer agent or datapath.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Liveness {
@@ -267,7 +272,8 @@ pub struct AllocatorLease {
     pub resource_version: String,
     pub holder: Option<String>,
     pub term: u64,
-    /// `spec.renewTime`, which changes while the holder can write. None: its version does not renew the Lease.
+    /// The Lease's `spec.renewTime`, which changes as long as the holder can write to the API server. `None` if the
+    /// holder runs a version that does not renew the Lease.
     #[serde(default)]
     pub renew_time: Option<String>,
 }

@@ -9,7 +9,7 @@ use crate::{
     problem::{ObjectKind, Problem, ProblemKind},
 };
 
-/// How long an overwrite is remembered.
+/// How long a status overwrite by another controller is remembered.
 const RETENTION: Duration = Duration::from_secs(300);
 /// Maximum number of Services whose overwrites are counted.
 const MAX_SERVICES: usize = 1_000;
@@ -19,7 +19,7 @@ const MAX_SERVICES: usize = 1_000;
 pub struct Overwrites(BTreeMap<ObjectName, (u32, Moment)>);
 
 impl Overwrites {
-    /// Records a Service update if it is an overwrite.
+    /// Records a Service update if another controller has overwritten the Service's load balancer IP.
     pub(super) fn see(&mut self, name: &ObjectName, (old, new): (&Service, &Service), now: Moment) {
         let is_overwritten = |service: &Service| service.ingress.iter().any(|one| is_foreign(service, one.ip));
         if is_overwritten(new) && !is_overwritten(old) {
@@ -31,8 +31,8 @@ impl Overwrites {
         }
     }
 
-    /// Returns the warning for the first Service that was overwritten again after announcer restored it. A single
-    /// overwrite may be a manual edit.
+    /// Returns a warning for the first Service whose status another controller has overwritten repeatedly. A single
+    /// overwrite is ignored, because it may be a manual edit.
     #[must_use]
     pub fn problem(&self, now: Moment) -> Option<Problem> {
         let mut contested = self.0.iter().filter(|(_, (times, last))| *times > 1 && now.since(*last) < RETENTION);
@@ -42,8 +42,8 @@ impl Overwrites {
     }
 }
 
-/// Whether another writer put `address` into the status of a Service that announcer has allocated for. announcer always
-/// writes addresses together with a condition that lists them.
+/// Whether another controller wrote `address` into the status of a Service that has an IP from announcer. announcer
+/// always writes addresses together with a condition that lists them.
 #[must_use]
 pub fn is_foreign(service: &Service, address: IpAddr) -> bool {
     let satisfied = service.conditions.iter().find(|one| one.kind == names::CONDITION_IPAM && one.status);
@@ -51,7 +51,7 @@ pub fn is_foreign(service: &Service, address: IpAddr) -> bool {
         && satisfied.is_some_and(|one| one.message.split([' ', ',']).all(|word| word.parse() != Ok(address)))
 }
 
-/// The warning for a Service whose status another controller keeps overwriting.
+/// Returns the warning message for a Service whose status another controller keeps overwriting.
 #[must_use]
 pub fn contested_service(name: &ObjectName) -> String {
     format!(
@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn second_overwrite_is_reported_for_five_minutes() {
+    fn repeated_status_overwrite_is_reported_for_five_minutes() {
         let name = ObjectName { namespace: "shop".into(), name: "web".into() };
         let (ours, theirs) = (showing("10.0.0.1", "10.0.0.1"), showing("10.0.0.9", "10.0.0.1"));
         let moved = showing("10.0.0.2", "10.0.0.2");

@@ -1,26 +1,26 @@
-//! Peers: what other nodes' agents announce, and how their datapaths answer.
+//! Tracks the announcements of peer agents and the probe results for their datapaths.
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use super::{ClusterState, DatapathHealth, Liveness, Moment, NodeAnnouncement, NodeReport, Peering, event::ChangeSet};
 
 impl ClusterState {
-    /// The health of `node`'s datapath; unknown if this node does not probe it. `agent_absent` counts only while the
-    /// datapath answers.
+    /// Returns the datapath health of `node`, which is unknown if this node does not probe it. `agent_absent` is set
+    /// only while the datapath is alive.
     #[must_use]
     pub fn datapath_of(&self, node: &str) -> DatapathHealth {
         let datapath = self.datapaths.get(node).copied().unwrap_or_default();
         DatapathHealth { agent_absent: datapath.agent_absent && datapath.liveness == Liveness::Alive, ..datapath }
     }
 
-    /// Whether `node`'s agent can take something over. False only if the agent is known to be dead.
+    /// Whether the agent on `node` is available for a takeover. Returns false only if the agent is known to be dead.
     #[must_use]
     pub fn is_agent_present(&self, node: &str) -> bool {
         node == self.node_name || self.peering.peers.get(node).is_none_or(|peer| peer.agent != Liveness::Dead)
     }
 
-    /// Whether the agents of all other living nodes receive this node's announcements, and so know without the Leases
-    /// which VIPs it leads.
+    /// Whether the agents on all other live nodes receive this node's announcements, and therefore know its leadership
+    /// claims without reading the Leases.
     #[must_use]
     pub fn is_acknowledged_by_all(&self, now: Moment) -> bool {
         let is_reached = |node: &String| self.peering.peers.get(node).is_some_and(|peer| peer.agent == Liveness::Alive);
@@ -28,13 +28,14 @@ impl ClusterState {
         self.peering.error.is_none() && others.all(is_reached)
     }
 
-    /// The latest announcement of `node`'s agent. None if the agent does not answer, since it could not correct it.
+    /// Returns the latest announcement from the agent on `node`. Returns `None` if the agent is not responding, because
+    /// the announcement may then be stale.
     pub(super) fn announcement_of(&self, node: &str) -> Option<&Arc<NodeAnnouncement>> {
         self.peering.peers.get(node).filter(|peer| peer.agent == Liveness::Alive)?.announcement.as_ref()
     }
 
-    /// Sets what this node reports of itself, and returns whether that is new. It takes effect at once: this node's own
-    /// Lease may come back late or never.
+    /// Sets this node's report, and returns whether it changed. The report takes effect immediately, without waiting
+    /// for the watch to deliver the updated heartbeat Lease.
     pub fn set_own_report(&mut self, report: &NodeReport) -> bool {
         if self.own_report.as_ref() == Some(report) {
             return false;
@@ -47,7 +48,8 @@ impl ClusterState {
         true
     }
 
-    /// Returns the newest report of `node`: the one it announced directly, or otherwise `from_lease`.
+    /// Returns the newest report of `node`: the one that its agent sent directly, or otherwise `from_lease`, the one in
+    /// its heartbeat Lease.
     pub(super) fn newest_report(&self, node: &str, from_lease: NodeReport) -> NodeReport {
         let own = self.own_report.as_ref().filter(|_| node == self.node_name);
         let announced = || self.announcement_of(node).map(|announcement| &announcement.report);
@@ -110,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn live_agent_announcement_overrides_its_lease() {
+    fn report_received_from_live_peer_overrides_its_heartbeat_lease() {
         let mut state = ClusterState::new("n1");
         state.heartbeats.insert("n2".to_owned(), Heartbeat::default());
         assert!(state.apply_peers(peering(Liveness::Alive, true), Moment::default()).heartbeats);
@@ -121,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn node_is_acknowledged_when_all_live_agents_respond() {
+    fn claims_count_as_acknowledged_when_all_live_peer_agents_respond() {
         let (mut state, now) = (ClusterState::new("n1"), Moment::default());
         assert!(state.is_acknowledged_by_all(now), "there are no other nodes");
         state.heartbeats.insert("n2".to_owned(), Heartbeat::default());
@@ -133,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn local_report_overrides_own_lease() {
+    fn local_node_report_overrides_own_heartbeat_lease() {
         let mut state = ClusterState::new("n1");
         state.heartbeats.insert("n1".to_owned(), Heartbeat::default());
         let leaving = NodeReport { leaving: true, ..NodeReport::default() };
@@ -144,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn isolation_ends_after_one_minute_without_probe_replies() {
+    fn node_without_probe_replies_counts_as_isolated_for_one_minute() {
         let mut state = ClusterState::new("n1");
         let at = |seconds| Moment(std::time::Duration::from_secs(seconds));
         let datapaths = |liveness| {
@@ -162,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn dead_datapath_is_reported_as_loss_once() {
+    fn dead_peer_datapath_is_flagged_as_endpoint_loss_once() {
         let mut state = ClusterState::new("n1");
         let datapaths = |liveness| [("n2".to_owned(), DatapathHealth { liveness, ..DatapathHealth::default() })].into();
         assert!(!state.apply_datapaths(datapaths(Liveness::Alive), Moment::default()).loss);

@@ -9,7 +9,8 @@ use ipnet::IpNet;
 
 use super::Condition;
 
-/// An address pool with parsed blocks. The CRD's schema rejects invalid ones; those that got past it are in `errors`.
+/// An IP pool with parsed address blocks. Invalid blocks that pass the CRD's schema validation are reported in
+/// `errors`.
 #[derive(Debug, Clone, PartialEq, Default, serde::Serialize, serde::Deserialize)]
 pub struct Pool {
     pub uid: String,
@@ -29,15 +30,15 @@ pub struct Pool {
     pub auto_assign: bool,
     /// Pools with a lower number are used first. Ties go to the older pool, then by name.
     pub priority: i32,
-    /// How many addresses of each family one Service may get.
+    /// Maximum number of addresses per address family for one Service.
     #[serde(default)]
     pub max_addresses: usize,
-    /// How long a freed address is kept for the Service that had it, in seconds.
+    /// How long a released address stays reserved for its previous Service, in seconds.
     #[serde(default)]
     pub cooldown: i64,
     pub conditions: Vec<Condition>,
     pub counts: Option<PoolCounts>,
-    /// Validation errors in the spec. Each names the field.
+    /// Validation errors in the spec. Each message names the invalid field.
     pub errors: Vec<String>,
 }
 
@@ -46,28 +47,29 @@ pub struct Pool {
 pub struct Block {
     pub first: IpAddr,
     pub last: IpAddr,
-    /// Set if the block was written as a CIDR: then `allowFirstLastIPs` applies.
+    /// The CIDR, if the block was specified as one. `allowFirstLastIPs` applies only to CIDR blocks.
     pub cidr: Option<IpNet>,
 }
 
 /// A pool's DHCP settings.
 #[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct DhcpServer {
-    /// Anchored regular expression for the interface that reaches the server. `None` selects the first served
-    /// interface.
+    /// Anchored regular expression for the interface that reaches the DHCP server. `None` selects the first interface
+    /// that announcer uses.
     pub interface: Option<String>,
 }
 
-/// An inclusive range of the last 64 bits of IPv6 addresses.
+/// An inclusive range of IPv6 interface identifiers (the low 64 bits).
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct SuffixBlock {
     pub first: u64,
     pub last: u64,
-    /// Anchored regular expression for the interfaces whose prefixes are used. `None` selects all served interfaces.
+    /// Anchored regular expression for the interfaces whose prefixes are used. `None` selects all interfaces that
+    /// announcer uses.
     pub interface: Option<String>,
 }
 
-/// The counts in a pool's `status`, for each family: [total, available, used].
+/// The address counts in a pool's status. Each address family has `[total, available, used]`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
 pub struct PoolCounts {
     pub v4: [u128; 3],
@@ -75,7 +77,7 @@ pub struct PoolCounts {
 }
 
 impl PoolCounts {
-    /// The sums over both families, in `v4`, as in the status of Cilium's pools.
+    /// Returns the IPv4 and IPv6 counts summed into `v4`, as the status of a Cilium pool reports them.
     #[must_use]
     pub fn families_summed(self) -> Self {
         Self { v4: std::array::from_fn(|i| self.v4[i].saturating_add(self.v6[i])), v6: [0; 3] }
@@ -135,17 +137,17 @@ pub struct Policy {
     pub service_selector: Selector,
     pub node_selector: Selector,
     pub preferred: Vec<Preferred>,
-    /// A VIP returns to its most preferred node as soon as that node can lead it, although the present leader could
-    /// keep it.
+    /// Whether a VIP fails back to its most preferred node as soon as that node is eligible, even if the current leader
+    /// is healthy.
     pub fail_back: bool,
-    /// Anchored regular expressions for interface names. Empty selects all served interfaces.
+    /// Anchored regular expressions for interface names. An empty list selects all interfaces that announcer uses.
     pub interfaces: Vec<String>,
     pub external_ips: bool,
     pub load_balancer_ips: bool,
     pub conditions: Vec<Condition>,
-    /// The counts in `status`: how many Services and how many nodes the policy selects.
+    /// The number of selected Services and the number of selected nodes, as shown in the policy's status.
     pub counts: Option<[u64; 2]>,
-    /// Why the policy cannot be used. Each text names the field. A policy with errors selects nothing.
+    /// Validation errors in the spec. Each message names the invalid field. A policy with errors selects nothing.
     pub errors: Vec<String>,
 }
 
@@ -157,7 +159,8 @@ pub struct Preferred {
 }
 
 impl Policy {
-    /// The preference for a node with these labels: the sum of the weights of all entries that select it.
+    /// Returns the preference score for a node with these labels: the sum of the weights of all matching
+    /// `preferredNodes` entries.
     #[must_use]
     pub fn preference_of(&self, labels: &BTreeMap<String, String>) -> u32 {
         let matching = self.preferred.iter().filter(|preferred| preferred.selector.matches(labels));

@@ -5,11 +5,11 @@ use std::{collections::BTreeMap, net::Ipv6Addr};
 
 use ipnet::Ipv6Net;
 
-/// Minimum to which a Router Advertisement can shorten a prefix's valid lifetime, in seconds, since any host can spoof
-/// one (RFC 4862 section 5.5.3 (e)).
+/// Lower limit, in seconds, to which a Router Advertisement can reduce a prefix's valid lifetime. This protects against
+/// spoofed advertisements (RFC 4862 section 5.5.3 (e)).
 const MIN_VALID_LIFETIME_SECS: i64 = 2 * 3_600;
-/// An expiry time that moves by less than 1/`PRECISION` of the lifetime is not updated, so that most advertisements
-/// cause no change.
+/// An expiry time is updated only if it changes by at least 1/`PRECISION` of the lifetime, so that most Router
+/// Advertisements cause no state change.
 const PRECISION: i64 = 8;
 
 /// Maximum number of routers tracked per interface, since any host can send Router Advertisements.
@@ -19,7 +19,7 @@ const MAX_PREFIXES: usize = 4;
 /// prefixes over several advertisements (RFC 4861 section 6.2.3).
 const MAX_MISSES: u8 = 2;
 
-/// A prefix from an advertisement (Prefix Information, RFC 4861 section 4.6.2).
+/// An IPv6 prefix from a Router Advertisement (Prefix Information option, RFC 4861 section 4.6.2).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct AdvertisedPrefix {
@@ -31,7 +31,7 @@ pub struct AdvertisedPrefix {
 }
 
 impl AdvertisedPrefix {
-    /// `valid` and `preferred` are the lifetimes in the advertisement, in seconds; `now` is in Unix seconds.
+    /// Creates a prefix from its advertised valid and preferred lifetimes, in seconds. `now` is in Unix seconds.
     #[must_use]
     pub fn new(net: Ipv6Net, valid: u32, preferred: u32, now: i64) -> Self {
         Self { net: net.trunc(), valid_until: now + i64::from(valid), preferred_until: now + i64::from(preferred) }
@@ -47,7 +47,7 @@ impl AdvertisedPrefix {
         self.preferred_until > now
     }
 
-    /// The prefix after another advertisement of it.
+    /// Returns the prefix with its lifetimes updated from a new Router Advertisement.
     fn renewed(self, new: Self, now: i64) -> Self {
         let (left, valid) = (self.valid_until - now, new.valid_until - now);
         let valid_until = if valid > MIN_VALID_LIFETIME_SECS || valid > left {
@@ -166,7 +166,8 @@ mod tests {
         Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, number)
     }
 
-    /// Returns the interface's prefixes after one router has advertised a prefix with each (valid, preferred, time).
+    /// Returns the interface's prefixes after a series of Router Advertisements, each given as (valid lifetime,
+    /// preferred lifetime, time).
     fn after(advertisements: &[(u32, u32, i64)]) -> Vec<AdvertisedPrefix> {
         let mut discovered = DiscoveredPrefixes::default();
         for (valid, preferred, at) in advertisements {
@@ -176,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn prefix_is_deprecated_immediately_but_stays_valid_two_hours() {
+    fn zero_lifetime_deprecates_prefix_but_keeps_it_valid_for_two_hours() {
         let [prefix] = after(&[(86_400, 14_400, 0), (0, 0, 10)])[..] else { panic!() };
         assert!(!prefix.is_preferred(NOW + 10));
         assert_eq!(prefix.valid_until, NOW + 10 + 7_200);
@@ -191,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn small_lifetime_refreshes_cause_no_change() {
+    fn small_prefix_lifetime_refreshes_cause_no_state_change() {
         let first = after(&[(86_400, 14_400, 0)]);
         assert_eq!(after(&[(86_400, 14_400, 0), (86_400, 14_400, 600)]), first);
         assert_ne!(after(&[(86_400, 14_400, 0), (86_400, 14_400, 12_000)]), first);

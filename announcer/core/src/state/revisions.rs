@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use super::ObjectName;
 
-/// Revision numbers of Services, and one for the rest of the cluster.
+/// Revision counters: one for each Service, and one for the rest of the cluster.
 ///
-/// A Service gets a new number whenever it or one of its endpoints changes. [`ClusterState`](super::ClusterState)
-/// ignores them when it is compared: all `Revisions` are equal.
+/// A Service's revision increases whenever the Service or its endpoints change. All `Revisions` compare as equal, so
+/// that they do not affect comparisons of [`ClusterState`](super::ClusterState).
 #[derive(Debug, Clone, Default)]
 pub struct Revisions {
     last: u64,
@@ -22,41 +22,43 @@ impl PartialEq for Revisions {
 }
 
 impl Revisions {
-    /// The revision of a Service. None if its changes are not counted: treat it as changed.
+    /// Returns a Service's revision. If the result is `None`, the Service is not tracked and must be treated as
+    /// changed.
     #[must_use]
     pub fn of_service(&self, service: &ObjectName) -> Option<u64> {
         self.services.get(service).copied()
     }
 
-    /// The highest revision of any Service so far.
+    /// Returns the highest Service revision so far.
     #[must_use]
     pub fn last(&self) -> u64 {
         self.last
     }
 
-    /// Services with a revision above `last`.
+    /// Returns the Services whose revision is higher than `last`.
     pub fn services_changed_since(&self, last: u64) -> impl Iterator<Item = &ObjectName> {
         self.services.iter().filter(move |(_, revision)| **revision > last).map(|(service, _)| service)
     }
 
-    /// Changes with everything but endpoints. 0 if changes are not counted: treat the cluster as changed.
+    /// Returns the cluster revision, which increases on every change except endpoint changes. If it is 0, changes are
+    /// not tracked and the cluster must be treated as changed.
     #[must_use]
     pub fn cluster_revision(&self) -> u64 {
         self.cluster
     }
 
-    /// Records a change of something other than endpoints.
+    /// Increments the cluster revision. Call this for any change other than an endpoint change.
     pub(in crate::state) fn bump_cluster(&mut self) {
         self.cluster += 1;
     }
 
-    /// Records a change of a Service or of its endpoints.
+    /// Assigns a new revision to a Service after it or its endpoints have changed.
     pub(in crate::state) fn bump_service(&mut self, service: &ObjectName) {
         self.last += 1;
         self.services.insert(service.clone(), self.last);
     }
 
-    /// Forgets a Service that is gone together with its endpoints. This counts as a change of the cluster, because
+    /// Removes a deleted Service that has no endpoints left. Also increments the cluster revision, because
     /// [`Self::services_changed_since`] can no longer report the Service.
     pub(in crate::state) fn remove_service(&mut self, service: &ObjectName) {
         self.services.remove(service);

@@ -3,10 +3,11 @@
 
 use std::{collections::BTreeMap, net::Ipv6Addr, time::Duration};
 
-/// Minimum lifetime of a discovered router. A router that is not a default router advertises a lifetime of 0.
+/// Minimum time for which a discovered router is remembered. A minimum is needed because a router that is not a default
+/// router advertises a Router Lifetime of 0.
 const MIN_LIFETIME: Duration = Duration::from_secs(30);
 
-/// The router discovered on each interface.
+/// The IPv6 router on each interface, discovered from Router Advertisements.
 #[derive(Debug, Default)]
 pub struct DiscoveredRouters {
     /// Each router's address and expiry time, by interface index.

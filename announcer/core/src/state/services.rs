@@ -37,7 +37,7 @@ pub enum Protocol {
 }
 
 impl Protocol {
-    /// IP protocol number.
+    /// Returns the IP protocol number.
     #[must_use]
     pub fn number(self) -> u8 {
         match self {
@@ -73,18 +73,20 @@ pub enum TrafficPolicy {
     Local,
 }
 
-/// A Service of any type: one that is no longer of type LoadBalancer still has to be cleaned up.
+/// A Kubernetes Service. All types are tracked, because a Service that is no longer a LoadBalancer must still be
+/// cleaned up.
 #[derive(Debug, Clone, PartialEq, Default, serde::Serialize, serde::Deserialize)]
 pub struct Service {
     pub uid: String,
     pub resource_version: String,
     pub generation: i64,
-    /// Unix seconds by the API server's clock. Used to order Services, never compared with a local clock.
+    /// The creation timestamp in Unix seconds. It is used only to order Services, and is never compared with the local
+    /// clock.
     pub created: i64,
     pub deleting: bool,
     pub labels: BTreeMap<String, String>,
     pub annotations: BTreeMap<String, String>,
-    /// `spec.type` is LoadBalancer.
+    /// Whether `spec.type` is LoadBalancer.
     pub load_balancer: bool,
     pub class: Option<String>,
     pub cluster_ips: Vec<IpAddr>,
@@ -95,19 +97,21 @@ pub struct Service {
     pub load_balancer_ip: Option<String>,
     pub external_ips: Vec<IpAddr>,
     pub traffic_policy: TrafficPolicy,
-    /// Timeout of ClientIP session affinity; None: no affinity.
+    /// The ClientIP session affinity timeout, or `None` if session affinity is disabled.
     pub affinity: Option<Duration>,
-    /// `spec.loadBalancerSourceRanges`, or [`names::SOURCE_RANGES_ANNOTATION`]. None: all clients are served. This may
-    /// be a deny list, so use [`Self::admits`] or [`Self::admitted_ranges`] to decide about clients.
+    /// The source ranges from `spec.loadBalancerSourceRanges` or [`names::SOURCE_RANGES_ANNOTATION`]. If `None`, all
+    /// clients are allowed. The ranges may be a deny list, so check clients with [`Self::admits`] or
+    /// [`Self::admitted_ranges`].
     pub source_ranges: Option<Vec<IpNet>>,
-    /// The ranges that cannot be parsed. See [`Self::source_range_errors`].
+    /// The source ranges that are not valid CIDRs. See [`Self::source_range_errors`].
     pub bad_source_ranges: Vec<String>,
     pub publish_not_ready: bool,
     pub health_check_node_port: Option<u16>,
     pub has_selector: bool,
     /// The addresses in `status.loadBalancer.ingress`. Entries with only a hostname are left out.
     pub ingress: Vec<Ingress>,
-    /// The annotation [`names::ANNOUNCED_ANNOTATION`]. It belongs to the status, and is not among `annotations`.
+    /// The value of the [`names::ANNOUNCED_ANNOTATION`] annotation. It is treated as status, and is not included in
+    /// `annotations`.
     #[serde(default)]
     pub status_annotation: Option<String>,
     /// `status.conditions`.
@@ -115,7 +119,7 @@ pub struct Service {
 }
 
 impl Service {
-    /// Whether `other` differs at most in its status and resource version.
+    /// Whether the two Services are equal, ignoring the status and resource version.
     #[must_use]
     pub fn equals_except_status(&self, other: &Self) -> bool {
         let (resource_version, ingress) = (other.resource_version.clone(), other.ingress.clone());
@@ -135,8 +139,8 @@ impl Service {
         !self.has_selector && (self.labels.contains_key(names::CILIUM_GATEWAY_LABEL) || is_ingress())
     }
 
-    /// The labels that selectors see: the Service's own, and its namespace and name under synthetic keys. These
-    /// override its own labels of the same keys, so that a Service cannot pretend to be another.
+    /// Returns the labels that selectors are matched against: the Service's own labels, plus synthetic labels for its
+    /// namespace and name. The synthetic labels take precedence, so a Service cannot impersonate another.
     #[must_use]
     pub fn selectable_labels(&self, name: &ObjectName) -> BTreeMap<String, String> {
         let mut labels = self.labels.clone();
@@ -149,7 +153,7 @@ impl Service {
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Ingress {
     pub ip: IpAddr,
-    /// `VIP` or `Proxy`.
+    /// The ingress entry's `ipMode`: `VIP` or `Proxy`.
     pub ip_mode: Option<String>,
 }
 
@@ -166,14 +170,14 @@ pub struct Condition {
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
 pub struct ServicePort {
-    /// Empty if the Service has a single, unnamed port.
+    /// The port name, which is empty if the Service has a single unnamed port.
     pub name: String,
     pub protocol: Protocol,
     pub port: u16,
     pub node_port: Option<u16>,
 }
 
-/// One address of an EndpointSlice, with one of the slice's ports.
+/// One address and port combination from an EndpointSlice.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]
 pub struct Endpoint {
     /// Name of the Service's port that this endpoint serves.
@@ -181,9 +185,9 @@ pub struct Endpoint {
     pub protocol: Protocol,
     pub ip: IpAddr,
     pub port: u16,
-    /// None: the endpoint is not on a node of the cluster.
+    /// The name of the endpoint's node, or `None` if the endpoint is outside the cluster.
     pub node: Option<String>,
-    /// The pod's name, for endpoints of this node; other nodes' are not kept.
+    /// The pod's name. It is stored only for endpoints on this node.
     pub pod: Option<Box<str>>,
     pub ready: bool,
     pub serving: bool,

@@ -1,4 +1,4 @@
-//! A saved [`ClusterState`], from which the next run of the agent starts if the API server does not answer.
+//! A saved copy of the [`ClusterState`], which lets the agent restart while the API server is unreachable.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -10,7 +10,7 @@ use super::{
 };
 use crate::names;
 
-/// All lists at one time, as the watches would deliver them.
+/// A point-in-time copy of all watched objects.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Snapshot {
     services: Vec<(ObjectName, Service)>,
@@ -18,17 +18,17 @@ pub struct Snapshot {
     nodes: Vec<(String, Node)>,
     pools: Vec<(String, Pool)>,
     policies: Vec<(String, Policy)>,
-    /// None: not all were known.
+    /// The BGP objects, or `None` if their initial sync had not completed.
     bgp: Option<BgpObjects>,
     cilium: CiliumSettings,
     leases: Vec<(String, Lease)>,
     cluster: String,
-    /// (VIP, leader, term) of claims that may be newer than the Leases.
+    /// Leadership claims that may not be recorded in a Lease yet, as (VIP, leader, election term).
     unrecorded_leaders: Vec<(IpAddr, String, u64)>,
 }
 
 impl Snapshot {
-    /// Takes a snapshot. None while `state` is incomplete.
+    /// Takes a snapshot of `state`. Returns `None` if the initial sync has not completed.
     #[must_use]
     pub fn of(state: &ClusterState) -> Option<Self> {
         let cluster = state.cluster_uid.clone().filter(|_| state.is_complete())?;
@@ -69,13 +69,13 @@ impl Snapshot {
         })
     }
 
-    /// The names of the cluster's nodes, in their order.
+    /// Returns the cluster's node names, sorted.
     #[must_use]
     pub fn node_names(&self) -> Vec<&str> {
         self.nodes.iter().map(|(name, _)| name.as_str()).collect()
     }
 
-    /// The events that bring a new `ClusterState` to this snapshot.
+    /// Converts the snapshot into the events that restore it in an empty `ClusterState`.
     #[must_use]
     pub fn into_events(self) -> Vec<StateEvent> {
         let claimed =
@@ -105,7 +105,8 @@ impl Snapshot {
         postcard::to_allocvec(&(env!("CARGO_PKG_VERSION"), self)).unwrap_or_default()
     }
 
-    /// Decodes the result of [`to_bytes`](Self::to_bytes). None if another version wrote it, or if it is truncated.
+    /// Decodes the output of [`to_bytes`](Self::to_bytes). Returns `None` if the data is truncated or was written by
+    /// another version.
     #[must_use]
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let (version, rest) = postcard::take_from_bytes::<&str>(bytes).ok()?;
@@ -113,7 +114,7 @@ impl Snapshot {
     }
 }
 
-/// Returns the BGP objects as watch events, split into announcer's and Cilium's.
+/// Converts the BGP objects to watch events, with separate events for announcer's objects and Cilium's.
 fn bgp_lists(objects: BgpObjects) -> [StateEvent; 6] {
     let (cilium_clusters, clusters) = by_owner(objects.clusters);
     let (cilium_peers, peers) = by_owner(objects.peers);

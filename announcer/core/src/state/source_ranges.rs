@@ -19,7 +19,7 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use super::{Family, Service};
 use crate::names;
 
-/// A mistake in a Service's source ranges. The caller's message names the Service.
+/// A configuration error in a Service's source ranges. The caller adds the Service name to the message.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 pub enum SourceRangeError {
     #[error("source range {0:?} is not a valid CIDR, so it admits no client; write it like 192.0.2.0/24")]
@@ -36,7 +36,7 @@ pub enum SourceRangeError {
 }
 
 impl SourceRangeError {
-    /// Whether the Service admits no client at all because of this mistake.
+    /// Whether this error causes all clients to be denied.
     #[must_use]
     pub fn denies_all(&self) -> bool {
         !matches!(self, Self::InvalidAllowed(_))
@@ -65,7 +65,7 @@ impl Service {
         matches!(self.source_ranges_policy(), Policy::Deny)
     }
 
-    /// The mistakes that cause clients to be denied.
+    /// Returns the configuration errors in the Service's source ranges.
     #[must_use]
     pub fn source_range_errors(&self) -> Vec<SourceRangeError> {
         let invalid = self.bad_source_ranges.iter().cloned();
@@ -89,10 +89,10 @@ impl Service {
         }
     }
 
-    /// The admitted clients of one family, as an allow list. None: all are admitted.
+    /// Returns the allowed client ranges for one address family, or `None` if all clients are allowed.
     ///
-    /// A deny list is converted to its complement. A complement that is too large for the datapath is cut off after
-    /// [`MAX_RANGES`] + 1 prefixes: that bounds its memory, and the datapath still reports that it does not fit.
+    /// A deny list is converted to its complement. The complement is truncated to [`MAX_RANGES`] + 1 prefixes, which
+    /// bounds memory use while still letting the datapath report the overflow.
     #[must_use]
     pub fn admitted_ranges(&self, family: Family) -> Option<BTreeSet<IpNet>> {
         let listed = self.source_ranges.as_ref()?.iter().filter(|range| Family::of(range.addr()) == family);
@@ -107,7 +107,8 @@ impl Service {
     }
 }
 
-/// The prefixes that cover all addresses of `family` outside `denied`, whose host bits must be zero.
+/// Returns the prefixes that cover all addresses of `family` outside `denied`. The prefixes in `denied` must have no
+/// host bits set.
 fn complement(family: Family, denied: &BTreeSet<IpNet>) -> impl Iterator<Item = IpNet> {
     let mut pending = vec![match family {
         Family::V4 => IpNet::from(Ipv4Net::default()),
@@ -144,7 +145,7 @@ mod tests {
         }
     }
 
-    /// Whether the allow list admits `client`. Asserts that [`Service::admits`] agrees.
+    /// Whether the ranges from [`Service::admitted_ranges`] contain `client`. Asserts that [`Service::admits`] agrees.
     fn is_served(service: &Service, client: IpAddr) -> bool {
         let ranges = service.admitted_ranges(Family::of(client));
         let is_served = ranges.is_none_or(|ranges| ranges.iter().any(|range| range.contains(&client)));
@@ -153,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn policy_selects_clients_and_mistakes_fail_closed() {
+    fn source_ranges_filter_clients_and_invalid_settings_fail_closed() {
         use SourceRangeError::{InvalidAllowed, InvalidDenied, UnknownPolicy};
         const LISTED: &str = "192.0.2.0/24";
         let clients = ["192.0.2.1", "198.51.100.1", "2001:db8::1"].map(|text| text.parse().unwrap());
@@ -176,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn oversized_complement_is_bounded_and_exceeds_the_map() {
+    fn oversized_deny_list_is_truncated_just_above_map_capacity() {
         let hosts = (0..2_000_u128).map(|n| IpNet::from(IpAddr::from(Ipv6Addr::from(n << 100))));
         let service = Service { source_ranges: Some(hosts.collect()), ..service("deny", &[]) };
         assert_eq!(service.admitted_ranges(Family::V6).unwrap().len(), MAX_RANGES as usize + 1);

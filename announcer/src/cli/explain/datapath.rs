@@ -35,17 +35,17 @@ const MAX_HOPS: usize = 4;
 /// A client for the agents on all nodes. The local agent relays the requests.
 pub(super) struct Agents {
     socket: PathBuf,
-    /// Errors of agents that did not respond, cached so that each times out only once.
+    /// The error for each agent that did not respond, cached so that each agent causes only one timeout.
     silent: RefCell<BTreeMap<String, String>>,
 }
 
 impl Agents {
-    /// `socket` is the local agent's control socket.
+    /// Creates a client that sends requests through `socket`, the local agent's control socket.
     pub(super) fn new(socket: PathBuf) -> Self {
         Self { socket, silent: RefCell::default() }
     }
 
-    /// Queries the nodes in parallel.
+    /// Sends each node's agent its request in parallel, and returns the responses.
     fn ask(&self, questions: BTreeMap<String, Question>) -> Vec<(String, Result<Answer, String>)> {
         let socket = &self.socket;
         let ask = |node: &str, question: &Question| {
@@ -71,21 +71,23 @@ impl Agents {
     }
 }
 
-/// The result of a trace.
+/// The result of a packet trace.
 pub(super) struct Followed {
-    /// `None` if the datapath does not handle this port.
+    /// The diagnosis, or `None` if the datapath does not handle this port.
     pub(super) finding: Option<Finding>,
     /// For each backend, a local source port that hashes to it.
     pub(super) ports: BTreeMap<Target, u16>,
 }
 
-/// A packet being traced. `port` is its source port on the local node, or `None` for a packet of the client.
+/// A synthetic packet being traced. `port` is the source port of a packet from the local node, and `None` for a packet
+/// from the client.
 struct InFlight {
     port: Option<u16>,
     frame: Vec<u8>,
 }
 
-/// Traces packets from `client`, the affected client, and from `local_node`, this node's IP if the Service allows it.
+/// Traces synthetic packets through the datapath from two source IPs: `client` (the affected client) and `local_node`
+/// (this node, if the Service's source ranges allow it).
 pub(super) fn follow(
     state: &ClusterState,
     path: &Path,
@@ -170,10 +172,10 @@ fn packets(
     Some(datapath::way(state, path, client, &hops))
 }
 
-/// A node, the local source ports of the frames sent to it, and its results.
+/// A node's name, the local source ports of the frames traced on it, and the trace results.
 type NodeTried = (String, Vec<Option<u16>>, Result<Vec<Tried>, String>);
 
-/// Runs each node's frames through its datapath, preceded by the ARP or NDP frame `question`.
+/// Runs the synthetic frames through each node's datapath. `question` is an optional ARP or NDP request to run first.
 fn try_all(
     ways: BTreeMap<String, Vec<InFlight>>,
     question: Option<&Vec<u8>>,
@@ -196,8 +198,8 @@ fn try_all(
     })
 }
 
-/// Queries the leader and the backend nodes for connections. On nodes that do not respond, the flows expire after two
-/// minutes.
+/// Queries the leader and the backend nodes for flow entries that match `connections`. If a node does not respond, its
+/// entries remain until they expire after two minutes.
 pub(super) fn seen(state: &ClusterState, path: &Path, connections: Connections, agents: &Agents) -> SeenByNodes {
     let endpoints = state.endpoints.get(&path.service).into_iter().flatten();
     let nodes = endpoints.filter_map(|endpoint| endpoint.node.clone()).chain([path.leader.clone()]);

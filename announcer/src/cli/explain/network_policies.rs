@@ -6,7 +6,8 @@ use announcer_core::state::ObjectName;
 use k8s_openapi::api::{core::v1::Service, networking::v1::NetworkPolicy};
 use kube::{Api, Client, ResourceExt, api::ListParams};
 
-/// Names of the policies that may select the Service's pods. `None` if they cannot be read.
+/// Returns the names of the NetworkPolicies that may select the Service's pods, or `None` if the policies cannot be
+/// read.
 pub(super) async fn of_service(client: &Client, service: &ObjectName) -> Option<Vec<String>> {
     let policies: Api<NetworkPolicy> = Api::namespaced(client.clone(), &service.namespace);
     let policies = policies.list(&ListParams::default()).await.ok()?.items;

@@ -32,7 +32,7 @@ fn ip(bytes: &[u8]) -> Option<(IpNextHeaderProtocol, [IpAddr; 2], &[u8])> {
     }
 }
 
-/// The innermost IP packet of a frame, after removing any node-to-node tunnel header.
+/// Returns the innermost IP packet of a frame, skipping any node-to-node tunnel header.
 fn innermost(frame: &[u8]) -> Option<(IpNextHeaderProtocol, [IpAddr; 2], &[u8])> {
     let outer = ip(frame.get(EthernetPacket::minimum_packet_size()..)?)?;
     let inner = match outer.0 {
@@ -46,7 +46,7 @@ fn innermost(frame: &[u8]) -> Option<(IpNextHeaderProtocol, [IpAddr; 2], &[u8])>
     ip(inner).or(Some(outer))
 }
 
-/// The source and destination IP of a packet, or the sender and target IP of an ARP or NDP message.
+/// Returns the source and destination IP of a packet, or the sender and target IP of an ARP or NDP message.
 pub(super) fn ends(frame: &[u8]) -> [Option<IpAddr>; 2] {
     if let Some(arp) = arp(frame) {
         return [Some(arp.get_sender_proto_addr().into()), Some(arp.get_target_proto_addr().into())];
@@ -61,7 +61,7 @@ fn arp(frame: &[u8]) -> Option<ArpPacket<'_>> {
     if is_arp { ArpPacket::new(frame.get(EthernetPacket::minimum_packet_size()..)?) } else { None }
 }
 
-/// The target address of a neighbour solicitation.
+/// Returns the target address if `payload` is a Neighbor Solicitation.
 fn solicited(payload: &[u8]) -> Option<IpAddr> {
     let message = NeighborSolicitPacket::new(payload)?;
     (message.get_icmpv6_type() == Icmpv6Types::NeighborSolicit).then(|| message.get_target_addr().into())
@@ -95,7 +95,7 @@ fn name(protocol: IpNextHeaderProtocol) -> String {
     }
 }
 
-/// Describes the protocol of a flow's packet, including the TCP flags.
+/// Formats a packet's transport protocol, including the TCP flags.
 pub(super) fn describe_payload(protocol: u8, frame: &[u8]) -> String {
     let name = name(IpNextHeaderProtocol(protocol));
     let segment = innermost(frame).filter(|(protocol, ..)| *protocol == IpNextHeaderProtocols::Tcp);

@@ -45,11 +45,11 @@ struct PacketQuery {
     paths: PathFlags,
 }
 
-/// A bit set of outcomes.
+/// A bit set of packet outcomes (what the datapath did with a packet).
 #[derive(Debug, Clone, Copy)]
 struct Outcomes(u64);
 
-/// Parses an outcome name, or a verdict (`pass`, `drop`, `transmit`) that stands for all its outcomes.
+/// Parses an outcome name, or a verdict (`pass`, `drop`, `transmit`) that selects all outcomes with that verdict.
 fn outcomes(text: &str) -> Result<Outcomes, String> {
     let verdict = match text {
         "pass" => Some(Verdict::Pass),
@@ -60,7 +60,7 @@ fn outcomes(text: &str) -> Result<Outcomes, String> {
     let named = || Outcome::ALL.iter().find(|outcome| outcome.name() == text).map(|outcome| 1 << *outcome as u32);
     verdict.map(Outcome::set_of).or_else(named).map(Outcomes).ok_or_else(|| {
         let names: Vec<&str> = Outcome::ALL.iter().map(|outcome| outcome.name()).collect();
-        format!("unknown outcome: expected pass, drop, transmit or one of {}", names.join(", "))
+        format!("unknown packet outcome: expected pass, drop, transmit or one of {}", names.join(", "))
     })
 }
 

@@ -61,7 +61,8 @@ impl Writer {
         self.flush()
     }
 
-    /// The pcapng interface ID for the packet's interface and hook. Writes the description block on first use.
+    /// Returns the pcapng interface ID for the packet's interface and hook. Writes an Interface Description Block on
+    /// first use.
     fn interface(&mut self, packet: &Packet) -> anyhow::Result<u32> {
         let number = u32::try_from(self.interfaces.len())?;
         let key = (packet.link.clone(), packet.hook);

@@ -18,7 +18,7 @@ use serde_json::Value;
 use super::{super::objects, PoolReport, PoolsQuery, list, show, table, text, with_notes};
 use crate::k8s::crd::LoadBalancerIPPool;
 
-/// Exit codes, the same as those of `diff` and `kubectl diff`.
+/// Exit code if there are differences. The exit codes match those of `diff` and `kubectl diff`.
 const DIFFERENT: u8 = 1;
 pub(super) const FAILED: u8 = 2;
 
@@ -43,7 +43,7 @@ pub(super) struct Diff {
 pub(super) struct Report {
     /// Services whose addresses would change.
     pub(super) services: Vec<AddressChange>,
-    /// Pools in the files that would not become ready.
+    /// Pools in the input files that would not become ready.
     pub(super) pools: Vec<PoolReport>,
 }
 
@@ -52,7 +52,7 @@ pub(super) struct AddressChange {
     pub(super) service: String,
     pub(super) now: Vec<IpAddr>,
     pub(super) then: Vec<IpAddr>,
-    /// Messages of the Events that would be recorded.
+    /// Messages of the Kubernetes Events that the change would cause.
     pub(super) why: Vec<String>,
 }
 
@@ -93,7 +93,7 @@ pub(super) fn pools(objects: Vec<Value>) -> anyhow::Result<Vec<LoadBalancerIPPoo
     Ok(pools)
 }
 
-/// The path of the first field in `value` that the schema does not have.
+/// Returns the path of the first field in `value` that the schema does not define.
 fn unknown_field(schema: &JSONSchemaProps, value: &Value, path: &str) -> Option<String> {
     match value {
         Value::Object(map) => {
@@ -113,7 +113,7 @@ fn unknown_field(schema: &JSONSchemaProps, value: &Value, path: &str) -> Option<
     }
 }
 
-/// What would change if `pools` were applied and the pools named in `delete` were deleted.
+/// Computes what would change if `pools` were applied and the pools named in `delete` were deleted.
 pub(super) fn compare(state: &ClusterState, pools: &[LoadBalancerIPPool], delete: &[String]) -> anyhow::Result<Report> {
     let settings = IpamSettings::new(state, jiff::Timestamp::now().as_second());
     let mut changed = state.clone();

@@ -7,7 +7,8 @@ use super::{
 };
 use crate::k8s::watch::list;
 
-/// Service `shop/web` has an address, `shop/late` has none, `shop/cloud` has another load balancer's class.
+/// Builds a cluster state with three Services: `shop/web` has an IP, `shop/late` is pending, and `shop/cloud` has
+/// another load balancer's class.
 fn state(blocks: &str) -> ClusterState {
     let service = |name: &str, class: &str, status: &str| {
         format!(
@@ -67,7 +68,7 @@ fn pools_json_includes_counts_addresses_and_reasons() {
 }
 
 #[test]
-fn counts_from_pool_status_are_used_while_current() {
+fn pool_status_counts_are_used_only_if_generation_matches() {
     let mut state = state("[{cidr: 10.0.0.0/29}]");
     state.services.clear();
     let ready = Condition {

@@ -184,7 +184,7 @@ fn services_table_shows_backends_and_allocation_failures() {
 }
 
 #[test]
-fn durations_have_two_units() {
+fn durations_are_formatted_with_at_most_two_units() {
     assert_eq!(duration(0), "0s");
     assert_eq!(duration(61), "1m 1s");
     assert_eq!(duration(3_600), "1h 0m");

@@ -17,20 +17,21 @@ const IFLA_XDP: u16 = 43;
 const IFLA_XDP_ATTACHED: u16 = 2;
 const IFLA_XDP_PROG_ID: u16 = 4;
 const XDP_ATTACHED_SKB: u8 = 2;
-/// `struct ifinfomsg`.
+/// Size of `struct ifinfomsg` in bytes.
 const LINK_HEADER: usize = 16;
-/// The type of an attribute without its flags.
+/// Mask that strips the flag bits from a netlink attribute type.
 const TYPE: u16 = 0x3FFF;
 
-/// Kinds of master devices that take over their ports' traffic, so that none reaches the port's own stack.
+/// Kinds of master devices that receive all traffic of their ports, so that no frame reaches the IP stack through the
+/// port itself.
 const TRAFFIC_MASTERS: [&str; 3] = ["bridge", "bond", "team"];
 
-/// The attributes of an interface that affect attaching.
+/// The attributes of an interface that affect how the datapath is attached to it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Interface {
     /// ID of the attached XDP program.
     pub(super) xdp: Option<u32>,
-    /// Whether that program runs in generic mode.
+    /// Whether the attached XDP program runs in generic mode.
     pub(super) generic: bool,
     /// Index and kind of the master device, if the interface is a port.
     pub(super) master: Option<(u32, String)>,
@@ -89,7 +90,7 @@ pub(super) fn name_of(index: u32) -> Option<String> {
     (!found.is_null()).then(|| unsafe { CStr::from_ptr(found) }.to_string_lossy().into_owned())
 }
 
-/// Name and ID of a program, for messages.
+/// Formats a BPF program's name and ID for messages.
 pub(super) fn describe_program(id: u32) -> String {
     let name = aya::programs::loaded_programs()
         .flatten()
@@ -101,7 +102,7 @@ pub(super) fn describe_program(id: u32) -> String {
     }
 }
 
-/// The value of an attribute in a netlink attribute list (length, type, value and padding to four bytes each).
+/// Returns the value of the attribute of type `wanted` in a netlink attribute list (TLVs padded to four bytes).
 fn attribute(mut list: &[u8], wanted: u16) -> Option<&[u8]> {
     while let [l0, l1, t0, t1, ..] = list {
         let length = usize::from(u16::from_ne_bytes([*l0, *l1]));
@@ -118,7 +119,7 @@ fn attribute(mut list: &[u8], wanted: u16) -> Option<&[u8]> {
 mod tests {
     use super::*;
 
-    /// An attribute with its header and padding.
+    /// Encodes a netlink attribute, including its header and padding.
     fn with(kind: u16, value: &[u8]) -> Vec<u8> {
         let mut bytes = ((value.len() + 4) as u16).to_ne_bytes().to_vec();
         bytes.extend(kind.to_ne_bytes());

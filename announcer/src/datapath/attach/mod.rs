@@ -71,7 +71,8 @@ pub struct Attached {
 }
 
 impl Attached {
-    /// Whether Cilium's load balancer in XDP runs first. It handles the frames of every Service that it knows.
+    /// Whether Cilium's XDP load balancer runs before announcer. If so, Cilium handles the frames of all Services that
+    /// it knows.
     #[must_use]
     pub fn is_after_cilium(&self) -> bool {
         self.occupant.as_ref().is_some_and(|program| program.description.starts_with("cil_xdp"))
@@ -90,11 +91,11 @@ impl Attached {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct XdpProgram {
     id: u32,
-    /// Name and ID.
+    /// The program's name and ID, for messages.
     pub description: String,
 }
 
-/// Options for attaching to an interface.
+/// Options for attaching the datapath to an interface.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AttachOptions {
     pub mode: ModeSetting,
@@ -232,7 +233,8 @@ pub fn detach(pins: &Pins, link: &str) -> Result<(), Error> {
     }
 }
 
-/// Detaches all programs with pins in `dir`, which may be of any layout. Returns the pins that existed.
+/// Detaches all programs that are pinned in `dir`, which belongs to BPF map layout version `layout`. Returns the pins
+/// that existed.
 pub(super) fn detach_all(layout: u32, link: &str, dir: &Path) -> Result<Vec<PathBuf>, Error> {
     let existing = |pins: Vec<PathBuf>| -> Vec<PathBuf> { pins.into_iter().filter(|pin| pin.exists()).collect() };
     let mut removed = existing(vec![xdp_pin(dir)]);
@@ -245,7 +247,7 @@ pub(super) fn detach_all(layout: u32, link: &str, dir: &Path) -> Result<Vec<Path
     Ok(removed)
 }
 
-/// The index of the interface that an earlier run's ingress program is attached to, if any.
+/// Returns the ifindex that the ingress program of a previous agent run is attached to, if any.
 #[must_use]
 pub fn attached_ifindex(pins: &Pins, link: &str) -> Option<u32> {
     let dir = pins.link(link);
@@ -265,10 +267,10 @@ fn has_ingress(dir: &Path) -> bool {
     [xdp_pin(dir), Hook::Ingress.link_pin(dir), Hook::Ingress.filter_pin(dir)].iter().any(|pin| pin.exists())
 }
 
-/// Detaches a pinned link and removes the pin. Returns whether there was one.
+/// Detaches a pinned BPF link and removes its pin. Returns whether the pin existed.
 ///
 /// # Errors
-/// The pin cannot be removed.
+/// Fails if the pin cannot be removed.
 pub(super) fn unpin(pin: &Path) -> Result<bool, Error> {
     // Removing the pin detaches the link only if no process holds a reference to it.
     if let Ok(link) = sys::open_pin(pin) {
@@ -282,8 +284,8 @@ pub(super) fn unpin(pin: &Path) -> Result<bool, Error> {
     }
 }
 
-/// Returns the pinned BPF link if it is attached to `ifindex`. Otherwise its interface was deleted or renamed, and the
-/// link is removed.
+/// Returns the pinned BPF link if it is attached to `ifindex`. If it is not, because its interface was deleted or
+/// renamed, removes the BPF link.
 fn adopt_pinned(pin: &Path, ifindex: u32) -> Result<Option<FdLink>, Error> {
     let Ok(found) = sys::open_pin(pin) else { return Ok(None) };
     match sys::link_ifindex(found.as_fd()) {

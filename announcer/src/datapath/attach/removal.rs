@@ -10,9 +10,9 @@ use tracing::{error, info, warn};
 use super::interface::{Interface, name_of};
 use crate::datapath::device;
 
-/// With this MTU the driver accepts every change.
+/// Temporary MTU at which virtio_net accepts any XDP program change.
 const LOWERED_MTU: u32 = 1_500;
-/// The driver refuses changes from an MTU a little above this one.
+/// Largest MTU at which virtio_net is known to accept XDP program changes. The driver's limit is slightly higher.
 const LARGEST_SAFE_MTU: u32 = 3_500;
 
 /// Interfaces and their original MTUs, which are restored on drop.
@@ -20,7 +20,7 @@ const LARGEST_SAFE_MTU: u32 = 3_500;
 pub(super) struct LoweredMtu(Vec<(String, u32)>);
 
 impl LoweredMtu {
-    /// Lowers the MTU of the interface with this index if its driver would otherwise keep the XDP program.
+    /// Lowers the MTU of the interface with this index if its driver would otherwise refuse to detach the XDP program.
     pub(super) fn for_removal(index: u32) -> Option<Self> {
         let is_old = KernelVersion::current().is_ok_and(|version| version < KernelVersion::new(6, 3, 0));
         let in_driver = |link: &Interface| link.xdp.is_some() && !link.generic;

@@ -8,8 +8,8 @@ use announcer_core::state::Link;
 use super::{Hook, ModeSetting, index_of, tc};
 use crate::datapath::{Cleaned, Error, Pins, Sizes, load::load};
 
-/// Attaches the egress program, or replaces an earlier run's. `slot` is that of a served interface, whose address is
-/// used as the tunnel source.
+/// Attaches the egress program to a reply-only interface, or replaces the program from a previous agent run. `slot`
+/// identifies the served interface whose address is used as the tunnel source.
 ///
 /// # Errors
 /// Fails if the interface no longer exists or the kernel rejects the program.
@@ -20,7 +20,7 @@ pub fn attach(pins: &Pins, sizes: Sizes, slot: u32, link: &Link) -> Result<(), E
     tc::attach(&mut object, Hook::Egress, link, &dir, ModeSetting::Auto).map(drop)
 }
 
-/// Attaches the egress program to the named interface, ahead of another layout's program.
+/// Attaches the egress program to the named interface, ahead of the egress program of another BPF map layout version.
 pub(in crate::datapath) fn take_over(pins: &Pins, sizes: Sizes, name: &str) -> Result<(), Error> {
     // The interface may no longer exist.
     let Some(index) = index_of(name) else { return Ok(()) };
@@ -41,7 +41,7 @@ pub fn detach(pins: &Pins, link: &str) -> Result<(), Error> {
     detach_dir(pins.layout(), link, &pins.reply_link(link)).map(drop)
 }
 
-/// Detaches a layout's programs from all reply-only interfaces.
+/// Detaches the egress program of one BPF map layout version from all reply-only interfaces.
 pub(in crate::datapath) fn detach_all(pins: &Pins, cleaned: &mut Cleaned) -> Result<(), Error> {
     for (link, dir) in pins.reply_links()? {
         if detach_dir(pins.layout(), &link, &dir)? {

@@ -1,4 +1,4 @@
-//! A request to rtnetlink with a single reply.
+//! Sends rtnetlink requests that have a single reply.
 
 use std::{io, time::Duration};
 
@@ -6,7 +6,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 
 /// `NLM_F_REQUEST` of <linux/netlink.h>.
 const REQUEST: u16 = 1;
-/// `struct nlmsghdr`.
+/// Size of `struct nlmsghdr` in bytes.
 const HEADER: usize = 16;
 
 /// Sends an rtnetlink request in this thread's network namespace, and returns the body of the reply, which must be of

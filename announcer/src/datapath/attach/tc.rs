@@ -22,10 +22,10 @@ use tracing::warn;
 use super::{ModeSetting, adopt_pinned, is_attached_to, missing_program, no_link, rtnetlink, unpin};
 use crate::datapath::{Error, error::os_error, load_tail_calls, sys};
 
-/// The highest priority. Of filters with the same priority the newest runs first.
+/// Priority of announcer's tc filters; 1 is the highest. Among filters with equal priority, the newest runs first.
 const PRIORITY: u16 = 1;
 
-/// The handle of announcer's filter in a layout.
+/// Returns the handle of announcer's tc filter for a map layout version.
 const fn handle(layout: u32) -> TcHandle {
     TcHandle::new(0, 0x616C + layout as u16)
 }
@@ -54,7 +54,7 @@ impl Hook {
         }
     }
 
-    /// The pin of the tcx link.
+    /// Returns the pin path of this hook's tcx link.
     pub(super) fn link_pin(self, dir: &Path) -> PathBuf {
         dir.join(match self {
             Self::Ingress => "ingress",
@@ -62,7 +62,7 @@ impl Hook {
         })
     }
 
-    /// The pin of the program that a filter runs.
+    /// Returns the pin path of the program in this hook's clsact filter.
     pub(super) fn filter_pin(self, dir: &Path) -> PathBuf {
         dir.join(match self {
             Self::Ingress => "ingress-filter",
@@ -71,7 +71,7 @@ impl Hook {
     }
 }
 
-/// Loads the hook's program into the kernel, if it is not there yet.
+/// Loads the hook's program into the kernel, unless it is already loaded.
 pub(super) fn load_program(object: &mut Ebpf, hook: Hook) -> Result<&mut SchedClassifier, Error> {
     if hook == Hook::Egress {
         load_tail_calls(object)?;
@@ -85,7 +85,7 @@ pub(super) fn load_program(object: &mut Ebpf, hook: Hook) -> Result<&mut SchedCl
     }
 }
 
-/// Attaches the hook's program to an interface, or replaces an earlier run's.
+/// Attaches the hook's program to an interface, or replaces the program from a previous agent run.
 pub(super) fn attach(
     object: &mut Ebpf,
     hook: Hook,
@@ -138,7 +138,8 @@ pub(super) fn remove(hook: Hook, link: &str, dir: &Path) -> Result<bool, Error> 
     remove_of_layout(LAYOUT_VERSION, hook, link, dir)
 }
 
-/// Like [`remove`], for a program of any layout. `dir` has its pins.
+/// Detaches the hook's program that belongs to BPF map layout version `layout` and is pinned in `dir`. Returns whether
+/// it was attached.
 pub(super) fn remove_of_layout(layout: u32, hook: Hook, link: &str, dir: &Path) -> Result<bool, Error> {
     let had_link = unpin(&hook.link_pin(dir))?;
     Ok(remove_filter(layout, hook, link, dir)? || had_link)
@@ -159,7 +160,7 @@ fn attach_tcx(program: &mut SchedClassifier, hook: Hook, link: &Link, pin: &Path
             warn!(
                 link = link.name,
                 ?hook,
-                "another tc program runs before announcer's; moving announcer's back to the head of the chain"
+                "another tc program runs before announcer's program; reattaching at the head of the chain"
             );
         }
         // Both run for a moment. The second ignores what the first has rewritten, which no longer concerns a VIP.
@@ -171,7 +172,7 @@ fn attach_tcx(program: &mut SchedClassifier, hook: Hook, link: &Link, pin: &Path
     pin_link(new, pin)
 }
 
-/// Attaches at the head of the chain, because other programs may end it.
+/// Attaches the program at the head of the tcx chain, because an earlier program could terminate the chain.
 fn attach_first(program: &mut SchedClassifier, hook: Hook, link: &Link) -> Result<SchedClassifierLink, ProgramError> {
     let options = TcAttachOptions::TcxOrder(LinkOrder::first());
     let id = program.attach_with_options(&link.name, hook.attach_type(), options)?;
@@ -216,7 +217,7 @@ fn attach_filter(program: &mut SchedClassifier, hook: Hook, link: &Link, pin: &P
     program.pin(pin).map_err(|error| Error::of_bpf(format!("pinning {}", pin.display()), error))
 }
 
-/// A layout's filter on an interface in this thread's network namespace.
+/// Returns announcer's tc filter for a BPF map layout version, on an interface in this thread's network namespace.
 fn filter(layout: u32, hook: Hook, link: &str) -> std::io::Result<SchedClassifierLink> {
     SchedClassifierLink::attached(link, hook.attach_type(), PRIORITY, handle(layout), None)
 }

@@ -21,14 +21,14 @@ use super::{
 };
 use crate::datapath::{Error, Pins, Sizes, load::load};
 
-/// This layout's programs for one interface, loaded but not yet attached.
+/// One interface's programs for the current BPF map layout version, loaded but not yet attached.
 pub(in crate::datapath) struct LinkUpgrade {
     object: Ebpf,
     link: Link,
     interface: Interface,
-    /// This layout's pin directory for the interface.
+    /// The interface's pin directory for the current BPF map layout version.
     own_dir: PathBuf,
-    /// Other layouts' versions and their pin directories for the interface.
+    /// The other BPF map layout versions, each with its pin directory for the interface.
     other_dirs: Vec<(u32, PathBuf)>,
 }
 
@@ -82,7 +82,7 @@ impl LinkUpgrade {
         &self.link.name
     }
 
-    /// Loads all programs before anything is changed, because verification is slow.
+    /// Loads all programs before any attachment is changed, because the BPF verifier is slow.
     fn load(&mut self) -> Result<(), Error> {
         tc::load_program(&mut self.object, Hook::Egress)?;
         if self.has_pin(|dir| Hook::Ingress.link_pin(dir)) || self.has_pin(|dir| Hook::Ingress.filter_pin(dir)) {
@@ -96,12 +96,12 @@ impl LinkUpgrade {
         Ok(())
     }
 
-    /// Whether any layout has this pin for the interface.
+    /// Whether the pin path returned by `pin` exists for this interface in any BPF map layout version.
     fn has_pin(&self, pin: impl Fn(&Path) -> PathBuf) -> bool {
         self.other_dirs.iter().map(|(_, dir)| dir).chain([&self.own_dir]).any(|dir| pin(dir).exists())
     }
 
-    /// Attaches the egress program ahead of the other layouts'.
+    /// Attaches the new egress program so that it runs before the egress programs of other BPF map layout versions.
     ///
     /// # Errors
     /// Fails if the interface no longer exists or rejects the program.
@@ -110,7 +110,7 @@ impl LinkUpgrade {
         tc::attach(&mut self.object, Hook::Egress, &self.link, &self.own_dir, ModeSetting::Auto).map(drop)
     }
 
-    /// Replaces the other layouts' ingress programs, at the same hooks and in the same mode.
+    /// Replaces the ingress programs of other BPF map layout versions, at the same hooks and in the same mode.
     ///
     /// # Errors
     /// Fails if the interface no longer exists or rejects a program.
@@ -137,7 +137,11 @@ impl LinkUpgrade {
         for (layout, dir) in other_dirs {
             tc::remove_of_layout(*layout, Hook::Ingress, &link.name, dir)?;
         }
-        debug!(link = link.name, mode = attached.mode.name(), "attached the ingress programs of the new layout");
+        debug!(
+            link = link.name,
+            mode = attached.mode.name(),
+            "attached the ingress programs for the new BPF map layout"
+        );
         Ok(())
     }
 }

@@ -10,7 +10,7 @@ use tracing::{info, warn};
 
 use crate::datapath::device;
 
-/// Name of the marker directory that records that the offload was enabled.
+/// Name of the marker directory whose presence means that `rx-vlan-offload` was originally enabled.
 pub(super) const MARKER: &str = "rx-vlan-offload";
 
 /// Whether the interface has VLANs whose frames look untagged to XDP.
@@ -18,12 +18,12 @@ pub(super) fn hides_tags(link: &str) -> bool {
     device::has_rx_vlan_offload(link) && !device::vlans_on(link).is_empty()
 }
 
-/// Whether VLAN tags are hidden from XDP regardless of the offload setting.
+/// Whether VLAN tags are hidden from XDP regardless of the `rx-vlan-offload` setting.
 pub(super) fn always_hides_tags(link: &str) -> bool {
     !device::can_change_rx_vlan_offload(link) && hides_tags(link)
 }
 
-/// Disables the offload if possible. Returns whether XDP can then distinguish VLAN frames from untagged ones.
+/// Disables `rx-vlan-offload` if possible. Returns whether XDP can then distinguish VLAN frames from untagged ones.
 pub(super) fn disable(link: &str, dir: &Path) -> bool {
     if device::has_rx_vlan_offload(link) && device::can_change_rx_vlan_offload(link) {
         match device::set_rx_vlan_offload(link, false) {
@@ -39,7 +39,7 @@ pub(super) fn disable(link: &str, dir: &Path) -> bool {
     !hides_tags(link)
 }
 
-/// Re-enables the offload if [`disable`] disabled it.
+/// Re-enables `rx-vlan-offload` if [`disable`] disabled it.
 pub(super) fn restore(link: &str, dir: &Path) {
     let was_on = fs::remove_dir(dir.join(MARKER)).is_ok();
     if was_on && let Err(error) = device::set_rx_vlan_offload(link, true) {

@@ -21,7 +21,7 @@ use super::{
 };
 use crate::datapath::{Error, error::os_error};
 
-/// Attaches the XDP program to an interface, or replaces an earlier run's.
+/// Attaches the XDP program to an interface, or replaces the program from a previous agent run.
 ///
 /// The multi-buffer program is tried first, regardless of the MTU. With the single-buffer program attached, some
 /// drivers would not let an operator raise the MTU.
@@ -78,7 +78,7 @@ pub(super) fn attach(
     Err(Error::Attach { link: link.name.clone(), source })
 }
 
-/// Loads the program for a mode into the kernel, if it is not there yet.
+/// Loads the XDP program for an attach mode into the kernel, unless it is already loaded.
 pub(super) fn load_program(object: &mut Ebpf, mode: AttachMode) -> Result<&mut Xdp, Error> {
     let name = if mode == AttachMode::NativeFrags { program::XDP_FRAGS } else { program::XDP };
     let program: &mut Xdp =

@@ -1,5 +1,5 @@
-//! Adopts the Service entries left by an earlier run. A table is identified by its inputs if the index journal agrees
-//! with the arena, and otherwise by its position in the arena.
+//! Adopts the Service entries left by a previous agent run. A Maglev table is identified by its node weights if the
+//! index journal matches the table's slots, and otherwise by its position in the slot array.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,8 @@ use tracing::warn;
 use super::{journal::Names, nodes::Nodes, services::ProgrammedService, table_arena::TableArena};
 use crate::datapath::{Contents, Store};
 
-/// All entries with their table histories. An entry whose slots overlap another's is left out, and written again later.
+/// Adopts the Service entries that a previous agent run left in the BPF maps, with their Maglev table histories. An
+/// entry whose table slots overlap those of another entry is skipped, and rewritten later.
 pub(super) fn services(
     contents: &Contents,
     names: &Names,
@@ -39,7 +40,8 @@ pub(super) fn services(
             .map(|earlier| Some(EarlierTable { table: table(earlier.table, arena)?, superseded: earlier.superseded }))
             .collect();
         let (Some(newest), Some(earlier), true) = (newest, earlier, arena.adopt_slice(entry.local_endpoints)) else {
-            warn!(key = ?entry.key, "a Service entry in the datapath overlaps another entry; rewriting it");
+            warn!(key = ?entry.key, "a Service's Maglev tables or local endpoints overlap another entry in the BPF maps; rewriting \
+                 the Service's entry");
             continue;
         };
         let history = History::adopted(newest, earlier, entry.tables_changed);
@@ -49,7 +51,8 @@ pub(super) fn services(
     services
 }
 
-/// Identifies a table by its inputs, if the journal has them and the arena holds the table that they give.
+/// Identifies a Maglev table in the BPF maps by its node weights. This succeeds only if the weights recorded in the
+/// index journal file reproduce the table's slots.
 fn identify(at: TableRef, names: &Names, nodes: &Nodes, store: &impl Store) -> Table {
     match at.rows {
         0 => Table::default(),

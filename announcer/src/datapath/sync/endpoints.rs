@@ -1,5 +1,6 @@
-//! This node's endpoints in the maps. A pod has an index in each of its Services, so that it keeps the flows of the
-//! others when it leaves one. An index has a generation, which invalidates the flows of its previous endpoint.
+//! Manages the map entries of this node's endpoints. A pod has a separate index for each Service, so removing it from
+//! one Service does not affect its flows in the others. Each index has a generation counter, which invalidates old
+//! flows when the index is reused.
 
 use std::{collections::BTreeMap, net::SocketAddr};
 
@@ -17,13 +18,14 @@ pub(super) struct Endpoints {
     entries: Vec<EndpointEntry>,
 }
 
-/// A pod's address and port, and the Service: a hash of its name ([`tag`]).
+/// Identifies an endpoint by the pod's address and port, and by the hash of the Service name ([`tag`]).
 pub(super) type EndpointKey = (SocketAddr, u16);
 
-/// The plan's endpoints: whether each takes new flows, and its Service.
+/// The desired endpoints. Each value holds whether the endpoint accepts new flows, and the name of its Service.
 pub(super) type WantedEndpoints<'p> = BTreeMap<EndpointKey, (bool, &'p ObjectName)>;
 
-/// The plan's endpoints. One that serves several ports of a Service takes new flows if it does so for any of them.
+/// Collects the local endpoints in the forwarding plan. An endpoint that serves several ports of a Service accepts new
+/// flows if it does so on any port.
 pub(super) fn wanted(plan: &Forwarding) -> WantedEndpoints<'_> {
     let mut wanted = WantedEndpoints::new();
     for backend in plan.services.values() {
@@ -35,8 +37,8 @@ pub(super) fn wanted(plan: &Forwarding) -> WantedEndpoints<'_> {
     wanted
 }
 
-/// A hash of a Service's name. It is stored in an endpoint's flags, so that a restarted agent knows the Service.
-/// Services with the same hash share their endpoints.
+/// Hashes a Service name. The hash is stored in the endpoint flags, so that a restarted agent can match endpoints to
+/// Services. Services whose hashes collide share endpoint entries.
 pub(super) fn tag(service: &ObjectName) -> u16 {
     let bytes = service.namespace.bytes().chain([b'/']).chain(service.name.bytes());
     // FNV-1a.
@@ -45,7 +47,7 @@ pub(super) fn tag(service: &ObjectName) -> u16 {
 }
 
 impl Endpoints {
-    /// Adopts the contents of the maps. An index without an endpoint is free, and keeps its generation.
+    /// Adopts the endpoint entries in the maps. Unused indices are free, but keep their generation counters.
     pub(super) fn adopt(contents: &Contents) -> Self {
         let mut entries = contents.endpoints.clone();
         entries.resize(MAX_ENDPOINTS as usize, EndpointEntry::default());
@@ -64,12 +66,12 @@ impl Endpoints {
         self.index_of.get(key).copied()
     }
 
-    /// Makes indices available that were retired long enough ago.
+    /// Frees the endpoint indices whose grace period has expired.
     pub(super) fn reclaim(&mut self, now: Ticks) {
         self.indices.reclaim(now);
     }
 
-    /// Whether an index still belongs to the endpoint with which a flow began.
+    /// Whether the endpoint at `index` is present and still has the generation that a flow recorded.
     pub(super) fn is_current(&self, index: u16, generation: u32) -> bool {
         self.entries
             .get(usize::from(index))
@@ -115,7 +117,7 @@ impl Endpoints {
         Ok(())
     }
 
-    /// Invalidates endpoints that are not in the plan. Must be called after no Service refers to them.
+    /// Invalidates endpoints that are not in the forwarding plan. Call this only once no Service refers to them.
     pub(super) fn remove(
         &mut self,
         wanted: &WantedEndpoints<'_>,

@@ -42,7 +42,7 @@ use super::{
 };
 use crate::datapath::{Contents, Error, IndexPool, Store};
 
-/// The time and the result of one pass over the maps.
+/// The timestamp and accumulated result of one pass of syncing the BPF maps with the forwarding plan.
 #[derive(Debug)]
 pub(super) struct SyncPass {
     pub(super) now: Moment,
@@ -51,7 +51,7 @@ pub(super) struct SyncPass {
 }
 
 impl SyncPass {
-    /// Requests another pass at this time.
+    /// Schedules another sync pass at `at`, unless an earlier one is already scheduled.
     pub(super) fn recheck_at(&mut self, at: Option<Moment>) {
         self.applied.recheck_at = self.applied.recheck_at.into_iter().chain(at).min();
     }
@@ -71,7 +71,7 @@ impl std::ops::DerefMut for SyncPass {
     }
 }
 
-/// The maps, with a copy of their contents.
+/// Synchronizes the BPF maps with the forwarding plan, using a cached copy of their contents.
 #[derive(Debug)]
 pub(super) struct MapSync<S> {
     pub(super) store: S,
@@ -96,14 +96,15 @@ pub(super) struct MapSync<S> {
 }
 
 impl<S: Store> MapSync<S> {
-    /// Adopts the contents of the maps, with the help of the index journal in `run_dir`.
+    /// Adopts the existing contents of the BPF maps. The index journal in `run_dir` records which interface, node or
+    /// Maglev table each index refers to.
     pub(super) fn open(store: S, run_dir: &std::path::Path) -> Result<Self, Error> {
         let contents = store.contents()?;
         let names = IndexJournal::read(run_dir, contents.id)?;
         if names.is_none() && !contents.services.is_empty() {
             warn!(
-                "the index journal is missing; keeping existing Maglev tables for their flows and identifying \
-                 nodes by MAC address"
+                "the run directory has no journal of BPF map indices; keeping the existing Maglev tables for \
+                 their flows and identifying nodes by MAC address"
             );
         }
         let names = names.unwrap_or_default();
@@ -138,7 +139,7 @@ impl<S: Store> MapSync<S> {
         })
     }
 
-    /// Updates the maps to match `plan`.
+    /// Updates the BPF maps to match the forwarding plan.
     pub(super) fn apply(&mut self, plan: &Forwarding, now: Moment, ticks: Ticks) -> Result<Applied, Error> {
         let mut pass = SyncPass { now, ticks, applied: Applied::default() };
         let written = self.write(plan, &mut pass);
@@ -227,12 +228,13 @@ impl<S: Store> MapSync<S> {
         Ok(())
     }
 
-    /// The time until which the datapath runs without the agent, in ns of CLOCK_MONOTONIC. 0 if never set.
+    /// Returns the time at which the datapath's hold time expires, in CLOCK_MONOTONIC nanoseconds, or 0 if it was never
+    /// set.
     pub(super) fn deadline(&self) -> u64 {
         self.runtime.deadline
     }
 
-    /// Sets the time until which the datapath runs without the agent, in ns of CLOCK_MONOTONIC.
+    /// Sets the time at which the datapath's hold time expires, in CLOCK_MONOTONIC nanoseconds.
     pub(super) fn push_deadline(&mut self, deadline: u64) -> Result<(), Error> {
         let runtime = Runtime { deadline, flags: self.runtime.flags & !RUNTIME_EXPIRED, ..self.runtime };
         self.store.set_runtime(&runtime)?;
@@ -259,7 +261,7 @@ impl<S: Store> MapSync<S> {
         Ok(())
     }
 
-    /// Sets the keys that authenticate frames of peers. Zeros mean no key.
+    /// Sets the keys that authenticate peer frames. An all-zero key is unused.
     pub(super) fn set_peer_keys(&mut self, peer_keys: [[u64; 2]; 2]) -> Result<(), Error> {
         let runtime = Runtime { peer_keys, ..self.runtime };
         self.store.set_runtime(&runtime)?;
@@ -267,7 +269,8 @@ impl<S: Store> MapSync<S> {
         Ok(())
     }
 
-    /// Allocates an index and an entry without leadership for each new VIP. The Bloom filter still hides them.
+    /// Allocates an index and writes a non-leader entry for each new VIP. The datapath ignores these VIPs until they
+    /// are added to the Bloom filter.
     fn add_vips(&mut self, plan: &Forwarding, pass: &mut SyncPass) -> Result<(), Error> {
         for (vip, wanted) in &plan.vips {
             let addr = Addr::from(*vip);
@@ -293,7 +296,7 @@ impl<S: Store> MapSync<S> {
         Ok(())
     }
 
-    /// Writes leadership, term and flags of all VIPs.
+    /// Writes the leadership, election term and flags of every VIP.
     fn write_leadership(
         &mut self,
         plan: &Forwarding,
@@ -324,12 +327,13 @@ impl<S: Store> MapSync<S> {
         Ok(())
     }
 
-    /// The interfaces on which the datapath answers for a VIP, read from the map: one bit per interface slot.
+    /// Reads the bitmap of interface slots on which the datapath answers ARP and NDP for a VIP.
     pub(super) fn lead_of(&self, vip: IpAddr) -> u32 {
         self.vips.get(&Addr::from(vip)).map_or(0, |(index, _)| self.store.vip(*index).leader_links)
     }
 
-    /// Whether a VIP's entry differs from what was last written, other than by the datapath yielding to a higher claim.
+    /// Whether any VIP's BPF map entry differs from what the agent last wrote. Changes that the datapath made when it
+    /// yielded to a higher election term are ignored.
     pub(super) fn was_modified_externally(&self) -> bool {
         self.vips.values().any(|(index, written)| {
             let now = self.store.vip(*index);
@@ -349,7 +353,7 @@ impl<S: Store> MapSync<S> {
         Ok(())
     }
 
-    /// The filter for the plan's VIPs and endpoints, and for the peers in the map.
+    /// Computes the Bloom filter from the VIPs and endpoints in the forwarding plan and the peers in the BPF maps.
     fn wanted_filter(&self, plan: &Forwarding, endpoints: &endpoints::WantedEndpoints<'_>) -> BloomFilter {
         let mut filter = BloomFilter::default();
         let is_planned = |vip: &&Addr| plan.vips.contains_key(&vip.ip());
@@ -373,8 +377,8 @@ impl<S: Store> MapSync<S> {
         Ok(())
     }
 
-    /// Frees the indices of removed nodes that are in no table. While the nodes of some table are unknown, it frees
-    /// none.
+    /// Frees the indices of removed nodes that no Maglev table refers to. Frees nothing if the set of nodes in any
+    /// Maglev table is unknown.
     fn release_nodes(&mut self, plan: &Forwarding, now: Ticks) {
         let (arena, services) = (&self.arena, &self.services);
         self.nodes.release(&plan.nodes, now, || {
@@ -432,7 +436,7 @@ fn entry(addr: Addr, vip: &Vip, slots: &BTreeMap<String, u32>) -> VipEntry {
     }
 }
 
-/// Whether the datapath has yielded a VIP since `written` was written.
+/// Whether the datapath has given up leadership of a VIP since the agent wrote the entry `written`.
 fn is_yielded(written: &VipEntry, now: &VipEntry) -> bool {
     now.leader_links == 0 && written.leader_links != 0
 }

@@ -22,23 +22,23 @@ use announcer_ebpf::{
 use super::{FlowScan, executor::MapSync, services};
 use crate::datapath::{Error, Store};
 
-/// Flows of one Service, by the position of the table that they need: 0 is the newest table, 1 the first earlier one.
+/// A Service's flow counts, keyed by the position of the required Maglev table in the table history (0 is the newest).
 type FlowsByPosition = BTreeMap<usize, u64>;
 
-/// State carried from one scan to the next.
+/// State carried from one flow table scan to the next.
 #[derive(Debug, Default)]
 pub(super) struct LastScan {
-    /// Established TCP connections.
+    /// Number of established TCP connections.
     connections: u64,
     udp_affinities: u64,
-    /// Indices in `SHARED_PORTS` of the clients with flows that share a port.
+    /// The `SHARED_PORTS` indices of clients that use one source port for several flows.
     sharing: BTreeSet<u32>,
 }
 
 impl<S: Store> MapSync<S> {
-    /// Removes the flows that have expired at `now` and counts the rest, including how many depend on each table of
-    /// each Service. A flow depends on the newest table that maps it to this node. `capacity` is the size of the flow
-    /// table.
+    /// Removes the flows that have expired at `now` and counts the rest, including how many depend on each Maglev table
+    /// of each Service. A flow depends on the newest Maglev table that maps it to this node. `capacity` is the size of
+    /// the flow table.
     pub(super) fn scan(&mut self, now: Ticks, capacity: u32) -> Result<FlowScan, Error> {
         // UDP flows are not counted. Otherwise an attacker could spoof them to shorten the timeout for spoofed RSTs.
         let is_half_full = self.last_scan.connections > u64::from(capacity / 2);
@@ -116,7 +116,7 @@ impl<S: Store> MapSync<S> {
         Ok(scan)
     }
 
-    /// Removes expired session affinity entries, and counts the tables that the rest depend on.
+    /// Removes expired session affinity entries, and counts the remaining entries that depend on each Maglev table.
     fn scan_affinities(
         &mut self,
         now: Ticks,
@@ -149,7 +149,7 @@ impl<S: Store> MapSync<S> {
         Ok(())
     }
 
-    /// The position of the newest table that maps a flow to this node.
+    /// Returns the table history position of the newest Maglev table that maps a flow to this node.
     fn table_position(&self, key: &ServiceKey, flow: &FlowKey) -> Option<usize> {
         let entry = &self.services.get(key)?.entry;
         let hash = hash_flow(&self.runtime.flow_hash_key, flow, entry.flags & SERVICE_AFFINITY != 0);

@@ -17,13 +17,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::datapath::{Error, INDEX_JOURNAL};
 
-/// Number of obsolete lines tolerated before the file is compacted.
+/// Maximum number of obsolete lines in the journal file before it is compacted.
 const SLACK: usize = 4_096;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 enum Line {
-    /// The kernel's id of the maps, and the id of the boot in which it is valid.
+    /// The kernel's map ID, and the boot ID for which that ID is valid.
     Maps {
         id: u32,
         boot: String,
@@ -44,29 +44,30 @@ enum Line {
     },
 }
 
-/// The names behind the indices, as read from the journal.
+/// The interfaces, nodes and Maglev tables that the map indices refer to, as read from the index journal.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Names {
-    /// By interface slot.
+    /// Interface names and attach modes, keyed by interface slot.
     pub(super) links: BTreeMap<u32, (String, Option<AttachMode>)>,
-    /// By index.
+    /// Node names, keyed by node index.
     pub(super) nodes: BTreeMap<u16, String>,
-    /// By first slot in the arena: rows and weights.
+    /// Size and node weights of each Maglev table, keyed by the table's first slot.
     pub(super) tables: BTreeMap<u32, (u32, Weights)>,
 }
 
-/// The open index journal.
+/// The open index journal: a file that records which interface, node or Maglev table each BPF map index refers to.
 #[derive(Debug)]
 pub(super) struct IndexJournal {
     path: PathBuf,
     file: File,
     pending: Vec<u8>,
-    /// Lines in the file.
+    /// Number of lines in the journal file.
     lines: usize,
 }
 
 impl IndexJournal {
-    /// Reads the journal of the maps `id`. None: there is no journal, or it belongs to other maps.
+    /// Reads the index journal for the maps with ID `id`. Returns `None` if the journal is missing or belongs to other
+    /// maps.
     pub(super) fn read(run_dir: &Path, id: u32) -> Result<Option<Names>, Error> {
         let path = run_dir.join(INDEX_JOURNAL);
         let text = match fs::read_to_string(&path) {
@@ -100,8 +101,8 @@ impl IndexJournal {
         Ok(Some(names))
     }
 
-    /// Copies the journal for the maps `id`, which use the same numbers as the earlier maps `others`. Does nothing if
-    /// `id` has a journal, or `others` have none.
+    /// Transfers the index journal from the previous BPF maps, whose IDs are `others`, to the maps with ID `id`, which
+    /// use the same indices. Does nothing if `id` already has a journal or none of `others` has one.
     pub(super) fn inherit(run_dir: &Path, id: u32, others: &[u32]) -> Result<(), Error> {
         for of in [id].iter().chain(others) {
             if let Some(names) = Self::read(run_dir, *of)? {
@@ -156,13 +157,12 @@ impl IndexJournal {
         }
     }
 
-    /// Whether the file has grown so far beyond `in_use` lines that it should be compacted.
+    /// Whether the journal has enough obsolete lines to need compaction. `in_use` is the number of live entries.
     pub(super) fn has_outgrown(&self, in_use: usize) -> bool {
         self.lines > 2 * in_use + SLACK
     }
 
-    /// Writes the pending lines. They survive the process, which is enough: if the machine crashes, the maps are lost
-    /// too, so there is no fsync.
+    /// Writes the pending lines to the journal file. No fsync is needed, because a node crash also destroys the maps.
     pub(super) fn flush(&mut self) -> Result<(), Error> {
         if self.pending.is_empty() {
             return Ok(());
@@ -172,7 +172,7 @@ impl IndexJournal {
     }
 }
 
-/// The id of the current boot. Empty if the kernel does not provide it.
+/// Returns the kernel's boot ID, or an empty string if it is unavailable.
 fn boot() -> String {
     fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned()
 }
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn journal_round_trips_names() {
+    fn journal_entries_are_read_back_unchanged() {
         let dir = tempfile::tempdir().unwrap();
         let mut journal = IndexJournal::create(dir.path(), 7, &names()).unwrap();
         journal.node(2, "n3");
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn journal_of_different_maps_is_ignored() {
+    fn journal_written_for_other_bpf_maps_is_ignored() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(IndexJournal::read(dir.path(), 7).unwrap(), None);
         IndexJournal::create(dir.path(), 7, &names()).unwrap();
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn replacement_maps_inherit_journal() {
+    fn replacement_bpf_maps_inherit_journal_of_old_maps() {
         let dir = tempfile::tempdir().unwrap();
         IndexJournal::inherit(dir.path(), 9, &[7]).unwrap();
         assert_eq!(IndexJournal::read(dir.path(), 9).unwrap(), None);
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn last_index_recorded_for_node_wins() {
+    fn later_journal_line_overrides_earlier_node_index() {
         let dir = tempfile::tempdir().unwrap();
         let mut journal = IndexJournal::create(dir.path(), 7, &names()).unwrap();
         journal.node(1, "n9");

@@ -9,28 +9,30 @@ use announcer_ebpf::abi::{
 
 /// Maximum number of connections to track.
 const MAX_TRACKED: usize = 64;
-/// Minimum number of connections needed for a verdict.
+/// Minimum number of tracked connections needed to decide whether a failover broke connections.
 const MIN_SAMPLES: usize = 5;
-/// Maximum idle time of an active connection. The flow's timestamp can lag by 8 s.
+/// Maximum idle time for a connection to count as active. It allows for the flow's timestamp lagging by up to 8 s.
 const MAX_IDLE: Ticks = ticks_of_ms(10_000);
-/// Flags of a closing connection, which is not useful for judging the next failover.
+/// Flow flags that mark a closing connection. Such a connection cannot show whether the next failover breaks
+/// connections.
 const ENDING: u16 = FLOW_CLIENT_FIN | FLOW_CLIENT_RESET | FLOW_POD_FIN | FLOW_RESET;
-/// Number of consecutive scans, 5 s apart, in which a connection must have been active.
+/// Number of consecutive flow table scans (5 s apart) in which a connection must be active to count as long-lived.
 const MIN_ACTIVE_SCANS: u8 = 4;
 /// Delay after a failover before judging which connections survived.
 const VERDICT_DELAY: Ticks = ticks_of_ms(25_000);
 
 #[derive(Debug, Default)]
 pub(super) struct LeaderChange {
-    /// The node that replies return through, by VIP index.
+    /// The index of the node that relays each VIP's replies, keyed by VIP index.
     leaders: HashMap<u16, u16>,
-    /// Active connections, each with its VIP index and the number of consecutive scans in which it was active. After a
-    /// failover, only the long-lived connections of the affected VIPs.
+    /// Active connections, each with its VIP index and the number of consecutive flow table scans in which it was
+    /// active. After a failover, this holds only the long-lived connections of the affected VIPs.
     in_use: HashMap<FlowTableKey, (u16, u8)>,
-    /// `in_use` from the previous scan. Connections that the current scan does not find have ended.
+    /// The connections that were active in the previous flow table scan. Any that the current scan does not find have
+    /// ended.
     before: HashMap<FlowTableKey, (u16, u8)>,
     changed_at: Option<Ticks>,
-    /// Number of tracked connections that still exist. `followed` counts those that have arrived through the new
+    /// Number of tracked connections that still exist. `followed` counts those whose packets now arrive through the new
     /// leader.
     left: usize,
     followed: usize,
@@ -38,7 +40,7 @@ pub(super) struct LeaderChange {
 }
 
 impl LeaderChange {
-    /// Starts a scan. `leaders` is the new value of [`Self::leaders`].
+    /// Starts a flow table scan. `leaders` maps each VIP index to the node that currently relays its replies.
     pub(super) fn begin(&mut self, leaders: HashMap<u16, u16>, now: Ticks) {
         let has_changed = |vip: &u16| self.leaders.get(vip).is_some_and(|before| leaders.get(vip) != Some(before));
         if self.changed_at.is_none() && leaders.keys().any(has_changed) {
@@ -52,7 +54,7 @@ impl LeaderChange {
         (self.left, self.followed) = (0, 0);
     }
 
-    /// Records an established connection.
+    /// Records an established connection that the current flow table scan has found.
     pub(super) fn see(&mut self, at: &FlowTableKey, entry: &FlowEntry, now: Ticks) {
         if self.changed_at.is_some() {
             if self.in_use.contains_key(at) {
@@ -67,7 +69,7 @@ impl LeaderChange {
         }
     }
 
-    /// Finishes a scan. Returns whether most connections broke in the last failover.
+    /// Finishes a flow table scan. Returns whether the last failover broke the majority of the tracked connections.
     pub(super) fn end(&mut self, now: Ticks) -> bool {
         if self.changed_at.is_some_and(|at| elapsed(now, at) >= VERDICT_DELAY) {
             if self.left >= MIN_SAMPLES {
@@ -105,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn short_connections_do_not_displace_long_lived_ones() {
+    fn failover_check_keeps_tracking_long_lived_connections_despite_short_ones() {
         let mut change = LeaderChange::default();
         change.begin([(1, 3)].into(), 0);
         for client_port in 1_000..2_000 {
@@ -116,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn reports_breakage_when_most_connections_miss_new_leader() {
+    fn failover_is_reported_as_breaking_when_majority_of_connections_stall() {
         let mut change = LeaderChange::default();
         assert!(!breaks(&mut change, 10, [3, 4], 0));
         assert!(breaks(&mut change, 2, [4, 5], 20 * TICKS));

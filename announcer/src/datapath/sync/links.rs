@@ -11,14 +11,14 @@ use announcer_ebpf::abi::{Addr, LINK_PARTIAL_CHECKSUMS, LINK_XDP, LinkEntry, MAX
 use super::journal::IndexJournal;
 use crate::datapath::{Contents, Error, Store};
 
-/// An interface that is or was attached.
+/// An interface that has a slot in the maps. The datapath may no longer be attached to it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct ProgrammedLink {
     slot: u32,
     mode: Option<AttachMode>,
     /// Whether the datapath is currently attached.
     attached: bool,
-    /// The entry in the map.
+    /// The interface's entry in the BPF map.
     entry: LinkEntry,
 }
 
@@ -49,12 +49,13 @@ pub(super) fn flags_of(mode: AttachMode) -> u32 {
 #[derive(Debug)]
 pub(super) struct Links {
     links: BTreeMap<String, ProgrammedLink>,
-    /// All entries that an earlier run left, by slot.
+    /// The interface entries left by a previous agent run, indexed by slot.
     found: Vec<LinkEntry>,
 }
 
 impl Links {
-    /// Adopts the contents of the maps, with the names from the index journal.
+    /// Adopts the interface entries that a previous agent run left in the BPF maps. `names` are the interface names and
+    /// attach modes from the index journal, by slot.
     pub(super) fn adopt(contents: &Contents, names: &BTreeMap<u32, (String, Option<AttachMode>)>) -> Self {
         let links = names.iter().map(|(slot, (name, mode))| {
             let entry = contents.links.get(*slot as usize).copied().unwrap_or_default();
@@ -63,9 +64,9 @@ impl Links {
         Self { links: links.collect(), found: contents.links.clone() }
     }
 
-    /// Adopts programs that an earlier run pinned for interface `name` and attached to ifindex `index`. Uses the
-    /// slot from the journal if its entry has this ifindex, and otherwise any other slot that does. If there is none,
-    /// the interface is treated as not attached.
+    /// Adopts programs that a previous agent run pinned for interface `name` and attached to ifindex `index`. Prefers
+    /// the interface slot recorded in the index journal if that slot's entry has this ifindex, and otherwise uses any
+    /// slot whose entry has it. If no slot matches, the interface is treated as not attached.
     pub(super) fn adopt_pinned(&mut self, name: &str, index: u32) {
         if let Some(link) = self.links.get_mut(name)
             && link.entry.ifindex == index
@@ -103,7 +104,7 @@ impl Links {
         Ok(Some(slot))
     }
 
-    /// The attach mode used by this or an earlier run.
+    /// Returns the interface's attach mode, as recorded by the current or a previous agent run.
     pub(super) fn mode(&self, name: &str) -> Option<AttachMode> {
         self.links.get(name)?.mode
     }

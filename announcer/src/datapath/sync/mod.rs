@@ -50,7 +50,7 @@ pub struct Datapath {
     map_sync: MapSync<Maps>,
     /// Options for attaching to interfaces.
     options: AttachOptions,
-    /// The interfaces that this run has attached to.
+    /// The interfaces that this agent process has attached the datapath to.
     attached: BTreeMap<String, AttachedLink>,
     /// Reply-only interfaces, each with its ifindex and the error if attaching failed.
     reply_links: BTreeMap<String, (u32, Option<String>)>,
@@ -66,11 +66,11 @@ struct AttachedLink {
 }
 
 impl Datapath {
-    /// Creates the maps, or adopts those pinned under `<bpffs>/v6` with their contents. A datapath with a different
-    /// layout is upgraded in place.
+    /// Creates the BPF maps, or adopts those pinned under `<bpffs>/v6` with their contents. A datapath with a different
+    /// map layout version is upgraded in place.
     ///
     /// # Errors
-    /// Fails if there is no bpffs, capabilities are missing, the kernel is too old, or the existing layout is
+    /// Fails if there is no bpffs, capabilities are missing, the kernel is too old, or the existing map layout is
     /// incompatible.
     pub fn open(settings: Settings) -> Result<Self, Error> {
         let pins = Pins::new(&settings.bpffs);
@@ -178,19 +178,19 @@ impl Datapath {
         Ok(self.reply_links.values().filter_map(|(_, refused)| refused.as_ref()))
     }
 
-    /// How this run attached the datapath to an interface.
+    /// Returns how this agent process attached the datapath to an interface.
     #[must_use]
     pub fn attachment(&self, link: &str) -> Option<&Attached> {
         self.attached.get(link).map(|known| &known.attached)
     }
 
-    /// Whether an interface still has all programs that this run attached.
+    /// Whether all programs that this agent process attached to an interface are still attached.
     #[must_use]
     pub fn is_in_place(&self, link: &str) -> bool {
         self.attached.get(link).is_some_and(|known| attach::is_in_place(&self.pins, link, known.index, &known.attached))
     }
 
-    /// Whether the maps that this run writes are still the pinned ones, which newly attached programs use.
+    /// Whether the maps that this agent has open are still the pinned maps, which newly attached programs use.
     #[must_use]
     pub fn are_maps_pinned(&self) -> bool {
         match datapath::pinned_id(&self.pins) {
@@ -237,8 +237,9 @@ impl Datapath {
         attached.map(|(name, mode)| (name.clone(), mode.unwrap_or(AttachMode::Native))).collect()
     }
 
-    /// Updates the maps to match `plan`. Entries that do not fit are skipped and reported in [`Applied::refused`].
-    /// Leadership and nodes are written only for attached interfaces, so attach first.
+    /// Updates the BPF maps to match the forwarding plan. Entries that do not fit are skipped and reported in
+    /// [`Applied::refused`]. VIP leadership and node entries are written only for attached interfaces, so attach the
+    /// datapath first.
     ///
     /// # Errors
     /// Fails if a map operation fails or the index journal cannot be written. The next call resumes where this one
@@ -247,7 +248,7 @@ impl Datapath {
         self.map_sync.apply(plan, now, datapath::ticks())
     }
 
-    /// Extends the deadline, so that the datapath keeps running for `hold` from now without the agent.
+    /// Restarts the datapath hold timer, so that the datapath keeps forwarding for `hold` even if the agent stops.
     ///
     /// # Errors
     /// Fails if the map cannot be written.
@@ -287,8 +288,8 @@ impl Datapath {
         DryRun::new(self.pins.clone(), self.map_sync.links.entries().collect())
     }
 
-    /// The state of a client's connections to a VIP from these source ports, by port. With `forget`, the flows are also
-    /// removed.
+    /// Returns the state of a client's connections to a VIP, keyed by source port, for the ports in `ports`. If
+    /// `forget` is true, the flow entries are also removed.
     ///
     /// # Errors
     /// Fails if a flow table cannot be read or written.
@@ -317,39 +318,41 @@ impl Datapath {
         self.map_sync.nodes.named().map(|(index, name)| (index, name.to_string()))
     }
 
-    /// Sets the keys that authenticate frames of peers. All of them are valid; zeros mean no key.
+    /// Sets the keys that authenticate peer frames. The datapath accepts either key; an all-zero key is unused.
     ///
     /// # Errors
-    /// A system call on a map fails.
+    /// Fails if the map cannot be written.
     pub fn set_peer_keys(&mut self, keys: [[u64; 2]; 2]) -> Result<(), Error> {
         self.map_sync.set_peer_keys(keys)
     }
 
-    /// The term of a VIP's claim, read from the maps. The datapath raises it when it yields to a higher claim.
+    /// Reads a VIP's election term from the BPF maps. The datapath raises the term when it yields the VIP to a node
+    /// with a higher term.
     #[must_use]
     pub fn term_of(&self, vip: IpAddr) -> Option<u64> {
         let (index, _) = self.map_sync.vips.get(&vip.into())?;
         Some(self.map_sync.store.vip(*index).term)
     }
 
-    /// Whether the deadline has passed, or was never set. Then the maps have no effect, and may be long outdated.
+    /// Whether the datapath hold time has expired or was never set. If so, the datapath is inactive and the maps may be
+    /// stale.
     #[must_use]
     pub fn deadline_passed(&self) -> bool {
         u128::from(self.map_sync.deadline()) <= datapath::monotonic().as_nanos()
     }
 
-    /// Number of packets so far that had one of these outcomes.
+    /// Returns the total number of packets with any of these outcomes.
     ///
     /// # Errors
-    /// A system call on a map fails.
+    /// Fails if the map cannot be read.
     pub fn packets(&self, outcomes: &[Outcome]) -> Result<u64, Error> {
         outcomes.iter().map(|outcome| self.map_sync.store.outcome(*outcome)).sum()
     }
 
-    /// Reads all counters.
+    /// Reads all datapath counters.
     ///
     /// # Errors
-    /// A system call on a map fails.
+    /// Fails if a map cannot be read.
     pub fn counters(&self) -> Result<Counters, Error> {
         let MapSync { store, vips, arena, .. } = &self.map_sync;
         let by_vip = |(addr, (index, _)): (&Addr, &(u32, abi::VipEntry))| Ok((addr.ip(), store.vip_counters(*index)?));
@@ -361,11 +364,11 @@ impl Datapath {
         })
     }
 
-    /// Counts this node's flows, and how many need each earlier table. Call this every few seconds: tables without
-    /// flows make room in full histories.
+    /// Scans the flow table, removing expired flows and counting those that depend on each previous Maglev table. Call
+    /// this every few seconds, so that unused tables can be evicted from full table histories.
     ///
     /// # Errors
-    /// A system call on a map fails.
+    /// Fails if a map cannot be read or written.
     pub fn scan_flows(&mut self) -> Result<FlowScan, Error> {
         self.map_sync.scan(datapath::ticks(), self.max_flows()[0])
     }
@@ -376,8 +379,8 @@ impl Datapath {
         self.map_sync.arena.slots()
     }
 
-    /// The table histories of all frontends, each with the number of this node's flows that needed its earlier tables
-    /// at the last scan. A table without a number is newer than that scan and counts as needed.
+    /// Returns each frontend's Maglev table history, with the number of local flows that depended on each previous
+    /// table at the last flow table scan. A table without a count is newer than that scan, and is assumed to be in use.
     pub fn histories(&self) -> impl Iterator<Item = (Frontend, &History, &BTreeMap<Table, u64>)> {
         self.map_sync
             .services
@@ -385,7 +388,7 @@ impl Datapath {
             .map(|(key, service)| (services::frontend(key), &service.history, &service.flows_by_table))
     }
 
-    /// Readable when [`Self::next_event`] has one.
+    /// Returns a file descriptor that becomes readable when [`Self::next_event`] has an event to return.
     #[must_use]
     pub fn events_fd(&self) -> BorrowedFd<'_> {
         self.map_sync.store.events_fd()
@@ -396,7 +399,7 @@ impl Datapath {
         self.map_sync.store.next_event()
     }
 
-    /// The number of tables of `frontend`, the newest included. 0: the frontend is not programmed.
+    /// Returns the number of current and previous Maglev tables for `frontend`, or 0 if the frontend is not programmed.
     #[must_use]
     pub fn tables(&self, frontend: &Frontend) -> usize {
         let service = self.map_sync.services.get(&services::key(frontend));
@@ -409,7 +412,7 @@ impl Datapath {
         self.map_sync.store.max_services()
     }
 
-    /// The capacities of the flow table and the half-open table.
+    /// The capacities of the flow table and of the table of half-open connections.
     #[must_use]
     pub fn max_flows(&self) -> [u32; 2] {
         self.map_sync.store.max_flows()

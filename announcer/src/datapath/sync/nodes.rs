@@ -25,8 +25,8 @@ pub(super) struct Nodes {
 }
 
 impl Nodes {
-    /// Adopts the contents of the maps. An index that is missing in `names` keeps its entry until a node with the same
-    /// MAC gets the index.
+    /// Adopts the node entries in the maps. An index that is missing from `names` keeps its entry until it is matched
+    /// to a node by MAC address.
     pub(super) fn adopt(contents: &Contents, names: &BTreeMap<u16, String>) -> Self {
         let mut nodes = Self {
             index_of: BTreeMap::new(),
@@ -66,7 +66,7 @@ impl Nodes {
         self.name_of.iter().map(|(index, name)| (*index, name))
     }
 
-    /// Assigns an index to every node in the plan. `links` maps the attached interfaces to their slots.
+    /// Assigns an index to every node in the forwarding plan. `links` maps the attached interfaces to their slots.
     pub(super) fn assign(
         &mut self,
         plan: &BTreeMap<NodeName, ForwardingNode>,
@@ -94,7 +94,7 @@ impl Nodes {
         }
     }
 
-    /// An index without a name whose entry has the node's MAC, so that it was this node's in an earlier run.
+    /// Recovers a node's index from a previous agent run by finding an unnamed entry with the node's MAC address.
     fn index_by_mac(&self, node: &ForwardingNode, links: &BTreeMap<String, u32>) -> Option<u16> {
         // The MAC of a next hop does not identify a node.
         let direct = |link| node.links.get(link).filter(|reach| !reach.remote);
@@ -108,7 +108,7 @@ impl Nodes {
         })
     }
 
-    /// The entries that the map should have, by their position in it.
+    /// Returns the desired node entries, keyed by their position in the map.
     fn wanted(&self, plan: &Forwarding, links: &BTreeMap<String, u32>) -> BTreeMap<usize, NodeEntry> {
         let mut wanted = BTreeMap::new();
         for (name, node) in &plan.nodes {
@@ -130,7 +130,8 @@ impl Nodes {
         wanted
     }
 
-    /// Writes nodes and peers that are new or have changed. Must be called before any table refers to them.
+    /// Writes the node and peer entries that are new or have changed. Must be called before any Maglev table refers to
+    /// them.
     pub(super) fn write(
         &mut self,
         plan: &Forwarding,
@@ -155,7 +156,7 @@ impl Nodes {
         Ok(())
     }
 
-    /// Removes nodes and peers that are not in the plan. Must be called after no table refers to them.
+    /// Removes nodes and peers that are not in the forwarding plan. Call this only once no Maglev table refers to them.
     pub(super) fn remove(
         &mut self,
         plan: &Forwarding,
@@ -199,13 +200,13 @@ impl Nodes {
         peers
     }
 
-    /// MACs of peers.
+    /// Returns the MAC addresses of all programmed peers.
     pub(super) fn peer_macs(&self) -> impl Iterator<Item = [u8; 6]> {
         self.peers.keys().map(|key| key.mac)
     }
 
-    /// Frees the indices of nodes that are not in the plan. `in_use` returns the nodes that tables still refer to, or
-    /// `None` if they are unknown, in which case no index is freed.
+    /// Frees the indices of nodes that are not in the forwarding plan. `in_use` returns the nodes that Maglev tables
+    /// still refer to. If it returns `None` (unknown), no index is freed.
     pub(super) fn release(
         &mut self,
         plan: &BTreeMap<NodeName, ForwardingNode>,

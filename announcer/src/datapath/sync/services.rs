@@ -1,4 +1,5 @@
-//! Services' entries in the maps: table history, local endpoints and flags. One write updates an entry as a whole.
+//! Manages the Service entries in the maps. Each entry holds a Maglev table history, local endpoints and flags, and is
+//! updated atomically.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -30,22 +31,22 @@ use crate::datapath::{Error, Store};
 pub(super) struct ProgrammedService {
     pub(super) entry: ServiceEntry,
     pub(super) history: History,
-    /// Endpoint indices in the slice `entry.local_endpoints`.
+    /// The endpoint indices stored in the endpoint table that `entry.local_endpoints` refers to.
     local: Vec<u16>,
-    /// How many of this node's flows needed each earlier table at the last scan. A table without a number is newer than
-    /// that scan and counts as needed.
+    /// Number of local flows that depended on each previous Maglev table at the last flow table scan. A table without a
+    /// count is newer than that scan, and is assumed to be in use.
     pub(super) flows_by_table: BTreeMap<Table, u64>,
     /// The backend that the entry was built from. `None` if part of it did not fit in the maps.
     backend: Option<Arc<Backend>>,
 }
 
-/// An entry that is ready to be written.
+/// A Service entry that is ready to be written to the BPF map.
 struct StagedService {
     key: ServiceKey,
     service: ProgrammedService,
 }
 
-/// The state needed to build Service entries and place their tables in the arena.
+/// The state needed to build Service entries and allocate slots for their Maglev tables.
 pub(super) struct ArenaAccess<'a, S> {
     pub(super) nodes: &'a Nodes,
     pub(super) endpoints: &'a Endpoints,
@@ -57,7 +58,7 @@ pub(super) struct ArenaAccess<'a, S> {
     pub(super) vips: &'a dyn Fn(Addr) -> Option<u32>,
 }
 
-/// The key of a frontend.
+/// Converts a frontend (VIP, protocol and port) to its Service map key.
 pub(super) fn key(frontend: &Frontend) -> ServiceKey {
     ServiceKey {
         addr: frontend.vip.into(),
@@ -67,7 +68,7 @@ pub(super) fn key(frontend: &Frontend) -> ServiceKey {
     }
 }
 
-/// The frontend of a key.
+/// Converts a Service map key to its frontend (VIP, protocol and port).
 pub(super) fn frontend(key: &ServiceKey) -> Frontend {
     let protocol = match key.protocol {
         6 => Protocol::Tcp,
@@ -77,8 +78,8 @@ pub(super) fn frontend(key: &ServiceKey) -> Frontend {
     Frontend { vip: key.addr.ip(), protocol, port: u16::from_be(key.port) }
 }
 
-/// Updates the entries to match the plan: writes tables and slices first, then the journal, then the entries.
-/// [`remove`] deletes the entries that the plan does not have.
+/// Updates the Service entries to match the forwarding plan. Writes the Maglev and endpoint tables first, then the
+/// index journal, then the entries. [`remove`] deletes obsolete entries.
 pub(super) fn write<S: Store>(
     services: &mut BTreeMap<ServiceKey, ProgrammedService>,
     plan: &Forwarding,
@@ -148,8 +149,8 @@ pub(super) fn write<S: Store>(
     written
 }
 
-/// Fails closed: if an entry could not be replaced and still admits a client that the plan excludes, makes it deny all
-/// clients.
+/// Fails closed: if a Service entry could not be replaced and still admits a client that the forwarding plan excludes,
+/// makes the entry deny all clients.
 pub(super) fn fail_closed(
     services: &mut BTreeMap<ServiceKey, ProgrammedService>,
     plan: &Forwarding,
@@ -170,7 +171,7 @@ pub(super) fn fail_closed(
     }
 }
 
-/// Releases the tables of `unused`, and its slice unless `kept` has the same.
+/// Releases the Maglev tables of `unused`, and also its endpoint table unless `kept` uses the same one.
 fn release(unused: &ProgrammedService, kept: Option<&ProgrammedService>, arena: &mut TableArena, pass: &SyncPass) {
     unused.history.tables().for_each(|table| arena.release(table, pass.ticks));
     if kept.is_none_or(|kept| kept.entry.local_endpoints != unused.entry.local_endpoints) {
@@ -257,16 +258,16 @@ fn stage<S: Store>(
     Staged::Entry(Box::new(next))
 }
 
-/// Adds a user of a table that is already in the arena.
+/// Increments the reference count of a Maglev table that is already allocated.
 fn add_table_user<S: Store>(table: &Table, access: &mut ArenaAccess<'_, S>) {
     // The table is there already, so this needs no room.
     let _placed: Result<TableRef, ArenaFull> = access.arena.place(table, access.nodes, access.store, access.journal);
 }
 
-/// The newest table, the number of earlier tables, and the earlier tables.
+/// References to a Service's Maglev tables, as (newest table, number of previous tables, previous tables).
 type TableRefs = (TableRef, u16, [EarlierTable; MAX_EARLIER_TABLES]);
 
-/// Places all tables of a history, or none.
+/// Allocates every Maglev table in a table history. If one does not fit, all are released again.
 fn place_tables<S: Store>(history: &History, access: &mut ArenaAccess<'_, S>) -> Result<TableRefs, ArenaFull> {
     let mut placed = Vec::new();
     for table in history.tables() {
@@ -286,7 +287,7 @@ fn place_tables<S: Store>(history: &History, access: &mut ArenaAccess<'_, S>) ->
     Ok((newest, history.earlier.len().min(MAX_EARLIER_TABLES) as u16, earlier))
 }
 
-/// Indices of the endpoints that take new flows, in the order of their addresses.
+/// Returns the indices of the local endpoints that accept new flows, sorted by address.
 fn local_indices(backend: &Backend, endpoints: &Endpoints) -> Vec<u16> {
     let tag = endpoints::tag(&backend.service);
     let takes_new = backend.local.iter().filter(|(_, takes_new)| **takes_new);
@@ -313,7 +314,7 @@ fn refuse((of, most, remedy): Limit, frontend: &Frontend, service: &ObjectName, 
     pass.refused.insert(Refusal::Full { of, most, what, remedy, service: Some(service.clone()) });
 }
 
-/// Removes the entries that the plan does not have.
+/// Removes the Service entries that are not in the forwarding plan.
 pub(super) fn remove(
     services: &mut BTreeMap<ServiceKey, ProgrammedService>,
     plan: &Forwarding,
@@ -334,7 +335,7 @@ pub(super) fn remove(
 }
 
 impl ProgrammedService {
-    /// An entry found in the map.
+    /// Wraps a Service entry that a previous agent run left in the map.
     pub(super) fn adopted(entry: ServiceEntry, history: History, local: Vec<u16>) -> Self {
         Self { entry, history, local, ..Self::default() }
     }

@@ -16,9 +16,9 @@ use ipnet::IpNet;
 use super::{Refusal, SyncPass};
 use crate::datapath::{Contents, Error, IndexPool, Store};
 
-/// How long programs may still look up a group after the last Service has left it.
+/// Grace period during which the datapath may still look up a source range group that no Service uses.
 const GRACE: Ticks = ticks_of_ms(1_000);
-/// When to try again if ranges did not fit and retired groups will make room. Longer than [`GRACE`].
+/// Retry delay when the map is full but retired groups are about to free space. Must be longer than [`GRACE`].
 const RETRY_DELAY: Duration = Duration::from_millis(1_100);
 
 type RangeSet = BTreeSet<IpNet>;
@@ -30,9 +30,9 @@ pub(super) struct Ranges {
     indices: IndexPool,
     /// Number of ranges in the map.
     used: usize,
-    /// Groups without a Service: since when, index, ranges.
+    /// Unused groups in their grace period, as (time retired, group index, ranges).
     retired: VecDeque<(Ticks, u32, RangeSet)>,
-    /// The last [`Self::write`] had no room for some group.
+    /// Whether the last [`Self::write`] skipped a group because the map was full.
     is_full: bool,
 }
 
@@ -63,14 +63,14 @@ impl Ranges {
         ranges
     }
 
-    /// The group of a set of ranges. None: the map does not have it.
+    /// Returns the group index for a set of source ranges, or `None` if the set is not programmed.
     pub(super) fn group(&self, set: &RangeSet) -> Option<u32> {
         // Group 0 has no ranges, so it admits no client.
         if set.is_empty() { Some(0) } else { self.groups.get(set).copied() }
     }
 
-    /// Whether every client that `entry` admits is in `wanted`. May be false if only several ranges of `wanted`
-    /// together cover a range of the entry.
+    /// Whether `wanted` contains every client IP that `entry` admits. The check is conservative: it may return false if
+    /// a range of the entry is covered only by a combination of several ranges in `wanted`.
     pub(super) fn admits_only(&self, entry: &ServiceEntry, wanted: &RangeSet) -> bool {
         let is_wanted =
             |range: &IpNet| std::iter::successors(Some(*range), IpNet::supernet).any(|net| wanted.contains(&net));
@@ -82,7 +82,7 @@ impl Ranges {
                 || current().is_some_and(|(set, _)| set.iter().all(is_wanted)))
     }
 
-    /// Writes the groups that the plan needs and the map lacks. Must be called before any Service uses them.
+    /// Writes the source range groups that are missing from the map. Must be called before any Service uses them.
     pub(super) fn write(
         &mut self,
         plan: &Forwarding,
@@ -101,7 +101,8 @@ impl Ranges {
                     of: "source ranges",
                     most: MAX_RANGES,
                     what: format!("the source ranges of Service {} (allowed clients may be dropped)", backend.service),
-                    remedy: "use fewer ranges in loadBalancerSourceRanges, in this or other Services (a deny list counts as its complement)",
+                    remedy: "use fewer ranges in loadBalancerSourceRanges, in this or other Services (a deny list is \
+                         stored as the ranges that it allows)",
                     service: Some(backend.service.clone()),
                 });
                 continue;
@@ -119,7 +120,8 @@ impl Ranges {
         Ok(())
     }
 
-    /// Retires the groups that none of `entries` uses, and schedules a pass if a Service is waiting for their room.
+    /// Retires the source range groups that no Service entry in `entries` uses. Schedules another sync pass if a
+    /// Service is waiting for free space in the source range map.
     pub(super) fn remove<'e>(&mut self, entries: impl Iterator<Item = &'e ServiceEntry>, pass: &mut SyncPass) {
         let used: BTreeSet<u32> = entries.map(|entry| entry.source_ranges).collect();
         let gone: Vec<RangeSet> =
@@ -134,7 +136,7 @@ impl Ranges {
         }
     }
 
-    /// Removes the groups from the map that were retired long enough ago.
+    /// Removes retired groups from the map once their grace period has expired.
     fn reclaim(&mut self, store: &mut impl Store, pass: &mut SyncPass) -> Result<(), Error> {
         self.indices.reclaim(pass.ticks);
         while let Some((since, group, set)) = self.retired.front()

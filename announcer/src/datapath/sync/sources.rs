@@ -11,7 +11,7 @@ use ipnet::IpNet;
 use super::{Refusal, SyncPass, nodes::Nodes};
 use crate::datapath::{Contents, Error, Store};
 
-/// A copy of the map's contents.
+/// The agent's copy of the contents of the `SOURCES` map.
 #[derive(Debug)]
 pub(super) struct Sources(BTreeMap<IpNet, SourceEntry>);
 
@@ -20,7 +20,8 @@ fn is_single_pod(net: &IpNet, entry: &SourceEntry) -> bool {
     entry.kind == SourceKind::Pod as u16 && net.prefix_len() == net.max_prefix_len()
 }
 
-/// Whether an entry is a router of an earlier run that must keep its BFD session until the BGP objects are listed.
+/// Whether an entry is a BFD peer's address, written by a previous agent run. Such entries are kept until the initial
+/// sync of the BGP resources completes, so that their BFD sessions stay up.
 fn is_adopted_router(plan: &Forwarding, entry: &SourceEntry) -> bool {
     plan.bfd_routers.is_none() && entry.kind == SourceKind::Router as u16
 }
@@ -64,13 +65,13 @@ impl Sources {
         Ok(())
     }
 
-    /// Removes the entry of one pod. Returns whether there was any.
+    /// Evicts one single-pod entry to free space. Returns false if there is none.
     fn evict_pod(&mut self, store: &mut impl Store, pass: &mut SyncPass) -> Result<bool, Error> {
         let Some((&net, _)) = self.0.iter().rfind(|(net, entry)| is_single_pod(net, entry)) else { return Ok(false) };
         self.remove_entry(net, store, pass).map(|()| true)
     }
 
-    /// Removes the entries that the plan does not have.
+    /// Removes the source entries that are not in the forwarding plan.
     pub(super) fn remove(
         &mut self,
         plan: &Forwarding,

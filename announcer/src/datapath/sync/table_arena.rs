@@ -1,4 +1,5 @@
-//! Places Maglev tables in the arena of slots. Services with equal tables share one.
+//! Allocates Maglev and endpoint tables in the arena, a shared array of slots. Services with identical Maglev tables
+//! share one copy.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +12,7 @@ use announcer_ebpf::abi::{NO_NODE, SLOTS_PER_WORD, TableRef, Ticks};
 use super::{journal::IndexJournal, nodes::Nodes};
 use crate::datapath::{IndexPool, Store};
 
-/// The arena is full.
+/// Error returned when there are not enough contiguous free slots for a Maglev or endpoint table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct ArenaFull;
 
@@ -21,10 +22,10 @@ struct TableUsers {
     users: u32,
 }
 
-/// The arena, and the tables in it.
+/// The slot allocator for Maglev and endpoint tables, with a reference count for each Maglev table.
 #[derive(Debug)]
 pub(super) struct TableArena {
-    /// Free words of four slots.
+    /// The slot allocator, which works in words of four slots.
     pool: IndexPool,
     words: u32,
     tables: BTreeMap<Table, TableUsers>,
@@ -45,22 +46,23 @@ impl TableArena {
         [self.pool.used() * SLOTS_PER_WORD, self.words * SLOTS_PER_WORD]
     }
 
-    /// The number of distinct tables in use.
+    /// The number of distinct Maglev tables in use.
     pub(super) fn len(&self) -> usize {
         self.tables.len()
     }
 
-    /// Makes slots available that were retired long enough ago.
+    /// Frees the retired slots whose grace period has expired.
     pub(super) fn reclaim(&mut self, now: Ticks) {
         self.pool.reclaim(now);
     }
 
-    /// Whether retired slots will soon be available.
+    /// Whether any retired slots are waiting for their grace period to expire, after which they can be reused.
     pub(super) fn is_reclaiming(&self) -> bool {
         self.pool.is_reclaiming()
     }
 
-    /// Adds a user of a table that is already at `at`. False if something else is there.
+    /// Adds a reference to a Maglev table that is already stored at `at`. Returns false if that conflicts with another
+    /// allocation.
     pub(super) fn adopt(&mut self, table: &Table, at: TableRef) -> bool {
         if at.rows < 2 {
             return true;
@@ -76,7 +78,7 @@ impl TableArena {
         true
     }
 
-    /// Adds a user of a table, and writes the table if this is the first one.
+    /// Adds a reference to a Maglev table, and writes the table if it is not stored yet.
     pub(super) fn place(
         &mut self,
         table: &Table,
@@ -111,7 +113,7 @@ impl TableArena {
         Ok(at)
     }
 
-    /// Removes a user of a table, and retires the table if this was the last one.
+    /// Drops a reference to a Maglev table, and retires its slots if no references remain.
     pub(super) fn release(&mut self, table: &Table, now: Ticks) {
         let Some(placed) = self.tables.get_mut(table) else { return };
         placed.users = placed.users.saturating_sub(1);
@@ -122,13 +124,13 @@ impl TableArena {
         }
     }
 
-    /// Reserves the slice of local endpoints that a Service already has at `at`. False if something else is there.
+    /// Reserves the slots of a Service's existing endpoint table at `at`. Returns false if they are already allocated.
     pub(super) fn adopt_slice(&mut self, at: TableRef) -> bool {
         at.rows < 2
             || at.base.is_multiple_of(SLOTS_PER_WORD) && self.pool.reserve(at.base / SLOTS_PER_WORD, words(at.rows))
     }
 
-    /// Writes a Service's slice of local endpoints, which is never shared.
+    /// Allocates and writes a Service's table of local endpoints. Endpoint tables are never shared.
     pub(super) fn place_slice(&mut self, values: &[u16], store: &mut impl Store) -> Result<TableRef, ArenaFull> {
         let rows = values.len() as u32;
         match values {
@@ -142,7 +144,7 @@ impl TableArena {
         }
     }
 
-    /// Makes the slots of a slice or table available again after a grace period.
+    /// Frees the slots of a Maglev or endpoint table after a grace period.
     pub(super) fn retire(&mut self, at: TableRef, now: Ticks) {
         if at.rows >= 2 {
             self.pool.retire(at.base / SLOTS_PER_WORD, words(at.rows), now);
@@ -153,12 +155,13 @@ impl TableArena {
         self.pool.take(words(slots)).map(|word| word * SLOTS_PER_WORD).ok_or(ArenaFull)
     }
 
-    /// The tables that the journal must contain.
+    /// Returns all stored Maglev tables and their locations. They are saved in the run directory, so that a restarted
+    /// agent can interpret the BPF maps.
     pub(super) fn tables(&self) -> impl Iterator<Item = (TableRef, &Table)> {
         self.tables.iter().map(|(table, placed)| (placed.at, table))
     }
 
-    /// All nodes in the arena's tables. None: the nodes of one table are unknown.
+    /// Returns all nodes that the stored Maglev tables refer to, or `None` if any table's nodes are unknown.
     pub(super) fn nodes(&self) -> Option<BTreeSet<NodeName>> {
         let mut nodes = BTreeSet::new();
         for table in self.tables.keys() {

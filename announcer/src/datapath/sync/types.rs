@@ -10,12 +10,13 @@ use announcer_core::{
 };
 use announcer_ebpf::abi::{Outcome, VipCounters};
 
-/// Where the datapath is stored, and how large it is.
+/// The datapath's storage locations and map sizes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Settings {
-    /// Directory on a bpffs, for this agent alone. Created if it is missing.
+    /// Pin directory on a BPF file system, used only by this agent. It is created if missing.
     pub bpffs: PathBuf,
-    /// Directory of the index journal. Created if it is missing.
+    /// Directory of the index journal, the file that records which interface, node or Maglev table each index in the
+    /// BPF maps refers to. The directory is created if it is missing.
     pub run_dir: PathBuf,
     pub node_name: String,
     /// Capacity of the flow table.
@@ -25,13 +26,13 @@ pub struct Settings {
 /// The result of one call to [`super::Datapath::apply`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Applied {
-    /// Number of map entries written or removed. 0: the maps were up to date.
+    /// Number of map entries written or removed. Zero means that the maps were already up to date.
     pub writes: usize,
-    /// When to apply again even if the plan has not changed.
+    /// When to apply the forwarding plan again, even if it has not changed.
     pub recheck_at: Option<Moment>,
     /// Entries that did not fit in the datapath. Everything else was applied.
     pub refused: BTreeSet<Refusal>,
-    /// Earlier tables that were dropped although flows needed them.
+    /// Previous Maglev tables that were evicted while flows still depended on them.
     pub dropped: Vec<DroppedTable>,
 }
 
@@ -46,38 +47,38 @@ pub enum Refusal {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DroppedTable {
     pub frontend: Frontend,
-    /// Known flows that needed the table.
+    /// Number of known flows that depended on the evicted table.
     pub flows: u64,
 }
 
 /// The datapath's counters since it was first loaded.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Counters {
-    /// In the order of [`Outcome::ALL`].
+    /// Packet counts per datapath outcome (the label of `announcer_packets_total`), in the order of [`Outcome::ALL`].
     pub outcomes: Vec<(Outcome, u64)>,
     pub vips: BTreeMap<IpAddr, VipCounters>,
-    /// Slots of the table arena: in use, and in total.
+    /// Number of Maglev table slots, as `[used, total]`.
     pub slots: [u32; 2],
-    /// Distinct tables in use.
+    /// Number of distinct Maglev tables in use.
     pub tables: usize,
 }
 
 /// The result of a scan of this node's flow table.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FlowScan {
-    /// Entries of the flow table. A flow that shares its client's port has two.
+    /// Number of flow table entries. A flow that shares its source port with another flow has two entries.
     pub flows: u64,
     /// Number of UDP entries in the flow table.
     pub udp_flows: u64,
-    /// Flows that are not established yet.
+    /// Number of half-open flows.
     pub half_open: u64,
     /// Number of session affinity entries.
     pub affinities: usize,
     /// Number of session affinity entries for UDP.
     pub udp_affinities: u64,
-    /// With UDP tunnels: whether most connections broke in the last failover.
+    /// Whether the last failover broke the majority of connections. Detected only when UDP tunnels are in use.
     pub breaks_at_takeover: bool,
-    /// Flows by frontend.
+    /// Number of flows per frontend.
     pub by_frontend: BTreeMap<Frontend, u64>,
     /// Whether expired entries remain because the scan reached its removal limit.
     pub has_backlog: bool,

@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::datapath::mmap::{HASH_INDEX, tests::Watched};
 
-/// Reads the tables as a program does.
+/// Reads the `TABLES` map in the same way as the datapath.
 #[derive(Clone)]
 struct ProgramView(Watched);
 
@@ -19,7 +19,8 @@ impl ProgramView {
         Tables::adopt(TablesView(self.0.clone()), MAX_SERVICES)
     }
 
-    /// Every index that a key maps to. Searches like the datapath: by tag in both buckets, then by the entry's key.
+    /// Returns every entry index that a Service key maps to. Searches like the datapath: by tag in both hash buckets,
+    /// then by the entry's key.
     fn find(&self, key: &ServiceKey) -> Vec<u32> {
         let hash = KeyHash::of(key);
         let mut buckets = vec![hash.first_bucket(), hash.second_bucket()];
@@ -52,19 +53,19 @@ fn key(port: u16) -> ServiceKey {
     ServiceKey { addr, port: port.to_be(), protocol: 6, ..ServiceKey::default() }
 }
 
-/// An entry with `state` in words from its beginning to its end, so that a mix of two entries shows.
+/// Builds a Service entry that repeats `state` in words throughout the entry, so that a torn read is detectable.
 fn entry(port: u16, state: u32) -> ServiceEntry {
     let mut entry = ServiceEntry { key: key(port), vip: state, tables_changed: state, ..ServiceEntry::default() };
     entry.earlier.iter_mut().for_each(|earlier| earlier.superseded = state);
     entry
 }
 
-/// What a program may find: for each port the states that are valid at the moment (None: no Service).
+/// The states that the datapath may currently observe for each port. `None` means that the Service is absent.
 #[derive(Default)]
 struct Expected {
     states: BTreeMap<u16, Vec<Option<u32>>>,
     now: Ticks,
-    /// Entries that a slow program may still be reading: when found, index, contents.
+    /// Entries that a slow BPF program may still be reading, as (lookup time, index, contents).
     reading: Vec<(Ticks, u32, ServiceEntry)>,
 }
 
@@ -155,7 +156,7 @@ fn full_service_map_rejects_writes_and_keeps_existing_entries() {
 }
 
 #[test]
-fn slots_round_trip_and_last_word_is_zero_padded() {
+fn maglev_slots_round_trip_and_last_word_is_zero_padded() {
     let mut tables = ProgramView::new().tables();
     tables.write_slots(8, &[1, 2, 3, 4, 5]);
     assert_eq!((7..14).map(|slot| tables.slot(slot)).collect::<Vec<_>>(), [0, 1, 2, 3, 4, 5, 0].map(Some));
@@ -184,7 +185,7 @@ fn vip_update_writes_term_before_leadership() {
 }
 
 #[test]
-fn denies_all_clients_when_no_entry_is_free() {
+fn deny_all_clients_succeeds_when_service_map_is_full() {
     let view = ProgramView::new();
     let mut tables = Tables::adopt(TablesView(view.0.clone()), 2);
     let key = ServiceKey { addr: Ipv4Addr::new(192, 0, 2, 1).into(), port: 80, protocol: 6, ..ServiceKey::default() };

@@ -15,21 +15,23 @@ use tracing::warn;
 use super::layout::{Conversion, Incompatible, Layout};
 use crate::datapath::{Error, Pins, sys};
 
-/// A map that every layout has.
+/// Describes a BPF map that exists in every version of the map layout.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct MapKind {
     map: &'static str,
-    /// Bytes before the record in a key: 4 for the prefix length in an LPM trie.
+    /// Number of bytes that precede the key struct in a map key. This is 4 in an LPM trie, for the prefix length.
     prefix: usize,
-    /// None: a `u32`.
+    /// Name of the key struct in the map layout description, or `None` if the key is a plain `u32`.
     key: Option<&'static str>,
-    /// None: a `u32`, which is a flag or has no meaning.
+    /// Name of the value struct in the map layout description, or `None` if the value is a plain `u32` (a flag or a
+    /// placeholder).
     value: Option<&'static str>,
-    /// Where this layout's value has its time stamp; None if packets do not change the map.
+    /// Location of the timestamp within a map value in this version's layout, or `None` if the map's entries have no
+    /// timestamp.
     stamp: Option<StampOffsets>,
 }
 
-/// Offsets from the start of a value, in bytes.
+/// Byte offsets of the timestamp and state fields within a map value.
 #[derive(Debug, Clone, Copy)]
 struct StampOffsets {
     seen: usize,
@@ -76,19 +78,19 @@ pub(super) const FLOW_STATE_MAPS: [MapKind; 5] = [
     },
 ];
 
-/// Offsets of the stamp in a value whose `FlowEntry` is at this offset.
+/// Returns the timestamp and state offsets for a map value that contains a `FlowEntry` at offset `at`.
 const fn flow_stamp(at: usize) -> StampOffsets {
     StampOffsets { seen: at + offset_of!(FlowEntry, seen), state: Some(at + offset_of!(FlowEntry, state)) }
 }
 
-/// Whether this value of `HALF_OPEN` is a free slot.
+/// Whether a `HALF_OPEN` value is an unused slot.
 fn is_free(value: &[u8]) -> bool {
     const CHECK: usize = offset_of!(HalfOpenFlow, flow) + offset_of!(FlowEntry, check);
     value[CHECK..CHECK + 2] == [0, 0]
 }
 
 impl MapKind {
-    /// How to convert keys and values of `theirs` to those of `own`.
+    /// Returns the key and value conversions from layout `theirs` to layout `own`.
     pub(super) fn conversions(&self, theirs: &Layout, own: &Layout) -> Result<(Conversion, Conversion), Incompatible> {
         let conversion = |record: Option<&str>| match record {
             Some(record) => theirs.conversion(own, record),
@@ -101,7 +103,7 @@ impl MapKind {
 /// The fields that determine which of two entries with the same key is newer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Stamp {
-    /// When a packet last changed it.
+    /// When a packet last updated the entry.
     seen: Ticks,
     /// The `FLOW_*` flags, which accumulate as the flow progresses.
     state: u16,
@@ -117,7 +119,7 @@ impl Stamp {
         Self { seen: ticks_at(entry, seen), state }
     }
 
-    /// Whether this entry of a flow is newer than `other`.
+    /// Whether this flow entry is newer than `other`.
     fn is_later_than(self, other: Self) -> bool {
         let more_has_ended = self.state != other.state && self.state & other.state == other.state;
         match self.seen.wrapping_sub(other.seen).cast_signed() {
@@ -127,7 +129,7 @@ impl Stamp {
     }
 }
 
-/// Copies a map of another layout into this layout's.
+/// Copies the entries of a BPF map that uses another layout version into the corresponding map of this version.
 #[derive(Debug)]
 pub(super) struct MapCopy {
     kind: MapKind,
@@ -137,7 +139,7 @@ pub(super) struct MapCopy {
     value: Conversion,
 }
 
-/// Numbers of entries that were written.
+/// The numbers of entries that a copy inserted and updated.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Copied {
     pub(super) new: u64,
@@ -145,10 +147,10 @@ pub(super) struct Copied {
 }
 
 impl MapCopy {
-    /// Opens a map of `theirs`, pinned by `from`, and this layout's, pinned by `to`.
+    /// Opens the source map, which has layout `theirs` and is pinned under `from`, and the destination map under `to`.
     ///
     /// # Errors
-    /// A map is missing, or its key and value sizes are not those of its records.
+    /// Fails if a map is missing, or if its key or value size does not match its layout description.
     pub(super) fn open(kind: MapKind, theirs: &Layout, from: &Pins, to: &Pins) -> Result<Self, Error> {
         let (key, value) =
             kind.conversions(theirs, &Layout::own()).map_err(|reason| Error::of_map(kind.map, reason))?;
@@ -162,11 +164,11 @@ impl MapCopy {
         Ok(Self { from: open(from, (key.from, value.from))?, to: open(to, (key.to, value.to))?, kind, key, value })
     }
 
-    /// Copies the entries that this layout lacks or has in an older state. With `since`, it copies only those that
-    /// packets have changed since then.
+    /// Copies the entries that are missing or older in the destination map. If `since` is set, only entries updated
+    /// since that time are copied.
     ///
     /// # Errors
-    /// A system call on a map fails.
+    /// Fails if a map cannot be read or written.
     pub(super) fn copy(&self, since: Option<Ticks>) -> Result<Copied, Error> {
         let (from, to) = (self.from.fd().as_fd(), self.to.fd().as_fd());
         let (mut key, mut value, mut current) = (vec![0; self.key.to], vec![0; self.value.to], vec![0; self.value.to]);
@@ -229,14 +231,14 @@ impl MapCopy {
             warn!(
                 map = self.kind.map,
                 left_out,
-                "the map is full or the pod has reached its memory limit; some entries of the old layout were \
-                     not copied"
+                "some BPF map entries were not copied during the upgrade because the new map is full or the pod \
+                 has reached its memory limit"
             );
         }
         failed.map_or(Ok(copied), Err)
     }
 
-    /// Whether this is a flow table.
+    /// Whether the map being copied is a flow table.
     pub(super) fn has_flows(&self) -> bool {
         matches!(self.kind.map, map::FLOWS | map::HALF_OPEN)
     }
@@ -262,7 +264,8 @@ fn insert(map: BorrowedFd<'_>, key: &[u8], value: &[u8], retries: &mut u32) -> i
     }
 }
 
-/// Overlap of two copies, because the clocks of the agent and the datapath differ by a tick or two.
+/// Time overlap between consecutive incremental copies, which covers the tick or two of clock skew between the agent
+/// and the datapath.
 pub(super) const SLACK: Ticks = ticks_of_ms(50);
 
 #[cfg(test)]
@@ -279,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn stamp_offsets_match_flow_entry_layout() {
+    fn timestamp_and_state_offsets_match_flow_entry_layout() {
         let entry = FlowEntry { seen: 0x0102_0304, state: 5, ..FlowEntry::default() };
         // SAFETY: plain data, read as bytes.
         let bytes: [u8; size_of::<FlowEntry>()] = unsafe { std::mem::transmute(entry) };

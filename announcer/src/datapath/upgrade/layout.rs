@@ -6,10 +6,11 @@ use std::{collections::BTreeMap, ops::Range};
 use announcer_ebpf::abi::{FORMAT, LAYOUT_VERSION, RECORDS, map};
 use serde::{Deserialize, Serialize};
 
-/// The description of a layout that its agent pins alongside the maps, as JSON.
+/// A description of the structs stored in the BPF maps, with their field offsets and sizes. The agent pins it as JSON
+/// alongside the maps.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Layout {
-    /// Version of the announcer that uses this layout.
+    /// The announcer release that uses this BPF map layout.
     pub(super) announcer: String,
     pub(super) version: u32,
     format: u32,
@@ -18,7 +19,7 @@ pub(super) struct Layout {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Record {
-    /// Bytes.
+    /// Record size in bytes.
     size: usize,
     fields: BTreeMap<String, Field>,
 }
@@ -28,27 +29,27 @@ struct Record {
 struct Field {
     at: usize,
     size: usize,
-    /// The record's name, if the field is a record or an array of records.
+    /// The name of the field's struct type, if the field is a struct or an array of structs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     of: Option<String>,
 }
 
-/// Why the records of a layout cannot be converted.
+/// Why the structs of one BPF map layout cannot be converted to another.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Incompatible {
-    #[error("its record format is {theirs}, but this version requires format {FORMAT}")]
+    #[error("its BPF maps have format {theirs}, but this version requires format {FORMAT}")]
     Format { theirs: u32 },
-    #[error("its layout has no record {record}")]
+    #[error("its BPF map layout has no struct {record}")]
     Record { record: String },
-    #[error("field {field} of {record} has a different type or size")]
+    #[error("field {field} of struct {record} has a different type or size in its BPF maps")]
     Field { record: String, field: String },
 }
 
-/// A record holds more than the target layout has room for.
+/// Error returned when the source data does not fit in the target BPF map layout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct NoRoom;
 
-/// How to convert a record to another layout.
+/// How to convert a struct from one BPF map layout to another.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Conversion {
     /// Size of the source record, in bytes.
@@ -56,7 +57,7 @@ pub(super) struct Conversion {
     /// Size of the target record, in bytes.
     pub(super) to: usize,
     copies: Vec<FieldCopy>,
-    /// Source elements beyond the end of a shorter target array, as byte ranges.
+    /// Byte ranges of the source array elements that do not fit in the target array, and so must be zero.
     must_be_zero: Vec<Range<usize>>,
 }
 
@@ -73,21 +74,21 @@ pub(super) struct Section {
     /// Offsets in the source and in the target, in bytes.
     pub(super) from: usize,
     pub(super) to: usize,
-    /// Number of elements in the source, and room for elements in the target.
+    /// Number of elements in the source. `room` is the target's capacity in elements.
     pub(super) count: usize,
     pub(super) room: usize,
     pub(super) element: Conversion,
 }
 
-/// Size of the elements into which an array of plain words is divided, in bytes.
+/// Chunk size in bytes for copying an array of plain words.
 const CHUNK: usize = 4_096;
-/// The record that describes all tables.
+/// Name of the struct that describes the whole contents of the `TABLES` map.
 const TABLES: &str = "Tables";
-/// Bytes of a word. Everything in `TABLES` consists of whole words.
+/// Word size in bytes. Every field of `TABLES` is a whole number of words.
 const WORD: usize = 8;
 
 impl Layout {
-    /// This version's layout.
+    /// Returns the BPF map layout of this announcer version.
     pub(super) fn own() -> Self {
         let records = RECORDS.iter().map(|record| {
             let fields = record.fields.iter().map(|field| {
@@ -108,7 +109,7 @@ impl Layout {
         self.records.get(name).ok_or_else(|| Incompatible::Record { record: name.to_owned() })
     }
 
-    /// How to convert the record of this name to layout `to`.
+    /// Returns the conversion of the named record from this layout to layout `to`.
     pub(super) fn conversion(&self, to: &Self, record: &str) -> Result<Conversion, Incompatible> {
         if self.format != to.format {
             return Err(Incompatible::Format { theirs: self.format });
@@ -119,7 +120,8 @@ impl Layout {
         Ok(conversion)
     }
 
-    /// Adds the fields of a record that has offset `from` in the source and `into` in the target.
+    /// Adds the fields of the struct `record` to `conversion`. The struct is at byte offset `from` in the source and
+    /// `into` in the target.
     fn add_record(
         &self,
         to: &Self,
@@ -159,7 +161,7 @@ impl Layout {
         Ok(())
     }
 
-    /// How to convert the tables to layout `to`.
+    /// Returns the conversion of each `TABLES` section from this layout to layout `to`.
     pub(super) fn sections(&self, to: &Self) -> Result<Vec<Section>, Incompatible> {
         let theirs = self.record(TABLES)?;
         let mut sections = Vec::new();
@@ -184,7 +186,8 @@ impl Layout {
         Ok(sections)
     }
 
-    /// As [`PARTS`](crate::datapath::mmap::PARTS), for this layout.
+    /// Returns the BPF maps across which this layout's `Tables` struct is split, with their byte offsets, in the format
+    /// of [`PARTS`](crate::datapath::mmap::PARTS).
     pub(super) fn parts(&self) -> Result<[(&'static str, usize); 3], Incompatible> {
         let fields = &self.record(TABLES)?.fields;
         let at = |field: &str| {
@@ -194,19 +197,19 @@ impl Layout {
         Ok([(map::TABLES, 0), (map::SERVICES, at("services")?), (map::SLOTS, at("slots")?)])
     }
 
-    /// Size of all tables, in bytes.
+    /// Size of the `Tables` struct in this layout, in bytes.
     pub(super) fn tables_size(&self) -> usize {
         self.records.get(TABLES).map_or(0, |tables| tables.size)
     }
 }
 
 impl Conversion {
-    /// Copies this many bytes unchanged.
+    /// Creates an identity conversion for a record of `bytes` bytes.
     pub(super) fn unchanged(bytes: usize) -> Self {
         Self { from: bytes, to: bytes, copies: vec![FieldCopy { from: 0, to: 0, bytes }], must_be_zero: Vec::new() }
     }
 
-    /// The same conversion for records that follow this many other bytes, which are copied unchanged.
+    /// Extends the conversion with a prefix of `bytes` bytes, which is copied unchanged.
     pub(super) fn after_prefix(self, bytes: usize) -> Self {
         let shifted = self.copies.iter().map(|copy| FieldCopy {
             from: copy.from + bytes,
@@ -221,7 +224,7 @@ impl Conversion {
         }
     }
 
-    /// Adds a copy, or extends the last one if both are adjacent.
+    /// Appends a field copy, merging it with the previous one if they are contiguous.
     fn push(&mut self, next: FieldCopy) {
         match self.copies.last_mut() {
             Some(last) if last.from + last.bytes == next.from && last.to + last.bytes == next.to => {
@@ -231,13 +234,13 @@ impl Conversion {
         }
     }
 
-    /// The source offset of what the target has at offset `at`; None if the source lacks it.
+    /// Maps a target offset to the corresponding source offset. Returns `None` if the source layout lacks that field.
     pub(super) fn source_offset(&self, at: usize) -> Option<usize> {
         let found = self.copies.iter().find(|copy| (copy.to..copy.to + copy.bytes).contains(&at))?;
         Some(found.from + at - found.to)
     }
 
-    /// Converts the record `from` into `to`. Both must have the sizes of this conversion.
+    /// Converts the record in `from` and writes it to `to`. The buffers must match the source and target record sizes.
     pub(super) fn convert(&self, from: &[u8], to: &mut [u8]) -> Result<(), NoRoom> {
         to.fill(0);
         for FieldCopy { from: at, to: into, bytes } in &self.copies {

@@ -42,7 +42,8 @@ use super::{
     pod_link,
 };
 
-/// A datapath that has been replaced by this layout's. Its pins remain until [`Self::finish`].
+/// An upgrade of the BPF map layout whose new datapath is active. The old datapath's pins remain until [`Self::finish`]
+/// is called.
 #[derive(Debug)]
 #[must_use]
 pub struct LayoutUpgrade {
@@ -53,7 +54,7 @@ pub struct LayoutUpgrade {
     switch: Duration,
 }
 
-/// Copies from the other layouts' maps, repeatedly.
+/// Incrementally copies entries from the old layouts' maps into the new maps.
 struct Copier {
     sources: Vec<Source>,
     since: Option<Ticks>,
@@ -80,7 +81,7 @@ pub fn upgrade_layout(bpffs: &Path, sizes: Sizes) -> Result<Option<LayoutUpgrade
             from = theirs.version,
             to = own.layout(),
             made_by = theirs.announcer,
-            "migrating the datapath from a different map layout"
+            "migrating the datapath from a different BPF map layout"
         );
     }
 
@@ -150,10 +151,10 @@ impl LayoutUpgrade {
         &self.ids
     }
 
-    /// Removes the other layouts' pins.
+    /// Completes the upgrade by removing the old layouts' pins.
     ///
     /// # Errors
-    /// A pin cannot be removed.
+    /// Fails if a pin cannot be removed.
     pub fn finish(self) -> Result<(), Error> {
         for other in &self.others {
             other.set_unfinished(true)?;
@@ -170,8 +171,8 @@ impl LayoutUpgrade {
     }
 }
 
-/// Logs a finished step. The build for upgrade tests aborts after the step that `ANNOUNCER_KILLED_WHEN` names, as if it
-/// were killed.
+/// Logs a completed upgrade step. In upgrade test builds, simulates a crash by aborting after the step named in
+/// `ANNOUNCER_KILLED_WHEN`.
 fn step(done: &str) {
     debug!("{done}");
     #[cfg(feature = "next-layout")]
@@ -180,7 +181,8 @@ fn step(done: &str) {
     }
 }
 
-/// The other layouts that have attached programs. Removes the pins of unfinished and unused layouts.
+/// Returns the pin directories of other map layout versions that have attached programs. Removes the pins of unfinished
+/// and unused versions.
 fn other_layouts(bpffs: &Path, own: &Pins) -> Result<Vec<Pins>, Error> {
     // `Pins::create` reports this error later.
     if !is_bpffs(bpffs).unwrap_or(false) {
@@ -200,7 +202,8 @@ fn other_layouts(bpffs: &Path, own: &Pins) -> Result<Vec<Pins>, Error> {
 }
 
 impl Copier {
-    /// Copies what the other layout's agent has written. If there are several other layouts, all have the same.
+    /// Copies the configuration maps from the old layout. If there are several old layouts, their configuration is
+    /// identical, so the first is used.
     fn copy_config(&self, own: &Pins) -> Result<(), Error> {
         let Some(source) = self.sources.first() else { return Ok(()) };
         let TablesView(mut to) = tables_of(own)?;
@@ -210,7 +213,7 @@ impl Copier {
         source.config.iter().try_for_each(|map_copy| map_copy.copy(None).map(drop))
     }
 
-    /// Copies the entries that packets have changed since the last call. Returns how many there were.
+    /// Copies the map entries that the datapath has updated since the last call. Returns the number of entries copied.
     fn copy_changes(&mut self) -> Result<u64, Error> {
         let now = ticks();
         let mut entries = 0;
@@ -228,7 +231,8 @@ fn tables_of(pins: &Pins) -> Result<TablesView, Error> {
     map_tables(&|name| MapData::from_pin(pins.map(name))).map(|(memory, _)| TablesView(memory))
 }
 
-/// Sets the flag that indicates to the datapath that its maps may still lack some flows.
+/// Sets or clears the flag that notifies the datapath that flows are still being copied from the old maps, so some may
+/// be missing.
 fn set_copying(own: &Pins, copying: bool) -> Result<(), Error> {
     let mut tables = tables_of(own)?;
     let policy = tables.read(RUNTIME, 0).unwrap_or_default().policy & !POLICY_COPYING;
@@ -237,7 +241,8 @@ fn set_copying(own: &Pins, copying: bool) -> Result<(), Error> {
     Ok(())
 }
 
-/// Logs a failure. The agent retries when it attaches to its interfaces.
+/// Logs a failure to switch an interface to the new datapath. The agent retries later, when it attaches to its
+/// interfaces.
 fn warn_failed(link: &str, result: Result<(), Error>) {
     if let Err(error) = result {
         warn!(link, %error, "cannot switch the interface to the new datapath; will retry");

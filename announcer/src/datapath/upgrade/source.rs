@@ -15,7 +15,7 @@ use crate::datapath::{
     sys,
 };
 
-/// Size of the map value that holds a layout's description.
+/// Size in bytes of the map value that holds the JSON description of a BPF map layout.
 pub(super) const DESCRIPTION_BYTES: usize = 32_768;
 
 /// Pins a description of this layout alongside its maps, unless it is already there.
@@ -29,7 +29,8 @@ pub(in crate::datapath) fn describe(pins: &Pins) -> Result<(), Error> {
     }
     let text = serde_json::to_vec(&own).map_err(|error| Error::of_map(map::LAYOUT, error))?;
     let mut value = [0; DESCRIPTION_BYTES];
-    let room = value.get_mut(..text.len()).ok_or(Error::Full { of: "bytes to the layout description" })?;
+    let room =
+        value.get_mut(..text.len()).ok_or(Error::Full { of: "bytes to the description of the BPF map layout" })?;
     room.copy_from_slice(&text);
     let failed = |error| Error::of_map(map::LAYOUT, error);
     let mut description = Array::<MapData, [u8; DESCRIPTION_BYTES]>::create(1, 0).map_err(failed)?;
@@ -40,7 +41,7 @@ pub(in crate::datapath) fn describe(pins: &Pins) -> Result<(), Error> {
     fs::rename(&new, &pin).map_err(|source| Error::File { path: pin, source })
 }
 
-/// Reads a layout's description; None if it is missing or cannot be parsed.
+/// Reads the pinned description of a BPF map layout. Returns `None` if it is missing or cannot be parsed.
 fn read_layout(pins: &Pins) -> Option<Layout> {
     let pinned = MapData::from_pin(pins.map(map::LAYOUT)).ok()?;
     let info = pinned.info().ok()?;
@@ -56,10 +57,14 @@ fn read_layout(pins: &Pins) -> Option<Layout> {
 /// Reads another layout's description, and checks that this version can convert all of its records.
 ///
 /// # Errors
-/// [`Error::OtherLayout`], which names the possible next steps.
+/// Returns [`Error::OtherLayout`] if the description is unreadable or incompatible.
 pub(super) fn read_compatible(from: &Pins) -> Result<Layout, Error> {
     let Some(theirs) = read_layout(from) else {
-        return Err(unsupported_layout(from.layout(), None, "its layout description is missing or unreadable"));
+        return Err(unsupported_layout(
+            from.layout(),
+            None,
+            "the description of its BPF map layout is missing or unreadable",
+        ));
     };
     let own = Layout::own();
     let mut maps = CONFIG_MAPS.iter().chain(&FLOW_STATE_MAPS);
@@ -77,11 +82,11 @@ fn unsupported_layout(layout: u32, theirs: Option<&Layout>, why: &str) -> Error 
     Error::OtherLayout { announcer, layout, own: LAYOUT_VERSION, why: why.to_owned() }
 }
 
-/// The opened maps of another layout.
+/// The open BPF maps of another layout version, from which an upgrade copies entries.
 #[derive(Debug)]
 pub(super) struct Source {
     theirs: Layout,
-    /// The kernel's ID of `TABLES`, which the layout's index journal names.
+    /// The kernel's ID of the `TABLES` map, as recorded in this layout's index journal.
     pub(super) id: u32,
     pub(super) tables: MappedWords,
     pub(super) sections: Vec<Section>,
@@ -90,10 +95,10 @@ pub(super) struct Source {
 }
 
 impl Source {
-    /// Opens the maps that `from` has pinned, to copy them into those of `to`, this layout.
+    /// Opens the source maps pinned under `from`, for copying into the current layout's maps under `to`.
     ///
     /// # Errors
-    /// A map is missing, or differs from the layout's description.
+    /// Fails if a map is missing or does not match the layout description.
     pub(super) fn open(theirs: Layout, from: &Pins, to: &Pins) -> Result<Self, Error> {
         let own = Layout::own();
         let map_copies = |kinds: &[MapKind]| -> Result<Vec<_>, Error> {
@@ -125,7 +130,7 @@ impl Source {
         })
     }
 
-    /// The error for a layout that turns out to be unsupported.
+    /// Builds the error that reports this source layout as unsupported.
     pub(super) fn unsupported(&self, why: &str) -> Error {
         unsupported_layout(self.theirs.version, Some(&self.theirs), why)
     }

@@ -5,11 +5,11 @@ use crate::datapath::mmap::WordStore;
 
 const WORD: usize = size_of::<u64>();
 
-/// Bytes that are checked for zeros at once, because most of the tables is empty.
+/// Block size in bytes for skipping all-zero regions, which make up most of the `TABLES` map.
 const BLOCK: usize = 8_192;
 
-/// Copies the sections of `from` to `to`. Zeros are skipped, so `to` must not hold anything that `from` lacks. Programs
-/// may read both meanwhile, but those that read `to` must not handle packets yet.
+/// Copies the table sections from `from` to `to`. All-zero blocks are skipped, so `to` must not contain data that
+/// `from` lacks. The source may be in use, but the destination's programs must not be handling packets yet.
 pub(super) fn copy(sections: &[Section], from: &impl WordStore, to: &mut impl WordStore) -> Result<(), NoRoom> {
     for Section { from: theirs, to: ours, count, room, element } in sections {
         let (mut read, mut converted) = (vec![0; element.from], vec![0; element.to]);

@@ -1,7 +1,8 @@
-//! Reads Cilium's pools and L2 announcement policies as announcer's own, and makes their statuses in Cilium's form.
+//! Converts Cilium's pools and L2 announcement policies to announcer's types, and builds their statuses in Cilium's
+//! format.
 //!
-//! announcer's kinds have all fields of Cilium's. So a spec is used as it is, except for an old name of `blocks` and
-//! the meaning of `interfaces`.
+//! announcer's kinds are supersets of Cilium's, so specs need no conversion apart from the legacy `cidrs` field and the
+//! matching rules of `interfaces`.
 
 use announcer_core::{
     names,
@@ -17,16 +18,16 @@ use serde_json::{Value, json};
 
 use super::{L2AnnouncementPolicy, L2AnnouncementPolicySpec, LoadBalancerIPPool, LoadBalancerIPPoolSpec};
 
-/// API group of both kinds.
+/// API group of Cilium's custom resources.
 pub const GROUP: &str = "cilium.io";
-/// Kind of the pools.
+/// Kind of Cilium's IP pools.
 pub const POOL: &str = "CiliumLoadBalancerIPPool";
-/// Kind of the policies.
+/// Kind of Cilium's L2 announcement policies.
 pub const POLICY: &str = "CiliumL2AnnouncementPolicy";
 
-/// Conditions in which Cilium's operator reports a pool's numbers of addresses: total, available and used.
+/// The condition types in which Cilium's operator reports a pool's total, available and used address counts.
 const COUNTS: [&str; 3] = ["cilium.io/IPsTotal", "cilium.io/IPsAvailable", "cilium.io/IPsUsed"];
-/// announcer's conditions, and their names in the status of Cilium's kinds.
+/// Maps announcer's condition types to the types used in the status of Cilium's resources.
 const CONDITIONS: [(&str, &str); 3] = [
     (names::CONDITION_POOL_CONFLICT, "cilium.io/PoolConflict"),
     (names::CONDITION_READY, "announcer.dev/Ready"),
@@ -51,7 +52,7 @@ pub async fn discover_kind(client: &Client, group: &str, kind: &str) -> Result<O
     Ok(kinds.into_iter().find(|resource| resource.kind == kind))
 }
 
-/// The spec of a pool.
+/// Converts the spec of a Cilium pool to announcer's pool spec.
 ///
 /// # Errors
 /// A field has a value of the wrong type.
@@ -62,7 +63,7 @@ pub fn pool_spec(object: &Value) -> Result<LoadBalancerIPPoolSpec, serde_json::E
         let blocks = spec["blocks"].as_array().cloned().unwrap_or_default();
         spec["blocks"] = blocks.into_iter().chain(cidrs).collect();
     }
-    // Cilium ignores the bits after the prefix, and gives a Service all addresses that it asks for.
+    // Cilium ignores host bits, and does not limit the number of addresses per Service.
     for cidr in spec["blocks"].as_array_mut().into_iter().flatten().filter_map(|block| block.get_mut("cidr")) {
         if let Some(net) = cidr.as_str().and_then(|text| text.parse::<IpNet>().ok()) {
             *cidr = net.trunc().to_string().into();
@@ -85,7 +86,8 @@ pub fn policy_spec(object: &Value) -> Result<L2AnnouncementPolicySpec, serde_jso
     Ok(L2AnnouncementPolicySpec { interfaces, ..spec })
 }
 
-/// Converts an expression that Cilium matches against any part of a name to one that matches the whole name.
+/// Converts an unanchored regular expression, as Cilium uses for interface names, to an equivalent one that matches the
+/// whole name.
 fn match_whole_name(expression: &str) -> String {
     let (is_start_anchored, rest) = expression.strip_prefix('^').map_or((false, expression), |rest| (true, rest));
     let (is_end_anchored, rest) = match rest.strip_suffix('$') {

@@ -1,6 +1,6 @@
-//! announcer's custom resources, Cilium's counterparts, and their conversion to [`announcer_core::state`].
+//! announcer's custom resources, their Cilium counterparts, and their conversion to [`announcer_core::state`].
 //!
-//! Must not know: what is decided from them.
+//! This module only parses and converts. Decisions based on the resources are made in [`announcer_core`].
 
 #![allow(unreachable_pub, reason = "KubeSchema derives public structs inside functions")]
 #![allow(clippy::duplicated_attributes, reason = "several printed columns have the same type")]
@@ -23,10 +23,10 @@ pub use self::{
     selector::{LabelSelector, LabelSelectorOperator, LabelSelectorRequirement},
 };
 
-/// The CustomResourceDefinitions as in `deploy/crds`: file name and YAML.
+/// Returns the file name and YAML of each CustomResourceDefinition in `deploy/crds`.
 ///
 /// # Panics
-/// Never in a build whose tests pass: the definitions are constants.
+/// If a definition cannot be serialized. The definitions are constant, and tests cover this.
 #[must_use]
 pub fn crds() -> Vec<(String, String)> {
     let crds = [
@@ -40,7 +40,7 @@ pub fn crds() -> Vec<(String, String)> {
 }
 
 fn to_file(crd: &CustomResourceDefinition) -> (String, String) {
-    let yaml = serde_saphyr::to_string(crd).expect("a CustomResourceDefinition is plain data");
+    let yaml = serde_saphyr::to_string(crd).expect("a CustomResourceDefinition can always be serialized as YAML");
     (format!("{}.yaml", crd.spec.names.plural), yaml)
 }
 
@@ -55,7 +55,7 @@ pub(crate) fn unreadable_pool(meta: &v1::ObjectMeta, error: &dyn std::fmt::Displ
     }
 }
 
-/// A policy whose spec cannot be parsed: it selects nothing, and its status says why.
+/// Returns the state of a policy whose spec cannot be parsed. The policy selects nothing and reports the error.
 pub(crate) fn unreadable_policy(meta: &v1::ObjectMeta, error: &dyn std::fmt::Display) -> state::Policy {
     state::Policy {
         uid: meta.uid.clone().unwrap_or_default(),
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn crds_with_cel_rules_bound_lists_and_strings() {
+    fn every_crd_has_cel_rules_and_size_limits() {
         for (name, yaml) in crds() {
             assert!(yaml.contains("x-kubernetes-validations"), "{name}");
             assert!(yaml.contains("maxItems") && yaml.contains("maxLength"), "{name}");

@@ -85,7 +85,7 @@ pub enum Failback {
     /// IPs move back one at a time when the preferred node recovers. Among nodes of equal weight, each IP has its own
     /// order of preference. If several policies select a Service, Auto in any of them applies.
     Auto,
-    /// A node keeps an address as long as it can announce it.
+    /// An IP stays on its current node as long as that node can announce it.
     #[default]
     Never,
 }

@@ -107,7 +107,7 @@ fn default_max_addresses() -> u8 {
     1
 }
 
-/// Yes or No, spelled as in Cilium's pools.
+/// A boolean written as Yes or No, for compatibility with Cilium's pools.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum YesNo {
     #[default]
@@ -123,8 +123,8 @@ const START_BEFORE_STOP_V4: &str = concat!(
     "[self.start, self.stop].map(a, int(a.split('.')[0]) * 16777216 + int(a.split('.')[1]) * 65536",
     " + int(a.split('.')[2]) * 256 + int(a.split('.')[3])).isSorted()"
 );
-// First, the groups on each side of an address's "::" become numbers. Then they are spread over eight groups (h). Last,
-// each group (i) of start must not be greater than that of stop, unless an earlier group (j) differs.
+// Parse the groups on each side of "::" as numbers, and expand them to eight groups (h). Then require that no group (i)
+// of start is greater than that of stop, unless an earlier group (j) differs.
 const START_BEFORE_STOP_V6: &str = concat!(
     "!has(self.start) || !has(self.stop) || !isIP(self.start) || !isIP(self.stop)",
     " || ip(self.start).family() != 6 || ip(self.stop).family() != 6",
@@ -216,7 +216,7 @@ pub struct FamilyCounts {
 }
 
 impl FamilyCounts {
-    /// `counts` are total, available and used.
+    /// Converts `[total, available, used]`, saturating each count at `i64::MAX`.
     #[must_use]
     pub fn from_state(counts: [u128; 3]) -> Self {
         let [total, available, used] = counts.map(|n| i64::try_from(n).unwrap_or(i64::MAX));
@@ -414,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn selector_with_wrong_value_count_is_rejected() {
+    fn selector_with_in_operator_and_no_values_is_rejected() {
         let pool =
             pool("serviceSelector: {matchExpressions: [{key: app, operator: In}, {key: app, operator: Exists}]}");
         assert_eq!(pool.errors.len(), 1);
@@ -422,7 +422,7 @@ mod tests {
     }
 
     #[test]
-    fn counts_saturate_at_i64_max() {
+    fn pool_address_counts_saturate_at_i64_max() {
         assert_eq!(
             FamilyCounts::from_state([u128::MAX, 5, 0]),
             FamilyCounts { total: i64::MAX, available: 5, used: 0 }

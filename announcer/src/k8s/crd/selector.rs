@@ -1,4 +1,4 @@
-//! Label selectors of the custom resources: the schema that the API server enforces, and their conversion.
+//! The label selector schema used by the custom resources, and its conversion to [`state::Selector`].
 
 use std::collections::BTreeMap;
 
@@ -24,7 +24,7 @@ pub struct LabelSelector {
     pub match_expressions: Vec<LabelSelectorRequirement>,
 }
 
-/// A rule for one label.
+/// A selector requirement that relates a label key to a set of values.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 #[x_kube(validation = Rule::new("!(self.operator in ['In', 'NotIn']) || (has(self.values) && size(self.values) > 0)")
@@ -70,7 +70,7 @@ impl LabelSelector {
                 };
                 let takes_values = matches!(operator, state::Operator::In | state::Operator::NotIn);
                 if takes_values == requirement.values.is_empty() {
-                    let expected = if takes_values { "needs values" } else { "takes no values" };
+                    let expected = if takes_values { "requires at least one value" } else { "does not accept values" };
                     errors.push(format!("{field}.matchExpressions[{i}].values: this operator {expected}"));
                 }
                 state::Requirement {

@@ -27,7 +27,7 @@ struct BothKinds<V> {
     events: [fn(WatchUpdate<String, V>) -> StateEvent; 2],
 }
 
-/// Starts a watch for each of the owner's BGP kinds. Their CRDs need not be installed.
+/// Starts a watch for each BGP resource kind of `owner` (announcer or Cilium). Missing CRDs are tolerated.
 pub(super) fn watch(
     tasks: &mut JoinSet<()>,
     owner: Owner,

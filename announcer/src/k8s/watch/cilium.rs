@@ -31,7 +31,7 @@ const DISCOVERY_INTERVAL: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 const INSTALL: &str = "install Cilium's CRDs, or run without --cilium-objects";
 
-/// Reports that there are no objects.
+/// Sends an empty list for each Cilium kind, so that the initial sync completes without watching them.
 pub(super) async fn report_none(sender: mpsc::Sender<StateEvent>) {
     for event in [
         StateEvent::CiliumPools(WatchUpdate::Replace(vec![])),
@@ -70,7 +70,7 @@ impl<V: Send> OptionalKind<V> {
     async fn wait(&self, client: &Client, sender: &mpsc::Sender<StateEvent>) -> Option<ApiResource> {
         let kind = self.kind;
         let mut is_reported = false;
-        // An API server that has just started may not know it yet.
+        // Check twice, because a starting API server may not serve the CRD yet.
         let mut is_sure = self.remedy.is_some();
         loop {
             let delay = match cilium::discover_kind(client, self.group, self.name).await {
@@ -95,7 +95,7 @@ impl<V: Send> OptionalKind<V> {
                     is_reported = true;
                     DISCOVERY_INTERVAL
                 }
-                // The other watches report it.
+                // The other watches report connection errors.
                 Err(error) => {
                     tracing::debug!(%kind, "{error}");
                     RETRY_DELAY

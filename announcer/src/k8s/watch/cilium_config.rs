@@ -14,7 +14,7 @@ use tracing::{debug, info, warn};
 
 use super::errors;
 
-/// Cilium may be installed in any namespace.
+/// Name of Cilium's ConfigMap, which may be in any namespace.
 const NAME: &str = "cilium-config";
 const ACCELERATION: &str = "bpf-lb-acceleration";
 const BGP_CONTROL_PLANE: &str = "enable-bgp-control-plane";
@@ -25,7 +25,7 @@ const FORBIDDEN: u16 = 403;
 /// Number of consecutive API errors after which the settings are considered unreadable.
 const MAX_REFUSALS: u32 = 6;
 
-/// Watches until `sender` is closed.
+/// Watches Cilium's ConfigMap and reports changes to its settings, until `sender` is closed.
 pub(super) async fn run(client: Client, sender: mpsc::Sender<StateEvent>) {
     let api: Api<ConfigMap> = Api::all(client);
     let mut stream = watcher(api, Config::default().fields(&format!("metadata.name={NAME}"))).boxed();
@@ -61,7 +61,7 @@ pub(super) async fn run(client: Client, sender: mpsc::Sender<StateEvent>) {
                 }
             }
             Some(Err(error)) => {
-                debug!("watching ConfigMap {NAME}: {error}");
+                debug!("cannot watch ConfigMap {NAME}: {error}");
                 sleep(RETRY_DELAY).await;
                 let code = status_code(&error);
                 refusals = if code.is_some() { refusals + 1 } else { 0 };
@@ -77,8 +77,8 @@ pub(super) async fn run(client: Client, sender: mpsc::Sender<StateEvent>) {
         if new != known {
             match new.xdp {
                 CiliumXdp::Unreadable => warn!(
-                    "cannot read ConfigMap {NAME}: {reason}; XDP will not be used on nodes that run Cilium; if \
-                     access is forbidden, apply deploy/ to update the ClusterRole"
+                    "cannot read ConfigMap {NAME}: {reason}. XDP is disabled on nodes that run Cilium. If this is \
+                     an RBAC error, apply deploy/ to update the ClusterRole"
                 ),
                 CiliumXdp::Used => {
                     info!("Cilium uses XDP ({ACCELERATION}), so announcer will not attach its XDP program")
@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cilium_uses_xdp_unless_its_setting_is_absent_or_disabled() {
+    fn detects_cilium_xdp_from_bpf_lb_acceleration_setting() {
         let config = |value: &str| ConfigMap {
             data: Some([(ACCELERATION.to_owned(), value.to_owned())].into()),
             ..ConfigMap::default()

@@ -28,7 +28,8 @@ pub(super) async fn run(client: Client, addresses: BTreeSet<IpAddr>, sender: mps
                     return;
                 }
                 None => Some(format!(
-                    "namespace {NAMESPACE} has no UID; check that the URL is that of a Kubernetes API server"
+                    "namespace {NAMESPACE} has no UID; check that the configured URL points to a Kubernetes API \
+                     server"
                 )),
             },
             Ok(Err(error)) => errors::describe_request_error(Kind::Cluster, &error),

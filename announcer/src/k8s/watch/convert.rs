@@ -1,4 +1,4 @@
-//! Conversions that several kinds share. They drop values that cannot be parsed, and never panic.
+//! Conversion helpers shared by several resource kinds. Values that cannot be parsed are dropped.
 
 use std::net::IpAddr;
 
@@ -12,7 +12,7 @@ pub(super) fn object_name<K: kube::Resource>(object: &K) -> ObjectName {
     ObjectName { namespace: object.meta().namespace.clone().unwrap_or_default(), name: name(object) }
 }
 
-/// The IP addresses among `texts`, without hostnames and the `None` of a headless Service.
+/// Parses `texts` as IP addresses, skipping other values such as hostnames and a headless Service's `None`.
 pub(super) fn addresses<'a>(texts: impl IntoIterator<Item = &'a String>) -> Vec<IpAddr> {
     texts.into_iter().filter_map(|text| text.trim().parse().ok()).collect()
 }

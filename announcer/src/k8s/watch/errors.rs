@@ -14,7 +14,8 @@ pub(super) fn describe_watch_error(kind: Kind, error: &watcher::Error) -> Option
         | watcher::Error::WatchStartFailed(error)
         | watcher::Error::WatchFailed(error) => describe_request_error(kind, error),
         watcher::Error::NoResourceVersion => Some(format!(
-            "the list of {kind} has no resourceVersion; check that the URL is that of a Kubernetes API server"
+            "the list of {kind} has no resourceVersion; check that the configured URL points to a Kubernetes API \
+             server"
         )),
     }
 }
@@ -41,7 +42,7 @@ fn describe_status(kind: Kind, code: u16, message: &str) -> String {
     }
 }
 
-/// An error's text with its causes, which kube's own text often leaves out.
+/// Formats an error with its chain of sources, which kube's `Display` output often omits.
 pub(in crate::k8s) fn with_causes(error: &dyn Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();

@@ -1,4 +1,4 @@
-//! announcer's own Leases: one for each VIP, one for each node's heartbeat, and the allocator's.
+//! Parses announcer's Leases: VIP Leases, node heartbeat Leases and the allocator Lease.
 
 use std::net::IpAddr;
 
@@ -61,7 +61,11 @@ pub(super) fn read(object: &api::Lease) -> Option<Lease> {
         _ => None,
     };
     if read.is_none() {
-        tracing::debug!(lease = name, kind, "ignoring Lease whose name does not match its label or address");
+        tracing::debug!(
+            lease = name,
+            kind,
+            "ignoring Lease whose name does not match its kind label or address annotation"
+        );
     }
     read
 }
@@ -70,7 +74,7 @@ pub(super) fn read(object: &api::Lease) -> Option<Lease> {
 fn node_report(text: Option<&str>, lease: &str) -> NodeReport {
     let Some(text) = text else { return NodeReport::default() };
     serde_json::from_str(text).unwrap_or_else(|error| {
-        tracing::debug!(lease, %error, "cannot parse node report");
+        tracing::debug!(lease, %error, "cannot parse the node report in a heartbeat Lease");
         NodeReport::default()
     })
 }
@@ -152,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn negative_term_is_read_as_zero() {
+    fn negative_lease_transitions_are_parsed_as_zero() {
         let spec = serde_json::json!({"leaseTransitions": i32::MIN, "holderIdentity": ""});
         let Some(Lease::Allocator(lease)) = lease("allocator", "allocator", serde_json::json!({}), spec) else {
             panic!()

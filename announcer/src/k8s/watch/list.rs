@@ -15,7 +15,7 @@ use tokio::{sync::mpsc, time::timeout};
 use super::{cilium, convert, nodes, services, watch};
 use crate::{config::CiliumObjects, k8s::client::ApiServer};
 
-/// Listing a large cluster takes some seconds.
+/// Timeout for listing all resources, which can take several seconds in a large cluster.
 const LIST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Why the cluster's state could not be read.
@@ -71,7 +71,8 @@ pub async fn read(api: &ApiServer, namespace: &str, optional: &[Kind]) -> Result
     }
 }
 
-/// A state with only the Services and Nodes among `objects`, which were read from files.
+/// Builds a cluster state from the Services and Nodes in `objects`, such as manifests read from files. Other kinds are
+/// ignored.
 #[must_use]
 pub fn from_objects(objects: &[Value]) -> ClusterState {
     let mut state = ClusterState::default();

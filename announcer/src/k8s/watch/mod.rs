@@ -1,6 +1,7 @@
-//! Watches the API server and sends what it sees as plain data.
+//! Watches the API server and sends the changes as [`StateEvent`]s.
 //!
-//! Each kind has a task. A broken watch resumes where it was, or lists again. Until then the last known objects stay.
+//! Each resource kind has its own task. An interrupted watch resumes from its last resource version, or relists. The
+//! last known objects remain in effect in the meantime.
 
 mod bgp;
 mod cilium;
@@ -42,8 +43,8 @@ pub fn watch(
     sender: mpsc::Sender<StateEvent>,
 ) -> JoinSet<()> {
     let client = &api.client;
-    // The watch on Leases notices a dead connection, because every node renews its Lease there. It then restarts the
-    // other watches too.
+    // The Lease watch detects a dead connection, because heartbeats arrive regularly. It then restarts the other
+    // watches too.
     let (restarts, _) = watch::channel(0_u64);
     let restarts = Arc::new(restarts);
     let mut tasks = JoinSet::new();

@@ -27,7 +27,7 @@ pub(super) fn read(object: &core::Node) -> Option<Node> {
     };
     let shuts_down = |text: &Option<String>| text.as_ref().is_some_and(|text| text.contains("node is shutting down"));
     let conditions = status.and_then(|status| status.conditions.as_ref()).into_iter().flatten();
-    // The field depends on the version of Kubernetes.
+    // Depending on the Kubernetes version, the text is in the reason or the message.
     let shutting_down = conditions
         .filter(|condition| condition.type_ == "Ready" && condition.status != "True")
         .any(|condition| shuts_down(&condition.reason) || shuts_down(&condition.message));

@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1 as core;
 use super::convert::{addresses, port, protocol};
 use crate::k8s::crd::conditions;
 
-/// The API server's default timeout of ClientIP affinity, in seconds.
+/// The API server's default timeout for ClientIP session affinity, in seconds.
 const DEFAULT_AFFINITY_TIMEOUT: i32 = 10_800;
 
 pub(super) fn read(object: &core::Service) -> Option<Service> {
@@ -81,7 +81,8 @@ fn family(text: &str) -> Option<Family> {
     }
 }
 
-/// The valid ranges and the invalid texts. An empty list restricts no client, so it gives None.
+/// Parses a Service's source ranges. Returns the valid CIDRs, or `None` if no ranges are configured, and the entries
+/// that are invalid.
 ///
 /// `annotation` applies only if the field is empty, as in `GetLoadBalancerSourceRanges` (Kubernetes,
 /// `pkg/api/v1/service/util.go`).
@@ -127,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn parses_all_used_service_fields() {
+    fn parses_service_spec_and_status_fields() {
         let service = from_json(serde_json::json!({
             "metadata": {"name": "web", "namespace": "shop", "uid": "u", "generation": 3,
                 "creationTimestamp": "1970-01-01T00:01:00Z", "labels": {"a": "b"}},
@@ -182,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn source_ranges_annotation_applies_only_without_the_field() {
+    fn source_ranges_annotation_is_ignored_when_spec_field_is_set() {
         let ranges = |annotation: &str, field: &[&str]| {
             let service = from_json(serde_json::json!({
                 "metadata": {"annotations": {"service.beta.kubernetes.io/load-balancer-source-ranges": annotation}},

@@ -1,4 +1,4 @@
-//! The watch of one kind: lists, watches, converts each object, and reports errors.
+//! A generic list-and-watch loop for one resource kind, with object conversion and error reporting.
 
 use std::{fmt::Debug, sync::Arc, time::Duration};
 
@@ -20,20 +20,21 @@ use tokio::{
 
 use super::errors;
 
-/// Objects in one page of a list. Bounds the memory for reading a large cluster.
+/// Number of objects per list page. Pagination bounds memory use in large clusters.
 const PAGE_SIZE: u32 = 500;
 /// Maximum retry delay. kube's default of 30 s exceeds the 25 s after which a node without a heartbeat is declared
 /// dead.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(10);
-/// After this time a page is requested again: its connection may have died while it was idle.
+/// Timeout for one list page. The list is then restarted, because an idle connection may have been dropped.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(30);
-/// A watch that works again is silent until an object changes. Without an error for this long, it counts as recovered.
+/// How long a failed watch must run without errors to be considered recovered. A timer is needed because a healthy
+/// watch is silent until an object changes.
 const RECOVERED_AFTER: Duration = Duration::from_secs(30);
 
-/// A counter whose change restarts all watches that cannot detect a dead connection themselves.
+/// A shared counter. Incrementing it restarts all watches that have no idle timeout of their own.
 pub(super) type Restarts = Arc<watch::Sender<u64>>;
 
-/// kube's default delays (growing, with jitter, reset after a while without errors), limited to [`MAX_RETRY_DELAY`].
+/// kube's default exponential backoff with jitter, capped at [`MAX_RETRY_DELAY`].
 #[derive(Default)]
 struct RetryDelays(DefaultBackoff);
 
@@ -51,7 +52,7 @@ impl Backoff for RetryDelays {
     }
 }
 
-/// What to watch, and how to turn its objects into events.
+/// The resource kind to watch, and the functions that convert its objects to state events.
 pub(super) struct WatchSpec<K, Id, V> {
     pub(super) kind: Kind,
     pub(super) api: Api<K>,
@@ -63,7 +64,7 @@ pub(super) struct WatchSpec<K, Id, V> {
     pub(super) max_silence: Option<Duration>,
 }
 
-/// Watches until `sender` is closed.
+/// Lists and watches one resource kind, and sends its changes until `sender` is closed.
 pub(super) async fn run<K, Id, V>(spec: WatchSpec<K, Id, V>, restarts: Restarts, sender: mpsc::Sender<StateEvent>)
 where
     K: kube::Resource + Clone + DeserializeOwned + Debug + Send + 'static,
@@ -97,7 +98,8 @@ where
             let event = match event {
                 Err(_) => {
                     tracing::debug!(kind = %spec.kind, "watch timed out; restarting it");
-                    // Not before the first change: while no node renews its Lease, silence is normal.
+                    // Restart the other watches only if a change was seen; silence is normal while no node renews its
+                    // Lease.
                     if has_changed {
                         restarts.send_modify(|count| *count += 1);
                     }
@@ -140,12 +142,12 @@ where
     }
 }
 
-/// Sends events. Reports an error when it begins and when it is over. The methods return false if the channel is
-/// closed.
+/// Sends a watch's state events, and reports each error once when it occurs and once when it clears. The methods return
+/// `false` if the channel is closed.
 struct EventSender {
     kind: Kind,
     reported_error: Option<String>,
-    /// When the watch counts as recovered, unless another error comes first.
+    /// The time at which the watch is considered recovered if no further error occurs.
     recovered_at: Option<Instant>,
     sender: mpsc::Sender<StateEvent>,
 }

@@ -1,5 +1,5 @@
-//! Writes statuses of Cilium's pools and policies when announcer serves them. They look as Cilium's operator writes
-//! them, so that programs that read them keep working.
+//! Writes the status of Cilium's pools and policies when announcer manages them. The format matches that of Cilium's
+//! operator, so that existing tools keep working.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use super::{
 };
 use crate::k8s::crd::cilium::{self, GROUP, POLICY, POOL};
 
-/// Writes statuses. Keeps each kind's API version after the first discovery.
+/// Writes the status of Cilium's pools and policies. Each kind's API version is discovered once and cached.
 #[derive(Clone)]
 pub(super) struct CiliumStatuses {
     client: Client,
@@ -31,7 +31,7 @@ impl CiliumStatuses {
         Self { client, pools: Arc::default(), policies: Arc::default() }
     }
 
-    /// Sets a Cilium pool's conditions, which include its counts. A deleted pool is not an error.
+    /// Sets a Cilium pool's conditions, which include its address counts. NotFound is ignored.
     ///
     /// # Errors
     /// Discovery or the status patch fails.

@@ -1,5 +1,4 @@
-//! Records address conflicts in the VIPs' Leases. All nodes and the allocator read them there, and the record outlives
-//! the agent that found the conflict.
+//! Records address conflicts in VIP Leases, where all nodes can read them and they survive an agent restart.
 
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
@@ -16,12 +15,12 @@ use tracing::{debug, warn};
 use super::FIELD_MANAGER;
 use crate::k8s::write::error::{WriteError, send};
 
-/// Time until records that are still desired are written again.
+/// Delay before rewriting conflict records that the watch has not confirmed yet.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 type Records = BTreeMap<IpAddr, ConflictRecord>;
 
-/// Writes the desired records, one Lease after the other, in a task that ends when this is dropped.
+/// Handle for the task that writes conflict records to VIP Leases, one at a time. Dropping the handle stops the task.
 #[derive(Debug)]
 pub struct ConflictWriter {
     desired: watch::Sender<Records>,
@@ -37,7 +36,7 @@ impl ConflictWriter {
         Self { desired, task }
     }
 
-    /// Replaces the set of records to write: those that differ from what the Leases say.
+    /// Replaces the set of pending conflict records. Pass only records that differ from the Leases' current content.
     pub fn set_desired(&self, records: Records) {
         self.desired.send_if_modified(|old| {
             let changed = *old != records;

@@ -1,18 +1,18 @@
-//! Why a write to the API server failed, and what to do about it.
+//! Errors from writes to the API server, with suggested fixes.
 
 use std::{future::Future, time::Duration};
 
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Why a write failed. `action` completes "cannot …".
+/// A failed write to the API server. `action` describes the write, for a message of the form "cannot {action}".
 #[derive(Debug, thiserror::Error)]
 pub enum WriteError {
-    /// The object changed after the plan was made. The watch shows the change, and the next plan takes it into account.
+    /// The object was modified after the IPAM plan was computed (409 Conflict). The next plan will use the new version.
     #[error("cannot {action}: the object was modified concurrently")]
     Stale { action: String },
     #[error("cannot {action}: {message}; apply deploy/ to create or update the RBAC roles")]
     Forbidden { action: String, message: String },
-    /// Denied by an admission policy. announcer's own policy does this briefly after the allocator changes.
+    /// An admission policy denied the write. announcer's own policy does so briefly after an allocator failover.
     #[error("cannot {action}: {message}; retrying")]
     Denied { action: String, message: String },
     #[error(
@@ -26,18 +26,18 @@ pub enum WriteError {
     TimedOut { action: String },
 }
 
-/// Whether the object of a write existed.
+/// Whether the target object of a write existed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Found {
     Yes,
-    /// It is gone, so there is nothing left to write. The watch will show it.
+    /// The API server returned NotFound. The watch will report the deletion.
     No,
 }
 
-/// Sends a write and waits for the response.
+/// Sends a write request and waits for the response. NotFound is returned as [`Found::No`].
 ///
 /// # Errors
-/// The write failed, or it is unknown whether it did.
+/// The request fails or times out. After a timeout, the write may still have been applied.
 pub(super) async fn send<T>(
     action: impl Fn() -> String,
     write: impl Future<Output = Result<T, kube::Error>>,
@@ -72,7 +72,7 @@ impl WriteError {
         matches!(self, Self::Denied { .. })
     }
 
-    /// Whether the write lost to a concurrent update, which needs no attention.
+    /// Whether the write conflicted with a concurrent update. This is expected, and the next IPAM plan resolves it.
     #[must_use]
     pub fn is_stale(&self) -> bool {
         matches!(self, Self::Stale { .. })

@@ -1,5 +1,4 @@
-//! Writes Events about Services and pools. Counts repeated ones instead of writing them again, and limits the load on
-//! the API server.
+//! Publishes Kubernetes Events, with deduplication and rate limiting.
 
 use std::{
     collections::HashMap,
@@ -24,20 +23,20 @@ use tracing::{debug, warn};
 use super::error::REQUEST_TIMEOUT;
 use crate::k8s::crd::cilium;
 
-/// Length of the queue. More Events are dropped.
+/// Maximum number of queued Events. Further Events are dropped.
 const MAX_QUEUED: usize = 4_096;
 /// Queue length above which Normal Events are dropped, so that warnings are not delayed. Conditions carry the same
 /// information.
 const MAX_QUEUED_NORMAL: usize = 256;
-/// After each Event the task pauses this many times as long as the request took, to spare a slow API server.
+/// Pause after each Event, as a multiple of the request's latency. This reduces the load on a slow API server.
 const PAUSE_FACTOR: u32 = 3;
 const MAX_PAUSE: Duration = Duration::from_secs(2);
-/// An Event that is repeated within this time is counted, not written again.
+/// Deduplication window. An Event that repeats within it increments the existing Event's series count.
 const REPEAT_WINDOW: Duration = Duration::from_secs(600);
 /// Maximum number of Events tracked for deduplication.
 const MAX_RECENT: usize = 4_096;
 
-/// Writes Events in its own task.
+/// Handle for the background task that publishes Events.
 #[derive(Debug, Clone)]
 pub(super) struct EventWriter(mpsc::Sender<ObjectEvent>);
 
@@ -71,10 +70,10 @@ struct EventTask {
     recent: HashMap<ObjectEvent, WrittenEvent>,
 }
 
-/// An Event that exists in the API.
+/// A recently published Event, tracked for deduplication.
 struct WrittenEvent {
     name: String,
-    /// How often it happened.
+    /// Number of occurrences.
     count: i32,
     at: Instant,
 }
@@ -170,7 +169,7 @@ fn event_json(event: &ObjectEvent, name: &str, node: &str, now: Timestamp) -> Va
     })
 }
 
-/// The Event's `action`: what the agent was doing.
+/// Returns the value of the Event's `action` field for `reason`.
 fn action(reason: StatusReason) -> &'static str {
     match reason {
         StatusReason::DataPath | StatusReason::DataPathFull | StatusReason::KernelPath => "Forward",

@@ -27,19 +27,21 @@ use super::FIELD_MANAGER;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HeartbeatStatus {
     pub report: NodeReport,
-    /// UID of this node's Node object, which owns the Lease. None: not known yet, so the Lease has no owner.
+    /// UID of this node's Node object, used as the Lease's owner reference. If `None` (not yet known), the Lease is
+    /// written without an owner.
     pub node_uid: Option<String>,
-    /// How often the Lease was found deleted. A new value makes the task write it again at once.
+    /// Number of times the Lease was found to be deleted. Incrementing it makes the task re-create the Lease
+    /// immediately.
     pub times_lost: u64,
 }
 
-/// Shortest time between two writes, however often the report changes.
+/// Minimum interval between heartbeat writes, regardless of how often the report changes.
 const MIN_INTERVAL: Duration = Duration::from_millis(500);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const FIRST_RETRY_DELAY: Duration = Duration::from_millis(500);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// Deletes a node's heartbeat Lease. The caller tries again as long as the Lease is there.
+/// Deletes a node's heartbeat Lease. Errors are only logged; the caller retries while the Lease exists.
 pub async fn delete_heartbeat(client: Client, namespace: String, node: String) {
     let api: Api<Lease> = Api::namespaced(client, &namespace);
     if let Err(error) = api.delete(&names::node_lease(&node), &DeleteParams::default()).await {
@@ -47,7 +49,8 @@ pub async fn delete_heartbeat(client: Client, namespace: String, node: String) {
     }
 }
 
-/// Writes the Lease every [`HEARTBEAT_INTERVAL`] and at every change of `status`, until the sender is dropped.
+/// Spawns a task that renews the heartbeat Lease every [`HEARTBEAT_INTERVAL`] and whenever `status` changes. The task
+/// exits when the `status` sender is dropped.
 pub fn spawn_heartbeat(
     client: Client,
     namespace: &str,
@@ -131,7 +134,7 @@ async fn write(api: &Api<Lease>, node: &str, status: &HeartbeatStatus) -> Result
     }
 }
 
-/// The whole Lease: server-side apply creates it if it is missing, in the same request.
+/// Builds the complete heartbeat Lease, so that one server-side apply request can create or update it.
 fn lease(node: &str, status: &HeartbeatStatus, now: Timestamp) -> Result<Value, String> {
     let report = serde_json::to_string(&status.report).map_err(|error| error.to_string())?;
     let mut metadata = json!({

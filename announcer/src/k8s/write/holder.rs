@@ -1,4 +1,4 @@
-//! Writes the holders of Leases, by compare-and-swap on resourceVersion: the leader of each VIP, and the allocator.
+//! Writes Lease holders (VIP leaders and the allocator) with compare-and-swap on `resourceVersion`.
 
 use std::{
     collections::{BTreeMap, btree_map::Entry},
@@ -33,15 +33,15 @@ pub struct HolderWrite {
     /// The resource version on which the decision is based; the write fails if the Lease has changed. `None` creates
     /// the Lease, which is needed only for the allocator's Lease.
     pub resource_version: Option<String>,
-    /// Whether some node depends on the Lease to learn the holder.
+    /// Whether another node relies on the Lease to learn the new holder. Urgent writes are sent concurrently.
     pub is_urgent: bool,
 }
 
-/// Writes holders: one task and at most one write for each Lease.
+/// Writes Lease holders in background tasks, with at most one write in flight per Lease.
 pub struct HolderWriter {
     api: Api<Lease>,
     permits: Arc<Semaphore>,
-    /// The write in progress or the last one, by Lease.
+    /// The current or most recent write and its task, keyed by Lease name.
     writes: BTreeMap<String, (HolderWrite, JoinHandle<()>)>,
 }
 
@@ -51,10 +51,10 @@ impl std::fmt::Debug for HolderWriter {
     }
 }
 
-/// Concurrent requests for urgent writes. Other writes are sent one by one: when thousands of Services need an address,
-/// or a node with thousands of VIPs dies, the API server has more urgent work.
+/// Maximum number of concurrent urgent writes. Other writes are serialized, so that they do not overload the API server
+/// when thousands of VIPs are allocated or fail over at once.
 const MAX_CONCURRENT: u32 = 16;
-/// After a write that is not urgent, the next one waits this many times as long as it took.
+/// Pause after each non-urgent write, as a multiple of the request's latency.
 const PAUSE_FACTOR: u32 = 3;
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -68,8 +68,9 @@ impl HolderWriter {
         Self { api: Api::namespaced(client, namespace), permits, writes: BTreeMap::new() }
     }
 
-    /// Replaces the set of desired writes, and returns at once. Writes that are not in it are not retried. A write that
-    /// is in progress or done is not repeated. A lost race is no error: the watch shows the winner.
+    /// Replaces the set of desired writes, without blocking. Writes missing from the new set are cancelled; writes in
+    /// flight or completed are not repeated. A conflict with another node's write is ignored, because the watch reports
+    /// the winner.
     ///
     /// Must be called within a tokio runtime.
     pub fn set_desired(&mut self, writes: Vec<HolderWrite>) {
@@ -106,7 +107,7 @@ impl Drop for HolderWriter {
 #[derive(Debug, PartialEq, Eq)]
 enum HolderOutcome {
     Written,
-    /// Another node was faster, or the Lease is gone. The watch will show it.
+    /// Another node updated the Lease first, or the Lease was deleted. The watch will report the change.
     Lost,
     Failed(String),
 }
@@ -163,7 +164,7 @@ async fn attempt(api: &Api<Lease>, write: &HolderWrite) -> HolderOutcome {
         }
         None => {
             let Ok(lease) = serde_json::from_value::<Lease>(creation(write, Timestamp::now())) else {
-                return HolderOutcome::Failed("the Lease to create is malformed".to_owned());
+                return HolderOutcome::Failed("cannot build a valid Lease object".to_owned());
             };
             let params = PostParams { field_manager: Some(FIELD_MANAGER.to_owned()), ..PostParams::default() };
             timeout(REQUEST_TIMEOUT, api.create(&params, &lease)).await
@@ -181,7 +182,7 @@ async fn attempt(api: &Api<Lease>, write: &HolderWrite) -> HolderOutcome {
     }
 }
 
-/// A merge patch that the API server accepts only for this version.
+/// Builds a merge patch that sets the holder, conditional on the resource version `version`.
 fn patch(write: &HolderWrite, version: &str, now: Timestamp) -> Value {
     json!({
         "apiVersion": "coordination.k8s.io/v1",
@@ -229,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn holder_patch_is_conditional_on_resource_version() {
+    fn lease_holder_patch_is_conditional_on_resource_version() {
         let patch = patch(&write(Some("n1"), 3), "7", Timestamp::UNIX_EPOCH);
         assert_eq!(patch["metadata"]["resourceVersion"], "7");
         assert_eq!(patch["spec"]["holderIdentity"], "n1");
@@ -237,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn releasing_lease_clears_holder_and_keeps_term() {
+    fn releasing_lease_clears_holder_and_keeps_lease_transitions() {
         let patch = patch(&write(None, u64::MAX), "7", Timestamp::UNIX_EPOCH);
         assert!(patch["spec"]["holderIdentity"].is_null() && patch["spec"]["acquireTime"].is_null());
         assert_eq!(patch["spec"]["leaseTransitions"], i32::MAX);
@@ -250,8 +251,8 @@ mod tests {
         assert_eq!(lease.spec.unwrap().lease_duration_seconds, None);
     }
 
-    /// Writes 40 Leases to a server that answers after 10 ms. Returns its highest number of concurrent requests, and
-    /// the number of all requests.
+    /// Writes 40 Leases to a fake API server with 10 ms latency. Returns the peak concurrency and the total number of
+    /// requests.
     async fn concurrent_requests(is_urgent: bool) -> (usize, usize) {
         let server = Server::default();
         let mut writer = HolderWriter::new(Client::new(server.clone(), "default"), "announcer");
@@ -266,13 +267,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn non_urgent_holder_writes_are_serialized() {
+    async fn non_urgent_lease_holder_writes_are_serialized() {
         assert_eq!(concurrent_requests(false).await, (1, 40));
         let (most, seen) = concurrent_requests(true).await;
         assert!((2..=MAX_CONCURRENT as usize).contains(&most) && seen == 40, "{most} at once, {seen} in all");
     }
 
-    /// An API server that needs 10 ms for each request.
+    /// A fake API server with a latency of 10 ms.
     #[derive(Clone, Default)]
     struct Server {
         seen: Arc<AtomicUsize>,

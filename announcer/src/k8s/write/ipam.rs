@@ -1,4 +1,4 @@
-//! Carries out the allocator's plan: writes VIP Leases, statuses and Events. Runs in its own task, so that a slow API
+//! Applies the allocator's plan by writing VIP Leases, statuses and Events. Runs in its own task, so that a slow API
 //! server does not delay the event loop.
 
 use std::{
@@ -17,20 +17,20 @@ use tracing::{debug, info, warn};
 
 use super::{error::WriteError, events::EventWriter, leases::VipLeases, recent::RecentWrites, status::Statuses};
 
-/// Maximum number of steps in progress at the same time.
+/// Maximum number of IPAM plan steps (sequences of API writes) in progress at the same time.
 const MAX_CONCURRENT: usize = 16;
 
-/// How often the allocator's Lease is renewed while there is a plan, written or not.
+/// Renewal interval of the allocator Lease. It is renewed as long as this node is the allocator, even when idle.
 const RENEW_INTERVAL: Duration = Duration::from_secs(5);
 
-/// A plan, and the time of the state on which it is based.
+/// An IPAM plan, and the time at which its computation started.
 #[derive(Debug, Clone)]
 struct TimedPlan {
     plan: Arc<IpamPlan>,
     planned_at: Instant,
 }
 
-/// Handle of the task that writes the allocator's decisions.
+/// Handle for the task that applies IPAM plans to the API server.
 #[derive(Debug)]
 pub struct Allocator {
     plans: watch::Sender<Option<TimedPlan>>,
@@ -41,8 +41,8 @@ pub struct Allocator {
 }
 
 impl Allocator {
-    /// Starts the task, which writes nothing until it has a plan. `namespace` is where the Leases are, `node` names
-    /// this agent in Events. The task ends with this handle.
+    /// Starts the task, which is idle until it receives a plan. `namespace` contains the Leases, and `node` identifies
+    /// this agent in Events. Dropping the handle stops the task.
     ///
     /// Must be called within a tokio runtime.
     #[must_use]
@@ -63,8 +63,8 @@ impl Allocator {
         Self { plans, error, busy, events, task }
     }
 
-    /// Replaces the plan; what the old one has not written yet is dropped. `planned_at` is when planning began. None:
-    /// this node is not the allocator and writes nothing.
+    /// Replaces the current IPAM plan, discarding its remaining writes. `planned_at` is when planning started. Pass
+    /// `None` if this node is not the allocator.
     pub fn set(&self, plan: Option<Arc<IpamPlan>>, planned_at: Instant) {
         self.plans.send_if_modified(|old| {
             let changed = old.as_ref().map(|old| &old.plan) != plan.as_ref();
@@ -73,19 +73,19 @@ impl Allocator {
         });
     }
 
-    /// Writes an Event about something other than an assignment. Never waits.
+    /// Logs and queues an Event that is not part of an IPAM plan. Does not block.
     pub fn publish_event(&self, event: &ObjectEvent) {
         info!(subject = %event.subject, reason = event.reason.name(), "{}", event.note);
         self.events.publish(event);
     }
 
-    /// Whether the task is writing a plan.
+    /// Whether the task is currently applying an IPAM plan.
     #[must_use]
     pub fn is_busy(&self) -> bool {
         self.busy.load(Ordering::Relaxed)
     }
 
-    /// Why the last plan could not be fully applied, with a suggested fix. `None` if it succeeded.
+    /// Why the last IPAM plan could not be fully applied, with a suggested fix. `None` if it succeeded.
     #[must_use]
     pub fn last_error(&self) -> Option<String> {
         self.error.lock().unwrap_or_else(PoisonError::into_inner).clone()
@@ -109,12 +109,12 @@ struct Worker {
     renew_at: Instant,
 }
 
-/// The result of one step.
+/// The result of one step (a sequence of API writes) of an IPAM plan.
 struct StepOutcome<'p> {
     step: &'p Step,
-    /// How many of its writes are done, including those from earlier.
+    /// Number of the step's writes that have completed, including those from earlier attempts.
     done: usize,
-    /// Whether this attempt performed the write that the step's Events report.
+    /// Whether this attempt performed the write that triggers the step's Kubernetes Events.
     has_news: bool,
     error: Option<WriteError>,
 }
@@ -154,8 +154,8 @@ impl Worker {
         }
     }
 
-    /// Renews the allocator's Lease if that is due. The task that writes addresses does it, so that an allocator that
-    /// cannot write them is replaced.
+    /// Renews the allocator Lease if it is due. Renewal runs in the same task as the plan's writes, so that an
+    /// allocator that cannot write loses the Lease.
     async fn renew(&mut self) {
         if self.renew_at <= Instant::now() {
             self.renew_at = Instant::now() + RENEW_INTERVAL;
@@ -165,7 +165,7 @@ impl Worker {
         }
     }
 
-    /// Writes the plan until it is done or a newer one arrives.
+    /// Applies the IPAM plan until it is complete or a newer plan arrives.
     async fn write_plan(&mut self, timed_plan: &TimedPlan, plans: &Plans) {
         let TimedPlan { plan, planned_at } = timed_plan;
         let is_current = || !plans.has_changed().unwrap_or(true);
@@ -197,7 +197,8 @@ impl Worker {
         self.report_error(error);
     }
 
-    /// Remembers what was written and publishes the step's Events. Returns the error if it needs attention.
+    /// Records a step's results and publishes its Events. Returns the error message, unless the error is an expected
+    /// transient one.
     fn record(&mut self, outcome: &StepOutcome<'_>) -> Option<String> {
         let now = Instant::now();
         outcome.step.writes[..outcome.done].iter().for_each(|write| self.recent.record_success(write, now));
@@ -224,14 +225,14 @@ impl Worker {
     }
 }
 
-/// Whether the step has something to write now: no failed write must wait, and not all writes are done already.
+/// Whether the step should run now: it has outstanding writes, and none of its writes is in retry backoff.
 fn step_is_due(recent: &RecentWrites, step: &Step, planned_at: Instant) -> bool {
     let now = Instant::now();
     step.writes.iter().all(|write| recent.retry_at(write, now).is_none())
         && !step.writes.iter().all(|write| recent.is_written(write, planned_at, now))
 }
 
-/// Makes the writes of a step in their order. `skip` says which are done already.
+/// Performs a step's writes in order, stopping at the first error. `skip` marks the writes that have already completed.
 async fn run_step<'p>(leases: &VipLeases, statuses: &Statuses, step: &'p Step, skip: Vec<bool>) -> StepOutcome<'p> {
     let mut outcome = StepOutcome { step, done: 0, has_news: false, error: None };
     let reported = reported_write(&step.writes);
@@ -248,8 +249,9 @@ async fn run_step<'p>(leases: &VipLeases, statuses: &Statuses, step: &'p Step, s
     outcome
 }
 
-/// The write that a step's Events report: the last one that changes more than a Lease. Leases are deleted after it,
-/// which may have to wait for a later plan; that plan has no Events about it.
+/// Returns the index of the write after which the step's Events are published. This is the last write that neither
+/// deletes nor releases a Lease, or the last write if there is no other kind. Deletions and releases may be deferred to
+/// a later IPAM plan, which would not include the Events.
 fn reported_write(writes: &[Write]) -> Option<usize> {
     let is_visible = |write: &Write| !matches!(write, Write::DeleteLease { .. } | Write::ReleaseLease { .. });
     writes.iter().rposition(is_visible).or(writes.len().checked_sub(1))
@@ -283,7 +285,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn events_follow_status_write_not_lease_deletion() {
+    fn events_are_published_after_status_write_rather_than_lease_deletion() {
         let address = "10.0.0.1".parse().unwrap();
         let create = Write::CreateLease { address, users: Users::default() };
         let service = ObjectName { namespace: "shop".into(), name: "web".into() };

@@ -1,4 +1,4 @@
-//! Writes the Leases of VIPs. The creation of a VIP's Lease decides which Service has the address.
+//! Writes VIP Leases. Creating a VIP's Lease is the atomic step that assigns the address to a Service.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -42,11 +42,11 @@ impl VipLeases {
         }
     }
 
-    /// Sets the users of `address`, if its Lease still has `resource_version`. Its leader stays. `is_freed`: see
-    /// [`Write::UpdateLease`](announcer_core::ipam::Write::UpdateLease).
+    /// Updates the Services listed in the Lease for `address`, conditional on `resource_version`. The holder is
+    /// unchanged. If `is_freed` is set, the Lease's stale conflict annotation is also removed.
     ///
     /// # Errors
-    /// [`WriteError::Stale`] if the Lease has changed or is gone; any other [`WriteError`].
+    /// [`WriteError::Stale`] if the Lease has changed or was deleted; another variant if the request fails.
     pub(super) async fn change(
         &self,
         address: IpAddr,
@@ -102,10 +102,10 @@ impl VipLeases {
         send(|| format!("renew Lease {}", names::ALLOCATOR_LEASE), renewed).await.map(|_| ())
     }
 
-    /// Deletes the Lease of `address`, if it still has `resource_version`. A Lease that is gone is no error.
+    /// Deletes the Lease for `address`, conditional on `resource_version`. NotFound is ignored.
     ///
     /// # Errors
-    /// [`WriteError::Stale`] if the Lease has changed; any other [`WriteError`].
+    /// [`WriteError::Stale`] if the Lease has changed; another variant if the request fails.
     pub(super) async fn delete(&self, address: IpAddr, resource_version: &str) -> Result<(), WriteError> {
         let preconditions = Preconditions { resource_version: Some(resource_version.to_owned()), uid: None };
         let params = DeleteParams::default().preconditions(preconditions);

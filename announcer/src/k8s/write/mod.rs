@@ -21,5 +21,5 @@ pub use self::{
     holder::{HolderWrite, HolderWriter},
 };
 
-/// Field manager of what a node's agent writes for its own node.
+/// Field manager for the writes that each agent performs on behalf of its own node.
 pub const FIELD_MANAGER: &str = "announcer-node";

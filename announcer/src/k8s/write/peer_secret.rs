@@ -1,4 +1,4 @@
-//! Creates the Secret with the agents' common key if it is missing. The API server accepts only the first, so all
+//! Creates the Secret with the agents' shared key if it is missing. Only the first create request succeeds, so all
 //! agents get the same key.
 
 use std::{
@@ -14,13 +14,13 @@ use serde_json::json;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-/// Name of the key in the Secret's data, and so of the file in a volume with the Secret.
+/// The entry in the Secret's `data` that holds the peer key. It is also the file name in the mounted volume.
 pub const FIELD: &str = "key";
 
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 
-/// Creates the Secret `name` with a random key, unless `file` or the Secret exists. The kubelets then bring the key to
-/// every agent as a file in a volume, within a minute or two.
+/// Creates the Secret `name` with a random key, unless `file` has content or the Secret exists. Each kubelet then
+/// updates the agent's Secret volume, which takes up to about two minutes.
 pub async fn ensure(client: Client, namespace: String, name: String, file: PathBuf) {
     let secrets: Api<Secret> = Api::namespaced(client, &namespace);
     let params = PostParams { field_manager: Some(names::MANAGER_NODE.to_owned()), ..PostParams::default() };

@@ -1,4 +1,5 @@
-//! Remembers recent writes and failures, because a plan may be older than the writes that it asks for. Pure.
+//! Tracks recent writes and failures, so that a plan computed from a stale watch cache does not repeat them. Does no
+//! I/O.
 
 use std::{
     collections::HashMap,
@@ -11,12 +12,12 @@ use announcer_core::{
     state::{BgpKind, ObjectName},
 };
 
-/// The watch shows a write within this time. Until then the write is not repeated.
+/// Maximum expected watch lag. An identical write is suppressed for this long.
 const VISIBLE_WITHIN: Duration = Duration::from_secs(5);
 const FIRST_RETRY_DELAY: Duration = Duration::from_millis(500);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 
-/// The object of a write.
+/// Identifies the target of a write.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 enum Object {
     VipLease(IpAddr),
@@ -43,7 +44,7 @@ impl Object {
     }
 }
 
-/// Remembers the last write to each object for a while.
+/// The most recent successful or failed write to each object, used for deduplication and retry backoff.
 #[derive(Debug, Default)]
 pub(super) struct RecentWrites {
     written: HashMap<Object, (Write, Instant)>,
@@ -54,18 +55,19 @@ pub(super) struct RecentWrites {
 struct Failure {
     retry_at: Instant,
     delay: Duration,
-    /// Set if the object had changed. Then only this write must wait, as it was decided on an old version.
+    /// The write that failed with a version conflict, if any. Backoff then applies only to this write, not to other
+    /// writes to the object.
     stale: Option<Write>,
 }
 
 impl RecentWrites {
-    /// Whether `write` is already done, though a plan made at `planned_at` may not know it yet.
+    /// Whether `write` has already succeeded but may not be reflected in an IPAM plan computed at `planned_at`.
     pub(super) fn is_written(&self, write: &Write, planned_at: Instant, now: Instant) -> bool {
         let last = self.written.get(&Object::of(write));
         last.is_some_and(|(last, at)| last == write && may_be_unseen(*at, planned_at, now))
     }
 
-    /// When `write` may be tried again after a failure. None: now.
+    /// Returns when the retry backoff for `write` ends, or `None` if it may be attempted now.
     pub(super) fn retry_at(&self, write: &Write, now: Instant) -> Option<Instant> {
         let failure = self.failed.get(&Object::of(write))?;
         let must_wait = failure.stale.as_ref().is_none_or(|stale| stale == write);
@@ -78,8 +80,8 @@ impl RecentWrites {
         self.written.insert(object, (write.clone(), now));
     }
 
-    /// Blocks the object for a while, longer with each failure. `is_stale`: the object had changed before the write, so
-    /// a different write may follow at once. Returns whether it is the first failure for a while.
+    /// Records a failed write, and applies exponential backoff to its object. If `is_stale` is set (a version
+    /// conflict), only an identical write is delayed. Returns whether this is the object's first recent failure.
     pub(super) fn record_failure(&mut self, write: &Write, is_stale: bool, now: Instant) -> bool {
         let object = Object::of(write);
         self.written.remove(&object);
@@ -88,20 +90,21 @@ impl RecentWrites {
         self.failed.insert(object, Failure { retry_at: now + delay, delay, stale }).is_none()
     }
 
-    /// Forgets what no longer matters for plans made at `planned_at` or later.
+    /// Removes the recorded writes that are no longer relevant to IPAM plans computed at or after `planned_at`.
     pub(super) fn forget(&mut self, planned_at: Instant, now: Instant) {
         self.written.retain(|_, (_, at)| may_be_unseen(*at, planned_at, now));
         self.failed.retain(|_, failure| now < failure.retry_at + MAX_RETRY_DELAY);
     }
 
-    /// When to go through an unchanged plan again.
+    /// Returns when to retry the current IPAM plan if no new plan arrives.
     pub(super) fn next_check(&self, now: Instant) -> Instant {
         let failed = self.failed.values().map(|failure| failure.retry_at).filter(|retry_at| *retry_at > now);
         failed.chain([now + VISIBLE_WITHIN]).min().unwrap_or(now)
     }
 }
 
-/// Whether a plan made at `planned_at` may be based on a state without the write made at `at`.
+/// Whether a write performed at `at` may be missing from the cluster state from which an IPAM plan was computed at
+/// `planned_at`.
 fn may_be_unseen(at: Instant, planned_at: Instant, now: Instant) -> bool {
     at >= planned_at || now - at < VISIBLE_WITHIN
 }
@@ -126,7 +129,7 @@ mod tests {
         assert!(recent.is_written(&create("web"), soon, soon));
         assert!(!recent.is_written(&create("other"), soon, soon));
         assert!(!recent.is_written(&create("web"), late, late));
-        // The plan is as old as the write, so it may not know it.
+        // The plan is no newer than the write, so it may not reflect the write.
         assert!(recent.is_written(&create("web"), now, late));
         recent.forget(now, late);
         assert!(!recent.written.is_empty());
@@ -153,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn stale_write_does_not_block_other_writes() {
+    fn version_conflict_does_not_delay_different_write_to_same_object() {
         let (mut recent, now) = (RecentWrites::default(), Instant::now());
         recent.record_failure(&create("web"), true, now);
         assert!(recent.retry_at(&create("web"), now).is_some());

@@ -1,4 +1,4 @@
-//! Writes the statuses of Services, pools and policies. Server-side apply leaves the fields of other writers alone.
+//! Writes the status of Services, pools and policies. Server-side apply preserves fields owned by other managers.
 
 use announcer_core::{
     ipam::{BgpStatus, PolicyStatus, PoolStatus, ServiceStatus},
@@ -22,7 +22,7 @@ use crate::k8s::crd::{
     bgp::{BGPClusterConfig, BGPPeerConfig, BGPServiceAdvertisement},
 };
 
-/// Writes statuses.
+/// Writes the status of Services and custom resources.
 #[derive(Clone)]
 pub(super) struct Statuses {
     client: Client,
@@ -34,10 +34,10 @@ impl Statuses {
         Self { cilium: CiliumStatuses::new(client.clone()), client }
     }
 
-    /// Sets the addresses and conditions of a Service. A Service that is gone is no error.
+    /// Sets a Service's addresses and conditions. NotFound is ignored.
     ///
     /// # Errors
-    /// [`WriteError::Stale`] if the name now belongs to another Service; any other [`WriteError`].
+    /// [`WriteError::Stale`] if the Service was re-created; another variant if the request fails.
     pub(super) async fn set_service(
         &self,
         service: &ObjectName,
@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn unmark_removes_foreign_annotations_conditions_and_finalizer() {
+    fn adoption_patch_removes_previous_allocator_annotations_conditions_and_finalizer() {
         let value = service_unmarked("u1", &["metallb.io/ip-allocated-from-pool"], &["cilium.io/IPAMRequestSatisfied"]);
         let metadata = &value["metadata"];
         assert!(metadata["annotations"]["metallb.io/ip-allocated-from-pool"].is_null());

@@ -72,7 +72,7 @@ spec: {addresses: [10.0.4.0/24], serviceAllocation: {namespaceSelectors: [{match
 }
 
 #[test]
-fn pool_restricted_advertisement_becomes_selector_or_note() {
+fn advertisement_pool_restriction_is_converted_to_selector_or_reported() {
     let pools = "
 kind: IPAddressPool
 metadata: {name: pinned}
@@ -102,7 +102,7 @@ spec: {ipAddressPoolSelectors: [{matchLabels: {zone: a}}], nodeSelectors: [{matc
 }
 
 #[test]
-fn legacy_configmap_and_non_l2_pools_produce_notes() {
+fn legacy_configmap_and_non_l2_pools_produce_migration_notes() {
     let migration = convert(&objects(
         "
 kind: ConfigMap

@@ -31,15 +31,15 @@ pub(super) struct FailureDetector {
     targets: ProbeTargets,
     /// The detector's clock, which is paused while this thread is stalled.
     now: Moment,
-    /// Total time of all stalls.
+    /// Total time for which this thread has been stalled.
     stalled: Duration,
     /// The next deadline, on the detector's clock.
     next: Option<Moment>,
     segments: Segments,
     peers: BTreeMap<NodeName, ProbedPeer>,
-    /// The node of each MAC address, by interface.
+    /// Node names, keyed by local interface and peer MAC address.
     nodes_by_mac: BTreeMap<String, BTreeMap<Mac, NodeName>>,
-    /// The nodes on other segments, by [`PeerAddress::term`](super::targets::PeerAddress::term).
+    /// Routed peers, keyed by their encoded IPv4 address ([`PeerAddress::term`](super::targets::PeerAddress::term)).
     routed_nodes: BTreeMap<u64, NodeName>,
     yield_requests: YieldRequests,
     firewall_trials: FirewallTrials,
@@ -74,11 +74,11 @@ impl FailureDetector {
         }
     }
 
-    /// Sets the time for the calls that follow. Pass all frames that have arrived by then to [`Self::receive`] before
+    /// Advances the detector's clock. Afterwards, pass all received frames to [`Self::receive`] before calling
     /// [`Self::tick`].
     ///
-    /// If `now` is much later than [`Self::wakes_at`], this node was too busy to receive answers. That time does not
-    /// count.
+    /// If `now` is much later than [`Self::wakes_at`], the thread was stalled and could not receive replies, so the
+    /// delay is excluded from all timeouts.
     pub(super) fn advance(&mut self, now: Moment) {
         let adjusted = Moment(now.0.saturating_sub(self.stalled));
         let delay = self.next.map_or(Duration::ZERO, |next| adjusted.since(next));
@@ -194,7 +194,7 @@ impl FailureDetector {
         Some(())
     }
 
-    /// A node has answered a yield request.
+    /// Handles the previous leader's reply to a request to stop announcing `vip` (a yield request).
     fn on_yield_answer(&mut self, vip: IpAddr, node: &NodeName, message: &LivenessMessage) {
         match message.kind {
             YIELDED => self.yield_requests.on_yielded(vip),

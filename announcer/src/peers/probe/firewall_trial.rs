@@ -25,25 +25,26 @@ use super::{
     targets::{OwnPort, PeerAddress, ProbeTargets},
 };
 
-/// Interval between trials on each interface. Short, because clients lose packets and TCP backs off until a newly
-/// enabled firewall is detected.
+/// Interval between hypervisor firewall tests on each interface. It is short because clients lose packets, and TCP
+/// backs off, until a newly enabled firewall is detected.
 const TRIAL_INTERVAL: Duration = Duration::from_secs(2);
-/// Interval between trials while filtering is detected, and between spoofed-source probes, which switches may log.
+/// Interval between firewall tests while filtering is detected, and between spoofed-source probes, which switches may
+/// log.
 const SLOW_TRIAL_INTERVAL: Duration = Duration::from_secs(10);
-/// Interval after an inconclusive trial, or after a new result that needs confirmation.
+/// Delay before the next firewall test after an inconclusive result, or after a new result that needs confirmation.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Time to wait for a reply before retransmitting, up to `MAX_ATTEMPTS` transmissions in total.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(100);
 const MAX_ATTEMPTS: usize = 3;
-/// Maximum number of Services with closed ports that are tried at the short retry interval.
+/// Maximum number of Services with filtered ports to try at the short retry interval.
 const MAX_FAST_RETRIES: usize = 16;
-/// How long filtering must be absent before it counts as disabled.
+/// Hold-down time: the firewall is considered disabled only after no filtering has been detected for this long.
 const HOLD_DOWN: Duration = Duration::from_secs(25);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Step {
     InUdp,
-    /// Runs only if the other node does not answer over UDP.
+    /// A raw-frame probe that is sent only if the other node does not reply over UDP.
     InFrameAlone,
     InFrame,
     Syn,
@@ -58,16 +59,17 @@ struct Trial {
     peer: PeerAddress,
     /// The synthetic client's address, which is this node's own.
     client: SocketAddrV4,
-    /// The spoofed source address for the last step.
+    /// The spoofed source address for the last step of the firewall test.
     other: Option<Ipv4Addr>,
     service: Option<SocketAddrV4>,
     step: Step,
-    /// The nonces of the packets sent in this step.
+    /// The nonces of the packets sent in the current step of the firewall test.
     nonces: Vec<u64>,
     sent_at: Moment,
 }
 
-/// The trials on all interfaces. Often only some of a VM's NICs have a firewall.
+/// Hypervisor firewall detection state for all interfaces. Each is tested separately, because often only some of a VM's
+/// NICs have a firewall.
 #[derive(Debug, Default)]
 pub(super) struct FirewallTrials {
     links: BTreeMap<String, LinkTrials>,
@@ -81,13 +83,13 @@ struct LinkTrials {
     /// Number of unresponsive neighbours skipped. `closed` counts the Services whose port was filtered.
     skipped: usize,
     closed: usize,
-    /// A new result that awaits confirmation by the next trial.
+    /// A newly detected hypervisor firewall state that the next firewall trial must confirm.
     suspected: HypervisorFirewall,
     found: HypervisorFirewall,
     refused_at: Moment,
     /// When the next spoofed-source probe is due.
     sources_at: Moment,
-    /// Since when live nodes have been unreachable over UDP. `None` if one was reached.
+    /// When live nodes first became unreachable over UDP. Reset to `None` by any reply over UDP.
     unreached_since: Option<Moment>,
 }
 
@@ -101,12 +103,12 @@ impl FirewallTrials {
         trial.is_some_and(|trial| trial.nonces.contains(&nonce))
     }
 
-    /// Handles a reply to the current step on this interface.
+    /// Handles a reply to the current step of the firewall trial on interface `link`.
     pub(super) fn on_answer(&mut self, link: &str, now: Moment) {
         self.links.get_mut(link).into_iter().for_each(|trials| trials.on_answer(now));
     }
 
-    /// Sends the packets that are due, and returns the next deadline.
+    /// Sends the firewall trial packets that are due, and returns the next deadline.
     pub(super) fn tick(&mut self, targets: &ProbeTargets, now: Moment, outbox: &mut Outbox) -> Option<Moment> {
         // Keep a recent result while the interface is briefly down.
         self.links.retain(|link, trials| targets.links.contains_key(link) || trials.has_refused_lately(now));
@@ -117,7 +119,7 @@ impl FirewallTrials {
         ticks.flatten().min()
     }
 
-    /// Returns the combined result if it has changed since the last call.
+    /// Returns the hypervisor firewall state, combined across all interfaces, if it has changed since the last call.
     pub(super) fn take_changed_result(&mut self) -> Option<HypervisorFirewall> {
         let found = self.links.values().map(|trials| trials.found).max().unwrap_or_default();
         (std::mem::replace(&mut self.reported, found) != found).then_some(found)
@@ -213,7 +215,7 @@ impl LinkTrials {
         })
     }
 
-    /// Ends the trial. `silent` is the step that got no reply, if any.
+    /// Ends the firewall trial. `silent` is the step that got no reply, if any.
     fn finish(&mut self, silent: Option<Step>, now: Moment) {
         self.trial = None;
         self.next_at = Moment(now.0 + self.judge(silent, now));
@@ -310,7 +312,7 @@ mod tests {
         simulation::{LINK, SECOND_LINK, targets},
     };
 
-    /// What the firewall between two nodes passes.
+    /// The kinds of traffic that a simulated firewall between two nodes allows.
     #[derive(Clone, Copy)]
     struct Firewall {
         udp: bool,
@@ -337,7 +339,7 @@ mod tests {
 
     struct Simulation {
         trials: FirewallTrials,
-        /// The result last reported to the agent.
+        /// The hypervisor firewall state last reported to the agent.
         reported: HypervisorFirewall,
         outbox: Outbox,
         /// All frames sent so far.
@@ -363,7 +365,8 @@ mod tests {
             self.on_links(seconds, &[(LINK, firewall)])
         }
 
-        /// Runs for `seconds` with one interface for each entry of `firewalls`, and returns the result.
+        /// Runs firewall trials for `seconds`, with one interface per entry of `firewalls`. Returns the detected
+        /// firewall state.
         fn on_links(&mut self, seconds: u64, firewalls: &[(&str, Firewall)]) -> HypervisorFirewall {
             let services = vec!["10.0.1.1:80".parse().unwrap()];
             let mut targets = ProbeTargets { services, tunnel_port: 7_962, ..targets(0, 3) };
@@ -393,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn filtering_is_detected_in_seconds_and_cleared_within_one_minute() {
+    fn firewall_status_is_set_within_seconds_and_cleared_within_one_minute() {
         for (firewall, expected) in [
             (OPEN, HypervisorFirewall::Open),
             (Firewall { udp: false, ..OPEN }, HypervisorFirewall::Unknown),
@@ -433,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn single_failed_trial_is_not_reported() {
+    fn single_failed_firewall_check_is_not_reported() {
         let mut simulation = Simulation::new();
         assert_eq!(simulation.on(1, Firewall { connections: false, ..OPEN }), HypervisorFirewall::Unknown);
         assert_eq!(simulation.on(5, OPEN), HypervisorFirewall::Open);
@@ -461,7 +464,7 @@ mod tests {
     }
 
     #[test]
-    fn firewall_trial_skips_unresponsive_neighbour() {
+    fn firewall_detection_skips_unresponsive_neighbour() {
         let (mut trials, mut outbox) = (FirewallTrials::default(), Simulation::new().outbox);
         let mut probed = Vec::new();
         let targets = ProbeTargets { tunnel_port: 7_962, ..targets(1, 4) };

@@ -1,4 +1,4 @@
-//! Writes and reads the frames of [`liveness`] in userspace, with their Ethernet header.
+//! Encodes and parses [`liveness`] frames in userspace, including the Ethernet header.
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 
@@ -25,16 +25,16 @@ const IPV4: [u8; 2] = [8, 0];
 /// The kinds of frames that this node sends and receives.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum FrameKind {
-    /// Messages to datapaths, and their answers.
+    /// Liveness messages and their replies, in raw Ethernet frames.
     Datapath,
-    /// Messages to datapaths and their replies, encapsulated in UDP.
+    /// Liveness messages and their replies, encapsulated in UDP.
     DatapathByUdp,
     /// ARP probes of a peer's kernel, and their replies. `Ndp` is the IPv6 equivalent.
     Arp,
     Ndp,
 }
 
-/// A received frame. Do not trust it before [`Self::is_signed`] has confirmed it.
+/// A received liveness frame. It is unauthenticated until checked with [`Self::is_signed`].
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Frame {
     pub(super) from: Mac,
@@ -76,7 +76,7 @@ pub(super) fn in_udp(frame: &[u8], from: Ipv4Addr, to: Ipv4Addr, port: u16) -> V
 pub(super) struct ClientSegment {
     pub(super) client: SocketAddrV4,
     pub(super) service: SocketAddrV4,
-    /// SYN or ACK.
+    /// The TCP flags, either SYN or ACK.
     pub(super) flags: u8,
 }
 

@@ -17,7 +17,7 @@ const IPV6: [u8; 2] = [0x86, 0xdd];
 const ICMPV6: u8 = 58;
 const SOLICITATION: u8 = 135;
 pub(super) const ADVERTISEMENT: u8 = 136;
-/// Neighbour Discovery ignores packets with a lower hop limit, as a router may have forwarded them.
+/// Hop limit required by Neighbor Discovery, which shows that a packet was not forwarded by a router.
 const HOP_LIMIT: u8 = 255;
 
 #[derive(Debug, Clone, PartialEq, Eq)]

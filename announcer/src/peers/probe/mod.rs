@@ -10,9 +10,9 @@
 //! A peer on another segment is probed over UDP if both nodes have IPv4 addresses. Its kernel is not probed, and only
 //! other routed peers are witnesses. If its round-trip time exceeds the probe timeout, its Lease decides.
 //!
-//! All decisions are made in the pure [`detector`], which evaluates each [`peer`] from its [`pending`] probes on each
-//! interface ([`segment`]). [`yield_requests`] notifies former leaders of a takeover. The thread in this module
-//! provides the sockets ([`socket`]) and the clock.
+//! All decisions are made in the pure `detector`, which evaluates each `peer` from its `pending` probes on each
+//! interface (`segment`). `yield_requests` notifies former leaders of a takeover. The thread in this module
+//! provides the sockets (`socket`) and the clock.
 
 mod detector;
 mod firewall_trial;
@@ -46,9 +46,10 @@ use tokio::{
 pub use self::targets::{OwnPort, PeerAddress, ProbeTargets, Takeover};
 use self::{detector::FailureDetector, socket::Sockets};
 
-/// The thread wakes up at least this often, to reopen sockets that have failed.
+/// Maximum time that the probe thread sleeps, so that failed sockets are reopened.
 const IDLE: Duration = Duration::from_secs(1);
-/// Capacity of the suspect channels. Losing a suspect only delays detection, since each node also probes every other.
+/// Capacity of the channels for suspected nodes. An overflow only delays detection, because every node also probes all
+/// others.
 const SUSPECT_CAPACITY: usize = 256;
 
 /// Handle to the probe thread, which exits when the handle is dropped.
@@ -62,18 +63,18 @@ pub struct Prober {
 /// monitor each node closely; when they suspect it, all others probe it too.
 #[derive(Debug)]
 pub struct SuspectChannels {
-    /// Suspects found by this node's prober, for the peers.
+    /// Nodes that the local prober suspects have failed, to be reported to peers.
     pub(super) from_prober: mpsc::Receiver<NodeName>,
-    /// Suspects reported by peers, for this node's prober.
+    /// Nodes that peers suspect have failed, to be probed by the local prober.
     pub(super) to_prober: mpsc::Sender<NodeName>,
 }
 
 impl Prober {
-    /// Starts the thread in the caller's network namespace. `now` is the agent's clock. Results are sent to `events` as
-    /// [`StateEvent::Datapaths`] and [`StateEvent::LeaderClaimed`].
+    /// Starts the probe thread in the caller's network namespace. `now` is the agent's clock. Results are sent to
+    /// `events` as [`StateEvent::Datapaths`] and [`StateEvent::LeaderClaimed`].
     ///
     /// # Errors
-    /// The thread cannot be started, or the kernel's random number generator fails.
+    /// Fails if the thread cannot be started or the kernel provides no random bytes.
     pub fn start(now: impl Fn() -> Moment + Send + 'static, events: mpsc::Sender<StateEvent>) -> io::Result<Self> {
         let mut nonce = [0; 8];
         SystemRandom::new()
@@ -104,7 +105,7 @@ impl Prober {
         Ok(Self { targets: target_sender, suspect_channels: Some(SuspectChannels { from_prober, to_prober }) })
     }
 
-    /// Replaces the targets.
+    /// Replaces the probe targets.
     pub fn set_targets(&self, targets: ProbeTargets) {
         self.targets.send_if_modified(|old| {
             let changed = *old != targets;
@@ -113,8 +114,8 @@ impl Prober {
         });
     }
 
-    /// The channels for [`Handle::connect_prober`](crate::peers::Handle::connect_prober). None: they were already
-    /// taken.
+    /// Takes the channels to pass to [`Handle::connect_prober`](crate::peers::Handle::connect_prober). Returns `None`
+    /// if they were already taken.
     pub fn take_suspect_channels(&mut self) -> Option<SuspectChannels> {
         self.suspect_channels.take()
     }
@@ -126,7 +127,7 @@ struct Task<N> {
     sockets: Sockets,
     targets: watch::Receiver<ProbeTargets>,
     events: mpsc::Sender<StateEvent>,
-    /// Events for which the channel had no room yet.
+    /// Events that are queued because the channel was full.
     unsent_events: Vec<StateEvent>,
     to_peers: mpsc::Sender<NodeName>,
     from_peers: mpsc::Receiver<NodeName>,

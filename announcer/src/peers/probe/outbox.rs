@@ -35,12 +35,12 @@ pub(super) enum Transport {
 #[derive(Debug)]
 pub(super) struct Outbox {
     pub(super) frames: Vec<Outgoing>,
-    /// Signs all messages to datapaths.
+    /// The key that signs all liveness messages.
     pub(super) key: [u64; 2],
     /// See [`ProbeTargets::tunnel_port`](super::targets::ProbeTargets::tunnel_port).
     pub(super) tunnel_port: u16,
     pub(super) uses_tunnels: bool,
-    /// Starts at a random number, so that no run repeats a nonce of an earlier one.
+    /// The next probe nonce. It starts at a random value, so that a restarted agent does not reuse nonces.
     next_nonce: u64,
 }
 

@@ -22,18 +22,18 @@ use super::{
     },
 };
 
-/// This node's segments by name.
+/// The probe state of each local interface, keyed by interface name.
 pub(super) type Segments = BTreeMap<String, Segment>;
 
-/// Decides how often a peer is probed.
+/// A peer's probing phase, which determines the probe interval.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum ProbePhase {
-    /// The peer answers, or was not probed yet.
+    /// The peer is replying, or has not been probed yet.
     #[default]
     Answering,
     /// The peer is not answering and may soon be declared dead.
     Suspected,
-    /// The peer is dead, unknown or has never answered, so it is probed less often.
+    /// The peer is dead, its liveness is unknown, or it has never answered, so it is probed less often.
     Settled,
 }
 
@@ -44,7 +44,7 @@ pub(super) struct ProbedPeer {
     pub(super) phase: ProbePhase,
     /// The paths to the peer, by local interface.
     pub(super) paths: BTreeMap<String, PeerPath>,
-    /// This node is one of those that watch the peer closely.
+    /// Whether this node monitors the peer closely, at the short probe interval.
     pub(super) closely_watched: bool,
     /// Whether the peer has ever answered. Only then are missing replies significant.
     has_answered: bool,
@@ -55,7 +55,7 @@ pub(super) struct ProbedPeer {
     /// Number of consecutive replies that a dead peer needs to count as alive again.
     recovery_answers: u32,
     recovered_at: Option<Moment>,
-    /// Since when the peer is no longer in the targets.
+    /// When the peer was removed from the probe targets.
     pub(super) untargeted_since: Option<Moment>,
 }
 
@@ -65,16 +65,16 @@ pub(super) struct PeerPath {
     pub(super) address: PeerAddress,
     probes: PendingProbes,
     kernel_probes: PendingProbes,
-    /// The kernel has answered since the datapath fell silent.
+    /// Whether the peer's kernel has replied since its datapath stopped replying.
     kernel_answered: bool,
-    /// When the kernel and the gateways were last due to be probed.
+    /// When the last round of ARP or NDP probes to the peer and the gateways started.
     kernel_probed_at: Option<Moment>,
     /// Number of consecutive datapath replies since the last missed probe.
     answers_in_row: u32,
     /// Whether to use raw frames although tunnels are enabled. Toggles after each missed probe, so it settles on the
     /// transport that works.
     by_frame: bool,
-    /// The next probe is urgent.
+    /// Whether to send the next probe without waiting for the normal interval.
     pub(super) is_urgent: bool,
 }
 
@@ -106,12 +106,13 @@ impl PeerPath {
         self.probes.silent_since(now).is_some()
     }
 
-    /// Returns the number of missed probes after which the kernel counts as dead.
+    /// Returns the number of missed ARP or NDP probes after which the peer's kernel counts as dead.
     fn required_kernel_misses(&self) -> usize {
         if self.kernel_answered { KERNEL_MISSED_AFTER_ANSWER } else { KERNEL_MISSED }
     }
 
-    /// Whether the kernel answers but the datapath does not, because it is detached or the LAN filters its frames.
+    /// Whether the peer's kernel answers but its datapath does not, because the datapath is detached or the LAN filters
+    /// liveness frames.
     fn is_filtered(&self, segment: &Segment, now: Moment) -> bool {
         self.kernel_answered && self.kernel_probes.missed_with_witness(segment, now) < self.required_kernel_misses()
     }
@@ -131,9 +132,9 @@ impl ProbedPeer {
         self.paths.get(link).is_some_and(|path| path.probes.is_pending(nonce))
     }
 
-    /// Handles a datapath reply. Returns when the probe was sent, or `None` if no such probe is pending.
+    /// Handles a datapath reply. Returns the probe's send time, or `None` if no such probe is pending.
     ///
-    /// A peer whose round-trip time always exceeds the probe timeout stays unknown.
+    /// If a peer's round-trip time always exceeds the probe timeout, its liveness stays unknown.
     pub(super) fn on_answer(&mut self, link: &str, nonce: u64, agent_absent: bool, now: Moment) -> Option<Moment> {
         let path = self.paths.get_mut(link)?;
         let sent_at = path.probes.on_answer(nonce)?;
@@ -158,7 +159,8 @@ impl ProbedPeer {
         Some(sent_at)
     }
 
-    /// Handles a kernel reply on an interface. Returns when the probe was sent, or `None` if no probe is pending.
+    /// Handles an ARP or NDP reply from the peer's kernel. Returns the probe's send time, or `None` if no probe is
+    /// pending.
     pub(super) fn on_kernel_answer(&mut self, link: &str) -> Option<Moment> {
         let path = self.paths.get_mut(link)?;
         let sent_at = path.kernel_probes.on_any_answer()?;
@@ -187,8 +189,8 @@ impl ProbedPeer {
         }
     }
 
-    /// Evaluates a peer that answers on no interface. A dead verdict on one interface is enough, since the others may
-    /// lack a witness.
+    /// Updates the health of a peer that answers on no interface. It is enough that the peer counts as dead on one
+    /// interface, because the other interfaces may have no replies to show that they work.
     fn update_silent(&mut self, segments: &Segments, now: Moment) -> ProbePhase {
         if !self.paths.values().all(|path| path.probes.has_timed_out(now)) {
             return ProbePhase::Suspected;
@@ -221,7 +223,7 @@ impl ProbedPeer {
         each.min().unwrap_or_default()
     }
 
-    /// Whether other nodes should probe the peer now. True only once for each silence.
+    /// Whether to report the peer to other nodes as a suspect now. Returns true only once per outage.
     pub(super) fn is_new_suspect(&mut self, now: Moment) -> bool {
         let missed = self.paths.values().all(|path| path.probes.missed(now).count() >= SUSPECT_AFTER);
         let is_new = self.closely_watched && !self.is_reported && self.phase == ProbePhase::Suspected && missed;
@@ -271,7 +273,7 @@ impl ProbedPeer {
     }
 }
 
-/// What the intervals between probes depend on.
+/// The peer state that determines the probe interval.
 #[derive(Debug, Clone, Copy)]
 struct PeerState {
     phase: ProbePhase,
@@ -281,8 +283,8 @@ struct PeerState {
 }
 
 impl PeerPath {
-    /// Returns when the next datapath probe is due. `needs_witness`: another peer on the interface is unresponsive, so
-    /// this peer's replies are needed to show that the interface works.
+    /// Returns when the next datapath probe is due. `needs_witness` is true if another peer on the interface is
+    /// unresponsive, in which case this peer's replies are needed to show that the interface works.
     fn next_probe(&self, peer: PeerState, needs_witness: bool, now: Moment) -> Moment {
         let Some(last_sent_at) = self.probes.last_sent_at() else { return now };
         let silence = self.probes.silent_since(now).map_or(Duration::ZERO, |since| now.since(since));
@@ -305,7 +307,7 @@ impl PeerPath {
         Moment(last_sent_at.0 + if self.is_urgent { interval.min(PROBE_TIMEOUT) } else { interval })
     }
 
-    /// When the next probe of the kernel and the gateways is due. None: there is no need for one.
+    /// Returns when the next ARP or NDP probe to the peer and the gateways is due, or `None` if none is needed.
     fn next_kernel_probe(&self, peer: PeerState, now: Moment) -> Option<Moment> {
         let is_silent = peer.has_answered && !peer.is_dead && peer.phase != ProbePhase::Answering;
         if !is_silent || self.probes.missed(now).count() < KERNEL_PROBE_AFTER {

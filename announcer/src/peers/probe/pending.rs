@@ -14,7 +14,7 @@ const MAX_PENDING: usize = 32;
 
 #[derive(Debug, Default)]
 pub(super) struct PendingProbes {
-    /// Nonces, and when they were sent; oldest first.
+    /// The nonce and send time of each unanswered probe, oldest first.
     pending: VecDeque<(u64, Moment)>,
     /// When the first unanswered probe was sent, even if it is no longer in `pending`.
     unanswered_since: Moment,
@@ -38,8 +38,8 @@ impl PendingProbes {
         self.pending.iter().any(|(pending, _)| *pending == nonce)
     }
 
-    /// Handles an answer, and drops all earlier probes. Returns when the probe was sent. None: no such probe is
-    /// pending.
+    /// Handles a reply by clearing its probe and all earlier ones. Returns the probe's send time, or `None` if no probe
+    /// with this nonce is pending.
     pub(super) fn on_answer(&mut self, nonce: u64) -> Option<Moment> {
         let at = self.pending.iter().position(|(pending, _)| *pending == nonce)?;
         let sent_at = self.pending.drain(..=at).next_back().map(|(_, sent_at)| sent_at);
@@ -47,7 +47,7 @@ impl PendingProbes {
         sent_at
     }
 
-    /// Handles an answer without a nonce, and drops all probes. Returns when the last one was sent.
+    /// Handles a reply that has no nonce by clearing all pending probes. Returns the send time of the last one.
     pub(super) fn on_any_answer(&mut self) -> Option<Moment> {
         let sent_at = self.pending.back().map(|(_, sent_at)| *sent_at);
         self.pending.clear();
@@ -63,7 +63,7 @@ impl PendingProbes {
         self.pending.is_empty()
     }
 
-    /// When the missed probes were sent: those without an answer within [`PROBE_TIMEOUT`].
+    /// Returns the send times of the probes that got no reply within [`PROBE_TIMEOUT`].
     pub(super) fn missed(&self, now: Moment) -> impl Iterator<Item = Moment> {
         self.pending.iter().map(|(_, sent_at)| *sent_at).take_while(move |sent_at| now.since(*sent_at) >= PROBE_TIMEOUT)
     }
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn reply_clears_its_probe_and_earlier_ones_once() {
+    fn reply_clears_matching_and_earlier_probes_and_duplicates_are_ignored() {
         let mut probes = PendingProbes::default();
         (1..=4).for_each(|nonce| probes.add(nonce, at(20 * nonce)));
         assert_eq!(probes.missed(at(80)).count(), 3);

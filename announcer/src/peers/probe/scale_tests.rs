@@ -10,8 +10,8 @@ use super::simulation::{LINK, Lan, mac_of};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Measures how fast the death of one of `nodes` nodes is detected. Returns how many frames each node sends per second
-/// while nothing happens.
+/// Measures how quickly a node failure is detected in a cluster of `nodes` nodes. Returns the number of frames per
+/// second that each node sends when idle.
 fn measure_failure_detection(nodes: u16) -> u64 {
     let mut lan = Lan::new(nodes, 1);
     let all: Vec<u16> = (0..nodes).collect();

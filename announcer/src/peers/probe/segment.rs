@@ -15,14 +15,15 @@ use super::{
 #[derive(Debug)]
 pub(super) struct Segment {
     pub(super) port: OwnPort,
-    /// Whether the peers reached through this interface are on other segments.
+    /// Whether the peers on this interface are reached through a router.
     pub(super) is_routed: bool,
     gateways: BTreeSet<IpAddr>,
     gateways_probed_at: Option<Moment>,
-    /// The last period without a [`WITNESS_GAP`] between answers. Its bounds are the times when the probes were sent.
+    /// The latest period in which consecutive replies were at most [`WITNESS_GAP`] apart, as the send times of its
+    /// first and last probes.
     worked: Option<(Moment, Moment)>,
-    /// Whether a peer on this interface may soon be declared dead, so that other peers' replies are needed as
-    /// witnesses.
+    /// Whether a peer on this interface may soon be declared dead, so that replies from other peers are needed to show
+    /// that the interface works.
     pub(super) needs_witness: bool,
     /// When the last ARP probe was sent on this interface.
     pub(super) arp_sent_at: Option<Moment>,
@@ -66,7 +67,7 @@ impl Segment {
         self.worked.is_some_and(|(_, until)| now.since(until) <= WITNESS_GAP)
     }
 
-    /// Sends a kernel probe on this interface, whose name is `name`.
+    /// Sends an ARP or NDP probe on this interface, whose name is `name`.
     pub(super) fn probe_kernel(&mut self, name: &str, probe: KernelProbe, now: Moment, outbox: &mut Outbox) {
         let sent_at = if probe.kind == FrameKind::Ndp { &mut self.ndp_sent_at } else { &mut self.arp_sent_at };
         *sent_at = Some(now);
@@ -104,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn interface_counts_as_working_only_between_closely_spaced_replies() {
+    fn interface_is_considered_working_only_while_replies_keep_arriving() {
         let at = |ms| Moment(Duration::from_millis(ms));
         let port = OwnPort { index: 2, mac: Mac([2, 0, 0, 0, 0, 1]), ipv4: None, link_local: None };
         let mut segment = Segment::new(port);

@@ -31,17 +31,17 @@ pub(super) struct Machine {
     pub(super) detector: FailureDetector,
     pub(super) targets: ProbeTargets,
     pub(super) is_on: bool,
-    /// Its cables are plugged in, except those of `unplugged_links`.
+    /// Whether the node's cables are plugged in, apart from those in `unplugged_links`.
     pub(super) is_connected: bool,
     pub(super) unplugged_links: BTreeSet<&'static str>,
-    /// The LAN delivers messages to its datapath, and the answers of its datapath.
+    /// Whether the LAN delivers probes to this node's datapath. `sends_answers` controls the delivery of its replies.
     pub(super) receives_probes: bool,
     pub(super) sends_answers: bool,
-    /// For how long its agent has been absent.
+    /// How long the node's agent has been down.
     pub(super) agent_silence: Duration,
-    /// VIPs that its datapath leads, with their terms.
+    /// The VIPs that this node is the leader for, with their election terms.
     pub(super) vips: BTreeMap<IpAddr, u64>,
-    /// Its prober is stalled until then; frames for it wait.
+    /// The time until which the node's prober is stalled. Received frames are queued until then.
     pub(super) stalled_until: Duration,
     inbox: Vec<(&'static str, Vec<u8>)>,
     wakes_at: Duration,
@@ -53,21 +53,21 @@ pub(super) struct Machine {
 pub(super) struct Lan {
     pub(super) now: Duration,
     pub(super) machines: BTreeMap<u16, Machine>,
-    /// Link and frame, by time of arrival.
+    /// Frames in flight and their interfaces, keyed by arrival time.
     wire: BTreeMap<(Duration, u64), (&'static str, Vec<u8>)>,
-    /// Number of frames sent, including those of kernels.
+    /// Number of frames sent, including ARP replies.
     pub(super) count: u64,
     pub(super) random: SmallRng,
-    /// Time that each frame takes at least.
+    /// Minimum one-way delay of a frame.
     pub(super) delay: Duration,
     /// Percentage of frames that are lost.
     pub(super) loss: u32,
     pub(super) has_gateway: bool,
-    /// All frames that were sent. None: they are not recorded.
+    /// All frames sent so far, or `None` if recording is disabled.
     pub(super) record: Option<Vec<Vec<u8>>>,
     /// Every reported failure: the time, the observing node, and the dead node.
     pub(super) deaths: Vec<(Duration, u16, u16)>,
-    /// Whether probers share their suspects.
+    /// Whether probers report suspected node failures to each other.
     pub(super) shares_suspects: bool,
 }
 
@@ -181,7 +181,7 @@ impl Lan {
             .all(|n| nodes.iter().filter(|other| *other != n).all(|other| self.sees(*n, *other) == liveness))
     }
 
-    /// Lets time pass until `done`, and returns how long that took. Panics after `limit`.
+    /// Runs the simulation until `done` returns true, and returns the elapsed time. Panics if it exceeds `limit`.
     pub(super) fn run_until(&mut self, limit: Duration, mut done: impl FnMut(&Self) -> bool) -> Duration {
         let start = self.now;
         while !done(self) {
@@ -300,7 +300,7 @@ impl Lan {
         self.send(n, link, frames::write(request.to, request.from, &message, KEY));
     }
 
-    /// A host's kernel answers an ARP request.
+    /// Simulates a host kernel's reply to an ARP request.
     fn answer_as_kernel(&mut self, n: u16, link: &'static str, request: &[u8]) {
         if request[38..42] == address(n).octets() {
             let (asks, own) = (&request[22..32], mac_of(n).0);

@@ -24,28 +24,28 @@ use crate::l2::packet_socket;
 const MAX_FRAME: usize = 128;
 /// Maximum number of frames read from one socket before moving to the next.
 const BATCH: usize = 1_024;
-/// `TC_PRIO_INTERACTIVE`: the interface's queue sends such frames first. It is the highest priority that needs no
-/// capability.
+/// Socket priority for probes (`TC_PRIO_INTERACTIVE`), so that they are dequeued first. This is the highest priority
+/// that needs no capability.
 const PRIORITY: u32 = 6;
 
-/// Time until a socket that failed, or could not be opened, is opened again.
+/// Delay before reopening a socket that failed or could not be opened.
 const REOPEN_AFTER: Duration = Duration::from_millis(200);
 
-/// The sockets, by interface and frame kind.
+/// The prober's packet sockets, by interface and frame kind.
 #[derive(Debug, Default)]
 pub(super) struct Sockets(BTreeMap<(String, FrameKind), LinkSocket>);
 
 #[derive(Debug)]
 struct LinkSocket {
     port: OwnPort,
-    /// `None` while the interface is unusable.
+    /// The packet socket, or `None` while the interface is unusable.
     socket: Option<AsyncFd<Socket>>,
     /// When the socket was last opened or closed.
     changed_at: Instant,
 }
 
 impl Sockets {
-    /// Opens and closes sockets to match `wanted`, where the interfaces allow it.
+    /// Opens and closes packet sockets to match `wanted`. Unusable interfaces get no socket.
     pub(super) fn set(&mut self, wanted: &BTreeMap<(String, FrameKind), OwnPort>) {
         let is_same = |old: &OwnPort, new: &OwnPort| (old.index, old.mac) == (new.index, new.mac);
         let is_wanted =
@@ -62,7 +62,7 @@ impl Sockets {
         }
     }
 
-    /// Returns when a socket may have frames.
+    /// Waits until any socket is readable.
     pub(super) async fn readable(&self) {
         poll_fn(|context| {
             let sockets = self.0.values().filter_map(|link_socket| link_socket.socket.as_ref());
@@ -129,9 +129,8 @@ fn open(kind: FrameKind, port: &OwnPort) -> io::Result<AsyncFd<Socket>> {
 }
 
 impl FrameKind {
-    /// The EtherType, and a filter that passes only answers, by the first bytes after the Ethernet header or of the
-    /// message. So packets that are handed over, requests from the LAN and the node's own traffic do not wake the
-    /// prober.
+    /// Returns the EtherType and a socket filter that accepts only replies of this kind. The filter keeps forwarded
+    /// packets, requests from the LAN and the node's own traffic from waking the prober.
     fn filter(self) -> (u16, Vec<SockFilter>) {
         use announcer_ebpf::{
             handover::wire,

@@ -10,8 +10,9 @@ use announcer_core::state::{Mac, NodeName};
 
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct ProbeTargets {
-    /// Keys that sign probes and their answers, as in [`Runtime::peer_keys`](announcer_ebpf::abi::Runtime::peer_keys).
-    /// The first one that is not zero signs, all are accepted. All zero: no node is probed, and all are unknown.
+    /// Keys that sign probes and replies, as in [`Runtime::peer_keys`](announcer_ebpf::abi::Runtime::peer_keys). The
+    /// first non-zero key is used for signing, and all are accepted. If all keys are zero, probing is disabled and
+    /// every peer's liveness is unknown.
     pub keys: [[u64; 2]; 2],
     /// The source and destination port of messages that are encapsulated in UDP.
     pub tunnel_port: u16,
@@ -26,7 +27,8 @@ pub struct ProbeTargets {
     pub nodes: BTreeMap<NodeName, BTreeMap<String, PeerAddress>>,
     /// The gateways on each local interface. A reply from one shows that the interface works.
     pub gateways: BTreeMap<String, BTreeSet<IpAddr>>,
-    /// VIPs that this node has taken over. The previous leader gets yield requests until it yields.
+    /// VIPs that this node has taken over. Yield requests are sent to each VIP's previous leader until it gives up the
+    /// VIP.
     pub takeovers: BTreeMap<IpAddr, Takeover>,
 }
 
@@ -61,12 +63,13 @@ pub struct PeerAddress {
     pub mac: Mac,
     /// An address of the node itself, for which its kernel answers ARP or Neighbor Solicitations.
     pub ip: IpAddr,
-    /// The peer is on another segment. It needs an IPv4 address.
+    /// Whether the peer is on another L2 segment. A routed peer must have an IPv4 address.
     pub is_routed: bool,
 }
 
 impl PeerAddress {
-    /// [`LivenessMessage::term`](announcer_ebpf::packet::liveness::LivenessMessage::term) of a probe.
+    /// Returns the value of [`LivenessMessage::term`](announcer_ebpf::packet::liveness::LivenessMessage::term) in
+    /// probes to this peer: the IPv4 address of a routed peer, and otherwise 0.
     pub(super) fn term(&self) -> u64 {
         match self.ip {
             IpAddr::V4(ip) if self.is_routed => u32::from_ne_bytes(ip.octets()).into(),
@@ -80,6 +83,6 @@ impl PeerAddress {
 pub struct Takeover {
     /// The previous leader.
     pub from: NodeName,
-    /// The term of this node's claim.
+    /// The election term of this node's claim.
     pub term: u64,
 }

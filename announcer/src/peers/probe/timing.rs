@@ -5,7 +5,8 @@
 
 use std::time::Duration;
 
-/// A probe without an answer counts as missed after this time, and the next one follows. A LAN answers within 1 ms.
+/// Time after which an unanswered probe counts as missed and the next one is sent. The round-trip time on a LAN is
+/// under 1 ms.
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_millis(20);
 /// Probe interval for responsive peers that this node monitors closely.
 pub(super) const CLOSE_INTERVAL: Duration = Duration::from_millis(50);
@@ -15,10 +16,11 @@ pub(super) const RARE_SPREAD: Duration = Duration::from_secs(2);
 /// Minimum time without a reply before a peer is declared dead. It must also have missed `DEAD_MISSED` probes.
 pub(super) const DEAD_AFTER: Duration = Duration::from_millis(120);
 pub(super) const DEAD_MISSED: usize = 5;
-/// Minimum number of missed probes that were sent while the interface was known to work.
+/// Minimum number of missed probes before a peer is declared dead, counting only those sent while the local interface
+/// was known to work.
 pub(super) const DEAD_WITNESSED: usize = 3;
-/// Time after which an unresponsive peer that cannot be declared dead becomes unknown, so that its heartbeat Lease
-/// decides.
+/// Time after which the liveness of an unresponsive peer becomes unknown if the peer cannot be declared dead. Its
+/// heartbeat Lease then determines whether it is alive.
 pub(super) const UNKNOWN_AFTER: Duration = Duration::from_millis(250);
 /// Probe interval for a peer that stays unresponsive. The longer intervals apply after [`LONG_SILENCE`].
 pub(super) const SILENT_INTERVAL: Duration = Duration::from_millis(200);
@@ -28,43 +30,44 @@ pub(super) const LONG_SILENCE: Duration = Duration::from_secs(60);
 /// Maximum gap between two replies during which the interface counts as working.
 pub(super) const WITNESS_GAP: Duration = Duration::from_millis(60);
 
-/// A peer's kernel is probed too once the peer has missed this many probes.
+/// Number of missed datapath probes after which the peer's kernel is also probed with ARP or NDP.
 pub(super) const KERNEL_PROBE_AFTER: usize = 2;
-/// Probe interval for an unresponsive peer's kernel and for the gateways. The slow interval applies once the verdict is
-/// settled.
+/// ARP and NDP probe interval for an unresponsive peer and for the gateways. `SLOW_KERNEL_INTERVAL` applies once the
+/// peer's probing phase is `Settled`.
 pub(super) const KERNEL_INTERVAL: Duration = Duration::from_millis(30);
 pub(super) const SLOW_KERNEL_INTERVAL: Duration = Duration::from_secs(1);
-/// The sockets for answers of kernels stay open for this long after the last probe.
+/// How long the ARP and NDP sockets stay open after the last kernel probe.
 pub(super) const KERNEL_LISTEN: Duration = Duration::from_secs(5);
-/// Number of missed probes, sent while the interface was known to work, after which a kernel counts as dead. More are
-/// required if it has answered since the datapath stopped.
+/// Number of missed ARP or NDP probes after which a peer's kernel counts as dead. Only probes sent while the local
+/// interface was known to work count. `KERNEL_MISSED_AFTER_ANSWER` applies if the kernel has replied since the peer's
+/// datapath stopped replying.
 pub(super) const KERNEL_MISSED: usize = 2;
 pub(super) const KERNEL_MISSED_AFTER_ANSWER: usize = 5;
 
-/// A dead peer is alive again after this many answers in a row. The number doubles each time that the peer dies again
-/// within [`FLAP_WINDOW`].
+/// Number of consecutive replies needed to declare a dead peer alive again. The number doubles each time the peer fails
+/// again within [`FLAP_WINDOW`].
 pub(super) const RECOVERY_ANSWERS: u32 = 2;
 pub(super) const MAX_RECOVERY_ANSWERS: u32 = 64;
 pub(super) const FLAP_WINDOW: Duration = Duration::from_secs(10);
-/// Time after which a dead routed peer is left to its heartbeat Lease, which has expired by then if the node is really
-/// down. Its datapath may be unreachable for another reason, such as a new firewall.
+/// Time after which a routed peer's liveness reverts from dead to unknown, so that its heartbeat Lease determines it.
+/// If the node is really down, the Lease has expired by then; if a new firewall merely blocks the probes, it has not.
 pub(super) const ROUTED_DEATH_LASTS: Duration = Duration::from_secs(40);
-/// A peer's agent that has not updated its datapath for this long is absent.
+/// A peer's agent is considered down if it has not updated its datapath for this long.
 pub(super) const AGENT_ABSENT_AFTER: Duration = Duration::from_secs(30);
-/// A peer that is no longer in the targets is forgotten after this time: its link may be down only for a moment.
+/// How long to keep the state of a peer that was removed from the probe targets, in case its link is only briefly down.
 pub(super) const FORGET_AFTER: Duration = Duration::from_secs(600);
 
-/// If this prober wakes up later than planned by more than this, it was stalled. Smaller delays are usual on a busy
-/// machine. They do no harm, as all frames that have arrived are handled first.
+/// Wakeup delay above which the prober is considered stalled. Shorter delays are normal on a busy node, and harmless
+/// because received frames are processed before the timers.
 pub(super) const STALL_THRESHOLD: Duration = Duration::from_millis(10);
 /// Debounce time for health changes. A failure is published immediately.
 pub(super) const DEBOUNCE: Duration = Duration::from_millis(10);
 
-/// In a cluster of up to this many nodes, each node watches all others closely.
+/// Maximum cluster size in which every node monitors all others closely.
 pub(super) const FULL_MESH_NODES: usize = 16;
-/// In a larger cluster, each node watches this many others closely.
+/// Number of ring successors that each node monitors closely in clusters too large for a full mesh.
 pub(super) const SUCCESSORS: usize = 8;
-/// Number of missed probes after which a suspect is reported to other nodes.
+/// Number of missed probes after which a peer is reported to other nodes as possibly failed.
 pub(super) const SUSPECT_AFTER: usize = 3;
 
 /// Initial and maximum retransmission interval for yield requests. The interval doubles each time.

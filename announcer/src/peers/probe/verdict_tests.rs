@@ -15,7 +15,7 @@ fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)
 }
 
-/// A LAN on which all nodes already see each other alive.
+/// Creates a simulated LAN on which all nodes have already seen each other as alive.
 fn connected_lan(nodes: u16, seed: u64) -> Lan {
     let mut lan = Lan::new(nodes, seed);
     let all: Vec<u16> = (0..nodes).collect();
@@ -23,8 +23,8 @@ fn connected_lan(nodes: u16, seed: u64) -> Lan {
     lan
 }
 
-/// Kills and revives node 1 several times. Returns how long it took until all nodes of `by` saw it dead, sorted. After
-/// each revival, they see it alive within `limit`.
+/// Repeatedly crashes and restarts node 1. Returns the sorted times until all nodes in `by` declared it dead. Asserts
+/// that they detect each recovery within `limit`.
 fn deaths(lan: &mut Lan, by: &[u16], limit: Duration) -> Vec<Duration> {
     let mut times = Vec::new();
     for round in 0..24 {
@@ -41,7 +41,7 @@ fn deaths(lan: &mut Lan, by: &[u16], limit: Duration) -> Vec<Duration> {
 }
 
 #[test]
-fn crash_is_detected_in_time_with_peer_or_gateway_witness() {
+fn node_crash_is_detected_within_250_ms() {
     for (nodes, by) in [(3, &[0, 2][..]), (2, &[0]), (5, &[0, 2, 3, 4])] {
         let times = deaths(&mut connected_lan(nodes, 1), by, ms(300));
         let [min, median, max] = [times[0], times[12], times[23]];
@@ -50,7 +50,7 @@ fn crash_is_detected_in_time_with_peer_or_gateway_witness() {
     }
 }
 
-/// Three nodes, each on a segment of its own.
+/// Creates three nodes on separate L2 segments.
 fn routed(delay: Duration) -> Lan {
     let mut lan = Lan::new(3, 4);
     lan.delay = delay;
@@ -65,7 +65,7 @@ fn routed(delay: Duration) -> Lan {
 }
 
 #[test]
-fn crash_of_routed_peer_is_detected_in_time() {
+fn routed_peer_crash_is_detected_within_250_ms() {
     let mut lan = routed(ms(2));
     lan.run_until(SECOND, |lan| lan.all_see(&[0, 1, 2], &[0, 1, 2], Liveness::Alive));
     let times = deaths(&mut lan, &[0, 2], ms(300));
@@ -106,7 +106,7 @@ fn peer_with_rtt_above_probe_timeout_stays_unknown() {
 }
 
 #[test]
-fn crash_is_detected_in_time_despite_packet_loss() {
+fn node_crash_is_detected_within_400_ms_despite_packet_loss() {
     let mut lan = connected_lan(3, 2);
     lan.loss = 5;
     let times = deaths(&mut lan, &[0, 2], SECOND);
@@ -141,7 +141,7 @@ fn isolated_node_declares_no_peer_dead_and_recovers_on_reconnect() {
 }
 
 #[test]
-fn unresponsive_peer_stays_unknown_until_witness_answers() {
+fn unresponsive_peer_is_not_declared_dead_until_gateway_replies() {
     let mut lan = connected_lan(2, 4);
     lan.has_gateway = false;
     lan.machine(1).is_on = false;
@@ -179,7 +179,7 @@ fn filtered_probes_cause_no_failover() {
 }
 
 #[test]
-fn filtered_node_is_not_declared_dead_under_packet_loss() {
+fn node_with_filtered_probe_replies_is_not_declared_dead_under_packet_loss() {
     let mut lan = connected_lan(3, 15);
     lan.loss = 5;
     lan.machine(0).sends_answers = false;
@@ -271,7 +271,7 @@ fn multihomed_peer_is_alive_while_any_interface_answers() {
 }
 
 #[test]
-fn datapath_reports_absent_agent_until_it_returns() {
+fn peer_agent_is_marked_absent_after_30_seconds_without_heartbeat() {
     let mut lan = connected_lan(2, 10);
     let shown = |lan: &Lan| lan.machines[&0].health[&*name(1)];
     for (silence, agent_absent) in [(29, false), (31, true), (3_600, true), (0, false)] {
@@ -282,7 +282,7 @@ fn datapath_reports_absent_agent_until_it_returns() {
 }
 
 #[test]
-fn dead_verdict_survives_local_interface_flap_or_replacement() {
+fn dead_peer_stays_dead_when_local_interface_flaps_or_is_replaced() {
     let mut lan = connected_lan(3, 11);
     lan.machine(1).is_on = false;
     lan.run_until(SECOND, |lan| lan.sees(0, 1) == Liveness::Dead);
@@ -314,7 +314,7 @@ fn missing_key_disables_probing() {
 }
 
 #[test]
-fn former_leader_yields_vips_as_soon_as_it_returns() {
+fn former_leader_yields_its_vips_immediately_after_recovery() {
     use super::targets::Takeover;
     let mut lan = connected_lan(3, 13);
     lan.loss = 5;

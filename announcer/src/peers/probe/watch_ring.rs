@@ -1,6 +1,6 @@
-//! Selects the nodes that this one watches closely. In a small cluster, these are all nodes. In a larger one, they are
-//! the next nodes on a ring. So each node is watched by the same number of nodes, and the number of probes does not
-//! grow with the square of the number of nodes.
+//! Selects the nodes that this node monitors closely: all nodes in a small cluster, and its successors on a ring in a
+//! larger one. Every node thus has the same number of monitors, and probe traffic does not grow quadratically with
+//! cluster size.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -12,7 +12,7 @@ use super::{
     timing::{FULL_MESH_NODES, SUCCESSORS},
 };
 
-/// Whether each node watches all others closely.
+/// Whether the cluster is small enough for every node to monitor all others closely.
 pub(super) fn is_full_mesh(targets: &ProbeTargets) -> bool {
     targets.nodes.len() < FULL_MESH_NODES
 }
@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn every_node_has_same_number_of_watchers() {
+    fn every_node_is_closely_monitored_by_same_number_of_peers() {
         for (nodes, watchers) in [(3, 2), (16, 15), (17, SUCCESSORS), (200, SUCCESSORS)] {
             let mut watched = BTreeMap::<NodeName, usize>::new();
             for n in 0..nodes {
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn previous_leader_is_watched_closely() {
+    fn previous_vip_leader_is_monitored_closely() {
         let mut targets = targets(0, 100);
         let far = targets.nodes.keys().find(|node| !closely_watched(&targets).contains(*node)).cloned().unwrap();
         targets.takeovers.insert([192, 0, 2, 1].into(), Takeover { from: far.clone(), term: 1 });

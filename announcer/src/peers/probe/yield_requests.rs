@@ -15,27 +15,27 @@ use super::{
 #[derive(Debug, Default)]
 pub(super) struct YieldRequests {
     vips: BTreeMap<IpAddr, YieldRequest>,
-    /// When the next request for each VIP is due. VIPs whose previous leader has yielded or does not answer are not in
-    /// it.
+    /// When the next yield request for each VIP is due. Excludes VIPs whose previous leader has yielded or is
+    /// unreachable.
     due: BTreeSet<(Moment, IpAddr)>,
-    /// Start of the current burst, and the frames sent in it.
+    /// The start time of the current burst, and the number of frames sent in it.
     burst: (Moment, usize),
 }
 
 #[derive(Debug)]
 struct YieldRequest {
     takeover: Takeover,
-    /// The time under which this VIP is in `due`.
+    /// When the next request is due; this VIP's key in `due`.
     due_at: Option<Moment>,
     sent_count: u32,
     /// The nonce of the last request.
     nonce: u64,
-    /// The term of the claim with which the previous leader last refused.
+    /// The election term in the previous leader's latest refusal.
     refused_term: Option<u64>,
 }
 
 impl YieldRequests {
-    /// Sets all VIPs that this node has taken over. Requests for new ones are due at once.
+    /// Replaces the set of VIPs that this node has taken over. Yield requests for new VIPs are due immediately.
     pub(super) fn set(&mut self, takeovers: &BTreeMap<IpAddr, Takeover>, now: Moment) {
         let removed: Vec<IpAddr> = self
             .vips
@@ -70,7 +70,8 @@ impl YieldRequests {
         self.due.extend(due_at.map(|due_at| (due_at, vip)));
     }
 
-    /// A node's datapath answers again. It may have forgotten that it yielded, so all requests to it are repeated.
+    /// Resends all yield requests to a node whose datapath has recovered, because it may have lost the record of which
+    /// VIPs it gave up.
     pub(super) fn on_peer_back(&mut self, node: &NodeName, now: Moment) {
         let vips: Vec<IpAddr> =
             self.vips.iter().filter(|(_, request)| request.takeover.from == *node).map(|(vip, _)| *vip).collect();
@@ -111,7 +112,7 @@ impl YieldRequests {
         Some(if is_full { (*due_at).max(Moment(self.burst.0.0 + BURST)) } else { *due_at })
     }
 
-    /// Whether this answers the last request for `vip`, which went to `node` with this nonce.
+    /// Whether a reply from `node` with this nonce matches the latest yield request for `vip`.
     pub(super) fn is_answer(&self, vip: IpAddr, node: &str, nonce: u64) -> bool {
         self.vips.get(&vip).is_some_and(|request| {
             request.due_at.is_some()
@@ -121,7 +122,7 @@ impl YieldRequests {
         })
     }
 
-    /// The previous leader has yielded the VIP.
+    /// Stops sending yield requests for a VIP that the previous leader has given up.
     pub(super) fn on_yielded(&mut self, vip: IpAddr) {
         self.schedule(vip, None);
     }
@@ -177,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn deferred_yield_requests_are_sent_when_node_returns() {
+    fn deferred_yield_requests_are_sent_when_previous_leader_recovers() {
         let mut requests = YieldRequests::default();
         requests.set(&takeovers(2, 3), at(0));
         requests.tick(at(0), |_, _| None);

@@ -20,7 +20,7 @@ fn ms(ms: u64) -> Moment {
     Moment(Duration::from_millis(ms))
 }
 
-/// The agent of node `n`. `start` selects the run.
+/// Creates the sessions of node `n`. Different values of `start` yield different run IDs.
 fn agent(n: u8, start: u8, key: &str) -> Sessions {
     let mut seed = [0; 32];
     (seed[0], seed[1]) = (n, start);
@@ -142,7 +142,7 @@ fn hellos_to_unresponsive_node_back_off() {
 }
 
 proptest! {
-    /// An attacker replays recorded datagrams in any order: no message is delivered twice, and none is made up.
+    /// Replaying recorded datagrams in any order must never deliver a message twice.
     #[test]
     fn replay_in_any_order_delivers_no_message_twice(
         order in prop::collection::vec((any::<prop::sample::Index>(), 0_u8..6), 1..200),

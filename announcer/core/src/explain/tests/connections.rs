@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
-use super::{asked, endpoint, ip, question, web, working};
+use super::{endpoint, ip, question, run_explain, web, working};
 use crate::problem::{ObjectKind, Problem, ProblemKind};
 use crate::{
     explain::{
@@ -18,7 +18,7 @@ fn pod(node: u8, number: u8) -> Target {
     Target::Pod(SocketAddr::new(ip(&format!("10.244.{node}.{number}")), 8080))
 }
 
-/// As [`working`], with a second pod on n2.
+/// Returns the cluster from [`working`] with a second pod on n2.
 fn three_pods() -> ClusterState {
     let mut state = working();
     let endpoints = state.endpoints.get_mut(&web()).unwrap();
@@ -31,7 +31,7 @@ fn connection(progress: Progress, idle: u64) -> Connection {
 }
 
 fn path(state: &ClusterState) -> Path {
-    asked(state, &question()).paths.remove(0)
+    run_explain(state, &question()).paths.remove(0)
 }
 
 #[test]
@@ -148,7 +148,7 @@ fn unresponsive_leader_is_reported_only_if_all_connections_time_out() {
 }
 
 #[test]
-fn client_flows_determine_failure_reason() {
+fn client_connection_states_determine_failure_reason() {
     let state = working();
     let judged = |client: &str, connections: &[(&str, Progress, u64)]| -> Finding {
         let mut seen = SeenByNodes::new();

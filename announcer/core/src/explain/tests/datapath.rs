@@ -1,6 +1,6 @@
 //! Tests for the evaluation of packet traces.
 
-use super::{asked, ip, mac, question, with, working};
+use super::{ip, mac, question, run_explain, with, working};
 use crate::explain::{
     Step, Verdict,
     datapath::{self, Hop, TraceResult},
@@ -9,7 +9,7 @@ use crate::explain::{
 #[test]
 fn trace_results_determine_verdict_and_reason() {
     let state = working();
-    let path = &asked(&state, &question()).paths[0];
+    let path = &run_explain(&state, &question()).paths[0];
     let client = datapath::some_client(&state, path);
     let pod = |node: u8| TraceResult::Pod(format!("10.244.{node}.5:8080").parse().unwrap());
     let stop = |node: &str, results: &[TraceResult]| Hop {
@@ -47,7 +47,7 @@ fn trace_results_determine_verdict_and_reason() {
 }
 
 #[test]
-fn trace_result_is_derived_from_outcome_and_output_frame() {
+fn trace_result_is_derived_from_datapath_outcome_and_output_frame() {
     let state = working();
     let mut frame = vec![0; 54];
     (frame[12], frame[14]) = (8, 0x45);

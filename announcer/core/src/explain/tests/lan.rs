@@ -1,6 +1,6 @@
 //! Tests for ARP and NDP probes, and for VIPs outside the node subnets.
 
-use super::{VIP, asked, broken, ip, mac, question, working};
+use super::{VIP, broken, ip, mac, question, run_explain, working};
 use crate::{
     explain::{
         Verdict,
@@ -15,7 +15,7 @@ use crate::{
 #[test]
 fn arp_replies_determine_failure_reason() {
     let judged = |state: &ClusterState, broadcast: &[Mac], more: NeighbourAnswers| {
-        let path = &asked(state, &question()).paths[0];
+        let path = &run_explain(state, &question()).paths[0];
         let broadcast = broadcast.iter().copied().collect();
         lan::neighbours(state, path, &NeighbourAnswers { local_node: "n3".to_owned(), broadcast, ..more })
     };
@@ -47,21 +47,21 @@ fn arp_replies_determine_failure_reason() {
 }
 
 #[test]
-fn conflict_on_announced_vip_is_deferred_to_live_checks() {
+fn address_conflict_on_announced_vip_is_reported_by_arp_check() {
     let mut state = working();
     let host = ConflictingHost { mac: mac(99), node: "n1".to_owned(), link: "eth0".to_owned() };
     state.vip_leases.get_mut(&ip(VIP)).unwrap().conflict = Some(host);
-    let conflict = asked(&state, &question()).paths.remove(0).conflict.expect("the conflict is not reported");
+    let conflict = run_explain(&state, &question()).paths.remove(0).conflict.expect("the conflict is not reported");
     assert!(lan::conflict(&conflict).is("AddressConflict 02:00:00:00:00:63 eth0 n1"), "{conflict}");
 }
 
 #[test]
-fn vip_outside_node_subnets_is_inconclusive() {
+fn result_is_inconclusive_for_vip_outside_node_subnets() {
     let mut state = working();
     state.heartbeats.values_mut().for_each(|heartbeat| {
         heartbeat.report.links[0].addresses = vec!["198.51.100.1/24".parse().unwrap()];
     });
-    let findings = asked(&state, &question()).findings;
+    let findings = run_explain(&state, &question()).findings;
     let unseen = findings.iter().find(|finding| finding.verdict == Verdict::Unknown).expect("no inconclusive step");
     assert!(unseen.is("OutsideNodeSubnets 198.51.100.0/24"), "{}", unseen.text);
 }
@@ -82,7 +82,7 @@ fn vip_outside_node_subnets_passes_if_advertised_over_bgp() {
         sessions.insert("home/announcer0".to_owned(), error.map(str::to_owned));
     };
     report(&mut state, None);
-    let explanation = asked(&state, &question());
+    let explanation = run_explain(&state, &question());
     assert!(explanation.findings.iter().all(|finding| finding.verdict == Verdict::Passed), "{explanation:#?}");
     report(&mut state, Some("there is no bridge"));
     let finding = broken(&state, &question());
@@ -90,7 +90,7 @@ fn vip_outside_node_subnets_passes_if_advertised_over_bgp() {
 }
 
 #[test]
-fn leader_suggests_another_node_only_if_one_exists() {
+fn explain_on_leader_suggests_another_node_only_if_one_exists() {
     let finding = |state: &ClusterState, vip: &str| lan::unseen(state, "n1", ip(vip));
     let mut state = working();
     for vip in [VIP, "10.77.0.1"] {

@@ -10,7 +10,7 @@ fn shares(table: &[u16], nodes: usize) -> Vec<u32> {
     shares
 }
 
-/// Counts the rows that move between two nodes other than `changed`.
+/// Counts the Maglev table rows that move between two nodes, neither of which is `changed`.
 fn collateral(before: &Weights, after: &Weights, rows: u32, changed: &str) -> u32 {
     let name = |weights: &Weights, owner: u16| weights.iter().nth(owner as usize).map(|(n, _)| n.clone()).unwrap();
     let names = |weights: &Weights| -> Vec<NodeName> {
@@ -29,23 +29,23 @@ fn any_weights(nodes: std::ops::Range<usize>) -> impl Strategy<Value = Vec<(Stri
 }
 
 #[test]
-fn table_size_grows_with_node_count() {
+fn maglev_table_size_grows_with_node_count() {
     let sizes = [0, 1, 2, 3, 10, 11, 40, 41, 160, 161, 1_000].map(|nodes| rows_for(nodes, 0));
     assert_eq!(sizes, [0, 1, 251, 1_021, 1_021, 4_093, 4_093, 16_381, 16_381, 65_537, 65_537]);
 }
 
 #[test]
-fn table_shrinks_only_at_half_of_lower_bound() {
-    // 4,093 is for 11 nodes and more: it is kept down to 6.
+fn maglev_table_shrinks_only_when_node_count_falls_to_half_of_threshold() {
+    // Size 4,093 is selected for 11 or more nodes, and is kept down to 6 nodes.
     assert_eq!([10, 6, 5].map(|nodes| rows_for(nodes, 4_093)), [4_093, 4_093, 1_021]);
-    // 1,021 is for 3 and more: kept at 2.
+    // Size 1,021 is selected for 3 or more nodes, and is kept at 2 nodes.
     assert_eq!([3, 2, 1, 0].map(|nodes| rows_for(nodes, 1_021)), [1_021, 1_021, 1, 0]);
-    // Growth never waits.
+    // A table always grows immediately.
     assert_eq!(rows_for(41, 4_093), 16_381);
 }
 
 #[test]
-fn table_is_stable_across_releases() {
+fn maglev_table_is_stable_across_releases() {
     let weights: Weights = [("n1", 1), ("n2", 2), ("n3", 3)].into_iter().collect();
     let table = table(&weights, 1_021);
     assert_eq!(shares(&table, 3), [170, 340, 511]);
@@ -56,14 +56,14 @@ const PINNED_HEAD: &[u16] = &[0, 1, 0, 2, 2, 2, 2, 1, 1, 0, 2, 2];
 const PINNED_FINGERPRINT: u64 = 1_004_199_467_427_350_480;
 
 #[test]
-fn single_node_owns_all_rows_and_empty_weights_give_empty_table() {
+fn single_node_owns_all_maglev_slots_and_no_nodes_give_empty_table() {
     let one: Weights = [("only", 7)].into_iter().collect();
     assert_eq!(table(&one, 1), [0]);
     assert!(table(&Weights::default(), 0).is_empty());
 }
 
 #[test]
-fn proportional_weights_reduce_to_same_value() {
+fn proportional_weights_are_equal_after_normalization() {
     let small: Weights = [("a", 1), ("b", 2)].into_iter().collect();
     let large: Weights = [("b", 6), ("a", 3), ("c", 0)].into_iter().collect();
     assert_eq!(large.reduced(), small);
@@ -71,7 +71,7 @@ fn proportional_weights_reduce_to_same_value() {
 }
 
 #[test]
-fn lowering_any_weight_is_not_additive_change() {
+fn weight_decrease_is_not_treated_as_endpoint_addition() {
     let before: Weights = [("a", 1), ("b", 2)].into_iter().collect();
     let more: Weights = [("a", 1), ("b", 3), ("c", 1)].into_iter().collect();
     let moved: Weights = [("a", 2), ("b", 1)].into_iter().collect();
@@ -83,7 +83,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn table_is_independent_of_node_order(
+    fn maglev_table_is_independent_of_node_order(
         (sorted, shuffled) in any_weights(1..12)
             .prop_flat_map(|w| (Just(w.clone()), Just(w).prop_shuffle())),
     ) {
@@ -94,7 +94,7 @@ proptest! {
     }
 
     #[test]
-    fn all_rows_are_assigned_in_exact_proportion_to_weights(weights in any_weights(2..45)) {
+    fn all_maglev_slots_are_assigned_in_exact_proportion_to_weights(weights in any_weights(2..45)) {
         let weights: Weights = weights.into_iter().collect();
         let rows = rows_for(weights.len(), 0);
         let table = table(&weights, rows);
@@ -107,10 +107,10 @@ proptest! {
         }
     }
 
-    /// Rows that move between two nodes that did not change: below a fifth of the table in the worst case,
-    /// a percent or so on average.
+    /// In the worst case, less than a fifth of the Maglev table rows move between unchanged nodes. The average is about
+    /// 1 %.
     #[test]
-    fn changing_one_node_moves_few_unrelated_rows(
+    fn changing_one_node_moves_few_maglev_slots_of_other_nodes(
         weights in any_weights(3..40), pick in any::<prop::sample::Index>(), weight in 1_u32..40,
     ) {
         let before: Weights = weights.iter().cloned().collect();

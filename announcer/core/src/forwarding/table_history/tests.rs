@@ -31,7 +31,8 @@ fn step_with_flows(history: &mut History, weights: &Weights, now: Moment, flows:
     history.advance(&Inputs { weights, now, ticks: ticks(now), timeout: None, table_use })
 }
 
-/// A history with `len` earlier tables over ten nodes, which are too many for single-owner tables.
+/// Builds a table history with `len` previous tables. It covers ten nodes, too many to collapse into single-node
+/// tables.
 fn history_of(len: u32) -> History {
     let table = |n: u32| Table::of(&(0..10).map(|node| (format!("n{node}"), 1 + (node + 1) * n)).collect(), 0);
     let earlier = (1..=len).map(|n| EarlierTable { table: table(n), superseded: n }).collect();
@@ -39,7 +40,7 @@ fn history_of(len: u32) -> History {
 }
 
 #[test]
-fn first_endpoints_apply_immediately() {
+fn first_endpoint_creates_maglev_table_immediately() {
     let mut history = History::default();
     let done = step(&mut history, &weights(&[("n1", 1)]), at(5));
     assert_eq!(done, Step { changed: true, ..Step::default() });
@@ -62,7 +63,7 @@ fn endpoint_additions_are_batched_for_one_second() {
 }
 
 #[test]
-fn removal_applies_immediately_with_pending_additions() {
+fn endpoint_removal_applies_immediately_despite_pending_additions() {
     let mut history = History::default();
     step(&mut history, &weights(&[("n1", 1), ("n2", 2)]), at(0));
     step(&mut history, &weights(&[("n1", 1), ("n2", 3)]), at(10));
@@ -72,7 +73,7 @@ fn removal_applies_immediately_with_pending_additions() {
 }
 
 #[test]
-fn previous_table_is_kept_when_all_endpoints_are_removed() {
+fn previous_maglev_table_is_kept_when_all_endpoints_are_removed() {
     let mut history = History::default();
     step(&mut history, &weights(&[("n1", 1)]), at(0));
     assert!(step(&mut history, &Weights::default(), at(1)).changed);
@@ -85,7 +86,7 @@ fn previous_table_is_kept_when_all_endpoints_are_removed() {
 }
 
 #[test]
-fn recurring_table_moves_to_front_of_history() {
+fn reused_maglev_table_becomes_newest_and_is_not_duplicated() {
     let mut history = History::default();
     let (one, both) = (weights(&[("n1", 1)]), weights(&[("n1", 1), ("n2", 1)]));
     step(&mut history, &both, at(0));
@@ -98,23 +99,23 @@ fn recurring_table_moves_to_front_of_history() {
 }
 
 #[test]
-fn proportional_weight_change_keeps_table() {
+fn proportional_weight_change_keeps_maglev_table() {
     let mut history = History::default();
     step(&mut history, &weights(&[("n1", 1), ("n2", 1)]), at(0));
     assert_eq!(step(&mut history, &weights(&[("n1", 3), ("n2", 3)]), at(1)), Step::default());
-    // The history remembers the exact weights, so it recognises one pod less as a loss.
+    // The history keeps the exact weights, so it detects that a pod was removed.
     assert!(step(&mut history, &weights(&[("n1", 3), ("n2", 2)]), at(1)).changed);
 }
 
 #[test]
-fn full_history_defers_additions_while_all_tables_are_needed() {
+fn endpoint_addition_is_deferred_while_table_history_is_full_and_in_use() {
     let mut history = history_of(16);
     let Table::Computed { weights: now, .. } = history.newest.clone() else { panic!("expected a computed table") };
     let more: Weights = now.iter().map(|(name, w)| (name.clone(), w)).chain([("n77".into(), 5)]).collect();
     step_with_flows(&mut history, &more, at(0), &[1; 16], false);
     let waits = step_with_flows(&mut history, &more, at(9), &[1; 16], false);
     assert_eq!(waits, Step { recheck_at: Some(at(10)), ..Step::default() });
-    // The oldest table without known flows makes room.
+    // The oldest table with no known flows is evicted.
     let mut needed = [1; 16];
     (needed[3], needed[11]) = (0, 0);
     let dropped = history.earlier[11].table.clone();
@@ -125,7 +126,7 @@ fn full_history_defers_additions_while_all_tables_are_needed() {
 }
 
 #[test]
-fn removal_evicts_least_needed_table_and_counts_lost_flows() {
+fn endpoint_removal_evicts_least_used_maglev_table_and_counts_lost_flows() {
     let mut history = history_of(16);
     let Table::Computed { weights: now, .. } = history.newest.clone() else { panic!("expected a computed table") };
     let less: Weights = now.iter().skip(1).map(|(name, w)| (name.clone(), w)).collect();
@@ -138,7 +139,7 @@ fn removal_evicts_least_needed_table_and_counts_lost_flows() {
 }
 
 #[test]
-fn unused_tables_are_dropped_once_flow_counts_are_complete() {
+fn unused_maglev_tables_are_dropped_once_flow_counts_are_complete() {
     let mut history = history_of(3);
     let Table::Computed { weights: now, .. } = history.newest.clone() else { panic!("expected a computed table") };
     assert_eq!(step_with_flows(&mut history, &now, at(0), &[0, 1, 0], false), Step::default());
@@ -147,7 +148,7 @@ fn unused_tables_are_dropped_once_flow_counts_are_complete() {
 }
 
 #[test]
-fn udp_tables_expire_with_their_flows() {
+fn unused_maglev_table_expires_after_udp_flow_timeout() {
     let mut history = history_of(2);
     let Table::Computed { weights: now, .. } = history.newest.clone() else { panic!("expected a computed table") };
     let age = ticks_of_ms(UDP_TIMEOUT_MS);
@@ -162,12 +163,12 @@ fn udp_tables_expire_with_their_flows() {
     assert_eq!(udp(3 + 9 * age, &[0]), (true, 0));
 }
 
-/// A Service's pods and flows on at most 8 nodes, which all have the same history.
+/// Simulates a Service's pods and flows on up to 8 nodes that share one Maglev table history.
 #[derive(Default)]
 struct Simulation {
     history: History,
     pods: BTreeMap<u8, u32>,
-    /// Hash, node, and number of the pod on it. The pod that started last ends first.
+    /// Each flow's hash, backend node and pod index. Pods are removed in reverse order of creation.
     flows: Vec<(u32, u8, u32)>,
     now: Moment,
 }
@@ -177,7 +178,7 @@ impl Simulation {
         self.pods.iter().map(|(node, pods)| (node.to_string(), *pods)).collect()
     }
 
-    /// Returns the owners that the datapath would find for `hash`.
+    /// Returns the possible backend nodes that the datapath would try for the flow hash `hash`.
     fn owners(&self, hash: u32) -> Vec<u8> {
         let mut slots = Vec::<u16>::new();
         let mut write_table = |table: &Table| {
@@ -205,7 +206,7 @@ impl Simulation {
         step(&mut self.history, &weights, self.now)
     }
 
-    /// How many flows need each earlier table, as all nodes together count them.
+    /// Returns the cluster-wide number of flows that depend on each previous Maglev table.
     fn flows_by_table(&self) -> Vec<u64> {
         let leads = |table: &Table, hash: u32, node: u8| {
             let Table::Computed { weights, rows } = table else { panic!("expected a computed table") };
@@ -322,7 +323,7 @@ proptest! {
     }
 
     #[test]
-    fn history_is_bounded_and_has_no_duplicates(
+    fn maglev_table_history_is_bounded_and_has_no_duplicates(
         changes in prop::collection::vec((0_u8..14, any::<bool>()), 1..80),
         flows in prop::collection::vec(0_u64..3, 16),
         complete in any::<bool>(),

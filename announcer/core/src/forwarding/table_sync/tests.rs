@@ -21,22 +21,22 @@ fn weights(of: &[(&str, u32)]) -> Weights {
     of.iter().copied().collect()
 }
 
-/// One node's view of one frontend.
+/// One simulated node's state for one frontend.
 #[derive(Default)]
 struct Node {
     history: History,
     flows_by_table: BTreeMap<Table, u64>,
     fingerprints: TableFingerprints,
-    /// The ready pods by node, as far as its watches have reported them.
+    /// Number of ready pods on each node, as known to this node.
     pods: BTreeMap<u8, u32>,
 }
 
-/// Nodes that publish everything to each other at once, but see changes of pods at different times.
+/// A simulated cluster whose nodes exchange Maglev tables instantly, but see pod changes at different times.
 struct Cluster {
     nodes: BTreeMap<NodeName, Node>,
     now: Duration,
     pods: BTreeMap<u8, u32>,
-    /// Hash and node of each flow.
+    /// Each flow's hash and backend node.
     flows: Vec<(u32, NodeName)>,
 }
 
@@ -63,7 +63,8 @@ impl Cluster {
         self.nodes.iter_mut().map(|(name, node)| (name.clone(), published(node))).collect()
     }
 
-    /// Each node counts its flows, merges the others' tables and plans.
+    /// Runs one round in which each node counts its flows, merges its peers' Maglev tables and updates its table
+    /// history.
     fn plan(&mut self) {
         for (name, node) in &mut self.nodes {
             node.flows_by_table = node.history.earlier.iter().map(|earlier| (earlier.table.clone(), 0)).collect();
@@ -99,7 +100,7 @@ impl Cluster {
         }
     }
 
-    /// Starts flows, which the leader's newest table assigns to nodes.
+    /// Starts new flows, and assigns them to nodes with the leader's newest Maglev table.
     fn start_flows(&mut self, leader: u8, hashes: &[u32]) {
         let Some(node) = self.nodes.get(&name(leader)) else { return };
         for hash in hashes {
@@ -124,7 +125,7 @@ impl Cluster {
 }
 
 #[test]
-fn idle_service_converges_to_one_unpublished_table() {
+fn idle_service_converges_to_single_maglev_table_and_stops_publishing_it() {
     let mut cluster = Cluster::new(3);
     for pods in [1, 2, 3, 2] {
         cluster.pods = (0..pods).map(|node| (node, 1)).collect();
@@ -145,7 +146,7 @@ fn idle_service_converges_to_one_unpublished_table() {
 }
 
 #[test]
-fn table_is_kept_while_peer_needs_it_or_has_not_published() {
+fn previous_maglev_table_is_kept_while_any_peer_may_need_it() {
     let mut cluster = Cluster::new(3);
     cluster.pods = [(0, 1), (1, 1), (2, 1)].into();
     cluster.update_all();
@@ -166,7 +167,7 @@ fn table_is_kept_while_peer_needs_it_or_has_not_published() {
 }
 
 #[test]
-fn restarted_node_adopts_peer_history_and_table_size() {
+fn restarted_node_adopts_maglev_tables_and_table_size_from_peers() {
     let mut cluster = Cluster::new(4);
     cluster.pods = [(0, 1), (1, 1), (2, 1)].into();
     cluster.update_all();
@@ -183,7 +184,7 @@ fn restarted_node_adopts_peer_history_and_table_size() {
 }
 
 #[test]
-fn histories_converge_after_short_lived_endpoints_some_nodes_missed() {
+fn table_histories_converge_when_nodes_miss_short_lived_endpoints() {
     let mut cluster = Cluster::new(4);
     let known = |pods: &[u8]| pods.iter().map(|node| (*node, 1)).collect::<BTreeMap<_, _>>();
     for (node, pods) in [("n2", &[0][..]), ("n3", &[0][..])] {
@@ -199,7 +200,7 @@ fn histories_converge_after_short_lived_endpoints_some_nodes_missed() {
 }
 
 #[test]
-fn table_fingerprints_are_stable_across_releases() {
+fn maglev_table_fingerprints_are_stable_across_releases() {
     assert_eq!(Table::of(&weights(&[("n1", 1), ("n2", 3)]), 0).fingerprint(), 0x1408_2ce9_3785_8915);
     assert_ne!(Table::of(&weights(&[("n1", 1)]), 0).fingerprint(), Table::of(&weights(&[("n2", 1)]), 0).fingerprint());
 }
@@ -208,7 +209,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
     #[test]
-    fn diverged_histories_converge_without_losing_flows(
+    fn diverged_table_histories_converge_without_losing_flows(
         nodes in 2_u8..=5,
         changes in prop::collection::vec((0_u8..5, 0_u32..3, any::<u8>(), 0_u32..4), 1..16),
         hashes in prop::collection::vec(any::<u32>(), 1..6),

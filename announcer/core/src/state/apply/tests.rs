@@ -65,7 +65,7 @@ fn endpoint_slices_merge_without_duplicates_in_any_order() {
 }
 
 #[test]
-fn only_endpoint_removal_or_degradation_counts_as_loss() {
+fn endpoint_loss_is_flagged_only_on_removal_or_lost_readiness() {
     let mut state = ClusterState::new("n1");
     assert!(!apply_slice(&mut state, "a", slice("web", &[endpoint(1, true)])).loss);
     let gain = apply_slice(&mut state, "a", slice("web", &[endpoint(1, true), endpoint(2, false)]));
@@ -88,7 +88,7 @@ fn relabeled_slice_moves_to_new_service() {
 }
 
 #[test]
-fn state_becomes_and_stays_complete_after_initial_lists() {
+fn cluster_state_is_complete_after_initial_sync_despite_watch_errors() {
     let mut state = ClusterState::new("n1");
     let lists = [
         StateEvent::Services(WatchUpdate::Replace(Vec::new())),
@@ -187,12 +187,12 @@ fn leases_are_removed_by_delete_and_by_relist() {
 }
 
 #[test]
-fn heartbeat_counts_as_change_only_after_gap() {
+fn heartbeat_renewal_is_reported_as_change_only_after_missed_heartbeats() {
     let mut state = ClusterState::new("n1");
     assert!(heartbeat(&mut state, "n2", "1", at(0)).heartbeats);
     assert!(!heartbeat(&mut state, "n2", "2", at(10)).heartbeats);
     assert_eq!(state.heartbeats["n2"].observed, at(10));
-    // The same heartbeat again, as in a new list, proves nothing.
+    // A repeated heartbeat, as after a relist, is no evidence that the node is alive.
     assert!(!heartbeat(&mut state, "n2", "2", at(30)).heartbeats);
     assert!(!state.is_alive("n2", at(36)));
     assert!(heartbeat(&mut state, "n2", "3", at(36)).heartbeats && state.is_alive("n2", at(36)));

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 
 use crate::{names, state::event::WatchUpdate};
 
-/// Applies an update of either Cilium's objects (`is_cilium`) or announcer's to the map that holds both. Returns
-/// whether anything changed, and whether a spec changed, as detected by `version` (UID and generation).
+/// Applies a watch update to a map that holds both Cilium and announcer objects. `is_cilium` selects which of the two
+/// the update covers. Returns whether anything changed, and whether any spec changed. Specs are compared by the UID and
+/// generation that `version` returns.
 pub(super) fn apply_update_of_owner<V: PartialEq + Clone>(
     map: &mut BTreeMap<String, V>,
     mut update: WatchUpdate<String, V>,
@@ -24,7 +25,7 @@ pub(super) fn apply_update_of_owner<V: PartialEq + Clone>(
     (changed, versions(map) != before)
 }
 
-/// Applies an update to a map. Returns whether anything changed, and whether an object is gone.
+/// Applies a watch update to a map. Returns whether anything changed, and whether any object was deleted.
 pub(super) fn apply_update<K: Ord, V: PartialEq>(map: &mut BTreeMap<K, V>, update: WatchUpdate<K, V>) -> (bool, bool) {
     match update {
         WatchUpdate::Replace(list) => {

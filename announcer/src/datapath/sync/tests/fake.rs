@@ -17,7 +17,7 @@ use ipnet::IpNet;
 
 use crate::datapath::{Contents, Error, Store};
 
-/// The maps, which outlive the agent.
+/// The fake kernel's map contents, which persist across agent restarts.
 #[derive(Debug, Default)]
 pub(super) struct Kernel {
     pub(super) filter: BloomFilter,
@@ -36,15 +36,15 @@ pub(super) struct Kernel {
     pub(super) affinities: Vec<(FlowKey, AffinityEntry)>,
     pub(super) shared_ports: BTreeMap<u32, Ticks>,
     pub(super) udp_quotas: [announcer_ebpf::abi::Quota; 2],
-    /// After this many successful writes, one fails.
+    /// Number of writes that succeed before a single failure is injected.
     pub(super) fails_after: Option<usize>,
     pub(super) now: Ticks,
-    /// When an entry last used each slot.
+    /// The last time at which a Service entry referred to each slot.
     named: BTreeMap<u32, Ticks>,
     pub(super) writes: usize,
 }
 
-/// A handle on the maps.
+/// A shared handle to the fake maps.
 #[derive(Debug, Clone)]
 pub(super) struct Fake(pub(super) Rc<RefCell<Kernel>>);
 
@@ -78,7 +78,7 @@ impl Kernel {
         tables.flat_map(|table| table.base..table.base + table.rows)
     }
 
-    /// A packet must find everything that an entry refers to.
+    /// Asserts that no Service entry has a dangling reference.
     fn check(&mut self) {
         let present = |node: u16| {
             (0..MAX_LINKS).any(|link| {

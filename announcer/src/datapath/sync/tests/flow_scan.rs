@@ -7,7 +7,7 @@ use announcer_ebpf::abi::{
 use super::*;
 
 #[test]
-fn scan_counts_flows_per_earlier_table_despite_spoofed_reset() {
+fn flow_with_unvalidated_rst_still_counts_toward_previous_maglev_table() {
     let mut agent = Agent::new();
     agent.apply(&plan(&[Pods(80, 1, 1)]));
     let key = FlowKey {
@@ -68,7 +68,7 @@ fn scan_removes_expired_flows() {
 }
 
 #[test]
-fn flow_with_unvalidated_reset_is_kept_until_table_half_full() {
+fn flow_with_unvalidated_rst_is_kept_until_flow_table_is_half_full() {
     let mut agent = Agent::new();
     agent.apply(&plan(&[Pods(80, 1, 1)]));
     let generation = agent.fake.0.borrow().endpoints[&0].generation;
@@ -85,7 +85,7 @@ fn flow_with_unvalidated_reset_is_kept_until_table_half_full() {
 }
 
 #[test]
-fn shared_port_mark_is_cleared_after_last_flow_expires() {
+fn shared_ports_map_entry_is_cleared_after_last_flow_expires() {
     let mut agent = Agent::new();
     agent.apply(&plan(&[Pods(80, 1, 1)]));
     let generation = agent.fake.0.borrow().endpoints[&0].generation;
@@ -104,7 +104,7 @@ fn shared_port_mark_is_cleared_after_last_flow_expires() {
 }
 
 #[test]
-fn single_datagram_affinities_expire_early_under_pressure() {
+fn single_datagram_affinity_entries_expire_early_when_map_is_half_full() {
     let mut agent = Agent::new();
     agent.apply(&plan(&[Pods(80, 1, 1)]));
     let generation = agent.fake.0.borrow().endpoints[&0].generation;

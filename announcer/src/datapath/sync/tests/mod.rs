@@ -57,7 +57,7 @@ impl Agent {
         self.now += time;
     }
 
-    /// Applies the plan until no further pass is due.
+    /// Applies the forwarding plan repeatedly until no further sync pass is due.
     fn settle(&mut self, plan: &Forwarding) {
         for _ in 0..5 {
             match self.apply(plan).recheck_at {
@@ -77,7 +77,7 @@ impl Agent {
         self.fake.0.borrow().services[&services::key(&frontend(port))]
     }
 
-    /// Rows of each node by name.
+    /// Counts the entries of a Maglev table per node name.
     fn rows(&self, table: TableRef) -> BTreeMap<String, u32> {
         let mut rows = BTreeMap::new();
         let owner_at = |row: u32| match table.rows {
@@ -128,7 +128,7 @@ fn apply_programs_service_vip_nodes_and_endpoints() {
 }
 
 #[test]
-fn reapplying_same_plan_writes_nothing() {
+fn reapplying_same_forwarding_plan_writes_no_map_entries() {
     let mut agent = Agent::new();
     let plan = plan(&[Pods(80, 1, 2), Pods(80, 2, 1), Pods(443, 3, 4)]);
     agent.apply(&plan);
@@ -149,7 +149,7 @@ fn restarted_agent_adopts_maps_without_writes() {
 }
 
 #[test]
-fn tables_and_nodes_survive_loss_of_index_journal() {
+fn maglev_tables_and_node_entries_survive_deletion_of_journal_file() {
     let mut agent = Agent::new();
     let plan = plan(&[Pods(80, 1, 2), Pods(80, 2, 1), Pods(80, 4, 1)]);
     agent.apply(&plan);
@@ -179,7 +179,7 @@ fn removed_endpoint_index_is_reused_with_new_generation() {
 }
 
 #[test]
-fn pod_leaving_one_service_keeps_flows_of_other_services() {
+fn removing_pod_from_one_service_keeps_its_endpoint_in_other_services() {
     let mut agent = Agent::new();
     // The same two pods behind both.
     agent.apply(&plan(&[Pods(80, 1, 2), Pods(81, 1, 2)]));
@@ -229,7 +229,7 @@ fn deleted_node_index_is_freed_once_no_table_uses_it() {
 }
 
 #[test]
-fn yielded_vip_is_not_reclaimed_with_lower_term() {
+fn agent_does_not_reclaim_yielded_vip_with_lower_election_term() {
     let mut agent = Agent::new();
     let mut plan = plan(&[Pods(80, 1, 1)]);
     agent.apply(&plan);
@@ -270,7 +270,7 @@ fn externally_modified_vip_is_detected_and_rewritten() {
 }
 
 #[test]
-fn identical_source_ranges_share_group_until_last_user_leaves() {
+fn identical_source_ranges_share_one_group_that_is_freed_when_unused() {
     let mut agent = Agent::new();
     let mut plan = plan(&[Pods(80, 1, 1), Pods(81, 1, 1), Pods(82, 1, 1)]);
     let mut restrict = |port: u16, ranges: &[&str]| {
@@ -296,7 +296,7 @@ fn identical_source_ranges_share_group_until_last_user_leaves() {
 }
 
 #[test]
-fn equal_services_share_one_table() {
+fn services_with_equal_weights_share_one_maglev_table() {
     let mut agent = Agent::new();
     let all: Vec<Change> = (1..=50).flat_map(|port| [Pods(port, 1, 1), Pods(port, 2, 2)]).collect();
     agent.apply(&plan(&all));
@@ -305,7 +305,7 @@ fn equal_services_share_one_table() {
 }
 
 #[test]
-fn full_arena_rejects_new_services_and_keeps_existing_ones() {
+fn new_services_are_rejected_when_maglev_slots_are_exhausted() {
     let mut agent = Agent::new();
     let all: Vec<Change> =
         (1..=100).flat_map(|port| [Pods(port, 1, 1), Pods(port, 2, port.into()), Pods(port, 3, 1)]).collect();
@@ -336,7 +336,7 @@ fn nothing_is_forwarded_until_cluster_uid_is_known() {
 }
 
 #[test]
-fn flow_key_is_immutable_once_set() {
+fn flow_hash_key_is_immutable_once_set() {
     let mut agent = Agent::new();
     let mut plan = plan(&[Pods(80, 1, 1)]);
     agent.apply(&plan);
@@ -406,7 +406,7 @@ proptest! {
 }
 
 #[test]
-fn test_plan_weights_match_planner() {
+fn test_plan_helper_weights_nodes_by_pod_count() {
     let plan = plan(&[Pods(80, 1, 2)]);
     let weights: Weights = [("n1", 2)].into_iter().collect();
     assert_eq!(plan.services[&frontend(80)].weights, weights);

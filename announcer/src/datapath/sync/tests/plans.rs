@@ -14,12 +14,12 @@ use announcer_ebpf::abi::SourceKind;
 
 pub(super) const VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 25, 150, 222));
 
-/// A part of a plan.
+/// One element of a test forwarding plan.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Change {
-    /// Port, number of the node, ready pods there.
+    /// A Service's pods on one node, as (Service port, node number, number of ready pods).
     Pods(u16, u8, u32),
-    /// No Service and no VIP.
+    /// Adds nothing. On its own, it yields a forwarding plan without any Service or VIP.
     Gone,
 }
 

@@ -1,4 +1,4 @@
-//! Source ranges fail closed.
+//! Tests that source ranges fail closed.
 
 use std::{net::Ipv4Addr, sync::Arc};
 
@@ -9,7 +9,8 @@ use super::*;
 
 const CLIENTS: [[u8; 4]; 2] = [[192, 0, 2, 1], [198, 51, 100, 1]];
 
-/// Services at ports 80 and 81. Port 80 admits these /24 networks of [`CLIENTS`]; none: it has no source ranges.
+/// Builds a forwarding plan with Services on ports 80 and 81. Port 80 admits the /24 networks of the selected
+/// [`CLIENTS`], or has no source ranges if `clients` is empty.
 fn restricted(clients: &[usize]) -> Forwarding {
     let mut plan = plan(&[Pods(80, 1, 1), Pods(81, 1, 1)]);
     let ranges = clients.iter().map(|at| IpNet::new(CLIENTS[*at].into(), 24).unwrap().trunc());
@@ -27,7 +28,7 @@ fn admitted(agent: &Agent) -> [bool; 2] {
 }
 
 #[test]
-fn full_map_admits_no_excluded_client_and_recovers() {
+fn source_ranges_fail_closed_until_full_map_has_space() {
     for (before, after, while_full, finally) in
         [(&[][..], &[1][..], [false, false], [false, true]), (&[0], &[0, 1], [true, false], [true, true])]
     {
@@ -50,7 +51,7 @@ fn full_map_admits_no_excluded_client_and_recovers() {
 }
 
 #[test]
-fn failed_write_admits_no_excluded_client() {
+fn source_ranges_fail_closed_when_map_write_fails() {
     for before in [&[][..], &[0], &[0, 1]] {
         for writes in 0.. {
             let mut agent = Agent::new();

@@ -1,4 +1,4 @@
-//! Pod addresses never displace a BFD router in the `SOURCES` map.
+//! Tests that pod addresses never displace a BFD router in the `SOURCES` map.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -19,7 +19,7 @@ fn is_router(agent: &Agent) -> bool {
 }
 
 #[test]
-fn router_gets_entry_when_pods_fill_map() {
+fn bfd_router_evicts_pod_entry_from_full_sources_map() {
     let (mut agent, mut full) = (Agent::new(), plan(&[]));
     let pod = |n: u32| {
         (IpAddr::from(Ipv4Addr::from_bits(0xAC14_0000 + n)).into(), Source { kind: SourceKind::Pod, node: None })
@@ -32,7 +32,7 @@ fn router_gets_entry_when_pods_fill_map() {
 }
 
 #[test]
-fn restarted_agent_keeps_router_until_bgp_objects_are_listed() {
+fn restarted_agent_keeps_bfd_router_until_bgp_resources_are_synced() {
     let mut agent = Agent::new();
     agent.apply(&with_router_as(plan(&[]), SourceKind::Router));
     agent.restart();

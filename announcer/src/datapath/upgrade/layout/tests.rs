@@ -9,7 +9,7 @@ use crate::datapath::{
     tables,
 };
 
-/// A layout with the fields of `own` in the reverse order, after one more field.
+/// Derives a test layout from `own` by reversing each record's fields and prepending an extra field.
 fn next(own: &Layout) -> Layout {
     let mut next = Layout { version: own.version + 1, records: BTreeMap::new(), ..own.clone() };
     own.records.keys().for_each(|name| _ = add(own, name, &mut next));
@@ -45,7 +45,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
 
     #[test]
-    fn record_round_trips_through_different_layout(bytes in prop::collection::vec(any::<u8>(), 256)) {
+    fn bpf_map_struct_round_trips_through_different_map_layout(bytes in prop::collection::vec(any::<u8>(), 256)) {
         let own = Layout::own();
         let next = next(&own);
         for name in own.records.keys().filter(|name| !["Tables", "TablesHeader"].contains(&name.as_str())) {
@@ -66,7 +66,7 @@ proptest! {
 }
 
 #[test]
-fn fields_missing_from_source_layout_are_zeroed() {
+fn fields_missing_from_old_map_layout_are_zeroed() {
     let own = Layout::own();
     let next = next(&own);
     let there = convert(&own.conversion(&next, "FlowKey").unwrap(), &[0xFF; 40]).unwrap();
@@ -75,7 +75,7 @@ fn fields_missing_from_source_layout_are_zeroed() {
 }
 
 #[test]
-fn source_offset_locates_field_in_old_layout() {
+fn source_offset_locates_field_in_old_map_layout() {
     let own = Layout::own();
     let next = next(&own);
     let conversion = next.conversion(&own, "FlowEntry").unwrap();
@@ -85,7 +85,7 @@ fn source_offset_locates_field_in_old_layout() {
 }
 
 #[test]
-fn incompatible_layout_is_rejected() {
+fn incompatible_map_layout_is_rejected() {
     let own = Layout::own();
     let newer = Layout { format: FORMAT + 1, ..own.clone() };
     assert_eq!(newer.conversion(&own, "FlowKey"), Err(Incompatible::Format { theirs: FORMAT + 1 }));
@@ -107,7 +107,7 @@ fn incompatible_layout_is_rejected() {
 }
 
 #[test]
-fn longer_source_array_converts_only_if_excess_is_empty() {
+fn conversion_to_shorter_array_fails_unless_extra_elements_are_zero() {
     let own = Layout::own();
     let mut larger = own.clone();
     let service = larger.records.get_mut("ServiceEntry").unwrap();
@@ -124,14 +124,14 @@ fn longer_source_array_converts_only_if_excess_is_empty() {
 }
 
 #[test]
-fn layout_round_trips_through_json() {
+fn map_layout_round_trips_through_json() {
     let own = Layout::own();
     let text = serde_json::to_vec(&own).unwrap();
     assert_eq!(serde_json::from_slice::<Layout>(&text).unwrap(), own);
     assert!(text.len() < super::super::source::DESCRIPTION_BYTES, "{} bytes", text.len());
 }
 
-/// Memory of any size.
+/// An in-memory word store of arbitrary size.
 #[derive(Debug)]
 struct Plain(Vec<u64>);
 
@@ -146,7 +146,7 @@ impl WordStore for Plain {
 }
 
 #[test]
-fn tables_round_trip_through_different_layout() {
+fn forwarding_tables_round_trip_through_different_map_layout() {
     let own = Layout::own();
     let next = next(&own);
     let words = Watched::new();

@@ -137,7 +137,7 @@ pub enum AutoDiscoveryMode {
     Unnumbered,
 }
 
-/// A default route.
+/// Selects a default route by its address family.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct DefaultGateway {
@@ -145,7 +145,7 @@ pub struct DefaultGateway {
     pub address_family: AddressFamily,
 }
 
-/// An IP family, spelled as in Cilium's objects.
+/// An IP address family: ipv4 or ipv6.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum AddressFamily {

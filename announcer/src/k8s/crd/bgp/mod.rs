@@ -26,7 +26,7 @@ pub struct BGPConfigStatus {
     pub conditions: Vec<Condition>,
 }
 
-/// The project that defines a resource's kind.
+/// The project whose CRD defines a BGP resource: announcer or Cilium.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Owner {
     Announcer,
@@ -48,7 +48,7 @@ impl Owner {
     }
 }
 
-/// Parses the spec of an object. The error says what is wrong.
+/// Deserializes an object's `spec`. On failure, returns a message for the object's status.
 fn spec<S: DeserializeOwned>(object: &DynamicObject) -> Result<S, String> {
     serde_json::from_value(object.data["spec"].clone()).map_err(|error| format!("spec cannot be read: {error}"))
 }

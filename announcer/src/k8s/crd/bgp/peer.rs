@@ -134,7 +134,7 @@ impl BGPPeerConfigSpec {
         let hold_time = number("spec.timers.holdTimeSeconds", timers.hold_time_seconds, &mut errors);
         let hold_time = hold_time.unwrap_or(default.hold_time);
         let keepalive = number("spec.timers.keepAliveTimeSeconds", timers.keep_alive_time_seconds, &mut errors);
-        // An API server writes Cilium's default of 1 into its objects.
+        // The API server fills in Cilium's default of 1, so that value is treated as unset.
         let ttl = self.ebgp_multihop.filter(|ttl| owner == Owner::Announcer || *ttl != 1);
         let restart =
             self.graceful_restart.clone().unwrap_or(GracefulRestartSpec { enabled: true, restart_time_seconds: None });
