@@ -121,8 +121,10 @@ fn given_up(scope: &mut Scope) -> anyhow::Result<()> {
     })?;
     let figure = format!("{new} answered after {:.1} s", gone.elapsed().as_secs_f64());
     served.cluster.wait_served(served.vip)?;
-    let shown = || agent.json("vips").map(|vips| vips[0]["announcedOn"].as_array().map_or(0, Vec::len));
-    ensure!(shown()? == 0, "the old leader still reports that it announces the VIP");
+    // Queries time out while the agent loads the datapath for its next attempt to attach.
+    let vips = wait_until("the old leader responds", Duration::from_secs(30), || agent.json("vips").map(Some))?;
+    let announced_on = vips[0]["announcedOn"].as_array().map_or(0, Vec::len);
+    ensure!(announced_on == 0, "the old leader still reports that it announces the VIP");
     wait_for("its Lease names the new leader", Duration::from_secs(15), || {
         Ok(served.cluster.leader(served.vip)? != leader)
     })?;
