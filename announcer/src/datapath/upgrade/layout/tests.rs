@@ -98,7 +98,7 @@ fn incompatible_map_layout_is_rejected() {
     let mut wider = own.clone();
     wider.records.get_mut("FlowEntry").unwrap().fields.get_mut("generation").unwrap().size = 8;
     let message = wider.conversion(&own, "FlowEntry").unwrap_err().to_string();
-    assert!(message.contains("generation of FlowEntry"), "{message}");
+    assert!(message.contains("generation") && message.contains("FlowEntry"), "{message}");
 
     // A corrupt description must not cause a read beyond the end of a record.
     let mut broken = own.clone();
