@@ -23,8 +23,6 @@ pub(crate) mod local_endpoints;
 #[cfg(test)]
 mod preference_tests;
 pub(crate) mod rendezvous;
-#[cfg(test)]
-mod simulation;
 mod takeover_backoff;
 #[cfg(test)]
 mod tests;
