@@ -35,7 +35,7 @@ pub(crate) enum Suite {
 }
 
 /// Options for selecting test cases. They do not apply to `lint` and `unit`.
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Default, clap::Args)]
 pub(crate) struct Selection {
     /// Run only cases whose name contains this text
     #[arg(long)]
@@ -49,6 +49,12 @@ pub(crate) struct Selection {
     /// Include cases that take several minutes
     #[arg(long)]
     long: bool,
+    /// Seed of the random fault schedule. The default is a fixed seed
+    #[arg(long)]
+    seed: Option<u64>,
+    /// How long to inject random faults, such as 3m or 100h
+    #[arg(long)]
+    duration: Option<String>,
 }
 
 impl Selection {
@@ -59,7 +65,14 @@ impl Selection {
         let mut arguments: Vec<String> = filter.into_iter().flat_map(|text| ["--filter".to_owned(), text]).collect();
         let flags = [(self.keep, "--keep"), (self.long, "--long")];
         arguments.extend(flags.into_iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| flag.to_owned()));
+        arguments.extend(self.schedule_arguments());
         arguments
+    }
+
+    /// Returns `--seed` and `--duration`, if given. The suite's binary validates the duration.
+    fn schedule_arguments(&self) -> impl Iterator<Item = String> {
+        let seed = self.seed.map(|seed| format!("--seed={seed}"));
+        seed.into_iter().chain(self.duration.as_ref().map(|duration| format!("--duration={duration}")))
     }
 }
 
@@ -244,8 +257,14 @@ mod tests {
 
     #[test]
     fn kernel_filter_does_not_match_version_prefix() {
-        let selection = Selection { filter: None, kernel: Some("6.1".to_owned()), keep: true, long: false };
+        let selection = Selection { kernel: Some("6.1".to_owned()), keep: true, ..Selection::default() };
         assert_eq!(selection.arguments(), ["--filter", "kernel 6.1:", "--keep"]);
+    }
+
+    #[test]
+    fn seed_and_duration_are_passed_to_suite() {
+        let selection = Selection { seed: Some(7), duration: Some("3m".to_owned()), ..Selection::default() };
+        assert_eq!(selection.arguments(), ["--seed=7", "--duration=3m"]);
     }
 
     #[test]
