@@ -17,7 +17,7 @@ use aya_ebpf::{
     programs::{TcContext, XdpContext},
 };
 
-use super::{egress, half_open, hook::Xdp, ingress, packet_pointer::PacketPointer};
+use super::{backend::half_open, egress, hook::Xdp, ingress, packet_pointer::PacketPointer};
 
 /// Selects how consecutive packets differ. It is constant at load time, so the verifier removes unused branches.
 #[unsafe(no_mangle)]

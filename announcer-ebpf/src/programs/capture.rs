@@ -14,7 +14,7 @@ use aya_ebpf::{EbpfContext, helpers::bpf_ktime_get_ns};
 use super::{
     hook::{Hook, Tc},
     lookup::{endpoint, link_slot, tables, tables_header},
-    reject::bounded_len,
+    responders::reject::bounded_len,
 };
 use crate::maps::{CAPTURED, CAPTURES, PACKET_CONTEXT};
 

@@ -23,8 +23,14 @@ use aya_ebpf::{
 };
 
 use super::{
-    bfd, capture, counters::count, direct_request, flow_miss, forward, fragments, ingress, liveness, ndp, new_flow,
-    no_service, packet_context, packet_context::PacketContext, packet_pointer::PacketPointer, reject, rewrite,
+    backend::{direct_request, new_flow, rewrite},
+    capture,
+    counters::count,
+    ingress::{self, flow_miss, forward, fragments},
+    packet_context,
+    packet_context::PacketContext,
+    packet_pointer::PacketPointer,
+    responders::{bfd, liveness, ndp, no_service, reject},
 };
 
 pub(super) use super::tc_hook::Tc;

@@ -6,64 +6,36 @@
 //!
 //! The first packet of a connection:
 //!
-//! 1. On the leader, [`fast_path`] selects the backend node and forwards the frame. No flow is stored.
-//! 2. On the backend node, [`known_flow`] does not find the flow: a flow miss.
-//! 3. [`flow_miss`] accepts the SYN. Later packets of an unknown flow are handed over to another possible owner.
-//! 4. [`select_endpoint`] chooses a pod and stores the flow as half-open.
-//! 5. [`rewrite`] translates the address, and the kernel routes the packet to the pod.
+//! 1. On the leader, [`ingress::fast_path`] selects the backend node and forwards the frame. No flow is stored.
+//! 2. On the backend node, [`backend::known_flow`] does not find the flow: a flow miss.
+//! 3. [`ingress::flow_miss`] accepts the SYN. Later packets of an unknown flow are handed over to another owner.
+//! 4. [`backend::select_endpoint`] chooses a pod and stores the flow as half-open.
+//! 5. [`backend::rewrite`] translates the address, and the kernel routes the packet to the pod.
 //! 6. [`egress`] rewrites the source of the pod's reply to the VIP.
 //!
 //! The modules:
 //!
-//! - [`ingress`]: entry point and slow path; [`fast_path`]: most TCP and UDP packets; [`new_flow`]: most SYNs.
-//! - [`select_node`]: backend node selection on the slow path; [`forward`]: forwarding and encapsulation.
-//! - [`known_flow`]: flow lookup and state; [`flow_table`], [`half_open`]: flow storage; [`flow_miss`]: unknown flows.
-//! - [`select_endpoint`]: pod selection; [`rewrite`]: address translation.
-//! - [`handover_receive`], [`tunnel`]: packets from other nodes; [`liveness`]: peer probes; [`bfd`]: BFD responder.
-//! - [`egress`]: pod replies; [`known_reply`]: their fast path; [`reply_by_leader`]: replies tunnelled to the leader.
-//! - [`egress_icmp`]: outgoing ICMP errors; [`pod_ingress`]: marks replies for the node's NAT.
-//! - [`direct_request`]: clients that also reach a flow's pod without the VIP.
-//! - [`arp`], [`ndp`]: address resolution for VIPs; [`no_service`]: other packets to a VIP, such as pings.
-//! - [`fragments`]: later fragments; [`reject`]: TCP resets and ICMP errors; [`capture`]: packet capture.
+//! - [`ingress`]: classifies incoming frames, selects the backend node and forwards packets between nodes.
+//! - [`backend`]: the flow tables, pod selection and address translation.
+//! - [`egress`]: replies and ICMP errors from pods.
+//! - [`responders`]: ARP, NDP, BFD, liveness probes, pings, TCP resets and ICMP errors.
 //! - [`lookup`]: the agent's tables and the Bloom filter; [`packet_context`]: slow path state; [`hook`]: XDP or tc.
-//! - [`packet_pointer`], [`counters`], [`debug_log`]: utilities.
+//! - [`capture`]: packet capture; [`packet_pointer`]: packet access; [`counters`], [`debug_log`]: outcomes.
 
-mod arp;
+mod backend;
 #[cfg(feature = "bench")]
 mod bench;
-mod bfd;
 mod capture;
 mod counters;
 mod debug_log;
-mod direct_request;
 mod egress;
-mod egress_icmp;
-mod fast_path;
-mod flow_miss;
-mod flow_table;
-mod forward;
-mod fragments;
-mod half_open;
-mod handover_receive;
 mod hook;
 mod ingress;
-mod known_flow;
-mod known_reply;
-mod liveness;
 mod lookup;
-mod ndp;
-mod new_flow;
-mod no_service;
 mod packet_context;
 mod packet_pointer;
-mod pod_ingress;
-mod reject;
-mod reply_by_leader;
-mod rewrite;
-mod select_endpoint;
-mod select_node;
+mod responders;
 mod tc_hook;
-mod tunnel;
 
 use aya_ebpf::{
     bindings::{TC_ACT_OK, TC_ACT_UNSPEC, xdp_action::XDP_PASS},
@@ -123,13 +95,13 @@ fn announcer_egress(ctx: TcContext) -> i32 {
 /// The second half of the egress fast path. Reached by a tail call, and never attached.
 #[classifier]
 fn announcer_known_reply(ctx: TcContext) -> i32 {
-    known_reply::rewrite(ctx.skb.skb)
+    egress::known_reply::rewrite(ctx.skb.skb)
 }
 
 /// tc ingress on the host side of a pod interface.
 #[classifier]
 fn announcer_pod_ingress(ctx: TcContext) -> i32 {
-    pod_ingress::reply(ctx.skb.skb)
+    egress::pod_ingress::reply(ctx.skb.skb)
 }
 
 /// An XDP program that passes every packet, including multi-buffer packets. XDP_TX on a veth works only if the

@@ -18,11 +18,11 @@ use aya_ebpf::{
 };
 
 use super::{
+    backend::rewrite,
     hook::{DROPS, Hook, TRANSMITS},
     lookup::{has_xdp, tables_header},
     packet_context::PacketContext,
     packet_pointer::PacketPointer,
-    rewrite,
 };
 
 /// tc ingress, attached with tcx or clsact.

@@ -310,7 +310,7 @@ impl Lan {
     }
 }
 
-/// Answers a message like the datapath; see `announcer-ebpf/src/programs/liveness.rs`.
+/// Answers a message like the datapath; see `announcer-ebpf/src/programs/responders/liveness.rs`.
 fn answer(message: &mut LivenessMessage, vips: &mut BTreeMap<IpAddr, u64>) {
     if message.kind == PROBE {
         message.kind = ALIVE;

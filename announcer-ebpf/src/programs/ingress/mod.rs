@@ -2,29 +2,35 @@
 //!
 //! No frame is dropped or modified before its destination is known to be one of our VIPs.
 
+pub(super) mod fast_path;
+pub(super) mod flow_miss;
+pub(super) mod forward;
+pub(super) mod fragments;
+pub(super) mod handover_receive;
+pub(super) mod select_node;
+pub(super) mod tunnel;
+
 use announcer_ebpf::{
     abi::{Addr, NO_NODE, Outcome, RUNTIME_EXPIRED, SERVICE_KERNEL_PATH, ServiceEntry, hash_addr},
     handover::wire,
     packet::{Frame, ethernet, ip, ipv4, ipv6},
 };
 
+use self::fast_path::SLOW_PATH;
 use super::{
-    arp, bfd,
+    backend::{known_flow, select_endpoint},
     capture::observed,
     counters::count_outcome,
-    fast_path::{self, SLOW_PATH},
-    handover_receive,
     hook::{GlobalFunctions, Hook, Tc},
-    known_flow, liveness,
     lookup::{find_service, link, maybe_peer, maybe_vip, own_mac, tables_header},
     packet_context::{FROM_CLIENT, FROM_PEER, PacketContext, next, reason},
-    select_endpoint, select_node, tunnel,
+    responders::{arp, bfd, liveness},
 };
 use crate::maps::PACKET_CONTEXT;
 
 /// Handles a frame and returns the program's action.
 #[inline(always)]
-pub(super) fn frame<H: Hook>(hook: H) -> i32 {
+pub(crate) fn frame<H: Hook>(hook: H) -> i32 {
     let frame = hook.frame();
     if !frame.has(ethernet::LEN + ipv4::MIN_LEN) {
         return hook.finish(Outcome::NotOurs as u32);
@@ -51,7 +57,7 @@ pub(super) fn frame<H: Hook>(hook: H) -> i32 {
 /// Handles every frame that the fast path does not, and returns the outcome. Each function decides on the next step
 /// ([`next`]), which is then executed here.
 #[inline(always)]
-pub(super) fn slow_path<H: Hook>(hook: H) -> u32 {
+pub(crate) fn slow_path<H: Hook>(hook: H) -> u32 {
     let Some(packet) = PACKET_CONTEXT.get_ptr_mut(0) else { return Outcome::NotOurs as u32 };
     match hook.classify(packet) {
         next::PARSE => {}
@@ -163,7 +169,7 @@ fn maybe_from_peer<H: Hook>(hook: H) -> bool {
 /// Determines whether a frame came from a client or from another node, and restores the client's original packet if it
 /// was encapsulated. Returns the next step, usually [`next::PARSE`], or the final outcome.
 #[inline(always)]
-pub(super) fn classify<H: Hook>(hook: H, packet: *mut PacketContext) -> u32 {
+pub(crate) fn classify<H: Hook>(hook: H, packet: *mut PacketContext) -> u32 {
     let frame = hook.frame();
     let Some(tables_header) = tables_header() else { return Outcome::NotOurs as u32 };
     if packet.is_null() || !frame.has(ethernet::LEN + ipv4::MIN_LEN) {
@@ -211,7 +217,7 @@ pub(super) fn classify<H: Hook>(hook: H, packet: *mut PacketContext) -> u32 {
 /// - a frame to a VIP that a switch has flooded to a node other than the leader. The kernel would drop it, but Cilium's
 ///   kube-proxy replacement would first deliver it to a pod, which would reset the connection.
 #[inline(always)]
-pub(super) fn concerns_only_nodes(hook: Tc) -> bool {
+pub(crate) fn concerns_only_nodes(hook: Tc) -> bool {
     // From <linux/if_packet.h>: addressed to another host's MAC.
     const PACKET_OTHERHOST: u32 = 3;
     let frame = hook.frame();
@@ -225,7 +231,7 @@ pub(super) fn concerns_only_nodes(hook: Tc) -> bool {
 
 /// Returns whether announcer's nodes send frames with this EtherType to each other.
 #[inline(always)]
-pub(super) const fn is_between_nodes(ether_type: u16) -> bool {
+pub(crate) const fn is_between_nodes(ether_type: u16) -> bool {
     ether_type == wire::ETHER_TYPE_HANDOVER || ether_type == wire::ETHER_TYPE_NEW_FLOW
 }
 

@@ -13,18 +13,19 @@ use announcer_ebpf::{
     },
 };
 
-use super::{
-    counters::now,
-    forward,
-    handover_receive::find_peer,
-    hook::Hook,
-    lookup::{find_vip, is_own_address, link, link_slot, node, own_mac, tables, tables_header},
+use crate::{
+    maps::EVENTS,
+    programs::{
+        counters::now,
+        hook::Hook,
+        ingress::{forward, handover_receive::find_peer},
+        lookup::{find_vip, is_own_address, link, link_slot, node, own_mac, tables, tables_header},
+    },
 };
-use crate::maps::EVENTS;
 
 /// Answers a liveness message.
 #[inline(always)]
-pub(super) fn answer<H: Hook>(hook: H) -> u32 {
+pub(crate) fn answer<H: Hook>(hook: H) -> u32 {
     let frame = hook.frame();
     let Some(tables_header) = tables_header() else { return Outcome::NotOurs as u32 };
     // Without a key, the frame belongs to another user of this experimental EtherType.
@@ -89,7 +90,7 @@ pub(super) fn answer<H: Hook>(hook: H) -> u32 {
 /// Rewrites a probe carried in a TCP segment to a VIP (see [`wire::PROBE_IN_SEGMENT`]) into a UDP probe, which
 /// [`answer`] can handle. Returns whether the packet was such a probe.
 #[inline(always)]
-pub(super) fn take_out_of_segment<H: Hook>(hook: H) -> bool {
+pub(crate) fn take_out_of_segment<H: Hook>(hook: H) -> bool {
     const MESSAGE: usize = ipv4::MIN_LEN + transport::TCP_LEN;
     let (frame, Some(tables)) = (hook.frame(), tables()) else { return false };
     if !frame.has(ethernet::LEN + MESSAGE + LEN) {

@@ -15,18 +15,22 @@ use announcer_ebpf::{
 use aya_ebpf::bindings::BPF_NOEXIST;
 
 use super::{
-    counters::now,
     flow_table::{Found, find, find_request, is_over, reply_key_of, request_key, valid_endpoint},
     half_open,
-    lookup::{endpoint, link_slot, tables, tables_header},
-    packet_context::{PacketContext, next},
 };
-use crate::maps::{AFFINITY, FLOWS};
+use crate::{
+    maps::{AFFINITY, FLOWS},
+    programs::{
+        counters::now,
+        lookup::{endpoint, link_slot, tables, tables_header},
+        packet_context::{PacketContext, next},
+    },
+};
 
-/// Finds the flow's pod, or returns [`next::FLOW_MISS`]. This is a BPF global function; see [`super::hook`].
+/// Finds the flow's pod, or returns [`next::FLOW_MISS`]. This is a BPF global function; see [`crate::programs::hook`].
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub(super) extern "C" fn announcer_find_flow(packet: *mut PacketContext, service: *const ServiceEntry) -> u32 {
+pub(crate) extern "C" fn announcer_find_flow(packet: *mut PacketContext, service: *const ServiceEntry) -> u32 {
     if packet.is_null() || service.is_null() {
         return Outcome::DropMalformed as u32;
     }
@@ -190,10 +194,10 @@ fn update_flow(packet: &PacketContext, entry: *mut FlowEntry, endpoint: *const E
 
 /// Records that the pod has replied to a half-open UDP flow; `high` and `low` are the halves of the client's [`Addr`].
 /// If the pod keeps replying, the flow becomes established, so a stream needs no second request. This is a BPF global
-/// function; see [`super::hook`].
+/// function; see [`crate::programs::hook`].
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub(super) extern "C" fn announcer_note_udp_reply(high: u64, low: u64, client_port: u32, now: u32) -> u32 {
+pub(crate) extern "C" fn announcer_note_udp_reply(high: u64, low: u64, client_port: u32, now: u32) -> u32 {
     let key = FlowTableKey::of_port(Addr { high, low }, client_port as u16, ip::UDP);
     let (Some(entry), Some(tables)) = (half_open::find_inlined(&key), tables()) else { return 0 };
     // SAFETY: the pointer refers to a valid map value.
@@ -263,7 +267,7 @@ fn take_quota<const MAP: usize>(entries: u64) -> bool {
 
 /// Records the client's pod for session affinity.
 #[inline(always)]
-pub(super) fn keep_endpoint(flow: &FlowKey, entry: *const FlowEntry) {
+pub(crate) fn keep_endpoint(flow: &FlowKey, entry: *const FlowEntry) {
     let key = affinity_key(flow);
     let has_returned = flow.protocol == ip::TCP || AFFINITY.get_ptr(&key).is_some();
     if has_returned || take_quota::<QUOTA_AFFINITIES>(1) {
@@ -276,13 +280,13 @@ pub(super) fn keep_endpoint(flow: &FlowKey, entry: *const FlowEntry) {
 
 /// Returns the session affinity key: the flow without the client port.
 #[inline(always)]
-pub(super) fn affinity_key(flow: &FlowKey) -> FlowKey {
+pub(crate) fn affinity_key(flow: &FlowKey) -> FlowKey {
     FlowKey { client_port: 0, ..*flow }
 }
 
 /// Removes the packet's stale entry from the flow table, where it would shadow a new half-open entry.
 #[inline(always)]
-pub(super) fn forget_stale(packet: &PacketContext) {
+pub(crate) fn forget_stale(packet: &PacketContext) {
     if packet.stale != 0 {
         let _ = FLOWS.remove(request_key(&packet.flow, packet.direction));
     }

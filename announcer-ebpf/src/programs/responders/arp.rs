@@ -14,17 +14,19 @@ use announcer_ebpf::{
     packet::{Frame, arp, ethernet, ethernet::Mac},
 };
 
-use super::{
-    counters::{count_vip, now},
-    handover_receive::find_peer,
-    hook::Hook,
-    lookup::{find_vip, link, link_slot, maybe_peer, maybe_vip, own_mac, tables, tables_header, vip_first_bucket},
+use crate::{
+    maps::EVENTS,
+    programs::{
+        counters::{count_vip, now},
+        hook::Hook,
+        ingress::handover_receive::find_peer,
+        lookup::{find_vip, link, link_slot, maybe_peer, maybe_vip, own_mac, tables, tables_header, vip_first_bucket},
+    },
 };
-use crate::maps::EVENTS;
 
 /// Handles an ARP frame.
 #[inline(always)]
-pub(super) fn arp<H: Hook>(hook: H) -> u32 {
+pub(crate) fn arp<H: Hook>(hook: H) -> u32 {
     let frame = hook.frame();
     let Some(tables) = tables() else { return Outcome::NotOurs as u32 };
     let tables_header: *const TablesHeader = tables.cast();
@@ -68,7 +70,7 @@ pub(super) fn arp<H: Hook>(hook: H) -> u32 {
 
 /// Returns whether this node currently answers ARP and NDP requests for a VIP on this interface.
 #[inline(always)]
-pub(super) fn should_answer(vip: *const VipEntry, now: Ticks) -> bool {
+pub(crate) fn should_answer(vip: *const VipEntry, now: Ticks) -> bool {
     // SAFETY: the pointer refers to a valid map value.
     let (leader_links, flags) = unsafe { ((*vip).leader_links, (*vip).flags) };
     leader_links >> link_slot() & 1 != 0 && !VipEntry::is_paused(flags, now)
@@ -77,20 +79,20 @@ pub(super) fn should_answer(vip: *const VipEntry, now: Ticks) -> bool {
 /// Returns the outcome of an ARP or NDP request that this node does not answer: `suppressed`, unless the VIP's requests
 /// are passed to the kernel.
 #[inline(always)]
-pub(super) fn unanswered(vip: *const VipEntry, suppressed: Outcome) -> u32 {
+pub(crate) fn unanswered(vip: *const VipEntry, suppressed: Outcome) -> u32 {
     // SAFETY: the pointer refers to a valid map value.
     let is_passed = unsafe { (*vip).flags } & VIP_PASS_REQUESTS != 0;
     (if is_passed { Outcome::NotOurs } else { suppressed }) as u32
 }
 
 /// Returned by [`check_conflict`] if there is an address conflict. Not the value of any outcome.
-pub(super) const CONFLICT: u32 = 64;
+pub(crate) const CONFLICT: u32 = 64;
 
 /// Checks an ARP or NDP packet in which another MAC claims an address. If this node announces or is probing that VIP,
 /// notifies the agent and returns [`CONFLICT`]; otherwise returns an outcome. The event is lost if the ring buffer is
 /// full, but the other host will repeat its claim.
 #[inline(always)]
-pub(super) fn check_conflict(addr: Addr, mac: Mac) -> u32 {
+pub(crate) fn check_conflict(addr: Addr, mac: Mac) -> u32 {
     let Some((_, vip)) = find_vip(addr) else { return Outcome::NotOurs as u32 };
     // SAFETY: the pointer refers to a valid map value.
     let (leader_links, flags) = unsafe { ((*vip).leader_links, (*vip).flags) };

@@ -15,13 +15,15 @@ use announcer_ebpf::{
 };
 use aya_ebpf::helpers::bpf_csum_diff;
 
-use super::{
-    counters::now,
-    hook::Hook,
-    lookup::{link, own_mac, tables_header},
-    packet_context::PacketContext,
+use crate::{
+    maps::{REJECT_BUDGET, SCRATCH},
+    programs::{
+        counters::now,
+        hook::Hook,
+        lookup::{link, own_mac, tables_header},
+        packet_context::PacketContext,
+    },
 };
-use crate::maps::{REJECT_BUDGET, SCRATCH};
 
 /// Rate limit for rejections, per CPU.
 const MAX_REPLIES_PER_SECOND: u32 = 1_000;
@@ -43,7 +45,7 @@ fn take_reply_budget(now: Ticks) -> bool {
 
 /// Rejects a packet for which there is no Service or no endpoint.
 #[inline(always)]
-pub(super) fn packet<H: Hook>(hook: H, packet: *mut PacketContext) -> u32 {
+pub(crate) fn packet<H: Hook>(hook: H, packet: *mut PacketContext) -> u32 {
     let Some(tables_header) = tables_header() else { return Outcome::Expired as u32 };
     if packet.is_null() {
         return Outcome::DropMalformed as u32;
@@ -156,7 +158,7 @@ const fn max_icmp_error_len(v6: bool) -> u32 {
 
 /// Rewrites a packet into the ICMP error that is recorded in `packet`, quoting as much of the original as is allowed.
 #[inline(always)]
-pub(super) fn icmp_error<H: Hook>(hook: H, packet: *const PacketContext) -> u32 {
+pub(crate) fn icmp_error<H: Hook>(hook: H, packet: *const PacketContext) -> u32 {
     if packet.is_null() {
         return Outcome::DropMalformed as u32;
     }
@@ -230,7 +232,7 @@ fn sum_packet<H: Hook>(hook: H, len: u32) -> Option<u32> {
 
 /// Returns `len`, which must be between 1 and 512, in a form from which the verifier can derive these bounds.
 #[inline(always)]
-pub(super) fn bounded_len(len: u32) -> u32 {
+pub(crate) fn bounded_len(len: u32) -> u32 {
     let mut len = u64::from(len) - 1;
     // SAFETY: only arithmetic on a register.
     unsafe { asm!("{len} &= 511", "{len} += 1", len = inout(reg) len, options(pure, nomem, nostack)) };

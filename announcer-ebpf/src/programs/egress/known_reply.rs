@@ -1,5 +1,5 @@
 //! The egress fast path for pod replies: TCP and UDP packets without IP options or extension headers that do not change
-//! the flow state. The slow path in [`super::egress`] can also handle these packets, but takes longer.
+//! the flow state. The slow path in [`super`] can also handle these packets, but takes longer.
 //!
 //! The fast path is split into two programs, because the kernel copies every cloned packet that enters a program with
 //! direct packet writes. [`find`] only reads, and tail-calls [`rewrite`] for load-balanced replies only.
@@ -16,18 +16,20 @@ use announcer_ebpf::{
 };
 use aya_ebpf::bindings::{__sk_buff, TC_ACT_SHOT, TC_ACT_UNSPEC};
 
-use super::{
-    counters::{count, count_vip, now_by},
-    lookup::{endpoint, link_of_flow},
-    packet_pointer::PacketPointer,
-    rewrite::{is_plain_change, rewrite_plain},
+use crate::{
+    maps::{FLOWS, KNOWN_REPLY},
+    programs::{
+        backend::rewrite::{is_plain_change, rewrite_plain},
+        counters::{count, count_vip, now_by},
+        lookup::{endpoint, link_of_flow},
+        packet_pointer::PacketPointer,
+    },
 };
-use crate::maps::{FLOWS, KNOWN_REPLY};
 
 /// Finds the flow of a reply and stores the rewrite in [`KNOWN_REPLY`]. Returns 1, or 0 if the packet must take the
 /// slow path.
 #[inline(never)]
-pub(super) fn find<const V6: bool>(skb: *mut __sk_buff, tables: *const Tables) -> u32 {
+pub(crate) fn find<const V6: bool>(skb: *mut __sk_buff, tables: *const Tables) -> u32 {
     let l4_offset = ethernet::LEN + if V6 { ipv6::LEN } else { ipv4::MIN_LEN };
     let frame = PacketPointer::of_skb(skb);
     if !frame.has(l4_offset + transport::TCP_LEN) {
@@ -87,7 +89,7 @@ pub(super) fn find<const V6: bool>(skb: *mut __sk_buff, tables: *const Tables) -
 
 /// Rewrites the source of the reply found by [`find`] to the VIP. Returns the program's action.
 #[inline(always)]
-pub(super) fn rewrite(skb: *mut __sk_buff) -> i32 {
+pub(crate) fn rewrite(skb: *mut __sk_buff) -> i32 {
     // SAFETY: this CPU's map value.
     let reply = KNOWN_REPLY.get_ptr(0).map(|reply| unsafe { &*reply });
     let is_rewritten = |reply: &&KnownReply| {

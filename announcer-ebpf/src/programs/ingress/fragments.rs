@@ -4,17 +4,19 @@ use announcer_ebpf::abi::{
     FRAGMENT_TIMEOUT_MS, FragmentEntry, Outcome, PacketRoute, VIP_KERNEL_PATH, elapsed, ticks_of_ms,
 };
 
-use super::{
-    counters::now,
-    hook::Hook,
-    lookup::find_vip,
-    packet_context::{FROM_CLIENT, PacketContext, next},
+use crate::{
+    maps::FRAGMENTS,
+    programs::{
+        counters::now,
+        hook::Hook,
+        lookup::find_vip,
+        packet_context::{FROM_CLIENT, PacketContext, next},
+    },
 };
-use crate::maps::FRAGMENTS;
 
 /// Returns the forwarding decision for this packet's first fragment, unless it has expired.
 #[inline(always)]
-pub(super) fn first_fragment(packet: &PacketContext, now: u32) -> Option<FragmentEntry> {
+pub(crate) fn first_fragment(packet: &PacketContext, now: u32) -> Option<FragmentEntry> {
     // SAFETY: the pointer refers to a valid map value.
     let entry = unsafe { *FRAGMENTS.get_ptr(packet.fragment_key())? };
     (elapsed(now, entry.seen) <= ticks_of_ms(FRAGMENT_TIMEOUT_MS)).then_some(entry)
@@ -23,7 +25,7 @@ pub(super) fn first_fragment(packet: &PacketContext, now: u32) -> Option<Fragmen
 /// Handles a non-initial fragment addressed to a VIP. A fragment that arrives before the first fragment is dropped and
 /// counted; the client must retransmit the packet.
 #[inline(always)]
-pub(super) fn later_fragment<H: Hook>(hook: H, packet: *mut PacketContext) -> u32 {
+pub(crate) fn later_fragment<H: Hook>(hook: H, packet: *mut PacketContext) -> u32 {
     if packet.is_null() {
         return Outcome::DropMalformed as u32;
     }

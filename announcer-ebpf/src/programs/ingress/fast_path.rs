@@ -23,22 +23,23 @@ use announcer_ebpf::{
     },
 };
 
-use super::{
-    bfd::is_to_bfd_port,
-    counters::{count, count_vip, now, now_by},
-    direct_request,
-    hook::Hook,
-    lookup::{
-        endpoint, link, mac_and_flags, maybe_partial_checksum, maybe_peer, maybe_vip, node, own_mac,
-        service_first_bucket, slot, tables,
+use crate::{
+    maps::FLOWS,
+    programs::{
+        backend::{direct_request, new_flow},
+        counters::{count, count_vip, now, now_by},
+        hook::Hook,
+        lookup::{
+            endpoint, link, mac_and_flags, maybe_partial_checksum, maybe_peer, maybe_vip, node, own_mac,
+            service_first_bucket, slot, tables,
+        },
+        packet_pointer::PacketPointer,
+        responders::bfd::is_to_bfd_port,
     },
-    new_flow,
-    packet_pointer::PacketPointer,
 };
-use crate::maps::FLOWS;
 
 /// A return value indicating that the packet must take the slow path.
-pub(super) const SLOW_PATH: i32 = i32::MIN;
+pub(crate) const SLOW_PATH: i32 = i32::MIN;
 
 /// Returns whether an IP protocol number is one that tunnels between nodes use: 4, 41, 253 or 254.
 #[inline(always)]
@@ -57,7 +58,7 @@ fn is_to_tunnel_port(tables_header: *const TablesHeader, frame: PacketPointer) -
 /// Processes an IP packet on the fast path and returns the XDP or tc action, or [`SLOW_PATH`]. `frame` must be long
 /// enough for an Ethernet header and a minimal IPv4 header.
 #[inline(always)]
-pub(super) fn packet<H: Hook, const V6: bool>(hook: H, frame: PacketPointer) -> i32 {
+pub(crate) fn packet<H: Hook, const V6: bool>(hook: H, frame: PacketPointer) -> i32 {
     let Some(tables) = tables() else { return hook.finish(Outcome::NotOurs as u32) };
     if V6 && !frame.has(ethernet::LEN + ipv6::LEN) {
         return hook.finish(Outcome::NotOurs as u32);

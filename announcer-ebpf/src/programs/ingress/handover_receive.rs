@@ -6,17 +6,19 @@ use announcer_ebpf::{
     packet::{Frame, ethernet, ethernet::Mac, ipv4, ipv6, liveness},
 };
 
-use super::{
-    counters::count_vip,
-    hook::Hook,
-    lookup::{find_vip, link, link_slot, maybe_partial_checksum, maybe_peer, maybe_vip, tables_header},
-    packet_context::{HANDED_OVER, HANDED_OVER_NEW, PacketContext, next},
+use crate::{
+    maps::PEERS,
+    programs::{
+        counters::count_vip,
+        hook::Hook,
+        lookup::{find_vip, link, link_slot, maybe_partial_checksum, maybe_peer, maybe_vip, tables_header},
+        packet_context::{HANDED_OVER, HANDED_OVER_NEW, PacketContext, next},
+    },
 };
-use crate::maps::PEERS;
 
 /// Finds the peer that has this MAC on this interface.
 #[inline(always)]
-pub(super) fn find_peer(mac: Mac) -> Option<*const PeerEntry> {
+pub(crate) fn find_peer(mac: Mac) -> Option<*const PeerEntry> {
     PEERS.get_ptr(PeerKey { mac: mac.bytes(), link: link_slot() as u16 })
 }
 
@@ -26,7 +28,7 @@ pub(super) fn find_peer(mac: Mac) -> Option<*const PeerEntry> {
 /// Other software on the LAN may use the same experimental EtherTypes, so a frame that is neither from a peer nor to a
 /// VIP is passed to the kernel unchanged.
 #[inline(always)]
-pub(super) fn receive<H: Hook>(hook: H, packet: &mut PacketContext, ether_type: u16) -> u32 {
+pub(crate) fn receive<H: Hook>(hook: H, packet: &mut PacketContext, ether_type: u16) -> u32 {
     let frame = hook.frame();
     let Some(tables_header) = tables_header() else { return Outcome::NotOurs as u32 };
     if !frame.has(ethernet::LEN + ipv4::MIN_LEN) {

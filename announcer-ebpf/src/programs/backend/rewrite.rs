@@ -18,18 +18,20 @@ use aya_ebpf::{
     helpers::{bpf_csum_update, bpf_l3_csum_replace, bpf_l4_csum_replace, bpf_skb_store_bytes},
 };
 
-use super::{
-    forward,
-    hook::Hook,
-    lookup::{endpoint, link, node, tables},
-    packet_context::PacketContext,
-    packet_pointer::PacketPointer,
+use crate::{
+    maps::FRAGMENTS,
+    programs::{
+        hook::Hook,
+        ingress::forward,
+        lookup::{endpoint, link, node, tables},
+        packet_context::PacketContext,
+        packet_pointer::PacketPointer,
+    },
 };
-use crate::maps::FRAGMENTS;
 
 /// Delivers a packet to the selected pod and returns the outcome.
 #[inline(always)]
-pub(super) fn deliver<H: Hook>(hook: H, packet: *const PacketContext) -> u32 {
+pub(crate) fn deliver<H: Hook>(hook: H, packet: *const PacketContext) -> u32 {
     const MALFORMED: u32 = Outcome::DropMalformed as u32;
     if packet.is_null() {
         return MALFORMED;
@@ -136,23 +138,23 @@ fn rewrite_icmp_error<H: Hook>(hook: H, packet: &PacketContext, to: Target) -> b
 }
 
 /// An address and port rewrite performed in tc.
-pub(super) struct HeaderRewrite {
+pub(crate) struct HeaderRewrite {
     /// Offset of the L4 header from the start of the frame.
-    pub(super) l4_offset: u32,
-    pub(super) v6: bool,
+    pub(crate) l4_offset: u32,
+    pub(crate) v6: bool,
     /// TCP or UDP.
-    pub(super) protocol: u8,
+    pub(crate) protocol: u8,
     /// Offset of the address from the start of the IP header.
-    pub(super) addr_offset: u32,
+    pub(crate) addr_offset: u32,
     /// Old and new address.
-    pub(super) addr: (Addr, Addr),
+    pub(crate) addr: (Addr, Addr),
     /// The old and new port pairs, each packed into one word in TCP/UDP header order.
-    pub(super) ports: (u32, u32),
+    pub(crate) ports: (u32, u32),
 }
 
 /// Rewrites addresses and ports with BPF helpers, which also handle partial checksums that the NIC or GSO completes.
 #[inline(always)]
-pub(super) fn rewrite_with_helpers(skb: *mut __sk_buff, change: &HeaderRewrite) -> bool {
+pub(crate) fn rewrite_with_helpers(skb: *mut __sk_buff, change: &HeaderRewrite) -> bool {
     let tcp = change.protocol == ip::TCP;
     let check = change.l4_offset + if tcp { transport::TCP_CHECKSUM } else { transport::UDP_CHECKSUM } as u32;
     let udp = if tcp { 0 } else { u64::from(BPF_F_MARK_MANGLED_0) };
@@ -179,7 +181,7 @@ pub(super) fn rewrite_with_helpers(skb: *mut __sk_buff, change: &HeaderRewrite) 
 /// much as a map lookup. Only the checksum update uses a helper, which knows whether the checksum is partial. Returns
 /// false, leaving the packet unchanged, if [`is_plain_change`] is false.
 #[inline(always)]
-pub(super) fn rewrite_plain<const V6: bool, const SOURCE: bool>(
+pub(crate) fn rewrite_plain<const V6: bool, const SOURCE: bool>(
     skb: *mut __sk_buff,
     protocol: u8,
     addr: (Addr, Addr),
@@ -201,7 +203,7 @@ fn addr_delta<const V6: bool>((old, new): (Addr, Addr)) -> ChecksumDelta {
 /// checksum delta, because its effect on the checksum reveals whether the checksum is partial. `addr` and `ports` are
 /// (old, new) pairs, as in [`HeaderRewrite`].
 #[inline(always)]
-pub(super) fn is_plain_change<const V6: bool>(addr: (Addr, Addr), ports: (u32, u32)) -> bool {
+pub(crate) fn is_plain_change<const V6: bool>(addr: (Addr, Addr), ports: (u32, u32)) -> bool {
     ports.0 == ports.1 || !addr_delta::<V6>(addr).is_none()
 }
 
@@ -263,7 +265,7 @@ fn rewrite_headers<const V6: bool, const SOURCE: bool, const TCP: bool>(
 
 /// Writes an address in the IP header and updates the IPv4 header checksum.
 #[inline(always)]
-pub(super) fn rewrite_addr_with_helpers(
+pub(crate) fn rewrite_addr_with_helpers(
     skb: *mut __sk_buff,
     ip: u32,
     v6: bool,
@@ -288,7 +290,7 @@ pub(super) fn rewrite_addr_with_helpers(
 /// Flags for `bpf_skb_adjust_room`. The kernel must know about UDP encapsulation in order to segment the packet.
 /// `was_v6` and `v6` give the family of the outermost IP header before and after the change.
 #[inline(always)]
-pub(super) const fn room_flags(bytes: i32, was_v6: bool, v6: bool) -> u64 {
+pub(crate) const fn room_flags(bytes: i32, was_v6: bool, v6: bool) -> u64 {
     let flags = match (bytes > 0, v6) {
         (true, false) if bytes == wire::UDP_TUNNEL_LEN as i32 => {
             BPF_F_ADJ_ROOM_ENCAP_L3_IPV4 | BPF_F_ADJ_ROOM_ENCAP_L4_UDP

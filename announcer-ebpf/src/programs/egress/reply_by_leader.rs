@@ -10,21 +10,23 @@ use aya_ebpf::{
     helpers::bpf_redirect,
 };
 
-use super::{
-    counters::count,
-    egress::{Headers, REDIRECTED, headers},
-    forward,
-    hook::{GlobalFunctions, Hook, Tc},
-    lookup::{is_alive, is_by_udp, link, node, tables, vip},
-    packet_context::PacketContext,
-    packet_pointer::PacketPointer,
+use super::{Headers, REDIRECTED, headers};
+use crate::{
+    maps::PACKET_CONTEXT,
+    programs::{
+        counters::count,
+        hook::{GlobalFunctions, Hook, Tc},
+        ingress::forward,
+        lookup::{is_alive, is_by_udp, link, node, tables, vip},
+        packet_context::PacketContext,
+        packet_pointer::PacketPointer,
+    },
 };
-use crate::maps::PACKET_CONTEXT;
 
 /// Returns the leader that a flow's replies are tunnelled through, or [`NO_NODE`] if they go directly to the client
 /// (DSR).
 #[inline(always)]
-pub(super) fn leader_of(tables: *const Tables, entry: &FlowEntry, v6: bool) -> u16 {
+pub(crate) fn leader_of(tables: *const Tables, entry: &FlowEntry, v6: bool) -> u16 {
     // SAFETY: the pointer refers to a valid map value.
     let policy = unsafe { (*tables).header.runtime.policy };
     let leader = if policy & POLICY_BY_UDP != 0 { leader_now(tables, entry, v6) } else { entry.leader };
@@ -53,16 +55,16 @@ fn leader_now(tables: *const Tables, entry: &FlowEntry, v6: bool) -> u16 {
 
 /// Returns the MTU of the tunnel to a node, in bytes.
 #[inline(always)]
-pub(super) fn max_len(tables: *const Tables, leader: u16) -> u32 {
+pub(crate) fn max_len(tables: *const Tables, leader: u16) -> u32 {
     // SAFETY: the pointer refers to a valid map value.
     u32::from(unsafe { (*link(tables.cast())).mtu }).saturating_sub(forward::outer_header_len(node(tables, leader)))
 }
 
 /// Sends a translated reply through the leader's tunnel. Returns the outcome, with [`REDIRECTED`] if it leaves through
-/// another interface. This is a BPF global function; see [`super::hook`].
+/// another interface. This is a BPF global function; see [`crate::programs::hook`].
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub(super) extern "C" fn announcer_reply_by_leader(skb: *mut __sk_buff, leader: u16) -> u32 {
+pub(crate) extern "C" fn announcer_reply_by_leader(skb: *mut __sk_buff, leader: u16) -> u32 {
     let Some(tables) = tables() else { return Outcome::ReplyTranslated as u32 };
     let (link, node) = (link(tables.cast()), node(tables, leader));
     // SAFETY: the kernel passes a valid context.
@@ -85,7 +87,7 @@ pub(super) extern "C" fn announcer_reply_by_leader(skb: *mut __sk_buff, leader: 
 /// Sends a pod an ICMP "packet too big" with the path MTU to this client (RFC 1191, RFC 8201). Returns the program's
 /// action.
 #[inline(always)]
-pub(super) fn send_too_big_to_pod(skb: *mut __sk_buff, max_len: u32) -> i32 {
+pub(crate) fn send_too_big_to_pod(skb: *mut __sk_buff, max_len: u32) -> i32 {
     let outcome = announcer_reply_too_big(skb, max_len);
     count(outcome);
     if outcome != Outcome::RejectedTooBig as u32 {
@@ -97,7 +99,7 @@ pub(super) fn send_too_big_to_pod(skb: *mut __sk_buff, max_len: u32) -> i32 {
 }
 
 /// Rewrites a pod's packet into an ICMP "packet too big" error whose source is the next hop's MAC and the client's IP
-/// address. This is a BPF global function; see [`super::hook`].
+/// address. This is a BPF global function; see [`crate::programs::hook`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn announcer_reply_too_big(skb: *mut __sk_buff, max_len: u32) -> u32 {

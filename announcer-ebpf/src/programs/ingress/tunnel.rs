@@ -10,8 +10,8 @@ use announcer_ebpf::{
     packet::{Frame, ethernet, ip, ipv4, ipv6, transport},
 };
 
-use super::{
-    handover_receive::find_peer,
+use super::handover_receive::find_peer;
+use crate::programs::{
     hook::Hook,
     lookup::{find_source, find_vip, link, maybe_partial_checksum, maybe_vip, tables_header},
     packet_context::{FROM_TUNNEL, HANDED_OVER, HANDED_OVER_NEW, PacketContext, next},
@@ -26,7 +26,7 @@ fn is_vip(tables_header: *const TablesHeader, addr: Addr) -> bool {
 /// Decapsulates a packet from a peer and records its origin in `packet`. Returns the next step, usually
 /// [`next::PARSE`], or the final outcome.
 #[inline(always)]
-pub(super) fn decapsulate<H: Hook>(hook: H, packet: &mut PacketContext) -> u32 {
+pub(crate) fn decapsulate<H: Hook>(hook: H, packet: &mut PacketContext) -> u32 {
     const NOT_OURS: u32 = Outcome::NotOurs as u32;
     let frame = hook.frame();
     let Some(tables_header) = tables_header() else { return NOT_OURS };

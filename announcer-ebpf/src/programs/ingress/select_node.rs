@@ -10,19 +10,21 @@ use announcer_ebpf::{
 };
 use aya_ebpf::maps::lpm_trie::Key;
 
-use super::{
-    counters::now,
-    flow_miss::next_hops,
-    lookup::{is_alive, node, slot, tables},
-    packet_context::{PacketContext, next, row_hash},
+use super::flow_miss::next_hops;
+use crate::{
+    maps::RANGES,
+    programs::{
+        counters::now,
+        lookup::{is_alive, node, slot, tables},
+        packet_context::{PacketContext, next, row_hash},
+    },
 };
-use crate::maps::RANGES;
 
 /// Selects the backend node. Returns [`next::FIND_FLOW`] if that is this node. This is a BPF global function; see
-/// [`super::hook`].
+/// [`crate::programs::hook`].
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub(super) extern "C" fn announcer_select_node(packet: *mut PacketContext, service: *const ServiceEntry) -> u32 {
+pub(crate) extern "C" fn announcer_select_node(packet: *mut PacketContext, service: *const ServiceEntry) -> u32 {
     let Some(tables) = tables() else { return Outcome::Expired as u32 };
     let tables_header: *const TablesHeader = tables.cast();
     if packet.is_null() || service.is_null() {
@@ -70,7 +72,7 @@ pub(super) extern "C" fn announcer_select_node(packet: *mut PacketContext, servi
 
 /// Returns whether the Service's `loadBalancerSourceRanges` admit this client.
 #[inline(always)]
-pub(super) fn is_in_source_ranges(service: &ServiceEntry, client: Addr) -> bool {
+pub(crate) fn is_in_source_ranges(service: &ServiceEntry, client: Addr) -> bool {
     service.flags & SERVICE_SOURCE_RANGES == 0
         || RANGES.get(Key::new(160, RangeKey::new(service.source_ranges, client))).is_some()
 }

@@ -14,19 +14,19 @@ use announcer_ebpf::{
     },
 };
 
-use super::{
-    counters::{count_vip, now},
-    direct_request,
-    flow_table::may_share_ports,
-    half_open,
-    hook::Hook,
-    lookup::{endpoint, link_slot, maybe_vip, service_first_bucket, slot, tables},
-    packet_pointer::PacketPointer,
+use super::{direct_request, flow_table::may_share_ports, half_open};
+use crate::{
+    maps::FLOWS,
+    programs::{
+        counters::{count_vip, now},
+        hook::Hook,
+        lookup::{endpoint, link_slot, maybe_vip, service_first_bucket, slot, tables},
+        packet_pointer::PacketPointer,
+    },
 };
-use crate::maps::FLOWS;
 
 /// A return value indicating that the packet must take the slow path.
-pub(super) const SLOW_PATH: u32 = u32::MAX;
+pub(crate) const SLOW_PATH: u32 = u32::MAX;
 
 #[inline(always)]
 fn is_ipv6(frame: PacketPointer) -> bool {
@@ -58,7 +58,7 @@ fn flow_of<const V6: bool>(frame: PacketPointer) -> Option<(FlowKey, u32)> {
 
 /// Delivers a SYN to a local pod and returns the outcome, or [`SLOW_PATH`]. `frame_len` excludes Ethernet padding.
 #[inline(always)]
-pub(super) fn packet<H: Hook>(hook: H, frame_len: u32) -> u32 {
+pub(crate) fn packet<H: Hook>(hook: H, frame_len: u32) -> u32 {
     let (frame, Some(tables)) = (hook.frame(), tables()) else { return SLOW_PATH };
     // Read again, as there is no room for it on the callers' stack.
     let flow = if is_ipv6(frame) { flow_of::<true>(frame) } else { flow_of::<false>(frame) };

@@ -14,23 +14,24 @@ use announcer_ebpf::{
     },
 };
 
-use super::{
-    counters::now,
-    flow_table::find,
-    half_open,
-    hook::Hook,
-    lookup::{
-        endpoint, find_source, has_xdp, link, maybe_endpoint, maybe_node_port, maybe_peer, own_mac,
-        service_first_bucket, tables,
+use super::{flow_table::find, half_open};
+use crate::{
+    maps::FLOWS,
+    programs::{
+        counters::now,
+        hook::Hook,
+        lookup::{
+            endpoint, find_source, has_xdp, link, maybe_endpoint, maybe_node_port, maybe_peer, own_mac,
+            service_first_bucket, tables,
+        },
+        packet_pointer::PacketPointer,
     },
-    packet_pointer::PacketPointer,
 };
-use crate::maps::FLOWS;
 
 /// Returns whether a packet that is not for a VIP may be a direct request: a SYN or datagram to a possible pod IP or
 /// node port. `addr_hash` is the hash of its destination.
 #[inline(always)]
-pub(super) fn may_be<const V6: bool>(
+pub(crate) fn may_be<const V6: bool>(
     tables_header: *const TablesHeader,
     frame: PacketPointer,
     protocol: u8,
@@ -71,7 +72,7 @@ fn add_client(tables_header: *const TablesHeader, client: Addr) {
 /// Returns the initial flags for a new TCP flow: [`FLOW_MAY_BE_DIRECT`] if the client also connects to pods directly,
 /// otherwise 0.
 #[inline(always)]
-pub(super) fn state_of(tables_header: *const TablesHeader, client: Addr) -> u16 {
+pub(crate) fn state_of(tables_header: *const TablesHeader, client: Addr) -> u16 {
     let (word, bit) = bit_of(tables_header, client);
     // SAFETY: the pointer refers to a valid map value.
     if unsafe { *word } & bit != 0 { FLOW_MAY_BE_DIRECT } else { 0 }
@@ -110,7 +111,7 @@ const fn may_be_spoofed(state: u16) -> bool {
 /// Handles a packet that is addressed directly to a pod. If a load-balanced flow uses the same client port and pod,
 /// updates or removes its entry so that the pod's replies are not translated. Always returns 0.
 #[inline(always)]
-pub(super) fn note<H: Hook>(hook: H) -> u32 {
+pub(crate) fn note<H: Hook>(hook: H) -> u32 {
     let (frame, Some(tables)) = (hook.frame(), tables()) else { return 0 };
     if !frame.has(ethernet::LEN) || hook.runs_after_xdp() {
         return 0;

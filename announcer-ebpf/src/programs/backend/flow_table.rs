@@ -8,24 +8,27 @@ use announcer_ebpf::{
     packet::ip,
 };
 
-use super::{half_open, lookup::endpoint};
-use crate::maps::{FLOWS, SHARED_PORTS};
+use super::half_open;
+use crate::{
+    maps::{FLOWS, SHARED_PORTS},
+    programs::lookup::endpoint,
+};
 
 /// The result of a flow lookup: the flow entry and the map that holds it.
 #[derive(Clone, Copy)]
-pub(super) struct Found {
-    pub(super) entry: *mut FlowEntry,
+pub(crate) struct Found {
+    pub(crate) entry: *mut FlowEntry,
     /// 1 if the entry is in `HALF_OPEN`, or 0 if it is in `FLOWS`.
-    pub(super) half_open: u32,
+    pub(crate) half_open: u32,
     /// The direction of the entry's key.
-    pub(super) direction: u8,
+    pub(crate) direction: u8,
 }
 
 /// Looks up a flow in the flow table, then in the half-open table. If another CPU establishes the flow between the two
 /// lookups, the packet is treated as a flow miss. A third lookup would close this race of a few nanoseconds, but would
 /// slow down every flow miss.
 #[inline(always)]
-pub(super) fn find(key: &FlowTableKey) -> Option<Found> {
+pub(crate) fn find(key: &FlowTableKey) -> Option<Found> {
     let direction = key.direction;
     match FLOWS.get_ptr_mut(key) {
         Some(entry) => Some(Found { entry, half_open: 0, direction }),
@@ -35,7 +38,7 @@ pub(super) fn find(key: &FlowTableKey) -> Option<Found> {
 
 /// Looks up the flow entry for a request. `by_port` is the result of [`find`] for the client's address and port.
 #[inline(always)]
-pub(super) fn find_request(flow: &FlowKey, by_port: Option<Found>) -> Option<Found> {
+pub(crate) fn find_request(flow: &FlowKey, by_port: Option<Found>) -> Option<Found> {
     let is_this = |found: &Found| is_request_of(found.entry, flow);
     if let Some(found) = by_port.filter(is_this) {
         return Some(found);
@@ -48,7 +51,7 @@ pub(super) fn find_request(flow: &FlowKey, by_port: Option<Found>) -> Option<Fou
 
 /// Looks up the flow entry for a pod's reply.
 #[inline(always)]
-pub(super) fn find_reply(tables: *const Tables, reply: &ReplyKey) -> Option<Found> {
+pub(crate) fn find_reply(tables: *const Tables, reply: &ReplyKey) -> Option<Found> {
     // SAFETY: the pointer refers to a valid map value.
     let is_by_vip = |found: &Found| unsafe { (*found.entry).state } & FLOW_DIRECT == 0;
     let is_this = |found: &Found| is_reply_of(tables, found.entry, reply) && is_by_vip(found);
@@ -64,14 +67,14 @@ pub(super) fn find_reply(tables: *const Tables, reply: &ReplyKey) -> Option<Foun
 
 /// Returns whether the entry belongs to `flow` rather than to another flow that uses the same client port.
 #[inline(always)]
-pub(super) fn is_request_of(entry: *const FlowEntry, flow: &FlowKey) -> bool {
+pub(crate) fn is_request_of(entry: *const FlowEntry, flow: &FlowKey) -> bool {
     // SAFETY: the pointer refers to a valid map value.
     unsafe { (*entry).vip == flow.vip && (*entry).port == flow.port && (*entry).client_port == flow.client_port }
 }
 
 /// Returns whether the reply belongs to the entry's flow.
 #[inline(always)]
-pub(super) fn is_reply_of(tables: *const Tables, entry: *const FlowEntry, reply: &ReplyKey) -> bool {
+pub(crate) fn is_reply_of(tables: *const Tables, entry: *const FlowEntry, reply: &ReplyKey) -> bool {
     // SAFETY: the pointers refer to valid map values.
     unsafe {
         let endpoint = endpoint(tables, (*entry).endpoint);
@@ -83,14 +86,14 @@ pub(super) fn is_reply_of(tables: *const Tables, entry: *const FlowEntry, reply:
 
 /// Returns whether this client may be using one source port for several flows.
 #[inline(always)]
-pub(super) fn may_share_ports(client: Addr) -> bool {
+pub(crate) fn may_share_ports(client: Addr) -> bool {
     // SAFETY: the pointer refers to a valid map value.
     SHARED_PORTS.get_ptr(shared_ports_index(client)).is_some_and(|flag| unsafe { *flag } != 0)
 }
 
 /// Returns the flow table key under which a flow's requests are looked up.
 #[inline(always)]
-pub(super) fn request_key(flow: &FlowKey, direction: u8) -> FlowTableKey {
+pub(crate) fn request_key(flow: &FlowKey, direction: u8) -> FlowTableKey {
     if direction == BOTH_WAYS {
         FlowTableKey::of_port(flow.client, flow.client_port, flow.protocol)
     } else {
@@ -100,7 +103,7 @@ pub(super) fn request_key(flow: &FlowKey, direction: u8) -> FlowTableKey {
 
 /// For a flow with two entries, derives the request-direction key from the reply-direction `key`.
 #[inline(always)]
-pub(super) fn request_key_of(key: &FlowTableKey, entry: *const FlowEntry) -> FlowTableKey {
+pub(crate) fn request_key_of(key: &FlowTableKey, entry: *const FlowEntry) -> FlowTableKey {
     // SAFETY: the pointer refers to a valid map value.
     let (vip, port, client_port) = unsafe { ((*entry).vip, (*entry).port, (*entry).client_port) };
     let (client, protocol) = (key.client, key.protocol);
@@ -109,7 +112,7 @@ pub(super) fn request_key_of(key: &FlowTableKey, entry: *const FlowEntry) -> Flo
 
 /// For a flow with two entries, derives the reply-direction key from the request-direction `key`.
 #[inline(always)]
-pub(super) fn reply_key_of(
+pub(crate) fn reply_key_of(
     key: &FlowTableKey,
     entry: *const FlowEntry,
     endpoint: *const EndpointEntry,
@@ -122,13 +125,13 @@ pub(super) fn reply_key_of(
 
 /// Returns whether a flow is closed and has been idle for longer than the closed-flow timeout.
 #[inline(always)]
-pub(super) const fn is_over(state: u16, seen: Ticks, now: Ticks) -> bool {
+pub(crate) const fn is_over(state: u16, seen: Ticks, now: Ticks) -> bool {
     is_closed(state) && elapsed(now, seen) > ticks_of_ms(CLOSED_TIMEOUT_MS)
 }
 
 /// Returns the endpoint with this index, if it still exists and the index was not reused.
 #[inline(always)]
-pub(super) fn valid_endpoint(tables: *const Tables, index: u16, generation: u32) -> Option<*const EndpointEntry> {
+pub(crate) fn valid_endpoint(tables: *const Tables, index: u16, generation: u32) -> Option<*const EndpointEntry> {
     let endpoint = endpoint(tables, index);
     // SAFETY: the pointer refers to a valid map value.
     let is_valid = unsafe { (*endpoint).generation == generation && (*endpoint).flags & ENDPOINT_PRESENT != 0 };
@@ -137,7 +140,7 @@ pub(super) fn valid_endpoint(tables: *const Tables, index: u16, generation: u32)
 
 /// Returns whether a flow entry is still valid: it has not timed out, and its endpoint still exists.
 #[inline(always)]
-pub(super) fn is_alive(tables: *const Tables, entry: *const FlowEntry, protocol: u8, now: Ticks) -> bool {
+pub(crate) fn is_alive(tables: *const Tables, entry: *const FlowEntry, protocol: u8, now: Ticks) -> bool {
     // SAFETY: the pointer refers to a valid map value.
     let (state, seen, index, generation) =
         unsafe { ((*entry).state, (*entry).seen, (*entry).endpoint, (*entry).generation) };

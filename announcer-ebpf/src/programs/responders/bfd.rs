@@ -6,7 +6,7 @@ use announcer_ebpf::{
     packet::{Frame, bfd, ethernet, ip, ipv4, ipv6, transport},
 };
 
-use super::{
+use crate::programs::{
     counters::now,
     hook::Hook,
     lookup::{find_source, is_own_address, tables_header},
@@ -19,7 +19,7 @@ const UDP_LENGTH: usize = 4;
 /// Returns whether BFD is enabled and a UDP packet is addressed to its control port. `l4` is the offset of the UDP
 /// header.
 #[inline(always)]
-pub(super) fn is_to_bfd_port(tables_header: *const TablesHeader, frame: PacketPointer, l4: usize) -> bool {
+pub(crate) fn is_to_bfd_port(tables_header: *const TablesHeader, frame: PacketPointer, l4: usize) -> bool {
     let port = l4 + transport::DESTINATION_PORT;
     // SAFETY: a map value; the length is checked before the port is read.
     frame.has(port + 2) && unsafe { (*tables_header).runtime.bfd_port == u64::from(frame.load::<u16>(port)) }
@@ -27,7 +27,7 @@ pub(super) fn is_to_bfd_port(tables_header: *const TablesHeader, frame: PacketPo
 
 /// Returns whether the frame is a BFD control packet without IP options or extensions.
 #[inline(always)]
-pub(super) fn is_control_packet<H: Hook>(hook: H, tables_header: *const TablesHeader) -> bool {
+pub(crate) fn is_control_packet<H: Hook>(hook: H, tables_header: *const TablesHeader) -> bool {
     let frame = hook.frame();
     if !frame.has(ethernet::LEN + ipv6::LEN) {
         return false;
@@ -49,7 +49,7 @@ pub(super) fn is_control_packet<H: Hook>(hook: H, tables_header: *const TablesHe
 
 /// Answers a control packet from a configured router. Other packets are passed up unchanged.
 #[inline(always)]
-pub(super) fn answer<H: Hook>(hook: H) -> u32 {
+pub(crate) fn answer<H: Hook>(hook: H) -> u32 {
     const NOT_OURS: u32 = Outcome::NotOurs as u32;
     let frame = hook.frame();
     let Some(tables_header) = tables_header() else { return NOT_OURS };

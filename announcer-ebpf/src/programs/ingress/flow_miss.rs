@@ -11,18 +11,17 @@ use announcer_ebpf::{
     packet::{Frame, ethernet, ip},
 };
 
-use super::{
-    handover_receive,
+use super::handover_receive;
+use crate::programs::{
+    backend::{known_flow::forget_stale, select_endpoint},
     hook::Hook,
-    known_flow::forget_stale,
     lookup::{self, is_alive, slot, tables},
     packet_context::{FROM_PEER, HANDED_OVER, HANDED_OVER_NEW, PacketContext, next, row_hash},
-    select_endpoint,
 };
 
 /// Decides what to do with a packet whose flow is not in this node's flow table.
 #[inline(always)]
-pub(super) fn packet<H: Hook>(hook: H, packet: *mut PacketContext, service: *const ServiceEntry) -> u32 {
+pub(crate) fn packet<H: Hook>(hook: H, packet: *mut PacketContext, service: *const ServiceEntry) -> u32 {
     let Some(tables) = tables() else { return Outcome::Expired as u32 };
     let tables_header: *const TablesHeader = tables.cast();
     if packet.is_null() || service.is_null() {
@@ -129,13 +128,13 @@ fn is_from_peer<H: Hook>(hook: H) -> bool {
 /// Returns the nodes that the packet can be forwarded to next, according to this node's current and previous Maglev
 /// tables.
 #[inline(always)]
-pub(super) fn next_hops(packet: &PacketContext, service: *const ServiceEntry, own_node: u16) -> NextHops {
+pub(crate) fn next_hops(packet: &PacketContext, service: *const ServiceEntry, own_node: u16) -> NextHops {
     let packed = announcer_next_hops(packet, service, u32::from(own_node));
     NextHops { next: packed as u16, newest: (packed >> 16) as u16, newest_other: (packed >> 32) as u16 }
 }
 
 /// Returns [`NextHops`] packed into one integer: `next` in the lowest 16 bits, then `newest` and `newest_other`. This
-/// is a BPF global function; see [`super::hook`].
+/// is a BPF global function; see [`crate::programs::hook`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn announcer_next_hops(packet: *const PacketContext, service: *const ServiceEntry, own_node: u32) -> u64 {

@@ -11,12 +11,11 @@ use aya_ebpf::{
     helpers::{bpf_l3_csum_replace, bpf_l4_csum_replace, bpf_skb_pull_data, bpf_skb_store_bytes},
 };
 
-use super::{
-    egress::{Headers, headers},
-    flow_table::find_reply,
+use super::{Headers, headers};
+use crate::programs::{
+    backend::{flow_table::find_reply, rewrite::rewrite_addr_with_helpers},
     lookup::tables,
     packet_pointer::PacketPointer,
-    rewrite::rewrite_addr_with_helpers,
 };
 
 const NOT_OURS: u32 = Outcome::ReplyNotOurs as u32;
@@ -33,10 +32,10 @@ struct Quoted {
     key: ReplyKey,
 }
 
-/// Handles an outgoing ICMP packet. This is a BPF global function; see [`super::hook`].
+/// Handles an outgoing ICMP packet. This is a BPF global function; see [`crate::programs::hook`].
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub(super) extern "C" fn announcer_translate_icmp_error(skb: *mut __sk_buff) -> u32 {
+pub(crate) extern "C" fn announcer_translate_icmp_error(skb: *mut __sk_buff) -> u32 {
     let Some(Headers { ip: header, v6 }) = headers(skb) else { return NOT_OURS };
     if header.fragment != ip::UNFRAGMENTED || header.protocol != if v6 { ip::ICMPV6 } else { ip::ICMP } {
         return NOT_OURS;

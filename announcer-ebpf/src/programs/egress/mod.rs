@@ -3,6 +3,11 @@
 //! Only helpers write to the packet here. They handle checksums that are completed later, by hardware or segmentation. A
 //! direct write would also make the kernel copy every cloned packet that leaves, ours or not.
 
+pub(super) mod icmp;
+pub(super) mod known_reply;
+pub(super) mod pod_ingress;
+pub(super) mod reply_by_leader;
+
 use announcer_ebpf::{
     abi::{
         Addr, BOTH_WAYS, FLOW_ANSWERED, FLOW_AWAITS_INSERT, FLOW_CLIENT_RESET, FLOW_CONFIRMED, FLOW_POD_FIN,
@@ -19,26 +24,25 @@ use aya_ebpf::{
 };
 
 use super::{
+    backend::{
+        flow_table::{find, find_reply, request_key_of},
+        half_open,
+        known_flow::announcer_note_udp_reply,
+        rewrite::{HeaderRewrite, rewrite_addr_with_helpers, rewrite_with_helpers},
+    },
     capture,
     counters::{count, count_vip, now},
-    egress_icmp,
-    flow_table::{find, find_reply, request_key_of},
-    half_open,
     hook::{Hook, Tc},
     ingress,
-    known_flow::announcer_note_udp_reply,
-    known_reply,
     lookup::{link_of_flow, maybe_endpoint, tables, tables_header},
     packet_pointer::PacketPointer,
-    reply_by_leader,
-    rewrite::{HeaderRewrite, rewrite_addr_with_helpers, rewrite_with_helpers},
 };
 use crate::maps::{FLOWS, FRAGMENTS, TAIL_CALLS};
 
 const NOT_OURS: u32 = Outcome::ReplyNotOurs as u32;
 const MALFORMED: u32 = Outcome::DropReplyMalformed as u32;
 /// A flag that is combined with an outcome if the packet is redirected to another interface.
-pub(super) const REDIRECTED: u32 = 1 << 16;
+pub(crate) const REDIRECTED: u32 = 1 << 16;
 /// A return flag, combined with the tunnel MTU, that requests an ICMP "packet too big" error for the pod.
 const TOO_BIG: u32 = 1 << 17;
 /// A return flag, combined with the leader's node index, which indicates that the translated packet must be tunnelled
@@ -49,7 +53,7 @@ const KNOWN: u32 = 1 << 19;
 
 /// Handles an outgoing packet. Unless it is dropped, it continues to the next program.
 #[inline(always)]
-pub(super) fn reply(context: &TcContext) -> i32 {
+pub(crate) fn reply(context: &TcContext) -> i32 {
     let skb = context.skb.skb;
     let mut translated = translate(skb);
     if translated == KNOWN {
@@ -90,7 +94,7 @@ pub(super) fn reply(context: &TcContext) -> i32 {
 
 /// Returns the linear part of the packet, pulling in data if it is shorter than `len` bytes.
 #[inline(always)]
-pub(super) fn linear(skb: *mut __sk_buff, len: usize) -> Option<PacketPointer> {
+pub(crate) fn linear(skb: *mut __sk_buff, len: usize) -> Option<PacketPointer> {
     let frame = PacketPointer::of_skb(skb);
     if frame.has(len) {
         return Some(frame);
@@ -133,7 +137,7 @@ fn translate(skb: *mut __sk_buff) -> u32 {
 #[inline(always)]
 fn dispatch<const V6: bool>(skb: *mut __sk_buff, source: Addr, icmp: bool) -> u32 {
     if icmp {
-        return egress_icmp::announcer_translate_icmp_error(skb);
+        return icmp::announcer_translate_icmp_error(skb);
     }
     let Some(tables) = tables() else { return NOT_OURS };
     if !maybe_endpoint(tables.cast(), hash_addr(source)) {
@@ -143,14 +147,14 @@ fn dispatch<const V6: bool>(skb: *mut __sk_buff, source: Addr, icmp: bool) -> u3
 }
 
 /// The IP header of an outgoing packet, and its family.
-pub(super) struct Headers {
-    pub(super) ip: ip::Header,
-    pub(super) v6: bool,
+pub(crate) struct Headers {
+    pub(crate) ip: ip::Header,
+    pub(crate) v6: bool,
 }
 
 /// Parses the IP header of an outgoing packet.
 #[inline(always)]
-pub(super) fn headers(skb: *mut __sk_buff) -> Option<Headers> {
+pub(crate) fn headers(skb: *mut __sk_buff) -> Option<Headers> {
     let frame = linear(skb, ethernet::LEN + ipv4::MIN_LEN)?;
     // SAFETY: the kernel passes a valid context; the part is only read after `has`.
     let (v6, ip) = unsafe { ((*skb).protocol == u32::from(ethernet::IPV6), frame.part(ethernet::LEN)) };
@@ -308,7 +312,7 @@ extern "C" fn announcer_translate_reply(skb: *mut __sk_buff) -> u32 {
 /// # Safety
 /// `l4` must contain at least the source and destination ports.
 #[inline(always)]
-pub(super) unsafe fn reply_key(header: &ip::Header, l4: PacketPointer) -> ReplyKey {
+pub(crate) unsafe fn reply_key(header: &ip::Header, l4: PacketPointer) -> ReplyKey {
     // SAFETY: guaranteed by the caller.
     let (pod_port, client_port) = unsafe { (l4.load(transport::SOURCE_PORT), l4.load(transport::DESTINATION_PORT)) };
     ReplyKey { pod: header.source, client: header.destination, pod_port, client_port, protocol: header.protocol }
@@ -379,7 +383,7 @@ fn later_fragment(skb: *mut __sk_buff, fragment_key: &FragmentKey, v6: bool) -> 
 
 /// Returns the part of the packet that starts at the L4 header, or `None` if it is shorter than `min_len` bytes.
 #[inline(always)]
-pub(super) fn l4_header(skb: *mut __sk_buff, ip_len: u32, min_len: usize) -> Option<PacketPointer> {
+pub(crate) fn l4_header(skb: *mut __sk_buff, ip_len: u32, min_len: usize) -> Option<PacketPointer> {
     // SAFETY: the part is only read after `has`.
     let l4 = unsafe { PacketPointer::of_skb(skb).part(ethernet::LEN) }.part_at(ip_len as usize);
     if l4.has(min_len) {

@@ -6,14 +6,16 @@ use announcer_ebpf::{
     packet::{Frame, ethernet, ethernet::Mac, icmp::Error, ip, ipv4, ipv6},
 };
 
-use super::{
-    counters::now,
-    hook::Hook,
-    lookup::{is_by_udp, link, node, own_mac, tables, tables_header},
-    packet_context::PacketContext,
-    packet_pointer::PacketPointer,
+use crate::{
+    maps::FRAGMENTS,
+    programs::{
+        counters::now,
+        hook::Hook,
+        lookup::{is_by_udp, link, node, own_mac, tables, tables_header},
+        packet_context::PacketContext,
+        packet_pointer::PacketPointer,
+    },
 };
-use crate::maps::FRAGMENTS;
 
 const TOO_BIG: u32 = Outcome::DropTooBig as u32;
 const FORWARDED: u8 = PacketRoute::Forwarded as u8;
@@ -21,7 +23,7 @@ const HANDED_OVER: u8 = PacketRoute::HandedOver as u8;
 
 /// Sends the packet to the node that was selected.
 #[inline(always)]
-pub(super) fn packet<H: Hook>(hook: H, packet: *mut PacketContext) -> u32 {
+pub(crate) fn packet<H: Hook>(hook: H, packet: *mut PacketContext) -> u32 {
     if packet.is_null() {
         return Outcome::DropMalformed as u32;
     }
@@ -107,7 +109,7 @@ pub(super) fn packet<H: Hook>(hook: H, packet: *mut PacketContext) -> u32 {
 
 /// Returns the length of the headers that a tunnel to this node adds.
 #[inline(always)]
-pub(super) fn outer_header_len(node: *const NodeEntry) -> u32 {
+pub(crate) fn outer_header_len(node: *const NodeEntry) -> u32 {
     // SAFETY: the pointer refers to a valid map value.
     let (flags, addr) = unsafe { ((*node).flags, (*node).addr) };
     if flags & NODE_BY_UDP != 0 {
@@ -145,7 +147,7 @@ unsafe fn check_tunnel_mtu<H: Hook>(
 
 /// Encapsulates a packet of `len` bytes for the tunnel to `node`. Returns false on failure.
 #[inline(always)]
-pub(super) fn encapsulate<H: Hook>(
+pub(crate) fn encapsulate<H: Hook>(
     hook: H,
     len: u32,
     link: *const LinkEntry,
@@ -218,7 +220,7 @@ fn encapsulate_in_udp<H: Hook>(hook: H, len: u32, addr: (Addr, Addr), mac: (Mac,
 /// # Safety
 /// The frame slice must be at least [`wire::UDP_TUNNEL_LEN`] bytes long.
 #[inline(always)]
-pub(super) unsafe fn write_udp_tunnel(ip: PacketPointer, addr: (u32, u32), port: u32, len: u32, protocol: u8) {
+pub(crate) unsafe fn write_udp_tunnel(ip: PacketPointer, addr: (u32, u32), port: u32, len: u32, protocol: u8) {
     let len = len + (wire::UDP_TUNNEL_LEN - ipv4::MIN_LEN) as u32;
     // SAFETY: guaranteed by the caller.
     unsafe {

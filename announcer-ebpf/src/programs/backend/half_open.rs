@@ -8,8 +8,7 @@ use core::ptr::null_mut;
 
 use announcer_ebpf::abi::{FlowEntry, FlowTableKey, HALF_OPEN_WAYS, HalfOpenFlow, HalfOpenPlaces, Ticks};
 
-use super::lookup::tables_header;
-use crate::maps::HALF_OPEN;
+use crate::{maps::HALF_OPEN, programs::lookup::tables_header};
 
 #[inline(always)]
 fn places() -> Option<&'static HalfOpenPlaces> {
@@ -19,7 +18,7 @@ fn places() -> Option<&'static HalfOpenPlaces> {
 
 /// Looks up a half-open flow by its key.
 #[inline(always)]
-pub(super) fn find(key: &FlowTableKey) -> Option<*mut FlowEntry> {
+pub(crate) fn find(key: &FlowTableKey) -> Option<*mut FlowEntry> {
     /// Returns the flow entry, or null. This function is not inlined, so it does not enlarge its callers' stack frames.
     #[inline(never)]
     fn find_or_null(key: &FlowTableKey) -> *mut FlowEntry {
@@ -31,7 +30,7 @@ pub(super) fn find(key: &FlowTableKey) -> Option<*mut FlowEntry> {
 
 /// Like [`find`], but inlined, for callers that have no stack space left for another call.
 #[inline(always)]
-pub(super) fn find_inlined(key: &FlowTableKey) -> Option<*mut FlowEntry> {
+pub(crate) fn find_inlined(key: &FlowTableKey) -> Option<*mut FlowEntry> {
     let places = places()?;
     let hash = places.hash(key);
     let first = places.first(hash);
@@ -49,14 +48,14 @@ pub(super) fn find_inlined(key: &FlowTableKey) -> Option<*mut FlowEntry> {
 
 /// Inserts a half-open flow and returns its entry. Returns `None` only if a map lookup fails.
 #[inline(always)]
-pub(super) fn store(key: &FlowTableKey, flow: *const FlowEntry, now: Ticks) -> Option<*mut FlowEntry> {
+pub(crate) fn store(key: &FlowTableKey, flow: *const FlowEntry, now: Ticks) -> Option<*mut FlowEntry> {
     let candidates = Candidates::of(key)?;
     let (one, other) = candidates.ranks(key, now);
     Some(candidates.store(if one >= other { candidates.one } else { candidates.other }, key, flow))
 }
 
 /// The two slots that a flow can occupy.
-pub(super) struct Candidates {
+pub(crate) struct Candidates {
     hash: u32,
     one: *mut HalfOpenFlow,
     other: *mut HalfOpenFlow,
@@ -64,7 +63,7 @@ pub(super) struct Candidates {
 
 impl Candidates {
     #[inline(always)]
-    pub(super) fn of(key: &FlowTableKey) -> Option<Self> {
+    pub(crate) fn of(key: &FlowTableKey) -> Option<Self> {
         let places = places()?;
         let hash = places.hash(key);
         let first = places.first(hash);
@@ -73,7 +72,7 @@ impl Candidates {
 
     /// Prefetches both slots, which are rarely in the CPU cache.
     #[inline(always)]
-    pub(super) fn fetch(&self) {
+    pub(crate) fn fetch(&self) {
         // SAFETY: the pointers refer to valid map values.
         unsafe {
             (&raw const (*self.one).flow.check).read_volatile();
@@ -83,7 +82,7 @@ impl Candidates {
 
     /// Inserts a new half-open flow. Returns false if a flow with this key already exists.
     #[inline(always)]
-    pub(super) fn store_new(&self, key: &FlowTableKey, flow: *const FlowEntry, now: Ticks) -> bool {
+    pub(crate) fn store_new(&self, key: &FlowTableKey, flow: *const FlowEntry, now: Ticks) -> bool {
         let (one, other) = self.ranks(key, now);
         if one == u64::MAX || other == u64::MAX {
             return false;
@@ -122,7 +121,7 @@ const WORDS: usize = size_of::<HalfOpenFlow>() / 8;
 
 /// Frees a flow's slot.
 #[inline(always)]
-pub(super) fn free(flow: *mut FlowEntry) {
+pub(crate) fn free(flow: *mut FlowEntry) {
     // SAFETY: the pointer refers to a valid map value.
     unsafe { (&raw mut (*flow).check).write_volatile(0) };
 }

@@ -6,17 +6,17 @@ use announcer_ebpf::{
     packet::{Frame, ethernet, icmp, ip, ipv4, ipv6},
 };
 
-use super::{
+use super::ndp;
+use crate::programs::{
     counters::now,
     hook::Hook,
     lookup::find_vip,
-    ndp,
     packet_context::{PacketContext, reason},
 };
 
 /// Handles a packet that belongs to no Service, for one of the reasons in [`reason`].
 #[inline(always)]
-pub(super) fn packet<H: Hook>(hook: H, packet: *mut PacketContext, reason: u32) -> u32 {
+pub(crate) fn packet<H: Hook>(hook: H, packet: *mut PacketContext, reason: u32) -> u32 {
     if packet.is_null() {
         return Outcome::DropMalformed as u32;
     }

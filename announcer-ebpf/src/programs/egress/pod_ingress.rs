@@ -7,17 +7,15 @@
 use announcer_ebpf::packet::{ethernet, ip, transport};
 use aya_ebpf::bindings::{__sk_buff, TC_ACT_UNSPEC};
 
-use super::{
-    counters::now,
-    egress::{Headers, headers, l4_header, reply_key},
-    flow_table::find_reply,
-    lookup::tables,
+use super::{Headers, headers, l4_header, reply_key};
+use crate::{
+    maps::MARK,
+    programs::{backend::flow_table::find_reply, counters::now, lookup::tables},
 };
-use crate::maps::MARK;
 
 /// Sets the packet mark on an unmarked load-balanced reply. The packet always continues to the next tc program.
 #[inline(always)]
-pub(super) fn reply(skb: *mut __sk_buff) -> i32 {
+pub(crate) fn reply(skb: *mut __sk_buff) -> i32 {
     // SAFETY: the kernel passes a valid context.
     if unsafe { (*skb).mark } == 0 && is_reply(skb).is_some() {
         // SAFETY: the kernel passes a valid context, whose mark may be written.

@@ -5,8 +5,8 @@ use announcer_ebpf::{
     packet::{Frame, ethernet, ip, ipv6, ndp},
 };
 
-use super::{
-    arp::{CONFLICT, check_conflict, should_answer, unanswered},
+use super::arp::{CONFLICT, check_conflict, should_answer, unanswered};
+use crate::programs::{
     counters::{count_vip, now},
     hook::Hook,
     lookup::{find_vip, link, maybe_vip, own_mac, tables_header},
@@ -14,13 +14,13 @@ use super::{
 
 /// Returns whether an ICMPv6 type is a neighbour solicitation or advertisement.
 #[inline(always)]
-pub(super) const fn is_ndp(kind: u8) -> bool {
+pub(crate) const fn is_ndp(kind: u8) -> bool {
     kind == 135 || kind == 136
 }
 
 /// Handles an IPv6 multicast frame, or a neighbour discovery message sent to a VIP.
 #[inline(always)]
-pub(super) fn ndp<H: Hook>(hook: H) -> u32 {
+pub(crate) fn ndp<H: Hook>(hook: H) -> u32 {
     const NOT_OURS: u32 = Outcome::NotOurs as u32;
     let frame = hook.frame();
     let Some(tables_header) = tables_header() else { return NOT_OURS };

@@ -17,20 +17,25 @@ use super::{
     },
     half_open,
     known_flow::{affinity_key, forget_stale, keep_endpoint},
-    lookup::{endpoint, find_vip, link_slot, maybe_vip, slot, tables, tables_header},
-    packet_context::{PacketContext, next},
-    select_node::is_in_source_ranges,
 };
-use crate::maps::{AFFINITY, FLOWS, SHARED_PORTS};
+use crate::{
+    maps::{AFFINITY, FLOWS, SHARED_PORTS},
+    programs::{
+        ingress::select_node::is_in_source_ranges,
+        lookup::{endpoint, find_vip, link_slot, maybe_vip, slot, tables, tables_header},
+        packet_context::{PacketContext, next},
+    },
+};
 
 /// Maximum number of source ports to try if the client already uses its port to reach the same pod through another VIP.
-pub(super) const MAX_PORT_TRIES: u32 = 8;
+pub(crate) const MAX_PORT_TRIES: u32 = 8;
 
 /// Returns [`next::SELECT_ENDPOINT`] if the client may open a new flow, otherwise an outcome. The leader also checks
-/// the source ranges, but not every packet passes through it. This is a BPF global function; see [`super::hook`].
+/// the source ranges, but not every packet passes through it. This is a BPF global function; see
+/// [`crate::programs::hook`].
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub(super) extern "C" fn announcer_admit_client(packet: *const PacketContext, service: *const ServiceEntry) -> u32 {
+pub(crate) extern "C" fn announcer_admit_client(packet: *const PacketContext, service: *const ServiceEntry) -> u32 {
     let Some(tables_header) = tables_header() else { return Outcome::Expired as u32 };
     if packet.is_null() || service.is_null() {
         return Outcome::DropMalformed as u32;
@@ -48,10 +53,10 @@ pub(super) extern "C" fn announcer_admit_client(packet: *const PacketContext, se
 }
 
 /// Selects a local pod, by session affinity if possible and otherwise by the flow hash. This is a BPF global function;
-/// see [`super::hook`].
+/// see [`crate::programs::hook`].
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub(super) extern "C" fn announcer_select_endpoint(packet: *mut PacketContext, service: *const ServiceEntry) -> u32 {
+pub(crate) extern "C" fn announcer_select_endpoint(packet: *mut PacketContext, service: *const ServiceEntry) -> u32 {
     let Some(tables) = tables() else { return Outcome::Expired as u32 };
     if packet.is_null() || service.is_null() {
         return Outcome::DropMalformed as u32;
@@ -89,10 +94,10 @@ pub(super) extern "C" fn announcer_select_endpoint(packet: *mut PacketContext, s
 
 /// Chooses the client port that the pod will see: the original one, unless the client already uses that port to reach
 /// the same pod through another VIP. Returns [`next::FIND_PORT`] to try another port. This is a BPF global function;
-/// see [`super::hook`].
+/// see [`crate::programs::hook`].
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub(super) extern "C" fn announcer_find_port(packet: *mut PacketContext) -> u32 {
+pub(crate) extern "C" fn announcer_find_port(packet: *mut PacketContext) -> u32 {
     let Some(tables) = tables() else { return Outcome::Expired as u32 };
     if packet.is_null() {
         return Outcome::DropMalformed as u32;
@@ -148,10 +153,10 @@ fn port_after(packet: &PacketContext, taken: u16) -> u16 {
 }
 
 /// Stores the flow. New flows go into the half-open table, so that a SYN flood cannot evict established flows. This is
-/// a BPF global function; see [`super::hook`].
+/// a BPF global function; see [`crate::programs::hook`].
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub(super) extern "C" fn announcer_store_flow(packet: *mut PacketContext, service: *const ServiceEntry) -> u32 {
+pub(crate) extern "C" fn announcer_store_flow(packet: *mut PacketContext, service: *const ServiceEntry) -> u32 {
     let Some(tables) = tables() else { return Outcome::Expired as u32 };
     if packet.is_null() || service.is_null() {
         return Outcome::DropMalformed as u32;
@@ -201,7 +206,7 @@ pub(super) extern "C" fn announcer_store_flow(packet: *mut PacketContext, servic
 
 /// Returns the client's session affinity endpoint, if it is on this node and ready.
 #[inline(always)]
-pub(super) fn affinity_endpoint(
+pub(crate) fn affinity_endpoint(
     tables: *const Tables,
     packet: &PacketContext,
     service: *const ServiceEntry,
