@@ -160,6 +160,24 @@ impl ServiceStatus {
     pub fn summary(&self) -> &Condition {
         self.announced.as_ref().unwrap_or(&self.condition)
     }
+
+    /// Returns the value of the status annotation: the message of [`Self::summary`] and its transition time.
+    #[must_use]
+    pub fn annotation(&self, since: &str) -> String {
+        let (before, after) = self.annotation_around_time();
+        format!("{before}{since}{after}")
+    }
+
+    /// Whether `text` is this status's [`Self::annotation`], with any transition time.
+    pub(super) fn matches_annotation(&self, text: &str) -> bool {
+        let (before, after) = self.annotation_around_time();
+        text.strip_prefix(&before).is_some_and(|rest| rest.ends_with(after))
+    }
+
+    /// Returns the annotation's text before and after the transition time.
+    fn annotation_around_time(&self) -> (String, &'static str) {
+        (format!("{} (since ", self.summary().message), ")")
+    }
 }
 
 /// The status that the allocator writes to a pool.

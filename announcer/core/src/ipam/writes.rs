@@ -19,7 +19,7 @@ use super::{
 use crate::{
     election::announceable::AnnounceableCheck,
     names,
-    state::{ClusterState, Condition, ObjectName},
+    state::{ClusterState, Condition, ObjectName, overwrites::message_with_addresses},
     status_reason::StatusReason,
 };
 
@@ -269,7 +269,7 @@ fn satisfied_condition(claim: &ServiceClaim<'_>, addresses: &[IpAddr], taken: &[
         claim.refusals.iter().cloned().chain(taken.iter().copied().map(Refusal::in_use)).collect();
     match Refusal::all(&refusals) {
         None => {
-            let message = format!("{} assigned", join_addresses(addresses));
+            let message = message_with_addresses(addresses, "assigned");
             condition_of(claim, true, StatusReason::Satisfied, message)
         }
         Some(refusal) if addresses.is_empty() => condition_of(claim, false, refusal.reason, refusal.message),
@@ -316,10 +316,8 @@ pub(super) fn is_shown((_, service): NamedService<'_>, status: &ServiceStatus) -
     };
     // Correct a stale annotation, which may come from an export. Don't restore a missing one: it is harmless, and the
     // controller that removed it might do so repeatedly.
-    let is_true =
-        |text: &String| text.rsplit_once(" (since ").is_some_and(|(text, _)| text == status.summary().message);
     addresses
-        && service.status_annotation.as_ref().is_none_or(is_true)
+        && service.status_annotation.as_ref().is_none_or(|text| status.matches_annotation(text))
         && is_same(conflict::current_condition(service), &status.conflict)
         && is_same(announced_condition(service), &status.announced)
         && condition(service).is_some_and(|old| is_same_condition(old, &status.condition))

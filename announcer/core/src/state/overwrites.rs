@@ -43,12 +43,33 @@ impl Overwrites {
 }
 
 /// Whether another controller wrote `address` into the status of a Service that has an IP from announcer. announcer
-/// always writes addresses together with a condition that lists them.
+/// always writes addresses together with a condition that lists them; see [`message_with_addresses`].
 #[must_use]
 pub fn is_foreign(service: &Service, address: IpAddr) -> bool {
     let satisfied = service.conditions.iter().find(|one| one.kind == names::CONDITION_IPAM && one.status);
     service.ingress.iter().any(|one| one.ip == address)
-        && satisfied.is_some_and(|one| one.message.split([' ', ',']).all(|word| word.parse() != Ok(address)))
+        && satisfied.is_some_and(|one| recorded_addresses(&one.message).all(|ip| ip != address))
+}
+
+/// Builds a condition message that records the assigned addresses: a comma-separated list, a space, and `text`.
+///
+/// A condition has no field for structured data, so the list is a fixed prefix. [`is_foreign`] reads only that prefix,
+/// and `text` can be reworded freely.
+pub(crate) fn message_with_addresses(addresses: &[IpAddr], text: &str) -> String {
+    let list: Vec<String> = addresses.iter().map(ToString::to_string).collect();
+    format!("{} {text}", list.join(", "))
+}
+
+/// Returns the addresses that [`message_with_addresses`] recorded in `message`.
+fn recorded_addresses(message: &str) -> impl Iterator<Item = IpAddr> {
+    let mut is_complete = false;
+    message.split(' ').map_while(move |word| {
+        if is_complete {
+            return None;
+        }
+        is_complete = !word.ends_with(',');
+        word.trim_end_matches(',').parse().ok()
+    })
 }
 
 /// Returns the warning message for a Service whose status another controller keeps overwriting.
@@ -71,12 +92,21 @@ mod tests {
             kind: names::CONDITION_IPAM.to_owned(),
             status: true,
             reason: String::new(),
-            message: format!("{assigned} assigned"),
+            message: message_with_addresses(&[assigned.parse().unwrap()], "assigned"),
             observed_generation: None,
             last_transition: None,
         };
         let ingress = vec![Ingress { ip: address.parse().unwrap(), ip_mode: None }];
         Service { load_balancer: true, ingress, conditions: vec![condition], ..Service::default() }
+    }
+
+    #[test]
+    fn recorded_addresses_do_not_depend_on_message_text() {
+        let addresses: [IpAddr; 2] = ["10.0.0.1".parse().unwrap(), "fd00::".parse().unwrap()];
+        for text in ["", "assigned", ": done.", "10.0.0.9 was replaced"] {
+            let message = message_with_addresses(&addresses, text);
+            assert_eq!(recorded_addresses(&message).collect::<Vec<_>>(), addresses, "{message}");
+        }
     }
 
     #[test]

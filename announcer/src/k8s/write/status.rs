@@ -154,7 +154,7 @@ fn service_status(service: &ObjectName, uid: &str, status: &ServiceStatus, now: 
         .chain(&status.announced)
         .map(|condition| condition_json(condition, now))
         .collect();
-    let summary = format!("{} (since {:.0})", status.summary().message, transition_time(status.summary(), now));
+    let summary = status.annotation(&format!("{:.0}", transition_time(status.summary(), now)));
     let annotations = json!({names::ANNOUNCED_ANNOTATION: summary});
     json!({
         "apiVersion": "v1",
