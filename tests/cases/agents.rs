@@ -160,7 +160,7 @@ fn without_router(scope: &mut Scope) -> anyhow::Result<()> {
     cluster.start_pool()?;
     cluster.start_agent(1, &[])?;
     wait_for("the agent waits for a default route", Duration::from_secs(20), || {
-        Ok(cluster.agents["n1"].log().contains("no default route"))
+        Ok(cluster.agents["n1"].log().contains("--interface"))
     })?;
     set_routes(&cluster, "add")?;
     cluster.wait_agents()?;

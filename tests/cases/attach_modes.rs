@@ -164,7 +164,7 @@ fn occupied(scope: &mut Scope) -> anyhow::Result<()> {
     let Err(error) = start(&lab, &all, ModeSetting::Native) else {
         bail!("attaching a second XDP program should fail")
     };
-    ensure!(error.to_string().starts_with("interface eth0 already has an XDP program (foreign, id "), "{error}");
+    ensure!(["eth0", "foreign", "xdp off"].iter().all(|fact| error.to_string().contains(fact)), "{error}");
 
     for machine in start(&lab, &all, ModeSetting::Auto)? {
         let attached = machine.forwarder.attachment("eth0");

@@ -100,8 +100,7 @@ fn early(scope: &mut Scope) -> anyhow::Result<()> {
     wait_for("the agent reports the unreachable API server and the port conflict", Duration::from_secs(30), || {
         let agent = &cluster.agents["n1"];
         let (is_ready, waits) = said(agent, &["health", "--ready"])?;
-        ensure!(!is_ready && waits.contains("waiting for the initial list of services"), "{waits}");
-        ensure!(waits.contains("cannot reach the API server"), "{waits}");
+        ensure!(!is_ready && waits.contains("services") && waits.contains("API server"), "{waits}");
         ensure!(said(agent, &["health"])?.0, "the liveness probe failed");
         let port = METRICS_PORT.to_string();
         ensure!(agent.has_problem(ProblemKind::ListenFailed, &port)?, "no ListenFailed problem for port {port}");

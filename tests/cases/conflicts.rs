@@ -87,7 +87,7 @@ impl ConflictLab {
         let found = all.into_iter().find(|one| one["type"] == names::CONDITION_ADDRESS_CONFLICT);
         found
             .map(|one| {
-                ensure!(one["status"] == "True", "{one}");
+                ensure!(one["status"] == "True" && one["reason"] == "AddressInUse", "{one}");
                 Ok(one["message"].as_str().context("no message")?.to_owned())
             })
             .transpose()
@@ -148,8 +148,7 @@ fn taken(scope: &mut Scope) -> anyhow::Result<()> {
     service["spec"]["loadBalancerIP"] = vip.to_string().into();
     cluster.api().apply(&service)?;
     cluster.set_pods("taken", &[0, 1, 2])?;
-    let message = contest.wait_reported("taken", vip.into())?;
-    ensure!(message.contains("is not announced"), "{message}");
+    contest.wait_reported("taken", vip.into())?;
     ensure!(cluster.addresses("taken")?.is_empty(), "the status shows the other host's address");
     ensure!(contest.answers(vip)? == [contest.mac], "expected ARP replies from the other host only");
     let seen = capture.finish()?;

@@ -105,7 +105,12 @@ fn stolen_token(scope: &mut Scope) -> anyhow::Result<()> {
         anyhow::Ok(begun.elapsed())
     };
 
-    let not_allocator = "only the node that holds Lease allocator";
+    // The API server identifies the failed validation only by its message, so take the messages from the policy.
+    let policy = include_str!("../../deploy/chart/manifests/admission-policy.yaml");
+    let messages: Vec<&str> = policy.lines().filter_map(|line| line.trim().strip_prefix("message: ")).collect();
+    let [lease_deleted, not_allocator, metadata_changed] = messages[..] else {
+        anyhow::bail!("expected three validations: {messages:?}")
+    };
     allocate("n1", &n1)?;
     wait_for("the policy is in force", Duration::from_secs(10), || Ok(give(&other).is_err()))?;
     refused(give(&other), not_allocator)?;
@@ -113,7 +118,7 @@ fn stolen_token(scope: &mut Scope) -> anyhow::Result<()> {
     refused(give(&n1), not_allocator)?;
 
     let lease = other.delete(Kind::Lease, Some(SYSTEM), names::ALLOCATOR_LEASE);
-    refused(lease.map(|()| Value::Null), "may not delete the allocator's Lease")?;
+    refused(lease.map(|()| Value::Null), lease_deleted)?;
     let owner = json!({"apiVersion": "v1", "kind": "Node", "name": "gone", "uid": "1"});
     for metadata in [
         json!({"annotations": {"theirs": null}}),
@@ -123,7 +128,7 @@ fn stolen_token(scope: &mut Scope) -> anyhow::Result<()> {
         json!({"finalizers": [names::CLEANUP_FINALIZER, "example.com/new"]}),
         json!({"ownerReferences": [owner]}),
     ] {
-        refused(write(&other, json!({"metadata": metadata})), "may only remove other allocators'")?;
+        refused(write(&other, json!({"metadata": metadata})), metadata_changed)?;
     }
     let marks = json!({"annotations": {"metallb.io/ip-allocated-from-pool": null}, "finalizers": null});
     let left = write(&other, json!({"metadata": marks}))?;

@@ -114,7 +114,11 @@ fn namespace(scope: &mut Scope) -> anyhow::Result<()> {
 
     let mut second = Plugin::start(scope, &["connectivity", "test"], &["namespace"])?;
     let ended = second.process.wait(WITHIN)?;
-    ensure!(ended.code() == Some(2) && second.process.log().contains("another test runs"), "{}", second.process.log());
+    ensure!(
+        ended.code() == Some(2) && second.process.log().contains("kubectl delete namespace"),
+        "{}",
+        second.process.log()
+    );
     ensure!(!second.has_deleted(), "the plugin deleted another test's namespace");
     Ok(())
 }

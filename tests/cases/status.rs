@@ -96,7 +96,9 @@ fn leaders(scope: &mut Scope) -> anyhow::Result<()> {
             let found = conditions
                 .find(|one| one["type"] == CONDITION_ANNOUNCED)
                 .context("the Service has no Announced condition")?;
-            ensure!(leader != former && found["message"] == format!("{leader} announces {vip}"), "{found}");
+            let message = found["message"].to_string();
+            ensure!(leader != former && found["reason"] == "Announced", "{found}");
+            ensure!(message.contains(&leader) && message.contains(&vip.to_string()), "{found}");
             Ok(Some((leader, found["lastTransitionTime"].to_string())))
         })
     };
@@ -116,8 +118,15 @@ fn leaders(scope: &mut Scope) -> anyhow::Result<()> {
     let (next, later) = named(&cluster, &first)?;
     ensure!(later > since, "the transition time did not advance: {since}, then {later}");
     counted(&cluster, 2)?;
-    let described = cluster.control.kubectl_checked(&["describe", "service", "web", "--show-events=false"])?;
-    ensure!(described.contains(&format!("{next} announces {vip} (since {})", later.trim_matches('"'))), "{described}");
+    let annotation = || {
+        let path = r"jsonpath={.metadata.annotations.announcer\.dev/announced}";
+        cluster.control.kubectl_checked(&["get", "service", "web", "--output", path])
+    };
+    let text = annotation()?;
+    ensure!(
+        [next.as_str(), vip.to_string().as_str(), later.trim_matches('"')].iter().all(|fact| text.contains(fact)),
+        "{text}"
+    );
     // The failover time includes the probes that must fail before a node is declared dead.
     let metrics = cluster.agents[&next].metrics()?;
     let value = |name: &str| metrics.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<f64>().ok());
@@ -138,12 +147,9 @@ fn leaders(scope: &mut Scope) -> anyhow::Result<()> {
     let changes = vips.into_iter().map(term).sum::<anyhow::Result<u64>>()?;
     ensure!(writes <= changes, "{writes} writes for {changes} leaders");
     // Simulates a user applying a manifest that was exported earlier.
-    let stale = format!("announcer.dev/announced={first} announces {vip} (since yesterday)");
+    let stale = format!("announcer.dev/announced={}", text.replace(&next, &first));
     cluster.control.kubectl_checked(&["annotate", "--overwrite", "service", "web", &stale])?;
-    wait_for("the annotation is corrected", WITHIN, || {
-        let described = cluster.control.kubectl_checked(&["describe", "service", "web", "--show-events=false"])?;
-        Ok(described.contains(&format!("{} announces {vip} (since 2", cluster.leader(vip)?)))
-    })?;
+    wait_for("the annotation is corrected", WITHIN, || Ok(annotation()?.contains(&cluster.leader(vip)?)))?;
     scope.note(format!("{writes} writes for two Services with {changes} leaders"));
     Ok(())
 }

@@ -153,14 +153,8 @@ fn there_and_back(scope: &mut Scope) -> anyhow::Result<()> {
 }
 
 fn killed(scope: &mut Scope) -> anyhow::Result<()> {
-    const STEPS: [&str; 6] = [
-        "created the new maps",
-        "populated the new maps",
-        "attached the new egress programs",
-        "replaced the ingress programs",
-        "copied all flows",
-        "marked the old layout for removal",
-    ];
+    const STEPS: [&str; 6] =
+        ["maps_created", "maps_populated", "egress_attached", "ingress_replaced", "flows_copied", "old_layout_retired"];
     let served = Served::of(scope)?;
     let node = served.cluster.leader(served.vip)?;
     let load = Load::start(served, 200)?;
@@ -260,7 +254,7 @@ fn migration_summary(agent: &Agent) -> anyhow::Result<String> {
     let log = agent.log();
     let summary = log.lines().rfind(|line| line.contains("switched_in"));
     let summary = summary.context("the agent did not log a datapath migration")?;
-    Ok(summary.rsplit("its flows ").next().unwrap_or(summary).to_owned())
+    Ok(summary.to_owned())
 }
 
 fn refused(scope: &mut Scope) -> anyhow::Result<()> {

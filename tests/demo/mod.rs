@@ -26,6 +26,10 @@ use crate::{
     wait::wait_until,
 };
 
+/// Heading of the table that the demo prints last.
+pub(crate) const SUMMARY_HEADING: &str = "What happened";
+/// Label of the table row that shows the failover time.
+pub(crate) const FAILOVER_ROW: &str = "leader's cable pulled";
 /// Interval between the client's requests during a failure.
 const SEND_INTERVAL: Duration = Duration::from_millis(20);
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(900);
@@ -63,7 +67,7 @@ pub fn demo(options: &Options) -> anyhow::Result<()> {
             return Err(error);
         }
     };
-    println!("\nWhat happened\n\n{}", table::draw(&facts.rows()));
+    println!("\n{SUMMARY_HEADING}\n\n{}", table::draw(&facts.rows()));
     if options.keep {
         look::keep(&mut cluster, &facts)?;
     }
@@ -120,10 +124,7 @@ impl Facts {
             ("requests per pod", shares.join(", ")),
             ("source IP seen by pods", format!("{} (the client's IP)", self.client_seen)),
             ("leader's agent killed", format!("{} of {} requests lost", killed.1, killed.0)),
-            (
-                "leader's cable pulled",
-                format!("failover to {} in {:.1} s", self.next_leader, self.answered_after.as_secs_f64()),
-            ),
+            (FAILOVER_ROW, format!("failover to {} in {:.1} s", self.next_leader, self.answered_after.as_secs_f64())),
             ("requests during failover", format!("{} of {} lost, none afterwards", cut.1, cut.0)),
         ]
         .map(|(what, figure)| [what.to_owned(), figure])

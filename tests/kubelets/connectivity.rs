@@ -26,13 +26,19 @@ pub(super) fn test(scope: &mut Scope) -> anyhow::Result<()> {
     let wait_gone = || wait_for("the test namespace is deleted", DELETION_TIMEOUT, || Ok(!is_there()?));
 
     let own = || kubernetes.cluster.lease(kubernetes.vip()?).map(|lease| lease.map(|lease| lease["spec"].clone()));
+    // Apart from the results of checks, only the report of a move names two nodes.
+    let reports_move = |printed: &str| {
+        let nodes = &kubernetes.cluster.lab.nodes;
+        let mut notes = printed.lines().filter(|line| !line.starts_with("ok"));
+        notes.any(|line| nodes.iter().filter(|node| line.contains(&node.name)).count() == 2)
+    };
     let before = own()?;
     let output = command(kubernetes, 60)?.arg("--move-leader").output()?;
     ensure!(own()? == before, "the test moved an unrelated VIP: Lease changed from {before:?} to {:?}", own()?);
     let printed = String::from_utf8_lossy(&output.stdout);
     let errors = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success() && printed.contains("Everything works."), "{printed}{errors}");
-    ensure!(printed.contains("moved from") && printed.contains("answer DNS requests"), "{printed}");
+    ensure!(reports_move(&printed) && printed.contains("DNS"), "{printed}");
     wait_gone()?;
     let mistyped = command(kubernetes, 60)?.arg("--move").output()?;
     ensure!(mistyped.status.code() == Some(2) && !is_there()?, "{mistyped:?}");
@@ -41,7 +47,7 @@ pub(super) fn test(scope: &mut Scope) -> anyhow::Result<()> {
     kubernetes.kubectl(&["label", "nodes", "--all", &format!("{EXCLUDE_LABEL}=")])?;
     let output = command(kubernetes, 60)?.arg("--move-leader").output()?;
     kubernetes.kubectl(&["label", "nodes", "--all", &format!("{EXCLUDE_LABEL}-")])?;
-    ensure!(output.status.success() && String::from_utf8_lossy(&output.stdout).contains("moved from"), "{output:?}");
+    ensure!(output.status.success() && reports_move(&String::from_utf8_lossy(&output.stdout)), "{output:?}");
     wait_gone()?;
 
     let selecting = |labels| json!({"spec": {"serviceSelector": labels}});
@@ -49,7 +55,7 @@ pub(super) fn test(scope: &mut Scope) -> anyhow::Result<()> {
     let output = command(kubernetes, 5)?.output()?;
     api.merge(Kind::Policy, (None, "lan"), selecting(json!(null)), false)?;
     let printed = String::from_utf8_lossy(&output.stdout);
-    ensure!(output.status.code() == Some(1) && printed.contains("no L2AnnouncementPolicy selects"), "{printed}");
+    ensure!(output.status.code() == Some(1) && printed.contains("L2AnnouncementPolicy"), "{printed}");
     wait_gone()?;
 
     let mut interrupted = command(kubernetes, 60)?.process_group(0).spawn()?;

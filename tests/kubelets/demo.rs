@@ -12,7 +12,11 @@ use std::{
 use anyhow::{Context, ensure};
 
 use super::machine::image;
-use crate::{pages::blocks::DEMO_OF_RELEASE, runner::Scope};
+use crate::{
+    demo::{FAILOVER_ROW, SUMMARY_HEADING},
+    pages::blocks::DEMO_OF_RELEASE,
+    runner::Scope,
+};
 
 /// Serves up to four requests from a directory. Files whose name ends in `corrupted` get one extra byte.
 fn serve(files: PathBuf, corrupted: &'static str) -> anyhow::Result<String> {
@@ -51,8 +55,8 @@ pub(super) fn from_release(scope: &mut Scope) -> anyhow::Result<()> {
     ensure!(String::from_utf8_lossy(&refused.stderr).contains("sha256sums.txt"), "{refused:?}");
     let shown = demo("nothing")?;
     let printed = String::from_utf8_lossy(&shown.stdout);
-    ensure!(shown.status.success() && printed.contains("What happened"), "{shown:?}");
+    ensure!(shown.status.success() && printed.contains(SUMMARY_HEADING), "{shown:?}");
     ensure!(!target.path().join("debug").exists(), "the demo compiled code instead of using the release");
-    scope.note(printed.lines().find(|line| line.contains("cable pulled")).unwrap_or_default().to_owned());
+    scope.note(printed.lines().find(|line| line.contains(FAILOVER_ROW)).unwrap_or_default().to_owned());
     Ok(())
 }

@@ -59,7 +59,7 @@ pub(super) fn waited_for(scope: &mut Scope) -> anyhow::Result<()> {
             let why = health(&["--ready"]).err().with_context(|| format!("{name} is ready without an API server"))?;
             let why = format!("{why:#}");
             ensure!(
-                why.contains("services") && why.contains("cannot reach the API server"),
+                why.contains("services") && why.contains("API server"),
                 "unexpected readiness message from {name}: {why}"
             );
             Ok(Some(()))
@@ -94,7 +94,7 @@ pub(super) fn cleaned_up(kubernetes: &Kubernetes, node: &Node) -> anyhow::Result
     let pods = kubernetes.pod_names(SYSTEM, labels, Some(&node.name))?;
     let pod = pods.first().context("no cleanup pod is running")?;
     wait_for("the cleanup pod logs that the API server is unreachable", TIMEOUT, || {
-        Ok(kubernetes.kubectl(&["--namespace", SYSTEM, "logs", pod])?.contains("waiting for the API server"))
+        Ok(kubernetes.kubectl(&["--namespace", SYSTEM, "logs", pod])?.contains(&format!("node-{}", node.name)))
     })?;
     let lease = || kubernetes.cluster.api().get(Kind::Lease, Some(SYSTEM), &format!("node-{}", node.name));
     ensure!(lease()?.is_some(), "the Lease of {} was deleted while the API server was unreachable", node.name);

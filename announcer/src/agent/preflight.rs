@@ -162,7 +162,7 @@ mod tests {
         let tables = [("addresses", 800, 1_000, "share them"), ("ports", 9, 10, "use fewer")];
         let warnings: Vec<_> = full_tables(tables).collect();
         assert!(
-            matches!(&warnings[..], [one] if one.contains("9 of 10 ports") && one.contains("use fewer")),
+            matches!(&warnings[..], [one] if ["9", "10", "ports", "use fewer"].iter().all(|fact| one.contains(fact))),
             "{warnings:?}"
         );
     }

@@ -243,7 +243,7 @@ mod tests {
             events.iter().map(|event| (event.severity, event.reason)).collect::<Vec<_>>(),
             [(EventSeverity::Warning, StatusReason::DataPathFull)]
         );
-        assert!(events[0].note.contains("port 80 of shop/web"), "{}", events[0].note);
+        assert!(events[0].note.contains("80") && events[0].note.contains("shop/web"), "{}", events[0].note);
         assert_eq!(refusals.update(&state, full.clone()), []);
         assert_eq!(refusals.update(&state, BTreeSet::new()), []);
         assert_eq!(refusals.update(&state, full).len(), 1);

@@ -168,7 +168,7 @@ mod tests {
     async fn invalid_kubeconfig_error_includes_path_and_cause() {
         let missing = connect(Some("/nonexistent/kubeconfig".into()), uncounted()).await.unwrap_err().to_string();
         assert!(missing.contains("/nonexistent/kubeconfig") && missing.contains("No such file"), "{missing}");
-        assert!(refused(": [").await.contains("correct the file"));
+        assert!(refused(": [").await.contains("kubeconfig"));
         let dangling =
             refused("{apiVersion: v1, kind: Config, current-context: away, contexts: [], clusters: []}").await;
         assert!(dangling.contains("away") || dangling.contains("context"), "{dangling}");

@@ -34,9 +34,10 @@ pub(super) fn refused(scope: &mut Scope) -> anyhow::Result<()> {
             format!("BGP status: {}", routed.cluster.agents["n1"].json("status").unwrap_or_default()["bgp"])
         })
     };
-    reports("password other")?;
+    reports("--from-literal=other=")?;
     api.merge(Kind::BgpPeer, (None, "router"), json!({"spec": {"authSecretRef": "wrong"}}), false)?;
-    reports("TCP MD5 password, and")?;
+    // A wrong password causes a timeout, whose message lists the settings to check.
+    reports("transport.sourceInterface")?;
     api.merge(Kind::BgpPeer, (None, "router"), json!({"spec": {"authSecretRef": null}}), false)?;
     routed.wait_next_hops(to.ip(), &[1, 2, 3])?;
 
@@ -47,11 +48,11 @@ pub(super) fn refused(scope: &mut Scope) -> anyhow::Result<()> {
         api.merge(Kind::BgpCluster, (None, "lab"), json!({"spec": {"bgpInstances": instances}}), false).map(drop)
     };
     instance(NODES_AS + 1, ROUTER_AS, 179)?;
-    reports("peer sent NOTIFICATION 2/2")?;
+    reports("NOTIFICATION 2/2")?;
     instance(NODES_AS, ROUTER_AS + 1, 179)?;
     reports("AS 64512")?;
     instance(NODES_AS, ROUTER_AS, 180)?;
-    reports("cannot connect to the peer")?;
+    reports("Connection refused")?;
     let ready = |reason: &str, sessions: u64| {
         let status = || -> anyhow::Result<Value> {
             Ok(api.get(Kind::BgpCluster, None, "lab")?.unwrap_or_default()["status"].clone())

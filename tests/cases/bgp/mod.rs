@@ -311,8 +311,8 @@ fn dead_node(scope: &mut Scope) -> anyhow::Result<()> {
         routed.wait_answer(vip)?;
     }
     wait_for("the Service's condition reports the BGP advertisement", WITHIN, || {
-        let conditions = routed.cluster.service_status("web")?["conditions"].to_string();
-        Ok(conditions.contains("advertised over BGP"))
+        let conditions = routed.cluster.service_status("web")?["conditions"].as_array().cloned().unwrap_or_default();
+        Ok(conditions.iter().any(|one| one["reason"] == "Announced" && one["message"].to_string().contains("BGP")))
     })
     .with_context(|| format!("its status is {}", routed.cluster.service_status("web").unwrap_or_default()))?;
 

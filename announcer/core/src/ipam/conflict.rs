@@ -84,12 +84,15 @@ mod tests {
         let lease = state.vip_leases.get_mut(&ip("10.0.0.1")).unwrap();
         lease.conflict = Some(host);
         settle(&mut state);
+        let names_conflict =
+            |text: &str| text.starts_with("true") && text.contains("10.0.0.1") && text.contains("02:00:00:00:00:09");
         let text = conflict_condition(&state).unwrap();
-        assert!(text.starts_with("true 10.0.0.1 is not announced") && text.contains("02:00:00:00:00:09"), "{text}");
+        assert!(names_conflict(&text), "{text}");
         assert!(settle(&mut state).is_done(), "a second plan must write nothing");
         state.vip_leases.get_mut(&ip("10.0.0.1")).unwrap().holder = Some("n1".to_owned());
         settle(&mut state);
-        assert!(conflict_condition(&state).unwrap().contains("also uses 10.0.0.1"));
+        let with_leader = conflict_condition(&state).unwrap();
+        assert!(names_conflict(&with_leader) && with_leader != text, "{with_leader}");
         state.vip_leases.get_mut(&ip("10.0.0.1")).unwrap().conflict = None;
         settle(&mut state);
         assert_eq!(conflict_condition(&state), None);

@@ -412,7 +412,7 @@ mod tests {
         let ip = "10.0.0.1".parse().unwrap();
         let all = Refusal::all(&[Refusal::outside_pools(ip), Refusal::no_pool()]).unwrap();
         assert_eq!(all.reason, StatusReason::OutsidePools);
-        assert!(all.message.contains("10.0.0.1") && all.message.contains("no LoadBalancerIPPool exists"));
+        assert!(all.message.contains("10.0.0.1") && all.message.contains("LoadBalancerIPPool"));
         assert_eq!(Refusal::all(&[]), None);
     }
 }

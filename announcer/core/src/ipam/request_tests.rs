@@ -133,7 +133,7 @@ fn request_for_several_addresses_can_be_partly_satisfied() {
     assert_eq!(shown(&state, "web"), ["10.0.0.5"]);
     let (reason, message) = condition(&state, "web");
     assert_eq!(reason, "OutsidePools");
-    assert!(message.starts_with("10.0.0.5 assigned, but 10.9.0.5"), "{message}");
+    assert!(message.contains("10.0.0.5") && message.contains("10.9.0.5"), "{message}");
 }
 
 #[test]

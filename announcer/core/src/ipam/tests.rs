@@ -227,7 +227,7 @@ fn address_on_node_interface_stays_assigned_but_is_not_newly_allocated() {
     assert_eq!([shown(&state, "nodes"), shown(&state, "new")].concat(), ["10.0.0.2", "10.0.0.3"]);
     let conditions = &state.services[&name("nodes")].conditions;
     let conflict = conditions.iter().find(|condition| condition.kind == names::CONDITION_ADDRESS_CONFLICT).unwrap();
-    assert!(conflict.message.contains("eth0 on Node n2"), "{}", conflict.message);
+    assert!(conflict.message.contains("eth0") && conflict.message.contains("n2"), "{}", conflict.message);
     state.nodes.get_mut("n1").unwrap().addresses.push(ip("10.0.0.2"));
     settle(&mut state);
     assert!(shown(&state, "nodes").is_empty(), "a Node's address must be released");

@@ -100,7 +100,7 @@ pub fn upgrade_layout(bpffs: &Path, sizes: Sizes) -> Result<Option<LayoutUpgrade
     if is_new {
         copier.copy_config(&own)?;
     }
-    step("created the new maps");
+    step("maps_created");
     let mut links = upgrade::load_all(&own, &others, sizes, &tables_of(&own)?.read_all(LINKS))?;
     if is_new {
         // The datapath may have yielded VIPs since the first copy.
@@ -109,7 +109,7 @@ pub fn upgrade_layout(bpffs: &Path, sizes: Sizes) -> Result<Option<LayoutUpgrade
     copier.copy_changes()?;
     set_copying(&own, true)?;
     own.set_unfinished(false)?;
-    step("populated the new maps");
+    step("maps_populated");
 
     for link in &mut links {
         let result = link.attach_egress();
@@ -121,14 +121,14 @@ pub fn upgrade_layout(bpffs: &Path, sizes: Sizes) -> Result<Option<LayoutUpgrade
             warn_failed(&name, result);
         }
     }
-    step("attached the new egress programs");
+    step("egress_attached");
     copier.copy_changes()?;
     let switch_started = Instant::now();
     for link in &mut links {
         let result = link.attach_ingress();
         warn_failed(link.name(), result);
     }
-    step("replaced the ingress programs");
+    step("ingress_replaced");
     // A replaced program may still be running and write after the first copy. More than a few rounds are needed only if
     // an interface could not be switched and still runs the old program.
     for _ in 0..20 {
@@ -139,7 +139,7 @@ pub fn upgrade_layout(bpffs: &Path, sizes: Sizes) -> Result<Option<LayoutUpgrade
     let switch = switch_started.elapsed();
     set_copying(&own, false)?;
     others.iter().try_for_each(|other| pod_link::move_pins(other, &own))?;
-    step("copied all flows");
+    step("flows_copied");
     let ids = copier.sources.iter().map(|source| source.id).collect();
     Ok(Some(LayoutUpgrade { others, ids, flows: copier.flows, started, switch }))
 }
@@ -158,7 +158,7 @@ impl LayoutUpgrade {
     pub fn finish(self) -> Result<(), Error> {
         for other in &self.others {
             other.set_unfinished(true)?;
-            step("marked the old layout for removal");
+            step("old_layout_retired");
             remove_layout(other, &mut Cleaned::default())?;
         }
         info!(
@@ -174,7 +174,7 @@ impl LayoutUpgrade {
 /// Logs a completed upgrade step. In upgrade test builds, simulates a crash by aborting after the step named in
 /// `ANNOUNCER_KILLED_WHEN`.
 fn step(done: &str) {
-    debug!("{done}");
+    debug!(step = done, "completed a datapath upgrade step");
     #[cfg(feature = "next-layout")]
     if std::env::var_os("ANNOUNCER_KILLED_WHEN").is_some_and(|step| step == done) {
         std::process::abort();

@@ -226,9 +226,9 @@ mod tests {
     #[test]
     fn unparsable_specs_report_error() {
         let pool = pool(&object("{metadata: {name: lan}, spec: {blocks: 7}}"));
-        assert!(pool.disabled && pool.errors[0].contains("cannot be read"), "{:?}", pool.errors);
+        assert!(pool.disabled && pool.errors[0].contains("invalid type"), "{:?}", pool.errors);
         let policy = policy(&object("{metadata: {name: lan}, spec: {loadBalancerIPs: 7}}"));
-        assert!(policy.errors[0].contains("cannot be read"), "{:?}", policy.errors);
+        assert!(policy.errors[0].contains("invalid type"), "{:?}", policy.errors);
     }
 
     #[rstest]

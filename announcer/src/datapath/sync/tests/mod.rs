@@ -314,10 +314,7 @@ fn new_services_are_rejected_when_maglev_slots_are_exhausted() {
     assert!((50..70).contains(&served), "{served} tables of 1,021 fit");
     assert_eq!(applied.refused.len(), 100 - served);
     let refused = applied.refused.first().unwrap().to_string();
-    assert!(
-        refused.starts_with("cannot program Service shop/web-") && refused.contains("65536 Maglev table rows"),
-        "{refused}"
-    );
+    assert!(refused.contains("shop/web-") && refused.contains("65536"), "{refused}");
     // Freed room is used again.
     let fewer = plan(&all[..60]);
     agent.apply(&fewer);

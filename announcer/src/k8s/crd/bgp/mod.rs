@@ -162,7 +162,7 @@ mod tests {
         ))
         .errors;
         assert!(errors[0].starts_with("spec.bgpInstances[0].peers[0].localASN: "), "{errors:?}");
-        assert!(cluster_config(&object("{bgpInstances: 7}")).errors[0].contains("cannot be read"));
+        assert!(cluster_config(&object("{bgpInstances: 7}")).errors[0].contains("invalid type"));
         let errors = peer_config(&object("{transport: {peerPort: 65536}}"), Owner::Announcer).errors;
         assert_eq!(errors, ["spec.transport.peerPort: 65536 is out of range"]);
     }
