@@ -25,13 +25,12 @@ pub enum Error {
     )]
     Layout { path: PathBuf, found: String, expected: String },
     #[error(
-        "cannot adopt the datapath (BPF map layout {layout}) that {announcer} of announcer left on this node: \
-         {why}. This is version {version} (BPF map layout {own}). Either roll back to the previous version, which \
-         keeps all connections, or run `announcer cleanup` on this node, which breaks connections to its pods, and \
-         restart this version. Nothing was changed; forwarding continues until the datapath hold time expires",
+        "announcer {version} (BPF map layout {own}) cannot upgrade the datapath left by {previous} (layout {layout}): \
+         {why}. Forwarding continues until the datapath hold time expires. Roll back to keep connections, or run \
+         `announcer cleanup` on this node, which breaks connections to its pods, and restart the agent",
         version = env!("CARGO_PKG_VERSION")
     )]
-    OtherLayout { announcer: String, layout: u32, own: u32, why: String },
+    OtherLayout { previous: String, layout: u32, own: u32, why: String },
     #[error("map {map}: {source}")]
     Map { map: &'static str, source: anyhow::Error },
     #[error("cannot add more {of}: the datapath map is full")]

@@ -48,9 +48,9 @@ pub(super) fn convert(objects: &[Value]) -> Migration {
 /// whose pool is deleted.
 pub(super) fn stop() -> Vec<Step> {
     vec![Step::new(
-        "Stop Cilium's allocator. Do not delete its pools first, or the Services lose their IPs. (If your Cilium \
-         chart has no enableLBIPAM value: scale deployment/cilium-operator to 0, delete the \
-         CiliumLoadBalancerIPPools, and scale it up again.)",
+        "Disable Cilium LB IPAM. Do not delete its pools while it runs, or Services lose their IPs. If your Cilium \
+         chart has no enableLBIPAM value, scale deployment/cilium-operator to 0 instead, delete the \
+         CiliumLoadBalancerIPPools, then scale it back up.",
         &[
             "helm -n kube-system upgrade cilium cilium/cilium --version <yours> --reuse-values --set enableLBIPAM=false \
            --set operator.rollOutPods=true",

@@ -12,8 +12,8 @@ pub enum Error {
     )]
     Chain { doing: &'static str, source: io::Error },
     #[error(
-        "cannot update the nftables table for local traffic: {source}; traffic from this node, or routed through \
-         it from a VPN, may not reach VIPs; the kernel must support nf_tables"
+        "cannot update the nftables rules for VIPs: {source}. Clients on this node or on a VPN routed through it may \
+         not reach VIPs. Check that the kernel supports nf_tables"
     )]
     Services { source: io::Error },
     #[error(

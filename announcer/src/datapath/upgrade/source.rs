@@ -77,9 +77,9 @@ pub(super) fn read_compatible(from: &Pins) -> Result<Layout, Error> {
 }
 
 fn unsupported_layout(layout: u32, theirs: Option<&Layout>, why: &str) -> Error {
-    let announcer =
+    let previous =
         theirs.map_or_else(|| "another version".to_owned(), |theirs| format!("version {}", theirs.announcer));
-    Error::OtherLayout { announcer, layout, own: LAYOUT_VERSION, why: why.to_owned() }
+    Error::OtherLayout { previous, layout, own: LAYOUT_VERSION, why: why.to_owned() }
 }
 
 /// The open BPF maps of another layout version, from which an upgrade copies entries.
