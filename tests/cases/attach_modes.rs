@@ -211,7 +211,7 @@ fn unfinished(scope: &mut Scope) -> anyhow::Result<()> {
     for pod in [&pods[1], &pods[0]] {
         for machine in start(&lab, &[pod], ModeSetting::Auto)? {
             let attached = machine.forwarder.attachment("eth0");
-            ensure!(attached.is_some_and(|attached| attached.beside == Some(AttachMode::Tcx)), "{attached:?}");
+            ensure!(attached.is_some_and(|attached| attached.secondary_mode == Some(AttachMode::Tcx)), "{attached:?}");
         }
         for transfer in [upload(lab.client(), vip(), BYTES)?, download(lab.client(), vip(), BYTES)?] {
             ensure!(transfer.sent == transfer.received, "to {}: {transfer:?}", pod.name);

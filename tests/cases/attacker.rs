@@ -21,7 +21,7 @@ use crate::{
     },
     lab::{
         Namespace, Shape, client_address, lan_v6, node_address,
-        traffic::{Held, fetch, udp_ask},
+        traffic::{Held, fetch, udp_request},
         wire,
     },
     packets::frames::Packet,
@@ -178,7 +178,7 @@ fn attacked(scope: &mut Scope) -> anyhow::Result<()> {
     let mut held = Vec::new();
     for (open, closed) in open.into_iter().zip(closed) {
         wait_for("the restricted Service drops the attacker's packets", WAIT_TIMEOUT, || {
-            let asked = |vip| udp_ask(attacker, SocketAddr::new(vip, 53), b"", Duration::from_millis(500));
+            let asked = |vip| udp_request(attacker, SocketAddr::new(vip, 53), b"", Duration::from_millis(500));
             Ok(asked(open).is_ok() && asked(closed).is_err())
         })?;
         let http = SocketAddr::new(open, 80);

@@ -24,7 +24,7 @@ use crate::{
     },
     lab::{
         Lab, Namespace, Shape,
-        wire::{self, ArpSeen, ArpWatch},
+        wire::{self, ArpWatch, ObservedArp},
     },
     runner::{Case, Scope, Suite},
     wait::{wait_for, wait_until},
@@ -238,7 +238,7 @@ fn taken_v6(scope: &mut Scope) -> anyhow::Result<()> {
 }
 
 /// Counts the ARP requests that the leader sent to defend the VIP.
-fn defences(seen: &[ArpSeen], vip: Ipv4Addr, leader: Mac) -> usize {
+fn defences(seen: &[ObservedArp], vip: Ipv4Addr, leader: Mac) -> usize {
     seen.iter().filter(|frame| frame.request && frame.sender == vip && frame.sender_mac == leader).count()
 }
 
@@ -308,9 +308,9 @@ fn silent(scope: &mut Scope) -> anyhow::Result<()> {
     let mac = cluster.node(&cluster.leader(vip)?)?.mac;
     // The gratuitous ARP repetitions end 4 s after a node becomes the leader.
     std::thread::sleep(Duration::from_secs(5));
-    let announced = |seen: Vec<ArpSeen>| {
-        let to_all = |frame: &ArpSeen| frame.sender == vip && frame.target == vip;
-        let frames: Vec<ArpSeen> = seen.into_iter().filter(to_all).collect();
+    let announced = |seen: Vec<ObservedArp>| {
+        let to_all = |frame: &ObservedArp| frame.sender == vip && frame.target == vip;
+        let frames: Vec<ObservedArp> = seen.into_iter().filter(to_all).collect();
         ensure!(frames.iter().all(|frame| frame.frame_source == mac && frame.sender_mac == mac), "{frames:?}");
         Ok([true, false].map(|request| frames.iter().filter(|frame| frame.request == request).count()))
     };

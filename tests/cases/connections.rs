@@ -15,7 +15,7 @@ use crate::{
     },
     lab::{
         Pod, Shape,
-        traffic::{Held, HeldReport, UdpStream, fetch, udp_ask},
+        traffic::{Held, HeldReport, UdpStream, fetch, udp_request},
         wire,
     },
     runner::{Case, Scope, Suite},
@@ -228,7 +228,7 @@ fn reused(scope: &mut Scope) -> anyhow::Result<()> {
     cluster.pods.push(new);
     let vip = cluster.serve("heir", &[9])?;
     cluster.wait_served(vip)?;
-    let (answer, _) = udp_ask(&client, (vip, 53).into(), b"who", FETCH_TIMEOUT)?;
+    let (answer, _) = udp_request(&client, (vip, 53).into(), b"who", FETCH_TIMEOUT)?;
     ensure!(answer.pod == name, "{answer:?}");
     cluster.api().delete(Kind::Service, Some(NAMESPACE), "heir")
 }

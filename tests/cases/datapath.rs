@@ -23,7 +23,7 @@ use anyhow::{Context, bail, ensure};
 use crate::{
     lab::{
         Lab, Node, POD_PORT, Pod, Shape, client_address, node_address, node_mac,
-        traffic::{Held, Prober, fetch, udp_ask},
+        traffic::{Held, Prober, fetch, udp_request},
     },
     runner::{Case, Scope, Suite},
 };
@@ -214,7 +214,7 @@ fn carries(scope: &mut Scope) -> anyhow::Result<()> {
     let vip_counters = machines[0].forwarder.counters()?.vips.remove(&VIP).context("the VIP has no counters")?;
     ensure!(vip_counters.answers > 0 && vip_counters.forwarded_packets > 0, "{vip_counters:?}");
     for _ in 0..10 {
-        udp_ask(lab.client(), vip(), b"hello", Duration::from_secs(2))?;
+        udp_request(lab.client(), vip(), b"hello", Duration::from_secs(2))?;
     }
     Ok(())
 }

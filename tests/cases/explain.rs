@@ -63,7 +63,7 @@ pub(super) fn expect(cluster: &Cluster, node: &str, arguments: &[&str], code: i3
     })
 }
 
-/// Repeatedly calls `ask`, which runs `explain --output json`, until the exit code is `code` and a finding matches
+/// Calls `run_explain`, which runs `explain --output json`, until the exit code is `code` and a finding matches
 /// `text`.
 ///
 /// `text` is `step/Reason`, followed by space-separated words that the message must contain. Unless all steps pass,
@@ -73,11 +73,11 @@ pub(super) fn expect_of(
     arguments: &[&str],
     code: i32,
     text: &str,
-    ask: impl Fn() -> anyhow::Result<Output>,
+    run_explain: impl Fn() -> anyhow::Result<Output>,
 ) -> anyhow::Result<()> {
     let begun = Instant::now();
     wait_for(&format!("{arguments:?} reports {text:?}"), Duration::from_secs(40), || {
-        let output = ask()?;
+        let output = run_explain()?;
         ensure!(output.status.code() == Some(code), "{output:?}");
         let report: Value = serde_json::from_slice(&output.stdout)?;
         let verdict = match code {

@@ -57,7 +57,7 @@ fn clients(scope: &mut Scope) -> anyhow::Result<()> {
     let client = client_address(1);
     // DNS replies are never acknowledged, which must not count as a fault.
     for _ in 0..12 {
-        traffic::udp_ask(cluster.lab.client(), (served.vip, 53).into(), b"who", Duration::from_secs(2))?;
+        traffic::udp_request(cluster.lab.client(), (served.vip, 53).into(), b"who", Duration::from_secs(2))?;
     }
     expect_for(1, WORKS, &format!("client/ClientConnected {client} default/web"))?;
 

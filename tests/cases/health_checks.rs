@@ -28,7 +28,7 @@ pub(super) fn cases() -> Vec<Case> {
 }
 
 /// Queries a node's health check port from the LAN and returns the raw HTTP response.
-fn ask(cluster: &Cluster, node: &Node, port: u16) -> anyhow::Result<String> {
+fn http_get(cluster: &Cluster, node: &Node, port: u16) -> anyhow::Result<String> {
     let to = SocketAddr::from((node.address, port));
     cluster.lab.client().run(|| {
         let mut stream = TcpStream::connect_timeout(&to, Duration::from_millis(500))?;
@@ -53,7 +53,7 @@ fn answered(scope: &mut Scope) -> anyhow::Result<()> {
     let says = |number: u8, what: &str| {
         let node = cluster.lab.node(number);
         wait_for(&format!("{} responds with {what}", node.name), WAIT_TIMEOUT, || {
-            Ok(ask(cluster, node, port)?.contains(what))
+            Ok(http_get(cluster, node, port)?.contains(what))
         })
     };
     says(1, "200 OK")?;
@@ -66,7 +66,7 @@ fn answered(scope: &mut Scope) -> anyhow::Result<()> {
     // The agent does not compete for a port that another process, such as kube-proxy, has bound.
     cluster.remove("local")?;
     let node = cluster.lab.node(1);
-    wait_for("the port is given up", WAIT_TIMEOUT, || Ok(ask(cluster, node, port).is_err()))?;
+    wait_for("the port is given up", WAIT_TIMEOUT, || Ok(http_get(cluster, node, port).is_err()))?;
     let other = node.namespace.run(|| TcpListener::bind(("0.0.0.0", port)))?;
     service_again(cluster, port)?;
     says(2, "503 ")?;
@@ -79,7 +79,7 @@ fn answered(scope: &mut Scope) -> anyhow::Result<()> {
         "data": {"kube-proxy-replacement": "true"},
     });
     cluster.api().apply(&cilium)?;
-    wait_for("the port is left to Cilium", WAIT_TIMEOUT, || Ok(ask(cluster, node, port).is_err()))?;
+    wait_for("the port is left to Cilium", WAIT_TIMEOUT, || Ok(http_get(cluster, node, port).is_err()))?;
     cluster.api().delete(Kind::ConfigMap, Some("kube-system"), "cilium-config")?;
     says(1, "200 OK")?;
     cluster.remove("local")?;

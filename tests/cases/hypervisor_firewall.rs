@@ -16,7 +16,7 @@ use crate::{
     kube::objects,
     lab::{
         Namespace, Shape, client_address,
-        traffic::{Download, Held, Prober, UdpStream, download, fetch, udp_ask, upload},
+        traffic::{Download, Held, Prober, UdpStream, download, fetch, udp_request, upload},
     },
     runner::{Case, Scope, Suite},
     wait::wait_for,
@@ -269,7 +269,7 @@ fn firewalls_switched(scope: &mut Scope) -> anyhow::Result<()> {
     }
     served.wait_pods(&["p1-1", "p2-1", "p3-1"])?;
     let client = served.cluster.lab.client();
-    let (answer, _) = udp_ask(client, served.dns(), b"who", FETCH_TIMEOUT)?;
+    let (answer, _) = udp_request(client, served.dns(), b"who", FETCH_TIMEOUT)?;
     ensure!(answer.client.ip() == client_address(1), "the pod sees {}", answer.client);
 
     let held = Held::open(client, served.http(), 200, Duration::from_millis(100))?;

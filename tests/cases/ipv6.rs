@@ -117,7 +117,7 @@ fn carried(scope: &mut Scope) -> anyhow::Result<()> {
         Ok((pods.len() == 3).then_some(()))
     })?;
     ensure!(clients == [own].into(), "pods saw {clients:?}");
-    let (answer, back) = traffic::udp_ask(client, (dual.v6, 53).into(), b"question", REQUEST_TIMEOUT)?;
+    let (answer, back) = traffic::udp_request(client, (dual.v6, 53).into(), b"question", REQUEST_TIMEOUT)?;
     ensure!(answer.client.ip() == own && back == b"question", "{answer:?}");
     Ok(())
 }

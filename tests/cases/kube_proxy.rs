@@ -144,8 +144,8 @@ impl KubeProxyCluster {
     }
 
     /// Sends one request per IP family to Service `late`.
-    fn ask(&self) -> anyhow::Result<Vec<UdpExchange>> {
-        self.late.iter().map(|vip| UdpExchange::ask(self, *vip)).collect()
+    fn send_requests(&self) -> anyhow::Result<Vec<UdpExchange>> {
+        self.late.iter().map(|vip| UdpExchange::start(self, *vip)).collect()
     }
 }
 
@@ -186,7 +186,7 @@ fn source_ip(fixture: &mut KubeProxyCluster) -> anyhow::Result<()> {
         for _ in 0..20 {
             let tcp = traffic::fetch(client, (*vip, 80).into(), FETCH_TIMEOUT)?;
             // The client accepts replies only from the VIP.
-            let (udp, _) = traffic::udp_ask(client, (*vip, 53).into(), b"who", FETCH_TIMEOUT)?;
+            let (udp, _) = traffic::udp_request(client, (*vip, 53).into(), b"who", FETCH_TIMEOUT)?;
             for answer in [tcp, udp] {
                 ensure!(answer.client.ip().to_canonical() == client_of(*vip), "{} saw {}", answer.pod, answer.client);
                 pods.insert(answer.pod);
@@ -203,7 +203,7 @@ fn in_cluster(fixture: &mut KubeProxyCluster) -> anyhow::Result<()> {
             let mut pods = BTreeSet::new();
             wait_for(&format!("{} reaches both pods through {vip}", insider.name()), WAIT_TIMEOUT, || {
                 pods.insert(traffic::fetch(insider, (*vip, 80).into(), FETCH_TIMEOUT)?.pod);
-                pods.insert(traffic::udp_ask(insider, (*vip, 53).into(), b"who", FETCH_TIMEOUT)?.0.pod);
+                pods.insert(traffic::udp_request(insider, (*vip, 53).into(), b"who", FETCH_TIMEOUT)?.0.pod);
                 Ok(pods.len() == 2)
             })?;
         }
@@ -220,7 +220,7 @@ struct UdpExchange {
 }
 
 impl UdpExchange {
-    fn ask(fixture: &KubeProxyCluster, vip: IpAddr) -> anyhow::Result<Self> {
+    fn start(fixture: &KubeProxyCluster, vip: IpAddr) -> anyhow::Result<Self> {
         let pod = fixture.late_pod().run(|| udp(LATE, vip))?;
         let client_socket = fixture.cluster.lab.client().run(|| udp(0, vip))?;
         // A connected socket accepts datagrams only from the VIP.
@@ -245,12 +245,12 @@ impl UdpExchange {
 }
 
 fn late_replies(fixture: &mut KubeProxyCluster) -> anyhow::Result<()> {
-    for question in fixture.ask()? {
+    for exchange in fixture.send_requests()? {
         // Test the first reply, when the flow is half-open, and a later one, when it is established.
         for _ in 0..2 {
-            question.answer_late(fixture)?;
-            question.client_socket.send(b"thanks")?;
-            receive(&question.pod).context("the pod waits for the next request")?;
+            exchange.answer_late(fixture)?;
+            exchange.client_socket.send(b"thanks")?;
+            receive(&exchange.pod).context("the pod waits for the next request")?;
         }
     }
 
@@ -347,7 +347,7 @@ fn behind_a_bridge(fixture: &mut KubeProxyCluster) -> anyhow::Result<()> {
     wait_for("the program moves to the bridge", WAIT_TIMEOUT, || {
         Ok(programs(node, "cni0")? == 1 && programs(node, link)? == 0)
     })?;
-    fixture.ask()?.iter().try_for_each(|question| question.answer_late(fixture))?;
+    fixture.send_requests()?.iter().try_for_each(|exchange| exchange.answer_late(fixture))?;
     node.ip(&[format!("link set {link} nomaster address {mac}")])?;
     node.ip(&routes(link))?;
     node.ip(&["link del cni0".to_owned()])?;
@@ -367,12 +367,16 @@ fn outlives(fixture: &mut KubeProxyCluster) -> anyhow::Result<()> {
         Ok(programs(&fixture.late_node().namespace, fixture.cluster.pods[1].link())? == 1)
     })?;
     fixture.cluster.agent(&name)?.terminate(end)?;
-    fixture.ask()?.iter().try_for_each(|question| question.answer_late(fixture)).context("without the agent")?;
+    fixture
+        .send_requests()?
+        .iter()
+        .try_for_each(|exchange| exchange.answer_late(fixture))
+        .context("without the agent")?;
 
     fixture.late_node().namespace.text("nft delete table inet announcer")?;
-    for question in fixture.ask()? {
+    for exchange in fixture.send_requests()? {
         ensure!(
-            question.answer_late(fixture).is_err(),
+            exchange.answer_late(fixture).is_err(),
             "invalid test setup: late replies are not masqueraded without the rule"
         );
     }
@@ -380,13 +384,17 @@ fn outlives(fixture: &mut KubeProxyCluster) -> anyhow::Result<()> {
     fixture.cluster.start_agent(2, &[])?;
     fixture.cluster.wait_agents()?;
     wait_chain(fixture.late_node())?;
-    fixture.ask()?.iter().try_for_each(|question| question.answer_late(fixture)).context("with the agent back")?;
+    fixture
+        .send_requests()?
+        .iter()
+        .try_for_each(|exchange| exchange.answer_late(fixture))
+        .context("with the agent back")?;
 
     // Send the request before an upgrade that changes the map layout, and the reply after it.
-    let questions = fixture.ask()?;
+    let exchanges = fixture.send_requests()?;
     fixture.cluster.replace_agent(&name, Build::NextLayout, &[])?;
     fixture.cluster.wait_agents()?;
-    questions.iter().try_for_each(|question| question.answer_late(fixture)).context("after an upgrade")?;
+    exchanges.iter().try_for_each(|exchange| exchange.answer_late(fixture)).context("after an upgrade")?;
 
     fixture.cluster.agent(&name)?.terminate(end)?;
     let cleanup = fixture.cluster.agent(&name)?.cli(&["cleanup"])?;

@@ -53,7 +53,7 @@ fn not_ours(scope: &mut Scope) -> anyhow::Result<()> {
     let payload: Vec<u8> = (0..8_000_u32).map(|n| n.to_le_bytes()[0]).collect();
     for _ in 0..20 {
         let (_, back) =
-            traffic::udp_ask(client, to, &payload, Duration::from_secs(2)).context("a fragmented datagram")?;
+            traffic::udp_request(client, to, &payload, Duration::from_secs(2)).context("a fragmented datagram")?;
         ensure!(back == payload, "a fragmented datagram came back changed");
     }
     let answered = ping(client, node_address(1), 5, 4_000)?;

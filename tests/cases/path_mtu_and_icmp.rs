@@ -21,7 +21,7 @@ use crate::{
     },
     lab::{
         Far, Namespace,
-        traffic::{download, fetch, udp_ask, upload},
+        traffic::{download, fetch, udp_request, upload},
         wire,
     },
     runner::{Case, Scope, Suite},
@@ -79,11 +79,11 @@ fn fragmented(scope: &mut Scope) -> anyhow::Result<()> {
     for vip in [IpAddr::from(dual.v4), dual.v6.into()] {
         let mut reached = std::collections::BTreeSet::new();
         wait_for(&format!("{vip} answers"), WAIT_TIMEOUT, || {
-            Ok(udp_ask(client, (vip, 53).into(), b"", FETCH_TIMEOUT).is_ok())
+            Ok(udp_request(client, (vip, 53).into(), b"", FETCH_TIMEOUT).is_ok())
         })?;
         for size in (0..24).map(|n| 1_500 + 450 * n) {
             let payload: Vec<u8> = (0..size).map(|n: u32| n.to_le_bytes()[n as usize % 2]).collect();
-            let (answer, back) = udp_ask(client, (vip, 53).into(), &payload, 2 * FETCH_TIMEOUT)
+            let (answer, back) = udp_request(client, (vip, 53).into(), &payload, 2 * FETCH_TIMEOUT)
                 .with_context(|| format!("a request of {size} bytes"))?;
             ensure!(back == payload, "{size} bytes by {vip} came back as {}, or changed", back.len());
             reached.insert(answer.pod);

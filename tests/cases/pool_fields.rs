@@ -92,22 +92,22 @@ fn serve(cluster: &Cluster, name: &str, address: &str) -> anyhow::Result<()> {
 
 fn families(scope: &mut Scope) -> anyhow::Result<()> {
     let cluster = Cluster::new(scope.run, Shape { nodes: 1, clients: 1 })?;
-    let ask = |policy: &str| {
+    let set_family_policy = |policy: &str| {
         let mut service = objects::service("web");
         service["spec"]["ipFamilyPolicy"] = policy.into();
         cluster.api().apply(&service)
     };
-    ask("PreferDualStack")?;
+    set_family_policy("PreferDualStack")?;
     let first = cluster.address("web", WITHIN)?;
     ensure!(first == pool_address(0) && cluster.addresses("web")?.len() == 1, "{first}");
     cluster.api().apply(&objects::pool("lan-v6", json!([{"cidr": POOL_V6}])))?;
     let both = addresses(&cluster, "web")?;
     ensure!(both[0] == IpAddr::from(first) && both[1].is_ipv6(), "{both:?}");
-    ask("RequireDualStack")?;
+    set_family_policy("RequireDualStack")?;
     // Allocation for a later Service proves that the allocator has processed the change.
     cluster.api().apply(&objects::service("next"))?;
     cluster.address("next", WITHIN)?;
     ensure!(cluster.addresses("web")? == both);
-    ask("SingleStack")?;
+    set_family_policy("SingleStack")?;
     wait_for("the Service has the first address alone", WITHIN, || Ok(cluster.addresses("web")? == both[..1]))
 }

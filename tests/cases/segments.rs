@@ -16,7 +16,7 @@ use crate::{
     cluster::{Carrier, Cluster},
     lab::{
         Shape, client_address,
-        traffic::{Prober, download, fetch, udp_ask, upload},
+        traffic::{Prober, download, fetch, udp_request, upload},
     },
     runner::{Case, Scope, Suite},
     wait::wait_for,
@@ -68,7 +68,7 @@ impl Routed {
         wait_for("the pod answers", WAIT_TIMEOUT, || {
             Ok(fetch(client, self.to, FETCH_TIMEOUT)?.client.ip() == client_address(1))
         })?;
-        udp_ask(client, (self.to.ip(), 53).into(), b"who", FETCH_TIMEOUT)?;
+        udp_request(client, (self.to.ip(), 53).into(), b"who", FETCH_TIMEOUT)?;
         // The client's packets exceed the tunnel MTU until it receives an ICMP error.
         let up = upload(client, self.to, BYTES).context("uploading")?;
         ensure!(up.sent == up.received, "{up:?}");

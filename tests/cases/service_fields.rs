@@ -24,7 +24,7 @@ use crate::{
     },
     lab::{
         POD_PORT, Process, client_address, lan_v6, node_address,
-        traffic::{connect_as, fetch, fetch_as, udp_ask},
+        traffic::{connect_as, fetch, fetch_as, udp_request},
     },
     runner::{Case, Scope, Suite},
     wait::{wait_for, wait_until},
@@ -112,7 +112,7 @@ fn named(scope: &mut Scope) -> anyhow::Result<()> {
             let answer = fetch(client, to, FETCH_TIMEOUT)?;
             ensure!(answer.client.ip() == client_address(1), "the pod sees {}", answer.client);
             tcp.insert(answer.pod);
-            udp.insert(udp_ask(client, to, b"name?", FETCH_TIMEOUT)?.0.pod);
+            udp.insert(udp_request(client, to, b"name?", FETCH_TIMEOUT)?.0.pod);
         }
         Ok(tcp == wanted && udp == wanted)
     })?;
@@ -295,7 +295,7 @@ fn host_network(scope: &mut Scope) -> anyhow::Result<()> {
     for _ in 0..5 {
         let answer = fetch(cluster.lab.client(), to, FETCH_TIMEOUT)?;
         ensure!(answer.pod == "host" && answer.client.ip() == client_address(1), "{answer:?}");
-        let (answer, _) = udp_ask(cluster.lab.client(), (vip, 53).into(), b"who", FETCH_TIMEOUT)?;
+        let (answer, _) = udp_request(cluster.lab.client(), (vip, 53).into(), b"who", FETCH_TIMEOUT)?;
         ensure!(answer.pod == "host", "{answer:?}");
     }
     // A source port that was used for the VIP also works for the node's IP.

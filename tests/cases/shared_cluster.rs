@@ -48,7 +48,7 @@ impl Served {
     }
 
     /// Sends one request to the Service.
-    pub(crate) fn fetch(&self) -> anyhow::Result<traffic::Answer> {
+    pub(crate) fn fetch(&self) -> anyhow::Result<traffic::Response> {
         traffic::fetch(self.cluster.lab.client(), self.http(), FETCH_TIMEOUT)
     }
 

@@ -69,18 +69,18 @@ fn directly(scope: &mut Scope) -> anyhow::Result<()> {
         traffic::fetch_as(client, from, served.http(), RETRY_TIMEOUT).context("the VIP, after the pod itself")?;
         let socket = client.run(|| UdpSocket::bind(from))?;
         socket.set_read_timeout(Some(FETCH_TIMEOUT))?;
-        let ask = |to: SocketAddr| -> anyhow::Result<String> {
+        let send_query = |to: SocketAddr| -> anyhow::Result<String> {
             let mut answer = [0; 512];
             socket.send_to(b"who", to)?;
             let (len, answered_by) = socket.recv_from(&mut answer)?;
             ensure!(answered_by == to, "{answered_by} answers a datagram from port {port} to {to}");
             Ok(String::from_utf8_lossy(&answer[..len]).into_owned())
         };
-        let answer = ask((served.vip, 53).into())?;
+        let answer = send_query((served.vip, 53).into())?;
         let pod =
             served.cluster.pods.iter().find(|pod| answer.contains(&pod.name)).context("an unknown pod answered")?;
-        ask((pod.address, POD_PORT).into())?;
-        ask((served.vip, 53).into())?;
+        send_query((pod.address, POD_PORT).into())?;
+        send_query((served.vip, 53).into())?;
     }
     Ok(())
 }
@@ -153,7 +153,7 @@ fn udp(scope: &mut Scope) -> anyhow::Result<()> {
     let mut pods = BTreeSet::new();
     for size in [0, 1, 2, 3, 64, 511, 1024, 1200].into_iter().cycle().take(48) {
         let payload: Vec<u8> = (0..size).map(|n: u32| n.to_le_bytes()[0]).collect();
-        let (answer, back) = traffic::udp_ask(served.cluster.lab.client(), served.dns(), &payload, FETCH_TIMEOUT)?;
+        let (answer, back) = traffic::udp_request(served.cluster.lab.client(), served.dns(), &payload, FETCH_TIMEOUT)?;
         ensure!(back == payload, "{size} bytes came back as {}", back.len());
         ensure!(answer.client.ip() == IpAddr::V4(client_address(1)), "the pod sees {}", answer.client);
         pods.insert(answer.pod);
@@ -202,7 +202,7 @@ fn pod_without_offload(scope: &mut Scope) -> anyhow::Result<()> {
     for _ in 0..12 {
         let transfer = traffic::download(client, served.http(), 1_000_000)?;
         ensure!(transfer.sent == transfer.received, "{transfer:?}");
-        let (answer, _) = traffic::udp_ask(client, served.dns(), b"checksum", FETCH_TIMEOUT)?;
+        let (answer, _) = traffic::udp_request(client, served.dns(), b"checksum", FETCH_TIMEOUT)?;
         reached.insert(answer.pod);
     }
     ensure!(wire::checksum_errors(client)? == before, "replies came with wrong checksums");

@@ -8,7 +8,7 @@ use crate::{
     cases::shared_cluster::{FETCH_TIMEOUT, Served},
     cluster::Cluster,
     kube::Binaries,
-    lab::{Shape, traffic::udp_ask, wire},
+    lab::{Shape, traffic::udp_request, wire},
     runner::{Case, Scope, Suite, skip},
 };
 
@@ -36,7 +36,7 @@ fn captured(scope: &mut Scope) -> anyhow::Result<()> {
         let captures: Vec<_> = served.cluster.agents.keys().map(|node| threads.spawn(move || capture(node))).collect();
         while captures.iter().any(|capture| !capture.is_finished()) {
             served.fetch()?;
-            udp_ask(client, served.dns(), &PAYLOAD, FETCH_TIMEOUT)?;
+            udp_request(client, served.dns(), &PAYLOAD, FETCH_TIMEOUT)?;
             wire::arp_answers(client, served.vip, Duration::from_millis(50))?;
         }
         for capture in captures {

@@ -12,7 +12,7 @@ use crate::{
     kube::objects,
     lab::{
         RoadWarrior, Shape,
-        traffic::{Held, Prober, download, fetch, udp_ask, upload},
+        traffic::{Held, Prober, download, fetch, udp_request, upload},
     },
     runner::{Case, Scope, Suite},
     wait::wait_for,
@@ -113,7 +113,7 @@ fn reached(environment: Environment, scope: &mut Scope) -> anyhow::Result<()> {
     }
     // The replies fit the LAN's MTU, but not that of a tunnel between nodes.
     for _ in 0..30 {
-        udp_ask(client, served.dns(), &[b'l'; 1_430], FETCH_TIMEOUT).context("a long answer")?;
+        udp_request(client, served.dns(), &[b'l'; 1_430], FETCH_TIMEOUT).context("a long answer")?;
     }
     // An untranslated reply would reach the client with the pod's IP as its source.
     for line in [

@@ -32,7 +32,7 @@ use super::Namespace;
 
 /// A captured ARP frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ArpSeen {
+pub struct ObservedArp {
     /// The Ethernet source address.
     pub frame_source: Mac,
     pub sender_mac: Mac,
@@ -42,7 +42,7 @@ pub struct ArpSeen {
 }
 
 /// Sends one ARP request for `address` from `requester` and returns the replies received within `window`.
-pub fn arp_answers(requester: &Namespace, address: Ipv4Addr, window: Duration) -> anyhow::Result<Vec<ArpSeen>> {
+pub fn arp_answers(requester: &Namespace, address: Ipv4Addr, window: Duration) -> anyhow::Result<Vec<ObservedArp>> {
     requester.run(|| {
         let link = link()?;
         let (mut send, mut receive) = open(&link)?;
@@ -129,7 +129,7 @@ fn payload(frame: &[u8], address: Ipv4Addr, port: u16) -> Option<Vec<u8>> {
 #[derive(Debug)]
 pub struct ArpWatch {
     stop: Arc<AtomicBool>,
-    thread: JoinHandle<anyhow::Result<Vec<ArpSeen>>>,
+    thread: JoinHandle<anyhow::Result<Vec<ObservedArp>>>,
 }
 
 impl ArpWatch {
@@ -156,7 +156,7 @@ impl ArpWatch {
     }
 
     /// Stops capturing and returns the frames.
-    pub fn finish(self) -> anyhow::Result<Vec<ArpSeen>> {
+    pub fn finish(self) -> anyhow::Result<Vec<ObservedArp>> {
         self.stop.store(true, Ordering::Relaxed);
         self.thread.join().map_err(|_| anyhow::anyhow!("the ARP watch panicked"))?
     }
@@ -230,13 +230,13 @@ pub(super) fn gather<T>(
     Ok(seen)
 }
 
-pub(super) fn parse(frame: &[u8]) -> Option<ArpSeen> {
+pub(super) fn parse(frame: &[u8]) -> Option<ObservedArp> {
     let ethernet = EthernetPacket::new(frame)?;
     if ethernet.get_ethertype() != EtherTypes::Arp {
         return None;
     }
     let arp = ArpPacket::new(ethernet.payload())?;
-    Some(ArpSeen {
+    Some(ObservedArp {
         frame_source: Mac(ethernet.get_source().octets()),
         sender_mac: Mac(arp.get_sender_hw_addr().octets()),
         sender: arp.get_sender_proto_addr(),

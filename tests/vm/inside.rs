@@ -22,7 +22,7 @@ use nix::mount::{MsFlags, mount};
 use self::node::Node;
 use super::{
     links::set_up,
-    protocol::{Answer, Order},
+    protocol::{Order, Response},
 };
 use crate::{
     lab::{RunId, traffic::server},
@@ -151,7 +151,7 @@ fn serve() -> anyhow::Result<()> {
     let orders = BufReader::new(line.try_clone()?);
     let mut scope = Scope::new(RunId::new(std::process::id(), 1), false, PathBuf::from("/tmp"));
     let mut node = Node::default();
-    respond(&mut line, &Answer::Ready)?;
+    respond(&mut line, &Response::Ready)?;
     for order in orders.lines() {
         let order = order.context("reading a command")?;
         match serde_json::from_str(&order).with_context(|| format!("invalid command {order:?}"))? {
@@ -159,22 +159,22 @@ fn serve() -> anyhow::Result<()> {
             Order::Case(name) => {
                 let verdict = run(&name, &mut scope);
                 for note in scope.take_notes() {
-                    respond(&mut line, &Answer::Note(note))?;
+                    respond(&mut line, &Response::Note(note))?;
                 }
-                respond(&mut line, &Answer::Verdict(verdict))?;
+                respond(&mut line, &Response::Verdict(verdict))?;
             }
             order => {
                 let verdict = match node.execute(order) {
                     Ok(said) => {
-                        respond(&mut line, &Answer::Note(said))?;
+                        respond(&mut line, &Response::Note(said))?;
                         Verdict::Passed
                     }
                     Err(error) => Verdict::Failed(format!("{error:#}")),
                 };
-                respond(&mut line, &Answer::Verdict(verdict))?;
+                respond(&mut line, &Response::Verdict(verdict))?;
             }
         }
-        respond(&mut line, &Answer::Ready)?;
+        respond(&mut line, &Response::Ready)?;
     }
     Ok(())
 }
@@ -187,7 +187,7 @@ fn run(name: &str, scope: &mut Scope) -> Verdict {
     }
 }
 
-fn respond(line: &mut File, answer: &Answer) -> anyhow::Result<()> {
+fn respond(line: &mut File, answer: &Response) -> anyhow::Result<()> {
     let text = serde_json::to_string(answer)? + "\n";
     line.write_all(text.as_bytes()).context("answering the host")
 }

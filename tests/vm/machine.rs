@@ -17,7 +17,7 @@ use super::{
     initramfs::Archive,
     kernel::{Kernel, guest},
     programs,
-    protocol::{Answer, Order, ResponseReader},
+    protocol::{Order, Response, ResponseReader},
 };
 use crate::{
     lab::{Namespace, RunId, reaper},
@@ -134,7 +134,7 @@ impl Machine {
     /// Waits until the VM accepts commands.
     pub(super) fn wait_ready(&mut self) -> anyhow::Result<()> {
         let first = self.line(self.ready_by).context("the VM did not boot")?;
-        if serde_json::from_str(&first).ok() != Some(Answer::Ready) {
+        if serde_json::from_str(&first).ok() != Some(Response::Ready) {
             bail!("unexpected first message from the VM: {first:?}");
         }
         // The file uses host memory, and the VM has its own copy by now.

@@ -53,7 +53,7 @@ pub(super) enum Order {
 /// A message from a VM to the host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(super) enum Answer {
+pub(super) enum Response {
     /// The VM is ready for a command.
     Ready,
     /// A note for the test report.
@@ -75,14 +75,14 @@ impl ResponseReader {
     /// Fails on an invalid message, or on a missing or duplicate verdict.
     pub(super) fn feed(&mut self, line: &str) -> anyhow::Result<bool> {
         match serde_json::from_str(line) {
-            Ok(Answer::Note(note)) => self.notes.push(note),
-            Ok(Answer::Verdict(verdict)) => {
+            Ok(Response::Note(note)) => self.notes.push(note),
+            Ok(Response::Verdict(verdict)) => {
                 if let Some(first) = &self.verdict {
                     bail!("the VM sent two verdicts: {first:?}, then {verdict:?}");
                 }
                 self.verdict = Some(verdict);
             }
-            Ok(Answer::Ready) => {
+            Ok(Response::Ready) => {
                 ensure!(self.verdict.is_some(), "the VM sent no verdict");
                 return Ok(true);
             }
@@ -101,7 +101,7 @@ impl ResponseReader {
 mod tests {
     use super::*;
 
-    fn feed(answers: &[Answer]) -> anyhow::Result<bool> {
+    fn feed(answers: &[Response]) -> anyhow::Result<bool> {
         let mut reader = ResponseReader::default();
         let mut done = false;
         for answer in answers {
@@ -112,17 +112,17 @@ mod tests {
 
     #[test]
     fn vm_command_completes_after_verdict_and_ready_messages() {
-        let note = Answer::Note("12 instructions".to_owned());
-        assert!(!feed(&[note.clone(), Answer::Verdict(Verdict::Passed)]).unwrap());
-        assert!(feed(&[note, Answer::Verdict(Verdict::Passed), Answer::Ready]).unwrap());
+        let note = Response::Note("12 instructions".to_owned());
+        assert!(!feed(&[note.clone(), Response::Verdict(Verdict::Passed)]).unwrap());
+        assert!(feed(&[note, Response::Verdict(Verdict::Passed), Response::Ready]).unwrap());
     }
 
     #[test]
     fn missing_or_duplicate_verdict_is_rejected() {
-        let failed = Answer::Verdict(Verdict::Failed("no such device".to_owned()));
-        let said = |answers: &[Answer]| feed(answers).unwrap_err().to_string();
-        assert!(said(&[Answer::Ready]).contains("no verdict"));
-        assert!(said(&[Answer::Verdict(Verdict::Passed), failed]).contains("two verdicts"));
+        let failed = Response::Verdict(Verdict::Failed("no such device".to_owned()));
+        let said = |answers: &[Response]| feed(answers).unwrap_err().to_string();
+        assert!(said(&[Response::Ready]).contains("no verdict"));
+        assert!(said(&[Response::Verdict(Verdict::Passed), failed]).contains("two verdicts"));
     }
 
     #[test]

@@ -77,7 +77,7 @@ impl Agent {
         if let Some(advertisements) = self.advertisements.as_mut().filter(|_| has_pool || has_peer) {
             let others = self.state.other_links.values().filter(|_| has_peer);
             let links = self.state.links.values().chain(others).filter(|link| link.up);
-            advertisements.ask(links.map(|link| link.index));
+            advertisements.solicit(links.map(|link| link.index));
         }
     }
 }

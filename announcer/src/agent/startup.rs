@@ -128,7 +128,7 @@ pub(super) async fn run(settings: Settings) -> anyhow::Result<()> {
         move || clock.now(),
         event_sender.clone(),
         Arc::new(move |outcome| metrics.peer_datagram(outcome)),
-        Arc::new(move |question| other_agents::answer(query_observer.clone(), question).boxed()),
+        Arc::new(move |request| other_agents::answer(query_observer.clone(), request).boxed()),
     );
     suspect_channels.into_iter().for_each(|channels| peers.connect_prober(channels));
     let announcer = Announcer::start().context("cannot start the L2 announcement thread")?;

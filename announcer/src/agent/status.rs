@@ -315,7 +315,7 @@ impl Agent {
                 mtu: link.mtu,
                 up: link.up,
                 mode: link.attached.filter(|_| self.datapath.is_in_place(&link.name)),
-                beside: attached.and_then(|attached| attached.beside),
+                secondary_mode: attached.and_then(|attached| attached.secondary_mode),
                 occupant: attached
                     .and_then(|attached| attached.occupant.as_ref())
                     .map(|program| program.description.clone()),

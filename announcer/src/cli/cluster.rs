@@ -26,7 +26,7 @@ pub(super) struct ClusterAccess {
 
 impl ClusterAccess {
     /// Runs `query` with a client for the API server.
-    pub(super) fn ask<T, F: Future<Output = anyhow::Result<T>>>(
+    pub(super) fn with_api<T, F: Future<Output = anyhow::Result<T>>>(
         &self,
         query: impl FnOnce(ApiServer) -> F,
     ) -> anyhow::Result<T> {

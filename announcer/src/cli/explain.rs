@@ -13,10 +13,10 @@ use std::{
 
 use announcer_core::{
     explain::{
-        Explanation, Finding, Path, Question, Reason, Step, Target, Verdict,
+        Explanation, Finding, Path, Query, Reason, Step, Target, Verdict,
         connections::{self, ConnectResult, OwnPods, TestConnection},
         explain,
-        lan::{self, NeighbourAnswers},
+        lan::{self, NeighbourReplies},
     },
     ipam::IpamSettings,
     state::{ClusterState, Endpoint, LinkReport, Mac, Moment, ObjectName, Protocol},
@@ -73,7 +73,7 @@ const INCONCLUSIVE: u8 = 3;
 #[derive(Debug, PartialEq, Serialize)]
 struct Report {
     /// True if no check failed.
-    works: bool,
+    passed: bool,
     /// The first failure and its remedy, or a success message.
     summary: String,
     findings: Vec<Finding>,
@@ -81,11 +81,11 @@ struct Report {
 
 impl Explain {
     pub(super) fn run(&self) -> anyhow::Result<ExitCode> {
-        let question = question(&self.target, self.namespace.as_deref(), self.from)?;
-        let (state, Explanation { mut findings, paths, routed }) = self.cluster.ask(async |api| {
+        let query = query(&self.target, self.namespace.as_deref(), self.from)?;
+        let (state, Explanation { mut findings, paths, routed }) = self.cluster.with_api(async |api| {
             let state = self.cluster.state(&api, &[]).await?;
             let settings = IpamSettings::new(&state, jiff::Timestamp::now().as_second());
-            let mut explanation = explain(&state, &settings, Moment::default(), &question);
+            let mut explanation = explain(&state, &settings, Moment::default(), &query);
             for path in explanation.paths.iter_mut().take(MAX_PORTS) {
                 path.network_policies = network_policies::of_service(&api.client, &path.service).await;
             }
@@ -109,13 +109,13 @@ impl Explain {
     /// Adds the results of packet traces, probes and test connections, if this machine is a cluster node.
     fn add_live_checks(&self, state: &ClusterState, paths: &[Path], agents: &Agents, findings: &mut Vec<Finding>) {
         let can_try = |path: &&Path| Request::of(&path.port).is_some();
-        let mut asked = BTreeSet::new();
+        let mut probed = BTreeSet::new();
         for path in paths.iter().take(MAX_PORTS) {
             if is_broken(findings) {
                 return;
             }
             // Probe ARP or NDP once per VIP. Report an untestable port only if the VIP has no testable one.
-            let is_first = asked.insert(path.vip);
+            let is_first = probed.insert(path.vip);
             let is_tried = can_try(&path) || !paths.iter().filter(can_try).any(|other| other.vip == path.vip);
             if !self.quiet {
                 findings.extend(self.run_live_checks(state, path, agents, (is_first, is_tried)));
@@ -146,7 +146,7 @@ impl Explain {
                 protocol: path.port.protocol.number(),
                 forget: false,
             };
-            findings.push(connections::of_client(state, path, client, &datapath::seen(state, path, all, agents)));
+            findings.push(connections::of_client(state, path, client, &datapath::observed(state, path, all, agents)));
         }
     }
 
@@ -210,12 +210,12 @@ impl LocalNode<'_> {
         findings
     }
 
-    fn who_answers(&self, state: &ClusterState, path: &Path, leader: Mac) -> std::io::Result<NeighbourAnswers> {
+    fn who_answers(&self, state: &ClusterState, path: &Path, leader: Mac) -> std::io::Result<NeighbourReplies> {
         /// Maximum number of agentless nodes whose MAC addresses are resolved with ARP or NDP.
         const MAX_NODES: usize = 8;
         let who_has = |address, host| client_probe::who_has(&self.interface, address, host);
         let broadcast = who_has(path.vip, None)?;
-        let mut answers = NeighbourAnswers { local_node: self.name.clone(), broadcast, ..NeighbourAnswers::default() };
+        let mut answers = NeighbourReplies { local_node: self.name.clone(), broadcast, ..NeighbourReplies::default() };
         if answers.broadcast.is_empty() {
             answers.leader_unicast = !who_has(path.vip, Some(leader))?.is_empty();
         }
@@ -262,7 +262,7 @@ impl LocalNode<'_> {
                 protocol: path.port.protocol.number(),
                 forget: true,
             };
-            let seen = datapath::seen(state, path, opened, agents);
+            let seen = datapath::observed(state, path, opened, agents);
             findings.push(connections::opened(name, path, client, &trials));
             let ending = |trial: TestConnection| match answers.get(&trial.0) {
                 Some(true) => (trial, ConnectResult::Refused),
@@ -341,18 +341,18 @@ fn mac_of(state: &ClusterState, node: &str, vip: IpAddr) -> Option<Mac> {
 
 /// Parses a target such as `10.0.10.200:443`, `[fd00::1]:443`, `shop/web:80`, `web.home.lan` or
 /// `https://web.home.lan/login`.
-fn question(text: &str, namespace: Option<&str>, client: Option<IpAddr>) -> anyhow::Result<Question> {
+fn query(text: &str, namespace: Option<&str>, client: Option<IpAddr>) -> anyhow::Result<Query> {
     if let Some((scheme, rest)) = text.split_once("://") {
         let host = rest.split(['/', '?', '#']).next().unwrap_or_default();
         let of_scheme = [("http", 80), ("https", 443)].into_iter().find(|(name, _)| *name == scheme);
-        let question = question(host, namespace, client)?;
-        return Ok(Question { port: question.port.or(of_scheme.map(|(_, port)| port)), ..question });
+        let query = query(host, namespace, client)?;
+        return Ok(Query { port: query.port.or(of_scheme.map(|(_, port)| port)), ..query });
     }
     if let Ok(address) = text.parse::<SocketAddr>() {
-        return Ok(Question { target: Target::Address(address.ip()), port: Some(address.port()), client });
+        return Ok(Query { target: Target::Address(address.ip()), port: Some(address.port()), client });
     }
     if let Ok(address) = text.trim_matches(['[', ']']).parse() {
-        return Ok(Question { target: Target::Address(address), port: None, client });
+        return Ok(Query { target: Target::Address(address), port: None, client });
     }
     let (name, port) = match text.rsplit_once(':') {
         Some((name, port)) => {
@@ -374,19 +374,19 @@ fn question(text: &str, namespace: Option<&str>, client: Option<IpAddr>) -> anyh
             Target::Service(ObjectName { namespace: namespace.unwrap_or("default").to_owned(), name: name.to_owned() })
         }
     };
-    Ok(Question { target, port, client })
+    Ok(Query { target, port, client })
 }
 
 impl Report {
     fn new(findings: Vec<Finding>) -> Self {
         let with = |verdict| findings.iter().find(|finding| finding.verdict == verdict);
-        let works = with(Verdict::Failed).is_none();
+        let passed = with(Verdict::Failed).is_none();
         let summary = match (with(Verdict::Failed), with(Verdict::Unknown)) {
             (Some(broken), _) => broken.text.clone(),
             (None, Some(unseen)) => format!("No problems found in the cluster state. {}", unseen.text),
             (None, None) => findings.last().map(|last| last.text.clone()).unwrap_or_default(),
         };
-        Self { works, summary, findings }
+        Self { passed, summary, findings }
     }
 
     /// Returns the detailed exit code, which the kubectl plugin uses to decide whether to query another node.
@@ -402,7 +402,7 @@ impl Report {
     }
 
     fn code(&self) -> u8 {
-        match self.works {
+        match self.passed {
             false => STEP_FAILED,
             true if self.findings.iter().any(|finding| finding.verdict == Verdict::Unknown) => INCONCLUSIVE,
             true => 0,
@@ -429,7 +429,7 @@ mod tests {
 
     #[test]
     fn parses_ip_service_and_url_targets() {
-        let target = |text| question(text, None, None).map(|question| (question.target, question.port)).unwrap();
+        let target = |text| query(text, None, None).map(|query| (query.target, query.port)).unwrap();
         let service = |namespace: &str, name: &str| {
             Target::Service(ObjectName { namespace: namespace.to_owned(), name: name.to_owned() })
         };
@@ -442,20 +442,20 @@ mod tests {
         assert_eq!(target("web"), (service("default", "web"), None));
         assert_eq!(target("https://10.0.10.200/login?next=a:b"), (address("10.0.10.200"), Some(443)));
         assert_eq!(target("http://[fd00::1]:8080"), (address("fd00::1"), Some(8080)));
-        assert!(question("shop/web:http", None, None).unwrap_err().to_string().contains("\"http\""));
+        assert!(query("shop/web:http", None, None).unwrap_err().to_string().contains("\"http\""));
     }
 
     #[test]
     fn summary_and_exit_code_reflect_worst_verdict() {
         let finding = |verdict, text: &str| Finding { step: Step::Port, verdict, reason: None, text: text.to_owned() };
-        let (works, unseen) = (finding(Verdict::Passed, "fine"), finding(Verdict::Unknown, "Run on another node."));
+        let (passed, unseen) = (finding(Verdict::Passed, "fine"), finding(Verdict::Unknown, "Run on another node."));
         let report = |findings: &[&Finding]| {
             let report = Report::new(findings.iter().map(|finding| (*finding).clone()).collect());
             (report.code(), report.summary)
         };
-        assert_eq!(report(&[&works, &finding(Verdict::Failed, "Fix it.")]), (STEP_FAILED, "Fix it.".to_owned()));
-        assert_eq!(report(&[&works]), (0, "fine".to_owned()));
-        let (code, summary) = report(&[&works, &unseen]);
+        assert_eq!(report(&[&passed, &finding(Verdict::Failed, "Fix it.")]), (STEP_FAILED, "Fix it.".to_owned()));
+        assert_eq!(report(&[&passed]), (0, "fine".to_owned()));
+        let (code, summary) = report(&[&passed, &unseen]);
         assert!(code == INCONCLUSIVE && summary.ends_with("Run on another node."), "{summary}");
     }
 }

@@ -59,7 +59,7 @@ struct Report<'a> {
 impl Migrate {
     pub(super) fn run(&self) -> anyhow::Result<ExitCode> {
         let (objects, state) = if self.file.is_empty() {
-            self.cluster.ask(async |api| {
+            self.cluster.with_api(async |api| {
                 let objects = read_cluster(&api.client, self.from).await?;
                 // announcer's CRDs may not be installed yet.
                 Ok((objects, self.cluster.state(&api, &[Kind::Pools, Kind::Policies]).await?))

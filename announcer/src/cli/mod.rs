@@ -91,7 +91,7 @@ struct Health {
 impl Health {
     fn run(&self) -> anyhow::Result<()> {
         let path = if self.ready { path::READY } else { path::ALIVE };
-        let answer: String = control::ask(&self.paths.load()?.control_socket(), path)?;
+        let answer: String = control::request(&self.paths.load()?.control_socket(), path)?;
         println!("{answer}");
         Ok(())
     }

@@ -35,7 +35,7 @@ impl ReportQuery {
     pub(super) fn run(&self) -> anyhow::Result<()> {
         let socket = self.paths.load()?.control_socket();
         // If the agent does not respond, include the error in the report.
-        let ask = |path| control::ask(&socket, path).unwrap_or_else(|error| Value::String(error.to_string()));
+        let request = |path| control::request(&socket, path).unwrap_or_else(|error| Value::String(error.to_string()));
         let kernel = nix::sys::utsname::uname()?;
         let kernel = [kernel.sysname(), kernel.release(), kernel.version(), kernel.machine()];
         let is_setting = |name: &String| name.starts_with("ANNOUNCER_") || name == "NODE_NAME";
@@ -47,10 +47,10 @@ impl ReportQuery {
                 .filter(|(name, _)| is_setting(name))
                 .map(|(name, value)| (name, value.to_string_lossy().into_owned()))
                 .collect(),
-            status: ask(path::STATUS),
-            vips: ask(path::VIPS),
-            services: ask(path::SERVICES),
-            metrics: ask(path::METRICS),
+            status: request(path::STATUS),
+            vips: request(path::VIPS),
+            services: request(path::SERVICES),
+            metrics: request(path::METRICS),
         };
         show::write(&serde_saphyr::to_string(&report)?)
     }

@@ -17,7 +17,7 @@ pub(super) fn show<T: Serialize + DeserializeOwned>(
     path: &str,
     table: impl FnOnce(&T) -> String,
 ) -> anyhow::Result<()> {
-    let answer = control::ask::<T>(&query.paths.load()?.control_socket(), path)?;
+    let answer = control::request::<T>(&query.paths.load()?.control_socket(), path)?;
     print(query.output, &answer, table)
 }
 

@@ -36,7 +36,7 @@ impl StatusQuery {
         let socket = self.agent.paths.load()?.control_socket();
         let format = if self.node.is_some() { table::node } else { table::status };
         loop {
-            let status = control::ask::<Status>(&socket, path::STATUS)?;
+            let status = control::request::<Status>(&socket, path::STATUS)?;
             if let Some(other) = self.node.as_ref().filter(|node| !node.is_empty() && **node != status.node) {
                 bail!("this agent runs on node {}; use `kubectl announcer status --node {other}`", status.node);
             }

@@ -47,7 +47,7 @@ fn liveness(liveness: Liveness) -> &'static str {
 /// handles the rest.
 fn mode(link: &LinkStatus) -> String {
     let Some(mode) = link.mode else { return "not attached".to_owned() };
-    [Some(mode), link.beside].into_iter().flatten().map(AttachMode::name).collect::<Vec<_>>().join(" + ")
+    [Some(mode), link.secondary_mode].into_iter().flatten().map(AttachMode::name).collect::<Vec<_>>().join(" + ")
 }
 
 /// Formats the cluster status, as seen by one agent.

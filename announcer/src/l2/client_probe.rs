@@ -119,8 +119,9 @@ fn answer_for(vip: IpAddr, frame: &[u8]) -> Option<Mac> {
         }
         // RFC 4861, 4.4: next header 58, type 136, then the target address.
         IpAddr::V6(vip) => {
-            let is_answer = payload.get(6)? == &58 && payload.get(40)? == &136 && payload.get(48..64)? == vip.octets();
-            is_answer.then(|| mac(frame, 6))?
+            let is_response =
+                payload.get(6)? == &58 && payload.get(40)? == &136 && payload.get(48..64)? == vip.octets();
+            is_response.then(|| mac(frame, 6))?
         }
     }
 }
@@ -209,7 +210,7 @@ const SYNTHETIC_MAC: Mac = Mac([2, 0, 0, 0, 0, 1]);
 
 /// Builds a synthetic ARP or NDP probe for `vip`, addressed to the MAC `leader`. Used for tracing and never sent.
 #[must_use]
-pub fn question(vip: IpAddr, leader: Mac) -> Vec<u8> {
+pub fn neighbour_request(vip: IpAddr, leader: Mac) -> Vec<u8> {
     super::probe(vip, SYNTHETIC_MAC, Some(leader))
 }
 
@@ -368,8 +369,8 @@ mod tests {
                 IpAddr::V6(vip) => super::super::icmpv6::advertisement(vip, LEADER),
             };
             assert_eq!((answer_for(ip(vip), &answer), answer_for(ip(other), &answer)), (Some(LEADER), None), "{vip}");
-            let question = super::super::probe(ip(vip), CLIENT, None);
-            assert_eq!(answer_for(ip(vip), &question), None, "a probe must not be parsed as a reply");
+            let probe = super::super::probe(ip(vip), CLIENT, None);
+            assert_eq!(answer_for(ip(vip), &probe), None, "a probe must not be parsed as a reply");
         }
     }
 

@@ -34,7 +34,7 @@ const SOLICITATION_INTERVAL: Duration = Duration::from_secs(4);
 #[derive(Debug)]
 pub struct RouterAdvertisements {
     /// Channel for the indexes of the interfaces on which to send Router Solicitations.
-    ask: mpsc::UnboundedSender<u32>,
+    solicitations: mpsc::UnboundedSender<u32>,
     solicited_links: Vec<u32>,
 }
 
@@ -57,20 +57,20 @@ pub fn listen(events: mpsc::Sender<StateEvent>) -> io::Result<RouterAdvertisemen
     socket.set_multicast_hops_v6(HOP_LIMIT.unsigned_abs())?;
     // SAFETY: the socket owns its descriptor and is closed only when the AsyncFd is dropped.
     let socket = unsafe { AsyncFd::register_with_interest(socket, Interest::READABLE) }?;
-    let (ask, requests) = mpsc::unbounded_channel();
+    let (solicitations, requests) = mpsc::unbounded_channel();
     tokio::spawn(run(socket, requests, events));
-    Ok(RouterAdvertisements { ask, solicited_links: Vec::new() })
+    Ok(RouterAdvertisements { solicitations, solicited_links: Vec::new() })
 }
 
 impl RouterAdvertisements {
     /// Sends Router Solicitations on the interfaces with these indexes, once per interface. An unsolicited
     /// advertisement can take up to 30 minutes to arrive.
-    pub fn ask(&mut self, links: impl IntoIterator<Item = u32>) {
+    pub fn solicit(&mut self, links: impl IntoIterator<Item = u32>) {
         for link in links {
             if !self.solicited_links.contains(&link) {
                 self.solicited_links.push(link);
                 // Fails only if the task has exited, which happens at shutdown.
-                let _ = self.ask.send(link);
+                let _ = self.solicitations.send(link);
             }
         }
     }

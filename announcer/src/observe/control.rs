@@ -26,7 +26,7 @@ use tokio::{
 
 use super::{
     Observer, Query,
-    dry_run::{self, Question},
+    dry_run::{self, DiagnosticRequest},
     packets::{PacketFilter, Record},
 };
 
@@ -46,8 +46,8 @@ pub mod path {
     /// Streams [`super::super::packets::Record`]s. Append `/LENGTH/ADDRESS` or `/LENGTH/all` to the path; frames are
     /// truncated to `LENGTH` bytes.
     pub const PACKETS: &str = "/v1/packets";
-    /// Accepts a [`super::super::dry_run::Question`] as the request body and returns a
-    /// [`super::super::dry_run::Answer`]. Append `/NODE` to the path to select the node.
+    /// Accepts a [`super::super::dry_run::DiagnosticRequest`] as the request body and returns a
+    /// [`super::super::dry_run::DiagnosticResponse`]. Append `/NODE` to the path to select the node.
     pub const DRY_RUN: &str = "/v1/dry-run";
     /// Liveness check. Returns `"ok"`, or the same error as `/healthz`.
     pub const ALIVE: &str = "/v1/healthz";
@@ -105,7 +105,7 @@ pub fn serve(socket: &Path, observer: Observer) -> Result<impl Future<Output = i
         .route(&format!("{}/{{seconds}}", path::TOP), get(top))
         .route(path::METRICS, get(metrics))
         .route(&format!("{}/{{max_len}}/{{address}}", path::PACKETS), get(packets))
-        .route(&format!("{}/{{node}}", path::DRY_RUN), post(ask_node))
+        .route(&format!("{}/{{node}}", path::DRY_RUN), post(dry_run_on_node))
         .route(path::ALIVE, get(|State(observer): State<Observer>| async move { health(observer.health.alive()) }))
         .route(path::READY, get(|State(observer): State<Observer>| async move { health(observer.health.ready()) }))
         .with_state(observer);
@@ -120,7 +120,7 @@ fn health(health: Result<(), String>) -> Response {
 }
 
 async fn metrics(State(observer): State<Observer>) -> Response {
-    match observer.ask(Query::Readings).await.map(|readings| observer.metrics.encode(readings)) {
+    match observer.query(Query::Readings).await.map(|readings| observer.metrics.encode(readings)) {
         Ok(Ok(text)) => Json(text.lines().collect::<Vec<_>>()).into_response(),
         Ok(Err(error)) => (StatusCode::SERVICE_UNAVAILABLE, error.to_string()).into_response(),
         Err(error) => (StatusCode::SERVICE_UNAVAILABLE, error.to_string()).into_response(),
@@ -139,7 +139,7 @@ async fn top(State(observer): State<Observer>, UrlPath(seconds): UrlPath<u64>) -
 
 async fn packets(State(observer): State<Observer>, UrlPath((max_len, address)): UrlPath<(u32, String)>) -> Response {
     let filter = PacketFilter { address: address.parse().ok(), max_len };
-    let records = match observer.ask(|to| Query::Packets(filter, to)).await {
+    let records = match observer.query(|to| Query::Packets(filter, to)).await {
         Ok(Ok(records)) => records,
         Ok(Err(error)) => return (StatusCode::SERVICE_UNAVAILABLE, error).into_response(),
         Err(error) => return (StatusCode::SERVICE_UNAVAILABLE, error.to_string()).into_response(),
@@ -157,19 +157,19 @@ async fn packets(State(observer): State<Observer>, UrlPath((max_len, address)): 
     Body::from_stream(stream).into_response()
 }
 
-async fn ask_node(
+async fn dry_run_on_node(
     State(observer): State<Observer>,
     UrlPath(node): UrlPath<String>,
-    Json(question): Json<Question>,
+    Json(diagnostic): Json<DiagnosticRequest>,
 ) -> Response {
-    match dry_run::ask(&observer, &node, question).await {
+    match dry_run::send(&observer, &node, diagnostic).await {
         Ok(answer) => Json(answer).into_response(),
         Err(why) => (StatusCode::SERVICE_UNAVAILABLE, why).into_response(),
     }
 }
 
 async fn answer<T: Serialize>(observer: Observer, query: impl FnOnce(oneshot::Sender<T>) -> Query) -> Response {
-    match observer.ask(query).await {
+    match observer.query(query).await {
         Ok(value) => Json(value).into_response(),
         Err(error) => (StatusCode::SERVICE_UNAVAILABLE, error.to_string()).into_response(),
     }
@@ -179,7 +179,7 @@ async fn answer<T: Serialize>(observer: Observer, query: impl FnOnce(oneshot::Se
 ///
 /// # Errors
 /// Fails if the agent is unreachable, times out, returns an error, or sends an invalid response.
-pub fn ask<T: DeserializeOwned>(socket: &Path, path: &str) -> Result<T, ControlError> {
+pub fn request<T: DeserializeOwned>(socket: &Path, path: &str) -> Result<T, ControlError> {
     read(socket, open(socket, path, None)?)
 }
 
@@ -187,7 +187,11 @@ pub fn ask<T: DeserializeOwned>(socket: &Path, path: &str) -> Result<T, ControlE
 ///
 /// # Errors
 /// Fails if the agent is unreachable, times out, returns an error, or sends an invalid response.
-pub fn ask_with<T: DeserializeOwned>(socket: &Path, path: &str, content: &impl Serialize) -> Result<T, ControlError> {
+pub fn request_with_body<T: DeserializeOwned>(
+    socket: &Path,
+    path: &str,
+    content: &impl Serialize,
+) -> Result<T, ControlError> {
     // Plain data; serialising it to memory cannot fail.
     let content = serde_json::to_string(content).unwrap_or_default();
     read(socket, open(socket, path, Some(&content))?)
@@ -285,10 +289,12 @@ mod tests {
             }
         });
         let path = socket.clone();
-        let status = tokio::task::spawn_blocking(move || ask::<Status>(&path, path::STATUS)).await.unwrap().unwrap();
+        let status =
+            tokio::task::spawn_blocking(move || request::<Status>(&path, path::STATUS)).await.unwrap().unwrap();
         assert_eq!(status.node, "n1");
         // If the loop drops a query, the command gets an error instead of waiting.
-        let refused = tokio::task::spawn_blocking(move || ask::<Vec<VipStatus>>(&socket, path::VIPS)).await.unwrap();
+        let refused =
+            tokio::task::spawn_blocking(move || request::<Vec<VipStatus>>(&socket, path::VIPS)).await.unwrap();
         assert!(matches!(refused, Err(ControlError::Refused { .. })), "{refused:?}");
     }
 
@@ -303,7 +309,7 @@ mod tests {
 
     #[test]
     fn missing_agent_error_includes_socket_path_and_flag() {
-        let error = ask::<Status>(Path::new("/nowhere/control.sock"), path::STATUS).unwrap_err().to_string();
+        let error = request::<Status>(Path::new("/nowhere/control.sock"), path::STATUS).unwrap_err().to_string();
         assert!(error.contains("/nowhere/control.sock") && error.contains("--run-dir"), "{error}");
     }
 }

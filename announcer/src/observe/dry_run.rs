@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use announcer_core::explain::connections::Seen;
+use announcer_core::explain::connections::Observation;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 
@@ -25,7 +25,7 @@ pub type Frames = Vec<Vec<u8>>;
 
 /// A diagnostic request to a node's agent.
 #[derive(Debug, Serialize, Deserialize)]
-pub enum Question {
+pub enum DiagnosticRequest {
     /// Run these frames through a copy of the datapath.
     Try(Frames),
     /// Report the state of a client's connections.
@@ -47,10 +47,11 @@ pub struct Connections {
 
 /// An agent's response to a diagnostic request.
 #[derive(Debug, Serialize, Deserialize)]
-pub enum Answer {
+pub enum DiagnosticResponse {
     /// The result for each frame.
     Tried(Vec<Tried>),
-    Seen(Seen),
+    /// The state of the selected connections.
+    Observed(Observation),
 }
 
 /// Allows one dry run at a time, because each loaded copy of the datapath uses memory.
@@ -60,28 +61,32 @@ static ONE_AT_A_TIME: Mutex<()> = Mutex::const_new(());
 ///
 /// # Errors
 /// Fails if the node's agent does not respond or cannot handle the request.
-pub async fn ask(observer: &Observer, node: &str, question: Question) -> Result<Answer, String> {
-    let runners = observer.ask(Query::DryRun).await.map_err(|error| error.to_string())?;
+pub async fn send(
+    observer: &Observer,
+    node: &str,
+    diagnostic: DiagnosticRequest,
+) -> Result<DiagnosticResponse, String> {
+    let runners = observer.query(Query::DryRun).await.map_err(|error| error.to_string())?;
     if runners.node == node {
-        return answer(observer, question).await;
+        return handle(observer, diagnostic).await;
     }
-    let others = observer.ask(Query::OtherAgents).await.map_err(|error| error.to_string())?;
-    other_agents::ask(&others, node, &other_agents::Question::DryRun(question)).await
+    let others = observer.query(Query::OtherAgents).await.map_err(|error| error.to_string())?;
+    other_agents::send(&others, node, &other_agents::AgentRequest::DryRun(diagnostic)).await
 }
 
-pub(super) async fn answer(observer: &Observer, question: Question) -> Result<Answer, String> {
-    match question {
-        Question::Try(frames) => {
+pub(super) async fn handle(observer: &Observer, diagnostic: DiagnosticRequest) -> Result<DiagnosticResponse, String> {
+    match diagnostic {
+        DiagnosticRequest::Try(frames) => {
             let _turn = ONE_AT_A_TIME.lock().await;
-            let programs = observer.ask(Query::DryRun).await.map_err(|error| error.to_string())?.own;
+            let programs = observer.query(Query::DryRun).await.map_err(|error| error.to_string())?.own;
             let tried = tokio::task::spawn_blocking(move || programs.run(&frames)).await;
-            tried.map_err(|error| error.to_string())?.map(Answer::Tried).map_err(|error| error.to_string())
+            tried.map_err(|error| error.to_string())?.map(DiagnosticResponse::Tried).map_err(|error| error.to_string())
         }
-        Question::Connections(connections) => {
-            let seen = observer.ask(|to| Query::Connections(connections, to)).await;
-            let connections_seen = seen.map_err(|error| error.to_string())??;
+        DiagnosticRequest::Connections(connections) => {
+            let observed = observer.query(|to| Query::Connections(connections, to)).await;
+            let connections_seen = observed.map_err(|error| error.to_string())??;
             let reply_link = links::link_to(connections.client).await;
-            Ok(Answer::Seen(Seen { connections: connections_seen, reply_link }))
+            Ok(DiagnosticResponse::Observed(Observation { connections: connections_seen, reply_link }))
         }
     }
 }

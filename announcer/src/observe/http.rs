@@ -52,7 +52,7 @@ pub async fn serve(listen: SocketAddr, observer: Observer) {
 }
 
 pub(super) async fn metrics(State(observer): State<Observer>, headers: HeaderMap) -> Response {
-    let readings = match observer.ask(Query::Readings).await {
+    let readings = match observer.query(Query::Readings).await {
         Ok(readings) => readings,
         Err(error) => return unavailable(&error),
     };

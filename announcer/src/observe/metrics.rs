@@ -333,7 +333,7 @@ impl Collector for ReadingsCollector {
             let labels = Labels([
                 ("link", link.name.clone()),
                 ("mode", link.mode.map_or("none", AttachMode::name).to_owned()),
-                ("secondary_mode", link.beside.map_or("", AttachMode::name).to_owned()),
+                ("secondary_mode", link.secondary_mode.map_or("", AttachMode::name).to_owned()),
                 ("occupant", link.occupant.clone().unwrap_or_default()),
             ]);
             ConstGauge::new(1_i64).encode(metric.encode_family(&labels)?)?;
@@ -400,7 +400,7 @@ pub(crate) mod tests {
                 mtu: 1_500,
                 up: true,
                 mode: Some(AttachMode::Tcx),
-                beside: None,
+                secondary_mode: None,
                 occupant: Some("cil_xdp_entry, id 7".to_owned()),
                 addresses: Vec::new(),
             }],

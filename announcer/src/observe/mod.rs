@@ -31,7 +31,7 @@ use self::{
     status::{ServiceStatus, Status, VipStatus},
 };
 
-use crate::peers::questions::PeerClient;
+use crate::peers::rpc::PeerClient;
 
 /// Timeout for the event loop's response to a query.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -66,19 +66,19 @@ pub struct Observer {
 /// The event loop did not respond in time.
 #[derive(Debug, thiserror::Error)]
 #[error("the agent's event loop did not respond within {} s; check /healthz", ANSWER_TIMEOUT.as_secs())]
-pub struct NoAnswer;
+pub struct NoResponse;
 
 impl Observer {
     /// Queries the event loop.
     ///
     /// # Errors
-    /// Returns [`NoAnswer`] if the loop has exited or does not respond within 3 s.
-    pub async fn ask<T>(&self, query: impl FnOnce(oneshot::Sender<T>) -> Query) -> Result<T, NoAnswer> {
+    /// Returns [`NoResponse`] if the loop has exited or does not respond within 3 s.
+    pub async fn query<T>(&self, query: impl FnOnce(oneshot::Sender<T>) -> Query) -> Result<T, NoResponse> {
         let (sender, answer) = oneshot::channel();
         let exchange = async {
-            self.queries.send(query(sender)).await.map_err(|_| NoAnswer)?;
-            answer.await.map_err(|_| NoAnswer)
+            self.queries.send(query(sender)).await.map_err(|_| NoResponse)?;
+            answer.await.map_err(|_| NoResponse)
         };
-        tokio::time::timeout(ANSWER_TIMEOUT, exchange).await.map_err(|_| NoAnswer)?
+        tokio::time::timeout(ANSWER_TIMEOUT, exchange).await.map_err(|_| NoResponse)?
     }
 }

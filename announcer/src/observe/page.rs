@@ -16,7 +16,7 @@ use futures::StreamExt;
 use ring::rand::{SecureRandom, SystemRandom};
 use serde::Serialize;
 
-use super::{NoAnswer, Observer, http::unavailable, status::Status, top::Top};
+use super::{NoResponse, Observer, http::unavailable, status::Status, top::Top};
 
 const PAGE: &str = include_str!("page.html");
 /// Placeholder in the page for a random CSP nonce, which prevents the browser from running other scripts.
@@ -78,7 +78,7 @@ async fn page() -> Response {
 }
 
 async fn overview(State(observer): State<Observer>) -> Response {
-    match pin!(observer.top(INTERVAL)).next().await.unwrap_or(Err(NoAnswer)) {
+    match pin!(observer.top(INTERVAL)).next().await.unwrap_or(Err(NoResponse)) {
         Ok((top, status)) => no_store(Json(Overview { status, top }).into_response()),
         Err(error) => unavailable(&error),
     }

@@ -88,7 +88,7 @@ pub struct LinkStatus {
     pub mode: Option<AttachMode>,
     /// The tc hook used in addition to XDP, for frames with partial checksums.
     #[serde(default)]
-    pub beside: Option<AttachMode>,
+    pub secondary_mode: Option<AttachMode>,
     /// Name and ID of another XDP program that forces announcer to use tc.
     #[serde(default)]
     pub occupant: Option<String>,

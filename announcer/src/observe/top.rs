@@ -11,7 +11,7 @@ use futures::{Stream, stream::try_unfold};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    NoAnswer, Observer, Query,
+    NoResponse, Observer, Query,
     status::{Status, VipStatus},
     traffic::{MAX_VIPS, NodeTraffic, VipCounts},
 };
@@ -132,8 +132,8 @@ fn rates(before: &BTreeMap<String, NodeTraffic>, after: &BTreeMap<String, NodeTr
 type ByVip = BTreeMap<IpAddr, BTreeMap<String, Rates>>;
 
 impl Observer {
-    async fn sample(&self) -> Result<(Sample, Status), NoAnswer> {
-        let status = self.ask(Query::Status).await?;
+    async fn sample(&self) -> Result<(Sample, Status), NoResponse> {
+        let status = self.query(Query::Status).await?;
         let answers = status.nodes.iter().filter(|node| node.name != status.node && node.agent == Liveness::Alive);
         let others: BTreeSet<String> = answers.map(|node| node.name.clone()).collect();
         let nodes = self.traffic(&status.node, others).await?;
@@ -142,7 +142,7 @@ impl Observer {
     }
 
     /// Streams the rates for each `interval`, with this agent's status at the end of the interval.
-    pub fn top(self, interval: Duration) -> impl Stream<Item = Result<(Top, Status), NoAnswer>> {
+    pub fn top(self, interval: Duration) -> impl Stream<Item = Result<(Top, Status), NoResponse>> {
         try_unfold((self, None), move |(observer, before)| async move {
             let before = match before {
                 Some(before) => before,
@@ -151,7 +151,7 @@ impl Observer {
             tokio::time::sleep_until((before.at + interval).into()).await;
             let (after, status) = observer.sample().await?;
             let mut by_vip = rates(&before.nodes, &after.nodes);
-            let vips = observer.ask(Query::Vips).await?.into_iter().map(|vip| {
+            let vips = observer.query(Query::Vips).await?.into_iter().map(|vip| {
                 let nodes = by_vip.remove(&vip.address).unwrap_or_default();
                 let traffic = nodes.values().fold(Rates::default(), Rates::plus);
                 VipTraffic { vip, traffic, nodes }

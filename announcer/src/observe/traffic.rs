@@ -12,9 +12,9 @@ use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use super::{
-    NoAnswer, Observer, Query,
+    NoResponse, Observer, Query,
     metrics::VipReading,
-    other_agents::{self, Question},
+    other_agents::{self, AgentRequest},
 };
 
 /// Timeout for responses from other agents.
@@ -54,8 +54,8 @@ fn keep_busiest(vips: &mut BTreeMap<IpAddr, VipCounts>, max: usize) {
 }
 
 impl Observer {
-    async fn own_traffic(&self) -> Result<NodeTraffic, NoAnswer> {
-        let readings = self.ask(Query::Readings).await?;
+    async fn own_traffic(&self) -> Result<NodeTraffic, NoResponse> {
+        let readings = self.query(Query::Readings).await?;
         let counts = |vip: VipReading| {
             let [forwarded, delivered, replied] = vip.traffic.map(|(_, packets, bytes)| [packets, bytes]);
             (vip.address, VipCounts { forwarded, delivered, replied, dropped: vip.dropped })
@@ -77,10 +77,10 @@ impl Observer {
         &self,
         node: &str,
         others: BTreeSet<String>,
-    ) -> Result<BTreeMap<String, NodeTraffic>, NoAnswer> {
-        let agents = self.ask(Query::OtherAgents).await?;
+    ) -> Result<BTreeMap<String, NodeTraffic>, NoResponse> {
+        let agents = self.query(Query::OtherAgents).await?;
         let answers = others.into_iter().map(|other| async {
-            let answer = timeout(REQUEST_TIMEOUT, other_agents::ask(&agents, &other, &Question::Traffic)).await;
+            let answer = timeout(REQUEST_TIMEOUT, other_agents::send(&agents, &other, &AgentRequest::Traffic)).await;
             Some((other, answer.ok()?.ok()?))
         });
         let mut all: BTreeMap<String, NodeTraffic> = join_all(answers).await.into_iter().flatten().collect();

@@ -32,9 +32,9 @@ pub enum PeerMessage {
     /// The named node's datapath has stopped or resumed answering, so the receiver should probe it now.
     Suspect(String),
     /// A request on behalf of a CLI command, with its request ID.
-    Question(u64, Vec<u8>),
+    Request(u64, Vec<u8>),
     /// The response to the request with this ID.
-    Answer(u64, Vec<u8>),
+    Response(u64, Vec<u8>),
 }
 
 /// A summary of the sender's Maglev table histories.

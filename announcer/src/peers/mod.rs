@@ -6,7 +6,7 @@
 //! - [`membership`]: agent liveness.
 //! - [`table_gossip`]: table histories. Peers exchange digests, then changes.
 //! - [`node_announcement`]: each agent's node report and VIP claims.
-//! - [`questions`]: requests to another agent on behalf of a CLI command.
+//! - [`rpc`]: requests to another agent on behalf of a CLI command.
 //! - [`protocol`]: combines these parts.
 //!
 //! [`task`] provides the socket and the clock. Separately, [`probe`] monitors other nodes' datapaths, which keep
@@ -20,8 +20,8 @@ pub mod message;
 pub mod node_announcement;
 pub mod probe;
 pub mod protocol;
-pub mod questions;
 mod replay_window;
+pub mod rpc;
 pub mod session;
 pub mod table_gossip;
 pub mod task;

@@ -49,14 +49,14 @@ pub struct PeerProtocol {
     received_rpcs: Vec<RpcMessage>,
 }
 
-/// A request or response exchanged with another agent; see [`super::questions`].
+/// A request or response exchanged with another agent; see [`super::rpc`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RpcMessage {
     /// The other agent's node.
     pub node: NodeName,
     pub number: u64,
     pub bytes: Vec<u8>,
-    pub is_answer: bool,
+    pub is_response: bool,
 }
 
 /// The current state of all peers.
@@ -128,8 +128,9 @@ impl PeerProtocol {
     }
 
     /// Sends a request or a response.
-    pub fn send_rpc(&mut self, RpcMessage { node, number, bytes, is_answer }: RpcMessage) {
-        let message = if is_answer { PeerMessage::Answer(number, bytes) } else { PeerMessage::Question(number, bytes) };
+    pub fn send_rpc(&mut self, RpcMessage { node, number, bytes, is_response }: RpcMessage) {
+        let message =
+            if is_response { PeerMessage::Response(number, bytes) } else { PeerMessage::Request(number, bytes) };
         self.send(&node, &message);
     }
 
@@ -196,11 +197,11 @@ impl PeerProtocol {
                 let known = self.addresses.get_key_value(suspect.as_str()).map(|(name, _)| name.clone());
                 return self.suspects.extend(known);
             }
-            PeerMessage::Question(number, bytes) => {
-                return self.received_rpcs.push(RpcMessage { node: node.clone(), number, bytes, is_answer: false });
+            PeerMessage::Request(number, bytes) => {
+                return self.received_rpcs.push(RpcMessage { node: node.clone(), number, bytes, is_response: false });
             }
-            PeerMessage::Answer(number, bytes) => {
-                return self.received_rpcs.push(RpcMessage { node: node.clone(), number, bytes, is_answer: true });
+            PeerMessage::Response(number, bytes) => {
+                return self.received_rpcs.push(RpcMessage { node: node.clone(), number, bytes, is_response: true });
             }
         };
         if let Some(answer) = answer {

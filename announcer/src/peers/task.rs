@@ -29,7 +29,7 @@ use super::{
     key::{KeyError, Keys},
     probe::SuspectChannels,
     protocol::{Now, PeerProtocol, PeerSnapshot},
-    questions::{PeerClient, Questions, RequestHandler},
+    rpc::{PeerClient, PendingRequests, RequestHandler},
 };
 use crate::datapath;
 
@@ -165,7 +165,7 @@ pub fn start(
     let (probe_keys, probe_key_receiver) = watch::channel([[0; 2]; 2]);
     let (suspect_channel_sender, suspect_channels) = mpsc::channel(1);
     let (leave_sender, leave) = oneshot::channel();
-    let (client, questions) = Questions::new(handler);
+    let (client, pending_requests) = PendingRequests::new(handler);
     let task = Task {
         settings,
         now: Box::new(now),
@@ -177,7 +177,7 @@ pub fn start(
         peer_tables,
         probe_keys,
         suspect_channels,
-        questions,
+        pending_requests,
         leave,
         last_error: None,
         other_versions: BTreeSet::new(),
@@ -206,7 +206,7 @@ struct Task {
     peer_tables: watch::Sender<PeerTablesByNode>,
     probe_keys: watch::Sender<[[u64; 2]; 2]>,
     suspect_channels: mpsc::Receiver<SuspectChannels>,
-    questions: Questions,
+    pending_requests: PendingRequests,
     leave: oneshot::Receiver<()>,
     /// The last logged reason that the peer protocol is unavailable, so that each is logged once.
     last_error: Option<String>,
@@ -287,7 +287,7 @@ impl Task {
                 }
                 Some(channels) = self.suspect_channels.recv() => suspect_channels = Some(channels),
                 Some(suspect) = next_suspect(&mut suspect_channels) => protocol.report_suspect(&suspect),
-                rpc = self.questions.next() => protocol.send_rpc(rpc),
+                rpc = self.pending_requests.next() => protocol.send_rpc(rpc),
                 _ = &mut self.leave => {
                     left = true;
                     protocol.leave();
@@ -296,7 +296,7 @@ impl Task {
             }
             // Process received datagrams before the timers, so that a slow agent does not declare peers dead.
             self.receive(&socket, &mut buffer, &mut protocol);
-            self.questions.dispatch(&mut protocol);
+            self.pending_requests.dispatch(&mut protocol);
             protocol.tick(self.now());
             for (to, bytes) in protocol.take_outgoing() {
                 // The protocol repeats lost datagrams.

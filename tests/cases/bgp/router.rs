@@ -154,12 +154,14 @@ impl Router {
     /// Returns FRR's session-down counts as `[BGP, BFD]`. BFD sessions that were removed along with their BGP session
     /// are not counted.
     pub(crate) fn lost_by_frr(lab: &Lab) -> anyhow::Result<[u64; 2]> {
-        let ask = |daemon, query| {
+        let run_query = |daemon, query| {
             let answer = Self::query_frr(lab, daemon, query)?;
             serde_json::from_str::<Value>(&answer).with_context(|| format!("cannot parse {daemon}'s output: {answer}"))
         };
-        let (bgp, bfd) =
-            (ask("bgpd", "show bgp ipv4 unicast summary json")?, ask("bfdd", "show bfd peers counters json")?);
+        let (bgp, bfd) = (
+            run_query("bgpd", "show bgp ipv4 unicast summary json")?,
+            run_query("bfdd", "show bfd peers counters json")?,
+        );
         let neighbors = bgp["peers"].as_object().into_iter().flat_map(|peers| peers.values());
         let peers = bfd.as_array().into_iter().flatten();
         Ok([

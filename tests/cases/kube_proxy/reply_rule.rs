@@ -45,7 +45,11 @@ pub(super) fn foreign_marks(scope: &mut Scope) -> anyhow::Result<()> {
 
     // Calico and Cilium add their bits to ours.
     mark(&pod_link, "meta mark | 0x50f00")?;
-    fixture.ask()?.iter().try_for_each(|question| question.answer_late(fixture)).context("with a CNI's mark bits")?;
+    fixture
+        .send_requests()?
+        .iter()
+        .try_for_each(|exchange| exchange.answer_late(fixture))
+        .context("with a CNI's mark bits")?;
     node.text("nft delete table inet netbird").map(drop)
 }
 

@@ -10,8 +10,8 @@ mod udp;
 pub use bulk::{Download, Transfer, download, upload};
 pub use held::{Held, HeldReport};
 pub use prober::{Probe, Prober, ProberReport};
-pub use request::{Answer, connect_as, fetch, fetch_as};
-pub use udp::{UdpReport, UdpStream, udp_ask};
+pub use request::{Response, connect_as, fetch, fetch_as};
+pub use udp::{UdpReport, UdpStream, udp_request};
 
 use std::sync::{
     Arc,

@@ -11,7 +11,7 @@ use tokio::{
     net::TcpStream,
 };
 
-use super::{Answer, Stop, block_on};
+use super::{Response, Stop, block_on};
 use crate::lab::Namespace;
 
 /// A client that opens a new connection at a fixed interval, without waiting for earlier requests.
@@ -28,7 +28,7 @@ pub struct Probe {
     pub begun: Instant,
     pub took: Duration,
     /// The response, or the reason for the failure.
-    pub result: Result<Answer, String>,
+    pub result: Result<Response, String>,
 }
 
 impl Prober {
@@ -91,7 +91,7 @@ impl Prober {
 
 async fn probe(to: SocketAddr, timeout: Duration) -> Probe {
     let begun = Instant::now();
-    let result = match tokio::time::timeout(timeout, ask(to)).await {
+    let result = match tokio::time::timeout(timeout, http_get(to)).await {
         Ok(Ok(answer)) => Ok(answer),
         Ok(Err(error)) => Err(format!("{error:#}")),
         Err(_) => Err(format!("no answer within {timeout:?}")),
@@ -99,12 +99,12 @@ async fn probe(to: SocketAddr, timeout: Duration) -> Probe {
     Probe { begun, took: begun.elapsed(), result }
 }
 
-async fn ask(to: SocketAddr) -> anyhow::Result<Answer> {
+async fn http_get(to: SocketAddr) -> anyhow::Result<Response> {
     let mut stream = TcpStream::connect(to).await.context("connecting")?;
     stream.write_all(b"GET / HTTP/1.1\r\n\r\n").await.context("sending the request")?;
     let mut text = String::new();
     stream.read_to_string(&mut text).await.context("reading the answer")?;
-    Answer::parse(&text)
+    Response::parse(&text)
 }
 
 /// The results of a [`Prober`].
@@ -217,7 +217,7 @@ mod tests {
     /// Builds a report with one 5 ms request every 20 ms: `.` succeeded, `x` was lost.
     fn report(requests: &str) -> ProberReport {
         let zero = Instant::now();
-        let answer = Answer { pod: "p".to_owned(), client: ([10, 0, 0, 1], 1).into() };
+        let answer = Response { pod: "p".to_owned(), client: ([10, 0, 0, 1], 1).into() };
         let probe = |(number, what): (usize, char)| Probe {
             begun: zero + Duration::from_millis(20) * u32::try_from(number).unwrap(),
             took: Duration::from_millis(5),

@@ -11,13 +11,13 @@ use crate::lab::Namespace;
 
 /// A pod's response to `GET /`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Answer {
+pub struct Response {
     pub pod: String,
     /// The client's source address and port, as seen by the pod.
     pub client: SocketAddr,
 }
 
-impl Answer {
+impl Response {
     /// Parses `pod=… client=…`.
     pub(super) fn parse(body: &str) -> anyhow::Result<Self> {
         let field = |key: &str| body.split_whitespace().find_map(|w| w.strip_prefix(key));
@@ -29,16 +29,16 @@ impl Answer {
 }
 
 /// Sends one request on a new connection.
-pub fn fetch(from: &Namespace, to: SocketAddr, timeout: Duration) -> anyhow::Result<Answer> {
+pub fn fetch(from: &Namespace, to: SocketAddr, timeout: Duration) -> anyhow::Result<Response> {
     from.run(|| {
         let stream = TcpStream::connect_timeout(&to, timeout).with_context(|| format!("connecting to {to}"))?;
-        ask(stream, timeout).with_context(|| format!("asking {to}"))
+        http_get(stream, timeout).with_context(|| format!("asking {to}"))
     })
 }
 
 /// Sends one request on a new connection from `source`. Port 0 selects an ephemeral port.
-pub fn fetch_as(from: &Namespace, source: SocketAddr, to: SocketAddr, timeout: Duration) -> anyhow::Result<Answer> {
-    from.run(|| ask(connect_as(source, to, timeout)?, timeout).with_context(|| format!("asking {to} as {source}")))
+pub fn fetch_as(from: &Namespace, source: SocketAddr, to: SocketAddr, timeout: Duration) -> anyhow::Result<Response> {
+    from.run(|| http_get(connect_as(source, to, timeout)?, timeout).with_context(|| format!("asking {to} as {source}")))
 }
 
 /// Connects from `source` in this thread's namespace. Other connections may share that address and port.
@@ -50,10 +50,10 @@ pub fn connect_as(source: SocketAddr, to: SocketAddr, timeout: Duration) -> anyh
     Ok(socket.into())
 }
 
-fn ask(mut stream: TcpStream, timeout: Duration) -> anyhow::Result<Answer> {
+fn http_get(mut stream: TcpStream, timeout: Duration) -> anyhow::Result<Response> {
     stream.set_read_timeout(Some(timeout))?;
     stream.write_all(b"GET / HTTP/1.1\r\n\r\n")?;
     let mut text = String::new();
     stream.read_to_string(&mut text)?;
-    Answer::parse(&text)
+    Response::parse(&text)
 }

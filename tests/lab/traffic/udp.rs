@@ -7,16 +7,16 @@ use std::{
 
 use anyhow::Context;
 
-use super::{Answer, Stop};
+use super::{Response, Stop};
 use crate::lab::Namespace;
 
 /// Sends `payload` from a new port. Returns the responding pod and the echoed payload.
-pub fn udp_ask(
+pub fn udp_request(
     from: &Namespace,
     to: SocketAddr,
     payload: &[u8],
     timeout: Duration,
-) -> anyhow::Result<(Answer, Vec<u8>)> {
+) -> anyhow::Result<(Response, Vec<u8>)> {
     from.run(|| {
         let socket = UdpSocket::bind(any(to))?;
         // A connected socket ignores replies from other addresses.
@@ -29,7 +29,7 @@ pub fn udp_ask(
         let mut word = || Some(String::from_utf8_lossy(parts.next()?).into_owned());
         let pod = word().context("an empty answer")?;
         let client = word().context("the response does not include the client address")?.parse()?;
-        Ok((Answer { pod, client }, parts.next().unwrap_or_default().to_vec()))
+        Ok((Response { pod, client }, parts.next().unwrap_or_default().to_vec()))
     })
 }
 

@@ -47,7 +47,7 @@ fn asked(rig: &mut Rig) -> Result<()> {
 
 pub fn rows(lan: &'static Lan) -> Vec<Row> {
     let router = (ROUTER, lan.client, ROUTERS_PORT);
-    let ask = |content: Vec<u8>| Packet::udp(router, (OWN, lan.nodes[0], PORT)).own().ttl(255).payload(content);
+    let from_router = |content: Vec<u8>| Packet::udp(router, (OWN, lan.nodes[0], PORT)).own().ttl(255).payload(content);
     let back = |content: Vec<u8>| {
         Packet::udp((OWN, lan.nodes[0], ROUTERS_PORT), (ROUTER, lan.client, PORT)).own().ttl(255).payload(content)
     };
@@ -55,27 +55,27 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
     let to_other = Packet::udp(router, (OWN, lan.stranger, PORT)).own().ttl(255).payload(control(up, 0, b"annc"));
     vec![
         Row::new("BFD handshake reaches Up and Poll is answered with Final", asked)
-            .ingress(ask(control(down, 0, &[0; 4])), answered(BfdAnswered, back(answer(init, 0))))
-            .ingress(ask(control(init, 0, b"annc")), answered(BfdAnswered, back(answer(up, 0))))
-            .ingress(ask(control(up, 0x20, b"annc")), answered(BfdAnswered, back(answer(up, 0x10)))),
+            .ingress(from_router(control(down, 0, &[0; 4])), answered(BfdAnswered, back(answer(init, 0))))
+            .ingress(from_router(control(init, 0, b"annc")), answered(BfdAnswered, back(answer(up, 0))))
+            .ingress(from_router(control(up, 0x20, b"annc")), answered(BfdAnswered, back(answer(up, 0x10)))),
         Row::new("unknown-session, multihop, transit and truncated BFD packets are passed to the stack", asked)
-            .ingress(ask(control(up, 0, &[9; 4])), pass(NotOurs))
-            .ingress(ask(control(up, 0, b"annc")).ttl(254), pass(NotOurs))
+            .ingress(from_router(control(up, 0, &[9; 4])), pass(NotOurs))
+            .ingress(from_router(control(up, 0, b"annc")).ttl(254), pass(NotOurs))
             .ingress(to_other, pass(NotOurs))
-            .ingress(ask(control(up, 0, b"annc")[..20].to_vec()), pass(NotOurs)),
+            .ingress(from_router(control(up, 0, b"annc")[..20].to_vec()), pass(NotOurs)),
         Row::new("BFD packet from unconfigured router is passed to the stack", |rig| {
             asked(rig)?;
             let node = SourceEntry { kind: SourceKind::Node as u16, node: 1 };
             Ok(rig.maps.set_source(rig.lan.client.into(), &node)?)
         })
-        .ingress(ask(control(up, 0, b"annc")), pass(NotOurs)),
+        .ingress(from_router(control(up, 0, b"annc")), pass(NotOurs)),
         Row::new("BFD packet is passed to the stack when no router is configured", busy)
-            .ingress(ask(control(up, 0, b"annc")), pass(NotOurs)),
+            .ingress(from_router(control(up, 0, b"annc")), pass(NotOurs)),
         Row::new("BFD is not answered after datapath hold time expires", |rig| {
             asked(rig)?;
             let runtime = rig.read_runtime()?;
             rig.runtime(Runtime { flags: RUNTIME_EXPIRED, ..runtime })
         })
-        .ingress(ask(control(up, 0, b"annc")), pass(Expired)),
+        .ingress(from_router(control(up, 0, b"annc")), pass(Expired)),
     ]
 }

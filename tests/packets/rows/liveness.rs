@@ -48,14 +48,14 @@ fn frame(from: Mac, to: Mac, message: &LivenessMessage, tag: u64) -> Vec<u8> {
     frame
 }
 
-fn question(lan: &Lan, kind: u8, term: u64) -> LivenessMessage {
+fn request_message(lan: &Lan, kind: u8, term: u64) -> LivenessMessage {
     let vip = if kind == TAKEOVER { lan.vip.into() } else { Addr::default() };
     LivenessMessage { kind, silence: 0, nonce: NONCE, vip, term }
 }
 
 /// Builds a liveness request from node 1, signed with `KEYS[key]`.
-fn ask(lan: &Lan, key: usize, kind: u8, term: u64) -> Vec<u8> {
-    let message = question(lan, kind, term);
+fn peer_request(lan: &Lan, key: usize, kind: u8, term: u64) -> Vec<u8> {
+    let message = request_message(lan, kind, term);
     let tag = message.tag(KEYS[key], ethernet::Mac::new(NODE_MACS[1]), ethernet::Mac::new(OWN));
     frame(NODE_MACS[1], OWN, &message, tag)
 }
@@ -112,7 +112,7 @@ fn right_from_segment(answer: &[u8]) -> Result<()> {
 
 /// Builds a liveness probe from node 1 that is disguised as a SYN from `client` to the Service.
 fn segment(lan: &Lan, client: IpAddr) -> Packet {
-    Packet::syn((NODE_MACS[1], client, 2_000), lan.to()).payload(&ask(lan, 0, PROBE, 0)[14..])
+    Packet::syn((NODE_MACS[1], client, 2_000), lan.to()).payload(&peer_request(lan, 0, PROBE, 0)[14..])
 }
 
 /// Serializes a liveness probe disguised as a TCP SYN, with `mark` as its urgent pointer.
@@ -128,7 +128,12 @@ fn serving(rig: &mut Rig) -> Result<()> {
 
 /// Returns liveness messages as seed frames for the fuzzer.
 pub fn samples(lan: &Lan) -> Vec<Vec<u8>> {
-    vec![ask(lan, 0, PROBE, 0), ask(lan, 0, TAKEOVER, 1), ask(lan, 2, TAKEOVER, 9), ask(lan, 0, ALIVE, 0)]
+    vec![
+        peer_request(lan, 0, PROBE, 0),
+        peer_request(lan, 0, TAKEOVER, 1),
+        peer_request(lan, 2, TAKEOVER, 9),
+        peer_request(lan, 0, ALIVE, 0),
+    ]
 }
 
 /// Installs the keys with which [`samples`] are signed.
@@ -138,14 +143,14 @@ pub fn with_keys(rig: &mut Rig) -> Result<()> {
 }
 
 pub fn rows(lan: &'static Lan) -> Vec<Row> {
-    let probe = ask(lan, 0, PROBE, 0);
+    let probe = peer_request(lan, 0, PROBE, 0);
     let by_udp = |frame: &[u8]| udp_tunnels::datagram((NODE_MACS[1], OWN), (1, 0), &frame[14..], LIVENESS);
     let by_router = |message: &[u8]| udp_tunnels::datagram((STRANGER_MAC, OWN), (1, 0), message, LIVENESS);
     let on_lan = |message: &[u8]| [&OWN[..], &NODE_MACS[1], &[0x88, 0xb5], message].concat();
     let mut by_stranger = probe.clone();
     by_stranger[6..12].copy_from_slice(&STRANGER_MAC);
     // A replayed probe that was signed for node 2.
-    let message = question(lan, PROBE, 0);
+    let message = request_message(lan, PROBE, 0);
     let tag = message.tag(KEYS[0], ethernet::Mac::new(NODE_MACS[1]), ethernet::Mac::new(NODE_MACS[2]));
     let replayed = frame(NODE_MACS[1], OWN, &message, tag);
     let yielded = |rig: &mut Rig| {
@@ -165,13 +170,13 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
     let mut rows = vec![
         Row::new("datapath answers liveness probe signed with either peer key", keyed)
             .ingress(probe.clone(), judged(ProbeAnswered, right::<0, ALIVE, 0>))
-            .ingress(ask(lan, 1, PROBE, 0), judged(ProbeAnswered, right::<1, ALIVE, 0>)),
+            .ingress(peer_request(lan, 1, PROBE, 0), judged(ProbeAnswered, right::<1, ALIVE, 0>)),
         Row::new("liveness probe over UDP is answered and peer's reply is passed to agent", |rig| {
             keyed(rig)?;
             udp_tunnels::open(rig)
         })
         .ingress(by_udp(&probe), judged(ProbeAnswered, right_by_udp))
-        .ingress(by_udp(&ask(lan, 0, ALIVE, 0)), pass(PeerAnswer)),
+        .ingress(by_udp(&peer_request(lan, 0, ALIVE, 0)), pass(PeerAnswer)),
         Row::new("routed liveness probe is answered only if addressed to this node", |rig| {
             keyed(rig)?;
             udp_tunnels::open(rig)
@@ -184,28 +189,28 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             keyed(rig)?;
             udp_tunnels::open(rig)
         })
-        .ingress(by_udp(&ask(lan, 2, PROBE, 0)), pass(NotOurs)),
+        .ingress(by_udp(&peer_request(lan, 2, PROBE, 0)), pass(NotOurs)),
         Row::new("liveness probe with wrong key, source MAC or target is dropped", keyed)
-            .ingress(ask(lan, 2, PROBE, 0), dropped_uncounted(DropBadSignature))
+            .ingress(peer_request(lan, 2, PROBE, 0), dropped_uncounted(DropBadSignature))
             .ingress(by_stranger, dropped_uncounted(DropBadSignature))
             .ingress(replayed, dropped_uncounted(DropBadSignature)),
         Row::new("liveness frames are passed to the stack when no peer key is set", |rig| rig.led())
             .ingress(probe.clone(), pass(NotOurs))
-            .ingress(ask(lan, 0, ALIVE, 0), pass(NotOurs)),
+            .ingress(peer_request(lan, 0, ALIVE, 0), pass(NotOurs)),
         Row::new("liveness probe replies are passed to agent", keyed)
-            .ingress(ask(lan, 0, ALIVE, 0), pass(PeerAnswer))
-            .ingress(ask(lan, 0, YIELDED, 0), pass(PeerAnswer)),
+            .ingress(peer_request(lan, 0, ALIVE, 0), pass(PeerAnswer))
+            .ingress(peer_request(lan, 0, YIELDED, 0), pass(PeerAnswer)),
         Row::new("leader releases VIP on takeover request with higher term and acknowledges retries", keyed)
-            .ingress(ask(lan, 0, TAKEOVER, 2), judged(VipYielded, right::<0, YIELDED, 2>))
+            .ingress(peer_request(lan, 0, TAKEOVER, 2), judged(VipYielded, right::<0, YIELDED, 2>))
             .then("the agent is notified and the VIP is not announced", yielded)
-            .ingress(ask(lan, 0, TAKEOVER, 2), judged(VipYielded, right::<0, YIELDED, 2>))
+            .ingress(peer_request(lan, 0, TAKEOVER, 2), judged(VipYielded, right::<0, YIELDED, 2>))
             .then("no second event", |rig| {
                 ensure!(rig.events().is_empty(), "the event was reported twice");
                 Ok(())
             }),
         Row::new("leader refuses takeover request with equal or lower election term", keyed)
-            .ingress(ask(lan, 0, TAKEOVER, 1), judged(ProbeAnswered, right::<0, ALIVE, 1>))
-            .ingress(ask(lan, 0, TAKEOVER, 0), judged(ProbeAnswered, right::<0, ALIVE, 1>))
+            .ingress(peer_request(lan, 0, TAKEOVER, 1), judged(ProbeAnswered, right::<0, ALIVE, 1>))
+            .ingress(peer_request(lan, 0, TAKEOVER, 0), judged(ProbeAnswered, right::<0, ALIVE, 1>))
             .then("this node is still the leader", leading),
         Row::new("liveness probes are not answered after datapath hold time expires", keyed)
             .then("the agent is silent", super::deadline::silent)

@@ -10,7 +10,7 @@ impl Chain<'_> {
         if let Some(error) = service.source_range_errors().iter().find(|error| error.denies_all()) {
             return self.broken(Step::Client, cause!(ClientDenied, "{name} denies all clients: {error}."));
         }
-        let Some(client) = self.question.client else { return Ok(()) };
+        let Some(client) = self.query.client else { return Ok(()) };
         if let Some(who) = self.inside(client) {
             let text = cause!(
                 InClusterClient,
@@ -38,7 +38,7 @@ impl Chain<'_> {
             );
             return self.broken(Step::Client, text);
         }
-        self.works(Step::Client, format!("{name} allows traffic from {client}."));
+        self.passed(Step::Client, format!("{name} allows traffic from {client}."));
         Ok(())
     }
 

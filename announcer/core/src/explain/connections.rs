@@ -33,7 +33,7 @@ pub struct Connection {
 
 /// A client's connections to a VIP, as reported by one backend node.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Seen {
+pub struct Observation {
     /// Connections by client port.
     pub connections: BTreeMap<u16, Connection>,
     /// The outgoing interface of the node's route to the client.
@@ -41,7 +41,7 @@ pub struct Seen {
 }
 
 /// A client's connections, keyed by the backend node that reported them. Nodes that did not respond are omitted.
-pub type SeenByNodes = BTreeMap<String, Seen>;
+pub type ObservationsByNode = BTreeMap<String, Observation>;
 
 /// The backend that the datapath selects for a connection.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -111,7 +111,7 @@ pub fn judge(
     path: &Path,
     (local_node, client): (&str, IpAddr),
     endings: &[(TestConnection, ConnectResult)],
-    seen: &SeenByNodes,
+    observed: &ObservationsByNode,
 ) -> Option<Finding> {
     let Path { vip, service, leader, .. } = path;
     let port = &path.port;
@@ -164,8 +164,8 @@ pub fn judge(
             }
         };
         // The node's agent exited after the trace.
-        let Some(seen) = seen.get(node) else { continue };
-        return broken(match seen.connections.get(client_port).map(|connection| connection.progress) {
+        let Some(observed) = observed.get(node) else { continue };
+        return broken(match observed.connections.get(client_port).map(|connection| connection.progress) {
             None => cause!(
                 RequestDropped,
                 "Packets from {local_node} to {vip} do not reach {node}, which runs pods of \
@@ -177,14 +177,14 @@ pub fn judge(
                  pods on that node do: check that pod.",
                 pod.ip()
             ),
-            Some(progress) => lost(state, path, (node, seen), client, progress),
+            Some(progress) => lost(state, path, (node, observed), client, progress),
         });
     }
     if !is_answered {
         return None;
     }
     let verb = if port.protocol == Protocol::Tcp { "accept connections to" } else { "answer DNS requests to" };
-    Some(Finding::works(
+    Some(Finding::passed(
         Step::Connection,
         cause!(
             Connected,
@@ -214,7 +214,7 @@ fn remaining_causes<'p>(paths: impl IntoIterator<Item = &'p Path>) -> String {
 #[must_use]
 pub fn all_work(paths: &[&Path]) -> Finding {
     let tried = paths.iter().map(|path| SocketAddr::new(path.vip, path.port.port));
-    Finding::works(
+    Finding::passed(
         Step::Connection,
         cause!(AllPortsConnected, "Pods respond on {}. {}", join(tried), remaining_causes(paths.iter().copied())),
     )
@@ -252,29 +252,36 @@ pub fn strict_filter(link: &str) -> String {
 
 /// Returns the `rp_filter` warning if reverse path filtering drops the client's requests. This happens only for IPv4
 /// with asymmetric routing.
-fn dropping_filter(state: &ClusterState, path: &Path, (node, seen): (&str, &Seen)) -> Option<String> {
+fn dropping_filter(state: &ClusterState, path: &Path, (node, observed): (&str, &Observation)) -> Option<String> {
     let report = &state.heartbeats.get(node)?.report;
     let links = || report.links.iter().filter(|link| link.up);
     let is_near = |link: &&LinkReport| link.networks().any(|net| net.contains(&path.vip));
     let request_link = &links().find(is_near).or_else(|| links().next())?.name;
     let is_strict = report.has_problem(ProblemKind::StrictRpFilter, &ObjectKind::Interface.named(request_link));
-    (path.vip.is_ipv4() && seen.reply_link.as_ref()? != request_link && is_strict).then(|| strict_filter(request_link))
+    (path.vip.is_ipv4() && observed.reply_link.as_ref()? != request_link && is_strict)
+        .then(|| strict_filter(request_link))
 }
 
 /// Diagnoses a connection that stalled in state `progress` on its backend node.
-fn lost(state: &ClusterState, path: &Path, (node, seen): (&str, &Seen), client: IpAddr, progress: Progress) -> Message {
+fn lost(
+    state: &ClusterState,
+    path: &Path,
+    (node, observed): (&str, &Observation),
+    client: IpAddr,
+    progress: Progress,
+) -> Message {
     let Path { vip, leader, service, .. } = path;
     let report = state.heartbeats.get(node).map(|heartbeat| &heartbeat.report);
     let links: Vec<_> = report.into_iter().flat_map(|report| &report.links).filter(|link| link.up).collect();
     let is_delivered = progress == Progress::Delivered;
-    if is_delivered && let Some(filter) = dropping_filter(state, path, (node, seen)) {
+    if is_delivered && let Some(filter) = dropping_filter(state, path, (node, observed)) {
         return cause!(StrictRpFilter, "Packets from {client} do not reach the pods of {service} on {node}: {filter}.");
     }
     // If the node has a gateway, replies that leave through another interface are redirected to that gateway.
     let has_router =
         report.is_some_and(|report| report.gateways.iter().any(|router| router.is_ipv4() == vip.is_ipv4()));
     let is_other = |name: &&String| (is_delivered || !has_router) && links.iter().all(|link| link.name != **name);
-    if let Some(other) = seen.reply_link.as_ref().filter(is_other) {
+    if let Some(other) = observed.reply_link.as_ref().filter(is_other) {
         return cause!(
             AsymmetricRoute,
             "{node} routes replies to {client} through {other}, but the requests arrive on {}, so the replies are \
@@ -314,25 +321,27 @@ const AGE_MARGIN: Duration = Duration::from_secs(8);
 
 /// Returns the state in which the client's most recent failed connection stalled. Returns `None` if no connection
 /// failed or a later one succeeded.
-fn failed(seen: &Seen) -> Option<Progress> {
+fn failed(observed: &Observation) -> Option<Progress> {
     let is_confirmed = |connection: &&Connection| connection.progress == Progress::Confirmed;
-    let worked = seen.connections.values().filter(is_confirmed).map(|connection| connection.idle).min();
-    let others = seen.connections.values().filter(|connection| !is_confirmed(connection));
+    let worked = observed.connections.values().filter(is_confirmed).map(|connection| connection.idle).min();
+    let others = observed.connections.values().filter(|connection| !is_confirmed(connection));
     let newest = others.min_by_key(|connection| connection.idle)?;
     worked.is_none_or(|worked| newest.idle <= worked + AGE_MARGIN).then_some(newest.progress)
 }
 
 /// Evaluates the connections of the `--from` client, after the test connections have succeeded.
 #[must_use]
-pub fn of_client(state: &ClusterState, path: &Path, client: IpAddr, seen: &SeenByNodes) -> Finding {
+pub fn of_client(state: &ClusterState, path: &Path, client: IpAddr, observed: &ObservationsByNode) -> Finding {
     let Path { vip, leader, service, .. } = path;
-    if let Some((node, seen, progress)) = seen.iter().find_map(|(node, seen)| Some((node, seen, failed(seen)?))) {
-        return Finding::broken(Step::Client, lost(state, path, (node, seen), client, progress));
+    if let Some((node, observed, progress)) =
+        observed.iter().find_map(|(node, observed)| Some((node, observed, failed(observed)?)))
+    {
+        return Finding::broken(Step::Client, lost(state, path, (node, observed), client, progress));
     }
     let nodes: Vec<&String> =
-        seen.iter().filter(|(_, seen)| !seen.connections.is_empty()).map(|(node, _)| node).collect();
+        observed.iter().filter(|(_, observed)| !observed.connections.is_empty()).map(|(node, _)| node).collect();
     if !nodes.is_empty() {
-        return Finding::works(
+        return Finding::passed(
             Step::Client,
             cause!(ClientConnected, "{client} has connections to pods of {service} on {}.", join(nodes)),
         );
@@ -377,7 +386,7 @@ pub fn opened(local_node: &str, path: &Path, client: IpAddr, trials: &[TestConne
             path.vip
         ),
     };
-    Finding::works(Step::TestConnection, text)
+    Finding::passed(Step::TestConnection, text)
 }
 
 /// Results of direct connections to the pods on the local node.
@@ -408,7 +417,7 @@ pub fn own_pods(local_node: &str, path: &Path, pods: OwnPods) -> Option<Finding>
                  Only another node can test them through the load balancer IP.",
                 path.port.port
             );
-            return Some(Finding::works(Step::TestConnection, text));
+            return Some(Finding::passed(Step::TestConnection, text));
         }
         OwnPods { .. } => return None,
     };

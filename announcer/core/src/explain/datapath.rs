@@ -89,7 +89,7 @@ fn destination(frame: &[u8]) -> Option<SocketAddr> {
 /// Checks that the leader answered a synthetic ARP request or neighbour solicitation. Returns a finding only if it did
 /// not.
 #[must_use]
-pub fn question(path: &Path, outcome: &str) -> Option<Finding> {
+pub fn neighbour_request(path: &Path, outcome: &str) -> Option<Finding> {
     let answers = [Outcome::ArpAnswered, Outcome::NdpAnswered];
     let is_answered = answers.iter().any(|answer| answer.name() == outcome);
     (!is_answered).then(|| Finding::broken(Step::Datapath, lost(path, &path.leader, outcome)))
@@ -126,7 +126,7 @@ pub fn way(state: &ClusterState, path: &Path, client: IpAddr, hops: &[Hop]) -> F
         results().filter_map(|(_, fate)| if let TraceResult::Pod(pod) = fate { Some(pod) } else { None }).collect();
     let kernel: BTreeSet<&String> =
         results().filter(|(_, fate)| **fate == TraceResult::Kernel).map(|(node, _)| node).collect();
-    Finding::works(
+    Finding::passed(
         Step::Datapath,
         if kernel.is_empty() {
             let nodes: BTreeSet<&String> = said().map(|(node, _)| node).collect();

@@ -83,7 +83,7 @@ impl Finding {
         Self { step, verdict, reason, text }
     }
 
-    pub(super) fn works(step: Step, text: impl Into<Message>) -> Self {
+    pub(super) fn passed(step: Step, text: impl Into<Message>) -> Self {
         Self::new(step, Verdict::Passed, text)
     }
 

@@ -10,7 +10,7 @@ use crate::state::{ClusterState, LinkReport, Mac};
 
 /// Replies to ARP or NDP probes for a VIP.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct NeighbourAnswers {
+pub struct NeighbourReplies {
     /// The node that sent the probes.
     pub local_node: String,
     /// MAC addresses that replied to a broadcast or multicast probe.
@@ -34,10 +34,10 @@ pub(super) fn owner(state: &ClusterState, mac: Mac) -> Option<(&str, &str)> {
 
 /// Checks that the leader, and no other host, answers ARP or NDP for the VIP of `path`.
 #[must_use]
-pub fn neighbours(state: &ClusterState, path: &Path, answers: &NeighbourAnswers) -> Finding {
+pub fn neighbours(state: &ClusterState, path: &Path, answers: &NeighbourReplies) -> Finding {
     let Path { vip, leader, .. } = path;
     let broken = |text: Message| Finding::broken(Step::Neighbours, text);
-    let (question, filter) = if vip.is_ipv4() {
+    let (query, filter) = if vip.is_ipv4() {
         (
             "ARP requests",
             "If its interface is Wi-Fi or a virtual NIC, enable promiscuous mode, or exclude the node in the \
@@ -52,7 +52,7 @@ pub fn neighbours(state: &ClusterState, path: &Path, answers: &NeighbourAnswers)
     };
     if answers.broadcast.is_empty() {
         return broken(if answers.leader_unicast {
-            cause!(BroadcastFiltered, "{question} for {vip} reach {leader} only if they are unicast. {filter}.")
+            cause!(BroadcastFiltered, "{query} for {vip} reach {leader} only if they are unicast. {filter}.")
         } else {
             cause!(
                 NoNeighbourReply,
@@ -103,7 +103,7 @@ pub fn neighbours(state: &ClusterState, path: &Path, answers: &NeighbourAnswers)
             join(owners.iter().map(|(_, link)| link))
         ));
     }
-    Finding::works(
+    Finding::passed(
         Step::Neighbours,
         cause!(Resolved, "{} resolves {vip} to the MAC address of {leader}.", answers.local_node),
     )

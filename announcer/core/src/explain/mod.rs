@@ -44,7 +44,7 @@ use crate::{
 
 /// The input to `explain`: the destination to diagnose and, optionally, the client.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Question {
+pub struct Query {
     pub target: Target,
     /// The Service port. `None` means all ports.
     pub port: Option<u16>,
@@ -52,7 +52,7 @@ pub struct Question {
     pub client: Option<IpAddr>,
 }
 
-impl Question {
+impl Query {
     fn is_about(&self, address: IpAddr) -> bool {
         match &self.target {
             Target::Address(ip) => *ip == address,
@@ -96,15 +96,15 @@ pub struct Path {
 
 /// Runs the checks that use only the cluster state. `now` is on the same clock as `state`.
 #[must_use]
-pub fn explain(state: &ClusterState, settings: &IpamSettings, now: Moment, question: &Question) -> Explanation {
-    let mut chain = Chain { state, question, findings: Vec::new(), routed: BTreeSet::new() };
+pub fn explain(state: &ClusterState, settings: &IpamSettings, now: Moment, query: &Query) -> Explanation {
+    let mut chain = Chain { state, query, findings: Vec::new(), routed: BTreeSet::new() };
     let paths = chain.follow(settings, now).unwrap_or_default();
     Explanation { findings: chain.findings, paths, routed: chain.routed }
 }
 
 struct Chain<'a> {
     state: &'a ClusterState,
-    question: &'a Question,
+    query: &'a Query,
     findings: Vec<Finding>,
     routed: BTreeSet<IpAddr>,
 }
@@ -113,8 +113,8 @@ struct Chain<'a> {
 struct Failed;
 
 impl<'a> Chain<'a> {
-    fn works(&mut self, step: Step, text: impl Into<Message>) {
-        self.findings.push(Finding::works(step, text));
+    fn passed(&mut self, step: Step, text: impl Into<Message>) {
+        self.findings.push(Finding::passed(step, text));
     }
 
     fn broken<T>(&mut self, step: Step, text: impl Into<Message>) -> Result<T, Failed> {
@@ -123,9 +123,9 @@ impl<'a> Chain<'a> {
     }
 
     fn follow(&mut self, settings: &IpamSettings, now: Moment) -> Result<Vec<Path>, Failed> {
-        let services = match target::services(self.state, self.question) {
+        let services = match target::services(self.state, self.query) {
             Ok((text, services)) => {
-                self.works(Step::Target, text);
+                self.passed(Step::Target, text);
                 services
             }
             Err(text) => return self.broken(Step::Target, text),
@@ -148,7 +148,7 @@ impl<'a> Chain<'a> {
                 "Nodes tunnel traffic to each other because a hypervisor firewall drops {}.",
                 refused.refused()
             );
-            self.works(Step::Firewalls, text);
+            self.passed(Step::Firewalls, text);
         }
         if let Some(text) = endpoints::smaller_mtu(self.state, &paths) {
             return self.broken(Step::Mtu, text);
@@ -159,8 +159,7 @@ impl<'a> Chain<'a> {
     /// Filters out Services that merely list the IP in `externalIPs` if the IP is allocated to another Service. Any
     /// tenant can set that field.
     fn owners(&self, mut services: Vec<Named<'a>>) -> Vec<Named<'a>> {
-        let is_given =
-            |(_, service): &Named<'_>| service.ingress.iter().any(|ingress| self.question.is_about(ingress.ip));
+        let is_given = |(_, service): &Named<'_>| service.ingress.iter().any(|ingress| self.query.is_about(ingress.ip));
         if services.iter().any(is_given) {
             services.retain(is_given);
         }
@@ -176,7 +175,7 @@ impl<'a> Chain<'a> {
         now: Moment,
     ) -> Result<Vec<Path>, Failed> {
         let addresses = self.addresses(name, service, settings, now)?;
-        let ports = service.ports.iter().filter(|port| self.question.port.is_none_or(|wanted| port.port == wanted));
+        let ports = service.ports.iter().filter(|port| self.query.port.is_none_or(|wanted| port.port == wanted));
         let mut ports: Vec<&ServicePort> = ports.collect();
         // TCP ports first, because they can always be tested.
         ports.sort_by_key(|port| port.protocol != Protocol::Tcp);
@@ -198,7 +197,7 @@ impl<'a> Chain<'a> {
         }
         self.admits(name, service, &addresses)?;
         match endpoints::judge(self.state, (name, service), &ports, &addresses) {
-            Ok(text) => self.works(Step::Endpoints, text),
+            Ok(text) => self.passed(Step::Endpoints, text),
             Err(text) => return self.broken(Step::Endpoints, text),
         }
         Ok(paths)
@@ -206,7 +205,7 @@ impl<'a> Chain<'a> {
 
     /// Returns those of `services` that expose the requested port. The step fails if none does.
     fn with_port(&mut self, services: &[Named<'a>]) -> Result<Vec<Named<'a>>, Failed> {
-        let Some(port) = self.question.port else { return Ok(services.to_vec()) };
+        let Some(port) = self.query.port else { return Ok(services.to_vec()) };
         let having: Vec<_> = services
             .iter()
             .filter(|(_, service)| service.ports.iter().any(|candidate| candidate.port == port))
@@ -303,13 +302,13 @@ impl<'a> Chain<'a> {
             );
             return self.broken(Step::Address, text);
         }
-        let mut requested: Vec<IpAddr> = all.into_iter().filter(|ip| self.question.is_about(*ip)).collect();
+        let mut requested: Vec<IpAddr> = all.into_iter().filter(|ip| self.query.is_about(*ip)).collect();
         // A client only uses addresses of its own IP family.
-        let is_usable = |ip: &IpAddr| self.question.client.is_none_or(|client| client.is_ipv4() == ip.is_ipv4());
+        let is_usable = |ip: &IpAddr| self.query.client.is_none_or(|client| client.is_ipv4() == ip.is_ipv4());
         if requested.iter().any(is_usable) {
             requested.retain(is_usable);
         }
-        self.works(Step::Address, format!("{name} has {}.", join(&requested)));
+        self.passed(Step::Address, format!("{name} has {}.", join(&requested)));
         Ok(requested)
     }
 
@@ -325,7 +324,7 @@ impl<'a> Chain<'a> {
         let leader = self.state.leader(vip).0.map(ToString::to_string);
         let services = lease.map(|lease| lease.services.clone()).unwrap_or_else(|| [name.clone()].into());
         if let (None, BgpAnnouncement::By(nodes)) = (&leader, announcement(self.state, vip, &services)) {
-            self.works(Step::Announcement, cause!(BgpAdvertised, "{vip} is advertised over BGP by {}.", join(nodes)));
+            self.passed(Step::Announcement, cause!(BgpAdvertised, "{vip} is advertised over BGP by {}.", join(nodes)));
             self.routed.insert(vip);
             return Ok(None);
         }
@@ -345,7 +344,7 @@ impl<'a> Chain<'a> {
             Some(leader) => {
                 let finding = self
                     .outside(vip, &leader, &services)
-                    .unwrap_or_else(|| Finding::works(Step::Announcement, format!("{leader} announces {vip}.")));
+                    .unwrap_or_else(|| Finding::passed(Step::Announcement, format!("{leader} announces {vip}.")));
                 let is_broken = finding.verdict == Verdict::Failed;
                 self.findings.push(finding);
                 if is_broken { Err(Failed) } else { Ok(Some(leader)) }

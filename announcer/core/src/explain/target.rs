@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use super::{Message, Named, Question, Target, join};
+use super::{Message, Named, Query, Target, join};
 use crate::state::{ClusterState, ObjectName, Service};
 
 /// The external-dns annotation that holds a Service's host names.
@@ -12,8 +12,8 @@ const HOST_ANNOTATION: &str = "external-dns.alpha.kubernetes.io/hostname";
 ///
 /// # Errors
 /// Fails if no Service matches the target.
-pub(super) fn services<'a>(state: &'a ClusterState, question: &Question) -> Result<(String, Vec<Named<'a>>), Message> {
-    match &question.target {
+pub(super) fn services<'a>(state: &'a ClusterState, query: &Query) -> Result<(String, Vec<Named<'a>>), Message> {
+    match &query.target {
         Target::Service(name) => match state.services.get_key_value(name) {
             Some(named) => Ok((format!("{name} is a Service."), vec![named])),
             None => Err(no_such_service(state, name)),
@@ -72,8 +72,8 @@ fn unassigned(state: &ClusterState, ip: IpAddr) -> Message {
 
 fn by_host<'a>(state: &'a ClusterState, host: &str, addresses: &[IpAddr]) -> Result<(String, Vec<Named<'a>>), Message> {
     let mut found: Vec<Named<'_>> = addresses.iter().flat_map(|ip| having(state, *ip)).collect();
-    let mut seen = BTreeSet::new();
-    found.retain(|(name, _)| seen.insert(*name));
+    let mut observed = BTreeSet::new();
+    found.retain(|(name, _)| observed.insert(*name));
     if !found.is_empty() {
         return Ok((format!("{host} resolves to the IP of {}.", join(found.iter().map(|(name, _)| name))), found));
     }

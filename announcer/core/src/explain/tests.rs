@@ -6,7 +6,7 @@ mod lan;
 
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
-use super::{Explanation, Question, Step, Target, Verdict, explain};
+use super::{Explanation, Query, Step, Target, Verdict, explain};
 use crate::problem::{ObjectKind, Problem, ProblemKind};
 use crate::{
     ipam::{Classless, IpamSettings},
@@ -88,13 +88,13 @@ fn working() -> ClusterState {
     state
 }
 
-fn run_explain(state: &ClusterState, question: &Question) -> Explanation {
+fn run_explain(state: &ClusterState, query: &Query) -> Explanation {
     let settings = IpamSettings { classless: Classless::Auto, ..IpamSettings::default() };
-    explain(state, &settings, Moment(Duration::ZERO), question)
+    explain(state, &settings, Moment(Duration::ZERO), query)
 }
 
-fn question() -> Question {
-    Question { target: Target::Address(ip(VIP)), port: Some(80), client: None }
+fn query() -> Query {
+    Query { target: Target::Address(ip(VIP)), port: Some(80), client: None }
 }
 
 impl super::Finding {
@@ -108,8 +108,8 @@ impl super::Finding {
 }
 
 /// Returns the failed step, after checking that all earlier steps passed.
-fn broken(state: &ClusterState, question: &Question) -> super::Finding {
-    let Explanation { findings, paths, .. } = run_explain(state, question);
+fn broken(state: &ClusterState, query: &Query) -> super::Finding {
+    let Explanation { findings, paths, .. } = run_explain(state, query);
     let (last, before) = findings.split_last().expect("no findings");
     assert!(before.iter().all(|finding| finding.verdict == Verdict::Passed), "{findings:#?}");
     assert!(last.verdict == Verdict::Failed && paths.is_empty(), "{findings:#?}");
@@ -138,7 +138,7 @@ fn condition(kind: &str, message: &str) -> Condition {
 fn healthy_service_passes_all_checks() {
     for target in [Target::Address(ip(VIP)), Target::Service(web()), Target::Name("web.lan".to_owned(), vec![ip(VIP)])]
     {
-        let explanation = run_explain(&working(), &Question { target, client: Some(ip("192.0.2.77")), ..question() });
+        let explanation = run_explain(&working(), &Query { target, client: Some(ip("192.0.2.77")), ..query() });
         assert!(explanation.findings.iter().all(|finding| finding.verdict == Verdict::Passed), "{explanation:#?}");
         let [path] = &explanation.paths[..] else { panic!("{explanation:#?}") };
         assert_eq!((path.vip, &*path.leader, path.port.port), (ip(VIP), "n1", 80));
@@ -147,7 +147,7 @@ fn healthy_service_passes_all_checks() {
 
 #[test]
 fn query_without_port_checks_every_service_port_on_shared_ip() {
-    let all = Question { port: None, ..question() };
+    let all = Query { port: None, ..query() };
     let port =
         |name: &str, port: u16| ServicePort { name: name.to_owned(), port, protocol: Protocol::Tcp, node_port: None };
     let mut state = with(|service| service.ports.push(port("https", 443)));
@@ -165,7 +165,7 @@ fn query_without_port_checks_every_service_port_on_shared_ip() {
     let other = Service { ports: vec![port("smtp", 25)], ..state.services[&web()].clone() };
     state.services.insert(mail.clone(), Service { external_ips: vec![ip(VIP)], ingress: vec![], ..other.clone() });
     assert_eq!(ports(&state), [80, 443], "externalIPs must not override an allocation");
-    let of_mail = Question { port: Some(25), ..question() };
+    let of_mail = Query { port: Some(25), ..query() };
     assert!(broken(&state, &of_mail).is("ExternalIpInUse spec.externalIPs shop/web"));
     state.services.insert(mail.clone(), other);
     assert!(broken(&state, &all).is("NoMatchingPods shop/mail"));
@@ -178,8 +178,7 @@ fn ipv6_faults_are_ignored_for_ipv4_client() {
     let mut state = with(|service| service.ingress.push(Ingress { ip: ip("fd00::200"), ip_mode: None }));
     let lease = state.vip_leases[&ip(VIP)].clone();
     state.vip_leases.insert(ip("fd00::200"), lease);
-    let of_service =
-        |client: Option<&str>| Question { target: Target::Service(web()), client: client.map(ip), ..question() };
+    let of_service = |client: Option<&str>| Query { target: Target::Service(web()), client: client.map(ip), ..query() };
     assert!(broken(&state, &of_service(None)).is("EndpointFamilyMismatch IPv6"));
     let explanation = run_explain(&state, &of_service(Some("192.0.2.77")));
     assert_eq!(explanation.paths.iter().map(|path| path.vip).collect::<Vec<_>>(), [ip(VIP)], "{explanation:#?}");
@@ -189,9 +188,9 @@ fn ipv6_faults_are_ignored_for_ipv4_client() {
 fn each_cluster_state_fault_reports_its_step_and_reason() {
     let named = |host: &str, addresses: &[&str]| {
         let addresses = addresses.iter().map(|text| ip(text)).collect();
-        Question { target: Target::Name(host.to_owned(), addresses), ..question() }
+        Query { target: Target::Name(host.to_owned(), addresses), ..query() }
     };
-    let of_service = || Question { target: Target::Service(web()), ..question() };
+    let of_service = || Query { target: Target::Service(web()), ..query() };
     let without_address = |change: fn(&mut ClusterState)| {
         let mut state = with(|service| service.ingress.clear());
         state.vip_leases.clear();
@@ -199,7 +198,7 @@ fn each_cluster_state_fault_reports_its_step_and_reason() {
         state
     };
     let selector = || Selector { match_labels: [("color".to_owned(), "blue".to_owned())].into(), expressions: vec![] };
-    let from = |client: &str| Question { client: Some(ip(client)), ..question() };
+    let from = |client: &str| Query { client: Some(ip(client)), ..query() };
     let endpoints = |of: Vec<Endpoint>| ClusterState { endpoints: BTreeMap::from([(web(), of)]), ..working() };
     let lease = |change: fn(&mut VipLease)| {
         let mut state = working();
@@ -207,7 +206,7 @@ fn each_cluster_state_fault_reports_its_step_and_reason() {
         state
     };
     let host = || ConflictingHost { mac: mac(99), node: "n1".to_owned(), link: "eth0".to_owned() };
-    let cases: Vec<(ClusterState, Question, Step, &str)> = vec![
+    let cases: Vec<(ClusterState, Query, Step, &str)> = vec![
         // Wrong target or client.
         (working(), named("web.lan", &["192.0.2.9"]), Step::Target, "DnsMismatch web.lan 192.0.2.9"),
         (
@@ -221,13 +220,13 @@ fn each_cluster_state_fault_reports_its_step_and_reason() {
         (working(), named("web.lan", &[]), Step::Target, "DnsNotFound web.lan"),
         (
             working(),
-            Question { target: Target::Address(ip("192.0.2.2")), ..question() },
+            Query { target: Target::Address(ip("192.0.2.2")), ..query() },
             Step::Target,
             "NodeAddress 192.0.2.2 n2",
         ),
         (
             working(),
-            Question { target: Target::Address(ip("192.0.2.205")), ..question() },
+            Query { target: Target::Address(ip("192.0.2.205")), ..query() },
             Step::Target,
             "AddressUnassigned 192.0.2.205 lan",
         ),
@@ -236,7 +235,7 @@ fn each_cluster_state_fault_reports_its_step_and_reason() {
         (working(), from("fd00::7"), Step::Client, "ClientFamilyMismatch fd00::7 IPv6 IPv4"),
         (
             with(|service| service.cluster_ips = vec![ip("10.96.0.9")]),
-            Question { target: Target::Address(ip("10.96.0.9")), ..question() },
+            Query { target: Target::Address(ip("10.96.0.9")), ..query() },
             Step::Target,
             "ClusterIp 10.96.0.9 shop/web 192.0.2.200",
         ),
@@ -282,7 +281,7 @@ fn each_cluster_state_fault_reports_its_step_and_reason() {
         ),
         (
             ClusterState { vip_leases: BTreeMap::new(), ..working() },
-            question(),
+            query(),
             Step::Address,
             "ForeignAddress 192.0.2.200",
         ),
@@ -328,7 +327,7 @@ fn each_cluster_state_fault_reports_its_step_and_reason() {
                 )]),
                 ..lease(|lease| lease.holder = None)
             },
-            question(),
+            query(),
             Step::Announcement,
             "NotAnnounced L2AnnouncementPolicy",
         ),
@@ -337,7 +336,7 @@ fn each_cluster_state_fault_reports_its_step_and_reason() {
                 policies: BTreeMap::from([("lan".to_owned(), Policy::default())]),
                 ..lease(|lease| lease.holder = None)
             },
-            question(),
+            query(),
             Step::Announcement,
             "NotAnnounced lan loadBalancerIPs",
         ),
@@ -349,7 +348,7 @@ fn each_cluster_state_fault_reports_its_step_and_reason() {
                 )]),
                 ..lease(|lease| lease.holder = None)
             },
-            question(),
+            query(),
             Step::Announcement,
             "NotAnnounced n1 interface",
         ),
@@ -361,7 +360,7 @@ fn each_cluster_state_fault_reports_its_step_and_reason() {
                 )]),
                 ..lease(|lease| lease.holder = None)
             },
-            question(),
+            query(),
             Step::Announcement,
             "NotAnnounced n1 nodeSelector",
         ),
@@ -372,7 +371,7 @@ fn each_cluster_state_fault_reports_its_step_and_reason() {
                 state.services.get_mut(&web()).unwrap().conditions = vec![condition(names::CONDITION_ANNOUNCED, why)];
                 state
             },
-            question(),
+            query(),
             Step::Announcement,
             "NotAnnounced n1 datapath",
         ),
@@ -382,12 +381,12 @@ fn each_cluster_state_fault_reports_its_step_and_reason() {
                 state.vip_leases.get_mut(&ip(VIP)).unwrap().conflict = Some(host());
                 state
             },
-            question(),
+            query(),
             Step::Announcement,
             "AddressConflict 192.0.2.200 02:00:00:00:00:63 eth0 n1",
         ),
         // Packets reach the leader but no pod.
-        (working(), Question { port: Some(8080), ..question() }, Step::Port, "PortNotExposed 8080 shop/web 80."),
+        (working(), Query { port: Some(8080), ..query() }, Step::Port, "PortNotExposed 8080 shop/web 80."),
         (
             with(|service| service.source_ranges = Some(vec!["198.51.100.0/24".parse().unwrap()])),
             from("203.0.113.7"),
@@ -396,14 +395,14 @@ fn each_cluster_state_fault_reports_its_step_and_reason() {
         ),
         (
             endpoints(vec![Endpoint { node: Some("gone".to_owned()), ..endpoint(2) }]),
-            question(),
+            query(),
             Step::Endpoints,
             "EndpointNodeMissing shop/web gone",
         ),
-        (endpoints(vec![]), question(), Step::Endpoints, "NoMatchingPods shop/web"),
+        (endpoints(vec![]), query(), Step::Endpoints, "NoMatchingPods shop/web"),
         (
             endpoints(vec![Endpoint { ready: false, serving: false, ..endpoint(2) }]),
-            question(),
+            query(),
             Step::Endpoints,
             "NoReadyEndpoints shop/web 1",
         ),
@@ -413,7 +412,7 @@ fn each_cluster_state_fault_reports_its_step_and_reason() {
                 state.services.get_mut(&web()).unwrap().traffic_policy = TrafficPolicy::Local;
                 state
             },
-            question(),
+            query(),
             Step::Announcement,
             "NotAnnounced n1 externalTrafficPolicy",
         ),
@@ -424,7 +423,7 @@ fn each_cluster_state_fault_reports_its_step_and_reason() {
                 _ = labels.insert("gateway.networking.k8s.io/gateway-name".to_owned(), "home".to_owned());
                 state
             },
-            question(),
+            query(),
             Step::Endpoints,
             "GatewayWithoutEndpoints home",
         ),
@@ -440,7 +439,7 @@ fn each_cluster_state_fault_reports_its_step_and_reason() {
                 });
                 state
             },
-            question(),
+            query(),
             Step::Mtu,
             "MtuMismatch n2 1450",
         ),
@@ -450,13 +449,13 @@ fn each_cluster_state_fault_reports_its_step_and_reason() {
                 state.heartbeats.get_mut("n2").unwrap().report.hypervisor_firewall = HypervisorFirewall::Sources;
                 state
             },
-            question(),
+            query(),
             Step::Firewalls,
             "HypervisorFirewall",
         ),
     ];
-    let wrong = cases.into_iter().filter_map(|(state, question, step, expected)| {
-        let found = broken(&state, &question);
+    let wrong = cases.into_iter().filter_map(|(state, query, step, expected)| {
+        let found = broken(&state, &query);
         (found.step != step || !found.is(expected)).then(|| format!("expected {expected:?}, got {found:?}"))
     });
     assert_eq!(wrong.collect::<Vec<_>>(), Vec::<String>::new());
@@ -471,7 +470,7 @@ fn cilium_gateway_needs_no_endpoints() {
         service.labels.insert(names::CILIUM_GATEWAY_LABEL.to_owned(), "home".to_owned());
         service.has_selector = false;
         state.endpoints.insert(web(), endpoints);
-        let Explanation { findings, paths, .. } = run_explain(&state, &question());
+        let Explanation { findings, paths, .. } = run_explain(&state, &query());
         assert!(findings.iter().all(|finding| finding.verdict == Verdict::Passed) && paths.len() == 1, "{findings:#?}");
     }
 }
@@ -483,8 +482,7 @@ fn client_check_fails_for_denied_source_or_invalid_source_range_policy() {
         let service = state.services.get_mut(&web()).unwrap();
         service.source_ranges = Some(vec!["198.51.100.0/24".parse().unwrap()]);
         service.annotations.insert(names::SOURCE_RANGES_POLICY_ANNOTATION.to_owned(), policy.to_owned());
-        let Explanation { findings, paths, .. } =
-            run_explain(&state, &Question { client: client.map(ip), ..question() });
+        let Explanation { findings, paths, .. } = run_explain(&state, &Query { client: client.map(ip), ..query() });
         assert!(paths.iter().all(|path| state.services[&web()].admits(super::datapath::some_client(&state, path))));
         findings.iter().find(|finding| finding.verdict == Verdict::Failed).map(|finding| finding.step)
     };

@@ -11,7 +11,7 @@ use std::{
 use announcer_core::{
     explain::{
         Finding, Path,
-        connections::{SeenByNodes, Target},
+        connections::{ObservationsByNode, Target},
         datapath::{self, Hop, TraceResult},
     },
     state::{ClusterState, Mac, Protocol},
@@ -23,7 +23,7 @@ use crate::{
     l2::client_probe::{self, FIRST_PORT, Request},
     observe::{
         control::{self, ControlError, path::DRY_RUN},
-        dry_run::{Answer, Connections, Frames, Question},
+        dry_run::{Connections, DiagnosticRequest, DiagnosticResponse, Frames},
     },
 };
 
@@ -46,28 +46,29 @@ impl Agents {
     }
 
     /// Sends each node's agent its request in parallel, and returns the responses.
-    fn ask(&self, questions: BTreeMap<String, Question>) -> Vec<(String, Result<Answer, String>)> {
+    fn send(&self, requests: BTreeMap<String, DiagnosticRequest>) -> Vec<(String, Result<DiagnosticResponse, String>)> {
         let socket = &self.socket;
-        let ask = |node: &str, question: &Question| {
-            control::ask_with(socket, &format!("{DRY_RUN}/{node}"), question).map_err(|error| match error {
+        let send = |node: &str, diagnostic: &DiagnosticRequest| {
+            control::request_with_body(socket, &format!("{DRY_RUN}/{node}"), diagnostic).map_err(|error| match error {
                 ControlError::Refused { message, .. } => message,
                 other => other.to_string(),
             })
         };
-        let (silent, asked): (BTreeMap<_, _>, _) =
-            questions.into_iter().partition(|(node, _)| self.silent.borrow().contains_key(node));
-        let mut answers: Vec<_> = thread::scope(|scope| {
-            let asked: Vec<_> =
-                asked.iter().map(|(node, question)| (node, scope.spawn(move || ask(node, question)))).collect();
+        let (silent, pending): (BTreeMap<_, _>, _) =
+            requests.into_iter().partition(|(node, _)| self.silent.borrow().contains_key(node));
+        let mut responses: Vec<_> = thread::scope(|scope| {
+            let pending: Vec<_> =
+                pending.iter().map(|(node, diagnostic)| (node, scope.spawn(move || send(node, diagnostic)))).collect();
             let answer = |thread: thread::ScopedJoinHandle<'_, _>| {
                 thread.join().unwrap_or_else(|_| Err("the query thread panicked".to_owned()))
             };
-            asked.into_iter().map(|(node, thread)| (node.clone(), answer(thread))).collect()
+            pending.into_iter().map(|(node, thread)| (node.clone(), answer(thread))).collect()
         });
         let mut known = self.silent.borrow_mut();
-        known.extend(answers.iter().filter_map(|(node, answer)| Some((node.clone(), answer.as_ref().err()?.clone()))));
-        answers.extend(silent.into_keys().map(|node| (node.clone(), Err(known[&node].clone()))));
-        answers
+        known
+            .extend(responses.iter().filter_map(|(node, answer)| Some((node.clone(), answer.as_ref().err()?.clone()))));
+        responses.extend(silent.into_keys().map(|node| (node.clone(), Err(known[&node].clone()))));
+        responses
     }
 }
 
@@ -126,9 +127,9 @@ fn packets(
     let mut next = BTreeMap::<String, Vec<InFlight>>::from([(path.leader.clone(), begun.collect())]);
     let mut hops: Vec<Hop> = Vec::new();
     for hop in 0..MAX_HOPS {
-        // The leader also gets a synthetic ARP request or neighbour solicitation.
-        let question = (hop == 0).then(|| client_probe::question(path.vip, leader));
-        for (node, local_ports, answer) in try_all(std::mem::take(&mut next), question.as_ref(), agents) {
+        // The leader also gets a synthetic ARP request or Neighbor Solicitation.
+        let arp_or_ndp = (hop == 0).then(|| client_probe::neighbour_request(path.vip, leader));
+        for (node, local_ports, answer) in try_all(std::mem::take(&mut next), arp_or_ndp.as_ref(), agents) {
             let mut tried = match answer {
                 Ok(tried) => tried.into_iter(),
                 Err(why) => {
@@ -142,8 +143,10 @@ fn packets(
                     continue;
                 }
             };
-            let question = question.as_ref().and_then(|_| tried.next());
-            if let Some(broken) = question.and_then(|question| datapath::question(path, &question.outcome)) {
+            let arp_or_ndp = arp_or_ndp.as_ref().and_then(|_| tried.next());
+            if let Some(broken) =
+                arp_or_ndp.and_then(|arp_or_ndp| datapath::neighbour_request(path, &arp_or_ndp.outcome))
+            {
                 return Some(broken);
             }
             let mut results = BTreeSet::new();
@@ -175,23 +178,23 @@ fn packets(
 /// A node's name, the local source ports of the frames traced on it, and the trace results.
 type NodeTried = (String, Vec<Option<u16>>, Result<Vec<Tried>, String>);
 
-/// Runs the synthetic frames through each node's datapath. `question` is an optional ARP or NDP request to run first.
+/// Runs the synthetic frames through each node's datapath. `arp_or_ndp` is an optional ARP or NDP request to run first.
 fn try_all(
     ways: BTreeMap<String, Vec<InFlight>>,
-    question: Option<&Vec<u8>>,
+    arp_or_ndp: Option<&Vec<u8>>,
     agents: &Agents,
 ) -> impl Iterator<Item = NodeTried> {
-    let (mut ports, mut questions) = (BTreeMap::new(), BTreeMap::new());
+    let (mut ports, mut requests) = (BTreeMap::new(), BTreeMap::new());
     for (node, ways) in ways {
         let (of_node, frames): (Vec<_>, Frames) = ways.into_iter().map(|way| (way.port, way.frame)).unzip();
-        let frames = question.into_iter().cloned().chain(frames).collect();
-        questions.insert(node.clone(), Question::Try(frames));
+        let frames = arp_or_ndp.into_iter().cloned().chain(frames).collect();
+        requests.insert(node.clone(), DiagnosticRequest::Try(frames));
         ports.insert(node, of_node);
     }
-    agents.ask(questions).into_iter().map(move |(node, answer)| {
+    agents.send(requests).into_iter().map(move |(node, answer)| {
         let tried = answer.and_then(|answer| match answer {
-            Answer::Tried(tried) => Ok(tried),
-            Answer::Seen(_) => Err("its agent runs a different version".to_owned()),
+            DiagnosticResponse::Tried(tried) => Ok(tried),
+            DiagnosticResponse::Observed(_) => Err("its agent runs a different version".to_owned()),
         });
         let ports = ports.remove(&node).unwrap_or_default();
         (node, ports, tried)
@@ -200,13 +203,18 @@ fn try_all(
 
 /// Queries the leader and the backend nodes for flow entries that match `connections`. If a node does not respond, its
 /// entries remain until they expire after two minutes.
-pub(super) fn seen(state: &ClusterState, path: &Path, connections: Connections, agents: &Agents) -> SeenByNodes {
+pub(super) fn observed(
+    state: &ClusterState,
+    path: &Path,
+    connections: Connections,
+    agents: &Agents,
+) -> ObservationsByNode {
     let endpoints = state.endpoints.get(&path.service).into_iter().flatten();
     let nodes = endpoints.filter_map(|endpoint| endpoint.node.clone()).chain([path.leader.clone()]);
-    let answers = agents.ask(nodes.map(|node| (node, Question::Connections(connections))).collect());
-    let seen = answers.into_iter().filter_map(|(node, answer)| match answer {
-        Ok(Answer::Seen(seen)) => Some((node, seen)),
+    let responses = agents.send(nodes.map(|node| (node, DiagnosticRequest::Connections(connections))).collect());
+    let observed = responses.into_iter().filter_map(|(node, answer)| match answer {
+        Ok(DiagnosticResponse::Observed(observed)) => Some((node, observed)),
         _ => None,
     });
-    seen.collect()
+    observed.collect()
 }

@@ -60,7 +60,7 @@ impl Diff {
     pub(super) fn run(&self) -> anyhow::Result<ExitCode> {
         let pools = pools(objects::read(&self.file)?)?;
         ensure!(!pools.is_empty() || self.file.is_empty(), "the files contain no LoadBalancerIPPool");
-        let state = self.query.cluster.ask(async |api| self.query.cluster.state(&api, &[]).await)?;
+        let state = self.query.cluster.with_api(async |api| self.query.cluster.state(&api, &[]).await)?;
         let report = compare(&state, &pools, &self.delete)?;
         show::print(self.query.output, &report, format_report)?;
         Ok(if report.services.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(DIFFERENT) })

@@ -88,7 +88,7 @@ impl Pools {
         if let Some(Command::Diff(diff)) = &self.command {
             return diff.run();
         }
-        let state = self.query.cluster.ask(async |api| self.query.cluster.state(&api, &[]).await)?;
+        let state = self.query.cluster.with_api(async |api| self.query.cluster.state(&api, &[]).await)?;
         let report = Report::new(Preview::new(&state, &IpamSettings::new(&state, jiff::Timestamp::now().as_second())));
         show::print(self.query.output, &report, format_report)?;
         Ok(ExitCode::SUCCESS)

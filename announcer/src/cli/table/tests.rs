@@ -38,7 +38,7 @@ fn known() -> Status {
             mtu: 1500,
             up: true,
             mode: Some(AttachMode::Native),
-            beside: Some(AttachMode::Tcx),
+            secondary_mode: Some(AttachMode::Tcx),
             occupant: Some("cil_xdp_entry, id 7".to_owned()),
             addresses: vec!["192.0.2.1/24".to_owned()],
         }],

@@ -65,7 +65,7 @@ pub struct Attached {
     /// The first hook that handles incoming frames.
     pub mode: AttachMode,
     /// The tc ingress mode used in addition to XDP. `None` if `mode` is a tc mode.
-    pub beside: Option<AttachMode>,
+    pub secondary_mode: Option<AttachMode>,
     /// A third-party XDP program, which sees frames before announcer does.
     pub occupant: Option<XdpProgram>,
 }
@@ -168,7 +168,7 @@ fn attach_ingress(
         match xdp::attach(object, link, interface, &xdp_pin(dir), options.mode) {
             // Do this last, because some NICs reset when the offload changes.
             Ok(mode) if vlan_offload::disable(&link.name, dir) => {
-                return Ok(Attached { mode, beside: Some(tc_mode), occupant: None });
+                return Ok(Attached { mode, secondary_mode: Some(tc_mode), occupant: None });
             }
             Ok(_) => info!(
                 link = link.name,
@@ -188,7 +188,7 @@ fn attach_ingress(
     // Detach an earlier run's XDP program only after tc ingress is attached.
     unpin(&xdp_pin(dir))?;
     vlan_offload::restore(&link.name, dir);
-    let mut attached = Attached { mode: tc_mode, beside: None, occupant: None };
+    let mut attached = Attached { mode: tc_mode, secondary_mode: None, occupant: None };
     attached.update_occupant(link.index);
     Ok(attached)
 }

@@ -165,10 +165,10 @@ impl FailureDetector {
         };
         if !message.vip.is_unspecified() {
             let vip = message.vip.ip();
-            let is_answer =
-                self.yield_requests.is_answer(vip, node, message.nonce) && frame.is_signed(&self.targets.keys);
+            let is_response =
+                self.yield_requests.is_response(vip, node, message.nonce) && frame.is_signed(&self.targets.keys);
             let node = node.clone();
-            return is_answer.then(|| self.on_yield_answer(vip, &node, message));
+            return is_response.then(|| self.on_yield_answer(vip, &node, message));
         }
         let is_of_trial = message.kind == ALIVE && self.firewall_trials.is_pending(name, message.nonce);
         if is_of_trial && frame.is_signed(&self.targets.keys) {

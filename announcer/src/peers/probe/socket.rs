@@ -158,8 +158,8 @@ impl FrameKind {
                 let is_ours = [load(libc::BPF_W, 42), equal(begin, 4), load(libc::BPF_B, 46)];
                 let is_alive =
                     SockFilter::new((libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K) as u16, 1, 0, ALIVE.into());
-                let is_answer = [is_alive, equal(YIELDED.into(), 1), pass(PASSED_BYTES), pass(0)];
-                (libc::ETH_P_IP as u16, is_ours.into_iter().chain(is_answer).collect())
+                let is_response = [is_alive, equal(YIELDED.into(), 1), pass(PASSED_BYTES), pass(0)];
+                (libc::ETH_P_IP as u16, is_ours.into_iter().chain(is_response).collect())
             }
             Self::Arp => {
                 let reply = 2;

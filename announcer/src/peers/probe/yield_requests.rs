@@ -113,7 +113,7 @@ impl YieldRequests {
     }
 
     /// Whether a reply from `node` with this nonce matches the latest yield request for `vip`.
-    pub(super) fn is_answer(&self, vip: IpAddr, node: &str, nonce: u64) -> bool {
+    pub(super) fn is_response(&self, vip: IpAddr, node: &str, nonce: u64) -> bool {
         self.vips.get(&vip).is_some_and(|request| {
             request.due_at.is_some()
                 && request.sent_count > 0
@@ -165,12 +165,14 @@ mod tests {
         }
         assert_eq!(sent_at, [0, 20, 60, 140, 300, 620, 1_260, 2_260, 3_260]);
         assert!(
-            requests.is_answer(vip, "n2", 7) && !requests.is_answer(vip, "n2", 8) && !requests.is_answer(vip, "n3", 7)
+            requests.is_response(vip, "n2", 7)
+                && !requests.is_response(vip, "n2", 8)
+                && !requests.is_response(vip, "n3", 7)
         );
         assert!(requests.on_refused(vip, 3) && !requests.on_refused(vip, 3) && !requests.on_refused(vip, 2));
         requests.on_yielded(vip);
         assert_eq!(requests.wakes_at(), None);
-        assert!(!requests.is_answer(vip, "n2", 7));
+        assert!(!requests.is_response(vip, "n2", 7));
         requests.set(&takeovers(1, 3), at(5_000));
         assert_eq!(requests.wakes_at(), None, "an unchanged takeover sends no new request");
         requests.set(&takeovers(1, 4), at(5_000));

@@ -2,13 +2,14 @@
 
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
-use super::{endpoint, ip, question, run_explain, web, working};
+use super::{endpoint, ip, query, run_explain, web, working};
 use crate::problem::{ObjectKind, Problem, ProblemKind};
 use crate::{
     explain::{
         Finding, Path, Verdict,
         connections::{
-            ConnectResult, Connection, Progress, Seen, SeenByNodes, Target, TestConnection, judge, of_client, to_open,
+            ConnectResult, Connection, Observation, ObservationsByNode, Progress, Target, TestConnection, judge,
+            of_client, to_open,
         },
     },
     state::{ClusterState, Endpoint},
@@ -31,7 +32,7 @@ fn connection(progress: Progress, idle: u64) -> Connection {
 }
 
 fn path(state: &ClusterState) -> Path {
-    run_explain(state, &question()).paths.remove(0)
+    run_explain(state, &query()).paths.remove(0)
 }
 
 #[test]
@@ -56,35 +57,35 @@ fn opens_one_test_connection_per_remote_pod() {
 fn connection_state_determines_failure_reason() {
     let state = three_pods();
     let all: [TestConnection; 3] = [(7, pod(1, 5)), (8, pod(2, 5)), (9, pod(2, 6))];
-    let judged = |state: &ClusterState, endings: [ConnectResult; 3], seen: Seen| {
+    let judged = |state: &ClusterState, endings: [ConnectResult; 3], observed: Observation| {
         let endings: Vec<_> = all.iter().cloned().zip(endings).collect();
-        let seen = SeenByNodes::from([("n2".to_owned(), seen)]);
-        judge(state, &path(state), ("n3", ip("192.0.2.3")), &endings, &seen).expect("no finding")
+        let observed = ObservationsByNode::from([("n2".to_owned(), observed)]);
+        judge(state, &path(state), ("n3", ip("192.0.2.3")), &endings, &observed).expect("no finding")
     };
-    let seen = |progress| {
+    let observed = |progress| {
         let connection = connection(progress, 1);
-        Seen { connections: [(8, connection), (9, connection)].into(), reply_link: Some("eth0".into()) }
+        Observation { connections: [(8, connection), (9, connection)].into(), reply_link: Some("eth0".into()) }
     };
     let (yes, no, refused) = (ConnectResult::Accepted, ConnectResult::TimedOut, ConnectResult::Refused);
-    let works = judged(&state, [yes; 3], Seen::default());
-    assert!(works.verdict == Verdict::Passed && works.is("Connected n1 n2"), "{works:?}");
+    let passed = judged(&state, [yes; 3], Observation::default());
+    assert!(passed.verdict == Verdict::Passed && passed.is("Connected n1 n2"), "{passed:?}");
 
     let mut far = three_pods();
     let link = &mut far.heartbeats.get_mut("n2").unwrap().report.links[0];
     link.addresses = vec!["198.51.100.2/24".parse().unwrap()];
-    let by_storage = |progress| Seen { reply_link: Some("storage".to_owned()), ..seen(progress) };
+    let by_storage = |progress| Observation { reply_link: Some("storage".to_owned()), ..observed(progress) };
     let mut with_router = three_pods();
     with_router.heartbeats.get_mut("n2").unwrap().report.gateways = vec![ip("192.0.2.254")];
     for (finding, expected) in [
-        (judged(&state, [yes, refused, yes], Seen::default()), "ConnectionRefused n2"),
-        (judged(&state, [yes, no, no], Seen::default()), "RequestDropped n3 192.0.2.200 n2"),
-        (judged(&state, [yes, no, no], seen(Progress::Delivered)), "BlockedByPolicy NetworkPolicy"),
-        (judged(&state, [yes, yes, no], seen(Progress::Delivered)), "PodUnresponsive 10.244.2.6 shop/web n2"),
-        (judged(&state, [yes, no, no], seen(Progress::Answered)), "ReplyDropped n2 192.0.2.200"),
+        (judged(&state, [yes, refused, yes], Observation::default()), "ConnectionRefused n2"),
+        (judged(&state, [yes, no, no], Observation::default()), "RequestDropped n3 192.0.2.200 n2"),
+        (judged(&state, [yes, no, no], observed(Progress::Delivered)), "BlockedByPolicy NetworkPolicy"),
+        (judged(&state, [yes, yes, no], observed(Progress::Delivered)), "PodUnresponsive 10.244.2.6 shop/web n2"),
+        (judged(&state, [yes, no, no], observed(Progress::Answered)), "ReplyDropped n2 192.0.2.200"),
         (judged(&state, [yes, no, no], by_storage(Progress::Answered)), "AsymmetricRoute n2 192.0.2.3 storage"),
         (judged(&with_router, [yes, no, no], by_storage(Progress::Delivered)), "AsymmetricRoute n2 192.0.2.3 storage"),
         (judged(&with_router, [yes, no, no], by_storage(Progress::Answered)), "ReplyDropped n2 192.0.2.200"),
-        (judged(&far, [yes, no, no], seen(Progress::Answered)), "StatefulFirewall --reply"),
+        (judged(&far, [yes, no, no], observed(Progress::Answered)), "StatefulFirewall --reply"),
     ] {
         assert!(finding.verdict == Verdict::Failed && finding.is(expected), "{expected:?}: {finding:?}");
     }
@@ -93,7 +94,8 @@ fn connection_state_determines_failure_reason() {
         (Target::Node("n2".to_owned()), "NodeUnreachable shop/web n2 n3"),
     ] {
         let endings = [((7, target), no)];
-        let finding = judge(&state, &path(&state), ("n3", ip("192.0.2.3")), &endings, &SeenByNodes::new()).unwrap();
+        let finding =
+            judge(&state, &path(&state), ("n3", ip("192.0.2.3")), &endings, &ObservationsByNode::new()).unwrap();
         assert!(finding.verdict == Verdict::Failed && finding.is(expected), "{expected:?}: {finding:?}");
     }
 }
@@ -107,10 +109,12 @@ fn rp_filter_is_reported_only_for_asymmetric_ipv4_routes() {
             Problem::new(ProblemKind::StrictRpFilter, ObjectKind::Interface.named(strict_interface), "any wording"),
         ];
         let connections = [(8, connection(Progress::Delivered, 1))].into();
-        let seen = [("n2".to_owned(), Seen { connections, reply_link: reply_link.map(str::to_owned) })].into();
+        let observed =
+            [("n2".to_owned(), Observation { connections, reply_link: reply_link.map(str::to_owned) })].into();
         let path = Path { vip: ip(vip), ..path(&state) };
         let finding =
-            judge(&state, &path, ("n3", ip("192.0.2.3")), &[((8, target), ConnectResult::TimedOut)], &seen).unwrap();
+            judge(&state, &path, ("n3", ip("192.0.2.3")), &[((8, target), ConnectResult::TimedOut)], &observed)
+                .unwrap();
         assert!(!finding.text.contains("clock"), "{finding:?}");
         finding
     };
@@ -134,7 +138,7 @@ fn unresponsive_leader_is_reported_only_if_all_connections_time_out() {
     let judged = |local_node: &str, answered: &[u16]| {
         let ending = |port| if answered.contains(&port) { ConnectResult::Accepted } else { ConnectResult::TimedOut };
         let endings: Vec<_> = (1..=16).map(|port| ((port, Target::Unknown(port)), ending(port))).collect();
-        judge(&state, &path(&state), (local_node, ip("192.0.2.3")), &endings, &SeenByNodes::new())
+        judge(&state, &path(&state), (local_node, ip("192.0.2.3")), &endings, &ObservationsByNode::new())
     };
     // Connections to the local node's pods get no reply.
     let some = judged("n2", &[3, 9]).expect("no finding");
@@ -144,29 +148,29 @@ fn unresponsive_leader_is_reported_only_if_all_connections_time_out() {
     let mut own = working();
     own.endpoints.insert(web(), vec![endpoint(2)]);
     let endings = [((1, Target::Unknown(1)), ConnectResult::TimedOut)];
-    assert_eq!(judge(&own, &path(&own), ("n2", ip("192.0.2.2")), &endings, &SeenByNodes::new()), None);
+    assert_eq!(judge(&own, &path(&own), ("n2", ip("192.0.2.2")), &endings, &ObservationsByNode::new()), None);
 }
 
 #[test]
 fn client_connection_states_determine_failure_reason() {
     let state = working();
     let judged = |client: &str, connections: &[(&str, Progress, u64)]| -> Finding {
-        let mut seen = SeenByNodes::new();
+        let mut observed = ObservationsByNode::new();
         for (port, (node, progress, idle)) in (7..).zip(connections) {
-            let of_node: &mut Seen = seen.entry((*node).to_owned()).or_default();
+            let of_node: &mut Observation = observed.entry((*node).to_owned()).or_default();
             of_node.connections.insert(port, connection(*progress, *idle));
         }
-        of_client(&state, &path(&state), ip(client), &seen)
+        of_client(&state, &path(&state), ip(client), &observed)
     };
-    let (lost, works) = (Progress::Delivered, Progress::Confirmed);
-    assert_eq!(judged("192.0.2.77", &[("n1", works, 0), ("n2", works, 90)]).verdict, Verdict::Passed);
-    let recovered = [("n2", lost, 30), ("n2", works, 1)];
+    let (lost, passed) = (Progress::Delivered, Progress::Confirmed);
+    assert_eq!(judged("192.0.2.77", &[("n1", passed, 0), ("n2", passed, 90)]).verdict, Verdict::Passed);
+    let recovered = [("n2", lost, 30), ("n2", passed, 1)];
     assert_eq!(judged("192.0.2.77", &recovered).verdict, Verdict::Passed, "a later connection succeeded");
     for (finding, verdict, expected) in [
         (judged("192.0.2.77", &[]), Verdict::Unknown, "NoClientTraffic ARP 192.0.2.200 192.0.2.77"),
         (judged("203.0.113.7", &[]), Verdict::Unknown, "NoClientTraffic router 203.0.113.7 192.0.2.200"),
         (
-            judged("192.0.2.77", &[("n1", works, 1), ("n2", works, 3), ("n2", lost, 1)]),
+            judged("192.0.2.77", &[("n1", passed, 1), ("n2", passed, 3), ("n2", lost, 1)]),
             Verdict::Failed,
             "BlockedByPolicy 192.0.2.77",
         ),

@@ -1,6 +1,6 @@
 //! Tests for the evaluation of packet traces.
 
-use super::{ip, mac, question, run_explain, with, working};
+use super::{ip, mac, query, run_explain, with, working};
 use crate::explain::{
     Step, Verdict,
     datapath::{self, Hop, TraceResult},
@@ -9,7 +9,7 @@ use crate::explain::{
 #[test]
 fn trace_results_determine_verdict_and_reason() {
     let state = working();
-    let path = &run_explain(&state, &question()).paths[0];
+    let path = &run_explain(&state, &query()).paths[0];
     let client = datapath::some_client(&state, path);
     let pod = |node: u8| TraceResult::Pod(format!("10.244.{node}.5:8080").parse().unwrap());
     let stop = |node: &str, results: &[TraceResult]| Hop {
@@ -38,8 +38,8 @@ fn trace_results_determine_verdict_and_reason() {
         let found = judged(&hops);
         assert!(found.verdict == verdict && found.is(expected), "{expected:?}: {found:?}");
     }
-    assert_eq!(datapath::question(path, "arp_answered"), None);
-    let unanswered = datapath::question(path, "arp_suppressed").expect("no failure is reported");
+    assert_eq!(datapath::neighbour_request(path, "arp_answered"), None);
+    let unanswered = datapath::neighbour_request(path, "arp_suppressed").expect("no failure is reported");
     assert!(unanswered.is("DatapathOutOfSync n1"), "{}", unanswered.text);
 
     let admitting = with(|service| service.source_ranges = Some(vec!["203.0.113.0/24".parse().unwrap()]));

@@ -1,10 +1,10 @@
 //! Tests for ARP and NDP probes, and for VIPs outside the node subnets.
 
-use super::{VIP, broken, ip, mac, question, run_explain, working};
+use super::{VIP, broken, ip, mac, query, run_explain, working};
 use crate::{
     explain::{
         Verdict,
-        lan::{self, NeighbourAnswers},
+        lan::{self, NeighbourReplies},
     },
     state::{
         AdvertisedServices, BgpAdvertisement, BgpClusterConfig, ClusterState, ConflictingHost, LinkReport, Mac,
@@ -14,19 +14,19 @@ use crate::{
 
 #[test]
 fn arp_replies_determine_failure_reason() {
-    let judged = |state: &ClusterState, broadcast: &[Mac], more: NeighbourAnswers| {
-        let path = &run_explain(state, &question()).paths[0];
+    let judged = |state: &ClusterState, broadcast: &[Mac], more: NeighbourReplies| {
+        let path = &run_explain(state, &query()).paths[0];
         let broadcast = broadcast.iter().copied().collect();
-        lan::neighbours(state, path, &NeighbourAnswers { local_node: "n3".to_owned(), broadcast, ..more })
+        lan::neighbours(state, path, &NeighbourReplies { local_node: "n3".to_owned(), broadcast, ..more })
     };
     let state = working();
     let mut two_links = working();
     let links = &mut two_links.heartbeats.get_mut("n1").unwrap().report.links;
     let second = LinkReport { name: "eth1".to_owned(), mac: mac(11), ..links[0].clone() };
     links.push(second);
-    let none = NeighbourAnswers::default;
-    let asked_alone = NeighbourAnswers { leader_unicast: true, ..none() };
-    let ipvs = |mac: Mac| NeighbourAnswers { to_cluster_ip: [mac].into(), ..none() };
+    let none = NeighbourReplies::default;
+    let asked_alone = NeighbourReplies { leader_unicast: true, ..none() };
+    let ipvs = |mac: Mac| NeighbourReplies { to_cluster_ip: [mac].into(), ..none() };
     let n4 = || [(mac(44), "n4".to_owned())].into();
 
     assert_eq!(judged(&state, &[mac(1)], none()).verdict, Verdict::Passed);
@@ -37,7 +37,7 @@ fn arp_replies_determine_failure_reason() {
         (judged(&state, &[mac(1), mac(2)], ipvs(mac(2))), "StrictArpDisabled n2 192.0.2.200 n1"),
         (judged(&state, &[mac(1), mac(2)], ipvs(mac(3))), "OtherLoadBalancer n2 192.0.2.200 n1"),
         (
-            judged(&state, &[mac(1), mac(44)], NeighbourAnswers { without_agent: n4(), ..ipvs(mac(44)) }),
+            judged(&state, &[mac(1), mac(44)], NeighbourReplies { without_agent: n4(), ..ipvs(mac(44)) }),
             "StrictArpDisabled n4 192.0.2.200 n1",
         ),
         (judged(&two_links, &[mac(1), mac(11)], none()), "MultipleInterfaces n1 192.0.2.200 eth0 eth1"),
@@ -51,7 +51,7 @@ fn address_conflict_on_announced_vip_is_reported_by_arp_check() {
     let mut state = working();
     let host = ConflictingHost { mac: mac(99), node: "n1".to_owned(), link: "eth0".to_owned() };
     state.vip_leases.get_mut(&ip(VIP)).unwrap().conflict = Some(host);
-    let conflict = run_explain(&state, &question()).paths.remove(0).conflict.expect("the conflict is not reported");
+    let conflict = run_explain(&state, &query()).paths.remove(0).conflict.expect("the conflict is not reported");
     assert!(lan::conflict(&conflict).is("AddressConflict 02:00:00:00:00:63 eth0 n1"), "{conflict}");
 }
 
@@ -61,7 +61,7 @@ fn result_is_inconclusive_for_vip_outside_node_subnets() {
     state.heartbeats.values_mut().for_each(|heartbeat| {
         heartbeat.report.links[0].addresses = vec!["198.51.100.1/24".parse().unwrap()];
     });
-    let findings = run_explain(&state, &question()).findings;
+    let findings = run_explain(&state, &query()).findings;
     let unseen = findings.iter().find(|finding| finding.verdict == Verdict::Unknown).expect("no inconclusive step");
     assert!(unseen.is("OutsideNodeSubnets 198.51.100.0/24"), "{}", unseen.text);
 }
@@ -82,10 +82,10 @@ fn vip_outside_node_subnets_passes_if_advertised_over_bgp() {
         sessions.insert("home/announcer0".to_owned(), error.map(str::to_owned));
     };
     report(&mut state, None);
-    let explanation = run_explain(&state, &question());
+    let explanation = run_explain(&state, &query());
     assert!(explanation.findings.iter().all(|finding| finding.verdict == Verdict::Passed), "{explanation:#?}");
     report(&mut state, Some("there is no bridge"));
-    let finding = broken(&state, &question());
+    let finding = broken(&state, &query());
     assert!(finding.is("BgpFailing 192.0.2.200 n2 bridge"), "{finding:?}");
 }
 
