@@ -18,7 +18,7 @@ pub struct BenchFrame {
 /// Number of bytes that are restored in every frame, and thus the minimum frame length. Covers the Ethernet, IPv4 and
 /// TCP headers, or the IPv6 header and both ports.
 pub const HEAD_BYTES: usize = 64;
-/// Number of bytes that are restored in longer frames, such as a padded neighbour solicitation.
+/// Number of bytes that are restored in longer frames, such as a padded Neighbor Solicitation.
 pub const LONG_BYTES: usize = 88;
 
 /// Name of the map.

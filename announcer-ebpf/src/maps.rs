@@ -19,7 +19,7 @@ use aya_ebpf::maps::{Array, HashMap, LpmTrie, LruHashMap, PerCpuArray, PerfEvent
 #[unsafe(no_mangle)]
 pub(crate) static LINK: Global<u32> = Global::new(0);
 
-/// The bit in the packet mark by which the node's NAT recognises replies. Set by the loader.
+/// The bit in the packet mark by which the node's NAT recognizes replies. Set by the loader.
 #[unsafe(no_mangle)]
 pub(crate) static MARK: Global<u32> = Global::new(abi::DEFAULT_MARK);
 

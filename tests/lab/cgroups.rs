@@ -93,7 +93,7 @@ pub fn processes(run: RunId, part: &str) -> Vec<u32> {
 /// cache.
 ///
 /// The kubelet also counts active page cache. It is excluded here because the tests' agent is a debug build: its code
-/// alone can fill a 96 MiB limit when read from disk, whereas an optimised agent had 1 MiB of active cache.
+/// alone can fill a 96 MiB limit when read from disk, whereas an optimized agent had 1 MiB of active cache.
 pub fn memory(process: u32) -> anyhow::Result<u64> {
     let path = format!("/proc/{process}/cgroup");
     let text = fs::read_to_string(&path).with_context(|| path.clone())?;

@@ -1,4 +1,4 @@
-//! Sends and captures Neighbour Discovery packets, to see which node announces an IPv6 address.
+//! Sends and captures Neighbor Discovery packets, to see which node announces an IPv6 address.
 
 use std::{
     net::Ipv6Addr,

@@ -118,7 +118,7 @@ pub mod program {
     pub const EGRESS: &str = "announcer_egress";
     /// The egress fast path, which rewrites most replies; reached by a tail call.
     pub const KNOWN_REPLY: &str = "announcer_known_reply";
-    /// tc ingress on the host side of pod interfaces: sets the packet mark by which the node's NAT recognises replies.
+    /// tc ingress on the host side of pod interfaces: sets the packet mark by which the node's NAT recognizes replies.
     pub const POD_INGRESS: &str = "announcer_pod_ingress";
     /// An XDP program that passes every packet. XDP_TX on a veth works only if the peer interface has an XDP program.
     pub const PASS: &str = "announcer_pass";

@@ -40,9 +40,9 @@ outcomes! {
     /// Address conflict: an ARP packet from another MAC claims a VIP that this node announces or is probing. The packet
     /// is passed to the kernel and the agent is notified.
     ArpForeignClaim = "arp_foreign_claim",
-    /// Answered a neighbour solicitation for a VIP that this node announces.
+    /// Answered a Neighbor Solicitation for a VIP that this node announces.
     NdpAnswered = "ndp_answered",
-    /// Dropped a neighbour solicitation for a VIP that another node announces.
+    /// Dropped a Neighbor Solicitation for a VIP that another node announces.
     NdpSuppressed = "ndp_suppressed",
     /// Address conflict: an NDP packet from another MAC claims a VIP that this node announces or is probing. The packet
     /// is passed to the kernel and the agent is notified.

@@ -1,4 +1,4 @@
-//! Neighbour discovery for IPv6 (RFC 4861). `ip` is the part of the frame that begins with the IPv6 header, `message`
+//! Neighbor Discovery for IPv6 (RFC 4861). `ip` is the part of the frame that begins with the IPv6 header, `message`
 //! the part that begins with the ICMPv6 header.
 
 use super::ethernet::Mac;
@@ -8,7 +8,7 @@ use crate::checksum;
 
 /// Length in bytes of an NDP message without options.
 pub const MIN_LEN: usize = 24;
-/// Length in bytes of a neighbour advertisement with a Target Link-Layer Address option.
+/// Length in bytes of a Neighbor Advertisement with a Target Link-Layer Address option.
 pub const ADVERTISEMENT_LEN: usize = 32;
 
 const SOLICITATION: u16 = u16::from_ne_bytes([135, 0]);
@@ -36,7 +36,7 @@ pub const ALL_NODES_MAC: Mac = Mac::new([0x33, 0x33, 0, 0, 0, 1]);
 /// limit bounds the checksum loop.
 const MAX_LEN: u32 = 64;
 
-/// A neighbour solicitation or advertisement.
+/// A Neighbor Solicitation or advertisement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NdpMessage {
     pub is_solicitation: bool,

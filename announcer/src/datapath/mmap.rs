@@ -257,7 +257,7 @@ impl<W: WordStore> TablesView<W> {
         let first = section.first + index as usize * Section::<T>::STRIDE + offset / WORD;
         let from = std::ptr::from_ref(part).cast::<u64>();
         for word in 0..size_of::<P>() / WORD {
-            // SAFETY: within `part`, whose padding is explicit, so every byte of it is initialised.
+            // SAFETY: within `part`, whose padding is explicit, so every byte of it is initialized.
             let value = unsafe { from.add(word).read_unaligned() };
             if self.0.load(first + word) != value {
                 self.0.store(first + word, value);

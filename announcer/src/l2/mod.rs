@@ -126,7 +126,7 @@ impl Announcer {
     ///
     /// `announce` holds all VIPs whose leader is this node. New VIPs, and those whose device has changed, are announced
     /// immediately in a burst; the others are refreshed every minute. `listen` holds the interfaces that must receive
-    /// neighbour solicitations for an IPv6 VIP, regardless of its leader.
+    /// Neighbor Solicitations for an IPv6 VIP, regardless of its leader.
     pub fn set(&mut self, announce: BTreeMap<VipOnLink, LinkDevice>, listen: BTreeMap<VipOnLink, LinkDevice>) {
         self.send(Command::Set { announce, listen });
     }

@@ -1,6 +1,6 @@
 //! Manages static link-layer multicast memberships, like `ip maddress add`.
 //!
-//! A NIC only receives multicast frames for groups that the interface has joined, and neighbour solicitations for an
+//! A NIC only receives multicast frames for groups that the interface has joined, and Neighbor Solicitations for an
 //! IPv6 VIP are multicast. Static memberships belong to the interface, so they outlive the agent, like the datapath. No
 //! other software is known to add static solicited-node memberships (the kernel's own are not static), so announcer
 //! treats all of them as its own.

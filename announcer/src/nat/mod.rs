@@ -3,7 +3,7 @@
 //!
 //! The kernel decides whether to masquerade a flow at its first packet. For a VIP that is the client's packet, which is
 //! not masqueraded. But conntrack expires an idle UDP flow after 30 to 120 s. The pod's next packet then starts a new
-//! flow, the CNI's rules rewrite its source to the node's IP, and the client does not recognise it as a reply from the
+//! flow, the CNI's rules rewrite its source to the node's IP, and the client does not recognize it as a reply from the
 //! VIP. To prevent this:
 //!
 //! - a tc program on the host side of the pod interfaces marks packets of flows that arrived through a VIP;

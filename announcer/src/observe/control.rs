@@ -192,7 +192,7 @@ pub fn request_with_body<T: DeserializeOwned>(
     path: &str,
     content: &impl Serialize,
 ) -> Result<T, ControlError> {
-    // Plain data; serialising it to memory cannot fail.
+    // Plain data; serializing it to memory cannot fail.
     let content = serde_json::to_string(content).unwrap_or_default();
     read(socket, open(socket, path, Some(&content))?)
 }

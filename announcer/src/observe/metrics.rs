@@ -71,7 +71,7 @@ pub struct VipReading {
     pub address: IpAddr,
     /// Direction (`forwarded`, `delivered`, `replied`), packets and bytes.
     pub traffic: [(&'static str, u64, u64); 3],
-    /// ARP requests and neighbour solicitations that were answered.
+    /// ARP requests and Neighbor Solicitations that were answered.
     pub answers: u64,
     pub dropped: u64,
 }
@@ -275,7 +275,7 @@ impl Collector for ReadingsCollector {
         };
         counters(
             encoder,
-            ("vip_arp_answers", "Number of ARP requests and neighbour solicitations answered per VIP"),
+            ("vip_arp_answers", "Number of ARP requests and Neighbor Solicitations answered per VIP"),
             per_vip(|vip| vip.answers),
         )?;
         counters(encoder, ("vip_dropped", "Number of dropped packets per VIP"), per_vip(|vip| vip.dropped))?;

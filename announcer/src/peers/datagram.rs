@@ -96,7 +96,7 @@ pub(super) fn max_payload(node: &str) -> usize {
 
 pub(super) fn seal(datagram: &Datagram<'_>, keys: &Keys) -> Vec<u8> {
     let mut bytes = vec![0; 1 + TAG_LEN];
-    // Serialising plain data to memory cannot fail.
+    // Serializing plain data to memory cannot fail.
     bytes = postcard::to_extend(datagram, bytes).unwrap_or_default();
     if let Some((head, body)) = bytes.split_at_mut_checked(1 + TAG_LEN) {
         head[0] = VERSION;

@@ -1,4 +1,4 @@
-//! Messages between agents, serialised with postcard. Add new kinds at the end: an agent that does not know a kind
+//! Messages between agents, serialized with postcard. Add new kinds at the end: an agent that does not know a kind
 //! drops the message.
 
 use std::net::IpAddr;
@@ -76,7 +76,7 @@ pub struct FrontendTables {
 pub struct ListedTable {
     pub fingerprint: u64,
     /// Time since the Maglev table was superseded or, for the newest table, installed ([`PeerTable::since`]), in
-    /// datapath ticks. It is sent as an age so that clocks need not be synchronised.
+    /// datapath ticks. It is sent as an age so that clocks need not be synchronized.
     pub age: Ticks,
     pub flows: u64,
 }

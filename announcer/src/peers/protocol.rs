@@ -292,7 +292,7 @@ impl PeerProtocol {
     }
 
     fn send(&mut self, node: &str, message: &PeerMessage) {
-        // Serialising plain data to memory cannot fail.
+        // Serializing plain data to memory cannot fail.
         if let Ok(bytes) = postcard::to_allocvec(message) {
             self.sessions.send(node, &bytes);
         }

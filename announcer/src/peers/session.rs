@@ -2,7 +2,7 @@
 //!
 //! At startup, an agent picks a random run ID, and it numbers its datagrams. A message is accepted only once, only if
 //! it is addressed to the receiver's current run, and only from a run that has answered a challenge. A recorded
-//! datagram is therefore useless after either side restarts, and clocks need not be synchronised. Messages go to the
+//! datagram is therefore useless after either side restarts, and clocks need not be synchronized. Messages go to the
 //! address from which the peer last answered.
 
 use std::{

@@ -302,7 +302,7 @@ fn fifty_agents_detect_failure_with_bounded_traffic() {
 }
 
 #[test]
-#[ignore = "takes half a minute without optimisation: cargo test --release -p announcer --lib -- --ignored"]
+#[ignore = "takes half a minute without optimization: cargo test --release -p announcer --lib -- --ignored"]
 fn two_hundred_agents_detect_failure_with_bounded_traffic() {
     measure_failure_detection(200);
 }

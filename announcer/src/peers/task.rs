@@ -95,7 +95,7 @@ impl Handle {
 
     /// Announces this node's state to the peers.
     pub fn publish_announcement(&self, announcement: &NodeAnnouncement) {
-        // Serialising plain data to memory cannot fail.
+        // Serializing plain data to memory cannot fail.
         let text = serde_json::to_vec(announcement).unwrap_or_default();
         self.own_announcement.send_if_modified(|old| {
             let changed = *old != text;

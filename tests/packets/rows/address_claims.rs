@@ -24,7 +24,7 @@ use crate::packets::{
 /// The ARP (IPv4) or NDP (IPv6) test frames, and the datapath outcomes that are expected for them.
 struct Frames {
     lan: &'static Lan,
-    /// A client's ARP request or Neighbour Solicitation for the VIP. `answer` is this node's expected reply.
+    /// A client's ARP request or Neighbor Solicitation for the VIP. `answer` is this node's expected reply.
     asked: Vec<u8>,
     answer: Vec<u8>,
     /// Builds another host's reply to this node's conflict probe.

@@ -1,4 +1,4 @@
-//! Neighbour Discovery for a VIP (RFC 4861, RFC 4862): the leader replies, and other nodes drop the solicitation.
+//! Neighbor Discovery for a VIP (RFC 4861, RFC 4862): the leader replies, and other nodes drop the solicitation.
 
 use std::net::{IpAddr, Ipv6Addr};
 
@@ -44,7 +44,7 @@ fn message(
     Packet::icmp6(from, to, message).ttl(255).payload(payload)
 }
 
-/// Builds the client's Neighbour Solicitation for `target`.
+/// Builds the client's Neighbor Solicitation for `target`.
 pub fn solicitation(to: (Mac, IpAddr), target: IpAddr) -> Packet {
     message((CLIENT_MAC, V6.client), to, 135, 0, target, Some((SOURCE_MAC, CLIENT_MAC)))
 }
@@ -54,7 +54,7 @@ fn probe(target: IpAddr) -> Packet {
     message((CLIENT_MAC, Ipv6Addr::UNSPECIFIED.into()), solicited_node(target), 135, 0, target, None)
 }
 
-/// Builds a Neighbour Advertisement of the VIP from `mac`. Flags: Solicited 0x40, Override 0x20.
+/// Builds a Neighbor Advertisement of the VIP from `mac`. Flags: Solicited 0x40, Override 0x20.
 pub(super) fn advertisement(mac: Mac, to: (Mac, IpAddr), flags: u8) -> Packet {
     message((mac, V6.vip), to, 136, flags, V6.vip, Some((TARGET_MAC, mac)))
 }
@@ -101,19 +101,19 @@ fn asked() -> Vec<Row> {
     let mut broken = asked.bytes();
     broken[60] ^= 1;
     vec![
-        Row::new("leader answers neighbour solicitation with its MAC", Rig::led)
+        Row::new("leader answers Neighbor Solicitation with its MAC", Rig::led)
             .ingress(asked.clone(), answered(NdpAnswered, answer.clone())),
-        Row::new("leader answers unicast neighbour solicitation", Rig::led)
+        Row::new("leader answers unicast Neighbor Solicitation", Rig::led)
             .ingress(solicitation((OWN, vip), vip), answered(NdpAnswered, answer.clone()))
             .ingress(message((CLIENT_MAC, V6.client), (OWN, vip), 135, 0, vip, None), answered(NdpAnswered, answer)),
         Row::new("multicast solicitation in unicast frame is answered", Rig::led)
             .ingress(solicitation((OWN, solicited_node(vip).1), vip), answered(NdpAnswered, answer_again)),
-        Row::new("neighbour solicitation with up to four extra options is answered", Rig::led)
+        Row::new("Neighbor Solicitation with up to four extra options is answered", Rig::led)
             .ingress(with_options(&asked, 4), answered(NdpAnswered, again))
             .ingress(with_options(&asked, 5), pass(NotOurs)),
         Row::new("reply to DAD probe for VIP is sent to all-nodes group", Rig::led)
             .ingress(probe(vip), answered(NdpAnswered, to_all)),
-        Row::new("non-leader drops neighbour solicitation for VIP", Rig::led_elsewhere)
+        Row::new("non-leader drops Neighbor Solicitation for VIP", Rig::led_elsewhere)
             .ingress(asked.clone(), dropped_uncounted(NdpSuppressed))
             .ingress(probe(vip), dropped_uncounted(NdpSuppressed)),
         Row::new("non-leader passes solicitation for VIP that Cilium may announce", |rig| {
@@ -124,7 +124,7 @@ fn asked() -> Vec<Row> {
             rig.vip_led_on(V6.vip, VIP_INDEX, !(1 << LINK), 0)
         })
         .ingress(asked.clone(), dropped_uncounted(NdpSuppressed)),
-        Row::new("neighbour solicitation for non-VIP address is passed to the stack", |rig| {
+        Row::new("Neighbor Solicitation for non-VIP address is passed to the stack", |rig| {
             rig.led()?;
             rig.filter_vip(V6.stranger)
         })
@@ -133,7 +133,7 @@ fn asked() -> Vec<Row> {
         Row::new("routed or corrupt solicitation is not answered", Rig::led)
             .ingress(forwarded, pass(NotOurs))
             .ingress(broken, pass(NotOurs)),
-        Row::new("neighbour solicitation is passed to the stack after datapath hold time expires", Rig::led)
+        Row::new("Neighbor Solicitation is passed to the stack after datapath hold time expires", Rig::led)
             .then("the agent is silent", super::deadline::silent)
             .ingress(asked, pass(Expired)),
     ]
@@ -142,12 +142,12 @@ fn asked() -> Vec<Row> {
 fn advertisements() -> Vec<Row> {
     let all = (ALL_NODES_MAC, ALL_NODES.into());
     vec![
-        Row::new("conflicting neighbour advertisement is reported and passed to the stack", Rig::led)
+        Row::new("conflicting Neighbor Advertisement is reported and passed to the stack", Rig::led)
             .ingress(advertisement(STRANGER_MAC, all, 0x20), pass(NdpForeignClaim))
             .then("an event", claimed_by(STRANGER_MAC)),
-        Row::new("leader does not report its own looped-back neighbour advertisement as conflict", Rig::led)
+        Row::new("leader does not report its own looped-back Neighbor Advertisement as conflict", Rig::led)
             .ingress(advertisement(OWN, all, 0x20), pass(NotOurs)),
-        Row::new("non-leader does not report leader's neighbour advertisement as conflict", Rig::led_elsewhere)
+        Row::new("non-leader does not report leader's Neighbor Advertisement as conflict", Rig::led_elsewhere)
             .ingress(advertisement(NODE_MACS[1], all, 0x20), pass(NotOurs))
             .then("no event", |rig| {
                 let events = rig.events();

@@ -86,7 +86,7 @@ fn destination(frame: &[u8]) -> Option<SocketAddr> {
     Some(SocketAddr::new(ip, u16::from_be_bytes(*packet.get(l4 + 2..)?.first_chunk()?)))
 }
 
-/// Checks that the leader answered a synthetic ARP request or neighbour solicitation. Returns a finding only if it did
+/// Checks that the leader answered a synthetic ARP request or Neighbor Solicitation. Returns a finding only if it did
 /// not.
 #[must_use]
 pub fn neighbour_request(path: &Path, outcome: &str) -> Option<Finding> {

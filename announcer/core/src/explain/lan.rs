@@ -45,7 +45,7 @@ pub fn neighbours(state: &ClusterState, path: &Path, answers: &NeighbourReplies)
         )
     } else {
         (
-            "Neighbour solicitations",
+            "Neighbor Solicitations",
             "A bridge or switch filters multicast: disable MLD snooping (Proxmox: `multicast_snooping`), or add \
              an MLD querier",
         )

@@ -112,7 +112,7 @@ pub enum Reason {
     PacketDropped,
     /// ARP or NDP resolves the IP to the leader.
     Resolved,
-    /// The leader receives only unicast ARP requests or neighbour solicitations.
+    /// The leader receives only unicast ARP requests or Neighbor Solicitations.
     BroadcastFiltered,
     /// The leader's ARP or NDP replies do not arrive.
     NoNeighbourReply,

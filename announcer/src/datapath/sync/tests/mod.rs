@@ -159,7 +159,7 @@ fn maglev_tables_and_node_entries_survive_deletion_of_journal_file() {
     agent.restart();
     agent.settle(&plan);
     let after = agent.entry(80);
-    assert_eq!(agent.fake.0.borrow().nodes.clone().into_iter().collect::<Vec<_>>(), nodes, "recognised by their MACs");
+    assert_eq!(agent.fake.0.borrow().nodes.clone().into_iter().collect::<Vec<_>>(), nodes, "recognized by their MACs");
     assert_eq!(agent.rows(after.newest), agent.rows(before.newest));
     assert_eq!(after.earlier[0].table, before.newest, "the table that was there is kept for its flows");
 }
