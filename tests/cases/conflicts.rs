@@ -42,7 +42,7 @@ pub(super) fn cases() -> Vec<Case> {
         Case::new(Suite::Lab, "automatic_allocation_skips_conflicting_address", passed),
         Case::new(Suite::Lab, "leader_defends_announced_vip_and_reports_conflict", claimed),
         Case::new(Suite::Lab, "conflicting_vip_is_announced_when_detection_is_disabled", unasked),
-        Case::new(Suite::Lab, "periodic_announcement_detects_silent_conflicting_host", silent).limit(150).long(),
+        Case::new(Suite::Lab, "periodic_gratuitous_arp_detects_idle_host_using_vip", silent).limit(150).long(),
     ]
     .into_iter()
     .map(|case| if case.long { case } else { case.limit(90) }.group("conflicts"))

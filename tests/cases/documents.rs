@@ -22,7 +22,7 @@ use crate::{
 pub(super) fn cases() -> Vec<Case> {
     vec![
         Case::new(Suite::Lab, "every_docs_code_block_is_tested_or_exempt", |_| all_taken()),
-        Case::new(Suite::Lab, "docs_list_conditions_of_cilium_objects", |_| ciliums_conditions()),
+        Case::new(Suite::Lab, "docs_list_status_conditions_written_to_cilium_objects", |_| ciliums_conditions()),
         Case::new(Suite::Lab, "api_server_accepts_every_docs_manifest", accepted).group("control-plane"),
         Case::new(Suite::Lab, "documented_commands_create_secrets_that_agents_mount", secrets).group("control-plane"),
     ]

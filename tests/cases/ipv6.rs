@@ -35,7 +35,7 @@ pub(super) fn cases() -> Vec<Case> {
         Case::new(Suite::Lab, "big_tcp_transfers_60_mb_each_way_over_ipv6", big_tcp),
         Case::new(Suite::Lab, "new_leader_sends_unsolicited_neighbour_advertisements", advertised),
         Case::new(Suite::Lab, "ipv6_vip_resolves_with_mld_snooping_after_agent_dies", snooped),
-        Case::new(Suite::Lab, "nodes_stay_in_solicited_node_group_without_agent", listened_to),
+        Case::new(Suite::Lab, "nodes_stay_in_solicited_node_multicast_group_without_agent", listened_to),
     ]
     .into_iter()
     .map(|case| case.group("ipv6").limit(90))

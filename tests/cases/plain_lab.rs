@@ -14,7 +14,7 @@ pub(super) fn cases() -> Vec<Case> {
     vec![
         Case::new(Suite::Lab, "lab_client_reaches_nodes_and_pods", reach).limit(30),
         Case::new(Suite::Lab, "two_labs_run_concurrently", side_by_side).limit(30),
-        Case::new(Suite::Lab, "lab_is_cleaned_up_on_drop_and_on_kill", leaves_nothing).limit(40),
+        Case::new(Suite::Lab, "lab_is_cleaned_up_after_normal_exit_and_sigkill", leaves_nothing).limit(40),
     ]
 }
 

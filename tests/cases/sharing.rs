@@ -27,7 +27,7 @@ pub(super) fn cases() -> Vec<Case> {
     vec![
         Case::new(Suite::Lab, "shared_address_has_one_leader_and_serves_both_services", both_served),
         Case::new(Suite::Lab, "shared_address_survives_restart_of_all_agents", restarted),
-        Case::new(Suite::Lab, "address_is_shared_across_namespaces_after_both_opt_in", consenting),
+        Case::new(Suite::Lab, "address_is_shared_across_namespaces_after_both_services_opt_in", consenting),
     ]
     .into_iter()
     .map(|case| case.group("serving").limit(90))

@@ -88,7 +88,7 @@ fn reported(mac: Mac) -> impl Fn(&mut Rig) -> Result<()> {
 fn first(frames: &Frames) -> Vec<Row> {
     let asks = |rig: &mut Rig| rig.vip(rig.lan.vip, VIP_INDEX, false, VIP_CONFLICT_CHECK | VIP_KERNEL_PATH);
     vec![
-        Row::new("reply to conflict probe is reported to agent", asks)
+        Row::new("reply to address conflict probe is reported to agent", asks)
             .ingress((frames.free)(STRANGER_MAC), pass(frames.claim))
             .then("an event", reported(STRANGER_MAC))
             .ingress((frames.announced)(STRANGER_MAC), pass(frames.claim))
@@ -115,7 +115,7 @@ fn lost(frames: &Frames) -> Vec<Row> {
             .ingress(frames.asked.clone(), answered(frames.answered, frames.answer.clone()))
     };
     vec![
-        Row::new("leader with unresponsive agent releases VIP for 10 s after peer announces it", |rig| {
+        Row::new("leader with unresponsive agent stops announcing VIP for 10 s after peer announces it", |rig| {
             silent_for(rig, 26, NONE)
         })
         .ingress(frames.asked.clone(), answered(frames.answered, frames.answer.clone()))
@@ -140,7 +140,7 @@ fn lost(frames: &Frames) -> Vec<Row> {
             &peer,
         ),
         keeps_answering(
-            "unauthenticated announcement is not honoured when peer key is set",
+            "leader ignores peer's unauthenticated VIP announcement when peer key is set",
             |rig| silent_for(rig, 26, [[1, 2], [0, 0]]),
             &peer,
         ),

@@ -145,18 +145,18 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
     for (way, to) in ways {
         let (direct, syn) = (Packet::udp(client, to), Packet::syn(client, to));
         rows.extend([
-            asked(&format!("direct request via {way} immediately replaces single-datagram UDP flow"))
+            asked(&format!("request to pod IP via {way} immediately replaces single-datagram UDP flow"))
                 .ingress(direct.clone(), pass(NotOurs))
                 .egress(reply.clone(), pass(ReplyNotOurs))
                 .ingress(request.clone(), delivered(DeliveredNew, lan.at_pod(request.clone(), 0)))
                 .egress(reply.clone(), of_vip(&reply))
                 .ingress(direct.clone(), pass(NotOurs))
                 .egress(reply.clone(), pass(ReplyNotOurs)),
-            in_use(&format!("direct request via {way} immediately replaces idle UDP flow"))
+            in_use(&format!("request to pod IP via {way} immediately replaces idle UDP flow"))
                 .then("17 s pass", after(17_000))
                 .ingress(direct.clone(), pass(NotOurs))
                 .egress(reply.clone(), pass(ReplyNotOurs)),
-            in_use(&format!("direct requests via {way} replace active UDP flow after 0.5 s without VIP traffic"))
+            in_use(&format!("requests to pod IP via {way} replace active UDP flow after 0.5 s without VIP traffic"))
                 .ingress(direct.clone(), pass(NotOurs))
                 .egress(reply.clone(), of_vip(&reply))
                 .then("0.6 s pass", after(600))
@@ -170,7 +170,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
                 .ingress(request.clone(), known(&request))
                 .ingress(direct.clone(), pass(NotOurs))
                 .egress(reply.clone(), of_vip(&reply)),
-            connected(&format!("direct SYN via {way} replaces VIP flow only after both FINs"))
+            connected(&format!("SYN to pod IP via {way} replaces VIP flow only after both FINs"))
                 .egress(pod_fin.clone(), of_vip(&pod_fin))
                 .ingress(syn.clone(), pass(NotOurs))
                 .egress(segment.clone(), of_vip(&segment))
@@ -186,7 +186,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
     {
         let spoofed = blind(spoofed);
         rows.push(
-            Row::new(format!("spoofed {what} to VIP does not hijack direct connection"), with_node_port)
+            Row::new(format!("spoofed {what} to VIP does not hijack connection to pod IP"), with_node_port)
                 .ingress(spoofed.clone(), delivered(outcome, lan.at_pod(spoofed, 0)))
                 .egress(segment.clone(), pass(ReplyNotOurs))
                 .egress(pod_fin.clone(), pass(ReplyNotOurs)),
@@ -198,18 +198,24 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
     let (usual, old) =
         (syn.clone().source(lan.stranger, CLIENT_PORT), segment.clone().destination(lan.stranger, CLIENT_PORT));
     rows.extend([
-        Row::new("pod's ACK on stale connection is translated if client never used pod IP directly", with_node_port)
-            .ingress(usual.clone(), delivered(DeliveredNew, lan.at_pod(usual, 0)))
-            .egress(old.clone(), of_vip(&old)),
+        Row::new(
+            "pod's ACK on stale connection gets VIP as source if client never connected to pod IP",
+            with_node_port,
+        )
+        .ingress(usual.clone(), delivered(DeliveredNew, lan.at_pod(usual, 0)))
+        .egress(old.clone(), of_vip(&old)),
         connected("spoofed SYN does not change source port of half-closed connection")
             .egress(pod_fin.clone(), of_vip(&pod_fin))
             .ingress(syn.clone(), new)
             .egress(segment.clone(), of_vip(&segment))
             .ingress(syn.clone(), known(&syn))
             .ingress(data.clone(), known(&data)),
-        Row::new("reply of adopted connection gets VIP as source despite TCP sequence gap", with_node_port)
-            .ingress(data.clone(), delivered(DeliveredUnknown, lan.at_pod(data.clone(), 0)))
-            .egress(far_ahead.clone(), of_vip(&far_ahead)),
+        Row::new(
+            "reply on connection picked up mid-stream gets VIP as source despite TCP sequence gap",
+            with_node_port,
+        )
+        .ingress(data.clone(), delivered(DeliveredUnknown, lan.at_pod(data.clone(), 0)))
+        .egress(far_ahead.clone(), of_vip(&far_ahead)),
         Row::new("retransmitted SYN is remapped to new source port after each port collision", with_node_port).then(
             "three ports are tried",
             move |rig| {
@@ -232,11 +238,11 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
     rows.extend([
         Row::new("reopened connection reuses its remapped source port", with_node_port)
             .then("it is reopened", reopen_moved),
-        Row::new("direct connection is not translated after its source port was used for two VIPs", with_node_port)
+        Row::new("connection to pod IP is not translated after its source port was used for two VIPs", with_node_port)
             .then("it is reopened", reopen_shared),
-        Row::new("reopened VIP flow does not hijack direct connection to another pod", with_node_port)
+        Row::new("reopened VIP flow does not hijack connection to another pod's IP", with_node_port)
             .then("it is reopened", reopen_at_another_pod),
-        Row::new("spoofed SYN to VIP does not hijack subsequent direct connection", with_node_port)
+        Row::new("spoofed SYN to VIP does not hijack subsequent connection to pod IP", with_node_port)
             .then("the SYN is spoofed", |rig| {
                 port_at_pod(rig, &blind(Packet::syn(lan.via_leader(), lan.to()))).map(drop)
             })
@@ -244,7 +250,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             .egress(accepted(lan, 0, CLIENT_PORT), pass(ReplyNotOurs)),
         Row::new("retransmitted SYN with session affinity stays on same node after port collision", with_node_port)
             .then("it is repeated", retry_with_affinity),
-        Row::new("stray RST to VIP does not hijack subsequent direct connection", with_node_port)
+        Row::new("stray RST to VIP does not hijack subsequent connection to pod IP", with_node_port)
             .ingress(stray.clone(), delivered(DeliveredUnknown, lan.at_pod(stray, 0)))
             .ingress(Packet::syn(client, ways[0].1), pass(NotOurs))
             .egress(accepted(lan, 0, CLIENT_PORT), pass(ReplyNotOurs)),
@@ -252,16 +258,16 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             .ingress(Packet::syn((NODE_MACS[1], lan.nodes[1], CLIENT_PORT), ways[0].1), pass(NotOurs))
             .then("the SYN is spoofed", move |rig| port_at_pod(rig, &of_node).map(drop))
             .egress(to_node, pass(ReplyNotOurs)),
-        Row::new("SYN relayed by peer does not count as direct connection to pod", with_node_port)
+        Row::new("SYN relayed by peer does not count as connection to pod IP", with_node_port)
             .ingress(Packet::syn((NODE_MACS[1], lan.stranger, 40_001), ways[0].1), pass(NotOurs))
             .then("the client connects to the VIP", move |rig| port_at_pod(rig, &passed_on).map(drop))
             .egress(to_stranger.clone(), of_vip(&to_stranger)),
-        asked("direct datagrams to other pods or ports do not affect VIP flow")
+        asked("datagrams sent directly to other pod IPs or ports do not affect VIP flow")
             .ingress(to_pod.clone().destination(lan.pods[1], POD_PORT), pass(NotOurs))
             .ingress(to_pod.clone().destination(lan.pods[0], POD_PORT + 1), pass(NotOurs))
             .ingress(to_pod.clone().destination(lan.nodes[0], NODE_PORT + 1), pass(NotOurs))
             .egress(reply.clone(), of_vip(&reply)),
-        asked("packets already translated by XDP or peer do not count as direct requests")
+        asked("packets already translated by XDP or peer do not count as requests to pod IP")
             .ingress(lan.at_pod(request.clone(), 0), pass(NotOurs))
             .then("tc sees what XDP has translated", move |rig| {
                 rig.link(LINK_XDP)?;

@@ -191,7 +191,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             })
             .egress(datagram.clone(), sent_on(&datagram))
             .then("a stream", only_in(Table::Full, UDP)),
-        opened("valid client RST is confirmed until invalid RST or pod traffic follows")
+        opened("client RST with valid sequence number is trusted until invalid RST or pod traffic follows")
             .ingress(data.clone(), known(&data))
             .ingress(own_rst.clone(), known(&own_rst))
             .then("expected sequence number", state(FLOW_CLIENT_RESET | FLOW_RESET_CONFIRMED))

@@ -67,7 +67,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
         Row::new("handed-over fragments are delivered to same pod as first fragment", here)
             .ingress(by_leader(&first).handed(0x88b6, 1), delivered(DeliveredNew, at_pod(&first)))
             .ingress(by_leader(&last).handed(0x88b6, 1), delivered(DeliveredFragment, at_pod(&last))),
-        Row::new("non-first fragment to kernel-path VIP is passed to the stack", |rig| {
+        Row::new("non-first fragment to VIP served by kube-proxy is passed to the stack", |rig| {
             rig.pods()?;
             rig.vip(rig.lan.vip, VIP_INDEX, true, VIP_KERNEL_PATH)
         })

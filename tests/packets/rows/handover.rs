@@ -158,7 +158,7 @@ fn ending(lan: &'static Lan) -> Vec<Row> {
         Row::new("last node in handover chain delivers unknown TCP segment to pod selected by hash", Rig::pods)
             .then("list 0 1", list([0, 1]))
             .ingress(handed(data(), 1, HANDED, 1), at_end(data(), 1)),
-        Row::new("last node searched for unknown TCP segment creates flow once pod replies", Rig::pods)
+        Row::new("last node in handover chain creates flow for unknown TCP segment once pod replies", Rig::pods)
             .then("list 0 1", list([0, 1]))
             .ingress(handed(data(), 1, HANDED, 1), at_end(data(), 1))
             .then("the pod answers", |rig| {

@@ -220,7 +220,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
         let by_client = in_segment(lan, lan.client, MARK);
         let unmarked = delivered(DeliveredNew, lan.at_pod(segment(lan, lan.client), 0));
         rows.push(
-            Row::new("liveness probe disguised as client SYN is answered over UDP for any source IP", serving)
+            Row::new("liveness probe sent as TCP SYN to VIP is answered over UDP for any source IP", serving)
                 .ingress(in_segment(lan, V4.nodes[1], MARK), judged(ProbeAnswered, right_from_segment))
                 .ingress(by_client, judged(ProbeAnswered, right_from_segment))
                 .ingress(in_segment(lan, lan.client, [0, 0]), unmarked),

@@ -131,7 +131,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             rig.service(rig.lan.service_key(TCP), served_by(1, one(1)))
         })
         .ingress(Packet::udp(lan.from(), lan.to()), dropped(DropNoService)),
-        Row::new("packet to unserved port of kernel-path VIP is not rejected", |rig| {
+        Row::new("packet to closed port of VIP served by kube-proxy is not rejected", |rig| {
             rig.pods()?;
             rig.vip(rig.lan.vip, VIP_INDEX, true, VIP_KERNEL_PATH)
         })

@@ -157,7 +157,7 @@ fn kernel_path(lan: &'static Lan) -> Vec<Row> {
     let elsewhere = (OWN, lan.vip, 81);
     let sctp = Packet::other((CLIENT_MAC, lan.client), (OWN, lan.vip), 132).payload([0; 24]);
     vec![
-        Row::new("packets to kernel-path Service are passed to the stack on leader and backend node", |rig| {
+        Row::new("packets to Service served by kube-proxy are passed to the stack on leader and backend node", |rig| {
             rig.pods()?;
             rig.services(ServiceEntry { flags: SERVICE_KERNEL_PATH, ..served_by(1, one(1)) })
         })
@@ -165,7 +165,7 @@ fn kernel_path(lan: &'static Lan) -> Vec<Row> {
         .ingress(udp, pass(KernelPath))
         .ingress(data.clone().ttl(1), pass(KernelPath))
         .ingress(data.hop(NODE_MACS[1], OWN), pass(KernelPath)),
-        Row::new("packet to unknown port of kernel-path VIP is passed to the stack", |rig| {
+        Row::new("packet to unknown port of VIP served by kube-proxy is passed to the stack", |rig| {
             rig.pods()?;
             rig.vip(rig.lan.vip, VIP_INDEX, true, VIP_KERNEL_PATH)?;
             rig.services(served_by(1, one(1)))

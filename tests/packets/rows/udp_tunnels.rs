@@ -81,7 +81,7 @@ pub(super) fn rows(lan: &'static Lan) -> Vec<Row> {
     let spoofed = Packet::udp((CLIENT_MAC, V4.nodes[1], TUNNEL_PORT), (OWN, V4.nodes[0], TUNNEL_PORT))
         .payload([&[MARK, protocol(&syn), 0, 0][..], &syn.bytes()[14..]].concat());
     vec![
-        Row::new("packet for firewalled node is encapsulated in UDP", |rig| {
+        Row::new("packet for node behind hypervisor firewall is encapsulated in UDP", |rig| {
             rig.pods()?;
             rig.services(served_by(1, one(1)))?;
             walled(rig)
