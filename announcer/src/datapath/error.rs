@@ -1,5 +1,7 @@
 use std::{io, path::PathBuf};
 
+use announcer_node::map_sync;
+
 /// Errors from the datapath's programs, maps and pins.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -54,6 +56,16 @@ pub enum Error {
          --interface"
     )]
     TooManyLinks { link: String, most: u32 },
+}
+
+impl From<map_sync::Error> for Error {
+    fn from(error: map_sync::Error) -> Self {
+        match error {
+            map_sync::Error::Map { map, source } => Self::Map { map, source: anyhow::Error::from_boxed(source) },
+            map_sync::Error::Full { of } => Self::Full { of },
+            map_sync::Error::Journal { path, source } => Self::File { path, source },
+        }
+    }
 }
 
 impl Error {

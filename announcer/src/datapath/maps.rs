@@ -10,6 +10,7 @@ use announcer_ebpf::abi::{
     HalfOpenPlaces, LinkEntry, NodeEntry, Outcome, PeerEntry, PeerKey, Quota, RangeKey, Runtime, ServiceEntry,
     ServiceKey, SourceEntry, Ticks, VipCounters, VipEntry, map,
 };
+use announcer_node::map_sync::Error as StoreError;
 use aya::{
     Ebpf, Pod,
     maps::{HashMap, LpmTrie, Map, MapData, MapError, PerCpuArray, RingBuf, lpm_trie::Key},
@@ -225,25 +226,25 @@ fn open_map<V: TryFrom<Map, Error = MapError>>(name: &'static str, open: Open<'_
     map.map_err(|error| Error::of_map(name, error))
 }
 
-fn collect<T>(name: &'static str, items: impl Iterator<Item = Result<T, MapError>>) -> Result<Vec<T>, Error> {
-    items.collect::<Result<_, _>>().map_err(|error| Error::of_map(name, error))
+fn collect<T>(name: &'static str, items: impl Iterator<Item = Result<T, MapError>>) -> Result<Vec<T>, StoreError> {
+    items.collect::<Result<_, _>>().map_err(|error| StoreError::of_map(name, error))
 }
 
 /// Converts the result of a map deletion, ignoring "not found" errors.
-fn check_removed(name: &'static str, result: Result<(), MapError>) -> Result<(), Error> {
+fn check_removed(name: &'static str, result: Result<(), MapError>) -> Result<(), StoreError> {
     match result {
         Err(MapError::KeyNotFound | MapError::ElementNotFound) => Ok(()),
         Err(error) if super::error::os_error(&error) == Some(libc::ENOENT) => Ok(()),
-        other => other.map_err(|error| Error::of_map(name, error)),
+        other => other.map_err(|error| StoreError::of_map(name, error)),
     }
 }
 
-fn check(name: &'static str, result: Result<(), MapError>) -> Result<(), Error> {
-    result.map_err(|error| Error::of_map(name, error))
+fn check(name: &'static str, result: Result<(), MapError>) -> Result<(), StoreError> {
+    result.map_err(|error| StoreError::of_map(name, error))
 }
 
 impl Store for Maps {
-    fn contents(&self) -> Result<Contents, Error> {
+    fn contents(&self) -> Result<Contents, StoreError> {
         let (services, vips) = self.tables.entries();
         Ok(Contents {
             runtime: self.tables.runtime(),
@@ -272,85 +273,85 @@ impl Store for Maps {
         })
     }
 
-    fn set_runtime(&mut self, runtime: &Runtime) -> Result<(), Error> {
+    fn set_runtime(&mut self, runtime: &Runtime) -> Result<(), StoreError> {
         self.tables.set_runtime(runtime);
         Ok(())
     }
 
-    fn set_filter(&mut self, filter: &BloomFilter) -> Result<(), Error> {
+    fn set_filter(&mut self, filter: &BloomFilter) -> Result<(), StoreError> {
         self.tables.set_filter(filter);
         Ok(())
     }
 
-    fn set_link(&mut self, slot: u32, link: &LinkEntry) -> Result<(), Error> {
+    fn set_link(&mut self, slot: u32, link: &LinkEntry) -> Result<(), StoreError> {
         self.tables.set_link(slot, link);
         Ok(())
     }
 
-    fn set_service(&mut self, entry: &ServiceEntry, now: Ticks) -> Result<(), Error> {
-        self.tables.set_service(entry, now).map_err(|_| Error::Full { of: "Services" })
+    fn set_service(&mut self, entry: &ServiceEntry, now: Ticks) -> Result<(), StoreError> {
+        self.tables.set_service(entry, now).map_err(|_| StoreError::Full { of: "Services" })
     }
 
     fn deny_all_clients(&mut self, key: &ServiceKey) {
         self.tables.deny_all_clients(key);
     }
 
-    fn remove_service(&mut self, key: &ServiceKey, now: Ticks) -> Result<(), Error> {
+    fn remove_service(&mut self, key: &ServiceKey, now: Ticks) -> Result<(), StoreError> {
         self.tables.remove_service(key, now);
         Ok(())
     }
 
-    fn set_vip(&mut self, index: u32, entry: &VipEntry) -> Result<(), Error> {
-        self.tables.set_vip(index, entry).map_err(|_| Error::Full { of: "VIPs" })
+    fn set_vip(&mut self, index: u32, entry: &VipEntry) -> Result<(), StoreError> {
+        self.tables.set_vip(index, entry).map_err(|_| StoreError::Full { of: "VIPs" })
     }
 
     fn vip(&self, index: u32) -> VipEntry {
         self.tables.vip(index)
     }
 
-    fn remove_vip(&mut self, addr: Addr) -> Result<(), Error> {
+    fn remove_vip(&mut self, addr: Addr) -> Result<(), StoreError> {
         self.tables.remove_vip(addr);
         Ok(())
     }
 
-    fn clear_vip_counters(&mut self, index: u32) -> Result<(), Error> {
+    fn clear_vip_counters(&mut self, index: u32) -> Result<(), StoreError> {
         let name = map::VIP_COUNTERS;
-        let cpus = self.vip_counters.get(&index, 0).map_err(|error| Error::of_map(name, error))?.len();
+        let cpus = self.vip_counters.get(&index, 0).map_err(|error| StoreError::of_map(name, error))?.len();
         let zeros = aya::maps::PerCpuValues::try_from(vec![VipCounters::default(); cpus])
-            .map_err(|error| Error::of_map(name, error))?;
+            .map_err(|error| StoreError::of_map(name, error))?;
         check(name, self.vip_counters.set(index, zeros, 0))
     }
 
-    fn set_node(&mut self, index: u32, entry: &NodeEntry) -> Result<(), Error> {
+    fn set_node(&mut self, index: u32, entry: &NodeEntry) -> Result<(), StoreError> {
         self.tables.set_node(index, entry);
         Ok(())
     }
 
-    fn set_peer(&mut self, key: &PeerKey, entry: &PeerEntry) -> Result<(), Error> {
+    fn set_peer(&mut self, key: &PeerKey, entry: &PeerEntry) -> Result<(), StoreError> {
         check(map::PEERS, self.peers.insert(key, entry, 0))
     }
 
-    fn remove_peer(&mut self, key: &PeerKey) -> Result<(), Error> {
+    fn remove_peer(&mut self, key: &PeerKey) -> Result<(), StoreError> {
         check_removed(map::PEERS, self.peers.remove(key))
     }
 
-    fn set_source(&mut self, net: IpNet, entry: &SourceEntry) -> Result<(), Error> {
+    fn set_source(&mut self, net: IpNet, entry: &SourceEntry) -> Result<(), StoreError> {
         check(map::SOURCES, self.sources.insert(&source_key(net), entry, 0))
     }
 
-    fn remove_source(&mut self, net: IpNet) -> Result<(), Error> {
+    fn remove_source(&mut self, net: IpNet) -> Result<(), StoreError> {
         check_removed(map::SOURCES, self.sources.remove(&source_key(net)))
     }
 
-    fn add_range(&mut self, group: u32, net: IpNet) -> Result<(), Error> {
+    fn add_range(&mut self, group: u32, net: IpNet) -> Result<(), StoreError> {
         check(map::RANGES, self.ranges.insert(&range_key(group, net), 0, 0))
     }
 
-    fn remove_range(&mut self, group: u32, net: IpNet) -> Result<(), Error> {
+    fn remove_range(&mut self, group: u32, net: IpNet) -> Result<(), StoreError> {
         check_removed(map::RANGES, self.ranges.remove(&range_key(group, net)))
     }
 
-    fn set_endpoint(&mut self, index: u32, entry: &EndpointEntry) -> Result<(), Error> {
+    fn set_endpoint(&mut self, index: u32, entry: &EndpointEntry) -> Result<(), StoreError> {
         self.tables.set_endpoint(index, entry);
         Ok(())
     }
@@ -368,7 +369,7 @@ impl Store for Maps {
         self.tables.slot(slot)
     }
 
-    fn retain_flows(&self, keep: &mut dyn FnMut(&FlowTableKey, &FlowEntry, bool) -> bool) -> Result<bool, Error> {
+    fn retain_flows(&self, keep: &mut dyn FnMut(&FlowTableKey, &FlowEntry, bool) -> bool) -> Result<bool, StoreError> {
         // The datapath may move a flow from `HALF_OPEN` to `FLOWS` at any time, so scanning in the opposite order would
         // miss flows. Expired half-open flows that remain need no further pass, because new flows overwrite them.
         retain(map::HALF_OPEN, &self.half_open, |_: &u32, place: &HalfOpenFlow| {
@@ -377,11 +378,11 @@ impl Store for Maps {
         retain(map::FLOWS, &self.flows, |key, entry| keep(key, entry, false))
     }
 
-    fn retain_affinities(&self, keep: &mut dyn FnMut(&FlowKey, &AffinityEntry) -> bool) -> Result<bool, Error> {
+    fn retain_affinities(&self, keep: &mut dyn FnMut(&FlowKey, &AffinityEntry) -> bool) -> Result<bool, StoreError> {
         retain(map::AFFINITY, &self.affinity, keep)
     }
 
-    fn retain_shared_ports(&self, keep: &mut dyn FnMut(u32, Ticks) -> bool) -> Result<(), Error> {
+    fn retain_shared_ports(&self, keep: &mut dyn FnMut(u32, Ticks) -> bool) -> Result<(), StoreError> {
         retain(map::SHARED_PORTS, &self.shared_ports, |at: &u32, set: &Ticks| *set == 0 || keep(*at, *set)).map(drop)
     }
 
@@ -426,7 +427,7 @@ fn retain<K: Pod, V: Pod>(
     name: &'static str,
     map: &MapData,
     mut keep: impl FnMut(&K, &V) -> bool,
-) -> Result<bool, Error> {
+) -> Result<bool, StoreError> {
     let mut removed = Vec::<(K, V)>::new();
     read_all(name, map, |key: &K, value: &V| {
         if !keep(key, value) && removed.len() < MAX_REMOVED {
@@ -440,13 +441,13 @@ fn retain<K: Pod, V: Pod>(
         let is_unchanged = sys::lookup(fd, key, &mut now).map(|is_there| is_there && now == value);
         let done =
             is_unchanged.and_then(|is_unchanged| if is_unchanged { sys::remove(fd, key, &mut now) } else { Ok(()) });
-        done.map_err(|error| Error::of_map(name, error))?;
+        done.map_err(|error| StoreError::of_map(name, error))?;
     }
     Ok(removed.len() < MAX_REMOVED)
 }
 
-fn read_all<K: Pod, V: Pod>(name: &'static str, map: &MapData, each: impl FnMut(&K, &V)) -> Result<(), Error> {
-    sys::for_each(map.fd().as_fd(), each).map_err(|error| Error::of_map(name, error))
+fn read_all<K: Pod, V: Pod>(name: &'static str, map: &MapData, each: impl FnMut(&K, &V)) -> Result<(), StoreError> {
+    sys::for_each(map.fd().as_fd(), each).map_err(|error| StoreError::of_map(name, error))
 }
 
 #[cfg(test)]

@@ -10,9 +10,7 @@ mod clock;
 mod device;
 mod dry_run;
 mod error;
-mod free_ranges;
 mod hash_index;
-mod index_pool;
 mod load;
 mod maps;
 mod mmap;
@@ -20,7 +18,6 @@ mod object;
 mod packet_log;
 pub mod pod_link;
 mod sizes;
-mod store;
 pub mod sync;
 mod sys;
 mod tables;
@@ -30,6 +27,7 @@ mod upgrade;
 /// in the BPF maps refers to.
 pub const INDEX_JOURNAL: &str = "ledger.jsonl";
 
+pub use announcer_node::map_sync::{Contents, IndexPool, Store};
 pub use bpffs::Pins;
 pub use capture::{Captured, CapturedPackets};
 pub use cleanup::{Cleaned, cleanup, links_to_interrupt};
@@ -42,7 +40,4 @@ pub use maps::{Maps, pinned_id};
 pub use object::OBJECT;
 pub use packet_log::with_outcome_name;
 pub use sizes::Sizes;
-pub use store::{Contents, Store};
 pub use upgrade::{LayoutUpgrade, upgrade_layout};
-
-pub use self::{free_ranges::FreeRanges, index_pool::IndexPool};

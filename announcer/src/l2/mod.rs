@@ -12,19 +12,20 @@ mod frame;
 mod icmpv6;
 mod multicast;
 pub(crate) mod packet_socket;
-mod schedule;
 mod socket;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
-    net::{IpAddr, Ipv6Addr},
+    net::IpAddr,
     sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc},
     thread,
     time::Instant,
 };
 
 use announcer_core::state::Mac;
+use announcer_node::announcements::{Due, Schedule};
+pub use announcer_node::announcements::{LinkDevice, VipOnLink};
 
 pub use self::address_probe::AddressProbe;
 use self::{
@@ -32,25 +33,8 @@ use self::{
     frame::Form,
     icmpv6::{group_mac, solicited_node},
     multicast::Group,
-    schedule::{Due, Schedule},
     socket::{PacketIo, Sockets},
 };
-
-/// A VIP and an interface on which it is announced.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct VipOnLink {
-    pub vip: IpAddr,
-    pub link: String,
-}
-
-/// The network device through which frames are sent.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct LinkDevice {
-    pub index: u32,
-    pub mac: Mac,
-    /// The link-local IPv6 address, or `::` if there is none.
-    pub link_local: Ipv6Addr,
-}
 
 /// Announcement counters since startup, and the current send errors.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -282,6 +266,8 @@ fn record(shared: &Shared, vip_on_link: &VipOnLink, frames: usize, result: io::R
 
 #[cfg(test)]
 mod tests {
+    use std::net::Ipv6Addr;
+
     use std::time::Duration;
 
     use super::*;

@@ -1,35 +1,13 @@
-//! The UDP protocol between agents: agent liveness, node announcements, and table histories.
+//! Runs the peer protocol and the failure detector of [`announcer_node::peers`] with real sockets, clocks and files.
 //!
-//! Each part is pure. Time, datagrams and randomness are passed in, so tests can simulate whole clusters.
-//!
-//! - [`key`], [`datagram`], [`session`]: authentication and replay protection, even across restarts.
-//! - [`membership`]: agent liveness.
-//! - [`table_gossip`]: table histories. Peers exchange digests, then changes.
-//! - [`node_announcement`]: each agent's node report and VIP claims.
+//! - [`task`]: the peer protocol's socket, clock and keys.
 //! - [`rpc`]: requests to another agent on behalf of a CLI command.
-//! - [`protocol`]: combines these parts.
-//!
-//! [`task`] provides the socket and the clock. Separately, [`probe`] monitors other nodes' datapaths, which keep
-//! running without their agents. Nothing here depends on the API server, BPF maps or the leader election.
+//! - [`probe`]: the failure detector's thread and packet sockets.
 
 pub mod addresses;
-pub mod datagram;
-pub mod key;
-pub mod membership;
-pub mod message;
-pub mod node_announcement;
 pub mod probe;
-pub mod protocol;
-mod replay_window;
 pub mod rpc;
-pub mod session;
-pub mod table_gossip;
 pub mod task;
 
-pub use datagram::Refused;
+pub use announcer_node::peers::{PeerAddresses, Refused, datagram, key, protocol};
 pub use task::{Handle, Settings, start};
-
-pub use self::addresses::PeerAddresses;
-
-#[cfg(test)]
-mod simulation;

@@ -4,7 +4,7 @@ use std::{
     collections::BTreeSet,
     io::{self, ErrorKind},
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
 };
@@ -226,7 +226,7 @@ impl Task {
             return;
         };
         let (mut text, keys) = loop {
-            match Keys::read(&path) {
+            match read_keys(&path) {
                 Ok(read) => break read,
                 Err(error) => self.report_error(missing_key(&error)).await,
             }
@@ -311,7 +311,7 @@ impl Task {
             if read_key_at <= Instant::now() {
                 read_key_at = Instant::now() + KEY_INTERVAL;
                 // A missing or invalid file changes nothing.
-                match Keys::read(&path) {
+                match read_keys(&path) {
                     Ok((new, keys)) if new != text => {
                         info!("reloaded the peer key");
                         self.probe_keys.send_replace(keys.probe_keys());
@@ -430,4 +430,24 @@ fn bind(port: u16) -> io::Result<UdpSocket> {
     socket.set_recv_buffer_size(1 << 20)?;
     socket.set_nonblocking(true)?;
     UdpSocket::from_std(socket.into())
+}
+
+/// Reads and parses the key file, and returns its text along with the keys. The path is reopened on each call, because
+/// Secret volumes are updated by swapping a symbolic link.
+fn read_keys(path: &Path) -> Result<(String, Keys), KeyError> {
+    let text = std::fs::read_to_string(path)
+        .map_err(|error| KeyError::Read { path: path.display().to_string(), reason: error.to_string() })?;
+    let keys = Keys::parse(&text)?;
+    Ok((text, keys))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn error_for_missing_key_file_names_path() {
+        let error = read_keys(Path::new("/nowhere/key")).unwrap_err().to_string();
+        assert!(error.contains("/nowhere/key"), "{error}");
+    }
 }

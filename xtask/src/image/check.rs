@@ -57,6 +57,8 @@ fn is_reproducible(workspace: &Workspace, platform: Platform) -> Result<()> {
         "announcer-core",
         "--package",
         "announcer-ebpf",
+        "--package",
+        "announcer-node",
     ]);
     progress::step("removing build artifacts", &mut clean)?;
     let second = digest(workspace, platform)?;

@@ -1,18 +1,6 @@
 //! Applies a forwarding plan to this node's datapath. Synchronous; it never waits for the API server.
 
-mod adopt;
-mod endpoints;
-mod executor;
-mod flow_key;
-mod flow_scan;
-mod journal;
-mod leader_change;
-mod links;
-mod nodes;
-mod services;
-mod source_ranges;
-mod sources;
-mod table_arena;
+mod journal_file;
 mod types;
 
 use std::{collections::BTreeMap, net::IpAddr, ops::RangeInclusive, os::fd::BorrowedFd, time::Duration};
@@ -20,22 +8,17 @@ use std::{collections::BTreeMap, net::IpAddr, ops::RangeInclusive, os::fd::Borro
 use announcer_core::{
     explain::connections::Connection,
     forwarding::{
-        Forwarding, Frontend, OwnLink,
+        Forwarding, Frontend,
         table_history::{History, Table},
     },
     state::{AttachMode, Link, Moment},
 };
-use announcer_ebpf::abi::{self, Addr, CaptureFilter, Event, LINK_PARTIAL_CHECKSUMS, MAX_LINKS, Outcome};
+use announcer_ebpf::abi::{Addr, CaptureFilter, Event, MAX_LINKS, Outcome};
+use announcer_node::map_sync::{self, MapSync};
+pub use announcer_node::map_sync::{Applied, DroppedTable, FlowScan, Refusal, flow_key, flow_lifetime_ms};
 
-use self::{
-    executor::{MapSync, SyncPass},
-    journal::IndexJournal,
-};
-pub use self::{
-    flow_key::flow_key,
-    flow_scan::flow_lifetime_ms,
-    types::{Applied, Counters, DroppedTable, FlowScan, Refusal, Settings},
-};
+use self::journal_file::JournalFile;
+pub use self::types::{Counters, Settings};
 use super::{CapturedPackets, DryRun, Error, Maps, Pins, Sizes, Store, attach, may_have_partial_checksums};
 use crate::datapath::{
     self,
@@ -77,13 +60,13 @@ impl Datapath {
         let previous = datapath::upgrade_layout(&settings.bpffs, sizes(&settings))?;
         let maps = Maps::open(&pins, sizes(&settings))?;
         if let Some(previous) = previous {
-            IndexJournal::inherit(&settings.run_dir, maps.id(), previous.ids())?;
+            map_sync::inherit_journal(JournalFile::new(&settings.run_dir), maps.id(), previous.ids())?;
             previous.finish()?;
         }
-        let mut map_sync = MapSync::open(maps, &settings.run_dir)?;
+        let mut map_sync = MapSync::open(maps, JournalFile::new(&settings.run_dir))?;
         for name in pins.interfaces()? {
             if let Some(index) = attach::attached_ifindex(&pins, &name) {
-                map_sync.links.adopt_pinned(&name, index);
+                map_sync.adopt_link(&name, index);
             }
         }
         Ok(Self {
@@ -115,12 +98,7 @@ impl Datapath {
     /// # Errors
     /// Fails if the interface no longer exists, is a bridge or bond port, or supports none of the allowed attach modes.
     pub fn attach(&mut self, link: &Link) -> Result<AttachMode, Error> {
-        let MapSync { links, store, journal, .. } = &mut self.map_sync;
-        let previous_mode = links.mode(&link.name);
-        let partial_checksums = if may_have_partial_checksums(&link.name) { LINK_PARTIAL_CHECKSUMS } else { 0 };
-        let flags = partial_checksums | previous_mode.map_or(0, links::flags_of);
-        let entry = links::entry(&OwnLink::from(link), link.index, flags);
-        let Some(slot) = links.slot(&link.name, entry, store, journal)? else {
+        let Some(slot) = self.map_sync.add_link(link, may_have_partial_checksums(&link.name))? else {
             return Err(Error::TooManyLinks { link: link.name.clone(), most: MAX_LINKS });
         };
         let state = (link.index, self.options, Conditions::of(link));
@@ -137,8 +115,7 @@ impl Datapath {
         }
         let attached = attach::attach(&self.pins, sizes(&self.settings), slot, link, self.options)?;
         let mode = attached.mode;
-        let MapSync { links, store, journal, .. } = &mut self.map_sync;
-        links.set_attached(&link.name, mode, store, journal)?;
+        self.map_sync.set_attached(&link.name, mode)?;
         // Attaching may have changed the NIC's offload settings.
         let conditions = Conditions::of(link);
         let known = AttachedLink { index: link.index, options: self.options, conditions, attached };
@@ -161,7 +138,7 @@ impl Datapath {
         }
         self.reply_links.retain(|name, (index, _)| links.get(name.as_str()).is_some_and(|link| link.index == *index));
         // The program needs a served interface, whose address it uses as the tunnel source.
-        if let Some(slot) = self.map_sync.links.slots().into_values().min() {
+        if let Some(slot) = self.map_sync.link_entries().map(|(slot, _)| slot).min() {
             for (name, link) in links {
                 let is_done = match self.reply_links.get(name) {
                     None => false,
@@ -194,7 +171,7 @@ impl Datapath {
     #[must_use]
     pub fn are_maps_pinned(&self) -> bool {
         match datapath::pinned_id(&self.pins) {
-            Ok(pinned) => pinned == self.map_sync.id,
+            Ok(pinned) => pinned == self.map_sync.id(),
             Err(Error::File { source, .. }) => source.kind() != std::io::ErrorKind::NotFound,
             // The check itself failed, which proves nothing.
             Err(_) => true,
@@ -209,14 +186,13 @@ impl Datapath {
 
     /// The interfaces on which the datapath answers ARP and NDP for a VIP, read from the maps.
     pub fn answers_on(&self, vip: IpAddr) -> impl Iterator<Item = &String> {
-        let lead = self.map_sync.lead_of(vip);
-        self.map_sync.links.in_slots(lead)
+        self.map_sync.answers_on(vip)
     }
 
     /// The name of the interface in this slot.
     #[must_use]
     pub fn link_of(&self, slot: u32) -> Option<&String> {
-        self.map_sync.links.in_slots(1_u32.checked_shl(slot).unwrap_or(0)).next()
+        self.map_sync.link_of(slot)
     }
 
     /// Detaches the datapath from an interface, if it is attached.
@@ -226,15 +202,14 @@ impl Datapath {
     pub fn detach(&mut self, link: &str) -> Result<(), Error> {
         attach::detach(&self.pins, link)?;
         self.attached.remove(link);
-        self.map_sync.links.remove(link, &mut self.map_sync.store)
+        Ok(self.map_sync.remove_link(link)?)
     }
 
     /// All attached interfaces and their attach modes, including those of an earlier run. An unknown mode is reported
     /// as native.
     #[must_use]
     pub fn attached(&self) -> BTreeMap<String, AttachMode> {
-        let attached = self.map_sync.links.attached();
-        attached.map(|(name, mode)| (name.clone(), mode.unwrap_or(AttachMode::Native))).collect()
+        self.map_sync.attached()
     }
 
     /// Updates the BPF maps to match the forwarding plan. Entries that do not fit are skipped and reported in
@@ -245,7 +220,7 @@ impl Datapath {
     /// Fails if a map operation fails or the index journal cannot be written. The next call resumes where this one
     /// stopped.
     pub fn apply(&mut self, plan: &Forwarding, now: Moment) -> Result<Applied, Error> {
-        self.map_sync.apply(plan, now, datapath::ticks())
+        Ok(self.map_sync.apply(plan, now, datapath::ticks())?)
     }
 
     /// Restarts the datapath hold timer, so that the datapath keeps forwarding for `hold` even if the agent stops.
@@ -254,7 +229,7 @@ impl Datapath {
     /// Fails if the map cannot be written.
     pub fn push_deadline(&mut self, hold: Duration) -> Result<(), Error> {
         let deadline = (datapath::monotonic() + hold).as_nanos();
-        self.map_sync.push_deadline(u64::try_from(deadline).unwrap_or(u64::MAX))
+        Ok(self.map_sync.push_deadline(u64::try_from(deadline).unwrap_or(u64::MAX))?)
     }
 
     /// Records that the agent is alive. The datapath reports the age of this timestamp to peers.
@@ -262,7 +237,7 @@ impl Datapath {
     /// # Errors
     /// Fails if the map cannot be written.
     pub fn set_agent_stamp(&mut self) -> Result<(), Error> {
-        self.map_sync.set_agent_stamp(u64::try_from(datapath::monotonic().as_nanos()).unwrap_or(u64::MAX))
+        Ok(self.map_sync.set_agent_stamp(u64::try_from(datapath::monotonic().as_nanos()).unwrap_or(u64::MAX))?)
     }
 
     /// Makes the datapath copy packets that match `filter` to [`Self::captured_packets`]. During a capture, every
@@ -271,7 +246,7 @@ impl Datapath {
     /// # Errors
     /// Fails if the map cannot be written.
     pub fn set_capture(&mut self, filter: Option<CaptureFilter>) -> Result<(), Error> {
-        self.map_sync.set_capture(filter)
+        Ok(self.map_sync.set_capture(filter)?)
     }
 
     /// Opens the buffers for captured packets.
@@ -285,7 +260,7 @@ impl Datapath {
     /// Returns a handle for running test frames through a private copy of the datapath.
     #[must_use]
     pub fn dry_run(&self) -> DryRun {
-        DryRun::new(self.pins.clone(), self.map_sync.links.entries().collect())
+        DryRun::new(self.pins.clone(), self.map_sync.link_entries().collect())
     }
 
     /// Returns the state of a client's connections to a VIP, keyed by source port, for the ports in `ports`. If
@@ -302,12 +277,12 @@ impl Datapath {
     ) -> Result<BTreeMap<u16, Connection>, Error> {
         let (client, vip, now) = (Addr::from(client), Addr::from(vip), datapath::ticks());
         let mut connections = BTreeMap::new();
-        self.map_sync.store.retain_flows(&mut |at, entry, _| {
+        self.map_sync.store().retain_flows(&mut |at, entry, _| {
             let port = u16::from_be(entry.client_port);
             if at.client != client || at.protocol != protocol || entry.vip != vip || !ports.contains(&port) {
                 return true;
             }
-            connections.insert(port, flow_scan::connection(entry, now));
+            connections.insert(port, map_sync::connection(entry, now));
             !forget
         })?;
         Ok(connections)
@@ -315,7 +290,7 @@ impl Datapath {
 
     /// The node indices and their node names.
     pub fn node_names(&self) -> impl Iterator<Item = (u16, String)> {
-        self.map_sync.nodes.named().map(|(index, name)| (index, name.to_string()))
+        self.map_sync.node_names()
     }
 
     /// Sets the keys that authenticate peer frames. The datapath accepts either key; an all-zero key is unused.
@@ -323,15 +298,14 @@ impl Datapath {
     /// # Errors
     /// Fails if the map cannot be written.
     pub fn set_peer_keys(&mut self, keys: [[u64; 2]; 2]) -> Result<(), Error> {
-        self.map_sync.set_peer_keys(keys)
+        Ok(self.map_sync.set_peer_keys(keys)?)
     }
 
     /// Reads a VIP's election term from the BPF maps. The datapath raises the term when it yields the VIP to a node
     /// with a higher term.
     #[must_use]
     pub fn term_of(&self, vip: IpAddr) -> Option<u64> {
-        let (index, _) = self.map_sync.vips.get(&vip.into())?;
-        Some(self.map_sync.store.vip(*index).term)
+        self.map_sync.term_of(vip)
     }
 
     /// Whether the datapath hold time has expired or was never set. If so, the datapath is inactive and the maps may be
@@ -346,7 +320,7 @@ impl Datapath {
     /// # Errors
     /// Fails if the map cannot be read.
     pub fn packets(&self, outcomes: &[Outcome]) -> Result<u64, Error> {
-        outcomes.iter().map(|outcome| self.map_sync.store.outcome(*outcome)).sum()
+        outcomes.iter().map(|outcome| self.map_sync.store().outcome(*outcome)).sum()
     }
 
     /// Reads all datapath counters.
@@ -354,13 +328,13 @@ impl Datapath {
     /// # Errors
     /// Fails if a map cannot be read.
     pub fn counters(&self) -> Result<Counters, Error> {
-        let MapSync { store, vips, arena, .. } = &self.map_sync;
-        let by_vip = |(addr, (index, _)): (&Addr, &(u32, abi::VipEntry))| Ok((addr.ip(), store.vip_counters(*index)?));
+        let store = self.map_sync.store();
+        let by_vip = |(vip, index)| Ok((vip, store.vip_counters(index)?));
         Ok(Counters {
             outcomes: store.outcomes()?,
-            vips: vips.iter().map(by_vip).collect::<Result<_, Error>>()?,
-            slots: arena.slots(),
-            tables: arena.len(),
+            vips: self.map_sync.vip_indices().map(by_vip).collect::<Result<_, Error>>()?,
+            slots: self.map_sync.slots(),
+            tables: self.map_sync.distinct_tables(),
         })
     }
 
@@ -370,52 +344,48 @@ impl Datapath {
     /// # Errors
     /// Fails if a map cannot be read or written.
     pub fn scan_flows(&mut self) -> Result<FlowScan, Error> {
-        self.map_sync.scan(datapath::ticks(), self.max_flows()[0])
+        Ok(self.map_sync.scan(datapath::ticks(), self.max_flows()[0])?)
     }
 
     /// The number of Maglev table slots in use, and in total.
     #[must_use]
     pub fn slots(&self) -> [u32; 2] {
-        self.map_sync.arena.slots()
+        self.map_sync.slots()
     }
 
     /// Returns each frontend's Maglev table history, with the number of local flows that depended on each previous
     /// table at the last flow table scan. A table without a count is newer than that scan, and is assumed to be in use.
     pub fn histories(&self) -> impl Iterator<Item = (Frontend, &History, &BTreeMap<Table, u64>)> {
-        self.map_sync
-            .services
-            .iter()
-            .map(|(key, service)| (services::frontend(key), &service.history, &service.flows_by_table))
+        self.map_sync.histories()
     }
 
     /// Returns a file descriptor that becomes readable when [`Self::next_event`] has an event to return.
     #[must_use]
     pub fn events_fd(&self) -> BorrowedFd<'_> {
-        self.map_sync.store.events_fd()
+        self.map_sync.store().events_fd()
     }
 
     /// The next event from the datapath.
     pub fn next_event(&mut self) -> Option<Event> {
-        self.map_sync.store.next_event()
+        self.map_sync.store_mut().next_event()
     }
 
     /// Returns the number of current and previous Maglev tables for `frontend`, or 0 if the frontend is not programmed.
     #[must_use]
     pub fn tables(&self, frontend: &Frontend) -> usize {
-        let service = self.map_sync.services.get(&services::key(frontend));
-        service.map_or(0, |service| 1 + usize::from(service.entry.earlier_len))
+        self.map_sync.tables(frontend)
     }
 
     /// Maximum number of Service ports.
     #[must_use]
     pub fn max_services(&self) -> u32 {
-        self.map_sync.store.max_services()
+        self.map_sync.store().max_services()
     }
 
     /// The capacities of the flow table and of the table of half-open connections.
     #[must_use]
     pub fn max_flows(&self) -> [u32; 2] {
-        self.map_sync.store.max_flows()
+        self.map_sync.store().max_flows()
     }
 
     /// The settings that the datapath was opened with.
@@ -428,6 +398,3 @@ impl Datapath {
 fn sizes(settings: &Settings) -> Sizes {
     Sizes::of_this_node(settings.flows)
 }
-
-#[cfg(test)]
-mod tests;

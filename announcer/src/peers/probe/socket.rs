@@ -8,16 +8,15 @@ use std::{
     time::{Duration, Instant},
 };
 
+use announcer_node::peers::probe::{
+    Outgoing, OwnPort,
+    frames::{self, FrameKind},
+    kernel_probe::ADVERTISEMENT,
+};
 use socket2::{SockFilter, Socket};
 use tokio::io::{Interest, unix::AsyncFd};
 use tracing::debug;
 
-use super::{
-    frames::{self, FrameKind},
-    kernel_probe::ADVERTISEMENT,
-    outbox::Outgoing,
-    targets::OwnPort,
-};
 use crate::l2::packet_socket;
 
 /// Maximum number of bytes read per frame. Enough for a Neighbor Advertisement with its option.
@@ -122,55 +121,48 @@ impl LinkSocket {
 }
 
 fn open(kind: FrameKind, port: &OwnPort) -> io::Result<AsyncFd<Socket>> {
-    let (ether_type, filter) = kind.filter();
+    let (ether_type, filter) = filter(kind);
     let socket = packet_socket::open(ether_type, port.index, &filter)?;
     socket.get_ref().set_priority(PRIORITY)?;
     Ok(socket)
 }
 
-impl FrameKind {
-    /// Returns the EtherType and a socket filter that accepts only replies of this kind. The filter keeps forwarded
-    /// packets, requests from the LAN and the node's own traffic from waking the prober.
-    fn filter(self) -> (u16, Vec<SockFilter>) {
-        use announcer_ebpf::{
-            handover::wire,
-            packet::liveness::{ALIVE, YIELDED},
-        };
-        const PASSED_BYTES: u32 = MAX_FRAME as u32;
-        const NEXT_HEADER: u32 = 20;
-        const ICMPV6: u32 = 58;
-        let load = |size: u32, at: u32| SockFilter::new((libc::BPF_LD | size | libc::BPF_ABS) as u16, 0, 0, at);
-        // Skips `skip` instructions unless the loaded value is equal to `value`.
-        let equal = |value: u32, skip: u8| {
-            SockFilter::new((libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K) as u16, 0, skip, value)
-        };
-        let pass = |bytes: u32| SockFilter::new((libc::BPF_RET | libc::BPF_K) as u16, 0, 0, bytes);
-        match self {
-            Self::Datapath => {
-                let is_alive =
-                    SockFilter::new((libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K) as u16, 1, 0, ALIVE.into());
-                let filter =
-                    vec![load(libc::BPF_B, 14), is_alive, equal(YIELDED.into(), 1), pass(PASSED_BYTES), pass(0)];
-                (frames::ETHER_TYPE, filter)
-            }
-            Self::DatapathByUdp => {
-                let begin = u32::from_be_bytes([wire::TUNNEL_MARK, wire::PROTOCOL_LIVENESS, 0, 0]);
-                let is_ours = [load(libc::BPF_W, 42), equal(begin, 4), load(libc::BPF_B, 46)];
-                let is_alive =
-                    SockFilter::new((libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K) as u16, 1, 0, ALIVE.into());
-                let is_response = [is_alive, equal(YIELDED.into(), 1), pass(PASSED_BYTES), pass(0)];
-                (libc::ETH_P_IP as u16, is_ours.into_iter().chain(is_response).collect())
-            }
-            Self::Arp => {
-                let reply = 2;
-                (libc::ETH_P_ARP as u16, vec![load(libc::BPF_H, 20), equal(reply, 1), pass(PASSED_BYTES), pass(0)])
-            }
-            Self::Ndp => {
-                let is_icmpv6 = [load(libc::BPF_B, NEXT_HEADER), equal(ICMPV6, 3)];
-                let is_advertisement =
-                    [load(libc::BPF_B, 54), equal(ADVERTISEMENT.into(), 1), pass(PASSED_BYTES), pass(0)];
-                (libc::ETH_P_IPV6 as u16, is_icmpv6.into_iter().chain(is_advertisement).collect())
-            }
+/// Returns the EtherType and a socket filter that accepts only replies of this kind. The filter keeps forwarded
+/// packets, requests from the LAN and the node's own traffic from waking the prober.
+fn filter(kind: FrameKind) -> (u16, Vec<SockFilter>) {
+    use announcer_ebpf::{
+        handover::wire,
+        packet::liveness::{ALIVE, YIELDED},
+    };
+    const PASSED_BYTES: u32 = MAX_FRAME as u32;
+    const NEXT_HEADER: u32 = 20;
+    const ICMPV6: u32 = 58;
+    let load = |size: u32, at: u32| SockFilter::new((libc::BPF_LD | size | libc::BPF_ABS) as u16, 0, 0, at);
+    // Skips `skip` instructions unless the loaded value is equal to `value`.
+    let equal =
+        |value: u32, skip: u8| SockFilter::new((libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K) as u16, 0, skip, value);
+    let pass = |bytes: u32| SockFilter::new((libc::BPF_RET | libc::BPF_K) as u16, 0, 0, bytes);
+    match kind {
+        FrameKind::Datapath => {
+            let is_alive = SockFilter::new((libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K) as u16, 1, 0, ALIVE.into());
+            let filter = vec![load(libc::BPF_B, 14), is_alive, equal(YIELDED.into(), 1), pass(PASSED_BYTES), pass(0)];
+            (frames::ETHER_TYPE, filter)
+        }
+        FrameKind::DatapathByUdp => {
+            let begin = u32::from_be_bytes([wire::TUNNEL_MARK, wire::PROTOCOL_LIVENESS, 0, 0]);
+            let is_ours = [load(libc::BPF_W, 42), equal(begin, 4), load(libc::BPF_B, 46)];
+            let is_alive = SockFilter::new((libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K) as u16, 1, 0, ALIVE.into());
+            let is_response = [is_alive, equal(YIELDED.into(), 1), pass(PASSED_BYTES), pass(0)];
+            (libc::ETH_P_IP as u16, is_ours.into_iter().chain(is_response).collect())
+        }
+        FrameKind::Arp => {
+            let reply = 2;
+            (libc::ETH_P_ARP as u16, vec![load(libc::BPF_H, 20), equal(reply, 1), pass(PASSED_BYTES), pass(0)])
+        }
+        FrameKind::Ndp => {
+            let is_icmpv6 = [load(libc::BPF_B, NEXT_HEADER), equal(ICMPV6, 3)];
+            let is_advertisement = [load(libc::BPF_B, 54), equal(ADVERTISEMENT.into(), 1), pass(PASSED_BYTES), pass(0)];
+            (libc::ETH_P_IPV6 as u16, is_icmpv6.into_iter().chain(is_advertisement).collect())
         }
     }
 }

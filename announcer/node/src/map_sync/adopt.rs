@@ -14,7 +14,7 @@ use announcer_ebpf::abi::{ServiceKey, TableRef};
 use tracing::warn;
 
 use super::{journal::Names, nodes::Nodes, services::ProgrammedService, table_arena::TableArena};
-use crate::datapath::{Contents, Store};
+use crate::map_sync::{Contents, Store};
 
 /// Adopts the Service entries that a previous agent run left in the BPF maps, with their Maglev table histories. An
 /// entry whose table slots overlap those of another entry is skipped, and rewritten later.

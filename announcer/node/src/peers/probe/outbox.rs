@@ -14,11 +14,11 @@ use super::{
 };
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Outgoing {
+pub struct Outgoing {
     /// Name of the local interface.
-    pub(super) link: String,
-    pub(super) kind: FrameKind,
-    pub(super) frame: Vec<u8>,
+    pub link: String,
+    pub kind: FrameKind,
+    pub frame: Vec<u8>,
 }
 
 /// How a message is carried to a datapath.

@@ -9,7 +9,7 @@ use announcer_ebpf::abi::{MAX_SOURCES, NO_NODE, SourceEntry, SourceKind};
 use ipnet::IpNet;
 
 use super::{Refusal, SyncPass, nodes::Nodes};
-use crate::datapath::{Contents, Error, Store};
+use crate::map_sync::{Contents, Error, Store};
 
 /// The agent's copy of the contents of the `SOURCES` map.
 #[derive(Debug)]

@@ -2,11 +2,11 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
+    net::{IpAddr, Ipv6Addr},
     time::Duration,
 };
 
-use super::{LinkDevice, VipOnLink};
+use announcer_core::state::Mac;
 
 /// Offsets of the initial announcements after a takeover. They are repeated because the first frame may be lost, or a
 /// switch port may still be in the learning state.
@@ -27,8 +27,25 @@ const REPEAT_INTERVAL: Duration = Duration::from_secs(3);
 /// together.
 const MAX_JITTER: Duration = Duration::from_secs(10);
 
+/// A VIP and an interface on which it is announced.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct VipOnLink {
+    pub vip: IpAddr,
+    pub link: String,
+}
+
+/// The network device through which frames are sent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub struct LinkDevice {
+    pub index: u32,
+    pub mac: Mac,
+    /// The link-local IPv6 address, or `::` if there is none.
+    pub link_local: Ipv6Addr,
+}
+
+/// When each announced VIP is due for its next gratuitous ARP or Neighbor Advertisement.
 #[derive(Debug, Default)]
-pub(super) struct Schedule {
+pub struct Schedule {
     entries: BTreeMap<VipOnLink, Entry>,
     /// VIPs that are announced every [`REPEAT_INTERVAL`].
     repeated: BTreeSet<IpAddr>,
@@ -45,15 +62,16 @@ struct Entry {
 
 /// A VIP whose announcement is due.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Due {
-    pub(super) vip_on_link: VipOnLink,
-    pub(super) device: LinkDevice,
+pub struct Due {
+    pub vip_on_link: VipOnLink,
+    pub device: LinkDevice,
     /// Whether this is a periodic refresh of MAC tables and neighbour caches, not part of the initial burst.
-    pub(super) is_refresh: bool,
+    pub is_refresh: bool,
 }
 
 impl Schedule {
-    pub(super) fn set(&mut self, devices: BTreeMap<VipOnLink, LinkDevice>, now: Duration) {
+    /// Replaces the announced VIPs. A new VIP, or one whose device has changed, starts its initial burst.
+    pub fn set(&mut self, devices: BTreeMap<VipOnLink, LinkDevice>, now: Duration) {
         self.entries.retain(|vip_on_link, _| devices.contains_key(vip_on_link));
         for (vip_on_link, device) in devices {
             if self.entries.get(&vip_on_link).is_none_or(|entry| entry.device != device) {
@@ -63,7 +81,7 @@ impl Schedule {
     }
 
     /// Restarts the initial announcement burst for these VIPs.
-    pub(super) fn restart(&mut self, vips_on_links: &BTreeSet<VipOnLink>, now: Duration) {
+    pub fn restart(&mut self, vips_on_links: &BTreeSet<VipOnLink>, now: Duration) {
         for (_, entry) in self.entries.iter_mut().filter(|(vip_on_link, _)| vips_on_links.contains(vip_on_link)) {
             entry.since = now;
             entry.next = now;
@@ -71,7 +89,7 @@ impl Schedule {
     }
 
     /// Sets the VIPs that are announced every [`REPEAT_INTERVAL`].
-    pub(super) fn set_repeated(&mut self, vips: BTreeSet<IpAddr>, now: Duration) {
+    pub fn set_repeated(&mut self, vips: BTreeSet<IpAddr>, now: Duration) {
         for (_, entry) in self.entries.iter_mut().filter(|(vip_on_link, _)| vips.contains(&vip_on_link.vip)) {
             entry.next = entry.next.min(now + REPEAT_INTERVAL);
         }
@@ -79,14 +97,14 @@ impl Schedule {
     }
 
     /// Announces these VIPs once at `now`, then resumes their normal schedule.
-    pub(super) fn announce_once(&mut self, vips_on_links: &BTreeSet<VipOnLink>, now: Duration) {
+    pub fn announce_once(&mut self, vips_on_links: &BTreeSet<VipOnLink>, now: Duration) {
         for (_, entry) in self.entries.iter_mut().filter(|(vip_on_link, _)| vips_on_links.contains(vip_on_link)) {
             entry.next = now;
         }
     }
 
     /// Returns the announcements due at `now`. Missed announcements of the same VIP are coalesced into one.
-    pub(super) fn due(&mut self, now: Duration) -> Vec<Due> {
+    pub fn due(&mut self, now: Duration) -> Vec<Due> {
         let mut due = Vec::new();
         for (vip_on_link, entry) in self.entries.iter_mut().filter(|(_, entry)| entry.next <= now) {
             let age = now.saturating_sub(entry.since);
@@ -102,7 +120,8 @@ impl Schedule {
         due
     }
 
-    pub(super) fn next(&self) -> Option<Duration> {
+    /// When the next announcement is due.
+    pub fn next(&self) -> Option<Duration> {
         self.entries.values().map(|entry| entry.next).min()
     }
 }
@@ -117,9 +136,6 @@ fn jitter(vip: IpAddr) -> Duration {
 
 #[cfg(test)]
 mod tests {
-    use std::net::Ipv6Addr;
-
-    use announcer_core::state::Mac;
     use proptest::prelude::*;
 
     use super::*;

@@ -24,7 +24,7 @@ use super::{
     source_ranges::Ranges,
     table_arena::{ArenaFull, TableArena},
 };
-use crate::datapath::{Error, Store};
+use crate::map_sync::{Error, Store};
 
 /// A Service's entry in the map, and the inputs it was built from.
 #[derive(Debug, Clone, Default)]

@@ -31,7 +31,7 @@ use super::{
     endpoints::{self, Endpoints},
     flow_key,
     flow_scan::LastScan,
-    journal::{IndexJournal, Names},
+    journal::{IndexJournal, JournalStorage, Names},
     leader_change::LeaderChange,
     links::Links,
     nodes::Nodes,
@@ -40,7 +40,7 @@ use super::{
     sources::Sources,
     table_arena::TableArena,
 };
-use crate::datapath::{Contents, Error, IndexPool, Store};
+use crate::map_sync::{Contents, Error, IndexPool, Store};
 
 /// The timestamp and accumulated result of one pass of syncing the BPF maps with the forwarding plan.
 #[derive(Debug)]
@@ -73,7 +73,7 @@ impl std::ops::DerefMut for SyncPass {
 
 /// Synchronizes the BPF maps with the forwarding plan, using a cached copy of their contents.
 #[derive(Debug)]
-pub(super) struct MapSync<S> {
+pub struct MapSync<S> {
     pub(super) store: S,
     pub(super) journal: IndexJournal,
     pub(super) runtime: Runtime,
@@ -91,16 +91,18 @@ pub(super) struct MapSync<S> {
     pub(super) id: u32,
     pub(super) last_scan: LastScan,
     pub(super) leader_change: LeaderChange,
-    run_dir: std::path::PathBuf,
     warned_of_key: bool,
 }
 
 impl<S: Store> MapSync<S> {
-    /// Adopts the existing contents of the BPF maps. The index journal in `run_dir` records which interface, node or
+    /// Adopts the existing contents of the BPF maps. The index journal in `journal` records which interface, node or
     /// Maglev table each index refers to.
-    pub(super) fn open(store: S, run_dir: &std::path::Path) -> Result<Self, Error> {
+    ///
+    /// # Errors
+    /// Fails if a map cannot be read, or the journal cannot be read or written.
+    pub fn open(store: S, journal: impl JournalStorage + 'static) -> Result<Self, Error> {
         let contents = store.contents()?;
-        let names = IndexJournal::read(run_dir, contents.id)?;
+        let names = Names::read(&journal, contents.id)?;
         if names.is_none() && !contents.services.is_empty() {
             warn!(
                 "the run directory has no journal of BPF map indices; keeping the existing Maglev tables for \
@@ -117,7 +119,7 @@ impl<S: Store> MapSync<S> {
         contents.vips.iter().for_each(|(index, _)| _ = vip_indices.reserve(*index, 1));
         let Contents { filter, runtime, vips, id, .. } = &contents;
         Ok(Self {
-            journal: IndexJournal::create(run_dir, *id, &names)?,
+            journal: IndexJournal::create(journal, *id, &names)?,
             // An earlier run may have exited during a packet capture.
             runtime: Runtime { flags: runtime.flags & !RUNTIME_CAPTURING, ..*runtime },
             links: Links::adopt(&contents, &names.links),
@@ -131,7 +133,6 @@ impl<S: Store> MapSync<S> {
             vip_indices,
             sources: Sources::adopt(&contents),
             id: *id,
-            run_dir: run_dir.to_owned(),
             last_scan: LastScan::default(),
             leader_change: LeaderChange::default(),
             warned_of_key: false,
@@ -140,7 +141,10 @@ impl<S: Store> MapSync<S> {
     }
 
     /// Updates the BPF maps to match the forwarding plan.
-    pub(super) fn apply(&mut self, plan: &Forwarding, now: Moment, ticks: Ticks) -> Result<Applied, Error> {
+    ///
+    /// # Errors
+    /// Fails if a map or the index journal cannot be written. The next call resumes where this one stopped.
+    pub fn apply(&mut self, plan: &Forwarding, now: Moment, ticks: Ticks) -> Result<Applied, Error> {
         let mut pass = SyncPass { now, ticks, applied: Applied::default() };
         let written = self.write(plan, &mut pass);
         services::fail_closed(&mut self.services, plan, &self.ranges, &mut self.store, &mut pass);
@@ -230,12 +234,15 @@ impl<S: Store> MapSync<S> {
 
     /// Returns the time at which the datapath's hold time expires, in CLOCK_MONOTONIC nanoseconds, or 0 if it was never
     /// set.
-    pub(super) fn deadline(&self) -> u64 {
+    pub fn deadline(&self) -> u64 {
         self.runtime.deadline
     }
 
     /// Sets the time at which the datapath's hold time expires, in CLOCK_MONOTONIC nanoseconds.
-    pub(super) fn push_deadline(&mut self, deadline: u64) -> Result<(), Error> {
+    ///
+    /// # Errors
+    /// Fails if the map cannot be written.
+    pub fn push_deadline(&mut self, deadline: u64) -> Result<(), Error> {
         let runtime = Runtime { deadline, flags: self.runtime.flags & !RUNTIME_EXPIRED, ..self.runtime };
         self.store.set_runtime(&runtime)?;
         self.runtime = runtime;
@@ -243,7 +250,10 @@ impl<S: Store> MapSync<S> {
     }
 
     /// Makes the datapath capture packets that match `filter`. `None` stops the capture.
-    pub(super) fn set_capture(&mut self, filter: Option<CaptureFilter>) -> Result<(), Error> {
+    ///
+    /// # Errors
+    /// Fails if the map cannot be written.
+    pub fn set_capture(&mut self, filter: Option<CaptureFilter>) -> Result<(), Error> {
         let capturing = if filter.is_some() { RUNTIME_CAPTURING } else { 0 };
         let flags = self.runtime.flags & !RUNTIME_CAPTURING | capturing;
         let runtime = Runtime { flags, capture: filter.unwrap_or_default(), ..self.runtime };
@@ -254,7 +264,10 @@ impl<S: Store> MapSync<S> {
 
     /// Records that the agent is alive at `now`, in ns of CLOCK_MONOTONIC. The datapath reports the age of this
     /// timestamp to peers.
-    pub(super) fn set_agent_stamp(&mut self, now: u64) -> Result<(), Error> {
+    ///
+    /// # Errors
+    /// Fails if the map cannot be written.
+    pub fn set_agent_stamp(&mut self, now: u64) -> Result<(), Error> {
         let runtime = Runtime { agent_heartbeat: now, ..self.runtime };
         self.store.set_runtime(&runtime)?;
         self.runtime = runtime;
@@ -262,7 +275,10 @@ impl<S: Store> MapSync<S> {
     }
 
     /// Sets the keys that authenticate peer frames. An all-zero key is unused.
-    pub(super) fn set_peer_keys(&mut self, peer_keys: [[u64; 2]; 2]) -> Result<(), Error> {
+    ///
+    /// # Errors
+    /// Fails if the map cannot be written.
+    pub fn set_peer_keys(&mut self, peer_keys: [[u64; 2]; 2]) -> Result<(), Error> {
         let runtime = Runtime { peer_keys, ..self.runtime };
         self.store.set_runtime(&runtime)?;
         self.runtime = runtime;
@@ -327,14 +343,9 @@ impl<S: Store> MapSync<S> {
         Ok(())
     }
 
-    /// Reads the bitmap of interface slots on which the datapath answers ARP and NDP for a VIP.
-    pub(super) fn lead_of(&self, vip: IpAddr) -> u32 {
-        self.vips.get(&Addr::from(vip)).map_or(0, |(index, _)| self.store.vip(*index).leader_links)
-    }
-
     /// Whether any VIP's BPF map entry differs from what the agent last wrote. Changes that the datapath made when it
     /// yielded to a higher election term are ignored.
-    pub(super) fn was_modified_externally(&self) -> bool {
+    pub fn was_modified_externally(&self) -> bool {
         self.vips.values().any(|(index, written)| {
             let now = self.store.vip(*index);
             now != *written && !(is_yielded(written, &now) && now.term > written.term)
@@ -402,8 +413,7 @@ impl<S: Store> MapSync<S> {
             nodes: self.nodes.named().map(|(index, name)| (index, name.to_string())).collect(),
             tables: tables.collect(),
         };
-        self.journal = IndexJournal::create(&self.run_dir, self.id, &names)?;
-        Ok(())
+        self.journal.rewrite(self.id, &names)
     }
 }
 

@@ -14,7 +14,7 @@ use announcer_ebpf::abi::{MAX_RANGES, MAX_SERVICES, SERVICE_SOURCE_RANGES, Servi
 use ipnet::IpNet;
 
 use super::{Refusal, SyncPass};
-use crate::datapath::{Contents, Error, IndexPool, Store};
+use crate::map_sync::{Contents, Error, IndexPool, Store};
 
 /// Grace period during which the datapath may still look up a source range group that no Service uses.
 const GRACE: Ticks = ticks_of_ms(1_000);

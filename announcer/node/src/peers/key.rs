@@ -1,6 +1,6 @@
 //! The peers' key file: one key, or two during a key rotation.
 
-use std::{fmt, path::Path};
+use std::fmt;
 
 use ring::hmac;
 
@@ -57,18 +57,6 @@ impl Keys {
             *key = probe_key(line);
         }
         Ok(Self { datagram_keys: lines.into_iter().map(datagram_key).collect(), probe_keys })
-    }
-
-    /// Reads and parses the key file, and returns its text along with the keys. The path is reopened on each call,
-    /// because Secret volumes are updated by swapping a symbolic link.
-    ///
-    /// # Errors
-    /// Fails if the file cannot be read or is invalid.
-    pub fn read(path: &Path) -> Result<(String, Self), KeyError> {
-        let text = std::fs::read_to_string(path)
-            .map_err(|error| KeyError::Read { path: path.display().to_string(), reason: error.to_string() })?;
-        let keys = Self::parse(&text)?;
-        Ok((text, keys))
     }
 
     /// The keys that sign probes between datapaths, in the file's order; a missing second key is all zeros. For
@@ -149,7 +137,5 @@ mod tests {
         let error = Keys::parse("secret").unwrap_err();
         assert_eq!(error, KeyError::Short(6));
         assert!(error.to_string().contains("openssl rand -hex 32"), "{error}");
-        let error = Keys::read(Path::new("/nowhere/key")).unwrap_err().to_string();
-        assert!(error.contains("/nowhere/key"), "{error}");
     }
 }

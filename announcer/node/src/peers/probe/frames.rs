@@ -3,6 +3,7 @@
 use std::net::{Ipv4Addr, SocketAddrV4};
 
 use announcer_core::state::Mac;
+use announcer_ebpf::checksum;
 use announcer_ebpf::{
     abi::Addr,
     handover::wire,
@@ -12,19 +13,15 @@ use announcer_ebpf::{
         transport,
     },
 };
-use pnet::packet::{
-    ip::IpNextHeaderProtocols,
-    util::{checksum, ipv4_checksum},
-};
 
 /// The EtherType of liveness frames, in host byte order.
-pub(super) const ETHER_TYPE: u16 = u16::from_be(wire::ETHER_TYPE_HANDOVER);
+pub const ETHER_TYPE: u16 = u16::from_be(wire::ETHER_TYPE_HANDOVER);
 
 const IPV4: [u8; 2] = [8, 0];
 
 /// The kinds of frames that this node sends and receives.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum FrameKind {
+pub enum FrameKind {
     /// Liveness messages and their replies, in raw Ethernet frames.
     Datapath,
     /// Liveness messages and their replies, encapsulated in UDP.
@@ -36,22 +33,22 @@ pub(super) enum FrameKind {
 
 /// A received liveness frame. It is unauthenticated until checked with [`Self::is_signed`].
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Frame {
-    pub(super) from: Mac,
-    pub(super) to: Mac,
-    pub(super) message: LivenessMessage,
+pub struct Frame {
+    pub from: Mac,
+    pub to: Mac,
+    pub message: LivenessMessage,
     tag: u64,
 }
 
 impl Frame {
     /// Whether the frame was signed with one of the keys.
-    pub(super) fn is_signed(&self, keys: &[[u64; 2]]) -> bool {
+    pub fn is_signed(&self, keys: &[[u64; 2]]) -> bool {
         let tag = |key| self.message.tag(key, ethernet_mac(self.from), ethernet_mac(self.to));
         keys.iter().any(|key| *key != [0; 2] && tag(*key) == self.tag)
     }
 }
 
-pub(super) fn write(from: Mac, to: Mac, message: &LivenessMessage, key: [u64; 2]) -> Vec<u8> {
+pub fn write(from: Mac, to: Mac, message: &LivenessMessage, key: [u64; 2]) -> Vec<u8> {
     let tag = message.tag(key, ethernet_mac(from), ethernet_mac(to));
     let first = u64::from(message.kind) | u64::from(message.silence) << 32;
     let words = [first, message.nonce, message.vip.high, message.vip.low, message.term, tag, 0];
@@ -61,7 +58,7 @@ pub(super) fn write(from: Mac, to: Mac, message: &LivenessMessage, key: [u64; 2]
 
 /// Encapsulates a message in UDP, like packets to nodes behind a hypervisor firewall (see [`wire::UDP_TUNNEL_LEN`]).
 /// `port` is both the source and the destination port.
-pub(super) fn in_udp(frame: &[u8], from: Ipv4Addr, to: Ipv4Addr, port: u16) -> Vec<u8> {
+pub fn in_udp(frame: &[u8], from: Ipv4Addr, to: Ipv4Addr, port: u16) -> Vec<u8> {
     let (macs, message) = frame.split_at(ethernet::ETHER_TYPE);
     let message = &message[2..];
     let len = wire::UDP_TUNNEL_LEN - 20 + message.len();
@@ -73,15 +70,15 @@ pub(super) fn in_udp(frame: &[u8], from: Ipv4Addr, to: Ipv4Addr, port: u16) -> V
 
 /// A synthetic client SYN or ACK to a Service that carries a liveness message (see [`wire::PROBE_IN_SEGMENT`]).
 #[derive(Debug, Clone, Copy)]
-pub(super) struct ClientSegment {
-    pub(super) client: SocketAddrV4,
-    pub(super) service: SocketAddrV4,
+pub struct ClientSegment {
+    pub client: SocketAddrV4,
+    pub service: SocketAddrV4,
     /// The TCP flags, either SYN or ACK.
-    pub(super) flags: u8,
+    pub flags: u8,
 }
 
 impl ClientSegment {
-    pub(super) fn around(&self, frame: &[u8]) -> Vec<u8> {
+    pub fn around(&self, frame: &[u8]) -> Vec<u8> {
         let (macs, message) = frame.split_at(ethernet::ETHER_TYPE);
         let message = &message[2..];
         let (client, service) = (self.client, self.service);
@@ -100,22 +97,28 @@ impl ClientSegment {
             message,
         ]
         .concat();
-        let sum = ipv4_checksum(&tcp, 8, &[], client.ip(), service.ip(), IpNextHeaderProtocols::Tcp);
-        tcp[transport::TCP_CHECKSUM..][..2].copy_from_slice(&sum.to_be_bytes());
+        let sum = transport_checksum(&client.ip().octets(), &service.ip().octets(), ip::TCP, &tcp);
+        tcp[transport::TCP_CHECKSUM..][..2].copy_from_slice(&sum.to_ne_bytes());
         [macs, &IPV4, &ipv4_header(*client.ip(), *service.ip(), ip::TCP, tcp.len()), &tcp].concat()
     }
+}
+
+/// Computes the checksum of a TCP segment or ICMPv6 message whose checksum field is zero, in network byte order. The
+/// pseudo headers of IPv4 (RFC 9293 section 3.1) and IPv6 (RFC 8200 section 8.1) differ only in order and padding.
+pub(super) fn transport_checksum(from: &[u8], to: &[u8], protocol: u8, message: &[u8]) -> u16 {
+    checksum::of(&[from, to, &[0, protocol], &(message.len() as u16).to_be_bytes(), message].concat())
 }
 
 fn ipv4_header(from: Ipv4Addr, to: Ipv4Addr, protocol: u8, content: usize) -> Vec<u8> {
     let length = (20 + content as u16).to_be_bytes();
     let mut ip = [&[0x45, 0][..], &length, &[0, 0, 0x40, 0, 64, protocol, 0, 0], &from.octets(), &to.octets()].concat();
-    let sum = checksum(&ip, 5);
-    ip[10..12].copy_from_slice(&sum.to_be_bytes());
+    let sum = checksum::of(&ip);
+    ip[10..12].copy_from_slice(&sum.to_ne_bytes());
     ip
 }
 
 /// Parses a liveness frame. Returns `None` for any other frame.
-pub(super) fn read(frame: &[u8]) -> Option<Frame> {
+pub fn read(frame: &[u8]) -> Option<Frame> {
     let (header, content) = frame.split_at_checked(ethernet::LEN)?;
     let content = match header[ethernet::ETHER_TYPE..].try_into() {
         Ok(IPV4) if content.get(28..30)? == [wire::TUNNEL_MARK, wire::PROTOCOL_LIVENESS] => {
@@ -139,7 +142,7 @@ pub(super) fn read(frame: &[u8]) -> Option<Frame> {
 }
 
 /// The MAC address in the first six bytes.
-pub(super) fn mac(bytes: &[u8]) -> Option<Mac> {
+pub fn mac(bytes: &[u8]) -> Option<Mac> {
     bytes.first_chunk().copied().map(Mac)
 }
 

@@ -4,12 +4,63 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use announcer_core::{
     forwarding::{Forwarding, OwnLink},
-    state::AttachMode,
+    state::{AttachMode, Link},
 };
 use announcer_ebpf::abi::{Addr, LINK_PARTIAL_CHECKSUMS, LINK_XDP, LinkEntry, MAX_LINKS};
 
-use super::journal::IndexJournal;
-use crate::datapath::{Contents, Error, Store};
+use super::{MapSync, journal::IndexJournal};
+use crate::map_sync::{Contents, Error, Store};
+
+impl<S: Store> MapSync<S> {
+    /// Writes an interface's entry before the datapath is attached to it, and returns its slot. `None` if all slots are
+    /// in use. `partial_checksums` is whether the interface may receive packets with partial checksums.
+    ///
+    /// # Errors
+    /// Fails if the map or the index journal cannot be written.
+    pub fn add_link(&mut self, link: &Link, partial_checksums: bool) -> Result<Option<u32>, Error> {
+        let flags = if partial_checksums { LINK_PARTIAL_CHECKSUMS } else { 0 };
+        let flags = flags | self.links.mode(&link.name).map_or(0, flags_of);
+        let entry = entry(&OwnLink::from(link), link.index, flags);
+        self.links.slot(&link.name, entry, &mut self.store, &mut self.journal)
+    }
+
+    /// Records that the datapath is now attached to an interface from [`Self::add_link`].
+    ///
+    /// # Errors
+    /// Fails if the map or the index journal cannot be written.
+    pub fn set_attached(&mut self, name: &str, mode: AttachMode) -> Result<(), Error> {
+        self.links.set_attached(name, mode, &mut self.store, &mut self.journal)
+    }
+
+    /// Records that programs of a previous agent run are still attached to the interface `name` with ifindex `index`.
+    pub fn adopt_link(&mut self, name: &str, index: u32) {
+        self.links.adopt_pinned(name, index);
+    }
+
+    /// Frees the slot of a detached interface.
+    ///
+    /// # Errors
+    /// Fails if the map cannot be written.
+    pub fn remove_link(&mut self, name: &str) -> Result<(), Error> {
+        self.links.remove(name, &mut self.store)
+    }
+
+    /// All attached interfaces and their attach modes, including those of an earlier run. An unknown mode is reported
+    /// as native.
+    pub fn attached(&self) -> BTreeMap<String, AttachMode> {
+        self.links.attached().map(|(name, mode)| (name.clone(), mode.unwrap_or(AttachMode::Native))).collect()
+    }
+
+    /// The slots and entries of the attached interfaces.
+    pub fn link_entries(&self) -> impl Iterator<Item = (u32, LinkEntry)> {
+        self.links.entries()
+    }
+
+    /// The name of the attached interface in this slot.
+    pub fn link_of(&self, slot: u32) -> Option<&String> {
+        self.links.in_slots(1_u32.checked_shl(slot).unwrap_or(0)).next()
+    }
+}
 
 /// An interface that has a slot in the maps. The datapath may no longer be attached to it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -23,7 +74,7 @@ struct ProgrammedLink {
 }
 
 /// Builds an interface's map entry. `flags` are `LINK_*`.
-pub(super) fn entry(own: &OwnLink, ifindex: u32, flags: u32) -> LinkEntry {
+fn entry(own: &OwnLink, ifindex: u32, flags: u32) -> LinkEntry {
     LinkEntry {
         mac: own.mac.0,
         mtu: u16::try_from(own.mtu).unwrap_or(u16::MAX),
@@ -37,7 +88,7 @@ pub(super) fn entry(own: &OwnLink, ifindex: u32, flags: u32) -> LinkEntry {
 }
 
 /// The interface flags for an attach mode. Generic XDP may see packets with partial checksums.
-pub(super) fn flags_of(mode: AttachMode) -> u32 {
+fn flags_of(mode: AttachMode) -> u32 {
     match mode {
         AttachMode::Native | AttachMode::NativeFrags => LINK_XDP,
         AttachMode::Generic => LINK_XDP | LINK_PARTIAL_CHECKSUMS,

@@ -1,7 +1,7 @@
 //! Detects whether connections survive a failover. A hypervisor firewall in front of the new leader may drop them if it
 //! did not see their handshake or has stale state for them.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 
 use announcer_ebpf::abi::{
     FLOW_CLIENT_FIN, FLOW_CLIENT_RESET, FLOW_POD_FIN, FLOW_RESET, FlowEntry, FlowTableKey, Ticks, elapsed, ticks_of_ms,
@@ -24,13 +24,13 @@ const VERDICT_DELAY: Ticks = ticks_of_ms(25_000);
 #[derive(Debug, Default)]
 pub(super) struct LeaderChange {
     /// The index of the node that relays each VIP's replies, keyed by VIP index.
-    leaders: HashMap<u16, u16>,
+    leaders: BTreeMap<u16, u16>,
     /// Active connections, each with its VIP index and the number of consecutive flow table scans in which it was
     /// active. After a failover, this holds only the long-lived connections of the affected VIPs.
-    in_use: HashMap<FlowTableKey, (u16, u8)>,
+    in_use: BTreeMap<FlowTableKey, (u16, u8)>,
     /// The connections that were active in the previous flow table scan. Any that the current scan does not find have
     /// ended.
-    before: HashMap<FlowTableKey, (u16, u8)>,
+    before: BTreeMap<FlowTableKey, (u16, u8)>,
     changed_at: Option<Ticks>,
     /// Number of tracked connections that still exist. `followed` counts those whose packets now arrive through the new
     /// leader.
@@ -41,7 +41,7 @@ pub(super) struct LeaderChange {
 
 impl LeaderChange {
     /// Starts a flow table scan. `leaders` maps each VIP index to the node that currently relays its replies.
-    pub(super) fn begin(&mut self, leaders: HashMap<u16, u16>, now: Ticks) {
+    pub(super) fn begin(&mut self, leaders: BTreeMap<u16, u16>, now: Ticks) {
         let has_changed = |vip: &u16| self.leaders.get(vip).is_some_and(|before| leaders.get(vip) != Some(before));
         if self.changed_at.is_none() && leaders.keys().any(has_changed) {
             self.changed_at = Some(now);
@@ -75,7 +75,7 @@ impl LeaderChange {
             if self.left >= MIN_SAMPLES {
                 self.breaks = self.followed * 2 < self.left;
             }
-            (self.changed_at, self.in_use) = (None, HashMap::new());
+            (self.changed_at, self.in_use) = (None, BTreeMap::new());
         }
         self.breaks
     }

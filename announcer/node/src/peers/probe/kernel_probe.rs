@@ -4,10 +4,9 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use announcer_core::state::Mac;
-use pnet::packet::{ip::IpNextHeaderProtocols, util::ipv6_checksum};
 
 use super::{
-    frames::{FrameKind, mac},
+    frames::{FrameKind, mac, transport_checksum},
     targets::{OwnPort, PeerAddress},
 };
 
@@ -16,20 +15,20 @@ const ARP: [u8; 2] = [0x08, 0x06];
 const IPV6: [u8; 2] = [0x86, 0xdd];
 const ICMPV6: u8 = 58;
 const SOLICITATION: u8 = 135;
-pub(super) const ADVERTISEMENT: u8 = 136;
+pub const ADVERTISEMENT: u8 = 136;
 /// Hop limit required by Neighbor Discovery, which shows that a packet was not forwarded by a router.
 const HOP_LIMIT: u8 = 255;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct KernelProbe {
-    pub(super) kind: FrameKind,
-    pub(super) frame: Vec<u8>,
+pub struct KernelProbe {
+    pub kind: FrameKind,
+    pub frame: Vec<u8>,
 }
 
 /// Builds a unicast probe for `peer`. A broadcast might be answered by a switch with ARP suppression.
 ///
 /// Returns `None` if the interface has no address of that family, or the peer is on another segment.
-pub(super) fn to_host(peer: &PeerAddress, port: &OwnPort) -> Option<KernelProbe> {
+pub fn to_host(peer: &PeerAddress, port: &OwnPort) -> Option<KernelProbe> {
     match peer.ip {
         _ if peer.is_routed => None,
         IpAddr::V4(ip) => Some(arp(peer.mac, ip, port.mac, port.ipv4?)),
@@ -38,7 +37,7 @@ pub(super) fn to_host(peer: &PeerAddress, port: &OwnPort) -> Option<KernelProbe>
 }
 
 /// Builds a broadcast or multicast probe for a gateway. Returns `None` if the interface has no address of that family.
-pub(super) fn to_gateway(gateway: IpAddr, port: &OwnPort) -> Option<KernelProbe> {
+pub fn to_gateway(gateway: IpAddr, port: &OwnPort) -> Option<KernelProbe> {
     match gateway {
         IpAddr::V4(ip) => Some(arp(BROADCAST, ip, port.mac, port.ipv4?)),
         IpAddr::V6(ip) => {
@@ -59,8 +58,8 @@ fn arp(to: Mac, target: Ipv4Addr, own_mac: Mac, address: Ipv4Addr) -> KernelProb
 fn solicitation((mac, to): (Mac, Ipv6Addr), target: Ipv6Addr, own_mac: Mac, source: Ipv6Addr) -> KernelProbe {
     let source_option = [1, 1];
     let mut message = [&[SOLICITATION, 0, 0, 0, 0, 0, 0, 0][..], &target.octets(), &source_option, &own_mac.0].concat();
-    let sum = ipv6_checksum(&message, 1, &[], &source, &to, IpNextHeaderProtocols::Icmpv6);
-    message[2..4].copy_from_slice(&sum.to_be_bytes());
+    let sum = transport_checksum(&source.octets(), &to.octets(), ICMPV6, &message);
+    message[2..4].copy_from_slice(&sum.to_ne_bytes());
     let ip = [0x60, 0, 0, 0, 0, 32, ICMPV6, HOP_LIMIT];
     let frame = [&mac.0[..], &own_mac.0, &IPV6, &ip, &source.octets(), &to.octets(), &message].concat();
     KernelProbe { kind: FrameKind::Ndp, frame }
@@ -68,7 +67,7 @@ fn solicitation((mac, to): (Mac, Ipv6Addr), target: Ipv6Addr, own_mac: Mac, sour
 
 /// Parses an ARP reply or Neighbor Advertisement into the probed address and the sender's MAC address. Returns `None`
 /// unless it is addressed to `own_mac`.
-pub(super) fn parse_answer(frame: &[u8], own_mac: Mac) -> Option<(IpAddr, Mac)> {
+pub fn parse_answer(frame: &[u8], own_mac: Mac) -> Option<(IpAddr, Mac)> {
     let (to, from) = (mac(frame)?, mac(frame.get(6..)?)?);
     let address = match [*frame.get(12)?, *frame.get(13)?] {
         ARP if frame.get(20..22)? == [0, 2] => IpAddr::from(*frame.get(28..)?.first_chunk::<4>()?),

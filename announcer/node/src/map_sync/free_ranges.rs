@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// A best-fit allocator that tracks the free ranges within `0..size`.
 #[derive(Debug, Clone, Default)]
-pub struct FreeRanges {
+pub(super) struct FreeRanges {
     size: u32,
     by_start: BTreeMap<u32, u32>,
     by_length: BTreeSet<(u32, u32)>,
@@ -13,7 +13,7 @@ pub struct FreeRanges {
 impl FreeRanges {
     /// Creates an allocator in which all of `0..size` is free.
     #[must_use]
-    pub fn new(size: u32) -> Self {
+    pub(super) fn new(size: u32) -> Self {
         let mut ranges = Self { size, ..Self::default() };
         ranges.insert(0, size);
         ranges
@@ -21,12 +21,12 @@ impl FreeRanges {
 
     /// Returns the total length of all allocated ranges.
     #[must_use]
-    pub fn used(&self) -> u32 {
+    pub(super) fn used(&self) -> u32 {
         self.size - self.by_start.values().sum::<u32>()
     }
 
     /// Allocates `length` consecutive numbers and returns the first.
-    pub fn take(&mut self, length: u32) -> Option<u32> {
+    pub(super) fn take(&mut self, length: u32) -> Option<u32> {
         let (found, start) = *self.by_length.range((length, 0)..).next()?;
         self.remove(start, found);
         self.insert(start + length, found - length);
@@ -34,7 +34,7 @@ impl FreeRanges {
     }
 
     /// Allocates exactly `start..start + length`. Returns false if a part of it is already allocated.
-    pub fn reserve(&mut self, start: u32, length: u32) -> bool {
+    pub(super) fn reserve(&mut self, start: u32, length: u32) -> bool {
         let Some((&free, &found)) = self.by_start.range(..=start).next_back() else { return length == 0 };
         let Some(end) = start.checked_add(length).filter(|end| *end <= free + found) else { return false };
         self.remove(free, found);
@@ -44,7 +44,7 @@ impl FreeRanges {
     }
 
     /// Frees an allocated range.
-    pub fn release(&mut self, start: u32, length: u32) {
+    pub(super) fn release(&mut self, start: u32, length: u32) {
         let (mut start, mut length) = (start, length);
         if let Some((&before, &found)) = self.by_start.range(..start).next_back()
             && before + found == start

@@ -27,7 +27,7 @@ use super::{
 };
 
 #[derive(Debug)]
-pub(super) struct FailureDetector {
+pub struct FailureDetector {
     targets: ProbeTargets,
     /// The detector's clock, which is paused while this thread is stalled.
     now: Moment,
@@ -54,7 +54,7 @@ pub(super) struct FailureDetector {
 
 impl FailureDetector {
     /// Creates a detector without targets. `nonce` is a random initial probe nonce.
-    pub(super) fn new(nonce: u64) -> Self {
+    pub fn new(nonce: u64) -> Self {
         Self {
             targets: ProbeTargets::default(),
             now: Moment::default(),
@@ -79,7 +79,7 @@ impl FailureDetector {
     ///
     /// If `now` is much later than [`Self::wakes_at`], the thread was stalled and could not receive replies, so the
     /// delay is excluded from all timeouts.
-    pub(super) fn advance(&mut self, now: Moment) {
+    pub fn advance(&mut self, now: Moment) {
         let adjusted = Moment(now.0.saturating_sub(self.stalled));
         let delay = self.next.map_or(Duration::ZERO, |next| adjusted.since(next));
         let delay = if delay > STALL_THRESHOLD { delay } else { Duration::ZERO };
@@ -87,7 +87,7 @@ impl FailureDetector {
         self.now = self.now.max(Moment(adjusted.0.saturating_sub(delay)));
     }
 
-    pub(super) fn set_targets(&mut self, targets: ProbeTargets) {
+    pub fn set_targets(&mut self, targets: ProbeTargets) {
         let Some(key) = targets.keys.into_iter().find(|key| *key != [0; 2]) else {
             let (reported, nonce) = (std::mem::take(&mut self.reported), self.outbox.next_nonce());
             *self = Self { now: self.now, stalled: self.stalled, reported, ..Self::new(nonce) };
@@ -142,13 +142,13 @@ impl FailureDetector {
     }
 
     /// Probes `node` immediately, because a peer reported that it has stopped or resumed answering.
-    pub(super) fn probe_now(&mut self, node: &str) {
+    pub fn probe_now(&mut self, node: &str) {
         let paths = self.peers.get_mut(node).into_iter().flat_map(|peer| peer.paths.values_mut());
         paths.for_each(|path| path.is_urgent = true);
     }
 
     /// Handles a frame received on an interface. Returns whether it is a valid reply to one of this node's probes.
-    pub(super) fn receive(&mut self, link: &str, frame: &[u8]) -> bool {
+    pub fn receive(&mut self, link: &str, frame: &[u8]) -> bool {
         match frames::read(frame) {
             Some(frame) => self.on_datapath_answer(link, &frame).is_some(),
             None => self.on_kernel_answer(link, frame).is_some(),
@@ -220,7 +220,7 @@ impl FailureDetector {
     }
 
     /// Updates the health of all peers and sends the probes that are due.
-    pub(super) fn tick(&mut self) {
+    pub fn tick(&mut self) {
         let now = self.now;
         self.segments.values_mut().for_each(|segment| segment.needs_witness = false);
         let is_full_mesh = watch_ring::is_full_mesh(&self.targets);
@@ -262,12 +262,12 @@ impl FailureDetector {
     }
 
     /// Returns the next deadline for [`Self::tick`]. Frames or new targets may require an earlier call.
-    pub(super) fn wakes_at(&self) -> Option<Moment> {
+    pub fn wakes_at(&self) -> Option<Moment> {
         self.next.map(|next| Moment(next.0 + self.stalled))
     }
 
     /// Takes the frames to be sent.
-    pub(super) fn take_outgoing(&mut self) -> Vec<Outgoing> {
+    pub fn take_outgoing(&mut self) -> Vec<Outgoing> {
         std::mem::take(&mut self.outbox.frames)
     }
 
@@ -283,17 +283,17 @@ impl FailureDetector {
     }
 
     /// Takes the events for the agent.
-    pub(super) fn take_events(&mut self) -> Vec<StateEvent> {
+    pub fn take_events(&mut self) -> Vec<StateEvent> {
         std::mem::take(&mut self.events)
     }
 
     /// Takes the nodes that peers should probe now, because they have stopped or resumed answering.
-    pub(super) fn take_suspects(&mut self) -> BTreeSet<NodeName> {
+    pub fn take_suspects(&mut self) -> BTreeSet<NodeName> {
         std::mem::take(&mut self.suspects)
     }
 
     /// Returns the sockets that this detector needs, by interface and frame kind.
-    pub(super) fn wanted_sockets(&self) -> BTreeMap<(String, FrameKind), OwnPort> {
+    pub fn wanted_sockets(&self) -> BTreeMap<(String, FrameKind), OwnPort> {
         let is_recent = |at: Option<Moment>| at.is_some_and(|at| self.now.since(at) < KERNEL_LISTEN);
         let kinds = |name: &String, segment: &Segment| {
             let is_tried = self.firewall_trials.run_on(name);

@@ -4,13 +4,16 @@ mod plans;
 mod source_ranges;
 mod sources;
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
-use announcer_core::forwarding::{Backend, maglev::Weights};
+use announcer_core::{
+    forwarding::{Backend, Forwarding, maglev::Weights, table_history::Table},
+    state::{AttachMode, Moment},
+};
 use announcer_ebpf::{
     abi::{
-        Addr, ENDPOINT_PRESENT, ENDPOINT_READY, ENDPOINT_SERVICE, FLOW_CLIENT_FIN, FLOW_CLIENT_RESET, FLOW_CONFIRMED,
-        FLOW_POD_FIN, FlowEntry, FlowKey, FlowTableKey, LinkEntry, MAX_NODES, NODE_ALIVE, NODE_SELF,
+        self, Addr, ENDPOINT_PRESENT, ENDPOINT_READY, ENDPOINT_SERVICE, FLOW_CLIENT_FIN, FLOW_CLIENT_RESET,
+        FLOW_CONFIRMED, FLOW_POD_FIN, FlowEntry, FlowKey, FlowTableKey, LinkEntry, MAX_NODES, NODE_ALIVE, NODE_SELF,
         SERVICE_SOURCE_RANGES, ServiceEntry, TableRef, UDP_TIMEOUT_MS, VipEntry, ticks_of_ms,
     },
     hash::hash_flow,
@@ -22,29 +25,28 @@ use self::{
     plans::{Change, VIP, frontend, plan},
 };
 use super::*;
-use crate::datapath::{INDEX_JOURNAL, Store};
 
 /// A test agent with fake maps and a fake clock.
 struct Agent {
     fake: Fake,
     map_sync: MapSync<Fake>,
-    run_dir: tempfile::TempDir,
+    journal: MemoryJournal,
     now: Duration,
 }
 
 impl Agent {
     fn new() -> Self {
-        let (fake, run_dir) = (Fake::new(65_536), tempfile::tempdir().unwrap());
-        let mut map_sync = MapSync::open(fake.clone(), run_dir.path()).unwrap();
+        let (fake, storage) = (Fake::new(65_536), MemoryJournal::default());
+        let mut map_sync = MapSync::open(fake.clone(), storage.clone()).unwrap();
         let entry = LinkEntry { mac: [2, 0, 0, 0, 0, 1], ifindex: 7, ..LinkEntry::default() };
         let MapSync { links, store, journal, .. } = &mut map_sync;
         links.slot("eth0", entry, store, journal).unwrap();
         links.set_attached("eth0", AttachMode::Native, store, journal).unwrap();
-        Self { fake, map_sync, run_dir, now: Duration::from_secs(1_000) }
+        Self { fake, map_sync, journal: storage, now: Duration::from_secs(1_000) }
     }
 
     fn try_apply(&mut self, plan: &Forwarding) -> Result<Applied, Error> {
-        let ticks = datapath::ticks_at(self.now);
+        let ticks = (self.now.as_nanos() >> abi::TICK_SHIFT) as abi::Ticks;
         self.fake.0.borrow_mut().now = ticks;
         self.map_sync.apply(plan, Moment(self.now), ticks)
     }
@@ -69,7 +71,7 @@ impl Agent {
     }
 
     fn restart(&mut self) {
-        self.map_sync = MapSync::open(self.fake.clone(), self.run_dir.path()).unwrap();
+        self.map_sync = MapSync::open(self.fake.clone(), self.journal.clone()).unwrap();
         self.map_sync.links.adopt_pinned("eth0", 7);
     }
 
@@ -155,7 +157,7 @@ fn maglev_tables_and_node_entries_survive_deletion_of_journal_file() {
     agent.apply(&plan);
     let before = agent.entry(80);
     let nodes: Vec<_> = agent.fake.0.borrow().nodes.clone().into_iter().collect();
-    std::fs::remove_file(agent.run_dir.path().join(INDEX_JOURNAL)).unwrap();
+    agent.journal = MemoryJournal::default();
     agent.restart();
     agent.settle(&plan);
     let after = agent.entry(80);
@@ -266,7 +268,7 @@ fn externally_modified_vip_is_detected_and_rewritten() {
     }
     plan.vips.get_mut(&VIP).unwrap().leader_links.clear();
     agent.apply(&plan);
-    assert_eq!((agent.map_sync.lead_of(VIP), agent.map_sync.was_modified_externally()), (0, false));
+    assert_eq!((agent.map_sync.answers_on(VIP).count(), agent.map_sync.was_modified_externally()), (0, false));
 }
 
 #[test]
@@ -368,7 +370,7 @@ proptest! {
                 // A program may still be reading what the agent freed before it died.
                 agent.wait(Duration::from_secs(2));
                 if lose_journal {
-                    std::fs::remove_file(agent.run_dir.path().join(INDEX_JOURNAL)).unwrap();
+                    agent.journal = MemoryJournal::default();
                 }
                 agent.restart();
             }

@@ -8,7 +8,7 @@ use announcer_core::{forwarding::Forwarding, state::ObjectName};
 use announcer_ebpf::abi::{ENDPOINT_PRESENT, ENDPOINT_READY, ENDPOINT_SERVICE, EndpointEntry, MAX_ENDPOINTS, Ticks};
 
 use super::{Refusal, SyncPass};
-use crate::datapath::{Contents, Error, IndexPool, Store};
+use crate::map_sync::{Contents, Error, IndexPool, Store};
 
 /// The endpoints programmed in the maps.
 #[derive(Debug)]

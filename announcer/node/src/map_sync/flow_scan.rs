@@ -20,7 +20,7 @@ use announcer_ebpf::{
 };
 
 use super::{FlowScan, executor::MapSync, services};
-use crate::datapath::{Error, Store};
+use crate::map_sync::{Error, Store};
 
 /// A Service's flow counts, keyed by the position of the required Maglev table in the table history (0 is the newest).
 type FlowsByPosition = BTreeMap<usize, u64>;
@@ -39,7 +39,10 @@ impl<S: Store> MapSync<S> {
     /// Removes the flows that have expired at `now` and counts the rest, including how many depend on each Maglev table
     /// of each Service. A flow depends on the newest Maglev table that maps it to this node. `capacity` is the size of
     /// the flow table.
-    pub(super) fn scan(&mut self, now: Ticks, capacity: u32) -> Result<FlowScan, Error> {
+    ///
+    /// # Errors
+    /// Fails if a map cannot be read or written.
+    pub fn scan(&mut self, now: Ticks, capacity: u32) -> Result<FlowScan, Error> {
         // UDP flows are not counted. Otherwise an attacker could spoof them to shorten the timeout for spoofed RSTs.
         let is_half_full = self.last_scan.connections > u64::from(capacity / 2);
         let after_client_reset = if is_half_full { CLOSED_TIMEOUT_MS } else { CLIENT_RESET_TIMEOUT_MS };
@@ -185,7 +188,7 @@ pub fn flow_lifetime_ms(protocol: u8, state: u16, half_open: bool, after_client_
 }
 
 /// The state of a TCP connection, for display.
-pub(super) fn connection(flow: &FlowEntry, now: Ticks) -> Connection {
+pub fn connection(flow: &FlowEntry, now: Ticks) -> Connection {
     let progress = if flow.state & FLOW_CONFIRMED != 0 {
         Progress::Confirmed
     } else if flow.state & (FLOW_ANSWERED | FLOW_RESET) != 0 {

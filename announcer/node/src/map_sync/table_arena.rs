@@ -10,7 +10,7 @@ use announcer_core::{
 use announcer_ebpf::abi::{NO_NODE, SLOTS_PER_WORD, TableRef, Ticks};
 
 use super::{journal::IndexJournal, nodes::Nodes};
-use crate::datapath::{IndexPool, Store};
+use crate::map_sync::{IndexPool, Store};
 
 /// Error returned when there are not enough contiguous free slots for a Maglev or endpoint table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -12,7 +12,7 @@ use announcer_ebpf::abi::{
 };
 
 use super::{Refusal, SyncPass, journal::IndexJournal};
-use crate::datapath::{Contents, Error, IndexPool, Store};
+use crate::map_sync::{Contents, Error, IndexPool, Store};
 
 /// The nodes programmed in the maps.
 #[derive(Debug)]

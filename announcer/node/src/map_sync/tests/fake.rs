@@ -15,7 +15,7 @@ use announcer_ebpf::abi::{
 };
 use ipnet::IpNet;
 
-use crate::datapath::{Contents, Error, Store};
+use crate::map_sync::{Contents, Error, Store};
 
 /// The fake kernel's map contents, which persist across agent restarts.
 #[derive(Debug, Default)]
@@ -57,7 +57,7 @@ impl Fake {
         let mut kernel = self.0.borrow_mut();
         if kernel.fails_after == Some(0) {
             kernel.fails_after = None;
-            return Err(Error::Map { map: "FAKE", source: anyhow::anyhow!("injected failure") });
+            return Err(Error::of_map("FAKE", "injected failure"));
         }
         kernel.fails_after = kernel.fails_after.map(|left| left - 1);
         kernel.writes += 1;

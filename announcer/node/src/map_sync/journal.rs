@@ -1,0 +1,284 @@
+//! The index journal, which maps the indices used in the BPF maps to interfaces, nodes and tables. It is kept in the
+//! run directory, so that a restarted agent can interpret the maps that it adopts.
+//!
+//! Each line is a JSON value. A line is written before the maps use its index, and the last line for an index wins, so
+//! a crash in between is harmless. A truncated line can only be the last one, and is ignored. The first line identifies
+//! the maps, so the journal is discarded after a reboot or cleanup.
+
+use std::{
+    collections::BTreeMap,
+    fmt::Debug,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+use announcer_core::{forwarding::maglev::Weights, state::AttachMode};
+use serde::{Deserialize, Serialize};
+
+use super::Error;
+
+/// Maximum number of obsolete lines in the journal file before it is compacted.
+const SLACK: usize = 4_096;
+
+/// Where the index journal is stored. It must outlive the agent, like the pinned maps.
+pub trait JournalStorage: Debug + Send + Sync {
+    /// The kernel's boot ID. Map IDs are unique only within one boot.
+    fn boot_id(&self) -> String;
+    /// Reads the whole journal, which is empty if there is none.
+    ///
+    /// # Errors
+    /// Fails if the journal exists but cannot be read.
+    fn read(&self) -> Result<Vec<u8>, Error>;
+    /// Replaces the whole journal atomically.
+    ///
+    /// # Errors
+    /// Fails if the journal cannot be written.
+    fn replace(&mut self, lines: &[u8]) -> Result<(), Error>;
+    /// Appends to the journal.
+    ///
+    /// # Errors
+    /// Fails if the journal cannot be written.
+    fn append(&mut self, lines: &[u8]) -> Result<(), Error>;
+}
+
+/// An index journal in memory, for simulations. Clones share their contents, so a clone survives an agent restart.
+#[derive(Debug, Clone, Default)]
+pub struct MemoryJournal(Arc<Mutex<Vec<u8>>>);
+
+impl MemoryJournal {
+    fn bytes(&self) -> MutexGuard<'_, Vec<u8>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl JournalStorage for MemoryJournal {
+    fn boot_id(&self) -> String {
+        String::new()
+    }
+
+    fn read(&self) -> Result<Vec<u8>, Error> {
+        Ok(self.bytes().clone())
+    }
+
+    fn replace(&mut self, lines: &[u8]) -> Result<(), Error> {
+        *self.bytes() = lines.to_vec();
+        Ok(())
+    }
+
+    fn append(&mut self, lines: &[u8]) -> Result<(), Error> {
+        self.bytes().extend(lines);
+        Ok(())
+    }
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+enum Line {
+    /// The kernel's map ID, and the boot ID for which that ID is valid.
+    Maps {
+        id: u32,
+        boot: String,
+    },
+    Link {
+        slot: u32,
+        name: String,
+        mode: Option<AttachMode>,
+    },
+    Node {
+        index: u16,
+        name: String,
+    },
+    Table {
+        base: u32,
+        rows: u32,
+        weights: Vec<(String, u32)>,
+    },
+}
+
+/// The interfaces, nodes and Maglev tables that the map indices refer to, as read from the index journal.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Names {
+    /// Interface names and attach modes, keyed by interface slot.
+    pub(super) links: BTreeMap<u32, (String, Option<AttachMode>)>,
+    /// Node names, keyed by node index.
+    pub(super) nodes: BTreeMap<u16, String>,
+    /// Size and node weights of each Maglev table, keyed by the table's first slot.
+    pub(super) tables: BTreeMap<u32, (u32, Weights)>,
+}
+
+impl Names {
+    /// Reads the index journal for the maps with ID `id`. Returns `None` if the journal is missing or belongs to other
+    /// maps.
+    pub(super) fn read(storage: &impl JournalStorage, id: u32) -> Result<Option<Self>, Error> {
+        let bytes = storage.read()?;
+        let mut lines = bytes.split(|byte| *byte == b'\n').map_while(|line| serde_json::from_slice(line).ok());
+        if !matches!(lines.next(), Some(Line::Maps { id: of, boot }) if of == id && boot == storage.boot_id()) {
+            return Ok(None);
+        }
+        let mut names = Self::default();
+        for line in lines {
+            match line {
+                Line::Maps { .. } => {}
+                Line::Link { slot, name, mode } => _ = names.links.insert(slot, (name, mode)),
+                Line::Node { index, name } => {
+                    names.nodes.retain(|_, other| *other != name);
+                    names.nodes.insert(index, name);
+                }
+                Line::Table { base, rows, weights } => {
+                    names.tables.insert(base, (rows, weights.into_iter().collect()));
+                }
+            }
+        }
+        Ok(Some(names))
+    }
+}
+
+/// Transfers the index journal from the previous BPF maps, whose IDs are `others`, to the maps with ID `id`, which use
+/// the same indices. Does nothing if `id` already has a journal or none of `others` has one.
+///
+/// # Errors
+/// Fails if the journal cannot be read or written.
+pub fn inherit_journal(storage: impl JournalStorage + 'static, id: u32, others: &[u32]) -> Result<(), Error> {
+    for of in [id].iter().chain(others) {
+        if let Some(names) = Names::read(&storage, *of)? {
+            return if *of == id { Ok(()) } else { IndexJournal::create(storage, id, &names).map(drop) };
+        }
+    }
+    Ok(())
+}
+
+/// The open index journal, which records which interface, node or Maglev table each BPF map index refers to.
+#[derive(Debug)]
+pub(super) struct IndexJournal {
+    storage: Box<dyn JournalStorage>,
+    pending: Vec<u8>,
+    /// Number of lines in the journal.
+    lines: usize,
+}
+
+impl IndexJournal {
+    /// Opens a new journal that contains `names`, in place of the stored one.
+    pub(super) fn create(storage: impl JournalStorage + 'static, id: u32, names: &Names) -> Result<Self, Error> {
+        let mut journal = Self { storage: Box::new(storage), pending: Vec::new(), lines: 0 };
+        journal.rewrite(id, names)?;
+        Ok(journal)
+    }
+
+    /// Atomically replaces the journal's contents with `names`.
+    pub(super) fn rewrite(&mut self, id: u32, names: &Names) -> Result<(), Error> {
+        self.flush()?;
+        let obsolete = self.lines;
+        self.add(&Line::Maps { id, boot: self.storage.boot_id() });
+        for (slot, (name, mode)) in &names.links {
+            self.link(*slot, name, *mode);
+        }
+        for (index, name) in &names.nodes {
+            self.node(*index, name);
+        }
+        for (base, (rows, weights)) in &names.tables {
+            self.table(*base, *rows, weights);
+        }
+        self.storage.replace(&std::mem::take(&mut self.pending))?;
+        self.lines -= obsolete;
+        Ok(())
+    }
+
+    pub(super) fn link(&mut self, slot: u32, name: &str, mode: Option<AttachMode>) {
+        self.add(&Line::Link { slot, name: name.to_owned(), mode });
+    }
+
+    pub(super) fn node(&mut self, index: u16, name: &str) {
+        self.add(&Line::Node { index, name: name.to_owned() });
+    }
+
+    pub(super) fn table(&mut self, base: u32, rows: u32, weights: &Weights) {
+        let weights = weights.iter().map(|(name, weight)| (name.to_string(), weight)).collect();
+        self.add(&Line::Table { base, rows, weights });
+    }
+
+    fn add(&mut self, line: &Line) {
+        // This cannot fail, as a line has only strings and integers.
+        if serde_json::to_writer(&mut self.pending, line).is_ok() {
+            self.pending.push(b'\n');
+            self.lines += 1;
+        }
+    }
+
+    /// Whether the journal has enough obsolete lines to need compaction. `in_use` is the number of live entries.
+    pub(super) fn has_outgrown(&self, in_use: usize) -> bool {
+        self.lines > 2 * in_use + SLACK
+    }
+
+    /// Writes the pending lines to the journal.
+    pub(super) fn flush(&mut self) -> Result<(), Error> {
+        if self.pending.is_empty() {
+            return Ok(());
+        }
+        let pending = std::mem::take(&mut self.pending);
+        self.storage.append(&pending)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn names() -> Names {
+        let weights: Weights = [("n1", 1), ("n2", 3)].into_iter().collect();
+        Names {
+            links: [(0, ("eth0".to_owned(), Some(AttachMode::Native)))].into(),
+            nodes: [(0, "n1".to_owned()), (1, "n2".to_owned())].into(),
+            tables: [(4, (251, weights))].into(),
+        }
+    }
+
+    #[test]
+    fn journal_entries_are_read_back_unchanged() {
+        let storage = MemoryJournal::default();
+        let mut journal = IndexJournal::create(storage.clone(), 7, &names()).unwrap();
+        journal.node(2, "n3");
+        journal.flush().unwrap();
+        let mut expected = names();
+        expected.nodes.insert(2, "n3".to_owned());
+        assert_eq!(Names::read(&storage, 7).unwrap(), Some(expected));
+    }
+
+    #[test]
+    fn journal_written_for_other_bpf_maps_is_ignored() {
+        let storage = MemoryJournal::default();
+        assert_eq!(Names::read(&storage, 7).unwrap(), None);
+        IndexJournal::create(storage.clone(), 7, &names()).unwrap();
+        assert_eq!(Names::read(&storage, 8).unwrap(), None);
+    }
+
+    #[test]
+    fn replacement_bpf_maps_inherit_journal_of_old_maps() {
+        let storage = MemoryJournal::default();
+        inherit_journal(storage.clone(), 9, &[7]).unwrap();
+        assert_eq!(Names::read(&storage, 9).unwrap(), None);
+        IndexJournal::create(storage.clone(), 7, &names()).unwrap();
+        // The second time it is there already.
+        for _ in 0..2 {
+            inherit_journal(storage.clone(), 9, &[8, 7]).unwrap();
+            assert_eq!(Names::read(&storage, 9).unwrap(), Some(names()));
+        }
+    }
+
+    #[test]
+    fn truncated_journal_line_is_ignored() {
+        let storage = MemoryJournal::default();
+        IndexJournal::create(storage.clone(), 7, &names()).unwrap();
+        storage.clone().append(br#"{"node":{"index":5,"na"#).unwrap();
+        assert_eq!(Names::read(&storage, 7).unwrap(), Some(names()));
+    }
+
+    #[test]
+    fn later_journal_line_overrides_earlier_node_index() {
+        let storage = MemoryJournal::default();
+        let mut journal = IndexJournal::create(storage.clone(), 7, &names()).unwrap();
+        journal.node(1, "n9");
+        journal.node(3, "n1");
+        journal.flush().unwrap();
+        let nodes = Names::read(&storage, 7).unwrap().unwrap().nodes;
+        assert_eq!(nodes, [(1, "n9".to_owned()), (3, "n1".to_owned())].into());
+    }
+}

@@ -1,0 +1,35 @@
+//! Applies a forwarding plan to a node's BPF maps, which it reaches through the trait [`Store`].
+
+mod adopt;
+mod endpoints;
+mod error;
+mod executor;
+mod flow_key;
+mod flow_scan;
+mod free_ranges;
+mod index_pool;
+mod journal;
+mod leader_change;
+mod links;
+mod nodes;
+mod queries;
+mod services;
+mod source_ranges;
+mod sources;
+mod store;
+mod table_arena;
+#[cfg(test)]
+mod tests;
+mod types;
+
+pub use self::{
+    error::Error,
+    executor::MapSync,
+    flow_key::flow_key,
+    flow_scan::{connection, flow_lifetime_ms},
+    index_pool::IndexPool,
+    journal::{JournalStorage, MemoryJournal, inherit_journal},
+    store::{Contents, Store},
+    types::{Applied, DroppedTable, FlowScan, Refusal},
+};
+use self::{executor::SyncPass, free_ranges::FreeRanges};

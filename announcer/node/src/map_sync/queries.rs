@@ -1,0 +1,72 @@
+//! Read access to what a [`MapSync`] has programmed.
+
+use std::{collections::BTreeMap, net::IpAddr};
+
+use announcer_core::forwarding::{
+    Frontend,
+    table_history::{History, Table},
+};
+
+use super::{MapSync, Store, services};
+
+impl<S: Store> MapSync<S> {
+    /// The maps.
+    pub fn store(&self) -> &S {
+        &self.store
+    }
+
+    /// The maps, for operations that do not change what [`Self::apply`] writes, such as reading events.
+    pub fn store_mut(&mut self) -> &mut S {
+        &mut self.store
+    }
+
+    /// The ID of the maps; see [`Contents::id`](super::Contents::id).
+    pub fn id(&self) -> u32 {
+        self.id
+    }
+
+    /// The interfaces on which the datapath answers ARP and NDP for a VIP, read from the maps.
+    pub fn answers_on(&self, vip: IpAddr) -> impl Iterator<Item = &String> {
+        let slots = self.vips.get(&vip.into()).map_or(0, |(index, _)| self.store.vip(*index).leader_links);
+        self.links.in_slots(slots)
+    }
+
+    /// Reads a VIP's election term from the maps. The datapath raises the term when it yields the VIP to a node with a
+    /// higher term.
+    pub fn term_of(&self, vip: IpAddr) -> Option<u64> {
+        let (index, _) = self.vips.get(&vip.into())?;
+        Some(self.store.vip(*index).term)
+    }
+
+    /// The programmed VIPs and their indices.
+    pub fn vip_indices(&self) -> impl Iterator<Item = (IpAddr, u32)> {
+        self.vips.iter().map(|(addr, (index, _))| (addr.ip(), *index))
+    }
+
+    /// The node indices and their node names.
+    pub fn node_names(&self) -> impl Iterator<Item = (u16, String)> {
+        self.nodes.named().map(|(index, name)| (index, name.to_string()))
+    }
+
+    /// The number of Maglev table slots in use, and in total.
+    pub fn slots(&self) -> [u32; 2] {
+        self.arena.slots()
+    }
+
+    /// The number of distinct Maglev tables in use.
+    pub fn distinct_tables(&self) -> usize {
+        self.arena.len()
+    }
+
+    /// Returns each frontend's Maglev table history, with the number of local flows that depended on each previous
+    /// table at the last flow table scan. A table without a count is newer than that scan, and is assumed to be in use.
+    pub fn histories(&self) -> impl Iterator<Item = (Frontend, &History, &BTreeMap<Table, u64>)> {
+        self.services.iter().map(|(key, service)| (services::frontend(key), &service.history, &service.flows_by_table))
+    }
+
+    /// Returns the number of current and previous Maglev tables for `frontend`, or 0 if the frontend is not programmed.
+    pub fn tables(&self, frontend: &Frontend) -> usize {
+        let service = self.services.get(&services::key(frontend));
+        service.map_or(0, |service| 1 + usize::from(service.entry.earlier_len))
+    }
+}

@@ -1,0 +1,55 @@
+use std::collections::{BTreeMap, BTreeSet};
+
+use announcer_core::{
+    forwarding::Frontend,
+    state::{Moment, ObjectName},
+};
+
+/// The result of one call to [`super::MapSync::apply`].
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Applied {
+    /// Number of map entries written or removed. Zero means that the maps were already up to date.
+    pub writes: usize,
+    /// When to apply the forwarding plan again, even if it has not changed.
+    pub recheck_at: Option<Moment>,
+    /// Entries that did not fit in the datapath. Everything else was applied.
+    pub refused: BTreeSet<Refusal>,
+    /// Previous Maglev tables that were evicted while flows still depended on them.
+    pub dropped: Vec<DroppedTable>,
+}
+
+/// An entry that did not fit in the datapath. The message is used in a Kubernetes Event.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
+pub enum Refusal {
+    #[error("cannot program {what}: this node's datapath is full (limit: {most} {of}); {remedy}")]
+    Full { of: &'static str, most: u32, what: String, remedy: &'static str, service: Option<ObjectName> },
+}
+
+/// An earlier Maglev table that was evicted from a full table history.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DroppedTable {
+    pub frontend: Frontend,
+    /// Number of known flows that depended on the evicted table.
+    pub flows: u64,
+}
+
+/// The result of a scan of this node's flow table.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct FlowScan {
+    /// Number of flow table entries. A flow that shares its source port with another flow has two entries.
+    pub flows: u64,
+    /// Number of UDP entries in the flow table.
+    pub udp_flows: u64,
+    /// Number of half-open flows.
+    pub half_open: u64,
+    /// Number of session affinity entries.
+    pub affinities: usize,
+    /// Number of session affinity entries for UDP.
+    pub udp_affinities: u64,
+    /// Whether the last failover broke the majority of connections. Detected only when UDP tunnels are in use.
+    pub breaks_at_takeover: bool,
+    /// Number of flows per frontend.
+    pub by_frontend: BTreeMap<Frontend, u64>,
+    /// Whether expired entries remain because the scan reached its removal limit.
+    pub has_backlog: bool,
+}
