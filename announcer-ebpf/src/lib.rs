@@ -13,5 +13,7 @@ pub mod bench;
 pub mod checksum;
 pub mod handover;
 pub mod hash;
+pub mod liveness;
 pub mod packet;
 pub mod siphash;
+pub mod steering;

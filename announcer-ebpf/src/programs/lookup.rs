@@ -2,9 +2,8 @@
 
 use announcer_ebpf::abi::{
     Addr, BUCKET_ENTRIES, BUCKETS, Bucket, EndpointEntry, KeyHash, LINK_PARTIAL_CHECKSUMS, LINK_XDP, LinkEntry,
-    MAX_ENDPOINTS, MAX_LINKS, MAX_NODES, MAX_VIPS, MainTables, NO_NODE, NODE_ALIVE, NODE_BY_UDP, NODE_PRESENT,
-    NODE_SELF, NODE_V6_BY_UDP, NodeEntry, SLOTS_PER_WORD, ServiceEntry, ServiceKey, SourceEntry, Tables, TablesHeader,
-    VipEntry, addr_bit, hash_addr,
+    MAX_ENDPOINTS, MAX_LINKS, MAX_NODES, MAX_VIPS, MainTables, NO_NODE, NODE_BY_UDP, NODE_V6_BY_UDP, NodeEntry,
+    SLOTS_PER_WORD, ServiceEntry, ServiceKey, SourceEntry, Tables, TablesHeader, VipEntry, addr_bit, hash_addr,
 };
 use announcer_ebpf::packet::ethernet::Mac;
 use aya_ebpf::maps::lpm_trie::Key;
@@ -101,15 +100,6 @@ pub(super) fn endpoint(tables: *const Tables, index: u16) -> *const EndpointEntr
 #[inline(always)]
 pub(super) const fn is_by_udp(flags: u16, v6: bool) -> bool {
     flags & if v6 { NODE_V6_BY_UDP } else { NODE_BY_UDP } != 0
-}
-
-/// Returns 1 if the flags describe a node that is present and alive, otherwise 0. The local node always counts as
-/// alive. This function is branchless.
-#[inline(always)]
-pub(super) fn is_alive(flags: u16) -> u64 {
-    const { assert!(NODE_PRESENT == 1 && NODE_ALIVE == 2 && NODE_SELF == 4) };
-    let flags = u64::from(flags);
-    flags & (flags >> 1 | flags >> 2) & 1
 }
 
 /// Returns the value of the Maglev table slot at `index`.

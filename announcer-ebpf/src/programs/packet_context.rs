@@ -7,6 +7,7 @@ use announcer_ebpf::{
     checksum::pseudo_header,
     hash::hash_flow,
     packet::{Frame, MAX_PART, ethernet, icmp, ip, ipv4, ipv6, transport},
+    steering::{Packet, PacketKind, Route},
 };
 
 use super::{
@@ -155,11 +156,27 @@ impl PacketContext {
         }
     }
 
+    /// Returns the properties that steering depends on. `hash` must be set.
+    #[inline(always)]
+    pub(crate) const fn steered(&self) -> Packet {
+        let kind = match self.flow.protocol {
+            _ if self.is_error() => PacketKind::IcmpError,
+            ip::TCP if self.is_new_connection() => PacketKind::Syn,
+            ip::TCP => PacketKind::Segment,
+            _ => PacketKind::Datagram,
+        };
+        let route = match self.origin {
+            HANDED_OVER => PacketRoute::HandedOver,
+            HANDED_OVER_NEW => PacketRoute::HandedOverNew,
+            _ => PacketRoute::Forwarded,
+        };
+        Packet { kind, hash: self.hash, route: Route { kind: route, state: self.hop }, sender: self.sender }
+    }
+
     /// Records that the packet is to be forwarded to node `to`, and returns the next step.
     #[inline(always)]
-    pub(super) fn set_forward(&mut self, to: u16, route: PacketRoute) -> u32 {
-        let hop = if matches!(route, PacketRoute::Forwarded) { 0 } else { self.hop + 1 };
-        (self.to_node, self.to_hop, self.route) = (to, hop, route as u8);
+    pub(crate) fn set_forward(&mut self, to: u16, route: Route) -> u32 {
+        (self.to_node, self.to_hop, self.route) = (to, route.state, route.kind as u8);
         next::FORWARD
     }
 

@@ -3,8 +3,7 @@
 use announcer_ebpf::{
     abi::{
         BOTH_WAYS, ENDPOINT_PRESENT, ENDPOINT_READY, FLOW_ADOPTED, FLOW_HAS_AFFINITY, FlowEntry, FlowKey, FlowTableKey,
-        NO_NODE, Outcome, PacketRoute, REQUESTS, ReplyKey, SERVICE_NO_ENDPOINTS, ServiceEntry, Tables, elapsed,
-        hash_addr, shared_ports_index,
+        Outcome, REQUESTS, ReplyKey, ServiceEntry, Tables, elapsed, hash_addr, shared_ports_index,
     },
     hash::{remix, row},
     packet::ip,
@@ -62,7 +61,7 @@ pub(crate) extern "C" fn announcer_select_endpoint(packet: *mut PacketContext, s
         return Outcome::DropMalformed as u32;
     }
     // SAFETY: callers pass map values.
-    let (packet, local, flags) = unsafe { (&mut *packet, (*service).local_endpoints, (*service).flags) };
+    let (packet, local) = unsafe { (&mut *packet, (*service).local_endpoints) };
     let slot_index = local.base.wrapping_add(row(remix(packet.hash), local.rows));
     let endpoint = match (affinity_endpoint(tables, packet, service), local.rows) {
         (Some(endpoint), _) => Some(endpoint),
@@ -70,13 +69,7 @@ pub(crate) extern "C" fn announcer_select_endpoint(packet: *mut PacketContext, s
         (None, 1) => Some(local.base as u16),
         _ => Some(slot(slot_index)),
     };
-    let Some(endpoint) = endpoint else {
-        return match packet.to_node {
-            NO_NODE if flags & SERVICE_NO_ENDPOINTS != 0 => packet.set_reject(Outcome::DropNoBackend),
-            NO_NODE => Outcome::DropNoBackend as u32,
-            other => packet.set_forward(other, PacketRoute::HandedOverNew),
-        };
-    };
+    let Some(endpoint) = endpoint else { return Outcome::DropNoBackend as u32 };
     if packet.endpoint != endpoint {
         // The earlier connection went to another pod, so it says nothing about this one's ports.
         packet.reopened_port = 0;

@@ -4,6 +4,7 @@
 use announcer_ebpf::{
     abi::{FlowEntry, NO_NODE, NODE_BY_UDP, Outcome, POLICY_BY_UDP, POLICY_REPLY_BY_LEADER, Tables, VipEntry},
     packet::{Frame, ethernet, icmp::Error, ip},
+    steering::is_alive,
 };
 use aya_ebpf::{
     bindings::{__sk_buff, BPF_F_INGRESS, TC_ACT_SHOT},
@@ -17,7 +18,7 @@ use crate::{
         counters::count,
         hook::{GlobalFunctions, Hook, Tc},
         ingress::forward,
-        lookup::{is_alive, is_by_udp, link, node, tables, vip},
+        lookup::{is_by_udp, link, node, tables, vip},
         packet_context::PacketContext,
         packet_pointer::PacketPointer,
     },

@@ -8,6 +8,7 @@ pub(super) mod forward;
 pub(super) mod fragments;
 pub(super) mod handover_receive;
 pub(super) mod select_node;
+mod steering_maps;
 pub(super) mod tunnel;
 
 use announcer_ebpf::{

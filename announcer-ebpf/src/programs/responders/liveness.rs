@@ -2,13 +2,14 @@
 //! transport as the request: a dedicated EtherType, or UDP to pass hypervisor firewalls.
 
 use announcer_ebpf::{
-    abi::{Addr, Event, EventKind, Outcome, TICK_SHIFT, TablesHeader, VipEntry, elapsed},
+    abi::{Addr, Event, EventKind, Outcome, TablesHeader},
     handover::wire,
+    liveness::turn_into_reply,
     packet::{
         Frame, ethernet,
         ethernet::Mac,
         ip, ipv4,
-        liveness::{ALIVE, LEN, LivenessMessage, PROBE, TAKEOVER, YIELDED},
+        liveness::{LEN, LivenessMessage, PROBE, TAKEOVER, YIELDED},
         transport,
     },
 };
@@ -69,16 +70,13 @@ pub(crate) fn answer<H: Hook>(hook: H) -> u32 {
         }
     }
     let Some(now) = now() else { return Outcome::Expired as u32 };
-    let mut outcome = Outcome::ProbeAnswered;
-    let answer_term =
-        if message.kind == TAKEOVER { yield_vip(message.vip, message.term, from) } else { Some(message.term) };
-    match answer_term {
-        Some(term) => (message.kind, message.term) = (ALIVE, term),
-        None => (message.kind, outcome) = (YIELDED, Outcome::VipYielded),
+    let vip = if message.kind == TAKEOVER { find_vip(message.vip) } else { None };
+    // SAFETY: the pointers refer to valid map values. The agent rewrites leader and term when it receives the event.
+    let (vip, runtime) = unsafe { (vip.map(|(_, vip)| &mut *vip.cast_mut()), &(*tables_header).runtime) };
+    if turn_into_reply(&mut message, vip, runtime, now) {
+        report_yield(message.vip, from);
     }
-    // SAFETY: the pointer refers to a valid map value.
-    let agent_heartbeat = unsafe { (*tables_header).runtime.agent_heartbeat };
-    message.silence = elapsed(now, (agent_heartbeat >> TICK_SHIFT) as u32);
+    let outcome = if message.kind == YIELDED { Outcome::VipYielded } else { Outcome::ProbeAnswered };
     // SAFETY: the length was checked above.
     unsafe {
         message.write(part, message.tag(key, own, from));
@@ -141,28 +139,12 @@ fn signing_key(
     None
 }
 
-/// Yields a VIP to a peer that claims it with a higher election term; the agent then rewrites the entry. Returns `None`
-/// if the VIP is yielded, including for a repeated message. If this node's term is equal or higher, returns that term,
-/// and this node remains the leader.
+/// Notifies the agent that the datapath has yielded a VIP to the peer with this MAC.
 #[inline(always)]
-fn yield_vip(addr: Addr, term: u64, to: Mac) -> Option<u64> {
-    let (_, vip) = find_vip(addr)?;
-    let vip: *mut VipEntry = vip.cast_mut();
-    // SAFETY: the pointer refers to a valid map value. The agent rewrites leader and term when it receives the event.
-    unsafe {
-        if (*vip).leader_links == 0 {
-            return None;
-        }
-        if (*vip).term >= term {
-            return Some((*vip).term);
-        }
-        (*vip).leader_links = 0;
-        (*vip).term = term;
-    }
+fn report_yield(addr: Addr, to: Mac) {
     if let Some(mut entry) = EVENTS.reserve::<Event>(0) {
         let kind = EventKind::Yielded as u32;
         entry.write(Event { kind, link: link_slot(), addr, mac: to.bytes(), _pad: 0 });
         entry.submit(0);
     }
-    None
 }
