@@ -2,7 +2,7 @@
 //!
 //! The input is an agent's view of the cluster ([`state`]). From it, this crate computes each Service's addresses
 //! ([`ipam`]), each VIP's leader ([`election`]), the contents of the datapath's maps ([`forwarding`]), and the routes
-//! to advertise ([`bgp`]).
+//! to advertise ([`bgp`]). The [`controller`] decides when and in which order they run.
 //!
 //! The crate has no clock, I/O or randomness; time is an argument. The same state gives the same plan on every node, so
 //! nodes agree without coordination. It does not depend on tokio, kube or aya.
@@ -12,6 +12,7 @@
 pub mod address_conflict;
 pub mod bgp;
 pub mod cluster_problems;
+pub mod controller;
 pub mod dhcp;
 pub mod election;
 pub mod explain;

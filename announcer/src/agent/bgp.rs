@@ -27,7 +27,8 @@ pub(super) struct BfdWatch {
 impl Agent {
     /// Computes this node's BGP routes, and withdraws the routes to VIPs that the datapath is about to stop serving.
     pub(super) fn plan_routes(&mut self, now: Moment) -> Option<BgpPlan> {
-        let plan = bgp::plan(&self.state, &self.forwarding, self.election_settings().cilium_first, now)?;
+        let plan =
+            bgp::plan(self.controller.state(), self.controller.forwarding(), self.controller.is_cilium_first(), now)?;
         self.speaker.withdraw(&plan);
         Some(plan)
     }
@@ -43,7 +44,12 @@ impl Agent {
     /// Returns each configured BGP session with its error, or with `None` if it is established. During its first
     /// connection attempt, a session keeps its state from the last node report, which may predate an agent restart.
     pub(super) fn bgp_sessions(&self) -> BTreeMap<String, Option<String>> {
-        let reported = self.state.heartbeats.get(&self.state.node_name).map(|heartbeat| &heartbeat.report.bgp_sessions);
+        let reported = self
+            .controller
+            .state()
+            .heartbeats
+            .get(&self.controller.state().node_name)
+            .map(|heartbeat| &heartbeat.report.bgp_sessions);
         let session = |(name, state): (String, SessionState)| {
             let outcome = match (state.routes, state.error) {
                 (Some(_), _) => None,
@@ -70,8 +76,8 @@ impl Agent {
                 || report.bgp_missing_families != missing
                 || report.is_bfd_unused != is_bfd_unused
         };
-        if self.state.own_report.as_ref().is_some_and(is_outdated) {
-            self.debounce.no_later_than(now);
+        if self.controller.state().own_report.as_ref().is_some_and(is_outdated) {
+            self.controller.reconcile_now(now);
         }
         let states = self.speaker.states();
         let errors = states.iter().filter_map(|(name, state)| Some((name, state.error.as_ref()?)));
@@ -85,7 +91,8 @@ impl Agent {
 
     fn watch_bfd(&mut self, now: Moment) {
         let has_session = self.speaker.states().values().any(|state| state.routes.is_some());
-        let is_enabled = has_session && bgp::bfd_routers(&self.state).is_some_and(|routers| !routers.is_empty());
+        let is_enabled =
+            has_session && bgp::bfd_routers(self.controller.state()).is_some_and(|routers| !routers.is_empty());
         match self.datapath.packets(&[Outcome::BfdAnswered]) {
             Ok(answers) if is_enabled => {
                 self.bfd.is_active = Some(self.bfd.answers.read(answers, now) < BFD_IDLE_TIMEOUT)

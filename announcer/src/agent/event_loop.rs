@@ -1,6 +1,6 @@
 //! The event loop: waits for the next event, applies it and runs any work that is due.
 
-use std::{future::Future, time::Duration};
+use std::future::Future;
 
 use announcer_core::state::StateEvent;
 use tokio::sync::mpsc;
@@ -10,8 +10,6 @@ use crate::observe::Query;
 
 /// Maximum number of events to apply per iteration, so that a burst cannot delay the reaction to a lost endpoint.
 const MAX_BATCH: usize = 4_096;
-/// Maximum time between event loop iterations. The liveness check fails if the loop stops iterating.
-const MAX_IDLE: Duration = Duration::from_secs(1);
 
 /// A request to shut the agent down.
 #[derive(Debug)]
@@ -35,8 +33,7 @@ pub(super) async fn run(
     let mut exit_request = std::pin::pin!(exit_request);
     let mut received_signal = None;
     loop {
-        let wakeup = tokio::time::Instant::now() + MAX_IDLE;
-        let wakeup = agent.next_wakeup().map_or(wakeup, |at| wakeup.min(at));
+        let wakeup = agent.next_wakeup();
         tokio::select! {
             ExitRequest { signal, context } = &mut exit_request, if received_signal.is_none() => {
                 received_signal = Some(signal);
@@ -57,7 +54,7 @@ pub(super) async fn run(
             }
             Some(query) = queries.recv() => agent.answer(query),
             () = bpf_events.readable() => agent.read_bpf_events(),
-            () = agent.peer_tables.handle.changed() => agent.on_peer_tables(),
+            () = agent.peers.changed() => agent.on_peer_tables(),
             () = tokio::time::sleep_until(wakeup) => {}
         }
         agent.tick();

@@ -1,15 +1,12 @@
 //! Publishes this node's report, both directly to its peers and in its heartbeat Lease.
 
-use announcer_core::{
-    forwarding::tunnels,
-    state::{ChangeSet, Moment, NodeReport},
-};
+use announcer_core::state::{Moment, NodeReport};
 use tokio::sync::watch;
 use tracing::info;
 
-use super::{node_status, preflight, tick::Agent};
+use super::{preflight, tick::Agent};
 use crate::{
-    config::Settings,
+    config::{CiliumObjects, Settings},
     k8s::write::{self, HeartbeatStatus},
 };
 
@@ -30,7 +27,7 @@ impl Agent {
     /// Deletes the heartbeat Leases that this machine created under a previous node name. The old Node object may still
     /// exist, and would otherwise be reported as a dead node.
     pub(super) fn delete_former_leases(&self, now: Moment) {
-        for node in self.state.former_names(now) {
+        for node in self.controller.state().former_names(now) {
             info!(node, "node was renamed; deleting the heartbeat Lease of its previous name");
             tokio::spawn(write::delete_heartbeat(
                 self.heartbeat.api.clone(),
@@ -42,30 +39,22 @@ impl Agent {
 
     /// Publishes this node's report if it has changed.
     pub(super) fn publish_heartbeat(&mut self, now: Moment) {
-        let ready = self.is_programmed && self.has_peer_tables();
-        let unix_time = jiff::Timestamp::now().as_second();
-        let is_leaving = self.shutdown.is_leaving();
         let (problems, omitted_problems) = self.problems.for_report();
         let report = NodeReport {
             problems,
             omitted_problems,
-            hypervisor_firewall: tunnels::own(&self.state),
-            tunnels: self.forwarding.uses_tunnels,
+            cilium_objects: self.settings.cilium_objects == CiliumObjects::Read,
             takes_v6_by_udp: preflight::has_kernel(V6_IN_V4),
             bgp_sessions: self.bgp_sessions(),
             bgp_missing_families: self.bgp_missing_families(),
             is_bfd_unused: self.bfd.is_active == Some(false),
-            ..node_status::report_with_settings(&self.state, ready, is_leaving, &self.settings, unix_time)
+            ..NodeReport::default()
         };
-        if self.state.set_own_report(&report) {
-            // The Lease's watch event will not register as a change, but object statuses depend on this report too.
-            self.allocation_schedule.changed(ChangeSet { heartbeats: true, ..ChangeSet::default() });
-            self.debounce.no_later_than(now);
-        }
-        self.publish_announcement(&report);
+        let announcement = self.controller.update_report(report, jiff::Timestamp::now().as_second(), now);
+        self.peers.publish_announcement(&announcement);
         let status = HeartbeatStatus {
-            report,
-            node_uid: self.state.nodes.get(&self.settings.node_name).map(|node| node.uid.clone()),
+            report: announcement.report,
+            node_uid: self.controller.state().nodes.get(&self.settings.node_name).map(|node| node.uid.clone()),
             times_lost: self.heartbeat.times_lost,
         };
         match &self.heartbeat.sender {
@@ -76,7 +65,7 @@ impl Agent {
                     changed
                 });
             }
-            None if self.is_programmed => {
+            None if self.controller.is_programmed() => {
                 let (sender, receiver) = watch::channel(status);
                 let Settings { namespace, node_name, .. } = &self.settings;
                 write::spawn_heartbeat(self.heartbeat.api.clone(), namespace, node_name, receiver);

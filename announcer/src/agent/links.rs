@@ -1,7 +1,7 @@
 //! Attaches the datapath to this node's interfaces, and detaches it from those that are no longer served.
 
 use announcer_core::problem::{ObjectKind, ProblemKind};
-use announcer_core::state::{BgpPeer, BgpPeerAddress, Moment};
+use announcer_core::state::{BgpPeer, BgpPeerAddress, Link, Moment};
 use tracing::info;
 
 use super::{tick::Agent, xdp_turn};
@@ -16,7 +16,9 @@ const CILIUM_LINK: &str = "cilium_host";
 impl Agent {
     /// Detaches the datapath from interfaces that were removed or are no longer selected.
     pub(super) fn detach_from_lost_links(&mut self) {
-        for name in self.datapath.attached().into_keys().filter(|name| !self.state.links.contains_key(name)) {
+        for name in
+            self.datapath.attached().into_keys().filter(|name| !self.controller.state().links.contains_key(name))
+        {
             let detached = self.datapath.detach(&name);
             let interface = ObjectKind::Interface.named(&name);
             self.problems.set_for(ProblemKind::AttachFailed, &interface, detached.err());
@@ -26,13 +28,14 @@ impl Agent {
 
     /// Attaches the datapath to interfaces where it is missing or its attach mode must change.
     pub(super) fn attach(&mut self, now: Moment) {
-        let leave_xdp = self.state.cilium.xdp.needs_xdp(has_link(CILIUM_LINK));
+        let leave_xdp = self.controller.state().cilium.xdp.needs_xdp(has_link(CILIUM_LINK));
         let modes = self.datapath.attached();
         let has_xdp = |link: &str| modes.get(link).is_some_and(|mode| mode.is_xdp());
         let is_due = |link: &String| leave_xdp == Some(has_xdp(link)) && !may_have_partial_checksums(link);
-        let nodes: Vec<&str> = self.state.nodes.keys().map(String::as_str).collect();
+        let nodes: Vec<&str> = self.controller.state().nodes.keys().map(String::as_str).collect();
         let is_turn = xdp_turn::is_turn_of(&self.settings.node_name, &nodes);
-        for link in self.state.links.values_mut() {
+        let links: Vec<Link> = self.controller.state().links.values().cloned().collect();
+        for link in &links {
             let interface = ObjectKind::Interface.named(&link.name);
             self.datapath.leave_xdp(match leave_xdp {
                 Some(leave) if is_turn || !is_due(&link.name) => leave,
@@ -44,8 +47,7 @@ impl Agent {
                 Ok(mode) => {
                     if link.attached != Some(mode) {
                         info!(link = link.name, mode = mode.name(), "datapath attached");
-                        link.attached = Some(mode);
-                        self.debounce.no_later_than(now);
+                        self.controller.set_attached(&link.name, Some(mode), now);
                     }
                     let attached = self.datapath.attachment(&link.name);
                     let occupant = attached.and_then(|attached| describe_occupant(&link.name, attached));
@@ -57,8 +59,7 @@ impl Agent {
                     self.problems.set_for(ProblemKind::ForeignXdpProgram, &interface, None::<String>);
                     // This node can no longer announce VIPs on this interface.
                     if link.attached.is_some() && !self.datapath.is_in_place(&link.name) {
-                        link.attached = None;
-                        self.debounce.no_later_than(now);
+                        self.controller.set_attached(&link.name, None, now);
                     }
                 }
             }
@@ -72,11 +73,11 @@ impl Agent {
     pub(super) fn solicit_routers(&mut self) {
         let is_by_link =
             |peer: &BgpPeer| matches!(peer.address, BgpPeerAddress::Link(_) | BgpPeerAddress::LinkOfDefaultRoute(_));
-        let has_pool = self.state.pools.values().any(|pool| !pool.suffixes.is_empty());
-        let has_peer = self.state.bgp.clusters.values().flat_map(|cluster| &cluster.peers).any(is_by_link);
+        let has_pool = self.controller.state().pools.values().any(|pool| !pool.suffixes.is_empty());
+        let has_peer = self.controller.state().bgp.clusters.values().flat_map(|cluster| &cluster.peers).any(is_by_link);
         if let Some(advertisements) = self.advertisements.as_mut().filter(|_| has_pool || has_peer) {
-            let others = self.state.other_links.values().filter(|_| has_peer);
-            let links = self.state.links.values().chain(others).filter(|link| link.up);
+            let others = self.controller.state().other_links.values().filter(|_| has_peer);
+            let links = self.controller.state().links.values().chain(others).filter(|link| link.up);
             advertisements.solicit(links.map(|link| link.index));
         }
     }

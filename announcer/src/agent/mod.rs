@@ -1,20 +1,19 @@
-//! The agent: tracks the cluster state from events, computes plans from that state, and applies the differences.
+//! The agent: passes events to the [`Controller`](announcer_core::controller::Controller) and carries out its actions.
 //!
-//! A single event loop owns the state, the plans and the datapath's maps, so no locks are needed. Work that may block
+//! A single event loop owns the controller and the datapath's maps, so no locks are needed. Work that may block
 //! (API requests, metrics, sending frames) runs in separate tasks and threads, which receive the latest desired state
 //! instead of a queue. The datapath keeps running however the agent exits, and the next agent adopts it.
 
-mod address_conflicts;
+mod actions;
 mod bgp;
 mod bpf_events;
+mod checks;
 mod clock;
-mod debounce;
 mod event_loop;
 mod heartbeat;
 mod idle_timer;
 mod ipam;
 mod links;
-mod node_status;
 mod packet_capture;
 pub mod pid_lock;
 mod preflight;
@@ -27,7 +26,6 @@ mod shutdown;
 pub(crate) mod snapshot;
 mod startup;
 mod status;
-mod table_sync;
 mod tick;
 pub(crate) mod xdp_turn;
 

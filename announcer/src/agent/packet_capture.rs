@@ -95,11 +95,11 @@ impl Agent {
     /// Refreshes the tables that map captured packets to node, interface, Service and pod names.
     pub(super) fn name_captured_packets(&self) {
         let Some(capture) = &self.packet_capture else { return };
-        let services = self.forwarding.services.iter().map(|(frontend, backend)| {
+        let services = self.controller.forwarding().services.iter().map(|(frontend, backend)| {
             let port = (SocketAddr::new(frontend.vip, frontend.port), frontend.protocol.number());
             (port, backend.service.to_string())
         });
-        let pods = self.state.endpoints.iter().flat_map(|(service, endpoints)| {
+        let pods = self.controller.state().endpoints.iter().flat_map(|(service, endpoints)| {
             let named = endpoints.iter().filter_map(|endpoint| Some((endpoint.ip, endpoint.pod.as_ref()?)));
             named.map(|(ip, pod)| (ip, format!("{}/{pod}", service.namespace)))
         });

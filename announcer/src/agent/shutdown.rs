@@ -35,7 +35,7 @@ pub(super) enum Shutdown {
 }
 
 impl Shutdown {
-    pub(super) fn is_leaving(self) -> bool {
+    fn is_leaving(self) -> bool {
         self != Self::NotStarted
     }
 
@@ -93,19 +93,23 @@ impl Agent {
     /// [`Self::may_exit`] returns true.
     pub(super) fn begin_shutdown(&mut self, context: ShutdownContext) -> bool {
         if let Some(node) = context.node {
-            self.on_event(StateEvent::Nodes(WatchUpdate::Apply(self.state.node_name.clone(), node)));
+            self.on_event(StateEvent::Nodes(WatchUpdate::Apply(self.controller.state().node_name.clone(), node)));
         }
-        let Some(reason) = leave_reason(&self.state, context.is_uninstalled) else { return true };
-        if self.led_vips().is_empty() && !self.speaker.has_routes() {
+        let Some(reason) = leave_reason(self.controller.state(), context.is_uninstalled) else { return true };
+        if self.controller.led_vips(&self.datapath).is_empty() && !self.speaker.has_routes() {
             return true;
         }
-        info!(reason, vips = self.led_vips().len(), "waiting for other nodes to take over before exiting");
+        info!(
+            reason,
+            vips = self.controller.led_vips(&self.datapath).len(),
+            "waiting for other nodes to take over before exiting"
+        );
         let now = self.clock.now();
         self.shutdown = Shutdown::WaitingForTakeover {
             since: now,
             from_routers: self.speaker.has_routes().then(IdleTimer::default),
         };
-        self.debounce.no_later_than(now);
+        self.controller.leave(now);
         false
     }
 
@@ -115,7 +119,7 @@ impl Agent {
         let Shutdown::WaitingForTakeover { since, from_routers } = &mut self.shutdown else { return false };
         let since = *since;
         let now = self.clock.now();
-        let still_led = self.election.vips.values().filter(|decision| !decision.leader_links.is_empty());
+        let still_led = self.controller.election().vips.values().filter(|decision| !decision.leader_links.is_empty());
         let waiting = still_led.filter(|decision| decision.reason != Reason::NoCandidate).count();
         if waiting > 0 && now.since(since) >= TAKEOVER_TIMEOUT {
             warn!(
@@ -133,7 +137,7 @@ impl Agent {
             return now.since(since) >= TAKEOVER_TIMEOUT;
         }
         // The reconcile scheduled by `begin_shutdown` must have run.
-        waiting == 0 && self.debounce.due().is_none_or(|due| due > now)
+        waiting == 0 && !self.controller.is_reconcile_pending(now)
     }
 }
 

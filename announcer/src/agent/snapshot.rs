@@ -56,12 +56,12 @@ impl Agent {
     }
 
     fn unsaved_snapshot(&mut self, now: Moment) -> Option<(PathBuf, Vec<u8>)> {
-        let revisions = &self.state.inputs.revisions;
+        let revisions = &self.controller.state().inputs.revisions;
         let revisions = (revisions.cluster_revision(), revisions.last());
         if self.saved_revision.revisions == revisions {
             return None;
         }
-        let snapshot = Snapshot::of(&self.state)?;
+        let snapshot = Snapshot::of(self.controller.state())?;
         self.saved_revision = SavedRevision { revisions, at: now };
         Some((self.settings.paths.run_dir.clone(), snapshot.to_bytes()))
     }

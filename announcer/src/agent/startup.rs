@@ -20,7 +20,6 @@ use super::{
     probes::ProbeState,
     shutdown::ShutdownContext,
     snapshot,
-    table_sync::PeerTables,
     tick::{Agent, Workers},
 };
 use crate::{
@@ -163,13 +162,13 @@ pub(super) async fn run(settings: Settings) -> anyhow::Result<()> {
         speaker: Speaker::new(settings.bgp_passwords.clone(), settings.hold_time, adopted),
         dhcp,
         nat,
-        peer_tables: PeerTables::new(peers, adopted),
+        peers,
         probe_state,
     };
     let mut agent = Agent::new(settings, clock, workers, &api, &observer);
     let signal = event_loop::run(&mut agent, exit_request, state_events, queries, &bpf_events).await?;
     info!(signal, "agent exiting; the datapath keeps forwarding");
-    agent.peer_tables.handle.leave().await;
+    agent.peers.leave().await;
     link_watch.abort();
     drop(std::fs::remove_file(socket));
     Ok(())

@@ -8,6 +8,7 @@ use std::{
 use announcer_core::{
     bgp::{BgpAnnouncement, announcement},
     cluster_problems::{self, cluster_problems, watch_problems},
+    controller::Maps,
     election::{Reason, VipDecision},
     forwarding::{Backend, Frontend, tunnels},
     names,
@@ -42,7 +43,7 @@ impl Agent {
                 let records = self.listen_to_packets(filter);
                 drop(to.send(records.map_err(|error| format!("{error:#}"))));
             }
-            Query::OtherAgents(to) => drop(to.send(self.peer_tables.handle.client())),
+            Query::OtherAgents(to) => drop(to.send(self.peers.client())),
             Query::DryRun(to) => {
                 drop(to.send(DryRunners { node: self.settings.node_name.clone(), own: self.datapath.dry_run() }))
             }
@@ -54,12 +55,12 @@ impl Agent {
     }
 
     fn status(&self) -> Status {
-        let state = &self.state;
+        let state = self.controller.state();
         let now = self.clock.now();
-        let differing = self.peer_tables.differing(now);
+        let differing = self.controller.peers_out_of_sync(now);
         let mut problems: Vec<Problem> = self.problems.iter().cloned().chain(watch_problems(state)).collect();
         let not_ready = |why| Problem::new(ProblemKind::NodeNotReady, ObjectKind::Node.named(&state.node_name), why);
-        problems.extend(self.missing_for_readiness().map(not_ready));
+        problems.extend(self.controller.missing_for_readiness().map(not_ready));
         problems.sort();
         let (cluster_problems, omitted_cluster_problems) = cluster_problems::summary(state, now);
         Status {
@@ -72,17 +73,20 @@ impl Agent {
                 .unwrap_or_default(),
             uptime_seconds: self.clock.elapsed().as_secs(),
             complete: state.is_complete(),
-            programmed: self.is_programmed,
+            programmed: self.controller.is_programmed(),
             problems,
             cluster_problems,
             omitted_cluster_problems,
             peering_error: state.peering.error.clone(),
-            tunnels: self.forwarding.uses_tunnels,
+            tunnels: self.controller.forwarding().uses_tunnels,
             refused_between_nodes: Some(tunnels::refused(state, now))
                 .filter(|firewall| firewall.refuses())
                 .map(|firewall| firewall.refused().to_owned()),
             firewall_detection_pending: tunnels::own(state) == HypervisorFirewall::Unknown
-                && state.heartbeats.keys().any(|node| *node != state.node_name && self.forwarding.is_on_segment(node)),
+                && state
+                    .heartbeats
+                    .keys()
+                    .any(|node| *node != state.node_name && self.controller.forwarding().is_on_segment(node)),
             bfd: self.bfd.is_active,
             links: self.links(),
             nodes: state
@@ -106,8 +110,8 @@ impl Agent {
                 })
                 .collect(),
             allocator: state.ipam_lease.as_ref().and_then(|lease| lease.holder.clone()),
-            vips: self.election.vips.len(),
-            vips_led: self.led_vips().len(),
+            vips: self.controller.election().vips.len(),
+            vips_led: self.controller.led_vips(&self.datapath).len(),
             services: self.served_services().count(),
             endpoints: self.endpoint_count(),
             maps: self.counters().map(|counters| self.maps(&counters)).unwrap_or_default(),
@@ -117,28 +121,30 @@ impl Agent {
 
     fn vips(&self) -> Vec<VipStatus> {
         let in_place: BTreeSet<&String> =
-            self.state.links.keys().filter(|link| self.datapath.is_in_place(link)).collect();
-        let conflicts: BTreeMap<IpAddr, &ConflictingHost> =
-            self.address_conflicts.conflicts.conflicting_hosts().collect();
+            self.controller.state().links.keys().filter(|link| self.datapath.is_in_place(link)).collect();
+        let conflicts: BTreeMap<IpAddr, &ConflictingHost> = self.controller.conflicting_hosts().collect();
         let status = |(ip, decision): (&IpAddr, &VipDecision)| {
-            let lease = self.state.vip_leases.get(ip);
+            let lease = self.controller.state().vip_leases.get(ip);
             let conflict = conflicts.get(ip).copied().or_else(|| lease?.conflict.as_ref()).cloned();
             let answers = self.datapath.answers_on(*ip).filter(|link| in_place.contains(link));
             let services = lease.map(|lease| lease.services.clone()).unwrap_or_default();
-            let routed_by = match announcement(&self.state, *ip, &services) {
+            let routed_by = match announcement(self.controller.state(), *ip, &services) {
                 BgpAnnouncement::By(nodes) => nodes.into_iter().collect(),
                 BgpAnnouncement::Unwanted | BgpAnnouncement::Failing(_) => Vec::new(),
             };
             let reason = match &conflict {
                 Some(host) if decision.reason == Reason::Vacant => format!("in use by another host ({})", host.mac),
-                None if self.address_conflicts.withholds(*ip) => "running duplicate address detection".to_owned(),
+                None if self.controller.withholds(*ip) => "running duplicate address detection".to_owned(),
                 _ if decision.leader.is_none() && !routed_by.is_empty() => "advertised over BGP only".to_owned(),
                 _ => decision.reason.to_string(),
             };
             VipStatus {
                 address: *ip,
                 // A new VIP is shown without a leader until the datapath answers for it.
-                leader: decision.leader.clone().filter(|_| decision.reason != Reason::Vacant || self.is_answered(*ip)),
+                leader: decision
+                    .leader
+                    .clone()
+                    .filter(|_| decision.reason != Reason::Vacant || self.datapath.is_answered(*ip)),
                 term: decision.term,
                 reason,
                 announced_on: answers.cloned().collect(),
@@ -147,12 +153,12 @@ impl Agent {
                 routed_by,
             }
         };
-        self.election.vips.iter().map(status).collect()
+        self.controller.election().vips.iter().map(status).collect()
     }
 
     fn services(&self) -> Vec<ServiceStatus> {
         let mut backends = BTreeMap::<&ObjectName, Vec<(&Frontend, &Backend)>>::new();
-        for (frontend, backend) in &self.forwarding.services {
+        for (frontend, backend) in &self.controller.forwarding().services {
             backends.entry(&backend.service).or_default().push((frontend, backend));
         }
         self.served_services()
@@ -161,7 +167,8 @@ impl Agent {
     }
 
     fn service(&self, name: &ObjectName, service: &Service, backends: Vec<(&Frontend, &Backend)>) -> ServiceStatus {
-        let claimed = |ip: &IpAddr| self.state.vip_leases.get(ip).is_some_and(|lease| lease.services.contains(name));
+        let claimed =
+            |ip: &IpAddr| self.controller.state().vip_leases.get(ip).is_some_and(|lease| lease.services.contains(name));
         let external = service.external_ips.iter().copied().filter(claimed);
         let mut addresses: Vec<IpAddr> = service.ingress.iter().map(|ingress| ingress.ip).collect();
         addresses.extend(external.filter(|ip| !service.ingress.iter().any(|ingress| ingress.ip == *ip)));
@@ -199,8 +206,9 @@ impl Agent {
 
     /// Returns the Services that have an IP address from announcer or are waiting for one.
     fn served_services(&self) -> impl Iterator<Item = (&ObjectName, &Service)> {
-        let claimed: BTreeSet<&ObjectName> = self.state.vip_leases.values().flat_map(|lease| &lease.services).collect();
-        self.state.services.iter().filter(move |(name, service)| {
+        let claimed: BTreeSet<&ObjectName> =
+            self.controller.state().vip_leases.values().flat_map(|lease| &lease.services).collect();
+        self.controller.state().services.iter().filter(move |(name, service)| {
             claimed.contains(name)
                 || service.load_balancer
                     && (service.class.as_deref() == Some(names::CLASS)
@@ -210,7 +218,7 @@ impl Agent {
 
     /// Returns the total number of endpoints of all Services that announcer manages.
     fn endpoint_count(&self) -> usize {
-        self.served_services().filter_map(|(name, _)| self.state.endpoints.get(name)).map(Vec::len).sum()
+        self.served_services().filter_map(|(name, _)| self.controller.state().endpoints.get(name)).map(Vec::len).sum()
     }
 
     fn counters(&self) -> Option<Counters> {
@@ -230,8 +238,8 @@ impl Agent {
             map("flows", self.flow_scan.flows, flows),
             map("udp_flows", self.flow_scan.udp_flows, abi::udp_share(flows)),
             map("half_open", self.flow_scan.half_open, half_open),
-            map("services", len(self.forwarding.services.len()), self.datapath.max_services()),
-            map("vips", len(self.forwarding.vips.len()), abi::MAX_VIPS),
+            map("services", len(self.controller.forwarding().services.len()), self.datapath.max_services()),
+            map("vips", len(self.controller.forwarding().vips.len()), abi::MAX_VIPS),
             map("slots", u64::from(slots), all_slots),
         ]
     }
@@ -258,7 +266,7 @@ impl Agent {
             bgp: self.bgp_status(),
             outcomes: counters.outcomes,
             vips,
-            vips_led: self.led_vips().len(),
+            vips_led: self.controller.led_vips(&self.datapath).len(),
             vips_without_leader: self.vips_without_leader(),
             services: self.served_services().count(),
             services_waiting: self.served_services().filter(|(_, service)| service.ingress.is_empty()).count(),
@@ -266,26 +274,28 @@ impl Agent {
             pools: self.pool_readings(),
             endpoints: self.endpoint_count(),
             kernel_path: self.service_paths.on_kernel_path().cloned().collect(),
-            conflicts: self
-                .address_conflicts
-                .conflicts
-                .conflicting_hosts()
-                .map(|(vip, host)| (vip, host.clone()))
-                .collect(),
-            peers_alive: self.peers_alive(),
-            peers_out_of_sync: self.peer_tables.differing(self.clock.now()).len(),
+            conflicts: self.controller.conflicting_hosts().map(|(vip, host)| (vip, host.clone())).collect(),
+            peers_alive: self
+                .controller
+                .state()
+                .peering
+                .peers
+                .values()
+                .filter(|peer| peer.agent == Liveness::Alive)
+                .count(),
+            peers_out_of_sync: self.controller.peers_out_of_sync(self.clock.now()).len(),
         }
     }
 
     fn problem_counts(&self) -> [(&'static str, usize); 2] {
-        let mut problems = cluster_problems(&self.state, self.clock.now());
+        let mut problems = cluster_problems(self.controller.state(), self.clock.now());
         problems.retain(|problem| !problem.kind.is_advisory());
         [("error", Severity::Error), ("warning", Severity::Warning)]
             .map(|(name, severity)| (name, problems.iter().filter(|problem| problem.severity == severity).count()))
     }
 
     fn pool_readings(&self) -> Vec<PoolReading> {
-        let pools = self.state.pools.iter().filter_map(|(name, pool)| Some((name, pool.counts?)));
+        let pools = self.controller.state().pools.iter().filter_map(|(name, pool)| Some((name, pool.counts?)));
         let families = pools.flat_map(|(name, counts)| {
             [("ipv4", counts.v4), ("ipv6", counts.v6)].map(|(family, [total, available, used])| {
                 (total > 0).then(|| PoolReading { pool: name.clone(), family, used, available })
@@ -296,9 +306,12 @@ impl Agent {
 
     fn vips_without_leader(&self) -> BTreeMap<&'static str, usize> {
         let mut counts = BTreeMap::new();
-        for (vip, decision) in self.election.vips.iter().filter(|(_, decision)| decision.leader.is_none()) {
-            let services = self.state.vip_leases.get(vip).map(|lease| &lease.services);
-            if services.is_some_and(|all| matches!(announcement(&self.state, *vip, all), BgpAnnouncement::By(_))) {
+        for (vip, decision) in self.controller.election().vips.iter().filter(|(_, decision)| decision.leader.is_none())
+        {
+            let services = self.controller.state().vip_leases.get(vip).map(|lease| &lease.services);
+            if services
+                .is_some_and(|all| matches!(announcement(self.controller.state(), *vip, all), BgpAnnouncement::By(_)))
+            {
                 continue;
             }
             *counts.entry(decision.reason.name()).or_default() += 1;
@@ -322,6 +335,6 @@ impl Agent {
                 addresses: link.addresses.iter().map(ToString::to_string).collect(),
             }
         };
-        self.state.links.values().map(status).collect()
+        self.controller.state().links.values().map(status).collect()
     }
 }

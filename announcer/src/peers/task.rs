@@ -83,12 +83,10 @@ impl Handle {
     }
 
     /// Publishes this node's Maglev table histories to the peers.
-    pub fn publish_tables(&self, tables: NodeTables) {
+    pub fn publish_tables(&self, tables: Arc<NodeTables>) {
         self.own_tables.send_if_modified(|old| {
-            let changed = **old != tables;
-            if changed {
-                *old = Arc::new(tables);
-            }
+            let changed = *old != tables;
+            *old = tables;
             changed
         });
     }

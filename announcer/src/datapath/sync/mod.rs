@@ -6,14 +6,16 @@ mod types;
 use std::{collections::BTreeMap, net::IpAddr, ops::RangeInclusive, os::fd::BorrowedFd, time::Duration};
 
 use announcer_core::{
+    controller,
     explain::connections::Connection,
     forwarding::{
         Forwarding, Frontend,
         table_history::{History, Table},
+        table_sync::{NodeTables, TableFingerprints},
     },
     state::{AttachMode, Link, Moment},
 };
-use announcer_ebpf::abi::{Addr, CaptureFilter, Event, MAX_LINKS, Outcome};
+use announcer_ebpf::abi::{Addr, CaptureFilter, Event, MAX_LINKS, Outcome, Ticks};
 use announcer_node::map_sync::{self, MapSync};
 pub use announcer_node::map_sync::{Applied, DroppedTable, FlowScan, Refusal, flow_key, flow_lifetime_ms};
 
@@ -392,6 +394,24 @@ impl Datapath {
     #[must_use]
     pub fn settings(&self) -> &Settings {
         &self.settings
+    }
+}
+
+impl controller::Maps for Datapath {
+    fn is_answered(&self, vip: IpAddr) -> bool {
+        self.answers_on(vip).next().is_some()
+    }
+
+    fn has_expired(&self) -> bool {
+        self.deadline_passed()
+    }
+
+    fn tables(&self, fingerprints: &mut TableFingerprints) -> NodeTables {
+        NodeTables::of(self.histories(), fingerprints)
+    }
+
+    fn ticks(&self) -> Ticks {
+        datapath::ticks()
     }
 }
 

@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use announcer_core::names;
+use announcer_core::{controller::HolderWrite, names};
 use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::Lease;
 use kube::{
@@ -21,21 +21,6 @@ use tokio::{
 };
 
 use super::FIELD_MANAGER;
-
-/// The desired holder of a Lease.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct HolderWrite {
-    /// Name of the Lease.
-    pub lease: String,
-    /// The new holder, or `None` to release the Lease.
-    pub holder: Option<String>,
-    pub term: u64,
-    /// The resource version on which the decision is based; the write fails if the Lease has changed. `None` creates
-    /// the Lease, which is needed only for the allocator's Lease.
-    pub resource_version: Option<String>,
-    /// Whether another node relies on the Lease to learn the new holder. Urgent writes are sent concurrently.
-    pub is_urgent: bool,
-}
 
 /// Writes Lease holders in background tasks, with at most one write in flight per Lease.
 pub struct HolderWriter {

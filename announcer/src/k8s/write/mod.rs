@@ -18,7 +18,7 @@ mod status;
 pub use self::{
     conflict::ConflictWriter,
     heartbeat::{HeartbeatStatus, delete_heartbeat, spawn_heartbeat},
-    holder::{HolderWrite, HolderWriter},
+    holder::HolderWriter,
 };
 
 /// Field manager for the writes that each agent performs on behalf of its own node.

@@ -25,6 +25,7 @@ mod scale_tests;
 mod segment;
 #[cfg(test)]
 mod simulation;
+mod target_plan;
 mod targets;
 pub mod timing;
 #[cfg(test)]

@@ -6,6 +6,7 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddrV4},
 };
 
+pub use announcer_core::controller::Takeover;
 use announcer_core::state::{Mac, NodeName};
 
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -76,13 +77,4 @@ impl PeerAddress {
             _ => 0,
         }
     }
-}
-
-/// A VIP that this node has taken over.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Takeover {
-    /// The previous leader.
-    pub from: NodeName,
-    /// The election term of this node's claim.
-    pub term: u64,
 }

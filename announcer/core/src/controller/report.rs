@@ -1,14 +1,79 @@
-//! Builds this node's report for its heartbeat and its peers. No I/O.
+//! Builds this node's report for its heartbeat and its peers.
 
-use announcer_core::state::{AdvertisedPrefix, ClusterState, Link, LinkReport, NodeReport};
+use super::Controller;
+use crate::{
+    forwarding::tunnels,
+    state::{
+        AdvertisedPrefix, AttachMode, ChangeSet, ClusterState, Kind, Link, LinkReport, Moment, NodeAnnouncement,
+        NodeReport,
+    },
+};
 
-use crate::config::{CiliumObjects, Settings};
+impl Controller {
+    /// Updates this node's report, and returns the announcement to send to the peers. The heartbeat Lease gets the
+    /// announcement's report once the maps are programmed.
+    ///
+    /// `from_driver` has the fields that only the driver knows, such as problems and BGP sessions. `unix_time` is in
+    /// seconds.
+    pub fn update_report(&mut self, from_driver: NodeReport, unix_time: i64, now: Moment) -> NodeAnnouncement {
+        let is_ready = self.is_programmed && self.peer_tables.is_synced;
+        let NodeReport { version, ready, leaving, links, gateways, .. } =
+            report(&self.state, is_ready, self.is_leaving, unix_time);
+        let report = NodeReport {
+            version,
+            ready,
+            leaving,
+            links,
+            gateways,
+            classless: self.settings.classless,
+            classes: self.settings.classes.clone(),
+            hypervisor_firewall: tunnels::own(&self.state),
+            tunnels: self.forwarding.uses_tunnels,
+            ..from_driver
+        };
+        if self.state.set_own_report(&report) {
+            // The Lease's watch event will not register as a change, but object statuses depend on this report too.
+            self.allocation.changed(ChangeSet { heartbeats: true, ..ChangeSet::default() });
+            self.reconcile_now(now);
+        }
+        let own = self.state.unrecorded_leaders.iter().filter(|(_, leader)| leader.node == self.settings.node_name);
+        NodeAnnouncement { report, claims: own.map(|(vip, leader)| (*vip, leader.term)).collect() }
+    }
 
-/// Builds the node report, without the fields that come from the agent's settings. `programmed` is true once the BPF
+    /// Records how the datapath is attached to a local interface. `None` means that it is not attached.
+    pub fn set_attached(&mut self, link: &str, mode: Option<AttachMode>, now: Moment) {
+        if let Some(link) = self.state.links.get_mut(link).filter(|link| link.attached != mode) {
+            link.attached = mode;
+            self.reconcile_now(now);
+        }
+    }
+
+    /// Returns the reason why this node is not ready for traffic, or `None` if it is ready.
+    #[must_use]
+    pub fn missing_for_readiness(&self) -> Option<String> {
+        let listed = &self.state.inputs.listed_kinds;
+        let missing: Vec<&str> =
+            Kind::ALL.iter().filter(|kind| !listed.contains(kind)).map(|kind| kind.name()).collect();
+        if !missing.is_empty() {
+            let waits = format!("waiting for the initial list of {}", missing.join(", "));
+            Some(self.state.inputs.watch_errors.values().next().map_or(waits.clone(), |why| format!("{waits}: {why}")))
+        } else if !self.is_programmed {
+            Some("the BPF maps are not programmed yet".to_owned())
+        } else if !report(&self.state, true, false, 0).ready {
+            Some("the datapath is not attached to any interface that is up".to_owned())
+        } else if !self.peer_tables.is_synced {
+            Some("waiting for the initial Maglev table sync with the other nodes".to_owned())
+        } else {
+            None
+        }
+    }
+}
+
+/// Builds the node report, without the fields that the driver provides. `programmed` is true once the BPF
 /// maps have been programmed after the initial sync. For `leaving`, see [`NodeReport`]. `unix_time` is the current time
 /// in seconds.
 #[must_use]
-pub(super) fn report(state: &ClusterState, programmed: bool, leaving: bool, unix_time: i64) -> NodeReport {
+fn report(state: &ClusterState, programmed: bool, leaving: bool, unix_time: i64) -> NodeReport {
     let links: Vec<LinkReport> = state
         .links
         .values()
@@ -49,27 +114,8 @@ fn prefixes(state: &ClusterState, link: &Link, unix_time: i64) -> Vec<Advertised
     prefixes
 }
 
-/// Builds the node report, including the fields that come from the agent's settings.
-#[must_use]
-pub(super) fn report_with_settings(
-    state: &ClusterState,
-    programmed: bool,
-    leaving: bool,
-    settings: &Settings,
-    unix_time: i64,
-) -> NodeReport {
-    NodeReport {
-        classless: settings.classless,
-        classes: settings.classes.clone(),
-        cilium_objects: settings.cilium_objects == CiliumObjects::Read,
-        ..report(state, programmed, leaving, unix_time)
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use announcer_core::state::AttachMode;
-
     use super::*;
 
     fn state(up: bool, attached: Option<AttachMode>) -> ClusterState {

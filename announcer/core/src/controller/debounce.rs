@@ -1,9 +1,9 @@
 //! Schedules reconciles. The loss of an endpoint or a node triggers one immediately; other changes are batched for a
-//! short time. This module performs no I/O.
+//! short time.
 
 use std::time::Duration;
 
-use announcer_core::state::{ChangeSet, Moment};
+use crate::state::{ChangeSet, Moment};
 
 /// Debounce delay that batches related changes, such as a Service and its EndpointSlice.
 const DELAY: Duration = Duration::from_millis(15);

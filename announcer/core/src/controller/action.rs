@@ -1,0 +1,60 @@
+//! The side effects that the controller requests from its driver.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    sync::Arc,
+};
+
+use crate::{
+    address_conflict::{AddressQuery, ConflictRecord},
+    forwarding::table_sync::NodeTables,
+    ipam::ObjectEvent,
+};
+
+/// The names of some local interfaces for each VIP.
+pub type VipLinks = BTreeMap<IpAddr, BTreeSet<String>>;
+
+/// A side effect. An action that sets a desired state replaces the previous action of its kind.
+#[derive(Debug, Clone)]
+pub enum Action {
+    /// Record in the datapath that the agent is running.
+    RenewStamp,
+    /// Let the datapath keep forwarding for another hold time.
+    RestartHoldTimer,
+    /// Scan the flow table, then call [`Controller::on_flows_scanned`](super::Controller::on_flows_scanned).
+    ScanFlows,
+    /// Send this node's Maglev table histories to the peers.
+    PublishTables(Arc<NodeTables>),
+    /// Set the VIPs that this node announces with gratuitous ARP or unsolicited Neighbor Advertisements.
+    Announce(VipLinks),
+    /// Restart the initial burst of announcements for these VIPs.
+    Reannounce(VipLinks),
+    /// Send one announcement for these VIPs (RFC 5227 section 2.4).
+    Defend(VipLinks),
+    /// Set the VIPs that are announced every few seconds, because a former leader's datapath may still answer for them.
+    RepeatAnnouncements(BTreeSet<IpAddr>),
+    /// Send duplicate address detection probes, each on the given interfaces.
+    ProbeAddresses(Vec<(AddressQuery, BTreeSet<String>)>),
+    /// Set the pending updates of the VIP Leases' conflict annotations.
+    RecordConflicts(BTreeMap<IpAddr, ConflictRecord>),
+    /// Set the pending updates of Lease holders.
+    WriteHolders(Vec<HolderWrite>),
+    /// Publish a Kubernetes Event.
+    PublishEvent(ObjectEvent),
+}
+
+/// The desired holder of a Lease.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub struct HolderWrite {
+    /// Name of the Lease.
+    pub lease: String,
+    /// The new holder, or `None` to release the Lease.
+    pub holder: Option<String>,
+    pub term: u64,
+    /// The resource version on which the decision is based; the write fails if the Lease has changed. `None` creates
+    /// the Lease, which is needed only for the allocator's Lease.
+    pub resource_version: Option<String>,
+    /// Whether another node relies on the Lease to learn the new holder. Urgent writes are sent concurrently.
+    pub is_urgent: bool,
+}

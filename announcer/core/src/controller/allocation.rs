@@ -1,0 +1,243 @@
+//! Schedules and runs IP allocation.
+
+use std::{
+    collections::BTreeSet,
+    hash::{DefaultHasher, Hash, Hasher},
+    net::IpAddr,
+    time::Duration,
+};
+
+use super::{Controller, Settings};
+use crate::{
+    election::{announceable::AnnounceableCheck, eligibility::may_lead},
+    ipam::{self, IpamPlan, IpamSettings},
+    state::{ChangeSet, ClusterState, Moment},
+};
+
+/// Ratio of the cooldown after an IP allocation run to the duration of that run. The cooldown is needed because each
+/// API write triggers a watch event, which is costly with 10,000 Services.
+const COOLDOWN_FACTOR: u32 = 64;
+/// Maximum cooldown after an IP allocation run.
+const MAX_COOLDOWN: Duration = Duration::from_secs(8);
+/// Maximum time to postpone the next IP allocation run while the last run's results are still being written to the API
+/// server. A change made by a user is handled without this delay.
+const MAX_AGE_WHILE_WRITING: Duration = Duration::from_secs(60);
+/// Interval for polling whether the last IP allocation run's results have been written to the API server.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Interval for rechecking IP addresses when it is not yet known whether any node can announce them.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// Delay between a leader change and the resulting status update, so that the VIP Leases are written first and the IP
+/// allocation run does not slow the failover.
+const LEADERS_DELAY: Duration = Duration::from_secs(2);
+
+/// Tracks when the next IP allocation run is due.
+#[derive(Debug, Default, Clone)]
+pub(super) struct AllocationSchedule {
+    /// End of the cooldown after the last allocation run.
+    not_before: Moment,
+    planned_at: Moment,
+    /// Whether a user has changed an object since the last allocation run.
+    has_new_request: bool,
+    /// Whether the last IP allocation run required no API writes and its inputs are unchanged.
+    is_up_to_date: bool,
+    /// When to check again whether an allocation run is due.
+    next_check: Option<Moment>,
+    /// When IP allocation must run again even if its inputs are unchanged.
+    recheck_at: Option<Moment>,
+    /// VIPs that lacked a leader during the last IP allocation run, as (VIP, no node is elected, no node has claimed
+    /// it).
+    leaderless: BTreeSet<(IpAddr, bool, bool)>,
+    /// Hash of the current VIP leaders and node eligibility; see [`leaders_hash`].
+    leaders: u64,
+    /// When object statuses must be updated with the current leaders. `None` if they are up to date.
+    leaders_due: Option<Moment>,
+}
+
+impl AllocationSchedule {
+    /// Records a change to the cluster state.
+    pub(super) fn changed(&mut self, change: ChangeSet) {
+        self.has_new_request |= change.specs || change.nodes || change.completed;
+        // Allocation does not depend on leaders or endpoints. Statuses do, but they can wait: see `set_leaders`.
+        let other = ChangeSet { vip_leases: change.vip_users, endpoints: false, loss: false, peers: false, ..change };
+        self.is_up_to_date &= !other.any();
+    }
+
+    /// Returns when [`Controller::allocate`] must run next, even if the cluster state does not change.
+    pub(super) fn next_check(&self) -> Option<Moment> {
+        self.next_check
+    }
+
+    /// Starts the cooldown after an IP allocation run that finished at `now` and lasted `took`.
+    fn cool_down(&mut self, now: Moment, took: Duration) {
+        self.not_before = Moment(now.0 + (took * COOLDOWN_FACTOR).min(MAX_COOLDOWN));
+    }
+
+    /// Records an IP allocation run at `now`. `is_done` is true if the run requires no API writes.
+    fn planned(&mut self, now: Moment, is_done: bool) {
+        let leaderless = std::mem::take(&mut self.leaderless);
+        *self = Self {
+            not_before: now,
+            planned_at: now,
+            is_up_to_date: is_done,
+            leaderless,
+            leaders: self.leaders,
+            ..Self::default()
+        };
+    }
+
+    /// Returns when the next IP allocation run is due, which may be in the past, or `None` if the last run's results
+    /// are still valid.
+    ///
+    /// `is_writing` is true while those results are being written to the API server.
+    fn due(&self, now: Moment, is_writing: bool) -> Option<Moment> {
+        let waits = is_writing && !self.has_new_request && now.since(self.planned_at) < MAX_AGE_WHILE_WRITING;
+        let at = if waits { self.not_before.max(Moment(now.0 + CHECK_INTERVAL)) } else { self.not_before };
+        let changed = if self.is_up_to_date { self.leaders_due.map(|due| due.max(at)) } else { Some(at) };
+        changed.into_iter().chain(self.recheck_at).min()
+    }
+
+    /// Records which VIPs have no leader. A change triggers an allocation run, because it affects the Services' status.
+    fn set_leaderless(&mut self, leaderless: BTreeSet<(IpAddr, bool, bool)>) {
+        self.is_up_to_date &= self.leaderless == leaderless;
+        self.leaderless = leaderless;
+    }
+
+    /// Records the hash of the current VIP leaders and eligible nodes, which appear in the status of Services and
+    /// policies.
+    fn set_leaders(&mut self, leaders: u64, now: Moment) {
+        if std::mem::replace(&mut self.leaders, leaders) != leaders {
+            self.leaders_due.get_or_insert(Moment(now.0 + LEADERS_DELAY));
+        }
+    }
+}
+
+/// The result of [`Controller::allocate`].
+#[derive(Debug)]
+pub enum Allocation {
+    /// Another node is the allocator, so any pending writes must stop.
+    NotAllocator,
+    /// The previous plan still applies.
+    Unchanged,
+    /// A new plan, which replaces any pending writes.
+    Plan(IpamPlan),
+}
+
+impl Controller {
+    /// Whether [`Self::allocate`] must run although no reconcile has.
+    #[must_use]
+    pub fn is_allocation_due(&self, now: Moment) -> bool {
+        self.allocation.next_check.is_some_and(|at| at <= now)
+    }
+
+    /// Assigns addresses to Services, if this node holds the allocator's Lease. `is_writing` is true while the previous
+    /// plan is being written to the API server. `unix_time` is in seconds.
+    pub fn allocate(&mut self, is_writing: bool, unix_time: i64, now: Moment) -> Allocation {
+        if !self.election.is_allocator {
+            self.allocation = AllocationSchedule::default();
+            return Allocation::NotAllocator;
+        }
+        let vips = self.election.vips.iter().map(|(vip, decision)| {
+            // Between being elected and claiming the VIP, a node runs duplicate address detection.
+            (*vip, decision.leader.is_none(), self.state.leader(*vip).0.is_none())
+        });
+        self.allocation.set_leaderless(vips.filter(|(_, first, second)| *first || *second).collect());
+        self.allocation.set_leaders(leaders_hash(&self.state, now), now);
+        self.allocation.next_check = self.allocation.due(now, is_writing);
+        if !self.is_allocation_due(now) {
+            return Allocation::Unchanged;
+        }
+        let Settings { classless, ref classes, conflict_detection, .. } = self.settings;
+        let settings = IpamSettings { classless, classes: classes.clone(), conflict_detection, unix_time };
+        let announceable = AnnounceableCheck::new(&self.state, now, &self.election_settings());
+        let plan = ipam::plan_and_check(&self.state, &settings, Some(&announceable));
+        let changes_in = plan.recheck_at.and_then(|at| u64::try_from(at - unix_time).ok()).map(Duration::from_secs);
+        let recheck_in = announceable.is_unsettled().then_some(RECHECK_INTERVAL).into_iter().chain(changes_in).min();
+        self.allocation.planned(now, plan.is_done());
+        self.allocation.recheck_at = recheck_in.map(|after| Moment(now.0 + after));
+        Allocation::Plan(plan)
+    }
+
+    /// Starts the cooldown after an allocation run that produced a plan. It finished at `now` and lasted `took`.
+    pub fn on_allocated(&mut self, took: Duration, now: Moment) {
+        self.allocation.cool_down(now, took);
+    }
+}
+
+/// Returns a hash that changes whenever a VIP's leader or a node's eligibility changes.
+fn leaders_hash(state: &ClusterState, now: Moment) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    state.vip_leases.keys().for_each(|vip| state.leader(*vip).0.hash(&mut hasher));
+    state.heartbeats.keys().for_each(|node| may_lead(state, node, now).is_ok().hash(&mut hasher));
+    hasher.finish()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn allocation_cooldown_scales_with_planning_time_up_to_maximum() {
+        let mut schedule = AllocationSchedule::default();
+        let now = Moment(Duration::from_secs(60));
+        for (took, rest) in [(50, 3_200), (20_000, 1_280_000), (500_000, 8_000_000)] {
+            schedule.cool_down(now, Duration::from_micros(took));
+            assert_eq!(schedule.not_before.since(now), Duration::from_micros(rest));
+        }
+    }
+
+    #[test]
+    fn only_user_changes_trigger_replanning_during_pending_writes() {
+        let mut schedule = AllocationSchedule::default();
+        let at = |seconds| Moment(Duration::from_secs(seconds));
+        schedule.planned(at(100), false);
+        schedule.cool_down(at(100), Duration::from_millis(100));
+        let status = ChangeSet { services: true, vip_leases: true, ..ChangeSet::default() };
+        schedule.changed(status);
+        assert!(schedule.due(at(110), true) > Some(at(110)), "the plan is still being written");
+        assert!(schedule.due(at(110), false) <= Some(at(110)), "the plan is written");
+        assert!(schedule.due(at(160), true) <= Some(at(160)), "the plan has reached its maximum age");
+        schedule.changed(ChangeSet { specs: true, ..status });
+        assert!(schedule.due(at(110), true) <= Some(at(110)), "a user has changed something");
+        assert!(schedule.due(at(105), true) > Some(at(105)), "the cooldown still applies");
+    }
+
+    #[test]
+    fn leader_changes_are_batched_into_one_allocation_run() {
+        let mut schedule = AllocationSchedule::default();
+        let at = |seconds| Moment(Duration::from_secs(seconds));
+        schedule.planned(at(100), true);
+        schedule.set_leaders(1, at(110));
+        schedule.set_leaders(2, at(111));
+        assert_eq!(schedule.due(at(111), false), Some(at(112)));
+        schedule.planned(at(112), true);
+        schedule.set_leaders(2, at(113));
+        assert_eq!(schedule.due(at(113), false), None);
+    }
+
+    #[test]
+    fn lease_or_endpoint_change_does_not_trigger_allocation_run() {
+        let mut schedule = AllocationSchedule::default();
+        let now = Moment(Duration::from_secs(100));
+        assert!(schedule.due(now, false).is_some(), "nothing is planned yet");
+        schedule.planned(now, true);
+        schedule.changed(ChangeSet {
+            vip_leases: true,
+            endpoints: true,
+            loss: true,
+            peers: true,
+            ..ChangeSet::default()
+        });
+        assert_eq!(schedule.due(now, false), None);
+        for change in [
+            ChangeSet { services: true, ..ChangeSet::default() },
+            ChangeSet { vip_users: true, ..ChangeSet::default() },
+        ] {
+            schedule.planned(now, true);
+            schedule.changed(change);
+            assert_eq!(schedule.due(now, false), Some(now));
+        }
+        schedule.planned(now, false);
+        assert_eq!(schedule.due(now, false), Some(now), "its writes may have been for another version of a Lease");
+    }
+}

@@ -1,0 +1,124 @@
+//! This node's leadership: its claims, its takeovers, and the announcements and Lease writes that follow from them.
+
+use std::{collections::BTreeMap, net::IpAddr};
+
+use super::{Action, Controller, HolderWrite, Maps, VipLinks};
+use crate::{
+    election::keyless_takeover::KeylessTakeovers,
+    names,
+    state::{Mac, Moment, NodeName, StateEvent},
+};
+
+/// A VIP that this node has taken over.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Takeover {
+    /// The previous leader.
+    pub from: NodeName,
+    /// The election term of this node's claim.
+    pub term: u64,
+}
+
+/// The VIPs that this node took over, whose previous leaders may still have to yield.
+#[derive(Debug, Default)]
+pub(super) struct Takeovers {
+    by_vip: BTreeMap<IpAddr, Takeover>,
+    keyless: KeylessTakeovers,
+}
+
+impl Controller {
+    /// Records this node's takeovers and claims. The claims apply even if the Leases cannot be written.
+    pub(super) fn claim(&mut self, now: Moment) {
+        let (me, vips) = (&self.settings.node_name, &self.election.vips);
+        self.takeovers.by_vip.retain(|vip, takeover| {
+            vips.get(vip).is_some_and(|decision| decision.term == takeover.term && !decision.leader_links.is_empty())
+        });
+        for (vip, decision) in vips.iter().filter(|(_, decision)| decision.take_over) {
+            if let Some(from) = self.state.leader(*vip).0.filter(|from| from != me) {
+                self.takeovers.by_vip.insert(*vip, Takeover { from: from.into(), term: decision.term });
+            }
+        }
+        let repeated = self.takeovers.keyless.update(&self.election, &self.state, self.settings.hold_time, now);
+        self.actions.push(Action::RepeatAnnouncements(repeated));
+        // This replaces the previous leaders in the state, so it comes last.
+        for (vip, decision) in vips.iter().filter(|(_, decision)| decision.record) {
+            self.state.observe_claim(*vip, me, decision.term, now);
+        }
+    }
+
+    /// Returns the VIPs that this node took over, with their previous leaders.
+    #[must_use]
+    pub fn takeovers(&self) -> &BTreeMap<IpAddr, Takeover> {
+        &self.takeovers.by_vip
+    }
+
+    /// Returns when the VIP's previous leader stopped responding, or `None` if this node did not take over the VIP.
+    #[must_use]
+    pub fn former_leader_silent_since(&self, vip: IpAddr) -> Option<Moment> {
+        let node: &str = &self.takeovers.by_vip.get(&vip)?.from;
+        self.state.datapath_of(node).silent_since.or_else(|| Some(self.state.heartbeats.get(node)?.observed))
+    }
+
+    /// Handles the datapath's notification that it has yielded `vip` to the node with the MAC address `to`, which claims
+    /// it with the higher election term `term`. Returns that node, or `None` if it is unknown.
+    pub fn on_yielded(&mut self, vip: IpAddr, to: Mac, term: u64, now: Moment) -> Option<String> {
+        let node = self.node_by_mac(to)?.to_owned();
+        self.on_event(StateEvent::LeaderClaimed { vip, node: node.clone(), term }, now);
+        Some(node)
+    }
+
+    /// Announces the VIPs on these interfaces again, because ARP and NDP requests went unanswered while the datapath was
+    /// detached.
+    pub fn on_reattached(&mut self, is_reattached: impl Fn(&str) -> bool, maps: &impl Maps) {
+        let mut vips = self.announced_links(maps);
+        vips.values_mut().for_each(|links| links.retain(|link| is_reattached(link)));
+        self.actions.push(Action::Reannounce(vips));
+    }
+
+    /// Returns the VIPs that the datapath answers for, each with the interfaces on which this node is its leader.
+    pub(super) fn announced_links(&self, maps: &impl Maps) -> VipLinks {
+        let led = self.election.vips.iter().filter(|(vip, _)| maps.is_answered(**vip));
+        led.map(|(vip, decision)| (*vip, decision.leader_links.clone())).collect()
+    }
+
+    /// Returns the node that has an interface with this MAC address, or `None` if no known node has one.
+    pub(super) fn node_by_mac(&self, mac: Mac) -> Option<&str> {
+        let own = self.state.links.values().any(|link| link.mac == mac).then_some(self.state.node_name.as_str());
+        own.or_else(|| {
+            let mut nodes = self.state.heartbeats.iter();
+            nodes
+                .find(|(_, heartbeat)| heartbeat.report.links.iter().any(|link| link.mac == mac))
+                .map(|(node, _)| node.as_str())
+        })
+    }
+
+    pub(super) fn holder_writes(&self, maps: &impl Maps, now: Moment) -> Vec<HolderWrite> {
+        let me = &self.settings.node_name;
+        let is_urgent = !self.state.is_acknowledged_by_all(now);
+        let mut writes: Vec<HolderWrite> = self
+            .election
+            .vips
+            .iter()
+            // A claim is written to the Lease only when the datapath answers for the VIP.
+            .filter(|(vip, decision)| decision.record && maps.is_answered(**vip) || decision.release)
+            .filter_map(|(ip, decision)| {
+                Some(HolderWrite {
+                    lease: names::vip_lease(*ip),
+                    holder: decision.record.then(|| me.clone()),
+                    term: decision.term,
+                    resource_version: Some(self.state.vip_leases.get(ip)?.resource_version.clone()),
+                    is_urgent,
+                })
+            })
+            .collect();
+        if let Some(term) = self.election.take_allocator {
+            writes.push(HolderWrite {
+                lease: names::ALLOCATOR_LEASE.to_owned(),
+                holder: Some(me.clone()),
+                term,
+                resource_version: self.state.ipam_lease.as_ref().map(|lease| lease.resource_version.clone()),
+                is_urgent: true,
+            });
+        }
+        writes
+    }
+}

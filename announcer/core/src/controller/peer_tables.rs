@@ -1,0 +1,119 @@
+//! Exchanges Maglev table histories with the other nodes.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use super::{Action, Controller, Maps};
+use crate::{
+    forwarding::{
+        Frontend,
+        table_sync::{self, NodeTables, PeerTableView, TableFingerprints},
+    },
+    state::{Moment, NodeName},
+};
+
+/// Maximum time that a node without pinned maps waits for its peers' Maglev tables at startup. It receives no new flows
+/// while it waits.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a peer's Maglev tables may differ from this node's before they are reported as out of sync.
+const OUT_OF_SYNC_GRACE_PERIOD: Duration = Duration::from_secs(10);
+
+/// The Maglev table histories of all nodes, including this node.
+#[derive(Debug, Default)]
+pub(super) struct PeerTables {
+    fingerprints: TableFingerprints,
+    by_node: BTreeMap<NodeName, Arc<NodeTables>>,
+    /// Nodes whose Maglev tables differ from this node's, with the time when the difference was first seen.
+    differing_since: BTreeMap<NodeName, Moment>,
+    /// Whether the initial Maglev table sync with the peers has completed or timed out.
+    pub(super) is_synced: bool,
+}
+
+impl PeerTables {
+    /// Creates the table sync state. If `adopted` is true, the pinned maps already contain the Maglev tables, so no
+    /// initial sync is needed.
+    pub(super) fn new(adopted: bool) -> Self {
+        Self { is_synced: adopted, ..Self::default() }
+    }
+
+    fn compare(&mut self, me: &str, now: Moment) {
+        let own_digest = self.by_node.get(me).map(|own| own.digest);
+        self.differing_since = self
+            .by_node
+            .iter()
+            .filter(|(_, tables)| Some(tables.digest) != own_digest)
+            .map(|(node, _)| (node.clone(), self.differing_since.get(node).copied().unwrap_or(now)))
+            .collect();
+    }
+}
+
+impl Controller {
+    /// Replaces the peers' Maglev tables, and schedules a reconcile.
+    pub fn on_peer_tables(&mut self, tables: BTreeMap<NodeName, Arc<NodeTables>>, now: Moment) {
+        let me = self.settings.node_name.as_str();
+        let own = std::mem::replace(&mut self.peer_tables.by_node, tables).remove_entry(me);
+        self.peer_tables.by_node.extend(own);
+        self.peer_tables.compare(me, now);
+        // New tables are merged only after a delay: by then, this node has probably computed them itself.
+        let delay = if self.peer_tables.is_synced { table_sync::MERGE_AFTER } else { Duration::ZERO };
+        self.debounce.no_later_than(Moment(now.0 + delay));
+    }
+
+    /// Returns the nodes whose Maglev tables have differed from this node's for more than 10 s.
+    #[must_use]
+    pub fn peers_out_of_sync(&self, now: Moment) -> BTreeSet<&str> {
+        let differing = self.peer_tables.differing_since.iter();
+        differing.filter(|(_, since)| now.since(**since) > OUT_OF_SYNC_GRACE_PERIOD).map(|(node, _)| &**node).collect()
+    }
+
+    /// Sends the Maglev table histories in this node's BPF maps to the peers.
+    pub(super) fn publish_tables(&mut self, maps: &impl Maps, now: Moment) {
+        let own = Arc::new(maps.tables(&mut self.peer_tables.fingerprints));
+        self.actions.push(Action::PublishTables(Arc::clone(&own)));
+        self.peer_tables.by_node.insert(self.settings.node_name.as_str().into(), own);
+        self.peer_tables.compare(&self.settings.node_name, now);
+    }
+
+    /// Returns the peers' Maglev tables for each frontend, as input to the forwarding plan.
+    pub(super) fn view_of_peers(&self, now: Moment) -> BTreeMap<Frontend, PeerTableView> {
+        if self.peer_tables.by_node.len() < 2 {
+            return BTreeMap::new();
+        }
+        table_sync::view_of_peers(&self.peer_tables.by_node, &self.settings.node_name, &self.nodes_with_flows(now))
+    }
+
+    /// Returns whether there are superseded Maglev tables that no node needs any more.
+    pub(super) fn has_unneeded_tables(&self, maps: &impl Maps, now: Moment) -> bool {
+        let (by_node, me) = (&self.peer_tables.by_node, &self.settings.node_name);
+        by_node.len() > 1 && table_sync::is_any_unneeded(by_node, me, &self.nodes_with_flows(now), maps.ticks())
+    }
+
+    /// Returns the other nodes that may still have flows. A node is excluded if its heartbeat is so old that its
+    /// datapath must have stopped.
+    fn nodes_with_flows(&self, now: Moment) -> BTreeSet<NodeName> {
+        let judgement_time = self.state.judgement_time(now);
+        let others = self.state.heartbeats.iter().filter(|(node, _)| **node != self.settings.node_name);
+        others
+            .filter(|(_, heartbeat)| judgement_time.since(heartbeat.observed) <= 2 * self.settings.hold_time)
+            .map(|(node, _)| node.as_str().into())
+            .collect()
+    }
+
+    /// Checks whether the initial Maglev table sync has completed or timed out. Returns true only on the call that ends
+    /// the wait.
+    pub(super) fn await_peer_tables(&mut self, now: Moment) -> bool {
+        if self.peer_tables.is_synced || !self.is_programmed {
+            return false;
+        }
+        let me = &self.settings.node_name;
+        let has_peers_tables = self.peer_tables.by_node.iter().any(|(node, tables)| **node != **me && tables.complete);
+        let is_alone = !self.state.heartbeats.keys().any(|node| node != me && self.state.is_alive(node, now));
+        let cannot_talk = self.state.peering.error.is_some();
+        let is_timed_out = self.programmed_at.is_some_and(|at| now.since(at) >= SYNC_TIMEOUT);
+        self.peer_tables.is_synced = has_peers_tables || is_alone || cannot_talk || is_timed_out;
+        self.peer_tables.is_synced
+    }
+}

@@ -1,0 +1,80 @@
+//! One reconcile: elect, withhold, claim and plan; then, once the maps are programmed, announce and write Leases.
+
+use std::{collections::BTreeSet, net::IpAddr, time::Duration};
+
+use super::{Action, Controller, Maps};
+use crate::{
+    election::ElectionSettings,
+    forwarding::{DatapathOptions, tunnels},
+    state::Moment,
+};
+
+/// What the driver knows about this node at the start of a reconcile.
+#[derive(Debug, Default)]
+pub struct Facts {
+    /// Whether Cilium's XDP program runs before the datapath on any interface.
+    pub cilium_first: bool,
+    /// The VIPs with a duplicate address detection probe in flight.
+    pub probing: BTreeSet<IpAddr>,
+}
+
+impl Controller {
+    /// Elects leaders, claims this node's VIPs and computes the forwarding plan. Idempotent.
+    ///
+    /// Pass in all pending datapath events first, because they may be replies to address probes.
+    pub fn reconcile(&mut self, facts: &Facts, maps: &impl Maps, now: Moment) {
+        self.cilium_first = facts.cilium_first;
+        let settings = self.election_settings();
+        self.election_cache.update(&mut self.elected, &self.state, now, &settings);
+        self.withhold_contested_vips(&facts.probing, maps, now);
+        // The plan depends on the claims. They hold even if the Leases cannot be written.
+        self.claim(now);
+        self.forwarding = self.planner.plan(&self.state, &self.election, self.datapath_options(now), now);
+        self.forwarding.peer_tables = self.view_of_peers(now);
+        self.report_answers_for_withheld();
+        for at in [self.election.next_check, self.forwarding.recheck_at].into_iter().flatten() {
+            self.debounce.after_cooldown(at);
+        }
+    }
+
+    /// Handles a successful write of the forwarding plan to the maps. The datapath is now ready for the traffic of this
+    /// node's VIPs, so they are announced. `recheck_at` is when the map sync needs another pass.
+    pub fn on_programmed(&mut self, recheck_at: Option<Moment>, maps: &impl Maps, now: Moment) {
+        if let Some(at) = recheck_at {
+            self.debounce.after_cooldown(at);
+        }
+        if !std::mem::replace(&mut self.is_programmed, true) {
+            self.programmed_at.get_or_insert(now);
+            self.restart_hold_timer(maps, now);
+        }
+        self.publish_tables(maps, now);
+        self.probe_addresses(now);
+        self.actions.push(Action::Announce(self.announced_links(maps)));
+        self.actions.push(Action::WriteHolders(self.holder_writes(maps, now)));
+    }
+
+    /// Handles a failed write of the forwarding plan to the maps, and schedules a retry.
+    pub fn on_programming_failed(&mut self, now: Moment) {
+        self.is_programmed = false;
+        self.debounce.failed(now);
+    }
+
+    /// Starts the cooldown after a reconcile that finished at `now` and lasted `took`, including all its side effects.
+    pub fn on_reconciled(&mut self, took: Duration, now: Moment) {
+        self.debounce.reconciled(now, took);
+    }
+
+    pub(super) fn election_settings(&self) -> ElectionSettings {
+        ElectionSettings { cilium_first: self.cilium_first, ..ElectionSettings::default() }
+    }
+
+    fn datapath_options(&self, now: Moment) -> DatapathOptions {
+        DatapathOptions {
+            silent: self.settings.silent,
+            reply_by_leader: self.settings.reply_by_leader,
+            tunnel_port: self.settings.tunnel_port,
+            uses_tunnels: self.settings.tunnels.unwrap_or_else(|| tunnels::are_needed(&self.state, now)),
+            cilium_first: self.cilium_first,
+        }
+    }
+}

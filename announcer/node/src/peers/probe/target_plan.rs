@@ -1,0 +1,105 @@
+//! Derives the prober's targets from the controller's state and forwarding plan.
+
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, SocketAddrV4},
+};
+
+use announcer_core::{
+    controller::Controller,
+    forwarding::{Forwarding, Frontend, Reach},
+    state::{NodeName, Protocol},
+};
+
+use super::{OwnPort, PeerAddress, ProbeTargets};
+
+/// Maximum number of Services used for hypervisor firewall detection.
+const MAX_FIREWALL_TEST_SERVICES: usize = 16;
+
+impl ProbeTargets {
+    /// Returns the targets after the controller's last reconcile. For `keys`, see [`Self::keys`].
+    #[must_use]
+    pub fn of(controller: &Controller, keys: [[u64; 2]; 2]) -> Self {
+        let links = controller.state().links.values().filter(|link| link.up && link.attached.is_some());
+        let mut links: BTreeMap<String, OwnPort> = links
+            .map(|link| {
+                let (ipv4, link_local) = (link.ipv4(), link.link_local());
+                (link.name.clone(), OwnPort { index: link.index, mac: link.mac, ipv4, link_local })
+            })
+            .collect();
+        let nodes = peer_addresses(controller.forwarding(), &mut links);
+        let gateways =
+            controller.state().next_hops.iter().map(|(link, hops)| (link.clone(), hops.keys().copied().collect()));
+        // Cilium would intercept the firewall detection packets.
+        let cilium_first = controller.is_cilium_first();
+        let services = controller.forwarding().services.keys().filter(|_| !cilium_first);
+        Self {
+            services: services_to_try(services),
+            keys,
+            tunnel_port: controller.forwarding().tunnel_port,
+            uses_tunnels: controller.forwarding().uses_tunnels,
+            nodes,
+            gateways: gateways.collect(),
+            // A live leader must yield only to a node whose datapath is ready to replace it.
+            takeovers: if controller.is_programmed() { controller.takeovers().clone() } else { BTreeMap::new() },
+            links,
+        }
+    }
+}
+
+/// Selects the Services for firewall detection: one per port, because firewall rules usually match ports, not
+/// addresses.
+fn services_to_try<'f>(frontends: impl Iterator<Item = &'f Frontend>) -> Vec<SocketAddrV4> {
+    let tcp = frontends.filter(|frontend| frontend.protocol == Protocol::Tcp);
+    let by_port: BTreeMap<u16, SocketAddrV4> = tcp
+        .filter_map(|frontend| match frontend.vip {
+            IpAddr::V4(vip) => Some((frontend.port, SocketAddrV4::new(vip, frontend.port))),
+            IpAddr::V6(_) => None,
+        })
+        .collect();
+    by_port.into_values().take(MAX_FIREWALL_TEST_SERVICES).collect()
+}
+
+/// Returns the other nodes' addresses, by interface. Nodes on other L2 segments are probed over IPv4, through extra
+/// entries that this function adds to `links` (see [`ProbeTargets::links`]).
+fn peer_addresses(
+    forwarding: &Forwarding,
+    links: &mut BTreeMap<String, OwnPort>,
+) -> BTreeMap<NodeName, BTreeMap<String, PeerAddress>> {
+    let address = |reach: &Reach| PeerAddress { mac: reach.mac, ip: reach.address, is_routed: reach.remote };
+    let mut routed_links = BTreeMap::new();
+    let mut nodes = BTreeMap::new();
+    for (name, node) in forwarding.nodes.iter().filter(|(_, node)| !node.me) {
+        let reached = || node.links.iter().filter_map(|(link, reach)| Some((link, *links.get(link)?, reach)));
+        let on_segment = reached().filter(|(.., reach)| !reach.remote);
+        let mut addresses: BTreeMap<String, PeerAddress> =
+            on_segment.map(|(link, _, reach)| (link.clone(), address(reach))).collect();
+        if addresses.is_empty() {
+            let routed = reached().filter(|(_, own, reach)| own.ipv4.is_some() && reach.address.is_ipv4());
+            for (link, own, reach) in routed {
+                let link = format!("{link} by router");
+                addresses.insert(link.clone(), address(reach));
+                routed_links.insert(link, own);
+            }
+        }
+        if !addresses.is_empty() {
+            nodes.insert(name.clone(), addresses);
+        }
+    }
+    links.extend(routed_links);
+    nodes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn firewall_detection_selects_one_service_per_port() {
+        let frontend = |vip: [u8; 4], port| Frontend { vip: vip.into(), protocol: Protocol::Tcp, port };
+        let closed = (1..=100).map(|number| frontend([192, 0, 2, number], 5432));
+        let frontends: Vec<Frontend> = closed.chain([frontend([192, 0, 2, 200], 443)]).collect();
+        let tried = services_to_try(frontends.iter());
+        assert_eq!(tried.iter().map(SocketAddrV4::port).collect::<Vec<_>>(), [443, 5432]);
+    }
+}

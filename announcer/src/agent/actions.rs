@@ -1,0 +1,82 @@
+//! Carries out the controller's actions.
+
+use std::{collections::BTreeMap, net::Ipv6Addr};
+
+use announcer_core::{
+    controller::{Action, VipLinks},
+    problem::ProblemKind,
+    state::Kind,
+};
+
+use super::tick::Agent;
+use crate::{
+    l2::{AddressProbe, LinkDevice, VipOnLink},
+    peers,
+};
+
+impl Agent {
+    /// Carries out the controller's pending actions, including those that result from them.
+    pub(super) fn act(&mut self) {
+        let mut actions = self.controller.take_actions();
+        while !actions.is_empty() {
+            actions.into_iter().for_each(|action| self.perform(action));
+            actions = self.controller.take_actions();
+        }
+    }
+
+    fn perform(&mut self, action: Action) {
+        match action {
+            Action::RenewStamp => {
+                self.problems.set(ProblemKind::TimestampUpdateFailed, self.datapath.set_agent_stamp().err());
+            }
+            Action::RestartHoldTimer => {
+                let pushed = self.datapath.push_deadline(self.settings.hold_time);
+                self.problems.set(ProblemKind::DeadlineUpdateFailed, pushed.err());
+            }
+            Action::ScanFlows => {
+                self.scan_flows();
+                self.run_periodic_checks();
+            }
+            Action::PublishTables(tables) => {
+                self.peers.publish_tables(tables);
+                if self.controller.state().inputs.listed_kinds.contains(&Kind::Leases) {
+                    self.peers.set_addresses(peers::addresses::of(self.controller.state()));
+                }
+            }
+            Action::Announce(vips) => {
+                let solicited = self.devices(&self.controller.election().solicitation_links);
+                self.announcer.set(self.devices(&vips), solicited);
+            }
+            Action::Reannounce(vips) => self.announcer.reannounce(&self.devices(&vips).into_keys().collect()),
+            Action::Defend(vips) => self.announcer.defend(self.devices(&vips).into_keys().collect()),
+            Action::RepeatAnnouncements(vips) => self.announcer.set_repeated(vips),
+            Action::ProbeAddresses(queries) => {
+                let probes = queries.into_iter().map(|(query, links)| AddressProbe {
+                    vip: query.vip,
+                    links: self.devices(&[(query.vip, links)].into()),
+                    host: query.host.map(|host| host.mac),
+                    timeout: query.timeout,
+                });
+                self.announcer.probe(probes.collect());
+            }
+            Action::RecordConflicts(records) => self.conflict_writer.set_desired(records),
+            Action::WriteHolders(writes) => self.holder_writer.set_desired(writes),
+            Action::PublishEvent(event) => self.allocator.publish_event(&event),
+        }
+    }
+
+    /// Returns the network device for each (VIP, interface) pair. Interfaces that do not exist are skipped.
+    fn devices(&self, vips: &VipLinks) -> BTreeMap<VipOnLink, LinkDevice> {
+        let on_links = vips.iter().flat_map(|(vip, links)| links.iter().map(move |link| (*vip, link)));
+        on_links
+            .filter_map(|(vip, name)| {
+                let link = self.controller.state().links.get(name)?;
+                let link_local = link.link_local().unwrap_or(Ipv6Addr::UNSPECIFIED);
+                Some((
+                    VipOnLink { vip, link: name.clone() },
+                    LinkDevice { index: link.index, mac: link.mac, link_local },
+                ))
+            })
+            .collect()
+    }
+}

@@ -1,0 +1,107 @@
+//! Periodic work that affects no decision: the flow table scan, the snapshot, and the checks for this node's problems.
+
+use announcer_core::{
+    forwarding::tunnels,
+    problem::{ObjectKind, ProblemKind},
+    state::Liveness,
+};
+use announcer_ebpf::abi;
+
+use super::{
+    preflight::{
+        datagrams_problem, full_flow_table, full_tables, hypervisor_firewall_problem, return_path_problem,
+        reverse_path_problem, takeover_problem,
+    },
+    tick::Agent,
+};
+
+impl Agent {
+    /// Updates the problems that no event reports.
+    pub(super) fn run_periodic_checks(&mut self) {
+        let now = self.clock.now();
+        self.save_snapshot(now);
+        self.delete_former_leases(now);
+        self.problems.set(ProblemKind::ListenFailed, self.health.listen_errors());
+        self.problems.set(ProblemKind::ClockSkew, self.health.clock_problem());
+        self.report_bgp_sessions(now);
+        let competing =
+            self.controller.state().overwrites.problem(now).filter(|_| self.controller.election().is_allocator);
+        self.problems.replace(ProblemKind::CompetingAllocator, competing);
+        self.problems.set(ProblemKind::ProbesUnanswered, self.unanswered_probes_problem(now));
+        let refused = tunnels::refused(self.controller.state(), now);
+        self.problems.set(
+            ProblemKind::TunnelRequired,
+            hypervisor_firewall_problem(refused, self.controller.forwarding().uses_tunnels),
+        );
+        self.problems.replace(ProblemKind::HypervisorFirewall, tunnels::firewall_warning(self.controller.state(), now));
+        let has_live_peer = self.controller.state().peering.peers.values().any(|peer| peer.agent == Liveness::Alive);
+        let unreached = datagrams_problem(self.controller.state().hypervisor_firewall, self.settings.peer_port);
+        // Datapaths older than 0.2 do not answer probes over UDP, so a responding agent overrides the result.
+        self.problems.set(ProblemKind::PeerPortBlocked, unreached.filter(|_| !has_live_peer));
+        let missing = self.controller.state().nodes_without_heartbeat(now).map(|node| {
+            let message = format!(
+                "node {node} is alive but is not renewing its heartbeat Lease; check that its agent is running and can \
+                     reach the API server"
+            );
+            (ObjectKind::Node.named(node), message)
+        });
+        self.problems.set_each(ProblemKind::HeartbeatMissing, missing);
+        self.problems.set(ProblemKind::NatRulesFailed, self.nat.errors());
+        // Retry interfaces on which attaching failed.
+        self.attach(now);
+    }
+
+    /// Scans the flow table, and reports tables that are nearly full.
+    pub(super) fn scan_flows(&mut self) {
+        let strict = |link: &String| Some((ObjectKind::Interface.named(link), reverse_path_problem(link)?));
+        self.problems.set_each(ProblemKind::StrictRpFilter, self.controller.state().links.keys().filter_map(strict));
+        let (ports, addresses) = (self.controller.forwarding().services.len(), self.controller.forwarding().vips.len());
+        let (scan, udp_flows) = (&self.flow_scan, abi::udp_share(self.datapath.max_flows()[0]));
+        let [slots, max_slots] = self.datapath.slots();
+        let shorten = "shorten sessionAffinityConfig.clientIP.timeoutSeconds";
+        self.problems.set(
+            ProblemKind::TableNearlyFull,
+            full_tables([
+                ("Service ports", ports, self.datapath.max_services(), "reduce the number of Service ports"),
+                ("VIPs", addresses, abi::MAX_VIPS, "share IPs between Services"),
+                ("session affinity entries", scan.affinities, abi::MAX_AFFINITIES, shorten),
+                (
+                    "UDP session affinity entries",
+                    scan.udp_affinities as usize,
+                    abi::udp_share(abi::MAX_AFFINITIES),
+                    shorten,
+                ),
+                (
+                    "UDP flows",
+                    scan.udp_flows as usize,
+                    udp_flows,
+                    "increase `--flows`, unless the cause is a flood of spoofed packets",
+                ),
+                (
+                    "Maglev table slots",
+                    slots as usize,
+                    max_slots,
+                    "raise the agent's memory limit or add memory to the node",
+                ),
+            ]),
+        );
+        if let Ok(replies) = self.datapath.packets(&[abi::Outcome::ReplyByOtherLink]) {
+            let is_new = self.replies_by_other_links.replace(replies).is_some_and(|before| replies > before);
+            self.problems.set(
+                ProblemKind::AsymmetricReturnPath,
+                is_new.then(|| return_path_problem(self.controller.state().links.values())),
+            );
+        }
+        match self.datapath.scan_flows() {
+            Ok(scan) => {
+                self.controller.on_flows_scanned(scan.has_backlog, &self.datapath, self.clock.now());
+                self.problems
+                    .set(ProblemKind::FlowTableNearlyFull, full_flow_table(scan.flows, self.datapath.max_flows()[0]));
+                self.problems.set(ProblemKind::FailoverBrokeConnections, takeover_problem(scan.breaks_at_takeover));
+                self.flow_scan = scan;
+                self.problems.clear(ProblemKind::FlowScanFailed);
+            }
+            Err(error) => self.problems.set(ProblemKind::FlowScanFailed, Some(error)),
+        }
+    }
+}
