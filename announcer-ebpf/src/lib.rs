@@ -11,6 +11,7 @@ pub mod abi;
 #[cfg(feature = "bench")]
 pub mod bench;
 pub mod checksum;
+pub mod conntrack;
 pub mod handover;
 pub mod hash;
 pub mod liveness;

@@ -2,7 +2,7 @@
 
 use std::{fs, net::Ipv4Addr, time::Duration};
 
-use announcer_ebpf::abi::{Addr, FLOW_CLIENT_FIN, FLOW_CLIENT_RESET, FLOW_POD_FIN, FLOW_RESET, FlowTableKey};
+use announcer_ebpf::abi::{Addr, FlowTableKey};
 use anyhow::{Context, ensure};
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use serde_json::Value;
@@ -220,8 +220,7 @@ fn many(scope: &mut Scope) -> anyhow::Result<()> {
     // Clone an existing flow with different client addresses.
     let mut flows = served.cluster.agent("n1")?.flows()?;
     // Use an open flow, because closed ones expire quickly.
-    let over = FLOW_CLIENT_FIN | FLOW_POD_FIN | FLOW_RESET | FLOW_CLIENT_RESET;
-    let mut open = flows.iter().filter(|found| found.as_ref().is_ok_and(|(_, entry)| entry.state & over == 0));
+    let mut open = flows.iter().filter(|found| found.as_ref().is_ok_and(|(_, entry)| !entry.state.is_ending()));
     let (flow, entry) = open.next().context("no open flow is at n1")??;
     for client in (0..MANY).map(|n| Addr::from(Ipv4Addr::from_bits(0x0B00_0000 + n))) {
         flows.insert(FlowTableKey { client, ..flow }, entry, 0)?;

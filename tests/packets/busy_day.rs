@@ -4,9 +4,10 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
-use announcer::datapath::{Store, sync::flow_lifetime_ms, ticks};
-use announcer_ebpf::abi::{
-    CLIENT_RESET_TIMEOUT_MS, FlowEntry, FlowTableKey, HalfOpenFlow, ServiceEntry, elapsed, map, ticks_of_ms,
+use announcer::datapath::{Store, ticks};
+use announcer_ebpf::{
+    abi::{FlowEntry, FlowTableKey, HalfOpenFlow, ServiceEntry, elapsed, map, ticks_of_ms},
+    conntrack,
 };
 use anyhow::{Context, Result, ensure};
 use aya::maps::{Array, HashMap};
@@ -235,8 +236,8 @@ impl Site {
         let (now, generations) = (ticks(), self.generations);
         self.rig.maps.retain_flows(&mut |key, entry, half_open| {
             let pod = usize::from(entry.endpoint) - 1;
-            let lifetime = flow_lifetime_ms(key.protocol, entry.state, half_open, CLIENT_RESET_TIMEOUT_MS);
-            generations[pod] == entry.generation && elapsed(now, entry.seen) <= ticks_of_ms(lifetime)
+            let lifetime = conntrack::lifetime(entry.state, conntrack::Table::of(half_open), key.protocol, false);
+            generations[pod] == entry.generation && elapsed(now, entry.seen) <= lifetime
         })?;
         Ok(())
     }

@@ -1,7 +1,7 @@
 //! Flow entries are allocated on demand and charged to the agent's pod. This test runs with that pod at its memory
 //! limit.
 
-use announcer_ebpf::abi::{FLOW_AWAITS_INSERT, FlowEntry};
+use announcer_ebpf::abi::FlowEntry;
 use anyhow::{Context, Result, ensure};
 
 use super::{
@@ -36,7 +36,7 @@ pub fn play(scope: &mut Scope) -> Result<()> {
     let key = V4.flow_key(CONNECTIONS, TCP);
     ensure!(rig.flow(Table::Full, key)?.is_none(), "expected a flow entry allocation to fail, but none did");
     let waiting = rig.flow(Table::Half, key)?.context("the last connection has no half-open entry")?;
-    ensure!(waiting.state & FLOW_AWAITS_INSERT != 0, "state {:#x}", waiting.state);
+    ensure!(waiting.state.awaits_insert(), "state {:x?}", waiting.state);
     let reply = Packet::tcp(V4.pod(0), (CLIENT_MAC, V4.client, CONNECTIONS));
     ensure!(
         rig.run(Hook::Egress, &reply.bytes())?.frame == reply.source(V4.vip, PORT).bytes(),

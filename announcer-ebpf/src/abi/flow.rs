@@ -1,4 +1,5 @@
 use super::{Addr, SPARE, Ticks, hash_addr, plain};
+use crate::conntrack::FlowState;
 
 /// Default capacity of the flow table (the `FLOWS` map); configurable in the agent.
 pub const DEFAULT_FLOWS: u32 = 262_144;
@@ -113,23 +114,22 @@ pub struct FlowEntry {
     /// The endpoint's [`super::EndpointEntry::generation`] when it was selected. The entry is stale if the generation
     /// has changed since.
     pub generation: u32,
-    /// Time of the flow's last packet in either direction. Updated at most once per [`SEEN_INTERVAL_MS`].
+    /// Time of the flow's last packet in either direction. In the flow table it lags by up to 8 s.
     pub seen: Ticks,
-    /// A bit set of `FLOW_*` flags.
-    pub state: u16,
+    pub state: FlowState,
     /// Index in `VIP_COUNTERS`.
     pub vip_index: u16,
     /// Index of the leader node that tunnels this flow, or [`super::NO_NODE`] if the flow is not tunnelled.
     pub leader: u16,
     /// Ingress interface slot of the flow's last packet, plus 1. 0 if unknown.
     pub link: u16,
-    /// A TCP sequence number used to tell the real client from a spoofed one; host byte order.
+    /// A TCP sequence number that [`crate::conntrack`] uses to tell the real client from a spoofed one; host byte order.
     ///
-    /// - Until [`FLOW_ANSWERED`]: the client's last sequence number, or with [`FLOW_ADOPTED`] its last ACK number.
-    /// - Until [`FLOW_CONFIRMED`]: the ACK number expected from the client for the pod's reply.
-    /// - Afterwards: the client's next sequence number, lagging by up to [`SEQUENCE_STEP`].
+    /// - Until the pod replies: the client's last sequence number, or without a SYN its last ACK number.
+    /// - Until the client confirms: the ACK number expected from the client for the pod's reply.
+    /// - Afterwards: the client's next sequence number, lagging by up to 16 KiB.
     ///
-    /// For UDP: the time at which [`FLOW_CONTESTED`] was set.
+    /// For UDP: the time of the first direct request since the last request to the VIP.
     pub answer: u32,
     /// The IP protocol number. This field and `direction` are set only for half-open flows, whose slot does not store
     /// the full [`FlowTableKey`].
@@ -137,35 +137,6 @@ pub struct FlowEntry {
     pub direction: u8,
     /// Checksum that detects torn writes to a [`super::HalfOpenFlow`]. 0 marks a free slot.
     pub check: u16,
-}
-
-impl FlowEntry {
-    /// Returns whether a TCP segment from the pod belongs to a direct connection (to the pod IP) with the same client
-    /// port, rather than to this flow. Without this check, a spoofed segment to the VIP could hijack that connection's
-    /// replies.
-    ///
-    /// The segment belongs to another connection if its ACK number is far from `answer`. For a client that never
-    /// connects directly, such a mismatch indicates a stale connection on the pod. This function then returns false, so
-    /// that the client receives the segment and resets the stale connection immediately.
-    ///
-    /// For a flow adopted mid-connection, the pod's ACK number may be far ahead of the data that the client
-    /// retransmits. The pod's sequence number is therefore compared with the client's ACK number instead; they match at
-    /// the latest when the pod retransmits.
-    #[inline(always)]
-    #[must_use]
-    pub const fn is_other_connection(&self, sequence: u32, acknowledged: u32) -> bool {
-        let number = if self.state & FLOW_ADOPTED != 0 { sequence } else { acknowledged };
-        let distance = number.wrapping_sub(self.answer).wrapping_add(FIRST_ANSWER_WINDOW);
-        self.state & (FLOW_ANSWERED | FLOW_CONFIRMED | FLOW_MAY_BE_DIRECT) == FLOW_MAY_BE_DIRECT
-            && distance > 2 * FIRST_ANSWER_WINDOW
-    }
-
-    /// Returns whether `answer` must be updated for a TCP segment from the pod with this ACK number.
-    #[inline(always)]
-    #[must_use]
-    pub const fn lags_behind(&self, acknowledged: u32) -> bool {
-        self.state & FLOW_CONFIRMED != 0 && acknowledged.wrapping_sub(self.answer) >= SEQUENCE_STEP
-    }
 }
 
 /// Value of `KNOWN_REPLY`: the arguments of the tail call that rewrites a reply. Network byte order.
@@ -196,86 +167,16 @@ pub struct AffinityEntry {
     pub seen: Ticks,
 }
 
-/// The client sent FIN.
-pub const FLOW_CLIENT_FIN: u16 = 1 << 0;
-/// The pod sent FIN.
-pub const FLOW_POD_FIN: u16 = 1 << 1;
-/// The pod sent RST.
-pub const FLOW_RESET: u16 = 1 << 2;
-/// An RST arrived from the client's address. It may be spoofed, and the pod accepts it only if the sequence number
-/// matches (RFC 5961). The next packet in either direction clears this flag.
-pub const FLOW_CLIENT_RESET: u16 = 1 << 3;
-/// The pod has replied with a packet other than an RST. For a half-open UDP flow, the pod has replied to the most
-/// recent request.
-pub const FLOW_ANSWERED: u16 = 1 << 6;
-/// The client has acknowledged the pod's reply. Until then a TCP flow may be spoofed, and stays half-open.
-pub const FLOW_CONFIRMED: u16 = 1 << 8;
-/// Set with [`FLOW_CLIENT_RESET`] if the RST's sequence number is within [`FIRST_ANSWER_WINDOW`] of
-/// [`FlowEntry::answer`], so the RST is considered genuine. Each RST overwrites this flag, so if an attacker scans
-/// sequence numbers, the next wrong guess clears it again.
-pub const FLOW_RESET_CONFIRMED: u16 = 1 << 9;
-/// Set on a UDP flow if the client has sent a datagram directly to the pod since its last request to the VIP; see
-/// [`super::DirectRequest`].
-pub const FLOW_CONTESTED: u16 = 1 << 10;
-/// Set on a UDP flow if the client now addresses the pod directly, so the pod's replies are not translated.
-pub const FLOW_DIRECT: u16 = 1 << 11;
-/// Set on a half-open flow if the pod already has a connection from this client port. The next SYN is mapped to a
-/// different port.
-pub const FLOW_PORT_TAKEN: u16 = 1 << 12;
-/// Set on a half-open flow if the client also connects to pod IPs, so the pod may have a direct connection from the
-/// same client port.
-pub const FLOW_MAY_BE_DIRECT: u16 = 1 << 13;
-/// Set on a half-open flow if the Service uses session affinity. The affinity entry is written once the flow is
-/// established.
-pub const FLOW_HAS_AFFINITY: u16 = 1 << 4;
-/// Set on a half-open flow that was picked up mid-connection (without a SYN) because no other node has an entry for it.
-pub const FLOW_ADOPTED: u16 = 1 << 7;
-/// Set on an established flow that remains in `HALF_OPEN` because the flow table (`FLOWS`) was full.
-pub const FLOW_AWAITS_INSERT: u16 = 1 << 5;
-
-/// Returns whether the `FLOW_*` flags in `state` indicate a closed connection: an RST from the pod, or a FIN from both
-/// sides.
-#[inline(always)]
-#[must_use]
-pub const fn is_closed(state: u16) -> bool {
-    let fins = FLOW_CLIENT_FIN | FLOW_POD_FIN;
-    state & FLOW_RESET != 0 || state & fins == fins
-}
-
 /// How long a UDP flow is kept after its last packet; the same as conntrack's timeout for a UDP stream.
 pub const UDP_TIMEOUT_MS: u64 = 120_000;
 
 /// How long a closed flow (RST from the pod, or FIN from both sides) is kept, so that late packets still match it.
 pub const CLOSED_TIMEOUT_MS: u64 = 10_000;
-/// How long a flow is kept after a validated client RST ([`FLOW_RESET_CONFIRMED`]).
-pub const CONFIRMED_RESET_TIMEOUT_MS: u64 = 60_000;
-/// How long a flow is kept after an unvalidated client RST, unless TCP connections fill half of the flow table.
-pub const CLIENT_RESET_TIMEOUT_MS: u64 = 3_600_000;
-
-/// How long a TCP flow is kept after its last packet; the same as conntrack's timeout for an established connection.
-pub const TCP_TIMEOUT_MS: u64 = 5 * 24 * 3_600_000;
-/// How long a TCP flow is kept after the pod's FIN. A client that has disappeared never sends its own FIN.
-pub const POD_FIN_TIMEOUT_MS: u64 = 3_600_000;
 
 /// Grace period after a Service's Maglev tables change. During this period, TCP segments with no flow entry are dropped
 /// instead of reset, and the client retransmits them. A change reaches all nodes within 4 s (2 s until it is announced,
 /// plus 2 s of debounce); the period allows for one lost announcement.
 pub const TABLES_SETTLE_MS: u64 = 8_000;
-
-/// Minimum interval between updates of [`FlowEntry::seen`].
-pub const SEEN_INTERVAL_MS: u64 = 8_000;
-
-/// Sequence window for confirming a flow that was picked up mid-connection: the client's ACK number may exceed
-/// [`FlowEntry::answer`] by at most this much.
-pub const ANSWER_WINDOW: u32 = 1 << 20;
-/// Sequence window for confirming a flow that began with a SYN, and for validating RSTs. Few pods send data before the
-/// handshake completes (RFC 7413).
-pub const FIRST_ANSWER_WINDOW: u32 = 1 << 16;
-/// Number of client bytes that the pod must acknowledge before [`FlowEntry::answer`] is updated.
-pub const SEQUENCE_STEP: u32 = 1 << 14;
-
-/// Interval between attempts to insert a flow into `FLOWS` while that map is full.
-pub const INSERT_RETRY_INTERVAL_MS: u64 = 1_000;
 
 plain!(FlowKey = 40, FlowTableKey = 24, FlowEntry = 48 + SPARE, KnownReply = 24, AffinityEntry = 12);
 

@@ -2,8 +2,9 @@
 //! frame.
 
 use announcer_ebpf::{
-    abi::{Addr, FLOW_ANSWERED, FlowTableKey},
+    abi::{Addr, FlowTableKey},
     bench::{BenchFrame, HEAD_BYTES, KNOWN, KNOWN_FLOWS, LONG_BYTES, MANY, MANY_FLOWS, PAIRS, SAME},
+    conntrack::Phase,
     packet::{
         Frame, ethernet, ip, ipv4,
         transport::{ACK, SYN},
@@ -81,7 +82,7 @@ fn answer_syn(frame: PacketPointer) -> u32 {
             if let Some(flow) =
                 half_open::find_inlined(&FlowTableKey::of_port(client, frame.load(CLIENT_V4.1), ip::TCP))
             {
-                (*flow).state |= FLOW_ANSWERED;
+                (*flow).state = Phase::Answered.into();
             }
         }
     }

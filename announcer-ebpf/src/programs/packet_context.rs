@@ -5,6 +5,7 @@ use announcer_ebpf::{
         FlowKey, FragmentKey, NO_NODE, Outcome, PacketRoute, SERVICE_AFFINITY, ServiceEntry, ServiceKey, TablesHeader,
     },
     checksum::pseudo_header,
+    conntrack::Segment,
     hash::hash_flow,
     packet::{Frame, MAX_PART, ethernet, icmp, ip, ipv4, ipv6, transport},
     steering::{Packet, PacketKind, Route},
@@ -46,7 +47,7 @@ pub(crate) struct PacketContext {
     pub(super) hop: u8,
     /// [`FROM_CLIENT`], [`FROM_PEER`], [`HANDED_OVER`], [`HANDED_OVER_NEW`] or [`FROM_TUNNEL`].
     pub(super) origin: u8,
-    /// TCP flags; 0 for UDP.
+    /// TCP flags; 0 for UDP and for ICMP errors.
     pub(super) tcp_flags: u8,
     /// `ip::UNFRAGMENTED`, `FIRST_FRAGMENT` or `LATER_FRAGMENT`.
     pub(super) fragment: u8,
@@ -210,6 +211,13 @@ impl PacketContext {
     #[inline(always)]
     pub(super) const fn is_new_connection(&self) -> bool {
         self.flow.protocol == ip::TCP && transport::is_new_connection(self.tcp_flags)
+    }
+
+    /// Returns the packet as an input of the flow state machine.
+    #[inline(always)]
+    pub(super) const fn segment(&self) -> Segment {
+        let is_tcp = self.flow.protocol == ip::TCP;
+        Segment { is_tcp, flags: self.tcp_flags, sequence: self.tcp_sequence, ack: self.tcp_ack }
     }
 
     /// Returns whether this is an ICMP error that quotes a packet of the flow.

@@ -7,11 +7,14 @@ use std::{
     thread,
 };
 
-use announcer_ebpf::abi::{
-    FLOW_ANSWERED, FLOW_CONFIRMED, FlowEntry, FlowTableKey, HalfOpenFlow, NODE_ALIVE, NODE_PRESENT, NodeEntry, Outcome,
-    RUNTIME_CAPTURING, Runtime, ServiceEntry, map,
-};
 use announcer_ebpf::bench::{KNOWN, MANY, NEW, PAIRS, SAME};
+use announcer_ebpf::{
+    abi::{
+        FlowEntry, FlowTableKey, HalfOpenFlow, NODE_ALIVE, NODE_PRESENT, NodeEntry, Outcome, RUNTIME_CAPTURING,
+        Runtime, ServiceEntry, map,
+    },
+    conntrack::Phase,
+};
 use anyhow::{Result, bail};
 use aya::{
     maps::{Array, HashMap, Map, MapData, PerfEventArray},
@@ -259,6 +262,6 @@ pub(super) fn establish_all(rig: &mut Rig) -> Result<()> {
         }
     }
     let mut flows: HashMap<_, FlowTableKey, FlowEntry> = rig.map(map::FLOWS)?;
-    let state = FLOW_ANSWERED | FLOW_CONFIRMED;
+    let state = Phase::Established.into();
     Ok(taken.iter().try_for_each(|place| flows.insert(place.key(), FlowEntry { state, ..place.flow }, 0))?)
 }

@@ -3,11 +3,13 @@
 use std::time::Duration;
 
 use announcer::datapath::Store;
-use announcer_ebpf::abi::{
-    FLOW_ANSWERED, FLOW_CLIENT_FIN, FLOW_CLIENT_RESET, FLOW_CONFIRMED, FLOW_POD_FIN, FLOW_RESET, FLOW_RESET_CONFIRMED,
-    FlowEntry,
-    Outcome::{DeliveredKnown, DeliveredNew, DeliveredUnknown, ReplyNotOurs},
-    QUOTA_AFFINITIES, QUOTA_FLOWS, SERVICE_AFFINITY, ServiceEntry,
+use announcer_ebpf::{
+    abi::{
+        FlowEntry,
+        Outcome::{DeliveredKnown, DeliveredNew, DeliveredUnknown, ReplyNotOurs},
+        QUOTA_AFFINITIES, QUOTA_FLOWS, SERVICE_AFFINITY, ServiceEntry,
+    },
+    conntrack::Phase,
 };
 use anyhow::{Context, Result, ensure};
 
@@ -38,12 +40,11 @@ fn only_in(table: Table, protocol: u8) -> impl Fn(&mut Rig) -> Result<()> {
     }
 }
 
-/// Checks that the client's flow has exactly these `FLOW_*` bits, ignoring the handshake bits.
-fn state(expected: u16) -> impl Fn(&mut Rig) -> Result<()> {
+/// Checks that the client's flow in the flow table is in this phase.
+fn phase(expected: Phase) -> impl Fn(&mut Rig) -> Result<()> {
     move |rig| {
-        let state = rig.flow(Table::Full, rig.lan.flow_key(CLIENT_PORT, TCP))?.context("no flow")?.state
-            & !(FLOW_ANSWERED | FLOW_CONFIRMED);
-        ensure!(state == expected, "state {state:#x}, expected {expected:#x}");
+        let phase = rig.flow(Table::Full, rig.lan.flow_key(CLIENT_PORT, TCP))?.context("no flow")?.state.phase();
+        ensure!(phase == expected, "phase {phase:?}, expected {expected:?}");
         Ok(())
     }
 }
@@ -138,20 +139,20 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             }),
         opened("client and pod FINs are recorded in flow state")
             .ingress(data.clone(), known(&data))
-            .then("open", state(0))
+            .then("open", phase(Phase::Established))
             .ingress(client_fin.clone(), known(&client_fin))
-            .then("half closed", state(FLOW_CLIENT_FIN))
+            .then("half closed", phase(Phase::ClientFin))
             .egress(pod_fin.clone(), sent_on(&pod_fin))
-            .then("closed", state(FLOW_CLIENT_FIN | FLOW_POD_FIN))
+            .then("closed", phase(Phase::Closed))
             .ingress(data.clone(), known(&data)),
         opened("client RST is recorded in flow state")
             .ingress(data.clone(), known(&data))
             .ingress(client_rst.clone(), known(&client_rst))
-            .then("reset", state(FLOW_CLIENT_RESET)),
+            .then("reset", phase(Phase::ClientReset)),
         opened("pod RST is recorded in flow state")
             .ingress(data.clone(), known(&data))
             .egress(pod_rst.clone(), sent_on(&pod_rst))
-            .then("reset", state(FLOW_RESET)),
+            .then("reset", phase(Phase::PodReset)),
         opened("flow expires after 10 s of inactivity following pod RST")
             .ingress(data.clone(), known(&data))
             .egress(pod_rst.clone(), sent_on(&pod_rst))
@@ -168,17 +169,17 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             .ingress(data.clone(), known(&data))
             .ingress(client_rst.clone(), known(&client_rst))
             .ingress(data.clone(), known(&data))
-            .then("the client continues", state(0))
+            .then("the client continues", phase(Phase::Established))
             .ingress(client_rst.clone(), known(&client_rst))
             .egress(reply.clone(), sent_on(&reply))
-            .then("the pod continues", state(0)),
+            .then("the pod continues", phase(Phase::Established)),
         opened("client RST sequence number is validated after 1 GiB transfer")
             .ingress(data.clone(), known(&data))
             .egress(all_read.clone(), sent_on(&all_read))
             .ingress(own_rst.clone(), known(&own_rst))
-            .then("old sequence number", state(FLOW_CLIENT_RESET))
+            .then("old sequence number", phase(Phase::ClientReset))
             .ingress(late_rst.clone(), known(&late_rst))
-            .then("expected sequence number", state(FLOW_CLIENT_RESET | FLOW_RESET_CONFIRMED)),
+            .then("expected sequence number", phase(Phase::ValidatedReset)),
         Row::new("UDP flow is established if pod is still sending after 2 s", here)
             .ingress(udp.clone(), new(&udp))
             .egress(datagram.clone(), sent_on(&datagram))
@@ -194,12 +195,12 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
         opened("client RST with valid sequence number is trusted until invalid RST or pod traffic follows")
             .ingress(data.clone(), known(&data))
             .ingress(own_rst.clone(), known(&own_rst))
-            .then("expected sequence number", state(FLOW_CLIENT_RESET | FLOW_RESET_CONFIRMED))
+            .then("expected sequence number", phase(Phase::ValidatedReset))
             .ingress(client_rst.clone(), known(&client_rst))
-            .then("possibly spoofed", state(FLOW_CLIENT_RESET))
+            .then("possibly spoofed", phase(Phase::ClientReset))
             .ingress(own_rst.clone(), known(&own_rst))
             .egress(reply.clone(), sent_on(&reply))
-            .then("the pod continues", state(0)),
+            .then("the pod continues", phase(Phase::Established)),
         Row::new("flow stays half-open until client acknowledges SYN-ACK", here)
             .ingress(syn.clone(), new(&syn))
             .ingress(data.clone(), known(&data))
@@ -224,7 +225,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             .ingress(client_rst.clone(), known(&client_rst))
             .ingress(syn.clone(), known(&syn))
             .ingress(data.clone(), known(&data))
-            .then("open", state(0)),
+            .then("open", phase(Phase::Established)),
     ]
 }
 
@@ -385,6 +386,6 @@ pub fn full_table_keeps_existing_flows() -> Result<()> {
     rig.set_flow(Table::Half, lan.flow_key(last, TCP), FlowEntry { seen: ago(2_000)?, ..waiting })?;
     rig.run(Hook::Xdp, &Packet::tcp(lan.via_leader(), lan.to()).from_port(last).bytes())?;
     let placed = rig.flow(Table::Full, lan.flow_key(last, TCP))?.context("the new flow did not get the free entry")?;
-    ensure!(placed.state == FLOW_ANSWERED | FLOW_CONFIRMED, "state {:#x}", placed.state);
+    ensure!(placed.state == Phase::Established.into(), "state {:x?}", placed.state);
     Ok(())
 }

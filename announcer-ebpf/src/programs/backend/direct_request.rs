@@ -3,29 +3,23 @@
 //! only read.
 
 use announcer_ebpf::{
-    abi::{
-        Addr, DirectRequest, FLOW_ADOPTED, FLOW_ANSWERED, FLOW_AWAITS_INSERT, FLOW_CONFIRMED, FLOW_CONTESTED,
-        FLOW_DIRECT, FLOW_MAY_BE_DIRECT, FlowEntry, FlowTableKey, SourceKind, TablesHeader, addr_bit, hash_addr,
-        is_closed,
-    },
+    abi::{Addr, FlowEntry, FlowTableKey, SourceKind, TablesHeader, addr_bit, hash_addr},
+    conntrack,
     packet::{
         Frame, ethernet, ip, ipv4, ipv6,
         transport::{self, ACK, SYN},
     },
 };
 
-use super::{flow_table::find, half_open};
-use crate::{
-    maps::FLOWS,
-    programs::{
-        counters::now,
-        hook::Hook,
-        lookup::{
-            endpoint, find_source, has_xdp, link, maybe_endpoint, maybe_node_port, maybe_peer, own_mac,
-            service_first_bucket, tables,
-        },
-        packet_pointer::PacketPointer,
+use super::flow_table::find;
+use crate::programs::{
+    counters::now,
+    hook::Hook,
+    lookup::{
+        endpoint, find_source, has_xdp, link, maybe_endpoint, maybe_node_port, maybe_peer, own_mac,
+        service_first_bucket, tables,
     },
+    packet_pointer::PacketPointer,
 };
 
 /// Returns whether a packet that is not for a VIP may be a direct request: a SYN or datagram to a possible pod IP or
@@ -69,13 +63,12 @@ fn add_client(tables_header: *const TablesHeader, client: Addr) {
     unsafe { *word |= bit };
 }
 
-/// Returns the initial flags for a new TCP flow: [`FLOW_MAY_BE_DIRECT`] if the client also connects to pods directly,
-/// otherwise 0.
+/// Returns whether a client may also connect to pods directly.
 #[inline(always)]
-pub(crate) fn state_of(tables_header: *const TablesHeader, client: Addr) -> u16 {
+pub(crate) fn has_client(tables_header: *const TablesHeader, client: Addr) -> bool {
     let (word, bit) = bit_of(tables_header, client);
     // SAFETY: the pointer refers to a valid map value.
-    if unsafe { *word } & bit != 0 { FLOW_MAY_BE_DIRECT } else { 0 }
+    unsafe { *word & bit != 0 }
 }
 
 /// Returns the packet's flow table key, destination address and destination port. Returns `None` if the packet has IP
@@ -101,13 +94,6 @@ fn ends<const V6: bool>(frame: PacketPointer) -> Option<(FlowTableKey, Addr, u16
     }
 }
 
-/// Returns whether a half-open TCP flow with these `FLOW_*` flags could result solely from stray or spoofed segments.
-#[inline(always)]
-const fn may_be_spoofed(state: u16) -> bool {
-    const ADOPTED_AND_ANSWERED: u16 = FLOW_ADOPTED | FLOW_ANSWERED;
-    state & FLOW_CONFIRMED == 0 && state & ADOPTED_AND_ANSWERED != ADOPTED_AND_ANSWERED
-}
-
 /// Handles a packet that is addressed directly to a pod. If a load-balanced flow uses the same client port and pod,
 /// updates or removes its entry so that the pod's replies are not translated. Always returns 0.
 #[inline(always)]
@@ -125,8 +111,9 @@ pub(crate) fn note<H: Hook>(hook: H) -> u32 {
         return 0;
     }
     let Some((key, addr, port)) = (if v6 { ends::<true>(frame) } else { ends::<false>(frame) }) else { return 0 };
-    // Of a peer's frames, only the SYNs of a node itself count. A client's SYN may be one that was handed over and passes tc once more,
-    // already translated. And pods' addresses change so often that they would fill the Bloom filter.
+    // Of a peer's frames, only the SYNs of a node itself count. A client's SYN may be one that was handed over and
+    // passes tc once more, already translated. And pods' addresses change so often that they would fill the Bloom
+    // filter.
     let is_from_peer = maybe_peer(tables.cast(), from);
     let is_node = |kind| kind == SourceKind::Node as u16 || kind == SourceKind::Neighbour as u16;
     if is_from_peer && !(key.protocol == ip::TCP && find_source(key.client).is_some_and(|source| is_node(source.kind)))
@@ -151,26 +138,8 @@ pub(crate) fn note<H: Hook>(hook: H) -> u32 {
     // A NIC may strip a priority tag before XDP. tc then sees the tag, and cannot tell that XDP has already translated
     // the frame.
     let may_be_translated = is_from_peer || H::TC && has_xdp(tables.cast());
-    if key.protocol == ip::UDP {
-        match DirectRequest::of(entry, found.half_open != 0, now) {
-            DirectRequest::Contests => (entry.answer, entry.state) = (now, entry.state | FLOW_CONTESTED),
-            DirectRequest::Waits => {}
-            // The client's next request to the VIP starts a new flow.
-            DirectRequest::Wins if found.half_open != 0 && entry.state & FLOW_AWAITS_INSERT == 0 => {
-                half_open::free(found.entry)
-            }
-            DirectRequest::Wins => entry.state |= FLOW_DIRECT,
-        }
-    } else if found.half_open != 0 && !may_be_translated && may_be_spoofed(entry.state) {
-        // Otherwise, the pod's reply to this SYN would be translated to the VIP.
-        half_open::free(found.entry);
-    } else if is_closed(entry.state) {
-        // The pod may answer for the earlier connection first (TIME_WAIT), and the client must get that.
-        if found.half_open != 0 {
-            half_open::free(found.entry);
-        } else {
-            let _ = FLOWS.remove(key);
-        }
+    if conntrack::on_direct_request(entry, found.table(), key.protocol == ip::TCP, may_be_translated, now) {
+        found.remove(&key);
     }
     0
 }

@@ -2,10 +2,10 @@
 
 use announcer_ebpf::{
     abi::{
-        Addr, BOTH_WAYS, CLOSED_TIMEOUT_MS, ENDPOINT_PRESENT, EndpointEntry, FLOW_DIRECT, FlowEntry, FlowKey,
-        FlowTableKey, ReplyKey, Tables, Ticks, UDP_TIMEOUT_MS, elapsed, is_closed, shared_ports_index, ticks_of_ms,
+        Addr, BOTH_WAYS, ENDPOINT_PRESENT, EndpointEntry, FlowEntry, FlowKey, FlowTableKey, ReplyKey, Tables, Ticks,
+        shared_ports_index,
     },
-    packet::ip,
+    conntrack::{self, Table},
 };
 
 use super::half_open;
@@ -22,6 +22,23 @@ pub(crate) struct Found {
     pub(crate) half_open: u32,
     /// The direction of the entry's key.
     pub(crate) direction: u8,
+}
+
+impl Found {
+    #[inline(always)]
+    pub(crate) const fn table(&self) -> Table {
+        Table::of(self.half_open != 0)
+    }
+
+    /// Removes the entry, which was found under `key`.
+    #[inline(always)]
+    pub(crate) fn remove(&self, key: &FlowTableKey) {
+        if self.half_open != 0 {
+            half_open::free(self.entry);
+        } else {
+            let _ = FLOWS.remove(key);
+        }
+    }
 }
 
 /// Looks up a flow in the flow table, then in the half-open table. If another CPU establishes the flow between the two
@@ -53,7 +70,7 @@ pub(crate) fn find_request(flow: &FlowKey, by_port: Option<Found>) -> Option<Fou
 #[inline(always)]
 pub(crate) fn find_reply(tables: *const Tables, reply: &ReplyKey) -> Option<Found> {
     // SAFETY: the pointer refers to a valid map value.
-    let is_by_vip = |found: &Found| unsafe { (*found.entry).state } & FLOW_DIRECT == 0;
+    let is_by_vip = |found: &Found| !unsafe { (*found.entry).state }.is_direct();
     let is_this = |found: &Found| is_reply_of(tables, found.entry, reply) && is_by_vip(found);
     let key = FlowTableKey::of_port(reply.client, reply.client_port, reply.protocol);
     if let Some(found) = find(&key).filter(is_this) {
@@ -123,12 +140,6 @@ pub(crate) fn reply_key_of(
     FlowTableKey::of_reply(&ReplyKey { pod, client, pod_port, client_port, protocol })
 }
 
-/// Returns whether a flow is closed and has been idle for longer than the closed-flow timeout.
-#[inline(always)]
-pub(crate) const fn is_over(state: u16, seen: Ticks, now: Ticks) -> bool {
-    is_closed(state) && elapsed(now, seen) > ticks_of_ms(CLOSED_TIMEOUT_MS)
-}
-
 /// Returns the endpoint with this index, if it still exists and the index was not reused.
 #[inline(always)]
 pub(crate) fn valid_endpoint(tables: *const Tables, index: u16, generation: u32) -> Option<*const EndpointEntry> {
@@ -142,9 +153,6 @@ pub(crate) fn valid_endpoint(tables: *const Tables, index: u16, generation: u32)
 #[inline(always)]
 pub(crate) fn is_alive(tables: *const Tables, entry: *const FlowEntry, protocol: u8, now: Ticks) -> bool {
     // SAFETY: the pointer refers to a valid map value.
-    let (state, seen, index, generation) =
-        unsafe { ((*entry).state, (*entry).seen, (*entry).endpoint, (*entry).generation) };
-    !is_over(state, seen, now)
-        && (protocol != ip::UDP || elapsed(now, seen) <= ticks_of_ms(UDP_TIMEOUT_MS))
-        && valid_endpoint(tables, index, generation).is_some()
+    let entry = unsafe { &*entry };
+    conntrack::holds_ports(entry, protocol, now) && valid_endpoint(tables, entry.endpoint, entry.generation).is_some()
 }

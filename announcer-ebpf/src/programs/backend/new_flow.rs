@@ -6,6 +6,7 @@ use announcer_ebpf::{
         Addr, ENDPOINT_PRESENT, FlowEntry, FlowKey, FlowTableKey, NO_NODE, Outcome, POLICY_BY_UDP,
         POLICY_REPLY_BY_LEADER, TablesHeader, hash_addr,
     },
+    conntrack::{self, NewFlow, Segment},
     handover,
     hash::{hash_flow, remix, row},
     packet::{
@@ -97,6 +98,7 @@ pub(crate) fn packet<H: Hook>(hook: H, frame_len: u32) -> u32 {
     if pod.flags & ENDPOINT_PRESENT == 0 {
         return SLOW_PATH;
     }
+    let new = NewFlow { may_be_direct: direct_request::has_client(header, flow.client), ..NewFlow::default() };
     let entry = FlowEntry {
         vip: flow.vip,
         port: flow.port,
@@ -104,13 +106,10 @@ pub(crate) fn packet<H: Hook>(hook: H, frame_len: u32) -> u32 {
         port_at_pod: flow.client_port,
         endpoint: index,
         generation: pod.generation,
-        seen: now,
         vip_index: service.vip as u16,
         leader: NO_NODE,
         link: link_slot() as u16 + 1,
-        answer: sequence,
-        state: direct_request::state_of(header, flow.client),
-        ..FlowEntry::default()
+        ..conntrack::open(Segment::tcp(transport::SYN, sequence, 0), new, now)
     };
     if !places.store_new(&key, &raw const entry, now) {
         return SLOW_PATH;

@@ -2,9 +2,10 @@
 
 use announcer_ebpf::{
     abi::{
-        BOTH_WAYS, ENDPOINT_PRESENT, ENDPOINT_READY, FLOW_ADOPTED, FLOW_HAS_AFFINITY, FlowEntry, FlowKey, FlowTableKey,
-        Outcome, REQUESTS, ReplyKey, ServiceEntry, Tables, elapsed, hash_addr, shared_ports_index,
+        BOTH_WAYS, ENDPOINT_PRESENT, ENDPOINT_READY, FlowEntry, FlowKey, FlowTableKey, Outcome, REQUESTS, ReplyKey,
+        ServiceEntry, Tables, elapsed, hash_addr, shared_ports_index,
     },
+    conntrack::{self, NewFlow},
     hash::{remix, row},
     packet::ip,
 };
@@ -164,6 +165,8 @@ pub(crate) extern "C" fn announcer_store_flow(packet: *mut PacketContext, servic
     }
     // If this port was just used for a connection to the VIP, any state on the pod belongs to that connection.
     let is_doubtful = packet.flow.protocol == ip::TCP && packet.reopened_port == 0;
+    let may_be_direct = is_doubtful && direct_request::has_client(tables.cast(), packet.flow.client);
+    let new = NewFlow { has_affinity: keeps_endpoint, may_be_direct, is_provisional: false };
     let entry = FlowEntry {
         vip: packet.flow.vip,
         port: packet.flow.port,
@@ -171,15 +174,10 @@ pub(crate) extern "C" fn announcer_store_flow(packet: *mut PacketContext, servic
         port_at_pod: packet.client_port,
         endpoint: packet.endpoint,
         generation,
-        seen: packet.now,
-        state: if keeps_endpoint { FLOW_HAS_AFFINITY } else { 0 }
-            | if packet.is_new_connection() { 0 } else { FLOW_ADOPTED }
-            | if is_doubtful { direct_request::state_of(tables.cast(), packet.flow.client) } else { 0 },
         vip_index: packet.vip_index,
         leader: packet.leader,
         link: link_slot() as u16 + 1,
-        answer: if packet.is_new_connection() { packet.tcp_sequence } else { packet.tcp_ack },
-        ..FlowEntry::default()
+        ..conntrack::open(packet.segment(), new, packet.now)
     };
     let key = request_key(&packet.flow, packet.direction);
     half_open::store(&key, &raw const entry, packet.now);

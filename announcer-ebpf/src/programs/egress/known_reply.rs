@@ -5,10 +5,8 @@
 //! direct packet writes. [`find`] only reads, and tail-calls [`rewrite`] for load-balanced replies only.
 
 use announcer_ebpf::{
-    abi::{
-        Addr, FLOW_ANSWERED, FLOW_CLIENT_RESET, FLOW_DIRECT, FlowTableKey, KnownReply, NO_NODE, Outcome, POLICY_BY_UDP,
-        SEEN_INTERVAL_MS, Tables, TablesHeader, elapsed, ticks_of_ms,
-    },
+    abi::{Addr, FlowTableKey, KnownReply, NO_NODE, Outcome, POLICY_BY_UDP, Tables, TablesHeader},
+    conntrack,
     packet::{
         Frame, ethernet, ip, ipv4, ipv6,
         transport::{self, FIN, RST, SYN},
@@ -70,16 +68,12 @@ pub(crate) fn find<const V6: bool>(skb: *mut __sk_buff, tables: *const Tables) -
     let Some(now) = now_by(header) else { return 0 };
     // SAFETY: the pointers refer to valid map values.
     let (entry, endpoint) = unsafe { (&mut *entry, &*endpoint(tables, (*entry).endpoint)) };
-    let needs_update = entry.state & (FLOW_CLIENT_RESET | FLOW_DIRECT) != 0
-        || tcp && entry.state & FLOW_ANSWERED == 0
-        || elapsed(now, entry.seen) >= ticks_of_ms(SEEN_INTERVAL_MS);
+    let is_steady = conntrack::is_steady_for_reply(entry, tcp, now);
     let is_of_pod = endpoint.addr == pod && endpoint.port == pod_port && endpoint.generation == entry.generation;
-    if needs_update || !is_of_pod || entry.leader != NO_NODE || leaves_by_other_link(skb, header, entry.link) {
+    if !is_steady || !is_of_pod || entry.leader != NO_NODE || leaves_by_other_link(skb, header, entry.link) {
         return 0;
     }
-    if entry.lags_behind(acknowledged) {
-        entry.answer = acknowledged;
-    }
+    conntrack::follow_ack(entry, acknowledged);
     let new_ports = u32::from(entry.port) | u32::from(entry.client_port) << 16;
     let Some(reply) = KNOWN_REPLY.get_ptr_mut(0) else { return 0 };
     // SAFETY: this CPU's map value; programs of one hook do not interrupt each other.

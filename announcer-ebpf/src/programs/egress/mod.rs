@@ -1,7 +1,7 @@
 //! tc egress: changes the source of a pod's reply back to the VIP. The reply then goes straight to the client (DSR).
 //!
-//! Only helpers write to the packet here. They handle checksums that are completed later, by hardware or segmentation. A
-//! direct write would also make the kernel copy every cloned packet that leaves, ours or not.
+//! Only helpers write to the packet here. They handle checksums that are completed later, by hardware or segmentation.
+//! A direct write would also make the kernel copy every cloned packet that leaves, ours or not.
 
 pub(super) mod icmp;
 pub(super) mod known_reply;
@@ -10,11 +10,10 @@ pub(super) mod reply_by_leader;
 
 use announcer_ebpf::{
     abi::{
-        Addr, BOTH_WAYS, FLOW_ANSWERED, FLOW_AWAITS_INSERT, FLOW_CLIENT_RESET, FLOW_CONFIRMED, FLOW_POD_FIN,
-        FLOW_PORT_TAKEN, FLOW_RESET, FLOW_RESET_CONFIRMED, FRAGMENT_TIMEOUT_MS, FlowEntry, FlowTableKey, FragmentEntry,
-        FragmentKey, NO_NODE, Outcome, PacketRoute, ReplyKey, SEEN_INTERVAL_MS, TAIL_CALL_KNOWN_REPLY, elapsed,
-        hash_addr, ticks_of_ms,
+        Addr, BOTH_WAYS, FRAGMENT_TIMEOUT_MS, FlowEntry, FlowTableKey, FragmentEntry, FragmentKey, NO_NODE, Outcome,
+        PacketRoute, ReplyKey, TAIL_CALL_KNOWN_REPLY, elapsed, hash_addr, ticks_of_ms,
     },
+    conntrack::{self, ReplyMatch, Segment},
     packet::{Frame, ethernet, ip, ipv4, ipv6, transport},
 };
 use aya_ebpf::{
@@ -26,7 +25,6 @@ use aya_ebpf::{
 use super::{
     backend::{
         flow_table::{find, find_reply, request_key_of},
-        half_open,
         known_flow::announcer_note_udp_reply,
         rewrite::{HeaderRewrite, rewrite_addr_with_helpers, rewrite_with_helpers},
     },
@@ -37,7 +35,7 @@ use super::{
     lookup::{link_of_flow, maybe_endpoint, tables, tables_header},
     packet_pointer::PacketPointer,
 };
-use crate::maps::{FLOWS, FRAGMENTS, TAIL_CALLS};
+use crate::maps::{FRAGMENTS, TAIL_CALLS};
 
 const NOT_OURS: u32 = Outcome::ReplyNotOurs as u32;
 const MALFORMED: u32 = Outcome::DropReplyMalformed as u32;
@@ -83,7 +81,7 @@ pub(crate) fn reply(context: &TcContext) -> i32 {
         return TC_ACT_REDIRECT;
     }
     let frame = PacketPointer::of_skb(skb);
-    // Ends the chain of programs for a frame to another node: Cilium's host firewall drops EtherTypes that it does not know.
+    // Ends the chain of programs for a frame to another node: Cilium's host firewall drops unknown EtherTypes.
     // SAFETY: the length is checked before the header is read.
     if frame.has(ethernet::LEN) && ingress::is_between_nodes(unsafe { frame.load(ethernet::ETHER_TYPE) }) {
         TC_ACT_OK
@@ -209,44 +207,33 @@ extern "C" fn announcer_translate_reply(skb: *mut __sk_buff) -> u32 {
     if !is_complete {
         return drop_malformed();
     }
-    // The pod has closed this connection and is accepting a new one to its pod IP. A new connection through the VIP
-    // would have cleared the state first.
-    const ACCEPTS: u8 = transport::SYN | transport::ACK;
-    const ENDED: u16 = FLOW_POD_FIN | FLOW_RESET | FLOW_CLIENT_RESET;
-    if flags & ACCEPTS == ACCEPTS && entry.state & ENDED != 0 {
-        if found.half_open != 0 {
-            half_open::free(found.entry);
-        } else {
-            let _ = FLOWS.remove(table_key(&key, found.direction));
+    let segment = Segment { is_tcp: tcp, flags, sequence: (numbers >> 32) as u32, ack: numbers as u32 };
+    match conntrack::match_reply(&entry, found.table(), segment) {
+        ReplyMatch::SameFlow => {}
+        ReplyMatch::Superseded => {
+            found.remove(&table_key(&key, found.direction));
+            return NOT_OURS;
         }
-        return NOT_OURS;
-    }
-    let is_plain_segment = tcp && flags & (transport::SYN | transport::RST) == 0;
-    if is_plain_segment && found.half_open != 0 && entry.is_other_connection((numbers >> 32) as u32, numbers as u32) {
-        // Set the flag on the request-direction entry, which is the one that the next SYN finds.
-        let of_requests = if found.direction == BOTH_WAYS {
-            Some(found)
-        } else {
-            find(&request_key_of(&table_key(&key, found.direction), found.entry))
-        };
-        if let Some(found) = of_requests {
-            // SAFETY: the pointer refers to a valid map value.
-            unsafe { (*found.entry).state |= FLOW_PORT_TAKEN };
+        ReplyMatch::OtherConnection => {
+            let of_requests = if found.direction == BOTH_WAYS {
+                Some(found)
+            } else {
+                find(&request_key_of(&table_key(&key, found.direction), found.entry))
+            };
+            if let Some(found) = of_requests {
+                // SAFETY: the pointer refers to a valid map value.
+                conntrack::note_port_taken(unsafe { &mut *found.entry });
+            }
+            return NOT_OURS;
         }
-        return NOT_OURS;
     }
     let Some(now) = now() else { return Outcome::Expired as u32 };
     if capture::is_on() {
         capture::note_reply(&key, &entry);
     }
-    let closing_flags = flags & (transport::FIN | transport::RST);
-    // If the pod keeps sending, it has rejected the RST from the client's address.
-    let is_reset = entry.state & FLOW_CLIENT_RESET != 0;
-    let is_answer = tcp && closing_flags == 0 && (entry.state & FLOW_ANSWERED == 0 || flags & transport::SYN != 0);
-    let is_due = tcp && entry.lags_behind(numbers as u32) || elapsed(now, entry.seen) >= ticks_of_ms(SEEN_INTERVAL_MS);
     if !tcp && found.half_open != 0 && found.direction == BOTH_WAYS {
         announcer_note_udp_reply(key.client.high, key.client.low, key.client_port.into(), now);
-    } else if closing_flags != 0 || is_reset || is_answer || is_due {
+    } else if conntrack::reply_needs_update(&entry, segment, now) {
         update_entry(found.entry, u32::from(flags), now, numbers);
         if found.direction != BOTH_WAYS
             && let Some(other) = find(&request_key_of(&table_key(&key, found.direction), found.entry))
@@ -412,24 +399,9 @@ fn table_key(reply: &ReplyKey, direction: u8) -> FlowTableKey {
 /// TCP sequence number in its upper 32 bits and the acknowledgement number in its lower 32 bits.
 #[inline(never)]
 fn update_entry(entry: *mut FlowEntry, tcp_flags: u32, now: u32, numbers: u64) -> u32 {
-    let has = |flag: u8| tcp_flags & u32::from(flag) != 0;
-    let answered = if tcp_flags != 0 { FLOW_ANSWERED } else { 0 };
-    let state = if has(transport::RST) { FLOW_RESET } else { answered };
-    let state = if has(transport::FIN) { state | FLOW_POD_FIN } else { state };
-    // SAFETY: a map value. If two CPUs update `state` at once, a closed flow may only be kept longer.
-    unsafe {
-        if (*entry).state & FLOW_CONFIRMED != 0 {
-            (*entry).answer = numbers as u32;
-        } else if tcp_flags != 0 && ((*entry).state & FLOW_ANSWERED == 0 || has(transport::SYN)) {
-            (*entry).answer = ((numbers >> 32) as u32).wrapping_add(u32::from(has(transport::SYN)));
-        }
-        (*entry).state = (*entry).state & !(FLOW_CLIENT_RESET | FLOW_RESET_CONFIRMED) | state;
-        // A flow waiting for room in `FLOWS` retries when `seen` is old enough, so a busy pod must not keep refreshing
-        // it.
-        let is_due = elapsed(now, (*entry).seen) >= ticks_of_ms(SEEN_INTERVAL_MS);
-        if (*entry).state & FLOW_AWAITS_INSERT == 0 || has(transport::FIN | transport::RST) || is_due {
-            (*entry).seen = now;
-        }
-    }
+    let (sequence, ack) = ((numbers >> 32) as u32, numbers as u32);
+    let segment = Segment { is_tcp: tcp_flags != 0, flags: tcp_flags as u8, sequence, ack };
+    // SAFETY: a map value. If two CPUs update its state at once, a closed flow may only be kept longer.
+    let _ = conntrack::on_reply(unsafe { &mut *entry }, false, segment, now);
     0
 }

@@ -8,11 +8,11 @@
 
 use announcer_ebpf::{
     abi::{
-        Addr, ENDPOINT_PRESENT, FLOW_ANSWERED, FLOW_CONFIRMED, FlowKey, FlowTableKey, NO_NODE, NODE_ALIVE,
-        NODE_PRESENT, NODE_SELF, Outcome, SEEN_INTERVAL_MS, Tables, TablesHeader, elapsed, hash_addr_v4, hash_addr_v6,
-        ticks_of_ms,
+        Addr, ENDPOINT_PRESENT, FlowKey, FlowTableKey, NO_NODE, NODE_ALIVE, NODE_PRESENT, NODE_SELF, Outcome, Tables,
+        TablesHeader, hash_addr_v4, hash_addr_v6,
     },
     checksum::pseudo_header,
+    conntrack,
     handover::{self, wire},
     hash::{addresses_v4, addresses_v6, flow_hash, ports},
     packet::{
@@ -259,8 +259,7 @@ fn deliver<H: Hook, const V6: bool>(hook: H, tables: *const Tables, ip: PacketPo
         || entry.leader != NO_NODE
         || endpoint.generation != entry.generation
         || endpoint.flags & ENDPOINT_PRESENT == 0
-        || (entry.state != 0 && entry.state != FLOW_ANSWERED | FLOW_CONFIRMED)
-        || elapsed(now, entry.seen) >= ticks_of_ms(SEEN_INTERVAL_MS)
+        || !conntrack::is_steady_for_request(entry, now)
     {
         return SLOW_PATH;
     }

@@ -9,12 +9,11 @@ use std::{
 use announcer_core::explain::connections::{Connection, Progress};
 use announcer_ebpf::{
     abi::{
-        BOTH_WAYS, CLIENT_RESET_TIMEOUT_MS, CLOSED_TIMEOUT_MS, CONFIRMED_RESET_TIMEOUT_MS, FLOW_ANSWERED,
-        FLOW_AWAITS_INSERT, FLOW_CLIENT_RESET, FLOW_CONFIRMED, FLOW_POD_FIN, FLOW_RESET, FLOW_RESET_CONFIRMED,
-        FlowEntry, FlowKey, MAX_AFFINITIES, NO_NODE, POD_FIN_TIMEOUT_MS, QUOTA_AFFINITIES, QUOTA_FLOWS, REPLIES,
-        SERVICE_AFFINITY, ServiceKey, TCP_TIMEOUT_MS, TICK_SHIFT, Ticks, UDP_TIMEOUT_MS, VipEntry, elapsed, is_closed,
+        BOTH_WAYS, CLOSED_TIMEOUT_MS, FlowEntry, FlowKey, MAX_AFFINITIES, NO_NODE, QUOTA_AFFINITIES, QUOTA_FLOWS,
+        REPLIES, SERVICE_AFFINITY, ServiceKey, TICK_SHIFT, Ticks, UDP_TIMEOUT_MS, VipEntry, elapsed,
         shared_ports_index, ticks_of_ms,
     },
+    conntrack::{self, Table},
     handover::owner,
     hash::hash_flow,
 };
@@ -45,10 +44,6 @@ impl<S: Store> MapSync<S> {
     pub fn scan(&mut self, now: Ticks, capacity: u32) -> Result<FlowScan, Error> {
         // UDP flows are not counted. Otherwise an attacker could spoof them to shorten the timeout for spoofed RSTs.
         let is_half_full = self.last_scan.connections > u64::from(capacity / 2);
-        let after_client_reset = if is_half_full { CLOSED_TIMEOUT_MS } else { CLIENT_RESET_TIMEOUT_MS };
-        let is_over = |protocol, state, seen, half_open| {
-            elapsed(now, seen) > ticks_of_ms(flow_lifetime_ms(protocol, state, half_open, after_client_reset))
-        };
         let (mut scan, mut connections) = (FlowScan::default(), 0);
         let replies_by =
             self.vips.values().map(|(index, written)| (*index as u16, VipEntry::reply_leader(written.flags)));
@@ -59,7 +54,8 @@ impl<S: Store> MapSync<S> {
         let has_removed_all = self.store.retain_flows(&mut |at, entry, half_open| {
             let has_pod = self.endpoints.is_current(entry.endpoint, entry.generation);
             let is_abandoned = !has_pod && elapsed(now, entry.seen) > ticks_of_ms(CLOSED_TIMEOUT_MS);
-            if is_abandoned || is_over(at.protocol, entry.state, entry.seen, half_open) {
+            let lifetime = conntrack::lifetime(entry.state, Table::of(half_open), at.protocol, is_half_full);
+            if is_abandoned || elapsed(now, entry.seen) > lifetime {
                 return false;
             }
             *(if half_open { &mut scan.half_open } else { &mut scan.flows }) += 1;
@@ -80,7 +76,7 @@ impl<S: Store> MapSync<S> {
                 ..FlowKey::default()
             };
             let key = service_of(&flow);
-            let is_reset = entry.state & FLOW_RESET_CONFIRMED != 0;
+            let is_reset = entry.state.has_validated_reset();
             if let Some(position) = self.table_position(&key, &flow).filter(|_| !is_reset) {
                 *needed.entry(key).or_default().entry(position).or_default() += 1;
             }
@@ -168,30 +164,11 @@ fn service_of(flow: &FlowKey) -> ServiceKey {
     ServiceKey { addr: flow.vip, port: flow.port, protocol: flow.protocol, ..ServiceKey::default() }
 }
 
-/// The idle timeout, in milliseconds, of a flow with this `FLOW_*` state. `after_client_reset` is the timeout after an
-/// unvalidated client RST.
-#[must_use]
-pub fn flow_lifetime_ms(protocol: u8, state: u16, half_open: bool, after_client_reset: u64) -> u64 {
-    if is_closed(state) {
-        CLOSED_TIMEOUT_MS
-    } else if state & FLOW_RESET_CONFIRMED != 0 {
-        CONFIRMED_RESET_TIMEOUT_MS
-    } else if half_open && state & FLOW_AWAITS_INSERT == 0 || protocol != TCP || state & FLOW_CONFIRMED == 0 {
-        UDP_TIMEOUT_MS
-    } else if state & FLOW_CLIENT_RESET != 0 {
-        after_client_reset
-    } else if state & FLOW_POD_FIN != 0 {
-        POD_FIN_TIMEOUT_MS
-    } else {
-        TCP_TIMEOUT_MS
-    }
-}
-
 /// The state of a TCP connection, for display.
 pub fn connection(flow: &FlowEntry, now: Ticks) -> Connection {
-    let progress = if flow.state & FLOW_CONFIRMED != 0 {
+    let progress = if flow.state.is_confirmed() {
         Progress::Confirmed
-    } else if flow.state & (FLOW_ANSWERED | FLOW_RESET) != 0 {
+    } else if flow.state.is_answered() {
         Progress::Answered
     } else {
         Progress::Delivered
@@ -200,24 +177,3 @@ pub fn connection(flow: &FlowEntry, now: Ticks) -> Connection {
 }
 
 const TCP: u8 = 6;
-#[cfg(test)]
-mod tests {
-    use announcer_ebpf::abi::FLOW_CLIENT_FIN;
-
-    use super::*;
-
-    #[test]
-    fn flow_timeout_depends_on_protocol_and_state() {
-        let (tcp, udp, both) = (6, 17, FLOW_CLIENT_FIN | FLOW_POD_FIN);
-        let of = |protocol, state, half_open| flow_lifetime_ms(protocol, state, half_open, 7);
-        let open = FLOW_ANSWERED | FLOW_CONFIRMED;
-        assert_eq!((of(tcp, open, false), of(tcp, open | FLOW_CLIENT_FIN, false)), (432_000_000, 432_000_000));
-        assert_eq!((of(tcp, open | both, false), of(tcp, open | FLOW_RESET, false)), (10_000, 10_000));
-        assert_eq!(
-            (of(tcp, open, true), of(tcp, FLOW_ANSWERED, false), of(udp, 0, false)),
-            (120_000, 120_000, 120_000)
-        );
-        assert_eq!((of(tcp, open | FLOW_CLIENT_RESET, false), of(tcp, open | FLOW_POD_FIN, false)), (7, 3_600_000));
-        assert_eq!(of(tcp, open | FLOW_CLIENT_RESET | FLOW_RESET_CONFIRMED, false), 60_000);
-    }
-}

@@ -3,9 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use announcer_ebpf::abi::{
-    FLOW_CLIENT_FIN, FLOW_CLIENT_RESET, FLOW_POD_FIN, FLOW_RESET, FlowEntry, FlowTableKey, Ticks, elapsed, ticks_of_ms,
-};
+use announcer_ebpf::abi::{FlowEntry, FlowTableKey, Ticks, elapsed, ticks_of_ms};
 
 /// Maximum number of connections to track.
 const MAX_TRACKED: usize = 64;
@@ -13,9 +11,6 @@ const MAX_TRACKED: usize = 64;
 const MIN_SAMPLES: usize = 5;
 /// Maximum idle time for a connection to count as active. It allows for the flow's timestamp lagging by up to 8 s.
 const MAX_IDLE: Ticks = ticks_of_ms(10_000);
-/// Flow flags that mark a closing connection. Such a connection cannot show whether the next failover breaks
-/// connections.
-const ENDING: u16 = FLOW_CLIENT_FIN | FLOW_CLIENT_RESET | FLOW_POD_FIN | FLOW_RESET;
 /// Number of consecutive flow table scans (5 s apart) in which a connection must be active to count as long-lived.
 const MIN_ACTIVE_SCANS: u8 = 4;
 /// Delay after a failover before judging which connections survived.
@@ -61,7 +56,8 @@ impl LeaderChange {
                 self.left += 1;
                 self.followed += usize::from(self.leaders.get(&entry.vip_index) == Some(&entry.leader));
             }
-        } else if elapsed(now, entry.seen) <= MAX_IDLE && entry.state & ENDING == 0 {
+        } else if elapsed(now, entry.seen) <= MAX_IDLE && !entry.state.is_ending() {
+            // A closing connection cannot show whether the next failover breaks connections.
             let scans = self.before.remove(at).map(|(_, scans)| scans);
             if scans.is_some() || self.in_use.len() + self.before.len() < MAX_TRACKED {
                 self.in_use.insert(*at, (entry.vip_index, scans.unwrap_or(0).saturating_add(1)));

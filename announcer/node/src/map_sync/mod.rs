@@ -26,7 +26,7 @@ pub use self::{
     error::Error,
     executor::MapSync,
     flow_key::flow_key,
-    flow_scan::{connection, flow_lifetime_ms},
+    flow_scan::connection,
     index_pool::IndexPool,
     journal::{JournalStorage, MemoryJournal, inherit_journal},
     store::{Contents, Store},

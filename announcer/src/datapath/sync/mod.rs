@@ -17,7 +17,7 @@ use announcer_core::{
 };
 use announcer_ebpf::abi::{Addr, CaptureFilter, Event, MAX_LINKS, Outcome, Ticks};
 use announcer_node::map_sync::{self, MapSync};
-pub use announcer_node::map_sync::{Applied, DroppedTable, FlowScan, Refusal, flow_key, flow_lifetime_ms};
+pub use announcer_node::map_sync::{Applied, DroppedTable, FlowScan, Refusal, flow_key};
 
 use self::journal_file::JournalFile;
 pub use self::types::{Counters, Settings};

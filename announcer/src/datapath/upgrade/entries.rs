@@ -283,9 +283,10 @@ mod tests {
 
     #[test]
     fn timestamp_and_state_offsets_match_flow_entry_layout() {
-        let entry = FlowEntry { seen: 0x0102_0304, state: 5, ..FlowEntry::default() };
+        let state = announcer_ebpf::conntrack::Phase::Answered.into();
+        let entry = FlowEntry { seen: 0x0102_0304, state, ..FlowEntry::default() };
         // SAFETY: plain data, read as bytes.
         let bytes: [u8; size_of::<FlowEntry>()] = unsafe { std::mem::transmute(entry) };
-        assert_eq!(Stamp::read(&bytes, FLOW_STATE_MAPS[0].stamp.unwrap()), Stamp { seen: 0x0102_0304, state: 5 });
+        assert_eq!(Stamp::read(&bytes, FLOW_STATE_MAPS[0].stamp.unwrap()), Stamp { seen: 0x0102_0304, state: 64 });
     }
 }

@@ -1,7 +1,8 @@
 //! Tests of flow counting and garbage collection.
 
-use announcer_ebpf::abi::{
-    AffinityEntry, MAX_AFFINITIES, QUOTA_AFFINITIES, QUOTA_FLOWS, REPLIES, ServiceKey, shared_ports_index,
+use announcer_ebpf::{
+    abi::{AffinityEntry, MAX_AFFINITIES, QUOTA_AFFINITIES, QUOTA_FLOWS, REPLIES, ServiceKey, shared_ports_index},
+    conntrack::Phase,
 };
 
 use super::*;
@@ -20,7 +21,7 @@ fn flow_with_unvalidated_rst_still_counts_toward_previous_maglev_table() {
     };
     let generation = agent.fake.0.borrow().endpoints[&0].generation;
     let FlowKey { client, vip, client_port, port, protocol, .. } = key;
-    let state = FLOW_CONFIRMED | FLOW_CLIENT_RESET;
+    let state = Phase::ClientReset.into();
     let known = FlowEntry { vip, client_port, port, endpoint: 0, generation, state, ..FlowEntry::default() };
     let outdated = FlowEntry { generation: generation + 1, ..known };
     let at = |client| FlowTableKey::of_port(client, client_port, protocol);
@@ -43,22 +44,21 @@ fn scan_removes_expired_flows() {
     agent.apply(&plan(&[Pods(80, 1, 1)]));
     let generation = agent.fake.0.borrow().endpoints[&0].generation;
     let (now, long_ago) = (ticks_of_ms(1_000_000), ticks_of_ms(1_000_000 - UDP_TIMEOUT_MS - 1_000));
-    let both = FLOW_CLIENT_FIN | FLOW_POD_FIN;
-    // Protocol, state, last seen, whether the pod is gone, whether the flow is kept.
+    // Protocol, phase, last seen, whether the pod is gone, whether the flow is kept.
     let cases = [
-        (6, FLOW_CONFIRMED, long_ago, false, true),
-        (6, both, now, false, true),
-        (6, both, long_ago, false, false),
-        (17, 0, now, false, true),
-        (17, 0, long_ago, false, false),
-        (6, FLOW_CONFIRMED, long_ago, true, false),
-        (6, 0, long_ago, false, false),
+        (6, Phase::Established, long_ago, false, true),
+        (6, Phase::Closed, now, false, true),
+        (6, Phase::Closed, long_ago, false, false),
+        (17, Phase::Delivered, now, false, true),
+        (17, Phase::Delivered, long_ago, false, false),
+        (6, Phase::Established, long_ago, true, false),
+        (6, Phase::Delivered, long_ago, false, false),
     ];
     {
         let mut kernel = agent.fake.0.borrow_mut();
-        for (client_port, (protocol, state, seen, is_gone, _)) in (1..).zip(cases) {
+        for (client_port, (protocol, phase, seen, is_gone, _)) in (1..).zip(cases) {
             let generation = generation + u32::from(is_gone);
-            let entry = FlowEntry { state, seen, generation, ..FlowEntry::default() };
+            let entry = FlowEntry { state: phase.into(), seen, generation, ..FlowEntry::default() };
             kernel.flows.push((FlowTableKey { client_port, protocol, ..FlowTableKey::default() }, entry));
         }
     }
@@ -74,7 +74,7 @@ fn flow_with_unvalidated_rst_is_kept_until_flow_table_is_half_full() {
     let generation = agent.fake.0.borrow().endpoints[&0].generation;
     let (now, seen) = (ticks_of_ms(1_000_000), ticks_of_ms(900_000));
     for client_port in 1..=6 {
-        let state = FLOW_CONFIRMED | if client_port == 1 { FLOW_CLIENT_RESET } else { 0 };
+        let state = if client_port == 1 { Phase::ClientReset } else { Phase::Established }.into();
         let key = FlowTableKey { client_port, protocol: 6, ..FlowTableKey::default() };
         agent.fake.0.borrow_mut().flows.push((key, FlowEntry { state, seen, generation, ..FlowEntry::default() }));
     }

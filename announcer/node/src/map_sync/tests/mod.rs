@@ -12,9 +12,9 @@ use announcer_core::{
 };
 use announcer_ebpf::{
     abi::{
-        self, Addr, ENDPOINT_PRESENT, ENDPOINT_READY, ENDPOINT_SERVICE, FLOW_CLIENT_FIN, FLOW_CLIENT_RESET,
-        FLOW_CONFIRMED, FLOW_POD_FIN, FlowEntry, FlowKey, FlowTableKey, LinkEntry, MAX_NODES, NODE_ALIVE, NODE_SELF,
-        SERVICE_SOURCE_RANGES, ServiceEntry, TableRef, UDP_TIMEOUT_MS, VipEntry, ticks_of_ms,
+        self, Addr, ENDPOINT_PRESENT, ENDPOINT_READY, ENDPOINT_SERVICE, FlowEntry, FlowKey, FlowTableKey, LinkEntry,
+        MAX_NODES, NODE_ALIVE, NODE_SELF, SERVICE_SOURCE_RANGES, ServiceEntry, TableRef, UDP_TIMEOUT_MS, VipEntry,
+        ticks_of_ms,
     },
     hash::hash_flow,
 };

@@ -1,0 +1,45 @@
+//! Packets from a flow's client port that reach the pod without the VIP.
+
+use super::{
+    SEEN_INTERVAL_MS, Table, is_idle_for,
+    state::flag::{ADOPTED, ANSWERED, AWAITS_INSERT, CONFIRMED, CONTESTED, DIRECT},
+};
+use crate::abi::{FlowEntry, Ticks, elapsed, ticks_of_ms};
+
+/// How long a client must send only to the pod directly, and not to the VIP, before the datapath stops translating the
+/// replies of its active UDP flow. Games and VoIP clients send at shorter intervals than this.
+const CONTEST_MS: u64 = 500;
+
+/// Updates an entry for a direct SYN or datagram. Returns true if the entry must be removed, so that the pod's replies
+/// are not translated. `may_be_translated` means that the SYN may be a request to the VIP that was already translated.
+///
+/// Direct datagrams are easy to spoof, so a single one does not affect an active UDP flow. Its replies stop being
+/// translated after 500 ms of direct datagrams only, until the next request to the VIP.
+#[inline(always)]
+#[must_use]
+pub fn on_direct_request(
+    entry: &mut FlowEntry,
+    table: Table,
+    is_tcp: bool,
+    may_be_translated: bool,
+    now: Ticks,
+) -> bool {
+    let state = entry.state;
+    if is_tcp {
+        let may_be_spoofed = !state.has_any(CONFIRMED) && state.among(ADOPTED | ANSWERED) != ADOPTED | ANSWERED;
+        // The pod may answer for a closed connection first (TIME_WAIT), and the client must get that segment.
+        return table == Table::HalfOpen && may_be_spoofed && !may_be_translated || state.is_closed();
+    }
+    let is_new = table == Table::HalfOpen && !state.has_any(AWAITS_INSERT);
+    let is_active = !(is_new && state.has_any(ANSWERED) || is_idle_for(entry, 2 * SEEN_INTERVAL_MS, now));
+    if is_active && !state.has_any(CONTESTED) {
+        (entry.answer, entry.state) = (now, state.with(CONTESTED));
+    } else if !is_active || elapsed(now, entry.answer) >= ticks_of_ms(CONTEST_MS) {
+        if is_new {
+            // The client's next request to the VIP starts a new flow.
+            return true;
+        }
+        entry.state = state.with(DIRECT);
+    }
+    false
+}

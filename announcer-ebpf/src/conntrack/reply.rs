@@ -1,0 +1,134 @@
+//! Packets from the pod to the client.
+
+use super::{
+    INSERT_RETRY_INTERVAL_MS, SEEN_INTERVAL_MS, Segment, Table, Update, WINDOW, is_idle_for,
+    state::flag::{
+        ADOPTED, ANSWERED, AWAITS_INSERT, CLIENT_RESET, CONFIRMED, DIRECT, MAY_BE_DIRECT, POD_FIN, POD_RESET,
+        PORT_TAKEN, RESET_VALIDATED,
+    },
+};
+use crate::{
+    abi::{FlowEntry, Ticks},
+    packet::transport::{ACK, FIN, RST, SYN},
+};
+
+/// Number of client bytes that the pod must acknowledge before [`FlowEntry::answer`] is updated.
+const SEQUENCE_STEP: u32 = 1 << 14;
+
+/// How a pod's packet relates to the entry that has its addresses and ports.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ReplyMatch {
+    /// The packet is a reply of the entry's flow, and must be translated.
+    SameFlow,
+    /// The entry's connection has ended, and the pod is accepting a direct one. Remove the entry.
+    Superseded,
+    /// The packet belongs to a direct connection that the pod already had. Call [`note_port_taken`].
+    OtherConnection,
+}
+
+/// Decides whether a pod's packet belongs to the entry's flow, which must not be [direct](super::FlowState::is_direct).
+#[inline(always)]
+#[must_use]
+pub fn match_reply(entry: &FlowEntry, table: Table, segment: Segment) -> ReplyMatch {
+    // A new connection through the VIP would have cleared these flags first.
+    if segment.flags & (SYN | ACK) == SYN | ACK && entry.state.has_any(POD_FIN | POD_RESET | CLIENT_RESET) {
+        return ReplyMatch::Superseded;
+    }
+    let is_plain = segment.is_tcp && !segment.has_any(SYN | RST);
+    if is_plain && table == Table::HalfOpen && is_other_connection(entry, segment) {
+        return ReplyMatch::OtherConnection;
+    }
+    ReplyMatch::SameFlow
+}
+
+/// Returns whether a TCP segment from the pod belongs to a direct connection with the same client port. Without this
+/// check, a spoofed segment to the VIP could hijack that connection's replies.
+///
+/// The segment belongs to another connection if its ACK number is far from `answer`. For a client that never connects
+/// directly, such a mismatch indicates a stale connection on the pod. This function then returns false, so that the
+/// client receives the segment and resets the stale connection immediately.
+///
+/// For a flow adopted mid-connection, the pod's ACK number may be far ahead of the data that the client retransmits.
+/// The pod's sequence number is therefore compared with the client's ACK number instead; they match at the latest when
+/// the pod retransmits.
+#[inline(always)]
+const fn is_other_connection(entry: &FlowEntry, segment: Segment) -> bool {
+    let number = if entry.state.has_any(ADOPTED) { segment.sequence } else { segment.ack };
+    let distance = number.wrapping_sub(entry.answer).wrapping_add(WINDOW);
+    entry.state.among(ANSWERED | CONFIRMED | MAY_BE_DIRECT) == MAY_BE_DIRECT && distance > 2 * WINDOW
+}
+
+/// Records, in the entry that requests find, that the pod has a direct connection from the flow's client port.
+#[inline(always)]
+pub const fn note_port_taken(entry: &mut FlowEntry) {
+    entry.state = entry.state.with(PORT_TAKEN);
+}
+
+/// Returns whether the fast path may translate a datagram, or a segment without SYN, FIN and RST, for this entry of the
+/// flow table. It then calls [`follow_ack`] instead of [`on_reply`].
+#[inline(always)]
+#[must_use]
+pub const fn is_steady_for_reply(entry: &FlowEntry, is_tcp: bool, now: Ticks) -> bool {
+    !entry.state.has_any(CLIENT_RESET | DIRECT)
+        && (!is_tcp || entry.state.has_any(ANSWERED))
+        && !is_idle_for(entry, SEEN_INTERVAL_MS, now)
+}
+
+/// Keeps track of the client's sequence number through the pod's ACK number. Has no effect on a UDP flow.
+#[inline(always)]
+pub const fn follow_ack(entry: &mut FlowEntry, ack: u32) {
+    if lags_behind(entry, ack) {
+        entry.answer = ack;
+    }
+}
+
+#[inline(always)]
+const fn lags_behind(entry: &FlowEntry, ack: u32) -> bool {
+    entry.state.has_any(CONFIRMED) && ack.wrapping_sub(entry.answer) >= SEQUENCE_STEP
+}
+
+/// Returns whether the slow path must call [`on_reply`] for a reply that cannot establish its flow.
+#[inline(always)]
+#[must_use]
+pub const fn reply_needs_update(entry: &FlowEntry, segment: Segment, now: Ticks) -> bool {
+    segment.has_any(SYN | FIN | RST)
+        // If the pod keeps sending, it has rejected the RST from the client's address.
+        || entry.state.has_any(CLIENT_RESET)
+        || segment.is_tcp && (!entry.state.has_any(ANSWERED) || lags_behind(entry, segment.ack))
+        || is_idle_for(entry, SEEN_INTERVAL_MS, now)
+}
+
+/// Updates an entry for a reply of its flow. `may_establish` means that the entry is half-open and is the flow's only
+/// one. Such a UDP flow is established if the pod keeps replying, so a stream needs no second request.
+#[inline(always)]
+pub const fn on_reply(entry: &mut FlowEntry, may_establish: bool, segment: Segment, now: Ticks) -> Update {
+    if may_establish && !segment.is_tcp {
+        return on_half_open_datagram(entry, now);
+    }
+    let state = entry.state;
+    if state.has_any(CONFIRMED) {
+        entry.answer = segment.ack;
+    } else if segment.is_tcp && (!state.has_any(ANSWERED) || segment.has_any(SYN)) {
+        entry.answer = segment.sequence.wrapping_add(segment.has_any(SYN) as u32);
+    }
+    entry.state = state
+        .without(CLIENT_RESET | RESET_VALIDATED)
+        .with_if(segment.is_tcp, if segment.has_any(RST) { POD_RESET } else { ANSWERED })
+        .with_if(segment.has_any(FIN), POD_FIN);
+    // A flow that is waiting for room retries when `seen` is old enough, so a busy pod must not keep refreshing it.
+    if !state.has_any(AWAITS_INSERT) || segment.has_any(FIN | RST) || is_idle_for(entry, SEEN_INTERVAL_MS, now) {
+        entry.seen = now;
+    }
+    Update::Stays
+}
+
+#[inline(always)]
+const fn on_half_open_datagram(entry: &mut FlowEntry, now: Ticks) -> Update {
+    if !entry.state.has_any(ANSWERED | AWAITS_INSERT) {
+        (entry.state, entry.seen) = (entry.state.with(ANSWERED), now);
+    } else if is_idle_for(entry, INSERT_RETRY_INTERVAL_MS, now) {
+        (entry.state, entry.seen) = (entry.state.without(ANSWERED), now);
+        return Update::Establishes;
+    }
+    Update::Stays
+}

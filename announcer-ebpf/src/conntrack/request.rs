@@ -1,0 +1,129 @@
+//! Packets from the client to the VIP.
+
+use super::{
+    FlowState, INSERT_RETRY_INTERVAL_MS, Phase, SEEN_INTERVAL_MS, Segment, Table, Update, WINDOW, is_idle_for, is_over,
+    state::flag::{
+        ADOPTED, ANSWERED, AWAITS_INSERT, CLIENT_FIN, CLIENT_RESET, CONFIRMED, CONTESTED, DIRECT, POD_FIN, POD_RESET,
+        PORT_TAKEN, RESET_VALIDATED,
+    },
+};
+use crate::{
+    abi::{FlowEntry, Ticks},
+    packet::transport::{ACK, FIN, RST, SYN},
+};
+
+/// Sequence window for confirming a flow that was picked up mid-connection, whose pod may have much data in flight.
+const ADOPTED_WINDOW: u32 = 1 << 20;
+
+/// How a request relates to the entry that has its addresses and ports.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RequestMatch {
+    /// The request continues the entry's flow.
+    SameFlow,
+    /// The entry's flow has ended, so the request is a flow miss.
+    OtherFlow,
+    /// The pod has a direct connection from the entry's port. Remove the entry, and open the flow with another port.
+    PortTaken,
+}
+
+/// Decides whether a request or an ICMP error continues the entry's flow.
+#[inline(always)]
+#[must_use]
+pub fn match_request(
+    entry: &FlowEntry,
+    table: Table,
+    segment: Segment,
+    is_pod_ready: bool,
+    now: Ticks,
+) -> RequestMatch {
+    let state = entry.state;
+    if segment.is_syn() {
+        if table == Table::HalfOpen && state.among(PORT_TAKEN | ANSWERED) == PORT_TAKEN {
+            return RequestMatch::PortTaken;
+        }
+        // A client can reuse its port for a new connection. But a spoofed SYN must not move a connection away from its
+        // pod, so the pod must have closed the previous one.
+        let is_connection = table == Table::Flows || state.has_any(AWAITS_INSERT | ADOPTED);
+        if state.has_any(POD_RESET | POD_FIN) || !is_pod_ready && !is_connection {
+            return RequestMatch::OtherFlow;
+        }
+    }
+    if is_over(entry, now) { RequestMatch::OtherFlow } else { RequestMatch::SameFlow }
+}
+
+/// Returns whether a TCP segment fails to acknowledge the pod's reply on a half-open flow. If so, the half-open flow
+/// may be spoofed and the real connection may be on another owner, which must be tried first.
+#[inline(always)]
+#[must_use]
+pub const fn lacks_answer(entry: &FlowEntry, segment: Segment) -> bool {
+    segment.flags & (SYN | ACK) == ACK && !entry.state.has_any(CONFIRMED) && !acknowledges_reply(entry, segment, WINDOW)
+}
+
+/// Returns whether the fast path may deliver a datagram, or a segment without SYN, FIN and RST, to this entry of the
+/// flow table without calling [`on_request`].
+#[inline(always)]
+#[must_use]
+pub fn is_steady_for_request(entry: &FlowEntry, now: Ticks) -> bool {
+    (entry.state == FlowState::default() || entry.state == Phase::Established.into())
+        && !is_idle_for(entry, SEEN_INTERVAL_MS, now)
+}
+
+/// Returns whether the slow path must call [`on_request`]. Skipping the call avoids writes to a shared cache line.
+#[inline(always)]
+#[must_use]
+pub fn request_needs_update(entry: &FlowEntry, table: Table, segment: Segment, now: Ticks) -> bool {
+    let state = entry.state;
+    table == Table::HalfOpen
+        || segment.has_any(FIN | RST)
+        || is_idle_for(entry, SEEN_INTERVAL_MS, now)
+        || state.has_any(CLIENT_RESET | CONTESTED | DIRECT)
+        || state.among(ANSWERED | CONFIRMED) == ANSWERED
+        || segment.is_syn() && state != FlowState::default()
+}
+
+/// Updates an entry for a request of its flow. A TCP flow is established when the client acknowledges the pod's reply,
+/// and a UDP flow with its second datagram.
+#[inline(always)]
+pub fn on_request(entry: &mut FlowEntry, table: Table, segment: Segment, now: Ticks) -> Update {
+    let state =
+        if segment.is_tcp { state_after(entry, segment) } else { entry.state.without(ANSWERED | CONTESTED | DIRECT) };
+    if state.among(CONFIRMED) != entry.state.among(CONFIRMED) {
+        entry.answer = segment.sequence;
+    } else if segment.is_tcp && !state.has_any(ANSWERED | CONFIRMED) {
+        entry.answer = if state.has_any(ADOPTED) { segment.ack } else { segment.sequence };
+    }
+    // Write only on change, because another CPU may be recording the pod's reply to an earlier SYN.
+    if entry.state != state {
+        entry.state = state;
+    }
+    if state.has_any(AWAITS_INSERT) && !is_idle_for(entry, INSERT_RETRY_INTERVAL_MS, now) {
+        return Update::Waits;
+    }
+    entry.seen = now;
+    let is_established = !segment.is_tcp || state.among(CONFIRMED | CLIENT_RESET) == CONFIRMED;
+    if table == Table::HalfOpen && !segment.is_syn() && is_established { Update::Establishes } else { Update::Stays }
+}
+
+/// Returns a TCP flow's state after a segment from the client.
+#[inline(always)]
+const fn state_after(entry: &FlowEntry, segment: Segment) -> FlowState {
+    const RESET: u16 = CLIENT_RESET | RESET_VALIDATED;
+    let state = entry.state.without(if segment.is_syn() { RESET | CLIENT_FIN } else { RESET });
+    // A reset need not acknowledge anything (RFC 9293 3.5.2), but has the client's next sequence number (RFC 5961 3.2).
+    let is_validated = if state.has_any(CONFIRMED) {
+        segment.sequence.wrapping_sub(entry.answer) < WINDOW
+    } else {
+        acknowledges_reply(entry, segment, WINDOW)
+    };
+    let confirms = is_validated || state.has_any(ADOPTED) && acknowledges_reply(entry, segment, ADOPTED_WINDOW);
+    state
+        .with_if(confirms, CONFIRMED)
+        .with_if(segment.has_any(FIN), CLIENT_FIN)
+        .with_if(segment.has_any(RST), if is_validated { RESET } else { CLIENT_RESET })
+}
+
+/// Returns whether a segment of an unconfirmed flow proves that the client has received the pod's reply.
+#[inline(always)]
+const fn acknowledges_reply(entry: &FlowEntry, segment: Segment, window: u32) -> bool {
+    entry.state.has_any(ANSWERED) && segment.ack.wrapping_sub(entry.answer) < window
+}

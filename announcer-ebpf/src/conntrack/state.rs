@@ -1,0 +1,207 @@
+//! The flags of a flow, and what other modules may know about them.
+
+use self::flag::{
+    ANSWERED, AWAITS_INSERT, CLIENT_FIN, CLIENT_RESET, CONFIRMED, DIRECT, HAS_AFFINITY, MAY_BE_DIRECT, POD_FIN,
+    POD_RESET, PROVISIONAL, RESET_VALIDATED,
+};
+
+/// The bits of a [`FlowState`]. Upgrades copy them, so a change in meaning requires a new `abi::FORMAT`.
+pub(super) mod flag {
+    /// The client sent FIN.
+    pub(crate) const CLIENT_FIN: u16 = 1 << 0;
+    /// The pod sent FIN.
+    pub(crate) const POD_FIN: u16 = 1 << 1;
+    /// The pod sent RST.
+    pub(crate) const POD_RESET: u16 = 1 << 2;
+    /// An RST arrived from the client's address. It may be spoofed, and the pod accepts it only if the sequence number
+    /// matches (RFC 5961). The next packet in either direction clears this flag.
+    pub(crate) const CLIENT_RESET: u16 = 1 << 3;
+    /// The Service uses session affinity. The affinity entry is written once the flow is established.
+    pub(crate) const HAS_AFFINITY: u16 = 1 << 4;
+    /// The flow is established, but remains in the half-open table because the flow table was full.
+    pub(crate) const AWAITS_INSERT: u16 = 1 << 5;
+    /// The pod has replied with a packet other than an RST. For a half-open UDP flow, the pod has replied to the most
+    /// recent request.
+    pub(crate) const ANSWERED: u16 = 1 << 6;
+    /// The flow did not begin with a SYN: it is UDP, or was picked up mid-connection because no node had an entry.
+    pub(crate) const ADOPTED: u16 = 1 << 7;
+    /// The client has acknowledged the pod's reply. Until then a TCP flow may be spoofed, and stays half-open.
+    pub(crate) const CONFIRMED: u16 = 1 << 8;
+    /// Set with [`CLIENT_RESET`] if the RST's sequence number is in the window. Each RST overwrites this flag, so if an
+    /// attacker scans sequence numbers, the next wrong guess clears it again.
+    pub(crate) const RESET_VALIDATED: u16 = 1 << 9;
+    /// UDP: the client has sent a datagram directly to the pod since its last request to the VIP.
+    pub(crate) const CONTESTED: u16 = 1 << 10;
+    /// UDP: the client now addresses the pod directly, so the pod's replies are not translated.
+    pub(crate) const DIRECT: u16 = 1 << 11;
+    /// The pod already has a connection from this client port. The next SYN is mapped to a different port.
+    pub(crate) const PORT_TAKEN: u16 = 1 << 12;
+    /// The client also connects to pod IPs, so the pod may have a direct connection from the same client port.
+    pub(crate) const MAY_BE_DIRECT: u16 = 1 << 13;
+    /// UDP: another node may have this flow.
+    pub(crate) const PROVISIONAL: u16 = 1 << 14;
+
+    /// The flags that an entry loses when it moves to the flow table.
+    pub(crate) const HALF_OPEN_ONLY: u16 = HAS_AFFINITY | ADOPTED | AWAITS_INSERT | PORT_TAKEN | MAY_BE_DIRECT;
+}
+
+/// The state of a flow. The default is that of a UDP flow in the flow table, or of a TCP flow after its SYN.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
+#[repr(transparent)]
+pub struct FlowState(u16);
+
+/// A summary of a [`FlowState`]; [`super`] lists the transitions. If several phases apply, the last one counts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Phase {
+    /// A request was delivered to the pod.
+    Delivered,
+    /// The pod has replied.
+    Answered,
+    /// The client has acknowledged the pod's reply.
+    Established,
+    /// The client sent FIN.
+    ClientFin,
+    /// The pod sent FIN.
+    PodFin,
+    /// The last packet was an RST from the client's address, which may be spoofed.
+    ClientReset,
+    /// The last packet was an RST from the client with a plausible sequence number.
+    ValidatedReset,
+    /// Both sides sent FIN.
+    Closed,
+    /// The pod sent RST.
+    PodReset,
+}
+
+impl FlowState {
+    /// Returns the flow's phase.
+    #[must_use]
+    pub const fn phase(self) -> Phase {
+        match self {
+            _ if self.has_any(POD_RESET) => Phase::PodReset,
+            _ if self.is_closed() => Phase::Closed,
+            _ if self.has_any(RESET_VALIDATED) => Phase::ValidatedReset,
+            _ if self.has_any(CLIENT_RESET) => Phase::ClientReset,
+            _ if self.has_any(POD_FIN) => Phase::PodFin,
+            _ if self.has_any(CLIENT_FIN) => Phase::ClientFin,
+            _ if self.has_any(CONFIRMED) => Phase::Established,
+            _ if self.has_any(ANSWERED) => Phase::Answered,
+            _ => Phase::Delivered,
+        }
+    }
+
+    /// Returns whether the pod has replied, even if only with an RST.
+    #[must_use]
+    pub const fn is_answered(self) -> bool {
+        self.has_any(ANSWERED | POD_RESET)
+    }
+
+    /// Returns whether the client of a TCP flow has acknowledged the pod's reply.
+    #[must_use]
+    pub const fn is_confirmed(self) -> bool {
+        self.has_any(CONFIRMED)
+    }
+
+    /// Returns whether either side has sent FIN or RST.
+    #[must_use]
+    pub const fn is_ending(self) -> bool {
+        self.has_any(CLIENT_FIN | POD_FIN | CLIENT_RESET | POD_RESET)
+    }
+
+    /// Returns whether the last packet was a validated RST from the client.
+    #[must_use]
+    pub const fn has_validated_reset(self) -> bool {
+        self.has_any(RESET_VALIDATED)
+    }
+
+    /// Returns whether the flow is established, but is waiting for room in the flow table.
+    #[must_use]
+    pub const fn awaits_insert(self) -> bool {
+        self.has_any(AWAITS_INSERT)
+    }
+
+    /// Returns whether the client of a UDP flow now addresses the pod directly, so replies must not be translated.
+    #[inline(always)]
+    #[must_use]
+    pub const fn is_direct(self) -> bool {
+        self.has_any(DIRECT)
+    }
+
+    /// Returns whether the pod may have a direct connection from this flow's client port.
+    #[inline(always)]
+    #[must_use]
+    pub const fn may_be_direct(self) -> bool {
+        self.has_any(MAY_BE_DIRECT)
+    }
+
+    /// Returns whether the client's session affinity must be recorded when a request establishes this flow.
+    #[inline(always)]
+    #[must_use]
+    pub const fn records_affinity(self) -> bool {
+        self.among(HAS_AFFINITY | PROVISIONAL) == HAS_AFFINITY
+    }
+
+    /// Returns whether another node may have this UDP flow; see [`super::NewFlow::is_provisional`].
+    #[inline(always)]
+    #[must_use]
+    pub const fn is_provisional(self) -> bool {
+        self.has_any(PROVISIONAL)
+    }
+
+    /// Turns a provisional flow into an ordinary one.
+    #[inline(always)]
+    pub const fn make_firm(&mut self) {
+        *self = self.without(PROVISIONAL);
+    }
+
+    /// Returns whether the pod has sent RST, or both sides FIN.
+    #[inline(always)]
+    pub(super) const fn is_closed(self) -> bool {
+        self.has_any(POD_RESET) || self.among(CLIENT_FIN | POD_FIN) == CLIENT_FIN | POD_FIN
+    }
+
+    /// Returns those of `flags` that are set.
+    #[inline(always)]
+    pub(super) const fn among(self, flags: u16) -> u16 {
+        self.0 & flags
+    }
+
+    #[inline(always)]
+    pub(super) const fn has_any(self, flags: u16) -> bool {
+        self.among(flags) != 0
+    }
+
+    #[inline(always)]
+    pub(super) const fn with(self, flags: u16) -> Self {
+        Self(self.0 | flags)
+    }
+
+    #[inline(always)]
+    pub(super) const fn with_if(self, condition: bool, flags: u16) -> Self {
+        self.with(if condition { flags } else { 0 })
+    }
+
+    #[inline(always)]
+    pub(super) const fn without(self, flags: u16) -> Self {
+        Self(self.0 & !flags)
+    }
+}
+
+impl From<Phase> for FlowState {
+    /// Returns the state of a TCP flow that reached `phase` through a normal handshake, for tests and benchmarks.
+    #[inline(always)]
+    fn from(phase: Phase) -> Self {
+        const OPEN: u16 = ANSWERED | CONFIRMED;
+        Self(match phase {
+            Phase::Delivered => 0,
+            Phase::Answered => ANSWERED,
+            Phase::Established => OPEN,
+            Phase::ClientFin => OPEN | CLIENT_FIN,
+            Phase::PodFin => OPEN | POD_FIN,
+            Phase::ClientReset => OPEN | CLIENT_RESET,
+            Phase::ValidatedReset => OPEN | CLIENT_RESET | RESET_VALIDATED,
+            Phase::Closed => OPEN | CLIENT_FIN | POD_FIN,
+            Phase::PodReset => OPEN | POD_RESET,
+        })
+    }
+}

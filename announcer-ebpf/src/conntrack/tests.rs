@@ -1,0 +1,47 @@
+use proptest::prelude::*;
+
+use super::*;
+
+#[test]
+fn lifetime_depends_on_protocol_phase_and_table() {
+    for (phase, table, protocol, is_crowded, ms) in [
+        (Phase::Established, Table::Flows, ip::TCP, true, 432_000_000),
+        (Phase::ClientFin, Table::Flows, ip::TCP, true, 432_000_000),
+        (Phase::PodFin, Table::Flows, ip::TCP, true, 3_600_000),
+        (Phase::ClientReset, Table::Flows, ip::TCP, false, 3_600_000),
+        (Phase::ClientReset, Table::Flows, ip::TCP, true, 10_000),
+        (Phase::ValidatedReset, Table::Flows, ip::TCP, false, 60_000),
+        (Phase::Closed, Table::Flows, ip::TCP, false, 10_000),
+        (Phase::PodReset, Table::Flows, ip::TCP, false, 10_000),
+        (Phase::Established, Table::HalfOpen, ip::TCP, false, 120_000),
+        (Phase::Answered, Table::HalfOpen, ip::TCP, false, 120_000),
+        (Phase::Delivered, Table::Flows, ip::UDP, false, 120_000),
+    ] {
+        assert_eq!(FlowState::from(phase).phase(), phase);
+        assert_eq!(lifetime(phase.into(), table, protocol, is_crowded), ticks_of_ms(ms), "{phase:?} in {table:?}");
+    }
+}
+
+#[test]
+fn provisional_flow_avoids_fast_path_and_affinity_until_firm() {
+    let mut entry =
+        open(Segment::DATAGRAM, NewFlow { has_affinity: true, is_provisional: true, may_be_direct: false }, 0);
+    assert_eq!(on_request(&mut entry, Table::HalfOpen, Segment::DATAGRAM, 1), Update::Establishes);
+    assert!(!entry.state.records_affinity());
+    establish(&mut entry, |_| true);
+    assert!(entry.state.is_provisional() && !is_steady_for_request(&entry, 1));
+    entry.state.make_firm();
+    assert!(!entry.state.is_provisional() && is_steady_for_request(&entry, 1));
+}
+
+proptest! {
+    #[test]
+    fn only_sustained_requests_to_pod_ip_end_nat_of_active_udp_flow(now: Ticks, silent in 0..2_000_u32, gap in 0..60_u32) {
+        let mut flow = FlowEntry { seen: now.wrapping_sub(silent), ..FlowEntry::default() };
+        let is_idle = |ticks| ticks >= ticks_of_ms(16_000);
+        prop_assert!(!on_direct_request(&mut flow, Table::Flows, false, false, now));
+        prop_assert_eq!(flow.state.is_direct(), is_idle(silent));
+        prop_assert!(!on_direct_request(&mut flow, Table::Flows, false, false, now.wrapping_add(gap)));
+        prop_assert_eq!(flow.state.is_direct(), is_idle(silent + gap) || gap >= ticks_of_ms(500));
+    }
+}
