@@ -1,0 +1,246 @@
+//! The API server: objects with resource versions, and a log of changes from which the watches are served.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
+
+use announcer_core::{
+    controller::HolderWrite,
+    ipam::Write,
+    names,
+    state::{
+        AdvertisedServices, AllocatorLease, BgpAdvertisement, BgpClusterConfig, BgpPeer, BgpPeerAddress, BgpPeerConfig,
+        Block, Endpoint, Ingress, Lease, Node, NodeReport, ObjectName, Policy, Pool, Preferred, Selector, Service,
+        SliceEndpoints, StateEvent, VipLease, WatchUpdate,
+    },
+};
+
+use crate::{
+    lan::{self, ROUTER},
+    schedule::{Schedule, node_name},
+};
+
+/// The label that has a node's name.
+pub(crate) const HOSTNAME_LABEL: &str = "kubernetes.io/hostname";
+
+#[derive(Debug, Default)]
+pub(crate) struct ApiServer {
+    pub(crate) services: BTreeMap<ObjectName, Service>,
+    slices: BTreeMap<ObjectName, SliceEndpoints>,
+    pub(crate) nodes: BTreeMap<String, Node>,
+    pub(crate) leases: BTreeMap<String, Lease>,
+    pool: Pool,
+    policy: Option<Policy>,
+    has_bgp: bool,
+    /// Every change so far. Its length is the current resource version.
+    pub(crate) log: Vec<StateEvent>,
+}
+
+impl ApiServer {
+    pub(crate) fn new(schedule: &Schedule) -> Self {
+        let [a, b, c] = if schedule.bgp { [198, 51, 100] } else { [192, 0, 2] };
+        let block = Block { first: [a, b, c, 100].into(), last: [a, b, c, 199].into(), cidr: None };
+        let pool = Pool {
+            uid: "pool".to_owned(),
+            generation: 1,
+            blocks: vec![block],
+            allow_first_last: true,
+            auto_assign: true,
+            max_addresses: 32,
+            ..Pool::default()
+        };
+        let policy = schedule.preferred.map(|node| {
+            let selector =
+                Selector { match_labels: [(HOSTNAME_LABEL.to_owned(), node_name(node))].into(), ..Selector::default() };
+            let preferred = vec![Preferred { weight: 1, selector }];
+            Policy { preferred, fail_back: true, load_balancer_ips: true, ..Policy::default() }
+        });
+        Self { pool, policy, has_bgp: schedule.bgp, ..Self::default() }
+    }
+
+    /// Returns the initial list of each kind.
+    pub(crate) fn list(&self) -> Vec<StateEvent> {
+        fn all<K: Clone, V: Clone>(objects: &BTreeMap<K, V>) -> WatchUpdate<K, V> {
+            WatchUpdate::Replace(objects.iter().map(|(name, object)| (name.clone(), object.clone())).collect())
+        }
+        fn one<V>(object: Option<V>) -> WatchUpdate<String, V> {
+            WatchUpdate::Replace(object.map(|object| ("main".to_owned(), object)).into_iter().collect())
+        }
+        let peer = BgpPeer {
+            name: "router".to_owned(),
+            local_asn: 64_513,
+            asn: Some(64_512),
+            address: BgpPeerAddress::Ip { ip: lan::address(ROUTER), link: None },
+            config: Some("main".to_owned()),
+        };
+        let services =
+            AdvertisedServices { selector: Some(Selector::default()), load_balancer_ips: true, ..Default::default() };
+        vec![
+            StateEvent::Cluster("simulated-cluster".to_owned()),
+            StateEvent::Services(all(&self.services)),
+            StateEvent::EndpointSlices(all(&self.slices)),
+            StateEvent::Nodes(all(&self.nodes)),
+            StateEvent::Leases(all(&self.leases)),
+            StateEvent::Pools(one(Some(self.pool.clone()))),
+            StateEvent::Policies(one(self.policy.clone())),
+            StateEvent::CiliumPools(one(None)),
+            StateEvent::CiliumPolicies(one(None)),
+            StateEvent::BgpClusterConfigs(one(self
+                .has_bgp
+                .then(|| BgpClusterConfig { peers: vec![peer], ..BgpClusterConfig::default() }))),
+            StateEvent::BgpPeerConfigs(one(self.has_bgp.then(|| BgpPeerConfig { bfd: true, ..Default::default() }))),
+            StateEvent::BgpAdvertisements(one(self
+                .has_bgp
+                .then(|| BgpAdvertisement { services: vec![services], ..BgpAdvertisement::default() }))),
+            StateEvent::CiliumBgpClusterConfigs(one(None)),
+            StateEvent::CiliumBgpPeerConfigs(one(None)),
+            StateEvent::CiliumBgpAdvertisements(one(None)),
+        ]
+    }
+
+    fn next_version(&self) -> String {
+        (self.log.len() + 1).to_string()
+    }
+
+    pub(crate) fn put_service(&mut self, name: &ObjectName, mut service: Service) {
+        if self.services.get(name) != Some(&service) {
+            service.resource_version = self.next_version();
+            self.services.insert(name.clone(), service.clone());
+            self.log.push(StateEvent::Services(WatchUpdate::Apply(name.clone(), service)));
+        }
+    }
+
+    /// Replaces a Service's EndpointSlice, and returns whether it changed.
+    pub(crate) fn put_endpoints(&mut self, service: &ObjectName, endpoints: Vec<Endpoint>) -> bool {
+        let slice = SliceEndpoints { service: service.clone(), endpoints };
+        let changed = self.slices.insert(service.clone(), slice.clone()).as_ref() != Some(&slice);
+        self.log.extend(changed.then(|| StateEvent::EndpointSlices(WatchUpdate::Apply(service.clone(), slice))));
+        changed
+    }
+
+    pub(crate) fn put_node(&mut self, name: &str, node: Node) {
+        if self.nodes.insert(name.to_owned(), node.clone()).as_ref() != Some(&node) {
+            self.log.push(StateEvent::Nodes(WatchUpdate::Apply(name.to_owned(), node)));
+        }
+    }
+
+    fn put_lease(&mut self, name: String, mut lease: Lease) {
+        let (Lease::Vip { lease: VipLease { resource_version, .. }, .. }
+        | Lease::Node { resource_version, .. }
+        | Lease::Allocator(AllocatorLease { resource_version, .. })) = &mut lease;
+        *resource_version = self.next_version();
+        self.leases.insert(name.clone(), lease.clone());
+        self.log.push(StateEvent::Leases(WatchUpdate::Apply(name, lease)));
+    }
+
+    pub(crate) fn delete_leases(&mut self, is_deleted: impl Fn(&Lease) -> bool) {
+        for (name, _) in self.leases.extract_if(.., |_, lease| is_deleted(lease)) {
+            self.log.push(StateEvent::Leases(WatchUpdate::Delete(name)));
+        }
+    }
+
+    pub(crate) fn renew_heartbeat(&mut self, node: &str, report: NodeReport) {
+        let (resource_version, renew_time) = (String::new(), self.next_version());
+        self.put_lease(
+            names::node_lease(node),
+            Lease::Node { node: node.to_owned(), resource_version, renew_time, report },
+        );
+    }
+
+    /// Renews the allocator's Lease if `node` holds it. Returns whether it does.
+    pub(crate) fn renew_allocator(&mut self, node: &str) -> bool {
+        match self.leases.get(names::ALLOCATOR_LEASE) {
+            Some(Lease::Allocator(lease)) if lease.holder.as_deref() == Some(node) => {
+                let renewed = AllocatorLease { renew_time: Some(self.next_version()), ..lease.clone() };
+                self.put_lease(names::ALLOCATOR_LEASE.to_owned(), Lease::Allocator(renewed));
+                true
+            }
+            _ => false,
+        }
+    }
+
+    /// Writes a Lease's holder, unless the Lease has changed since the decision.
+    pub(crate) fn write_holder(&mut self, write: HolderWrite) {
+        let HolderWrite { lease: name, holder, term, resource_version, .. } = write;
+        let is_current = |version: &String| resource_version.as_ref() == Some(version);
+        let renew_time = Some(self.next_version());
+        let allocator = |holder| Lease::Allocator(AllocatorLease { holder, term, renew_time, ..Default::default() });
+        let new = match self.leases.get(&name) {
+            Some(Lease::Vip { ip, lease }) if is_current(&lease.resource_version) => {
+                Lease::Vip { ip: *ip, lease: VipLease { holder, term, ..lease.clone() } }
+            }
+            Some(Lease::Allocator(lease)) if is_current(&lease.resource_version) => allocator(holder),
+            None if resource_version.is_none() => allocator(holder),
+            _ => return,
+        };
+        self.put_lease(name, new);
+    }
+
+    pub(crate) fn vip_lease(&self, vip: IpAddr) -> Option<&VipLease> {
+        match self.leases.get(&names::vip_lease(vip))? {
+            Lease::Vip { lease, .. } => Some(lease),
+            _ => None,
+        }
+    }
+
+    /// Applies one of the allocator's writes. Returns `None` on a conflict.
+    pub(crate) fn write(&mut self, write: &Write) -> Option<()> {
+        let current =
+            |ip, version: &String| self.vip_lease(ip).filter(|lease| lease.resource_version == *version).cloned();
+        let (ip, lease) = match write {
+            Write::CreateLease { address, users } => {
+                self.vip_lease(*address).is_none().then_some(())?;
+                let (services, sharing_terms) = (users.services.clone(), users.sharing_terms.clone());
+                (*address, VipLease { services, sharing_terms, ..VipLease::default() })
+            }
+            Write::UpdateLease { address, users, resource_version, .. } => {
+                let (services, sharing_terms) = (users.services.clone(), users.sharing_terms.clone());
+                (
+                    *address,
+                    VipLease { services, sharing_terms, released_at: None, ..current(*address, resource_version)? },
+                )
+            }
+            Write::ReleaseLease { address, released_at, resource_version } => {
+                (*address, VipLease { released_at: Some(*released_at), ..current(*address, resource_version)? })
+            }
+            Write::DeleteLease { address, resource_version } => {
+                current(*address, resource_version)?;
+                self.delete_leases(|lease| matches!(lease, Lease::Vip { ip, .. } if ip == address));
+                return Some(());
+            }
+            _ => return self.write_status(write),
+        };
+        self.put_lease(names::vip_lease(ip), Lease::Vip { ip, lease });
+        Some(())
+    }
+
+    fn write_status(&mut self, write: &Write) -> Option<()> {
+        match write {
+            Write::SetService { service: name, status, .. } => {
+                let ip_mode = Some(status.ip_mode.name().to_owned());
+                let ingress = status.addresses.iter().map(|ip| Ingress { ip: *ip, ip_mode: ip_mode.clone() }).collect();
+                let conditions = [Some(status.condition.clone()), status.conflict.clone(), status.announced.clone()];
+                let conditions = conditions.into_iter().flatten().collect();
+                self.put_service(name, Service { ingress, conditions, ..self.services.get(name)?.clone() });
+            }
+            Write::SetPool { name, status, .. } => {
+                (self.pool.counts, self.pool.conditions) = (Some(status.counts), status.conditions.clone());
+                self.log.push(StateEvent::Pools(WatchUpdate::Apply(name.clone(), self.pool.clone())));
+            }
+            // No decision depends on the other statuses.
+            _ => {}
+        }
+        Some(())
+    }
+
+    /// Returns an IP address that is in the status of two Services.
+    pub(crate) fn duplicate_address(&self) -> Option<IpAddr> {
+        let mut assigned = BTreeSet::new();
+        self.services
+            .values()
+            .flat_map(|service| &service.ingress)
+            .map(|ingress| ingress.ip)
+            .find(|ip| !assigned.insert(*ip))
+    }
+}

@@ -1,0 +1,92 @@
+//! The clients of each Service: long and short TCP connections, UDP flows with a fixed port, and sticky clients.
+
+pub(crate) mod path;
+mod stateless;
+mod tcp;
+
+use std::{net::IpAddr, time::Duration};
+
+use announcer_ebpf::{abi::FlowKey, packet::ip};
+use rand::RngExt;
+
+pub(crate) use self::tcp::Twin;
+use self::{stateless::BoundClient, tcp::Connection};
+use crate::{kubernetes::PORT, world::World};
+
+/// Number of long connections that each Service has, and of clients that expect to stay on one pod.
+const LONG_CONNECTIONS: usize = 12;
+const BOUND_CLIENTS: usize = 6;
+/// Interval between the short connections to each Service.
+const SHORT_CONNECTION_INTERVAL: Duration = Duration::from_millis(100);
+
+#[derive(Debug, Default)]
+pub(crate) struct Clients {
+    by_service: Vec<ServiceClients>,
+    /// Number of client addresses and ports used so far.
+    sources: u32,
+    /// Number of packets that got their reply.
+    pub(crate) replies: u64,
+}
+
+#[derive(Debug, Default)]
+struct ServiceClients {
+    /// The IP address from the Service's status. Clients keep using it, as they would with a DNS record.
+    vip: Option<IpAddr>,
+    connections: Vec<Connection>,
+    bound: Vec<BoundClient>,
+    next_short_connection: Duration,
+}
+
+impl World {
+    /// Lets each client send what is due.
+    pub(crate) fn run_clients(&mut self) {
+        self.clients.by_service.resize_with(self.kubernetes.services.len(), ServiceClients::default);
+        for service in 0..self.clients.by_service.len() {
+            let mut clients = std::mem::take(&mut self.clients.by_service[service]);
+            clients.vip = clients.vip.or_else(|| self.vip_of(service));
+            if let Some(vip) = clients.vip {
+                self.run_service_clients(service, vip, &mut clients);
+            }
+            self.clients.by_service[service] = clients;
+        }
+    }
+
+    /// Returns the IP address in a Service's status.
+    pub(crate) fn vip_of(&self, service: usize) -> Option<IpAddr> {
+        Some(self.api.services.get(&self.kubernetes.services[service].name)?.ingress.first()?.ip)
+    }
+
+    fn run_service_clients(&mut self, service: usize, vip: IpAddr, clients: &mut ServiceClients) {
+        if clients.next_short_connection <= self.now {
+            clients.next_short_connection = self.now + SHORT_CONNECTION_INTERVAL;
+            let flow = self.new_flow(vip, ip::TCP);
+            let path = self.request_once(flow);
+            self.check_new_flow(service, &path);
+            // Long-lived clients come and go, so that some of them start during each fault.
+            if clients.connections.len() < LONG_CONNECTIONS {
+                let flow = self.new_flow(vip, ip::TCP);
+                clients.connections.push(Connection::new(service, flow, self.random_time(5_000, 200_000), self.now));
+            }
+            if clients.bound.len() < BOUND_CLIENTS {
+                let is_sticky = self.kubernetes.services[service].is_sticky && self.random.random_bool(0.5);
+                let flow = self.new_flow(vip, if is_sticky { ip::TCP } else { ip::UDP });
+                clients.bound.push(BoundClient::new(service, flow, self.random_time(5_000, 100_000)));
+            }
+        }
+        clients.connections.retain_mut(|connection| connection.run(self));
+        clients.bound.retain_mut(|client| client.run(self));
+    }
+
+    /// Returns a flow from a new client address.
+    fn new_flow(&mut self, vip: IpAddr, protocol: u8) -> FlowKey {
+        self.clients.sources += 1;
+        let [_, a, b, c] = self.clients.sources.to_be_bytes();
+        let (client, client_port) = (IpAddr::from([100, 64 + a, b, c]).into(), self.random.random());
+        FlowKey { client, vip: vip.into(), client_port, port: PORT.to_be(), protocol, ..FlowKey::default() }
+    }
+
+    /// Returns a time between `min_ms` and `max_ms` from now.
+    fn random_time(&mut self, min_ms: u64, max_ms: u64) -> Duration {
+        self.now + Duration::from_millis(self.random.random_range(min_ms..max_ms))
+    }
+}

@@ -1,0 +1,95 @@
+//! Follows one client packet from the router through the nodes' datapaths. Forwarding takes no simulated time.
+
+use std::fmt;
+
+use announcer_ebpf::{
+    abi::{FlowKey, Outcome, PacketRoute},
+    conntrack::Segment,
+    steering::Route,
+};
+
+use crate::{
+    kubernetes::PodId,
+    lan::{self, ROUTER},
+    node::{
+        datapath::{Request, Verdict},
+        ticks,
+    },
+    oracles::Oracle,
+    schedule::{Fault, NodeId, node_name},
+    world::World,
+};
+
+/// Where a packet ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum End {
+    Pod(PodId),
+    /// The last node replied with a TCP reset or an ICMP error.
+    Rejected,
+    /// The last node's datapath dropped it.
+    Dropped(Outcome),
+    /// The router has no next hop, the LAN lost the packet, or its receiver is not running.
+    Lost,
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct Path {
+    /// The nodes to which the packet was sent. The first is the entry node.
+    pub(crate) nodes: Vec<NodeId>,
+    pub(crate) end: End,
+}
+
+impl fmt::Display for Path {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("router")?;
+        self.nodes.iter().try_for_each(|node| write!(f, " > {}", node_name(*node)))?;
+        write!(f, ": {:?}", self.end)
+    }
+}
+
+impl World {
+    pub(super) fn send_request(&mut self, flow: FlowKey, segment: Segment) -> Path {
+        let mut nodes = Vec::new();
+        let end = self.forward(&Request { flow, segment }, &mut nodes).unwrap_or(End::Lost);
+        Path { nodes, end }
+    }
+
+    fn forward(&mut self, request: &Request, nodes: &mut Vec<NodeId>) -> Option<End> {
+        let FlowKey { vip, client, client_port, .. } = request.flow;
+        let mut to = self.next_hop(vip.ip(), client.low ^ u64::from(client_port))?;
+        let (mut from, mut route) = (ROUTER, Route::DIRECT);
+        // Two sweeps over all nodes, a few hops before them, and one after.
+        for _ in 0..2 * self.nodes.len() + 4 {
+            nodes.push(to);
+            let is_filtered = route.kind != PacketRoute::Forwarded && self.faults.has(Fault::FilterEtherType);
+            let node = &self.nodes[to];
+            let arrives = self.faults.carries(from, to, &mut self.random) && !self.faults.is_paused(to) && !is_filtered;
+            (arrives && node.is_forwarding(self.now)).then_some(())?;
+            let verdict =
+                node.maps.0.borrow_mut().ingress(request, lan::mac(from), route, ticks(node.uptime(self.now)));
+            match verdict {
+                Verdict::Forward(mac, next_route) => (from, to, route) = (to, lan::port_of_mac(mac)?, next_route),
+                Verdict::Deliver(ip) => {
+                    return self.kubernetes.pod_at(ip).filter(|pod| !self.kubernetes.pods[*pod].is_gone).map(End::Pod);
+                }
+                Verdict::Reject => return Some(End::Rejected),
+                Verdict::Drop(outcome) => return Some(End::Dropped(outcome)),
+            }
+        }
+        self.violate(Oracle::TooManyHops, format!("a packet to {} visited the nodes {nodes:?}", vip.ip()));
+        None
+    }
+
+    /// Sends a pod's reply directly to the client, and returns whether it arrives.
+    pub(super) fn send_reply(&mut self, pod: PodId, flow: &FlowKey, reply: Segment) -> bool {
+        let id = self.kubernetes.pods[pod].node;
+        let node = &self.nodes[id];
+        let arrives = node.maps.0.borrow_mut().egress(flow, reply, ticks(node.uptime(self.now)))
+            && self.faults.carries(id, ROUTER, &mut self.random);
+        if arrives {
+            self.clients.replies += 1;
+            self.router.confirm(flow.vip.ip(), self.now);
+        }
+        arrives
+    }
+}

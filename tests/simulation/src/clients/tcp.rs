@@ -1,0 +1,123 @@
+//! TCP connections, with retransmission as in Linux. A pod resets a segment of a connection that it does not have.
+
+use std::time::Duration;
+
+use announcer_ebpf::{
+    abi::FlowKey,
+    conntrack::Segment,
+    packet::transport::{ACK, FIN, RST, SYN},
+};
+
+use super::path::{End, Path};
+use crate::{kubernetes::PodId, lan::ROUTER, world::World};
+
+const INITIAL_RTO: Duration = Duration::from_millis(200);
+const MAX_RTO: Duration = Duration::from_secs(120);
+/// Number of retransmissions before a connection times out (`tcp_retries2`).
+const MAX_RETRIES: u32 = 15;
+/// The initial sequence numbers of the client and the pod.
+const CLIENT_ISN: u32 = 1_000;
+const POD_ISN: u32 = 5_000_000;
+
+const fn from_client(flags: u8) -> Segment {
+    if flags == SYN { Segment::tcp(SYN, CLIENT_ISN, 0) } else { Segment::tcp(flags, CLIENT_ISN + 1, POD_ISN + 1) }
+}
+
+const fn from_pod(flags: u8) -> Segment {
+    Segment::tcp(flags, if flags & SYN == 0 { POD_ISN + 1 } else { POD_ISN }, CLIENT_ISN + 1)
+}
+
+/// The same connection on a static route to its pod, under the same faults.
+///
+/// Its packets arrive whenever the router reaches the pod's node. TCP retransmits for 15 minutes, which is longer than any
+/// fault, so it ends only when the pod loses its state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Twin {
+    pub(crate) pod: PodId,
+    /// The boot of the pod's node in which the pod accepted the connection.
+    boot: u32,
+}
+
+impl Twin {
+    pub(super) fn new(pod: PodId, world: &World) -> Self {
+        Self { pod, boot: world.nodes[world.kubernetes.pods[pod].node].boot }
+    }
+
+    pub(crate) fn survives(self, world: &World) -> bool {
+        let pod = &world.kubernetes.pods[self.pod];
+        !pod.is_gone && world.nodes[pod.node].boot == self.boot
+    }
+
+    pub(crate) fn is_forwarded(self, world: &World) -> bool {
+        self.survives(world) && world.faults.reach_each_other(ROUTER, world.kubernetes.pods[self.pod].node)
+    }
+}
+
+/// A long connection that sends a segment every now and then.
+#[derive(Debug)]
+pub(super) struct Connection {
+    service: usize,
+    flow: FlowKey,
+    /// `None` until the client has received a SYN-ACK.
+    twin: Option<Twin>,
+    closes_at: Duration,
+    sends_at: Duration,
+    retries: u32,
+}
+
+impl Connection {
+    pub(super) fn new(service: usize, flow: FlowKey, closes_at: Duration, now: Duration) -> Self {
+        Self { service, flow, twin: None, closes_at, sends_at: now, retries: 0 }
+    }
+
+    /// Sends the next segment if it is due. Returns whether the connection is still open.
+    pub(super) fn run(&mut self, world: &mut World) -> bool {
+        if world.now < self.sends_at {
+            return true;
+        }
+        let is_closing = world.now >= self.closes_at;
+        let flags = self.twin.map_or(SYN, |_| if is_closing { FIN | ACK } else { ACK });
+        let path = world.send_request(self.flow, from_client(flags));
+        if let Some(twin) = self.twin {
+            world.check_segment(self.service, twin, &path);
+        }
+        let is_answered = match (path.end, self.twin) {
+            (End::Rejected, _) => return false,
+            (End::Pod(pod), None) => {
+                self.twin = world.send_reply(pod, &self.flow, from_pod(SYN | ACK)).then(|| Twin::new(pod, world));
+                self.twin.is_some()
+            }
+            (End::Pod(pod), Some(twin)) if twin == Twin::new(pod, world) => {
+                world.send_reply(pod, &self.flow, from_pod(flags))
+            }
+            (End::Pod(pod), Some(_)) => {
+                world.send_reply(pod, &self.flow, from_pod(RST));
+                return false;
+            }
+            (End::Dropped(_) | End::Lost, _) => false,
+        };
+        if is_answered {
+            // The pause also separates the SYN from the ACK, so that faults fall between them.
+            (self.sends_at, self.retries) = (world.random_time(10, 1_500), 0);
+            flags & FIN == 0
+        } else {
+            self.sends_at = world.now + (INITIAL_RTO * 2_u32.pow(self.retries)).min(MAX_RTO);
+            self.retries += 1;
+            self.retries <= if self.twin.is_some() { MAX_RETRIES } else { 4 }
+        }
+    }
+}
+
+impl World {
+    /// Opens a connection and closes it at once, without retransmission. Returns the path of the SYN.
+    pub(super) fn request_once(&mut self, flow: FlowKey) -> Path {
+        let path = self.send_request(flow, from_client(SYN));
+        if let End::Pod(pod) = path.end
+            && self.send_reply(pod, &flow, from_pod(SYN | ACK))
+            && self.send_request(flow, from_client(FIN | ACK)).end == path.end
+        {
+            self.send_reply(pod, &flow, from_pod(FIN | ACK));
+        }
+        path
+    }
+}

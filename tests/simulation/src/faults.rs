@@ -1,0 +1,112 @@
+//! Starts and ends the faults of a schedule.
+
+use announcer_core::state::Lease;
+
+use crate::{
+    node::{Node, agent::Agent},
+    schedule::{Fault, NodeId, ServiceSpec},
+    world::World,
+};
+
+impl World {
+    pub(crate) fn change_fault(&mut self, fault: Fault, begins: bool) {
+        if self.change_objects(fault, begins) {
+            return;
+        }
+        self.trace(|| format!("{} {fault}", if begins { "BEGIN" } else { "END" }));
+        let nodes = 0..self.nodes.len();
+        let before: Vec<_> =
+            nodes.clone().map(|node| (self.faults.has_carrier(node), self.faults.is_paused(node))).collect();
+        if let Fault::ReplaceAgent(node) = fault
+            && begins
+        {
+            self.exit_agent(node);
+        }
+        if begins {
+            self.faults.0.push(fault);
+        } else if let Some(index) = self.faults.0.iter().position(|active| *active == fault) {
+            self.faults.0.remove(index);
+        }
+        if let Fault::PowerLoss(node) = fault {
+            let boot = self.nodes[node].boot + 1;
+            self.nodes[node] = Node { boot, clock_offset: self.now, ..Node::default() };
+            self.queued[node].clear();
+        }
+        for (node, (had_carrier, was_paused)) in nodes.zip(before) {
+            let has_carrier = self.faults.has_carrier(node);
+            if let Some(agent) = self.nodes[node].agent.as_mut().filter(|_| has_carrier != had_carrier) {
+                agent.set_carrier(has_carrier);
+            }
+            match (was_paused, self.faults.is_paused(node)) {
+                (false, true) => self.observations.paused_at[node] = self.now,
+                (true, false) => self.resume(node, matches!(fault, Fault::Pause(_))),
+                _ => {}
+            }
+            self.update_agent(node);
+        }
+        self.on_fault_changed(fault, begins);
+    }
+
+    /// Applies a step that changes Kubernetes objects. Returns false if `fault` is of another kind.
+    fn change_objects(&mut self, fault: Fault, begins: bool) -> bool {
+        let is_applied = begins && !self.faults.has(Fault::ApiDown);
+        let services = self.kubernetes.services.len();
+        match fault {
+            Fault::DeleteVipLeases if is_applied => self.api.delete_leases(|lease| matches!(lease, Lease::Vip { .. })),
+            Fault::DeleteHeartbeats if is_applied => {
+                self.api.delete_leases(|lease| matches!(lease, Lease::Node { .. }))
+            }
+            Fault::AddService(node) if is_applied => {
+                self.kubernetes.add_service(
+                    &ServiceSpec { is_sticky: false, pods: vec![node] },
+                    &mut self.api,
+                    self.now,
+                );
+            }
+            Fault::AddPod(service, node) if is_applied && service < services => self.kubernetes.add_pod(service, node),
+            Fault::RemovePod(service) if is_applied => self.kubernetes.delete_oldest_pod(service, self.now),
+            Fault::DeleteVipLeases
+            | Fault::DeleteHeartbeats
+            | Fault::AddService(_)
+            | Fault::AddPod(..)
+            | Fault::RemovePod(_) => return true,
+            _ => return false,
+        }
+        self.trace(|| format!("APPLY {fault}"));
+        self.observations.changed_at = self.now;
+        true
+    }
+
+    /// Resumes a paused VM, which first receives the frames that were queued for it.
+    fn resume(&mut self, node: NodeId, has_clock_stopped: bool) {
+        if has_clock_stopped {
+            let stopped_at = self.observations.paused_at[node].max(self.nodes[node].clock_offset);
+            self.nodes[node].clock_offset += self.now - stopped_at;
+        }
+        std::mem::take(&mut self.queued[node])
+            .into_iter()
+            .for_each(|(from, message)| self.receive(from, node, message));
+    }
+
+    fn exit_agent(&mut self, id: NodeId) {
+        let node = &mut self.nodes[id];
+        let (uptime, can_run) = (node.uptime(self.now), !node.is_agent_stalled);
+        if let Some(agent) = node.agent.take_if(|_| can_run) {
+            agent.exit(&mut node.run_directory, uptime).into_iter().for_each(|output| self.send(id, output));
+        }
+    }
+
+    /// Starts, stops or stalls a node's agent, according to the faults in effect.
+    pub(crate) fn update_agent(&mut self, id: NodeId) {
+        let stoppers = [Fault::PowerLoss(id), Fault::StopAgent(id), Fault::ReplaceAgent(id)];
+        let node = &mut self.nodes[id];
+        node.is_agent_stalled = self.faults.has(Fault::StallAgent(id)) || self.faults.is_paused(id);
+        if stoppers.into_iter().any(|fault| self.faults.has(fault)) {
+            node.agent = None;
+        } else if node.agent.is_none() && !node.is_agent_stalled {
+            let mut agent = Agent::start(id, node, !self.schedule.keyless, &mut self.random, node.uptime(self.now));
+            agent.set_carrier(self.faults.has_carrier(id));
+            node.agent = Some(agent);
+        }
+    }
+}

@@ -1,0 +1,94 @@
+//! Generates a random schedule from a seed.
+
+use std::time::Duration;
+
+use rand::{RngExt, SeedableRng, rngs::Xoshiro256PlusPlus};
+
+use crate::schedule::{Fault, NodeId, Schedule, ServiceSpec, Step};
+
+/// The simulator's random number generator. Its output is the same on all platforms.
+pub(crate) type Random = Xoshiro256PlusPlus;
+
+/// When the first fault may start. Before that, the cluster starts and clients connect.
+pub(crate) const WARM_UP: Duration = Duration::from_secs(25);
+
+/// Returns the schedule for `seed`: 2 to 8 nodes unless `nodes` is given, and a few bursts of overlapping faults.
+pub(crate) fn schedule(seed: u64, nodes: Option<usize>) -> Schedule {
+    let random = &mut Random::seed_from_u64(seed);
+    let nodes = nodes.unwrap_or([2, 2, 3, 3, 3, 3, 4, 4, 5, 5, 6, 8][random.random_range(0..12)]);
+    let services: Vec<ServiceSpec> = (0..random.random_range(2..=5)).map(|_| service(random, nodes)).collect();
+    let mut steps = Vec::new();
+    for _ in 0..random.random_range(1..=3) {
+        // Faults that follow each other closely find the most bugs.
+        let mut at = WARM_UP + Duration::from_millis(random.random_range(0..60_000));
+        for _ in 0..random.random_range(1..=5) {
+            let step = Step { at, lasts: duration(random), fault: fault(random, nodes, services.len()) };
+            steps.push(step);
+            if let Fault::PowerLoss(node) = step.fault {
+                // The kernel is back before the agent.
+                steps.push(Step { lasts: step.lasts + duration(random), fault: Fault::StopAgent(node), ..step });
+            }
+            let after_end = random.random_bool(0.25).then_some(step.lasts);
+            at += after_end.unwrap_or_default() + duration(random).min(Duration::from_secs(10));
+        }
+    }
+    steps.sort_by_key(|step| step.at);
+    Schedule {
+        nodes,
+        bgp: random.random_bool(0.35),
+        keyless: random.random_bool(0.05),
+        seed,
+        services,
+        preferred: random.random_bool(0.15).then(|| random.random_range(0..nodes)),
+        max_moves: None,
+        steps,
+    }
+}
+
+fn service(random: &mut Random, nodes: usize) -> ServiceSpec {
+    // Most Services have a single pod.
+    let pods = [1, 1, 1, 2, 3, nodes][random.random_range(0..6)];
+    let first = random.random_range(0..nodes);
+    let node = |random: &mut Random, index| {
+        if pods == nodes { (first + index) % nodes } else { random.random_range(0..nodes) }
+    };
+    ServiceSpec { is_sticky: random.random_bool(0.25), pods: (0..pods).map(|index| node(random, index)).collect() }
+}
+
+/// Returns 50 ms to 90 s. Each order of magnitude is about equally likely.
+fn duration(random: &mut Random) -> Duration {
+    let longest = [300, 1_500, 6_000, 25_000, 90_000][random.random_range(0..5)];
+    Duration::from_millis(random.random_range(longest / 6..=longest))
+}
+
+fn fault(random: &mut Random, nodes: usize, services: usize) -> Fault {
+    let node: NodeId = random.random_range(0..nodes);
+    let other = (node + random.random_range(1..nodes.max(2))) % nodes;
+    let service = random.random_range(0..services);
+    let weighted = [
+        (5, Fault::Silence(node)),
+        (4, Fault::Unplug(node)),
+        (1, Fault::SwitchOff),
+        (2, Fault::Split(node, other)),
+        (1, Fault::OneWay(node, other)),
+        (1, Fault::Loss(node, [5, 30, 60][random.random_range(0..3)])),
+        (1, Fault::BlockPeerPort(node, other)),
+        (5, Fault::PowerLoss(node)),
+        (1, Fault::Pause(node)),
+        (1, Fault::PauseWithClockJump(node)),
+        (3, Fault::StopAgent(node)),
+        (2, Fault::ReplaceAgent(node)),
+        (1, Fault::StallAgent(node)),
+        (2, Fault::ApiDown),
+        (1, Fault::CutApi(node)),
+        (1, Fault::StallWatch(node)),
+        (1, Fault::Exclude(node)),
+        (1, Fault::DeleteVipLeases),
+        (1, Fault::DeleteHeartbeats),
+        (1, Fault::AddService(node)),
+        (4, Fault::AddPod(service, node)),
+        (3, Fault::RemovePod(service)),
+    ];
+    let all: Vec<Fault> = weighted.into_iter().flat_map(|(weight, fault)| std::iter::repeat_n(fault, weight)).collect();
+    all[random.random_range(0..all.len())]
+}

@@ -1,0 +1,175 @@
+//! Pods, and the Kubernetes controllers that maintain Nodes and EndpointSlices.
+
+use std::{net::IpAddr, time::Duration};
+
+use announcer_core::{
+    names,
+    state::{Endpoint, Family, Node, ObjectName, Protocol, Service, ServicePort},
+};
+
+use crate::{
+    api::{ApiServer, HOSTNAME_LABEL},
+    lan::{self, Faults},
+    schedule::{Fault, NodeId, ServiceSpec, node_name},
+};
+
+/// Time without a kubelet heartbeat after which a Node is NotReady (`node-monitor-grace-period`).
+const NOT_READY_AFTER: Duration = Duration::from_secs(50);
+/// Time for which pods tolerate an unreachable Node before they are evicted and replaced.
+const EVICTION_AFTER: Duration = Duration::from_secs(300);
+/// Time for which a deleted pod keeps serving.
+const TERMINATION_TIME: Duration = Duration::from_secs(3);
+
+/// The TCP and UDP port of every Service and pod.
+pub(crate) const PORT: u16 = 80;
+
+pub(crate) type PodId = usize;
+
+#[derive(Debug)]
+pub(crate) struct Pod {
+    pub(crate) service: usize,
+    pub(crate) node: NodeId,
+    pub(crate) ip: IpAddr,
+    deleted_at: Option<Duration>,
+    /// Whether the pod has exited. It stays Terminating until its kubelet reaches the API server.
+    pub(crate) is_gone: bool,
+    /// Whether the EndpointSlice lists the pod as ready.
+    pub(crate) is_ready: bool,
+}
+
+#[derive(Debug)]
+pub(crate) struct Workload {
+    pub(crate) name: ObjectName,
+    pub(crate) is_sticky: bool,
+    /// When the Service's EndpointSlice last changed, and the resource version after that change.
+    pub(crate) changed: (Duration, usize),
+}
+
+#[derive(Debug)]
+pub(crate) struct Kubernetes {
+    pub(crate) services: Vec<Workload>,
+    pub(crate) pods: Vec<Pod>,
+    /// When each node's kubelet last reached the API server.
+    kubelet_seen: Vec<Duration>,
+    /// When each Node was last NotReady.
+    pub(crate) not_ready_at: Vec<Option<Duration>>,
+}
+
+impl Kubernetes {
+    pub(crate) fn new(nodes: usize) -> Self {
+        let (kubelet_seen, not_ready_at) = (vec![Duration::ZERO; nodes], vec![None; nodes]);
+        Self { services: Vec::new(), pods: Vec::new(), kubelet_seen, not_ready_at }
+    }
+
+    pub(crate) fn add_service(&mut self, spec: &ServiceSpec, api: &mut ApiServer, now: Duration) {
+        let index = self.services.len();
+        let name = ObjectName { namespace: "default".to_owned(), name: format!("service-{index}") };
+        let port =
+            |protocol: Protocol| ServicePort { name: protocol.to_string(), protocol, port: PORT, node_port: None };
+        let service = Service {
+            uid: name.name.clone(),
+            generation: 1,
+            created: index as i64,
+            load_balancer: true,
+            class: Some(names::CLASS.to_owned()),
+            families: vec![Family::V4],
+            ports: vec![port(Protocol::Tcp), port(Protocol::Udp)],
+            affinity: spec.is_sticky.then_some(Duration::from_secs(10_800)),
+            has_selector: true,
+            ..Service::default()
+        };
+        api.put_service(&name, service);
+        self.services.push(Workload { name, is_sticky: spec.is_sticky, changed: (now, api.log.len()) });
+        spec.pods.iter().for_each(|node| self.add_pod(index, *node));
+    }
+
+    pub(crate) fn add_pod(&mut self, service: usize, node: NodeId) {
+        let ip = [10, 244, node as u8, self.pods.len() as u8 + 1].into();
+        self.pods.push(Pod { service, node, ip, deleted_at: None, is_gone: false, is_ready: false });
+    }
+
+    pub(crate) fn delete_oldest_pod(&mut self, service: usize, now: Duration) {
+        if let Some(pod) = self.pods.iter_mut().find(|pod| pod.service == service && pod.deleted_at.is_none()) {
+            pod.deleted_at = Some(now);
+        }
+    }
+
+    pub(crate) fn pod_at(&self, ip: IpAddr) -> Option<PodId> {
+        self.pods.iter().position(|pod| pod.ip == ip)
+    }
+
+    /// Runs the node controller, the kubelets and the EndpointSlice controller once.
+    pub(crate) fn reconcile(&mut self, api: &mut ApiServer, faults: &Faults, now: Duration) {
+        if faults.has(Fault::ApiDown) {
+            // The node controller restarts its timers when it can work again.
+            let recent = self.kubelet_seen.iter_mut().filter(|seen| now - **seen < NOT_READY_AFTER);
+            return recent.for_each(|seen| *seen = now);
+        }
+        for node in 0..self.kubelet_seen.len() {
+            if faults.reaches_api(node) {
+                self.kubelet_seen[node] = now;
+            }
+            if !self.is_node_ready(node, now) {
+                self.not_ready_at[node] = Some(now);
+            }
+            api.put_node(&node_name(node), node_object(node, self.is_node_ready(node, now), faults));
+        }
+        self.evict(now);
+        for index in 0..self.pods.len() {
+            let is_node_ready = self.is_node_ready(self.pods[index].node, now);
+            let pod = &mut self.pods[index];
+            let has_kubelet = faults.reaches_api(pod.node);
+            pod.is_gone |= has_kubelet && pod.deleted_at.is_some_and(|at| now - at >= TERMINATION_TIME);
+            // Only a kubelet can make a pod ready.
+            pod.is_ready = pod.deleted_at.is_none() && is_node_ready && (pod.is_ready || has_kubelet);
+        }
+        for service in 0..self.services.len() {
+            if api.put_endpoints(&self.services[service].name, self.endpoints(service, now)) {
+                self.services[service].changed = (now, api.log.len());
+            }
+        }
+    }
+
+    fn is_node_ready(&self, node: NodeId, now: Duration) -> bool {
+        now - self.kubelet_seen[node] < NOT_READY_AFTER
+    }
+
+    /// Replaces the pods of nodes that have been unreachable for too long.
+    fn evict(&mut self, now: Duration) {
+        let Some(target) = (0..self.kubelet_seen.len()).find(|node| self.kubelet_seen[*node] == now) else { return };
+        for index in 0..self.pods.len() {
+            let pod = &mut self.pods[index];
+            if pod.deleted_at.is_none() && now - self.kubelet_seen[pod.node] >= NOT_READY_AFTER + EVICTION_AFTER {
+                pod.deleted_at = Some(now);
+                let service = pod.service;
+                self.add_pod(service, target);
+            }
+        }
+    }
+
+    fn endpoints(&self, service: usize, now: Duration) -> Vec<Endpoint> {
+        let pods = self.pods.iter().filter(|pod| pod.service == service && !pod.is_gone);
+        let endpoints = pods.flat_map(|pod| {
+            [Protocol::Tcp, Protocol::Udp].map(|protocol| Endpoint {
+                port_name: protocol.to_string(),
+                protocol,
+                ip: pod.ip,
+                port: PORT,
+                node: Some(node_name(pod.node)),
+                pod: None,
+                ready: pod.is_ready,
+                serving: pod.is_ready || pod.deleted_at.is_some() && self.kubelet_seen[pod.node] == now,
+                terminating: pod.deleted_at.is_some(),
+            })
+        });
+        endpoints.collect()
+    }
+}
+
+fn node_object(node: NodeId, ready: bool, faults: &Faults) -> Node {
+    let excluded =
+        faults.has(Fault::Exclude(node)).then_some("node.kubernetes.io/exclude-from-external-load-balancers");
+    let labels = [HOSTNAME_LABEL].into_iter().chain(excluded).map(|key| (key.to_owned(), node_name(node))).collect();
+    let pod_cidrs = ipnet::IpNet::new([10, 244, node as u8, 0].into(), 24).into_iter().collect();
+    Node { uid: node_name(node), labels, addresses: vec![lan::address(node)], pod_cidrs, ready, ..Node::default() }
+}

@@ -1,0 +1,86 @@
+//! The LAN: one switch with the nodes and a router. Clients and the API server are behind the router.
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use announcer_core::state::Mac;
+use rand::RngExt;
+
+use crate::{
+    generate::Random,
+    schedule::{Fault, MAX_NODES, NodeId},
+};
+
+/// A switch port: a node, or [`ROUTER`].
+pub(crate) type Port = usize;
+
+pub(crate) const ROUTER: Port = MAX_NODES;
+
+pub(crate) fn mac(port: Port) -> Mac {
+    Mac([2, 0, 0, 0, 0, port as u8 + 1])
+}
+
+pub(crate) fn address(port: Port) -> IpAddr {
+    Ipv4Addr::new(192, 0, 2, port as u8 + 1).into()
+}
+
+/// Returns the port that has this MAC address, or `None` for a broadcast.
+pub(crate) fn port_of_mac(mac: Mac) -> Option<Port> {
+    usize::from(mac.0[5]).checked_sub(1).filter(|port| *port <= ROUTER)
+}
+
+pub(crate) fn port_of_address(address: IpAddr) -> Option<Port> {
+    (0..=ROUTER).find(|port| self::address(*port) == address)
+}
+
+/// The faults that are in effect.
+#[derive(Debug, Default)]
+pub(crate) struct Faults(pub(crate) Vec<Fault>);
+
+impl Faults {
+    pub(crate) fn has(&self, fault: Fault) -> bool {
+        self.0.contains(&fault)
+    }
+
+    pub(crate) fn any(&self, matches: impl Fn(Fault) -> bool) -> bool {
+        self.0.iter().copied().any(matches)
+    }
+
+    pub(crate) fn has_carrier(&self, node: NodeId) -> bool {
+        !self.has(Fault::Unplug(node)) && !self.has(Fault::SwitchOff)
+    }
+
+    pub(crate) fn is_paused(&self, node: NodeId) -> bool {
+        self.has(Fault::Pause(node)) || self.has(Fault::PauseWithClockJump(node))
+    }
+
+    /// Whether the switch passes frames from `from` to `to`, apart from random loss.
+    pub(crate) fn connects(&self, from: Port, to: Port) -> bool {
+        from == to
+            || !self.any(|fault| match fault {
+                Fault::SwitchOff => true,
+                Fault::Silence(node) | Fault::Unplug(node) | Fault::PowerLoss(node) => node == from || node == to,
+                Fault::Split(a, b) => (a, b) == (from, to) || (b, a) == (from, to),
+                Fault::OneWay(a, b) => (a, b) == (from, to),
+                _ => false,
+            })
+    }
+
+    /// Whether both ends run and frames pass in both directions, apart from random loss.
+    pub(crate) fn reach_each_other(&self, a: Port, b: Port) -> bool {
+        self.connects(a, b) && self.connects(b, a) && !self.is_paused(a) && !self.is_paused(b)
+    }
+
+    /// Decides whether one frame gets from `from` to the port `to`.
+    pub(crate) fn carries(&self, from: Port, to: Port, random: &mut Random) -> bool {
+        let mut is_lost = |fault: &Fault| match *fault {
+            Fault::Loss(node, percent) => (node == from || node == to) && random.random_range(0..100) < percent,
+            _ => false,
+        };
+        from == to || self.connects(from, to) && !self.0.iter().any(&mut is_lost)
+    }
+
+    /// Whether the node's agent and kubelet can reach the API server. TCP hides random loss.
+    pub(crate) fn reaches_api(&self, node: NodeId) -> bool {
+        self.reach_each_other(node, ROUTER) && !self.has(Fault::ApiDown) && !self.has(Fault::CutApi(node))
+    }
+}

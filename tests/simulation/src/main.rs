@@ -1,0 +1,139 @@
+//! A deterministic simulator of whole clusters: `cargo xtask test simulation`.
+//!
+//! The agents run the production controller, map sync, peer protocol, failure detector and announcement schedule, and
+//! packets pass through the production steering and conntrack functions. The API server, the Kubernetes controllers, the
+//! LAN, the router, clients and pods are modelled. A run depends only on its [`schedule::Schedule`].
+
+mod api;
+mod clients;
+mod faults;
+mod generate;
+mod kubernetes;
+mod lan;
+mod node;
+mod oracles;
+mod router;
+mod schedule;
+mod search;
+mod shrink;
+mod world;
+
+use std::{
+    path::{Path, PathBuf},
+    process::ExitCode,
+    time::Duration,
+};
+
+use clap::Parser;
+
+use crate::{oracles::Oracle, schedule::Schedule, search::Tally, world::Playback};
+
+/// The directory of the saved schedules, relative to the repository's root, each of which is replayed as a test.
+const SAVED: &str = "tests/simulation/schedules";
+
+/// Replays the saved schedules, then plays random ones.
+#[derive(Debug, Parser)]
+struct Options {
+    /// Seed of the first random schedule. Later ones use the following numbers
+    #[arg(long, default_value_t = 1)]
+    seed: u64,
+    /// Simulated time to spend on random schedules, such as 90s, 30m or 100h
+    #[arg(long, default_value = "1h", value_parser = parse_duration)]
+    duration: Duration,
+    /// Number of nodes in random schedules. The default is 2 to 8
+    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=schedule::MAX_NODES as i64))]
+    nodes: Option<u8>,
+    /// Check only this oracle
+    #[arg(long)]
+    oracle: Option<Oracle>,
+    /// Stop after this many failing random schedules
+    #[arg(long, default_value_t = 3)]
+    max_failures: usize,
+    /// Replay only the saved schedules whose name contains this text, and no random ones
+    #[arg(long)]
+    filter: Option<String>,
+    /// Replay only the schedule in this file, and print what happens
+    #[arg(long)]
+    replay: Option<PathBuf>,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum Error {
+    #[error("cannot read {0}: {1}")]
+    Read(PathBuf, std::io::Error),
+    #[error("{0}: {1}")]
+    Parse(PathBuf, schedule::ParseError),
+    #[error("no schedule in {SAVED} matches the filter")]
+    NoMatch,
+}
+
+fn parse_duration(text: &str) -> Result<Duration, String> {
+    let units = [("s", 1), ("m", 60), ("h", 3_600)];
+    let seconds = units
+        .into_iter()
+        .find_map(|(unit, seconds)| text.strip_suffix(unit)?.parse::<u64>().ok()?.checked_mul(seconds));
+    seconds.map(Duration::from_secs).ok_or_else(|| "expected a number followed by s, m or h".to_owned())
+}
+
+fn read(path: &Path) -> Result<Schedule, Error> {
+    let text = std::fs::read_to_string(path).map_err(|error| Error::Read(path.to_owned(), error))?;
+    text.parse().map_err(|error| Error::Parse(path.to_owned(), error))
+}
+
+fn replay(path: &Path, playback: Playback) -> Result<Tally, Error> {
+    let name = path.file_stem().unwrap_or_default().display();
+    let violation = world::run(&read(path)?, playback).violation;
+    match &violation {
+        Some(violation) => println!("FAILED  {name}: {violation}"),
+        None => println!("ok      {name}"),
+    }
+    Ok(Tally { passed: usize::from(violation.is_none()), failed: usize::from(violation.is_some()) })
+}
+
+fn run(options: &Options) -> Result<Tally, Error> {
+    let playback = Playback { oracle: options.oracle, ..Playback::default() };
+    if let Some(path) = &options.replay {
+        return replay(path, Playback { is_traced: true, ..playback });
+    }
+    let files = std::fs::read_dir(SAVED).map_err(|error| Error::Read(SAVED.into(), error))?;
+    let mut paths: Vec<PathBuf> = files.flatten().map(|file| file.path()).collect();
+    let filter = options.filter.as_deref().unwrap_or_default();
+    paths.retain(|path| path.file_stem().is_some_and(|name| name.to_string_lossy().contains(filter)));
+    paths.sort();
+    let mut tally = Tally::default();
+    for path in &paths {
+        tally += replay(path, playback)?;
+    }
+    match options.filter {
+        Some(_) if paths.is_empty() => return Err(Error::NoMatch),
+        Some(_) => {}
+        None => tally += search::random_schedules(options, playback),
+    }
+    Ok(tally)
+}
+
+fn main() -> ExitCode {
+    match run(&Options::parse()) {
+        Ok(Tally { passed, failed }) => {
+            println!("{passed} passed, {failed} failed, 0 skipped");
+            ExitCode::from(u8::from(failed > 0))
+        }
+        Err(error) => {
+            eprintln!("{error}");
+            ExitCode::from(2)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn same_schedule_gives_same_run() {
+        let text = "cluster 2 l2 seed 3\nservice n1 n2\nat 2000 for 900 loss n1 30";
+        let [first, second] = [(); 2].map(|()| world::run(&text.parse().unwrap(), Playback::default()));
+        assert!(first.replies > 1_000, "{first:?}");
+        assert_eq!(first, second);
+    }
+}

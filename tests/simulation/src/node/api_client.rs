@@ -1,0 +1,139 @@
+//! An agent's connection to the API server: its watches, and the tasks that write Leases and statuses.
+
+use std::{collections::VecDeque, time::Duration};
+
+use announcer_core::{
+    controller::HolderWrite,
+    ipam::{IpamPlan, Step},
+    state::{NodeReport, StateEvent, liveness::HEARTBEAT_INTERVAL},
+};
+use rand::RngExt;
+
+use crate::{
+    api::ApiServer,
+    generate::Random,
+    lan::Faults,
+    schedule::{Fault, NodeId, node_name},
+};
+
+/// Minimum interval between heartbeat writes.
+const MIN_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
+const ALLOCATOR_RENEWAL: Duration = Duration::from_secs(5);
+/// Maximum time that a client takes to notice that the API server is reachable again, in milliseconds.
+const MAX_RECONNECT_MS: u64 = 1_000;
+
+/// The watches that advance independently of each other.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Watch {
+    EndpointSlices,
+    Leases,
+    Others,
+}
+
+impl Watch {
+    const ALL: [Self; 3] = [Self::EndpointSlices, Self::Leases, Self::Others];
+
+    fn of(event: &StateEvent) -> Self {
+        match event {
+            StateEvent::EndpointSlices(_) => Self::EndpointSlices,
+            StateEvent::Leases(_) => Self::Leases,
+            _ => Self::Others,
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct ApiClient {
+    /// Each watch's position in the API server's log. `None` if it has to list first.
+    positions: [Option<usize>; 3],
+    /// When the connection works again.
+    connected_at: Duration,
+    report: Option<NodeReport>,
+    is_report_new: bool,
+    heartbeat_at: Duration,
+    holder_writes: Vec<HolderWrite>,
+    /// The allocator's unwritten steps. `None` if another node is the allocator.
+    steps: Option<VecDeque<Step>>,
+    allocator_renewed_at: Duration,
+}
+
+impl ApiClient {
+    /// Returns the resource version up to which the EndpointSlices have been delivered.
+    pub(crate) fn endpoints_version(&self) -> usize {
+        self.positions[Watch::EndpointSlices as usize].unwrap_or_default()
+    }
+
+    pub(crate) fn set_report(&mut self, report: NodeReport) {
+        self.is_report_new |= self.report.as_ref() != Some(&report);
+        self.report = Some(report);
+    }
+
+    pub(crate) fn on_heartbeat_lost(&mut self) {
+        self.is_report_new = true;
+    }
+
+    pub(crate) fn set_holder_writes(&mut self, writes: Vec<HolderWrite>) {
+        self.holder_writes = writes;
+    }
+
+    pub(crate) fn set_allocation(&mut self, plan: Option<IpamPlan>) {
+        self.steps = plan.map(|plan| plan.releases.into_iter().chain(plan.grants).chain(plan.statuses).collect());
+    }
+
+    pub(crate) fn is_writing_allocation(&self) -> bool {
+        self.steps.as_ref().is_some_and(|steps| !steps.is_empty())
+    }
+
+    /// Sends the writes that are due, and returns the watch events that arrive now.
+    pub(crate) fn poll(
+        &mut self,
+        node: NodeId,
+        (api, faults): (&mut ApiServer, &Faults),
+        random: &mut Random,
+        now: Duration,
+    ) -> Vec<StateEvent> {
+        if !faults.reaches_api(node) {
+            self.connected_at = now + Duration::from_millis(random.random_range(0..MAX_RECONNECT_MS));
+            if faults.has(Fault::ApiDown) {
+                self.positions = [None; 3];
+            }
+            return Vec::new();
+        }
+        if now < self.connected_at {
+            return Vec::new();
+        }
+        self.write(node, api, now);
+        let mut events = Vec::new();
+        for (watch, position) in Watch::ALL.into_iter().zip(&mut self.positions) {
+            let is_stalled = watch == Watch::EndpointSlices && faults.has(Fault::StallWatch(node));
+            // Each watch is delayed on its own, so changes of different kinds can arrive in any order.
+            if *position == Some(api.log.len()) || is_stalled && position.is_some() || random.random_bool(0.5) {
+                continue;
+            }
+            let is_watched = |event: &StateEvent| Watch::of(event) == watch;
+            match position.replace(api.log.len()) {
+                Some(from) => events.extend(api.log[from..].iter().filter(|event| is_watched(event)).cloned()),
+                None => events.extend(api.list().into_iter().filter(is_watched)),
+            }
+        }
+        events
+    }
+
+    fn write(&mut self, node: NodeId, api: &mut ApiServer, now: Duration) {
+        let interval = if self.is_report_new { MIN_HEARTBEAT_INTERVAL } else { HEARTBEAT_INTERVAL };
+        if let Some(report) = self.report.as_ref().filter(|_| now - self.heartbeat_at >= interval) {
+            api.renew_heartbeat(&node_name(node), report.clone());
+            (self.heartbeat_at, self.is_report_new) = (now, false);
+        }
+        self.holder_writes.drain(..).for_each(|write| api.write_holder(write));
+        let Some(steps) = &mut self.steps else { return };
+        if now - self.allocator_renewed_at >= ALLOCATOR_RENEWAL {
+            self.allocator_renewed_at = now;
+            api.renew_allocator(&node_name(node));
+        }
+        if let Some(step) = steps.pop_front() {
+            // A conflict aborts the step. The watch then delivers the newer object, which causes a new plan.
+            let _conflict = step.writes.iter().try_for_each(|write| api.write(write));
+        }
+    }
+}

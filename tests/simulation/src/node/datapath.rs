@@ -1,0 +1,177 @@
+//! The part of the BPF programs that connects the production steering and conntrack functions to the maps. Parsing,
+//! checksums, tunnels and port collisions are left to the packet tests.
+
+use std::net::IpAddr;
+
+use announcer_core::state::Mac;
+use announcer_ebpf::{
+    abi::{
+        AffinityEntry, ENDPOINT_PRESENT, ENDPOINT_READY, EndpointEntry, FlowEntry, FlowKey, FlowTableKey, NO_NODE,
+        Outcome, PacketRoute, PeerKey, ServiceEntry, ServiceKey, Ticks, elapsed,
+    },
+    conntrack::{self, NewFlow, RequestMatch, Segment, Table, Update},
+    hash::{hash_flow, remix, row},
+    packet::transport::{ACK, SYN},
+    steering::{self, Bindings, Maps as _, MissAction, Packet, PacketKind, Route, Selection},
+};
+
+use super::maps::Maps;
+
+/// A client's packet.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Request {
+    pub(crate) flow: FlowKey,
+    pub(crate) segment: Segment,
+}
+
+/// What a datapath did with a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    /// Delivered to the pod with this IP address.
+    Deliver(IpAddr),
+    Forward(Mac, Route),
+    Reject,
+    Drop(Outcome),
+}
+
+fn table_key(flow: &FlowKey) -> FlowTableKey {
+    FlowTableKey::of_port(flow.client, flow.client_port, flow.protocol)
+}
+
+fn affinity_key(flow: &FlowKey) -> FlowKey {
+    FlowKey { client_port: 0, ..*flow }
+}
+
+impl Maps {
+    /// Processes a request that arrived from the MAC address `from`.
+    pub(crate) fn ingress(&mut self, request: &Request, from: Mac, route: Route, now: Ticks) -> Verdict {
+        let Request { flow, segment } = request;
+        let key = ServiceKey { addr: flow.vip, port: flow.port, protocol: flow.protocol, ..ServiceKey::default() };
+        let Some(service) = self.services.get(&key).copied() else { return Verdict::Drop(Outcome::DropUnknownService) };
+        let peer = self.peers.get(&PeerKey { mac: from.0, link: 0 }).map(|peer| peer.node);
+        let is_handover = route.kind != PacketRoute::Forwarded;
+        let packet = Packet {
+            kind: match segment.flags & (SYN | ACK) {
+                _ if !segment.is_tcp => PacketKind::Datagram,
+                SYN => PacketKind::Syn,
+                _ => PacketKind::Segment,
+            },
+            hash: hash_flow(&self.runtime.flow_hash_key, flow, service.affinity_timeout != 0),
+            route,
+            sender: peer.filter(|_| is_handover).unwrap_or(NO_NODE),
+        };
+        match peer {
+            Some(_) => {}
+            None if is_handover => return Verdict::Drop(Outcome::DropUntrustedHandover),
+            None => match steering::select_node(self, &service, &packet) {
+                Selection::Local => {}
+                Selection::Forward { node, route } => return Verdict::Forward(Mac(self.node(node).mac), route),
+                Selection::Reject => return Verdict::Reject,
+                Selection::Drop(outcome) => return Verdict::Drop(outcome),
+            },
+        }
+        self.backend(request, &service, &packet, now)
+    }
+
+    fn backend(&mut self, request: &Request, service: &ServiceEntry, packet: &Packet, now: Ticks) -> Verdict {
+        let known = self.flows.get(&table_key(&request.flow)).filter(|(entry, table)| {
+            self.endpoint(entry.endpoint, entry.generation).is_some_and(|pod| {
+                let is_ready = pod.flags & ENDPOINT_READY != 0;
+                conntrack::match_request(entry, *table, request.segment, is_ready, now) == RequestMatch::SameFlow
+            })
+        });
+        let is_tentative = known.is_some_and(|(entry, table)| {
+            *table == Table::HalfOpen && service.earlier_len != 0 && conntrack::lacks_answer(entry, request.segment)
+        });
+        if known.is_some() && !is_tentative {
+            return self.deliver_known(request, now);
+        }
+        let affinity = self.affinity_endpoint(&request.flow, service, now);
+        match steering::on_flow_miss(
+            self,
+            service,
+            packet,
+            Bindings { is_tentative, has_affinity: affinity.is_some() },
+            now,
+        ) {
+            MissAction::Accept { .. } if is_tentative => self.deliver_known(request, now),
+            MissAction::Accept { is_provisional } => {
+                let local = service.local_endpoints;
+                let by_hash = || match local.rows {
+                    1 => local.base as u16,
+                    rows => self.slot(local.base + row(remix(packet.hash), rows)),
+                };
+                let endpoint = affinity.unwrap_or_else(by_hash);
+                let has_affinity = service.affinity_timeout != 0 && !is_provisional;
+                let is_provisional = is_provisional && !request.segment.is_tcp;
+                self.deliver_new(request, endpoint, NewFlow { has_affinity, may_be_direct: false, is_provisional }, now)
+            }
+            MissAction::Forward { node, route } => Verdict::Forward(Mac(self.node(node).mac), route),
+            MissAction::Reject => Verdict::Reject,
+            MissAction::Drop(outcome) => Verdict::Drop(outcome),
+        }
+    }
+
+    fn deliver_known(&mut self, Request { flow, segment }: &Request, now: Ticks) -> Verdict {
+        let Some((entry, table)) = self.flows.get_mut(&table_key(flow)) else {
+            unreachable!("the caller found the flow")
+        };
+        let mut records_affinity = false;
+        if conntrack::request_needs_update(entry, *table, *segment, now)
+            && conntrack::on_request(entry, *table, *segment, now) == Update::Establishes
+        {
+            records_affinity = entry.state.records_affinity();
+            conntrack::establish(entry, |_| true);
+            *table = Table::Flows;
+        }
+        let entry = *entry;
+        if records_affinity {
+            self.record_affinity(flow, &entry);
+        }
+        Verdict::Deliver(self.endpoints[usize::from(entry.endpoint)].addr.ip())
+    }
+
+    fn deliver_new(&mut self, Request { flow, segment }: &Request, endpoint: u16, new: NewFlow, now: Ticks) -> Verdict {
+        let pod = self.endpoints[usize::from(endpoint)];
+        let entry = FlowEntry {
+            vip: flow.vip,
+            port: flow.port,
+            client_port: flow.client_port,
+            port_at_pod: flow.client_port,
+            endpoint,
+            generation: pod.generation,
+            ..conntrack::open(*segment, new, now)
+        };
+        self.flows.insert(table_key(flow), (entry, Table::HalfOpen));
+        if !segment.is_tcp && entry.state.records_affinity() {
+            self.record_affinity(flow, &entry);
+        }
+        Verdict::Deliver(pod.addr.ip())
+    }
+
+    /// Processes a pod's reply. Returns whether it leaves with the VIP as its source.
+    pub(crate) fn egress(&mut self, flow: &FlowKey, reply: Segment, now: Ticks) -> bool {
+        let Some((entry, table)) = self.flows.get_mut(&table_key(flow)) else { return false };
+        if conntrack::on_reply(entry, *table == Table::HalfOpen, reply, now) == Update::Establishes {
+            conntrack::establish(entry, |_| true);
+            *table = Table::Flows;
+        }
+        true
+    }
+
+    fn endpoint(&self, index: u16, generation: u32) -> Option<&EndpointEntry> {
+        let pod = self.endpoints.get(usize::from(index))?;
+        (pod.generation == generation && pod.flags & ENDPOINT_PRESENT != 0).then_some(pod)
+    }
+
+    fn affinity_endpoint(&self, flow: &FlowKey, service: &ServiceEntry, now: Ticks) -> Option<u16> {
+        let entry = self.affinities.get(&affinity_key(flow))?;
+        let is_ready = self.endpoint(entry.endpoint, entry.generation)?.flags & ENDPOINT_READY != 0;
+        (is_ready && elapsed(now, entry.seen) <= service.affinity_timeout).then_some(entry.endpoint)
+    }
+
+    fn record_affinity(&mut self, flow: &FlowKey, entry: &FlowEntry) {
+        let FlowEntry { endpoint, generation, seen, .. } = *entry;
+        self.affinities.insert(affinity_key(flow), AffinityEntry { endpoint, has_returned: 1, generation, seen });
+    }
+}

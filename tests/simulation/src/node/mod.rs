@@ -1,0 +1,109 @@
+//! A node: its kernel's clock, its pinned maps, its run directory and its agent.
+
+pub(crate) mod agent;
+mod api_client;
+pub(crate) mod datapath;
+mod maps;
+
+use std::{net::IpAddr, time::Duration};
+
+use announcer_core::state::{Mac, snapshot::Snapshot};
+use announcer_ebpf::{
+    abi::{AGENT_TIMEOUT, TICK_SHIFT, Ticks, VipEntry},
+    liveness,
+    packet::liveness::{PROBE, TAKEOVER},
+};
+use announcer_node::{
+    map_sync::MemoryJournal,
+    peers::{
+        PeerAddresses,
+        probe::frames::{self, Frame},
+    },
+};
+
+use self::{
+    agent::{Agent, DatapathEvent},
+    maps::PinnedMaps,
+};
+
+/// The kernel's uptime when a node joins the simulation.
+const BOOT_TIME: Duration = Duration::from_secs(100);
+
+/// The files in the agent's run directory, which is lost at a reboot.
+#[derive(Debug, Default)]
+pub(crate) struct RunDirectory {
+    journal: MemoryJournal,
+    peer_addresses: PeerAddresses,
+    snapshot: Option<Snapshot>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Node {
+    /// The simulation time at which the node booted, plus the time for which its clock has stood still.
+    pub(crate) clock_offset: Duration,
+    /// Number of reboots. A pod loses its connections at each.
+    pub(crate) boot: u32,
+    pub(crate) maps: PinnedMaps,
+    pub(crate) run_directory: RunDirectory,
+    pub(crate) agent: Option<Agent>,
+    /// Whether the agent gets no CPU time.
+    pub(crate) is_agent_stalled: bool,
+    /// The API server's resource version up to which the maps reflect the EndpointSlices.
+    pub(crate) endpoints_version: usize,
+}
+
+pub(crate) fn ticks(uptime: Duration) -> Ticks {
+    (uptime.as_nanos() >> TICK_SHIFT) as Ticks
+}
+
+impl Node {
+    /// Returns CLOCK_MONOTONIC at the simulation time `now`.
+    pub(crate) fn uptime(&self, now: Duration) -> Duration {
+        BOOT_TIME + now - self.clock_offset
+    }
+
+    pub(crate) fn running_agent(&self) -> Option<&Agent> {
+        self.agent.as_ref().filter(|_| !self.is_agent_stalled)
+    }
+
+    /// Whether the datapath is loaded and its hold time has not expired.
+    pub(crate) fn is_forwarding(&self, now: Duration) -> bool {
+        u128::from(self.maps.0.borrow().runtime.deadline) > self.uptime(now).as_nanos()
+    }
+
+    pub(crate) fn answers_arp(&self, vip: IpAddr, now: Duration) -> bool {
+        let is_leader =
+            |vip: &mut VipEntry| vip.leader_links != 0 && !VipEntry::is_paused(vip.flags, ticks(self.uptime(now)));
+        self.is_forwarding(now) && self.maps.0.borrow_mut().vip_mut(vip.into()).is_some_and(is_leader)
+    }
+
+    /// Handles another node's gratuitous ARP.
+    pub(crate) fn on_announcement(&mut self, vip: IpAddr, from: Mac, now: Duration) {
+        let (is_forwarding, ticks) = (self.is_forwarding(now), ticks(self.uptime(now)));
+        let mut maps = self.maps.0.borrow_mut();
+        let is_abandoned =
+            maps.runtime.peer_keys == [[0; 2]; 2] && liveness::agent_silence(&maps.runtime, ticks) > AGENT_TIMEOUT;
+        let Some(entry) = maps.vip_mut(vip.into()).filter(|entry| is_forwarding && entry.leader_links != 0) else {
+            return;
+        };
+        if is_abandoned {
+            entry.flags = VipEntry::yield_at(entry.flags, ticks);
+        }
+        self.agent.iter_mut().for_each(|agent| agent.push(DatapathEvent::ForeignClaim(vip, from)));
+    }
+
+    /// Handles a liveness message, and returns the reply if there is one.
+    pub(crate) fn on_liveness_message(&mut self, frame: &Frame, now: Duration) -> Option<Vec<u8>> {
+        let (is_forwarding, ticks) = (self.is_forwarding(now), ticks(self.uptime(now)));
+        let mut maps = self.maps.0.borrow_mut();
+        let (runtime, mut message) = (maps.runtime, frame.message);
+        if !is_forwarding || runtime.peer_keys[0] == [0; 2] || ![PROBE, TAKEOVER].contains(&message.kind) {
+            return None;
+        }
+        let vip = maps.vip_mut(message.vip);
+        if liveness::turn_into_reply(&mut message, vip, &runtime, ticks) {
+            self.agent.iter_mut().for_each(|agent| agent.push(DatapathEvent::Yielded(message.vip.ip(), frame.from)));
+        }
+        Some(frames::write(frame.to, frame.from, &message, runtime.peer_keys[0]))
+    }
+}

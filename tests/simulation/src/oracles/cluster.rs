@@ -1,0 +1,133 @@
+//! The oracles that judge the state of the whole cluster.
+
+use std::{collections::BTreeMap, fmt::Write, time::Duration};
+
+use announcer_core::forwarding::table_history::Table;
+
+use super::Oracle;
+use crate::{
+    generate::WARM_UP,
+    schedule::{NodeId, node_name},
+    world::World,
+};
+
+/// Time after the last fault within which each VIP has one leader and all nodes are Up.
+const CONVERGED_AFTER: Duration = Duration::from_secs(15);
+/// Time after the last fault within which all nodes have the same tables, and leaders no longer change.
+const SETTLED_AFTER: Duration = Duration::from_secs(45);
+/// Maximum time between a change of endpoints and the resulting table.
+const TABLE_DELAY: Duration = Duration::from_secs(3);
+
+impl World {
+    pub(crate) fn check_cluster(&mut self) {
+        if let Some(ip) = self.api.duplicate_address() {
+            self.violate(Oracle::DuplicateAddress, format!("{ip} is assigned to two Services"));
+        }
+        (0..self.nodes.len()).for_each(|node| self.check_newest_tables(node));
+        let healed_for =
+            if self.faults.0.is_empty() { self.now - self.observations.changed_at } else { Duration::ZERO };
+        self.count_moves(healed_for);
+        if let Some(details) = self.divergence(healed_for) {
+            self.violate(Oracle::NotConverged, details);
+        }
+    }
+
+    fn check_newest_tables(&mut self, id: NodeId) {
+        let (node, history) = (&self.nodes[id], &mut self.observations.nodes[id]);
+        let versions = self.kubernetes.services.iter().map(|service| service.changed.1);
+        let version = versions.filter(|version| *version <= node.endpoints_version).max().unwrap_or_default();
+        let Some(agent) = node.running_agent().filter(|agent| agent.controller.is_programmed()) else {
+            history.endpoints.0 = usize::MAX;
+            return;
+        };
+        if history.endpoints.0 != version {
+            history.endpoints = (version, self.now);
+        }
+        let mut changed = None;
+        for (frontend, tables, _) in agent.map_sync.histories() {
+            let before = history.newest_tables.insert(frontend, tables.newest.clone());
+            changed = changed.or(before.filter(|before| !has_same_weights(before, &tables.newest)).map(|_| frontend));
+        }
+        if let Some(frontend) =
+            changed.filter(|_| self.now > WARM_UP / 2 && self.now - history.endpoints.1 > TABLE_DELAY)
+        {
+            self.violate(Oracle::TableChanged, format!("{} has a new table for {}", node_name(id), frontend.vip));
+        }
+    }
+
+    fn count_moves(&mut self, healed_for: Duration) {
+        for service in 0..self.kubernetes.services.len() {
+            let Some(vip) = self.vip_of(service) else { continue };
+            let Some(holder) = self.api.vip_lease(vip).and_then(|lease| lease.holder.clone()) else { continue };
+            let before = self.observations.holders.insert(vip, holder.clone());
+            if before.is_some_and(|before| before != holder) && self.now >= WARM_UP {
+                self.observations.moves += 1;
+                if healed_for >= SETTLED_AFTER
+                    || self.schedule.max_moves.is_some_and(|max| self.observations.moves > max)
+                {
+                    self.violate(
+                        Oracle::Flapping,
+                        format!("{vip} moved to {holder}, as move {}", self.observations.moves),
+                    );
+                }
+            }
+        }
+    }
+
+    /// Describes what has not converged although all faults ended `healed_for` ago.
+    fn divergence(&self, healed_for: Duration) -> Option<String> {
+        if healed_for < CONVERGED_AFTER {
+            return None;
+        }
+        for service in 0..self.kubernetes.services.len() {
+            let Some(vip) = self.vip_of(service) else { return Some(format!("service {service} has no IP address")) };
+            let leaders = (0..self.nodes.len()).filter(|node| self.nodes[*node].answers_arp(vip, self.now));
+            let leaders: Vec<String> = leaders.map(node_name).collect();
+            if !self.schedule.bgp && leaders.len() != 1 {
+                return Some(format!("the leaders of {vip} are {leaders:?}"));
+            }
+        }
+        for (id, node) in self.nodes.iter().enumerate() {
+            let agent = node.running_agent()?;
+            let (state, now) = (agent.controller.state(), agent.moment(node.uptime(self.now)));
+            if let Some(peer) = state.nodes.keys().find(|peer| !state.is_alive(peer, now)) {
+                return Some(format!("{peer} is not Up for {}", node_name(id)));
+            }
+            let differing = agent.controller.peers_out_of_sync(now);
+            if healed_for >= SETTLED_AFTER && !differing.is_empty() {
+                return Some(format!("the tables of {} differ from those of {differing:?}", node_name(id)));
+            }
+        }
+        None
+    }
+
+    /// Prints a node's view of its peers, its VIPs and its tables if it has changed.
+    pub(super) fn trace_view(&mut self, id: NodeId) {
+        let node = &self.nodes[id];
+        let Some(agent) = &node.agent else { return };
+        let (state, now) = (agent.controller.state(), agent.moment(node.uptime(self.now)));
+        let peers: BTreeMap<_, _> = state.heartbeats.keys().map(|peer| (peer, state.is_alive(peer, now))).collect();
+        let mut view = format!("{} sees {peers:?}", node_name(id)).replace('"', "");
+        for (frontend, tables, _) in agent.map_sync.histories().filter(|(frontend, ..)| frontend.protocol.number() == 6)
+        {
+            let (leader, term) = state.leader(frontend.vip);
+            let answers = if node.answers_arp(frontend.vip, self.now) { "*" } else { "" };
+            let _infallible = write!(view, " | {} {}{answers}@{term}", frontend.vip, leader.unwrap_or("-"));
+            for table in tables.tables() {
+                let Table::Computed { weights, .. } = table else { continue };
+                view += &format!(" {weights:?}").replace(['"'], "");
+            }
+        }
+        if self.observations.nodes[id].traced != view {
+            self.trace(|| view.clone());
+            self.observations.nodes[id].traced = view;
+        }
+    }
+}
+
+fn has_same_weights(a: &Table, b: &Table) -> bool {
+    match (a, b) {
+        (Table::Computed { weights: a, .. }, Table::Computed { weights: b, .. }) => a == b,
+        _ => a == b,
+    }
+}

@@ -1,0 +1,110 @@
+//! The router through which clients reach the VIPs, either with its ARP cache or with ECMP over BGP routes.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    time::Duration,
+};
+
+use announcer_core::stable_hash::finalise;
+use rand::RngExt;
+
+use crate::{lan::ROUTER, schedule::NodeId, world::World};
+
+/// Time without confirmation after which an ARP entry is resolved again: Linux's reachable time, delay and probes.
+const ARP_LIFETIME: Duration = Duration::from_secs(38);
+/// Interval between ARP requests for an unresolved address.
+const ARP_RETRY: Duration = Duration::from_secs(1);
+/// The BFD detection time: three intervals of 50 ms.
+const BFD_TIMEOUT: Duration = Duration::from_millis(150);
+/// Time to establish a BGP session once both ends can.
+const CONNECT_TIME: Duration = Duration::from_secs(1);
+/// The BGP hold time.
+const HOLD_TIME: Duration = Duration::from_secs(9);
+
+#[derive(Debug, Default)]
+pub(crate) struct Router {
+    /// The node that each VIP resolves to, and when that was last confirmed.
+    arp_cache: BTreeMap<IpAddr, (NodeId, Duration)>,
+    arp_requested: BTreeMap<IpAddr, Duration>,
+    sessions: BTreeMap<NodeId, Session>,
+}
+
+#[derive(Debug, Default)]
+struct Session {
+    routes: BTreeSet<IpAddr>,
+    /// When the node's datapath last answered BFD.
+    answered_at: Duration,
+    /// When the routes expire without another KEEPALIVE, including graceful restart.
+    expires_at: Duration,
+    /// When the node's speaker was last unreachable.
+    unreachable_at: Duration,
+}
+
+impl Router {
+    /// Handles a gratuitous ARP.
+    pub(crate) fn on_announcement(&mut self, vip: IpAddr, node: NodeId, now: Duration) {
+        self.arp_cache.insert(vip, (node, now));
+    }
+
+    /// Confirms an ARP entry, because traffic that was sent to it got a reply.
+    pub(crate) fn confirm(&mut self, vip: IpAddr, now: Duration) {
+        self.arp_cache.entry(vip).and_modify(|(_, confirmed)| *confirmed = now);
+    }
+}
+
+impl World {
+    /// Returns the node to which the router sends a flow. `flow` is any number that identifies the flow.
+    pub(crate) fn next_hop(&mut self, vip: IpAddr, flow: u64) -> Option<NodeId> {
+        if self.schedule.bgp {
+            // Modulo-N hashing moves most flows whenever the set of next hops changes.
+            let sessions = self.router.sessions.iter().filter(|(_, session)| session.routes.contains(&vip));
+            let mut next_hops = sessions.map(|(node, _)| *node);
+            let count = next_hops.clone().count() as u64;
+            return next_hops.nth(finalise(flow).checked_rem(count)? as usize);
+        }
+        let cached = self.router.arp_cache.get(&vip).filter(|(_, confirmed)| self.now - *confirmed < ARP_LIFETIME);
+        cached.map(|(node, _)| *node).or_else(|| self.resolve(vip))
+    }
+
+    /// Broadcasts an ARP request. If several nodes reply, any of them may win.
+    fn resolve(&mut self, vip: IpAddr) -> Option<NodeId> {
+        if self.router.arp_requested.get(&vip).is_some_and(|at| self.now - *at < ARP_RETRY) {
+            return None;
+        }
+        self.router.arp_requested.insert(vip, self.now);
+        let replies =
+            |node: &NodeId| self.faults.reach_each_other(ROUTER, *node) && self.nodes[*node].answers_arp(vip, self.now);
+        let replied: Vec<NodeId> = (0..self.nodes.len()).filter(replies).collect();
+        let node = *replied.get(self.random.random_range(0..replied.len().max(1)))?;
+        self.router.on_announcement(vip, node, self.now);
+        Some(node)
+    }
+
+    /// Runs BFD and the BGP timers, and receives each speaker's routes.
+    pub(crate) fn update_routes(&mut self) {
+        let now = self.now;
+        for (id, node) in self.nodes.iter().enumerate() {
+            let session = self.router.sessions.entry(id).or_default();
+            let is_reachable = self.faults.reach_each_other(ROUTER, id);
+            if is_reachable && node.is_forwarding(now) {
+                session.answered_at = now;
+            }
+            let is_bfd_down = now - session.answered_at > BFD_TIMEOUT;
+            match node.running_agent().and_then(|agent| agent.routes.as_ref()).filter(|_| !is_bfd_down) {
+                Some(routes) if is_reachable && now - session.unreachable_at >= CONNECT_TIME => {
+                    let restart_time = Duration::from_secs(routes.restart_time.unwrap_or_default().into());
+                    session.expires_at = now + HOLD_TIME.max(restart_time);
+                    if !session.routes.iter().copied().eq(routes.prefixes.keys().map(ipnet::IpNet::addr)) {
+                        session.routes = routes.prefixes.keys().map(ipnet::IpNet::addr).collect();
+                    }
+                }
+                Some(_) => {}
+                None => session.unreachable_at = now,
+            }
+            if is_bfd_down || now > session.expires_at {
+                session.routes.clear();
+            }
+        }
+    }
+}

@@ -1,0 +1,271 @@
+//! The simulation: one thread, one clock, one random number generator.
+
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, SocketAddr},
+    time::Duration,
+};
+
+use announcer_core::state::Mac;
+use announcer_ebpf::packet::liveness::{ALIVE, YIELDED};
+use announcer_node::peers::probe::frames;
+use rand::{RngExt, SeedableRng};
+
+use crate::{
+    api::ApiServer,
+    clients::Clients,
+    generate::Random,
+    kubernetes::Kubernetes,
+    lan::{self, Faults, Port, ROUTER},
+    node::{
+        Node,
+        agent::{Output, PEER_PORT},
+    },
+    oracles::{Observations, Oracle, Violation},
+    router::Router,
+    schedule::{Fault, NodeId, Schedule, Step},
+};
+
+/// Interval at which watches, the router and the clients run.
+const STEP: Duration = Duration::from_millis(10);
+/// Interval at which the Kubernetes controllers and the periodic oracles run.
+const SLOW_STEP: Duration = Duration::from_millis(250);
+/// Time for which the simulation continues after the last fault has ended.
+const COOL_DOWN: Duration = Duration::from_secs(47);
+/// Maximum number of frames that a hypervisor queues for a paused VM.
+const MAX_QUEUED_FRAMES: usize = 256;
+/// Maximum number of times that the agents may run without time passing.
+const MAX_RUNS_PER_INSTANT: usize = 1_000;
+
+/// A message between nodes that is on the wire.
+#[derive(Debug)]
+pub(crate) enum Message {
+    /// A liveness message, or an ARP probe or its reply.
+    Frame(Vec<u8>),
+    Datagram(Vec<u8>),
+    GratuitousArp(IpAddr),
+}
+
+#[derive(Debug)]
+pub(crate) struct World {
+    pub(crate) schedule: Schedule,
+    pub(crate) now: Duration,
+    pub(crate) random: Random,
+    pub(crate) faults: Faults,
+    pub(crate) nodes: Vec<Node>,
+    pub(crate) api: ApiServer,
+    pub(crate) kubernetes: Kubernetes,
+    pub(crate) router: Router,
+    pub(crate) clients: Clients,
+    pub(crate) observations: Observations,
+    pub(crate) violation: Option<Violation>,
+    pub(crate) playback: Playback,
+    /// Messages with their source and destination, by arrival time and sequence number.
+    wire: BTreeMap<(Duration, u64), (Port, Port, Message)>,
+    sent: u64,
+    /// The messages that wait for each paused node.
+    pub(crate) queued: Vec<Vec<(Port, Message)>>,
+}
+
+/// The result of one run.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Report {
+    pub(crate) violation: Option<Violation>,
+    pub(crate) simulated: Duration,
+    /// Number of client packets that got their reply.
+    pub(crate) replies: u64,
+}
+
+/// Returns the simulated time that a schedule takes.
+pub(crate) fn length(schedule: &Schedule) -> Duration {
+    schedule.steps.iter().map(Step::end).max().unwrap_or_default() + COOL_DOWN
+}
+
+/// How a schedule is played.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Playback {
+    /// Whether to print what happens.
+    pub(crate) is_traced: bool,
+    /// If set, the other oracles are ignored.
+    pub(crate) oracle: Option<Oracle>,
+    /// If set, the run ends at this time at the latest.
+    pub(crate) until: Option<Duration>,
+}
+
+/// Plays a schedule until it ends or an oracle is violated.
+pub(crate) fn run(schedule: &Schedule, playback: Playback) -> Report {
+    let mut world = World::new(schedule, playback);
+    let mut edges: Vec<(Duration, bool, Fault)> =
+        schedule.steps.iter().flat_map(|step| [(step.at, true, step.fault), (step.end(), false, step.fault)]).collect();
+    edges.sort_by_key(|(at, begins, _)| (*at, !begins));
+    let end = length(schedule).min(playback.until.unwrap_or(Duration::MAX));
+    let mut edges = edges.into_iter().peekable();
+    while world.now < end && world.violation.is_none() {
+        let step = world.now + STEP;
+        while let Some((at, begins, fault)) = edges.next_if(|(at, ..)| *at < step) {
+            world.run_until(at);
+            world.change_fault(fault, begins);
+        }
+        world.run_until(step);
+        world.step();
+    }
+    Report { violation: world.violation, simulated: world.now, replies: world.clients.replies }
+}
+
+impl World {
+    fn new(schedule: &Schedule, playback: Playback) -> Self {
+        let mut world = Self {
+            schedule: schedule.clone(),
+            now: Duration::ZERO,
+            random: Random::seed_from_u64(schedule.seed),
+            faults: Faults::default(),
+            nodes: (0..schedule.nodes).map(|_| Node::default()).collect(),
+            api: ApiServer::new(schedule),
+            kubernetes: Kubernetes::new(schedule.nodes),
+            router: Router::default(),
+            clients: Clients::default(),
+            observations: Observations::new(schedule.nodes),
+            violation: None,
+            playback,
+            wire: BTreeMap::new(),
+            sent: 0,
+            queued: (0..schedule.nodes).map(|_| Vec::new()).collect(),
+        };
+        schedule.services.iter().for_each(|spec| world.kubernetes.add_service(spec, &mut world.api, Duration::ZERO));
+        world.kubernetes.reconcile(&mut world.api, &world.faults, Duration::ZERO);
+        (0..schedule.nodes).for_each(|node| world.update_agent(node));
+        world
+    }
+
+    /// Prints a line if the run is traced.
+    pub(crate) fn trace(&self, line: impl FnOnce() -> String) {
+        if self.playback.is_traced {
+            println!("{:>8.3}  {}", self.now.as_secs_f64(), line());
+        }
+    }
+
+    /// Delivers messages and runs the agents, in time order, until `end`.
+    fn run_until(&mut self, end: Duration) {
+        let (mut output, mut runs) = (Vec::new(), 0);
+        loop {
+            let agents = (0..self.nodes.len()).filter_map(|node| Some((self.agent_due(node)?, Some(node))));
+            let arrival = self.wire.first_key_value().map(|((at, _), _)| (*at, None));
+            let Some((at, node)) = agents.chain(arrival).min().filter(|(at, _)| *at < end) else { break };
+            runs = if at > self.now { 0 } else { runs + 1 };
+            if runs > MAX_RUNS_PER_INSTANT * self.nodes.len() {
+                return self.violate(Oracle::BusyLoop, "an agent keeps running without waiting for input".to_owned());
+            }
+            self.now = at;
+            if let Some(id) = node {
+                let node = &mut self.nodes[id];
+                let uptime = node.uptime(at);
+                node.agent.iter_mut().for_each(|agent| agent.run(&mut node.run_directory, uptime, &mut output));
+                output.drain(..).for_each(|output| self.send(id, output));
+            } else if let Some((_, (from, to, message))) = self.wire.pop_first() {
+                self.receive(from, to, message);
+            }
+        }
+        self.now = end;
+    }
+
+    /// Returns the simulation time at which a node's agent must run, or `None` if it cannot.
+    fn agent_due(&self, node: NodeId) -> Option<Duration> {
+        let due = self.nodes[node].running_agent()?.due();
+        Some(self.now + due.saturating_sub(self.nodes[node].uptime(self.now)))
+    }
+
+    fn step(&mut self) {
+        let is_slow_step = self.now.as_millis().is_multiple_of(SLOW_STEP.as_millis());
+        if is_slow_step {
+            self.kubernetes.reconcile(&mut self.api, &self.faults, self.now);
+        }
+        for (id, node) in self.nodes.iter_mut().enumerate().filter(|(_, node)| !node.is_agent_stalled) {
+            let Some(agent) = &mut node.agent else { continue };
+            let events = agent.api.poll(id, (&mut self.api, &self.faults), &mut self.random, self.now);
+            agent.events.extend(events);
+            if agent.controller.is_programmed() {
+                node.endpoints_version = node.endpoints_version.max(agent.api.endpoints_version());
+            }
+        }
+        if self.schedule.bgp {
+            self.update_routes();
+        }
+        self.observe();
+        self.run_clients();
+        if is_slow_step {
+            self.check_cluster();
+        }
+    }
+
+    pub(crate) fn send(&mut self, from: NodeId, output: Output) {
+        match output {
+            Output::Frame(frame) => {
+                // The only broadcast frames are ARP probes for the router.
+                let to = frames::mac(&frame).and_then(lan::port_of_mac).unwrap_or(ROUTER);
+                self.transmit(from, to, Message::Frame(frame));
+            }
+            Output::Datagram(to, bytes) => {
+                let to = lan::port_of_address(to.ip()).filter(|to| !self.faults.has(Fault::BlockPeerPort(from, *to)));
+                to.into_iter().for_each(|to| self.transmit(from, to, Message::Datagram(bytes.clone())));
+            }
+            Output::GratuitousArp(vip) => {
+                let others = (0..self.nodes.len()).chain([ROUTER]).filter(|to| *to != from);
+                others.for_each(|to| self.transmit(from, to, Message::GratuitousArp(vip)));
+            }
+        }
+    }
+
+    fn transmit(&mut self, from: Port, to: Port, message: Message) {
+        if self.faults.carries(from, to, &mut self.random) {
+            let delay = Duration::from_micros(self.random.random_range(50..400));
+            self.sent += 1;
+            self.wire.insert((self.now + delay, self.sent), (from, to, message));
+        }
+    }
+
+    pub(crate) fn receive(&mut self, from: Port, to: Port, message: Message) {
+        if to != ROUTER && self.faults.is_paused(to) {
+            if self.queued[to].len() < MAX_QUEUED_FRAMES {
+                self.queued[to].push((from, message));
+            }
+            return;
+        }
+        match message {
+            Message::GratuitousArp(vip) if to == ROUTER => {
+                self.trace(|| format!("n{} announces {vip}", from + 1));
+                self.router.on_announcement(vip, from, self.now);
+            }
+            Message::GratuitousArp(vip) => self.nodes[to].on_announcement(vip, lan::mac(from), self.now),
+            Message::Datagram(bytes) => {
+                let source = SocketAddr::new(lan::address(from), PEER_PORT);
+                self.nodes
+                    .get_mut(to)
+                    .and_then(|node| node.agent.as_mut())
+                    .map(|agent| agent.datagrams.push((source, bytes)));
+            }
+            Message::Frame(frame) => self.receive_frame(from, to, frame),
+        }
+    }
+
+    fn receive_frame(&mut self, from: Port, to: Port, frame: Vec<u8>) {
+        let reply = match frames::read(&frame) {
+            Some(_) if self.faults.has(Fault::FilterEtherType) => return,
+            Some(request) if ![ALIVE, YIELDED].contains(&request.message.kind) => {
+                self.nodes[to].on_liveness_message(&request, self.now)
+            }
+            None if is_arp_request(&frame) => Some(arp_reply(&frame, lan::mac(to))),
+            _ => return self.nodes[to].agent.iter_mut().for_each(|agent| agent.frames.push(frame.clone())),
+        };
+        reply.into_iter().for_each(|reply| self.transmit(to, from, Message::Frame(reply)));
+    }
+}
+
+fn is_arp_request(frame: &[u8]) -> bool {
+    frame[12..14] == [0x08, 0x06] && frame[20..22] == [0, 1]
+}
+
+/// Returns a kernel's reply to an ARP request for its own address (RFC 826).
+fn arp_reply(request: &[u8], own: Mac) -> Vec<u8> {
+    let (sender, target_ip) = (&request[22..32], &request[38..42]);
+    [&request[6..12], &own.0, &request[12..20], &[0, 2], &own.0, target_ip, sender].concat()
+}
