@@ -2,10 +2,9 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    fmt,
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
-
-use crate::state::ObjectName;
 
 /// API group of the custom resources.
 pub const GROUP: &str = "announcer.dev";
@@ -206,6 +205,19 @@ pub fn node_lease(node: &str) -> String {
 #[must_use]
 pub fn node_of_lease(name: &str) -> Option<&str> {
     name.strip_prefix(NODE_PREFIX).filter(|node| !node.is_empty())
+}
+
+/// The namespace and name of a Kubernetes object.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]
+pub struct ObjectName {
+    pub namespace: String,
+    pub name: String,
+}
+
+impl fmt::Display for ObjectName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.namespace, self.name)
+    }
 }
 
 /// Formats the value of [`SERVICES_ANNOTATION`].

@@ -92,7 +92,7 @@ impl Agent {
     fn watch_bfd(&mut self, now: Moment) {
         let has_session = self.speaker.states().values().any(|state| state.routes.is_some());
         let is_enabled =
-            has_session && bgp::bfd_routers(self.controller.state()).is_some_and(|routers| !routers.is_empty());
+            has_session && self.controller.state().bfd_routers().is_some_and(|routers| !routers.is_empty());
         match self.datapath.packets(&[Outcome::BfdAnswered]) {
             Ok(answers) if is_enabled => {
                 self.bfd.is_active = Some(self.bfd.answers.read(answers, now) < BFD_IDLE_TIMEOUT)

@@ -6,7 +6,7 @@ use std::{
 };
 
 use super::{
-    HOST_LINK, config,
+    HOST_LINK,
     routes::{chosen, selects},
 };
 use crate::{
@@ -43,7 +43,8 @@ pub fn announcement(state: &ClusterState, vip: IpAddr, services: &BTreeSet<Objec
             sessions.insert(format!("{object}/{HOST_LINK}"), entries(state, &default, vip, &services));
         }
         for peer in &cluster.peers {
-            let entries = config(state, object, peer, &default).map(|config| entries(state, config, vip, &services));
+            let entries =
+                state.bgp_peer_config(object, peer, &default).map(|config| entries(state, config, vip, &services));
             sessions.insert(format!("{object}/{}", peer.name), entries.unwrap_or_default());
         }
     }

@@ -4,7 +4,6 @@
 //! changes. A node advertises a VIP when its datapath serves the VIP and a ready endpoint exists on any node.
 
 mod announcement;
-mod peer_address;
 mod routes;
 #[cfg(test)]
 mod tests;
@@ -26,7 +25,7 @@ use crate::{
     stable_hash::{FNV_OFFSET_BASIS, finalise, fnv1a},
     state::{
         BgpClusterConfig, BgpPeer, BgpPeerConfig, CiliumXdp, ClusterState, Family, GracefulRestart, Moment, Node,
-        RouteAttributes,
+        RouteAttributes, bgp_peers,
     },
 };
 
@@ -199,7 +198,7 @@ impl Planner<'_> {
         for peer in &cluster.peers {
             let name = format!("{object}/{}", peer.name);
             let default = BgpPeerConfig::default();
-            let session = config(self.state, object, peer, &default).and_then(|config| {
+            let session = self.state.bgp_peer_config(object, peer, &default).and_then(|config| {
                 let routes = self.routes(&name, config, &advertisers);
                 self.session(&name, peer, config, routes)
             });
@@ -249,7 +248,7 @@ impl Planner<'_> {
         let settings = settings(self.state, peer, config).inspect_err(|_| {
             self.plan.unresolved.insert(name.to_owned(), routes.clone());
         })?;
-        if let Some(link) = peer_address::unserved_link(self.state, settings.source.unwrap_or(settings.address)) {
+        if let Some(link) = bgp_peers::unserved_link(self.state, settings.source.unwrap_or(settings.address)) {
             self.plan.problems.push(format!(
                 "BGP: traffic from peer {name} arrives on interface {link}, which announcer does not serve; add \
                  it to --interface (ANNOUNCER_INTERFACE)"
@@ -270,36 +269,6 @@ impl Planner<'_> {
     }
 }
 
-/// Returns the addresses of the peers that have BFD enabled, or `None` until the initial sync of all BGP objects has
-/// completed.
-#[must_use]
-pub fn bfd_routers(state: &ClusterState) -> Option<BTreeSet<IpAddr>> {
-    let node = state.nodes.get(&state.node_name).filter(|_| state.knows_bgp())?;
-    let clusters = state.bgp.clusters.iter().filter(|(_, cluster)| cluster.node_selector.matches(&node.labels));
-    let peers = clusters.flat_map(|(object, cluster)| cluster.peers.iter().map(move |peer| (object, peer)));
-    let default = BgpPeerConfig::default();
-    let routers = peers.filter(|(object, peer)| config(state, object, peer, &default).is_ok_and(|config| config.bfd));
-    Some(routers.filter_map(|(_, peer)| Some(peer_address::find(state, &peer.address).ok()?.0)).collect())
-}
-
-/// Returns the BGPPeerConfig that a peer of the BGPClusterConfig `cluster` refers to. Fails if the BGPPeerConfig is
-/// missing or invalid.
-pub(crate) fn config<'s>(
-    state: &'s ClusterState,
-    cluster: &str,
-    peer: &BgpPeer,
-    default: &'s BgpPeerConfig,
-) -> Result<&'s BgpPeerConfig, String> {
-    let Some(name) = &peer.config else { return Ok(default) };
-    let prefix = if names::cilium_name(cluster).is_some() { names::CILIUM_PREFIX } else { "" };
-    let config = state.bgp.peers.get(&format!("{prefix}{name}"));
-    let config = config.ok_or_else(|| format!("BGPPeerConfig {name} not found; create it or correct peerConfigRef"))?;
-    match config.errors.first() {
-        Some(error) => Err(format!("BGPPeerConfig {name} is invalid: {error}")),
-        None => Ok(config),
-    }
-}
-
 /// Returns the graceful restart time in seconds, or `None` if graceful restart is disabled. `is_alone` is true if this
 /// node is the only advertiser of at least one VIP.
 fn restart_time(config: &BgpPeerConfig, is_alone: bool) -> Option<u16> {
@@ -312,8 +281,8 @@ fn restart_time(config: &BgpPeerConfig, is_alone: bool) -> Option<u16> {
 }
 
 fn settings(state: &ClusterState, peer: &BgpPeer, config: &BgpPeerConfig) -> Result<SessionSettings, String> {
-    let (address, scope) = peer_address::find(state, &peer.address)?;
-    let source = config.source_link.as_ref().map(|link| peer_address::of_link(state, link, Family::of(address)));
+    let (address, scope) = bgp_peers::find(state, &peer.address)?;
+    let source = config.source_link.as_ref().map(|link| bgp_peers::of_link(state, link, Family::of(address)));
     Ok(SessionSettings {
         router_id: router_id(state),
         local_asn: peer.local_asn,

@@ -33,12 +33,8 @@ use self::{
     maglev::Weights,
     table_sync::PeerTableView,
 };
-use super::{
-    bgp,
-    election::{Election, VipDecision},
-    ipam::Sharing,
-};
-use crate::state::{ClusterState, Family, Mac, Moment, NodeName, ObjectName, Protocol, Service, VipLease};
+use crate::election::{Election, VipDecision};
+use crate::state::{ClusterState, Family, Mac, Moment, NodeName, ObjectName, Protocol, Service, Sharing, VipLease};
 
 /// The desired state of one node's datapath.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -261,7 +257,7 @@ impl Planner {
             cluster_uid: state.cluster_uid.clone(),
             links: state.links.iter().map(|(name, link)| (name.clone(), OwnLink::from(link))).collect(),
             nodes,
-            bfd_routers: bgp::bfd_routers(state),
+            bfd_routers: state.bfd_routers(),
             silent: options.silent,
             reply_by_leader: options.reply_by_leader,
             tunnel_port: options.tunnel_port,

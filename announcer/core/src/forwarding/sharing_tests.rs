@@ -6,10 +6,7 @@ use super::{
     Forwarding, Frontend,
     tests::{VIP, claim, cluster, endpoint, plan, web},
 };
-use crate::{
-    ipam::Sharing,
-    state::{ClusterState, ObjectName, Protocol, Service, ServicePort},
-};
+use crate::state::{ClusterState, ObjectName, Protocol, Service, ServicePort, Sharing};
 
 fn other() -> ObjectName {
     ObjectName { namespace: "a".into(), name: "b".into() }

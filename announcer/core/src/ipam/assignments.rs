@@ -15,11 +15,11 @@ use super::{
     refusal::Refusal,
     request::{self, Request},
     reserved::ReservedAddresses,
-    sharing::{MAX_SERVICES, Sharing, SharingConflict, sharing_conflict},
+    sharing::{MAX_SERVICES, SharingConflict, sharing_conflict},
 };
 use crate::{
     dhcp::DhcpLeaseRequest,
-    state::{ClusterState, Family, Mac, ObjectName, Protocol, overwrites::is_foreign},
+    state::{ClusterState, Family, Mac, ObjectName, Protocol, Sharing, overwrites::is_foreign},
 };
 
 /// Maximum number of addresses in quarantine after a conflict. At this limit, a Service whose address is in conflict

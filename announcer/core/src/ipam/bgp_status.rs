@@ -69,7 +69,7 @@ fn of_cluster(state: &ClusterState, name: &str, cluster: &BgpClusterConfig) -> (
     let unwatched = bgp::reports(state).find(|(_, report)| report.is_bfd_unused && has_session(report));
     let default = BgpPeerConfig::default();
     let mut failing = cluster.peers.iter().find_map(|peer| {
-        let problem = bgp::config(state, name, peer, &default).err()?;
+        let problem = state.bgp_peer_config(name, peer, &default).err()?;
         Some(format!("cannot configure BGP peer {name}/{}: {problem}", peer.name))
     });
     let mut up = 0;
@@ -130,7 +130,7 @@ fn of_advertisement(state: &ClusterState, object: &BgpAdvertisement) -> Verdict 
     let mut peers =
         state.bgp.clusters.iter().flat_map(|(name, cluster)| cluster.peers.iter().map(move |peer| (name, peer)));
     let is_told = peers.any(|(name, peer)| {
-        let config = bgp::config(state, name, peer, &default);
+        let config = state.bgp_peer_config(name, peer, &default);
         config.is_ok_and(|config| config.families.values().flatten().any(|selector| selector.matches(&object.labels)))
     });
     let is_selected = || {

@@ -49,30 +49,17 @@ use std::{
     net::IpAddr,
 };
 
+pub use self::plan::{
+    BgpStatus, EventSeverity, EventSubject, IpMode, ObjectEvent, PolicyStatus, PoolStatus, ServiceStatus, Step, Users,
+    Write,
+};
 use self::{
     assignments::Assignments, ownership::ServiceOwnership, pools::Pools, reserved::ReservedAddresses, writes::Steps,
 };
-pub use self::{
-    plan::{
-        BgpStatus, EventSeverity, EventSubject, IpMode, ObjectEvent, PolicyStatus, PoolStatus, ServiceStatus, Step,
-        Users, Write,
-    },
-    sharing::Sharing,
-};
 use crate::dhcp::DhcpLeaseRequest;
 use crate::election::announceable::AnnounceableCheck;
+pub use crate::state::Classless;
 use crate::state::{ClusterState, ObjectName};
-
-/// Whether announcer serves Services without `spec.loadBalancerClass`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Classless {
-    /// Manage Services without a class, unless another allocator is active.
-    #[default]
-    Auto,
-    Yes,
-    No,
-}
 
 /// Settings of the allocator. Apart from `unix_time`, they must be the same on every node of the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -6,12 +6,14 @@ use proptest::{collection::vec, option, prelude::*, sample::subsequence};
 
 use super::{
     fixtures::{ip, name, plans, pool, run, selecting, service, state, writes},
-    sharing::Sharing,
     *,
 };
 use crate::{
     names,
-    state::{Block, Condition, Family, FamilyPolicy, Ingress, Policy, Pool, Protocol, Service, ServicePort, VipLease},
+    state::{
+        Block, Condition, Family, FamilyPolicy, Ingress, Policy, Pool, Protocol, Service, ServicePort, Sharing,
+        VipLease,
+    },
 };
 
 /// Generates an address from a small set, so that Services and pools often collide.

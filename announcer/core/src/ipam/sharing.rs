@@ -5,26 +5,10 @@
 //! Local`, announcer forwards from any node to any pod and preserves the client's source IP. If kube-proxy or Cilium
 //! forwards such a Service instead, the election looks for a leader that can serve all Services on the address.
 
-use std::{collections::BTreeSet, fmt::Write as _};
-
-use sha2::{Digest, Sha256};
-
-use crate::{
-    names,
-    state::{ObjectName, Protocol, Service, VipLease},
-};
+use crate::state::{ObjectName, Protocol, Sharing};
 
 /// Maximum number of Services that can share an address, limited by the size of a Lease.
 pub(super) const MAX_SERVICES: usize = 500;
-
-/// The sharing settings of a Service that may share an address.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Sharing {
-    pub(super) key: String,
-    /// Other namespaces whose Services may share the address. `*` allows all namespaces.
-    namespaces: BTreeSet<String>,
-    pub(super) ports: BTreeSet<(Protocol, u16)>,
-}
 
 /// Why two Services cannot share an address.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -39,45 +23,6 @@ pub(super) enum SharingConflict {
     Port(u16, Protocol),
     /// The address is already shared by [`MAX_SERVICES`] Services.
     TooMany,
-}
-
-impl Sharing {
-    /// Parses the Service's sharing settings. Returns `None` if it has no sharing key.
-    #[must_use]
-    pub fn of(service: &Service) -> Option<Self> {
-        let value = |key: &&str| service.annotations.get(*key).map(|text| text.trim()).filter(|text| !text.is_empty());
-        let key = names::SHARING_KEY_ANNOTATIONS.iter().find_map(value)?;
-        let namespaces =
-            names::SHARING_NAMESPACES_ANNOTATIONS.iter().filter_map(value).flat_map(|text| text.split(','));
-        Some(Self {
-            key: key.to_owned(),
-            namespaces: namespaces.map(|part| part.trim().to_owned()).collect(),
-            ports: service.ports.iter().map(|port| (port.protocol, port.port)).collect(),
-        })
-    }
-
-    /// Returns a short hash of these sharing settings, which is stored in the VIP Lease to identify a Service that was
-    /// edited later. If another announcer version hashes differently, all Services appear edited, so none takes
-    /// precedence over another.
-    #[must_use]
-    pub fn terms(&self) -> String {
-        let digest = Sha256::digest(format!("{self:?}"));
-        digest[..8].iter().fold(String::new(), |mut text, byte| {
-            // Writing to a String cannot fail.
-            _ = write!(text, "{byte:02x}");
-            text
-        })
-    }
-
-    /// Whether the Service's sharing settings still match the hash recorded in the Lease.
-    #[must_use]
-    pub fn is_unchanged(lease: &VipLease, name: &ObjectName, service: &Service) -> bool {
-        lease.sharing_terms.get(name) == Self::of(service).map(|sharing| sharing.terms()).as_ref()
-    }
-
-    fn consents_to(&self, namespace: &str) -> bool {
-        self.namespaces.contains("*") || self.namespaces.contains(namespace)
-    }
 }
 
 /// Returns why two Services cannot share an address, or `None` if they can.
@@ -103,8 +48,13 @@ pub(super) fn sharing_conflict(
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use super::*;
-    use crate::state::ServicePort;
+    use crate::{
+        names,
+        state::{Service, ServicePort},
+    };
 
     fn service(annotations: &[(&str, &str)], ports: &[(Protocol, u16)]) -> Service {
         let port = |(protocol, port): &(Protocol, u16)| ServicePort {

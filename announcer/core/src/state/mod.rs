@@ -8,6 +8,7 @@
 
 mod apply;
 mod bgp;
+pub(crate) mod bgp_peers;
 mod cilium;
 mod dhcp;
 pub mod event;
@@ -23,12 +24,12 @@ pub mod prefixes;
 mod revisions;
 pub mod routers;
 mod services;
+mod sharing;
 pub mod snapshot;
 pub mod source_ranges;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fmt,
     net::{IpAddr, Ipv6Addr},
     sync::Arc,
     time::Duration,
@@ -50,21 +51,12 @@ pub use self::{
     pools::{Block, DhcpServer, Operator, Policy, Pool, PoolCounts, Preferred, Requirement, Selector, SuffixBlock},
     prefixes::AdvertisedPrefix,
     revisions::Revisions,
-    services::{Condition, Endpoint, Family, FamilyPolicy, Ingress, Protocol, Service, ServicePort, TrafficPolicy},
+    services::{
+        Classless, Condition, Endpoint, Family, FamilyPolicy, Ingress, Protocol, Service, ServicePort, TrafficPolicy,
+    },
+    sharing::Sharing,
 };
-
-/// The namespace and name of a Kubernetes object.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]
-pub struct ObjectName {
-    pub namespace: String,
-    pub name: String,
-}
-
-impl fmt::Display for ObjectName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.namespace, self.name)
-    }
-}
+pub use crate::names::ObjectName;
 
 /// A node's name, cheap to clone.
 pub type NodeName = Arc<str>;

@@ -8,8 +8,7 @@ use std::{
 
 use ipnet::IpNet;
 
-use super::{AdvertisedPrefix, DhcpLease, Family, Mac, Moment, ObjectName};
-use crate::ipam::Classless;
+use super::{AdvertisedPrefix, Classless, DhcpLease, Family, Mac, Moment, ObjectName};
 use crate::problem::{Object, Problem, ProblemKind};
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]

@@ -73,6 +73,17 @@ pub enum TrafficPolicy {
     Local,
 }
 
+/// Whether announcer serves Services without `spec.loadBalancerClass`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Classless {
+    /// Manage Services without a class, unless another allocator is active.
+    #[default]
+    Auto,
+    Yes,
+    No,
+}
+
 /// A Kubernetes Service. All types are tracked, because a Service that is no longer a LoadBalancer must still be
 /// cleaned up.
 #[derive(Debug, Clone, PartialEq, Default, serde::Serialize, serde::Deserialize)]

@@ -1,12 +1,47 @@
-//! Resolves the peer address and the source address of a BGP session.
+//! Resolves the references of a BGP peer: its BGPPeerConfig, its address and the session's source address.
 
-use std::net::IpAddr;
+use std::{collections::BTreeSet, net::IpAddr};
 
-use crate::state::{BgpPeerAddress, ClusterState, Family, Link};
+use super::{BgpPeer, BgpPeerAddress, BgpPeerConfig, ClusterState, Family, Link};
+use crate::names;
+
+impl ClusterState {
+    /// Returns the addresses of the peers that have BFD enabled, or `None` until the initial sync of all BGP objects has
+    /// completed.
+    #[must_use]
+    pub fn bfd_routers(&self) -> Option<BTreeSet<IpAddr>> {
+        let node = self.nodes.get(&self.node_name).filter(|_| self.knows_bgp())?;
+        let clusters = self.bgp.clusters.iter().filter(|(_, cluster)| cluster.node_selector.matches(&node.labels));
+        let peers = clusters.flat_map(|(object, cluster)| cluster.peers.iter().map(move |peer| (object, peer)));
+        let default = BgpPeerConfig::default();
+        let routers =
+            peers.filter(|(object, peer)| self.bgp_peer_config(object, peer, &default).is_ok_and(|config| config.bfd));
+        Some(routers.filter_map(|(_, peer)| Some(find(self, &peer.address).ok()?.0)).collect())
+    }
+
+    /// Returns the BGPPeerConfig that a peer of the BGPClusterConfig `cluster` refers to. Fails if the BGPPeerConfig is
+    /// missing or invalid.
+    pub(crate) fn bgp_peer_config<'s>(
+        &'s self,
+        cluster: &str,
+        peer: &BgpPeer,
+        default: &'s BgpPeerConfig,
+    ) -> Result<&'s BgpPeerConfig, String> {
+        let Some(name) = &peer.config else { return Ok(default) };
+        let prefix = if names::cilium_name(cluster).is_some() { names::CILIUM_PREFIX } else { "" };
+        let config = self.bgp.peers.get(&format!("{prefix}{name}"));
+        let config =
+            config.ok_or_else(|| format!("BGPPeerConfig {name} not found; create it or correct peerConfigRef"))?;
+        match config.errors.first() {
+            Some(error) => Err(format!("BGPPeerConfig {name} is invalid: {error}")),
+            None => Ok(config),
+        }
+    }
+}
 
 /// Returns the peer's address and scope ID (the interface index for a link-local address, otherwise 0). Fails if the
 /// interface, default route or Router Advertisement that it depends on is missing.
-pub(super) fn find(state: &ClusterState, address: &BgpPeerAddress) -> Result<(IpAddr, u32), String> {
+pub(crate) fn find(state: &ClusterState, address: &BgpPeerAddress) -> Result<(IpAddr, u32), String> {
     match address {
         BgpPeerAddress::Ip { ip, link: None } if is_link_local(*ip) => {
             Err(format!("peer address {ip} is link-local; set peerInterface"))
@@ -23,7 +58,7 @@ pub(super) fn find(state: &ClusterState, address: &BgpPeerAddress) -> Result<(Ip
 }
 
 /// Returns this node's address on the named interface, which may be of any type, including `lo`.
-pub(super) fn of_link(state: &ClusterState, name: &str, family: Family) -> Result<IpAddr, String> {
+pub(crate) fn of_link(state: &ClusterState, name: &str, family: Family) -> Result<IpAddr, String> {
     let mut addresses = state.link_addresses.get(name).into_iter().flatten().copied();
     addresses.find(|ip| Family::of(*ip) == family).ok_or_else(|| {
         format!("this node has no interface {name} with an {family} address; check transport.sourceInterface")
@@ -32,7 +67,7 @@ pub(super) fn of_link(state: &ClusterState, name: &str, family: Family) -> Resul
 
 /// Returns the name of an interface that is in the subnet of `ip` but is not served by announcer. Returns `None` if a
 /// served interface is also in that subnet.
-pub(super) fn unserved_link(state: &ClusterState, ip: IpAddr) -> Option<&String> {
+pub(crate) fn unserved_link(state: &ClusterState, ip: IpAddr) -> Option<&String> {
     let has = |link: &&Link| !is_link_local(ip) && link.addresses.iter().any(|net| net.contains(&ip));
     let is_served = state.links.values().any(|link| has(&link));
     state.other_links.values().find(has).filter(|_| !is_served).map(|link| &link.name)
