@@ -33,6 +33,7 @@ mod gitops;
 mod health_checks;
 mod hypervisor_firewall;
 mod ipv6;
+mod kernel_path;
 mod kube_proxy;
 mod links;
 mod migrate;
@@ -79,6 +80,7 @@ pub fn all() -> Vec<Case> {
         api_faults::cases(),
         links::cases(),
         kube_proxy::cases(),
+        kernel_path::cases(),
         cilium_xdp::cases(),
         bgp::cases(),
         migrate::cases(),

@@ -53,9 +53,6 @@ impl Agent {
         let cilium_first = self.controller.state().links.keys().any(is_after_cilium);
         self.read_bpf_events();
         self.controller.reconcile(&Facts { cilium_first, probing: self.announcer.probing() }, &self.datapath, now);
-        for path_change in &self.controller.forwarding().path_changes {
-            warn!("{path_change}");
-        }
         self.problems
             .set(ProblemKind::ForwardingRefused, self.controller.forwarding().refused.iter().map(ToString::to_string));
     }

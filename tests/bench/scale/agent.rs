@@ -57,7 +57,7 @@ impl Agent {
         let fold = lap(&mut step)?;
         self.election_cache.update(&mut self.election, &self.state, now(), &ElectionSettings::default());
         let elect = lap(&mut step)?;
-        let forwarding = self.planner.plan(&self.state, &self.election, DatapathOptions::default(), now());
+        let forwarding = self.planner.plan(&self.state, &self.election, DatapathOptions::default());
         let plan = lap(&mut step)?;
         let applied = self.forwarder.apply(&forwarding, now())?;
         let write = lap(&mut step)?;

@@ -29,10 +29,10 @@ impl Controller {
         self.withhold_contested_vips(&facts.probing, maps, now);
         // The plan depends on the claims. They hold even if the Leases cannot be written.
         self.claim(now);
-        self.forwarding = self.planner.plan(&self.state, &self.election, self.datapath_options(now), now);
+        self.forwarding = self.planner.plan(&self.state, &self.election, self.datapath_options(now));
         self.forwarding.peer_tables = self.view_of_peers(now);
         self.report_answers_for_withheld();
-        for at in [self.election.next_check, self.forwarding.recheck_at].into_iter().flatten() {
+        if let Some(at) = self.election.next_check {
             self.debounce.after_cooldown(at);
         }
     }

@@ -1,6 +1,9 @@
 //! Restricts a VIP to nodes with local endpoints, where `externalTrafficPolicy: Local` requires it.
 
-use std::{collections::BTreeSet, net::IpAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
 use crate::state::{ClusterState, Endpoint, Family, Protocol, Service, TrafficPolicy, VipLease};
 
@@ -50,12 +53,14 @@ pub(crate) fn serving_nodes<'a>(
     nodes.filter(|nodes| !nodes.is_empty() || !is_one_served_anywhere)
 }
 
-/// Whether `service` uses the kernel path. Uses the same rule as [`crate::forwarding`], but does not delay path
-/// changes.
+/// Whether any port of `service` uses the kernel path.
 pub(crate) fn uses_kernel_path(state: &ClusterState, service: &Service, endpoints: &[&Endpoint]) -> bool {
-    let has_announcer =
-        |endpoint: &&Endpoint| endpoint.node.as_ref().is_some_and(|node| state.heartbeats.contains_key(node));
+    let mut by_port = BTreeMap::<&str, Vec<&Endpoint>>::new();
+    for endpoint in endpoints {
+        by_port.entry(&endpoint.port_name).or_default().push(endpoint);
+    }
+    let runs_announcer = |node: &str| state.heartbeats.contains_key(node);
     service.is_cilium_proxy()
         || service.ports.iter().any(|port| port.protocol == Protocol::Sctp)
-        || !endpoints.iter().any(has_announcer)
+        || by_port.values().any(|endpoints| service.is_beyond_datapath(endpoints, runs_announcer))
 }

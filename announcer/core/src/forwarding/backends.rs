@@ -6,11 +6,7 @@ use std::{
     sync::Arc,
 };
 
-use super::{
-    Backend, ForwardingNode,
-    addresses::PodRanges,
-    kernel_path::{KernelPath, KernelPaths},
-};
+use super::{Backend, ForwardingNode, addresses::PodRanges, kernel_path::KernelPath};
 use crate::{
     election::Election,
     state::{
@@ -74,24 +70,19 @@ impl NodeRoles {
         Some((name, *eligibility))
     }
 
-    /// Returns whether these endpoints require the kernel path: `Some(Some(reason))` if so, `Some(None)` if the
-    /// datapath can serve them, and `None` if there are no endpoints.
-    fn path(&self, endpoints: &[Endpoint], family: Family) -> Option<Option<KernelPath>> {
-        let mut of_family = endpoints.iter().filter(|endpoint| Family::of(endpoint.ip) == family).peekable();
-        of_family.peek()?;
-        if self.cilium_first {
-            return Some(Some(KernelPath::CiliumFirst));
+    /// Returns why a Service port with these endpoints uses the kernel path, or `None` if the datapath serves it.
+    fn kernel_path(&self, service: &Service, endpoints: &[&Endpoint]) -> Option<KernelPath> {
+        if service.is_cilium_proxy() {
+            Some(KernelPath::CiliumProxy)
+        } else if self.cilium_first {
+            Some(KernelPath::CiliumFirst)
+        } else if !service.is_beyond_datapath(endpoints, |node| self.with_announcer.contains_key(node)) {
+            None
+        } else if endpoints.iter().any(|endpoint| endpoint.node.is_some()) {
+            Some(KernelPath::NoAnnouncer)
+        } else {
+            Some(KernelPath::NoNode)
         }
-        let mut why = KernelPath::NoNode;
-        for endpoint in of_family {
-            if self.node(endpoint).is_some() {
-                return Some(None);
-            }
-            if endpoint.node.is_some() {
-                why = KernelPath::NoAnnouncer;
-            }
-        }
-        Some(Some(why))
     }
 }
 
@@ -102,16 +93,8 @@ pub(super) struct CachedBackends {
     pub(super) revision: Option<u64>,
     /// Pod IPs that are outside every node's pod CIDR.
     pub(super) pods_outside_ranges: Vec<IpAddr>,
-    families: BTreeMap<Family, FamilyBackends>,
-}
-
-/// A Service's backends for one address family.
-#[derive(Debug)]
-struct FamilyBackends {
-    wanted_path: Option<Option<KernelPath>>,
-    path: Option<KernelPath>,
-    /// One backend for each Service port, in port order.
-    backends: Vec<Arc<Backend>>,
+    /// For each address family, one backend for each Service port, in port order.
+    families: BTreeMap<Family, Vec<Arc<Backend>>>,
 }
 
 impl CachedBackends {
@@ -133,19 +116,8 @@ impl CachedBackends {
         service: &Service,
         endpoints: &[Endpoint],
         family: Family,
-        paths: &mut KernelPaths,
     ) -> &[Arc<Backend>] {
-        let cached = self.families.remove(&family);
-        let wanted_path = cached.as_ref().map_or_else(|| roles.path(endpoints, family), |cached| cached.wanted_path);
-        // The datapath cannot serve Cilium's proxy, so delaying the change would only prolong an outage.
-        let path = service.is_cilium_proxy().then_some(KernelPath::CiliumProxy);
-        let path = path.or_else(|| paths.decide(name, family, wanted_path));
-        let current = cached.filter(|cached| cached.path == path).unwrap_or_else(|| FamilyBackends {
-            wanted_path,
-            path,
-            backends: backends(roles, name, service, endpoints, family, path),
-        });
-        &self.families.entry(family).or_insert(current).backends
+        self.families.entry(family).or_insert_with(|| backends(roles, name, service, endpoints, family))
     }
 }
 
@@ -155,7 +127,6 @@ fn backends(
     service: &Service,
     endpoints: &[Endpoint],
     family: Family,
-    path: Option<KernelPath>,
 ) -> Vec<Arc<Backend>> {
     let mut by_port = BTreeMap::<(&str, Protocol), Vec<&Endpoint>>::new();
     for endpoint in endpoints.iter().filter(|endpoint| Family::of(endpoint.ip) == family) {
@@ -163,14 +134,15 @@ fn backends(
     }
     let ranges = service.admitted_ranges(family);
     // Cilium would read a mistyped deny list as an allow list, so the datapath must drop these packets itself.
-    let path = path.filter(|_| !service.source_range_errors().iter().any(SourceRangeError::denies_all));
+    let denies_all = service.source_range_errors().iter().any(SourceRangeError::denies_all);
     let backend = |port: &ServicePort| {
         let endpoints = by_port.get(&(port.name.as_str(), port.protocol)).map(Vec::as_slice).unwrap_or_default();
         let (weights, local) = count_endpoints(roles, service, endpoints);
+        let path = roles.kernel_path(service, endpoints).filter(|_| !denies_all);
         Arc::new(Backend {
             service: name.clone(),
             weights: weights.into_iter().map(|(node, endpoints)| (node.clone(), endpoints)).collect(),
-            has_endpoints: endpoints.iter().any(|endpoint| is_usable(service, endpoint)),
+            has_endpoints: endpoints.iter().any(|endpoint| service.can_use(endpoint)),
             local,
             affinity: service.affinity,
             ranges: ranges.clone(),
@@ -179,11 +151,6 @@ fn backends(
         })
     };
     service.ports.iter().map(backend).collect()
-}
-
-/// Whether an endpoint can accept new flows: it is ready, or it is terminating and still serving (KEP-1669).
-fn is_usable(service: &Service, endpoint: &Endpoint) -> bool {
-    endpoint.ready || service.publish_not_ready || endpoint.serving && endpoint.terminating
 }
 
 /// Returns the number of endpoints on each node that accept new flows. Also returns this node's endpoints, each with a
@@ -205,7 +172,7 @@ fn count_endpoints<'r>(
         (eligibility == Eligibility::Full || eligibility == Eligibility::LastResort && !ready_on_eligible)
             .then_some(name)
     };
-    let takes_new = |endpoint: &Endpoint| ready(endpoint) || !any_ready && is_usable(service, endpoint);
+    let takes_new = |endpoint: &Endpoint| ready(endpoint) || !any_ready && service.can_use(endpoint);
     let mut weights = BTreeMap::<&NodeName, u32>::new();
     let mut local = BTreeMap::<SocketAddr, bool>::new();
     for endpoint in endpoints {

@@ -10,7 +10,7 @@ use crate::{
     election::local_endpoints::serving_nodes,
     health_check_node_port,
     problem::ProblemKind,
-    state::{Endpoint, Ingress, TrafficPolicy},
+    state::{Endpoint, Ingress, Moment, TrafficPolicy},
 };
 
 const LABELS: [(&str, &str); 2] = [("io.cilium.gateway/owning-gateway", "home"), ("cilium.io/ingress", "true")];
@@ -54,8 +54,8 @@ fn cilium_gateway_label_switches_to_kernel_path_immediately() {
     let mut planner = Planner::default();
     for (label, path) in [(("app", "web"), None), (LABELS[0], Some(KernelPath::CiliumProxy)), (("app", "web"), None)] {
         let (state, election) = labelled(label, vec![endpoint("n2", "10.244.2.1")]);
-        let plan = planner.plan(&state, &election, DatapathOptions::default(), Moment::default());
-        assert_eq!((paths(&plan), plan.recheck_at), (vec![path; 2], None));
+        let plan = planner.plan(&state, &election, DatapathOptions::default());
+        assert_eq!(paths(&plan), [path; 2]);
     }
 }
 

@@ -9,7 +9,7 @@ use std::{
 use super::{DatapathOptions, Forwarding, Frontend, Planner, addresses::reserved_addresses, cached_backends};
 use crate::{
     election::Election,
-    state::{ClusterState, Link, Moment, ObjectName, Protocol},
+    state::{ClusterState, Link, ObjectName, Protocol},
 };
 
 /// The previous forwarding plan and its inputs.
@@ -49,8 +49,6 @@ impl PreviousPlan {
         self.cluster_revision == revisions.cluster_revision()
             && self.cluster_revision != 0
             && self.options == options
-            // A pending path change is triggered by a timer, not by an event.
-            && self.plan.recheck_at.is_none()
             && self.links == state.links
             && self.election == *election
     }
@@ -67,12 +65,10 @@ impl Planner {
         mut previous: PreviousPlan,
         state: &ClusterState,
         election: &Election,
-        now: Moment,
     ) -> PreviousPlan {
         let revisions = &state.inputs.revisions;
         let changed: BTreeSet<&ObjectName> = revisions.services_changed_since(previous.revision).collect();
         previous.revision = revisions.last();
-        self.kernel_paths.continue_plan(now);
         let plan = &mut previous.plan;
         let had_pods_outside = changed
             .iter()
@@ -92,7 +88,6 @@ impl Planner {
         if had_pods_outside || changed.iter().any(has_pods_outside) {
             plan.sources = self.sources(state, plan);
         }
-        (plan.path_changes, plan.recheck_at) = self.kernel_paths.finish_plan();
         previous
     }
 }

@@ -9,7 +9,7 @@ use super::{
     *,
 };
 use crate::state::{
-    BgpClusterConfig, BgpPeer, BgpPeerAddress, BgpPeerConfig, Endpoint, Kind, ServicePort, StateEvent,
+    BgpClusterConfig, BgpPeer, BgpPeerAddress, BgpPeerConfig, Endpoint, Kind, Moment, ServicePort, StateEvent,
     event::{Lease, SliceEndpoints, WatchUpdate},
 };
 
@@ -121,9 +121,9 @@ proptest! {
         let mut planner = Planner::default();
         for batch in batches {
             batch.into_iter().for_each(|change| change.apply(&mut state, &mut election));
-            let next = planner.plan(&state, &election, DatapathOptions::default(), Moment::default());
-            let mut fresh = Planner { kernel_paths: planner.kernel_paths.clone(), ..Planner::default() };
-            prop_assert_eq!(next, fresh.plan(&state, &election, DatapathOptions::default(), Moment::default()));
+            let next = planner.plan(&state, &election, DatapathOptions::default());
+            let mut fresh = Planner::default();
+            prop_assert_eq!(next, fresh.plan(&state, &election, DatapathOptions::default()));
         }
     }
 }

@@ -24,17 +24,16 @@ use std::{
 use announcer_ebpf::abi::{SourceKind, Ticks, ticks_of_ms};
 use ipnet::IpNet;
 
-pub use self::kernel_path::{KernelPath, PathChange};
+pub use self::kernel_path::KernelPath;
 use self::{
     addresses::{PodRanges, may_serve_at, reserved_addresses},
     backends::{CachedBackends, NodeRoles},
     incremental::PreviousPlan,
-    kernel_path::KernelPaths,
     maglev::Weights,
     table_sync::PeerTableView,
 };
 use crate::election::{Election, VipDecision};
-use crate::state::{ClusterState, Family, Mac, Moment, NodeName, ObjectName, Protocol, Service, Sharing, VipLease};
+use crate::state::{ClusterState, Family, Mac, NodeName, ObjectName, Protocol, Service, Sharing, VipLease};
 
 /// The desired state of one node's datapath.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -70,10 +69,6 @@ pub struct Forwarding {
     pub uses_tunnels: bool,
     /// Service settings that were rejected and are not programmed into the datapath.
     pub refused: BTreeSet<ServiceRefusal>,
-    /// Services that have just switched between the datapath and the kernel path.
-    pub path_changes: Vec<PathChange>,
-    /// When to recompute the forwarding plan even if its inputs do not change.
-    pub recheck_at: Option<Moment>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -208,10 +203,9 @@ pub struct DatapathOptions {
 }
 
 /// Computes forwarding plans incrementally, so that the cost depends on what has changed. The result is independent of
-/// earlier plans, except that a switch between the datapath and the kernel path is delayed.
+/// earlier plans.
 #[derive(Debug, Default)]
 pub struct Planner {
-    kernel_paths: KernelPaths,
     roles: NodeRoles,
     backends: BTreeMap<ObjectName, CachedBackends>,
     previous: Option<PreviousPlan>,
@@ -221,30 +215,18 @@ impl Planner {
     /// Computes this node's forwarding plan. Nodes with the same cluster state get the same weights and kernel paths,
     /// and therefore the same Maglev tables.
     #[must_use]
-    pub fn plan(
-        &mut self,
-        state: &ClusterState,
-        election: &Election,
-        options: DatapathOptions,
-        now: Moment,
-    ) -> Forwarding {
+    pub fn plan(&mut self, state: &ClusterState, election: &Election, options: DatapathOptions) -> Forwarding {
         let previous =
             self.previous.take().filter(|previous| previous.differs_only_by_endpoints(state, election, options));
         let previous = match previous {
-            Some(previous) => self.update_changed(previous, state, election, now),
-            None => PreviousPlan::new(state, election, options, self.plan_all(state, election, options, now)),
+            Some(previous) => self.update_changed(previous, state, election),
+            None => PreviousPlan::new(state, election, options, self.plan_all(state, election, options)),
         };
         self.previous.insert(previous).plan.clone()
     }
 
     /// Computes the forwarding plan from scratch.
-    fn plan_all(
-        &mut self,
-        state: &ClusterState,
-        election: &Election,
-        options: DatapathOptions,
-        now: Moment,
-    ) -> Forwarding {
+    fn plan_all(&mut self, state: &ClusterState, election: &Election, options: DatapathOptions) -> Forwarding {
         let nodes = nodes::nodes(state, election);
         let pod_ranges = PodRanges::of(state);
         let roles = NodeRoles::new(state, election, &nodes, pod_ranges, options.cilium_first);
@@ -252,7 +234,6 @@ impl Planner {
             self.backends.clear();
             self.roles = roles;
         }
-        self.kernel_paths.start_plan(now);
         let mut plan = Forwarding {
             cluster_uid: state.cluster_uid.clone(),
             links: state.links.iter().map(|(name, link)| (name.clone(), OwnLink::from(link))).collect(),
@@ -269,7 +250,6 @@ impl Planner {
             self.add_vip(&mut plan, state, election, &reserved, (*vip, lease));
         }
         plan.sources = self.sources(state, &plan);
-        (plan.path_changes, plan.recheck_at) = self.kernel_paths.finish_plan();
         self.backends.retain(|name, _| state.services.contains_key(name) || state.endpoints.contains_key(name));
         plan
     }
@@ -334,7 +314,7 @@ impl Planner {
         plan.refused.extend(errors.map(|error| ServiceRefusal::SourceRanges { service: name.clone(), error }));
         let endpoints = state.endpoints.get(name).map(Vec::as_slice).unwrap_or_default();
         let cached = cached_backends(&mut self.backends, &self.roles, state, name);
-        let backends = cached.backends(&self.roles, name, service, endpoints, Family::of(vip), &mut self.kernel_paths);
+        let backends = cached.backends(&self.roles, name, service, endpoints, Family::of(vip));
         let mut kernel_path = false;
         for (port, backend) in service.ports.iter().zip(backends) {
             kernel_path |= backend.kernel_path.is_some();

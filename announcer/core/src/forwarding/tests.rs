@@ -16,9 +16,9 @@ fn ip(text: &str) -> IpAddr {
     text.parse().unwrap()
 }
 
-/// Returns the forwarding plan that a new planner computes at time 0.
+/// Returns the forwarding plan that a new planner computes.
 pub(super) fn plan(state: &ClusterState, election: &Election) -> Forwarding {
-    Planner::default().plan(state, election, DatapathOptions::default(), Moment::default())
+    Planner::default().plan(state, election, DatapathOptions::default())
 }
 
 fn mac(last: u8) -> Mac {
@@ -99,7 +99,7 @@ pub(super) fn endpoint(node: &str, ip: &str) -> Endpoint {
     }
 }
 
-fn terminating(node: &str, ip: &str) -> Endpoint {
+pub(super) fn terminating(node: &str, ip: &str) -> Endpoint {
     Endpoint { ready: false, terminating: true, ..endpoint(node, ip) }
 }
 
@@ -198,32 +198,11 @@ fn service_without_endpoints_on_announcer_nodes_uses_kernel_path() {
 }
 
 #[test]
-fn planner_reports_forwarding_path_change_after_one_minute() {
-    let (mut state, election) = cluster();
-    let mut planner = Planner::default();
-    let mut at = |state: &ClusterState, seconds| {
-        let plan = planner.plan(state, &election, DatapathOptions::default(), Moment(Duration::from_secs(seconds)));
-        let path = plan.services.values().next().unwrap().kernel_path;
-        (
-            path,
-            plan.path_changes.iter().map(ToString::to_string).collect::<Vec<_>>(),
-            plan.recheck_at.map(|at| at.0.as_secs()),
-        )
-    };
-    state.endpoints.insert(web(), vec![endpoint("n2", "10.244.2.5")]);
-    assert_eq!(at(&state, 0), (None, vec![], None));
-    state.endpoints.insert(web(), vec![endpoint("n9", "10.244.9.5")]);
-    assert_eq!(at(&state, 10), (None, vec![], Some(70)));
-    let change = "shop/web now takes the kernel path for IPv4: no endpoint is on a node that runs announcer";
-    assert_eq!(at(&state, 70), (Some(KernelPath::NoAnnouncer), vec![change.to_owned()], None));
-}
-
-#[test]
 fn services_use_kernel_path_when_cilium_xdp_runs_first() {
     let (mut state, election) = cluster();
     state.endpoints.insert(web(), vec![endpoint("n2", "10.244.2.5")]);
     let options = DatapathOptions { cilium_first: true, ..DatapathOptions::default() };
-    let plan = Planner::default().plan(&state, &election, options, Moment::default());
+    let plan = Planner::default().plan(&state, &election, options);
     let paths: BTreeSet<_> = plan.services.values().map(|backend| backend.kernel_path).collect();
     assert_eq!((paths, plan.vips[&VIP].kernel_path), (BTreeSet::from([Some(KernelPath::CiliumFirst)]), true));
 }

@@ -159,6 +159,22 @@ impl Service {
         labels.insert(names::SELECTOR_NAME.to_owned(), name.name.clone());
         labels
     }
+
+    /// Whether an endpoint can accept new flows: it is ready, or it is terminating and still serving (KEP-1669).
+    #[must_use]
+    pub fn can_use(&self, endpoint: &Endpoint) -> bool {
+        endpoint.ready || self.publish_not_ready || endpoint.serving && endpoint.terminating
+    }
+
+    /// Whether a port with these endpoints needs the kernel path, because none of its usable endpoints is on a node
+    /// that runs announcer. If no endpoint is usable, all of them count, because they may still have connections.
+    /// Returns false if there are no endpoints.
+    #[must_use]
+    pub fn is_beyond_datapath(&self, endpoints: &[&Endpoint], runs_announcer: impl Fn(&str) -> bool) -> bool {
+        let has_usable = endpoints.iter().any(|endpoint| self.can_use(endpoint));
+        let counted = endpoints.iter().filter(|endpoint| !has_usable || self.can_use(endpoint));
+        !endpoints.is_empty() && !counted.filter_map(|endpoint| endpoint.node.as_deref()).any(runs_announcer)
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]

@@ -1,0 +1,79 @@
+//! Services that switch between the datapath and the kernel path. An nftables table replaces kube-proxy.
+
+use std::{net::Ipv4Addr, time::Duration};
+
+use anyhow::ensure;
+
+use super::shared_cluster::FETCH_TIMEOUT;
+use crate::{
+    cluster::Cluster,
+    lab::{POD_PORT, Shape, traffic::fetch},
+    runner::{Case, Scope, Suite},
+    wait::wait_for,
+};
+
+/// Maximum time for all nodes to switch a Service's path.
+const SWITCH_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub(super) fn cases() -> Vec<Case> {
+    vec![
+        Case::new(Suite::Lab, "kernel_path_ends_when_agent_starts_on_node_of_pod", late_agent),
+        Case::new(Suite::Lab, "kernel_path_starts_when_only_pod_moves_to_node_without_agent", moved_pod),
+    ]
+}
+
+/// Creates two nodes with one pod each, and starts an agent on the first.
+fn with_one_agent(scope: &Scope) -> anyhow::Result<Cluster> {
+    let mut cluster = Cluster::without_agents(scope.run, Shape { nodes: 2, clients: 1 })?;
+    cluster.start_pool()?;
+    cluster.start_agent(1, &[])?;
+    cluster.add_pods(&[1, 2])?;
+    cluster.wait_agents()?;
+    Ok(cluster)
+}
+
+/// Waits until every agent reports this kind of path for the only Service.
+fn wait_path(cluster: &Cluster, kind: &str) -> anyhow::Result<()> {
+    wait_for(&format!("all agents report the path {kind}"), SWITCH_TIMEOUT, || {
+        for (node, agent) in &cluster.agents {
+            let path = agent.json("services")?[0]["path"].take();
+            ensure!(path["kind"] == kind, "{node} reports {path}");
+        }
+        Ok(true)
+    })
+}
+
+fn wait_pod(cluster: &Cluster, vip: Ipv4Addr, pod: &str) -> anyhow::Result<()> {
+    wait_for(&format!("{pod} answers at {vip}"), SWITCH_TIMEOUT, || {
+        Ok(fetch(cluster.lab.client(), (vip, 80).into(), FETCH_TIMEOUT)?.pod == pod)
+    })
+}
+
+fn late_agent(scope: &mut Scope) -> anyhow::Result<()> {
+    let mut cluster = with_one_agent(scope)?;
+    let vip = cluster.serve("web", &[1])?;
+    wait_path(&cluster, "kernel")?;
+    cluster.start_agent(2, &[])?;
+    cluster.wait_agents()?;
+    wait_path(&cluster, "datapath")?;
+    wait_pod(&cluster, vip, "p2-1")
+}
+
+fn moved_pod(scope: &mut Scope) -> anyhow::Result<()> {
+    let cluster = with_one_agent(scope)?;
+    let vip = cluster.serve("web", &[0])?;
+    cluster.wait_served(vip)?;
+    let pod = cluster.pods[1].address;
+    cluster.lab.node(1).namespace.text(&format!(
+        "nft table ip proxy {{ \
+           chain services {{ type nat hook prerouting priority dstnat ; \
+             ip daddr {vip} tcp dport 80 dnat to {pod}:{POD_PORT} ; }} ; \
+           chain leaving {{ type nat hook postrouting priority srcnat ; ip daddr {pod} masquerade ; }} ; }}"
+    ))?;
+    for (pod, name, path) in [(1, "p2-1", "kernel"), (0, "p1-1", "datapath")] {
+        cluster.set_pods("web", &[pod])?;
+        wait_pod(&cluster, vip, name)?;
+        wait_path(&cluster, path)?;
+    }
+    Ok(())
+}
