@@ -60,6 +60,7 @@ mod tenants;
 mod through_node;
 mod top;
 mod traffic;
+mod udp_flows;
 mod upgrade;
 
 pub use plain_lab::hold_lab;
@@ -107,6 +108,7 @@ pub fn all() -> Vec<Case> {
         through_node::cases(),
         health_checks::cases(),
         endpoint_changes::cases(),
+        udp_flows::cases(),
         explain::cases(),
         explain_lan::cases(),
         explain_causes::cases(),

@@ -73,6 +73,8 @@ pub enum State {
     Ready,
     /// Terminating: not ready, but still serving.
     Draining,
+    /// Failing its readiness probe: neither ready nor serving.
+    Unready,
 }
 
 /// Builds the Service's IPv4 EndpointSlice for the given pods.
@@ -92,12 +94,12 @@ pub fn slice_of(service: &str, pods: &[(&Pod, State)], family: Family) -> Value 
     let endpoints: Vec<Value> = pods
         .iter()
         .map(|(pod, state)| {
-            let ready = *state == State::Ready;
+            let (ready, terminating) = (*state == State::Ready, *state == State::Draining);
             json!({
                 "addresses": [address(pod)],
                 "nodeName": pod.node,
                 "targetRef": {"kind": "Pod", "namespace": NAMESPACE, "name": pod.name},
-                "conditions": {"ready": ready, "serving": true, "terminating": !ready},
+                "conditions": {"ready": ready, "serving": ready || terminating, "terminating": terminating},
             })
         })
         .collect();

@@ -17,6 +17,11 @@ pub enum Error {
     )]
     Services { source: io::Error },
     #[error(
+        "cannot delete stale conntrack entries: {source}; UDP clients on this node or behind its VPN may keep sending \
+         to a removed pod; the kernel must support nf_conntrack_netlink"
+    )]
+    Conntrack { source: io::Error },
+    #[error(
         "cannot check whether this node masquerades: {source}; leaving the nftables chain that exempts replies \
          from masquerading unchanged"
     )]

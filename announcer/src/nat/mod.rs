@@ -13,6 +13,7 @@
 //! Flows that a pod initiates have no mark and are masqueraded as usual. A NAT chain enables conntrack for the whole
 //! node, so announcer's chain exists only while another one does.
 
+mod conntrack;
 mod error;
 mod expression;
 mod netlink;

@@ -38,6 +38,16 @@ impl<T: NetlinkSerializable + NetlinkDeserializable> Netlink<T> {
     /// Sends `requests` in one datagram and collects the responses. Stops at the end of a dump, the first
     /// acknowledgement, or the first single-part message.
     pub(super) fn request(&self, requests: Vec<Request<T>>) -> io::Result<Vec<T>> {
+        self.request_filtered(requests, |_| true)
+    }
+
+    /// Sends `requests` like [`Self::request`], but collects only the responses that `is_wanted` accepts, so that a large
+    /// dump is never in memory as a whole.
+    pub(super) fn request_filtered(
+        &self,
+        requests: Vec<Request<T>>,
+        is_wanted: impl Fn(&T) -> bool,
+    ) -> io::Result<Vec<T>> {
         let bytes = serialize(requests);
         if bytes.len() > MAX_DEFAULT_DATAGRAM {
             // A transaction must fit into one datagram. SO_SNDBUFFORCE can exceed net.core.wmem_max, but is not
@@ -57,7 +67,7 @@ impl<T: NetlinkSerializable + NetlinkDeserializable> Netlink<T> {
                 let Ok(message) = NetlinkMessage::<T>::deserialize(bytes) else { continue };
                 match message.payload {
                     NetlinkPayload::InnerMessage(answer) => {
-                        answers.push(answer);
+                        answers.extend(Some(answer).filter(&is_wanted));
                         if message.header.flags & NLM_F_MULTIPART == 0 {
                             return Ok(answers);
                         }

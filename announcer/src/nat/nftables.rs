@@ -2,6 +2,7 @@
 
 use std::io;
 
+use announcer_core::forwarding::Frontend;
 use netlink_packet_netfilter::{
     NetfilterHeader, NetfilterMessage, NetfilterMessageInner, NetfilterProtoFamily,
     nftables::{GenAttribute, GenMessage, NfTablesMessage},
@@ -14,7 +15,7 @@ use rtnetlink::{
 use super::{
     Error,
     netlink::{Netlink, Request},
-    rules,
+    rules, services,
     sets::{self, Elements},
 };
 
@@ -64,6 +65,18 @@ pub(super) fn update_endpoints(wanted: &Elements) -> io::Result<()> {
         installed.extend(sets::keys(&answers).into_iter().map(|key| ((set.clone(), key), None)));
     }
     rules::change(&installed, wanted).map_or(Ok(()), transact)
+}
+
+/// Reads the UDP frontends that the installed table translates. A frontend may be listed several times.
+pub(super) fn udp_frontends() -> io::Result<Vec<Frontend>> {
+    let mut frontends = Vec::new();
+    if exists(services::TABLE)? {
+        for map in services::map_names() {
+            let answers = request(NLM_F_DUMP, NetfilterProtoFamily::Inet, sets::get_elements(services::TABLE, &map))?;
+            frontends.extend(sets::keys(&answers).iter().filter_map(|key| services::udp_frontend(key)));
+        }
+    }
+    Ok(frontends)
 }
 
 /// Sends one transaction.

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, io, net::SocketAddr, time::Duration};
 use announcer_core::state::Protocol;
 use tracing::info;
 
-use super::{Error, ServedHere, Settings, nftables, pod_links, rules, services, sets::Elements};
+use super::{Error, ServedHere, Settings, conntrack::UdpFlows, nftables, pod_links, rules, services, sets::Elements};
 use crate::datapath::pod_link;
 
 /// Interval between checks that detect and restore a flushed nftables chain. If nothing has changed, a check reads only
@@ -39,6 +39,7 @@ pub(super) struct Reconciler {
     /// Pod interfaces to which this process has attached the tc program that marks replies.
     attached: BTreeSet<u32>,
     services: ServicesTable,
+    udp_flows: UdpFlows,
 }
 
 /// The last known state of the nftables table that translates VIPs for packets that bypass the datapath.
@@ -64,6 +65,7 @@ impl Reconciler {
             is_installed: false,
             attached: BTreeSet::new(),
             services: ServicesTable::default(),
+            udp_flows: UdpFlows::default(),
         }
     }
 
@@ -76,6 +78,8 @@ impl Reconciler {
             // Fail closed: a table that is partly updated may admit clients that the source ranges now exclude.
             errors.extend(nftables::remove(services::TABLE).err().map(|source| Error::Services { source }));
         }
+        // This must follow the update of the table, whose old rules would bind a flow to the same pod again.
+        errors.extend(self.udp_flows.delete_stale().err().map(|source| Error::Conntrack { source }));
         errors.extend(self.reconcile_chain(&served.endpoint_ports).err());
         let links = match self.is_needed {
             None => return errors,
@@ -92,6 +96,11 @@ impl Reconciler {
     fn reconcile_services(&mut self, served: &ServedHere) -> io::Result<()> {
         // The state is unknown until the update succeeds.
         let known = std::mem::take(&mut self.services);
+        self.udp_flows.set_services(&served.services);
+        if matches!(known, ServicesTable::Unknown) {
+            // Only the table still lists the Services that were deleted while no agent was running.
+            self.udp_flows.recheck(nftables::udp_frontends()?);
+        }
         if served.services.is_empty() {
             if !matches!(known, ServicesTable::Absent) {
                 nftables::remove(services::TABLE)?;
@@ -109,6 +118,8 @@ impl Reconciler {
             _ => {
                 nftables::transact(services::install(&served.uplinks))?;
                 info!("installed nftables rules for local and routed traffic to VIPs");
+                // Flows that start before the sets are filled are not translated.
+                self.udp_flows.recheck(served.services.keys().copied());
                 Elements::new()
             }
         };

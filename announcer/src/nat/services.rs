@@ -31,11 +31,17 @@
 //! a whole. The set `translated` distinguishes our flows from those that other software has translated, even from the
 //! same VIP.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
-use announcer_core::forwarding::{
-    Frontend,
-    node_services::{MAX_ENDPOINTS, NodeService},
+use announcer_core::{
+    forwarding::{
+        Frontend,
+        node_services::{MAX_ENDPOINTS, NodeService},
+    },
+    state::Protocol,
 };
 use ipnet::IpNet;
 use netlink_packet_netfilter::{
@@ -111,6 +117,21 @@ pub(super) fn elements(services: &BTreeMap<Frontend, NodeService>) -> Elements {
         }
     }
     elements
+}
+
+/// Names of the maps from frontends to pods.
+pub(super) fn map_names() -> impl Iterator<Item = String> {
+    FAMILIES.iter().flat_map(|family| [family.set("open"), family.set("limited")])
+}
+
+/// Decodes a key of one of the maps in [`map_names`]. Returns `None` unless its protocol is UDP.
+pub(super) fn udp_frontend(key: &[u8]) -> Option<Frontend> {
+    // The VIP is followed by the protocol, the port and the hash bucket, each padded to four bytes.
+    let (vip, &[protocol, _, _, _, high, low, ..]) = key.split_last_chunk::<12>()?;
+    let vip =
+        <[u8; 4]>::try_from(vip).map(IpAddr::from).or_else(|_| <[u8; 16]>::try_from(vip).map(IpAddr::from)).ok()?;
+    let port = u16::from_be_bytes([high, low]);
+    (protocol == Protocol::Udp.number()).then_some(Frontend { vip, protocol: Protocol::Udp, port })
 }
 
 /// Builds the transactions that update the sets from `before` to `after`.

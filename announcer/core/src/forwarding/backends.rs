@@ -181,7 +181,9 @@ fn count_endpoints<'r>(
         {
             *weights.entry(node).or_default() += 1;
         }
-        if endpoint.node.as_ref() == Some(&roles.me) {
+        // A UDP client cannot tell that its pod has stopped serving, so its flow must end, as with kube-proxy.
+        let keeps_flows = endpoint.protocol != Protocol::Udp || service.can_use(endpoint);
+        if keeps_flows && endpoint.node.as_ref() == Some(&roles.me) {
             *local.entry(SocketAddr::new(endpoint.ip, endpoint.port)).or_default() |= takes_new(endpoint);
         }
     }

@@ -107,7 +107,7 @@ pub struct Backend {
     /// are rejected and BGP routes are withdrawn only if this is false.
     pub has_endpoints: bool,
     /// This node's endpoints, each with a flag that is set if it accepts new flows. Existing flows to an endpoint that
-    /// is not listed become invalid.
+    /// is not listed become invalid. A UDP port lists only endpoints that are still serving.
     pub local: BTreeMap<SocketAddr, bool>,
     /// Session affinity timeout. If set, the Maglev lookup hashes only the client's IP address.
     pub affinity: Option<Duration>,

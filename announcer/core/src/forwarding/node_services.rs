@@ -12,7 +12,7 @@ use ipnet::IpNet;
 use super::{Forwarding, Frontend};
 use crate::{
     stable_hash::{FNV_OFFSET_BASIS, finalise, fnv1a},
-    state::{ClusterState, Endpoint, Family},
+    state::{ClusterState, Endpoint, Family, Protocol},
 };
 
 /// Maximum number of endpoints per frontend in a node's nftables rules. Each node selects its own subset.
@@ -23,6 +23,8 @@ pub const MAX_ENDPOINTS: usize = 8;
 pub struct NodeService {
     /// Between 1 and [`MAX_ENDPOINTS`] endpoints, which may be on any node.
     pub endpoints: Vec<SocketAddr>,
+    /// All endpoints that may keep their UDP flows, including those that receive no new ones. Empty for TCP.
+    pub serving: BTreeSet<SocketAddr>,
     /// Allowed client source ranges. `None` allows all clients.
     pub ranges: Option<BTreeSet<IpNet>>,
 }
@@ -38,16 +40,11 @@ pub fn node_services(state: &ClusterState, plan: &Forwarding) -> BTreeMap<Fronte
         return BTreeMap::new();
     }
     let served = plan.services.iter().filter(|(_, backend)| backend.kernel_path.is_none());
-    served
-        .filter_map(|(frontend, backend)| {
-            let endpoints = endpoints(state, frontend, backend)?;
-            Some((*frontend, NodeService { endpoints, ranges: backend.ranges.clone() }))
-        })
-        .collect()
+    served.filter_map(|(frontend, backend)| Some((*frontend, node_service(state, frontend, backend)?))).collect()
 }
 
 /// Selects the endpoints of a frontend. Returns `None` if none accepts new connections.
-fn endpoints(state: &ClusterState, frontend: &Frontend, backend: &super::Backend) -> Option<Vec<SocketAddr>> {
+fn node_service(state: &ClusterState, frontend: &Frontend, backend: &super::Backend) -> Option<NodeService> {
     let service = state.services.get(&backend.service)?;
     let port = service.ports.iter().find(|port| (port.protocol, port.port) == (frontend.protocol, frontend.port))?;
     let is_of_port = |endpoint: &&Endpoint| {
@@ -69,7 +66,9 @@ fn endpoints(state: &ClusterState, frontend: &Frontend, backend: &super::Backend
     chosen.sort_by_cached_key(rank);
     chosen.dedup();
     chosen.truncate(MAX_ENDPOINTS);
-    (!chosen.is_empty()).then_some(chosen)
+    let serving = addresses(&|endpoint| endpoint.protocol == Protocol::Udp && service.can_use(endpoint));
+    let serving = serving.into_iter().collect();
+    (!chosen.is_empty()).then(|| NodeService { endpoints: chosen, serving, ranges: backend.ranges.clone() })
 }
 
 #[cfg(test)]
@@ -114,6 +113,19 @@ mod tests {
         assert_eq!(chosen(&with_pods(3, |number| number == 1)), ["10.244.2.1:8080".parse().unwrap()]);
         assert_eq!(chosen(&with_pods(3, |_| false)).len(), 3);
         assert!(chosen(&with_pods(0, |_| true)).is_empty());
+    }
+
+    #[test]
+    fn all_serving_pods_keep_udp_flows_even_if_not_selected() {
+        // Pod 0 has stopped serving, pod 1 is terminating, and ten are ready.
+        let mut state = with_pods(12, |number| number > 1);
+        state.services.get_mut(&web()).unwrap().ports[0].protocol = Protocol::Udp;
+        let endpoints = state.endpoints.get_mut(&web()).unwrap();
+        endpoints.iter_mut().for_each(|endpoint| endpoint.protocol = Protocol::Udp);
+        endpoints[0].serving = false;
+        let serving = endpoints[1..].iter().map(|endpoint| SocketAddr::new(endpoint.ip, endpoint.port)).collect();
+        let (_, service) = node_services(&state, &plan(&state, &cluster().1)).pop_first().unwrap();
+        assert_eq!(service.serving, serving);
     }
 
     #[test]

@@ -143,6 +143,21 @@ fn terminating_endpoints_serve_only_when_none_is_ready_anywhere() {
 }
 
 #[test]
+fn endpoint_that_stops_serving_keeps_tcp_flows_but_not_udp_flows() {
+    let (mut state, election) = cluster();
+    let ports = &mut state.services.get_mut(&web()).unwrap().ports;
+    ports.push(ServicePort { protocol: Protocol::Udp, ..ports[0].clone() });
+    let draining = terminating("n1", "10.244.1.5");
+    let stopped = Endpoint { serving: false, ..draining.clone() };
+    let unready = Endpoint { terminating: false, ..stopped.clone() };
+    for (tcp, tcp_and_udp) in [(draining, [1, 1]), (stopped, [1, 0]), (unready, [1, 0])] {
+        state.endpoints.insert(web(), vec![Endpoint { protocol: Protocol::Udp, ..tcp.clone() }, tcp]);
+        let listed: Vec<usize> = plan(&state, &election).services.values().map(|port| port.local.len()).collect();
+        assert_eq!(listed, tcp_and_udp);
+    }
+}
+
+#[test]
 fn publish_not_ready_addresses_uses_unready_endpoints() {
     let (mut state, election) = cluster();
     state.services.get_mut(&web()).unwrap().publish_not_ready = true;

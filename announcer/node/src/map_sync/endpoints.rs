@@ -1,10 +1,13 @@
-//! Manages the map entries of this node's endpoints. A pod has a separate index for each Service, so removing it from
-//! one Service does not affect its flows in the others. Each index has a generation counter, which invalidates old
-//! flows when the index is reused.
+//! Manages the map entries of this node's endpoints. A pod has a separate index for each Service and protocol, so
+//! removing it from one does not affect its flows in the others. Each index has a generation counter, which invalidates
+//! old flows when the index is reused.
 
 use std::{collections::BTreeMap, net::SocketAddr};
 
-use announcer_core::{forwarding::Forwarding, state::ObjectName};
+use announcer_core::{
+    forwarding::Forwarding,
+    state::{ObjectName, Protocol},
+};
 use announcer_ebpf::abi::{ENDPOINT_PRESENT, ENDPOINT_READY, ENDPOINT_SERVICE, EndpointEntry, MAX_ENDPOINTS, Ticks};
 
 use super::{Refusal, SyncPass};
@@ -18,7 +21,7 @@ pub(super) struct Endpoints {
     entries: Vec<EndpointEntry>,
 }
 
-/// Identifies an endpoint by the pod's address and port, and by the hash of the Service name ([`tag`]).
+/// Identifies an endpoint by the pod's address and port, and by the hash of the Service name and protocol ([`tag`]).
 pub(super) type EndpointKey = (SocketAddr, u16);
 
 /// The desired endpoints. Each value holds whether the endpoint accepts new flows, and the name of its Service.
@@ -28,8 +31,8 @@ pub(super) type WantedEndpoints<'p> = BTreeMap<EndpointKey, (bool, &'p ObjectNam
 /// flows if it does so on any port.
 pub(super) fn wanted(plan: &Forwarding) -> WantedEndpoints<'_> {
     let mut wanted = WantedEndpoints::new();
-    for backend in plan.services.values() {
-        let tag = tag(&backend.service);
+    for (frontend, backend) in &plan.services {
+        let tag = tag(&backend.service, frontend.protocol);
         for (address, takes_new) in &backend.local {
             wanted.entry((*address, tag)).or_insert((false, &backend.service)).0 |= takes_new;
         }
@@ -38,12 +41,14 @@ pub(super) fn wanted(plan: &Forwarding) -> WantedEndpoints<'_> {
 }
 
 /// Hashes a Service name. The hash is stored in the endpoint flags, so that a restarted agent can match endpoints to
-/// Services. Services whose hashes collide share endpoint entries.
-pub(super) fn tag(service: &ObjectName) -> u16 {
+/// Services. Services whose hashes collide share endpoint entries. A Service's UDP tag always differs from its TCP tag,
+/// because a pod that stops serving loses its UDP flows but keeps its TCP connections.
+pub(super) fn tag(service: &ObjectName, protocol: Protocol) -> u16 {
     let bytes = service.namespace.bytes().chain([b'/']).chain(service.name.bytes());
     // FNV-1a.
     let hash = bytes.fold(0x811C_9DC5_u32, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193));
-    (hash ^ hash >> 16) as u16 & ENDPOINT_SERVICE
+    let hash = (hash ^ hash >> 16) as u16;
+    (if protocol == Protocol::Udp { !hash } else { hash }) & ENDPOINT_SERVICE
 }
 
 impl Endpoints {

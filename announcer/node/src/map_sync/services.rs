@@ -227,7 +227,7 @@ fn stage<S: Store>(
             }
         }
     }
-    let local = local_indices(backend, access.endpoints);
+    let local = local_indices(backend, frontend.protocol, access.endpoints);
     complete &= local.len() == backend.local.values().filter(|takes_new| **takes_new).count();
     if local != next.local {
         match access.arena.place_slice(&local, access.store) {
@@ -288,8 +288,8 @@ fn place_tables<S: Store>(history: &History, access: &mut ArenaAccess<'_, S>) ->
 }
 
 /// Returns the indices of the local endpoints that accept new flows, sorted by address.
-fn local_indices(backend: &Backend, endpoints: &Endpoints) -> Vec<u16> {
-    let tag = endpoints::tag(&backend.service);
+fn local_indices(backend: &Backend, protocol: Protocol, endpoints: &Endpoints) -> Vec<u16> {
+    let tag = endpoints::tag(&backend.service, protocol);
     let takes_new = backend.local.iter().filter(|(_, takes_new)| **takes_new);
     takes_new.filter_map(|(address, _)| endpoints.index(&(*address, tag))).collect()
 }

@@ -7,8 +7,8 @@ mod sources;
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
 use announcer_core::{
-    forwarding::{Backend, Forwarding, maglev::Weights, table_history::Table},
-    state::{AttachMode, Moment},
+    forwarding::{Backend, Forwarding, Frontend, maglev::Weights, table_history::Table},
+    state::{AttachMode, Moment, Protocol},
 };
 use announcer_ebpf::{
     abi::{
@@ -197,6 +197,23 @@ fn removing_pod_from_one_service_keeps_its_endpoint_in_other_services() {
     agent.settle(&plan(&[Pods(80, 1, 1), Pods(81, 1, 2)]));
     assert_eq!(present(&agent), ["10.244.1.1", "10.244.1.1", "10.244.1.2"]);
     assert_eq!(agent.local(&agent.entry(81)), ["10.244.1.1:8080", "10.244.1.2:8080"]);
+}
+
+#[test]
+fn removing_udp_endpoint_keeps_tcp_endpoint_with_same_port() {
+    let mut agent = Agent::new();
+    let mut plan = plan(&[Pods(53, 1, 1)]);
+    let udp = Frontend { protocol: Protocol::Udp, ..frontend(53) };
+    let backend = Backend::clone(&plan.services[&frontend(53)]);
+    plan.services.insert(udp, backend.clone().into());
+    agent.apply(&plan);
+    let index = |frontend| agent.fake.0.borrow().services[&services::key(&frontend)].local_endpoints.base as u16;
+    let indices = [frontend(53), udp].map(index);
+    // The pod stops serving while the agent is down.
+    agent.restart();
+    plan.services.insert(udp, Backend { local: BTreeMap::new(), ..backend }.into());
+    agent.apply(&plan);
+    assert_eq!(indices.map(|index| agent.map_sync.endpoints.is_current(index, 1)), [true, false]);
 }
 
 #[test]

@@ -1,0 +1,199 @@
+//! Deletes the conntrack entries of UDP flows that go to a VIP, but not to one of its serving endpoints.
+//!
+//! The kernel evaluates NAT rules for a flow's first packet only, and a UDP flow lasts for as long as its client sends.
+//! Without this, a client with a fixed source port would stay with a removed pod, or stay untranslated if it started
+//! while the Service had no endpoints. kube-proxy applies the same rule (pkg/proxy/conntrack/cleanup.go).
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    net::SocketAddr,
+};
+
+use announcer_core::{
+    forwarding::{Frontend, node_services::NodeService},
+    state::Protocol,
+};
+use netlink_packet_netfilter::{
+    NetfilterHeader, NetfilterMessage, NetfilterMessageInner, NetfilterProtoFamily,
+    conntrack::{self, ConntrackAttribute, ConntrackMessage, IPTuple, ProtoTuple, Tuple},
+};
+use rtnetlink::{
+    packet_core::{NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, Nla},
+    sys::protocols::NETLINK_NETFILTER,
+};
+
+use super::netlink::Netlink;
+
+// From <linux/netfilter/nfnetlink_conntrack.h>.
+const CTA_ID: u16 = 12;
+const CTA_ZONE: u16 = 18;
+
+/// Tracks the UDP frontends that may have stale conntrack entries. Frontends are identified by VIP and port.
+#[derive(Debug, Default)]
+pub(super) struct UdpFlows {
+    /// The serving endpoints of each frontend that the nftables table translates.
+    serving: BTreeMap<SocketAddr, BTreeSet<SocketAddr>>,
+    /// The frontends whose entries must be checked. The conntrack table is read only if there are any.
+    unchecked: BTreeSet<SocketAddr>,
+}
+
+impl UdpFlows {
+    /// Records the Services that the table translates. A frontend must be checked if it is new or has lost an endpoint.
+    /// One that is no longer translated loses all its flows, because its endpoints are not tracked from then on.
+    pub(super) fn set_services(&mut self, services: &BTreeMap<Frontend, NodeService>) {
+        let udp = services.iter().filter_map(|(frontend, service)| Some((if_udp(*frontend)?, service.serving.clone())));
+        let mut before = std::mem::replace(&mut self.serving, udp.collect());
+        for (frontend, serving) in &self.serving {
+            if before.remove(frontend).is_none_or(|before| !before.is_subset(serving)) {
+                self.unchecked.insert(*frontend);
+            }
+        }
+        self.unchecked.extend(before.into_keys());
+    }
+
+    /// Makes the next [`Self::delete_stale`] check these frontends, if they are UDP.
+    pub(super) fn recheck(&mut self, frontends: impl IntoIterator<Item = Frontend>) {
+        self.unchecked.extend(frontends.into_iter().filter_map(if_udp));
+    }
+
+    /// Deletes the stale entries from the conntrack table of this thread's network namespace.
+    ///
+    /// # Errors
+    /// Fails if the kernel rejects a request. The next call checks the same frontends again.
+    pub(super) fn delete_stale(&mut self) -> io::Result<()> {
+        if self.unchecked.is_empty() {
+            return Ok(());
+        }
+        let netlink = Netlink::open(NETLINK_NETFILTER)?;
+        let all_families = NetfilterHeader::new(NetfilterProtoFamily::Unspec, 0, 0);
+        let dump = (NLM_F_REQUEST | NLM_F_DUMP, NetfilterMessage::new(all_families, ConntrackMessage::Get(Vec::new())));
+        for entry in netlink.request_filtered(vec![dump], |entry| self.is_stale(attributes(entry)))? {
+            // A request without a tuple would flush the table, but every stale entry has one.
+            let key = attributes(&entry).iter().filter(|attribute| {
+                matches!(attribute, ConntrackAttribute::CtaTupleOrig(_))
+                    || matches!(attribute.kind(), CTA_ID | CTA_ZONE)
+            });
+            let delete = NetfilterMessage::new(entry.header.clone(), ConntrackMessage::Delete(key.cloned().collect()));
+            match netlink.request(vec![(NLM_F_REQUEST | NLM_F_ACK, delete)]) {
+                Err(error) if error.raw_os_error() != Some(libc::ENOENT) => return Err(error),
+                // The entry may have expired since the dump.
+                _ => {}
+            }
+        }
+        self.unchecked.clear();
+        Ok(())
+    }
+
+    /// Whether a conntrack entry is a UDP flow to an unchecked frontend, whose replies come from no serving endpoint.
+    fn is_stale(&self, entry: &[ConntrackAttribute]) -> bool {
+        let (mut frontend, mut endpoint) = (None, None);
+        for attribute in entry {
+            match attribute {
+                ConntrackAttribute::CtaTupleOrig(tuple) => frontend = udp_ends(tuple).map(|(_, to)| to),
+                ConntrackAttribute::CtaTupleReply(tuple) => endpoint = udp_ends(tuple).map(|(from, _)| from),
+                _ => {}
+            }
+        }
+        let (Some(frontend), Some(endpoint)) = (frontend, endpoint) else { return false };
+        self.unchecked.contains(&frontend)
+            && self.serving.get(&frontend).is_none_or(|serving| !serving.contains(&endpoint))
+    }
+}
+
+fn if_udp(frontend: Frontend) -> Option<SocketAddr> {
+    (frontend.protocol == Protocol::Udp).then(|| SocketAddr::new(frontend.vip, frontend.port))
+}
+
+/// Returns the attributes of an entry in a conntrack dump.
+fn attributes(entry: &NetfilterMessage) -> &[ConntrackAttribute] {
+    match &entry.inner {
+        NetfilterMessageInner::Conntrack(ConntrackMessage::New(attributes)) => attributes,
+        _ => &[],
+    }
+}
+
+/// Returns the source and destination of a conntrack tuple, or `None` unless it is UDP.
+fn udp_ends(tuple: &[Tuple]) -> Option<(SocketAddr, SocketAddr)> {
+    // The kernel emits the attributes in this order (ctnetlink_dump_tuples in net/netfilter/nf_conntrack_netlink.c).
+    let [Tuple::Ip(addresses), Tuple::Proto(ports), ..] = tuple else { return None };
+    let [IPTuple::SourceAddress(from), IPTuple::DestinationAddress(to)] = addresses[..] else { return None };
+    match ports[..] {
+        [
+            ProtoTuple::Protocol(conntrack::Protocol::Udp),
+            ProtoTuple::SourcePort(from_port),
+            ProtoTuple::DestinationPort(to_port),
+        ] => Some((SocketAddr::new(from, from_port), SocketAddr::new(to, to_port))),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::nat::services;
+
+    const VIP: &str = "192.0.2.1:53";
+    const PODS: [&str; 2] = ["10.244.1.1:5353", "10.244.2.1:5353"];
+
+    fn address(text: &str) -> SocketAddr {
+        text.parse().unwrap()
+    }
+
+    /// Builds a Service with a TCP and a UDP port of the same number.
+    fn service(vip: &str, pods: &[&str]) -> BTreeMap<Frontend, NodeService> {
+        let (vip, endpoints) = (address(vip), pods.iter().copied().map(address).collect::<Vec<_>>());
+        let service = NodeService { serving: endpoints.iter().copied().collect(), endpoints, ranges: None };
+        let port = |protocol| (Frontend { vip: vip.ip(), protocol, port: vip.port() }, service.clone());
+        [Protocol::Tcp, Protocol::Udp].map(port).into()
+    }
+
+    /// Builds the conntrack entry of a flow to `to` that is translated to `pod`.
+    fn entry(protocol: conntrack::Protocol, to: &str, pod: &str) -> [ConntrackAttribute; 2] {
+        let tuple = |from: SocketAddr, to: SocketAddr| {
+            let addresses = vec![IPTuple::SourceAddress(from.ip()), IPTuple::DestinationAddress(to.ip())];
+            let (from, to) = (ProtoTuple::SourcePort(from.port()), ProtoTuple::DestinationPort(to.port()));
+            vec![Tuple::Ip(addresses), Tuple::Proto(vec![ProtoTuple::Protocol(protocol), from, to])]
+        };
+        let client = address("10.28.0.2:514");
+        [
+            ConntrackAttribute::CtaTupleOrig(tuple(client, address(to))),
+            ConntrackAttribute::CtaTupleReply(tuple(address(pod), client)),
+        ]
+    }
+
+    #[test]
+    fn only_udp_flows_that_reach_no_serving_endpoint_are_stale() {
+        let mut flows = UdpFlows::default();
+        flows.set_services(&service(VIP, &PODS[..1]));
+        let is_stale = |to, pod| flows.is_stale(&entry(conntrack::Protocol::Udp, to, pod));
+        assert_eq!(PODS.map(|pod| is_stale(VIP, pod)), [false, true]);
+        assert!(is_stale(VIP, VIP), "the flow was not translated");
+        assert!(!is_stale("192.0.2.2:53", PODS[1]), "the flow belongs to other software");
+        assert!(!flows.is_stale(&entry(conntrack::Protocol::Tcp, VIP, PODS[1])));
+    }
+
+    #[test]
+    fn conntrack_is_checked_after_removals_but_not_after_additions() {
+        let mut flows = UdpFlows::default();
+        let mut is_checked = |services| {
+            flows.set_services(&services);
+            !std::mem::take(&mut flows.unchecked).is_empty()
+        };
+        assert!(is_checked(service(VIP, &PODS[..1])), "flows may be older than the agent");
+        assert!(!is_checked(service(VIP, &PODS)));
+        assert!(is_checked(service(VIP, &PODS[1..])));
+        assert!(is_checked(BTreeMap::new()));
+        assert!(!is_checked(BTreeMap::new()));
+    }
+
+    #[test]
+    fn flows_of_service_that_only_previous_table_lists_are_stale() {
+        for (vip, pod) in [(VIP, PODS[0]), ("[2001:db8::1]:53", "[fd00:244::1]:5353")] {
+            let mut flows = UdpFlows::default();
+            let elements = services::elements(&service(vip, &[pod]));
+            flows.recheck(elements.keys().filter_map(|(_, key)| services::udp_frontend(key)));
+            assert!(flows.is_stale(&entry(conntrack::Protocol::Udp, vip, pod)), "{vip}");
+        }
+    }
+}
