@@ -106,7 +106,7 @@ impl<S: Store> MapSync<S> {
         if names.is_none() && !contents.services.is_empty() {
             warn!(
                 "the run directory has no journal of BPF map indices; keeping the existing Maglev tables for \
-                 their flows and identifying nodes by MAC address"
+                 their flows and identifying nodes by their addresses"
             );
         }
         let names = names.unwrap_or_default();

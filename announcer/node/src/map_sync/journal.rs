@@ -11,7 +11,7 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-use announcer_core::{forwarding::maglev::Weights, state::AttachMode};
+use announcer_core::forwarding::maglev::Weights;
 use serde::{Deserialize, Serialize};
 
 use super::Error;
@@ -81,7 +81,6 @@ enum Line {
     Link {
         slot: u32,
         name: String,
-        mode: Option<AttachMode>,
     },
     Node {
         index: u16,
@@ -97,8 +96,8 @@ enum Line {
 /// The interfaces, nodes and Maglev tables that the map indices refer to, as read from the index journal.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Names {
-    /// Interface names and attach modes, keyed by interface slot.
-    pub(super) links: BTreeMap<u32, (String, Option<AttachMode>)>,
+    /// Interface names, keyed by interface slot.
+    pub(super) links: BTreeMap<u32, String>,
     /// Node names, keyed by node index.
     pub(super) nodes: BTreeMap<u16, String>,
     /// Size and node weights of each Maglev table, keyed by the table's first slot.
@@ -118,7 +117,7 @@ impl Names {
         for line in lines {
             match line {
                 Line::Maps { .. } => {}
-                Line::Link { slot, name, mode } => _ = names.links.insert(slot, (name, mode)),
+                Line::Link { slot, name } => _ = names.links.insert(slot, name),
                 Line::Node { index, name } => {
                     names.nodes.retain(|_, other| *other != name);
                     names.nodes.insert(index, name);
@@ -168,8 +167,8 @@ impl IndexJournal {
         self.flush()?;
         let obsolete = self.lines;
         self.add(&Line::Maps { id, boot: self.storage.boot_id() });
-        for (slot, (name, mode)) in &names.links {
-            self.link(*slot, name, *mode);
+        for (slot, name) in &names.links {
+            self.link(*slot, name);
         }
         for (index, name) in &names.nodes {
             self.node(*index, name);
@@ -182,8 +181,8 @@ impl IndexJournal {
         Ok(())
     }
 
-    pub(super) fn link(&mut self, slot: u32, name: &str, mode: Option<AttachMode>) {
-        self.add(&Line::Link { slot, name: name.to_owned(), mode });
+    pub(super) fn link(&mut self, slot: u32, name: &str) {
+        self.add(&Line::Link { slot, name: name.to_owned() });
     }
 
     pub(super) fn node(&mut self, index: u16, name: &str) {
@@ -225,7 +224,7 @@ mod tests {
     fn names() -> Names {
         let weights: Weights = [("n1", 1), ("n2", 3)].into_iter().collect();
         Names {
-            links: [(0, ("eth0".to_owned(), Some(AttachMode::Native)))].into(),
+            links: [(0, "eth0".to_owned())].into(),
             nodes: [(0, "n1".to_owned()), (1, "n2".to_owned())].into(),
             tables: [(4, (251, weights))].into(),
         }

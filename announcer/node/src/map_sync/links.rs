@@ -19,7 +19,6 @@ impl<S: Store> MapSync<S> {
     /// Fails if the map or the index journal cannot be written.
     pub fn add_link(&mut self, link: &Link, partial_checksums: bool) -> Result<Option<u32>, Error> {
         let flags = if partial_checksums { LINK_PARTIAL_CHECKSUMS } else { 0 };
-        let flags = flags | self.links.mode(&link.name).map_or(0, flags_of);
         let entry = entry(&OwnLink::from(link), link.index, flags);
         self.links.slot(&link.name, entry, &mut self.store, &mut self.journal)
     }
@@ -45,10 +44,11 @@ impl<S: Store> MapSync<S> {
         self.links.remove(name, &mut self.store)
     }
 
-    /// All attached interfaces and their attach modes, including those of an earlier run. An unknown mode is reported
-    /// as native.
+    /// All attached interfaces and their attach modes, including those of an earlier run. The maps record only the
+    /// hook, so the mode is either native XDP or tcx.
     pub fn attached(&self) -> BTreeMap<String, AttachMode> {
-        self.links.attached().map(|(name, mode)| (name.clone(), mode.unwrap_or(AttachMode::Native))).collect()
+        let mode = |has_xdp| if has_xdp { AttachMode::Native } else { AttachMode::Tcx };
+        self.links.attached().map(|(name, has_xdp)| (name.clone(), mode(has_xdp))).collect()
     }
 
     /// The slots and entries of the attached interfaces.
@@ -66,7 +66,8 @@ impl<S: Store> MapSync<S> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct ProgrammedLink {
     slot: u32,
-    mode: Option<AttachMode>,
+    /// The `LINK_*` flags that the device needs in any attach mode.
+    device_flags: u32,
     /// Whether the datapath is currently attached.
     attached: bool,
     /// The interface's entry in the BPF map.
@@ -105,12 +106,12 @@ pub(super) struct Links {
 }
 
 impl Links {
-    /// Adopts the interface entries that a previous agent run left in the BPF maps. `names` are the interface names and
-    /// attach modes from the index journal, by slot.
-    pub(super) fn adopt(contents: &Contents, names: &BTreeMap<u32, (String, Option<AttachMode>)>) -> Self {
-        let links = names.iter().map(|(slot, (name, mode))| {
+    /// Adopts the interface entries that a previous agent run left in the BPF maps. `names` are the interface names
+    /// from the index journal, by slot.
+    pub(super) fn adopt(contents: &Contents, names: &BTreeMap<u32, String>) -> Self {
+        let links = names.iter().map(|(slot, name)| {
             let entry = contents.links.get(*slot as usize).copied().unwrap_or_default();
-            (name.clone(), ProgrammedLink { slot: *slot, mode: *mode, attached: false, entry })
+            (name.clone(), ProgrammedLink { slot: *slot, device_flags: 0, attached: false, entry })
         });
         Self { links: links.collect(), found: contents.links.clone() }
     }
@@ -126,27 +127,34 @@ impl Links {
         } else if let Some(found) = self.found.iter().position(|entry| entry.ifindex == index && index != 0)
             && self.links.values().all(|link| link.slot != found as u32)
         {
-            let link = ProgrammedLink { slot: found as u32, mode: None, attached: true, entry: self.found[found] };
+            let link = ProgrammedLink { slot: found as u32, device_flags: 0, attached: true, entry: self.found[found] };
             self.links.insert(name.to_owned(), link);
         }
     }
 
     /// Writes an interface's entry and returns its slot, allocating one if needed. `None` if all slots are in use.
+    ///
+    /// An attached interface keeps its flags until [`Self::set_attached`], because the running programs depend on them.
+    /// Without [`LINK_XDP`], tc would mistake the packets that XDP has translated for direct requests to a pod.
     pub(super) fn slot(
         &mut self,
         name: &str,
-        entry: LinkEntry,
+        mut entry: LinkEntry,
         store: &mut impl Store,
         journal: &mut IndexJournal,
     ) -> Result<Option<u32>, Error> {
         let known = self.links.get(name).map(|link| link.slot);
         let taken: BTreeSet<u32> = self.links.values().map(|link| link.slot).collect();
         let Some(slot) = known.or_else(|| (0..MAX_LINKS).find(|slot| !taken.contains(slot))) else { return Ok(None) };
-        let new = ProgrammedLink { slot, mode: None, attached: false, entry: LinkEntry::default() };
+        let new = ProgrammedLink { slot, device_flags: 0, attached: false, entry: LinkEntry::default() };
         let link = self.links.entry(name.to_owned()).or_insert(new);
         if known.is_none() {
-            journal.link(slot, name, None);
+            journal.link(slot, name);
             journal.flush()?;
+        }
+        link.device_flags = entry.flags;
+        if link.attached && link.entry.ifindex == entry.ifindex {
+            entry.flags |= link.entry.flags;
         }
         if link.entry != entry {
             store.set_link(slot, &entry)?;
@@ -155,12 +163,7 @@ impl Links {
         Ok(Some(slot))
     }
 
-    /// Returns the interface's attach mode, as recorded by the current or a previous agent run.
-    pub(super) fn mode(&self, name: &str) -> Option<AttachMode> {
-        self.links.get(name)?.mode
-    }
-
-    /// Records that the datapath is attached to an interface.
+    /// Records that the datapath is attached to an interface, and writes its `LINK_*` flags.
     pub(super) fn set_attached(
         &mut self,
         name: &str,
@@ -169,13 +172,13 @@ impl Links {
         journal: &mut IndexJournal,
     ) -> Result<(), Error> {
         if let Some(link) = self.links.get_mut(name) {
-            let flags = link.entry.flags & !LINK_XDP | flags_of(mode);
+            let flags = link.device_flags | flags_of(mode);
             if flags != link.entry.flags {
                 link.entry.flags = flags;
                 store.set_link(link.slot, &link.entry)?;
             }
-            (link.mode, link.attached) = (Some(mode), true);
-            journal.link(link.slot, name, link.mode);
+            link.attached = true;
+            journal.link(link.slot, name);
         }
         journal.flush()
     }
@@ -188,9 +191,9 @@ impl Links {
         }
     }
 
-    /// The attached interfaces and their attach modes.
-    pub(super) fn attached(&self) -> impl Iterator<Item = (&String, Option<AttachMode>)> {
-        self.links.iter().filter(|(_, link)| link.attached).map(|(name, link)| (name, link.mode))
+    /// The attached interfaces, each with whether XDP is in use.
+    pub(super) fn attached(&self) -> impl Iterator<Item = (&String, bool)> {
+        self.links.iter().filter(|(_, link)| link.attached).map(|(name, link)| (name, link.entry.flags & LINK_XDP != 0))
     }
 
     /// The slots of the attached interfaces.
@@ -226,8 +229,8 @@ impl Links {
         Ok(writes)
     }
 
-    /// Names and attach modes by slot, for the index journal.
-    pub(super) fn names(&self) -> BTreeMap<u32, (String, Option<AttachMode>)> {
-        self.links.iter().map(|(name, link)| (link.slot, (name.clone(), link.mode))).collect()
+    /// Interface names by slot, for the index journal.
+    pub(super) fn names(&self) -> BTreeMap<u32, String> {
+        self.links.iter().map(|(name, link)| (link.slot, name.clone())).collect()
     }
 }

@@ -26,7 +26,7 @@ pub(super) struct Nodes {
 
 impl Nodes {
     /// Adopts the node entries in the maps. An index that is missing from `names` keeps its entry until it is matched
-    /// to a node by MAC address.
+    /// to a node by its address.
     pub(super) fn adopt(contents: &Contents, names: &BTreeMap<u16, String>) -> Self {
         let mut nodes = Self {
             index_of: BTreeMap::new(),
@@ -78,7 +78,8 @@ impl Nodes {
             if self.index_of.contains_key(name) {
                 continue;
             }
-            let Some(index) = self.index_by_mac(node, links).or_else(|| self.indices.take(1).map(|index| index as u16))
+            let Some(index) =
+                self.index_by_address(node, links).or_else(|| self.indices.take(1).map(|index| index as u16))
             else {
                 pass.refused.insert(Refusal::Full {
                     of: "nodes",
@@ -94,16 +95,19 @@ impl Nodes {
         }
     }
 
-    /// Recovers a node's index from a previous agent run by finding an unnamed entry with the node's MAC address.
-    fn index_by_mac(&self, node: &ForwardingNode, links: &BTreeMap<String, u32>) -> Option<u16> {
-        // The MAC of a next hop does not identify a node.
-        let direct = |link| node.links.get(link).filter(|reach| !reach.remote);
-        let mut macs = links.iter().filter_map(|(link, slot)| Some((*slot, direct(link)?.mac)));
-        macs.find_map(|(slot, mac)| {
+    /// Recovers a node's index from a previous agent run by finding an unnamed entry with the node's MAC address. A node
+    /// on another segment is identified by its IP address instead, because its entry has the MAC of the next hop.
+    fn index_by_address(&self, node: &ForwardingNode, links: &BTreeMap<String, u32>) -> Option<u16> {
+        links.iter().find_map(|(link, slot)| {
+            let reach = node.links.get(link)?;
             let first = (slot * MAX_NODES) as usize;
             let on_link = &self.entries[first..first + MAX_NODES as usize];
-            let has_mac = |entry: &NodeEntry| entry.flags & NODE_PRESENT != 0 && entry.mac == mac.0;
-            let index = on_link.iter().position(has_mac)? as u16;
+            let is_node = |entry: &NodeEntry| match entry.flags & (NODE_PRESENT | NODE_REMOTE) {
+                0 => false,
+                NODE_PRESENT => !reach.remote && entry.mac == reach.mac.0,
+                _ => entry.addr == reach.address.into(),
+            };
+            let index = on_link.iter().position(is_node)? as u16;
             (!self.name_of.contains_key(&index)).then_some(index)
         })
     }

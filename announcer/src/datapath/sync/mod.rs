@@ -207,8 +207,8 @@ impl Datapath {
         Ok(self.map_sync.remove_link(link)?)
     }
 
-    /// All attached interfaces and their attach modes, including those of an earlier run. An unknown mode is reported
-    /// as native.
+    /// All attached interfaces and their attach modes, including those of an earlier run. The maps record only the
+    /// hook, so the mode is either native XDP or tcx.
     #[must_use]
     pub fn attached(&self) -> BTreeMap<String, AttachMode> {
         self.map_sync.attached()

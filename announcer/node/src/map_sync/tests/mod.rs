@@ -1,5 +1,6 @@
 mod fake;
 mod flow_scan;
+mod lost_journal;
 mod plans;
 mod source_ranges;
 mod sources;
