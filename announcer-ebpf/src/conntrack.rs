@@ -23,6 +23,7 @@
 //! | `ClientReset` | any other packet | as before the RST | 1 h; 10 s if the flow table is crowded |
 //! | `ValidatedReset` | any other packet | as before the RST | 1 min |
 //! | `Closed`, `PodReset` | request after 10 s; direct SYN | another flow | 10 s |
+//! | `PodReset` | request that completes the handshake | as before the RST | |
 //! | any TCP phase | RST from the client | `ValidatedReset` if in the window, otherwise `ClientReset` | |
 //! | | RST from the pod | `PodReset` | |
 //! | after the pod's FIN or RST | SYN | another flow | |

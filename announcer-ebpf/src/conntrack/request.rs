@@ -116,6 +116,9 @@ const fn state_after(entry: &FlowEntry, segment: Segment) -> FlowState {
         acknowledges_reply(entry, segment, WINDOW)
     };
     let confirms = is_validated || state.has_any(ADOPTED) && acknowledges_reply(entry, segment, ADOPTED_WINDOW);
+    // A pod answers a stray ACK during the handshake with an RST, but keeps waiting (RFC 9293 3.10.7.4). If it has
+    // really closed the connection, it resets this segment as well.
+    let state = if confirms && !state.has_any(CONFIRMED) { state.without(POD_RESET) } else { state };
     state
         .with_if(confirms, CONFIRMED)
         .with_if(segment.has_any(FIN), CLIENT_FIN)
