@@ -31,10 +31,16 @@
 //!
 //! A FIN or RST also counts before the handshake is complete, but does not extend the lifetime beyond 2 min.
 //!
+//! A blind attacker cannot end or redirect an established flow, with three exceptions. A spoofed RST shortens the
+//! lifetime of an idle flow. It also removes the entry if the pod retransmits its SYN-ACK next. And after the pod's
+//! FIN, a spoofed SYN or FIN counts as the client's. `model.rs` checks this and the table for every reachable state.
+//!
 //! Independently of its phase, a UDP flow can be *provisional* ([`NewFlow::is_provisional`]), and direct requests can
 //! suspend the translation of its replies ([`on_direct_request`]).
 
 mod direct_request;
+#[cfg(test)]
+mod model;
 mod reply;
 mod request;
 mod state;

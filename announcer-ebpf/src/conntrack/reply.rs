@@ -1,7 +1,7 @@
 //! Packets from the pod to the client.
 
 use super::{
-    INSERT_RETRY_INTERVAL_MS, SEEN_INTERVAL_MS, Segment, Table, Update, WINDOW, is_idle_for,
+    INSERT_RETRY_INTERVAL_MS, SEEN_INTERVAL_MS, Segment, Update, WINDOW, is_idle_for,
     state::flag::{
         ADOPTED, ANSWERED, AWAITS_INSERT, CLIENT_RESET, CONFIRMED, DIRECT, MAY_BE_DIRECT, POD_FIN, POD_RESET,
         PORT_TAKEN, RESET_VALIDATED,
@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// Number of client bytes that the pod must acknowledge before [`FlowEntry::answer`] is updated.
-const SEQUENCE_STEP: u32 = 1 << 14;
+pub(super) const SEQUENCE_STEP: u32 = 1 << 14;
 
 /// How a pod's packet relates to the entry that has its addresses and ports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,13 +29,13 @@ pub enum ReplyMatch {
 /// Decides whether a pod's packet belongs to the entry's flow, which must not be [direct](super::FlowState::is_direct).
 #[inline(always)]
 #[must_use]
-pub fn match_reply(entry: &FlowEntry, table: Table, segment: Segment) -> ReplyMatch {
+pub fn match_reply(entry: &FlowEntry, segment: Segment) -> ReplyMatch {
     // A new connection through the VIP would have cleared these flags first.
     if segment.flags & (SYN | ACK) == SYN | ACK && entry.state.has_any(POD_FIN | POD_RESET | CLIENT_RESET) {
         return ReplyMatch::Superseded;
     }
     let is_plain = segment.is_tcp && !segment.has_any(SYN | RST);
-    if is_plain && table == Table::HalfOpen && is_other_connection(entry, segment) {
+    if is_plain && is_other_connection(entry, segment) {
         return ReplyMatch::OtherConnection;
     }
     ReplyMatch::SameFlow
@@ -55,7 +55,7 @@ pub fn match_reply(entry: &FlowEntry, table: Table, segment: Segment) -> ReplyMa
 const fn is_other_connection(entry: &FlowEntry, segment: Segment) -> bool {
     let number = if entry.state.has_any(ADOPTED) { segment.sequence } else { segment.ack };
     let distance = number.wrapping_sub(entry.answer).wrapping_add(WINDOW);
-    entry.state.among(ANSWERED | CONFIRMED | MAY_BE_DIRECT) == MAY_BE_DIRECT && distance > 2 * WINDOW
+    entry.state.among(ANSWERED | MAY_BE_DIRECT) == MAY_BE_DIRECT && distance > 2 * WINDOW
 }
 
 /// Records, in the entry that requests find, that the pod has a direct connection from the flow's client port.
@@ -70,6 +70,7 @@ pub const fn note_port_taken(entry: &mut FlowEntry) {
 #[must_use]
 pub const fn is_steady_for_reply(entry: &FlowEntry, is_tcp: bool, now: Ticks) -> bool {
     !entry.state.has_any(CLIENT_RESET | DIRECT)
+        // Only a race between CPUs can put an unanswered connection into the flow table.
         && (!is_tcp || entry.state.has_any(ANSWERED))
         && !is_idle_for(entry, SEEN_INTERVAL_MS, now)
 }

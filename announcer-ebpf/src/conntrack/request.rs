@@ -38,7 +38,7 @@ pub fn match_request(
 ) -> RequestMatch {
     let state = entry.state;
     if segment.is_syn() {
-        if table == Table::HalfOpen && state.among(PORT_TAKEN | ANSWERED) == PORT_TAKEN {
+        if state.among(PORT_TAKEN | ANSWERED) == PORT_TAKEN {
             return RequestMatch::PortTaken;
         }
         // A client can reuse its port for a new connection. But a spoofed SYN must not move a connection away from its
@@ -77,6 +77,7 @@ pub fn request_needs_update(entry: &FlowEntry, table: Table, segment: Segment, n
         || segment.has_any(FIN | RST)
         || is_idle_for(entry, SEEN_INTERVAL_MS, now)
         || state.has_any(CLIENT_RESET | CONTESTED | DIRECT)
+        // Only a race between CPUs can put an unconfirmed connection into the flow table.
         || state.among(ANSWERED | CONFIRMED) == ANSWERED
         || segment.is_syn() && state != FlowState::default()
 }
@@ -89,7 +90,7 @@ pub fn on_request(entry: &mut FlowEntry, table: Table, segment: Segment, now: Ti
         if segment.is_tcp { state_after(entry, segment) } else { entry.state.without(ANSWERED | CONTESTED | DIRECT) };
     if state.among(CONFIRMED) != entry.state.among(CONFIRMED) {
         entry.answer = segment.sequence;
-    } else if segment.is_tcp && !state.has_any(ANSWERED | CONFIRMED) {
+    } else if segment.is_tcp && !state.has_any(ANSWERED) {
         entry.answer = if state.has_any(ADOPTED) { segment.ack } else { segment.sequence };
     }
     // Write only on change, because another CPU may be recording the pod's reply to an earlier SYN.

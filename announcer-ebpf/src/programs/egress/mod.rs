@@ -208,7 +208,7 @@ extern "C" fn announcer_translate_reply(skb: *mut __sk_buff) -> u32 {
         return drop_malformed();
     }
     let segment = Segment { is_tcp: tcp, flags, sequence: (numbers >> 32) as u32, ack: numbers as u32 };
-    match conntrack::match_reply(&entry, found.table(), segment) {
+    match conntrack::match_reply(&entry, segment) {
         ReplyMatch::SameFlow => {}
         ReplyMatch::Superseded => {
             found.remove(&table_key(&key, found.direction));
