@@ -2,6 +2,7 @@
 
 pub mod bench;
 pub mod cases;
+pub mod chaos;
 pub mod cluster;
 pub mod demo;
 pub mod ebpf_build;
@@ -18,11 +19,12 @@ pub mod wait;
 
 use runner::Case;
 
-/// Returns the test cases of all suites.
+/// Returns the test cases of all suites. `round` selects the random faults of the chaos suite.
 #[must_use]
-pub fn registry() -> Vec<Case> {
+pub fn registry(round: chaos::RandomRound) -> Vec<Case> {
     let mut all = Vec::new();
     all.extend(cases::all());
+    all.extend(chaos::cases(round));
     all.extend(environments::all());
     all.extend(packets::all());
     all.extend(vm::all());

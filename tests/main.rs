@@ -4,7 +4,7 @@
 use std::{path::PathBuf, process::ExitCode};
 
 use announcer_tests::{
-    bench, cases, demo,
+    bench, cases, chaos, demo,
     lab::{self, RunId},
     registry, runner, vm,
 };
@@ -41,6 +41,8 @@ enum Command {
         logs: PathBuf,
         #[arg(long)]
         keep: bool,
+        #[command(flatten)]
+        round: chaos::RandomRound,
         names: Vec<String>,
     },
     /// Remove a lab when its owner exits (started by the lab).
@@ -68,14 +70,16 @@ enum Command {
 fn main() -> anyhow::Result<ExitCode> {
     match Arguments::parse().command {
         Command::Run(options) => {
-            if !runner::run(registry(), &options)? {
+            if !runner::run(registry(options.round), &options)? {
                 return Ok(ExitCode::FAILURE);
             }
         }
         Command::Bench { what } => bench::run(&what)?,
         Command::Demo(options) => demo::demo(&options)?,
         Command::VmShell(options) => vm::shell(&options)?,
-        Command::Case { run, logs, keep, names } => runner::run_child(registry(), run, keep, &logs, &names)?,
+        Command::Case { run, logs, keep, round, names } => {
+            runner::run_child(registry(round), run, keep, &logs, &names)?
+        }
         Command::HoldLab { run } => cases::hold_lab(run)?,
         Command::Guard { run } => lab::guard(run),
         Command::Pod { name, port } => lab::traffic::server::serve(&name, port)?,

@@ -66,9 +66,10 @@ use crate::{
 const TCP_TIMEOUT_MS: u64 = 5 * 24 * 3_600_000;
 /// How long a TCP flow is kept after the pod's FIN. A client that has disappeared never sends its own FIN.
 const POD_FIN_TIMEOUT_MS: u64 = 3_600_000;
-/// How long a flow is kept after an unvalidated client RST, unless the flow table is crowded.
+/// How long a flow is kept after a client RST whose sequence number is outside the window, unless TCP connections fill
+/// half of the flow table.
 const CLIENT_RESET_TIMEOUT_MS: u64 = 3_600_000;
-/// How long a flow is kept after a validated client RST.
+/// How long a flow is kept after a client RST whose sequence number is in the window.
 const VALIDATED_RESET_TIMEOUT_MS: u64 = 60_000;
 /// Minimum interval between updates of [`FlowEntry::seen`] in the flow table.
 const SEEN_INTERVAL_MS: u64 = 8_000;
@@ -114,9 +115,9 @@ impl Segment {
 /// The table that holds a flow's entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Table {
-    /// `HALF_OPEN`, in which new flows evict each other.
+    /// The `HALF_OPEN` map, for flows that are not established yet. When it is full, new flows evict older ones.
     HalfOpen,
-    /// `FLOWS`, from which only the end of a flow removes its entry.
+    /// The `FLOWS` map, for established flows. Its entries are never evicted; they are removed when the flow ends.
     Flows,
 }
 
@@ -133,15 +134,16 @@ impl Table {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[must_use]
 pub enum Update {
-    /// Nothing: the entry stays in its table.
+    /// No action is needed: the entry stays in its current table.
     Stays,
-    /// Nothing: the entry is waiting for room in the flow table, and the next attempt is not due yet.
+    /// No action is needed: the entry is waiting for room in the flow table, and the next insert attempt is not due
+    /// yet.
     Waits,
-    /// Call [`establish`].
+    /// The flow is now established: the caller must call [`establish`] to move the entry to the flow table.
     Establishes,
 }
 
-/// The circumstances of a new flow.
+/// The properties of a new flow that determine its initial state flags.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct NewFlow {
     /// The Service uses session affinity; see [`FlowState::records_affinity`].

@@ -1,7 +1,34 @@
 //! The datapath's response to authenticated liveness messages; see [`crate::packet::liveness`] for their format.
 
-use crate::abi::{Runtime, TICK_SHIFT, Ticks, VipEntry, elapsed};
-use crate::packet::liveness::{ALIVE, LivenessMessage, TAKEOVER, YIELDED};
+use crate::abi::{
+    NODE_DOWN, NODE_SELF, NODE_STALE, NODE_STATE, NODE_UP, NodeEntry, Runtime, TICK_SHIFT, Ticks, VipEntry, elapsed,
+    ticks_of_ms,
+};
+use crate::packet::liveness::{ALIVE, LivenessMessage, PROBE, TAKEOVER, YIELDED};
+
+/// Age of the agent's timestamp beyond which the datapath takes node states from its peers.
+pub const PEER_STATES_AFTER: Ticks = ticks_of_ms(1_000);
+
+/// Sets `not_up_at` ([`crate::abi::TablesHeader::not_up_at`]) if `request` is a probe from a peer that does not
+/// consider this node Up. A returning node thus knows of its absence before its traffic returns, even if its clock was
+/// paused.
+#[inline(always)]
+pub fn note_not_up(request: &LivenessMessage, not_up_at: &mut Ticks, now: Ticks) {
+    if request.kind == PROBE && request.is_not_up() {
+        *not_up_at = now;
+    }
+}
+
+/// Applies a `STATE` message to an entry of the node that it describes, unless this node's own agent is running. The
+/// message distinguishes only alive from suspect, so a Stale node that is alive, and a Down node that is suspect, keep
+/// their states.
+#[inline(always)]
+pub fn apply_state(message: &LivenessMessage, node: &mut NodeEntry, runtime: &Runtime, now: Ticks) {
+    let (kept, new) = if message.is_not_up() { (NODE_DOWN, 0) } else { (NODE_STALE, NODE_UP) };
+    if agent_silence(runtime, now) > PEER_STATES_AFTER && node.rank != 0 && node.flags & (NODE_SELF | kept) == 0 {
+        node.flags = node.flags & !NODE_STATE | new;
+    }
+}
 
 /// Turns a probe or a takeover into its reply. `vip` is this node's entry for the VIP of a takeover, if it has one.
 ///
@@ -34,4 +61,39 @@ pub fn turn_into_reply(
 #[must_use]
 pub const fn agent_silence(runtime: &Runtime, now: Ticks) -> Ticks {
     elapsed(now, (runtime.agent_heartbeat >> TICK_SHIFT) as Ticks)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::abi::{Addr, NODE_HAS_PATH};
+    use crate::packet::liveness::{NOT_UP, STATE};
+
+    fn message(kind: u8, flags: u32) -> LivenessMessage {
+        LivenessMessage { kind, silence: flags, nonce: 0, vip: Addr::default(), term: 0 }
+    }
+
+    #[test]
+    fn datapath_accepts_node_states_from_peers_only_while_agent_is_absent() {
+        let after = |flags, state, silence_ms| {
+            let mut node = NodeEntry { flags: NODE_HAS_PATH | state, rank: 1, ..NodeEntry::default() };
+            apply_state(&message(STATE, flags), &mut node, &Runtime::default(), ticks_of_ms(silence_ms));
+            node.flags ^ NODE_HAS_PATH
+        };
+        let states = [NODE_UP, NODE_STALE, 0, NODE_DOWN, NODE_SELF | NODE_UP];
+        assert_eq!(states.map(|state| after(NOT_UP, state, 1_100)), [0, 0, 0, NODE_DOWN, NODE_SELF | NODE_UP]);
+        assert_eq!(states.map(|state| after(0, state, 1_100)), [NODE_UP, NODE_STALE, NODE_UP, NODE_UP, states[4]]);
+        for flags in [0, NOT_UP] {
+            assert_eq!(states.map(|state| after(flags, state, 900)), states);
+        }
+    }
+
+    #[test]
+    fn node_records_when_peer_probe_reports_it_as_not_up() {
+        for (kind, flags, expected) in [(PROBE, NOT_UP, 7), (PROBE, 0, 1), (STATE, NOT_UP, 1), (ALIVE, NOT_UP, 1)] {
+            let mut not_up_at = 1;
+            note_not_up(&message(kind, flags), &mut not_up_at, 7);
+            assert_eq!(not_up_at, expected, "kind {kind}, flags {flags}");
+        }
+    }
 }

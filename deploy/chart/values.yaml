@@ -22,6 +22,7 @@ policies: {}
 settings: {}
 #  interface: [enp3s0, "bond[0-9]+"]
 #  classless: "no"
+#  failure-detection-time: 500ms
 #  log: info,announcer=debug
 
 # The API server's host and port. Defaults to the Service `kubernetes`. On Talos Linux, use localhost and 7445.

@@ -21,7 +21,8 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(Suite::Lab, "service_uses_kernel_path_when_cilium_xdp_program_is_attached", accelerated).limit(120),
+        Case::new(Suite::Lab, "ebpf_forwarding_is_disabled_when_cilium_xdp_program_is_attached", accelerated)
+            .limit(120),
         Case::new(Suite::Lab, "agent_uses_xdp_only_while_cilium_acceleration_is_disabled", left).limit(120),
     ]
 }

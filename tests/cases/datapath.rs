@@ -134,8 +134,12 @@ fn own_link(node: &Node) -> OwnLink {
 fn plan(lab: &Lab, me: &Node, leader: u8, pods: &[&Pod]) -> Forwarding {
     let mut plan = Forwarding { cluster_uid: Some("a-lab-of-its-own".into()), ..Forwarding::default() };
     for node in &lab.nodes {
-        let peer =
-            Peer { me: node.number == me.number, alive: true, takes_v6_by_udp: true, links: by_eth0(node.number) };
+        let peer = Peer {
+            me: node.number == me.number,
+            state: Some(announcer_core::state::NodeState::Up),
+            takes_v6_by_udp: true,
+            links: by_eth0(node.number),
+        };
         let name = NodeName::from(node.name.as_str());
         let source = Source { kind: SourceKind::Node, node: Some(name.clone()) };
         plan.sources.insert(IpAddr::from(node.address).into(), source);
@@ -315,7 +319,15 @@ fn many(services: u32, changed: u32) -> Forwarding {
     let mut plan = Forwarding { cluster_uid: Some("a-lab-of-its-own".into()), ..Forwarding::default() };
     let names: Vec<NodeName> = (1..=10).map(|n| NodeName::from(format!("n{n}"))).collect();
     for (n, name) in (1..).zip(&names) {
-        plan.nodes.insert(name.clone(), Peer { me: n == 1, alive: true, takes_v6_by_udp: true, links: by_eth0(n) });
+        plan.nodes.insert(
+            name.clone(),
+            Peer {
+                me: n == 1,
+                state: Some(announcer_core::state::NodeState::Up),
+                takes_v6_by_udp: true,
+                links: by_eth0(n),
+            },
+        );
     }
     for service in 0..services {
         let address = Ipv4Addr::from(u32::from(Ipv4Addr::new(10, 99, 0, 0)) + service);

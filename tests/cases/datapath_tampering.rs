@@ -82,10 +82,11 @@ fn answers(served: &Served) -> anyhow::Result<Vec<Mac>> {
 
 fn healed(scope: &mut Scope) -> anyhow::Result<()> {
     let served = Served::of(scope)?;
-    let leader = served.cluster.leader(served.vip)?;
-    let pins = pins(served, &leader)?;
     let mut figures = Vec::new();
-    for name in ["xdp", "egress"] {
+    // Without its XDP program, the leader does not answer probes, so the VIP may fail over.
+    for name in ["egress", "xdp"] {
+        let leader = served.cluster.leader(served.vip)?;
+        let pins = pins(served, &leader)?;
         // Removing the pin drops the last reference, which detaches the program.
         std::fs::remove_file(pins.join(name)).with_context(|| format!("removing the pin {name}"))?;
         let gone = Instant::now();
@@ -93,8 +94,8 @@ fn healed(scope: &mut Scope) -> anyhow::Result<()> {
         wait_for("the leader answers", Duration::from_secs(10), || Ok(answers(served)?.len() == 1))?;
         figures.push(format!("{name} back after {:.1} s", gone.elapsed().as_secs_f64()));
         served.cluster.wait_served(served.vip)?;
+        ensure!(name == "xdp" || served.answered_by()? == leader, "the VIP moved");
     }
-    ensure!(served.answered_by()? == leader, "the VIP moved");
     scope.note(figures.join(", "));
     Ok(())
 }

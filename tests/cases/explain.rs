@@ -26,8 +26,9 @@ use crate::{
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(Suite::Lab, "explain_reports_each_injected_fault", faults).group(GROUP).limit(300),
-        Case::new(Suite::Lab, "explain_is_inconclusive_if_leader_agent_hangs", hanging_agent).group(GROUP),
+        // Each hop of a trace loads a copy of the datapath, and a UDP flow takes several hops during a search.
+        Case::new(Suite::Lab, "explain_reports_each_injected_fault", faults).group(GROUP).limit(600),
+        Case::new(Suite::Lab, "explain_is_inconclusive_if_leader_agent_hangs", hanging_agent).group(GROUP).limit(150),
         Case::new(Suite::Lab, "explain_checks_local_pods_in_single_node_cluster", one_node),
     ]
 }
@@ -193,6 +194,8 @@ fn faults(scope: &mut Scope) -> anyhow::Result<()> {
     let served = &*served(scope)?;
     let (cluster, vip) = (&served.cluster, served.vip.to_string());
     let [leader, observer, third] = &roles(cluster, served.vip)?;
+    // The VIP would follow the Service's only pod to the observer.
+    cluster.pin_leader(leader)?;
     let at_80 = format!("{vip}:80");
     let works = || expect(cluster, observer, &[&at_80], WORKS, "connection/Connected");
 

@@ -13,7 +13,7 @@ use std::{
 
 use announcer::{
     datapath,
-    peers::probe::{OwnPort, PeerAddress, ProbeTargets, Prober, Takeover},
+    peers::probe::{OwnPort, PeerAddress, ProbeTargets, Prober, Takeover, Timing},
 };
 use announcer_core::state::{DatapathHealth, Liveness, Moment, StateEvent};
 use announcer_ebpf::abi::EventKind;
@@ -38,10 +38,10 @@ pub(super) fn cases() -> Vec<Case> {
     vec![
         case("power_loss_is_detected_in_under_one_second", dies),
         case("cpu_load_causes_no_false_failure_detection", busy),
-        case("reachable_node_is_not_declared_dead_if_datapath_ignores_probes", filtered),
+        case("node_whose_kernel_answers_is_reported_as_possibly_filtered", filtered),
         case("isolated_node_declares_no_peer_dead", cut_off),
         case("probing_resumes_on_recreated_interface", made_again),
-        case("datapath_yields_vip_to_leader_with_higher_election_term", yields),
+        case("node_releases_vip_to_leader_with_higher_election_term", yields),
     ]
 }
 
@@ -58,7 +58,7 @@ impl Watch {
     fn start(lab: &Lab, v6: bool) -> anyhow::Result<Self> {
         let (to, events) = mpsc::channel(64);
         let now = || Moment(datapath::monotonic());
-        let prober = lab.node(1).namespace.run(|| Prober::start(now, to))?;
+        let prober = lab.node(1).namespace.run(|| Prober::start(Timing::default(), now, to))?;
         let link = link(lab.node(1))?;
         let link_local = lab.node(1).namespace.text("ip -6 -o addr show dev eth0 scope link")?;
         let link_local = link_local.split_whitespace().nth(3).and_then(|net| net.split('/').next()?.parse().ok());
@@ -78,6 +78,7 @@ impl Watch {
             nodes: lab.nodes[1..].iter().map(|node| (node.name.as_str().into(), place(node.number))).collect(),
             gateways: [("eth0".to_owned(), [gateway].into())].into(),
             takeovers: BTreeMap::new(),
+            states: BTreeMap::new(),
         };
         prober.set_targets(targets.clone());
         Ok(Self { prober, targets, events, shown: BTreeMap::new(), claims: 0 })
@@ -88,7 +89,7 @@ impl Watch {
         let start = Instant::now();
         while !done(self) {
             match self.events.try_recv() {
-                Ok(StateEvent::Datapaths(paths)) => self.shown = paths,
+                Ok(StateEvent::Datapaths(paths)) => self.shown = without_agent_silence(paths),
                 Ok(StateEvent::LeaderClaimed { .. }) => self.claims += 1,
                 Ok(other) => bail!("unexpected: {other:?}"),
                 Err(mpsc::error::TryRecvError::Empty) => thread::sleep(Duration::from_micros(500)),
@@ -120,17 +121,29 @@ impl Watch {
         Ok(())
     }
 
-    /// Checks that the prober reports no event for `time`.
+    /// Checks that the prober reports no change for `time`.
     fn stays(&mut self, time: Duration) -> anyhow::Result<()> {
         let (end, before) = (Instant::now() + time, self.shown.clone());
         while Instant::now() < end {
-            if let Ok(event) = self.events.try_recv() {
-                bail!("{before:?} became {event:?}");
+            match self.events.try_recv() {
+                Ok(StateEvent::Datapaths(paths)) => {
+                    let after = without_agent_silence(paths);
+                    ensure!(after == before, "{before:?} became {after:?}");
+                }
+                Ok(event) => bail!("{before:?} became {event:?}"),
+                Err(_) => thread::sleep(Duration::from_millis(5)),
             }
-            thread::sleep(Duration::from_millis(5));
         }
         Ok(())
     }
+}
+
+/// Clears `is_agent_silent`. No agent runs in these cases, so the flag is set shortly after the start.
+fn without_agent_silence(mut paths: BTreeMap<String, DatapathHealth>) -> BTreeMap<String, DatapathHealth> {
+    for path in paths.values_mut() {
+        path.is_agent_silent = false;
+    }
+    paths
 }
 
 /// Starts the datapath on every node and configures it to answer liveness probes.
@@ -138,7 +151,7 @@ fn answering(lab: &Lab) -> anyhow::Result<Vec<Machine<'_>>> {
     let mut machines = start(lab, 3, &[])?;
     for machine in &mut machines {
         machine.forwarder.set_peer_keys(KEYS)?;
-        machine.forwarder.set_agent_stamp()?;
+        machine.forwarder.set_agent_stamp(false)?;
     }
     Ok(machines)
 }
@@ -229,11 +242,12 @@ fn filtered(scope: &mut Scope) -> anyhow::Result<()> {
     watch.all(Liveness::Alive)?;
     // Without a key the datapath ignores probes, which simulates their loss.
     machines[1].forwarder.set_peer_keys([[0; 2]; 2])?;
-    watch.until("node 2 is unknown", |watch| watch.sees("n2", Liveness::Unknown))?;
+    let is_filtered = |watch: &Watch, node: &str| watch.sees(node, Liveness::Dead) && watch.shown[node].may_be_filtered;
+    watch.until("node 2 may be filtered", |watch| is_filtered(watch, "n2"))?;
     ensure!(watch.sees("n3", Liveness::Alive), "{:?}", watch.shown);
     watch.stays(Duration::from_secs(3))?;
     machines[2].forwarder.set_peer_keys([[0; 2]; 2])?;
-    watch.all(Liveness::Unknown)?;
+    watch.until("node 3 may be filtered", |watch| is_filtered(watch, "n3"))?;
     watch.stays(Duration::from_secs(3))?;
     machines.iter_mut().try_for_each(|machine| machine.forwarder.set_peer_keys(KEYS))?;
     watch.all(Liveness::Alive)?;

@@ -24,7 +24,7 @@ use crate::{
 
 pub(super) fn cases() -> Vec<Case> {
     let switched = "nodes_use_tunnels_only_while_hypervisor_firewall_is_enabled";
-    let frames = "nodes_switch_to_tunnels_without_loss_while_ethertypes_are_blocked";
+    let frames = "connections_survive_switch_to_tunnels_while_ethertypes_are_blocked";
     let blocked = "blocked_peer_port_disables_tunnels_and_is_reported";
     let strict = "status_reports_broken_failover_without_conntrack_tcp_loose";
     let returns = "status_reports_broken_failback_without_conntrack_tcp_be_liberal";
@@ -182,16 +182,36 @@ fn port_blocked(scope: &mut Scope) -> anyhow::Result<()> {
     named(false)
 }
 
-/// Tests that switching to tunnels and back loses no packets. The LAN passes only IP and ARP, like some hypervisor
-/// firewalls. This makes the nodes use tunnels without affecting traffic to pods.
+/// Tests switching to tunnels and back. The LAN passes only IP and ARP, like some hypervisor firewalls. This makes the
+/// nodes use tunnels without affecting traffic to pods.
+///
+/// The filter also drops probes, so the nodes briefly suspect each other, and the VIP may move. That may lose a few
+/// packets, but no connection. Switching back must lose nothing.
 fn frames_dropped(scope: &mut Scope) -> anyhow::Result<()> {
+    /// The requests or datagrams that one client sends in a second.
+    const MAX_LOST: usize = 50;
     let served = Served::on(Cluster::new(scope.run, Shape { nodes: 3, clients: 1 })?)?;
     served.wait_pods(&["p1-1", "p2-1", "p3-1"])?;
     let (client, lan) = (served.cluster.lab.client(), &served.cluster.lab.lan);
     let held = Held::open(client, served.http(), 200, Duration::from_millis(100))?;
-    let prober = Prober::start(client, served.http(), Duration::from_millis(20), FETCH_TIMEOUT);
-    // TCP retransmissions would hide a loss.
-    let streams: Vec<_> = (0..6).map(|_| UdpStream::start(client, served.dns(), Duration::from_millis(20))).collect();
+    let start_clients = || {
+        let interval = Duration::from_millis(20);
+        // TCP retransmissions would hide a loss.
+        let streams: Vec<_> = (0..6).map(|_| UdpStream::start(client, served.dns(), interval)).collect();
+        (Prober::start(client, served.http(), interval, FETCH_TIMEOUT), streams)
+    };
+    let check_loss = |(prober, streams): (Prober, Vec<UdpStream>), max_lost: usize| {
+        let made = prober.made();
+        wait_for("requests are made", TIMEOUT, || Ok(prober.made() >= made + 50))?;
+        let requests = prober.finish()?;
+        ensure!(requests.lost().len() <= max_lost, "requests were lost: {}", requests.summary());
+        for stream in streams {
+            let report = stream.finish()?;
+            ensure!(report.lost.len() <= max_lost, "datagrams were lost: {report:?}");
+        }
+        anyhow::Ok(())
+    };
+    let clients = start_clients();
     drop_on(lan, "ether type != { ip, ip6, arp }")?;
     wait_for_tunnels(&served, true)?;
     wait_for("every datapath answers probes through the tunnels", TIMEOUT, || {
@@ -202,16 +222,11 @@ fn frames_dropped(scope: &mut Scope) -> anyhow::Result<()> {
         };
         served.cluster.agents.values().try_fold(true, |all, agent| Ok(all && sees_all_alive(agent)?))
     })?;
+    check_loss(clients, MAX_LOST)?;
+    let clients = start_clients();
     lan.text("nft delete table bridge switch")?;
     wait_for_tunnels(&served, false)?;
-    let made = prober.made();
-    wait_for("requests are made", TIMEOUT, || Ok(prober.made() >= made + 50))?;
-    let requests = prober.finish()?;
-    ensure!(requests.lost().is_empty(), "requests were lost: {}", requests.summary());
-    for stream in streams {
-        let report = stream.finish()?;
-        ensure!(report.lost.is_empty(), "datagrams were lost: {report:?}");
-    }
+    check_loss(clients, 0)?;
     let report = held.finish()?;
     ensure!(report.broken.is_empty(), "{} of 200 connections broke", report.broken.len());
     Ok(())

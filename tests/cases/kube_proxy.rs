@@ -39,7 +39,7 @@ pub(super) fn cases() -> Vec<Case> {
         ("nodes_and_pods_reach_vip", in_cluster),
         ("replies_use_vip_after_conntrack_expiry", late_replies),
         ("pod_egress_is_still_masqueraded", masqueraded),
-        ("source_port_is_reusable_for_node_port", node_port),
+        ("client_can_reach_vip_and_node_port_from_same_source_port", node_port),
     ];
     let case = |name: String, rules, show: Show| {
         Case::new(Suite::Lab, name, move |scope| show(KubeProxyCluster::of(scope, rules)?)).group("kube-proxy")

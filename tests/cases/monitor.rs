@@ -15,7 +15,7 @@ use crate::{
 };
 
 pub(super) fn cases() -> Vec<Case> {
-    let name = "monitor_shows_packet_outcomes_and_disables_capture_on_exit";
+    let name = "monitor_shows_forwarding_decisions_and_disables_capture_on_exit";
     vec![Case::new(Suite::Lab, name, monitored).group("agents").limit(60)]
 }
 

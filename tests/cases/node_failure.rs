@@ -96,39 +96,35 @@ fn cut_off(scope: &mut Scope) -> anyhow::Result<()> {
 }
 
 /// Tests that connections survive a brief outage of the only backend node, as during a VM snapshot. The outage lasts
-/// until the leader declares the node dead.
+/// until the leader suspects the node.
 fn gap(scope: &mut Scope) -> anyhow::Result<()> {
     const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
     let mut cluster = Cluster::new(scope.run, Shape::default())?;
-    let pods = cluster.add_pods(&[1, 2])?;
-    let vip = cluster.serve("web", &pods[..1])?;
+    let leader = "n1";
+    cluster.pin_leader(leader)?;
+    let pods = cluster.add_pods(&[2])?;
+    let vip = cluster.serve("web", &pods)?;
+    wait_for("the node without the pod is the leader", WAIT_TIMEOUT, || Ok(cluster.leader(vip)? == leader))?;
     cluster.wait_served(vip)?;
-    let leader = cluster.leader(vip)?;
-    let pod = pods[usize::from(leader == "n1")];
-    cluster.set_pods("web", &[pod])?;
-    let (client, to) = (cluster.lab.client(), (vip, 80).into());
-    let node = cluster.node(&cluster.pods[pod].node)?;
-    let weighted_nodes = || -> anyhow::Result<Vec<serde_json::Value>> {
-        let services = cluster.agents[&leader].json("services")?;
-        let nodes = services[0]["ports"][0]["nodes"].as_array();
-        Ok(nodes.into_iter().flatten().map(|node| node["name"].clone()).collect())
+    let (client, to, node) = (cluster.lab.client(), (vip, 80).into(), cluster.lab.node(2));
+    let wait_for_verdict = |verdict: &str| {
+        wait_for(&format!("the leader considers the pod's node {verdict}"), 2 * WAIT_TIMEOUT, || {
+            let status = cluster.agents[leader].json("status")?;
+            let mut nodes = status["nodes"].as_array().into_iter().flatten();
+            Ok(nodes.any(|shown| shown["name"] == node.name && shown["dataPath"] == verdict))
+        })
     };
-    wait_for("only the pod's node is in the Maglev table", WAIT_TIMEOUT, || {
-        Ok(weighted_nodes()? == [node.name.as_str()])
-    })?;
-    wait_for("the pod answers", WAIT_TIMEOUT, || {
-        Ok(traffic::fetch(client, to, FETCH_TIMEOUT)?.pod == cluster.pods[pod].name)
-    })?;
+    wait_for_verdict("alive")?;
 
-    let resets = || outcome(&cluster.agents[&leader], "rejected_reset");
+    let resets = || outcome(&cluster.agents[leader], "rejected_reset");
     let resets_before = resets()?;
     let held = Held::open(client, to, 12, Duration::from_millis(20))?;
     for _ in 0..2 {
         cluster.lab.set_port(node, false)?;
-        wait_for("the leader has declared the node dead", 2 * WAIT_TIMEOUT, || Ok(weighted_nodes()?.is_empty()))?;
+        wait_for_verdict("dead")?;
         ensure!(traffic::fetch(client, to, Duration::from_millis(300)).is_err(), "the node is still reachable");
         cluster.lab.set_port(node, true)?;
-        wait_for("the node is in the Maglev table again", WAIT_TIMEOUT, || Ok(!weighted_nodes()?.is_empty()))?;
+        wait_for_verdict("alive")?;
     }
     let report = held.finish()?;
     ensure!(report.broken.is_empty(), "{} of 12 connections broke: {:#?}", report.broken.len(), report.broken);

@@ -48,7 +48,7 @@ pub(super) fn cases() -> Vec<Case> {
         Case::new(Suite::Lab, "plugin_monitor_stops_kubectl_processes_on_interrupt", monitor),
         Case::new(Suite::Lab, "plugin_connectivity_test_deletes_only_its_own_namespace", namespace),
         Case::new(Suite::Lab, "plugin_status_check_fails_if_agent_never_started", crashing),
-        Case::new(Suite::Lab, "plugin_explain_uses_second_node_to_test_first_nodes_pods", second_opinion),
+        Case::new(Suite::Lab, "plugin_explain_tests_pod_reachability_from_another_node", second_opinion),
         Case::new(Suite::Lab, "plugin_accepts_options_anywhere_and_writes_files_locally", own_options),
     ]
 }

@@ -1,23 +1,30 @@
-//! Preferred nodes and failback.
+//! Preferred nodes, failback, and the preference for a leader that has a pod.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use serde_json::{Value, json};
 
 use super::{agents::Load, shared_cluster::Served};
 use crate::{
+    cluster::Cluster,
     kube::Kind,
+    lab::Shape,
     runner::{Case, Scope, Suite},
     wait::{wait_for, wait_until},
 };
 
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a healthy leader keeps a VIP after the Service's only pod has moved to another node.
+const HANDOVER_DELAY: Duration = Duration::from_secs(30);
 const ROLE: &str = "lab.example/role";
 
 pub(super) fn cases() -> Vec<Case> {
     let name = "vip_moves_to_preferred_node_only_with_auto_failback";
-    vec![Case::new(Suite::Lab, name, goes_back).group("leaving").limit(90)]
+    vec![
+        Case::new(Suite::Lab, name, goes_back).group("leaving").limit(90),
+        Case::new(Suite::Lab, "vip_moves_to_node_of_sole_pod_without_packet_loss", follows_pod).limit(120),
+    ]
 }
 
 fn change(served: &Served, kind: Kind, name: &str, patch: Value) -> anyhow::Result<()> {
@@ -50,5 +57,27 @@ fn goes_back(scope: &mut Scope) -> anyhow::Result<()> {
 
     change(served, Kind::Policy, "all", json!({"spec": {"preferredNodes": null, "failback": null}}))?;
     change(served, Kind::Node, &edge, json!({"metadata": {"labels": {ROLE: null}}}))?;
+    load.ensure_nothing_lost()
+}
+
+fn follows_pod(scope: &mut Scope) -> anyhow::Result<()> {
+    let mut cluster = Cluster::new(scope.run, Shape::default())?;
+    let pods = cluster.add_pods(&[1, 2, 3])?;
+    let vip = cluster.serve("web", &pods)?;
+    let served = Served { cluster, vip };
+    let first = served.cluster.leader(vip)?;
+    let index = usize::from(first == "n1");
+    let pod = &served.cluster.pods[index];
+
+    let scaled_down = Instant::now();
+    served.cluster.set_pods("web", &[index])?;
+    served.wait_pods(&[&pod.name])?;
+    let load = Load::start(&served)?;
+    wait_for("the pod's node is the leader", HANDOVER_DELAY + FAILOVER_TIMEOUT, || {
+        Ok(served.cluster.leader(vip)? == pod.node)
+    })?;
+    ensure!(scaled_down.elapsed() >= HANDOVER_DELAY, "the VIP moved after only {:?}", scaled_down.elapsed());
+    wait_for("only the pod's node answers", FAILOVER_TIMEOUT, || Ok(served.answered_by()? == pod.node))?;
+    load.wait_more(100)?;
     load.ensure_nothing_lost()
 }

@@ -61,7 +61,7 @@ fn no_api_server(scope: &mut Scope) -> anyhow::Result<()> {
     };
     made(50)?;
     served.cluster.control.stop_apiserver();
-    // Longer than the heartbeat Lease's duration. No node may be declared dead because the API server is down.
+    // Longer than the heartbeat Lease's duration. No node may become Suspect because the API server is down.
     made(1_600)?;
     served.cluster.start_agent(number, &[])?;
     wait_for("the restarted agent has loaded the snapshot", Duration::from_secs(60), || {

@@ -19,7 +19,7 @@ const WITHIN: Duration = Duration::from_secs(40);
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(Suite::Lab, "status_shows_dead_agent_and_report_omits_peer_key", dead_agent)
+        Case::new(Suite::Lab, "status_command_reports_dead_agent_without_leaking_peer_key", dead_agent)
             .group("agents")
             .limit(120),
         Case::new(Suite::Lab, "service_status_shows_leader_and_is_written_once_per_leader_change", leaders).limit(120),
@@ -127,7 +127,7 @@ fn leaders(scope: &mut Scope) -> anyhow::Result<()> {
         [next.as_str(), vip.to_string().as_str(), later.trim_matches('"')].iter().all(|fact| text.contains(fact)),
         "{text}"
     );
-    // The failover time includes the probes that must fail before a node is declared dead.
+    // The failover time includes the probes that must fail before a node is Suspect.
     let metrics = cluster.agents[&next].metrics()?;
     let value = |name: &str| metrics.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<f64>().ok());
     let counts =

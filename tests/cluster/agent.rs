@@ -300,6 +300,11 @@ fn tail(text: &str, count: usize) -> String {
     lines[lines.len().saturating_sub(count)..].join("\n")
 }
 
+/// Whether an agent runs in the node's namespace and its `/readyz` returns 200.
+pub(crate) fn is_ready(node: &Namespace) -> bool {
+    get(node, LISTEN, "/readyz").is_ok_and(|answer| answer.starts_with("HTTP/1.1 200"))
+}
+
 /// Sends an HTTP GET and returns the raw response, including the status line and headers.
 pub(crate) fn get(namespace: &Namespace, at: SocketAddr, path: &str) -> anyhow::Result<String> {
     namespace.run(|| {

@@ -235,6 +235,16 @@ impl Cluster {
         })
     }
 
+    /// Makes `node` the leader of every VIP whenever it is eligible. Without this, a VIP whose pods are on one node
+    /// moves to that node.
+    pub fn pin_leader(&self, node: &str) -> anyhow::Result<()> {
+        let mut policy = objects::policy("all");
+        policy["spec"]["preferredNodes"] =
+            json!([{"weight": 100, "selector": {"matchLabels": {"kubernetes.io/hostname": node}}}]);
+        policy["spec"]["failback"] = "Auto".into();
+        self.api().apply(&policy).map(drop)
+    }
+
     /// Waits until a request to the VIP succeeds.
     pub fn wait_served(&self, vip: Ipv4Addr) -> anyhow::Result<()> {
         let to = SocketAddr::from((vip, 80));

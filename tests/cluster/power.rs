@@ -26,13 +26,16 @@ impl Cluster {
         self.pods.iter_mut().filter(|pod| pod.node == node).try_for_each(Pod::remove)
     }
 
-    /// Boots a powered-off node without pinned BPF objects, re-creates its pods, and starts its agent. Does not wait
-    /// for readiness.
+    /// Boots a powered-off node and starts its agent. Does not wait for readiness.
     pub fn power_on(&mut self, node: &str) -> anyhow::Result<()> {
-        let number = self.node(node)?.number;
-        self.lab.reboot(number)?;
+        self.boot(node)?;
+        self.start_agent(self.node(node)?.number, &[])
+    }
+
+    /// Boots a powered-off node without pinned BPF objects and re-creates its pods. Does not start its agent.
+    pub fn boot(&mut self, node: &str) -> anyhow::Result<()> {
+        self.lab.reboot(self.node(node)?.number)?;
         let lab = &self.lab;
-        self.pods.iter_mut().filter(|pod| pod.node == node).try_for_each(|pod| pod.start_again(lab))?;
-        self.start_agent(number, &[])
+        self.pods.iter_mut().filter(|pod| pod.node == node).try_for_each(|pod| pod.start_again(lab))
     }
 }

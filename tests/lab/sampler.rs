@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn sampler_sums_time_with_zero_and_multiple_responders() {
+    fn arp_sampler_measures_time_without_responder_and_with_duplicate_responders() {
         let seen = answers(&[&[A], &[], &[], &[B], &[A, B], &[B]]);
         assert_eq!(times(&seen), [20, 10]);
         assert_eq!(seen.in_turn(), [A, B]);

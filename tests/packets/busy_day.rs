@@ -92,6 +92,7 @@ impl Site {
             let flags = if Some(pod) == self.terminating { TERMINATING } else { READY };
             self.rig.endpoint(pod as u32 + 1, pod, flags, self.generations[pod])?;
         }
+        self.rig.stamp()?;
         let local = self.rig.table(64, &ready)?;
         for (vip, index) in [(V4.vip, None), (V4.other_vip, Some(OTHER_VIP_INDEX))] {
             let entry = with_list(&[0], local)?;

@@ -227,12 +227,12 @@ impl Packet {
         self.hop(from, to).ttl(ttl)
     }
 
-    /// Converts the packet to a handover frame: sets the EtherType and encodes the family and hop count in the version
-    /// nibble.
+    /// Converts the packet to a handover frame: sets the EtherType and encodes the family and search state in the
+    /// version nibble.
     #[must_use]
-    pub fn handed(mut self, ether_type: u16, hop: u8) -> Self {
+    pub fn handed(mut self, ether_type: u16, search: u8) -> Self {
         self.eth.ether_type = EtherType(ether_type);
-        self.nibble = Some(if self.is_v6() { 8 | hop } else { hop });
+        self.nibble = Some(if self.is_v6() { 8 | search } else { search });
         self
     }
 

@@ -80,7 +80,7 @@ mod tests {
     /// Checks that each row of CASES.md names existing test cases, or explains why there is none.
     #[test]
     fn cases_md_names_only_existing_cases() {
-        let names: Vec<String> = crate::registry().into_iter().map(|case| case.name).collect();
+        let names: Vec<String> = crate::registry(Default::default()).into_iter().map(|case| case.name).collect();
         let is_there = |name: &str| {
             names
                 .iter()

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use announcer::datapath::{Maps, load_tail_calls};
-use announcer_ebpf::abi::{Addr, BloomFilter, Outcome, ServiceKey, VipCounters, map, program};
+use announcer_ebpf::abi::{Addr, BloomFilter, Outcome, Runtime, ServiceKey, VipCounters, map, program};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use aya::maps::{Map, MapData, PerCpuArray};
 use aya::programs::{Program, SchedClassifier, TestRun, TestRunOptions, Xdp};
@@ -190,6 +190,12 @@ impl Rig {
     /// Returns the counters of the VIP at `index`, summed over all CPUs.
     pub fn vip_counters(&self, index: u32) -> Result<VipCounters> {
         Ok(self.maps.vip_counters(index)?)
+    }
+
+    /// Writes an agent timestamp that stays fresh for a minute, which is as far ahead as the datapath accepts.
+    pub fn stamp(&mut self) -> Result<()> {
+        let runtime = self.maps.runtime();
+        self.runtime(Runtime { agent_heartbeat: monotonic_ns()? + 59_000_000_000, ..runtime })
     }
 }
 

@@ -9,7 +9,7 @@ use announcer::datapath::Store;
 use announcer_ebpf::abi::{
     Addr, AffinityEntry, BloomFilter, ENDPOINT_PRESENT, ENDPOINT_READY, EarlierTable, EndpointEntry, Event, FlowEntry,
     FlowKey, FlowTableKey, FragmentEntry, FragmentKey, HALF_OPEN_WAYS, HalfOpenFlow, HalfOpenPlaces, LinkEntry,
-    MAX_NODES, NO_NODE, NODE_ALIVE, NODE_PRESENT, NODE_SELF, NodeEntry, PeerEntry, PeerKey, Runtime, ServiceEntry,
+    MAX_NODES, NO_NODE, NODE_HAS_PATH, NODE_SELF, NODE_UP, NodeEntry, PeerEntry, PeerKey, Runtime, ServiceEntry,
     ServiceKey, SourceEntry, SourceKind, TICK_SHIFT, TableRef, Ticks, VipEntry, addr_bit, hash_addr, mac_bit, map,
     ticks_of_ms,
 };
@@ -181,7 +181,7 @@ pub fn served_by(owner: u32, local: TableRef) -> ServiceEntry {
 /// Returns a Service entry with backend nodes `owners`, newest first, whose Maglev table last changed 10 s ago.
 pub fn with_list(owners: &[u32], local: TableRef) -> Result<ServiceEntry> {
     let mut entry = served_by(owners[0], local);
-    entry.tables_changed = ago(10_000)?;
+    entry.table_added = ago(10_000)?;
     for (place, owner) in entry.earlier.iter_mut().zip(&owners[1..]) {
         // Within UDP's timeout.
         *place = EarlierTable { table: one(*owner), superseded: ago(30_000)? };
@@ -249,16 +249,18 @@ impl Rig {
         let runtime = Runtime {
             flow_hash_key: FLOW_KEY,
             deadline: now + 600_000_000_000,
-            agent_heartbeat: now,
+            disturbed_at: ago(60_000)?,
             // A fixed value, so that the same flows are evicted in every run.
             half_open: HalfOpenPlaces { key: FLOW_KEY, ..self.maps.runtime().half_open },
             ..Runtime::default()
         };
         self.runtime(runtime)?;
+        self.stamp()?;
+        self.maps.set_not_up_at(ago(60_000)?);
         self.link(0)?;
         for index in 0..3 {
             let own = if index == 0 { NODE_SELF } else { 0 };
-            self.node(index, NODE_PRESENT | NODE_ALIVE | own)?;
+            self.node(index, NODE_HAS_PATH | NODE_UP | own)?;
         }
         for index in 1..3_u16 {
             let mac = NODE_MACS[usize::from(index)];
@@ -330,8 +332,10 @@ impl Rig {
         self.node_entry(index, NodeEntry { mac: NODE_MACS[index as usize], flags, addr, ..NodeEntry::default() })
     }
 
+    /// Writes the BPF map entry of node `index`. By rank, node 1 comes before this node, and all others after it.
     pub fn node_entry(&mut self, index: u32, entry: NodeEntry) -> Result<()> {
-        Ok(self.maps.set_node(LINK * MAX_NODES + index, &entry)?)
+        let rank = if index == 1 { 1 } else { u64::from(index) + 2 };
+        Ok(self.maps.set_node(LINK * MAX_NODES + index, &NodeEntry { rank, ..entry })?)
     }
 
     fn write_filter(&mut self) -> Result<()> {

@@ -7,7 +7,7 @@ use std::{
 
 use anyhow::Context;
 
-use super::{Case, Scope, Verdict};
+use super::{Case, Scope, Suite, Verdict};
 use crate::lab::{RunId, logs, reaper};
 
 /// The descriptor on which a child reports to the runner.
@@ -61,7 +61,10 @@ pub fn run_child(
             }
         };
         if matches!(verdict, Verdict::Failed(_)) {
-            show_agents(&run, log_directory);
+            // The log of a chaos case ends with its schedule, which says more than the agents' last lines.
+            if case.suite != Suite::Chaos {
+                show_agents(&run, log_directory);
+            }
             // Remove the lab before reporting the verdict, unless `--keep` was given.
             if keep && reaper::keep(run).is_ok() {
                 std::mem::forget(scope);

@@ -24,6 +24,8 @@ use crate::lab::RunId;
 pub enum Suite {
     /// Tests with real agents and a real API server in network namespaces.
     Lab,
+    /// Overlapping faults against real agents, under traffic.
+    Chaos,
     /// The main lab cases in simulated real-world environments.
     Environments,
     /// Single packets through the datapath with `BPF_PROG_TEST_RUN`.
@@ -40,6 +42,7 @@ impl fmt::Display for Suite {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Lab => "lab",
+            Self::Chaos => "chaos",
             Self::Environments => "environments",
             Self::Packets => "packets",
             Self::Vm => "vm",

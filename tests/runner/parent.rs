@@ -24,6 +24,7 @@ use super::{
     child::{REPORT_FD, log_name, read_report},
 };
 use crate::{
+    chaos::RandomRound,
     environments,
     lab::{RunId, logs, reaper},
 };
@@ -55,6 +56,8 @@ pub struct Options {
     /// available memory
     #[arg(long)]
     pub jobs: Option<usize>,
+    #[command(flatten)]
+    pub round: RandomRound,
 }
 
 /// The cases that one child process runs: a group, or a single case.
@@ -177,7 +180,11 @@ fn units(selected: &[&Case], repeat: u32) -> VecDeque<Unit> {
                 }
                 None => {
                     let weight =
-                        if matches!(case.suite, Suite::Packets | Suite::Lab | Suite::Environments) { 1 } else { 2 };
+                        if matches!(case.suite, Suite::Packets | Suite::Lab | Suite::Chaos | Suite::Environments) {
+                            1
+                        } else {
+                            2
+                        };
                     let names = [case.name.clone()].into();
                     round.push((group, Unit { names, alone: case.alone, weight, limit: case.limit }));
                 }
@@ -242,7 +249,7 @@ impl Runner<'_> {
         let id = self.next;
         let run = RunId::new(std::process::id(), id);
         let (read, write) = nix::unistd::pipe2(nix::fcntl::OFlag::O_CLOEXEC).context("pipe for a case's reports")?;
-        let child = spawn_child(&run, &unit, self.options.keep, &self.logs, &write)?;
+        let child = spawn_child(&run, &unit, self.options, &self.logs, &write)?;
         drop(write);
         let events = events.clone();
         std::thread::spawn(move || {
@@ -349,10 +356,10 @@ impl Runner<'_> {
     }
 }
 
-fn spawn_child(run: &RunId, unit: &Unit, keep: bool, logs: &Path, write: &OwnedFd) -> anyhow::Result<Child> {
+fn spawn_child(run: &RunId, unit: &Unit, options: &Options, logs: &Path, write: &OwnedFd) -> anyhow::Result<Child> {
     let mut command = Command::new("/proc/self/exe");
-    command.args(["case", "--run", &run.to_string(), "--logs"]).arg(logs);
-    if keep {
+    command.args(["case", "--run", &run.to_string(), "--logs"]).arg(logs).args(options.round.arguments());
+    if options.keep {
         command.arg("--keep");
     }
     command.arg("--").args(&unit.names).stdin(Stdio::null());

@@ -111,14 +111,14 @@ mod tests {
     }
 
     #[test]
-    fn vm_command_completes_after_verdict_and_ready_messages() {
+    fn vm_test_completes_once_guest_sends_result_and_is_ready() {
         let note = Response::Note("12 instructions".to_owned());
         assert!(!feed(&[note.clone(), Response::Verdict(Verdict::Passed)]).unwrap());
         assert!(feed(&[note, Response::Verdict(Verdict::Passed), Response::Ready]).unwrap());
     }
 
     #[test]
-    fn missing_or_duplicate_verdict_is_rejected() {
+    fn missing_or_duplicate_test_result_from_vm_is_rejected() {
         let failed = Response::Verdict(Verdict::Failed("no such device".to_owned()));
         let said = |answers: &[Response]| feed(answers).unwrap_err().to_string();
         assert!(said(&[Response::Ready]).contains("no verdict"));

@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn tally_round_trips_through_summary_line() {
+    fn test_counts_round_trip_through_summary_line() {
         let tally = Tally { passed: 3, failed: 2, skipped: 1 };
         assert_eq!(Tally::from_summary_line(&tally.to_string()), Some(tally));
     }

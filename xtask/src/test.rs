@@ -1,5 +1,7 @@
 //! `cargo xtask test`: runs the test suites in sequence, then prints a table of results and a summary line.
 
+use std::path::{self, PathBuf};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
@@ -17,10 +19,14 @@ pub(crate) enum Suite {
     Lint,
     /// Unit tests of all crates; does not require root
     Unit,
+    /// Saved and random fault schedules in the deterministic cluster simulator; does not require root
+    Simulation,
     /// Per-packet datapath tests with BPF_PROG_TEST_RUN
     Packets,
     /// Agents, a real API server and clients in network namespaces; includes `packets`
     Lab,
+    /// Overlapping faults against real agents: fixed schedules, and a random one (--seed, --duration)
+    Chaos,
     /// The main lab cases in a range of node environments (opt-in; `lab` includes two cases per environment)
     Environments,
     /// The datapath on other kernel versions, in virtual machines
@@ -55,6 +61,9 @@ pub(crate) struct Selection {
     /// How long to inject random faults, such as 3m or 100h
     #[arg(long)]
     duration: Option<String>,
+    /// Replay the schedule in this file in the simulator, and print what happens
+    #[arg(long)]
+    replay: Option<PathBuf>,
 }
 
 impl Selection {
@@ -77,11 +86,13 @@ impl Selection {
 }
 
 impl Suite {
-    const ALL: [Self; 9] = [
+    const ALL: [Self; 11] = [
         Self::Lint,
         Self::Unit,
+        Self::Simulation,
         Self::Packets,
         Self::Lab,
+        Self::Chaos,
         Self::Environments,
         Self::Vm,
         Self::Ecosystem,
@@ -95,8 +106,10 @@ impl Suite {
         match self {
             Self::Lint => "lint",
             Self::Unit => "unit",
+            Self::Simulation => "simulation",
             Self::Packets => "packets",
             Self::Lab => "lab",
+            Self::Chaos => "chaos",
             Self::Environments => "environments",
             Self::Vm => "vm",
             Self::Ecosystem => "ecosystem",
@@ -108,8 +121,10 @@ impl Suite {
     fn needs(self) -> &'static [Need] {
         match self {
             Self::Lint => &[Need::Build, Need::Lint],
+            Self::Simulation => &[],
             Self::Unit | Self::Packets | Self::Image => &[Need::Build],
             Self::Lab | Self::Environments => &[Need::Build, Need::Kube, Need::Lab, Need::Routers, Need::Proxy],
+            Self::Chaos => &[Need::Build, Need::Kube, Need::Lab],
             Self::Vm => &[Need::Build, Need::Kube, Need::Lab, Need::Vm],
             Self::Ecosystem => &[Need::Build, Need::Kube, Need::Lab, Need::Proxy, Need::Dns],
             Self::Kubelets => &[Need::Build, Need::Kube, Need::Lab, Need::Proxy, Need::Kubelets],
@@ -117,7 +132,7 @@ impl Suite {
     }
 
     fn needs_root(self) -> bool {
-        !matches!(self, Self::Lint | Self::Unit | Self::Image)
+        !matches!(self, Self::Lint | Self::Unit | Self::Simulation | Self::Image)
     }
 }
 
@@ -164,10 +179,15 @@ pub(crate) fn run(workspace: &Workspace, named: &[Suite], selection: &Selection)
         let tally = match suite {
             Suite::Lint => lint::checks(workspace),
             Suite::Unit => build::unit(workspace.cargo().args(["test", "--locked", "--workspace", "--no-fail-fast"]))?,
+            Suite::Simulation => simulation(workspace, selection)?,
             Suite::Image => image::check::run(workspace)?,
-            Suite::Packets | Suite::Lab | Suite::Environments | Suite::Vm | Suite::Ecosystem | Suite::Kubelets => {
-                cases(workspace, suite, selection)?
-            }
+            Suite::Packets
+            | Suite::Lab
+            | Suite::Chaos
+            | Suite::Environments
+            | Suite::Vm
+            | Suite::Ecosystem
+            | Suite::Kubelets => cases(workspace, suite, selection)?,
         };
         rows.push(Row { name: suite.name(), tally: Some(tally), time: started.elapsed() });
     }
@@ -185,8 +205,23 @@ fn cases(workspace: &Workspace, suite: Suite, selection: &Selection) -> Result<T
     }
     let mut command = lab::announcer_tests(workspace, Profile::Debug)?;
     command.args(["run", suite.name()]).args(selection.arguments());
+    run_suite(suite, &mut command)
+}
+
+fn simulation(workspace: &Workspace, selection: &Selection) -> Result<Tally> {
+    let mut command = workspace.cargo();
+    command.args(["run", "--locked", "--profile", "simulation", "--package", "announcer-simulation", "--"]);
+    command.args(selection.schedule_arguments()).args(selection.filter.iter().map(|text| format!("--filter={text}")));
+    if let Some(file) = &selection.replay {
+        command.arg("--replay").arg(path::absolute(file)?);
+    }
+    run_suite(Suite::Simulation, &mut command)
+}
+
+/// Runs a suite's binary, and returns the counts from its summary line.
+fn run_suite(suite: Suite, command: &mut Command) -> Result<Tally> {
     let mut closing = None;
-    let status = progress::stream(&mut command, |line| {
+    let status = progress::stream(command, |line| {
         let tally = Tally::from_summary_line(line);
         closing = tally.or(closing);
         // Suppress the suite's summary line, so that the overall summary is the only line in that format.
@@ -195,7 +230,7 @@ fn cases(workspace: &Workspace, suite: Suite, selection: &Selection) -> Result<T
     Ok(match closing {
         Some(tally) if status.success() || tally.failed > 0 => tally,
         other => {
-            eprintln!("announcer-tests run {} failed ({status}) without reporting a failed case", suite.name());
+            eprintln!("suite {} failed ({status}) without reporting a failed case", suite.name());
             let mut tally = other.unwrap_or_default();
             tally += Tally::ONE_FAILED;
             tally
@@ -246,7 +281,10 @@ mod tests {
 
     #[test]
     fn default_selection_skips_opt_in_suites_and_runs_fastest_first() {
-        assert_eq!(chosen(&[]), [Suite::Lint, Suite::Unit, Suite::Packets, Suite::Lab, Suite::Vm]);
+        assert_eq!(
+            chosen(&[]),
+            [Suite::Lint, Suite::Unit, Suite::Simulation, Suite::Packets, Suite::Lab, Suite::Chaos, Suite::Vm]
+        );
         assert_eq!(chosen(&[Suite::Ecosystem]), [Suite::Ecosystem]);
     }
 
@@ -268,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn unit_and_lint_suites_do_not_require_root() {
-        assert!(chosen(&[Suite::Unit, Suite::Lint]).iter().all(|suite| !suite.needs_root()));
+    fn unit_lint_and_simulation_suites_do_not_require_root() {
+        assert!(chosen(&[Suite::Unit, Suite::Lint, Suite::Simulation]).iter().all(|suite| !suite.needs_root()));
     }
 }

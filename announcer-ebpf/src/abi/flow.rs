@@ -123,7 +123,8 @@ pub struct FlowEntry {
     pub leader: u16,
     /// Ingress interface slot of the flow's last packet, plus 1. 0 if unknown.
     pub link: u16,
-    /// A TCP sequence number that [`crate::conntrack`] uses to tell the real client from a spoofed one; host byte order.
+    /// A TCP sequence number that [`crate::conntrack`] uses to tell the real client from a spoofed one; host byte
+    /// order.
     ///
     /// - Until the pod replies: the client's last sequence number, or without a SYN its last ACK number.
     /// - Until the client confirms: the ACK number expected from the client for the pod's reply.
@@ -173,10 +174,10 @@ pub const UDP_TIMEOUT_MS: u64 = 120_000;
 /// How long a closed flow (RST from the pod, or FIN from both sides) is kept, so that late packets still match it.
 pub const CLOSED_TIMEOUT_MS: u64 = 10_000;
 
-/// Grace period after a Service's Maglev tables change. During this period, TCP segments with no flow entry are dropped
-/// instead of reset, and the client retransmits them. A change reaches all nodes within 4 s (2 s until it is announced,
-/// plus 2 s of debounce); the period allows for one lost announcement.
-pub const TABLES_SETTLE_MS: u64 = 8_000;
+/// Grace period after a Maglev table is added to a Service's history. Other nodes may not have the table yet, so TCP
+/// segments with no flow entry are dropped instead of reset, and the client retransmits them. The period covers the
+/// announcement of the table to all nodes, which is spread over up to 2 s.
+pub const TABLES_SETTLE_MS: u64 = 3_000;
 
 plain!(FlowKey = 40, FlowTableKey = 24, FlowEntry = 48 + SPARE, KnownReply = 24, AffinityEntry = 12);
 

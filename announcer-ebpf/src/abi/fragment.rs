@@ -31,8 +31,9 @@ pub struct FragmentEntry {
     pub seen: Ticks,
     /// The [`PacketRoute`], as an integer.
     pub route: u8,
-    /// The hop count to encode when the fragments are forwarded to another node after a flow miss.
-    pub hop: u8,
+    /// The search state to encode when the fragments are forwarded to another node after a flow miss. At egress,
+    /// the field holds the flow's [`super::FlowEntry::link`] instead.
+    pub search: u8,
     /// Index of the node that the fragments are sent to.
     pub node: u16,
 }

@@ -1,4 +1,4 @@
-use super::{Addr, BloomFilter, DirectClients, HalfOpenPlaces, Quota, plain};
+use super::{Addr, BloomFilter, DirectClients, HalfOpenPlaces, Quota, Ticks, plain};
 
 /// Maximum number of interfaces that announcer can attach to on one node.
 pub const MAX_LINKS: u32 = 8;
@@ -17,6 +17,11 @@ pub struct TablesHeader {
     /// Clients that have sent a SYN to a pod IP or a node port. The datapath sets the bits and never clears them,
     /// because such a connection can last indefinitely.
     pub direct_clients: DirectClients,
+    /// When a peer's probe last reported that it does not consider this node Up. The datapath writes this field, so it
+    /// is not part of `runtime`, which the agent overwrites.
+    pub not_up_at: Ticks,
+    #[doc(hidden)]
+    pub _pad: u32,
 }
 
 /// Settings and state of this node.
@@ -49,6 +54,10 @@ pub struct Runtime {
     pub tunnel_port: u64,
     /// The UDP port of BFD control packets, in network byte order. 0 disables BFD.
     pub bfd_port: u64,
+    /// When the agent was last out of touch with its peers, so that this node's tables and node states may be outdated.
+    pub disturbed_at: Ticks,
+    #[doc(hidden)]
+    pub _pad: u32,
 }
 
 /// Set by the datapath when its hold time has expired. The agent clears the flag after extending the deadline.
@@ -105,4 +114,4 @@ pub const LINK_PARTIAL_CHECKSUMS: u32 = 1 << 0;
 /// XDP is attached to this interface, so tc sees only the frames that XDP passes up.
 pub const LINK_XDP: u32 = 1 << 1;
 
-plain!(CaptureFilter = 24, Runtime = 184, LinkEntry = 80, TablesHeader = 25_944);
+plain!(CaptureFilter = 24, Runtime = 192, LinkEntry = 80, TablesHeader = 25_960);

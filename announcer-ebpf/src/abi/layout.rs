@@ -15,7 +15,7 @@ use super::{
 /// Version of the meaning of the fields in BPF map keys and values. An agent reads only maps that have its own format
 /// version. Increment it if a field changes meaning so that an old value would misdirect packets, if a new field is
 /// mandatory, or if hash functions or array strides change.
-pub const FORMAT: u32 = 4;
+pub const FORMAT: u32 = 5;
 const _: () = assert!(
     MAX_NODES == 1_024 && BUCKETS == 32_768,
     "MAX_NODES or BUCKETS has changed, which changes the BPF map strides: raise FORMAT"
@@ -80,23 +80,23 @@ records! {
         header: TablesHeader, _pad, hash_index, vips: VipEntry, nodes: NodeEntry, endpoints: EndpointEntry,
         services: ServiceEntry, slots,
     }
-    TablesHeader { runtime: Runtime, links: LinkEntry, bloom_filter, udp_quotas, direct_clients }
+    TablesHeader { runtime: Runtime, links: LinkEntry, bloom_filter, udp_quotas, direct_clients, not_up_at, _pad }
     Runtime {
         flow_hash_key, deadline, flags, own_node, policy, clock, agent_heartbeat, peer_keys, half_open: HalfOpenPlaces,
-        capture: CaptureFilter, tunnel_port, bfd_port,
+        capture: CaptureFilter, tunnel_port, bfd_port, disturbed_at, _pad,
     }
     CaptureFilter { addr, max_len, _pad }
     HalfOpenPlaces { key, mask, _pad }
     LinkEntry { mac, mtu, ifindex, flags, v4, v6, gateway_v4, gateway_v6 }
     ServiceEntry {
-        key: ServiceKey, newest: TableRef, vip, flags, earlier_len, local_endpoints: TableRef, tables_changed,
-        affinity_timeout, source_ranges, node_port, _pad, earlier: EarlierTable,
+        key: ServiceKey, newest: TableRef, vip, flags, earlier_len, local_endpoints: TableRef, table_added,
+        affinity_timeout, source_ranges, node_port, displaced_flows, earlier: EarlierTable,
     }
     ServiceKey { addr, port, protocol, _pad }
     TableRef { base, rows }
     EarlierTable { table: TableRef, superseded }
     VipEntry { addr, leader_links, flags, term }
-    NodeEntry { mac, flags, _pad, #[cfg(feature = "next-layout")] _spare, addr }
+    NodeEntry { mac, flags, rank, #[cfg(feature = "next-layout")] _spare, addr }
     EndpointEntry { addr, port, flags, generation }
     PeerKey { mac, link }
     PeerEntry { node, _pad }
@@ -111,5 +111,5 @@ records! {
     HalfOpenFlow { client, flow: FlowEntry }
     AffinityEntry { endpoint, has_returned, generation, seen }
     FragmentKey { source, destination, id, protocol, _pad }
-    FragmentEntry { addr, seen, route, hop, node }
+    FragmentEntry { addr, seen, route, search, node }
 }

@@ -7,10 +7,10 @@ pub const MAX_PEERS: u32 = MAX_NODES * MAX_LINKS;
 /// The node index that means "no node".
 pub const NO_NODE: u16 = u16::MAX;
 
-/// The entry is in use.
-pub const NODE_PRESENT: u16 = 1 << 0;
-/// The node's datapath is alive, so the node can be selected as a backend node.
-pub const NODE_ALIVE: u16 = 1 << 1;
+/// The entry's `mac` and `addr` are valid.
+pub const NODE_HAS_PATH: u16 = 1 << 0;
+/// The node is Up: its datapath answers and its agent runs. A node without any of the [`NODE_STATE`] flags is Suspect.
+pub const NODE_UP: u16 = 1 << 1;
 /// The entry describes the local node.
 pub const NODE_SELF: u16 = 1 << 2;
 /// The node is on another L2 segment, so packets are tunnelled to `addr` via the next hop `mac`.
@@ -22,6 +22,53 @@ pub const NODE_BY_UDP: u16 = 1 << 4;
 /// IPv6 from IPv4.
 pub const NODE_V6_BY_UDP: u16 = 1 << 5;
 
+/// The node is Stale: its datapath answers, but its tables may be outdated.
+pub const NODE_STALE: u16 = 1 << 6;
+/// The node is Down: Kubernetes confirms its failure, so its connections may be reset.
+pub const NODE_DOWN: u16 = 1 << 7;
+/// The flags that hold a node's state. At most one of them is set.
+pub const NODE_STATE: u16 = NODE_UP | NODE_STALE | NODE_DOWN;
+
+/// How likely a packet is to reach a node, from best to worst.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[repr(u8)]
+pub enum Reachability {
+    Up,
+    Stale,
+    Suspect,
+    Down,
+    /// No packet can be sent to the node, whatever its state.
+    NoPath,
+}
+
+impl Reachability {
+    /// Interprets a node's `NODE_*` flags. The local node is always Up.
+    #[inline(always)]
+    #[must_use]
+    pub const fn of(flags: u16) -> Self {
+        if flags & NODE_SELF != 0 {
+            Self::Up
+        } else if flags & NODE_HAS_PATH == 0 {
+            Self::NoPath
+        } else if flags & NODE_UP != 0 {
+            Self::Up
+        } else if flags & NODE_STALE != 0 {
+            Self::Stale
+        } else if flags & NODE_DOWN != 0 {
+            Self::Down
+        } else {
+            Self::Suspect
+        }
+    }
+
+    /// Returns whether the node's datapath is known to answer.
+    #[inline(always)]
+    #[must_use]
+    pub const fn answers(self) -> bool {
+        matches!(self, Self::Up | Self::Stale)
+    }
+}
+
 /// An entry of [`super::Tables::nodes`]: how to reach a node from one interface.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[repr(C)]
@@ -31,8 +78,9 @@ pub struct NodeEntry {
     pub mac: [u8; 6],
     /// A bit set of `NODE_*` flags.
     pub flags: u16,
-    #[doc(hidden)]
-    pub _pad: u64,
+    /// A hash of the node's name, which orders the nodes in a search; see [`crate::steering`]. 0 if the entry is
+    /// unused.
+    pub rank: u64,
     #[cfg(feature = "next-layout")]
     #[doc(hidden)]
     pub _spare: u64,

@@ -80,7 +80,7 @@ outcomes! {
     /// Flow miss: the flow is not in this node's flow table, so the packet was handed over to the next node that may
     /// have it.
     HandoverForwarded = "handover_forwarded",
-    /// New flow: handed over to the node selected by the newest Maglev table, which must accept it.
+    /// No node has the flow: handed over to a node of the newest Maglev table, which must accept it.
     HandoverNewFlow = "handover_new_flow",
     /// Dropped: a header is truncated or inconsistent, or the packet's source address is a VIP.
     DropMalformed = "drop_malformed",
@@ -93,7 +93,7 @@ outcomes! {
     DropTooBig = "drop_too_big",
     /// Dropped: no node has a ready endpoint.
     DropNoBackend = "drop_no_backend",
-    /// Dropped: the nodes with the Service's endpoints are declared dead, run no datapath, or have no known MAC.
+    /// Dropped: the nodes with the Service's endpoints run no datapath, or have no known MAC.
     DropNodeUnreachable = "drop_node_unreachable",
     /// Dropped: no Service uses this port or protocol on the VIP.
     DropNoService = "drop_no_service",
@@ -109,9 +109,9 @@ outcomes! {
     DropUntrustedHandover = "drop_untrusted_handover",
     /// Dropped: a handover for a Service that this node does not know.
     DropUnknownService = "drop_unknown_service",
-    /// Dropped: no node has a flow entry for the packet, but the Service's Maglev tables changed less than 8 s ago and
-    /// may not be in sync yet. The client retransmits.
-    DropTablesChanging = "drop_tables_changing",
+    /// Dropped: no node that was searched has a flow entry for the packet, but a suspected node may have one, or a
+    /// node's Maglev tables may be outdated. The client retransmits.
+    DropSearchIncomplete = "drop_search_incomplete",
     /// Dropped: source port collision. The client already uses all candidate ports to reach the same pod through other
     /// VIPs.
     DropPortsTaken = "drop_ports_taken",
@@ -132,6 +132,8 @@ outcomes! {
     ReplyByOtherLink = "reply_by_other_link",
     /// Answered a BFD control packet from a router.
     BfdAnswered = "bfd_answered",
+    /// Received the state of a third node from a peer. It is applied only while this node's agent is not running.
+    StateReceived = "state_received",
 }
 
 /// What a program does with a packet.
@@ -181,6 +183,7 @@ impl Outcome {
             | Self::BfdAnswered => Verdict::Transmit,
             Self::ArpSuppressed
             | Self::NdpSuppressed
+            | Self::StateReceived
             | Self::DropMalformed
             | Self::DropFragment
             | Self::DropTtl
@@ -194,7 +197,7 @@ impl Outcome {
             | Self::DropBadSignature
             | Self::DropUntrustedHandover
             | Self::DropUnknownService
-            | Self::DropTablesChanging
+            | Self::DropSearchIncomplete
             | Self::DropPortsTaken
             | Self::DropReplyMalformed => Verdict::Drop,
         }

@@ -1,15 +1,18 @@
-use super::{Addr, Ticks, plain};
+use super::{Addr, NO_NODE, Ticks, plain};
+use crate::hash::row;
 
 /// Maximum number of Service entries, one per (VIP, port, protocol). While a Service entry is being replaced, both the
 /// old and the new entry count.
 pub const MAX_SERVICES: u32 = 65_536;
 /// Maximum number of previous Maglev tables that are kept for a Service.
 pub const MAX_EARLIER_TABLES: usize = 16;
-/// Maximum number of current and previous backend nodes that are considered for a flow.
-pub const MAX_OWNERS: usize = 8;
+/// Number of rows of fallbacks that follow a Maglev table of several nodes in the arena.
+pub const FALLBACK_ROWS: u32 = 32;
+/// Number of slots in a row of fallbacks. A row of a table with fewer nodes is padded with [`NO_NODE`].
+pub const FALLBACKS: u32 = 8;
 /// Number of 16-bit slots in each element of [`super::Tables::slots`].
 pub const SLOTS_PER_WORD: u32 = 4;
-/// Total number of slots for all Maglev tables. They take 32 MiB, enough for 16,000 distinct tables of ten nodes.
+/// Total number of slots for all Maglev tables. They take 32 MiB, enough for 13,000 distinct tables of ten nodes.
 pub const MAX_SLOTS: u32 = 1 << 24;
 
 /// The Service uses ClientIP session affinity: the Maglev lookup ignores the ports, and a client stays with its pod for
@@ -20,8 +23,13 @@ pub const SERVICE_KERNEL_PATH: u16 = 1 << 1;
 /// Only clients in [`ServiceEntry::source_ranges`] are served.
 pub const SERVICE_SOURCE_RANGES: u16 = 1 << 2;
 /// Kubernetes lists no usable endpoint, so the datapath may reject packets. An empty Maglev table does not justify
-/// that: the table is also empty while the endpoints' nodes are declared dead, and those nodes may recover.
+/// that: the table is also empty if the endpoints' nodes have no heartbeat yet.
 pub const SERVICE_NO_ENDPOINTS: u16 = 1 << 3;
+
+/// Some node holds UDP flows or session affinities that the Maglev table assigns to another node (displaced flows).
+pub const DISPLACED_FLOWS: u16 = 1 << 0;
+/// A Suspect node holds UDP flows or session affinities that the Maglev table assigns to another node.
+pub const DISPLACED_ON_SUSPECT: u16 = 1 << 1;
 
 /// The lookup key for a Service port, in network byte order. With port and protocol 0, the key identifies the VIP
 /// itself.
@@ -57,6 +65,49 @@ pub struct TableRef {
     pub rows: u32,
 }
 
+impl TableRef {
+    /// Returns the node that this Maglev table selects for a flow hash, or [`NO_NODE`] if the table is empty. `slot`
+    /// reads a slot of the arena.
+    #[inline(always)]
+    pub fn primary(self, hash: u32, slot: impl Fn(u32) -> u16) -> u16 {
+        match self.rows {
+            0 => NO_NODE,
+            1 => self.base as u16,
+            rows => slot(self.base.wrapping_add(row(hash, rows))),
+        }
+    }
+
+    /// Calls `visit` for this Maglev table's fallbacks for a flow hash, in order of preference. They can include the
+    /// primary. A table of one node has none.
+    #[inline(always)]
+    pub fn for_each_fallback(self, hash: u32, slot: impl Fn(u32) -> u16, mut visit: impl FnMut(u16)) {
+        if self.rows < 2 {
+            return;
+        }
+        // The hash's upper bits have selected the primary.
+        let first = self.base.wrapping_add(self.fallbacks_offset()).wrapping_add(hash % FALLBACK_ROWS * FALLBACKS);
+        for index in 0..FALLBACKS {
+            match slot(first.wrapping_add(index)) {
+                NO_NODE => break,
+                node => visit(node),
+            }
+        }
+    }
+
+    /// Returns the number of slots from `base` to the fallbacks, which begin at the first whole word after the rows.
+    #[inline(always)]
+    #[must_use]
+    pub const fn fallbacks_offset(self) -> u32 {
+        self.rows.wrapping_add(SLOTS_PER_WORD - 1) / SLOTS_PER_WORD * SLOTS_PER_WORD
+    }
+
+    /// Returns the number of slots that a Maglev table of several nodes occupies, including its fallbacks.
+    #[must_use]
+    pub const fn slots_with_fallbacks(self) -> u32 {
+        self.fallbacks_offset().saturating_add(FALLBACK_ROWS * FALLBACKS)
+    }
+}
+
 /// A previous Maglev table of a Service, kept because existing flows still depend on it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[repr(C)]
@@ -84,16 +135,16 @@ pub struct ServiceEntry {
     pub earlier_len: u16,
     /// The ready endpoints on this node; if there are none, the terminating endpoints that still serve.
     pub local_endpoints: TableRef,
-    /// When the Service's Maglev tables (`newest` and `earlier`) last changed on this node.
-    pub tables_changed: Ticks,
+    /// When this node last added a Maglev table to `newest` or `earlier`. Removing a table does not count.
+    pub table_added: Ticks,
     /// The session affinity timeout, measured from the client's last new connection. 0 disables session affinity.
     pub affinity_timeout: Ticks,
     /// ID of the prefix group in `RANGES` that lists the allowed client addresses.
     pub source_ranges: u32,
     /// The node port that maps to the same pods, in network byte order. 0 if there is none.
     pub node_port: u16,
-    #[doc(hidden)]
-    pub _pad: u16,
+    /// A bit set of `DISPLACED_*` flags. They are not among the `flags`, which would disable the fast path.
+    pub displaced_flows: u16,
     pub earlier: [EarlierTable; MAX_EARLIER_TABLES],
 }
 

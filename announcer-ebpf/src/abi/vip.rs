@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn yielded_vip_stays_paused_for_ten_seconds_even_across_clock_wraparound() {
+    fn node_does_not_announce_vip_for_ten_seconds_after_peer_takeover() {
         for then in [0, 63, 1_000, Ticks::MAX - 5] {
             let flags = VipEntry::yield_at(VIP_KERNEL_PATH | 0xABCD_0000, then);
             assert_eq!(flags & 0xFFFF, VIP_KERNEL_PATH | VIP_YIELDED);

@@ -1,4 +1,5 @@
-//! Packets from a flow's client port that reach the pod without the VIP.
+//! Direct requests: packets that a client sends to the pod IP instead of the VIP, from the same port as one of its
+//! flows.
 
 use super::{
     SEEN_INTERVAL_MS, Table, is_idle_for,

@@ -1,5 +1,6 @@
 //! Visits every state that one flow can reach through any sequence of packets from a client, a pod, a direct client and
-//! a blind attacker, and checks every transition. Packets are handled one at a time: races between CPUs are not covered.
+//! a blind attacker, and checks every transition. Packets are handled one at a time: races between CPUs are not
+//! covered.
 
 use std::{collections::HashSet, sync::LazyLock};
 
@@ -179,7 +180,7 @@ fn check(holds: impl Fn(&Step) -> Option<bool>) {
 
 /// The pod's FIN ends this protection, because the client may then reuse its port.
 #[test]
-fn blind_segment_never_ends_or_redirects_established_flow() {
+fn off_path_attacker_cannot_close_or_redirect_established_connection() {
     check(|&Step { before, event, after }| {
         let is_spoofed = match event {
             Event::Request { segment, .. } => is_blind(segment),
@@ -198,7 +199,7 @@ fn blind_segment_never_ends_or_redirects_established_flow() {
 }
 
 #[test]
-fn blind_segment_never_confirms_half_open_flow() {
+fn off_path_attacker_cannot_complete_tcp_handshake() {
     check(|step| {
         let Event::Request { segment, .. } = step.event else { return None };
         let is_covered = is_blind(segment) && !step.before.entry.state.is_confirmed();
@@ -216,7 +217,7 @@ fn pod_reset_during_handshake_does_not_close_connection() {
 }
 
 #[test]
-fn pod_segment_of_established_flow_is_translated_and_cancels_client_reset() {
+fn reply_from_pod_keeps_connection_open_after_client_rst() {
     check(|&Step { before, event, after }| {
         let Event::Reply { segment, .. } = event else { return None };
         let is_translated = match_reply(&before.entry, segment) == ReplyMatch::SameFlow;
@@ -239,7 +240,7 @@ fn may_take_fast_path(flow: &Flow, segment: Segment) -> bool {
 }
 
 #[test]
-fn request_fast_path_skips_only_updates_that_change_nothing() {
+fn fast_path_misses_no_flow_state_change_for_client_packets() {
     check(|step @ &Step { before, .. }| {
         let Event::Request { segment, .. } = step.event else { return None };
         (may_take_fast_path(&before, segment) && is_steady_for_request(&before.entry, NOW))
@@ -248,7 +249,7 @@ fn request_fast_path_skips_only_updates_that_change_nothing() {
 }
 
 #[test]
-fn reply_fast_path_skips_only_updates_that_change_nothing() {
+fn fast_path_misses_no_flow_state_change_for_pod_replies() {
     check(|step @ &Step { before, .. }| {
         let Event::Reply { segment, .. } = step.event else { return None };
         let mut skipped = before.entry;
@@ -259,7 +260,7 @@ fn reply_fast_path_skips_only_updates_that_change_nothing() {
 }
 
 #[test]
-fn slow_path_skips_only_updates_that_change_nothing() {
+fn slow_path_misses_no_flow_state_change() {
     check(|step @ &Step { before: Flow { entry, table, is_tcp }, .. }| {
         let needs_update = match step.event {
             Event::Request { segment, .. } => request_needs_update(&entry, table, segment, NOW),
@@ -295,7 +296,7 @@ fn is_listed(from: Phase, event: Event, to: Phase) -> bool {
 }
 
 #[test]
-fn every_transition_is_in_table() {
+fn every_flow_state_transition_is_documented() {
     check(|step| {
         let (from, to) = (step.before.entry.state.phase(), step.after?.entry.state.phase());
         (from != to).then(|| is_listed(from, step.event, to))
@@ -304,7 +305,7 @@ fn every_transition_is_in_table() {
 
 /// The state machine relies on these implications instead of testing both flags.
 #[test]
-fn every_reachable_state_is_consistent() {
+fn flow_state_flags_never_contradict_each_other() {
     const UDP_ONLY: u16 = CONTESTED | DIRECT | PROVISIONAL;
     check(|step| {
         let flow = step.after?;

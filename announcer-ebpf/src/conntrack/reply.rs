@@ -15,14 +15,16 @@ use crate::{
 /// Number of client bytes that the pod must acknowledge before [`FlowEntry::answer`] is updated.
 pub(super) const SEQUENCE_STEP: u32 = 1 << 14;
 
-/// How a pod's packet relates to the entry that has its addresses and ports.
+/// How a packet from a pod relates to the flow entry with the same addresses and ports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReplyMatch {
     /// The packet is a reply of the entry's flow, and must be translated.
     SameFlow,
-    /// The entry's connection has ended, and the pod is accepting a direct one. Remove the entry.
+    /// The entry's connection has ended, and the pod is accepting a direct connection (to the pod IP instead of the
+    /// VIP). The caller must remove the entry.
     Superseded,
-    /// The packet belongs to a direct connection that the pod already had. Call [`note_port_taken`].
+    /// The packet belongs to an existing direct connection (to the pod IP instead of the VIP). The caller must call
+    /// [`note_port_taken`].
     OtherConnection,
 }
 
@@ -58,14 +60,16 @@ const fn is_other_connection(entry: &FlowEntry, segment: Segment) -> bool {
     entry.state.among(ANSWERED | MAY_BE_DIRECT) == MAY_BE_DIRECT && distance > 2 * WINDOW
 }
 
-/// Records, in the entry that requests find, that the pod has a direct connection from the flow's client port.
+/// Records that the pod already has a direct connection (to the pod IP) from the flow's client port. `entry` must be
+/// the flow's entry for the client-to-VIP direction.
 #[inline(always)]
 pub const fn note_port_taken(entry: &mut FlowEntry) {
     entry.state = entry.state.with(PORT_TAKEN);
 }
 
-/// Returns whether the fast path may translate a datagram, or a segment without SYN, FIN and RST, for this entry of the
-/// flow table. It then calls [`follow_ack`] instead of [`on_reply`].
+/// Returns whether the egress fast path may translate a pod's reply for this flow table entry. The reply must be a UDP
+/// datagram, or a TCP segment without SYN, FIN and RST. If the result is true, the fast path calls [`follow_ack`]
+/// instead of [`on_reply`].
 #[inline(always)]
 #[must_use]
 pub const fn is_steady_for_reply(entry: &FlowEntry, is_tcp: bool, now: Ticks) -> bool {
@@ -99,8 +103,9 @@ pub const fn reply_needs_update(entry: &FlowEntry, segment: Segment, now: Ticks)
         || is_idle_for(entry, SEEN_INTERVAL_MS, now)
 }
 
-/// Updates an entry for a reply of its flow. `may_establish` means that the entry is half-open and is the flow's only
-/// one. Such a UDP flow is established if the pod keeps replying, so a stream needs no second request.
+/// Updates a flow entry for a reply from the pod. `may_establish` means that the entry is half-open and serves both
+/// directions of the flow. Such a UDP flow is established if the pod keeps replying, so a stream needs no second
+/// request.
 #[inline(always)]
 pub const fn on_reply(entry: &mut FlowEntry, may_establish: bool, segment: Segment, now: Ticks) -> Update {
     if may_establish && !segment.is_tcp {

@@ -15,14 +15,15 @@ use crate::{
 /// Sequence window for confirming a flow that was picked up mid-connection, whose pod may have much data in flight.
 const ADOPTED_WINDOW: u32 = 1 << 20;
 
-/// How a request relates to the entry that has its addresses and ports.
+/// How a packet from a client relates to the flow entry with the same addresses and ports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RequestMatch {
     /// The request continues the entry's flow.
     SameFlow,
     /// The entry's flow has ended, so the request is a flow miss.
     OtherFlow,
-    /// The pod has a direct connection from the entry's port. Remove the entry, and open the flow with another port.
+    /// The pod has a direct connection (to the pod IP) from the entry's client port. The caller must remove the entry
+    /// and open the flow with another client port.
     PortTaken,
 }
 
@@ -59,8 +60,8 @@ pub const fn lacks_answer(entry: &FlowEntry, segment: Segment) -> bool {
     segment.flags & (SYN | ACK) == ACK && !entry.state.has_any(CONFIRMED) && !acknowledges_reply(entry, segment, WINDOW)
 }
 
-/// Returns whether the fast path may deliver a datagram, or a segment without SYN, FIN and RST, to this entry of the
-/// flow table without calling [`on_request`].
+/// Returns whether the ingress fast path may deliver a client's packet for this flow table entry without calling
+/// [`on_request`]. The packet must be a UDP datagram, or a TCP segment without SYN, FIN and RST.
 #[inline(always)]
 #[must_use]
 pub fn is_steady_for_request(entry: &FlowEntry, now: Ticks) -> bool {

@@ -1,4 +1,4 @@
-//! The flags of a flow, and what other modules may know about them.
+//! A flow's state flags, and the accessors through which other modules read them.
 
 use self::flag::{
     ANSWERED, AWAITS_INSERT, CLIENT_FIN, CLIENT_RESET, CONFIRMED, DIRECT, HAS_AFFINITY, MAY_BE_DIRECT, POD_FIN,
@@ -50,7 +50,8 @@ pub(super) mod flag {
 #[repr(transparent)]
 pub struct FlowState(u16);
 
-/// A summary of a [`FlowState`]; [`super`] lists the transitions. If several phases apply, the last one counts.
+/// A summary of a [`FlowState`]; [`super`] lists the transitions. If several phases apply, the one that is declared
+/// last takes precedence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Phase {
     /// A request was delivered to the pod.
@@ -127,7 +128,8 @@ impl FlowState {
         self.has_any(DIRECT)
     }
 
-    /// Returns whether the pod may have a direct connection from this flow's client port.
+    /// Returns whether the pod may have a direct connection (to the pod IP instead of the VIP) from this flow's client
+    /// port.
     #[inline(always)]
     #[must_use]
     pub const fn may_be_direct(self) -> bool {
@@ -148,7 +150,7 @@ impl FlowState {
         self.has_any(PROVISIONAL)
     }
 
-    /// Turns a provisional flow into an ordinary one.
+    /// Clears the provisional flag, which marks a UDP flow that another node may also have.
     #[inline(always)]
     pub const fn make_firm(&mut self) {
         *self = self.without(PROVISIONAL);

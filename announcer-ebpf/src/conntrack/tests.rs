@@ -3,7 +3,7 @@ use proptest::prelude::*;
 use super::*;
 
 #[test]
-fn lifetime_depends_on_protocol_phase_and_table() {
+fn flow_idle_timeout_depends_on_protocol_and_connection_state() {
     for (phase, table, protocol, is_crowded, ms) in [
         (Phase::Established, Table::Flows, ip::TCP, true, 432_000_000),
         (Phase::ClientFin, Table::Flows, ip::TCP, true, 432_000_000),
@@ -23,7 +23,7 @@ fn lifetime_depends_on_protocol_phase_and_table() {
 }
 
 #[test]
-fn provisional_flow_avoids_fast_path_and_affinity_until_firm() {
+fn udp_flow_that_another_node_may_own_skips_fast_path() {
     let mut entry =
         open(Segment::DATAGRAM, NewFlow { has_affinity: true, is_provisional: true, may_be_direct: false }, 0);
     assert_eq!(on_request(&mut entry, Table::HalfOpen, Segment::DATAGRAM, 1), Update::Establishes);
@@ -36,7 +36,7 @@ fn provisional_flow_avoids_fast_path_and_affinity_until_firm() {
 
 proptest! {
     #[test]
-    fn only_sustained_requests_to_pod_ip_end_nat_of_active_udp_flow(now: Ticks, silent in 0..2_000_u32, gap in 0..60_u32) {
+    fn stray_datagram_to_pod_ip_does_not_break_active_udp_flow(now: Ticks, silent in 0..2_000_u32, gap in 0..60_u32) {
         let mut flow = FlowEntry { seen: now.wrapping_sub(silent), ..FlowEntry::default() };
         let is_idle = |ticks| ticks >= ticks_of_ms(16_000);
         prop_assert!(!on_direct_request(&mut flow, Table::Flows, false, false, now));

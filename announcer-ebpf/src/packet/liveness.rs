@@ -13,6 +13,8 @@ use crate::siphash::siphash;
 /// Length of a liveness message in bytes, excluding the Ethernet header.
 pub const LEN: usize = 56;
 
+/// Reports the state of a third node to a datapath whose agent is not running. It has no reply.
+pub const STATE: u8 = 0;
 /// A request that checks whether the datapath is alive.
 pub const PROBE: u8 = 1;
 /// The reply to [`PROBE`]. In reply to [`TAKEOVER`], it rejects the takeover: the replying node is still the VIP's
@@ -22,6 +24,10 @@ pub const ALIVE: u8 = 2;
 pub const TAKEOVER: u8 = 3;
 /// The reply that accepts a [`TAKEOVER`].
 pub const YIELDED: u8 = 4;
+
+/// A flag in [`LivenessMessage::silence`] of a request. In a [`PROBE`], the sender does not consider the receiver
+/// alive. In a [`STATE`], the third node is suspect; without the flag, it is alive.
+pub const NOT_UP: u32 = 1;
 
 /// Returns whether a frame with this first byte is a liveness message, not a handover.
 #[inline(always)]
@@ -34,16 +40,17 @@ pub const fn is_liveness_message(first_byte: u8) -> bool {
 /// little-endian), followed by the authentication tag.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LivenessMessage {
-    /// [`PROBE`], [`ALIVE`], [`TAKEOVER`] or [`YIELDED`].
+    /// [`STATE`], [`PROBE`], [`ALIVE`], [`TAKEOVER`] or [`YIELDED`].
     pub kind: u8,
-    /// In a reply, the number of ticks since the last heartbeat of the replying node's agent. 0 in a request.
+    /// In a reply, the number of ticks since the last heartbeat of the replying node's agent. In a request,
+    /// flags: [`NOT_UP`].
     pub silence: u32,
     /// A unique value chosen by the requester and echoed in the reply.
     pub nonce: u64,
-    /// The VIP of a takeover; unspecified in a probe.
+    /// The VIP of a takeover, or an IP address of the third node in a [`STATE`]. Unspecified in a probe.
     pub vip: Addr,
-    /// The election term of the claim to the VIP. In a routed probe and its reply, this field instead holds the probed
-    /// node's IPv4 address in network byte order. It is 0 in other probes.
+    /// The election term of the claim to the VIP. In a routed probe, its reply and a routed [`STATE`], this field
+    /// instead holds the IPv4 address of the request's receiver in network byte order. It is 0 if they are not routed.
     pub term: u64,
 }
 
@@ -53,11 +60,18 @@ impl LivenessMessage {
         self.kind as u64 | (self.silence as u64) << 32
     }
 
-    /// Returns whether this is a routed probe or its reply.
+    /// Returns whether a [`PROBE`] or [`STATE`] has the flag [`NOT_UP`].
+    #[inline(always)]
+    #[must_use]
+    pub const fn is_not_up(&self) -> bool {
+        self.silence & NOT_UP != 0
+    }
+
+    /// Returns whether this is a routed probe, its reply, or a routed [`STATE`].
     #[inline(always)]
     #[must_use]
     pub const fn is_routed(&self) -> bool {
-        self.term != 0 && self.vip.is_unspecified()
+        self.term != 0 && (self.kind == STATE || self.vip.is_unspecified())
     }
 
     /// Returns the authentication tag of a message. The tag covers the source and destination MAC addresses, so the
@@ -136,6 +150,16 @@ mod tests {
         assert!(is_liveness_message(bytes[0]));
         for first in [0x05, 0x0F, 0x75, 0x80, 0x84, 0xF4, 0x45, 0x60] {
             assert!(!is_liveness_message(first), "{first:#x}");
+        }
+    }
+
+    #[test]
+    fn authentication_tag_of_routed_node_state_message_ignores_mac_addresses() {
+        let state = LivenessMessage { kind: STATE, silence: NOT_UP, nonce: 8, vip: Addr { high: 9, low: 10 }, term: 7 };
+        assert!(is_liveness_message(state.kind) && state.is_not_up());
+        assert_eq!(state.tag(KEY, A, B), state.tag(KEY, B, A));
+        for bound_to_macs in [LivenessMessage { term: 0, ..state }, LivenessMessage { kind: TAKEOVER, ..state }] {
+            assert_ne!(bound_to_macs.tag(KEY, A, B), bound_to_macs.tag(KEY, B, A));
         }
     }
 

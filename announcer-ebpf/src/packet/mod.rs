@@ -27,7 +27,8 @@ pub trait Frame: Copy {
     /// Returns the part of the frame that starts at `offset`.
     ///
     /// # Safety
-    /// `has(offset)` has returned true, or is called before the part is read.
+    /// The caller must check that the frame has at least `offset` bytes, with `has(offset)`. The check may come before
+    /// or after this call, but must succeed before the returned part is read.
     #[must_use]
     unsafe fn part(self, offset: usize) -> Self;
 

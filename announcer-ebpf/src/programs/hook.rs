@@ -165,6 +165,8 @@ global_functions! {
     fn ndp() = ndp::ndp as announcer_xdp_ndp, announcer_tc_ndp;
     /// See [`liveness::answer`].
     fn answer_probe() = liveness::answer as announcer_xdp_answer_probe, announcer_tc_answer_probe;
+    /// See [`liveness::receive_state`].
+    fn receive_state() = liveness::receive_state as announcer_xdp_receive_state, announcer_tc_receive_state;
     /// See [`bfd::answer`].
     fn answer_bfd() = bfd::answer as announcer_xdp_answer_bfd, announcer_tc_answer_bfd;
     /// See [`packet_context::parse`].

@@ -77,8 +77,14 @@ pub(super) fn mac_and_flags(node: *const NodeEntry) -> (Mac, u16) {
 /// Returns a node's entry for this interface. `NO_NODE` maps to the last node's entry, so callers must exclude it.
 #[inline(always)]
 pub(super) fn node(tables: *const Tables, index: u16) -> *const NodeEntry {
+    node_on(tables, link_slot(), index)
+}
+
+/// Returns a node's entry for the interface in slot `link`.
+#[inline(always)]
+pub(super) fn node_on(tables: *const Tables, link: u32, index: u16) -> *const NodeEntry {
     // In two steps, as Linux 6.1 loses the bounds of the sum.
-    let row = element!(tables, nodes, NodeEntry, MAX_LINKS * MAX_NODES, link_slot() * MAX_NODES);
+    let row = element!(tables, nodes, NodeEntry, MAX_LINKS * MAX_NODES, link * MAX_NODES);
     // SAFETY: the row is part of a map value and has MAX_NODES entries, a power of two, so the masked index is in
     // bounds.
     unsafe { row.add((u32::from(index) & (MAX_NODES - 1)) as usize) }

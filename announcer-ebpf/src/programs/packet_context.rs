@@ -8,7 +8,7 @@ use announcer_ebpf::{
     conntrack::Segment,
     hash::hash_flow,
     packet::{Frame, MAX_PART, ethernet, icmp, ip, ipv4, ipv6, transport},
-    steering::{Packet, PacketKind, Route},
+    steering::{OwnerSummary, Packet, PacketKind, Route},
 };
 
 use super::{
@@ -43,8 +43,8 @@ pub(crate) struct PacketContext {
     pub(super) sender: u16,
     /// The leader whose tunnel the packet came through, or `NO_NODE`.
     pub(super) leader: u16,
-    /// Number of times that the packet has been forwarded after a flow miss.
-    pub(super) hop: u8,
+    /// The search state that the packet arrived with; see [`Route::state`].
+    pub(super) search: u8,
     /// [`FROM_CLIENT`], [`FROM_PEER`], [`HANDED_OVER`], [`HANDED_OVER_NEW`] or [`FROM_TUNNEL`].
     pub(super) origin: u8,
     /// TCP flags; 0 for UDP and for ICMP errors.
@@ -59,14 +59,16 @@ pub(crate) struct PacketContext {
     pub(super) direction: u8,
     /// Non-zero if any flow entry exists for the client's address and port.
     pub(super) port_in_use: u8,
-    /// Non-zero if the flow is half-open here but may be established on another node, which must be checked first.
-    pub(super) doubtful: u8,
+    /// Non-zero if another node's entry for this flow would override the local one, so other nodes are searched first.
+    pub(super) tentative: u8,
+    /// Non-zero if the packet is accepted provisionally; see [`announcer_ebpf::steering::MissAction::Accept`].
+    pub(super) provisional: u8,
     /// The selected endpoint's index, and the client port that the pod will see.
     pub(super) endpoint: u16,
     pub(super) client_port: u16,
-    /// The node to forward to. `to_hop` is the hop count including this hop, and `route` is the [`PacketRoute`].
+    /// The node to forward to. `route` is the [`PacketRoute`], and `to_search` the search state to send.
     pub(super) to_node: u16,
-    pub(super) to_hop: u8,
+    pub(super) to_search: u8,
     pub(super) route: u8,
     /// Type and code of the ICMP error to send. `icmp_rest` holds the last four bytes of its header.
     pub(super) icmp_type_code: u16,
@@ -82,6 +84,8 @@ pub(crate) struct PacketContext {
     /// If the client is reusing the source port of a recent connection to the VIP, this is the client port that the pod
     /// (`endpoint`) saw for that connection. Otherwise, it is 0.
     pub(super) reopened_port: u16,
+    /// Working memory for steering, which has no room on the stack.
+    pub(super) owners: OwnerSummary,
 }
 
 /// Return codes that select the next processing step for a packet. Each slow path function returns its successor to
@@ -91,6 +95,8 @@ pub(super) mod next {
     pub(in crate::programs) const PARSE: u32 = 64;
     /// Answer a peer's liveness message.
     pub(in crate::programs) const LIVENESS: u32 = 74;
+    /// Apply the state of a third node that a peer has sent.
+    pub(in crate::programs) const NODE_STATE: u32 = 78;
     /// Answer a router's BFD control packet.
     pub(in crate::programs) const BFD: u32 = 77;
     /// Answer a neighbour solicitation.
@@ -133,7 +139,7 @@ impl PacketContext {
             vip_index: 0,
             sender: NO_NODE,
             leader: NO_NODE,
-            hop: 0,
+            search: 0,
             origin: FROM_CLIENT,
             tcp_flags: 0,
             fragment: ip::UNFRAGMENTED,
@@ -141,11 +147,12 @@ impl PacketContext {
             stale: 0,
             direction: 0,
             port_in_use: 0,
-            doubtful: 0,
+            tentative: 0,
+            provisional: 0,
             endpoint: 0,
             client_port: 0,
             to_node: NO_NODE,
-            to_hop: 0,
+            to_search: 0,
             route: 0,
             icmp_type_code: 0,
             outcome: 0,
@@ -154,10 +161,12 @@ impl PacketContext {
             tcp_sequence: 0,
             taken_port: 0,
             reopened_port: 0,
+            owners: OwnerSummary::default(),
         }
     }
 
-    /// Returns the properties that steering depends on. `hash` must be set.
+    /// Returns the packet's properties that node selection and handover depend on. The `hash` field must already be
+    /// set.
     #[inline(always)]
     pub(crate) const fn steered(&self) -> Packet {
         let kind = match self.flow.protocol {
@@ -171,13 +180,13 @@ impl PacketContext {
             HANDED_OVER_NEW => PacketRoute::HandedOverNew,
             _ => PacketRoute::Forwarded,
         };
-        Packet { kind, hash: self.hash, route: Route { kind: route, state: self.hop }, sender: self.sender }
+        Packet { kind, hash: self.hash, route: Route { kind: route, state: self.search }, sender: self.sender }
     }
 
     /// Records that the packet is to be forwarded to node `to`, and returns the next step.
     #[inline(always)]
     pub(crate) fn set_forward(&mut self, to: u16, route: Route) -> u32 {
-        (self.to_node, self.to_hop, self.route) = (to, route.state, route.kind as u8);
+        (self.to_node, self.to_search, self.route) = (to, route.state, route.kind as u8);
         next::FORWARD
     }
 
@@ -253,7 +262,7 @@ pub(super) const FROM_CLIENT: u8 = 0;
 pub(super) const FROM_PEER: u8 = 1;
 /// The packet was forwarded by a node that has no flow entry for it.
 pub(super) const HANDED_OVER: u8 = 2;
-/// The packet was forwarded by another backend node as a new flow, which this node must accept.
+/// The packet was forwarded by another backend node at the end of a search, and this node must accept it.
 pub(super) const HANDED_OVER_NEW: u8 = 3;
 /// The packet was tunnelled by the leader, which has selected this node as the backend node.
 pub(super) const FROM_TUNNEL: u8 = 4;

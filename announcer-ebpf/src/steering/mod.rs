@@ -1,16 +1,33 @@
 //! Steering: the decisions that take a packet to the node that has its flow.
 //!
+//! A flow's **primaries** are the nodes that the Service's Maglev tables select for it, one for each table. Its
+//! **owners** are the primaries and each table's fallbacks. The tables depend only on Kubernetes, so a flow keeps its
+//! owners while nodes fail and return. Node states only decide which owner gets a packet.
+//!
+//! - [`select_node`] runs on the entry node, which keeps no state. It prefers the **acceptor**: the first Up node, or
+//!   else the first Stale node, among the newest table's primary and fallbacks.
+//! - [`on_flow_miss`] runs on a node that has no entry for the flow, and searches the other owners.
+//!
 //! The BPF programs gather the inputs and carry out the decision. The simulator calls the same functions.
 
-use crate::abi::{
-    NO_NODE, NODE_ALIVE, NODE_PRESENT, NODE_SELF, NodeEntry, Outcome, POLICY_COPYING, PacketRoute, Runtime,
-    SERVICE_NO_ENDPOINTS, ServiceEntry, TABLES_SETTLE_MS, Ticks, elapsed, ticks_of_ms,
+mod owners;
+mod search;
+
+pub use self::{
+    owners::{OwnerSummary, Role, for_each_owner},
+    search::{Bindings, MissAction, is_tentative, on_flow_miss, on_unknown_service},
 };
-use crate::handover::{self, NextHops};
+use crate::abi::{
+    NO_NODE, NODE_SELF, NodeEntry, Outcome, PacketRoute, Reachability, Runtime, SERVICE_NO_ENDPOINTS, ServiceEntry,
+    Ticks,
+};
 
 /// Read access to one node's maps, as seen from the interface on which a packet arrived.
 pub trait Maps {
     fn runtime(&self) -> &Runtime;
+
+    /// Returns [`crate::abi::TablesHeader::not_up_at`].
+    fn not_up_at(&self) -> Ticks;
 
     /// Returns the slot at `index` of the Maglev tables' arena, or [`NO_NODE`] if there is no such slot.
     fn slot(&self, index: u32) -> u16;
@@ -18,10 +35,12 @@ pub trait Maps {
     /// Returns a node's entry. The result for [`NO_NODE`] is ignored.
     fn node(&self, index: u16) -> NodeEntry;
 
-    /// Returns the nodes that a packet can be forwarded to. The datapath overrides this with a BPF global function.
+    /// Adds all owners of a flow to `summary`. The datapath overrides this method to make the same calls through BPF
+    /// global functions, which the verifier checks only once.
     #[inline(always)]
-    fn next_hops(&self, service: &ServiceEntry, packet: &Packet) -> NextHops {
-        next_hops(self, service, packet)
+    fn summarize(&self, service: &ServiceEntry, hash: u32, mut summary: OwnerSummary) -> OwnerSummary {
+        for_each_owner(service, hash, |index| self.slot(index), |node, role| summary.add(node, &self.node(node), role));
+        summary
     }
 }
 
@@ -42,16 +61,41 @@ pub enum PacketKind {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Route {
     pub kind: PacketRoute,
-    /// The three bits that a handover carries in the IP version field.
+    /// The progress of the search for a flow across nodes: three bits that a handover carries in the IP version field.
     pub state: u8,
 }
 
 impl Route {
-    /// The packet is as the client sent it. It comes from the client or from the entry node.
+    /// The route of a packet that has not been handed over. It comes unmodified from the client, or from the node that
+    /// first received it.
     pub const DIRECT: Self = Self { kind: PacketRoute::Forwarded, state: 0 };
+    /// The search has ended, and the receiver must deliver the packet to a pod. It is never forwarded again.
+    pub const ACCEPT: Self = Self { kind: PacketRoute::HandedOverNew, state: 0 };
+    /// The receiver is suspected. It delivers the packet if it has the flow, and drops it otherwise.
+    pub const LAST_RESORT: Self = Self::search(4);
+
+    /// State bit: the search visits all owners. Without this bit, it visits the primaries.
+    pub const SECOND_SWEEP: u8 = 1;
+    /// State bit: the flow may be on a node that the search does not visit.
+    pub const INCOMPLETE: u8 = 2;
+    /// State bits: the sender does not know the Service, so the receiver continues the search in its place. A returned
+    /// packet is always incomplete, which distinguishes it from [`Self::LAST_RESORT`].
+    pub const RETURNED: u8 = 4 | Self::INCOMPLETE;
+
+    /// Returns the route of a packet in a search with these state bits.
+    #[inline(always)]
+    #[must_use]
+    pub const fn search(state: u8) -> Self {
+        Self { kind: PacketRoute::HandedOver, state }
+    }
+
+    #[inline(always)]
+    const fn has(self, bits: u8) -> bool {
+        self.state & bits == bits
+    }
 }
 
-/// The properties of a packet that steering depends on.
+/// The properties of a packet that node selection and handover depend on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Packet {
     pub kind: PacketKind,
@@ -60,15 +104,6 @@ pub struct Packet {
     pub route: Route,
     /// Index of the node that handed the packet over, or [`NO_NODE`] for [`Route::DIRECT`].
     pub sender: u16,
-}
-
-/// The state that a node has for a packet despite a flow miss.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Bindings {
-    /// The node has an entry for the flow, but another owner's entry takes precedence.
-    pub is_tentative: bool,
-    /// Session affinity binds the client to a ready pod on this node.
-    pub has_affinity: bool,
 }
 
 /// The result of [`select_node`].
@@ -85,117 +120,36 @@ pub enum Selection {
     Drop(Outcome),
 }
 
-/// The result of [`on_flow_miss`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum MissAction {
-    /// Deliver the packet to a local pod: that of the tentative binding, of the affinity, or of the flow hash.
-    Accept {
-        /// The binding is tentative, and no affinity is recorded.
-        is_provisional: bool,
-    },
-    Forward {
-        node: u16,
-        route: Route,
-    },
-    /// Reply with a TCP reset or an ICMP error.
-    Reject,
-    Drop(Outcome),
-}
-
-/// Returns 1 if the flags describe a node that is present and alive, otherwise 0. The local node always counts as
-/// alive. This function is branchless.
-#[inline(always)]
-#[must_use]
-pub fn is_alive(flags: u16) -> u64 {
-    const { assert!(NODE_PRESENT == 1 && NODE_ALIVE == 2 && NODE_SELF == 4) };
-    let flags = u64::from(flags);
-    flags & (flags >> 1 | flags >> 2) & 1
-}
-
-/// Returns the nodes that a packet can be forwarded to, according to the current and previous Maglev tables.
-#[inline(always)]
-pub fn next_hops(maps: &(impl Maps + ?Sized), service: &ServiceEntry, packet: &Packet) -> NextHops {
-    let is_alive = |node| is_alive(maps.node(node).flags) & u64::from(node != NO_NODE);
-    let owners = handover::owners(service, packet.hash, |index| maps.slot(index), is_alive);
-    NextHops::of(&owners, maps.runtime().own_node as u16, packet.sender, u32::from(packet.route.state))
-}
-
-/// Selects the node for a packet from a client.
+/// Selects the node for a packet from a client. The first of these that exists is selected:
+///
+/// 1. the acceptor;
+/// 2. an Up or Stale owner of an earlier table, unless the packet is a SYN;
+/// 3. a Suspect or Down owner, so that a wrong suspicion is no worse than a static route.
 #[inline(always)]
 pub fn select_node(maps: &impl Maps, service: &ServiceEntry, packet: &Packet) -> Selection {
-    let mut node = handover::owner(service.newest, packet.hash, |index| maps.slot(index));
-    if node == NO_NODE || is_alive(maps.node(node).flags) == 0 {
-        // Until the agent has written a new table, use the newest owner that is alive. If the table is empty because no
-        // endpoint accepts new flows, terminating pods still have theirs.
-        node = maps.next_hops(service, packet).newest;
-    }
-    if node == NO_NODE {
-        // A pod that is no longer ready keeps its connections, and its node may return before they time out.
-        let may_have_owner = service.earlier_len != 0 && packet.kind == PacketKind::Segment;
-        if service.flags & SERVICE_NO_ENDPOINTS != 0 && !may_have_owner {
-            Selection::Reject
-        } else {
-            Selection::Drop(Outcome::DropNodeUnreachable)
+    let mut node = service.newest.primary(packet.hash, |index| maps.slot(index));
+    let mut route = Route::DIRECT;
+    if node == NO_NODE || Reachability::of(maps.node(node).flags) != Reachability::Up {
+        let OwnerSummary { newest, earlier, .. } = maps.summarize(service, packet.hash, OwnerSummary::default());
+        let is_syn = packet.kind == PacketKind::Syn;
+        // A pod that is no longer ready keeps its connections, and only earlier tables list its node.
+        let prefers_earlier = !is_syn && !newest.state.answers() && earlier.state < newest.state;
+        let choice = if prefers_earlier { earlier } else { newest };
+        if choice.node == NO_NODE {
+            let is_unserved = service.flags & SERVICE_NO_ENDPOINTS != 0 && (is_syn || service.earlier_len == 0);
+            if is_unserved && packet.kind == PacketKind::Segment {
+                // This node may not know of a new endpoint yet. The flow miss resets the connection only if it is sure.
+                return Selection::Local;
+            }
+            return if is_unserved { Selection::Reject } else { Selection::Drop(Outcome::DropNodeUnreachable) };
         }
-    } else if maps.node(node).flags & NODE_SELF != 0 {
-        Selection::Local
-    } else {
-        Selection::Forward { node, route: Route::DIRECT }
+        node = choice.node;
+        if packet.kind == PacketKind::Segment && !choice.state.answers() {
+            route = Route::LAST_RESORT;
+        }
     }
+    if maps.node(node).flags & NODE_SELF != 0 { Selection::Local } else { Selection::Forward { node, route } }
 }
 
-/// Decides what to do with a packet whose flow is not in this node's flow table.
-#[inline(always)]
-pub fn on_flow_miss(
-    maps: &impl Maps,
-    service: &ServiceEntry,
-    packet: &Packet,
-    bindings: Bindings,
-    now: Ticks,
-) -> MissAction {
-    const ACCEPT: MissAction = MissAction::Accept { is_provisional: false };
-    let forward = |node, kind| MissAction::Forward { node, route: Route { kind, state: packet.route.state + 1 } };
-    let has_endpoints = service.local_endpoints.rows != 0;
-    let (is_syn, is_segment) = (packet.kind == PacketKind::Syn, packet.kind == PacketKind::Segment);
-    let must_accept = packet.route.kind == PacketRoute::HandedOverNew;
-    // With session affinity, another owner may know this client's pod.
-    let asks_owners = !is_syn || (service.affinity_timeout != 0 && !bindings.has_affinity);
-    let mut other_owner = NO_NODE;
-    if !must_accept && (asks_owners || !has_endpoints) {
-        let hops = maps.next_hops(service, packet);
-        other_owner = if is_segment { NO_NODE } else { hops.newest_other };
-        let may_be_new = is_syn || packet.kind == PacketKind::Datagram;
-        if asks_owners {
-            let is_first = packet.route.kind != PacketRoute::HandedOver;
-            if may_be_new && !has_endpoints && is_first && other_owner != NO_NODE {
-                // This node could not accept the flow if the packet came back, so the next node must accept it.
-                return forward(other_owner, PacketRoute::HandedOverNew);
-            }
-            if hops.next != NO_NODE {
-                // During an upgrade, the flow may not have been copied yet. The last owner would reset the connection.
-                return if is_segment && maps.runtime().policy & POLICY_COPYING != 0 {
-                    MissAction::Drop(Outcome::DropTablesChanging)
-                } else {
-                    forward(hops.next, PacketRoute::HandedOver)
-                };
-            }
-            if is_segment && elapsed(now, service.tables_changed) < ticks_of_ms(TABLES_SETTLE_MS) {
-                return MissAction::Drop(Outcome::DropTablesChanging);
-            }
-            if may_be_new && u32::from(hops.newest) != maps.runtime().own_node && hops.newest != NO_NODE {
-                return forward(hops.newest, PacketRoute::HandedOverNew);
-            }
-        }
-    }
-    if packet.kind == PacketKind::IcmpError {
-        MissAction::Drop(Outcome::DropIcmp)
-    } else if has_endpoints || bindings.has_affinity || bindings.is_tentative {
-        ACCEPT
-    } else if other_owner != NO_NODE {
-        forward(other_owner, PacketRoute::HandedOverNew)
-    } else if service.flags & SERVICE_NO_ENDPOINTS != 0 && packet.sender == NO_NODE {
-        MissAction::Reject
-    } else {
-        MissAction::Drop(Outcome::DropNoBackend)
-    }
-}
+#[cfg(test)]
+mod tests;

@@ -69,7 +69,7 @@ pub fn cluster_problems(state: &ClusterState, now: Moment) -> Vec<Problem> {
             add(ProblemKind::ServiceConditionFailed, ObjectKind::Service.named(name), condition.message.clone());
         }
         let takes_connections = |endpoint: &Endpoint| endpoint.ready || endpoint.serving;
-        let is_served = service.ingress.iter().any(|ingress| state.vip_leases.contains_key(&ingress.ip));
+        let is_served = service.ingress.iter().any(|ingress| state.served_vip_lease(ingress.ip).is_some());
         if is_served
             && !service.is_cilium_proxy()
             && !state.endpoints.get(name).is_some_and(|all| all.iter().any(takes_connections))
@@ -90,7 +90,7 @@ pub fn cluster_problems(state: &ClusterState, now: Moment) -> Vec<Problem> {
             }
         }
     }
-    for (vip, lease) in state.vip_leases.iter().filter(|(vip, _)| state.leader(**vip).0.is_none()) {
+    for (vip, lease) in state.served_vip_leases().filter(|(vip, _)| state.leader(**vip).0.is_none()) {
         let is_reported = lease.services.iter().filter_map(|name| state.services.get(name)).any(|service| {
             service.conditions.iter().any(is_bad) || service.ingress.iter().all(|ingress| ingress.ip != *vip)
         });
@@ -198,7 +198,7 @@ mod tests {
             state.peering.peers.insert("n2".to_owned(), Peer { agent, ..Peer::default() });
             state.datapaths.insert(
                 "n2".to_owned(),
-                DatapathHealth { liveness: Liveness::Alive, agent_absent, silent_since: None },
+                DatapathHealth { liveness: Liveness::Alive, agent_absent, ..DatapathHealth::default() },
             );
             state.heartbeats.get_mut("n2").unwrap().report.leaving = leaving;
             cluster_problems(&state, Moment::default())

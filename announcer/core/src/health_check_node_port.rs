@@ -24,7 +24,7 @@ pub fn plan(state: &ClusterState) -> BTreeMap<u16, HealthCheck> {
     if state.cilium.replaces_kube_proxy {
         return BTreeMap::new();
     }
-    let names: BTreeSet<&ObjectName> = state.vip_leases.values().flat_map(|lease| &lease.services).collect();
+    let names: BTreeSet<&ObjectName> = state.served_vip_leases().flat_map(|(_, lease)| &lease.services).collect();
     names
         .into_iter()
         .filter_map(|name| {

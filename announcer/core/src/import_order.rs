@@ -65,7 +65,7 @@ fn check(path: &Path, root: &str, forbidden: &[&str]) {
 }
 
 #[test]
-fn modules_import_only_modules_below_them() {
+fn top_level_modules_have_no_import_cycles() {
     let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     for path in fs::read_dir(sources).unwrap().map(|entry| entry.unwrap().path()) {
         let name = path.file_stem().unwrap().to_str().unwrap();

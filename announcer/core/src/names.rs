@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn sharing_terms_annotation_round_trips_and_skips_malformed_entries() {
+    fn ip_sharing_fingerprint_annotation_round_trips_and_skips_malformed_entries() {
         let terms = parse_terms("shop/web=12,rubbish,shop/api=ab,x=y,/z=1");
         assert_eq!(format_terms(&terms), "shop/api=ab,shop/web=12");
         assert_eq!(parse_terms(""), BTreeMap::new());

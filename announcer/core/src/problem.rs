@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn truncation_sorts_by_severity_keeps_each_kind_and_counts_omitted() {
+    fn truncated_problem_list_keeps_one_problem_of_each_kind() {
         use ProblemKind::{AttachFailed, BgpSessionDown, ClockSkew};
         let mut problems: Vec<_> = (0..5).map(|n| problem(BgpSessionDown, n)).collect();
         problems.extend([problem(ClockSkew, 0), problem(AttachFailed, 0)]);

@@ -88,7 +88,7 @@ impl Schedule {
         }
     }
 
-    /// Sets the VIPs that are announced every [`REPEAT_INTERVAL`].
+    /// Sets the VIPs that are announced every `REPEAT_INTERVAL`.
     pub fn set_repeated(&mut self, vips: BTreeSet<IpAddr>, now: Duration) {
         for (_, entry) in self.entries.iter_mut().filter(|(vip_on_link, _)| vips.contains(&vip_on_link.vip)) {
             entry.next = entry.next.min(now + REPEAT_INTERVAL);
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn defended_vip_is_announced_once_then_refreshed_normally() {
+    fn address_conflict_defense_sends_single_gratuitous_arp() {
         let mut schedule = Schedule::default();
         schedule.set(on_eth0(&[1, 2], 1), Duration::ZERO);
         times(&mut schedule, Duration::from_secs(5));
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn vip_marked_for_repetition_is_announced_every_three_seconds() {
+    fn gratuitous_arp_repeats_every_three_seconds_when_requested() {
         let mut schedule = Schedule::default();
         schedule.set(on_eth0(&[1], 1), Duration::ZERO);
         times(&mut schedule, Duration::from_secs(5));

@@ -5,8 +5,9 @@ use std::{collections::BTreeMap, net::Ipv6Addr};
 use announcer_core::{
     controller::{Action, VipLinks},
     problem::ProblemKind,
-    state::Kind,
+    state::{Kind, NodeState},
 };
+use tracing::{info, warn};
 
 use super::tick::Agent;
 use crate::{
@@ -26,9 +27,11 @@ impl Agent {
 
     fn perform(&mut self, action: Action) {
         match action {
-            Action::RenewStamp => {
-                self.problems.set(ProblemKind::TimestampUpdateFailed, self.datapath.set_agent_stamp().err());
+            Action::RenewStamp { is_disturbed } => {
+                self.problems
+                    .set(ProblemKind::TimestampUpdateFailed, self.datapath.set_agent_stamp(is_disturbed).err());
             }
+            Action::ReportNodeState { node, from, to } => self.report_node_state(&node, from, to),
             Action::RestartHoldTimer => {
                 let pushed = self.datapath.push_deadline(self.settings.hold_time);
                 self.problems.set(ProblemKind::DeadlineUpdateFailed, pushed.err());
@@ -37,6 +40,7 @@ impl Agent {
                 self.scan_flows();
                 self.run_periodic_checks();
             }
+            Action::SaveSnapshot => self.save_snapshot(),
             Action::PublishTables(tables) => {
                 self.peers.publish_tables(tables);
                 if self.controller.state().inputs.listed_kinds.contains(&Kind::Leases) {
@@ -62,6 +66,23 @@ impl Agent {
             Action::RecordConflicts(records) => self.conflict_writer.set_desired(records),
             Action::WriteHolders(writes) => self.holder_writer.set_desired(writes),
             Action::PublishEvent(event) => self.allocator.publish_event(&event),
+        }
+    }
+
+    fn report_node_state(&self, node: &str, from: Option<NodeState>, to: NodeState) {
+        self.metrics.node_state_change(node, to);
+        let (from, state) = (from.map(NodeState::name), to.name());
+        match to {
+            NodeState::Up => info!(node, from, state, "node is up"),
+            NodeState::Stale => info!(node, from, state, "node forwards traffic, but its agent is absent or not ready"),
+            NodeState::Suspect => warn!(
+                node,
+                from,
+                state,
+                "node does not respond; new flows avoid it and its connections are kept. If it was only briefly \
+                 unreachable, raise --failure-detection-time"
+            ),
+            NodeState::Down => warn!(node, from, state, "node is down; connections to its pods may be reset"),
         }
     }
 

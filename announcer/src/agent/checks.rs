@@ -1,4 +1,4 @@
-//! Periodic work that affects no decision: the flow table scan, the snapshot, and the checks for this node's problems.
+//! Periodic work that affects no decision: the flow table scan, and the checks for this node's problems.
 
 use announcer_core::{
     forwarding::tunnels,
@@ -16,10 +16,9 @@ use super::{
 };
 
 impl Agent {
-    /// Updates the problems that no event reports.
+    /// Saves the cluster state snapshot, and polls for node problems that trigger no event, such as clock skew.
     pub(super) fn run_periodic_checks(&mut self) {
         let now = self.clock.now();
-        self.save_snapshot(now);
         self.delete_former_leases(now);
         self.problems.set(ProblemKind::ListenFailed, self.health.listen_errors());
         self.problems.set(ProblemKind::ClockSkew, self.health.clock_problem());
@@ -36,7 +35,7 @@ impl Agent {
         self.problems.replace(ProblemKind::HypervisorFirewall, tunnels::firewall_warning(self.controller.state(), now));
         let has_live_peer = self.controller.state().peering.peers.values().any(|peer| peer.agent == Liveness::Alive);
         let unreached = datagrams_problem(self.controller.state().hypervisor_firewall, self.settings.peer_port);
-        // Datapaths older than 0.2 do not answer probes over UDP, so a responding agent overrides the result.
+        // A responding agent proves that the port is open, whatever the last firewall trial found.
         self.problems.set(ProblemKind::PeerPortBlocked, unreached.filter(|_| !has_live_peer));
         let missing = self.controller.state().nodes_without_heartbeat(now).map(|node| {
             let message = format!(

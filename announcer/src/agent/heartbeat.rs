@@ -25,7 +25,7 @@ const V6_IN_V4: (u32, u32) = (6, 4);
 
 impl Agent {
     /// Deletes the heartbeat Leases that this machine created under a previous node name. The old Node object may still
-    /// exist, and would otherwise be reported as a dead node.
+    /// exist, and would otherwise be reported as a failed node.
     pub(super) fn delete_former_leases(&self, now: Moment) {
         for node in self.controller.state().former_names(now) {
             info!(node, "node was renamed; deleting the heartbeat Lease of its previous name");

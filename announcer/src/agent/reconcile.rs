@@ -1,4 +1,5 @@
-//! Runs one reconcile: lets the controller plan, programs the BPF maps, and updates everything that follows the plan.
+//! Runs one reconcile: the controller computes the forwarding plan, and the agent programs the BPF maps and updates
+//! everything else that depends on the plan.
 
 use std::time::Instant;
 

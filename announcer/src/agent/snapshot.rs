@@ -4,10 +4,11 @@
 use std::{
     io,
     path::{Path, PathBuf},
+    sync::Mutex,
     time::Duration,
 };
 
-use announcer_core::state::{Moment, StateEvent, snapshot::Snapshot};
+use announcer_core::state::{StateEvent, snapshot::Snapshot};
 use tokio::sync::mpsc;
 use tracing::{debug, info};
 
@@ -15,17 +16,8 @@ use super::tick::Agent;
 
 /// Name of the snapshot file in the run directory.
 pub(crate) const FILE: &str = "cluster";
-/// Minimum interval between snapshots, which take several megabytes with thousands of Services.
-const SAVE_INTERVAL: Duration = Duration::from_secs(15);
 /// Delay after startup before the saved snapshot is loaded, so that peers can first report newer state.
 const LOAD_DELAY: Duration = Duration::from_secs(3);
-
-/// The revision and time of the last saved snapshot.
-#[derive(Debug, Default)]
-pub(super) struct SavedRevision {
-    revisions: (u64, u64),
-    at: Moment,
-}
 
 /// Loads the snapshot saved before the agent restarted and sends it to the event loop. Newer data from the API server
 /// takes precedence.
@@ -38,36 +30,26 @@ pub(super) async fn load_snapshot(run_dir: PathBuf, events: mpsc::Sender<StateEv
 }
 
 impl Agent {
-    /// Saves the cluster state if it has changed, at most once per [`SAVE_INTERVAL`].
-    pub(super) fn save_snapshot(&mut self, now: Moment) {
-        if now.since(self.saved_revision.at) < SAVE_INTERVAL {
-            return;
-        }
-        if let Some((run_dir, bytes)) = self.unsaved_snapshot(now) {
-            tokio::task::spawn_blocking(move || write_or_log(run_dir, &bytes));
+    /// Saves the cluster state in the background.
+    pub(super) fn save_snapshot(&self) {
+        if let Some(snapshot) = Snapshot::of(self.controller.state()) {
+            let run_dir = self.settings.paths.run_dir.clone();
+            tokio::task::spawn_blocking(move || write_or_log(run_dir, &snapshot.to_bytes()));
         }
     }
 
     /// Saves the cluster state before the agent exits.
-    pub(super) fn save_final_snapshot(&mut self) {
-        if let Some((run_dir, bytes)) = self.unsaved_snapshot(self.clock.now()) {
-            write_or_log(run_dir, &bytes);
+    pub(super) fn save_final_snapshot(&self) {
+        if let Some(snapshot) = Snapshot::of(self.controller.state()) {
+            write_or_log(self.settings.paths.run_dir.clone(), &snapshot.to_bytes());
         }
-    }
-
-    fn unsaved_snapshot(&mut self, now: Moment) -> Option<(PathBuf, Vec<u8>)> {
-        let revisions = &self.controller.state().inputs.revisions;
-        let revisions = (revisions.cluster_revision(), revisions.last());
-        if self.saved_revision.revisions == revisions {
-            return None;
-        }
-        let snapshot = Snapshot::of(self.controller.state())?;
-        self.saved_revision = SavedRevision { revisions, at: now };
-        Some((self.settings.paths.run_dir.clone(), snapshot.to_bytes()))
     }
 }
 
 fn write_or_log(run_dir: PathBuf, bytes: &[u8]) {
+    // Two writers would mix their bytes in the temporary file.
+    static WRITER: Mutex<()> = Mutex::new(());
+    let _exclusive = WRITER.lock();
     if let Err(error) = write(&run_dir, bytes) {
         debug!("cannot save the cluster state snapshot: {error}");
     }

@@ -35,7 +35,10 @@ use crate::{
     links::{self, router_advertisements},
     nat::{self, NatRules},
     observe::{Observer, control, health::Health, http, metrics::Metrics, other_agents, remote_metrics},
-    peers::{self, probe::Prober},
+    peers::{
+        self,
+        probe::{Prober, Timing},
+    },
 };
 
 /// Capacity of the channel from the watches to the event loop. When it is full, the watches block; no events are
@@ -114,7 +117,8 @@ pub(super) async fn run(settings: Settings) -> anyhow::Result<()> {
     }
     let (metrics, query_observer) = (Arc::clone(&observer.metrics), observer.clone());
     let mut prober =
-        Prober::start(move || clock.now(), event_sender.clone()).context("cannot start the prober thread")?;
+        Prober::start(Timing::new(settings.failure_detection_time), move || clock.now(), event_sender.clone())
+            .context("cannot start the prober thread")?;
     let suspect_channels = prober.take_suspect_channels();
     let probe_state = ProbeState::new(prober);
     let peers = peers::start(

@@ -98,7 +98,7 @@ impl Agent {
                     let datapath = state.datapath_of(name);
                     NodeStatus {
                         name: name.clone(),
-                        alive: state.is_alive(name, now),
+                        state: state.node_state(name, now),
                         ready: heartbeat.report.ready,
                         leaving: heartbeat.report.leaving,
                         version: heartbeat.report.version.clone(),
@@ -124,7 +124,7 @@ impl Agent {
             self.controller.state().links.keys().filter(|link| self.datapath.is_in_place(link)).collect();
         let conflicts: BTreeMap<IpAddr, &ConflictingHost> = self.controller.conflicting_hosts().collect();
         let status = |(ip, decision): (&IpAddr, &VipDecision)| {
-            let lease = self.controller.state().vip_leases.get(ip);
+            let lease = self.controller.state().served_vip_lease(*ip);
             let conflict = conflicts.get(ip).copied().or_else(|| lease?.conflict.as_ref()).cloned();
             let answers = self.datapath.answers_on(*ip).filter(|link| in_place.contains(link));
             let services = lease.map(|lease| lease.services.clone()).unwrap_or_default();
@@ -167,8 +167,9 @@ impl Agent {
     }
 
     fn service(&self, name: &ObjectName, service: &Service, backends: Vec<(&Frontend, &Backend)>) -> ServiceStatus {
-        let claimed =
-            |ip: &IpAddr| self.controller.state().vip_leases.get(ip).is_some_and(|lease| lease.services.contains(name));
+        let claimed = |ip: &IpAddr| {
+            self.controller.state().served_vip_lease(*ip).is_some_and(|lease| lease.services.contains(name))
+        };
         let external = service.external_ips.iter().copied().filter(claimed);
         let mut addresses: Vec<IpAddr> = service.ingress.iter().map(|ingress| ingress.ip).collect();
         addresses.extend(external.filter(|ip| !service.ingress.iter().any(|ingress| ingress.ip == *ip)));
@@ -207,7 +208,7 @@ impl Agent {
     /// Returns the Services that have an IP address from announcer or are waiting for one.
     fn served_services(&self) -> impl Iterator<Item = (&ObjectName, &Service)> {
         let claimed: BTreeSet<&ObjectName> =
-            self.controller.state().vip_leases.values().flat_map(|lease| &lease.services).collect();
+            self.controller.state().served_vip_leases().flat_map(|(_, lease)| &lease.services).collect();
         self.controller.state().services.iter().filter(move |(name, service)| {
             claimed.contains(name)
                 || service.load_balancer
@@ -308,7 +309,7 @@ impl Agent {
         let mut counts = BTreeMap::new();
         for (vip, decision) in self.controller.election().vips.iter().filter(|(_, decision)| decision.leader.is_none())
         {
-            let services = self.controller.state().vip_leases.get(vip).map(|lease| &lease.services);
+            let services = self.controller.state().served_vip_lease(*vip).map(|lease| &lease.services);
             if services
                 .is_some_and(|all| matches!(announcement(self.controller.state(), *vip, all), BgpAnnouncement::By(_)))
             {

@@ -17,7 +17,6 @@ use super::{
     problems::Problems,
     service_events::{CapacityRefusals, LeaderEvents, ServicePaths},
     shutdown::Shutdown,
-    snapshot::SavedRevision,
 };
 use crate::{
     bgp::Speaker,
@@ -56,7 +55,6 @@ pub(super) struct Agent {
     pub(super) peers: peers::Handle,
     pub(super) probe_state: ProbeState,
     pub(super) shutdown: Shutdown,
-    pub(super) saved_revision: SavedRevision,
     pub(super) holder_writer: HolderWriter,
     pub(super) allocator: Allocator,
     pub(super) health_checks: HealthChecks,
@@ -95,7 +93,7 @@ impl Agent {
         let Workers { datapath, announcer, advertisements, speaker, dhcp, nat, peers, probe_state } = workers;
         let now = clock.now();
         Self {
-            controller: Controller::new(controller_settings(&settings), !datapath.attached().is_empty(), now),
+            controller: Controller::new(controller_settings(&settings), now),
             flow_scan: FlowScan::default(),
             problems: Problems::new(&settings.node_name),
             conflict_writer: ConflictWriter::start(api.client.clone(), &settings.namespace),
@@ -105,7 +103,6 @@ impl Agent {
             peers,
             probe_state,
             shutdown: Shutdown::default(),
-            saved_revision: SavedRevision::default(),
             holder_writer: HolderWriter::new(api.client.clone(), &settings.namespace),
             allocator: Allocator::start(api.client.clone(), settings.namespace.clone(), settings.node_name.clone()),
             health_checks: HealthChecks::start(),

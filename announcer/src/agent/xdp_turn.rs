@@ -32,7 +32,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nodes_change_xdp_attachment_in_non_overlapping_time_slots() {
+    fn nodes_reattach_xdp_one_at_a_time() {
         for nodes in 1..6 {
             let changes: Vec<(u64, usize)> = (1_000_000..1_000_000 + 15 * nodes as u64)
                 .flat_map(|second| (0..nodes).map(move |rank| (second, rank)))
@@ -47,7 +47,7 @@ mod tests {
     }
 
     #[test]
-    fn staggered_xdp_change_on_100_nodes_completes_within_five_minutes() {
+    fn rolling_xdp_reattach_on_100_nodes_completes_within_five_minutes() {
         let mut done = std::collections::BTreeSet::new();
         for second in 1_000_000..1_000_300 {
             let now: Vec<usize> = (0..100).filter(|rank| has_come(*rank, 100, Duration::from_secs(second))).collect();

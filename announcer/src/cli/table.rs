@@ -5,7 +5,7 @@ use std::fmt::Display;
 use announcer_core::{
     address_conflict::describe_conflict,
     names::CONDITION_ADDRESS_CONFLICT,
-    state::{AttachMode, Liveness},
+    state::{AttachMode, Liveness, NodeState},
 };
 use comfy_table::{Table, presets};
 
@@ -84,11 +84,11 @@ pub(super) fn status(status: &Status) -> String {
 }
 
 fn nodes(status: &Status) -> Table {
-    let mut nodes = table(&["NODE", "ALIVE", "AGENT", "DATAPATH", "READY", "LEAVING", "TABLES", "VERSION"]);
+    let mut nodes = table(&["NODE", "STATE", "AGENT", "DATAPATH", "READY", "LEAVING", "TABLES", "VERSION"]);
     for node in &status.nodes {
         nodes.add_row([
             node.name.as_str(),
-            yes_or_no(node.alive),
+            node.state.map_or("-", NodeState::name),
             liveness(node.agent),
             if node.agent_absent { "no agent" } else { liveness(node.data_path) },
             yes_or_no(node.ready),

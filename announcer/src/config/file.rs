@@ -39,6 +39,8 @@ pub struct FileSettings {
     pub namespace: Option<String>,
     #[serde(deserialize_with = "hold_time")]
     pub hold_time: Option<Duration>,
+    #[serde(deserialize_with = "failure_detection_time")]
+    pub failure_detection_time: Option<Duration>,
     pub classless: Option<Classless>,
     #[serde(deserialize_with = "classes")]
     pub classes: Vec<String>,
@@ -145,6 +147,10 @@ fn object<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<String>, 
 
 fn hold_time<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Duration>, D::Error> {
     scalar(deserializer, value::hold_time)
+}
+
+fn failure_detection_time<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Duration>, D::Error> {
+    scalar(deserializer, value::failure_detection_time)
 }
 
 fn flows<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u32>, D::Error> {

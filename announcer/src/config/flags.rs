@@ -64,6 +64,11 @@ pub struct Flags {
     #[arg(long, env = "ANNOUNCER_HOLD_TIME", value_name = "TIME", value_parser = value::hold_time)]
     pub hold_time: Option<Duration>,
 
+    /// How long another node must be silent before this node takes over its VIPs and new flows, from 100ms to 10s;
+    /// raise it on Wi-Fi, powerline and busy hypervisors [default: 120ms]
+    #[arg(long, env = "ANNOUNCER_FAILURE_DETECTION_TIME", value_name = "TIME", value_parser = value::failure_detection_time)]
+    pub failure_detection_time: Option<Duration>,
+
     /// Whether to handle Services without a loadBalancerClass; auto handles them unless another load balancer assigns
     /// their IPs [default: auto]
     #[arg(long, env = "ANNOUNCER_CLASSLESS", value_parser = value::classless())]

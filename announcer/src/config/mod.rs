@@ -13,7 +13,7 @@ pub use file::FileSettings;
 pub use flags::{Flags, PathFlags};
 pub use value::{CiliumObjects, ConflictDetection, LogFormat, Reply, Tunnel, UnservedPorts};
 
-use crate::datapath::attach::ModeSetting;
+use crate::{datapath::attach::ModeSetting, peers::probe::Timing};
 
 /// Default directory for pinned programs and maps.
 pub const DEFAULT_BPFFS: &str = "/sys/fs/bpf/announcer";
@@ -81,6 +81,8 @@ pub struct Settings {
     pub namespace: String,
     /// How long the datapath keeps forwarding without its agent.
     pub hold_time: Duration,
+    /// How long a peer's datapath must be silent before this node suspects it.
+    pub failure_detection_time: Duration,
     /// Whether to handle Services that have no `spec.loadBalancerClass`.
     pub classless: Classless,
     /// Values of `spec.loadBalancerClass` to handle in addition to announcer's own.
@@ -156,6 +158,10 @@ impl Settings {
             peer_key_secret: flags.peer_key_secret.or(file.peer_key_secret),
             namespace: flags.namespace.or(file.namespace).unwrap_or_else(|| DEFAULT_NAMESPACE.to_owned()),
             hold_time: flags.hold_time.or(file.hold_time).unwrap_or(DEFAULT_HOLD_TIME),
+            failure_detection_time: flags
+                .failure_detection_time
+                .or(file.failure_detection_time)
+                .unwrap_or(Timing::DEFAULT_DETECTION_TIME),
             classless: flags.classless.or(file.classless).unwrap_or_default(),
             classes,
             cilium_objects,

@@ -37,6 +37,7 @@ fn defaults_match_documented_values() {
     assert_eq!(settings.namespace, "announcer-system");
     assert_eq!(settings.peer_port, 7962);
     assert_eq!(settings.hold_time, Duration::from_secs(600));
+    assert_eq!(settings.failure_detection_time, Duration::from_millis(120));
     assert_eq!(settings.classless, Classless::Auto);
     assert_eq!((settings.unserved_ports, settings.reply), (UnservedPorts::Reject, Reply::Direct));
     assert_eq!(settings.reply_mark, 0x1000);
@@ -47,12 +48,14 @@ fn defaults_match_documented_values() {
 fn file_values_apply_when_flags_are_absent() {
     let file = file(
         "# settings\nnode-name: from-file\ninterface: [eth0, 'en.*']\nhold-time: 90s\nflows: 4096\nclassless: no\n\
-         run-dir: /run/x\nlisten: 0.0.0.0:1\nlog-format: json\nunserved-ports: drop\nreply: leader\n",
+         run-dir: /run/x\nlisten: 0.0.0.0:1\nlog-format: json\nunserved-ports: drop\nreply: leader\n\
+         failure-detection-time: 500ms\n",
     );
     let settings = Settings::merge(flags(&[]), file).unwrap();
     assert_eq!(settings.node_name, "from-file");
     assert_eq!(names(&settings), ["eth0", "en.*"]);
     assert_eq!(settings.hold_time, Duration::from_secs(90));
+    assert_eq!(settings.failure_detection_time, Duration::from_millis(500));
     assert_eq!(settings.flows, 4096);
     assert_eq!(settings.classless, Classless::No);
     assert_eq!(settings.paths.run_dir, PathBuf::from("/run/x"));
@@ -101,6 +104,8 @@ fn missing_kubeconfig_error_includes_path() {
 #[case::bad_expression("flows: 2048\ninterface: 'eth['", "eth[", "line 2")]
 #[case::bad_time("hold-time: soon", "10m", "line 1")]
 #[case::time_too_short("hold-time: 1s", "2s", "line 1")]
+#[case::detection_too_short("failure-detection-time: 99ms", "100ms to 10s", "line 1")]
+#[case::detection_without_unit("failure-detection-time: 120", "500ms", "line 1")]
 #[case::bad_listen("listen: here", "127.0.0.1:7962", "line 1")]
 #[case::bad_classless("classless: maybe", "maybe", "line 1")]
 #[case::bad_unserved_ports("unserved-ports: sometimes", "sometimes", "line 1")]
@@ -119,6 +124,7 @@ fn invalid_file_is_rejected_with_line_and_hint(#[case] text: &str, #[case] says:
 #[rstest]
 #[case::expression(&["--interface", "eth["], "regular expression")]
 #[case::time(&["--hold-time=-5m"], "10m")]
+#[case::detection_too_long(&["--failure-detection-time=11s"], "100ms to 10s")]
 #[case::namespace(&["--namespace", "Not_One"], "announcer-system")]
 fn invalid_flag_is_rejected_with_hint(#[case] line: &[&str], #[case] says: &str) {
     let error = parse(line).unwrap_err().to_string();

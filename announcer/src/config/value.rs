@@ -1,10 +1,12 @@
 //! Parses and validates setting values from flags, environment variables and the configuration file.
 
-use std::{net::SocketAddr, time::Duration};
+use std::{net::SocketAddr, ops::RangeInclusive, time::Duration};
 
 use announcer_core::{ipam::Classless, state::link_pattern::LinkPattern};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use serde::Deserialize;
+
+use crate::peers::probe::Timing;
 
 /// What to do with packets to a port that no Service exposes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum, Deserialize)]
@@ -71,10 +73,10 @@ pub enum LogFormat {
 
 /// Valid range of the datapath hold time. With a shorter time, a busy agent could fail to restart the timer before it
 /// expires. With a longer one, a node without an agent would forward with very stale state.
-const HOLD_TIMES: std::ops::RangeInclusive<Duration> = Duration::from_secs(2)..=Duration::from_secs(24 * 3600);
+const HOLD_TIMES: RangeInclusive<Duration> = Duration::from_secs(2)..=Duration::from_secs(24 * 3600);
 
 /// Valid range of the flow table size. 16 Mi flows use 2.25 GiB of kernel memory.
-const FLOWS: std::ops::RangeInclusive<u32> = 1_024..=16_777_216;
+const FLOWS: RangeInclusive<u32> = 1_024..=16_777_216;
 
 /// Parses `--classless`. Written by hand because the core crate, which defines `Classless`, does not depend on clap.
 pub(super) fn classless() -> impl TypedValueParser<Value = Classless> {
@@ -86,10 +88,17 @@ pub(super) fn classless() -> impl TypedValueParser<Value = Classless> {
 }
 
 pub(super) fn hold_time(text: &str) -> Result<Duration, String> {
-    let hint = "expected a duration from 2s to 24h, such as 10m or 90s";
+    duration(text, &HOLD_TIMES, "expected a duration from 2s to 24h, such as 10m or 90s")
+}
+
+pub(super) fn failure_detection_time(text: &str) -> Result<Duration, String> {
+    duration(text, &Timing::DETECTION_TIMES, "expected a duration from 100ms to 10s, such as 500ms or 2s")
+}
+
+fn duration(text: &str, range: &RangeInclusive<Duration>, hint: &str) -> Result<Duration, String> {
     let signed: jiff::SignedDuration = text.parse().map_err(|_| format!("invalid duration {text:?}: {hint}"))?;
     let time = Duration::try_from(signed).map_err(|_| format!("{text:?} is negative: {hint}"))?;
-    HOLD_TIMES.contains(&time).then_some(time).ok_or_else(|| format!("{text:?} is out of range: {hint}"))
+    range.contains(&time).then_some(time).ok_or_else(|| format!("{text:?} is out of range: {hint}"))
 }
 
 pub(super) fn interface(text: &str) -> Result<LinkPattern, String> {

@@ -18,7 +18,7 @@ const BPF_FS_MAGIC: u64 = 0xCAFE_4A11;
 /// removed.
 const UNFINISHED: &str = "unfinished";
 
-/// The pins of one BPF map layout version: `<bpffs>/v6/<MAP>` and `<bpffs>/v6/links/<interface>/{xdp,egress}`.
+/// The pins of one BPF map layout version: `<bpffs>/v7/<MAP>` and `<bpffs>/v7/links/<interface>/{xdp,egress}`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pins {
     root: PathBuf,
@@ -201,7 +201,7 @@ mod tests {
     #[test]
     fn dots_in_interface_names_are_escaped_in_pin_paths() {
         let pins = Pins::new(Path::new("/sys/fs/bpf/announcer"));
-        assert_eq!(pins.link("eth0.100"), Path::new("/sys/fs/bpf/announcer/v6/links/eth0%2E100"));
+        assert_eq!(pins.link("eth0.100"), Path::new("/sys/fs/bpf/announcer/v7/links/eth0%2E100"));
         assert_eq!(decoded(&encoded("a%2E.b")), "a%2E.b");
     }
 
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn marking_pin_directory_as_unfinished_or_finished_is_idempotent() {
+    fn marking_bpffs_directory_as_incomplete_or_complete_is_idempotent() {
         let dir = tempfile::tempdir().unwrap();
         let pins = Pins::new(dir.path());
         assert!(!pins.is_unfinished());

@@ -132,6 +132,11 @@ impl Maps {
         self.tables.forget_direct_clients();
     }
 
+    /// Overwrites the time of the last probe with the `NOT_UP` flag. Only for tests; the datapath maintains this time.
+    pub fn set_not_up_at(&mut self, at: Ticks) {
+        self.tables.set_not_up_at(at);
+    }
+
     /// Returns the number of packets with this outcome, summed over all CPUs.
     ///
     /// # Errors
@@ -325,6 +330,10 @@ impl Store for Maps {
     fn set_node(&mut self, index: u32, entry: &NodeEntry) -> Result<(), StoreError> {
         self.tables.set_node(index, entry);
         Ok(())
+    }
+
+    fn node(&self, index: u32) -> NodeEntry {
+        self.tables.node(index)
     }
 
     fn set_peer(&mut self, key: &PeerKey, entry: &PeerEntry) -> Result<(), StoreError> {

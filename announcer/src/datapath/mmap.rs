@@ -118,8 +118,8 @@ impl MappedWords {
                 );
                 return Err(io::Error::new(io::ErrorKind::InvalidData, message));
             }
-            // SAFETY: replaces a part of the mapping made above, within its bounds. The kernel rounds the length up to pages, as the
-            // map's is.
+            // SAFETY: replaces a part of the mapping made above, within its bounds. The kernel rounds the length up to
+            // pages, as the map's is.
             let mapped = unsafe {
                 let (at, flags) = (address.byte_add(*offset), libc::MAP_SHARED | libc::MAP_FIXED);
                 libc::mmap(at, bytes, protection, flags, map.fd().as_fd().as_raw_fd(), 0)
@@ -205,6 +205,7 @@ pub(super) const LINKS: Section<LinkEntry> = Section::new(offset_of!(Tables, hea
 pub(super) const FILTER: Section<BloomFilter> = Section::new(offset_of!(Tables, header.bloom_filter), 1);
 pub(super) const UDP_QUOTAS: Section<Quota> = Section::new(offset_of!(Tables, header.udp_quotas), 2);
 pub(super) const DIRECT_CLIENTS: Section<DirectClients> = Section::new(offset_of!(Tables, header.direct_clients), 1);
+pub(super) const NOT_UP_AT: Section<u64> = Section::new(offset_of!(Tables, header.not_up_at), 1);
 /// The hash index for looking up Services and VIPs, as a flat array of all bucket slots.
 pub(super) const HASH_INDEX: Section<u64> =
     Section::new(offset_of!(Tables, hash_index), BUCKETS * BUCKET_ENTRIES as u32);

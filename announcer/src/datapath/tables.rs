@@ -11,8 +11,8 @@ use super::{
     IndexPool,
     hash_index::{self, Full, vip_key},
     mmap::{
-        DIRECT_CLIENTS, ENDPOINTS, FILTER, LINKS, MappedWords, NODES, RUNTIME, SERVICES, SLOTS, TablesView, UDP_QUOTAS,
-        VIPS, WordStore,
+        DIRECT_CLIENTS, ENDPOINTS, FILTER, LINKS, MappedWords, NODES, NOT_UP_AT, RUNTIME, SERVICES, SLOTS, TablesView,
+        UDP_QUOTAS, VIPS, WordStore,
     },
 };
 
@@ -148,6 +148,10 @@ impl<W: WordStore> Tables<W> {
         self.memory.write(DIRECT_CLIENTS, 0, &Default::default());
     }
 
+    pub(super) fn set_not_up_at(&mut self, at: Ticks) {
+        self.memory.write(NOT_UP_AT, 0, &at.into());
+    }
+
     pub(super) fn filter(&self) -> BloomFilter {
         self.memory.read(FILTER, 0).unwrap_or_default()
     }
@@ -168,10 +172,14 @@ impl<W: WordStore> Tables<W> {
         self.memory.read_all(NODES)
     }
 
+    pub(super) fn node(&self, index: u32) -> NodeEntry {
+        self.memory.read(NODES, index).unwrap_or_default()
+    }
+
     pub(super) fn set_node(&mut self, index: u32, entry: &NodeEntry) {
         let current = self.memory.read(NODES, index).unwrap_or_default();
         if current.addr != entry.addr {
-            // Mark the node as absent first, so that no packet is sent to a partially written address.
+            // Remove the path first, so that no packet is sent to a partially written address.
             self.memory.write_part(NODES, index, 0, &0_u64);
             self.memory.write_part(NODES, index, offset_of!(NodeEntry, addr), &entry.addr);
         }

@@ -448,7 +448,7 @@ mod tests {
     }
 
     #[test]
-    fn tentative_addresses_are_not_reported() {
+    fn ipv6_addresses_still_in_duplicate_address_detection_are_omitted() {
         let table = patterns(&["eth0"]).table(&snapshot());
         let addresses: Vec<String> = table.links["eth0"].addresses.iter().map(ToString::to_string).collect();
         assert_eq!(addresses, ["192.0.2.5/24", "2001:db8::5/64"]);

@@ -64,10 +64,10 @@ pub(super) fn pin(
     let others = served(state, settings).filter(is_selected).map(|(name, _)| name);
     let apply = format!("kubectl apply -f FILE -l '{}'", bgp::NOT_LAST);
     Some(Step {
-        text: "Wait until announcer announces each Cilium Gateway from its current node, so that connections \
-             survive. Then apply the other policies; until then, Gateways cannot fail over. If Cilium's agents \
-             have restarted since these objects were generated, the Gateways may have moved: generate and apply \
-             the objects again before the previous step."
+        text: "If the Cilium agents have restarted since you generated these objects, the Gateway IPs may have \
+             moved; generate and apply the objects again first. To preserve connections, wait until announcer \
+             announces each Cilium Gateway from its current node. Then apply the remaining policies with the \
+             command below. Gateways cannot fail over until you apply them."
             .to_owned(),
         commands: waits(&services).chain([apply]).chain(waits(others)).collect(),
     })
@@ -120,7 +120,7 @@ mod tests {
     };
 
     #[test]
-    fn only_cilium_gateway_services_get_current_node_as_preferred_node() {
+    fn migration_pins_only_cilium_gateway_vips_to_their_current_node() {
         let lease = |service: &str| {
             format!(
                 "---\n{{kind: Lease, metadata: {{name: cilium-l2announce-web-{service}}}, spec: {{holderIdentity: n2}}}}\n"

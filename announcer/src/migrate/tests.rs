@@ -12,7 +12,7 @@ fn commands(provider: Provider, yaml: &str) -> Vec<String> {
 }
 
 #[test]
-fn bgp_config_is_applied_between_service_takeover_and_speaker_shutdown() {
+fn migration_configures_bgp_before_stopping_old_speaker() {
     let cilium = "{kind: CiliumBGPClusterConfig, metadata: {name: home}, spec: {bgpInstances: [{name: main, localASN: 1, \
                   peers: [{name: tor, peerASN: 2, peerAddress: 10.0.0.254}]}]}}";
     let metallb = "{kind: BGPPeer, metadata: {name: tor}, spec: {myASN: 1, peerASN: 2, peerAddress: 10.0.0.254}}";

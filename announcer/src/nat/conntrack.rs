@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn only_udp_flows_that_reach_no_serving_endpoint_are_stale() {
+    fn udp_conntrack_entry_is_stale_unless_its_endpoint_is_serving() {
         let mut flows = UdpFlows::default();
         flows.set_services(&service(VIP, &PODS[..1]));
         let is_stale = |to, pod| flows.is_stale(&entry(conntrack::Protocol::Udp, to, pod));
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn conntrack_is_checked_after_removals_but_not_after_additions() {
+    fn conntrack_cleanup_runs_when_endpoints_are_removed_but_not_added() {
         let mut flows = UdpFlows::default();
         let mut is_checked = |services| {
             flows.set_services(&services);
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn flows_of_service_that_only_previous_table_lists_are_stale() {
+    fn conntrack_entries_of_service_deleted_during_agent_restart_are_stale() {
         for (vip, pod) in [(VIP, PODS[0]), ("[2001:db8::1]:53", "[fd00:244::1]:5353")] {
             let mut flows = UdpFlows::default();
             let elements = services::elements(&service(vip, &[pod]));

@@ -22,8 +22,8 @@ pub enum Error {
     )]
     Conntrack { source: io::Error },
     #[error(
-        "cannot check whether this node masquerades: {source}; leaving the nftables chain that exempts replies \
-         from masquerading unchanged"
+        "cannot check whether this node masquerades traffic: {source}; the nftables masquerade exemption \
+         chain was not changed"
     )]
     Inspect { source: io::Error },
     #[error(

@@ -41,8 +41,8 @@ impl<T: NetlinkSerializable + NetlinkDeserializable> Netlink<T> {
         self.request_filtered(requests, |_| true)
     }
 
-    /// Sends `requests` like [`Self::request`], but collects only the responses that `is_wanted` accepts, so that a large
-    /// dump is never in memory as a whole.
+    /// Sends `requests` like [`Self::request`], but collects only the responses that `is_wanted` accepts, so that a
+    /// large dump is never in memory as a whole.
     pub(super) fn request_filtered(
         &self,
         requests: Vec<Request<T>>,

@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn nftables_chain_counts_as_installed_only_with_both_rules_and_matching_mark() {
+    fn incomplete_or_outdated_nftables_chain_is_not_considered_installed() {
         let rules = |mark: u32| -> Vec<Message> {
             let is_rule = |m: &Message| matches!(m.inner, NetfilterMessageInner::NfTables(NfTablesMessage::NewRule(_)));
             install(mark, &Elements::new()).into_iter().map(|(_, message)| message).filter(is_rule).collect()

@@ -50,7 +50,7 @@ pub struct Connections {
 pub enum DiagnosticResponse {
     /// The result for each frame.
     Tried(Vec<Tried>),
-    /// The state of the selected connections.
+    /// The state of the client's connections that the request selected.
     Observed(Observation),
 }
 

@@ -8,6 +8,7 @@ use std::{
 };
 
 use announcer_core::election::Reason;
+use announcer_core::state::NodeState;
 use announcer_core::state::{AttachMode, ConflictingHost, ObjectName};
 use announcer_ebpf::abi::Outcome;
 use prometheus_client::{
@@ -99,6 +100,14 @@ pub struct Takeover {
     pub reason: &'static str,
 }
 
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+pub struct StateChange {
+    /// The other node.
+    pub peer: String,
+    /// The state that the node entered.
+    pub state: &'static str,
+}
+
 /// The Prometheus registry, and the metrics that are updated on events instead of at scrape time.
 #[derive(Debug)]
 pub struct Metrics {
@@ -111,6 +120,7 @@ pub struct Metrics {
     peer_datagrams: Family<Datagram, Counter>,
     takeovers: Family<Takeover, Counter>,
     takeover_seconds: Histogram,
+    node_state_changes: Family<StateChange, Counter>,
     /// Unix time of the last complete sync of the cluster state to the BPF maps.
     pub last_sync: Gauge<f64, AtomicU64>,
 }
@@ -127,9 +137,15 @@ impl Default for Metrics {
         let peer_datagrams = Family::<Datagram, Counter>::default();
         let takeovers = Family::<Takeover, Counter>::default();
         // Prometheus sees no increase in a series that begins with 1.
-        for reason in
-            [Reason::Vacant, Reason::HolderDead, Reason::HolderIneligible, Reason::HolderOverloaded, Reason::FailBack]
-        {
+        for reason in [
+            Reason::Vacant,
+            Reason::HolderDead,
+            Reason::HolderIneligible,
+            Reason::HolderPartitioned,
+            Reason::HolderOverloaded,
+            Reason::FailBack,
+            Reason::LocalEndpoint,
+        ] {
             drop(takeovers.get_or_create(&Takeover { reason: reason.name() }));
         }
         let last_sync = Gauge::default();
@@ -144,6 +160,9 @@ impl Default for Metrics {
         registry.register_with_unit("apply", "Time taken to write the BPF maps", Unit::Seconds, apply_seconds.clone());
         let help = "Number of times this node became the leader for a VIP, by reason";
         registry.register("takeovers", help, takeovers.clone());
+        let node_state_changes = Family::<StateChange, Counter>::default();
+        let help = "Number of times another node entered a state (up, stale, suspect or down), as seen by this node";
+        registry.register("node_state_changes", help, node_state_changes.clone());
         let help = "Failover time until this node announces a VIP, measured from the previous leader's last response if \
              it failed, otherwise from the election";
         registry.register_with_unit("takeover", help, Unit::Seconds, takeover_seconds.clone());
@@ -175,6 +194,7 @@ impl Default for Metrics {
             peer_datagrams,
             takeovers,
             takeover_seconds,
+            node_state_changes,
             last_sync,
         }
     }
@@ -200,6 +220,14 @@ impl Metrics {
         if reason != Reason::Vacant {
             self.takeover_seconds.observe(took.as_secs_f64());
         }
+    }
+
+    /// Counts that the node `peer` has entered `state`.
+    pub fn node_state_change(&self, peer: &str, state: NodeState) {
+        let labels = |state: NodeState| StateChange { peer: peer.to_owned(), state: state.name() };
+        // Prometheus sees no increase in a series that begins with 1.
+        drop(self.node_state_changes.get_or_create(&labels(NodeState::Suspect)));
+        self.node_state_changes.get_or_create(&labels(state)).inc();
     }
 
     /// Records a complete sync of the cluster state to the BPF maps.
@@ -386,6 +414,7 @@ pub(crate) mod tests {
         metrics.peer_datagram(Err(Refused::WrongKey));
         metrics.plan_seconds.observe(0.001);
         metrics.takeover(Reason::HolderDead, Duration::from_millis(3));
+        metrics.node_state_change("n2", NodeState::Suspect);
         let readings = Readings {
             outcomes: Outcome::ALL.iter().map(|outcome| (*outcome, 7)).collect(),
             vips: vec![VipReading {
@@ -443,6 +472,7 @@ pub(crate) mod tests {
             "announcer_pool_addresses{pool=\"lan\",family=\"ipv4\",state=\"free\"} 27",
             "announcer_takeovers_total{reason=\"holder_dead\"} 1",
             "announcer_takeover_seconds_count 1",
+            "announcer_node_state_changes_total{peer=\"n2\",state=\"suspect\"} 1",
             "announcer_vips_without_leader{reason=\"no_policy\"} 2",
             "announcer_service_kernel_path{namespace=\"shop\",service=\"web\"} 1",
             "announcer_vip_conflict{vip=\"192.0.2.11\",mac=\"02:00:00:00:00:09\",link=\"eth0\"} 1",

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use announcer_core::{
     problem::Problem,
-    state::{AttachMode, ConflictingHost, Liveness, Mac},
+    state::{AttachMode, ConflictingHost, Liveness, Mac, NodeState},
 };
 use serde::{Deserialize, Serialize};
 
@@ -100,8 +100,8 @@ pub struct LinkStatus {
 #[serde(rename_all = "camelCase")]
 pub struct NodeStatus {
     pub name: String,
-    /// Whether the node is alive, according to probes or its heartbeat.
-    pub alive: bool,
+    /// The node's state, as seen by this agent. `None` until a probe or a Lease renewal provides evidence.
+    pub state: Option<NodeState>,
     /// Whether the node reports that its datapath is ready for traffic.
     pub ready: bool,
     pub leaving: bool,

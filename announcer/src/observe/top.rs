@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn rates_use_each_nodes_own_clock() {
+    fn traffic_rates_are_unaffected_by_clock_offsets_between_nodes() {
         let before = all([("a", node(1_000, [100, 6_400])), ("b", node(70_000, [7, 70]))]);
         let after = all([("a", node(3_000, [300, 19_200])), ("b", node(74_000, [47, 470]))]);
         let rates = &rates(&before, &after)[&VIP];

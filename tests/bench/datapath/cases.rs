@@ -10,8 +10,8 @@ use std::{
 use announcer_ebpf::bench::{KNOWN, MANY, NEW, PAIRS, SAME};
 use announcer_ebpf::{
     abi::{
-        FlowEntry, FlowTableKey, HalfOpenFlow, NODE_ALIVE, NODE_PRESENT, NodeEntry, Outcome, RUNTIME_CAPTURING,
-        Runtime, ServiceEntry, map,
+        FlowEntry, FlowTableKey, HalfOpenFlow, NODE_HAS_PATH, NODE_UP, NodeEntry, Outcome, RUNTIME_CAPTURING, Runtime,
+        ServiceEntry, map,
     },
     conntrack::Phase,
 };
@@ -200,7 +200,7 @@ fn services(rig: &mut Rig, entry: ServiceEntry) -> Result<()> {
 fn leading(rig: &mut Rig) -> Result<()> {
     for node in 1..=NODES {
         let mac = [0x02, 0x0d, 0xe0, 0x02, 0, node as u8];
-        let entry = NodeEntry { mac, flags: NODE_PRESENT | NODE_ALIVE, ..NodeEntry::default() };
+        let entry = NodeEntry { mac, flags: NODE_HAS_PATH | NODE_UP, ..NodeEntry::default() };
         rig.node_entry(node.into(), entry)?;
     }
     let owners: Vec<u16> = (0..ROWS).map(|row| 1 + (row as u16).wrapping_mul(40_503) % NODES).collect();

@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn failover_benchmark_target_limits_both_median_and_maximum_outage() {
+    fn failover_benchmark_fails_if_median_or_maximum_outage_exceeds_target() {
         assert!(row(Fault::LeaderPower3, &[250, 299, 499]).is_met());
         assert!(!row(Fault::LeaderPower3, &[250, 299, 500]).is_met());
         assert!(!row(Fault::LeaderPower3, &[250, 300, 300]).is_met());

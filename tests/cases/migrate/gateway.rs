@@ -33,7 +33,7 @@ const HOLDER: u8 = 1;
 /// Maximum request latency. It is shorter than the initial SYN retransmission timeout, so that a single lost packet
 /// fails the test.
 const MAX_DELAY: Duration = Duration::from_millis(900);
-/// Maximum time for a stale connection to be reset. Nodes drop TCP segments without a flow entry for 8 s after a Maglev
+/// Maximum time for a stale connection to be reset. Nodes drop TCP segments without a flow entry for 3 s after a Maglev
 /// table change, and reset the connection on the next retransmission.
 const RESET_WITHIN: Duration = Duration::from_secs(20);
 const PROBE_INTERVAL: Duration = Duration::from_millis(40);

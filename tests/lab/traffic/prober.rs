@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn disruption_lasts_until_losses_stop() {
+    fn nearby_packet_losses_are_measured_as_one_disruption() {
         let calm = Duration::from_millis(100);
         for (requests, disruption) in
             [("..", 0), (".x.xx..x...", 140), ("x..........xx.", 40), (".x.x", 45), ("xxx", 45)]

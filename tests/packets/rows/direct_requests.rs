@@ -198,24 +198,18 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
     let (usual, old) =
         (syn.clone().source(lan.stranger, CLIENT_PORT), segment.clone().destination(lan.stranger, CLIENT_PORT));
     rows.extend([
-        Row::new(
-            "pod's ACK on stale connection gets VIP as source if client never connected to pod IP",
-            with_node_port,
-        )
-        .ingress(usual.clone(), delivered(DeliveredNew, lan.at_pod(usual, 0)))
-        .egress(old.clone(), of_vip(&old)),
+        Row::new("pod's ACK on stale connection is source-NATed to VIP", with_node_port)
+            .ingress(usual.clone(), delivered(DeliveredNew, lan.at_pod(usual, 0)))
+            .egress(old.clone(), of_vip(&old)),
         connected("spoofed SYN does not change source port of half-closed connection")
             .egress(pod_fin.clone(), of_vip(&pod_fin))
             .ingress(syn.clone(), new)
             .egress(segment.clone(), of_vip(&segment))
             .ingress(syn.clone(), known(&syn))
             .ingress(data.clone(), known(&data)),
-        Row::new(
-            "reply on connection picked up mid-stream gets VIP as source despite TCP sequence gap",
-            with_node_port,
-        )
-        .ingress(data.clone(), delivered(DeliveredUnknown, lan.at_pod(data.clone(), 0)))
-        .egress(far_ahead.clone(), of_vip(&far_ahead)),
+        Row::new("reply is source-NATed to VIP on connection picked up mid-stream", with_node_port)
+            .ingress(data.clone(), delivered(DeliveredUnknown, lan.at_pod(data.clone(), 0)))
+            .egress(far_ahead.clone(), of_vip(&far_ahead)),
         Row::new("retransmitted SYN is remapped to new source port after each port collision", with_node_port).then(
             "three ports are tried",
             move |rig| {
@@ -238,7 +232,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
     rows.extend([
         Row::new("reopened connection reuses its remapped source port", with_node_port)
             .then("it is reopened", reopen_moved),
-        Row::new("connection to pod IP is not translated after its source port was used for two VIPs", with_node_port)
+        Row::new("direct connection to pod IP is not NATed after source port reuse", with_node_port)
             .then("it is reopened", reopen_shared),
         Row::new("reopened VIP flow does not hijack connection to another pod's IP", with_node_port)
             .then("it is reopened", reopen_at_another_pod),
@@ -258,7 +252,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             .ingress(Packet::syn((NODE_MACS[1], lan.nodes[1], CLIENT_PORT), ways[0].1), pass(NotOurs))
             .then("the SYN is spoofed", move |rig| port_at_pod(rig, &of_node).map(drop))
             .egress(to_node, pass(ReplyNotOurs)),
-        Row::new("SYN relayed by peer does not count as connection to pod IP", with_node_port)
+        Row::new("SYN forwarded by peer node is not mistaken for direct connection to pod", with_node_port)
             .ingress(Packet::syn((NODE_MACS[1], lan.stranger, 40_001), ways[0].1), pass(NotOurs))
             .then("the client connects to the VIP", move |rig| port_at_pod(rig, &passed_on).map(drop))
             .egress(to_stranger.clone(), of_vip(&to_stranger)),

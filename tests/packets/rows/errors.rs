@@ -73,7 +73,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
         })
         .ingress(
             by_leader.clone(),
-            handed(HandoverForwarded, by_leader.clone().forwarded(OWN, NODE_MACS[2]).handed(0x88b5, 1)),
+            handed(HandoverForwarded, by_leader.clone().forwarded(OWN, NODE_MACS[2]).handed(0x88b5, 0)),
         ),
         known(lan, "handed-over ICMP error is delivered to pod").ingress(
             by_leader.clone().hop(NODE_MACS[2], OWN).handed(0x88b5, 1),

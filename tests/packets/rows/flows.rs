@@ -192,7 +192,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             })
             .egress(datagram.clone(), sent_on(&datagram))
             .then("a stream", only_in(Table::Full, UDP)),
-        opened("client RST with valid sequence number is trusted until invalid RST or pod traffic follows")
+        opened("valid client RST is disregarded if pod keeps sending")
             .ingress(data.clone(), known(&data))
             .ingress(own_rst.clone(), known(&own_rst))
             .then("expected sequence number", phase(Phase::ValidatedReset))

@@ -35,7 +35,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
     let [first, middle, last] = parts(Packet::udp(lan.from(), lan.to()));
     let by_leader = |packet: &Packet| packet.clone().hop(NODE_MACS[1], OWN);
     let at_pod = |packet: &Packet| lan.at_pod(by_leader(packet), 0);
-    let on_to_two = |packet: &Packet, kind| by_leader(packet).forwarded(OWN, NODE_MACS[2]).handed(kind, 1);
+    let on_to_two = |packet: &Packet, kind| by_leader(packet).forwarded(OWN, NODE_MACS[2]).handed(kind, 0);
     vec![
         Row::new("later fragments are forwarded to same node as first fragment", on_node_one)
             .ingress(first.clone(), forwarded(to_one(first.clone())))
@@ -54,10 +54,16 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             .ingress(last.clone(), dropped(DropFragment)),
         Row::new("all fragments of new flow are handed over to same node", |rig| {
             rig.pods()?;
-            rig.services(with_list(&[0, 2], TableRef::default())?)
+            rig.services(with_list(&[2], TableRef::default())?)
         })
-        .ingress(by_leader(&first), handed(HandoverNewFlow, on_to_two(&first, 0x88b6)))
-        .ingress(by_leader(&last), handed(HandoverNewFlow, on_to_two(&last, 0x88b6))),
+        .ingress(
+            by_leader(&first).handed(0x88b5, 1).hop(NODE_MACS[2], OWN),
+            handed(HandoverNewFlow, on_to_two(&first, 0x88b6)),
+        )
+        .ingress(
+            by_leader(&last).handed(0x88b5, 1).hop(NODE_MACS[2], OWN),
+            handed(HandoverNewFlow, on_to_two(&last, 0x88b6)),
+        ),
         Row::new("all fragments of unknown flow are handed over to same node", |rig| {
             rig.pods()?;
             rig.services(with_list(&[0, 2], one(1))?)

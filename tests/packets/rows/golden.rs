@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use announcer_ebpf::abi::{FlowKey, NODE_ALIVE, NODE_PRESENT, NodeEntry, Runtime, SERVICE_AFFINITY, ServiceEntry};
+use announcer_ebpf::abi::{FlowKey, NODE_HAS_PATH, NODE_UP, NodeEntry, Runtime, SERVICE_AFFINITY, ServiceEntry};
 use announcer_ebpf::hash;
 use anyhow::{Result, ensure};
 
@@ -60,7 +60,7 @@ pub fn golden_flows_have_their_rows() -> Result<()> {
     let runtime = rig.read_runtime()?;
     rig.runtime(Runtime { flow_hash_key: GOLDEN_KEY, ..runtime })?;
     for node in 1..=100 {
-        let flags = NODE_PRESENT | NODE_ALIVE;
+        let flags = NODE_HAS_PATH | NODE_UP;
         rig.node_entry(node, NodeEntry { mac: mac(node), flags, ..NodeEntry::default() })?;
     }
     let vips: [IpAddr; 2] = ["10.25.150.222".parse()?, "2001:db8::222".parse()?];
@@ -95,7 +95,7 @@ pub fn datapath_hash_matches_user_space() -> Result<()> {
         rig.set_up()?;
         rig.pods()?;
         for node in 1..=NODES {
-            let flags = NODE_PRESENT | NODE_ALIVE;
+            let flags = NODE_HAS_PATH | NODE_UP;
             rig.node_entry(node, NodeEntry { mac: mac(node), flags, ..NodeEntry::default() })?;
         }
         for (base, rows) in SIZES {

@@ -3,10 +3,10 @@
 
 use announcer_ebpf::{
     abi::{
-        EarlierTable, NODE_PRESENT,
+        EarlierTable, NODE_DOWN, NODE_HAS_PATH,
         Outcome::{
-            DeliveredKnown, DeliveredNew, DeliveredUnknown, DropMalformed, DropNoBackend, DropTablesChanging, DropTtl,
-            DropUnknownService, DropUntrustedHandover, HandoverForwarded, HandoverNewFlow, NotOurs,
+            DeliveredKnown, DeliveredNew, DeliveredUnknown, DropMalformed, DropNoBackend, DropSearchIncomplete,
+            DropTtl, DropUnknownService, DropUntrustedHandover, HandoverForwarded, HandoverNewFlow, NotOurs,
         },
         POLICY_COPYING, ServiceEntry, TableRef,
     },
@@ -24,24 +24,31 @@ use crate::packets::{
 };
 
 /// EtherType of a handover that looks for an existing flow (IEEE 802 Local Experimental EtherType 1).
-const HANDED: u16 = 0x88b5;
+pub(super) const HANDED: u16 = 0x88b5;
 /// EtherType of a handover that the receiver must accept as a new flow (IEEE 802 Local Experimental EtherType 2).
 pub(super) const NEW_FLOW: u16 = 0x88b6;
 
+// The search states on the wire.
+pub(super) const FIRST_SWEEP: u8 = 0;
+pub(super) const SECOND_SWEEP: u8 = 1;
+pub(super) const INCOMPLETE: u8 = 2;
+pub(super) const LAST_RESORT: u8 = 4;
+const RETURNED: u8 = 6;
+
 /// Sets up the Service with `owners` as its current and previous backend nodes, newest first, and pod 0 as the only
 /// local endpoint.
-fn list<const N: usize>(owners: [u32; N]) -> impl Fn(&mut Rig) -> Result<()> {
+pub(super) fn list<const N: usize>(owners: [u32; N]) -> impl Fn(&mut Rig) -> Result<()> {
     move |rig| rig.services(with_list(&owners, one(1))?)
 }
 
-/// Builds the handover frame that this node receives from `sender`, with hop count `hop`.
-fn handed(packet: Packet, sender: usize, ether_type: u16, hop: u8) -> Packet {
-    packet.hop(NODE_MACS[sender], OWN).handed(ether_type, hop)
+/// Builds the handover frame that this node receives from `sender`, in the search state `search`.
+pub(super) fn handed(packet: Packet, sender: usize, ether_type: u16, search: u8) -> Packet {
+    packet.hop(NODE_MACS[sender], OWN).handed(ether_type, search)
 }
 
 /// Builds the handover frame that this node sends to `node`.
-fn on_to(packet: Packet, node: usize, ether_type: u16, hop: u8) -> Packet {
-    packet.forwarded(OWN, NODE_MACS[node]).handed(ether_type, hop)
+pub(super) fn on_to(packet: Packet, node: usize, ether_type: u16, search: u8) -> Packet {
+    packet.forwarded(OWN, NODE_MACS[node]).handed(ether_type, search)
 }
 
 /// Serializes a handover frame as GSO or TSO would: the IPv4 header checksum is recomputed over the modified version
@@ -65,15 +72,15 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
     rows
 }
 
-fn data(lan: &Lan) -> Packet {
+pub(super) fn data(lan: &Lan) -> Packet {
     Packet::tcp(lan.via_leader(), lan.to()).ttl(63).payload(*b"data")
 }
 
-fn udp(lan: &Lan) -> Packet {
+pub(super) fn udp(lan: &Lan) -> Packet {
     Packet::udp(lan.via_leader(), lan.to()).ttl(63).payload(*b"data")
 }
 
-fn syn(lan: &Lan) -> Packet {
+pub(super) fn syn(lan: &Lan) -> Packet {
     Packet::syn(lan.via_leader(), lan.to())
 }
 
@@ -87,63 +94,74 @@ fn walking(lan: &'static Lan) -> Vec<Row> {
     vec![
         Row::new("packet without flow entry is handed over to previous backend node", Rig::pods)
             .then("list 0 2", list([0, 2]))
-            .ingress(data(), sent(HandoverForwarded, on_to(data(), 2, HANDED, 1)))
-            .ingress(udp(), sent(HandoverForwarded, on_to(udp(), 2, HANDED, 1))),
-        Row::new("handover wraps around at end of backend node list", Rig::pods)
-            .then("list 2 0", list([2, 0]))
-            .ingress(data(), sent(HandoverForwarded, on_to(data(), 2, HANDED, 1))),
-        Row::new("handover includes leader if it is a previous backend node", Rig::pods)
-            .then("list 0 1", list([0, 1]))
-            .ingress(data(), sent(HandoverForwarded, on_to(data(), 1, HANDED, 1))),
-        Row::new("repeated handover increments hop count", Rig::pods)
-            .then("list 1 0 2", list([1, 0, 2]))
-            .ingress(handed(data(), 1, HANDED, 1), sent(HandoverForwarded, on_to(data(), 2, HANDED, 2))),
-        Row::new("handover never returns frame to its sender", Rig::pods)
-            .then("list 0 1 2", list([0, 1, 2]))
-            .ingress(handed(data(), 1, HANDED, 1), sent(HandoverForwarded, on_to(data(), 2, HANDED, 2))),
-        Row::new("node that is not a backend for flow hands over to current backend node first", Rig::pods)
-            .then("list 1 2", list([1, 2]))
-            .ingress(data(), sent(HandoverForwarded, on_to(data(), 1, HANDED, 1)))
-            .ingress(handed(data(), 1, HANDED, 1), sent(HandoverForwarded, on_to(data(), 2, HANDED, 2)))
-            .ingress(handed(data(), 2, HANDED, 2), sent(HandoverForwarded, on_to(data(), 1, HANDED, 3))),
-        Row::new("handover skips dead backend nodes", Rig::pods)
-            .then("list 0 1 2", list([0, 1, 2]))
-            .then("node 1 is dead", |rig| rig.node(1, NODE_PRESENT))
-            .ingress(data(), sent(HandoverForwarded, on_to(data(), 2, HANDED, 1))),
-        Row::new("handover visits each backend node only once", Rig::pods)
-            .then("list 0 0 2 0 2", list([0, 0, 2, 0, 2]))
-            .ingress(data(), sent(HandoverForwarded, on_to(data(), 2, HANDED, 1)))
+            .ingress(data(), sent(HandoverForwarded, on_to(data(), 2, HANDED, FIRST_SWEEP)))
+            .ingress(udp(), sent(HandoverForwarded, on_to(udp(), 2, HANDED, FIRST_SWEEP))),
+        Row::new("flow lookup across nodes starts at lowest-ranked backend node", Rig::pods)
+            .then("list 0 2 1", list([0, 2, 1]))
+            .ingress(data(), sent(HandoverForwarded, on_to(data(), 1, HANDED, FIRST_SWEEP)))
+            .then("this node is not an owner", list([2, 1]))
+            .ingress(data(), sent(HandoverForwarded, on_to(data(), 1, HANDED, FIRST_SWEEP))),
+        Row::new("flow lookup across nodes proceeds in ascending node rank", Rig::pods)
+            .then("list 2 0 1", list([2, 0, 1]))
             .ingress(
-                handed(data(), 1, HANDED, 2),
-                delivered(DeliveredUnknown, lan.at_pod(data().hop(NODE_MACS[1], OWN), 0)),
+                handed(data(), 1, HANDED, FIRST_SWEEP),
+                sent(HandoverForwarded, on_to(data(), 2, HANDED, FIRST_SWEEP)),
+            )
+            .ingress(
+                handed(data(), 1, HANDED, SECOND_SWEEP),
+                sent(HandoverForwarded, on_to(data(), 2, HANDED, SECOND_SWEEP)),
             ),
+        Row::new("second pass of flow lookup restarts at lowest-ranked node", Rig::pods)
+            .then("list 0 1 2 1 2", list([0, 1, 2, 1, 2]))
+            .ingress(
+                handed(data(), 2, HANDED, FIRST_SWEEP),
+                sent(HandoverForwarded, on_to(data(), 1, HANDED, SECOND_SWEEP)),
+            ),
+        Row::new("flow lookup across nodes skips unresponsive nodes", Rig::pods)
+            .then("list 0 1 2", list([0, 1, 2]))
+            .then("node 1 is Down", |rig| rig.node(1, NODE_HAS_PATH | NODE_DOWN))
+            .ingress(data(), sent(HandoverForwarded, on_to(data(), 2, HANDED, FIRST_SWEEP)))
+            .then("node 1 is Suspect", |rig| rig.node(1, NODE_HAS_PATH))
+            .ingress(data(), sent(HandoverForwarded, on_to(data(), 2, HANDED, INCOMPLETE))),
+        Row::new("flow lookup reaches backend node in oldest of 17 Maglev tables", Rig::pods)
+            .then("node 2 is only in the oldest", list([0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 2]))
+            .ingress(data(), sent(HandoverForwarded, on_to(data(), 2, HANDED, FIRST_SWEEP))),
         Row::new("Maglev table replaced an hour ago is still used for TCP and UDP handover", Rig::pods)
             .then("superseded an hour ago", |rig| {
                 let mut entry = with_list(&[0, 2], one(1))?;
                 entry.earlier[0] = EarlierTable { table: one(2), superseded: ago(3_600_000)? };
                 rig.services(entry)
             })
-            .ingress(data(), sent(HandoverForwarded, on_to(data(), 2, HANDED, 1)))
-            .ingress(udp(), sent(HandoverForwarded, on_to(udp(), 2, HANDED, 1))),
+            .ingress(data(), sent(HandoverForwarded, on_to(data(), 2, HANDED, FIRST_SWEEP)))
+            .ingress(udp(), sent(HandoverForwarded, on_to(udp(), 2, HANDED, FIRST_SWEEP))),
         Row::new("spoofed SYN does not steal connection from previous backend node", Rig::pods)
             .then("list 0 2", list([0, 2]))
             .ingress(syn(lan), delivered(DeliveredNew, lan.at_pod(syn(lan), 0)))
-            .ingress(acknowledging(70_001), sent(HandoverForwarded, on_to(acknowledging(70_001), 2, HANDED, 1)))
+            .ingress(
+                acknowledging(70_001),
+                sent(HandoverForwarded, on_to(acknowledging(70_001), 2, HANDED, FIRST_SWEEP)),
+            )
             .egress(accepted.clone(), replied(accepted.clone().source(lan.vip, PORT)))
-            .ingress(acknowledging(69_999), sent(HandoverForwarded, on_to(acknowledging(69_999), 2, HANDED, 1)))
+            .ingress(
+                acknowledging(69_999),
+                sent(HandoverForwarded, on_to(acknowledging(69_999), 2, HANDED, FIRST_SWEEP)),
+            )
             .ingress(syn(lan), delivered(DeliveredKnown, lan.at_pod(syn(lan), 0)))
             .ingress(reset.clone(), delivered(DeliveredKnown, lan.at_pod(reset, 0)))
             .ingress(acknowledging(70_001), delivered(DeliveredKnown, lan.at_pod(acknowledging(70_001), 0)))
             .ingress(acknowledging(9_000_000), delivered(DeliveredKnown, lan.at_pod(acknowledging(9_000_000), 0))),
         Row::new("spoofed handover does not steal connection from previous backend node", Rig::pods)
             .then("list 0 2", list([0, 2]))
-            .ingress(spoofed.clone().handed(NEW_FLOW, 1), delivered(DeliveredNew, lan.at_pod(spoofed, 0)))
-            .ingress(acknowledging(70_001), sent(HandoverForwarded, on_to(acknowledging(70_001), 2, HANDED, 1))),
-        Row::new("TCP segment without flow entry is dropped while upgrade copies flow table", Rig::pods)
+            .ingress(spoofed.clone().handed(NEW_FLOW, 0), delivered(DeliveredUnknown, lan.at_pod(spoofed, 0)))
+            .ingress(
+                acknowledging(70_001),
+                sent(HandoverForwarded, on_to(acknowledging(70_001), 2, HANDED, FIRST_SWEEP)),
+            ),
+        Row::new("unknown TCP segment is not reset while upgrade copies flow table", Rig::pods)
             .then("list 0 2", list([0, 2]))
             .then("copying", |rig| rig.policy(POLICY_COPYING))
-            .ingress(data(), dropped(DropTablesChanging))
-            .ingress(udp(), sent(HandoverForwarded, on_to(udp(), 2, HANDED, 1))),
+            .ingress(data(), sent(HandoverForwarded, on_to(data(), 2, HANDED, INCOMPLETE)))
+            .ingress(handed(data(), 2, HANDED, SECOND_SWEEP), dropped(DropSearchIncomplete)),
         Row::new("packet with TTL 1 is not handed over", Rig::pods)
             .then("list 0 2", list([0, 2]))
             .ingress(data().ttl(1), dropped(DropTtl)),
@@ -155,34 +173,35 @@ fn ending(lan: &'static Lan) -> Vec<Row> {
     let at_end =
         |packet: Packet, from: usize| delivered(DeliveredUnknown, lan.at_pod(packet.hop(NODE_MACS[from], OWN), 0));
     vec![
-        Row::new("last node in handover chain delivers unknown TCP segment to pod selected by hash", Rig::pods)
+        Row::new("TCP segment that no node recognizes is delivered to pod selected by hash", Rig::pods)
             .then("list 0 1", list([0, 1]))
-            .ingress(handed(data(), 1, HANDED, 1), at_end(data(), 1)),
+            .ingress(handed(data(), 1, HANDED, SECOND_SWEEP), at_end(data(), 1)),
         Row::new("last node in handover chain creates flow for unknown TCP segment once pod replies", Rig::pods)
             .then("list 0 1", list([0, 1]))
-            .ingress(handed(data(), 1, HANDED, 1), at_end(data(), 1))
+            .ingress(handed(data(), 1, HANDED, SECOND_SWEEP), at_end(data(), 1))
             .then("the pod answers", |rig| {
                 let reply = Packet::tcp(rig.lan.pod(0), (CLIENT_MAC, rig.lan.client, CLIENT_PORT));
                 rig.run(Hook::Egress, &reply.flags(|tcp| tcp.sequence_number = ACKNOWLEDGED).bytes()).map(drop)
             })
             .ingress(data(), delivered(DeliveredKnown, lan.at_pod(data(), 0))),
-        Row::new("last node in handover chain drops unknown TCP segment for 8 s after Maglev table change", Rig::pods)
+        Row::new("last node in handover chain drops unknown TCP segment for 3 s after Maglev table change", Rig::pods)
             .then("changed a second ago", |rig| {
-                rig.services(ServiceEntry { tables_changed: ago(1_000)?, ..with_list(&[0, 1], one(1))? })
+                rig.services(ServiceEntry { table_added: ago(1_000)?, ..with_list(&[0, 1], one(1))? })
             })
-            .ingress(handed(data(), 1, HANDED, 1), dropped(DropTablesChanging)),
-        Row::new("handover stops after 7 hops", Rig::pods)
-            .then("list 0 1 2", list([0, 1, 2]))
-            .ingress(handed(data(), 1, HANDED, 7), at_end(data(), 1)),
-        Row::new("last node in handover chain returns unknown UDP flow to current backend node", Rig::pods)
+            .ingress(handed(data(), 1, HANDED, SECOND_SWEEP), dropped(DropSearchIncomplete)),
+        Row::new("last node in handover chain sends unknown flow to current backend node", Rig::pods)
             .then("list 1 0", list([1, 0]))
-            .ingress(handed(udp(), 2, HANDED, 2), sent(HandoverNewFlow, on_to(udp(), 1, NEW_FLOW, 3))),
+            .ingress(handed(udp(), 1, HANDED, FIRST_SWEEP), sent(HandoverNewFlow, on_to(udp(), 1, NEW_FLOW, 0)))
+            .ingress(handed(data(), 1, HANDED, SECOND_SWEEP), sent(HandoverNewFlow, on_to(data(), 1, NEW_FLOW, 0))),
         Row::new("current backend node accepts unknown UDP flow at end of handover chain", Rig::pods)
             .then("list 0 1", list([0, 1]))
-            .ingress(handed(udp(), 1, HANDED, 2), delivered(DeliveredNew, lan.at_pod(udp().hop(NODE_MACS[1], OWN), 0))),
+            .ingress(
+                handed(udp(), 1, HANDED, FIRST_SWEEP),
+                delivered(DeliveredNew, lan.at_pod(udp().hop(NODE_MACS[1], OWN), 0)),
+            ),
         Row::new("last node in handover chain drops unknown TCP segment if it has no endpoint", Rig::pods)
             .then("list 0 1, no pod here", |rig| rig.services(with_list(&[0, 1], TableRef::default())?))
-            .ingress(handed(data(), 1, HANDED, 1), dropped(DropNoBackend)),
+            .ingress(handed(data(), 1, HANDED, SECOND_SWEEP), dropped(DropNoBackend)),
     ]
 }
 
@@ -195,34 +214,37 @@ fn arriving(lan: &'static Lan) -> Vec<Row> {
             .ingress(syn(lan), delivered(DeliveredNew, lan.at_pod(syn(lan), 0)))
             .ingress(data(), delivered(DeliveredKnown, lan.at_pod(data(), 0)))
             .then("list 0 2", list([0, 2]))
-            .ingress(handed(data(), 2, HANDED, 3), delivered(DeliveredKnown, lan.at_pod(from(data()), 0))),
+            .ingress(handed(data(), 2, HANDED, SECOND_SWEEP), delivered(DeliveredKnown, lan.at_pod(from(data()), 0))),
         Row::new("IPv4 header checksum is corrected in handover frame segmented by GSO", Rig::pods)
             .then("list 0", list([0]))
             .ingress(syn(lan), delivered(DeliveredNew, lan.at_pod(syn(lan), 0)))
             .ingress(data(), delivered(DeliveredKnown, lan.at_pod(data(), 0)))
             .then("list 0 2", list([0, 2]))
-            .ingress(cut_up(&handed(data(), 2, HANDED, 3)), delivered(DeliveredKnown, lan.at_pod(from(data()), 0))),
+            .ingress(
+                cut_up(&handed(data(), 2, HANDED, SECOND_SWEEP)),
+                delivered(DeliveredKnown, lan.at_pod(from(data()), 0)),
+            ),
         Row::new("TCP SYN or UDP packet handed over as new flow is delivered", Rig::pods)
             .then("list 2 0", list([2, 0]))
-            .ingress(handed(syn(lan), 2, NEW_FLOW, 1), delivered(DeliveredNew, lan.at_pod(from(syn(lan)), 0)))
-            .ingress(handed(udp(), 2, NEW_FLOW, 4), delivered(DeliveredNew, lan.at_pod(from(udp()), 0)))
+            .ingress(handed(syn(lan), 2, NEW_FLOW, 0), delivered(DeliveredNew, lan.at_pod(from(syn(lan)), 0)))
+            .ingress(handed(udp(), 2, NEW_FLOW, 0), delivered(DeliveredNew, lan.at_pod(from(udp()), 0)))
             .ingress(udp(), delivered(DeliveredKnown, lan.at_pod(udp(), 0))),
-        Row::new("packet handed over as new flow is dropped if node has no ready endpoint", Rig::pods)
+        Row::new("new flow redirected by peer node is dropped if no endpoint is ready", Rig::pods)
             .then("no pod here", |rig| rig.services(with_list(&[2, 0], TableRef::default())?))
-            .ingress(handed(syn(lan), 2, NEW_FLOW, 1), dropped(DropNoBackend))
-            .ingress(handed(udp(), 2, NEW_FLOW, 1), dropped(DropNoBackend)),
-        Row::new("IP version field of handover frame is restored for every hop count", Rig::pods)
+            .ingress(handed(syn(lan), 2, NEW_FLOW, 0), dropped(DropNoBackend))
+            .ingress(handed(udp(), 2, NEW_FLOW, 0), dropped(DropNoBackend)),
+        Row::new("packet handed over by peer reaches pod with original IP version field", Rig::pods)
             .then("list 0", list([0]))
             .ingress(syn(lan), delivered(DeliveredNew, lan.at_pod(syn(lan), 0)))
-            .every_hop(lan),
+            .every_search_state(lan),
     ]
 }
 
 impl Row {
-    fn every_hop(mut self, lan: &'static Lan) -> Self {
-        for hop in 0..=7 {
+    fn every_search_state(mut self, lan: &'static Lan) -> Self {
+        for search in 0..=7 {
             let expected = lan.at_pod(data(lan).hop(NODE_MACS[2], OWN), 0);
-            self = self.ingress(handed(data(lan), 2, HANDED, hop), delivered(DeliveredKnown, expected));
+            self = self.ingress(handed(data(lan), 2, HANDED, search), delivered(DeliveredKnown, expected));
         }
         self
     }
@@ -232,9 +254,9 @@ fn leading(lan: &'static Lan) -> Vec<Row> {
     let data = || data(lan);
     let client = || data().hop(CLIENT_MAC, OWN);
     vec![
-        Row::new("leader that is also current backend node hands over unknown flow", Rig::pods)
+        Row::new("leader forwards its own unknown flow to previous backend node", Rig::pods)
             .then("list 0 1", list([0, 1]))
-            .ingress(client(), sent(HandoverForwarded, on_to(client(), 1, HANDED, 1))),
+            .ingress(client(), sent(HandoverForwarded, on_to(client(), 1, HANDED, FIRST_SWEEP))),
         Row::new("leader that is a previous backend node forwards to current backend node first", Rig::pods)
             .then("list 0", list([0]))
             .ingress(
@@ -245,7 +267,7 @@ fn leading(lan: &'static Lan) -> Vec<Row> {
             .then("list 1 0", list([1, 0]))
             .ingress(client(), forwarded(client().forwarded(OWN, NODE_MACS[1])))
             .ingress(
-                handed(client(), 1, HANDED, 1),
+                handed(client(), 1, HANDED, SECOND_SWEEP),
                 delivered(DeliveredKnown, lan.at_pod(client().hop(NODE_MACS[1], OWN), 0)),
             ),
     ]
@@ -258,30 +280,39 @@ fn refusing(lan: &'static Lan) -> Vec<Row> {
     vec![
         Row::new("handover frame from unknown MAC is dropped", Rig::pods)
             .then("list 0", list([0]))
-            .ingress(stranger(data()).handed(HANDED, 1), dropped(DropUntrustedHandover))
-            .ingress(stranger(udp()).handed(NEW_FLOW, 1), dropped(DropUntrustedHandover)),
+            .ingress(stranger(data()).handed(HANDED, SECOND_SWEEP), dropped(DropUntrustedHandover))
+            .ingress(stranger(udp()).handed(NEW_FLOW, 0), dropped(DropUntrustedHandover)),
         Row::new("non-VIP frame with handover EtherType is passed to the stack", Rig::pods)
             .then("list 0", list([0]))
-            .ingress(stranger(elsewhere(lan.stranger)).handed(HANDED, 1), pass(NotOurs))
-            .ingress(handed(data(), 2, NEW_FLOW, 1).bytes()[..14].to_vec(), pass(NotOurs)),
+            .ingress(stranger(elsewhere(lan.stranger)).handed(HANDED, SECOND_SWEEP), pass(NotOurs))
+            .ingress(handed(data(), 2, NEW_FLOW, 0).bytes()[..14].to_vec(), pass(NotOurs)),
         Row::new("handover frame is dropped if peer's MAC is known only on another interface", Rig::pods)
             .then("list 0", list([0]))
             .then("peer 2 is known on another link only", |rig| rig.move_peer(2))
-            .ingress(handed(data(), 2, HANDED, 1), dropped(DropUntrustedHandover)),
-        Row::new("handover frame for unknown Service is dropped", |rig| {
+            .ingress(handed(data(), 2, HANDED, SECOND_SWEEP), dropped(DropUntrustedHandover)),
+        Row::new("packet handed over for unknown Service is returned to sender once", |rig| {
             rig.pods()?;
             rig.vip(rig.lan.other_vip, OTHER_VIP_INDEX, true, 0)?;
             rig.service(service_key(rig.lan.vip, PORT + 1, TCP), with_list(&[0], one(1))?)?;
             rig.service(service_key(rig.lan.vip, PORT + 1, UDP), with_list(&[0], one(1))?)
         })
-        .ingress(handed(data(), 2, HANDED, 1), dropped_uncounted(DropUnknownService))
-        .ingress(elsewhere(lan.stranger).handed(HANDED, 1), dropped_uncounted(DropUnknownService)),
+        .ingress(
+            handed(data(), 2, HANDED, SECOND_SWEEP),
+            sent(HandoverForwarded, on_to(data(), 2, HANDED, RETURNED | SECOND_SWEEP)),
+        )
+        .ingress(handed(data(), 2, HANDED, RETURNED), dropped_uncounted(DropUnknownService))
+        .ingress(handed(data(), 2, HANDED, LAST_RESORT), dropped_uncounted(DropUnknownService))
+        .ingress(elsewhere(lan.stranger).handed(NEW_FLOW, 0), dropped_uncounted(DropUnknownService)),
+        Row::new("packet returned by peer is handed over to next backend node", Rig::pods)
+            .then("list 0 1 2", list([0, 1, 2]))
+            .ingress(handed(data(), 1, HANDED, RETURNED), sent(HandoverForwarded, on_to(data(), 2, HANDED, INCOMPLETE)))
+            .ingress(handed(data(), 2, HANDED, RETURNED | SECOND_SWEEP), dropped(DropSearchIncomplete)),
         Row::new("truncated handover frame is dropped", Rig::pods)
             .then("list 0", list([0]))
-            .ingress(cut_short(handed(data(), 2, HANDED, 1)), dropped_uncounted(DropMalformed)),
+            .ingress(cut_short(handed(data(), 2, HANDED, SECOND_SWEEP)), dropped_uncounted(DropMalformed)),
         Row::new("handover frame addressed to another MAC is passed to the stack", Rig::pods)
             .then("list 0", list([0]))
-            .ingress(handed(data(), 2, HANDED, 1).hop(NODE_MACS[2], NODE_MACS[1]), pass(NotOurs)),
+            .ingress(handed(data(), 2, HANDED, SECOND_SWEEP).hop(NODE_MACS[2], NODE_MACS[1]), pass(NotOurs)),
     ]
 }
 

@@ -5,22 +5,25 @@ use std::net::IpAddr;
 use announcer::datapath::Store;
 use announcer_ebpf::{
     abi::{
-        Addr, Event, EventKind,
-        Outcome::{DeliveredNew, DropBadSignature, Expired, NotOurs, PeerAnswer, ProbeAnswered, VipYielded},
+        Addr, Event, EventKind, MAX_NODES, NODE_HAS_PATH, NODE_UP,
+        Outcome::{
+            DeliveredNew, DropBadSignature, DropSearchIncomplete, Expired, NotOurs, PeerAnswer, ProbeAnswered,
+            StateReceived, VipYielded,
+        },
         Runtime,
     },
     packet::{
         ethernet,
-        liveness::{ALIVE, LivenessMessage, PROBE, TAKEOVER, YIELDED},
+        liveness::{ALIVE, LivenessMessage, NOT_UP, PROBE, STATE, TAKEOVER, YIELDED},
     },
 };
 use anyhow::{Result, ensure};
 
-use super::{select_endpoint::here, udp_tunnels};
+use super::{search::agent_absent, select_endpoint::here, udp_tunnels};
 use crate::packets::{
     frames::{Mac, Packet},
     rig::Rig,
-    row::{Row, delivered, dropped_uncounted, judged, pass},
+    row::{Row, delivered, dropped, dropped_uncounted, judged, pass},
     scene::{LINK, Lan, NODE_MACS, OWN, STRANGER_MAC, V4, VIP_INDEX},
 };
 
@@ -58,6 +61,22 @@ fn peer_request(lan: &Lan, key: usize, kind: u8, term: u64) -> Vec<u8> {
     let message = request_message(lan, kind, term);
     let tag = message.tag(KEYS[key], ethernet::Mac::new(NODE_MACS[1]), ethernet::Mac::new(OWN));
     frame(NODE_MACS[1], OWN, &message, tag)
+}
+
+/// Builds a probe or a state message with these flags from node 1, signed with `KEYS[key]`.
+fn flagged(key: usize, kind: u8, flags: u32, about: Addr) -> Vec<u8> {
+    let message = LivenessMessage { kind, silence: flags, nonce: NONCE, vip: about, term: 0 };
+    let tag = message.tag(KEYS[key], ethernet::Mac::new(NODE_MACS[1]), ethernet::Mac::new(OWN));
+    frame(NODE_MACS[1], OWN, &message, tag)
+}
+
+/// Checks the state flag in the entry of node 2.
+fn node_two_has(state: u16) -> impl Fn(&mut Rig) -> Result<()> {
+    move |rig| {
+        let entry = rig.maps.node(LINK * MAX_NODES + 2);
+        ensure!(entry.flags == NODE_HAS_PATH | state, "the entry is {entry:?}");
+        Ok(())
+    }
 }
 
 /// Validates the kind, election term, nonce and authentication tag of a reply to node 1, and checks that it reports a
@@ -167,7 +186,21 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
         ensure!(entry.leader_links == 1 << LINK && entry.term == 1 && events.is_empty(), "{entry:?}, {events:?}");
         Ok(())
     };
+    let state = |key, flags| flagged(key, STATE, flags, lan.nodes[2].into());
     let mut rows = vec![
+        Row::new("node drops unknown TCP segments after peer reports it as not up", serving)
+            .ingress(flagged(0, PROBE, NOT_UP, Addr::default()), judged(ProbeAnswered, right::<0, ALIVE, 0>))
+            .ingress(Packet::tcp(lan.via_leader(), lan.to()), dropped(DropSearchIncomplete)),
+        Row::new("authenticated node state from peer applies only while agent is absent", keyed)
+            .ingress(state(0, NOT_UP), dropped_uncounted(StateReceived))
+            .then("the agent's state is kept", node_two_has(NODE_UP))
+            .then("the agent is absent", agent_absent)
+            .ingress(state(2, NOT_UP), dropped_uncounted(DropBadSignature))
+            .then("a spoofed state is ignored", node_two_has(NODE_UP))
+            .ingress(state(0, NOT_UP), dropped_uncounted(StateReceived))
+            .then("the node is Suspect", node_two_has(0))
+            .ingress(state(0, 0), dropped_uncounted(StateReceived))
+            .then("the node is Up", node_two_has(NODE_UP)),
         Row::new("datapath answers liveness probe signed with either peer key", keyed)
             .ingress(probe.clone(), judged(ProbeAnswered, right::<0, ALIVE, 0>))
             .ingress(peer_request(lan, 1, PROBE, 0), judged(ProbeAnswered, right::<1, ALIVE, 0>)),
@@ -220,7 +253,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
         let by_client = in_segment(lan, lan.client, MARK);
         let unmarked = delivered(DeliveredNew, lan.at_pod(segment(lan, lan.client), 0));
         rows.push(
-            Row::new("liveness probe sent as TCP SYN to VIP is answered over UDP for any source IP", serving)
+            Row::new("liveness probe disguised as TCP SYN to VIP is answered over UDP", serving)
                 .ingress(in_segment(lan, V4.nodes[1], MARK), judged(ProbeAnswered, right_from_segment))
                 .ingress(by_client, judged(ProbeAnswered, right_from_segment))
                 .ingress(in_segment(lan, lan.client, [0, 0]), unmarked),

@@ -31,6 +31,7 @@ pub mod not_ours;
 pub mod offload;
 pub mod pod_ingress;
 pub mod rejects;
+mod search;
 pub mod select_endpoint;
 pub mod select_node;
 pub mod service_options;
@@ -79,6 +80,7 @@ fn of_both(lan: &'static Lan) -> Vec<Row> {
         flows::rows(lan),
         direct_requests::rows(lan),
         handover::rows(lan),
+        search::rows(lan),
         errors::rows(lan),
         fragments::rows(lan),
         tunnels::rows(lan),

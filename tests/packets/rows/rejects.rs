@@ -1,8 +1,10 @@
 //! Packets to unserved ports are rejected, or dropped with `--unserved-ports drop`.
 
 use announcer_ebpf::abi::{
-    NODE_PRESENT,
-    Outcome::{DropNoBackend, DropNoService, DropNodeUnreachable, DropRejectLimit, RejectedReset, RejectedUnreachable},
+    Outcome::{
+        DropNoBackend, DropNoService, DropNodeUnreachable, DropRejectLimit, DropSearchIncomplete, RejectedReset,
+        RejectedUnreachable,
+    },
     POLICY_SILENT, SERVICE_NO_ENDPOINTS, ServiceEntry, TableRef, VIP_KERNEL_PATH,
 };
 use anyhow::{Result, ensure};
@@ -21,12 +23,12 @@ fn empty(rig: &mut Rig) -> Result<()> {
     rig.services(ServiceEntry { vip: VIP_INDEX, flags: SERVICE_NO_ENDPOINTS, ..ServiceEntry::default() })
 }
 
-/// Sets up a Service whose only pod is on node 1, which is declared dead. `owners` lists the previous backend nodes.
-fn only_node_dead(rig: &mut Rig, owners: &[u32], flags: u16) -> Result<()> {
+/// Sets up a Service whose only pod is on node 1, to which there is no path. `owners` lists the previous backend nodes.
+fn only_node_unreachable(rig: &mut Rig, owners: &[u32], flags: u16) -> Result<()> {
     rig.pods()?;
     let listed = with_list(&[&[1], owners].concat(), TableRef::default())?;
     rig.services(ServiceEntry { newest: TableRef::default(), flags, ..listed })?;
-    rig.node(1, NODE_PRESENT)
+    rig.node(1, 0)
 }
 
 fn silent(rig: &mut Rig) -> Result<()> {
@@ -77,6 +79,9 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
     let sctp = Packet::other((CLIENT_MAC, lan.client), (OWN, lan.vip), 132).payload([7; 24]);
     let rst = data.clone().flags(|tcp| tcp.rst = true);
     let to_service = Packet::syn(lan.from(), lan.to());
+    let (segment, query) = (Packet::tcp(lan.from(), lan.to()), Packet::udp(lan.from(), lan.to()).payload(*b"ping"));
+    let searched = |packet: &Packet| packet.clone().hop(NODE_MACS[1], OWN).handed(0x88b5, 1);
+    let to_sender = |reply: Vec<u8>| [&NODE_MACS[1], &reply[6..]].concat();
     let reset = move |packet: &Packet, port| reset(packet, (OWN, lan.vip, port), lan.from());
     vec![
         Row::new("SYN to unserved port is rejected with RST", on_node_one)
@@ -94,20 +99,21 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             .ingress(sctp.clone(), refused(RejectedUnreachable, unreachable(lan, &sctp, false))),
         Row::new("SYN to Service without endpoints is rejected with RST", empty)
             .ingress(to_service.clone(), refused(RejectedReset, reset(&to_service, 80))),
-        Row::new("packets are dropped, not rejected, while endpoints are on dead nodes", |rig| {
-            only_node_dead(rig, &[1], 0)
+        Row::new("packets are dropped, not rejected, while endpoints are on unreachable nodes", |rig| {
+            only_node_unreachable(rig, &[1], 0)
         })
         .ingress(Packet::tcp(lan.from(), lan.to()), dropped(DropNodeUnreachable))
         .ingress(Packet::syn(lan.from(), lan.to()), dropped(DropNodeUnreachable))
         .ingress(Packet::udp(lan.from(), lan.to()), dropped(DropNodeUnreachable)),
-        Row::new("previous backend node drops instead of rejecting while all endpoints are on dead nodes", |rig| {
-            only_node_dead(rig, &[1, 0], 0)
-        })
-        .ingress(Packet::tcp(lan.from(), lan.to()), dropped(DropNoBackend))
-        .ingress(Packet::syn(lan.from(), lan.to()), dropped(DropNoBackend))
-        .ingress(Packet::udp(lan.from(), lan.to()), dropped(DropNoBackend)),
-        Row::new("connection to unready pod on dead node is not reset", |rig| {
-            only_node_dead(rig, &[1], SERVICE_NO_ENDPOINTS)
+        Row::new(
+            "previous backend node drops packets, without rejecting them, if all endpoints are on unreachable nodes",
+            |rig| only_node_unreachable(rig, &[1, 0], 0),
+        )
+        .ingress(Packet::tcp(lan.from(), lan.to()), dropped(DropSearchIncomplete))
+        .ingress(Packet::syn(lan.from(), lan.to()), dropped(DropNodeUnreachable))
+        .ingress(Packet::udp(lan.from(), lan.to()), dropped(DropSearchIncomplete)),
+        Row::new("connection to unready pod on unreachable node is not reset", |rig| {
+            only_node_unreachable(rig, &[1], SERVICE_NO_ENDPOINTS)
         })
         .ingress(Packet::tcp(lan.from(), lan.to()), dropped(DropNodeUnreachable))
         .ingress(to_service.clone(), refused(RejectedReset, reset(&to_service, 80))),
@@ -136,7 +142,10 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             rig.vip(rig.lan.vip, VIP_INDEX, true, VIP_KERNEL_PATH)
         })
         .ingress(syn, pass(announcer_ebpf::abi::Outcome::KernelPath)),
-        Row::new("handed-over packet to Service without endpoints is dropped, not rejected", empty)
+        Row::new("node without endpoints rejects handed-over packet via the sending node", empty)
+            .ingress(searched(&segment), refused(RejectedReset, to_sender(reset(&segment, 80))))
+            .ingress(searched(&query), refused(RejectedUnreachable, to_sender(unreachable(lan, &query, true).bytes()))),
+        Row::new("new-flow handover to Service without endpoints is dropped, not rejected", empty)
             .ingress(to_service.hop(NODE_MACS[1], OWN).handed(0x88b6, 1), dropped(DropNoBackend)),
     ]
 }

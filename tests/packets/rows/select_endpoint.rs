@@ -4,7 +4,7 @@ use announcer_ebpf::{
     abi::{
         FlowEntry, FlowKey,
         Outcome::{
-            DeliveredKnown, DeliveredNew, DeliveredUnknown, DropNoBackend, DropPortsTaken, DropTablesChanging,
+            DeliveredKnown, DeliveredNew, DeliveredUnknown, DropNoBackend, DropPortsTaken, DropSearchIncomplete,
             HandoverNewFlow, ReplyTranslated,
         },
         POLICY_SILENT, ServiceEntry, TableRef,
@@ -62,7 +62,7 @@ fn delivery(lan: &'static Lan) -> Vec<Row> {
             .ingress(syn.clone(), new(&syn))
             .ingress(data.clone(), known(&data))
             .then("another pod, another node, a change just now", |rig| {
-                rig.services(ServiceEntry { tables_changed: ago(0)?, ..served_by(2, one(2)) })
+                rig.services(ServiceEntry { table_added: ago(0)?, ..served_by(2, one(2)) })
             })
             .ingress(data.clone(), known(&data)),
         Row::new("packet forwarded by peer bypasses backend node selection", |rig| {
@@ -72,13 +72,13 @@ fn delivery(lan: &'static Lan) -> Vec<Row> {
         .ingress(syn.clone(), new(&syn)),
         Row::new("TCP segment unknown to all backend nodes is delivered to pod selected by hash", here)
             .ingress(data.clone(), delivered(DeliveredUnknown, lan.at_pod(data.clone(), 0))),
-        Row::new("TCP segment without flow entry is dropped for 8 s after Maglev table change", |rig| {
+        Row::new("TCP segment without flow entry is dropped for 3 s after Maglev table change", |rig| {
             here(rig)?;
-            rig.services(ServiceEntry { tables_changed: ago(1_000)?, ..with_list(&[0], one(1))? })
+            rig.services(ServiceEntry { table_added: ago(1_000)?, ..with_list(&[0], one(1))? })
         })
-        .ingress(data.clone(), dropped(DropTablesChanging))
-        .then("9 s after the change", |rig| {
-            rig.services(ServiceEntry { tables_changed: ago(9_000)?, ..with_list(&[0], one(1))? })
+        .ingress(data.clone(), dropped(DropSearchIncomplete))
+        .then("4 s after the change", |rig| {
+            rig.services(ServiceEntry { table_added: ago(4_000)?, ..with_list(&[0], one(1))? })
         })
         .ingress(data.clone(), delivered(DeliveredUnknown, lan.at_pod(data, 0))),
     ];
@@ -153,17 +153,16 @@ fn no_endpoint(lan: &'static Lan) -> Vec<Row> {
     let syn = Packet::syn(lan.via_leader(), lan.to()).ttl(63);
     let udp = Packet::udp(lan.via_leader(), lan.to()).ttl(63);
     let none = TableRef::default();
-    let taken = |packet: &Packet, hop| packet.clone().forwarded(OWN, NODE_MACS[2]).handed(0x88b6, hop);
+    let taken = |packet: &Packet| packet.clone().forwarded(OWN, NODE_MACS[2]).handed(0x88b6, 0);
     let other_owner = move |rig: &mut Rig| {
         rig.pods()?;
-        rig.services(with_list(&[0, 2], none)?)
+        let newest = super::search::with_fallbacks(rig, 0, &[0, 2])?;
+        rig.services(ServiceEntry { newest, ..with_list(&[0], none)? })
     };
     vec![
-        Row::new("node without ready endpoint hands SYN over to previous backend node", other_owner)
-            .ingress(syn.clone(), handed(HandoverNewFlow, taken(&syn, 1))),
-        Row::new("node without ready endpoint immediately hands over unknown UDP flow as new flow", other_owner)
-            .ingress(udp.clone(), handed(HandoverNewFlow, taken(&udp, 1)))
-            .ingress(udp.clone().hop(NODE_MACS[2], OWN).handed(0x88b5, 1), handed(HandoverNewFlow, taken(&udp, 2))),
+        Row::new("backend node without ready endpoint forwards new flow to fallback node", other_owner)
+            .ingress(syn.clone(), handed(HandoverNewFlow, taken(&syn)))
+            .ingress(udp.clone(), handed(HandoverNewFlow, taken(&udp))),
         Row::new("new flow is dropped if there is no ready endpoint and no other backend node", move |rig| {
             rig.pods()?;
             rig.policy(POLICY_SILENT)?;
@@ -248,7 +247,7 @@ pub fn pods_are_chosen_by_the_second_hash() -> Result<()> {
     rig.pods()?;
     // Endpoint indices, so pod = index - 1.
     let local = rig.table(40_000, &[1, 2, 3])?;
-    rig.services(ServiceEntry { tables_changed: ago(60_000)?, ..with_list(&[0], local)? })?;
+    rig.services(ServiceEntry { table_added: ago(60_000)?, ..with_list(&[0], local)? })?;
     let mut seen = [0_u32; 3];
     for port in 1_024..1_624 {
         let from = (NODE_MACS[1], V4.client, port);

@@ -3,16 +3,17 @@
 use std::collections::BTreeSet;
 
 use announcer_ebpf::abi::{
-    NODE_ALIVE, NODE_PRESENT,
-    Outcome::{DeliveredKnown, DeliveredNew, DropNodeUnreachable, DropTtl, KernelPath},
+    NODE_HAS_PATH, NODE_UP,
+    Outcome::{DeliveredKnown, DeliveredNew, DropNodeUnreachable, DropTtl, HandoverForwarded, KernelPath},
     SERVICE_AFFINITY, SERVICE_KERNEL_PATH, ServiceEntry, TableRef, VIP_KERNEL_PATH,
 };
 use anyhow::{Result, ensure};
 
+use super::handover::{HANDED, LAST_RESORT};
 use crate::packets::{
     frames::Packet,
     rig::{Hook, Rig, Verdict},
-    row::{Row, delivered, dropped, forwarded, pass},
+    row::{Row, delivered, dropped, forwarded, handed, pass},
     scene::{CLIENT_MAC, Lan, NODE_MACS, OWN, V4, V6, VIP_INDEX, one, served_by, with_list},
 };
 
@@ -81,7 +82,7 @@ fn forwarding(lan: &'static Lan) -> Vec<Row> {
         .ingress(syn.clone(), delivered(DeliveredNew, at_pod(syn.clone()))),
         Row::new("connection originating on peer node is load-balanced like client traffic", on_node_two)
             .ingress(peers_own.clone(), forwarded(peers_own.forwarded(OWN, NODE_MACS[2]))),
-        Row::new("MAC Bloom filter false positive does not bypass node selection for new flows", |rig| {
+        Row::new("client MAC resembling peer's MAC does not bypass load balancing", |rig| {
             rig.pods()?;
             rig.services(with_list(&[0], one(1))?)
         })
@@ -95,10 +96,10 @@ fn forwarding(lan: &'static Lan) -> Vec<Row> {
         Row::new("leader forwards to previous backend node when current one is dead", |rig| {
             rig.pods()?;
             rig.services(with_list(&[1, 2], one(1))?)?;
-            rig.node(1, NODE_PRESENT)
+            rig.node(1, NODE_HAS_PATH)
         })
         .ingress(data.clone(), forwarded(data.clone().forwarded(OWN, NODE_MACS[2])))
-        .then("the node is alive again", |rig| rig.node(1, NODE_PRESENT | NODE_ALIVE))
+        .then("the node is alive again", |rig| rig.node(1, NODE_HAS_PATH | NODE_UP))
         .ingress(data.clone(), forwarded(to_one(data))),
     ]
 }
@@ -137,12 +138,12 @@ fn unreachable(lan: &'static Lan) -> Vec<Row> {
             rig.services(ServiceEntry { newest: TableRef::default(), ..listed })
         })
         .ingress(data.clone(), forwarded(to_one(data.clone()))),
-        Row::new("packets are dropped when only backend node is dead", |rig| {
+        Row::new("packets are still forwarded when only backend node is suspected", |rig| {
             on_node_one(rig)?;
-            rig.node(1, NODE_PRESENT)
+            rig.node(1, NODE_HAS_PATH)
         })
-        .ingress(data.clone(), dropped(DropNodeUnreachable))
-        .ingress(syn, dropped(DropNodeUnreachable)),
+        .ingress(data.clone(), handed(HandoverForwarded, to_one(data.clone()).handed(HANDED, LAST_RESORT)))
+        .ingress(syn.clone(), forwarded(to_one(syn))),
         Row::new("packets are dropped when backend node has no known MAC on ingress interface", |rig| {
             rig.pods()?;
             rig.services(served_by(900, one(1)))

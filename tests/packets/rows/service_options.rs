@@ -91,7 +91,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             rig.pods()?;
             rig.services(keeping_with(&[0, 2], one(1))?)
         })
-        .ingress(begin(40_001), handed(HandoverForwarded, begin(40_001).forwarded(OWN, NODE_MACS[2]).handed(0x88b5, 1)))
+        .ingress(begin(40_001), handed(HandoverForwarded, begin(40_001).forwarded(OWN, NODE_MACS[2]).handed(0x88b5, 0)))
         .ingress(from_two(40_001).handed(0x88b5, 1), delivered(DeliveredNew, lan.at_pod(from_two(40_001), 0)))
         .then("the pod accepts", accepts(0, 40_001))
         .then("only this node has rows", |rig| rig.services(keeping_with(&[0], one(1))?))

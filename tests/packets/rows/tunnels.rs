@@ -1,7 +1,7 @@
 //! Tests for IP-in-IP tunnels to nodes on other L2 segments. Only packets from peers are decapsulated.
 
 use announcer_ebpf::abi::{
-    FlowEntry, NODE_ALIVE, NODE_PRESENT, NODE_REMOTE, NodeEntry,
+    FlowEntry, NODE_HAS_PATH, NODE_REMOTE, NODE_UP, NodeEntry,
     Outcome::{
         DeliveredNew, DeliveredUnknown, DropTooBig, HandoverForwarded, HandoverNewFlow, LeftToTc, NotOurs,
         RejectedTooBig, ReplyRelayed, ReplyToLeader, Tunnelled,
@@ -35,7 +35,7 @@ pub fn remote(rig: &mut Rig) -> Result<()> {
 
 /// Places node 1 on another L2 segment, reachable only in the IP family of `lan`.
 fn remote_by(rig: &mut Rig, lan: &Lan) -> Result<()> {
-    let (flags, addr) = (NODE_PRESENT | NODE_ALIVE | NODE_REMOTE, lan.nodes[1].into());
+    let (flags, addr) = (NODE_HAS_PATH | NODE_UP | NODE_REMOTE, lan.nodes[1].into());
     rig.node_entry(1, NodeEntry { mac: ROUTER, flags, addr, ..NodeEntry::default() })
 }
 
@@ -112,7 +112,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             remote(rig)
         })
         .ingress(data.clone(), {
-            let inner = data.clone().forwarded(OWN, ROUTER).handed(0, 1);
+            let inner = data.clone().forwarded(OWN, ROUTER).handed(0, 0);
             handed(HandoverForwarded, tunnel(lan, (OWN, ROUTER), (0, 1), &inner, 253))
         }),
     ];
@@ -133,13 +133,13 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
         Row::new("CNI's IP-in-IP traffic between pods is passed to the stack", here)
             .ingress(come(&of_pods, protocol(&of_pods)), pass(NotOurs))
             .ingress(tunnel(other(lan), (ROUTER, OWN), (1, 0), &of_pods, protocol(&of_pods)), pass(NotOurs)),
-        Row::new("new-flow handover to node behind router is tunnelled", |rig| {
+        Row::new("new flow redirected to node behind router is tunnelled", |rig| {
             rig.pods()?;
-            rig.services(with_list(&[0, 1], TableRef::default())?)?;
+            rig.services(with_list(&[1, 0], TableRef::default())?)?;
             remote(rig)
         })
         .ingress(come(&syn, protocol(&syn)), {
-            let inner = syn.clone().forwarded(OWN, ROUTER).handed(0, 1);
+            let inner = syn.clone().forwarded(OWN, ROUTER).handed(0, 0);
             handed(HandoverNewFlow, tunnel(lan, (OWN, ROUTER), (0, 1), &inner, 254))
         }),
         Row::new("second handover hop to node behind router is tunnelled", |rig| {
@@ -147,8 +147,8 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             rig.services(with_list(&[2, 0, 1], one(1))?)?;
             remote(rig)
         })
-        .ingress(data.clone().hop(NODE_MACS[2], OWN).handed(0x88b5, 1), {
-            let inner = data.clone().forwarded(OWN, ROUTER).handed(0, 2);
+        .ingress(data.clone().hop(NODE_MACS[2], OWN).handed(0x88b5, 0), {
+            let inner = data.clone().forwarded(OWN, ROUTER).handed(0, 1);
             handed(HandoverForwarded, tunnel(lan, (OWN, ROUTER), (0, 1), &inner, 253))
         }),
         Row::new("MSS is clamped when replies return through leader", |rig| {

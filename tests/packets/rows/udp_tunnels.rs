@@ -1,7 +1,7 @@
 //! Nodes behind hypervisor firewalls: requests are encapsulated in UDP, and replies return through the leader.
 
 use announcer_ebpf::abi::{
-    FlowEntry, NODE_ALIVE, NODE_BY_UDP, NODE_PRESENT, NODE_V6_BY_UDP, NodeEntry,
+    FlowEntry, NODE_BY_UDP, NODE_HAS_PATH, NODE_UP, NODE_V6_BY_UDP, NodeEntry,
     Outcome::{
         DeliveredKnown, DeliveredNew, DeliveredUnknown, HandoverForwarded, LeftToTc, NotOurs, RejectedTooBig,
         ReplyToLeader, Tunnelled,
@@ -38,7 +38,7 @@ fn walled(rig: &mut Rig) -> Result<()> {
     open(rig)?;
     let runtime = rig.read_runtime()?;
     rig.runtime(Runtime { policy: runtime.policy | POLICY_BY_UDP, ..runtime })?;
-    let (flags, addr) = (NODE_PRESENT | NODE_ALIVE | NODE_BY_UDP | NODE_V6_BY_UDP, V4.nodes[1].into());
+    let (flags, addr) = (NODE_HAS_PATH | NODE_UP | NODE_BY_UDP | NODE_V6_BY_UDP, V4.nodes[1].into());
     rig.node_entry(1, NodeEntry { mac: NODE_MACS[1], flags, addr, ..NodeEntry::default() })
 }
 
@@ -75,7 +75,7 @@ pub(super) fn rows(lan: &'static Lan) -> Vec<Row> {
     let counted =
         VipCounters { forwarded_packets: 1, forwarded_bytes: data.bytes().len() as u64, ..VipCounters::default() };
     let sent = Expect::new(Verdict::Tx, Some(out(&forwarded(&data), protocol(&data)).bytes()), Tunnelled, counted);
-    let sent_on = out(&forwarded(&data).handed(0, 1), 253);
+    let sent_on = out(&forwarded(&data).handed(0, 0), 253);
     let handed_over = by_leader(&data).handed(0, 1);
     let from_agent = Packet::udp((NODE_MACS[1], V4.nodes[1], TUNNEL_PORT), (OWN, V4.nodes[0], TUNNEL_PORT));
     let spoofed = Packet::udp((CLIENT_MAC, V4.nodes[1], TUNNEL_PORT), (OWN, V4.nodes[0], TUNNEL_PORT))

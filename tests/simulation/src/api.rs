@@ -21,7 +21,7 @@ use crate::{
     schedule::{Schedule, node_name},
 };
 
-/// The label that has a node's name.
+/// The Node label whose value is the node's name.
 pub(crate) const HOSTNAME_LABEL: &str = "kubernetes.io/hostname";
 
 #[derive(Debug, Default)]
@@ -59,7 +59,7 @@ impl ApiServer {
         Self { pool, policy, has_bgp: schedule.bgp, ..Self::default() }
     }
 
-    /// Returns the initial list of each kind.
+    /// Returns the events of an initial LIST of every resource kind.
     pub(crate) fn list(&self) -> Vec<StateEvent> {
         fn all<K: Clone, V: Clone>(objects: &BTreeMap<K, V>) -> WatchUpdate<K, V> {
             WatchUpdate::Replace(objects.iter().map(|(name, object)| (name.clone(), object.clone())).collect())
@@ -160,7 +160,7 @@ impl ApiServer {
         }
     }
 
-    /// Writes a Lease's holder, unless the Lease has changed since the decision.
+    /// Writes a Lease's holder, unless the Lease has changed since the agent requested the write.
     pub(crate) fn write_holder(&mut self, write: HolderWrite) {
         let HolderWrite { lease: name, holder, term, resource_version, .. } = write;
         let is_current = |version: &String| resource_version.as_ref() == Some(version);
@@ -175,6 +175,11 @@ impl ApiServer {
             _ => return,
         };
         self.put_lease(name, new);
+    }
+
+    /// Returns the number of heartbeat Leases.
+    pub(crate) fn heartbeats(&self) -> usize {
+        self.leases.values().filter(|lease| matches!(lease, Lease::Node { .. })).count()
     }
 
     pub(crate) fn vip_lease(&self, vip: IpAddr) -> Option<&VipLease> {

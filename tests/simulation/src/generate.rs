@@ -12,7 +12,7 @@ pub(crate) type Random = Xoshiro256PlusPlus;
 /// When the first fault may start. Before that, the cluster starts and clients connect.
 pub(crate) const WARM_UP: Duration = Duration::from_secs(25);
 
-/// Returns the schedule for `seed`: 2 to 8 nodes unless `nodes` is given, and a few bursts of overlapping faults.
+/// Returns the fault schedule for `seed`: 2 to 8 nodes unless `nodes` is given, and a few bursts of overlapping faults.
 pub(crate) fn schedule(seed: u64, nodes: Option<usize>) -> Schedule {
     let random = &mut Random::seed_from_u64(seed);
     let nodes = nodes.unwrap_or([2, 2, 3, 3, 3, 3, 4, 4, 5, 5, 6, 8][random.random_range(0..12)]);
@@ -55,7 +55,7 @@ fn service(random: &mut Random, nodes: usize) -> ServiceSpec {
     ServiceSpec { is_sticky: random.random_bool(0.25), pods: (0..pods).map(|index| node(random, index)).collect() }
 }
 
-/// Returns 50 ms to 90 s. Each order of magnitude is about equally likely.
+/// Returns a random duration between 50 ms and 90 s. Each order of magnitude is about equally likely.
 fn duration(random: &mut Random) -> Duration {
     let longest = [300, 1_500, 6_000, 25_000, 90_000][random.random_range(0..5)];
     Duration::from_millis(random.random_range(longest / 6..=longest))

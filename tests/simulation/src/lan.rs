@@ -65,7 +65,8 @@ impl Faults {
             })
     }
 
-    /// Whether both ends run and frames pass in both directions, apart from random loss.
+    /// Whether the machines on both switch ports are running and frames pass in both directions, apart from random
+    /// loss.
     pub(crate) fn reach_each_other(&self, a: Port, b: Port) -> bool {
         self.connects(a, b) && self.connects(b, a) && !self.is_paused(a) && !self.is_paused(b)
     }

@@ -1,8 +1,8 @@
 //! A deterministic simulator of whole clusters: `cargo xtask test simulation`.
 //!
 //! The agents run the production controller, map sync, peer protocol, failure detector and announcement schedule, and
-//! packets pass through the production steering and conntrack functions. The API server, the Kubernetes controllers, the
-//! LAN, the router, clients and pods are modelled. A run depends only on its [`schedule::Schedule`].
+//! packets pass through the production steering and conntrack functions. The API server, the Kubernetes controllers,
+//! the LAN, the router, clients and pods are modelled. A run depends only on its [`schedule::Schedule`].
 
 mod api;
 mod clients;
@@ -31,10 +31,10 @@ use crate::{oracles::Oracle, schedule::Schedule, search::Tally, world::Playback}
 /// The directory of the saved schedules, relative to the repository's root, each of which is replayed as a test.
 const SAVED: &str = "tests/simulation/schedules";
 
-/// Replays the saved schedules, then plays random ones.
+/// Replays the saved fault schedules, then runs random ones.
 #[derive(Debug, Parser)]
 struct Options {
-    /// Seed of the first random schedule. Later ones use the following numbers
+    /// Seed of the first random fault schedule. Each further schedule increments the seed
     #[arg(long, default_value_t = 1)]
     seed: u64,
     /// Simulated time to spend on random schedules, such as 90s, 30m or 100h
@@ -43,7 +43,7 @@ struct Options {
     /// Number of nodes in random schedules. The default is 2 to 8
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=schedule::MAX_NODES as i64))]
     nodes: Option<u8>,
-    /// Check only this oracle
+    /// Check only this invariant
     #[arg(long)]
     oracle: Option<Oracle>,
     /// Stop after this many failing random schedules
@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn same_schedule_gives_same_run() {
+    fn simulation_is_deterministic_for_same_fault_schedule() {
         let text = "cluster 2 l2 seed 3\nservice n1 n2\nat 2000 for 900 loss n1 30";
         let [first, second] = [(); 2].map(|()| world::run(&text.parse().unwrap(), Playback::default()));
         assert!(first.replies > 1_000, "{first:?}");

@@ -17,7 +17,7 @@ const ARP_LIFETIME: Duration = Duration::from_secs(38);
 const ARP_RETRY: Duration = Duration::from_secs(1);
 /// The BFD detection time: three intervals of 50 ms.
 const BFD_TIMEOUT: Duration = Duration::from_millis(150);
-/// Time to establish a BGP session once both ends can.
+/// Time to establish a BGP session once the router and the node's BGP speaker can reach each other.
 const CONNECT_TIME: Duration = Duration::from_secs(1);
 /// The BGP hold time.
 const HOLD_TIME: Duration = Duration::from_secs(9);

@@ -26,7 +26,8 @@ pub(crate) struct Schedule {
     pub(crate) bgp: bool,
     /// Whether the agents have no peer key, and therefore neither probes nor a peer protocol.
     pub(crate) keyless: bool,
-    /// The seed for everything that the schedule leaves open, such as delays, lost frames and client ports.
+    /// The seed for all random choices that the schedule does not specify, such as delays, lost frames and client
+    /// ports.
     pub(crate) seed: u64,
     pub(crate) services: Vec<ServiceSpec>,
     pub(crate) preferred: Option<NodeId>,
@@ -104,7 +105,7 @@ pub(crate) enum Fault {
     RemovePod(usize),
 }
 
-/// A line that is not part of the schedule syntax.
+/// The error for a line of a fault schedule that cannot be parsed.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("cannot parse line {number} of the schedule, {line:?}; see tests/simulation/src/schedule.rs for the syntax")]
 pub(crate) struct ParseError {

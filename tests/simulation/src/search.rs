@@ -1,4 +1,4 @@
-//! Plays random schedules on all cores, and shrinks those that fail.
+//! Runs random fault schedules on all CPU cores, and reduces each failing one to a short reproducer.
 
 use std::{
     ops::AddAssign,
@@ -31,15 +31,17 @@ impl AddAssign for Tally {
 #[derive(Debug, Default)]
 struct Progress {
     started: u64,
-    /// The total length of the started schedules. It decides which seeds run, regardless of the threads' timing.
+    /// The total simulated time of the schedules started so far. This sum decides which seeds run, regardless of the
+    /// threads' timing.
     planned: Duration,
     failed: usize,
     simulated: Duration,
-    /// The time that the threads spent on runs, without shrinking.
+    /// The wall-clock time that all threads spent running schedules, excluding the time to shrink failing ones.
     spent: Duration,
 }
 
-/// Plays random schedules. All of them together count as one test, and each failure as another.
+/// Runs random fault schedules. In the returned tally, the whole search counts as one test, and each failing schedule
+/// as another.
 pub(crate) fn random_schedules(options: &Options, playback: Playback) -> Tally {
     let progress = Mutex::new(Progress::default());
     let lock = || progress.lock().expect("a panic in any thread ends the run");

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::schedule::{Fault, Schedule};
 
-/// Maximum number of runs spent on one schedule.
+/// Maximum number of simulation runs spent on shrinking one failing schedule.
 const MAX_RUNS: usize = 60;
 
 /// Returns the smallest schedule found for which `fails` is still true.
@@ -40,7 +40,7 @@ fn without_step(schedule: &Schedule, index: usize) -> Option<Schedule> {
     Some(schedule)
 }
 
-/// Removes a Service that no step names, and renumbers the others.
+/// Removes a Service that no step of the schedule refers to, and renumbers the other Services.
 fn without_service(schedule: &Schedule, index: usize) -> Option<Schedule> {
     schedule.services.get(index)?;
     let mut smaller = schedule.clone();
@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shrinking_keeps_only_steps_that_failure_needs() {
+    fn failing_scenario_is_minimized_to_faults_that_reproduce_it() {
         let text =
             "cluster 5 bgp seed 1\nservice n5\nat 1 for 9 api-down\nat 2 for 40000 silence n2\nat 3 for 0 add-pod 0 n1";
         let is_long_silence =

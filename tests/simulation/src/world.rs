@@ -1,4 +1,4 @@
-//! The simulation: one thread, one clock, one random number generator.
+//! The simulation's event loop, with one thread, one clock and one random number generator.
 
 use std::{
     collections::BTreeMap,
@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use announcer_core::state::Mac;
+use announcer_core::state::{Mac, StateEvent};
 use announcer_ebpf::packet::liveness::{ALIVE, YIELDED};
 use announcer_node::peers::probe::frames;
 use rand::{RngExt, SeedableRng};
@@ -34,7 +34,7 @@ const SLOW_STEP: Duration = Duration::from_millis(250);
 const COOL_DOWN: Duration = Duration::from_secs(47);
 /// Maximum number of frames that a hypervisor queues for a paused VM.
 const MAX_QUEUED_FRAMES: usize = 256;
-/// Maximum number of times that the agents may run without time passing.
+/// Maximum number of times that the agents may run without simulated time advancing. More runs count as a busy loop.
 const MAX_RUNS_PER_INSTANT: usize = 1_000;
 
 /// A message between nodes that is on the wire.
@@ -63,7 +63,7 @@ pub(crate) struct World {
     /// Messages with their source and destination, by arrival time and sequence number.
     wire: BTreeMap<(Duration, u64), (Port, Port, Message)>,
     sent: u64,
-    /// The messages that wait for each paused node.
+    /// The messages queued for each paused node until it resumes.
     pub(crate) queued: Vec<Vec<(Port, Message)>>,
 }
 
@@ -81,18 +81,18 @@ pub(crate) fn length(schedule: &Schedule) -> Duration {
     schedule.steps.iter().map(Step::end).max().unwrap_or_default() + COOL_DOWN
 }
 
-/// How a schedule is played.
+/// Options for running a fault schedule.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Playback {
     /// Whether to print what happens.
     pub(crate) is_traced: bool,
-    /// If set, the other oracles are ignored.
+    /// If set, only violations of this oracle (invariant check) are recorded.
     pub(crate) oracle: Option<Oracle>,
     /// If set, the run ends at this time at the latest.
     pub(crate) until: Option<Duration>,
 }
 
-/// Plays a schedule until it ends or an oracle is violated.
+/// Runs a fault schedule until it ends or an invariant is violated.
 pub(crate) fn run(schedule: &Schedule, playback: Playback) -> Report {
     let mut world = World::new(schedule, playback);
     let mut edges: Vec<(Duration, bool, Fault)> =
@@ -182,6 +182,17 @@ impl World {
         for (id, node) in self.nodes.iter_mut().enumerate().filter(|(_, node)| !node.is_agent_stalled) {
             let Some(agent) = &mut node.agent else { continue };
             let events = agent.api.poll(id, (&mut self.api, &self.faults), &mut self.random, self.now);
+            if events.iter().any(|event| matches!(event, StateEvent::EndpointSlices(_)))
+                || !agent.controller.is_programmed()
+            {
+                node.endpoints_received_at = self.now;
+            }
+            // A restarted agent learns of the other nodes only from their Leases.
+            node.lacks_nodes =
+                (node.lacks_nodes || !agent.controller.is_programmed()) && self.api.heartbeats() < self.schedule.nodes;
+            if node.lacks_nodes {
+                node.endpoints_received_at = self.now;
+            }
             agent.events.extend(events);
             if agent.controller.is_programmed() {
                 node.endpoints_version = node.endpoints_version.max(agent.api.endpoints_version());
@@ -238,10 +249,9 @@ impl World {
             Message::GratuitousArp(vip) => self.nodes[to].on_announcement(vip, lan::mac(from), self.now),
             Message::Datagram(bytes) => {
                 let source = SocketAddr::new(lan::address(from), PEER_PORT);
-                self.nodes
-                    .get_mut(to)
-                    .and_then(|node| node.agent.as_mut())
-                    .map(|agent| agent.datagrams.push((source, bytes)));
+                if let Some(agent) = self.nodes.get_mut(to).and_then(|node| node.agent.as_mut()) {
+                    agent.datagrams.push((source, bytes));
+                }
             }
             Message::Frame(frame) => self.receive_frame(from, to, frame),
         }

@@ -99,8 +99,8 @@ impl<'a> Plan<'a> {
 
     /// Returns the kustomization to render. `deploy` is the relative path of the deploy directory.
     ///
-    /// The image is pinned by digest. With only a tag, a rebuild would neither roll the DaemonSet nor be pulled by nodes
-    /// that have cached the tag.
+    /// The image is pinned by digest. With only a tag, a rebuild would neither roll the DaemonSet nor be pulled by
+    /// nodes that have cached the tag.
     pub(super) fn kustomization(&self, deploy: &str, digest: &str) -> Value {
         let image = &self.options.image;
         let components: Vec<_> = self.components.iter().map(|it| format!("{deploy}/components/{}", name(it))).collect();
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn plan_builds_one_image_per_distinct_node_architecture() {
+    fn deploy_builds_one_image_per_node_architecture() {
         let mixed = cluster(&[("arm64", DEBIAN), ("amd64", DEBIAN), ("arm64", DEBIAN)]);
         assert_eq!(platforms(&mixed).unwrap(), Platform::ALL);
         assert_eq!(platforms(&cluster(&[("arm64", DEBIAN)])).unwrap(), [Platform::Arm64]);
@@ -258,7 +258,7 @@ mod tests {
     #[case::talos_with_cilium([TALOS, TALOS], Some(json!({})), &[Talos, CiliumCoexistence])]
     #[case::cilium_without_ipam([DEBIAN, DEBIAN], Some(json!({"enable-lb-ipam": "false"})), &[])]
     #[case::cilium_needs_class([DEBIAN, DEBIAN], Some(json!({"default-lb-service-ipam": "none"})), &[])]
-    fn plan_selects_components_for_talos_and_cilium(
+    fn deploy_selects_kustomize_components_for_talos_and_cilium(
         #[case] os: [&str; 2],
         #[case] cilium_config: Option<Value>,
         #[case] expected: &[Component],
@@ -278,7 +278,10 @@ mod tests {
     #[case("--print --platform linux/amd64", true)]
     #[case("--print --components talos", true)]
     #[case("--print --platform linux/amd64 --components talos", false)]
-    fn print_needs_no_cluster_only_if_platform_and_components_are_given(#[case] flags: &str, #[case] expected: bool) {
+    fn printing_manifests_works_offline_if_platform_and_components_are_given(
+        #[case] flags: &str,
+        #[case] expected: bool,
+    ) {
         assert_eq!(needs_cluster(&options(flags)), expected);
     }
 
@@ -287,7 +290,7 @@ mod tests {
     #[case("", true, Ok(Action::Upgrade))]
     #[case("--print --pull-secret other", true, Ok(Action::Print))]
     #[case("--pull-secret other", false, Err(Error::MissingPullSecret { context: "home".into(), name: "other".into() }))]
-    fn plan_selects_action_and_rejects_missing_pull_secret_unless_printing(
+    fn deploy_chooses_install_or_upgrade_and_requires_pull_secret_to_exist(
         #[case] flags: &str,
         #[case] is_installed: bool,
         #[case] expected: Result<Action, Error>,

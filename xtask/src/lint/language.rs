@@ -9,8 +9,7 @@ const BANNED_PHRASES: &str = include_str!("banned-phrases.txt");
 
 /// Path prefixes that are exempt from the banned-phrase check because their text is about to be replaced. This list
 /// must only shrink.
-const EXEMPT: [&str; 3] =
-    ["deploy/kubectl-announcer", "announcer/src/observe/page.html", "announcer/core/src/election/simulation"];
+const EXEMPT: [&str; 2] = ["deploy/kubectl-announcer", "announcer/src/observe/page.html"];
 /// Path prefixes of third-party text, and of this check itself.
 const NOT_PROSE: [&str; 4] =
     ["LICENSE", "Cargo.lock", "xtask/src/lint/banned-phrases.txt", "xtask/src/lint/language.rs"];

@@ -30,7 +30,7 @@ impl Found {
         Table::of(self.half_open != 0)
     }
 
-    /// Removes the entry, which was found under `key`.
+    /// Removes this flow entry from its table. `key` must be the key with which the entry was looked up.
     #[inline(always)]
     pub(crate) fn remove(&self, key: &FlowTableKey) {
         if self.half_open != 0 {

@@ -5,10 +5,11 @@ use core::arch::asm;
 use announcer_ebpf::{
     abi::{
         Addr, AffinityEntry, BOTH_WAYS, ENDPOINT_READY, EndpointEntry, FlowEntry, FlowKey, FlowTableKey, Outcome,
-        POLICY_COPYING, QUOTA_AFFINITIES, QUOTA_FLOWS, ServiceEntry,
+        QUOTA_AFFINITIES, QUOTA_FLOWS, ServiceEntry,
     },
     conntrack::{self, RequestMatch, Segment, Table, Update},
     packet::ip,
+    steering,
 };
 use aya_ebpf::bindings::BPF_NOEXIST;
 
@@ -33,7 +34,7 @@ pub(crate) extern "C" fn announcer_find_flow(packet: *mut PacketContext, service
         return Outcome::DropMalformed as u32;
     }
     // SAFETY: callers pass map values.
-    let (packet, has_earlier_owners) = unsafe { (&mut *packet, (*service).earlier_len != 0) };
+    let (packet, service) = unsafe { (&mut *packet, &*service) };
     let Some(now) = now() else { return Outcome::Expired as u32 };
     let Some(tables) = tables() else { return Outcome::Expired as u32 };
     packet.now = now;
@@ -65,15 +66,16 @@ pub(crate) extern "C" fn announcer_find_flow(packet: *mut PacketContext, service
     (packet.endpoint, packet.client_port, packet.outcome) =
         (entry.endpoint, entry.port_at_pod, Outcome::DeliveredKnown as u16);
     // SAFETY: the pointer refers to a valid map value.
-    let is_copying = unsafe { (*tables).header.runtime.policy } & POLICY_COPYING != 0;
-    if half_open != 0
-        && has_earlier_owners
-        && packet.doubtful == 0
-        && conntrack::lacks_answer(entry, packet.segment())
-        && !is_copying
-    {
-        packet.doubtful = 1;
-        return next::FLOW_MISS;
+    let runtime = unsafe { &(*tables).header.runtime };
+    if !packet.is_error() && steering::is_tentative(runtime, service, entry, table, packet.segment()) {
+        if packet.tentative == 0 {
+            packet.tentative = 1;
+            return next::FLOW_MISS;
+        }
+        // The search is over, and this node has accepted the packet.
+        if entry.state.is_provisional() && packet.provisional == 0 {
+            make_firm(packet, found, service.affinity_timeout);
+        }
     }
     // Replies follow the leader.
     let is_moved = entry.leader != packet.leader;
@@ -81,6 +83,17 @@ pub(crate) extern "C" fn announcer_find_flow(packet: *mut PacketContext, service
         update_flow(packet, found, endpoint, half_open);
     }
     next::DELIVER
+}
+
+/// Confirms a UDP flow that was accepted while another node might have had it, and records its session affinity.
+#[inline(never)]
+fn make_firm(packet: &PacketContext, entry: *mut FlowEntry, affinity_timeout: u32) -> u32 {
+    // SAFETY: a map value. If another CPU overwrites its state, the next datagram repeats this.
+    unsafe { (*entry).state.make_firm() };
+    if affinity_timeout != 0 {
+        keep_endpoint(&packet.flow, entry);
+    }
+    0
 }
 
 /// Updates a flow's entry after a packet from the client, and moves it to the flow table once it is established.

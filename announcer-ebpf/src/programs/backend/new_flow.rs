@@ -7,7 +7,6 @@ use announcer_ebpf::{
         POLICY_REPLY_BY_LEADER, TablesHeader, hash_addr,
     },
     conntrack::{self, NewFlow, Segment},
-    handover,
     hash::{hash_flow, remix, row},
     packet::{
         Frame, ethernet, ip, ipv4, ipv6,
@@ -79,7 +78,7 @@ pub(crate) fn packet<H: Hook>(hook: H, frame_len: u32) -> u32 {
     let hash = hash_flow(&runtime.flow_hash_key, &flow, false);
     let local = service.local_endpoints;
     // The newest owner takes the flow regardless of the sender, so there is no need to check whether that was a peer.
-    let is_owner = handover::owner(service.newest, hash, slot) == runtime.own_node as u16;
+    let is_owner = service.newest.primary(hash, slot) == runtime.own_node as u16;
     // The slow path makes room for the tunnel that replies go back through.
     let has_tunnel = runtime.policy & (POLICY_REPLY_BY_LEADER | POLICY_BY_UDP) != 0;
     if service.flags != 0

@@ -46,8 +46,13 @@ pub(crate) fn deliver<H: Hook>(hook: H, packet: *const PacketContext) -> u32 {
         return if rewrite_icmp_error(hook, packet, to) { Outcome::DeliveredError as u32 } else { MALFORMED };
     }
     if packet.fragment == ip::FIRST_FRAGMENT {
-        let entry =
-            FragmentEntry { addr: to.addr, seen: packet.now, route: PacketRoute::Local as u8, hop: 0, node: NO_NODE };
+        let entry = FragmentEntry {
+            addr: to.addr,
+            seen: packet.now,
+            route: PacketRoute::Local as u8,
+            search: 0,
+            node: NO_NODE,
+        };
         // If this fails, the later fragments are dropped and counted, and the client retransmits the packet.
         let _ = FRAGMENTS.insert(&packet.fragment_key(), &entry, 0);
     }
@@ -245,7 +250,8 @@ fn rewrite_headers<const V6: bool, const SOURCE: bool, const TCP: bool>(
     // SAFETY: the length was checked above.
     unsafe {
         let (ip, check) = (frame.part(ethernet::LEN), frame.load::<u16>(check_at));
-        // A checksum that hardware or segmentation will complete is that of the pseudo header, which does not cover the ports.
+        // A checksum that hardware or segmentation will complete is that of the pseudo header, which does not cover the
+        // ports.
         let by_ports = ChecksumDelta::word32(ports.0, ports.1);
         if TCP && check == by_addr.apply(old) {
             frame.store(check_at, by_ports.apply(check));

@@ -115,8 +115,8 @@ pub(crate) extern "C" fn announcer_find_port(packet: *mut PacketContext) -> u32 
             let _ = FLOWS.remove(&key);
         }
     }
-    // A direct connection from this port removes the earlier flow's entry for replies, but not a separate one for requests.
-    // So the flow counts as reopened only if its entry for replies is still there.
+    // A direct connection from this port removes the earlier flow's entry for replies, but not a separate one for
+    // requests. So the flow counts as reopened only if its entry for replies is still there.
     let mut has_replies = packet.direction == BOTH_WAYS;
     if !is_taken && may_share_ports(client) {
         let key = FlowTableKey::of_reply(&reply);
@@ -156,7 +156,7 @@ pub(crate) extern "C" fn announcer_store_flow(packet: *mut PacketContext, servic
         return Outcome::DropMalformed as u32;
     }
     // SAFETY: callers pass map values.
-    let (packet, keeps_endpoint) = unsafe { (&*packet, (*service).affinity_timeout != 0) };
+    let (packet, has_affinity) = unsafe { (&*packet, (*service).affinity_timeout != 0) };
     let endpoint = endpoint(tables, packet.endpoint);
     // SAFETY: the pointer refers to a valid map value.
     let (generation, flags) = unsafe { ((*endpoint).generation, (*endpoint).flags) };
@@ -166,7 +166,9 @@ pub(crate) extern "C" fn announcer_store_flow(packet: *mut PacketContext, servic
     // If this port was just used for a connection to the VIP, any state on the pod belongs to that connection.
     let is_doubtful = packet.flow.protocol == ip::TCP && packet.reopened_port == 0;
     let may_be_direct = is_doubtful && direct_request::has_client(tables.cast(), packet.flow.client);
-    let new = NewFlow { has_affinity: keeps_endpoint, may_be_direct, is_provisional: false };
+    let keeps_endpoint = has_affinity && packet.provisional == 0;
+    let is_provisional = packet.provisional != 0 && packet.flow.protocol == ip::UDP;
+    let new = NewFlow { has_affinity: keeps_endpoint, may_be_direct, is_provisional };
     let entry = FlowEntry {
         vip: packet.flow.vip,
         port: packet.flow.port,

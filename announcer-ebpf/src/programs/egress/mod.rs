@@ -260,7 +260,7 @@ extern "C" fn announcer_translate_reply(skb: *mut __sk_buff) -> u32 {
             addr: entry.vip,
             seen: now,
             route: PacketRoute::Local as u8,
-            hop: link as u8,
+            search: link as u8,
             node: leader,
         };
         let _ = FRAGMENTS.insert(&fragment_key, &first, 0);
@@ -353,7 +353,8 @@ fn later_fragment(skb: *mut __sk_buff, fragment_key: &FragmentKey, v6: bool) -> 
     let Some(first) = FRAGMENTS.get_ptr(fragment_key) else { return NOT_OURS };
     let Some(now) = now() else { return Outcome::Expired as u32 };
     // SAFETY: the pointer refers to a valid map value.
-    let (vip, seen, link, leader) = unsafe { ((*first).addr, (*first).seen, u32::from((*first).hop), (*first).node) };
+    let (vip, seen, link, leader) =
+        unsafe { ((*first).addr, (*first).seen, u32::from((*first).search), (*first).node) };
     // Identifications are reused: this fragment may belong to a packet that has nothing to do with a VIP.
     if elapsed(now, seen) > ticks_of_ms(FRAGMENT_TIMEOUT_MS) {
         return NOT_OURS;

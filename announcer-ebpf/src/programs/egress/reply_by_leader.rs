@@ -2,9 +2,10 @@
 //! directions.
 
 use announcer_ebpf::{
-    abi::{FlowEntry, NO_NODE, NODE_BY_UDP, Outcome, POLICY_BY_UDP, POLICY_REPLY_BY_LEADER, Tables, VipEntry},
+    abi::{
+        FlowEntry, NO_NODE, NODE_BY_UDP, Outcome, POLICY_BY_UDP, POLICY_REPLY_BY_LEADER, Reachability, Tables, VipEntry,
+    },
     packet::{Frame, ethernet, icmp::Error, ip},
-    steering::is_alive,
 };
 use aya_ebpf::{
     bindings::{__sk_buff, BPF_F_INGRESS, TC_ACT_SHOT},
@@ -37,16 +38,16 @@ pub(crate) fn leader_of(tables: *const Tables, entry: &FlowEntry, v6: bool) -> u
     // SAFETY: the pointer refers to a valid map value.
     let flags = unsafe { (*node(tables, leader)).flags };
     let is_wanted = policy & POLICY_REPLY_BY_LEADER != 0 || is_by_udp(flags, v6);
-    if is_wanted && is_alive(flags) != 0 { leader } else { NO_NODE }
+    if is_wanted && Reachability::of(flags).answers() { leader } else { NO_NODE }
 }
 
-/// Returns the leader that forwarded the flow's last request. If that node is dead, returns the VIP's current leader
-/// instead, provided that it is reached over a UDP tunnel for this address family.
+/// Returns the leader that forwarded the flow's last request. If that node is Suspect or Down, returns the VIP's
+/// current leader instead, provided that it is reached over a UDP tunnel for this address family.
 #[inline(always)]
 fn leader_now(tables: *const Tables, entry: &FlowEntry, v6: bool) -> u16 {
     // SAFETY: the pointers refer to valid map values.
     unsafe {
-        if entry.leader != NO_NODE && is_alive((*node(tables, entry.leader)).flags) != 0 {
+        if entry.leader != NO_NODE && Reachability::of((*node(tables, entry.leader)).flags).answers() {
             return entry.leader;
         }
         let leader = VipEntry::reply_leader((*vip(tables, entry.vip_index.into())).flags);

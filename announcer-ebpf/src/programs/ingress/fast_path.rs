@@ -8,12 +8,12 @@
 
 use announcer_ebpf::{
     abi::{
-        Addr, ENDPOINT_PRESENT, FlowKey, FlowTableKey, NO_NODE, NODE_ALIVE, NODE_PRESENT, NODE_SELF, Outcome, Tables,
+        Addr, ENDPOINT_PRESENT, FlowKey, FlowTableKey, NO_NODE, NODE_HAS_PATH, NODE_SELF, NODE_UP, Outcome, Tables,
         TablesHeader, hash_addr_v4, hash_addr_v6,
     },
     checksum::pseudo_header,
     conntrack,
-    handover::{self, wire},
+    handover::wire,
     hash::{addresses_v4, addresses_v6, flow_hash, ports},
     packet::{
         Frame,
@@ -203,9 +203,9 @@ fn forward<H: Hook, const V6: bool>(
         return SLOW_PATH;
     }
     // `NO_NODE` is masked to the last entry, which may be a node's, so it must be excluded.
-    let backend_node = handover::owner(table, hash, slot);
+    let backend_node = table.primary(hash, slot);
     let (mac, flags) = mac_and_flags(node(tables, backend_node));
-    if flags != NODE_PRESENT | NODE_ALIVE || backend_node == NO_NODE {
+    if flags != NODE_HAS_PATH | NODE_UP || backend_node == NO_NODE {
         return if flags & NODE_SELF != 0 && backend_node != NO_NODE { LOCAL_NODE } else { SLOW_PATH };
     }
     // SAFETY: the frame length was checked to cover the headers.

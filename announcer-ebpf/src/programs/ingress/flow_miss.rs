@@ -1,6 +1,5 @@
-//! Flow miss handling: the backend node has no flow entry for a packet, as for the first packet of a connection. The
-//! node either accepts the flow as new, or forwards the packet to the flow's other current and previous backend nodes
-//! until all have been tried.
+//! Flow miss handling: the backend node has no flow entry for a packet, as for the first packet of a connection. This
+//! module gathers the inputs of [`steering::on_flow_miss`] and carries out its decision.
 
 use announcer_ebpf::{
     abi::{Outcome, ServiceEntry, SourceKind},
@@ -13,7 +12,7 @@ use crate::programs::{
     backend::{known_flow::forget_stale, select_endpoint},
     hook::Hook,
     lookup::{self, tables},
-    packet_context::{FROM_PEER, HANDED_OVER_NEW, PacketContext, next, row_hash},
+    packet_context::{FROM_PEER, PacketContext, next, row_hash},
 };
 
 /// Decides what to do with a packet whose flow is not in this node's flow table.
@@ -34,22 +33,26 @@ pub(crate) fn packet<H: Hook>(hook: H, packet: *mut PacketContext, service: *con
     let is_peers_own =
         || lookup::find_source(packet.flow.client).is_some_and(|found| found.kind != SourceKind::Router as u16);
     if packet.origin == FROM_PEER && (!is_from_peer(hook) || is_peers_own()) {
+        packet.tentative = 0;
         return next::SELECT_NODE;
     }
     packet.hash = row_hash(tables.cast(), service, &packet.flow);
     let bindings = Bindings {
-        is_tentative: packet.doubtful != 0,
+        is_tentative: packet.tentative != 0,
         // A SYN that is retrying with another port has already been accepted here.
         has_affinity: packet.taken_port != 0 || select_endpoint::affinity_endpoint(tables, packet, service).is_some(),
     };
     let (steered, now) = (packet.steered(), packet.now);
     // SAFETY: callers pass a valid map value, and null was ruled out above.
     match steering::on_flow_miss(&SteeringMaps::new(tables, packet), unsafe { &*service }, &steered, bindings, now) {
-        MissAction::Accept { .. } if bindings.is_tentative => next::FIND_FLOW,
-        MissAction::Accept { .. } => {
+        MissAction::Accept { is_provisional } => {
+            packet.provisional = is_provisional.into();
+            if bindings.is_tentative {
+                return next::FIND_FLOW;
+            }
             // If the flow of a segment was only evicted from the table, the pod knows the connection and it continues.
             // Otherwise, the pod resets it.
-            let is_unknown = steered.kind == PacketKind::Segment && packet.origin != HANDED_OVER_NEW;
+            let is_unknown = steered.kind == PacketKind::Segment;
             packet.outcome = if is_unknown { Outcome::DeliveredUnknown } else { Outcome::DeliveredNew } as u16;
             next::SELECT_ENDPOINT
         }

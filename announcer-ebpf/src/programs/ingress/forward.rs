@@ -67,14 +67,14 @@ pub(crate) fn packet<H: Hook>(hook: H, packet: *mut PacketContext) -> u32 {
         if route != FORWARDED {
             // The IPv4 header checksum is not updated for this change. It stays correct for the original byte, which
             // the receiver restores first.
-            ip.store(0, wire::encode_first_byte(ip.load(0), v6, u32::from(packet.to_hop)));
+            ip.store(0, wire::encode_first_byte(ip.load(0), v6, packet.to_search));
         }
         if packet.fragment == ip::FIRST_FRAGMENT {
             let entry = FragmentEntry {
                 addr: Addr::default(),
                 seen: now().unwrap_or_default(),
                 route,
-                hop: packet.to_hop,
+                search: packet.to_search,
                 node: packet.to_node,
             };
             let _ = FRAGMENTS.insert(&packet.fragment_key(), &entry, 0);

@@ -46,7 +46,7 @@ pub(crate) fn later_fragment<H: Hook>(hook: H, packet: *mut PacketContext) -> u3
             }
         }
         Some(entry) => {
-            (packet.to_node, packet.to_hop, packet.route) = (entry.node, entry.hop, entry.route);
+            (packet.to_node, packet.to_search, packet.route) = (entry.node, entry.search, entry.route);
             next::FORWARD
         }
         // The Service is unknown. If one of the VIP's Services uses the kernel path, the kernel may need the fragment.

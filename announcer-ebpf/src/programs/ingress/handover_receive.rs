@@ -41,7 +41,7 @@ pub(crate) fn receive<H: Hook>(hook: H, packet: &mut PacketContext, ether_type: 
     // SAFETY: both headers are there, IPv6's after its length is checked; the rest are map values.
     unsafe {
         let (ip, source) = (frame.part(ethernet::LEN), ethernet::source(frame));
-        let (first_byte, v6, hop) = wire::decode_first_byte(ip.load(0));
+        let (first_byte, v6, search) = wire::decode_first_byte(ip.load(0));
         if v6 && !frame.has(ethernet::LEN + ipv6::LEN) {
             return Outcome::NotOurs as u32;
         }
@@ -66,7 +66,7 @@ pub(crate) fn receive<H: Hook>(hook: H, packet: &mut PacketContext, ether_type: 
         frame.store(ethernet::ETHER_TYPE, if v6 { ethernet::IPV6 } else { ethernet::IPV4 });
         packet.origin = if ether_type == wire::ETHER_TYPE_HANDOVER { HANDED_OVER } else { HANDED_OVER_NEW };
         packet.sender = (*peer).node;
-        packet.hop = hop as u8;
+        packet.search = search;
     }
     next::PARSE
 }

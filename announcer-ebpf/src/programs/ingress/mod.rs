@@ -15,6 +15,7 @@ use announcer_ebpf::{
     abi::{Addr, NO_NODE, Outcome, RUNTIME_EXPIRED, SERVICE_KERNEL_PATH, ServiceEntry, hash_addr},
     handover::wire,
     packet::{Frame, ethernet, ip, ipv4, ipv6},
+    steering,
 };
 
 use self::fast_path::SLOW_PATH;
@@ -62,7 +63,10 @@ pub(crate) fn slow_path<H: Hook>(hook: H) -> u32 {
     let Some(packet) = PACKET_CONTEXT.get_ptr_mut(0) else { return Outcome::NotOurs as u32 };
     match hook.classify(packet) {
         next::PARSE => {}
-        next::LIVENESS => return hook.answer_probe(),
+        next::LIVENESS => {
+            let next = hook.answer_probe();
+            return if next == next::NODE_STATE { hook.receive_state() } else { next };
+        }
         next::NDP => return hook.ndp(),
         next::BFD => return hook.answer_bfd(),
         outcome => return outcome,
@@ -76,7 +80,8 @@ pub(crate) fn slow_path<H: Hook>(hook: H) -> u32 {
         0 => match find_service(&unsafe { *packet }.service_key()) {
             Some(service) => service_packet(hook, packet, service),
             None if origin == FROM_CLIENT => hook.no_service(packet, reason::UNKNOWN_PORT),
-            None => Outcome::DropUnknownService as u32,
+            // SAFETY: this CPU's map value, which no other program uses concurrently.
+            None => unknown_service(unsafe { &mut *packet }),
         },
         reason::PARTIAL_CHECKSUM => Outcome::LeftToTc as u32,
         // Other nodes send only flows. The packet is no longer as it arrived, so it must not be passed up either.
@@ -88,10 +93,10 @@ pub(crate) fn slow_path<H: Hook>(hook: H) -> u32 {
     } else if next == next::DELIVER {
         next = hook.deliver(packet);
     } else if next == next::REJECT {
-        // Never reject a packet that another node handed over, as its tables may be outdated. The client retransmits.
         // SAFETY: this CPU's map value, which no other program uses concurrently.
         let PacketContext { sender, outcome, .. } = unsafe { *packet };
-        next = if sender == NO_NODE { hook.reject(packet) } else { u32::from(outcome) };
+        // A packet that was handed over arrived with another EtherType.
+        next = if sender == NO_NODE || hook.set_packet_type() { hook.reject(packet) } else { u32::from(outcome) };
     }
     if next == next::ICMP_ERROR {
         next = hook.icmp_error(packet);
@@ -104,6 +109,15 @@ pub(crate) fn slow_path<H: Hook>(hook: H) -> u32 {
         count_outcome(u32::from(vip_index), next, frame_len);
     }
     next
+}
+
+/// Decides the next step for a packet that another node has sent for a Service that this node does not know.
+#[inline(always)]
+fn unknown_service(packet: &mut PacketContext) -> u32 {
+    match steering::on_unknown_service(packet.steered().route) {
+        Some(route) => packet.set_forward(packet.sender, route),
+        None => Outcome::DropUnknownService as u32,
+    }
 }
 
 /// Decides the next step for a packet addressed to a Service. Returns [`next::FORWARD`], [`next::DELIVER`],
@@ -123,7 +137,7 @@ fn service_packet<H: Hook>(hook: H, packet: *mut PacketContext, service: *const 
     };
     let mut next = if from_other_node { next::FIND_FLOW } else { next::SELECT_NODE };
     // A packet from a peer's MAC can turn out to be sent by that peer itself. Then a node must be selected, which may
-    // be this one. And a half-open flow is looked up again if no other node can have it.
+    // be this one. And a flow with a tentative entry is looked up again once it is accepted.
     for _ in 0..3 {
         if next == next::SELECT_NODE {
             // SAFETY: this CPU's map value, which no other program uses concurrently.

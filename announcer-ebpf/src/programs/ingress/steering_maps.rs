@@ -1,9 +1,8 @@
 //! Gives the decisions in [`announcer_ebpf::steering`] access to the BPF maps.
 
 use announcer_ebpf::{
-    abi::{NodeEntry, Runtime, ServiceEntry, Tables},
-    handover::NextHops,
-    steering::{self, Maps, Packet},
+    abi::{NodeEntry, Runtime, ServiceEntry, Tables, Ticks},
+    steering::{Maps, OwnerSummary, Role, for_each_owner},
 };
 
 use crate::programs::{
@@ -33,6 +32,12 @@ impl Maps for SteeringMaps {
     }
 
     #[inline(always)]
+    fn not_up_at(&self) -> Ticks {
+        // SAFETY: the pointer refers to a valid map value.
+        unsafe { (*self.tables).header.not_up_at }
+    }
+
+    #[inline(always)]
     fn slot(&self, index: u32) -> u16 {
         lookup::slot(index)
     }
@@ -44,22 +49,42 @@ impl Maps for SteeringMaps {
     }
 
     #[inline(always)]
-    fn next_hops(&self, service: &ServiceEntry, _: &Packet) -> NextHops {
-        let packed = announcer_next_hops(self.packet, service);
-        NextHops { next: packed as u16, newest: (packed >> 16) as u16, newest_other: (packed >> 32) as u16 }
+    fn summarize(&self, service: &ServiceEntry, hash: u32, summary: OwnerSummary) -> OwnerSummary {
+        // SAFETY: this CPU's map value, which no other program uses concurrently.
+        unsafe {
+            let shared = &raw mut (*self.packet).owners;
+            *shared = summary;
+            announcer_add_owners(shared, service, hash);
+            *shared
+        }
     }
 }
 
-/// Returns [`NextHops`] packed into one integer: `next` in the lowest 16 bits, then `newest` and `newest_other`. This
-/// is a BPF global function; see [`crate::programs::hook`].
+/// Adds all owners of a flow to `summary`, and returns 0. This is a BPF global function; see [`crate::programs::hook`].
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn announcer_next_hops(packet: *mut PacketContext, service: *const ServiceEntry) -> u64 {
-    let Some(tables) = tables() else { return u64::MAX };
-    if packet.is_null() || service.is_null() {
-        return u64::MAX;
+extern "C" fn announcer_add_owners(summary: *mut OwnerSummary, service: *const ServiceEntry, hash: u32) -> u32 {
+    if service.is_null() {
+        return 0;
     }
-    // SAFETY: callers pass map values.
-    let hops = unsafe { steering::next_hops(&SteeringMaps::new(tables, packet), &*service, &(*packet).steered()) };
-    u64::from(hops.next) | u64::from(hops.newest) << 16 | u64::from(hops.newest_other) << 32
+    // SAFETY: callers pass a valid map value, and null was ruled out above.
+    for_each_owner(unsafe { &*service }, hash, lookup::slot, |node, role| {
+        announcer_add_owner(summary, node.into(), role.is_newest.into(), role.is_primary.into());
+    });
+    0
+}
+
+/// Adds one owner to `summary`, and returns 0. As a BPF global function, its branches are verified once, and not for
+/// each of up to 153 owners.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn announcer_add_owner(summary: *mut OwnerSummary, node: u32, is_newest: u32, is_primary: u32) -> u32 {
+    let Some(tables) = tables() else { return 0 };
+    if summary.is_null() {
+        return 0;
+    }
+    let role = Role { is_newest: is_newest != 0, is_primary: is_primary != 0 };
+    // SAFETY: the pointers refer to valid map values, and null was ruled out above.
+    unsafe { (*summary).add(node as u16, &*lookup::node(tables, node as u16), role) };
+    0
 }

@@ -81,7 +81,7 @@ pub(crate) fn decapsulate<H: Hook>(hook: H, packet: &mut PacketContext) -> u32 {
             return NOT_OURS;
         }
         let encoded: u8 = inner.load(0);
-        let (first_byte, v6, hop) = match protocol {
+        let (first_byte, v6, search) = match protocol {
             ip::IPV4_IN_IP => (encoded, false, 0),
             ip::IPV6_IN_IP => (encoded, true, 0),
             wire::PROTOCOL_HANDOVER | wire::PROTOCOL_NEW_FLOW => wire::decode_first_byte(encoded),
@@ -155,7 +155,7 @@ pub(crate) fn decapsulate<H: Hook>(hook: H, packet: &mut PacketContext) -> u32 {
         packet.sender = if packet.origin == FROM_TUNNEL { NO_NODE } else { node };
         // On one segment the leader is known anyway, and a node that hands a packet over is not it.
         packet.leader = if by_udp && packet.origin != FROM_TUNNEL { NO_NODE } else { node };
-        packet.hop = hop as u8;
+        packet.search = search;
     }
     next::PARSE
 }

@@ -2,14 +2,14 @@
 //! transport as the request: a dedicated EtherType, or UDP to pass hypervisor firewalls.
 
 use announcer_ebpf::{
-    abi::{Addr, Event, EventKind, Outcome, TablesHeader},
+    abi::{Addr, Event, EventKind, MAX_LINKS, NO_NODE, Outcome, TablesHeader},
     handover::wire,
-    liveness::turn_into_reply,
+    liveness::{apply_state, note_not_up, turn_into_reply},
     packet::{
         Frame, ethernet,
         ethernet::Mac,
         ip, ipv4,
-        liveness::{LEN, LivenessMessage, PROBE, TAKEOVER, YIELDED},
+        liveness::{LEN, LivenessMessage, PROBE, STATE, TAKEOVER, YIELDED},
         transport,
     },
 };
@@ -20,11 +20,29 @@ use crate::{
         counters::now,
         hook::Hook,
         ingress::{forward, handover_receive::find_peer},
-        lookup::{find_vip, is_own_address, link, link_slot, node, own_mac, tables, tables_header},
+        lookup::{
+            find_source, find_vip, is_own_address, link, link_slot, node, node_on, own_mac, tables, tables_header,
+        },
+        packet_context::next,
+        packet_pointer::PacketPointer,
     },
 };
 
-/// Answers a liveness message.
+/// Returns the part of a frame that holds its liveness message, and whether that is encapsulated in UDP. Returns `None`
+/// if the frame is too short.
+#[inline(always)]
+fn find_message(frame: PacketPointer) -> Option<(PacketPointer, bool)> {
+    if !frame.has(ethernet::LEN + ipv4::MIN_LEN) {
+        return None;
+    }
+    // SAFETY: the frame length was checked to cover the header.
+    let (outer, by_udp) =
+        unsafe { (frame.part(ethernet::LEN), frame.load::<u16>(ethernet::ETHER_TYPE) == ethernet::IPV4) };
+    let part = outer.part_at(if by_udp { wire::UDP_TUNNEL_LEN } else { 0 });
+    part.has(LEN).then_some((part, by_udp))
+}
+
+/// Authenticates and answers a liveness message. Returns the outcome, or [`next::NODE_STATE`].
 #[inline(always)]
 pub(crate) fn answer<H: Hook>(hook: H) -> u32 {
     let frame = hook.frame();
@@ -32,20 +50,16 @@ pub(crate) fn answer<H: Hook>(hook: H) -> u32 {
     // Without a key, the frame belongs to another user of this experimental EtherType.
     // SAFETY: the pointer refers to a valid map value.
     let keyless = unsafe { (*tables_header).runtime.peer_keys } == [[0, 0]; 2];
-    if hook.runs_after_xdp() || keyless || !frame.has(ethernet::LEN + ipv4::MIN_LEN) {
+    if hook.runs_after_xdp() || keyless {
         return Outcome::NotOurs as u32;
     }
-    // SAFETY: the frame length was checked to cover the header.
-    let (outer, by_udp) =
-        unsafe { (frame.part(ethernet::LEN), frame.load::<u16>(ethernet::ETHER_TYPE) == ethernet::IPV4) };
-    let part = outer.part_at(if by_udp { wire::UDP_TUNNEL_LEN } else { 0 });
-    if !part.has(LEN) {
-        return Outcome::NotOurs as u32;
-    }
+    let Some((part, by_udp)) = find_message(frame) else { return Outcome::NotOurs as u32 };
+    // SAFETY: the frame contains a message, which is longer than an IPv4 header.
+    let outer = unsafe { frame.part(ethernet::LEN) };
     let own = own_mac(link(tables_header));
     // SAFETY: the length was checked above.
     let (from, (mut message, tag)) = unsafe { (ethernet::source(frame), LivenessMessage::read(part)) };
-    if message.kind != PROBE && message.kind != TAKEOVER {
+    if message.kind != PROBE && message.kind != TAKEOVER && message.kind != STATE {
         return Outcome::PeerAnswer as u32;
     }
     // A routed probe is bound to one address, so that it cannot be replayed to another node.
@@ -60,6 +74,9 @@ pub(crate) fn answer<H: Hook>(hook: H) -> u32 {
         // invalid ones.
         return if by_udp { Outcome::NotOurs } else { Outcome::DropBadSignature } as u32;
     };
+    if message.kind == STATE {
+        return next::NODE_STATE;
+    }
     if by_udp {
         // Both ports are the same, and the header's checksum does not change.
         // SAFETY: the frame length was checked to cover the header.
@@ -70,6 +87,8 @@ pub(crate) fn answer<H: Hook>(hook: H) -> u32 {
         }
     }
     let Some(now) = now() else { return Outcome::Expired as u32 };
+    // SAFETY: the pointer refers to a valid map value, and only the datapath writes this field.
+    note_not_up(&message, unsafe { &mut (*tables_header.cast_mut()).not_up_at }, now);
     let vip = if message.kind == TAKEOVER { find_vip(message.vip) } else { None };
     // SAFETY: the pointers refer to valid map values. The agent rewrites leader and term when it receives the event.
     let (vip, runtime) = unsafe { (vip.map(|(_, vip)| &mut *vip.cast_mut()), &(*tables_header).runtime) };
@@ -83,6 +102,24 @@ pub(crate) fn answer<H: Hook>(hook: H) -> u32 {
         ethernet::set_addresses(frame, from, own);
     }
     outcome as u32
+}
+
+/// Applies a [`STATE`] message, which [`answer`] has authenticated, to a node's entries for all interfaces. This is a
+/// separate step because `answer` leaves no room on the stack.
+#[inline(always)]
+pub(crate) fn receive_state<H: Hook>(hook: H) -> u32 {
+    let (Some(tables), Some(now)) = (tables(), now()) else { return Outcome::Expired as u32 };
+    let Some((part, _)) = find_message(hook.frame()) else { return Outcome::DropMalformed as u32 };
+    // SAFETY: `find_message` has checked the length.
+    let (message, _) = unsafe { LivenessMessage::read(part) };
+    if let Some(source) = find_source(message.vip).filter(|source| source.node != NO_NODE) {
+        for link in 0..MAX_LINKS {
+            let entry = node_on(tables, link, source.node).cast_mut();
+            // SAFETY: the pointers refer to valid map values. The agent rewrites the entry when it returns.
+            unsafe { apply_state(&message, &mut *entry, &(*tables).header.runtime, now) };
+        }
+    }
+    Outcome::StateReceived as u32
 }
 
 /// Rewrites a probe carried in a TCP segment to a VIP (see [`wire::PROBE_IN_SEGMENT`]) into a UDP probe, which

@@ -135,7 +135,7 @@ fn restarted_agent_does_not_report_known_conflict_again() {
 }
 
 #[test]
-fn arp_claim_for_address_not_announced_by_this_node_is_ignored() {
+fn conflicting_arp_is_ignored_unless_this_node_announces_the_address() {
     let mut conflicts = Conflicts::default();
     assert!(!conflicts.observe_claim(VIP, host(9), false, at(0)));
     assert_eq!((conflicts.conflicting_hosts().count(), conflicts.next_deadline(at(0))), (0, None));

@@ -103,9 +103,13 @@ pub fn missing_family(session: &str, family: Family) -> String {
 /// Returns the reports of nodes whose agent is running or restarting. Other nodes are skipped, because their reported
 /// session states are stale.
 pub(crate) fn reports(state: &ClusterState) -> impl Iterator<Item = (&String, &NodeReport)> {
-    let is_alive = |name: &str| match state.datapath_of(name).liveness {
-        Liveness::Unknown => state.nodes.get(name).is_some_and(|node| node.ready),
-        known => known == Liveness::Alive && !state.datapath_of(name).agent_absent,
+    let is_alive = |name: &str| {
+        let datapath = state.datapath_of(name);
+        match datapath.liveness {
+            Liveness::Alive => !datapath.agent_absent,
+            Liveness::Dead if !datapath.may_be_filtered => false,
+            Liveness::Dead | Liveness::Unknown => state.nodes.get(name).is_some_and(|node| node.ready),
+        }
     };
     let reports = state.heartbeats.iter().map(|(node, heartbeat)| (node, &heartbeat.report));
     reports.filter(move |(node, report)| is_alive(node) && !report.leaving)

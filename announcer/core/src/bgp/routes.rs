@@ -1,4 +1,6 @@
 //! Selects which nodes advertise which VIPs.
+//!
+//! A node never suspects itself, so a suspicion can only make it advertise more routes, in place of the suspected node.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -49,10 +51,16 @@ impl<'s> Advertisers<'s> {
         if nodes.is_empty() { self.clone() } else { Self { me: self.me, nodes } }
     }
 
+    /// Whether any of `nodes` other than this node is an advertiser.
+    fn include_other(&self, nodes: &BTreeSet<NodeName>) -> bool {
+        nodes.iter().any(|node| **node != *self.me && self.nodes.contains(&**node))
+    }
+
     /// Whether this node is among the advertisers of `address`.
     fn include_me(&self, address: &ServedAddress<'_>, services: &AdvertisedServices) -> bool {
         let may = |node: &&&str| {
             (!services.only_with_endpoints || address.nodes.contains(**node))
+                && !address.partitioned.contains(**node)
                 && address.only_by.as_ref().is_none_or(|nodes| nodes.contains(**node))
         };
         if services.max_nodes.is_none() {
@@ -79,10 +87,12 @@ struct ServedAddress<'s> {
     name: &'s ObjectName,
     service: &'s Service,
     labels: BTreeMap<String, String>,
-    /// The nodes that host the Service's endpoints.
+    /// The nodes that host the Service's endpoints, whatever their state.
     nodes: BTreeSet<NodeName>,
     /// If set, only these nodes can serve the VIP, because the kernel on other nodes drops its packets.
     only_by: Option<BTreeSet<&'s str>>,
+    /// The nodes that reach none of `nodes`, although other nodes do.
+    partitioned: BTreeSet<&'s str>,
 }
 
 pub(super) struct ServedAddresses<'s>(Vec<ServedAddress<'s>>);
@@ -105,10 +115,26 @@ impl<'s> ServedAddresses<'s> {
                 nodes.extend(backend.weights.iter().map(|(node, _)| node.clone()));
             }
         }
+        let partitions =
+            state.heartbeats.iter().map(|(node, heartbeat)| (node, &heartbeat.report.reachability.partitioned_from));
+        let partitions: Vec<_> = partitions.filter(|(_, unreached)| !unreached.is_empty()).collect();
         let served = addresses.into_iter().filter_map(|((ip, name), nodes)| {
             let (name, service) = state.services.get_key_value(name)?;
-            let only_by = state.vip_leases.get(&ip).and_then(|lease| serving_nodes(state, ip, lease, cilium_first));
-            Some(ServedAddress { ip, name, service, labels: service.selectable_labels(name), nodes, only_by })
+            let only_by = state.served_vip_lease(ip).and_then(|lease| serving_nodes(state, ip, lease, cilium_first));
+            let is_cut = |unreached: &BTreeSet<String>| {
+                !nodes.is_empty() && nodes.iter().all(|node| unreached.contains(&**node))
+            };
+            let partitioned =
+                partitions.iter().filter(|(_, unreached)| is_cut(unreached)).map(|(node, _)| node.as_str()).collect();
+            Some(ServedAddress {
+                partitioned,
+                ip,
+                name,
+                service,
+                labels: service.selectable_labels(name),
+                nodes,
+                only_by,
+            })
         });
         let mut served: Vec<_> = served.collect();
         served.sort_unstable_by_key(|address| (address.ip, address.name));
@@ -145,7 +171,7 @@ impl<'s> ServedAddresses<'s> {
         entries.any(|entry| entry.max_nodes == Some(1))
             || self
                 .advertised(objects, config, advertisers)
-                .any(|(entry, address)| entry.only_with_endpoints && address.nodes.len() == 1)
+                .any(|(entry, address)| entry.only_with_endpoints && !advertisers.include_other(&address.nodes))
     }
 
     /// Returns all advertised VIPs, without aggregation.

@@ -92,11 +92,23 @@ fn advertises_every_vip_with_ready_endpoints() {
     let mut cluster = cluster("n2", 2);
     assert_eq!(prefixes(&cluster), ["10.9.0.1/32", "10.9.0.2/32"]);
     let first = cluster.1.services.values_mut().next().unwrap();
-    *first = Arc::new(Backend { weights: [("n1", 0)].into_iter().collect(), ..(**first).clone() });
-    assert_eq!(prefixes(&cluster).len(), 2, "the route stays while the pod's node is declared dead");
-    let first = cluster.1.services.values_mut().next().unwrap();
     *first = Arc::new(Backend { has_endpoints: false, ..(**first).clone() });
     assert_eq!(prefixes(&cluster), ["10.9.0.2/32"]);
+}
+
+#[test]
+fn suspected_node_failure_withdraws_no_bgp_route() {
+    for (only_with_endpoints, max_nodes) in [(false, None), (false, Some(1)), (true, None), (true, Some(1))] {
+        let mut cluster = cluster("n2", 9);
+        let all = cluster.0.bgp.advertisements["services"].services[0].clone();
+        advertise(&mut cluster.0, AdvertisedServices { only_with_endpoints, max_nodes, ..all });
+        let before = prefixes(&cluster);
+        let dead = DatapathHealth { liveness: Liveness::Dead, ..DatapathHealth::default() };
+        cluster.0.datapaths = ["n1", "n3"].map(|node| (node.to_owned(), dead)).into();
+        let after = prefixes(&cluster);
+        assert!(before.iter().all(|route| after.contains(route)));
+        assert_eq!(after.len(), if only_with_endpoints { 3 } else { 9 });
+    }
 }
 
 #[test]
@@ -150,7 +162,7 @@ fn max_nodes_selects_only_nodes_with_established_session() {
 }
 
 #[test]
-fn kernel_path_service_is_advertised_when_it_has_ready_endpoint() {
+fn service_forwarded_by_kube_proxy_is_advertised_only_with_ready_endpoint() {
     let (mut state, mut forwarding) = cluster("n1", 1);
     let first = forwarding.services.values_mut().next().unwrap();
     let kernel_path = Some(KernelPath::NoNode);
@@ -256,7 +268,7 @@ fn peers_on_different_interfaces_may_share_link_local_address() {
 }
 
 #[test]
-fn graceful_restart_time_is_long_only_if_single_node_is_selected() {
+fn graceful_restart_time_is_120_seconds_if_only_one_node_runs_bgp() {
     let (mut state, forwarding) = cluster("n1", 1);
     let restart_time = |state: &ClusterState| {
         plan(state, &forwarding, false, NOW).unwrap().sessions["home/main/router"].routes.restart_time
@@ -273,7 +285,7 @@ fn graceful_restart_time_is_long_only_if_single_node_is_selected() {
 }
 
 #[test]
-fn addresses_on_link_option_assigns_all_served_vips_to_interface() {
+fn vips_are_added_to_host_interface_when_configured() {
     let (mut state, forwarding) = cluster("n1", 2);
     let link = |state: &ClusterState| plan(state, &forwarding, false, NOW).unwrap().host_link;
     assert_eq!(link(&state), None);
@@ -320,7 +332,7 @@ fn cilium_objects_apply_only_while_cilium_bgp_is_disabled() {
 }
 
 #[test]
-fn bgp_source_interface_sets_source_ip_and_warns_if_unserved_or_missing() {
+fn bgp_session_uses_ip_of_configured_source_interface() {
     let (mut state, forwarding) = cluster("n1", 1);
     let storage = Link { name: "eth1".to_owned(), addresses: vec!["10.26.0.1/24".parse().unwrap()], ..Link::default() };
     state.other_links.insert(storage.name.clone(), storage);

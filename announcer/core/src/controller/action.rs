@@ -1,4 +1,4 @@
-//! The side effects that the controller requests from its driver.
+//! The side effects that the controller requests from its driver (the agent or the simulator).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,27 +10,35 @@ use crate::{
     address_conflict::{AddressQuery, ConflictRecord},
     forwarding::table_sync::NodeTables,
     ipam::ObjectEvent,
+    state::NodeState,
 };
 
-/// The names of some local interfaces for each VIP.
+/// A set of local interface names for each VIP.
 pub type VipLinks = BTreeMap<IpAddr, BTreeSet<String>>;
 
-/// A side effect. An action that sets a desired state replaces the previous action of its kind.
+/// A side effect that the controller requests from the agent. An action that sets a desired state replaces the previous
+/// action of its kind.
 #[derive(Debug, Clone)]
 pub enum Action {
-    /// Record in the datapath that the agent is running.
-    RenewStamp,
+    /// Record in the datapath that the agent is running, and whether this node may have missed something that its peers
+    /// know.
+    RenewStamp { is_disturbed: bool },
+    /// Log and count that another node has changed state. `from` is `None` for its first state.
+    ReportNodeState { node: String, from: Option<NodeState>, to: NodeState },
     /// Let the datapath keep forwarding for another hold time.
     RestartHoldTimer,
     /// Scan the flow table, then call [`Controller::on_flows_scanned`](super::Controller::on_flows_scanned).
     ScanFlows,
+    /// Save a [snapshot](crate::state::snapshot) of the cluster state in the run directory.
+    SaveSnapshot,
     /// Send this node's Maglev table histories to the peers.
     PublishTables(Arc<NodeTables>),
     /// Set the VIPs that this node announces with gratuitous ARP or unsolicited Neighbor Advertisements.
     Announce(VipLinks),
-    /// Restart the initial burst of announcements for these VIPs.
+    /// Restart the initial burst of gratuitous ARP or Neighbor Advertisements for these VIPs.
     Reannounce(VipLinks),
-    /// Send one announcement for these VIPs (RFC 5227 section 2.4).
+    /// Defend these VIPs against a conflicting host with one gratuitous ARP or Neighbor Advertisement (RFC 5227 section
+    /// 2.4).
     Defend(VipLinks),
     /// Set the VIPs that are announced every few seconds, because a former leader's datapath may still answer for them.
     RepeatAnnouncements(BTreeSet<IpAddr>),

@@ -115,16 +115,16 @@ impl AllocationSchedule {
 /// The result of [`Controller::allocate`].
 #[derive(Debug)]
 pub enum Allocation {
-    /// Another node is the allocator, so any pending writes must stop.
+    /// Another node is the IP allocator, so this node must stop any pending allocation writes to the API server.
     NotAllocator,
-    /// The previous plan still applies.
+    /// The previous IP allocation plan still applies.
     Unchanged,
-    /// A new plan, which replaces any pending writes.
+    /// A new IP allocation plan, which replaces the previous plan's pending API writes.
     Plan(IpamPlan),
 }
 
 impl Controller {
-    /// Whether [`Self::allocate`] must run although no reconcile has.
+    /// Whether [`Self::allocate`] must run now, even if no reconcile has just run.
     #[must_use]
     pub fn is_allocation_due(&self, now: Moment) -> bool {
         self.allocation.next_check.is_some_and(|at| at <= now)
@@ -177,7 +177,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn allocation_cooldown_scales_with_planning_time_up_to_maximum() {
+    fn delay_between_ip_allocation_runs_grows_with_their_duration() {
         let mut schedule = AllocationSchedule::default();
         let now = Moment(Duration::from_secs(60));
         for (took, rest) in [(50, 3_200), (20_000, 1_280_000), (500_000, 8_000_000)] {
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn only_user_changes_trigger_replanning_during_pending_writes() {
+    fn only_service_spec_changes_interrupt_running_ip_allocation() {
         let mut schedule = AllocationSchedule::default();
         let at = |seconds| Moment(Duration::from_secs(seconds));
         schedule.planned(at(100), false);

@@ -18,17 +18,20 @@ use crate::{
 
 /// Minimum interval between gratuitous ARPs that defend an IP address (DEFEND_INTERVAL, RFC 5227 section 2.4 (c)).
 const DEFEND_INTERVAL: Duration = Duration::from_secs(10);
+/// Minimum interval between the announcement bursts that correct another node's announcement of a VIP.
+const CORRECTION_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The address conflicts of this node's VIPs.
 #[derive(Debug, Default)]
 pub(super) struct AddressConflicts {
     detection: Conflicts,
-    /// The VIPs that this node would announce if they were not withheld.
+    /// The VIPs that this node won in the election but does not announce, because of a possible address conflict.
     withheld: BTreeSet<IpAddr>,
     defences: RateLimit,
+    corrections: RateLimit,
 }
 
-/// When an action was last taken for each VIP.
+/// When a rate-limited response to an address conflict was last triggered, for each VIP.
 #[derive(Debug, Default)]
 struct RateLimit(BTreeMap<IpAddr, Moment>);
 
@@ -56,8 +59,9 @@ impl Controller {
         self.conflicts.detection.conflicting_hosts()
     }
 
-    /// Derives the effective election from its result. Withholds (does not announce) VIPs that another host uses, and
-    /// new VIPs that are waiting for duplicate address detection. Detection never delays a failover.
+    /// Copies the election result from `elected` to `election`, without a leader for the VIPs that are withheld (not
+    /// announced): those that another host uses, and new VIPs that are waiting for duplicate address detection.
+    /// Detection never delays a failover.
     pub(super) fn withhold_contested_vips(&mut self, probing: &BTreeSet<IpAddr>, maps: &impl Maps, now: Moment) {
         let vips = &self.elected.vips;
         let mut candidates = BTreeMap::new();
@@ -124,16 +128,23 @@ impl Controller {
 
     /// Handles an ARP or NDP message on the interface `link` in which the host with the address `mac` claims `vip`.
     pub fn on_foreign_claim(&mut self, vip: IpAddr, mac: Mac, link: &str, maps: &impl Maps, now: Moment) {
-        if self.node_by_mac(mac).is_some() {
-            // During a failover, the new leader's gratuitous ARP may arrive before its claim. Only the claim counts.
+        let led = maps.is_answered(vip);
+        let links = self.election.vips.get(&vip).map(|decision| (vip, decision.leader_links.clone()));
+        if let Some(node) = self.node_by_mac(mac) {
+            // A former leader that returns announces the VIP before it learns of the failover. If the sender is the new
+            // leader instead, its claim arrives next and ends the announcements.
+            if led
+                && node != self.settings.node_name
+                && self.conflicts.corrections.take_due(vip, CORRECTION_INTERVAL, now)
+            {
+                self.actions.push(Action::Reannounce(links.into_iter().collect()));
+            }
             return;
         }
-        let host = ConflictingHost { mac, node: self.settings.node_name.clone(), link: link.to_owned() };
-        let led = maps.is_answered(vip);
         if led && self.conflicts.defences.take_due(vip, DEFEND_INTERVAL, now) {
-            let links = self.election.vips.get(&vip).map(|decision| (vip, decision.leader_links.clone()));
             self.actions.push(Action::Defend(links.into_iter().collect()));
         }
+        let host = ConflictingHost { mac, node: self.settings.node_name.clone(), link: link.to_owned() };
         // Conflict detection is disabled on networks with proxy ARP, where such replies are not conflicts.
         if self.settings.conflict_detection && self.conflicts.detection.observe_claim(vip, host.clone(), led, now) {
             let note = describe_conflict(vip, &host, led);

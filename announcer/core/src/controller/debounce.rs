@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn cooldown_delays_service_changes_but_not_endpoint_loss() {
+    fn reconcile_rate_limit_delays_service_changes_but_not_endpoint_removal() {
         let services = ChangeSet { services: true, ..ChangeSet::default() };
         let mut debounce = Debounce::default();
         debounce.reconciled(at(1_000), Duration::from_millis(40));

@@ -58,16 +58,16 @@ impl Controller {
         self.state.datapath_of(node).silent_since.or_else(|| Some(self.state.heartbeats.get(node)?.observed))
     }
 
-    /// Handles the datapath's notification that it has yielded `vip` to the node with the MAC address `to`, which claims
-    /// it with the higher election term `term`. Returns that node, or `None` if it is unknown.
+    /// Handles the datapath's notification that it has yielded `vip` to the node with the MAC address `to`, which
+    /// claims it with the higher election term `term`. Returns that node, or `None` if it is unknown.
     pub fn on_yielded(&mut self, vip: IpAddr, to: Mac, term: u64, now: Moment) -> Option<String> {
         let node = self.node_by_mac(to)?.to_owned();
         self.on_event(StateEvent::LeaderClaimed { vip, node: node.clone(), term }, now);
         Some(node)
     }
 
-    /// Announces the VIPs on these interfaces again, because ARP and NDP requests went unanswered while the datapath was
-    /// detached.
+    /// Announces the VIPs on these interfaces again, because ARP and NDP requests went unanswered while the datapath
+    /// was detached.
     pub fn on_reattached(&mut self, is_reattached: impl Fn(&str) -> bool, maps: &impl Maps) {
         let mut vips = self.announced_links(maps);
         vips.values_mut().for_each(|links| links.retain(|link| is_reattached(link)));

@@ -1,7 +1,7 @@
 //! The agent's control loop, without I/O. The agent and the simulator both drive it.
 //!
-//! The driver passes events in, and runs these steps whenever an event has arrived or [`Controller::next_wakeup`] has
-//! passed:
+//! The driver (the agent or the simulator) passes events in, and runs these steps whenever an event has arrived or
+//! [`Controller::next_wakeup`] has passed:
 //!
 //! 1. [`Controller::tick`], which runs the timers and returns whether a reconcile is due. If one is:
 //! 2. [`Controller::reconcile`]: elect leaders, withhold contested VIPs, claim the others, and plan forwarding;
@@ -10,17 +10,19 @@
 //! 4. publish [`Controller::update_report`].
 //! 5. [`Controller::allocate`], after a reconcile or when [`Controller::is_allocation_due`].
 //!
-//! After each step, the driver carries out [`Controller::take_actions`] in order. A VIP is therefore first claimed, then
-//! forwarded, and only then announced.
+//! After each step, the driver carries out [`Controller::take_actions`] in order. A VIP is therefore first claimed,
+//! then forwarded, and only then announced.
 
 mod action;
 mod allocation;
 mod conflicts;
 mod debounce;
 mod leadership;
+mod node_states;
 mod peer_tables;
 mod reconcile;
 mod report;
+mod snapshot;
 
 use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 
@@ -34,7 +36,7 @@ pub use self::{
 };
 use self::{
     allocation::AllocationSchedule, conflicts::AddressConflicts, debounce::Debounce, leadership::Takeovers,
-    peer_tables::PeerTables,
+    node_states::NodeStates, peer_tables::PeerTables, snapshot::SnapshotSchedule,
 };
 use crate::{
     election::{Election, ElectionCache},
@@ -52,8 +54,6 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(5);
 const BUSY_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum interval between restarts of the datapath hold timer.
 const MAX_HOLD_TIMER_INTERVAL: Duration = Duration::from_secs(10);
-/// Minimum interval between updates of the agent's liveness timestamp in the datapath.
-const STAMP_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum interval between two calls of [`Controller::tick`].
 const MAX_IDLE: Duration = Duration::from_secs(1);
 
@@ -79,27 +79,30 @@ pub struct Settings {
     pub reply_by_leader: bool,
 }
 
-/// Read access to this node's BPF maps. The datapath changes them too, so they may differ from the last plan.
+/// Read access to this node's BPF maps. The datapath also writes to them, so they may differ from the last forwarding
+/// plan.
 pub trait Maps {
     /// Whether the datapath answers ARP or NDP for `vip` on any interface.
     fn is_answered(&self, vip: IpAddr) -> bool;
     /// Whether the datapath hold time has expired or was never started.
     fn has_expired(&self) -> bool;
+    /// Returns the time since an agent last wrote its timestamp, or zero if none ever has.
+    fn agent_silence(&self) -> Duration;
     /// Returns the programmed Maglev table histories, in the form in which they are sent to peers.
     fn tables(&self, fingerprints: &mut TableFingerprints) -> NodeTables;
     /// Returns the current time on the datapath's clock.
     fn ticks(&self) -> Ticks;
 }
 
-/// The state behind all of one agent's decisions.
+/// One agent's control loop and its state. It performs no I/O: it takes events and returns actions.
 #[derive(Debug)]
 pub struct Controller {
     settings: Settings,
     state: ClusterState,
     election_cache: ElectionCache,
-    /// The election's result.
+    /// The result of the leader election, before VIPs are withheld because of a possible address conflict.
     elected: Election,
-    /// The election's result without a leader for the VIPs that are withheld because of a possible address conflict.
+    /// The effective result of the leader election, in which VIPs with a possible address conflict have no leader.
     election: Election,
     planner: Planner,
     forwarding: Forwarding,
@@ -108,6 +111,7 @@ pub struct Controller {
     peer_tables: PeerTables,
     allocation: AllocationSchedule,
     debounce: Debounce,
+    snapshots: SnapshotSchedule,
     /// Whether Cilium's XDP program runs before the datapath, as of the last reconcile.
     cilium_first: bool,
     /// Whether the agent is shutting down permanently.
@@ -116,16 +120,16 @@ pub struct Controller {
     is_programmed: bool,
     /// When the maps were first programmed.
     programmed_at: Option<Moment>,
-    stamped_at: Option<Moment>,
+    node_states: NodeStates,
     next_hold_timer_restart: Moment,
     next_scan: Moment,
     actions: Vec<Action>,
 }
 
 impl Controller {
-    /// Creates the controller of an agent that starts at `now`. `adopted` is true if the agent found a running datapath.
+    /// Creates the controller of an agent that starts at `now`.
     #[must_use]
-    pub fn new(settings: Settings, adopted: bool, now: Moment) -> Self {
+    pub fn new(settings: Settings, now: Moment) -> Self {
         Self {
             state: ClusterState::new(&settings.node_name),
             election_cache: ElectionCache::default(),
@@ -135,14 +139,15 @@ impl Controller {
             forwarding: Forwarding::default(),
             conflicts: AddressConflicts::default(),
             takeovers: Takeovers::default(),
-            peer_tables: PeerTables::new(adopted),
+            peer_tables: PeerTables::default(),
             allocation: AllocationSchedule::default(),
             debounce: Debounce::default(),
+            snapshots: SnapshotSchedule::default(),
             cilium_first: false,
             is_leaving: false,
             is_programmed: false,
             programmed_at: None,
-            stamped_at: None,
+            node_states: NodeStates::default(),
             next_hold_timer_restart: now,
             next_scan: Moment(now.0 + SCAN_INTERVAL),
             actions: Vec::new(),
@@ -158,14 +163,10 @@ impl Controller {
         change
     }
 
-    /// Runs the timers, and returns whether the driver must call [`Self::reconcile`] now.
+    /// Runs the timers, and returns whether the caller must call [`Self::reconcile`] now.
     #[must_use]
     pub fn tick(&mut self, maps: &impl Maps, now: Moment) -> bool {
-        // An agent that cannot program the maps counts as absent.
-        if self.is_programmed && self.stamped_at.is_none_or(|at| now.since(at) >= STAMP_INTERVAL) {
-            self.stamped_at = Some(now);
-            self.actions.push(Action::RenewStamp);
-        }
+        self.renew_stamp(maps, now);
         if self.next_hold_timer_restart <= now {
             self.restart_hold_timer(maps, now);
         }
@@ -173,7 +174,10 @@ impl Controller {
             self.next_scan = Moment(now.0 + SCAN_INTERVAL);
             self.actions.push(Action::ScanFlows);
         }
-        if self.has_lost_node(now) || self.await_peer_tables(now) {
+        if self.snapshot_due().is_some_and(|at| at <= now) {
+            self.save_snapshot(now);
+        }
+        if self.has_timeout_expired(now) {
             self.reconcile_now(now);
         }
         // With incomplete lists, a plan would remove Services that an earlier run programmed.
@@ -189,12 +193,13 @@ impl Controller {
             self.allocation.next_check(),
             Some(self.next_hold_timer_restart),
             Some(self.next_scan),
+            self.snapshot_due(),
             self.state.next_liveness_deadline(now).filter(|_| complete),
         ];
         times.into_iter().flatten().fold(Moment(now.0 + MAX_IDLE), Moment::min)
     }
 
-    /// Takes the actions that the driver must carry out, in order.
+    /// Removes and returns the pending actions, which the caller must carry out in order.
     pub fn take_actions(&mut self) -> Vec<Action> {
         std::mem::take(&mut self.actions)
     }
@@ -216,8 +221,8 @@ impl Controller {
         self.reconcile_now(now);
     }
 
-    /// Restarts the datapath hold timer. If it expired before this agent started, the maps are stale, and the timer
-    /// stays expired until they are programmed.
+    /// Restarts the datapath hold timer. If the timer expired before this agent started, the BPF maps are stale, and
+    /// the timer stays expired until they are programmed.
     pub fn restart_hold_timer(&mut self, maps: &impl Maps, now: Moment) {
         self.next_hold_timer_restart = Moment(now.0 + MAX_HOLD_TIMER_INTERVAL.min(self.settings.hold_time / 10));
         if self.is_programmed || !maps.has_expired() {
@@ -236,10 +241,10 @@ impl Controller {
         }
     }
 
-    /// Whether a node has died or the allocator has become unresponsive since the last election. A heartbeat can expire
-    /// without any event.
-    fn has_lost_node(&self, now: Moment) -> bool {
-        self.election.alive.iter().any(|node| !self.state.is_alive(node, now))
+    /// Whether a node has changed state or the allocator has become unresponsive since the last election. A heartbeat
+    /// can expire without any event.
+    fn has_timeout_expired(&self, now: Moment) -> bool {
+        self.election.node_states != self.state.node_states(now)
             || self.election.allocator_turns != self.state.allocator_turns(now)
     }
 
@@ -248,7 +253,8 @@ impl Controller {
         &self.state
     }
 
-    /// Returns the result of the last election. A withheld VIP has no leader.
+    /// Returns the result of the last leader election. A VIP that is withheld because of a possible address conflict
+    /// has no leader.
     #[must_use]
     pub fn election(&self) -> &Election {
         &self.election

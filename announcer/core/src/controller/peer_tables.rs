@@ -15,9 +15,6 @@ use crate::{
     state::{Moment, NodeName},
 };
 
-/// Maximum time that a node without pinned maps waits for its peers' Maglev tables at startup. It receives no new flows
-/// while it waits.
-const SYNC_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a peer's Maglev tables may differ from this node's before they are reported as out of sync.
 const OUT_OF_SYNC_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
@@ -28,17 +25,9 @@ pub(super) struct PeerTables {
     by_node: BTreeMap<NodeName, Arc<NodeTables>>,
     /// Nodes whose Maglev tables differ from this node's, with the time when the difference was first seen.
     differing_since: BTreeMap<NodeName, Moment>,
-    /// Whether the initial Maglev table sync with the peers has completed or timed out.
-    pub(super) is_synced: bool,
 }
 
 impl PeerTables {
-    /// Creates the table sync state. If `adopted` is true, the pinned maps already contain the Maglev tables, so no
-    /// initial sync is needed.
-    pub(super) fn new(adopted: bool) -> Self {
-        Self { is_synced: adopted, ..Self::default() }
-    }
-
     fn compare(&mut self, me: &str, now: Moment) {
         let own_digest = self.by_node.get(me).map(|own| own.digest);
         self.differing_since = self
@@ -58,8 +47,7 @@ impl Controller {
         self.peer_tables.by_node.extend(own);
         self.peer_tables.compare(me, now);
         // New tables are merged only after a delay: by then, this node has probably computed them itself.
-        let delay = if self.peer_tables.is_synced { table_sync::MERGE_AFTER } else { Duration::ZERO };
-        self.debounce.no_later_than(Moment(now.0 + delay));
+        self.debounce.no_later_than(Moment(now.0 + table_sync::MERGE_AFTER));
     }
 
     /// Returns the nodes whose Maglev tables have differed from this node's for more than 10 s.
@@ -100,20 +88,5 @@ impl Controller {
             .filter(|(_, heartbeat)| judgement_time.since(heartbeat.observed) <= 2 * self.settings.hold_time)
             .map(|(node, _)| node.as_str().into())
             .collect()
-    }
-
-    /// Checks whether the initial Maglev table sync has completed or timed out. Returns true only on the call that ends
-    /// the wait.
-    pub(super) fn await_peer_tables(&mut self, now: Moment) -> bool {
-        if self.peer_tables.is_synced || !self.is_programmed {
-            return false;
-        }
-        let me = &self.settings.node_name;
-        let has_peers_tables = self.peer_tables.by_node.iter().any(|(node, tables)| **node != **me && tables.complete);
-        let is_alone = !self.state.heartbeats.keys().any(|node| node != me && self.state.is_alive(node, now));
-        let cannot_talk = self.state.peering.error.is_some();
-        let is_timed_out = self.programmed_at.is_some_and(|at| now.since(at) >= SYNC_TIMEOUT);
-        self.peer_tables.is_synced = has_peers_tables || is_alone || cannot_talk || is_timed_out;
-        self.peer_tables.is_synced
     }
 }

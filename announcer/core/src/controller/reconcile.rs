@@ -1,4 +1,5 @@
-//! One reconcile: elect, withhold, claim and plan; then, once the maps are programmed, announce and write Leases.
+//! One reconcile: elects leaders, withholds VIPs that may have an address conflict, claims the other VIPs and plans
+//! forwarding. Once the BPF maps are programmed, announces the VIPs and writes their Leases.
 
 use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 
@@ -9,7 +10,7 @@ use crate::{
     state::Moment,
 };
 
-/// What the driver knows about this node at the start of a reconcile.
+/// The inputs of a reconcile that the agent observes on its own node, outside the cluster state.
 #[derive(Debug, Default)]
 pub struct Facts {
     /// Whether Cilium's XDP program runs before the datapath on any interface.
@@ -32,6 +33,7 @@ impl Controller {
         self.forwarding = self.planner.plan(&self.state, &self.election, self.datapath_options(now));
         self.forwarding.peer_tables = self.view_of_peers(now);
         self.report_answers_for_withheld();
+        self.note_node_states(maps, now);
         if let Some(at) = self.election.next_check {
             self.debounce.after_cooldown(at);
         }
@@ -45,6 +47,7 @@ impl Controller {
         }
         if !std::mem::replace(&mut self.is_programmed, true) {
             self.programmed_at.get_or_insert(now);
+            self.renew_stamp(maps, now);
             self.restart_hold_timer(maps, now);
         }
         self.publish_tables(maps, now);

@@ -10,15 +10,14 @@ use crate::{
 };
 
 impl Controller {
-    /// Updates this node's report, and returns the announcement to send to the peers. The heartbeat Lease gets the
-    /// announcement's report once the maps are programmed.
+    /// Updates this node's report, and returns the message that carries the report and this node's VIP claims to the
+    /// peers. The same report is written to the heartbeat Lease once the BPF maps are programmed.
     ///
-    /// `from_driver` has the fields that only the driver knows, such as problems and BGP sessions. `unix_time` is in
+    /// `from_driver` has the fields that only the caller knows, such as problems and BGP sessions. `unix_time` is in
     /// seconds.
     pub fn update_report(&mut self, from_driver: NodeReport, unix_time: i64, now: Moment) -> NodeAnnouncement {
-        let is_ready = self.is_programmed && self.peer_tables.is_synced;
         let NodeReport { version, ready, leaving, links, gateways, .. } =
-            report(&self.state, is_ready, self.is_leaving, unix_time);
+            report(&self.state, self.is_programmed, self.is_leaving, unix_time);
         let report = NodeReport {
             version,
             ready,
@@ -29,6 +28,7 @@ impl Controller {
             classes: self.settings.classes.clone(),
             hypervisor_firewall: tunnels::own(&self.state),
             tunnels: self.forwarding.uses_tunnels,
+            reachability: self.election.reachability.clone(),
             ..from_driver
         };
         if self.state.set_own_report(&report) {
@@ -36,8 +36,7 @@ impl Controller {
             self.allocation.changed(ChangeSet { heartbeats: true, ..ChangeSet::default() });
             self.reconcile_now(now);
         }
-        let own = self.state.unrecorded_leaders.iter().filter(|(_, leader)| leader.node == self.settings.node_name);
-        NodeAnnouncement { report, claims: own.map(|(vip, leader)| (*vip, leader.term)).collect() }
+        self.state.announcement(&report)
     }
 
     /// Records how the datapath is attached to a local interface. `None` means that it is not attached.
@@ -61,8 +60,6 @@ impl Controller {
             Some("the BPF maps are not programmed yet".to_owned())
         } else if !report(&self.state, true, false, 0).ready {
             Some("the datapath is not attached to any interface that is up".to_owned())
-        } else if !self.peer_tables.is_synced {
-            Some("waiting for the initial Maglev table sync with the other nodes".to_owned())
         } else {
             None
         }

@@ -1,40 +1,31 @@
 //! Assigns a leader to each VIP. Current leaders keep their VIPs, up to a per-node limit. The other VIPs are assigned
-//! by node preference, then by rendezvous hash.
+//! by node preference, then to a node with a pod, then by load and rendezvous hash.
+//!
+//! A VIP is *anchored* if its pods or a partition restrict its choice of leader. Anchored VIPs use up a node's
+//! capacity, but they are never moved to balance the load, and never cause another VIP to be moved. A rollout or a
+//! failover therefore does not affect other VIPs.
 
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
-    rc::Rc,
 };
 
-use super::{
-    candidates::{Candidate, Candidates},
-    rendezvous,
-};
-
-/// A VIP and its candidate leaders.
-pub(super) struct VipCandidates<'a> {
-    pub(super) vip: IpAddr,
-    /// The current leader, if it is a candidate.
-    pub(super) holder: Option<&'a str>,
-    /// Number of candidates that failed to take over the VIP within their time slot.
-    pub(super) turns_passed: usize,
-    /// The nodes that are eligible to be the leader. Never empty.
-    pub(super) candidates: Rc<Candidates<'a>>,
-}
+use super::{Reason, candidates::Candidate, contest::Contest, handover_delay::Affinity, rendezvous};
 
 /// The node that is selected as a VIP's leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Assignment<'a> {
     pub(super) leader: &'a str,
-    /// Whether this is a failback: the VIP moves to a preferred node although its current leader is still eligible.
-    pub(super) is_failback: bool,
+    /// Why the VIP moves, if its current leader is still eligible.
+    pub(super) preemption: Option<Reason>,
 }
 
-/// Assigns a leader to each VIP. The result is stable: repeating the assignment with the new leaders moves no VIP.
-pub(super) fn assign<'a>(vips: &[VipCandidates<'a>], load_percent: u32) -> BTreeMap<IpAddr, Assignment<'a>> {
-    let mut load_groups: BTreeMap<usize, Vec<&VipCandidates<'a>>> = BTreeMap::new();
+/// Assigns a leader to each VIP, unless a Suspect leader may keep the VIP for now. The result is stable: repeating the
+/// assignment with the
+/// new leaders moves no VIP.
+pub(super) fn assign<'a>(vips: &[Contest<'a>], load_percent: u32) -> BTreeMap<IpAddr, Assignment<'a>> {
+    let mut load_groups: BTreeMap<usize, Vec<&Contest<'a>>> = BTreeMap::new();
     for vip in vips {
         load_groups.entry(vip.candidates.load_group).or_default().push(vip);
     }
@@ -48,7 +39,7 @@ pub(super) fn assign<'a>(vips: &[VipCandidates<'a>], load_percent: u32) -> BTree
 /// A group of VIPs that have the same candidate nodes and node preferences. Load is balanced within each group, so a
 /// node change in one group does not move the VIPs of another.
 struct LoadGroup<'s, 'a> {
-    vips: Vec<&'s VipCandidates<'a>>,
+    vips: Vec<&'s Contest<'a>>,
     nodes: &'s BTreeMap<&'a str, Candidate<'a>>,
     /// Maximum number of VIPs per node, keyed by the node's preference weight.
     bounds: BTreeMap<u32, usize>,
@@ -58,7 +49,7 @@ struct LoadGroup<'s, 'a> {
 }
 
 impl<'s, 'a> LoadGroup<'s, 'a> {
-    fn new(vips: Vec<&'s VipCandidates<'a>>, load_percent: u32) -> Option<Self> {
+    fn new(vips: Vec<&'s Contest<'a>>, load_percent: u32) -> Option<Self> {
         let nodes = &vips.first()?.candidates.nodes;
         let preferences: BTreeSet<u32> = nodes.values().map(|candidate| candidate.preference).collect();
         let nodes_with =
@@ -71,14 +62,18 @@ impl<'s, 'a> LoadGroup<'s, 'a> {
     }
 
     fn assign(mut self) -> BTreeMap<IpAddr, Assignment<'a>> {
-        let is_passed_on = |vip: &&VipCandidates<'_>| vip.holder.is_none() && vip.turns_passed > 0;
-        let (passed_on, vips): (Vec<_>, Vec<_>) = std::mem::take(&mut self.vips).into_iter().partition(is_passed_on);
+        let is_passed_on = |vip: &&Contest<'_>| vip.holder.is_none() && vip.turns_passed > 0;
+        let open = std::mem::take(&mut self.vips).into_iter().filter(|vip| vip.reprieve.is_none());
+        let (passed_on, vips): (Vec<_>, Vec<_>) = open.partition(is_passed_on);
         for (vip, holder) in vips.iter().filter_map(|vip| Some((vip.vip, vip.holder?))) {
-            self.set_leader(vip, holder, false);
+            self.set_leader(vip, holder, None);
         }
-        vips.iter().filter(|vip| vip.holder.is_none()).for_each(|vip| self.assign_to_best(vip));
-        self.relieve_overloaded();
-        while self.fail_back(&vips) {}
+        let (anchored, free): (Vec<_>, Vec<_>) =
+            vips.into_iter().partition(|vip| vip.affinity != Affinity::None || !vip.partitioned.is_empty());
+        anchored.iter().for_each(|vip| self.improve_anchored(vip));
+        anchored.iter().chain(&free).filter(|vip| vip.holder.is_none()).for_each(|vip| self.assign_to_best(vip));
+        self.relieve_overloaded(&free);
+        while self.fail_back(&free) {}
         // If the first candidates failed to take over a VIP, assign it to the next one, even if that node is at its
         // limit. The load is rebalanced later.
         passed_on.iter().for_each(|vip| self.assign_to_best(vip));
@@ -86,34 +81,58 @@ impl<'s, 'a> LoadGroup<'s, 'a> {
     }
 
     /// Makes `node` the leader of `vip`, replacing any earlier assignment.
-    fn set_leader(&mut self, vip: IpAddr, node: &'a str, is_failback: bool) {
-        if let Some(old) = self.assignments.insert(vip, Assignment { leader: node, is_failback }) {
+    fn set_leader(&mut self, vip: IpAddr, node: &'a str, preemption: Option<Reason>) {
+        if let Some(old) = self.assignments.insert(vip, Assignment { leader: node, preemption }) {
             *self.load.entry(old.leader).or_default() -= 1;
         }
         *self.load.entry(node).or_default() += 1;
     }
 
-    /// Returns the number of VIPs by which `node` exceeds its limit. A negative value is the node's free capacity.
-    fn surplus(&self, node: &str) -> i64 {
-        let bound = self.nodes.get(node).and_then(|candidate| self.bounds.get(&candidate.preference));
-        let load = self.load.get(node).copied().unwrap_or(0);
-        bound.map_or(0, |bound| load as i64 - *bound as i64)
+    /// Returns the maximum number of VIPs for `node`.
+    fn bound(&self, node: &str) -> usize {
+        self.bounds.get(&self.preference(node)).copied().unwrap_or(0)
     }
 
-    /// Assigns a VIP to the best candidate, ordered by preference, free capacity and rendezvous hash. Skips the
+    fn preference(&self, node: &str) -> u32 {
+        self.nodes.get(node).map_or(0, |candidate| candidate.preference)
+    }
+
+    /// Returns the number of VIPs by which `node` would exceed its limit if it took over one more.
+    fn overload(&self, node: &str) -> usize {
+        (self.load.get(node).copied().unwrap_or(0) + 1).saturating_sub(self.bound(node))
+    }
+
+    /// Returns the best new leader for a VIP, ordered by preference, pods, free capacity and rendezvous hash. Skips the
     /// candidates that already failed to take over in time.
-    fn assign_to_best(&mut self, vip: &VipCandidates<'a>) {
-        let takers = self.nodes.iter().filter(|(_, candidate)| !candidate.is_agent_absent);
+    fn best(&self, vip: &Contest<'a>) -> Option<&'a str> {
+        let takers = vip.candidates.takers().filter(|node| !vip.partitioned.contains(node));
         let mut order: Vec<_> = takers
-            .map(|(node, candidate)| {
+            .map(|node| {
+                let fit = Reverse((self.preference(node), vip.pod_nodes.contains(node)));
                 // All nodes with free capacity are equal. If there is none, the least overloaded node comes first.
-                let overload = (self.surplus(node) + 1).max(0);
-                (Reverse(candidate.preference), overload, rendezvous::vip_rank(vip.vip, node))
+                (fit, self.overload(node), rendezvous::vip_rank(vip.vip, node))
             })
             .collect();
         order.sort_unstable();
-        if let Some((_, _, (_, node))) = order.get(vip.turns_passed % order.len().max(1)).copied() {
-            self.set_leader(vip.vip, node, false);
+        order.get(vip.turns_passed % order.len().max(1)).map(|(_, _, (_, node))| *node)
+    }
+
+    fn assign_to_best(&mut self, vip: &Contest<'a>) {
+        if let Some(node) = self.best(vip) {
+            self.set_leader(vip.vip, node, None);
+        }
+    }
+
+    /// Moves a VIP whose pods or a partition restrict its choice of leader to a more preferred node, or to a node with
+    /// one of its pods, if that move is due.
+    fn improve_anchored(&mut self, vip: &Contest<'a>) {
+        let may_move = vip.candidates.fail_back || vip.affinity == Affinity::Move;
+        let Some(holder) = vip.holder.filter(|_| may_move) else { return };
+        let Some(best) = self.best(vip) else { return };
+        if vip.candidates.fail_back && self.preference(best) > self.preference(holder) {
+            self.set_leader(vip.vip, best, Some(Reason::FailBack));
+        } else if vip.affinity == Affinity::Move && vip.pod_nodes.contains(best) {
+            self.set_leader(vip.vip, best, Some(Reason::LocalEndpoint));
         }
     }
 
@@ -122,7 +141,7 @@ impl<'s, 'a> LoadGroup<'s, 'a> {
     fn first_with_capacity(&self, vip: IpAddr, better_than: Option<&str>) -> Option<&'a str> {
         let (highest, _) = self.bounds.last_key_value()?;
         let has_capacity =
-            |node: &str, candidate: &Candidate<'_>| candidate.preference == *highest && self.surplus(node) < 0;
+            |node: &str, candidate: &Candidate<'_>| candidate.preference == *highest && self.overload(node) == 0;
         let takers =
             self.nodes.iter().filter(|(node, candidate)| !candidate.is_agent_absent && has_capacity(node, candidate));
         let first = takers.map(|(node, _)| rendezvous::vip_rank(vip, node)).min()?;
@@ -132,19 +151,23 @@ impl<'s, 'a> LoadGroup<'s, 'a> {
         rank_to_beat.is_none_or(|rank| first < rank).then_some(first.1)
     }
 
-    /// Moves VIPs off overloaded nodes, starting with the VIPs for which the node ranks lowest. No other node becomes
-    /// overloaded, so the result is stable.
-    fn relieve_overloaded(&mut self) {
-        for node in self.nodes.keys().copied() {
-            let Some(surplus) = usize::try_from(self.surplus(node)).ok().filter(|surplus| *surplus > 0) else {
-                continue;
-            };
-            let led = self.assignments.iter().filter(|(_, assignment)| assignment.leader == node);
-            let mut led: Vec<IpAddr> = led.map(|(vip, _)| *vip).collect();
-            led.sort_by_key(|vip| Reverse(rendezvous::vip_rank(*vip, node)));
-            for vip in led.into_iter().take(surplus) {
+    /// Moves VIPs off nodes that have too many of `vips`, starting with those for which the node ranks lowest. No other
+    /// node becomes overloaded, so the result is stable.
+    fn relieve_overloaded(&mut self, vips: &[&Contest<'a>]) {
+        let mut led: BTreeMap<&str, Vec<IpAddr>> = BTreeMap::new();
+        for vip in vips {
+            if let Some(assignment) = self.assignments.get(&vip.vip) {
+                led.entry(assignment.leader).or_default().push(vip.vip);
+            }
+        }
+        for (node, mut vips) in led {
+            let surplus = vips.len().saturating_sub(self.bound(node));
+            if surplus > 0 {
+                vips.sort_by_key(|vip| Reverse(rendezvous::vip_rank(*vip, node)));
+            }
+            for vip in vips.into_iter().take(surplus) {
                 if let Some(taker) = self.first_with_capacity(vip, None) {
-                    self.set_leader(vip, taker, false);
+                    self.set_leader(vip, taker, Some(Reason::HolderOverloaded));
                 }
             }
         }
@@ -153,12 +176,16 @@ impl<'s, 'a> LoadGroup<'s, 'a> {
     /// Moves VIPs with failback enabled to a better node. Returns whether any moved.
     ///
     /// Every move strictly improves a VIP's leader, so repeated calls terminate.
-    fn fail_back(&mut self, vips: &[&VipCandidates<'a>]) -> bool {
+    fn fail_back(&mut self, vips: &[&Contest<'a>]) -> bool {
         let mut moved = false;
         for vip in vips.iter().filter(|vip| vip.candidates.fail_back) {
-            let Some(Assignment { leader, is_failback }) = self.assignments.get(&vip.vip).copied() else { continue };
+            let Some(Assignment { leader, preemption }) = self.assignments.get(&vip.vip).copied() else { continue };
             if let Some(node) = self.first_with_capacity(vip.vip, Some(leader)) {
-                self.set_leader(vip.vip, node, is_failback || vip.holder == Some(leader));
+                self.set_leader(
+                    vip.vip,
+                    node,
+                    if vip.holder == Some(leader) { Some(Reason::FailBack) } else { preemption },
+                );
                 moved = true;
             }
         }

@@ -28,6 +28,13 @@ pub(super) struct Candidates<'a> {
     pub(super) load_group: usize,
 }
 
+impl<'a> Candidates<'a> {
+    /// Returns the candidates that can take over a VIP, which requires an agent.
+    pub(super) fn takers(&self) -> impl Iterator<Item = &'a str> {
+        self.nodes.iter().filter(|(_, candidate)| !candidate.is_agent_absent).map(|(node, _)| *node)
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct Candidate<'a> {
     /// The interfaces on which the node would announce the VIP.
@@ -103,7 +110,7 @@ impl fmt::Display for Obstacle {
             Self::NotSelected => {
                 f.write_str("not selected by a policy's nodeSelector; change the selector or the node's labels")
             }
-            Self::NoLink => f.write_str("no interface in the VIP's subnet matches a policy's interfaces"),
+            Self::NoLink => f.write_str("no policy selects an interface in the VIP's subnet"),
             Self::LinkDown => f.write_str("interface is down, or the datapath is not attached to it"),
             Self::NoEndpoint => f.write_str("no ready local endpoint, and externalTrafficPolicy is Local"),
         }

@@ -4,8 +4,9 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use super::{
     Reason, VipDecision,
-    assign::{Assignment, VipCandidates},
+    assign::Assignment,
     candidates::CandidateIndex,
+    contest::Contest,
     eligibility::{Ineligible, may_lead},
 };
 use crate::state::{ClusterState, Moment, VipLease};
@@ -31,7 +32,7 @@ impl<'d, 'a> Decisions<'d, 'a> {
     /// Returns the decision for a VIP that is assigned to `assignment.leader`.
     pub(super) fn with_candidates(
         &mut self,
-        vip: &VipCandidates<'_>,
+        vip: &Contest<'_>,
         assignment: Assignment<'_>,
         lease: &VipLease,
     ) -> VipDecision {
@@ -41,8 +42,8 @@ impl<'d, 'a> Decisions<'d, 'a> {
         let reason = match holder {
             Some(holder) if holder == leader => Reason::HolderStays,
             None => Reason::Vacant,
-            Some(_) if assignment.is_failback => Reason::FailBack,
-            Some(holder) if vip.holder == Some(holder) => Reason::HolderOverloaded,
+            Some(_) if vip.holder.is_some() => assignment.preemption.unwrap_or(Reason::HolderOverloaded),
+            Some(holder) if vip.partitioned.contains(holder) => Reason::HolderPartitioned,
             Some(holder) if self.state.may_be_alive(holder, self.now) => Reason::HolderIneligible,
             Some(_) => Reason::HolderDead,
         };
@@ -51,7 +52,8 @@ impl<'d, 'a> Decisions<'d, 'a> {
         let take_over = leader == own_name
             && reason != Reason::HolderStays
             && !self.is_cut_off
-            && yielding.is_none_or(|holder| self.may_take_from(holder, vip.vip))
+            && !vip.must_wait
+            && yielding.is_none_or(|holder| reason == Reason::HolderPartitioned || self.may_take_from(holder, vip.vip))
             && (reason != Reason::FailBack || std::mem::take(&mut self.may_fail_back));
         let leads = take_over || holder == Some(own_name) && reason == Reason::HolderStays;
         let term = if take_over { term.saturating_add(1) } else { term };
@@ -81,11 +83,25 @@ impl<'d, 'a> Decisions<'d, 'a> {
     /// A recent takeover may be based on state that this node has not received yet, and reverting it would make the VIP
     /// flap until the nodes converge. This node therefore does not preempt a leader that took over recently, and
     /// preempts no leader while the API server is unreachable. Neither restriction applies if the leader reports itself
-    /// as ineligible.
+    /// as ineligible, or to a partitioned leader: the agents exchange those reports directly.
     fn may_take_from(&self, holder: &str, vip: IpAddr) -> bool {
         let may_be_behind =
             self.state.recent_takeovers.contains_key(&vip) || self.state.judgement_time(self.now) < self.now;
         !may_be_behind || !self.index.reports_it_can_lead(holder, vip)
+    }
+
+    /// Returns the decision for a VIP whose leader is Suspect but is not replaced yet.
+    pub(super) fn with_suspect_leader(&self, vip: IpAddr) -> VipDecision {
+        let (holder, term) = self.state.leader(vip);
+        VipDecision {
+            leader: holder.map(str::to_owned),
+            term,
+            leader_links: BTreeSet::new(),
+            take_over: false,
+            record: false,
+            release: false,
+            reason: Reason::HolderSuspect,
+        }
     }
 
     /// Returns the decision for a VIP that no node can take over.

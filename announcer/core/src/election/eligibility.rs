@@ -2,13 +2,14 @@
 
 use std::fmt;
 
-use crate::state::{ClusterState, LinkReport, Moment, Node, NodeReport, Policy, link_pattern::LinkPattern};
+use crate::state::{
+    ClusterState, LinkReport, Moment, Node, NodeReport, Policy, link_pattern::LinkPattern,
+    node_state::OUT_OF_SERVICE_TAINT,
+};
 
 /// Label that excludes a node from load balancing (KEP-1143). Treated only as a preference, because kubeadm and Talos
 /// set it on all control plane nodes, and a cluster may have no others.
 const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
-/// Taint that an administrator sets on a node that is known to be powered off.
-const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 /// Taints that the node controller sets when a kubelet stops reporting. Ignored, because announcer monitors datapaths
 /// directly.
 const IGNORED_TAINTS: [&str; 2] = ["node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"];
@@ -16,7 +17,7 @@ const IGNORED_TAINTS: [&str; 2] = ["node.kubernetes.io/not-ready", "node.kuberne
 /// The reason that a node cannot be a leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ineligible {
-    /// The node's datapath is dead.
+    /// The node is Suspect or Down.
     Dead,
     /// The datapath works, but the agent has been down for more than 30 s.
     AgentAbsent,
@@ -93,7 +94,7 @@ pub fn unusable(node: &Node) -> Option<Ineligible> {
     if node.network_unavailable {
         return Some(Ineligible::NetworkUnavailable);
     }
-    node.taints.iter().any(|(key, _)| key == OUT_OF_SERVICE).then_some(Ineligible::OutOfService)
+    node.taints.iter().any(|(key, _)| key == OUT_OF_SERVICE_TAINT).then_some(Ineligible::OutOfService)
 }
 
 /// Whether the node is a leader of last resort, because it has the exclusion label or a `NoExecute` taint. A policy

@@ -7,8 +7,8 @@ use std::{
 };
 
 use crate::state::{
-    AttachMode, ClusterState, Heartbeat, Link, LinkReport, Mac, Moment, Node, NodeReport, ObjectName, Policy, Service,
-    VipLease,
+    AttachMode, ClusterState, Endpoint, Heartbeat, Link, LinkReport, Mac, Moment, Node, NodeReport, ObjectName, Policy,
+    Protocol, Service, ServicePort, SliceEndpoints, StateEvent, VipLease, WatchUpdate,
 };
 
 pub(super) fn at(seconds: u64) -> Moment {
@@ -91,4 +91,35 @@ pub(super) fn become_node(state: &mut ClusterState, n: usize) {
             )
         })
         .collect::<BTreeMap<_, _>>();
+}
+
+/// Gives Service `n` one ready endpoint on each of `nodes`, as the EndpointSlice watch would.
+pub(super) fn place_pods(state: &mut ClusterState, n: usize, nodes: &[usize], now: Moment) {
+    let pod = |(index, on): (usize, &usize)| Endpoint { ip: vip(100 + index), ..endpoint(Some(*on), true) };
+    set_endpoints(state, n, nodes.iter().enumerate().map(pod).collect(), now);
+}
+
+pub(super) fn set_endpoints(state: &mut ClusterState, n: usize, endpoints: Vec<Endpoint>, now: Moment) {
+    let slice = SliceEndpoints { service: service(n), endpoints };
+    state.apply(StateEvent::EndpointSlices(WatchUpdate::Apply(service(n), slice)), now);
+}
+
+pub(super) fn endpoint(on_node: Option<usize>, serving: bool) -> Endpoint {
+    Endpoint {
+        port_name: String::new(),
+        protocol: Protocol::Tcp,
+        ip: vip(100 + on_node.unwrap_or(99)),
+        port: 80,
+        node: on_node.map(node),
+        pod: None,
+        ready: serving,
+        serving,
+        terminating: false,
+    }
+}
+
+/// Puts Service `n` on the kernel path, by giving it an SCTP port.
+pub(super) fn use_kernel_path(state: &mut ClusterState, n: usize) {
+    let sctp = ServicePort { name: String::new(), protocol: Protocol::Sctp, port: 80, node_port: None };
+    state.services.get_mut(&service(n)).unwrap().ports = vec![sctp];
 }

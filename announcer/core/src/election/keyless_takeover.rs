@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn announcements_repeat_until_former_leader_returns_or_datapath_hold_time_expires() {
+    fn gratuitous_arp_is_repeated_if_old_leader_cannot_be_notified() {
         let (mut state, mut election) = takeover();
         let mut takeovers = KeylessTakeovers::default();
         assert_eq!(takeovers.update(&election, &state, HOLD_TIME, at(30)), [VIP].into());
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn announcements_are_not_repeated_with_peer_key_or_live_former_leader() {
+    fn gratuitous_arp_is_not_repeated_if_old_leader_can_be_notified() {
         let (mut state, mut election) = takeover();
         state.peering.error = None;
         assert_eq!(KeylessTakeovers::default().update(&election, &state, HOLD_TIME, at(30)), BTreeSet::new());

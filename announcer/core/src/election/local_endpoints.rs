@@ -23,13 +23,8 @@ pub(crate) fn serving_nodes<'a>(
     lease: &VipLease,
     cilium_first: bool,
 ) -> Option<BTreeSet<&'a str>> {
-    let mut services: Vec<_> = lease.services.iter().filter_map(|name| state.services.get_key_value(name)).collect();
-    services.sort_by_key(|(name, service)| (service.created, *name));
     let (mut nodes, mut is_one_served_anywhere) = (None::<BTreeSet<&str>>, false);
-    for (name, service) in services {
-        let endpoints = state.endpoints.get(name).map(Vec::as_slice).unwrap_or_default();
-        let endpoints: Vec<&Endpoint> =
-            endpoints.iter().filter(|endpoint| Family::of(endpoint.ip) == Family::of(vip)).collect();
+    for (service, endpoints) in endpoints_by_age(state, vip, lease) {
         if service.traffic_policy != TrafficPolicy::Local
             // Endpoints outside the cluster are equally reachable from all nodes.
             || endpoints.iter().all(|endpoint| endpoint.node.is_none())
@@ -42,15 +37,29 @@ pub(crate) fn serving_nodes<'a>(
         let serving = endpoints.iter().filter(|endpoint| endpoint.ready || endpoint.serving);
         let serving = serving.filter_map(|endpoint| endpoint.node.as_deref());
         let serving: BTreeSet<&str> = serving.filter(|node| state.heartbeats.contains_key(*node)).collect();
-        nodes = Some(match nodes {
-            Some(others) if !others.is_empty() => {
-                let both: BTreeSet<&str> = others.intersection(&serving).copied().collect();
-                if both.is_empty() { others } else { both }
-            }
-            _ => serving,
-        });
+        nodes = Some(narrow(nodes.unwrap_or_default(), serving));
     }
     nodes.filter(|nodes| !nodes.is_empty() || !is_one_served_anywhere)
+}
+
+/// Returns the Services that use `vip`, oldest first, each with its endpoints in the VIP's address family.
+pub(super) fn endpoints_by_age<'a>(
+    state: &'a ClusterState,
+    vip: IpAddr,
+    lease: &VipLease,
+) -> impl Iterator<Item = (&'a Service, Vec<&'a Endpoint>)> + use<'a> {
+    let mut services: Vec<_> = lease.services.iter().filter_map(|name| state.services.get_key_value(name)).collect();
+    services.sort_by_key(|(name, service)| (service.created, *name));
+    services.into_iter().map(move |(name, service)| {
+        let endpoints = state.endpoints.get(name).into_iter().flatten();
+        (service, endpoints.filter(|endpoint| Family::of(endpoint.ip) == Family::of(vip)).collect())
+    })
+}
+
+/// Returns the nodes that are in both sets. If there are none, returns `older` unless it is empty.
+pub(super) fn narrow<'a>(older: BTreeSet<&'a str>, newer: BTreeSet<&'a str>) -> BTreeSet<&'a str> {
+    let both = &older & &newer;
+    [both, older, newer].into_iter().find(|nodes| !nodes.is_empty()).unwrap_or_default()
 }
 
 /// Whether any port of `service` uses the kernel path.

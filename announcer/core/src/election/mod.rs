@@ -1,7 +1,7 @@
 //! Leader election: which node answers ARP and NDP for a VIP, and which node takes over in a failover.
 //!
-//! A failover begins in the agent's `peers/probe`, which declares a node dead within 200 ms. [`plan`] then selects the
-//! next leader, and the agent's `reconcile` applies the result: maps first, then gratuitous ARP, then the Lease.
+//! A failover begins when the failure detector's verdict makes the leader [Suspect](NodeState::Suspect). [`plan`] then
+//! selects the next leader, and the controller applies the result: maps first, then gratuitous ARP, then the Lease.
 //!
 //! Every node computes the same leader from the same state, so there is no voting. [`plan`] determines each VIP's
 //! leader and this node's actions.
@@ -10,18 +10,38 @@
 //! candidate claims the VIP with the next term, notifies its peers, and records the claim in the VIP's Lease. The
 //! former leader yields as soon as it sees the higher term from any source. A brief split brain is harmless, since both
 //! leaders forward identically.
+//!
+//! The placement of a VIP's endpoints modifies these rules:
+//!
+//! | Situation | Rule | Module |
+//! | --- | --- | --- |
+//! | A Suspect leader has all usable endpoints | It keeps the VIP until it is Down. | `contest` |
+//! | A Suspect leader has a kernel-path VIP | It keeps the VIP for 3 s. | `contest` |
+//! | A partition separates a node from endpoints | It is not a candidate if another reaches more of them. | `reachability` |
+//! | The traffic policy is `Local`, or one node has all ready endpoints | A node with a ready endpoint is preferred, and replaces a healthy leader after 30 s. | `placement`, `handover_delay` |
 
 pub mod announceable;
 mod assign;
+mod cache;
 mod candidates;
+#[cfg(test)]
+mod cluster_fixture;
+mod contest;
 mod decide;
 pub mod eligibility;
 #[cfg(test)]
 mod fixtures;
+mod handover_delay;
 pub mod keyless_takeover;
 pub(crate) mod local_endpoints;
 #[cfg(test)]
+mod partition_tests;
+mod placement;
+#[cfg(test)]
+mod placement_tests;
+#[cfg(test)]
 mod preference_tests;
+mod reachability;
 pub(crate) mod rendezvous;
 mod takeover_backoff;
 #[cfg(test)]
@@ -33,13 +53,18 @@ use std::{
     net::IpAddr,
 };
 
+pub use self::cache::ElectionCache;
 use self::{
-    assign::{VipCandidates, assign},
+    assign::assign,
     candidates::CandidateIndex,
+    contest::{Contests, Reprieve},
     decide::Decisions,
+    handover_delay::HandoverDelays,
+    placement::Placement,
+    reachability::ReachabilityTimers,
     takeover_backoff::TakeoverBackoff,
 };
-use crate::state::{ClusterState, Link, Moment};
+use crate::state::{ClusterState, Moment, NodeState, Reachability};
 
 /// Leader election settings. They must be the same on every node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -60,9 +85,8 @@ impl Default for ElectionSettings {
 /// The result of an election, as seen by one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Election {
-    /// The nodes whose datapath is alive. Such a node is included in Maglev tables only if it also reports that it is
-    /// ready.
-    pub alive: BTreeSet<String>,
+    /// The state of each node that has one. See [`ClusterState::node_state`].
+    pub node_states: BTreeMap<String, NodeState>,
     /// Whether this node holds the allocator Lease.
     pub is_allocator: bool,
     /// If set, this node acquires the allocator Lease with this election term.
@@ -75,6 +99,8 @@ pub struct Election {
     /// For each IPv6 VIP that this node may have to announce, the local interfaces that must receive its Neighbor
     /// Solicitations.
     pub solicitation_links: BTreeMap<IpAddr, BTreeSet<String>>,
+    /// The peers that this node cannot reach. The caller must put this into the node's report.
+    pub reachability: Reachability,
     /// When to rerun the election even if its inputs do not change.
     pub next_check: Option<Moment>,
 }
@@ -113,12 +139,18 @@ pub enum Reason {
     HolderStays,
     /// The VIP had no leader.
     Vacant,
+    /// The leader is Suspect but keeps the VIP, because it has all endpoints or the VIP uses the kernel path.
+    HolderSuspect,
     HolderDead,
     HolderIneligible,
+    /// The former leader is alive, but another node reaches more of the VIP's endpoints.
+    HolderPartitioned,
     /// The former leader exceeded the per-node VIP limit.
     HolderOverloaded,
     /// The VIP returns to a preferred node.
     FailBack,
+    /// The VIP moves to a node that has a ready endpoint.
+    LocalEndpoint,
     /// No Service uses the VIP.
     NoService,
     /// No policy selects any Service that uses the VIP.
@@ -134,10 +166,13 @@ impl Reason {
         match self {
             Self::HolderStays => "holder_stays",
             Self::Vacant => "vacant",
+            Self::HolderSuspect => "holder_suspect",
             Self::HolderDead => "holder_dead",
             Self::HolderIneligible => "holder_ineligible",
+            Self::HolderPartitioned => "holder_partitioned",
             Self::HolderOverloaded => "holder_overloaded",
             Self::FailBack => "fail_back",
+            Self::LocalEndpoint => "local_endpoint",
             Self::NoService => "no_service",
             Self::NoPolicy => "no_policy",
             Self::NoCandidate => "no_candidate",
@@ -150,10 +185,16 @@ impl fmt::Display for Reason {
         f.write_str(match self {
             Self::HolderStays => "remains the leader",
             Self::Vacant => "the VIP had no leader",
+            Self::HolderSuspect => {
+                "the leader is unreachable but keeps the VIP, because all endpoints are on that node or the 3 s \
+                 failover delay for the kernel path has not expired"
+            }
             Self::HolderDead => "the former leader is dead",
             Self::HolderIneligible => "the former leader is no longer eligible",
+            Self::HolderPartitioned => "the former leader cannot reach nodes that have endpoints",
             Self::HolderOverloaded => "the former leader had more than its share of VIPs",
             Self::FailBack => "failback to a preferred node",
+            Self::LocalEndpoint => "the former leader has no ready endpoint",
             Self::NoService => "no Service uses the VIP",
             Self::NoPolicy => "no L2AnnouncementPolicy selects the Service",
             Self::NoCandidate => "no selected node can announce the VIP",
@@ -161,46 +202,23 @@ impl fmt::Display for Reason {
     }
 }
 
-/// Caches the election result until its inputs change, and tracks how long this node has waited for other nodes to take
-/// over VIPs.
-#[derive(Debug, Default)]
-pub struct ElectionCache {
-    /// Inputs of the last election: the cluster revision, the local interfaces, and the settings. Interfaces are
-    /// compared separately, because attaching the datapath does not change the revision.
-    inputs: Option<(u64, BTreeMap<String, Link>, ElectionSettings)>,
-    takeover_backoff: TakeoverBackoff,
+/// The timers that carry over from one election to the next.
+#[derive(Debug, Clone, Default)]
+pub struct ElectionTimers {
+    backoff: TakeoverBackoff,
+    handovers: HandoverDelays,
+    reachability: ReachabilityTimers,
 }
 
-impl ElectionCache {
-    /// Updates `election` by calling [`plan`] if the inputs have changed or a timer has expired. `election` must be the
-    /// result of the previous call.
-    pub fn update(&mut self, election: &mut Election, state: &ClusterState, now: Moment, settings: &ElectionSettings) {
-        let revision = state.inputs.revisions.cluster_revision();
-        let is_unchanged = |(last_revision, links, last_settings): &(u64, _, _)| {
-            *last_revision == revision
-                && revision != 0
-                && *links == state.links
-                && last_settings == settings
-                && election.allocator_turns == state.allocator_turns(now)
-        };
-        if self.inputs.as_ref().is_some_and(is_unchanged) && election.next_check.is_some_and(|at| now < at) {
-            return;
-        }
-        *election = plan(state, now, settings, &self.takeover_backoff);
-        self.takeover_backoff.update(election, state, now);
-        election.next_check = [election.next_check, self.takeover_backoff.next_end(now)].into_iter().flatten().min();
-        self.inputs = Some((revision, state.links.clone(), settings.clone()));
-    }
-}
-
-/// Elects the leader of each VIP. Deterministic: nodes with the same state get the same result. `state` must be
-/// [complete](ClusterState::is_complete).
+/// Elects the leader of each VIP, and updates `timers`. Deterministic: nodes with the same state and timers get the
+/// same result. `state` must be [complete](ClusterState::is_complete).
 #[must_use]
-pub fn plan(state: &ClusterState, now: Moment, settings: &ElectionSettings, backoff: &TakeoverBackoff) -> Election {
+pub fn plan(state: &ClusterState, now: Moment, settings: &ElectionSettings, timers: &mut ElectionTimers) -> Election {
     let mut index = CandidateIndex::new(state, now, settings);
+    let contests = Contests::new(state, now);
     let mut with_candidates = Vec::new();
     let mut without_candidates = BTreeMap::new();
-    for (vip, lease) in &state.vip_leases {
+    for (vip, lease) in state.served_vip_leases() {
         match index.candidates(*vip, lease) {
             Ok(candidates) if candidates.nodes.is_empty() => {
                 without_candidates.insert(*vip, Reason::NoCandidate);
@@ -209,20 +227,23 @@ pub fn plan(state: &ClusterState, now: Moment, settings: &ElectionSettings, back
                 without_candidates.insert(*vip, reason);
             }
             Ok(candidates) => {
-                let holder = state.leader(*vip).0.and_then(|holder| candidates.nodes.get_key_value(holder));
-                let (holder, turns_passed) = (holder.map(|(node, _)| *node), backoff.turns_passed(*vip, now));
-                with_candidates.push(VipCandidates { vip: *vip, holder, turns_passed, candidates });
+                let placement = Placement::of(state, *vip, lease, settings.cilium_first);
+                with_candidates.push(contests.of(*vip, candidates, &placement, timers));
             }
         }
     }
+    timers.handovers.retain(|vip| state.served_vip_lease(vip).is_some() && !without_candidates.contains_key(&vip));
     let assignments = assign(&with_candidates, settings.load_percent);
     let mut decisions = Decisions::new(state, now, &index);
     let mut vips = BTreeMap::new();
-    for candidates in &with_candidates {
-        let vip = candidates.vip;
-        match (state.vip_leases.get(&vip), assignments.get(&vip)) {
+    for contest in &with_candidates {
+        let vip = contest.vip;
+        match (state.served_vip_lease(vip), assignments.get(&vip)) {
             (Some(lease), Some(assignment)) => {
-                vips.insert(vip, decisions.with_candidates(candidates, *assignment, lease));
+                vips.insert(vip, decisions.with_candidates(contest, *assignment, lease));
+            }
+            _ if contest.reprieve.is_some() => {
+                vips.insert(vip, decisions.with_suspect_leader(vip));
             }
             _ => {
                 without_candidates.insert(vip, Reason::NoCandidate);
@@ -230,23 +251,34 @@ pub fn plan(state: &ClusterState, now: Moment, settings: &ElectionSettings, back
         }
     }
     for (vip, reason) in without_candidates {
-        if let Some(lease) = state.vip_leases.get(&vip) {
+        if let Some(lease) = state.served_vip_lease(vip) {
             vips.insert(vip, decisions.without_successor(vip, lease, reason));
         }
     }
-    let is_alive = |node: &&String| state.is_alive(node, now) && is_member(state, node, now);
-    let alive = state.heartbeats.keys().filter(is_alive).cloned().collect();
+    let node_states = state.node_states(now);
     let allocator_turns = state.allocator_turns(now);
     let (is_allocator, take_allocator) = elect_allocator(state, allocator_turns, now);
     let solicitation_links = state
-        .vip_leases
-        .iter()
+        .served_vip_leases()
         .filter(|(vip, lease)| vip.is_ipv6() && index.selects_node(**vip, lease, &state.node_name))
         .map(|(vip, lease)| (*vip, index.own_links(*vip, lease)))
         .filter(|(_, links)| !links.is_empty())
         .collect();
-    let next_check = state.next_liveness_deadline(now);
-    Election { alive, is_allocator, take_allocator, allocator_turns, vips, solicitation_links, next_check }
+    let reachability = timers.reachability.update(state, now);
+    timers.backoff.update(&vips, state, now);
+    let timer_ends = [timers.backoff.next_end(now), timers.handovers.next_end(now), timers.reachability.next_end(now)];
+    let reprieve_ends = with_candidates.iter().map(|contest| contest.reprieve.and_then(Reprieve::end));
+    let next_check = reprieve_ends.chain(timer_ends).chain([state.next_liveness_deadline(now)]).flatten().min();
+    Election {
+        node_states,
+        is_allocator,
+        take_allocator,
+        allocator_turns,
+        vips,
+        solicitation_links,
+        reachability,
+        next_check,
+    }
 }
 
 /// Whether `node` belongs to the cluster and is alive.

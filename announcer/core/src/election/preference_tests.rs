@@ -5,13 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use proptest::prelude::*;
 
 use super::{
-    fixtures::{at, become_node, node, service, state, vip},
-    takeover_backoff::TakeoverBackoff,
+    fixtures::{at, become_node, endpoint, node, service, state, vip},
     tests::{NOW, decision, executed, kill, living, plan_at, takers},
     *,
 };
 use crate::state::{
-    ClusterState, Endpoint, Family, Policy, Preferred, Protocol, Selector, Service, ServicePort, TrafficPolicy,
+    ClusterState, Family, Policy, Preferred, Protocol, Selector, Service, ServicePort, TrafficPolicy,
     event::{SliceEndpoints, StateEvent, WatchUpdate},
 };
 
@@ -19,11 +18,11 @@ fn labelled(key: &str, value: &str) -> Selector {
     Selector { match_labels: BTreeMap::from([(key.to_owned(), value.to_owned())]), expressions: Vec::new() }
 }
 
-fn prefer(weight: u32, key: &str, value: &str) -> Preferred {
+pub(super) fn prefer(weight: u32, key: &str, value: &str) -> Preferred {
     Preferred { weight, selector: labelled(key, value) }
 }
 
-fn label(state: &mut ClusterState, n: usize, key: &str, value: &str) {
+pub(super) fn label(state: &mut ClusterState, n: usize, key: &str, value: &str) {
     state.nodes.get_mut(&node(n)).unwrap().labels.insert(key.to_owned(), value.to_owned());
 }
 
@@ -88,33 +87,19 @@ fn load_is_balanced_only_among_equally_preferred_nodes() {
     assert!(led.values().all(|n| *n <= 5), "{led:?}");
 }
 
-fn endpoint(on_node: Option<usize>, serving: bool) -> Endpoint {
-    Endpoint {
-        port_name: String::new(),
-        protocol: Protocol::Tcp,
-        ip: vip(100 + on_node.unwrap_or(99)),
-        port: 80,
-        node: on_node.map(node),
-        pod: None,
-        ready: serving,
-        serving,
-        terminating: false,
-    }
-}
-
 /// Returns each node that would take over the first VIP if it were the only ready node.
 fn may_lead(state: &ClusterState, settings: &ElectionSettings) -> BTreeSet<usize> {
     let alone = |n: &usize| {
         let mut theirs = state.clone();
         theirs.heartbeats.iter_mut().for_each(|(other, heartbeat)| heartbeat.report.ready = *other == node(*n));
         become_node(&mut theirs, *n);
-        plan(&theirs, at(NOW), settings, &TakeoverBackoff::default()).vips[&vip(0)].take_over
+        plan(&theirs, at(NOW), settings, &mut ElectionTimers::default()).vips[&vip(0)].take_over
     };
     (0..state.nodes.len()).filter(alone).collect()
 }
 
 #[test]
-fn local_traffic_policy_on_kernel_path_requires_leader_with_endpoint() {
+fn local_traffic_policy_via_kube_proxy_requires_leader_with_local_endpoint() {
     let mut state = state(3, &[None], at(NOW));
     let cilium = ElectionSettings { cilium_first: true, ..ElectionSettings::default() };
     let all = BTreeSet::from([0, 1, 2]);
@@ -139,7 +124,7 @@ fn local_traffic_policy_on_kernel_path_requires_leader_with_endpoint() {
 }
 
 #[test]
-fn shared_vip_leader_needs_endpoints_of_all_services_or_oldest_service() {
+fn shared_vip_prefers_leader_with_local_endpoints_for_all_its_services() {
     let mut state = state(3, &[None], at(NOW));
     let sctp = ServicePort { name: String::new(), protocol: Protocol::Sctp, port: 80, node_port: None };
     let local =

@@ -6,29 +6,30 @@
 
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
-use super::{Election, Reason, VipDecision};
+use super::{Reason, VipDecision};
 use crate::state::{ClusterState, Moment};
 
 const FIRST_TURN: Duration = Duration::from_secs(1);
 
 /// The VIPs that are waiting for a takeover, each with the time at which the wait began.
 #[derive(Debug, Clone, Default)]
-pub struct TakeoverBackoff(BTreeMap<IpAddr, Moment>);
+pub(super) struct TakeoverBackoff(BTreeMap<IpAddr, Moment>);
 
 impl TakeoverBackoff {
-    /// Returns the number of candidates that have missed their time slot to take over `vip`.
+    /// Returns the number of candidates that have failed to take over `vip` before their timeout expired.
     pub(super) fn turns_passed(&self, vip: IpAddr, now: Moment) -> usize {
         self.0.get(&vip).map_or(0, |since| turns_within(now.since(*since)) as usize)
     }
 
-    pub(super) fn update(&mut self, election: &Election, state: &ClusterState, now: Moment) {
+    pub(super) fn update(&mut self, vips: &BTreeMap<IpAddr, VipDecision>, state: &ClusterState, now: Moment) {
         // No node takes over a VIP with an address conflict. The first candidate withholds it and keeps probing.
         let has_conflict = |vip: &IpAddr| state.vip_leases.get(vip).is_some_and(|lease| lease.conflict.is_some());
-        let vips = election.vips.iter().filter(|(vip, decision)| needs_takeover(decision) && !has_conflict(vip));
+        let vips = vips.iter().filter(|(vip, decision)| needs_takeover(decision) && !has_conflict(vip));
         self.0 = vips.map(|(vip, _)| (*vip, self.0.get(vip).copied().unwrap_or(now))).collect();
     }
 
-    /// Returns the earliest time at which a takeover time slot expires.
+    /// Returns the earliest time at which a candidate's timeout for taking over a VIP expires, so that the next
+    /// candidate may take over instead. `None` if no VIP is waiting for a takeover.
     pub(super) fn next_end(&self, now: Moment) -> Option<Moment> {
         let end = |since: &Moment| Moment(since.0 + FIRST_TURN * ((2 << turns_within(now.since(*since))) - 1));
         self.0.values().map(end).min()
@@ -42,7 +43,10 @@ fn turns_within(waited: Duration) -> u32 {
 }
 
 fn needs_takeover(decision: &VipDecision) -> bool {
-    matches!(decision.reason, Reason::Vacant | Reason::HolderDead | Reason::HolderIneligible)
+    matches!(
+        decision.reason,
+        Reason::Vacant | Reason::HolderDead | Reason::HolderIneligible | Reason::HolderPartitioned
+    )
 }
 
 #[cfg(test)]

@@ -3,21 +3,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use proptest::prelude::*;
 
 use super::{
-    fixtures::{at, become_node, node, report, service, state, vip, vip_lease},
+    fixtures::{at, become_node, node, place_pods, report, service, state, vip, vip_lease},
     *,
 };
 use crate::{
     names,
     state::{
-        AttachMode, Endpoint, Node, Policy, Protocol, Selector,
-        event::{Lease, SliceEndpoints, StateEvent, WatchUpdate},
+        AttachMode, Node, Policy, Selector,
+        event::{Lease, StateEvent, WatchUpdate},
     },
 };
 
 pub(super) const NOW: u64 = 1000;
 
 pub(super) fn plan_at(state: &ClusterState, seconds: u64) -> Election {
-    plan(state, at(seconds), &ElectionSettings::default(), &TakeoverBackoff::default())
+    plan(state, at(seconds), &ElectionSettings::default(), &mut ElectionTimers::default())
 }
 
 pub(super) fn decision(state: &ClusterState, n: usize) -> VipDecision {
@@ -73,15 +73,16 @@ fn leader_is_replaced_after_25_seconds_without_heartbeat() {
     state.heartbeats.get_mut(&node(1)).unwrap().observed = at(NOW - 25);
     assert!(!decision(&state, 0).take_over);
     let check = plan_at(&state, NOW).next_check.unwrap();
-    let decision = plan(&state, check, &ElectionSettings::default(), &TakeoverBackoff::default()).vips[&vip(0)].clone();
+    let decision =
+        plan(&state, check, &ElectionSettings::default(), &mut ElectionTimers::default()).vips[&vip(0)].clone();
     assert_eq!((decision.take_over, decision.term, decision.reason), (true, 2, Reason::HolderDead));
 }
 
 #[test]
-fn next_check_is_earliest_heartbeat_deadline() {
+fn election_timer_pauses_once_cluster_state_is_stale() {
     let state = state(2, &[Some(1)], at(NOW));
-    let check_after = |now: u64| plan_at(&state, now).next_check.unwrap().since(at(NOW)).as_millis();
-    assert_eq!([check_after(NOW), check_after(NOW + 16)], [15_001, 25_001]);
+    let check_after = |now: u64| plan_at(&state, now).next_check.map(|check| check.since(at(NOW)).as_millis());
+    assert_eq!([check_after(NOW), check_after(NOW + 16)], [Some(15_001), None]);
 }
 
 #[test]
@@ -91,7 +92,7 @@ fn node_with_stale_cluster_state_keeps_vips_and_declares_no_node_dead() {
         heartbeat.observed = at(NOW - 500);
     }
     let election = plan_at(&state, NOW);
-    assert_eq!(election.alive.len(), 3);
+    assert_eq!(election.node_states.values().filter(|state| state.is_responding()).count(), 3);
     assert!(election.vips.values().all(|decision| !decision.take_over));
     assert_eq!(election.vips[&vip(0)].leader_links.len(), 1);
     assert_eq!(election.next_check, None);
@@ -165,7 +166,7 @@ fn node_with_exclusion_label_is_leader_only_as_last_resort() {
 }
 
 #[test]
-fn only_node_keeps_vip_during_shutdown_but_releases_it_when_excluded() {
+fn last_node_keeps_vip_on_shutdown_unless_its_network_is_unavailable() {
     let mut state = state(1, &[Some(0)], at(NOW));
     state.heartbeats.get_mut(&node(0)).unwrap().report.leaving = true;
     let leaving = decision(&state, 0);
@@ -272,7 +273,7 @@ fn all_candidates_in_ipv6_vip_subnet_receive_solicitations() {
 }
 
 #[test]
-fn temporarily_ineligible_node_still_receives_solicitations() {
+fn unready_node_keeps_listening_for_neighbor_solicitations() {
     let mut state = state(2, &[None], at(NOW));
     state.vip_leases.insert("2001:db8::100".parse().unwrap(), vip_lease(0, Some(1), 1));
     state.heartbeats.get_mut(&node(0)).unwrap().report.ready = false;
@@ -437,18 +438,8 @@ proptest! {
             now += some;
             let event = match what {
                 0 => {
-                    let endpoint = Endpoint {
-                        port_name: String::new(),
-                        protocol: Protocol::Tcp,
-                        ip: vip(100 + n),
-                        port: 80 + some as u16,
-                        node: Some(node(n)),
-                        pod: None,
-                        ready: true,
-                        serving: true,
-                        terminating: false,
-                    };
-                    Some(StateEvent::EndpointSlices(WatchUpdate::Apply(service(n), SliceEndpoints { service: service(n), endpoints: vec![endpoint] })))
+                    place_pods(&mut state, n, &[some as usize % 3, some as usize / 7], at(now));
+                    None
                 }
                 1 => {
                     let (node, renew_time) = (node(n), now.to_string());
@@ -467,10 +458,10 @@ proptest! {
                 _ => None,
             };
             event.into_iter().for_each(|event| _ = state.apply(event, at(now)));
-            let backoff = cache.takeover_backoff.clone();
+            let mut timers = cache.timers.clone();
             cache.update(&mut cached, &state, at(now), &ElectionSettings::default());
             // A heartbeat moves the liveness deadline. The cached one may be too early, but never too late.
-            let new = plan(&state, at(now), &ElectionSettings::default(), &backoff);
+            let new = plan(&state, at(now), &ElectionSettings::default(), &mut timers);
             prop_assert!(cached.next_check <= new.next_check || new.next_check.is_none());
             prop_assert_eq!(Election { next_check: None, ..cached.clone() }, Election { next_check: None, ..new });
         }

@@ -185,7 +185,7 @@ fn ipv6_faults_are_ignored_for_ipv4_client() {
 }
 
 #[test]
-fn each_cluster_state_fault_reports_its_step_and_reason() {
+fn explain_names_failed_check_and_reason_for_each_misconfiguration() {
     let named = |host: &str, addresses: &[&str]| {
         let addresses = addresses.iter().map(|text| ip(text)).collect();
         Query { target: Target::Name(host.to_owned(), addresses), ..query() }

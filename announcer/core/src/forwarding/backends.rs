@@ -1,4 +1,6 @@
 //! Derives a Service's backends from its endpoints: the nodes' weights and this node's pods.
+//!
+//! Backends depend only on Kubernetes state, never on node states, so a suspicion changes no Maglev table.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -6,22 +8,18 @@ use std::{
     sync::Arc,
 };
 
-use super::{Backend, ForwardingNode, addresses::PodRanges, kernel_path::KernelPath};
-use crate::{
-    election::Election,
-    state::{
-        ClusterState, Endpoint, Family, NodeName, ObjectName, Protocol, Service, ServicePort,
-        source_ranges::SourceRangeError,
-    },
+use super::{Backend, addresses::PodRanges, kernel_path::KernelPath};
+use crate::state::{
+    ClusterState, Endpoint, Family, NodeName, ObjectName, Protocol, Service, ServicePort,
+    source_ranges::SourceRangeError,
 };
 
-/// The node information needed to compute a Service's backends, such as which nodes run announcer and may receive
-/// flows.
+/// The node information needed to compute a Service's backends, such as which nodes run announcer.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct NodeRoles {
     me: String,
-    /// The nodes that run announcer (those with a heartbeat Lease), including dead ones.
-    with_announcer: BTreeMap<NodeName, Eligibility>,
+    /// The nodes that run announcer (those with a heartbeat Lease), whatever their state.
+    with_announcer: BTreeSet<NodeName>,
     /// The names of all cluster nodes.
     nodes: BTreeSet<String>,
     pub(super) pod_ranges: PodRanges,
@@ -29,45 +27,20 @@ pub(super) struct NodeRoles {
     cilium_first: bool,
 }
 
-/// Whether a node may be included in Maglev tables.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Eligibility {
-    /// The node is dead, not ready, or unreachable on every interface.
-    None,
-    /// The node's agent is down and its datapath may be outdated. Used only if no `Full` node has a ready endpoint.
-    LastResort,
-    Full,
-}
-
 impl NodeRoles {
-    pub(super) fn new(
-        state: &ClusterState,
-        election: &Election,
-        nodes: &BTreeMap<NodeName, ForwardingNode>,
-        pod_ranges: PodRanges,
-        cilium_first: bool,
-    ) -> Self {
-        let eligibility = |name: &str, node: &ForwardingNode| {
-            let ready = state.heartbeats.get(name).is_some_and(|heartbeat| heartbeat.report.ready);
-            match election.alive.contains(name) && ready && !node.links.is_empty() {
-                true if state.datapath_of(name).agent_absent => Eligibility::LastResort,
-                true => Eligibility::Full,
-                false => Eligibility::None,
-            }
-        };
+    pub(super) fn new(state: &ClusterState, pod_ranges: PodRanges, cilium_first: bool) -> Self {
         Self {
             me: state.node_name.clone(),
-            with_announcer: nodes.iter().map(|(name, node)| (name.clone(), eligibility(name, node))).collect(),
+            with_announcer: state.heartbeats.keys().map(|name| NodeName::from(name.as_str())).collect(),
             nodes: state.nodes.keys().cloned().collect(),
             pod_ranges,
             cilium_first,
         }
     }
 
-    /// Returns the endpoint's node and its eligibility, if the node runs announcer.
-    fn node(&self, endpoint: &Endpoint) -> Option<(&NodeName, Eligibility)> {
-        let (name, eligibility) = self.with_announcer.get_key_value(endpoint.node.as_deref()?)?;
-        Some((name, *eligibility))
+    /// Returns the endpoint's node, if the node runs announcer.
+    fn node(&self, endpoint: &Endpoint) -> Option<&NodeName> {
+        self.with_announcer.get(endpoint.node.as_deref()?)
     }
 
     /// Returns why a Service port with these endpoints uses the kernel path, or `None` if the datapath serves it.
@@ -76,7 +49,7 @@ impl NodeRoles {
             Some(KernelPath::CiliumProxy)
         } else if self.cilium_first {
             Some(KernelPath::CiliumFirst)
-        } else if !service.is_beyond_datapath(endpoints, |node| self.with_announcer.contains_key(node)) {
+        } else if !service.is_beyond_datapath(endpoints, |node| self.with_announcer.contains(node)) {
             None
         } else if endpoints.iter().any(|endpoint| endpoint.node.is_some()) {
             Some(KernelPath::NoAnnouncer)
@@ -161,23 +134,13 @@ fn count_endpoints<'r>(
     endpoints: &[&Endpoint],
 ) -> (BTreeMap<&'r NodeName, u32>, BTreeMap<SocketAddr, bool>) {
     let ready = |endpoint: &Endpoint| endpoint.ready || service.publish_not_ready;
-    let is_ready_on = |wanted: Eligibility| {
-        let is_on = |endpoint| roles.node(endpoint).is_some_and(|(_, eligibility)| eligibility == wanted);
-        endpoints.iter().any(|endpoint| ready(endpoint) && is_on(endpoint))
-    };
-    let ready_on_eligible = is_ready_on(Eligibility::Full);
-    let any_ready = ready_on_eligible || is_ready_on(Eligibility::LastResort);
-    let node = |endpoint: &Endpoint| {
-        let (name, eligibility) = roles.node(endpoint)?;
-        (eligibility == Eligibility::Full || eligibility == Eligibility::LastResort && !ready_on_eligible)
-            .then_some(name)
-    };
+    let any_ready = endpoints.iter().any(|endpoint| ready(endpoint) && roles.node(endpoint).is_some());
     let takes_new = |endpoint: &Endpoint| ready(endpoint) || !any_ready && service.can_use(endpoint);
     let mut weights = BTreeMap::<&NodeName, u32>::new();
     let mut local = BTreeMap::<SocketAddr, bool>::new();
     for endpoint in endpoints {
         if takes_new(endpoint)
-            && let Some(node) = node(endpoint)
+            && let Some(node) = roles.node(endpoint)
         {
             *weights.entry(node).or_default() += 1;
         }

@@ -60,7 +60,7 @@ fn cilium_gateway_label_switches_to_kernel_path_immediately() {
 }
 
 #[test]
-fn service_that_only_resembles_cilium_proxy_uses_datapath() {
+fn cilium_gateway_label_is_ignored_if_false_or_service_has_selector() {
     for (label, has_selector) in [(LABELS[0], true), (("cilium.io/ingress", "false"), false)] {
         let (mut state, election) = labelled(label, vec![endpoint("n2", "10.244.2.1")]);
         state.services.get_mut(&web()).unwrap().has_selector = has_selector;
@@ -97,7 +97,7 @@ fn cilium_gateway_without_endpoints_is_not_reported_as_problem() {
 }
 
 #[test]
-fn gateway_with_unknown_source_range_policy_admits_no_client() {
+fn misspelled_source_range_policy_blocks_all_clients_of_gateway() {
     let (mut state, election) = labelled(LABELS[0], Vec::new());
     let service = state.services.get_mut(&web()).unwrap();
     service.source_ranges = Some(vec!["192.0.2.0/24".parse().unwrap()]);

@@ -74,7 +74,7 @@ impl Planner {
             .iter()
             .any(|name| self.backends.get(*name).is_some_and(|cached| !cached.pods_outside_ranges.is_empty()));
         let reserved = reserved_addresses(state);
-        for (vip, lease) in &state.vip_leases {
+        for (vip, lease) in state.served_vip_leases() {
             if lease.services.iter().any(|name| changed.contains(name)) {
                 let frontends: Vec<Frontend> =
                     plan.services.range(frontends_of(*vip)).map(|(frontend, _)| *frontend).collect();

@@ -9,7 +9,8 @@ use super::{
     *,
 };
 use crate::state::{
-    BgpClusterConfig, BgpPeer, BgpPeerAddress, BgpPeerConfig, Endpoint, Kind, Moment, ServicePort, StateEvent,
+    BgpClusterConfig, BgpPeer, BgpPeerAddress, BgpPeerConfig, Endpoint, Kind, Moment, NodeState, ServicePort,
+    StateEvent,
     event::{Lease, SliceEndpoints, WatchUpdate},
 };
 
@@ -75,7 +76,7 @@ impl Change {
             }
             Self::SetBfd(bfd) => peer_config(bfd),
             Self::SetAlive(alive) => {
-                _ = if alive { election.alive.insert("n2".into()) } else { election.alive.remove("n2") };
+                election.node_states.insert("n2".into(), if alive { NodeState::Up } else { NodeState::Suspect });
                 return;
             }
         };
@@ -114,7 +115,7 @@ fn any_change() -> impl Strategy<Value = Change> {
 proptest! {
     /// The agent debounces events, so each plan follows a batch of changes.
     #[test]
-    fn incremental_forwarding_plan_equals_full_recomputation(
+    fn incremental_forwarding_state_update_equals_full_recomputation(
         batches in prop::collection::vec(prop::collection::vec(any_change(), 1..4), 1..20),
     ) {
         let (mut state, mut election) = cluster_with_bfd();
@@ -126,4 +127,19 @@ proptest! {
             prop_assert_eq!(next, fresh.plan(&state, &election, DatapathOptions::default()));
         }
     }
+}
+
+#[test]
+fn node_state_change_updates_forwarding_without_recomputing_backends() {
+    let (mut state, mut election) = cluster();
+    let slice = SliceEndpoints { service: web(), endpoints: vec![endpoint("n2", "10.244.2.5")] };
+    state.apply(StateEvent::EndpointSlices(WatchUpdate::Apply(web(), slice)), Moment::default());
+    state.apply(StateEvent::Cluster("other".to_owned()), Moment::default());
+    let mut planner = Planner::default();
+    let before = planner.plan(&state, &election, DatapathOptions::default());
+    election.node_states.insert("n2".to_owned(), NodeState::Suspect);
+    let after = planner.plan(&state, &election, DatapathOptions::default());
+    assert_eq!(after.nodes["n2"].state, Some(NodeState::Suspect));
+    let backend = |plan: &Forwarding| Arc::clone(plan.services.values().next().unwrap());
+    assert!(Arc::ptr_eq(&backend(&before), &backend(&after)));
 }

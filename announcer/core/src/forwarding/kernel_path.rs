@@ -41,7 +41,7 @@ mod tests {
     }
 
     #[test]
-    fn path_follows_usable_endpoints_without_delay() {
+    fn service_switches_between_ebpf_and_kube_proxy_as_endpoints_move() {
         // n2 runs announcer, and n9 does not.
         let (inside, outside) = (endpoint("n2", "10.244.2.5"), endpoint("n9", "10.244.9.5"));
         let unready = |endpoint: &Endpoint| Endpoint { ready: false, serving: false, ..endpoint.clone() };
@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn each_port_takes_path_that_reaches_its_endpoints() {
+    fn ebpf_or_kube_proxy_forwarding_is_chosen_per_service_port() {
         let (mut state, election) = cluster();
         let ports = &mut state.services.get_mut(&web()).unwrap().ports;
         ports.push(ServicePort { name: "metrics".into(), port: 81, ..ports[0].clone() });

@@ -7,6 +7,8 @@
 
 use std::{cmp::Reverse, collections::BTreeMap, fmt, sync::Arc};
 
+use announcer_ebpf::abi::{FALLBACK_ROWS, FALLBACKS};
+
 use crate::{
     stable_hash::{FNV_OFFSET_BASIS, finalise, fnv1a},
     state::NodeName,
@@ -130,6 +132,26 @@ pub fn table(weights: &Weights, rows: u32) -> Vec<u16> {
         }
     }
     table
+}
+
+/// Computes the fallbacks of a Maglev table: [`FALLBACK_ROWS`] rows of [`FALLBACKS`] slots. Each row lists the nodes,
+/// by their index in `weights`, in the order of a rendezvous hash, and is padded with `None`. Weights are ignored, so
+/// two nodes have the same order in every table.
+#[must_use]
+pub fn fallbacks(weights: &Weights) -> Vec<Option<u16>> {
+    let ranks: Vec<u64> = weights.iter().map(|(name, _)| rank(name)).collect();
+    let row = |row: u32| {
+        let mut nodes: Vec<u16> = (0..ranks.len() as u16).collect();
+        nodes.sort_by_cached_key(|node| finalise(ranks[usize::from(*node)] ^ u64::from(row)));
+        nodes.into_iter().map(Some).chain(std::iter::repeat(None)).take(FALLBACKS as usize)
+    };
+    (0..FALLBACK_ROWS).flat_map(row).collect()
+}
+
+/// Returns a node's rank, which orders the nodes in the search for a flow. It is never 0.
+#[must_use]
+pub fn rank(name: &str) -> u64 {
+    finalise(fnv1a(FNV_OFFSET_BASIS, name.as_bytes())).max(1)
 }
 
 /// Marks a Maglev table row that no node has claimed yet. No node has this index, since a cluster has at most 1,024

@@ -32,8 +32,10 @@ use self::{
     maglev::Weights,
     table_sync::PeerTableView,
 };
-use crate::election::{Election, VipDecision};
-use crate::state::{ClusterState, Family, Mac, NodeName, ObjectName, Protocol, Service, Sharing, VipLease};
+use crate::{
+    election::{Election, VipDecision},
+    state::{ClusterState, Family, Mac, NodeName, NodeState, ObjectName, Protocol, Service, Sharing, VipLease},
+};
 
 /// The desired state of one node's datapath.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -45,7 +47,7 @@ pub struct Forwarding {
     pub services: BTreeMap<Frontend, Arc<Backend>>,
     /// The local interfaces, by name.
     pub links: BTreeMap<String, OwnLink>,
-    /// All nodes that run announcer, including this node and dead nodes.
+    /// All nodes that run announcer, including this node and nodes that are Suspect or Down.
     pub nodes: BTreeMap<NodeName, ForwardingNode>,
     /// The IP addresses and CIDRs of nodes, pods and BFD peers. The datapath uses them to recognize traffic that
     /// originates in the cluster.
@@ -101,10 +103,10 @@ pub struct Frontend {
 pub struct Backend {
     pub service: ObjectName,
     /// Number of endpoints on each node that accept new flows. A node with no such endpoint is left out of the Maglev
-    /// table, regardless of the traffic policy.
+    /// table, regardless of the traffic policy. The weights do not depend on node states.
     pub weights: Weights,
-    /// Whether Kubernetes lists a usable endpoint on any node. Unlike `weights`, this ignores node liveness. Packets
-    /// are rejected and BGP routes are withdrawn only if this is false.
+    /// Whether Kubernetes lists a usable endpoint on any node. Unlike `weights`, this includes nodes that do not run
+    /// announcer. Packets are rejected and BGP routes are withdrawn only if this is false.
     pub has_endpoints: bool,
     /// This node's endpoints, each with a flag that is set if it accepts new flows. Existing flows to an endpoint that
     /// is not listed become invalid. A UDP port lists only endpoints that are still serving.
@@ -141,12 +143,12 @@ pub struct OwnLink {
     pub gateway_v6: Option<IpAddr>,
 }
 
-/// A node's liveness and how to reach it.
+/// A node's state and how to reach it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ForwardingNode {
     pub me: bool,
-    /// Whether the node's datapath is alive. Only live nodes can serve flows.
-    pub alive: bool,
+    /// The node's state. This node is always Up. If `None` (no evidence yet), the datapath keeps its current state.
+    pub state: Option<NodeState>,
     /// Whether IPv6 packets to the node are encapsulated in UDP. See
     /// [`NodeReport::takes_v6_by_udp`](crate::state::NodeReport::takes_v6_by_udp).
     pub takes_v6_by_udp: bool,
@@ -229,7 +231,7 @@ impl Planner {
     fn plan_all(&mut self, state: &ClusterState, election: &Election, options: DatapathOptions) -> Forwarding {
         let nodes = nodes::nodes(state, election);
         let pod_ranges = PodRanges::of(state);
-        let roles = NodeRoles::new(state, election, &nodes, pod_ranges, options.cilium_first);
+        let roles = NodeRoles::new(state, pod_ranges, options.cilium_first);
         if roles != self.roles {
             self.backends.clear();
             self.roles = roles;
@@ -246,7 +248,7 @@ impl Planner {
             ..Forwarding::default()
         };
         let reserved = reserved_addresses(state);
-        for (vip, lease) in &state.vip_leases {
+        for (vip, lease) in state.served_vip_leases() {
             self.add_vip(&mut plan, state, election, &reserved, (*vip, lease));
         }
         plan.sources = self.sources(state, &plan);

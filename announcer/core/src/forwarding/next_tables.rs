@@ -3,26 +3,26 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use announcer_ebpf::abi::{Ticks, UDP_TIMEOUT_MS, ticks_of_ms};
+use announcer_ebpf::abi::{DISPLACED_FLOWS, DISPLACED_ON_SUSPECT, Ticks, UDP_TIMEOUT_MS, ticks_of_ms};
 
 use super::{
     Backend, Forwarding, Frontend,
-    table_history::{History, Inputs, Table, TableUse},
-    table_sync::PeerTableView,
+    table_history::{FlowCounts, History, Inputs, TableUse},
+    table_sync::{MERGE_AFTER, PeerTableView},
 };
-use crate::state::{Moment, Protocol};
+use crate::state::{Moment, NodeState, Protocol};
 
 /// The Maglev tables that are currently programmed for a frontend.
 #[derive(Debug, Clone, Copy)]
 pub struct CurrentTables<'a> {
     pub history: &'a History,
-    /// Number of local flows that depended on each previous Maglev table in the last flow table scan. A table with no
-    /// entry was superseded after that scan and is assumed to be in use.
-    pub flows: &'a BTreeMap<Table, u64>,
+    pub flows: &'a FlowCounts,
     /// Whether the desired backend has been fully written to the datapath.
     pub is_written: bool,
     /// Whether session affinity is programmed, so that the datapath hashes only the client's IP address.
     pub has_affinity: bool,
+    /// The programmed `DISPLACED_*` flags.
+    pub displaced_flows: u16,
 }
 
 /// A frontend's desired Maglev tables.
@@ -33,6 +33,8 @@ pub struct NextTables {
     pub changed: bool,
     /// Number of known flows that still depend on a Maglev table that is being evicted.
     pub lost_flows: Option<u64>,
+    /// The `DISPLACED_*` flags, which indicate whether fallback nodes hold UDP flows or session affinities.
+    pub displaced_flows: u16,
     /// When to recompute the tables.
     pub recheck_at: Option<Moment>,
 }
@@ -51,7 +53,10 @@ impl Forwarding {
         let next = |(frontend, backend): (&Frontend, &Arc<Backend>)| {
             let current = current(frontend, backend);
             let peers = self.peer_tables.get(frontend).filter(|_| !is_only_node);
-            let is_settled = current.is_some_and(|current| current.is_written && current.history.is_settled());
+            let displaced_flows = self.displaced_flows(current, peers);
+            let is_settled = current.is_some_and(|current| {
+                current.is_written && current.history.is_settled() && current.displaced_flows == displaced_flows
+            });
             if peers.is_none() && is_settled {
                 return None;
             }
@@ -64,7 +69,7 @@ impl Forwarding {
                     .then(|| backend.affinity_ticks().max(ticks_of_ms(UDP_TIMEOUT_MS))),
                 table_use: TableUse { flows: &[], complete: is_only_node || peers.is_some_and(|peers| peers.complete) },
             };
-            let mut next = NextTables::decide(current, peers, inputs);
+            let mut next = NextTables { displaced_flows, ..NextTables::decide(current, peers, inputs) };
             let had_none = current.is_none_or(|current| current.history.tables().all(|table| table.rows() == 0));
             // A node that learns of a Service late does not know which nodes already have clients.
             let is_late = had_none && backend.affinity.is_some() && next.history.earlier.is_empty();
@@ -78,6 +83,21 @@ impl Forwarding {
         // The datapath does not look up SCTP ports. It passes these packets to the kernel based on the VIP's flags.
         self.services.iter().filter(|(frontend, _)| frontend.protocol != Protocol::Sctp).filter_map(next).collect()
     }
+
+    fn displaced_flows(&self, current: Option<CurrentTables<'_>>, peers: Option<&PeerTableView>) -> u16 {
+        let own = current.is_some_and(|current| current.flows.displaced > 0).then_some(DISPLACED_FLOWS);
+        let of_peer = |name| match self.nodes.get(name).and_then(|node| node.state) {
+            Some(NodeState::Down) => 0,
+            Some(NodeState::Up | NodeState::Stale) => DISPLACED_FLOWS,
+            Some(NodeState::Suspect) | None => DISPLACED_FLOWS | DISPLACED_ON_SUSPECT,
+        };
+        peers
+            .into_iter()
+            .flat_map(|peers| &peers.displaced_on)
+            .map(of_peer)
+            .chain(own)
+            .fold(0, |all, flags| all | flags)
+    }
 }
 
 impl NextTables {
@@ -85,19 +105,24 @@ impl NextTables {
     /// replaced with the current ones.
     fn decide(current: Option<CurrentTables<'_>>, peers: Option<&PeerTableView>, inputs: Inputs<'_>) -> Self {
         let mut history = current.map(|current| current.history.clone()).unwrap_or_default();
-        let none = BTreeMap::new();
+        let none = FlowCounts::default();
         let own_flows = current.map_or(&none, |current| current.flows);
         let merged = peers.is_some_and(|peers| history.merge_peers(peers, inputs.ticks));
         let flows: Vec<u64> = match peers {
             Some(peers) => peers.flows_needing(&history, own_flows, inputs.ticks),
-            None => {
-                let needing = |table| own_flows.get(table).copied().unwrap_or(1);
-                history.earlier.iter().map(|earlier| needing(&earlier.table)).collect()
-            }
+            None => history.earlier.iter().map(|earlier| own_flows.needing(&earlier.table)).collect(),
         };
         let table_use = TableUse { flows: &flows, ..inputs.table_use };
         let step = history.advance(&Inputs { table_use, ..inputs });
-        Self { history, changed: step.changed || merged, lost_flows: step.lost_flows, recheck_at: step.recheck_at }
+        let awaits_merge = peers.is_some_and(|peers| peers.has_recent_table(inputs.ticks));
+        let merge_at = awaits_merge.then_some(Moment(inputs.now.0 + MERGE_AFTER));
+        Self {
+            history,
+            changed: step.changed || merged,
+            lost_flows: step.lost_flows,
+            displaced_flows: 0,
+            recheck_at: step.recheck_at.into_iter().chain(merge_at).min(),
+        }
     }
 }
 
@@ -107,7 +132,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        forwarding::maglev::Weights,
+        forwarding::{maglev::Weights, table_history::Table},
         state::{NodeName, ObjectName},
     };
 
@@ -133,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn maglev_update_skips_programmed_service_port_without_previous_tables() {
+    fn maglev_table_is_not_recomputed_for_unchanged_service() {
         let at = |seconds| Moment(Duration::from_secs(seconds));
         let (frontend, one) = plan(&["a"]);
         let first = one.next_tables(|_, _| None, at(0), 1);
@@ -141,10 +166,10 @@ mod tests {
         let NextTables { history, changed, .. } = &first[&frontend];
         assert!(*changed && history.newest == Table::of(&weights(&["a"]), 0));
 
-        let flows = &BTreeMap::new();
+        let flows = &FlowCounts::default();
         let current = |is_written| {
             move |_: &Frontend, _: &Arc<Backend>| {
-                Some(CurrentTables { history, flows, is_written, has_affinity: false })
+                Some(CurrentTables { history, flows, is_written, has_affinity: false, displaced_flows: 0 })
             }
         };
         assert_eq!(one.next_tables(current(true), at(1), 2), BTreeMap::new());
@@ -157,7 +182,7 @@ mod tests {
         let owners = ["a", "b"].map(|node| Table::single(node.into()));
         assert!(next.history.tables().skip(1).eq(&owners), "either may have clients already");
         let both = &plan(&["a", "b"]).1.next_tables(|_, _| None, at(0), 1)[&frontend].history;
-        let before = CurrentTables { history: both, flows, is_written: false, has_affinity: false };
+        let before = CurrentTables { history: both, flows, is_written: false, has_affinity: false, displaced_flows: 0 };
         let switched = &sticky.next_tables(|_, _| Some(before), at(5), 6)[&frontend];
         assert!(
             switched.changed && switched.history.tables().skip(1).eq(&owners),

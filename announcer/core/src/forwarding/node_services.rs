@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn all_serving_pods_keep_udp_flows_even_if_not_selected() {
+    fn serving_pod_keeps_udp_flows_even_when_excluded_from_new_flows() {
         // Pod 0 has stopped serving, pod 1 is terminating, and ten are ready.
         let mut state = with_pods(12, |number| number > 1);
         state.services.get_mut(&web()).unwrap().ports[0].protocol = Protocol::Udp;

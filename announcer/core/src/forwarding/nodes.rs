@@ -7,7 +7,7 @@ use ipnet::IpNet;
 use super::{Forwarding, ForwardingNode, OwnLink, Reach};
 use crate::{
     election::Election,
-    state::{ClusterState, Family, Link, LinkReport, Mac, NodeName, NodeReport},
+    state::{ClusterState, Family, Link, LinkReport, Mac, NodeName, NodeReport, NodeState},
 };
 
 /// Returns all nodes that run announcer, with the path to each through every local interface.
@@ -23,8 +23,8 @@ pub(super) fn nodes(state: &ClusterState, election: &Election) -> BTreeMap<NodeN
             on_link(own, report).or_else(|| by_next_hop(own, next_hops, report))
         };
         let links = state.links.values().filter_map(|own| Some((own.name.clone(), reach(own)?))).collect();
-        let alive = me || election.alive.contains(name);
-        ForwardingNode { me, alive, takes_v6_by_udp: report.takes_v6_by_udp, links }
+        let state = if me { Some(NodeState::Up) } else { election.node_states.get(name).copied() };
+        ForwardingNode { me, state, takes_v6_by_udp: report.takes_v6_by_udp, links }
     };
     let heartbeats = state.heartbeats.iter();
     heartbeats.map(|(name, heartbeat)| (NodeName::from(name.as_str()), node(name, &heartbeat.report))).collect()

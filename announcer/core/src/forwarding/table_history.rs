@@ -1,20 +1,27 @@
 //! A Service's Maglev table history: the newest table, which assigns new flows to nodes, and the previous tables that
-//! existing flows may still need. See ARCHITECTURE.md, "Why connections survive".
+//! existing flows may still need. See `docs/design/table-history.md`.
 //!
 //! A table is identified by its inputs, so it is the same on all nodes and is shared by Services with equal inputs.
 //! Three mechanisms keep the history short. Unused tables are dropped. Endpoint additions are batched. If the history
-//! is full and covers at most [`MAX_OWNERS`] nodes, the oldest tables are replaced by one single-node table per node.
-//! Every flow then still reaches its backend node, at the cost of more hops, so no sequence of changes loses a flow.
+//! is full and covers at most [`MAX_SINGLE_NODE_TABLES`] nodes, the oldest tables are replaced by one single-node table
+//! per node. Every flow then still reaches its backend node, at the cost of more hops, so no sequence of changes loses
+//! a flow.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
-use announcer_ebpf::abi::{MAX_EARLIER_TABLES, MAX_OWNERS, TableRef, Ticks};
+use announcer_ebpf::abi::{MAX_EARLIER_TABLES, TableRef, Ticks};
 
 use super::maglev::{Weights, rows_for};
 use crate::state::{Moment, NodeName};
 
 /// How long endpoint additions are batched before a new Maglev table is computed.
 pub const ADDITION_BATCH_DELAY: Duration = Duration::from_secs(1);
+
+/// Maximum number of nodes for which previous Maglev tables are replaced by one single-node table per node.
+pub const MAX_SINGLE_NODE_TABLES: usize = 8;
 
 /// A Maglev table, identified by its inputs.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -53,7 +60,8 @@ impl Table {
     }
 
     /// Returns the nodes in this Maglev table, or `None` if its inputs are unknown.
-    fn nodes(&self) -> Option<impl Iterator<Item = &NodeName>> {
+    #[must_use]
+    pub fn nodes(&self) -> Option<impl Iterator<Item = &NodeName>> {
         match self {
             Self::Computed { weights, .. } => Some(weights.iter().map(|(name, _)| name)),
             Self::Adopted(_) => None,
@@ -76,12 +84,30 @@ pub struct History {
     /// The previous Maglev tables, newest first. There are at most [`MAX_EARLIER_TABLES`], all distinct from each other
     /// and from `newest`.
     pub earlier: Vec<EarlierTable>,
-    /// When the table history last changed.
-    pub changed: Ticks,
+    /// When a table was last added to the history, or became its newest. Removing tables does not count.
+    pub added: Ticks,
     /// The node weights from which `newest` was computed, before normalization.
     weights: Weights,
     /// When the current batch of endpoint additions began.
     adding_since: Option<Moment>,
+}
+
+/// A node's own flows of one Service port, as of its last flow table scan.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct FlowCounts {
+    /// Number of flows that depend on each previous Maglev table.
+    pub by_table: BTreeMap<Table, u64>,
+    /// Number of displaced flows: UDP flows and session affinities for which the node is only a fallback.
+    pub displaced: u64,
+}
+
+impl FlowCounts {
+    /// Returns the number of flows that depend on a previous table. A table that was superseded after the scan is
+    /// assumed to be in use.
+    #[must_use]
+    pub fn needing(&self, table: &Table) -> u64 {
+        self.by_table.get(table).copied().unwrap_or(1)
+    }
 }
 
 /// The inputs of [`History::advance`].
@@ -123,12 +149,12 @@ pub struct Step {
 impl History {
     /// Creates a table history from the Maglev tables found in the BPF maps.
     #[must_use]
-    pub fn adopted(newest: Table, earlier: Vec<EarlierTable>, changed: Ticks) -> Self {
+    pub fn adopted(newest: Table, earlier: Vec<EarlierTable>, added: Ticks) -> Self {
         let weights = match &newest {
             Table::Computed { weights, .. } => weights.clone(),
             Table::Adopted(_) => Weights::default(),
         };
-        Self { newest, earlier, changed, weights, adding_since: None }
+        Self { newest, earlier, added, weights, adding_since: None }
     }
 
     /// Whether there are no previous Maglev tables and no pending endpoint additions.
@@ -161,31 +187,29 @@ impl History {
                 step.recheck_at = Some(due);
             } else if let Some(earlier) = self.supersede(&wanted, inputs.ticks, flows, only_adds, &mut step.lost_flows)
             {
-                *self = Self { earlier, ..Self::adopted(wanted, Vec::new(), inputs.ticks) };
+                let added = if wanted.rows() > 0 { inputs.ticks } else { self.added };
+                *self = Self::adopted(wanted, earlier, added);
                 self.weights = inputs.weights.clone();
                 step.changed = true;
             } else {
                 step.recheck_at = Some(Moment(inputs.now.0 + ADDITION_BATCH_DELAY));
             }
         }
-        if step.changed {
-            self.changed = inputs.ticks;
-        }
         step
     }
 
     /// Replaces the previous Maglev tables with one single-node table per node, so that a flow's backend node is found
-    /// regardless of its hash. Does nothing and returns false unless there are 2 to [`MAX_OWNERS`] nodes.
+    /// regardless of its hash. Does nothing and returns false unless there are 2 to [`MAX_SINGLE_NODE_TABLES`] nodes.
     pub(super) fn assume_earlier_owners(&mut self, now: Ticks) -> bool {
         let nodes: BTreeSet<NodeName> = self.tables().filter_map(Table::nodes).flatten().cloned().collect();
-        if !(2..=MAX_OWNERS).contains(&nodes.len()) {
+        if !(2..=MAX_SINGLE_NODE_TABLES).contains(&nodes.len()) {
             return false;
         }
         self.earlier.retain(|earlier| earlier.table.nodes().is_none());
         self.earlier.truncate(MAX_EARLIER_TABLES - nodes.len());
         let singles = nodes.into_iter().map(Table::single).filter(|single| *single != self.newest);
         self.earlier.extend(singles.map(|table| EarlierTable { table, superseded: now }));
-        self.changed = now;
+        self.added = now;
         true
     }
 
@@ -237,13 +261,13 @@ impl History {
 }
 
 /// Shortens a list of previous Maglev tables by replacing the oldest with one single-node table per node. Returns
-/// `None` if the tables cover unknown nodes or more than [`MAX_OWNERS`] nodes.
+/// `None` if the tables cover unknown nodes or more than [`MAX_SINGLE_NODE_TABLES`] nodes.
 pub(super) fn collapsed_to_nodes(list: &[(EarlierTable, u64)], wanted: &Table) -> Option<Vec<EarlierTable>> {
     let mut nodes: BTreeSet<&NodeName> = wanted.nodes()?.collect();
     for (earlier, _) in list {
         nodes.extend(earlier.table.nodes()?);
     }
-    if nodes.len() > MAX_OWNERS {
+    if nodes.len() > MAX_SINGLE_NODE_TABLES {
         return None;
     }
     let is_single = |table: &Table| matches!(table, Table::Computed { rows: 1, .. });

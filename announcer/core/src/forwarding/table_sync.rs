@@ -1,9 +1,9 @@
-//! Synchronizes Maglev table histories between nodes. See ARCHITECTURE.md, "Why connections survive".
+//! Synchronizes Maglev table histories between nodes. See `docs/design/table-history.md`.
 //!
 //! Nodes see endpoint changes at different times and batch them differently, so their histories diverge. Each node
 //! publishes its histories, and which tables its own flows need. Each node then adds any missing tables that are still
-//! in use, following the table order of the node whose name sorts first. Tables that no node needs are dropped, so an
-//! idle Service ends up with one table.
+//! in use. Their order does not matter, because a search visits nodes by rank. Tables that no node needs are dropped,
+//! so an idle Service ends up with one table.
 //!
 //! Most histories contain only the table that every node computes from the same endpoints. These histories are not
 //! published individually; nodes compare digests instead.
@@ -20,7 +20,7 @@ use announcer_ebpf::abi::{MAX_EARLIER_TABLES, Ticks, ticks_of_ms};
 use super::{
     Frontend,
     maglev::rows_for,
-    table_history::{EarlierTable, History, Table, collapsed_to_nodes},
+    table_history::{EarlierTable, FlowCounts, History, Table, collapsed_to_nodes},
 };
 use crate::{
     stable_hash::{FNV_OFFSET_BASIS, finalise, fnv1a},
@@ -32,7 +32,7 @@ use crate::{
 pub const KEEP_SUPERSEDED: Duration = Duration::from_secs(20);
 /// Minimum age of a peer's Maglev table before it is merged into the local table history. The delay gives this node
 /// time to compute the same table itself.
-pub const MERGE_AFTER: Duration = Duration::from_secs(2);
+pub const MERGE_AFTER: Duration = Duration::from_millis(100);
 
 const KEEP_SUPERSEDED_TICKS: Ticks = ticks_of_ms(KEEP_SUPERSEDED.as_millis() as u64);
 const MERGE_AFTER_TICKS: Ticks = ticks_of_ms(MERGE_AFTER.as_millis() as u64);
@@ -46,8 +46,8 @@ pub struct PeerTable {
     pub table: Table,
     /// When the table was superseded or, for the newest table, installed. The unit is local datapath ticks.
     pub since: Ticks,
-    /// Number of flows on the publishing node that depend on this table, rounded down to a power of ten. Always 0 for
-    /// the newest table.
+    /// Number of flows on the publishing node that depend on this table, rounded down to a power of ten. For the newest
+    /// table, this is instead the number of displaced flows ([`FlowCounts::displaced`]).
     pub flows: u64,
 }
 
@@ -62,17 +62,16 @@ pub struct NodeTables {
     pub lists: BTreeMap<Frontend, PeerTableList>,
     /// Digests of the frontends' newest Maglev tables, one for each shard.
     pub newest_digests: [u32; SHARDS],
-    /// A digest of all of the node's Maglev table histories.
+    /// A digest of all of the node's Maglev table histories, regardless of the order of their previous tables.
     pub digest: u64,
     /// Whether all of the node's published table histories have been received.
     pub complete: bool,
 }
 
 impl NodeTables {
-    /// Builds the Maglev table histories that this node publishes. `histories` includes the latest flow count for each
-    /// previous table. A table with no count is assumed to be in use.
+    /// Builds the Maglev table histories that this node publishes.
     pub fn of<'a>(
-        histories: impl Iterator<Item = (Frontend, &'a History, &'a BTreeMap<Table, u64>)>,
+        histories: impl Iterator<Item = (Frontend, &'a History, &'a FlowCounts)>,
         fingerprints: &mut TableFingerprints,
     ) -> Self {
         let mut published = Self { complete: true, ..Self::default() };
@@ -82,10 +81,9 @@ impl NodeTables {
             let hash = finalise(frontend_hash(&frontend));
             let digest = finalise(hash ^ newest);
             published.newest_digests[hash as usize % SHARDS] ^= digest as u32;
-            let earlier =
-                history.earlier.iter().fold(digest, |digest, earlier| finalise(digest ^ earlier.table.fingerprint()));
-            published.digest ^= earlier;
-            if !is_plain(history) {
+            let earlier = history.earlier.iter().map(|earlier| finalise(digest ^ earlier.table.fingerprint()));
+            published.digest ^= earlier.fold(digest, u64::wrapping_add);
+            if !is_plain(history) || flows.displaced > 0 {
                 published.lists.insert(frontend, peer_table_list(history, flows));
             }
         }
@@ -103,12 +101,12 @@ fn is_plain(history: &History) -> bool {
     has_usual_size && history.earlier.is_empty()
 }
 
-fn peer_table_list(history: &History, flows: &BTreeMap<Table, u64>) -> PeerTableList {
-    let newest = PeerTable { table: history.newest.clone(), since: history.changed, flows: 0 };
+fn peer_table_list(history: &History, flows: &FlowCounts) -> PeerTableList {
+    let newest = PeerTable { table: history.newest.clone(), since: history.added, flows: magnitude(flows.displaced) };
     let earlier = history.earlier.iter().map(|earlier| PeerTable {
         table: earlier.table.clone(),
         since: earlier.superseded,
-        flows: magnitude(flows.get(&earlier.table).copied().unwrap_or(1)),
+        flows: magnitude(flows.needing(&earlier.table)),
     });
     // Peers could not identify a table whose inputs are unknown.
     std::iter::once(newest).chain(earlier.filter(|earlier| !matches!(earlier.table, Table::Adopted(_)))).collect()
@@ -163,11 +161,10 @@ fn frontend_hash(frontend: &Frontend) -> u64 {
 /// The Maglev tables that other nodes have published for one frontend.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PeerTableView {
-    /// The peers' tables, deduplicated. The tables of the reference node (the first by name) come first, in that node's
-    /// order.
+    /// The peers' tables, deduplicated.
     tables: Vec<PeerViewTable>,
-    /// Number of leading entries in `tables` whose order this node must adopt. If 0, this node keeps its own order.
-    ordered: usize,
+    /// The peers that hold UDP flows or session affinities that the Maglev table assigns to another node.
+    pub displaced_on: Vec<NodeName>,
     /// Whether every peer that may have flows has published which Maglev tables it needs.
     pub complete: bool,
 }
@@ -223,23 +220,16 @@ fn view_of_peers_for(
             .is_some_and(|node| node.lists.contains_key(&frontend) || Some(node.newest_digests[shard]) == own)
     });
     let mut view = PeerTableView { complete, ..PeerTableView::default() };
-    let published =
-        || lists.iter().filter_map(|(name, node)| Some((&**name, node.complete, node.lists.get(&frontend)?)));
-    let first = published().find(|(_, complete, _)| *complete).filter(|(name, ..)| *name != me);
-    if let Some((_, _, list)) = first {
-        view.add(list);
-        view.ordered = view.tables.len();
-    }
-    published().filter(|(name, ..)| *name != me && first.is_none_or(|first| first.0 != *name)).for_each(
-        |(_, _, list)| {
-            view.add(list);
-        },
-    );
+    let peers = lists.iter().filter(|(name, _)| ***name != *me);
+    peers
+        .filter_map(|(name, node)| Some((name, node.lists.get(&frontend)?)))
+        .for_each(|(name, list)| view.add(name, list));
     view
 }
 
 impl PeerTableView {
-    fn add(&mut self, list: &PeerTableList) {
+    fn add(&mut self, node: &NodeName, list: &PeerTableList) {
+        self.displaced_on.extend(list.first().filter(|newest| newest.flows > 0).map(|_| node.clone()));
         for (position, peer_table) in list.iter().enumerate() {
             // A node does not count the flows of its newest table, so assume that it has some.
             let newest = position == 0;
@@ -256,6 +246,16 @@ impl PeerTableView {
         }
     }
 
+    /// Returns the nodes in the peers' tables, with duplicates.
+    pub fn nodes(&self) -> impl Iterator<Item = &NodeName> {
+        self.tables.iter().filter_map(|peer| peer.peer_table.table.nodes()).flatten()
+    }
+
+    /// Whether a peer has a table that is younger than [`MERGE_AFTER`].
+    pub(super) fn has_recent_table(&self, now: Ticks) -> bool {
+        self.tables.iter().any(|peer| age(peer.peer_table.since, now) < MERGE_AFTER_TICKS)
+    }
+
     /// Returns the number of flows on other nodes that depend on `table`.
     fn flows(&self, table: &Table) -> u64 {
         self.tables.iter().find(|peer| peer.peer_table.table == *table).map_or(0, |peer| peer.peer_table.flows)
@@ -264,10 +264,9 @@ impl PeerTableView {
     /// Returns the cluster-wide number of flows that depend on each previous Maglev table in `history`. `own` holds
     /// this node's latest flow counts.
     #[must_use]
-    pub fn flows_needing(&self, history: &History, own: &BTreeMap<Table, u64>, now: Ticks) -> Vec<u64> {
+    pub fn flows_needing(&self, history: &History, own: &FlowCounts, now: Ticks) -> Vec<u64> {
         let flows = |earlier: &EarlierTable| {
-            let own = own.get(&earlier.table).copied().unwrap_or(1);
-            let all = own.saturating_add(self.flows(&earlier.table));
+            let all = own.needing(&earlier.table).saturating_add(self.flows(&earlier.table));
             if age(earlier.superseded, now) < KEEP_SUPERSEDED_TICKS { all.max(1) } else { all }
         };
         history.earlier.iter().map(flows).collect()
@@ -296,11 +295,9 @@ impl PeerTableView {
 }
 
 impl History {
-    /// Merges missing Maglev tables from the peers into this table history, and adopts the peers' order. Returns
-    /// whether anything changed.
+    /// Merges missing Maglev tables from the peers into this table history. Returns whether anything changed.
     pub fn merge_peers(&mut self, view: &PeerTableView, now: Ticks) -> bool {
-        let has_no_earlier = self.earlier.is_empty();
-        let is_empty = has_no_earlier && self.newest.rows() == 0;
+        let is_empty = self.earlier.is_empty() && self.newest.rows() == 0;
         let replacement = if is_empty { view.newest() } else { view.larger(&self.newest) };
         let replacement = replacement.filter(|_| self.earlier.len() < MAX_EARLIER_TABLES).cloned();
         let replaced = replacement.is_some();
@@ -315,39 +312,17 @@ impl History {
                 *self = Self::adopted(replacement, std::mem::take(&mut self.earlier), now);
             }
         }
-        let is_stable = |since: Ticks| age(since, now) >= MERGE_AFTER_TICKS;
-        let may_reorder = is_stable(self.changed) || has_no_earlier;
-        let ordered = if may_reorder && view.tables.first().is_some_and(|first| is_stable(first.peer_table.since)) {
-            view.ordered
-        } else {
-            0
-        };
-        let own = |table: &Table| self.earlier.iter().find(|earlier| earlier.table == *table);
-        let is_missing = |peer: &&PeerViewTable| {
-            let PeerTable { table, since, flows } = &peer.peer_table;
-            let needed = *flows > 0 || age(*since, now) < KEEP_SUPERSEDED_TICKS;
-            needed && is_stable(*since) && *table != self.newest && own(table).is_none() && table.rows() > 0
-        };
-        let to_earlier = |peer: &PeerViewTable| EarlierTable {
-            table: peer.peer_table.table.clone(),
-            // A peer's newest table is still in use there.
-            superseded: if peer.newest { now } else { peer.peer_table.since },
-        };
-        let (first, rest) = view.tables.split_at(ordered);
-        let mut list: Vec<EarlierTable> = first
-            .iter()
-            .filter_map(|peer| {
-                own(&peer.peer_table.table).cloned().or_else(|| is_missing(&peer).then(|| to_earlier(peer)))
-            })
-            .collect();
-        let remaining: Vec<&EarlierTable> =
-            self.earlier.iter().filter(|own| list.iter().all(|listed| listed.table != own.table)).collect();
-        if list.is_empty() {
-            list.extend(remaining.into_iter().cloned());
-        } else {
-            remaining.into_iter().for_each(|own| insert(&mut list, own.clone(), now));
+        let is_own = |table: &Table| self.tables().any(|own| own == table);
+        let mut list = self.earlier.clone();
+        for PeerViewTable { peer_table: PeerTable { table, since, flows }, newest } in &view.tables {
+            // Nodes drop an unused table at slightly different times, and must not fetch it back from each other.
+            let is_needed = *flows > 0 || age(*since, now) < KEEP_SUPERSEDED_TICKS * 3 / 4;
+            if is_needed && age(*since, now) >= MERGE_AFTER_TICKS && table.rows() > 0 && !is_own(table) {
+                // A peer's newest table is still in use there.
+                let superseded = if *newest { now } else { *since };
+                insert(&mut list, EarlierTable { table: table.clone(), superseded }, now);
+            }
         }
-        rest.iter().filter(is_missing).for_each(|peer| insert(&mut list, to_earlier(peer), now));
         if list.len() > MAX_EARLIER_TABLES {
             let find = |table: &Table| view.tables.iter().find(|peer| peer.peer_table.table == *table);
             let with_flows: Vec<(EarlierTable, u64)> = list
@@ -357,14 +332,14 @@ impl History {
             // If the list cannot be shortened, this node keeps its own tables and leaves out the peers'.
             list = collapsed_to_nodes(&with_flows, &self.newest).unwrap_or_else(|| self.earlier.clone());
         }
-        let same = list.iter().map(|earlier| &earlier.table).eq(self.earlier.iter().map(|earlier| &earlier.table));
-        if !same {
+        let is_extended = list.iter().any(|earlier| !is_own(&earlier.table));
+        if is_extended {
             self.earlier = list;
         }
-        if replaced || !same {
-            self.changed = now;
+        if replaced || is_extended {
+            self.added = now;
         }
-        replaced || !same
+        replaced || is_extended
     }
 }
 

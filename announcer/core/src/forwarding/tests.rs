@@ -6,7 +6,8 @@ use super::*;
 use crate::{
     election::{Reason, VipDecision},
     state::{
-        Block, Endpoint, Heartbeat, Link, LinkReport, NodeReport, Policy, Pool, ServicePort, TrafficPolicy, VipLease,
+        Block, Endpoint, Heartbeat, Link, LinkReport, NodeReport, NodeState, Policy, Pool, ServicePort, TrafficPolicy,
+        VipLease,
     },
 };
 
@@ -71,7 +72,7 @@ pub(super) fn cluster() -> (ClusterState, Election) {
             ..crate::state::Node::default()
         };
         state.nodes.insert(name.clone(), node);
-        election.alive.insert(name);
+        election.node_states.insert(name, NodeState::Up);
     }
     let port = ServicePort { name: "http".into(), protocol: Protocol::Tcp, port: 80, node_port: None };
     let service = Service { load_balancer: true, ports: vec![port], ..Service::default() };
@@ -167,10 +168,11 @@ fn publish_not_ready_addresses_uses_unready_endpoints() {
 }
 
 #[test]
-fn dead_unready_and_unreachable_nodes_are_excluded_from_maglev_table() {
+fn node_health_does_not_change_service_backends() {
     let all = ["n1", "n2", "n3"].map(|node| endpoint(node, &format!("10.244.{}.5", &node[1..]))).to_vec();
-    let break_n2: [fn(&mut ClusterState, &mut Election); 4] = [
-        |_, election| _ = election.alive.remove("n2"),
+    let break_n2: [fn(&mut ClusterState, &mut Election); 5] = [
+        |_, election| _ = election.node_states.remove("n2"),
+        |_, election| _ = election.node_states.insert("n2".to_owned(), NodeState::Down),
         |state, _| state.heartbeats.get_mut("n2").unwrap().report.ready = false,
         |state, _| state.heartbeats.get_mut("n2").unwrap().report.links[0].up = false,
         |state, _| state.heartbeats.get_mut("n2").unwrap().report.links[0].addresses = vec![net("fe80::2/64")],
@@ -180,14 +182,13 @@ fn dead_unready_and_unreachable_nodes_are_excluded_from_maglev_table() {
         state.endpoints.insert(web(), all.clone());
         change(&mut state, &mut election);
         let backend = backend(&state, &election);
-        assert_eq!(backend.weights, weights(&[("n1", 1), ("n3", 1)]));
+        assert_eq!(backend.weights, weights(&[("n1", 1), ("n2", 1), ("n3", 1)]));
         assert_eq!(backend.kernel_path, None);
 
-        for only in [endpoint("n2", "10.244.2.5"), terminating("n2", "10.244.2.5")] {
-            state.endpoints.insert(web(), vec![only]);
-            let backend = self::backend(&state, &election);
-            assert!(backend.weights.is_empty() && backend.has_endpoints, "packets must be dropped, not rejected");
-        }
+        state.endpoints.insert(web(), vec![terminating("n1", "10.244.1.5"), endpoint("n2", "10.244.2.5")]);
+        let backend = self::backend(&state, &election);
+        assert_eq!(backend.weights, weights(&[("n2", 1)]));
+        assert!(backend.local.values().eq([&false]), "the terminating pod accepts no new flows");
         state.endpoints.insert(web(), vec![Endpoint { ready: false, ..endpoint("n2", "10.244.2.5") }]);
         assert!(!self::backend(&state, &election).has_endpoints);
     }
@@ -232,7 +233,7 @@ fn endpoints_must_match_port_name_and_protocol() {
 }
 
 #[test]
-fn forwarding_plan_uses_leader_and_term_from_election_result() {
+fn vip_entry_takes_leader_and_term_from_election_result() {
     let (state, mut election) = cluster();
     assert_eq!(plan(&state, &election).vips[&VIP], Vip { term: 4, ..Vip::default() });
     let decision = VipDecision {
@@ -329,15 +330,24 @@ fn only_node_and_pod_addresses_are_classified_as_cluster_sources() {
 #[test]
 fn node_on_same_subnet_is_reached_at_its_reported_mac() {
     let (state, mut election) = cluster();
-    election.alive.remove("n3");
+    election.node_states.insert("n3".to_owned(), NodeState::Suspect);
     let nodes = plan(&state, &election).nodes;
     let on_eth0 = |n: u8| {
         let reach = Reach { mac: mac(n), address: ip(&format!("10.25.0.{n}")), remote: false };
         BTreeMap::from([("eth0".to_owned(), reach)])
     };
-    assert_eq!(nodes["n1"], ForwardingNode { me: true, alive: true, takes_v6_by_udp: false, links: on_eth0(1) });
-    assert_eq!(nodes["n2"], ForwardingNode { me: false, alive: true, takes_v6_by_udp: false, links: on_eth0(2) });
-    assert_eq!(nodes["n3"], ForwardingNode { me: false, alive: false, takes_v6_by_udp: false, links: on_eth0(3) });
+    assert_eq!(
+        nodes["n1"],
+        ForwardingNode { me: true, state: Some(NodeState::Up), takes_v6_by_udp: false, links: on_eth0(1) }
+    );
+    assert_eq!(
+        nodes["n2"],
+        ForwardingNode { me: false, state: Some(NodeState::Up), takes_v6_by_udp: false, links: on_eth0(2) }
+    );
+    assert_eq!(
+        nodes["n3"],
+        ForwardingNode { me: false, state: Some(NodeState::Suspect), takes_v6_by_udp: false, links: on_eth0(3) }
+    );
 }
 
 #[test]
@@ -345,7 +355,7 @@ fn node_on_other_l2_segment_is_reached_through_gateway() {
     let (mut state, election) = cluster();
     state.heartbeats.get_mut("n2").unwrap().report.links[0].addresses = vec![net("fe80::2/64"), net("10.26.0.2/16")];
     state.endpoints.insert(web(), vec![endpoint("n2", "10.244.2.5")]);
-    assert!(backend(&state, &election).weights.is_empty(), "the next hop is not known yet");
+    assert!(plan(&state, &election).nodes["n2"].links.is_empty(), "the next hop is not known yet");
     state.next_hops.insert("eth0".into(), BTreeMap::from([(ip("fe80::fe"), mac(8)), (ip("10.25.255.254"), mac(9))]));
     let expected = Reach { mac: mac(9), address: ip("10.26.0.2"), remote: true };
     assert_eq!(plan(&state, &election).nodes["n2"].links["eth0"], expected);

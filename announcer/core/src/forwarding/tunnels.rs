@@ -19,7 +19,7 @@ pub fn are_needed(state: &ClusterState, now: Moment) -> bool {
 #[must_use]
 pub fn refused(state: &ClusterState, now: Moment) -> HypervisorFirewall {
     let others = state.heartbeats.iter().filter(|(node, _)| **node != state.node_name);
-    // A dead node's report may be old.
+    // The report of a Suspect or Down node may be old.
     let others =
         others.filter(|(node, _)| state.is_alive(node, now)).map(|(_, heartbeat)| heartbeat.report.hypervisor_firewall);
     others.chain([own(state)]).filter(|firewall| firewall.refuses()).max().unwrap_or_default()
@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn firewall_detected_by_any_live_node_enables_tunnels() {
+    fn hypervisor_firewall_on_any_live_node_enables_tunnels() {
         use HypervisorFirewall::{Connections, Open, Sources, Unknown};
         assert!(!are_needed(&cluster([Unknown; 3]), NOW) && !are_needed(&cluster([Open; 3]), NOW));
         let mut state = cluster([Open, Connections, Open]);

@@ -420,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn requested_address_is_requested_over_dhcp_unless_already_assigned() {
+    fn dhcp_client_asks_for_requested_ip_unless_another_service_has_it() {
         let mut state = cluster();
         let request = requests(&mut state, 0).remove(0);
         answer(&mut state, &request, "10.0.0.50", 0);

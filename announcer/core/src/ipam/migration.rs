@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_are_kept_without_pools_and_during_grace_period() {
+    fn services_keep_ips_of_deleted_pool_until_grace_period_ends() {
         let mut state = served();
         state.pools.clear();
         assert!(plans(&mut state, &SETTINGS).is_empty());
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn service_from_deleted_pool_stays_pending_only_if_remaining_pools_are_full() {
+    fn service_of_deleted_pool_becomes_pending_when_other_pools_are_full() {
         let mut state = served();
         state.pools = [("new".to_owned(), pool(&["10.1.0.1/32"]))].into();
         plans(&mut state, &SETTINGS);

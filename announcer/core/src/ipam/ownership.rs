@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn classless_setting_controls_ownership_of_classless_services() {
+    fn services_without_load_balancer_class_are_managed_only_if_configured() {
         let mut state = state([("p", pool(&["10.0.0.0/24"]))]);
         state.services.insert(name("classed"), service());
         state.services.insert(name("classless"), classless());

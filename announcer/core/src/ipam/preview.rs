@@ -179,7 +179,7 @@ mod tests {
     };
 
     #[test]
-    fn preview_uses_settings_of_current_allocator() {
+    fn allocation_dry_run_uses_settings_of_active_allocator() {
         let mut state = state([]);
         assert_eq!(IpamSettings::new(&state, 0), IpamSettings::default());
         let report = NodeReport { classless: Classless::No, classes: vec!["a/b".into()], ..NodeReport::default() };
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn preview_explains_why_unmanaged_service_is_pending() {
+    fn allocation_dry_run_explains_why_unmanaged_service_is_pending() {
         let reason = |class: Option<&str>, classless, others: bool| {
             let mut state = state([("lan", pool(&["10.0.0.0/24"]))]);
             state.services.insert(name("web"), Service { class: class.map(Into::into), ..service() });

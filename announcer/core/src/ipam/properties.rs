@@ -251,7 +251,7 @@ fn an_edit(of_pool: impl Strategy<Value = bool>) -> impl Strategy<Value = (Clust
 
 proptest! {
     #[test]
-    fn allocator_converges_to_allocations_of_first_run(mut state in cluster_state(), settings in settings()) {
+    fn repeated_allocation_runs_do_not_change_assigned_ips(mut state in cluster_state(), settings in settings()) {
         let first = plan(&state, &settings);
         plans(&mut state, &settings);
         let leased: BTreeMap<_, _> = state.vip_leases.into_iter().map(|(ip, lease)| (ip, lease.services)).collect();
@@ -408,7 +408,7 @@ proptest! {
     }
 
     #[test]
-    fn every_address_in_service_status_has_lease_after_each_write(
+    fn service_status_never_lists_ip_without_its_lease_object(
         (before, mut state, settings) in an_edit(any::<bool>())
     ) {
         let (old, mut ours) = (ours(&before, &settings), ours(&state, &settings));

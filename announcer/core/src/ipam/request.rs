@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn spec_load_balancer_ip_adds_to_cilium_annotation_but_must_match_metallb_and_kube_vip() {
+    fn spec_load_balancer_ip_is_combined_with_annotations_per_provider_rules() {
         let with = |key: &str, field: &str| parse_ips(&[(key, "10.0.0.1,fd00::1")], Some(field));
         assert_eq!(parse_ips(&[], Some("10.0.0.9")).as_deref(), Ok("10.0.0.9"));
         assert_eq!(parse_ips(&[], Some("")).as_deref(), Ok(""));

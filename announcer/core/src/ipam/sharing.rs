@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn sharing_hash_depends_on_key_namespaces_and_ports() {
+    fn ip_sharing_fingerprint_changes_with_sharing_key_namespaces_or_ports() {
         let terms = |annotations: &[(&str, &str)], ports| Sharing::of(&service(annotations, ports)).unwrap().terms();
         let key = ("announcer.dev/sharing-key", "x");
         let all = BTreeSet::from([

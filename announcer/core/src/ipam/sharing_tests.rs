@@ -140,7 +140,7 @@ fn edited_service_moves_when_sharing_becomes_impossible() {
 }
 
 #[test]
-fn first_service_to_add_port_keeps_shared_address_on_conflict() {
+fn service_that_adds_conflicting_port_loses_shared_ip() {
     let mut state = pair();
     state.services.get_mut(&name("new")).unwrap().ports.push(port(22));
     let planned = plans(&mut state, &SETTINGS);

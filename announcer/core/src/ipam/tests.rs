@@ -160,7 +160,7 @@ fn addresses_are_assigned_in_ip_families_order() {
 }
 
 #[test]
-fn single_family_satisfies_prefer_but_not_require_dual_stack() {
+fn single_stack_pool_satisfies_prefer_dual_stack_but_not_require_dual_stack() {
     let expected = |ip: &str, reason: &str| (vec![ip.to_owned()], reason.to_owned());
     for (block, ip) in [("10.0.0.0/24", "10.0.0.0"), ("fd00::/120", "fd00::")] {
         let with = |policy| given(&[block], of_families(&BOTH, policy));

@@ -5,29 +5,23 @@ mod update;
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
-    time::Duration,
 };
-
-use ipnet::IpNet;
 
 use self::update::{apply_update, apply_update_of_owner};
 use super::{
-    BgpObjects, CiliumXdp, ClusterState, Endpoint, Heartbeat, Liveness, Moment, NodeReport, ObjectName, Policy,
-    Service, TrafficPolicy,
-    event::{ChangeSet, Kind, Lease, LinkTable, SliceEndpoints, StateEvent, WatchUpdate},
-    liveness::VIEW_GRACE,
+    BgpObjects, CiliumXdp, ClusterState, Endpoint, Moment, ObjectName, Policy,
+    event::{ChangeSet, Delivery, Kind, Lease, LinkTable, SliceEndpoints, StateEvent, WatchUpdate},
 };
 use crate::names;
-
-/// How long an address that was removed from a node stays reserved, since a floating control plane IP may reappear on
-/// another node.
-const ROAMING: Duration = Duration::from_secs(600);
 
 impl ClusterState {
     /// Applies one event, received at `now`, and returns what it changed.
     pub fn apply(&mut self, event: StateEvent, now: Moment) -> ChangeSet {
         let was_complete = self.is_complete();
         let is_from_api = event.is_from_api();
+        let may_end_heartbeat =
+            matches!(event, StateEvent::Leases(_) | StateEvent::Nodes(_) | StateEvent::Datapaths(_));
+        let may_end_vip = matches!(event, StateEvent::Leases(_) | StateEvent::Services(_));
         let mut change = match event {
             StateEvent::Services(update) => {
                 self.mark_listed(Kind::Services, &update);
@@ -148,7 +142,9 @@ impl ClusterState {
                     if matches!(event, StateEvent::Cilium(_)) && self.cilium.xdp != CiliumXdp::Unknown {
                         continue;
                     }
-                    if event.kind().is_none_or(|kind| !self.inputs.listed_kinds.contains(&kind)) {
+                    if let StateEvent::LeaderClaimed { vip, node, term } = &event {
+                        change.vip_leases |= self.adopt_claim(*vip, node, *term, now);
+                    } else if event.kind().is_none_or(|kind| !self.inputs.listed_kinds.contains(&kind)) {
                         change |= self.apply(event, now);
                     }
                 }
@@ -162,6 +158,12 @@ impl ClusterState {
                 ChangeSet { watch_errors: before != error, ..ChangeSet::default() }
             }
         };
+        if may_end_heartbeat {
+            change |= self.remove_departed_nodes(now);
+        }
+        if may_end_vip {
+            change |= self.prune_deleted_vip_leases();
+        }
         change.vip_leases |= is_from_api && self.expire_recent_takeovers(now);
         change.completed = !was_complete && self.is_complete();
         if change.beyond_endpoints() {
@@ -256,12 +258,6 @@ impl ClusterState {
         let changed = before != after;
         let loss = before.iter().any(|old| !after.contains(old) && !after.iter().any(|new| serves_as_well(old, new)));
         if changed {
-            let is_local = |service: &Service| service.traffic_policy == TrafficPolicy::Local;
-            // On the kernel path, only nodes with endpoints may be the leader for such a Service's VIPs, so the
-            // election depends on endpoint placement.
-            if self.services.get(service).is_some_and(is_local) && nodes(&before) != nodes(after) {
-                self.inputs.revisions.bump_cluster();
-            }
             self.bump_revision(service);
         }
         ChangeSet { endpoints: changed, loss, ..ChangeSet::default() }
@@ -296,96 +292,49 @@ impl ClusterState {
                     change |= self.delete_vip_lease(ip, now);
                 }
                 for node in gone_nodes {
-                    change |= self.delete_heartbeat(&node);
+                    change |= self.delete_heartbeat(&node, now);
                 }
                 if !has_allocator {
                     change.ipam_lease |= self.ipam_lease.take().is_some();
                 }
                 for (_, lease) in list {
-                    change |= self.apply_lease(lease, now);
+                    change |= self.apply_lease(lease, Delivery::List, now);
                 }
             }
-            WatchUpdate::Apply(_, lease) => change |= self.apply_lease(lease, now),
+            WatchUpdate::Apply(_, lease) => change |= self.apply_lease(lease, Delivery::Watch, now),
             WatchUpdate::Delete(name) => change |= self.delete_lease(&name, now),
         }
         change
     }
 
-    fn apply_lease(&mut self, lease: Lease, now: Moment) -> ChangeSet {
+    fn apply_lease(&mut self, lease: Lease, delivery: Delivery, now: Moment) -> ChangeSet {
         match lease {
-            Lease::Vip { ip, lease } if lease.released_at.is_some() => {
-                let mut change = self.delete_vip_lease(ip, now);
-                change.vip_users |= self.freed_addresses.insert(ip, lease.clone()).as_ref() != Some(&lease);
-                change
-            }
+            Lease::Vip { ip, lease } if lease.released_at.is_some() => self.release_vip(ip, lease, now),
             Lease::Vip { ip, lease } => {
                 self.freed_addresses.remove(&ip);
                 let vip_users = self.vip_leases.get(&ip).is_none_or(|old| !old.equals_except_leader(&lease));
-                ChangeSet { vip_leases: self.apply_vip_lease(ip, lease, now), vip_users, ..ChangeSet::default() }
+                ChangeSet {
+                    vip_leases: self.apply_vip_lease(ip, lease, delivery, now),
+                    vip_users,
+                    ..ChangeSet::default()
+                }
             }
             Lease::Allocator(lease) => {
                 let old = self.ipam_lease.clone().unwrap_or_default();
                 let changed = self.ipam_lease.is_none() || (&old.holder, old.term) != (&lease.holder, lease.term);
                 if changed || old.renew_time != lease.renew_time {
-                    self.allocator_renewed = now;
+                    self.on_allocator_renewed(now);
                 }
-                self.mark_new_allocator_alive(&lease);
+                if delivery == Delivery::Watch {
+                    self.mark_new_allocator_alive(&lease, now);
+                }
                 self.ipam_lease = Some(lease);
                 ChangeSet { ipam_lease: changed, ..ChangeSet::default() }
             }
             Lease::Node { node, resource_version, renew_time, report } => {
-                self.apply_heartbeat(node, resource_version, renew_time, report, now)
+                self.apply_heartbeat(&node, (resource_version, renew_time, report), delivery, now)
             }
         }
-    }
-
-    fn apply_heartbeat(
-        &mut self,
-        node: String,
-        resource_version: String,
-        renew_time: String,
-        report: NodeReport,
-        now: Moment,
-    ) -> ChangeSet {
-        let report = self.newest_report(&node, report);
-        let Some(heartbeat) = self.heartbeats.get_mut(&node) else {
-            let new = Heartbeat { resource_version, renew_time, observed: now, first_seen: now, report };
-            self.heartbeats.insert(node, new);
-            return ChangeSet { heartbeats: true, ..ChangeSet::default() };
-        };
-        let mut change = ChangeSet { heartbeats: heartbeat.report != report, ..ChangeSet::default() };
-        heartbeat.resource_version = resource_version;
-        let old = std::mem::replace(&mut heartbeat.report, report);
-        let addresses = |report: &NodeReport| -> BTreeSet<IpAddr> {
-            report.links.iter().flat_map(|link| &link.addresses).map(IpNet::addr).collect()
-        };
-        if change.heartbeats {
-            let gone = &addresses(&old) - &addresses(&heartbeat.report);
-            self.recent_node_addresses.extend(gone.into_iter().map(|ip| (ip, now)));
-        }
-        if heartbeat.renew_time == renew_time {
-            return change;
-        }
-        heartbeat.renew_time = renew_time;
-        // After such a gap, this node may have declared the other dead.
-        change.heartbeats |= now.since(heartbeat.observed) > VIEW_GRACE;
-        if node == self.node_name {
-            self.resume_view(now);
-            let count = self.recent_node_addresses.len();
-            self.recent_node_addresses.retain(|_, seen| now.since(*seen) < ROAMING);
-            change.heartbeats |= self.recent_node_addresses.len() != count;
-            self.prune_unrecorded_leaders(now);
-            change.vip_leases |= self.drop_disowned_claims(now);
-            // Rerun the election on each local heartbeat, to check whether unreachable nodes still renew their Leases.
-            change.heartbeats |= !self.alive_but_unreachable.is_empty();
-            let datapaths = &self.datapaths;
-            self.alive_but_unreachable
-                .retain(|node| datapaths.get(node).is_some_and(|datapath| datapath.liveness == Liveness::Dead));
-        }
-        if let Some(heartbeat) = self.heartbeats.get_mut(&node) {
-            heartbeat.observed = now;
-        }
-        change
     }
 
     fn delete_lease(&mut self, name: &str, now: Moment) -> ChangeSet {
@@ -398,21 +347,9 @@ impl ClusterState {
             return change;
         }
         match self.heartbeats.keys().find(|node| names::node_lease(node) == name).cloned() {
-            Some(node) => self.delete_heartbeat(&node),
+            Some(node) => self.delete_heartbeat(&node, now),
             None => ChangeSet::default(),
         }
-    }
-
-    fn delete_vip_lease(&mut self, ip: IpAddr, now: Moment) -> ChangeSet {
-        self.keep_leader_of_deleted_lease(ip, now);
-        let lost = self.vip_leases.remove(&ip).is_some();
-        ChangeSet { vip_leases: lost, vip_users: lost, loss: lost, ..ChangeSet::default() }
-    }
-
-    fn delete_heartbeat(&mut self, node: &str) -> ChangeSet {
-        let lost = self.heartbeats.remove(node).is_some();
-        let own = lost && node == self.node_name;
-        ChangeSet { heartbeats: lost, loss: lost, own_heartbeat_lost: own, ..ChangeSet::default() }
     }
 
     fn apply_links(&mut self, mut table: LinkTable) -> ChangeSet {
@@ -450,11 +387,6 @@ impl ClusterState {
         self.api_endpoints = addresses;
         changed
     }
-}
-
-/// Returns the node of each endpoint, paired with whether the endpoint is ready or serving.
-fn nodes(endpoints: &[Endpoint]) -> BTreeSet<(Option<&str>, bool)> {
-    endpoints.iter().map(|endpoint| (endpoint.node.as_deref(), endpoint.ready || endpoint.serving)).collect()
 }
 
 /// Whether `new` is the same endpoint as `old` and has lost neither its ready nor its serving condition.

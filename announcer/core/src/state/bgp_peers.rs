@@ -6,8 +6,8 @@ use super::{BgpPeer, BgpPeerAddress, BgpPeerConfig, ClusterState, Family, Link};
 use crate::names;
 
 impl ClusterState {
-    /// Returns the addresses of the peers that have BFD enabled, or `None` until the initial sync of all BGP objects has
-    /// completed.
+    /// Returns the addresses of the peers that have BFD enabled, or `None` until the initial sync of all BGP objects
+    /// has completed.
     #[must_use]
     pub fn bfd_routers(&self) -> Option<BTreeSet<IpAddr>> {
         let node = self.nodes.get(&self.node_name).filter(|_| self.knows_bgp())?;

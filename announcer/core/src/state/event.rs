@@ -117,6 +117,15 @@ impl<K: Clone, V> WatchUpdate<K, V> {
     }
 }
 
+/// How an object reached this agent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Delivery {
+    /// In a list or a snapshot. The object may have been written long ago.
+    List,
+    /// In a watch event. The object has just been written.
+    Watch,
+}
+
 /// The kinds of watched objects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Kind {
@@ -259,8 +268,8 @@ pub struct ChangeSet {
     pub vip_leases: bool,
     /// A VIP Lease was created, deleted or modified. Leader changes do not count.
     pub vip_users: bool,
-    /// A heartbeat Lease was created or deleted, its report changed, or heartbeats resumed after a gap. Routine
-    /// renewals do not count.
+    /// A heartbeat Lease was created or deleted, its report changed, or a renewal changed the node's state or followed
+    /// a gap. Routine renewals do not count.
     pub heartbeats: bool,
     /// Another client deleted this node's heartbeat Lease, which must be re-created immediately.
     pub own_heartbeat_lost: bool,

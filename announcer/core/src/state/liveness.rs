@@ -1,19 +1,17 @@
-//! Node liveness.
-//!
-//! A node is alive if its datapath answers this node's probes. For a node that cannot be probed, liveness depends on
-//! the time since this agent last saw its heartbeat Lease change, measured on the local monotonic clock.
+//! Heartbeat timeouts, and whether this node's own view of the cluster can be trusted. The state of each node is in
+//! [`node_state`](super::node_state).
 //!
 //! Missing heartbeats are evidence only while this node's watch works. It verifies that through its own heartbeat,
 //! which returns from the API server on the same watch. While that heartbeat is overdue, the liveness clock is paused,
-//! so a node that loses the API server declares no other node dead.
+//! so a node that loses the API server suspects no other node.
 
 use std::time::Duration;
 
-use super::{ClusterState, Liveness, Mac, Moment};
+use super::{ClusterState, Liveness, Mac, Moment, NodeReport, NodeState};
 
 /// Interval at which each agent renews its heartbeat Lease.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
-/// A node is declared dead if its heartbeat Lease has not changed for this long.
+/// A node that cannot be probed is Suspect if its heartbeat Lease has not changed for this long.
 pub const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(25);
 /// The allocator is replaced if it has not renewed its Lease for this long. It normally renews the Lease every 5 s.
 const ALLOCATOR_TIMEOUT: Duration = Duration::from_secs(20);
@@ -34,23 +32,16 @@ impl ClusterState {
         self.view_end().map_or(now, |end| now.min(end))
     }
 
-    /// Whether the datapath of `node` is alive. This does not imply that the node is eligible as a leader.
-    #[must_use]
-    pub fn is_alive(&self, node: &str, now: Moment) -> bool {
-        match self.datapath_of(node).liveness {
-            Liveness::Alive => self.heartbeats.contains_key(node),
-            Liveness::Dead => false,
-            Liveness::Unknown => self.has_recent_heartbeat(node, now),
-        }
-    }
-
     /// Whether `node` may be alive and able to announce VIPs, even if this node cannot reach it.
     ///
     /// If two partitioned nodes declared each other dead, each would keep taking over the other's VIPs.
     #[must_use]
     pub fn may_be_alive(&self, node: &str, now: Moment) -> bool {
         let is_not_stale = || self.has_recent_heartbeat(node, now) || !self.heartbeats.contains_key(node);
-        self.is_alive(node, now) || self.alive_but_unreachable.contains(node) && is_not_stale()
+        let is_partitioned = |report: &NodeReport| report.reachability.partitioned_from.contains(node);
+        self.is_alive(node, now)
+            || self.alive_but_unreachable.contains(node) && is_not_stale()
+            || self.own_report.as_ref().is_some_and(is_partitioned)
     }
 
     /// Whether this node is isolated from the network, and therefore must not take over VIPs.
@@ -59,9 +50,8 @@ impl ClusterState {
     /// not declared dead and still sends heartbeats. Isolation ends after `MAX_CUT_OFF`.
     #[must_use]
     pub fn is_cut_off(&self, now: Moment) -> bool {
-        let is_beating = |node: &String| {
-            self.datapath_of(node).liveness == Liveness::Unknown && self.has_recent_heartbeat(node, now)
-        };
+        let is_beating =
+            |node: &String| self.datapath_of(node).liveness == Liveness::Unknown && self.is_alive(node, now);
         self.silent_since.is_some_and(|since| now.since(since) < MAX_CUT_OFF)
             && self.silent_datapaths.iter().any(is_beating)
     }
@@ -90,14 +80,12 @@ impl ClusterState {
         // A node that has just failed still has a recent heartbeat.
         self.silent_since.is_none_or(|since| now.since(since) > HEARTBEAT_TIMEOUT + HEARTBEAT_INTERVAL)
             && datapaths.clone().all(|(_, datapath)| datapath.liveness != Liveness::Alive)
-            && datapaths
-                .any(|(node, datapath)| datapath.liveness == Liveness::Unknown && self.has_recent_heartbeat(node, now))
+            && datapaths.any(|(node, _)| self.node_state(node, now).is_some_and(NodeState::is_responding))
     }
 
-    /// Whether `node` has sent a heartbeat recently. Seeing its Lease for the first time counts as a heartbeat.
-    fn has_recent_heartbeat(&self, node: &str, now: Moment) -> bool {
-        let judged_at = self.judgement_time(now);
-        self.heartbeats.get(node).is_some_and(|heartbeat| judged_at.since(heartbeat.observed) <= HEARTBEAT_TIMEOUT)
+    /// Whether the heartbeat timeout of `node` is still running.
+    pub(super) fn has_recent_heartbeat(&self, node: &str, now: Moment) -> bool {
+        self.heartbeats.get(node).is_some_and(|heartbeat| self.judgement_time(now) < heartbeat.expiry())
     }
 
     /// Returns how many nodes, in rank order, may take over as the allocator. The result is 0 while the allocator
@@ -115,27 +103,24 @@ impl ClusterState {
         1 + (overdue.as_secs() / ALLOCATOR_TURN.as_secs()) as usize
     }
 
-    /// Returns the next time at which a liveness timeout expires. The caller must re-evaluate liveness then, because a
-    /// missed heartbeat causes no event.
+    /// Returns the next time at which a node's state, or this node's isolation, changes without an event. The caller
+    /// must rerun the election then.
     ///
     /// Returns `None` if no timeout is pending, or if timeouts are paused because this node's own heartbeats are not
     /// arriving.
     #[must_use]
     pub fn next_liveness_deadline(&self, now: Moment) -> Option<Moment> {
-        let judged_at = self.judgement_time(now);
         let end_of_cut_off = self.silent_since.map(|since| Moment(since.0 + MAX_CUT_OFF));
-        // Once the cluster state is stale, this node no longer preempts any live leader.
+        // Once the cluster state is stale, this node no longer preempts any live leader. If it is still current then,
+        // the timeouts that were beyond its end apply.
         let view_end = self.view_end().map(|end| Moment(end.0 + Duration::from_millis(1)));
-        self.heartbeats
-            .iter()
-            .filter(|(node, _)| self.datapath_of(node).liveness == Liveness::Unknown)
-            .map(|(_, heartbeat)| heartbeat)
-            .filter(|heartbeat| judged_at.since(heartbeat.observed) <= HEARTBEAT_TIMEOUT)
-            .map(|heartbeat| Moment(heartbeat.observed.0 + HEARTBEAT_TIMEOUT + Duration::from_millis(1)))
-            .chain(end_of_cut_off)
-            .chain(view_end)
-            .filter(|deadline| *deadline > now)
-            .min()
+        let of_nodes = self.heartbeats.keys().flat_map(|node| self.state_deadlines(node));
+        of_nodes.chain(end_of_cut_off).chain(view_end).filter(|deadline| *deadline > now).min()
+    }
+
+    /// Whether the watch is known to work until `at`, so that a timeout that ends then is evidence.
+    pub(super) fn is_view_current_at(&self, at: Moment) -> bool {
+        self.judgement_time(at) == at
     }
 
     /// Returns the time at which the cluster state becomes stale, unless the watch delivers another of this node's
@@ -150,7 +135,7 @@ impl ClusterState {
         let Some(end) = self.view_end().filter(|end| *end < now) else { return };
         self.allocator_renewed = now;
         for (node, heartbeat) in &mut self.heartbeats {
-            let was_alive = end.since(heartbeat.observed) <= HEARTBEAT_TIMEOUT;
+            let was_alive = end < heartbeat.expiry();
             if was_alive || *node == self.node_name {
                 heartbeat.observed = now;
             } else {

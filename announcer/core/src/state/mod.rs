@@ -12,10 +12,14 @@ pub(crate) mod bgp_peers;
 mod cilium;
 mod dhcp;
 pub mod event;
+#[cfg(test)]
+mod fixtures;
+mod heartbeats;
 mod leadership;
 pub mod link_pattern;
 mod links;
 pub mod liveness;
+pub mod node_state;
 mod nodes;
 pub mod overwrites;
 mod peers;
@@ -27,6 +31,7 @@ mod services;
 mod sharing;
 pub mod snapshot;
 pub mod source_ranges;
+mod vip_leases;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -44,9 +49,10 @@ pub use self::{
     dhcp::{DhcpAnswer, DhcpClientId, DhcpLease},
     event::{ChangeSet, Kind, Lease, SliceEndpoints, StateEvent, WatchUpdate},
     links::{AttachMode, Link, Mac},
+    node_state::NodeState,
     nodes::{
         AllocatorLease, ConflictingHost, DatapathHealth, Heartbeat, HypervisorFirewall, LinkReport, Liveness, Node,
-        NodeAnnouncement, NodeReport, Peer, Peering, UnrecordedLeader, VipLease,
+        NodeAnnouncement, NodeReport, Peer, Peering, Reachability, UnrecordedLeader, VipLease,
     },
     pools::{Block, DhcpServer, Operator, Policy, Pool, PoolCounts, Preferred, Requirement, Selector, SuffixBlock},
     prefixes::AdvertisedPrefix,
@@ -55,6 +61,7 @@ pub use self::{
         Classless, Condition, Endpoint, Family, FamilyPolicy, Ingress, Protocol, Service, ServicePort, TrafficPolicy,
     },
     sharing::Sharing,
+    vip_leases::DeletedVipLease,
 };
 pub use crate::names::ObjectName;
 
@@ -90,11 +97,15 @@ pub struct ClusterState {
     pub pools: BTreeMap<String, Pool>,
     pub policies: BTreeMap<String, Policy>,
     pub bgp: BgpObjects,
-    /// The Lease of each VIP. It records the VIP's Services and its leader.
+    /// The Lease of each VIP. It records the VIP's Services and its leader. Code that serves traffic uses
+    /// [`Self::served_vip_leases`] instead.
     pub vip_leases: BTreeMap<IpAddr, VipLease>,
+    /// The VIP Leases that were deleted while a Service still uses the address.
+    pub deleted_vip_leases: BTreeMap<IpAddr, DeletedVipLease>,
     /// The Leases of released IP addresses. These addresses are not announced.
     pub freed_addresses: BTreeMap<IpAddr, VipLease>,
-    /// The heartbeat Lease of each node that runs announcer.
+    /// The heartbeat Lease of each node that runs announcer. An entry outlives its Lease; see
+    /// [`Heartbeat::deleted_at`].
     pub heartbeats: BTreeMap<String, Heartbeat>,
     /// The Lease that the allocator holds.
     pub ipam_lease: Option<AllocatorLease>,
@@ -106,6 +117,8 @@ pub struct ClusterState {
     pub peering: Peering,
     /// The health of the other nodes' datapaths, according to this node's probes.
     pub datapaths: BTreeMap<String, DatapathHealth>,
+    /// For each datapath with the verdict Dead, when the suspicion began. See [`Self::suspected_since`].
+    pub dead_since: BTreeMap<String, Moment>,
     /// Nodes whose datapath has stopped answering this node's probes.
     pub silent_datapaths: BTreeSet<String>,
     /// When the last responsive datapath stopped answering probes. `None` if any datapath still answers, or if none has
@@ -115,6 +128,8 @@ pub struct ClusterState {
     pub hypervisor_firewall: HypervisorFirewall,
     /// VIP leaders learned from leadership claims that may not be recorded in the VIP's Lease yet.
     pub unrecorded_leaders: BTreeMap<IpAddr, UnrecordedLeader>,
+    /// For each VIP whose leader released it, the election term of the release. Leaders up to this term are obsolete.
+    pub released_terms: BTreeMap<IpAddr, u64>,
     /// VIPs that another node took over recently, and when this node learned of it. The reason for the takeover may not
     /// have reached this node yet.
     pub recent_takeovers: BTreeMap<IpAddr, Moment>,

@@ -77,8 +77,17 @@ pub struct Heartbeat {
     /// The Lease's `spec.renewTime`. It comes from another node's clock, so it is only checked for changes and never
     /// compared with local time.
     pub renew_time: String,
-    /// When this agent last saw `renew_time` change.
+    /// The start of the heartbeat timeout: when this agent last saw `renew_time` change, or when its watch resumed.
     pub observed: Moment,
+    /// When the watch last delivered a renewal. A list does not count, because it may show an old renewal.
+    pub renewed: Option<Moment>,
+    /// When this agent received the last renewal that was followed by a pause, so that `renewed` was not delivered
+    /// together with it.
+    pub renewed_before: Option<Moment>,
+    /// Whether the timeout is running only because the Lease was listed, which is no evidence that the node is alive.
+    pub is_only_listed: bool,
+    /// When this agent saw the Lease deleted. `None` while the Lease exists.
+    pub deleted_at: Option<Moment>,
     /// When this agent first saw the Lease. The heartbeat may already have been stale at that time.
     pub first_seen: Moment,
     pub report: NodeReport,
@@ -131,7 +140,7 @@ impl HypervisorFirewall {
 pub struct NodeReport {
     /// Version of the agent.
     pub version: String,
-    /// Whether the datapath is programmed, so that the node can be included in Maglev tables.
+    /// Whether the datapath is programmed, so that the node can be Up.
     pub ready: bool,
     /// Whether the agent is shutting down permanently. Other nodes then take over its VIPs, and it takes on no new
     /// ones.
@@ -166,6 +175,28 @@ pub struct NodeReport {
     pub bgp_missing_families: BTreeMap<String, Family>,
     /// Whether BFD is enabled but no peer sends BFD packets.
     pub is_bfd_unused: bool,
+    pub reachability: Reachability,
+}
+
+/// The peers that a node cannot reach. The election uses this to keep VIPs on nodes that reach their endpoints.
+#[derive(Debug, Clone, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Reachability {
+    /// The peers that have been unreachable for at least one second.
+    pub suspects: BTreeSet<String>,
+    /// The Suspect peers that another node still reaches. They are alive, behind a partial partition.
+    pub partitioned_from: BTreeSet<String>,
+}
+
+impl Reachability {
+    /// Maximum number of nodes in each list.
+    pub const MAX_NODES: usize = 16;
+
+    /// Whether the reporting node may reach `node`. False for every node if the list is full, and may be truncated.
+    #[must_use]
+    pub fn may_reach(&self, node: &str) -> bool {
+        self.suspects.len() < Self::MAX_NODES && !self.suspects.contains(node)
+    }
 }
 
 impl NodeReport {
@@ -228,6 +259,9 @@ pub struct NodeAnnouncement {
     pub report: NodeReport,
     /// The node's leadership claims that may not be recorded in a Lease yet: the election term for each VIP.
     pub claims: BTreeMap<IpAddr, u64>,
+    /// Other nodes' unrecorded claims, as (leader, election term). A restarted agent learns its own claims from them,
+    /// and a partitioned node learns those of the other side.
+    pub relayed_claims: BTreeMap<IpAddr, (String, u64)>,
 }
 
 /// The health of another node's datapath, according to this node's probes. A datapath keeps working without its agent.
@@ -237,8 +271,13 @@ pub struct DatapathHealth {
     /// Whether the datapath reports that its agent has been down for an extended time. The datapath keeps forwarding
     /// with its last state.
     pub agent_absent: bool,
-    /// For a dead datapath, when the first unanswered probe was sent.
+    /// Whether the datapath reports that its agent has missed a timestamp update, so that it cannot take over VIPs.
+    pub is_agent_silent: bool,
+    /// For a dead datapath, when the first unanswered probe was sent. `None` if it has never answered this agent.
     pub silent_since: Option<Moment>,
+    /// Whether the network may be filtering the probes: the datapath is silent but the peer's kernel answers, or the
+    /// peer is routed.
+    pub may_be_filtered: bool,
 }
 
 /// A VIP leader that is known from a leadership claim rather than from the VIP's Lease.
@@ -248,9 +287,6 @@ pub struct UnrecordedLeader {
     pub term: u64,
     /// When this agent learned of the claim.
     pub announced_at: Moment,
-    /// Whether the claim was abandoned: the node's agent is alive but no longer sends the claim, because it has
-    /// restarted. The Lease then determines the leader.
-    pub disowned: bool,
 }
 
 /// The liveness of a peer agent or datapath.

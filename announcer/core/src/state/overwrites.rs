@@ -43,7 +43,7 @@ impl Overwrites {
 }
 
 /// Whether another controller wrote `address` into the status of a Service that has an IP from announcer. announcer
-/// always writes addresses together with a condition that lists them; see [`message_with_addresses`].
+/// always writes addresses together with a condition that lists them; see `message_with_addresses`.
 #[must_use]
 pub fn is_foreign(service: &Service, address: IpAddr) -> bool {
     let satisfied = service.conditions.iter().find(|one| one.kind == names::CONDITION_IPAM && one.status);
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn recorded_addresses_do_not_depend_on_message_text() {
+    fn ips_are_parsed_from_condition_message_regardless_of_wording() {
         let addresses: [IpAddr; 2] = ["10.0.0.1".parse().unwrap(), "fd00::".parse().unwrap()];
         for text in ["", "assigned", ": done.", "10.0.0.9 was replaced"] {
             let message = message_with_addresses(&addresses, text);

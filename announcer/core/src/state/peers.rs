@@ -13,10 +13,12 @@ impl ClusterState {
         DatapathHealth { agent_absent: datapath.agent_absent && datapath.liveness == Liveness::Alive, ..datapath }
     }
 
-    /// Whether the agent on `node` is available for a takeover. Returns false only if the agent is known to be dead.
+    /// Whether the agent on `node` is available for a takeover. Returns false only if the agent is known to be dead
+    /// or stalled.
     #[must_use]
     pub fn is_agent_present(&self, node: &str) -> bool {
-        node == self.node_name || self.peering.peers.get(node).is_none_or(|peer| peer.agent != Liveness::Dead)
+        let is_connected = || self.peering.peers.get(node).is_none_or(|peer| peer.agent != Liveness::Dead);
+        node == self.node_name || is_connected() && !self.datapath_of(node).is_agent_silent
     }
 
     /// Whether the agents on all other live nodes receive this node's announcements, and therefore know its leadership
@@ -61,6 +63,10 @@ impl ClusterState {
             peering.peers.iter().map(|(node, peer)| (node.clone(), peer.agent)).collect()
         };
         let mut change = ChangeSet { peers: liveness(&self.peering) != liveness(&peering), ..ChangeSet::default() };
+        let before = (self.node_states(now), self.relayed_claims());
+        // Losing a node's agent can make the node Suspect. That suspicion begins now, not at the earlier verdict.
+        let responding: Vec<String> = self.dead_since.keys().filter(|node| self.is_alive(node, now)).cloned().collect();
+        self.dead_since.extend(responding.into_iter().map(|node| (node, now)));
         self.peering = peering;
         let nodes: Vec<String> = self.peering.peers.keys().cloned().collect();
         for node in nodes {
@@ -73,9 +79,12 @@ impl ClusterState {
             for (vip, term) in &announcement.claims {
                 change.vip_leases |= self.observe_claim(*vip, &node, *term, now);
             }
+            for (vip, (leader, term)) in &announcement.relayed_claims {
+                change.vip_leases |= self.adopt_claim(*vip, leader, *term, now);
+            }
         }
         self.prune_unrecorded_leaders(now);
-        change.vip_leases |= self.drop_disowned_claims(now);
+        change.peers |= before != (self.node_states(now), self.relayed_claims());
         change
     }
 
@@ -83,6 +92,10 @@ impl ClusterState {
         let was_dead = |node: &String| self.datapath_of(node).liveness == Liveness::Dead;
         let loss = datapaths.iter().any(|(node, datapath)| datapath.liveness == Liveness::Dead && !was_dead(node));
         let changed = self.datapaths != datapaths;
+        // The start of the silence would be too early: this node may have been isolated for most of it.
+        let since = |node: &String| self.suspected_since(node).map_or(now, |since| since.min(now));
+        let dead = datapaths.iter().filter(|(_, datapath)| datapath.liveness == Liveness::Dead);
+        self.dead_since = dead.map(|(node, _)| (node.clone(), since(node))).collect();
         let has_answered =
             |node: &String| self.silent_datapaths.contains(node) || self.datapath_of(node).liveness == Liveness::Alive;
         let silent =
@@ -123,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn claims_count_as_acknowledged_when_all_live_peer_agents_respond() {
+    fn leadership_is_acknowledged_only_when_all_live_peers_respond() {
         let (mut state, now) = (ClusterState::new("n1"), Moment::default());
         assert!(state.is_acknowledged_by_all(now), "there are no other nodes");
         state.heartbeats.insert("n2".to_owned(), Heartbeat::default());
@@ -146,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn node_without_probe_replies_counts_as_isolated_for_one_minute() {
+    fn node_considers_itself_isolated_for_one_minute_after_peers_stop_replying() {
         let mut state = ClusterState::new("n1");
         let at = |seconds| Moment(std::time::Duration::from_secs(seconds));
         let datapaths = |liveness| {
@@ -164,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn dead_peer_datapath_is_flagged_as_endpoint_loss_once() {
+    fn peer_node_failure_is_reported_as_endpoint_loss_only_once() {
         let mut state = ClusterState::new("n1");
         let datapaths = |liveness| [("n2".to_owned(), DatapathHealth { liveness, ..DatapathHealth::default() })].into();
         assert!(!state.apply_datapaths(datapaths(Liveness::Alive), Moment::default()).loss);

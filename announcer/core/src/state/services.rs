@@ -140,10 +140,12 @@ impl Service {
 
     /// Whether this is the Service of a Cilium Gateway or Ingress, which Cilium serves on every node.
     ///
-    /// Its EndpointSlices do not show that: Cilium writes a placeholder endpoint for IPv4 only, and some versions do not
-    /// link the slice to the Service. Cilium never sets a selector, so a Service with one has merely copied the label.
+    /// Its EndpointSlices do not show that: Cilium writes a placeholder endpoint for IPv4 only, and some versions do
+    /// not link the slice to the Service. Cilium never sets a selector, so a Service with one has merely copied the
+    /// label.
     ///
-    /// Source: Cilium 1.19.4 and 1.20.5, `operator/pkg/model/translation` and the chart's `cilium-ingress-service.yaml`.
+    /// Source: Cilium 1.19.4 and 1.20.5, `operator/pkg/model/translation` and the chart's
+    /// `cilium-ingress-service.yaml`.
     #[must_use]
     pub fn is_cilium_proxy(&self) -> bool {
         let is_ingress = || self.labels.get(names::CILIUM_INGRESS_LABEL).is_some_and(|value| value == "true");

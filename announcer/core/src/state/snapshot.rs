@@ -37,8 +37,7 @@ impl Snapshot {
             Some((name.clone(), SliceEndpoints { service: service.clone(), endpoints }))
         });
         let vips = state
-            .vip_leases
-            .iter()
+            .served_vip_leases()
             .map(|(ip, lease)| (names::vip_lease(*ip), Lease::Vip { ip: *ip, lease: lease.clone() }));
         let nodes = state.heartbeats.iter().map(|(node, heartbeat)| {
             let lease = Lease::Node {

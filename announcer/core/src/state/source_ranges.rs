@@ -8,8 +8,9 @@
 //! | one is invalid | `deny` | none |
 //! | some | other | none |
 //!
-//! The first three rows are the behaviour of Cilium 1.20.5 (`pkg/loadbalancer/service.go`, `bpf/lib/lb.h`). Cilium skips
-//! an invalid range and reads an unknown policy as `allow`; either can admit a client that was meant to be excluded.
+//! The first three rows are the behaviour of Cilium 1.20.5 (`pkg/loadbalancer/service.go`, `bpf/lib/lb.h`). Cilium
+//! skips an invalid range and reads an unknown policy as `allow`; either can admit a client that was meant to be
+//! excluded.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -22,10 +23,10 @@ use crate::names;
 /// A configuration error in a Service's source ranges. The caller adds the Service name to the message.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 pub enum SourceRangeError {
-    #[error("source range {0:?} is not a valid CIDR, so it admits no client; write it like 192.0.2.0/24")]
+    #[error("source range {0:?} is not a valid CIDR, so it admits no client; example: 192.0.2.0/24")]
     InvalidAllowed(String),
     #[error(
-        "source range {0:?} in the deny list is not a valid CIDR, so all clients are denied; write it like 192.0.2.0/24"
+        "source range {0:?} in the deny list is not a valid CIDR, so all clients are denied; example: 192.0.2.0/24"
     )]
     InvalidDenied(String),
     #[error(
@@ -177,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn oversized_deny_list_is_truncated_just_above_map_capacity() {
+    fn truncated_source_deny_list_is_still_detected_as_oversized() {
         let hosts = (0..2_000_u128).map(|n| IpNet::from(IpAddr::from(Ipv6Addr::from(n << 100))));
         let service = Service { source_ranges: Some(hosts.collect()), ..service("deny", &[]) };
         assert_eq!(service.admitted_ranges(Family::V6).unwrap().len(), MAX_RANGES as usize + 1);

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use announcer_core::{
     forwarding::{
-        maglev::{self, Weights},
+        maglev::Weights,
         table_history::{EarlierTable, History, Table},
     },
     state::NodeName,
@@ -13,7 +13,12 @@ use announcer_core::{
 use announcer_ebpf::abi::{ServiceKey, TableRef};
 use tracing::warn;
 
-use super::{journal::Names, nodes::Nodes, services::ProgrammedService, table_arena::TableArena};
+use super::{
+    journal::Names,
+    nodes::Nodes,
+    services::ProgrammedService,
+    table_arena::{TableArena, slots_of},
+};
 use crate::map_sync::{Contents, Store};
 
 /// Adopts the Service entries that a previous agent run left in the BPF maps, with their Maglev table histories. An
@@ -44,7 +49,7 @@ pub(super) fn services(
                  the Service's entry");
             continue;
         };
-        let history = History::adopted(newest, earlier, entry.tables_changed);
+        let history = History::adopted(newest, earlier, entry.table_added);
         let local = read_slots(entry.local_endpoints, store);
         services.insert(entry.key, ProgrammedService::adopted(*entry, history, local));
     }
@@ -72,9 +77,7 @@ fn identify(at: TableRef, names: &Names, nodes: &Nodes, store: &impl Store) -> T
 fn matches_arena(at: TableRef, weights: &Weights, nodes: &Nodes, store: &impl Store) -> bool {
     let index = |(name, _): (&NodeName, u32)| nodes.index(name);
     let Some(indices) = weights.iter().map(index).collect::<Option<Vec<u16>>>() else { return false };
-    let table = maglev::table(weights, at.rows);
-    table.len() == at.rows as usize
-        && (at.base..).zip(table).all(|(slot, owner)| store.slot(slot) == Some(indices[usize::from(owner)]))
+    (at.base..).zip(slots_of(weights, at, &indices)).all(|(slot, node)| store.slot(slot) == Some(node))
 }
 
 fn read_slots(at: TableRef, store: &impl Store) -> Vec<u16> {

@@ -12,18 +12,22 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
+    time::Duration,
 };
 
 use announcer_core::{
     forwarding::{Forwarding, Vip, table_history::Table},
-    state::{Moment, NodeName},
+    state::Moment,
 };
 use announcer_ebpf::abi::{
     Addr, BloomFilter, CaptureFilter, MAX_VIPS, POLICY_BY_UDP, POLICY_REPLY_BY_LEADER, POLICY_SILENT,
-    RUNTIME_CAPTURING, RUNTIME_EXPIRED, Runtime, ServiceKey, Ticks, VIP_CONFLICT_CHECK, VIP_KERNEL_PATH,
+    RUNTIME_CAPTURING, RUNTIME_EXPIRED, Runtime, ServiceKey, TICK_SHIFT, Ticks, VIP_CONFLICT_CHECK, VIP_KERNEL_PATH,
     VIP_PASS_REQUESTS, VipEntry, addr_bit, hash_addr, mac_bit,
 };
-use announcer_ebpf::packet::bfd;
+use announcer_ebpf::{
+    liveness::{PEER_STATES_AFTER, agent_silence},
+    packet::bfd,
+};
 use tracing::warn;
 
 use super::{
@@ -106,7 +110,7 @@ impl<S: Store> MapSync<S> {
         if names.is_none() && !contents.services.is_empty() {
             warn!(
                 "the run directory has no journal of BPF map indices; keeping the existing Maglev tables for \
-                 their flows and identifying nodes by their addresses"
+                 their flows and identifying nodes by the hashes of their names"
             );
         }
         let names = names.unwrap_or_default();
@@ -157,7 +161,7 @@ impl<S: Store> MapSync<S> {
         self.arena.reclaim(ticks);
         self.endpoints.reclaim(ticks);
         self.vip_indices.reclaim(ticks);
-        self.nodes.assign(&plan.nodes, &slots, &mut self.journal, pass);
+        self.nodes.assign(plan, &mut self.journal, pass);
         self.journal.flush()?;
         pass.applied.writes += self.links.update(plan, &mut self.store)?;
         self.set_runtime(plan, pass)?;
@@ -192,11 +196,11 @@ impl<S: Store> MapSync<S> {
         self.ranges.remove(self.services.values().map(|service| &service.entry), pass);
         self.remove_vips(plan, pass)?;
         self.endpoints.remove(&endpoints, &mut self.store, pass)?;
+        self.release_nodes(plan, ticks);
         self.nodes.remove(plan, &slots, &mut self.store, pass)?;
         self.sources.remove(plan, &mut self.store, pass)?;
         // Again, as the MACs of removed peers are gone only now.
         self.set_filter(self.wanted_filter(plan, &endpoints), pass)?;
-        self.release_nodes(plan, ticks);
         self.compact_journal()
     }
 
@@ -238,6 +242,15 @@ impl<S: Store> MapSync<S> {
         self.runtime.deadline
     }
 
+    /// Returns the time from an agent's last timestamp to `now` on CLOCK_MONOTONIC, or zero if there is no timestamp.
+    #[must_use]
+    pub fn agent_silence(&self, now: Duration) -> Duration {
+        match self.runtime.agent_heartbeat {
+            0 => Duration::ZERO,
+            stamp => now.saturating_sub(Duration::from_nanos(stamp)),
+        }
+    }
+
     /// Sets the time at which the datapath's hold time expires, in CLOCK_MONOTONIC nanoseconds.
     ///
     /// # Errors
@@ -262,14 +275,22 @@ impl<S: Store> MapSync<S> {
         Ok(())
     }
 
-    /// Records that the agent is alive at `now`, in ns of CLOCK_MONOTONIC. The datapath reports the age of this
-    /// timestamp to peers.
+    /// Records that the agent is alive at `now_ns`, in CLOCK_MONOTONIC. The datapath reports the age of this timestamp
+    /// to peers. If the timestamp was overdue, the agent's own node states replace any that peers have sent meanwhile.
+    ///
+    /// `is_disturbed` means that the agent is out of touch with its peers, or has been since the last call. The
+    /// datapath then distrusts its own flow misses for a while; see [`announcer_ebpf::steering`].
     ///
     /// # Errors
     /// Fails if the map cannot be written.
-    pub fn set_agent_stamp(&mut self, now: u64) -> Result<(), Error> {
-        let runtime = Runtime { agent_heartbeat: now, ..self.runtime };
+    pub fn set_agent_stamp(&mut self, now_ns: u64, is_disturbed: bool) -> Result<(), Error> {
+        let now = (now_ns >> TICK_SHIFT) as Ticks;
+        let disturbed_at = if is_disturbed { now } else { self.runtime.disturbed_at };
+        let runtime = Runtime { agent_heartbeat: now_ns, disturbed_at, ..self.runtime };
         self.store.set_runtime(&runtime)?;
+        if agent_silence(&self.runtime, now) >= PEER_STATES_AFTER {
+            self.nodes.restore(&mut self.store)?;
+        }
         self.runtime = runtime;
         Ok(())
     }
@@ -392,10 +413,10 @@ impl<S: Store> MapSync<S> {
     /// Maglev table is unknown.
     fn release_nodes(&mut self, plan: &Forwarding, now: Ticks) {
         let (arena, services) = (&self.arena, &self.services);
-        self.nodes.release(&plan.nodes, now, || {
+        self.nodes.release(plan, now, || {
             let mut in_use = arena.nodes()?;
             let tables = services.values().flat_map(|service| service.history.tables());
-            in_use.extend(tables.filter(|table| table.rows() == 1).flat_map(owners));
+            in_use.extend(tables.filter(|table| table.rows() == 1).filter_map(Table::nodes).flatten().cloned());
             Some(in_use)
         });
     }
@@ -414,13 +435,6 @@ impl<S: Store> MapSync<S> {
             tables: tables.collect(),
         };
         self.journal.rewrite(self.id, &names)
-    }
-}
-
-fn owners(table: &Table) -> Vec<NodeName> {
-    match table {
-        Table::Computed { weights, .. } => weights.iter().map(|(name, _)| name.clone()).collect(),
-        Table::Adopted(_) => Vec::new(),
     }
 }
 

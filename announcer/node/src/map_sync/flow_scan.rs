@@ -10,19 +10,23 @@ use announcer_core::explain::connections::{Connection, Progress};
 use announcer_ebpf::{
     abi::{
         BOTH_WAYS, CLOSED_TIMEOUT_MS, FlowEntry, FlowKey, MAX_AFFINITIES, NO_NODE, QUOTA_AFFINITIES, QUOTA_FLOWS,
-        REPLIES, SERVICE_AFFINITY, ServiceKey, TICK_SHIFT, Ticks, UDP_TIMEOUT_MS, VipEntry, elapsed,
+        REPLIES, SERVICE_AFFINITY, ServiceKey, TICK_SHIFT, TableRef, Ticks, UDP_TIMEOUT_MS, VipEntry, elapsed,
         shared_ports_index, ticks_of_ms,
     },
     conntrack::{self, Table},
-    handover::owner,
     hash::hash_flow,
 };
 
 use super::{FlowScan, executor::MapSync, services};
 use crate::map_sync::{Error, Store};
 
-/// A Service's flow counts, keyed by the position of the required Maglev table in the table history (0 is the newest).
-type FlowsByPosition = BTreeMap<usize, u64>;
+/// A Service's flow counts.
+#[derive(Debug, Default)]
+struct Counts {
+    /// Keyed by the position of the required Maglev table in the table history (0 is the newest).
+    by_position: BTreeMap<usize, u64>,
+    displaced: u64,
+}
 
 /// State carried from one flow table scan to the next.
 #[derive(Debug, Default)]
@@ -36,8 +40,7 @@ pub(super) struct LastScan {
 
 impl<S: Store> MapSync<S> {
     /// Removes the flows that have expired at `now` and counts the rest, including how many depend on each Maglev table
-    /// of each Service. A flow depends on the newest Maglev table that maps it to this node. `capacity` is the size of
-    /// the flow table.
+    /// of each Service. `capacity` is the size of the flow table.
     ///
     /// # Errors
     /// Fails if a map cannot be read or written.
@@ -49,7 +52,7 @@ impl<S: Store> MapSync<S> {
             self.vips.values().map(|(index, written)| (*index as u16, VipEntry::reply_leader(written.flags)));
         let mut leader_change = std::mem::take(&mut self.leader_change);
         leader_change.begin(replies_by.collect(), now);
-        let mut needed = BTreeMap::<ServiceKey, FlowsByPosition>::new();
+        let mut needed = BTreeMap::<ServiceKey, Counts>::new();
         let (quota, mut sharing) = (self.store.udp_quota(QUOTA_FLOWS), BTreeSet::new());
         let has_removed_all = self.store.retain_flows(&mut |at, entry, half_open| {
             let has_pod = self.endpoints.is_current(entry.endpoint, entry.generation);
@@ -77,8 +80,8 @@ impl<S: Store> MapSync<S> {
             };
             let key = service_of(&flow);
             let is_reset = entry.state.has_validated_reset();
-            if let Some(position) = self.table_position(&key, &flow).filter(|_| !is_reset) {
-                *needed.entry(key).or_default().entry(position).or_default() += 1;
+            if !is_reset {
+                self.count(&flow, at.protocol != TCP, &mut needed);
             }
             if !half_open && at.protocol == TCP {
                 leader_change.see(at, entry, now);
@@ -102,9 +105,10 @@ impl<S: Store> MapSync<S> {
         self.leader_change = leader_change;
         self.last_scan.connections = connections;
         for (key, service) in &mut self.services {
-            let by_position = needed.remove(key).unwrap_or_default();
+            let Counts { by_position, displaced } = needed.remove(key).unwrap_or_default();
             let flows = |position: usize| by_position.get(&position).copied().unwrap_or(0);
-            service.flows_by_table = service
+            service.flows.displaced = displaced;
+            service.flows.by_table = service
                 .history
                 .earlier
                 .iter()
@@ -120,7 +124,7 @@ impl<S: Store> MapSync<S> {
         &mut self,
         now: Ticks,
         scan: &mut FlowScan,
-        needed: &mut BTreeMap<ServiceKey, FlowsByPosition>,
+        needed: &mut BTreeMap<ServiceKey, Counts>,
     ) -> Result<(), Error> {
         let quota = self.store.udp_quota(QUOTA_AFFINITIES);
         let is_crowded = self.last_scan.udp_affinities > u64::from(MAX_AFFINITIES / 2);
@@ -133,8 +137,8 @@ impl<S: Store> MapSync<S> {
             }
             let is_kept =
                 elapsed(now, entry.seen) <= timeout && self.endpoints.is_current(entry.endpoint, entry.generation);
-            if let Some(position) = self.table_position(&key, client).filter(|_| is_kept) {
-                *needed.entry(key).or_default().entry(position).or_default() += 1;
+            if is_kept {
+                self.count(client, true, needed);
             }
             scan.affinities += usize::from(is_kept);
             scan.udp_affinities += u64::from(is_kept && client.protocol != TCP);
@@ -148,15 +152,26 @@ impl<S: Store> MapSync<S> {
         Ok(())
     }
 
-    /// Returns the table history position of the newest Maglev table that maps a flow to this node.
-    fn table_position(&self, key: &ServiceKey, flow: &FlowKey) -> Option<usize> {
-        let entry = &self.services.get(key)?.entry;
+    /// Counts a flow or an affinity toward the newest Maglev table in which this node is its primary, or else the
+    /// newest in which this node is a fallback. In the second case, it also counts as displaced if `looks_new` is true:
+    /// its packets cannot be told from those of a new flow, so the primary must be asked to search for it.
+    fn count(&self, flow: &FlowKey, looks_new: bool, counts: &mut BTreeMap<ServiceKey, Counts>) {
+        let key = service_of(flow);
+        let Some(entry) = self.services.get(&key).map(|service| &service.entry) else { return };
         let hash = hash_flow(&self.runtime.flow_hash_key, flow, entry.flags & SERVICE_AFFINITY != 0);
         let earlier = entry.earlier.iter().take(usize::from(entry.earlier_len)).map(|earlier| earlier.table);
-        std::iter::once(entry.newest).chain(earlier).position(|table| {
-            let node = owner(table, hash, |slot| self.store.slot(slot).unwrap_or(NO_NODE));
-            u32::from(node) == self.runtime.own_node
-        })
+        let tables = || std::iter::once(entry.newest).chain(earlier.clone());
+        let (own_node, slot) = (self.runtime.own_node as u16, |slot| self.store.slot(slot).unwrap_or(NO_NODE));
+        let is_fallback = |table: TableRef| {
+            let mut is_listed = false;
+            table.for_each_fallback(hash, slot, |node| is_listed |= node == own_node);
+            is_listed
+        };
+        let as_primary = tables().position(|table| table.primary(hash, slot) == own_node);
+        let Some(position) = as_primary.or_else(|| tables().position(is_fallback)) else { return };
+        let counts = counts.entry(key).or_default();
+        *counts.by_position.entry(position).or_default() += 1;
+        counts.displaced += u64::from(looks_new && as_primary.is_none());
     }
 }
 

@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn retired_index_is_not_reused_during_grace_period() {
+    fn map_index_of_deleted_entry_is_not_reused_during_grace_period() {
         let mut pool = IndexPool::new(1);
         assert_eq!((pool.take(1), pool.take(1)), (Some(0), None));
         let then = Ticks::MAX - 3;
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn released_index_is_reusable_immediately() {
+    fn map_index_freed_without_grace_period_is_reusable_immediately() {
         let mut pool = IndexPool::new(1);
         pool.take(1);
         pool.release(0, 1);

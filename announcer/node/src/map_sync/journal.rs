@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn journal_entries_are_read_back_unchanged() {
+    fn saved_map_index_names_are_read_back_unchanged() {
         let storage = MemoryJournal::default();
         let mut journal = IndexJournal::create(storage.clone(), 7, &names()).unwrap();
         journal.node(2, "n3");
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn journal_written_for_other_bpf_maps_is_ignored() {
+    fn index_names_saved_for_other_bpf_maps_are_ignored() {
         let storage = MemoryJournal::default();
         assert_eq!(Names::read(&storage, 7).unwrap(), None);
         IndexJournal::create(storage.clone(), 7, &names()).unwrap();
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn replacement_bpf_maps_inherit_journal_of_old_maps() {
+    fn saved_index_names_carry_over_to_replacement_bpf_maps() {
         let storage = MemoryJournal::default();
         inherit_journal(storage.clone(), 9, &[7]).unwrap();
         assert_eq!(Names::read(&storage, 9).unwrap(), None);
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn truncated_journal_line_is_ignored() {
+    fn truncated_last_line_of_index_file_is_ignored() {
         let storage = MemoryJournal::default();
         IndexJournal::create(storage.clone(), 7, &names()).unwrap();
         storage.clone().append(br#"{"node":{"index":5,"na"#).unwrap();
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn later_journal_line_overrides_earlier_node_index() {
+    fn last_line_wins_when_index_file_lists_node_twice() {
         let storage = MemoryJournal::default();
         let mut journal = IndexJournal::create(storage.clone(), 7, &names()).unwrap();
         journal.node(1, "n9");

@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn failover_check_keeps_tracking_long_lived_connections_despite_short_ones() {
+    fn short_connections_do_not_evict_long_ones_from_failover_monitoring() {
         let mut change = LeaderChange::default();
         change.begin([(1, 3)].into(), 0);
         for client_port in 1_000..2_000 {
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn failover_is_reported_as_breaking_when_majority_of_connections_stall() {
+    fn failover_is_reported_as_disruptive_when_most_connections_stall() {
         let mut change = LeaderChange::default();
         assert!(!breaks(&mut change, 10, [3, 4], 0));
         assert!(breaks(&mut change, 2, [4, 5], 20 * TICKS));

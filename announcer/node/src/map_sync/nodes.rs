@@ -1,14 +1,14 @@
-//! Node entries in the maps: their indices, how each is reached from each interface, and the peers' MACs.
+//! Node entries in the maps: their indices and states, how each is reached from each interface, and the peers' MACs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use announcer_core::{
-    forwarding::{Forwarding, ForwardingNode},
-    state::NodeName,
+    forwarding::{Forwarding, ForwardingNode, maglev::rank, table_sync::PeerTableView},
+    state::{NodeName, NodeState},
 };
 use announcer_ebpf::abi::{
-    MAX_LINKS, MAX_NODES, NODE_ALIVE, NODE_BY_UDP, NODE_PRESENT, NODE_REMOTE, NODE_SELF, NODE_V6_BY_UDP, NodeEntry,
-    PeerEntry, PeerKey, Ticks,
+    MAX_NODES, NODE_BY_UDP, NODE_DOWN, NODE_HAS_PATH, NODE_REMOTE, NODE_SELF, NODE_STALE, NODE_STATE, NODE_UP,
+    NODE_V6_BY_UDP, NodeEntry, PeerEntry, PeerKey, Ticks,
 };
 
 use super::{Refusal, SyncPass, journal::IndexJournal};
@@ -20,31 +20,30 @@ pub(super) struct Nodes {
     index_of: BTreeMap<NodeName, u16>,
     name_of: BTreeMap<u16, NodeName>,
     indices: IndexPool,
-    entries: Vec<NodeEntry>,
+    /// The entries in use as the agent last wrote them, keyed by their position in the map.
+    entries: BTreeMap<u32, NodeEntry>,
     peers: BTreeMap<PeerKey, PeerEntry>,
 }
 
 impl Nodes {
     /// Adopts the node entries in the maps. An index that is missing from `names` keeps its entry until it is matched
-    /// to a node by its address.
+    /// to a node by its rank.
     pub(super) fn adopt(contents: &Contents, names: &BTreeMap<u16, String>) -> Self {
         let mut nodes = Self {
             index_of: BTreeMap::new(),
             name_of: BTreeMap::new(),
             indices: IndexPool::new(MAX_NODES),
-            entries: contents.nodes.clone(),
+            entries: (0..).zip(contents.nodes.iter().copied()).filter(|(_, entry)| entry.rank != 0).collect(),
             peers: contents.peers.iter().copied().collect(),
         };
-        nodes.entries.resize((MAX_LINKS * MAX_NODES) as usize, NodeEntry::default());
         for (index, name) in names {
             if nodes.indices.reserve(u32::from(*index), 1) {
                 nodes.name(*index, NodeName::from(name.as_str()));
             }
         }
-        let present = nodes.entries.iter().enumerate().filter(|(_, entry)| entry.flags & NODE_PRESENT != 0);
-        for (position, _) in present {
+        for position in nodes.entries.keys() {
             // An index with a name is reserved already.
-            nodes.indices.reserve(position as u32 % MAX_NODES, 1);
+            nodes.indices.reserve(position % MAX_NODES, 1);
         }
         nodes
     }
@@ -66,20 +65,13 @@ impl Nodes {
         self.name_of.iter().map(|(index, name)| (*index, name))
     }
 
-    /// Assigns an index to every node in the forwarding plan. `links` maps the attached interfaces to their slots.
-    pub(super) fn assign(
-        &mut self,
-        plan: &BTreeMap<NodeName, ForwardingNode>,
-        links: &BTreeMap<String, u32>,
-        journal: &mut IndexJournal,
-        pass: &mut SyncPass,
-    ) {
-        for (name, node) in plan {
+    /// Assigns an index to every node that the forwarding plan names.
+    pub(super) fn assign(&mut self, plan: &Forwarding, journal: &mut IndexJournal, pass: &mut SyncPass) {
+        for name in named_by(plan) {
             if self.index_of.contains_key(name) {
                 continue;
             }
-            let Some(index) =
-                self.index_by_address(node, links).or_else(|| self.indices.take(1).map(|index| index as u16))
+            let Some(index) = self.index_by_rank(name).or_else(|| self.indices.take(1).map(|index| index as u16))
             else {
                 pass.refused.insert(Refusal::Full {
                     of: "nodes",
@@ -95,43 +87,11 @@ impl Nodes {
         }
     }
 
-    /// Recovers a node's index from a previous agent run by finding an unnamed entry with the node's MAC address. A node
-    /// on another segment is identified by its IP address instead, because its entry has the MAC of the next hop.
-    fn index_by_address(&self, node: &ForwardingNode, links: &BTreeMap<String, u32>) -> Option<u16> {
-        links.iter().find_map(|(link, slot)| {
-            let reach = node.links.get(link)?;
-            let first = (slot * MAX_NODES) as usize;
-            let on_link = &self.entries[first..first + MAX_NODES as usize];
-            let is_node = |entry: &NodeEntry| match entry.flags & (NODE_PRESENT | NODE_REMOTE) {
-                0 => false,
-                NODE_PRESENT => !reach.remote && entry.mac == reach.mac.0,
-                _ => entry.addr == reach.address.into(),
-            };
-            let index = on_link.iter().position(is_node)? as u16;
-            (!self.name_of.contains_key(&index)).then_some(index)
-        })
-    }
-
-    /// Returns the desired node entries, keyed by their position in the map.
-    fn wanted(&self, plan: &Forwarding, links: &BTreeMap<String, u32>) -> BTreeMap<usize, NodeEntry> {
-        let mut wanted = BTreeMap::new();
-        for (name, node) in &plan.nodes {
-            let Some(index) = self.index(name) else { continue };
-            for (link, reach) in &node.links {
-                let Some(slot) = links.get(link) else { continue };
-                let flag = |set: bool, flag: u16| if set { flag } else { 0 };
-                let by_udp = plan.uses_tunnels && !reach.remote && reach.address.is_ipv4() && !node.me;
-                let flags = NODE_PRESENT
-                    | flag(node.alive, NODE_ALIVE)
-                    | flag(node.me, NODE_SELF)
-                    | flag(reach.remote, NODE_REMOTE)
-                    | flag(by_udp, NODE_BY_UDP)
-                    | flag(by_udp && node.takes_v6_by_udp, NODE_V6_BY_UDP);
-                let entry = NodeEntry { mac: reach.mac.0, flags, addr: reach.address.into(), ..NodeEntry::default() };
-                wanted.insert((slot * MAX_NODES) as usize + usize::from(index), entry);
-            }
-        }
-        wanted
+    /// Recovers a node's index from a previous agent run by finding an unnamed entry with the node's rank.
+    fn index_by_rank(&self, name: &str) -> Option<u16> {
+        let rank = rank(name);
+        let (position, _) = self.entries.iter().find(|(_, entry)| entry.rank == rank)?;
+        Some((position % MAX_NODES) as u16).filter(|index| !self.name_of.contains_key(index))
     }
 
     /// Writes the node and peer entries that are new or have changed. Must be called before any Maglev table refers to
@@ -143,11 +103,17 @@ impl Nodes {
         store: &mut impl Store,
         pass: &mut SyncPass,
     ) -> Result<(), Error> {
-        for (position, entry) in self.wanted(plan, links) {
-            if self.entries[position] != entry {
-                store.set_node(position as u32, &entry)?;
-                self.entries[position] = entry;
-                pass.writes += 1;
+        for (link, slot) in links {
+            for (index, name) in &self.name_of {
+                let position = slot * MAX_NODES + u32::from(*index);
+                // Compare with the map and not with the copy, as the datapath may have applied a peer's states.
+                let current = store.node(position);
+                let entry = wanted_entry(plan, name, link, &current);
+                if current != entry {
+                    store.set_node(position, &entry)?;
+                    pass.writes += 1;
+                }
+                self.entries.insert(position, entry);
             }
         }
         for (key, entry) in self.wanted_peers(&plan.nodes, links) {
@@ -160,7 +126,17 @@ impl Nodes {
         Ok(())
     }
 
-    /// Removes nodes and peers that are not in the forwarding plan. Call this only once no Maglev table refers to them.
+    /// Reverts the node states that the datapath has taken from peers.
+    pub(super) fn restore(&self, store: &mut impl Store) -> Result<(), Error> {
+        for (position, entry) in &self.entries {
+            if store.node(*position) != *entry {
+                store.set_node(*position, entry)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes the entries of released indices and detached interfaces, and peers that are not in the forwarding plan.
     pub(super) fn remove(
         &mut self,
         plan: &Forwarding,
@@ -168,13 +144,14 @@ impl Nodes {
         store: &mut impl Store,
         pass: &mut SyncPass,
     ) -> Result<(), Error> {
-        let wanted = self.wanted(plan, links);
-        for position in 0..self.entries.len() {
-            if self.entries[position].flags != 0 && !wanted.contains_key(&position) {
-                store.set_node(position as u32, &NodeEntry::default())?;
-                self.entries[position] = NodeEntry::default();
-                pass.writes += 1;
-            }
+        let is_unused = |position: &u32| {
+            !self.name_of.contains_key(&((position % MAX_NODES) as u16))
+                || links.values().all(|slot| *slot != position / MAX_NODES)
+        };
+        for position in self.entries.keys().copied().filter(is_unused).collect::<Vec<_>>() {
+            store.set_node(position, &NodeEntry::default())?;
+            self.entries.remove(&position);
+            pass.writes += 1;
         }
         let wanted = self.wanted_peers(&plan.nodes, links);
         let gone: Vec<PeerKey> = self.peers.keys().filter(|key| !wanted.contains_key(key)).copied().collect();
@@ -209,20 +186,22 @@ impl Nodes {
         self.peers.keys().map(|key| key.mac)
     }
 
-    /// Frees the indices of nodes that are not in the forwarding plan. `in_use` returns the nodes that Maglev tables
+    /// Frees the indices of nodes that the forwarding plan does not name. `in_use` returns the nodes that Maglev tables
     /// still refer to. If it returns `None` (unknown), no index is freed.
     pub(super) fn release(
         &mut self,
-        plan: &BTreeMap<NodeName, ForwardingNode>,
+        plan: &Forwarding,
         now: Ticks,
         in_use: impl FnOnce() -> Option<BTreeSet<NodeName>>,
     ) {
         self.indices.reclaim(now);
-        let mut gone: Vec<NodeName> = self.index_of.keys().filter(|name| !plan.contains_key(*name)).cloned().collect();
+        let mut gone: Vec<NodeName> =
+            self.index_of.keys().filter(|name| !plan.nodes.contains_key(*name)).cloned().collect();
         if gone.is_empty() {
             return;
         }
-        let Some(in_use) = in_use() else { return };
+        let Some(mut in_use) = in_use() else { return };
+        in_use.extend(named_by(plan).cloned());
         gone.retain(|name| !in_use.contains(name));
         for name in gone {
             if let Some(index) = self.index_of.remove(&name) {
@@ -231,4 +210,37 @@ impl Nodes {
             }
         }
     }
+}
+
+/// Returns the nodes that have a heartbeat, and those in the peers' Maglev tables, with duplicates.
+fn named_by(plan: &Forwarding) -> impl Iterator<Item = &NodeName> {
+    plan.nodes.keys().chain(plan.peer_tables.values().flat_map(PeerTableView::nodes))
+}
+
+/// Returns a node's desired entry for the interface `link`. `current` is the entry in the map.
+fn wanted_entry(plan: &Forwarding, name: &str, link: &str, current: &NodeEntry) -> NodeEntry {
+    let flag = |set: bool, flag: u16| if set { flag } else { 0 };
+    let entry = NodeEntry { rank: rank(name), ..NodeEntry::default() };
+    let current_flags = if current.rank == entry.rank { current.flags } else { 0 };
+    let Some(node) = plan.nodes.get(name) else {
+        // Only a Maglev table names this node. If it had a heartbeat, it has left the cluster. Otherwise, it may be new
+        // and have flows, so it is Suspect.
+        return NodeEntry { flags: flag(current_flags != 0, NODE_DOWN), ..entry };
+    };
+    let state = match node.state {
+        _ if node.me => NODE_SELF | NODE_UP,
+        Some(NodeState::Up) => NODE_UP,
+        Some(NodeState::Stale) => NODE_STALE,
+        Some(NodeState::Suspect) => 0,
+        Some(NodeState::Down) => NODE_DOWN,
+        None => current_flags & NODE_STATE,
+    };
+    let Some(reach) = node.links.get(link) else { return NodeEntry { flags: state, ..entry } };
+    let by_udp = plan.uses_tunnels && !reach.remote && reach.address.is_ipv4() && !node.me;
+    let flags = NODE_HAS_PATH
+        | state
+        | flag(reach.remote, NODE_REMOTE)
+        | flag(by_udp, NODE_BY_UDP)
+        | flag(by_udp && node.takes_v6_by_udp, NODE_V6_BY_UDP);
+    NodeEntry { mac: reach.mac.0, flags, addr: reach.address.into(), ..entry }
 }

@@ -1,26 +1,26 @@
 //! Read access to what a [`MapSync`] has programmed.
 
-use std::{collections::BTreeMap, net::IpAddr};
+use std::net::IpAddr;
 
 use announcer_core::forwarding::{
     Frontend,
-    table_history::{History, Table},
+    table_history::{FlowCounts, History},
 };
 
 use super::{MapSync, Store, services};
 
 impl<S: Store> MapSync<S> {
-    /// The maps.
+    /// Returns the store that gives access to the BPF maps.
     pub fn store(&self) -> &S {
         &self.store
     }
 
-    /// The maps, for operations that do not change what [`Self::apply`] writes, such as reading events.
+    /// Returns the BPF map store for operations that do not change what [`Self::apply`] writes, such as reading events.
     pub fn store_mut(&mut self) -> &mut S {
         &mut self.store
     }
 
-    /// The ID of the maps; see [`Contents::id`](super::Contents::id).
+    /// Returns the kernel ID that identifies this set of BPF maps; see [`Contents::id`](super::Contents::id).
     pub fn id(&self) -> u32 {
         self.id
     }
@@ -58,10 +58,9 @@ impl<S: Store> MapSync<S> {
         self.arena.len()
     }
 
-    /// Returns each frontend's Maglev table history, with the number of local flows that depended on each previous
-    /// table at the last flow table scan. A table without a count is newer than that scan, and is assumed to be in use.
-    pub fn histories(&self) -> impl Iterator<Item = (Frontend, &History, &BTreeMap<Table, u64>)> {
-        self.services.iter().map(|(key, service)| (services::frontend(key), &service.history, &service.flows_by_table))
+    /// Returns each frontend's Maglev table history, with the local flow counts from the last flow table scan.
+    pub fn histories(&self) -> impl Iterator<Item = (Frontend, &History, &FlowCounts)> {
+        self.services.iter().map(|(key, service)| (services::frontend(key), &service.history, &service.flows))
     }
 
     /// Returns the number of current and previous Maglev tables for `frontend`, or 0 if the frontend is not programmed.

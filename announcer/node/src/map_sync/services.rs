@@ -7,7 +7,7 @@ use announcer_core::{
     forwarding::{
         Backend, Forwarding, Frontend,
         next_tables::{CurrentTables, NextTables},
-        table_history::{self, History, Table},
+        table_history::{self, FlowCounts, History, Table},
     },
     state::{Moment, ObjectName, Protocol},
 };
@@ -33,9 +33,7 @@ pub(super) struct ProgrammedService {
     pub(super) history: History,
     /// The endpoint indices stored in the endpoint table that `entry.local_endpoints` refers to.
     local: Vec<u16>,
-    /// Number of local flows that depended on each previous Maglev table at the last flow table scan. A table without a
-    /// count is newer than that scan, and is assumed to be in use.
-    pub(super) flows_by_table: BTreeMap<Table, u64>,
+    pub(super) flows: FlowCounts,
     /// The backend that the entry was built from. `None` if part of it did not fit in the maps.
     backend: Option<Arc<Backend>>,
 }
@@ -89,9 +87,10 @@ pub(super) fn write<S: Store>(
     let current = |frontend: &Frontend, backend: &Arc<Backend>| {
         services.get(&key(frontend)).map(|service| CurrentTables {
             history: &service.history,
-            flows: &service.flows_by_table,
+            flows: &service.flows,
             is_written: service.backend.as_ref().is_some_and(|written| Arc::ptr_eq(written, backend)),
             has_affinity: service.entry.flags & SERVICE_AFFINITY != 0,
+            displaced_flows: service.entry.displaced_flows,
         })
     };
     let next_tables = plan.next_tables(current, pass.now, pass.ticks);
@@ -175,7 +174,7 @@ pub(super) fn fail_closed(
 fn release(unused: &ProgrammedService, kept: Option<&ProgrammedService>, arena: &mut TableArena, pass: &SyncPass) {
     unused.history.tables().for_each(|table| arena.release(table, pass.ticks));
     if kept.is_none_or(|kept| kept.entry.local_endpoints != unused.entry.local_endpoints) {
-        arena.retire(unused.entry.local_endpoints, pass.ticks);
+        arena.retire_slice(unused.entry.local_endpoints, pass.ticks);
     }
 }
 
@@ -197,7 +196,8 @@ fn stage<S: Store>(
     pass: &mut SyncPass,
 ) -> Staged {
     let group = backend.ranges.as_ref().map_or(Some(0), |set| access.ranges.group(set));
-    // Without its group, the entry keeps the old one if that is safe. Otherwise, it gets group 0, which admits no client.
+    // Without its group, the entry keeps the old one if that is safe. Otherwise, it gets group 0, which admits no
+    // client.
     let ranges = group.unwrap_or_else(|| match (current, &backend.ranges) {
         (Some(current), Some(set)) if access.ranges.admits_only(&current.entry, set) => current.entry.source_ranges,
         _ => 0,
@@ -210,7 +210,7 @@ fn stage<S: Store>(
         match place_tables(&next.history, access) {
             Ok((newest, earlier_len, earlier)) => {
                 next.entry =
-                    ServiceEntry { newest, earlier_len, earlier, tables_changed: next.history.changed, ..next.entry };
+                    ServiceEntry { newest, earlier_len, earlier, table_added: next.history.added, ..next.entry };
                 has_users = true;
                 if let Some(flows) = tables.lost_flows {
                     pass.dropped.push(DroppedTable { frontend: *frontend, flows });
@@ -243,6 +243,7 @@ fn stage<S: Store>(
     next.entry.vip = vip;
     next.entry.affinity_timeout = backend.affinity_ticks();
     next.entry.source_ranges = ranges;
+    next.entry.displaced_flows = tables.displaced_flows;
     next.entry.node_port = backend.node_port.unwrap_or(0).to_be();
     next.entry.flags = flag(backend.affinity.is_some(), SERVICE_AFFINITY)
         | flag(!backend.has_endpoints, SERVICE_NO_ENDPOINTS)
@@ -274,7 +275,7 @@ fn place_tables<S: Store>(history: &History, access: &mut ArenaAccess<'_, S>) ->
         match access.arena.place(table, access.nodes, access.store, access.journal) {
             Ok(at) => placed.push((table, at)),
             Err(ArenaFull) => {
-                placed.into_iter().for_each(|(table, _)| access.arena.release(table, history.changed));
+                placed.into_iter().for_each(|(table, _)| access.arena.release(table, history.added));
                 return Err(ArenaFull);
             }
         }
@@ -337,6 +338,8 @@ pub(super) fn remove(
 impl ProgrammedService {
     /// Wraps a Service entry that a previous agent run left in the map.
     pub(super) fn adopted(entry: ServiceEntry, history: History, local: Vec<u16>) -> Self {
-        Self { entry, history, local, ..Self::default() }
+        // The displaced flows may be on this node, and only the first flow table scan can tell.
+        let flows = FlowCounts { displaced: entry.displaced_flows.into(), ..FlowCounts::default() };
+        Self { entry, history, local, flows, backend: None }
     }
 }

@@ -1,6 +1,7 @@
 //! The `SOURCES` map, which classifies source IPs as nodes, pods or BFD routers.
 //!
-//! Tenants control the addresses in EndpointSlices, so the entry of a single pod never displaces any other kind of entry.
+//! Tenants control the addresses in EndpointSlices, so the entry of a single pod never displaces any other kind of
+//! entry.
 
 use std::collections::BTreeMap;
 

@@ -43,6 +43,8 @@ pub trait Store {
     fn remove_vip(&mut self, addr: Addr) -> Result<(), Error>;
     fn clear_vip_counters(&mut self, index: u32) -> Result<(), Error>;
     fn set_node(&mut self, index: u32, entry: &NodeEntry) -> Result<(), Error>;
+    /// Reads a node's current entry, which differs from the last write if the datapath has applied a peer's states.
+    fn node(&self, index: u32) -> NodeEntry;
     fn set_peer(&mut self, key: &PeerKey, entry: &PeerEntry) -> Result<(), Error>;
     fn remove_peer(&mut self, key: &PeerKey) -> Result<(), Error>;
     fn set_source(&mut self, net: IpNet, entry: &SourceEntry) -> Result<(), Error>;

@@ -4,7 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use announcer_core::{
-    forwarding::{maglev, table_history::Table},
+    forwarding::{
+        maglev::{self, Weights},
+        table_history::Table,
+    },
     state::NodeName,
 };
 use announcer_ebpf::abi::{NO_NODE, SLOTS_PER_WORD, TableRef, Ticks};
@@ -33,6 +36,16 @@ pub(super) struct TableArena {
 
 fn words(slots: u32) -> u32 {
     slots.div_ceil(SLOTS_PER_WORD)
+}
+
+/// Computes the slots of the Maglev table at `at`, followed by those of its fallbacks. `indices` are the indices of the
+/// nodes in `weights`.
+pub(super) fn slots_of(weights: &Weights, at: TableRef, indices: &[u16]) -> Vec<u16> {
+    let index = |node: u16| indices[usize::from(node)];
+    let mut slots: Vec<u16> = maglev::table(weights, at.rows).into_iter().map(index).collect();
+    slots.resize(at.fallbacks_offset() as usize, NO_NODE);
+    slots.extend(maglev::fallbacks(weights).into_iter().map(|node| node.map_or(NO_NODE, index)));
+    slots
 }
 
 impl TableArena {
@@ -71,7 +84,7 @@ impl TableArena {
             placed.users += 1;
             return placed.at == at;
         }
-        if !at.base.is_multiple_of(SLOTS_PER_WORD) || !self.pool.reserve(at.base / SLOTS_PER_WORD, words(at.rows)) {
+        if !self.reserve(at.base, at.slots_with_fallbacks()) {
             return false;
         }
         self.tables.insert(table.clone(), TableUsers { at, users: 1 });
@@ -104,10 +117,9 @@ impl TableArena {
             placed.users += 1;
             return Ok(placed.at);
         }
-        let at = TableRef { base: self.take(rows)?, rows };
-        let names: Vec<u16> = weights.iter().map(|(name, _)| index(name)).collect();
-        let slots: Vec<u16> = maglev::table(weights, rows).into_iter().map(|owner| names[usize::from(owner)]).collect();
-        store.write_slots(at.base, &slots);
+        let at = TableRef { base: self.take(TableRef { base: 0, rows }.slots_with_fallbacks())?, rows };
+        let indices: Vec<u16> = weights.iter().map(|(name, _)| index(name)).collect();
+        store.write_slots(at.base, &slots_of(weights, at, &indices));
         journal.table(at.base, rows, weights);
         self.tables.insert(table.clone(), TableUsers { at, users: 1 });
         Ok(at)
@@ -120,14 +132,13 @@ impl TableArena {
         if placed.users == 0
             && let Some(placed) = self.tables.remove(table)
         {
-            self.retire(placed.at, now);
+            self.pool.retire(placed.at.base / SLOTS_PER_WORD, words(placed.at.slots_with_fallbacks()), now);
         }
     }
 
     /// Reserves the slots of a Service's existing endpoint table at `at`. Returns false if they are already allocated.
     pub(super) fn adopt_slice(&mut self, at: TableRef) -> bool {
-        at.rows < 2
-            || at.base.is_multiple_of(SLOTS_PER_WORD) && self.pool.reserve(at.base / SLOTS_PER_WORD, words(at.rows))
+        at.rows < 2 || self.reserve(at.base, at.rows)
     }
 
     /// Allocates and writes a Service's table of local endpoints. Endpoint tables are never shared.
@@ -144,11 +155,15 @@ impl TableArena {
         }
     }
 
-    /// Frees the slots of a Maglev or endpoint table after a grace period.
-    pub(super) fn retire(&mut self, at: TableRef, now: Ticks) {
+    /// Frees the slots of an endpoint table after a grace period.
+    pub(super) fn retire_slice(&mut self, at: TableRef, now: Ticks) {
         if at.rows >= 2 {
             self.pool.retire(at.base / SLOTS_PER_WORD, words(at.rows), now);
         }
+    }
+
+    fn reserve(&mut self, base: u32, slots: u32) -> bool {
+        base.is_multiple_of(SLOTS_PER_WORD) && self.pool.reserve(base / SLOTS_PER_WORD, words(slots))
     }
 
     fn take(&mut self, slots: u32) -> Result<u32, ArenaFull> {

@@ -34,7 +34,7 @@ pub fn of(state: &ClusterState) -> PeerAddresses {
 }
 
 /// Whether `ip` can address a peer. Link-local addresses are excluded because they need a scope ID.
-fn is_reachable(ip: IpAddr) -> bool {
+pub(super) fn is_reachable(ip: IpAddr) -> bool {
     match ip {
         IpAddr::V4(ip) => !ip.is_loopback() && !ip.is_link_local() && !ip.is_unspecified(),
         IpAddr::V6(ip) => !ip.is_loopback() && !ip.is_unicast_link_local() && !ip.is_unspecified(),

@@ -9,7 +9,7 @@ use super::key::Keys;
 pub const MAX_DATAGRAM: usize = 1_399;
 
 /// Protocol version, the first byte of every datagram. Increment it for incompatible changes.
-const VERSION: u8 = 2;
+const VERSION: u8 = 3;
 const TAG_LEN: usize = 32;
 /// Maximum size in bytes of the fields around a fragment's payload, excluding the sender's name.
 const OVERHEAD: usize = 1 + TAG_LEN + 42;

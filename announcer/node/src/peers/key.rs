@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn adjacent_key_rotation_steps_interoperate() {
+    fn nodes_one_key_rotation_step_apart_still_authenticate_each_other() {
         let steps = [keys(&[OLD]), keys(&[OLD, NEW]), keys(&[NEW, OLD]), keys(&[NEW])];
         for pair in steps.windows(2) {
             for (from, to) in [(&pair[0], &pair[1]), (&pair[1], &pair[0])] {
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn probe_keys_are_derived_per_line_in_file_order() {
+    fn each_line_of_key_file_yields_one_liveness_probe_key() {
         let [old, none] = keys(&[OLD]).probe_keys();
         let [new, _] = keys(&[NEW]).probe_keys();
         assert_eq!(none, [0, 0]);

@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn membership_probes_silent_agents_and_ignores_datagrams_from_exited_agents() {
+    fn peer_agent_is_declared_dead_after_timeout_or_graceful_exit() {
         let (node, second) = (NodeName::from("n2"), Duration::from_secs(1));
         let at = |ms| Moment(Duration::from_millis(ms));
         let mut membership = Membership::default();

@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn changed_node_announcement_is_retransmitted_until_peer_acknowledges_it() {
+    fn node_state_update_is_retransmitted_until_peer_acknowledges_it() {
         let (a, b) = (NodeName::from("a"), NodeName::from("b"));
         let (mut here, mut there) = (Announcements::default(), Announcements::default());
         assert!(here.tick(at(0), [&b].into_iter()).is_empty(), "nothing to announce yet");

@@ -49,7 +49,7 @@ pub struct PeerProtocol {
     received_rpcs: Vec<RpcMessage>,
 }
 
-/// A request or response exchanged with another agent; see [`super::rpc`].
+/// A request or response exchanged with another agent; see `announcer::peers::rpc`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RpcMessage {
     /// The other agent's node.

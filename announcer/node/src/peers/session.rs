@@ -3,7 +3,7 @@
 //! At startup, an agent picks a random run ID, and it numbers its datagrams. A message is accepted only once, only if
 //! it is addressed to the receiver's current run, and only from a run that has answered a challenge. A recorded
 //! datagram is therefore useless after either side restarts, and clocks need not be synchronized. Messages go to the
-//! address from which the peer last answered.
+//! address from which the peer last answered. If its messages come from another address, that address is challenged.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -288,10 +288,14 @@ impl Sessions {
             Content::Hello(hello) => self.on_hello(&node, ReceivedHello { from, run, sequence, proved, hello }, now),
             Content::Part(part) => {
                 if proved && part.to_run == self.run {
-                    return Ok(match peer.session.as_mut().and_then(|session| session.assemble(&part)) {
-                        Some(bytes) => Received::Message { node, bytes },
-                        None => Received::Nothing,
-                    });
+                    let message = peer.session.as_mut().and_then(|session| session.assemble(&part));
+                    // The peer's address may have changed. It still looks responsive, so no other hello is sent.
+                    let has_moved = peer.session.as_ref().is_some_and(|session| session.address != from);
+                    if has_moved && peer.challenge.is_none_or(|(_, since)| now.since(since) >= CHALLENGE_LIFETIME) {
+                        let challenge = Some(peer.challenge(&mut self.random, now));
+                        self.push(from, Content::Hello(Hello { challenge, answer: None }));
+                    }
+                    return Ok(message.map_or(Received::Nothing, |bytes| Received::Message { node, bytes }));
                 }
                 // One of the two does not know the other's current run.
                 let challenge = Some(peer.challenge(&mut self.random, now));

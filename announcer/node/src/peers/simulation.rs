@@ -33,6 +33,8 @@ struct Machine {
     /// The agent's next deadline.
     wakes_at: Duration,
     starts: u8,
+    /// The machine's own address. Datagrams to any other are lost.
+    address: SocketAddr,
     refused: BTreeMap<Refused, u64>,
 }
 
@@ -102,7 +104,14 @@ impl Cluster {
         protocol.set_addresses(self.addresses.clone(), self.time());
         self.machines.insert(
             n,
-            Machine { protocol, stalled_until: self.now, wakes_at: self.now, starts, refused: BTreeMap::new() },
+            Machine {
+                protocol,
+                stalled_until: self.now,
+                wakes_at: self.now,
+                starts,
+                address: address(n),
+                refused: BTreeMap::new(),
+            },
         );
     }
 
@@ -128,9 +137,10 @@ impl Cluster {
             assert!(bytes.len() < 1_400);
             self.count += 1;
             self.bytes += bytes.len() as u64;
+            let is_misdirected = self.machines.get(&number(to)).is_some_and(|machine| machine.address != to);
             let to = number(to);
             let is_partitioned = self.partition.contains(&from) != self.partition.contains(&to);
-            if !is_partitioned && self.random.random_range(0..100) >= self.loss {
+            if !is_partitioned && !is_misdirected && self.random.random_range(0..100) >= self.loss {
                 let arrival = self.now + Duration::from_micros(self.random.random_range(50..2_000));
                 self.wire.insert((arrival, self.count), (from, to, bytes));
             }
@@ -163,6 +173,7 @@ impl Cluster {
             && entry.key().0 <= self.now
         {
             let (from, to, bytes) = entry.remove();
+            let source = self.machines[&from].address;
             let Some(machine) = self.machines.get_mut(&to) else { continue };
             if machine.stalled_until > self.now {
                 if machine.stalled_until != Duration::MAX {
@@ -171,7 +182,7 @@ impl Cluster {
                 }
                 continue;
             }
-            if let Err(refused) = machine.protocol.receive(address(from), &bytes, now) {
+            if let Err(refused) = machine.protocol.receive(source, &bytes, now) {
                 *machine.refused.entry(refused).or_default() += 1;
             }
             self.send_outgoing(to);
@@ -302,7 +313,7 @@ fn fifty_agents_detect_failure_with_bounded_traffic() {
 }
 
 #[test]
-#[ignore = "takes half a minute without optimization: cargo test --release -p announcer --lib -- --ignored"]
+#[ignore = "takes half a minute without optimization: cargo test --release -p announcer-node --lib -- --ignored"]
 fn two_hundred_agents_detect_failure_with_bounded_traffic() {
     measure_failure_detection(200);
 }
@@ -320,6 +331,26 @@ fn node_tables(frontends: u16, seed: u32, now: Duration) -> NodeTables {
         complete: true,
         ..NodeTables::default()
     }
+}
+
+#[test]
+fn running_agent_still_receives_maglev_tables_after_ip_address_change() {
+    let mut cluster = Cluster::new(3);
+    cluster.run_for(3 * SECOND);
+    let moved = SocketAddr::new([10, 9, 0, 2].into(), PORT);
+    cluster.machines.get_mut(&2).unwrap().address = moved;
+    cluster.addresses.insert(name(2), vec![moved.ip()]);
+    let now = cluster.time();
+    for machine in cluster.machines.values_mut() {
+        machine.protocol.set_addresses(cluster.addresses.clone(), now);
+    }
+    cluster.set_tables(0, &node_tables(10, 5, cluster.now));
+    cluster.run_until(5 * SECOND, |cluster| {
+        let snapshot = cluster.machines.get_mut(&2).unwrap().protocol.take_snapshot().unwrap_or_default();
+        snapshot.tables.get(&name(0)).is_some_and(|tables| tables.complete && tables.digest == 5)
+    });
+    cluster.run_for(10 * SECOND);
+    assert!(cluster.all_see(&[0, 1, 2], &[0, 1, 2], Liveness::Alive));
 }
 
 #[test]

@@ -29,8 +29,9 @@ use crate::{
 
 /// Number of flows to trace per client: enough to hash to every backend node.
 const CONNECTIONS: u16 = 64;
-/// Maximum number of nodes on a packet's path: the leader, the backend node, and handover targets.
-const MAX_HOPS: usize = 4;
+/// Maximum number of nodes on a packet's path: the leader, the backend node, two sweeps of a search over eight
+/// owners, and the node that accepts the flow.
+const MAX_HOPS: usize = 19;
 
 /// A client for the agents on all nodes. The local agent relays the requests.
 pub(super) struct Agents {
@@ -201,7 +202,8 @@ fn try_all(
     })
 }
 
-/// Queries the leader and the backend nodes for flow entries that match `connections`. If a node does not respond, its
+/// Queries the leader and the backend nodes for flow entries that match `connections`. If `connections.forget` is set,
+/// each node also deletes the matching entries. A node that does not respond is omitted from the result, and its
 /// entries remain until they expire after two minutes.
 pub(super) fn observed(
     state: &ClusterState,

@@ -44,7 +44,7 @@ fn known() -> Status {
         }],
         nodes: vec![NodeStatus {
             name: "n1".to_owned(),
-            alive: true,
+            state: Some(NodeState::Up),
             ready: true,
             leaving: false,
             version: "0.1.0".to_owned(),
@@ -79,8 +79,8 @@ fn cluster_status_shows_problems_and_nodes() {
     error     Service shop/web  no pool selects this Service
     3 more problems not shown; see `status --node`, `services` and `pools`.
 
-    NODE  ALIVE  AGENT  DATAPATH  READY  LEAVING  TABLES  VERSION
-    n1    yes    alive  -         yes    no       same    0.1.0
+    NODE  STATE  AGENT  DATAPATH  READY  LEAVING  TABLES  VERSION
+    n1    up     alive  -         yes    no       same    0.1.0
     ");
     let healthy = Status { cluster_problems: vec![], omitted_cluster_problems: 0, ..known() };
     assert!(status(&healthy).contains("No problems."));

@@ -45,7 +45,10 @@ pub(super) fn attach(
             match replace(object, found.into(), *mode) {
                 Ok(()) => return Ok(*mode),
                 Err(error) => {
-                    info!(link = link.name, ?mode, reason = %error, "cannot replace the XDP program in this mode")
+                    info!(
+                        link = link.name, ?mode, reason = %error,
+                        "cannot replace the attached XDP program using the requested XDP attach mode"
+                    )
                 }
             }
         }
@@ -68,7 +71,10 @@ pub(super) fn attach(
                     Some(libc::ENODEV) => return Err(Error::NoLink { link: link.name.clone() }),
                     _ => {}
                 }
-                info!(link = link.name, ?mode, reason = %source, "cannot attach XDP in this mode");
+                info!(
+                    link = link.name, ?mode, reason = %source,
+                    "cannot attach the XDP program to the interface using the requested XDP attach mode"
+                );
                 reason = Some(source);
             }
             Err(other) => return Err(other),

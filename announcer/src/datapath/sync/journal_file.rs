@@ -13,7 +13,8 @@ use crate::datapath::INDEX_JOURNAL;
 #[derive(Debug)]
 pub(super) struct JournalFile {
     run_dir: PathBuf,
-    /// The file from the last replacement. It stays open, so that appending works even if the file is deleted.
+    /// The journal file, opened when its contents were last replaced. It stays open, so that appending works even if
+    /// the file is deleted.
     file: Option<File>,
 }
 
@@ -64,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn next_agent_reads_replaced_and_appended_lines() {
+    fn index_file_contents_survive_agent_restart() {
         let dir = tempfile::tempdir().unwrap();
         let run_dir = dir.path().join("missing");
         let mut journal = JournalFile::new(&run_dir);

@@ -10,7 +10,7 @@ use announcer_core::{
     explain::connections::Connection,
     forwarding::{
         Forwarding, Frontend,
-        table_history::{History, Table},
+        table_history::{FlowCounts, History},
         table_sync::{NodeTables, TableFingerprints},
     },
     state::{AttachMode, Link, Moment},
@@ -51,7 +51,7 @@ struct AttachedLink {
 }
 
 impl Datapath {
-    /// Creates the BPF maps, or adopts those pinned under `<bpffs>/v6` with their contents. A datapath with a different
+    /// Creates the BPF maps, or adopts those pinned under `<bpffs>/v7` with their contents. A datapath with a different
     /// map layout version is upgraded in place.
     ///
     /// # Errors
@@ -234,12 +234,14 @@ impl Datapath {
         Ok(self.map_sync.push_deadline(u64::try_from(deadline).unwrap_or(u64::MAX))?)
     }
 
-    /// Records that the agent is alive. The datapath reports the age of this timestamp to peers.
+    /// Records that the agent is alive. The datapath reports the age of this timestamp to peers. See
+    /// [`MapSync::set_agent_stamp`] for `is_disturbed`.
     ///
     /// # Errors
     /// Fails if the map cannot be written.
-    pub fn set_agent_stamp(&mut self) -> Result<(), Error> {
-        Ok(self.map_sync.set_agent_stamp(u64::try_from(datapath::monotonic().as_nanos()).unwrap_or(u64::MAX))?)
+    pub fn set_agent_stamp(&mut self, is_disturbed: bool) -> Result<(), Error> {
+        let now_ns = u64::try_from(datapath::monotonic().as_nanos()).unwrap_or(u64::MAX);
+        Ok(self.map_sync.set_agent_stamp(now_ns, is_disturbed)?)
     }
 
     /// Makes the datapath copy packets that match `filter` to [`Self::captured_packets`]. During a capture, every
@@ -355,9 +357,8 @@ impl Datapath {
         self.map_sync.slots()
     }
 
-    /// Returns each frontend's Maglev table history, with the number of local flows that depended on each previous
-    /// table at the last flow table scan. A table without a count is newer than that scan, and is assumed to be in use.
-    pub fn histories(&self) -> impl Iterator<Item = (Frontend, &History, &BTreeMap<Table, u64>)> {
+    /// Returns each frontend's Maglev table history, with the local flow counts from the last flow table scan.
+    pub fn histories(&self) -> impl Iterator<Item = (Frontend, &History, &FlowCounts)> {
         self.map_sync.histories()
     }
 
@@ -404,6 +405,10 @@ impl controller::Maps for Datapath {
 
     fn has_expired(&self) -> bool {
         self.deadline_passed()
+    }
+
+    fn agent_silence(&self) -> Duration {
+        self.map_sync.agent_silence(datapath::monotonic())
     }
 
     fn tables(&self, fingerprints: &mut TableFingerprints) -> NodeTables {

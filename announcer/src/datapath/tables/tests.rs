@@ -55,7 +55,7 @@ fn key(port: u16) -> ServiceKey {
 
 /// Builds a Service entry that repeats `state` in words throughout the entry, so that a torn read is detectable.
 fn entry(port: u16, state: u32) -> ServiceEntry {
-    let mut entry = ServiceEntry { key: key(port), vip: state, tables_changed: state, ..ServiceEntry::default() };
+    let mut entry = ServiceEntry { key: key(port), vip: state, table_added: state, ..ServiceEntry::default() };
     entry.earlier.iter_mut().for_each(|earlier| earlier.superseded = state);
     entry
 }
@@ -164,7 +164,7 @@ fn maglev_slots_round_trip_and_last_word_is_zero_padded() {
 }
 
 #[test]
-fn vip_update_writes_term_before_leadership() {
+fn election_term_is_written_to_bpf_map_before_node_becomes_leader() {
     let view = ProgramView::new();
     let mut tables = view.tables();
     let addr: Addr = Ipv4Addr::new(10, 25, 150, 222).into();
@@ -185,7 +185,7 @@ fn vip_update_writes_term_before_leadership() {
 }
 
 #[test]
-fn deny_all_clients_succeeds_when_service_map_is_full() {
+fn service_can_fail_closed_even_when_service_map_is_full() {
     let view = ProgramView::new();
     let mut tables = Tables::adopt(TablesView(view.0.clone()), 2);
     let key = ServiceKey { addr: Ipv4Addr::new(192, 0, 2, 1).into(), port: 80, protocol: 6, ..ServiceKey::default() };

@@ -273,7 +273,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn newer_flow_entry_is_chosen_by_timestamp_then_state() {
+    fn upgrade_keeps_more_recent_of_two_copies_of_flow_entry() {
         let at = |seen, state| Stamp { seen, state };
         assert!(at(5, 0).is_later_than(at(4, 7)) && !at(4, 7).is_later_than(at(5, 0)));
         assert!(at(1, 0).is_later_than(at(Ticks::MAX, 0)), "across the wrap");

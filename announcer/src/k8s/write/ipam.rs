@@ -285,7 +285,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn events_are_published_after_status_write_rather_than_lease_deletion() {
+    fn kubernetes_event_is_emitted_after_service_status_write() {
         let address = "10.0.0.1".parse().unwrap();
         let create = Write::CreateLease { address, users: Users::default() };
         let service = ObjectName { namespace: "shop".into(), name: "web".into() };

@@ -6,7 +6,7 @@ use std::{io, thread, time::Duration};
 
 use announcer_core::state::{Moment, NodeName, StateEvent};
 use announcer_node::peers::probe::FailureDetector;
-pub use announcer_node::peers::probe::{OwnPort, PeerAddress, ProbeTargets, Takeover};
+pub use announcer_node::peers::probe::{OwnPort, PeerAddress, ProbeTargets, Takeover, Timing};
 use ring::rand::{SecureRandom, SystemRandom};
 use tokio::{
     sync::{mpsc, watch},
@@ -44,7 +44,11 @@ impl Prober {
     ///
     /// # Errors
     /// Fails if the thread cannot be started or the kernel provides no random bytes.
-    pub fn start(now: impl Fn() -> Moment + Send + 'static, events: mpsc::Sender<StateEvent>) -> io::Result<Self> {
+    pub fn start(
+        timing: Timing,
+        now: impl Fn() -> Moment + Send + 'static,
+        events: mpsc::Sender<StateEvent>,
+    ) -> io::Result<Self> {
         let mut nonce = [0; 8];
         SystemRandom::new()
             .fill(&mut nonce)
@@ -52,7 +56,7 @@ impl Prober {
         let (target_sender, targets) = watch::channel(ProbeTargets::default());
         let (to_peers, from_prober) = mpsc::channel(SUSPECT_CAPACITY);
         let (to_prober, from_peers) = mpsc::channel(SUSPECT_CAPACITY);
-        let detector = FailureDetector::new(u64::from_ne_bytes(nonce));
+        let detector = FailureDetector::new(u64::from_ne_bytes(nonce), timing);
         let task = Task {
             now,
             detector,

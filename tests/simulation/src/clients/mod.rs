@@ -13,8 +13,9 @@ pub(crate) use self::tcp::Twin;
 use self::{stateless::BoundClient, tcp::Connection};
 use crate::{kubernetes::PORT, world::World};
 
-/// Number of long connections that each Service has, and of clients that expect to stay on one pod.
+/// Number of long-lived TCP connections per Service.
 const LONG_CONNECTIONS: usize = 12;
+/// Number of clients per Service that expect to stay on one pod (UDP flows or session affinity).
 const BOUND_CLIENTS: usize = 6;
 /// Interval between the short connections to each Service.
 const SHORT_CONNECTION_INTERVAL: Duration = Duration::from_millis(100);
@@ -38,7 +39,7 @@ struct ServiceClients {
 }
 
 impl World {
-    /// Lets each client send what is due.
+    /// Sends every client packet that is due.
     pub(crate) fn run_clients(&mut self) {
         self.clients.by_service.resize_with(self.kubernetes.services.len(), ServiceClients::default);
         for service in 0..self.clients.by_service.len() {

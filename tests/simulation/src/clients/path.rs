@@ -20,7 +20,7 @@ use crate::{
     world::World,
 };
 
-/// Where a packet ended.
+/// The final result of forwarding a client's packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum End {
     Pod(PodId),
@@ -34,7 +34,7 @@ pub(crate) enum End {
 
 #[derive(Debug, Clone)]
 pub(crate) struct Path {
-    /// The nodes to which the packet was sent. The first is the entry node.
+    /// The nodes to which the packet was sent, in order. The first one received it from the router.
     pub(crate) nodes: Vec<NodeId>,
     pub(crate) end: End,
 }

@@ -1,12 +1,12 @@
-//! Clients that expect to stay on one pod without a connection: UDP flows with a fixed port, and TCP clients of a Service
-//! with session affinity.
+//! Clients that expect to stay on one pod without a connection: UDP flows with a fixed port, and TCP clients of a
+//! Service with session affinity.
 
 use std::time::Duration;
 
 use announcer_ebpf::{abi::FlowKey, conntrack::Segment, packet::ip};
 
 use super::{Twin, path::End};
-use crate::world::World;
+use crate::{oracles::Binding, world::World};
 
 const SEND_INTERVAL: Duration = Duration::from_millis(300);
 
@@ -14,8 +14,9 @@ const SEND_INTERVAL: Duration = Duration::from_millis(300);
 pub(super) struct BoundClient {
     service: usize,
     flow: FlowKey,
-    /// The pod that received the first packet.
-    home: Option<Twin>,
+    /// `None` until a packet has reached a pod.
+    binding: Option<Binding>,
+    last_end: Option<End>,
     ends_at: Duration,
     sends_at: Duration,
 }
@@ -23,7 +24,7 @@ pub(super) struct BoundClient {
 impl BoundClient {
     /// Creates a client that ends at `ends_at`, which must be before an idle UDP flow would expire.
     pub(super) fn new(service: usize, flow: FlowKey, ends_at: Duration) -> Self {
-        Self { service, flow, home: None, ends_at, sends_at: Duration::ZERO }
+        Self { service, flow, binding: None, last_end: None, ends_at, sends_at: Duration::ZERO }
     }
 
     /// Sends the next datagram or opens the next connection if it is due. Returns whether the client continues.
@@ -31,9 +32,7 @@ impl BoundClient {
         if world.now < self.sends_at {
             return true;
         }
-        // Kubernetes ends the binding when the pod stops being ready.
-        let is_valid = |home: Twin| home.survives(world) && world.kubernetes.pods[home.pod].is_ready;
-        if world.now >= self.ends_at || !self.home.is_none_or(is_valid) {
+        if world.now >= self.ends_at || self.binding.is_some_and(|binding| !binding.is_promised(world)) {
             return false;
         }
         self.sends_at = world.now + SEND_INTERVAL;
@@ -47,10 +46,15 @@ impl BoundClient {
             }
             path
         };
-        match (self.home, path.end) {
-            (Some(home), _) => world.check_binding(self.service, self.flow.protocol, home, &path),
-            (None, End::Pod(pod)) if world.promises_binding() => self.home = Some(Twin::new(pod, world)),
-            (None, End::Pod(_)) => return false,
+        if self.last_end.replace(path.end) != Some(path.end) {
+            world.trace(|| format!("client {} of service {}: {path}", self.flow.client.ip(), self.service));
+        }
+        match (&mut self.binding, path.end) {
+            (Some(binding), _) => binding.check(&self.flow, &path, world),
+            (None, End::Pod(pod)) => {
+                self.binding = Binding::new(Twin::new(pod, world), world);
+                return self.binding.is_some();
+            }
             (None, _) => {}
         }
         true

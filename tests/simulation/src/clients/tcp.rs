@@ -1,4 +1,5 @@
-//! TCP connections, with retransmission as in Linux. A pod resets a segment of a connection that it does not have.
+//! Simulated TCP connections, with retransmission as in Linux. A pod answers a segment of an unknown connection with
+//! RST.
 
 use std::time::Duration;
 
@@ -27,14 +28,15 @@ const fn from_pod(flags: u8) -> Segment {
     Segment::tcp(flags, if flags & SYN == 0 { POD_ISN + 1 } else { POD_ISN }, CLIENT_ISN + 1)
 }
 
-/// The same connection on a static route to its pod, under the same faults.
+/// A reference connection: the same connection without a load balancer, on a static route to its pod and under the same
+/// faults. The real connection is expected to survive whenever this one does.
 ///
-/// Its packets arrive whenever the router reaches the pod's node. TCP retransmits for 15 minutes, which is longer than any
-/// fault, so it ends only when the pod loses its state.
+/// Its packets arrive whenever the router reaches the pod's node. TCP retransmits for 15 minutes, which is longer than
+/// any fault, so the reference connection ends only when the pod loses its state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Twin {
     pub(crate) pod: PodId,
-    /// The boot of the pod's node in which the pod accepted the connection.
+    /// The reboot count of the pod's node when the pod accepted the connection.
     boot: u32,
 }
 
@@ -53,12 +55,12 @@ impl Twin {
     }
 }
 
-/// A long connection that sends a segment every now and then.
+/// A long-lived TCP connection that sends occasional segments.
 #[derive(Debug)]
 pub(super) struct Connection {
     service: usize,
     flow: FlowKey,
-    /// `None` until the client has received a SYN-ACK.
+    /// The reference connection to the pod that accepted this one. `None` until the client has received a SYN-ACK.
     twin: Option<Twin>,
     closes_at: Duration,
     sends_at: Duration,
@@ -96,10 +98,13 @@ impl Connection {
             }
             (End::Dropped(_) | End::Lost, _) => false,
         };
+        if flags & FIN != 0 && matches!(path.end, End::Pod(_)) {
+            return false;
+        }
         if is_answered {
             // The pause also separates the SYN from the ACK, so that faults fall between them.
             (self.sends_at, self.retries) = (world.random_time(10, 1_500), 0);
-            flags & FIN == 0
+            true
         } else {
             self.sends_at = world.now + (INITIAL_RTO * 2_u32.pow(self.retries)).min(MAX_RTO);
             self.retries += 1;

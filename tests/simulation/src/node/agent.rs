@@ -22,7 +22,7 @@ use announcer_node::{
     peers::{
         addresses,
         key::Keys,
-        probe::{FailureDetector, ProbeTargets},
+        probe::{FailureDetector, ProbeTargets, Timing},
         protocol::{Now, PeerProtocol},
     },
 };
@@ -50,7 +50,7 @@ pub(crate) enum DatapathEvent {
     Yielded(IpAddr, Mac),
 }
 
-/// Something that an agent sends.
+/// A frame or datagram that a simulated agent sends to the LAN.
 #[derive(Debug)]
 pub(crate) enum Output {
     Frame(Vec<u8>),
@@ -58,7 +58,7 @@ pub(crate) enum Output {
     GratuitousArp(IpAddr),
 }
 
-/// The maps at one instant, as the controller sees them.
+/// A node's BPF maps together with its current uptime, as the controller reads them.
 struct MapsAt<'a>(&'a MapSync<PinnedMaps>, Duration);
 
 impl controller::Maps for MapsAt<'_> {
@@ -68,6 +68,10 @@ impl controller::Maps for MapsAt<'_> {
 
     fn has_expired(&self) -> bool {
         u128::from(self.0.deadline()) <= self.1.as_nanos()
+    }
+
+    fn agent_silence(&self) -> Duration {
+        self.0.agent_silence(self.1)
     }
 
     fn tables(&self, fingerprints: &mut TableFingerprints) -> NodeTables {
@@ -111,7 +115,6 @@ impl Agent {
     /// Starts an agent on `node`, which adopts the node's maps and run directory.
     pub(crate) fn start(id: NodeId, node: &Node, has_key: bool, random: &mut Random, uptime: Duration) -> Self {
         let name = node_name(id);
-        let adopted = node.maps.0.borrow().runtime.deadline != 0;
         let mut map_sync = MapSync::open(node.maps.clone(), node.run_directory.journal.clone()).expect(IN_MEMORY);
         let keys = Keys::parse(PEER_KEY).ok().filter(|_| has_key);
         let probe_keys = keys.as_ref().map(Keys::probe_keys).unwrap_or_default();
@@ -125,13 +128,13 @@ impl Agent {
             id,
             started: uptime,
             uptime,
-            controller: Controller::new(settings, adopted, now.at),
+            controller: Controller::new(settings, now.at),
             map_sync,
             api: ApiClient::default(),
             routes: None,
             keys: probe_keys,
             peers,
-            detector: FailureDetector::new(random.random()),
+            detector: FailureDetector::new(random.random(), Timing::default()),
             announcements: announcements::Schedule::default(),
             snapshot: node.run_directory.snapshot.clone(),
             events: vec![StateEvent::Peers(peering)],
@@ -329,17 +332,15 @@ impl Agent {
         let (at, nanos) = (self.now(), self.uptime.as_nanos() as u64);
         let now = Now { at, ticks: ticks(self.uptime) };
         match action {
-            Action::RenewStamp => self.map_sync.set_agent_stamp(nanos).expect(IN_MEMORY),
+            Action::RenewStamp { is_disturbed } => self.map_sync.set_agent_stamp(nanos, is_disturbed).expect(IN_MEMORY),
             Action::RestartHoldTimer => {
                 self.map_sync.push_deadline(nanos + HOLD_TIME.as_nanos() as u64).expect(IN_MEMORY)
             }
             Action::ScanFlows => {
                 let scan = self.map_sync.scan(now.ticks, FLOW_CAPACITY).expect(IN_MEMORY);
                 self.controller.on_flows_scanned(scan.has_backlog, &MapsAt(&self.map_sync, self.uptime), at);
-                if at.0.as_secs() / 5 % 3 == 0 {
-                    self.save_snapshot(files);
-                }
             }
+            Action::SaveSnapshot => self.save_snapshot(files),
             Action::PublishTables(tables) => {
                 let Some(peers) = &mut self.peers else { return };
                 peers.set_tables(tables, now);
@@ -355,8 +356,11 @@ impl Agent {
             Action::Defend(vips) => self.announcements.announce_once(&self.devices(&vips).into_keys().collect(), at.0),
             Action::RepeatAnnouncements(vips) => self.announcements.set_repeated(vips, at.0),
             Action::WriteHolders(writes) => self.api.set_holder_writes(writes),
-            // No other host uses a VIP here, and nothing reads Events.
-            Action::ProbeAddresses(_) | Action::RecordConflicts(_) | Action::PublishEvent(_) => {}
+            // No other host uses a VIP here, and nothing reads Events or logs.
+            Action::ReportNodeState { .. }
+            | Action::ProbeAddresses(_)
+            | Action::RecordConflicts(_)
+            | Action::PublishEvent(_) => {}
         }
     }
 

@@ -44,21 +44,22 @@ impl Watch {
 
 #[derive(Debug, Default)]
 pub(crate) struct ApiClient {
-    /// Each watch's position in the API server's log. `None` if it has to list first.
+    /// Each watch's position in the API server's change log. `None` if the watch must start with a LIST.
     positions: [Option<usize>; 3],
-    /// When the connection works again.
+    /// The simulation time at which the connection to the API server is usable again.
     connected_at: Duration,
     report: Option<NodeReport>,
     is_report_new: bool,
     heartbeat_at: Duration,
     holder_writes: Vec<HolderWrite>,
-    /// The allocator's unwritten steps. `None` if another node is the allocator.
+    /// The steps of the IP allocation plan that have not been written to the API server yet. `None` if another node is
+    /// the allocator.
     steps: Option<VecDeque<Step>>,
     allocator_renewed_at: Duration,
 }
 
 impl ApiClient {
-    /// Returns the resource version up to which the EndpointSlices have been delivered.
+    /// Returns the resource version up to which this agent has received EndpointSlice changes.
     pub(crate) fn endpoints_version(&self) -> usize {
         self.positions[Watch::EndpointSlices as usize].unwrap_or_default()
     }

@@ -47,9 +47,12 @@ impl Maps {
     pub(crate) fn ingress(&mut self, request: &Request, from: Mac, route: Route, now: Ticks) -> Verdict {
         let Request { flow, segment } = request;
         let key = ServiceKey { addr: flow.vip, port: flow.port, protocol: flow.protocol, ..ServiceKey::default() };
-        let Some(service) = self.services.get(&key).copied() else { return Verdict::Drop(Outcome::DropUnknownService) };
         let peer = self.peers.get(&PeerKey { mac: from.0, link: 0 }).map(|peer| peer.node);
         let is_handover = route.kind != PacketRoute::Forwarded;
+        let Some(service) = self.services.get(&key).copied() else {
+            let returned = steering::on_unknown_service(route).filter(|_| peer.is_some());
+            return returned.map_or(Verdict::Drop(Outcome::DropUnknownService), |route| Verdict::Forward(from, route));
+        };
         let packet = Packet {
             kind: match segment.flags & (SYN | ACK) {
                 _ if !segment.is_tcp => PacketKind::Datagram,
@@ -81,7 +84,7 @@ impl Maps {
             })
         });
         let is_tentative = known.is_some_and(|(entry, table)| {
-            *table == Table::HalfOpen && service.earlier_len != 0 && conntrack::lacks_answer(entry, request.segment)
+            steering::is_tentative(&self.runtime, service, entry, *table, request.segment)
         });
         if known.is_some() && !is_tentative {
             return self.deliver_known(request, now);
@@ -94,7 +97,12 @@ impl Maps {
             Bindings { is_tentative, has_affinity: affinity.is_some() },
             now,
         ) {
-            MissAction::Accept { .. } if is_tentative => self.deliver_known(request, now),
+            MissAction::Accept { is_provisional } if is_tentative => {
+                if !is_provisional {
+                    self.make_firm(&request.flow, service);
+                }
+                self.deliver_known(request, now)
+            }
             MissAction::Accept { is_provisional } => {
                 let local = service.local_endpoints;
                 let by_hash = || match local.rows {
@@ -109,6 +117,17 @@ impl Maps {
             MissAction::Forward { node, route } => Verdict::Forward(Mac(self.node(node).mac), route),
             MissAction::Reject => Verdict::Reject,
             MissAction::Drop(outcome) => Verdict::Drop(outcome),
+        }
+    }
+
+    fn make_firm(&mut self, flow: &FlowKey, service: &ServiceEntry) {
+        if let Some((entry, _)) = self.flows.get_mut(&table_key(flow)).filter(|(entry, _)| entry.state.is_provisional())
+        {
+            entry.state.make_firm();
+            let entry = *entry;
+            if service.affinity_timeout != 0 {
+                self.record_affinity(flow, &entry);
+            }
         }
     }
 

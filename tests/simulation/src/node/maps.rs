@@ -13,12 +13,13 @@ use announcer_ebpf::{
 use announcer_node::map_sync::{Contents, Error, Store};
 use ipnet::IpNet;
 
-/// Size of the Maglev tables' arena, in slots.
+/// Number of slots in the array that holds all Maglev tables.
 const SLOTS: u32 = 1 << 20;
 
 #[derive(Debug, Default)]
 pub(crate) struct Maps {
     pub(crate) runtime: Runtime,
+    pub(crate) not_up_at: Ticks,
     filter: BloomFilter,
     links: [LinkEntry; MAX_LINKS as usize],
     pub(crate) services: BTreeMap<ServiceKey, ServiceEntry>,
@@ -44,6 +45,10 @@ impl steering::Maps for Maps {
         &self.runtime
     }
 
+    fn not_up_at(&self) -> Ticks {
+        self.not_up_at
+    }
+
     fn slot(&self, index: u32) -> u16 {
         self.slots.get(index as usize).copied().unwrap_or(NO_NODE)
     }
@@ -65,7 +70,7 @@ impl PinnedMaps {
     }
 }
 
-/// Writes an element of an array map, of which only the part that was ever written is stored.
+/// Writes an element of a simulated BPF array map. The vector grows on demand, up to the highest index written.
 fn set<T: Clone + Default>(array: &mut Vec<T>, index: u32, value: T) {
     array.resize(array.len().max(index as usize + 1), T::default());
     array[index as usize] = value;
@@ -132,6 +137,10 @@ impl Store for PinnedMaps {
 
     fn set_node(&mut self, index: u32, entry: &NodeEntry) -> Result<(), Error> {
         self.write(|maps| set(&mut maps.nodes, index, *entry))
+    }
+
+    fn node(&self, index: u32) -> NodeEntry {
+        self.0.borrow().nodes.get(index as usize).copied().unwrap_or_default()
     }
 
     fn set_peer(&mut self, key: &PeerKey, entry: &PeerEntry) -> Result<(), Error> {

@@ -11,7 +11,7 @@ use announcer_core::state::{Mac, snapshot::Snapshot};
 use announcer_ebpf::{
     abi::{AGENT_TIMEOUT, TICK_SHIFT, Ticks, VipEntry},
     liveness,
-    packet::liveness::{PROBE, TAKEOVER},
+    packet::liveness::STATE,
 };
 use announcer_node::{
     map_sync::MemoryJournal,
@@ -41,15 +41,19 @@ pub(crate) struct RunDirectory {
 pub(crate) struct Node {
     /// The simulation time at which the node booted, plus the time for which its clock has stood still.
     pub(crate) clock_offset: Duration,
-    /// Number of reboots. A pod loses its connections at each.
+    /// Number of reboots. Each reboot drops the connections of the node's pods.
     pub(crate) boot: u32,
     pub(crate) maps: PinnedMaps,
     pub(crate) run_directory: RunDirectory,
     pub(crate) agent: Option<Agent>,
     /// Whether the agent gets no CPU time.
     pub(crate) is_agent_stalled: bool,
-    /// The API server's resource version up to which the maps reflect the EndpointSlices.
+    /// The resource version up to which EndpointSlice changes have been applied to this node's BPF maps.
     pub(crate) endpoints_version: usize,
+    /// When the agent last received EndpointSlices, or was still waiting for something that the tables depend on.
+    pub(crate) endpoints_received_at: Duration,
+    /// Whether the agent started while a heartbeat Lease was missing, and one still is.
+    pub(crate) lacks_nodes: bool,
 }
 
 pub(crate) fn ticks(uptime: Duration) -> Ticks {
@@ -97,9 +101,15 @@ impl Node {
         let (is_forwarding, ticks) = (self.is_forwarding(now), ticks(self.uptime(now)));
         let mut maps = self.maps.0.borrow_mut();
         let (runtime, mut message) = (maps.runtime, frame.message);
-        if !is_forwarding || runtime.peer_keys[0] == [0; 2] || ![PROBE, TAKEOVER].contains(&message.kind) {
+        if !is_forwarding || runtime.peer_keys[0] == [0; 2] {
             return None;
         }
+        if message.kind == STATE {
+            let index = maps.sources.get(&message.vip.ip().into())?.node;
+            liveness::apply_state(&message, maps.nodes.get_mut(usize::from(index))?, &runtime, ticks);
+            return None;
+        }
+        liveness::note_not_up(&message, &mut maps.not_up_at, ticks);
         let vip = maps.vip_mut(message.vip);
         if liveness::turn_into_reply(&mut message, vip, &runtime, ticks) {
             self.agent.iter_mut().for_each(|agent| agent.push(DatapathEvent::Yielded(message.vip.ip(), frame.from)));

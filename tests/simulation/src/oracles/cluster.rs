@@ -1,8 +1,8 @@
-//! The oracles that judge the state of the whole cluster.
+//! The oracles (invariant checks) for the state of the whole cluster.
 
-use std::{collections::BTreeMap, fmt::Write, time::Duration};
+use std::{fmt::Write, time::Duration};
 
-use announcer_core::forwarding::table_history::Table;
+use announcer_core::{forwarding::table_history::Table, state::NodeState};
 
 use super::Oracle;
 use crate::{
@@ -11,11 +11,11 @@ use crate::{
     world::World,
 };
 
-/// Time after the last fault within which each VIP has one leader and all nodes are Up.
+/// Time after the last fault within which each VIP must have one leader and all nodes must be in the state Up.
 const CONVERGED_AFTER: Duration = Duration::from_secs(15);
-/// Time after the last fault within which all nodes have the same tables, and leaders no longer change.
+/// Time after the last fault within which all nodes must have the same Maglev tables, and leaders must stop changing.
 const SETTLED_AFTER: Duration = Duration::from_secs(45);
-/// Maximum time between a change of endpoints and the resulting table.
+/// Maximum time between a change of endpoints and the resulting Maglev table update.
 const TABLE_DELAY: Duration = Duration::from_secs(3);
 
 impl World {
@@ -34,24 +34,19 @@ impl World {
 
     fn check_newest_tables(&mut self, id: NodeId) {
         let (node, history) = (&self.nodes[id], &mut self.observations.nodes[id]);
-        let versions = self.kubernetes.services.iter().map(|service| service.changed.1);
-        let version = versions.filter(|version| *version <= node.endpoints_version).max().unwrap_or_default();
-        let Some(agent) = node.running_agent().filter(|agent| agent.controller.is_programmed()) else {
-            history.endpoints.0 = usize::MAX;
-            return;
-        };
-        if history.endpoints.0 != version {
-            history.endpoints = (version, self.now);
-        }
+        let Some(agent) = node.running_agent().filter(|agent| agent.controller.is_programmed()) else { return };
         let mut changed = None;
         for (frontend, tables, _) in agent.map_sync.histories() {
             let before = history.newest_tables.insert(frontend, tables.newest.clone());
             changed = changed.or(before.filter(|before| !has_same_weights(before, &tables.newest)).map(|_| frontend));
         }
         if let Some(frontend) =
-            changed.filter(|_| self.now > WARM_UP / 2 && self.now - history.endpoints.1 > TABLE_DELAY)
+            changed.filter(|_| self.now > WARM_UP / 2 && self.now - node.endpoints_received_at > TABLE_DELAY)
         {
-            self.violate(Oracle::TableChanged, format!("{} has a new table for {}", node_name(id), frontend.vip));
+            self.violate(
+                Oracle::TableChanged,
+                format!("{} has a new Maglev table for {}", node_name(id), frontend.vip),
+            );
         }
     }
 
@@ -67,7 +62,7 @@ impl World {
                 {
                     self.violate(
                         Oracle::Flapping,
-                        format!("{vip} moved to {holder}, as move {}", self.observations.moves),
+                        format!("{vip} moved to {holder} (leader change number {})", self.observations.moves),
                     );
                 }
             }
@@ -90,7 +85,7 @@ impl World {
         for (id, node) in self.nodes.iter().enumerate() {
             let agent = node.running_agent()?;
             let (state, now) = (agent.controller.state(), agent.moment(node.uptime(self.now)));
-            if let Some(peer) = state.nodes.keys().find(|peer| !state.is_alive(peer, now)) {
+            if let Some(peer) = state.nodes.keys().find(|peer| state.node_state(peer, now) != Some(NodeState::Up)) {
                 return Some(format!("{peer} is not Up for {}", node_name(id)));
             }
             let differing = agent.controller.peers_out_of_sync(now);
@@ -101,13 +96,14 @@ impl World {
         None
     }
 
-    /// Prints a node's view of its peers, its VIPs and its tables if it has changed.
+    /// Prints a node's view of its peers, VIPs and Maglev tables, if that view has changed.
     pub(super) fn trace_view(&mut self, id: NodeId) {
         let node = &self.nodes[id];
         let Some(agent) = &node.agent else { return };
         let (state, now) = (agent.controller.state(), agent.moment(node.uptime(self.now)));
-        let peers: BTreeMap<_, _> = state.heartbeats.keys().map(|peer| (peer, state.is_alive(peer, now))).collect();
-        let mut view = format!("{} sees {peers:?}", node_name(id)).replace('"', "");
+        let mut states = state.node_states(now);
+        states.retain(|_, state| *state != NodeState::Up);
+        let mut view = format!("{} sees {states:?}", node_name(id)).replace('"', "");
         for (frontend, tables, _) in agent.map_sync.histories().filter(|(frontend, ..)| frontend.protocol.number() == 6)
         {
             let (leader, term) = state.leader(frontend.vip);

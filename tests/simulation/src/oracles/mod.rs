@@ -1,7 +1,10 @@
-//! The oracles: what must hold in every run. `docs/concepts/failover.md` states the same bounds and exceptions for users.
+//! The oracles: checks of the invariants that must hold in every simulation run. `docs/concepts/failover.md` states the
+//! same bounds and exceptions for users.
 //!
-//! An oracle decides from the faults and the modelled cluster whether its bound applies, never from an agent's opinion.
+//! An oracle decides from the faults and the modelled cluster whether its bound applies, never from an agent's own
+//! view.
 
+mod binding;
 mod cluster;
 mod traffic;
 
@@ -9,6 +12,7 @@ use std::{collections::BTreeMap, fmt, net::IpAddr, time::Duration};
 
 use announcer_core::forwarding::{Frontend, table_history::Table};
 
+pub(crate) use self::binding::Binding;
 use crate::{
     generate::WARM_UP,
     lan::ROUTER,
@@ -16,28 +20,30 @@ use crate::{
     world::World,
 };
 
-/// Time within which traffic recovers from a fault.
+/// Maximum time for traffic to recover from a fault.
 const FAILOVER: Duration = Duration::from_millis(250);
-/// The same after a split, or if an agent has just stopped or started.
+/// Maximum time for traffic to recover after a network partition or frame loss, when a node returns, or if an agent has
+/// just stopped or started.
 const SLOW_FAILOVER: Duration = Duration::from_millis(2_500);
-/// The same without probes: the heartbeat timeout, plus a second.
+/// Maximum time for traffic to recover when liveness probes are unavailable: the heartbeat timeout plus one second.
 const KEYLESS_FAILOVER: Duration = Duration::from_secs(26);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Oracle {
-    /// A connection was reset or reached another pod, although its twin on a static route survives.
+    /// A connection was reset or reached another pod, although it would have survived on a static route to its pod.
     ConnectionReset,
-    /// A newest Maglev table changed without a change in Kubernetes.
+    /// A Service's current Maglev table changed without a change in Kubernetes.
     TableChanged,
-    /// A new connection failed later than the failover time after a fault.
+    /// A new connection failed although the time allowed for failover had passed.
     NewFlowFailed,
-    /// A connection's segment was not delivered, although its entry node reaches its pod's node.
+    /// A TCP segment was not delivered, although the node that received it from the router can reach the pod's node.
     ConnectionStalled,
-    /// A UDP flow or a sticky client did not return to its pod.
+    /// A UDP flow or a client with session affinity did not return to its original pod.
     BindingLost,
-    /// A connection whose pod no longer has it was not reset.
+    /// A client received no RST for a connection that its pod has lost.
     ResetMissing,
-    /// After healing, a VIP does not have exactly one leader, a node is not Up, or the tables differ.
+    /// After all faults have ended, a VIP does not have exactly one leader, a node is not in the state Up, or the
+    /// nodes' Maglev tables differ.
     NotConverged,
     /// Leaders changed more often than the faults justify.
     Flapping,
@@ -59,17 +65,19 @@ impl fmt::Display for Violation {
     }
 }
 
-/// The history that the oracles need.
+/// The history of a simulation run that the invariant checks need.
 #[derive(Debug, Default)]
 pub(crate) struct Observations {
     /// When a fault last began or ended, or an operator changed an object.
     pub(crate) changed_at: Duration,
     /// When each node was last paused.
     pub(crate) paused_at: Vec<Duration>,
-    /// When the recovery time of all past faults ends.
+    /// The time by which traffic must have recovered from all faults so far.
     recovered_at: Duration,
     /// When a node's agent last stopped or became ready.
     agent_changed_at: Duration,
+    /// When the LAN last lost frames at random.
+    lossy_at: Option<Duration>,
     nodes: Vec<NodeHistory>,
     /// The node that each VIP's Lease last named.
     holders: BTreeMap<IpAddr, String>,
@@ -80,13 +88,13 @@ pub(crate) struct Observations {
 struct NodeHistory {
     /// Whether the agent runs and has programmed the maps.
     has_agent: bool,
+    /// When `has_agent` was last false.
+    agentless_at: Duration,
     /// When the node was last healthy, and when it was last not. See [`World::is_healthy`].
     healthy_at: Duration,
     unhealthy_at: Duration,
-    /// The resource version of the EndpointSlices that the node has, and when it last received a change.
-    endpoints: (usize, Duration),
     newest_tables: BTreeMap<Frontend, Table>,
-    /// The last trace line about the node's view.
+    /// The last trace line printed for the node's view of its peers, VIPs and Maglev tables.
     traced: String,
 }
 
@@ -105,7 +113,7 @@ impl World {
         }
     }
 
-    /// Starts the recovery time of a fault that has begun or ended.
+    /// Extends the deadline by which traffic must recover, because a fault has begun or ended.
     pub(crate) fn on_fault_changed(&mut self, fault: Fault, begins: bool) {
         self.observe();
         self.observations.changed_at = self.now;
@@ -117,8 +125,7 @@ impl World {
             Fault::FilterEtherType => return self.allow_recovery(KEYLESS_FAILOVER),
             _ => return,
         };
-        let has_agent_changed =
-            self.now - self.observations.agent_changed_at < SLOW_FAILOVER && !matches!(fault, Fault::PowerLoss(_));
+        let has_agent_changed = self.now - self.observations.agent_changed_at < SLOW_FAILOVER;
         let is_slow = is_slow || has_agent_changed || self.has_split();
         self.allow_recovery(if is_slow { SLOW_FAILOVER } else { FAILOVER });
     }
@@ -128,8 +135,11 @@ impl World {
         self.observations.recovered_at = self.observations.recovered_at.max(self.now + time);
     }
 
-    /// Updates the nodes' histories.
+    /// Records each node's current health and agent state for the invariant checks.
     pub(crate) fn observe(&mut self) {
+        if self.faults.any(|fault| matches!(fault, Fault::Loss(..))) {
+            self.observations.lossy_at = Some(self.now);
+        }
         for node in 0..self.nodes.len() {
             let has_agent = self.nodes[node].running_agent().is_some_and(|agent| agent.controller.is_programmed());
             let is_healthy = self.is_healthy(node);
@@ -137,6 +147,9 @@ impl World {
             let is_impaired =
                 (0..self.nodes.len()).any(|node| self.observations.nodes[node].unhealthy_at + FAILOVER > self.now);
             let history = &mut self.observations.nodes[node];
+            if !has_agent {
+                history.agentless_at = self.now;
+            }
             *(if is_healthy { &mut history.healthy_at } else { &mut history.unhealthy_at }) = self.now;
             // An agent that stops together with its node is covered by that fault's recovery time.
             if std::mem::replace(&mut history.has_agent, has_agent) != has_agent
@@ -153,7 +166,8 @@ impl World {
         }
     }
 
-    /// Whether the node's datapath runs and exchanges frames with the router and with every node that the router reaches.
+    /// Whether the node's datapath runs and exchanges frames with the router, and no partition or frame loss affects
+    /// the node.
     fn is_healthy(&self, node: NodeId) -> bool {
         let is_split = |fault| matches!(fault, Fault::Split(a, b) | Fault::OneWay(a, b) if a == node || b == node);
         self.is_reachable(node)

@@ -1,4 +1,4 @@
-//! The oracles that judge single client packets.
+//! The oracles (invariant checks) for individual client packets.
 
 use std::time::Duration;
 
@@ -12,20 +12,19 @@ use crate::{
     world::World,
 };
 
-/// Time within which all nodes that have the API server apply a change of endpoints.
+/// Maximum time for a node that can reach the API server to apply a change of endpoints.
 const ENDPOINTS_DELAY: Duration = Duration::from_secs(5);
-/// Time for which a node must be unreachable before it may be Down.
+/// Minimum time for which a node must be unreachable before its peers may put it in the state Down.
 const DOWN_AFTER: Duration = Duration::from_secs(60);
-/// Time after a power loss from which every segment of a replicated Service must be reset.
+/// Time after a node's power loss from which TCP segments for its pods must be answered with RST, if the Service has a
+/// ready pod on another node.
 const RESET_AFTER_POWER_LOSS: Duration = Duration::from_secs(70);
-/// Time without any change after which a segment that no pod knows must be reset.
+/// Time without any fault or endpoint change after which a TCP segment of a lost connection must be answered with RST.
 const RESET_AFTER_CHANGE: Duration = Duration::from_secs(15);
-/// Time for which a node must be healthy before its UDP flows and sticky clients are back. A node that has been flapping
-/// needs more probes to be Up.
-const BINDING_RETURNS_AFTER: Duration = Duration::from_millis(2_500);
 
 impl World {
-    /// Judges a segment of an established connection.
+    /// Checks that a segment of an established TCP connection was delivered or reset as required, and records any
+    /// violation.
     pub(crate) fn check_segment(&mut self, service: usize, twin: Twin, path: &Path) {
         let node = self.kubernetes.pods[twin.pod].node;
         let describe = || format!("service {service}, pod {} on {}: {path}", twin.pod, node_name(node));
@@ -39,13 +38,16 @@ impl World {
             if !(self.may_be_down(node) && self.has_ready_pod(service, |other| other != node)) {
                 self.violate(Oracle::ConnectionReset, describe());
             }
-        } else if twin.is_forwarded(self) && self.is_reachable(node) && self.must_forward(service) && !self.has_split()
+        } else if twin.is_forwarded(self)
+            && self.is_reachable(node)
+            && self.must_forward(service)
+            && !self.is_split_in_way(service, path)
         {
             self.violate(Oracle::ConnectionStalled, describe());
         }
     }
 
-    /// Judges the SYN of a new connection.
+    /// Checks that the SYN of a new connection reached a pod if it had to, and records any violation.
     pub(crate) fn check_new_flow(&mut self, service: usize, path: &Path) {
         if matches!(path.end, End::Pod(_)) || !self.must_forward(service) {
             return;
@@ -55,26 +57,8 @@ impl World {
         }
     }
 
-    /// Judges a packet of a UDP flow or a sticky client whose first packet went to `home`.
-    pub(crate) fn check_binding(&mut self, service: usize, protocol: u8, home: Twin, path: &Path) {
-        let node = self.kubernetes.pods[home.pod].node;
-        let is_up = self.now - self.observations.nodes[node].unhealthy_at > BINDING_RETURNS_AFTER;
-        if path.end != End::Pod(home.pod) && is_up && self.must_forward(service) && !self.has_split() {
-            let details =
-                format!("service {service}, protocol {protocol}, pod {} on {}: {path}", home.pod, node_name(node));
-            self.violate(Oracle::BindingLost, details);
-        }
-    }
-
-    /// Whether a UDP flow or an affinity that begins now is promised to stay on its pod. One that begins while two nodes
-    /// are unreachable may move once.
-    pub(crate) fn promises_binding(&self) -> bool {
-        let nodes = self.observations.nodes.iter();
-        nodes.filter(|node| self.now - node.unhealthy_at <= BINDING_RETURNS_AFTER).count() < 2
-    }
-
     /// Whether the recovery times of all faults have passed, and nothing prevents the nodes from forwarding a Service.
-    fn must_forward(&self, service: usize) -> bool {
+    pub(super) fn must_forward(&self, service: usize) -> bool {
         let has_agent = |node: NodeId| self.is_reachable(node) && self.observations.nodes[node].has_agent;
         self.now >= self.observations.recovered_at
             && !self.faults.any(|fault| matches!(fault, Fault::Loss(..) | Fault::FilterEtherType))
@@ -84,18 +68,18 @@ impl World {
 
     /// Whether every reachable node has had time to apply the Service's current endpoints. A node without an agent or
     /// without a working watch forwards by the endpoints that it last saw.
-    fn are_endpoints_known(&self, service: usize) -> bool {
+    pub(super) fn are_endpoints_known(&self, service: usize) -> bool {
         let (changed_at, version) = self.kubernetes.services[service].changed;
         let knows = |node: NodeId| {
             self.nodes[node].endpoints_version >= version
-                && self.now - self.observations.nodes[node].endpoints.1 > ENDPOINTS_DELAY
+                && self.now - self.nodes[node].endpoints_received_at > ENDPOINTS_DELAY
         };
         self.now - changed_at > ENDPOINTS_DELAY
             && (0..self.nodes.len()).all(|node| !self.is_reachable(node) || knows(node))
     }
 
-    /// Whether any split leaves a way to serve new flows: there is only one, the nodes on both sides have an agent, and so
-    /// does a third node.
+    /// Whether new flows can be served despite network partitions: either there is no partition, or only one pair of
+    /// nodes is partitioned, and both of them and a healthy third node run an agent.
     fn has_relay(&self) -> bool {
         let splits = self.faults.0.iter().filter(|fault| matches!(fault, Fault::Split(..) | Fault::OneWay(..)));
         let has_agent = |node: NodeId| self.observations.nodes[node].has_agent;
@@ -109,9 +93,25 @@ impl World {
         }
     }
 
-    /// Whether a segment that no pod knows must be reset by now: the only faults are power losses long enough ago.
+    /// Whether a split may block a packet of an existing flow. It may if it separates two nodes that take part in the
+    /// search, which are the entry node and the nodes that have had a pod of the Service. It also may if a node has no
+    /// agent, because that node takes the view of both sides in turn.
+    pub(super) fn is_split_in_way(&self, service: usize, path: &Path) -> bool {
+        let has_pod = |node| self.kubernetes.pods.iter().any(|pod| pod.service == service && pod.node == node);
+        let takes_part = |node| path.nodes.first().is_none_or(|entry| *entry == node) || has_pod(node);
+        let lacks_agent = |node: NodeId| !self.observations.nodes[node].has_agent;
+        self.faults.any(|fault| match fault {
+            Fault::Split(a, b) | Fault::OneWay(a, b) => {
+                takes_part(a) && takes_part(b) || (0..self.nodes.len()).any(lacks_agent)
+            }
+            _ => false,
+        })
+    }
+
+    /// Whether a TCP segment of a lost connection must be answered with RST by now. This requires that the only active
+    /// faults are power losses, and that the nodes have had time to detect them.
     fn must_reset(&self, service: usize) -> bool {
-        let is_old = |node: NodeId| self.now - self.observations.nodes[node].healthy_at >= RESET_AFTER_POWER_LOSS;
+        let is_old = |node: NodeId| self.now - self.nodes[node].clock_offset >= RESET_AFTER_POWER_LOSS;
         let is_blocking = |fault| match fault {
             Fault::PowerLoss(node) | Fault::StopAgent(node) => {
                 !is_old(node) || !self.faults.has(Fault::PowerLoss(node))
@@ -120,6 +120,8 @@ impl World {
         };
         let changed_at = self.observations.changed_at.max(self.kubernetes.services[service].changed.0);
         !self.faults.any(is_blocking)
+            // Without probes, no node becomes Down unless an operator confirms it.
+            && (!self.schedule.keyless || self.faults.0.is_empty())
             && self.now - changed_at >= RESET_AFTER_CHANGE
             && self.must_forward(service)
             && self.has_ready_pod(service, |node| self.is_reachable(node))

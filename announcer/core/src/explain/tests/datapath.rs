@@ -47,7 +47,7 @@ fn trace_results_determine_verdict_and_reason() {
 }
 
 #[test]
-fn trace_result_is_derived_from_datapath_outcome_and_output_frame() {
+fn packet_trace_identifies_next_node_pod_or_drop_reason() {
     let state = working();
     let mut frame = vec![0; 54];
     (frame[12], frame[14]) = (8, 0x45);

@@ -35,7 +35,7 @@ fn maglev_table_size_grows_with_node_count() {
 }
 
 #[test]
-fn maglev_table_shrinks_only_when_node_count_falls_to_half_of_threshold() {
+fn maglev_table_size_shrinks_with_hysteresis() {
     // Size 4,093 is selected for 11 or more nodes, and is kept down to 6 nodes.
     assert_eq!([10, 6, 5].map(|nodes| rows_for(nodes, 4_093)), [4_093, 4_093, 1_021]);
     // Size 1,021 is selected for 3 or more nodes, and is kept at 2 nodes.
@@ -71,7 +71,7 @@ fn proportional_weights_are_equal_after_normalization() {
 }
 
 #[test]
-fn weight_decrease_is_not_treated_as_endpoint_addition() {
+fn weight_comparison_distinguishes_added_endpoints_from_moved_or_removed_ones() {
     let before: Weights = [("a", 1), ("b", 2)].into_iter().collect();
     let more: Weights = [("a", 1), ("b", 3), ("c", 1)].into_iter().collect();
     let moved: Weights = [("a", 2), ("b", 1)].into_iter().collect();
@@ -125,4 +125,30 @@ proptest! {
             prop_assert_eq!(moved, collateral(after, &before, rows, &changed));
         }
     }
+}
+
+#[test]
+fn fallback_node_order_is_consistent_across_maglev_tables() {
+    let rows_of = |nodes: u16| -> Vec<Vec<u16>> {
+        let weights: Weights = (0..nodes).map(|node| (format!("n{node:02}"), 1 + u32::from(node))).collect();
+        fallbacks(&weights).chunks(FALLBACKS as usize).map(|row| row.iter().flatten().copied().collect()).collect()
+    };
+    let (three, eight) = (rows_of(3), rows_of(8));
+    assert_eq!(three.len(), FALLBACK_ROWS as usize);
+    for (three, eight) in three.iter().zip(&eight) {
+        assert!(eight.len() == 8 && (0..8).all(|node| eight.contains(&node)), "{eight:?}");
+        assert!(eight.iter().filter(|node| **node < 3).eq(three), "{three:?}, {eight:?}");
+    }
+    for node in 0..3 {
+        let first = three.iter().filter(|row| row[0] == node).count();
+        assert!((5..=16).contains(&first), "n{node} is first in {first} rows");
+    }
+    assert!(rows_of(20).iter().all(|row| row.len() == 8));
+}
+
+#[test]
+fn node_ranks_and_fallback_order_are_stable_across_releases() {
+    let weights: Weights = [("n1", 1), ("n2", 1), ("n3", 1)].into_iter().collect();
+    let first: Vec<u16> = fallbacks(&weights).into_iter().step_by(FALLBACKS as usize).flatten().take(8).collect();
+    assert_eq!((rank("n1"), first), (17_708_300_346_417_107_204, vec![1, 2, 0, 1, 0, 0, 0, 2]));
 }

@@ -1,8 +1,7 @@
 use std::collections::BTreeMap;
 
 use announcer_ebpf::{
-    abi::{self, NO_NODE, ServiceEntry, UDP_TIMEOUT_MS, ticks_of_ms},
-    handover::owners,
+    abi::{UDP_TIMEOUT_MS, ticks_of_ms},
     hash::row,
 };
 use proptest::prelude::*;
@@ -99,7 +98,7 @@ fn reused_maglev_table_becomes_newest_and_is_not_duplicated() {
 }
 
 #[test]
-fn proportional_weight_change_keeps_maglev_table() {
+fn scaling_all_node_weights_equally_keeps_maglev_table() {
     let mut history = History::default();
     step(&mut history, &weights(&[("n1", 1), ("n2", 1)]), at(0));
     assert_eq!(step(&mut history, &weights(&[("n1", 3), ("n2", 3)]), at(1)), Step::default());
@@ -108,7 +107,7 @@ fn proportional_weight_change_keeps_maglev_table() {
 }
 
 #[test]
-fn endpoint_addition_is_deferred_while_table_history_is_full_and_in_use() {
+fn new_endpoint_waits_while_all_stored_maglev_tables_still_have_flows() {
     let mut history = history_of(16);
     let Table::Computed { weights: now, .. } = history.newest.clone() else { panic!("expected a computed table") };
     let more: Weights = now.iter().map(|(name, w)| (name.clone(), w)).chain([("n77".into(), 5)]).collect();
@@ -139,12 +138,22 @@ fn endpoint_removal_evicts_least_used_maglev_table_and_counts_lost_flows() {
 }
 
 #[test]
-fn unused_maglev_tables_are_dropped_once_flow_counts_are_complete() {
+fn old_maglev_table_is_dropped_once_all_nodes_report_no_flows() {
     let mut history = history_of(3);
     let Table::Computed { weights: now, .. } = history.newest.clone() else { panic!("expected a computed table") };
     assert_eq!(step_with_flows(&mut history, &now, at(0), &[0, 1, 0], false), Step::default());
     assert!(step_with_flows(&mut history, &now, at(0), &[0, 1, 0], true).changed);
     assert_eq!(history.earlier.len(), 1);
+}
+
+#[test]
+fn only_adding_maglev_table_restarts_grace_period() {
+    let mut history = History::default();
+    step(&mut history, &weights(&[("n1", 1)]), at(1));
+    step(&mut history, &weights(&[("n2", 1)]), at(2));
+    assert!(step_with_flows(&mut history, &weights(&[("n2", 1)]), at(3), &[0], true).changed);
+    assert!(step(&mut history, &Weights::default(), at(4)).changed);
+    assert_eq!(history.added, ticks(at(2)));
 }
 
 #[test]
@@ -178,27 +187,14 @@ impl Simulation {
         self.pods.iter().map(|(node, pods)| (node.to_string(), *pods)).collect()
     }
 
-    /// Returns the possible backend nodes that the datapath would try for the flow hash `hash`.
+    /// Returns a flow's primaries, newest first.
     fn owners(&self, hash: u32) -> Vec<u8> {
-        let mut slots = Vec::<u16>::new();
-        let mut write_table = |table: &Table| {
+        let primary = |table: &Table| {
             let Table::Computed { weights, rows } = table else { panic!("expected a computed table") };
-            let names: Vec<u16> = weights.iter().map(|(name, _)| name.parse().unwrap()).collect();
-            if *rows < 2 {
-                return TableRef { base: names.first().copied().unwrap_or(NO_NODE).into(), rows: *rows };
-            }
-            let base = slots.len() as u32;
-            slots.extend(maglev::table(weights, *rows).into_iter().map(|owner| names[usize::from(owner)]));
-            TableRef { base, rows: *rows }
+            let node = *maglev::table(weights, *rows).get(row(hash, *rows) as usize)?;
+            weights.iter().nth(node.into())?.0.parse().ok()
         };
-        let mut entry = ServiceEntry { newest: write_table(&self.history.newest), ..ServiceEntry::default() };
-        for (at, earlier) in self.history.earlier.iter().enumerate() {
-            entry.earlier[at] =
-                abi::EarlierTable { table: write_table(&earlier.table), superseded: earlier.superseded };
-        }
-        entry.earlier_len = self.history.earlier.len() as u16;
-        let found = owners(&entry, hash, |slot| slots[slot as usize], |node| u64::from(node != NO_NODE));
-        (0..found.len()).map(|position| found.get(position) as u8).collect()
+        self.history.tables().filter_map(primary).collect()
     }
 
     fn settle(&mut self) -> Step {

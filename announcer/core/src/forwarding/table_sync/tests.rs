@@ -25,7 +25,7 @@ fn weights(of: &[(&str, u32)]) -> Weights {
 #[derive(Default)]
 struct Node {
     history: History,
-    flows_by_table: BTreeMap<Table, u64>,
+    flows: FlowCounts,
     fingerprints: TableFingerprints,
     /// Number of ready pods on each node, as known to this node.
     pods: BTreeMap<u8, u32>,
@@ -58,7 +58,7 @@ impl Cluster {
 
     fn published(&mut self) -> BTreeMap<NodeName, Arc<NodeTables>> {
         let published = |node: &mut Node| {
-            Arc::new(NodeTables::of([(HTTP, &node.history, &node.flows_by_table)].into_iter(), &mut node.fingerprints))
+            Arc::new(NodeTables::of([(HTTP, &node.history, &node.flows)].into_iter(), &mut node.fingerprints))
         };
         self.nodes.iter_mut().map(|(name, node)| (name.clone(), published(node))).collect()
     }
@@ -67,10 +67,10 @@ impl Cluster {
     /// history.
     fn plan(&mut self) {
         for (name, node) in &mut self.nodes {
-            node.flows_by_table = node.history.earlier.iter().map(|earlier| (earlier.table.clone(), 0)).collect();
+            node.flows.by_table = node.history.earlier.iter().map(|earlier| (earlier.table.clone(), 0)).collect();
             for (hash, _) in self.flows.iter().filter(|(_, on)| on == name) {
                 let leading = node.history.tables().find(|table| owner(table, *hash).as_ref() == Some(name)).cloned();
-                leading.and_then(|table| node.flows_by_table.get_mut(&table)).into_iter().for_each(|flows| *flows += 1);
+                leading.and_then(|table| node.flows.by_table.get_mut(&table)).into_iter().for_each(|flows| *flows += 1);
             }
         }
         let lists = self.published();
@@ -80,7 +80,7 @@ impl Cluster {
             let others = all.iter().filter(|name| *name != me).cloned().collect();
             let view = view_of_peers(&lists, me, &others).remove(&HTTP).unwrap_or_default();
             node.history.merge_peers(&view, now);
-            let flows = view.flows_needing(&node.history, &node.flows_by_table, now);
+            let flows = view.flows_needing(&node.history, &node.flows, now);
             let weights: Weights = node.pods.iter().map(|(node, pods)| (name(*node), *pods)).collect();
             node.history.advance(&Inputs {
                 weights: &weights,
@@ -119,13 +119,19 @@ impl Cluster {
         self.flows.retain(|(_, on)| pods.keys().any(|node| name(*node) == *on));
     }
 
+    /// Returns the distinct histories. Previous tables are sorted, because their order does not matter.
     fn histories(&self) -> BTreeSet<Vec<Table>> {
-        self.nodes.values().map(|node| node.history.tables().cloned().collect()).collect()
+        let sorted = |node: &Node| {
+            let mut tables: Vec<Table> = node.history.tables().cloned().collect();
+            tables[1..].sort();
+            tables
+        };
+        self.nodes.values().map(sorted).collect()
     }
 }
 
 #[test]
-fn idle_service_converges_to_single_maglev_table_and_stops_publishing_it() {
+fn old_maglev_tables_are_discarded_when_service_has_no_flows() {
     let mut cluster = Cluster::new(3);
     for pods in [1, 2, 3, 2] {
         cluster.pods = (0..pods).map(|node| (node, 1)).collect();
@@ -184,7 +190,7 @@ fn restarted_node_adopts_maglev_tables_and_table_size_from_peers() {
 }
 
 #[test]
-fn table_histories_converge_when_nodes_miss_short_lived_endpoints() {
+fn nodes_agree_on_maglev_tables_despite_missing_short_lived_endpoints() {
     let mut cluster = Cluster::new(4);
     let known = |pods: &[u8]| pods.iter().map(|node| (*node, 1)).collect::<BTreeMap<_, _>>();
     for (node, pods) in [("n2", &[0][..]), ("n3", &[0][..])] {
@@ -197,6 +203,29 @@ fn table_histories_converge_when_nodes_miss_short_lived_endpoints() {
     cluster.update_all();
     cluster.pass(60);
     assert_eq!(cluster.histories(), [vec![Table::default()]].into());
+}
+
+#[test]
+fn maglev_history_digest_ignores_order_of_previous_tables() {
+    let digest = |nodes: &[u8]| {
+        let table = |node: &u8| Table::single(name(*node));
+        let earlier = nodes[1..].iter().map(|node| EarlierTable { table: table(node), superseded: 0 }).collect();
+        let history = History::adopted(table(&nodes[0]), earlier, 0);
+        NodeTables::of([(HTTP, &history, &FlowCounts::default())].into_iter(), &mut TableFingerprints::default()).digest
+    };
+    assert_eq!(digest(&[0, 1, 2]), digest(&[0, 2, 1]));
+    assert!([&[1, 0, 2][..], &[0, 1], &[0, 1, 3]].iter().all(|other| digest(other) != digest(&[0, 1, 2])));
+}
+
+#[test]
+fn fallback_node_reports_its_flows_to_peers() {
+    let mut cluster = Cluster::new(2);
+    cluster.pods = [(0, 1), (1, 1)].into();
+    cluster.update_all();
+    cluster.pass(2);
+    assert!(view_of_peers(&cluster.published(), "n0", &[name(1)].into()).is_empty());
+    cluster.nodes.get_mut("n1").unwrap().flows.displaced = 3;
+    assert_eq!(view_of_peers(&cluster.published(), "n0", &[name(1)].into())[&HTTP].displaced_on, [name(1)]);
 }
 
 #[test]

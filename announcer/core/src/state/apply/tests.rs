@@ -4,7 +4,7 @@ use super::*;
 use crate::{
     names,
     state::{
-        AllocatorLease, AttachMode, Ingress, Link, Mac, Pool, PoolCounts, Protocol, Service, VipLease,
+        AllocatorLease, AttachMode, Ingress, Link, Mac, NodeReport, Pool, PoolCounts, Protocol, Service, VipLease,
         liveness::HEARTBEAT_TIMEOUT,
     },
 };
@@ -65,7 +65,7 @@ fn endpoint_slices_merge_without_duplicates_in_any_order() {
 }
 
 #[test]
-fn endpoint_loss_is_flagged_only_on_removal_or_lost_readiness() {
+fn only_removed_or_newly_unready_endpoints_count_as_endpoint_loss() {
     let mut state = ClusterState::new("n1");
     assert!(!apply_slice(&mut state, "a", slice("web", &[endpoint(1, true)])).loss);
     let gain = apply_slice(&mut state, "a", slice("web", &[endpoint(1, true), endpoint(2, false)]));
@@ -183,11 +183,12 @@ fn leases_are_removed_by_delete_and_by_relist() {
     heartbeat(&mut state, "n2", "1", at(0));
     let change = state.apply(StateEvent::Leases(WatchUpdate::Replace(Vec::new())), at(0));
     assert!(change.vip_leases && change.heartbeats && change.loss && !change.own_heartbeat_lost);
+    assert!(state.vip_leases.is_empty() && state.heartbeats["n2"].deleted_at.is_some());
     assert_eq!(state.apply(StateEvent::Leases(WatchUpdate::Delete("unknown".to_owned())), at(0)), ChangeSet::default());
 }
 
 #[test]
-fn heartbeat_renewal_is_reported_as_change_only_after_missed_heartbeats() {
+fn routine_heartbeat_renewal_is_not_a_state_change() {
     let mut state = ClusterState::new("n1");
     assert!(heartbeat(&mut state, "n2", "1", at(0)).heartbeats);
     assert!(!heartbeat(&mut state, "n2", "2", at(10)).heartbeats);
@@ -199,7 +200,7 @@ fn heartbeat_renewal_is_reported_as_change_only_after_missed_heartbeats() {
 }
 
 #[test]
-fn watch_outage_restarts_heartbeat_timeout_for_live_nodes_only() {
+fn api_watch_outage_does_not_make_live_nodes_appear_dead() {
     let mut state = ClusterState::new("n1");
     for node in ["n1", "n2", "n3"] {
         heartbeat(&mut state, node, "1", at(0));

@@ -9,9 +9,8 @@ use std::{
 
 use announcer_ebpf::abi::{
     Addr, AffinityEntry, BloomFilter, ENDPOINT_PRESENT, EndpointEntry, FlowEntry, FlowKey, FlowTableKey, LinkEntry,
-    MAX_ENDPOINTS, MAX_LINKS, MAX_NODES, NO_NODE, NODE_PRESENT, NodeEntry, PeerEntry, PeerKey, Runtime,
-    SERVICE_SOURCE_RANGES, ServiceEntry, ServiceKey, SourceEntry, TableRef, Ticks, VipEntry, addr_bit, hash_addr,
-    ticks_of_ms,
+    MAX_ENDPOINTS, MAX_LINKS, MAX_NODES, NO_NODE, NodeEntry, PeerEntry, PeerKey, Runtime, SERVICE_SOURCE_RANGES,
+    ServiceEntry, ServiceKey, SourceEntry, TableRef, Ticks, VipEntry, addr_bit, hash_addr, ticks_of_ms,
 };
 use ipnet::IpNet;
 
@@ -74,8 +73,9 @@ impl Kernel {
     }
 
     fn named_slots(entry: &ServiceEntry) -> impl Iterator<Item = u32> {
-        let tables = Self::tables(entry).chain([entry.local_endpoints]).filter(|table| table.rows > 1);
-        tables.flat_map(|table| table.base..table.base + table.rows)
+        let tables = Self::tables(entry).map(|table| (table, table.slots_with_fallbacks()));
+        let tables = tables.chain([(entry.local_endpoints, entry.local_endpoints.rows)]);
+        tables.filter(|(table, _)| table.rows > 1).flat_map(|(table, slots)| table.base..table.base + slots)
     }
 
     /// Asserts that no Service entry has a dangling reference.
@@ -83,7 +83,7 @@ impl Kernel {
         let present = |node: u16| {
             (0..MAX_LINKS).any(|link| {
                 let entry = self.nodes.get(&(link * MAX_NODES + u32::from(node)));
-                entry.is_some_and(|entry| entry.flags & NODE_PRESENT != 0)
+                entry.is_some_and(|entry| entry.rank != 0)
             })
         };
         for (key, entry) in &self.services {
@@ -200,6 +200,10 @@ impl Store for Fake {
 
     fn set_node(&mut self, position: u32, entry: &NodeEntry) -> Result<(), Error> {
         self.write(|kernel| _ = kernel.nodes.insert(position, *entry))
+    }
+
+    fn node(&self, position: u32) -> NodeEntry {
+        self.0.borrow().nodes.get(&position).copied().unwrap_or_default()
     }
 
     fn set_peer(&mut self, key: &PeerKey, entry: &PeerEntry) -> Result<(), Error> {

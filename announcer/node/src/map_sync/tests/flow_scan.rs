@@ -8,7 +8,7 @@ use announcer_ebpf::{
 use super::*;
 
 #[test]
-fn flow_with_unvalidated_rst_still_counts_toward_previous_maglev_table() {
+fn flow_with_possibly_spoofed_rst_keeps_old_maglev_table_in_use() {
     let mut agent = Agent::new();
     agent.apply(&plan(&[Pods(80, 1, 1)]));
     let key = FlowKey {
@@ -35,7 +35,7 @@ fn flow_with_unvalidated_rst_still_counts_toward_previous_maglev_table() {
     let owner = agent.map_sync.store.slot(newest.base + announcer_ebpf::hash::row(hash, newest.rows)).unwrap();
     let service = &agent.map_sync.services[&services::key(&frontend(80))];
     assert_ne!(u32::from(owner), agent.fake.0.borrow().runtime.own_node, "the flow's row has not moved");
-    assert_eq!(service.flows_by_table.values().copied().collect::<Vec<_>>(), [1]);
+    assert_eq!(service.flows.by_table.values().copied().collect::<Vec<_>>(), [1]);
 }
 
 #[test]
@@ -68,7 +68,7 @@ fn scan_removes_expired_flows() {
 }
 
 #[test]
-fn flow_with_unvalidated_rst_is_kept_until_flow_table_is_half_full() {
+fn flow_with_possibly_spoofed_rst_is_kept_until_table_is_half_full() {
     let mut agent = Agent::new();
     agent.apply(&plan(&[Pods(80, 1, 1)]));
     let generation = agent.fake.0.borrow().endpoints[&0].generation;
@@ -85,7 +85,7 @@ fn flow_with_unvalidated_rst_is_kept_until_flow_table_is_half_full() {
 }
 
 #[test]
-fn shared_ports_map_entry_is_cleared_after_last_flow_expires() {
+fn source_port_reuse_record_is_deleted_after_last_flow_expires() {
     let mut agent = Agent::new();
     agent.apply(&plan(&[Pods(80, 1, 1)]));
     let generation = agent.fake.0.borrow().endpoints[&0].generation;
@@ -104,7 +104,7 @@ fn shared_ports_map_entry_is_cleared_after_last_flow_expires() {
 }
 
 #[test]
-fn single_datagram_affinity_entries_expire_early_when_map_is_half_full() {
+fn session_affinity_of_one_time_udp_clients_expires_early_under_map_pressure() {
     let mut agent = Agent::new();
     agent.apply(&plan(&[Pods(80, 1, 1)]));
     let generation = agent.fake.0.borrow().endpoints[&0].generation;

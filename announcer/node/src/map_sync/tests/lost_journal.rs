@@ -8,7 +8,7 @@ fn restart_without_journal(agent: &mut Agent) {
 }
 
 #[test]
-fn interface_keeps_its_flags_while_new_programs_load() {
+fn interface_flags_survive_agent_restart_without_index_file() {
     for mode in [AttachMode::Native, AttachMode::Generic, AttachMode::Tcx] {
         let mut agent = Agent::new();
         agent.map_sync.set_attached("eth0", mode).unwrap();
@@ -22,7 +22,7 @@ fn interface_keeps_its_flags_while_new_programs_load() {
 }
 
 #[test]
-fn endpoints_and_routed_nodes_keep_their_indices() {
+fn endpoint_and_node_map_indices_survive_loss_of_index_file() {
     let mut agent = Agent::new();
     // A first pod that is gone leaves indices that a new allocation would not reproduce.
     agent.apply(&plan(&[Pods(79, 1, 1)]));

@@ -1,6 +1,7 @@
 mod fake;
 mod flow_scan;
 mod lost_journal;
+mod node_states;
 mod plans;
 mod source_ranges;
 mod sources;
@@ -14,8 +15,8 @@ use announcer_core::{
 use announcer_ebpf::{
     abi::{
         self, Addr, ENDPOINT_PRESENT, ENDPOINT_READY, ENDPOINT_SERVICE, FlowEntry, FlowKey, FlowTableKey, LinkEntry,
-        MAX_NODES, NODE_ALIVE, NODE_SELF, SERVICE_SOURCE_RANGES, ServiceEntry, TableRef, UDP_TIMEOUT_MS, VipEntry,
-        ticks_of_ms,
+        MAX_NODES, NODE_DOWN, NODE_SELF, NODE_UP, SERVICE_SOURCE_RANGES, ServiceEntry, TableRef, UDP_TIMEOUT_MS,
+        VipEntry, ticks_of_ms,
     },
     hash::hash_flow,
 };
@@ -125,7 +126,7 @@ fn apply_programs_service_vip_nodes_and_endpoints() {
     assert!(kernel.sees(VIP));
     assert_eq!(kernel.vips[&VIP.into()].1.leader_links, 1);
     let own = &kernel.nodes[&kernel.runtime.own_node];
-    assert_eq!((own.flags & NODE_SELF, own.flags & NODE_ALIVE), (NODE_SELF, NODE_ALIVE));
+    assert_eq!((own.flags & NODE_SELF, own.flags & NODE_UP), (NODE_SELF, NODE_UP));
     assert_eq!(kernel.runtime.flow_hash_key, flow_key("cluster"));
     assert_eq!(kernel.peers.len(), 3, "all nodes but this one");
 }
@@ -152,7 +153,7 @@ fn restarted_agent_adopts_maps_without_writes() {
 }
 
 #[test]
-fn maglev_tables_and_node_entries_survive_deletion_of_journal_file() {
+fn forwarding_survives_agent_restart_without_saved_index_file() {
     let mut agent = Agent::new();
     let plan = plan(&[Pods(80, 1, 2), Pods(80, 2, 1), Pods(80, 4, 1)]);
     agent.apply(&plan);
@@ -162,13 +163,13 @@ fn maglev_tables_and_node_entries_survive_deletion_of_journal_file() {
     agent.restart();
     agent.settle(&plan);
     let after = agent.entry(80);
-    assert_eq!(agent.fake.0.borrow().nodes.clone().into_iter().collect::<Vec<_>>(), nodes, "recognized by their MACs");
+    assert_eq!(agent.fake.0.borrow().nodes.clone().into_iter().collect::<Vec<_>>(), nodes, "recognized by their ranks");
     assert_eq!(agent.rows(after.newest), agent.rows(before.newest));
     assert_eq!(after.earlier[0].table, before.newest, "the table that was there is kept for its flows");
 }
 
 #[test]
-fn removed_endpoint_index_is_reused_with_new_generation() {
+fn reused_endpoint_slot_gets_new_generation_number() {
     let mut agent = Agent::new();
     agent.apply(&plan(&[Pods(80, 1, 2)]));
     let first = agent.fake.0.borrow().endpoints[&1];
@@ -241,15 +242,16 @@ fn deleted_node_index_is_freed_once_no_table_uses_it() {
     without.nodes.remove("n4");
     agent.apply(&without);
     assert_eq!(agent.map_sync.nodes.index("n4"), Some(index), "the history still has a table with it");
-    assert_eq!(agent.fake.0.borrow().nodes[&u32::from(index)].flags, 0);
+    assert_eq!(agent.fake.0.borrow().nodes[&u32::from(index)].flags, NODE_DOWN);
     let mut nothing = plan(&[Gone]);
     nothing.nodes.remove("n4");
     agent.apply(&nothing);
     assert_eq!(agent.map_sync.nodes.index("n4"), None);
+    assert_eq!(agent.fake.0.borrow().nodes[&u32::from(index)].rank, 0);
 }
 
 #[test]
-fn agent_does_not_reclaim_yielded_vip_with_lower_election_term() {
+fn agent_needs_higher_election_term_to_take_vip_back_from_peer() {
     let mut agent = Agent::new();
     let mut plan = plan(&[Pods(80, 1, 1)]);
     agent.apply(&plan);
@@ -290,7 +292,7 @@ fn externally_modified_vip_is_detected_and_rewritten() {
 }
 
 #[test]
-fn identical_source_ranges_share_one_group_that_is_freed_when_unused() {
+fn services_with_identical_source_ranges_share_bpf_map_entries() {
     let mut agent = Agent::new();
     let mut plan = plan(&[Pods(80, 1, 1), Pods(81, 1, 1), Pods(82, 1, 1)]);
     let mut restrict = |port: u16, ranges: &[&str]| {
@@ -331,7 +333,7 @@ fn new_services_are_rejected_when_maglev_slots_are_exhausted() {
         (1..=100).flat_map(|port| [Pods(port, 1, 1), Pods(port, 2, port.into()), Pods(port, 3, 1)]).collect();
     let applied = agent.apply(&plan(&all));
     let served = agent.fake.0.borrow().services.len();
-    assert!((50..70).contains(&served), "{served} tables of 1,021 fit");
+    assert!((45..55).contains(&served), "{served} tables of 1,021 rows and their fallbacks fit");
     assert_eq!(applied.refused.len(), 100 - served);
     let refused = applied.refused.first().unwrap().to_string();
     assert!(refused.contains("shop/web-") && refused.contains("65536"), "{refused}");
@@ -423,7 +425,7 @@ proptest! {
 }
 
 #[test]
-fn test_plan_helper_weights_nodes_by_pod_count() {
+fn test_fixture_weights_nodes_by_pod_count() {
     let plan = plan(&[Pods(80, 1, 2)]);
     let weights: Weights = [("n1", 2)].into_iter().collect();
     assert_eq!(plan.services[&frontend(80)].weights, weights);

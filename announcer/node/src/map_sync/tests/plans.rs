@@ -44,7 +44,15 @@ pub(super) fn plan(changes: &[Change]) -> Forwarding {
         let links = BTreeMap::from([("eth0".to_owned(), Reach { mac, address, remote: false })]);
         let name = NodeName::from(format!("n{n}"));
         plan.sources.insert(address.into(), Source { kind: SourceKind::Node, node: Some(name.clone()) });
-        plan.nodes.insert(name, ForwardingNode { me: n == 1, alive: true, takes_v6_by_udp: true, links });
+        plan.nodes.insert(
+            name,
+            ForwardingNode {
+                me: n == 1,
+                state: Some(announcer_core::state::NodeState::Up),
+                takes_v6_by_udp: true,
+                links,
+            },
+        );
     }
     if !pods.is_empty() {
         plan.vips.insert(VIP, Vip { leader_links: ["eth0".to_owned()].into(), term: 3, ..Vip::default() });

@@ -19,7 +19,7 @@ fn is_router(agent: &Agent) -> bool {
 }
 
 #[test]
-fn bfd_router_evicts_pod_entry_from_full_sources_map() {
+fn bfd_peer_address_displaces_pod_address_when_source_ip_map_is_full() {
     let (mut agent, mut full) = (Agent::new(), plan(&[]));
     let pod = |n: u32| {
         (IpAddr::from(Ipv4Addr::from_bits(0xAC14_0000 + n)).into(), Source { kind: SourceKind::Pod, node: None })
@@ -32,7 +32,7 @@ fn bfd_router_evicts_pod_entry_from_full_sources_map() {
 }
 
 #[test]
-fn restarted_agent_keeps_bfd_router_until_bgp_resources_are_synced() {
+fn restarted_agent_keeps_bfd_peer_until_bgp_resources_are_synced() {
     let mut agent = Agent::new();
     agent.apply(&with_router_as(plan(&[]), SourceKind::Router));
     agent.restart();

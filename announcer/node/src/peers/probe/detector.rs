@@ -18,16 +18,19 @@ use super::{
     frames::{self, Frame, FrameKind},
     kernel_probe,
     outbox::{Outbox, Outgoing},
-    peer::{PeerPath, ProbePhase, ProbedPeer, Segments},
+    path::ProbePhase,
+    peer::{ProbedPeer, Segments},
     segment::Segment,
     targets::{OwnPort, ProbeTargets},
-    timing::{AGENT_ABSENT_AFTER, DEBOUNCE, FORGET_AFTER, KERNEL_LISTEN, STALL_THRESHOLD},
+    timing::{DEBOUNCE, FORGET_AFTER, KERNEL_LISTEN, STALL_THRESHOLD, Timing},
     watch_ring,
     yield_requests::YieldRequests,
 };
 
+/// One node's failure detector.
 #[derive(Debug)]
 pub struct FailureDetector {
+    timing: Timing,
     targets: ProbeTargets,
     /// The detector's clock, which is paused while this thread is stalled.
     now: Moment,
@@ -54,8 +57,9 @@ pub struct FailureDetector {
 
 impl FailureDetector {
     /// Creates a detector without targets. `nonce` is a random initial probe nonce.
-    pub fn new(nonce: u64) -> Self {
+    pub fn new(nonce: u64, timing: Timing) -> Self {
         Self {
+            timing,
             targets: ProbeTargets::default(),
             now: Moment::default(),
             stalled: Duration::ZERO,
@@ -87,10 +91,11 @@ impl FailureDetector {
         self.now = self.now.max(Moment(adjusted.0.saturating_sub(delay)));
     }
 
+    /// Replaces the targets. A peer keeps its verdict if its address changes, and stays dead if it is removed briefly.
     pub fn set_targets(&mut self, targets: ProbeTargets) {
         let Some(key) = targets.keys.into_iter().find(|key| *key != [0; 2]) else {
             let (reported, nonce) = (std::mem::take(&mut self.reported), self.outbox.next_nonce());
-            *self = Self { now: self.now, stalled: self.stalled, reported, ..Self::new(nonce) };
+            *self = Self { now: self.now, stalled: self.stalled, reported, ..Self::new(nonce, self.timing) };
             self.changed = Some(self.now);
             return;
         };
@@ -104,23 +109,27 @@ impl FailureDetector {
             peer.paths.retain(|name, _| segments.contains_key(name));
         }
         for (name, port) in &targets.links {
-            let segment = segments.entry(name.clone()).or_insert_with(|| Segment::new(*port));
+            let segment = segments.entry(name.clone()).or_insert_with(|| Segment::new(*port, self.timing));
             segment.port = *port;
             segment.set_gateways(targets.gateways.get(name));
         }
         self.segments = segments;
         self.nodes_by_mac.clear();
         self.routed_nodes.clear();
+        let have_states_changed = targets.states != self.targets.states;
         let closely_watched = watch_ring::closely_watched(&targets);
         for (node, addresses) in &targets.nodes {
-            let peer = self.peers.entry(node.clone()).or_default();
+            let peer = self.peers.entry(node.clone()).or_insert_with(|| ProbedPeer::new(self.timing));
+            if have_states_changed {
+                peer.states_due_at = self.now;
+            }
             peer.closely_watched = closely_watched.contains(node);
             peer.untargeted_since = None;
             peer.paths.retain(|link, path| addresses.get(link) == Some(&path.address));
             for (link, address) in addresses {
                 let Some(segment) = self.segments.get_mut(link) else { continue };
                 segment.is_routed = address.is_routed;
-                peer.paths.entry(link.clone()).or_insert_with(|| PeerPath::new(*address));
+                peer.add_path(link, *address);
                 if address.is_routed {
                     self.routed_nodes.insert(address.term(), node.clone());
                 } else {
@@ -172,16 +181,16 @@ impl FailureDetector {
         }
         let is_of_trial = message.kind == ALIVE && self.firewall_trials.is_pending(name, message.nonce);
         if is_of_trial && frame.is_signed(&self.targets.keys) {
-            self.firewall_trials.on_answer(name, self.now);
+            self.firewall_trials.on_answer(name, message.nonce, self.now);
             return Some(());
         }
         let peer = self.peers.get_mut(node)?;
         if message.kind != ALIVE || !peer.is_pending(name, message.nonce) || !frame.is_signed(&self.targets.keys) {
             return None;
         }
-        let agent_absent = Duration::from_nanos(u64::from(message.silence) << TICK_SHIFT) >= AGENT_ABSENT_AFTER;
+        let agent_silence = Duration::from_nanos(u64::from(message.silence) << TICK_SHIFT);
         let before = peer.health;
-        segment.on_answer(peer.on_answer(name, message.nonce, agent_absent, self.now)?);
+        segment.on_answer(peer.on_answer(name, message.nonce, agent_silence, self.now)?);
         if peer.health.liveness == Liveness::Alive && before.liveness != Liveness::Alive {
             self.yield_requests.on_peer_back(node, self.now);
             if before.liveness == Liveness::Dead && peer.closely_watched && !watch_ring::is_full_mesh(&self.targets) {
@@ -211,8 +220,8 @@ impl FailureDetector {
         let is_gateway = segment.on_kernel_answer(address, from);
         let node = self.nodes_by_mac.get(name).and_then(|nodes_by_mac| nodes_by_mac.get(&from));
         let peer = node.and_then(|node| self.peers.get_mut(node));
-        let peer = peer.filter(|peer| peer.paths.get(name).is_some_and(|path| path.address.ip == address));
-        if let Some(sent_at) = peer.and_then(|peer| peer.on_kernel_answer(name)) {
+        let path = peer.and_then(|peer| peer.paths.get_mut(name)).filter(|path| path.address.ip == address);
+        if let Some(sent_at) = path.and_then(|path| path.on_kernel_answer()) {
             segment.on_answer(sent_at);
             return Some(());
         }
@@ -227,7 +236,7 @@ impl FailureDetector {
         let mut urgent = false;
         for (node, peer) in &mut self.peers {
             let before = peer.health;
-            peer.update(&self.segments, now);
+            peer.update(&self.segments, now, self.stalled);
             if peer.health != before {
                 self.changed.get_or_insert(now);
                 urgent |= peer.health.liveness == Liveness::Dead;
@@ -247,6 +256,7 @@ impl FailureDetector {
         let mut no_later_than = |at: Option<Moment>| next = next.into_iter().chain(at).min();
         for peer in self.peers.values_mut() {
             no_later_than(peer.send_probes(&mut self.segments, now, &mut self.outbox));
+            no_later_than(peer.send_states(&self.targets.states, &self.segments, now, &mut self.outbox));
         }
         self.yield_requests.tick(now, |vip, takeover| {
             let (name, transport) = self.peers.get(&takeover.from)?.best_path(now)?;

@@ -9,6 +9,10 @@
 //! 3. A SYN to a Service: the firewall allows that port.
 //! 4. The ACK that a client would send after a SYN-ACK that came through another node.
 //! 5. A SYN with another host's source address.
+//!
+//! Packet loss must not look like a filter. From step 2 on, except for the SYN, each retransmission is therefore sent
+//! together with a *control*: a probe over UDP. A step fails only if many controls are answered and its own packets
+//! are not.
 
 use std::{
     collections::BTreeMap,
@@ -36,6 +40,13 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Time to wait for a reply before retransmitting, up to `MAX_ATTEMPTS` transmissions in total.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(100);
 const MAX_ATTEMPTS: usize = 3;
+/// Number of answered controls after which a step counts as filtered. At any rate of random loss, that happens to an
+/// unfiltered step with a probability below 2^-12, and a second trial must confirm it.
+const REQUIRED_CONTROLS: usize = 12;
+/// Retransmission interval of a step with controls, which is inconclusive after `MAX_CONTROLLED_ATTEMPTS`
+/// transmissions.
+const CONTROL_INTERVAL: Duration = Duration::from_millis(20);
+const MAX_CONTROLLED_ATTEMPTS: usize = 64;
 /// Maximum number of Services with filtered ports to try at the short retry interval.
 const MAX_FAST_RETRIES: usize = 16;
 /// Hold-down time: the firewall is considered disabled only after no filtering has been detected for this long.
@@ -52,6 +63,13 @@ enum Step {
     SpoofedSyn,
 }
 
+impl Step {
+    /// Whether a missing reply in this step would enable tunnels, so that control probes must rule out packet loss.
+    fn needs_controls(self) -> bool {
+        matches!(self, Self::InFrame | Self::Ack | Self::SpoofedSyn)
+    }
+}
+
 #[derive(Debug)]
 struct Trial {
     link: String,
@@ -65,6 +83,9 @@ struct Trial {
     step: Step,
     /// The nonces of the packets sent in the current step of the firewall test.
     nonces: Vec<u64>,
+    /// The nonces of the current step's unanswered control probes, which distinguish packet loss from a firewall.
+    controls: Vec<u64>,
+    answered_controls: usize,
     sent_at: Moment,
 }
 
@@ -100,12 +121,12 @@ impl FirewallTrials {
 
     pub(super) fn is_pending(&self, link: &str, nonce: u64) -> bool {
         let trial = self.links.get(link).and_then(|trials| trials.trial.as_ref());
-        trial.is_some_and(|trial| trial.nonces.contains(&nonce))
+        trial.is_some_and(|trial| trial.nonces.contains(&nonce) || trial.controls.contains(&nonce))
     }
 
     /// Handles a reply to the current step of the firewall trial on interface `link`.
-    pub(super) fn on_answer(&mut self, link: &str, now: Moment) {
-        self.links.get_mut(link).into_iter().for_each(|trials| trials.on_answer(now));
+    pub(super) fn on_answer(&mut self, link: &str, nonce: u64, now: Moment) {
+        self.links.get_mut(link).into_iter().for_each(|trials| trials.on_answer(nonce, now));
     }
 
     /// Sends the firewall trial packets that are due, and returns the next deadline.
@@ -131,8 +152,13 @@ impl LinkTrials {
         self.found.refuses() && now.since(self.refused_at) < HOLD_DOWN
     }
 
-    fn on_answer(&mut self, now: Moment) {
+    fn on_answer(&mut self, nonce: u64, now: Moment) {
         let Some(trial) = &mut self.trial else { return };
+        if trial.controls.contains(&nonce) {
+            trial.controls.retain(|control| *control != nonce);
+            trial.answered_controls += 1;
+            return;
+        }
         let next = match trial.step {
             Step::InUdp => {
                 self.unreached_since = None;
@@ -147,7 +173,7 @@ impl LinkTrials {
                 None
             }
         };
-        trial.nonces.clear();
+        (trial.nonces, trial.controls, trial.answered_controls) = (Vec::new(), Vec::new(), 0);
         match next {
             Some(step) => trial.step = step,
             None => self.finish(None, now),
@@ -168,21 +194,31 @@ impl LinkTrials {
             self.trial = Some(self.start(targets, on, now, outbox.next_nonce())?);
         }
         let trial = self.trial.as_mut()?;
-        let is_awaited = !trial.nonces.is_empty() && now.since(trial.sent_at) < REPLY_TIMEOUT;
-        let is_refused = !is_awaited && trial.nonces.len() >= MAX_ATTEMPTS;
-        if is_refused && trial.step == Step::InUdp {
+        if !trial.nonces.is_empty() && now < trial.deadline() {
+            return Some(trial.deadline());
+        }
+        let step = trial.step;
+        let is_refused = if step.needs_controls() {
+            trial.answered_controls >= REQUIRED_CONTROLS
+        } else {
+            trial.nonces.len() >= MAX_ATTEMPTS
+        };
+        if is_refused && step == Step::InUdp {
             (trial.step, trial.nonces) = (Step::InFrameAlone, Vec::new());
-        } else if is_refused || trial.step == Step::Syn && trial.service.is_none() {
-            let step = trial.step;
+        } else if is_refused || step == Step::Syn && trial.service.is_none() {
             self.finish(Some(step), now);
             return Some(self.next_at);
+        } else if trial.nonces.len() >= MAX_CONTROLLED_ATTEMPTS {
+            (self.trial, self.next_at) = (None, Moment(now.0 + RETRY_INTERVAL));
+            return Some(self.next_at);
         }
-        if !is_awaited {
-            let transport = trial.transport()?;
-            trial.nonces.push(outbox.send_probe(&trial.link, &trial.port, &trial.peer, transport));
-            trial.sent_at = now;
+        let transport = trial.transport()?;
+        trial.nonces.push(outbox.send_probe(&trial.link, &trial.port, &trial.peer, transport));
+        if trial.step.needs_controls() && trial.nonces.len() > 1 {
+            trial.controls.push(outbox.send_probe(&trial.link, &trial.port, &trial.peer, Transport::Udp));
         }
-        Some(Moment(trial.sent_at.0 + REPLY_TIMEOUT))
+        trial.sent_at = now;
+        Some(trial.deadline())
     }
 
     fn start(
@@ -211,6 +247,8 @@ impl LinkTrials {
             service,
             step: Step::InUdp,
             nonces: Vec::new(),
+            controls: Vec::new(),
+            answered_controls: 0,
             sent_at: Moment::default(),
         })
     }
@@ -269,6 +307,12 @@ impl LinkTrials {
 }
 
 impl Trial {
+    /// Returns when the latest transmission times out.
+    fn deadline(&self) -> Moment {
+        let is_repeating = self.step.needs_controls() && self.nonces.len() > 1;
+        Moment(self.sent_at.0 + if is_repeating { CONTROL_INTERVAL } else { REPLY_TIMEOUT })
+    }
+
     /// Returns how this step's packet is sent, or `None` if the step cannot run.
     fn transport(&self) -> Option<Transport> {
         let segment = |client, flags| Some(Transport::Segment(ClientSegment { client, service: self.service?, flags }));
@@ -304,175 +348,4 @@ fn v4(ip: IpAddr) -> Option<Ipv4Addr> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::peers::probe::{
-        frames,
-        outbox::Outgoing,
-        simulation::{LINK, SECOND_LINK, targets},
-    };
-
-    /// The kinds of traffic that a simulated firewall between two nodes allows.
-    #[derive(Clone, Copy)]
-    struct Firewall {
-        udp: bool,
-        frames: bool,
-        port: bool,
-        connections: bool,
-        sources: bool,
-    }
-
-    const OPEN: Firewall = Firewall { udp: true, frames: true, port: true, connections: true, sources: true };
-
-    impl Firewall {
-        fn passes(self, frame: &[u8]) -> bool {
-            match (frame[12], frame[23]) {
-                (8, 17) => self.udp,
-                (8, 6) => {
-                    let (is_syn, is_own) = (frame[47] == SYN, frame[26..30] == [10, 0, 0, 0]);
-                    self.port && (is_syn || self.connections) && (is_own || self.sources)
-                }
-                _ => self.frames,
-            }
-        }
-    }
-
-    struct Simulation {
-        trials: FirewallTrials,
-        /// The hypervisor firewall state last reported to the agent.
-        reported: HypervisorFirewall,
-        outbox: Outbox,
-        /// All frames sent so far.
-        sent: Vec<Outgoing>,
-        now: Moment,
-    }
-
-    impl Simulation {
-        fn new() -> Self {
-            let mut outbox = Outbox::new(0);
-            (outbox.key, outbox.tunnel_port) = ([1, 2], 7_962);
-            let now = Moment(Duration::from_secs(100));
-            Self {
-                trials: FirewallTrials::default(),
-                reported: HypervisorFirewall::Unknown,
-                outbox,
-                sent: Vec::new(),
-                now,
-            }
-        }
-
-        fn on(&mut self, seconds: u64, firewall: Firewall) -> HypervisorFirewall {
-            self.on_links(seconds, &[(LINK, firewall)])
-        }
-
-        /// Runs firewall trials for `seconds`, with one interface per entry of `firewalls`. Returns the detected
-        /// firewall state.
-        fn on_links(&mut self, seconds: u64, firewalls: &[(&str, Firewall)]) -> HypervisorFirewall {
-            let services = vec!["10.0.1.1:80".parse().unwrap()];
-            let mut targets = ProbeTargets { services, tunnel_port: 7_962, ..targets(0, 3) };
-            let port = targets.links[LINK];
-            targets.links = firewalls.iter().map(|(link, _)| ((*link).to_owned(), port)).collect();
-            for links in targets.nodes.values_mut() {
-                let address = links[LINK];
-                *links = firewalls.iter().map(|(link, _)| ((*link).to_owned(), address)).collect();
-            }
-            let end = Moment(self.now.0 + Duration::from_secs(seconds));
-            while self.now < end {
-                let first = self.outbox.next_nonce();
-                self.trials.tick(&targets, self.now, &mut self.outbox);
-                for (nonce, sent) in (first..).zip(std::mem::take(&mut self.outbox.frames)) {
-                    let (link, firewall) = firewalls.iter().find(|(link, _)| *link == sent.link).unwrap();
-                    if firewall.passes(&sent.frame) {
-                        assert!(self.trials.is_pending(link, nonce));
-                        self.trials.on_answer(link, self.now);
-                    }
-                    self.sent.push(sent);
-                }
-                self.reported = self.trials.take_changed_result().unwrap_or(self.reported);
-                self.now.0 += Duration::from_millis(10);
-            }
-            self.reported
-        }
-    }
-
-    #[test]
-    fn firewall_status_is_set_within_seconds_and_cleared_within_one_minute() {
-        for (firewall, expected) in [
-            (OPEN, HypervisorFirewall::Open),
-            (Firewall { udp: false, ..OPEN }, HypervisorFirewall::Unknown),
-            (Firewall { udp: false, frames: false, ..OPEN }, HypervisorFirewall::Unknown),
-            (Firewall { port: false, ..OPEN }, HypervisorFirewall::Unknown),
-            (Firewall { frames: false, ..OPEN }, HypervisorFirewall::EtherTypes),
-            (Firewall { connections: false, ..OPEN }, HypervisorFirewall::Connections),
-            (Firewall { sources: false, ..OPEN }, HypervisorFirewall::Sources),
-            (Firewall { connections: false, sources: false, ..OPEN }, HypervisorFirewall::Connections),
-        ] {
-            let mut simulation = Simulation::new();
-            assert_eq!(simulation.on(3, firewall), expected);
-            if expected.refuses() {
-                assert_eq!(simulation.on(20, OPEN), expected, "the result is held down in case the filtering returns");
-                assert_eq!(simulation.on(25, OPEN), HypervisorFirewall::Open);
-                assert_eq!(simulation.on(12, firewall), expected);
-            }
-        }
-    }
-
-    #[test]
-    fn newly_enabled_firewall_is_detected_within_four_seconds() {
-        let mut simulation = Simulation::new();
-        for seconds in 11..40 {
-            assert_eq!(simulation.on(seconds, OPEN), HypervisorFirewall::Open);
-            assert_eq!(simulation.on(4, Firewall { connections: false, ..OPEN }), HypervisorFirewall::Connections);
-            simulation.on(40, OPEN);
-        }
-    }
-
-    #[test]
-    fn spoofed_source_probes_are_rate_limited() {
-        let mut simulation = Simulation::new();
-        simulation.on(100, OPEN);
-        let is_foreign = |sent: &&Outgoing| sent.frame[23] == 6 && sent.frame[26..30] != [10, 0, 0, 0];
-        assert!((9..=11).contains(&simulation.sent.iter().filter(is_foreign).count()));
-    }
-
-    #[test]
-    fn single_failed_firewall_check_is_not_reported() {
-        let mut simulation = Simulation::new();
-        assert_eq!(simulation.on(1, Firewall { connections: false, ..OPEN }), HypervisorFirewall::Unknown);
-        assert_eq!(simulation.on(5, OPEN), HypervisorFirewall::Open);
-    }
-
-    #[test]
-    fn tunnels_are_disabled_when_udp_is_blocked() {
-        let mut simulation = Simulation::new();
-        assert_eq!(simulation.on(3, Firewall { connections: false, ..OPEN }), HypervisorFirewall::Connections);
-        assert_eq!(simulation.on(20, Firewall { udp: false, frames: false, ..OPEN }), HypervisorFirewall::Connections);
-        assert_eq!(simulation.on(40, Firewall { udp: false, ..OPEN }), HypervisorFirewall::Tunnels);
-        assert_eq!(simulation.on(4, Firewall { port: false, ..OPEN }), HypervisorFirewall::Open);
-        assert_eq!(simulation.on(4, Firewall { connections: false, ..OPEN }), HypervisorFirewall::Connections);
-    }
-
-    #[test]
-    fn firewall_on_any_one_interface_is_detected() {
-        let refusing = Firewall { connections: false, ..OPEN };
-        for firewalls in [[(LINK, OPEN), (SECOND_LINK, refusing)], [(LINK, refusing), (SECOND_LINK, OPEN)]] {
-            let mut simulation = Simulation::new();
-            assert_eq!(simulation.on_links(3, &firewalls), HypervisorFirewall::Connections);
-            assert_eq!(simulation.on_links(60, &firewalls), HypervisorFirewall::Connections);
-            assert_eq!(simulation.on_links(45, &[(LINK, OPEN), (SECOND_LINK, OPEN)]), HypervisorFirewall::Open);
-        }
-    }
-
-    #[test]
-    fn firewall_detection_skips_unresponsive_neighbour() {
-        let (mut trials, mut outbox) = (FirewallTrials::default(), Simulation::new().outbox);
-        let mut probed = Vec::new();
-        let targets = ProbeTargets { tunnel_port: 7_962, ..targets(1, 4) };
-        for tenths in 0..30 {
-            trials.tick(&targets, Moment(Duration::from_millis(100 * tenths)), &mut outbox);
-            probed.extend(outbox.frames.drain(..).filter_map(|sent| frames::mac(&sent.frame)));
-        }
-        probed.dedup();
-        assert_eq!(probed.iter().map(|mac| mac.0[5]).collect::<Vec<_>>(), [2, 3, 0]);
-    }
-}
+mod tests;

@@ -1,23 +1,36 @@
 //! The failure detector, which probes other nodes' datapaths. The datapath replies without involving any process, so a
-//! reply proves that its BPF programs, maps and interface work. A node failure is detected in 120 to 170 ms.
+//! reply proves that its BPF programs, maps and interface work. By default, a failure is detected in 125 to 175 ms.
 //!
-//! Missing replies alone prove nothing. A peer is declared dead only if its kernel does not answer either, and a
-//! witness (another peer or a gateway that answers) shows that the local interface works. Without a witness, this node
-//! may be the isolated one. If the kernel answers, the datapath is detached or the LAN filters its frames. In both
-//! cases the peer's liveness is unknown, and its heartbeat Lease decides. The kernel is probed with ARP or Neighbor
-//! Solicitations; if the local interface has no address of that family, an unresponsive datapath and a witness suffice.
+//! Missing replies alone prove nothing, because this node may be the isolated one. A *witness* (another peer, a gateway
+//! or the peer's own kernel that answers) must show that the local interface works.
+//!
+//! | From | To | When |
+//! | --- | --- | --- |
+//! | Unknown | Alive | The datapath replies. |
+//! | Unknown, Alive | Dead | Probes are lost for the detection time, with a witness. |
+//! | Alive | Unknown | Probes are lost for longer, without a witness; or there is no path to the peer. |
+//! | Dead | Alive | The datapath replies twice in a row, or more often after flapping. |
+//! | Dead | Unknown | A routed peer replies, but later than the probe timeout. |
+//!
+//! The kernel of a silent peer is probed with ARP or Neighbor Solicitations. If it answers, either the datapath is
+//! detached or the LAN filters its frames. The verdict then has the flag `may_be_filtered`, and the peer's heartbeat
+//! Lease decides. The flag is also set if the kernel cannot be probed.
 //!
 //! A peer on another segment is probed over UDP if both nodes have IPv4 addresses. Its kernel is not probed, and only
 //! other routed peers are witnesses. If its round-trip time exceeds the probe timeout, its Lease decides.
 //!
-//! All decisions are made in the pure `detector`, which evaluates each `peer` from its `pending` probes on each
-//! interface (`segment`). `yield_requests` notifies former leaders of a takeover.
+//! The detector also informs other datapaths. Probes to a peer that is not alive carry the flag `NOT_UP`, and a
+//! datapath whose agent is not running receives the state of every node.
+//!
+//! All decisions are made in the pure `detector`, which evaluates each `peer` from the `pending` probes on its `path`
+//! through each interface (`segment`). `yield_requests` notifies former leaders of a takeover.
 
 mod detector;
 mod firewall_trial;
 pub mod frames;
 pub mod kernel_probe;
 mod outbox;
+mod path;
 mod peer;
 mod pending;
 #[cfg(test)]
@@ -25,9 +38,13 @@ mod scale_tests;
 mod segment;
 #[cfg(test)]
 mod simulation;
+#[cfg(test)]
+mod state_tests;
 mod target_plan;
 mod targets;
-pub mod timing;
+mod timing;
+#[cfg(test)]
+mod timing_tests;
 #[cfg(test)]
 mod verdict_tests;
 mod watch_ring;
@@ -37,4 +54,5 @@ pub use self::{
     detector::FailureDetector,
     outbox::Outgoing,
     targets::{OwnPort, PeerAddress, ProbeTargets, Takeover},
+    timing::Timing,
 };

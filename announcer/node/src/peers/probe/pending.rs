@@ -6,14 +6,15 @@ use announcer_core::state::Moment;
 
 use super::{
     segment::Segment,
-    timing::{DEAD_AFTER, DEAD_MISSED, PROBE_TIMEOUT},
+    timing::{DEAD_MISSED, Timing},
 };
 
 /// Maximum number of pending probes. Replies to older ones are ignored.
 const MAX_PENDING: usize = 32;
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct PendingProbes {
+    timing: Timing,
     /// The nonce and send time of each unanswered probe, oldest first.
     pending: VecDeque<(u64, Moment)>,
     /// When the first unanswered probe was sent, even if it is no longer in `pending`.
@@ -23,6 +24,10 @@ pub(super) struct PendingProbes {
 }
 
 impl PendingProbes {
+    pub(super) fn new(timing: Timing) -> Self {
+        Self { timing, pending: VecDeque::new(), unanswered_since: Moment::default(), last_sent_at: None }
+    }
+
     pub(super) fn add(&mut self, nonce: u64, now: Moment) {
         if self.pending.is_empty() {
             self.unanswered_since = now;
@@ -63,9 +68,12 @@ impl PendingProbes {
         self.pending.is_empty()
     }
 
-    /// Returns the send times of the probes that got no reply within [`PROBE_TIMEOUT`].
+    /// Returns the send times of the probes that got no reply within the probe timeout.
     pub(super) fn missed(&self, now: Moment) -> impl Iterator<Item = Moment> {
-        self.pending.iter().map(|(_, sent_at)| *sent_at).take_while(move |sent_at| now.since(*sent_at) >= PROBE_TIMEOUT)
+        self.pending
+            .iter()
+            .map(|(_, sent_at)| *sent_at)
+            .take_while(move |sent_at| now.since(*sent_at) >= self.timing.probe_timeout)
     }
 
     /// Counts the missed probes that were sent while the interface was known to work.
@@ -78,9 +86,17 @@ impl PendingProbes {
         self.missed(now).next().map(|_| self.unanswered_since)
     }
 
+    /// Returns when the probes will have been lost for the detection time, or `None` if the probe that shows this has
+    /// not been sent yet.
+    pub(super) fn deadline(&self) -> Option<Moment> {
+        let is_last = |sent_at: &Moment| sent_at.since(self.unanswered_since) >= self.timing.detection_time;
+        let sent_at = self.pending.iter().map(|(_, sent_at)| *sent_at).find(is_last)?;
+        Some(Moment(sent_at.0 + self.timing.last_probe_timeout()))
+    }
+
     /// Whether enough probes were missed, for long enough, to declare the peer dead.
     pub(super) fn has_timed_out(&self, now: Moment) -> bool {
-        self.missed(now).count() >= DEAD_MISSED && now.since(self.unanswered_since) >= DEAD_AFTER
+        self.missed(now).count() >= DEAD_MISSED && self.deadline().is_some_and(|deadline| deadline <= now)
     }
 }
 
@@ -96,7 +112,7 @@ mod tests {
 
     #[test]
     fn reply_clears_matching_and_earlier_probes_and_duplicates_are_ignored() {
-        let mut probes = PendingProbes::default();
+        let mut probes = PendingProbes::new(Timing::default());
         (1..=4).for_each(|nonce| probes.add(nonce, at(20 * nonce)));
         assert_eq!(probes.missed(at(80)).count(), 3);
         assert_eq!(probes.on_answer(9), None);
@@ -108,7 +124,7 @@ mod tests {
 
     #[test]
     fn silence_is_measured_from_first_unanswered_probe() {
-        let mut probes = PendingProbes::default();
+        let mut probes = PendingProbes::new(Timing::default());
         (0..200).for_each(|nonce| probes.add(nonce, at(20 * nonce)));
         assert_eq!(probes.silent_since(at(4_000)), Some(at(0)));
         assert!(probes.has_timed_out(at(4_000)) && !probes.is_pending(0) && probes.is_pending(199));

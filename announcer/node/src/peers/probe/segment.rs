@@ -9,17 +9,18 @@ use super::{
     kernel_probe::{self, KernelProbe},
     outbox::Outbox,
     targets::OwnPort,
-    timing::{KERNEL_INTERVAL, WITNESS_GAP},
+    timing::Timing,
 };
 
 #[derive(Debug)]
 pub(super) struct Segment {
     pub(super) port: OwnPort,
+    timing: Timing,
     /// Whether the peers on this interface are reached through a router.
     pub(super) is_routed: bool,
     gateways: BTreeSet<IpAddr>,
     gateways_probed_at: Option<Moment>,
-    /// The latest period in which consecutive replies were at most [`WITNESS_GAP`] apart, as the send times of its
+    /// The latest period in which consecutive replies were at most the witness gap apart, as the send times of its
     /// first and last probes.
     worked: Option<(Moment, Moment)>,
     /// Whether a peer on this interface may soon be declared dead, so that replies from other peers are needed to show
@@ -31,10 +32,11 @@ pub(super) struct Segment {
 }
 
 impl Segment {
-    pub(super) fn new(port: OwnPort) -> Self {
+    pub(super) fn new(port: OwnPort, timing: Timing) -> Self {
         let gateways = BTreeSet::new();
         Self {
             port,
+            timing,
             is_routed: false,
             gateways,
             gateways_probed_at: None,
@@ -52,7 +54,9 @@ impl Segment {
     /// Records a reply to a probe sent at `sent_at`, which shows that the interface worked in both directions then.
     pub(super) fn on_answer(&mut self, sent_at: Moment) {
         self.worked = match self.worked {
-            Some((from, until)) if sent_at.since(until) <= WITNESS_GAP => Some((from, until.max(sent_at))),
+            Some((from, until)) if sent_at.since(until) <= self.timing.witness_gap() => {
+                Some((from, until.max(sent_at)))
+            }
             _ => Some((sent_at, sent_at)),
         };
     }
@@ -64,7 +68,7 @@ impl Segment {
 
     /// Whether a recent reply shows that the interface works.
     pub(super) fn is_working(&self, now: Moment) -> bool {
-        self.worked.is_some_and(|(_, until)| now.since(until) <= WITNESS_GAP)
+        self.worked.is_some_and(|(_, until)| now.since(until) <= self.timing.witness_gap())
     }
 
     /// Sends an ARP or NDP probe on this interface, whose name is `name`.
@@ -76,7 +80,7 @@ impl Segment {
 
     /// Probes the gateways, unless a recent reply shows that the interface works.
     pub(super) fn probe_gateways(&mut self, name: &str, now: Moment, outbox: &mut Outbox) {
-        let is_recent = |at: Option<Moment>| at.is_some_and(|at| now.since(at) < KERNEL_INTERVAL);
+        let is_recent = |at: Option<Moment>| at.is_some_and(|at| now.since(at) < self.timing.kernel_interval());
         if is_recent(self.gateways_probed_at) || is_recent(self.worked.map(|(_, until)| until)) {
             return;
         }
@@ -108,7 +112,7 @@ mod tests {
     fn interface_is_considered_working_only_while_replies_keep_arriving() {
         let at = |ms| Moment(Duration::from_millis(ms));
         let port = OwnPort { index: 2, mac: Mac([2, 0, 0, 0, 0, 1]), ipv4: None, link_local: None };
-        let mut segment = Segment::new(port);
+        let mut segment = Segment::new(port, Timing::default());
         assert!(!segment.worked_at(at(0)) && !segment.is_working(at(0)));
         [100, 150, 210].into_iter().for_each(|ms| segment.on_answer(at(ms)));
         assert!(

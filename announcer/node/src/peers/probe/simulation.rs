@@ -10,7 +10,7 @@ use std::{
 use announcer_core::state::{DatapathHealth, Liveness, Mac, Moment, NodeName, StateEvent};
 use announcer_ebpf::{
     abi::{TICK_SHIFT, Ticks},
-    packet::liveness::{ALIVE, LivenessMessage, PROBE, TAKEOVER, YIELDED},
+    packet::liveness::{ALIVE, LivenessMessage, PROBE, STATE, YIELDED},
 };
 use rand::{RngExt, SeedableRng, rngs::SmallRng};
 
@@ -18,6 +18,7 @@ use super::{
     detector::FailureDetector,
     frames::{self, FrameKind, mac},
     targets::{OwnPort, PeerAddress, ProbeTargets},
+    timing::Timing,
 };
 
 pub(super) const KEY: [u64; 2] = [0x1111, 0x2222];
@@ -37,6 +38,8 @@ pub(super) struct Machine {
     /// Whether the LAN delivers probes to this node's datapath. `sends_answers` controls the delivery of its replies.
     pub(super) receives_probes: bool,
     pub(super) sends_answers: bool,
+    /// Delay of the frames that this node sends, in addition to the LAN's.
+    pub(super) extra_delay: Duration,
     /// How long the node's agent has been down.
     pub(super) agent_silence: Duration,
     /// The VIPs that this node is the leader for, with their election terms.
@@ -48,6 +51,8 @@ pub(super) struct Machine {
     /// The other nodes' health, as reported to this node's agent.
     pub(super) health: BTreeMap<String, DatapathHealth>,
     pub(super) claims: Vec<(IpAddr, String, u64)>,
+    /// The probes and node states that the node's datapath has accepted, each with the sender's MAC address.
+    pub(super) requests: Vec<(Mac, LivenessMessage)>,
 }
 
 pub(super) struct Lan {
@@ -107,6 +112,7 @@ pub(super) fn targets(n: u16, nodes: u16) -> ProbeTargets {
         nodes: others.map(|other| (name(other), [(LINK.to_owned(), peer_address(other))].into())).collect(),
         gateways: [(LINK.to_owned(), [address(GATEWAY).into()].into())].into(),
         takeovers: BTreeMap::new(),
+        states: BTreeMap::new(),
     }
 }
 
@@ -118,6 +124,12 @@ impl Machine {
 
 impl Lan {
     pub(super) fn new(nodes: u16, seed: u64) -> Self {
+        Self::with_timings(&vec![Timing::default(); nodes.into()], seed)
+    }
+
+    /// Creates a LAN with one node for each of `timings`.
+    pub(super) fn with_timings(timings: &[Timing], seed: u64) -> Self {
+        let nodes = timings.len() as u16;
         let mut lan = Self {
             now: Duration::from_secs(1_000),
             machines: BTreeMap::new(),
@@ -135,13 +147,14 @@ impl Lan {
             // Agents start at different times.
             let stalled_until = lan.now + Duration::from_micros(lan.random.random_range(0..50_000));
             let machine = Machine {
-                detector: FailureDetector::new(u64::from(n) << 32),
+                detector: FailureDetector::new(u64::from(n) << 32, timings[usize::from(n)]),
                 targets: targets(n, nodes),
                 is_on: true,
                 is_connected: true,
                 unplugged_links: BTreeSet::new(),
                 receives_probes: true,
                 sends_answers: true,
+                extra_delay: Duration::ZERO,
                 agent_silence: Duration::ZERO,
                 vips: BTreeMap::new(),
                 stalled_until,
@@ -149,6 +162,7 @@ impl Lan {
                 wakes_at: lan.now,
                 health: BTreeMap::new(),
                 claims: Vec::new(),
+                requests: Vec::new(),
             };
             lan.machines.insert(n, machine);
             lan.change_targets(n, |_| {});
@@ -171,7 +185,11 @@ impl Lan {
     }
 
     pub(super) fn sees(&self, n: u16, other: u16) -> Liveness {
-        self.machines[&n].health.get(&*name(other)).copied().unwrap_or_default().liveness
+        self.health(n, other).liveness
+    }
+
+    pub(super) fn health(&self, n: u16, other: u16) -> DatapathHealth {
+        self.machines[&n].health.get(&*name(other)).copied().unwrap_or_default()
     }
 
     /// Whether all `observers` see all other `nodes` as `liveness`.
@@ -185,8 +203,8 @@ impl Lan {
     pub(super) fn run_until(&mut self, limit: Duration, mut done: impl FnMut(&Self) -> bool) -> Duration {
         let start = self.now;
         while !done(self) {
-            let health: Vec<_> = self.machines.iter().map(|(n, machine)| (n, &machine.health)).take(5).collect();
-            assert!(self.now < start + limit, "not within {limit:?}: {health:?}");
+            let health = || self.machines.iter().map(|(n, machine)| (n, &machine.health)).take(5).collect::<Vec<_>>();
+            assert!(self.now < start + limit, "not within {limit:?}: {:?}", health());
             self.run_for(Duration::from_millis(1));
         }
         self.now - start
@@ -265,7 +283,8 @@ impl Lan {
         let sender = self.machines.get(&from);
         let is_cut = sender.is_some_and(|m| !m.has_link(link));
         if !is_cut && self.random.random_range(0..100) >= self.loss {
-            let arrival = self.now + self.delay + Duration::from_micros(self.random.random_range(30..500));
+            let delay = self.delay + sender.map_or(Duration::ZERO, |m| m.extra_delay);
+            let arrival = self.now + delay + Duration::from_micros(self.random.random_range(30..500));
             self.wire.insert((arrival, self.count), (link, frame));
         }
     }
@@ -287,12 +306,16 @@ impl Lan {
             return;
         };
         let mut message = request.message;
-        if message.kind != PROBE && message.kind != TAKEOVER {
+        if message.kind == ALIVE || message.kind == YIELDED {
             machine.inbox.push((link, frame.to_vec()));
             machine.wakes_at = self.now;
             return;
         }
-        if !machine.receives_probes || !machine.sends_answers || !request.is_signed(&[KEY]) {
+        if !machine.receives_probes || !request.is_signed(&[KEY]) {
+            return;
+        }
+        machine.requests.push((request.from, message));
+        if !machine.sends_answers || message.kind == STATE {
             return;
         }
         message.silence = (machine.agent_silence.as_nanos() >> TICK_SHIFT) as Ticks;

@@ -1,4 +1,4 @@
-//! Derives the prober's targets from the controller's state and forwarding plan.
+//! Derives the failure detector's probe targets from the controller's state and forwarding plan.
 
 use std::{
     collections::BTreeMap,
@@ -17,7 +17,8 @@ use super::{OwnPort, PeerAddress, ProbeTargets};
 const MAX_FIREWALL_TEST_SERVICES: usize = 16;
 
 impl ProbeTargets {
-    /// Returns the targets after the controller's last reconcile. For `keys`, see [`Self::keys`].
+    /// Returns the failure detector's probe targets as of the controller's last reconcile. For `keys`, see
+    /// [`Self::keys`].
     #[must_use]
     pub fn of(controller: &Controller, keys: [[u64; 2]; 2]) -> Self {
         let links = controller.state().links.values().filter(|link| link.up && link.attached.is_some());
@@ -39,6 +40,7 @@ impl ProbeTargets {
             tunnel_port: controller.forwarding().tunnel_port,
             uses_tunnels: controller.forwarding().uses_tunnels,
             nodes,
+            states: Self::states_of(controller.state(), controller.forwarding()),
             gateways: gateways.collect(),
             // A live leader must yield only to a node whose datapath is ready to replace it.
             takeovers: if controller.is_programmed() { controller.takeovers().clone() } else { BTreeMap::new() },
@@ -95,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn firewall_detection_selects_one_service_per_port() {
+    fn firewall_detection_probes_each_port_number_only_once() {
         let frontend = |vip: [u8; 4], port| Frontend { vip: vip.into(), protocol: Protocol::Tcp, port };
         let closed = (1..=100).map(|number| frontend([192, 0, 2, number], 5432));
         let frontends: Vec<Frontend> = closed.chain([frontend([192, 0, 2, 200], 443)]).collect();

@@ -7,7 +7,12 @@ use std::{
 };
 
 pub use announcer_core::controller::Takeover;
-use announcer_core::state::{Mac, NodeName};
+use announcer_core::{
+    forwarding::{Forwarding, ForwardingNode},
+    state::{ClusterState, Mac, NodeName, NodeState},
+};
+
+use crate::peers::addresses::is_reachable;
 
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct ProbeTargets {
@@ -31,6 +36,23 @@ pub struct ProbeTargets {
     /// VIPs that this node has taken over. Yield requests are sent to each VIP's previous leader until it gives up the
     /// VIP.
     pub takeovers: BTreeMap<IpAddr, Takeover>,
+    /// The agent's view of all nodes, including this one, each keyed by one of its addresses. It is sent to datapaths
+    /// whose agent is not running. See [`Self::states_of`].
+    pub states: BTreeMap<IpAddr, NodeState>,
+}
+
+impl ProbeTargets {
+    /// Returns the value of [`Self::states`] for a forwarding plan. A node without a path is identified by an address
+    /// from its report.
+    #[must_use]
+    pub fn states_of(cluster: &ClusterState, plan: &Forwarding) -> BTreeMap<IpAddr, NodeState> {
+        let address = |name: &str, node: &ForwardingNode| {
+            let links = cluster.heartbeats.get(name).into_iter().flat_map(|heartbeat| &heartbeat.report.links);
+            let reported = links.flat_map(|link| &link.addresses).map(|net| net.addr()).filter(|ip| is_reachable(*ip));
+            node.links.values().map(|reach| reach.address).chain(reported).next()
+        };
+        plan.nodes.iter().filter_map(|(name, node)| Some((address(name, node)?, node.state?))).collect()
+    }
 }
 
 impl fmt::Debug for ProbeTargets {
@@ -44,6 +66,7 @@ impl fmt::Debug for ProbeTargets {
             .field("nodes", &self.nodes)
             .field("gateways", &self.gateways)
             .field("takeovers", &self.takeovers)
+            .field("states", &self.states)
             .finish()
     }
 }

@@ -1,77 +1,132 @@
 //! Timers and thresholds of the failure detector.
 //!
-//! A node that crashes just after a reply is probed again after [`CLOSE_INTERVAL`], then every [`PROBE_TIMEOUT`]. It is
-//! declared dead [`DEAD_AFTER`] after the first unanswered probe, which is 120 to 170 ms after the crash.
+//! A node that crashes just after a reply is probed again after the close interval, then at every probe timeout. It is
+//! declared dead when its probes have been lost for the detection time: by default, 125 to 175 ms after the crash.
 
-use std::time::Duration;
+use std::{ops::RangeInclusive, time::Duration};
 
-/// Time after which an unanswered probe counts as missed and the next one is sent. The round-trip time on a LAN is
-/// under 1 ms.
-pub const PROBE_TIMEOUT: Duration = Duration::from_millis(20);
-/// Probe interval for responsive peers that this node monitors closely.
-pub const CLOSE_INTERVAL: Duration = Duration::from_millis(50);
+/// The timers that scale with the failure detection time. They affect only this node's own probes, so nodes with
+/// different values work together.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Timing {
+    /// Minimum time from the first to the last lost probe before a peer is declared dead. A shorter outage is never a
+    /// failure.
+    pub(super) detection_time: Duration,
+    /// Time after which an unanswered probe counts as missed and the next one is sent; 20 ms by default. The round-trip
+    /// time on a LAN is under 1 ms.
+    pub(super) probe_timeout: Duration,
+}
+
+impl Timing {
+    pub const DEFAULT_DETECTION_TIME: Duration = Duration::from_millis(120);
+    /// The valid detection times. Below the minimum, scheduling delays cause false suspicions. Above the maximum,
+    /// probes have little advantage over heartbeat Leases.
+    pub const DETECTION_TIMES: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(10);
+    /// Limits the scaling, so that every closely monitored peer is probed at least once per second.
+    const MAX_PROBE_TIMEOUT: Duration = Duration::from_millis(400);
+
+    /// Derives all timers from the detection time, which must be in [`Self::DETECTION_TIMES`].
+    #[must_use]
+    pub fn new(detection_time: Duration) -> Self {
+        let sixth = Duration::from_micros((detection_time.as_micros() as u64).div_ceil(6));
+        Self { detection_time, probe_timeout: sixth.min(Self::MAX_PROBE_TIMEOUT) }
+    }
+
+    /// Probe interval for responsive peers that this node monitors closely; 50 ms by default.
+    pub(super) fn close_interval(self) -> Duration {
+        self.probe_timeout * 5 / 2
+    }
+
+    /// Probe interval for a peer that stays unresponsive, until [`LONG_SILENCE`]; 200 ms by default.
+    pub(super) fn silent_interval(self) -> Duration {
+        (self.probe_timeout * 10).min(LONG_SILENT_INTERVAL)
+    }
+
+    /// Time to wait for a reply to the probe that ends the detection time; 5 ms by default.
+    pub(super) fn last_probe_timeout(self) -> Duration {
+        self.probe_timeout / 4
+    }
+
+    /// Time after which an unresponsive peer's liveness becomes unknown if there is no witness; 250 ms by default. Its
+    /// heartbeat Lease then determines whether it is alive.
+    pub(super) fn unknown_after(self) -> Duration {
+        self.detection_time + self.probe_timeout * 13 / 2
+    }
+
+    /// Maximum gap between two replies during which the interface counts as working; 60 ms by default.
+    pub(super) fn witness_gap(self) -> Duration {
+        self.probe_timeout * 3
+    }
+
+    /// ARP and NDP probe interval for a suspected peer and for the gateways; 30 ms by default.
+    pub(super) fn kernel_interval(self) -> Duration {
+        self.probe_timeout * 3 / 2
+    }
+}
+
+impl Default for Timing {
+    fn default() -> Self {
+        Self::new(Self::DEFAULT_DETECTION_TIME)
+    }
+}
+
 /// Probe interval for peers that are not closely monitored. A per-peer fraction of `RARE_SPREAD` is added as jitter.
-pub const RARE_INTERVAL: Duration = Duration::from_secs(4);
-pub const RARE_SPREAD: Duration = Duration::from_secs(2);
-/// Minimum time without a reply before a peer is declared dead. It must also have missed `DEAD_MISSED` probes.
-pub const DEAD_AFTER: Duration = Duration::from_millis(120);
-pub const DEAD_MISSED: usize = 5;
+pub(super) const RARE_INTERVAL: Duration = Duration::from_secs(4);
+pub(super) const RARE_SPREAD: Duration = Duration::from_secs(2);
+/// Minimum number of missed probes before a peer is declared dead.
+pub(super) const DEAD_MISSED: usize = 5;
 /// Minimum number of missed probes before a peer is declared dead, counting only those sent while the local interface
 /// was known to work.
-pub const DEAD_WITNESSED: usize = 3;
-/// Time after which the liveness of an unresponsive peer becomes unknown if the peer cannot be declared dead. Its
-/// heartbeat Lease then determines whether it is alive.
-pub const UNKNOWN_AFTER: Duration = Duration::from_millis(250);
-/// Probe interval for a peer that stays unresponsive. The longer intervals apply after [`LONG_SILENCE`].
-pub const SILENT_INTERVAL: Duration = Duration::from_millis(200);
-pub const LONG_SILENT_INTERVAL: Duration = Duration::from_secs(1);
-pub const RARE_LONG_SILENT_INTERVAL: Duration = Duration::from_secs(5);
-pub const LONG_SILENCE: Duration = Duration::from_secs(60);
-/// Maximum gap between two replies during which the interface counts as working.
-pub const WITNESS_GAP: Duration = Duration::from_millis(60);
+pub(super) const DEAD_WITNESSED: usize = 3;
+/// Minimum silence before a routed peer that is not known to be alive is declared dead. Its round-trip time may exceed
+/// the detection time.
+pub(super) const MAX_ROUTED_RTT: Duration = Duration::from_secs(1);
+/// Probe intervals for a peer that has been unresponsive for [`LONG_SILENCE`].
+pub(super) const LONG_SILENT_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const RARE_LONG_SILENT_INTERVAL: Duration = Duration::from_secs(5);
+pub(super) const LONG_SILENCE: Duration = Duration::from_secs(60);
 
 /// Number of missed datapath probes after which the peer's kernel is also probed with ARP or NDP.
-pub const KERNEL_PROBE_AFTER: usize = 2;
-/// ARP and NDP probe interval for an unresponsive peer and for the gateways. `SLOW_KERNEL_INTERVAL` applies once the
-/// peer's probing phase is `Settled`.
-pub const KERNEL_INTERVAL: Duration = Duration::from_millis(30);
-pub const SLOW_KERNEL_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const KERNEL_PROBE_AFTER: usize = 2;
+/// ARP and NDP probe interval once the peer's probing phase is `Settled`.
+pub(super) const SLOW_KERNEL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the ARP and NDP sockets stay open after the last kernel probe.
-pub const KERNEL_LISTEN: Duration = Duration::from_secs(5);
-/// Number of missed ARP or NDP probes after which a peer's kernel counts as dead. Only probes sent while the local
-/// interface was known to work count. `KERNEL_MISSED_AFTER_ANSWER` applies if the kernel has replied since the peer's
-/// datapath stopped replying.
-pub const KERNEL_MISSED: usize = 2;
-pub const KERNEL_MISSED_AFTER_ANSWER: usize = 5;
+pub(super) const KERNEL_LISTEN: Duration = Duration::from_secs(5);
+/// Number of missed ARP or NDP probes after which a peer's kernel no longer counts as answering. Only probes sent while
+/// the local interface was known to work count.
+pub(super) const KERNEL_MISSED: usize = 8;
 
 /// Number of consecutive replies needed to declare a dead peer alive again. The number doubles each time the peer fails
 /// again within [`FLAP_WINDOW`].
-pub const RECOVERY_ANSWERS: u32 = 2;
-pub const MAX_RECOVERY_ANSWERS: u32 = 64;
-pub const FLAP_WINDOW: Duration = Duration::from_secs(10);
-/// Time after which a routed peer's liveness reverts from dead to unknown, so that its heartbeat Lease determines it.
-/// If the node is really down, the Lease has expired by then; if a new firewall merely blocks the probes, it has not.
-pub const ROUTED_DEATH_LASTS: Duration = Duration::from_secs(40);
+pub(super) const RECOVERY_ANSWERS: u32 = 2;
+pub(super) const MAX_RECOVERY_ANSWERS: u32 = 64;
+pub(super) const FLAP_WINDOW: Duration = Duration::from_secs(10);
+/// Probe interval for a dead peer that has started to reply.
+pub(super) const RECOVERY_INTERVAL: Duration = Duration::from_millis(20);
+/// Age of a peer agent's timestamp from which this node sends node states to the peer's datapath.
+pub(super) const SEND_STATES_AFTER: Duration = Duration::from_millis(1_500);
+/// Interval at which unchanged node states are sent again, because they are not acknowledged.
+pub(super) const STATES_INTERVAL: Duration = Duration::from_secs(1);
 /// A peer's agent is considered down if it has not updated its datapath for this long.
-pub const AGENT_ABSENT_AFTER: Duration = Duration::from_secs(30);
+pub(super) const AGENT_ABSENT_AFTER: Duration = Duration::from_secs(30);
 /// How long to keep the state of a peer that was removed from the probe targets, in case its link is only briefly down.
-pub const FORGET_AFTER: Duration = Duration::from_secs(600);
+pub(super) const FORGET_AFTER: Duration = Duration::from_secs(600);
 
 /// Wakeup delay above which the prober is considered stalled. Shorter delays are normal on a busy node, and harmless
 /// because received frames are processed before the timers.
-pub const STALL_THRESHOLD: Duration = Duration::from_millis(10);
+pub(super) const STALL_THRESHOLD: Duration = Duration::from_millis(10);
 /// Debounce time for health changes. A failure is published immediately.
-pub const DEBOUNCE: Duration = Duration::from_millis(10);
+pub(super) const DEBOUNCE: Duration = Duration::from_millis(10);
 
 /// Maximum cluster size in which every node monitors all others closely.
-pub const FULL_MESH_NODES: usize = 16;
+pub(super) const FULL_MESH_NODES: usize = 16;
 /// Number of ring successors that each node monitors closely in clusters too large for a full mesh.
-pub const SUCCESSORS: usize = 8;
+pub(super) const SUCCESSORS: usize = 8;
 /// Number of missed probes after which a peer is reported to other nodes as possibly failed.
-pub const SUSPECT_AFTER: usize = 3;
+pub(super) const SUSPECT_AFTER: usize = 3;
 
 /// Initial and maximum retransmission interval for yield requests. The interval doubles each time.
-pub const YIELD_REQUEST_PAUSE: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
+pub(super) const YIELD_REQUEST_PAUSE: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
 /// Maximum number of yield requests sent per [`BURST`].
-pub const BURST_FRAMES: usize = 50;
-pub const BURST: Duration = Duration::from_millis(1);
+pub(super) const BURST_FRAMES: usize = 50;
+pub(super) const BURST: Duration = Duration::from_millis(1);

@@ -5,18 +5,18 @@ use std::time::Duration;
 use announcer_core::state::{DatapathHealth, Liveness};
 
 use super::{
-    simulation::{KEY, LINK, Lan, SECOND_LINK, address, name, targets},
-    timing::UNKNOWN_AFTER,
+    simulation::{KEY, LINK, Lan, SECOND_LINK, address, name, peer_address, targets},
+    timing::Timing,
 };
 
-const SECOND: Duration = Duration::from_secs(1);
+pub(super) const SECOND: Duration = Duration::from_secs(1);
 
-fn ms(ms: u64) -> Duration {
+pub(super) fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)
 }
 
 /// Creates a simulated LAN on which all nodes have already seen each other as alive.
-fn connected_lan(nodes: u16, seed: u64) -> Lan {
+pub(super) fn connected_lan(nodes: u16, seed: u64) -> Lan {
     let mut lan = Lan::new(nodes, seed);
     let all: Vec<u16> = (0..nodes).collect();
     lan.run_until(SECOND, |lan| lan.all_see(&all, &all, Liveness::Alive));
@@ -50,8 +50,12 @@ fn node_crash_is_detected_within_250_ms() {
     }
 }
 
+fn is_filtered(lan: &Lan, n: u16, other: u16) -> bool {
+    lan.sees(n, other) == Liveness::Dead && lan.health(n, other).may_be_filtered
+}
+
 /// Creates three nodes on separate L2 segments.
-fn routed(delay: Duration) -> Lan {
+pub(super) fn routed(delay: Duration) -> Lan {
     let mut lan = Lan::new(3, 4);
     lan.delay = delay;
     for n in 0..3 {
@@ -82,27 +86,39 @@ fn isolated_node_declares_no_routed_peer_dead() {
 }
 
 #[test]
-fn unresponsive_routed_peer_eventually_falls_back_to_lease() {
+fn unresponsive_routed_peer_is_reported_as_possibly_firewalled() {
     let mut lan = routed(ms(2));
     lan.run_until(SECOND, |lan| lan.all_see(&[0, 1, 2], &[0, 1, 2], Liveness::Alive));
     lan.machine(1).receives_probes = false;
-    lan.run_until(SECOND, |lan| lan.all_see(&[0, 2], &[1], Liveness::Dead));
-    lan.run_until(60 * SECOND, |lan| lan.all_see(&[0, 2], &[1], Liveness::Unknown));
-    lan.run_for(60 * SECOND);
-    assert!(lan.all_see(&[0, 2], &[1], Liveness::Unknown));
-    // The path's latency increases.
+    lan.run_until(SECOND, |lan| is_filtered(lan, 0, 1));
+    lan.run_for(120 * SECOND);
+    assert!(is_filtered(&lan, 0, 1) && is_filtered(&lan, 2, 1));
     lan.machine(1).receives_probes = true;
-    lan.run_until(10 * SECOND, |lan| lan.all_see(&[0, 2], &[1], Liveness::Alive));
-    lan.delay = ms(80);
-    lan.run_for(60 * SECOND);
-    assert!(!lan.all_see(&[0, 2], &[1], Liveness::Dead));
+    lan.run_until(2 * SECOND, |lan| lan.all_see(&[0, 2], &[1], Liveness::Alive));
 }
 
 #[test]
-fn peer_with_rtt_above_probe_timeout_stays_unknown() {
-    let mut lan = routed(ms(15));
-    lan.run_for(10 * SECOND);
-    assert!(lan.all_see(&[0, 1, 2], &[0, 1, 2], Liveness::Unknown) && lan.deaths.is_empty());
+fn peer_with_rtt_above_probe_timeout_stays_unknown_until_it_fails() {
+    for delay in [15, 80, 250] {
+        // Nodes 0 and 2 are close, so each has a witness.
+        let mut lan = routed(ms(1));
+        lan.machine(1).extra_delay = ms(2 * delay);
+        lan.run_for(10 * SECOND);
+        assert!(lan.all_see(&[0, 2], &[1], Liveness::Unknown) && lan.deaths.is_empty(), "{:?}", lan.deaths);
+        lan.machine(1).is_on = false;
+        lan.run_until(2 * SECOND, |lan| lan.all_see(&[0, 2], &[1], Liveness::Dead));
+    }
+}
+
+#[test]
+fn routed_peer_whose_latency_rises_is_dead_only_briefly() {
+    let mut lan = routed(ms(1));
+    lan.run_until(SECOND, |lan| lan.all_see(&[0, 1, 2], &[0, 1, 2], Liveness::Alive));
+    lan.machine(1).extra_delay = ms(160);
+    lan.run_for(SECOND);
+    lan.deaths.clear();
+    lan.run_for(20 * SECOND);
+    assert!(lan.all_see(&[0, 2], &[1], Liveness::Unknown) && lan.deaths.is_empty());
 }
 
 #[test]
@@ -141,12 +157,12 @@ fn isolated_node_declares_no_peer_dead_and_recovers_on_reconnect() {
 }
 
 #[test]
-fn unresponsive_peer_is_not_declared_dead_until_gateway_replies() {
+fn peer_is_declared_dead_only_if_gateway_is_reachable() {
     let mut lan = connected_lan(2, 4);
     lan.has_gateway = false;
     lan.machine(1).is_on = false;
     let took = lan.run_until(SECOND, |lan| lan.sees(0, 1) == Liveness::Unknown);
-    assert!(took > UNKNOWN_AFTER);
+    assert!(took > Timing::default().unknown_after());
     lan.run_for(100 * SECOND);
     assert_eq!((lan.sees(0, 1), lan.deaths.len()), (Liveness::Unknown, 0));
     lan.has_gateway = true;
@@ -154,7 +170,7 @@ fn unresponsive_peer_is_not_declared_dead_until_gateway_replies() {
 }
 
 #[test]
-fn filtered_probes_cause_no_failover() {
+fn peer_answering_arp_but_not_probes_is_reported_as_possibly_firewalled() {
     // The LAN filters probes to one node, its answers, both, probes to all nodes, and answers of all nodes.
     for (nodes, probed, answers) in
         [(1, false, true), (1, true, false), (1, false, false), (3, false, true), (3, true, false)]
@@ -166,35 +182,88 @@ fn filtered_probes_cause_no_failover() {
             }
         };
         change(&mut lan, probed, answers);
-        lan.run_until(SECOND, |lan| lan.all_see(&[1, 2], &[0], Liveness::Unknown));
+        lan.run_until(ms(250), |lan| lan.all_see(&[1, 2], &[0], Liveness::Dead));
+        let verdict = lan.health(1, 0);
+        assert!(verdict.may_be_filtered && verdict.silent_since.is_some());
         lan.run_for(100 * SECOND);
-        assert_eq!(lan.deaths, []);
-        // Its death is still detected, as its kernel falls silent too.
+        assert_eq!(lan.health(1, 0), verdict);
+        // A power loss clears the flag, and a kernel that returns without its datapath sets it again.
         lan.machine(0).is_on = false;
-        lan.run_until(3 * SECOND, |lan| lan.all_see(&[1, 2], &[0], Liveness::Dead));
+        lan.run_until(2 * SECOND, |lan| lan.health(1, 0) == DatapathHealth { may_be_filtered: false, ..verdict });
         lan.machine(0).is_on = true;
+        lan.run_until(2 * SECOND, |lan| lan.health(1, 0) == verdict);
         change(&mut lan, true, true);
         lan.run_until(2 * SECOND, |lan| lan.all_see(&[0, 1, 2], &[0, 1, 2], Liveness::Alive));
     }
 }
 
 #[test]
-fn node_with_filtered_probe_replies_is_not_declared_dead_under_packet_loss() {
+fn peer_stays_marked_as_firewalled_during_network_disruptions() {
     let mut lan = connected_lan(3, 15);
-    lan.loss = 5;
     lan.machine(0).sends_answers = false;
-    lan.run_for(300 * SECOND);
-    assert_eq!(lan.deaths, []);
+    lan.run_until(SECOND, |lan| is_filtered(lan, 1, 0));
+    let stays_filtered = |lan: &mut Lan, time: Duration| {
+        let end = lan.now + time;
+        lan.run_until(time + SECOND, |lan| lan.now >= end || !is_filtered(lan, 1, 0));
+        assert!(is_filtered(lan, 1, 0));
+    };
+    lan.loss = 5;
+    stays_filtered(&mut lan, 100 * SECOND);
+    lan.machine(1).is_connected = false;
+    stays_filtered(&mut lan, 10 * SECOND);
+    lan.machine(1).is_connected = true;
+    lan.change_targets(1, |targets| targets.links.get_mut(LINK).unwrap().index = 9);
+    stays_filtered(&mut lan, 10 * SECOND);
 }
 
 #[test]
-fn peer_that_never_answered_stays_unknown() {
+fn peer_that_never_answered_is_declared_dead_without_failure_timestamp() {
+    for (nodes, is_on) in [(3, false), (2, false), (3, true), (2, true)] {
+        let mut lan = Lan::new(nodes, 6);
+        (lan.machine(1).is_on, lan.machine(1).sends_answers) = (is_on, false);
+        lan.run_until(ms(250), |lan| lan.sees(0, 1) == Liveness::Dead);
+        let expected = DatapathHealth { liveness: Liveness::Dead, may_be_filtered: is_on, ..Default::default() };
+        assert_eq!(lan.health(0, 1), expected);
+    }
+}
+
+#[test]
+fn agent_that_starts_isolated_declares_no_peer_dead() {
     let mut lan = Lan::new(3, 6);
-    lan.machine(2).sends_answers = false;
-    lan.run_for(3 * SECOND);
-    lan.machine(2).is_on = false;
-    lan.run_for(3 * SECOND);
-    assert_eq!((lan.sees(0, 2), lan.sees(0, 1), lan.deaths.len()), (Liveness::Unknown, Liveness::Alive, 0));
+    lan.machine(0).is_connected = false;
+    lan.run_for(10 * SECOND);
+    lan.machine(0).is_connected = true;
+    lan.run_until(SECOND, |lan| lan.all_see(&[0], &[1, 2], Liveness::Alive));
+    assert!(lan.deaths.iter().all(|(_, by, _)| *by != 0), "{:?}", lan.deaths);
+}
+
+#[test]
+fn peer_failure_timestamp_is_correct_after_failure_detector_stalls() {
+    let mut lan = connected_lan(3, 16);
+    lan.machine(0).stalled_until = lan.now + 30 * SECOND;
+    lan.run_for(31 * SECOND);
+    let crashed_at = lan.now;
+    lan.machine(1).is_on = false;
+    lan.run_until(SECOND, |lan| lan.sees(0, 1) == Liveness::Dead);
+    assert!(lan.health(0, 1).silent_since.unwrap().0.abs_diff(crashed_at) < ms(60));
+}
+
+#[test]
+fn peer_keeps_liveness_state_when_its_ip_address_changes() {
+    let mut lan = connected_lan(3, 17);
+    let set_address = |lan: &mut Lan, ip| {
+        let new = super::PeerAddress { ip, ..peer_address(1) };
+        lan.change_targets(0, |targets| _ = targets.nodes.insert(name(1), [(LINK.to_owned(), new)].into()));
+    };
+    set_address(&mut lan, address(77).into());
+    lan.run_for(SECOND);
+    assert_eq!((lan.sees(0, 1), lan.deaths.len()), (Liveness::Alive, 0));
+    lan.machine(1).is_on = false;
+    lan.run_until(SECOND, |lan| lan.sees(0, 1) == Liveness::Dead);
+    let verdict = lan.health(0, 1);
+    set_address(&mut lan, address(1).into());
+    lan.run_for(ms(50));
+    assert_eq!(lan.health(0, 1), verdict);
 }
 
 #[test]
@@ -271,13 +340,17 @@ fn multihomed_peer_is_alive_while_any_interface_answers() {
 }
 
 #[test]
-fn peer_agent_is_marked_absent_after_30_seconds_without_heartbeat() {
+fn peer_agent_is_reported_down_after_30_seconds_without_heartbeat() {
     let mut lan = connected_lan(2, 10);
     let shown = |lan: &Lan| lan.machines[&0].health[&*name(1)];
     for (silence, agent_absent) in [(29, false), (31, true), (3_600, true), (0, false)] {
         lan.machine(1).agent_silence = Duration::from_secs(silence);
         lan.run_for(ms(100));
-        assert_eq!(shown(&lan), DatapathHealth { liveness: Liveness::Alive, agent_absent, silent_since: None });
+        let is_agent_silent = silence > 0;
+        assert_eq!(
+            shown(&lan),
+            DatapathHealth { liveness: Liveness::Alive, agent_absent, is_agent_silent, ..DatapathHealth::default() }
+        );
     }
 }
 
@@ -314,7 +387,7 @@ fn missing_key_disables_probing() {
 }
 
 #[test]
-fn former_leader_yields_its_vips_immediately_after_recovery() {
+fn recovered_former_leader_releases_its_vips_immediately() {
     use super::targets::Takeover;
     let mut lan = connected_lan(3, 13);
     lan.loss = 5;

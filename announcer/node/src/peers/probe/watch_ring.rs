@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn every_node_is_closely_monitored_by_same_number_of_peers() {
+    fn every_node_gets_frequent_liveness_probes_from_equally_many_peers() {
         for (nodes, watchers) in [(3, 2), (16, 15), (17, SUCCESSORS), (200, SUCCESSORS)] {
             let mut watched = BTreeMap::<NodeName, usize>::new();
             for n in 0..nodes {
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn previous_vip_leader_is_monitored_closely() {
+    fn previous_vip_leader_gets_frequent_liveness_probes() {
         let mut targets = targets(0, 100);
         let far = targets.nodes.keys().find(|node| !closely_watched(&targets).contains(*node)).cloned().unwrap();
         targets.takeovers.insert([192, 0, 2, 1].into(), Takeover { from: far.clone(), term: 1 });

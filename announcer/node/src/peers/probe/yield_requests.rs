@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn yield_request_is_retransmitted_with_backoff_until_node_yields() {
+    fn vip_takeover_request_is_retransmitted_with_backoff_until_acknowledged() {
         let mut requests = YieldRequests::default();
         requests.set(&takeovers(1, 3), at(0));
         let (vip, mut sent_at) = ([10, 0, 0, 0].into(), Vec::new());
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn deferred_yield_requests_are_sent_when_previous_leader_recovers() {
+    fn pending_vip_takeover_requests_are_sent_when_old_leader_recovers() {
         let mut requests = YieldRequests::default();
         requests.set(&takeovers(2, 3), at(0));
         requests.tick(at(0), |_, _| None);
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn yield_requests_for_thousands_of_vips_are_paced_in_bursts() {
+    fn takeover_requests_for_thousands_of_vips_are_rate_limited() {
         let mut requests = YieldRequests::default();
         requests.set(&takeovers(5_000, 3), at(0));
         let mut requested = BTreeSet::new();

@@ -75,7 +75,7 @@ fn fields_missing_from_old_map_layout_are_zeroed() {
 }
 
 #[test]
-fn source_offset_locates_field_in_old_map_layout() {
+fn upgrade_finds_field_offset_in_old_map_layout() {
     let own = Layout::own();
     let next = next(&own);
     let conversion = next.conversion(&own, "FlowEntry").unwrap();

@@ -1,0 +1,179 @@
+//! The owners of a flow. They are never collected in a list, which BPF has no room for: each decision needs only a few
+//! minima, and [`OwnerSummary`] computes them in one pass over the tables.
+
+use crate::abi::{MAX_EARLIER_TABLES, NO_NODE, NODE_DOWN, NODE_SELF, NodeEntry, Reachability, ServiceEntry, TableRef};
+
+/// Why a node is an owner of a flow.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Role {
+    /// Whether the table is the Service's newest.
+    pub is_newest: bool,
+    /// Whether the node is the table's primary for the flow, and not one of its fallbacks.
+    pub is_primary: bool,
+}
+
+/// Calls `visit` for the primary and then the fallbacks of each table, newest table first. A node is visited once for
+/// each of its roles. `slot` reads a slot of the arena.
+#[inline(always)]
+pub fn for_each_owner(service: &ServiceEntry, hash: u32, slot: impl Fn(u32) -> u16, mut visit: impl FnMut(u16, Role)) {
+    visit_table(service.newest, true, hash, &slot, &mut visit);
+    // The loop must end by its condition: Linux 6.1 rejects a loop that is entered in its middle.
+    for index in 0..MAX_EARLIER_TABLES {
+        if index >= service.earlier_len as usize {
+            break;
+        }
+        visit_table(service.earlier[index].table, false, hash, &slot, &mut visit);
+    }
+}
+
+#[inline(always)]
+fn visit_table(
+    table: TableRef,
+    is_newest: bool,
+    hash: u32,
+    slot: impl Fn(u32) -> u16,
+    mut visit: impl FnMut(u16, Role),
+) {
+    if table.rows != 0 {
+        visit(table.primary(hash, &slot), Role { is_newest, is_primary: true });
+    }
+    table.for_each_fallback(hash, slot, |node| visit(node, Role { is_newest, is_primary: false }));
+}
+
+/// The healthiest node seen so far. Among nodes in the same state, the first one wins.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[repr(C)]
+pub(super) struct Best {
+    /// [`NO_NODE`] if there is no path to any of the nodes.
+    pub(super) node: u16,
+    pub(super) state: Reachability,
+}
+
+impl Best {
+    const NONE: Self = Self { node: NO_NODE, state: Reachability::NoPath };
+
+    #[inline(always)]
+    fn add(&mut self, node: u16, state: Reachability) {
+        if state < self.state {
+            *self = Self { node, state };
+        }
+    }
+}
+
+/// The node with the lowest rank.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[repr(C)]
+pub(super) struct Lowest {
+    rank: u64,
+    /// [`NO_NODE`] if there is none.
+    pub(super) node: u16,
+}
+
+impl Lowest {
+    const NONE: Self = Self { rank: u64::MAX, node: NO_NODE };
+
+    #[inline(always)]
+    fn add(&mut self, node: u16, rank: u64) {
+        if rank <= self.rank {
+            *self = Self { rank, node };
+        }
+    }
+}
+
+/// The facts about a flow's owners that steering needs. *Other* owners exclude this node and the packet's sender, which
+/// have both had a flow miss.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[repr(C)]
+pub struct OwnerSummary {
+    /// The node rank that the current pass of the flow search has reached, or 0 at the start of a pass.
+    position: u64,
+    sender: u16,
+    /// Whether this node has an endpoint for new flows. If not, it is left out of `newest`.
+    can_accept: bool,
+
+    /// The healthiest of the flow's nodes in the newest Maglev table. If that node responds, it accepts new flows.
+    pub(super) newest: Best,
+    /// The healthiest of the flow's nodes in the earlier Maglev tables.
+    pub(super) earlier: Best,
+    /// The first other owner that answers.
+    pub(super) first_listed: u16,
+    /// The first other owner that is Suspect and has a path.
+    pub(super) suspect: u16,
+    /// Whether another owner is Suspect, with or without a path.
+    pub(super) has_suspect: bool,
+    pub(super) has_suspect_primary: bool,
+    /// Whether this node is the primary in the newest table.
+    pub(super) is_newest_primary: bool,
+    /// The next primary node to search: the lowest-ranked responsive one above `position`.
+    pub(super) next_primary: Lowest,
+    /// The next primary or fallback node to search: the lowest-ranked responsive one above `position`.
+    pub(super) next_owner: Lowest,
+    /// The lowest-ranked responsive primary or fallback node, other than this node and the sender.
+    pub(super) lowest_owner: Lowest,
+}
+
+impl Default for OwnerSummary {
+    /// Returns an empty summary for a packet from a client.
+    #[inline(always)]
+    fn default() -> Self {
+        Self::new(0, NO_NODE, true)
+    }
+}
+
+impl OwnerSummary {
+    #[inline(always)]
+    pub(super) const fn new(position: u64, sender: u16, can_accept: bool) -> Self {
+        Self {
+            position,
+            sender,
+            can_accept,
+            newest: Best::NONE,
+            earlier: Best::NONE,
+            first_listed: NO_NODE,
+            suspect: NO_NODE,
+            has_suspect: false,
+            has_suspect_primary: false,
+            is_newest_primary: false,
+            next_primary: Lowest::NONE,
+            next_owner: Lowest::NONE,
+            lowest_owner: Lowest::NONE,
+        }
+    }
+
+    /// Adds an owner. [`NO_NODE`] stands for a node that has no index, and counts as Suspect.
+    #[inline(always)]
+    pub fn add(&mut self, node: u16, entry: &NodeEntry, role: Role) {
+        let flags = if node == NO_NODE { 0 } else { entry.flags };
+        let (state, is_self) = (Reachability::of(flags), flags & NODE_SELF != 0);
+        if !role.is_newest {
+            self.earlier.add(node, state);
+        } else if self.can_accept || !is_self {
+            self.newest.add(node, state);
+        }
+        if is_self {
+            self.is_newest_primary |= role.is_newest && role.is_primary;
+            return;
+        }
+        if flags & NODE_DOWN != 0 || (node == self.sender && node != NO_NODE) {
+            return;
+        }
+        if !state.answers() {
+            self.has_suspect = true;
+            self.has_suspect_primary |= role.is_primary;
+            if self.suspect == NO_NODE && state == Reachability::Suspect {
+                self.suspect = node;
+            }
+            return;
+        }
+        if self.first_listed == NO_NODE {
+            self.first_listed = node;
+        }
+        self.lowest_owner.add(node, entry.rank);
+        if entry.rank > self.position {
+            self.next_owner.add(node, entry.rank);
+            if role.is_primary {
+                self.next_primary.add(node, entry.rank);
+            }
+        }
+    }
+}

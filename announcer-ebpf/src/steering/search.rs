@@ -1,0 +1,206 @@
+//! The search for a flow after a flow miss.
+//!
+//! The first sweep visits the flow's primaries, and the second sweep all of its owners. A sweep starts at the lowest
+//! rank, and each node forwards the packet to the next higher rank, skipping itself, the sender and nodes that do not
+//! answer. Ranks are the same on all nodes. The search therefore ends even if their tables differ, and it visits every
+//! owner that they all list.
+//!
+//! A node marks the packet as incomplete if an owner is Suspect, or if its own tables or node states may be outdated.
+//!
+//! | Packet | Sweeps | At the end |
+//! | --- | --- | --- |
+//! | SYN without session affinity | none | Accepted here, or by the acceptor if this node has no endpoint. |
+//! | UDP, SYN with session affinity | first; second if incomplete | Accepted by the acceptor. |
+//! | TCP segment | both | Accepted by the acceptor, whose pod resets the connection. |
+//! | TCP segment, incomplete | both | Sent to a Suspect owner as a last resort, or dropped. |
+//! | ICMP error | both | Dropped. |
+
+use super::{Maps, OwnerSummary, Packet, PacketKind, Route};
+use crate::abi::{
+    DISPLACED_ON_SUSPECT, FlowEntry, NO_NODE, Outcome, POLICY_COPYING, PacketRoute, Runtime, SERVICE_NO_ENDPOINTS,
+    ServiceEntry, TABLES_SETTLE_MS, Ticks, elapsed, ticks_of_ms,
+};
+use crate::conntrack::{self, Segment, Table};
+use crate::liveness::agent_silence;
+
+/// Maximum age of the agent's timestamp at which the tables count as current.
+const MAX_AGENT_SILENCE: Ticks = ticks_of_ms(3_000);
+/// Time for a node that has lost contact with its peers to catch up with their Maglev tables.
+const CATCH_UP_TIME: Ticks = ticks_of_ms(8_000);
+/// Time for fallback nodes to count and publish the flows that they accepted while this node was unreachable.
+const DISPLACED_REPORT_TIME: Ticks = ticks_of_ms(20_000);
+
+/// The state that a node has for a packet despite a flow miss.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Bindings {
+    /// The node has an entry for the flow, but another owner's entry takes precedence; see [`is_tentative`].
+    pub is_tentative: bool,
+    /// Session affinity binds the client to a ready pod on this node.
+    pub has_affinity: bool,
+}
+
+/// The result of [`on_flow_miss`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MissAction {
+    /// Deliver the packet to a local pod, selected by the unconfirmed flow entry, session affinity or the flow hash.
+    Accept {
+        /// A Suspect owner may have the flow or the client's affinity. No affinity is recorded, and the entry of a UDP
+        /// flow is tentative until a packet is accepted without this flag.
+        is_provisional: bool,
+    },
+    Forward {
+        node: u16,
+        route: Route,
+    },
+    /// Reply with a TCP reset or an ICMP error.
+    Reject,
+    Drop(Outcome),
+}
+
+/// Returns whether a request counts as a flow miss although this node has `entry` for its flow. This applies to:
+///
+/// - a provisional UDP flow;
+/// - a half-open connection whose reply the segment does not acknowledge, if another owner may have the real one. The
+///   SYN may have been spoofed, or retransmitted to two owners. During an upgrade, the reply may just not be recorded.
+#[inline(always)]
+#[must_use]
+pub fn is_tentative(
+    runtime: &Runtime,
+    service: &ServiceEntry,
+    entry: &FlowEntry,
+    table: Table,
+    segment: Segment,
+) -> bool {
+    entry.state.is_provisional()
+        || (table == Table::HalfOpen
+            && (service.earlier_len != 0 || service.newest.rows > 1)
+            && conntrack::lacks_answer(entry, segment)
+            && runtime.policy & POLICY_COPYING == 0)
+}
+
+/// Decides what to do with a packet whose flow is not in this node's flow table, or has only a tentative entry.
+#[inline(always)]
+pub fn on_flow_miss(
+    maps: &impl Maps,
+    service: &ServiceEntry,
+    packet: &Packet,
+    bindings: Bindings,
+    now: Ticks,
+) -> MissAction {
+    let Packet { kind, route, sender, hash } = *packet;
+    let has_endpoints = service.local_endpoints.rows != 0;
+    let may_be_new = kind == PacketKind::Syn || kind == PacketKind::Datagram;
+    let is_plain_syn = kind == PacketKind::Syn && service.affinity_timeout == 0;
+    if route == Route::LAST_RESORT {
+        return MissAction::Drop(Outcome::DropSearchIncomplete);
+    }
+    if (is_plain_syn && has_endpoints) || (kind == PacketKind::Syn && bindings.has_affinity) {
+        return MissAction::Accept { is_provisional: false };
+    }
+    let own_node = maps.runtime().own_node as u16;
+    let position = match route.kind {
+        PacketRoute::HandedOver => maps.node(if route.has(Route::RETURNED) { sender } else { own_node }).rank,
+        _ => 0,
+    };
+    let owners = maps.summarize(service, hash, OwnerSummary::new(position, sender, has_endpoints));
+    // A flow that began before the client's affinity may be on another primary. Only the newest primary can afford to
+    // search for it, because the search ends there.
+    if bindings.has_affinity && may_be_new && !(owners.is_newest_primary && owners.next_primary.node != NO_NODE) {
+        return MissAction::Accept { is_provisional: false };
+    }
+    if bindings.is_tentative && kind == PacketKind::Datagram && !owners.is_newest_primary {
+        // The tables have changed since the flow began. Otherwise, the new primary would accept it a second time.
+        return MissAction::Accept { is_provisional: false };
+    }
+    let was_disturbed = since_disturbed(maps, now) < DISPLACED_REPORT_TIME;
+    let may_be_displaced = service.displaced_flows != 0 || was_disturbed;
+    let is_unsettled = is_unsettled(maps, service, kind, now);
+    let must_accept = route.kind == PacketRoute::HandedOverNew;
+    let mut is_incomplete = is_unsettled;
+    if !must_accept && !is_plain_syn {
+        is_incomplete |= route.has(Route::INCOMPLETE)
+            || if may_be_new { owners.has_suspect_primary || may_be_displaced } else { owners.has_suspect };
+        if let Some((node, sweep)) = next_hop(&owners, packet, !may_be_new || is_incomplete) {
+            let route = Route::search(sweep | if is_incomplete { Route::INCOMPLETE } else { 0 });
+            return MissAction::Forward { node, route };
+        }
+    }
+
+    if kind == PacketKind::IcmpError {
+        return MissAction::Drop(Outcome::DropIcmp);
+    }
+    if kind == PacketKind::Segment && is_incomplete {
+        return if must_accept { MissAction::Drop(Outcome::DropSearchIncomplete) } else { last_resort(&owners) };
+    }
+    let is_displaced_to_suspect = was_disturbed || is_unsettled || service.displaced_flows & DISPLACED_ON_SUSPECT != 0;
+    let may_be_on_suspect = owners.has_suspect_primary || (owners.has_suspect && is_displaced_to_suspect);
+    let is_provisional = may_be_new && owners.is_newest_primary && may_be_on_suspect;
+    let acceptor = owners.newest;
+    // A new flow can start on any endpoint, so it prefers a local one to a node that does not answer.
+    let is_accepted_here = must_accept || acceptor.node == own_node || (may_be_new && !acceptor.state.answers());
+    if bindings.is_tentative || (has_endpoints && is_accepted_here) {
+        MissAction::Accept { is_provisional }
+    } else if must_accept {
+        // The sender's tables list an endpoint here, so this node's view does not justify a rejection.
+        MissAction::Drop(Outcome::DropNoBackend)
+    } else if acceptor.state.answers() || (may_be_new && acceptor.node != NO_NODE) {
+        MissAction::Forward { node: acceptor.node, route: Route::ACCEPT }
+    } else if kind == PacketKind::Datagram && owners.has_suspect {
+        last_resort(&owners)
+    } else if service.flags & SERVICE_NO_ENDPOINTS != 0 {
+        MissAction::Reject
+    } else {
+        MissAction::Drop(Outcome::DropNoBackend)
+    }
+}
+
+/// Returns the route on which a handover for an unknown Service goes back to its sender, or `None` to drop it. A node
+/// whose agent is absent does not learn of new Services, and must not end their searches.
+#[inline(always)]
+#[must_use]
+pub fn on_unknown_service(route: Route) -> Option<Route> {
+    let is_searching = route.kind == PacketRoute::HandedOver && route != Route::LAST_RESORT;
+    (is_searching && !route.has(Route::RETURNED)).then_some(Route::search(route.state | Route::RETURNED))
+}
+
+/// Returns the next node to search for the flow, and the state bit that selects the search's first or second pass.
+/// Returns `None` if the search ends on this node.
+#[inline(always)]
+fn next_hop(owners: &OwnerSummary, packet: &Packet, needs_second_sweep: bool) -> Option<(u16, u8)> {
+    let (node, sweep) = if packet.route.has(Route::SECOND_SWEEP) {
+        (owners.next_owner.node, Route::SECOND_SWEEP)
+    } else if owners.next_primary.node != NO_NODE {
+        (owners.next_primary.node, 0)
+    } else if packet.kind == PacketKind::Segment && packet.route.kind == PacketRoute::Forwarded {
+        // A connection that is not on a primary is most likely on the first fallback.
+        (owners.first_listed, 0)
+    } else if needs_second_sweep {
+        (owners.lowest_owner.node, Route::SECOND_SWEEP)
+    } else {
+        (NO_NODE, 0)
+    };
+    (node != NO_NODE).then_some((node, sweep))
+}
+
+#[inline(always)]
+fn last_resort(owners: &OwnerSummary) -> MissAction {
+    match owners.suspect {
+        NO_NODE => MissAction::Drop(Outcome::DropSearchIncomplete),
+        node => MissAction::Forward { node, route: Route::LAST_RESORT },
+    }
+}
+
+/// Returns whether this node's flow miss, or its list of owners, may be wrong.
+#[inline(always)]
+fn is_unsettled(maps: &impl Maps, service: &ServiceEntry, kind: PacketKind, now: Ticks) -> bool {
+    agent_silence(maps.runtime(), now) > MAX_AGENT_SILENCE
+        || maps.runtime().policy & POLICY_COPYING != 0
+        || since_disturbed(maps, now) < CATCH_UP_TIME
+        || (kind == PacketKind::Segment && elapsed(now, service.table_added) < ticks_of_ms(TABLES_SETTLE_MS))
+}
+
+/// Returns the time since this node was last out of touch with its peers, as noticed by its agent or by a peer.
+#[inline(always)]
+fn since_disturbed(maps: &impl Maps, now: Ticks) -> Ticks {
+    elapsed(now, maps.runtime().disturbed_at).min(elapsed(now, maps.not_up_at()))
+}

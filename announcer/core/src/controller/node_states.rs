@@ -1,0 +1,101 @@
+//! Reacts to changes of the other nodes' states, and keeps the datapath informed of this agent's own state.
+//!
+//! A node is *disturbed* when it may have missed something that its peers know: its agent resumes after a stall or a long
+//! absence, it reaches no peer at all, or it cannot get the tables of a node that may have new endpoints. For a few
+//! seconds after that, its datapath resets no connection after a flow miss, and searches the fallbacks for UDP flows.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use super::{Action, Controller, MAX_IDLE, Maps};
+use crate::state::{Liveness, Moment, NodeState};
+
+/// Minimum interval between updates of the agent's liveness timestamp in the datapath.
+const STAMP_INTERVAL: Duration = Duration::from_millis(250);
+/// Age of that timestamp from which the agent counts as having been stalled. Peers may have written node states into
+/// its maps by then.
+const STALLED_AFTER: Duration = MAX_IDLE.saturating_add(Duration::from_millis(400));
+/// Absence of an agent after which peers may have treated its node as Stale, and placed its new flows on other nodes.
+const LONG_ABSENCE: Duration = Duration::from_secs(25);
+
+#[derive(Debug, Default)]
+pub(super) struct NodeStates {
+    /// The last state of each other node.
+    known: BTreeMap<String, NodeState>,
+    /// The Suspect nodes whose agents were not connected to this agent when they stopped responding.
+    unsynced: BTreeSet<String>,
+    /// When the agent last wrote its timestamp to the datapath.
+    stamped_at: Option<Moment>,
+}
+
+impl Controller {
+    /// Renews the agent's timestamp in the datapath if that is due. An agent that cannot program the maps counts as absent.
+    pub(super) fn renew_stamp(&mut self, maps: &impl Maps, now: Moment) {
+        let age = self.node_states.stamped_at.map(|at| now.since(at));
+        if !self.is_programmed || age.is_some_and(|age| age < STAMP_INTERVAL) {
+            return;
+        }
+        // A new agent has just listed all objects, so a short restart does not count.
+        let was_stalled = age.map_or_else(|| maps.agent_silence() >= LONG_ABSENCE, |age| age >= STALLED_AFTER);
+        self.stamp(was_stalled || self.may_lack_tables(now), now);
+        if was_stalled {
+            self.reconcile_now(now);
+        }
+    }
+
+    fn stamp(&mut self, is_disturbed: bool, now: Moment) {
+        self.node_states.stamped_at = Some(now);
+        self.actions.push(Action::RenewStamp { is_disturbed });
+    }
+
+    /// Whether a peer may have flows under Maglev tables that this node has neither computed nor received.
+    fn may_lack_tables(&self, now: Moment) -> bool {
+        let is_view_stale = self.state.judgement_time(now) < now;
+        let is_unsynced = |(node, state): (&String, &NodeState)| state.is_responding() && !self.is_connected(node);
+        self.is_isolated(now)
+            || !self.node_states.unsynced.is_empty()
+            || is_view_stale && self.node_states.known.iter().any(is_unsynced)
+    }
+
+    fn is_connected(&self, node: &str) -> bool {
+        self.state.peering.peers.get(node).is_some_and(|peer| peer.agent == Liveness::Alive)
+    }
+
+    /// Whether this node reaches none of the other nodes that may have flows.
+    fn is_isolated(&self, now: Moment) -> bool {
+        let mut states = self.node_states.known.values();
+        self.state.is_cut_off(now)
+            || self.state.own_report.as_ref().is_some_and(|report| !report.ready)
+            || states.clone().any(|state| *state == NodeState::Suspect) && !states.any(|state| state.is_responding())
+    }
+
+    /// Reports each node whose state has changed since the last call.
+    pub(super) fn note_node_states(&mut self, maps: &impl Maps, now: Moment) {
+        let mut states = self.election.node_states.clone();
+        states.remove(&self.settings.node_name);
+        let before = std::mem::replace(&mut self.node_states.known, states);
+        let mut has_reach_changed = false;
+        for (node, to) in &self.node_states.known {
+            let from = before.get(node).copied();
+            if from != Some(*to) {
+                has_reach_changed |= from.is_none_or(NodeState::is_responding) != to.is_responding();
+                self.actions.push(Action::ReportNodeState { node: node.clone(), from, to: *to });
+            }
+        }
+        let stays_unsynced = |node: &&String| {
+            self.node_states.unsynced.contains(*node)
+                || before.get(*node) != Some(&NodeState::Suspect) && !self.is_connected(node)
+        };
+        let suspects = self.node_states.known.iter().filter(|(_, state)| **state == NodeState::Suspect);
+        self.node_states.unsynced = suspects.map(|(node, _)| node).filter(stays_unsynced).cloned().collect();
+        if has_reach_changed {
+            // That node may have announced this node's VIPs without this node receiving the announcement.
+            self.actions.push(Action::Reannounce(self.announced_links(maps)));
+        }
+        if self.is_programmed && self.may_lack_tables(now) {
+            self.stamp(true, now);
+        }
+    }
+}

@@ -1,0 +1,42 @@
+//! Decides when to save a snapshot of the cluster state.
+//!
+//! An agent that restarts without the API server programs the maps from the snapshot. An outdated snapshot would remove
+//! new endpoints and end their connections, so changes are saved as promptly as the snapshot's size allows.
+
+use std::time::Duration;
+
+use super::{Action, Controller};
+use crate::state::Moment;
+
+/// Bounds of the interval between snapshots. With thousands of Services, a snapshot takes several megabytes.
+const MIN_INTERVAL: Duration = Duration::from_millis(100);
+const MAX_INTERVAL: Duration = Duration::from_secs(15);
+/// Interval between snapshots for each Service, endpoint and node.
+const INTERVAL_PER_OBJECT: Duration = Duration::from_millis(1);
+
+/// The revisions of the last saved snapshot, and when the next one may be saved.
+#[derive(Debug, Default)]
+pub(super) struct SnapshotSchedule {
+    revisions: (u64, u64),
+    not_before: Moment,
+}
+
+impl Controller {
+    /// Returns when the next snapshot is due, or `None` if the last one is current or the state is incomplete.
+    pub(super) fn snapshot_due(&self) -> Option<Moment> {
+        (self.snapshots.revisions != self.revisions() && self.state.is_complete()).then_some(self.snapshots.not_before)
+    }
+
+    pub(super) fn save_snapshot(&mut self, now: Moment) {
+        let endpoints: usize = self.state.endpoints.values().map(Vec::len).sum();
+        let objects = u32::try_from(endpoints + self.state.services.len() + self.state.nodes.len()).unwrap_or(u32::MAX);
+        let interval = (INTERVAL_PER_OBJECT * objects).clamp(MIN_INTERVAL, MAX_INTERVAL);
+        self.snapshots = SnapshotSchedule { revisions: self.revisions(), not_before: Moment(now.0 + interval) };
+        self.actions.push(Action::SaveSnapshot);
+    }
+
+    fn revisions(&self) -> (u64, u64) {
+        let revisions = &self.state.inputs.revisions;
+        (revisions.cluster_revision(), revisions.last())
+    }
+}

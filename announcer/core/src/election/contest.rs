@@ -1,0 +1,174 @@
+//! Combines a VIP's candidates with the placement of its endpoints and the state of its leader.
+
+use std::{collections::BTreeSet, net::IpAddr, rc::Rc, time::Duration};
+
+use super::{
+    ElectionTimers, candidates::Candidates, handover_delay::Affinity, placement::Placement, reachability::Partitions,
+};
+use crate::state::{ClusterState, Liveness, Moment, NodeState};
+
+/// How long the leader of a kernel-path VIP must be Suspect before it is replaced. The takeover resets all connections,
+/// which TCP retransmissions would have kept alive through a shorter outage.
+const KERNEL_PATH_TAKEOVER_DELAY: Duration = Duration::from_secs(3);
+
+/// The inputs to the choice of one VIP's leader.
+pub(super) struct Contest<'a> {
+    pub(super) vip: IpAddr,
+    /// The nodes that are eligible to be the leader. Never empty.
+    pub(super) candidates: Rc<Candidates<'a>>,
+    /// The candidates that are excluded because a partition separates them from the VIP's endpoints, while another
+    /// candidate reaches more of them.
+    pub(super) partitioned: BTreeSet<&'a str>,
+    /// Among the remaining candidates with the highest preference weight, those in [`Placement::preferred`].
+    pub(super) pod_nodes: BTreeSet<&'a str>,
+    /// The current leader, if it is a candidate and not excluded.
+    pub(super) holder: Option<&'a str>,
+    pub(super) affinity: Affinity,
+    /// Set if the leader is Suspect but is not replaced yet.
+    pub(super) reprieve: Option<Reprieve>,
+    /// Number of candidates that failed to take over the VIP before their timeout expired.
+    pub(super) turns_passed: usize,
+    /// Whether this node must leave a takeover to other candidates for now.
+    pub(super) must_wait: bool,
+}
+
+/// How long a Suspect leader keeps its VIP.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Reprieve {
+    /// The leader has all usable endpoints, so no other node could serve the VIP.
+    UntilDown,
+    /// See [`KERNEL_PATH_TAKEOVER_DELAY`].
+    Until(Moment),
+}
+
+impl Reprieve {
+    pub(super) fn end(self) -> Option<Moment> {
+        match self {
+            Self::UntilDown => None,
+            Self::Until(end) => Some(end),
+        }
+    }
+}
+
+/// Builds the [`Contest`] of each VIP in one election.
+pub(super) struct Contests<'a> {
+    state: &'a ClusterState,
+    now: Moment,
+    partitions: Partitions<'a>,
+    /// Whether this node is connected to its peers and the API server, and therefore notices placement changes.
+    is_connected: bool,
+}
+
+impl<'a> Contests<'a> {
+    pub(super) fn new(state: &'a ClusterState, now: Moment) -> Self {
+        let is_connected = !state.is_cut_off(now) && state.judgement_time(now) == now;
+        Self { state, now, partitions: Partitions::new(state), is_connected }
+    }
+
+    /// Whether the contest for `vip` depends on [`Placement::active`].
+    pub(super) fn depends_on_active_nodes(&self, vip: IpAddr) -> bool {
+        !self.partitions.is_empty() || self.failed_leader(vip).is_some()
+    }
+
+    pub(super) fn of(
+        &self,
+        vip: IpAddr,
+        candidates: Rc<Candidates<'a>>,
+        placement: &Placement<'a>,
+        timers: &mut ElectionTimers,
+    ) -> Contest<'a> {
+        let (leader, term) = self.state.leader(vip);
+        let partitioned = self.partitioned(&candidates, placement);
+        let pod_nodes = pod_nodes(&candidates, &partitioned, placement);
+        let holder = leader.filter(|node| candidates.nodes.contains_key(node) && !partitioned.contains(node));
+        let should_move = holder
+            .is_some_and(|holder| !pod_nodes.contains(holder) && self.state.is_alive(holder, self.now))
+            && !pod_nodes.is_empty()
+            && !placement.is_kernel_path
+            && self.is_connected;
+        let affinity = timers.handovers.observe(vip, &pod_nodes, should_move.then_some(term), self.now);
+        let turns_passed = timers.backoff.turns_passed(vip, self.now);
+        let mut contest = Contest {
+            vip,
+            candidates,
+            partitioned,
+            pod_nodes,
+            holder,
+            affinity,
+            reprieve: None,
+            turns_passed,
+            must_wait: false,
+        };
+        if let Some(failed) = self.failed_leader(vip) {
+            contest.reprieve = self.reprieve(failed, placement);
+            contest.must_wait = self.reaches_no_endpoint_unlike_others(&contest.candidates, placement);
+        } else if let Some(leader) = leader.filter(|leader| contest.partitioned.contains(leader)) {
+            // Reports lag behind the probes, so this node's own probes must confirm that it would do better.
+            let answers = |node: &&&str| self.is_own(node) || self.state.datapath_of(node).liveness == Liveness::Alive;
+            let reached = placement.active.iter().filter(answers).count();
+            contest.must_wait = reached <= self.partitions.count_reached(leader, &placement.active);
+            // A partition is reported after about 2 s. One unused time slot extends that to the kernel path's delay.
+            if placement.is_kernel_path {
+                contest.must_wait |= turns_passed == 0;
+                contest.turns_passed = turns_passed.saturating_sub(1);
+            }
+        }
+        contest
+    }
+
+    fn is_own(&self, node: &str) -> bool {
+        node == self.state.node_name
+    }
+
+    /// Returns the VIP's leader if there is no sign that it is alive.
+    fn failed_leader(&self, vip: IpAddr) -> Option<&'a str> {
+        self.state.leader(vip).0.filter(|leader| !self.state.may_be_alive(leader, self.now))
+    }
+
+    fn reprieve(&self, leader: &str, placement: &Placement<'_>) -> Option<Reprieve> {
+        if self.state.node_state(leader, self.now) != Some(NodeState::Suspect) {
+            return None;
+        }
+        if placement.only_node == Some(leader) {
+            return Some(Reprieve::UntilDown);
+        }
+        // A heartbeat takes much longer to expire than the delay.
+        let is_probed = self.state.datapath_of(leader).liveness == Liveness::Dead;
+        let ends = Moment(self.state.suspected_since(leader)?.0 + KERNEL_PATH_TAKEOVER_DELAY);
+        (placement.is_kernel_path && is_probed && self.now < ends).then_some(Reprieve::Until(ends))
+    }
+
+    /// Whether this node reaches none of the VIP's endpoints, while another candidate may reach one.
+    fn reaches_no_endpoint_unlike_others(&self, candidates: &Candidates<'_>, placement: &Placement<'_>) -> bool {
+        let may_reach_one =
+            |node: &str| !self.is_own(node) && self.partitions.count_reached(node, &placement.active) > 0;
+        !placement.active.iter().any(|node| self.is_own(node) || self.state.is_alive(node, self.now))
+            && candidates.takers().any(may_reach_one)
+    }
+
+    fn partitioned(&self, candidates: &Candidates<'a>, placement: &Placement<'_>) -> BTreeSet<&'a str> {
+        if self.partitions.is_empty() {
+            return BTreeSet::new();
+        }
+        let reached = |node: &str| self.partitions.count_reached(node, &placement.active);
+        let best = candidates.takers().map(reached).max().unwrap_or(0);
+        // On the kernel path, a takeover would also reset the connections to the endpoints that the leader does reach.
+        let required = if placement.is_kernel_path { best.min(1) } else { best };
+        let nodes = candidates.nodes.keys().copied();
+        nodes.filter(|node| self.partitions.separate(node, &placement.active) && reached(node) < required).collect()
+    }
+}
+
+fn pod_nodes<'a>(
+    candidates: &Candidates<'a>,
+    partitioned: &BTreeSet<&str>,
+    placement: &Placement<'a>,
+) -> BTreeSet<&'a str> {
+    if placement.preferred.is_empty() {
+        return BTreeSet::new();
+    }
+    let remaining = candidates.nodes.iter().filter(|(node, _)| !partitioned.contains(*node));
+    let highest = remaining.clone().map(|(_, candidate)| candidate.preference).max();
+    let most_preferred = remaining.filter(|(_, candidate)| Some(candidate.preference) == highest);
+    most_preferred.map(|(node, _)| *node).filter(|node| placement.preferred.contains(node)).collect()
+}

@@ -1,0 +1,183 @@
+//! Tests for Suspect leaders, and for partitions in which a third node reaches both sides.
+
+use proptest::prelude::*;
+
+use super::{
+    Reason,
+    cluster_fixture::{Cluster, Takeover},
+    fixtures::{at, endpoint, node, place_pods, set_endpoints, state, use_kernel_path, vip},
+    tests::{NOW, kill, takers},
+};
+use crate::state::{Endpoint, Reachability};
+
+fn moves(takeovers: &[Takeover]) -> Vec<(usize, u128)> {
+    takeovers.iter().map(|takeover| (takeover.vip, takeover.after_ms)).collect()
+}
+
+#[test]
+fn unresponsive_leader_hosting_all_endpoints_keeps_vip_until_declared_down() {
+    let mut cluster = Cluster::new(3, &[(Some(0), &[0, 0]), (Some(0), &[])]);
+    cluster.power_off(0);
+    assert_eq!(moves(&cluster.run(70_000)), [(1, 0)], "only the Service without endpoints fails over");
+    let decision = &cluster.elections[1].vips[&vip(0)];
+    assert_eq!((decision.reason, decision.leader.clone()), (Reason::HolderSuspect, Some(node(0))));
+    cluster.edit(|state, _| state.nodes.get_mut(&node(0)).unwrap().ready = false);
+    assert_eq!(moves(&cluster.run(15_000)).len(), 1);
+}
+
+#[test]
+fn suspect_leader_loses_vip_when_another_node_gets_usable_endpoint() {
+    let mut cluster = Cluster::new(3, &[(Some(0), &[0])]);
+    cluster.power_off(0);
+    let with = |other: Endpoint| {
+        move |state: &mut _, now| set_endpoints(state, 0, vec![endpoint(Some(0), true), other.clone()], now)
+    };
+    cluster.edit(with(endpoint(Some(2), false)));
+    assert_eq!(cluster.run(5_000), []);
+    cluster.edit(with(Endpoint { serving: true, terminating: true, ..endpoint(Some(2), false) }));
+    assert_eq!(moves(&cluster.run(5_000)), [(0, 0)]);
+}
+
+#[test]
+fn vip_forwarded_by_kube_proxy_fails_over_only_after_three_seconds() {
+    let mut cluster = Cluster::new(3, &[(Some(0), &[1, 2])]);
+    cluster.edit(|state, _| use_kernel_path(state, 0));
+    cluster.power_off(0);
+    assert_eq!(cluster.run(2_900), []);
+    cluster.heal();
+    assert_eq!(cluster.run(1_000), []);
+    cluster.power_off(0);
+    let takeovers = cluster.run(10_000);
+    assert_eq!(moves(&takeovers), [(0, 3_000)]);
+    // The takeover backoff has not started yet, so the first candidate is the same as without the delay.
+    let mut undelayed = Cluster::new(3, &[(Some(0), &[1, 2])]);
+    undelayed.power_off(0);
+    assert_eq!(undelayed.run(100)[0].by, takeovers[0].by);
+}
+
+#[test]
+fn vip_forwarded_by_kube_proxy_fails_over_when_heartbeat_lease_expires() {
+    let mut state = state(2, &[Some(1)], at(NOW));
+    use_kernel_path(&mut state, 0);
+    place_pods(&mut state, 0, &[0], at(NOW));
+    kill(&mut state, 1);
+    assert_eq!(takers(&state, 2)[&vip(0)], [node(0)]);
+}
+
+#[test]
+fn partition_is_reported_only_if_third_node_reaches_unresponsive_peer() {
+    let mut cluster = Cluster::new(4, &[]);
+    cluster.split(0, 1);
+    cluster.power_off(3);
+    cluster.run(1_000);
+    assert_eq!(cluster.elections[0].reachability, Reachability::default());
+    cluster.run(1_000);
+    let expected = Reachability { suspects: [node(1), node(3)].into(), partitioned_from: [node(1)].into() };
+    assert_eq!(cluster.elections[0].reachability, expected);
+    cluster.heal();
+    cluster.run(50);
+    assert_eq!(cluster.elections[0].reachability, Reachability::default());
+}
+
+#[test]
+fn mass_node_failure_is_not_mistaken_for_network_partition() {
+    let nodes = Reachability::MAX_NODES + 4;
+    let mut cluster = Cluster::new(nodes, &[]);
+    (2..nodes).for_each(|n| cluster.power_off(n));
+    cluster.run(4_000);
+    let Reachability { suspects, partitioned_from } = &cluster.elections[0].reachability;
+    assert_eq!((suspects.len(), partitioned_from.len()), (Reachability::MAX_NODES, 0));
+}
+
+#[test]
+fn failover_prefers_node_that_can_reach_service_endpoints() {
+    // Nodes 1 and 2 swap roles, so that each of them ranks first in one round.
+    for (blind, other) in [(1, 2), (2, 1)] {
+        let mut cluster = Cluster::new(5, &[(Some(0), &[3, 4])]);
+        cluster.edit(|state, _| {
+            [3, 4].into_iter().for_each(|n| state.nodes.get_mut(&node(n)).unwrap().network_unavailable = true)
+        });
+        cluster.split(blind, 3);
+        cluster.split(blind, 4);
+        cluster.power_off(0);
+        let takers: Vec<usize> = cluster.run(5_000).iter().map(|takeover| takeover.by).collect();
+        assert_eq!(takers, [other]);
+    }
+}
+
+#[test]
+fn vip_fails_over_when_no_candidate_reaches_its_endpoints() {
+    let mut cluster = Cluster::new(4, &[(Some(0), &[1])]);
+    cluster.power_off(0);
+    cluster.power_off(1);
+    cluster.run(1_500);
+    assert_eq!(cluster.announcers(0).len(), 1);
+}
+
+#[test]
+fn partition_moves_kube_proxy_vip_only_if_leader_reaches_no_endpoint() {
+    let mut cluster = Cluster::new(3, &[(Some(0), &[1]), (Some(0), &[1, 2])]);
+    cluster.edit(|state, _| (0..2).for_each(|n| use_kernel_path(state, n)));
+    cluster.split(0, 1);
+    assert_eq!(cluster.run(2_700), []);
+    cluster.run(10_000);
+    assert_eq!([cluster.announcers(0), cluster.announcers(1)], [[1], [0]]);
+}
+
+/// Generates three to five nodes, and VIPs with arbitrary leaders and pods.
+fn clusters() -> impl Strategy<Value = (usize, Vec<(usize, Vec<usize>)>)> {
+    (3..6_usize).prop_flat_map(|nodes| {
+        (Just(nodes), prop::collection::vec((0..nodes, prop::collection::vec(0..nodes, 1..4)), 1..6))
+    })
+}
+
+/// Builds a generated cluster, and runs it until the load is balanced.
+fn balanced(nodes: usize, vips: &[(usize, Vec<usize>)]) -> Cluster {
+    let vips: Vec<_> = vips.iter().map(|(leader, pods)| (Some(*leader), pods.as_slice())).collect();
+    let mut cluster = Cluster::new(nodes, &vips);
+    cluster.run(500);
+    cluster
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(24))]
+
+    #[test]
+    fn partitioned_vip_settles_on_one_node_that_reaches_its_pods((nodes, vips) in clusters(), has_api_server: bool) {
+        let mut cluster = balanced(nodes, &vips);
+        cluster.has_api_server = has_api_server;
+        if !has_api_server {
+            cluster.now.0 += std::time::Duration::from_secs(16);
+        }
+        cluster.split(0, 1);
+        // The failure detector uses the rest of the 2.5 s.
+        cluster.run(2_100);
+        for (n, (_, pods)) in vips.iter().enumerate() {
+            let announcers = cluster.announcers(n);
+            let reaches = |leader: usize| pods.iter().all(|pod| !cluster.unreachable.contains(&(leader, *pod)));
+            prop_assert!(matches!(announcers[..], [leader] if reaches(leader)), "VIP {}: {:?}", n, announcers);
+        }
+        prop_assert_eq!(cluster.run(5_000), []);
+    }
+
+    /// The other nodes notice both the failure and the recovery at different times.
+    #[test]
+    fn failed_node_moves_no_vip_of_other_nodes((nodes, vips) in clusters(), skew_ms in 0..170_u64) {
+        let mut cluster = balanced(nodes, &vips);
+        let own: Vec<usize> = (0..vips.len()).filter(|n| cluster.announcers(*n) == [0]).collect();
+        cluster.off.insert(0);
+        let mut takeovers = Vec::new();
+        for observer in 1..nodes {
+            cluster.unreachable.insert((observer, 0));
+            takeovers.extend(cluster.run(skew_ms));
+        }
+        takeovers.extend(cluster.run(4_000));
+        prop_assert!(takeovers.iter().all(|takeover| own.contains(&takeover.vip)), "{:?}", takeovers);
+        cluster.off.clear();
+        for observer in 1..nodes {
+            cluster.unreachable.remove(&(observer, 0));
+            cluster.run(skew_ms);
+            prop_assert!(cluster.elections.iter().all(|election| election.reachability.partitioned_from.is_empty()));
+        }
+    }
+}

@@ -1,0 +1,53 @@
+//! Summarizes which nodes have a VIP's endpoints, as far as the election depends on it.
+
+use std::{collections::BTreeSet, net::IpAddr};
+
+use super::local_endpoints::{endpoints_by_age, narrow, uses_kernel_path};
+use crate::state::{ClusterState, Endpoint, TrafficPolicy, VipLease};
+
+/// The placement of the endpoints of all Services that share a VIP. Only nodes that run announcer are listed.
+#[derive(Debug, Default, Hash)]
+pub(super) struct Placement<'a> {
+    /// The nodes that receive new flows: those with a ready endpoint or, for a Service that has none, with a
+    /// terminating endpoint that is still serving.
+    pub(super) active: BTreeSet<&'a str>,
+    /// The nodes that are preferred as the leader because they have a ready endpoint. A Service has such a preference
+    /// if its `externalTrafficPolicy` is `Local` or all its ready endpoints are on one node. If no node suits all
+    /// Services, older Services take precedence.
+    pub(super) preferred: BTreeSet<&'a str>,
+    /// The node that has all usable endpoints. `None` if there are no usable endpoints, or if some are elsewhere.
+    pub(super) only_node: Option<&'a str>,
+    /// Whether a Service uses the kernel path, so that a change of leader resets its connections.
+    pub(super) is_kernel_path: bool,
+}
+
+impl<'a> Placement<'a> {
+    /// For `cilium_first`, see [`super::ElectionSettings::cilium_first`].
+    pub(super) fn of(state: &'a ClusterState, vip: IpAddr, lease: &VipLease, cilium_first: bool) -> Self {
+        let mut placement = Self::default();
+        // `None` stands for a backend that is not on a node with announcer.
+        let mut all_usable = BTreeSet::new();
+        for (service, endpoints) in endpoints_by_age(state, vip, lease) {
+            let nodes_with = |is_wanted: &dyn Fn(&Endpoint) -> bool| -> BTreeSet<Option<&'a str>> {
+                let nodes = endpoints.iter().filter(|endpoint| is_wanted(endpoint)).map(|found| found.node.as_deref());
+                nodes.map(|node| node.filter(|node| state.heartbeats.contains_key(*node))).collect()
+            };
+            let ready = nodes_with(&|endpoint| endpoint.ready || service.publish_not_ready);
+            let draining = nodes_with(&|endpoint| endpoint.serving && endpoint.terminating);
+            placement.active.extend(if ready.is_empty() { &draining } else { &ready }.iter().flatten());
+            if service.traffic_policy == TrafficPolicy::Local || ready.len() == 1 {
+                placement.preferred = narrow(placement.preferred, ready.iter().flatten().copied().collect());
+            }
+            all_usable.extend(ready.into_iter().chain(draining));
+            if service.is_cilium_proxy() {
+                // Cilium's proxy runs on every node, and needs no endpoints.
+                all_usable.insert(None);
+                placement.is_kernel_path = true;
+            }
+            placement.is_kernel_path |=
+                !endpoints.is_empty() && (cilium_first || uses_kernel_path(state, service, &endpoints));
+        }
+        placement.only_node = all_usable.first().copied().flatten().filter(|_| all_usable.len() == 1);
+        placement
+    }
+}

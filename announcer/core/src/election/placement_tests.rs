@@ -1,0 +1,218 @@
+//! Tests for the preference for leaders that have a pod.
+
+use std::collections::BTreeMap;
+
+use proptest::prelude::*;
+
+use super::{
+    cluster_fixture::{Cluster, Takeover},
+    fixtures::{at, become_node, node, place_pods, service, state, use_kernel_path, vip},
+    preference_tests::{label, prefer},
+    tests::{NOW, executed, kill, takers},
+    *,
+};
+use crate::state::{Service, TrafficPolicy};
+
+fn use_local_policy(state: &mut ClusterState, n: usize) {
+    state.services.get_mut(&service(n)).unwrap().traffic_policy = TrafficPolicy::Local;
+}
+
+fn handover(by: usize, after_ms: u128) -> Takeover {
+    Takeover { vip: 0, by, reason: Reason::LocalEndpoint, after_ms }
+}
+
+#[test]
+fn election_prefers_node_with_service_pod_over_less_loaded_node() {
+    for pod in 0..3 {
+        let mut state = state(4, &[None, None, None, Some(3), Some(3), Some(3)], at(NOW));
+        (0..6).for_each(|n| place_pods(&mut state, n, &[pod, pod], at(NOW)));
+        kill(&mut state, 3);
+        assert_eq!(takers(&state, 4), (0..6).map(|n| (vip(n), vec![node(pod)])).collect());
+        assert_eq!(takers(&executed(&state, 4), 4), BTreeMap::new());
+    }
+}
+
+#[test]
+fn multi_node_service_prefers_leader_with_pod_only_under_local_traffic_policy() {
+    let mut state = state(4, &[None; 8], at(NOW));
+    (0..8).for_each(|n| place_pods(&mut state, n, &[1, 2], at(NOW)));
+    let leaders = |state: &ClusterState| takers(state, 4).into_values().flatten().collect::<BTreeSet<_>>();
+    assert!(leaders(&state).len() > 2);
+    (0..8).for_each(|n| use_local_policy(&mut state, n));
+    assert_eq!(leaders(&state), [node(1), node(2)].into());
+}
+
+#[test]
+fn configured_node_preference_overrides_pod_placement() {
+    let mut cluster = Cluster::new(3, &[(None, &[0]), (Some(0), &[0]), (None, &[1]), (None, &[2])]);
+    cluster.edit(|state, _| {
+        (1..3).for_each(|n| label(state, n, "role", "edge"));
+        state.policies.get_mut("all").unwrap().preferred = vec![prefer(1, "role", "edge")];
+    });
+    cluster.run(35_000);
+    assert_ne!(cluster.announcers(0), [0]);
+    assert_eq!([1, 2, 3].map(|n| cluster.announcers(n)), [[0], [1], [2]], "without failback, a healthy leader stays");
+}
+
+#[test]
+fn failback_chooses_preferred_node_that_hosts_service_pod() {
+    for pod in 1..3 {
+        let mut state = state(3, &[Some(0)], at(NOW));
+        place_pods(&mut state, 0, &[pod], at(NOW));
+        (1..3).for_each(|n| label(&mut state, n, "role", "edge"));
+        let policy = state.policies.get_mut("all").unwrap();
+        (policy.preferred, policy.fail_back) = (vec![prefer(1, "role", "edge")], true);
+        assert_eq!(takers(&state, 3)[&vip(0)], [node(pod)]);
+        assert_eq!(takers(&executed(&state, 3), 3), BTreeMap::new());
+    }
+}
+
+#[test]
+fn vip_follows_pod_30_seconds_after_last_endpoint_change() {
+    let mut cluster = Cluster::new(3, &[(Some(0), &[1])]);
+    for pods in [&[1][..], &[1, 2], &[2], &[]] {
+        cluster.place_pods(0, pods);
+        assert_eq!(cluster.run(20_000), []);
+    }
+    cluster.place_pods(0, &[1]);
+    assert_eq!(cluster.run(20_000), []);
+    // Another pod on the same node does not change the placement.
+    cluster.place_pods(0, &[1, 1]);
+    assert_eq!(cluster.run(20_000), [handover(1, 10_000)]);
+    assert_eq!(cluster.announcers(0), [1]);
+}
+
+#[test]
+fn vip_does_not_move_to_pod_node_immediately_after_node_recovers() {
+    let mut cluster = Cluster::new(3, &[(Some(0), &[1])]);
+    cluster.run(25_000);
+    // The pod's node keeps running, but has lost its network, including the gateway and the API server.
+    cluster.edit(|state, now| {
+        let is_isolated = state.node_name == node(1);
+        state.heartbeats.values_mut().filter(|_| is_isolated).for_each(|beat| beat.observed = at(now.0.as_secs() - 16));
+    });
+    cluster.unreachable.extend([(0, 1), (2, 1)]);
+    cluster.has_api_server = false;
+    assert_eq!(cluster.run(15_000), []);
+    cluster.heal();
+    cluster.has_api_server = true;
+    assert_eq!(cluster.run(35_000), [handover(1, 30_000)]);
+}
+
+#[test]
+fn vip_forwarded_by_kube_proxy_does_not_follow_its_pod() {
+    let mut cluster = Cluster::new(2, &[(Some(0), &[1])]);
+    cluster.edit(|state, _| use_kernel_path(state, 0));
+    assert_eq!(cluster.run(40_000), []);
+}
+
+#[test]
+fn rolling_update_does_not_rebalance_vips() {
+    let mut cluster = Cluster::new(3, &[(Some(0), &[0][..]); 4]);
+    cluster.run(1_000);
+    for pods in [&[0, 1][..], &[], &[0]] {
+        (0..4).for_each(|n| cluster.place_pods(n, pods));
+        assert_eq!(cluster.run(10_000), []);
+    }
+    (0..4).for_each(|n| cluster.place_pods(n, &[0, 1]));
+    let reasons: Vec<Reason> = cluster.run(31_000).iter().map(|takeover| takeover.reason).collect();
+    assert_eq!(reasons, [Reason::HolderOverloaded; 2], "the load bound applies again once the pods stay spread");
+}
+
+#[test]
+fn shared_vip_prefers_node_with_pods_of_all_its_services() {
+    let mut state = state(4, &[None], at(NOW));
+    for (n, created) in [(0, 2), (1, 1)] {
+        let local =
+            Service { load_balancer: true, traffic_policy: TrafficPolicy::Local, created, ..Service::default() };
+        state.services.insert(service(n), local);
+        state.vip_leases.get_mut(&vip(0)).unwrap().services.insert(service(n));
+    }
+    for (newer, older, leader) in [(&[0, 1][..], &[1, 2][..], 1), (&[0], &[3], 3), (&[2], &[], 2)] {
+        place_pods(&mut state, 0, newer, at(NOW));
+        place_pods(&mut state, 1, older, at(NOW));
+        assert_eq!(takers(&state, 4)[&vip(0)], [node(leader)]);
+    }
+}
+
+#[test]
+fn irrelevant_endpoint_changes_do_not_rerun_election() {
+    let mut state = state(4, &[Some(0)], at(NOW));
+    state.set_own_report(&fixtures::report(0));
+    let (mut cache, mut election) = (ElectionCache::default(), Election::default());
+    let mut reruns_with = |pods: &[usize]| {
+        place_pods(&mut state, 0, pods, at(NOW));
+        election.vips.clear();
+        cache.update(&mut election, &state, at(NOW), &ElectionSettings::default());
+        !election.vips.is_empty()
+    };
+    let placements = [&[0, 1][..], &[1, 2, 3], &[2], &[2, 2], &[3]];
+    assert_eq!(placements.map(&mut reruns_with), [true, false, true, false, true]);
+}
+
+/// Generates clusters with arbitrary leaders, pods, traffic policies, paths and node preferences.
+fn cluster_states() -> impl Strategy<Value = (usize, ClusterState)> {
+    let vip = (prop::option::of(0..5_usize), prop::collection::vec(0..5_usize, 0..3), any::<[bool; 2]>());
+    (2..6_usize, prop::collection::vec(vip, 1..12), any::<u8>(), any::<bool>()).prop_map(
+        |(nodes, vips, preferred, fail_back)| {
+            let holders: Vec<_> = vips.iter().map(|(holder, ..)| *holder).collect();
+            let mut state = state(nodes, &holders, at(NOW));
+            for (n, (_, pods, [is_local, is_kernel_path])) in vips.into_iter().enumerate() {
+                place_pods(&mut state, n, &pods, at(NOW));
+                if is_local {
+                    use_local_policy(&mut state, n);
+                }
+                if is_kernel_path {
+                    use_kernel_path(&mut state, n);
+                }
+            }
+            (0..nodes).filter(|n| preferred >> n & 1 == 1).for_each(|n| label(&mut state, n, "role", "edge"));
+            let policy = state.policies.get_mut("all").unwrap();
+            (policy.preferred, policy.fail_back) = (vec![prefer(1, "role", "edge")], fail_back);
+            (nodes, state)
+        },
+    )
+}
+
+/// Runs one election on every node, each with its own timers, and records the takeovers. Returns their reasons.
+fn elect_all(state: &mut ClusterState, timers: &mut [ElectionTimers], seconds: u64) -> BTreeMap<IpAddr, Reason> {
+    state.heartbeats.values_mut().for_each(|heartbeat| heartbeat.observed = at(seconds));
+    let mut takeovers = Vec::new();
+    for (n, timers) in timers.iter_mut().enumerate() {
+        become_node(state, n);
+        let election = plan(state, at(seconds), &ElectionSettings::default(), timers);
+        takeovers.extend(election.vips.into_iter().filter(|(_, decision)| decision.take_over));
+    }
+    let mut reasons = BTreeMap::new();
+    for (vip, decision) in takeovers {
+        assert_eq!(reasons.insert(vip, decision.reason), None, "two nodes take over {vip}");
+        let lease = state.vip_leases.get_mut(&vip).unwrap();
+        (lease.holder, lease.term) = (decision.leader, decision.term);
+    }
+    reasons
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+
+    /// Failback moves one VIP at a time, so it alone may take several elections.
+    #[test]
+    fn preferring_nodes_with_pods_does_not_make_vips_flap((nodes, mut state) in cluster_states()) {
+        let mut timers = vec![ElectionTimers::default(); nodes];
+        let rounds = if state.policies["all"].fail_back { 2 * state.vip_leases.len() } else { 1 };
+        for seconds in [NOW, NOW + 30] {
+            prop_assert!((0..=rounds).any(|_| elect_all(&mut state, &mut timers, seconds).is_empty()));
+        }
+        prop_assert_eq!(elect_all(&mut state, &mut timers, NOW + 100), BTreeMap::new());
+    }
+
+    #[test]
+    fn node_failure_moves_only_its_vips_when_services_have_pods((nodes, mut state) in cluster_states()) {
+        state.policies.get_mut("all").unwrap().fail_back = false;
+        let mut state = executed(&state, nodes);
+        kill(&mut state, 1);
+        for ip in takers(&state, nodes).keys() {
+            prop_assert_eq!(state.vip_leases[ip].holder.clone(), Some(node(1)));
+        }
+    }
+}

@@ -1,0 +1,117 @@
+//! Detects partial partitions, in which two nodes cannot reach each other although a third node reaches both.
+//!
+//! One node cannot tell such a partition from a failure of its peer, so the nodes compare their reports:
+//!
+//! | A peer is listed in | When |
+//! | --- | --- |
+//! | [`Reachability::suspects`] | It has been unreachable for [`REPORT_DELAY`]. |
+//! | [`Reachability::partitioned_from`] | It is Suspect, and for [`PARTITION_DELAY`] plus one detection time some other node that is Up and has a live agent has not listed it in `suspects`. |
+//!
+//! The second delay gives all nodes time to report a peer that has really failed, and gives this node time to notice
+//! that a peer has recovered.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use crate::state::{ClusterState, Liveness, Moment, NodeState, Reachability};
+
+/// Minimum age of a suspicion in the node report. A shorter suspicion causes no Lease update.
+const REPORT_DELAY: Duration = Duration::from_secs(1);
+/// Minimum time for which another node must reach a Suspect peer before this node reports a partition.
+const PARTITION_DELAY: Duration = Duration::from_millis(1_750);
+/// The highest value of `--failure-detection-time`.
+const MAX_DETECTION_TIME: Duration = Duration::from_secs(10);
+
+/// For each unreachable peer, the times from which it is listed in this node's report.
+#[derive(Debug, Clone, Default)]
+pub(super) struct ReachabilityTimers {
+    suspects: BTreeMap<String, Moment>,
+    partitioned_from: BTreeMap<String, Moment>,
+}
+
+impl ReachabilityTimers {
+    /// Updates the timers, and returns the reachability to put into this node's report.
+    pub(super) fn update(&mut self, state: &ClusterState, now: Moment) -> Reachability {
+        let old = std::mem::take(self);
+        for peer in state.heartbeats.keys().filter(|node| **node != state.node_name) {
+            let node_state = state.node_state(peer, now);
+            // A peer that is Up only because it renews its Lease is listed too: this node is no witness for it.
+            let is_silent = state.datapath_of(peer).liveness == Liveness::Dead;
+            if is_silent || matches!(node_state, Some(NodeState::Suspect | NodeState::Down)) {
+                let due = old.suspects.get(peer).copied().unwrap_or(Moment(now.0 + REPORT_DELAY));
+                self.suspects.insert(peer.clone(), due);
+            }
+            if is_silent && node_state == Some(NodeState::Suspect) && has_witness(state, peer, now) {
+                let due = Moment(now.0 + PARTITION_DELAY + detection_time(state, peer));
+                self.partitioned_from.insert(peer.clone(), old.partitioned_from.get(peer).copied().unwrap_or(due));
+            }
+        }
+        let listed = |timers: &BTreeMap<String, Moment>| {
+            let due = timers.iter().filter(|(_, due)| **due <= now);
+            due.take(Reachability::MAX_NODES).map(|(peer, _)| peer.clone()).collect()
+        };
+        Reachability { suspects: listed(&self.suspects), partitioned_from: listed(&self.partitioned_from) }
+    }
+
+    /// Returns the next time at which a peer is added to the report.
+    pub(super) fn next_end(&self, now: Moment) -> Option<Moment> {
+        self.suspects.values().chain(self.partitioned_from.values()).copied().filter(|due| *due > now).min()
+    }
+}
+
+/// Whether another node reaches `peer`, according to a current report.
+fn has_witness(state: &ClusterState, peer: &str, now: Moment) -> bool {
+    let live_agents =
+        state.peering.peers.iter().filter(|(node, other)| *node != peer && other.agent == Liveness::Alive);
+    live_agents.map(|(node, _)| node).any(|node| {
+        state.node_state(node, now) == Some(NodeState::Up)
+            && state.heartbeats.get(node).is_some_and(|heartbeat| heartbeat.report.reachability.may_reach(peer))
+    })
+}
+
+/// Returns how long the failure detector took to suspect `peer`. Other nodes suspect a failed node less than this much
+/// later, because their probe interval is shorter than the detection time.
+fn detection_time(state: &ClusterState, peer: &str) -> Duration {
+    let times = state.suspected_since(peer).zip(state.datapath_of(peer).silent_since);
+    times.map_or(Duration::ZERO, |(suspected, silent)| suspected.since(silent)).min(MAX_DETECTION_TIME)
+}
+
+/// The partial partitions that the nodes report.
+pub(super) struct Partitions<'a> {
+    state: &'a ClusterState,
+    /// Pairs of nodes that cannot reach each other, in both orders. A report from either node is sufficient, because
+    /// without the API server, neither receives the other's report.
+    pairs: BTreeSet<(&'a str, &'a str)>,
+}
+
+impl<'a> Partitions<'a> {
+    pub(super) fn new(state: &'a ClusterState) -> Self {
+        let mut pairs = BTreeSet::new();
+        for (node, heartbeat) in state.heartbeats.iter().filter(|(node, _)| state.is_agent_present(node)) {
+            for peer in &heartbeat.report.reachability.partitioned_from {
+                pairs.extend([(node.as_str(), peer.as_str()), (peer.as_str(), node.as_str())]);
+            }
+        }
+        Self { state, pairs }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.pairs.is_empty()
+    }
+
+    /// Whether a partition separates `node` from at least one of `targets`.
+    pub(super) fn separate(&self, node: &str, targets: &BTreeSet<&str>) -> bool {
+        targets.iter().any(|target| self.pairs.contains(&(node, *target)))
+    }
+
+    /// Counts the `targets` that `node` may reach, according to the reports.
+    pub(super) fn count_reached(&self, node: &str, targets: &BTreeSet<&str>) -> usize {
+        let reported = self.state.heartbeats.get(node).map(|heartbeat| &heartbeat.report.reachability);
+        let may_reach = |target: &str| {
+            !self.pairs.contains(&(node, target)) && reported.is_some_and(|reported| reported.may_reach(target))
+        };
+        targets.iter().filter(|target| **target == node || may_reach(target)).count()
+    }
+}

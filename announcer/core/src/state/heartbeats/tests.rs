@@ -1,0 +1,56 @@
+use crate::{
+    names,
+    state::{
+        NodeReport, NodeState,
+        fixtures::{Observer, alive, dead, report},
+    },
+};
+
+/// Returns an agent that has just seen the deletion of the heartbeat Lease of n2, whose datapath answers.
+fn after_deletion(last_report: NodeReport) -> Observer {
+    let mut n1 = Observer::start();
+    n1.probe(alive());
+    n1.renew("n2", last_report);
+    assert!(!n1.delete_lease(names::node_lease("n2")).loss);
+    n1
+}
+
+#[test]
+fn node_with_deleted_heartbeat_lease_is_kept_until_tcp_connections_time_out() {
+    let mut n1 = after_deletion(report(2));
+    n1.run_until(600);
+    assert_eq!(n1.peer(), Some(NodeState::Up));
+    n1.probe(dead(Some(600), false));
+    n1.run_until(1_599);
+    assert_eq!(n1.peer(), Some(NodeState::Suspect));
+    n1.run_until(1_600);
+    assert!(!n1.state.heartbeats.contains_key("n2"));
+}
+
+#[test]
+fn recreating_heartbeat_lease_cancels_removal_of_node() {
+    let mut n1 = after_deletion(report(2));
+    n1.renew("n2", report(2));
+    n1.probe(dead(Some(0), false));
+    n1.run_until(2_000);
+    assert_eq!(n1.peer(), Some(NodeState::Suspect));
+}
+
+#[test]
+fn node_is_forgotten_once_heartbeat_lease_and_node_object_are_deleted() {
+    let mut n1 = after_deletion(report(2));
+    assert!(n1.set_node(None).heartbeats && !n1.state.heartbeats.contains_key("n2"));
+}
+
+#[test]
+fn deleted_heartbeat_lease_is_forgotten_when_node_rejoins_under_new_name() {
+    let mut n1 = after_deletion(report(2));
+    assert!(!n1.renew("other", report(3)).loss);
+    assert!(n1.renew("renamed", report(2)).loss && !n1.state.heartbeats.contains_key("n2"));
+}
+
+#[test]
+fn uninstalled_node_is_forgotten_once_its_datapath_stops_responding() {
+    let mut n1 = after_deletion(NodeReport { leaving: true, ..report(2) });
+    assert!(n1.probe(dead(Some(0), true)).heartbeats && !n1.state.heartbeats.contains_key("n2"));
+}

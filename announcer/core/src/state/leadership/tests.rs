@@ -1,0 +1,169 @@
+use proptest::prelude::*;
+
+use super::*;
+use crate::state::{
+    DatapathHealth, Heartbeat, Liveness,
+    fixtures::{Observer, VIP, at, dead, report},
+};
+
+fn state(holder: &str, term: u64) -> ClusterState {
+    let mut state = ClusterState::new("n1");
+    state.vip_leases.insert(VIP, VipLease { holder: Some(holder.to_owned()), term, ..VipLease::default() });
+    state
+}
+
+#[test]
+fn higher_term_wins_and_lease_breaks_ties() {
+    let mut state = state("n1", 3);
+    assert!(!state.observe_claim(VIP, "n2", 3, at(0)));
+    assert_eq!(state.leader(VIP), (Some("n1"), 3));
+    assert!(state.observe_claim(VIP, "n3", 4, at(0)));
+    assert!(state.observe_claim(VIP, "n2", 4, at(0)), "the first node by name wins, regardless of arrival order");
+    assert!(!state.observe_claim(VIP, "n3", 4, at(0)));
+    assert_eq!(state.leader(VIP), (Some("n2"), 4));
+    state.vip_leases.insert(VIP, VipLease { holder: Some("n3".to_owned()), term: 4, ..VipLease::default() });
+    assert_eq!(state.leader(VIP), (Some("n3"), 4));
+}
+
+#[test]
+fn leader_learned_from_claim_is_kept_until_vip_lease_records_it() {
+    let mut state = state("n1", 3);
+    state.observe_claim(VIP, "n2", 4, at(0));
+    state.prune_unrecorded_leaders(at(3_600));
+    assert_eq!(state.leader(VIP), (Some("n2"), 4));
+    state.vip_leases.insert(VIP, VipLease { holder: Some("n2".to_owned()), term: 4, ..VipLease::default() });
+    state.prune_unrecorded_leaders(at(59));
+    assert!(!state.unrecorded_leaders.is_empty());
+    state.prune_unrecorded_leaders(at(60));
+    assert!(state.unrecorded_leaders.is_empty());
+}
+
+#[test]
+fn recreated_lease_keeps_its_leader() {
+    let mut state = state("n2", 7);
+    state.keep_leader_of_deleted_lease(VIP, at(0));
+    state.vip_leases.insert(VIP, VipLease::default());
+    assert_eq!(state.leader(VIP), (Some("n2"), 7));
+}
+
+#[test]
+fn external_lease_edit_does_not_change_leader() {
+    for (holder, term) in [(Some("n9"), 7), (Some("n9"), 0), (None, 0), (Some("n2"), 3)] {
+        let mut state = state("n2", 7);
+        let edited = VipLease { holder: holder.map(str::to_owned), term, ..VipLease::default() };
+        state.apply_vip_lease(VIP, edited, Delivery::Watch, at(0));
+        assert_eq!(state.leader(VIP), (Some("n2"), 7.max(term + 1)), "{holder:?} {term}");
+    }
+    let mut state = state("n2", 7);
+    state.apply_vip_lease(VIP, VipLease { term: 7, ..VipLease::default() }, Delivery::Watch, at(0));
+    assert_eq!(state.leader(VIP), (None, 7), "this is how a node releases a VIP");
+}
+
+#[test]
+fn record_of_recent_vip_takeover_by_peer_expires() {
+    let mut state = state("n2", 7);
+    state.observe_claim(VIP, "n3", 8, at(10));
+    assert!(!state.expire_recent_takeovers(at(10)) && state.recent_takeovers.contains_key(&VIP));
+    assert!(state.expire_recent_takeovers(at(3_600)) && state.recent_takeovers.is_empty());
+    state.observe_claim(VIP, "n1", 9, at(3_600));
+    assert!(state.recent_takeovers.is_empty(), "this node knows why it claimed");
+}
+
+#[test]
+fn leadership_claim_keeps_unreachable_node_eligible() {
+    let mut state = state("n1", 7);
+    state.heartbeats.insert("n2".to_owned(), Heartbeat::default());
+    state.datapaths.insert("n2".to_owned(), DatapathHealth { liveness: Liveness::Dead, ..DatapathHealth::default() });
+    assert!(!state.may_be_alive("n2", at(0)));
+    state.observe_claim(VIP, "n2", 8, at(0));
+    assert!(
+        state.may_be_alive("n2", at(0)) && !state.is_alive("n2", at(0)),
+        "it may lead, but this node sends it no new flows"
+    );
+}
+
+#[test]
+fn lease_holder_raises_term_when_other_datapath_claims_same_term() {
+    let mut winner = state("n1", 7);
+    assert!(winner.observe_datapath_claim(VIP, "n2", 7, at(0)));
+    assert_eq!(winner.leader(VIP), (Some("n1"), 8));
+    let mut loser = state("n2", 7);
+    assert!(!loser.observe_datapath_claim(VIP, "n2", 7, at(0)));
+    assert_eq!(loser.leader(VIP), (Some("n2"), 7));
+}
+
+fn held(holder: Option<&str>, term: u64) -> VipLease {
+    VipLease { holder: holder.map(str::to_owned), term, ..VipLease::default() }
+}
+
+fn claiming(term: u64) -> NodeAnnouncement {
+    NodeAnnouncement { report: report(2), claims: [(VIP, term)].into(), ..NodeAnnouncement::default() }
+}
+
+fn relaying(leader: &str, term: u64) -> NodeAnnouncement {
+    let relayed_claims = [(VIP, (leader.to_owned(), term))].into();
+    NodeAnnouncement { report: report(2), relayed_claims, ..NodeAnnouncement::default() }
+}
+
+#[test]
+fn peers_relay_leadership_claim_until_vip_lease_records_it() {
+    let mut n1 = Observer::start();
+    n1.write_vip_lease(held(Some("n1"), 7));
+    n1.receive(Some(claiming(8)));
+    assert!(n1.state.announcement(&report(1)).relayed_claims.is_empty());
+    assert!(n1.receive(Some(NodeAnnouncement { report: report(2), ..NodeAnnouncement::default() })).any());
+    n1.run_until(600);
+    assert_eq!(n1.state.leader(VIP), (Some("n2"), 8));
+    assert_eq!(n1.state.announcement(&report(2)), relaying("n2", 8));
+    n1.write_vip_lease(held(Some("n2"), 8));
+    assert!(n1.state.announcement(&report(1)).relayed_claims.is_empty());
+}
+
+#[test]
+fn restarted_agent_recovers_its_vip_leadership_from_peers() {
+    for holder in ["n1", "n2"] {
+        let mut n1 = Observer::start();
+        n1.write_vip_lease(held(Some(holder), 6));
+        assert!(n1.receive(Some(relaying("n1", 8))).vip_leases);
+        assert_eq!(n1.state.announcement(&report(2)), claiming(8));
+        n1.write_vip_lease(held(None, 8));
+        assert!(n1.state.announcement(&report(1)).claims.is_empty());
+    }
+}
+
+#[test]
+fn second_hand_leadership_claim_does_not_prove_leader_is_alive() {
+    let mut n1 = Observer::start();
+    n1.probe(dead(None, false));
+    n1.write_vip_lease(held(Some("n1"), 7));
+    n1.receive(Some(relaying("n2", 8)));
+    assert!(n1.state.leader(VIP) == (Some("n2"), 8) && !n1.state.may_be_alive("n2", n1.now));
+    n1.write_vip_lease(held(Some("n1"), 9));
+    n1.list(Some(held(Some("n2"), 10)));
+    assert!(n1.state.leader(VIP) == (Some("n2"), 10) && !n1.state.may_be_alive("n2", n1.now));
+}
+
+proptest! {
+    /// The Lease went through `HISTORY`. Stale lists, peers with a stalled watch and a re-created Lease replay it.
+    #[test]
+    fn stale_updates_do_not_restore_leader_that_released_vip(
+        replays in prop::collection::vec((0..4_u8, 0..4_usize, 0..100_u64), 0..12),
+    ) {
+        const HISTORY: [(Option<&str>, u64); 4] = [(None, 0), (Some("n1"), 1), (Some("n2"), 2), (None, 2)];
+        let mut n1 = Observer::start();
+        for (holder, term) in HISTORY {
+            n1.write_vip_lease(held(holder, term));
+        }
+        for (source, version, wait) in replays {
+            let (holder, term) = HISTORY[version];
+            n1.run_until(n1.now.0.as_secs() + wait);
+            match (source, holder) {
+                (0, Some(leader)) => n1.receive(Some(relaying(leader, term))),
+                (1, _) => n1.receive(Some(claiming(2))),
+                _ => n1.list(Some(held(holder, term))),
+            };
+            prop_assert_eq!(n1.state.leader(VIP), (None, 2));
+            prop_assert!(n1.state.announcement(&report(1)).relayed_claims.is_empty());
+        }
+    }
+}

@@ -1,0 +1,195 @@
+//! The path to a peer on one interface: its pending probes, and when the next ones are due.
+
+use std::time::Duration;
+
+use announcer_core::state::Moment;
+use announcer_ebpf::{
+    abi::Addr,
+    packet::liveness::{LivenessMessage, NOT_UP, PROBE},
+};
+
+use super::{
+    kernel_probe,
+    outbox::Outbox,
+    pending::PendingProbes,
+    segment::Segment,
+    targets::PeerAddress,
+    timing::{
+        KERNEL_MISSED, KERNEL_PROBE_AFTER, LONG_SILENCE, LONG_SILENT_INTERVAL, RARE_INTERVAL,
+        RARE_LONG_SILENT_INTERVAL, RARE_SPREAD, RECOVERY_INTERVAL, SLOW_KERNEL_INTERVAL, Timing,
+    },
+};
+
+/// A peer's probing phase, which determines the probe interval.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum ProbePhase {
+    /// The peer is replying, or has not been probed yet.
+    #[default]
+    Answering,
+    /// The peer is not answering and may soon be declared dead.
+    Suspected,
+    /// The peer is dead, or it is silent without a witness, so it is probed less often.
+    Settled,
+}
+
+/// The peer state that determines how a path is probed.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct PeerState {
+    pub(super) phase: ProbePhase,
+    pub(super) is_dead: bool,
+    /// Whether probes carry the flag [`NOT_UP`].
+    pub(super) is_not_up: bool,
+    pub(super) closely_watched: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct PeerPath {
+    pub(super) address: PeerAddress,
+    timing: Timing,
+    pub(super) probes: PendingProbes,
+    kernel_probes: PendingProbes,
+    /// Whether the peer's kernel is replying although its datapath is not.
+    kernel_answers: bool,
+    /// When the last round of ARP or NDP probes to the peer and the gateways started.
+    kernel_probed_at: Option<Moment>,
+    /// Number of consecutive datapath replies since the last missed probe.
+    pub(super) answers_in_row: u32,
+    /// Whether to use raw frames although tunnels are enabled. Toggles after each missed probe, so it settles on the
+    /// transport that works.
+    by_frame: bool,
+    /// Whether to send the next probe without waiting for the normal interval.
+    pub(super) is_urgent: bool,
+}
+
+impl PeerPath {
+    /// Creates a path. `kernel_answers` is assumed until kernel probes show otherwise.
+    pub(super) fn new(address: PeerAddress, timing: Timing, kernel_answers: bool) -> Self {
+        Self {
+            address,
+            timing,
+            probes: PendingProbes::new(timing),
+            kernel_probes: PendingProbes::new(timing),
+            kernel_answers,
+            kernel_probed_at: None,
+            answers_in_row: 0,
+            by_frame: false,
+            is_urgent: false,
+        }
+    }
+
+    pub(super) fn transport(&self) -> (&PeerAddress, bool) {
+        (&self.address, self.by_frame)
+    }
+
+    pub(super) fn is_silent(&self, now: Moment) -> bool {
+        self.probes.silent_since(now).is_some()
+    }
+
+    /// Whether a filter could explain a silent datapath: the peer's kernel answers, or it cannot be probed.
+    pub(super) fn may_be_filtered(&self, segment: &Segment) -> bool {
+        self.kernel_answers || kernel_probe::to_host(&self.address, &segment.port).is_none()
+    }
+
+    /// Handles an ARP or NDP reply from the peer's kernel. Returns the probe's send time, or `None` if no probe is
+    /// pending.
+    pub(super) fn on_kernel_answer(&mut self) -> Option<Moment> {
+        let sent_at = self.kernel_probes.on_any_answer()?;
+        self.kernel_answers = true;
+        Some(sent_at)
+    }
+
+    /// Discards the results of kernel probes, which matter only while the datapath is silent.
+    pub(super) fn reset_kernel_probes(&mut self) {
+        (self.kernel_probes, self.kernel_answers, self.kernel_probed_at) =
+            (PendingProbes::new(self.timing), false, None);
+    }
+
+    /// Accounts for the probes that have timed out.
+    pub(super) fn update(&mut self, segment: &Segment, now: Moment) {
+        if self.is_silent(now) {
+            self.answers_in_row = 0;
+        }
+        self.kernel_answers &= self.kernel_probes.missed_with_witness(segment, now) < KERNEL_MISSED;
+    }
+
+    /// Sends the probes that are due on the interface `link`. Returns the path's next deadline.
+    pub(super) fn send_probes(
+        &mut self,
+        peer: PeerState,
+        (link, segment): (&str, &mut Segment),
+        now: Moment,
+        outbox: &mut Outbox,
+    ) -> Moment {
+        let mut due_at = self.next_probe(peer, segment.needs_witness, now);
+        if due_at <= now {
+            let (silence, term) = (if peer.is_not_up { NOT_UP } else { 0 }, self.address.term());
+            let message = LivenessMessage { kind: PROBE, silence, nonce: 0, vip: Addr::default(), term };
+            if self.is_silent(now) {
+                self.by_frame = !self.by_frame;
+            }
+            self.probes.add(outbox.send_message(link, &segment.port, self.transport(), message), now);
+            self.is_urgent = false;
+            due_at = Moment(now.0 + self.timing.probe_timeout);
+        }
+        let mut kernel_due_at = self.next_kernel_probe(peer, now);
+        if kernel_due_at.is_some_and(|at| at <= now) {
+            self.probe_kernel(link, segment, now, outbox);
+            kernel_due_at = Some(Moment(now.0 + self.timing.kernel_interval()));
+        }
+        let verdict_at = self.probes.deadline().filter(|at| *at > now && !peer.is_dead);
+        kernel_due_at.into_iter().chain(verdict_at).fold(due_at, Moment::min)
+    }
+
+    /// Returns when the next datapath probe is due. `needs_witness` is true if another peer on the interface is
+    /// unresponsive, in which case this peer's replies are needed to show that the interface works.
+    fn next_probe(&self, peer: PeerState, needs_witness: bool, now: Moment) -> Moment {
+        let Some(last_sent_at) = self.probes.last_sent_at() else { return now };
+        let silence = self.probes.silent_since(now).map_or(Duration::ZERO, |since| now.since(since));
+        let timeout = self.timing.probe_timeout;
+        let interval = if self.probes.is_empty() {
+            match peer.closely_watched {
+                _ if peer.is_dead => RECOVERY_INTERVAL,
+                true if needs_witness => timeout,
+                true => self.timing.close_interval(),
+                false => RARE_INTERVAL + self.rare_spread(),
+            }
+        } else if peer.phase == ProbePhase::Suspected || (silence < self.timing.unknown_after() && !peer.is_dead) {
+            timeout
+        } else {
+            match (peer.closely_watched, silence < LONG_SILENCE) {
+                (true, true) => self.timing.silent_interval(),
+                (true, false) | (false, true) => LONG_SILENT_INTERVAL,
+                (false, false) => RARE_LONG_SILENT_INTERVAL,
+            }
+        };
+        Moment(last_sent_at.0 + if self.is_urgent { interval.min(timeout) } else { interval })
+    }
+
+    /// Returns the per-peer jitter that is added to [`RARE_INTERVAL`].
+    fn rare_spread(&self) -> Duration {
+        RARE_SPREAD * u32::from(self.address.mac.0[5] ^ self.address.mac.0[4]) / 256
+    }
+
+    /// Returns when the next ARP or NDP probe to the peer and the gateways is due, or `None` if none is needed.
+    fn next_kernel_probe(&self, peer: PeerState, now: Moment) -> Option<Moment> {
+        if peer.phase == ProbePhase::Answering || self.probes.missed(now).count() < KERNEL_PROBE_AFTER {
+            return None;
+        }
+        // Twice the required number, because the first probes may have no witness.
+        let may_have_stopped = self.kernel_answers
+            && !self.kernel_probes.is_empty()
+            && self.kernel_probes.missed(now).count() <= 2 * KERNEL_MISSED;
+        let is_urgent = peer.phase == ProbePhase::Suspected || may_have_stopped;
+        let interval = if is_urgent { self.timing.kernel_interval() } else { SLOW_KERNEL_INTERVAL };
+        Some(self.kernel_probed_at.map_or(now, |last_sent_at| Moment(last_sent_at.0 + interval)))
+    }
+
+    fn probe_kernel(&mut self, link: &str, segment: &mut Segment, now: Moment, outbox: &mut Outbox) {
+        self.kernel_probed_at = Some(now);
+        if let Some(probe) = kernel_probe::to_host(&self.address, &segment.port) {
+            self.kernel_probes.add(0, now);
+            segment.probe_kernel(link, probe, now, outbox);
+        }
+        segment.probe_gateways(link, now, outbox);
+    }
+}

@@ -1,0 +1,97 @@
+//! Overlapping faults against real agents, under TCP, UDP and sticky traffic.
+//!
+//! A round plays a `Schedule` in the lab, records a history, and checks the history with pure oracles. A seed
+//! determines the schedule, but not the timing of the agents, so a replay may need several attempts.
+//!
+//! The node controller is not modelled, because faults are shorter than its 50 s grace period. Nodes stay Ready and
+//! never become Down, and the pods of an unreachable node stay in their EndpointSlices.
+
+mod clients;
+mod faults;
+mod history;
+mod observe;
+mod oracle;
+mod regressions;
+mod round;
+mod schedule;
+mod services;
+
+use std::time::Duration;
+
+use anyhow::bail;
+use k8s_openapi::jiff::SignedDuration;
+
+use self::schedule::Schedule;
+use crate::runner::{Case, Scope, Suite};
+
+const DEFAULT_SEED: u64 = 1;
+const DEFAULT_DURATION: Duration = Duration::from_secs(25);
+/// Maximum time for creating the cluster and for healing, which a case needs in addition to its schedule.
+const OVERHEAD: Duration = Duration::from_secs(240);
+/// Maximum number of violations to print. The runner shows only the end of a case's log.
+const MAX_SHOWN: usize = 20;
+
+/// Selects the random round. With either option, the suite's fixed schedules do not run.
+#[derive(Debug, Clone, Copy, Default, clap::Args)]
+pub struct RandomRound {
+    /// Seed of the chaos suite's random faults. Default: 1
+    #[arg(long)]
+    pub seed: Option<u64>,
+    /// How long the chaos suite injects random faults. From 10m, it also checks resource usage. Default: 25s
+    #[arg(long, value_parser = parse_duration)]
+    pub duration: Option<Duration>,
+}
+
+impl RandomRound {
+    /// Returns the command-line arguments that select this round.
+    pub fn arguments(&self) -> impl Iterator<Item = String> {
+        let seed = self.seed.map(|seed| format!("--seed={seed}"));
+        seed.into_iter().chain(self.duration.map(|duration| format!("--duration={}s", duration.as_secs())))
+    }
+}
+
+fn parse_duration(text: &str) -> anyhow::Result<Duration> {
+    Ok(text.parse::<SignedDuration>()?.try_into()?)
+}
+
+/// Returns the cases of the chaos suite.
+#[must_use]
+pub fn cases(round: RandomRound) -> Vec<Case> {
+    let seed = round.seed.unwrap_or(DEFAULT_SEED);
+    let seconds = round.duration.unwrap_or(DEFAULT_DURATION).as_secs();
+    let mut cases = vec![case(
+        format!("random faults violate no oracle (seed {seed}, {seconds} s)"),
+        Schedule::random(seed, Duration::from_secs(seconds)),
+        format!("--seed {seed} --duration {seconds}s"),
+    )];
+    if round.seed.is_none() && round.duration.is_none() {
+        let fixed = regressions::all().into_iter();
+        cases.extend(
+            fixed.map(|(name, schedule)| case(name.to_owned(), schedule, format!("--long --filter {name}")).long()),
+        );
+    }
+    cases
+}
+
+fn case(name: String, schedule: Schedule, replay_flags: String) -> Case {
+    // Slow steps, such as a reboot, delay the rest of the schedule.
+    let limit = 2 * schedule.length() + OVERHEAD;
+    Case::new(Suite::Chaos, name, move |scope| run(scope, &schedule, &replay_flags)).limit(limit.as_secs())
+}
+
+fn run(scope: &mut Scope, schedule: &Schedule, replay_flags: &str) -> anyhow::Result<()> {
+    eprintln!("planned, on {} nodes:", schedule.nodes);
+    schedule.episodes.iter().for_each(|episode| eprintln!("{episode}"));
+    let history = round::play(scope.run, schedule)?;
+    scope.note(oracle::coverage(&history));
+    let violations = oracle::check(&history);
+    let Some(first) = violations.first() else { return Ok(()) };
+    eprintln!("played, on {} nodes:", schedule.nodes);
+    history.episodes.iter().for_each(|episode| eprintln!("{episode}"));
+    eprintln!("violations:");
+    violations.iter().take(MAX_SHOWN).for_each(|violation| eprintln!("  {violation}"));
+    if violations.len() > MAX_SHOWN {
+        eprintln!("  and {} more", violations.len() - MAX_SHOWN);
+    }
+    bail!("{} violations; replay with `cargo xtask test chaos {replay_flags}`; first: {first}", violations.len())
+}

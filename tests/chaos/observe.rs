@@ -1,0 +1,62 @@
+//! Reads the state of the agents and the API server for the history.
+
+use std::{collections::BTreeMap, fs, net::IpAddr};
+
+use announcer::observe::status::{NodeStatus, Status, VipStatus};
+use announcer_core::state::NodeState;
+use anyhow::Context;
+
+use super::{
+    history::{Resource, View},
+    schedule::SOAKED_NODE,
+};
+use crate::{
+    cluster::{Agent, Cluster, SYSTEM},
+    kube::{Kind, objects::NAMESPACE},
+};
+
+/// Returns the load balancer IP of each Service that has one.
+pub(super) fn addresses(cluster: &Cluster) -> anyhow::Result<BTreeMap<String, IpAddr>> {
+    let address = |service: &serde_json::Value| {
+        let ip = service["status"]["loadBalancer"]["ingress"][0]["ip"].as_str()?.parse().ok()?;
+        Some((service["metadata"]["name"].as_str()?.to_owned(), ip))
+    };
+    Ok(cluster.api().list(Kind::Service, Some(NAMESPACE))?.iter().filter_map(address).collect())
+}
+
+/// Returns the view of each agent. An agent that does not respond has an empty view.
+pub(super) fn views(cluster: &Cluster) -> Vec<View> {
+    let view = |(node, agent): (&String, _)| View { node: node.clone(), ..view(agent).unwrap_or_default() };
+    cluster.agents.iter().map(view).collect()
+}
+
+fn view(agent: &Agent) -> anyhow::Result<View> {
+    let status: Status = serde_json::from_value(agent.json("status")?)?;
+    let vips: Vec<VipStatus> = serde_json::from_value(agent.json("vips")?)?;
+    let nodes = |wanted: fn(&NodeStatus) -> bool| {
+        status.nodes.iter().filter(|node| wanted(node)).map(|node| node.name.clone()).collect()
+    };
+    Ok(View {
+        up: nodes(|node| node.state == Some(NodeState::Up)),
+        out_of_sync: nodes(|node| node.tables_out_of_sync),
+        leaders: vips.iter().filter_map(|vip| Some((vip.address, vip.leader.clone()?))).collect(),
+        announced: vips.iter().filter(|vip| !vip.announced_on.is_empty()).map(|vip| vip.address).collect(),
+        node: status.node,
+    })
+}
+
+/// Measures the resources of the agent on [`SOAKED_NODE`], and the objects in the API server.
+pub(super) fn usage(cluster: &Cluster) -> anyhow::Result<Vec<(Resource, u64)>> {
+    let agent = &cluster.agents[&cluster.lab.node(SOAKED_NODE).name];
+    let process = fs::read_to_string(format!("/proc/{}/status", agent.id()))?;
+    let memory = process.lines().find_map(|line| line.strip_prefix("RssAnon:")?.split_whitespace().next());
+    let mut usage = vec![
+        (Resource::MemoryKib, memory.context("the agent's process has no RssAnon")?.parse()?),
+        (Resource::Descriptors, fs::read_dir(format!("/proc/{}/fd", agent.id()))?.count() as u64),
+        (Resource::Leases, cluster.api().list(Kind::Lease, Some(SYSTEM))?.len() as u64),
+        (Resource::Events, cluster.api().list(Kind::Event, None)?.len() as u64),
+    ];
+    let status: Status = serde_json::from_value(agent.json("status")?)?;
+    usage.extend(status.maps.into_iter().map(|map| (Resource::MapEntries(map.name), map.used)));
+    Ok(usage)
+}

@@ -1,0 +1,73 @@
+//! The oracles for IP addresses, convergence and resource usage.
+
+use std::{collections::BTreeMap, net::IpAddr};
+
+use super::{Oracle, Violation};
+use crate::chaos::history::{Assignment, Resource, View};
+
+/// Checks that no address is assigned twice, and that the Services of the first assignment keep theirs.
+pub(super) fn addresses(assignments: &[Assignment]) -> Vec<Violation> {
+    let mut violations = Vec::new();
+    for Assignment { at, addresses } in assignments {
+        let mut services = BTreeMap::new();
+        for (service, address) in addresses {
+            if let Some(other) = services.insert(address, service) {
+                let details = format!("{other} and {service} have {address} at {at:.1?}");
+                violations.push(Oracle::UniqueAddresses.violated(details));
+            }
+        }
+        for (service, address) in &assignments[0].addresses {
+            if addresses.get(service) != Some(address) {
+                violations.push(Oracle::StableAddresses.violated(format!("{service} has lost {address} at {at:.1?}")));
+            }
+        }
+    }
+    violations
+}
+
+/// Checks the views of all agents of a cluster without faults.
+pub(in crate::chaos) fn convergence(views: &[View], vips: &[IpAddr]) -> Vec<Violation> {
+    let mut violations = Vec::new();
+    for View { node, up, out_of_sync, .. } in views {
+        if !views.iter().all(|other| up.contains(&other.node)) {
+            violations.push(Oracle::AllNodesUp.violated(format!("{node} considers only {up:?} Up")));
+        }
+        if !out_of_sync.is_empty() {
+            violations.push(Oracle::TablesInSync.violated(format!("the tables of {node} differ from {out_of_sync:?}")));
+        }
+    }
+    for vip in vips {
+        let announcing: Vec<_> = views.iter().filter(|view| view.announced.contains(vip)).map(|v| &v.node).collect();
+        let leaders: Vec<_> = views.iter().map(|view| view.leaders.get(vip)).collect();
+        if !matches!(announcing[..], [only] if leaders.iter().all(|leader| *leader == Some(only))) {
+            let details = format!("{vip} is announced by {announcing:?}, and the agents' leaders are {leaders:?}");
+            violations.push(Oracle::OneLeader.violated(details));
+        }
+    }
+    violations
+}
+
+/// Returns the medians of the second and the last quarter of the samples. Caches and maps fill in the first quarter.
+pub(super) fn early_and_late(samples: &[u64]) -> Option<(u64, u64)> {
+    let median = |quarter: usize| {
+        let mut part = samples[samples.len() * quarter / 4..samples.len() * (quarter + 1) / 4].to_vec();
+        part.sort_unstable();
+        part.get(part.len() / 2).copied()
+    };
+    median(1).zip(median(3))
+}
+
+/// Checks that a resource grew by at most a quarter, plus a constant for its fluctuation under faults.
+pub(super) fn growth(resource: &Resource, samples: &[u64]) -> Option<Violation> {
+    let fluctuation = match resource {
+        Resource::MemoryKib => 2048,
+        Resource::Descriptors | Resource::Leases => 5,
+        // Each Maglev table that a Service retains takes many slots.
+        Resource::MapEntries(map) if map == "slots" => 16_384,
+        Resource::MapEntries(_) => 200,
+        Resource::Events => 30,
+    };
+    let (early, late) = early_and_late(samples)?;
+    (late > early + early / 4 + fluctuation)
+        .then(|| Oracle::NoGrowth.violated(format!("{resource:?} grew from {early} to {late}")))
+}

@@ -1,0 +1,103 @@
+//! What clients may expect at a given time, derived from the faults alone.
+//!
+//! A connection's twin on a static route is not opened. TCP retransmits for much longer than any fault lasts, so the
+//! twin survives exactly if its pod does.
+
+use std::{ops::Range, time::Duration};
+
+use super::DEADLINE;
+use crate::chaos::{
+    history::{History, REQUEST_TIMEOUT},
+    schedule::{Fault, NodeNumber},
+    services::Service,
+};
+
+/// Time for which a node may act on an outdated EndpointSlice: it covers overlapping faults and a watch's backoff.
+const MAX_STALENESS: Duration = Duration::from_secs(60);
+/// Time without any fault after which a node must reset unknown segments. A node sends no resets for 8 s after losing
+/// contact with its peers.
+const RESET_DEADLINE: Duration = DEADLINE.saturating_add(Duration::from_secs(8));
+
+/// Returns the period in which a fault can affect a request that is sent `at`, if its effect lasts for `effect`.
+fn around(at: Duration, effect: Duration) -> Range<Duration> {
+    at.saturating_sub(effect)..at + REQUEST_TIMEOUT
+}
+
+impl History {
+    fn faults_in(&self, period: Range<Duration>) -> impl Iterator<Item = Fault> {
+        let episodes = self.episodes.iter();
+        episodes.filter(move |e| e.during.start <= period.end && period.start <= e.during.end).map(|e| e.fault)
+    }
+
+    fn recent_faults(&self, at: Duration) -> impl Iterator<Item = Fault> {
+        self.faults_in(around(at, DEADLINE))
+    }
+
+    fn is_reachable(&self, node: NodeNumber, at: Duration) -> bool {
+        self.recent_faults(at).all(|fault| fault.unreachable_node() != Some(node))
+    }
+
+    fn is_split(&self, at: Duration) -> bool {
+        self.recent_faults(at).any(|fault| matches!(fault, Fault::Split(..)))
+    }
+
+    /// Whether failover was possible and has had enough time to complete.
+    fn has_failed_over(&self, at: Duration) -> bool {
+        let is_split = |fault: Fault| matches!(fault, Fault::Split(..));
+        let period = around(at, DEADLINE);
+        let has_topology_changed = self.episodes.iter().any(|episode| {
+            (episode.fault.unreachable_node().is_some() || is_split(episode.fault))
+                && (period.contains(&episode.during.start) || period.contains(&episode.during.end))
+        });
+        let has_loss = self.recent_faults(at).any(|fault| matches!(fault, Fault::Loss { .. }));
+        let impaired = |fault: Fault| fault.unreachable_node().or(fault.agentless_node());
+        let has_agent = (1..=self.nodes).any(|node| self.recent_faults(at).all(|fault| impaired(fault) != Some(node)));
+        // A second fault during a split can remove the only node that reaches both sides.
+        let node_faults = self.recent_faults(at).filter(|fault| is_split(*fault) || impaired(*fault).is_some());
+        let may_lack_relay = self.is_split(at) && node_faults.count() > 1;
+        has_agent && !has_topology_changed && !has_loss && !may_lack_relay
+    }
+
+    /// Whether every node must have considered the pod an endpoint throughout `period`.
+    fn is_known_endpoint(&self, service: Service, node: NodeNumber, period: Range<Duration>) -> bool {
+        let mut faults = self.faults_in(period.start.saturating_sub(MAX_STALENESS)..period.end);
+        service.has_pod_on(node) && faults.all(|fault| fault != Fault::EndpointRemoved(service, node))
+    }
+
+    /// Whether the pod was an endpoint of the Service at any time before a request that was sent `at` ended.
+    pub(super) fn was_endpoint(&self, service: Service, node: NodeNumber, at: Duration) -> bool {
+        let mut faults = self.faults_in(around(at, Duration::MAX));
+        service.has_pod_on(node) || faults.any(|fault| fault == Fault::EndpointAdded(service, node))
+    }
+
+    /// Whether flows to the pod must survive `period`: its node kept power, and Kubernetes kept the endpoint.
+    pub(super) fn keeps_flows(&self, service: Service, node: NodeNumber, period: Range<Duration>) -> bool {
+        self.is_known_endpoint(service, node, period.clone())
+            && self.faults_in(period).all(|fault| !fault.powers_off(node))
+    }
+
+    /// Whether a connection that is opened `at` may be reset, because the pod that it reaches may be gone.
+    pub(super) fn may_reject(&self, service: Service, at: Duration) -> bool {
+        let has_lost_pod =
+            |node| service.has_pod_on(node) && !self.keeps_flows(service, node, around(at, Duration::ZERO));
+        let mut faults = self.faults_in(around(at, MAX_STALENESS));
+        (1..=self.nodes).any(has_lost_pod) || faults.any(|f| matches!(f, Fault::EndpointAdded(s, _) if s == service))
+    }
+
+    /// Whether a request that is sent `at` must reach some pod.
+    pub(super) fn must_serve(&self, service: Service, at: Duration) -> bool {
+        let period = around(at, Duration::ZERO);
+        let serves = |node| self.is_known_endpoint(service, node, period.clone()) && self.is_reachable(node, at);
+        self.has_failed_over(at) && (1..=self.nodes).any(serves)
+    }
+
+    /// Whether the packets of an existing flow must reach its node. During a split, the leader may not reach that node.
+    pub(super) fn must_reach(&self, node: NodeNumber, at: Duration) -> bool {
+        self.has_failed_over(at) && self.is_reachable(node, at) && !self.is_split(at)
+    }
+
+    /// Whether a segment of a connection whose pod is gone must cause a reset.
+    pub(super) fn must_reset(&self, at: Duration) -> bool {
+        self.faults_in(around(at, RESET_DEADLINE)).next().is_none()
+    }
+}

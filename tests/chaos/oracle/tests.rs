@@ -1,0 +1,189 @@
+use std::{net::IpAddr, ops::Range, time::Duration};
+
+use rstest::rstest;
+
+use super::{Oracle, check};
+use crate::{
+    chaos::{
+        history::{Assignment, Client, Connection, History, Outcome, Request, Resource, View},
+        schedule::{Episode, Fault, NodeNumber},
+        services::Service,
+    },
+    cluster::{Carrier, pool_address},
+    kube::ApiFault,
+};
+
+const POWER_LOSS: Fault = Fault::PowerLoss(2, Carrier::Kept);
+const REMOVED: Fault = Fault::EndpointRemoved(Service::Pair, 2);
+
+fn secs(seconds: u64) -> Duration {
+    Duration::from_secs(seconds)
+}
+
+/// Returns a history of three nodes in which the faults last from 10 s to 30 s.
+fn history(faults: &[Fault]) -> History {
+    let episodes = faults.iter().map(|fault| Episode::new(10.0..30.0, *fault)).collect();
+    History { nodes: 3, episodes, ..History::default() }
+}
+
+/// Adds one request per second.
+fn send(history: &mut History, service: Service, client: Client, seconds: Range<u64>, outcome: Outcome) {
+    history.traffic.requests.extend(seconds.map(|second| Request { sent: secs(second), service, client, outcome }));
+}
+
+fn connection(node: NodeNumber) -> Connection {
+    Connection { service: Service::Pair, port: 40_000, node, opened: secs(1), stalls: Vec::new(), broken: None }
+}
+
+fn violated(history: &History) -> Vec<Oracle> {
+    check(history).into_iter().map(|violation| violation.oracle).collect()
+}
+
+#[rstest]
+#[case::gap(Fault::Gap(2), 2, true)]
+#[case::power_loss_of_other_node(POWER_LOSS, 3, true)]
+#[case::removal_of_other_endpoint(REMOVED, 3, true)]
+#[case::power_loss(POWER_LOSS, 2, false)]
+#[case::removal(REMOVED, 2, false)]
+fn connection_reset_is_violation_unless_pod_is_gone(
+    #[case] fault: Fault,
+    #[case] node: NodeNumber,
+    #[case] is_violation: bool,
+) {
+    let mut history = history(&[fault]);
+    history.traffic.connections.push(Connection { broken: Some(secs(31)), ..connection(node) });
+    assert_eq!(violated(&history), Vec::from_iter(is_violation.then_some(Oracle::NoReset)));
+}
+
+#[test]
+fn power_loss_does_not_excuse_reset_of_later_connection() {
+    let mut history = history(&[POWER_LOSS]);
+    history.traffic.connections.push(Connection { opened: secs(35), broken: Some(secs(40)), ..connection(2) });
+    assert_eq!(violated(&history), [Oracle::NoReset]);
+}
+
+#[rstest]
+#[case::backoff_after_gap(Fault::Gap(2), 60, false)]
+#[case::hang_after_gap(Fault::Gap(2), 70, true)]
+#[case::failover(Fault::Gap(1), 20, false)]
+#[case::no_failover(Fault::Gap(1), 29, true)]
+#[case::split(Fault::Split(1, 2), 40, false)]
+#[case::late_reset_after_reboot(POWER_LOSS, 70, false)]
+#[case::no_reset_after_reboot(POWER_LOSS, 90, true)]
+fn stalled_connection_must_resume_at_first_retransmission_after_fault(
+    #[case] fault: Fault,
+    #[case] end: u64,
+    #[case] is_violation: bool,
+) {
+    let (mut history, mut connection) = (history(&[fault]), connection(2));
+    connection.stalls.push(secs(10)..secs(end));
+    history.traffic.connections.push(connection);
+    assert_eq!(violated(&history), Vec::from_iter(is_violation.then_some(Oracle::ConnectionResumes)));
+}
+
+#[rstest]
+#[case::unreachable_endpoint(Fault::Gap(2), true)]
+#[case::removed_endpoint(Fault::EndpointRemoved(Service::Single(2), 2), false)]
+fn rejection_is_violation_while_service_has_endpoint(#[case] fault: Fault, #[case] is_violation: bool) {
+    let mut history = history(&[fault]);
+    send(&mut history, Service::Single(2), Client::Tcp, 11..12, Outcome::Rejected);
+    assert_eq!(violated(&history), Vec::from_iter(is_violation.then_some(Oracle::NoRejection)));
+}
+
+#[rstest]
+#[case::within_deadline(&[Fault::Gap(2)], 10..16, false)]
+#[case::after_deadline(&[Fault::Gap(2)], 10..22, true)]
+#[case::single_loss(&[], 20..21, false)]
+#[case::api_outage(&[Fault::ApiOutage(ApiFault::Silent)], 10..14, true)]
+#[case::no_reachable_endpoint(&[Fault::Gap(2), Fault::Booting(3)], 10..36, false)]
+#[case::after_healing(&[Fault::Gap(2), Fault::Booting(3)], 10..42, true)]
+#[case::one_agent_left(&[Fault::Gap(2), Fault::AgentStalled(1)], 10..30, true)]
+#[case::no_agent_left(&[Fault::Gap(2), Fault::AgentStalled(1), Fault::AgentStarting(3)], 10..30, false)]
+#[case::packet_loss(&[Fault::Loss { node: 1, percent: 30 }], 10..30, false)]
+#[case::split(&[Fault::Split(1, 2)], 10..30, true)]
+#[case::split_without_relay(&[Fault::Split(1, 2), Fault::Gap(3)], 10..30, false)]
+fn prolonged_packet_loss_is_violation_if_failover_is_possible(
+    #[case] faults: &[Fault],
+    #[case] lost: Range<u64>,
+    #[case] is_violation: bool,
+) {
+    let mut history = history(faults);
+    send(&mut history, Service::Pair, Client::Tcp, lost, Outcome::Lost);
+    assert_eq!(violated(&history), Vec::from_iter(is_violation.then_some(Oracle::RequestsSucceed)));
+}
+
+#[rstest]
+#[case::never_added(5, true)]
+#[case::added(15, false)]
+fn response_must_come_from_pod_that_is_service_endpoint(#[case] at: u64, #[case] is_violation: bool) {
+    let mut history = history(&[Fault::EndpointAdded(Service::Pair, 1)]);
+    send(&mut history, Service::Pair, Client::Tcp, at..at + 1, Outcome::Answered(1));
+    assert_eq!(violated(&history), Vec::from_iter(is_violation.then_some(Oracle::OnlyEndpointsAnswer)));
+}
+
+#[rstest]
+#[case::returns(Fault::Gap(2), 10..33, false)]
+#[case::stays_on_fallback(Fault::Gap(2), 10..60, true)]
+#[case::spurious_suspicion(Fault::Gap(2), 50..52, false)]
+#[case::moves_without_reason(Fault::Gap(1), 10..60, true)]
+#[case::power_loss(POWER_LOSS, 10..60, false)]
+#[case::removal(REMOVED, 10..60, false)]
+#[case::new_binding_after_power_loss(POWER_LOSS, 10..50, true)]
+fn udp_flow_must_return_to_its_pod(#[case] fault: Fault, #[case] moved: Range<u64>, #[case] is_violation: bool) {
+    let mut history = history(&[fault]);
+    for (seconds, node) in [(0..moved.start, 2), (moved.clone(), 3), (moved.end..60, 2)] {
+        send(&mut history, Service::Pair, Client::Udp(40_000), seconds, Outcome::Answered(node));
+    }
+    assert_eq!(violated(&history), Vec::from_iter(is_violation.then_some(Oracle::BindingReturns)));
+}
+
+fn vip(number: u8) -> IpAddr {
+    pool_address(number).into()
+}
+
+/// Returns a history that ends with two healthy nodes, of which n1 is the leader of the only VIP.
+fn healed() -> History {
+    let view = |node: &str, announced| View {
+        node: node.to_owned(),
+        up: vec!["n1".to_owned(), "n2".to_owned()],
+        out_of_sync: Vec::new(),
+        leaders: [(vip(0), "n1".to_owned())].into(),
+        announced,
+    };
+    let assignment = Assignment { at: secs(0), addresses: [("web".to_owned(), vip(0))].into() };
+    History { views: vec![view("n1", vec![vip(0)]), view("n2", vec![])], assignments: vec![assignment], ..history(&[]) }
+}
+
+#[rstest]
+#[case::healthy(|_: &mut [View]| (), None)]
+#[case::split_brain(|views: &mut [View]| views[1].announced.push(vip(0)), Some(Oracle::OneLeader))]
+#[case::unannounced(|views: &mut [View]| views[0].announced.clear(), Some(Oracle::OneLeader))]
+#[case::disagreement(|views: &mut [View]| views[1].leaders.clear(), Some(Oracle::OneLeader))]
+#[case::suspect(|views: &mut [View]| views[0].up.truncate(1), Some(Oracle::AllNodesUp))]
+#[case::tables(|views: &mut [View]| views[0].out_of_sync.push("n2".to_owned()), Some(Oracle::TablesInSync))]
+fn agents_must_converge_after_faults_end(#[case] change: fn(&mut [View]), #[case] expected: Option<Oracle>) {
+    let mut history = healed();
+    change(&mut history.views);
+    assert_eq!(violated(&history), Vec::from_iter(expected));
+}
+
+#[rstest]
+#[case::distinct(0, 1, None)]
+#[case::duplicate(0, 0, Some(Oracle::UniqueAddresses))]
+#[case::changed(2, 1, Some(Oracle::StableAddresses))]
+fn addresses_must_be_unique_and_stable(#[case] web: u8, #[case] extra: u8, #[case] expected: Option<Oracle>) {
+    let mut history = healed();
+    let addresses = [("web".to_owned(), vip(web)), ("extra".to_owned(), vip(extra))].into();
+    history.assignments.push(Assignment { at: secs(20), addresses });
+    assert_eq!(violated(&history), Vec::from_iter(expected));
+}
+
+#[rstest]
+#[case::leak(|sample| 30 + sample / 2, true)]
+#[case::plateau(|sample: u64| 30 + 4 * sample.min(20), false)]
+#[case::spikes(|sample| if sample > 90 { 500 } else { 30 }, false)]
+fn only_sustained_growth_in_resource_usage_is_violation(#[case] usage: fn(u64) -> u64, #[case] is_violation: bool) {
+    let mut history = history(&[]);
+    history.usage.insert(Resource::Descriptors, (0..100).map(usage).collect());
+    assert_eq!(violated(&history), Vec::from_iter(is_violation.then_some(Oracle::NoGrowth)));
+}

@@ -1,0 +1,113 @@
+//! The oracles for what clients saw.
+
+use std::{collections::BTreeMap, ops::Range, time::Duration};
+
+use super::{Oracle, PERSISTENCE, Violation};
+use crate::chaos::{
+    history::{Client, Connection, History, Outcome, REQUEST_TIMEOUT, Request},
+    schedule::NodeNumber,
+    services::Service,
+};
+
+/// Failures that are at most this far apart belong to one incident.
+const INCIDENT_GAP: Duration = Duration::from_secs(4);
+/// Resolution at which a stall is compared with the faults.
+const STEP: Duration = Duration::from_millis(250);
+
+pub(super) fn check(history: &History) -> Vec<Violation> {
+    let mut violations = Vec::new();
+    for service in Service::all(history.nodes) {
+        let connections = || history.traffic.connections.iter().filter(move |c| c.service == service);
+        let requests = || history.traffic.requests.iter().filter(move |request| request.service == service);
+        let mut report = |oracle: Oracle, min_length: Duration, failures: Vec<(Duration, String)>| {
+            let incidents = incidents(failures, min_length).into_iter();
+            violations.extend(incidents.map(|incident| oracle.violated(format!("{}: {incident}", service.name()))));
+        };
+        let failed = |is_failure: &dyn Fn(&Request) -> bool| {
+            let describe = |request: &Request| (request.sent, format!("{:?} {:?}", request.client, request.outcome));
+            requests().filter(|request| is_failure(request)).map(describe).collect()
+        };
+
+        report(Oracle::NoReset, Duration::ZERO, connections().filter_map(|c| wrong_reset(history, c)).collect());
+        report(Oracle::ConnectionResumes, Duration::ZERO, connections().filter_map(|c| hang(history, c)).collect());
+        let is_rejected = |r: &Request| r.outcome == Outcome::Rejected && !history.may_reject(service, r.sent);
+        report(Oracle::NoRejection, Duration::ZERO, failed(&is_rejected));
+        let is_lost = |r: &Request| !matches!(r.outcome, Outcome::Answered(_)) && history.must_serve(service, r.sent);
+        report(Oracle::RequestsSucceed, PERSISTENCE, failed(&is_lost));
+        let is_foreign =
+            |r: &Request| matches!(r.outcome, Outcome::Answered(node) if !history.was_endpoint(service, node, r.sent));
+        report(Oracle::OnlyEndpointsAnswer, Duration::ZERO, failed(&is_foreign));
+
+        let mut answers = BTreeMap::<Client, Vec<_>>::new();
+        for request in requests().filter(|request| request.client != Client::Tcp) {
+            if let Outcome::Answered(node) = request.outcome {
+                answers.entry(request.client).or_default().push((request.sent, node));
+            }
+        }
+        let moves = answers.iter().flat_map(|(client, answers)| wrong_moves(history, service, *client, answers));
+        report(Oracle::BindingReturns, Duration::ZERO, moves.collect());
+    }
+    violations
+}
+
+/// Groups failures, each a time and a description, and describes the groups that last at least `min_length`.
+fn incidents(mut failures: Vec<(Duration, String)>, min_length: Duration) -> Vec<String> {
+    failures.sort();
+    let describe = |group: &[(Duration, String)]| {
+        let ((start, first), (end, _)) = (group.first()?, group.last()?);
+        (*end - *start >= min_length).then(|| format!("{} from {start:.1?} to {end:.1?}, first {first}", group.len()))
+    };
+    failures.chunk_by(|earlier, later| later.0 - earlier.0 <= INCIDENT_GAP).filter_map(describe).collect()
+}
+
+fn wrong_reset(history: &History, connection: &Connection) -> Option<(Duration, String)> {
+    let Connection { service, port, node, opened, broken, .. } = *connection;
+    let broken = broken.filter(|broken| history.keeps_flows(service, node, opened..*broken))?;
+    Some((broken, format!("port {port} to n{node}, opened at {opened:.1?}")))
+}
+
+/// Finds a TCP connection that stayed stalled after a retransmission that should have been answered.
+fn hang(history: &History, connection: &Connection) -> Option<(Duration, String)> {
+    let Connection { service, port, node, opened, .. } = *connection;
+    let must_answer = |at| match history.keeps_flows(service, node, opened..at) {
+        true => history.must_reach(node, at),
+        false => history.must_reset(at),
+    };
+    let is_overdue = |stall: &&Range<Duration>| {
+        let mut due = None;
+        (0..).map(|step| stall.start + STEP * step).take_while(|at| *at < stall.end).any(|at| {
+            // With exponential backoff, the next retransmission comes before the stall has doubled in length.
+            due = must_answer(at).then(|| due.unwrap_or(at + (at - stall.start) + 2 * REQUEST_TIMEOUT));
+            due.is_some_and(|due| at >= due)
+        })
+    };
+    let Range { start, end } = *connection.stalls.iter().find(is_overdue)?;
+    Some((start, format!("port {port} to n{node}, stalled until {end:.1?}")))
+}
+
+/// Finds the times at which a UDP flow or sticky client stayed on another pod although its own was reachable.
+///
+/// A client is bound to a pod that has answered for [`PERSISTENCE`] while all nodes were reachable.
+fn wrong_moves(
+    history: &History,
+    service: Service,
+    client: Client,
+    answers: &[(Duration, NodeNumber)],
+) -> Vec<(Duration, String)> {
+    let mut moves = Vec::new();
+    // Each is a node, and the time since which it has answered.
+    let (mut bound, mut other) = (None::<(NodeNumber, Duration)>, None);
+    for &(at, node) in answers {
+        bound = bound.filter(|(bound, since)| history.keeps_flows(service, *bound, *since..at + REQUEST_TIMEOUT));
+        let is_significant = match bound {
+            Some((bound, _)) => node != bound && history.must_reach(bound, at),
+            None => (1..=history.nodes).all(|node| history.must_reach(node, at)),
+        };
+        other = is_significant.then(|| other.filter(|(other, _)| *other == node).unwrap_or((node, at)));
+        if let Some((_, since)) = other.filter(|(_, since)| at.saturating_sub(*since) >= PERSISTENCE) {
+            moves.extend(bound.map(|(bound, _)| (since, format!("{client:?} moved from n{bound} to n{node}"))));
+            bound = other.take();
+        }
+    }
+    moves
+}

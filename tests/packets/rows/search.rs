@@ -1,0 +1,195 @@
+//! Steering by node state: fallbacks, incomplete searches, displaced flows and provisional bindings.
+
+use announcer::datapath::Store;
+use announcer_ebpf::abi::{
+    FALLBACK_ROWS, FALLBACKS, NO_NODE, NODE_DOWN, NODE_HAS_PATH, NODE_STALE, NODE_UP,
+    Outcome::{DeliveredKnown, DeliveredNew, DeliveredUnknown, DropSearchIncomplete, HandoverForwarded},
+    Runtime, SERVICE_AFFINITY, ServiceEntry, TableRef, ticks_of_ms,
+};
+use anyhow::{Result, ensure};
+
+use super::handover::{
+    FIRST_SWEEP, HANDED, INCOMPLETE, LAST_RESORT, NEW_FLOW, SECOND_SWEEP, data, handed, list, on_to, syn, udp,
+};
+use crate::packets::{
+    frames::Packet,
+    rig::{Rig, monotonic_ns},
+    row::{Expect, Row, delivered, dropped, forwarded, handed as sent},
+    scene::{CLIENT_MAC, Lan, NODE_MACS, OWN, ago, one, with_list},
+};
+
+const UP: u16 = NODE_HAS_PATH | NODE_UP;
+const STALE: u16 = NODE_HAS_PATH | NODE_STALE;
+const SUSPECT: u16 = NODE_HAS_PATH;
+const DOWN: u16 = NODE_HAS_PATH | NODE_DOWN;
+
+/// Writes a Maglev table in which every flow has this primary and these fallbacks.
+pub(super) fn with_fallbacks(rig: &mut Rig, primary: u16, fallbacks: &[u16]) -> Result<TableRef> {
+    let table = rig.table(2_048, &[primary; 5])?;
+    let mut row = fallbacks.to_vec();
+    row.resize(FALLBACKS as usize, NO_NODE);
+    rig.maps.write_slots(table.base + table.fallbacks_offset(), &row.repeat(FALLBACK_ROWS as usize));
+    Ok(table)
+}
+
+/// Sets up a Service with one Maglev table; see [`with_fallbacks`].
+fn table(primary: u16, fallbacks: &'static [u16], displaced_flows: bool) -> impl Fn(&mut Rig) -> Result<()> {
+    move |rig| {
+        rig.pods()?;
+        let (newest, displaced_flows) = (with_fallbacks(rig, primary, fallbacks)?, displaced_flows.into());
+        rig.services(ServiceEntry { newest, displaced_flows, ..with_list(&[0], one(1))? })
+    }
+}
+
+fn state(node: u32, flags: u16) -> impl Fn(&mut Rig) -> Result<()> {
+    move |rig| rig.node(node, flags)
+}
+
+fn disturbed(ms_ago: u64) -> impl Fn(&mut Rig) -> Result<()> {
+    move |rig| {
+        let runtime = rig.read_runtime()?;
+        rig.runtime(Runtime { disturbed_at: ago(ms_ago)?, ..runtime })
+    }
+}
+
+pub(super) fn agent_absent(rig: &mut Rig) -> Result<()> {
+    let runtime = rig.read_runtime()?;
+    rig.runtime(Runtime { agent_heartbeat: monotonic_ns()?.saturating_sub(4_000_000_000), ..runtime })
+}
+
+fn searches(packet: Packet, node: usize, search: u8) -> Expect {
+    sent(HandoverForwarded, on_to(packet, node, HANDED, search))
+}
+
+pub(super) fn rows(lan: &'static Lan) -> Vec<Row> {
+    [entering(lan), segments(lan), datagrams(lan)].into_iter().flatten().collect()
+}
+
+fn entering(lan: &'static Lan) -> Vec<Row> {
+    let (syn, data) = (|| syn(lan).hop(CLIENT_MAC, OWN), || data(lan).hop(CLIENT_MAC, OWN));
+    let to = |packet: Packet, node: usize| forwarded(packet.forwarded(OWN, NODE_MACS[node]));
+    vec![
+        Row::new("leader forwards to healthiest backend node", table(1, &[1, 2], false))
+            .ingress(syn(), to(syn(), 1))
+            .then("the primary is Stale", state(1, STALE))
+            .ingress(syn(), to(syn(), 2))
+            .ingress(data(), to(data(), 2))
+            .then("the fallback is Suspect", state(2, SUSPECT))
+            .ingress(syn(), to(syn(), 1)),
+        Row::new(
+            "leader serves new flow locally when primary backend node is unresponsive",
+            table(1, &[1, 0, 2], false),
+        )
+        .then("the primary is Suspect", state(1, SUSPECT))
+        .ingress(syn(), delivered(DeliveredNew, lan.at_pod(syn(), 0))),
+        Row::new("leader uses primary backend node when all backend nodes are unresponsive", table(2, &[1, 2], false))
+            .then("the fallback is Suspect", state(1, SUSPECT))
+            .then("the primary is Suspect", state(2, SUSPECT))
+            .ingress(syn(), to(syn(), 2))
+            .ingress(data(), searches(data(), 2, LAST_RESORT)),
+    ]
+}
+
+fn segments(lan: &'static Lan) -> Vec<Row> {
+    let (syn, data) = (|| syn(lan), || data(lan));
+    let unknown = || delivered(DeliveredUnknown, lan.at_pod(data(), 0));
+    vec![
+        Row::new(
+            "primary backend node forwards unknown TCP segment to first fallback node",
+            table(0, &[0, 2, 1], false),
+        )
+        .ingress(data(), searches(data(), 2, FIRST_SWEEP)),
+        Row::new("fallback node forwards unknown TCP segment to reachable primary node", table(2, &[1, 0, 2], false))
+            .ingress(data(), searches(data(), 2, FIRST_SWEEP)),
+        Row::new("unknown TCP segment goes to unresponsive backend node until declared down", table(2, &[2, 0], false))
+            .then("the primary is Suspect", state(2, SUSPECT))
+            .ingress(data(), searches(data(), 2, LAST_RESORT))
+            .then("there is no path to the primary", state(2, NODE_UP))
+            .ingress(data(), dropped(DropSearchIncomplete))
+            .then("the primary is Down", state(2, DOWN))
+            .ingress(data(), unknown()),
+        Row::new("unknown TCP segment is dropped if flow lookup skipped a node", table(0, &[0, 1, 2], false))
+            .ingress(handed(data(), 1, HANDED, INCOMPLETE), searches(data(), 2, SECOND_SWEEP | INCOMPLETE))
+            .ingress(handed(data(), 2, HANDED, SECOND_SWEEP | INCOMPLETE), dropped(DropSearchIncomplete)),
+        Row::new("node suspected by sender delivers only TCP segments of known flows", Rig::pods)
+            .then("list 0", list([0]))
+            .ingress(handed(data(), 1, HANDED, LAST_RESORT), dropped(DropSearchIncomplete))
+            .ingress(syn(), delivered(DeliveredNew, lan.at_pod(syn(), 0)))
+            .ingress(handed(data(), 1, HANDED, LAST_RESORT), delivered(DeliveredKnown, lan.at_pod(data(), 0))),
+        Row::new("node drops unknown TCP segments for 8 s after losing contact with peers", Rig::pods)
+            .then("list 0", list([0]))
+            .then("disturbed 6 s ago", disturbed(6_000))
+            .ingress(data(), dropped(DropSearchIncomplete))
+            .ingress(handed(data(), 1, NEW_FLOW, 0), dropped(DropSearchIncomplete))
+            .then("disturbed 9 s ago", disturbed(9_000))
+            .ingress(handed(data(), 1, NEW_FLOW, 0), unknown()),
+        Row::new("node without running agent drops unknown TCP segments", Rig::pods)
+            .then("list 0", list([0]))
+            .then("the agent is absent", agent_absent)
+            .ingress(data(), dropped(DropSearchIncomplete)),
+        Row::new(
+            "unexpected segment on half-open connection is first looked up on fallback node",
+            table(0, &[0, 1], false),
+        )
+        .ingress(syn(), delivered(DeliveredNew, lan.at_pod(syn(), 0)))
+        .ingress(data(), searches(data(), 1, FIRST_SWEEP))
+        .ingress(handed(data(), 1, NEW_FLOW, 0), delivered(DeliveredKnown, lan.at_pod(data(), 0))),
+    ]
+}
+
+fn datagrams(lan: &'static Lan) -> Vec<Row> {
+    let udp = || udp(lan);
+    let other_port = || udp().source(lan.client, 5_000);
+    let (new, known) =
+        (|| delivered(DeliveredNew, lan.at_pod(udp(), 0)), || delivered(DeliveredKnown, lan.at_pod(udp(), 0)));
+    let sticky = |rig: &mut Rig| {
+        rig.pods()?;
+        let listed = with_list(&[0, 1], one(1))?;
+        rig.services(ServiceEntry { flags: SERVICE_AFFINITY, affinity_timeout: ticks_of_ms(60_000), ..listed })
+    };
+    let affinities = |expected: usize| {
+        move |rig: &mut Rig| {
+            let mut count = 0;
+            rig.maps.retain_affinities(&mut |_, _| {
+                count += 1;
+                true
+            })?;
+            ensure!(count == expected, "{count} affinity entries");
+            Ok(())
+        }
+    };
+    vec![
+        Row::new(
+            "primary node accepts new UDP flow although fallback node is unresponsive",
+            table(0, &[0, 1, 2], false),
+        )
+        .then("a fallback is Suspect", state(1, SUSPECT))
+        .ingress(udp(), new())
+        .ingress(udp(), known()),
+        Row::new("unknown UDP flow is looked up on fallback nodes while they report flows", table(0, &[0, 2, 1], true))
+            .ingress(udp(), searches(udp(), 1, SECOND_SWEEP | INCOMPLETE))
+            .ingress(handed(udp(), 1, NEW_FLOW, 0), new())
+            .ingress(udp(), known()),
+        Row::new("unknown UDP flow is looked up on fallback nodes for 20 s after isolation", table(0, &[0, 1], false))
+            .then("disturbed 18 s ago", disturbed(18_000))
+            .ingress(udp(), searches(udp(), 1, SECOND_SWEEP | INCOMPLETE))
+            .then("disturbed 21 s ago", disturbed(21_000))
+            .ingress(udp(), new()),
+        Row::new("UDP flow is looked up again when previous backend node recovers", sticky)
+            .then("the earlier primary is Suspect", state(1, SUSPECT))
+            .ingress(udp(), new())
+            .ingress(udp(), known())
+            .ingress(udp(), known())
+            .then("no affinity is recorded", affinities(0))
+            .then("the earlier primary is Up", state(1, UP))
+            .ingress(udp(), searches(udp(), 1, FIRST_SWEEP))
+            .ingress(handed(udp(), 1, NEW_FLOW, 0), known())
+            .then("the affinity is recorded", affinities(1))
+            .ingress(udp(), known()),
+        Row::new("UDP flow with session affinity is first looked up on previous backend node", sticky)
+            .ingress(handed(udp(), 1, NEW_FLOW, 0), new())
+            .then("the affinity is recorded", affinities(1))
+            .ingress(other_port(), searches(other_port(), 1, FIRST_SWEEP))
+            .ingress(handed(other_port(), 1, NEW_FLOW, 0), delivered(DeliveredNew, lan.at_pod(other_port(), 0))),
+    ]
+}

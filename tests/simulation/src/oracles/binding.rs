@@ -1,0 +1,100 @@
+//! The oracle for UDP flows and sticky clients, which must return to their pod after a fault.
+//!
+//! While a client's node is suspected, another node binds the client to a second pod. Nothing in a packet shows which
+//! binding is older, so the promise is weaker than for TCP:
+//!
+//! | The client began | It returns to its pod after |
+//! | --- | --- |
+//! | while all nodes were healthy | any faults, unless the Service's endpoints change after it has reached a second pod |
+//! | during a node's outage, or up to 23 s later | that outage, and then single outages without changes of endpoints |
+//! | during or shortly after the outages of two nodes, or without a peer key | nothing |
+
+use std::time::Duration;
+
+use announcer_ebpf::abi::FlowKey;
+
+use super::Oracle;
+use crate::{
+    clients::{
+        Twin,
+        path::{End, Path},
+    },
+    schedule::node_name,
+    world::World,
+};
+
+/// Time for which a node must be healthy before its clients are back. A node that has been flapping needs more probes
+/// to be Up.
+const RETURNS_AFTER: Duration = Duration::from_millis(2_500);
+/// Time after an outage for which a node assumes that other nodes have its flows.
+const AFTERMATH: Duration = Duration::from_secs(23);
+
+/// A client's binding to the pod that received its first packet.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Binding {
+    home: Twin,
+    /// Whether the client began during an outage or its aftermath.
+    began_in_outage: bool,
+    /// Whether the client has reached another pod.
+    is_diverted: bool,
+    /// The resource version of the Service's endpoints when the client began or was diverted.
+    endpoints_version: usize,
+}
+
+impl Binding {
+    /// Returns the binding of a client whose first packet reached `home`, or `None` if nothing is promised to it.
+    pub(crate) fn new(home: Twin, world: &World) -> Option<Self> {
+        let outages = world.recently_unhealthy(AFTERMATH);
+        let service = world.kubernetes.pods[home.pod].service;
+        let endpoints_version = world.kubernetes.services[service].changed.1;
+        let is_known_to_all = world.nodes.iter().all(|node| node.endpoints_version >= endpoints_version);
+        let is_promised =
+            outages < 2 && !world.schedule.keyless && is_known_to_all && world.are_endpoints_known(service);
+        is_promised.then_some(Self { home, began_in_outage: outages > 0, is_diverted: false, endpoints_version })
+    }
+
+    /// Whether the promise still holds. Kubernetes itself ends the binding when the pod stops being ready.
+    pub(crate) fn is_promised(&self, world: &World) -> bool {
+        let pod = &world.kubernetes.pods[self.home.pod];
+        let have_endpoints_changed = world.kubernetes.services[pod.service].changed.1 != self.endpoints_version;
+        self.home.survives(world)
+            && pod.is_ready
+            && !((self.began_in_outage || self.is_diverted) && have_endpoints_changed)
+            && !(self.began_in_outage && world.recently_unhealthy(AFTERMATH) > 1)
+    }
+
+    /// Judges one of the client's packets.
+    pub(crate) fn check(&mut self, flow: &FlowKey, path: &Path, world: &mut World) {
+        if path.end == End::Pod(self.home.pod) {
+            return;
+        }
+        let (service, node) = (world.kubernetes.pods[self.home.pod].service, world.kubernetes.pods[self.home.pod].node);
+        if matches!(path.end, End::Pod(_)) && !self.is_diverted {
+            (self.is_diverted, self.endpoints_version) = (true, world.kubernetes.services[service].changed.1);
+        }
+        let history = &world.observations.nodes[node];
+        let is_up = world.now - history.unhealthy_at.max(history.agentless_at) > RETURNS_AFTER;
+        if is_up && world.must_forward(service) && !world.is_split_in_way(service, path) {
+            let (client, pod, node) = (flow.client.ip(), self.home.pod, node_name(node));
+            world.violate(
+                Oracle::BindingLost,
+                format!("client {client} of service {service}, pod {pod} on {node}: {path}"),
+            );
+        }
+    }
+}
+
+impl World {
+    /// Returns the number of nodes that were unhealthy, or had no agent, within `time`. A node that loses frames
+    /// suspects the others too, so all nodes count then.
+    fn recently_unhealthy(&self, time: Duration) -> usize {
+        if self.observations.lossy_at.is_some_and(|at| self.now - at <= time) {
+            return self.nodes.len();
+        }
+        self.observations
+            .nodes
+            .iter()
+            .filter(|node| self.now - node.unhealthy_at.max(node.agentless_at) <= time)
+            .count()
+    }
+}
