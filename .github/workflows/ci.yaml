@@ -22,7 +22,7 @@ jobs:
       fail-fast: false
       matrix:
         # `lab` includes `packets`.
-        suite: [lint, unit, lab, vm]
+        suite: [lint, unit, simulation, lab, chaos, vm]
     container:
       # xtask installs its dependencies from Debian 12. The tests create network namespaces and load BPF programs.
       image: rust:1.95.0-bookworm

@@ -1,0 +1,63 @@
+# Runs the long forms of the fault tests every night, with fresh seeds. A failed job prints the command that replays it.
+name: faults
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  test:
+    name: ${{ matrix.name }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 240
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - { name: simulation, suite: simulation, duration: 100h, seeds: 1 }
+          - { name: chaos, suite: chaos, duration: 3m, seeds: 20 }
+          - { name: soak, suite: chaos, duration: 30m, seeds: 1 }
+    container:
+      # xtask installs its dependencies from Debian 12. The tests create network namespaces and load BPF programs.
+      image: rust:1.95.0-bookworm
+      options: --privileged --init
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - name: Trust the checkout
+        run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - name: Cache tools and Kubernetes binaries
+        uses: actions/cache@v4
+        with:
+          path: ~/.cache/announcer
+          key: tools-${{ matrix.suite }}-${{ hashFiles('rust-toolchain.toml', 'xtask/src/setup/**', 'xtask/src/kube*', 'xtask/src/kube/**') }}
+          restore-keys: tools-${{ matrix.suite }}-
+      - name: Run each seed
+        shell: bash
+        env:
+          SUITE: ${{ matrix.suite }}
+          DURATION: ${{ matrix.duration }}
+          SEEDS: ${{ matrix.seeds }}
+        run: |
+          status=0
+          for _ in $(seq "$SEEDS"); do
+            command=(cargo xtask test "$SUITE" --duration "$DURATION" --seed "$SRANDOM")
+            echo "${command[*]}"
+            "${command[@]}" || { status=1; echo "::error::failed: ${command[*]}"; }
+          done
+          exit "$status"
+      - name: Run the fixed chaos schedules
+        if: matrix.name == 'chaos'
+        run: cargo xtask test chaos --long
+      - name: Upload the logs of failed rounds
+        if: failure()
+        uses: actions/upload-artifact@v4
+        with:
+          name: logs-${{ matrix.name }}
+          path: /tmp/announcer-tests-*
+          if-no-files-found: ignore
