@@ -174,6 +174,8 @@ struct PeerViewTable {
     peer_table: PeerTable,
     /// Whether this is the newest table of some peer.
     newest: bool,
+    /// The latest [`PeerTable::since`] of all peers. A node that was unreachable supersedes a table later than the rest.
+    latest: Ticks,
 }
 
 /// Returns the peers' Maglev tables for each frontend that has a published table history. `lists` holds the tables
@@ -202,7 +204,7 @@ pub fn is_any_unneeded(
     let mut candidates = own.filter(|(_, list)| list.iter().skip(1).any(|table| unneeded(&table)));
     candidates.any(|(frontend, list)| {
         let view = view_of_peers_for(*frontend, lists, me, others);
-        view.complete && list.iter().skip(1).filter(unneeded).any(|table| view.flows(&table.table) == 0)
+        view.complete && list.iter().skip(1).filter(unneeded).any(|table| view.flows(&table.table, now) == 0)
     })
 }
 
@@ -237,10 +239,14 @@ impl PeerTableView {
             match self.tables.iter_mut().find(|known| known.peer_table.table == peer_table.table) {
                 Some(known) => {
                     known.newest |= newest;
+                    if peer_table.since.wrapping_sub(known.latest).cast_signed() > 0 {
+                        known.latest = peer_table.since;
+                    }
                     known.peer_table.flows = known.peer_table.flows.saturating_add(flows);
                 }
                 None => {
-                    self.tables.push(PeerViewTable { peer_table: PeerTable { flows, ..peer_table.clone() }, newest });
+                    let peer_table = PeerTable { flows, ..peer_table.clone() };
+                    self.tables.push(PeerViewTable { latest: peer_table.since, peer_table, newest });
                 }
             }
         }
@@ -256,9 +262,10 @@ impl PeerTableView {
         self.tables.iter().any(|peer| age(peer.peer_table.since, now) < MERGE_AFTER_TICKS)
     }
 
-    /// Returns the number of flows on other nodes that depend on `table`.
-    fn flows(&self, table: &Table) -> u64 {
-        self.tables.iter().find(|peer| peer.peer_table.table == *table).map_or(0, |peer| peer.peer_table.flows)
+    /// Returns the number of flows on other nodes that depend on `table`, and at least 1 while any of them must keep it.
+    fn flows(&self, table: &Table, now: Ticks) -> u64 {
+        let peers = self.tables.iter().find(|peer| peer.peer_table.table == *table);
+        peers.map_or(0, |peer| peer.peer_table.flows.max(u64::from(age(peer.latest, now) < KEEP_SUPERSEDED_TICKS)))
     }
 
     /// Returns the cluster-wide number of flows that depend on each previous Maglev table in `history`. `own` holds
@@ -266,7 +273,7 @@ impl PeerTableView {
     #[must_use]
     pub fn flows_needing(&self, history: &History, own: &FlowCounts, now: Ticks) -> Vec<u64> {
         let flows = |earlier: &EarlierTable| {
-            let all = own.needing(&earlier.table).saturating_add(self.flows(&earlier.table));
+            let all = own.needing(&earlier.table).saturating_add(self.flows(&earlier.table, now));
             if age(earlier.superseded, now) < KEEP_SUPERSEDED_TICKS { all.max(1) } else { all }
         };
         history.earlier.iter().map(flows).collect()
@@ -314,12 +321,12 @@ impl History {
         }
         let is_own = |table: &Table| self.tables().any(|own| own == table);
         let mut list = self.earlier.clone();
-        for PeerViewTable { peer_table: PeerTable { table, since, flows }, newest } in &view.tables {
+        for PeerViewTable { peer_table: PeerTable { table, since, flows }, newest, latest } in &view.tables {
             // Nodes drop an unused table at slightly different times, and must not fetch it back from each other.
-            let is_needed = *flows > 0 || age(*since, now) < KEEP_SUPERSEDED_TICKS * 3 / 4;
+            let is_needed = *flows > 0 || age(*latest, now) < KEEP_SUPERSEDED_TICKS * 3 / 4;
             if is_needed && age(*since, now) >= MERGE_AFTER_TICKS && table.rows() > 0 && !is_own(table) {
                 // A peer's newest table is still in use there.
-                let superseded = if *newest { now } else { *since };
+                let superseded = if *newest { now } else { *latest };
                 insert(&mut list, EarlierTable { table: table.clone(), superseded }, now);
             }
         }
