@@ -7,7 +7,10 @@ use std::{
 };
 
 use anyhow::{Context, bail};
-use nix::sched::{CloneFlags, setns};
+use nix::{
+    sched::{CloneFlags, setns},
+    sys::statfs::{NSFS_MAGIC, fstatfs},
+};
 
 use super::RunId;
 
@@ -51,7 +54,8 @@ impl Namespace {
     pub fn find(run: RunId, part: &str) -> Option<Self> {
         let name = run.namespace(part);
         let file = File::open(format!("/run/netns/{name}")).ok()?;
-        Some(Self { name, file: Arc::new(file) })
+        // While `ip` adds or deletes a namespace, the path is an ordinary file.
+        (fstatfs(&file).ok()?.filesystem_type() == NSFS_MAGIC).then(|| Self { name, file: Arc::new(file) })
     }
 
     #[must_use]
