@@ -49,7 +49,7 @@ mod tests;
 
 use self::state::flag::{
     ADOPTED, AWAITS_INSERT, CLIENT_RESET, CONFIRMED, HALF_OPEN_ONLY, HAS_AFFINITY, MAY_BE_DIRECT, POD_FIN, PROVISIONAL,
-    RESET_VALIDATED,
+    PROVISIONAL_AFFINITY, RESET_VALIDATED,
 };
 pub use self::{
     direct_request::on_direct_request,
@@ -150,8 +150,8 @@ pub struct NewFlow {
     pub has_affinity: bool,
     /// TCP only: the client also connects to pod IPs, so the pod may have a direct connection from the same port.
     pub may_be_direct: bool,
-    /// UDP only: a node that is unreachable at the moment may have this flow. Requests take the slow path until
-    /// [`FlowState::make_firm`] is called.
+    /// A node that is unreachable at the moment may have this UDP flow or the client's session affinity. UDP requests
+    /// take the slow path until [`FlowState::make_firm`] is called.
     pub is_provisional: bool,
 }
 
@@ -159,10 +159,13 @@ pub struct NewFlow {
 #[inline(always)]
 #[must_use]
 pub fn open(segment: Segment, flow: NewFlow, now: Ticks) -> FlowEntry {
+    // A connection that is picked up midway may be older than the client's affinity on another node.
+    let has_affinity = flow.has_affinity && (segment.is_syn() || !segment.is_tcp);
     let state = FlowState::default()
-        .with_if(flow.has_affinity, HAS_AFFINITY)
+        .with_if(has_affinity, HAS_AFFINITY)
         .with_if(flow.may_be_direct, MAY_BE_DIRECT)
-        .with_if(flow.is_provisional, PROVISIONAL)
+        .with_if(flow.is_provisional && !segment.is_tcp, PROVISIONAL)
+        .with_if(flow.is_provisional && has_affinity, PROVISIONAL_AFFINITY)
         .with_if(!segment.is_syn(), ADOPTED);
     let answer = if segment.is_syn() { segment.sequence } else { segment.ack };
     FlowEntry { state, answer, seen: now, ..FlowEntry::default() }

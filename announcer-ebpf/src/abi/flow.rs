@@ -161,11 +161,26 @@ pub struct AffinityEntry {
     /// Identifies the endpoint, like the field of the same name in [`FlowEntry`].
     pub endpoint: u16,
     /// 1 if the client has had more than one flow or datagram, otherwise 0.
-    pub has_returned: u16,
+    pub has_returned: u8,
+    /// 1 if another node may have an older entry for this client, which takes precedence, otherwise 0.
+    pub is_provisional: u8,
     /// Identifies the endpoint, like the field of the same name in [`FlowEntry`].
     pub generation: u32,
     /// When the client last opened a connection.
     pub seen: Ticks,
+}
+
+impl AffinityEntry {
+    /// Returns the entry that binds the client of `flow` to its pod. It replaces `previous`, and stays firm if that was
+    /// a firm entry for the same pod.
+    #[inline(always)]
+    #[must_use]
+    pub fn of(flow: &FlowEntry, previous: Option<&Self>, has_returned: bool) -> Self {
+        let (endpoint, generation, seen) = (flow.endpoint, flow.generation, flow.seen);
+        let is_firm = |old: &Self| old.is_provisional == 0 && (old.endpoint, old.generation) == (endpoint, generation);
+        let is_provisional = flow.state.has_provisional_affinity() && !previous.is_some_and(is_firm);
+        Self { endpoint, has_returned: has_returned.into(), is_provisional: is_provisional.into(), generation, seen }
+    }
 }
 
 /// How long a UDP flow is kept after its last packet; the same as conntrack's timeout for a UDP stream.

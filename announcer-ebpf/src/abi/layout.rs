@@ -109,7 +109,7 @@ records! {
         vip_index, leader, link, answer, protocol, direction, check,
     }
     HalfOpenFlow { client, flow: FlowEntry }
-    AffinityEntry { endpoint, has_returned, generation, seen }
+    AffinityEntry { endpoint, has_returned, is_provisional, generation, seen }
     FragmentKey { source, destination, id, protocol, _pad }
     FragmentEntry { addr, seen, route, search, node }
 }

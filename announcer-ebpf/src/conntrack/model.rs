@@ -148,8 +148,7 @@ fn events(flow: &Flow) -> Vec<Event> {
 static STEPS: LazyLock<Vec<Step>> = LazyLock::new(|| {
     let mut pending = Vec::new();
     for (is_tcp, is_special) in [(true, false), (true, true), (false, false), (false, true)] {
-        let (may_be_direct, is_provisional) = (is_special && is_tcp, is_special && !is_tcp);
-        let new = NewFlow { has_affinity: is_special, may_be_direct, is_provisional };
+        let new = NewFlow { has_affinity: is_special, may_be_direct: is_special && is_tcp, is_provisional: is_special };
         let opened = |segment| Flow { entry: open(segment, new, NOW), table: Table::HalfOpen, is_tcp };
         pending.extend(requests(is_tcp).into_iter().map(opened));
     }
@@ -307,11 +306,11 @@ fn every_flow_state_transition_is_documented() {
 #[test]
 fn flow_state_flags_never_contradict_each_other() {
     const UDP_ONLY: u16 = CONTESTED | DIRECT | PROVISIONAL;
+    const AFFINITY: u16 = HAS_AFFINITY | PROVISIONAL_AFFINITY;
     check(|step| {
         let flow = step.after?;
         let has = |flags| flow.entry.state.has_any(flags);
-        let foreign =
-            if flow.is_tcp { UDP_ONLY } else { !(UDP_ONLY | ANSWERED | ADOPTED | HAS_AFFINITY | AWAITS_INSERT) };
+        let foreign = if flow.is_tcp { UDP_ONLY } else { !(UDP_ONLY | ANSWERED | ADOPTED | AFFINITY | AWAITS_INSERT) };
         let implications = [
             (has(CONFIRMED), has(ANSWERED)),
             (has(RESET_VALIDATED), has(CLIENT_RESET) && has(CONFIRMED)),
@@ -321,5 +320,5 @@ fn flow_state_flags_never_contradict_each_other() {
         Some(!has(foreign) && implications.iter().all(|&(premise, conclusion)| !premise || conclusion))
     });
     let reached = STEPS.iter().fold(0, |flags, step| flags | step.before.entry.state.among(u16::MAX));
-    assert_eq!(reached, (PROVISIONAL << 1) - 1, "some flag is never set");
+    assert_eq!(reached, u16::MAX, "some flag is never set");
 }

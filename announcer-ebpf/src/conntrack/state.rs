@@ -2,7 +2,7 @@
 
 use self::flag::{
     ANSWERED, AWAITS_INSERT, CLIENT_FIN, CLIENT_RESET, CONFIRMED, DIRECT, HAS_AFFINITY, MAY_BE_DIRECT, POD_FIN,
-    POD_RESET, PROVISIONAL, RESET_VALIDATED,
+    POD_RESET, PROVISIONAL, PROVISIONAL_AFFINITY, RESET_VALIDATED,
 };
 
 /// The bits of a [`FlowState`]. Upgrades copy them, so a change in meaning requires a new `abi::FORMAT`.
@@ -40,9 +40,12 @@ pub(super) mod flag {
     pub(crate) const MAY_BE_DIRECT: u16 = 1 << 13;
     /// UDP: another node may have this flow.
     pub(crate) const PROVISIONAL: u16 = 1 << 14;
+    /// Set with [`HAS_AFFINITY`] if another node may have the client's affinity.
+    pub(crate) const PROVISIONAL_AFFINITY: u16 = 1 << 15;
 
     /// The flags that an entry loses when it moves to the flow table.
-    pub(crate) const HALF_OPEN_ONLY: u16 = HAS_AFFINITY | ADOPTED | AWAITS_INSERT | PORT_TAKEN | MAY_BE_DIRECT;
+    pub(crate) const HALF_OPEN_ONLY: u16 =
+        HAS_AFFINITY | PROVISIONAL_AFFINITY | ADOPTED | AWAITS_INSERT | PORT_TAKEN | MAY_BE_DIRECT;
 }
 
 /// The state of a flow. The default is that of a UDP flow in the flow table, or of a TCP flow after its SYN.
@@ -140,7 +143,14 @@ impl FlowState {
     #[inline(always)]
     #[must_use]
     pub const fn records_affinity(self) -> bool {
-        self.among(HAS_AFFINITY | PROVISIONAL) == HAS_AFFINITY
+        self.has_any(HAS_AFFINITY)
+    }
+
+    /// Returns whether the session affinity that this flow records is provisional.
+    #[inline(always)]
+    #[must_use]
+    pub const fn has_provisional_affinity(self) -> bool {
+        self.has_any(PROVISIONAL_AFFINITY)
     }
 
     /// Returns whether another node may have this UDP flow; see [`super::NewFlow::is_provisional`].
@@ -150,10 +160,10 @@ impl FlowState {
         self.has_any(PROVISIONAL)
     }
 
-    /// Clears the provisional flag, which marks a UDP flow that another node may also have.
+    /// Records that no other node has this UDP flow or its client's session affinity.
     #[inline(always)]
     pub const fn make_firm(&mut self) {
-        *self = self.without(PROVISIONAL);
+        *self = self.without(PROVISIONAL | PROVISIONAL_AFFINITY);
     }
 
     /// Returns whether the pod has sent RST, or both sides FIN.

@@ -27,11 +27,20 @@ fn udp_flow_that_another_node_may_own_skips_fast_path() {
     let mut entry =
         open(Segment::DATAGRAM, NewFlow { has_affinity: true, is_provisional: true, may_be_direct: false }, 0);
     assert_eq!(on_request(&mut entry, Table::HalfOpen, Segment::DATAGRAM, 1), Update::Establishes);
-    assert!(!entry.state.records_affinity());
+    assert!(entry.state.records_affinity() && entry.state.has_provisional_affinity());
     establish(&mut entry, |_| true);
     assert!(entry.state.is_provisional() && !is_steady_for_request(&entry, 1));
     entry.state.make_firm();
     assert!(!entry.state.is_provisional() && is_steady_for_request(&entry, 1));
+}
+
+#[test]
+fn connection_picked_up_midway_records_no_session_affinity() {
+    let records = |flags| {
+        let entry = open(Segment::tcp(flags, 1, 1), NewFlow { has_affinity: true, ..NewFlow::default() }, 0);
+        entry.state.records_affinity()
+    };
+    assert!(records(transport::SYN) && !records(transport::ACK));
 }
 
 proptest! {

@@ -15,7 +15,7 @@ mod search;
 
 pub use self::{
     owners::{OwnerSummary, Role, for_each_owner},
-    search::{Bindings, MissAction, is_tentative, on_flow_miss, on_unknown_service},
+    search::{Affinity, Bindings, MissAction, is_tentative, on_flow_miss, on_unknown_service},
 };
 use crate::abi::{
     NO_NODE, NODE_SELF, NodeEntry, Outcome, PacketRoute, Reachability, Runtime, SERVICE_NO_ENDPOINTS, ServiceEntry,
@@ -87,6 +87,11 @@ impl Route {
     #[must_use]
     pub const fn search(state: u8) -> Self {
         Self { kind: PacketRoute::HandedOver, state }
+    }
+
+    #[inline(always)]
+    const fn marked_if(self, is_incomplete: bool) -> Self {
+        Self { state: self.state | if is_incomplete { Self::INCOMPLETE } else { 0 }, ..self }
     }
 
     #[inline(always)]

@@ -73,7 +73,7 @@ impl Lowest {
     const NONE: Self = Self { rank: u64::MAX, node: NO_NODE };
 
     #[inline(always)]
-    fn add(&mut self, node: u16, rank: u64) {
+    pub(super) fn add(&mut self, node: u16, rank: u64) {
         if rank <= self.rank {
             *self = Self { rank, node };
         }

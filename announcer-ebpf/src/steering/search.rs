@@ -14,11 +14,20 @@
 //! | TCP segment | both | Accepted by the acceptor, whose pod resets the connection. |
 //! | TCP segment, incomplete | both | Sent to a Suspect owner as a last resort, or dropped. |
 //! | ICMP error | both | Dropped. |
+//!
+//! A UDP flow or a session affinity *binds* a client to a pod. A binding is *provisional* if a Suspect owner may already
+//! have one, and otherwise *firm*. The original binding wins, because a search looks for bindings in this order:
+//!
+//! 1. a firm binding on a primary, in the first sweep;
+//! 2. any binding on another node than the newest primary, in the second sweep;
+//! 3. a provisional binding on the newest primary, where the search ends.
+//!
+//! A provisional binding becomes firm when a search reaches it without skipping a Suspect owner.
 
 use super::{Maps, OwnerSummary, Packet, PacketKind, Route};
 use crate::abi::{
-    DISPLACED_ON_SUSPECT, FlowEntry, NO_NODE, Outcome, POLICY_COPYING, PacketRoute, Runtime, SERVICE_NO_ENDPOINTS,
-    ServiceEntry, TABLES_SETTLE_MS, Ticks, elapsed, ticks_of_ms,
+    AffinityEntry, DISPLACED_ON_SUSPECT, FlowEntry, NO_NODE, Outcome, POLICY_COPYING, PacketRoute, Runtime,
+    SERVICE_NO_ENDPOINTS, ServiceEntry, TABLES_SETTLE_MS, Ticks, elapsed, ticks_of_ms,
 };
 use crate::conntrack::{self, Segment, Table};
 use crate::liveness::agent_silence;
@@ -35,8 +44,30 @@ const DISPLACED_REPORT_TIME: Ticks = ticks_of_ms(20_000);
 pub struct Bindings {
     /// The node has an entry for the flow, but another owner's entry takes precedence; see [`is_tentative`].
     pub is_tentative: bool,
-    /// Session affinity binds the client to a ready pod on this node.
-    pub has_affinity: bool,
+    pub affinity: Affinity,
+}
+
+/// Whether session affinity binds the client to a ready pod on this node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Affinity {
+    #[default]
+    None,
+    /// The affinity was recorded while another node might have had one, which takes precedence.
+    Provisional,
+    Firm,
+}
+
+impl Affinity {
+    /// Returns the kind of the client's valid affinity entry, if it has one.
+    #[inline(always)]
+    #[must_use]
+    pub const fn of(entry: Option<AffinityEntry>) -> Self {
+        match entry {
+            None => Self::None,
+            Some(AffinityEntry { is_provisional: 0, .. }) => Self::Firm,
+            Some(_) => Self::Provisional,
+        }
+    }
 }
 
 /// The result of [`on_flow_miss`].
@@ -44,8 +75,8 @@ pub struct Bindings {
 pub enum MissAction {
     /// Deliver the packet to a local pod, selected by the unconfirmed flow entry, session affinity or the flow hash.
     Accept {
-        /// A Suspect owner may have the flow or the client's affinity. No affinity is recorded, and the entry of a UDP
-        /// flow is tentative until a packet is accepted without this flag.
+        /// A Suspect owner may have the flow or the client's affinity. The entry of a UDP flow and a new affinity are
+        /// provisional until a packet is accepted without this flag.
         is_provisional: bool,
     },
     Forward {
@@ -91,10 +122,11 @@ pub fn on_flow_miss(
     let has_endpoints = service.local_endpoints.rows != 0;
     let may_be_new = kind == PacketKind::Syn || kind == PacketKind::Datagram;
     let is_plain_syn = kind == PacketKind::Syn && service.affinity_timeout == 0;
+    let has_firm_affinity = bindings.affinity == Affinity::Firm;
     if route == Route::LAST_RESORT {
         return MissAction::Drop(Outcome::DropSearchIncomplete);
     }
-    if (is_plain_syn && has_endpoints) || (kind == PacketKind::Syn && bindings.has_affinity) {
+    if (is_plain_syn && has_endpoints) || (kind == PacketKind::Syn && has_firm_affinity) {
         return MissAction::Accept { is_provisional: false };
     }
     let own_node = maps.runtime().own_node as u16;
@@ -102,27 +134,40 @@ pub fn on_flow_miss(
         PacketRoute::HandedOver => maps.node(if route.has(Route::RETURNED) { sender } else { own_node }).rank,
         _ => 0,
     };
-    let owners = maps.summarize(service, hash, OwnerSummary::new(position, sender, has_endpoints));
+    let mut owners = maps.summarize(service, hash, OwnerSummary::new(position, sender, has_endpoints));
     // A flow that began before the client's affinity may be on another primary. Only the newest primary can afford to
     // search for it, because the search ends there.
-    if bindings.has_affinity && may_be_new && !(owners.is_newest_primary && owners.next_primary.node != NO_NODE) {
-        return MissAction::Accept { is_provisional: false };
-    }
-    if bindings.is_tentative && kind == PacketKind::Datagram && !owners.is_newest_primary {
-        // The tables have changed since the flow began. Otherwise, the new primary would accept it a second time.
+    if has_firm_affinity && may_be_new && !(owners.is_newest_primary && owners.next_primary.node != NO_NODE) {
         return MissAction::Accept { is_provisional: false };
     }
     let was_disturbed = since_disturbed(maps, now) < DISPLACED_REPORT_TIME;
-    let may_be_displaced = service.displaced_flows != 0 || was_disturbed;
     let is_unsettled = is_unsettled(maps, service, kind, now);
+    let is_displaced_to_suspect = was_disturbed || is_unsettled || service.displaced_flows & DISPLACED_ON_SUSPECT != 0;
+    // For a packet that may be new, the mark requests the second sweep. From then on, it means that a node on the way
+    // has skipped a Suspect owner that may have the binding.
+    let may_be_on_suspect = may_be_new
+        && (owners.has_suspect_primary
+            || (owners.has_suspect && is_displaced_to_suspect)
+            || route.has(Route::SECOND_SWEEP | Route::INCOMPLETE));
+    let is_provisional = may_be_on_suspect || (may_be_new && route.has(Route::INCOMPLETE));
+    let has_provisional_binding =
+        may_be_new && !owners.is_newest_primary && (bindings.is_tentative || bindings.affinity != Affinity::None);
+    if has_provisional_binding && (route.has(Route::SECOND_SWEEP) || owners.next_primary.node == NO_NODE) {
+        return MissAction::Accept { is_provisional };
+    }
     let must_accept = route.kind == PacketRoute::HandedOverNew;
     let mut is_incomplete = is_unsettled;
     if !must_accept && !is_plain_syn {
+        let may_be_displaced = service.displaced_flows != 0 || was_disturbed || has_provisional_binding;
         is_incomplete |= route.has(Route::INCOMPLETE)
             || if may_be_new { owners.has_suspect_primary || may_be_displaced } else { owners.has_suspect };
+        if may_be_new && route == Route::search(Route::INCOMPLETE) {
+            // The sender may have a provisional binding, which only the second sweep finds.
+            owners.lowest_owner.add(sender, maps.node(sender).rank);
+        }
         if let Some((node, sweep)) = next_hop(&owners, packet, !may_be_new || is_incomplete) {
-            let route = Route::search(sweep | if is_incomplete { Route::INCOMPLETE } else { 0 });
-            return MissAction::Forward { node, route };
+            let is_marked = if may_be_new && sweep != 0 { may_be_on_suspect } else { is_incomplete };
+            return MissAction::Forward { node, route: Route::search(sweep).marked_if(is_marked) };
         }
     }
 
@@ -132,9 +177,6 @@ pub fn on_flow_miss(
     if kind == PacketKind::Segment && is_incomplete {
         return if must_accept { MissAction::Drop(Outcome::DropSearchIncomplete) } else { last_resort(&owners) };
     }
-    let is_displaced_to_suspect = was_disturbed || is_unsettled || service.displaced_flows & DISPLACED_ON_SUSPECT != 0;
-    let may_be_on_suspect = owners.has_suspect_primary || (owners.has_suspect && is_displaced_to_suspect);
-    let is_provisional = may_be_new && owners.is_newest_primary && may_be_on_suspect;
     let acceptor = owners.newest;
     // A new flow can start on any endpoint, so it prefers a local one to a node that does not answer.
     let is_accepted_here = must_accept || acceptor.node == own_node || (may_be_new && !acceptor.state.answers());
@@ -144,7 +186,7 @@ pub fn on_flow_miss(
         // The sender's tables list an endpoint here, so this node's view does not justify a rejection.
         MissAction::Drop(Outcome::DropNoBackend)
     } else if acceptor.state.answers() || (may_be_new && acceptor.node != NO_NODE) {
-        MissAction::Forward { node: acceptor.node, route: Route::ACCEPT }
+        MissAction::Forward { node: acceptor.node, route: Route::ACCEPT.marked_if(may_be_on_suspect) }
     } else if kind == PacketKind::Datagram && owners.has_suspect {
         last_resort(&owners)
     } else if service.flags & SERVICE_NO_ENDPOINTS != 0 {

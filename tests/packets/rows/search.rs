@@ -147,14 +147,15 @@ fn datagrams(lan: &'static Lan) -> Vec<Row> {
         let listed = with_list(&[0, 1], one(1))?;
         rig.services(ServiceEntry { flags: SERVICE_AFFINITY, affinity_timeout: ticks_of_ms(60_000), ..listed })
     };
-    let affinities = |expected: usize| {
+    // Checks that the only affinity entry is provisional (1) or firm (0).
+    let affinity = |is_provisional: u8| {
         move |rig: &mut Rig| {
-            let mut count = 0;
-            rig.maps.retain_affinities(&mut |_, _| {
-                count += 1;
+            let mut found = Vec::new();
+            rig.maps.retain_affinities(&mut |_, entry| {
+                found.push(entry.is_provisional);
                 true
             })?;
-            ensure!(count == expected, "{count} affinity entries");
+            ensure!(found == [is_provisional], "the affinity entries have is_provisional {found:?}");
             Ok(())
         }
     };
@@ -167,12 +168,12 @@ fn datagrams(lan: &'static Lan) -> Vec<Row> {
         .ingress(udp(), new())
         .ingress(udp(), known()),
         Row::new("unknown UDP flow is looked up on fallback nodes while they report flows", table(0, &[0, 2, 1], true))
-            .ingress(udp(), searches(udp(), 1, SECOND_SWEEP | INCOMPLETE))
+            .ingress(udp(), searches(udp(), 1, SECOND_SWEEP))
             .ingress(handed(udp(), 1, NEW_FLOW, 0), new())
             .ingress(udp(), known()),
         Row::new("unknown UDP flow is looked up on fallback nodes for 20 s after isolation", table(0, &[0, 1], false))
             .then("disturbed 18 s ago", disturbed(18_000))
-            .ingress(udp(), searches(udp(), 1, SECOND_SWEEP | INCOMPLETE))
+            .ingress(udp(), searches(udp(), 1, SECOND_SWEEP))
             .then("disturbed 21 s ago", disturbed(21_000))
             .ingress(udp(), new()),
         Row::new("UDP flow is looked up again when previous backend node recovers", sticky)
@@ -180,15 +181,26 @@ fn datagrams(lan: &'static Lan) -> Vec<Row> {
             .ingress(udp(), new())
             .ingress(udp(), known())
             .ingress(udp(), known())
-            .then("no affinity is recorded", affinities(0))
+            .then("the affinity is provisional", affinity(1))
             .then("the earlier primary is Up", state(1, UP))
             .ingress(udp(), searches(udp(), 1, FIRST_SWEEP))
             .ingress(handed(udp(), 1, NEW_FLOW, 0), known())
-            .then("the affinity is recorded", affinities(1))
+            .then("the affinity is firm", affinity(0))
             .ingress(udp(), known()),
+        Row::new("affinity stays provisional while the sender skips a Suspect node", sticky)
+            .then("the earlier primary is Suspect", state(1, SUSPECT))
+            .ingress(udp(), new())
+            .then("the earlier primary is Up", state(1, UP))
+            .ingress(
+                handed(other_port(), 1, NEW_FLOW, INCOMPLETE),
+                delivered(DeliveredNew, lan.at_pod(other_port(), 0)),
+            )
+            .then("the affinity is still provisional", affinity(1))
+            .ingress(handed(other_port(), 1, NEW_FLOW, 0), delivered(DeliveredKnown, lan.at_pod(other_port(), 0)))
+            .then("the affinity is firm", affinity(0)),
         Row::new("UDP flow with session affinity is first looked up on previous backend node", sticky)
             .ingress(handed(udp(), 1, NEW_FLOW, 0), new())
-            .then("the affinity is recorded", affinities(1))
+            .then("the affinity is firm", affinity(0))
             .ingress(other_port(), searches(other_port(), 1, FIRST_SWEEP))
             .ingress(handed(other_port(), 1, NEW_FLOW, 0), delivered(DeliveredNew, lan.at_pod(other_port(), 0))),
     ]

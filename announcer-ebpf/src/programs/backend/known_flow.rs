@@ -184,12 +184,13 @@ fn take_quota<const MAP: usize>(entries: u64) -> bool {
 #[inline(always)]
 pub(crate) fn keep_endpoint(flow: &FlowKey, entry: *const FlowEntry) {
     let key = affinity_key(flow);
-    let has_returned = flow.protocol == ip::TCP || AFFINITY.get_ptr(&key).is_some();
+    // SAFETY: the pointer refers to a valid map value.
+    let previous = AFFINITY.get_ptr(&key).map(|previous| unsafe { &*previous });
+    let has_returned = flow.protocol == ip::TCP || previous.is_some();
     if has_returned || take_quota::<QUOTA_AFFINITIES>(1) {
         // SAFETY: a map value, or on the stack.
-        let (endpoint, generation, seen) = unsafe { ((*entry).endpoint, (*entry).generation, (*entry).seen) };
-        let _ =
-            AFFINITY.insert(&key, AffinityEntry { endpoint, has_returned: has_returned.into(), generation, seen }, 0);
+        let new = AffinityEntry::of(unsafe { &*entry }, previous, has_returned);
+        let _ = AFFINITY.insert(&key, new, 0);
     }
 }
 

@@ -2,8 +2,8 @@
 
 use announcer_ebpf::{
     abi::{
-        BOTH_WAYS, ENDPOINT_PRESENT, ENDPOINT_READY, FlowEntry, FlowKey, FlowTableKey, Outcome, REQUESTS, ReplyKey,
-        ServiceEntry, Tables, elapsed, hash_addr, shared_ports_index,
+        AffinityEntry, BOTH_WAYS, ENDPOINT_PRESENT, ENDPOINT_READY, FlowEntry, FlowKey, FlowTableKey, Outcome,
+        REQUESTS, ReplyKey, ServiceEntry, Tables, elapsed, hash_addr, shared_ports_index,
     },
     conntrack::{self, NewFlow},
     hash::{remix, row},
@@ -64,8 +64,8 @@ pub(crate) extern "C" fn announcer_select_endpoint(packet: *mut PacketContext, s
     // SAFETY: callers pass map values.
     let (packet, local) = unsafe { (&mut *packet, (*service).local_endpoints) };
     let slot_index = local.base.wrapping_add(row(remix(packet.hash), local.rows));
-    let endpoint = match (affinity_endpoint(tables, packet, service), local.rows) {
-        (Some(endpoint), _) => Some(endpoint),
+    let endpoint = match (affinity(tables, packet, service), local.rows) {
+        (Some(affinity), _) => Some(affinity.endpoint),
         (None, 0) => None,
         (None, 1) => Some(local.base as u16),
         _ => Some(slot(slot_index)),
@@ -166,9 +166,7 @@ pub(crate) extern "C" fn announcer_store_flow(packet: *mut PacketContext, servic
     // If this port was just used for a connection to the VIP, any state on the pod belongs to that connection.
     let is_doubtful = packet.flow.protocol == ip::TCP && packet.reopened_port == 0;
     let may_be_direct = is_doubtful && direct_request::has_client(tables.cast(), packet.flow.client);
-    let keeps_endpoint = has_affinity && packet.provisional == 0;
-    let is_provisional = packet.provisional != 0 && packet.flow.protocol == ip::UDP;
-    let new = NewFlow { has_affinity: keeps_endpoint, may_be_direct, is_provisional };
+    let new = NewFlow { has_affinity, may_be_direct, is_provisional: packet.provisional != 0 };
     let entry = FlowEntry {
         vip: packet.flow.vip,
         port: packet.flow.port,
@@ -190,20 +188,20 @@ pub(crate) extern "C" fn announcer_store_flow(packet: *mut PacketContext, servic
         }
         half_open::store(&reply_key_of(&key, &entry, endpoint), &raw const entry, packet.now);
     }
-    if keeps_endpoint && packet.flow.protocol == ip::UDP {
+    if has_affinity && packet.flow.protocol == ip::UDP {
         // Many UDP clients send one packet from each port.
         keep_endpoint(&packet.flow, &entry);
     }
     next::DELIVER
 }
 
-/// Returns the client's session affinity endpoint, if it is on this node and ready.
+/// Returns the client's session affinity entry, if its endpoint is on this node and ready.
 #[inline(always)]
-pub(crate) fn affinity_endpoint(
+pub(crate) fn affinity(
     tables: *const Tables,
     packet: &PacketContext,
     service: *const ServiceEntry,
-) -> Option<u16> {
+) -> Option<AffinityEntry> {
     // SAFETY: the pointer refers to a valid map value.
     let affinity_timeout = unsafe { (*service).affinity_timeout };
     if affinity_timeout == 0 {
@@ -214,5 +212,5 @@ pub(crate) fn affinity_endpoint(
     let endpoint = valid_endpoint(tables, entry.endpoint, entry.generation)?;
     // SAFETY: the pointer refers to a valid map value.
     let ready = unsafe { (*endpoint).flags & ENDPOINT_READY != 0 };
-    (ready && elapsed(packet.now, entry.seen) <= affinity_timeout).then_some(entry.endpoint)
+    (ready && elapsed(packet.now, entry.seen) <= affinity_timeout).then_some(entry)
 }

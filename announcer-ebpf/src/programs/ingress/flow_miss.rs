@@ -4,7 +4,7 @@
 use announcer_ebpf::{
     abi::{Outcome, ServiceEntry, SourceKind},
     packet::{Frame, ethernet},
-    steering::{self, Bindings, MissAction, PacketKind},
+    steering::{self, Affinity, Bindings, MissAction, PacketKind},
 };
 
 use super::{handover_receive, steering_maps::SteeringMaps};
@@ -40,7 +40,10 @@ pub(crate) fn packet<H: Hook>(hook: H, packet: *mut PacketContext, service: *con
     let bindings = Bindings {
         is_tentative: packet.tentative != 0,
         // A SYN that is retrying with another port has already been accepted here.
-        has_affinity: packet.taken_port != 0 || select_endpoint::affinity_endpoint(tables, packet, service).is_some(),
+        affinity: match packet.taken_port {
+            0 => Affinity::of(select_endpoint::affinity(tables, packet, service)),
+            _ => Affinity::Firm,
+        },
     };
     let (steered, now) = (packet.steered(), packet.now);
     // SAFETY: callers pass a valid map value, and null was ruled out above.

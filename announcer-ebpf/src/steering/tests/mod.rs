@@ -6,7 +6,10 @@ use self::cluster::{
     End::{Accepted, Dropped, Found, Provisional, Rejected},
     Node, STALE, SUSPECT, UP, ago,
 };
-use super::PacketKind::{Datagram, IcmpError, Segment, Syn};
+use super::{
+    Affinity,
+    PacketKind::{Datagram, IcmpError, Segment, Syn},
+};
 use crate::abi::{
     NO_NODE, NODE_DOWN, NODE_UP,
     Outcome::{DropIcmp, DropNoBackend, DropNodeUnreachable, DropSearchIncomplete},
@@ -133,7 +136,7 @@ fn udp_flow_lookup_skips_fallback_nodes_unless_they_may_have_flows() {
 fn new_flow_follows_session_affinity_to_previous_backend_node() {
     let cluster = Cluster::new(&[&[0], &[1]])
         .with(|node| node.service.affinity_timeout = 1)
-        .with_node(1, |node| node.bindings.has_affinity = true);
+        .with_node(1, |node| node.bindings.affinity = Affinity::Firm);
     for kind in [Syn, Datagram] {
         assert_eq!(cluster.send(ENTRY, kind), (vec![0, 1], Accepted(1)));
     }
@@ -148,7 +151,42 @@ fn udp_flow_is_accepted_provisionally_while_previous_backend_node_is_unresponsiv
     assert_eq!(displaced(crate::abi::DISPLACED_FLOWS), Accepted(0));
     assert_eq!(end(Cluster::new(&[&[0, 1]]).with(|node| node.not_up_at = ago(19_000))), Provisional(0));
     assert_eq!(end(Cluster::new(&[&[0, 1]])), Accepted(0), "no flow is displaced");
-    assert_eq!(end(Cluster::new(&[&[1, 0]])), Accepted(0), "the primary is asked first when it returns");
+    assert_eq!(end(Cluster::new(&[&[1, 0]])), Provisional(0), "the node is the fallback");
+}
+
+/// Node 0 has a provisional binding, and node 1 the original one.
+#[test]
+fn original_binding_wins_over_provisional_one_in_any_table_order() {
+    let histories: [&[&[u16]]; 4] =
+        [&[&[0, 1], &[1, 0]], &[&[3, 0, 1], &[1]], &[&[4], &[0], &[1]], &[&[0], &[4], &[2], &[1]]];
+    for tables in histories {
+        for first_state in [UP, SUSPECT] {
+            let cluster = Cluster::new(tables)
+                .with(|node| node.service.affinity_timeout = 1)
+                // The flow scan reports a binding on a node that is only a fallback.
+                .with(|node| node.service.displaced_flows = (tables[0][0] == 3).into())
+                .with_state(3, first_state)
+                .with_node(0, |node| node.bindings.affinity = Affinity::Provisional);
+            let kept = if first_state == SUSPECT && tables[0][0] == 3 { Provisional(0) } else { Accepted(0) };
+            assert_eq!(cluster.send(ENTRY, Syn).1, kept, "{tables:?}");
+            let cluster = cluster.with_node(1, |node| node.bindings.affinity = Affinity::Firm);
+            assert_eq!(cluster.send(ENTRY, Syn).1, Accepted(1), "{tables:?}");
+        }
+    }
+}
+
+#[test]
+fn udp_flow_on_fallback_node_takes_no_extra_hop_during_outage() {
+    let cluster = Cluster::new(&[&[0, 1, 2]]).with_state(0, SUSPECT);
+    let cluster = cluster.with_node(1, |node| node.bindings.is_tentative = true);
+    assert_eq!(cluster.send(ENTRY, Datagram), (vec![1], Provisional(1)));
+}
+
+/// In ascending order of rank, the second sweep visits nodes 2, 4 and 1. Only node 2 suspects node 4.
+#[test]
+fn binding_is_provisional_if_any_node_skipped_suspect_primary() {
+    let cluster = Cluster::new(&[&[1], &[2], &[4]]).with_node(2, |node| node.view[4] = SUSPECT);
+    assert_eq!(cluster.with_node(4, holds_flow).send(ENTRY, Datagram).1, Provisional(1));
 }
 
 #[test]
@@ -173,7 +211,7 @@ fn new_flow_does_not_loop_between_nodes_without_endpoints() {
 
 #[test]
 fn new_flow_reaches_sole_endpoint_even_on_suspected_node() {
-    assert_eq!(Cluster::new(&[&[0], &[1]]).with_state(0, SUSPECT).send(ENTRY, Datagram), (vec![1, 0], Accepted(0)));
+    assert_eq!(Cluster::new(&[&[0], &[1]]).with_state(0, SUSPECT).send(ENTRY, Datagram), (vec![1, 0], Provisional(0)));
 }
 
 #[test]

@@ -49,7 +49,7 @@ impl BoundClient {
         if self.last_end.replace(path.end) != Some(path.end) {
             world.trace(|| format!("client {} of service {}: {path}", self.flow.client.ip(), self.service));
         }
-        match (&mut self.binding, path.end) {
+        match (self.binding, path.end) {
             (Some(binding), _) => binding.check(&self.flow, &path, world),
             (None, End::Pod(pod)) => {
                 self.binding = Binding::new(Twin::new(pod, world), world);

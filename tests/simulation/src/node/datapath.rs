@@ -12,7 +12,7 @@ use announcer_ebpf::{
     conntrack::{self, NewFlow, RequestMatch, Segment, Table, Update},
     hash::{hash_flow, remix, row},
     packet::transport::{ACK, SYN},
-    steering::{self, Bindings, Maps as _, MissAction, Packet, PacketKind, Route, Selection},
+    steering::{self, Affinity, Bindings, Maps as _, MissAction, Packet, PacketKind, Route, Selection},
 };
 
 use super::maps::Maps;
@@ -89,12 +89,12 @@ impl Maps {
         if known.is_some() && !is_tentative {
             return self.deliver_known(request, now);
         }
-        let affinity = self.affinity_endpoint(&request.flow, service, now);
+        let affinity = self.affinity(&request.flow, service, now);
         match steering::on_flow_miss(
             self,
             service,
             packet,
-            Bindings { is_tentative, has_affinity: affinity.is_some() },
+            Bindings { is_tentative, affinity: Affinity::of(affinity) },
             now,
         ) {
             MissAction::Accept { is_provisional } if is_tentative => {
@@ -109,9 +109,8 @@ impl Maps {
                     1 => local.base as u16,
                     rows => self.slot(local.base + row(remix(packet.hash), rows)),
                 };
-                let endpoint = affinity.unwrap_or_else(by_hash);
-                let has_affinity = service.affinity_timeout != 0 && !is_provisional;
-                let is_provisional = is_provisional && !request.segment.is_tcp;
+                let endpoint = affinity.map_or_else(by_hash, |affinity| affinity.endpoint);
+                let has_affinity = service.affinity_timeout != 0;
                 self.deliver_new(request, endpoint, NewFlow { has_affinity, may_be_direct: false, is_provisional }, now)
             }
             MissAction::Forward { node, route } => Verdict::Forward(Mac(self.node(node).mac), route),
@@ -135,17 +134,17 @@ impl Maps {
         let Some((entry, table)) = self.flows.get_mut(&table_key(flow)) else {
             unreachable!("the caller found the flow")
         };
-        let mut records_affinity = false;
+        let mut with_affinity = None;
         if conntrack::request_needs_update(entry, *table, *segment, now)
             && conntrack::on_request(entry, *table, *segment, now) == Update::Establishes
         {
-            records_affinity = entry.state.records_affinity();
+            with_affinity = entry.state.records_affinity().then_some(*entry);
             conntrack::establish(entry, |_| true);
             *table = Table::Flows;
         }
         let entry = *entry;
-        if records_affinity {
-            self.record_affinity(flow, &entry);
+        if let Some(half_open) = with_affinity {
+            self.record_affinity(flow, &half_open);
         }
         Verdict::Deliver(self.endpoints[usize::from(entry.endpoint)].addr.ip())
     }
@@ -183,14 +182,14 @@ impl Maps {
         (pod.generation == generation && pod.flags & ENDPOINT_PRESENT != 0).then_some(pod)
     }
 
-    fn affinity_endpoint(&self, flow: &FlowKey, service: &ServiceEntry, now: Ticks) -> Option<u16> {
+    fn affinity(&self, flow: &FlowKey, service: &ServiceEntry, now: Ticks) -> Option<AffinityEntry> {
         let entry = self.affinities.get(&affinity_key(flow))?;
         let is_ready = self.endpoint(entry.endpoint, entry.generation)?.flags & ENDPOINT_READY != 0;
-        (is_ready && elapsed(now, entry.seen) <= service.affinity_timeout).then_some(entry.endpoint)
+        (is_ready && elapsed(now, entry.seen) <= service.affinity_timeout).then_some(*entry)
     }
 
     fn record_affinity(&mut self, flow: &FlowKey, entry: &FlowEntry) {
-        let FlowEntry { endpoint, generation, seen, .. } = *entry;
-        self.affinities.insert(affinity_key(flow), AffinityEntry { endpoint, has_returned: 1, generation, seen });
+        let key = affinity_key(flow);
+        self.affinities.insert(key, AffinityEntry::of(entry, self.affinities.get(&key), true));
     }
 }

@@ -119,7 +119,7 @@ fn session_affinity_of_one_time_udp_clients_expires_early_under_map_pressure() {
             protocol: 17,
             ..FlowKey::default()
         };
-        (key, AffinityEntry { generation, has_returned: u16::from(number == 0), ..AffinityEntry::default() })
+        (key, AffinityEntry { generation, has_returned: u8::from(number == 0), ..AffinityEntry::default() })
     };
     for (clients, kept) in [(MAX_AFFINITIES / 2, MAX_AFFINITIES / 2), (MAX_AFFINITIES / 2 + 1, 1)] {
         agent.fake.0.borrow_mut().affinities = (0..clients).map(client).collect();
