@@ -14,7 +14,7 @@ use crate::{
     forwarding::Forwarding,
     state::{
         AdvertisedServices, BgpAdvertisement, BgpObjects, BgpPeerConfig, ClusterState, Family, Moment, NodeName,
-        ObjectName, RouteAttributes, Selector, Service,
+        ObjectName, Reachability, RouteAttributes, Selector, Service,
     },
 };
 
@@ -91,7 +91,7 @@ struct ServedAddress<'s> {
     nodes: BTreeSet<NodeName>,
     /// If set, only these nodes can serve the VIP, because the kernel on other nodes drops its packets.
     only_by: Option<BTreeSet<&'s str>>,
-    /// The nodes that reach none of `nodes`, although other nodes do.
+    /// The nodes that reach none of `nodes`, although other nodes reach at least one.
     partitioned: BTreeSet<&'s str>,
 }
 
@@ -115,17 +115,18 @@ impl<'s> ServedAddresses<'s> {
                 nodes.extend(backend.weights.iter().map(|(node, _)| node.clone()));
             }
         }
-        let partitions =
-            state.heartbeats.iter().map(|(node, heartbeat)| (node, &heartbeat.report.reachability.partitioned_from));
-        let partitions: Vec<_> = partitions.filter(|(_, unreached)| !unreached.is_empty()).collect();
+        let reports = state.heartbeats.iter().map(|(node, heartbeat)| (node, &heartbeat.report.reachability));
+        let partitions: Vec<_> = reports.filter(|(_, report)| !report.partitioned_from.is_empty()).collect();
         let served = addresses.into_iter().filter_map(|((ip, name), nodes)| {
             let (name, service) = state.services.get_key_value(name)?;
             let only_by = state.served_vip_lease(ip).and_then(|lease| serving_nodes(state, ip, lease, cilium_first));
-            let is_cut = |unreached: &BTreeSet<String>| {
-                !nodes.is_empty() && nodes.iter().all(|node| unreached.contains(&**node))
+            let is_cut = |report: &Reachability| {
+                let is_partitioned = |node: &NodeName| report.partitioned_from.contains(&**node);
+                nodes.iter().any(is_partitioned)
+                    && nodes.iter().all(|node| is_partitioned(node) || report.suspects.contains(&**node))
             };
             let partitioned =
-                partitions.iter().filter(|(_, unreached)| is_cut(unreached)).map(|(node, _)| node.as_str()).collect();
+                partitions.iter().filter(|(_, report)| is_cut(report)).map(|(node, _)| node.as_str()).collect();
             Some(ServedAddress {
                 partitioned,
                 ip,
