@@ -101,6 +101,14 @@ impl ClusterState {
         let silent =
             datapaths.iter().filter(|(node, datapath)| datapath.liveness != Liveness::Alive && has_answered(node));
         self.silent_datapaths = silent.map(|(node, _)| node.clone()).collect();
+        for (node, heartbeat) in &mut self.heartbeats {
+            let was_unreachable = |old: &DatapathHealth| old.liveness == Liveness::Dead && !old.may_be_filtered;
+            if self.datapaths.get(node).is_some_and(was_unreachable) {
+                // The node may have renewed its Lease during a partition and rebooted since. If its kernel answers
+                // again, only a later renewal shows that its datapath works.
+                (heartbeat.renewed, heartbeat.renewed_before) = (None, None);
+            }
+        }
         self.datapaths = datapaths;
         let is_silent = !self.silent_datapaths.is_empty()
             && self.datapaths.values().all(|datapath| datapath.liveness != Liveness::Alive);
