@@ -96,6 +96,9 @@ pub(super) async fn run(settings: Settings) -> anyhow::Result<()> {
         _ = terminate.recv() => return Ok(()),
         _ = interrupt.recv() => return Ok(()),
     };
+    if adopted && let Some(previous) = snapshot::read(&settings.paths.run_dir) {
+        event_sender.send(previous.previous_leases()).await.context("the event loop has exited")?;
+    }
     match client::check_credentials(&api).await {
         Ok(()) => info!(server = api.url, "connected to the API server"),
         // The watches keep trying. After a reboot the API server is often reached only once kube-proxy or the CNI runs.

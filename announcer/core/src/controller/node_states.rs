@@ -1,13 +1,15 @@
 //! Reacts to changes of the other nodes' states, and keeps the datapath informed of this agent's own state.
 //!
 //! A node is *disturbed* when it may have missed something that its peers know: its agent resumes after a stall or a long
-//! absence, it reaches no peer at all, or it cannot get the tables of a node that may have new endpoints. For a few
+//! absence, it reaches no peer at all, or it cannot get or compute tables that its peers may use. For a few
 //! seconds after that, its datapath resets no connection after a flow miss, and searches the fallbacks for UDP flows.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
+
+use announcer_ebpf::abi::TABLES_SETTLE_MS;
 
 use super::{Action, Controller, MAX_IDLE, Maps};
 use crate::state::{Liveness, Moment, NodeState};
@@ -19,6 +21,8 @@ const STAMP_INTERVAL: Duration = Duration::from_millis(250);
 const STALLED_AFTER: Duration = MAX_IDLE.saturating_add(Duration::from_millis(400));
 /// Absence of an agent after which peers may have treated its node as Stale, and placed its new flows on other nodes.
 const LONG_ABSENCE: Duration = Duration::from_secs(25);
+/// Time in which nodes that see the same objects agree on their tables. The datapath allows for that by itself.
+const TABLES_DELAY: Duration = Duration::from_millis(TABLES_SETTLE_MS);
 
 #[derive(Debug, Default)]
 pub(super) struct NodeStates {
@@ -56,7 +60,15 @@ impl Controller {
         let is_unsynced = |(node, state): (&String, &NodeState)| state.is_responding() && !self.is_connected(node);
         self.is_isolated(now)
             || !self.node_states.unsynced.is_empty()
+            || self.may_lack_node(now)
             || is_view_stale && self.node_states.known.iter().any(is_unsynced)
+    }
+
+    /// Whether a peer's tables may list a node that this agent does not know, because the node's heartbeat Lease was
+    /// deleted before this agent started.
+    fn may_lack_node(&self, now: Moment) -> bool {
+        self.peer_tables.differing_for(TABLES_DELAY, now).any(|peer| self.is_connected(peer))
+            && self.state.nodes.keys().any(|node| !self.state.heartbeats.contains_key(node))
     }
 
     fn is_connected(&self, node: &str) -> bool {

@@ -28,6 +28,11 @@ pub(super) struct PeerTables {
 }
 
 impl PeerTables {
+    /// Returns the nodes whose Maglev tables have differed from this node's for more than `time`.
+    pub(super) fn differing_for(&self, time: Duration, now: Moment) -> impl Iterator<Item = &str> {
+        self.differing_since.iter().filter(move |(_, since)| now.since(**since) > time).map(|(node, _)| &**node)
+    }
+
     fn compare(&mut self, me: &str, now: Moment) {
         let own_digest = self.by_node.get(me).map(|own| own.digest);
         self.differing_since = self
@@ -53,8 +58,7 @@ impl Controller {
     /// Returns the nodes whose Maglev tables have differed from this node's for more than 10 s.
     #[must_use]
     pub fn peers_out_of_sync(&self, now: Moment) -> BTreeSet<&str> {
-        let differing = self.peer_tables.differing_since.iter();
-        differing.filter(|(_, since)| now.since(**since) > OUT_OF_SYNC_GRACE_PERIOD).map(|(node, _)| &**node).collect()
+        self.peer_tables.differing_for(OUT_OF_SYNC_GRACE_PERIOD, now).collect()
     }
 
     /// Sends the Maglev table histories in this node's BPF maps to the peers.

@@ -150,6 +150,10 @@ impl ClusterState {
                 }
                 change
             }
+            StateEvent::PreviousLeases(leases) => {
+                self.inputs.previous_leases = leases;
+                ChangeSet::default()
+            }
             StateEvent::WatchError(kind, error) => {
                 let before = match &error {
                     Some(text) => self.inputs.watch_errors.insert(kind, text.clone()),
@@ -161,7 +165,7 @@ impl ClusterState {
         if may_end_heartbeat {
             change |= self.remove_departed_nodes(now);
         }
-        if may_end_vip {
+        if may_end_vip && self.inputs.listed_kinds.contains(&Kind::Services) {
             change |= self.prune_deleted_vip_leases();
         }
         change.vip_leases |= is_from_api && self.expire_recent_takeovers(now);
@@ -282,6 +286,16 @@ impl ClusterState {
                         Lease::Vip { ip, .. } => drop(vips.insert(*ip)),
                         Lease::Node { node, .. } => drop(nodes.insert(node.clone())),
                         Lease::Allocator(_) => has_allocator = true,
+                    }
+                }
+                for lease in std::mem::take(&mut self.inputs.previous_leases) {
+                    let is_deleted = match &lease {
+                        Lease::Vip { ip, .. } => !vips.contains(ip),
+                        Lease::Node { node, .. } => !nodes.contains(node) && *node != self.node_name,
+                        Lease::Allocator(_) => false,
+                    };
+                    if is_deleted {
+                        change |= self.apply_lease(lease, Delivery::List, now);
                     }
                 }
                 let gone_vips: Vec<IpAddr> = self.vip_leases.keys().filter(|ip| !vips.contains(ip)).copied().collect();

@@ -64,6 +64,9 @@ pub enum StateEvent {
     /// The snapshot saved by a previous agent run. It is ignored for resource kinds that have already been synced from
     /// the API server.
     Restored(Box<Snapshot>),
+    /// The Leases in the snapshot of a previous agent run, sent before the watches start. Those that the first list
+    /// lacks were deleted while no agent ran, and are treated like any other deleted Lease.
+    PreviousLeases(Vec<Lease>),
     /// A watch failed (`Some`, with the error message) or recovered (`None`). Previously received objects remain valid.
     WatchError(Kind, Option<String>),
 }

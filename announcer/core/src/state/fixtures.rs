@@ -41,6 +41,7 @@ impl Observer {
         let mut observer = Self { state: ClusterState::new("n1"), now: at(0) };
         let nodes = ["n1", "n2"].map(|node| (node.to_owned(), Node { ready: true, ..Node::default() }));
         observer.apply(StateEvent::Nodes(WatchUpdate::Replace(nodes.into())));
+        observer.apply(StateEvent::Services(WatchUpdate::Replace(Vec::new())));
         observer.list(None);
         observer
     }

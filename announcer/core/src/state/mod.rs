@@ -178,6 +178,8 @@ pub struct WatchInputs {
     pub service_of_slice: BTreeMap<ObjectName, ObjectName>,
     /// The API server's addresses from the kubeconfig.
     pub api_server: BTreeSet<IpAddr>,
+    /// The Leases that the previous agent knew, until the first list; see [`StateEvent::PreviousLeases`].
+    pub previous_leases: Vec<Lease>,
     pub revisions: Revisions,
 }
 

@@ -74,6 +74,12 @@ impl Snapshot {
         self.nodes.iter().map(|(name, _)| name.as_str()).collect()
     }
 
+    /// Returns the snapshot's Leases as a [`StateEvent::PreviousLeases`].
+    #[must_use]
+    pub fn previous_leases(&self) -> StateEvent {
+        StateEvent::PreviousLeases(self.leases.iter().map(|(_, lease)| lease.clone()).collect())
+    }
+
     /// Converts the snapshot into the events that restore it in an empty `ClusterState`.
     #[must_use]
     pub fn into_events(self) -> Vec<StateEvent> {

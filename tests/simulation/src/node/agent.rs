@@ -123,6 +123,7 @@ impl Agent {
         let now = Now { at: Moment::default(), ticks: ticks(uptime) };
         peers.iter_mut().for_each(|peers| peers.set_addresses(node.run_directory.peer_addresses.clone(), now));
         let peering = Peering { error: (!has_key).then(|| "no peer key".to_owned()), ..Peering::default() };
+        let previous_leases = node.run_directory.snapshot.as_ref().map(Snapshot::previous_leases);
         let settings = controller::Settings { node_name: name, hold_time: HOLD_TIME, ..Default::default() };
         Self {
             id,
@@ -137,7 +138,7 @@ impl Agent {
             detector: FailureDetector::new(random.random(), Timing::default()),
             announcements: announcements::Schedule::default(),
             snapshot: node.run_directory.snapshot.clone(),
-            events: vec![StateEvent::Peers(peering)],
+            events: previous_leases.into_iter().chain([StateEvent::Peers(peering)]).collect(),
             frames: Vec::new(),
             datagrams: Vec::new(),
             datapath_events: Vec::new(),

@@ -168,6 +168,7 @@ fn leases_are_removed_by_delete_and_by_relist() {
         state.apply(StateEvent::Leases(WatchUpdate::Apply(names::vip_lease(ip), lease)), at(0))
     };
     let mut state = ClusterState::new("n1");
+    state.apply(StateEvent::Services(WatchUpdate::Replace(Vec::new())), at(0));
     assert!(vip(&mut state).vip_leases);
     heartbeat(&mut state, "n1", "1", at(0));
     let allocator = Lease::Allocator(AllocatorLease::default());
