@@ -102,7 +102,9 @@ impl World {
         let node = &mut self.nodes[id];
         node.is_agent_stalled = self.faults.has(Fault::StallAgent(id)) || self.faults.is_paused(id);
         if stoppers.into_iter().any(|fault| self.faults.has(fault)) {
-            node.agent = None;
+            if let Some(agent) = node.agent.take() {
+                node.unsent_report = agent.api.into_unsent_report();
+            }
         } else if node.agent.is_none() && !node.is_agent_stalled {
             let mut agent = Agent::start(id, node, !self.schedule.keyless, &mut self.random, node.uptime(self.now));
             agent.set_carrier(self.faults.has_carrier(id));

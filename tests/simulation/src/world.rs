@@ -23,7 +23,7 @@ use crate::{
     },
     oracles::{Observations, Oracle, Violation},
     router::Router,
-    schedule::{Fault, NodeId, Schedule, Step},
+    schedule::{Fault, NodeId, Schedule, Step, node_name},
 };
 
 /// Interval at which watches, the router and the clients run.
@@ -180,6 +180,9 @@ impl World {
             self.kubernetes.reconcile(&mut self.api, &self.faults, self.now);
         }
         for (id, node) in self.nodes.iter_mut().enumerate().filter(|(_, node)| !node.is_agent_stalled) {
+            if let Some(report) = node.unsent_report.take_if(|_| self.faults.reaches_api(id)) {
+                self.api.renew_heartbeat(&node_name(id), report);
+            }
             let Some(agent) = &mut node.agent else { continue };
             let events = agent.api.poll(id, (&mut self.api, &self.faults), &mut self.random, self.now);
             if events.iter().any(|event| matches!(event, StateEvent::EndpointSlices(_)))
@@ -187,9 +190,9 @@ impl World {
             {
                 node.endpoints_received_at = self.now;
             }
-            // A restarted agent learns of the other nodes only from their Leases.
+            // After a reboot, an agent learns of the other nodes only from their Leases.
             node.lacks_nodes =
-                (node.lacks_nodes || !agent.controller.is_programmed()) && self.api.heartbeats() < self.schedule.nodes;
+                (node.lacks_nodes || node.endpoints_version == 0) && self.api.heartbeats() < self.schedule.nodes;
             if node.lacks_nodes {
                 node.endpoints_received_at = self.now;
             }

@@ -15,12 +15,16 @@ pub(super) fn nodes(state: &ClusterState, election: &Election) -> BTreeMap<NodeN
     let none = BTreeMap::new();
     let node = |name: &String, report: &NodeReport| {
         let me = *name == state.node_name;
+        // A report in which every interface is down may have been delayed until the carrier returned, and its agent may
+        // have stopped since. Probes show whether the paths work.
+        let is_probed = state.peering.error.is_none() && report.links.iter().all(|link| !link.up);
+        let usable = || report.links.iter().filter(|link| link.up || is_probed);
         let reach = |own: &Link| {
             if me {
                 return own_reach(own);
             }
             let next_hops = state.next_hops.get(&own.name).unwrap_or(&none);
-            on_link(own, report).or_else(|| by_next_hop(own, next_hops, report))
+            on_link(own, usable()).or_else(|| by_next_hop(own, next_hops, usable()))
         };
         let links = state.links.values().filter_map(|own| Some((own.name.clone(), reach(own)?))).collect();
         let state = if me { Some(NodeState::Up) } else { election.node_states.get(name).copied() };
@@ -74,18 +78,21 @@ fn shared_address(own: &Link, link: &LinkReport) -> Option<IpAddr> {
     routable(&link.addresses).find(is_shared).map(IpNet::addr)
 }
 
-/// Returns the on-link path to a peer, using the peer's first interface that shares a subnet with `own`.
-fn on_link(own: &Link, report: &NodeReport) -> Option<Reach> {
-    report.links.iter().filter(|link| link.up).find_map(|link| {
+/// Returns the on-link path to a peer, using the first of its `links` that shares a subnet with `own`.
+fn on_link<'a>(own: &Link, mut links: impl Iterator<Item = &'a LinkReport>) -> Option<Reach> {
+    links.find_map(|link| {
         let address = shared_address(own, link)?;
         Some(Reach { mac: link.mac, address, remote: false })
     })
 }
 
 /// Returns the routed path to a peer on another L2 segment, through a gateway on the interface `own`.
-fn by_next_hop(own: &Link, next_hops: &BTreeMap<IpAddr, Mac>, report: &NodeReport) -> Option<Reach> {
-    let addresses =
-        report.links.iter().filter(|link| link.up).flat_map(|link| routable(&link.addresses)).map(IpNet::addr);
+fn by_next_hop<'a>(
+    own: &Link,
+    next_hops: &BTreeMap<IpAddr, Mac>,
+    links: impl Iterator<Item = &'a LinkReport>,
+) -> Option<Reach> {
+    let addresses = links.flat_map(|link| routable(&link.addresses)).map(IpNet::addr);
     addresses.filter(|_| own.up).find_map(|address| {
         let same_family = |net: &IpNet| net.addr().is_ipv4() == address.is_ipv4();
         routable(&own.addresses).find(|net| same_family(net))?;

@@ -69,6 +69,11 @@ impl ApiClient {
         self.report = Some(report);
     }
 
+    /// Returns the report if it has changed since the last heartbeat.
+    pub(crate) fn into_unsent_report(self) -> Option<NodeReport> {
+        self.report.filter(|_| self.is_report_new)
+    }
+
     pub(crate) fn on_heartbeat_lost(&mut self) {
         self.is_report_new = true;
     }

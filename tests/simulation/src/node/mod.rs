@@ -7,7 +7,7 @@ mod maps;
 
 use std::{net::IpAddr, time::Duration};
 
-use announcer_core::state::{Mac, snapshot::Snapshot};
+use announcer_core::state::{Mac, NodeReport, snapshot::Snapshot};
 use announcer_ebpf::{
     abi::{AGENT_TIMEOUT, TICK_SHIFT, Ticks, VipEntry},
     liveness,
@@ -52,8 +52,10 @@ pub(crate) struct Node {
     pub(crate) endpoints_version: usize,
     /// When the agent last received EndpointSlices, or was still waiting for something that the tables depend on.
     pub(crate) endpoints_received_at: Duration,
-    /// Whether the agent started while a heartbeat Lease was missing, and one still is.
+    /// Whether the first agent since the boot started while a heartbeat Lease was missing, and one still is.
     pub(crate) lacks_nodes: bool,
+    /// A heartbeat that a killed agent left in its socket. The kernel sends it when the API server is reachable.
+    pub(crate) unsent_report: Option<NodeReport>,
 }
 
 pub(crate) fn ticks(uptime: Duration) -> Ticks {
