@@ -58,8 +58,8 @@ impl World {
         let FlowKey { vip, client, client_port, .. } = request.flow;
         let mut to = self.next_hop(vip.ip(), client.low ^ u64::from(client_port))?;
         let (mut from, mut route) = (ROUTER, Route::DIRECT);
-        // Two sweeps over all nodes, a few hops before them, and one after.
-        for _ in 0..2 * self.nodes.len() + 4 {
+        // Two sweeps in which each node may return the packet, two hops before them, and one after.
+        for _ in 0..4 * self.nodes.len() + 3 {
             nodes.push(to);
             let is_filtered = route.kind != PacketRoute::Forwarded && self.faults.has(Fault::FilterEtherType);
             let node = &self.nodes[to];

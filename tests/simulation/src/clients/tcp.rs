@@ -16,16 +16,21 @@ const INITIAL_RTO: Duration = Duration::from_millis(200);
 const MAX_RTO: Duration = Duration::from_secs(120);
 /// Number of retransmissions before a connection times out (`tcp_retries2`).
 const MAX_RETRIES: u32 = 15;
-/// The initial sequence numbers of the client and the pod.
+/// The initial sequence number of every client.
 const CLIENT_ISN: u32 = 1_000;
-const POD_ISN: u32 = 5_000_000;
+const CLIENT_SYN: Segment = Segment::tcp(SYN, CLIENT_ISN, 0);
 
-const fn from_client(flags: u8) -> Segment {
-    if flags == SYN { Segment::tcp(SYN, CLIENT_ISN, 0) } else { Segment::tcp(flags, CLIENT_ISN + 1, POD_ISN + 1) }
+/// Returns a pod's initial sequence number. It differs between pods, because a retransmitted SYN can reach two of them.
+const fn pod_isn(pod: PodId) -> u32 {
+    (pod as u32 + 1) << 24
 }
 
-const fn from_pod(flags: u8) -> Segment {
-    Segment::tcp(flags, if flags & SYN == 0 { POD_ISN + 1 } else { POD_ISN }, CLIENT_ISN + 1)
+const fn to_pod(pod: PodId, flags: u8) -> Segment {
+    Segment::tcp(flags, CLIENT_ISN + 1, pod_isn(pod) + 1)
+}
+
+const fn from_pod(pod: PodId, flags: u8) -> Segment {
+    Segment::tcp(flags, if flags & SYN == 0 { pod_isn(pod) + 1 } else { pod_isn(pod) }, CLIENT_ISN + 1)
 }
 
 /// A reference connection: the same connection without a load balancer, on a static route to its pod and under the same
@@ -79,21 +84,21 @@ impl Connection {
         }
         let is_closing = world.now >= self.closes_at;
         let flags = self.twin.map_or(SYN, |_| if is_closing { FIN | ACK } else { ACK });
-        let path = world.send_request(self.flow, from_client(flags));
+        let path = world.send_request(self.flow, self.twin.map_or(CLIENT_SYN, |twin| to_pod(twin.pod, flags)));
         if let Some(twin) = self.twin {
             world.check_segment(self.service, twin, &path);
         }
         let is_answered = match (path.end, self.twin) {
             (End::Rejected, _) => return false,
             (End::Pod(pod), None) => {
-                self.twin = world.send_reply(pod, &self.flow, from_pod(SYN | ACK)).then(|| Twin::new(pod, world));
+                self.twin = world.send_reply(pod, &self.flow, from_pod(pod, SYN | ACK)).then(|| Twin::new(pod, world));
                 self.twin.is_some()
             }
             (End::Pod(pod), Some(twin)) if twin == Twin::new(pod, world) => {
-                world.send_reply(pod, &self.flow, from_pod(flags))
+                world.send_reply(pod, &self.flow, from_pod(pod, flags))
             }
             (End::Pod(pod), Some(_)) => {
-                world.send_reply(pod, &self.flow, from_pod(RST));
+                world.send_reply(pod, &self.flow, from_pod(pod, RST));
                 return false;
             }
             (End::Dropped(_) | End::Lost, _) => false,
@@ -116,12 +121,12 @@ impl Connection {
 impl World {
     /// Opens a connection and closes it at once, without retransmission. Returns the path of the SYN.
     pub(super) fn request_once(&mut self, flow: FlowKey) -> Path {
-        let path = self.send_request(flow, from_client(SYN));
+        let path = self.send_request(flow, CLIENT_SYN);
         if let End::Pod(pod) = path.end
-            && self.send_reply(pod, &flow, from_pod(SYN | ACK))
-            && self.send_request(flow, from_client(FIN | ACK)).end == path.end
+            && self.send_reply(pod, &flow, from_pod(pod, SYN | ACK))
+            && self.send_request(flow, to_pod(pod, FIN | ACK)).end == path.end
         {
-            self.send_reply(pod, &flow, from_pod(FIN | ACK));
+            self.send_reply(pod, &flow, from_pod(pod, FIN | ACK));
         }
         path
     }

@@ -5,7 +5,7 @@
 //!
 //! | The client began | It returns to its pod after |
 //! | --- | --- |
-//! | while all nodes were healthy | any faults, unless the Service's endpoints change after it has reached a second pod |
+//! | while all nodes were healthy | any faults and changes of endpoints |
 //! | during a node's outage, or up to 23 s later | that outage, and then single outages without changes of endpoints |
 //! | during or shortly after the outages of two nodes, or without a peer key | nothing |
 
@@ -35,9 +35,7 @@ pub(crate) struct Binding {
     home: Twin,
     /// Whether the client began during an outage or its aftermath.
     began_in_outage: bool,
-    /// Whether the client has reached another pod.
-    is_diverted: bool,
-    /// The resource version of the Service's endpoints when the client began or was diverted.
+    /// The resource version of the Service's endpoints when the client began.
     endpoints_version: usize,
 }
 
@@ -50,7 +48,7 @@ impl Binding {
         let is_known_to_all = world.nodes.iter().all(|node| node.endpoints_version >= endpoints_version);
         let is_promised =
             outages < 2 && !world.schedule.keyless && is_known_to_all && world.are_endpoints_known(service);
-        is_promised.then_some(Self { home, began_in_outage: outages > 0, is_diverted: false, endpoints_version })
+        is_promised.then_some(Self { home, began_in_outage: outages > 0, endpoints_version })
     }
 
     /// Whether the promise still holds. Kubernetes itself ends the binding when the pod stops being ready.
@@ -59,19 +57,16 @@ impl Binding {
         let have_endpoints_changed = world.kubernetes.services[pod.service].changed.1 != self.endpoints_version;
         self.home.survives(world)
             && pod.is_ready
-            && !((self.began_in_outage || self.is_diverted) && have_endpoints_changed)
+            && !(self.began_in_outage && have_endpoints_changed)
             && !(self.began_in_outage && world.recently_unhealthy(AFTERMATH) > 1)
     }
 
     /// Judges one of the client's packets.
-    pub(crate) fn check(&mut self, flow: &FlowKey, path: &Path, world: &mut World) {
+    pub(crate) fn check(&self, flow: &FlowKey, path: &Path, world: &mut World) {
         if path.end == End::Pod(self.home.pod) {
             return;
         }
         let (service, node) = (world.kubernetes.pods[self.home.pod].service, world.kubernetes.pods[self.home.pod].node);
-        if matches!(path.end, End::Pod(_)) && !self.is_diverted {
-            (self.is_diverted, self.endpoints_version) = (true, world.kubernetes.services[service].changed.1);
-        }
         let history = &world.observations.nodes[node];
         let is_up = world.now - history.unhealthy_at.max(history.agentless_at) > RETURNS_AFTER;
         if is_up && world.must_forward(service) && !world.is_split_in_way(service, path) {
@@ -87,14 +82,14 @@ impl Binding {
 impl World {
     /// Returns the number of nodes that were unhealthy, or had no agent, within `time`. A node that loses frames
     /// suspects the others too, so all nodes count then.
-    fn recently_unhealthy(&self, time: Duration) -> usize {
+    pub(super) fn recently_unhealthy(&self, time: Duration) -> usize {
         if self.observations.lossy_at.is_some_and(|at| self.now - at <= time) {
             return self.nodes.len();
         }
-        self.observations
-            .nodes
-            .iter()
-            .filter(|node| self.now - node.unhealthy_at.max(node.agentless_at) <= time)
-            .count()
+        let (nodes, since) = (&self.observations.nodes, self.now.saturating_sub(time));
+        // A node that returns still suspects the nodes that were unreachable when it failed.
+        let recent = nodes.iter().filter(|node| node.unhealthy_at >= since);
+        let since = recent.map(|node| node.failed_at.saturating_sub(RETURNS_AFTER)).fold(since, Duration::min);
+        nodes.iter().filter(|node| node.unhealthy_at.max(node.agentless_at) >= since).count()
     }
 }

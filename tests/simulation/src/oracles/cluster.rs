@@ -40,9 +40,9 @@ impl World {
             let before = history.newest_tables.insert(frontend, tables.newest.clone());
             changed = changed.or(before.filter(|before| !has_same_weights(before, &tables.newest)).map(|_| frontend));
         }
-        if let Some(frontend) =
-            changed.filter(|_| self.now > WARM_UP / 2 && self.now - node.endpoints_received_at > TABLE_DELAY)
-        {
+        // A stalled agent applies the endpoints that it has already received when it resumes.
+        let is_late = self.now - node.endpoints_received_at.max(history.agentless_at) > TABLE_DELAY;
+        if let Some(frontend) = changed.filter(|_| self.now > WARM_UP / 2 && is_late) {
             self.violate(
                 Oracle::TableChanged,
                 format!("{} has a new Maglev table for {}", node_name(id), frontend.vip),

@@ -78,6 +78,8 @@ pub(crate) struct Observations {
     agent_changed_at: Duration,
     /// When the LAN last lost frames at random.
     lossy_at: Option<Duration>,
+    /// The pairs of nodes that may not have reached each other since a partition, and when they last could not.
+    splits: BTreeMap<(NodeId, NodeId), Duration>,
     nodes: Vec<NodeHistory>,
     /// The node that each VIP's Lease last named.
     holders: BTreeMap<IpAddr, String>,
@@ -93,6 +95,8 @@ struct NodeHistory {
     /// When the node was last healthy, and when it was last not. See [`World::is_healthy`].
     healthy_at: Duration,
     unhealthy_at: Duration,
+    /// When the node's last outage began.
+    failed_at: Duration,
     newest_tables: BTreeMap<Frontend, Table>,
     /// The last trace line printed for the node's view of its peers, VIPs and Maglev tables.
     traced: String,
@@ -117,12 +121,17 @@ impl World {
     pub(crate) fn on_fault_changed(&mut self, fault: Fault, begins: bool) {
         self.observe();
         self.observations.changed_at = self.now;
+        if self.has_unwitnessed_failure() {
+            return self.allow_recovery(KEYLESS_FAILOVER);
+        }
         let is_slow = match fault {
             Fault::Split(..) | Fault::OneWay(..) | Fault::SwitchOff | Fault::Loss(..) => true,
             // A returning node must be probed and, with BGP, connect to the router.
             Fault::Silence(_) | Fault::Unplug(_) | Fault::Pause(_) | Fault::PauseWithClockJump(_) => !begins,
             Fault::PowerLoss(_) => false,
             Fault::FilterEtherType => return self.allow_recovery(KEYLESS_FAILOVER),
+            // Without probes, failover depends on the API server.
+            Fault::ApiDown | Fault::CutApi(_) | Fault::StallWatch(_) if self.schedule.keyless => true,
             _ => return,
         };
         let has_agent_changed = self.now - self.observations.agent_changed_at < SLOW_FAILOVER;
@@ -140,6 +149,7 @@ impl World {
         if self.faults.any(|fault| matches!(fault, Fault::Loss(..))) {
             self.observations.lossy_at = Some(self.now);
         }
+        self.observe_splits();
         for node in 0..self.nodes.len() {
             let has_agent = self.nodes[node].running_agent().is_some_and(|agent| agent.controller.is_programmed());
             let is_healthy = self.is_healthy(node);
@@ -149,6 +159,9 @@ impl World {
             let history = &mut self.observations.nodes[node];
             if !has_agent {
                 history.agentless_at = self.now;
+            }
+            if !is_healthy {
+                history.failed_at = history.healthy_at;
             }
             *(if is_healthy { &mut history.healthy_at } else { &mut history.unhealthy_at }) = self.now;
             // An agent that stops together with its node is covered by that fault's recovery time.
@@ -164,6 +177,34 @@ impl World {
                 self.trace_view(node);
             }
         }
+    }
+
+    /// Tracks partitions until both nodes have had time to notice their end.
+    fn observe_splits(&mut self) {
+        let mut splits = std::mem::take(&mut self.observations.splits);
+        for fault in &self.faults.0 {
+            if let Fault::Split(a, b) | Fault::OneWay(a, b) = *fault {
+                splits.insert((a, b), self.now);
+            }
+        }
+        splits.retain(|&(a, b), apart_at| {
+            if !self.is_reachable(a) || !self.is_reachable(b) {
+                *apart_at = self.now;
+            }
+            self.now - *apart_at < SLOW_FAILOVER
+        });
+        self.observations.splits = splits;
+    }
+
+    /// Whether one side of a partition has failed, and no third node can report that. The other side cannot tell the
+    /// failure from the partition until the node's heartbeat Lease expires.
+    fn has_unwitnessed_failure(&self) -> bool {
+        self.observations.splits.keys().any(|&(a, b)| {
+            let is_witness =
+                |node| node != a && node != b && self.is_reachable(node) && self.observations.nodes[node].has_agent;
+            let has_failed = !self.is_reachable(a) || !self.is_reachable(b);
+            has_failed && !(0..self.nodes.len()).any(is_witness)
+        })
     }
 
     /// Whether the node's datapath runs and exchanges frames with the router, and no partition or frame loss affects

@@ -8,6 +8,7 @@ use crate::{
         Twin,
         path::{End, Path},
     },
+    generate::WARM_UP,
     schedule::{Fault, NodeId, node_name},
     world::World,
 };
@@ -35,7 +36,8 @@ impl World {
             }
         } else if path.end == End::Pod(twin.pod) {
         } else if is_reset {
-            if !(self.may_be_down(node) && self.has_ready_pod(service, |other| other != node)) {
+            let is_down = self.may_be_down(node) && self.has_ready_pod(service, |other| other != node);
+            if !is_down && !self.may_be_unknown() {
                 self.violate(Oracle::ConnectionReset, describe());
             }
         } else if twin.is_forwarded(self)
@@ -60,7 +62,10 @@ impl World {
     /// Whether the recovery times of all faults have passed, and nothing prevents the nodes from forwarding a Service.
     pub(super) fn must_forward(&self, service: usize) -> bool {
         let has_agent = |node: NodeId| self.is_reachable(node) && self.observations.nodes[node].has_agent;
+        let hides_leases = |fault| matches!(fault, Fault::ApiDown | Fault::CutApi(_) | Fault::StallWatch(_));
+        let has_outage = || self.recently_unhealthy(self.now.saturating_sub(WARM_UP)) > 0;
         self.now >= self.observations.recovered_at
+            && !(self.schedule.keyless && self.faults.any(hides_leases) && has_outage())
             && !self.faults.any(|fault| matches!(fault, Fault::Loss(..) | Fault::FilterEtherType))
             && (0..self.nodes.len()).any(has_agent)
             && self.are_endpoints_known(service)
@@ -79,13 +84,13 @@ impl World {
     }
 
     /// Whether new flows can be served despite network partitions: either there is no partition, or only one pair of
-    /// nodes is partitioned, and both of them and a healthy third node run an agent.
+    /// nodes is partitioned, and both of them and a healthy third node run an agent. Only probes detect a partition.
     fn has_relay(&self) -> bool {
         let splits = self.faults.0.iter().filter(|fault| matches!(fault, Fault::Split(..) | Fault::OneWay(..)));
         let has_agent = |node: NodeId| self.observations.nodes[node].has_agent;
         match splits.collect::<Vec<_>>()[..] {
             [] => true,
-            [split] => {
+            [split] if !self.schedule.keyless => {
                 split.nodes().into_iter().all(has_agent)
                     && (0..self.nodes.len()).any(|node| self.is_healthy(node) && has_agent(node))
             }
@@ -131,6 +136,15 @@ impl World {
     fn may_be_down(&self, node: NodeId) -> bool {
         self.kubernetes.not_ready_at[node].is_some_and(|at| self.now - at < ENDPOINTS_DELAY)
             && self.now - self.observations.nodes[node].healthy_at >= DOWN_AFTER
+    }
+
+    /// Whether a node has booted while a heartbeat Lease was missing, and no peer can tell it of the missing node.
+    fn may_be_unknown(&self) -> bool {
+        let knows_all = |node: NodeId| {
+            !self.nodes[node].lacks_nodes && self.is_healthy(node) && self.observations.nodes[node].has_agent
+        };
+        self.nodes.iter().any(|node| node.lacks_nodes)
+            && (self.schedule.keyless || !(0..self.nodes.len()).any(knows_all))
     }
 
     fn has_ready_pod(&self, service: usize, is_on: impl Fn(NodeId) -> bool) -> bool {
