@@ -73,6 +73,8 @@ fn create_cluster(run: RunId, schedule: &Schedule) -> anyhow::Result<(Cluster, G
     if let Some(leader) = &leader {
         let selector = json!({"matchLabels": {"kubernetes.io/hostname": leader}});
         policy["spec"]["preferredNodes"] = json!([{"weight": 100, "selector": selector}]);
+        // On a busy machine, a spurious suspicion can move a VIP during the setup.
+        policy["spec"]["failback"] = true.into();
     }
     cluster.api().apply(&policy)?;
     cluster.restart_agents(&[])?;
@@ -92,10 +94,14 @@ fn create_cluster(run: RunId, schedule: &Schedule) -> anyhow::Result<(Cluster, G
     for service in services {
         let vip = cluster.address(&service.name(), SETUP_TIMEOUT)?;
         cluster.wait_served(vip)?;
-        if let Some(leader) = &leader {
-            ensure!(cluster.leader(vip)? == *leader, "the preferred node {leader} is not the leader of {vip}");
-        }
         vips.insert(service, vip);
+    }
+    if let Some(leader) = &leader {
+        wait_for("the preferred node is the leader of every VIP", SETUP_TIMEOUT, || {
+            vips.values().try_fold(true, |all, vip| Ok(all && cluster.leader(*vip)? == *leader))
+        })?;
+        policy["spec"]["failback"] = false.into();
+        cluster.api().apply(&policy)?;
     }
     wait_until_healthy(&cluster, &vips.values().map(|vip| (*vip).into()).collect::<Vec<_>>())?;
     Ok((cluster, gate, vips))

@@ -7,7 +7,7 @@ use std::{ops::Range, time::Duration};
 
 use super::DEADLINE;
 use crate::chaos::{
-    history::{History, REQUEST_TIMEOUT},
+    history::{Client, History, REQUEST_TIMEOUT, Request},
     schedule::{Fault, NodeNumber},
     services::Service,
 };
@@ -84,8 +84,12 @@ impl History {
         (1..=self.nodes).any(has_lost_pod) || faults.any(|f| matches!(f, Fault::EndpointAdded(s, _) if s == service))
     }
 
-    /// Whether a request that is sent `at` must reach some pod.
-    pub(super) fn must_serve(&self, service: Service, at: Duration) -> bool {
+    /// Whether a request must reach some pod. A split may separate a sticky client from the pod that it is bound to.
+    pub(super) fn must_succeed(&self, request: &Request) -> bool {
+        let Request { service, sent: at, client, .. } = *request;
+        if matches!(client, Client::Sticky(_)) && self.is_split(at) {
+            return false;
+        }
         let period = around(at, Duration::ZERO);
         let serves = |node| self.is_known_endpoint(service, node, period.clone()) && self.is_reachable(node, at);
         self.has_failed_over(at) && (1..=self.nodes).any(serves)

@@ -82,7 +82,7 @@ pub(super) fn check(history: &History) -> Vec<Violation> {
 /// Describes how much the oracles checked, because faults excuse many failures.
 pub(super) fn coverage(history: &History) -> String {
     let requests = &history.traffic.requests;
-    let required = requests.iter().filter(|request| history.must_serve(request.service, request.sent)).count();
+    let required = requests.iter().filter(|request| history.must_succeed(request)).count();
     let connections = history.traffic.connections.len();
     let usage = history.usage.iter().filter_map(|(resource, samples)| {
         let (early, late) = cluster::early_and_late(samples)?;

@@ -32,7 +32,7 @@ pub(super) fn check(history: &History) -> Vec<Violation> {
         report(Oracle::ConnectionResumes, Duration::ZERO, connections().filter_map(|c| hang(history, c)).collect());
         let is_rejected = |r: &Request| r.outcome == Outcome::Rejected && !history.may_reject(service, r.sent);
         report(Oracle::NoRejection, Duration::ZERO, failed(&is_rejected));
-        let is_lost = |r: &Request| !matches!(r.outcome, Outcome::Answered(_)) && history.must_serve(service, r.sent);
+        let is_lost = |r: &Request| !matches!(r.outcome, Outcome::Answered(_)) && history.must_succeed(r);
         report(Oracle::RequestsSucceed, PERSISTENCE, failed(&is_lost));
         let is_foreign =
             |r: &Request| matches!(r.outcome, Outcome::Answered(node) if !history.was_endpoint(service, node, r.sent));
