@@ -1,6 +1,7 @@
 //! Injects one fault after another into a healthy cluster and checks the diagnosis of `announcer explain`.
 
 use std::{
+    collections::BTreeSet,
     net::IpAddr,
     process::Output,
     time::{Duration, Instant},
@@ -26,9 +27,8 @@ use crate::{
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        // Each hop of a trace loads a copy of the datapath, and a UDP flow takes several hops during a search.
-        Case::new(Suite::Lab, "explain_reports_each_injected_fault", faults).group(GROUP).limit(600),
-        Case::new(Suite::Lab, "explain_is_inconclusive_if_leader_agent_hangs", hanging_agent).group(GROUP).limit(150),
+        Case::new(Suite::Lab, "explain_reports_each_injected_fault", faults).group(GROUP).limit(300),
+        Case::new(Suite::Lab, "explain_is_inconclusive_if_leader_agent_hangs", hanging_agent).group(GROUP),
         Case::new(Suite::Lab, "explain_checks_local_pods_in_single_node_cluster", one_node),
     ]
 }
@@ -334,9 +334,32 @@ fn hanging_agent(scope: &mut Scope) -> anyhow::Result<()> {
 fn one_node(scope: &mut Scope) -> anyhow::Result<()> {
     let served = Served::on(Cluster::new(scope.run, Shape { nodes: 1, clients: 1 })?)?;
     let (cluster, at_80) = (&served.cluster, format!("{}:80", served.vip));
+    let without_copy = open_programs(cluster, "n1")?;
     expect(cluster, "n1", &[&at_80], INCONCLUSIVE, "neighbours/NoOtherNode")?;
+    let with_copy = open_programs(cluster, "n1")?;
+    ensure!(with_copy.len() > without_copy.len(), "the copy of the datapath was unloaded after the trace");
     let mut slice = objects::slice("web", &[(&cluster.pods[0], State::Ready)]);
     slice["ports"][0]["port"] = 9.into();
     cluster.api().apply(&slice)?;
-    expect(cluster, "n1", &[&at_80], BROKEN, "connection/ConnectionRefused n1")
+    expect(cluster, "n1", &[&at_80], BROKEN, "connection/ConnectionRefused n1")?;
+    ensure!(open_programs(cluster, "n1")? == with_copy, "the second trace loaded another copy of the datapath");
+    wait_for("the idle copy of the datapath is unloaded", Duration::from_secs(30), || {
+        Ok::<_, anyhow::Error>(open_programs(cluster, "n1")? == without_copy)
+    })?;
+    Ok(())
+}
+
+/// Returns the IDs of the BPF programs for which a node's agent has a file descriptor.
+fn open_programs(cluster: &Cluster, node: &str) -> anyhow::Result<BTreeSet<u32>> {
+    let mut ids = BTreeSet::new();
+    for entry in std::fs::read_dir(format!("/proc/{}/fdinfo", cluster.agents[node].id()))? {
+        // The agent may have closed the descriptor meanwhile.
+        let info = std::fs::read_to_string(entry?.path()).unwrap_or_default();
+        // BPF links have a program ID too, but no program type.
+        if info.contains("prog_type:") {
+            let id = info.lines().find_map(|line| line.strip_prefix("prog_id:"));
+            ids.extend(id.map(|id| id.trim().parse::<u32>()).transpose()?);
+        }
+    }
+    Ok(ids)
 }

@@ -135,7 +135,7 @@ impl Rig {
 
     /// Resets the rate limiter for reject replies (TCP RST and ICMP errors) on all CPUs.
     pub fn reset_reject_limit(&mut self) -> Result<()> {
-        let mut sent: PerCpuArray<_, u64> = self.map("REJECT_BUDGET")?;
+        let mut sent: PerCpuArray<_, u64> = self.map(map::REJECT_BUDGET)?;
         let none = sent.get(&0, 0)?.iter().map(|_| 0).collect::<Vec<u64>>();
         Ok(sent.set(0, none.try_into()?, 0)?)
     }

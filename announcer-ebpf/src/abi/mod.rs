@@ -95,6 +95,8 @@ pub mod map {
     /// `PerCpuArray<KnownReply>`, 1 entry: the arguments of the tail call that rewrites a reply on the egress fast
     /// path.
     pub const KNOWN_REPLY: &str = "KNOWN_REPLY";
+    /// `PerCpuArray` of one 8-byte entry: the rate limiter for TCP resets and ICMP errors. It is not pinned.
+    pub const REJECT_BUDGET: &str = "REJECT_BUDGET";
     /// Ring buffer of [`super::Event`].
     pub const EVENTS: &str = "EVENTS";
     /// `PerfEventByteArray` of [`super::CapturedPacket`]. Its buffers exist only during a capture.

@@ -3,15 +3,18 @@
 
 use std::collections::{BTreeMap, btree_map::Entry};
 
-use announcer_ebpf::abi::{LINK_XDP, LinkEntry, Outcome, map, program};
+use announcer_ebpf::abi::{
+    AffinityEntry, FlowEntry, FlowKey, FlowTableKey, FragmentEntry, FragmentKey, HalfOpenFlow, LINK_XDP, LinkEntry,
+    Outcome, map, program,
+};
 use aya::{
-    Ebpf,
-    maps::PerCpuArray,
+    Ebpf, Pod,
+    maps::{Array, HashMap, Map, MapError, PerCpuArray},
     programs::{Program, ProgramError, TestRun, TestRunOptions},
 };
 use serde::{Deserialize, Serialize};
 
-use super::{Error, Pins, load::load_copy};
+use super::{Error, Pins, load::load_copy, pinned_id};
 
 /// Runs test frames through the datapath of this node's interfaces.
 #[derive(Debug, Clone)]
@@ -19,6 +22,15 @@ pub struct DryRun {
     pins: Pins,
     /// The interface entries from the BPF maps, each with its slot number.
     links: Vec<(u32, LinkEntry)>,
+}
+
+/// The copies of the datapath that dry runs have loaded, which are unloaded on drop. Loading a copy takes up to a
+/// second of CPU time, mostly in the BPF verifier, and temporarily uses 30 MiB of memory for the kernel's BTF.
+#[derive(Debug, Default)]
+pub struct LoadedCopies {
+    /// The [`pinned_id`] of the configuration maps that the copies share.
+    maps_id: u32,
+    by_slot: BTreeMap<u32, CopiedPrograms>,
 }
 
 /// The result of a dry run for one frame.
@@ -36,47 +48,68 @@ impl DryRun {
     }
 
     /// Runs each frame through a private copy of the datapath, as if it had arrived on the interface that has its
-    /// destination MAC. Loading the copy takes some time, and temporarily uses 30 MiB of memory for the kernel's BTF.
+    /// destination MAC. The copy is taken from `copies`, or loaded and added to them. Earlier runs do not affect the
+    /// result.
     ///
     /// # Errors
     /// Fails if the datapath is not pinned or the kernel rejects a program.
-    pub fn run(&self, frames: &[Vec<u8>]) -> Result<Vec<Tried>, Error> {
-        let mut copies = BTreeMap::new();
+    pub fn run(&self, copies: &mut LoadedCopies, frames: &[Vec<u8>]) -> Result<Vec<Tried>, Error> {
+        let maps_id = pinned_id(&self.pins)?;
+        if copies.maps_id != maps_id {
+            *copies = LoadedCopies { maps_id, by_slot: BTreeMap::new() };
+        }
+        copies.by_slot.values_mut().try_for_each(CopiedPrograms::reset)?;
         let mut tried = Vec::new();
         for frame in frames {
             let Some((slot, link)) = self.links.iter().find(|(_, link)| frame.starts_with(&link.mac)) else {
                 tried.push(Tried { outcome: Outcome::NotOurs.name().to_owned(), frame: frame.clone() });
                 continue;
             };
-            let programs = match copies.entry(*slot) {
+            let programs = match copies.by_slot.entry(*slot) {
                 Entry::Occupied(known) => known.into_mut(),
-                Entry::Vacant(new) => new.insert(CopiedPrograms::new(&self.pins, *slot, link)?),
+                Entry::Vacant(new) => new.insert(CopiedPrograms::new(&self.pins, *slot)?),
             };
-            tried.push(programs.run(frame)?);
+            tried.push(programs.run(link, frame)?);
         }
         Ok(tried)
     }
 }
 
 /// A private copy of one interface's programs, unloaded on drop.
+#[derive(Debug)]
 struct CopiedPrograms {
     object: Ebpf,
-    /// Program names in processing order.
-    programs: &'static [&'static str],
     /// The last values read from the copied datapath's packet counters, indexed by packet outcome.
     counted: Vec<u64>,
 }
 
 impl CopiedPrograms {
-    fn new(pins: &Pins, slot: u32, link: &LinkEntry) -> Result<Self, Error> {
-        let programs: &[_] =
-            if link.flags & LINK_XDP != 0 { &[program::XDP, program::INGRESS] } else { &[program::INGRESS] };
-        Ok(Self { object: load_copy(pins, slot)?, programs, counted: vec![0; Outcome::ALL.len()] })
+    fn new(pins: &Pins, slot: u32) -> Result<Self, Error> {
+        Ok(Self { object: load_copy(pins, slot)?, counted: vec![0; Outcome::ALL.len()] })
     }
 
-    fn run(&mut self, frame: &[u8]) -> Result<Tried, Error> {
+    /// Removes the state that earlier frames have left in the copy's private maps.
+    fn reset(&mut self) -> Result<(), Error> {
+        let mut reset = |name, clear: fn(&mut Map) -> Result<(), MapError>| {
+            clear(self.object.map_mut(name).ok_or(Error::NoObject)?).map_err(|error| Error::of_map(name, error))
+        };
+        reset(map::FLOWS, clear_hash_map::<FlowTableKey, FlowEntry>)?;
+        reset(map::AFFINITY, clear_hash_map::<FlowKey, AffinityEntry>)?;
+        reset(map::FRAGMENTS, clear_hash_map::<FragmentKey, FragmentEntry>)?;
+        reset(map::HALF_OPEN, clear_array::<HalfOpenFlow>)?;
+        reset(map::SHARED_PORTS, clear_array::<u32>)?;
+        reset(map::REJECT_BUDGET, |map| {
+            let mut budget: PerCpuArray<_, u64> = map.try_into()?;
+            let unused = vec![0; budget.get(&0, 0)?.len()];
+            budget.set(0, unused.try_into()?, 0)
+        })
+    }
+
+    fn run(&mut self, link: &LinkEntry, frame: &[u8]) -> Result<Tried, Error> {
+        let programs: &[_] =
+            if link.flags & LINK_XDP != 0 { &[program::XDP, program::INGRESS] } else { &[program::INGRESS] };
         let (mut outcome, mut frame) = (Outcome::NotOurs, frame.to_vec());
-        for name in self.programs {
+        for name in programs {
             frame = self.run_program(name, &frame)?;
             outcome = self.new_outcome()?;
             if outcome != Outcome::LeftToTc {
@@ -128,4 +161,15 @@ impl CopiedPrograms {
         }
         Ok(new)
     }
+}
+
+fn clear_hash_map<K: Pod, V: Pod>(map: &mut Map) -> Result<(), MapError> {
+    let mut map: HashMap<_, K, V> = map.try_into()?;
+    let keys: Vec<K> = map.keys().collect::<Result<_, _>>()?;
+    keys.iter().try_for_each(|key| map.remove(key))
+}
+
+fn clear_array<V: Pod + Default>(map: &mut Map) -> Result<(), MapError> {
+    let mut array: Array<_, V> = map.try_into()?;
+    (0..array.len()).try_for_each(|index| array.set(index, V::default(), 0))
 }

@@ -1,14 +1,14 @@
 //! Runs synthetic frames through a copy of the datapath, on this node or another, for `announcer explain`.
 
-use std::net::IpAddr;
+use std::{net::IpAddr, time::Duration};
 
 use announcer_core::explain::connections::Observation;
 use serde::{Deserialize, Serialize};
-use tokio::sync::Mutex;
+use tokio::{sync::Mutex, time::Instant};
 
 use super::{Observer, Query, other_agents};
 use crate::{
-    datapath::{DryRun, Tried},
+    datapath::{DryRun, LoadedCopies, Tried},
     links,
 };
 
@@ -54,8 +54,12 @@ pub enum DiagnosticResponse {
     Observed(Observation),
 }
 
-/// Allows one dry run at a time, because each loaded copy of the datapath uses memory.
-static ONE_AT_A_TIME: Mutex<()> = Mutex::const_new(());
+/// How long the copies of the datapath stay loaded after a dry run. A trace sends a request for each hop and each port,
+/// and a search can visit a node several times.
+const COPY_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The loaded copies of the datapath, and when they expire. The lock allows one dry run at a time.
+static COPIES: Mutex<Option<(LoadedCopies, Instant)>> = Mutex::const_new(None);
 
 /// Sends a request to a node, which may be the local one.
 ///
@@ -77,10 +81,22 @@ pub async fn send(
 pub(super) async fn handle(observer: &Observer, diagnostic: DiagnosticRequest) -> Result<DiagnosticResponse, String> {
     match diagnostic {
         DiagnosticRequest::Try(frames) => {
-            let _turn = ONE_AT_A_TIME.lock().await;
+            let mut loaded = COPIES.lock().await;
             let programs = observer.query(Query::DryRun).await.map_err(|error| error.to_string())?.own;
-            let tried = tokio::task::spawn_blocking(move || programs.run(&frames)).await;
-            tried.map_err(|error| error.to_string())?.map(DiagnosticResponse::Tried).map_err(|error| error.to_string())
+            let tried = tokio::task::spawn_blocking(move || {
+                let mut copies = loaded.take().map(|(copies, _)| copies).unwrap_or_default();
+                let tried = programs.run(&mut copies, &frames);
+                let expiry = Instant::now() + COPY_IDLE_TIMEOUT;
+                *loaded = Some((copies, expiry));
+                // This closure runs to its end even if the request is cancelled.
+                tokio::spawn(unload_copies_at(expiry));
+                tried
+            });
+            tried
+                .await
+                .map_err(|error| error.to_string())?
+                .map(DiagnosticResponse::Tried)
+                .map_err(|error| error.to_string())
         }
         DiagnosticRequest::Connections(connections) => {
             let observed = observer.query(|to| Query::Connections(connections, to)).await;
@@ -89,4 +105,10 @@ pub(super) async fn handle(observer: &Observer, diagnostic: DiagnosticRequest) -
             Ok(DiagnosticResponse::Observed(Observation { connections: connections_seen, reply_link }))
         }
     }
+}
+
+/// Unloads the copies of the datapath at `time`, unless a later dry run has used them.
+async fn unload_copies_at(time: Instant) {
+    tokio::time::sleep_until(time).await;
+    COPIES.lock().await.take_if(|(_, expiry)| *expiry <= time);
 }
