@@ -142,8 +142,15 @@ impl Rig {
 
     /// Runs one frame through a program and returns the verdict and the output frame.
     pub fn run(&self, hook: Hook, frame: &[u8]) -> Result<Ran> {
+        self.run_repeatedly(hook, frame, 1)
+    }
+
+    /// Runs a program `repeat` times on one packet buffer, and returns the last result. Each run gets the output of the
+    /// previous one, including the skb's metadata.
+    pub fn run_repeatedly(&self, hook: Hook, frame: &[u8], repeat: u32) -> Result<Ran> {
         let mut out = vec![0; frame.len() + 256];
-        let options = TestRunOptions { data_in: Some(frame), data_out: Some(&mut out), ..TestRunOptions::new() };
+        let options =
+            TestRunOptions { data_in: Some(frame), data_out: Some(&mut out), repeat, ..TestRunOptions::new() };
         let result = match (hook, self.bpf.program(name(hook))) {
             (Hook::Xdp | Hook::SlowPath | Hook::Frags, Some(Program::Xdp(xdp))) => xdp.test_run(options),
             (Hook::Ingress | Hook::Egress, Some(Program::SchedClassifier(tc))) => tc.test_run(options),

@@ -127,6 +127,7 @@ pub const CHECKS: &[Check] = &[
     ("RST and ICMP rejections are limited to 1,000 per second per CPU", rejects::rejects_are_rate_limited),
     ("multi-buffer packets are handled like single-buffer ones", jumbo::multi_buffer_packets_are_handled),
     ("tc ingress processes only packets deferred by XDP", tc_behind_xdp::tc_does_not_repeat_xdp_work),
+    ("tc tunnels packet whose skb is marked as encapsulated", tunnels::decapsulated_packet_is_tunnelled_again),
     ("fast path matches slow path", fast_path::fast_path_matches_slow_path),
     ("packet capture does not affect packet handling", fast_path::capture_does_not_affect_packets),
     ("debug build logs one line per VIP frame", debug_lines::debug_build_logs_each_vip_frame),

@@ -8,7 +8,7 @@ use announcer_ebpf::abi::{
     },
     POLICY_REPLY_BY_LEADER, TableRef, VipCounters,
 };
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use etherparse::TcpOptionElement;
 
 use super::{
@@ -223,4 +223,28 @@ pub fn replies(lan: &'static Lan) -> Vec<Row> {
             Expect::new(Verdict::Tx, Some(returned), ReplyRelayed, VipCounters::default()),
         ),
     ]
+}
+
+/// Checks that tc can tunnel a packet whose skb is still marked as encapsulated, as on a veth pair between two nodes.
+///
+/// A test run cannot set `skb->encapsulation`, so the tunnel to node 1 ends on this node and the program runs twice.
+/// The first run encapsulates the packet. The second decapsulates it, has a flow miss, and hands it over to node 1.
+pub fn decapsulated_packet_is_tunnelled_again() -> Result<()> {
+    let mut rig = Rig::lan()?;
+    for lan in [&V4, &V6] {
+        rig.lan = lan;
+        rig.clear()?;
+        rig.set_up()?;
+        rig.pods()?;
+        rig.services(with_list(&[1], one(1))?)?;
+        let (flags, addr) = (NODE_HAS_PATH | NODE_UP | NODE_REMOTE, lan.nodes[0].into());
+        rig.node_entry(1, NodeEntry { mac: OWN, flags, addr, ..NodeEntry::default() })?;
+        let data = Packet::tcp(lan.from(), lan.to()).payload(*b"data");
+        let ran = rig.run_repeatedly(Hook::Ingress, &data.bytes(), 2)?;
+        ensure!(ran.verdict == Verdict::Tx, "{}: {:?}, outcomes {:?}", lan.family, ran.verdict, rig.outcomes()?);
+        let inner = data.forwarded(OWN, OWN).forwarded(OWN, OWN).handed(0, 0);
+        let expected = tunnel(lan, (OWN, OWN), (0, 0), &inner, 253).bytes();
+        ensure!(ran.frame == expected, "{}: expected {expected:02x?}, got {:02x?}", lan.family, ran.frame);
+    }
+    Ok(())
 }
