@@ -6,7 +6,11 @@ pub const MAX_FRAGMENTS: u32 = 8_192;
 /// How long after the first fragment the remaining fragments are accepted. Matches Linux's reassembly timeout.
 pub const FRAGMENT_TIMEOUT_MS: u64 = 30_000;
 
-/// Key of the `FRAGMENTS` map: the header fields that identify a fragmented packet (RFC 791, RFC 8200 4.5).
+/// Key of the `FRAGMENTS` map: the header fields that identify a fragmented packet (RFC 791, RFC 8200 4.5), and
+/// the handover by which it arrived.
+///
+/// A search can visit a node several times. Each visit has its own entry, so later fragments take the same hops as the
+/// first one, and stop where it was dropped or lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[repr(C)]
 pub struct FragmentKey {
@@ -16,8 +20,10 @@ pub struct FragmentKey {
     pub id: u32,
     /// Protocol number of the packet, from the first fragment. 0 for IPv6.
     pub protocol: u8,
-    #[doc(hidden)]
-    pub _pad: [u8; 3],
+    /// The [`crate::steering::Route::id`] of the handover, or 0 if the packet was not handed over.
+    pub handover: u8,
+    /// Index of the node that handed the packet over. 0 if `handover` is 0.
+    pub sender: u16,
 }
 
 /// Value of the `FRAGMENTS` map: the forwarding decision for the first fragment, which also applies to later fragments.

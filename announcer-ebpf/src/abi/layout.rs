@@ -110,6 +110,6 @@ records! {
     }
     HalfOpenFlow { client, flow: FlowEntry }
     AffinityEntry { endpoint, has_returned, is_provisional, generation, seen }
-    FragmentKey { source, destination, id, protocol, _pad }
+    FragmentKey { source, destination, id, protocol, handover, sender }
     FragmentEntry { addr, seen, route, search, node }
 }

@@ -175,12 +175,18 @@ impl PacketContext {
             ip::TCP => PacketKind::Segment,
             _ => PacketKind::Datagram,
         };
-        let route = match self.origin {
+        Packet { kind, hash: self.hash, route: self.arrival_route(), sender: self.sender }
+    }
+
+    /// Returns the route on which the packet arrived.
+    #[inline(always)]
+    const fn arrival_route(&self) -> Route {
+        let kind = match self.origin {
             HANDED_OVER => PacketRoute::HandedOver,
             HANDED_OVER_NEW => PacketRoute::HandedOverNew,
             _ => PacketRoute::Forwarded,
         };
-        Packet { kind, hash: self.hash, route: Route { kind: route, state: self.search }, sender: self.sender }
+        Route { kind, state: self.search }
     }
 
     /// Records that the packet is to be forwarded to node `to`, and returns the next step.
@@ -240,17 +246,19 @@ impl PacketContext {
         ServiceKey { addr: self.flow.vip, port: self.flow.port, protocol: self.flow.protocol, _pad: [0; 5] }
     }
 
-    /// Returns the key that identifies all fragments of this packet. For IPv6, the key excludes the protocol (RFC 8200
-    /// 4.5).
+    /// Returns the key that identifies all fragments of this packet on this hop. For IPv6, the key excludes the
+    /// protocol (RFC 8200 4.5).
     #[inline(always)]
     pub(super) const fn fragment_key(&self) -> FragmentKey {
         let protocol = if self.is_v6() { 0 } else { self.flow.protocol };
+        let (handover, sender) = if self.sender == NO_NODE { (0, 0) } else { (self.arrival_route().id(), self.sender) };
         FragmentKey {
             source: self.flow.client,
             destination: self.flow.vip,
             id: self.fragment_id,
             protocol,
-            _pad: [0; 3],
+            handover,
+            sender,
         }
     }
 }

@@ -89,6 +89,13 @@ impl Route {
         Self { kind: PacketRoute::HandedOver, state }
     }
 
+    /// Returns a number that is different for each route, and never 0.
+    #[inline(always)]
+    #[must_use]
+    pub const fn id(self) -> u8 {
+        (self.kind as u8) << 3 | self.state
+    }
+
     #[inline(always)]
     const fn marked_if(self, is_incomplete: bool) -> Self {
         Self { state: self.state | if is_incomplete { Self::INCOMPLETE } else { 0 }, ..self }

@@ -18,7 +18,7 @@ const BPF_FS_MAGIC: u64 = 0xCAFE_4A11;
 /// removed.
 const UNFINISHED: &str = "unfinished";
 
-/// The pins of one BPF map layout version: `<bpffs>/v7/<MAP>` and `<bpffs>/v7/links/<interface>/{xdp,egress}`.
+/// The pins of one BPF map layout version: `<bpffs>/v8/<MAP>` and `<bpffs>/v8/links/<interface>/{xdp,egress}`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pins {
     root: PathBuf,
@@ -201,7 +201,7 @@ mod tests {
     #[test]
     fn dots_in_interface_names_are_escaped_in_pin_paths() {
         let pins = Pins::new(Path::new("/sys/fs/bpf/announcer"));
-        assert_eq!(pins.link("eth0.100"), Path::new("/sys/fs/bpf/announcer/v7/links/eth0%2E100"));
+        assert_eq!(pins.link("eth0.100"), Path::new("/sys/fs/bpf/announcer/v8/links/eth0%2E100"));
         assert_eq!(decoded(&encoded("a%2E.b")), "a%2E.b");
     }
 

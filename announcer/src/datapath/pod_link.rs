@@ -1,4 +1,4 @@
-//! The tc ingress program on the host side of pod interfaces, pinned as `<bpffs>/v7/pod-links/<interface index>`.
+//! The tc ingress program on the host side of pod interfaces, pinned as `<bpffs>/v8/pod-links/<interface index>`.
 
 use std::{collections::BTreeSet, ffi::CStr, fs, os::fd::AsFd, path::PathBuf};
 

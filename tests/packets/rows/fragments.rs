@@ -2,8 +2,8 @@
 
 use announcer_ebpf::abi::{
     Outcome::{
-        DeliveredFragment, DeliveredNew, DropFragment, HandoverForwarded, HandoverNewFlow, KernelPath, ReplyNotOurs,
-        ReplyTranslated,
+        DeliveredFragment, DeliveredNew, DropFragment, DropSearchIncomplete, DropUnknownService, HandoverForwarded,
+        HandoverNewFlow, KernelPath, ReplyNotOurs, ReplyTranslated,
     },
     TableRef, VIP_KERNEL_PATH, VipCounters,
 };
@@ -11,11 +11,12 @@ use announcer_ebpf::abi::{
 use super::{
     super::{
         frames::Packet,
-        rig::Verdict,
-        row::{Expect, Row, delivered, dropped, forwarded, handed, pass, replied},
+        rig::{Rig, Verdict},
+        row::{Expect, Row, delivered, dropped, dropped_uncounted, forwarded, handed, pass, replied},
         scene::{CLIENT_MAC, CLIENT_PORT, Lan, NODE_MACS, OWN, PORT, VIP_INDEX, one, with_list},
     },
     egress::answering,
+    handover::{self, FIRST_SWEEP, HANDED, LAST_RESORT, NEW_FLOW, RETURNED, SECOND_SWEEP, list, on_to},
     select_endpoint::here,
     select_node::{on_node_one, to_one},
 };
@@ -32,6 +33,10 @@ fn parts(first: Packet) -> [Packet; 3] {
 }
 
 pub fn rows(lan: &'static Lan) -> Vec<Row> {
+    [following(lan), searching(lan)].into_iter().flatten().collect()
+}
+
+fn following(lan: &'static Lan) -> Vec<Row> {
     let [first, middle, last] = parts(Packet::udp(lan.from(), lan.to()));
     let by_leader = |packet: &Packet| packet.clone().hop(NODE_MACS[1], OWN);
     let at_pod = |packet: &Packet| lan.at_pod(by_leader(packet), 0);
@@ -78,6 +83,41 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             rig.vip(rig.lan.vip, VIP_INDEX, true, VIP_KERNEL_PATH)
         })
         .ingress(last, pass(KernelPath)),
+    ]
+}
+
+/// Returns the packet tests for searches that visit this node more than once.
+fn searching(lan: &'static Lan) -> Vec<Row> {
+    let [first, _, last] = parts(Packet::udp(lan.via_leader(), lan.to()));
+    let from = |packet: &Packet, node, search| handover::handed(packet.clone(), node, HANDED, search);
+    let to = |packet: &Packet, node, search| handed(HandoverForwarded, on_to(packet.clone(), node, HANDED, search));
+    let accept = |packet: &Packet| handover::handed(packet.clone(), 2, NEW_FLOW, 0);
+    let unknown = |packet: &Packet| packet.clone().destination(lan.stranger, PORT);
+    vec![
+        // Node 2 sends all fragments back, so they would loop if this node sent them to node 2 again.
+        Row::new("later fragment is dropped where search dropped first fragment", Rig::pods)
+            .then("list 0 2", list([0, 2]))
+            .ingress(first.clone(), to(&first, 2, FIRST_SWEEP))
+            .ingress(from(&first, 2, LAST_RESORT), dropped(DropSearchIncomplete))
+            .ingress(last.clone(), to(&last, 2, FIRST_SWEEP))
+            .ingress(from(&last, 2, LAST_RESORT), dropped(DropFragment)),
+        Row::new("later fragment is dropped if first fragment was lost during search", Rig::pods)
+            .then("list 0 2", list([0, 2]))
+            .ingress(from(&first, 1, FIRST_SWEEP), to(&first, 2, FIRST_SWEEP))
+            .ingress(from(&last, 1, FIRST_SWEEP), to(&last, 2, FIRST_SWEEP))
+            .ingress(from(&last, 2, FIRST_SWEEP), dropped(DropFragment))
+            .ingress(from(&last, 1, SECOND_SWEEP), dropped(DropFragment))
+            .ingress(handover::handed(last.clone(), 1, NEW_FLOW, 0), dropped(DropFragment)),
+        Row::new("later fragment repeats each hop of first fragment's search", Rig::pods)
+            .then("list 0 2", list([0, 2]))
+            .ingress(first.clone(), to(&first, 2, FIRST_SWEEP))
+            .ingress(accept(&first), delivered(DeliveredNew, lan.at_pod(first.clone().hop(NODE_MACS[2], OWN), 0)))
+            .ingress(last.clone(), to(&last, 2, FIRST_SWEEP))
+            .ingress(accept(&last), delivered(DeliveredFragment, lan.at_pod(last.clone().hop(NODE_MACS[2], OWN), 0))),
+        Row::new("all fragments for unknown VIP are returned to sender", Rig::pods)
+            .ingress(from(&unknown(&last), 2, FIRST_SWEEP), dropped_uncounted(DropUnknownService))
+            .ingress(from(&unknown(&first), 2, FIRST_SWEEP), to(&unknown(&first), 2, RETURNED))
+            .ingress(from(&unknown(&last), 2, FIRST_SWEEP), to(&unknown(&last), 2, RETURNED)),
     ]
 }
 

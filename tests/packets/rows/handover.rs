@@ -33,7 +33,7 @@ pub(super) const FIRST_SWEEP: u8 = 0;
 pub(super) const SECOND_SWEEP: u8 = 1;
 pub(super) const INCOMPLETE: u8 = 2;
 pub(super) const LAST_RESORT: u8 = 4;
-const RETURNED: u8 = 6;
+pub(super) const RETURNED: u8 = 6;
 
 /// Sets up the Service with `owners` as its current and previous backend nodes, newest first, and pod 0 as the only
 /// local endpoint.

@@ -170,7 +170,8 @@ extern "C" fn announcer_translate_reply(skb: *mut __sk_buff) -> u32 {
         destination: header.destination,
         id: header.id,
         protocol: if v6 { 0 } else { header.protocol },
-        _pad: [0; 3],
+        handover: 0,
+        sender: 0,
     };
     if header.fragment == ip::LATER_FRAGMENT {
         return later_fragment(skb, &fragment_key, v6);

@@ -31,11 +31,18 @@ pub(crate) fn later_fragment<H: Hook>(hook: H, packet: *mut PacketContext) -> u3
     }
     // SAFETY: callers pass a valid map value, and null was ruled out above.
     let packet = unsafe { &mut *packet };
-    let Some((index, vip)) = find_vip(packet.flow.vip) else {
-        // A packet from another node is no longer as the client sent it, so it must not be passed up.
-        return if packet.origin == FROM_CLIENT { Outcome::NotOurs } else { Outcome::DropUnknownService } as u32;
+    let without_first = match find_vip(packet.flow.vip) {
+        Some((index, vip)) => {
+            packet.vip_index = index as u16;
+            // If one of the VIP's Services uses the kernel path, the kernel may need the fragment.
+            // SAFETY: the pointer refers to a valid map value.
+            if unsafe { (*vip).flags } & VIP_KERNEL_PATH != 0 { Outcome::KernelPath } else { Outcome::DropFragment }
+        }
+        None if packet.origin == FROM_CLIENT => return Outcome::NotOurs as u32,
+        // The first fragment may have been returned to its sender. A packet from another node is no longer as the
+        // client sent it, so it must not be passed up.
+        None => Outcome::DropUnknownService,
     };
-    packet.vip_index = index as u16;
     let Some(now) = now() else { return Outcome::Expired as u32 };
     match first_fragment(packet, now) {
         Some(entry) if entry.route == PacketRoute::Local as u8 => {
@@ -49,9 +56,6 @@ pub(crate) fn later_fragment<H: Hook>(hook: H, packet: *mut PacketContext) -> u3
             (packet.to_node, packet.to_search, packet.route) = (entry.node, entry.search, entry.route);
             next::FORWARD
         }
-        // The Service is unknown. If one of the VIP's Services uses the kernel path, the kernel may need the fragment.
-        // SAFETY: the pointer refers to a valid map value.
-        None if unsafe { (*vip).flags } & VIP_KERNEL_PATH != 0 => Outcome::KernelPath as u32,
-        None => Outcome::DropFragment as u32,
+        None => without_first as u32,
     }
 }

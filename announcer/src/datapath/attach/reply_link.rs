@@ -1,5 +1,5 @@
 //! Reply-only interfaces, which carry replies but no requests and have only the egress program. Their pins are under
-//! `<bpffs>/v7/reply-links/<interface>/`.
+//! `<bpffs>/v8/reply-links/<interface>/`.
 
 use std::{fs, io, path::Path};
 

@@ -51,7 +51,7 @@ struct AttachedLink {
 }
 
 impl Datapath {
-    /// Creates the BPF maps, or adopts those pinned under `<bpffs>/v7` with their contents. A datapath with a different
+    /// Creates the BPF maps, or adopts those pinned under `<bpffs>/v8` with their contents. A datapath with a different
     /// map layout version is upgraded in place.
     ///
     /// # Errors
