@@ -3,26 +3,30 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
+    time::Duration,
 };
 
 use announcer_core::{
     controller::HolderWrite,
-    ipam::Write,
+    ipam::{ObjectEvent, Write},
     names,
     state::{
         AdvertisedServices, AllocatorLease, BgpAdvertisement, BgpClusterConfig, BgpPeer, BgpPeerAddress, BgpPeerConfig,
-        Block, Endpoint, Ingress, Lease, Node, NodeReport, ObjectName, Policy, Pool, Preferred, Selector, Service,
-        SliceEndpoints, StateEvent, VipLease, WatchUpdate,
+        Block, Condition, Endpoint, Ingress, Lease, Node, NodeReport, ObjectName, Policy, Pool, Preferred, Selector,
+        Service, SliceEndpoints, StateEvent, VipLease, WatchUpdate,
     },
 };
 
 use crate::{
     lan::{self, ROUTER},
+    node::BOOT_TIME,
     schedule::{Schedule, node_name},
 };
 
 /// The Node label whose value is the node's name.
 pub(crate) const HOSTNAME_LABEL: &str = "kubernetes.io/hostname";
+/// The name of the pool that every cluster starts with, and of each object that is the only one of its kind.
+pub(crate) const MAIN: &str = "main";
 
 #[derive(Debug, Default)]
 pub(crate) struct ApiServer {
@@ -30,11 +34,15 @@ pub(crate) struct ApiServer {
     slices: BTreeMap<ObjectName, SliceEndpoints>,
     pub(crate) nodes: BTreeMap<String, Node>,
     pub(crate) leases: BTreeMap<String, Lease>,
-    pool: Pool,
+    pub(crate) pools: BTreeMap<String, Pool>,
     policy: Option<Policy>,
     has_bgp: bool,
     /// Every change so far. Its length is the current resource version.
     pub(crate) log: Vec<StateEvent>,
+    /// The Kubernetes Events that the allocator has published, oldest first.
+    pub(crate) events: Vec<ObjectEvent>,
+    /// Number of write requests from agents, other than renewals of the heartbeat and allocator Leases.
+    pub(crate) writes: usize,
 }
 
 impl ApiServer {
@@ -56,7 +64,7 @@ impl ApiServer {
             let preferred = vec![Preferred { weight: 1, selector }];
             Policy { preferred, fail_back: true, load_balancer_ips: true, ..Policy::default() }
         });
-        Self { pool, policy, has_bgp: schedule.bgp, ..Self::default() }
+        Self { pools: [(MAIN.to_owned(), pool)].into(), policy, has_bgp: schedule.bgp, ..Self::default() }
     }
 
     /// Returns the events of an initial LIST of every resource kind.
@@ -65,14 +73,14 @@ impl ApiServer {
             WatchUpdate::Replace(objects.iter().map(|(name, object)| (name.clone(), object.clone())).collect())
         }
         fn one<V>(object: Option<V>) -> WatchUpdate<String, V> {
-            WatchUpdate::Replace(object.map(|object| ("main".to_owned(), object)).into_iter().collect())
+            WatchUpdate::Replace(object.map(|object| (MAIN.to_owned(), object)).into_iter().collect())
         }
         let peer = BgpPeer {
             name: "router".to_owned(),
             local_asn: 64_513,
             asn: Some(64_512),
             address: BgpPeerAddress::Ip { ip: lan::address(ROUTER), link: None },
-            config: Some("main".to_owned()),
+            config: Some(MAIN.to_owned()),
         };
         let services =
             AdvertisedServices { selector: Some(Selector::default()), load_balancer_ips: true, ..Default::default() };
@@ -82,7 +90,7 @@ impl ApiServer {
             StateEvent::EndpointSlices(all(&self.slices)),
             StateEvent::Nodes(all(&self.nodes)),
             StateEvent::Leases(all(&self.leases)),
-            StateEvent::Pools(one(Some(self.pool.clone()))),
+            StateEvent::Pools(all(&self.pools)),
             StateEvent::Policies(one(self.policy.clone())),
             StateEvent::CiliumPools(one(None)),
             StateEvent::CiliumPolicies(one(None)),
@@ -111,6 +119,21 @@ impl ApiServer {
         }
     }
 
+    pub(crate) fn delete_service(&mut self, name: &ObjectName) {
+        self.services.remove(name);
+        self.log.push(StateEvent::Services(WatchUpdate::Delete(name.clone())));
+    }
+
+    pub(crate) fn put_pool(&mut self, name: &str, pool: Pool) {
+        self.pools.insert(name.to_owned(), pool.clone());
+        self.log.push(StateEvent::Pools(WatchUpdate::Apply(name.to_owned(), pool)));
+    }
+
+    pub(crate) fn put_policy(&mut self, policy: Policy) {
+        self.policy = Some(policy.clone());
+        self.log.push(StateEvent::Policies(WatchUpdate::Apply(MAIN.to_owned(), policy)));
+    }
+
     /// Replaces a Service's EndpointSlice, and returns whether it changed.
     pub(crate) fn put_endpoints(&mut self, service: &ObjectName, endpoints: Vec<Endpoint>) -> bool {
         let slice = SliceEndpoints { service: service.clone(), endpoints };
@@ -125,7 +148,7 @@ impl ApiServer {
         }
     }
 
-    fn put_lease(&mut self, name: String, mut lease: Lease) {
+    pub(crate) fn put_lease(&mut self, name: String, mut lease: Lease) {
         let (Lease::Vip { lease: VipLease { resource_version, .. }, .. }
         | Lease::Node { resource_version, .. }
         | Lease::Allocator(AllocatorLease { resource_version, .. })) = &mut lease;
@@ -162,6 +185,7 @@ impl ApiServer {
 
     /// Writes a Lease's holder, unless the Lease has changed since the agent requested the write.
     pub(crate) fn write_holder(&mut self, write: HolderWrite) {
+        self.writes += 1;
         let HolderWrite { lease: name, holder, term, resource_version, .. } = write;
         let is_current = |version: &String| resource_version.as_ref() == Some(version);
         let renew_time = Some(self.next_version());
@@ -190,7 +214,8 @@ impl ApiServer {
     }
 
     /// Applies one of the allocator's writes. Returns `None` on a conflict.
-    pub(crate) fn write(&mut self, write: &Write) -> Option<()> {
+    pub(crate) fn write(&mut self, write: &Write, now: Duration) -> Option<()> {
+        self.writes += 1;
         let current =
             |ip, version: &String| self.vip_lease(ip).filter(|lease| lease.resource_version == *version).cloned();
         let (ip, lease) = match write {
@@ -214,24 +239,27 @@ impl ApiServer {
                 self.delete_leases(|lease| matches!(lease, Lease::Vip { ip, .. } if ip == address));
                 return Some(());
             }
-            _ => return self.write_status(write),
+            _ => return self.write_status(write, now),
         };
         self.put_lease(names::vip_lease(ip), Lease::Vip { ip, lease });
         Some(())
     }
 
-    fn write_status(&mut self, write: &Write) -> Option<()> {
+    fn write_status(&mut self, write: &Write, now: Duration) -> Option<()> {
         match write {
-            Write::SetService { service: name, status, .. } => {
+            Write::SetService { service: name, uid, status } => {
                 let ip_mode = Some(status.ip_mode.name().to_owned());
                 let ingress = status.addresses.iter().map(|ip| Ingress { ip: *ip, ip_mode: ip_mode.clone() }).collect();
                 let conditions = [Some(status.condition.clone()), status.conflict.clone(), status.announced.clone()];
-                let conditions = conditions.into_iter().flatten().collect();
-                self.put_service(name, Service { ingress, conditions, ..self.services.get(name)?.clone() });
+                let unix_time = Some((BOOT_TIME + now).as_secs() as i64);
+                let stamp = |old: Condition| Condition { last_transition: old.last_transition.or(unix_time), ..old };
+                let conditions = conditions.into_iter().flatten().map(stamp).collect();
+                let service = self.services.get(name).filter(|service| service.uid == *uid)?.clone();
+                self.put_service(name, Service { ingress, conditions, ..service });
             }
             Write::SetPool { name, status, .. } => {
-                (self.pool.counts, self.pool.conditions) = (Some(status.counts), status.conditions.clone());
-                self.log.push(StateEvent::Pools(WatchUpdate::Apply(name.clone(), self.pool.clone())));
+                let (counts, conditions) = (Some(status.counts), status.conditions.clone());
+                self.put_pool(name, Pool { counts, conditions, ..self.pools.get(name)?.clone() });
             }
             // No decision depends on the other statuses.
             _ => {}

@@ -30,7 +30,7 @@ pub(crate) struct Pod {
     pub(crate) service: usize,
     pub(crate) node: NodeId,
     pub(crate) ip: IpAddr,
-    deleted_at: Option<Duration>,
+    pub(crate) deleted_at: Option<Duration>,
     /// Whether the pod has exited. It stays Terminating until its kubelet reaches the API server.
     pub(crate) is_gone: bool,
     /// Whether the EndpointSlice lists the pod as ready.
@@ -53,12 +53,14 @@ pub(crate) struct Kubernetes {
     kubelet_seen: Vec<Duration>,
     /// When each Node was last NotReady.
     pub(crate) not_ready_at: Vec<Option<Duration>>,
+    /// The node that has a `NoExecute` taint.
+    pub(crate) tainted: Option<NodeId>,
 }
 
 impl Kubernetes {
     pub(crate) fn new(nodes: usize) -> Self {
         let (kubelet_seen, not_ready_at) = (vec![Duration::ZERO; nodes], vec![None; nodes]);
-        Self { services: Vec::new(), pods: Vec::new(), kubelet_seen, not_ready_at }
+        Self { services: Vec::new(), pods: Vec::new(), kubelet_seen, not_ready_at, tainted: None }
     }
 
     pub(crate) fn add_service(&mut self, spec: &ServiceSpec, api: &mut ApiServer, now: Duration) {
@@ -112,7 +114,9 @@ impl Kubernetes {
             if !self.is_node_ready(node, now) {
                 self.not_ready_at[node] = Some(now);
             }
-            api.put_node(&node_name(node), node_object(node, self.is_node_ready(node, now), faults));
+            let mut object = node_object(node, self.is_node_ready(node, now), faults);
+            object.taints.extend((self.tainted == Some(node)).then(|| ("maintenance".into(), "NoExecute".into())));
+            api.put_node(&node_name(node), object);
         }
         self.evict(now);
         for index in 0..self.pods.len() {

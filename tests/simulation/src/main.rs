@@ -13,6 +13,7 @@ mod lan;
 mod node;
 mod oracles;
 mod router;
+mod scenarios;
 mod schedule;
 mod search;
 mod shrink;
@@ -31,7 +32,7 @@ use crate::{oracles::Oracle, schedule::Schedule, search::Tally, world::Playback}
 /// The directory of the saved schedules, relative to the repository's root, each of which is replayed as a test.
 const SAVED: &str = "tests/simulation/schedules";
 
-/// Replays the saved fault schedules, then runs random ones.
+/// Runs the scripted scenarios and the saved fault schedules, then random schedules.
 #[derive(Debug, Parser)]
 struct Options {
     /// Seed of the first random fault schedule. Each further schedule increments the seed
@@ -49,7 +50,7 @@ struct Options {
     /// Stop after this many failing random schedules
     #[arg(long, default_value_t = 3)]
     max_failures: usize,
-    /// Replay only the saved schedules whose name contains this text, and no random ones
+    /// Run only the scenarios and saved schedules whose name contains this text, and no random schedules
     #[arg(long)]
     filter: Option<String>,
     /// Replay only the schedule in this file, and print what happens
@@ -63,7 +64,7 @@ enum Error {
     Read(PathBuf, std::io::Error),
     #[error("{0}: {1}")]
     Parse(PathBuf, schedule::ParseError),
-    #[error("no schedule in {SAVED} matches the filter")]
+    #[error("no scenario and no schedule in {SAVED} matches the filter")]
     NoMatch,
 }
 
@@ -100,12 +101,12 @@ fn run(options: &Options) -> Result<Tally, Error> {
     let filter = options.filter.as_deref().unwrap_or_default();
     paths.retain(|path| path.file_stem().is_some_and(|name| name.to_string_lossy().contains(filter)));
     paths.sort();
-    let mut tally = Tally::default();
+    let mut tally = scenarios::run(filter);
     for path in &paths {
         tally += replay(path, playback)?;
     }
     match options.filter {
-        Some(_) if paths.is_empty() => return Err(Error::NoMatch),
+        Some(_) if tally.passed + tally.failed == 0 => return Err(Error::NoMatch),
         Some(_) => {}
         None => tally += search::random_schedules(options, playback),
     }

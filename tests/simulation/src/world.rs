@@ -27,7 +27,7 @@ use crate::{
 };
 
 /// Interval at which watches, the router and the clients run.
-const STEP: Duration = Duration::from_millis(10);
+pub(crate) const STEP: Duration = Duration::from_millis(10);
 /// Interval at which the Kubernetes controllers and the periodic oracles run.
 const SLOW_STEP: Duration = Duration::from_millis(250);
 /// Time for which the simulation continues after the last fault has ended.
@@ -113,7 +113,7 @@ pub(crate) fn run(schedule: &Schedule, playback: Playback) -> Report {
 }
 
 impl World {
-    fn new(schedule: &Schedule, playback: Playback) -> Self {
+    pub(crate) fn new(schedule: &Schedule, playback: Playback) -> Self {
         let mut world = Self {
             schedule: schedule.clone(),
             now: Duration::ZERO,
@@ -135,6 +135,12 @@ impl World {
         world.kubernetes.reconcile(&mut world.api, &world.faults, Duration::ZERO);
         (0..schedule.nodes).for_each(|node| world.update_agent(node));
         world
+    }
+
+    /// Advances the simulation by one [`STEP`].
+    pub(crate) fn advance(&mut self) {
+        self.run_until(self.now + STEP);
+        self.step();
     }
 
     /// Prints a line if the run is traced.

@@ -1,6 +1,7 @@
 //! The clients of each Service: long and short TCP connections, UDP flows with a fixed port, and sticky clients.
 
 pub(crate) mod path;
+pub(crate) mod scripted;
 mod stateless;
 mod tcp;
 

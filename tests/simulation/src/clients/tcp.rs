@@ -18,18 +18,18 @@ const MAX_RTO: Duration = Duration::from_secs(120);
 const MAX_RETRIES: u32 = 15;
 /// The initial sequence number of every client.
 const CLIENT_ISN: u32 = 1_000;
-const CLIENT_SYN: Segment = Segment::tcp(SYN, CLIENT_ISN, 0);
+pub(super) const CLIENT_SYN: Segment = Segment::tcp(SYN, CLIENT_ISN, 0);
 
 /// Returns a pod's initial sequence number. It differs between pods, because a retransmitted SYN can reach two of them.
 const fn pod_isn(pod: PodId) -> u32 {
     (pod as u32 + 1) << 24
 }
 
-const fn to_pod(pod: PodId, flags: u8) -> Segment {
+pub(super) const fn to_pod(pod: PodId, flags: u8) -> Segment {
     Segment::tcp(flags, CLIENT_ISN + 1, pod_isn(pod) + 1)
 }
 
-const fn from_pod(pod: PodId, flags: u8) -> Segment {
+pub(super) const fn from_pod(pod: PodId, flags: u8) -> Segment {
     Segment::tcp(flags, if flags & SYN == 0 { pod_isn(pod) + 1 } else { pod_isn(pod) }, CLIENT_ISN + 1)
 }
 

@@ -139,7 +139,9 @@ impl ApiClient {
         }
         if let Some(step) = steps.pop_front() {
             // A conflict aborts the step. The watch then delivers the newer object, which causes a new plan.
-            let _conflict = step.writes.iter().try_for_each(|write| api.write(write));
+            if step.writes.iter().try_for_each(|write| api.write(write, now)).is_some() {
+                api.events.extend(step.events);
+            }
         }
     }
 }

@@ -27,7 +27,7 @@ use self::{
 };
 
 /// The kernel's uptime when a node joins the simulation.
-const BOOT_TIME: Duration = Duration::from_secs(100);
+pub(crate) const BOOT_TIME: Duration = Duration::from_secs(100);
 
 /// The files in the agent's run directory, which is lost at a reboot.
 #[derive(Debug, Default)]

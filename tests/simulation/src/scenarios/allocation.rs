@@ -1,0 +1,259 @@
+//! IP allocation over time: pool edits, re-created Services and allocator restarts.
+
+use std::{net::IpAddr, time::Duration};
+
+use announcer_core::{
+    ipam::{EventSeverity, EventSubject},
+    names,
+    state::{Block, Family, FamilyPolicy, ObjectName, Pool, Protocol, Selector, Service, ServicePort},
+    status_reason::StatusReason,
+};
+use ipnet::IpNet;
+
+use super::{
+    cluster::{Cluster, TIMEOUT},
+    scenarios,
+};
+use crate::{api::MAIN, kubernetes::PORT, schedule::Fault};
+
+/// One node, and the pool [`MAIN`] from 192.0.2.100 to 192.0.2.199.
+const ONE_NODE: &str = "cluster 1 l2 seed 1";
+/// How long a Service keeps its old addresses after a pool change makes them invalid.
+const GRACE_PERIOD: Duration = Duration::from_secs(60);
+
+scenarios![
+    recreated_service_keeps_address_despite_competing_request,
+    splitting_and_widening_pool_leaves_services_unchanged,
+    restarted_allocator_completes_assignments_and_releases_orphaned_leases,
+    allocation_respects_pool_fields_and_priority,
+    service_keeps_address_when_second_family_is_added_or_removed,
+    pool_change_emits_warning_events_before_reassigning_service_ips,
+];
+
+fn ip(text: &str) -> IpAddr {
+    text.parse().expect("the scenario's IP address is valid")
+}
+
+/// Parses `namespace/name`, or a name in the namespace `default`.
+fn object(text: &str) -> ObjectName {
+    let (namespace, name) = text.split_once('/').unwrap_or(("default", text));
+    ObjectName { namespace: namespace.to_owned(), name: name.to_owned() }
+}
+
+/// Returns a pool with blocks like `10.0.0.0/24` or `10.0.0.1-10.0.0.9`, and no cooldown.
+fn pool(blocks: &[&str]) -> Pool {
+    let block = |text: &&str| match text.split_once('-') {
+        Some((first, last)) => Block { first: ip(first), last: ip(last), cidr: None },
+        None => {
+            let net: IpNet = text.parse().expect("the scenario's CIDR is valid");
+            Block { first: net.network(), last: net.broadcast(), cidr: Some(net) }
+        }
+    };
+    let blocks = blocks.iter().map(block).collect();
+    Pool { blocks, allow_first_last: true, auto_assign: true, priority: 100, max_addresses: 1, ..Pool::default() }
+}
+
+/// Returns an IPv4 LoadBalancer Service.
+fn service() -> Service {
+    let ports = vec![ServicePort { name: String::new(), protocol: Protocol::Tcp, port: PORT, node_port: None }];
+    let class = Some(names::CLASS.to_owned());
+    Service { load_balancer: true, class, families: vec![Family::V4], ports, ..Service::default() }
+}
+
+fn annotated(key: &str, value: &str) -> Service {
+    Service { annotations: [(key.to_owned(), value.to_owned())].into(), ..service() }
+}
+
+impl Cluster {
+    /// Creates a pool that is newer than all others, or replaces the spec of an existing one.
+    fn apply_pool(&mut self, name: &str, spec: Pool) {
+        let api = &mut self.edit().api;
+        let new = Pool { uid: name.to_owned(), created: api.log.len() as i64, ..Pool::default() };
+        let Pool { uid, generation, created, conditions, counts, .. } = api.pools.get(name).cloned().unwrap_or(new);
+        api.put_pool(name, Pool { uid, generation: generation + 1, created, conditions, counts, ..spec });
+    }
+
+    /// Creates a Service that is newer than all others, or replaces the spec of an existing one.
+    fn apply_service(&mut self, name: &str, spec: Service) {
+        let (api, name) = (&mut self.edit().api, object(name));
+        let new = Service { uid: api.log.len().to_string(), created: api.log.len() as i64, ..Service::default() };
+        let Service { uid, generation, created, ingress, conditions, .. } =
+            api.services.get(&name).cloned().unwrap_or(new);
+        api.put_service(&name, Service { uid, generation: generation + 1, created, ingress, conditions, ..spec });
+    }
+
+    fn service(&self, name: &str) -> &Service {
+        &self.world.api.services[&object(name)]
+    }
+
+    fn addresses(&self, service: &str) -> Vec<IpAddr> {
+        self.service(service).ingress.iter().map(|ingress| ingress.ip).collect()
+    }
+
+    /// Whether `address` has a Lease that is not marked as released.
+    fn is_leased(&self, address: IpAddr) -> bool {
+        self.world.api.vip_lease(address).is_some_and(|lease| lease.released_at.is_none())
+    }
+
+    /// Waits until a pending Service has an IP, and asserts that the IP is `expected`.
+    #[track_caller]
+    fn assert_assigned(&mut self, service: &str, expected: &str) {
+        self.wait_for(&format!("{service} has an IP"), TIMEOUT, |cluster| !cluster.addresses(service).is_empty());
+        assert_eq!(self.addresses(service), [ip(expected)], "the IPs of {service}");
+    }
+
+    /// Creates a Service that requests nothing, and asserts that it gets the IP `expected`.
+    #[track_caller]
+    fn assert_new_service_gets(&mut self, name: &str, expected: &str) {
+        self.apply_service(name, service());
+        self.assert_assigned(name, expected);
+    }
+
+    /// Waits until a Service reports why it has no IP, and returns the reason.
+    #[track_caller]
+    fn refusal(&mut self, service: &str) -> String {
+        self.run_for(TIMEOUT);
+        assert!(self.addresses(service).is_empty(), "{service} has {:?}", self.addresses(service));
+        let mut conditions = self.service(service).conditions.iter();
+        let failed = conditions.find(|condition| condition.kind == names::CONDITION_IPAM && !condition.status);
+        failed.expect("the Service reports the failed request").reason.clone()
+    }
+}
+
+/// Returns a cluster in which the Services `a`, `b` and `c` have the pool's first three addresses.
+fn three_services() -> Cluster {
+    let mut cluster = Cluster::start(ONE_NODE);
+    for (name, address) in [("a", "192.0.2.100"), ("b", "192.0.2.101"), ("c", "192.0.2.102")] {
+        cluster.assert_new_service_gets(name, address);
+    }
+    cluster.run_for(TIMEOUT);
+    cluster
+}
+
+fn recreated_service_keeps_address_despite_competing_request() {
+    const WANTED: &str = "192.0.2.107";
+    let mut cluster = Cluster::start(ONE_NODE);
+    cluster.apply_pool(MAIN, Pool { cooldown: 60, ..pool(&["192.0.2.100-192.0.2.199"]) });
+    cluster.apply_service("bank", annotated(names::IPS_ANNOTATION, WANTED));
+    cluster.assert_assigned("bank", WANTED);
+    cluster.apply_service("tenant/thief", annotated(names::IPS_ANNOTATION, WANTED));
+    for round in 0..50 {
+        cluster.edit().api.delete_service(&object("bank"));
+        // The Service returns before, while or after the allocator releases its Lease.
+        cluster.run_for(Duration::from_millis(round * round));
+        // It gets the same address back without requesting it.
+        cluster.assert_new_service_gets("bank", WANTED);
+    }
+    assert_eq!(cluster.refusal("tenant/thief"), StatusReason::AlreadyAllocated.name());
+}
+
+fn splitting_and_widening_pool_leaves_services_unchanged() {
+    let mut cluster = three_services();
+    let versions = |cluster: &Cluster| ["a", "b", "c"].map(|name| cluster.service(name).resource_version.clone());
+    let before = versions(&cluster);
+    cluster.apply_pool(MAIN, pool(&["192.0.2.101-192.0.2.240", "192.0.2.100/32"]));
+    cluster.apply_service("new", annotated(names::IPS_ANNOTATION, "192.0.2.240"));
+    cluster.assert_assigned("new", "192.0.2.240");
+    cluster.run_for(GRACE_PERIOD + TIMEOUT);
+    assert_eq!(versions(&cluster), before);
+}
+
+/// The allocator crashes between creating the Lease for `b` and writing its status. `a` is deleted in the meantime.
+fn restarted_allocator_completes_assignments_and_releases_orphaned_leases() {
+    let mut cluster = three_services();
+    cluster.begin(Fault::StopAgent(0));
+    let pending = Service { ingress: Vec::new(), conditions: Vec::new(), ..cluster.service("b").clone() };
+    cluster.edit().api.put_service(&object("b"), pending);
+    cluster.edit().api.delete_service(&object("a"));
+    assert!(cluster.is_leased(ip("192.0.2.100")));
+    cluster.end(Fault::StopAgent(0));
+    cluster.assert_assigned("b", "192.0.2.101");
+    cluster.wait_for("the Lease of a is released", TIMEOUT, |cluster| !cluster.is_leased(ip("192.0.2.100")));
+    assert_eq!(cluster.addresses("c"), [ip("192.0.2.102")]);
+}
+
+fn allocation_respects_pool_fields_and_priority() {
+    let mut cluster = Cluster::start(ONE_NODE);
+    let small = |disabled| Pool { priority: 1, allow_first_last: false, disabled, ..pool(&["10.25.151.0/30"]) };
+    cluster.apply_pool(MAIN, Pool { avoid_buggy: true, ..pool(&["10.25.151.254-10.25.152.1"]) });
+    cluster.apply_pool("small", small(false));
+    cluster.wait_for("the newer pool reports its address count", TIMEOUT, |cluster| {
+        cluster.world.api.pools["small"].counts.is_some_and(|counts| counts.v4[0] == 2)
+    });
+    for (number, address) in ["10.25.151.1", "10.25.151.2", "10.25.151.254", "10.25.152.1"].into_iter().enumerate() {
+        cluster.assert_new_service_gets(&format!("s{number}"), address);
+    }
+
+    // A pool that overlaps an older one allocates nothing until it is fixed.
+    cluster.apply_pool("twin", pool(&["10.25.151.0/28"]));
+    cluster.wait_for("the newer pool names the one that it overlaps", TIMEOUT, |cluster| {
+        let mut conditions = cluster.world.api.pools["twin"].conditions.iter();
+        conditions.any(|one| one.kind == names::CONDITION_POOL_CONFLICT && one.status && one.message.contains("small"))
+    });
+    cluster.apply_service("waits", service());
+    cluster.refusal("waits");
+    cluster.apply_pool("twin", pool(&["10.25.153.0/30"]));
+    cluster.assert_assigned("waits", "10.25.153.0");
+
+    // A disabled pool allocates nothing new, and its assignments survive an allocator restart.
+    cluster.apply_pool("small", small(true));
+    cluster.edit().api.delete_service(&object("s1"));
+    cluster.restart_agents(&[0]);
+    cluster.assert_new_service_gets("new", "10.25.153.1");
+    assert_eq!(cluster.addresses("s0"), [ip("10.25.151.1")]);
+
+    // A Service's label cannot spoof its name.
+    let labels = || [(names::SELECTOR_NAME.to_owned(), "chosen".to_owned())].into();
+    let selector = Selector { match_labels: labels(), ..Selector::default() };
+    cluster.apply_pool("picky", Pool { selector, ..pool(&["10.25.154.0/30"]) });
+    for name in ["imitator", "chosen"] {
+        cluster.apply_service(name, Service { labels: labels(), ..annotated(names::POOL_ANNOTATION, "picky") });
+    }
+    cluster.assert_assigned("chosen", "10.25.154.0");
+    assert_eq!(cluster.refusal("imitator"), StatusReason::PoolSelectorMismatch.name());
+}
+
+fn service_keeps_address_when_second_family_is_added_or_removed() {
+    let mut cluster = Cluster::start(ONE_NODE);
+    let dual_stack = |family_policy| Service { family_policy, families: vec![Family::V4, Family::V6], ..service() };
+    cluster.apply_service("web", dual_stack(FamilyPolicy::PreferDualStack));
+    cluster.assert_assigned("web", "192.0.2.100");
+    let both = [ip("192.0.2.100"), ip("fd00::200")];
+    cluster.apply_pool("v6", pool(&["fd00::200-fd00::2ff"]));
+    cluster.wait_for("the Service has both IPs", TIMEOUT, |cluster| cluster.addresses("web") == both);
+    cluster.apply_service("web", dual_stack(FamilyPolicy::RequireDualStack));
+    cluster.run_for(TIMEOUT);
+    assert_eq!(cluster.addresses("web"), both);
+    cluster.apply_service("web", service());
+    cluster.wait_for("the Service has only its first IP", TIMEOUT, |cluster| cluster.addresses("web") == both[..1]);
+}
+
+fn pool_change_emits_warning_events_before_reassigning_service_ips() {
+    let mut cluster = three_services();
+    let services = ["a", "b", "c"];
+    let old = services.map(|name| cluster.addresses(name)[0]);
+    let earlier_events = cluster.world.api.events.len();
+    cluster.apply_pool(MAIN, pool(&["192.0.2.200/30"]));
+    // Transition times have a resolution of one second.
+    cluster.run_for(GRACE_PERIOD - Duration::from_secs(1));
+    assert_eq!(services.map(|name| cluster.addresses(name)), old.map(|ip| vec![ip]), "during the grace period");
+    cluster.run_for(TIMEOUT);
+    for (service, old) in services.into_iter().zip(old) {
+        let [new] = cluster.addresses(service)[..] else { panic!("{service} has {:?}", cluster.addresses(service)) };
+        assert!((ip("192.0.2.200")..=ip("192.0.2.203")).contains(&new), "{service} has {new}");
+        assert!(!cluster.is_leased(old), "the Lease of {old} was not released");
+        let is_about_service =
+            |subject: &_| matches!(subject, EventSubject::Service { name, .. } if name.name == service);
+        let events = cluster.world.api.events[earlier_events..].iter();
+        let events: Vec<_> = events.filter(|event| is_about_service(&event.subject)).collect();
+        let position = |reason, ips: &[IpAddr]| {
+            let names_ips = |note: &str| ips.iter().all(|ip| note.contains(&ip.to_string()));
+            let found = events.iter().position(|event| event.reason == reason && names_ips(&event.note));
+            found.unwrap_or_else(|| panic!("no Event {reason:?} names {ips:?}: {events:#?}"))
+        };
+        let warning = position(StatusReason::AddressReleasePending, &[old, new]);
+        assert_eq!(events[warning].severity, EventSeverity::Warning);
+        assert!(warning < position(StatusReason::AddressReleased, &[old]));
+        assert!(warning < position(StatusReason::AddressAssigned, &[new]));
+    }
+}

@@ -1,0 +1,105 @@
+//! API server outages, tampered Leases, and the load that agents put on the API server.
+
+use std::time::Duration;
+
+use announcer_core::{
+    names,
+    state::{Lease, VipLease},
+};
+
+use super::{
+    cluster::{Cluster, THREE_NODES, TIMEOUT},
+    scenarios,
+};
+use crate::schedule::{Fault, node_name};
+
+/// Maximum time for which a VIP may have no leader, or several, after its Lease was tampered with.
+const MAX_DISRUPTION: Duration = Duration::from_secs(1);
+/// Maximum time for another node to replace an allocator that does not renew its Lease.
+const ALLOCATOR_FAILOVER: Duration = Duration::from_secs(60);
+
+scenarios![
+    traffic_and_agent_restart_survive_api_server_outage,
+    vip_converges_to_one_leader_after_lease_holder_is_overwritten,
+    vip_converges_to_one_leader_if_lease_names_nonexistent_node,
+    allocator_without_api_access_is_replaced,
+    idle_agents_only_renew_leases_with_1_or_26_services,
+];
+
+fn traffic_and_agent_restart_survive_api_server_outage() {
+    let mut cluster = Cluster::start(THREE_NODES);
+    let leader = cluster.leader().expect("the VIP has one leader");
+    cluster.start_load();
+    cluster.begin(Fault::ApiDown);
+    // Longer than the heartbeat timeout.
+    cluster.run_for(Duration::from_secs(32));
+    cluster.restart_agents(&[leader]);
+    assert!(cluster.state(leader).vip_leases.contains_key(&cluster.vip()), "the snapshot lacks the VIP");
+    cluster.run_for(Duration::from_secs(5));
+    cluster.end(Fault::ApiDown);
+    cluster.begin(Fault::AddService(0));
+    cluster.wait_for("a new Service has an IP", TIMEOUT, |cluster| cluster.world.vip_of(1).is_some());
+    // A wrong verdict about missed heartbeats would appear only once the heartbeats resume.
+    cluster.run_for(TIMEOUT);
+    cluster.assert_nothing_lost();
+    assert_eq!(cluster.leaders, [leader]);
+    assert_eq!(cluster.recorded_leader(), Some(leader));
+}
+
+fn vip_converges_to_one_leader_after_lease_holder_is_overwritten() {
+    let cluster = Cluster::start(THREE_NODES);
+    let other = (cluster.leader().expect("the VIP has one leader") + 1) % 3;
+    assert_recovers_from_holder(cluster, node_name(other));
+}
+
+fn vip_converges_to_one_leader_if_lease_names_nonexistent_node() {
+    assert_recovers_from_holder(Cluster::start(THREE_NODES), "no-such-node".to_owned());
+}
+
+/// Writes `holder` to the VIP's Lease. Asserts that the Lease soon names the announcing node again, and that the VIP
+/// has exactly one leader almost all the time.
+fn assert_recovers_from_holder(mut cluster: Cluster, holder: String) {
+    cluster.start_load();
+    let ip = cluster.vip();
+    let api = &mut cluster.edit().api;
+    let lease = VipLease { holder: Some(holder), ..api.vip_lease(ip).expect("the VIP has a Lease").clone() };
+    api.put_lease(names::vip_lease(ip), Lease::Vip { ip, lease });
+    cluster.wait_for("the Lease names the leader", TIMEOUT, |cluster| cluster.recorded_leader().is_some());
+    let leader = cluster.recorded_leader();
+    cluster.run_for(TIMEOUT);
+    assert_eq!(cluster.recorded_leader(), leader, "the leader changed again");
+    assert!(cluster.time_without_one_leader < MAX_DISRUPTION, "{:?}", cluster.time_without_one_leader);
+}
+
+/// The allocator's node loses its API server connection, but stays on the LAN.
+fn allocator_without_api_access_is_replaced() {
+    let allocator = |cluster: &Cluster| match cluster.world.api.leases.get(names::ALLOCATOR_LEASE) {
+        Some(Lease::Allocator(lease)) => (0..3).find(|node| lease.holder == Some(node_name(*node))),
+        _ => None,
+    };
+    let mut cluster = Cluster::start(THREE_NODES);
+    let first = allocator(&cluster).expect("a node is the allocator");
+    let other = (first + 1) % 3;
+    cluster.begin(Fault::CutApi(first));
+    cluster.begin(Fault::AddService(other));
+    cluster.wait_for("a new Service has an IP", ALLOCATOR_FAILOVER, |cluster| cluster.world.vip_of(1).is_some());
+    assert_ne!(allocator(&cluster), Some(first));
+    cluster.wait_for("another node detects the missing heartbeat", ALLOCATOR_FAILOVER, |cluster| {
+        let node = &cluster.world.nodes[other];
+        let now = node.agent.as_ref().expect("the node has an agent").moment(node.uptime(cluster.world.now));
+        cluster.state(other).nodes_without_heartbeat(now).eq([&node_name(first)])
+    });
+}
+
+fn idle_agents_only_renew_leases_with_1_or_26_services() {
+    let mut cluster = Cluster::start(THREE_NODES);
+    for added in [0, 25] {
+        (0..added).for_each(|service| cluster.begin(Fault::AddService(service % 3)));
+        // A VIP may move to the node of its only pod after 30 s.
+        cluster.run_for(Duration::from_secs(45));
+        assert!((0..=added).all(|service| cluster.world.vip_of(service).is_some()), "a Service has no IP");
+        let writes = cluster.world.api.writes;
+        cluster.run_for(Duration::from_secs(30));
+        assert_eq!(cluster.world.api.writes, writes, "with {} Services", added + 1);
+    }
+}
