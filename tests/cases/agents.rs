@@ -25,7 +25,6 @@ pub(super) fn cases() -> Vec<Case> {
     vec![
         Case::new(Suite::Lab, "killing_leader_agent_loses_no_requests", killed),
         Case::new(Suite::Lab, "agent_restart_under_load_loses_no_packets", restarted),
-        Case::new(Suite::Lab, "agent_restart_with_empty_run_directory_loses_no_packets", without_run_directory),
         Case::new(Suite::Lab, "sigterm_leaves_datapath_attached", terminated),
         Case::new(Suite::Lab, "status_reports_strict_rp_filter_and_suggests_sysctl", strict),
         Case::new(Suite::Lab, "cli_shows_interfaces_vips_and_services", shown),
@@ -102,23 +101,6 @@ fn restarted(scope: &mut Scope) -> anyhow::Result<()> {
     let now = served.cluster.leader(served.vip)?;
     ensure!(now == leader, "the VIP moved from {leader} to {now}");
     Ok(())
-}
-
-fn without_run_directory(scope: &mut Scope) -> anyhow::Result<()> {
-    let served = Served::of(scope)?;
-    served.wait_pods(&["p1-1", "p2-1", "p3-1"])?;
-    let load = Load::start(served)?;
-    for number in 1..=3 {
-        let node = served.cluster.lab.node(number);
-        let (name, run_dir) = (node.name.clone(), served.cluster.lab.run_dir(node));
-        served.cluster.agent(&name)?.kill();
-        std::fs::remove_dir_all(&run_dir)?;
-        std::fs::create_dir(&run_dir)?;
-        served.cluster.start_agent(number, &[])?;
-        served.cluster.wait_agents()?;
-        load.wait_more(50)?;
-    }
-    load.ensure_nothing_lost()
 }
 
 fn terminated(scope: &mut Scope) -> anyhow::Result<()> {

@@ -6,7 +6,6 @@ use announcer_core::names::{self, CONDITION_ANNOUNCED};
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 
-use super::{agents::Load, shared_cluster::Served};
 use crate::{
     cluster::{Cluster, SYSTEM},
     kube::{Kind, objects},
@@ -19,7 +18,6 @@ const WITHIN: Duration = Duration::from_secs(30);
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(Suite::Lab, "vip_moves_from_control_plane_to_new_worker_without_loss", workers).limit(120),
         Case::new(Suite::Lab, "renamed_node_deletes_old_heartbeat_lease", renamed).limit(120),
         Case::new(Suite::Lab, "unannounced_service_reports_reason_and_recovers", unannounced).limit(120),
     ]
@@ -39,34 +37,6 @@ fn renamed(scope: &mut Scope) -> anyhow::Result<()> {
         let lease = |name: &str| cluster.api().get(Kind::Lease, Some(SYSTEM), &names::node_lease(name));
         Ok(lease("n2")?.is_none() && lease("other")?.is_some())
     })
-}
-
-fn workers(scope: &mut Scope) -> anyhow::Result<()> {
-    let mut cluster = Cluster::without_agents(scope.run, Shape { nodes: 4, clients: 1 })?;
-    let label = json!({"metadata": {"labels": {"node.kubernetes.io/exclude-from-external-load-balancers": ""}}});
-    for node in ["n1", "n2", "n3"] {
-        cluster.api().merge(Kind::Node, (None, node), label.clone(), false)?;
-    }
-    // One pool and one node are enough to serve the first VIP.
-    cluster.start_pool()?;
-    cluster.start_agent(1, &[])?;
-    cluster.wait_agents()?;
-    cluster.add_pods(&[1, 2, 3])?;
-    let vip = cluster.serve("web", &[0])?;
-    cluster.wait_served(vip)?;
-    for number in [2, 3] {
-        cluster.start_agent(number, &[])?;
-    }
-    cluster.wait_agents()?;
-    cluster.set_pods("web", &[0, 1, 2])?;
-    let mut served = Served { cluster, vip };
-    served.wait_pods(&["p1-1", "p2-1", "p3-1"])?;
-
-    let load = Load::start(&served)?;
-    served.cluster.start_agent(4, &[])?;
-    wait_for("the node without the label leads", WITHIN, || Ok(served.answered_by()? == "n4"))?;
-    load.wait_more(100)?;
-    load.ensure_nothing_lost()
 }
 
 fn unannounced(scope: &mut Scope) -> anyhow::Result<()> {

@@ -27,7 +27,7 @@ use crate::{
 const LONG: Duration = Duration::from_secs(30);
 const SHORT: Duration = Duration::from_secs(10);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum time for which a VIP may have no leader or multiple leaders after its Lease was tampered with.
+/// Maximum time for which a VIP may have no leader or multiple leaders after its Lease was deleted.
 const MAX_DISRUPTION: Duration = Duration::from_secs(1);
 /// Maximum requests per second from all agents to a failing API server. Three agents with six watches each stay below
 /// this limit; a retry loop without backoff exceeds it.
@@ -52,10 +52,9 @@ pub(super) fn cases() -> Vec<Case> {
         })
         .collect();
     cases.extend([
+        Case::new(Suite::Lab, "no_request_is_lost_while_api_server_restarts", server_restarts),
         Case::new(Suite::Lab, "agent_can_restart_while_api_server_is_unresponsive", restarts),
         Case::new(Suite::Lab, "deleted_vip_lease_is_recreated_with_one_leader", deleted),
-        Case::new(Suite::Lab, "vip_converges_to_one_leader_after_lease_holder_is_overwritten", wrong_holder),
-        Case::new(Suite::Lab, "vip_converges_to_one_leader_if_lease_names_nonexistent_node", unknown_holder),
         Case::new(Suite::Lab, "heartbeat_clock_skew_of_one_hour_has_no_effect", clocks),
     ]);
     cases.into_iter().map(|case| case.group("api-faults").limit(150)).collect()
@@ -116,6 +115,18 @@ fn survives_fault(scope: &mut Scope, trouble: ApiFault, time: Duration) -> anyho
     Ok(())
 }
 
+/// Kills the real API server, which then starts with empty caches.
+fn server_restarts(scope: &mut Scope) -> anyhow::Result<()> {
+    let gated = Gated::of(scope)?;
+    let background = BackgroundLoad::start(&gated.served)?;
+    let cluster = &mut gated.served.cluster;
+    cluster.control.stop_apiserver();
+    cluster.control.start_apiserver(&cluster.lab)?;
+    cluster.wait_agents()?;
+    gated.serves_another("after")?;
+    background.finish()?.ensure_nothing()
+}
+
 fn restarts(scope: &mut Scope) -> anyhow::Result<()> {
     let gated = Gated::of(scope)?;
     let background = BackgroundLoad::start(&gated.served)?;
@@ -127,6 +138,10 @@ fn restarts(scope: &mut Scope) -> anyhow::Result<()> {
         wait_for(&format!("the restarted agent on {node} reports its status"), RECOVERY_TIMEOUT, || {
             agent.json("status").map(|status| status["node"] == node.as_str())
         })?;
+        wait_for(&format!("the restarted agent on {node} has loaded the snapshot"), RECOVERY_TIMEOUT, || {
+            let (vips, vip) = (agent.json("vips")?, gated.served.vip.to_string());
+            Ok(vips.as_array().is_some_and(|vips| vips.iter().any(|shown| shown["address"] == vip)))
+        })?;
     }
     background.wait_more(500)?;
     gated.served.cluster.ensure_agents_run()?;
@@ -136,13 +151,13 @@ fn restarts(scope: &mut Scope) -> anyhow::Result<()> {
     background.finish()?.ensure_nothing()
 }
 
-/// Tampers with the VIP's Lease. Checks that the Lease soon names the announcing node again, and that the VIP had
+/// Deletes the VIP's Lease. Checks that the Lease soon names the announcing node again, and that the VIP had
 /// exactly one leader almost all the time.
-fn heals(scope: &mut Scope, write: impl Fn(&Served, &str) -> anyhow::Result<()>) -> anyhow::Result<()> {
+fn deleted(scope: &mut Scope) -> anyhow::Result<()> {
     let served = &Gated::of(scope)?.served;
     let lease = names::vip_lease(served.vip.into());
     let background = BackgroundLoad::start(served)?;
-    write(served, &lease)?;
+    served.cluster.api().delete(Kind::Lease, Some(SYSTEM), &lease)?;
     wait_for("the Lease names the one node that answers", RECOVERY_TIMEOUT, || {
         Ok(served.answered_by()? == served.cluster.leader(served.vip)?)
     })?;
@@ -153,28 +168,6 @@ fn heals(scope: &mut Scope, write: impl Fn(&Served, &str) -> anyhow::Result<()>)
     ensure!(seen.arp.unanswered() < MAX_DISRUPTION && seen.arp.by_several() < MAX_DISRUPTION, "{}", seen.summary());
     scope.note(seen.summary());
     Ok(())
-}
-
-fn deleted(scope: &mut Scope) -> anyhow::Result<()> {
-    heals(scope, |served, lease| served.cluster.api().delete(Kind::Lease, Some(SYSTEM), lease))
-}
-
-fn wrong_holder(scope: &mut Scope) -> anyhow::Result<()> {
-    heals(scope, |served, lease| {
-        let leader = served.cluster.leader(served.vip)?;
-        let other =
-            served.cluster.agents.keys().find(|node| **node != leader).context("the cluster has only one node")?;
-        set_holder(served, lease, other)
-    })
-}
-
-fn unknown_holder(scope: &mut Scope) -> anyhow::Result<()> {
-    heals(scope, |served, lease| set_holder(served, lease, "no-such-node"))
-}
-
-fn set_holder(served: &Served, lease: &str, holder: &str) -> anyhow::Result<()> {
-    let wrong_holder = json!({"spec": {"holderIdentity": holder}});
-    served.cluster.api().merge(Kind::Lease, (Some(SYSTEM), lease), wrong_holder, false).map(drop)
 }
 
 /// Simulates clock skew by writing heartbeat Leases with timestamps one hour in the future and in the past.

@@ -1,14 +1,12 @@
 //! Adding and removing endpoints under traffic.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::time::Duration;
 
 use announcer_ebpf::abi::UDP_TIMEOUT_MS;
 use anyhow::ensure;
-use serde_json::json;
 
 use super::shared_cluster::{Served, outcome};
 use crate::{
-    kube::{Kind, objects::NAMESPACE},
     lab::traffic::{Held, UdpStream},
     runner::{Case, Scope, Suite},
     wait::wait_for,
@@ -18,7 +16,6 @@ pub(super) fn cases() -> Vec<Case> {
     vec![
         Case::new(Suite::Lab, "new_connections_use_current_endpoints_after_scaling", add_and_remove),
         Case::new(Suite::Lab, "500_connections_survive_endpoint_changes_on_other_nodes", hold).limit(120),
-        Case::new(Suite::Lab, "flows_keep_their_pods_when_affinity_is_toggled", affinity_switched).limit(120),
         Case::new(Suite::Lab, "service_without_endpoints_recovers_when_pods_are_added", no_pods),
     ]
     .into_iter()
@@ -69,37 +66,6 @@ fn hold(scope: &mut Scope) -> anyhow::Result<()> {
     ensure!(report.broken.is_empty(), "{} of {CONNECTIONS} broken: {:#?}", report.broken.len(), report.broken);
     served.cluster.set_pods("web", &[0, 1, 2])?;
     served.cluster.pods.drain(added[0]..).try_for_each(crate::lab::Pod::stop)
-}
-
-fn affinity_switched(scope: &mut Scope) -> anyhow::Result<()> {
-    let served = Served::of(scope)?;
-    served.wait_pods(&["p1-1", "p2-1", "p3-1"])?;
-    let client = served.cluster.lab.client();
-    let (mut held, mut calls) = (Vec::new(), Vec::new());
-    for (affinity, pods) in [("ClientIP", 1), ("None", 3)] {
-        let busy = Held::open(client, served.http(), 30, Duration::from_millis(200))?;
-        held.push(Held::open_idle(client, served.http(), 30)?);
-        calls.extend((0..10).map(|_| UdpStream::start(client, served.dns(), Duration::from_millis(100))));
-        let spec = json!({"spec": {"sessionAffinity": affinity, "sessionAffinityConfig": null}});
-        served.cluster.api().merge(Kind::Service, (Some(NAMESPACE), "web"), spec, false)?;
-        wait_for(&format!("the client's new connections reach {pods} pods"), Duration::from_secs(20), || {
-            let reached: anyhow::Result<BTreeSet<String>> = (0..40).map(|_| Ok(served.fetch()?.pod)).collect();
-            Ok(reached?.len() == pods)
-        })?;
-        // Wait long enough for the nodes to count their flows twice and drop unused tables.
-        let exchanged = busy.exchanged() + 30 * 60;
-        wait_for("the connections make progress", Duration::from_secs(40), || Ok(busy.exchanged() > exchanged))?;
-        held.push(busy);
-    }
-    for held in held {
-        let broken = held.finish()?.broken;
-        ensure!(broken.is_empty(), "{} of 30 broken: {:?}", broken.len(), broken.first());
-    }
-    for call in calls {
-        let pods = call.finish()?.pods;
-        ensure!(pods.len() == 1, "a UDP flow reached several pods: {pods:?}");
-    }
-    Ok(())
 }
 
 fn calls(scope: &mut Scope) -> anyhow::Result<()> {

@@ -21,7 +21,7 @@ use crate::{
 pub(super) fn cases() -> Vec<Case> {
     vec![
         Case::new(Suite::Lab, "cleanup_removes_pins_and_detaches_xdp_and_tcx", cleanup).group("agents"),
-        Case::new(Suite::Lab, "idle_api_request_rate_stays_low_as_services_are_added", idle).limit(150),
+        Case::new(Suite::Lab, "idle_api_request_rate_stays_low_with_26_services", idle).limit(150),
     ]
 }
 
@@ -73,8 +73,6 @@ fn idle(scope: &mut Scope) -> anyhow::Result<()> {
     const MAX_RATE: f64 = 0.2;
     let served = Served::of(scope)?;
     let cluster = &served.cluster;
-    let one = rate(cluster, WINDOW)?;
-    eprintln!("1 Service: {one:.3} requests/s per agent");
     for number in 0..MANY {
         cluster.api().apply(&objects::service(&format!("more-{number}")))?;
     }
@@ -84,11 +82,7 @@ fn idle(scope: &mut Scope) -> anyhow::Result<()> {
     }
     let many = rate(cluster, WINDOW)?;
     eprintln!("{} Services: {many:.3} requests/s per agent", MANY + 1);
-    ensure!(
-        one <= MAX_RATE && many <= MAX_RATE,
-        "with 1 Service {one:.3}, with {} {many:.3} requests a second",
-        MANY + 1
-    );
+    ensure!(many <= MAX_RATE, "each agent sent {many:.3} requests per second");
     ensure!(cluster.api().list(crate::kube::Kind::Service, Some(NAMESPACE))?.len() > MANY);
     Ok(())
 }

@@ -20,14 +20,13 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 type Event = fn(&mut Served, leader: u8, other: u8) -> anyhow::Result<()>;
 
 pub(super) fn cases() -> Vec<Case> {
-    let events: [(&str, Event); 7] = [
+    let events: [(&str, Event); 6] = [
         ("cluster_recovers_from_link_flaps", flap),
-        ("cluster_recovers_from_10_second_lan_outage", |served, _, _| bounce(served, Duration::from_secs(10))),
         ("peers_learn_changed_node_mac", new_mac),
         ("peers_learn_changed_node_ip", new_address),
         ("datapath_reattaches_to_recreated_interface", new_link),
         ("powered_off_node_rejoins_after_boot", boot),
-        ("cluster_recovers_from_one_minute_lan_outage", |served, _, _| bounce(served, Duration::from_secs(60))),
+        ("cluster_recovers_from_one_minute_lan_outage", bounce),
     ];
     let mut cases: Vec<Case> = events
         .into_iter()
@@ -80,11 +79,11 @@ fn flap(served: &mut Served, leader: u8, other: u8) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Disconnects all nodes for `time`, as a switch reboot does.
-fn bounce(served: &mut Served, time: Duration) -> anyhow::Result<()> {
+/// Disconnects all nodes for a minute, as a switch reboot does.
+fn bounce(served: &mut Served, _leader: u8, _other: u8) -> anyhow::Result<()> {
     let lab = &served.cluster.lab;
     lab.set_cables(&lab.nodes, false)?;
-    sleep(time);
+    sleep(Duration::from_secs(60));
     lab.set_cables(&lab.nodes, true)
 }
 

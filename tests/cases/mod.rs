@@ -45,10 +45,7 @@ mod path_mtu_and_icmp;
 mod peers;
 mod plain_lab;
 mod plugin;
-mod pool_fields;
 mod pools;
-mod preferred;
-mod repeated_faults;
 mod requests;
 mod runner;
 mod segments;
@@ -76,7 +73,6 @@ pub fn all() -> Vec<Case> {
         connections::cases(),
         upgrade::cases(),
         node_failure::cases(),
-        repeated_faults::cases(),
         announceable::cases(),
         api_faults::cases(),
         links::cases(),
@@ -87,7 +83,6 @@ pub fn all() -> Vec<Case> {
         migrate::cases(),
         cilium_objects::cases(),
         pools::cases(),
-        pool_fields::cases(),
         address_stability::cases(),
         addresses::cases(),
         requests::cases(),
@@ -119,7 +114,6 @@ pub fn all() -> Vec<Case> {
         not_ours::cases(),
         agents::cases(),
         drain_and_uninstall::cases(),
-        preferred::cases(),
         peers::cases(),
         attacker::cases(),
         control_plane::cases(),

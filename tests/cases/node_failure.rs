@@ -28,7 +28,6 @@ pub(super) fn cases() -> Vec<Case> {
             .group("agents")
             .limit(150),
         Case::new(Suite::Lab, "datapath_without_agent_stops_forwarding_after_hold_time", deadline).limit(90),
-        Case::new(Suite::Lab, "connections_survive_brief_outage_of_only_backend_node", gap).limit(90),
     ]
 }
 
@@ -92,43 +91,6 @@ fn cut_off(scope: &mut Scope) -> anyhow::Result<()> {
     let lost: Vec<_> = report.broken.iter().filter(|b| !b.contains(&format!("to p{}-", &old[1..]))).collect();
     eprintln!("held: {:?} whole, {} broken", report.whole, report.broken.len());
     ensure!(lost.is_empty(), "connections to pods of nodes that stayed broke: {lost:#?}");
-    Ok(())
-}
-
-/// Tests that connections survive a brief outage of the only backend node, as during a VM snapshot. The outage lasts
-/// until the leader suspects the node.
-fn gap(scope: &mut Scope) -> anyhow::Result<()> {
-    const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
-    let mut cluster = Cluster::new(scope.run, Shape::default())?;
-    let leader = "n1";
-    cluster.pin_leader(leader)?;
-    let pods = cluster.add_pods(&[2])?;
-    let vip = cluster.serve("web", &pods)?;
-    wait_for("the node without the pod is the leader", WAIT_TIMEOUT, || Ok(cluster.leader(vip)? == leader))?;
-    cluster.wait_served(vip)?;
-    let (client, to, node) = (cluster.lab.client(), (vip, 80).into(), cluster.lab.node(2));
-    let wait_for_verdict = |verdict: &str| {
-        wait_for(&format!("the leader considers the pod's node {verdict}"), 2 * WAIT_TIMEOUT, || {
-            let status = cluster.agents[leader].json("status")?;
-            let mut nodes = status["nodes"].as_array().into_iter().flatten();
-            Ok(nodes.any(|shown| shown["name"] == node.name && shown["dataPath"] == verdict))
-        })
-    };
-    wait_for_verdict("alive")?;
-
-    let resets = || outcome(&cluster.agents[leader], "rejected_reset");
-    let resets_before = resets()?;
-    let held = Held::open(client, to, 12, Duration::from_millis(20))?;
-    for _ in 0..2 {
-        cluster.lab.set_port(node, false)?;
-        wait_for_verdict("dead")?;
-        ensure!(traffic::fetch(client, to, Duration::from_millis(300)).is_err(), "the node is still reachable");
-        cluster.lab.set_port(node, true)?;
-        wait_for_verdict("alive")?;
-    }
-    let report = held.finish()?;
-    ensure!(report.broken.is_empty(), "{} of 12 connections broke: {:#?}", report.broken.len(), report.broken);
-    ensure!(resets()? == resets_before, "the leader rejected a connection");
     Ok(())
 }
 

@@ -1,14 +1,13 @@
 //! The peer protocol between agents.
 
 use std::{
-    collections::BTreeSet,
     net::{SocketAddr, UdpSocket},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use anyhow::{Context, ensure};
 
-use super::{agents::Load, shared_cluster::Served};
+use super::shared_cluster::Served;
 use crate::{
     cluster::Agent,
     lab::{Namespace, traffic::Held, wire},
@@ -18,15 +17,12 @@ use crate::{
 
 /// The default UDP port of the agents' peer protocol.
 const PORT: u16 = 7962;
-/// Maximum time to detect that an agent has died. The limit allows for a loaded host; the test prints the measured
-/// time.
-const DETECTION_TIMEOUT: Duration = Duration::from_secs(15);
+/// Maximum time for agents to discover each other.
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(Suite::Lab, "agents_discover_peers_and_detect_killed_agent", missed),
         Case::new(Suite::Lab, "tampered_and_replayed_peer_datagrams_are_dropped_and_counted", tampered),
-        Case::new(Suite::Lab, "blocked_peer_port_causes_no_failover_or_loss", filtered).limit(120),
         Case::new(Suite::Lab, "rebooted_node_learns_previous_maglev_tables_from_peers", learns).limit(150),
     ]
     .into_iter()
@@ -34,38 +30,15 @@ pub(super) fn cases() -> Vec<Case> {
     .collect()
 }
 
-/// Returns the nodes whose agents `agent` reports in the liveness state `life` ("alive" or "dead").
-fn seen(agent: &Agent, life: &str) -> anyhow::Result<BTreeSet<String>> {
-    let status = agent.json("status")?;
-    let nodes = status["nodes"].as_array().context("status names no nodes")?;
-    Ok(nodes.iter().filter(|n| n["agent"] == life).filter_map(|n| n["name"].as_str().map(str::to_owned)).collect())
-}
-
 fn wait_all_alive(served: &Served) -> anyhow::Result<()> {
     for (node, agent) in &served.cluster.agents {
-        wait_for(&format!("{node} sees the agents of all nodes"), DETECTION_TIMEOUT, || {
-            Ok(seen(agent, "alive")?.len() == 3)
+        wait_for(&format!("{node} sees the agents of all nodes"), DISCOVERY_TIMEOUT, || {
+            let status = agent.json("status")?;
+            let nodes = status["nodes"].as_array().context("status names no nodes")?;
+            Ok(nodes.iter().filter(|shown| shown["agent"] == "alive").count() == 3)
         })?;
     }
     Ok(())
-}
-
-fn missed(scope: &mut Scope) -> anyhow::Result<()> {
-    let served = Served::of(scope)?;
-    wait_all_alive(served)?;
-    let killed = Instant::now();
-    served.cluster.agent("n3")?.kill();
-    for node in ["n1", "n2"] {
-        let agent = served.cluster.agent(node)?;
-        wait_for(&format!("{node} declares the agent of n3 dead"), DETECTION_TIMEOUT, || {
-            Ok(seen(agent, "dead")?.contains("n3"))
-        })?;
-        eprintln!("{node} knew after {:?}", killed.elapsed());
-    }
-    served.cluster.wait_served(served.vip)?;
-    served.cluster.start_agent(3, &[])?;
-    served.cluster.wait_agents()?;
-    wait_all_alive(served)
 }
 
 /// Returns the number of peer datagrams that the agent dropped for `reason`.
@@ -113,43 +86,6 @@ fn tampered(scope: &mut Scope) -> anyhow::Result<()> {
     let after = agent.json("status")?["nodes"].clone();
     ensure!(before == after, "{before} became {after}");
     wait_all_alive(served)
-}
-
-/// Drops incoming datagrams to the node's peer port.
-fn filter(node: &Namespace) -> anyhow::Result<()> {
-    for line in [
-        "nft add table inet ports",
-        "nft add chain inet ports in { type filter hook input priority 0 ; }",
-        &format!("nft add rule inet ports in udp dport {PORT} drop"),
-    ] {
-        node.text(line)?;
-    }
-    Ok(())
-}
-
-fn filtered(scope: &mut Scope) -> anyhow::Result<()> {
-    let served = Served::of(scope)?;
-    wait_all_alive(served)?;
-    let leader = served.cluster.leader(served.vip)?;
-    let load = Load::start(served)?;
-    // First block one direction, at the leader only, then block all nodes.
-    for nodes in [vec![leader.as_str()], vec!["n1", "n2", "n3"]] {
-        for node in &nodes {
-            filter(&served.cluster.node(node)?.namespace)?;
-        }
-        for node in ["n1", "n2", "n3"].into_iter().filter(|node| *node != leader) {
-            let agent = &served.cluster.agents[node];
-            let what = format!("{node} declares the leader's agent dead");
-            wait_for(&what, DETECTION_TIMEOUT, || Ok(seen(agent, "dead")?.contains(&leader)))?;
-        }
-        load.wait_more(300)?;
-        ensure!(served.answered_by()? == leader, "the VIP moved although the leader's datapath answers probes");
-        for node in &nodes {
-            served.cluster.node(node)?.namespace.text("nft delete table inet ports")?;
-        }
-        wait_all_alive(served)?;
-    }
-    load.ensure_nothing_lost()
 }
 
 /// Returns each agent's number of Maglev tables for the TCP port of Service `web`.

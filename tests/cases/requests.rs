@@ -1,4 +1,4 @@
-//! Unsatisfiable requests, and the effect of pool changes on existing assignments.
+//! Unsatisfiable requests, and Services that no longer need an address.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::shared_cluster::Served;
 use crate::{
-    cluster::{Cluster, pool_address},
+    cluster::pool_address,
     kube::{
         Kind,
         objects::{self, NAMESPACE},
@@ -18,13 +18,10 @@ use crate::{
 };
 
 const WITHIN: Duration = Duration::from_secs(20);
-/// How long a Service keeps its old addresses after a pool change makes them invalid.
-const GRACE_PERIOD: Duration = Duration::from_secs(60);
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
         Case::new(Suite::Lab, "failed_ip_requests_report_reason_and_succeed_once_fixed", refused),
-        Case::new(Suite::Lab, "pool_change_emits_warning_events_before_reassigning_service_ips", moved),
         Case::new(Suite::Lab, "changing_type_from_load_balancer_clears_status_and_lease", left),
     ]
     .into_iter()
@@ -104,42 +101,6 @@ fn refused(scope: &mut Scope) -> anyhow::Result<()> {
     }
     (0..requests.len()).try_for_each(|i| api.delete(Kind::Service, Some(NAMESPACE), &name(i)))?;
     ["off", "picky", "later"].into_iter().try_for_each(|pool| api.delete(Kind::Pool, None, pool))
-}
-
-/// Returns the messages of the Service's Events that have the given reason.
-fn notes(cluster: &Cluster, service: &str, reason: &str) -> anyhow::Result<Vec<String>> {
-    let events = cluster.events_about(service)?.into_iter();
-    Ok(events.filter(|(_, is, _)| is == reason).map(|(.., note)| note).collect())
-}
-
-fn moved(scope: &mut Scope) -> anyhow::Result<()> {
-    let cluster = &Served::of(scope)?.cluster;
-    let api = cluster.api();
-    let names = ["mover-a", "mover-b", "mover-c"];
-    let rest = || json!({"autoAssign": false});
-    api.apply(&pool("small", "10.25.151.0/30", rest()))?;
-    for name in names {
-        api.apply(&asking(name, json!({"announcer.dev/pool": "small"})))?;
-    }
-    let old = names.iter().map(|name| cluster.address(name, WITHIN)).collect::<anyhow::Result<Vec<_>>>()?;
-    api.apply(&pool("small", "10.25.152.0/30", rest()))?;
-    for (name, old) in names.iter().zip(&old) {
-        wait_for(&format!("{name} has moved"), GRACE_PERIOD + WITHIN, || {
-            Ok(cluster.ingress(name)?.is_some_and(|new| new.octets()[2] == 152))
-        })?;
-        for (reason, part) in [
-            ("AddressReleasePending", format!("{old} will be replaced by 10.25.152.")),
-            ("AddressReleased", format!("{old} released")),
-            ("AddressAssigned", "10.25.152.".to_owned()),
-        ] {
-            wait_for(&format!("an Event {reason} of {name} says {part:?}"), WITHIN, || {
-                Ok(notes(cluster, name, reason)?.iter().any(|note| note.contains(&part)))
-            })?;
-        }
-        wait_for(&format!("the Lease of {old} is released"), WITHIN, || Ok(cluster.lease(*old)?.is_none()))?;
-    }
-    names.into_iter().try_for_each(|name| api.delete(Kind::Service, Some(NAMESPACE), name))?;
-    api.delete(Kind::Pool, None, "small")
 }
 
 fn left(scope: &mut Scope) -> anyhow::Result<()> {

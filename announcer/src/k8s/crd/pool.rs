@@ -398,7 +398,14 @@ mod tests {
     fn omitted_pool_fields_have_documented_defaults() {
         let pool = pool("blocks: []");
         assert!(pool.allow_first_last && pool.auto_assign && !pool.disabled && !pool.avoid_buggy);
-        assert_eq!((pool.priority, pool.selector), (100, state::Selector::default()));
+        assert_eq!((pool.priority, pool.cooldown, pool.selector), (100, 60, state::Selector::default()));
+    }
+
+    #[test]
+    fn explicit_pool_fields_override_defaults() {
+        let pool = pool("{blocks: [], priority: 1, allowFirstLastIPs: 'No', avoidBuggyIPs: true, disabled: true}");
+        assert!(!pool.allow_first_last && pool.avoid_buggy && pool.disabled);
+        assert_eq!(pool.priority, 1);
     }
 
     #[test]
