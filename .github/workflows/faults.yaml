@@ -1,4 +1,5 @@
-# Runs the long forms of the fault tests every night, with fresh seeds. A failed job prints the command that replays it.
+# Runs the long forms of the fault tests with fresh seeds, and the long lab cases, every night. A failed seed prints the
+# command that replays it.
 name: faults
 
 on:
@@ -19,8 +20,9 @@ jobs:
       matrix:
         include:
           - { name: simulation, suite: simulation, duration: 100h, seeds: 1 }
-          - { name: chaos, suite: chaos, duration: 3m, seeds: 20 }
+          - { name: chaos, suite: chaos, duration: 3m, seeds: 20, long: true }
           - { name: soak, suite: chaos, duration: 30m, seeds: 1 }
+          - { name: lab, suite: lab, long: true }
     container:
       # xtask installs its dependencies from Debian 12. The tests create network namespaces and load BPF programs.
       image: rust:1.95.0-bookworm
@@ -38,6 +40,7 @@ jobs:
           key: tools-${{ matrix.suite }}-${{ hashFiles('rust-toolchain.toml', 'xtask/src/setup/**', 'xtask/src/kube*', 'xtask/src/kube/**') }}
           restore-keys: tools-${{ matrix.suite }}-
       - name: Run each seed
+        if: matrix.seeds
         shell: bash
         env:
           SUITE: ${{ matrix.suite }}
@@ -51,9 +54,9 @@ jobs:
             "${command[@]}" || { status=1; echo "::error::failed: ${command[*]}"; }
           done
           exit "$status"
-      - name: Run the fixed chaos schedules
-        if: matrix.name == 'chaos'
-        run: cargo xtask test chaos --long
+      - name: Run the suite with its long cases
+        if: matrix.long
+        run: cargo xtask test ${{ matrix.suite }} --long
       - name: Upload the logs of failed rounds
         if: failure()
         uses: actions/upload-artifact@v4
