@@ -48,7 +48,9 @@ pub(super) fn cases() -> Vec<Case> {
         .into_iter()
         .map(|(what, trouble, time)| {
             let name = format!("no_request_is_lost_while_api_server_{what}");
-            Case::new(Suite::Lab, name, move |scope| survives_fault(scope, trouble, time))
+            let case = Case::new(Suite::Lab, name, move |scope| survives_fault(scope, trouble, time));
+            // By default, 429 represents error responses, and the hanging server represents delays.
+            if matches!(trouble, ApiFault::Fails(500) | ApiFault::Slow(_)) { case.long() } else { case }
         })
         .collect();
     cases.extend([

@@ -21,7 +21,8 @@ pub(super) fn cases() -> Vec<Case> {
     vec![
         Case::new(Suite::Lab, "cilium_pools_and_policies_work_unmodified_and_receive_status_updates", served)
             .limit(120),
-        Case::new(Suite::Lab, "existing_services_keep_their_ips_when_agents_use_cilium_pools", existing_services),
+        Case::new(Suite::Lab, "existing_services_keep_their_ips_when_agents_use_cilium_pools", existing_services)
+            .long(),
     ]
 }
 

@@ -29,7 +29,7 @@ const ALL: [usize; 10] = [0, 1, 2, 3, 4, 5, 6, 7, 8, 9];
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(Suite::Lab, "1000_connections_survive_scaling_failover_and_node_changes", outlive).limit(240),
+        Case::new(Suite::Lab, "1000_connections_survive_scaling_failover_and_node_changes", outlive).limit(240).long(),
         Case::new(Suite::Lab, "pod_with_reused_ip_receives_no_stale_flows", reused).limit(120),
     ]
     .into_iter()

@@ -27,7 +27,7 @@ const SERVICES: usize = 20;
 pub(super) fn cases() -> Vec<Case> {
     vec![
         Case::new(Suite::Lab, "dhcp_leases_are_renewed_after_allocator_failover", dnsmasq).limit(180),
-        Case::new(Suite::Lab, "dhcp_address_is_kept_until_expiry_when_renewal_fails", kea).limit(240),
+        Case::new(Suite::Lab, "dhcp_address_is_kept_until_expiry_when_renewal_fails", kea).limit(240).long(),
     ]
 }
 

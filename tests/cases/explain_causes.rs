@@ -26,7 +26,7 @@ use crate::{
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(Suite::Lab, "explain_reports_misconfigured_objects", in_objects),
+        Case::new(Suite::Lab, "explain_reports_misconfigured_objects", in_objects).long(),
         Case::new(Suite::Lab, "explain_reports_node_and_lan_faults", on_nodes),
     ]
     .into_iter()

@@ -31,8 +31,8 @@ pub(super) fn cases() -> Vec<Case> {
     vec![
         Case::new(Suite::Lab, switched, firewalls_switched).limit(240),
         Case::new(Suite::Lab, frames, frames_dropped).limit(200),
-        Case::new(Suite::Lab, blocked, port_blocked).limit(200),
-        Case::new(Suite::Lab, "ipv6_is_tunnelled_through_hypervisor_firewalls", v6).limit(150),
+        Case::new(Suite::Lab, blocked, port_blocked).limit(200).long(),
+        Case::new(Suite::Lab, "ipv6_is_tunnelled_through_hypervisor_firewalls", v6).limit(150).long(),
         Case::new(Suite::Environments, strict, takeover_breaks).limit(150),
         Case::new(Suite::Environments, returns, return_breaks).limit(240),
     ]

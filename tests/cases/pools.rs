@@ -1,6 +1,10 @@
 //! Tests `announcer pools`, both with an administrator's credentials and with an agent's ServiceAccount.
 
-use std::time::Duration;
+use std::{
+    path::{Path, PathBuf},
+    process::Output,
+    time::Duration,
+};
 
 use anyhow::ensure;
 use serde_json::{Value, json};
@@ -10,18 +14,22 @@ use crate::{
     kube::objects,
     lab::Shape,
     runner::{Case, Scope, Suite},
-    wait::wait_until,
+    wait::{wait_for, wait_until},
 };
 
 const WITHIN: Duration = Duration::from_secs(20);
+/// How long a Service keeps its old addresses after a pool change makes them invalid.
+const GRACE_PERIOD: Duration = Duration::from_secs(60);
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(Suite::Lab, "pools_command_lists_assignments_and_diff_predicts_ip_changes", list_and_diff).limit(120),
+        Case::new(Suite::Lab, "pools_command_lists_assignments_and_diff_predicts_ip_changes", predicts).limit(120),
+        Case::new(Suite::Lab, "service_moves_to_predicted_ip_after_grace_period", moves).limit(180).long(),
     ]
 }
 
-fn list_and_diff(scope: &mut Scope) -> anyhow::Result<()> {
+/// Creates a cluster with the Services `stays`, `moves` and the pending `stray`, and checks how they are listed.
+fn list(scope: &Scope) -> anyhow::Result<Cluster> {
     let cluster = Cluster::new(scope.run, Shape { nodes: 1, clients: 1 })?;
     for name in ["stays", "moves"] {
         cluster.api().apply(&objects::service(name))?;
@@ -45,15 +53,18 @@ fn list_and_diff(scope: &mut Scope) -> anyhow::Result<()> {
         let pending = json!([{"service": "default/stray", "addresses": [], "reason": reason, "message": message}]);
         ensure!(report["pending"] == pending, "{report}");
     }
+    Ok(cluster)
+}
 
-    // The diff's prediction matches the actual result.
+/// Checks that the diff predicts the move of Service `moves`, applies the pool, and waits for the warning that names
+/// the same addresses. Returns the pool's manifest.
+fn diff_and_apply(scope: &Scope, cluster: &Cluster) -> anyhow::Result<PathBuf> {
     let smaller = objects::pool("lan", json!([{"start": pool_address(0)}, {"start": pool_address(9)}]));
     let mut document = smaller.clone();
     document["apiVersion"] = "announcer.dev/v1alpha1".into();
     let file = scope.run.directory().join("pool.json");
     std::fs::write(&file, document.to_string())?;
-    let diff = || cluster.announcer(&["pools", "diff", "--output", "json", "-f", &file.display().to_string()]);
-    let output = diff()?;
+    let output = diff(cluster, &file)?;
     ensure!(output.status.code() == Some(1), "{output:?}");
     let report: Value = serde_json::from_slice(&output.stdout)?;
     let [before, after] = [1, 9].map(pool_address);
@@ -63,14 +74,36 @@ fn list_and_diff(scope: &mut Scope) -> anyhow::Result<()> {
     ensure!(change["then"] == json!([after]), "{change}");
     ensure!(cluster.ingress("moves")? == Some(before), "the diff modified the Service");
     cluster.api().apply(&smaller)?;
-    // The move follows a grace period of one minute.
-    wait_until("the Service has moved", Duration::from_secs(60) + WITHIN, || {
-        Ok(cluster.ingress("moves")?.filter(|ip| *ip == after))
+    wait_for("an Event warns of the predicted move", WITHIN, || {
+        let names_both = |note: &str| [before, after].iter().all(|ip| note.contains(&ip.to_string()));
+        let events = cluster.events_about("moves")?;
+        Ok(events.iter().any(|(_, reason, note)| reason == "AddressReleasePending" && names_both(note)))
     })?;
-    ensure!(cluster.ingress("stays")? == Some(pool_address(0)));
-    let output = diff()?;
-    ensure!(output.status.success(), "the diff is not empty after applying the pool: {output:?}");
+    Ok(file)
+}
+
+fn diff(cluster: &Cluster, file: &Path) -> anyhow::Result<Output> {
+    cluster.announcer(&["pools", "diff", "--output", "json", "-f", &file.display().to_string()])
+}
+
+fn predicts(scope: &mut Scope) -> anyhow::Result<()> {
+    let cluster = list(scope)?;
+    diff_and_apply(scope, &cluster)?;
     let output = cluster.announcer(&["pools", "diff", "--delete", "typo"])?;
     ensure!(output.status.code() == Some(2) && String::from_utf8_lossy(&output.stderr).contains("typo"), "{output:?}");
+    Ok(())
+}
+
+fn moves(scope: &mut Scope) -> anyhow::Result<()> {
+    let cluster = list(scope)?;
+    let file = diff_and_apply(scope, &cluster)?;
+    wait_for(
+        "the Service has moved",
+        GRACE_PERIOD + WITHIN,
+        || Ok(cluster.ingress("moves")? == Some(pool_address(9))),
+    )?;
+    ensure!(cluster.ingress("stays")? == Some(pool_address(0)));
+    let output = diff(&cluster, &file)?;
+    ensure!(output.status.success(), "the diff is not empty after applying the pool: {output:?}");
     Ok(())
 }

@@ -22,18 +22,27 @@ const REQUEST_INTERVAL: Duration = Duration::from_millis(20);
 /// Request timeout. It is shorter than the first SYN retransmission, so that a lost packet fails the request.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(900);
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+/// The steps of a datapath migration, in order.
+const STEPS: [&str; 6] =
+    ["maps_created", "maps_populated", "egress_attached", "ingress_replaced", "flows_copied", "old_layout_retired"];
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
         Case::new(Suite::Lab, "map_layout_upgrade_and_downgrade_preserve_1000_connections", there_and_back).limit(480),
-        Case::new(Suite::Lab, "old_or_new_agent_recovers_from_interrupted_upgrade", killed).limit(480),
-        Case::new(Suite::Lab, "upgrade_migrates_all_interfaces_in_every_attach_mode", every_link).limit(360),
+        Case::new(Suite::Lab, "old_or_new_agent_recovers_from_interrupted_upgrade", |scope| {
+            killed(scope, &STEPS[2..4])
+        })
+        .limit(240),
+        Case::new(Suite::Lab, "agent_recovers_from_upgrade_interrupted_at_every_step", |scope| killed(scope, &STEPS))
+            .limit(480)
+            .long(),
+        Case::new(Suite::Lab, "upgrade_migrates_all_interfaces_in_every_attach_mode", every_link).limit(360).long(),
         Case::new(Suite::Lab, "agent_exits_on_incompatible_map_layout_and_datapath_keeps_forwarding", refused)
             .limit(180),
     ]
     .into_iter()
     .map(|case| case.group("upgrade"))
-    .chain([Case::new(Suite::Lab, "upgrade_migrates_200000_flows_within_96_mib", many).limit(120)])
+    .chain([Case::new(Suite::Lab, "upgrade_migrates_200000_flows_within_96_mib", many).limit(120).long()])
     .collect()
 }
 
@@ -152,14 +161,12 @@ fn there_and_back(scope: &mut Scope) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn killed(scope: &mut Scope) -> anyhow::Result<()> {
-    const STEPS: [&str; 6] =
-        ["maps_created", "maps_populated", "egress_attached", "ingress_replaced", "flows_copied", "old_layout_retired"];
+fn killed(scope: &mut Scope, steps: &[&'static str]) -> anyhow::Result<()> {
     let served = Served::of(scope)?;
     let node = served.cluster.leader(served.vip)?;
     let load = Load::start(served, 200)?;
     // Kill the agent after each step, alternating the version of the agent that follows.
-    for (step, next) in STEPS.into_iter().zip([Build::NextLayout, Build::Usual].into_iter().cycle()) {
+    for (step, next) in steps.iter().copied().zip([Build::NextLayout, Build::Usual].into_iter().cycle()) {
         served.cluster.replace_agent(&node, Build::NextLayoutKilled(step), &[])?;
         let status = served.cluster.agent(&node)?.wait_end(WAIT_TIMEOUT)?;
         ensure!(!status.success(), "the agent exited successfully instead of aborting");

@@ -19,7 +19,7 @@ pub(crate) enum Suite {
     Lint,
     /// Unit tests of all crates; does not require root
     Unit,
-    /// Saved and random fault schedules in the deterministic cluster simulator; does not require root
+    /// Scripted scenarios and fault schedules in the deterministic cluster simulator; does not require root
     Simulation,
     /// Per-packet datapath tests with BPF_PROG_TEST_RUN
     Packets,
@@ -52,7 +52,7 @@ pub(crate) struct Selection {
     /// Keep all logs, and the lab of a failed case
     #[arg(long)]
     keep: bool,
-    /// Include cases that take several minutes
+    /// Include the slow cases that otherwise run only in the nightly workflow
     #[arg(long)]
     long: bool,
     /// Seed of the random fault schedule. The default is a fixed seed

@@ -52,14 +52,16 @@ pub(super) fn cases() -> Vec<Case> {
         Case::new(Suite::Lab, "migration_from_metallb_and_rollback_keep_service_ips", |scope| {
             migrate(scope, &metallb())
         })
-        .limit(180),
+        .limit(180)
+        .long(),
         Case::new(Suite::Lab, "migration_from_kube_vip_and_rollback_keep_service_ips", |scope| {
             migrate(scope, &kube_vip())
         })
-        .limit(180),
-        Case::new(Suite::Lab, "cilium_gateways_migrate_without_interruption", gateway::migrate).limit(180),
+        .limit(180)
+        .long(),
+        Case::new(Suite::Lab, "cilium_gateways_migrate_without_interruption", gateway::migrate).limit(180).long(),
         Case::new(Suite::Lab, "migration_from_k3s_servicelb_assigns_pool_ips", from_k3s),
-        Case::new(Suite::Lab, "cilium_migration_configures_bgp_before_stopping_old_speaker", cilium_bgp),
+        Case::new(Suite::Lab, "cilium_migration_configures_bgp_before_stopping_old_speaker", cilium_bgp).long(),
         Case::new(Suite::Lab, "metallb_migration_configures_bgp_before_stopping_old_speaker", metallb_bgp),
     ]
 }
