@@ -155,7 +155,7 @@ mod tests {
         /// A change updates a complete checksum and a partial one (a pseudo-header sum) differently, which the datapath
         /// uses to tell them apart. Both formulas are from Linux (`inet_proto_csum_replace_by_diff`).
         #[test]
-        fn update_distinguishes_complete_from_partial_checksum(old: u16, from: u32, to: u32) {
+        fn update_gives_different_results_for_complete_and_offloaded_checksums(old: u16, from: u32, to: u32) {
             let change = ChecksumDelta::word32(from, to);
             prop_assume!(!change.is_none());
             let complete = !fold32(add(change.sum(), !u32::from(old)));
@@ -167,7 +167,7 @@ mod tests {
         }
 
         #[test]
-        fn fold_matches_modulo_arithmetic(sum: u64) {
+        fn checksum_folding_matches_modulo_arithmetic(sum: u64) {
             // Only a sum of zeros is 0, and every other multiple of 0xFFFF is 0xFFFF.
             let expected = if sum == 0 { 0 } else { (sum - 1) % 0xFFFF + 1 };
             prop_assert_eq!(u64::from(fold(sum)), expected);
@@ -204,7 +204,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn word_update_matches_full_recomputation(
+        fn incremental_checksum_for_changed_word_matches_recomputation(
             mut bytes in proptest::collection::vec(any::<u8>(), 20..64),
             at in 0..4_usize,
             new: [u8; 4],
@@ -224,7 +224,7 @@ mod tests {
         }
 
         #[test]
-        fn address_and_port_update_matches_full_recomputation(
+        fn incremental_checksum_for_changed_address_and_port_matches_recomputation(
             mut bytes in proptest::collection::vec(any::<u8>(), 40..64),
             new: [u8; 16],
             ports: [u8; 4],
@@ -252,7 +252,7 @@ mod tests {
         }
 
         #[test]
-        fn ttl_update_matches_full_recomputation(mut header: [u8; 20], ttl in 1..=255_u8) {
+        fn incremental_checksum_for_changed_ttl_matches_recomputation(mut header: [u8; 20], ttl in 1..=255_u8) {
             header[0] = 0x45;
             header[8] = ttl;
             header[10..12].fill(0);

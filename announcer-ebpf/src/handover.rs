@@ -55,7 +55,7 @@ mod tests {
     use super::wire::{decode_first_byte, encode_first_byte};
 
     #[test]
-    fn handover_metadata_round_trips_through_ip_version_field() {
+    fn node_to_node_forwarding_metadata_round_trips_through_ip_version_field() {
         assert_eq!((encode_first_byte(0x45, false, 3), decode_first_byte(0x35)), (0x35, (0x45, false, 3)));
         assert_eq!((encode_first_byte(0x6B, true, 7), decode_first_byte(0xFB)), (0xFB, (0x6B, true, 7)));
         assert_eq!(encode_first_byte(0x45, false, 12), 0x45, "never into the family bit");

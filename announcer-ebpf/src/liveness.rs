@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn datapath_accepts_node_states_from_peers_only_while_agent_is_absent() {
+    fn datapath_accepts_node_health_from_other_nodes_only_while_its_agent_is_down() {
         let after = |flags, state, silence_ms| {
             let mut node = NodeEntry { flags: NODE_HAS_PATH | state, rank: 1, ..NodeEntry::default() };
             apply_state(&message(STATE, flags), &mut node, &Runtime::default(), ticks_of_ms(silence_ms));
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn node_records_when_peer_probe_reports_it_as_not_up() {
+    fn node_records_time_when_probe_shows_that_peer_considers_it_unhealthy() {
         for (kind, flags, expected) in [(PROBE, NOT_UP, 7), (PROBE, 0, 1), (STATE, NOT_UP, 1), (ALIVE, NOT_UP, 1)] {
             let mut not_up_at = 1;
             note_not_up(&message(kind, flags), &mut not_up_at, 7);

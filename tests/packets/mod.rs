@@ -79,7 +79,7 @@ fn every_outcome_has_a_row() -> Result<()> {
 mod tests {
     /// Checks that each row of CASES.md names existing test cases, or explains why there is none.
     #[test]
-    fn cases_md_names_only_existing_cases() {
+    fn coverage_document_lists_only_existing_test_cases() {
         let names: Vec<String> = crate::registry(Default::default()).into_iter().map(|case| case.name).collect();
         let is_there = |name: &str| {
             names

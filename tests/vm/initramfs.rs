@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn archive_follows_newc_layout() {
+    fn initramfs_uses_cpio_newc_format() {
         let mut bytes = Vec::new();
         let mut archive = Archive::new(&mut bytes);
         archive.directory("dev").unwrap();

@@ -76,13 +76,10 @@ pub fn all() -> Vec<Case> {
         }
         // The oldest kernel differs most from the host's.
         if kernel == KERNELS[0] {
-            all.push(case(
-                "sample of packet table rows passes",
-                Box::new(|scope| packet_tables(scope, KERNELS[0], 20)),
-            ));
+            all.push(case("sample of packet tests passes", Box::new(|scope| packet_tables(scope, KERNELS[0], 20))));
         }
         let tables: Body = Box::new(move |scope| packet_tables(scope, kernel, 1));
-        all.push(case("all packet table rows pass", tables).limit(1_200).long());
+        all.push(case("all packet tests pass", tables).limit(1_200).long());
         all.push(case("VM powers off cleanly", Box::new(power_off)));
     }
     all.extend(

@@ -60,7 +60,7 @@ mod tests {
     #[case::leading_text("lab: 12 passed, 0 failed, 1 skipped", None)]
     #[case::wrong_order("0 failed, 12 passed, 1 skipped", None)]
     #[case::truncated("12 passed, 0 failed", None)]
-    fn summary_line_must_match_exact_format(#[case] line: &str, #[case] expected: Option<Tally>) {
+    fn test_summary_line_is_parsed_only_in_exact_format(#[case] line: &str, #[case] expected: Option<Tally>) {
         assert_eq!(Tally::from_summary_line(line), expected);
     }
 

@@ -192,7 +192,7 @@ mod tests {
 
     /// Under a flood of a million SYNs per second, a flow keeps its slot for longer than a LAN round trip.
     #[test]
-    fn half_open_flow_survives_syn_flood_for_one_round_trip() {
+    fn half_open_connection_is_not_evicted_by_syn_flood_within_one_round_trip() {
         let places = HalfOpenPlaces { mask: HALF_OPEN_FLOWS - 1, ..PLACES };
         let mut newer = vec![0_u8; HALF_OPEN_FLOWS as usize];
         let flows_in_10_ms = 10_000;

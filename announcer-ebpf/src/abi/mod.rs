@@ -167,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn elapsed_handles_wraparound_and_slightly_future_timestamps() {
+    fn elapsed_time_handles_wraparound_and_slightly_future_timestamps() {
         assert_eq!(elapsed(1_000, 400), 600);
         assert_eq!(elapsed(5, Ticks::MAX - 4), 10);
         assert_eq!(elapsed(1_000, 1_001), 0);

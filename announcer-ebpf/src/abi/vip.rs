@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn node_does_not_announce_vip_for_ten_seconds_after_peer_takeover() {
+    fn node_does_not_announce_vip_for_ten_seconds_after_another_node_takes_over() {
         for then in [0, 63, 1_000, Ticks::MAX - 5] {
             let flags = VipEntry::yield_at(VIP_KERNEL_PATH | 0xABCD_0000, then);
             assert_eq!(flags & 0xFFFF, VIP_KERNEL_PATH | VIP_YIELDED);

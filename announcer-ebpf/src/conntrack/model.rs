@@ -239,7 +239,7 @@ fn may_take_fast_path(flow: &Flow, segment: Segment) -> bool {
 }
 
 #[test]
-fn fast_path_misses_no_flow_state_change_for_client_packets() {
+fn client_packet_takes_fast_path_only_if_flow_state_would_not_change() {
     check(|step @ &Step { before, .. }| {
         let Event::Request { segment, .. } = step.event else { return None };
         (may_take_fast_path(&before, segment) && is_steady_for_request(&before.entry, NOW))
@@ -248,7 +248,7 @@ fn fast_path_misses_no_flow_state_change_for_client_packets() {
 }
 
 #[test]
-fn fast_path_misses_no_flow_state_change_for_pod_replies() {
+fn pod_reply_takes_fast_path_only_if_flow_state_would_not_change() {
     check(|step @ &Step { before, .. }| {
         let Event::Reply { segment, .. } = step.event else { return None };
         let mut skipped = before.entry;
@@ -259,7 +259,7 @@ fn fast_path_misses_no_flow_state_change_for_pod_replies() {
 }
 
 #[test]
-fn slow_path_misses_no_flow_state_change() {
+fn slow_path_skips_flow_update_only_if_state_would_not_change() {
     check(|step @ &Step { before: Flow { entry, table, is_tcp }, .. }| {
         let needs_update = match step.event {
             Event::Request { segment, .. } => request_needs_update(&entry, table, segment, NOW),

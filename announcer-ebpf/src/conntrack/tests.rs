@@ -23,7 +23,7 @@ fn flow_idle_timeout_depends_on_protocol_and_connection_state() {
 }
 
 #[test]
-fn udp_flow_that_another_node_may_own_skips_fast_path() {
+fn udp_flow_avoids_fast_path_while_another_node_may_also_have_it() {
     let mut entry =
         open(Segment::DATAGRAM, NewFlow { has_affinity: true, is_provisional: true, may_be_direct: false }, 0);
     assert_eq!(on_request(&mut entry, Table::HalfOpen, Segment::DATAGRAM, 1), Update::Establishes);

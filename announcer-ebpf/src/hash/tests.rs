@@ -122,7 +122,7 @@ proptest! {
     }
 
     #[test]
-    fn different_keys_produce_different_hashes(key: [u64; 4], other: [u64; 4], client: u32, from: u16) {
+    fn different_hash_keys_produce_different_flow_hashes(key: [u64; 4], other: [u64; 4], client: u32, from: u16) {
         // Keys that differ only in the bit that the hash forces to 1 are equivalent. That is rare.
         prop_assume!(key != other && key.map(|k| k | 1)[1..] != other.map(|k| k | 1)[1..]);
         let flows = (0..64_u16).map(|n| flow(v4(client), v4(VIP), from ^ n, 80, 6));

@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn unsupported_hardware_protocol_or_operation_is_rejected() {
+    fn arp_with_unsupported_hardware_type_protocol_or_operation_is_rejected() {
         for (at, value) in [(1, 6), (2, 0x86), (4, 8), (5, 16), (7, 3), (6, 1)] {
             let mut bytes = REQUEST_BYTES;
             bytes[at] = value;

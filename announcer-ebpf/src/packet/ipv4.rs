@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn parses_plain_header() {
+    fn parses_ipv4_header_without_options() {
         let header = parsed(packet()).unwrap();
         assert_eq!(
             (header.header_len, header.total_len, header.fragment, header.protocol),
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_version_or_invalid_lengths_are_rejected() {
+    fn ipv4_header_with_wrong_version_or_invalid_lengths_is_rejected() {
         for (at, value) in [(0, 0x44), (0, 0x60), (0, 0x35), (0, 0x55), (3, 19)] {
             let mut bytes = packet();
             bytes[at] = value;
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn restoring_ip_version_yields_valid_checksum_even_after_segmentation() {
+    fn ipv4_checksum_is_valid_after_forwarding_metadata_is_removed_from_header() {
         for made_over_mark in [false, true] {
             let mut bytes = packet();
             bytes[0] = 0x25;
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn restoring_ip_version_does_not_repair_invalid_checksum() {
+    fn removing_forwarding_metadata_does_not_repair_corrupt_ipv4_checksum() {
         let mut bytes = packet();
         (bytes[0], bytes[10]) = (0x25, bytes[10] ^ 0x10);
         // SAFETY: the buffer has 20 bytes.
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn written_header_round_trips_with_valid_checksum() {
+    fn ipv4_header_round_trips_with_valid_checksum() {
         let mut bytes = [0xFF; 20];
         let (from, to) = (u32::from_ne_bytes([192, 168, 1, 7]), u32::from_ne_bytes([10, 25, 150, 222]));
         // SAFETY: the buffer has 20 bytes.

@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn parses_plain_header() {
+    fn parses_ipv6_header_without_extensions() {
         let header = parsed(packet(TCP, &[], 20)).unwrap();
         assert_eq!(
             (header.header_len, header.total_len, header.protocol, header.fragment),
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn written_header_round_trips_with_swapped_addresses() {
+    fn ipv6_header_round_trips_with_swapped_addresses() {
         let (from, to) = (Addr { high: 1, low: 2 }, Addr { high: 3, low: 4 });
         let mut bytes = vec![0xFF; 60];
         let ip = Buffer::new(&mut bytes);

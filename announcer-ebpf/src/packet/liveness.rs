@@ -136,7 +136,7 @@ mod tests {
     const B: Mac = Mac::new([2, 0, 0, 0, 0, 2]);
 
     #[test]
-    fn liveness_message_round_trips_and_is_distinguishable_from_handover_packet() {
+    fn liveness_message_round_trips_and_is_not_mistaken_for_forwarded_packet() {
         let message =
             LivenessMessage { kind: TAKEOVER, silence: 7, nonce: 8, vip: Addr { high: 9, low: 10 }, term: 11 };
         let mut bytes = [0xFF; LEN];
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn authentication_tag_of_routed_node_state_message_ignores_mac_addresses() {
+    fn authentication_tag_of_routed_health_message_excludes_mac_addresses() {
         let state = LivenessMessage { kind: STATE, silence: NOT_UP, nonce: 8, vip: Addr { high: 9, low: 10 }, term: 7 };
         assert!(is_liveness_message(state.kind) && state.is_not_up());
         assert_eq!(state.tag(KEY, A, B), state.tag(KEY, B, A));

@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn advertisement_has_target_mac_and_valid_checksum() {
+    fn neighbor_advertisement_has_target_mac_and_valid_checksum() {
         let mac = Mac::new([2, 0, 0, 0, 0, 9]);
         let target = Addr::from("2001:db8::222".parse::<Ipv6Addr>().unwrap());
         for (from, to, flags) in [("fe80::7", "fe80::7", 0x60), ("::", "ff02::1", 0x20)] {

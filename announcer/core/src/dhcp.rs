@@ -379,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn lease_is_renewed_at_t1_and_released_when_unused() {
+    fn dhcp_lease_is_renewed_at_t1_and_released_when_unused() {
         let mut clients = bound();
         assert_eq!((clients.next(), clients.is_waiting()), (Some(at(50)), false));
         let renewal = due(&mut clients, at(50));
@@ -418,7 +418,7 @@ mod tests {
     }
 
     #[test]
-    fn new_allocator_renews_existing_lease() {
+    fn dhcp_lease_is_renewed_by_new_allocator_after_failover() {
         let answer = bound().answers().into_values().next().unwrap();
         let mut clients = DhcpClients::default();
         clients.set(vec![DhcpLeaseRequest { held: answer.lease, ..desired() }], at(10));

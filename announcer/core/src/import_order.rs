@@ -77,7 +77,7 @@ fn top_level_modules_have_no_import_cycles() {
 }
 
 #[test]
-fn finds_plain_grouped_and_inline_imports() {
+fn import_check_finds_plain_grouped_and_inline_imports() {
     let code = "use crate::a::b; use crate::{c, d::{e, f}, g::h}; fn i() { crate::j::k(l, m) }";
     assert_eq!(imports(code, "crate::"), ["a", "c", "d", "g", "j"].into());
 }

@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn new_vip_gets_initial_burst_then_periodic_refresh() {
+    fn new_vip_gets_burst_of_gratuitous_arps_then_periodic_refresh() {
         let mut schedule = Schedule::default();
         schedule.set(on_eth0(&[1], 1), Duration::ZERO);
         let times = times(&mut schedule, Duration::from_secs(130));
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn missed_announcements_are_coalesced() {
+    fn overdue_gratuitous_arps_are_coalesced() {
         let mut schedule = Schedule::default();
         schedule.set(on_eth0(&[1], 1), Duration::ZERO);
         assert_eq!(schedule.due(Duration::from_millis(1500)).len(), 1);

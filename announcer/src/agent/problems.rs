@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn problem_persists_until_cleared_for_its_object() {
+    fn reported_problem_persists_until_it_is_cleared_for_same_object() {
         let [eth0, eth1] = ["eth0", "eth1"].map(|name| ObjectKind::Interface.named(name));
         let mut problems = Problems::new("n1");
         problems.set(ProblemKind::MapUpdateFailed, Some("map SLOTS is full"));

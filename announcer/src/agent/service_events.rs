@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn forwarding_path_change_emits_one_event() {
+    fn switch_between_ebpf_and_kube_proxy_forwarding_emits_one_event() {
         let mut state = ClusterState::new("n1");
         state.services.insert(name(), Service::default());
         let mut paths = ServicePaths::default();
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn service_takes_kernel_path_only_if_all_ports_do() {
+    fn service_is_reported_as_forwarded_by_kube_proxy_only_if_all_ports_are() {
         let kind = |ports: &[Option<KernelPath>]| {
             let PathStatus { kind, why, .. } = path(ports);
             (kind, why.is_empty())

@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn codec_discards_update_messages_received_byte_by_byte() {
+    fn bgp_decoder_discards_updates_even_if_received_byte_by_byte() {
         let mut codec = Codec::new();
         let mut buffer = BytesMut::new();
         let mut seen = Vec::new();
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn rejects_invalid_marker_and_length() {
+    fn bgp_header_with_invalid_marker_or_length_is_rejected() {
         let mut buffer = BytesMut::from(&b"HTTP/1.1 400 Bad Request\r\n"[..]);
         assert!(matches!(Codec::new().decode(&mut buffer), Err(CodecError::NotBgp)));
         for len in [18_u16, 4_097] {

@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn documented_commands_parse() {
+    fn commands_in_documentation_are_accepted_by_cli_parser() {
         let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
         let mut tried = 0;
         let directories = ["docs", "docs/getting-started", "docs/concepts", "docs/guides"];

@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn node_filter_adds_forwarded_column() {
+    fn top_for_single_node_adds_forwarded_bytes_column() {
         insta::assert_snapshot!(shown(&["--node", "n1", "--sort", "address"], true).unwrap(), @r"
         VIP        LEADER  BYTES FORWARDED/S  BYTES IN/S  BYTES OUT/S  DROPPED/S  SERVICES
         10.0.10.1  n1      448                999         60           0          shop/web-1

@@ -115,7 +115,11 @@ fn missing_kubeconfig_error_includes_path() {
 #[case::mark_used_by_kube_proxy("reply-mark: 0x4000", "kube-proxy", "line 1")]
 #[case::bad_port("peer-port: 70000", "65535", "line 1")]
 #[case::not_a_map("- a\n- b", "", "line 1")]
-fn invalid_file_is_rejected_with_line_and_hint(#[case] text: &str, #[case] says: &str, #[case] place: &str) {
+fn invalid_config_file_is_rejected_with_line_number_and_hint(
+    #[case] text: &str,
+    #[case] says: &str,
+    #[case] place: &str,
+) {
     let error = FileSettings::parse(text).unwrap_err();
     assert!(error.contains(says), "{error}");
     assert!(error.contains(place), "{error}");

@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn late_wakeups_do_not_shorten_probe_intervals() {
+    fn late_timer_does_not_shorten_interval_between_conflict_probes() {
         assert_eq!(times(0), (vec![0, 70, 140], 210));
         assert_eq!(times(100), (vec![100, 270, 440], 610));
     }

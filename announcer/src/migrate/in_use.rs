@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn aligned_range_is_written_as_cidr() {
+    fn ip_range_that_matches_prefix_is_written_as_cidr() {
         let written = |first: &str, last: &str| {
             let [first, last]: [IpAddr; 2] = [first, last].map(|text| text.parse().unwrap());
             let ranges = [(number(first), number(last))].into_iter().collect();

@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn only_foreign_postrouting_nat_chains_count_as_masquerading() {
+    fn only_postrouting_nat_chains_of_other_software_count_as_masquerading() {
         let after = InetHookNumber::PostRouting;
         let (ip, inet) = (NetfilterProtoFamily::IPv4, NetfilterProtoFamily::Inet);
         assert!(others_masquerade(&[others(ip, "nat", "nat", after)]));

@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn liveness_passes_after_recent_loop_iteration() {
+    fn liveness_check_passes_if_event_loop_ran_recently() {
         let health = Health::default();
         health.record_turn();
         assert_eq!(health.alive(), Ok(()));

@@ -37,32 +37,32 @@ fn table<const N: usize>(header: [&str; N], rows: impl IntoIterator<Item = [Stri
 }
 
 #[test]
-fn crd_page_is_current() {
+fn crd_reference_page_is_up_to_date() {
     assert_current("crds.md", "Custom resources", &crds::page());
 }
 
 #[test]
-fn annotation_page_is_current() {
+fn annotation_reference_page_is_up_to_date() {
     assert_current("annotations.md", "Annotations", &doc_comments::annotations());
 }
 
 #[test]
-fn flag_page_is_current() {
+fn flag_reference_page_is_up_to_date() {
     assert_current("flags.md", "Agent flags", &commands::flags_page());
 }
 
 #[test]
-fn cli_page_is_current() {
+fn cli_reference_page_is_up_to_date() {
     assert_current("cli.md", "Command line", &commands::cli_page());
 }
 
 #[test]
-fn metric_page_is_current() {
+fn metric_reference_page_is_up_to_date() {
     assert_current("metrics.md", "Metrics", &metrics::page());
 }
 
 #[test]
-fn reason_page_is_current() {
+fn reason_reference_page_is_up_to_date() {
     let rows = StatusReason::ALL.iter().map(|reason| [format!("`{}`", reason.name()), reason.meaning().to_owned()]);
     let intro =
         "The `reason` of an Event or a [condition](conditions.md). Scripts can rely on reasons; messages may change.";

@@ -115,7 +115,7 @@ fn lost(frames: &Frames) -> Vec<Row> {
             .ingress(frames.asked.clone(), answered(frames.answered, frames.answer.clone()))
     };
     vec![
-        Row::new("leader with unresponsive agent stops announcing VIP for 10 s after peer announces it", |rig| {
+        Row::new("leader whose agent is down stops announcing VIP for 10 s after another node announces it", |rig| {
             silent_for(rig, 26, NONE)
         })
         .ingress(frames.asked.clone(), answered(frames.answered, frames.answer.clone()))

@@ -44,7 +44,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
         Row::new("new flow is passed to the stack after datapath hold time expires", here)
             .then("the agent is silent", silent)
             .ingress(syn.clone(), pass(Expired)),
-        Row::new("datapath sets expired flag and stops forwarding when its hold time expires", leader)
+        Row::new("datapath stops forwarding when agent has been down longer than hold time", leader)
             .then("the agent is silent", silent)
             .ingress(ping(lan), pass(Expired))
             .then("the flag is set", |rig| {
@@ -52,14 +52,14 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
                 Ok(())
             })
             .ingress(data.clone(), pass(Expired)),
-        Row::new("datapath passes all traffic to the stack until agent starts its hold timer", leader)
+        Row::new("datapath passes all traffic to the stack until agent enables forwarding", leader)
             .then("deadline 0", |rig| {
                 let runtime = rig.read_runtime()?;
                 rig.runtime(Runtime { deadline: 0, ..runtime })
             })
             .ingress(ping(lan), pass(Expired))
             .ingress(syn.clone(), pass(Expired)),
-        Row::new("datapath resumes forwarding when agent restarts its expired hold timer", here)
+        Row::new("datapath resumes forwarding when agent returns after hold time expired", here)
             .then("the agent is silent", silent)
             .ingress(ping(lan), pass(Expired))
             .ingress(syn.clone(), pass(Expired))

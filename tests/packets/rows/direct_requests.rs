@@ -198,7 +198,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
     let (usual, old) =
         (syn.clone().source(lan.stranger, CLIENT_PORT), segment.clone().destination(lan.stranger, CLIENT_PORT));
     rows.extend([
-        Row::new("pod's ACK on stale connection is source-NATed to VIP", with_node_port)
+        Row::new("pod's ACK for earlier connection from same client port is source-NATed to VIP", with_node_port)
             .ingress(usual.clone(), delivered(DeliveredNew, lan.at_pod(usual, 0)))
             .egress(old.clone(), of_vip(&old)),
         connected("spoofed SYN does not change source port of half-closed connection")
@@ -207,7 +207,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             .egress(segment.clone(), of_vip(&segment))
             .ingress(syn.clone(), known(&syn))
             .ingress(data.clone(), known(&data)),
-        Row::new("reply is source-NATed to VIP on connection picked up mid-stream", with_node_port)
+        Row::new("reply is source-NATed to VIP even if node missed TCP handshake", with_node_port)
             .ingress(data.clone(), delivered(DeliveredUnknown, lan.at_pod(data.clone(), 0)))
             .egress(far_ahead.clone(), of_vip(&far_ahead)),
         Row::new("retransmitted SYN is remapped to new source port after each port collision", with_node_port).then(

@@ -62,7 +62,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
     later.truncate(tcp.ip_len() + 16);
     let foreign = tcp.clone().source(lan.nodes[0], PORT).quoted(64);
     let mut rows = vec![
-        Row::new("ICMP error is forwarded to backend node of quoted flow", on_node_one)
+        Row::new("ICMP error is forwarded to backend node of flow that caused it", on_node_one)
             .ingress(error.clone(), forwarded(to_one(error.clone()))),
         known(lan, "ICMP error quoting 8 bytes of L4 header is delivered to pod").every_kind(lan, &[8]),
         known(lan, "ICMP error quoting full L4 header is delivered to pod").every_kind(lan, &[20, 500]),

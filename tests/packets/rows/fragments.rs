@@ -57,7 +57,7 @@ fn following(lan: &'static Lan) -> Vec<Row> {
             .ingress(middle.clone(), forwarded(to_one(middle)))
             .then("half a minute later", |rig| rig.age_fragments(31_000))
             .ingress(last.clone(), dropped(DropFragment)),
-        Row::new("all fragments of new flow are handed over to same node", |rig| {
+        Row::new("all fragments of new flow are redirected to same backend node", |rig| {
             rig.pods()?;
             rig.services(with_list(&[2], TableRef::default())?)
         })
@@ -69,13 +69,13 @@ fn following(lan: &'static Lan) -> Vec<Row> {
             by_leader(&last).handed(0x88b5, 1).hop(NODE_MACS[2], OWN),
             handed(HandoverNewFlow, on_to_two(&last, 0x88b6)),
         ),
-        Row::new("all fragments of unknown flow are handed over to same node", |rig| {
+        Row::new("all fragments of unknown flow are redirected to same backend node", |rig| {
             rig.pods()?;
             rig.services(with_list(&[0, 2], one(1))?)
         })
         .ingress(by_leader(&first), handed(HandoverForwarded, on_to_two(&first, 0x88b5)))
         .ingress(by_leader(&last), handed(HandoverForwarded, on_to_two(&last, 0x88b5))),
-        Row::new("handed-over fragments are delivered to same pod as first fragment", here)
+        Row::new("fragments redirected by another node reach same pod as first fragment", here)
             .ingress(by_leader(&first).handed(0x88b6, 1), delivered(DeliveredNew, at_pod(&first)))
             .ingress(by_leader(&last).handed(0x88b6, 1), delivered(DeliveredFragment, at_pod(&last))),
         Row::new("non-first fragment to VIP served by kube-proxy is passed to the stack", |rig| {

@@ -96,12 +96,12 @@ fn walking(lan: &'static Lan) -> Vec<Row> {
             .then("list 0 2", list([0, 2]))
             .ingress(data(), sent(HandoverForwarded, on_to(data(), 2, HANDED, FIRST_SWEEP)))
             .ingress(udp(), sent(HandoverForwarded, on_to(udp(), 2, HANDED, FIRST_SWEEP))),
-        Row::new("flow lookup across nodes starts at lowest-ranked backend node", Rig::pods)
+        Row::new("flow lookup across nodes starts at first backend node in cluster-wide order", Rig::pods)
             .then("list 0 2 1", list([0, 2, 1]))
             .ingress(data(), sent(HandoverForwarded, on_to(data(), 1, HANDED, FIRST_SWEEP)))
             .then("this node is not an owner", list([2, 1]))
             .ingress(data(), sent(HandoverForwarded, on_to(data(), 1, HANDED, FIRST_SWEEP))),
-        Row::new("flow lookup across nodes proceeds in ascending node rank", Rig::pods)
+        Row::new("flow lookup across nodes visits backend nodes in cluster-wide order", Rig::pods)
             .then("list 2 0 1", list([2, 0, 1]))
             .ingress(
                 handed(data(), 1, HANDED, FIRST_SWEEP),
@@ -111,7 +111,7 @@ fn walking(lan: &'static Lan) -> Vec<Row> {
                 handed(data(), 1, HANDED, SECOND_SWEEP),
                 sent(HandoverForwarded, on_to(data(), 2, HANDED, SECOND_SWEEP)),
             ),
-        Row::new("second pass of flow lookup restarts at lowest-ranked node", Rig::pods)
+        Row::new("second round of flow lookup across nodes restarts at first node", Rig::pods)
             .then("list 0 1 2 1 2", list([0, 1, 2, 1, 2]))
             .ingress(
                 handed(data(), 2, HANDED, FIRST_SWEEP),
@@ -126,7 +126,7 @@ fn walking(lan: &'static Lan) -> Vec<Row> {
         Row::new("flow lookup reaches backend node in oldest of 17 Maglev tables", Rig::pods)
             .then("node 2 is only in the oldest", list([0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 2]))
             .ingress(data(), sent(HandoverForwarded, on_to(data(), 2, HANDED, FIRST_SWEEP))),
-        Row::new("Maglev table replaced an hour ago is still used for TCP and UDP handover", Rig::pods)
+        Row::new("Maglev table replaced an hour ago is still used to find TCP and UDP flows", Rig::pods)
             .then("superseded an hour ago", |rig| {
                 let mut entry = with_list(&[0, 2], one(1))?;
                 entry.earlier[0] = EarlierTable { table: one(2), superseded: ago(3_600_000)? };
@@ -150,13 +150,13 @@ fn walking(lan: &'static Lan) -> Vec<Row> {
             .ingress(reset.clone(), delivered(DeliveredKnown, lan.at_pod(reset, 0)))
             .ingress(acknowledging(70_001), delivered(DeliveredKnown, lan.at_pod(acknowledging(70_001), 0)))
             .ingress(acknowledging(9_000_000), delivered(DeliveredKnown, lan.at_pod(acknowledging(9_000_000), 0))),
-        Row::new("spoofed handover does not steal connection from previous backend node", Rig::pods)
-            .then("list 0 2", list([0, 2]))
-            .ingress(spoofed.clone().handed(NEW_FLOW, 0), delivered(DeliveredUnknown, lan.at_pod(spoofed, 0)))
-            .ingress(
-                acknowledging(70_001),
-                sent(HandoverForwarded, on_to(acknowledging(70_001), 2, HANDED, FIRST_SWEEP)),
-            ),
+        Row::new(
+            "spoofed segment redirected by another node does not steal connection from previous backend node",
+            Rig::pods,
+        )
+        .then("list 0 2", list([0, 2]))
+        .ingress(spoofed.clone().handed(NEW_FLOW, 0), delivered(DeliveredUnknown, lan.at_pod(spoofed, 0)))
+        .ingress(acknowledging(70_001), sent(HandoverForwarded, on_to(acknowledging(70_001), 2, HANDED, FIRST_SWEEP))),
         Row::new("unknown TCP segment is not reset while upgrade copies flow table", Rig::pods)
             .then("list 0 2", list([0, 2]))
             .then("copying", |rig| rig.policy(POLICY_COPYING))
@@ -176,7 +176,7 @@ fn ending(lan: &'static Lan) -> Vec<Row> {
         Row::new("TCP segment that no node recognizes is delivered to pod selected by hash", Rig::pods)
             .then("list 0 1", list([0, 1]))
             .ingress(handed(data(), 1, HANDED, SECOND_SWEEP), at_end(data(), 1)),
-        Row::new("last node in handover chain creates flow for unknown TCP segment once pod replies", Rig::pods)
+        Row::new("last node in flow lookup creates flow for unknown TCP segment once pod replies", Rig::pods)
             .then("list 0 1", list([0, 1]))
             .ingress(handed(data(), 1, HANDED, SECOND_SWEEP), at_end(data(), 1))
             .then("the pod answers", |rig| {
@@ -184,22 +184,22 @@ fn ending(lan: &'static Lan) -> Vec<Row> {
                 rig.run(Hook::Egress, &reply.flags(|tcp| tcp.sequence_number = ACKNOWLEDGED).bytes()).map(drop)
             })
             .ingress(data(), delivered(DeliveredKnown, lan.at_pod(data(), 0))),
-        Row::new("last node in handover chain drops unknown TCP segment for 3 s after Maglev table change", Rig::pods)
+        Row::new("last node in flow lookup drops unknown TCP segment for 3 s after Maglev table change", Rig::pods)
             .then("changed a second ago", |rig| {
                 rig.services(ServiceEntry { table_added: ago(1_000)?, ..with_list(&[0, 1], one(1))? })
             })
             .ingress(handed(data(), 1, HANDED, SECOND_SWEEP), dropped(DropSearchIncomplete)),
-        Row::new("last node in handover chain sends unknown flow to current backend node", Rig::pods)
+        Row::new("last node in flow lookup sends unknown flow to current backend node", Rig::pods)
             .then("list 1 0", list([1, 0]))
             .ingress(handed(udp(), 1, HANDED, FIRST_SWEEP), sent(HandoverNewFlow, on_to(udp(), 1, NEW_FLOW, 0)))
             .ingress(handed(data(), 1, HANDED, SECOND_SWEEP), sent(HandoverNewFlow, on_to(data(), 1, NEW_FLOW, 0))),
-        Row::new("current backend node accepts unknown UDP flow at end of handover chain", Rig::pods)
+        Row::new("current backend node accepts UDP flow that no other node recognizes", Rig::pods)
             .then("list 0 1", list([0, 1]))
             .ingress(
                 handed(udp(), 1, HANDED, FIRST_SWEEP),
                 delivered(DeliveredNew, lan.at_pod(udp().hop(NODE_MACS[1], OWN), 0)),
             ),
-        Row::new("last node in handover chain drops unknown TCP segment if it has no endpoint", Rig::pods)
+        Row::new("last node in flow lookup drops unknown TCP segment if it has no endpoint", Rig::pods)
             .then("list 0 1, no pod here", |rig| rig.services(with_list(&[0, 1], TableRef::default())?))
             .ingress(handed(data(), 1, HANDED, SECOND_SWEEP), dropped(DropNoBackend)),
     ]
@@ -224,7 +224,7 @@ fn arriving(lan: &'static Lan) -> Vec<Row> {
                 cut_up(&handed(data(), 2, HANDED, SECOND_SWEEP)),
                 delivered(DeliveredKnown, lan.at_pod(from(data()), 0)),
             ),
-        Row::new("TCP SYN or UDP packet handed over as new flow is delivered", Rig::pods)
+        Row::new("new TCP or UDP flow redirected by another node is delivered to pod", Rig::pods)
             .then("list 2 0", list([2, 0]))
             .ingress(handed(syn(lan), 2, NEW_FLOW, 0), delivered(DeliveredNew, lan.at_pod(from(syn(lan)), 0)))
             .ingress(handed(udp(), 2, NEW_FLOW, 0), delivered(DeliveredNew, lan.at_pod(from(udp()), 0)))
@@ -254,7 +254,7 @@ fn leading(lan: &'static Lan) -> Vec<Row> {
     let data = || data(lan);
     let client = || data().hop(CLIENT_MAC, OWN);
     vec![
-        Row::new("leader forwards its own unknown flow to previous backend node", Rig::pods)
+        Row::new("leader that is current backend node forwards unknown flow to previous one", Rig::pods)
             .then("list 0 1", list([0, 1]))
             .ingress(client(), sent(HandoverForwarded, on_to(client(), 1, HANDED, FIRST_SWEEP))),
         Row::new("leader that is a previous backend node forwards to current backend node first", Rig::pods)
@@ -290,7 +290,7 @@ fn refusing(lan: &'static Lan) -> Vec<Row> {
             .then("list 0", list([0]))
             .then("peer 2 is known on another link only", |rig| rig.move_peer(2))
             .ingress(handed(data(), 2, HANDED, SECOND_SWEEP), dropped(DropUntrustedHandover)),
-        Row::new("packet handed over for unknown Service is returned to sender once", |rig| {
+        Row::new("redirected packet for unknown Service is returned to sending node only once", |rig| {
             rig.pods()?;
             rig.vip(rig.lan.other_vip, OTHER_VIP_INDEX, true, 0)?;
             rig.service(service_key(rig.lan.vip, PORT + 1, TCP), with_list(&[0], one(1))?)?;
@@ -303,7 +303,7 @@ fn refusing(lan: &'static Lan) -> Vec<Row> {
         .ingress(handed(data(), 2, HANDED, RETURNED), dropped_uncounted(DropUnknownService))
         .ingress(handed(data(), 2, HANDED, LAST_RESORT), dropped_uncounted(DropUnknownService))
         .ingress(elsewhere(lan.stranger).handed(NEW_FLOW, 0), dropped_uncounted(DropUnknownService)),
-        Row::new("packet returned by peer is handed over to next backend node", Rig::pods)
+        Row::new("packet returned by node that does not know its Service goes to next backend node", Rig::pods)
             .then("list 0 1 2", list([0, 1, 2]))
             .ingress(handed(data(), 1, HANDED, RETURNED), sent(HandoverForwarded, on_to(data(), 2, HANDED, INCOMPLETE)))
             .ingress(handed(data(), 2, HANDED, RETURNED | SECOND_SWEEP), dropped(DropSearchIncomplete)),

@@ -188,10 +188,10 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
     };
     let state = |key, flags| flagged(key, STATE, flags, lan.nodes[2].into());
     let mut rows = vec![
-        Row::new("node drops unknown TCP segments after peer reports it as not up", serving)
+        Row::new("node drops TCP segments of unknown flows after peer considered it unhealthy", serving)
             .ingress(flagged(0, PROBE, NOT_UP, Addr::default()), judged(ProbeAnswered, right::<0, ALIVE, 0>))
             .ingress(Packet::tcp(lan.via_leader(), lan.to()), dropped(DropSearchIncomplete)),
-        Row::new("authenticated node state from peer applies only while agent is absent", keyed)
+        Row::new("datapath accepts node health updates from peers only while its agent is down", keyed)
             .ingress(state(0, NOT_UP), dropped_uncounted(StateReceived))
             .then("the agent's state is kept", node_two_has(NODE_UP))
             .then("the agent is absent", agent_absent)

@@ -142,10 +142,10 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             rig.vip(rig.lan.vip, VIP_INDEX, true, VIP_KERNEL_PATH)
         })
         .ingress(syn, pass(announcer_ebpf::abi::Outcome::KernelPath)),
-        Row::new("node without endpoints rejects handed-over packet via the sending node", empty)
+        Row::new("node without endpoints sends rejection back through node that redirected packet", empty)
             .ingress(searched(&segment), refused(RejectedReset, to_sender(reset(&segment, 80))))
             .ingress(searched(&query), refused(RejectedUnreachable, to_sender(unreachable(lan, &query, true).bytes()))),
-        Row::new("new-flow handover to Service without endpoints is dropped, not rejected", empty)
+        Row::new("new flow redirected by another node is dropped, not rejected, if Service has no endpoints", empty)
             .ingress(to_service.hop(NODE_MACS[1], OWN).handed(0x88b6, 1), dropped(DropNoBackend)),
     ]
 }

@@ -108,10 +108,13 @@ fn segments(lan: &'static Lan) -> Vec<Row> {
             .ingress(data(), dropped(DropSearchIncomplete))
             .then("the primary is Down", state(2, DOWN))
             .ingress(data(), unknown()),
-        Row::new("unknown TCP segment is dropped if flow lookup skipped a node", table(0, &[0, 1, 2], false))
-            .ingress(handed(data(), 1, HANDED, INCOMPLETE), searches(data(), 2, SECOND_SWEEP | INCOMPLETE))
-            .ingress(handed(data(), 2, HANDED, SECOND_SWEEP | INCOMPLETE), dropped(DropSearchIncomplete)),
-        Row::new("node suspected by sender delivers only TCP segments of known flows", Rig::pods)
+        Row::new(
+            "TCP segment of unknown flow is dropped if flow lookup could not query every node",
+            table(0, &[0, 1, 2], false),
+        )
+        .ingress(handed(data(), 1, HANDED, INCOMPLETE), searches(data(), 2, SECOND_SWEEP | INCOMPLETE))
+        .ingress(handed(data(), 2, HANDED, SECOND_SWEEP | INCOMPLETE), dropped(DropSearchIncomplete)),
+        Row::new("node that sender considers unresponsive delivers only TCP segments of known flows", Rig::pods)
             .then("list 0", list([0]))
             .ingress(handed(data(), 1, HANDED, LAST_RESORT), dropped(DropSearchIncomplete))
             .ingress(syn(), delivered(DeliveredNew, lan.at_pod(syn(), 0)))

@@ -138,7 +138,7 @@ fn unreachable(lan: &'static Lan) -> Vec<Row> {
             rig.services(ServiceEntry { newest: TableRef::default(), ..listed })
         })
         .ingress(data.clone(), forwarded(to_one(data.clone()))),
-        Row::new("packets are still forwarded when only backend node is suspected", |rig| {
+        Row::new("packets are still forwarded to sole backend node while it is unresponsive", |rig| {
             on_node_one(rig)?;
             rig.node(1, NODE_HAS_PATH)
         })

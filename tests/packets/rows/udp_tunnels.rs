@@ -166,7 +166,7 @@ pub(super) fn replies(lan: &'static Lan) -> Vec<Row> {
         })
         .ingress(request.clone(), delivered(DeliveredKnown, lan.at_pod(request, 0)))
         .egress(reply, replied(by_vip)),
-        Row::new("XDP defers reply from UDP tunnel to tc", |rig| {
+        Row::new("XDP passes reply received through UDP tunnel to tc program", |rig| {
             rig.led()?;
             walled(rig)
         })

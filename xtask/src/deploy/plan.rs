@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn every_component_has_a_directory() {
+    fn every_kustomize_component_has_a_directory() {
         let directory = Workspace::find().root().join("deploy/components");
         for component in Component::value_variants() {
             assert!(directory.join(name(component)).is_dir(), "{component:?}");

@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn find_searches_recursively_for_exact_name() {
+    fn file_search_is_recursive_and_matches_exact_name() {
         let dir = std::env::temp_dir().join(format!("announcer-ready-{}", std::process::id()));
         fs::create_dir_all(dir.join("controller-tools/bin")).unwrap();
         for name in ["kubectl-convert", "controller-tools/bin/kubectl"] {

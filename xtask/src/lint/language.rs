@@ -115,7 +115,10 @@ mod tests {
     #[case::sentence_start("} else {\n// Else it fails.", &[(2, "else")])]
     #[case::part_of_word("recommend a warehouse", &[])]
     #[case::across_punctuation("Install Go. On Debian, use apt.", &[])]
-    fn finds_whole_phrases_with_line_numbers(#[case] text: &str, #[case] expected: &[(usize, &str)]) {
+    fn banned_phrase_check_matches_whole_words_and_reports_line_numbers(
+        #[case] text: &str,
+        #[case] expected: &[(usize, &str)],
+    ) {
         let found: Vec<_> = find(text).iter().map(|hit| (hit.line, hit.phrase)).collect();
         assert_eq!(found, expected);
     }

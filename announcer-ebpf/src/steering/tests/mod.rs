@@ -70,7 +70,7 @@ fn service_without_endpoints_rejects_new_flows_but_keeps_existing_ones() {
 }
 
 #[test]
-fn unknown_tcp_segment_visits_every_possible_backend_node_before_delivery() {
+fn tcp_segment_of_unknown_flow_is_looked_up_on_every_possible_backend_node() {
     let cluster = Cluster::new(&[&[0, 1], &[3, 4], &[2]]);
     assert_eq!(cluster.send(ENTRY, Segment), (vec![0, 2, 3, 0, 4, 3, 1, 0], Accepted(0)));
     assert_eq!(cluster.send(ENTRY, IcmpError), (vec![0, 2, 3, 0, 4, 3, 1], Dropped(DropIcmp)));
@@ -83,7 +83,7 @@ fn connection_on_fallback_node_is_found_with_one_extra_hop() {
 }
 
 #[test]
-fn flow_reaches_backend_node_that_ingress_node_wrongly_suspects() {
+fn flow_reaches_its_backend_node_even_if_wrongly_suspected_of_failure() {
     let cluster = Cluster::new(&[&[0, 1, 2]]).with_node(0, holds_flow).with_node(5, |entry| entry.view[0] = SUSPECT);
     for kind in [Segment, Datagram] {
         assert_eq!(cluster.send(ENTRY, kind), (vec![1, 0], Found(0)));
@@ -121,7 +121,7 @@ fn connection_is_not_reset_while_maglev_tables_may_be_outdated() {
 }
 
 #[test]
-fn udp_flow_lookup_skips_fallback_nodes_unless_they_may_have_flows() {
+fn udp_flow_is_looked_up_on_fallback_nodes_only_if_they_may_have_flows() {
     let end = |change: fn(&mut Node)| {
         Cluster::new(&[&[0, 1, 2], &[3]]).with_node(1, holds_flow).with_node(0, change).send(ENTRY, Datagram).1
     };
@@ -210,7 +210,7 @@ fn new_flow_does_not_loop_between_nodes_without_endpoints() {
 }
 
 #[test]
-fn new_flow_reaches_sole_endpoint_even_on_suspected_node() {
+fn new_flow_reaches_sole_endpoint_even_if_its_node_seems_unresponsive() {
     assert_eq!(Cluster::new(&[&[0], &[1]]).with_state(0, SUSPECT).send(ENTRY, Datagram), (vec![1, 0], Provisional(0)));
 }
 

@@ -78,7 +78,7 @@ impl Lan {
 }
 
 #[test]
-fn unused_address_is_announced_after_one_probe() {
+fn address_is_announced_after_one_unanswered_conflict_probe() {
     let mut lan = Lan::default();
     lan.run_until(200);
     assert!(!lan.announced);
@@ -146,7 +146,7 @@ fn conflicting_arp_is_ignored_unless_this_node_announces_the_address() {
 }
 
 #[test]
-fn probe_interval_grows_with_number_of_conflicts() {
+fn conflict_probe_interval_grows_with_number_of_conflicts() {
     let mut conflicts = Conflicts::default();
     for n in 0..2_000_u32 {
         conflicts.observe_claim(IpAddr::from((0x0A00_0000 + n).to_be_bytes()), host(9), true, at(0));

@@ -132,7 +132,7 @@ fn last_available_node_keeps_advertising_during_shutdown() {
 }
 
 #[test]
-fn node_with_dedicated_peer_withdraws_routes_on_shutdown() {
+fn node_withdraws_routes_on_shutdown_if_others_advertise_to_other_peers() {
     let (mut state, forwarding) = cluster("n1", 1);
     let selects = |node: &str| Selector { match_labels: labels(node), ..Selector::default() };
     for node in ["n1", "n2", "n3"] {
@@ -147,7 +147,7 @@ fn node_with_dedicated_peer_withdraws_routes_on_shutdown() {
 }
 
 #[test]
-fn max_nodes_selects_only_nodes_with_established_session() {
+fn advertising_node_limit_counts_only_nodes_with_established_session() {
     let mut advertised = 0;
     for node in ["n1", "n2"] {
         let mut cluster = cluster(node, 30);
@@ -353,7 +353,7 @@ fn bgp_session_uses_ip_of_configured_source_interface() {
 }
 
 #[test]
-fn vip_status_counts_only_live_advertisers() {
+fn vip_status_counts_only_live_nodes_as_bgp_advertisers() {
     const SESSION: &str = "home/main/router";
     let (mut state, _) = cluster("n1", 1);
     state

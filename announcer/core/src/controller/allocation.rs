@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn leader_changes_are_batched_into_one_allocation_run() {
+    fn vip_leader_changes_are_batched_into_one_ip_allocator_run() {
         let mut schedule = AllocationSchedule::default();
         let at = |seconds| Moment(Duration::from_secs(seconds));
         schedule.planned(at(100), true);
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn lease_or_endpoint_change_does_not_trigger_allocation_run() {
+    fn lease_or_endpoint_change_does_not_trigger_ip_allocation() {
         let mut schedule = AllocationSchedule::default();
         let now = Moment(Duration::from_secs(100));
         assert!(schedule.due(now, false).is_some(), "nothing is planned yet");

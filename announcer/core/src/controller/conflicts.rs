@@ -169,7 +169,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn address_is_defended_at_most_every_ten_seconds() {
+    fn conflicting_arp_triggers_defense_at_most_every_ten_seconds() {
         let mut defences = RateLimit::default();
         let vip = IpAddr::from([192, 0, 2, 1]);
         let mut is_due = |seconds| defences.take_due(vip, DEFEND_INTERVAL, Moment(Duration::from_secs(seconds)));

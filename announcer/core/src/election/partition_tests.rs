@@ -26,7 +26,7 @@ fn unresponsive_leader_hosting_all_endpoints_keeps_vip_until_declared_down() {
 }
 
 #[test]
-fn suspect_leader_loses_vip_when_another_node_gets_usable_endpoint() {
+fn unresponsive_leader_loses_vip_when_another_node_gets_usable_endpoint() {
     let mut cluster = Cluster::new(3, &[(Some(0), &[0])]);
     cluster.power_off(0);
     let with = |other: Endpoint| {
@@ -143,7 +143,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
     #[test]
-    fn partitioned_vip_settles_on_one_node_that_reaches_its_pods((nodes, vips) in clusters(), has_api_server: bool) {
+    fn during_partition_vip_settles_on_one_node_that_reaches_its_pods((nodes, vips) in clusters(), has_api_server: bool) {
         let mut cluster = balanced(nodes, &vips);
         cluster.has_api_server = has_api_server;
         if !has_api_server {
@@ -162,7 +162,7 @@ proptest! {
 
     /// The other nodes notice both the failure and the recovery at different times.
     #[test]
-    fn failed_node_moves_no_vip_of_other_nodes((nodes, vips) in clusters(), skew_ms in 0..170_u64) {
+    fn node_failure_does_not_move_vips_of_healthy_nodes((nodes, vips) in clusters(), skew_ms in 0..170_u64) {
         let mut cluster = balanced(nodes, &vips);
         let own: Vec<usize> = (0..vips.len()).filter(|n| cluster.announcers(*n) == [0]).collect();
         cluster.off.insert(0);

@@ -38,7 +38,7 @@ fn settled(mut state: ClusterState, nodes: usize) -> ClusterState {
 }
 
 #[test]
-fn node_with_highest_total_preference_becomes_leader() {
+fn node_with_highest_sum_of_preference_weights_becomes_leader() {
     let mut state = state(3, &[None], at(NOW));
     label(&mut state, 0, "zone", "a");
     label(&mut state, 1, "zone", "a");
@@ -204,7 +204,7 @@ proptest! {
     }
 
     #[test]
-    fn only_failed_nodes_vips_move_when_preferences_are_set((nodes, state) in cluster_states(), lost in 1..5_usize) {
+    fn node_failure_moves_only_its_vips_when_node_preferences_are_set((nodes, state) in cluster_states(), lost in 1..5_usize) {
         let before = settled(state, nodes);
         let lost = lost.min(nodes - 1);
         let mut after = before.clone();

@@ -30,7 +30,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rendezvous_scores_match_golden_values() {
+    fn rendezvous_hash_scores_match_golden_values() {
         let (Reverse(a), _) = vip_rank("10.0.0.1".parse().unwrap(), "n1");
         let (Reverse(b), _) = allocator_rank("n1");
         assert_eq!((a, b), (GOLDEN_VIP, GOLDEN_ALLOCATOR));

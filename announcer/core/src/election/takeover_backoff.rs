@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn takeover_backoff_doubles_for_each_candidate() {
+    fn vip_takeover_delay_doubles_for_each_successive_candidate() {
         let vip = IpAddr::from([192, 0, 2, 1]);
         let at = |seconds| Moment(Duration::from_secs(seconds));
         let backoff = TakeoverBackoff([(vip, at(10))].into());

@@ -48,7 +48,7 @@ pub(super) fn kill(state: &mut ClusterState, n: usize) {
 }
 
 #[test]
-fn vacant_vip_goes_to_highest_ranked_node_with_term_one() {
+fn vip_without_leader_goes_to_highest_ranked_node_in_first_election_term() {
     let mut state = state(3, &[None], at(NOW));
     let takers = takers(&state, 3);
     let taker = takers[&vip(0)].first().unwrap().clone();
@@ -79,7 +79,7 @@ fn leader_is_replaced_after_25_seconds_without_heartbeat() {
 }
 
 #[test]
-fn election_timer_pauses_once_cluster_state_is_stale() {
+fn heartbeat_expiry_is_not_checked_while_cluster_state_is_stale() {
     let state = state(2, &[Some(1)], at(NOW));
     let check_after = |now: u64| plan_at(&state, now).next_check.map(|check| check.since(at(NOW)).as_millis());
     assert_eq!([check_after(NOW), check_after(NOW + 16)], [Some(15_001), None]);
@@ -223,7 +223,7 @@ fn external_ip_is_announced_only_if_policy_enables_it() {
 }
 
 #[test]
-fn service_selector_matches_name_and_ignores_spoofed_label() {
+fn policy_selects_service_by_real_name_and_ignores_spoofed_name_label() {
     let mut state = state(1, &[None, None], at(NOW));
     let labels = BTreeMap::from([("io.kubernetes.service.name".to_owned(), "s1".to_owned())]);
     state.policies.get_mut("all").unwrap().service_selector.match_labels = labels;
@@ -254,7 +254,7 @@ fn carrier_loss_stops_announcements_and_triggers_failover() {
 }
 
 #[test]
-fn all_candidates_in_ipv6_vip_subnet_receive_solicitations() {
+fn all_eligible_nodes_in_vip_subnet_listen_for_neighbor_solicitations() {
     let mut state = state(3, &[None], at(NOW));
     let vip: IpAddr = "2001:db8::100".parse().unwrap();
     state.vip_leases.insert(vip, vip_lease(0, None, 0));

@@ -146,7 +146,7 @@ fn healthy_service_passes_all_checks() {
 }
 
 #[test]
-fn query_without_port_checks_every_service_port_on_shared_ip() {
+fn explain_without_port_checks_every_service_port_on_shared_ip() {
     let all = Query { port: None, ..query() };
     let port =
         |name: &str, port: u16| ServicePort { name: name.to_owned(), port, protocol: Protocol::Tcp, node_port: None };
@@ -462,7 +462,7 @@ fn explain_names_failed_check_and_reason_for_each_misconfiguration() {
 }
 
 #[test]
-fn cilium_gateway_needs_no_endpoints() {
+fn explain_accepts_cilium_gateway_without_endpoints() {
     let placeholder = Endpoint { port_name: String::new(), ip: ip("192.192.192.192"), node: None, ..endpoint(1) };
     for endpoints in [vec![], vec![placeholder]] {
         let mut state = working();

@@ -36,7 +36,7 @@ fn paths(plan: &Forwarding) -> Vec<Option<KernelPath>> {
 }
 
 #[test]
-fn cilium_proxy_service_uses_kernel_path_regardless_of_endpoints() {
+fn cilium_gateway_service_is_forwarded_by_cilium_regardless_of_endpoints() {
     for label in LABELS {
         for endpoints in [vec![], vec![placeholder()], vec![endpoint("n2", "10.244.2.1")]] {
             let (mut state, election) = labelled(label, endpoints);
@@ -50,7 +50,7 @@ fn cilium_proxy_service_uses_kernel_path_regardless_of_endpoints() {
 }
 
 #[test]
-fn cilium_gateway_label_switches_to_kernel_path_immediately() {
+fn adding_cilium_gateway_label_immediately_leaves_forwarding_to_cilium() {
     let mut planner = Planner::default();
     for (label, path) in [(("app", "web"), None), (LABELS[0], Some(KernelPath::CiliumProxy)), (("app", "web"), None)] {
         let (state, election) = labelled(label, vec![endpoint("n2", "10.244.2.1")]);

@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn service_moves_to_datapath_when_agent_starts_on_its_node() {
+    fn service_switches_to_ebpf_when_agent_starts_on_node_with_its_pods() {
         let (mut state, election) = cluster();
         state.endpoints.insert(web(), vec![endpoint("n2", "10.244.2.5")]);
         let mut planner = Planner::default();

@@ -195,7 +195,7 @@ fn node_health_does_not_change_service_backends() {
 }
 
 #[test]
-fn service_without_endpoints_on_announcer_nodes_uses_kernel_path() {
+fn kube_proxy_forwards_service_whose_pods_are_on_nodes_without_announcer() {
     let (mut state, election) = cluster();
     assert_eq!(
         backend(&state, &election).kernel_path,
@@ -214,7 +214,7 @@ fn service_without_endpoints_on_announcer_nodes_uses_kernel_path() {
 }
 
 #[test]
-fn services_use_kernel_path_when_cilium_xdp_runs_first() {
+fn cilium_forwards_services_when_its_xdp_program_runs_first() {
     let (mut state, election) = cluster();
     state.endpoints.insert(web(), vec![endpoint("n2", "10.244.2.5")]);
     let options = DatapathOptions { cilium_first: true, ..DatapathOptions::default() };
@@ -233,7 +233,7 @@ fn endpoints_must_match_port_name_and_protocol() {
 }
 
 #[test]
-fn vip_entry_takes_leader_and_term_from_election_result() {
+fn election_result_sets_leader_and_term_in_vip_map_entry() {
     let (state, mut election) = cluster();
     assert_eq!(plan(&state, &election).vips[&VIP], Vip { term: 4, ..Vip::default() });
     let decision = VipDecision {
@@ -264,7 +264,7 @@ fn arp_is_passed_to_cilium_only_while_vip_has_no_leader() {
 }
 
 #[test]
-fn node_gateway_and_api_server_addresses_are_never_programmed() {
+fn node_gateway_and_api_server_addresses_are_never_programmed_as_vips() {
     let (mut state, election) = cluster();
     let (gateway, api) = (ip("10.25.255.254"), ip("10.25.9.9"));
     state.gateways.insert(gateway);
@@ -284,7 +284,7 @@ fn node_gateway_and_api_server_addresses_are_never_programmed() {
 }
 
 #[test]
-fn sctp_uses_kernel_path() {
+fn sctp_is_forwarded_by_kube_proxy_or_cilium() {
     let (mut state, election) = cluster();
     state.services.get_mut(&web()).unwrap().ports[0].protocol = Protocol::Sctp;
     let plan = plan(&state, &election);
@@ -444,7 +444,7 @@ pub(super) fn any_endpoints() -> impl Strategy<Value = Vec<Endpoint>> {
 
 proptest! {
     #[test]
-    fn all_nodes_compute_same_weights(endpoints in any_endpoints(), affinity in any::<bool>()) {
+    fn all_nodes_compute_same_maglev_weights(endpoints in any_endpoints(), affinity in any::<bool>()) {
         let (mut state, election) = cluster();
         state.endpoints.insert(web(), endpoints);
         state.services.get_mut(&web()).unwrap().affinity = affinity.then_some(Duration::from_secs(10_800));

@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn previous_firewall_probe_result_is_used_until_next_probe() {
+    fn last_firewall_detection_result_applies_until_next_check() {
         let mut state =
             cluster([HypervisorFirewall::Connections, HypervisorFirewall::Unknown, HypervisorFirewall::Unknown]);
         assert!(are_needed(&state, NOW));

@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn service_can_request_suffix_without_prefix() {
+    fn service_can_request_ipv6_address_by_suffix_only() {
         let mut state = cluster(None);
         state.services.insert(name("asks"), of_v6(asking("::1:10")));
         state.services.get_mut(&name("asks")).unwrap().created = -1;

@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn rejects_duplicate_global_and_multicast_mac_annotations() {
+    fn dhcp_mac_annotation_must_be_unique_locally_administered_and_unicast() {
         let with_mac = |mac: &str| {
             let mut service = service();
             service.annotations.insert(names::DHCP_MAC_ANNOTATION.into(), mac.into());
@@ -367,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn changing_pool_requests_new_lease() {
+    fn changing_dhcp_pool_requests_new_dhcp_lease() {
         let mut state = cluster();
         let request = requests(&mut state, 0).remove(0);
         answer(&mut state, &request, "10.0.0.50", 0);

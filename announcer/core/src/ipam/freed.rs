@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn same_name_in_other_namespace_does_not_inherit_address() {
+    fn service_with_same_name_in_other_namespace_does_not_get_released_ip() {
         let mut state = lan(&["10.0.0.1/32"]);
         add(&mut state, "a", service(), 0);
         delete(&mut state, "a", 0);

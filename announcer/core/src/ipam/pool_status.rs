@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn policy_counts_eligible_nodes_and_is_not_ready_without_any() {
+    fn policy_status_counts_eligible_nodes_and_is_not_ready_if_there_are_none() {
         let mut state = state([]);
         state.policies.insert("all".into(), Policy { load_balancer_ips: true, ..Policy::default() });
         assert_eq!(policy_status(&state), (0, false, "NoNode".to_owned()), "no node runs announcer");

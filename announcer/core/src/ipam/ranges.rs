@@ -173,7 +173,7 @@ mod tests {
         }
 
         #[test]
-        fn overlay_lookup_returns_every_range_set_containing_value(sets in vec(pairs(), 0..5)) {
+        fn lookup_in_overlapping_ranges_returns_every_set_containing_value(sets in vec(pairs(), 0..5)) {
             let ranges: Vec<Ranges> = sets.iter().map(|set| set.iter().copied().collect()).collect();
             let overlay = Overlay::new(ranges.iter());
             for n in 0..80 {

@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn spec_load_balancer_ip_is_combined_with_annotations_per_provider_rules() {
+    fn spec_load_balancer_ip_combines_with_annotations_as_in_other_load_balancers() {
         let with = |key: &str, field: &str| parse_ips(&[(key, "10.0.0.1,fd00::1")], Some(field));
         assert_eq!(parse_ips(&[], Some("10.0.0.9")).as_deref(), Ok("10.0.0.9"));
         assert_eq!(parse_ips(&[], Some("")).as_deref(), Ok(""));
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn families_follow_ip_family_policy_and_spec_order() {
+    fn requested_ip_families_follow_ip_family_policy_and_spec_order() {
         let of = |given: &[Family], family_policy| {
             families(&Service { families: given.to_vec(), family_policy, ..Service::default() })
         };

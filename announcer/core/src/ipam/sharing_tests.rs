@@ -99,7 +99,7 @@ fn service_with_port_conflict_gets_another_address_or_stays_pending() {
 }
 
 #[test]
-fn cross_namespace_service_joins_only_after_mutual_consent() {
+fn services_in_different_namespaces_share_ip_only_if_both_opt_in() {
     let mut state = pair();
     let other = ObjectName { namespace: "play".into(), name: "web".into() };
     let consenting = |mut service: Service, to: &str| {
@@ -125,7 +125,7 @@ fn cross_namespace_service_joins_only_after_mutual_consent() {
 }
 
 #[test]
-fn edited_service_moves_when_sharing_becomes_impossible() {
+fn service_gets_new_ip_when_edit_makes_sharing_impossible() {
     for (changed, expected) in [("old", ["10.0.0.1", "10.0.0.0"]), ("new", ["10.0.0.0", "10.0.0.1"])] {
         let other = if changed == "old" { 443 } else { 80 };
         for edited in [sharing(service(), "y", 22), sharing(service(), "x", other), service()] {
@@ -172,7 +172,7 @@ fn disabled_pool_keeps_shared_address_but_rejects_new_services() {
 }
 
 #[test]
-fn sharing_services_migrate_together_to_new_pool() {
+fn services_sharing_ip_migrate_together_to_new_pool() {
     let mut state = pair();
     state.pools = [("new".to_owned(), pool(&["10.1.0.5-10.1.0.9"]))].into();
     settle(&mut state);

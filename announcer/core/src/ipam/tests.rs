@@ -66,7 +66,7 @@ fn changing_service_type_releases_address_and_removes_condition() {
 }
 
 #[test]
-fn service_of_other_class_is_never_modified() {
+fn service_with_another_load_balancer_class_is_never_modified() {
     let mut state = state([("lan", pool(&["10.0.0.0/24"]))]);
     let foreign = Service { class: Some("metallb".into()), ..service() };
     state.services.insert(name("theirs"), having(foreign, &["10.0.0.9"]));
@@ -117,7 +117,7 @@ fn invalid_pool_keeps_existing_assignments() {
 }
 
 #[test]
-fn address_is_released_when_node_acquires_it() {
+fn service_ip_is_released_when_it_becomes_node_address() {
     let mut state = state([("lan", pool(&["10.0.0.0/24"]))]);
     state.services.insert(name("web"), service());
     settle(&mut state);

@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn leadership_is_acknowledged_only_when_all_live_peers_respond() {
+    fn leadership_counts_as_known_only_if_all_live_peers_receive_updates() {
         let (mut state, now) = (ClusterState::new("n1"), Moment::default());
         assert!(state.is_acknowledged_by_all(now), "there are no other nodes");
         state.heartbeats.insert("n2".to_owned(), Heartbeat::default());

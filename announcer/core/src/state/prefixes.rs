@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn small_prefix_lifetime_refreshes_cause_no_state_change() {
+    fn router_advertisement_that_barely_extends_prefix_lifetime_changes_no_state() {
         let first = after(&[(86_400, 14_400, 0)]);
         assert_eq!(after(&[(86_400, 14_400, 0), (86_400, 14_400, 600)]), first);
         assert_ne!(after(&[(86_400, 14_400, 0), (86_400, 14_400, 12_000)]), first);

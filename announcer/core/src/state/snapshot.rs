@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn truncated_or_other_version_snapshot_is_rejected() {
+    fn snapshot_is_rejected_if_truncated_or_from_another_version() {
         let bytes = Snapshot::of(&state()).unwrap().to_bytes();
         assert_eq!(Snapshot::from_bytes(&bytes[..bytes.len() / 2]), None);
         assert_eq!(Snapshot::from_bytes(&postcard::to_allocvec(&("0.0.1", 7)).unwrap()), None);

@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn allocates_from_smallest_range_that_fits() {
+    fn map_space_is_allocated_from_smallest_free_range_that_fits() {
         let mut ranges = FreeRanges::new(100);
         assert!(ranges.reserve(10, 5) && ranges.reserve(40, 50));
         assert_eq!((ranges.take(9), ranges.take(25), ranges.take(26)), (Some(0), Some(15), None));

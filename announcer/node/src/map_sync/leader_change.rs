@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn short_connections_do_not_evict_long_ones_from_failover_monitoring() {
+    fn failover_check_detects_broken_connections_among_many_short_ones() {
         let mut change = LeaderChange::default();
         change.begin([(1, 3)].into(), 0);
         for client_port in 1_000..2_000 {

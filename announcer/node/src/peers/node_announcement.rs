@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_announcement_fields_are_ignored() {
+    fn unknown_fields_in_peer_status_message_are_ignored() {
         let mut announcements = Announcements::default();
         let mut receive = |number, text: &str| {
             announcements.on_message(&"a".into(), &AnnouncementMessage { number, text: text.as_bytes().to_vec() }).1

@@ -247,7 +247,7 @@ fn agents_connect_immediately_and_detect_failure_within_8_seconds() {
 }
 
 #[test]
-fn datagram_loss_and_stalls_cause_no_false_positives() {
+fn datagram_loss_and_agent_stalls_cause_no_false_failure_detection() {
     let all = [0, 1, 2, 3, 4];
     let mut cluster = Cluster::new(5);
     cluster.run_for(SECOND);
@@ -354,7 +354,7 @@ fn running_agent_still_receives_maglev_tables_after_ip_address_change() {
 }
 
 #[test]
-fn table_histories_reach_all_peers_without_adding_idle_traffic() {
+fn maglev_tables_reach_all_peers_without_increasing_idle_traffic() {
     let mut cluster = Cluster::new(3);
     cluster.run_for(SECOND);
     let idle = |cluster: &mut Cluster| {

@@ -68,7 +68,7 @@ fn pools_json_includes_counts_addresses_and_reasons() {
 }
 
 #[test]
-fn pool_status_counts_are_used_only_if_generation_matches() {
+fn pool_status_counts_are_used_only_if_observed_generation_is_current() {
     let mut state = state("[{cidr: 10.0.0.0/29}]");
     state.services.clear();
     let ready = Condition {

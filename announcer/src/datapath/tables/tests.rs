@@ -185,7 +185,7 @@ fn election_term_is_written_to_bpf_map_before_node_becomes_leader() {
 }
 
 #[test]
-fn service_can_fail_closed_even_when_service_map_is_full() {
+fn service_can_be_set_to_deny_all_clients_even_when_its_map_is_full() {
     let view = ProgramView::new();
     let mut tables = Tables::adopt(TablesView(view.0.clone()), 2);
     let key = ServiceKey { addr: Ipv4Addr::new(192, 0, 2, 1).into(), port: 80, protocol: 6, ..ServiceKey::default() };

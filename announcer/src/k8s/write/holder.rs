@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn non_urgent_lease_holder_writes_are_serialized() {
+    async fn only_urgent_lease_updates_are_sent_concurrently() {
         assert_eq!(concurrent_requests(false).await, (1, 40));
         let (most, seen) = concurrent_requests(true).await;
         assert!((2..=MAX_CONCURRENT as usize).contains(&most) && seen == 40, "{most} at once, {seen} in all");

@@ -96,7 +96,7 @@ fn dhcp_services_are_edited_to_request_current_ip() {
 }
 
 #[test]
-fn pool_is_built_from_assigned_ips_without_cloud_provider() {
+fn pool_is_built_from_assigned_ips_if_kube_vip_has_no_cloud_provider() {
     let migration = of(&service("shop/web", "10.0.0.77", "annotations: {kube-vip.io/egress: 'true'}", ""));
     insta::assert_snapshot!(specs(&migration), @r#"
     pool kube-vip-in-use {"autoAssign":false,"blocks":[{"start":"10.0.0.77"}]}

@@ -54,7 +54,7 @@ fn opens_one_test_connection_per_remote_pod() {
 }
 
 #[test]
-fn connection_state_determines_failure_reason() {
+fn explain_derives_failure_reason_from_test_connection_state() {
     let state = three_pods();
     let all: [TestConnection; 3] = [(7, pod(1, 5)), (8, pod(2, 5)), (9, pod(2, 6))];
     let judged = |state: &ClusterState, endings: [ConnectResult; 3], observed: Observation| {
@@ -152,7 +152,7 @@ fn unresponsive_leader_is_reported_only_if_all_connections_time_out() {
 }
 
 #[test]
-fn client_connection_states_determine_failure_reason() {
+fn explain_derives_failure_reason_from_client_connection_states() {
     let state = working();
     let judged = |client: &str, connections: &[(&str, Progress, u64)]| -> Finding {
         let mut observed = ObservationsByNode::new();

@@ -7,7 +7,7 @@ use crate::explain::{
 };
 
 #[test]
-fn trace_results_determine_verdict_and_reason() {
+fn explain_derives_verdict_and_reason_from_packet_trace() {
     let state = working();
     let path = &run_explain(&state, &query()).paths[0];
     let client = datapath::some_client(&state, path);

@@ -13,7 +13,7 @@ use crate::{
 };
 
 #[test]
-fn arp_replies_determine_failure_reason() {
+fn explain_derives_failure_reason_from_arp_replies() {
     let judged = |state: &ClusterState, broadcast: &[Mac], more: NeighbourReplies| {
         let path = &run_explain(state, &query()).paths[0];
         let broadcast = broadcast.iter().copied().collect();
@@ -56,7 +56,7 @@ fn address_conflict_on_announced_vip_is_reported_by_arp_check() {
 }
 
 #[test]
-fn result_is_inconclusive_for_vip_outside_node_subnets() {
+fn explain_is_inconclusive_for_vip_outside_node_subnets() {
     let mut state = working();
     state.heartbeats.values_mut().for_each(|heartbeat| {
         heartbeat.report.links[0].addresses = vec!["198.51.100.1/24".parse().unwrap()];
@@ -67,7 +67,7 @@ fn result_is_inconclusive_for_vip_outside_node_subnets() {
 }
 
 #[test]
-fn vip_outside_node_subnets_passes_if_advertised_over_bgp() {
+fn explain_accepts_vip_outside_node_subnets_if_advertised_over_bgp() {
     let mut state = working();
     state.heartbeats.values_mut().for_each(|heartbeat| {
         heartbeat.report.links[0].addresses = vec!["198.51.100.1/24".parse().unwrap()];
@@ -90,7 +90,7 @@ fn vip_outside_node_subnets_passes_if_advertised_over_bgp() {
 }
 
 #[test]
-fn explain_on_leader_suggests_another_node_only_if_one_exists() {
+fn explain_run_on_leader_suggests_testing_from_another_node_if_one_exists() {
     let finding = |state: &ClusterState, vip: &str| lan::unseen(state, "n1", ip(vip));
     let mut state = working();
     for vip in [VIP, "10.77.0.1"] {

@@ -56,14 +56,14 @@ const PINNED_HEAD: &[u16] = &[0, 1, 0, 2, 2, 2, 2, 1, 1, 0, 2, 2];
 const PINNED_FINGERPRINT: u64 = 1_004_199_467_427_350_480;
 
 #[test]
-fn single_node_owns_all_maglev_slots_and_no_nodes_give_empty_table() {
+fn maglev_table_is_built_correctly_for_zero_nodes_and_one_node() {
     let one: Weights = [("only", 7)].into_iter().collect();
     assert_eq!(table(&one, 1), [0]);
     assert!(table(&Weights::default(), 0).is_empty());
 }
 
 #[test]
-fn proportional_weights_are_equal_after_normalization() {
+fn proportional_maglev_weights_are_equal_after_normalization() {
     let small: Weights = [("a", 1), ("b", 2)].into_iter().collect();
     let large: Weights = [("b", 6), ("a", 3), ("c", 0)].into_iter().collect();
     assert_eq!(large.reduced(), small);
@@ -71,7 +71,7 @@ fn proportional_weights_are_equal_after_normalization() {
 }
 
 #[test]
-fn weight_comparison_distinguishes_added_endpoints_from_moved_or_removed_ones() {
+fn scale_up_is_distinguished_from_moved_or_removed_endpoints() {
     let before: Weights = [("a", 1), ("b", 2)].into_iter().collect();
     let more: Weights = [("a", 1), ("b", 3), ("c", 1)].into_iter().collect();
     let moved: Weights = [("a", 2), ("b", 1)].into_iter().collect();

@@ -85,7 +85,7 @@ fn previous_maglev_table_is_kept_when_all_endpoints_are_removed() {
 }
 
 #[test]
-fn reused_maglev_table_becomes_newest_and_is_not_duplicated() {
+fn returning_to_earlier_endpoints_reuses_their_maglev_table() {
     let mut history = History::default();
     let (one, both) = (weights(&[("n1", 1)]), weights(&[("n1", 1), ("n2", 1)]));
     step(&mut history, &both, at(0));
@@ -107,7 +107,7 @@ fn scaling_all_node_weights_equally_keeps_maglev_table() {
 }
 
 #[test]
-fn new_endpoint_waits_while_all_stored_maglev_tables_still_have_flows() {
+fn adding_endpoint_is_deferred_if_it_would_evict_maglev_table_in_use() {
     let mut history = history_of(16);
     let Table::Computed { weights: now, .. } = history.newest.clone() else { panic!("expected a computed table") };
     let more: Weights = now.iter().map(|(name, w)| (name.clone(), w)).chain([("n77".into(), 5)]).collect();
@@ -147,7 +147,7 @@ fn old_maglev_table_is_dropped_once_all_nodes_report_no_flows() {
 }
 
 #[test]
-fn only_adding_maglev_table_restarts_grace_period() {
+fn maglev_change_timestamp_is_updated_only_when_table_is_added() {
     let mut history = History::default();
     step(&mut history, &weights(&[("n1", 1)]), at(1));
     step(&mut history, &weights(&[("n2", 1)]), at(2));

@@ -190,7 +190,7 @@ fn restarted_node_adopts_maglev_tables_and_table_size_from_peers() {
 }
 
 #[test]
-fn nodes_agree_on_maglev_tables_despite_missing_short_lived_endpoints() {
+fn nodes_agree_on_maglev_tables_even_if_some_missed_endpoint_updates() {
     let mut cluster = Cluster::new(4);
     let known = |pods: &[u8]| pods.iter().map(|node| (*node, 1)).collect::<BTreeMap<_, _>>();
     for (node, pods) in [("n2", &[0][..]), ("n3", &[0][..])] {
@@ -218,7 +218,7 @@ fn maglev_history_digest_ignores_order_of_previous_tables() {
 }
 
 #[test]
-fn fallback_node_reports_its_flows_to_peers() {
+fn node_notifies_peers_of_flows_that_it_serves_in_place_of_another_node() {
     let mut cluster = Cluster::new(2);
     cluster.pods = [(0, 1), (1, 1)].into();
     cluster.update_all();
@@ -238,7 +238,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
     #[test]
-    fn diverged_table_histories_converge_without_losing_flows(
+    fn nodes_with_different_maglev_tables_converge_without_losing_flows(
         nodes in 2_u8..=5,
         changes in prop::collection::vec((0_u8..5, 0_u32..3, any::<u8>(), 0_u32..4), 1..16),
         hashes in prop::collection::vec(any::<u32>(), 1..6),

@@ -80,7 +80,7 @@ fn only_removed_or_newly_unready_endpoints_count_as_endpoint_loss() {
 }
 
 #[test]
-fn relabeled_slice_moves_to_new_service() {
+fn relabeled_endpoint_slice_moves_to_new_service() {
     let mut state = ClusterState::new("n1");
     apply_slice(&mut state, "a", slice("web", &[endpoint(1, true)]));
     apply_slice(&mut state, "a", slice("api", &[endpoint(1, true)]));
@@ -135,7 +135,7 @@ fn announcer_and_cilium_pools_are_relisted_independently() {
 }
 
 #[test]
-fn status_update_is_not_spec_change() {
+fn status_update_is_not_treated_as_spec_change() {
     let mut state = ClusterState::new("n1");
     let mut set =
         |service: &Service| state.apply(StateEvent::Services(WatchUpdate::Apply(name("web"), service.clone())), at(0));

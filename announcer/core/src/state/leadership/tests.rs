@@ -13,7 +13,7 @@ fn state(holder: &str, term: u64) -> ClusterState {
 }
 
 #[test]
-fn higher_term_wins_and_lease_breaks_ties() {
+fn leader_with_higher_election_term_wins_and_lease_breaks_ties() {
     let mut state = state("n1", 3);
     assert!(!state.observe_claim(VIP, "n2", 3, at(0)));
     assert_eq!(state.leader(VIP), (Some("n1"), 3));
@@ -26,7 +26,7 @@ fn higher_term_wins_and_lease_breaks_ties() {
 }
 
 #[test]
-fn leader_learned_from_claim_is_kept_until_vip_lease_records_it() {
+fn leader_learned_from_peer_is_kept_until_vip_lease_is_updated() {
     let mut state = state("n1", 3);
     state.observe_claim(VIP, "n2", 4, at(0));
     state.prune_unrecorded_leaders(at(3_600));
@@ -60,7 +60,7 @@ fn external_lease_edit_does_not_change_leader() {
 }
 
 #[test]
-fn record_of_recent_vip_takeover_by_peer_expires() {
+fn vip_takeover_by_another_node_is_remembered_only_temporarily() {
     let mut state = state("n2", 7);
     state.observe_claim(VIP, "n3", 8, at(10));
     assert!(!state.expire_recent_takeovers(at(10)) && state.recent_takeovers.contains_key(&VIP));
@@ -70,7 +70,7 @@ fn record_of_recent_vip_takeover_by_peer_expires() {
 }
 
 #[test]
-fn leadership_claim_keeps_unreachable_node_eligible() {
+fn unreachable_node_stays_eligible_as_leader_if_it_just_claimed_vip() {
     let mut state = state("n1", 7);
     state.heartbeats.insert("n2".to_owned(), Heartbeat::default());
     state.datapaths.insert("n2".to_owned(), DatapathHealth { liveness: Liveness::Dead, ..DatapathHealth::default() });
@@ -83,7 +83,7 @@ fn leadership_claim_keeps_unreachable_node_eligible() {
 }
 
 #[test]
-fn lease_holder_raises_term_when_other_datapath_claims_same_term() {
+fn lease_holder_wins_when_two_nodes_claim_vip_in_same_election_term() {
     let mut winner = state("n1", 7);
     assert!(winner.observe_datapath_claim(VIP, "n2", 7, at(0)));
     assert_eq!(winner.leader(VIP), (Some("n1"), 8));
@@ -132,7 +132,7 @@ fn restarted_agent_recovers_its_vip_leadership_from_peers() {
 }
 
 #[test]
-fn second_hand_leadership_claim_does_not_prove_leader_is_alive() {
+fn leadership_claim_relayed_by_third_node_does_not_prove_leader_is_alive() {
     let mut n1 = Observer::start();
     n1.probe(dead(None, false));
     n1.write_vip_lease(held(Some("n1"), 7));

@@ -22,7 +22,7 @@ fn unready() -> NodeReport {
 }
 
 #[test]
-fn listing_heartbeat_lease_does_not_prove_node_is_up() {
+fn node_counts_as_up_only_after_its_lease_renewal_is_observed() {
     let mut n1 = Observer::start();
     assert_eq!(n1.state.node_states(n1.now), [("n1".to_owned(), Up)].into());
     n1.run_until(25);
@@ -40,7 +40,7 @@ fn listing_heartbeat_lease_does_not_prove_node_is_up() {
 }
 
 #[test]
-fn responsive_node_is_stale_if_its_agent_is_absent_or_unready() {
+fn responsive_node_is_marked_stale_if_its_agent_is_down_or_not_ready() {
     let mut n1 = Observer::start();
     n1.probe(alive());
     n1.run_until(100);
@@ -91,7 +91,7 @@ fn node_with_firewalled_probes_is_up_after_fresh_lease_renewal() {
 }
 
 #[test]
-fn suspicion_of_firewalled_node_begins_when_its_agent_is_lost() {
+fn node_with_firewalled_probes_is_suspected_once_its_agent_stops_responding() {
     let mut n1 = Observer::start();
     n1.probe(dead(None, true));
     n1.run_until(15);

@@ -39,7 +39,7 @@ fn flow_with_possibly_spoofed_rst_keeps_old_maglev_table_in_use() {
 }
 
 #[test]
-fn scan_removes_expired_flows() {
+fn flow_table_scan_removes_expired_flows() {
     let mut agent = Agent::new();
     agent.apply(&plan(&[Pods(80, 1, 1)]));
     let generation = agent.fake.0.borrow().endpoints[&0].generation;
@@ -85,7 +85,7 @@ fn flow_with_possibly_spoofed_rst_is_kept_until_table_is_half_full() {
 }
 
 #[test]
-fn source_port_reuse_record_is_deleted_after_last_flow_expires() {
+fn source_port_collision_marker_is_cleared_after_last_flow_expires() {
     let mut agent = Agent::new();
     agent.apply(&plan(&[Pods(80, 1, 1)]));
     let generation = agent.fake.0.borrow().endpoints[&0].generation;

@@ -115,7 +115,7 @@ impl Agent {
 use Change::{Gone, Pods};
 
 #[test]
-fn apply_programs_service_vip_nodes_and_endpoints() {
+fn map_sync_writes_service_vip_nodes_and_endpoints_to_bpf_maps() {
     let mut agent = Agent::new();
     let plan = plan(&[Pods(80, 1, 2), Pods(80, 2, 1)]);
     assert!(agent.apply(&plan).writes > 0);
@@ -140,7 +140,7 @@ fn reapplying_same_forwarding_plan_writes_no_map_entries() {
 }
 
 #[test]
-fn restarted_agent_adopts_maps_without_writes() {
+fn restarted_agent_reuses_existing_bpf_maps_without_rewriting_them() {
     let mut agent = Agent::new();
     agent.apply(&plan(&[Pods(80, 1, 2), Pods(80, 2, 1), Pods(443, 3, 4)]));
     let plan = plan(&[Pods(80, 1, 1), Pods(80, 2, 1), Pods(443, 2, 1)]);

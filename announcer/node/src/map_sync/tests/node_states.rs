@@ -67,7 +67,7 @@ fn node_without_next_hop_keeps_its_bpf_map_entry() {
 }
 
 #[test]
-fn resumed_agent_overwrites_node_states_received_from_peers() {
+fn agent_overwrites_node_health_that_peers_set_while_it_was_down() {
     let (mut agent, plan) = (Agent::new(), plan_with_n2(Some(NodeState::Up)));
     agent.apply(&plan);
     agent.suspect_in_datapath("n2");
@@ -81,7 +81,7 @@ fn resumed_agent_overwrites_node_states_received_from_peers() {
 }
 
 #[test]
-fn unknown_node_in_peer_maglev_table_is_programmed_as_suspect() {
+fn unknown_node_in_maglev_table_from_peer_is_treated_as_unresponsive() {
     let (mut agent, mut plan) = (Agent::new(), plan(&[Pods(80, 1, 1)]));
     agent.apply(&plan);
     add_peer_history(&mut plan, Table::of(&[("n1", 1), ("n9", 1)].into_iter().collect(), 0), 1);
@@ -96,7 +96,7 @@ fn unknown_node_in_peer_maglev_table_is_programmed_as_suspect() {
 }
 
 #[test]
-fn service_is_flagged_while_fallback_node_reports_flows() {
+fn service_map_entry_shows_whether_fallback_nodes_have_flows() {
     let (mut agent, quiet) = (Agent::new(), plan(&[Pods(80, 1, 1)]));
     let mut displaced = quiet.clone();
     add_peer_history(&mut displaced, Table::single("n1".into()), 5);

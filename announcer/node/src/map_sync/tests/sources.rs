@@ -19,7 +19,7 @@ fn is_router(agent: &Agent) -> bool {
 }
 
 #[test]
-fn bfd_peer_address_displaces_pod_address_when_source_ip_map_is_full() {
+fn bfd_peer_address_evicts_pod_address_when_source_ip_map_is_full() {
     let (mut agent, mut full) = (Agent::new(), plan(&[]));
     let pod = |n: u32| {
         (IpAddr::from(Ipv4Addr::from_bits(0xAC14_0000 + n)).into(), Source { kind: SourceKind::Pod, node: None })

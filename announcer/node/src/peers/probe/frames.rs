@@ -159,7 +159,7 @@ mod tests {
     const KEY: [u64; 2] = [1, 2];
 
     #[test]
-    fn frame_matches_datapath_format_and_verifies_only_with_its_key() {
+    fn liveness_frame_has_expected_wire_format_and_verifies_only_with_its_key() {
         let message = LivenessMessage {
             kind: liveness::TAKEOVER,
             silence: 7,

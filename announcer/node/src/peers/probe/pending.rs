@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn silence_is_measured_from_first_unanswered_probe() {
+    fn peer_outage_is_measured_from_first_unanswered_probe() {
         let mut probes = PendingProbes::new(Timing::default());
         (0..200).for_each(|nonce| probes.add(nonce, at(20 * nonce)));
         assert_eq!(probes.silent_since(at(4_000)), Some(at(0)));

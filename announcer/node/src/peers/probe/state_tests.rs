@@ -42,7 +42,7 @@ fn probes_notify_recovering_peer_that_it_was_considered_dead() {
 }
 
 #[test]
-fn probes_stop_reporting_high_latency_peer_as_not_up() {
+fn probes_do_not_keep_flagging_high_latency_peer_as_unhealthy() {
     let mut lan = routed(ms(15));
     lan.run_for(SECOND);
     take(&mut lan, PROBE);

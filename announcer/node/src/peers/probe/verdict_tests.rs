@@ -98,7 +98,7 @@ fn unresponsive_routed_peer_is_reported_as_possibly_firewalled() {
 }
 
 #[test]
-fn peer_with_rtt_above_probe_timeout_stays_unknown_until_it_fails() {
+fn peer_with_rtt_above_probe_timeout_is_declared_dead_only_when_it_fails() {
     for delay in [15, 80, 250] {
         // Nodes 0 and 2 are close, so each has a witness.
         let mut lan = routed(ms(1));
@@ -111,7 +111,7 @@ fn peer_with_rtt_above_probe_timeout_stays_unknown_until_it_fails() {
 }
 
 #[test]
-fn routed_peer_whose_latency_rises_is_dead_only_briefly() {
+fn latency_increase_marks_routed_peer_as_dead_only_briefly() {
     let mut lan = routed(ms(1));
     lan.run_until(SECOND, |lan| lan.all_see(&[0, 1, 2], &[0, 1, 2], Liveness::Alive));
     lan.machine(1).extra_delay = ms(160);
@@ -374,7 +374,7 @@ fn dead_peer_stays_dead_when_local_interface_flaps_or_is_replaced() {
 }
 
 #[test]
-fn missing_key_disables_probing() {
+fn missing_peer_key_disables_liveness_probes() {
     let mut lan = connected_lan(2, 12);
     lan.change_targets(0, |targets| targets.keys = [[0; 2]; 2]);
     lan.change_targets(1, |targets| targets.keys = [[0; 2]; 2]);

@@ -129,7 +129,7 @@ fn datagrams_signed_with_another_key_are_not_answered() {
 }
 
 #[test]
-fn hellos_to_unresponsive_node_back_off() {
+fn handshake_retries_to_unresponsive_node_back_off() {
     let mut one = agent(1, 0, "key1");
     let mut hellos = 0;
     for second in 0..100 {

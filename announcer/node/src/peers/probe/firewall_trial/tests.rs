@@ -100,7 +100,7 @@ impl Simulation {
 }
 
 #[test]
-fn firewall_status_is_set_within_seconds_and_cleared_within_one_minute() {
+fn hypervisor_firewall_is_detected_in_seconds_and_its_removal_within_one_minute() {
     for (firewall, expected) in [
         (OPEN, HypervisorFirewall::Open),
         (Firewall { udp: false, ..OPEN }, HypervisorFirewall::Unknown),
