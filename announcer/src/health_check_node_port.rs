@@ -87,7 +87,10 @@ async fn run(mut checks: watch::Receiver<Arc<Checks>>, kube_proxy: SocketAddr) {
         if !desired.ports.is_empty() {
             if is_listening(kube_proxy).await {
                 if !servers.is_empty() {
-                    info!("kube-proxy is running on this node; closing announcer's health check node ports");
+                    info!(
+                        "kube-proxy is running on this node and serves healthCheckNodePort; closing announcer's \
+                         listeners on those ports"
+                    );
                     servers.clear();
                 }
             } else {
@@ -95,7 +98,7 @@ async fn run(mut checks: watch::Receiver<Arc<Checks>>, kube_proxy: SocketAddr) {
                 {
                     match serve(port, checks.clone()) {
                         Ok(server) => drop(servers.insert(port, server)),
-                        Err(error) => debug!(port, %error, "cannot serve a health check node port"),
+                        Err(error) => debug!(port, %error, "cannot listen on a Service's healthCheckNodePort"),
                     }
                 }
             }

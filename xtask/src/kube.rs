@@ -222,7 +222,8 @@ impl Module {
             .env_remove("GOFLAGS");
         progress::step(&format!("building {}", self.binaries.join(", ")), &mut command)?;
         for name in self.binaries {
-            fs::rename(fresh.join(name), bin.join(name)).with_context(|| format!("cannot move {name} into place"))?;
+            fs::rename(fresh.join(name), bin.join(name))
+                .with_context(|| format!("cannot move {name} into the tools directory"))?;
         }
         Ok(())
     }

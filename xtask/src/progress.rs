@@ -39,7 +39,7 @@ pub(crate) fn step(label: &str, command: &mut Command) -> Result<()> {
         }
         line.draw();
     }
-    let status = child.wait().with_context(|| format!("{label}: cannot wait for the process"))?;
+    let status = child.wait().with_context(|| format!("{label}: cannot get the exit status of the process"))?;
     line.finish(status.success());
     if !status.success() {
         let output: Vec<String> = tail.into();
@@ -60,7 +60,7 @@ pub(crate) fn stream(command: &mut Command, mut pass: impl FnMut(&str) -> bool) 
             let _ = writeln!(io::stdout(), "{line}");
         }
     }
-    child.wait().with_context(|| format!("cannot wait for {command:?}"))
+    child.wait().with_context(|| format!("cannot get the exit status of {command:?}"))
 }
 
 /// Formats a duration, for example as `4.2 s` or `2 min 05 s`.

@@ -18,7 +18,8 @@ use super::{
 pub const FORMAT: u32 = 5;
 const _: () = assert!(
     MAX_NODES == 1_024 && BUCKETS == 32_768,
-    "MAX_NODES or BUCKETS has changed, which changes the BPF map strides: raise FORMAT"
+    "MAX_NODES or BUCKETS has changed, and with it the size of BPF map entries; increment FORMAT and update this \
+     assertion"
 );
 
 /// Describes the layout of a struct that is stored in a BPF map.

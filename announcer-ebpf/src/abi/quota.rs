@@ -51,7 +51,9 @@ mod tests {
         /// Each round generates three numbers: the entries that expire, the new clients before the agent's map scan,
         /// and the new clients during the scan.
         #[test]
-        fn udp_flood_never_exceeds_udp_share_of_flow_table(rounds in prop::collection::vec((0..500_u64, 0..2_000_u32, 0..2_000_u32), 1..20)) {
+        fn udp_flood_never_exceeds_udp_share_of_flow_table(
+            rounds in prop::collection::vec((0..500_u64, 0..2_000_u32, 0..2_000_u32), 1..20)
+        ) {
             let (mut quota, mut entries) = (Quota::default(), 0);
             quota.limit = quota.next_limit(0, 1_000);
             let flood = |quota: &mut Quota, clients| (0..clients).filter(|_| quota.has_room().then(|| quota.added += 1).is_some()).count() as u64;

@@ -39,7 +39,8 @@ pub fn cluster_problems(state: &ClusterState, now: Moment) -> Vec<Problem> {
     if state.inputs.watch_errors.is_empty() && now.since(state.judgement_time(now)) > HEARTBEAT_OVERDUE {
         let node = &state.node_name;
         let message = format!(
-            "node {node} does not receive its own heartbeat updates, so its state may be stale; check its agent's log"
+            "node {node} is not receiving updates of its own heartbeat Lease from the API server, so its view of the \
+             cluster may be stale; check its agent's log"
         );
         add(ProblemKind::HeartbeatOverdue, ObjectKind::ApiServer.into(), message);
     }
@@ -55,8 +56,8 @@ pub fn cluster_problems(state: &ClusterState, now: Moment) -> Vec<Problem> {
             add(ProblemKind::NodeDown, object, message);
         } else if is_agent_down && !heartbeat.report.leaving {
             let message = format!(
-                "agent is not responding; the datapath keeps forwarding with its last configuration until the \
-                 datapath hold time expires; check {pods}"
+                "agent is not responding; the node keeps forwarding with its last configuration until --hold-time \
+                 expires; check {pods}"
             );
             add(ProblemKind::AgentDown, object, message);
         } else if !heartbeat.report.ready && !heartbeat.report.leaving {
@@ -74,7 +75,7 @@ pub fn cluster_problems(state: &ClusterState, now: Moment) -> Vec<Problem> {
             && !service.is_cilium_proxy()
             && !state.endpoints.get(name).is_some_and(|all| all.iter().any(takes_connections))
         {
-            let message = format!("no ready endpoints; run `announcer explain {name}` for details");
+            let message = format!("Service has no ready endpoints; run `announcer explain {name}` for details");
             add(ProblemKind::NoEndpoints, ObjectKind::Service.named(name), message);
         }
     }
@@ -85,7 +86,8 @@ pub fn cluster_problems(state: &ClusterState, now: Moment) -> Vec<Problem> {
         let counts = pool.counts.unwrap_or_default();
         for (family, [total, available, _]) in [("IPv4", counts.v4), ("IPv6", counts.v6)] {
             if total > 0 && available == 0 {
-                let message = format!("all {total} {family} addresses are in use; add a block to the pool");
+                let message =
+                    format!("all {total} {family} addresses of the pool are in use; add a range to its spec.blocks");
                 add(ProblemKind::PoolExhausted, ObjectKind::Pool.named(name), message);
             }
         }

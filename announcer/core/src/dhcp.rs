@@ -188,8 +188,8 @@ impl Client {
         }
         if self.declined >= MAX_DECLINED {
             self.problem = Some(
-                "the DHCP server keeps offering addresses that other hosts use; remove them from those hosts or, \
-                 if a router uses proxy ARP for all addresses, set --conflict-detection no"
+                "the DHCP server keeps offering addresses that other hosts use; resolve the address conflicts on \
+                 those hosts. If a router answers for all addresses (proxy ARP), set --conflict-detection no"
                     .to_owned(),
             );
         }
@@ -233,7 +233,9 @@ impl Client {
                 Phase::Bound(address, _) => {
                     format!("no DHCP server responded to the renewal of {address}; check the server")
                 }
-                _ => "no DHCP server responded; check that the LAN has one, or add blocks to the pool".to_owned(),
+                _ => "no DHCP server responded; check that the LAN has one, or use a pool with static ranges \
+                     (spec.blocks)"
+                    .to_owned(),
             });
         }
         if self.sent == 0 {
@@ -295,8 +297,8 @@ impl Client {
                     format!("returned a different address ({address})")
                 };
                 self.problem = Some(format!(
-                    "the DHCP server {what} for the renewal of {held}; the address will change when the lease \
-                         expires"
+                    "the DHCP server {what} when announcer tried to renew {held}; the Service's address will change \
+                     when the lease expires"
                 ));
                 let pause = expiry(&lease).saturating_sub(now) / 2;
                 self.enter(

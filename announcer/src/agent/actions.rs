@@ -79,8 +79,8 @@ impl Agent {
                 node,
                 from,
                 state,
-                "node does not respond; new flows avoid it and its connections are kept. If it was only briefly \
-                 unreachable, raise --failure-detection-time"
+                "node is not responding; sending new connections to other nodes and keeping its existing ones. If \
+                 brief outages cause this warning, raise --failure-detection-time"
             ),
             NodeState::Down => warn!(node, from, state, "node is down; connections to its pods may be reset"),
         }

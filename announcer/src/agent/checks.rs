@@ -39,8 +39,8 @@ impl Agent {
         self.problems.set(ProblemKind::PeerPortBlocked, unreached.filter(|_| !has_live_peer));
         let missing = self.controller.state().nodes_without_heartbeat(now).map(|node| {
             let message = format!(
-                "node {node} is alive but is not renewing its heartbeat Lease; check that its agent is running and can \
-                     reach the API server"
+                "node {node} is reachable but is not renewing its heartbeat Lease; check that its agent is running \
+                 and can reach the API server"
             );
             (ObjectKind::Node.named(node), message)
         });
@@ -62,7 +62,7 @@ impl Agent {
             ProblemKind::TableNearlyFull,
             full_tables([
                 ("Service ports", ports, self.datapath.max_services(), "reduce the number of Service ports"),
-                ("VIPs", addresses, abi::MAX_VIPS, "share IPs between Services"),
+                ("VIPs", addresses, abi::MAX_VIPS, "use fewer VIPs by sharing IP addresses between Services"),
                 ("session affinity entries", scan.affinities, abi::MAX_AFFINITIES, shorten),
                 (
                     "UDP session affinity entries",

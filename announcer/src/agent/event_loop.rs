@@ -44,7 +44,7 @@ pub(super) async fn run(
             }
             event = state_events.recv() => {
                 let Some(event) = event else {
-                    anyhow::bail!("all API server and interface watches have stopped; the agent must be restarted");
+                    anyhow::bail!("all API server and network interface watches have stopped; restart the agent");
                 };
                 agent.on_event(event);
                 for _ in 1..MAX_BATCH {

@@ -82,8 +82,8 @@ fn exit_on_panic() {
     std::panic::set_hook(Box::new(move |panic| {
         print(panic);
         eprintln!(
-            "announcer: this is a bug; please report it with the output above. The datapath keeps forwarding \
-             until the agent restarts or the datapath hold time expires"
+            "announcer: this is a bug; please report it with the output above. Until the agent restarts, this node \
+             keeps forwarding traffic for up to --hold-time"
         );
         std::process::exit(101);
     }));

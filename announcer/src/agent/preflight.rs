@@ -92,8 +92,8 @@ pub(super) fn reverse_path_problem(link: &str) -> Option<String> {
 /// Returns a warning if the flow table is more than 80% full. `limit` is the table's capacity.
 pub(super) fn full_flow_table(flows: u64, limit: u32) -> Option<&'static str> {
     (flows > u64::from(limit / 5) * 4).then_some(
-        "the flow table is over 80% full; once it is full, new connections may break when endpoints change; \
-         increase `--flows`, and run `announcer cleanup` on this node before restarting the agent",
+        "the flow table is over 80% full; once it is full, new connections may break when endpoints change. To \
+         enlarge it, increase `--flows`, run `announcer cleanup` on this node, then restart the agent",
     )
 }
 
@@ -104,7 +104,7 @@ pub(super) fn full_tables<const N: usize>(
 ) -> impl Iterator<Item = String> {
     let is_filling = |(_, used, capacity, _): &(_, usize, u32, _)| *used > (*capacity / 5 * 4) as usize;
     tables.into_iter().filter(is_filling).map(|(of, used, capacity, remedy)| {
-        format!("the datapath is using {used} of {capacity} {of}, and cannot add entries beyond that limit; {remedy}")
+        format!("a BPF map is nearly full: {used} of {capacity} {of} are in use; {remedy}")
     })
 }
 
@@ -127,8 +127,8 @@ pub(super) fn datagrams_problem(found: HypervisorFirewall, port: u16) -> Option<
 /// Returns a warning if most connections broke during the last failover.
 pub(super) fn takeover_problem(breaks: bool) -> Option<&'static str> {
     breaks.then_some(
-        "most connections broke during a failover: the new leader's hypervisor firewall drops connections whose \
-         handshake it missed or whose conntrack entry is stale; set nf_conntrack_tcp_loose=1 and \
+        "most connections broke during the last failover, because the hypervisor firewall of the node that took over \
+         drops connections that it has no valid conntrack entry for; set nf_conntrack_tcp_loose=1 and \
          nf_conntrack_tcp_be_liberal=1 on the hypervisors, or disable \"TCP strict\" in NSX",
     )
 }
@@ -139,9 +139,9 @@ pub(super) fn return_path_problem<'l>(links: impl Iterator<Item = &'l Link>) -> 
     let lacks_router = |link: &&Link| [Family::V4, Family::V6].iter().any(|family| link.gateway(*family).is_none());
     let without: Vec<&str> = links.filter(lacks_router).map(|link| link.name.as_str()).collect();
     format!(
-        "asymmetric routing: replies to routed clients leave through a different interface than their requests \
-         arrived on, and a stateful or source-checking router will drop them; add a default route for the clients' \
-         IP family on {}, with a high metric so that the node's own traffic is unaffected",
+        "asymmetric routing: replies to clients behind a router leave through a different interface than the requests \
+         arrived on, so a stateful firewall or reverse-path filter will drop them. Add a default route for the \
+         clients' IP family on {}, with a high metric so that the node's own traffic is unaffected",
         without.join(" and ")
     )
 }

@@ -76,7 +76,11 @@ impl Agent {
 
     fn on_programmed(&mut self, applied: Applied, now: Moment) {
         for dropped in &applied.dropped {
-            warn!(?dropped, "evicted a superseded Maglev table because the BPF map has no room for more tables");
+            warn!(
+                ?dropped,
+                "discarded an old Maglev table of a Service to make room for a new one; connections that still depend \
+                 on the old table may break"
+            );
         }
         self.problems.set(ProblemKind::MapFull, applied.refused.iter().map(ToString::to_string));
         for event in self.capacity_refusals.update(self.controller.state(), applied.refused) {

@@ -25,7 +25,7 @@ impl Agent {
         self.next_verification = Moment(now.0 + CHECK_INTERVAL);
         if !self.datapath.are_maps_pinned() {
             anyhow::bail!(
-                "the datapath's pins under {} were removed; the agent must be restarted to re-create them",
+                "the pinned BPF maps under {} were removed; restart the agent to re-create them",
                 self.settings.paths.bpffs.display()
             );
         }
@@ -37,7 +37,7 @@ impl Agent {
             self.controller.state().links.values().filter(|link| link.attached.is_some()).map(|link| &link.name);
         let detached: BTreeSet<String> = served.filter(|link| !self.datapath.is_in_place(link)).cloned().collect();
         if !detached.is_empty() {
-            warn!(links = ?detached, "another process detached the datapath; reattaching it");
+            warn!(links = ?detached, "another process detached announcer's XDP or tc program; reattaching it");
             self.attach(now);
             let is_reattached = |link: &str| detached.contains(link) && self.datapath.is_in_place(link);
             self.controller.on_reattached(is_reattached, &self.datapath);

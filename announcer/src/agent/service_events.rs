@@ -58,13 +58,18 @@ impl ServicePaths {
             let before = self.0.get(name).map(|path| path.kind);
             let (severity, reason, note) = match (before, path.kind) {
                 (before, PathKind::Kernel) if before != Some(PathKind::Kernel) => {
-                    let note = format!("forwarded by kube-proxy or Cilium instead of announcer: {}", path.why);
+                    let note = format!(
+                        "Service traffic is forwarded by kube-proxy or Cilium instead of announcer: {}",
+                        path.why
+                    );
                     let severity = if path.by_design { EventSeverity::Normal } else { EventSeverity::Warning };
                     (severity, StatusReason::KernelPath, note)
                 }
-                (Some(PathKind::Kernel), PathKind::Datapath) => {
-                    (EventSeverity::Normal, StatusReason::DataPath, "forwarded by announcer again".to_owned())
-                }
+                (Some(PathKind::Kernel), PathKind::Datapath) => (
+                    EventSeverity::Normal,
+                    StatusReason::DataPath,
+                    "Service traffic is forwarded by announcer again".to_owned(),
+                ),
                 _ => return None,
             };
             let uid = state.services.get(name)?.uid.clone();

@@ -102,7 +102,7 @@ impl Agent {
         info!(
             reason,
             vips = self.controller.led_vips(&self.datapath).len(),
-            "waiting for other nodes to take over before exiting"
+            "waiting for other nodes to take over this node's VIPs before exiting"
         );
         let now = self.clock.now();
         self.shutdown = Shutdown::WaitingForTakeover {
@@ -124,8 +124,8 @@ impl Agent {
         if waiting > 0 && now.since(since) >= TAKEOVER_TIMEOUT {
             warn!(
                 vips = waiting,
-                "timed out waiting for other nodes to take over VIPs; forwarding continues until the datapath \
-                 hold time expires"
+                "timed out waiting for other nodes to take over this node's VIPs; exiting anyway. The node keeps \
+                 forwarding until --hold-time expires"
             );
             return true;
         }

@@ -121,7 +121,7 @@ pub(super) async fn run(settings: Settings) -> anyhow::Result<()> {
     let (metrics, query_observer) = (Arc::clone(&observer.metrics), observer.clone());
     let mut prober =
         Prober::start(Timing::new(settings.failure_detection_time), move || clock.now(), event_sender.clone())
-            .context("cannot start the prober thread")?;
+            .context("cannot start the thread that probes other nodes")?;
     let suspect_channels = prober.take_suspect_channels();
     let probe_state = ProbeState::new(prober);
     let peers = peers::start(
@@ -142,7 +142,7 @@ pub(super) async fn run(settings: Settings) -> anyhow::Result<()> {
     if sizes.flows < settings.flows {
         tracing::warn!(
             flows = sizes.flows,
-            "the flow table is smaller than --flows requests; raise the pod's memory limit"
+            "the flow table is smaller than --flows specifies because of the agent's memory limit; raise the limit"
         );
     }
     let nat =
@@ -150,7 +150,10 @@ pub(super) async fn run(settings: Settings) -> anyhow::Result<()> {
             .context("cannot start the thread that manages the nftables rules")?;
     let dhcp = DhcpTask::start(event_sender.clone());
     let advertisements = router_advertisements::listen(event_sender).inspect_err(|error| {
-        warn!("cannot listen for IPv6 Router Advertisements: {error}; pools cannot track advertised prefixes");
+        warn!(
+            "cannot listen for IPv6 Router Advertisements: {error}; pools with IPv6 suffix blocks will not learn \
+             prefixes from this node"
+        );
     });
     let (client, namespace, daemonset) = (api.client.clone(), settings.namespace.clone(), settings.daemonset.clone());
     let node = settings.node_name.clone();

@@ -41,7 +41,10 @@ pub(super) struct Notification {
 pub(super) enum CodecError {
     #[error("{0}")]
     Io(#[from] std::io::Error),
-    #[error("peer sent an invalid BGP message header; check transport.peerPort")]
+    #[error(
+        "peer sent an invalid BGP message header; check that transport.peerPort in the BGPPeerConfig is the router's \
+         BGP port"
+    )]
     NotBgp,
     #[error("cannot parse the peer's OPEN message: {0}")]
     Open(String),

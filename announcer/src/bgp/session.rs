@@ -51,8 +51,8 @@ pub(super) enum SessionError {
     #[error("cannot connect to the peer: {0}; check peerAddress, and that BGP is enabled on the router")]
     Unreachable(io::Error),
     #[error(
-        "timed out waiting for the peer; check peerAddress, firewalls and the TCP MD5 password, and with \
-         transport.sourceInterface, the peer's route to the source address"
+        "timed out waiting for the BGP peer; check peerAddress, firewalls and the TCP MD5 password. If \
+         transport.sourceInterface is set, also check that the peer has a route to that interface's address"
     )]
     Timeout,
     #[error(
@@ -61,14 +61,15 @@ pub(super) enum SessionError {
     )]
     NoPassword { name: String },
     #[error(
-        "peer closed the connection before the session was Established; add this node as a neighbor on the \
-         router, and check that no other BGP speaker runs on the node. A router may also reject connections for a \
-         while after an error such as a BFD failure (BIRD: `error wait time`, a minute or more)"
+        "peer closed the connection before the session was Established; add this node as a neighbor on the router, \
+         and check that no other BGP speaker runs on the node. After an error such as a BFD failure, some routers \
+         also reject connections for a minute or more (BIRD: `error wait time`)"
     )]
     ClosedBeforeEstablished,
     #[error(
-        "another BGP speaker on this node has a session with the peer, from {0}; announcer connects as soon as that session ends. To keep \
-         both, set transport.sourceInterface in the BGPPeerConfig"
+        "another BGP speaker on this node already has a session with the peer (local address {0}); announcer will \
+         connect when that session ends. To run both, give announcer a different source IP with \
+         transport.sourceInterface in the BGPPeerConfig"
     )]
     OtherSpeaker(SocketAddr),
     #[error(
@@ -76,7 +77,7 @@ pub(super) enum SessionError {
          the router"
     )]
     ExpectedOpen,
-    #[error("peer closed the connection without a NOTIFICATION")]
+    #[error("peer closed the connection without a NOTIFICATION; check the router's log")]
     Closed,
     #[error("{0}")]
     Notification(Notification),

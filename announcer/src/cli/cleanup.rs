@@ -125,8 +125,8 @@ impl Cleanup {
         }
         let links = links.into_iter().collect::<Vec<_>>().join(", ");
         eprintln!(
-            "detaching XDP may take {links} down for a few seconds, so nodes detach one at a time: waiting for \
-             the time slot of {node}"
+            "waiting for the turn of {node} to detach XDP; nodes detach one at a time because it may take {links} \
+             down for a few seconds"
         );
         while !xdp_turn::is_turn_of(node, &cluster.node_names()) {
             std::thread::sleep(Duration::from_secs(1));
@@ -161,7 +161,10 @@ impl Cleanup {
                 }
                 let why = super::message(&error);
                 if why != said {
-                    eprintln!("waiting for the API server {} to delete the heartbeat Lease {lease}: {why}", api.url);
+                    eprintln!(
+                        "cannot delete the heartbeat Lease {lease} through the API server {}: {why}; retrying",
+                        api.url
+                    );
                     said = why;
                 }
                 sleep(RETRY_INTERVAL).await;

@@ -12,8 +12,8 @@ pub(super) fn run() -> anyhow::Result<()> {
     // Bind dual-stack, and fall back to IPv4 on a kernel without IPv6.
     let at =
         |port| [IpAddr::from(Ipv6Addr::UNSPECIFIED), Ipv4Addr::UNSPECIFIED.into()].map(|ip| SocketAddr::new(ip, port));
-    let tcp = TcpListener::bind(&at(TCP)[..]).with_context(|| format!("cannot listen on TCP {TCP}"))?;
-    let udp = UdpSocket::bind(&at(UDP)[..]).with_context(|| format!("cannot listen on UDP {UDP}"))?;
+    let tcp = TcpListener::bind(&at(TCP)[..]).with_context(|| format!("cannot listen on TCP port {TCP}"))?;
+    let udp = UdpSocket::bind(&at(UDP)[..]).with_context(|| format!("cannot listen on UDP port {UDP}"))?;
     std::thread::spawn(move || {
         let mut datagram = [0; 1_500];
         loop {

@@ -37,7 +37,7 @@ enum Command {
     Agent(Flags),
     /// Show the cluster's health: problems by severity, and nodes
     Status(status::StatusQuery),
-    /// List the load balancer IPs and the leader node of each
+    /// List the load balancer IPs and the node that announces each
     Vips(AgentQuery),
     /// Show traffic rates per load balancer IP across all nodes; refreshes continuously on a terminal
     Top(top::TopQuery),
@@ -64,9 +64,15 @@ enum Command {
     #[command(hide = true)]
     ConnectivityServer,
     /// Print a shell completion script; for example, `source <(announcer completions bash)`
-    Completions { shell: clap_complete::Shell },
+    Completions {
+        /// Shell to print the script for
+        shell: clap_complete::Shell,
+    },
     /// Write a man page for each command to a directory
-    Man { directory: std::path::PathBuf },
+    Man {
+        /// Directory to write the man pages to; created if it does not exist
+        directory: std::path::PathBuf,
+    },
 }
 
 /// Flags of the commands that query the running agent.

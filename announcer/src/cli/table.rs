@@ -78,7 +78,10 @@ pub(super) fn status(status: &Status) -> String {
     }
     if status.omitted_cluster_problems > 0 {
         let omitted = count(status.omitted_cluster_problems, "more problem", "more problems");
-        out += &format!("{omitted} not shown; see `status --node`, `services` and `pools`.\n");
+        out += &format!(
+            "{omitted} not shown; run `announcer status --node`, `announcer services` or `announcer pools` for \
+             details.\n"
+        );
     }
     format!("{out}\n{}", text(&nodes(status)))
 }
@@ -129,9 +132,9 @@ pub(super) fn node(status: &Status) -> String {
         );
         out += &format!("Traffic to other nodes is encapsulated in UDP because {why}.\n");
     } else if status.firewall_detection_pending {
-        out += "Hypervisor firewall detection has not run: it needs a Service forwarded by announcer with an IPv4 \
-             address and a TCP port that the nodes may reach. If the nodes are behind such a firewall (Proxmox VE, \
-             OpenStack), set ANNOUNCER_TUNNEL=always.\n";
+        out += "Hypervisor firewall detection has not run yet. It needs an IPv4 Service with a TCP port that \
+             announcer forwards and that accepts traffic from the nodes. If the nodes are behind a hypervisor \
+             firewall (Proxmox VE, OpenStack), set ANNOUNCER_TUNNEL=always.\n";
     }
     if let Some(is_active) = status.bfd {
         out += if is_active { "BFD: active\n" } else { "BFD: no packets received from any router\n" };

@@ -55,7 +55,9 @@ impl TopQuery {
         let socket = self.agent.paths.load()?.control_socket();
         let mut lines = BufReader::new(control::stream(&socket, &format!("{}/{}", path::TOP, self.interval))?).lines();
         for _ in 0..count {
-            let line = lines.next().context("the agent exited or is overloaded: check its log")?;
+            let line = lines.next().context(
+                "the agent stopped sending traffic statistics; it may have exited or be overloaded: check its log",
+            )?;
             let mut top: Top = serde_json::from_str(&line.context("the agent's response is truncated")?).context(
                 "cannot parse the agent's response: check that the agent and this command have the same version",
             )?;
@@ -130,7 +132,10 @@ impl TopQuery {
         let missing = if top.missing_nodes.is_empty() {
             String::new()
         } else {
-            format!("Traffic on {} is not included: no response from the agent.\n", top.missing_nodes.join(", "))
+            format!(
+                "Traffic on {} is not included because the agent there did not respond.\n",
+                top.missing_nodes.join(", ")
+            )
         };
         table::with_notes(&table::text(&rows), &missing)
     }
@@ -205,7 +210,7 @@ mod tests {
         10.0.10.2  n1      1.2k          1.5M        0.5            60           0          shop/web-2
         10.0.10.1  n1      1.2k          999         0.5            60           0          shop/web-1
 
-        Traffic on n3 is not included: no response from the agent.
+        Traffic on n3 is not included because the agent there did not respond.
         ");
     }
 

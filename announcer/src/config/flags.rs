@@ -52,7 +52,7 @@ pub struct Flags {
     #[arg(long, env = "ANNOUNCER_PEER_KEY_FILE", value_name = "FILE")]
     pub peer_key_file: Option<PathBuf>,
 
-    /// Secret to create with a random key if the key file is missing
+    /// Name of a Secret to create, with a random key, if --peer-key-file is missing
     #[arg(long, env = "ANNOUNCER_PEER_KEY_SECRET", value_name = "NAME", value_parser = value::object)]
     pub peer_key_secret: Option<String>,
 

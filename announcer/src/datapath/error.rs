@@ -22,20 +22,21 @@ pub enum Error {
     #[error("{what}: the kernel lacks a feature that announcer needs (Linux 6.1 or newer): {source}")]
     Kernel { what: String, source: anyhow::Error },
     #[error(
-        "the pinned map {path} has {found}, but this version expects {expected}: run `announcer cleanup` on this node, \
-         then start the agent again"
+        "the pinned BPF map {path} has {found}, but this version of announcer expects {expected}; run `announcer \
+         cleanup` on this node, then restart the agent"
     )]
     Layout { path: PathBuf, found: String, expected: String },
     #[error(
-        "announcer {version} (BPF map layout {own}) cannot upgrade the datapath left by {previous} (layout {layout}): \
-         {why}. Forwarding continues until the datapath hold time expires. Roll back to keep connections, or run \
-         `announcer cleanup` on this node, which breaks connections to its pods, and restart the agent",
+        "announcer {version} (BPF map layout {own}) cannot upgrade the datapath installed by {previous} (layout \
+         {layout}): {why}. The old datapath keeps forwarding until --hold-time expires. To keep connections, roll \
+         back. Otherwise, run `announcer cleanup` on this node and restart the agent, which breaks connections to the \
+         node's pods",
         version = env!("CARGO_PKG_VERSION")
     )]
     OtherLayout { previous: String, layout: u32, own: u32, why: String },
     #[error("map {map}: {source}")]
     Map { map: &'static str, source: anyhow::Error },
-    #[error("cannot add more {of}: the datapath map is full")]
+    #[error("cannot add more {of}: the BPF map is full")]
     Full { of: &'static str },
     #[error("interface {link} no longer exists")]
     NoLink { link: String },
@@ -83,7 +84,7 @@ impl Error {
     /// The error for a pinned map whose key or value size differs from this version's. Pairs are (key, value), in
     /// bytes.
     pub(super) fn layout_mismatch(path: PathBuf, found: (usize, usize), expected: (usize, usize)) -> Self {
-        let sizes = |(key, value): (usize, usize)| format!("keys of {key} bytes, values of {value} bytes");
+        let sizes = |(key, value): (usize, usize)| format!("{key}-byte keys and {value}-byte values");
         Self::Layout { path, found: sizes(found), expected: sizes(expected) }
     }
 

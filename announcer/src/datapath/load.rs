@@ -57,7 +57,8 @@ pub(super) fn load(pins: &Pins, sizes: Sizes, globals: &[(&str, u32)]) -> Result
             warn!(
                 map = name,
                 entries = pinned,
-                "the pinned map keeps its current size; run `announcer cleanup` on this node to apply the new size"
+                "a pinned BPF map cannot be resized and keeps its current size; to apply the new size, run `announcer \
+                 cleanup` on this node and restart the agent"
             );
         }
         if let Some(size) = pinned.or_else(|| chosen(name)) {
@@ -109,7 +110,7 @@ pub(super) fn load_copy(pins: &Pins, slot: u32) -> Result<Ebpf, Error> {
             loader.map_max_entries(name, abi::HALF_OPEN_WAYS);
         }
     }
-    loader.load(OBJECT).map_err(|error| Error::of_bpf("loading a copy of the datapath for test runs", error))
+    loader.load(OBJECT).map_err(|error| Error::of_bpf("loading a copy of the datapath for packet tracing", error))
 }
 
 /// Returns the capacity of a pinned map. Fails if its key or value size differs from this version's.

@@ -184,7 +184,10 @@ impl Wire {
         let in_network = chosen.iter().find(|link| message.address.is_none_or(|ip| link.may_have(ip)));
         let link = in_network.or(chosen.first()).ok_or_else(|| {
             let pool = &message.client.pool;
-            format!("no interface on the allocator node matches spec.dhcp.interface of pool {pool}; correct that field")
+            format!(
+                "spec.dhcp.interface of pool {pool} matches no interface on the node that allocates IPs; correct that \
+                 field"
+            )
         })?;
         let socket = self
             .sockets

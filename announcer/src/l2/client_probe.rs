@@ -143,7 +143,7 @@ pub fn connect(
     own_ports: &BTreeSet<u16>,
 ) -> io::Result<BTreeMap<u16, bool>> {
     let own = own_address(interface, vip).ok_or_else(|| {
-        io::Error::other(format!("interface {} has no address in the IP family of {vip}", interface.name))
+        io::Error::other(format!("interface {} has no address of the same IP family as {vip}", interface.name))
     })?;
     let ether_type = if vip.is_ipv4() { IPV4 } else { IPV6 };
     let socket = packet_socket::open_blocking(ether_type, interface.index, &from(vip))?;

@@ -169,7 +169,7 @@ async fn follow(
                 table
             }
             Err(error) => {
-                tracing::warn!(%error, "cannot read interfaces; keeping the last known state");
+                tracing::warn!(%error, "cannot read network interfaces through netlink; keeping the last known state");
                 has_failed = true;
                 let error = StateEvent::WatchError(Kind::Links, Some(format!("cannot read interfaces: {error}")));
                 if events.send(error).await.is_err() {

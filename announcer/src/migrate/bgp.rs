@@ -39,9 +39,9 @@ pub(super) const NOT_LAST: &str = "announcer.dev/apply!=last";
 pub(super) fn apply_sessions(provider: Provider) -> Step {
     let name = provider.name();
     let text = format!(
-        "Apply the BGP sessions. Each agent waits while {name} on its node has a session with the router, and \
-         connects as soon as that session closes. If a session needs a password, create Secret announcer-bgp \
-         first."
+        "Apply the remaining objects to configure announcer's BGP sessions. If a session needs a password, create \
+         Secret announcer-bgp first. Each agent connects to the router as soon as {name} on the same node closes its \
+         own session."
     );
     Step::new(&text, &["kubectl apply -f FILE"])
 }
@@ -110,7 +110,7 @@ pub(super) fn of_cilium(objects: &[Value], notes: &mut Vec<Note>) -> Vec<Value> 
         spec.families.retain(|family| family.advertisements.is_some());
         spec.ebgp_multihop = spec.ebgp_multihop.filter(|ttl| *ttl > 1);
         if spec.families.is_empty() {
-            notes.push(Note::on(peer, "skipped because none of its families selects an advertisement"));
+            notes.push(Note::on(peer, "skipped because no entry in spec.families selects an advertisement"));
             continue;
         }
         if spec.auth_secret_ref.is_some() {
@@ -123,8 +123,9 @@ pub(super) fn of_cilium(objects: &[Value], notes: &mut Vec<Note>) -> Vec<Value> 
         let count = spec.advertisements.len();
         spec.advertisements.retain(|entry| entry.advertisement_type == "Service" && entry.selector.is_some());
         if spec.advertisements.len() < count {
-            let text = "announcer advertises only Services. To keep Cilium's BGP for the other types (PodCIDR), give \
-                 announcer's sessions a different source IP with transport.sourceInterface in the BGPPeerConfig";
+            let text = "announcer advertises only Service IPs. To keep using Cilium's BGP for other advertisement \
+                 types (PodCIDR), give announcer's sessions a different source IP with transport.sourceInterface in \
+                 the BGPPeerConfig";
             notes.push(Note::on(advertisement, text));
         }
         for service in spec.advertisements.iter_mut().filter_map(|entry| entry.service.as_mut()) {
@@ -148,7 +149,8 @@ pub(super) fn of_cilium(objects: &[Value], notes: &mut Vec<Note>) -> Vec<Value> 
     notes.extend(of_kind(objects, CILIUM_OLD).map(|old| {
         Note::on(
             old,
-            "this legacy kind is not converted: create a BGPClusterConfig with the same neighbours (see docs/guides/bgp.md)",
+            "this legacy resource is not converted: create a BGPClusterConfig with the same neighbors (see \
+             docs/guides/bgp.md)",
         )
     }));
     converted
@@ -383,7 +385,7 @@ spec: {advertisements: [{advertisementType: PodCIDR}, {advertisementType: Servic
         BGPClusterConfig home {"announcer.dev/apply":"last"} {"bgpInstances":[{"localASN":64514,"name":"main","peers":[{"name":"unifi","peerASN":64513,"peerAddress":"192.168.1.1","peerConfigRef":{"name":"unifi"}}]}]}
         BGPPeerConfig unifi {"families":[{"advertisements":{"matchLabels":{"advertise":"bgp"}},"afi":"ipv4","safi":"unicast"}]}
         BGPServiceAdvertisement services {"advertise":"bgp"} {"advertisements":[{"advertisementType":"Service","selector":{"matchExpressions":[{"key":"somekey","operator":"NotIn","values":["never-used-value"]}]},"service":{"addresses":["LoadBalancerIP"]}}]}
-        CiliumBGPAdvertisement services: announcer advertises only Services. To keep Cilium's BGP for the other types (PodCIDR), give announcer's sessions a different source IP with transport.sourceInterface in the BGPPeerConfig
+        CiliumBGPAdvertisement services: announcer advertises only Service IPs. To keep using Cilium's BGP for other advertisement types (PodCIDR), give announcer's sessions a different source IP with transport.sourceInterface in the BGPPeerConfig
         "#);
     }
 }

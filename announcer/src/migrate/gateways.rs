@@ -64,10 +64,10 @@ pub(super) fn pin(
     let others = served(state, settings).filter(is_selected).map(|(name, _)| name);
     let apply = format!("kubectl apply -f FILE -l '{}'", bgp::NOT_LAST);
     Some(Step {
-        text: "If the Cilium agents have restarted since you generated these objects, the Gateway IPs may have \
-             moved; generate and apply the objects again first. To preserve connections, wait until announcer \
-             announces each Cilium Gateway from its current node. Then apply the remaining policies with the \
-             command below. Gateways cannot fail over until you apply them."
+        text: "If the Cilium agents have restarted since you generated these objects, the Gateway IPs may have moved \
+             to other nodes: generate and apply the objects again first. The commands below wait until announcer \
+             announces each Gateway IP from its current node, which preserves connections, and then apply the \
+             remaining policies. Gateways cannot fail over until this step is complete."
             .to_owned(),
         commands: waits(&services).chain([apply]).chain(waits(others)).collect(),
     })

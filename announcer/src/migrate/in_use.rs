@@ -50,7 +50,8 @@ pub(super) fn add_pool(provider: Provider, migration: &mut Migration, state: &Cl
     migration.notes.push(Note::new(
         format!("LoadBalancerIPPool {}", pool.name_any()),
         format!(
-            "holds the Service IPs that are outside all {} pools; they are assigned only on request",
+            "this pool was added for Service IPs that are outside all {} pools; its IPs are assigned only to Services \
+             that request them",
             provider.name()
         ),
     ));

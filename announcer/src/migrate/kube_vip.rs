@@ -116,8 +116,9 @@ pub(super) fn convert(objects: &[Value], state: &ClusterState) -> Migration {
     migration.edits = served().filter_map(fix_dhcp_address).collect();
     if !migration.edits.is_empty() {
         let names = migration.edits.iter().map(|edit| edit.service.to_string()).collect();
-        let text = "these Services have IPs from DHCP. announcer does not take over the leases; the migration steps make \
-             the current IPs static. Reserve them on the DHCP server, or it may assign them to other hosts";
+        let text = "these Services have IPs from DHCP, and announcer does not take over their leases. The migration \
+             steps make the current IPs static: reserve them on the DHCP server so that it does not assign them to \
+             other hosts";
         migration.notes.push(Note::new(abbreviated_list("Service", names), text));
     }
     for (key, text) in UNSUPPORTED_ANNOTATIONS {

@@ -182,9 +182,10 @@ fn policies(
             None => notes.push(Note::on(
                 object,
                 format!(
-                    "restricted to pool {}, but announcer's policies select Services, so the converted policy \
-                     applies to all pools. Each IP is announced on the interfaces in its subnet. To restrict \
-                     Services to certain nodes, select their labels in the policy's serviceSelector",
+                    "this advertisement is restricted to pool {}, but an L2AnnouncementPolicy selects Services, not \
+                     pools, so the converted policy applies to all pools. Each IP is announced on the interfaces in \
+                     its subnet. To restrict Services to certain nodes, select their labels in the policy's \
+                     serviceSelector",
                     selected.join(", ")
                 ),
             )),

@@ -263,7 +263,7 @@ fn steps(
     };
     let bypass = Step::new(
         "If you reach the API server through a LoadBalancer Service, point your kubeconfig at a control plane node \
-         first, and switch back only when that Service works through announcer. This must succeed:",
+         first, and switch back only when that Service works through announcer. Check that this command succeeds:",
         &["kubectl get nodes"],
     );
     let mut steps = vec![
@@ -284,8 +284,8 @@ fn steps(
     }
     steps.push(Step {
         text: format!(
-            "Install announcer with {} in the environment of its DaemonSet, or add this to an existing \
-             installation. announcer takes over the Services with their current IPs.{}",
+            "Install announcer with {} in the environment of its DaemonSet, or set the same environment on an \
+             existing installation. announcer takes over the Services with their current IPs.{}",
             env.join(" and "),
             if settings.classes.is_empty() {
                 ""
@@ -302,8 +302,9 @@ fn steps(
     steps.extend(after_gateways);
     steps.extend(has_sessions.then(|| bgp::apply_sessions(provider)));
     steps.push(Step::new(
-        "If you reach the API server through a LoadBalancer Service, continue only if announcer lists its IP, and reports \
-         no problem with it other than BGP sessions that wait for the old speaker:",
+        "If you reach the API server through a LoadBalancer Service, check its IP before you continue. The first \
+         command must list the IP, and the second must report no problem with it, except for BGP sessions that are \
+         waiting for the old speaker to stop:",
         &["kubectl announcer vips", "kubectl announcer status"],
     ));
     if !bgp::is_replaced(objects, &migration.bgp) {

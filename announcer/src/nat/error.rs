@@ -22,17 +22,18 @@ pub enum Error {
     )]
     Conntrack { source: io::Error },
     #[error(
-        "cannot check whether this node masquerades traffic: {source}; the nftables masquerade exemption \
-         chain was not changed"
+        "cannot check whether this node masquerades traffic: {source}; leaving the nftables chain that exempts \
+         replies from masquerading unchanged"
     )]
     Inspect { source: io::Error },
     #[error(
-        "cannot look up the pod interfaces on this node: {source}; the tc program stays attached to the same pod \
-         interfaces"
+        "cannot look up the pod interfaces on this node: {source}; announcer's tc program will not be attached to new \
+         pod interfaces until the lookup succeeds"
     )]
     Routes { source: io::Error },
     #[error(
-        "cannot update the tc program on pod interfaces {links}: {source}; replies on idle flows may be masqueraded"
+        "cannot update the tc program on pod interfaces {links}: {source}; replies on long-idle connections may be \
+         masqueraded to a node IP"
     )]
     Links { links: String, source: datapath::Error },
 }

@@ -117,7 +117,7 @@ impl Reconciler {
             }
             _ => {
                 nftables::transact(services::install(&served.uplinks))?;
-                info!("installed nftables rules for local and routed traffic to VIPs");
+                info!("installed nftables rules so that clients on this node, or routed through it, can reach VIPs");
                 // Flows that start before the sets are filled are not translated.
                 self.udp_flows.recheck(served.services.keys().copied());
                 Elements::new()

@@ -19,11 +19,10 @@ pub enum AgentRequest {
 /// # Errors
 /// Fails if that agent does not respond, returns an error, or runs an incompatible version.
 pub async fn send<T: DeserializeOwned>(others: &PeerClient, node: &str, request: &AgentRequest) -> Result<T, String> {
-    let answer = others
-        .request(node, &to_bytes(request))
-        .await
-        .ok_or("its agent does not respond: check the connectivity between agents with `announcer status`")?;
-    postcard::from_bytes(&answer).unwrap_or_else(|_| Err("its agent runs a different version".to_owned()))
+    let answer = others.request(node, &to_bytes(request)).await.ok_or(
+        "the agent on that node does not respond; check the connectivity between agents with `announcer status`",
+    )?;
+    postcard::from_bytes(&answer).unwrap_or_else(|_| Err("the agent on that node runs a different version".to_owned()))
 }
 
 /// Handles a request from another node's agent.
@@ -31,9 +30,9 @@ pub async fn answer(observer: Observer, request: Vec<u8>) -> Vec<u8> {
     match postcard::from_bytes(&request) {
         Ok(AgentRequest::Traffic) => to_bytes(&observer.traffic_for_peer().await),
         Ok(AgentRequest::DryRun(request)) => to_bytes(&dry_run::handle(&observer, request).await),
-        Err(_) => {
-            to_bytes(&Err::<(), _>("its agent runs a different version and does not support the request".to_owned()))
-        }
+        Err(_) => to_bytes(&Err::<(), _>(
+            "the agent on that node runs a different version and does not support the request".to_owned(),
+        )),
     }
 }
 

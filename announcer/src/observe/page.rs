@@ -46,8 +46,8 @@ pub(super) fn routes(listen: IpAddr) -> Router<Observer> {
 fn refusal(listen: IpAddr, headers: &HeaderMap) -> Option<&'static str> {
     if !listen.is_loopback() {
         return Some(
-            "the status page is served only if --listen is a loopback address (the default): access it with \
-             `kubectl port-forward`",
+            "the status page is served only if --listen is a loopback address (the default): access it with `kubectl \
+             port-forward`",
         );
     }
     // Prevent DNS rebinding: any site can make its host name resolve to the user's own machine.

@@ -138,13 +138,13 @@ impl Tokens {
 enum Refusal {
     #[error("missing token: send the header Authorization: Bearer TOKEN")]
     NoToken,
-    #[error("the API server rejected the token")]
+    #[error("the API server rejected the bearer token")]
     UnknownToken,
     #[error("{0} is not allowed to get {PATH}: bind the ClusterRole announcer-metrics-reader to it")]
     NotAllowed(String),
-    #[error("too many requests with unknown tokens: retry later")]
+    #[error("too many requests with unverified bearer tokens: retry later")]
     TooMany,
-    #[error("token review failed: {0}")]
+    #[error("the TokenReview request to the API server failed: {0}")]
     NoReview(String),
 }
 

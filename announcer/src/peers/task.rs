@@ -216,8 +216,8 @@ impl Task {
     async fn run(mut self) {
         let Some(path) = self.settings.key_file.clone() else {
             self.report_error(
-                "the peer protocol is disabled because --peer-key-file is not set; node failures are detected \
-                 only through heartbeat Leases, after 25 s"
+                "agent-to-agent communication is disabled because --peer-key-file is not set; node failures are \
+                 detected only through heartbeat Leases, after 25 s"
                     .to_owned(),
             )
             .await;
@@ -239,7 +239,7 @@ impl Task {
                 Err(error) => {
                     let port = self.settings.port;
                     self.report_error(format!(
-                        "the peer protocol is unavailable: cannot bind UDP port {port}: {error}; free the port, \
+                        "cannot communicate with other agents: cannot bind UDP port {port}: {error}; free the port, \
                          or set a different --peer-port on all agents"
                     ))
                     .await;
@@ -251,10 +251,10 @@ impl Task {
         };
         let mut seed = [0; 32];
         if SystemRandom::new().fill(&mut seed).is_err() {
-            warn!("the peer protocol is unavailable: cannot get random bytes from the kernel");
+            warn!("cannot communicate with other agents: cannot get random bytes from the kernel");
             return;
         }
-        info!(port = self.settings.port, "listening for peer agents");
+        info!(port = self.settings.port, "listening for other agents");
         let node_name = NodeName::from(self.settings.node.as_str());
         let mut protocol = PeerProtocol::new(&node_name, self.settings.port, keys, seed);
         protocol.keep_paths_open(self.now().at);
@@ -311,7 +311,7 @@ impl Task {
                 // A missing or invalid file changes nothing.
                 match read_keys(&path) {
                     Ok((new, keys)) if new != text => {
-                        info!("reloaded the peer key");
+                        info!("reloaded the key that authenticates traffic between agents");
                         self.probe_keys.send_replace(keys.probe_keys());
                         (text, _) = (new, protocol.set_keys(keys));
                     }
@@ -345,20 +345,20 @@ impl Task {
                     if outcome == Err(Refused::OtherVersion) && self.other_versions.insert(from.ip()) {
                         warn!(
                             peer = %from.ip(),
-                            "another agent uses a peer protocol version that this release ({}) does not support; \
-                             upgrade all nodes to the same release. Until then, the two agents coordinate only \
-                             through Leases",
+                            "another agent uses a protocol version that this release ({}) does not support; upgrade \
+                             all nodes to the same release. Until then, the two agents coordinate only through \
+                             Kubernetes Leases",
                             env!("CARGO_PKG_VERSION")
                         );
                     }
                     if let Err(refused) = outcome {
-                        debug!(%from, reason = refused.name(), "dropped a datagram on the peer port");
+                        debug!(%from, reason = refused.name(), "dropped a datagram received on --peer-port");
                     }
                     (self.datagram_counter)(outcome);
                 }
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return,
                 Err(error) => {
-                    debug!("cannot read from the peer socket: {error}");
+                    debug!("cannot receive datagrams from other agents: {error}");
                     return;
                 }
             }
@@ -406,7 +406,7 @@ async fn next_suspect(suspect_channels: &mut Option<SuspectChannels>) -> Option<
 }
 
 fn missing_key(error: &KeyError) -> String {
-    format!("the peer protocol is unavailable: {error}; retrying every {} s", KEY_INTERVAL.as_secs())
+    format!("cannot communicate with other agents: {error}; retrying every {} s", KEY_INTERVAL.as_secs())
 }
 
 /// Opens a socket for both IP families, or for IPv4 only if the node has no IPv6.

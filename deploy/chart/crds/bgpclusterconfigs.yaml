@@ -245,8 +245,8 @@ spec:
             x-kubernetes-validations:
             - fieldPath: .bgpInstances
               message: >-
-                bgpInstances must specify a local ASN and a peer, unless addressesOnLink is set
-                for an existing routing daemon
+                bgpInstances must specify a local ASN and a peer, unless addressesOnLink is
+                true (an existing routing daemon advertises the IPs)
               rule: >-
                 (has(self.addressesOnLink) && self.addressesOnLink) || (has(self.bgpInstances)
                 && size(self.bgpInstances) > 0)

@@ -39,7 +39,7 @@ fn starts(workspace: &Workspace, platform: Platform) -> Result<()> {
     let stdout = String::from_utf8_lossy(&output.stdout);
     ensure!(
         stdout.trim().ends_with(env!("CARGO_PKG_VERSION")),
-        "unexpected --version output {stdout:?} ({})",
+        "`announcer --version` printed {stdout:?} instead of the expected version ({})",
         output.status
     );
     Ok(())
@@ -62,7 +62,7 @@ fn is_reproducible(workspace: &Workspace, platform: Platform) -> Result<()> {
     ]);
     progress::step("removing build artifacts", &mut clean)?;
     let second = digest(workspace, platform)?;
-    ensure!(first == second, "image digests differ: first build {first}, second build {second}");
+    ensure!(first == second, "the image is not reproducible: the first build has digest {first}, the second {second}");
     Ok(())
 }
 

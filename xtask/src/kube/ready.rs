@@ -109,7 +109,7 @@ fn unpack(archive: &[u8], bin: &Path, names: &[&str]) -> Result<()> {
     for name in names {
         let program =
             find(&fresh, &|file| file == *name).with_context(|| format!("the archive does not contain {name}"))?;
-        fs::rename(program, bin.join(name)).with_context(|| format!("cannot move {name} into place"))?;
+        fs::rename(program, bin.join(name)).with_context(|| format!("cannot move {name} into the tools directory"))?;
     }
     fs::remove_dir_all(&fresh).with_context(|| format!("cannot remove {}", fresh.display()))
 }

@@ -95,8 +95,8 @@ pub fn announcement(state: &ClusterState, vip: IpAddr, services: &BTreeSet<Objec
 #[must_use]
 pub fn missing_family(session: &str, family: Family) -> String {
     format!(
-        "BGP session {session} carries no {family} routes; activate the address family on the router and give the \
-         nodes an {family} address, or remove it from `families` in the BGPPeerConfig"
+        "BGP session {session} carries no {family} routes; activate {family} for this neighbor on the router and \
+         give the nodes an {family} address, or remove {family} from `families` in the BGPPeerConfig"
     )
 }
 

@@ -37,8 +37,8 @@ const LONE_RESTART_SECONDS: u16 = 120;
 const RESTART_SECONDS: u16 = 15;
 
 /// The warning for a node that has BFD enabled but receives no BFD packets.
-pub const BFD_UNUSED: &str = "BFD is enabled but no peer sends BFD packets, so a failed node remains a next hop until the hold timer \
-     expires; enable BFD for the nodes on the router and allow UDP port 3784";
+pub const BFD_UNUSED: &str = "BFD is enabled but no peer sends BFD packets, so a failed node remains the router's \
+     next hop until the BGP hold timer expires; enable BFD for the nodes on the router and allow UDP port 3784";
 
 /// Name of the interface that holds the VIPs, so that a routing daemon on the node can redistribute them.
 pub const HOST_LINK: &str = "announcer0";
@@ -250,14 +250,14 @@ impl Planner<'_> {
         })?;
         if let Some(link) = bgp_peers::unserved_link(self.state, settings.source.unwrap_or(settings.address)) {
             self.plan.problems.push(format!(
-                "BGP: traffic from peer {name} arrives on interface {link}, which announcer does not serve; add \
-                 it to --interface (ANNOUNCER_INTERFACE)"
+                "traffic from BGP peer {name} arrives on interface {link}, to which announcer is not attached; add \
+                 the interface to --interface (ANNOUNCER_INTERFACE)"
             ));
         }
         match self.routers.entry(settings.router()) {
             Entry::Occupied(other) => Err(format!(
-                "peer {} is already used by session {}, and a router accepts only one session per node; remove \
-                 one of the two",
+                "peer {} is already used by session {}, and a router accepts only one session per node; remove the \
+                 duplicate peer from the BGPClusterConfig",
                 settings.address,
                 other.get()
             )),

@@ -91,7 +91,7 @@ impl Controller {
             };
         }
         for (vip, host) in resolved {
-            let note = format!("address conflict for {vip} is resolved: {} no longer uses it", host.mac);
+            let note = format!("address conflict for {vip} is resolved: host {} no longer uses it", host.mac);
             self.publish_service_events(vip, EventSeverity::Normal, StatusReason::AddressConflictResolved, &note);
         }
         let records = self.conflicts.detection.records().filter(|(vip, record)| {

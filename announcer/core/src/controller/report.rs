@@ -54,7 +54,7 @@ impl Controller {
         let missing: Vec<&str> =
             Kind::ALL.iter().filter(|kind| !listed.contains(kind)).map(|kind| kind.name()).collect();
         if !missing.is_empty() {
-            let waits = format!("waiting for the initial list of {}", missing.join(", "));
+            let waits = format!("waiting for the initial sync of {}", missing.join(", "));
             Some(self.state.inputs.watch_errors.values().next().map_or(waits.clone(), |why| format!("{waits}: {why}")))
         } else if !self.is_programmed {
             Some("the BPF maps are not programmed yet".to_owned())

@@ -217,7 +217,7 @@ mod tests {
         state.policies = [("all".to_owned(), only_eth9)].into();
         state.nodes.remove(&node(2));
         let text = text(&state, NOW);
-        for part in ["n0: condition NetworkUnavailable", "n1: no policy selects", "n2: Node object"] {
+        for part in ["n0: node condition NetworkUnavailable", "n1: no L2AnnouncementPolicy", "n2: Node object"] {
             assert!(text.contains(part), "{part}: {text}");
         }
     }

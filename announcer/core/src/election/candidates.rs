@@ -107,12 +107,18 @@ impl fmt::Display for Obstacle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Ineligible(reason) => reason.fmt(f),
-            Self::NotSelected => {
-                f.write_str("not selected by a policy's nodeSelector; change the selector or the node's labels")
-            }
-            Self::NoLink => f.write_str("no policy selects an interface in the VIP's subnet"),
+            Self::NotSelected => f.write_str(
+                "node is not selected by any L2AnnouncementPolicy; change the policy's nodeSelector or the node's \
+                 labels",
+            ),
+            Self::NoLink => f.write_str(
+                "no L2AnnouncementPolicy selects an interface of this node in the VIP's subnet; check the policy's \
+                 spec.interfaces",
+            ),
             Self::LinkDown => f.write_str("interface is down, or the datapath is not attached to it"),
-            Self::NoEndpoint => f.write_str("no ready local endpoint, and externalTrafficPolicy is Local"),
+            Self::NoEndpoint => {
+                f.write_str("node has no ready endpoint of the Service, whose externalTrafficPolicy is Local")
+            }
         }
     }
 }

@@ -39,8 +39,8 @@ impl fmt::Display for Ineligible {
             Self::NotReady => "datapath is not ready; run `announcer status` on that node",
             Self::Leaving => "agent is shutting down",
             Self::Gone => "Node object is missing or being deleted",
-            Self::OutOfService => "has taint node.kubernetes.io/out-of-service",
-            Self::NetworkUnavailable => "condition NetworkUnavailable is true (the CNI is not ready)",
+            Self::OutOfService => "node has the taint node.kubernetes.io/out-of-service",
+            Self::NetworkUnavailable => "node condition NetworkUnavailable is True (the CNI is not ready)",
         })
     }
 }

@@ -183,21 +183,21 @@ impl Reason {
 impl fmt::Display for Reason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::HolderStays => "remains the leader",
+            Self::HolderStays => "the current leader keeps the VIP",
             Self::Vacant => "the VIP had no leader",
             Self::HolderSuspect => {
-                "the leader is unreachable but keeps the VIP, because all endpoints are on that node or the 3 s \
-                 failover delay for the kernel path has not expired"
+                "the leader is unreachable but keeps the VIP, because it hosts all endpoints or because VIPs \
+                 forwarded by kube-proxy or Cilium fail over only after 3 s"
             }
-            Self::HolderDead => "the former leader is dead",
-            Self::HolderIneligible => "the former leader is no longer eligible",
-            Self::HolderPartitioned => "the former leader cannot reach nodes that have endpoints",
+            Self::HolderDead => "the former leader stopped responding",
+            Self::HolderIneligible => "the former leader is no longer eligible to announce the VIP",
+            Self::HolderPartitioned => "the former leader cannot reach the nodes that host the Service's endpoints",
             Self::HolderOverloaded => "the former leader had more than its share of VIPs",
-            Self::FailBack => "failback to a preferred node",
-            Self::LocalEndpoint => "the former leader has no ready endpoint",
+            Self::FailBack => "the VIP failed back to a preferred node",
+            Self::LocalEndpoint => "the former leader hosts no ready endpoint of the Service",
             Self::NoService => "no Service uses the VIP",
             Self::NoPolicy => "no L2AnnouncementPolicy selects the Service",
-            Self::NoCandidate => "no selected node can announce the VIP",
+            Self::NoCandidate => "none of the nodes that the L2AnnouncementPolicy selects can announce the VIP",
         })
     }
 }

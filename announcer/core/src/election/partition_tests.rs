@@ -143,7 +143,10 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
     #[test]
-    fn during_partition_vip_settles_on_one_node_that_reaches_its_pods((nodes, vips) in clusters(), has_api_server: bool) {
+    fn during_partition_vip_settles_on_one_node_that_reaches_its_pods(
+        (nodes, vips) in clusters(),
+        has_api_server: bool
+    ) {
         let mut cluster = balanced(nodes, &vips);
         cluster.has_api_server = has_api_server;
         if !has_api_server {

@@ -204,7 +204,10 @@ proptest! {
     }
 
     #[test]
-    fn node_failure_moves_only_its_vips_when_node_preferences_are_set((nodes, state) in cluster_states(), lost in 1..5_usize) {
+    fn node_failure_moves_only_its_vips_when_node_preferences_are_set(
+        (nodes, state) in cluster_states(),
+        lost in 1..5_usize
+    ) {
         let before = settled(state, nodes);
         let lost = lost.min(nodes - 1);
         let mut after = before.clone();

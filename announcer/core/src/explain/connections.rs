@@ -142,8 +142,8 @@ pub fn judge(
             Target::Node(_) => {
                 return broken(cause!(
                     NodeUnreachable,
-                    "Neither the pods of {service} on {node} nor that node's agent respond to {local_node}. Check \
-                     the node's route to {client} and any firewall between the nodes."
+                    "{local_node} gets no response from the pods of {service} on {node}, or from the agent on that \
+                     node. Check the route from {node} to {client}, and any firewall between the nodes."
                 ));
             }
             Target::Kernel => {
@@ -201,7 +201,7 @@ fn remaining_causes<'p>(paths: impl IntoIterator<Item = &'p Path>) -> String {
     let policies: BTreeSet<&String> =
         paths.into_iter().flat_map(|path| path.network_policies.iter().flatten()).collect();
     if policies.is_empty() {
-        return "If a client gets an error, it comes from the application or the Gateway.".to_owned();
+        return "If a client still gets an error, check the application or the Gateway.".to_owned();
     }
     format!(
         "NetworkPolicy {} may allow nodes but block clients: connect from a client, then run this command again \
@@ -304,8 +304,8 @@ fn lost(
     if !links.iter().any(|link| link.networks().any(|net| net.contains(vip))) {
         return cause!(
             StatefulFirewall,
-            "A stateful router or firewall drops the replies from {node} because it did not see the requests, \
-             which go through {leader}. Run the agents with `--reply leader`."
+            "A stateful router or firewall drops the replies from {node} because routing is asymmetric: the requests \
+             go through {leader}. Run the agents with `--reply leader` to send replies along the same path."
         );
     }
     cause!(
@@ -375,14 +375,14 @@ pub fn opened(local_node: &str, path: &Path, client: IpAddr, trials: &[TestConne
     let text = match trials.len() {
         1 => cause!(
             TestConnectionsOpened,
-            "{local_node} opened a test connection to {} from {client}, port {ports}, and \
-             then deleted its flow entry.",
+            "{local_node} opened a test connection to {} from {client} (source port {ports}) and cleaned it up \
+             afterwards.",
             path.vip
         ),
         _ => cause!(
             TestConnectionsOpened,
-            "{local_node} opened test connections to {} from {client}, ports {ports}, and \
-             then deleted their flow entries.",
+            "{local_node} opened test connections to {} from {client} (source ports {ports}) and cleaned them up \
+             afterwards.",
             path.vip
         ),
     };
@@ -413,8 +413,8 @@ pub fn own_pods(local_node: &str, path: &Path, pods: OwnPods) -> Option<Finding>
         OwnPods { accepted: 1.., .. } => {
             let text = cause!(
                 LocalPodsConnected,
-                "For port {}, {local_node} connected to its own pods directly, and they accepted the connection. \
-                 Only another node can test them through the load balancer IP.",
+                "The pods on {local_node} accept direct connections for port {}. To test them through the load \
+                 balancer IP, run this command on another node.",
                 path.port.port
             );
             return Some(Finding::passed(Step::TestConnection, text));
@@ -433,8 +433,8 @@ fn unseen(text: Message) -> Finding {
 pub fn only_own_pods(local_node: &str, path: &Path) -> Finding {
     unseen(cause!(
         OnlyLocalPods,
-        "All pods of {} are on {local_node}, which cannot reach them as a client would. Run this command on \
-         another node that is not the leader for {}.",
+        "All pods of {} are on {local_node}, so a test from this node would not take a client's path. Run this \
+         command on another node, but not on the one that announces {}.",
         path.service,
         path.vip
     ))

@@ -144,8 +144,8 @@ fn lost(path: &Path, node: &str, outcome: &str) -> Message {
     match known {
         Some(Outcome::Expired) => cause!(
             HoldTimeExpired,
-            "The agent on {node} has been down for longer than the datapath hold time, so the node has stopped \
-             forwarding. Check the agent's log and restart it."
+            "The agent on {node} has been down for longer than --hold-time, so the node has stopped forwarding. Check \
+             the agent's log and restart it."
         ),
         Some(Outcome::DropSourceRange) => {
             cause!(
@@ -156,8 +156,7 @@ fn lost(path: &Path, node: &str, outcome: &str) -> Message {
         }
         Some(Outcome::DropNodeUnreachable) => cause!(
             NodeUnreachable,
-            "{node} cannot reach a backend node of {service}: run `announcer status` to see \
-             which node is down."
+            "{node} cannot reach a node that hosts pods of {service}: run `announcer status` to see which node is down."
         ),
         Some(
             Outcome::NotOurs

@@ -95,8 +95,8 @@ pub(super) fn judge(
         return Ok(format!("{name} has ready pods on {}.", join(by_node.keys().filter(|node| !node.is_empty()))));
     }
     Ok(format!(
-        "kube-proxy or Cilium on the leader forwards traffic for {name}, because its pods are on nodes without \
-         announcer."
+        "The pods of {name} are on nodes without announcer, so kube-proxy or Cilium on the announcing node forwards \
+         its traffic."
     ))
 }
 

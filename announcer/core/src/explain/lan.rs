@@ -52,7 +52,7 @@ pub fn neighbours(state: &ClusterState, path: &Path, answers: &NeighbourReplies)
     };
     if answers.broadcast.is_empty() {
         return broken(if answers.leader_unicast {
-            cause!(BroadcastFiltered, "{query} for {vip} reach {leader} only if they are unicast. {filter}.")
+            cause!(BroadcastFiltered, "Only unicast {query} for {vip} reach {leader}. {filter}.")
         } else {
             cause!(
                 NoNeighbourReply,
@@ -135,14 +135,14 @@ pub fn unseen(state: &ClusterState, local_node: &str, vip: IpAddr) -> Finding {
     inconclusive(if can_probe {
         cause!(
             LocalNodeIsLeader,
-            "{local_node} is the leader for {vip}, so it cannot test ARP or NDP for it. Run this command on \
+            "{local_node} announces {vip} itself, so it cannot test ARP or NDP for that IP. Run this command on \
              another node."
         )
     } else {
         cause!(
             NoOtherNode,
-            "{local_node} is the leader for {vip}, and there is no other node on its subnet to test from. Test \
-             from a client instead."
+            "{local_node} announces {vip} itself, and its subnet has no other node to test ARP or NDP from. Test from \
+             a client instead."
         )
     })
 }

@@ -268,7 +268,9 @@ impl<'a> Chain<'a> {
                 .or(why)
                 .or_else(unasked)
                 .unwrap_or_else(|| {
-                    "none has been allocated yet; check with `announcer status` that an allocator is running".to_owned()
+                    "none has been allocated yet; run `announcer status` to check that an agent is acting as the IP \
+                     allocator"
+                        .to_owned()
                 });
             return self.broken(Step::Address, cause!(NoAddress, "{name} has no load balancer IP: {why}."));
         }

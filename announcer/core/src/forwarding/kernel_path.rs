@@ -7,7 +7,7 @@
 /// The reason that a Service uses the kernel path (kube-proxy or Cilium). `Display` gives the user-facing text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 pub enum KernelPath {
-    #[error("no usable endpoint is on a node that runs announcer")]
+    #[error("none of the Service's usable endpoints is on a node that runs announcer")]
     NoAnnouncer,
     #[error("the Service belongs to a Cilium Gateway or Ingress, which Cilium serves on each node")]
     CiliumProxy,
@@ -18,7 +18,7 @@ pub enum KernelPath {
          announces the VIPs"
     )]
     CiliumFirst,
-    #[error("announcer does not handle SCTP")]
+    #[error("announcer's datapath does not support SCTP")]
     Sctp,
 }
 

@@ -181,8 +181,8 @@ pub enum ServiceRefusal {
     #[error("{service} cannot use {vip}, which is {owner}; assign the Service a different IP address")]
     NotForServices { vip: IpAddr, owner: String, service: ObjectName },
     #[error(
-        "{service} is not served at {vip} port {port}/{protocol}, which belongs to {first}; use a different port \
-         or IP address"
+        "{service} cannot use {vip} port {port}/{protocol} because {first} already uses it; use a different port or \
+         IP address"
     )]
     PortTaken { vip: IpAddr, port: u16, protocol: Protocol, service: ObjectName, first: ObjectName },
     #[error("{service}: {error}")]

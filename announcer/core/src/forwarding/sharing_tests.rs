@@ -49,11 +49,7 @@ fn older_service_wins_port_conflict_unless_edited_to_cause_conflict() {
     let both = plan(&state, &election);
     assert_eq!(served(&both), [(80, &web())].into());
     assert!(
-        both.refused
-            .first()
-            .unwrap()
-            .to_string()
-            .contains("a/b is not served at 10.25.150.222 port 80/TCP, which belongs to shop/web")
+        both.refused.first().unwrap().to_string().contains("a/b cannot use 10.25.150.222 port 80/TCP because shop/web")
     );
     share(&mut state, 8080);
     state.services.get_mut(&web()).unwrap().ports[0].port = 8080;

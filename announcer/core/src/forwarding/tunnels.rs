@@ -55,9 +55,9 @@ pub fn missing(refused: HypervisorFirewall) -> String {
 /// Returns the warning to show if a hypervisor firewall has been detected.
 #[must_use]
 pub fn firewall_warning(state: &ClusterState, now: Moment) -> Option<Problem> {
-    let message = "hypervisor firewall detected; connections survive a rolling reboot only if \
-                   net.netfilter.nf_conntrack_tcp_be_liberal=1 is set on every hypervisor (see docs/guides/proxmox.md). \
-                   Ignore this warning if it is already set";
+    let message = "a hypervisor firewall was detected; set net.netfilter.nf_conntrack_tcp_be_liberal=1 on every \
+         hypervisor, or connections will break during a rolling reboot of the nodes (see docs/guides/proxmox.md). \
+         Ignore this warning if the sysctl is already set";
     are_needed(state, now).then(|| Problem::new(ProblemKind::HypervisorFirewall, ObjectKind::Cluster, message))
 }
 

@@ -126,7 +126,7 @@ impl fmt::Display for ReleaseReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Reserved(holder) => write!(f, "the address is {holder}"),
-            Self::Overwritten => f.write_str("the address was written to the status by another controller or user"),
+            Self::Overwritten => f.write_str("another controller or a user wrote the address to the Service's status"),
             Self::NoPool => f.write_str("the address is no longer in any pool"),
             Self::DhcpLeaseExpired => f.write_str("the DHCP lease expired and the server did not renew it"),
             Self::NoPrefix => f.write_str("the IPv6 prefix is no longer advertised on the LAN"),

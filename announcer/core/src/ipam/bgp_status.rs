@@ -87,7 +87,7 @@ fn of_cluster(state: &ClusterState, name: &str, cluster: &BgpClusterConfig) -> (
         (None, None) if !state.nodes.values().any(|node| cluster.node_selector.matches(&node.labels)) => (
             false,
             StatusReason::NoBGPSession,
-            "nodeSelector matches no node; correct it, or label the nodes".to_owned(),
+            "spec.nodeSelector matches no node; correct the selector, or label the nodes".to_owned(),
         ),
         (None, None) if up == 0 => {
             let why = "no BGP session is established yet; if this persists, run `kubectl announcer status`";
@@ -112,12 +112,13 @@ fn of_peer_config(state: &ClusterState, name: &str, config: &BgpPeerConfig) -> V
         (
             false,
             StatusReason::BGPConfigInvalid,
-            format!("invalid configuration, so sessions that use it are not started: {error}"),
+            format!("this BGPPeerConfig is invalid, so the sessions that use it are not started: {error}"),
         )
     } else if peers.any(|peer| peer.config.as_deref() == Some(name)) {
-        (true, StatusReason::BGPConfigReady, "used by at least one BGP peer".to_owned())
+        (true, StatusReason::BGPConfigReady, "this BGPPeerConfig is used by at least one BGP peer".to_owned())
     } else {
-        let why = "not used by any BGP peer; reference it in a peer's peerConfigRef in a BGPClusterConfig";
+        let why =
+            "this BGPPeerConfig is not used by any BGP peer; name it in a peer's peerConfigRef in a BGPClusterConfig";
         (true, StatusReason::BGPConfigUnused, why.to_owned())
     }
 }
@@ -142,10 +143,10 @@ fn of_advertisement(state: &ClusterState, object: &BgpAdvertisement) -> Verdict 
         )
     };
     let why = if !is_told {
-        "not advertised to any BGP peer; create a BGPClusterConfig or check its conditions, or correct the \
-         selector in the BGPPeerConfig's `families`"
+        "this advertisement is not used by any BGP peer; check that a BGPClusterConfig exists and is ready, and that \
+         `families` in its BGPPeerConfig selects this advertisement"
     } else if !is_selected() {
-        "the selector matches no Service; correct it, or create the Service"
+        "the selector matches no Service; correct the selector, or label the Services to advertise"
     } else {
         return (true, StatusReason::BGPConfigReady, "the selected Services are advertised to BGP peers".to_owned());
     };

@@ -145,7 +145,7 @@ mod tests {
             run(&mut state, &writes(&planned));
             assert_eq!(all_shown(&state), ["10.0.0.1", "10.0.0.2", "10.0.0.3"]);
             let notified =
-                format!("{foreign} released: the address was written to the status by another controller or user");
+                format!("{foreign} released: another controller or a user wrote the address to the Service's status");
             assert!(events(&planned).contains(&("AddressReleased", EventSeverity::Warning, notified)), "{planned:?}");
         }
     }

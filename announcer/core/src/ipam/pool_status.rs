@@ -86,12 +86,14 @@ fn pool_step(view: &PoolView<'_>, counts: PoolCounts) -> Option<Step> {
             format!("cannot allocate new addresses: {}", closed.message),
         ),
         None if view.awaits_prefix() => {
-            let why = "waiting for a router advertisement with an IPv6 prefix for the pool's suffixes";
+            let why = "the pool has IPv6 suffix blocks and is waiting for a Router Advertisement to supply the prefix";
             (false, StatusReason::NoAdvertisedPrefix, why.to_owned())
         }
-        None if pool.dhcp.is_none() && counts.v4[0] == 0 && counts.v6[0] == 0 => {
-            (false, StatusReason::PoolEmpty, "the pool has no allocatable addresses; add a block".to_owned())
-        }
+        None if pool.dhcp.is_none() && counts.v4[0] == 0 && counts.v6[0] == 0 => (
+            false,
+            StatusReason::PoolEmpty,
+            "the pool has no allocatable addresses; add a range to spec.blocks".to_owned(),
+        ),
         None => (true, StatusReason::PoolReady, "the pool is ready to allocate addresses".to_owned()),
     };
     let ready = condition(&pool.conditions, pool.generation, names::CONDITION_READY, ready, reason, message);
@@ -166,8 +168,8 @@ fn policy_step<'w>(
         let why = "the policy announces nothing; set spec.loadBalancerIPs or spec.externalIPs to true";
         (false, StatusReason::NothingToAnnounce, why.to_owned())
     } else if nodes == 0 {
-        let why = "no healthy node matches spec.nodeSelector and has an interface that matches spec.interfaces; correct \
-             these fields, or run `announcer status`";
+        let why = "no healthy node matches both spec.nodeSelector and spec.interfaces; correct these fields, or check \
+             the nodes with `announcer status`";
         (false, StatusReason::NoNode, why.to_owned())
     } else {
         (true, StatusReason::PolicyReady, "the policy announces the selected Services".to_owned())

@@ -48,7 +48,7 @@ impl Refusal {
 
     pub(super) fn none_in(pools: &[&str], family: Family) -> Self {
         let holds = pools_with_verb(pools, "contains", "contain");
-        Self::new(StatusReason::NoPool, format!("{holds} no {family} addresses; add an {family} block"))
+        Self::new(StatusReason::NoPool, format!("{holds} no {family} addresses; add an {family} range to spec.blocks"))
     }
 
     /// The pool has IPv6 suffixes, but no prefix has been advertised yet.
@@ -77,7 +77,7 @@ impl Refusal {
         let have = pools_with_verb(pools, "has", "have");
         Self::new(
             StatusReason::OutOfIPs,
-            format!("{have} no free {family} addresses; add a block, or delete an unused Service"),
+            format!("{have} no free {family} addresses; add a range to spec.blocks, or delete an unused Service"),
         )
     }
 
@@ -96,8 +96,8 @@ impl Refusal {
         Self::new(
             StatusReason::AddressInUse,
             format!(
-                "cannot assign {ip}: another host on the LAN uses it; remove it from that host or request a \
-                 different address (if a router uses proxy ARP for all addresses, set --conflict-detection no)"
+                "cannot assign {ip}: another host on the LAN uses it; remove it from that host or request a different \
+                 address. If a router answers for all addresses (proxy ARP), set --conflict-detection no"
             ),
         )
     }
@@ -105,7 +105,8 @@ impl Refusal {
     /// `ip` is in cooldown, reserved for its previous Service.
     pub(super) fn kept(ip: IpAddr, until: i64) -> Self {
         let message = format!(
-            "{ip} is reserved for its previous Service until {}; wait, or request a different address",
+            "{ip} was released recently and is reserved for its previous Service until {}; wait, or request a \
+             different address",
             clock(until)
         );
         Self { until: Some(until), ..Self::new(StatusReason::AddressInCooldown, message) }
@@ -115,8 +116,8 @@ impl Refusal {
     pub(super) fn all_kept(pools: &[&str], family: Family, until: i64) -> Self {
         let have = pools_with_verb(pools, "has", "have");
         let message = format!(
-            "{have} no free {family} addresses; released addresses are reserved for their previous Services until \
-             at least {}; wait, or add a block",
+            "{have} no free {family} addresses; released addresses are reserved for their previous Services until at \
+             least {}; wait, or add a range to spec.blocks",
             clock(until)
         );
         Self { until: Some(until), ..Self::new(StatusReason::AddressInCooldown, message) }
@@ -188,7 +189,7 @@ impl Refusal {
         Self::new(
             StatusReason::DHCPNotSupported,
             format!(
-                "requests an {family} address over DHCP, which is not supported; remove it to allocate from a \
+                "requests an {family} address over DHCP, which is not supported; remove this value to allocate from a \
                  pool, or request a specific address"
             ),
         )
@@ -276,8 +277,8 @@ impl Refusal {
         Self::new(
             StatusReason::OutsidePools,
             format!(
-                "{ip} is not in any LoadBalancerIPPool; request an address from a pool, or add a block that \
-                 contains it"
+                "{ip} is not in any LoadBalancerIPPool; request an address from a pool, or add this address to a \
+                 pool's spec.blocks"
             ),
         )
     }
@@ -332,8 +333,8 @@ impl Refusal {
             SharingConflict::Namespace(unwilling) => Self::new(
                 StatusReason::SharingNotPermitted,
                 format!(
-                    "{ip} is in use by {by}; to share it, announcer.dev/sharing-cross-namespace on {} must list \
-                     the other Service's namespace",
+                    "{ip} is in use by {by}; to share it across namespaces, add the other Service's namespace to the \
+                     announcer.dev/sharing-cross-namespace annotation on {}",
                     name(unwilling)
                 ),
             ),

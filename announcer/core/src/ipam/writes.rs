@@ -78,7 +78,7 @@ impl Steps {
                 continue;
             }
             let pool = assignments.pool_of(*ip).unwrap_or_default();
-            let note = format!("external IP {ip} reserved from pool {pool}");
+            let note = format!("reserved external IP {ip} in pool {pool} for this Service");
             let events = vec![service_event(named, EventSeverity::Normal, StatusReason::AddressAssigned, note)];
             self.grants.push(Step { writes, events });
         }
@@ -283,8 +283,12 @@ fn satisfied_condition(claim: &ServiceClaim<'_>, addresses: &[IpAddr], taken: &[
 /// Builds the intermediate status, in which the old addresses are released but the `new` ones are not yet published
 /// because another Service may still have them.
 fn interim_status(claim: &ServiceClaim<'_>, new: &[IpAddr]) -> ServiceStatus {
-    let condition =
-        condition_of(claim, false, StatusReason::Moving, cut(format!("{} will be assigned next", join_addresses(new))));
+    let condition = condition_of(
+        claim,
+        false,
+        StatusReason::Moving,
+        cut(format!("the Service is changing addresses and is about to be assigned {}", join_addresses(new))),
+    );
     let addresses = without(&claim.addresses, new);
     ServiceStatus { addresses, ip_mode: claim.ip_mode, condition, conflict: None, announced: None }
 }

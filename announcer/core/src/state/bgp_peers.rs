@@ -61,7 +61,10 @@ pub(crate) fn find(state: &ClusterState, address: &BgpPeerAddress) -> Result<(Ip
 pub(crate) fn of_link(state: &ClusterState, name: &str, family: Family) -> Result<IpAddr, String> {
     let mut addresses = state.link_addresses.get(name).into_iter().flatten().copied();
     addresses.find(|ip| Family::of(*ip) == family).ok_or_else(|| {
-        format!("this node has no interface {name} with an {family} address; check transport.sourceInterface")
+        format!(
+            "this node has no interface {name} with an {family} address; check transport.sourceInterface in the \
+             BGPPeerConfig"
+        )
     })
 }
 
@@ -85,9 +88,9 @@ fn link<'s>(state: &'s ClusterState, name: &str) -> Result<&'s Link, String> {
 fn default_route(state: &ClusterState, family: Family) -> Result<(&Link, IpAddr), String> {
     let links = state.links.values().chain(state.other_links.values());
     let mut routes = links.filter_map(|link| Some((link, link.gateway(family)?)));
-    routes
-        .next()
-        .ok_or_else(|| format!("this node has no {family} default route to discover the peer from; set peerAddress"))
+    routes.next().ok_or_else(|| {
+        format!("cannot auto-discover the BGP peer: this node has no {family} default route; set peerAddress")
+    })
 }
 
 /// Returns the router discovered from Router Advertisements on an interface (RFC 4861).

@@ -127,7 +127,7 @@ impl HypervisorFirewall {
             Self::Unknown | Self::Open => "nothing",
             Self::Tunnels => "UDP datagrams between agents",
             Self::EtherTypes => "frames with the EtherTypes 0x88B5 and 0x88B6",
-            Self::Connections => "packets of connections that its conntrack sees only in part",
+            Self::Connections => "packets of asymmetrically routed connections",
             Self::Sources => "packets with a client's source IP",
         }
     }

@@ -23,10 +23,11 @@ use crate::names;
 /// A configuration error in a Service's source ranges. The caller adds the Service name to the message.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 pub enum SourceRangeError {
-    #[error("source range {0:?} is not a valid CIDR, so it admits no client; example: 192.0.2.0/24")]
+    #[error("source range {0:?} is not a valid CIDR and matches no client; use a CIDR such as 192.0.2.0/24")]
     InvalidAllowed(String),
     #[error(
-        "source range {0:?} in the deny list is not a valid CIDR, so all clients are denied; example: 192.0.2.0/24"
+        "source range {0:?} in the deny list is not a valid CIDR, so all clients are denied; use a CIDR such as \
+         192.0.2.0/24"
     )]
     InvalidDenied(String),
     #[error(

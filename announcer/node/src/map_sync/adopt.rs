@@ -45,8 +45,11 @@ pub(super) fn services(
             .map(|earlier| Some(EarlierTable { table: table(earlier.table, arena)?, superseded: earlier.superseded }))
             .collect();
         let (Some(newest), Some(earlier), true) = (newest, earlier, arena.adopt_slice(entry.local_endpoints)) else {
-            warn!(key = ?entry.key, "a Service's Maglev tables or local endpoints overlap another entry in the BPF maps; rewriting \
-                 the Service's entry");
+            warn!(
+                key = ?entry.key,
+                "found inconsistent BPF map entries for a Service at startup (overlapping Maglev tables or endpoint \
+                 lists); reprogramming the Service"
+            );
             continue;
         };
         let history = History::adopted(newest, earlier, entry.table_added);

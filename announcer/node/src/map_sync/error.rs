@@ -5,7 +5,7 @@ use std::{io, path::PathBuf};
 pub enum Error {
     #[error("map {map}: {source}")]
     Map { map: &'static str, source: Box<dyn std::error::Error + Send + Sync> },
-    #[error("cannot add more {of}: the datapath map is full")]
+    #[error("cannot add more {of}: the BPF map is full")]
     Full { of: &'static str },
     #[error("{path}: {source}")]
     Journal { path: PathBuf, source: io::Error },

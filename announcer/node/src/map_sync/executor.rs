@@ -109,8 +109,8 @@ impl<S: Store> MapSync<S> {
         let names = Names::read(&journal, contents.id)?;
         if names.is_none() && !contents.services.is_empty() {
             warn!(
-                "the run directory has no journal of BPF map indices; keeping the existing Maglev tables for \
-                 their flows and identifying nodes by the hashes of their names"
+                "the run directory has no record of which node each BPF map index refers to; identifying the nodes by \
+                 their name hashes instead, so existing connections are kept"
             );
         }
         let names = names.unwrap_or_default();
@@ -214,8 +214,9 @@ impl<S: Store> MapSync<S> {
                 self.warned_of_key = true;
                 warn!(
                     uid,
-                    "the datapath has another cluster's flow hash key and keeps it for existing flows; if this \
-                     node has moved between clusters, run `announcer cleanup` on it"
+                    "the BPF maps on this node were created for a different cluster; keeping their flow hash key so \
+                     that existing connections survive. If this node has moved between clusters, run `announcer \
+                     cleanup` on it"
                 );
             }
         }
@@ -444,7 +445,7 @@ fn refuse_vip(vip: IpAddr, plan: &Forwarding, pass: &mut SyncPass) {
         of: "VIPs",
         most: MAX_VIPS - 1,
         what: vip.to_string(),
-        remedy: "share IP addresses between Services",
+        remedy: "use fewer VIPs by sharing IP addresses between Services",
         service: service.map(|(_, backend)| backend.service.clone()),
     });
 }

@@ -100,9 +100,12 @@ impl Ranges {
                 pass.refused.insert(Refusal::Full {
                     of: "source ranges",
                     most: MAX_RANGES,
-                    what: format!("the source ranges of Service {} (allowed clients may be dropped)", backend.service),
-                    remedy: "use fewer ranges in loadBalancerSourceRanges, in this or other Services (a deny list is \
-                         stored as the ranges that it allows)",
+                    what: format!(
+                        "the source ranges of Service {} (traffic from allowed clients may be dropped)",
+                        backend.service
+                    ),
+                    remedy: "reduce the number of loadBalancerSourceRanges in this or other Services (a deny list \
+                         counts as the ranges that remain allowed)",
                     service: Some(backend.service.clone()),
                 });
                 continue;

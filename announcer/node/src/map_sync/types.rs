@@ -21,7 +21,7 @@ pub struct Applied {
 /// An entry that did not fit in the datapath. The message is used in a Kubernetes Event.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 pub enum Refusal {
-    #[error("cannot program {what}: this node's datapath is full (limit: {most} {of}); {remedy}")]
+    #[error("cannot program {what}: the BPF map on this node is full (limit: {most} {of}); {remedy}")]
     Full { of: &'static str, most: u32, what: String, remedy: &'static str, service: Option<ObjectName> },
 }
 

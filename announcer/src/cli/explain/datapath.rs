@@ -61,7 +61,7 @@ impl Agents {
             let pending: Vec<_> =
                 pending.iter().map(|(node, diagnostic)| (node, scope.spawn(move || send(node, diagnostic)))).collect();
             let answer = |thread: thread::ScopedJoinHandle<'_, _>| {
-                thread.join().unwrap_or_else(|_| Err("the query thread panicked".to_owned()))
+                thread.join().unwrap_or_else(|_| Err("the thread that queries the agents panicked".to_owned()))
             };
             pending.into_iter().map(|(node, thread)| (node.clone(), answer(thread))).collect()
         });
@@ -195,7 +195,7 @@ fn try_all(
     agents.send(requests).into_iter().map(move |(node, answer)| {
         let tried = answer.and_then(|answer| match answer {
             DiagnosticResponse::Tried(tried) => Ok(tried),
-            DiagnosticResponse::Observed(_) => Err("its agent runs a different version".to_owned()),
+            DiagnosticResponse::Observed(_) => Err("the agent on that node runs a different version".to_owned()),
         });
         let ports = ports.remove(&node).unwrap_or_default();
         (node, ports, tried)

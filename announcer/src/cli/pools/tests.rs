@@ -52,7 +52,7 @@ fn pools_table_shows_allocations_and_pending_services() {
     10.0.0.1  lan   shop/web
 
     shop/cloud is pending: announcer does not handle loadBalancerClass example.com/cloud; re-create the Service with class announcer.dev/l2 or, if no other controller handles that class, run all agents with --classes example.com/cloud (OtherClass)
-    shop/late is pending: pool lan has no free IPv4 addresses; add a block, or delete an unused Service (OutOfIPs)
+    shop/late is pending: pool lan has no free IPv4 addresses; add a range to spec.blocks, or delete an unused Service (OutOfIPs)
     ");
 }
 

@@ -77,7 +77,7 @@ fn cluster_status_shows_problems_and_nodes() {
 
     SEVERITY  OBJECT            MESSAGE
     error     Service shop/web  no pool selects this Service
-    3 more problems not shown; see `status --node`, `services` and `pools`.
+    3 more problems not shown; run `announcer status --node`, `announcer services` or `announcer pools` for details.
 
     NODE  STATE  AGENT  DATAPATH  READY  LEAVING  TABLES  VERSION
     n1    up     alive  -         yes    no       same    0.1.0

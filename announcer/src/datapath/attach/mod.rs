@@ -291,7 +291,11 @@ fn adopt_pinned(pin: &Path, ifindex: u32) -> Result<Option<FdLink>, Error> {
     match sys::link_ifindex(found.as_fd()) {
         Ok(attached) if attached == ifindex => Ok(PinnedLink::from_pin(pin).ok().map(FdLink::from)),
         other => {
-            info!(pin = %pin.display(), attached_to = ?other.ok(), "removing a stale BPF link pinned for a different interface");
+            info!(
+                pin = %pin.display(),
+                attached_to = ?other.ok(),
+                "removing a stale pinned BPF link that is not attached to this interface"
+            );
             drop(found);
             unpin(pin)?;
             Ok(None)

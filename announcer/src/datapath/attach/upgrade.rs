@@ -137,11 +137,7 @@ impl LinkUpgrade {
         for (layout, dir) in other_dirs {
             tc::remove_of_layout(*layout, Hook::Ingress, &link.name, dir)?;
         }
-        debug!(
-            link = link.name,
-            mode = attached.mode.name(),
-            "attached the ingress programs for the new BPF map layout"
-        );
+        debug!(link = link.name, mode = attached.mode.name(), "attached the upgraded ingress programs");
         Ok(())
     }
 }

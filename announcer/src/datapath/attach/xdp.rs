@@ -47,7 +47,7 @@ pub(super) fn attach(
                 Err(error) => {
                     info!(
                         link = link.name, ?mode, reason = %error,
-                        "cannot replace the attached XDP program using the requested XDP attach mode"
+                        "cannot replace the attached XDP program in this attach mode"
                     )
                 }
             }
@@ -73,14 +73,14 @@ pub(super) fn attach(
                 }
                 info!(
                     link = link.name, ?mode, reason = %source,
-                    "cannot attach the XDP program to the interface using the requested XDP attach mode"
+                    "cannot attach the XDP program in this attach mode"
                 );
                 reason = Some(source);
             }
             Err(other) => return Err(other),
         }
     }
-    let source = reason.unwrap_or_else(|| anyhow::anyhow!("no mode was tried"));
+    let source = reason.unwrap_or_else(|| anyhow::anyhow!("no XDP attach mode is available"));
     Err(Error::Attach { link: link.name.clone(), source })
 }
 

@@ -37,11 +37,11 @@ struct Field {
 /// Why the structs of one BPF map layout cannot be converted to another.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Incompatible {
-    #[error("its BPF maps have format {theirs}, but this version requires format {FORMAT}")]
+    #[error("the installed BPF maps have format {theirs}, but this version requires format {FORMAT}")]
     Format { theirs: u32 },
-    #[error("its BPF map layout has no struct {record}")]
+    #[error("the installed BPF map layout has no struct {record}")]
     Record { record: String },
-    #[error("field {field} of struct {record} has a different type or size in its BPF maps")]
+    #[error("field {field} of struct {record} has a different type or size in the installed BPF maps")]
     Field { record: String, field: String },
 }
 

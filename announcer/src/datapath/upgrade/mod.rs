@@ -81,7 +81,7 @@ pub fn upgrade_layout(bpffs: &Path, sizes: Sizes) -> Result<Option<LayoutUpgrade
             from = theirs.version,
             to = own.layout(),
             made_by = theirs.announcer,
-            "migrating the datapath from a different BPF map layout"
+            "upgrading the datapath: the installed BPF maps have a different layout and will be converted"
         );
     }
 
@@ -165,7 +165,7 @@ impl LayoutUpgrade {
             flows = self.flows,
             seconds = format!("{:.2}", self.started.elapsed().as_secs_f32()),
             switched_in = format!("{} ms", self.switch.as_millis()),
-            "migrated the datapath and its flows"
+            "upgraded the datapath and copied its flow table"
         );
         Ok(())
     }
@@ -192,7 +192,10 @@ fn other_layouts(bpffs: &Path, own: &Pins) -> Result<Vec<Pins>, Error> {
     for layout in Pins::all(bpffs)? {
         let is_other = layout != *own;
         if layout.is_unfinished() || (is_other && !layout.has_programs()?) {
-            info!(layout = layout.layout(), "removing stale pins of an unused datapath");
+            info!(
+                layout = layout.layout(),
+                "removing pinned BPF objects left by an unused or partly installed datapath"
+            );
             remove_layout(&layout, &mut Cleaned::default())?;
         } else if is_other {
             others.push(layout);
@@ -208,7 +211,7 @@ impl Copier {
         let Some(source) = self.sources.first() else { return Ok(()) };
         let TablesView(mut to) = tables_of(own)?;
         if tables::copy(&source.sections, &source.tables, &mut to).is_err() {
-            return Err(source.unsupported("its maps hold more entries than this version supports"));
+            return Err(source.unsupported("the installed BPF maps hold more entries than this version supports"));
         }
         source.config.iter().try_for_each(|map_copy| map_copy.copy(None).map(drop))
     }

@@ -63,7 +63,7 @@ pub(super) fn read_compatible(from: &Pins) -> Result<Layout, Error> {
         return Err(unsupported_layout(
             from.layout(),
             None,
-            "the description of its BPF map layout is missing or unreadable",
+            "the description of the installed BPF map layout is missing or unreadable",
         ));
     };
     let own = Layout::own();

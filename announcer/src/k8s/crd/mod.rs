@@ -50,7 +50,7 @@ pub(crate) fn unreadable_pool(meta: &v1::ObjectMeta, error: &dyn std::fmt::Displ
         uid: meta.uid.clone().unwrap_or_default(),
         generation: meta.generation.unwrap_or_default(),
         disabled: true,
-        errors: vec![format!("spec cannot be read: {error}")],
+        errors: vec![format!("cannot parse spec: {error}")],
         ..state::Pool::default()
     }
 }
@@ -60,7 +60,7 @@ pub(crate) fn unreadable_policy(meta: &v1::ObjectMeta, error: &dyn std::fmt::Dis
     state::Policy {
         uid: meta.uid.clone().unwrap_or_default(),
         generation: meta.generation.unwrap_or_default(),
-        errors: vec![format!("spec cannot be read: {error}")],
+        errors: vec![format!("cannot parse spec: {error}")],
         ..state::Policy::default()
     }
 }

@@ -255,8 +255,7 @@ impl AddressBlock {
             }
             (None, None) => Ok(Range::Addresses(block)),
             _ => Err(format!(
-                "start: {} is a suffix but {} is not; start and stop must both be suffixes or both be full \
-                 addresses",
+                "start: {} and stop {} must both be IPv6 suffixes or both be full addresses",
                 block.first, block.last
             )),
         }

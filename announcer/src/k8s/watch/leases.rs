@@ -64,7 +64,7 @@ pub(super) fn read(object: &api::Lease) -> Option<Lease> {
         tracing::debug!(
             lease = name,
             kind,
-            "ignoring Lease whose name does not match its kind label or address annotation"
+            "ignoring a Lease whose name is inconsistent with its announcer label or annotation"
         );
     }
     read
@@ -74,7 +74,7 @@ pub(super) fn read(object: &api::Lease) -> Option<Lease> {
 fn node_report(text: Option<&str>, lease: &str) -> NodeReport {
     let Some(text) = text else { return NodeReport::default() };
     serde_json::from_str(text).unwrap_or_else(|error| {
-        tracing::debug!(lease, %error, "cannot parse the node report in a heartbeat Lease");
+        tracing::debug!(lease, %error, "cannot parse a heartbeat Lease; treating its node as not ready");
         NodeReport::default()
     })
 }

@@ -59,7 +59,7 @@ impl EventWriter {
     pub(super) fn publish(&self, event: &ObjectEvent) {
         let is_late = self.0.max_capacity() - self.0.capacity() > MAX_QUEUED_NORMAL;
         if is_late && event.severity == EventSeverity::Normal || self.0.try_send(event.clone()).is_err() {
-            debug!(note = event.note, "dropped Event: queue is full");
+            debug!(note = event.note, "dropped a Kubernetes Event because the queue is full");
         }
     }
 }

@@ -108,7 +108,9 @@ impl HeartbeatTimer {
                      after 25 s"
                 );
             }
-            None if self.logged_error.is_some() => tracing::info!("heartbeat Lease renewal recovered"),
+            None if self.logged_error.is_some() => {
+                tracing::info!("renewed this node's heartbeat Lease after earlier failures")
+            }
             _ => {}
         }
         self.logged_error = error.map(str::to_owned);

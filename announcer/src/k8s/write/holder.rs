@@ -125,7 +125,11 @@ async fn persist(api: Api<Lease>, permits: Option<Arc<Semaphore>>, write: Holder
                 return;
             }
             HolderOutcome::Lost => {
-                tracing::debug!(lease = write.lease, term = write.term, "Lease was updated by another node first");
+                tracing::debug!(
+                    lease = write.lease,
+                    term = write.term,
+                    "did not acquire the Lease because another node updated it first"
+                );
                 return;
             }
             HolderOutcome::Failed(reason) => {

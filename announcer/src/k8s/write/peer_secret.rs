@@ -26,16 +26,22 @@ pub async fn ensure(client: Client, namespace: String, name: String, file: PathB
     let params = PostParams { field_manager: Some(names::MANAGER_NODE.to_owned()), ..PostParams::default() };
     while !has_content(&file) {
         let Some(secret) = secret(&name) else {
-            warn!("cannot generate the peer key: the system random number generator failed");
+            warn!(
+                "cannot generate the key that authenticates traffic between agents: the system random number \
+                 generator failed"
+            );
             return;
         };
         match secrets.create(&params, &secret).await {
             Ok(_) => {
-                info!(secret = name, "created the peer key Secret");
+                info!(secret = name, "created the Secret with the key that authenticates traffic between agents");
                 return;
             }
             Err(kube::Error::Api(status)) if status.code == 409 => return,
-            Err(error) => warn!(secret = name, "cannot create the peer key Secret: {error}; retrying"),
+            Err(error) => warn!(
+                secret = name,
+                "cannot create the Secret with the key that authenticates traffic between agents: {error}; retrying"
+            ),
         }
         sleep(RETRY_DELAY).await;
     }

@@ -74,7 +74,9 @@ impl Prober {
             let _waits = start_sender.send(outcome);
             runtime.map(|runtime| runtime.block_on(task.run()))
         })?;
-        started.recv().unwrap_or_else(|_| Err(io::Error::other("the probe thread exited during startup")))?;
+        started
+            .recv()
+            .unwrap_or_else(|_| Err(io::Error::other("the thread that probes other nodes exited during startup")))?;
         Ok(Self { targets: target_sender, suspect_channels: Some(SuspectChannels { from_prober, to_prober }) })
     }
 

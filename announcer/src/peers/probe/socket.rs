@@ -82,7 +82,7 @@ impl Sockets {
                     Ok(len) => handle(link, &frame[..len]),
                     Err(error) if error.kind() == ErrorKind::WouldBlock => break,
                     // The kernel reports this once when the link goes down. The socket works again when the link is up.
-                    Err(error) => debug!(link, "cannot read from the probe socket: {error}"),
+                    Err(error) => debug!(link, "cannot receive liveness probes from other nodes: {error}"),
                 }
             }
         }
@@ -95,7 +95,7 @@ impl Sockets {
         let Some(Err(error)) = link_socket.socket.as_ref().map(|socket| socket.get_ref().send(&outgoing.frame)) else {
             return;
         };
-        debug!(link = outgoing.link, "cannot send a probe to another node: {error}");
+        debug!(link = outgoing.link, "cannot send a liveness probe to another node: {error}");
         // The device no longer exists. After other errors, the socket works again when the link is up.
         if matches!(error.raw_os_error(), Some(libc::ENXIO | libc::ENODEV)) {
             link_socket.close();
@@ -106,7 +106,9 @@ impl Sockets {
 impl LinkSocket {
     fn new(kind: FrameKind, port: OwnPort) -> Self {
         let socket = open(kind, &port)
-            .inspect_err(|error| debug!(index = port.index, "cannot open a probe socket: {error}"))
+            .inspect_err(|error| {
+                debug!(index = port.index, "cannot open a socket for liveness probes between nodes: {error}")
+            })
             .ok();
         Self { port, socket, changed_at: Instant::now() }
     }

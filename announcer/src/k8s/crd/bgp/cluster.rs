@@ -31,8 +31,8 @@ use crate::k8s::crd::LabelSelector;
 )]
 #[serde(rename_all = "camelCase")]
 #[x_kube(validation = Rule::new("(has(self.addressesOnLink) && self.addressesOnLink) || (has(self.bgpInstances) && size(self.bgpInstances) > 0)")
-    .message("bgpInstances must specify a local ASN and a peer, unless addressesOnLink is set for an existing routing \
-         daemon")
+    .message("bgpInstances must specify a local ASN and a peer, unless addressesOnLink is true (an existing routing \
+         daemon advertises the IPs)")
     .field_path(".bgpInstances"))]
 pub struct BGPClusterConfigSpec {
     /// Selects the nodes that establish the sessions. If omitted or empty, all nodes are selected.

@@ -50,7 +50,7 @@ impl Owner {
 
 /// Deserializes an object's `spec`. On failure, returns a message for the object's status.
 fn spec<S: DeserializeOwned>(object: &DynamicObject) -> Result<S, String> {
-    serde_json::from_value(object.data["spec"].clone()).map_err(|error| format!("spec cannot be read: {error}"))
+    serde_json::from_value(object.data["spec"].clone()).map_err(|error| format!("cannot parse spec: {error}"))
 }
 
 /// Converts a BGPClusterConfig. Parse failures are listed in the result's `errors`.
