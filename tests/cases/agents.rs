@@ -23,7 +23,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_millis(900);
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(Suite::Lab, "killing_leader_agent_loses_no_requests", killed),
+        Case::new(Suite::Lab, "killing_agent_on_leader_node_loses_no_requests", killed),
         Case::new(Suite::Lab, "agent_restart_under_load_loses_no_packets", restarted),
         Case::new(Suite::Lab, "sigterm_leaves_datapath_attached", terminated),
         Case::new(Suite::Lab, "status_reports_strict_rp_filter_and_suggests_sysctl", strict),

@@ -23,7 +23,7 @@ pub(super) fn cases() -> Vec<Case> {
             .group("control-plane"),
         Case::new(Suite::Lab, "invalid_pool_block_is_rejected_with_field_name", broken_pool).group("control-plane"),
         Case::new(Suite::Lab, "invalid_policy_is_rejected_with_field_name", broken_policy).group("control-plane"),
-        Case::new(Suite::Lab, "allocator_without_api_access_is_replaced_and_reported", mute).limit(150).long(),
+        Case::new(Suite::Lab, "ip_allocator_that_loses_api_access_is_replaced_and_reported", mute).limit(150).long(),
     ]
 }
 

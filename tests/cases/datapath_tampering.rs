@@ -26,8 +26,8 @@ use crate::{
 pub(super) fn cases() -> Vec<Case> {
     let mut all: Vec<Case> = vec![
         Case::new(Suite::Lab, "leader_reattaches_externally_detached_programs", healed),
-        Case::new(Suite::Lab, "leader_that_cannot_reattach_gives_up_its_vips", given_up),
-        Case::new(Suite::Lab, "agent_logs_error_and_exits_when_pins_are_removed", unpinned),
+        Case::new(Suite::Lab, "leader_that_cannot_reattach_bpf_programs_gives_up_its_vips", given_up),
+        Case::new(Suite::Lab, "agent_logs_error_and_exits_when_pinned_bpf_maps_are_removed", unpinned),
     ]
     .into_iter()
     .map(|case| case.group("in_place").limit(120))

@@ -38,7 +38,7 @@ pub(super) fn cases() -> Vec<Case> {
     vec![
         case("power_loss_is_detected_in_under_one_second", dies),
         case("cpu_load_causes_no_false_failure_detection", busy),
-        case("node_whose_kernel_answers_is_reported_as_possibly_filtered", filtered),
+        case("node_answering_arp_but_not_probes_is_reported_as_possibly_firewalled", filtered),
         case("isolated_node_declares_no_peer_dead", cut_off),
         case("probing_resumes_on_recreated_interface", made_again),
         case("node_releases_vip_to_leader_with_higher_election_term", yields),

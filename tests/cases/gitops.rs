@@ -68,8 +68,8 @@ pub(super) fn cases() -> Vec<Case> {
         Case::new(Suite::Lab, name, move |scope: &mut Scope| show(cluster(scope)?)).group("gitops").limit(120)
     };
     vec![
-        case("flux_sees_no_drift_while_agents_run", |cluster| no_drift(cluster, FLUX)),
-        case("argo_cd_sees_no_drift_while_agents_run", |cluster| no_drift(cluster, ARGO_CD)),
+        case("running_agents_cause_no_drift_in_flux", |cluster| no_drift(cluster, FLUX)),
+        case("running_agents_cause_no_drift_in_argo_cd", |cluster| no_drift(cluster, ARGO_CD)),
         case("invalid_pool_reports_stalled_and_not_ready_conditions", waited_for),
         case("agents_are_sole_field_managers_of_leases_and_peer_key_secret", own_objects),
         Case::new(Suite::Lab, "agents_do_not_overwrite_user_provided_peer_key", declared_key),

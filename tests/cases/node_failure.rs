@@ -27,7 +27,7 @@ pub(super) fn cases() -> Vec<Case> {
         Case::new(Suite::Lab, "vip_fails_over_from_disconnected_leader_and_does_not_move_back", cut_off)
             .group("agents")
             .limit(150),
-        Case::new(Suite::Lab, "datapath_without_agent_stops_forwarding_after_hold_time", deadline).limit(90),
+        Case::new(Suite::Lab, "datapath_stops_forwarding_when_agent_is_down_longer_than_hold_time", deadline).limit(90),
     ]
 }
 

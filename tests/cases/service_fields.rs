@@ -40,7 +40,7 @@ pub(super) fn cases() -> Vec<Case> {
         Case::new(Suite::Lab, "source_ranges_are_enforced_for_both_ip_families", ranges),
         Case::new(Suite::Lab, "host_network_pod_receives_traffic", host_network),
         Case::new(Suite::Lab, "client_can_reach_same_pod_through_two_vips_from_one_source_port", one_port),
-        Case::new(Suite::Lab, "unsupported_services_are_reported_as_left_to_kube_proxy", kernel_path),
+        Case::new(Suite::Lab, "unsupported_services_are_reported_as_forwarded_by_kube_proxy", kernel_path),
         Case::new(Suite::Lab, "unserved_ports_are_rejected_or_dropped_as_configured", refused),
     ]
     .into_iter()

@@ -31,8 +31,8 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(Suite::Lab, "udp_flows_of_lan_clients_leave_pod_that_stops_serving", from_lan),
-        Case::new(Suite::Lab, "udp_flows_of_vpn_clients_and_nodes_leave_pod_that_stops_serving", through_node),
+        Case::new(Suite::Lab, "udp_flows_of_lan_clients_move_when_their_pod_stops_serving", from_lan),
+        Case::new(Suite::Lab, "udp_flows_of_vpn_clients_and_nodes_move_when_their_pod_stops_serving", through_node),
     ]
     .into_iter()
     .map(|case| case.group("UDP flows").limit(150))

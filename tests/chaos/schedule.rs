@@ -182,7 +182,7 @@ mod tests {
     const THREE_MINUTES: Duration = Duration::from_secs(180);
 
     #[test]
-    fn seed_determines_schedule() {
+    fn same_seed_gives_same_fault_schedule() {
         for seed in 0..20 {
             assert_eq!(Schedule::random(seed, THREE_MINUTES), Schedule::random(seed, THREE_MINUTES));
             assert_ne!(Schedule::random(seed, THREE_MINUTES), Schedule::random(seed + 1, THREE_MINUTES));

@@ -58,7 +58,7 @@ pub(crate) fn next_layout(workspace: &Workspace) -> Result<()> {
     let mut command = workspace.cargo();
     command.args(["build", "--locked", "--package", "announcer", "--package", "announcer-tests"]);
     command.args(["--bin", "announcer", "--features", "announcer/next-layout"]);
-    progress::step("building announcer with the next map layout", &mut command)?;
+    progress::step("building announcer for the upgrade tests", &mut command)?;
     let (built, next) =
         (workspace.binary(Profile::Debug, "announcer"), workspace.binary(Profile::Debug, "announcer-next"));
     fs::rename(&built, &next).with_context(|| format!("cannot move {} to {}", built.display(), next.display()))

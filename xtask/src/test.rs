@@ -280,7 +280,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn default_selection_skips_opt_in_suites_and_runs_fastest_first() {
+    fn default_test_run_skips_opt_in_suites_and_runs_fastest_first() {
         assert_eq!(
             chosen(&[]),
             [Suite::Lint, Suite::Unit, Suite::Simulation, Suite::Packets, Suite::Lab, Suite::Chaos, Suite::Vm]

@@ -141,8 +141,9 @@ impl CopiedPrograms {
             }
             _ => Err(ProgramError::UnexpectedProgramType),
         };
-        let len =
-            run().map_err(|error| Error::of_bpf(format!("test-running a frame through {name}"), error))?.data_size_out;
+        let len = run()
+            .map_err(|error| Error::of_bpf(format!("running a synthetic packet through {name}"), error))?
+            .data_size_out;
         out.truncate(len as usize);
         Ok(out)
     }

@@ -45,7 +45,7 @@ fn violated(history: &History) -> Vec<Oracle> {
 #[case::removal_of_other_endpoint(REMOVED, 3, true)]
 #[case::power_loss(POWER_LOSS, 2, false)]
 #[case::removal(REMOVED, 2, false)]
-fn connection_reset_is_violation_unless_pod_is_gone(
+fn connection_reset_fails_chaos_test_unless_pod_is_gone(
     #[case] fault: Fault,
     #[case] node: NodeNumber,
     #[case] is_violation: bool,
@@ -56,7 +56,7 @@ fn connection_reset_is_violation_unless_pod_is_gone(
 }
 
 #[test]
-fn power_loss_does_not_excuse_reset_of_later_connection() {
+fn reset_of_connection_opened_after_power_loss_fails_chaos_test() {
     let mut history = history(&[POWER_LOSS]);
     history.traffic.connections.push(Connection { opened: secs(35), broken: Some(secs(40)), ..connection(2) });
     assert_eq!(violated(&history), [Oracle::NoReset]);
@@ -84,7 +84,7 @@ fn stalled_connection_must_resume_at_first_retransmission_after_fault(
 #[rstest]
 #[case::unreachable_endpoint(Fault::Gap(2), true)]
 #[case::removed_endpoint(Fault::EndpointRemoved(Service::Single(2), 2), false)]
-fn rejection_is_violation_while_service_has_endpoint(#[case] fault: Fault, #[case] is_violation: bool) {
+fn rejected_connection_fails_chaos_test_if_service_has_endpoint(#[case] fault: Fault, #[case] is_violation: bool) {
     let mut history = history(&[fault]);
     send(&mut history, Service::Single(2), Client::Tcp, 11..12, Outcome::Rejected);
     assert_eq!(violated(&history), Vec::from_iter(is_violation.then_some(Oracle::NoRejection)));
@@ -102,7 +102,7 @@ fn rejection_is_violation_while_service_has_endpoint(#[case] fault: Fault, #[cas
 #[case::packet_loss(&[Fault::Loss { node: 1, percent: 30 }], 10..30, false)]
 #[case::split(&[Fault::Split(1, 2)], 10..30, true)]
 #[case::split_without_relay(&[Fault::Split(1, 2), Fault::Gap(3)], 10..30, false)]
-fn prolonged_packet_loss_is_violation_if_failover_is_possible(
+fn prolonged_packet_loss_fails_chaos_test_if_failover_is_possible(
     #[case] faults: &[Fault],
     #[case] lost: Range<u64>,
     #[case] is_violation: bool,
@@ -182,7 +182,7 @@ fn addresses_must_be_unique_and_stable(#[case] web: u8, #[case] extra: u8, #[cas
 #[case::leak(|sample| 30 + sample / 2, true)]
 #[case::plateau(|sample: u64| 30 + 4 * sample.min(20), false)]
 #[case::spikes(|sample| if sample > 90 { 500 } else { 30 }, false)]
-fn only_sustained_growth_in_resource_usage_is_violation(#[case] usage: fn(u64) -> u64, #[case] is_violation: bool) {
+fn only_sustained_growth_in_resource_usage_fails_soak_test(#[case] usage: fn(u64) -> u64, #[case] is_violation: bool) {
     let mut history = history(&[]);
     history.usage.insert(Resource::Descriptors, (0..100).map(usage).collect());
     assert_eq!(violated(&history), Vec::from_iter(is_violation.then_some(Oracle::NoGrowth)));

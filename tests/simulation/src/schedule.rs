@@ -258,7 +258,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn printed_schedule_parses_to_same_schedule() {
+    fn fault_schedule_round_trips_through_text() {
         for seed in 0..200 {
             let schedule = crate::generate::schedule(seed, None);
             assert_eq!(schedule.to_string().parse(), Ok(schedule));
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn node_outside_cluster_is_rejected_with_line_number() {
+    fn fault_schedule_naming_unknown_node_is_rejected_with_line_number() {
         let parsed = "cluster 2 l2 seed 1\nat 1 for 1 silence n3".parse::<Schedule>();
         assert_eq!(parsed.map_err(|error| error.number), Err(2));
     }

@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn linker_llvm_is_never_older_than_compiler_llvm() {
+    fn llvm_chosen_for_bpf_linker_is_never_older_than_rustc_llvm() {
         assert_eq!(compatible_versions(22).unwrap().collect::<Vec<_>>(), [22, 23]);
         assert_eq!(compatible_versions(19).unwrap().collect::<Vec<_>>(), [21, 22, 23]);
     }

@@ -80,7 +80,7 @@ impl Series {
     /// Writes `vmlinuz`, `modules/*.ko` and `modules.dep` to `dir`, followed by `release` to mark completion.
     fn fetch(&self, dir: &Path) -> Result<()> {
         if std::env::consts::ARCH != "x86_64" {
-            bail!("the test kernels require an amd64 host");
+            bail!("the kernels for the VM tests require an amd64 host");
         }
         let fetched = dir.join("fetched");
         let apt = SeparateApt::create(&fetched, self)?;
@@ -102,11 +102,12 @@ impl Series {
             version = text(Command::new("dpkg-deb").arg("-f").arg(package).arg("Version"))?.trim().to_owned();
         }
         let modules = [root.join("usr/lib/modules"), root.join("lib/modules")].into_iter().find(|dir| dir.is_dir());
-        let modules = modules.context("the package has no modules")?;
-        let modules = files(&modules)?.pop().context("the package has no modules")?;
+        let modules = modules.context("the kernel package contains no modules")?;
+        let modules = files(&modules)?.pop().context("the kernel package contains no modules")?;
         let release = modules.file_name().unwrap_or_default().to_string_lossy().into_owned();
         let kernel = [root.join(format!("boot/vmlinuz-{release}")), modules.join("vmlinuz")];
-        let kernel = kernel.iter().find(|path| path.is_file()).context("the package has no kernel")?;
+        let kernel =
+            kernel.iter().find(|path| path.is_file()).context("the kernel package contains no kernel image")?;
         fs::copy(kernel, dir.join("vmlinuz")).context("cannot copy the kernel")?;
         copy_modules(&modules, dir)?;
         write(&dir.join("release"), &format!("{release} {version}\n"))
