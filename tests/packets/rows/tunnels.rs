@@ -142,7 +142,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             let inner = syn.clone().forwarded(OWN, ROUTER).handed(0, 0);
             handed(HandoverNewFlow, tunnel(lan, (OWN, ROUTER), (0, 1), &inner, 254))
         }),
-        Row::new("packet redirected again to node behind router is tunnelled", |rig| {
+        Row::new("second hop of flow lookup is tunnelled to node behind router", |rig| {
             rig.pods()?;
             rig.services(with_list(&[2, 0, 1], one(1))?)?;
             remote(rig)

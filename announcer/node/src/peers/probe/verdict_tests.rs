@@ -217,7 +217,7 @@ fn peer_stays_marked_as_firewalled_during_network_disruptions() {
 }
 
 #[test]
-fn peer_that_never_answered_is_declared_dead_without_failure_timestamp() {
+fn peer_that_never_answers_probes_is_declared_dead() {
     for (nodes, is_on) in [(3, false), (2, false), (3, true), (2, true)] {
         let mut lan = Lan::new(nodes, 6);
         (lan.machine(1).is_on, lan.machine(1).sends_answers) = (is_on, false);
