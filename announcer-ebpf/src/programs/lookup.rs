@@ -264,9 +264,12 @@ fn find_index(tables: *const Tables, key_hash: KeyHash, is_of_key: impl Fn(u32) 
 }
 
 /// Looks up the node, pod or router that an IP address belongs to.
+///
+/// The result is a reference, because LLVM may compute with the uninitialized payload of `None`, which the verifier
+/// rejects.
 #[inline(always)]
-pub(super) fn find_source(addr: Addr) -> Option<SourceEntry> {
-    SOURCES.get(Key::new(128, addr)).copied()
+pub(super) fn find_source(addr: Addr) -> Option<&'static SourceEntry> {
+    SOURCES.get(Key::new(128, addr))
 }
 
 /// Returns whether an IP address belongs to this node.
