@@ -74,7 +74,7 @@ fn create_cluster(run: RunId, schedule: &Schedule) -> anyhow::Result<(Cluster, G
         let selector = json!({"matchLabels": {"kubernetes.io/hostname": leader}});
         policy["spec"]["preferredNodes"] = json!([{"weight": 100, "selector": selector}]);
         // On a busy machine, a spurious suspicion can move a VIP during the setup.
-        policy["spec"]["failback"] = true.into();
+        policy["spec"]["failback"] = "Auto".into();
     }
     cluster.api().apply(&policy)?;
     cluster.restart_agents(&[])?;
@@ -100,7 +100,7 @@ fn create_cluster(run: RunId, schedule: &Schedule) -> anyhow::Result<(Cluster, G
         wait_for("the preferred node is the leader of every VIP", SETUP_TIMEOUT, || {
             vips.values().try_fold(true, |all, vip| Ok(all && cluster.leader(*vip)? == *leader))
         })?;
-        policy["spec"]["failback"] = false.into();
+        policy["spec"]["failback"] = "Never".into();
         cluster.api().apply(&policy)?;
     }
     wait_until_healthy(&cluster, &vips.values().map(|vip| (*vip).into()).collect::<Vec<_>>())?;
