@@ -150,7 +150,7 @@ fn unpinned(scope: &mut Scope) -> anyhow::Result<()> {
     let status = agent.wait_end(Duration::from_secs(10))?;
     ensure!(!status.success(), "the agent exited with status 0");
     let message = agent.log();
-    ensure!(message.contains("pins") && message.contains("were removed"), "its log ends: {}", agent.last_line());
+    ensure!(message.contains("pinned BPF maps") && message.contains("removed"), "its log ends: {}", agent.last_line());
     // Restart the agent, as the kubelet would.
     served.cluster.start_agent(number, &[])?;
     served.cluster.wait_agents()?;

@@ -4,6 +4,7 @@ use std::{
     collections::BTreeSet,
     net::IpAddr,
     process::Output,
+    thread::{self, ScopedJoinHandle},
     time::{Duration, Instant},
 };
 
@@ -307,6 +308,8 @@ fn faults(scope: &mut Scope) -> anyhow::Result<()> {
     works()?;
     expect(cluster, observer, &["web.nowhere.invalid"], BROKEN, "target/DnsNotFound")?;
     expect(cluster, observer, &["default/nothing"], BROKEN, "target/ServiceNotFound default/nothing")?;
+    // The group's other cases must not see the VIP fail back to this leader.
+    cluster.api().apply(&objects::policy("all"))?;
     scope.note(format!("traced synthetic packets through three nodes in {:.1} s", took.as_secs_f64()));
     Ok(())
 }
@@ -316,12 +319,16 @@ fn hanging_agent(scope: &mut Scope) -> anyhow::Result<()> {
     let [leader, observer, third] = &roles(&served.cluster, served.vip)?;
     served.cluster.agents[leader].hold(true)?;
     // Some connections go to the local node's pod, which cannot reply over the LAN.
-    let answers = [observer, third].map(|node| {
-        let begun = Instant::now();
-        (served.cluster.agents[node].exec(&["explain", "--output", "json", &served.vip.to_string()]), begun.elapsed())
+    // Both commands run concurrently, because the VIP moves once the leader's agent has been absent for 30 s.
+    let arguments = ["explain", "--output", "json", &served.vip.to_string()];
+    let begun = Instant::now();
+    let answers = thread::scope(|threads| {
+        let agents = [observer, third].map(|node| &served.cluster.agents[node]);
+        agents.map(|agent| threads.spawn(|| (agent.exec(&arguments), begun.elapsed()))).map(ScopedJoinHandle::join)
     });
     served.cluster.agents[leader].hold(false)?;
-    for (output, took) in answers {
+    for answer in answers {
+        let (output, took) = answer.ok().context("the thread that ran explain panicked")?;
         let output = output?;
         let said = String::from_utf8_lossy(&output.stdout);
         ensure!(output.status.code() == Some(INCONCLUSIVE) && said.contains("TraceFailed"), "{output:?}");
