@@ -1,6 +1,6 @@
 //! Computes how this node reaches each node that runs announcer.
 
-use std::{collections::BTreeMap, net::IpAddr};
+use std::{collections::BTreeMap, iter, net::IpAddr};
 
 use ipnet::IpNet;
 
@@ -11,6 +11,8 @@ use crate::{
 };
 
 /// Returns all nodes that run announcer, with the path to each through every local interface.
+///
+/// This node is included even if its heartbeat Lease is missing. The flow search needs its rank in order to end.
 pub(super) fn nodes(state: &ClusterState, election: &Election) -> BTreeMap<NodeName, ForwardingNode> {
     let none = BTreeMap::new();
     let node = |name: &String, report: &NodeReport| {
@@ -30,8 +32,10 @@ pub(super) fn nodes(state: &ClusterState, election: &Election) -> BTreeMap<NodeN
         let state = if me { Some(NodeState::Up) } else { election.node_states.get(name).copied() };
         ForwardingNode { me, state, takes_v6_by_udp: report.takes_v6_by_udp, links }
     };
-    let heartbeats = state.heartbeats.iter();
-    heartbeats.map(|(name, heartbeat)| (NodeName::from(name.as_str()), node(name, &heartbeat.report))).collect()
+    let unreported = NodeReport::default();
+    let own = (&state.node_name, state.own_report.as_ref().unwrap_or(&unreported));
+    let reports = state.heartbeats.iter().map(|(name, heartbeat)| (name, &heartbeat.report));
+    iter::once(own).chain(reports).map(|(name, report)| (NodeName::from(name.as_str()), node(name, report))).collect()
 }
 
 impl Forwarding {
