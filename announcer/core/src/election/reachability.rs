@@ -67,6 +67,7 @@ fn has_witness(state: &ClusterState, peer: &str, now: Moment) -> bool {
         state.peering.peers.iter().filter(|(node, other)| *node != peer && other.agent == Liveness::Alive);
     live_agents.map(|(node, _)| node).any(|node| {
         state.node_state(node, now) == Some(NodeState::Up)
+            && state.is_agent_present(node)
             && state.heartbeats.get(node).is_some_and(|heartbeat| heartbeat.report.reachability.may_reach(peer))
     })
 }
