@@ -34,14 +34,23 @@ impl ClusterState {
 
     /// Whether `node` may be alive and able to announce VIPs, even if this node cannot reach it.
     ///
-    /// If two partitioned nodes declared each other dead, each would keep taking over the other's VIPs.
+    /// If two partitioned nodes declared each other dead, each would keep taking over the other's VIPs. A majority
+    /// of the nodes still takes over, because `node` may have failed since, and the minority then leaves the VIPs to it.
     #[must_use]
     pub fn may_be_alive(&self, node: &str, now: Moment) -> bool {
         let is_not_stale = || self.has_recent_heartbeat(node, now) || !self.heartbeats.contains_key(node);
         let is_partitioned = |report: &NodeReport| report.reachability.partitioned_from.contains(node);
         self.is_alive(node, now)
-            || self.alive_but_unreachable.contains(node) && is_not_stale()
+            || self.alive_but_unreachable.contains(node) && is_not_stale() && !self.is_suspected_by_majority(node)
             || self.own_report.as_ref().is_some_and(is_partitioned)
+    }
+
+    /// Whether more than half of all nodes report that they cannot reach `node`. Only this node and the agents connected
+    /// to it count, so at most one side of a partition has a majority.
+    fn is_suspected_by_majority(&self, node: &str) -> bool {
+        let of_peers = self.heartbeats.keys().filter_map(|peer| Some(&self.announcement_of(peer)?.report));
+        let reports = self.own_report.iter().chain(of_peers);
+        2 * reports.filter(|report| report.reachability.suspects.contains(node)).count() > self.heartbeats.len()
     }
 
     /// Whether this node is isolated from the network, and therefore must not take over VIPs.
