@@ -131,7 +131,7 @@ impl PeerPath {
             self.is_urgent = false;
             due_at = Moment(now.0 + self.timing.probe_timeout);
         }
-        let mut kernel_due_at = self.next_kernel_probe(peer, now);
+        let mut kernel_due_at = self.next_kernel_probe(peer, segment, now);
         if kernel_due_at.is_some_and(|at| at <= now) {
             self.probe_kernel(link, segment, now, outbox);
             kernel_due_at = Some(Moment(now.0 + self.timing.kernel_interval()));
@@ -171,14 +171,14 @@ impl PeerPath {
     }
 
     /// Returns when the next ARP or NDP probe to the peer and the gateways is due, or `None` if none is needed.
-    fn next_kernel_probe(&self, peer: PeerState, now: Moment) -> Option<Moment> {
+    fn next_kernel_probe(&self, peer: PeerState, segment: &Segment, now: Moment) -> Option<Moment> {
         if peer.phase == ProbePhase::Answering || self.probes.missed(now).count() < KERNEL_PROBE_AFTER {
             return None;
         }
-        // Twice the required number, because the first probes may have no witness.
+        // Only probes with a witness count. The first ones may have none, and neither may those sent during packet loss.
         let may_have_stopped = self.kernel_answers
             && !self.kernel_probes.is_empty()
-            && self.kernel_probes.missed(now).count() <= 2 * KERNEL_MISSED;
+            && (self.kernel_probes.missed(now).count() <= 2 * KERNEL_MISSED || segment.is_working(now));
         let is_urgent = peer.phase == ProbePhase::Suspected || may_have_stopped;
         let interval = if is_urgent { self.timing.kernel_interval() } else { SLOW_KERNEL_INTERVAL };
         Some(self.kernel_probed_at.map_or(now, |last_sent_at| Moment(last_sent_at.0 + interval)))
