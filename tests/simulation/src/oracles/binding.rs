@@ -69,7 +69,7 @@ impl Binding {
         let (service, node) = (world.kubernetes.pods[self.home.pod].service, world.kubernetes.pods[self.home.pod].node);
         let history = &world.observations.nodes[node];
         let is_up = world.now - history.unhealthy_at.max(history.agentless_at) > RETURNS_AFTER;
-        if is_up && world.must_forward(service) && !world.is_split_in_way(service, path) {
+        if is_up && world.must_forward(service) && !world.is_split_in_way(service, path) && !world.may_be_unknown() {
             let (client, pod, node) = (flow.client.ip(), self.home.pod, node_name(node));
             world.violate(
                 Oracle::BindingLost,

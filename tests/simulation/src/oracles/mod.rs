@@ -134,6 +134,10 @@ impl World {
             Fault::ApiDown | Fault::CutApi(_) | Fault::StallWatch(_) if self.schedule.keyless => true,
             _ => return,
         };
+        if is_slow && !begins && self.has_split() {
+            // A returning node can detect the split only after it has reconnected to a third node.
+            return self.allow_recovery(2 * SLOW_FAILOVER);
+        }
         let has_agent_changed = self.now - self.observations.agent_changed_at < SLOW_FAILOVER;
         let is_slow = is_slow || has_agent_changed || self.has_split();
         self.allow_recovery(if is_slow { SLOW_FAILOVER } else { FAILOVER });

@@ -64,7 +64,10 @@ impl World {
         let has_agent = |node: NodeId| self.is_reachable(node) && self.observations.nodes[node].has_agent;
         let hides_leases = |fault| matches!(fault, Fault::ApiDown | Fault::CutApi(_) | Fault::StallWatch(_));
         let has_outage = || self.recently_unhealthy(self.now.saturating_sub(WARM_UP)) > 0;
+        // Without probes, a node without an agent is Suspect, and a segment is sent to only one Suspect node.
+        let lacks_two_agents = || (0..self.nodes.len()).filter(|node| !has_agent(*node)).count() > 1;
         self.now >= self.observations.recovered_at
+            && !(self.schedule.keyless && lacks_two_agents())
             && !(self.schedule.keyless && self.faults.any(hides_leases) && has_outage())
             && !self.faults.any(|fault| matches!(fault, Fault::Loss(..) | Fault::FilterEtherType))
             && (0..self.nodes.len()).any(has_agent)
@@ -116,7 +119,10 @@ impl World {
     /// Whether a TCP segment of a lost connection must be answered with RST by now. This requires that the only active
     /// faults are power losses, and that the nodes have had time to detect them.
     fn must_reset(&self, service: usize) -> bool {
-        let is_old = |node: NodeId| self.now - self.nodes[node].clock_offset >= RESET_AFTER_POWER_LOSS;
+        // Each node measures a peer's silence itself, and starts again when it returns from an outage of its own.
+        let running = (0..self.nodes.len()).filter(|node| !self.faults.has(Fault::PowerLoss(*node)));
+        let returned_at = running.map(|node| self.observations.nodes[node].unhealthy_at).max().unwrap_or_default();
+        let is_old = |node: NodeId| self.now - self.nodes[node].clock_offset.max(returned_at) >= RESET_AFTER_POWER_LOSS;
         let is_blocking = |fault| match fault {
             Fault::PowerLoss(node) | Fault::StopAgent(node) => {
                 !is_old(node) || !self.faults.has(Fault::PowerLoss(node))
@@ -139,7 +145,7 @@ impl World {
     }
 
     /// Whether a node has booted while a heartbeat Lease was missing, and no peer can tell it of the missing node.
-    fn may_be_unknown(&self) -> bool {
+    pub(super) fn may_be_unknown(&self) -> bool {
         let knows_all = |node: NodeId| {
             !self.nodes[node].lacks_nodes && self.is_healthy(node) && self.observations.nodes[node].has_agent
         };
