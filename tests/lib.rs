@@ -19,7 +19,7 @@ pub mod wait;
 
 use runner::Case;
 
-/// Returns the test cases of all suites. `round` selects the random faults of the chaos suite.
+/// Returns the test cases of all suites. `round` holds the seed and duration for the chaos suite's random faults.
 #[must_use]
 pub fn registry(round: chaos::RandomRound) -> Vec<Case> {
     let mut all = Vec::new();

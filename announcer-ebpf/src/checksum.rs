@@ -131,7 +131,7 @@ pub const fn ttl_decremented(check: u16) -> u16 {
     (sum + (sum >= 0xFFFF) as u32) as u16
 }
 
-/// Computes the checksum of some bytes from scratch.
+/// Computes the Internet checksum (RFC 1071) of `bytes`.
 #[must_use]
 pub fn of(bytes: &[u8]) -> u16 {
     let mut sum = 0_u64;

@@ -76,11 +76,12 @@ const SEEN_INTERVAL_MS: u64 = 8_000;
 /// Interval between attempts to insert a flow into the flow table while that is full.
 const INSERT_RETRY_INTERVAL_MS: u64 = 1_000;
 
-/// Sequence window for confirming a flow that began with a SYN, and for validating RSTs. Few pods send data before the
-/// handshake completes (RFC 7413).
+/// Size in bytes of the sequence number window that is used to validate the client's handshake ACK and its RSTs.
+///
+/// A small window is enough, because few pods send data before the handshake completes (RFC 7413).
 const WINDOW: u32 = 1 << 16;
 
-/// The fields of a packet that the state machine reads. Numbers are in host byte order.
+/// The fields of a packet that the connection tracking state machine reads. Numbers are in host byte order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Segment {
     pub is_tcp: bool,
@@ -91,7 +92,7 @@ pub struct Segment {
 }
 
 impl Segment {
-    /// Any UDP datagram.
+    /// The value that represents any UDP datagram, because the state machine reads no UDP header fields.
     pub const DATAGRAM: Self = Self { is_tcp: false, flags: 0, sequence: 0, ack: 0 };
 
     /// Returns a TCP segment with these flags from [`transport`].
@@ -148,14 +149,15 @@ pub enum Update {
 pub struct NewFlow {
     /// The Service uses session affinity; see [`FlowState::records_affinity`].
     pub has_affinity: bool,
-    /// TCP only: the client also connects to pod IPs, so the pod may have a direct connection from the same port.
+    /// Whether the client also connects to pod IPs directly, so that the pod may already have a connection from the
+    /// same client port. TCP only.
     pub may_be_direct: bool,
-    /// A node that is unreachable at the moment may have this UDP flow or the client's session affinity. UDP requests
-    /// take the slow path until [`FlowState::make_firm`] is called.
+    /// Whether a currently unreachable node may already have this UDP flow or the client's session affinity. If so, the
+    /// client's datagrams take the slow path until [`FlowState::make_firm`] is called.
     pub is_provisional: bool,
 }
 
-/// Returns the half-open entry for a flow's first request. The caller fills in the addresses, ports and endpoint.
+/// Creates the half-open flow entry for a client's first packet. The caller fills in the addresses, ports and endpoint.
 #[inline(always)]
 #[must_use]
 pub fn open(segment: Segment, flow: NewFlow, now: Ticks) -> FlowEntry {

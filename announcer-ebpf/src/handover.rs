@@ -7,8 +7,8 @@ pub mod wire {
     /// EtherType of a packet that is forwarded after a flow miss (IEEE 802 Local Experimental EtherType 1), in network
     /// byte order.
     pub const ETHER_TYPE_HANDOVER: u16 = 0x88B5_u16.to_be();
-    /// EtherType of a packet whose flow no node has, and that the receiver must accept (IEEE 802 Local Experimental
-    /// EtherType 2), in network byte order.
+    /// EtherType of a forwarded packet for which no node has a flow entry. The receiving node must accept it as a new
+    /// flow. The value is IEEE 802 Local Experimental EtherType 2, in network byte order.
     pub const ETHER_TYPE_NEW_FLOW: u16 = 0x88B6_u16.to_be();
 
     /// The IP protocol number that replaces [`ETHER_TYPE_HANDOVER`] in a tunnel. It is reserved for experiments (RFC
@@ -27,10 +27,11 @@ pub mod wire {
     /// segment (GTSM, RFC 5082). This excludes pods, whose datagrams carry their node's MAC and often its IP, but have
     /// been routed by that node.
     pub const UDP_TUNNEL_TTL: u8 = 255;
-    /// Distinguishes tunnelled packets from agent datagrams, which begin with a version number.
+    /// The first payload byte of a UDP tunnel packet. It distinguishes tunnelled packets from datagrams between agents,
+    /// which begin with a version number.
     pub const TUNNEL_MARK: u8 = 0xA4;
-    /// Urgent pointer value (with URG clear) that marks a TCP segment to a VIP as carrying a liveness message.
-    /// Firewalls between the nodes treat such a probe like a client's packet.
+    /// The urgent pointer value (with URG clear) that identifies a TCP segment to a VIP as a liveness probe. Probes are
+    /// sent in this form so that firewalls between the nodes treat them like client packets.
     pub const PROBE_IN_SEGMENT: u16 = u16::from_ne_bytes([TUNNEL_MARK, PROTOCOL_LIVENESS]);
 
     /// Encodes the address family (1 bit) and the search state (3 bits) into the version nibble of an IP header's first
@@ -41,7 +42,8 @@ pub mod wire {
         (v6 as u8) << 7 | (search & 7) << 4 | first_byte & 0x0F
     }
 
-    /// Decodes the first byte into the original byte, whether the packet is IPv6, and the search state.
+    /// Decodes the first byte of the IP header of a packet that was forwarded after a flow miss. Returns the original
+    /// byte, whether the packet is IPv6, and the state of the search for the flow's node.
     #[inline(always)]
     #[must_use]
     pub const fn decode_first_byte(encoded: u8) -> (u8, bool, u8) {

@@ -6,12 +6,15 @@ use crate::abi::{
 };
 use crate::packet::liveness::{ALIVE, LivenessMessage, PROBE, TAKEOVER, YIELDED};
 
-/// Age of the agent's timestamp beyond which the datapath takes node states from its peers.
+/// How long the local agent must have missed its heartbeat before the datapath accepts the node states that peers
+/// report.
 pub const PEER_STATES_AFTER: Ticks = ticks_of_ms(1_000);
 
-/// Sets `not_up_at` ([`crate::abi::TablesHeader::not_up_at`]) if `request` is a probe from a peer that does not
-/// consider this node Up. A returning node thus knows of its absence before its traffic returns, even if its clock was
-/// paused.
+/// Records `now` in `not_up_at` ([`crate::abi::TablesHeader::not_up_at`]) if `request` is a probe from a peer that does
+/// not consider this node healthy (Up).
+///
+/// A node that recovers from an outage thus detects the outage before it receives client traffic again, even if its
+/// clock was paused.
 #[inline(always)]
 pub fn note_not_up(request: &LivenessMessage, not_up_at: &mut Ticks, now: Ticks) {
     if request.kind == PROBE && request.is_not_up() {
@@ -19,9 +22,10 @@ pub fn note_not_up(request: &LivenessMessage, not_up_at: &mut Ticks, now: Ticks)
     }
 }
 
-/// Applies a `STATE` message to an entry of the node that it describes, unless this node's own agent is running. The
-/// message distinguishes only alive from suspect, so a Stale node that is alive, and a Down node that is suspect, keep
-/// their states.
+/// Updates a node's entry from a peer's `STATE` message about that node. Does nothing while the local agent is running.
+///
+/// The message reports only "alive" or "suspect". A Stale node that is reported alive therefore stays Stale, and a Down
+/// node that is reported suspect stays Down.
 #[inline(always)]
 pub fn apply_state(message: &LivenessMessage, node: &mut NodeEntry, runtime: &Runtime, now: Ticks) {
     let (kept, new) = if message.is_not_up() { (NODE_DOWN, 0) } else { (NODE_STALE, NODE_UP) };
@@ -30,10 +34,12 @@ pub fn apply_state(message: &LivenessMessage, node: &mut NodeEntry, runtime: &Ru
     }
 }
 
-/// Turns a probe or a takeover into its reply. `vip` is this node's entry for the VIP of a takeover, if it has one.
+/// Rewrites a liveness probe or a VIP takeover request into its reply. For a takeover request, `vip` is this node's
+/// entry for the VIP, if it has one.
 ///
-/// A takeover with a higher election term ends this node's leadership. The function then returns true, and the agent
-/// must be notified. If this node's term is equal or higher, it remains the leader and the reply carries that term.
+/// A takeover request with a higher election term ends this node's leadership. The function then returns true, and the
+/// agent must be notified. If this node's term is equal or higher, it remains the leader and the reply carries that
+/// term.
 #[inline(always)]
 pub fn turn_into_reply(
     message: &mut LivenessMessage,
@@ -56,7 +62,7 @@ pub fn turn_into_reply(
     true
 }
 
-/// Returns the time since this node's agent last wrote its timestamp.
+/// Returns the time since this node's agent last wrote its heartbeat timestamp to the datapath.
 #[inline(always)]
 #[must_use]
 pub const fn agent_silence(runtime: &Runtime, now: Ticks) -> Ticks {

@@ -23,8 +23,10 @@ pub(crate) static LINK: Global<u32> = Global::new(0);
 #[unsafe(no_mangle)]
 pub(crate) static MARK: Global<u32> = Global::new(abi::DEFAULT_MARK);
 
-/// State of the packet on the slow path. This map is private to each loaded instance, so it is neither pinned nor part
-/// of the versioned map layout. One value per CPU is enough, because programs on one hook do not preempt each other.
+/// Holds the state of the packet that the slow path is processing.
+///
+/// This map is private to each loaded instance, so it is neither pinned nor part of the versioned map layout. One value
+/// per CPU is enough, because programs on one hook do not preempt each other.
 #[map]
 pub(crate) static PACKET_CONTEXT: PerCpuArray<PacketContext> = PerCpuArray::with_max_entries(1, 0);
 

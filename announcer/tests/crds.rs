@@ -11,7 +11,8 @@ use serde_json::{Map, Value, json};
 /// Environment variable that makes the tests write the files instead of comparing them. Set by `cargo xtask generate`.
 const WRITE: &str = "ANNOUNCER_GENERATE";
 
-/// Makes the CRDs part of the Helm release `announcer`, so that Helm upgrades them but never deletes them.
+/// YAML metadata that makes the CRDs part of the Helm release `announcer`, so that Helm upgrades them but never deletes
+/// them.
 const OWNED_BY_HELM: &str = "metadata:
   annotations:
     helm.sh/resource-policy: keep

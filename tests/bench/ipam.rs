@@ -20,16 +20,17 @@ use crate::{
     wait::{wait_for, wait_until},
 };
 
-/// Target time for all Services to get an IP. `PLANS_GOAL` is the target for computing the allocations.
+/// Target time for all Services to get an IP.
 const ADDRESSED_GOAL: Duration = Duration::from_secs(35);
+/// Target for the total time spent computing allocations.
 const PLANS_GOAL: Duration = Duration::from_secs(1);
-/// Size of the undersized pool.
+/// Number of addresses in the initial pool, which is deliberately too small for all Services.
 const SMALL_POOL_SIZE: u32 = 254;
-/// Timeout for each phase.
+/// Timeout for each phase of the benchmark.
 const LIMIT: Duration = Duration::from_secs(600);
 /// Time without API writes, other than heartbeats, after which the agent is considered idle.
 const REST: Duration = Duration::from_secs(5);
-/// How long to count the writes of an idle agent.
+/// Length of the period during which the API writes of an idle agent are counted.
 const IDLE: Duration = Duration::from_secs(30);
 
 /// Options of `bench ipam`.
@@ -42,7 +43,7 @@ pub struct Options {
 
 /// Measurements of the agent's work during one benchmark phase.
 struct Work {
-    /// Time until every Service had a status.
+    /// Time until every Service had the expected status.
     took: Duration,
     /// Wall-clock time spent computing allocations.
     plans: Duration,
@@ -145,8 +146,8 @@ fn answered(cluster: &Cluster, services: u32, begun: Instant, is_there: fn(&Valu
     })
 }
 
-/// Waits until the agent is idle and returns its work since `before`. `took` is the time until every Service had a
-/// status.
+/// Waits until the agent is idle, then returns its allocation time and API writes since `before`. `took` is the time
+/// until every Service had the expected status.
 fn work(cluster: &mut Cluster, took: Duration, before: Work) -> Result<Work> {
     let agent = agent(cluster)?;
     let (mut seen, mut last) = (before.writes, Instant::now());

@@ -83,7 +83,7 @@ impl fmt::Display for Fault {
     }
 }
 
-/// The result of one round.
+/// The measurements from one round of injecting a fault and recovering from it.
 struct Measured {
     /// One entry for each of [`SERVICES`].
     seen: [ClientImpact; 2],
@@ -102,19 +102,19 @@ struct ClientImpact {
     broken: usize,
 }
 
-/// The lab with its two Services.
+/// The test cluster and its BGP router, with one Service forwarded by the datapath and one by kube-proxy.
 struct Stage {
     routed: Routed,
     on_subnets: bool,
     proxies: BTreeMap<String, KubeProxy>,
-    /// `ip monitor` processes for the router's routes and the nodes' switch ports.
+    /// An `ip monitor` process that logs changes to the router's routes.
     routes: Process,
     ports: Process,
     /// One entry for each of [`SERVICES`].
     to: [SocketAddr; 2],
 }
 
-/// The clients of one Service.
+/// The traffic generators for one Service: long-lived connections and periodic new connections.
 struct Client {
     held: Held,
     requests: Prober,
@@ -185,7 +185,8 @@ impl Client {
         Ok(Self { held, requests: Prober::start(from, to, REQUEST_INTERVAL, REQUEST_TIMEOUT) })
     }
 
-    /// Stops the client. `died` lists the pods whose node lost power.
+    /// Stops the traffic generators and returns the measured impact. `died` lists the pods whose node lost power; their
+    /// connections are expected to break.
     fn finish(self, died: &[String]) -> Result<ClientImpact> {
         let (held, requests) = (self.held.finish()?, self.requests.finish()?);
         let died: Vec<&str> = died.iter().map(String::as_str).collect();

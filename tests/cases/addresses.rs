@@ -22,7 +22,7 @@ const WITHIN: Duration = Duration::from_secs(15);
 pub(super) fn cases() -> Vec<Case> {
     vec![
         Case::new(Suite::Lab, "service_gets_pool_address_and_vip_lease", gets_address),
-        Case::new(Suite::Lab, "requested_address_is_assigned", requested_address),
+        Case::new(Suite::Lab, "service_gets_requested_ip_unless_already_allocated", requested_address),
         Case::new(Suite::Lab, "service_requesting_ip_outside_pools_stays_pending_with_reason", outside_pools),
         Case::new(Suite::Lab, "external_ip_in_pool_is_served_for_cluster_ip_service", external_ip),
         Case::new(Suite::Lab, "service_with_other_load_balancer_class_is_not_modified", foreign_class),

@@ -1,4 +1,4 @@
-//! A pool that follows the advertised IPv6 prefix through renumbering.
+//! Tests a pool whose IPs are derived from the IPv6 prefix in router advertisements, while that prefix changes.
 
 use std::{
     fs,

@@ -1,4 +1,4 @@
-//! The datapath keeps forwarding while agents are killed, restarted or stopped.
+//! Tests that the datapath keeps forwarding while agents are killed, restarted or stopped.
 
 use std::{net::IpAddr, time::Duration};
 

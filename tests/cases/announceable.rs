@@ -1,4 +1,4 @@
-//! Which nodes are eligible to announce an address, and what a Service reports when none is.
+//! Tests which nodes are eligible to announce a VIP, and what a Service reports when no node is.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! API server faults and tampered Leases: VIPs stay announced, and the cluster recovers.
+//! Tests that VIPs stay announced, and that the cluster recovers, when the API server fails or Leases are tampered
+//! with.
 
 use std::{
     thread::sleep,
@@ -81,7 +82,7 @@ impl Gated {
         Ok(gated)
     }
 
-    /// Creates a Service, checks that it is served, and deletes it.
+    /// Checks that the agents still process changes: creates a new Service, waits until it responds, and deletes it.
     fn serves_another(&self, name: &str) -> anyhow::Result<()> {
         let cluster = &self.served.cluster;
         cluster.api().apply(&objects::service(name))?;
@@ -117,7 +118,7 @@ fn survives_fault(scope: &mut Scope, trouble: ApiFault, time: Duration) -> anyho
     Ok(())
 }
 
-/// Kills the real API server, which then starts with empty caches.
+/// Tests that no client request is lost when the API server is killed and restarts with empty caches.
 fn server_restarts(scope: &mut Scope) -> anyhow::Result<()> {
     let gated = Gated::of(scope)?;
     let background = BackgroundLoad::start(&gated.served)?;
@@ -153,8 +154,8 @@ fn restarts(scope: &mut Scope) -> anyhow::Result<()> {
     background.finish()?.ensure_nothing()
 }
 
-/// Deletes the VIP's Lease. Checks that the Lease soon names the announcing node again, and that the VIP had
-/// exactly one leader almost all the time.
+/// Tests recovery from the deletion of a VIP's Lease. The Lease must be re-created with the announcing node as its
+/// holder, and the VIP may be without a single leader only briefly.
 fn deleted(scope: &mut Scope) -> anyhow::Result<()> {
     let served = &Gated::of(scope)?.served;
     let lease = names::vip_lease(served.vip.into());

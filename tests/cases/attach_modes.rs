@@ -28,11 +28,11 @@ pub(super) fn cases() -> Vec<Case> {
     let case = |name, body: fn(&mut Scope) -> anyhow::Result<()>| Case::new(Suite::Lab, name, body).limit(60);
     let mut all = vec![
         case("interface_without_native_xdp_falls_back_to_tc", without_xdp),
-        case("attaching_to_bridge_port_fails_and_suggests_bridge", port),
-        case("datapath_falls_back_to_tcx_and_reports_existing_xdp_program", occupied),
+        case("attaching_to_bridge_port_fails_and_suggests_using_bridge_instead", port),
+        case("datapath_falls_back_to_tcx_if_another_xdp_program_is_attached", occupied),
         case("datapath_attaches_first_in_tcx_ingress_and_egress_chains", chained),
         case("clients_on_same_host_work_with_checksum_offload", unfinished),
-        case("only_leader_answers_arp_for_vip_on_kube_ipvs0", ipvs),
+        case("only_leader_answers_arp_even_if_all_nodes_have_vip_on_kube_ipvs0", ipvs),
     ];
     for (name, setting, mode) in [
         ("native_xdp_forwards_with_mtu_1500_and_9000", ModeSetting::Native, AttachMode::NativeFrags),

@@ -42,7 +42,8 @@ const UNKNOWN_MAC: [u8; 6] = [2, 0x66, 0, 0, 0, 1];
 const FRAMES_PER_MS: usize = 100;
 /// The attacker's UDP source port.
 const PORT: u16 = 40_000;
-/// The EtherTypes and IP protocol numbers that mark a packet as handed over from one node to another.
+/// The pairs of EtherType and IP protocol number that mark a packet as forwarded by another node that had no flow entry
+/// for it.
 const HANDED_OVER: [(u16, u8); 2] = [(0x88b5, 253), (0x88b6, 254)];
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -58,18 +59,19 @@ pub(super) fn cases() -> Vec<Case> {
 /// A machine's MAC address and its IP address in the family under test.
 type End = (Mac, IpAddr);
 
-/// The addresses known to the attacker.
+/// The node addresses and VIPs that the attacker targets.
 struct Target {
-    /// The addresses of the VIP's leader. `peer` holds those of another node.
+    /// The MAC and IP addresses of the VIP's leader.
     leader: End,
     peer: End,
-    /// A VIP that accepts all clients. `closed` is a VIP whose source ranges exclude the attacker.
+    /// A VIP that accepts all clients, unlike `closed`, whose source ranges exclude the attacker.
     open: IpAddr,
     closed: IpAddr,
 }
 
 impl Target {
-    /// Builds spoofed datagrams for the restricted Service, one for each node-to-node encapsulation.
+    /// Builds datagrams that try to bypass a Service's source ranges by posing as traffic from another node. There is
+    /// one for each node-to-node encapsulation.
     fn intrusions(&self, own: IpAddr) -> Vec<Packet> {
         let of_peer =
             Packet::udp((self.peer.0.0, own, PORT), (self.leader.0.0, self.closed, 53)).payload(*b"let me in");
@@ -89,9 +91,9 @@ impl Target {
 
     /// Builds the packets of the flood attack.
     ///
-    /// The first part spoofs `client`: a SYN and a RST from every ephemeral port, plus an ICMP error and a fragment
-    /// from every eighth port. The second part has two TCP segments from each spoofed source IP; half of these use a
-    /// node's source MAC.
+    /// The first part spoofs the IP of `client`: a SYN and a RST from every ephemeral port, plus an ICMP error and a
+    /// fragment from every eighth port. The second part has two TCP segments from each spoofed source IP; half of these
+    /// use a node's source MAC.
     fn floods(&self, client: IpAddr) -> impl Iterator<Item = Packet> {
         let (to, peer) = ((self.leader.0.0, self.open, 80), self.peer.0.0);
         let unreachable = if client.is_ipv4() { [3, 3] } else { [1, 4] };
@@ -126,7 +128,7 @@ fn flood(attacker: &Namespace, frames: impl Iterator<Item = Vec<u8>> + Send) -> 
     wire::send_all(attacker, paced)
 }
 
-/// Returns the current number of entries in the fullest flow table.
+/// Returns the largest number of flow table entries on any node.
 fn max_flows(cluster: &Cluster) -> anyhow::Result<usize> {
     let of = |agent: &Agent| anyhow::Ok(agent.flows()?.keys().count());
     cluster.agents.values().try_fold(0, |most, agent| Ok(of(agent)?.max(most)))

@@ -17,14 +17,14 @@ const METRICS_PORT: u16 = 7962;
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(Suite::Lab, "agent_exits_and_lists_interfaces_if_no_interface_matches", no_link),
+        Case::new(Suite::Lab, "agent_exits_and_lists_available_interfaces_if_interface_flag_matches_none", no_link),
         Case::new(Suite::Lab, "agent_exits_with_mount_hint_if_bpffs_is_missing", no_bpffs),
         Case::new(Suite::Lab, "agent_exits_with_clear_error_for_invalid_kubeconfig", bad_kubeconfig).limit(90),
         Case::new(Suite::Lab, "second_agent_on_node_exits_and_first_keeps_running", second_agent),
     ]
     .into_iter()
     .map(|case| case.group("control-plane"))
-    .chain([Case::new(Suite::Lab, "agent_waits_for_api_server_and_metrics_port", early).limit(120)])
+    .chain([Case::new(Suite::Lab, "agent_retries_until_api_server_and_metrics_port_are_available", early).limit(120)])
     .collect()
 }
 

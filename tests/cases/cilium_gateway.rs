@@ -1,4 +1,5 @@
-//! Cilium's Gateways and Ingresses. A server on each node, reached by a local route, simulates Cilium's Envoy.
+//! Tests Services of Cilium's Gateways and Ingresses. A server on each node, reached by a local route, simulates
+//! Cilium's Envoy.
 //!
 //! The objects follow Cilium 1.19.4 and 1.20.5: `operator/pkg/model/translation/gateway-api/translator.go`,
 //! `operator/pkg/model/translation/ingress/dedicated_ingress.go` and the chart's `cilium-ingress-service.yaml`.

@@ -1,4 +1,4 @@
-//! Cilium's existing pools and policies work with announcer unmodified.
+//! Tests that Cilium's existing pools and policies work with announcer unmodified.
 
 use std::{path::Path, time::Duration};
 

@@ -1,4 +1,4 @@
-//! Coexistence with Cilium's XDP load balancer on the same interfaces.
+//! Tests coexistence with Cilium's XDP load balancer on the same interfaces.
 
 use std::time::Duration;
 
@@ -21,8 +21,12 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(Suite::Lab, "ebpf_forwarding_is_disabled_when_cilium_xdp_program_is_attached", accelerated)
-            .limit(120),
+        Case::new(
+            Suite::Lab,
+            "services_fall_back_to_kernel_forwarding_when_cilium_xdp_program_is_attached",
+            accelerated,
+        )
+        .limit(120),
         Case::new(Suite::Lab, "agent_uses_xdp_only_while_cilium_acceleration_is_disabled", left).limit(120),
     ]
 }

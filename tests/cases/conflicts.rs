@@ -1,4 +1,4 @@
-//! Address conflicts: another host on the LAN uses a VIP, before or after it is first announced.
+//! Tests address conflicts, in which another host on the LAN uses a VIP before or after announcer first announces it.
 
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
@@ -31,8 +31,8 @@ use crate::{
 };
 
 const WITHIN: Duration = Duration::from_secs(20);
-/// Maximum time for a conflict to clear after the other host releases the address. The host is probed every 5 s, and
-/// the final probes take 2 s.
+/// Maximum time for an address conflict to clear after the other host releases the address. That host is probed every 5
+/// s, and the final conflict check takes 2 s.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub(super) fn cases() -> Vec<Case> {
@@ -42,12 +42,12 @@ pub(super) fn cases() -> Vec<Case> {
         Case::new(Suite::Lab, "automatic_allocation_skips_conflicting_address", passed),
         Case::new(Suite::Lab, "leader_defends_announced_vip_and_reports_conflict", claimed),
         Case::new(Suite::Lab, "conflicting_vip_is_announced_when_detection_is_disabled", unasked),
-        Case::new(Suite::Lab, "periodic_gratuitous_arp_detects_idle_host_using_vip", silent).limit(150).long(),
+        Case::new(Suite::Lab, "periodic_gratuitous_arp_detects_conflict_with_idle_host", silent).limit(150).long(),
     ]
     .into_iter()
     .map(|case| if case.long { case } else { case.limit(90) }.group("conflicts"))
     .collect();
-    let name = "datapath_without_agent_suppresses_arp_for_10_s_after_new_leader_announces";
+    let name = "datapath_without_agent_pauses_arp_replies_when_another_node_announces_vip";
     all.push(Case::new(Suite::Lab, name, inherited).limit(120).long());
     all
 }
@@ -93,8 +93,8 @@ impl ConflictLab {
             .transpose()
     }
 
-    /// Waits until the condition, Event, metric and `announcer vips` report the other host's MAC. Returns the
-    /// condition's message.
+    /// Waits until the Service's condition, an Event, a metric and `announcer vips` all report the conflicting host's
+    /// MAC address. Returns the condition's message.
     fn wait_reported(&self, service: &str, vip: IpAddr) -> anyhow::Result<String> {
         let mac = self.mac.to_string();
         let message = wait_until("the Service has an AddressConflict condition", WITHIN, || self.condition(service))?;
@@ -270,8 +270,8 @@ fn claimed(scope: &mut Scope) -> anyhow::Result<()> {
     cluster.remove("claimed")
 }
 
-/// Tests that a datapath whose agent has stopped yields its VIP when another node announces it. No peer key is
-/// configured.
+/// Tests that a datapath whose agent has stopped temporarily stops answering ARP for its VIP when another node
+/// announces that VIP. No peer key is configured.
 fn inherited(scope: &mut Scope) -> anyhow::Result<()> {
     let lab = Lab::new(scope.run, Shape { nodes: 2, clients: 1 })?;
     let (node, heir) = (lab.node(1), lab.node(2));

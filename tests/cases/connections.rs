@@ -1,4 +1,4 @@
-//! 1,000 connections survive changes of endpoints, leader and membership in a five-node cluster.
+//! Tests that 1,000 connections survive changes of endpoints, VIP leader and cluster membership in a five-node cluster.
 
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 

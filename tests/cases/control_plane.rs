@@ -1,4 +1,4 @@
-//! The project's manifests and CRD validation, against a real API server.
+//! Tests the project's manifests and CRD validation against a real API server.
 
 use std::time::{Duration, Instant};
 
@@ -21,8 +21,10 @@ pub(super) fn cases() -> Vec<Case> {
     vec![
         Case::new(Suite::Lab, "api_server_accepts_manifests_and_issues_agent_token", takes_manifests)
             .group("control-plane"),
-        Case::new(Suite::Lab, "invalid_pool_block_is_rejected_with_field_name", broken_pool).group("control-plane"),
-        Case::new(Suite::Lab, "invalid_policy_is_rejected_with_field_name", broken_policy).group("control-plane"),
+        Case::new(Suite::Lab, "api_server_rejects_invalid_pool_block_and_names_invalid_field", broken_pool)
+            .group("control-plane"),
+        Case::new(Suite::Lab, "api_server_rejects_invalid_l2_policy_and_names_invalid_field", broken_policy)
+            .group("control-plane"),
         Case::new(Suite::Lab, "ip_allocator_that_loses_api_access_is_replaced_and_reported", mute).limit(150).long(),
     ]
 }
@@ -31,7 +33,8 @@ fn cluster(scope: &mut Scope) -> anyhow::Result<&mut Cluster> {
     scope.shared(|scope| Cluster::without_agents(scope.run, Shape { nodes: 1, clients: 1 }))
 }
 
-/// Tests allocator failover when the allocator's node loses its API server connection but stays on the LAN.
+/// Tests that another agent takes over IP allocation when the allocating node loses its API server connection but stays
+/// on the LAN.
 fn mute(scope: &mut Scope) -> anyhow::Result<()> {
     let mut cluster = Cluster::new(scope.run, Shape { nodes: 3, clients: 1 })?;
     cluster.api().apply(&objects::service("before"))?;

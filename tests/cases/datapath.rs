@@ -37,7 +37,7 @@ pub(super) fn cases() -> Vec<Case> {
         case("datapath_forwards_tcp_and_udp_to_pods_on_every_node", carries),
         case("reopening_pinned_datapath_causes_no_packet_loss", adopted),
         case("connections_survive_scaling_and_leader_changes", survives),
-        case("cleanup_removes_everything_and_is_idempotent", cleaned),
+        case("cleanup_removes_programs_maps_and_files_and_is_idempotent", cleaned),
         case("datapath_rejects_non_bpffs_path_and_suggests_mount_command", no_bpffs),
         case("datapath_loads_10000_services_in_seconds_and_updates_in_milliseconds", scale).alone(),
     ]

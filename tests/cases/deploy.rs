@@ -25,7 +25,8 @@ pub(super) fn cases() -> Vec<Case> {
     vec![
         Case::new(Suite::Lab, "all_kustomizations_apply_without_warnings", accepted).group("control-plane"),
         Case::new(Suite::Lab, "reapplying_manifests_changes_nothing", applied_again).group("control-plane"),
-        Case::new(Suite::Lab, "only_allocator_node_can_write_service_status", stolen_token).group("control-plane"),
+        Case::new(Suite::Lab, "admission_policy_lets_only_ip_allocator_write_service_status", stolen_token)
+            .group("control-plane"),
     ]
 }
 

@@ -21,9 +21,9 @@ use crate::{
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(Suite::Lab, "every_docs_code_block_is_tested_or_exempt", |_| all_taken()),
+        Case::new(Suite::Lab, "every_code_block_in_docs_is_tested_or_exempt", |_| all_taken()),
         Case::new(Suite::Lab, "docs_list_status_conditions_written_to_cilium_objects", |_| ciliums_conditions()),
-        Case::new(Suite::Lab, "api_server_accepts_every_docs_manifest", accepted).group("control-plane"),
+        Case::new(Suite::Lab, "api_server_accepts_every_manifest_in_docs", accepted).group("control-plane"),
         Case::new(Suite::Lab, "documented_commands_create_secrets_that_agents_mount", secrets).group("control-plane"),
     ]
 }
@@ -64,8 +64,8 @@ fn ciliums_conditions() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Applies each manifest as a server-side dry run. Manifests that need Helm or third-party CRDs are only parsed; the
-/// `ecosystem` suite applies them.
+/// Applies each manifest in the documentation as a server-side dry run. Manifests that need Helm or third-party CRDs
+/// are only parsed; the `ecosystem` suite applies them.
 fn accepted(scope: &mut Scope) -> anyhow::Result<()> {
     let terminal = terminal(scope)?;
     let (mut applied, mut sources) = (0, 0);

@@ -1,4 +1,4 @@
-//! A node or agent that leaves permanently first gives up its VIPs.
+//! Tests that a node or agent that leaves the cluster permanently first gives up its VIPs.
 
 use std::time::Duration;
 
@@ -13,13 +13,14 @@ use crate::{
     wait::wait_for,
 };
 
-/// Maximum time for an agent to exit after SIGTERM. It exceeds the time that the agent waits for failover.
+/// Maximum time for an agent to exit after SIGTERM. It is longer than the time that the agent waits for another node to
+/// take over its VIPs.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(Suite::Lab, "cordoned_node_keeps_vips_and_fails_over_before_agent_exits", drained),
+        Case::new(Suite::Lab, "cordoned_node_keeps_vips_until_agent_shutdown_triggers_failover", drained),
         Case::new(Suite::Lab, "excluded_node_gives_up_its_vips_immediately", kept_out),
         Case::new(Suite::Lab, "deleting_daemonset_moves_vips_and_last_node_keeps_forwarding", uninstalled),
     ]

@@ -1,4 +1,4 @@
-//! Adding and removing endpoints under traffic.
+//! Tests adding and removing endpoints while traffic is flowing.
 
 use std::time::Duration;
 

@@ -45,7 +45,7 @@ pub(super) fn served(scope: &mut Scope) -> anyhow::Result<&mut Served> {
     Ok(served)
 }
 
-/// Returns the leader for a VIP, followed by the two other nodes.
+/// Returns the names of the three nodes, with the VIP's leader first.
 pub(super) fn roles(cluster: &Cluster, vip: impl Into<IpAddr>) -> anyhow::Result<[String; 3]> {
     let leader = cluster.leader(vip)?;
     let others: Vec<String> = cluster.agents.keys().filter(|node| **node != leader).cloned().collect();
@@ -53,7 +53,7 @@ pub(super) fn roles(cluster: &Cluster, vip: impl Into<IpAddr>) -> anyhow::Result
     Ok([leader, observer.clone(), third.clone()])
 }
 
-/// Exit codes of `announcer explain`.
+/// Exit code of `announcer explain` when all checks pass.
 pub(super) const WORKS: i32 = 0;
 pub(super) const BROKEN: i32 = 1;
 pub(super) const INCONCLUSIVE: i32 = 3;
@@ -65,8 +65,7 @@ pub(super) fn expect(cluster: &Cluster, node: &str, arguments: &[&str], code: i3
     })
 }
 
-/// Calls `run_explain`, which runs `explain --output json`, until the exit code is `code` and a finding matches
-/// `text`.
+/// Calls `run_explain`, which runs `explain --output json`, until the exit code is `code` and a finding matches `text`.
 ///
 /// `text` is `step/Reason`, followed by space-separated words that the message must contain. Unless all steps pass,
 /// only the first finding with the expected verdict is considered, because `explain` prints that finding as its
@@ -109,8 +108,8 @@ fn is_expected(finding: &Value, expected: &str) -> bool {
         && words.all(|fact| text.contains(fact))
 }
 
-/// Records the packet counters and VIP Leases, to detect side effects of an `explain` trace. Probe and ARP counters are
-/// excluded because they always increase.
+/// Returns a snapshot of the packet counters and VIP Leases, to detect side effects of `announcer explain`. Probe and
+/// ARP counters are excluded because they always increase.
 fn traces(cluster: &Cluster) -> anyhow::Result<Vec<String>> {
     const OUTCOMES: [&str; 6] = ["forwarded", "delivered", "drop", "rejected", "handover", "kernel_path"];
     let mut traces = Vec::new();
@@ -163,7 +162,8 @@ impl<'a> Dropping<'a> {
     }
 }
 
-/// Checks that `explain` on the leader traces packets to every pod, skips the LAN probes, and has no side effects.
+/// Checks that `announcer explain` on the VIP's leader traces synthetic packets to every pod, skips the LAN probes, and
+/// has no side effects.
 fn traces_synthetic_packets(cluster: &Cluster, leader: &str) -> anyhow::Result<Duration> {
     let mut before = traces(cluster)?;
     wait_for("all packets have arrived", Duration::from_secs(10), || {

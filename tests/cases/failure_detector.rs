@@ -84,7 +84,7 @@ impl Watch {
         Ok(Self { prober, targets, events, shown: BTreeMap::new(), claims: 0 })
     }
 
-    /// Processes events until `done` holds, and returns the elapsed time.
+    /// Processes the prober's events until `done` returns true, and returns the elapsed time.
     fn until(&mut self, what: &str, done: impl Fn(&Self) -> bool) -> anyhow::Result<Duration> {
         let start = Instant::now();
         while !done(self) {
@@ -138,7 +138,8 @@ impl Watch {
     }
 }
 
-/// Clears `is_agent_silent`. No agent runs in these cases, so the flag is set shortly after the start.
+/// Clears the `is_agent_silent` flag of every node. These tests run no agents, so the flag would otherwise change
+/// shortly after startup and be mistaken for a state change.
 fn without_agent_silence(mut paths: BTreeMap<String, DatapathHealth>) -> BTreeMap<String, DatapathHealth> {
     for path in paths.values_mut() {
         path.is_agent_silent = false;

@@ -1,4 +1,4 @@
-//! What announcer leaves on a node after cleanup, and its API server load when idle.
+//! Tests that cleanup leaves nothing of announcer on a node, and that idle agents put little load on the API server.
 
 use std::{
     collections::BTreeMap,

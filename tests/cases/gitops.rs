@@ -1,4 +1,4 @@
-//! GitOps controllers see no drift while the agents run, and no field has two managers.
+//! Tests that GitOps controllers see no drift while the agents run, and that no field has two managers.
 
 use std::{collections::BTreeSet, fs, path::PathBuf, time::Duration};
 
@@ -17,7 +17,7 @@ use crate::{
 const WITHIN: Duration = Duration::from_secs(30);
 const KEY_SECRET: &str = "announcer-peers";
 
-/// The objects as a user declares them in Git.
+/// YAML template of a pool, a policy and a Service, as a user would declare them in Git.
 const DECLARED: &str = r#"
 apiVersion: announcer.dev/v1alpha1
 kind: LoadBalancerIPPool

@@ -1,4 +1,4 @@
-//! `healthCheckNodePort`, which external load balancers query to find the nodes with local endpoints.
+//! Tests `healthCheckNodePort`, which external load balancers query to find the nodes with local endpoints.
 
 use std::{
     io::{Read, Write},

@@ -1,4 +1,4 @@
-//! Nodes that are VMs behind a stateful hypervisor firewall.
+//! Tests nodes that are VMs behind a stateful hypervisor firewall.
 
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
@@ -24,10 +24,10 @@ use crate::{
 
 pub(super) fn cases() -> Vec<Case> {
     let switched = "nodes_use_tunnels_only_while_hypervisor_firewall_is_enabled";
-    let frames = "connections_survive_switch_to_tunnels_while_ethertypes_are_blocked";
+    let frames = "connections_survive_fallback_to_tunnels_when_lan_blocks_custom_ethertypes";
     let blocked = "blocked_peer_port_disables_tunnels_and_is_reported";
-    let strict = "status_reports_broken_failover_without_conntrack_tcp_loose";
-    let returns = "status_reports_broken_failback_without_conntrack_tcp_be_liberal";
+    let strict = "status_reports_connections_broken_by_failover_if_firewall_lacks_tcp_loose";
+    let returns = "status_reports_connections_broken_by_failback_if_firewall_lacks_tcp_be_liberal";
     vec![
         Case::new(Suite::Lab, switched, firewalls_switched).limit(240),
         Case::new(Suite::Lab, frames, frames_dropped).limit(200),
@@ -182,13 +182,13 @@ fn port_blocked(scope: &mut Scope) -> anyhow::Result<()> {
     named(false)
 }
 
-/// Tests switching to tunnels and back. The LAN passes only IP and ARP, like some hypervisor firewalls. This makes the
-/// nodes use tunnels without affecting traffic to pods.
+/// Tests that connections survive when the nodes switch to UDP tunnels and back.
 ///
-/// The filter also drops probes, so the nodes briefly suspect each other, and the VIP may move. That may lose a few
-/// packets, but no connection. Switching back must lose nothing.
+/// The switch passes only IP and ARP, like some hypervisor firewalls. This makes the nodes use tunnels without
+/// affecting traffic to pods. The filter also drops liveness probes, so the nodes briefly suspect each other, and the
+/// VIP may move. A few packets may be lost then, but none when switching back.
 fn frames_dropped(scope: &mut Scope) -> anyhow::Result<()> {
-    /// The requests or datagrams that one client sends in a second.
+    /// Maximum number of requests or datagrams that a client may lose: one second of its traffic.
     const MAX_LOST: usize = 50;
     let served = Served::on(Cluster::new(scope.run, Shape { nodes: 3, clients: 1 })?)?;
     served.wait_pods(&["p1-1", "p2-1", "p3-1"])?;

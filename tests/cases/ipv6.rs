@@ -35,7 +35,7 @@ pub(super) fn cases() -> Vec<Case> {
         Case::new(Suite::Lab, "big_tcp_transfers_60_mb_each_way_over_ipv6", big_tcp),
         Case::new(Suite::Lab, "new_leader_sends_unsolicited_neighbour_advertisements", advertised),
         Case::new(Suite::Lab, "ipv6_vip_resolves_with_mld_snooping_after_agent_dies", snooped),
-        Case::new(Suite::Lab, "nodes_stay_in_solicited_node_multicast_group_without_agent", listened_to),
+        Case::new(Suite::Lab, "solicited_node_multicast_membership_outlives_agent_until_vip_is_deleted", listened_to),
     ]
     .into_iter()
     .map(|case| case.group("ipv6").limit(90))
@@ -75,7 +75,7 @@ pub(super) fn serve(cluster: &Cluster, name: &str) -> anyhow::Result<(Ipv4Addr, 
     }
 }
 
-/// Waits until the Service has two IPs and returns them.
+/// Waits until the Service has two load balancer IPs and returns them.
 pub(super) fn addresses(cluster: &Cluster, name: &str) -> anyhow::Result<Vec<IpAddr>> {
     wait_until(&format!("Service {name} has two addresses"), WAIT_TIMEOUT, || {
         Ok(Some(cluster.addresses(name)?).filter(|addresses| addresses.len() == 2))

@@ -1,4 +1,5 @@
-//! Services that switch between the datapath and the kernel path. An nftables table replaces kube-proxy.
+//! Tests of Services that switch between the eBPF datapath and the kernel path (forwarding by kube-proxy). An nftables
+//! table simulates kube-proxy.
 
 use std::{net::Ipv4Addr, time::Duration};
 
@@ -12,7 +13,7 @@ use crate::{
     wait::wait_for,
 };
 
-/// Maximum time for all nodes to switch a Service's path.
+/// Maximum time for all nodes to switch a Service between the eBPF datapath and kube-proxy.
 const SWITCH_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) fn cases() -> Vec<Case> {
@@ -22,7 +23,7 @@ pub(super) fn cases() -> Vec<Case> {
     ]
 }
 
-/// Creates two nodes with one pod each, and starts an agent on the first.
+/// Creates a cluster of two nodes with one pod each, and starts an agent on the first node only.
 fn with_one_agent(scope: &Scope) -> anyhow::Result<Cluster> {
     let mut cluster = Cluster::without_agents(scope.run, Shape { nodes: 2, clients: 1 })?;
     cluster.start_pool()?;
@@ -32,7 +33,7 @@ fn with_one_agent(scope: &Scope) -> anyhow::Result<Cluster> {
     Ok(cluster)
 }
 
-/// Waits until every agent reports this kind of path for the only Service.
+/// Waits until every agent reports the forwarding path `kind` (`kernel` or `datapath`) for the cluster's only Service.
 fn wait_path(cluster: &Cluster, kind: &str) -> anyhow::Result<()> {
     wait_for(&format!("all agents report the path {kind}"), SWITCH_TIMEOUT, || {
         for (node, agent) in &cluster.agents {

@@ -70,7 +70,7 @@ pub(super) fn cases() -> Vec<Case> {
 /// Service `late` selects only the second.
 struct KubeProxyCluster {
     cluster: Cluster,
-    /// The VIPs of Service `web`, one per IP family. `late` holds those of Service `late`.
+    /// The VIPs of Service `web`, one per IP family.
     web: Vec<IpAddr>,
     late: Vec<IpAddr>,
     rules: Option<Rules>,
@@ -149,7 +149,8 @@ impl KubeProxyCluster {
     }
 }
 
-/// Creates a dual-stack Service. If `port` is set, the test itself listens on that port in the pods.
+/// Creates a dual-stack Service and returns its VIPs. If `port` is set, it is both the Service port and the target
+/// port, and the caller must listen on it in the pods.
 fn serve(cluster: &Cluster, name: &str, pods: &[usize], port: Option<u16>) -> anyhow::Result<Vec<IpAddr>> {
     let ports = |target: &str| {
         port.map(|port| {
@@ -234,7 +235,8 @@ impl UdpExchange {
         Ok(Self { client_socket, pod, client })
     }
 
-    /// Sends the pod's reply after the node's conntrack entry has expired.
+    /// Waits until the node's conntrack entry has expired, then sends the pod's reply and checks that the client
+    /// receives it from the VIP.
     fn answer_late(&self, fixture: &KubeProxyCluster) -> anyhow::Result<()> {
         wait_forgotten(fixture.late_node(), self.client.port())?;
         self.pod.send_to(b"answer", self.client)?;
@@ -431,7 +433,7 @@ fn wait_chain(node: &Node) -> anyhow::Result<()> {
     })
 }
 
-/// Waits until the node's conntrack entry for this client port has expired.
+/// Waits until the node's conntrack entry for the flow from client port `port` to Service `late` has expired.
 fn wait_forgotten(node: &Node, port: u16) -> anyhow::Result<()> {
     wait_for("the conntrack entry expires", WAIT_TIMEOUT, || {
         let flows = node.namespace.run(|| std::fs::read_to_string("/proc/thread-self/net/nf_conntrack"))?;

@@ -1,4 +1,4 @@
-//! The test cases of suite `lab`.
+//! The test cases of the `lab` suite, which runs real agents in network namespaces.
 
 mod address_stability;
 mod addresses;
@@ -64,7 +64,7 @@ pub use plain_lab::hold_lab;
 
 use crate::runner::Case;
 
-/// Returns the cases of suite `lab`. Slow cases come first, so that the others run in parallel with them.
+/// Returns the test cases of the `lab` suite. Slow cases come first, so that the others run in parallel with them.
 #[must_use]
 pub fn all() -> Vec<Case> {
     [

@@ -1,4 +1,4 @@
-//! Failure of a node's network connection, or permanent loss of its agent.
+//! Tests in which a node is disconnected from the network or permanently loses its agent.
 
 use std::time::{Duration, Instant};
 
@@ -18,8 +18,8 @@ use crate::{
     wait::{wait_for, wait_until},
 };
 
-/// Maximum failover time if only heartbeat Leases detect the failure: 25 s for the Lease to expire, plus a margin of 5
-/// s.
+/// Maximum failover time when a node failure is detected only by the expiry of its heartbeat Lease: the 25 s Lease
+/// duration plus a 5 s margin.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) fn cases() -> Vec<Case> {

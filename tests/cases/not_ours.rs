@@ -1,4 +1,4 @@
-//! The datapath passes a node's non-VIP traffic unmodified.
+//! Tests that the datapath passes a node's non-VIP traffic unmodified.
 
 use std::{
     net::{Ipv4Addr, UdpSocket},

@@ -1,4 +1,4 @@
-//! Packets whose checksum and segmentation are offloaded to the NIC.
+//! Tests with packets whose checksum calculation and segmentation are offloaded to the NIC.
 
 use anyhow::ensure;
 

@@ -1,4 +1,4 @@
-//! The peer protocol between agents.
+//! Tests of the UDP protocol that agents use to communicate with each other.
 
 use std::{
     net::{SocketAddr, UdpSocket},
@@ -88,7 +88,8 @@ fn tampered(scope: &mut Scope) -> anyhow::Result<()> {
     wait_all_alive(served)
 }
 
-/// Returns each agent's number of Maglev tables for the TCP port of Service `web`.
+/// Returns, for each agent, the number of Maglev tables (current and previous) that it keeps for the TCP port of
+/// Service `web`.
 fn tables(served: &Served) -> anyhow::Result<Vec<u64>> {
     let of = |agent: &Agent| {
         let services = agent.json("services")?;

@@ -1,4 +1,4 @@
-//! Tests of the lab itself, without agents.
+//! Tests of the lab (the test network of namespaces) itself, without agents.
 
 use std::time::Duration;
 
@@ -65,7 +65,7 @@ fn leaves_nothing(scope: &mut Scope) -> anyhow::Result<()> {
     .map_err(|error| error.context(format!("left: {:?}", reaper::leftovers(run))))
 }
 
-/// Creates a lab, signals readiness with a file, and waits to be killed.
+/// Creates a lab, writes the file `ready`, and blocks until the process is killed. Used to test cleanup after SIGKILL.
 pub fn hold_lab(run: RunId) -> anyhow::Result<()> {
     let lab = Lab::new(run, Shape { nodes: 1, clients: 1 })?;
     let _pod = Pod::start(&lab, lab.node(1), 1)?;

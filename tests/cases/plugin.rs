@@ -1,7 +1,7 @@
-//! Tests how `kubectl announcer` combines the pods' responses and cleans up after an interrupt.
+//! Tests how `kubectl announcer` combines the responses of the agent pods, and how it cleans up after SIGINT.
 //!
-//! A fake kubectl script makes the interrupt arrive at a known point. `tests/kubelets` tests the plugin with the real
-//! kubectl.
+//! A fake kubectl script blocks, so that the signal arrives at a known point. `tests/kubelets` tests the plugin with
+//! the real kubectl.
 
 use std::{
     fs,
@@ -26,7 +26,8 @@ use crate::{
 
 const WITHIN: Duration = Duration::from_secs(20);
 
-/// The fake kubectl. It logs each call to the file `calls`; blocking calls write their PID to `waiting`.
+/// A shell script that replaces kubectl. It logs each call to the file `calls`, and calls that block append their PID
+/// to the file `waiting`.
 const KUBECTL: &str = r#"#!/bin/sh
 here=$(dirname "$0")
 echo "$*" >>"$here/calls"
@@ -79,7 +80,8 @@ impl Plugin {
         fs::read_to_string(self.directory.path().join(file)).unwrap_or_default().lines().map(str::to_owned).collect()
     }
 
-    /// Sends SIGINT to the plugin once it is blocked on `waiting` kubectl calls, and returns its exit status.
+    /// Waits until the number of blocked kubectl calls equals `waiting`, sends SIGINT to the plugin, and returns its
+    /// exit status.
     fn interrupt(&mut self, waiting: usize) -> anyhow::Result<ExitStatus> {
         wait_for("kubectl waits", WITHIN, || {
             let calls = self.lines("waiting");

@@ -24,11 +24,12 @@ const GRACE_PERIOD: Duration = Duration::from_secs(60);
 pub(super) fn cases() -> Vec<Case> {
     vec![
         Case::new(Suite::Lab, "pools_command_lists_assignments_and_diff_predicts_ip_changes", predicts).limit(120),
-        Case::new(Suite::Lab, "service_moves_to_predicted_ip_after_grace_period", moves).limit(180).long(),
+        Case::new(Suite::Lab, "service_gets_ip_predicted_by_pools_diff_after_grace_period", moves).limit(180).long(),
     ]
 }
 
-/// Creates a cluster with the Services `stays`, `moves` and the pending `stray`, and checks how they are listed.
+/// Creates a cluster with the Services `stays` and `moves`, which get IPs, and `stray`, which stays pending. Checks how
+/// `announcer pools` lists them.
 fn list(scope: &Scope) -> anyhow::Result<Cluster> {
     let cluster = Cluster::new(scope.run, Shape { nodes: 1, clients: 1 })?;
     for name in ["stays", "moves"] {
@@ -56,8 +57,10 @@ fn list(scope: &Scope) -> anyhow::Result<Cluster> {
     Ok(cluster)
 }
 
-/// Checks that the diff predicts the move of Service `moves`, applies the pool, and waits for the warning that names
-/// the same addresses. Returns the pool's manifest.
+/// Checks that `announcer pools diff` predicts the new IP of Service `moves` when the pool shrinks. Returns the path of
+/// the smaller pool's manifest.
+///
+/// Also applies the manifest, and waits for an Event that warns of the same IP change.
 fn diff_and_apply(scope: &Scope, cluster: &Cluster) -> anyhow::Result<PathBuf> {
     let smaller = objects::pool("lan", json!([{"start": pool_address(0)}, {"start": pool_address(9)}]));
     let mut document = smaller.clone();

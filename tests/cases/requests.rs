@@ -1,4 +1,4 @@
-//! Unsatisfiable requests, and Services that no longer need an address.
+//! Tests of IP requests that cannot be satisfied, and of Services that no longer need a load balancer IP.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ const WITHIN: Duration = Duration::from_secs(20);
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new(Suite::Lab, "failed_ip_requests_report_reason_and_succeed_once_fixed", refused),
+        Case::new(Suite::Lab, "unsatisfiable_ip_requests_report_reason_and_succeed_once_fixed", refused),
         Case::new(Suite::Lab, "changing_type_from_load_balancer_clears_status_and_lease", left),
     ]
     .into_iter()

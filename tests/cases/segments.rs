@@ -1,4 +1,4 @@
-//! Backend nodes on another layer 2 segment, behind a router.
+//! Tests with backend nodes on another layer 2 segment, behind a router.
 
 use std::{
     collections::BTreeSet,

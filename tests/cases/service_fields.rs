@@ -1,4 +1,4 @@
-//! The semantics of Service fields.
+//! Tests that Service fields such as `targetPort`, `sessionAffinity` and `loadBalancerSourceRanges` take effect.
 
 use std::{
     collections::BTreeSet,
@@ -48,7 +48,8 @@ pub(super) fn cases() -> Vec<Case> {
     .collect()
 }
 
-/// Creates a dual-stack Service with these pods and the spec fields in `change`. Returns its VIPs.
+/// Creates a dual-stack Service whose endpoints are `pods`, with the spec fields in `change` overridden. Returns its
+/// VIPs.
 fn serve(cluster: &Cluster, name: &str, pods: &[usize], change: Value) -> anyhow::Result<[IpAddr; 2]> {
     let mut service = objects::dual_stack_service(name, Family::V4);
     for (key, value) in change.as_object().into_iter().flatten() {
@@ -379,7 +380,8 @@ fn kernel_path(scope: &mut Scope) -> anyhow::Result<()> {
     remove(cluster, "nowhere")
 }
 
-/// Returns the errors of a TCP connection and of a UDP request to `to`.
+/// Attempts a TCP connection and a UDP request to `to`, and returns the error of each. Fails if either attempt
+/// succeeds.
 fn failures(cluster: &Cluster, to: SocketAddr) -> anyhow::Result<[ErrorKind; 2]> {
     cluster.lab.client().run(|| {
         let tcp = match TcpStream::connect_timeout(&to, FETCH_TIMEOUT) {

@@ -1,4 +1,4 @@
-//! The shared fixture: three nodes, each with an agent and a pod of Service `web`.
+//! A test cluster shared by several test cases: three nodes, each with an agent and a pod of Service `web`.
 
 use std::{net::Ipv4Addr, net::SocketAddr, time::Duration};
 

@@ -1,4 +1,4 @@
-//! A tenant who can edit Services only in its own namespace tries to disrupt other tenants.
+//! Tests that a tenant who can edit Services only in its own namespace cannot disrupt other tenants.
 
 use std::{net::Ipv4Addr, time::Duration};
 
@@ -24,7 +24,7 @@ pub(super) fn cases() -> Vec<Case> {
     vec![Case::new(Suite::Lab, "tenant_cannot_disrupt_services_in_other_namespaces", tried).limit(180)]
 }
 
-/// Returns an API client with the tenant's permissions.
+/// Creates the tenant's namespace, ServiceAccount and Role, and returns an API client with the tenant's permissions.
 fn owner(cluster: &Cluster) -> anyhow::Result<Api> {
     let in_tenant = |name: &str| json!({"name": name, "namespace": TENANT});
     for object in [

@@ -143,7 +143,7 @@ fn foreign_marks(scope: &mut Scope) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Tests that nodes and pods reach the VIP with `ipMode: Proxy`, which makes kube-proxy and Cilium ignore it.
+/// Tests that nodes and pods reach a VIP with `ipMode: Proxy`, which makes kube-proxy and Cilium ignore the VIP.
 fn proxy(scope: &mut Scope) -> anyhow::Result<()> {
     let dual = DualStack::of(scope)?;
     let mode = |value: serde_json::Value| {

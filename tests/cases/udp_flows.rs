@@ -1,4 +1,4 @@
-//! UDP clients with a fixed source port, whose pod is removed or stops serving.
+//! Tests that UDP flows with a fixed source port move to another pod when their pod is removed or stops serving.
 
 use std::{
     net::{IpAddr, SocketAddr, UdpSocket},
@@ -39,11 +39,11 @@ pub(super) fn cases() -> Vec<Case> {
     .collect()
 }
 
-/// Clients that each send to one VIP from a fixed source port.
+/// UDP flows, each from a fixed source port of one client to one VIP.
 struct Flows<'n>(Vec<(&'n Namespace, UdpSocket)>);
 
 impl<'n> Flows<'n> {
-    /// Opens a socket from each client to each VIP, once new flows reach `pod`.
+    /// Opens a UDP flow from each client to each VIP, and waits until `pod` answers on all of them.
     fn open(clients: &[&'n Namespace], vips: [IpAddr; 2], pod: &str) -> anyhow::Result<Self> {
         let mut flows = Self(Vec::new());
         for client in clients {
@@ -59,7 +59,7 @@ impl<'n> Flows<'n> {
         Ok(flows)
     }
 
-    /// Waits until these clients reach `pod` from other source ports.
+    /// Waits until new flows from the same clients, which use different source ports, reach `pod`.
     fn wait_new_flows_reach(&self, pod: &str) -> anyhow::Result<()> {
         self.0.iter().try_for_each(|(client, socket)| {
             wait_for(&format!("new flows of {} reach {pod}", client.name()), WAIT_TIMEOUT, || {
@@ -68,7 +68,8 @@ impl<'n> Flows<'n> {
         })
     }
 
-    /// Sends one datagram on each flow, and checks which pod answers. `None` expects no answer.
+    /// Sends one datagram on each flow, and checks that `pod` answers. If `pod` is `None`, checks that there is no
+    /// answer.
     fn ensure_answered_by(&self, pod: Option<&str>) -> anyhow::Result<()> {
         let answers = self.0.iter().map(|(_, socket)| {
             let mut buffer = [0; 256];
@@ -85,15 +86,18 @@ impl<'n> Flows<'n> {
     }
 }
 
-/// Sets the Service's endpoints in both families, as indices of the cluster's pods.
+/// Sets the Service's IPv4 and IPv6 endpoints. Each entry of `pods` is an index into the cluster's pods and that pod's
+/// state.
 fn set_endpoints(cluster: &Cluster, service: &str, pods: &[(usize, State)]) -> anyhow::Result<()> {
     let pods: Vec<_> = pods.iter().map(|(at, state)| (&cluster.pods[*at], *state)).collect();
     let apply = |family| cluster.api().apply(&objects::slice_of(service, &pods, family)).map(drop);
     [Family::V4, Family::V6].into_iter().try_for_each(apply)
 }
 
-/// Lets the pod on n1 terminate and then stop serving, and returns the flows, which have moved to the pod on n2. The
-/// Service's TCP and UDP ports have the same target port.
+/// Opens UDP flows to the pod on n1, then marks that pod as terminating and later as not serving. Returns the flows
+/// once they have moved to the pod on n2.
+///
+/// The Service's TCP and UDP ports have the same target port.
 fn drain_first_pod<'n>(
     cluster: &Cluster,
     (service, vips): (&str, [IpAddr; 2]),
@@ -114,7 +118,7 @@ fn drain_first_pod<'n>(
     Ok(flows)
 }
 
-/// Changes the cluster while the agent of node `number` is down.
+/// Kills the agent of node `number`, calls `change`, and restarts the agent.
 fn without_agent(
     cluster: &mut Cluster,
     number: u8,

@@ -22,7 +22,7 @@ const REQUEST_INTERVAL: Duration = Duration::from_millis(20);
 /// Request timeout. It is shorter than the first SYN retransmission, so that a lost packet fails the request.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(900);
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
-/// The steps of a datapath migration, in order.
+/// The steps, in order, in which an agent migrates the datapath to another BPF map layout.
 const STEPS: [&str; 6] =
     ["maps_created", "maps_populated", "egress_attached", "ingress_replaced", "flows_copied", "old_layout_retired"];
 
@@ -42,7 +42,7 @@ pub(super) fn cases() -> Vec<Case> {
     ]
     .into_iter()
     .map(|case| case.group("upgrade"))
-    .chain([Case::new(Suite::Lab, "upgrade_migrates_200000_flows_within_96_mib", many).limit(120).long()])
+    .chain([Case::new(Suite::Lab, "upgrade_migrates_200000_flows_within_96_mib_memory_limit", many).limit(120).long()])
     .collect()
 }
 
@@ -134,7 +134,8 @@ fn settled(served: &mut Served, node: &str) -> anyhow::Result<u64> {
     Ok(layout)
 }
 
-/// Replaces a node's agent, and returns the BPF map layout versions before and after.
+/// Replaces a node's agent with another build, and returns the BPF map layout versions before and after the
+/// replacement.
 fn replace(served: &mut Served, node: &str, build: Build, extra: &[&str]) -> anyhow::Result<(u64, u64)> {
     let before = settled(served, node)?;
     served.cluster.replace_agent(node, build, extra)?;

@@ -1,4 +1,5 @@
-//! The clients of a round: new TCP connections, held TCP connections, fixed-port UDP flows and sticky clients.
+//! The clients that generate traffic in a chaos test: short and long-lived TCP connections, UDP flows with a fixed
+//! source port, and clients with session affinity.
 
 use std::{
     collections::BTreeMap,
@@ -26,12 +27,13 @@ use crate::lab::{Namespace, PREFIX, client_address};
 
 /// Pause between two requests or messages of one client.
 const SEND_INTERVAL: Duration = Duration::from_millis(250);
-/// Number of clients of each kind for a Service with several pods. Each sticky client has its own source IP.
+/// Number of clients of each kind for a Service with several pods. If the Service has session affinity, each client has
+/// its own source IP.
 const MAX_CLIENTS: u8 = 10;
-/// Number of messages after which a short-lived held connection is replaced, so that connections also begin during
-/// faults.
+/// Number of messages after which half of the clients close their connection and open a new one, so that connections
+/// are also opened during faults.
 const SHORT_LIVED_MESSAGES: u64 = 60;
-/// The end of a stall that is still in progress.
+/// Placeholder end time for a connection stall that is still in progress.
 const UNFINISHED: Duration = Duration::MAX;
 
 /// The running clients. Dropping this value stops them.
@@ -43,7 +45,7 @@ pub(super) struct Clients {
 }
 
 impl Clients {
-    /// Starts clients for each Service and its VIP. Their times are measured from `epoch`.
+    /// Starts clients for the VIP of each Service. Recorded times are relative to `epoch`.
     pub(super) fn start(host: &Namespace, vips: &BTreeMap<Service, Ipv4Addr>, epoch: Instant) -> anyhow::Result<Self> {
         let add = |number| format!("addr add {}/{PREFIX} dev eth0", client_address(number));
         host.ip(&(2..=MAX_CLIENTS).map(add).collect::<Vec<_>>())?;
@@ -68,13 +70,13 @@ impl Clients {
         Ok(Self { recorder, stop, thread })
     }
 
-    /// Whether a held connection is waiting for an overdue response.
+    /// Whether any long-lived connection is waiting for an overdue response.
     pub(super) fn is_stalled(&self) -> bool {
         let traffic = self.recorder.traffic();
         traffic.connections.iter().flat_map(|connection| &connection.stalls).any(|stall| stall.end == UNFINISHED)
     }
 
-    /// Stops the clients and returns what they saw.
+    /// Stops the clients and returns the recorded requests and connections.
     pub(super) fn finish(self) -> anyhow::Result<Traffic> {
         let now = self.recorder.epoch.elapsed();
         drop(self.stop);
@@ -121,7 +123,7 @@ impl Recorder {
     }
 }
 
-/// One client of one Service.
+/// A client that sends traffic to one Service and records the results.
 #[derive(Clone)]
 struct Sender {
     recorder: Recorder,
@@ -178,7 +180,8 @@ impl Sender {
         }
     }
 
-    /// Holds a connection, and replaces it when it breaks or has exchanged `messages` messages.
+    /// Keeps a connection open, and reconnects when it breaks or has exchanged the number of messages given by
+    /// `messages`.
     async fn hold(self, messages: u64) {
         loop {
             let opened = self.now();
@@ -249,7 +252,7 @@ impl Sender {
     }
 }
 
-/// Parses the node from a response that starts with a pod's name, such as `p3-1`.
+/// Parses the node number from a response that starts with a pod's name. For example, pod `p3-1` runs on node 3.
 fn node_of(response: &str) -> Option<NodeNumber> {
     response.strip_prefix('p')?.split_once('-')?.0.parse().ok()
 }

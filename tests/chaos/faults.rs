@@ -71,8 +71,10 @@ impl Active {
             || service.has_pod_on(node) && !self.has(Fault::EndpointRemoved(service, node))
     }
 
-    /// Returns the nftables script that replaces the switch's rules. The two hooks also see the frames of the gateway
-    /// and the API server, which are on the bridge itself.
+    /// Returns the nftables script that makes the LAN's bridge drop frames according to the active faults.
+    ///
+    /// The prerouting and postrouting hooks also see the frames of the gateway and the API server, which are on the
+    /// bridge itself.
     fn switch_rules(&self) -> String {
         let (mut ingress, mut forward, mut egress) = (String::new(), String::new(), String::new());
         for fault in &self.0 {
@@ -94,7 +96,7 @@ impl Active {
     }
 }
 
-/// A cluster with faults, and the record of when each was in effect.
+/// Injects faults into a test cluster, and records when each fault was in effect.
 pub(super) struct Injector {
     pub(super) cluster: Cluster,
     gate: Gate,
@@ -109,7 +111,8 @@ pub(super) struct Injector {
 }
 
 impl Injector {
-    /// Takes a healthy cluster in which `pods[n - 1]` runs on node `n`, and whose agents use `gate`.
+    /// Creates an injector for a healthy cluster. `pods[n - 1]` must run on node `n`, and the agents must reach the API
+    /// server through the proxy `gate`.
     pub(super) fn new(cluster: Cluster, gate: Gate, epoch: Instant) -> Self {
         let (started, finished, startups) = Default::default();
         Self {
@@ -148,7 +151,7 @@ impl Injector {
         Ok(())
     }
 
-    /// Returns the faults that have ended and the agents' startups, ordered by start time.
+    /// Returns the periods of all completed faults and agent startups, ordered by start time.
     pub(super) fn finish(self) -> anyhow::Result<Vec<Episode>> {
         drop(self.keeps_waiting);
         let mut episodes = self.finished;
@@ -159,7 +162,8 @@ impl Injector {
         Ok(episodes)
     }
 
-    /// Brings the lab from the state `before` to the current one, in which `changed` has started or ended.
+    /// Updates the test environment after the fault `changed` has started or ended. `before` holds the faults that were
+    /// active until then.
     fn apply(&mut self, before: &Active, changed: Fault) -> anyhow::Result<()> {
         let now = self.active.clone();
         // A node boots while the switch still blocks it, and is blocked before it loses power. Otherwise, its kernel
@@ -224,7 +228,8 @@ impl Injector {
         self.cluster.agent(&name)?.hold(now == AgentState::Stalled)
     }
 
-    /// Records `fault` from now until the node has a ready agent. That time depends on the machine's load.
+    /// Records `fault` as active from now until the node's agent is ready. The duration depends on the host's load, so
+    /// it is measured.
     fn record_until_ready(&mut self, node: NodeNumber, fault: Fault) {
         let (run, epoch, start) = (self.cluster.lab.run, self.epoch, self.epoch.elapsed());
         let keeps_waiting = Arc::downgrade(&self.keeps_waiting);

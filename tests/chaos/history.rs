@@ -1,4 +1,5 @@
-//! What happened in a round. All times are measured from the start of the traffic.
+//! The record of the faults, traffic and cluster state in one chaos test round. All times are relative to the start of
+//! the traffic.
 
 use std::{collections::BTreeMap, net::IpAddr, ops::Range, time::Duration};
 
@@ -7,7 +8,7 @@ use super::{
     services::Service,
 };
 
-/// Time after which a client gives up a request. It allows one retransmission of a SYN.
+/// Client request timeout. It is long enough for one SYN retransmission.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The record of one chaos test round, which is checked for violations.
@@ -18,11 +19,11 @@ pub(super) struct History {
     /// The faults, with the times at which they were actually injected and removed.
     pub(super) episodes: Vec<Episode>,
     pub(super) traffic: Traffic,
-    /// The Services' IP addresses, starting with the assignment before the first fault.
+    /// Samples of the Services' IP assignments. The first sample was taken before the first fault.
     pub(super) assignments: Vec<Assignment>,
-    /// Each agent's view at the end, after the cluster has had time to heal.
+    /// Each agent's view of the cluster at the end of the test, after the cluster has had time to recover.
     pub(super) views: Vec<View>,
-    /// The samples of each resource, in order. Empty unless the round is a soak test.
+    /// The usage samples of each resource, in chronological order. Empty unless the round is a soak test.
     pub(super) usage: BTreeMap<Resource, Vec<u64>>,
 }
 
@@ -33,15 +34,16 @@ impl History {
     }
 }
 
-/// What the clients saw.
+/// The requests and long-lived connections that the clients recorded.
 #[derive(Debug, Default)]
 pub(super) struct Traffic {
-    /// The requests of each client are in order.
+    /// The requests of all clients. Each client's requests are in chronological order.
     pub(super) requests: Vec<Request>,
     pub(super) connections: Vec<Connection>,
 }
 
-/// A new TCP connection up to the pod's first response, or a UDP datagram and its response.
+/// One client request: either opening a TCP connection and reading the pod's first response, or sending a UDP datagram
+/// and receiving its response.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Request {
     pub(super) sent: Duration,
@@ -55,9 +57,9 @@ pub(super) struct Request {
 pub(super) enum Client {
     /// A TCP client that may reach any pod.
     Tcp,
-    /// The UDP flow with this source port.
+    /// A UDP client, identified by its fixed source port.
     Udp(u16),
-    /// The TCP client with this source IP, of a Service with session affinity.
+    /// A TCP client of a Service with session affinity, identified by its source IP.
     Sticky(IpAddr),
 }
 
@@ -75,12 +77,12 @@ pub(super) enum Outcome {
 #[derive(Debug, Clone)]
 pub(super) struct Connection {
     pub(super) service: Service,
-    /// The client's port, by which a packet capture identifies the connection.
+    /// The client's source port, which identifies the connection in a packet capture.
     pub(super) port: u16,
-    /// The node of the connection's pod.
+    /// The node that runs the connection's backend pod.
     pub(super) node: NodeNumber,
     pub(super) opened: Duration,
-    /// The exchanges that took longer than [`REQUEST_TIMEOUT`], including one that never completed.
+    /// The periods in which a response took longer than [`REQUEST_TIMEOUT`], including a response that never arrived.
     pub(super) stalls: Vec<Range<Duration>>,
     /// When the connection was reset, or received wrong data.
     pub(super) broken: Option<Duration>,
@@ -106,14 +108,14 @@ pub(super) struct View {
     pub(super) announced: Vec<IpAddr>,
 }
 
-/// A quantity that must not grow in a soak test.
+/// A resource whose usage must not keep growing during a soak test.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Resource {
     /// The agent's resident anonymous memory, in KiB.
     MemoryKib,
-    /// The agent's open file descriptors.
+    /// The number of the agent's open file descriptors.
     Descriptors,
-    /// The entries in the named BPF map.
+    /// The number of entries in the named BPF map.
     MapEntries(String),
     Leases,
     Events,

@@ -1,7 +1,9 @@
-//! Overlapping faults against real agents, under TCP, UDP and sticky traffic.
+//! Chaos tests: overlapping faults are injected into a cluster of real agents while clients send TCP and UDP traffic,
+//! with and without session affinity.
 //!
-//! A round plays a `Schedule` in the lab, records a history, and checks the history with pure oracles. A seed
-//! determines the schedule, but not the timing of the agents, so a replay may need several attempts.
+//! A round runs a `Schedule` of faults in the lab, records a history, and checks the history with oracles, which are
+//! pure functions. A seed determines the schedule, but not the timing of the agents, so reproducing a failure may take
+//! several attempts.
 //!
 //! The node controller is not modelled, because faults are shorter than its 50 s grace period. Nodes stay Ready and
 //! never become Down, and the pods of an unreachable node stay in their EndpointSlices.
@@ -26,12 +28,14 @@ use crate::runner::{Case, Scope, Suite};
 
 const DEFAULT_SEED: u64 = 1;
 const DEFAULT_DURATION: Duration = Duration::from_secs(25);
-/// Maximum time for creating the cluster and for healing, which a case needs in addition to its schedule.
+/// Time added to a test case's limit, beyond its fault schedule, for creating the cluster and for recovery after the
+/// last fault.
 const OVERHEAD: Duration = Duration::from_secs(240);
 /// Maximum number of violations to print. The runner shows only the end of a case's log.
 const MAX_SHOWN: usize = 20;
 
-/// Selects the random round. With either option, the suite's fixed schedules do not run.
+/// Command-line options for the chaos test with random faults. If either option is set, the tests with fixed fault
+/// schedules are skipped.
 #[derive(Debug, Clone, Copy, Default, clap::Args)]
 pub struct RandomRound {
     /// Seed of the chaos suite's random faults. Default: 1
@@ -43,7 +47,7 @@ pub struct RandomRound {
 }
 
 impl RandomRound {
-    /// Returns the command-line arguments that select this round.
+    /// Returns these options as command-line arguments.
     pub fn arguments(&self) -> impl Iterator<Item = String> {
         let seed = self.seed.map(|seed| format!("--seed={seed}"));
         seed.into_iter().chain(self.duration.map(|duration| format!("--duration={}s", duration.as_secs())))

@@ -1,4 +1,4 @@
-//! Reads the state of the agents and the API server for the history.
+//! Reads the state of the agents and the API server, to be recorded in a chaos test's history.
 
 use std::{collections::BTreeMap, fs, net::IpAddr};
 
@@ -24,7 +24,7 @@ pub(super) fn addresses(cluster: &Cluster) -> anyhow::Result<BTreeMap<String, Ip
     Ok(cluster.api().list(Kind::Service, Some(NAMESPACE))?.iter().filter_map(address).collect())
 }
 
-/// Returns the view of each agent. An agent that does not respond has an empty view.
+/// Returns each agent's view of the cluster. The view is empty if the agent does not respond.
 pub(super) fn views(cluster: &Cluster) -> Vec<View> {
     let view = |(node, agent): (&String, _)| View { node: node.clone(), ..view(agent).unwrap_or_default() };
     cluster.agents.iter().map(view).collect()
@@ -45,7 +45,7 @@ fn view(agent: &Agent) -> anyhow::Result<View> {
     })
 }
 
-/// Measures the resources of the agent on [`SOAKED_NODE`], and the objects in the API server.
+/// Measures the resource usage of the agent on [`SOAKED_NODE`], and counts the Leases and Events in the API server.
 pub(super) fn usage(cluster: &Cluster) -> anyhow::Result<Vec<(Resource, u64)>> {
     let agent = &cluster.agents[&cluster.lab.node(SOAKED_NODE).name];
     let process = fs::read_to_string(format!("/proc/{}/status", agent.id()))?;

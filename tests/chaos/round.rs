@@ -1,4 +1,5 @@
-//! Plays one schedule: creates a cluster, starts the clients, injects the faults and waits for the cluster to heal.
+//! Runs one round of a chaos test: creates a cluster, starts the clients, injects the scheduled faults and waits for
+//! the cluster to recover.
 
 use std::{
     collections::BTreeMap,
@@ -29,9 +30,11 @@ use crate::{
 
 /// Maximum time for a new cluster to serve all Services.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time without faults at the start, in which the oracles learn the pod of each UDP flow and sticky client.
+/// Fault-free period at the start of a test, used to determine the backend pod of each UDP flow and of each client with
+/// session affinity.
 const WARM_UP: Duration = PERSISTENCE.saturating_add(Duration::from_secs(1));
-/// Interval between observations of the cluster. None is made this close to the next step, which it could delay.
+/// Interval between samples of the cluster state. Sampling is skipped shortly before a fault starts or ends, so that it
+/// cannot delay the schedule.
 const OBSERVE_INTERVAL: Duration = Duration::from_secs(1);
 const USAGE_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -42,10 +45,11 @@ enum Step {
     End(Fault),
 }
 
-/// Plays the schedule in a new lab, which is removed before this function returns.
+/// Runs the fault schedule in a new test cluster and returns the recorded history. The cluster is removed before this
+/// function returns.
 ///
 /// # Errors
-/// Fails if the lab cannot be created or changed, or if an agent exits by itself.
+/// Fails if the lab cannot be created or changed, or if an agent exits unexpectedly.
 pub(super) fn play(run: RunId, schedule: &Schedule) -> anyhow::Result<History> {
     let (cluster, gate, vips) = create_cluster(run, schedule)?;
     let epoch = Instant::now();
@@ -148,8 +152,10 @@ impl Round {
         Ok(())
     }
 
-    /// Waits until the cluster has converged and the clients have had time to show a lasting failure, or until the
-    /// deadline. The oracles judge the result.
+    /// Waits long enough for persistent failures to show in the clients' traffic, and then until the cluster has
+    /// converged or the recovery deadline has passed.
+    ///
+    /// Missing the deadline is not an error here; the oracles report it.
     fn heal(&mut self, clients: &Clients) -> anyhow::Result<()> {
         let healed = Instant::now();
         sleep(DEADLINE + PERSISTENCE + REQUEST_TIMEOUT);

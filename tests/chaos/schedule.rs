@@ -1,4 +1,4 @@
-//! Faults, and random schedules of them.
+//! The faults that chaos tests inject, and the generation of random fault schedules.
 
 use std::{fmt, ops::Range, time::Duration};
 
@@ -7,38 +7,41 @@ use announcer_core::names::{KIND_ALLOCATOR, KIND_NODE, KIND_VIP};
 use super::services::Service;
 use crate::{cluster::Carrier, kube::ApiFault, packets::random::Random};
 
-/// A node's number in the lab, from 1.
+/// The number of a node in the test cluster, starting at 1.
 pub(super) type NodeNumber = u8;
 
-/// A round of at least this length is a soak test, which also checks resource usage.
+/// Minimum duration at which a chaos test becomes a soak test, which also checks resource usage.
 const MIN_SOAK: Duration = Duration::from_secs(600);
 /// The node whose agent runs without interruption in a soak test, because a restart would hide a leak.
 pub(super) const SOAKED_NODE: NodeNumber = 1;
 
-/// Faults come in bursts, so that they overlap and the cluster also has time to show that it has recovered.
+/// Interval between bursts of faults. Faults are grouped in bursts so that they overlap, and so that the cluster has
+/// time to recover in between.
 const BURST_INTERVAL: Duration = Duration::from_secs(30);
-/// The faults of a burst start within this time.
+/// Length of the window, in milliseconds, in which all faults of a burst start.
 const BURST_LENGTH_MS: usize = 12_000;
-/// Fault lengths to draw from. They bracket the agent's timeouts.
+/// The possible durations of a random fault, in milliseconds. They include values both below and above the agent's
+/// timeouts.
 const LENGTHS_MS: [u64; 12] = [100, 150, 200, 400, 1_000, 2_000, 3_500, 5_000, 9_000, 12_000, 16_000, 20_000];
 
-/// A condition that lasts for the length of its [`Episode`]. Any faults may overlap, even on one node.
+/// A fault that stays in effect for the duration of its [`Episode`]. Any faults may overlap, even on the same node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fault {
-    /// The node's switch port passes no frames, and the carrier stays up.
+    /// The node's switch port drops all frames, while the link stays up.
     Gap(NodeNumber),
     CableOut(NodeNumber),
-    /// The two nodes cannot reach each other. Both reach all other hosts.
+    /// A partial network partition: the two nodes cannot reach each other, but both can reach all other hosts.
     Split(NodeNumber, NodeNumber),
     /// The node's switch port drops frames at random, in both directions.
     Loss {
         node: NodeNumber,
         percent: u8,
     },
-    /// The node loses its pins, run directory, conntrack state and pods' connections, and boots at the end.
+    /// The node loses power, and boots when the fault ends. It loses its pinned BPF objects, run directory, conntrack
+    /// state and its pods' connections.
     PowerLoss(NodeNumber, Carrier),
-    /// The agent is killed, and restarted at the end. If this fault outlasts a power loss, the kernel is back before
-    /// the agent.
+    /// The agent is killed, and is restarted when the fault ends. If this fault outlasts a power loss of the same node,
+    /// the node boots without an agent.
     AgentKilled {
         node: NodeNumber,
         empties_run_dir: bool,
@@ -47,22 +50,23 @@ pub(super) enum Fault {
     AgentStalled(NodeNumber),
     /// The API server is unavailable to the agents. The test can still change objects.
     ApiOutage(ApiFault),
-    /// The Leases of this kind (the value of the label `announcer.dev/kind`) are deleted once, at the start.
+    /// All Leases with this value of the label `announcer.dev/kind` are deleted once, when the fault starts.
     LeasesDeleted(&'static str),
-    /// The node's pod leaves the Service's EndpointSlice, but keeps running.
+    /// The node's pod is removed from the Service's EndpointSlice, but keeps running.
     EndpointRemoved(Service, NodeNumber),
-    /// The node's pod joins the Service's EndpointSlice.
+    /// The node's pod is added to the Service's EndpointSlice.
     EndpointAdded(Service, NodeNumber),
-    /// An additional Service with this number exists and needs an IP address.
+    /// An additional Service, `extra-<number>`, exists for the duration of the fault and needs an IP address.
     ExtraService(u8),
-    /// The node has booted, and its agent has not been ready since. Recorded, never scheduled.
+    /// The node has booted, but its agent is not ready yet. This fault is never scheduled; it is only recorded in the
+    /// history.
     Booting(NodeNumber),
-    /// The agent has started and is not ready yet. Recorded, never scheduled.
+    /// The agent has started but is not ready yet. This fault is never scheduled; it is only recorded in the history.
     AgentStarting(NodeNumber),
 }
 
 impl Fault {
-    /// Returns the node that this fault prevents from forwarding any packet.
+    /// Returns the node that this fault makes unreachable, if any.
     pub(super) fn unreachable_node(self) -> Option<NodeNumber> {
         match self {
             Self::Gap(node) | Self::CableOut(node) | Self::PowerLoss(node, _) | Self::Booting(node) => Some(node),
@@ -70,7 +74,8 @@ impl Fault {
         }
     }
 
-    /// Returns the node whose agent does not work during this fault, although its datapath may.
+    /// Returns the node whose agent is not working during this fault, if any. The node's datapath may still forward
+    /// packets.
     pub(super) fn agentless_node(self) -> Option<NodeNumber> {
         match self {
             Self::AgentKilled { node, .. } | Self::AgentStalled(node) | Self::AgentStarting(node) => Some(node),
@@ -78,7 +83,7 @@ impl Fault {
         }
     }
 
-    /// Whether this fault removes the node's power.
+    /// Whether this fault powers off `node`.
     pub(super) fn powers_off(self, node: NodeNumber) -> bool {
         matches!(self, Self::PowerLoss(off, _) if off == node)
     }
@@ -105,7 +110,7 @@ impl Fault {
     }
 }
 
-/// A fault and the time during which it lasts, measured from the start of the round.
+/// A fault and the period in which it is active, relative to the start of the test round.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Episode {
     pub(super) during: Range<Duration>,
@@ -113,7 +118,7 @@ pub(super) struct Episode {
 }
 
 impl Episode {
-    /// Creates an episode from times in seconds.
+    /// Creates an episode in which `fault` is active during the given range of seconds.
     pub(super) fn new(seconds: Range<f64>, fault: Fault) -> Self {
         Self { during: Duration::from_secs_f64(seconds.start)..Duration::from_secs_f64(seconds.end), fault }
     }
@@ -126,7 +131,7 @@ impl fmt::Display for Episode {
     }
 }
 
-/// A cluster and the faults to inject into it.
+/// The plan of a chaos test: the cluster's configuration and the faults to inject into it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Schedule {
     /// Number of nodes.
@@ -138,7 +143,7 @@ pub(super) struct Schedule {
 }
 
 impl Schedule {
-    /// Draws a schedule whose faults have all ended after `duration`.
+    /// Generates a random fault schedule from `seed`. All faults end within `duration`.
     pub(super) fn random(seed: u64, duration: Duration) -> Self {
         // `Random` ignores the lowest bit of its seed, so consecutive seeds select the stream instead.
         let mut random = Random::new(0, seed);

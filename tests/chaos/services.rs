@@ -1,17 +1,17 @@
-//! The Services of a round. Each node runs one pod, so a node number also identifies a pod.
+//! The Services used in chaos tests. Each node runs one pod, so a node number also identifies a pod.
 
 use super::schedule::NodeNumber;
 
 /// A Service under test.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Service {
-    /// Has a single pod, on this node.
+    /// A Service with a single pod, on the given node.
     Single(NodeNumber),
-    /// Has a pod on every node.
+    /// A Service with a pod on every node.
     Everywhere,
-    /// Has pods on nodes 2 and 3.
+    /// A Service with pods on nodes 2 and 3.
     Pair,
-    /// Has a pod on every node, and `sessionAffinity: ClientIP`.
+    /// A Service with a pod on every node and `sessionAffinity: ClientIP`.
     Sticky,
 }
 
@@ -30,7 +30,7 @@ impl Service {
         }
     }
 
-    /// Whether the node's pod is an endpoint while no fault changes the endpoints.
+    /// Whether the pod on `node` is an endpoint of this Service when no fault is active.
     pub(super) fn has_pod_on(self, node: NodeNumber) -> bool {
         match self {
             Self::Single(only) => node == only,

@@ -41,7 +41,7 @@ pub enum Build {
     NextLayout,
     /// A build with the next BPF map layout version. The agent is killed after the named upgrade step.
     NextLayoutKilled(&'static str),
-    /// The normal build, with its wall clock offset by `set_clock`.
+    /// The normal build, run with a fake wall clock whose offset is controlled by `set_clock`.
     OwnClock,
 }
 
@@ -75,10 +75,11 @@ fn own_clock(lab: &Lab) -> anyhow::Result<[(&'static str, PathBuf); 4]> {
     ])
 }
 
-/// The log filter of the lab's agents: the default, plus the steps of an upgrade.
+/// The log filter for agents in tests: the default filter, plus debug logs for datapath upgrades.
 pub(crate) const LOG: &str = "info,kube_client::client::builder=off,announcer::datapath::upgrade=debug";
 
-/// Returns the agent's binary: `ANNOUNCER_BIN` if set, otherwise the one in this program's directory.
+/// Returns the path of the agent binary: `ANNOUNCER_BIN` if set, otherwise `announcer` in the test executable's
+/// directory.
 pub(crate) fn binary() -> anyhow::Result<PathBuf> {
     binary_of(Build::Usual)
 }
@@ -97,7 +98,8 @@ pub(crate) fn binary_of(build: Build) -> anyhow::Result<PathBuf> {
 }
 
 impl Agent {
-    /// Starts an agent as its Pod would, with the ServiceAccount's token and its own pin and run directories.
+    /// Starts an agent as its Pod would, with the ServiceAccount's token, its own bpffs directory and its own run
+    /// directory.
     pub fn start(lab: &Lab, node: &Node, kubeconfig: &Path, extra: &[&str]) -> anyhow::Result<Self> {
         Self::start_build(Build::Usual, lab, node, kubeconfig, extra)
     }
@@ -183,7 +185,7 @@ impl Agent {
         command.output().context("running announcer")
     }
 
-    /// Like [`Self::exec`], with `hosts` mounted at /etc/hosts.
+    /// Runs `announcer <arguments>` like [`Self::exec`], but with the file `hosts` mounted at /etc/hosts.
     pub fn exec_with_hosts(&self, hosts: &Path, arguments: &[&str]) -> anyhow::Result<Output> {
         const WITH_HOSTS: &str = r#"mount --bind "$0" /etc/hosts && exec "$@""#;
         let mut command = self.namespace.command("unshare");
@@ -215,7 +217,8 @@ impl Agent {
         Ok(format!("{} {} {what} --run-dir {}", self.enter(), binary()?.display(), self.run_dir.display()))
     }
 
-    /// Returns the prefix that runs a shell command on the node. `ip netns exec` would hide the BPF file system.
+    /// Returns an `nsenter` prefix for running a shell command on the node. `ip netns exec` is not used because it
+    /// would hide the BPF file system.
     #[must_use]
     pub fn enter(&self) -> String {
         format!("nsenter --net=/run/netns/{}", self.namespace.name())
@@ -276,7 +279,7 @@ impl Agent {
     }
 }
 
-/// Returns the path of the lab's shared peer key, creating the file if necessary.
+/// Returns the path of the key that the agents share to sign peer messages, creating the file if necessary.
 pub(crate) fn peer_key(lab: &Lab) -> anyhow::Result<PathBuf> {
     let file = lab.run.directory().join("peers.key");
     if !file.exists() {

@@ -34,7 +34,7 @@ const READY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time for a Service to be assigned an IP.
 const ASSIGNMENT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A lab with an API server, announcer's manifests, and agents keyed by node name.
+/// A test cluster: a lab network with an API server, announcer's manifests, pods, and agents keyed by node name.
 #[derive(Debug)]
 pub struct Cluster {
     // Fields are dropped in this order, so agents and pods stop before their lab is removed.
@@ -161,7 +161,7 @@ impl Cluster {
         Ok(places)
     }
 
-    /// Creates a Service with these pods and waits until it has an address.
+    /// Creates a Service with these pods as endpoints, waits until it has a load balancer IP, and returns that IP.
     pub fn serve(&self, name: &str, pods: &[usize]) -> anyhow::Result<Ipv4Addr> {
         self.api().apply(&objects::service(name))?;
         self.set_pods(name, pods)?;
@@ -235,8 +235,8 @@ impl Cluster {
         })
     }
 
-    /// Makes `node` the leader of every VIP whenever it is eligible. Without this, a VIP whose pods are on one node
-    /// moves to that node.
+    /// Makes `node` the leader of every VIP whenever it is eligible. Without this, a VIP whose pods are all on a single
+    /// node would move to the node that runs them.
     pub fn pin_leader(&self, node: &str) -> anyhow::Result<()> {
         let mut policy = objects::policy("all");
         policy["spec"]["preferredNodes"] =
@@ -297,7 +297,7 @@ impl Cluster {
 /// A block of IPv6 addresses on the lab's LAN, for pools.
 pub const POOL_V6: &str = "fd00:25:150::200/120";
 
-/// Returns address `number` (from 0) of the pool that [`Cluster::new`] creates.
+/// Returns the IP at zero-based index `number` in the pool that [`Cluster::new`] creates.
 #[must_use]
 pub fn pool_address(number: u8) -> Ipv4Addr {
     Ipv4Addr::new(10, 25, 150, 200 + number)

@@ -4,10 +4,10 @@ use std::{collections::BTreeSet, fmt::Write, time::Instant};
 
 use crate::lab::traffic::Probe;
 
-/// The time range, in milliseconds from the fault.
+/// The start of the chart's time axis, in milliseconds relative to the fault.
 const FIRST_MS: f64 = -400.0;
 const LAST_MS: f64 = 1_000.0;
-/// The plot area, in pixels.
+/// The left edge of the plot area, in pixels.
 const LEFT: f64 = 110.0;
 const WIDTH: f64 = 660.0;
 const TOP: usize = 92;

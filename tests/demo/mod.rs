@@ -26,7 +26,7 @@ use crate::{
     wait::wait_until,
 };
 
-/// Heading of the table that the demo prints last.
+/// Heading of the summary table that the demo prints at the end.
 pub(crate) const SUMMARY_HEADING: &str = "What happened";
 /// Label of the table row that shows the failover time.
 pub(crate) const FAILOVER_ROW: &str = "leader's cable pulled";
@@ -74,7 +74,7 @@ pub fn demo(options: &Options) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Removes all kept and orphaned labs.
+/// Removes all test environments that were kept with `--keep` or left behind by an earlier run.
 fn clean() {
     let kept: Vec<RunId> = reaper::runs().into_iter().filter(reaper::is_kept).collect();
     for run in &kept {

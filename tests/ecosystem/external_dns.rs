@@ -1,4 +1,4 @@
-//! external-dns, configured as in its upstream manifest and RFC 2136 tutorial, with a shorter interval.
+//! Runs external-dns, configured as in its upstream manifest and RFC 2136 tutorial, but with a shorter sync interval.
 
 use std::path::{Path, PathBuf};
 

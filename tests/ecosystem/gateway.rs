@@ -15,8 +15,8 @@ pub(super) const NAME: &str = "cilium-gateway-home";
 pub(super) const LISTENERS: [(&str, u16); 4] = [("http", 80), (TLS, 443), ("mqtt", 1883), ("mqtts", 8883)];
 /// The TLS passthrough listener.
 pub(super) const TLS: &str = "tls";
-/// A hostname in the certificate of the TLS listener's backend. The API server acts as that backend, because every lab
-/// has one.
+/// A hostname in the certificate of the TLS listener's backend. The API server is used as that backend, because it is a
+/// TLS server that every test cluster has.
 pub(super) const TLS_HOST: &str = "kubernetes";
 const TLS_PORT: u16 = 6443;
 

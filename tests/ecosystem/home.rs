@@ -40,7 +40,8 @@ pub(super) struct Home {
 }
 
 impl Home {
-    /// Returns the group's shared environment, with both Services reset to their initial state.
+    /// Returns the test group's shared environment, with the Gateway's Service and Service `web` reset to their initial
+    /// state.
     pub(super) fn of(scope: &mut Scope) -> anyhow::Result<&mut Self> {
         if [KubeProxy::program(), NameServer::program(), ExternalDns::program()].contains(&None) {
             return skip("required binaries are missing; run `cargo xtask test ecosystem` to build them");

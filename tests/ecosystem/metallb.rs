@@ -1,4 +1,4 @@
-//! Runs MetalLB's speaker on a node from which announcer was removed without cleanup.
+//! Tests that MetalLB's speaker can take over a VIP on a node from which announcer was removed without cleanup.
 
 use std::{fs, net::Ipv4Addr, path::PathBuf, time::Duration};
 
@@ -18,13 +18,14 @@ use crate::{
 
 const NAMESPACE: &str = "metallb-system";
 const SPEAKER: &str = "speaker";
-/// The datapath hold time in this test.
+/// The hold time in this test: how long the datapath keeps forwarding without its agent.
 const HOLD: Duration = Duration::from_secs(4);
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout for the speaker to load its configuration.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The kinds that the speaker watches, with their versions. The last version is the storage version.
+/// The resource kinds that MetalLB's speaker watches, with their plurals and versions. The last version is the storage
+/// version.
 const KINDS: [(&str, &str, &[&str]); 8] = [
     ("BFDProfile", "bfdprofiles", &["v1beta1"]),
     ("BGPAdvertisement", "bgpadvertisements", &["v1beta1"]),
@@ -65,7 +66,8 @@ fn definitions() -> Vec<Value> {
     KINDS.iter().map(definition).collect()
 }
 
-/// Returns MetalLB's configuration objects and the Pod object that the speaker looks up for itself.
+/// Returns MetalLB's configuration objects, and the speaker's own Pod object, which the speaker reads from the API
+/// server.
 fn settings(addresses: &str) -> Vec<Value> {
     let own = |kind: &str, spec: Value| {
         let metadata = json!({"name": "lan", "namespace": NAMESPACE});

@@ -1,4 +1,4 @@
-//! Opens the agent's status page in Debian's Chromium.
+//! Tests the agent's status page in headless Chromium.
 
 use std::{path::Path, time::Duration};
 

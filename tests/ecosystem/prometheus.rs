@@ -1,4 +1,4 @@
-//! Scrapes three agents with Debian's Prometheus, using the RBAC, alert rules and dashboard from `deploy`.
+//! Tests in which Prometheus scrapes three agents, using the RBAC rules, alert rules and dashboard from `deploy`.
 
 use std::{
     collections::BTreeSet,

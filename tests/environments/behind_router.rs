@@ -77,7 +77,7 @@ fn clocks_jump(scope: &mut Scope) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Whether the clock of the first node's agent is a day ahead, judging by its heartbeat.
+/// Whether the wall clock of the agent on n1 is a day ahead, based on the `renewTime` of its heartbeat Lease.
 fn is_ahead(cluster: &Cluster) -> anyhow::Result<bool> {
     let lease =
         cluster.api().get(Kind::Lease, Some("announcer-system"), &node_lease("n1"))?.context("n1 has no heartbeat")?;

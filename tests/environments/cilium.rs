@@ -20,8 +20,10 @@ pub(super) const ENVIRONMENT: Environment = Environment {
     set_up,
 };
 
-/// Simulates Cilium 1.19-dev (`bpf_host.c`). The simulated program accepts flooded Service frames, and the kernel
-/// resets their connections, as the pod selected by Cilium would.
+/// Simulates the host datapath of Cilium 1.19-dev (`bpf_host.c`) on a node.
+///
+/// The simulated tc program accepts Service frames that the switch flooded. The kernel then resets their connections,
+/// as the pod selected by Cilium would.
 fn set_up(_: &Cluster, node: &Node) -> anyhow::Result<Box<dyn Any>> {
     node.namespace.sysctl("ipv4/conf/all/arp_ignore", "1")?;
     let mut lines = vec![

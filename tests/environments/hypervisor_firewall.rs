@@ -65,7 +65,7 @@ enum Sources {
     Any,
     OfNewConnections,
     All,
-    /// All outbound packets, with the source IP checked before conntrack.
+    /// The source IP of every outbound packet is checked, before conntrack sees the packet.
     AllFirst,
 }
 
@@ -76,7 +76,7 @@ impl Rules {
     /// `agent/linux/openvswitch_firewall/firewall.py`).
     const OPENSTACK: Self = Self { drops_invalid: true, sources: Sources::All, only_ip: false };
 
-    /// The behaviour of Neutron's Open vSwitch driver.
+    /// Rules that simulate the Open vSwitch firewall driver of OpenStack Neutron.
     pub(crate) const OPEN_VSWITCH: Self = Self { drops_invalid: true, sources: Sources::AllFirst, only_ip: true };
 
     /// Returns the firewall rules in iptables-restore or ip6tables-restore format. The VM's bridge port is named `vm`.
@@ -118,8 +118,10 @@ fn set_up(cluster: &Cluster, node: &Node, rules: Rules) -> anyhow::Result<Box<dy
     Ok(Box::new(hypervisor))
 }
 
-/// A namespace that bridges a node to the LAN, taking over the name of the node's switch port. Its conntrack entries
-/// survive a reboot of the node.
+/// A simulated hypervisor: a network namespace that bridges a node to the LAN. Its conntrack entries survive a reboot
+/// of the node.
+///
+/// Its port on the LAN's switch reuses the name of the node's port.
 #[derive(Debug)]
 pub(crate) struct Hypervisor(pub(crate) Namespace);
 

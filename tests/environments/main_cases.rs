@@ -22,10 +22,10 @@ const CONNECTIONS: usize = 1_000;
 const BYTES: u64 = 50_000_000;
 const SEND_INTERVAL: Duration = Duration::from_millis(500);
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum failover time. With Leases alone, failover would take at least 25 s.
+/// Maximum failover time. If only Lease expiry detected the failure, failover would take at least 25 s.
 const MAX_FAILOVER_TIME: Duration = Duration::from_secs(3);
 
-/// Total number of reboots, alternating between two nodes.
+/// Total number of reboots in the repeated reboot test, alternating between two nodes.
 const REBOOTS: usize = 3;
 
 type Body = fn(Environment, &mut Scope) -> anyhow::Result<()>;
@@ -40,7 +40,7 @@ pub(super) const MAIN_CASES: [(&str, Body); 6] = [
     ("datapath upgrade loses no traffic", datapath_upgraded),
     ("connections survive repeated leader reboots", all_rebooted),
 ];
-/// Number of cases, from the start of [`MAIN_CASES`], that also run in the `lab` suite.
+/// Number of leading entries of [`MAIN_CASES`] that also run in the `lab` suite.
 const IN_LAB: usize = 2;
 
 pub(super) fn case_name(environment: &str, what: &str) -> String {
@@ -85,7 +85,7 @@ impl Fixture {
         Ok(fixture)
     }
 
-    /// Powers a node off, runs `meanwhile`, and boots the node again.
+    /// Powers a node off, calls `meanwhile` while the node is down, and then boots the node again.
     fn without(&mut self, node: &str, meanwhile: impl FnOnce(&Served) -> anyhow::Result<()>) -> anyhow::Result<()> {
         self.served.cluster.power_off(node, Carrier::Lost)?;
         self.guards.remove(node);

@@ -57,7 +57,8 @@ const ENVIRONMENTS: [Environment; 15] = [
     hypervisor_firewall::ENVIRONMENTS[4],
 ];
 
-/// Returns the main cases for every environment, and the BGP clock jump case.
+/// Returns the test cases of the `environments` suite: the common cases for each environment, and the test of BGP
+/// sessions during clock jumps.
 #[must_use]
 pub fn all() -> Vec<Case> {
     ENVIRONMENTS.into_iter().flat_map(main_cases::in_environment).chain([behind_router::case()]).collect()

@@ -16,7 +16,7 @@ pub(super) const ENVIRONMENT: Environment = Environment {
     set_up,
 };
 
-/// Priority 3, VLAN 0 (IEEE 802.1Q).
+/// The IEEE 802.1Q tag that clients add to their frames: priority 3, VLAN ID 0.
 const TAG: u16 = 3 << 13;
 
 fn set_up(cluster: &Cluster, node: &Node) -> anyhow::Result<Box<dyn Any>> {

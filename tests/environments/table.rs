@@ -33,7 +33,7 @@ pub(crate) fn write(results: &BTreeMap<String, Option<String>>) -> anyhow::Resul
     fs::write(&path, text(results, &before)?).with_context(|| format!("writing {}", path.display()))
 }
 
-/// Parses the table into cells, keyed by case name.
+/// Parses the results table in `ENVIRONMENTS.md`, and returns its cells keyed by test case name.
 fn cells(text: &str) -> BTreeMap<String, String> {
     let lines = text.lines().filter_map(|line| line.strip_prefix("| "));
     let mut rows = lines.map(|row| row.trim_end_matches(" |").split(" | ").collect::<Vec<_>>());

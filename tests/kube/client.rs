@@ -104,7 +104,7 @@ pub struct Api {
 }
 
 impl Api {
-    /// Connects from `inside` with the credentials of `kubeconfig`.
+    /// Creates a client that connects from the network namespace `inside`, with the credentials in `kubeconfig`.
     pub fn new(inside: &Namespace, kubeconfig: &Path) -> anyhow::Result<Self> {
         let text = std::fs::read_to_string(kubeconfig).with_context(|| kubeconfig.display().to_string())?;
         let (jobs, inbox) = mpsc::channel::<Job>();
@@ -223,7 +223,7 @@ impl Api {
         })
     }
 
-    /// Requests a ServiceAccount token. With `node`, the token carries the node name, like a Pod's token.
+    /// Requests a ServiceAccount token. If `node` is set, the token carries the node name, like a Pod's token.
     pub fn token(&self, namespace: &str, account: &str, node: Option<&str>) -> anyhow::Result<String> {
         let (namespace, account) = (namespace.to_owned(), account.to_owned());
         let bound_object_ref = node.map(|name| BoundObjectReference {

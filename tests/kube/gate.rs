@@ -99,7 +99,7 @@ struct ProxyState {
     calls: Arc<AtomicU64>,
 }
 
-/// Serves until the [`Gate`] is dropped.
+/// Runs the API server proxy until the [`Gate`] is dropped.
 fn run(
     at: SocketAddr,
     config: &Kubeconfig,
@@ -165,7 +165,7 @@ async fn pass(ProxyState { client, mut faults, .. }: ProxyState, request: Reques
     Ok(Response::from_parts(head, if is_watch { until_changed(body, faults, fault) } else { body }))
 }
 
-/// Streams a watch response until the fault changes.
+/// Streams a watch response until the injected fault changes, or until the fault's time limit for watches expires.
 fn until_changed(body: Body, mut faults: watch::Receiver<ApiFault>, fault: ApiFault) -> Body {
     let mut after = faults.clone();
     let end = async move {

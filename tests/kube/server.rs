@@ -25,16 +25,16 @@ const SIGNING_KEY: &str = "sa.key";
 pub enum Components {
     /// No other components run. The lab writes Nodes, EndpointSlices and other objects itself.
     Alone,
-    /// Controllers, a scheduler and kubelets, with their standard permissions.
+    /// The controller manager, the scheduler and kubelets also run, with their standard permissions.
     Cluster,
 }
 
 /// Where etcd runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Etcd {
-    /// A single member alongside the API server.
+    /// A single etcd member runs alongside the API server.
     Alone,
-    /// One member per node, as with stacked control planes. Survives the loss of a node.
+    /// One etcd member runs on each node, as in a stacked control plane, so etcd survives the loss of a node.
     OnNodes,
 }
 
@@ -287,7 +287,8 @@ struct Start<'c> {
 }
 
 impl Start<'_> {
-    /// Starts an API server on the LAN or on a node. The one on the LAN must be started first.
+    /// Starts an API server on `node`, or in the LAN namespace if `node` is `None`. The one in the LAN namespace must
+    /// be started first, because it generates the certificate.
     fn apiserver(&self, lab: &Lab, node: Option<&Node>) -> anyhow::Result<Process> {
         let (namespace, address) = node.map_or((&lab.lan, API_SERVER), |node| (&node.namespace, node.address));
         let mut command = namespace.command(&self.binaries.kube_apiserver);

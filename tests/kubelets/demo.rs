@@ -18,7 +18,8 @@ use crate::{
     runner::Scope,
 };
 
-/// Serves up to four requests from a directory. Files whose name ends in `corrupted` get one extra byte.
+/// Starts an HTTP server that serves up to four requests from the directory `files`, and returns its URL. Files whose
+/// name ends with the suffix `corrupted` get one extra byte.
 fn serve(files: PathBuf, corrupted: &'static str) -> anyhow::Result<String> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let url = format!("http://{}", listener.local_addr()?);

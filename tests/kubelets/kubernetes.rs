@@ -44,12 +44,13 @@ impl Kubernetes {
         Ok(kubernetes)
     }
 
-    /// Returns the test group's shared cluster in the state that the previous case left it in.
+    /// Returns the test group's shared cluster as the previous test left it, without installing announcer.
     pub(super) fn bare(scope: &mut Scope) -> anyhow::Result<&mut Self> {
         Self::with(scope, Etcd::Alone)
     }
 
-    /// Returns the group's cluster. If this case is the first in its group, creates it with the given etcd topology.
+    /// Returns the test group's shared cluster. If this is the group's first test, creates the cluster with the given
+    /// etcd topology.
     pub(super) fn with(scope: &mut Scope, etcd: Etcd) -> anyhow::Result<&mut Self> {
         if let Err(missing) = programs() {
             return skip(format!("{missing:#}"));
@@ -113,7 +114,8 @@ impl Kubernetes {
         self.cluster.wait_served(self.vip()?)
     }
 
-    /// Writes an overlay for a directory of deploy/ that uses the imported image, and returns its path.
+    /// Writes a kustomize overlay for the directory `name` of deploy/, which selects the locally imported image, and
+    /// returns the overlay's path.
     pub(super) fn overlay(&self, name: &str) -> anyhow::Result<String> {
         let directory = self.cluster.lab.run.directory().join("overlays").join(name);
         fs::create_dir_all(&directory)?;

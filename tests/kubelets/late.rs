@@ -88,7 +88,8 @@ fn agents(kubernetes: &Kubernetes) -> anyhow::Result<Vec<Value>> {
     pods["items"].as_array().cloned().context("no list of pods")
 }
 
-/// Checks the cleanup pod on a node that was [`cut`] off: it deletes the node's Lease once the API server is reachable.
+/// Checks that, on a node whose access to the API server was blocked with [`cut`], the cleanup pod deletes the node's
+/// Lease once access is restored.
 pub(super) fn cleaned_up(kubernetes: &Kubernetes, node: &Node) -> anyhow::Result<()> {
     let labels = "app.kubernetes.io/name=announcer-cleanup";
     let pods = kubernetes.pod_names(SYSTEM, labels, Some(&node.name))?;

@@ -8,7 +8,8 @@ use crate::{
     wait::wait_for,
 };
 
-/// Request timeout. It is shorter than the first SYN retransmission, so a single lost packet fails the request.
+/// Request timeout. It is shorter than the initial SYN retransmission timeout, so a single lost packet fails the
+/// request.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_millis(900);
 const REQUEST_INTERVAL: Duration = Duration::from_millis(20);
 /// Failed requests that are closer together than this count as one outage.

@@ -15,9 +15,9 @@ use crate::{
     wait::wait_until,
 };
 
-/// Path of the containerd socket. Each machine has a private /run.
+/// Path of the containerd socket. The path is the same on all nodes, because each node has a private /run.
 const SOCKET: &str = "/run/containerd/containerd.sock";
-/// Name of the kubelet configuration file in a machine's directory.
+/// Name of the kubelet configuration file in a node's directory.
 const KUBELET_SETTINGS: &str = "kubelet.json";
 /// The image of all containers other than announcer's, including the pod sandboxes.
 pub(super) const GUEST: &str = "announcer-guest";
@@ -96,7 +96,8 @@ impl Machine {
         Ok(Self { kubelet, containerd, directory })
     }
 
-    /// Restarts the kubelet. Without `with_node_ip`, the kubelet detects the node's IP itself.
+    /// Restarts the kubelet. If `with_node_ip` is false, `--node-ip` is omitted and the kubelet detects the node's IP
+    /// itself.
     pub(super) fn restart_kubelet(
         &mut self,
         lab: &Lab,
@@ -114,7 +115,7 @@ impl Machine {
         format!("kubelet:\n{}\ncontainerd:\n{}", self.kubelet.log_end(8), self.containerd.log_end(4))
     }
 
-    /// Returns the host path of a file on the machine.
+    /// Returns the host path of a file in this node's private directory.
     pub(super) fn path(&self, file: &str) -> PathBuf {
         self.directory.join(file)
     }
@@ -154,7 +155,7 @@ pub(super) fn gather_agents_logs(run: RunId) {
     }
 }
 
-/// Runs `ctr` against a machine's containerd.
+/// Runs `ctr` against a node's containerd.
 fn ctr(namespace: &Namespace, directory: &Path, arguments: &[&str]) -> anyhow::Result<()> {
     let socket = directory.join(SOCKET.trim_start_matches('/'));
     let output = namespace.command(program("ctr")?).arg("--address").arg(socket).args(arguments).output()?;

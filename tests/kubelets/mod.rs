@@ -33,7 +33,8 @@ use crate::{
 use kubernetes::{AGENTS, Kubernetes};
 use load::{Load, REQUEST_TIMEOUT};
 
-/// Maximum outage for new connections after the leader loses power: the documented bound, doubled for a busy host.
+/// Maximum outage for new connections after the VIP's leader loses power. This is twice the documented bound, to allow
+/// for a busy host.
 const MAX_FAILOVER_TIME: Duration = Duration::from_secs(1);
 
 /// Returns the cases of the `kubelets` suite.
@@ -44,7 +45,7 @@ pub fn all() -> Vec<Case> {
         Case::new(Suite::Kubelets, name, body).group("kubelets").limit(300)
     };
     vec![
-        case("daemonset_runs_confined_and_preserves_client_source_ip", manifests::run),
+        case("daemonset_runs_with_minimal_privileges_and_preserves_client_source_ip", manifests::run),
         case("kubectl_plugin_works_with_least_privilege_operator_role", manifests::plugin),
         case("connectivity_test_detects_faults_and_cleans_up", connectivity::test),
         case("documented_plugin_commands_work_with_operator_role", commands::work),
@@ -56,7 +57,7 @@ pub fn all() -> Vec<Case> {
         case("status_reports_api_server_outage_via_plugin_and_on_node", operator::api_server_unreachable),
         case("documented_uninstall_leaves_nothing_behind", manifests::removed),
         case("agent_waits_three_minutes_for_api_server_without_restarting", late::waited_for).limit(480),
-        case("kubelet_node_ip_detection_ignores_vips", own_addresses::found),
+        case("kubelet_does_not_select_vip_as_node_ip", own_addresses::found),
         case("vip_fails_over_within_one_second_of_leader_power_loss", power_failed),
         case("release_installs_with_documented_commands", release::installed).group("release"),
         case("custom_image_installs_and_uninstalls_with_documented_commands", release::own_image).group("release"),

@@ -1,4 +1,4 @@
-//! Troubleshooting during outages, with only the permissions of deploy/operators.
+//! Tests that the kubectl plugin can diagnose outages with only the permissions granted by deploy/operators.
 
 use std::{
     path::{Path, PathBuf},
@@ -119,8 +119,10 @@ pub(super) fn api_server_unreachable(scope: &mut Scope) -> anyhow::Result<()> {
     operator.expect(&CHECK, 0, "3 nodes")
 }
 
-/// Runs the on-node command from docs/troubleshooting.md and checks that it reports the API server outage. The agent's
-/// PID replaces the `pgrep` lookup, because the nodes share a PID namespace.
+/// Runs the command that docs/troubleshooting.md gives for use on a node, and checks that it reports the API server
+/// outage.
+///
+/// The agent's PID replaces the command's `pgrep` lookup, because the test nodes share a PID namespace.
 fn on_a_node(agent: u32) -> anyhow::Result<()> {
     const FINDER: &str = "$(pgrep -ox announcer)";
     let line = ON_A_NODE.text()?.replace(FINDER, &agent.to_string());

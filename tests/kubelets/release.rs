@@ -25,7 +25,7 @@ use crate::{
     wait::wait_for,
 };
 
-/// The subnet prefix in the documentation, and its replacement in the lab.
+/// The subnet prefix used in the documentation's examples, and the prefix that replaces it in the test network.
 const NETWORKS: (&str, &str) = ("10.0.10.", "10.25.150.");
 const TIMEOUT: Duration = Duration::from_secs(20);
 

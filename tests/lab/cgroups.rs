@@ -9,7 +9,8 @@ use anyhow::Context;
 
 use super::RunId;
 
-/// Creates the cgroup for `part` of a run in every hierarchy, and returns its path relative to their roots.
+/// Creates a cgroup named `part` for a test run in every cgroup hierarchy, and returns its path relative to their
+/// roots.
 ///
 /// The cgroup gets the maximum CPU weight. Otherwise, each host process would weigh as much as all pods together, and
 /// would starve them when many start at once.
@@ -74,7 +75,7 @@ fn memory_hierarchy() -> anyhow::Result<(PathBuf, bool)> {
     Ok((root, is_v2))
 }
 
-/// Returns the PIDs in the cgroups of a run, or of one part of it.
+/// Returns the PIDs in a test run's cgroup `part`, or in all of the run's cgroups if `part` is empty.
 #[must_use]
 pub fn processes(run: RunId, part: &str) -> Vec<u32> {
     let mut found = Vec::new();
@@ -114,7 +115,7 @@ pub fn memory(process: u32) -> anyhow::Result<u64> {
     counted.with_context(|| format!("no cgroup of {path} has memory accounting"))
 }
 
-/// Removes a run's cgroups. Their processes must have exited.
+/// Removes a test run's cgroups. Their processes must have exited.
 pub(super) fn remove(run: RunId) {
     for group in groups(run) {
         for directory in with_children(&group).iter().rev() {
@@ -123,7 +124,7 @@ pub(super) fn remove(run: RunId) {
     }
 }
 
-/// Returns a run's existing cgroups.
+/// Returns the paths of a test run's existing cgroups.
 pub(super) fn groups(run: RunId) -> Vec<PathBuf> {
     hierarchies().iter().map(|root| root.join(name(run))).filter(|group| group.is_dir()).collect()
 }

@@ -60,17 +60,19 @@ struct Attach {
 }
 
 impl Foreign {
-    /// Attaches a program that accepts every packet. At tc it ends the chain, as Cilium's programs do.
+    /// Attaches a BPF program that accepts every packet. On a tc hook, later programs are skipped, as they are after
+    /// Cilium's programs.
     pub fn attach(namespace: &Namespace, link: &str, place: Place) -> anyhow::Result<Self> {
         Self::with_flags(namespace, link, place, "foreign", 0)
     }
 
-    /// Like [`Self::attach`], with the given program name (at most 15 bytes).
+    /// Attaches a program that accepts every packet, like [`Self::attach`], with the given program name (at most 15
+    /// bytes).
     pub fn named(namespace: &Namespace, link: &str, place: Place, name: &str) -> anyhow::Result<Self> {
         Self::with_flags(namespace, link, place, name, 0)
     }
 
-    /// Like [`Self::attach`], but at the head of the tcx chain.
+    /// Attaches a program that accepts every packet, like [`Self::attach`], but at the head of the tcx chain.
     pub fn attach_first(namespace: &Namespace, link: &str, place: Place) -> anyhow::Result<Self> {
         Self::with_flags(namespace, link, place, "foreign", FIRST)
     }
@@ -80,7 +82,7 @@ impl Foreign {
         Self::load(namespace, link, (place, flags), called, &[op(MOV, 0, 0, 0, verdict), op(EXIT, 0, 0, 0, 0)])
     }
 
-    /// Attaches a program with the given instructions at the end of the chain.
+    /// Loads a BPF program from raw instructions and attaches it after any existing programs.
     pub fn attach_program(
         namespace: &Namespace,
         link: &str,
@@ -136,7 +138,7 @@ const IF_GREATER_X: u8 = 0x2D;
 const CALL: u8 = 0x85;
 const EXIT: u8 = 0x95;
 
-/// Encodes an instruction. `offset` is in bytes, or in instructions for a jump.
+/// Encodes a BPF instruction. `offset` is in bytes, or in instructions for a jump.
 fn op(code: u8, to: u8, from: u8, offset: i16, number: i32) -> u64 {
     u64::from(code)
         | u64::from(to) << 8
@@ -145,9 +147,11 @@ fn op(code: u8, to: u8, from: u8, offset: i16, number: i32) -> u64 {
         | u64::from(number as u32) << 32
 }
 
-/// Simulates Cilium's host programs (`bpf_host.c`, with kube-proxy replacement and the host firewall). Frames other
-/// than IP and ARP are dropped, and IPv4 packets are accepted for any destination MAC. Accepted frames skip later
-/// programs.
+/// Returns a BPF program that simulates Cilium's host programs (`bpf_host.c`, with kube-proxy replacement and the host
+/// firewall).
+///
+/// Frames other than IP and ARP are dropped, and IPv4 packets are accepted for any destination MAC. Accepted frames
+/// skip later programs.
 pub fn cilium_program() -> [u64; 19] {
     const TC_ACT_SHOT: i32 = 2;
     const PACKET_OTHERHOST: i32 = 3;

@@ -31,7 +31,8 @@ impl Drop for Guard {
     }
 }
 
-/// The main function of the guard process.
+/// Entry point of the cleanup process: waits until its parent closes standard input or exits, then removes the run's
+/// resources unless they are marked as kept.
 pub fn guard(run: RunId) {
     let mut rest = Vec::new();
     let _ = std::io::stdin().read_to_end(&mut rest);

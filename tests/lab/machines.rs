@@ -3,8 +3,10 @@
 use super::{Lab, Node, node_address, node_mac};
 
 impl Lab {
-    /// Adds a node for a virtual machine. It has no network namespace of its own and is connected with
-    /// [`Lab::add_tap`]. Unplugging its cable or blocking its switch port requires a tap device with the node's name.
+    /// Adds a node that is a virtual machine rather than a network namespace. Connect it to the LAN with
+    /// [`Lab::add_tap`].
+    ///
+    /// Unplugging its cable or blocking its switch port requires a tap device with the node's name.
     pub fn add_machine(&mut self) -> &Node {
         let number = u8::try_from(self.nodes.len() + 1).unwrap_or(u8::MAX);
         self.nodes.push(Node {

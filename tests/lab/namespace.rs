@@ -22,7 +22,7 @@ pub struct Namespace {
 }
 
 impl Namespace {
-    /// Creates a namespace for each of `parts`, with its loopback interface up.
+    /// Creates a network namespace for each name in `parts`, with its loopback interface up.
     pub fn create(run: RunId, parts: &[&str]) -> anyhow::Result<Vec<Self>> {
         let add: Vec<String> = parts.iter().map(|p| format!("netns add {}", run.namespace(p))).collect();
         ip_batch(None, &add)?;
@@ -41,7 +41,7 @@ impl Namespace {
             .collect()
     }
 
-    /// Names this process's network namespace as `part` of the run, so that `ip` can refer to it.
+    /// Registers this process's network namespace under the name `part` of the test run, so that `ip` can refer to it.
     pub fn own(run: RunId, part: &str) -> anyhow::Result<Self> {
         let name = run.namespace(part);
         ip_batch(None, &[format!("netns attach {name} {}", std::process::id())])?;
@@ -49,7 +49,7 @@ impl Namespace {
         Ok(Self { name, file: Arc::new(file) })
     }
 
-    /// Opens the run's namespace `part`, if it exists.
+    /// Opens the test run's network namespace named `part`, if it exists.
     #[must_use]
     pub fn find(run: RunId, part: &str) -> Option<Self> {
         let name = run.namespace(part);

@@ -37,7 +37,7 @@ impl Pod {
         Self::start_on(lab.run, node, number)
     }
 
-    /// Starts a pod on a node that is not part of this process's lab.
+    /// Starts a pod on a node that belongs to a lab created by another process.
     pub fn start_on(run: RunId, node: &Node, number: u8) -> anyhow::Result<Self> {
         let name = format!("p{}-{number}", node.number);
         let link = format!("p{number}");

@@ -21,7 +21,8 @@ pub struct Process {
     name: String,
     child: Child,
     log: PathBuf,
-    /// Whether the process keeps running after drop, for a lab that is kept.
+    /// Whether the process keeps running after this value is dropped, so that the test environment can be inspected
+    /// later.
     detached: bool,
 }
 

@@ -104,7 +104,7 @@ fn namespaces(run: RunId) -> Vec<PathBuf> {
     names(dir).iter().filter(|n| n.starts_with(&prefix)).map(|n| dir.join(n)).collect()
 }
 
-/// Kills all processes of one node of a run, in its namespace and in its containers.
+/// Kills all processes of the named node, both in its network namespace and in its containers.
 pub fn end_node(run: RunId, name: &str) {
     let namespace = Path::new(NETNS).join(run.namespace(name));
     end_processes(|| members(run, name, std::slice::from_ref(&namespace)));
@@ -125,7 +125,8 @@ fn processes(run: RunId, namespaces: &[PathBuf]) -> BTreeSet<(u32, u64)> {
     found
 }
 
-/// Returns the PID and start time of each process in `namespaces` or in the cgroups of the run's `part`.
+/// Returns the PID and start time of each process that is in one of `namespaces` or in the test run's cgroup named
+/// `part`.
 fn members(run: RunId, part: &str, namespaces: &[PathBuf]) -> BTreeSet<(u32, u64)> {
     let inodes: BTreeSet<u64> = namespaces.iter().filter_map(|p| Some(fs::metadata(p).ok()?.ino())).collect();
     let inside = |pid: &u32| fs::metadata(format!("/proc/{pid}/ns/net")).is_ok_and(|m| inodes.contains(&m.ino()));

@@ -9,11 +9,13 @@ use super::{
     network::{routes_to_pods, switch_of},
 };
 
-/// The first router's address on the LAN.
+/// The LAN address of the router through which remote clients reach the nodes.
 pub const ROUTER: Ipv4Addr = Ipv4Addr::new(10, 25, 150, 3);
 
-/// A client behind routers. With [`Far::new`], it is two hops from the LAN. Only the link between the routers has an
-/// MTU below 1500, so both ends depend on path MTU discovery.
+/// A remote client that reaches the nodes through routers.
+///
+/// With [`Far::new`], it is two hops from the LAN. Only the link between the routers has an MTU below 1500, so both
+/// ends depend on path MTU discovery.
 #[derive(Debug)]
 pub struct Far {
     /// The router adjacent to the nodes.
@@ -80,8 +82,8 @@ impl Far {
         Ok(Self { router: near, client, v4: Ipv4Addr::new(10, 25, 151, 101).into(), v6: v6.into() })
     }
 
-    /// Uses the lab's own client as the remote client, for labs in which every node has its own subnet. The client
-    /// routes the `services` prefixes through its gateway.
+    /// Uses the LAN client as the remote client, for topologies in which every node is on its own routed subnet. Adds
+    /// routes for the `services` prefixes through the client's gateway.
     pub fn on_lan(lab: &Lab, services: [&str; 2]) -> anyhow::Result<Self> {
         let (router, client, address) = (lab.lan.clone(), lab.client().clone(), client_address(1));
         let [v4, v6] = services;

@@ -110,7 +110,7 @@ impl Answers {
         self.time(|answering| answering > 1)
     }
 
-    /// Returns the MAC addresses that were the sole ARP responder, in chronological order.
+    /// Returns the MAC addresses that took turns as the only ARP responder, in chronological order.
     #[must_use]
     pub fn in_turn(&self) -> Vec<Mac> {
         let alone = self.samples.iter().map(Sample::answering).filter(|answering| answering.len() == 1);

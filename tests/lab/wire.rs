@@ -92,7 +92,8 @@ pub fn datagrams(
         .with_context(|| format!("datagrams to {address}:{port}"))
 }
 
-/// Captures frames on `listener`'s interface until `pick` has returned `count` values.
+/// Captures frames on `listener`'s interface until the filter `pick` has accepted `count` of them, and returns the
+/// bytes that it extracted.
 pub fn record(
     listener: &Namespace,
     count: usize,

@@ -1,6 +1,7 @@
-//! Simulates one day of traffic at a busy site in a few seconds. Clients connect to two VIPs and directly to pods from
-//! a small set of source ports, and one pod is replaced every 30 minutes. The real datapath handles the packets. The
-//! test advances time by ageing the flow entries and applying the agent's expiry rule.
+//! Simulates one day of traffic at a busy site in a few seconds, with the real datapath handling the packets.
+//!
+//! Clients connect to two VIPs and directly to pods from a small set of source ports, and one pod is replaced every 30
+//! minutes. The test advances time by ageing the flow entries and applying the agent's expiry rule.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -22,7 +23,7 @@ use super::{
 const MINUTES: u32 = 24 * 60;
 /// New connections per minute.
 const NEW_A_MINUTE: usize = 12;
-/// Number of client source ports; small, so that ports are reused often.
+/// Number of client source ports. The value is small so that ports are reused often.
 const PORTS: usize = 400;
 /// Number of long-lived UDP flows, each with one datagram per minute.
 const UDP_FLOWS: u16 = 5;

@@ -62,13 +62,13 @@ pub fn fast_path_matches_slow_path() -> Result<()> {
     agree(0)
 }
 
-/// Compares the fast path and the slow path while packet capture is enabled.
+/// Checks that the fast path still produces the same results as the slow path while packet capture is enabled.
 pub fn capture_does_not_affect_packets() -> Result<()> {
     agree(RUNTIME_CAPTURING)
 }
 
-/// Checks that the fast path and the slow path produce the same results. `flags` are the runtime flags for the fast
-/// path.
+/// Checks that the XDP fast path and slow path produce the same results. `flags` are the runtime flags to set for the
+/// fast path.
 fn agree(flags: u32) -> Result<()> {
     let (mut fast, mut slow) = (Rig::lan()?, Rig::lan()?);
     slow.load_also(Hook::SlowPath)?;

@@ -10,7 +10,7 @@ use etherparse::{
 
 pub type Mac = [u8; 6];
 
-/// One end of a packet: MAC address, IP address and port.
+/// The source or destination of a packet: its MAC address, IP address and port.
 pub type End = (Mac, IpAddr, u16);
 
 pub const BROADCAST: Mac = [0xff; 6];
@@ -33,7 +33,7 @@ pub enum Ip {
 #[derive(Debug, Clone)]
 pub enum Layer4 {
     Tcp(TcpHeader),
-    /// A UDP header. Without `checksum`, the field is 0 (no checksum, RFC 768).
+    /// A UDP header. If `checksum` is false, the checksum field is 0, which means no checksum (RFC 768).
     Udp {
         source: u16,
         destination: u16,
@@ -52,7 +52,7 @@ pub struct Packet {
     pub ip: Ip,
     pub layer4: Layer4,
     pub payload: Vec<u8>,
-    /// Overwrites the IP version nibble after the checksums are computed.
+    /// If set, replaces the 4-bit IP version field after the checksums are computed.
     pub nibble: Option<u8>,
     /// VLAN ID of the 802.1Q tag, or `None` for an untagged frame.
     pub vlan: Option<u16>,
@@ -227,8 +227,10 @@ impl Packet {
         self.hop(from, to).ttl(ttl)
     }
 
-    /// Converts the packet to a handover frame: sets the EtherType and encodes the family and search state in the
-    /// version nibble.
+    /// Converts the packet to a handover frame, which a node sends to the next possible backend node when it has no
+    /// entry for the flow.
+    ///
+    /// Sets the EtherType, and encodes the IP family and the search state in the IP version field.
     #[must_use]
     pub fn handed(mut self, ether_type: u16, search: u8) -> Self {
         self.eth.ether_type = EtherType(ether_type);

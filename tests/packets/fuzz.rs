@@ -1,5 +1,5 @@
-//! Fuzzes the datapath with a million random and mutated frames. Each verdict must match the counted outcome, and
-//! non-VIP traffic must pass unmodified.
+//! Fuzzes the datapath with a million random and mutated frames. Each program verdict must match the outcome counter
+//! that was incremented, and non-VIP traffic must pass unmodified.
 
 use std::collections::BTreeMap;
 
@@ -35,8 +35,10 @@ pub const CASES: [(&str, Hook, &Lan); 4] = [
 /// Number of frames between counter checks.
 const ROUND: u32 = 1_000;
 
-/// Datapath outcomes that guarantee an unmodified frame. `KernelPath` is not one of them, because a handover frame is
-/// converted back to an IP packet before it is passed to the kernel.
+/// Datapath outcomes that guarantee an unmodified frame.
+///
+/// `KernelPath` is not one of them, because a frame that another node handed over is converted back to an IP packet
+/// before it is passed to the kernel.
 const UNTOUCHED: [Outcome; 7] = [
     Outcome::NotOurs,
     Outcome::Expired,
@@ -155,7 +157,8 @@ fn frame(random: &mut Random, seeds: &[Vec<u8>]) -> Vec<u8> {
     frame
 }
 
-/// Runs `FRAMES` frames through a program in all configurations. The tc programs get both IP families.
+/// Runs `FRAMES` fuzzed frames through the program at `hook`, divided among all node configurations. The tc programs
+/// get frames of both IP families.
 pub fn play(hook: Hook, lan: &'static Lan) -> Result<()> {
     let seed = seed()?;
     let mut rig = Rig::lan()?;

@@ -77,7 +77,7 @@ fn every_outcome_has_a_row() -> Result<()> {
 
 #[cfg(test)]
 mod tests {
-    /// Checks that each row of CASES.md names existing test cases, or explains why there is none.
+    /// Checks that each row of the table in CASES.md names existing test cases, or explains why there is none.
     #[test]
     fn coverage_document_lists_only_existing_test_cases() {
         let names: Vec<String> = crate::registry(Default::default()).into_iter().map(|case| case.name).collect();

@@ -1,5 +1,5 @@
-//! Flow entries are allocated on demand and charged to the agent's pod. This test runs with that pod at its memory
-//! limit.
+//! Tests the datapath while the agent's pod is at its memory limit. Flow entries are allocated on demand and charged to
+//! that pod, so their allocation fails.
 
 use announcer_ebpf::abi::FlowEntry;
 use anyhow::{Context, Result, ensure};

@@ -30,10 +30,10 @@ pub enum Hook {
 /// A program's verdict for a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
-    /// Passed up the stack (XDP_PASS), or on to the next program or the wire (TC_ACT_OK, TCX_NEXT).
+    /// The frame is passed up the stack (XDP_PASS), or on to the next program or the wire (TC_ACT_OK, TCX_NEXT).
     Pass,
     Drop,
-    /// Sent back out of the receiving interface (XDP_TX), or redirected (TC_ACT_REDIRECT).
+    /// The frame is sent back out of the receiving interface (XDP_TX), or redirected (TC_ACT_REDIRECT).
     Tx,
 }
 
@@ -63,7 +63,7 @@ pub struct Rig {
     pub maps: Maps,
     /// The addresses of the simulated LAN.
     pub lan: &'static Lan,
-    /// The Bloom filter, whose bits the tests set individually.
+    /// The datapath's Bloom filters of VIPs, local endpoints and peer MAC addresses. Tests set their bits individually.
     pub filter: Box<BloomFilter>,
     pub(super) services: BTreeSet<ServiceKey>,
     pub(super) vips: BTreeSet<Addr>,
@@ -127,7 +127,7 @@ impl Rig {
         Ok(Self { bpf, maps, lan: &V4, filter: Box::default(), services, vips })
     }
 
-    /// Loads an additional XDP program.
+    /// Loads the XDP program for `hook`, in addition to the programs that are loaded by default.
     pub fn load_also(&mut self, hook: Hook) -> Result<()> {
         let program: &mut Xdp = named(&mut self.bpf, name(hook))?.try_into()?;
         program.load().with_context(|| format!("load {}", name(hook)))
@@ -199,7 +199,8 @@ impl Rig {
         Ok(self.maps.vip_counters(index)?)
     }
 
-    /// Writes an agent timestamp that stays fresh for a minute, which is as far ahead as the datapath accepts.
+    /// Writes an agent heartbeat timestamp 59 s in the future, so that the agent appears alive throughout a test. The
+    /// datapath accepts timestamps up to a minute ahead.
     pub fn stamp(&mut self) -> Result<()> {
         let runtime = self.maps.runtime();
         self.runtime(Runtime { agent_heartbeat: monotonic_ns()? + 59_000_000_000, ..runtime })

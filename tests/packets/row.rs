@@ -43,7 +43,7 @@ pub struct Expect {
     verdict: Verdict,
     /// The expected output frame. `None` means unmodified.
     frame: Option<Vec<u8>>,
-    /// Validates the output frame when its bytes depend on the time.
+    /// A function that validates the output frame, for frames whose bytes depend on the current time.
     judge: Option<Judge>,
     outcome: Outcome,
     /// The expected increase of the counters of [`VIP_INDEX`]. Other VIPs' counters must not change.
@@ -51,7 +51,8 @@ pub struct Expect {
 }
 
 impl Expect {
-    /// Creates an expectation. A `frame` of `None` means unmodified; `counted` is the increase of the VIP's counters.
+    /// Creates the expected result for a packet. If `frame` is `None`, the frame must be unmodified. `counted` is the
+    /// expected increase of the VIP's counters.
     pub fn new(verdict: Verdict, frame: Option<Vec<u8>>, outcome: Outcome, counted: VipCounters) -> Self {
         Self { verdict, frame, judge: None, outcome, counted }
     }
@@ -79,13 +80,13 @@ pub fn pass(outcome: Outcome) -> Expect {
     Expect::new(Verdict::Pass, None, outcome, VipCounters::default())
 }
 
-/// Expects a drop that is counted for the VIP.
+/// Expects the frame to be dropped, and the VIP's drop counter to be incremented.
 pub fn dropped(outcome: Outcome) -> Expect {
     let counted = VipCounters { dropped: 1, ..VipCounters::default() };
     Expect::new(Verdict::Drop, None, outcome, counted)
 }
 
-/// Expects a drop that is not counted for any VIP.
+/// Expects the frame to be dropped without changing any VIP's counters.
 pub fn dropped_uncounted(outcome: Outcome) -> Expect {
     Expect { counted: VipCounters::default(), ..dropped(outcome) }
 }
@@ -180,7 +181,8 @@ impl Row {
         self.send(Hook::Egress, frame.frame(), expect)
     }
 
-    /// Adds a step that runs a frame through `hook`. [`Hook::Xdp`] stands for this test's ingress program, XDP or tc.
+    /// Adds a step that runs a frame through the program at `hook`. [`Hook::Xdp`] selects this test's ingress program,
+    /// which may be XDP or tc.
     #[must_use]
     pub fn send(mut self, hook: Hook, frame: Vec<u8>, expect: Expect) -> Self {
         self.steps.push(Step::Send { hook, frame, expect });

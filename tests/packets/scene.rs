@@ -21,8 +21,8 @@ use ipnet::IpNet;
 use super::frames::{End, Mac, Packet};
 use super::rig::{Rig, monotonic_ns};
 
-/// The interface slot used by the tests. It is non-zero, so that tests fail if a map index omits the interface's
-/// offset.
+/// Index of the test interface in the datapath's interface map. It is non-zero, so that tests fail if the datapath
+/// omits the interface's offset when it computes a map index.
 pub const LINK: u32 = 2;
 /// The ifindex that `BPF_PROG_TEST_RUN` uses: the loopback interface.
 const TEST_RUN_IFINDEX: u32 = 1;
@@ -73,7 +73,7 @@ pub struct Lan {
     pub stranger: IpAddr,
     pub nodes: [IpAddr; 3],
     pub pods: [IpAddr; 3],
-    /// A pod of another node.
+    /// IP address of a pod on another node.
     pub remote_pod: IpAddr,
 }
 
@@ -88,7 +88,7 @@ pub static V4: Lan = Lan {
     remote_pod: IpAddr::V4(Ipv4Addr::new(10, 244, 1, 5)),
 };
 
-/// An address of the LAN, which is 2001:db8:25:150::/64.
+/// Returns the address with host part `host` in the simulated LAN's IPv6 prefix, 2001:db8:25:150::/64.
 const fn on_lan(host: u16) -> IpAddr {
     IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0x25, 0x150, 0, 0, 0, host))
 }
@@ -109,27 +109,27 @@ pub static V6: Lan = Lan {
 };
 
 impl Lan {
-    /// The source of the client's packets.
+    /// Returns the source MAC address, IP address and port of the client's packets.
     pub fn from(&self) -> End {
         (CLIENT_MAC, self.client, CLIENT_PORT)
     }
 
-    /// The destination of the client's packets: the Service, at this node's MAC address.
+    /// Returns the destination of the client's packets: this node's MAC address, the VIP and the Service port.
     pub fn to(&self) -> End {
         (OWN, self.vip, PORT)
     }
 
-    /// The source of the client's packets after the leader, node 1, has forwarded them.
+    /// Returns the source MAC, IP and port of the client's packets after the leader, node 1, has forwarded them.
     pub fn via_leader(&self) -> End {
         (NODE_MACS[1], self.client, CLIENT_PORT)
     }
 
-    /// The source of a local pod's replies at the egress hook.
+    /// Returns the source MAC address, IP address and port of a local pod's replies, as the egress program sees them.
     pub fn pod(&self, pod: usize) -> End {
         (OWN, self.pods[pod], POD_PORT)
     }
 
-    /// Returns a packet to the VIP as translated for a local pod.
+    /// Returns `packet` as it looks after DNAT from the VIP to the local pod `pod`.
     pub fn at_pod(&self, packet: Packet, pod: usize) -> Packet {
         packet.destination(self.pods[pod], POD_PORT)
     }
@@ -168,7 +168,7 @@ impl Lan {
     }
 }
 
-/// Returns a Maglev table with the single entry `owner`.
+/// Returns a Maglev table with a single entry, which maps every flow to the node or endpoint with index `owner`.
 pub fn one(owner: u32) -> TableRef {
     TableRef { base: owner, rows: 1 }
 }
@@ -194,7 +194,7 @@ pub fn service_key(vip: impl Into<IpAddr>, port: u16, protocol: u8) -> ServiceKe
     ServiceKey { addr: vip.into().into(), port: port.to_be(), protocol, ..ServiceKey::default() }
 }
 
-/// Returns the time `ms` milliseconds ago, in ticks.
+/// Returns the time `ms` milliseconds ago, in ticks of the datapath's clock.
 pub fn ago(ms: u64) -> Result<Ticks> {
     Ok(ticks()?.wrapping_sub(ticks_of_ms(ms)))
 }
@@ -242,8 +242,7 @@ impl Rig {
         Ok(())
     }
 
-    /// Writes the simulated LAN's nodes, pod CIDRs and interface to the BPF maps, and a datapath deadline ten minutes
-    /// ahead.
+    /// Writes the simulated LAN's nodes, pod CIDRs and interface to the BPF maps, and sets a ten-minute hold time.
     pub fn set_up(&mut self) -> Result<()> {
         let now = monotonic_ns()?;
         let runtime = Runtime {
@@ -299,13 +298,13 @@ impl Rig {
         Ok(self.maps.set_link(LINK, &entry)?)
     }
 
-    /// Adds the interface in the slot after [`LINK`], without a gateway.
+    /// Adds a second interface, without a gateway, to the datapath's interface map at the index after [`LINK`].
     pub fn other_link(&mut self) -> Result<()> {
         let entry = LinkEntry { mac: OWN, mtu: MTU, ifindex: 4, ..LinkEntry::default() };
         Ok(self.maps.set_link(LINK + 1, &entry)?)
     }
 
-    /// Moves the `PEERS` entry of node `index` to the interface in the slot after [`LINK`].
+    /// Moves the `PEERS` entry for the MAC address of node `index` to a second interface, the one after [`LINK`].
     pub fn move_peer(&mut self, index: u16) -> Result<()> {
         let (mac, link) = (NODE_MACS[usize::from(index)], u16::try_from(LINK)?);
         self.maps.remove_peer(&PeerKey { mac, link })?;
@@ -320,7 +319,7 @@ impl Rig {
         Ok(self.maps.runtime())
     }
 
-    /// Sets the `POLICY_*` flags.
+    /// Sets the `POLICY_*` flags in the datapath's runtime configuration.
     pub fn policy(&mut self, policy: u64) -> Result<()> {
         let runtime = self.maps.runtime();
         self.runtime(Runtime { policy, ..runtime })
@@ -332,7 +331,8 @@ impl Rig {
         self.node_entry(index, NodeEntry { mac: NODE_MACS[index as usize], flags, addr, ..NodeEntry::default() })
     }
 
-    /// Writes the BPF map entry of node `index`. By rank, node 1 comes before this node, and all others after it.
+    /// Writes the BPF map entry of node `index`. In the order in which nodes are searched for a flow, node 1 comes
+    /// before this node, and all other nodes come after it.
     pub fn node_entry(&mut self, index: u32, entry: NodeEntry) -> Result<()> {
         let rank = if index == 1 { 1 } else { u64::from(index) + 2 };
         Ok(self.maps.set_node(LINK * MAX_NODES + index, &NodeEntry { rank, ..entry })?)
@@ -384,7 +384,8 @@ impl Rig {
         self.service(self.lan.service_key(UDP), entry)
     }
 
-    /// Writes endpoint `index`: a pod of this node with these `ENDPOINT_*` flags.
+    /// Writes the BPF map entry of endpoint `index`, which refers to the local pod `pod` and has these `ENDPOINT_*`
+    /// flags.
     pub fn endpoint(&mut self, index: u32, pod: usize, flags: u16, generation: u32) -> Result<()> {
         let addr = Addr::from(self.lan.pods[pod]);
         let bit = addr_bit(hash_addr(addr));
@@ -399,14 +400,14 @@ impl Rig {
         (0..PODS.len()).try_for_each(|pod| self.endpoint(pod as u32 + 1, pod, READY, 1))
     }
 
-    /// Writes a Maglev table with the entries `owners` to the `SLOTS` map at index `base`, which must be a multiple of
-    /// four.
+    /// Writes a Maglev table with the entries `owners` to the `SLOTS` map at index `base`, a multiple of four.
     pub fn table(&mut self, base: u32, owners: &[u16]) -> Result<TableRef> {
         self.maps.write_slots(base, owners);
         Ok(TableRef { base, rows: u32::try_from(owners.len())? })
     }
 
-    /// Returns a flow's entry. The flow must be the only one from its client port.
+    /// Returns a flow's entry from `table`, if it has one. The client must not use the same source port for another
+    /// flow.
     pub fn flow(&mut self, table: Table, flow: FlowKey) -> Result<Option<FlowEntry>> {
         let key = FlowTableKey::of_port(flow.client, flow.client_port, flow.protocol);
         let entry = match table {

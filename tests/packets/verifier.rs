@@ -18,7 +18,8 @@ pub const OBJECT: &str = "ANNOUNCER_OBJECT";
 /// Maximum number of instructions that the verifier may process for one program.
 const BOUND: u32 = 250_000;
 
-/// Loads every program of the object and reports its verified instruction count.
+/// Loads every program in the BPF object, and checks that the number of instructions that the verifier processes for
+/// each stays within the limit.
 pub fn every_program_loads(scope: &mut Scope) -> Result<()> {
     let mut loader = EbpfLoader::new();
     for name in [map::FLOWS, map::HALF_OPEN] {

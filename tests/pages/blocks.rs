@@ -100,7 +100,7 @@ pub(crate) const NOT_RUN: &[(Place, &str)] = &[
     (Place(TALOS, "NetworkRuleConfig"), "needs talosctl"),
 ];
 
-/// The resource kinds that cannot be validated against an API server, each with the reason. Their chart references and
-/// values are still checked.
+/// The resource kinds in the documentation that tests cannot validate against an API server, each with the reason.
+/// Their Helm chart references and values are still checked.
 pub(crate) const WITHOUT_CRD: &[(&str, &str)] =
     &[("HelmRelease", "not every Go module proxy serves Flux's helm-controller, which has the CRD")];

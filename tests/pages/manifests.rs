@@ -8,7 +8,8 @@ use super::{
     blocks::{ARGO_HEALTH, NOT_RUN, SCRAPE_CONFIG},
 };
 
-/// Substrings that identify manifests that need third-party CRDs: API groups, and one kustomize component.
+/// Substrings by which to recognize manifests that need third-party CRDs. They are API groups, and the path of one
+/// kustomize component.
 const THIRD_PARTY: [&str; 6] = [
     "argoproj.io/",
     "cilium.io/v",

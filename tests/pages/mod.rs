@@ -13,7 +13,7 @@ pub(crate) fn repository() -> &'static Path {
     Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/.."))
 }
 
-/// A code block, fenced or indented.
+/// A fenced or indented code block in a Markdown file of the documentation.
 #[derive(Debug)]
 pub(crate) struct Block {
     pub(crate) page: String,
@@ -21,7 +21,8 @@ pub(crate) struct Block {
     pub(crate) text: String,
 }
 
-/// Identifies a code block by its page and a string that no other block on that page contains.
+/// Identifies a code block in the documentation by the path of its Markdown file and a string that no other block in
+/// that file contains.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Place(&'static str, &'static str);
 

@@ -10,29 +10,32 @@ use anyhow::Context;
 use super::{Case, Scope, Suite, Verdict};
 use crate::lab::{RunId, logs, reaper};
 
-/// The descriptor on which a child reports to the runner.
+/// The file descriptor on which a child process reports test results to the runner.
 pub(super) const REPORT_FD: i32 = 3;
 
-/// File name of a case's log.
+/// Returns the file name of a test case's log.
 pub(super) fn log_name(run: &RunId, case: &str) -> String {
     let safe: String =
         case.chars().map(|c| if c.is_ascii_alphanumeric() || "-_.".contains(c) { c } else { '_' }).collect();
     format!("{}-{safe}.log", run.number())
 }
 
-/// Formats a child's report about a case. Fields are separated by tabs, because names may contain spaces.
+/// Formats the line with which a child process reports a test case's start or result. Fields are separated by tabs,
+/// because case names may contain spaces.
 fn report_line(verb: &str, name: &str, text: &str) -> String {
     format!("{verb}\t{name}\t{text}")
 }
 
-/// Splits a child's report into verb, case name and text.
+/// Splits a report line from a child process into the status (such as `pass` or `fail`), the test case name and the
+/// message.
 pub(super) fn read_report(line: &str) -> (&str, &str, &str) {
     let mut parts = line.splitn(3, '\t');
     (parts.next().unwrap_or_default(), parts.next().unwrap_or_default(), parts.next().unwrap_or_default())
 }
 
-/// Runs `names` in order, reports each result and stops at the first failure. Runs in a child of the runner, and
-/// redirects standard output and error to each case's log.
+/// Runs the test cases `names` in order, reports each result to the runner, and stops at the first failure.
+///
+/// This is the entry point of the runner's child process. Standard output and error are redirected to each case's log.
 pub fn run_child(
     registry: Vec<Case>,
     run: RunId,
@@ -127,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn report_line_preserves_case_name_with_spaces() {
+    fn test_result_line_preserves_test_name_containing_spaces() {
         let name = "the echo reply's checksum is right";
         let why = one_line("not this one:\n\tgot 1");
         assert_eq!(read_report(&report_line("fail", name, &why)), ("fail", name, "not this one: got 1"));

@@ -71,7 +71,8 @@ pub struct Case {
     /// A second suite that includes the case.
     pub also_in: Option<Suite>,
     pub name: String,
-    /// Time after which the child is killed. Setting up a shared lab counts towards the group's first case.
+    /// Timeout after which the process that runs the case is killed. For the first case of a group, it includes the
+    /// time to set up the shared lab.
     pub limit: Duration,
     /// The case's group. Cases in the same group run sequentially in one process.
     pub group: Option<&'static str>,
@@ -151,7 +152,7 @@ impl Case {
     }
 }
 
-/// The context of a running case: its run ID and the state that its group shares.
+/// The context of a running test case: its run ID, and the state that it shares with the other cases in its group.
 pub struct Scope {
     /// Identifies all resources that this process creates.
     pub run: RunId,
@@ -185,7 +186,8 @@ impl Scope {
         std::mem::take(&mut self.notes)
     }
 
-    /// Returns the group's shared value. Calls `make` if there is none of type `T`.
+    /// Returns the fixture that the test cases of a group share. Calls `make` to create it if there is none of type
+    /// `T`.
     pub fn shared<T: Any>(&mut self, make: impl FnOnce(&Self) -> anyhow::Result<T>) -> anyhow::Result<&mut T> {
         if !self.shared.as_ref().is_some_and(|s| s.is::<T>()) {
             self.shared = None;
@@ -197,7 +199,7 @@ impl Scope {
             .ok_or_else(|| anyhow::anyhow!("the group's shared value has another type"))
     }
 
-    /// Takes the group's shared value, so that the next case creates a new one.
+    /// Removes and returns the fixture that the test cases of a group share, so that the next case creates a new one.
     pub fn take_shared<T: Any>(&mut self) -> Option<T> {
         self.shared.take()?.downcast().ok().map(|shared| *shared)
     }
@@ -215,7 +217,8 @@ impl fmt::Display for Skip {
 
 impl std::error::Error for Skip {}
 
-/// Skips the current case: `return skip("tcpdump is not installed")`. The reason should be actionable.
+/// Returns the error that marks the current test case as skipped, as in `return skip("tcpdump is not installed")`. The
+/// reason should tell the user what to fix.
 pub fn skip<T>(why: impl Into<String>) -> anyhow::Result<T> {
     Err(Skip(why.into()).into())
 }

@@ -64,7 +64,7 @@ pub struct Options {
 struct Unit {
     names: VecDeque<String>,
     alone: bool,
-    /// Number of job slots that the child process occupies.
+    /// Number of job slots that the child process counts for, out of the `--jobs` limit on concurrent cases.
     weight: usize,
     /// Sum of the time limits of the unit's cases.
     limit: Duration,
@@ -154,9 +154,11 @@ pub fn run(registry: Vec<Case>, options: &Options) -> anyhow::Result<bool> {
     Ok(failed == 0)
 }
 
-/// Returns the default number of job slots. It exceeds the CPU count, because lab cases mostly wait.
+/// Returns the default number of test cases to run concurrently: two per CPU, because lab cases mostly wait, but no
+/// more than fit into the available memory.
 fn default_slots() -> usize {
-    /// Memory for a lab with an API server and three agents. Four labs together used less than 5 GB.
+    /// Memory in KiB to reserve for one lab with an API server and three agents. Four labs together were measured at
+    /// less than 5 GB.
     const LAB_KIB: usize = 1_500_000;
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
     let memory = fs::read_to_string("/proc/meminfo").unwrap_or_default();
@@ -204,9 +206,9 @@ struct Runner<'a> {
     running: Vec<Running>,
     next: u32,
     tally: Tally,
-    /// Each case's notes, or `None` if the case did not pass.
+    /// The notes, such as measurements, of each finished test case, by name. `None` if the case did not pass.
     results: BTreeMap<String, Option<String>>,
-    /// Number of job slots.
+    /// Maximum number of test cases that run concurrently. A case with VMs or kubelets counts as two.
     slots: usize,
 }
 

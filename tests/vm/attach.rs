@@ -30,11 +30,11 @@ const INTERFACE: &str = "eth0";
 const BPFFS: &str = "/sys/fs/bpf/announcer";
 const RUN_DIR: &str = "/run/announcer";
 
-/// The names of the cases that the host runs in the VM.
+/// The names of the datapath attachment tests, which the host instructs the VM to run.
 pub(super) const NAMES: [&str; 3] = [
     "virtio-net uses native XDP, with jumbo frames if supported",
-    "restart replaces BPF programs and cleanup detaches them",
-    "layout migration preserves map entries and BPF links",
+    "agent restart replaces BPF programs and cleanup detaches them",
+    "migration to new BPF map layout preserves map entries and BPF links",
 ];
 
 pub(super) fn cases() -> Vec<Case> {

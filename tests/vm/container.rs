@@ -15,12 +15,12 @@ use crate::{
     lab::API_SERVER,
 };
 
-/// Parent directory of the volumes other than hostPath.
+/// The directory on the node that contains all pod volumes except hostPath volumes.
 const VOLUMES: &str = "/var/lib/kubelet/volumes";
 /// Mount path of the ServiceAccount token volume, which the API server adds to every pod.
 const ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 
-/// Name of the optional AppArmor profile.
+/// Name of the AppArmor profile that confines the container, if it has one.
 pub(super) const PROFILE: &str = "container";
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -120,7 +120,7 @@ pub(super) fn bring_volumes(nodes: &mut Nodes, node: &str) -> anyhow::Result<()>
     files.into_iter().try_for_each(|(path, content)| nodes.write(node, &path, &content))
 }
 
-/// The directory of a volume other than hostPath.
+/// Returns the directory on the node that backs the pod volume `name`. Not used for hostPath volumes.
 fn volume(name: &str) -> PathBuf {
     PathBuf::from(VOLUMES).join(name)
 }

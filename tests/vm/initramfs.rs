@@ -6,12 +6,13 @@ use std::{
     path::Path,
 };
 
-/// File modes of an executable, a directory and a character device (`S_IFREG | 0755` and so on).
+/// File mode of an executable in the archive (`S_IFREG | 0755`). The next two constants are the modes of a directory
+/// and a character device.
 const FILE: u32 = 0o100_755;
 const DIRECTORY: u32 = 0o040_755;
 const CHARACTERS: u32 = 0o020_600;
 
-/// Writes an archive, entry by entry.
+/// A writer for a cpio archive in "newc" format.
 #[derive(Debug)]
 pub(super) struct Archive<W> {
     to: W,
@@ -108,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn parent_directories_are_written_first_and_once() {
+    fn initramfs_lists_each_parent_directory_once_before_its_files() {
         let mut bytes = Vec::new();
         let mut archive = Archive::new(&mut bytes);
         archive.file("usr/sbin/ip", b"").unwrap();

@@ -30,12 +30,12 @@ use crate::{
     runner::{Scope, Verdict},
 };
 
-/// The serial port for commands, which the kernel does not log to.
+/// The serial port on which the VM receives commands from the host. The kernel logs to a different port.
 const LINE: &str = "/dev/ttyS1";
 /// Environment variable that makes the VM run an interactive shell instead of the host's commands.
 pub(super) const SHELL: &str = "VM_SHELL";
 
-/// The roles of the guest binary when it is not init.
+/// The subcommands of the test VM's binary when it does not run as init.
 #[derive(clap::Parser)]
 enum Role {
     /// Run a pod's test server
@@ -49,7 +49,7 @@ enum Role {
     Contained { file: PathBuf },
 }
 
-/// The binary acts as announcer when invoked under this name.
+/// The program name (`argv[0]`) under which the test VM's binary runs the announcer CLI.
 const ANNOUNCER: &str = "announcer";
 
 /// Entry point of the guest binary.

@@ -11,7 +11,7 @@ use crate::runner::skip;
 /// Names of the kernels that the tests boot, the oldest first. `cargo xtask setup` fetches them.
 pub(super) const KERNELS: [&str; 3] = ["6.1", "6.12", "newest"];
 
-/// A bootable kernel.
+/// A Linux kernel and its modules, from which a test VM can boot.
 #[derive(Debug, Clone)]
 pub(super) struct Kernel {
     /// The kernel release and package version.
@@ -51,7 +51,7 @@ impl Kernel {
         order
     }
 
-    /// All modules that setup extracted for this kernel.
+    /// Returns the names of all modules that `cargo xtask setup` extracted for this kernel.
     pub(super) fn all_modules(&self) -> Vec<&str> {
         self.needs.keys().map(String::as_str).collect()
     }
@@ -62,12 +62,12 @@ impl Kernel {
     }
 }
 
-/// The directory that contains the kernels.
+/// Returns the directory that contains the kernels for the test VMs.
 pub(super) fn directory() -> anyhow::Result<PathBuf> {
     from_environment("ANNOUNCER_KERNELS")
 }
 
-/// Path of the guest binary.
+/// Returns the path of the binary that runs as init in the test VMs.
 pub(super) fn guest() -> anyhow::Result<PathBuf> {
     from_environment("ANNOUNCER_GUEST")
 }
@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn modules_load_once_in_dependency_order_skipping_builtins() {
+    fn kernel_modules_load_once_in_dependency_order_and_builtins_are_skipped() {
         let needs = read_needs("a: c b\nb: c\nc: \n");
         let kernel = Kernel { release: String::new(), dir: PathBuf::new(), needs };
         assert_eq!(kernel.modules(&["b", "built_in", "a"]), ["c", "b", "a"]);

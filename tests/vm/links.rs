@@ -20,7 +20,7 @@ pub(super) fn set_mtu(name: &str, mtu: u32) -> anyhow::Result<()> {
     call(libc::SIOCSIFMTU, &mut request).with_context(|| format!("setting the MTU of {name} to {mtu}"))
 }
 
-/// Reads an interface as the agent would, but without addresses.
+/// Reads an interface's index, MAC address and MTU from sysfs. The returned value has no IP addresses.
 pub(super) fn read(name: &str) -> anyhow::Result<Link> {
     let text = |what: &str| {
         let path = format!("/sys/class/net/{name}/{what}");

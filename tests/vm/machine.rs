@@ -27,7 +27,8 @@ use crate::{
 
 /// VM memory in MiB, enough for the default map sizes.
 const MEMORY: u32 = 768;
-/// Timeout for a command. The slowest command, starting an agent, does not wait for readiness.
+/// Timeout for a command that the host sends to the VM. The slowest one starts an agent, without waiting for it to be
+/// ready.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 const POWER_OFF: Duration = Duration::from_secs(20);
 /// The `PATH` in the VM.
@@ -51,9 +52,11 @@ pub(super) enum Nics {
     None,
     /// One NIC whose packets are discarded.
     Nowhere,
-    /// Two NICs on one hub. The first is a vmxnet3, which strips VLAN tags like most hardware and unlike virtio.
+    /// Two NICs connected to the same hub. The first is a vmxnet3, which strips VLAN tags on receive, as most hardware
+    /// NICs do and virtio-net does not.
     Joined,
-    /// One NIC for each of these tap devices on a lab's LAN, with the given MAC.
+    /// One NIC for each entry in `taps`, which gives the name of a tap device on the lab's LAN and the NIC's MAC
+    /// address.
     Lan {
         lan: Namespace,
         taps: Vec<(String, Mac)>,
@@ -150,7 +153,8 @@ impl Machine {
         }
     }
 
-    /// Executes a command and returns its notes and verdict.
+    /// Sends a command to the VM, and returns the notes (output and measurements) and the pass or fail verdict that the
+    /// VM reports.
     ///
     /// # Errors
     /// Fails on a kernel panic, a stall or a timeout, or if the VM does not send exactly one verdict.

@@ -20,13 +20,16 @@ use crate::{
     wait::wait_for,
 };
 
-/// Transfer sizes in bytes. An emulated pod receives about 10 MB/s and sends more slowly.
+/// Number of bytes to upload in the transfer test. An emulated pod receives about 10 MB/s and sends more slowly, so the
+/// download is smaller.
 const UP: u64 = 30_000_000;
 const DOWN: u64 = 5_000_000;
 const CONNECTIONS: usize = 1_000;
-/// Interval between exchanges on a connection. The emulated nodes forward about 300 small packets per second in total.
+/// Interval between request-response exchanges on each long-lived connection. It is long because the emulated nodes
+/// forward only about 300 small packets per second in total.
 const EXCHANGE_INTERVAL: Duration = Duration::from_secs(20);
-/// Timeout for an exchange, and for opening all connections. Allows several retransmissions.
+/// Timeout for one request-response exchange, and for opening all connections. It allows for several TCP
+/// retransmissions.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(180);
 
 pub(super) fn cases() -> Vec<Case> {
@@ -80,7 +83,7 @@ fn hold(nodes: &Nodes, client: &Namespace, to: SocketAddr) -> anyhow::Result<(He
     Ok((held, format!("{CONNECTIONS} connections were open after {:.1} s", begun.elapsed().as_secs_f64())))
 }
 
-/// Powers off the leader while connections to the other nodes are open.
+/// Checks that connections to pods on other nodes survive when the VIP's leader loses power.
 fn power_cut(scope: &mut Scope) -> anyhow::Result<()> {
     let nodes = nodes(scope)?;
     let vip = nodes.serve("held", "n1", &["n2", "n3"])?;

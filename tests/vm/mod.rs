@@ -48,12 +48,13 @@ const LIMIT: Duration = Duration::from_secs(240);
 /// Maximum number of failed packet tests before the run stops. Each failure may reload the datapath.
 const MAX_FAILED_ROWS: usize = 5;
 
-/// Packet tests in which tc decapsulates a packet of the other IP family, which requires Linux 6.4.
+/// Packet tests that are skipped on the oldest kernel when run through tc, because decapsulating a packet of the other
+/// IP family requires Linux 6.4.
 const NOT_ON_OLDEST: [&str; 3] = [
     "packet is decapsulated when tunnel uses other IP family",
     // UDP tunnels have an outer IPv4 header.
     "UDP tunnel packet from same L2 segment is delivered, over IPv6",
-    "handover is accepted from UDP tunnel, over IPv6",
+    "packet redirected by another node through UDP tunnel is delivered to pod, over IPv6",
 ];
 
 const VM_CONFIG: VmConfig<'static> = VmConfig {
@@ -76,7 +77,7 @@ pub fn all() -> Vec<Case> {
         }
         // The oldest kernel differs most from the host's.
         if kernel == KERNELS[0] {
-            all.push(case("sample of packet tests passes", Box::new(|scope| packet_tables(scope, KERNELS[0], 20))));
+            all.push(case("every 20th packet test passes", Box::new(|scope| packet_tables(scope, KERNELS[0], 20))));
         }
         let tables: Body = Box::new(move |scope| packet_tables(scope, kernel, 1));
         all.push(case("all packet tests pass", tables).limit(1_200).long());

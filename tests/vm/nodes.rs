@@ -31,16 +31,16 @@ use crate::{
 };
 
 const MODULES: &[&str] = &["virtio_pci", "virtio_net", "veth", "sch_ingress", "cls_bpf", "8021q", "bonding", "bridge"];
-/// Host binaries for each node. `apparmor_parser` loads AppArmor profiles.
+/// Host binaries to copy into each VM node. `apparmor_parser` is needed to load AppArmor profiles.
 const PROGRAMS: &[&str] = &["ip", "apparmor_parser"];
-/// Default timeout. Emulated CPUs are slow and share the host's cores.
+/// Default timeout for waiting on a VM node. It is long because emulated CPUs are slow and share the host's cores.
 pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
-/// The Service label that selects the preferred leader.
+/// The Service label whose value names the node that should announce the Service's VIP.
 const LED_BY: &str = "lab.example/led-by";
 /// Port of the agent's metrics and health endpoints.
 const PORT: u16 = 7962;
 
-/// VM nodes and their cluster.
+/// A test cluster whose nodes are virtual machines.
 pub(super) struct Nodes {
     /// The running VMs by node name. Declared first, so that they stop before the LAN is removed.
     running: BTreeMap<String, Machine>,
@@ -205,7 +205,8 @@ impl Nodes {
         text
     }
 
-    /// The datapath's attach mode on one of a node's interfaces.
+    /// Returns the mode, such as native XDP or tc, in which the datapath is attached to interface `link` of node
+    /// `name`.
     pub(super) fn mode(&self, name: &str, link: &str) -> anyhow::Result<String> {
         let metrics = self.metrics(name)?;
         let series = format!("announcer_link_mode{{link=\"{link}\",mode=\"");

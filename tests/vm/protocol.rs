@@ -24,12 +24,12 @@ pub(super) enum Order {
     },
     /// Run commands with `ip -batch`.
     Ip(Vec<String>),
-    /// Start the node's pod with this number.
+    /// Start test pod `number` in this VM, which is lab node `node`.
     Pod {
         node: u8,
         number: u8,
     },
-    /// Start announcer unconfined with these arguments, stopping any running agent first.
+    /// Start announcer directly, without a container, with these arguments. Any running agent is stopped first.
     Agent {
         arguments: Vec<String>,
         log: String,

@@ -12,7 +12,8 @@ use nix::net::if_::if_nametoindex;
 
 use crate::lab::Namespace;
 
-/// Commands, program types and attach types of `bpf(2)`, from `linux/bpf.h`.
+/// The `bpf(2)` command that loads a program. This and the following commands, program types and attach types are from
+/// `linux/bpf.h`.
 const PROG_LOAD: c_long = 5;
 const LINK_CREATE: c_long = 28;
 const SCHED_CLS: u32 = 3;
@@ -25,10 +26,10 @@ const SKB_VLAN_PUSH: i32 = 18;
 const SKB_VLAN_POP: i32 = 19;
 const TCX_PASS: i32 = 0;
 const TCX_DROP: i32 = 2;
-/// EtherType of a tag (IEEE 802.1Q).
+/// EtherType of an IEEE 802.1Q VLAN tag.
 const TAG: u16 = 0x8100;
 
-/// Keeps a port in trunk mode until dropped.
+/// A guard that keeps a LAN switch port in VLAN trunk mode until the guard is dropped.
 #[derive(Debug)]
 pub(super) struct Trunk {
     /// The BPF links that keep both programs attached.

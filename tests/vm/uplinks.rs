@@ -24,7 +24,8 @@ struct Uplink {
     what: &'static str,
     /// The interface that has the node's IP.
     link: &'static str,
-    /// `ip` commands that create the uplink on the node. Loading the bonding driver already creates `bond0`.
+    /// `ip` commands that create the uplink on the node. They avoid the name `bond0`, which the bonding driver creates
+    /// when it is loaded.
     made: &'static [&'static str],
     /// `ip` commands to run in the LAN namespace.
     lan: &'static [&'static str],
@@ -32,7 +33,7 @@ struct Uplink {
     vlan: Option<u16>,
     /// Interfaces that must keep an MTU of 9,000 while the agent runs.
     large: &'static [&'static str],
-    /// `ip` commands that remove the uplink from the node. `lan_again` holds the commands that undo `lan`.
+    /// `ip` commands that remove the uplink from the node after the test.
     gone: &'static [&'static str],
     lan_again: &'static [&'static str],
 }

@@ -46,11 +46,11 @@ pub(crate) fn for_tests(workspace: &Workspace, profile: Profile) -> Result<()> {
     cargo_build(workspace, profile, &["announcer", "announcer-tests"])
 }
 
-/// Builds `announcer-next`, an agent with a different map layout, for the upgrade tests. Call this before
+/// Builds `announcer-next`, an agent with a different BPF map layout, for the upgrade tests. Call this before
 /// [`for_tests`], which rebuilds `announcer`.
 ///
-/// The test package is selected only to keep feature unification the same, so only the crates that depend on the layout
-/// are compiled twice.
+/// The test package is included in the build only so that cargo enables the same dependency features as in a normal
+/// test build. As a result, only the crates that depend on the layout are compiled twice.
 ///
 /// # Errors
 /// Fails if compilation fails or the binary cannot be renamed.

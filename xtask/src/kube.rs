@@ -26,7 +26,7 @@ struct Module {
     about: &'static str,
 }
 
-/// The modules for the lab's control plane.
+/// The Go modules from which the test lab's kube-apiserver, kubectl and etcd are built.
 const MODULES: [Module; 2] = [
     Module {
         dir: "tests/kube/kubernetes",
@@ -42,7 +42,8 @@ const MODULES: [Module; 2] = [
     },
 ];
 
-/// kube-proxy, for the coexistence tests. It is not part of envtest, so `KUBEBUILDER_ASSETS` does not provide it.
+/// The Go module for kube-proxy, which some tests run alongside announcer. kube-proxy is not part of envtest, so
+/// `KUBEBUILDER_ASSETS` does not provide it.
 const PROXY: Module = Module {
     dir: "tests/kube/kubernetes",
     packages: &["k8s.io/kubernetes/cmd/kube-proxy"],
@@ -62,7 +63,8 @@ const KUBELETS: Module = Module {
     about: "kubelet, kube-controller-manager and kube-scheduler (about 3 minutes)",
 };
 
-/// external-dns, which consumes the Service status. It builds slowly because it includes about thirty DNS providers.
+/// The Go module for external-dns, which tests use to check that it reads the Service status. It builds slowly because
+/// it includes about thirty DNS providers.
 const EXTERNAL_DNS: Module = Module {
     dir: "tests/kube/external-dns",
     packages: &["sigs.k8s.io/external-dns"],
@@ -186,7 +188,8 @@ fn build(workspace: &Workspace, apt: &mut Apt, modules: &[Module]) -> Result<boo
 }
 
 impl Module {
-    /// Returns all build inputs. They are stored verbatim in the stamp file and compared to detect outdated binaries.
+    /// Returns the module's build inputs: the linker flags, go.mod and go.sum. They are saved after each build, and
+    /// compared later to detect outdated binaries.
     fn inputs(&self, workspace: &Workspace) -> Result<String> {
         let read = |name: &str| {
             let path = workspace.root().join(self.dir).join(name);
@@ -229,8 +232,8 @@ impl Module {
     }
 }
 
-/// Returns the `go build -o` argument: a directory, or a file for a single binary, since Go would name etcd's binary
-/// after its package.
+/// Returns the argument for `go build -o`: the directory for several binaries, or a file path for a single one. Go
+/// would otherwise name etcd's binary after its package.
 fn output_of(dir: &Path, binaries: &[&str]) -> PathBuf {
     match binaries {
         [only] => dir.join(only),

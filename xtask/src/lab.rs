@@ -9,7 +9,7 @@ use crate::setup::{self, Need};
 use crate::workspace::{Profile, Workspace};
 use crate::{build, kube};
 
-/// A benchmark.
+/// A benchmark that `cargo xtask bench` can run.
 #[derive(Debug, Clone, Copy, ValueEnum)]
 pub(crate) enum Bench {
     /// Nanoseconds per packet, measured with BPF_PROG_TEST_RUN
@@ -26,7 +26,7 @@ pub(crate) enum Bench {
     Ipam,
 }
 
-/// A virtual machine command.
+/// A subcommand of `cargo xtask vm`.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Vm {
     /// Boot a VM with this terminal as its console; `exit` shuts it down, Ctrl-A X powers it off

@@ -289,12 +289,12 @@ mod tests {
     }
 
     #[test]
-    fn lab_suite_includes_packets_suite() {
+    fn selecting_lab_test_suite_also_runs_packet_tests() {
         assert_eq!(chosen(&[Suite::Lab]), [Suite::Packets, Suite::Lab]);
     }
 
     #[test]
-    fn kernel_filter_does_not_match_version_prefix() {
+    fn kernel_filter_for_6_1_does_not_select_6_12_tests() {
         let selection = Selection { kernel: Some("6.1".to_owned()), keep: true, ..Selection::default() };
         assert_eq!(selection.arguments(), ["--filter", "kernel 6.1:", "--keep"]);
     }

@@ -21,7 +21,7 @@ pub(crate) struct Toolchain {
     linker: PathBuf,
 }
 
-/// A missing part of the toolchain.
+/// The error for a component of the BPF toolchain that is not installed.
 #[derive(Debug, Clone)]
 pub(crate) enum Missing {
     /// No compiler has rust-src. Contains the paths that were searched.
@@ -46,7 +46,8 @@ impl fmt::Display for Missing {
 }
 
 impl Missing {
-    /// Returns the paths to watch for the missing part of the toolchain to be installed.
+    /// Returns the paths that the build script should watch, so that it runs again once the missing toolchain component
+    /// is installed.
     pub(crate) fn watch(&self) -> Vec<PathBuf> {
         match self {
             Self::CoreSources(paths) => paths.clone(),

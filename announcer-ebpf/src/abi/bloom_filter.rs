@@ -5,15 +5,17 @@ pub const FILTER_ADDR_BITS: u32 = 65_536;
 /// Number of bits in the Bloom filter of peer MAC addresses.
 pub const FILTER_MAC_BITS: u32 = 4_096;
 
-/// Bloom filters in [`super::TablesHeader`]. A clear bit rules out an address with a single memory read.
+/// The Bloom filters of VIPs, local endpoints and peer MAC addresses in [`super::TablesHeader`]. A clear bit rules out
+/// an address with a single memory read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(C)]
 pub struct BloomFilter {
     /// The Bloom filter of VIPs, indexed by [`addr_bit`].
     pub vips: [u64; (FILTER_ADDR_BITS / 64) as usize],
-    /// Local endpoint addresses, indexed by [`addr_bit`]. At egress, only packets from matching addresses are looked up
-    /// in the flow table. The filter also holds the endpoints' node ports, indexed by the port number in network byte
-    /// order.
+    /// The Bloom filter of local endpoint addresses, indexed by [`addr_bit`].
+    ///
+    /// At egress, only packets from matching addresses are looked up in the flow table. The filter also holds the
+    /// endpoints' node ports, indexed by the port number in network byte order.
     pub endpoints: [u64; (FILTER_ADDR_BITS / 64) as usize],
     /// The Bloom filter of peer MAC addresses, indexed by [`mac_bit`].
     pub peers: [u64; (FILTER_MAC_BITS / 64) as usize],

@@ -12,11 +12,12 @@ pub const CAPTURED_HEAD: usize = 512;
 #[derive(Debug, Clone, Copy)]
 #[repr(C)]
 pub struct CapturedPacket {
-    /// CLOCK_MONOTONIC in ns.
+    /// The time of the capture, as CLOCK_MONOTONIC in ns.
     pub time: u64,
-    /// The client-side 5-tuple. It is all zeros for ARP, NDP and ICMP errors from pods; parse the frame instead.
+    /// The packet's 5-tuple, as the client sees it. It is all zeros for ARP, NDP and ICMP errors from pods; parse the
+    /// frame instead.
     pub flow: FlowKey,
-    /// The destination or source pod. Unspecified if no local pod is involved.
+    /// The IP address of the local pod that receives or sent the packet. Unspecified if no local pod is involved.
     pub pod: Addr,
     pub pod_port: u16,
     /// Index of the node that the packet was forwarded to, or `NO_NODE`.

@@ -3,13 +3,13 @@ use super::{Addr, plain};
 /// Maximum number of endpoints per node, chosen so that an endpoint index fits in a 16-bit Maglev table slot.
 pub const MAX_ENDPOINTS: u32 = 65_536;
 
-/// The pod accepts new flows.
+/// Endpoint flag: the pod is ready and accepts new flows.
 pub const ENDPOINT_READY: u16 = 1 << 0;
-/// The pod exists (ready or terminating) and keeps its existing flows. If this flag is clear, the endpoint entry is
-/// free and all flows that refer to it are invalid.
+/// Endpoint flag: the pod exists (ready or terminating) and keeps its existing flows. If this flag is clear, the
+/// endpoint entry is free and all flows that refer to it are invalid.
 pub const ENDPOINT_PRESENT: u16 = 1 << 1;
-/// Mask of the flag bits in which the agent records the entry's Service, because a pod has one entry per Service. The
-/// datapath ignores these bits.
+/// Mask of the endpoint flag bits in which the agent records which Service an endpoint entry belongs to. A pod has one
+/// entry per Service. The datapath ignores these bits.
 pub const ENDPOINT_SERVICE: u16 = !(ENDPOINT_READY | ENDPOINT_PRESENT);
 
 /// An entry of [`super::Tables::endpoints`]: a local pod's address and port for one Service. The entry is written once

@@ -18,7 +18,7 @@ pub struct Event {
     pub kind: u32,
     /// Index of the interface in [`super::TablesHeader::links`].
     pub link: u32,
-    /// The VIP.
+    /// The VIP that the event concerns.
     pub addr: Addr,
     pub mac: [u8; 6],
     #[doc(hidden)]

@@ -5,7 +5,7 @@ use crate::conntrack::FlowState;
 pub const DEFAULT_FLOWS: u32 = 262_144;
 /// Maximum number of session affinity entries (the capacity of the `AFFINITY` map).
 pub const MAX_AFFINITIES: u32 = 65_536;
-/// Number of entries in the `SHARED_PORTS` map.
+/// Number of entries in the `SHARED_PORTS` map, which tracks the clients that use one source port for several flows.
 pub const SHARED_PORTS: u32 = 4_096;
 
 /// The 5-tuple of a client request, in network byte order. With the client port set to 0, it is also the key of the
@@ -46,7 +46,7 @@ pub struct FlowTableKey {
     pub client_port: u16,
     /// IP protocol number.
     pub protocol: u8,
-    /// [`BOTH_WAYS`], [`REQUESTS`] or [`REPLIES`].
+    /// The packet direction that this key matches: [`BOTH_WAYS`], [`REQUESTS`] or [`REPLIES`].
     pub direction: u8,
     /// Hash of the VIP and its port for [`REQUESTS`], of the pod and its port for [`REPLIES`], otherwise 0.
     pub other_end: u32,
@@ -86,7 +86,8 @@ const fn hash_end(addr: Addr, port: u16) -> u32 {
     hash_addr(addr) ^ (port as u32).wrapping_mul(0x85EB_CA6B)
 }
 
-/// Returns the index in `SHARED_PORTS` for a client.
+/// Returns a client's index in the `SHARED_PORTS` map, which tracks the clients that use one source port for several
+/// flows.
 #[inline(always)]
 #[must_use]
 pub const fn shared_ports_index(client: Addr) -> u32 {
@@ -109,7 +110,7 @@ pub struct FlowEntry {
     /// The client port that the pod sees. It differs from the original port if the client already uses that port to
     /// reach the same pod through another VIP.
     pub port_at_pod: u16,
-    /// Index in [`super::Tables::endpoints`].
+    /// Index in [`super::Tables::endpoints`] of the endpoint that serves this flow.
     pub endpoint: u16,
     /// The endpoint's [`super::EndpointEntry::generation`] when it was selected. The entry is stale if the generation
     /// has changed since.
@@ -117,20 +118,20 @@ pub struct FlowEntry {
     /// Time of the flow's last packet in either direction. In the flow table it lags by up to 8 s.
     pub seen: Ticks,
     pub state: FlowState,
-    /// Index in `VIP_COUNTERS`.
+    /// Index of the flow's VIP in the `VIP_COUNTERS` map.
     pub vip_index: u16,
     /// Index of the leader node that tunnels this flow, or [`super::NO_NODE`] if the flow is not tunnelled.
     pub leader: u16,
-    /// Ingress interface slot of the flow's last packet, plus 1. 0 if unknown.
+    /// Index of the interface on which the flow's last packet arrived, plus 1. 0 if the interface is unknown.
     pub link: u16,
     /// A TCP sequence number that [`crate::conntrack`] uses to tell the real client from a spoofed one; host byte
     /// order.
     ///
-    /// - Until the pod replies: the client's last sequence number, or without a SYN its last ACK number.
-    /// - Until the client confirms: the ACK number expected from the client for the pod's reply.
+    /// - Until the pod replies: the client's last sequence number or, if the flow had no SYN, its last ACK number.
+    /// - Until the client acknowledges the pod's reply: the ACK number that is expected from the client.
     /// - Afterwards: the client's next sequence number, lagging by up to 16 KiB.
     ///
-    /// For UDP: the time of the first direct request since the last request to the VIP.
+    /// For UDP, the field holds the time of the client's first datagram to the pod IP since its last one to the VIP.
     pub answer: u32,
     /// The IP protocol number. This field and `direction` are set only for half-open flows, whose slot does not store
     /// the full [`FlowTableKey`].
@@ -140,21 +141,23 @@ pub struct FlowEntry {
     pub check: u16,
 }
 
-/// Value of `KNOWN_REPLY`: the arguments of the tail call that rewrites a reply. Network byte order.
+/// Value of the `KNOWN_REPLY` map: the arguments of the tail call that rewrites a pod's reply on the egress fast path.
+/// Addresses and ports are in network byte order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[repr(C)]
 pub struct KnownReply {
     pub vip: Addr,
     /// The VIP port and the client port, packed into one word in TCP/UDP header order.
     pub ports: u32,
-    /// Index in `VIP_COUNTERS`; host byte order.
+    /// Index of the VIP in the `VIP_COUNTERS` map, in host byte order.
     pub vip_index: u32,
 }
 
-/// Index in `TAIL_CALLS` of [`super::program::KNOWN_REPLY`].
+/// Index in the `TAIL_CALLS` map of the egress fast path program, [`super::program::KNOWN_REPLY`].
 pub const TAIL_CALL_KNOWN_REPLY: u32 = 0;
 
-/// Value of `AFFINITY`: the endpoint that a client is pinned to ([`super::ServiceEntry::affinity_timeout`]).
+/// Value of the `AFFINITY` map: the endpoint that session affinity pins a client to. The entry expires after
+/// [`super::ServiceEntry::affinity_timeout`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[repr(C)]
 pub struct AffinityEntry {
@@ -171,8 +174,9 @@ pub struct AffinityEntry {
 }
 
 impl AffinityEntry {
-    /// Returns the entry that binds the client of `flow` to its pod. It replaces `previous`, and stays firm if that was
-    /// a firm entry for the same pod.
+    /// Returns the session affinity entry that pins the client of `flow` to the flow's pod, to replace `previous`.
+    ///
+    /// If `previous` is for the same pod and is not provisional, the new entry is not provisional either.
     #[inline(always)]
     #[must_use]
     pub fn of(flow: &FlowEntry, previous: Option<&Self>, has_returned: bool) -> Self {

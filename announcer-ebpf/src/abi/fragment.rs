@@ -6,11 +6,11 @@ pub const MAX_FRAGMENTS: u32 = 8_192;
 /// How long after the first fragment the remaining fragments are accepted. Matches Linux's reassembly timeout.
 pub const FRAGMENT_TIMEOUT_MS: u64 = 30_000;
 
-/// Key of the `FRAGMENTS` map: the header fields that identify a fragmented packet (RFC 791, RFC 8200 4.5), and
-/// the handover by which it arrived.
+/// Key of the `FRAGMENTS` map: the header fields that identify a fragmented packet (RFC 791, RFC 8200 4.5), and the
+/// node-to-node hop (handover) by which the packet arrived.
 ///
-/// A search can visit a node several times. Each visit has its own entry, so later fragments take the same hops as the
-/// first one, and stop where it was dropped or lost.
+/// The search for the node that has a packet's flow can visit a node several times. Each visit has its own entry, so
+/// later fragments take the same hops as the first one, and stop where it was dropped or lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[repr(C)]
 pub struct FragmentKey {
@@ -20,9 +20,10 @@ pub struct FragmentKey {
     pub id: u32,
     /// Protocol number of the packet, from the first fragment. 0 for IPv6.
     pub protocol: u8,
-    /// The [`crate::steering::Route::id`] of the handover, or 0 if the packet was not handed over.
+    /// The [`crate::steering::Route::id`] of the hop by which another node forwarded the packet after a flow miss, or 0
+    /// if the packet did not arrive that way.
     pub handover: u8,
-    /// Index of the node that handed the packet over. 0 if `handover` is 0.
+    /// Index of the node that forwarded the packet to this node after a flow miss. 0 if `handover` is 0.
     pub sender: u16,
 }
 
@@ -37,8 +38,8 @@ pub struct FragmentEntry {
     pub seen: Ticks,
     /// The [`PacketRoute`], as an integer.
     pub route: u8,
-    /// The search state to encode when the fragments are forwarded to another node after a flow miss. At egress,
-    /// the field holds the flow's [`super::FlowEntry::link`] instead.
+    /// The state of the search for the flow's node, which is encoded in fragments that are forwarded after a flow miss.
+    /// At egress, the field holds the flow's [`super::FlowEntry::link`] instead.
     pub search: u8,
     /// Index of the node that the fragments are sent to.
     pub node: u16,

@@ -5,10 +5,11 @@ use crate::hash::{addresses_v6, flow_hash};
 
 /// Number of half-open flow slots on a large node; a power of two.
 pub const HALF_OPEN_FLOWS: u32 = 131_072;
-/// Associativity of `HALF_OPEN`: the number of slots that a given flow can occupy.
+/// Associativity of the half-open flow table (the `HALF_OPEN` map): the number of slots in which a given flow can be
+/// stored.
 pub const HALF_OPEN_WAYS: u32 = 2;
 
-/// Value of `HALF_OPEN`: a slot holding one half-open flow. One cache line.
+/// Value of the `HALF_OPEN` map: a slot that holds one half-open flow. It is the size of one cache line.
 ///
 /// Two CPUs may write a slot concurrently. `flow.check` detects torn entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -65,8 +66,8 @@ impl HalfOpenFlow {
         flow.answer as u64 | end
     }
 
-    /// Eviction priority of this slot when inserting `key`. Highest for the key's own slot, then a free slot, then the
-    /// least recently seen flow.
+    /// Returns how suitable this slot is for inserting `key`; the slot with the highest value is used. The slot that
+    /// already holds `key` ranks highest, then a free slot, then the least recently seen flow.
     #[inline(always)]
     #[must_use]
     pub const fn rank(&self, key: &FlowTableKey, hash: u32, now: Ticks) -> u64 {
@@ -144,7 +145,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn flow_matches_only_its_own_key(client: u32, client_port: u16, port: u16, endpoint: u16, generation: u32) {
+        fn half_open_entry_matches_only_the_key_it_was_created_with(client: u32, client_port: u16, port: u16, endpoint: u16, generation: u32) {
             let flow = FlowEntry { client_port, port_at_pod: client_port, port, endpoint, generation, ..FlowEntry::default() };
             let keys = keys(client, client_port, port);
             for key in &keys {
@@ -160,7 +161,7 @@ mod tests {
 
     /// When two CPUs write a slot concurrently, the slot can end up with words from both flows.
     #[test]
-    fn torn_entry_matches_no_flow() {
+    fn half_open_entry_torn_by_concurrent_writes_matches_no_flow() {
         let (mut found, mut mixtures) = (0, 0);
         for n in 0..20_000_u32 {
             let flow = |n: u32| FlowEntry {

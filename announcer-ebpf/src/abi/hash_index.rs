@@ -22,7 +22,8 @@ plain!(Bucket = 64);
 pub struct KeyHash(u64);
 
 impl KeyHash {
-    /// Hashes a key, given its address hash (see [`hash_addr`]), port (in network byte order) and protocol.
+    /// Hashes the lookup key of a Service port or VIP, given its address hash (see [`hash_addr`]), port (in network
+    /// byte order) and protocol.
     #[inline(always)]
     #[must_use]
     pub const fn new(addr_hash: u32, port: u16, protocol: u8) -> Self {
@@ -35,21 +36,21 @@ impl KeyHash {
         Self::new(hash_addr(key.addr), key.port, key.protocol)
     }
 
-    /// Returns the bucket to search first.
+    /// Returns the index of the first of the two hash buckets that may hold the key.
     #[inline(always)]
     #[must_use]
     pub const fn first_bucket(self) -> u32 {
         (self.0 >> 49) as u32
     }
 
-    /// Returns the second bucket to search, which may be the same as the first.
+    /// Returns the index of the second of the two hash buckets that may hold the key. It can be the same as the first.
     #[inline(always)]
     #[must_use]
     pub const fn second_bucket(self) -> u32 {
         (self.0.wrapping_mul(0xD6E8_FEB8_6659_FD93) >> 49) as u32
     }
 
-    /// Returns the key's tag, which is stored in the upper 32 bits of its bucket entry.
+    /// Returns the key's tag: a 32-bit fingerprint that is stored in the upper half of the key's bucket entry.
     #[inline(always)]
     #[must_use]
     pub const fn tag(self) -> u32 {

@@ -14,11 +14,11 @@ pub struct TablesHeader {
     /// The UDP entry quotas of the `FLOWS` and `AFFINITY` maps, indexed by `QUOTA_*`. The datapath writes them, so they
     /// are kept out of the cache lines that are read for every packet.
     pub udp_quotas: [Quota; 2],
-    /// Clients that have sent a SYN to a pod IP or a node port. The datapath sets the bits and never clears them,
-    /// because such a connection can last indefinitely.
+    /// A Bloom filter of the clients that have sent a SYN to a pod IP or a node port. The datapath sets the bits and
+    /// never clears them, because such a connection can last indefinitely.
     pub direct_clients: DirectClients,
-    /// When a peer's probe last reported that it does not consider this node Up. The datapath writes this field, so it
-    /// is not part of `runtime`, which the agent overwrites.
+    /// The last time that a peer's liveness probe reported that the peer does not consider this node healthy (Up). The
+    /// datapath writes this field, so it is not part of `runtime`, which the agent overwrites.
     pub not_up_at: Ticks,
     #[doc(hidden)]
     pub _pad: u32,
@@ -54,7 +54,8 @@ pub struct Runtime {
     pub tunnel_port: u64,
     /// The UDP port of BFD control packets, in network byte order. 0 disables BFD.
     pub bfd_port: u64,
-    /// When the agent was last out of touch with its peers, so that this node's tables and node states may be outdated.
+    /// The last time that the agent may have missed cluster changes, for example because it was stalled or isolated.
+    /// This node's Maglev tables and node states may be outdated for a while afterwards.
     pub disturbed_at: Ticks,
     #[doc(hidden)]
     pub _pad: u32,
@@ -62,7 +63,7 @@ pub struct Runtime {
 
 /// Set by the datapath when its hold time has expired. The agent clears the flag after extending the deadline.
 pub const RUNTIME_EXPIRED: u32 = 1 << 0;
-/// A packet capture is running; see [`super::CapturedPacket`].
+/// Runtime flag: a packet capture is running; see [`super::CapturedPacket`].
 pub const RUNTIME_CAPTURING: u32 = 1 << 1;
 
 /// Selects the packets to capture and the snapshot length.
@@ -79,23 +80,25 @@ pub struct CaptureFilter {
 
 /// Packets for a port without a Service are dropped silently, not rejected with a TCP reset or an ICMP error.
 pub const POLICY_SILENT: u64 = 1 << 0;
-/// Replies to flows that arrived through a tunnel go back through the leader that sent them.
+/// Policy flag: replies to flows that arrived through a tunnel are sent back through the leader node that tunnelled the
+/// requests.
 pub const POLICY_REPLY_BY_LEADER: u64 = 1 << 1;
-/// An upgrade is still copying flow entries from the previous maps, so a flow miss does not prove that the flow belongs
-/// to another node.
+/// Policy flag: an upgrade is still copying flow entries from the previous version's maps. A missing flow entry
+/// therefore does not prove that the flow belongs to another node.
 pub const POLICY_COPYING: u64 = 1 << 2;
 
-/// Nodes on the same L2 segment are reached over UDP tunnels (see [`super::NODE_BY_UDP`]), and replies return through
-/// the leader.
+/// Policy flag: nodes on the same L2 segment are reached over UDP tunnels (see [`super::NODE_BY_UDP`]), and replies
+/// return through the VIP's leader.
 pub const POLICY_BY_UDP: u64 = 1 << 3;
 
 /// An interface that the datapath is attached to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[repr(C)]
 pub struct LinkEntry {
-    /// The interface's MAC. Frames for other MACs, seen in promiscuous mode, are ignored. Shares a word with `mtu`.
+    /// The interface's MAC address. Frames for other MAC addresses, which arrive in promiscuous mode, are ignored. This
+    /// field shares a 64-bit word with `mtu`.
     pub mac: [u8; 6],
-    /// Size of the largest IP packet in bytes.
+    /// The interface's MTU: the maximum size of an IP packet in bytes.
     pub mtu: u16,
     pub ifindex: u32,
     /// A bit set of `LINK_*` flags.

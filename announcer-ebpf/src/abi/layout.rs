@@ -12,9 +12,11 @@ use super::{
     RangeKey, Runtime, ServiceEntry, ServiceKey, SourceEntry, TableRef, Tables, TablesHeader, VipEntry,
 };
 
-/// Version of the meaning of the fields in BPF map keys and values. An agent reads only maps that have its own format
-/// version. Increment it if a field changes meaning so that an old value would misdirect packets, if a new field is
-/// mandatory, or if hash functions or array strides change.
+/// The format version of the BPF map keys and values, which defines what their fields mean. An agent reads only maps
+/// that have its own format version.
+///
+/// Increment it if a field changes meaning so that an old value would misdirect packets, if a new field is mandatory,
+/// or if hash functions or array strides change.
 pub const FORMAT: u32 = 5;
 const _: () = assert!(
     MAX_NODES == 1_024 && BUCKETS == 32_768,

@@ -61,9 +61,9 @@ const SPARE: usize = if NEXT { 8 } else { 0 };
 pub mod map {
     /// `Array<MainTables>`, 1 entry, `BPF_F_MMAPABLE`: the configuration written by the agent; see [`super::Tables`].
     pub const TABLES: &str = "TABLES";
-    /// `Array<ServiceEntry>`, `BPF_F_MMAPABLE`: [`super::Tables::services`].
+    /// `Array<ServiceEntry>`, `BPF_F_MMAPABLE`: one entry per Service port; see [`super::Tables::services`].
     pub const SERVICES: &str = "SERVICES";
-    /// `Array<u64>`, `BPF_F_MMAPABLE`: [`super::Tables::slots`].
+    /// `Array<u64>`, `BPF_F_MMAPABLE`: the slots of all Maglev tables; see [`super::Tables::slots`].
     pub const SLOTS: &str = "SLOTS";
     /// `PerCpuArray<VipCounters>`: traffic counters per VIP, indexed like [`super::Tables::vips`].
     pub const VIP_COUNTERS: &str = "VIP_COUNTERS";
@@ -81,9 +81,11 @@ pub mod map {
     /// `Array<HalfOpenFlow>`, `BPF_F_MMAPABLE`: the half-open flow table, for flows that the client has not confirmed
     /// yet. New entries evict old ones.
     pub const HALF_OPEN: &str = "HALF_OPEN";
-    /// `Array<u32>`, indexed by [`super::shared_ports_index`]: the start time of the client's most recent flow that
-    /// shares its source port with another flow, or 0 if there is none. The agent clears the entry when these flows
-    /// have ended.
+    /// `Array<u32>`, indexed by [`super::shared_ports_index`]: tracks the clients that use one source port for several
+    /// flows.
+    ///
+    /// The value is the start time of the client's most recent such flow, or 0 if there is none. The agent clears the
+    /// entry when these flows have ended.
     pub const SHARED_PORTS: &str = "SHARED_PORTS";
     /// `HashMap<FlowKey, AffinityEntry>`, not preallocated: each client's endpoint under session affinity.
     pub const AFFINITY: &str = "AFFINITY";
@@ -108,25 +110,27 @@ pub mod map {
 
 /// Program names in the object file.
 pub mod program {
-    /// XDP on the uplink.
+    /// The XDP program for the node's uplink interfaces.
     pub const XDP: &str = "announcer_xdp";
-    /// Multi-buffer XDP on the uplink (MTU above about 3,500).
+    /// The multi-buffer XDP program, for uplink interfaces with an MTU above about 3,500.
     pub const XDP_FRAGS: &str = "announcer_frags";
-    /// XDP without the fast path, for tests that compare both paths.
+    /// The XDP program without its fast path, for tests that compare the fast path with the slow path.
     pub const XDP_SLOW_PATH: &str = "announcer_slow_path";
-    /// tc ingress on the uplink: handles interfaces without XDP, and packets that XDP defers to tc.
+    /// The tc ingress program for uplink interfaces. It handles interfaces without XDP, and packets that XDP defers to
+    /// tc.
     pub const INGRESS: &str = "announcer_ingress";
-    /// tc egress: restores the VIP as the source of replies.
+    /// The tc egress program, which restores the VIP as the source address of replies.
     pub const EGRESS: &str = "announcer_egress";
     /// The egress fast path, which rewrites most replies; reached by a tail call.
     pub const KNOWN_REPLY: &str = "announcer_known_reply";
-    /// tc ingress on the host side of pod interfaces: sets the packet mark by which the node's NAT recognizes replies.
+    /// The tc ingress program for the host side of pod interfaces. It sets the packet mark by which the node's NAT
+    /// rules recognize replies.
     pub const POD_INGRESS: &str = "announcer_pod_ingress";
     /// An XDP program that passes every packet. XDP_TX on a veth works only if the peer interface has an XDP program.
     pub const PASS: &str = "announcer_pass";
 }
 
-/// announcer's default bit in the packet mark; the agent's settings can choose another one.
+/// The bit of the packet mark (fwmark) that announcer uses by default. The agent can be configured to use another bit.
 pub const DEFAULT_MARK: u32 = 0x1000;
 
 /// Asserts the sizes at compile time, and lets the agent's map handles treat the types as plain data.

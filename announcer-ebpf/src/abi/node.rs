@@ -1,15 +1,16 @@
 use super::{Addr, MAX_LINKS, SPARE, plain};
 
-/// Maximum number of nodes, and the number of entries per interface slot in [`super::Tables::nodes`].
+/// Maximum number of nodes. [`super::Tables::nodes`] has this number of entries for each interface.
 pub const MAX_NODES: u32 = 1_024;
 /// Maximum number of peer MAC addresses (the capacity of the `PEERS` map).
 pub const MAX_PEERS: u32 = MAX_NODES * MAX_LINKS;
 /// The node index that means "no node".
 pub const NO_NODE: u16 = u16::MAX;
 
-/// The entry's `mac` and `addr` are valid.
+/// Node flag: there is a known path to the node, so the `mac` and `addr` fields of its entry are valid.
 pub const NODE_HAS_PATH: u16 = 1 << 0;
-/// The node is Up: its datapath answers and its agent runs. A node without any of the [`NODE_STATE`] flags is Suspect.
+/// Node flag: the node is Up, which means that its datapath answers probes and its agent is running. A node without any
+/// of the [`NODE_STATE`] flags is Suspect.
 pub const NODE_UP: u16 = 1 << 1;
 /// The entry describes the local node.
 pub const NODE_SELF: u16 = 1 << 2;
@@ -22,14 +23,15 @@ pub const NODE_BY_UDP: u16 = 1 << 4;
 /// IPv6 from IPv4.
 pub const NODE_V6_BY_UDP: u16 = 1 << 5;
 
-/// The node is Stale: its datapath answers, but its tables may be outdated.
+/// Node flag: the node is Stale, which means that its datapath answers probes, but its agent is absent or not ready, so
+/// its tables may be outdated.
 pub const NODE_STALE: u16 = 1 << 6;
 /// The node is Down: Kubernetes confirms its failure, so its connections may be reset.
 pub const NODE_DOWN: u16 = 1 << 7;
 /// The flags that hold a node's state. At most one of them is set.
 pub const NODE_STATE: u16 = NODE_UP | NODE_STALE | NODE_DOWN;
 
-/// How likely a packet is to reach a node, from best to worst.
+/// Whether a node can be expected to receive packets. The variants are ordered from most to least reachable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum Reachability {
@@ -37,12 +39,12 @@ pub enum Reachability {
     Stale,
     Suspect,
     Down,
-    /// No packet can be sent to the node, whatever its state.
+    /// No path to the node is known, so no packet can be sent to it, regardless of its health.
     NoPath,
 }
 
 impl Reachability {
-    /// Interprets a node's `NODE_*` flags. The local node is always Up.
+    /// Derives a node's reachability from its `NODE_*` flags. The local node is always Up.
     #[inline(always)]
     #[must_use]
     pub const fn of(flags: u16) -> Self {
@@ -61,7 +63,7 @@ impl Reachability {
         }
     }
 
-    /// Returns whether the node's datapath is known to answer.
+    /// Returns whether the node's datapath is known to respond to liveness probes.
     #[inline(always)]
     #[must_use]
     pub const fn answers(self) -> bool {
@@ -78,8 +80,8 @@ pub struct NodeEntry {
     pub mac: [u8; 6],
     /// A bit set of `NODE_*` flags.
     pub flags: u16,
-    /// A hash of the node's name, which orders the nodes in a search; see [`crate::steering`]. 0 if the entry is
-    /// unused.
+    /// A hash of the node's name. It determines the order in which nodes are searched for a flow; see
+    /// [`crate::steering`]. 0 if the entry is unused.
     pub rank: u64,
     #[cfg(feature = "next-layout")]
     #[doc(hidden)]
@@ -93,7 +95,7 @@ pub struct NodeEntry {
 #[repr(C)]
 pub struct PeerKey {
     pub mac: [u8; 6],
-    /// Slot of the interface on which the peer has this MAC.
+    /// Index of the local interface on which the peer has this MAC address.
     pub link: u16,
 }
 
@@ -101,7 +103,7 @@ pub struct PeerKey {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[repr(C)]
 pub struct PeerEntry {
-    /// The node's index, without the interface slot's offset.
+    /// The node's index. It does not include the per-interface offset that is used to index the node table.
     pub node: u16,
     #[doc(hidden)]
     pub _pad: u16,

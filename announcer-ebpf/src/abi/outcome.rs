@@ -63,24 +63,25 @@ outcomes! {
     /// Rejected with ICMP "packet too big": a request exceeds the MTU of the tunnel to the backend node, or a reply
     /// exceeds the MTU of the tunnel to the leader.
     RejectedTooBig = "rejected_too_big",
-    /// Leader: forwarded to the backend node.
+    /// This node, as the VIP's leader, forwarded the packet to the backend node.
     Forwarded = "forwarded",
-    /// Leader: tunnelled to a backend node on another L2 segment.
+    /// This node, as the VIP's leader, tunnelled the packet to a backend node on another L2 segment.
     Tunnelled = "tunnelled",
-    /// Backend node: known flow, delivered to its pod.
+    /// The packet belongs to a known flow, and was delivered to that flow's local pod.
     DeliveredKnown = "delivered_known",
-    /// Backend node: new flow, delivered to a newly selected pod.
+    /// The packet starts a new flow, and was delivered to a newly selected local pod.
     DeliveredNew = "delivered_new",
-    /// Backend node: no node has a flow entry for the packet, so it was delivered to the pod selected by the flow hash.
+    /// No node has a flow entry for the packet, so it was delivered to the local pod that the flow hash selects.
     DeliveredUnknown = "delivered_unknown",
-    /// Backend node: a non-initial fragment, delivered to the pod that received the first fragment.
+    /// A non-initial fragment was delivered to the local pod that received the first fragment.
     DeliveredFragment = "delivered_fragment",
-    /// Backend node: an ICMP error about a known flow, delivered to its pod.
+    /// An ICMP error about a known flow was delivered to that flow's local pod.
     DeliveredError = "delivered_error",
     /// Flow miss: the flow is not in this node's flow table, so the packet was handed over to the next node that may
     /// have it.
     HandoverForwarded = "handover_forwarded",
-    /// No node has the flow: handed over to a node of the newest Maglev table, which must accept it.
+    /// No node has an entry for the flow, so the packet was forwarded as a new flow to a node of the newest Maglev
+    /// table, which must accept it.
     HandoverNewFlow = "handover_new_flow",
     /// Dropped: a header is truncated or inconsistent, or the packet's source address is a VIP.
     DropMalformed = "drop_malformed",
@@ -103,11 +104,12 @@ outcomes! {
     DropRejectLimit = "drop_reject_limit",
     /// Dropped: an ICMP message to a VIP that is neither an echo request nor an error about a known flow.
     DropIcmp = "drop_icmp",
-    /// Dropped: a liveness message that is not signed with the peers' key.
+    /// Dropped: a liveness message that is not signed with the key that the nodes share.
     DropBadSignature = "drop_bad_signature",
-    /// Dropped: a handover from a MAC address that does not belong to a peer.
+    /// Dropped: the packet is marked as forwarded by another node after a flow miss, but its source MAC address does
+    /// not belong to a peer.
     DropUntrustedHandover = "drop_untrusted_handover",
-    /// Dropped: a handover for a Service that this node does not know.
+    /// Dropped: another node forwarded the packet after a flow miss, but this node does not know the packet's Service.
     DropUnknownService = "drop_unknown_service",
     /// Dropped: no node that was searched has a flow entry for the packet, but a suspected node may have one, or a
     /// node's Maglev tables may be outdated. The client retransmits.
@@ -121,7 +123,7 @@ outcomes! {
     ErrorTranslated = "error_translated",
     /// Egress: a reply sent back through a tunnel to the leader.
     ReplyToLeader = "reply_to_leader",
-    /// Leader: a reply received through a tunnel and relayed to the client.
+    /// This node, as the VIP's leader, received a reply through a tunnel and relayed it to the client.
     ReplyRelayed = "reply_relayed",
     /// Egress: not a reply to a load-balanced flow; passed unchanged.
     ReplyNotOurs = "reply_not_ours",
@@ -132,7 +134,8 @@ outcomes! {
     ReplyByOtherLink = "reply_by_other_link",
     /// Answered a BFD control packet from a router.
     BfdAnswered = "bfd_answered",
-    /// Received the state of a third node from a peer. It is applied only while this node's agent is not running.
+    /// Received a message in which a peer reports the health of another node. The datapath applies it only while this
+    /// node's agent is not running.
     StateReceived = "state_received",
 }
 

@@ -12,9 +12,9 @@ pub struct Quota {
     pub limit: u64,
 }
 
-/// Index in [`super::TablesHeader::udp_quotas`] for `FLOWS`.
+/// Index in [`super::TablesHeader::udp_quotas`] of the UDP quota for the `FLOWS` map.
 pub const QUOTA_FLOWS: usize = 0;
-/// Index in [`super::TablesHeader::udp_quotas`] for `AFFINITY`.
+/// Index in [`super::TablesHeader::udp_quotas`] of the UDP quota for the `AFFINITY` map.
 pub const QUOTA_AFFINITIES: usize = 1;
 
 /// Returns the maximum number of UDP entries in a map of the given `capacity`.

@@ -6,9 +6,10 @@ use crate::hash::row;
 pub const MAX_SERVICES: u32 = 65_536;
 /// Maximum number of previous Maglev tables that are kept for a Service.
 pub const MAX_EARLIER_TABLES: usize = 16;
-/// Number of rows of fallbacks that follow a Maglev table of several nodes in the arena.
+/// Number of fallback lists that are stored after each multi-node Maglev table. A fallback is a node that takes a flow
+/// if the node that the table selects is unavailable.
 pub const FALLBACK_ROWS: u32 = 32;
-/// Number of slots in a row of fallbacks. A row of a table with fewer nodes is padded with [`NO_NODE`].
+/// Maximum number of fallback nodes in each fallback list of a Maglev table. Shorter lists are padded with [`NO_NODE`].
 pub const FALLBACKS: u32 = 8;
 /// Number of 16-bit slots in each element of [`super::Tables::slots`].
 pub const SLOTS_PER_WORD: u32 = 4;
@@ -20,10 +21,12 @@ pub const MAX_SLOTS: u32 = 1 << 24;
 pub const SERVICE_AFFINITY: u16 = 1 << 0;
 /// The Service uses the kernel path: its packets are passed up to kube-proxy or Cilium.
 pub const SERVICE_KERNEL_PATH: u16 = 1 << 1;
-/// Only clients in [`ServiceEntry::source_ranges`] are served.
+/// Service flag: only clients in [`ServiceEntry::source_ranges`] are served.
 pub const SERVICE_SOURCE_RANGES: u16 = 1 << 2;
-/// Kubernetes lists no usable endpoint, so the datapath may reject packets. An empty Maglev table does not justify
-/// that: the table is also empty if the endpoints' nodes have no heartbeat yet.
+/// Service flag: Kubernetes lists no usable endpoint, so the datapath may reject packets.
+///
+/// An empty Maglev table is not sufficient for that, because the table is also empty while the endpoints' nodes have no
+/// heartbeat Lease yet.
 pub const SERVICE_NO_ENDPOINTS: u16 = 1 << 3;
 
 /// Some node holds UDP flows or session affinities that the Maglev table assigns to another node (displaced flows).
@@ -67,7 +70,7 @@ pub struct TableRef {
 
 impl TableRef {
     /// Returns the node that this Maglev table selects for a flow hash, or [`NO_NODE`] if the table is empty. `slot`
-    /// reads a slot of the arena.
+    /// reads the slot with a given index from the storage that all Maglev tables share.
     #[inline(always)]
     pub fn primary(self, hash: u32, slot: impl Fn(u32) -> u16) -> u16 {
         match self.rows {
@@ -77,8 +80,10 @@ impl TableRef {
         }
     }
 
-    /// Calls `visit` for this Maglev table's fallbacks for a flow hash, in order of preference. They can include the
-    /// primary. A table of one node has none.
+    /// Calls `visit` for each fallback node of a flow hash, in order of preference. A fallback takes the flow if the
+    /// primary, the node that this Maglev table selects, is unavailable.
+    ///
+    /// The fallbacks can include the primary. A table of one node has no fallbacks.
     #[inline(always)]
     pub fn for_each_fallback(self, hash: u32, slot: impl Fn(u32) -> u16, mut visit: impl FnMut(u16)) {
         if self.rows < 2 {
@@ -94,14 +99,15 @@ impl TableRef {
         }
     }
 
-    /// Returns the number of slots from `base` to the fallbacks, which begin at the first whole word after the rows.
+    /// Returns the offset, in slots from `base`, of the lists of fallback nodes. They begin at the first 64-bit word
+    /// boundary after the Maglev table itself.
     #[inline(always)]
     #[must_use]
     pub const fn fallbacks_offset(self) -> u32 {
         self.rows.wrapping_add(SLOTS_PER_WORD - 1) / SLOTS_PER_WORD * SLOTS_PER_WORD
     }
 
-    /// Returns the number of slots that a Maglev table of several nodes occupies, including its fallbacks.
+    /// Returns the number of slots that a multi-node Maglev table occupies, including its lists of fallback nodes.
     #[must_use]
     pub const fn slots_with_fallbacks(self) -> u32 {
         self.fallbacks_offset().saturating_add(FALLBACK_ROWS * FALLBACKS)
@@ -127,13 +133,14 @@ pub struct ServiceEntry {
     pub key: ServiceKey,
     /// The Maglev table that selects the backend node of new flows.
     pub newest: TableRef,
-    /// Index in [`super::Tables::vips`] and `VIP_COUNTERS`.
+    /// Index of the Service's VIP in [`super::Tables::vips`] and in the `VIP_COUNTERS` map.
     pub vip: u32,
     /// A bit set of `SERVICE_*` flags.
     pub flags: u16,
     /// Number of valid entries in `earlier`, which is sorted newest first.
     pub earlier_len: u16,
-    /// The ready endpoints on this node; if there are none, the terminating endpoints that still serve.
+    /// The Maglev table of the Service's ready endpoints on this node or, if there are none, of its terminating
+    /// endpoints that are still serving.
     pub local_endpoints: TableRef,
     /// When this node last added a Maglev table to `newest` or `earlier`. Removing a table does not count.
     pub table_added: Ticks,
@@ -143,7 +150,8 @@ pub struct ServiceEntry {
     pub source_ranges: u32,
     /// The node port that maps to the same pods, in network byte order. 0 if there is none.
     pub node_port: u16,
-    /// A bit set of `DISPLACED_*` flags. They are not among the `flags`, which would disable the fast path.
+    /// A bit set of `DISPLACED_*` flags. They are stored separately from `flags`, because any bit in that field
+    /// disables the fast path.
     pub displaced_flows: u16,
     pub earlier: [EarlierTable; MAX_EARLIER_TABLES],
 }

@@ -16,14 +16,17 @@ pub struct SourceEntry {
     pub node: u16,
 }
 
-/// The kind of host that a source IP address belongs to. If a frame from a peer has a node or pod source IP, the peer
-/// originated it rather than forwarded it. Such a frame is load-balanced like a client's.
+/// The kind of host that a source IP address belongs to.
+///
+/// If a frame from another node has the source IP of a node or pod, that node originated the frame instead of
+/// forwarding it for a client. Such a frame is load-balanced like a client's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u16)]
 pub enum SourceKind {
     Node = 1,
     Pod = 2,
-    /// A node on the same L2 segment as this node. Such a node tunnels only replies.
+    /// A node on the same L2 segment as this node. Only replies, not client requests, arrive from such a node through
+    /// an IP-in-IP tunnel.
     Neighbour = 3,
     /// A router whose BFD control packets this node answers. Client traffic may also use this source address.
     Router = 4,

@@ -35,7 +35,7 @@ pub struct Tables {
 
 /// Page size in bytes. Each map starts on a page boundary.
 pub const PAGE: usize = 4_096;
-/// Bytes from the end of the header to the next page.
+/// Number of padding bytes between the end of the header and the next page boundary.
 const TO_PAGE: usize = PAGE - size_of::<TablesHeader>() % PAGE;
 
 /// The value of the map `TABLES`: the beginning of [`Tables`], 4.2 MiB.

@@ -9,7 +9,7 @@ pub const MAX_VIPS: u32 = 16_384;
 #[repr(C)]
 pub struct VipEntry {
     pub addr: Addr,
-    /// One bit per interface slot on which this node is the VIP's leader and answers ARP and NDP. Requests on other
+    /// A bit set of the interfaces on which this node is the VIP's leader and answers ARP and NDP. Requests on other
     /// interfaces are dropped, unless [`VIP_PASS_REQUESTS`] is set.
     pub leader_links: u32,
     /// A bit set of `VIP_*` flags. The upper 16 bits hold the timestamp for [`VIP_YIELDED`].
@@ -25,8 +25,10 @@ pub const VIP_KERNEL_PATH: u32 = 1 << 0;
 /// This node is running duplicate address detection before it becomes the leader. The agent is notified of every host
 /// that claims the address.
 pub const VIP_CONFLICT_CHECK: u32 = 1 << 1;
-/// Set by the datapath when a peer announces the VIP while this node's agent is unresponsive: the VIP is yielded to
-/// that peer for 10 s. The upper half of the flags holds the timestamp, in units of 64 ticks (1.07 s).
+/// VIP flag: this node stops announcing the VIP for 10 s. The datapath sets it when a peer announces the VIP while this
+/// node's agent is unresponsive.
+///
+/// The upper half of the flags holds the start time, in units of 64 ticks (1.07 s).
 pub const VIP_YIELDED: u32 = 1 << 2;
 /// The VIP has no leader yet, and Cilium may still announce it: ARP and NDP requests are passed to the kernel, not
 /// dropped.
@@ -40,7 +42,8 @@ const _: () = assert!(super::MAX_NODES < LEADER_MASK && LEADER_MASK << LEADER_SH
 
 /// Time without a heartbeat after which peers and the local datapath consider an agent dead: 25 s.
 pub const AGENT_TIMEOUT: Ticks = ticks_of_ms(25_000);
-/// How long this node stops answering ARP and NDP for a VIP after yielding it, in units of 64 ticks (1.07 s).
+/// How long this node stops answering ARP and NDP for a VIP after a peer has started to announce it, in units of 64
+/// ticks (1.07 s).
 const YIELD_DURATION: u16 = 10;
 
 impl VipEntry {
@@ -64,7 +67,8 @@ impl VipEntry {
         flags & 0xFFFF | VIP_YIELDED | (now >> 6) << 16
     }
 
-    /// Returns whether `flags` indicate that the VIP is still yielded to a peer at `now`.
+    /// Returns whether `flags` indicate that, at `now`, this node must still refrain from announcing the VIP because a
+    /// peer has announced it.
     #[inline(always)]
     #[must_use]
     pub const fn is_paused(flags: u32, now: Ticks) -> bool {
@@ -72,7 +76,7 @@ impl VipEntry {
     }
 }
 
-/// Value of `VIP_COUNTERS`, per CPU.
+/// Value of the per-CPU `VIP_COUNTERS` map: the traffic counters of one VIP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[repr(C)]
 pub struct VipCounters {

@@ -7,15 +7,20 @@ use super::{
 };
 use crate::abi::{FlowEntry, Ticks, elapsed, ticks_of_ms};
 
-/// How long a client must send only to the pod directly, and not to the VIP, before the datapath stops translating the
-/// replies of its active UDP flow. Games and VoIP clients send at shorter intervals than this.
+/// How long a UDP client must send only to the pod IP, and not to the VIP, before the datapath stops translating the
+/// replies of its active flow.
+///
+/// Games and VoIP clients send at shorter intervals than this.
 const CONTEST_MS: u64 = 500;
 
-/// Updates an entry for a direct SYN or datagram. Returns true if the entry must be removed, so that the pod's replies
-/// are not translated. `may_be_translated` means that the SYN may be a request to the VIP that was already translated.
+/// Updates a flow entry when its client sends a SYN or datagram directly to the pod IP. Returns true if the entry must
+/// be removed, so that the pod's replies are not translated.
 ///
-/// Direct datagrams are easy to spoof, so a single one does not affect an active UDP flow. Its replies stop being
-/// translated after 500 ms of direct datagrams only, until the next request to the VIP.
+/// `may_be_translated` means that the SYN may have been sent to the VIP and already translated to the pod IP.
+///
+/// Datagrams to the pod IP are easy to spoof, so a single one does not affect an active UDP flow. Translation of its
+/// replies stops only after the client has sent exclusively to the pod IP for 500 ms, and resumes with the next
+/// datagram to the VIP.
 #[inline(always)]
 #[must_use]
 pub fn on_direct_request(

@@ -1,23 +1,28 @@
-//! Visits every state that one flow can reach through any sequence of packets from a client, a pod, a direct client and
-//! a blind attacker, and checks every transition. Packets are handled one at a time: races between CPUs are not
-//! covered.
+//! An exhaustive model check of the connection tracking state machine.
+//!
+//! It visits every state that one flow can reach through any sequence of packets from a client, a pod, a client that
+//! connects to the pod IP, and an off-path attacker, and checks every transition. Packets are handled one at a time, so
+//! races between CPUs are not covered.
 
 use std::{collections::HashSet, sync::LazyLock};
 
 use super::{reply::SEQUENCE_STEP, state::flag::*, *};
 use crate::packet::transport::{ACK, FIN, RST, SYN};
 
-/// The clock stands still, and entries age instead.
+/// The fixed current time of the model. To simulate the passage of time, the model moves the timestamps of flow entries
+/// back.
 const NOW: Ticks = 1_000_000;
-/// Idle times that reach each threshold of the state machine.
+/// The idle times to simulate, in milliseconds. There is one for each time threshold of the state machine.
 const AGES_MS: [u64; 5] = [500, 1_000, 8_000, 11_000, 16_000];
 
-/// Initial sequence numbers, far apart. The client's numbers wrap around.
+/// The client's initial sequence number, chosen so that its sequence numbers wrap around. The other initial sequence
+/// numbers below are far apart from it and from each other.
 const CLIENT: u32 = u32::MAX - 9;
 const POD: u32 = 0x2000_0000;
 const DIRECT_CLIENT: u32 = 0x4000_0000;
 const DIRECT_POD: u32 = 0x6000_0000;
-/// The attacker knows the addresses and ports, but has to guess the sequence numbers.
+/// The sequence number that the off-path attacker guesses. The attacker knows the flow's addresses and ports, but not
+/// its sequence numbers.
 const GUESS: u32 = 0x8000_0000;
 
 #[derive(Debug, Clone, Copy)]
@@ -35,7 +40,7 @@ enum Event {
     Idle { ms: u64 },
 }
 
-/// A transition. `after` is `None` if the entry is removed or replaced.
+/// A state transition of a flow. `after` is `None` if the flow entry is removed or replaced.
 #[derive(Debug)]
 struct Step {
     before: Flow,
@@ -44,7 +49,8 @@ struct Step {
 }
 
 impl Flow {
-    /// Applies an event as the slow path does, but without skipping any update.
+    /// Returns the flow after `event`, or `None` if its entry is removed or replaced. Applies the event as the
+    /// datapath's slow path does, but without skipping any update.
     fn after(mut self, event: Event) -> Option<Self> {
         let (entry, table) = (&mut self.entry, self.table);
         let (update, has_room) = match event {
@@ -165,7 +171,8 @@ static STEPS: LazyLock<Vec<Step>> = LazyLock::new(|| {
     steps
 });
 
-/// Calls `holds` for every step. It returns `None` for a step that the property does not cover.
+/// Asserts that the property `holds` is true for every state transition. `holds` returns `None` for a transition to
+/// which the property does not apply.
 #[track_caller]
 fn check(holds: impl Fn(&Step) -> Option<bool>) {
     let mut covered = 0;
@@ -177,7 +184,7 @@ fn check(holds: impl Fn(&Step) -> Option<bool>) {
     assert!(covered > 0, "the property covers no step");
 }
 
-/// The pod's FIN ends this protection, because the client may then reuse its port.
+/// The protection against spoofed packets ends with the pod's FIN, because the client may then reuse its port.
 #[test]
 fn off_path_attacker_cannot_close_or_redirect_established_connection() {
     check(|&Step { before, event, after }| {
@@ -206,7 +213,7 @@ fn off_path_attacker_cannot_complete_tcp_handshake() {
     });
 }
 
-/// A pod answers a blind ACK during the handshake with an RST, but still accepts the client's ACK.
+/// During the handshake, a pod answers a spoofed ACK with an RST, but still accepts the real client's ACK.
 #[test]
 fn pod_reset_during_handshake_does_not_close_connection() {
     check(|step| {
@@ -225,7 +232,8 @@ fn reply_from_pod_keeps_connection_open_after_client_rst() {
     });
 }
 
-/// Returns whether an event leaves a flow as `skipped`, except for the lag that `seen` and `answer` may have.
+/// Returns whether a transition results in `skipped`, the flow entry as it would be if the update were skipped. The
+/// fields `seen` and `answer` may differ by their permitted lag.
 fn changes_nothing(step: &Step, skipped: FlowEntry) -> bool {
     step.after.is_some_and(|Flow { entry, table, .. }| {
         (table, entry.state) == (step.before.table, skipped.state)
@@ -270,7 +278,7 @@ fn slow_path_skips_flow_update_only_if_state_would_not_change() {
     });
 }
 
-/// The transition table in the module comment of [`super`].
+/// Returns whether a transition is listed in the table in the module comment of [`super`].
 fn is_listed(from: Phase, event: Event, to: Phase) -> bool {
     use Phase::*;
     let (is_request, segment) = match event {
@@ -302,7 +310,7 @@ fn every_flow_state_transition_is_documented() {
     });
 }
 
-/// The state machine relies on these implications instead of testing both flags.
+/// Some flags imply others. The state machine relies on these implications to test only one flag of each pair.
 #[test]
 fn flow_state_flags_never_contradict_each_other() {
     const UDP_ONLY: u16 = CONTESTED | DIRECT | PROVISIONAL;

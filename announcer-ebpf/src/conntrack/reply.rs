@@ -1,4 +1,4 @@
-//! Packets from the pod to the client.
+//! Connection tracking for packets from the pod to the client.
 
 use super::{
     INSERT_RETRY_INTERVAL_MS, SEEN_INTERVAL_MS, Segment, Update, WINDOW, is_idle_for,
@@ -28,7 +28,8 @@ pub enum ReplyMatch {
     OtherConnection,
 }
 
-/// Decides whether a pod's packet belongs to the entry's flow, which must not be [direct](super::FlowState::is_direct).
+/// Decides whether a pod's packet belongs to the flow of `entry`. Must not be called for a UDP flow whose client now
+/// [sends to the pod IP](super::FlowState::is_direct).
 #[inline(always)]
 #[must_use]
 pub fn match_reply(entry: &FlowEntry, segment: Segment) -> ReplyMatch {
@@ -43,16 +44,18 @@ pub fn match_reply(entry: &FlowEntry, segment: Segment) -> ReplyMatch {
     ReplyMatch::SameFlow
 }
 
-/// Returns whether a TCP segment from the pod belongs to a direct connection with the same client port. Without this
-/// check, a spoofed segment to the VIP could hijack that connection's replies.
+/// Returns whether a TCP segment from the pod belongs to a connection that the client opened to the pod IP from the
+/// same port.
+///
+/// Without this check, a spoofed segment to the VIP could hijack that connection's replies.
 ///
 /// The segment belongs to another connection if its ACK number is far from `answer`. For a client that never connects
 /// directly, such a mismatch indicates a stale connection on the pod. This function then returns false, so that the
 /// client receives the segment and resets the stale connection immediately.
 ///
-/// For a flow adopted mid-connection, the pod's ACK number may be far ahead of the data that the client retransmits.
-/// The pod's sequence number is therefore compared with the client's ACK number instead; they match at the latest when
-/// the pod retransmits.
+/// For a flow that was picked up mid-connection, the pod's ACK number may be far ahead of the data that the client
+/// retransmits. The pod's sequence number is therefore compared with the client's ACK number instead; they match at the
+/// latest when the pod retransmits.
 #[inline(always)]
 const fn is_other_connection(entry: &FlowEntry, segment: Segment) -> bool {
     let number = if entry.state.has_any(ADOPTED) { segment.sequence } else { segment.ack };
@@ -92,7 +95,8 @@ const fn lags_behind(entry: &FlowEntry, ack: u32) -> bool {
     entry.state.has_any(CONFIRMED) && ack.wrapping_sub(entry.answer) >= SEQUENCE_STEP
 }
 
-/// Returns whether the slow path must call [`on_reply`] for a reply that cannot establish its flow.
+/// Returns whether a pod's reply changes the flow entry, so that the slow path must call [`on_reply`]. Not valid for a
+/// reply to a half-open UDP flow, which the reply may establish.
 #[inline(always)]
 #[must_use]
 pub const fn reply_needs_update(entry: &FlowEntry, segment: Segment, now: Ticks) -> bool {
@@ -103,9 +107,11 @@ pub const fn reply_needs_update(entry: &FlowEntry, segment: Segment, now: Ticks)
         || is_idle_for(entry, SEEN_INTERVAL_MS, now)
 }
 
-/// Updates a flow entry for a reply from the pod. `may_establish` means that the entry is half-open and serves both
-/// directions of the flow. Such a UDP flow is established if the pod keeps replying, so a stream needs no second
-/// request.
+/// Updates a flow entry for a reply from the pod.
+///
+/// `may_establish` means that the entry is half-open and serves both directions of the flow. Such a UDP flow becomes
+/// established if the pod keeps replying, so that a stream from the pod does not depend on a second datagram from the
+/// client.
 #[inline(always)]
 pub const fn on_reply(entry: &mut FlowEntry, may_establish: bool, segment: Segment, now: Ticks) -> Update {
     if may_establish && !segment.is_tcp {

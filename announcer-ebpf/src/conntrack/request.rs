@@ -1,4 +1,4 @@
-//! Packets from the client to the VIP.
+//! Connection tracking for packets from the client to the VIP.
 
 use super::{
     FlowState, INSERT_RETRY_INTERVAL_MS, Phase, SEEN_INTERVAL_MS, Segment, Table, Update, WINDOW, is_idle_for, is_over,
@@ -12,7 +12,8 @@ use crate::{
     packet::transport::{ACK, FIN, RST, SYN},
 };
 
-/// Sequence window for confirming a flow that was picked up mid-connection, whose pod may have much data in flight.
+/// Size in bytes of the window in which the client's ACK number confirms a flow that was picked up mid-connection. The
+/// window is large because the pod may have a lot of data in flight.
 const ADOPTED_WINDOW: u32 = 1 << 20;
 
 /// How a packet from a client relates to the flow entry with the same addresses and ports.
@@ -20,14 +21,14 @@ const ADOPTED_WINDOW: u32 = 1 << 20;
 pub enum RequestMatch {
     /// The request continues the entry's flow.
     SameFlow,
-    /// The entry's flow has ended, so the request is a flow miss.
+    /// The entry's flow has ended, so the packet is handled as if it had no flow entry.
     OtherFlow,
     /// The pod has a direct connection (to the pod IP) from the entry's client port. The caller must remove the entry
     /// and open the flow with another client port.
     PortTaken,
 }
 
-/// Decides whether a request or an ICMP error continues the entry's flow.
+/// Decides whether a client's packet or an ICMP error belongs to the flow of `entry`.
 #[inline(always)]
 #[must_use]
 pub fn match_request(
@@ -52,8 +53,10 @@ pub fn match_request(
     if is_over(entry, now) { RequestMatch::OtherFlow } else { RequestMatch::SameFlow }
 }
 
-/// Returns whether a TCP segment fails to acknowledge the pod's reply on a half-open flow. If so, the half-open flow
-/// may be spoofed and the real connection may be on another owner, which must be tried first.
+/// Returns whether a client's TCP segment on a half-open flow fails to acknowledge the pod's reply.
+///
+/// If so, the half-open flow may be spoofed and the real connection may be on another node, which must be searched
+/// first.
 #[inline(always)]
 #[must_use]
 pub const fn lacks_answer(entry: &FlowEntry, segment: Segment) -> bool {
@@ -83,8 +86,8 @@ pub fn request_needs_update(entry: &FlowEntry, table: Table, segment: Segment, n
         || segment.is_syn() && state != FlowState::default()
 }
 
-/// Updates an entry for a request of its flow. A TCP flow is established when the client acknowledges the pod's reply,
-/// and a UDP flow with its second datagram.
+/// Updates a flow entry for a packet from the client. A TCP flow becomes established when the client acknowledges the
+/// pod's reply, and a UDP flow with the client's second datagram.
 #[inline(always)]
 pub fn on_request(entry: &mut FlowEntry, table: Table, segment: Segment, now: Ticks) -> Update {
     let state =
@@ -127,7 +130,8 @@ const fn state_after(entry: &FlowEntry, segment: Segment) -> FlowState {
         .with_if(segment.has_any(RST), if is_validated { RESET } else { CLIENT_RESET })
 }
 
-/// Returns whether a segment of an unconfirmed flow proves that the client has received the pod's reply.
+/// Returns whether a client's segment acknowledges the pod's reply on a flow that is not established yet, which proves
+/// that the client's address is not spoofed.
 #[inline(always)]
 const fn acknowledges_reply(entry: &FlowEntry, segment: Segment, window: u32) -> bool {
     entry.state.has_any(ANSWERED) && segment.ack.wrapping_sub(entry.answer) < window

@@ -30,25 +30,27 @@ pub(super) mod flag {
     /// Set with [`CLIENT_RESET`] if the RST's sequence number is in the window. Each RST overwrites this flag, so if an
     /// attacker scans sequence numbers, the next wrong guess clears it again.
     pub(crate) const RESET_VALIDATED: u16 = 1 << 9;
-    /// UDP: the client has sent a datagram directly to the pod since its last request to the VIP.
+    /// Set on a UDP flow if the client has sent a datagram directly to the pod IP since its last datagram to the VIP.
     pub(crate) const CONTESTED: u16 = 1 << 10;
-    /// UDP: the client now addresses the pod directly, so the pod's replies are not translated.
+    /// Set on a UDP flow if the client now sends to the pod IP instead of the VIP, so the pod's replies are not
+    /// translated.
     pub(crate) const DIRECT: u16 = 1 << 11;
     /// The pod already has a connection from this client port. The next SYN is mapped to a different port.
     pub(crate) const PORT_TAKEN: u16 = 1 << 12;
     /// The client also connects to pod IPs, so the pod may have a direct connection from the same client port.
     pub(crate) const MAY_BE_DIRECT: u16 = 1 << 13;
-    /// UDP: another node may have this flow.
+    /// Set on a UDP flow if another node may also have an entry for it.
     pub(crate) const PROVISIONAL: u16 = 1 << 14;
-    /// Set with [`HAS_AFFINITY`] if another node may have the client's affinity.
+    /// Set with [`HAS_AFFINITY`] if another node may already have a session affinity entry for the client.
     pub(crate) const PROVISIONAL_AFFINITY: u16 = 1 << 15;
 
-    /// The flags that an entry loses when it moves to the flow table.
+    /// The flags that are cleared when an entry moves from the half-open table to the flow table.
     pub(crate) const HALF_OPEN_ONLY: u16 =
         HAS_AFFINITY | PROVISIONAL_AFFINITY | ADOPTED | AWAITS_INSERT | PORT_TAKEN | MAY_BE_DIRECT;
 }
 
-/// The state of a flow. The default is that of a UDP flow in the flow table, or of a TCP flow after its SYN.
+/// The connection tracking flags of a flow. The default, with no flags set, represents an established UDP flow, or a
+/// TCP flow that has seen only the client's SYN.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 #[repr(transparent)]
 pub struct FlowState(u16);
@@ -57,7 +59,7 @@ pub struct FlowState(u16);
 /// last takes precedence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Phase {
-    /// A request was delivered to the pod.
+    /// A packet from the client was delivered to the pod.
     Delivered,
     /// The pod has replied.
     Answered,
@@ -112,7 +114,7 @@ impl FlowState {
         self.has_any(CLIENT_FIN | POD_FIN | CLIENT_RESET | POD_RESET)
     }
 
-    /// Returns whether the last packet was a validated RST from the client.
+    /// Returns whether the flow's last packet was an RST from the client with an in-window sequence number.
     #[must_use]
     pub const fn has_validated_reset(self) -> bool {
         self.has_any(RESET_VALIDATED)
@@ -146,7 +148,8 @@ impl FlowState {
         self.has_any(HAS_AFFINITY)
     }
 
-    /// Returns whether the session affinity that this flow records is provisional.
+    /// Returns whether the session affinity of this flow's client is provisional, because another node may already have
+    /// an affinity entry for that client.
     #[inline(always)]
     #[must_use]
     pub const fn has_provisional_affinity(self) -> bool {
@@ -172,7 +175,7 @@ impl FlowState {
         self.has_any(POD_RESET) || self.among(CLIENT_FIN | POD_FIN) == CLIENT_FIN | POD_FIN
     }
 
-    /// Returns those of `flags` that are set.
+    /// Returns the subset of `flags` that is set in this state.
     #[inline(always)]
     pub(super) const fn among(self, flags: u16) -> u16 {
         self.0 & flags

@@ -35,7 +35,7 @@ fn udp_flow_avoids_fast_path_while_another_node_may_also_have_it() {
 }
 
 #[test]
-fn connection_picked_up_midway_records_no_session_affinity() {
+fn tcp_flow_created_without_syn_records_no_session_affinity() {
     let records = |flags| {
         let entry = open(Segment::tcp(flags, 1, 1), NewFlow { has_affinity: true, ..NewFlow::default() }, 0);
         entry.state.records_affinity()

@@ -23,7 +23,7 @@ const INDEPENDENT: u8 = 0x08;
 const AUTHENTICATED: u8 = 0x04;
 const MULTIPOINT: u8 = 0x01;
 
-/// Session states, in the upper two bits of the second byte.
+/// The BFD session state Down. The state is stored in the upper two bits of a control packet's second byte.
 const DOWN: u8 = 1;
 const INIT: u8 = 2;
 const UP: u8 = 3;

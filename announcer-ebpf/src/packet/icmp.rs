@@ -9,7 +9,7 @@ pub const LEN: usize = 8;
 /// Offset of the checksum.
 pub const CHECKSUM: usize = 2;
 
-/// Type and code of an echo request and of its reply, in network byte order.
+/// Returns the type and code of an echo request and of an echo reply, each as one word in network byte order.
 const fn echo(v6: bool) -> (u16, u16) {
     if v6 { (u16::from_ne_bytes([128, 0]), u16::from_ne_bytes([129, 0])) } else { (u16::from_ne_bytes([8, 0]), 0) }
 }

@@ -19,7 +19,7 @@ pub struct Header {
     pub fragment: u8,
 }
 
-/// Not fragmented.
+/// The packet is not fragmented.
 pub const UNFRAGMENTED: u8 = 0;
 /// The first fragment, which has the L4 header.
 pub const FIRST_FRAGMENT: u8 = 1;
@@ -34,12 +34,13 @@ pub const TCP: u8 = 6;
 pub const UDP: u8 = 17;
 /// IP protocol number of ICMPv6.
 pub const ICMPV6: u8 = 58;
-/// IPv4 in IP (RFC 2003).
+/// IP protocol number of encapsulated IPv4 (RFC 2003).
 pub const IPV4_IN_IP: u8 = 4;
-/// IPv6 in IP (RFC 2473).
+/// IP protocol number of encapsulated IPv6 (RFC 2473).
 pub const IPV6_IN_IP: u8 = 41;
 
-/// Maximum length of the IP header, including options or extensions, that is parsed; a multiple of 4.
+/// Maximum IP header length in bytes that the datapath parses, including options or extension headers. It is a multiple
+/// of 4.
 pub const MAX_LEN: u32 = 252;
 
 /// TTL or hop limit of packets that announcer itself sends; the same as Linux's default.

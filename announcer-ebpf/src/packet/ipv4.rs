@@ -18,15 +18,16 @@ pub const TTL: usize = 8;
 /// Offset of the protocol.
 pub const PROTOCOL: usize = 9;
 
-/// The fragment offset in the flags word, in network byte order.
+/// Mask of the Fragment Offset field in the 16-bit word that it shares with the IPv4 flags, in network byte order.
 const FRAGMENT_OFFSET: u16 = 0x1FFF_u16.to_be();
 /// The More Fragments (MF) flag, in network byte order.
 const MORE_FRAGMENTS: u16 = 0x2000_u16.to_be();
 /// The Don't Fragment (DF) flag, in network byte order.
 const DONT_FRAGMENT: u16 = 0x4000_u16.to_be();
-/// Offset of the flags word.
+/// Byte offset of the 16-bit word that holds the IPv4 flags and the Fragment Offset field.
 pub const FLAGS: usize = 6;
-/// The bits of the flags word that are 0 in an unfragmented packet, in network byte order.
+/// Mask of the More Fragments flag and the Fragment Offset field, in network byte order. All of these bits are 0 in an
+/// unfragmented packet.
 pub const FRAGMENT_BITS: u16 = FRAGMENT_OFFSET | MORE_FRAGMENTS;
 
 /// Parses the header. `None` if this is not IPv4 or its lengths are inconsistent.
@@ -127,7 +128,8 @@ pub unsafe fn write(ip: impl Frame, source: u32, destination: u32, (ttl, protoco
     }
 }
 
-/// Swaps the addresses, which does not change the checksum, and sets a fresh TTL.
+/// Turns an IPv4 header into that of a reply: swaps the source and destination addresses, resets the TTL to the
+/// default, and updates the checksum.
 ///
 /// # Safety
 /// The frame slice must be at least [`MIN_LEN`] bytes long.

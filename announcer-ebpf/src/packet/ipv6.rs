@@ -25,7 +25,7 @@ const DESTINATION_OPTIONS: u8 = 60;
 /// Maximum number of extension headers to parse. RFC 8200 4.1 defines six before L4.
 const MAX_EXTENSIONS: u32 = 6;
 
-/// The fragment offset in the fragment header, in network byte order.
+/// Mask of the Fragment Offset field in the IPv6 Fragment header, in network byte order.
 const FRAGMENT_OFFSET: u16 = 0xFFF8_u16.to_be();
 /// The M (more fragments) flag, in network byte order.
 const MORE_FRAGMENTS: u16 = 1_u16.to_be();
@@ -142,7 +142,8 @@ pub unsafe fn write(ip: impl Frame, source: Addr, destination: Addr, protocol: u
     }
 }
 
-/// Swaps the addresses, which does not change any checksum, and sets a fresh hop limit.
+/// Turns an IPv6 header into that of a reply: swaps the source and destination addresses, which does not change any
+/// checksum, and resets the hop limit to the default.
 ///
 /// # Safety
 /// The frame slice must be at least [`LEN`] bytes long.

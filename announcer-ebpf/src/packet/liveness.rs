@@ -13,23 +13,25 @@ use crate::siphash::siphash;
 /// Length of a liveness message in bytes, excluding the Ethernet header.
 pub const LEN: usize = 56;
 
-/// Reports the state of a third node to a datapath whose agent is not running. It has no reply.
+/// The kind of liveness message that reports another node's health to a datapath whose agent is not running. It has no
+/// reply.
 pub const STATE: u8 = 0;
-/// A request that checks whether the datapath is alive.
+/// The kind of liveness message that checks whether the receiver's datapath is alive.
 pub const PROBE: u8 = 1;
 /// The reply to [`PROBE`]. In reply to [`TAKEOVER`], it rejects the takeover: the replying node is still the VIP's
 /// leader, with an equal or higher election term, which the reply carries.
 pub const ALIVE: u8 = 2;
-/// Notifies the former leader of a VIP that the sender is now the leader.
+/// The kind of liveness message that notifies a VIP's former leader that the sender is now the leader.
 pub const TAKEOVER: u8 = 3;
 /// The reply that accepts a [`TAKEOVER`].
 pub const YIELDED: u8 = 4;
 
-/// A flag in [`LivenessMessage::silence`] of a request. In a [`PROBE`], the sender does not consider the receiver
-/// alive. In a [`STATE`], the third node is suspect; without the flag, it is alive.
+/// A flag in [`LivenessMessage::silence`] of a request. In a [`PROBE`], it means that the sender does not consider the
+/// receiver alive. In a [`STATE`], it means that the reported node is suspect instead of alive.
 pub const NOT_UP: u32 = 1;
 
-/// Returns whether a frame with this first byte is a liveness message, not a handover.
+/// Returns whether a node-to-node frame whose payload starts with this byte is a liveness message, as opposed to a
+/// forwarded client packet.
 #[inline(always)]
 #[must_use]
 pub const fn is_liveness_message(first_byte: u8) -> bool {
@@ -42,15 +44,18 @@ pub const fn is_liveness_message(first_byte: u8) -> bool {
 pub struct LivenessMessage {
     /// [`STATE`], [`PROBE`], [`ALIVE`], [`TAKEOVER`] or [`YIELDED`].
     pub kind: u8,
-    /// In a reply, the number of ticks since the last heartbeat of the replying node's agent. In a request,
-    /// flags: [`NOT_UP`].
+    /// In a reply, the time in ticks since the last heartbeat of the replying node's agent. In a request, the field
+    /// instead holds the flag [`NOT_UP`], or 0.
     pub silence: u32,
     /// A unique value chosen by the requester and echoed in the reply.
     pub nonce: u64,
-    /// The VIP of a takeover, or an IP address of the third node in a [`STATE`]. Unspecified in a probe.
+    /// In a takeover request, the VIP that is taken over. In a [`STATE`] message, an IP address of the node whose
+    /// health is reported. Unspecified in a probe.
     pub vip: Addr,
-    /// The election term of the claim to the VIP. In a routed probe, its reply and a routed [`STATE`], this field
-    /// instead holds the IPv4 address of the request's receiver in network byte order. It is 0 if they are not routed.
+    /// In a takeover request or its reply, the election term of the claim to the VIP.
+    ///
+    /// In a probe, its reply or a [`STATE`] message that passes through a router, this field instead holds the IPv4
+    /// address of the request's receiver in network byte order. If such a message is not routed, the field is 0.
     pub term: u64,
 }
 
@@ -67,7 +72,8 @@ impl LivenessMessage {
         self.silence & NOT_UP != 0
     }
 
-    /// Returns whether this is a routed probe, its reply, or a routed [`STATE`].
+    /// Returns whether this is a probe, a probe reply or a [`STATE`] message that is sent through a router, instead of
+    /// directly on the L2 segment.
     #[inline(always)]
     #[must_use]
     pub const fn is_routed(&self) -> bool {

@@ -23,7 +23,8 @@ const OVERRIDE: u32 = u32::from_ne_bytes([0x20, 0, 0, 0]);
 /// Type and length of the Target Link-Layer Address option (type 2, 8 bytes).
 const TARGET_MAC: u16 = u16::from_ne_bytes([2, 1]);
 
-/// Hosts accept only this hop limit, which proves that no router has forwarded the message (RFC 4861 7.1).
+/// The hop limit of all NDP messages. Hosts accept no other value, because 255 proves that no router has forwarded the
+/// message (RFC 4861 7.1).
 const HOP_LIMIT: u8 = 255;
 
 /// The link-local all-nodes multicast address, `ff02::1`.
@@ -36,7 +37,7 @@ pub const ALL_NODES_MAC: Mac = Mac::new([0x33, 0x33, 0, 0, 0, 1]);
 /// limit bounds the checksum loop.
 const MAX_LEN: u32 = 64;
 
-/// A Neighbor Solicitation or advertisement.
+/// A parsed Neighbor Solicitation or Neighbor Advertisement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NdpMessage {
     pub is_solicitation: bool,

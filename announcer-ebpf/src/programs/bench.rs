@@ -20,11 +20,12 @@ use aya_ebpf::{
 
 use super::{backend::half_open, egress, hook::Xdp, ingress, packet_pointer::PacketPointer};
 
-/// Selects how consecutive packets differ. It is constant at load time, so the verifier removes unused branches.
+/// The benchmark's traffic pattern, which determines how consecutive packets differ. It is constant at load time, so
+/// the verifier removes unused branches.
 #[unsafe(no_mangle)]
 static VARY: Global<u32> = Global::new(0);
 
-/// Whether the frame is IPv6. Also a constant at load time.
+/// Non-zero if the benchmark's test frame is IPv6. The value is constant at load time.
 #[unsafe(no_mangle)]
 static IPV6: Global<u32> = Global::new(0);
 

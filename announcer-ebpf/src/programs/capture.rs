@@ -18,9 +18,9 @@ use super::{
 };
 use crate::maps::{CAPTURED, CAPTURES, PACKET_CONTEXT};
 
-/// Outcomes that are not captured: unrelated packets, and packets that XDP defers to tc.
+/// Bit set of the outcomes that are not captured: unrelated packets, and packets that XDP defers to tc.
 const SKIPPED: u64 = 1 << Outcome::NotOurs as u64 | 1 << Outcome::LeftToTc as u64 | 1 << Outcome::ReplyNotOurs as u64;
-/// Outcomes of packets without a flow.
+/// Bit set of the outcomes for which a captured packet has no 5-tuple, such as those of ARP packets.
 const NO_FLOW: u64 = 1 << Outcome::ArpAnswered as u64
     | 1 << Outcome::ArpSuppressed as u64
     | 1 << Outcome::ArpForeignClaim as u64
@@ -74,8 +74,8 @@ pub(super) fn save_frame<H: Hook>(hook: H) -> u32 {
     0
 }
 
-/// Sends the saved frame to the agent, with the slow path's decision. This is a BPF global function; see
-/// [`super::hook`].
+/// Sends the frame that was saved for packet capture to the agent, together with its outcome. This is a BPF global
+/// function; see [`super::hook`].
 #[inline(always)]
 pub(super) fn hand_over<H: Hook>(hook: H, outcome: u32) -> u32 {
     let bit = 1_u64 << (outcome & 63);
@@ -100,7 +100,7 @@ pub(super) fn hand_over<H: Hook>(hook: H, outcome: u32) -> u32 {
     send(hook, tables, packet, outcome)
 }
 
-/// Records the flow and pod of a reply before it is rewritten.
+/// Records a reply's flow and pod for packet capture, before the reply is rewritten.
 #[inline(always)]
 pub(super) fn note_reply(key: &ReplyKey, entry: &FlowEntry) {
     let Some(packet) = CAPTURED.get_ptr_mut(0) else { return };
@@ -152,8 +152,8 @@ impl<H: Hook> EbpfContext for Context<H> {
     }
 }
 
-/// Sends the record to the agent if it matches the filter. If there is no reader or the buffer is full, the kernel
-/// counts it as lost.
+/// Sends a captured packet to the agent if it matches the capture filter. If there is no reader or the buffer is full,
+/// the kernel counts the packet as lost.
 #[inline(always)]
 fn send<H: Hook>(hook: H, tables: *const Tables, packet: *mut CapturedPacket, outcome: u32) -> u32 {
     // SAFETY: both pointers refer to valid map values; `packet` is per CPU and used by one packet at a time.

@@ -90,7 +90,8 @@ pub(super) trait Hook: GlobalFunctions {
     /// Returns whether XDP has already counted this outcome for the packet and passed it on unchanged.
     fn has_counted(self, outcome: u32) -> bool;
 
-    /// Counts the outcome of a packet. Each packet has exactly one.
+    /// Increments the counter for a packet's outcome, unless XDP has already counted it. Each packet is counted exactly
+    /// once.
     #[inline(always)]
     fn count(self, outcome: u32) {
         if !self.has_counted(outcome) {
@@ -98,8 +99,8 @@ pub(super) trait Hook: GlobalFunctions {
         }
     }
 
-    /// Converts an outcome to an XDP or tc action. `restored` is true if the frame arrived with a handover EtherType
-    /// and its original EtherType has been restored.
+    /// Converts an outcome to an XDP or tc action. `restored` is true if another node forwarded the frame with one of
+    /// announcer's own EtherTypes, and the original EtherType has been restored.
     fn into_action(self, outcome: u32, restored: bool) -> i32;
 
     /// Counts the outcome of a packet and returns the program's action.
@@ -153,44 +154,45 @@ macro_rules! global_functions {
 }
 
 global_functions! {
-    /// See [`ingress::classify`].
+    /// Determines whether a frame came from a client or from another node; see [`ingress::classify`].
     fn classify(packet: *mut PacketContext) = ingress::classify as announcer_xdp_classify, announcer_tc_classify;
-    /// See [`new_flow::packet`].
+    /// Delivers a SYN to a local pod on the fast path; see [`new_flow::packet`].
     fn new_flow(frame_len: u32) = new_flow::packet as announcer_xdp_new_flow, announcer_tc_new_flow;
-    /// See [`direct_request::note`].
+    /// Updates the flow table for a packet that a client sends directly to a pod IP or node port; see
+    /// [`direct_request::note`].
     fn note_direct_request() = direct_request::note as announcer_xdp_direct_request, announcer_tc_direct_request;
-    /// See [`ingress::slow_path`].
+    /// Handles a frame that the fast path does not handle; see [`ingress::slow_path`].
     fn slow_path() = ingress::slow_path as announcer_xdp_slow_path, announcer_tc_slow_path;
-    /// See [`ndp::ndp`].
+    /// Handles a Neighbor Discovery message; see [`ndp::ndp`].
     fn ndp() = ndp::ndp as announcer_xdp_ndp, announcer_tc_ndp;
-    /// See [`liveness::answer`].
+    /// Answers a peer's liveness message; see [`liveness::answer`].
     fn answer_probe() = liveness::answer as announcer_xdp_answer_probe, announcer_tc_answer_probe;
-    /// See [`liveness::receive_state`].
+    /// Applies a peer's report of another node's health; see [`liveness::receive_state`].
     fn receive_state() = liveness::receive_state as announcer_xdp_receive_state, announcer_tc_receive_state;
-    /// See [`bfd::answer`].
+    /// Answers a router's BFD control packet; see [`bfd::answer`].
     fn answer_bfd() = bfd::answer as announcer_xdp_answer_bfd, announcer_tc_answer_bfd;
-    /// See [`packet_context::parse`].
+    /// Parses the packet's headers into `packet`; see [`packet_context::parse`].
     fn parse(packet: *mut PacketContext) = packet_context::parse as announcer_xdp_parse, announcer_tc_parse;
-    /// See [`no_service::packet`].
+    /// Handles a packet that matches no Service; see [`no_service::packet`].
     fn no_service(packet: *mut PacketContext, reason: u32) =
         no_service::packet as announcer_xdp_no_service, announcer_tc_no_service;
-    /// See [`fragments::later_fragment`].
+    /// Handles a non-initial IP fragment; see [`fragments::later_fragment`].
     fn later_fragment(packet: *mut PacketContext) =
         fragments::later_fragment as announcer_xdp_later_fragment, announcer_tc_later_fragment;
-    /// See [`flow_miss::packet`].
+    /// Decides what to do with a packet that has no local flow entry; see [`flow_miss::packet`].
     fn flow_miss(packet: *mut PacketContext, service: *const ServiceEntry) =
         flow_miss::packet as announcer_xdp_flow_miss, announcer_tc_flow_miss;
-    /// See [`rewrite::deliver`].
+    /// Delivers the packet to the selected local pod; see [`rewrite::deliver`].
     fn deliver(packet: *const PacketContext) = rewrite::deliver as announcer_xdp_deliver, announcer_tc_deliver;
-    /// See [`forward::packet`].
+    /// Forwards the packet to the selected node; see [`forward::packet`].
     fn forward(packet: *mut PacketContext) = forward::packet as announcer_xdp_forward, announcer_tc_forward;
-    /// See [`reject::packet`].
+    /// Rejects the packet with a TCP reset or an ICMP error; see [`reject::packet`].
     fn reject(packet: *mut PacketContext) = reject::packet as announcer_xdp_reject, announcer_tc_reject;
-    /// See [`capture::save_frame`].
+    /// Saves the start of the frame for packet capture; see [`capture::save_frame`].
     fn save_frame() = capture::save_frame as announcer_xdp_save_frame, announcer_tc_save_frame;
-    /// See [`capture::hand_over`].
+    /// Sends the captured frame and its outcome to the agent; see [`capture::hand_over`].
     fn hand_over(outcome: u32) = capture::hand_over as announcer_xdp_hand_over, announcer_tc_hand_over;
-    /// See [`reject::icmp_error`].
+    /// Rewrites the packet into an ICMP error for its sender; see [`reject::icmp_error`].
     fn icmp_error(packet: *const PacketContext) =
         reject::icmp_error as announcer_xdp_icmp_error, announcer_tc_icmp_error;
 }

@@ -74,13 +74,14 @@ pub(super) fn mac_and_flags(node: *const NodeEntry) -> (Mac, u16) {
     (Mac::from_word(word), (word >> 48) as u16)
 }
 
-/// Returns a node's entry for this interface. `NO_NODE` maps to the last node's entry, so callers must exclude it.
+/// Returns the entry that describes how to reach a node from the interface that this program is attached to. `NO_NODE`
+/// maps to the last node's entry, so callers must exclude it.
 #[inline(always)]
 pub(super) fn node(tables: *const Tables, index: u16) -> *const NodeEntry {
     node_on(tables, link_slot(), index)
 }
 
-/// Returns a node's entry for the interface in slot `link`.
+/// Returns the entry that describes how to reach node `index` from the local interface with index `link`.
 #[inline(always)]
 pub(super) fn node_on(tables: *const Tables, link: u32, index: u16) -> *const NodeEntry {
     // In two steps, as Linux 6.1 loses the bounds of the sum.
@@ -185,7 +186,8 @@ pub(super) fn service_first_bucket(
     same.then_some(service)
 }
 
-/// Finds a VIP and its index. Faster than [`find_vip`] if the VIP is in the first bucket.
+/// Looks up a VIP and returns its index and entry. Faster than [`find_vip`] if the VIP is in the first of its two hash
+/// buckets.
 #[inline(always)]
 pub(super) fn vip_first_bucket(tables: *const Tables, addr_hash: u32, addr: Addr) -> Option<(u32, *const VipEntry)> {
     let index = index_first_bucket(tables, KeyHash::new(addr_hash, 0, 0));
@@ -194,7 +196,7 @@ pub(super) fn vip_first_bucket(tables: *const Tables, addr_hash: u32, addr: Addr
     if index != 0 && unsafe { (*vip).addr } == addr { Some((index, vip)) } else { find_vip(addr) }
 }
 
-/// Finds a Service.
+/// Looks up a Service entry by VIP, port and protocol.
 #[inline(always)]
 pub(super) fn find_service(key: &ServiceKey) -> Option<*const ServiceEntry> {
     match announcer_find_service(key) {
@@ -203,7 +205,7 @@ pub(super) fn find_service(key: &ServiceKey) -> Option<*const ServiceEntry> {
     }
 }
 
-/// Finds a VIP and its index.
+/// Looks up a VIP by its address, and returns its index and entry.
 #[inline(always)]
 pub(super) fn find_vip(addr: Addr) -> Option<(u32, *const VipEntry)> {
     let tables = tables()?;
@@ -265,8 +267,8 @@ fn find_index(tables: *const Tables, key_hash: KeyHash, is_of_key: impl Fn(u32) 
 
 /// Looks up the node, pod or router that an IP address belongs to.
 ///
-/// The result is a reference, because LLVM may compute with the uninitialized payload of `None`, which the verifier
-/// rejects.
+/// The result is a reference instead of a value, because LLVM may emit instructions that use the uninitialized payload
+/// of `None`, which the verifier rejects.
 #[inline(always)]
 pub(super) fn find_source(addr: Addr) -> Option<&'static SourceEntry> {
     SOURCES.get(Key::new(128, addr))

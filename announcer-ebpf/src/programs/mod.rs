@@ -46,7 +46,7 @@ use hook::{GlobalFunctions, Hook, Tc, Xdp};
 
 pub(crate) use self::packet_context::PacketContext;
 
-/// XDP on an uplink.
+/// Entry point of the XDP program for the node's uplink interfaces.
 #[xdp]
 fn announcer_xdp(ctx: XdpContext) -> u32 {
     let action = ingress::frame(Xdp(ctx.ctx));
@@ -70,7 +70,7 @@ fn announcer_slow_path(ctx: XdpContext) -> u32 {
     hook.finish(capture::observed(hook, GlobalFunctions::slow_path)) as u32
 }
 
-/// tc ingress on an uplink, instead of or in addition to XDP.
+/// Entry point of the tc ingress program for the node's uplink interfaces. It runs instead of, or in addition to, XDP.
 #[classifier]
 fn announcer_ingress(ctx: TcContext) -> i32 {
     const VLAN_ID: u32 = 0xFFF;
@@ -86,19 +86,21 @@ fn announcer_ingress(ctx: TcContext) -> i32 {
     if action == TC_ACT_UNSPEC && ingress::concerns_only_nodes(hook) { TC_ACT_OK } else { action }
 }
 
-/// tc egress on an interface that carries replies.
+/// Entry point of the tc egress program, which restores the VIP as the source address of replies.
 #[classifier]
 fn announcer_egress(ctx: TcContext) -> i32 {
     egress::reply(&ctx)
 }
 
-/// The second half of the egress fast path. Reached by a tail call, and never attached.
+/// Entry point of the tc program that rewrites a reply on the egress fast path. It is reached by a tail call, and is
+/// never attached to an interface.
 #[classifier]
 fn announcer_known_reply(ctx: TcContext) -> i32 {
     egress::known_reply::rewrite(ctx.skb.skb)
 }
 
-/// tc ingress on the host side of a pod interface.
+/// Entry point of the tc ingress program for the host side of pod interfaces, which sets the packet mark on
+/// load-balanced replies.
 #[classifier]
 fn announcer_pod_ingress(ctx: TcContext) -> i32 {
     egress::pod_ingress::reply(ctx.skb.skb)

@@ -17,19 +17,20 @@ use super::{
     packet_pointer::PacketPointer,
 };
 
-/// A packet on the slow path. For an ICMP error, `flow` is the flow of the packet that the error quotes. The context is
-/// in a map, as the stack of a BPF program is too small.
+/// The state of the packet that the slow path is processing. It is stored in a map, because the BPF stack is too small.
+///
+/// For an ICMP error, `flow` is the flow of the packet that the error quotes.
 #[derive(Clone, Copy)]
 #[repr(C)]
 pub(crate) struct PacketContext {
     pub(super) flow: FlowKey,
     /// Length of the frame without padding.
     pub(super) frame_len: u32,
-    /// The time in ticks; set by the backend node.
+    /// The current time in ticks. It is set only when the flow is looked up on the backend node.
     pub(super) now: u32,
     /// The flow hash for Maglev lookups. Computed on demand by [`row_hash`].
     pub(super) hash: u32,
-    /// Identification of a fragmented packet.
+    /// The IP Identification field, if the packet is a fragment.
     pub(super) fragment_id: u32,
     /// Offset of the L4 header from the start of the IP header.
     pub(super) l4_offset: u16,
@@ -41,11 +42,12 @@ pub(crate) struct PacketContext {
     pub(super) vip_index: u16,
     /// The node that forwarded the packet after a flow miss, or `NO_NODE`.
     pub(super) sender: u16,
-    /// The leader whose tunnel the packet came through, or `NO_NODE`.
+    /// Index of the leader node that tunnelled the packet to this node, or `NO_NODE`.
     pub(super) leader: u16,
-    /// The search state that the packet arrived with; see [`Route::state`].
+    /// The state of the search for the flow's node, as received with a forwarded packet; see [`Route::state`].
     pub(super) search: u8,
-    /// [`FROM_CLIENT`], [`FROM_PEER`], [`HANDED_OVER`], [`HANDED_OVER_NEW`] or [`FROM_TUNNEL`].
+    /// Where the packet came from: [`FROM_CLIENT`], [`FROM_PEER`], [`HANDED_OVER`], [`HANDED_OVER_NEW`] or
+    /// [`FROM_TUNNEL`].
     pub(super) origin: u8,
     /// TCP flags; 0 for UDP and for ICMP errors.
     pub(super) tcp_flags: u8,
@@ -55,18 +57,21 @@ pub(crate) struct PacketContext {
     pub(super) v6: u8,
     /// Non-zero if `FLOWS` has a possibly stale entry for this flow.
     pub(super) stale: u8,
-    /// Direction of the key that found the flow; see [`announcer_ebpf::abi::FlowTableKey`].
+    /// The packet direction of the flow table key under which the flow was found; see
+    /// [`announcer_ebpf::abi::FlowTableKey`].
     pub(super) direction: u8,
     /// Non-zero if any flow entry exists for the client's address and port.
     pub(super) port_in_use: u8,
     /// Non-zero if another node's entry for this flow would override the local one, so other nodes are searched first.
     pub(super) tentative: u8,
-    /// Non-zero if the packet is accepted provisionally; see [`announcer_ebpf::steering::MissAction::Accept`].
+    /// Non-zero if the packet is accepted although an unresponsive node may already have its flow; see
+    /// [`announcer_ebpf::steering::MissAction::Accept`].
     pub(super) provisional: u8,
     /// The selected endpoint's index, and the client port that the pod will see.
     pub(super) endpoint: u16,
     pub(super) client_port: u16,
-    /// The node to forward to. `route` is the [`PacketRoute`], and `to_search` the search state to send.
+    /// Index of the node to forward the packet to. `route` holds the [`PacketRoute`], and `to_search` holds the search
+    /// state to encode in the forwarded packet.
     pub(super) to_node: u16,
     pub(super) to_search: u8,
     pub(super) route: u8,
@@ -84,42 +89,44 @@ pub(crate) struct PacketContext {
     /// If the client is reusing the source port of a recent connection to the VIP, this is the client port that the pod
     /// (`endpoint`) saw for that connection. Otherwise, it is 0.
     pub(super) reopened_port: u16,
-    /// Working memory for steering, which has no room on the stack.
+    /// Scratch space for selecting the node that gets the packet. It is stored here because it does not fit on the BPF
+    /// stack.
     pub(super) owners: OwnerSummary,
 }
 
 /// Return codes that select the next processing step for a packet. Each slow path function returns its successor to
 /// [`super::ingress::slow_path`] instead of calling it, which keeps the stack shallow.
 pub(super) mod next {
-    /// Parse the packet's flow.
+    /// Slow path step: parse the packet's headers.
     pub(in crate::programs) const PARSE: u32 = 64;
-    /// Answer a peer's liveness message.
+    /// Slow path step: answer a peer's liveness message.
     pub(in crate::programs) const LIVENESS: u32 = 74;
-    /// Apply the state of a third node that a peer has sent.
+    /// Slow path step: apply a peer's report of another node's health.
     pub(in crate::programs) const NODE_STATE: u32 = 78;
-    /// Answer a router's BFD control packet.
+    /// Slow path step: answer a router's BFD control packet.
     pub(in crate::programs) const BFD: u32 = 77;
-    /// Answer a neighbour solicitation.
+    /// Slow path step: answer a Neighbor Solicitation.
     pub(in crate::programs) const NDP: u32 = 75;
-    /// Leader: select the backend node.
+    /// Slow path step on the leader: select the backend node.
     pub(in crate::programs) const SELECT_NODE: u32 = 65;
-    /// Backend node: find the flow in the flow table.
+    /// Slow path step on the backend node: look up the flow in the flow table.
     pub(in crate::programs) const FIND_FLOW: u32 = 66;
-    /// Backend node: decide what to do with an unknown flow.
+    /// Slow path step on the backend node: decide what to do with a packet that has no flow entry.
     pub(in crate::programs) const FLOW_MISS: u32 = 67;
-    /// Backend node: select a pod for a new flow.
+    /// Slow path step on the backend node: select a pod for a new flow.
     pub(in crate::programs) const SELECT_ENDPOINT: u32 = 68;
-    /// Backend node: find a client port that is free at the selected pod.
+    /// Slow path step on the backend node: find a client port that the selected pod does not already use with this
+    /// client.
     pub(in crate::programs) const FIND_PORT: u32 = 69;
-    /// Backend node: store the flow.
+    /// Slow path step on the backend node: create the flow entry.
     pub(in crate::programs) const STORE_FLOW: u32 = 76;
-    /// Deliver the packet to the pod.
+    /// Slow path step: deliver the packet to the selected pod.
     pub(in crate::programs) const DELIVER: u32 = 70;
-    /// Send the packet to another node.
+    /// Slow path step: forward the packet to another node.
     pub(in crate::programs) const FORWARD: u32 = 71;
-    /// Reject the packet with a TCP reset or an ICMP error, or drop it silently.
+    /// Slow path step: reject the packet with a TCP reset or an ICMP error, or drop it silently.
     pub(in crate::programs) const REJECT: u32 = 72;
-    /// Answer with an ICMP error.
+    /// Slow path step: reply with an ICMP error.
     pub(in crate::programs) const ICMP_ERROR: u32 = 73;
 }
 
@@ -165,7 +172,7 @@ impl PacketContext {
         }
     }
 
-    /// Returns the packet's properties that node selection and handover depend on. The `hash` field must already be
+    /// Returns the properties of the packet that determine which node it is sent to. The `hash` field must already be
     /// set.
     #[inline(always)]
     pub(crate) const fn steered(&self) -> Packet {
@@ -178,7 +185,7 @@ impl PacketContext {
         Packet { kind, hash: self.hash, route: self.arrival_route(), sender: self.sender }
     }
 
-    /// Returns the route on which the packet arrived.
+    /// Returns how the packet reached this node: directly, or forwarded by another node after a flow miss.
     #[inline(always)]
     const fn arrival_route(&self) -> Route {
         let kind = match self.origin {
@@ -228,7 +235,7 @@ impl PacketContext {
         self.flow.protocol == ip::TCP && transport::is_new_connection(self.tcp_flags)
     }
 
-    /// Returns the packet as an input of the flow state machine.
+    /// Returns the packet's fields that the connection tracking state machine reads.
     #[inline(always)]
     pub(super) const fn segment(&self) -> Segment {
         let is_tcp = self.flow.protocol == ip::TCP;
@@ -270,7 +277,8 @@ pub(super) const FROM_CLIENT: u8 = 0;
 pub(super) const FROM_PEER: u8 = 1;
 /// The packet was forwarded by a node that has no flow entry for it.
 pub(super) const HANDED_OVER: u8 = 2;
-/// The packet was forwarded by another backend node at the end of a search, and this node must accept it.
+/// No node has an entry for the packet's flow, so another backend node forwarded it to this node, which must accept it
+/// as a new flow.
 pub(super) const HANDED_OVER_NEW: u8 = 3;
 /// The packet was tunnelled by the leader, which has selected this node as the backend node.
 pub(super) const FROM_TUNNEL: u8 = 4;

@@ -51,6 +51,8 @@ impl Frame for PacketPointer {
         Self { data: self.data.wrapping_add(offset), end: self.end }
     }
 
+    /// Returns the part of the packet that starts at a variable offset.
+    ///
     /// The verifier remembers a length check only for the register that was checked, so the pointer must be computed
     /// only once. Inline assembly keeps the compiler from recomputing it for each access, and masking the offset gives
     /// the verifier an upper bound.

@@ -28,7 +28,7 @@ use super::{
     packet_pointer::PacketPointer,
 };
 
-/// tc ingress, attached with tcx or clsact.
+/// The tc ingress hook, attached with tcx or clsact.
 #[derive(Clone, Copy)]
 pub(super) struct Tc(pub(super) *mut __sk_buff);
 

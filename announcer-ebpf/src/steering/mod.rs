@@ -26,17 +26,19 @@ use crate::abi::{
 pub trait Maps {
     fn runtime(&self) -> &Runtime;
 
-    /// Returns [`crate::abi::TablesHeader::not_up_at`].
+    /// Returns the last time that a peer reported that it does not consider this node healthy; see
+    /// [`crate::abi::TablesHeader::not_up_at`].
     fn not_up_at(&self) -> Ticks;
 
-    /// Returns the slot at `index` of the Maglev tables' arena, or [`NO_NODE`] if there is no such slot.
+    /// Returns the slot at `index` in the storage that all Maglev tables share, or [`NO_NODE`] if there is no such
+    /// slot.
     fn slot(&self, index: u32) -> u16;
 
     /// Returns a node's entry. The result for [`NO_NODE`] is ignored.
     fn node(&self, index: u16) -> NodeEntry;
 
-    /// Adds all owners of a flow to `summary`. The datapath overrides this method to make the same calls through BPF
-    /// global functions, which the verifier checks only once.
+    /// Adds every node that may have a flow (its owners) to `summary`. The datapath overrides this method to make the
+    /// same calls through BPF global functions, which the verifier checks only once.
     #[inline(always)]
     fn summarize(&self, service: &ServiceEntry, hash: u32, mut summary: OwnerSummary) -> OwnerSummary {
         for_each_owner(service, hash, |index| self.slot(index), |node, role| summary.add(node, &self.node(node), role));
@@ -44,12 +46,12 @@ pub trait Maps {
     }
 }
 
-/// The kinds of packets that are steered differently.
+/// The kinds of packets that are distinguished when selecting the node that gets a packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PacketKind {
     /// A TCP segment that opens a connection.
     Syn,
-    /// Any other TCP segment.
+    /// A TCP segment other than the SYN that opens a connection.
     Segment,
     /// A UDP datagram.
     Datagram,
@@ -57,39 +59,47 @@ pub enum PacketKind {
     IcmpError,
 }
 
-/// How a packet travels from one node to another. The receiver gets it as [`Packet::route`].
+/// The forwarding metadata that a packet carries from one node to another: why it was forwarded, and how far the search
+/// for its flow has progressed. The receiver gets it as [`Packet::route`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Route {
     pub kind: PacketRoute,
-    /// The progress of the search for a flow across nodes: three bits that a handover carries in the IP version field.
+    /// The progress of the search for a flow across nodes. These three bits are carried in the IP version field of a
+    /// forwarded packet.
     pub state: u8,
 }
 
 impl Route {
-    /// The route of a packet that has not been handed over. It comes unmodified from the client, or from the node that
-    /// first received it.
+    /// The route of a packet that has not been forwarded after a flow miss. Such a packet comes directly from the
+    /// client, or from the node that first received it.
     pub const DIRECT: Self = Self { kind: PacketRoute::Forwarded, state: 0 };
-    /// The search has ended, and the receiver must deliver the packet to a pod. It is never forwarded again.
+    /// The route of a packet whose flow was not found on any node. The receiver must deliver the packet to a local pod,
+    /// and never forwards it again.
     pub const ACCEPT: Self = Self { kind: PacketRoute::HandedOverNew, state: 0 };
-    /// The receiver is suspected. It delivers the packet if it has the flow, and drops it otherwise.
+    /// The route of a packet that is sent to a node that is suspected to have failed. The receiver delivers the packet
+    /// if it has the flow, and drops it otherwise.
     pub const LAST_RESORT: Self = Self::search(4);
 
-    /// State bit: the search visits all owners. Without this bit, it visits the primaries.
+    /// Search state bit: the search for the flow is in its second pass, which also visits fallback nodes. The first
+    /// pass visits only the nodes that the Maglev tables select (the primaries).
     pub const SECOND_SWEEP: u8 = 1;
-    /// State bit: the flow may be on a node that the search does not visit.
+    /// Search state bit: the flow may be on a node that the search does not visit.
     pub const INCOMPLETE: u8 = 2;
-    /// State bits: the sender does not know the Service, so the receiver continues the search in its place. A returned
-    /// packet is always incomplete, which distinguishes it from [`Self::LAST_RESORT`].
+    /// Search state bits of a packet that a node has sent back because it does not know the Service. The receiver
+    /// continues the search on that node's behalf.
+    ///
+    /// These bits include the "incomplete" bit, which distinguishes them from [`Self::LAST_RESORT`].
     pub const RETURNED: u8 = 4 | Self::INCOMPLETE;
 
-    /// Returns the route of a packet in a search with these state bits.
+    /// Returns the route of a packet that is forwarded in search of the node that has its flow. `state` holds the
+    /// search state bits.
     #[inline(always)]
     #[must_use]
     pub const fn search(state: u8) -> Self {
         Self { kind: PacketRoute::HandedOver, state }
     }
 
-    /// Returns a number that is different for each route, and never 0.
+    /// Returns a non-zero number that uniquely identifies this route's kind and search state.
     #[inline(always)]
     #[must_use]
     pub const fn id(self) -> u8 {
@@ -107,14 +117,14 @@ impl Route {
     }
 }
 
-/// The properties of a packet that node selection and handover depend on.
+/// The properties of a packet that determine which node it is sent to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Packet {
     pub kind: PacketKind,
-    /// The result of [`crate::hash::hash_flow`].
+    /// The hash of the packet's flow, from [`crate::hash::hash_flow`].
     pub hash: u32,
     pub route: Route,
-    /// Index of the node that handed the packet over, or [`NO_NODE`] for [`Route::DIRECT`].
+    /// Index of the node that forwarded the packet after a flow miss, or [`NO_NODE`] for [`Route::DIRECT`].
     pub sender: u16,
 }
 
@@ -132,11 +142,11 @@ pub enum Selection {
     Drop(Outcome),
 }
 
-/// Selects the node for a packet from a client. The first of these that exists is selected:
+/// Selects the backend node for a packet from a client. The order of preference is:
 ///
-/// 1. the acceptor;
-/// 2. an Up or Stale owner of an earlier table, unless the packet is a SYN;
-/// 3. a Suspect or Down owner, so that a wrong suspicion is no worse than a static route.
+/// 1. the first Up node, or else the first Stale node, among the flow's nodes in the newest Maglev table;
+/// 2. an Up or Stale node among the flow's nodes in an earlier table, unless the packet is a SYN;
+/// 3. a Suspect or Down node of the flow, so that a wrongly suspected node still receives its traffic.
 #[inline(always)]
 pub fn select_node(maps: &impl Maps, service: &ServiceEntry, packet: &Packet) -> Selection {
     let mut node = service.newest.primary(packet.hash, |index| maps.slot(index));

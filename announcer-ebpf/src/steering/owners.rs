@@ -1,19 +1,25 @@
-//! The owners of a flow. They are never collected in a list, which BPF has no room for: each decision needs only a few
-//! minima, and [`OwnerSummary`] computes them in one pass over the tables.
+//! The owners of a flow: the nodes that the Service's Maglev tables list for it, as primary or as fallback.
+//!
+//! A BPF program has no room for a list of all owners. Each decision needs only a few of them, which [`OwnerSummary`]
+//! finds in one pass over the tables.
 
 use crate::abi::{MAX_EARLIER_TABLES, NO_NODE, NODE_DOWN, NODE_SELF, NodeEntry, Reachability, ServiceEntry, TableRef};
 
-/// Why a node is an owner of a flow.
+/// How a node is listed for a flow: in the newest Maglev table or an earlier one, and as the primary node or a
+/// fallback.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Role {
-    /// Whether the table is the Service's newest.
+    /// Whether the node is listed in the Service's newest Maglev table, as opposed to an earlier one.
     pub is_newest: bool,
     /// Whether the node is the table's primary for the flow, and not one of its fallbacks.
     pub is_primary: bool,
 }
 
-/// Calls `visit` for the primary and then the fallbacks of each table, newest table first. A node is visited once for
-/// each of its roles. `slot` reads a slot of the arena.
+/// Calls `visit` for each node that may have a flow: the primary and then the fallbacks of each Maglev table, newest
+/// table first.
+///
+/// A node that is listed several times is visited each time. `slot` reads a slot from the storage that all Maglev
+/// tables share.
 #[inline(always)]
 pub fn for_each_owner(service: &ServiceEntry, hash: u32, slot: impl Fn(u32) -> u16, mut visit: impl FnMut(u16, Role)) {
     visit_table(service.newest, true, hash, &slot, &mut visit);
@@ -40,11 +46,11 @@ fn visit_table(
     table.for_each_fallback(hash, slot, |node| visit(node, Role { is_newest, is_primary: false }));
 }
 
-/// The healthiest node seen so far. Among nodes in the same state, the first one wins.
+/// Tracks the healthiest of the nodes that have been added. Among nodes in the same state, the first one added is kept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(C)]
 pub(super) struct Best {
-    /// [`NO_NODE`] if there is no path to any of the nodes.
+    /// Index of the healthiest node, or [`NO_NODE`] if there is no path to any of the nodes.
     pub(super) node: u16,
     pub(super) state: Reachability,
 }
@@ -60,12 +66,12 @@ impl Best {
     }
 }
 
-/// The node with the lowest rank.
+/// Tracks which of the nodes that have been added comes first in the search order, that is, has the lowest rank.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(C)]
 pub(super) struct Lowest {
     rank: u64,
-    /// [`NO_NODE`] if there is none.
+    /// Index of the lowest-ranked node, or [`NO_NODE`] if no node has been added.
     pub(super) node: u16,
 }
 
@@ -80,29 +86,35 @@ impl Lowest {
     }
 }
 
-/// The facts about a flow's owners that steering needs. *Other* owners exclude this node and the packet's sender, which
-/// have both had a flow miss.
+/// A summary of the nodes that may have a flow (its owners), with the facts that are needed to choose a packet's next
+/// hop.
+///
+/// The search candidates exclude this node and the packet's sender, because neither has an entry for the flow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(C)]
 pub struct OwnerSummary {
     /// The node rank that the current pass of the flow search has reached, or 0 at the start of a pass.
     position: u64,
     sender: u16,
-    /// Whether this node has an endpoint for new flows. If not, it is left out of `newest`.
+    /// Whether this node has a local endpoint that can accept new flows. If not, this node is not considered for the
+    /// field `newest`.
     can_accept: bool,
 
     /// The healthiest of the flow's nodes in the newest Maglev table. If that node responds, it accepts new flows.
     pub(super) newest: Best,
     /// The healthiest of the flow's nodes in the earlier Maglev tables.
     pub(super) earlier: Best,
-    /// The first other owner that answers.
+    /// The first responsive node that the Maglev tables list for the flow, other than this node and the packet's
+    /// sender.
     pub(super) first_listed: u16,
-    /// The first other owner that is Suspect and has a path.
+    /// The first of the flow's nodes that is Suspect but still has a known path, other than this node and the packet's
+    /// sender.
     pub(super) suspect: u16,
-    /// Whether another owner is Suspect, with or without a path.
+    /// Whether any of the flow's nodes, other than this node and the packet's sender, is Suspect. Nodes without a known
+    /// path also count.
     pub(super) has_suspect: bool,
     pub(super) has_suspect_primary: bool,
-    /// Whether this node is the primary in the newest table.
+    /// Whether the newest Maglev table selects this node as the flow's primary node.
     pub(super) is_newest_primary: bool,
     /// The next primary node to search: the lowest-ranked responsive one above `position`.
     pub(super) next_primary: Lowest,
@@ -140,7 +152,8 @@ impl OwnerSummary {
         }
     }
 
-    /// Adds an owner. [`NO_NODE`] stands for a node that has no index, and counts as Suspect.
+    /// Adds one of the flow's primary or fallback nodes to the summary. [`NO_NODE`] stands for a node that has no
+    /// index, and counts as Suspect.
     #[inline(always)]
     pub fn add(&mut self, node: u16, entry: &NodeEntry, role: Role) {
         let flags = if node == NO_NODE { 0 } else { entry.flags };

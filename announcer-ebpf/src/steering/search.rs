@@ -32,17 +32,19 @@ use crate::abi::{
 use crate::conntrack::{self, Segment, Table};
 use crate::liveness::agent_silence;
 
-/// Maximum age of the agent's timestamp at which the tables count as current.
+/// Maximum time since the agent's last heartbeat for which the datapath considers its Maglev tables up to date.
 const MAX_AGENT_SILENCE: Ticks = ticks_of_ms(3_000);
-/// Time for a node that has lost contact with its peers to catch up with their Maglev tables.
+/// How long a node considers its Maglev tables possibly outdated after it has lost contact with its peers.
 const CATCH_UP_TIME: Ticks = ticks_of_ms(8_000);
-/// Time for fallback nodes to count and publish the flows that they accepted while this node was unreachable.
+/// Time that other nodes need to count and report the flows that they accepted in this node's place while it was
+/// unreachable.
 const DISPLACED_REPORT_TIME: Ticks = ticks_of_ms(20_000);
 
-/// The state that a node has for a packet despite a flow miss.
+/// The local state that may tie a packet's client to a pod on this node, although the packet counts as a flow miss: an
+/// unconfirmed flow entry, or session affinity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Bindings {
-    /// The node has an entry for the flow, but another owner's entry takes precedence; see [`is_tentative`].
+    /// Whether this node has an entry for the flow that another node's entry would override; see [`is_tentative`].
     pub is_tentative: bool,
     pub affinity: Affinity,
 }
@@ -52,13 +54,15 @@ pub struct Bindings {
 pub enum Affinity {
     #[default]
     None,
-    /// The affinity was recorded while another node might have had one, which takes precedence.
+    /// The affinity was recorded while another node might already have had one for this client. That node's affinity
+    /// takes precedence.
     Provisional,
     Firm,
 }
 
 impl Affinity {
-    /// Returns the kind of the client's valid affinity entry, if it has one.
+    /// Classifies a client's session affinity entry as provisional or firm. Returns the `None` variant if there is no
+    /// valid entry.
     #[inline(always)]
     #[must_use]
     pub const fn of(entry: Option<AffinityEntry>) -> Self {
@@ -75,8 +79,8 @@ impl Affinity {
 pub enum MissAction {
     /// Deliver the packet to a local pod, selected by the unconfirmed flow entry, session affinity or the flow hash.
     Accept {
-        /// A Suspect owner may have the flow or the client's affinity. The entry of a UDP flow and a new affinity are
-        /// provisional until a packet is accepted without this flag.
+        /// Whether a Suspect node may already have the flow or the client's session affinity. If so, a new UDP flow
+        /// entry or affinity entry is provisional until a packet is accepted without this flag.
         is_provisional: bool,
     },
     Forward {
@@ -88,11 +92,13 @@ pub enum MissAction {
     Drop(Outcome),
 }
 
-/// Returns whether a request counts as a flow miss although this node has `entry` for its flow. This applies to:
+/// Returns whether other nodes must be searched for a packet's flow, although this node has `entry` for it. This
+/// applies to:
 ///
-/// - a provisional UDP flow;
-/// - a half-open connection whose reply the segment does not acknowledge, if another owner may have the real one. The
-///   SYN may have been spoofed, or retransmitted to two owners. During an upgrade, the reply may just not be recorded.
+/// - a UDP flow that was accepted while an unresponsive node might have had it;
+/// - a half-open connection whose reply the segment does not acknowledge, if another node may have the real connection.
+///   The SYN may have been spoofed, or retransmitted to two nodes. This does not apply during an upgrade, when the
+///   reply may simply not have been recorded.
 #[inline(always)]
 #[must_use]
 pub fn is_tentative(
@@ -109,7 +115,8 @@ pub fn is_tentative(
             && runtime.policy & POLICY_COPYING == 0)
 }
 
-/// Decides what to do with a packet whose flow is not in this node's flow table, or has only a tentative entry.
+/// Decides what to do with a packet whose flow is not in this node's flow table, or whose local entry may be overridden
+/// by another node's entry.
 #[inline(always)]
 pub fn on_flow_miss(
     maps: &impl Maps,
@@ -196,8 +203,10 @@ pub fn on_flow_miss(
     }
 }
 
-/// Returns the route on which a handover for an unknown Service goes back to its sender, or `None` to drop it. A node
-/// whose agent is absent does not learn of new Services, and must not end their searches.
+/// Returns the route on which to send a forwarded packet back to its sender if this node does not know the Service, or
+/// `None` to drop the packet.
+///
+/// A node whose agent is not running does not learn of new Services, but must not cut short the search for their flows.
 #[inline(always)]
 #[must_use]
 pub fn on_unknown_service(route: Route) -> Option<Route> {
@@ -232,7 +241,8 @@ fn last_resort(owners: &OwnerSummary) -> MissAction {
     }
 }
 
-/// Returns whether this node's flow miss, or its list of owners, may be wrong.
+/// Returns whether this node's flow table, Maglev tables or node states may be outdated, so that it cannot conclude
+/// that no node has the flow.
 #[inline(always)]
 fn is_unsettled(maps: &impl Maps, service: &ServiceEntry, kind: PacketKind, now: Ticks) -> bool {
     agent_silence(maps.runtime(), now) > MAX_AGENT_SILENCE

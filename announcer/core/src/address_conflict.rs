@@ -24,12 +24,12 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
 const CONFLICT_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval between a conflicting host's reply and the next probe.
 const REPROBE_INTERVAL: Duration = Duration::from_secs(5);
-/// Minimum average interval between probes (50 per second). With many conflicts, for example behind a proxy ARP router,
-/// this rate limit lengthens the probe interval of each host.
+/// Minimum average interval between conflict probes, which limits them to 50 per second. With many conflicts, for
+/// example behind a proxy ARP router, each host is therefore probed less often.
 const MIN_PROBE_SPACING: Duration = Duration::from_millis(20);
 /// Delay after a probe's timeout before checking whether the probe has completed.
 const PROBE_END_DELAY: Duration = Duration::from_millis(10);
-/// Polling interval for a probe that has not completed on time.
+/// Interval at which to check a conflict probe that is still running after its expected end.
 const LATE_PROBE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A VIP that needs conflict detection and that this node announces or is about to announce.
@@ -45,7 +45,7 @@ pub struct Candidate {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AddressQuery {
     pub vip: IpAddr,
-    /// The target of a unicast probe. `None` probes all hosts on the LAN.
+    /// The host to probe by unicast. If `None`, the probe is sent to all hosts on the LAN.
     pub host: Option<ConflictingHost>,
     /// How long to wait for a reply.
     pub timeout: Duration,

@@ -31,7 +31,7 @@ pub struct DhcpLeaseRequest {
     pub interface: Option<String>,
     /// The address to request. If `None`, any offered address is accepted.
     pub address: Option<Ipv4Addr>,
-    /// The DHCP lease that the previous allocator agent obtained.
+    /// The address and DHCP lease that the agent that previously allocated IPs obtained, if any.
     pub held: Option<(Ipv4Addr, DhcpLease)>,
     /// An address to decline because another host uses it.
     pub declined: Option<Ipv4Addr>,
@@ -45,7 +45,7 @@ pub enum MessageKind {
     Release,
 }
 
-/// A client message. The server replies by broadcast.
+/// A DHCP message that the client sends. The server replies by broadcast.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DhcpMessage {
     pub kind: MessageKind,
@@ -64,7 +64,7 @@ pub enum ReplyKind {
     Nak,
 }
 
-/// A message from a server.
+/// A reply from a DHCP server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DhcpReply {
     pub kind: ReplyKind,
@@ -394,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn address_is_kept_until_expiry_when_server_is_down() {
+    fn dhcp_address_is_kept_until_lease_expires_when_server_is_down() {
         let mut clients = bound();
         let mut now = at(50);
         while now < at(100) {
@@ -408,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn address_is_kept_until_expiry_after_failed_renewal() {
+    fn dhcp_address_is_kept_until_lease_expires_after_failed_renewal() {
         for (kind, address) in [(ReplyKind::Nak, Ipv4Addr::UNSPECIFIED), (ReplyKind::Ack, SECOND)] {
             let mut clients = bound();
             let renewal = due(&mut clients, at(50));

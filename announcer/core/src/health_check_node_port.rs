@@ -12,8 +12,10 @@ use crate::state::{ClusterState, Endpoint, ObjectName, TrafficPolicy};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HealthCheck {
     pub service: ObjectName,
-    /// Number of pods with a ready endpoint on this node. A Service that is backed by Cilium's proxy reports 1, unless
-    /// its Gateway has ready pod endpoints (TCPRoutes, UDPRoutes) on some node.
+    /// Number of pods with a ready endpoint on this node.
+    ///
+    /// The Service of a Cilium Gateway or Ingress reports 1, because Cilium's proxy runs on every node. The exception
+    /// is a Gateway that has ready pod endpoints (TCPRoutes, UDPRoutes), which are counted as usual.
     pub local_endpoints: usize,
 }
 

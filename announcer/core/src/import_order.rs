@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, fs, path::Path};
 
-/// The top-level modules. Each may import only those that come after it.
+/// The crate's top-level modules, in dependency order. A module may import only modules that are listed after it.
 const ORDER: [&str; 15] = [
     "controller",
     "explain",
@@ -42,8 +42,8 @@ fn imports<'c>(code: &'c str, root: &str) -> BTreeSet<&'c str> {
     found
 }
 
-/// Checks the file or directory at `path`, which belongs to a module that must not import `forbidden`. `root` is the
-/// relative path from there to the crate root, such as `super::super::`.
+/// Asserts that the source file or directory at `path` imports none of the `forbidden` modules. `root` is the relative
+/// module path from there to the crate root, such as `super::super::`.
 fn check(path: &Path, root: &str, forbidden: &[&str]) {
     let name = path.file_stem().unwrap().to_str().unwrap();
     if name.ends_with("tests") || ["fixtures", "properties"].contains(&name) {

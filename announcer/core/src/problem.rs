@@ -1,4 +1,4 @@
-//! Typed problems, as listed in node reports and by `announcer status`.
+//! The types for problems that agents report in their heartbeats and that `announcer status` displays.
 //!
 //! Code and tests branch on [`Problem::kind`] and [`Problem::object`]. The message is only for display.
 
@@ -109,7 +109,7 @@ pub enum ProblemKind {
     PoolExhausted,
     /// A hypervisor firewall was detected. This is advisory: a node cannot check the hypervisor's conntrack settings.
     HypervisorFirewall,
-    /// A kind that this version does not know, reported by an agent of another version.
+    /// A kind that this version of announcer does not recognize, reported by an agent of another version.
     #[serde(other)]
     Unknown,
 }
@@ -141,8 +141,8 @@ impl ProblemKind {
         }
     }
 
-    /// Whether the problem stays listed even after the operator has followed its advice. Such problems never fail
-    /// `status --check`, and are not counted in the metrics.
+    /// Whether the problem is only advice, which stays listed even after the operator has followed it. Such problems
+    /// never fail `status --check`, and are not counted in the metrics.
     #[must_use]
     pub fn is_advisory(self) -> bool {
         self == Self::HypervisorFirewall
@@ -160,13 +160,13 @@ pub enum ObjectKind {
     Service,
     Pool,
     Vip,
-    /// A kind that this version does not know, reported by an agent of another version.
+    /// A kind that this version of announcer does not recognize, reported by an agent of another version.
     #[serde(other)]
     Unknown,
 }
 
 impl ObjectKind {
-    /// The object of this kind with the given name.
+    /// Returns a reference to the object of this kind with the given name.
     #[must_use]
     pub fn named(self, name: impl fmt::Display) -> Object {
         Object { kind: self, name: name.to_string() }
@@ -177,7 +177,7 @@ impl ObjectKind {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Object {
     pub kind: ObjectKind,
-    /// `namespace/name` for a Service. Empty for the API server and the cluster.
+    /// The object's name: `namespace/name` for a Service, and empty for the API server and the cluster.
     pub name: String,
 }
 
@@ -204,7 +204,7 @@ impl fmt::Display for Object {
     }
 }
 
-/// A current fault or risk. Problems sort by severity, then by kind and object.
+/// A current fault or risk, as shown by `announcer status`. Problems sort by severity, then by kind and object.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Problem {
     pub severity: Severity,

@@ -26,7 +26,7 @@ pub const fn finalise(mut h: u64) -> u64 {
 mod tests {
     use super::*;
 
-    /// The test vectors come from FNV's own test suite and from SMHasher's `fmix64`.
+    /// Checks both hash functions against test vectors from the FNV test suite and from SMHasher's `fmix64`.
     #[test]
     fn fnv1a_and_fmix64_match_reference_vectors() {
         assert_eq!(fnv1a(FNV_OFFSET_BASIS, b""), 0xCBF2_9CE4_8422_2325);

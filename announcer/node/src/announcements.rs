@@ -8,8 +8,8 @@ use std::{
 
 use announcer_core::state::Mac;
 
-/// Offsets of the initial announcements after a takeover. They are repeated because the first frame may be lost, or a
-/// switch port may still be in the learning state.
+/// Send times of the initial burst of ARP or NDP announcements, relative to the VIP takeover. Several are sent because
+/// the first frame may be lost, or a switch port may still be in the learning state.
 const INITIAL_ANNOUNCEMENTS: [Duration; 6] = [
     Duration::ZERO,
     Duration::from_millis(100),
@@ -20,8 +20,8 @@ const INITIAL_ANNOUNCEMENTS: [Duration; 6] = [
 ];
 /// Interval between refresh announcements. Shorter than typical MAC table ageing (300 s) and ARP cache timeouts.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
-/// Announcement interval for VIPs for which the previous leader's datapath still answers ARP or NDP. Each announcement
-/// suppresses that datapath's replies for 10 s.
+/// Interval between announcements of a VIP whose previous leader still answers ARP or NDP requests for it. Each
+/// announcement suppresses the previous leader's replies for 10 s.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(3);
 /// Maximum jitter subtracted from the refresh interval, to spread out the announcements of VIPs that failed over
 /// together.
@@ -34,7 +34,7 @@ pub struct VipOnLink {
     pub link: String,
 }
 
-/// The network device through which frames are sent.
+/// The network interface on which ARP and NDP announcements are sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct LinkDevice {
     pub index: u32,
@@ -43,7 +43,7 @@ pub struct LinkDevice {
     pub link_local: Ipv6Addr,
 }
 
-/// When each announced VIP is due for its next gratuitous ARP or Neighbor Advertisement.
+/// The schedule of gratuitous ARPs and Neighbor Advertisements for the VIPs that this node announces.
 #[derive(Debug, Default)]
 pub struct Schedule {
     entries: BTreeMap<VipOnLink, Entry>,
@@ -70,7 +70,8 @@ pub struct Due {
 }
 
 impl Schedule {
-    /// Replaces the announced VIPs. A new VIP, or one whose device has changed, starts its initial burst.
+    /// Replaces the set of announced VIPs. Starts the initial announcement burst for each VIP that is new or whose
+    /// interface has changed.
     pub fn set(&mut self, devices: BTreeMap<VipOnLink, LinkDevice>, now: Duration) {
         self.entries.retain(|vip_on_link, _| devices.contains_key(vip_on_link));
         for (vip_on_link, device) in devices {
@@ -186,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn address_conflict_defense_sends_single_gratuitous_arp() {
+    fn defending_vip_in_address_conflict_sends_single_gratuitous_arp() {
         let mut schedule = Schedule::default();
         schedule.set(on_eth0(&[1, 2], 1), Duration::ZERO);
         times(&mut schedule, Duration::from_secs(5));

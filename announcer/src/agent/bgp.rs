@@ -41,8 +41,10 @@ impl Agent {
         self.problems.set(ProblemKind::BgpConfigInvalid, plan.problems.iter().cloned());
     }
 
-    /// Returns each configured BGP session with its error, or with `None` if it is established. During its first
-    /// connection attempt, a session keeps its state from the last node report, which may predate an agent restart.
+    /// Returns each configured BGP session with its error, or with `None` if it is established.
+    ///
+    /// Until its first connection attempt finishes, a session keeps the state from the last node report, which may
+    /// predate an agent restart.
     pub(super) fn bgp_sessions(&self) -> BTreeMap<String, Option<String>> {
         let reported = self
             .controller

@@ -1,4 +1,5 @@
-//! Periodic work that affects no decision: the flow table scan, and the checks for this node's problems.
+//! Periodic maintenance that does not affect the controller's decisions: scanning the flow table, and checking this
+//! node for problems.
 
 use announcer_core::{
     forwarding::tunnels,
@@ -16,7 +17,8 @@ use super::{
 };
 
 impl Agent {
-    /// Saves the cluster state snapshot, and polls for node problems that trigger no event, such as clock skew.
+    /// Checks for node problems that trigger no event, such as clock skew. Also deletes the heartbeat Leases of this
+    /// node's previous names, and retries failed datapath attachments.
     pub(super) fn run_periodic_checks(&mut self) {
         let now = self.clock.now();
         self.delete_former_leases(now);
@@ -50,7 +52,8 @@ impl Agent {
         self.attach(now);
     }
 
-    /// Scans the flow table, and reports tables that are nearly full.
+    /// Scans the flow table, and reports nearly full BPF maps, strict reverse path filtering and asymmetric routing as
+    /// node problems.
     pub(super) fn scan_flows(&mut self) {
         let strict = |link: &String| Some((ObjectKind::Interface.named(link), reverse_path_problem(link)?));
         self.problems.set_each(ProblemKind::StrictRpFilter, self.controller.state().links.keys().filter_map(strict));

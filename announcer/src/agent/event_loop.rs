@@ -11,7 +11,7 @@ use crate::observe::Query;
 /// Maximum number of events to apply per iteration, so that a burst cannot delay the reaction to a lost endpoint.
 const MAX_BATCH: usize = 4_096;
 
-/// A request to shut the agent down.
+/// A request to shut the agent down: the signal that was received, and the node's state at that time.
 #[derive(Debug)]
 pub(super) struct ExitRequest {
     pub(super) signal: &'static str,

@@ -1,4 +1,4 @@
-//! Attaches the datapath to this node's interfaces, and detaches it from those that are no longer served.
+//! Attaches the datapath to this node's interfaces, and detaches it from those that announcer no longer uses.
 
 use announcer_core::problem::{ObjectKind, ProblemKind};
 use announcer_core::state::{BgpPeer, BgpPeerAddress, Link, Moment};

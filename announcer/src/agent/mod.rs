@@ -62,8 +62,10 @@ pub fn run(settings: Settings) -> anyhow::Result<()> {
     outcome
 }
 
-/// Sets up logging, filtered by `ANNOUNCER_LOG` (tracing's filter syntax). The default is level info, without the
-/// Kubernetes client's line for each failed request, because the agent logs those failures with more context.
+/// Sets up logging to stderr, filtered by `ANNOUNCER_LOG` (in the filter syntax of the `tracing` crate).
+///
+/// The default level is info. The Kubernetes client's own messages about failed requests are suppressed, because the
+/// agent logs those failures with more context.
 fn log_to_stderr(format: LogFormat) {
     let filter = EnvFilter::try_from_env("ANNOUNCER_LOG")
         .unwrap_or_else(|_| EnvFilter::new("info,kube_client::client::builder=off"));

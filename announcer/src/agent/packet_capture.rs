@@ -123,7 +123,7 @@ fn common(one: PacketFilter, other: PacketFilter) -> PacketFilter {
 }
 
 impl PacketCapture {
-    /// Starts the thread that reads the packets.
+    /// Starts the thread that reads captured packets from the datapath and broadcasts them to the listeners.
     fn start(mut packets: CapturedPackets, filter: PacketFilter) -> io::Result<Self> {
         let (records, _) = broadcast::channel(MAX_BACKLOG);
         let capture = Self { records, filter, names: Arc::default(), has_ended: Arc::default() };

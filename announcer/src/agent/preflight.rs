@@ -108,8 +108,8 @@ pub(super) fn full_tables<const N: usize>(
     })
 }
 
-/// Returns a warning if a hypervisor firewall drops traffic between nodes while tunnels are disabled. For `refused`,
-/// see [`announcer_core::forwarding::tunnels`].
+/// Returns a warning if a hypervisor firewall drops traffic between nodes while UDP tunnels are disabled. `refused` is
+/// the kind of traffic that is dropped; see [`announcer_core::forwarding::tunnels`].
 pub(super) fn hypervisor_firewall_problem(refused: HypervisorFirewall, uses_tunnels: bool) -> Option<String> {
     (refused.refuses() && !uses_tunnels).then(|| tunnels::missing(refused))
 }

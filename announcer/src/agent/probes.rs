@@ -1,4 +1,4 @@
-//! Configures the prober: which nodes to probe, and which nodes must yield a VIP to this one.
+//! Configures the failure detector: which nodes to probe, and which previous leaders must give up a VIP to this node.
 
 use std::time::Duration;
 
@@ -10,7 +10,8 @@ use crate::peers::probe::{ProbeTargets, Prober};
 /// Grace period after startup during which unanswered probes are not reported.
 const PROBE_GRACE_PERIOD: Duration = Duration::from_secs(30);
 
-/// The liveness prober, and the probe configuration that was last sent to the prober and to the datapath.
+/// The handle of the failure detector's thread, and the probe authentication keys that were last written to the
+/// datapath.
 pub(super) struct ProbeState {
     prober: Prober,
     /// The probe authentication keys that are currently in the BPF maps.
@@ -38,7 +39,7 @@ impl Agent {
         }
     }
 
-    /// Updates the prober's targets from the latest forwarding plan.
+    /// Updates the failure detector's probe targets from the latest forwarding plan.
     pub(super) fn update_probe_targets(&self) {
         self.probe_state.prober.set_targets(ProbeTargets::of(&self.controller, self.probe_state.keys));
     }

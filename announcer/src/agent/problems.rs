@@ -16,7 +16,7 @@ const MAX_REPORTED_CHARS: usize = 400;
 /// The current problems, by kind.
 #[derive(Debug)]
 pub(super) struct Problems {
-    /// This node, to which problems are attributed by default.
+    /// The reference to this node, used as the affected object of problems that do not name another one.
     node: Object,
     by_kind: BTreeMap<ProblemKind, BTreeSet<Problem>>,
 }
@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reported_problem_persists_until_it_is_cleared_for_same_object() {
+    fn clearing_problem_for_one_interface_keeps_it_for_other_interfaces() {
         let [eth0, eth1] = ["eth0", "eth1"].map(|name| ObjectKind::Interface.named(name));
         let mut problems = Problems::new("n1");
         problems.set(ProblemKind::MapUpdateFailed, Some("map SLOTS is full"));

@@ -105,7 +105,7 @@ impl Agent {
         }
     }
 
-    /// Updates the egress programs and NAT rules that the replies of local endpoints pass through.
+    /// Updates the tc egress programs and NAT rules that handle the replies from this node's endpoints to clients.
     fn update_reply_path(&mut self) {
         let served = self.served_here();
         let errors: Vec<String> =

@@ -7,8 +7,8 @@ use tracing::warn;
 
 use super::tick::Agent;
 
-/// Interval between datapath integrity checks. It limits how long a leader drops traffic after its datapath is
-/// detached.
+/// Interval between datapath integrity checks. It limits how long a VIP's traffic is dropped if another process
+/// detaches the datapath on the leader node.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Agent {

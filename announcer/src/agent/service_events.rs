@@ -89,7 +89,8 @@ impl ServicePaths {
     }
 }
 
-/// The entries that did not fit in a BPF map at the last update.
+/// The entries that could not be programmed at the last update because a BPF map was full. They are remembered so that
+/// each causes only one Event.
 #[derive(Debug, Default)]
 pub(super) struct CapacityRefusals(BTreeSet<Refusal>);
 
@@ -125,8 +126,9 @@ pub(super) struct LeaderEvents(BTreeMap<IpAddr, u64>);
 
 impl LeaderEvents {
     /// Returns the VIPs for which this node has just become leader, each with the reason and the Events to publish on
-    /// its Services. `claimed` lists the VIPs that this node announces but whose Leases do not name it as the holder
-    /// yet.
+    /// its Services.
+    ///
+    /// `claimed` lists the VIPs that this node announces but whose Leases do not name it as the holder yet.
     pub(super) fn update<'a>(
         &mut self,
         state: &ClusterState,

@@ -29,8 +29,8 @@ const DRAIN_IDLE_TIME: Duration = Duration::from_secs(1);
 pub(super) enum Shutdown {
     #[default]
     NotStarted,
-    /// Waiting for other nodes to take over the VIPs. If this node had advertised BGP routes, `from_routers` measures
-    /// the time since the last client packet.
+    /// The agent is waiting for other nodes to take over its VIPs. If it had advertised BGP routes, `from_routers`
+    /// measures the time since the last client packet.
     WaitingForTakeover { since: Moment, from_routers: Option<IdleTimer> },
 }
 
@@ -45,8 +45,10 @@ impl Shutdown {
     }
 }
 
-/// State fetched directly from the API server at shutdown. The watches may be out of date, because a node that is
-/// shutting down stops its pods before the watches report the shutdown.
+/// The state of this node and its DaemonSet, fetched directly from the API server at shutdown.
+///
+/// The watches may be out of date at that point, because a node that is shutting down stops its pods before the watches
+/// report the shutdown.
 #[derive(Debug, Default)]
 pub(super) struct ShutdownContext {
     /// Whether the agent's DaemonSet was deleted, in which case the agent will not be restarted on this node.
@@ -113,8 +115,8 @@ impl Agent {
         false
     }
 
-    /// Whether the agent may exit. It may once every VIP that another node can announce has failed over and routers
-    /// have stopped sending traffic, or once the timeout has expired.
+    /// Whether the agent may exit during a graceful shutdown. That is the case once other nodes have taken over every
+    /// VIP that they can and routers have stopped sending traffic, or after a timeout.
     pub(super) fn may_exit(&mut self) -> bool {
         let Shutdown::WaitingForTakeover { since, from_routers } = &mut self.shutdown else { return false };
         let since = *since;

@@ -35,7 +35,7 @@ use crate::{
     peers,
 };
 
-/// The controller, and the handles through which its actions are carried out.
+/// The running agent: the controller, which makes the decisions, and the components that carry them out.
 pub(super) struct Agent {
     pub(super) settings: Settings,
     pub(super) clock: Clock,
@@ -169,7 +169,8 @@ impl Agent {
         self.health.set_ready(self.controller.missing_for_readiness());
     }
 
-    /// Restarts the datapath's hold timer and saves the snapshot before the agent exits.
+    /// Prepares for the agent's exit: restarts the hold time, during which the datapath keeps forwarding without an
+    /// agent, and saves the cluster state snapshot.
     pub(super) fn extend_deadline_on_exit(&mut self) {
         self.controller.restart_hold_timer(&self.datapath, self.clock.now());
         self.act();

@@ -1,6 +1,7 @@
 //! Staggers XDP changes across nodes, because many NICs lose link for several seconds when an XDP program is attached
-//! or detached. This applies at the first start, when Cilium starts or stops needing XDP, and when announcer is
-//! uninstalled.
+//! or detached.
+//!
+//! This applies at the first start, when Cilium starts or stops needing XDP, and when announcer is uninstalled.
 
 use std::time::Duration;
 
@@ -14,13 +15,15 @@ const START_WINDOW: Duration = Duration::from_secs(5);
 /// Maximum number of time slots. In larger clusters, nodes share slots so that all nodes finish within five minutes.
 const MAX_TURNS: usize = 20;
 
-/// Whether this node may change its XDP attachment now. `nodes` are the sorted names of all nodes.
+/// Whether `node` may attach or detach XDP now, according to the schedule that staggers XDP changes across nodes.
+/// `nodes` are the sorted names of all nodes.
 pub(crate) fn is_turn_of(node: &str, nodes: &[&str]) -> bool {
     let rank = nodes.iter().take_while(|other| **other < node).count();
     has_come(rank, nodes.len(), Timestamp::now().duration_since(Timestamp::UNIX_EPOCH).unsigned_abs())
 }
 
-/// Whether the start window of the node at index `rank` is open. Uses Unix time, the only clock that nodes share.
+/// Whether the node at index `rank` in the sorted node list may start an XDP change at `unix_time`. Unix time is used
+/// because it is the only clock that nodes share.
 fn has_come(rank: usize, nodes: usize, unix_time: Duration) -> bool {
     let turns = nodes.min(MAX_TURNS);
     let (turn, since) = (unix_time.as_secs() / TURN.as_secs(), unix_time.as_secs() % TURN.as_secs());

@@ -224,7 +224,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn malformed_open_never_panics(
+        fn bgp_decoder_does_not_panic_on_malformed_open_message(
             fixed: [u8; 8],
             capabilities in prop::collection::vec((1..80_u8, prop::collection::vec(any::<u8>(), 0..20)), 0..6),
             cut in 0..4_usize,
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn notification_shows_code_name_and_shutdown_communication() {
+    fn notification_error_text_includes_code_name_and_shutdown_communication() {
         let message = |body: &[u8]| match Codec::new().decode(&mut BytesMut::from(&frame(3, body)[..])) {
             Ok(Some(Received::Notification(notification))) => notification.to_string(),
             other => panic!("{other:?}"),

@@ -24,7 +24,8 @@ use rtnetlink::{
 };
 use tokio::time::sleep;
 
-/// The alias that marks the interface as created by an agent. An interface without it is never deleted.
+/// The interface alias (`IFLA_IFALIAS`) that marks the VIP export interface as created by announcer. An interface
+/// without this alias is never deleted.
 const ALIAS: &str = "announcer";
 /// Polling interval for an IPv6 address's local route, which the kernel adds asynchronously even without DAD.
 const LOCAL_ROUTE_POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -49,12 +50,13 @@ pub(super) enum HostLinkError {
 struct HostLink {
     handle: Handle,
     index: u32,
-    /// Whether an agent created the interface.
+    /// Whether announcer created the interface.
     is_own: bool,
     is_up: bool,
 }
 
-/// Reconciles the interface's addresses with `wanted`, and renews those that have used a quarter of their lifetime.
+/// Makes the VIP export interface have exactly the VIPs in `wanted`, creating it if necessary. Renews addresses that
+/// have used a quarter of their `lifetime`.
 pub(super) async fn set(wanted: &BTreeSet<IpAddr>, lifetime: Duration) -> Result<(), HostLinkError> {
     let handle = connect()?;
     let link = match HostLink::find(&handle).await? {
@@ -78,8 +80,8 @@ pub(super) async fn set(wanted: &BTreeSet<IpAddr>, lifetime: Duration) -> Result
     Ok(())
 }
 
-/// Deletes the interface if an agent created it. Otherwise, removes only the addresses that agents added. Returns
-/// whether anything was removed.
+/// Deletes the VIP export interface if announcer created it. Otherwise, removes only the addresses that announcer
+/// added. Returns whether anything was removed.
 pub(super) async fn remove() -> Result<bool, HostLinkError> {
     let handle = connect()?;
     let Some(link) = HostLink::find(&handle).await? else { return Ok(false) };
@@ -134,8 +136,8 @@ impl HostLink {
         Ok(Self { is_own: true, is_up: true, ..link })
     }
 
-    /// Returns the addresses added by agents, with their remaining lifetimes. They can be recognized because all other
-    /// addresses are permanent or have a nonzero preferred lifetime.
+    /// Returns the addresses that announcer added to the interface, with their remaining lifetimes. They are recognized
+    /// by their finite valid lifetime and a preferred lifetime of 0.
     async fn addresses(&self) -> Result<BTreeMap<IpAddr, (Duration, AddressMessage)>, Error> {
         let all: Vec<AddressMessage> =
             self.handle.address().get().set_link_index_filter(self.index).execute().try_collect().await?;

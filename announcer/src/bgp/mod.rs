@@ -6,7 +6,7 @@
 //!
 //! If a routing daemon on the node owns the session instead, the VIPs are exported to it on an interface.
 //!
-//! Must not know: why a route is advertised.
+//! This module does not decide which routes to advertise.
 
 mod codec;
 mod host_link;
@@ -34,7 +34,8 @@ use self::session::{SessionError, SessionInputs};
 
 /// Initial reconnect delay. Short, so that the session returns soon after the peer restarts.
 const FIRST_DELAY: Duration = Duration::from_secs(1);
-/// Maximum reconnect delay, except for errors that need an operator.
+/// Maximum delay before reconnecting to a BGP peer. Errors that an operator must fix use the configured
+/// `ConnectRetryTime` instead.
 const MAX_DELAY: Duration = Duration::from_secs(2);
 
 /// Maximum interval between reconciliations of the interface that exports VIPs to the node's routing daemon.
@@ -49,7 +50,7 @@ pub(crate) struct SessionState {
     pub(crate) routes: Option<usize>,
     /// The cause of the last failure, and its remedy.
     pub(crate) error: Option<String>,
-    /// An address family whose routes this session cannot carry, if any.
+    /// An address family that has routes to advertise which this session cannot carry, if any.
     pub(crate) missing_family: Option<Family>,
 }
 
@@ -71,8 +72,8 @@ pub(crate) struct Speaker {
     /// The desired state of the interface that exports VIPs to the node's routing daemon. `None` until the first BGP
     /// plan is applied.
     host_link: Option<watch::Sender<Option<HostLinkPlan>>>,
-    /// The datapath hold time. It is used as the address lifetime of the VIPs that are exported to the node's routing
-    /// daemon, so they remain for this long after the agent stops.
+    /// How long the datapath keeps forwarding without its agent (`--hold-time`). VIPs that are exported to the node's
+    /// routing daemon get this address lifetime, so they expire when forwarding stops.
     hold_time: Duration,
     /// Whether the agent has restarted with its datapath still running, so that peers may hold stale routes.
     is_restart: bool,

@@ -108,7 +108,7 @@ mod tests {
 
     #[test]
     #[cfg(target_endian = "little")]
-    fn recognizes_session_that_peer_opened_to_dual_stack_listener() {
+    fn inbound_bgp_session_on_dual_stack_socket_is_detected() {
         let line =
             "0: 0000000000000000FFFF0000010200C0:00B3 0000000000000000FFFF0000FE0200C0:9C40 01 0:0 0:0 0 0 0 77 1";
         let connection = Connection::parse(line).unwrap();

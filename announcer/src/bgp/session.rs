@@ -108,7 +108,7 @@ impl SessionError {
     }
 }
 
-/// The inputs of a session other than its settings.
+/// The runtime inputs of a BGP session: the password directory, the routes to advertise and the restart state.
 pub(super) struct SessionInputs {
     /// The directory that holds the TCP MD5 passwords.
     pub(super) passwords: PathBuf,
@@ -119,10 +119,9 @@ pub(super) struct SessionInputs {
 }
 
 /// Connects to the peer, advertises all routes, and then sends incremental updates until the session is deconfigured.
-/// Calls `report` with the number of advertised prefixes and the address family, if any, that the session cannot carry.
 ///
-/// # Errors
-/// The session cannot be established, or closes for a reason other than being deconfigured.
+/// Calls `report` with the number of advertised prefixes and the address family, if any, that the session cannot carry.
+/// # Errors The session cannot be established, or closes for a reason other than being deconfigured.
 pub(super) async fn run(
     settings: &SessionSettings,
     inputs: &mut SessionInputs,
@@ -288,8 +287,8 @@ mod tests {
 
     use super::*;
 
-    /// Runs a session against a peer implemented by `behave`. Returns the session's error and the number of calls to
-    /// its `report` callback.
+    /// Runs a BGP session against a fake peer that `behave` implements. Returns the session's error and the number of
+    /// times that it reported its advertised routes.
     async fn session<F: Future<Output = ()>>(behave: impl FnOnce(TcpStream) -> F) -> (SessionError, usize) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let settings = settings(listener.local_addr().unwrap().port());
@@ -331,7 +330,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn distinguishes_early_close_missing_open_and_non_bgp_data() {
+    async fn session_errors_distinguish_early_close_missing_open_and_non_bgp_data() {
         let (error, _) = session(|stream| async { drop(stream) }).await;
         assert!(matches!(error, SessionError::ClosedBeforeEstablished), "{error:?}");
         let web =

@@ -27,7 +27,7 @@ use super::open::Negotiated;
 const MAX_PREFIXES: usize = 72;
 /// Maximum number of communities per route, as `[standard, large]`. Together they take 2,560 bytes.
 const MAX_COMMUNITIES: [usize; 2] = [256, 128];
-/// Default `LOCAL_PREF`, as on most routers.
+/// Default value of the `LOCAL_PREF` attribute on iBGP sessions. Most routers use the same default.
 const LOCAL_PREFERENCE: u32 = 100;
 
 /// The session parameters needed to build UPDATE messages.
@@ -39,7 +39,7 @@ pub(super) struct Context {
     pub(super) local: IpAddr,
 }
 
-/// The next hop for each address family.
+/// The IPv4 and IPv6 next hops that a BGP session advertises with its routes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct NextHops {
     v4: Option<Ipv4Addr>,
@@ -47,7 +47,8 @@ struct NextHops {
 }
 
 impl NextHops {
-    /// Selects next hops from the interface that has the session's local address, preferring that address.
+    /// Selects a next hop for each address family: the session's local address if it is of that family, otherwise
+    /// another address of the same interface.
     fn new(links: &[Vec<IpNet>], local: IpAddr) -> Self {
         let link = links.iter().find(|link| link.iter().any(|net| net.addr() == local));
         // Skip /32 and /128 addresses: they may be loopback addresses, which the peer cannot resolve as on-link.
@@ -159,7 +160,8 @@ fn announce_v6(
     BgpUpdateMessage::new(vec![], all, vec![])
 }
 
-/// Builds the path attributes. `next_hop` is set only for routes that do not use `MP_REACH_NLRI`.
+/// Builds the path attributes that IPv4 and IPv6 routes have in common. `next_hop` adds a `NEXT_HOP` attribute, and is
+/// `None` for routes that carry their next hop in `MP_REACH_NLRI`.
 fn common_attributes(
     context: &Context,
     attributes: &RouteAttributes,
@@ -285,7 +287,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig { cases: 32, ..ProptestConfig::default() })]
         #[test]
-        fn incremental_updates_converge_to_full_table(steps in prop::collection::vec(any_routes(), 1..4)) {
+        fn peer_has_exactly_the_desired_routes_after_incremental_updates(steps in prop::collection::vec(any_routes(), 1..4)) {
             let context = context(false);
             let (mut sent, mut received) = (AdjRibOut::new(), BTreeMap::new());
             for routes in steps {

@@ -20,7 +20,8 @@ use crate::{
     nat, peers,
 };
 
-/// API request timeout. Longer than the client's connect timeout, whose error message is more specific.
+/// Timeout for an API server request. It is longer than the client's connect timeout, so that a failed connection is
+/// reported with the more specific connect error.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(6);
 /// Delay between attempts to reach the API server.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
@@ -56,7 +57,8 @@ struct Removed {
     groups: usize,
     /// Names of the removed nftables tables.
     tables: Vec<&'static str>,
-    /// Name of the interface that held VIPs for an external routing daemon.
+    /// Name of the interface from which VIPs were removed, if any. The agent assigns VIPs to this interface so that an
+    /// external routing daemon can advertise them.
     link: Option<&'static str>,
     /// Name of the deleted heartbeat Lease, if any.
     lease: Option<String>,
@@ -115,8 +117,10 @@ impl Cleanup {
         Ok(())
     }
 
-    /// Waits for this node's time slot, because detaching XDP can reset the NIC and nodes must not lose link
-    /// simultaneously. The node names come from the last agent's snapshot.
+    /// Waits for this node's time slot for detaching XDP. Detaching can reset the NIC, so nodes take turns to avoid
+    /// losing connectivity at the same time.
+    ///
+    /// The slots are derived from the node names in the cluster state that the agent last saved to disk.
     fn wait_for_turn(&self, paths: &Paths) -> anyhow::Result<()> {
         let (Some(node), Some(cluster)) = (&self.node_name, snapshot::read(&paths.run_dir)) else { return Ok(()) };
         let links = datapath::links_to_interrupt(&paths.bpffs)?;
@@ -293,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn lease_deletion_retries_with_wait_flag() {
+    fn lease_deletion_is_retried_after_timeout_if_wait_flag_is_set() {
         assert!(delete_at(1, true).unwrap());
     }
 

@@ -4,7 +4,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
 
 use anyhow::Context;
 
-/// Unprivileged target ports for Service ports 80 and 53.
+/// Ports on which the test server listens. They are the unprivileged target ports of Service ports 80 (TCP) and 53
+/// (UDP).
 const TCP: u16 = 8080;
 const UDP: u16 = 5353;
 

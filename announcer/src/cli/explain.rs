@@ -62,19 +62,19 @@ pub(super) struct Explain {
 
 /// Maximum number of VIP and port combinations to test.
 const MAX_PORTS: usize = 8;
-/// Exit code if a step failed.
+/// Exit code of `announcer explain` if one of its checks failed.
 const STEP_FAILED: u8 = 1;
-/// Exit code if the command itself failed, for example because the API server is unreachable.
+/// Exit code if `announcer explain` could not run its checks, for example because the API server is unreachable.
 pub(super) const FAILED: u8 = 2;
-/// Exit code if no step failed, but some could not be checked.
+/// Exit code of `announcer explain` if no check failed, but some checks could not be run.
 const INCONCLUSIVE: u8 = 3;
 
-/// The command's output. The JSON field names are a stable interface.
+/// The output of `announcer explain`. The JSON field names are a stable interface.
 #[derive(Debug, PartialEq, Serialize)]
 struct Report {
     /// True if no check failed.
     passed: bool,
-    /// The first failure and its remedy, or a success message.
+    /// A description of the first failed check and how to fix it, or a success message.
     summary: String,
     findings: Vec<Finding>,
 }
@@ -106,7 +106,8 @@ impl Explain {
         Ok(ExitCode::from(if self.detailed_exit_code { report.detailed_code() } else { report.code() }))
     }
 
-    /// Adds the results of packet traces, probes and test connections, if this machine is a cluster node.
+    /// Runs packet traces, ARP or NDP probes and test connections, and adds their results to `findings`. These checks
+    /// run only if this machine is a cluster node.
     fn add_live_checks(&self, state: &ClusterState, paths: &[Path], agents: &Agents, findings: &mut Vec<Finding>) {
         let can_try = |path: &&Path| Request::of(&path.port).is_some();
         let mut probed = BTreeSet::new();
@@ -184,13 +185,14 @@ struct LocalNode<'a> {
     interface: Interface,
     /// The local node's IP address, or `None` if the Service's source ranges exclude that address.
     own: Option<IpAddr>,
-    /// For each backend, a local source port that hashes to it.
+    /// For each backend, a source port that makes the load balancer send a connection from this node to that backend.
     ports: BTreeMap<connections::Target, u16>,
     agents: &'a Agents,
 }
 
 impl LocalNode<'_> {
-    /// Sends ARP or NDP probes and opens test connections.
+    /// Checks from this node that the VIP is reachable on the LAN, by sending ARP or NDP probes and opening test
+    /// connections.
     fn probe_lan(&self, state: &ClusterState, path: &Path, (is_first, is_tried): (bool, bool)) -> Vec<Finding> {
         if !lan::can_probe(&self.name, path) {
             let unseen = is_first.then(|| lan::unseen(state, &self.name, path.vip));
@@ -211,7 +213,8 @@ impl LocalNode<'_> {
     }
 
     fn who_answers(&self, state: &ClusterState, path: &Path, leader: Mac) -> std::io::Result<NeighbourReplies> {
-        /// Maximum number of agentless nodes whose MAC addresses are resolved with ARP or NDP.
+        /// Maximum number of nodes without an agent whose MAC addresses are resolved, to find out whether one of them
+        /// answers ARP or NDP for the VIP.
         const MAX_NODES: usize = 8;
         let who_has = |address, host| client_probe::who_has(&self.interface, address, host);
         let broadcast = who_has(path.vip, None)?;
@@ -236,7 +239,8 @@ impl LocalNode<'_> {
         Ok(answers)
     }
 
-    /// Opens test connections as a LAN client would, using the minimum number needed to reach every pod.
+    /// Opens test connections to the VIP as a client on the LAN would. Opens only as many as are needed to reach every
+    /// pod.
     fn connect(&self, state: &ClusterState, path: &Path, leader: Mac) -> Vec<Finding> {
         let Self { name, interface, own, ports, agents } = self;
         let port = &path.port;
@@ -289,8 +293,8 @@ fn admits(state: &ClusterState, path: &Path, client: IpAddr) -> bool {
     state.services.get(&path.service).is_none_or(|service| service.admits(client))
 }
 
-/// Connects directly to the Service's pods on this node, because this node cannot test them through the VIP over the
-/// LAN.
+/// Tests the Service's pods on this node by connecting to their pod IPs. A test connection that this node sends to the
+/// VIP over the LAN cannot reach these pods.
 fn own_pods(state: &ClusterState, path: &Path, local_node: &str) -> Option<Finding> {
     const MAX_PODS: usize = 8;
     const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -389,7 +393,8 @@ impl Report {
         Self { passed, summary, findings }
     }
 
-    /// Returns the detailed exit code, which the kubectl plugin uses to decide whether to query another node.
+    /// Returns an exit code that also indicates why a check was incomplete (4 to 6). The kubectl plugin uses it to
+    /// decide whether to repeat the command on another node.
     fn detailed_code(&self) -> u8 {
         let has = |reason| self.findings.iter().any(|finding| finding.reason == Some(reason));
         let first_unseen = self.findings.iter().find(|finding| finding.verdict == Verdict::Unknown);
@@ -428,7 +433,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parses_ip_service_and_url_targets() {
+    fn explain_target_is_parsed_as_ip_address_service_name_or_url() {
         let target = |text| query(text, None, None).map(|query| (query.target, query.port)).unwrap();
         let service = |namespace: &str, name: &str| {
             Target::Service(ObjectName { namespace: namespace.to_owned(), name: name.to_owned() })
@@ -446,7 +451,7 @@ mod tests {
     }
 
     #[test]
-    fn summary_and_exit_code_reflect_worst_verdict() {
+    fn explain_summary_and_exit_code_report_most_severe_finding() {
         let finding = |verdict, text: &str| Finding { step: Step::Port, verdict, reason: None, text: text.to_owned() };
         let (passed, unseen) = (finding(Verdict::Passed, "fine"), finding(Verdict::Unknown, "Run on another node."));
         let report = |findings: &[&Finding]| {

@@ -45,14 +45,14 @@ enum OutputFormat {
     Json,
 }
 
-/// The command's output. The JSON field names are a stable interface.
+/// The output of `announcer migrate`. The JSON field names are a stable interface.
 #[derive(Debug, Serialize)]
 struct Report<'a> {
-    /// Objects to apply.
+    /// The converted Kubernetes objects, which the user applies to the cluster.
     objects: Vec<Value>,
     notes: &'a [Note],
     steps: &'a [Step],
-    /// Services whose IPs would change.
+    /// Services whose load balancer IPs would change as a result of the migration.
     moving: &'a [AddressChange],
 }
 
@@ -84,7 +84,7 @@ impl Migrate {
     }
 }
 
-/// Reads the provider's objects from the cluster, skipping kinds whose CRD is not installed.
+/// Reads the other load balancer's configuration objects from the cluster, skipping kinds whose CRD is not installed.
 async fn read_cluster(client: &Client, provider: Provider) -> anyhow::Result<Vec<Value>> {
     let mut objects = Vec::new();
     for ObjectQuery { group, kind, only } in provider.queries() {
@@ -134,7 +134,8 @@ fn yaml(migration: &Migration, instructions: &str) -> anyhow::Result<String> {
     Ok(text)
 }
 
-/// Formats the summary, the differences and the migration steps.
+/// Formats the migration instructions: a summary of the converted objects, the differences in behaviour, and the steps
+/// to follow.
 fn instructions(provider: Provider, migration: &Migration) -> String {
     let Migration { pools, policies, notes, steps, address_changes: moving, .. } = migration;
     let mut text = format!(
@@ -189,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn yaml_omits_defaults_and_includes_instructions_as_comments() {
+    fn migration_yaml_omits_defaults_and_includes_instructions_as_comments() {
         let text = "{apiVersion: cilium.io/v2, kind: CiliumLoadBalancerIPPool, metadata: {name: lan}, \
                     spec: {blocks: [{cidr: 10.0.0.0/24}], disabled: false}}";
         let objects: Vec<Value> = serde_saphyr::from_multiple(text).unwrap();

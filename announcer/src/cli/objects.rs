@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parses_yaml_documents_lists_and_json() {
+    fn objects_are_parsed_from_multi_document_yaml_list_objects_and_json() {
         let text = "# pools\n---\nkind: A\n---\n---\nkind: List\nitems: [{kind: B}, {kind: C}]\n";
         let kinds: Vec<Value> = parse(text).unwrap().into_iter().map(|object| object["kind"].clone()).collect();
         assert_eq!(kinds, ["A", "B", "C"]);

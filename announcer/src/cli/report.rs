@@ -17,11 +17,11 @@ pub(super) struct ReportQuery {
     paths: PathFlags,
 }
 
-/// The report. It contains names and IPs of Services, nodes and conflicting hosts, but no secrets: the settings hold
-/// only the paths of key files.
+/// The output of `announcer report`. It contains the names and IPs of Services, nodes and conflicting hosts, but no
+/// secrets: the settings include only the paths of key files.
 #[derive(Debug, Serialize)]
 struct Report {
-    /// Version of this binary, which is also the agent's version when run in its pod.
+    /// Version of this binary. If the command runs in the agent's pod, this is also the agent's version.
     version: &'static str,
     kernel: String,
     settings: BTreeMap<String, String>,

@@ -11,7 +11,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use super::{AgentQuery, Output};
 use crate::observe::control;
 
-/// Prints the agent's response for `path`. `table` formats the human-readable output.
+/// Requests `path` from the agent's control socket and prints the response. `table` formats the human-readable output.
 pub(super) fn show<T: Serialize + DeserializeOwned>(
     query: &AgentQuery,
     path: &str,
@@ -31,7 +31,7 @@ pub(super) fn print<T: Serialize>(output: Output, value: &T, table: impl FnOnce(
     write(&text)
 }
 
-/// Prints `text`, ignoring a broken pipe (`| head`).
+/// Prints `text` to standard output. A broken pipe, as caused by `| head`, is not an error.
 pub(super) fn write(text: &str) -> anyhow::Result<()> {
     match writeln!(stdout().lock(), "{}", text.trim_end()) {
         Err(error) if error.kind() != ErrorKind::BrokenPipe => Err(error.into()),
@@ -39,7 +39,8 @@ pub(super) fn write(text: &str) -> anyhow::Result<()> {
     }
 }
 
-/// Whether the reader of standard output has disconnected. `kubectl exec` does not kill the process when it exits.
+/// Whether the reader of standard output has disconnected. Long-running commands check this because they are not killed
+/// when the `kubectl exec` that started them exits.
 pub(super) fn is_abandoned() -> bool {
     let output = stdout();
     let mut wait = [PollFd::new(output.as_fd(), PollFlags::empty())];

@@ -77,7 +77,7 @@ impl TopQuery {
         Ok(())
     }
 
-    /// Applies the `--node` filter and sorts the VIPs.
+    /// Applies the `--node` filter to the traffic statistics, and sorts the VIPs as `--sort` specifies.
     fn select(&self, top: &mut Top) -> anyhow::Result<()> {
         if let Some(node) = &self.node {
             ensure!(!top.missing_nodes.contains(node), "the agent on node {node} does not respond");
@@ -102,7 +102,8 @@ impl TopQuery {
         Ok(())
     }
 
-    /// Formats the table. `is_narrow` omits the packet rate columns.
+    /// Formats the traffic rates as a table with one row per VIP. If `is_narrow` is set, the packet rate columns are
+    /// omitted.
     fn table(&self, top: &Top, is_narrow: bool) -> String {
         if top.vips.is_empty() {
             return "No VIPs: no Service managed by announcer has a load balancer IP.\n".to_owned();
@@ -160,7 +161,8 @@ fn terminal_size() -> [usize; 2] {
     size.map_or([80, 24], |size| [size.ws_col.into(), size.ws_row.into()])
 }
 
-/// Formats `text` to overwrite the previous screen, truncating long lines.
+/// Adds the terminal escape sequences that make `text` overwrite the previous output, and truncates lines to the
+/// terminal width.
 fn screen(text: &str, columns: usize) -> String {
     let lines: Vec<String> = text.lines().map(|line| line.chars().take(columns).collect()).collect();
     // Clear after the text instead of before it, to avoid flicker.
@@ -226,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn rates_use_si_prefixes() {
+    fn traffic_rates_are_formatted_with_si_prefixes() {
         for (value, text) in
             [(0.0, "0"), (0.5, "0.5"), (999.9, "999.9"), (999.96, "1k"), (1_234_567.0, "1.2M"), (3e13, "30T")]
         {

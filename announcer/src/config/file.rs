@@ -82,7 +82,7 @@ impl FileSettings {
     }
 }
 
-/// A value such as `10m` or `7962`, which YAML reads as a string or a number.
+/// A scalar in the configuration file, which YAML parses as either a string (`10m`) or a number (`7962`).
 #[derive(Deserialize)]
 #[serde(untagged)]
 enum Scalar {

@@ -1,4 +1,5 @@
-//! Settings from flags and environment variables. A flag overrides its variable.
+//! Settings from command-line flags and environment variables. A flag takes precedence over the corresponding
+//! environment variable.
 
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
@@ -143,7 +144,8 @@ pub struct PathFlags {
 }
 
 impl PathFlags {
-    /// Loads only the directory settings, for commands that need nothing else.
+    /// Loads only the BPF pin directory and the run directory from the flags and the configuration file, for commands
+    /// that need no other settings.
     ///
     /// # Errors
     /// Fails if the configuration file cannot be read or is invalid.

@@ -55,7 +55,7 @@ pub enum ConfigError {
     NoSuchFile { name: &'static str, path: PathBuf },
 }
 
-/// The validated settings.
+/// The agent's validated settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Settings {
     /// Name of this node's Node object.
@@ -75,13 +75,13 @@ pub struct Settings {
     pub peer_port: u16,
     /// File with the agents' shared key; it may be created after startup. `None` disables traffic between agents.
     pub peer_key_file: Option<PathBuf>,
-    /// Secret to create if the key file is missing.
+    /// Name of the Secret to create, with a random shared key for the agents, if `peer_key_file` does not exist.
     pub peer_key_secret: Option<String>,
     /// Namespace of announcer's Leases.
     pub namespace: String,
     /// How long the datapath keeps forwarding without its agent.
     pub hold_time: Duration,
-    /// How long a peer's datapath must be silent before this node suspects it.
+    /// How long another node's datapath must be unresponsive before this node suspects that it has failed.
     pub failure_detection_time: Duration,
     /// Whether to handle Services that have no `spec.loadBalancerClass`.
     pub classless: Classless,
@@ -93,7 +93,8 @@ pub struct Settings {
     pub unserved_ports: UnservedPorts,
     /// Whether to run duplicate address detection before first announcing an IP.
     pub conflict_detection: ConflictDetection,
-    /// Whether backend nodes on other L2 segments reply directly or through the leader.
+    /// Whether backend nodes on other L2 segments send replies directly to the client or through the node that
+    /// announces the VIP.
     pub reply: Reply,
     /// When packets between nodes are tunnelled.
     pub tunnel: Tunnel,

@@ -29,7 +29,7 @@ fn file(text: &str) -> FileSettings {
 }
 
 #[test]
-fn defaults_match_documented_values() {
+fn default_settings_match_documented_values() {
     let settings = Settings::merge(flags(&["--node-name", "n1"]), file("")).unwrap();
     assert_eq!(settings.paths.bpffs, PathBuf::from("/sys/fs/bpf/announcer"));
     assert_eq!(settings.paths.control_socket(), PathBuf::from("/run/announcer/control.sock"));
@@ -45,7 +45,7 @@ fn defaults_match_documented_values() {
 }
 
 #[test]
-fn file_values_apply_when_flags_are_absent() {
+fn config_file_values_apply_when_flags_are_absent() {
     let file = file(
         "# settings\nnode-name: from-file\ninterface: [eth0, 'en.*']\nhold-time: 90s\nflows: 4096\nclassless: no\n\
          run-dir: /run/x\nlisten: 0.0.0.0:1\nlog-format: json\nunserved-ports: drop\nreply: leader\n\
@@ -136,7 +136,7 @@ fn invalid_flag_is_rejected_with_hint(#[case] line: &[&str], #[case] says: &str)
 }
 
 #[test]
-fn comment_only_file_yields_defaults() {
+fn config_file_with_only_comments_yields_default_settings() {
     assert_eq!(file("---\n# nothing yet\n\n"), FileSettings::default());
 }
 

@@ -40,7 +40,8 @@ pub enum CiliumObjects {
     Read,
 }
 
-/// Whether backend nodes on other L2 segments reply directly or through the leader.
+/// Whether backend nodes on other L2 segments send replies directly to the client or through the node that announces
+/// the VIP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Reply {
@@ -71,11 +72,13 @@ pub enum LogFormat {
     Json,
 }
 
-/// Valid range of the datapath hold time. With a shorter time, a busy agent could fail to restart the timer before it
-/// expires. With a longer one, a node without an agent would forward with very stale state.
+/// Valid range of the hold time, which is how long the datapath keeps forwarding without its agent.
+///
+/// With a shorter time, a busy agent could fail to restart the timer before it expires. With a longer one, a node
+/// without an agent would forward with very stale state.
 const HOLD_TIMES: RangeInclusive<Duration> = Duration::from_secs(2)..=Duration::from_secs(24 * 3600);
 
-/// Valid range of the flow table size. 16 Mi flows use 2.25 GiB of kernel memory.
+/// Valid range of the number of flow table entries. At the maximum size, the table uses 2.25 GiB of kernel memory.
 const FLOWS: RangeInclusive<u32> = 1_024..=16_777_216;
 
 /// Parses `--classless`. Written by hand because the core crate, which defines `Classless`, does not depend on clap.
@@ -155,7 +158,7 @@ pub(super) fn object(text: &str) -> Result<String, String> {
     })
 }
 
-/// Validates a `spec.loadBalancerClass` like the API server does, with the rules for label keys.
+/// Validates a `spec.loadBalancerClass` value. Like the API server, it applies the syntax rules for label keys.
 pub(super) fn class(text: &str) -> Result<String, String> {
     let is_valid = |text: &str, punctuation: &[char]| {
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || punctuation.contains(&c);

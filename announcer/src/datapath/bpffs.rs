@@ -18,7 +18,8 @@ const BPF_FS_MAGIC: u64 = 0xCAFE_4A11;
 /// removed.
 const UNFINISHED: &str = "unfinished";
 
-/// The pins of one BPF map layout version: `<bpffs>/v8/<MAP>` and `<bpffs>/v8/links/<interface>/{xdp,egress}`.
+/// The paths of the pinned maps and BPF links of one BPF map layout version: `<bpffs>/v8/<MAP>` and
+/// `<bpffs>/v8/links/<interface>/{xdp,egress}`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pins {
     root: PathBuf,
@@ -69,7 +70,8 @@ impl Pins {
         Ok(pins.iter().any(|pins| !pins.is_empty()))
     }
 
-    /// Whether the pins are incomplete and must not be used.
+    /// Whether the pins are marked as incomplete because their creation or removal has not finished. Incomplete pins
+    /// must not be used.
     pub(super) fn is_unfinished(&self) -> bool {
         self.root.join(UNFINISHED).is_dir()
     }
@@ -119,17 +121,17 @@ impl Pins {
         self.links().join(encoded(interface))
     }
 
-    /// Parent directory of the pins of reply-only interfaces.
+    /// The parent directory of the pins for interfaces that carry only replies to clients.
     pub(super) fn reply_links_dir(&self) -> PathBuf {
         self.root.join("reply-links")
     }
 
-    /// Pin directory of one reply-only interface.
+    /// The pin directory for an interface that carries only replies to clients.
     pub(super) fn reply_link(&self, interface: &str) -> PathBuf {
         self.reply_links_dir().join(encoded(interface))
     }
 
-    /// Names and pin directories of all reply-only interfaces.
+    /// Lists the name and pin directory of each interface that carries only replies to clients.
     pub(super) fn reply_links(&self) -> Result<Vec<(String, PathBuf)>, Error> {
         let dirs = children(&self.reply_links_dir())?.into_iter();
         Ok(dirs.filter_map(|dir| Some((decoded(&dir.file_name()?.to_string_lossy()), dir))).collect())

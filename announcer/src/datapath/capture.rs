@@ -14,7 +14,8 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use super::{Error, Pins, error::os_error};
 
-/// Per-CPU buffer sizes to try, in pages. Locked memory is limited per user and shared with other perf buffers.
+/// Sizes to try for each per-CPU perf buffer, in pages. The smaller sizes are fallbacks in case the user's locked
+/// memory limit is reached.
 const PAGES: [usize; 3] = [64, 16, 4];
 
 /// The per-CPU perf buffers that deliver captured packets.
@@ -82,8 +83,10 @@ impl CapturedPackets {
     }
 }
 
-/// Parses a capture record, and reassembles the original frame from its first bytes, which were saved before the
-/// datapath modified them, and the bytes that follow the record.
+/// Parses a capture record and reconstructs the frame as it was before the datapath modified it.
+///
+/// The record contains a copy of the frame's original first bytes. The rest of the frame is taken from the data that
+/// follows the record.
 fn read_record(bytes: &[u8]) -> Option<(CapturedPacket, Vec<u8>)> {
     let (record, rest) = bytes.split_at_checked(size_of::<CapturedPacket>())?;
     // SAFETY: `record` has exactly the size of this plain data type, and the read is unaligned.
@@ -143,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn original_frame_is_restored_after_encapsulation_or_decapsulation() {
+    fn capture_reconstructs_original_frame_after_encapsulation_or_decapsulation() {
         for (len, len_after) in [(60, 60), (512, 512), (513, 513), (1_514, 1_514), (1_514, 1_534), (1_534, 1_494)] {
             let rest_len = if len > CAPTURED_HEAD { len_after } else { 0 };
             let (packet, frame) = read_record(&record(Outcome::Forwarded, len, len_after, rest_len)).unwrap();
@@ -153,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn rejected_or_truncated_frame_contains_only_captured_bytes() {
+    fn capture_of_rejected_or_truncated_packet_returns_partial_frame() {
         let (_, frame) = read_record(&record(Outcome::RejectedReset, 1_514, 60, 60)).unwrap();
         assert_eq!(frame.len(), CAPTURED_HEAD);
         let (_, frame) = read_record(&record(Outcome::DeliveredKnown, 1_514, 1_514, 600)).unwrap();

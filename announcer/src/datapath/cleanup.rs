@@ -1,5 +1,5 @@
-//! Removes the datapath state that any announcer version left on a node. Maps are never opened, so their layout is
-//! irrelevant.
+//! Removes the BPF programs, maps and pins that any version of announcer left on a node. The maps are never opened, so
+//! this works for every map layout version.
 
 use std::{
     collections::BTreeSet,
@@ -27,7 +27,7 @@ pub struct Cleaned {
     pub files: Vec<PathBuf>,
 }
 
-/// Interfaces that may lose link for a few seconds when [`cleanup`] detaches their programs.
+/// Returns the interfaces that may go down for a few seconds when [`cleanup`] detaches their programs.
 ///
 /// # Errors
 /// Fails if the pins cannot be read.
@@ -40,8 +40,8 @@ pub fn links_to_interrupt(bpffs: &Path) -> Result<BTreeSet<String>, Error> {
     Ok(links)
 }
 
-/// Detaches every program and removes every pin, directory and file of the datapath. No agent may be running.
-/// Idempotent.
+/// Detaches all datapath programs and removes all of the datapath's pins, directories and files. It is safe to call
+/// repeatedly, but must not be called while an agent is running.
 ///
 /// # Errors
 /// Fails if something cannot be removed. Also fails, without touching anything, if `bpffs` is not on a BPF file system,
@@ -69,8 +69,10 @@ pub fn cleanup(bpffs: &Path, run_dir: &Path) -> Result<Cleaned, Error> {
     Ok(cleaned)
 }
 
-/// Removes all pins of one BPF map layout version. BPF links are removed first, so that every program is detached
-/// before its maps are unpinned. The `unfinished` marker is removed last.
+/// Removes all pins of one BPF map layout version.
+///
+/// BPF links are removed first, so that every program is detached before its maps are unpinned. The marker that flags
+/// the pins as incomplete is removed last.
 pub(super) fn remove_layout(pins: &Pins, cleaned: &mut Cleaned) -> Result<(), Error> {
     let layout = pins.root();
     for pin in children(&layout.join(pod_link::DIRECTORY))? {

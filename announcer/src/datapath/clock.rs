@@ -13,13 +13,13 @@ pub fn monotonic() -> Duration {
     Duration::new(time.tv_sec.unsigned_abs(), time.tv_nsec as u32)
 }
 
-/// Returns the current CLOCK_MONOTONIC time in datapath ticks.
+/// Returns the current CLOCK_MONOTONIC time in ticks, the datapath's time unit of about 16.8 ms.
 #[must_use]
 pub fn ticks() -> Ticks {
     ticks_at(monotonic())
 }
 
-/// Converts a time of CLOCK_MONOTONIC to ticks.
+/// Converts a CLOCK_MONOTONIC time to ticks, the datapath's time unit of about 16.8 ms.
 #[must_use]
 pub fn ticks_at(time: Duration) -> Ticks {
     (time.as_nanos() >> TICK_SHIFT) as Ticks

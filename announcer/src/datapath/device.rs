@@ -17,8 +17,8 @@ const GET_VLAN_REALDEV_NAME_CMD: i32 = 8;
 /// same host.
 const PARTIAL_CHECKSUM_DRIVERS: [&str; 9] =
     ["veth", "virtio_net", "vmxnet3", "hv_netvsc", "vif", "tun", "macvlan", "bridge", "openvswitch"];
-/// Drivers that may deliver frames with the VLAN tag stripped regardless of their own `rx-vlan-offload` setting,
-/// because another device stripped it.
+/// Drivers of virtual interfaces that receive frames from another device. That device may already have stripped the
+/// VLAN tag, regardless of the virtual interface's `rx-vlan-offload` setting.
 const FORWARDING_DRIVERS: [&str; 3] = ["veth", "bonding", "team"];
 const VLAN_DRIVER: &str = "802.1Q VLAN Support";
 
@@ -46,8 +46,8 @@ struct VlanArgs {
     _quality: i16,
 }
 
-/// Whether frames with a partial L4 checksum may arrive on this interface. An unknown driver is assumed to be a
-/// physical NIC.
+/// Whether frames with a partial L4 checksum may arrive on this interface. Returns false if the driver is unknown,
+/// because the interface is then assumed to be a physical NIC.
 #[must_use]
 pub fn may_have_partial_checksums(link: &str) -> bool {
     let mut link = link.to_owned();
@@ -121,7 +121,8 @@ pub(super) fn vlans_on(link: &str) -> Vec<String> {
     vlans_in(&std::fs::read_to_string("/proc/thread-self/net/vlan/config").unwrap_or_default(), link)
 }
 
-/// Finds the VLANs in lines like `eth0.7 | 7 | eth0`, whose last column is the parent interface.
+/// Returns the VLAN interfaces whose parent is `link`. `table` is the content of `/proc/net/vlan/config`, with lines
+/// such as `eth0.7 | 7 | eth0`.
 fn vlans_in(table: &str, link: &str) -> Vec<String> {
     let columns = table.lines().map(|line| line.split('|').map(str::trim).collect::<Vec<_>>());
     columns.filter(|columns| columns.len() == 3 && columns[2] == link).map(|columns| columns[0].to_owned()).collect()
@@ -198,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_interface_is_treated_as_physical_nic() {
+    fn unknown_interface_is_assumed_not_to_receive_partial_checksums() {
         for link in ["", "none", "a-name-that-is-far-too-long-for-a-link"] {
             assert!(!may_have_partial_checksums(link));
         }

@@ -20,12 +20,15 @@ use super::{Error, Pins, load::load_copy, pinned_id};
 #[derive(Debug, Clone)]
 pub struct DryRun {
     pins: Pins,
-    /// The interface entries from the BPF maps, each with its slot number.
+    /// The datapath's configuration entry for each interface, with the entry's index in the BPF map.
     links: Vec<(u32, LinkEntry)>,
 }
 
-/// The copies of the datapath that dry runs have loaded, which are unloaded on drop. Loading a copy takes up to a
-/// second of CPU time, mostly in the BPF verifier, and temporarily uses 30 MiB of memory for the kernel's BTF.
+/// A cache of the private datapath copies that were loaded for tracing synthetic packets. The copies are unloaded on
+/// drop.
+///
+/// Loading a copy takes up to a second of CPU time, mostly in the BPF verifier, and temporarily uses 30 MiB of memory
+/// for the kernel's BTF.
 #[derive(Debug, Default)]
 pub struct LoadedCopies {
     /// The [`pinned_id`] of the configuration maps that the copies share.
@@ -36,7 +39,8 @@ pub struct LoadedCopies {
 /// The result of a dry run for one frame.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tried {
-    /// The name of the [`Outcome`]. A string, because the agent that reads it may be a different version.
+    /// The name of the [`Outcome`] (what the datapath did with the frame). It is a string because the agent that reads
+    /// it may be a different version.
     pub outcome: String,
     /// The frame after processing.
     pub frame: Vec<u8>,
@@ -48,8 +52,10 @@ impl DryRun {
     }
 
     /// Runs each frame through a private copy of the datapath, as if it had arrived on the interface that has its
-    /// destination MAC. The copy is taken from `copies`, or loaded and added to them. Earlier runs do not affect the
-    /// result.
+    /// destination MAC.
+    ///
+    /// The copy is reused from `copies` if possible; otherwise, it is loaded and added to `copies`. Earlier runs do not
+    /// affect the result.
     ///
     /// # Errors
     /// Fails if the datapath is not pinned or the kernel rejects a program.
@@ -88,7 +94,7 @@ impl CopiedPrograms {
         Ok(Self { object: load_copy(pins, slot)?, counted: vec![0; Outcome::ALL.len()] })
     }
 
-    /// Removes the state that earlier frames have left in the copy's private maps.
+    /// Clears the flows and other state that earlier test frames created in this datapath copy's private maps.
     fn reset(&mut self) -> Result<(), Error> {
         let mut reset = |name, clear: fn(&mut Map) -> Result<(), MapError>| {
             clear(self.object.map_mut(name).ok_or(Error::NoObject)?).map_err(|error| Error::of_map(name, error))
@@ -119,7 +125,7 @@ impl CopiedPrograms {
         Ok(Tried { outcome: outcome.name().to_owned(), frame })
     }
 
-    /// Returns the frame after the program has processed it.
+    /// Runs a frame through the named BPF program with `BPF_PROG_TEST_RUN`, and returns the resulting frame.
     fn run_program(&mut self, name: &str, frame: &[u8]) -> Result<Vec<u8>, Error> {
         /// Extra space in the output buffer, in bytes, for a frame that grows. It exceeds any tunnel overhead.
         const ROOM: usize = 256;
@@ -148,7 +154,8 @@ impl CopiedPrograms {
         Ok(out)
     }
 
-    /// Returns the packet outcome whose counter has increased since the previous call.
+    /// Determines what the datapath did with the last frame, by finding the outcome counter that has increased since
+    /// the previous call.
     fn new_outcome(&mut self) -> Result<Outcome, Error> {
         let named = |error| Error::of_map(map::OUTCOMES, error);
         let counters = self.object.map(map::OUTCOMES).ok_or(Error::NoObject)?;

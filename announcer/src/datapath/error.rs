@@ -81,8 +81,8 @@ impl Error {
         }
     }
 
-    /// The error for a pinned map whose key or value size differs from this version's. Pairs are (key, value), in
-    /// bytes.
+    /// Builds the error for a pinned map whose key or value size differs from what this version expects. `found` and
+    /// `expected` are (key size, value size) in bytes.
     pub(super) fn layout_mismatch(path: PathBuf, found: (usize, usize), expected: (usize, usize)) -> Self {
         let sizes = |(key, value): (usize, usize)| format!("{key}-byte keys and {value}-byte values");
         Self::Layout { path, found: sizes(found), expected: sizes(expected) }

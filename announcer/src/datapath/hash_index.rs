@@ -9,8 +9,8 @@ use super::mmap::{HASH_INDEX, SERVICES, TablesView, VIPS, WordStore};
 
 const SLOTS_PER_BUCKET: u32 = BUCKET_ENTRIES as u32;
 
-/// Number of used slots in a key's first bucket at which the second bucket is considered. The datapath searches the
-/// first bucket first.
+/// Number of used slots in a key's first-choice bucket at which an insertion also considers the second-choice bucket.
+/// The first is preferred because the datapath searches it first.
 const FIRST_BUCKET_LIMIT: usize = BUCKET_ENTRIES - 2;
 
 /// Error returned when both hash buckets for a key are full.
@@ -56,8 +56,8 @@ pub(super) fn find<W: WordStore>(memory: &TablesView<W>, key: &ServiceKey) -> Op
     find_slot(memory, key).map(|(_, index)| index)
 }
 
-/// Points a key at the entry at `index`, which must be fully written and not 0. Returns the index of the key's previous
-/// entry.
+/// Maps `key` to the entry at `index`, and returns the entry index that the key previously mapped to. The entry must
+/// already be fully written, and `index` must not be 0.
 ///
 /// # Errors
 /// Fails if the key is new and both of its buckets are full.
@@ -79,14 +79,15 @@ pub(super) fn insert<W: WordStore>(
     Ok(None)
 }
 
-/// Removes a key. Returns the index of its entry.
+/// Removes a key from the hash index, and returns the index of the Service or VIP entry that it mapped to.
 pub(super) fn remove<W: WordStore>(memory: &mut TablesView<W>, key: &ServiceKey) -> Option<u32> {
     let (slot, index) = find_slot(memory, key)?;
     memory.write(HASH_INDEX, slot, &0);
     Some(index)
 }
 
-/// Calls `each` for every used slot with its index, and a predicate that tests whether a key hashes to that slot.
+/// Calls `each` for every used slot of the hash index. The arguments are the entry index stored in the slot, and a
+/// predicate that tests whether a given key hashes to that slot.
 pub(super) fn for_each<W: WordStore>(memory: &TablesView<W>, mut each: impl FnMut(u32, &dyn Fn(&ServiceKey) -> bool)) {
     for number in 0..BUCKETS {
         for (_, word) in bucket(memory, number).filter(|(_, word)| *word != 0) {
@@ -143,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn insert_fails_when_both_buckets_are_full() {
+    fn hash_index_insert_fails_when_both_candidate_buckets_are_full() {
         let mut memory = TablesView(Watched::new());
         let hash = KeyHash::of(&key(7));
         for number in [hash.first_bucket(), hash.second_bucket()] {

@@ -69,8 +69,8 @@ pub(super) fn load(pins: &Pins, sizes: Sizes, globals: &[(&str, u32)]) -> Result
     loader.load(OBJECT).map_err(|error| Error::of_bpf("loading the eBPF maps", error))
 }
 
-/// Loads the program that the egress program tail-calls, and stores it in `TAIL_CALLS`. Without it, replies take the
-/// slow path.
+/// Loads the BPF program that the egress program tail-calls to translate replies on the fast path, and stores it in the
+/// `TAIL_CALLS` map. Without it, all replies take the slow path.
 ///
 /// # Errors
 /// Fails if the kernel rejects the program.
@@ -88,8 +88,11 @@ pub fn load_tail_calls(object: &mut Ebpf) -> Result<(), Error> {
     set.map_err(|error| Error::of_map(map::TAIL_CALLS, error))
 }
 
-/// Maps that hold the agent's configuration, which the datapath only reads. As an exception, a synthetic UDP datagram
-/// may count against the quota for UDP entries until the next flow table scan.
+/// The BPF maps that hold the configuration written by the agent. The private copy of the datapath that traces
+/// synthetic packets shares these maps.
+///
+/// The datapath only reads them, with one exception: a synthetic UDP datagram may count against the quota for UDP flow
+/// entries until the next flow table scan.
 const CONFIG_MAPS: [&str; 6] = [map::TABLES, map::SERVICES, map::SLOTS, map::PEERS, map::SOURCES, map::RANGES];
 
 /// Loads a private copy of the eBPF object for the interface in `slot`. The copy shares the pinned configuration maps,

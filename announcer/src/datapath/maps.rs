@@ -108,7 +108,7 @@ impl Maps {
         })
     }
 
-    /// Returns the ID of this set of maps; see [`Contents::id`].
+    /// Returns the kernel's ID of the `TABLES` map, which identifies this set of maps; see [`Contents::id`].
     #[must_use]
     pub fn id(&self) -> u32 {
         self.info.id
@@ -126,18 +126,20 @@ impl Maps {
         self.tables.runtime()
     }
 
-    /// Clears the record of clients that connected directly to pods. Only for tests, because on a real node those
-    /// connections may still be open.
+    /// Clears the Bloom filter of clients that have connected to a pod IP or node port instead of a VIP. Only for
+    /// tests, because on a real node those connections may still be open.
     pub fn forget_direct_clients(&mut self) {
         self.tables.forget_direct_clients();
     }
 
-    /// Overwrites the time of the last probe with the `NOT_UP` flag. Only for tests; the datapath maintains this time.
+    /// Overwrites the last time that a peer's liveness probe reported this node as unhealthy. Only for tests; in
+    /// production, the datapath maintains this timestamp.
     pub fn set_not_up_at(&mut self, at: Ticks) {
         self.tables.set_not_up_at(at);
     }
 
-    /// Returns the number of packets with this outcome, summed over all CPUs.
+    /// Returns the number of packets that the datapath has handled with the given outcome (such as forwarded), summed
+    /// over all CPUs.
     ///
     /// # Errors
     /// Fails if the map cannot be read.
@@ -146,7 +148,7 @@ impl Maps {
         Ok(by_cpu.iter().sum())
     }
 
-    /// Packet counts for every outcome, summed over all CPUs.
+    /// Returns the number of packets for each datapath outcome (such as forwarded), summed over all CPUs.
     ///
     /// # Errors
     /// Fails if the map cannot be read.
@@ -172,7 +174,7 @@ impl Maps {
         }))
     }
 
-    /// The next event from the datapath.
+    /// Reads the next event from the datapath's ring buffer. Returns `None` if no event is pending.
     pub fn next_event(&mut self) -> Option<Event> {
         let item = self.events.next()?;
         let bytes: &[u8] = &item;
@@ -427,11 +429,12 @@ fn range_key(group: u32, net: IpNet) -> Key<RangeKey> {
     Key::new(GROUP_BITS + bits(net), RangeKey::new(group, net.network().into()))
 }
 
-/// Maximum number of entries to remove from a map in one call, which blocks the event loop.
+/// Maximum number of entries to remove from a BPF map in one pass. The limit exists because removal blocks the agent's
+/// event loop.
 const MAX_REMOVED: usize = 16_384;
 
-/// Removes the entries for which `keep` is false, unless they changed concurrently. Returns false if more remain to be
-/// removed.
+/// Removes the map entries for which `keep` returns false, unless the datapath has changed them in the meantime.
+/// Returns false if the removal limit was reached and more entries may remain.
 fn retain<K: Pod, V: Pod>(
     name: &'static str,
     map: &MapData,
@@ -464,7 +467,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn prefixes_of_both_families_round_trip_through_lpm_keys() {
+    fn ipv4_and_ipv6_prefixes_round_trip_through_lpm_trie_keys() {
         for text in ["10.0.0.0/8", "192.0.2.7/32", "0.0.0.0/0", "2001:db8::/32", "::/0", "2001:db8::1/128"] {
             let given: IpNet = text.parse().unwrap();
             let key = source_key(given);

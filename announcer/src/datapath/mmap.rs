@@ -42,7 +42,7 @@ pub(super) trait WordStore: fmt::Debug {
     }
 }
 
-/// The values of BPF maps, mapped into memory.
+/// A memory region into which the values of several BPF maps are mmapped. It is accessed as atomic 64-bit words.
 pub(super) struct MappedWords {
     start: NonNull<AtomicU64>,
     count: usize,
@@ -91,8 +91,8 @@ pub(super) struct TablesInfo {
 }
 
 impl MappedWords {
-    /// Maps `parts` into `size` bytes of memory, each at its offset, a multiple of [`PAGE`]. The gaps are private,
-    /// zero-filled memory.
+    /// Reserves `size` bytes of memory and mmaps each BPF map in `parts` at its offset, which must be a multiple of
+    /// [`PAGE`]. The gaps are private, zero-filled memory.
     ///
     /// # Errors
     /// Fails if mmap(2) fails (EINVAL or ENOTSUPP if the map is not mmappable), or with `InvalidData` if a part
@@ -165,7 +165,7 @@ impl fmt::Debug for MappedWords {
     }
 }
 
-/// An array inside [`Tables`].
+/// The position and length of an array of `T` inside [`Tables`].
 #[derive(Debug)]
 pub(super) struct Section<T> {
     /// Index of the array's first word.
@@ -327,7 +327,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn unchanged_word_is_not_rewritten() {
+    fn writing_map_entry_stores_only_words_that_changed() {
         let words = Watched::new();
         let mut memory = TablesView(words.clone());
         let entry = VipEntry { leader_links: 3, flags: 4, term: 5, ..VipEntry::default() };

@@ -1,5 +1,5 @@
-//! Forwards the datapath's debug output to the log. Only builds with the `ebpf-log` feature produce any; releases do
-//! not.
+//! Forwards the datapath's debug output to the agent's log. Only builds with the `ebpf-log` feature produce this
+//! output; release builds do not.
 
 use std::{io, os::fd::AsRawFd, thread};
 

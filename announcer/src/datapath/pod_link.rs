@@ -1,4 +1,5 @@
-//! The tc ingress program on the host side of pod interfaces, pinned as `<bpffs>/v8/pod-links/<interface index>`.
+//! Attaches the tc ingress program to the host side of pod interfaces. Each BPF link is pinned as
+//! `<bpffs>/v8/pod-links/<interface index>`.
 
 use std::{collections::BTreeSet, ffi::CStr, fs, os::fd::AsFd, path::PathBuf};
 

@@ -1,4 +1,4 @@
-//! Sizes the maps according to the node's memory, or the pod's memory limit.
+//! Chooses the sizes of the BPF maps based on the node's memory and the agent pod's memory limit.
 
 use std::fs;
 
@@ -7,7 +7,7 @@ use aya::maps::MapInfo;
 
 use super::Pins;
 
-/// Map sizes. A map that is already pinned keeps its size.
+/// The sizes with which BPF maps are created. A map that is already pinned keeps its existing size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Sizes {
     /// Capacity of `FLOWS`, which is not preallocated.
@@ -26,7 +26,8 @@ const GIB: u64 = 1 << 30;
 const FLOW_BYTES: u64 = 128;
 
 impl Sizes {
-    /// The sizes for this node, given the configured flow table capacity.
+    /// Computes the BPF map sizes for this node from its available memory. `flows` is the configured flow table
+    /// capacity.
     #[must_use]
     pub fn of_this_node(flows: u32) -> Self {
         Self::for_memory(flows, memory_of_node().unwrap_or(u64::MAX), limit_of_pod().unwrap_or(u64::MAX))

@@ -73,7 +73,8 @@ struct LinkAttr {
     link_fd: u32,
 }
 
-/// The beginning of `struct bpf_link_info`; `ifindex` is the first field of the union for XDP and tcx links.
+/// The leading fields of the kernel's `struct bpf_link_info`. For XDP and tcx links, `ifindex` is the first field of
+/// its type-specific union.
 #[repr(C)]
 #[derive(Default, Clone, Copy)]
 struct LinkInfo {
@@ -142,8 +143,8 @@ pub(super) fn delete(map: BorrowedFd<'_>, key: &[u8]) -> io::Result<bool> {
     }
 }
 
-/// Deletes a key, or zeroes its value in an array, whose entries cannot be deleted. `value` is a scratch buffer of the
-/// value size.
+/// Deletes a map entry. In an array map, whose entries cannot be deleted, zeroes the value instead. `value` is a
+/// scratch buffer of the map's value size.
 ///
 /// # Errors
 /// Fails if the system call fails.

@@ -1,4 +1,5 @@
-//! Typed writes to [`announcer_ebpf::abi::Tables`], in an order in which programs never see an inconsistent state.
+//! Typed writes to [`announcer_ebpf::abi::Tables`], ordered so that running BPF programs never see an inconsistent
+//! state.
 
 use std::mem::offset_of;
 
@@ -29,8 +30,8 @@ pub(super) struct Tables<W = MappedWords> {
 }
 
 impl<W: WordStore> Tables<W> {
-    /// Takes over the existing contents of the `TABLES` map in `memory`. `services` is its capacity for Service
-    /// entries.
+    /// Wraps the `TABLES` map in `memory`, keeping the entries that it already contains. `services` is the map's
+    /// capacity for Service entries.
     pub(super) fn adopt(memory: TablesView<W>, services: u32) -> Self {
         let mut tables = Self { memory, service_indices: IndexPool::new(services.min(SERVICES.len())) };
         // Index 0 stands for a free slot of the hash index.
@@ -83,8 +84,10 @@ impl<W: WordStore> Tables<W> {
         }
     }
 
-    /// Updates a Service's entry in place to deny all clients. The update is atomic because only one word changes: an
-    /// entry without source ranges already has group 0, and any other entry already has the source range flag.
+    /// Updates a Service's entry in place so that it denies all clients.
+    ///
+    /// The entry must have the source range flag set and refer to the empty source range group 0. Every entry already
+    /// meets one of these two conditions, so only one word changes and the update is atomic.
     pub(super) fn deny_all_clients(&mut self, key: &ServiceKey) {
         if let Some(index) = hash_index::find(&self.memory, key)
             && let Some(entry) = self.memory.read(SERVICES, index)
@@ -100,8 +103,10 @@ impl<W: WordStore> Tables<W> {
         }
     }
 
-    /// Writes a VIP's entry. A new entry is fully written before it is added to the hash index. In an existing entry,
-    /// the election term is written before the leadership and flags that depend on it.
+    /// Writes a VIP's entry.
+    ///
+    /// A new entry is fully written before it is added to the hash index. In an existing entry, the leader election
+    /// term is written first, so that the datapath never acts as the VIP's leader with an outdated term.
     ///
     /// # Errors
     /// Fails if the VIP is new and the hash index is full.
@@ -196,8 +201,8 @@ impl<W: WordStore> Tables<W> {
         self.memory.write(ENDPOINTS, index, entry);
     }
 
-    /// Writes table slots, starting at slot `base`, which must be a multiple of four. The last word is zero-padded, and
-    /// out-of-bounds slots are ignored.
+    /// Writes the slots of a Maglev or endpoint table, starting at slot `base`, which must be a multiple of four. The
+    /// last 64-bit word is zero-padded, and out-of-bounds slots are ignored.
     pub(super) fn write_slots(&mut self, base: u32, slots: &[u16]) {
         for (word, four) in (base / SLOTS_PER_WORD..SLOTS.len()).zip(slots.chunks(SLOTS_PER_WORD as usize)) {
             let packed: u64 = four.iter().rev().fold(0, |word, slot| word << 16 | u64::from(*slot));

@@ -55,7 +55,8 @@ struct DesiredState {
 /// Handle for the task that requests and renews DHCP leases. Dropping the handle stops the task.
 #[derive(Debug)]
 pub struct DhcpTask {
-    /// Sends the desired state to the task. The value is `None` while another node is the allocator.
+    /// Sends the desired DHCP leases to the task. The value is `None` while another node is responsible for IP
+    /// allocation.
     desired: watch::Sender<Option<DesiredState>>,
     task: JoinHandle<()>,
 }
@@ -70,8 +71,8 @@ impl DhcpTask {
         Self { desired, task: tokio::spawn(run(receiver, events)) }
     }
 
-    /// Replaces the set of requested leases, and releases those no longer requested. `None` means that another node is
-    /// the allocator and renews them.
+    /// Sets the DHCP leases to maintain, and releases all others. `None` means that another node now allocates IPs and
+    /// renews the leases, so they are not released.
     pub fn set(&self, requests: Option<&[DhcpLeaseRequest]>, links: impl FnOnce() -> Vec<DhcpLink>) {
         let desired = requests.map(|requests| DesiredState { requests: requests.to_vec(), links: links() });
         self.desired.send_if_modified(|old| {
@@ -136,7 +137,7 @@ fn now() -> Duration {
     SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default()
 }
 
-/// The interfaces and their packet sockets, which are open only while a reply is expected.
+/// The interfaces used for DHCP and their packet sockets. The sockets are open only while a reply is expected.
 #[derive(Debug, Default)]
 struct Wire {
     links: Vec<DhcpLink>,
@@ -159,8 +160,8 @@ impl Wire {
         }
     }
 
-    /// Closes the sockets, because the kernel runs an open packet socket's filter on every IPv4 packet on its
-    /// interface.
+    /// Closes the packet sockets. They are not kept open while idle, because the kernel runs a packet socket's filter
+    /// on every IPv4 packet that its interface receives.
     fn close(&mut self) {
         for socket in std::mem::take(&mut self.sockets).into_values() {
             packet_socket::close(socket.into_inner());

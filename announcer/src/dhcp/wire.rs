@@ -15,7 +15,8 @@ use smoltcp::{
 const SERVER_PORT: u16 = 67;
 pub(super) const CLIENT_PORT: u16 = 68;
 const HOST_NAME: u8 = 12;
-/// Parameter request list: subnet mask, router, lease time, T1. Some servers ignore requests without one.
+/// The DHCP Parameter Request List (option 55): subnet mask, router, lease time and renewal time (T1). Some servers
+/// ignore requests that lack this option.
 const PARAMETERS: [u8; 4] = [1, 3, 51, 58];
 /// Maximum DHCP message size that we accept (option 57).
 const MAX_SIZE: u16 = 1_500;
@@ -126,7 +127,7 @@ mod tests {
 
     /// Checks fields at their RFC 2131 offsets, independently of the encoding library.
     #[test]
-    fn request_is_broadcast_with_chaddr_client_id_and_hostname() {
+    fn dhcp_request_is_broadcast_with_client_mac_client_id_and_hostname() {
         let frame = frame(&request(), Mac([2, 0, 0, 0, 0, 1]));
         let dhcp = &frame[42..];
         assert_eq!(
@@ -147,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn parses_only_complete_server_replies() {
+    fn dhcp_parser_ignores_client_messages_and_truncated_replies() {
         let mut frame = frame(&request(), Mac([2, 0, 0, 0, 0, 1]));
         assert_eq!(reply(&frame), None, "a client message must not be parsed as a reply");
         let kind = frame.windows(3).position(|part| part == [53, 1, 3]).unwrap();

@@ -34,7 +34,8 @@ pub enum ConnectError {
 }
 
 impl ConnectError {
-    /// Whether the agent can start anyway and retry. The datapath does not need the API server.
+    /// Whether the error is temporary, so that the agent can start anyway and keep retrying. The datapath can forward
+    /// traffic without the API server.
     #[must_use]
     pub fn is_transient(&self) -> bool {
         matches!(self, Self::Unreachable { .. })
@@ -56,8 +57,8 @@ impl std::fmt::Debug for ApiServer {
     }
 }
 
-/// TCP connect timeout. It is short because SYN retransmissions back off exponentially, so after an outage a fresh
-/// attempt connects sooner.
+/// Timeout for opening a TCP connection to the API server. It is short because SYN retransmissions back off
+/// exponentially, so after an outage a new attempt connects sooner than a pending one.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -175,7 +176,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn resolves_literal_api_server_addresses() {
+    async fn api_server_host_given_as_ip_literal_resolves_to_that_ip() {
         for (host, want) in [("192.0.2.1", "192.0.2.1"), ("[fd00::1]", "fd00::1")] {
             assert_eq!(resolve(Some(host)).await, BTreeSet::from([want.parse::<IpAddr>().unwrap()]));
         }

@@ -6,7 +6,7 @@ use announcer_core::state::Mac;
 
 use super::{LinkDevice, VipOnLink};
 
-/// Number of frames per probe, to tolerate packet loss (RFC 5227, PROBE_NUM).
+/// Number of ARP or NDP probes sent for each address conflict check, to tolerate packet loss (`PROBE_NUM` in RFC 5227).
 const PROBE_COUNT: u32 = 3;
 
 /// A request to check whether another host uses a VIP.
@@ -34,7 +34,7 @@ struct RunningProbe {
     next: Duration,
 }
 
-/// The probes to send now, and those that have timed out.
+/// The ARP or NDP probes to send now, and the addresses whose conflict check has finished.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Due {
     /// Probes to send, with the destination MAC if they are unicast.
@@ -49,8 +49,10 @@ impl AddressProbes {
         self.running.insert(probe.vip, RunningProbe { probe, sent: 0, next: now });
     }
 
-    /// Returns the probes to send at `now`, and those that have timed out. Each interval starts when a frame is
-    /// actually sent, so scheduling delays do not shorten the time that hosts have to reply.
+    /// Returns the probes to send at `now`, and the addresses whose conflict check has finished.
+    ///
+    /// Each interval is measured from when a probe is actually sent, so scheduling delays do not shorten the time that
+    /// hosts have to reply.
     pub(super) fn due(&mut self, now: Duration) -> Due {
         let mut due = Due::default();
         self.running.retain(|vip, running| {
@@ -88,7 +90,8 @@ mod tests {
         AddressProbe { vip, links, host: None, timeout: Duration::from_millis(210) }
     }
 
-    /// Returns the send times and the end time of a probe, for a thread that always wakes up `delay` ms late.
+    /// Simulates an address conflict check whose timer always fires `delay` ms late. Returns the times at which probes
+    /// are sent and the time at which the check ends, in ms.
     fn times(delay: u64) -> (Vec<u128>, u128) {
         let mut probes = AddressProbes::default();
         probes.begin(probe(), Duration::ZERO);

@@ -375,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn reply_is_matched_by_port_and_protocol() {
+    fn reply_to_test_connection_must_match_its_port_and_protocol() {
         for (own, vip) in [("192.0.2.7", "192.0.2.9"), ("2001:db8::7", "2001:db8::9")] {
             let (own, vip) = (ip(own), ip(vip));
             for (request, other) in [(Request::Tcp, Request::Dns), (Request::Dns, Request::Tcp)] {

@@ -39,8 +39,8 @@ pub(super) fn gratuitous(vip: Ipv4Addr, mac: Mac, form: Form) -> [u8; ETHERNET +
     })
 }
 
-/// Builds an ARP probe for `vip` (RFC 5227 section 1.1), broadcast or unicast to `host`. The sender IP is zero, so no
-/// host updates its ARP cache.
+/// Builds an ARP probe for `vip` (RFC 5227 section 1.1). It is unicast if `host` is set, and broadcast otherwise. The
+/// sender IP is zero, so no host updates its ARP cache.
 pub(super) fn probe(vip: Ipv4Addr, mac: Mac, host: Option<Mac>) -> [u8; ETHERNET + ARP] {
     arp_frame(host.map_or(MacAddr::broadcast(), mac_addr), mac_addr(mac), |packet| {
         packet.set_target_proto_addr(vip);

@@ -25,8 +25,8 @@ pub(super) fn advertisement(vip: Ipv6Addr, mac: Mac) -> Vec<u8> {
     frame(mac, [vip, ALL_NODES], NDP_HOP_LIMIT, &[], message)
 }
 
-/// Builds a Duplicate Address Detection probe for `vip` (RFC 4862 section 5.4.2), multicast or unicast to `host`.
-/// Replies go to the all-nodes address.
+/// Builds a Duplicate Address Detection probe for `vip` (RFC 4862 section 5.4.2). It is unicast if `host` is set, and
+/// multicast otherwise. Hosts reply to the all-nodes address.
 pub(super) fn probe(vip: Ipv6Addr, mac: Mac, host: Option<Mac>) -> Vec<u8> {
     let solicitation = 135;
     let message = [&[solicitation, 0, 0, 0, 0, 0, 0, 0][..], &vip.octets()].concat();

@@ -50,13 +50,13 @@ pub struct AnnounceStats {
 /// Announces VIPs from a dedicated thread, because sending may block.
 #[derive(Debug)]
 pub struct Announcer {
-    /// The thread exits when this sender is dropped.
+    /// Sends commands to the announcement thread, which exits when this sender is dropped.
     commands: mpsc::Sender<Command>,
     repeated: BTreeSet<IpAddr>,
     shared: Arc<Shared>,
 }
 
-/// State shared with the thread.
+/// State shared between the agent's event loop and the announcement thread.
 #[derive(Debug, Default)]
 struct Shared {
     stats: Mutex<AnnounceStats>,
@@ -106,7 +106,7 @@ impl Announcer {
         Ok(Self { commands, repeated: BTreeSet::new(), shared })
     }
 
-    /// Replaces the announced VIPs and the multicast memberships.
+    /// Sets the VIPs to announce and the multicast groups to join, replacing the previous ones.
     ///
     /// `announce` holds all VIPs whose leader is this node. New VIPs, and those whose device has changed, are announced
     /// immediately in a burst; the others are refreshed every minute. `listen` holds the interfaces that must receive
@@ -134,7 +134,8 @@ impl Announcer {
         }
     }
 
-    /// Starts duplicate address detection for these addresses. The datapath reports the replies.
+    /// Starts duplicate address detection for these addresses. The datapath receives any replies to the probes and
+    /// reports them to the agent.
     pub fn probe(&mut self, probes: Vec<AddressProbe>) {
         if !probes.is_empty() {
             self.shared.probing().extend(probes.iter().map(|probe| probe.vip));
@@ -367,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn send_error_is_reported_without_stopping_thread() {
+    fn send_error_is_reported_without_stopping_announcement_thread() {
         let mut io = Fake { broken: true, ..Fake::default() };
         let stats = run_with(vec![leading("192.0.2.1")], &mut io);
         assert_eq!((stats.sent, stats.failed), (0, 1));

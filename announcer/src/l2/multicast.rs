@@ -44,7 +44,8 @@ pub(super) fn set(wanted: &BTreeSet<Group>) -> io::Result<usize> {
     result.map(|()| changed)
 }
 
-/// Parses the membership table and returns announcer's entries, which are the static (column 4) solicited-node groups.
+/// Parses the kernel's multicast membership table and returns the static solicited-node memberships, all of which
+/// announcer treats as its own.
 fn own_entries(table: &str) -> BTreeSet<Group> {
     let entry = |line: &str| {
         let mut columns = line.split_ascii_whitespace();

@@ -21,7 +21,7 @@ pub(crate) fn open(ether_type: u16, index: u32, filter: &[SockFilter]) -> io::Re
     Ok(unsafe { AsyncFd::register_with_interest(socket, Interest::READABLE) }?)
 }
 
-/// Opens a blocking packet socket, for CLI commands. See [`open`] for the arguments.
+/// Opens a packet socket like [`open`], but in blocking mode. Used by CLI commands.
 pub(super) fn open_blocking(ether_type: u16, index: u32, filter: &[SockFilter]) -> io::Result<Socket> {
     let socket = Socket::new(Domain::from(libc::AF_PACKET), Type::RAW.cloexec(), None)?;
     bind(&socket, ether_type, index, filter).map(|()| socket)
@@ -32,7 +32,7 @@ fn bind(socket: &Socket, ether_type: u16, index: u32, filter: &[SockFilter]) -> 
     socket.attach_filter(filter).and_then(|()| socket.bind(&address(ether_type, index)))
 }
 
-/// Closes a socket on a blocking thread, because the kernel waits for an RCU grace period.
+/// Closes a packet socket on a separate thread, because close(2) blocks for an RCU grace period.
 pub(crate) fn close(socket: Socket) {
     tokio::task::spawn_blocking(|| drop(socket));
 }

@@ -59,8 +59,9 @@ const DEBOUNCE: Duration = Duration::from_millis(20);
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 /// Delay before retrying a failed netlink dump.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// How long to wait for a default route at startup. After a power failure, nodes often boot before their router. When
-/// the timeout expires, the agent exits, so that the error appears in the pod's status.
+/// How long to wait for a default route at startup, because nodes often boot before their router after a power failure.
+///
+/// When the timeout expires, the agent exits, so that the error appears in the pod's status.
 const DEFAULT_ROUTE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Delay before retrying neighbour resolution for an unresolved next hop.
 const NEXT_HOP_RETRY_DELAY: Duration = Duration::from_secs(10);
@@ -194,8 +195,10 @@ async fn follow(
     }
 }
 
-/// Makes the kernel resolve next hops whose MAC address is unknown or stale, so that it is available when a packet for
-/// another segment arrives. Returns whether any next hop is still unresolved.
+/// Makes the kernel resolve next hops whose MAC address is unknown or stale. Returns whether any next hop is still
+/// unresolved.
+///
+/// The datapath needs these MAC addresses to forward packets to other L2 segments.
 async fn resolve_next_hops(handle: &Handle, snapshot: &NetlinkSnapshot, table: &LinkTable) -> bool {
     let next_hops = select::unresolved_next_hops(snapshot, table);
     for (link, ip) in &next_hops {
@@ -233,7 +236,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn unmatched_pattern_error_lists_available_interfaces() {
+    async fn error_for_unmatched_interface_pattern_lists_available_interfaces() {
         let (connection, handle, _) = new_connection().unwrap();
         tokio::spawn(connection);
         let mut selection = Selection::new(vec![LinkPattern::parse("nolink[0-9]").unwrap()], BTreeSet::new());

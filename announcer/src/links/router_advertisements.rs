@@ -24,7 +24,7 @@ const ROUTER_SOLICITATION: u8 = 133;
 const ROUTER_ADVERTISEMENT: u8 = 134;
 /// The link-local all-routers multicast address.
 const ROUTERS: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 2);
-/// The hop limit of Neighbor Discovery messages, which proves that no router forwarded them.
+/// The hop limit required for Neighbor Discovery messages. A value of 255 proves that no router forwarded the message.
 const HOP_LIMIT: i32 = 255;
 /// Number of Router Solicitations per interface, and the interval between them (RFC 4861 section 10).
 const SOLICITATIONS: u32 = 3;
@@ -210,13 +210,13 @@ mod tests {
     }
 
     #[test]
-    fn parses_prefix_with_lifetimes() {
+    fn parses_prefix_and_lifetimes_from_router_advertisement() {
         let net = "2001:db8:1::/64".parse().unwrap();
         assert_eq!(parse(&message()), Some(Advertisement { lifetime: 1_800, prefixes: vec![(net, 3_600, 1_800)] }));
     }
 
     #[test]
-    fn truncated_or_malformed_advertisement_is_dropped() {
+    fn truncated_or_malformed_router_advertisement_is_ignored() {
         let whole = message();
         for length in (0..16).chain(17..24).chain(25..whole.len()) {
             assert_eq!(parse(&whole[..length]), None, "{length} bytes");

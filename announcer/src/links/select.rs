@@ -13,8 +13,8 @@ use ipnet::{IpNet, Ipv6Net};
 
 use super::LinkError;
 
-/// Interfaces that hold Service IPs instead of node IPs: kube-proxy's in IPVS mode, and announcer's for routing
-/// daemons.
+/// Names of interfaces that hold Service IPs instead of node IPs: the one that kube-proxy uses in IPVS mode, and the
+/// one that announcer uses to expose VIPs to routing daemons.
 const SERVICE_LINKS: [&str; 2] = ["kube-ipvs0", HOST_LINK];
 
 const LOOPBACK: &str = "lo";
@@ -45,7 +45,7 @@ pub(super) struct Neighbour {
     /// Interface index.
     pub(super) link: u32,
     pub(super) ip: IpAddr,
-    /// `None` if the entry is unresolved or failed.
+    /// The neighbour's MAC address, or `None` if resolution is incomplete or has failed.
     pub(super) mac: Option<Mac>,
     /// Whether the entry is recently confirmed or static.
     pub(super) fresh: bool,
@@ -57,7 +57,7 @@ pub(super) struct RawLink {
     pub(super) name: String,
     /// The alias (which Talos uses to name interfaces) and the alternative names (such as `enx<MAC>`).
     pub(super) aliases: Vec<String>,
-    /// `None` if this is not an Ethernet interface.
+    /// The interface's MAC address, or `None` if it is not an Ethernet interface.
     pub(super) mac: Option<Mac>,
     pub(super) mtu: u32,
     pub(super) up: bool,
@@ -85,8 +85,8 @@ pub(super) enum Selection {
 }
 
 impl Selection {
-    /// Creates a selection by `patterns`, or by default route if there are none. `served` lists the interfaces that
-    /// were in use before the agent restarted.
+    /// Creates a selector that picks interfaces by `patterns` or, if there are none, by default route. `served` lists
+    /// the interfaces that were in use before the agent restarted.
     pub(super) fn new(patterns: Vec<LinkPattern>, served: BTreeSet<String>) -> Self {
         if patterns.is_empty() { Self::DefaultRoute { last: served } } else { Self::Patterns(patterns) }
     }
@@ -400,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn unselected_interfaces_are_listed_and_main_table_gateways_preferred() {
+    fn unused_interfaces_are_listed_and_main_routing_table_gateways_come_first() {
         let mut snapshot = snapshot();
         snapshot.addresses.push(address(3, "10.26.0.5/24", true));
         let router = "192.0.2.9".parse().unwrap();
@@ -414,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn cilium_default_routes_are_ignored() {
+    fn interface_selection_ignores_default_routes_added_by_cilium() {
         let mut snapshot = snapshot();
         let ciliums = DefaultRoute { v4: true, link: Some(3), gateway: None, metric: 0, main: false };
         snapshot.default_routes.push(ciliums.clone());
@@ -487,7 +487,7 @@ mod tests {
     }
 
     #[test]
-    fn only_next_hop_mac_changes_trigger_resync() {
+    fn neighbor_update_triggers_resync_only_if_next_hop_mac_changed() {
         let table = patterns(&["eth0"]).table(&snapshot());
         assert!(!is_new_mac(&table, &neighbour(2, "192.0.2.1", Some(ROUTER), false)));
         assert!(is_new_mac(&table, &neighbour(2, "192.0.2.1", Some(Mac([2; 6])), true)));

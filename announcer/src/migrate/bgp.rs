@@ -23,15 +23,18 @@ const METALLB_ADVERTISEMENT: &str = "BGPAdvertisement";
 const METALLB_BFD: &str = "BFDProfile";
 pub(super) const METALLB: [&str; 3] = [METALLB_PEER, METALLB_ADVERTISEMENT, METALLB_BFD];
 
-/// Label with which a BGPPeerConfig selects the advertisements that MetalLB restricted to that peer.
+/// Prefix of the label by which a converted BGPPeerConfig selects the advertisements that MetalLB restricted to that
+/// peer.
 const PEER_LABEL: &str = "bgp-peer";
 
 /// Migration note for BGP peers that use a password.
 const PASSWORD: &str =
     "store the password in Secret announcer-bgp in announcer's namespace, under the key that authSecretRef names";
 
-/// Label selector for all objects except the BGPClusterConfigs, which must be applied only after announcer handles the
-/// Services. Otherwise, if the old BGP speaker restarted, an agent would take over its session and advertise no routes.
+/// Label selector for all generated objects except the BGPClusterConfigs.
+///
+/// The BGPClusterConfigs must be applied only after announcer handles the Services. Otherwise, if the old BGP speaker
+/// restarted, an agent would take over its session and advertise no routes.
 pub(super) const NOT_LAST: &str = "announcer.dev/apply!=last";
 
 /// Returns the step that applies the BGPClusterConfigs. It must precede any step that stops the old BGP speaker,
@@ -54,8 +57,8 @@ pub(super) fn is_replaced(objects: &[Value], converted: &[Value]) -> bool {
     !has_peers || has(converted, "BGPClusterConfig") && has(converted, "BGPServiceAdvertisement")
 }
 
-/// Returns a step that tells the user to keep the old BGP speaker. It is used if announcer would not advertise any
-/// routes.
+/// Returns a migration step that tells the user to keep the old BGP speaker running, because the converted
+/// configuration would not advertise any routes.
 pub(super) fn keep_old_speaker(provider: Provider) -> Step {
     let text = format!(
         "Do not remove {} yet: its BGP configuration was not fully converted, so the router would lose all \
@@ -84,14 +87,15 @@ fn object(kind: &str, name: &str, spec: &impl Serialize) -> Option<Value> {
     Some(json!({"apiVersion": version, "kind": kind, "metadata": {"name": name}, "spec": spec}))
 }
 
-/// A BGPClusterConfig with the label that [`NOT_LAST`] excludes.
+/// Builds a BGPClusterConfig that is labeled to be applied last, so that the selector [`NOT_LAST`] excludes it.
 fn cluster_config(name: &str, spec: &BGPClusterConfigSpec) -> Option<Value> {
     let mut object = object("BGPClusterConfig", name, spec)?;
     object["metadata"]["labels"] = json!({"announcer.dev/apply": "last"});
     Some(object)
 }
 
-/// Parses the spec into announcer's type, ignoring unknown fields. Adds a note on failure.
+/// Parses the `spec` of another load balancer's object into announcer's type `S`, ignoring unknown fields. On failure,
+/// adds a migration note and returns `None`.
 fn read<S: DeserializeOwned>(object: &Value, notes: &mut Vec<Note>) -> Option<S> {
     let spec = serde_json::from_value(object["spec"].clone());
     spec.map_err(|error| notes.push(Note::on(object, format!("skipped because it cannot be parsed: {error}")))).ok()

@@ -14,7 +14,8 @@ pub(super) fn state(yaml: &str) -> ClusterState {
     list::from_objects(&objects(yaml))
 }
 
-/// A LoadBalancer Service with an IP and additional metadata and spec fields.
+/// Returns the YAML of a LoadBalancer Service that has `ip` in its status and the given additional metadata and spec
+/// fields.
 pub(super) fn service(name: &str, ip: &str, metadata: &str, spec: &str) -> String {
     let (namespace, name) = name.split_once('/').unwrap();
     format!(

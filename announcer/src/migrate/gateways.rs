@@ -17,10 +17,11 @@ use serde_json::{Value, json};
 use super::{Migration, Note, ObjectQuery, Step, abbreviated_list, bgp, name_of, of_kind, served};
 use crate::k8s::crd::{L2AnnouncementPolicy, L2AnnouncementPolicySpec};
 
-/// Query for Leases. Cilium creates one for each Service that it announces.
+/// Query for the Leases that Cilium creates, one for each Service that it announces.
 pub(super) const LEASES: ObjectQuery = ObjectQuery { group: "coordination.k8s.io", kind: "Lease", only: None };
 const HOSTNAME: &str = "kubernetes.io/hostname";
-/// Label for the policies that are applied in the second phase. [`FIRST`] selects the objects of the first phase.
+/// Label for the L2AnnouncementPolicies that are applied only after the Gateway IPs are pinned to their current nodes.
+/// [`FIRST`] selects the objects that are applied before them.
 const SECOND: (&str, &str) = ("announcer.dev/apply", "second");
 pub(super) const FIRST: &str = "!announcer.dev/apply";
 
@@ -73,7 +74,7 @@ pub(super) fn pin(
     })
 }
 
-/// The first policy that announces the Service's LoadBalancer addresses.
+/// Returns the first L2AnnouncementPolicy that announces the Service's load balancer IPs.
 fn announcing<'p>(
     policies: &'p [L2AnnouncementPolicy],
     name: &ObjectName,

@@ -30,7 +30,7 @@ const GLOBAL: &str = "global";
 const REQUESTED_IPS: &str = "kube-vip.io/loadbalancerIPs";
 const INTERFACE: &str = "kube-vip.io/serviceInterface";
 
-/// Unsupported annotations, each with a remedy.
+/// The kube-vip annotations that announcer does not support, each with advice for the user.
 const UNSUPPORTED_ANNOTATIONS: [(&str, &str); 6] = [
     ("kube-vip.io/egress", "announcer has no egress feature: outgoing connections from pods use the node's IP"),
     ("kube-vip.io/serviceVLAN", "create the VLAN interface on the nodes, and select it with the agents' --interface"),
@@ -44,7 +44,7 @@ const UNSUPPORTED_ANNOTATIONS: [(&str, &str); 6] = [
     ),
 ];
 
-/// The namespaces whose Services a setting applies to.
+/// The set of namespaces to which a kube-vip setting applies.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Scope {
     AllBut(BTreeSet<String>),
@@ -83,7 +83,8 @@ impl Scope {
     }
 }
 
-/// One key of the ConfigMap: its address ranges, and the namespaces whose Services use them.
+/// One `cidr-*` or `range-*` key of kube-vip's ConfigMap: its address ranges, and the namespaces whose Services use
+/// them.
 struct Source {
     scope: Scope,
     ranges: [Ranges; 2],
@@ -144,8 +145,8 @@ pub(super) fn convert(objects: &[Value], state: &ClusterState) -> Migration {
     migration
 }
 
-/// Parses the effective ConfigMap keys. For each namespace, the first existing key of `cidr-<namespace>`,
-/// `cidr-global`, `range-<namespace>` and `range-global` applies.
+/// Parses the address range keys of kube-vip's ConfigMap. For each namespace, the first existing key of
+/// `cidr-<namespace>`, `cidr-global`, `range-<namespace>` and `range-global` applies.
 fn sources(config: &Value, data: &BTreeMap<String, String>, notes: &mut Vec<Note>) -> Vec<Source> {
     let of = |kind: &str| -> BTreeSet<String> {
         let names = data.keys().filter_map(|key| key.strip_prefix(kind)).filter(|name| *name != GLOBAL);
@@ -203,9 +204,11 @@ fn range(text: &str, skip_ends: bool) -> Option<(IpAddr, IpAddr)> {
     }
 }
 
-/// Converts the ConfigMap's address ranges to pools. kube-vip's ranges may overlap but pools may not, so the ranges are
-/// split into disjoint parts, and each part goes to a pool that selects all namespaces allowed to use it. An IP that is
-/// already assigned is also made available to its Service's namespace.
+/// Converts the address ranges in kube-vip's ConfigMap to pools.
+///
+/// kube-vip's ranges may overlap but pools may not, so the ranges are split into disjoint parts. Each part goes to a
+/// pool that selects all namespaces allowed to use it. An IP that is already assigned is also made available to its
+/// Service's namespace.
 fn pools(sources: &[Source], state: &ClusterState) -> Vec<LoadBalancerIPPool> {
     let mut by_scope = BTreeMap::<Scope, Vec<_>>::new();
     for (i, family) in [Family::V4, Family::V6].into_iter().enumerate() {
@@ -250,7 +253,7 @@ fn unique(name: String, taken: &mut BTreeSet<String>) -> String {
     free
 }
 
-/// The interface on which a namespace's Services are announced.
+/// Returns the interface on which kube-vip announces a namespace's Services, according to its ConfigMap `data`.
 fn interface<'a>(data: &'a BTreeMap<String, String>, namespace: &str) -> Option<&'a String> {
     data.get(&format!("interface-{namespace}")).or_else(|| data.get("interface-global"))
 }
@@ -295,7 +298,8 @@ fn unsupported_settings(config: &Value, data: &BTreeMap<String, String>) -> Vec<
     notes
 }
 
-/// Returns the edit that makes a DHCP Service request its current IP. `None` for other Services.
+/// Returns the edit that makes a Service with a DHCP-assigned IP request that IP statically. Returns `None` for other
+/// Services.
 fn fix_dhcp_address((name, service): (&ObjectName, &Service)) -> Option<ServiceEdit> {
     let is_any_address =
         |text: &String| text.split(',').any(|part| part.trim().parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified()));

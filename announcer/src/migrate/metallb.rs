@@ -19,7 +19,7 @@ const fn query(kind: &'static str) -> ObjectQuery {
 }
 
 const POOL: &str = "IPAddressPool";
-/// The kind of pools before MetalLB 0.13.
+/// The Kubernetes kind of address pools in MetalLB versions before 0.13.
 const OLD_POOL: &str = "AddressPool";
 const NAMESPACE: &str = "metallb-system";
 
@@ -130,8 +130,8 @@ fn namespaces(object: &Value, objects: &[Value], notes: &mut Vec<Note>) -> Optio
     Some(all)
 }
 
-/// Computes a priority for each pool. Pools with a `serviceAllocation` come first, ordered by their MetalLB priority,
-/// with unprioritized ones last. General pools follow.
+/// Computes the announcer priority of each MetalLB pool. Pools with a `serviceAllocation` come first, ordered by their
+/// MetalLB priority (unset is last), followed by all other pools.
 fn priorities(pools: &[&Value]) -> Vec<i32> {
     let rank = |pool: &&Value| {
         let allocation = &pool["spec"]["serviceAllocation"];
@@ -204,7 +204,7 @@ fn policies(
     pairs.map(policy).collect()
 }
 
-/// Names of the pools that an advertisement applies to.
+/// Returns the names of the MetalLB pools that an L2Advertisement selects.
 fn advertised<'a>(advertisement: &Value, pools: &[&'a Value]) -> Vec<&'a str> {
     let spec = &advertisement["spec"];
     let named = spec["ipAddressPools"].as_array().map(Vec::as_slice).unwrap_or_default();

@@ -37,12 +37,12 @@ pub enum Provider {
     KubeVip,
 }
 
-/// A kind of object to read.
+/// Identifies Kubernetes objects to read from the cluster for a migration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ObjectQuery {
     pub group: &'static str,
     pub kind: &'static str,
-    /// Namespace and name, if only one object is needed.
+    /// Namespace and name of the single object to read. `None` reads all objects of the kind.
     pub only: Option<(&'static str, &'static str)>,
 }
 
@@ -51,7 +51,7 @@ pub struct ObjectQuery {
 pub struct Migration {
     pub pools: Vec<LoadBalancerIPPool>,
     pub policies: Vec<L2AnnouncementPolicy>,
-    /// BGPClusterConfigs, BGPPeerConfigs and BGPServiceAdvertisements.
+    /// The converted BGPClusterConfigs, BGPPeerConfigs and BGPServiceAdvertisements.
     pub bgp: Vec<Value>,
     /// Changes that the user must make to Services before migrating.
     pub edits: Vec<ServiceEdit>,
@@ -63,7 +63,7 @@ pub struct Migration {
     pub address_changes: Vec<AddressChange>,
 }
 
-/// A difference in behaviour after the migration.
+/// A note for the user about behaviour that will differ after the migration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Note {
     /// The object that the note refers to, such as `BGPPeer metallb-system/router`.
@@ -85,11 +85,11 @@ pub struct Step {
 pub struct ServiceEdit {
     pub service: ObjectName,
     pub annotations: BTreeMap<String, String>,
-    /// A new `spec.loadBalancerIP`.
+    /// The value to set in `spec.loadBalancerIP`. `None` leaves the field unchanged.
     pub load_balancer_ip: Option<IpAddr>,
 }
 
-/// A Service that would not keep its addresses.
+/// A Service whose IPs would change as a result of the migration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct AddressChange {
     pub service: String,
@@ -99,7 +99,8 @@ pub struct AddressChange {
 }
 
 impl Provider {
-    /// The objects to read from a cluster, in addition to Services and Nodes.
+    /// Returns the queries for this load balancer's configuration objects, which are read in addition to Services and
+    /// Nodes.
     #[must_use]
     pub fn queries(self) -> &'static [ObjectQuery] {
         match self {
@@ -109,7 +110,7 @@ impl Provider {
         }
     }
 
-    /// The product's official name.
+    /// Returns the load balancer's official product name.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -146,7 +147,8 @@ impl Provider {
     }
 }
 
-/// Plans the migration of `objects`. `state` holds the cluster's Services and Nodes, if they are available.
+/// Plans the migration from `provider`, whose configuration is in `objects`. `state` holds the cluster's Services and
+/// Nodes, if they are available.
 #[must_use]
 pub fn migrate(provider: Provider, objects: &[Value], state: &ClusterState) -> Migration {
     let settings = settings(provider, state);
@@ -331,7 +333,7 @@ impl Note {
         Self { about: about.into(), text: text.into() }
     }
 
-    /// A note about `object`.
+    /// Creates a migration note that identifies `object` by kind, namespace and name.
     fn on(object: &Value, text: impl Into<String>) -> Self {
         let field = |name: &str| object["metadata"][name].as_str().unwrap_or_default();
         let kind = object["kind"].as_str().unwrap_or_default();

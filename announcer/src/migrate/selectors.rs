@@ -61,7 +61,7 @@ pub(super) fn in_namespaces(
     requiring(selector, names::SELECTOR_NAMESPACE, operator, namespaces)
 }
 
-/// Returns `None` if the selector matches everything, so that the field can be omitted.
+/// Returns the selector, or `None` if it matches everything and can therefore be omitted.
 pub(super) fn unless_all(selector: LabelSelector) -> Option<LabelSelector> {
     Some(selector).filter(|selector| *selector != LabelSelector::default())
 }

@@ -13,8 +13,10 @@ use announcer_core::{
 
 use super::{ServiceEdit, served};
 
-/// Returns the edits that add missing sharing annotations to Services that already share an IP. They may be missing
-/// because kube-vip requires no sharing key, and MetalLB requires no opt-in for sharing across namespaces.
+/// Returns the edits that add missing sharing annotations to Services that already share an IP.
+///
+/// The annotations may be missing because kube-vip requires no sharing key, and MetalLB requires no opt-in for sharing
+/// across namespaces.
 pub(super) fn edits(state: &ClusterState, settings: &IpamSettings) -> Vec<ServiceEdit> {
     let mut sharers = BTreeMap::<IpAddr, Vec<(&ObjectName, &Service)>>::new();
     for (name, service) in served(state, settings) {

@@ -35,7 +35,7 @@ fn migration_configures_bgp_before_stopping_old_speaker() {
 }
 
 #[test]
-fn migration_restarts_kube_vip_last_and_never_deletes_it() {
+fn migration_restarts_kube_vip_in_last_step_and_never_deletes_it() {
     let commands = commands(Provider::KubeVip, "{kind: ConfigMap, metadata: {name: kubevip}}");
     assert!(!commands.iter().any(|line| line.contains("delete")), "{commands:#?}");
     assert!(commands.last().unwrap().ends_with("svc_enable=false"), "{commands:#?}");

@@ -34,13 +34,16 @@ const CTA_ZONE: u16 = 18;
 pub(super) struct UdpFlows {
     /// The serving endpoints of each frontend that the nftables table translates.
     serving: BTreeMap<SocketAddr, BTreeSet<SocketAddr>>,
-    /// The frontends whose entries must be checked. The conntrack table is read only if there are any.
+    /// The frontends whose conntrack entries must be checked for staleness. The conntrack table is read only if this
+    /// set is not empty.
     unchecked: BTreeSet<SocketAddr>,
 }
 
 impl UdpFlows {
-    /// Records the Services that the table translates. A frontend must be checked if it is new or has lost an endpoint.
-    /// One that is no longer translated loses all its flows, because its endpoints are not tracked from then on.
+    /// Records the Services that the nftables table translates, and schedules conntrack cleanup for each UDP frontend
+    /// that is new, was removed, or has lost an endpoint.
+    ///
+    /// The cleanup deletes all flows of a removed frontend, because its endpoints are no longer tracked.
     pub(super) fn set_services(&mut self, services: &BTreeMap<Frontend, NodeService>) {
         let udp = services.iter().filter_map(|(frontend, service)| Some((if_udp(*frontend)?, service.serving.clone())));
         let mut before = std::mem::replace(&mut self.serving, udp.collect());
@@ -52,7 +55,8 @@ impl UdpFlows {
         self.unchecked.extend(before.into_keys());
     }
 
-    /// Makes the next [`Self::delete_stale`] check these frontends, if they are UDP.
+    /// Makes the next [`Self::delete_stale`] call check these frontends for stale conntrack entries. Frontends that are
+    /// not UDP are ignored.
     pub(super) fn recheck(&mut self, frontends: impl IntoIterator<Item = Frontend>) {
         self.unchecked.extend(frontends.into_iter().filter_map(if_udp));
     }
@@ -85,7 +89,8 @@ impl UdpFlows {
         Ok(())
     }
 
-    /// Whether a conntrack entry is a UDP flow to an unchecked frontend, whose replies come from no serving endpoint.
+    /// Returns whether a conntrack entry is stale: it is a UDP flow to a frontend that is scheduled for cleanup, and
+    /// its reply source is not one of that frontend's serving endpoints.
     fn is_stale(&self, entry: &[ConntrackAttribute]) -> bool {
         let (mut frontend, mut endpoint) = (None, None);
         for attribute in entry {
@@ -174,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn conntrack_cleanup_runs_when_endpoints_are_removed_but_not_added() {
+    fn conntrack_cleanup_is_triggered_by_endpoint_removal_but_not_by_addition() {
         let mut flows = UdpFlows::default();
         let mut is_checked = |services| {
             flows.set_services(&services);

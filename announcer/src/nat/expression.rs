@@ -18,17 +18,17 @@ fn value(bytes: &[u8]) -> DataAttribute {
     DataAttribute::Value(bytes.to_vec())
 }
 
-/// The 32-bit register with this zero-based index.
+/// Returns the 32-bit nftables register with the given zero-based index.
 pub(super) fn register(number: u32) -> Register {
     Register::from(u32::from(Register::Reg32_00) + number)
 }
 
-/// Loads packet metadata (`meta`).
+/// Builds a `meta` expression that loads packet metadata into register `to`.
 pub(super) fn load_meta(key: MetaKey, to: Register) -> Expressions {
     Expressions::Meta(vec![Meta::DestinationRegister(to), Meta::Key(key)])
 }
 
-/// Loads `len` bytes of a header.
+/// Builds an expression that loads `len` bytes at `offset` in a packet header into register `to`.
 pub(super) fn load(header: Header, offset: u32, len: u32, to: Register) -> Expressions {
     Expressions::Payload(vec![
         Payload::DestinationRegister(to),
@@ -38,7 +38,7 @@ pub(super) fn load(header: Header, offset: u32, len: u32, to: Register) -> Expre
     ])
 }
 
-/// Matches if the register has this value.
+/// Builds an expression that matches if `register` contains `bytes`.
 pub(super) fn equals(register: Register, bytes: &[u8]) -> Expressions {
     Expressions::Cmp(vec![Cmp::SourceRegister(register), Cmp::Op(Operator::Equal), Cmp::Data(value(bytes))])
 }
@@ -54,15 +54,16 @@ pub(super) fn bits(register: Register, mask: u32) -> Expressions {
     ])
 }
 
-/// Matches if the set contains the key that starts at register `key`. For a map, the value is loaded into `data`.
+/// Builds an expression that matches if `set` contains the key that starts at register `key`. For a map, the value is
+/// loaded into register `data`.
 pub(super) fn look_up(set: &str, key: Register, data: Option<Register>) -> Expressions {
     let mut attributes = vec![Lookup::Set(set.to_owned()), Lookup::SourceRegister(key)];
     attributes.extend(data.map(Lookup::DestinationRegister));
     Expressions::Lookup(attributes)
 }
 
-/// Adds the key that starts at register `key` to a dynamic set, or refreshes its timeout. Does not match if the set is
-/// full.
+/// Builds an expression that adds the key starting at register `key` to a dynamic set, or refreshes its timeout. The
+/// expression does not match if the set is full.
 pub(super) fn update(set: &str, key: Register) -> Expressions {
     // From <linux/netfilter/nf_tables.h>.
     const NFTA_DYNSET_SET_NAME: u16 = 1;
@@ -77,7 +78,7 @@ pub(super) fn update(set: &str, key: Register) -> Expressions {
     Expressions::Other { expression_type: "dynset".to_owned(), attributes }
 }
 
-/// Issues a verdict. `chain` is the target of a jump.
+/// Builds an nftables verdict expression. `chain` is the target if the verdict is a jump.
 pub(super) fn verdict(code: Verdict, chain: Option<&str>) -> Expressions {
     let mut attributes = vec![VerdictAttribute::Code(code)];
     attributes.extend(chain.map(|chain| VerdictAttribute::Chain(chain.to_owned())));

@@ -52,7 +52,7 @@ pub fn remove(table: &str) -> io::Result<bool> {
     nftables::remove(table)
 }
 
-/// Settings for the NAT rules thread.
+/// Settings for the thread that maintains the nftables NAT rules.
 #[derive(Debug, Clone)]
 pub struct Settings {
     /// Location of the datapath's pinned maps, which must already exist.
@@ -75,8 +75,8 @@ pub struct ServedHere {
     pub services: BTreeMap<Frontend, NodeService>,
 }
 
-/// Handle to the thread that maintains the nftables tables and tc programs. The tables and programs stay in place after
-/// the thread exits.
+/// Handle to the thread that maintains the nftables tables and the tc programs on pod interfaces. The tables and
+/// programs stay in place after the thread exits.
 #[derive(Debug)]
 pub struct NatRules {
     /// Channel for updates to the thread. Dropping it stops the thread.
@@ -110,7 +110,7 @@ impl NatRules {
         }
     }
 
-    /// Returns the current error messages.
+    /// Returns the error messages from the most recent attempt to update the NAT rules.
     #[must_use]
     pub fn errors(&self) -> BTreeSet<String> {
         self.errors.lock().unwrap_or_else(PoisonError::into_inner).clone()

@@ -12,11 +12,11 @@ use rtnetlink::{
 /// Receive timeout. The kernel responds immediately, so this only keeps a bug from blocking the thread.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Maximum size in bytes of a netlink datagram that is sent without enlarging the default send buffer
-/// (net.core.wmem_default, 208 KiB).
+/// Maximum size in bytes of a netlink datagram that is sent with the default send buffer (net.core.wmem_default, 208
+/// KiB). The buffer is enlarged for larger datagrams.
 const MAX_DEFAULT_DATAGRAM: usize = 64 * 1024;
 
-/// A request: its flags (including NLM_F_REQUEST) and the message.
+/// A netlink request: the header flags (including NLM_F_REQUEST) and the message.
 pub(super) type Request<T> = (u16, T);
 
 /// A netlink socket for one netlink protocol.
@@ -105,7 +105,8 @@ fn serialize<T: NetlinkSerializable>(requests: Vec<Request<T>>) -> Vec<u8> {
     bytes
 }
 
-/// Splits a datagram into its first message and the rest.
+/// Splits a netlink datagram into its first message and the remaining bytes. Returns `None` if no complete message is
+/// left.
 fn split(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let length = u32::from_ne_bytes(*bytes.first_chunk()?) as usize;
     // A message is never shorter than its header.

@@ -46,18 +46,18 @@ pub(super) fn others_masquerade() -> io::Result<bool> {
     Ok(rules::others_masquerade(&request(NLM_F_DUMP, NetfilterProtoFamily::Unspec, rules::all_chains())?))
 }
 
-/// Whether all rules of the masquerade exemption chain are installed.
+/// Returns whether all rules of the nftables chain that exempts replies from masquerading are installed.
 pub(super) fn is_installed(mark: u32) -> io::Result<bool> {
     Ok(rules::is_installed(&request(NLM_F_DUMP, NetfilterProtoFamily::Inet, rules::own_rules())?, mark))
 }
 
-/// Installs the nftables table for the masquerade exemption, replacing an existing one.
+/// Installs the nftables table that exempts replies from masquerading, replacing an existing one.
 pub(super) fn install(mark: u32, elements: &Elements) -> Result<(), Error> {
     transact(rules::install(mark, elements)).map_err(|source| Error::Chain { doing: "install", source })
 }
 
-/// Updates the local endpoint sets to match `wanted`. The current contents are read from the kernel, so external
-/// changes are reverted too.
+/// Updates the nftables sets of local endpoints to match `wanted`. The current contents are read from the kernel, so
+/// external changes are reverted too.
 pub(super) fn update_endpoints(wanted: &Elements) -> io::Result<()> {
     let mut installed = Elements::new();
     for set in rules::set_names() {
@@ -79,7 +79,7 @@ pub(super) fn udp_frontends() -> io::Result<Vec<Frontend>> {
     Ok(frontends)
 }
 
-/// Sends one transaction.
+/// Sends `requests` to nf_tables as one transaction.
 pub(super) fn transact(requests: Vec<Request<NetfilterMessage>>) -> io::Result<()> {
     Netlink::open(NETLINK_NETFILTER)?.request(requests).map(drop)
 }

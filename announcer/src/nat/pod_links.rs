@@ -54,8 +54,10 @@ fn route_request(ip: IpAddr) -> RouteMessage {
     message
 }
 
-/// Returns the outgoing interface of a directly connected route. A host-network pod has a local route and needs no tc
-/// program to mark its replies, because node IPs are never masqueraded.
+/// Returns the outgoing interface if `answer` is a directly connected unicast route, and `None` otherwise.
+///
+/// A host-network pod has a local route, so it yields `None`. It needs no tc program to mark its replies, because node
+/// IPs are never masqueraded.
 fn link(answer: &RouteNetlinkMessage) -> Option<u32> {
     let RouteNetlinkMessage::NewRoute(route) = answer else { return None };
     let is_next_hop =
@@ -80,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn pod_interface_comes_only_from_directly_connected_route() {
+    fn pod_interface_lookup_uses_only_directly_connected_routes() {
         let gateway = RouteAttribute::Gateway(IpAddr::from([10, 0, 0, 1]).into());
         let oif = RouteAttribute::Oif(7);
         assert_eq!(link(&route(RouteType::Unicast, vec![oif.clone()])), Some(7));

@@ -15,7 +15,7 @@ pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// attempt loads BPF programs.
 pub(super) const RETRY_DELAY: Duration = Duration::from_secs(30);
 
-/// Lists the legacy iptables tables of this network namespace. Only root can read it.
+/// Path of the procfs file that lists the legacy iptables tables of this network namespace. Only root can read it.
 const LEGACY_TABLES: &str = "/proc/self/net/ip_tables_names";
 
 /// Identifies a version of the node's ruleset, to detect changes between checks.
@@ -29,7 +29,7 @@ struct RulesetVersion {
 pub(super) struct Reconciler {
     settings: Settings,
     checked_version: Option<RulesetVersion>,
-    /// The local endpoints at the last successful check.
+    /// The local endpoints at the time of the last successful reconciliation of the nftables chain.
     checked_endpoints: BTreeSet<(SocketAddr, Protocol)>,
     /// Whether the masquerade exemption chain is needed, because other software may masquerade packets. `None` until
     /// the first check.
@@ -45,7 +45,7 @@ pub(super) struct Reconciler {
 /// The last known state of the nftables table that translates VIPs for packets that bypass the datapath.
 #[derive(Debug, Default)]
 enum ServicesTable {
-    /// A table from a previous agent may exist.
+    /// The state has not been determined. A table from a previous agent process may exist.
     #[default]
     Unknown,
     Absent,
@@ -69,8 +69,8 @@ impl Reconciler {
         }
     }
 
-    /// Installs or removes the masquerade exemption chain and the tc programs on the pod interfaces, as needed. The
-    /// caller retries after errors.
+    /// Brings the nftables tables and the tc programs on the pod interfaces in line with `served`, and deletes stale
+    /// conntrack entries. Returns all errors, so that the caller can retry.
     pub(super) fn reconcile(&mut self, served: &ServedHere) -> Vec<Error> {
         let mut errors = Vec::new();
         if let Err(source) = self.reconcile_services(served) {

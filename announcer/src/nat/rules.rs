@@ -44,12 +44,14 @@ const CHAIN: &str = "replies";
 /// Base name of the local endpoint sets, without the IP family suffix.
 const ENDPOINTS: &str = "endpoints";
 
-/// Mark bits that CNIs may add to a pod's packet without clearing announcer's bit: Calico 0xFFFF0000, Cilium
-/// 0xFFFF0F00, AWS VPC CNI 0x80 (<https://github.com/fwmark/registry>). The rules ignore these bits. If any other bit
-/// is set in addition to announcer's, the mark belongs to other software.
+/// Packet mark bits that announcer's rules ignore, because CNIs may set them on a pod's packet in addition to
+/// announcer's bit.
+///
+/// Calico uses 0xFFFF0000, Cilium 0xFFFF0F00 and AWS VPC CNI 0x80 (<https://github.com/fwmark/registry>). If any other
+/// bit is set in addition to announcer's, the mark belongs to other software.
 const SHARED_MARK_BITS: u32 = 0xFFFF_0F80;
 
-/// `NFNL_SUBSYS_NFTABLES`: the subsystem that a batch is for.
+/// The netfilter subsystem ID of nf_tables (`NFNL_SUBSYS_NFTABLES`), used in the header of a batch.
 const NFTABLES: u16 = 10;
 /// Priority of the masquerade exemption chain, just before the standard `srcnat` priority (100) that other software
 /// uses.
@@ -60,7 +62,7 @@ const NFT_NAT_SNAT: u32 = 0;
 const NFTA_NAT_TYPE: u16 = 1;
 const NFTA_NAT_FAMILY: u16 = 2;
 const NFTA_NAT_REG_ADDR_MIN: u16 = 3;
-/// libnftnl's `NFTNL_UDATA_RULE_COMMENT`: `nft list ruleset` shows it as a comment.
+/// The user data type of a rule comment (`NFTNL_UDATA_RULE_COMMENT` in libnftnl), which `nft list ruleset` displays.
 const COMMENT: u8 = 0;
 
 type Message = NetfilterMessage;
@@ -103,12 +105,12 @@ pub(super) fn install(mark: u32, elements: &Elements) -> Vec<Request<Message>> {
     batch(requests)
 }
 
-/// Names of the table's sets.
+/// Returns the names of the nftables sets of local endpoints, one per IP family.
 pub(super) fn set_names() -> impl Iterator<Item = String> {
     FAMILIES.iter().map(|family| family.set(ENDPOINTS))
 }
 
-/// The set elements for these local endpoints.
+/// Returns the nftables set elements for these local endpoints.
 pub(super) fn elements(endpoints: &BTreeSet<(SocketAddr, Protocol)>) -> Elements {
     let element = |(address, protocol): &(SocketAddr, Protocol)| {
         let key = fields(&[&octets(address.ip()), &[protocol.number()], &address.port().to_be_bytes()]);
@@ -117,7 +119,7 @@ pub(super) fn elements(endpoints: &BTreeSet<(SocketAddr, Protocol)>) -> Elements
     endpoints.iter().map(element).collect()
 }
 
-/// Builds one transaction that adds and deletes the elements that differ. `None` if there is no difference.
+/// Builds one transaction that updates the endpoint sets from `before` to `after`. Returns `None` if they are equal.
 pub(super) fn change(before: &Elements, after: &Elements) -> Option<Vec<Request<Message>>> {
     (before != after).then(|| batch(sets::change(TABLE, before, after).into_iter().flatten().collect()))
 }

@@ -90,9 +90,10 @@ const ROWS: u32 = MAX_ENDPOINTS as u32;
 /// A fixed hash seed, so that a client still maps to the same pod after the table is re-created.
 const SEED: u32 = 1;
 
-/// The set of conntrack IDs of the flows that [`to_pod`] has just translated.
+/// Name of the nftables set that holds the conntrack IDs of flows recently translated by the DNAT rule ([`to_pod`]).
 const TRANSLATED: &str = "translated";
-/// Lifetime of an element of [`TRANSLATED`]. It is needed only until the flow's first packet reaches postrouting.
+/// Timeout in milliseconds of a conntrack ID in the [`TRANSLATED`] set. The ID is needed only until the flow's first
+/// packet reaches the postrouting hook.
 const TRANSLATED_TIMEOUT_MS: u64 = 2_000;
 /// Maximum number of elements of [`TRANSLATED`]. While the set is full, new flows are not translated.
 const MAX_TRANSLATED: u32 = 1 << 18;
@@ -119,12 +120,12 @@ pub(super) fn elements(services: &BTreeMap<Frontend, NodeService>) -> Elements {
     elements
 }
 
-/// Names of the maps from frontends to pods.
+/// Returns the names of the nftables maps that map frontends to pods.
 pub(super) fn map_names() -> impl Iterator<Item = String> {
     FAMILIES.iter().flat_map(|family| [family.set("open"), family.set("limited")])
 }
 
-/// Decodes a key of one of the maps in [`map_names`]. Returns `None` unless its protocol is UDP.
+/// Decodes the frontend from a key of one of the maps in [`map_names`]. Returns `None` unless its protocol is UDP.
 pub(super) fn udp_frontend(key: &[u8]) -> Option<Frontend> {
     // The VIP is followed by the protocol, the port and the hash bucket, each padded to four bytes.
     let (vip, &[protocol, _, _, _, high, low, ..]) = key.split_last_chunk::<12>()?;
@@ -234,8 +235,10 @@ fn translated() -> SetMessage {
     SetMessage { attributes }
 }
 
-/// Set user data that nft prints as `typeof ct id`. Without it, nft could not load the output of `nft list ruleset`.
-/// The numbers are from libnftnl's udata.h and from nftables' expression.h and ct.c.
+/// Returns the set user data that makes `nft` print the set's key type as `typeof ct id`.
+///
+/// Without it, `nft` could not load the output of `nft list ruleset`. The constants are from libnftnl's udata.h and
+/// from nftables' expression.h and ct.c.
 fn typeof_ct_id() -> Vec<u8> {
     const SET_KEY_BYTE_ORDER: u8 = 0;
     const BIG_ENDIAN: u32 = 2;
@@ -325,7 +328,7 @@ fn to_self(family: &Family) -> Vec<Expressions> {
     ]
 }
 
-/// Masquerades the flows that [`to_pod`] has translated.
+/// Builds the rule that masquerades the flows translated by the DNAT rule ([`to_pod`]).
 fn masquerade() -> Vec<Expressions> {
     let register = register(0);
     vec![
@@ -338,7 +341,7 @@ fn masquerade() -> Vec<Expressions> {
     ]
 }
 
-/// Loads a field of the packet's conntrack entry.
+/// Builds an expression that loads a field of the packet's conntrack entry into register `to`.
 fn load_ct(key: u32, to: Register) -> Expressions {
     other("ct", &[(NFTA_CT_DREG, to.into()), (NFTA_CT_KEY, key)])
 }

@@ -23,16 +23,17 @@ pub(super) const MARK: u32 = 19;
 
 /// The netlink attribute type for a plain data value, from <linux/netfilter/nf_tables.h>.
 const NFTA_DATA_VALUE: u16 = 1;
-/// Maximum number of elements in one group of requests. The netlink attribute that lists them is limited to 64 KiB.
+/// Maximum number of set elements to update in one group of netlink requests. The attribute that lists the elements is
+/// limited to 64 KiB.
 const MAX_GROUP_ELEMENTS: usize = 300;
 
-/// The parameters that differ between IPv4 and IPv6.
+/// The nftables rule parameters that differ between IPv4 and IPv6.
 pub(super) struct Family {
     pub(super) number: NetfilterProtoFamily,
     /// Suffix of the set names.
     suffix: char,
     pub(super) address_type: u32,
-    /// Offsets of the addresses in the IP header, and their length.
+    /// Offset of the source address in the IP header, in bytes.
     pub(super) source: u32,
     pub(super) destination: u32,
     pub(super) length: u32,
@@ -70,7 +71,8 @@ impl Family {
     }
 }
 
-/// Set contents by set name and key. The value is the end of an interval or a map's data.
+/// The elements of nftables sets and maps, indexed by set name and element key. The value is the end of an interval or
+/// a map's data, and `None` for a plain set element.
 pub(super) type Elements = BTreeMap<(String, Vec<u8>), Option<Element>>;
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -32,22 +32,22 @@ use super::{
 
 /// HTTP paths served on the control socket.
 pub mod path {
-    /// Returns the agent's [`super::super::status::Status`].
+    /// Path that returns the agent's [`super::super::status::Status`].
     pub const STATUS: &str = "/v1/status";
-    /// Returns a list of [`super::super::status::VipStatus`].
+    /// Path that returns a list of [`super::super::status::VipStatus`].
     pub const VIPS: &str = "/v1/vips";
-    /// Returns a list of [`super::super::status::ServiceStatus`].
+    /// Path that returns a list of [`super::super::status::ServiceStatus`].
     pub const SERVICES: &str = "/v1/services";
-    /// Streams one [`super::super::top::Top`] per line. Append `/SECONDS` to the path to set the interval over which
-    /// rates are averaged.
+    /// Path that streams traffic rates, one [`super::super::top::Top`] per line. Append `/SECONDS` to set the interval
+    /// over which rates are averaged.
     pub const TOP: &str = "/v1/top";
-    /// Returns the output of `/metrics` as a list of lines.
+    /// Path that returns the output of `/metrics` as a list of lines.
     pub const METRICS: &str = "/v1/metrics";
-    /// Streams [`super::super::packets::Record`]s. Append `/LENGTH/ADDRESS` or `/LENGTH/all` to the path; frames are
-    /// truncated to `LENGTH` bytes.
+    /// Path that streams captured packets as [`super::super::packets::Record`]s. Append `/LENGTH/ADDRESS` or
+    /// `/LENGTH/all`; frames are truncated to `LENGTH` bytes.
     pub const PACKETS: &str = "/v1/packets";
-    /// Accepts a [`super::super::dry_run::DiagnosticRequest`] as the request body and returns a
-    /// [`super::super::dry_run::DiagnosticResponse`]. Append `/NODE` to the path to select the node.
+    /// Path that accepts a [`super::super::dry_run::DiagnosticRequest`] and returns a
+    /// [`super::super::dry_run::DiagnosticResponse`]. Append `/NODE` to select the node.
     pub const DRY_RUN: &str = "/v1/dry-run";
     /// Liveness check. Returns `"ok"`, or the same error as `/healthz`.
     pub const ALIVE: &str = "/v1/healthz";
@@ -81,8 +81,8 @@ pub enum ControlError {
     Bind { socket: PathBuf, source: io::Error },
 }
 
-/// Creates the socket and returns the server, which the caller must run. An existing socket is stale and is replaced,
-/// because the caller holds the run directory lock.
+/// Creates the control socket and returns the server, which the caller must run. Replaces any existing socket, which
+/// must be stale because the caller holds the run directory lock.
 ///
 /// # Errors
 /// Returns [`ControlError::Bind`] if the socket cannot be created.
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn control_socket_returns_event_loop_response() {
+    async fn control_socket_relays_event_loop_response_to_client() {
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("control.sock");
         let (sender, mut queries) = mpsc::channel(1);

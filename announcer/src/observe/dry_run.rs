@@ -12,7 +12,7 @@ use crate::{
     links,
 };
 
-/// The local node's name and its dry-run handle.
+/// The local node's name, and the handle that runs synthetic frames through a copy of its datapath.
 #[derive(Debug)]
 pub struct DryRunners {
     /// This node's name.
@@ -20,7 +20,7 @@ pub struct DryRunners {
     pub own: DryRun,
 }
 
-/// Ethernet frames as received from the LAN.
+/// Raw Ethernet frames to run through a copy of the datapath, as if they had been received from the LAN.
 pub type Frames = Vec<Vec<u8>>;
 
 /// A diagnostic request to a node's agent.
@@ -41,27 +41,28 @@ pub struct Connections {
     pub vip: IpAddr,
     /// IP protocol number.
     pub protocol: u8,
-    /// Whether to delete the flow entries after reporting them; used for test connections.
+    /// Whether to delete the selected flow entries after reporting them. Used to clean up after test connections.
     pub forget: bool,
 }
 
 /// An agent's response to a diagnostic request.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum DiagnosticResponse {
-    /// The result for each frame.
+    /// The result of running each frame through a copy of the datapath.
     Tried(Vec<Tried>),
     /// The state of the client's connections that the request selected.
     Observed(Observation),
 }
 
-/// How long the copies of the datapath stay loaded after a dry run. A trace sends a request for each hop and each port,
-/// and a search can visit a node several times.
+/// How long the datapath copies used for a dry run stay loaded, so that later requests can reuse them.
+///
+/// `announcer explain` sends a request for each hop and each port, and may query the same node several times.
 const COPY_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The loaded copies of the datapath, and when they expire. The lock allows one dry run at a time.
+/// The datapath copies that are loaded for dry runs, and their expiry time. The lock allows one dry run at a time.
 static COPIES: Mutex<Option<(LoadedCopies, Instant)>> = Mutex::const_new(None);
 
-/// Sends a request to a node, which may be the local one.
+/// Sends a diagnostic request to the agent of `node`, which may be the local node.
 ///
 /// # Errors
 /// Fails if the node's agent does not respond or cannot handle the request.

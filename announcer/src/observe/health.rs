@@ -14,14 +14,15 @@ use jiff::{Timestamp, fmt::rfc2822::DateTimeParser};
 /// second.
 const STUCK_AFTER: Duration = Duration::from_secs(15);
 
-/// Maximum tolerated clock skew in seconds. The `Date` header has one-second resolution, and responses may be delayed.
+/// Maximum tolerated clock skew between the node and the API server, in seconds. It allows for the one-second
+/// resolution of the `Date` header and for delayed responses.
 const CLOCK_TOLERANCE: u64 = 10;
 
 /// The agent's liveness and readiness state. The event loop writes it, and the HTTP servers read it.
 #[derive(Debug)]
 pub struct Health {
     started: Instant,
-    /// When the loop last completed an iteration, in milliseconds after `started`.
+    /// Time at which the event loop last completed an iteration, in milliseconds after `started`.
     last_turn: AtomicU64,
     /// Why the datapath is not ready. `None` if it is ready.
     waiting: Mutex<Option<String>>,
@@ -29,8 +30,8 @@ pub struct Health {
     listen_error: Mutex<Option<String>>,
     /// The error of the `--metrics-port` server, if any.
     remote_metrics_error: Mutex<Option<String>>,
-    /// Seconds by which this node's clock was ahead of the API server's in the last two responses. Two are kept because
-    /// one may have been delayed.
+    /// Seconds by which this node's clock was ahead of the API server's, for each of the last two API responses. Two
+    /// samples are kept because one response may have been delayed.
     clock_ahead: Mutex<[i64; 2]>,
 }
 

@@ -28,7 +28,7 @@ use prometheus_client::{
 use super::status::{BgpSessionStatus, LinkStatus, MapStatus};
 use crate::peers::Refused;
 
-/// The values that the event loop collects for one scrape.
+/// The metric values that the event loop collects for one Prometheus scrape.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Readings {
     pub outcomes: Vec<(Outcome, u64)>,
@@ -50,7 +50,7 @@ pub struct Readings {
     pub conflicts: Vec<(IpAddr, ConflictingHost)>,
     /// Number of peers that respond to this agent.
     pub peers_alive: usize,
-    /// Number of nodes whose Maglev tables have differed from this node's for longer than the grace period.
+    /// Number of nodes whose Maglev tables have differed from this node's for at least 10 s.
     pub peers_out_of_sync: usize,
     pub maps: Vec<MapStatus>,
     pub bgp: Vec<BgpSessionStatus>,
@@ -60,7 +60,7 @@ pub struct Readings {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PoolReading {
     pub pool: String,
-    /// `ipv4` or `ipv6`.
+    /// The IP family: `ipv4` or `ipv6`.
     pub family: &'static str,
     pub used: u128,
     pub available: u128,
@@ -70,9 +70,9 @@ pub struct PoolReading {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VipReading {
     pub address: IpAddr,
-    /// Direction (`forwarded`, `delivered`, `replied`), packets and bytes.
+    /// Traffic counters as (direction, packets, bytes). The directions are `forwarded`, `delivered` and `replied`.
     pub traffic: [(&'static str, u64, u64); 3],
-    /// ARP requests and Neighbor Solicitations that were answered.
+    /// Number of ARP requests and Neighbor Solicitations that this node answered for the VIP.
     pub answers: u64,
     pub dropped: u64,
 }
@@ -102,7 +102,7 @@ pub struct Takeover {
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct StateChange {
-    /// The other node.
+    /// Name of the node whose state changed.
     pub peer: String,
     /// The state that the node entered.
     pub state: &'static str,
@@ -207,13 +207,14 @@ impl Metrics {
         self.api_requests.get_or_create(&Request { method: method.to_owned(), code }).inc();
     }
 
-    /// Counts a datagram that the peer port received.
+    /// Counts a datagram received from another agent, labeled as accepted or with the reason for dropping it.
     pub fn peer_datagram(&self, taken: Result<(), Refused>) {
         let result = taken.err().map_or("accepted", Refused::name);
         self.peer_datagrams.get_or_create(&Datagram { result }).inc();
     }
 
-    /// Counts a takeover. `took` is the time from its trigger until this node announced the VIP.
+    /// Records that this node became the leader for a VIP. `took` is the time from the triggering event until this node
+    /// announced the VIP.
     pub fn takeover(&self, reason: Reason, took: Duration) {
         self.takeovers.get_or_create(&Takeover { reason: reason.name() }).inc();
         // Exclude newly assigned VIPs, which would distort the failover times.
@@ -222,7 +223,7 @@ impl Metrics {
         }
     }
 
-    /// Counts that the node `peer` has entered `state`.
+    /// Increments the counter of transitions of node `peer` into `state`.
     pub fn node_state_change(&self, peer: &str, state: NodeState) {
         let labels = |state: NodeState| StateChange { peer: peer.to_owned(), state: state.name() };
         // Prometheus sees no increase in a series that begins with 1.
@@ -248,7 +249,7 @@ impl Metrics {
     }
 }
 
-/// Encodes the latest readings.
+/// Prometheus collector that encodes the metric values most recently collected by the event loop.
 #[derive(Debug)]
 struct ReadingsCollector(Arc<Mutex<Readings>>);
 

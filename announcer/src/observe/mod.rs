@@ -52,7 +52,7 @@ pub enum Query {
     Connections(dry_run::Connections, oneshot::Sender<Result<BTreeMap<u16, Connection>, String>>),
 }
 
-/// A subscription to serialized [`packets::Record`]s.
+/// A subscription to captured packets, delivered as serialized [`packets::Record`]s.
 pub type Records = broadcast::Receiver<Arc<[u8]>>;
 
 /// State shared by the HTTP servers.
@@ -63,7 +63,7 @@ pub struct Observer {
     pub metrics: Arc<Metrics>,
 }
 
-/// The event loop did not respond in time.
+/// Error returned when the agent's event loop does not respond to a query in time.
 #[derive(Debug, thiserror::Error)]
 #[error("the agent's event loop did not respond within {} s; check /healthz", ANSWER_TIMEOUT.as_secs())]
 pub struct NoResponse;

@@ -22,7 +22,7 @@ pub struct PacketFilter {
 /// A record in the packet capture stream.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Record {
-    /// A captured packet and its frame.
+    /// A captured packet: its metadata and the raw frame bytes.
     Packet(Box<Packet>, Vec<u8>),
     /// Number of packets that were lost because the reader was too slow.
     Lost(u64),
@@ -38,7 +38,7 @@ pub struct Packet {
     pub hook: Hook,
     /// What the datapath did with the packet, named as in the label of `announcer_packets_total`.
     pub outcome: String,
-    /// `None` for packets that belong to no flow, such as ARP requests.
+    /// The flow that the packet belongs to. `None` for packets without a flow, such as ARP requests.
     pub flow: Option<Flow>,
     /// Name of the destination pod (for requests) or source pod (for replies), or its IP if the name is unknown.
     pub pod: Option<String>,
@@ -48,7 +48,7 @@ pub struct Packet {
     pub len: u32,
 }
 
-/// A flow as seen by its client.
+/// The addresses, protocol and Service of a captured packet's flow, from the client's point of view.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Flow {

@@ -19,9 +19,10 @@ use serde::Serialize;
 use super::{NoResponse, Observer, http::unavailable, status::Status, top::Top};
 
 const PAGE: &str = include_str!("page.html");
-/// Placeholder in the page for a random CSP nonce, which prevents the browser from running other scripts.
+/// Placeholder in the status page's HTML that is replaced with a random Content Security Policy nonce, so that the
+/// browser runs no other scripts.
 const NONCE: &str = "NONCE";
-/// Time over which the page's rates are averaged.
+/// Interval over which the traffic rates on the status page are averaged.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// The data shown on the status page.
@@ -31,7 +32,8 @@ struct Overview {
     top: Top,
 }
 
-/// Routes for `/` and the page's data. `listen` is the server's listen address.
+/// Returns the HTTP routes for the status page (`/`) and its data (`/overview`). `listen` is the server's listen
+/// address.
 pub(super) fn routes(listen: IpAddr) -> Router<Observer> {
     let guard = middleware::from_fn(move |request: Request, next: Next| async move {
         match refusal(listen, request.headers()) {

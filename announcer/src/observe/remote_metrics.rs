@@ -33,17 +33,18 @@ use super::{Observer, connections, http};
 const PATH: &str = "/metrics";
 /// Maximum number of concurrent connections per client IP.
 const MAX_PER_CALLER: usize = 4;
-/// Minimum interval between TokenReviews for unknown tokens. The reviews share the agent's API rate limit with its
-/// Lease updates.
+/// Minimum interval between TokenReview requests for bearer tokens that are not cached. These requests share the
+/// agent's API rate limit with its Lease updates.
 const MIN_REVIEW_INTERVAL: Duration = Duration::from_millis(200);
-/// How long a successful review is cached. While the API server is unreachable, expired entries remain valid.
+/// How long a successfully authorized bearer token is cached. While the API server is unreachable, expired entries
+/// remain valid.
 const TOKEN_CACHE_TTL: Duration = Duration::from_secs(60);
 /// Maximum number of cached tokens.
 const MAX_TOKENS: usize = 16;
 const REVIEW_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Listens on `port` on all node addresses until the agent exits. A failure affects only this server and is reported in
-/// `announcer status`.
+/// Serves `/metrics` over TLS on `port` on all node addresses until the agent exits. A failure affects only this server
+/// and is reported in `announcer status`.
 pub async fn serve(port: u16, node: String, client: Client, observer: Observer) {
     loop {
         if let Err(error) = try_serve(port, &node, &client, &observer).await {
@@ -75,7 +76,7 @@ async fn try_serve(port: u16, node: &str, client: &Client, observer: &Observer) 
     .await
 }
 
-/// A self-signed certificate for the node name, generated at each start, like the kubelet's default.
+/// Builds the TLS configuration with a self-signed certificate for the node name, generated at each start.
 fn tls_config(node: &str) -> anyhow::Result<rustls::ServerConfig> {
     let made = rcgen::generate_simple_self_signed([node.to_owned()])?;
     let key = PrivateKeyDer::Pkcs8(made.signing_key.serialize_der().into());
@@ -92,14 +93,15 @@ struct Reviewer {
 
 #[derive(Debug, Default)]
 struct Tokens {
-    /// Time of each token's last successful review, by SHA-256 digest.
+    /// Time at which each bearer token was last authorized, keyed by the token's SHA-256 digest.
     allowed: BTreeMap<Vec<u8>, Instant>,
-    /// Time of the last review of an unknown token.
+    /// Time of the last TokenReview for a token that was not cached.
     last_review: Option<Instant>,
 }
 
 impl Tokens {
-    /// Whether the token must be reviewed. Fails if the rate limit for unknown tokens is exceeded.
+    /// Returns whether the bearer token must be verified with the API server, because it is not cached or its entry has
+    /// expired. Fails if the rate limit for uncached tokens is exceeded.
     fn must_review(&mut self, digest: &[u8], now: Instant) -> Result<bool, Refusal> {
         if let Some(at) = self.allowed.get(digest) {
             return Ok(now.duration_since(*at) >= TOKEN_CACHE_TTL);
@@ -111,7 +113,7 @@ impl Tokens {
         Ok(true)
     }
 
-    /// Caches the result of a review and returns the decision.
+    /// Caches the API server's verdict on a bearer token, and returns whether to allow the request.
     fn reviewed(&mut self, digest: Vec<u8>, verdict: Result<(), Refusal>, now: Instant) -> Result<(), Refusal> {
         match verdict {
             Ok(()) => {

@@ -40,7 +40,7 @@ pub struct Status {
     /// Whether traffic to other nodes on the same L2 segment is tunnelled, usually because of a hypervisor firewall.
     #[serde(default)]
     pub tunnels: bool,
-    /// The traffic that hypervisor firewalls drop between nodes, or `None` if none was detected.
+    /// Description of the traffic that hypervisor firewalls drop between nodes, or `None` if no drops were detected.
     #[serde(default)]
     pub refused_between_nodes: Option<String>,
     /// Whether hypervisor firewall detection is still pending. False if there are no other nodes on this L2 segment.
@@ -48,7 +48,7 @@ pub struct Status {
     pub firewall_detection_pending: bool,
     pub links: Vec<LinkStatus>,
     pub nodes: Vec<NodeStatus>,
-    /// The node that assigns addresses to Services.
+    /// The node whose agent currently allocates IPs to Services.
     pub allocator: Option<String>,
     pub vips: usize,
     /// Number of VIPs for which this node is the leader.
@@ -89,7 +89,7 @@ pub struct LinkStatus {
     /// The tc hook used in addition to XDP, for frames with partial checksums.
     #[serde(default)]
     pub secondary_mode: Option<AttachMode>,
-    /// Name and ID of another XDP program that forces announcer to use tc.
+    /// Name and ID of a third-party XDP program on this interface that forces announcer to fall back to tc.
     #[serde(default)]
     pub occupant: Option<String>,
     pub addresses: Vec<String>,
@@ -113,11 +113,11 @@ pub struct NodeStatus {
     /// Whether the node's datapath reports that its agent is not running.
     #[serde(default)]
     pub agent_absent: bool,
-    /// Whether the node's Maglev tables have differed from this node's for longer than the grace period.
+    /// Whether the node's Maglev tables have differed from this node's for at least 10 s.
     pub tables_out_of_sync: bool,
 }
 
-/// Usage of a BPF map. `flows` is the flow table.
+/// Usage and capacity of a BPF map, such as the flow table (`flows`).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct MapStatus {
@@ -131,13 +131,13 @@ pub struct MapStatus {
 #[serde(rename_all = "camelCase")]
 pub struct VipStatus {
     pub address: IpAddr,
-    /// The leader, or `None` if there is none; see `reason`.
+    /// The node that announces the VIP, or `None` if no node does. `reason` explains why.
     pub leader: Option<String>,
     pub term: u64,
     pub reason: String,
     /// Interfaces on which this node answers ARP or NDP for the VIP. Empty if this node is not the leader.
     pub announced_on: Vec<String>,
-    /// Another host that uses the address.
+    /// Another host on the network that also uses the VIP, if an address conflict was detected.
     #[serde(default)]
     pub conflict: Option<ConflictingHost>,
     /// `namespace/name` of each Service that uses the VIP.
@@ -164,9 +164,11 @@ pub struct ServiceStatus {
 #[serde(rename_all = "camelCase")]
 pub struct PathStatus {
     pub kind: PathKind,
-    /// Human-readable reason for this path. Empty if the datapath forwards all ports.
+    /// Human-readable explanation of why the Service's traffic takes this forwarding path. Empty if announcer's
+    /// datapath forwards all ports.
     pub why: String,
-    /// Whether the Service is expected to use the kernel path, in which case no warning is issued.
+    /// Whether the Service is expected to be forwarded by kube-proxy or Cilium instead of the datapath, in which case
+    /// no warning is issued.
     #[serde(default)]
     pub by_design: bool,
 }

@@ -36,7 +36,7 @@ pub struct Top {
 pub struct VipTraffic {
     #[serde(flatten)]
     pub vip: VipStatus,
-    /// Total over all nodes.
+    /// The VIP's traffic rates, summed over all nodes.
     pub traffic: Rates,
     /// Traffic rates per node. Nodes without traffic are omitted.
     pub nodes: BTreeMap<String, Rates>,
@@ -46,9 +46,9 @@ pub struct VipTraffic {
 #[derive(Debug, Clone, Copy, PartialEq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Rates {
-    /// Requests that the leader forwarded to other nodes.
+    /// Rate of client packets that the VIP's leader forwarded to other nodes.
     pub forwarded: Rate,
-    /// Requests that reached a pod.
+    /// Rate of client packets that were delivered to a pod.
     pub delivered: Rate,
     pub replied: Rate,
     /// Dropped packets per second.
@@ -93,7 +93,7 @@ impl Rates {
     }
 }
 
-/// The rate of a counter. A counter reset yields 0.
+/// Computes the per-second rate between two readings of a counter. Returns 0 if the counter was reset.
 fn per_second(before: u64, after: u64, seconds: f64) -> f64 {
     tenths(after.saturating_sub(before) as f64 / seconds)
 }
@@ -141,7 +141,8 @@ impl Observer {
         Ok((Sample { at: Instant::now(), missing: missing.cloned().collect(), nodes }, status))
     }
 
-    /// Streams the rates for each `interval`, with this agent's status at the end of the interval.
+    /// Streams the cluster's traffic rates once per `interval`, each with this agent's status at the end of that
+    /// interval.
     pub fn top(self, interval: Duration) -> impl Stream<Item = Result<(Top, Status), NoResponse>> {
         try_unfold((self, None), move |(observer, before)| async move {
             let before = match before {
@@ -192,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn rate_is_omitted_without_two_comparable_samples() {
+    fn traffic_rate_is_omitted_for_new_node_restarted_agent_or_reset_counter() {
         let before = all([("restarted", node(9_000, [0, 0])), ("reset", node(1_000, [500, 500]))]);
         let after =
             all([("restarted", node(100, [50, 50])), ("reset", node(2_000, [5, 5])), ("new", node(2_000, [5, 5]))]);
@@ -200,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn counters_of_vip_missing_from_first_sample_start_at_zero() {
+    fn traffic_rate_assumes_zero_counters_for_vip_missing_from_first_sample() {
         let before = all([("a", NodeTraffic { at_millis: 1_000, ..NodeTraffic::default() })]);
         let rates = rates(&before, &all([("a", node(2_000, [5, 500]))]));
         assert_eq!(rates[&VIP]["a"].delivered, Rate { packets: 5.0, bytes: 500.0 });

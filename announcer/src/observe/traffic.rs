@@ -22,7 +22,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum number of VIPs in a response, so that it fits into one peer message. The busiest VIPs are kept.
 pub(super) const MAX_VIPS: usize = 1_000;
 
-/// The epoch of [`NodeTraffic::at_millis`].
+/// The reference instant from which [`NodeTraffic::at_millis`] is measured.
 static BEGINNING: LazyLock<Instant> = LazyLock::new(Instant::now);
 
 /// Packet and byte counters of a VIP on one node, since its datapath was loaded.
@@ -65,7 +65,7 @@ impl Observer {
         Ok(NodeTraffic { at_millis, vips: vips.collect() })
     }
 
-    /// This node's counters for another agent, truncated to the busiest VIPs.
+    /// Returns this node's traffic counters for a request from another agent, limited to the busiest VIPs.
     pub(super) async fn traffic_for_peer(&self) -> Result<NodeTraffic, String> {
         let mut own = self.own_traffic().await.map_err(|error| error.to_string())?;
         keep_busiest(&mut own.vips, MAX_VIPS);

@@ -7,7 +7,7 @@ pub use announcer_node::peers::addresses::{PeerAddresses, of};
 /// Name of the file in the run directory that stores the peer addresses.
 pub const FILE: &str = "peers.json";
 
-/// Loads the addresses that an earlier run saved; empty if there are none.
+/// Loads the peer addresses saved by an earlier agent process. Returns an empty map if the file is missing or invalid.
 #[must_use]
 pub fn load(run_dir: &Path) -> PeerAddresses {
     let text = std::fs::read(run_dir.join(FILE)).unwrap_or_default();

@@ -11,7 +11,7 @@ use super::protocol::{PeerProtocol, RpcMessage};
 /// The handler for requests from other agents.
 pub type RequestHandler = Arc<dyn Fn(Vec<u8>) -> BoxFuture<'static, Vec<u8>> + Send + Sync>;
 
-/// Timeout for each of a request's two attempts.
+/// Timeout for one attempt of a request to another agent. Each request is attempted at most twice.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum number of peer requests handled concurrently. Further requests are dropped.
 const MAX_PENDING_REQUESTS: usize = 8;
@@ -49,9 +49,9 @@ impl PeerClient {
 pub(super) struct PendingRequests {
     handler: RequestHandler,
     own: mpsc::Receiver<OutboundRequest>,
-    /// Channel for this agent's completed responses.
+    /// Channel for this agent's responses to requests from other agents, queued for sending.
     responses: (mpsc::Sender<RpcMessage>, mpsc::Receiver<RpcMessage>),
-    /// The caller waiting for each response, by request ID.
+    /// Channels to the callers that are waiting for a response from another agent, keyed by request ID.
     waiting: BTreeMap<u64, oneshot::Sender<Vec<u8>>>,
     last_number: u64,
 }

@@ -35,7 +35,7 @@ use crate::datapath;
 
 /// How often the key file is read.
 const KEY_INTERVAL: Duration = Duration::from_secs(5);
-/// Debounce time for publishing peer changes.
+/// Delay before a change in peer state is published to the agent's event loop, so that bursts of changes are combined.
 const DEBOUNCE: Duration = Duration::from_millis(10);
 /// Maximum number of datagrams to read before running the timers.
 const BATCH: usize = 1_024;
@@ -43,7 +43,7 @@ const BATCH: usize = 1_024;
 #[derive(Debug, Clone)]
 pub struct Settings {
     pub node: String,
-    /// UDP port of all agents.
+    /// The UDP port for agent-to-agent communication. It is the same on all nodes.
     pub port: u16,
     /// The peer key file. `None` disables the peer protocol.
     pub key_file: Option<PathBuf>,
@@ -206,7 +206,7 @@ struct Task {
     suspect_channels: mpsc::Receiver<SuspectChannels>,
     pending_requests: PendingRequests,
     leave: oneshot::Receiver<()>,
-    /// The last logged reason that the peer protocol is unavailable, so that each is logged once.
+    /// The most recently logged reason why the peer protocol is unavailable. Used to avoid repeating the log message.
     last_error: Option<String>,
     /// Hosts whose agents use an incompatible protocol version. Each is logged once.
     other_versions: BTreeSet<IpAddr>,
@@ -394,7 +394,7 @@ impl Task {
         let _ended = self.events.send(StateEvent::Peers(peering)).await;
     }
 
-    /// Waits before the next attempt. Returns true if the agent is exiting.
+    /// Waits before retrying to read the key file or bind the socket. Returns true if the agent is exiting.
     async fn retry_pause(&mut self) -> bool {
         tokio::time::timeout(KEY_INTERVAL, &mut self.leave).await.is_ok()
     }
@@ -444,7 +444,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn error_for_missing_key_file_names_path() {
+    fn missing_key_file_error_includes_file_path() {
         let error = read_keys(Path::new("/nowhere/key")).unwrap_err().to_string();
         assert!(error.contains("/nowhere/key"), "{error}");
     }

@@ -1,4 +1,4 @@
-//! The reference pages for flags and commands, from the definition of the command line.
+//! Generates the reference pages for flags and commands from the command-line definition.
 
 use clap::{Arg, Command, CommandFactory};
 

@@ -1,4 +1,4 @@
-//! The reference page for the custom resources, from their OpenAPI schemas.
+//! Generates the reference page for the custom resources from their OpenAPI schemas.
 
 use serde_json::Value;
 

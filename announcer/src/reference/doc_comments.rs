@@ -21,7 +21,7 @@ fn documented(source: &str, terminator: char) -> Vec<(String, String)> {
     items
 }
 
-/// The string literals of a declaration, as code spans.
+/// Returns the string literals in a Rust declaration as comma-separated Markdown code spans.
 fn literals(declaration: &str) -> String {
     declaration.split('"').skip(1).step_by(2).map(|text| format!("`{text}`")).collect::<Vec<_>>().join(", ")
 }

@@ -1,4 +1,4 @@
-//! The reference page for metrics, from an exposition in the OpenMetrics text format.
+//! Generates the reference page for metrics from sample output in the OpenMetrics text format.
 
 use super::{doc_comments, table};
 use crate::observe::metrics::tests::sample_exposition;

@@ -9,7 +9,8 @@ use std::{env, fs, path::Path};
 
 use announcer_core::status_reason::StatusReason;
 
-/// Set by `cargo xtask generate`: write the pages instead of comparing them.
+/// Environment variable that makes the tests write the reference pages instead of comparing them. Set by `cargo xtask
+/// generate`.
 const WRITE: &str = "ANNOUNCER_GENERATE";
 
 fn assert_current(name: &str, title: &str, body: &str) {

@@ -1,5 +1,5 @@
-//! Datapath benchmark cases. The maps match the Katran comparison: 100 VIPs with two protocols each, 100 nodes and a
-//! Maglev table of 65,537 rows.
+//! Datapath benchmark cases. The BPF maps are sized as in the benchmark of Katran that the report compares against: 100
+//! VIPs with two protocols each, 100 nodes and a Maglev table of 65,537 rows.
 
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
@@ -97,13 +97,13 @@ fn leader() -> Vec<Case> {
     vec![
         case("leader: TCP, one flow", &V4, tcp, SAME, 67, Some("76")),
         case("leader: TCP, 262,144 flows", &V4, tcp, MANY, 67, Some("140")),
-        case("leader: SYN, each of a new flow", &V4, syn, NEW, 67, Some("611 (97 with its flood guard)")),
+        case("leader: SYN, new flow per packet", &V4, syn, NEW, 67, Some("611 (97 with its flood guard)")),
         case("leader: UDP, one flow", &V4, udp, SAME, 67, Some("103")),
         case("leader: UDP, 262,144 flows", &V4, udp, MANY, 67, None),
         Case { arrange: watched, goal: None, ..case("leader: TCP, capture enabled", &V4, tcp, SAME, 0, None) },
         case("leader: IPv6 TCP, one flow", &V6, tcp, SAME, 67, Some("70")),
         case("leader: IPv6 TCP, 262,144 flows", &V6, tcp, MANY, 67, None),
-        case("leader: IPv6 SYN, each of a new flow", &V6, syn, NEW, 67, None),
+        case("leader: IPv6 SYN, new flow per packet", &V6, syn, NEW, 67, None),
         case("leader: IPv6 UDP, one flow", &V6, udp, SAME, 67, None),
     ]
 }
@@ -122,8 +122,8 @@ fn aside() -> Vec<Case> {
     };
     let to_node = |lan: &Lan| Packet::tcp(direct(lan), (OWN, lan.nodes[0], 22)).bytes();
     vec![
-        case("not ours: TCP to the node", &V4, to_node, Outcome::NotOurs, Some(27), Some("27")),
-        case("not ours: IPv6 TCP to the node", &V6, to_node, Outcome::NotOurs, Some(27), Some("28")),
+        case("non-VIP: TCP to the node", &V4, to_node, Outcome::NotOurs, Some(27), Some("27")),
+        case("non-VIP: IPv6 TCP to the node", &V6, to_node, Outcome::NotOurs, Some(27), Some("28")),
         case("ARP request for a VIP, answered", &V4, request, Outcome::ArpAnswered, Some(62), None),
     ]
 }
@@ -148,8 +148,8 @@ fn backend() -> Vec<Case> {
         case("backend: UDP, known flow", &V4, knowing, udp, SAME, Outcome::DeliveredKnown, Some(80)),
         case("backend: IPv6 TCP, known flow", &V6, knowing, tcp, SAME, Outcome::DeliveredKnown, Some(80)),
         case("backend: TCP, 65,536 known flows", &V4, knowing, tcp, KNOWN, Outcome::DeliveredKnown, Some(300)),
-        case("backend: SYN, each of a new flow", &V4, serving, syn, NEW, Outcome::DeliveredNew, Some(300)),
-        case("backend: SYN and next segment, each", &V4, serving, syn, PAIRS, Outcome::DeliveredNew, Some(375)),
+        case("backend: SYN, new flow per packet", &V4, serving, syn, NEW, Outcome::DeliveredNew, Some(300)),
+        case("backend: SYN, then next segment", &V4, serving, syn, PAIRS, Outcome::DeliveredNew, Some(375)),
     ]
 }
 
@@ -181,7 +181,8 @@ fn request(_: &Lan) -> Vec<u8> {
     arp((CLIENT_MAC, BROADCAST), etherparse::ArpOperation::REQUEST, sender, ([0; 6], VIP))
 }
 
-/// Adds 100 VIPs whose Services use `entry`: the measured VIP and the 99 addresses below it.
+/// Adds 100 VIPs to the BPF maps: the benchmarked VIP and the 99 addresses below it. Each gets a TCP and a UDP Service
+/// with the value `entry`.
 fn services(rig: &mut Rig, entry: ServiceEntry) -> Result<()> {
     for n in 0..100 {
         let vip: IpAddr = match rig.lan.vip {
@@ -208,7 +209,8 @@ fn leading(rig: &mut Rig) -> Result<()> {
     services(rig, ServiceEntry { newest, vip: VIP_INDEX, ..ServiceEntry::default() })
 }
 
-/// Makes this node the leader and enables capture, as `announcer monitor` does. Another thread drains the buffers.
+/// Makes this node the leader and enables packet capture, as `announcer monitor` does. A background thread drains the
+/// capture buffers.
 fn watched(rig: &mut Rig) -> Result<()> {
     leading(rig)?;
     let runtime = rig.read_runtime()?;

@@ -1,4 +1,4 @@
-//! Measures a case together with its baseline (floor) and control programs.
+//! Measures a benchmark case, along with the baseline and control programs that determine the measurement overhead.
 
 use announcer_ebpf::abi::Outcome;
 use announcer_ebpf::bench;
@@ -12,7 +12,7 @@ use super::cases::{Case, establish_all};
 use crate::packets::rig::{Hook, LINK_GLOBAL, Rig};
 use crate::packets::scene::LINK;
 
-/// Nanoseconds per packet across all runs of one program. The kernel reports integers.
+/// Minimum and median time per packet across all runs of one BPF program, in whole nanoseconds.
 #[derive(Debug, Clone, Copy, Serialize)]
 pub(super) struct Figure {
     pub min: u64,
@@ -25,18 +25,18 @@ pub(super) struct Row {
     pub name: &'static str,
     #[serde(skip)]
     pub hook: Hook,
-    /// Baseline: a program that only returns a verdict.
+    /// Time per packet of the baseline program, which only returns a verdict.
     pub floor: Figure,
-    /// Control: a program that only restores the test frame to its original contents.
+    /// Time per packet of the control program, which only restores the test frame to its original contents.
     pub control: Figure,
-    /// The program under test, including the frame restore.
+    /// Time per packet of the program under test, including the time to restore the test frame.
     pub case: Figure,
-    /// Median nanoseconds per packet, minus the cost of restoring the frame, which real packets do not incur.
+    /// Median nanoseconds per packet, excluding the benchmark's overhead of restoring the test frame after each packet.
     pub net: u64,
-    /// Target maximum time per packet in nanoseconds, on a machine whose baseline is
-    /// [`super::report::REFERENCE_FLOOR`].
+    /// Target maximum time per packet in nanoseconds, on a reference machine where `XDP_PASS` takes
+    /// [`super::report::REFERENCE_FLOOR`] nanoseconds.
     pub goal: Option<u64>,
-    /// Katran's result for the equivalent case, measured separately.
+    /// The result of the Katran load balancer for the equivalent case, measured separately.
     pub katran: Option<&'static str>,
 }
 
@@ -118,7 +118,7 @@ fn put_back(rig: &mut Rig, frame: &[u8]) -> Result<()> {
     Ok(rig.map::<Array<_, bench::BenchFrame>>(bench::MAP)?.set(0, value, 0)?)
 }
 
-/// Returns the mean nanoseconds per packet over `repeat` packets.
+/// Runs the BPF program `name` on `frame` `repeat` times, and returns the mean nanoseconds per packet.
 fn test_run(rig: &Rig, name: &str, frame: &[u8], repeat: u32) -> Result<u64> {
     let options = TestRunOptions { data_in: Some(frame), repeat, ..TestRunOptions::new() };
     let result = match rig.bpf.program(name) {

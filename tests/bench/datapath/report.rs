@@ -169,7 +169,7 @@ pub(super) fn grouped(number: u32) -> String {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn formats_thousands_separators() {
+    fn numbers_are_formatted_with_thousands_separators() {
         assert_eq!(super::grouped(7), "7");
         assert_eq!(super::grouped(1_000), "1,000");
         assert_eq!(super::grouped(1_234_567), "1,234,567");

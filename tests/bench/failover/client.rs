@@ -25,9 +25,10 @@ const REQUEST_TIMEOUT: Duration = Duration::from_millis(900);
 const QUIET_PERIOD: Duration = Duration::from_secs(1);
 /// Maximum outage to wait for before reverting the fault.
 const MAX_OUTAGE: Duration = Duration::from_secs(40);
-/// Interval between exchanges on each long-lived connection.
+/// Interval between request/response exchanges on each long-lived connection.
 const EXCHANGE: Duration = Duration::from_secs(1);
-/// Timeout of long-lived connections. TCP backoff can double the length of an outage.
+/// Timeout of the long-lived connections. It is well above the maximum outage, because TCP retransmission backoff can
+/// double an outage's length.
 const HELD_TIMEOUT: Duration = MAX_OUTAGE.saturating_mul(3);
 const ARP_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -91,7 +92,8 @@ impl Client {
         false
     }
 
-    /// Stops waiting for the connections to these pods.
+    /// Stops waiting for responses on the long-lived connections to these pods, which the fault has stopped or made
+    /// unreachable.
     pub(super) fn give_up(&self, pods: &[String]) {
         self.held.give_up(pods);
     }

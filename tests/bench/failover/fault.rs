@@ -61,7 +61,7 @@ pub(super) struct Damage {
     pub(super) pods: Vec<String>,
 }
 
-/// The availability target for a fault.
+/// The availability target that the cluster must meet during an injected fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Goal {
     /// No request is lost.
@@ -94,7 +94,7 @@ impl Fault {
         }
     }
 
-    /// Injects the fault. For agent faults, also waits for the restart.
+    /// Injects the fault into the cluster. If the fault stops agents, also waits until they have restarted.
     pub(super) fn inject(self, served: &mut Served, client: &Client, carrier: Carrier) -> Result<Damage> {
         let leader = served.cluster.leader(served.vip)?;
         let mut nodes = served.cluster.lab.nodes.iter().map(|node| node.name.clone());
@@ -221,7 +221,8 @@ fn set_pods(cluster: &Cluster, node: &str, state: Option<State>) -> Result<()> {
     cluster.api().apply(&objects::slice("web", &pods)).map(drop)
 }
 
-/// Simulates `kubectl drain` and a shutdown: removes the pods once they get no new connections, then stops the agent.
+/// Simulates `kubectl drain` and a shutdown: removes the node's pods once they no longer receive new connections, then
+/// stops its agent.
 fn drain(served: &mut Served, node: &str, pods: &[String]) -> Result<()> {
     let cluster = &mut served.cluster;
     let away = json!({"spec": {"unschedulable": true, "taints": [{"key": "lab/maintenance", "effect": "NoExecute"}]}});

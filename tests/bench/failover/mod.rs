@@ -87,7 +87,7 @@ pub(super) fn run(options: &Options) -> Result<()> {
     Ok(())
 }
 
-/// The current test cluster.
+/// Holds the current test cluster, so that consecutive benchmark rounds can reuse it.
 #[derive(Default)]
 struct Stage {
     served: Option<Served>,

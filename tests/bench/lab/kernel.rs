@@ -21,8 +21,8 @@ pub(super) fn without_xdp(lab: &Lab) -> Result<()> {
     std::fs::remove_dir_all(lab.run.bpffs().join("lan")).context("cannot detach the XDP_PASS programs")
 }
 
-/// Assigns the VIP to the first node, where kube-proxy's nftables rules forward requests to the pod and forward its
-/// replies to the client.
+/// Sets up the kube-proxy baseline: assigns the VIP to the first node, where kube-proxy's nftables rules forward
+/// requests to the pod and replies to the client.
 ///
 /// kube-proxy and the API server stop before the measurement, but the rules remain. As in the other labs, the pod's
 /// node has no kube-proxy rules.

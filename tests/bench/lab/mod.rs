@@ -46,7 +46,8 @@ struct Path<'l> {
     lab: &'l Lab,
     pod: &'l Pod,
     to: SocketAddr,
-    /// Whether client and pod use segmentation and checksum offload. A veth never performs the offloaded work.
+    /// Whether the client and the pod enable segmentation and checksum offload. On a veth, the offloaded work is
+    /// skipped entirely.
     offload: bool,
 }
 

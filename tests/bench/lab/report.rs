@@ -24,7 +24,7 @@ pub(super) struct Report {
     paths: Vec<(&'static str, Vec<Measured>)>,
 }
 
-/// A table row: name, decimal places and value accessor.
+/// A row of the report table: its label, the number of decimal places, and a function that extracts the value.
 type Line = (&'static str, usize, fn(&Measured) -> f64);
 
 const NOTES: &str = "\nXDP, tc: announcer on the leader and the backend node, with direct server return.\nkube-proxy: nftables \

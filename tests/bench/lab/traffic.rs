@@ -1,4 +1,4 @@
-//! Traffic generators and CPU cost measurement.
+//! Traffic generators and CPU cost measurement for the lab benchmark.
 
 use std::{
     io::{ErrorKind, IoSliceMut, Read, Write},
@@ -21,7 +21,7 @@ const REQUEST: [u8; 18] = [b'.'; 18];
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(50);
 /// Linux's default TTL.
 const TTL: i32 = 64;
-/// TCP payload per segment with an MTU of 1,500 and timestamps.
+/// TCP payload bytes per segment, with an MTU of 1,500 and the TCP timestamp option.
 const SEGMENT: u64 = 1_448;
 
 /// Packet rate and CPU cost.
@@ -47,7 +47,8 @@ impl Meter {
         self.others.iter().try_fold(cpu::time_here()?, |sum, process| Ok(sum + cpu::time_of(*process)?))
     }
 
-    /// Runs and measures `work`, which returns its packet count.
+    /// Runs `work` and measures its packet rate and CPU time per packet. `work` returns the number of packets that it
+    /// transferred.
     fn measure(&self, work: impl FnOnce() -> Result<u64>) -> Result<Load> {
         let (before, begun) = (self.time()?, Instant::now());
         let packets = work()?;
@@ -111,7 +112,8 @@ fn tcp(to: SocketAddr, command: &str) -> Result<TcpStream> {
     Ok(stream)
 }
 
-/// Measures one TCP stream to the pod, in full-size segments.
+/// Measures the packet rate and CPU cost of one TCP stream from the client to the pod. Packets are counted as full-size
+/// segments.
 pub(super) fn send(client: &Namespace, to: SocketAddr, time: Duration, meter: &Meter) -> Result<Load> {
     client.run(|| {
         let mut stream = tcp(to, "TAKE\n")?;
@@ -130,7 +132,7 @@ pub(super) fn send(client: &Namespace, to: SocketAddr, time: Duration, meter: &M
     })
 }
 
-/// Measures one TCP stream from the pod.
+/// Measures the packet rate and CPU cost of one TCP stream from the pod to the client.
 pub(super) fn receive(client: &Namespace, to: SocketAddr, time: Duration, meter: &Meter) -> Result<Load> {
     client.run(|| {
         let mut stream = tcp(to, "GIVE\n")?;

@@ -17,7 +17,7 @@ use crate::lab::{node_address, node_mac};
 const ENDPOINTS: u32 = 10;
 /// Number of pods per node: the kubelet's default `maxPods`.
 const PODS: u32 = 110;
-/// Number of ports per pod, each used by different Services.
+/// Number of distinct target ports that the Services use on each pod.
 const PORTS: u16 = 10;
 /// Prefix length of the LAN, large enough for all VIPs and nodes.
 const PREFIX: u8 = 15;
@@ -47,7 +47,7 @@ fn on_lan(address: Ipv4Addr) -> IpNet {
     IpNet::new_assert(address.into(), PREFIX)
 }
 
-/// Returns the first node's interface with the synthetic LAN's prefix length.
+/// Returns `link` with its address replaced by the first node's address in the synthetic cluster's larger subnet.
 pub(super) fn widened(link: Link) -> Link {
     Link { addresses: vec![on_lan(node_address(1))], ..link }
 }

@@ -16,9 +16,9 @@ use serde::{Deserialize, Serialize};
 use super::{Output, field, median};
 use crate::lab::reaper;
 
-/// Default cluster sizes.
+/// Default cluster sizes to benchmark, in nodes.
 const NODES: [u8; 3] = [3, 10, 100];
-/// Performance targets for the initial sync time, the time per endpoint change, and the total BPF map memory.
+/// Target time for the initial sync, in milliseconds.
 const SYNC_GOAL_MS: f64 = 5_000.0;
 const CHANGE_GOAL_MS: f64 = 50.0;
 const MAPS_GOAL_MIB: f64 = 200.0;
@@ -52,7 +52,7 @@ struct Row {
     sync: Steps,
     /// Timings of the single-endpoint changes, shortest first.
     changes: Vec<Steps>,
-    /// Number of distinct Maglev tables. `slots` is their total number of slots.
+    /// Number of distinct Maglev tables.
     tables: usize,
     slots: u32,
     /// Pinned maps and their sizes in bytes, as accounted by the kernel.
@@ -61,7 +61,7 @@ struct Row {
     memory: u64,
 }
 
-/// Total wall-clock time and CPU time per stage, in milliseconds. CPU time is unaffected by other load.
+/// Timings of one reconciliation in milliseconds: the total wall-clock time, and the CPU time of each stage.
 #[derive(Debug, Clone, Copy, Default, PartialEq, PartialOrd, Serialize, Deserialize)]
 struct Steps {
     clock: f64,
@@ -96,7 +96,7 @@ pub(super) fn run(options: &Options) -> Result<()> {
     Ok(())
 }
 
-/// Measures one size in a child process, to isolate its memory usage.
+/// Runs the benchmark for one cluster size in a child process, so that its memory usage is measured in isolation.
 fn apart(nodes: u8, options: &Options) -> Result<Row> {
     eprintln!("measuring: {nodes} nodes");
     let mut command = Command::new("/proc/self/exe");

@@ -62,7 +62,7 @@ fn up_since(routed: &Routed) -> anyhow::Result<BTreeMap<String, Time>> {
     Ok(sessions.collect::<Result<_, _>>()?)
 }
 
-/// Returns `true` if no BFD session flapped between the two samples.
+/// Returns `true` if no BFD session flapped between the samples `before` and `now`.
 fn are_same(before: &BTreeMap<String, Time>, now: &BTreeMap<String, Time>) -> bool {
     let is_same = |(address, since): (&String, &Time)| {
         now.get(address).is_some_and(|at| at.duration_since(*since).unsigned_abs() < POLL_INTERVAL)
@@ -70,8 +70,8 @@ fn are_same(before: &BTreeMap<String, Time>, now: &BTreeMap<String, Time>) -> bo
     before.len() == now.len() && before.iter().all(is_same)
 }
 
-/// Checks that FRR keeps its BFD sessions while endpoints outside the pod CIDRs change. One endpoint uses the router's
-/// IP.
+/// Checks that FRR's BFD sessions stay up while endpoints with IPs outside the pod CIDRs are added and removed. One
+/// endpoint uses the router's IP.
 pub(super) fn survives_endpoint_changes(routed: &Routed) -> anyhow::Result<()> {
     /// How long to watch the sessions after each change: twice the router's BFD detection time.
     const OBSERVATION: Duration = Duration::from_millis(600);

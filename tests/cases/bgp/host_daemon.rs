@@ -1,4 +1,5 @@
-//! Nodes whose routing daemon peers with the router and redistributes VIPs from the host interface.
+//! Tests nodes that run their own routing daemon, which learns the VIPs from a host interface and advertises them to
+//! the router.
 
 use std::{
     io::ErrorKind,
@@ -23,7 +24,8 @@ const LINK: &str = "announcer0";
 const OTHERS: &str = "192.0.2.77";
 /// A TCP port that each node listens on, bound to the wildcard address.
 const HOST_PORT: u16 = 9_999;
-/// The agents' datapath hold time (`--hold-time`): how long the VIPs remain on the interface after the agent stops.
+/// Value of the agents' `--hold-time` flag, which determines how long the VIPs remain on the host interface after an
+/// agent stops.
 const HOLD: &str = "12s";
 
 /// BIRD configuration for OSPFv2 and OSPFv3 that imports only VIPs.

@@ -54,7 +54,7 @@ pub(super) fn cases() -> Vec<Case> {
         Case::new(Suite::Lab, "frr_removes_dead_next_hop_on_bfd_timeout", dead_node),
         Case::new(Suite::Lab, "frr_accepts_ipv4_and_ipv6_routes_over_unnumbered_bgp", links::unnumbered),
         Case::new(Suite::Lab, "host_routing_daemon_redistributes_vips_into_bgp_and_ospf", host_daemon::own_daemon),
-        Case::new(Suite::Lab, "only_selected_nodes_advertise_vip_over_bgp_and_arp_still_works", which_nodes::chosen),
+        Case::new(Suite::Lab, "only_selected_nodes_advertise_vip_over_bgp", which_nodes::chosen),
         Case::new(Suite::Lab, "failed_bgp_session_reports_its_cause", mistakes::refused),
         Case::new(Suite::Lab, "bgp_crd_validation_names_each_invalid_field", mistakes::bad_fields),
         Case::new(Suite::Lab, "bgp_peer_without_ipv6_family_or_bfd_is_reported", mistakes::half_configured),
@@ -111,7 +111,8 @@ pub(crate) fn advertise(api: &Api, address: Value, peer: Value) -> anyhow::Resul
     Ok(())
 }
 
-/// Three nodes, a BGP router, and a client behind the router. The path to the client has a smaller MTU than the LAN.
+/// A test topology with three nodes, a BGP router, and a client behind the router. The path to the client has a smaller
+/// MTU than the LAN.
 pub(crate) struct Routed {
     pub(crate) router: Router,
     pub(crate) far: Far,
@@ -171,7 +172,7 @@ impl Routed {
         })
     }
 
-    /// Waits until a pod answers the remote client, and checks that the source IP is preserved.
+    /// Waits until a pod responds to the client behind the router, and checks that the pod sees the client's source IP.
     fn wait_answer(&self, vip: IpAddr) -> anyhow::Result<()> {
         let seen = wait_until(&format!("{vip} answers"), WITHIN, || {
             Ok(fetch(&self.far.client, (vip, 80).into(), FETCH_TIMEOUT).ok())
@@ -180,7 +181,8 @@ impl Routed {
         Ok(())
     }
 
-    /// Waits until `announcer explain` reports the BGP advertisement, and checks that it does so consistently.
+    /// Waits until `announcer explain` reports that `vip` is advertised over BGP, then checks that repeated runs report
+    /// the same.
     fn wait_explained(&self, vip: IpAddr) -> anyhow::Result<()> {
         const KNOWN: &str = "BgpAdvertised";
         let arguments = ["explain", "--quiet", "--all", &vip.to_string()];

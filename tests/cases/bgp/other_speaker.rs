@@ -1,4 +1,5 @@
-//! BGP migration: announcer's objects are applied while the previous load balancer still has the session.
+//! Tests a BGP migration in which announcer's objects are applied while the previous load balancer still has a session
+//! with the router.
 
 use anyhow::{Context, ensure};
 use serde_json::json;
@@ -12,7 +13,8 @@ use crate::{
     wait::wait_for,
 };
 
-/// Tests taking over a BGP session from another speaker, which BIRD simulates on n1 only.
+/// Tests that an agent takes over the BGP session only after another BGP speaker on its node stops. BIRD plays that
+/// speaker on node n1.
 pub(super) fn takeover(scope: &mut Scope) -> anyhow::Result<()> {
     let start = |cluster: &Cluster, far: &Far| Router::frr(&cluster.lab, &far.router, &frr("")?);
     let mut routed = Routed::without_agents(scope.run, start)?;

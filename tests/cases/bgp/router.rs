@@ -151,8 +151,8 @@ impl Router {
         Ok(peers.iter().filter(|peer| peer["status"] == "up").count())
     }
 
-    /// Returns FRR's session-down counts as `[BGP, BFD]`. BFD sessions that were removed along with their BGP session
-    /// are not counted.
+    /// Returns how many times FRR's sessions went down, as `[BGP, BFD]`. BFD sessions that were removed along with
+    /// their BGP session are not counted.
     pub(crate) fn lost_by_frr(lab: &Lab) -> anyhow::Result<[u64; 2]> {
         let run_query = |daemon, query| {
             let answer = Self::query_frr(lab, daemon, query)?;

@@ -13,8 +13,10 @@ use crate::{
     wait::wait_for,
 };
 
-/// Maximum acceptable outage after a node failure. `announcer-tests bench routes` measures 0.5 s on an idle host.
-/// Detection by heartbeat Lease expiry alone would take 25 s.
+/// Maximum acceptable outage after a node failure.
+///
+/// For comparison, `announcer-tests bench routes` measures 0.5 s on an idle host, and detection by heartbeat Lease
+/// expiry alone would take 25 s.
 const MAX_OUTAGE: Duration = Duration::from_secs(3);
 const QUIET_PERIOD: Duration = Duration::from_secs(1);
 

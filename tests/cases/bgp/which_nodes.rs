@@ -1,4 +1,4 @@
-//! Selection of the nodes that advertise a VIP.
+//! Tests which nodes are selected to advertise a VIP over BGP.
 
 use std::{net::IpAddr, time::Duration};
 

@@ -1,4 +1,5 @@
-//! The rule that keeps replies from being masqueraded matches only marked packets from local endpoints.
+//! Tests of the nftables rule that exempts replies from masquerading. The rule must match only marked packets from
+//! local endpoints.
 
 use std::{net::IpAddr, time::Duration};
 
@@ -53,7 +54,7 @@ pub(super) fn foreign_marks(scope: &mut Scope) -> anyhow::Result<()> {
     node.text("nft delete table inet netbird").map(drop)
 }
 
-/// Checks in both families that a datagram from `sender` reaches the LAN with the node's source IP.
+/// Checks, for IPv4 and IPv6, that a datagram from `sender` reaches the LAN with the node's IP as its source.
 fn is_masqueraded(fixture: &KubeProxyCluster, sender: &Namespace) -> anyhow::Result<()> {
     let node = fixture.late_node().address;
     for node in [IpAddr::from(node), lan_v6(node).into()] {
@@ -65,7 +66,8 @@ fn is_masqueraded(fixture: &KubeProxyCluster, sender: &Namespace) -> anyhow::Res
     Ok(())
 }
 
-/// Tests an nftables set with 8,000 IPv6 elements, which exceeds a netlink socket's default send buffer.
+/// Tests that the agent can write an nftables set with 8,000 IPv6 elements, which exceeds a netlink socket's default
+/// send buffer.
 pub(super) fn many_endpoints(fixture: &mut KubeProxyCluster) -> anyhow::Result<()> {
     let (name, node) = (fixture.late_node().name.clone(), fixture.late_node().namespace.clone());
     let list = || node.text("nft -a list table inet announcer");

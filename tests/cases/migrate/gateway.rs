@@ -1,7 +1,7 @@
-//! Migrates Gateways from Cilium while clients connect to them continuously.
+//! Tests migrating Gateways from Cilium to announcer while clients connect to them continuously.
 //!
-//! With Cilium, every node serves the IP, and the holder of its Lease answers ARP. The nodes' kernels simulate both
-//! here.
+//! With Cilium, every node serves a Gateway's IP, and the holder of its Lease answers ARP. The test simulates both with
+//! local routes and ARP sysctls on the nodes.
 
 use std::{net::Ipv4Addr, time::Duration};
 
@@ -27,8 +27,8 @@ use crate::{
     wait::wait_for,
 };
 
-/// The node on which Cilium announces all Gateways. A fresh leader election would assign at most two of them to this
-/// node.
+/// The node on which Cilium announces all Gateways. A new leader election would assign at most two of them to this
+/// node, so the test can detect whether announcer keeps Cilium's choice.
 const HOLDER: u8 = 1;
 /// Maximum request latency. It is shorter than the initial SYN retransmission timeout, so that a single lost packet
 /// fails the test.
@@ -181,7 +181,7 @@ impl Client {
         Ok(Self { address, prober: Prober::start(client, (address, 80).into(), PROBE_INTERVAL, RESET_WITHIN), arping })
     }
 
-    /// Stops the client. Returns the number of connections that were reset in flight, and a summary. Fails if an ARP
+    /// Stops the client. Returns the number of in-progress connections that were reset, and a summary. Fails if an ARP
     /// request went unanswered or a new connection failed.
     fn finish(mut self) -> anyhow::Result<(usize, String)> {
         let report = self.prober.finish()?;

@@ -1,4 +1,4 @@
-//! The cluster state that each of the other load balancers leaves behind.
+//! Test fixtures with the Kubernetes objects of an existing Cilium, MetalLB or kube-vip installation.
 
 use std::net::Ipv4Addr;
 
@@ -17,7 +17,7 @@ use crate::{
 pub(super) struct Installation {
     /// The value of `announcer migrate --from`.
     pub(super) from: &'static str,
-    /// The documented commands for the migration and for the rollback.
+    /// The locations in the documentation of the migration commands and the rollback commands.
     pub(super) steps: [Place; 2],
     /// The CRDs, namespace and workloads that the load balancer installs.
     pub(super) definitions: Vec<Value>,
@@ -29,7 +29,7 @@ pub(super) struct Installation {
     pub(super) on_link: bool,
 }
 
-/// A Service that the previous load balancer served.
+/// A Service that already has an IP from the load balancer that is being replaced.
 pub(super) struct ExistingService {
     pub(super) name: &'static str,
     pub(super) address: Ipv4Addr,

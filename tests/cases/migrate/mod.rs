@@ -26,8 +26,8 @@ use crate::{
 
 const WITHIN: Duration = Duration::from_secs(30);
 
-/// Shell stubs for a cluster without pods or charts. Plugin commands run the binary directly, and `helm` records each
-/// value in a file.
+/// Shell functions that stub `kubectl` and `helm`, because the test cluster has no pods or charts. `kubectl announcer`
+/// runs the binary directly, and `helm` records each chart value in a file.
 const STUBS: &str = r#"
 kubectl() {
     case "$*" in
@@ -94,7 +94,8 @@ fn install(cluster: &Cluster, installation: &Installation) -> anyhow::Result<Ter
     Ok(terminal)
 }
 
-/// Returns the other load balancer's configuration: its objects, and the Helm values that disable a feature.
+/// Returns the configuration of the load balancer that is being replaced: its Kubernetes objects, and the Helm values
+/// that are set to `false`.
 fn settings(terminal: &Terminal) -> anyhow::Result<String> {
     terminal.run(
         "kubectl get -f installed.json -f theirs.json --ignore-not-found -o jsonpath='{..spec}{..data}'

@@ -1,11 +1,12 @@
-//! The oracles for IP addresses, convergence and resource usage.
+//! Test oracles that check IP address assignment, convergence and resource usage.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
 use super::{Oracle, Violation};
 use crate::chaos::history::{Assignment, Resource, View};
 
-/// Checks that no address is assigned twice, and that the Services of the first assignment keep theirs.
+/// Checks that no IP is assigned to two Services, and that the Services that existed before the first fault keep their
+/// IPs.
 pub(super) fn addresses(assignments: &[Assignment]) -> Vec<Violation> {
     let mut violations = Vec::new();
     for Assignment { at, addresses } in assignments {
@@ -25,7 +26,8 @@ pub(super) fn addresses(assignments: &[Assignment]) -> Vec<Violation> {
     violations
 }
 
-/// Checks the views of all agents of a cluster without faults.
+/// Checks that the agents have converged after the faults ended: all nodes are Up, the Maglev tables match, and each
+/// VIP is announced by one agreed leader.
 pub(in crate::chaos) fn convergence(views: &[View], vips: &[IpAddr]) -> Vec<Violation> {
     let mut violations = Vec::new();
     for View { node, up, out_of_sync, .. } in views {
@@ -47,7 +49,8 @@ pub(in crate::chaos) fn convergence(views: &[View], vips: &[IpAddr]) -> Vec<Viol
     violations
 }
 
-/// Returns the medians of the second and the last quarter of the samples. Caches and maps fill in the first quarter.
+/// Returns the medians of the second and the last quarter of the samples. The first quarter is skipped because caches
+/// and maps are still filling.
 pub(super) fn early_and_late(samples: &[u64]) -> Option<(u64, u64)> {
     let median = |quarter: usize| {
         let mut part = samples[samples.len() * quarter / 4..samples.len() * (quarter + 1) / 4].to_vec();
@@ -57,7 +60,7 @@ pub(super) fn early_and_late(samples: &[u64]) -> Option<(u64, u64)> {
     median(1).zip(median(3))
 }
 
-/// Checks that a resource grew by at most a quarter, plus a constant for its fluctuation under faults.
+/// Checks that a resource's usage grew by at most 25%, plus a fixed allowance for fluctuations caused by faults.
 pub(super) fn growth(resource: &Resource, samples: &[u64]) -> Option<Violation> {
     let fluctuation = match resource {
         Resource::MemoryKib => 2048,

@@ -1,7 +1,7 @@
-//! What clients may expect at a given time, derived from the faults alone.
+//! Derives from the injected faults which results clients can expect at a given time.
 //!
-//! A connection's twin on a static route is not opened. TCP retransmits for much longer than any fault lasts, so the
-//! twin survives exactly if its pod does.
+//! The test opens no control connection over a static route for comparison. TCP retransmits for much longer than any
+//! fault lasts, so such a connection would survive if and only if its pod does.
 
 use std::{ops::Range, time::Duration};
 
@@ -12,13 +12,15 @@ use crate::chaos::{
     services::Service,
 };
 
-/// Time for which a node may act on an outdated EndpointSlice: it covers overlapping faults and a watch's backoff.
+/// Maximum time for which a node may act on an outdated EndpointSlice. It allows for overlapping faults and for the
+/// watch's reconnect backoff.
 const MAX_STALENESS: Duration = Duration::from_secs(60);
-/// Time without any fault after which a node must reset unknown segments. A node sends no resets for 8 s after losing
-/// contact with its peers.
+/// Fault-free time after which a node must answer TCP segments that have no flow entry with a reset. A node sends no
+/// resets for 8 s after losing contact with its peers.
 const RESET_DEADLINE: Duration = DEADLINE.saturating_add(Duration::from_secs(8));
 
-/// Returns the period in which a fault can affect a request that is sent `at`, if its effect lasts for `effect`.
+/// Returns the period in which a fault can affect a request sent at time `at`, assuming that the fault's impact
+/// persists for the duration `effect` after it ends.
 fn around(at: Duration, effect: Duration) -> Range<Duration> {
     at.saturating_sub(effect)..at + REQUEST_TIMEOUT
 }
@@ -41,7 +43,7 @@ impl History {
         self.recent_faults(at).any(|fault| matches!(fault, Fault::Split(..)))
     }
 
-    /// Whether failover was possible and has had enough time to complete.
+    /// Whether, at time `at`, VIP failover was possible and has had enough time to complete.
     fn has_failed_over(&self, at: Duration) -> bool {
         let is_split = |fault: Fault| matches!(fault, Fault::Split(..));
         let period = around(at, DEADLINE);
@@ -58,25 +60,27 @@ impl History {
         has_agent && !has_topology_changed && !has_loss && !may_lack_relay
     }
 
-    /// Whether every node must have considered the pod an endpoint throughout `period`.
+    /// Whether every node must have considered the pod on `node` an endpoint of the Service throughout `period`.
     fn is_known_endpoint(&self, service: Service, node: NodeNumber, period: Range<Duration>) -> bool {
         let mut faults = self.faults_in(period.start.saturating_sub(MAX_STALENESS)..period.end);
         service.has_pod_on(node) && faults.all(|fault| fault != Fault::EndpointRemoved(service, node))
     }
 
-    /// Whether the pod was an endpoint of the Service at any time before a request that was sent `at` ended.
+    /// Whether the pod on `node` was an endpoint of the Service at any time up to the timeout of a request sent at time
+    /// `at`.
     pub(super) fn was_endpoint(&self, service: Service, node: NodeNumber, at: Duration) -> bool {
         let mut faults = self.faults_in(around(at, Duration::MAX));
         service.has_pod_on(node) || faults.any(|fault| fault == Fault::EndpointAdded(service, node))
     }
 
-    /// Whether flows to the pod must survive `period`: its node kept power, and Kubernetes kept the endpoint.
+    /// Whether flows to the pod on `node` must survive `period`, because the node stayed powered on and the pod
+    /// remained an endpoint.
     pub(super) fn keeps_flows(&self, service: Service, node: NodeNumber, period: Range<Duration>) -> bool {
         self.is_known_endpoint(service, node, period.clone())
             && self.faults_in(period).all(|fault| !fault.powers_off(node))
     }
 
-    /// Whether a connection that is opened `at` may be reset, because the pod that it reaches may be gone.
+    /// Whether a connection opened at time `at` is allowed to be reset, because its backend pod may no longer exist.
     pub(super) fn may_reject(&self, service: Service, at: Duration) -> bool {
         let has_lost_pod =
             |node| service.has_pod_on(node) && !self.keeps_flows(service, node, around(at, Duration::ZERO));
@@ -84,7 +88,8 @@ impl History {
         (1..=self.nodes).any(has_lost_pod) || faults.any(|f| matches!(f, Fault::EndpointAdded(s, _) if s == service))
     }
 
-    /// Whether a request must reach some pod. A split may separate a sticky client from the pod that it is bound to.
+    /// Whether a request is required to reach a pod. During a network partition, a client with session affinity is
+    /// exempt because its pod may be unreachable.
     pub(super) fn must_succeed(&self, request: &Request) -> bool {
         let Request { service, sent: at, client, .. } = *request;
         if matches!(client, Client::Sticky(_)) && self.is_split(at) {
@@ -95,12 +100,13 @@ impl History {
         self.has_failed_over(at) && (1..=self.nodes).any(serves)
     }
 
-    /// Whether the packets of an existing flow must reach its node. During a split, the leader may not reach that node.
+    /// Whether the packets of an existing flow are required to reach its backend node at time `at`. During a network
+    /// partition, the VIP's leader may be unable to reach that node.
     pub(super) fn must_reach(&self, node: NodeNumber, at: Duration) -> bool {
         self.has_failed_over(at) && self.is_reachable(node, at) && !self.is_split(at)
     }
 
-    /// Whether a segment of a connection whose pod is gone must cause a reset.
+    /// Whether a TCP segment sent at time `at` must be answered with a reset if its connection's pod no longer exists.
     pub(super) fn must_reset(&self, at: Duration) -> bool {
         self.faults_in(around(at, RESET_DEADLINE)).next().is_none()
     }

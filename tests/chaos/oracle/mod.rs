@@ -1,8 +1,8 @@
-//! The oracles: pure functions that find violations of the failure model in a [`History`].
+//! Test oracles: pure functions that check the [`History`] of a chaos test for violations of announcer's failure model.
 //!
-//! The simulator checks the exact time bounds. The lab may share an overloaded machine, where agents suspect each other
-//! spuriously, so its deadlines are generous and only a failure that persists is a violation. Resets are never
-//! tolerated.
+//! The simulator checks the exact time bounds. Chaos tests may run on an overloaded host, where agents wrongly suspect
+//! each other of having failed, so their deadlines are generous and only a persistent failure is a violation. An
+//! unjustified connection reset is always a violation.
 
 mod cluster;
 mod expectation;
@@ -16,17 +16,17 @@ pub(super) use cluster::convergence;
 
 use super::history::History;
 
-/// Time in which traffic must recover after a fault starts or ends.
+/// Maximum time for traffic to recover after a fault starts or ends.
 pub(super) const DEADLINE: Duration = Duration::from_secs(6);
-/// Time for which lost requests or a wrong pod must persist to be a violation.
+/// Minimum duration for which requests must be lost, or reach the wrong pod, to count as a violation.
 pub(super) const PERSISTENCE: Duration = Duration::from_secs(2);
-/// Time in which the agents must agree again after the last fault.
+/// Maximum time for the agents to converge on the same cluster state after the last fault ends.
 pub(super) const HEALING_DEADLINE: Duration = Duration::from_secs(45);
 
-/// A property that every history must have.
+/// A correctness property that is checked for every chaos test run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Oracle {
-    /// A TCP connection that would have survived with a static route to its pod is not reset.
+    /// A TCP connection is never reset as long as its pod keeps running and remains an endpoint.
     NoReset,
     /// A stalled TCP connection continues once its pod is reachable, or is reset if its pod is gone.
     ConnectionResumes,
@@ -36,17 +36,17 @@ pub(super) enum Oracle {
     RequestsSucceed,
     /// Only the Service's endpoints answer its requests.
     OnlyEndpointsAnswer,
-    /// A UDP flow or sticky client is on its original pod while that pod is reachable.
+    /// A UDP flow or a client with session affinity returns to its original pod whenever that pod is reachable.
     BindingReturns,
     /// No IP address is assigned to two Services.
     UniqueAddresses,
     /// A Service keeps its IP address.
     StableAddresses,
-    /// After healing, exactly one node announces each VIP, and all agents name it as the leader.
+    /// After the faults have ended, exactly one node announces each VIP, and all agents report that node as the leader.
     OneLeader,
-    /// After healing, all agents consider all nodes Up.
+    /// After the faults have ended, all agents consider all nodes Up.
     AllNodesUp,
-    /// After healing, no agent reports differing Maglev tables.
+    /// After the faults have ended, no agent reports that its Maglev tables differ from another node's.
     TablesInSync,
     /// Resource usage does not grow in a soak test.
     NoGrowth,
@@ -79,7 +79,8 @@ pub(super) fn check(history: &History) -> Vec<Violation> {
     violations
 }
 
-/// Describes how much the oracles checked, because faults excuse many failures.
+/// Summarizes how much traffic the oracles checked, including how many requests were required to succeed. Many requests
+/// are allowed to fail during faults.
 pub(super) fn coverage(history: &History) -> String {
     let requests = &history.traffic.requests;
     let required = requests.iter().filter(|request| history.must_succeed(request)).count();

@@ -26,7 +26,7 @@ fn history(faults: &[Fault]) -> History {
     History { nodes: 3, episodes, ..History::default() }
 }
 
-/// Adds one request per second.
+/// Adds one request per second of the range `seconds` to the history, each with the given outcome.
 fn send(history: &mut History, service: Service, client: Client, seconds: Range<u64>, outcome: Outcome) {
     history.traffic.requests.extend(seconds.map(|second| Request { sent: secs(second), service, client, outcome }));
 }
@@ -45,7 +45,7 @@ fn violated(history: &History) -> Vec<Oracle> {
 #[case::removal_of_other_endpoint(REMOVED, 3, true)]
 #[case::power_loss(POWER_LOSS, 2, false)]
 #[case::removal(REMOVED, 2, false)]
-fn connection_reset_fails_chaos_test_unless_pod_is_gone(
+fn oracle_reports_connection_reset_unless_pod_is_gone(
     #[case] fault: Fault,
     #[case] node: NodeNumber,
     #[case] is_violation: bool,
@@ -56,7 +56,7 @@ fn connection_reset_fails_chaos_test_unless_pod_is_gone(
 }
 
 #[test]
-fn reset_of_connection_opened_after_power_loss_fails_chaos_test() {
+fn oracle_reports_reset_of_connection_opened_after_node_rebooted() {
     let mut history = history(&[POWER_LOSS]);
     history.traffic.connections.push(Connection { opened: secs(35), broken: Some(secs(40)), ..connection(2) });
     assert_eq!(violated(&history), [Oracle::NoReset]);
@@ -84,7 +84,7 @@ fn stalled_connection_must_resume_at_first_retransmission_after_fault(
 #[rstest]
 #[case::unreachable_endpoint(Fault::Gap(2), true)]
 #[case::removed_endpoint(Fault::EndpointRemoved(Service::Single(2), 2), false)]
-fn rejected_connection_fails_chaos_test_if_service_has_endpoint(#[case] fault: Fault, #[case] is_violation: bool) {
+fn oracle_reports_rejected_connection_if_service_has_endpoint(#[case] fault: Fault, #[case] is_violation: bool) {
     let mut history = history(&[fault]);
     send(&mut history, Service::Single(2), Client::Tcp, 11..12, Outcome::Rejected);
     assert_eq!(violated(&history), Vec::from_iter(is_violation.then_some(Oracle::NoRejection)));
@@ -102,7 +102,7 @@ fn rejected_connection_fails_chaos_test_if_service_has_endpoint(#[case] fault: F
 #[case::packet_loss(&[Fault::Loss { node: 1, percent: 30 }], 10..30, false)]
 #[case::split(&[Fault::Split(1, 2)], 10..30, true)]
 #[case::split_without_relay(&[Fault::Split(1, 2), Fault::Gap(3)], 10..30, false)]
-fn prolonged_packet_loss_fails_chaos_test_if_failover_is_possible(
+fn oracle_reports_prolonged_request_loss_if_failover_is_possible(
     #[case] faults: &[Fault],
     #[case] lost: Range<u64>,
     #[case] is_violation: bool,
@@ -129,7 +129,11 @@ fn response_must_come_from_pod_that_is_service_endpoint(#[case] at: u64, #[case]
 #[case::power_loss(POWER_LOSS, 10..60, false)]
 #[case::removal(REMOVED, 10..60, false)]
 #[case::new_binding_after_power_loss(POWER_LOSS, 10..50, true)]
-fn udp_flow_must_return_to_its_pod(#[case] fault: Fault, #[case] moved: Range<u64>, #[case] is_violation: bool) {
+fn udp_flow_must_return_to_original_pod_after_fault_ends(
+    #[case] fault: Fault,
+    #[case] moved: Range<u64>,
+    #[case] is_violation: bool,
+) {
     let mut history = history(&[fault]);
     for (seconds, node) in [(0..moved.start, 2), (moved.clone(), 3), (moved.end..60, 2)] {
         send(&mut history, Service::Pair, Client::Udp(40_000), seconds, Outcome::Answered(node));
@@ -171,7 +175,11 @@ fn agents_must_converge_after_faults_end(#[case] change: fn(&mut [View]), #[case
 #[case::distinct(0, 1, None)]
 #[case::duplicate(0, 0, Some(Oracle::UniqueAddresses))]
 #[case::changed(2, 1, Some(Oracle::StableAddresses))]
-fn addresses_must_be_unique_and_stable(#[case] web: u8, #[case] extra: u8, #[case] expected: Option<Oracle>) {
+fn oracle_reports_duplicate_or_changed_service_ips(
+    #[case] web: u8,
+    #[case] extra: u8,
+    #[case] expected: Option<Oracle>,
+) {
     let mut history = healed();
     let addresses = [("web".to_owned(), vip(web)), ("extra".to_owned(), vip(extra))].into();
     history.assignments.push(Assignment { at: secs(20), addresses });

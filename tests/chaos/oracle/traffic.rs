@@ -1,4 +1,4 @@
-//! The oracles for what clients saw.
+//! Test oracles that check the requests and connections that the clients recorded.
 
 use std::{collections::BTreeMap, ops::Range, time::Duration};
 
@@ -9,9 +9,9 @@ use crate::chaos::{
     services::Service,
 };
 
-/// Failures that are at most this far apart belong to one incident.
+/// Maximum time between two failures that are reported as a single incident.
 const INCIDENT_GAP: Duration = Duration::from_secs(4);
-/// Resolution at which a stall is compared with the faults.
+/// Sampling interval for checking whether the active faults explain a stalled connection.
 const STEP: Duration = Duration::from_millis(250);
 
 pub(super) fn check(history: &History) -> Vec<Violation> {
@@ -50,7 +50,8 @@ pub(super) fn check(history: &History) -> Vec<Violation> {
     violations
 }
 
-/// Groups failures, each a time and a description, and describes the groups that last at least `min_length`.
+/// Groups failures that are close in time into incidents, and returns a description of each incident that lasts at
+/// least `min_length`.
 fn incidents(mut failures: Vec<(Duration, String)>, min_length: Duration) -> Vec<String> {
     failures.sort();
     let describe = |group: &[(Duration, String)]| {
@@ -66,7 +67,7 @@ fn wrong_reset(history: &History, connection: &Connection) -> Option<(Duration, 
     Some((broken, format!("port {port} to n{node}, opened at {opened:.1?}")))
 }
 
-/// Finds a TCP connection that stayed stalled after a retransmission that should have been answered.
+/// Returns a violation if the TCP connection stayed stalled after a retransmission that should have been answered.
 fn hang(history: &History, connection: &Connection) -> Option<(Duration, String)> {
     let Connection { service, port, node, opened, .. } = *connection;
     let must_answer = |at| match history.keeps_flows(service, node, opened..at) {
@@ -85,9 +86,10 @@ fn hang(history: &History, connection: &Connection) -> Option<(Duration, String)
     Some((start, format!("port {port} to n{node}, stalled until {end:.1?}")))
 }
 
-/// Finds the times at which a UDP flow or sticky client stayed on another pod although its own was reachable.
+/// Returns the times at which a UDP flow or a client with session affinity stayed on another pod although its original
+/// pod was reachable.
 ///
-/// A client is bound to a pod that has answered for [`PERSISTENCE`] while all nodes were reachable.
+/// The original pod is the one that has answered for [`PERSISTENCE`] while all nodes were reachable.
 fn wrong_moves(
     history: &History,
     service: Service,

@@ -17,7 +17,7 @@ const BLOCK: usize = 1 << 16;
 /// A completed transfer.
 #[derive(Debug)]
 pub struct Transfer {
-    /// SHA-256 of the data sent; `received` is that of the data that arrived.
+    /// SHA-256 hash of the data that was sent, for comparison with `received`.
     pub sent: String,
     pub received: String,
     pub took: Duration,
@@ -82,7 +82,7 @@ pub(super) fn hash(reader: &mut impl Read) -> std::io::Result<String> {
     }))
 }
 
-/// Writes the first `count` bytes of the stream.
+/// Writes the first `count` bytes of the deterministic test byte stream.
 pub(super) fn write_stream(mut to: impl Write, count: u64) -> std::io::Result<()> {
     std::io::copy(&mut Stream::default().take(count), &mut to).map(drop)
 }

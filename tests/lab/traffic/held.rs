@@ -55,7 +55,7 @@ pub struct HeldReport {
     pub whole: BTreeMap<String, usize>,
     /// For each broken connection, the error and the number of completed exchanges.
     pub broken: Vec<String>,
-    /// Total number of successful exchanges.
+    /// Total number of messages that were exchanged successfully, over all connections.
     pub exchanged: u64,
 }
 
@@ -74,7 +74,7 @@ impl Held {
         Self::open_with_timeout(from, to, count, pace, REQUEST_TIMEOUT)
     }
 
-    /// Like [`Self::open`], with a custom timeout.
+    /// Opens `count` long-lived connections, like [`Self::open`], with a custom timeout for each message.
     pub fn open_with_timeout(
         from: &Namespace,
         to: SocketAddr,
@@ -85,7 +85,8 @@ impl Held {
         Self::start(from, to, count, Pattern { pace, timeout, listens: false })
     }
 
-    /// Opens connections on which only the pod sends, after the client's first line.
+    /// Opens long-lived connections on which the pod sends periodic messages and the client, after its initial request,
+    /// only receives.
     pub fn open_listening(from: &Namespace, to: SocketAddr, count: usize, pace: Duration) -> anyhow::Result<Self> {
         Self::start(from, to, count, Pattern { pace, timeout: REQUEST_TIMEOUT, listens: true })
     }
@@ -113,12 +114,12 @@ impl Held {
         Ok(held)
     }
 
-    /// Opens connections that do one exchange and then stay idle until [`Self::finish`].
+    /// Opens connections that exchange one message and then stay idle until [`Self::finish`].
     pub fn open_idle(from: &Namespace, to: SocketAddr, count: usize) -> anyhow::Result<Self> {
         Self::open(from, to, count, Duration::MAX)
     }
 
-    /// Number of successful exchanges so far.
+    /// Number of messages that have been exchanged successfully so far, over all connections.
     #[must_use]
     pub fn exchanged(&self) -> u64 {
         self.exchanged.load(Ordering::Relaxed)
@@ -129,7 +130,7 @@ impl Held {
         self.given_up.send_modify(|all| all.extend(pods.iter().cloned()));
     }
 
-    /// Does one more exchange on every connection and returns the results.
+    /// Exchanges one last message on every connection, closes them, and returns the results.
     pub fn finish(self) -> anyhow::Result<HeldReport> {
         self.stop.set();
         self.thread.join().map_err(|_| anyhow::anyhow!("the held connections' client panicked"))?
@@ -144,7 +145,7 @@ struct Shared {
     opening: Arc<Semaphore>,
     connected: Arc<AtomicU64>,
     exchanged: Arc<AtomicU64>,
-    /// The pods passed to [`Held::give_up`].
+    /// The names of the pods whose connections must fail immediately, as set by [`Held::give_up`].
     abandoned: watch::Receiver<BTreeSet<String>>,
 }
 
@@ -173,7 +174,7 @@ async fn run(to: SocketAddr, count: usize, pattern: Pattern, shared: Shared) -> 
     report
 }
 
-/// Runs one connection until it is stopped, and returns its pod's name.
+/// Keeps one connection open and exchanges messages until the stop signal. Returns the name of the backend pod.
 async fn hold(
     to: SocketAddr,
     Pattern { pace, timeout, listens }: Pattern,

@@ -32,8 +32,8 @@ pub struct Probe {
 }
 
 impl Prober {
-    /// Starts the client. A request counts as lost after `timeout`. If that is below one second, a lost SYN is not
-    /// retransmitted in time.
+    /// Starts sending requests in the background. A request counts as lost after `timeout`. With a timeout below one
+    /// second, a single lost SYN fails the request.
     #[must_use]
     pub fn start(from: &Namespace, to: SocketAddr, pace: Duration, timeout: Duration) -> Self {
         let stop = Stop::default();
@@ -142,8 +142,10 @@ impl ProberReport {
         }
     }
 
-    /// Returns the longest period of full or partial loss. A period starts with a lost request and ends with the first
-    /// successful request after which none is lost for the duration `calm`.
+    /// Returns the longest period in which some or all requests were lost.
+    ///
+    /// A period starts with a lost request. It ends with the first successful request after which none is lost for the
+    /// duration `calm`.
     #[must_use]
     pub fn longest_disruption(&self, calm: Duration) -> Duration {
         let mut longest = Duration::ZERO;
@@ -214,7 +216,8 @@ impl ProberReport {
 mod tests {
     use super::*;
 
-    /// Builds a report with one 5 ms request every 20 ms: `.` succeeded, `x` was lost.
+    /// Builds a report from a string with one character per request: `.` for a success and `x` for a loss. Requests
+    /// start 20 ms apart and take 5 ms each.
     fn report(requests: &str) -> ProberReport {
         let zero = Instant::now();
         let answer = Response { pod: "p".to_owned(), client: ([10, 0, 0, 1], 1).into() };
@@ -227,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn outage_spans_first_loss_to_next_success() {
+    fn outage_lasts_from_first_lost_request_to_next_successful_one() {
         for (requests, outage) in [("..", 0), (".xx.x.", 40), (".xx", 25)] {
             assert_eq!(report(requests).longest_outage().as_millis(), outage, "{requests}");
         }

@@ -18,7 +18,7 @@ pub struct Response {
 }
 
 impl Response {
-    /// Parses `pod=… client=…`.
+    /// Parses a response body of the form `pod=… client=…`.
     pub(super) fn parse(body: &str) -> anyhow::Result<Self> {
         let field = |key: &str| body.split_whitespace().find_map(|w| w.strip_prefix(key));
         Ok(Self {
@@ -41,7 +41,8 @@ pub fn fetch_as(from: &Namespace, source: SocketAddr, to: SocketAddr, timeout: D
     from.run(|| http_get(connect_as(source, to, timeout)?, timeout).with_context(|| format!("asking {to} as {source}")))
 }
 
-/// Connects from `source` in this thread's namespace. Other connections may share that address and port.
+/// Opens a TCP connection from `source`, in the calling thread's network namespace. Other connections may use the same
+/// source address and port.
 pub fn connect_as(source: SocketAddr, to: SocketAddr, timeout: Duration) -> anyhow::Result<TcpStream> {
     let socket = Socket::new(Domain::for_address(to), Type::STREAM, None)?;
     socket.set_reuse_address(true)?;

@@ -10,7 +10,7 @@ use anyhow::Context;
 use super::{Response, Stop};
 use crate::lab::Namespace;
 
-/// Sends `payload` from a new port. Returns the responding pod and the echoed payload.
+/// Sends `payload` in a UDP datagram from a new source port. Returns the responding pod and the echoed payload.
 pub fn udp_request(
     from: &Namespace,
     to: SocketAddr,

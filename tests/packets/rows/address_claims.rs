@@ -1,5 +1,7 @@
-//! Tests for ARP and NDP announcements of a VIP by other hosts. The datapath reports them during conflict detection,
-//! and honours them when a peer takes over from an unresponsive agent.
+//! Tests for ARP and NDP announcements of a VIP by other hosts.
+//!
+//! The datapath reports such announcements to the agent during conflict detection. If the local agent is unresponsive,
+//! an announcement from another node makes the datapath stop answering for the VIP.
 
 use announcer::datapath::Store;
 use announcer_ebpf::abi::{
@@ -105,7 +107,7 @@ fn silent_for(rig: &mut Rig, seconds: u64, peer_keys: [[u64; 2]; 2]) -> Result<(
     rig.runtime(Runtime { agent_heartbeat: monotonic_ns()? - seconds * 1_000_000_000, peer_keys, ..runtime })
 }
 
-/// Returns the packet tests for a leader whose agent is unresponsive.
+/// Returns the packet tests in which another host announces the VIP while the leader's agent is unresponsive.
 fn lost(frames: &Frames) -> Vec<Row> {
     const NONE: [[u64; 2]; 2] = [[0; 2]; 2];
     let peer = (frames.announced)(NODE_MACS[1]);
@@ -130,7 +132,7 @@ fn lost(frames: &Frames) -> Vec<Row> {
         .ingress(peer.clone(), pass(frames.claim))
         .ingress(frames.asked.clone(), dropped_uncounted(frames.suppressed)),
         keeps_answering(
-            "leader keeps VIP when unknown host announces it",
+            "leader keeps answering for VIP when host outside cluster announces it",
             |rig| silent_for(rig, 26, NONE),
             &(frames.announced)(STRANGER_MAC),
         ),

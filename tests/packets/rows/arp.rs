@@ -1,4 +1,4 @@
-//! ARP for a VIP (RFC 826, RFC 5227): the leader replies, and other nodes drop the request.
+//! Tests ARP for a VIP (RFC 826, RFC 5227): the VIP's leader replies, and other nodes drop the request.
 
 use std::net::Ipv4Addr;
 
@@ -66,7 +66,7 @@ fn requests() -> Vec<Row> {
         Row::new("leader answers broadcast ARP request with its MAC", Rig::led)
             .ingress(request(BROADCAST, CLIENT, VIP), answered(ArpAnswered, reply(CLIENT)))
             .then("no event", no_event),
-        Row::new("reply to padded ARP request keeps its length", Rig::led)
+        Row::new("ARP reply has same length as padded request", Rig::led)
             .ingress(padded(request(BROADCAST, CLIENT, VIP)), answered(ArpAnswered, padded(reply(CLIENT)))),
         Row::new("leader answers unicast ARP request", Rig::led)
             .ingress(request(OWN, CLIENT, VIP), answered(ArpAnswered, reply(CLIENT))),
@@ -98,7 +98,7 @@ fn requests() -> Vec<Row> {
             .ingress(request(BROADCAST, CLIENT, VIP), pass(Expired))
             .then("another node becomes leader", |rig| rig.led_elsewhere())
             .ingress(request(BROADCAST, CLIENT, VIP), pass(Expired)),
-        Row::new("leadership of one VIP does not affect ARP for another", |rig| {
+        Row::new("leader of one VIP does not answer ARP for another VIP", |rig| {
             rig.led_elsewhere()?;
             rig.vip(OTHER_VIP, OTHER_VIP_INDEX, true, 0)
         })

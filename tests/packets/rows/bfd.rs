@@ -1,4 +1,4 @@
-//! The datapath's replies to a router's BFD control packets.
+//! Tests the datapath's replies to a router's BFD control packets.
 
 use announcer::datapath::Store;
 use announcer_ebpf::{
@@ -25,7 +25,7 @@ use super::{
 const ROUTER: Mac = CLIENT_MAC;
 const ROUTERS_PORT: u16 = 49_152;
 
-/// Builds a control packet like FRR's bfdd: version 1, Detect Mult 3, 100 ms intervals. `own` is this node's
+/// Builds a BFD control packet as FRR's bfdd sends it: version 1, Detect Mult 3, 100 ms intervals. `own` is this node's
 /// discriminator.
 fn control(state: u8, flags: u8, own: &[u8; 4]) -> Vec<u8> {
     let times = [100_000_u32, 100_000, 50_000].map(u32::to_be_bytes).concat();
@@ -58,7 +58,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             .ingress(from_router(control(down, 0, &[0; 4])), answered(BfdAnswered, back(answer(init, 0))))
             .ingress(from_router(control(init, 0, b"annc")), answered(BfdAnswered, back(answer(up, 0))))
             .ingress(from_router(control(up, 0x20, b"annc")), answered(BfdAnswered, back(answer(up, 0x10)))),
-        Row::new("unknown-session, multihop, transit and truncated BFD packets are passed to the stack", asked)
+        Row::new("BFD packet that is truncated, multihop, or not for a local session is not answered", asked)
             .ingress(from_router(control(up, 0, &[9; 4])), pass(NotOurs))
             .ingress(from_router(control(up, 0, b"annc")).ttl(254), pass(NotOurs))
             .ingress(to_other, pass(NotOurs))

@@ -36,7 +36,8 @@ impl Log for Lines {
     fn flush(&self) {}
 }
 
-/// Checks that each VIP frame logs one line, that other frames log none, and that logging does not alter frames.
+/// Checks that a debug build of the datapath logs one line for each frame to a VIP, logs nothing for other frames, and
+/// forwards frames unchanged.
 pub fn debug_build_logs_each_vip_frame() -> Result<()> {
     let object = ebpf_build::build("log")?;
     let mut loader = EbpfLoader::new();
@@ -70,7 +71,7 @@ pub fn debug_build_logs_each_vip_frame() -> Result<()> {
     Ok(())
 }
 
-/// Checks that the object embedded in the agent has no debug logging.
+/// Checks that the BPF object embedded in the agent binary has no debug logging.
 pub fn embedded_object_has_no_debug_logging() -> Result<()> {
     let rig = Rig::load(LINK)?;
     ensure!(rig.bpf.map("AYA_LOGS").is_none(), "the embedded BPF object was built with debug logging");

@@ -34,12 +34,12 @@ fn with_node_port(rig: &mut Rig) -> Result<()> {
         rig.filter.endpoints[usize::from(port / 64)] |= 1 << (port % 64);
     }
     rig.led()?;
-    // Mark the client as one that also connects to pods directly.
+    // Mark the client as one that also connects to pod IPs directly.
     rig.run(Hook::Xdp, &Packet::syn((CLIENT_MAC, rig.lan.client, 1), (OWN, rig.lan.pods[0], POD_PORT)).bytes())?;
     rig.services(ServiceEntry { node_port: NODE_PORT.to_be(), ..with_list(&[0], one(1))? })
 }
 
-/// Ages the client's established UDP flow by `ms`.
+/// Returns a test step that makes the timestamps of the client's established UDP flow `ms` milliseconds older.
 fn after(ms: u64) -> impl Fn(&mut Rig) -> Result<()> {
     move |rig| {
         let (key, ticks) = (rig.lan.flow_key(CLIENT_PORT, UDP), ticks_of_ms(ms));
@@ -64,13 +64,14 @@ fn answer_for_another_connection(rig: &Rig, port: u16) -> Result<()> {
     Ok(())
 }
 
-/// Sets sequence numbers that match none of the pod's connections, as in a blind spoofing attack.
+/// Gives a TCP packet sequence and acknowledgment numbers that match none of the pod's connections, as in a blind
+/// spoofing attack.
 fn blind(packet: Packet) -> Packet {
     packet.flags(|tcp| (tcp.sequence_number, tcp.acknowledgment_number) = (12_345, 0))
 }
 
-/// Checks that after a connection with a remapped source port closes, the next connection from the same client port
-/// does not collide with the direct connection to the pod.
+/// Checks that a reopened VIP connection keeps its remapped source port, so that it does not collide with the client's
+/// connection to the pod IP from the original port.
 fn reopen_moved(rig: &mut Rig) -> Result<()> {
     let lan = rig.lan;
     let syn = Packet::syn(lan.via_leader(), lan.to());
@@ -85,7 +86,8 @@ fn reopen_moved(rig: &mut Rig) -> Result<()> {
     answer_for_another_connection(rig, CLIENT_PORT)
 }
 
-/// Checks that a direct connection to the pod is not translated if its source port was previously used for two VIPs.
+/// Checks that replies on a client's connection to a pod IP are not source-NATed to a VIP, even if the client
+/// previously used the same source port for two VIPs.
 fn reopen_shared(rig: &mut Rig) -> Result<()> {
     let lan = rig.lan;
     rig.vip(lan.other_vip, OTHER_VIP_INDEX, true, 0)?;
@@ -100,8 +102,8 @@ fn reopen_shared(rig: &mut Rig) -> Result<()> {
     answer_for_another_connection(rig, port_at_pod(rig, &blind(syn))?)
 }
 
-/// Checks that reopening a closed VIP connection on another pod does not affect that pod's direct connection from the
-/// same source port.
+/// Checks that when a closed VIP connection is reopened and assigned to another pod, the client's connection to that
+/// pod's IP from the same source port is not source-NATed.
 fn reopen_at_another_pod(rig: &mut Rig) -> Result<()> {
     let lan = rig.lan;
     connect(rig, CLIENT_PORT)?;
@@ -113,8 +115,10 @@ fn reopen_at_another_pod(rig: &mut Rig) -> Result<()> {
     Ok(())
 }
 
-/// Checks that with session affinity, a retransmitted SYN is delivered on this node, with a remapped source port. The
-/// first SYN arrived by handover from a previous backend node and collided with a direct connection to the pod.
+/// Checks that with session affinity, a retransmitted SYN stays on this node and gets a new source port.
+///
+/// The first SYN was redirected here by a previous backend node, and its source port collided with the client's
+/// connection to the pod IP.
 fn retry_with_affinity(rig: &mut Rig) -> Result<()> {
     let lan = rig.lan;
     rig.services(ServiceEntry { flags: SERVICE_AFFINITY, affinity_timeout: 100_000, ..with_list(&[0, 2], one(1))? })?;
@@ -145,18 +149,18 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
     for (way, to) in ways {
         let (direct, syn) = (Packet::udp(client, to), Packet::syn(client, to));
         rows.extend([
-            asked(&format!("request to pod IP via {way} immediately replaces single-datagram UDP flow"))
+            asked(&format!("datagram sent to {way} replaces single-datagram VIP flow from same port"))
                 .ingress(direct.clone(), pass(NotOurs))
                 .egress(reply.clone(), pass(ReplyNotOurs))
                 .ingress(request.clone(), delivered(DeliveredNew, lan.at_pod(request.clone(), 0)))
                 .egress(reply.clone(), of_vip(&reply))
                 .ingress(direct.clone(), pass(NotOurs))
                 .egress(reply.clone(), pass(ReplyNotOurs)),
-            in_use(&format!("request to pod IP via {way} immediately replaces idle UDP flow"))
+            in_use(&format!("datagram sent to {way} replaces idle VIP flow from same source port"))
                 .then("17 s pass", after(17_000))
                 .ingress(direct.clone(), pass(NotOurs))
                 .egress(reply.clone(), pass(ReplyNotOurs)),
-            in_use(&format!("requests to pod IP via {way} replace active UDP flow after 0.5 s without VIP traffic"))
+            in_use(&format!("datagrams to {way} replace VIP flow from same port after 0.5 s of silence"))
                 .ingress(direct.clone(), pass(NotOurs))
                 .egress(reply.clone(), of_vip(&reply))
                 .then("0.6 s pass", after(600))
@@ -164,13 +168,13 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
                 .egress(reply.clone(), pass(ReplyNotOurs))
                 .ingress(request.clone(), known(&request))
                 .egress(reply.clone(), of_vip(&reply)),
-            in_use(&format!("spoofed datagrams via {way} do not divert active UDP flow"))
+            in_use(&format!("spoofed datagrams to {way} do not disrupt active UDP flow to VIP"))
                 .ingress(direct.clone(), pass(NotOurs))
                 .then("0.6 s pass", after(600))
                 .ingress(request.clone(), known(&request))
                 .ingress(direct.clone(), pass(NotOurs))
                 .egress(reply.clone(), of_vip(&reply)),
-            connected(&format!("SYN to pod IP via {way} replaces VIP flow only after both FINs"))
+            connected(&format!("SYN to {way} replaces VIP flow from same source port only after both FINs"))
                 .egress(pod_fin.clone(), of_vip(&pod_fin))
                 .ingress(syn.clone(), pass(NotOurs))
                 .egress(segment.clone(), of_vip(&segment))
@@ -248,11 +252,11 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             .ingress(stray.clone(), delivered(DeliveredUnknown, lan.at_pod(stray, 0)))
             .ingress(Packet::syn(client, ways[0].1), pass(NotOurs))
             .egress(accepted(lan, 0, CLIENT_PORT), pass(ReplyNotOurs)),
-        Row::new("spoofed SYN does not hijack another node's connection to pod", with_node_port)
+        Row::new("spoofed SYN to VIP does not hijack another node's connection to pod IP", with_node_port)
             .ingress(Packet::syn((NODE_MACS[1], lan.nodes[1], CLIENT_PORT), ways[0].1), pass(NotOurs))
             .then("the SYN is spoofed", move |rig| port_at_pod(rig, &of_node).map(drop))
             .egress(to_node, pass(ReplyNotOurs)),
-        Row::new("SYN forwarded by peer node is not mistaken for direct connection to pod", with_node_port)
+        Row::new("SYN forwarded by another node does not mark client as using pod IPs directly", with_node_port)
             .ingress(Packet::syn((NODE_MACS[1], lan.stranger, 40_001), ways[0].1), pass(NotOurs))
             .then("the client connects to the VIP", move |rig| port_at_pod(rig, &passed_on).map(drop))
             .egress(to_stranger.clone(), of_vip(&to_stranger)),
@@ -261,7 +265,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             .ingress(to_pod.clone().destination(lan.pods[0], POD_PORT + 1), pass(NotOurs))
             .ingress(to_pod.clone().destination(lan.nodes[0], NODE_PORT + 1), pass(NotOurs))
             .egress(reply.clone(), of_vip(&reply)),
-        asked("packets already translated by XDP or peer do not count as requests to pod IP")
+        asked("packet already DNATed by XDP or another node does not replace VIP flow")
             .ingress(lan.at_pod(request.clone(), 0), pass(NotOurs))
             .then("tc sees what XDP has translated", move |rig| {
                 rig.link(LINK_XDP)?;

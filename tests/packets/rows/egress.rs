@@ -50,7 +50,7 @@ fn translated(lan: &'static Lan) -> Vec<Row> {
             .egress(tcp(), replied(as_vip(tcp()))),
         Row::new("UDP reply source is rewritten to VIP with valid checksum", answering)
             .egress(udp(), replied(as_vip(udp()))),
-        Row::new("reply through another interface is translated and counted separately", |rig| {
+        Row::new("reply leaving through another interface is SNATed and counted separately", |rig| {
             here(rig)?;
             rig.other_link()?;
             // Interface indices start at 1.
@@ -60,17 +60,17 @@ fn translated(lan: &'static Lan) -> Vec<Row> {
         .egress(tcp(), replied_by_other_link(as_vip(tcp()))),
         Row::new("computed UDP reply checksum of 0 is sent as 0xffff", answering)
             .egress(zero.clone(), replied(as_vip(zero))),
-        Row::new("odd-sized and full-sized replies are translated", answering)
+        Row::new("source of odd-length and MTU-sized replies is rewritten to VIP", answering)
             .egress(tcp().payload([0xff; 1_439]), replied(as_vip(tcp().payload([0xff; 1_439]))))
             .egress(udp().payload(vec![1; 1_452]), replied(as_vip(udp().payload(vec![1; 1_452])))),
-        Row::new("reply with IP options is translated", answering)
+        Row::new("source of reply with IP options is rewritten to VIP", answering)
             .egress(tcp().options(), replied(as_vip(tcp().options()))),
-        Row::new("SYN-ACK is translated using half-open flow entry", here)
+        Row::new("SYN-ACK source is rewritten to VIP while flow is still half-open", here)
             .ingress(syn.clone(), delivered(DeliveredNew, lan.at_pod(syn, 0)))
             .egress(tcp().flags(|tcp| tcp.syn = true), replied(as_vip(tcp().flags(|tcp| tcp.syn = true))))
             .ingress(data.clone(), delivered(DeliveredKnown, lan.at_pod(data, 0)))
             .egress(tcp(), replied(as_vip(tcp()))),
-        Row::new("replies of terminating pod are translated", answering)
+        Row::new("source of terminating pod's replies is rewritten to VIP", answering)
             .then("terminating", |rig| rig.endpoint(1, 0, TERMINATING, 1))
             .egress(tcp(), replied(as_vip(tcp()))),
         Row::new("reply source is the VIP that received the request", |rig| {
@@ -83,7 +83,7 @@ fn translated(lan: &'static Lan) -> Vec<Row> {
     ];
     if !udp().is_v6() {
         let without = udp().without_udp_checksum();
-        let row = Row::new("zero UDP checksum is preserved in translated reply", answering);
+        let row = Row::new("zero UDP checksum is preserved when reply source is rewritten to VIP", answering);
         rows.push(row.egress(without.clone(), replied(as_vip(without))));
     }
     rows
@@ -134,7 +134,8 @@ impl Row {
     }
 }
 
-/// Tests every client port and several lengths, to cover all carries in the incremental checksum update.
+/// Checks the checksums of source-NATed replies for many client ports and payload lengths, to cover the carries in the
+/// incremental checksum update.
 pub fn reply_checksum_is_valid_for_every_port() -> Result<()> {
     let mut rig = Rig::load_sized(LINK, 131_072)?;
     rig.set_up()?;

@@ -30,8 +30,8 @@ fn kinds(lan: &Lan) -> [([u8; 2], u32); 3] {
     }
 }
 
-/// Returns the first `length` bytes of `packet` as quoted in an ICMP error. The quote keeps the L4 checksum of the
-/// untranslated packet `was`, because receivers do not verify it.
+/// Returns the first `length` bytes of `packet` as quoted in an ICMP error. The L4 checksum is copied from `was`, the
+/// packet before NAT, because the datapath does not update quoted L4 checksums.
 fn quote(packet: &Packet, was: &Packet, length: usize) -> Vec<u8> {
     let (mut quoted, was) = (packet.quoted(length), was.quoted(length));
     let at = packet.ip_len() + if matches!(packet.layer4, Layer4::Tcp(_)) { 16 } else { 6 };
@@ -42,7 +42,7 @@ fn quote(packet: &Packet, was: &Packet, length: usize) -> Vec<u8> {
     quoted
 }
 
-/// Builds an ICMP error from a router between the VIP and the client.
+/// Builds an ICMP error that a router on the path to the client sends to the VIP.
 fn complaint(lan: &Lan, from: Mac, (kind, rest): ([u8; 2], u32), quoted: impl Into<Vec<u8>>) -> Packet {
     Packet::error((from, lan.stranger), (OWN, lan.vip), kind, rest.to_be_bytes()).payload(quoted)
 }
@@ -67,7 +67,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
         known(lan, "ICMP error quoting 8 bytes of L4 header is delivered to pod").every_kind(lan, &[8]),
         known(lan, "ICMP error quoting full L4 header is delivered to pod").every_kind(lan, &[20, 500]),
         known(lan, "ICMP error is dropped if quoted packet lacks ports").quotes_cut_short(lan, &udp),
-        Row::new("ICMP error for unknown flow is handed over to previous backend node", |rig| {
+        Row::new("ICMP error without matching flow entry is forwarded to previous backend node", |rig| {
             rig.pods()?;
             rig.services(with_list(&[0, 2], one(1))?)
         })
@@ -75,11 +75,11 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             by_leader.clone(),
             handed(HandoverForwarded, by_leader.clone().forwarded(OWN, NODE_MACS[2]).handed(0x88b5, 0)),
         ),
-        known(lan, "handed-over ICMP error is delivered to pod").ingress(
+        known(lan, "ICMP error redirected by another backend node is delivered to pod").ingress(
             by_leader.clone().hop(NODE_MACS[2], OWN).handed(0x88b5, 1),
             at_pod(lan, by_leader.clone().hop(NODE_MACS[2], OWN), &tcp, 8),
         ),
-        Row::new("ICMP error for flow unknown to all backend nodes is dropped", here)
+        Row::new("ICMP error is dropped if no backend node has matching flow entry", here)
             .ingress(by_leader.clone(), dropped(DropIcmp)),
         known(lan, "ICMP error quoting non-VIP packet or non-first fragment is dropped")
             .ingress(by_leader.clone().payload(foreign), dropped(DropIcmp))
@@ -176,7 +176,7 @@ pub fn leaving(lan: &'static Lan) -> Vec<Row> {
     vec![
         by_pod,
         by_node,
-        Row::new("unrelated outgoing ICMP is unmodified", answering)
+        Row::new("outgoing ICMP unrelated to VIP flows is not modified", answering)
             .egress(unreachable(own), pass(ReplyNotOurs))
             .egress(unreachable(other), pass(ReplyNotOurs))
             .egress(Packet::echo((OWN, lan.pods[0]), client, 1, 1, true), pass(ReplyNotOurs))

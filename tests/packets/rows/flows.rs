@@ -40,7 +40,7 @@ fn only_in(table: Table, protocol: u8) -> impl Fn(&mut Rig) -> Result<()> {
     }
 }
 
-/// Checks that the client's flow in the flow table is in this phase.
+/// Returns a test step that checks that the client's TCP flow is in the connection state `expected`.
 fn phase(expected: Phase) -> impl Fn(&mut Rig) -> Result<()> {
     move |rig| {
         let phase = rig.flow(Table::Full, rig.lan.flow_key(CLIENT_PORT, TCP))?.context("no flow")?.state.phase();
@@ -49,7 +49,7 @@ fn phase(expected: Phase) -> impl Fn(&mut Rig) -> Result<()> {
     }
 }
 
-/// Sets the last-seen time of the client's flow to `ms` ago.
+/// Returns a test step that sets the last-seen time of the client's TCP flow to `ms` milliseconds ago.
 fn last_seen(ms: u64) -> impl Fn(&mut Rig) -> Result<()> {
     move |rig| {
         let key = rig.lan.flow_key(CLIENT_PORT, TCP);
@@ -69,7 +69,7 @@ pub(super) fn accepts(pod: usize, port: u16) -> impl Fn(&mut Rig) -> Result<()> 
     move |rig| rig.run(Hook::Egress, &accepted(rig.lan, pod, port).bytes()).map(drop)
 }
 
-/// Completes a TCP handshake from this source port to the first pod.
+/// Completes a TCP handshake from client port `port` through the VIP to pod 0.
 pub(in crate::packets) fn connect(rig: &Rig, port: u16) -> Result<()> {
     let lan = rig.lan;
     let send = |packet: Packet| {
@@ -165,7 +165,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             .ingress(client_rst.clone(), known(&client_rst))
             .then("seen 20 minutes ago", last_seen(1_200_000))
             .ingress(data.clone(), known(&data)),
-        opened("RST is treated as spoofed if either side keeps sending")
+        opened("client RST is treated as spoofed if client or pod keeps sending")
             .ingress(data.clone(), known(&data))
             .ingress(client_rst.clone(), known(&client_rst))
             .ingress(data.clone(), known(&data))
@@ -180,7 +180,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             .then("old sequence number", phase(Phase::ClientReset))
             .ingress(late_rst.clone(), known(&late_rst))
             .then("expected sequence number", phase(Phase::ValidatedReset)),
-        Row::new("UDP flow is established if pod is still sending after 2 s", here)
+        Row::new("UDP flow becomes established if pod is still replying 2 s after first datagram", here)
             .ingress(udp.clone(), new(&udp))
             .egress(datagram.clone(), sent_on(&datagram))
             .egress(datagram.clone(), sent_on(&datagram))
@@ -211,7 +211,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             .then("wrong acknowledgment numbers are ignored", only_in(Table::Half, TCP))
             .ingress(data.clone(), known(&data))
             .then("confirmed", only_in(Table::Full, TCP)),
-        opened("pod traffic is not translated after client aborts handshake")
+        opened("pod's packets are not SNATed to VIP after client aborts handshake")
             .ingress(own_rst.clone(), known(&own_rst))
             .egress(accepted.clone(), pass(ReplyNotOurs))
             .egress(reply.clone(), pass(ReplyNotOurs)),

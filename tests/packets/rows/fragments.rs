@@ -1,4 +1,4 @@
-//! IP fragments: later fragments follow the first one.
+//! Tests that the later fragments of an IP datagram reach the same node and pod as the first fragment.
 
 use announcer_ebpf::abi::{
     Outcome::{
@@ -69,7 +69,7 @@ fn following(lan: &'static Lan) -> Vec<Row> {
             by_leader(&last).handed(0x88b5, 1).hop(NODE_MACS[2], OWN),
             handed(HandoverNewFlow, on_to_two(&last, 0x88b6)),
         ),
-        Row::new("all fragments of unknown flow are redirected to same backend node", |rig| {
+        Row::new("all fragments of datagram without flow entry are redirected to same node", |rig| {
             rig.pods()?;
             rig.services(with_list(&[0, 2], one(1))?)
         })
@@ -86,7 +86,8 @@ fn following(lan: &'static Lan) -> Vec<Row> {
     ]
 }
 
-/// Returns the packet tests for searches that visit this node more than once.
+/// Returns the packet tests for fragments that pass through this node more than once while the backend nodes search for
+/// their flow entry.
 fn searching(lan: &'static Lan) -> Vec<Row> {
     let [first, _, last] = parts(Packet::udp(lan.via_leader(), lan.to()));
     let from = |packet: &Packet, node, search| handover::handed(packet.clone(), node, HANDED, search);
@@ -95,26 +96,26 @@ fn searching(lan: &'static Lan) -> Vec<Row> {
     let unknown = |packet: &Packet| packet.clone().destination(lan.stranger, PORT);
     vec![
         // Node 2 sends all fragments back, so they would loop if this node sent them to node 2 again.
-        Row::new("later fragment is dropped where search dropped first fragment", Rig::pods)
+        Row::new("later fragment is dropped by node that dropped redirected first fragment", Rig::pods)
             .then("list 0 2", list([0, 2]))
             .ingress(first.clone(), to(&first, 2, FIRST_SWEEP))
             .ingress(from(&first, 2, LAST_RESORT), dropped(DropSearchIncomplete))
             .ingress(last.clone(), to(&last, 2, FIRST_SWEEP))
             .ingress(from(&last, 2, LAST_RESORT), dropped(DropFragment)),
-        Row::new("later fragment is dropped if first fragment was lost during search", Rig::pods)
+        Row::new("later fragment is dropped if first fragment was lost between backend nodes", Rig::pods)
             .then("list 0 2", list([0, 2]))
             .ingress(from(&first, 1, FIRST_SWEEP), to(&first, 2, FIRST_SWEEP))
             .ingress(from(&last, 1, FIRST_SWEEP), to(&last, 2, FIRST_SWEEP))
             .ingress(from(&last, 2, FIRST_SWEEP), dropped(DropFragment))
             .ingress(from(&last, 1, SECOND_SWEEP), dropped(DropFragment))
             .ingress(handover::handed(last.clone(), 1, NEW_FLOW, 0), dropped(DropFragment)),
-        Row::new("later fragment repeats each hop of first fragment's search", Rig::pods)
+        Row::new("later fragment follows same path between backend nodes as first fragment", Rig::pods)
             .then("list 0 2", list([0, 2]))
             .ingress(first.clone(), to(&first, 2, FIRST_SWEEP))
             .ingress(accept(&first), delivered(DeliveredNew, lan.at_pod(first.clone().hop(NODE_MACS[2], OWN), 0)))
             .ingress(last.clone(), to(&last, 2, FIRST_SWEEP))
             .ingress(accept(&last), delivered(DeliveredFragment, lan.at_pod(last.clone().hop(NODE_MACS[2], OWN), 0))),
-        Row::new("all fragments for unknown VIP are returned to sender", Rig::pods)
+        Row::new("redirected fragments for unknown VIP are returned to sending node", Rig::pods)
             .ingress(from(&unknown(&last), 2, FIRST_SWEEP), dropped_uncounted(DropUnknownService))
             .ingress(from(&unknown(&first), 2, FIRST_SWEEP), to(&unknown(&first), 2, RETURNED))
             .ingress(from(&unknown(&last), 2, FIRST_SWEEP), to(&unknown(&last), 2, RETURNED)),
@@ -134,7 +135,7 @@ pub fn replies(lan: &'static Lan) -> Vec<Row> {
             .egress(first.clone(), replied(first.clone().source(lan.vip, PORT)))
             .egress(middle.clone(), later(&middle))
             .egress(last.clone(), later(&last)),
-        Row::new("fragments of pod's own traffic are unmodified", answering)
+        Row::new("fragments of pod's non-VIP traffic are not modified", answering)
             .egress(own.clone(), pass(ReplyNotOurs))
             .egress(last.clone(), pass(ReplyNotOurs))
             .egress(first.clone(), replied(first.source(lan.vip, PORT)))

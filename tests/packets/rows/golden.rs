@@ -1,4 +1,5 @@
-//! Checks that user space and the datapath compute the same flow hash, for golden flows and all table sizes.
+//! Checks that user space and the datapath compute the same flow hash, for fixed test vectors and for every Maglev
+//! table size.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -37,11 +38,12 @@ fn mac(node: u32) -> [u8; 6] {
     [0x02, 0x0d, 0xe0, 0x01, 0, node as u8]
 }
 
-/// The flow hash key of the golden vectors in `announcer-ebpf/src/hash/tests.rs`.
+/// The flow hash key that was used to compute the test vectors in `announcer-ebpf/src/hash/tests.rs`.
 const GOLDEN_KEY: [u64; 4] =
     [0x243F_6A88_85A3_08D3, 0x1319_8A2E_0370_7344, 0xA409_3822_299F_31D0, 0x082E_FA98_EC4E_6C89];
 
-/// Client IP, source port, VIP port, protocol, and the expected hash, which must be stable across versions.
+/// Test vectors for the flow hash: client IP, source port, VIP port, protocol and expected hash. The hashes must not
+/// change between versions.
 const GOLDEN: [(&str, u16, u16, u8, u32); 7] = [
     ("192.168.1.7", 40_000, 80, TCP, 0x57E3_A888),
     ("192.168.1.7", 40_000, 80, UDP, 0x56EB_A7E1),
@@ -52,8 +54,10 @@ const GOLDEN: [(&str, u16, u16, u8, u32); 7] = [
     ("2001:db8:0:7::", 40_000, 80, TCP, 0x533F_98AD),
 ];
 
-/// Checks that the golden flows map to the expected entries of the largest Maglev table. Each of three test tables
-/// reveals one base-100 digit of the entry index.
+/// Checks that the datapath maps each test vector to the expected entry of the largest Maglev table.
+///
+/// The entry index is not directly observable, so the test uses three tables in which the selected node reveals one
+/// base-100 digit of the index.
 pub fn golden_flows_have_their_rows() -> Result<()> {
     const ROWS: u32 = 65_537;
     let mut rig = Rig::lan()?;

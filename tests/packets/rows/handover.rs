@@ -23,9 +23,11 @@ use crate::packets::{
     },
 };
 
-/// EtherType of a handover that looks for an existing flow (IEEE 802 Local Experimental EtherType 1).
+/// EtherType with which a node forwards a packet that has no local flow entry to another node that may have one (IEEE
+/// 802 Local Experimental EtherType 1).
 pub(super) const HANDED: u16 = 0x88b5;
-/// EtherType of a handover that the receiver must accept as a new flow (IEEE 802 Local Experimental EtherType 2).
+/// EtherType with which a node redirects a packet that the receiving node must accept as a new flow (IEEE 802 Local
+/// Experimental EtherType 2).
 pub(super) const NEW_FLOW: u16 = 0x88b6;
 
 // The search states on the wire.
@@ -41,18 +43,19 @@ pub(super) fn list<const N: usize>(owners: [u32; N]) -> impl Fn(&mut Rig) -> Res
     move |rig| rig.services(with_list(&owners, one(1))?)
 }
 
-/// Builds the handover frame that this node receives from `sender`, in the search state `search`.
+/// Builds a handover frame, that is, a packet that node `sender` redirects to this node. `search` encodes the progress
+/// of the search for the flow's backend node.
 pub(super) fn handed(packet: Packet, sender: usize, ether_type: u16, search: u8) -> Packet {
     packet.hop(NODE_MACS[sender], OWN).handed(ether_type, search)
 }
 
-/// Builds the handover frame that this node sends to `node`.
+/// Builds the expected frame when this node redirects `packet` to node `node` (a handover).
 pub(super) fn on_to(packet: Packet, node: usize, ether_type: u16, search: u8) -> Packet {
     packet.forwarded(OWN, NODE_MACS[node]).handed(ether_type, search)
 }
 
-/// Serializes a handover frame as GSO or TSO would: the IPv4 header checksum is recomputed over the modified version
-/// nibble.
+/// Serializes a packet that one node redirects to another, as it looks after GSO or TSO: the IPv4 header checksum is
+/// recomputed over the version field, which the sending node has overwritten.
 fn cut_up(packet: &Packet) -> Vec<u8> {
     let mut bytes = packet.bytes();
     if !packet.is_v6() {
@@ -92,7 +95,7 @@ fn walking(lan: &'static Lan) -> Vec<Row> {
         .flags(|tcp| (tcp.syn, tcp.sequence_number) = (true, 70_000));
     let reset = data().flags(|tcp| (tcp.rst, tcp.ack) = (true, false));
     vec![
-        Row::new("packet without flow entry is handed over to previous backend node", Rig::pods)
+        Row::new("packet without flow entry is forwarded to previous backend node", Rig::pods)
             .then("list 0 2", list([0, 2]))
             .ingress(data(), sent(HandoverForwarded, on_to(data(), 2, HANDED, FIRST_SWEEP)))
             .ingress(udp(), sent(HandoverForwarded, on_to(udp(), 2, HANDED, FIRST_SWEEP))),
@@ -111,7 +114,7 @@ fn walking(lan: &'static Lan) -> Vec<Row> {
                 handed(data(), 1, HANDED, SECOND_SWEEP),
                 sent(HandoverForwarded, on_to(data(), 2, HANDED, SECOND_SWEEP)),
             ),
-        Row::new("second round of flow lookup across nodes restarts at first node", Rig::pods)
+        Row::new("second pass of flow lookup across backend nodes restarts at first node", Rig::pods)
             .then("list 0 1 2 1 2", list([0, 1, 2, 1, 2]))
             .ingress(
                 handed(data(), 2, HANDED, FIRST_SWEEP),
@@ -123,7 +126,7 @@ fn walking(lan: &'static Lan) -> Vec<Row> {
             .ingress(data(), sent(HandoverForwarded, on_to(data(), 2, HANDED, FIRST_SWEEP)))
             .then("node 1 is Suspect", |rig| rig.node(1, NODE_HAS_PATH))
             .ingress(data(), sent(HandoverForwarded, on_to(data(), 2, HANDED, INCOMPLETE))),
-        Row::new("flow lookup reaches backend node in oldest of 17 Maglev tables", Rig::pods)
+        Row::new("packet without flow entry reaches backend node in oldest of 17 Maglev tables", Rig::pods)
             .then("node 2 is only in the oldest", list([0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 2]))
             .ingress(data(), sent(HandoverForwarded, on_to(data(), 2, HANDED, FIRST_SWEEP))),
         Row::new("Maglev table replaced an hour ago is still used to find TCP and UDP flows", Rig::pods)
@@ -150,19 +153,19 @@ fn walking(lan: &'static Lan) -> Vec<Row> {
             .ingress(reset.clone(), delivered(DeliveredKnown, lan.at_pod(reset, 0)))
             .ingress(acknowledging(70_001), delivered(DeliveredKnown, lan.at_pod(acknowledging(70_001), 0)))
             .ingress(acknowledging(9_000_000), delivered(DeliveredKnown, lan.at_pod(acknowledging(9_000_000), 0))),
-        Row::new(
-            "spoofed segment redirected by another node does not steal connection from previous backend node",
-            Rig::pods,
-        )
-        .then("list 0 2", list([0, 2]))
-        .ingress(spoofed.clone().handed(NEW_FLOW, 0), delivered(DeliveredUnknown, lan.at_pod(spoofed, 0)))
-        .ingress(acknowledging(70_001), sent(HandoverForwarded, on_to(acknowledging(70_001), 2, HANDED, FIRST_SWEEP))),
-        Row::new("unknown TCP segment is not reset while upgrade copies flow table", Rig::pods)
+        Row::new("spoofed segment redirected by peer does not hijack connection on another node", Rig::pods)
+            .then("list 0 2", list([0, 2]))
+            .ingress(spoofed.clone().handed(NEW_FLOW, 0), delivered(DeliveredUnknown, lan.at_pod(spoofed, 0)))
+            .ingress(
+                acknowledging(70_001),
+                sent(HandoverForwarded, on_to(acknowledging(70_001), 2, HANDED, FIRST_SWEEP)),
+            ),
+        Row::new("TCP segment without flow entry is not reset while upgrade copies flow table", Rig::pods)
             .then("list 0 2", list([0, 2]))
             .then("copying", |rig| rig.policy(POLICY_COPYING))
             .ingress(data(), sent(HandoverForwarded, on_to(data(), 2, HANDED, INCOMPLETE)))
             .ingress(handed(data(), 2, HANDED, SECOND_SWEEP), dropped(DropSearchIncomplete)),
-        Row::new("packet with TTL 1 is not handed over", Rig::pods)
+        Row::new("packet with TTL 1 and no flow entry is not forwarded to previous backend node", Rig::pods)
             .then("list 0 2", list([0, 2]))
             .ingress(data().ttl(1), dropped(DropTtl)),
     ]
@@ -173,10 +176,10 @@ fn ending(lan: &'static Lan) -> Vec<Row> {
     let at_end =
         |packet: Packet, from: usize| delivered(DeliveredUnknown, lan.at_pod(packet.hop(NODE_MACS[from], OWN), 0));
     vec![
-        Row::new("TCP segment that no node recognizes is delivered to pod selected by hash", Rig::pods)
+        Row::new("TCP segment with no flow entry on any node is delivered to pod selected by hash", Rig::pods)
             .then("list 0 1", list([0, 1]))
             .ingress(handed(data(), 1, HANDED, SECOND_SWEEP), at_end(data(), 1)),
-        Row::new("last node in flow lookup creates flow for unknown TCP segment once pod replies", Rig::pods)
+        Row::new("flow entry is created when pod replies to TCP segment that no node was tracking", Rig::pods)
             .then("list 0 1", list([0, 1]))
             .ingress(handed(data(), 1, HANDED, SECOND_SWEEP), at_end(data(), 1))
             .then("the pod answers", |rig| {
@@ -184,22 +187,22 @@ fn ending(lan: &'static Lan) -> Vec<Row> {
                 rig.run(Hook::Egress, &reply.flags(|tcp| tcp.sequence_number = ACKNOWLEDGED).bytes()).map(drop)
             })
             .ingress(data(), delivered(DeliveredKnown, lan.at_pod(data(), 0))),
-        Row::new("last node in flow lookup drops unknown TCP segment for 3 s after Maglev table change", Rig::pods)
+        Row::new("segment with no flow entry on any node is dropped for 3 s after Maglev change", Rig::pods)
             .then("changed a second ago", |rig| {
                 rig.services(ServiceEntry { table_added: ago(1_000)?, ..with_list(&[0, 1], one(1))? })
             })
             .ingress(handed(data(), 1, HANDED, SECOND_SWEEP), dropped(DropSearchIncomplete)),
-        Row::new("last node in flow lookup sends unknown flow to current backend node", Rig::pods)
+        Row::new("packet with no flow entry on any node is sent to current backend node", Rig::pods)
             .then("list 1 0", list([1, 0]))
             .ingress(handed(udp(), 1, HANDED, FIRST_SWEEP), sent(HandoverNewFlow, on_to(udp(), 1, NEW_FLOW, 0)))
             .ingress(handed(data(), 1, HANDED, SECOND_SWEEP), sent(HandoverNewFlow, on_to(data(), 1, NEW_FLOW, 0))),
-        Row::new("current backend node accepts UDP flow that no other node recognizes", Rig::pods)
+        Row::new("current backend node accepts UDP flow for which no node has flow entry", Rig::pods)
             .then("list 0 1", list([0, 1]))
             .ingress(
                 handed(udp(), 1, HANDED, FIRST_SWEEP),
                 delivered(DeliveredNew, lan.at_pod(udp().hop(NODE_MACS[1], OWN), 0)),
             ),
-        Row::new("last node in flow lookup drops unknown TCP segment if it has no endpoint", Rig::pods)
+        Row::new("backend node without endpoints drops TCP segment with no flow entry on any node", Rig::pods)
             .then("list 0 1, no pod here", |rig| rig.services(with_list(&[0, 1], TableRef::default())?))
             .ingress(handed(data(), 1, HANDED, SECOND_SWEEP), dropped(DropNoBackend)),
     ]
@@ -209,13 +212,13 @@ fn arriving(lan: &'static Lan) -> Vec<Row> {
     let (data, udp) = (|| data(lan), || udp(lan));
     let from = |packet: Packet| packet.hop(NODE_MACS[2], OWN);
     vec![
-        Row::new("handover frame of known flow is converted back to IP and delivered", Rig::pods)
+        Row::new("redirected packet with local flow entry is restored to plain IP and delivered", Rig::pods)
             .then("list 0", list([0]))
             .ingress(syn(lan), delivered(DeliveredNew, lan.at_pod(syn(lan), 0)))
             .ingress(data(), delivered(DeliveredKnown, lan.at_pod(data(), 0)))
             .then("list 0 2", list([0, 2]))
             .ingress(handed(data(), 2, HANDED, SECOND_SWEEP), delivered(DeliveredKnown, lan.at_pod(from(data()), 0))),
-        Row::new("IPv4 header checksum is corrected in handover frame segmented by GSO", Rig::pods)
+        Row::new("IPv4 header checksum is corrected in redirected packet segmented by GSO", Rig::pods)
             .then("list 0", list([0]))
             .ingress(syn(lan), delivered(DeliveredNew, lan.at_pod(syn(lan), 0)))
             .ingress(data(), delivered(DeliveredKnown, lan.at_pod(data(), 0)))
@@ -233,7 +236,7 @@ fn arriving(lan: &'static Lan) -> Vec<Row> {
             .then("no pod here", |rig| rig.services(with_list(&[2, 0], TableRef::default())?))
             .ingress(handed(syn(lan), 2, NEW_FLOW, 0), dropped(DropNoBackend))
             .ingress(handed(udp(), 2, NEW_FLOW, 0), dropped(DropNoBackend)),
-        Row::new("packet handed over by peer reaches pod with original IP version field", Rig::pods)
+        Row::new("packet redirected by another node reaches pod with original IP version field", Rig::pods)
             .then("list 0", list([0]))
             .ingress(syn(lan), delivered(DeliveredNew, lan.at_pod(syn(lan), 0)))
             .every_search_state(lan),
@@ -254,7 +257,7 @@ fn leading(lan: &'static Lan) -> Vec<Row> {
     let data = || data(lan);
     let client = || data().hop(CLIENT_MAC, OWN);
     vec![
-        Row::new("leader that is current backend node forwards unknown flow to previous one", Rig::pods)
+        Row::new("leader with local pods forwards packet without flow entry to previous backend", Rig::pods)
             .then("list 0 1", list([0, 1]))
             .ingress(client(), sent(HandoverForwarded, on_to(client(), 1, HANDED, FIRST_SWEEP))),
         Row::new("leader that is a previous backend node forwards to current backend node first", Rig::pods)
@@ -278,15 +281,15 @@ fn refusing(lan: &'static Lan) -> Vec<Row> {
     let stranger = |packet: Packet| packet.hop(CLIENT_MAC, OWN);
     let elsewhere = |vip| Packet::tcp((NODE_MACS[2], lan.client, 40_123), (OWN, vip, PORT));
     vec![
-        Row::new("handover frame from unknown MAC is dropped", Rig::pods)
+        Row::new("frame with node-to-node redirect EtherType from unknown MAC is dropped", Rig::pods)
             .then("list 0", list([0]))
             .ingress(stranger(data()).handed(HANDED, SECOND_SWEEP), dropped(DropUntrustedHandover))
             .ingress(stranger(udp()).handed(NEW_FLOW, 0), dropped(DropUntrustedHandover)),
-        Row::new("non-VIP frame with handover EtherType is passed to the stack", Rig::pods)
+        Row::new("non-VIP frame with node-to-node redirect EtherType is passed to the stack", Rig::pods)
             .then("list 0", list([0]))
             .ingress(stranger(elsewhere(lan.stranger)).handed(HANDED, SECOND_SWEEP), pass(NotOurs))
             .ingress(handed(data(), 2, NEW_FLOW, 0).bytes()[..14].to_vec(), pass(NotOurs)),
-        Row::new("handover frame is dropped if peer's MAC is known only on another interface", Rig::pods)
+        Row::new("redirected packet is dropped if sender's MAC is known only on another interface", Rig::pods)
             .then("list 0", list([0]))
             .then("peer 2 is known on another link only", |rig| rig.move_peer(2))
             .ingress(handed(data(), 2, HANDED, SECOND_SWEEP), dropped(DropUntrustedHandover)),
@@ -307,10 +310,10 @@ fn refusing(lan: &'static Lan) -> Vec<Row> {
             .then("list 0 1 2", list([0, 1, 2]))
             .ingress(handed(data(), 1, HANDED, RETURNED), sent(HandoverForwarded, on_to(data(), 2, HANDED, INCOMPLETE)))
             .ingress(handed(data(), 2, HANDED, RETURNED | SECOND_SWEEP), dropped(DropSearchIncomplete)),
-        Row::new("truncated handover frame is dropped", Rig::pods)
+        Row::new("truncated packet redirected by another node is dropped", Rig::pods)
             .then("list 0", list([0]))
             .ingress(cut_short(handed(data(), 2, HANDED, SECOND_SWEEP)), dropped_uncounted(DropMalformed)),
-        Row::new("handover frame addressed to another MAC is passed to the stack", Rig::pods)
+        Row::new("redirected packet addressed to another node's MAC is passed to the stack", Rig::pods)
             .then("list 0", list([0]))
             .ingress(handed(data(), 2, HANDED, SECOND_SWEEP).hop(NODE_MACS[2], NODE_MACS[1]), pass(NotOurs)),
     ]

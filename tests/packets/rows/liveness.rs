@@ -28,13 +28,14 @@ use crate::packets::{
 };
 
 const KEYS: [[u64; 2]; 3] = [[0x1111, 0x2222], [0x3333, 0x4444], [0x5555, 0x6666]];
-/// The inner protocol number of liveness messages in the UDP tunnel.
+/// The protocol number that identifies a liveness message in the header of the UDP tunnel between nodes.
 const LIVENESS: u8 = 255;
 /// The TCP urgent pointer value that marks a liveness probe disguised as a client's SYN.
 const MARK: [u8; 2] = [0xA4, 0xFF];
 const NONCE: u64 = 0x0102_0304_0506_0708;
 
-/// Installs the first two peer keys and makes this node the VIP's leader with election term 1.
+/// Installs the first two keys for authenticating liveness messages, and makes this node the VIP's leader with election
+/// term 1.
 fn keyed(rig: &mut Rig) -> Result<()> {
     rig.led()?;
     let runtime = rig.read_runtime()?;
@@ -63,14 +64,14 @@ fn peer_request(lan: &Lan, key: usize, kind: u8, term: u64) -> Vec<u8> {
     frame(NODE_MACS[1], OWN, &message, tag)
 }
 
-/// Builds a probe or a state message with these flags from node 1, signed with `KEYS[key]`.
+/// Builds a liveness probe or a node state update from node 1 that carries `flags` and is signed with `KEYS[key]`.
 fn flagged(key: usize, kind: u8, flags: u32, about: Addr) -> Vec<u8> {
     let message = LivenessMessage { kind, silence: flags, nonce: NONCE, vip: about, term: 0 };
     let tag = message.tag(KEYS[key], ethernet::Mac::new(NODE_MACS[1]), ethernet::Mac::new(OWN));
     frame(NODE_MACS[1], OWN, &message, tag)
 }
 
-/// Checks the state flag in the entry of node 2.
+/// Returns a test step that checks that the BPF map entry of node 2 has the health state flag `state`.
 fn node_two_has(state: u16) -> impl Fn(&mut Rig) -> Result<()> {
     move |rig| {
         let entry = rig.maps.node(LINK * MAX_NODES + 2);
@@ -79,8 +80,8 @@ fn node_two_has(state: u16) -> impl Fn(&mut Rig) -> Result<()> {
     }
 }
 
-/// Validates the kind, election term, nonce and authentication tag of a reply to node 1, and checks that it reports a
-/// recent agent heartbeat.
+/// Validates the datapath's reply to a liveness request from node 1: its kind, election term, nonce and authentication
+/// tag, and that it reports the agent as recently active.
 fn right<const KEY: usize, const KIND: u8, const TERM: u64>(answer: &[u8]) -> Result<()> {
     ensure!(
         answer.len() == 70 && answer[..6] == NODE_MACS[1] && answer[6..12] == OWN,
@@ -155,7 +156,7 @@ pub fn samples(lan: &Lan) -> Vec<Vec<u8>> {
     ]
 }
 
-/// Installs the keys with which [`samples`] are signed.
+/// Installs the authentication keys with which the liveness messages from [`samples`] are signed.
 pub fn with_keys(rig: &mut Rig) -> Result<()> {
     let runtime = rig.read_runtime()?;
     rig.runtime(Runtime { peer_keys: [KEYS[0], KEYS[1]], ..runtime })
@@ -188,7 +189,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
     };
     let state = |key, flags| flagged(key, STATE, flags, lan.nodes[2].into());
     let mut rows = vec![
-        Row::new("node drops TCP segments of unknown flows after peer considered it unhealthy", serving)
+        Row::new("node reported unhealthy by peer drops TCP segments without flow entry", serving)
             .ingress(flagged(0, PROBE, NOT_UP, Addr::default()), judged(ProbeAnswered, right::<0, ALIVE, 0>))
             .ingress(Packet::tcp(lan.via_leader(), lan.to()), dropped(DropSearchIncomplete)),
         Row::new("datapath accepts node health updates from peers only while its agent is down", keyed)
@@ -201,7 +202,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             .then("the node is Suspect", node_two_has(0))
             .ingress(state(0, 0), dropped_uncounted(StateReceived))
             .then("the node is Up", node_two_has(NODE_UP)),
-        Row::new("datapath answers liveness probe signed with either peer key", keyed)
+        Row::new("datapath answers liveness probe signed with either of two configured keys", keyed)
             .ingress(probe.clone(), judged(ProbeAnswered, right::<0, ALIVE, 0>))
             .ingress(peer_request(lan, 1, PROBE, 0), judged(ProbeAnswered, right::<1, ALIVE, 0>)),
         Row::new("liveness probe over UDP is answered and peer's reply is passed to agent", |rig| {
@@ -227,7 +228,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             .ingress(peer_request(lan, 2, PROBE, 0), dropped_uncounted(DropBadSignature))
             .ingress(by_stranger, dropped_uncounted(DropBadSignature))
             .ingress(replayed, dropped_uncounted(DropBadSignature)),
-        Row::new("liveness frames are passed to the stack when no peer key is set", |rig| rig.led())
+        Row::new("liveness probes are passed to the stack when no authentication key is set", |rig| rig.led())
             .ingress(probe.clone(), pass(NotOurs))
             .ingress(peer_request(lan, 0, ALIVE, 0), pass(NotOurs)),
         Row::new("liveness probe replies are passed to agent", keyed)

@@ -40,9 +40,9 @@ pub mod tunnels;
 mod udp_tunnels;
 pub mod vip_only;
 
-/// The source of the client's IPv4 packets.
+/// The source MAC address, IP address and port of the client's IPv4 packets.
 const FROM: (Mac, Ipv4Addr, u16) = (CLIENT_MAC, CLIENT, CLIENT_PORT);
-/// The destination of the client's IPv4 packets: the Service, at this node's MAC address.
+/// The destination of the client's IPv4 packets: this node's MAC address, the VIP and the Service port.
 const TO: (Mac, Ipv4Addr, u16) = (OWN, VIP, PORT);
 
 /// Returns all table-driven packet tests, expanded for both IP families and for XDP and tc ingress where they apply.
@@ -107,10 +107,7 @@ pub const CHECKS: &[Check] = &[
     ("new flows are distributed in proportion to Maglev entries", select_node::three_nodes_share_the_flows),
     ("datapath and agent compute same hash for every Maglev table size", golden::datapath_hash_matches_user_space),
     ("fixed test vectors map to their expected Maglev entries", golden::golden_flows_have_their_rows),
-    (
-        "backend node distributes flows over local pods by secondary hash",
-        select_endpoint::pods_are_chosen_by_the_second_hash,
-    ),
+    ("backend node distributes flows over local pods by hash", select_endpoint::pods_are_chosen_by_the_second_hash),
     ("TCP and UDP on same port have separate endpoints and flows", select_endpoint::tcp_and_udp_are_independent),
     (
         "source port is remapped if it collides with another flow to same pod",
@@ -123,12 +120,12 @@ pub const CHECKS: &[Check] = &[
     ("full flow table keeps existing flows", flows::full_table_keeps_existing_flows),
     ("SYN flood evicts only half-open flows", flows::syn_flood_evicts_only_half_open_flows),
     ("reply checksums are valid for many client ports", egress::reply_checksum_is_valid_for_every_port),
-    ("pod ingress program marks only replies of VIP flows", pod_ingress::only_replies_are_marked),
+    ("pod ingress program sets packet mark only on replies of VIP flows", pod_ingress::only_replies_are_marked),
     ("RST and ICMP rejections are limited to 1,000 per second per CPU", rejects::rejects_are_rate_limited),
     ("multi-buffer packets are handled like single-buffer ones", jumbo::multi_buffer_packets_are_handled),
-    ("tc ingress processes only packets deferred by XDP", tc_behind_xdp::tc_does_not_repeat_xdp_work),
+    ("tc ingress processes only packets that XDP left for it to handle", tc_behind_xdp::tc_does_not_repeat_xdp_work),
     ("tc tunnels packet whose skb is marked as encapsulated", tunnels::decapsulated_packet_is_tunnelled_again),
-    ("fast path matches slow path", fast_path::fast_path_matches_slow_path),
+    ("datapath fast path and slow path give same result for same packet", fast_path::fast_path_matches_slow_path),
     ("packet capture does not affect packet handling", fast_path::capture_does_not_affect_packets),
     ("debug build logs one line per VIP frame", debug_lines::debug_build_logs_each_vip_frame),
     ("embedded BPF object has no debug logging", debug_lines::embedded_object_has_no_debug_logging),

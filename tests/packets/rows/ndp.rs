@@ -14,7 +14,7 @@ use super::super::scene::{CLIENT_MAC, LINK, NODE_MACS, OWN, STRANGER_MAC, V6, VI
 
 pub(super) const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 pub(super) const ALL_NODES_MAC: Mac = [0x33, 0x33, 0, 0, 0, 1];
-/// Option types 1 and 2: source and target link-layer address.
+/// NDP option type for the source link-layer address. Type 2 is the target link-layer address.
 const SOURCE_MAC: u8 = 1;
 const TARGET_MAC: u8 = 2;
 
@@ -59,7 +59,7 @@ pub(super) fn advertisement(mac: Mac, to: (Mac, IpAddr), flags: u8) -> Packet {
     message((mac, V6.vip), to, 136, flags, V6.vip, Some((TARGET_MAC, mac)))
 }
 
-/// Appends `more` Nonce options (RFC 3971, section 5.3.2).
+/// Appends `more` Nonce options to an NDP message (RFC 3971, section 5.3.2).
 fn with_options(message: &Packet, more: usize) -> Packet {
     let mut payload = message.payload.clone();
     payload.extend([14, 1, 1, 2, 3, 4, 5, 6].repeat(more));
@@ -106,7 +106,7 @@ fn asked() -> Vec<Row> {
         Row::new("leader answers unicast Neighbor Solicitation", Rig::led)
             .ingress(solicitation((OWN, vip), vip), answered(NdpAnswered, answer.clone()))
             .ingress(message((CLIENT_MAC, V6.client), (OWN, vip), 135, 0, vip, None), answered(NdpAnswered, answer)),
-        Row::new("multicast solicitation in unicast frame is answered", Rig::led)
+        Row::new("multicast Neighbor Solicitation in unicast Ethernet frame is answered", Rig::led)
             .ingress(solicitation((OWN, solicited_node(vip).1), vip), answered(NdpAnswered, answer_again)),
         Row::new("Neighbor Solicitation with up to four extra options is answered", Rig::led)
             .ingress(with_options(&asked, 4), answered(NdpAnswered, again))
@@ -116,7 +116,7 @@ fn asked() -> Vec<Row> {
         Row::new("non-leader drops Neighbor Solicitation for VIP", Rig::led_elsewhere)
             .ingress(asked.clone(), dropped_uncounted(NdpSuppressed))
             .ingress(probe(vip), dropped_uncounted(NdpSuppressed)),
-        Row::new("non-leader passes solicitation for VIP that Cilium may announce", |rig| {
+        Row::new("non-leader passes Neighbor Solicitation to the stack if Cilium may announce VIP", |rig| {
             rig.vip(V6.vip, VIP_INDEX, false, VIP_PASS_REQUESTS)
         })
         .ingress(asked.clone(), pass(NotOurs)),
@@ -130,7 +130,7 @@ fn asked() -> Vec<Row> {
         })
         .ingress(solicitation(solicited_node(V6.nodes[0]), V6.nodes[0]), pass(NotOurs))
         .ingress(solicitation(solicited_node(V6.stranger), V6.stranger), pass(NotOurs)),
-        Row::new("routed or corrupt solicitation is not answered", Rig::led)
+        Row::new("routed or corrupt Neighbor Solicitation is not answered", Rig::led)
             .ingress(forwarded, pass(NotOurs))
             .ingress(broken, pass(NotOurs)),
         Row::new("Neighbor Solicitation is passed to the stack after datapath hold time expires", Rig::led)

@@ -17,7 +17,8 @@ use super::{
     select_node::{on_node_one, to_one},
 };
 
-/// Runs `arrange`, then marks the interface as one that may receive packets with partial L4 checksums.
+/// Returns a test setup function that runs `arrange`, then marks the interface as one that may receive packets with
+/// partial (offloaded) L4 checksums.
 fn to_neighbours(arrange: fn(&mut Rig) -> Result<()>) -> impl Fn(&mut Rig) -> Result<()> {
     move |rig| {
         arrange(rig)?;
@@ -48,16 +49,22 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             .ingress(partial(&syn, 16), pass(LeftToTc))
             .ingress(partial(&udp, 6), pass(LeftToTc))
             .ingress(syn.clone(), forwarded(to_one(syn.clone()))),
-        Row::new("tc preserves partial checksum when forwarding deferred packet", to_neighbours(on_node_one))
-            .ingress(partial(&syn, 16), pass(LeftToTc))
-            .send(Hook::Ingress, partial(&syn, 16), forwarded(patched(to_one(syn.clone()), &partial(&syn, 16)))),
-        Row::new("XDP defers handover frames to tc if checksums may be partial", to_neighbours(here))
-            .ingress(by_leader.clone().handed(0x88b6, 1), pass(LeftToTc))
-            .send(
-                Hook::Ingress,
-                by_leader.clone().handed(0x88b6, 1).bytes(),
-                delivered(DeliveredNew, lan.at_pod(by_leader.clone(), 0)),
-            ),
+        Row::new(
+            "tc preserves partial checksum when forwarding packet that XDP passed to it",
+            to_neighbours(on_node_one),
+        )
+        .ingress(partial(&syn, 16), pass(LeftToTc))
+        .send(Hook::Ingress, partial(&syn, 16), forwarded(patched(to_one(syn.clone()), &partial(&syn, 16)))),
+        Row::new(
+            "XDP leaves packets redirected by another node to tc if checksums may be partial",
+            to_neighbours(here),
+        )
+        .ingress(by_leader.clone().handed(0x88b6, 1), pass(LeftToTc))
+        .send(
+            Hook::Ingress,
+            by_leader.clone().handed(0x88b6, 1).bytes(),
+            delivered(DeliveredNew, lan.at_pod(by_leader.clone(), 0)),
+        ),
         Row::new("XDP on backend node defers packet with partial checksum to tc", to_neighbours(here))
             .ingress(partial(&by_leader, 16), pass(LeftToTc))
             .ingress(by_leader.clone(), delivered(DeliveredNew, lan.at_pod(by_leader, 0))),

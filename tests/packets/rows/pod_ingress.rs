@@ -1,4 +1,5 @@
-//! The pod ingress program marks VIP replies before the node's NAT sees them.
+//! Tests that the tc program on pod interfaces sets a packet mark on replies of VIP flows, before the node's NAT rules
+//! see them.
 
 use announcer_ebpf::abi::{DEFAULT_MARK, program};
 use anyhow::{Context, Result, bail, ensure};

@@ -23,7 +23,8 @@ fn empty(rig: &mut Rig) -> Result<()> {
     rig.services(ServiceEntry { vip: VIP_INDEX, flags: SERVICE_NO_ENDPOINTS, ..ServiceEntry::default() })
 }
 
-/// Sets up a Service whose only pod is on node 1, to which there is no path. `owners` lists the previous backend nodes.
+/// Sets up a Service whose only pod is on node 1, and makes node 1 unreachable. `owners` lists the Service's previous
+/// backend nodes.
 fn only_node_unreachable(rig: &mut Rig, owners: &[u32], flags: u16) -> Result<()> {
     rig.pods()?;
     let listed = with_list(&[&[1], owners].concat(), TableRef::default())?;
@@ -105,10 +106,9 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
         .ingress(Packet::tcp(lan.from(), lan.to()), dropped(DropNodeUnreachable))
         .ingress(Packet::syn(lan.from(), lan.to()), dropped(DropNodeUnreachable))
         .ingress(Packet::udp(lan.from(), lan.to()), dropped(DropNodeUnreachable)),
-        Row::new(
-            "previous backend node drops packets, without rejecting them, if all endpoints are on unreachable nodes",
-            |rig| only_node_unreachable(rig, &[1, 0], 0),
-        )
+        Row::new("previous backend node drops packets silently if all endpoints are unreachable", |rig| {
+            only_node_unreachable(rig, &[1, 0], 0)
+        })
         .ingress(Packet::tcp(lan.from(), lan.to()), dropped(DropSearchIncomplete))
         .ingress(Packet::syn(lan.from(), lan.to()), dropped(DropNodeUnreachable))
         .ingress(Packet::udp(lan.from(), lan.to()), dropped(DropSearchIncomplete)),
@@ -117,7 +117,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
         })
         .ingress(Packet::tcp(lan.from(), lan.to()), dropped(DropNodeUnreachable))
         .ingress(to_service.clone(), refused(RejectedReset, reset(&to_service, 80))),
-        Row::new("packets to unserved ports are silently dropped in drop mode", |rig| {
+        Row::new("packets to unserved ports are silently dropped with --unserved-ports drop", |rig| {
             on_node_one(rig)?;
             silent(rig)
         })
@@ -125,7 +125,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
         .ingress(udp.clone(), dropped(DropNoService))
         .ingress(sctp, dropped(DropNoService))
         .ingress(to_service.clone(), forwarded(to_one(to_service.clone()))),
-        Row::new("packets to Service without endpoints are silently dropped in drop mode", |rig| {
+        Row::new("packets to Service without endpoints are dropped with --unserved-ports drop", |rig| {
             empty(rig)?;
             silent(rig)
         })
@@ -145,12 +145,12 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
         Row::new("node without endpoints sends rejection back through node that redirected packet", empty)
             .ingress(searched(&segment), refused(RejectedReset, to_sender(reset(&segment, 80))))
             .ingress(searched(&query), refused(RejectedUnreachable, to_sender(unreachable(lan, &query, true).bytes()))),
-        Row::new("new flow redirected by another node is dropped, not rejected, if Service has no endpoints", empty)
+        Row::new("redirected new flow is dropped, not rejected, if Service has no endpoints", empty)
             .ingress(to_service.hop(NODE_MACS[1], OWN).handed(0x88b6, 1), dropped(DropNoBackend)),
     ]
 }
 
-/// Checks that rejects are rate-limited during a flood to an unserved port.
+/// Checks that TCP resets are rate-limited during a SYN flood to a port that no Service uses.
 pub fn rejects_are_rate_limited() -> Result<()> {
     let mut rig = Rig::lan()?;
     on_node_one(&mut rig)?;

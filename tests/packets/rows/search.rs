@@ -1,4 +1,5 @@
-//! Steering by node state: fallbacks, incomplete searches, displaced flows and provisional bindings.
+//! Tests how node health affects forwarding: the choice of fallback nodes, flow lookups that cannot reach every node,
+//! and UDP flows and session affinities that were created during an outage.
 
 use announcer::datapath::Store;
 use announcer_ebpf::abi::{
@@ -23,7 +24,8 @@ const STALE: u16 = NODE_HAS_PATH | NODE_STALE;
 const SUSPECT: u16 = NODE_HAS_PATH;
 const DOWN: u16 = NODE_HAS_PATH | NODE_DOWN;
 
-/// Writes a Maglev table in which every flow has this primary and these fallbacks.
+/// Writes a Maglev table that maps every flow to the backend node `primary`, with `fallbacks` as the nodes to use if
+/// that node fails.
 pub(super) fn with_fallbacks(rig: &mut Rig, primary: u16, fallbacks: &[u16]) -> Result<TableRef> {
     let table = rig.table(2_048, &[primary; 5])?;
     let mut row = fallbacks.to_vec();
@@ -32,7 +34,7 @@ pub(super) fn with_fallbacks(rig: &mut Rig, primary: u16, fallbacks: &[u16]) -> 
     Ok(table)
 }
 
-/// Sets up a Service with one Maglev table; see [`with_fallbacks`].
+/// Returns a setup function that creates a Service with a single Maglev table, written by [`with_fallbacks`].
 fn table(primary: u16, fallbacks: &'static [u16], displaced_flows: bool) -> impl Fn(&mut Rig) -> Result<()> {
     move |rig| {
         rig.pods()?;
@@ -69,13 +71,16 @@ fn entering(lan: &'static Lan) -> Vec<Row> {
     let (syn, data) = (|| syn(lan).hop(CLIENT_MAC, OWN), || data(lan).hop(CLIENT_MAC, OWN));
     let to = |packet: Packet, node: usize| forwarded(packet.forwarded(OWN, NODE_MACS[node]));
     vec![
-        Row::new("leader forwards to healthiest backend node", table(1, &[1, 2], false))
-            .ingress(syn(), to(syn(), 1))
-            .then("the primary is Stale", state(1, STALE))
-            .ingress(syn(), to(syn(), 2))
-            .ingress(data(), to(data(), 2))
-            .then("the fallback is Suspect", state(2, SUSPECT))
-            .ingress(syn(), to(syn(), 1)),
+        Row::new(
+            "leader forwards to fallback node while it is healthier than primary backend node",
+            table(1, &[1, 2], false),
+        )
+        .ingress(syn(), to(syn(), 1))
+        .then("the primary is Stale", state(1, STALE))
+        .ingress(syn(), to(syn(), 2))
+        .ingress(data(), to(data(), 2))
+        .then("the fallback is Suspect", state(2, SUSPECT))
+        .ingress(syn(), to(syn(), 1)),
         Row::new(
             "leader serves new flow locally when primary backend node is unresponsive",
             table(1, &[1, 0, 2], false),
@@ -95,43 +100,49 @@ fn segments(lan: &'static Lan) -> Vec<Row> {
     let unknown = || delivered(DeliveredUnknown, lan.at_pod(data(), 0));
     vec![
         Row::new(
-            "primary backend node forwards unknown TCP segment to first fallback node",
+            "primary backend node forwards TCP segment without flow entry to fallback node",
             table(0, &[0, 2, 1], false),
         )
         .ingress(data(), searches(data(), 2, FIRST_SWEEP)),
-        Row::new("fallback node forwards unknown TCP segment to reachable primary node", table(2, &[1, 0, 2], false))
-            .ingress(data(), searches(data(), 2, FIRST_SWEEP)),
-        Row::new("unknown TCP segment goes to unresponsive backend node until declared down", table(2, &[2, 0], false))
-            .then("the primary is Suspect", state(2, SUSPECT))
-            .ingress(data(), searches(data(), 2, LAST_RESORT))
-            .then("there is no path to the primary", state(2, NODE_UP))
-            .ingress(data(), dropped(DropSearchIncomplete))
-            .then("the primary is Down", state(2, DOWN))
-            .ingress(data(), unknown()),
         Row::new(
-            "TCP segment of unknown flow is dropped if flow lookup could not query every node",
+            "fallback node forwards TCP segment without flow entry to primary backend node",
+            table(2, &[1, 0, 2], false),
+        )
+        .ingress(data(), searches(data(), 2, FIRST_SWEEP)),
+        Row::new(
+            "segment without flow entry is sent to unresponsive node until it is marked down",
+            table(2, &[2, 0], false),
+        )
+        .then("the primary is Suspect", state(2, SUSPECT))
+        .ingress(data(), searches(data(), 2, LAST_RESORT))
+        .then("there is no path to the primary", state(2, NODE_UP))
+        .ingress(data(), dropped(DropSearchIncomplete))
+        .then("the primary is Down", state(2, DOWN))
+        .ingress(data(), unknown()),
+        Row::new(
+            "TCP segment without flow entry is dropped if any backend node was not queried",
             table(0, &[0, 1, 2], false),
         )
         .ingress(handed(data(), 1, HANDED, INCOMPLETE), searches(data(), 2, SECOND_SWEEP | INCOMPLETE))
         .ingress(handed(data(), 2, HANDED, SECOND_SWEEP | INCOMPLETE), dropped(DropSearchIncomplete)),
-        Row::new("node that sender considers unresponsive delivers only TCP segments of known flows", Rig::pods)
+        Row::new("node considered unresponsive by sender delivers only segments with flow entry", Rig::pods)
             .then("list 0", list([0]))
             .ingress(handed(data(), 1, HANDED, LAST_RESORT), dropped(DropSearchIncomplete))
             .ingress(syn(), delivered(DeliveredNew, lan.at_pod(syn(), 0)))
             .ingress(handed(data(), 1, HANDED, LAST_RESORT), delivered(DeliveredKnown, lan.at_pod(data(), 0))),
-        Row::new("node drops unknown TCP segments for 8 s after losing contact with peers", Rig::pods)
+        Row::new("node drops TCP segments without flow entry for 8 s after losing peer contact", Rig::pods)
             .then("list 0", list([0]))
             .then("disturbed 6 s ago", disturbed(6_000))
             .ingress(data(), dropped(DropSearchIncomplete))
             .ingress(handed(data(), 1, NEW_FLOW, 0), dropped(DropSearchIncomplete))
             .then("disturbed 9 s ago", disturbed(9_000))
             .ingress(handed(data(), 1, NEW_FLOW, 0), unknown()),
-        Row::new("node without running agent drops unknown TCP segments", Rig::pods)
+        Row::new("node without running agent drops TCP segments that have no flow entry", Rig::pods)
             .then("list 0", list([0]))
             .then("the agent is absent", agent_absent)
             .ingress(data(), dropped(DropSearchIncomplete)),
         Row::new(
-            "unexpected segment on half-open connection is first looked up on fallback node",
+            "ACK that does not match half-open flow is first forwarded to fallback node",
             table(0, &[0, 1], false),
         )
         .ingress(syn(), delivered(DeliveredNew, lan.at_pod(syn(), 0)))
@@ -164,22 +175,28 @@ fn datagrams(lan: &'static Lan) -> Vec<Row> {
     };
     vec![
         Row::new(
-            "primary node accepts new UDP flow although fallback node is unresponsive",
+            "primary backend node accepts new UDP flow even if fallback node is unresponsive",
             table(0, &[0, 1, 2], false),
         )
         .then("a fallback is Suspect", state(1, SUSPECT))
         .ingress(udp(), new())
         .ingress(udp(), known()),
-        Row::new("unknown UDP flow is looked up on fallback nodes while they report flows", table(0, &[0, 2, 1], true))
-            .ingress(udp(), searches(udp(), 1, SECOND_SWEEP))
-            .ingress(handed(udp(), 1, NEW_FLOW, 0), new())
-            .ingress(udp(), known()),
-        Row::new("unknown UDP flow is looked up on fallback nodes for 20 s after isolation", table(0, &[0, 1], false))
-            .then("disturbed 18 s ago", disturbed(18_000))
-            .ingress(udp(), searches(udp(), 1, SECOND_SWEEP))
-            .then("disturbed 21 s ago", disturbed(21_000))
-            .ingress(udp(), new()),
-        Row::new("UDP flow is looked up again when previous backend node recovers", sticky)
+        Row::new(
+            "datagram without flow entry is first sent to fallback nodes if they hold flows",
+            table(0, &[0, 2, 1], true),
+        )
+        .ingress(udp(), searches(udp(), 1, SECOND_SWEEP))
+        .ingress(handed(udp(), 1, NEW_FLOW, 0), new())
+        .ingress(udp(), known()),
+        Row::new(
+            "new UDP flow is first looked up on fallback nodes for 20 s after node isolation",
+            table(0, &[0, 1], false),
+        )
+        .then("disturbed 18 s ago", disturbed(18_000))
+        .ingress(udp(), searches(udp(), 1, SECOND_SWEEP))
+        .then("disturbed 21 s ago", disturbed(21_000))
+        .ingress(udp(), new()),
+        Row::new("UDP flow accepted during previous backend node's outage is rechecked on recovery", sticky)
             .then("the earlier primary is Suspect", state(1, SUSPECT))
             .ingress(udp(), new())
             .ingress(udp(), known())
@@ -190,7 +207,7 @@ fn datagrams(lan: &'static Lan) -> Vec<Row> {
             .ingress(handed(udp(), 1, NEW_FLOW, 0), known())
             .then("the affinity is firm", affinity(0))
             .ingress(udp(), known()),
-        Row::new("affinity stays provisional while the sender skips a Suspect node", sticky)
+        Row::new("session affinity stays provisional if its lookup skipped unresponsive node", sticky)
             .then("the earlier primary is Suspect", state(1, SUSPECT))
             .ingress(udp(), new())
             .then("the earlier primary is Up", state(1, UP))

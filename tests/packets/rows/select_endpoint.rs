@@ -65,12 +65,12 @@ fn delivery(lan: &'static Lan) -> Vec<Row> {
                 rig.services(ServiceEntry { table_added: ago(0)?, ..served_by(2, one(2)) })
             })
             .ingress(data.clone(), known(&data)),
-        Row::new("packet forwarded by peer bypasses backend node selection", |rig| {
+        Row::new("packet forwarded by another node is delivered locally regardless of Maglev table", |rig| {
             here(rig)?;
             rig.services(served_by(2, one(1)))
         })
         .ingress(syn.clone(), new(&syn)),
-        Row::new("TCP segment unknown to all backend nodes is delivered to pod selected by hash", here)
+        Row::new("TCP segment without flow entry on only backend node is delivered to pod by hash", here)
             .ingress(data.clone(), delivered(DeliveredUnknown, lan.at_pod(data.clone(), 0))),
         Row::new("TCP segment without flow entry is dropped for 3 s after Maglev table change", |rig| {
             here(rig)?;
@@ -96,7 +96,7 @@ fn padded(packet: &Packet) -> Vec<u8> {
     frame
 }
 
-/// Builds a datagram whose last word makes the checksum compute to 0 after translation to pod 0.
+/// Builds a UDP datagram whose payload is chosen so that its checksum computes to 0 after DNAT to pod 0.
 fn zero_at_pod(lan: &Lan) -> Packet {
     let with = |word: u16| Packet::udp(lan.via_leader(), lan.to()).payload(word.to_be_bytes());
     let check = |word| {
@@ -129,9 +129,9 @@ fn terminating(lan: &'static Lan) -> Vec<Row> {
             .then("terminating", no_longer_ready)
             .ingress(data.clone(), to(DeliveredKnown, &data, 0))
             .ingress(other.clone(), to(DeliveredNew, &other, 1)),
-        Row::new("SYN on existing flow stays with its ready pod", known)
+        Row::new("SYN that matches existing flow is delivered to same pod while it is ready", known)
             .ingress(syn.clone(), to(DeliveredKnown, &syn, 0)),
-        Row::new("SYN on open connection does not move it off terminating pod", known)
+        Row::new("SYN that matches open connection is still delivered to its terminating pod", known)
             .then("terminating", no_longer_ready)
             .ingress(syn.clone(), to(DeliveredKnown, &syn, 0))
             .ingress(data.clone(), to(DeliveredKnown, &data, 0)),
@@ -143,7 +143,7 @@ fn terminating(lan: &'static Lan) -> Vec<Row> {
         Row::new("flow of removed pod is invalidated", known)
             .then("gone", |rig| rig.endpoint(1, 0, 0, 1))
             .ingress(data.clone(), to(DeliveredUnknown, &data, 1)),
-        Row::new("reused endpoint index never receives previous pod's flows", known)
+        Row::new("new pod that reuses endpoint map index does not receive previous pod's flows", known)
             .then("the index is reused", |rig| rig.endpoint(1, 2, READY, 2))
             .ingress(data.clone(), to(DeliveredUnknown, &data, 1)),
     ]
@@ -240,8 +240,8 @@ pub fn colliding_source_port_is_remapped() -> Result<()> {
     Ok(())
 }
 
-/// Checks that the remixed flow hash distributes flows over the local pods, whether the first packet is a SYN or a
-/// later TCP segment.
+/// Checks that flows are distributed over the node's local pods by a second hash derived from the flow hash, whether
+/// the first packet is a SYN or a later TCP segment.
 pub fn pods_are_chosen_by_the_second_hash() -> Result<()> {
     let mut rig = Rig::lan()?;
     rig.pods()?;

@@ -93,7 +93,7 @@ fn forwarding(lan: &'static Lan) -> Vec<Row> {
         })
         .ingress(alike(0), delivered(DeliveredKnown, at_pod(alike(0))))
         .ingress(alike(1), forwarded(alike(1).forwarded(OWN, NODE_MACS[2]))),
-        Row::new("leader forwards to previous backend node when current one is dead", |rig| {
+        Row::new("leader forwards to previous backend node when current one is unresponsive", |rig| {
             rig.pods()?;
             rig.services(with_list(&[1, 2], one(1))?)?;
             rig.node(1, NODE_HAS_PATH)
@@ -132,7 +132,7 @@ fn unreachable(lan: &'static Lan) -> Vec<Row> {
         Row::new("packets with TTL 0 or 1 are not forwarded", on_node_one)
             .ingress(data.clone().ttl(1), dropped(DropTtl))
             .ingress(data.clone().ttl(0), dropped(DropTtl)),
-        Row::new("packets to Service without endpoints are still forwarded to previous backend nodes", |rig| {
+        Row::new("packets to Service without endpoints still reach previous backend nodes", |rig| {
             rig.pods()?;
             let listed = with_list(&[2, 1], one(1))?;
             rig.services(ServiceEntry { newest: TableRef::default(), ..listed })
@@ -158,7 +158,7 @@ fn kernel_path(lan: &'static Lan) -> Vec<Row> {
     let elsewhere = (OWN, lan.vip, 81);
     let sctp = Packet::other((CLIENT_MAC, lan.client), (OWN, lan.vip), 132).payload([0; 24]);
     vec![
-        Row::new("packets to Service served by kube-proxy are passed to the stack on leader and backend node", |rig| {
+        Row::new("packets to Service handled by kube-proxy are passed to the stack on every node", |rig| {
             rig.pods()?;
             rig.services(ServiceEntry { flags: SERVICE_KERNEL_PATH, ..served_by(1, one(1)) })
         })

@@ -69,7 +69,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             .ingress(syn.clone(), forwarded(to_one(syn.clone())))
             .then("its range is gone", gone(host))
             .ingress(syn, dropped(DropSourceRange)),
-        Row::new("backend node enforces source ranges for any sender", |rig| {
+        Row::new("backend node enforces source ranges on packets forwarded by other nodes", |rig| {
             rig.pods()?;
             let entry = served_by(0, one(1));
             rig.services(ServiceEntry { flags: SERVICE_SOURCE_RANGES, source_ranges: 7, ..entry })
@@ -78,7 +78,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
         .ingress(begin(40_001).handed(0x88b6, 1), dropped(DropSourceRange)),
         Row::new("packet with VIP as source is dropped", here)
             .ingress(Packet::udp((CLIENT_MAC, lan.vip, 53), lan.to()), dropped(DropMalformed)),
-        Row::new("session affinity overrides flow hash", keeping)
+        Row::new("session affinity keeps client on its pod until affinity timeout expires", keeping)
             .then("only pod 1 is chosen", |rig| rig.services(keeping_with(&[0], one(2))?))
             .ingress(begin(40_001), delivered(DeliveredNew, lan.at_pod(begin(40_001), 1)))
             .then("the pod accepts", accepts(1, 40_001))

@@ -1,4 +1,4 @@
-//! The tc ingress program behind XDP handles only the packets that XDP deferred to it.
+//! Tests that when XDP is attached, the tc ingress program handles only the packets that XDP left for it.
 
 use announcer_ebpf::abi::{
     LINK_XDP,
@@ -18,7 +18,8 @@ use super::{
     liveness, ndp, select_endpoint,
 };
 
-/// Checks that tc does not count or report frames that XDP already passed, and processes those that XDP deferred.
+/// Checks that the tc ingress program does not count or report frames that XDP has already handled, and that it
+/// processes the frames that XDP left for it.
 pub fn tc_does_not_repeat_xdp_work() -> Result<()> {
     let mut loader = EbpfLoader::new();
     loader.override_global(LINK_GLOBAL, &LINK, true);

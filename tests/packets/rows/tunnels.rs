@@ -66,7 +66,8 @@ fn tunnel(lan: &Lan, macs: (Mac, Mac), nodes: (usize, usize), inner: &Packet, pr
     Packet::other(ends.0, ends.1, protocol).own().payload(&inner.bytes()[14..])
 }
 
-/// Expects `frame` to be tunnelled. The counters use the size of the inner packet.
+/// Expects the datapath to encapsulate `packet` and transmit it as `frame`. The VIP's byte counter must grow by the
+/// size of the inner packet.
 fn tunnelled(packet: &Packet, frame: Packet) -> Expect {
     let forwarded_bytes = packet.bytes().len() as u64;
     let counted = VipCounters { forwarded_packets: 1, forwarded_bytes, ..VipCounters::default() };
@@ -104,9 +105,9 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             .ingress(tunnel(lan, (NODE_MACS[2], OWN), (2, 0), &syn, protocol(&syn)), pass(NotOurs)),
         Row::new("peer's tunnel packet to non-VIP address is passed to the stack", here)
             .ingress(come(&others, protocol(&others)), pass(NotOurs)),
-        Row::new("tunnelled handover packet is accepted", here)
+        Row::new("packet redirected by another node through IP-in-IP tunnel is delivered to pod", here)
             .ingress(come(&handover_forwarded, 253), delivered(DeliveredUnknown, lan.at_pod(by_router(&data), 0))),
-        Row::new("unknown flow is handed over through tunnel", |rig| {
+        Row::new("packet without flow entry is tunnelled to previous backend node behind router", |rig| {
             rig.pods()?;
             rig.services(with_list(&[0, 1], one(1))?)?;
             remote(rig)
@@ -142,7 +143,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             let inner = syn.clone().forwarded(OWN, ROUTER).handed(0, 0);
             handed(HandoverNewFlow, tunnel(lan, (OWN, ROUTER), (0, 1), &inner, 254))
         }),
-        Row::new("second hop of flow lookup is tunnelled to node behind router", |rig| {
+        Row::new("redirected packet without flow entry is tunnelled to next node behind router", |rig| {
             rig.pods()?;
             rig.services(with_list(&[2, 0, 1], one(1))?)?;
             remote(rig)
@@ -151,7 +152,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
             let inner = data.clone().forwarded(OWN, ROUTER).handed(0, 1);
             handed(HandoverForwarded, tunnel(lan, (OWN, ROUTER), (0, 1), &inner, 253))
         }),
-        Row::new("MSS is clamped when replies return through leader", |rig| {
+        Row::new("MSS of client's SYN is clamped when replies are tunnelled through leader", |rig| {
             here(rig)?;
             remote(rig)?;
             rig.policy(POLICY_REPLY_BY_LEADER)
@@ -211,13 +212,13 @@ pub fn replies(lan: &'static Lan) -> Vec<Row> {
             rig.policy(POLICY_REPLY_BY_LEADER)
         })
         .egress(reply, Expect::new(Verdict::Pass, Some(back.bytes()), ReplyToLeader, counted)),
-        Row::new("XDP defers tunnelled reply to tc for neighbour lookup", Rig::led)
+        Row::new("XDP passes tunnelled reply to tc, which performs neighbour lookup", Rig::led)
             .ingress(come.clone(), pass(LeftToTc)),
         Row::new("tunnelled reply from same L2 segment is accepted only in reply-via-leader mode", Rig::led)
             .ingress(of_neighbour.clone(), pass(NotOurs))
             .then("leader reply mode", |rig| rig.policy(POLICY_REPLY_BY_LEADER))
             .ingress(of_neighbour, pass(LeftToTc)),
-        Row::new("tunnelled reply is relayed to client", Rig::led).send(
+        Row::new("leader decapsulates tunnelled reply and forwards it to client", Rig::led).send(
             Hook::Ingress,
             come.bytes(),
             Expect::new(Verdict::Tx, Some(returned), ReplyRelayed, VipCounters::default()),
@@ -228,7 +229,8 @@ pub fn replies(lan: &'static Lan) -> Vec<Row> {
 /// Checks that tc can tunnel a packet whose skb is still marked as encapsulated, as on a veth pair between two nodes.
 ///
 /// A test run cannot set `skb->encapsulation`, so the tunnel to node 1 ends on this node and the program runs twice.
-/// The first run encapsulates the packet. The second decapsulates it, has a flow miss, and hands it over to node 1.
+/// The first run encapsulates the packet. The second decapsulates it, finds no flow entry, and tunnels it to node 1
+/// again.
 pub fn decapsulated_packet_is_tunnelled_again() -> Result<()> {
     let mut rig = Rig::lan()?;
     for lan in [&V4, &V6] {

@@ -95,15 +95,15 @@ pub(super) fn rows(lan: &'static Lan) -> Vec<Row> {
         .ingress(too_big.clone(), refused(RejectedTooBig, mtu_error(lan, &too_big, room))),
         Row::new("UDP tunnel packet from same L2 segment is delivered", serving)
             .ingress(come(&syn, protocol(&syn)), delivered(DeliveredNew, lan.at_pod(by_leader(&syn), 0))),
-        Row::new("handover is accepted from UDP tunnel", serving)
+        Row::new("packet redirected by another node through UDP tunnel is delivered to pod", serving)
             .ingress(come(&handed_over, 253), delivered(DeliveredUnknown, lan.at_pod(by_leader(&data), 0))),
-        Row::new("unknown flow is handed over through UDP tunnel", |rig| {
+        Row::new("packet without flow entry is sent to previous backend node through UDP tunnel", |rig| {
             rig.pods()?;
             rig.services(with_list(&[0, 1], one(1))?)?;
             walled(rig)
         })
         .ingress(data.clone(), handed(HandoverForwarded, sent_on)),
-        Row::new("peer protocol datagram on tunnel port is passed to the stack", serving)
+        Row::new("agent-to-agent datagram on UDP tunnel port is passed to the stack", serving)
             .ingress(from_agent.payload([2; 60]), pass(NotOurs)),
         Row::new("UDP tunnel packet from unknown MAC is not decapsulated", serving).ingress(spoofed, pass(NotOurs)),
         Row::new("UDP tunnel packet with TTL below 255 is not decapsulated", serving)
@@ -148,7 +148,7 @@ pub(super) fn replies(lan: &'static Lan) -> Vec<Row> {
             .egress(too_big, refused(RejectedTooBig, mtu_error)),
         Row::new("UDP reply exceeding tunnel MTU is sent directly to client", behind_firewall)
             .egress(long.clone(), replied(long.source(lan.vip, PORT))),
-        Row::new("all fragments of reply return through leader", behind_firewall)
+        Row::new("all fragments of reply are tunnelled to leader behind hypervisor firewall", behind_firewall)
             .egress(
                 first.clone(),
                 Expect::new(Verdict::Pass, Some(from_vip(&first, PORT)), ReplyToLeader, first_counted),
@@ -157,7 +157,8 @@ pub(super) fn replies(lan: &'static Lan) -> Vec<Row> {
                 later.clone(),
                 Expect::new(Verdict::Pass, Some(from_vip(&later, 0)), ReplyToLeader, VipCounters::default()),
             ),
-        Row::new("reply returns through current leader", behind_firewall).egress(reply.clone(), back),
+        Row::new("reply from behind hypervisor firewall is tunnelled to VIP's current leader", behind_firewall)
+            .egress(reply.clone(), back),
         Row::new("reply is sent directly to client if latest request was not tunnelled", |rig| {
             here(rig)?;
             let entry = FlowEntry { leader: 1, ..rig.lan.flow_entry(0, CLIENT_PORT)? };

@@ -41,7 +41,7 @@ pub fn rows(lan: &'static Lan) -> Vec<Row> {
         echo(Row::new("leader answers echo request to VIP", busy), 7, 1, b"abcdefgh"),
         echo(Row::new("echo request without data is answered", busy), 0, 0, b""),
         echo(Row::new("odd-length echo request is answered", busy), 0xffff, 0xffff, b"odd"),
-        echo(Row::new("full-sized echo request is answered", busy), 1, 2, &[0xff; 1_452]),
+        echo(Row::new("MTU-sized echo request to VIP is answered", busy), 1, 2, &[0xff; 1_452]),
         Row::new("ICMP to VIP is dropped unless it is an echo request or an error about a flow", busy)
             .ingress(Packet::error(client, vip, unreachable, [0; 4]).payload([0; 48]), dropped(DropIcmp))
             .ingress(Packet::echo(client, vip, 1, 1, true), dropped(DropIcmp)),
@@ -85,8 +85,8 @@ fn edited(packet: &Packet, edit: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     frame
 }
 
-/// Tests every echo identifier with even and odd payload lengths. Katran gets the checksum carry wrong for 7 of 65,536
-/// identifiers.
+/// Checks the ICMP echo reply checksum for every identifier, with even and odd payload lengths. This guards against
+/// carry errors like Katran's, which affects 7 of the 65,536 identifiers.
 pub fn echo_checksum_is_valid_for_every_id() -> Result<()> {
     let mut rig = Rig::lan()?;
     for lan in [&V4, &V6] {

@@ -1,4 +1,4 @@
-//! The API server: objects with resource versions, and a log of changes from which the watches are served.
+//! The simulated API server. It stores objects with resource versions, and serves watches from a log of changes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,7 +25,8 @@ use crate::{
 
 /// The Node label whose value is the node's name.
 pub(crate) const HOSTNAME_LABEL: &str = "kubernetes.io/hostname";
-/// The name of the pool that every cluster starts with, and of each object that is the only one of its kind.
+/// The name of the IP pool that every simulated cluster starts with. The cluster's announcement policy and BGP objects
+/// use the same name.
 pub(crate) const MAIN: &str = "main";
 
 #[derive(Debug, Default)]
@@ -37,7 +38,7 @@ pub(crate) struct ApiServer {
     pub(crate) pools: BTreeMap<String, Pool>,
     policy: Option<Policy>,
     has_bgp: bool,
-    /// Every change so far. Its length is the current resource version.
+    /// The log of all changes to objects, oldest first. Its length is the current resource version.
     pub(crate) log: Vec<StateEvent>,
     /// The Kubernetes Events that the allocator has published, oldest first.
     pub(crate) events: Vec<ObjectEvent>,
@@ -171,7 +172,7 @@ impl ApiServer {
         );
     }
 
-    /// Renews the allocator's Lease if `node` holds it. Returns whether it does.
+    /// Renews the IP allocator's Lease if `node` holds it. Returns whether the Lease was renewed.
     pub(crate) fn renew_allocator(&mut self, node: &str) -> bool {
         match self.leases.get(names::ALLOCATOR_LEASE) {
             Some(Lease::Allocator(lease)) if lease.holder.as_deref() == Some(node) => {
@@ -213,7 +214,8 @@ impl ApiServer {
         }
     }
 
-    /// Applies one of the allocator's writes. Returns `None` on a conflict.
+    /// Applies a write request from the IP allocator. Returns `None` if the request conflicts with the object's current
+    /// state.
     pub(crate) fn write(&mut self, write: &Write, now: Duration) -> Option<()> {
         self.writes += 1;
         let current =
@@ -267,7 +269,7 @@ impl ApiServer {
         Some(())
     }
 
-    /// Returns an IP address that is in the status of two Services.
+    /// Returns an IP address that appears in the status of two Services, or `None` if there is no duplicate.
     pub(crate) fn duplicate_address(&self) -> Option<IpAddr> {
         let mut assigned = BTreeSet::new();
         self.services

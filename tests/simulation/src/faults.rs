@@ -1,4 +1,4 @@
-//! Starts and ends the faults of a schedule.
+//! Injects the faults of a fault schedule into the simulated cluster, and removes them when they end.
 
 use announcer_core::state::Lease;
 
@@ -47,7 +47,8 @@ impl World {
         self.on_fault_changed(fault, begins);
     }
 
-    /// Applies a step that changes Kubernetes objects. Returns false if `fault` is of another kind.
+    /// Applies `fault` if it is a change to Kubernetes objects, such as adding a pod. Returns false, and does nothing,
+    /// for any other kind of fault.
     fn change_objects(&mut self, fault: Fault, begins: bool) -> bool {
         let is_applied = begins && !self.faults.has(Fault::ApiDown);
         let services = self.kubernetes.services.len();

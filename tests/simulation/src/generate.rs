@@ -1,4 +1,4 @@
-//! Generates a random schedule from a seed.
+//! Generates a random fault schedule (a cluster and a timed list of faults) from a seed.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use crate::schedule::{Fault, NodeId, Schedule, ServiceSpec, Step};
 /// The simulator's random number generator. Its output is the same on all platforms.
 pub(crate) type Random = Xoshiro256PlusPlus;
 
-/// When the first fault may start. Before that, the cluster starts and clients connect.
+/// Simulated time during which the cluster starts and clients connect, before the first fault may be injected.
 pub(crate) const WARM_UP: Duration = Duration::from_secs(25);
 
 /// Returns the fault schedule for `seed`: 2 to 8 nodes unless `nodes` is given, and a few bursts of overlapping faults.

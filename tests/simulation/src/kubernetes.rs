@@ -41,7 +41,7 @@ pub(crate) struct Pod {
 pub(crate) struct Workload {
     pub(crate) name: ObjectName,
     pub(crate) is_sticky: bool,
-    /// When the Service's EndpointSlice last changed, and the resource version after that change.
+    /// The time of the last change to the Service's EndpointSlice, and the resource version after that change.
     pub(crate) changed: (Duration, usize),
 }
 
@@ -49,9 +49,9 @@ pub(crate) struct Workload {
 pub(crate) struct Kubernetes {
     pub(crate) services: Vec<Workload>,
     pub(crate) pods: Vec<Pod>,
-    /// When each node's kubelet last reached the API server.
+    /// For each node, the last time at which its kubelet reached the API server.
     kubelet_seen: Vec<Duration>,
-    /// When each Node was last NotReady.
+    /// For each Node, the last time at which it was NotReady, or `None` if it has always been Ready.
     pub(crate) not_ready_at: Vec<Option<Duration>>,
     /// The node that has a `NoExecute` taint.
     pub(crate) tainted: Option<NodeId>,

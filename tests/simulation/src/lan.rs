@@ -10,7 +10,7 @@ use crate::{
     schedule::{Fault, MAX_NODES, NodeId},
 };
 
-/// A switch port: a node, or [`ROUTER`].
+/// A port of the simulated switch, identified by the index of the node connected to it, or by [`ROUTER`].
 pub(crate) type Port = usize;
 
 pub(crate) const ROUTER: Port = MAX_NODES;
@@ -23,7 +23,7 @@ pub(crate) fn address(port: Port) -> IpAddr {
     Ipv4Addr::new(192, 0, 2, port as u8 + 1).into()
 }
 
-/// Returns the port that has this MAC address, or `None` for a broadcast.
+/// Returns the switch port of the machine with this MAC address, or `None` for the broadcast address.
 pub(crate) fn port_of_mac(mac: Mac) -> Option<Port> {
     usize::from(mac.0[5]).checked_sub(1).filter(|port| *port <= ROUTER)
 }
@@ -32,7 +32,7 @@ pub(crate) fn port_of_address(address: IpAddr) -> Option<Port> {
     (0..=ROUTER).find(|port| self::address(*port) == address)
 }
 
-/// The faults that are in effect.
+/// The faults that are currently active in the simulated cluster.
 #[derive(Debug, Default)]
 pub(crate) struct Faults(pub(crate) Vec<Fault>);
 
@@ -71,7 +71,8 @@ impl Faults {
         self.connects(a, b) && self.connects(b, a) && !self.is_paused(a) && !self.is_paused(b)
     }
 
-    /// Decides whether one frame gets from `from` to the port `to`.
+    /// Returns whether a frame from switch port `from` reaches port `to`, taking partitions and random frame loss into
+    /// account.
     pub(crate) fn carries(&self, from: Port, to: Port, random: &mut Random) -> bool {
         let mut is_lost = |fault: &Fault| match *fault {
             Fault::Loss(node, percent) => (node == from || node == to) && random.random_range(0..100) < percent,
@@ -80,7 +81,8 @@ impl Faults {
         from == to || self.connects(from, to) && !self.0.iter().any(&mut is_lost)
     }
 
-    /// Whether the node's agent and kubelet can reach the API server. TCP hides random loss.
+    /// Whether the node's agent and kubelet can reach the API server. Random frame loss is ignored, because TCP
+    /// retransmits.
     pub(crate) fn reaches_api(&self, node: NodeId) -> bool {
         self.reach_each_other(node, ROUTER) && !self.has(Fault::ApiDown) && !self.has(Fault::CutApi(node))
     }

@@ -29,7 +29,7 @@ use clap::Parser;
 
 use crate::{oracles::Oracle, schedule::Schedule, search::Tally, world::Playback};
 
-/// The directory of the saved schedules, relative to the repository's root, each of which is replayed as a test.
+/// The directory of the saved fault schedules, relative to the repository root. Each schedule is replayed as a test.
 const SAVED: &str = "tests/simulation/schedules";
 
 /// Runs the scripted scenarios and the saved fault schedules, then random schedules.

@@ -11,7 +11,8 @@ use rand::RngExt;
 
 use crate::{lan::ROUTER, schedule::NodeId, world::World};
 
-/// Time without confirmation after which an ARP entry is resolved again: Linux's reachable time, delay and probes.
+/// Time after which the router resolves an unconfirmed ARP cache entry again. It is the sum of Linux's reachable time,
+/// first probe delay and unicast probes.
 const ARP_LIFETIME: Duration = Duration::from_secs(38);
 /// Interval between ARP requests for an unresolved address.
 const ARP_RETRY: Duration = Duration::from_secs(1);
@@ -24,7 +25,7 @@ const HOLD_TIME: Duration = Duration::from_secs(9);
 
 #[derive(Debug, Default)]
 pub(crate) struct Router {
-    /// The node that each VIP resolves to, and when that was last confirmed.
+    /// The node that each VIP resolves to, and the time at which the entry was last confirmed.
     arp_cache: BTreeMap<IpAddr, (NodeId, Duration)>,
     arp_requested: BTreeMap<IpAddr, Duration>,
     sessions: BTreeMap<NodeId, Session>,
@@ -33,11 +34,12 @@ pub(crate) struct Router {
 #[derive(Debug, Default)]
 struct Session {
     routes: BTreeSet<IpAddr>,
-    /// When the node's datapath last answered BFD.
+    /// The last time at which the node's datapath answered a BFD packet.
     answered_at: Duration,
-    /// When the routes expire without another KEEPALIVE, including graceful restart.
+    /// The time at which the session's routes expire unless another KEEPALIVE arrives. It allows for the graceful
+    /// restart time.
     expires_at: Duration,
-    /// When the node's speaker was last unreachable.
+    /// The last time at which the node's BGP speaker was unavailable.
     unreachable_at: Duration,
 }
 
@@ -47,7 +49,7 @@ impl Router {
         self.arp_cache.insert(vip, (node, now));
     }
 
-    /// Confirms an ARP entry, because traffic that was sent to it got a reply.
+    /// Marks the ARP cache entry for `vip` as still valid. Called when traffic to the VIP gets a reply.
     pub(crate) fn confirm(&mut self, vip: IpAddr, now: Duration) {
         self.arp_cache.entry(vip).and_modify(|(_, confirmed)| *confirmed = now);
     }
@@ -67,7 +69,8 @@ impl World {
         cached.map(|(node, _)| *node).or_else(|| self.resolve(vip))
     }
 
-    /// Broadcasts an ARP request. If several nodes reply, any of them may win.
+    /// Resolves `vip` with a broadcast ARP request, and returns the node that replied. If several nodes reply, one is
+    /// chosen at random.
     fn resolve(&mut self, vip: IpAddr) -> Option<NodeId> {
         if self.router.arp_requested.get(&vip).is_some_and(|at| self.now - *at < ARP_RETRY) {
             return None;

@@ -24,7 +24,8 @@ pub(crate) struct Schedule {
     pub(crate) nodes: usize,
     /// Whether clients reach the VIPs through an ECMP router instead of ARP.
     pub(crate) bgp: bool,
-    /// Whether the agents have no peer key, and therefore neither probes nor a peer protocol.
+    /// Whether the agents run without the shared key that authenticates peers, which disables liveness probes and the
+    /// peer protocol.
     pub(crate) keyless: bool,
     /// The seed for all random choices that the schedule does not specify, such as delays, lost frames and client
     /// ports.
@@ -57,10 +58,11 @@ impl Step {
     }
 }
 
-/// A fault, or a change that an operator makes. Changes to objects take effect at once and have no duration.
+/// A fault that the simulator can inject, or an edit to Kubernetes objects. Edits take effect immediately and have no
+/// duration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Fault {
-    /// The node passes no frames, but its carrier stays up.
+    /// All frames to and from the node are dropped, but its link stays up.
     Silence(NodeId),
     /// The node loses its carrier.
     Unplug(NodeId),
@@ -72,11 +74,12 @@ pub(crate) enum Fault {
     OneWay(NodeId, NodeId),
     /// This percentage of the node's frames is lost.
     Loss(NodeId, usize),
-    /// The LAN drops the EtherType of probes and handovers.
+    /// The LAN drops frames with the EtherType that nodes use for liveness probes and for redirecting packets to each
+    /// other.
     FilterEtherType,
-    /// The first node's agent cannot send to the second node's peer port.
+    /// Peer protocol datagrams from the first node's agent to the second node are dropped, as by a firewall.
     BlockPeerPort(NodeId, NodeId),
-    /// The node loses its maps, its run directory and its pods' connections.
+    /// The node loses power, and with it its BPF maps, its run directory and its pods' connections.
     PowerLoss(NodeId),
     /// The node's VM is paused. Its clock stops as well.
     Pause(NodeId),
@@ -91,7 +94,7 @@ pub(crate) enum Fault {
     ApiDown,
     /// The node's agent and kubelet cannot reach the API server.
     CutApi(NodeId),
-    /// The agent's EndpointSlice watch silently delivers nothing.
+    /// The agent's EndpointSlice watch stops delivering events without reporting an error.
     StallWatch(NodeId),
     /// The Node has the label that excludes it from load balancing.
     Exclude(NodeId),
@@ -119,7 +122,7 @@ pub(crate) fn node_name(node: NodeId) -> String {
 }
 
 impl Fault {
-    /// Returns the nodes that the fault names.
+    /// Returns the nodes that are parameters of this fault.
     pub(crate) fn nodes(self) -> Vec<NodeId> {
         let text = self.to_string();
         text.split(' ').filter_map(|word| parse_node(word, MAX_NODES)).collect()

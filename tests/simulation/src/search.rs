@@ -31,8 +31,8 @@ impl AddAssign for Tally {
 #[derive(Debug, Default)]
 struct Progress {
     started: u64,
-    /// The total simulated time of the schedules started so far. This sum decides which seeds run, regardless of the
-    /// threads' timing.
+    /// The total simulated duration of the fault schedules started so far. The run stops based on this sum, so that the
+    /// set of seeds does not depend on thread timing.
     planned: Duration,
     failed: usize,
     simulated: Duration,
@@ -40,8 +40,8 @@ struct Progress {
     spent: Duration,
 }
 
-/// Runs random fault schedules. In the returned tally, the whole search counts as one test, and each failing schedule
-/// as another.
+/// Runs random fault schedules and returns the test counts: one passed test if all schedules pass, otherwise one failed
+/// test per failing schedule.
 pub(crate) fn random_schedules(options: &Options, playback: Playback) -> Tally {
     let progress = Mutex::new(Progress::default());
     let lock = || progress.lock().expect("a panic in any thread ends the run");

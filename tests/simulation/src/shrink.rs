@@ -1,4 +1,4 @@
-//! Reduces a failing schedule to one that is short enough to read.
+//! Minimizes a failing fault schedule to a short one that still reproduces the failure.
 
 use std::time::Duration;
 
@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn failing_scenario_is_minimized_to_faults_that_reproduce_it() {
+    fn failing_fault_schedule_is_minimized_to_faults_that_reproduce_failure() {
         let text =
             "cluster 5 bgp seed 1\nservice n5\nat 1 for 9 api-down\nat 2 for 40000 silence n2\nat 3 for 0 add-pod 0 n1";
         let is_long_silence =

@@ -28,7 +28,7 @@ use crate::{
 
 /// Interval at which watches, the router and the clients run.
 pub(crate) const STEP: Duration = Duration::from_millis(10);
-/// Interval at which the Kubernetes controllers and the periodic oracles run.
+/// Interval at which the simulated Kubernetes controllers and the cluster-wide invariant checks run.
 const SLOW_STEP: Duration = Duration::from_millis(250);
 /// Time for which the simulation continues after the last fault has ended.
 const COOL_DOWN: Duration = Duration::from_secs(47);
@@ -37,7 +37,7 @@ const MAX_QUEUED_FRAMES: usize = 256;
 /// Maximum number of times that the agents may run without simulated time advancing. More runs count as a busy loop.
 const MAX_RUNS_PER_INSTANT: usize = 1_000;
 
-/// A message between nodes that is on the wire.
+/// A message in transit on the simulated LAN.
 #[derive(Debug)]
 pub(crate) enum Message {
     /// A liveness message, or an ARP probe or its reply.
@@ -60,19 +60,19 @@ pub(crate) struct World {
     pub(crate) observations: Observations,
     pub(crate) violation: Option<Violation>,
     pub(crate) playback: Playback,
-    /// Messages with their source and destination, by arrival time and sequence number.
+    /// The messages in transit, each with its source and destination port, ordered by arrival time and sequence number.
     wire: BTreeMap<(Duration, u64), (Port, Port, Message)>,
     sent: u64,
     /// The messages queued for each paused node until it resumes.
     pub(crate) queued: Vec<Vec<(Port, Message)>>,
 }
 
-/// The result of one run.
+/// The result of one simulation run.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Report {
     pub(crate) violation: Option<Violation>,
     pub(crate) simulated: Duration,
-    /// Number of client packets that got their reply.
+    /// Number of replies that reached a client.
     pub(crate) replies: u64,
 }
 
@@ -84,7 +84,7 @@ pub(crate) fn length(schedule: &Schedule) -> Duration {
 /// Options for running a fault schedule.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Playback {
-    /// Whether to print what happens.
+    /// Whether to print a trace of the simulation's events.
     pub(crate) is_traced: bool,
     /// If set, only violations of this oracle (invariant check) are recorded.
     pub(crate) oracle: Option<Oracle>,
@@ -143,7 +143,7 @@ impl World {
         self.step();
     }
 
-    /// Prints a line if the run is traced.
+    /// Prints a line with the current simulated time, if tracing is enabled.
     pub(crate) fn trace(&self, line: impl FnOnce() -> String) {
         if self.playback.is_traced {
             println!("{:>8.3}  {}", self.now.as_secs_f64(), line());
@@ -174,7 +174,7 @@ impl World {
         self.now = end;
     }
 
-    /// Returns the simulation time at which a node's agent must run, or `None` if it cannot.
+    /// Returns the simulation time at which a node's agent must run next, or `None` if the agent is stopped or stalled.
     fn agent_due(&self, node: NodeId) -> Option<Duration> {
         let due = self.nodes[node].running_agent()?.due();
         Some(self.now + due.saturating_sub(self.nodes[node].uptime(self.now)))

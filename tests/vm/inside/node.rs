@@ -1,4 +1,4 @@
-//! Executes the host's commands for a VM that is a lab node.
+//! Executes the host's commands inside a VM that acts as a Kubernetes node in the test lab.
 
 use std::{
     fs::{self, File},
@@ -33,7 +33,8 @@ pub(super) struct Node {
     agent: Option<Supervised>,
 }
 
-/// A process that is restarted when it exits, as a kubelet would. Killed on drop.
+/// A child process that is restarted whenever it exits, as a kubelet restarts a container. The process is killed when
+/// this value is dropped.
 #[derive(Debug)]
 struct Supervised(Arc<Mutex<Option<Child>>>);
 
@@ -144,7 +145,7 @@ fn write(path: &Path, content: &str) -> anyhow::Result<()> {
     fs::write(path, content).with_context(|| path.display().to_string())
 }
 
-/// Disables module loading and makes the root read-only, as on an immutable OS.
+/// Disables kernel module loading and remounts the root file system read-only, as on an immutable OS.
 fn seal() -> anyhow::Result<()> {
     write(Path::new("/proc/sys/kernel/modules_disabled"), "1")?;
     runtime::read_only(Path::new("/"))?;

@@ -10,8 +10,8 @@ use super::error::Error;
 use super::plan::{Facts, Node};
 use crate::progress;
 
-/// A kubectl context. Every command names it explicitly, so switching contexts during the build cannot redirect the
-/// installation to a cluster that the user did not confirm.
+/// The target cluster, identified by its kubectl context. Every kubectl command passes `--context`, so switching
+/// contexts during the build cannot redirect the installation to another cluster.
 #[derive(Debug)]
 pub(super) struct Cluster {
     context: String,

@@ -47,7 +47,7 @@ pub(super) struct Facts {
     pub(super) secrets: Vec<String>,
 }
 
-/// What to do with the manifests.
+/// What `cargo xtask deploy` does with the rendered manifests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Action {
     Install,
@@ -220,7 +220,7 @@ mod tests {
         Cli::parse_from(format!("deploy --image example.org/lb:v1 {flags}").split_whitespace()).options
     }
 
-    /// Creates a cluster from the architecture and OS image of each node.
+    /// Returns the description of a test cluster whose nodes have these architectures and OS images.
     fn cluster(nodes: &[(&str, &str)]) -> Facts {
         let node = |(index, (architecture, os_image)): (usize, &(&str, &str))| Node {
             name: format!("n{index}"),
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn rejects_unsupported_architecture_and_empty_cluster() {
+    fn deploy_rejects_unsupported_architecture_and_cluster_without_nodes() {
         let unsupported = Error::UnsupportedArchitecture { node: "n1".to_owned(), architecture: "riscv64".to_owned() };
         assert_eq!(platforms(&cluster(&[("amd64", DEBIAN), ("riscv64", DEBIAN)])), Err(unsupported));
         assert_eq!(platforms(&cluster(&[])), Err(Error::NoLinuxNodes { context: "home".to_owned() }));

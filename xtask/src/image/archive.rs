@@ -13,10 +13,11 @@ const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 const CONFIG: &str = "application/vnd.oci.image.config.v1+json";
 const LAYER: &str = "application/vnd.oci.image.layer.v1.tar+gzip";
 
-/// The binary's directory and its parents. The directory is in PATH, for `kubectl exec`.
+/// The directory that contains the binary in the image, preceded by its parent directories. It is in PATH, so that
+/// `kubectl exec` finds the binary.
 const DIRECTORIES: [&str; 3] = ["usr/", "usr/local/", "usr/local/bin/"];
-/// The default user is unprivileged. The DaemonSet overrides it with UID 0, because only root receives added
-/// capabilities.
+/// The image's default user and group, which are unprivileged. The DaemonSet overrides them with UID 0, because only
+/// root receives added capabilities.
 const USER: &str = "65532:65532";
 
 /// Image metadata.

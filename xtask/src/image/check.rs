@@ -1,5 +1,5 @@
-//! `cargo xtask test image`: checks that the binary starts on the other architecture, that the core logic gives the
-//! same results there, and that the image is reproducible.
+//! `cargo xtask test image`: checks that the cross-compiled binary starts under emulation, that the core unit tests
+//! pass on that architecture, and that the image is reproducible.
 
 use std::process::Command;
 

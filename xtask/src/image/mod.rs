@@ -108,7 +108,8 @@ fn install_toolchains(workspace: &Workspace, platforms: &[Platform]) -> Result<(
         .try_for_each(|platform| setup::cross(workspace, *platform))
 }
 
-/// Builds the images for the `kubelets` suite: the agent, and the guest image for all other containers.
+/// Builds the container images for the `kubelets` test suite: one with the agent, and a helper image that all other
+/// containers run.
 ///
 /// # Errors
 /// Fails if the build fails or an archive cannot be written.

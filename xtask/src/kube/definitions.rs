@@ -9,7 +9,8 @@ use serde_json::Value;
 use crate::setup::{Apt, Go};
 use crate::workspace::Workspace;
 
-/// Each entry is a module with its version, its go.sum hash, and the CRD files in it.
+/// The Go modules that contain third-party CRDs. Each entry has the module path and version, its go.sum hash, and the
+/// paths of the CRD files.
 const MODULES: [(&str, &str, &[&str]); 7] = [
     (
         "sigs.k8s.io/gateway-api@v1.3.0",

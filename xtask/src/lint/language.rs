@@ -10,7 +10,7 @@ const BANNED_PHRASES: &str = include_str!("banned-phrases.txt");
 /// Path prefixes that are exempt from the banned-phrase check because their text is about to be replaced. This list
 /// must only shrink.
 const EXEMPT: [&str; 2] = ["deploy/kubectl-announcer", "announcer/src/observe/page.html"];
-/// Path prefixes of third-party text, and of this check itself.
+/// Path prefixes that the banned-phrase check skips: third-party text, and the files of the check itself.
 const NOT_PROSE: [&str; 4] =
     ["LICENSE", "Cargo.lock", "xtask/src/lint/banned-phrases.txt", "xtask/src/lint/language.rs"];
 
@@ -44,7 +44,7 @@ struct Hit {
 struct Word<'t> {
     text: &'t str,
     line: usize,
-    /// Punctuation separates this word from the previous one, so a phrase cannot span both.
+    /// Whether punctuation separates this word from the previous one, in which case a phrase cannot span both.
     follows_punctuation: bool,
 }
 

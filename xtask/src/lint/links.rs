@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use super::text_files;
 use crate::workspace::Workspace;
 
-/// The table of contents of the site.
+/// Path of the documentation site's table of contents.
 const SUMMARY: &str = "docs/SUMMARY.md";
 
 /// Prints each broken link, and each page that is missing from the site's navigation.
@@ -102,7 +102,7 @@ mod tests {
     #[case::missing_page("[a](a.md)", 1)]
     #[case::missing_heading("[a](../a.md#ecmp)", 1)]
     #[case::outside_site("[a](../../README.md)", 1)]
-    fn reports_only_broken_links(#[case] text: &str, #[case] expected: usize) {
+    fn markdown_link_check_reports_only_broken_links(#[case] text: &str, #[case] expected: usize) {
         let pages = [
             ("README.md", ""),
             (SUMMARY, "[a](a.md) [b](guides/b.md)"),
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn reports_page_missing_from_navigation() {
+    fn link_check_reports_docs_page_missing_from_table_of_contents() {
         let pages = [SUMMARY, "docs/a.md"].map(|path| (path.to_owned(), String::new())).into();
         assert_eq!(faults(&pages, |_| false).len(), 1);
     }

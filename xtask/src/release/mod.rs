@@ -43,7 +43,8 @@ pub(crate) struct Options {
 }
 
 impl Options {
-    /// Returns the OCI repository that the workflow pushes the chart to, alongside the image.
+    /// Returns the OCI repository that the release workflow pushes the Helm chart to, in the same registry as the
+    /// image.
     fn charts(&self) -> String {
         format!("{}/charts", self.image.rsplit_once('/').map_or(self.image.as_str(), |(registry, _)| registry))
     }
@@ -115,7 +116,7 @@ fn write_files(workspace: &Workspace, options: &Options, files: &Path, profile: 
     write("sha256sums.txt", sums(files)?.as_bytes())
 }
 
-/// Renders a directory of deploy/ with the release's image.
+/// Renders the kustomize directory `overlay`, a path below deploy/, with the agent's image set to the release's image.
 fn manifests(workspace: &Workspace, overlay: &str, image: &str) -> Result<String> {
     kustomize(workspace, |deploy| {
         json!({

@@ -9,14 +9,14 @@ use serde_json::Value;
 use crate::progress;
 use crate::workspace::Workspace;
 
-/// Checks licences, sources and duplicate dependencies.
+/// cargo-deny, which checks the dependencies' licences and sources, and finds duplicates.
 pub(crate) const CARGO_DENY: CargoTool = CargoTool { name: "cargo-deny", version: "0.20.2", about: "3 minutes" };
-/// Builds the documentation site.
+/// mdBook, which builds the documentation site.
 pub(crate) const MDBOOK: CargoTool = CargoTool { name: "mdbook", version: "0.5.2", about: "3 minutes" };
-/// Renders the site's diagrams.
+/// The mdBook plugin that renders Mermaid diagrams in the documentation site.
 pub(crate) const MDBOOK_MERMAID: CargoTool = CargoTool { name: "mdbook-mermaid", version: "0.17.0", about: "a minute" };
 
-/// A tool that is pinned to an exact version.
+/// A tool that is installed with `cargo install` at an exact version.
 #[derive(Debug)]
 pub(crate) struct CargoTool {
     name: &'static str,
@@ -45,7 +45,8 @@ impl CargoTool {
     }
 }
 
-/// Lowers the optimization level. These tools run for seconds, so build time matters more than their speed.
+/// Lowers the optimization level of a `cargo install` command. The installed tools run only for seconds, so build time
+/// matters more than their speed.
 pub(crate) fn build_quickly(command: &mut Command) {
     for (setting, value) in [("OPT_LEVEL", "1"), ("LTO", "off"), ("CODEGEN_UNITS", "16"), ("DEBUG", "0")] {
         command.env(format!("CARGO_PROFILE_RELEASE_{setting}"), value);
@@ -83,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_version_or_invalid_metadata_counts_as_not_installed() {
+    fn cargo_tool_with_wrong_version_or_invalid_metadata_counts_as_not_installed() {
         assert_eq!(Installed::find(RECORD.as_bytes(), "bpf-linker", "0.13"), None);
         assert_eq!(Installed::find(b"{", "bpf-linker", "0.13.0"), None);
     }

@@ -14,8 +14,8 @@ use crate::workspace::Workspace;
 
 /// Minimum Go version for Kubernetes 1.34.
 const MIN_VERSION: (u32, u32) = (1, 24);
-/// The version to download if the installed Go is too old. Toolchains are published as modules, which Go 1.11 and later
-/// can download.
+/// The Go version to download if the installed one is too old. Go toolchains are published as modules, which Go 1.11
+/// and later can download.
 const DOWNLOAD_VERSION: &str = "1.24.11";
 
 /// A Go toolchain of at least the minimum version.

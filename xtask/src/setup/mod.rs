@@ -25,29 +25,29 @@ use crate::{kube, progress};
 /// A group of dependencies that a command requires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Need {
-    /// Build the agent and its eBPF programs.
+    /// The tools for building the agent and its eBPF programs.
     Build,
-    /// Run an API server.
+    /// The binaries for running a Kubernetes API server.
     Kube,
-    /// Create network namespaces and send traffic through them.
+    /// The tools for creating network namespaces and sending traffic through them.
     Lab,
-    /// Run DHCP, router advertisement and BGP daemons on the lab LAN.
+    /// The DHCP, router advertisement and BGP daemons that run on the test lab's LAN.
     Routers,
-    /// Run kube-proxy and install NAT rules on the lab nodes.
+    /// kube-proxy, and the tools for installing NAT rules on the test lab's nodes.
     Proxy,
-    /// Run third-party software that integrates with announcer, such as external-dns and Prometheus.
+    /// Third-party software that integrates with announcer, such as external-dns and Prometheus.
     Dns,
-    /// Run kubelets with containers.
+    /// The kubelet, a container runtime and the other components for running real pods.
     Kubelets,
-    /// Boot the test kernels in VMs.
+    /// QEMU and the kernels for the VM tests.
     Vm,
-    /// Check dependency licences and sources with cargo-deny.
+    /// cargo-deny, which checks the dependencies' licences and sources.
     Lint,
 }
 
 impl Need {
-    /// The default dependencies. `Dns` and `Kubelets` are excluded: they are slow to install, and only opt-in suites
-    /// need them.
+    /// The dependency groups that `cargo xtask setup` installs. `Dns` and `Kubelets` are excluded: they are slow to
+    /// install, and only opt-in test suites need them.
     pub(crate) const DEFAULT: [Self; 7] =
         [Self::Build, Self::Kube, Self::Lab, Self::Routers, Self::Proxy, Self::Vm, Self::Lint];
 }

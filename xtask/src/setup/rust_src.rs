@@ -9,7 +9,7 @@ use crate::progress;
 use crate::toolchain;
 use crate::workspace::Workspace;
 
-/// Debian's compiler and its sources, as a fallback if rustup cannot download rust-src.
+/// The Debian packages of the Rust compiler and its sources, which are installed if rustup cannot download rust-src.
 const DEBIAN_RUST: [&str; 2] = ["rustc-web", "rust-web-src"];
 
 /// Ensures that a compiler has rust-src, trying the least invasive method first. Returns whether anything changed.

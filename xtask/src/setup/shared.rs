@@ -13,7 +13,8 @@ fn cache() -> Option<PathBuf> {
     Some(of("XDG_CACHE_HOME").or_else(|| Some(of("HOME")?.join(".cache")))?.join("announcer"))
 }
 
-/// Restores from the user's cache the tool, Kubernetes and kernel directories that this checkout lacks.
+/// Copies the installed tools, Kubernetes binaries and test kernels from the user's cache directory, if this checkout
+/// lacks them.
 pub(super) fn take(workspace: &Workspace) {
     let Some(cache) = cache() else { return };
     for (name, dir) in kept(workspace) {
@@ -27,8 +28,8 @@ pub(super) fn take(workspace: &Workspace) {
     }
 }
 
-/// Saves the tool, Kubernetes and kernel directories to the user's cache: all of them if `changed` is set, otherwise
-/// only those that are not cached yet.
+/// Saves the directories of installed tools, Kubernetes binaries and test kernels to the user's cache: all of them if
+/// `changed` is set, otherwise only those that are not cached yet.
 pub(super) fn keep(workspace: &Workspace, changed: bool) {
     let Some(cache) = cache() else { return };
     let is_due = |(name, dir): &(&str, PathBuf)| dir.is_dir() && (changed || !cache.join(name).exists());

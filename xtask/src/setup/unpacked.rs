@@ -12,7 +12,8 @@ use super::apt::Apt;
 use crate::progress;
 use crate::workspace::Workspace;
 
-/// A set of executables that are unpacked together with their missing dependencies.
+/// A set of executables that are extracted from Debian packages, along with any missing dependencies, without
+/// installing the packages.
 #[derive(Debug)]
 pub(crate) struct Unpacked {
     /// Name of the set and of its directory.

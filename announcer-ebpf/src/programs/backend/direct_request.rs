@@ -1,6 +1,8 @@
-//! Direct requests: packets to a pod IP or node port from a client port that also has a flow to a VIP. The pod sees the
-//! same 5-tuple on both paths, so its replies must follow the path of the most recent requests. The packet itself is
-//! only read.
+//! Handles direct requests: packets that a client sends to a pod IP or node port, from a port that it also uses for a
+//! flow to a VIP.
+//!
+//! The pod sees the same 5-tuple on both paths, so its replies must follow the path of the most recent requests. This
+//! module only reads the packet.
 
 use announcer_ebpf::{
     abi::{Addr, FlowEntry, FlowTableKey, SourceKind, TablesHeader, addr_bit, hash_addr},
@@ -22,8 +24,8 @@ use crate::programs::{
     packet_pointer::PacketPointer,
 };
 
-/// Returns whether a packet that is not for a VIP may be a direct request: a SYN or datagram to a possible pod IP or
-/// node port. `addr_hash` is the hash of its destination.
+/// Returns whether a packet that is not addressed to a VIP is a SYN or UDP datagram whose destination may be a local
+/// pod IP or a node port. `addr_hash` is the hash of its destination address.
 #[inline(always)]
 pub(crate) fn may_be<const V6: bool>(
     tables_header: *const TablesHeader,

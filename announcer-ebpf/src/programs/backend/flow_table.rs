@@ -20,7 +20,7 @@ pub(crate) struct Found {
     pub(crate) entry: *mut FlowEntry,
     /// 1 if the entry is in `HALF_OPEN`, or 0 if it is in `FLOWS`.
     pub(crate) half_open: u32,
-    /// The direction of the entry's key.
+    /// The packet direction that the entry's key matches: requests, replies or both.
     pub(crate) direction: u8,
 }
 
@@ -53,7 +53,8 @@ pub(crate) fn find(key: &FlowTableKey) -> Option<Found> {
     }
 }
 
-/// Looks up the flow entry for a request. `by_port` is the result of [`find`] for the client's address and port.
+/// Looks up the flow entry for a client's packet. `by_port` is the result of [`find`] for the client's address and
+/// port.
 #[inline(always)]
 pub(crate) fn find_request(flow: &FlowKey, by_port: Option<Found>) -> Option<Found> {
     let is_this = |found: &Found| is_request_of(found.entry, flow);
@@ -118,7 +119,8 @@ pub(crate) fn request_key(flow: &FlowKey, direction: u8) -> FlowTableKey {
     }
 }
 
-/// For a flow with two entries, derives the request-direction key from the reply-direction `key`.
+/// Derives the flow table key for a flow's requests from `key`, the key for its replies. Applies to flows that have one
+/// entry per direction.
 #[inline(always)]
 pub(crate) fn request_key_of(key: &FlowTableKey, entry: *const FlowEntry) -> FlowTableKey {
     // SAFETY: the pointer refers to a valid map value.
@@ -127,7 +129,8 @@ pub(crate) fn request_key_of(key: &FlowTableKey, entry: *const FlowEntry) -> Flo
     FlowTableKey::of_request(&FlowKey { client, vip, client_port, port, protocol, _pad: [0; 3] })
 }
 
-/// For a flow with two entries, derives the reply-direction key from the request-direction `key`.
+/// Derives the flow table key for a flow's replies from `key`, the key for its requests. Applies to flows that have one
+/// entry per direction.
 #[inline(always)]
 pub(crate) fn reply_key_of(
     key: &FlowTableKey,

@@ -54,7 +54,7 @@ pub(crate) fn store(key: &FlowTableKey, flow: *const FlowEntry, now: Ticks) -> O
     Some(candidates.store(if one >= other { candidates.one } else { candidates.other }, key, flow))
 }
 
-/// The two slots that a flow can occupy.
+/// The two slots of the half-open flow table in which a given flow can be stored.
 pub(crate) struct Candidates {
     hash: u32,
     one: *mut HalfOpenFlow,
@@ -116,7 +116,7 @@ impl Candidates {
     }
 }
 
-/// Number of words in a slot.
+/// Number of 64-bit words in a slot of the half-open flow table.
 const WORDS: usize = size_of::<HalfOpenFlow>() / 8;
 
 /// Frees a flow's slot.

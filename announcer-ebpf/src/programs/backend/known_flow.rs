@@ -85,7 +85,8 @@ pub(crate) extern "C" fn announcer_find_flow(packet: *mut PacketContext, service
     next::DELIVER
 }
 
-/// Confirms a UDP flow that was accepted while another node might have had it, and records its session affinity.
+/// Clears the provisional flag of a UDP flow, once it is certain that no other node has the flow, and records its
+/// session affinity.
 #[inline(never)]
 fn make_firm(packet: &PacketContext, entry: *mut FlowEntry, affinity_timeout: u32) -> u32 {
     // SAFETY: a map value. If another CPU overwrites its state, the next datagram repeats this.
@@ -138,7 +139,8 @@ pub(crate) extern "C" fn announcer_note_udp_reply(high: u64, low: u64, client_po
     0
 }
 
-/// Moves a flow's entries from the half-open table to the flow table. Returns false if that is full.
+/// Moves a flow's entries from the half-open table to the flow table. Returns false if the flow table is full or the
+/// UDP quota is exhausted.
 #[inline(always)]
 fn move_entries(key: &FlowTableKey, entry: *mut FlowEntry, endpoint: *const EndpointEntry) -> bool {
     const EEXIST: i32 = -17;
@@ -200,7 +202,8 @@ pub(crate) fn affinity_key(flow: &FlowKey) -> FlowKey {
     FlowKey { client_port: 0, ..*flow }
 }
 
-/// Removes the packet's stale entry from the flow table, where it would shadow a new half-open entry.
+/// Removes an outdated flow table entry that matches the packet, if there is one. Such an entry would otherwise shadow
+/// the new half-open entry.
 #[inline(always)]
 pub(crate) fn forget_stale(packet: &PacketContext) {
     if packet.stale != 0 {

@@ -1,4 +1,5 @@
-//! The backend node's part of a request: find or create the flow, and translate the VIP to a pod.
+//! Handles client packets on the backend node: finds or creates the flow entry, and translates the destination from the
+//! VIP to a pod.
 
 pub(super) mod direct_request;
 pub(super) mod flow_table;

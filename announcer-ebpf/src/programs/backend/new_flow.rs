@@ -25,7 +25,7 @@ use crate::{
     },
 };
 
-/// A return value indicating that the packet must take the slow path.
+/// The return value which indicates that the packet must take the slow path.
 pub(crate) const SLOW_PATH: u32 = u32::MAX;
 
 #[inline(always)]

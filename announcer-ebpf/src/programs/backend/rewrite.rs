@@ -147,7 +147,7 @@ pub(crate) struct HeaderRewrite {
     /// Offset of the L4 header from the start of the frame.
     pub(crate) l4_offset: u32,
     pub(crate) v6: bool,
-    /// TCP or UDP.
+    /// The IP protocol number: TCP or UDP.
     pub(crate) protocol: u8,
     /// Offset of the address from the start of the IP header.
     pub(crate) addr_offset: u32,
@@ -181,10 +181,12 @@ pub(crate) fn rewrite_with_helpers(skb: *mut __sk_buff, change: &HeaderRewrite) 
     rewrite_addr_with_helpers(skb, ethernet::LEN as u32, change.v6, change.addr_offset, change.addr)
 }
 
-/// Rewrites the source (`SOURCE`) or destination address and the ports of a TCP or UDP packet without IP options or
-/// extension headers, in a tc program. It writes to the packet directly, because writing through a helper would cost as
-/// much as a map lookup. Only the checksum update uses a helper, which knows whether the checksum is partial. Returns
-/// false, leaving the packet unchanged, if [`is_plain_change`] is false.
+/// Rewrites an address and the ports of a TCP or UDP packet without IP options or extension headers, in a tc program.
+/// `SOURCE` selects the source address instead of the destination address.
+///
+/// The function writes to the packet directly, because writing through a helper would cost as much as a map lookup.
+/// Only the checksum update uses a helper, which knows whether the checksum is partial. Returns false, leaving the
+/// packet unchanged, if [`is_plain_change`] is false.
 #[inline(always)]
 pub(crate) fn rewrite_plain<const V6: bool, const SOURCE: bool>(
     skb: *mut __sk_buff,

@@ -1,4 +1,4 @@
-//! The backend node selects one of its pods for a new flow.
+//! Selects a local pod for a new flow on the backend node.
 
 use announcer_ebpf::{
     abi::{
@@ -30,9 +30,11 @@ use crate::{
 /// Maximum number of source ports to try if the client already uses its port to reach the same pod through another VIP.
 pub(crate) const MAX_PORT_TRIES: u32 = 8;
 
-/// Returns [`next::SELECT_ENDPOINT`] if the client may open a new flow, otherwise an outcome. The leader also checks
-/// the source ranges, but not every packet passes through it. This is a BPF global function; see
-/// [`crate::programs::hook`].
+/// Checks whether the client may open a new flow. Returns [`next::SELECT_ENDPOINT`] if so, and otherwise a drop
+/// outcome.
+///
+/// The leader also checks the source ranges, but not every packet passes through the leader. This is a BPF global
+/// function; see [`crate::programs::hook`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub(crate) extern "C" fn announcer_admit_client(packet: *const PacketContext, service: *const ServiceEntry) -> u32 {

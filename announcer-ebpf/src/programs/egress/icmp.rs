@@ -32,7 +32,8 @@ struct Quoted {
     key: ReplyKey,
 }
 
-/// Handles an outgoing ICMP packet. This is a BPF global function; see [`crate::programs::hook`].
+/// Restores the VIP in an outgoing ICMP error about a load-balanced flow, and returns the outcome. This is a BPF global
+/// function; see [`crate::programs::hook`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub(crate) extern "C" fn announcer_translate_icmp_error(skb: *mut __sk_buff) -> u32 {
@@ -90,7 +91,7 @@ pub(crate) extern "C" fn announcer_translate_icmp_error(skb: *mut __sk_buff) -> 
     }
 }
 
-/// Parses the quoted packet. The error needs to quote only 8 bytes after the IP header.
+/// Parses the packet that an ICMP error quotes. The quote may end 8 bytes after the quoted IP header.
 #[inline(always)]
 fn parse_quoted(skb: *mut __sk_buff, header: &ip::Header, v6: bool) -> Option<Quoted> {
     let quoted_offset = header.header_len as usize + icmp::LEN;

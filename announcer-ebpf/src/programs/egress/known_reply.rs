@@ -81,7 +81,8 @@ pub(crate) fn find<const V6: bool>(skb: *mut __sk_buff, tables: *const Tables) -
     u32::from(is_plain_change::<V6>((pod, entry.vip), (ports, new_ports)))
 }
 
-/// Rewrites the source of the reply found by [`find`] to the VIP. Returns the program's action.
+/// Rewrites the source address and port of the reply that [`find`] has looked up to those of the VIP. Returns the tc
+/// action.
 #[inline(always)]
 pub(crate) fn rewrite(skb: *mut __sk_buff) -> i32 {
     // SAFETY: this CPU's map value.

@@ -39,12 +39,13 @@ use crate::maps::{FRAGMENTS, TAIL_CALLS};
 
 const NOT_OURS: u32 = Outcome::ReplyNotOurs as u32;
 const MALFORMED: u32 = Outcome::DropReplyMalformed as u32;
-/// A flag that is combined with an outcome if the packet is redirected to another interface.
+/// A flag that is OR-ed with an outcome in a return value if the packet is redirected to another interface.
 pub(crate) const REDIRECTED: u32 = 1 << 16;
-/// A return flag, combined with the tunnel MTU, that requests an ICMP "packet too big" error for the pod.
+/// A flag in a return value which indicates that an ICMP "packet too big" error must be sent to the pod. The lower bits
+/// hold the tunnel MTU.
 const TOO_BIG: u32 = 1 << 17;
-/// A return flag, combined with the leader's node index, which indicates that the translated packet must be tunnelled
-/// to the leader.
+/// A flag in a return value which indicates that the translated reply must be tunnelled to the leader. The lower bits
+/// hold the leader's node index.
 const BY_LEADER: u32 = 1 << 18;
 /// A return value indicating that the fast path found the reply's flow entry and no capture is running.
 const KNOWN: u32 = 1 << 19;
@@ -160,7 +161,8 @@ pub(crate) fn headers(skb: *mut __sk_buff) -> Option<Headers> {
     Some(Headers { ip: if v6 { ipv6::header_of(ip, len) } else { ipv4::header_of(ip, len) }?, v6 })
 }
 
-/// Handles a packet from an address that may be a local endpoint's. This is a BPF global function; see [`super::hook`].
+/// Translates the source of a pod's reply back to the VIP, on the egress slow path. Called for packets whose source may
+/// be a local endpoint. This is a BPF global function; see [`super::hook`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn announcer_translate_reply(skb: *mut __sk_buff) -> u32 {

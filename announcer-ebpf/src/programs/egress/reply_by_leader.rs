@@ -1,5 +1,5 @@
-//! tc egress: replies that return through the leader's tunnel, because a firewall or router on the path must see both
-//! directions.
+//! tc egress: sends replies back through the tunnel to the leader, for networks in which a firewall or router must see
+//! both directions of a flow.
 
 use announcer_ebpf::{
     abi::{

@@ -121,8 +121,10 @@ pub(crate) fn outer_header_len(node: *const NodeEntry) -> u32 {
     }
 }
 
-/// Checks a packet against the MTU of the tunnel to a node. Returns 0 if the packet fits. Otherwise, returns the step
-/// that sends ICMP "packet too big", or a drop outcome if no ICMP error may be sent.
+/// Checks a packet against the MTU of the tunnel to a node.
+///
+/// Returns 0 if the packet fits. Otherwise, returns the slow path step that sends ICMP "packet too big", or a drop
+/// outcome if no ICMP error may be sent.
 #[inline(always)]
 unsafe fn check_tunnel_mtu<H: Hook>(
     hook: H,

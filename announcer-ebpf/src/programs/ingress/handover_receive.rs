@@ -71,7 +71,8 @@ pub(crate) fn receive<H: Hook>(hook: H, packet: &mut PacketContext, ether_type: 
     next::PARSE
 }
 
-/// Returns the outcome for a frame that has a handover EtherType but does not come from a peer's MAC address.
+/// Returns the outcome for a frame that has one of announcer's node-to-node EtherTypes, but does not come from a peer's
+/// MAC address.
 #[inline(always)]
 fn not_from_peer(maybe_vip: bool, to: Addr) -> u32 {
     if !maybe_vip {

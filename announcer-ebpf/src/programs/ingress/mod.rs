@@ -56,8 +56,8 @@ pub(crate) fn frame<H: Hook>(hook: H) -> i32 {
     if action == SLOW_PATH { hook.finish(observed(hook, GlobalFunctions::slow_path)) } else { action }
 }
 
-/// Handles every frame that the fast path does not, and returns the outcome. Each function decides on the next step
-/// ([`next`]), which is then executed here.
+/// Handles every frame that the fast path does not, and returns the outcome. Each step of the slow path returns the
+/// next step ([`next`]), which this function then executes.
 #[inline(always)]
 pub(crate) fn slow_path<H: Hook>(hook: H) -> u32 {
     let Some(packet) = PACKET_CONTEXT.get_ptr_mut(0) else { return Outcome::NotOurs as u32 };

@@ -10,14 +10,14 @@ use crate::programs::{
     packet_context::PacketContext,
 };
 
-/// The BPF maps, and the context of the packet that is being steered.
+/// The BPF maps and the per-packet context that are needed to decide which node gets a packet.
 pub(super) struct SteeringMaps {
     tables: *const Tables,
     packet: *mut PacketContext,
 }
 
 impl SteeringMaps {
-    /// Both pointers must refer to map values.
+    /// Wraps the configuration tables and a packet's context. Both pointers must refer to BPF map values.
     #[inline(always)]
     pub(super) const fn new(tables: *const Tables, packet: *mut PacketContext) -> Self {
         Self { tables, packet }
@@ -60,7 +60,8 @@ impl Maps for SteeringMaps {
     }
 }
 
-/// Adds all owners of a flow to `summary`, and returns 0. This is a BPF global function; see [`crate::programs::hook`].
+/// Adds every node that may have a flow (its owners) to `summary`, and returns 0. This is a BPF global function; see
+/// [`crate::programs::hook`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn announcer_add_owners(summary: *mut OwnerSummary, service: *const ServiceEntry, hash: u32) -> u32 {
@@ -74,8 +75,8 @@ extern "C" fn announcer_add_owners(summary: *mut OwnerSummary, service: *const S
     0
 }
 
-/// Adds one owner to `summary`, and returns 0. As a BPF global function, its branches are verified once, and not for
-/// each of up to 153 owners.
+/// Adds one node that may have a flow (an owner) to `summary`, and returns 0. This is a BPF global function, so that
+/// the verifier checks its branches once instead of for each of up to 153 owners.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn announcer_add_owner(summary: *mut OwnerSummary, node: u32, is_newest: u32, is_primary: u32) -> u32 {

@@ -76,8 +76,8 @@ pub(crate) fn should_answer(vip: *const VipEntry, now: Ticks) -> bool {
     leader_links >> link_slot() & 1 != 0 && !VipEntry::is_paused(flags, now)
 }
 
-/// Returns the outcome of an ARP or NDP request that this node does not answer: `suppressed`, unless the VIP's requests
-/// are passed to the kernel.
+/// Returns the outcome for an ARP or NDP request that this node does not answer. This is the drop outcome `suppressed`,
+/// unless requests for the VIP must be passed to the kernel.
 #[inline(always)]
 pub(crate) fn unanswered(vip: *const VipEntry, suppressed: Outcome) -> u32 {
     // SAFETY: the pointer refers to a valid map value.

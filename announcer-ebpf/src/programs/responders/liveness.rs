@@ -104,8 +104,10 @@ pub(crate) fn answer<H: Hook>(hook: H) -> u32 {
     outcome as u32
 }
 
-/// Applies a [`STATE`] message, which [`answer`] has authenticated, to a node's entries for all interfaces. This is a
-/// separate step because `answer` leaves no room on the stack.
+/// Applies a peer's report of another node's health (a [`STATE`] message) to that node's entries for all interfaces.
+///
+/// [`answer`] has already authenticated the message. This is a separate step because `answer` leaves no room on the
+/// stack.
 #[inline(always)]
 pub(crate) fn receive_state<H: Hook>(hook: H) -> u32 {
     let (Some(tables), Some(now)) = (tables(), now()) else { return Outcome::Expired as u32 };
@@ -176,7 +178,8 @@ fn signing_key(
     None
 }
 
-/// Notifies the agent that the datapath has yielded a VIP to the peer with this MAC.
+/// Notifies the agent that the datapath has stopped announcing a VIP, because the peer with MAC address `to` has taken
+/// it over.
 #[inline(always)]
 fn report_yield(addr: Addr, to: Mac) {
     if let Some(mut entry) = EVENTS.reserve::<Event>(0) {

@@ -25,7 +25,7 @@ use crate::{
     },
 };
 
-/// Rate limit for rejections, per CPU.
+/// Maximum number of TCP resets and ICMP errors that each CPU sends per second.
 const MAX_REPLIES_PER_SECOND: u32 = 1_000;
 
 /// Charges one TCP reset or ICMP error to this CPU's rate limit, and returns whether it may be sent.
@@ -72,7 +72,7 @@ pub(crate) fn packet<H: Hook>(hook: H, packet: *mut PacketContext) -> u32 {
     packet.set_icmp_error(error, Outcome::RejectedUnreachable)
 }
 
-/// Turns a TCP segment into the reset that answers it (RFC 9293 3.10.7.1).
+/// Rewrites a TCP segment in place into the RST that rejects it (RFC 9293 3.10.7.1).
 #[inline(always)]
 fn write_reset<H: Hook>(hook: H, packet: &PacketContext) -> bool {
     let v6 = packet.is_v6();

@@ -9,10 +9,13 @@ use crate::steering::{
 };
 
 pub(super) const NODES: u16 = 6;
-/// The nodes' ranks. In ascending order, the nodes are 2, 0, 4, 3, 1, 5.
+/// The rank of each node, which determines the search order. In ascending order of rank, the nodes are 2, 0, 4, 3, 1,
+/// 5.
 const RANKS: [u64; NODES as usize] = [20, 50, 10, 40, 30, u64::MAX];
-/// Maximum number of hops: two search passes in which each node returns the packet, plus one hop from the ingress node,
-/// one to a fallback node and one to the node that delivers the packet.
+/// Maximum number of hops that a packet may take between nodes.
+///
+/// This allows for two search passes in which each node sends the packet back, plus one hop from the ingress node, one
+/// to a fallback node and one to the node that delivers the packet.
 const MAX_HOPS: usize = 4 * NODES as usize + 3;
 const NOW: Ticks = ticks_of_ms(1_000_000);
 
@@ -31,7 +34,7 @@ pub(super) struct Node {
     pub(super) not_up_at: Ticks,
     pub(super) service: ServiceEntry,
     pub(super) lacks_service: bool,
-    /// The flags of each node's entry on this node.
+    /// This node's view of the cluster: the `NODE_*` flags that it has for each node.
     pub(super) view: [u16; NODES as usize],
     pub(super) has_flow: bool,
     pub(super) bindings: Bindings,
@@ -39,7 +42,9 @@ pub(super) struct Node {
 }
 
 impl Node {
-    /// Creates a node that considers all nodes Up. Each of `tables` lists the flow's primary and then its fallbacks.
+    /// Creates a node that considers all nodes Up. Each element of `tables` represents one Maglev table, newest first,
+    /// and lists the flow's primary node and then its fallbacks.
+    ///
     /// The nodes of the first table have an endpoint.
     pub(super) fn new(index: u16, tables: &[impl AsRef<[u16]>]) -> Self {
         let mut node = Self { view: [UP; NODES as usize], ..Self::default() };
@@ -109,7 +114,7 @@ pub(super) enum End {
 pub(super) struct Cluster(pub(super) Vec<Node>);
 
 impl Cluster {
-    /// Creates a cluster whose nodes all have these tables; see [`Node::new`].
+    /// Creates a cluster whose nodes all have the Maglev tables `tables`; see [`Node::new`].
     pub(super) fn new(tables: &[&[u16]]) -> Self {
         Self((0..NODES).map(|index| Node::new(index, tables)).collect())
     }
@@ -124,12 +129,13 @@ impl Cluster {
         self
     }
 
-    /// Gives `node` this state in all views.
+    /// Makes every node in the cluster see `node` in the state given by `flags`.
     pub(super) fn with_state(self, node: usize, flags: u16) -> Self {
         self.with(|viewer| viewer.view[node] = flags)
     }
 
-    /// Follows a packet from its entry node. Returns the nodes that looked up its flow, and its end.
+    /// Sends a packet into the cluster at node `entry`. Returns the nodes that looked up its flow, in order, and the
+    /// packet's final outcome.
     pub(super) fn send(&self, entry: u16, kind: PacketKind) -> (Vec<u16>, End) {
         let mut packet = Packet { kind, hash: 0x1234_5678, route: Route::DIRECT, sender: NO_NODE };
         let first = &self.0[usize::from(entry)];

@@ -16,7 +16,7 @@ use crate::abi::{
     POLICY_COPYING,
 };
 
-/// An entry node that is not an owner.
+/// The node at which the test packets enter the cluster. No Maglev table lists it for the test flow.
 const ENTRY: u16 = 5;
 
 fn holds_flow(node: &mut Node) {
@@ -70,7 +70,7 @@ fn service_without_endpoints_rejects_new_flows_but_keeps_existing_ones() {
 }
 
 #[test]
-fn tcp_segment_of_unknown_flow_is_looked_up_on_every_possible_backend_node() {
+fn tcp_segment_without_flow_entry_is_looked_up_on_every_possible_backend_node() {
     let cluster = Cluster::new(&[&[0, 1], &[3, 4], &[2]]);
     assert_eq!(cluster.send(ENTRY, Segment), (vec![0, 2, 3, 0, 4, 3, 1, 0], Accepted(0)));
     assert_eq!(cluster.send(ENTRY, IcmpError), (vec![0, 2, 3, 0, 4, 3, 1], Dropped(DropIcmp)));
@@ -154,9 +154,9 @@ fn udp_flow_is_accepted_provisionally_while_previous_backend_node_is_unresponsiv
     assert_eq!(end(Cluster::new(&[&[1, 0]])), Provisional(0), "the node is the fallback");
 }
 
-/// Node 0 has a provisional binding, and node 1 the original one.
+/// Node 0 has a provisional session affinity for the client, and node 1 has the original one.
 #[test]
-fn original_binding_wins_over_provisional_one_in_any_table_order() {
+fn original_session_affinity_wins_over_one_created_during_outage() {
     let histories: [&[&[u16]]; 4] =
         [&[&[0, 1], &[1, 0]], &[&[3, 0, 1], &[1]], &[&[4], &[0], &[1]], &[&[0], &[4], &[2], &[1]]];
     for tables in histories {
@@ -182,9 +182,9 @@ fn udp_flow_on_fallback_node_takes_no_extra_hop_during_outage() {
     assert_eq!(cluster.send(ENTRY, Datagram), (vec![1], Provisional(1)));
 }
 
-/// In ascending order of rank, the second sweep visits nodes 2, 4 and 1. Only node 2 suspects node 4.
+/// The second pass of the search visits nodes 2, 4 and 1, in ascending order of rank. Only node 2 suspects node 4.
 #[test]
-fn binding_is_provisional_if_any_node_skipped_suspect_primary() {
+fn udp_flow_is_accepted_provisionally_if_lookup_skipped_unresponsive_node() {
     let cluster = Cluster::new(&[&[1], &[2], &[4]]).with_node(2, |node| node.view[4] = SUSPECT);
     assert_eq!(cluster.with_node(4, holds_flow).send(ENTRY, Datagram).1, Provisional(1));
 }

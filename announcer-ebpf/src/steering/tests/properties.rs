@@ -1,11 +1,11 @@
-//! The search's guarantees when nodes disagree about node states and tables.
+//! Property tests for the search for a flow's node, when nodes disagree about node states and Maglev tables.
 
 use proptest::{prelude::*, sample::subsequence};
 
 use super::cluster::{Cluster, DOWN, End, NODES, Node, STALE, SUSPECT, UP};
 use crate::steering::PacketKind::{Datagram, IcmpError, Segment, Syn};
 
-/// Each of four owners considers each of the others Up or Suspect, which makes 4,096 combinations of views.
+/// Each of four backend nodes considers each of the others Up or Suspect. The test covers all 4,096 combinations.
 #[test]
 fn disagreement_about_node_health_never_resets_live_connection() {
     let histories: [&[&[u16]]; 3] = [&[&[0, 1, 2, 3]], &[&[3, 0], &[1, 2]], &[&[], &[1], &[2], &[0], &[3]]];
@@ -48,7 +48,7 @@ fn cluster_of(nodes: Vec<(Vec<Vec<u16>>, [u16; NODES as usize])>) -> Cluster {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(2_000))]
 
-    /// The nodes' histories have nothing in common, except that some table in each lists the node that has the flow.
+    /// Each node has unrelated Maglev tables, except that at least one of its tables lists the node that has the flow.
     #[test]
     fn connection_survives_when_nodes_have_different_maglev_tables(
         mut nodes in prop::collection::vec(tables_and_view(), NODES as usize),
@@ -71,7 +71,7 @@ proptest! {
         }
     }
 
-    /// [`Cluster::send`] checks the number of hops.
+    /// The assertion is in [`Cluster::send`], which fails if a packet takes too many hops.
     #[test]
     fn packet_never_loops_between_nodes_with_inconsistent_state(
         nodes in prop::collection::vec(tables_and_view(), NODES as usize),

@@ -159,7 +159,7 @@ fn conflict_probe_interval_grows_with_number_of_conflicts() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
-    /// Hosts join and leave the LAN at random times.
+    /// Hosts that use the VIP join and leave the LAN at random times.
     #[test]
     fn vip_is_announced_only_after_conflict_is_resolved(
         stays in prop::collection::vec((0_u8..4, 50_u64..9_000), 1..12),

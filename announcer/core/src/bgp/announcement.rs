@@ -19,7 +19,7 @@ use crate::{
 pub enum BgpAnnouncement {
     /// No BGPServiceAdvertisement selects the VIP.
     Unwanted,
-    /// The VIP is advertised by these nodes whenever it has a ready endpoint.
+    /// These nodes advertise the VIP whenever its Service has a ready endpoint.
     By(BTreeSet<String>),
     /// No node has a usable BGP session. The message gives the cause and the remedy.
     Failing(String),

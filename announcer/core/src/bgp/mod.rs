@@ -29,11 +29,11 @@ use crate::{
     },
 };
 
-/// Graceful restart time, in seconds, for a node that is the only advertiser of a VIP. It is long enough to cover an
+/// Graceful restart time in seconds for a node that is the only one to advertise a VIP. It is long enough to cover an
 /// agent upgrade, because no other node can serve the VIP.
 const LONE_RESTART_SECONDS: u16 = 120;
-/// Default graceful restart time in seconds. If a node fails during an agent restart, it remains a next hop for this
-/// long.
+/// Default BGP graceful restart time in seconds. If a node fails while its agent restarts, the router keeps it as a
+/// next hop for this long.
 const RESTART_SECONDS: u16 = 15;
 
 /// The warning for a node that has BFD enabled but receives no BFD packets.
@@ -55,14 +55,15 @@ pub struct BgpPlan {
     /// Routes for peers whose settings cannot currently be resolved, for example because the default route is missing.
     /// An existing session to such a peer stays up and advertises these routes.
     pub unresolved: BTreeMap<String, Routes>,
-    /// The desired state of [`HOST_LINK`], or `None` if no BGPClusterConfig sets `addressesOnLink`.
+    /// The desired state of the interface [`HOST_LINK`], or `None` if no BGPClusterConfig sets `addressesOnLink`.
     pub host_link: Option<HostLinkPlan>,
-    /// Whether this node is ready to serve traffic. No session is opened until it is, because the peer would then flush
+    /// Whether this node is ready to serve traffic. No BGP session is opened before then, because the peer would flush
     /// the stale routes that it has retained during the graceful restart.
     pub is_able: bool,
 }
 
-/// The desired state of [`HOST_LINK`].
+/// The desired state of the interface [`HOST_LINK`], which holds the VIPs for a routing daemon on the node to
+/// redistribute.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HostLinkPlan {
     /// The session names (`object/announcer0`) under which the interface's status is reported, one for each
@@ -172,8 +173,8 @@ struct Planner<'s> {
     served: ServedAddresses<'s>,
     /// The addresses of each interface that announcer serves. See [`Routes::links`].
     links: Vec<Vec<IpNet>>,
-    /// Number of nodes selected for BGP. Includes nodes that cannot serve yet, because the graceful restart time is
-    /// sent only once, in the OPEN.
+    /// Number of nodes that a BGPClusterConfig selects. Nodes that cannot serve traffic yet are included, because the
+    /// graceful restart time depends on this number and is sent only once, in the OPEN message.
     nodes: usize,
     /// Whether this node keeps advertising as a last resort: it is shutting down or not ready, but no other node can
     /// serve traffic.
@@ -269,8 +270,8 @@ impl Planner<'_> {
     }
 }
 
-/// Returns the graceful restart time in seconds, or `None` if graceful restart is disabled. `is_alone` is true if this
-/// node is the only advertiser of at least one VIP.
+/// Returns the graceful restart time in seconds, or `None` if graceful restart is disabled. `is_alone` is true if at
+/// least one VIP is advertised only by this node.
 fn restart_time(config: &BgpPeerConfig, is_alone: bool) -> Option<u16> {
     match config.graceful_restart {
         GracefulRestart::Off => None,

@@ -1,6 +1,7 @@
 //! Selects which nodes advertise which VIPs.
 //!
-//! A node never suspects itself, so a suspicion can only make it advertise more routes, in place of the suspected node.
+//! A node never suspects itself of having failed. A suspicion can therefore only make a node advertise more routes, in
+//! place of the suspected node.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -18,7 +19,7 @@ use crate::{
     },
 };
 
-/// The nodes that match a set of node selectors and can serve traffic.
+/// The nodes that are eligible to advertise routes: those that match a set of node selectors and can serve traffic.
 #[derive(Clone)]
 pub(super) struct Advertisers<'s> {
     me: &'s str,
@@ -41,7 +42,8 @@ impl<'s> Advertisers<'s> {
         self.nodes.insert(self.me);
     }
 
-    /// Returns the advertisers that report `session` as Established, or all advertisers if none does yet.
+    /// Returns the subset of these nodes that report the BGP session `session` as Established, or all of them if none
+    /// does yet.
     pub(super) fn connected(&self, state: &ClusterState, session: &str) -> Self {
         let is_connected = |node: &&&str| {
             let report = state.heartbeats.get(**node).map(|heartbeat| &heartbeat.report);
@@ -51,12 +53,12 @@ impl<'s> Advertisers<'s> {
         if nodes.is_empty() { self.clone() } else { Self { me: self.me, nodes } }
     }
 
-    /// Whether any of `nodes` other than this node is an advertiser.
+    /// Returns whether any of `nodes`, other than this node, is eligible to advertise routes.
     fn include_other(&self, nodes: &BTreeSet<NodeName>) -> bool {
         nodes.iter().any(|node| **node != *self.me && self.nodes.contains(&**node))
     }
 
-    /// Whether this node is among the advertisers of `address`.
+    /// Returns whether this node is one of the nodes that advertise `address`.
     fn include_me(&self, address: &ServedAddress<'_>, services: &AdvertisedServices) -> bool {
         let may = |node: &&&str| {
             (!services.only_with_endpoints || address.nodes.contains(**node))
@@ -70,7 +72,7 @@ impl<'s> Advertisers<'s> {
     }
 }
 
-/// Selects up to `maxNodes` advertisers for `ip`. Rendezvous hashing spreads the VIPs over the nodes.
+/// Selects up to `maxNodes` nodes to advertise `ip`. Rendezvous hashing spreads the VIPs over the nodes.
 pub(super) fn chosen<'n>(
     nodes: impl Iterator<Item = &'n str>,
     ip: IpAddr,
@@ -91,7 +93,8 @@ struct ServedAddress<'s> {
     nodes: BTreeSet<NodeName>,
     /// If set, only these nodes can serve the VIP, because the kernel on other nodes drops its packets.
     only_by: Option<BTreeSet<&'s str>>,
-    /// The nodes that reach none of `nodes`, although other nodes reach at least one.
+    /// The nodes that a network partition has cut off from all of the Service's endpoint nodes, at least one of which
+    /// is still reachable from other nodes.
     partitioned: BTreeSet<&'s str>,
 }
 
@@ -175,7 +178,7 @@ impl<'s> ServedAddresses<'s> {
                 .any(|(entry, address)| entry.only_with_endpoints && !advertisers.include_other(&address.nodes))
     }
 
-    /// Returns all advertised VIPs, without aggregation.
+    /// Returns all VIPs that this node advertises, as individual addresses without prefix aggregation.
     pub(super) fn addresses(&self, objects: &BgpObjects, advertisers: &Advertisers<'_>) -> BTreeSet<IpAddr> {
         let config = BgpPeerConfig::default();
         let addresses = self.advertised(objects, &config, advertisers).map(|(_, address)| address.ip);

@@ -132,7 +132,7 @@ fn last_available_node_keeps_advertising_during_shutdown() {
 }
 
 #[test]
-fn node_withdraws_routes_on_shutdown_if_others_advertise_to_other_peers() {
+fn stopping_node_withdraws_routes_if_other_bgp_configs_select_available_nodes() {
     let (mut state, forwarding) = cluster("n1", 1);
     let selects = |node: &str| Selector { match_labels: labels(node), ..Selector::default() };
     for node in ["n1", "n2", "n3"] {
@@ -147,7 +147,7 @@ fn node_withdraws_routes_on_shutdown_if_others_advertise_to_other_peers() {
 }
 
 #[test]
-fn advertising_node_limit_counts_only_nodes_with_established_session() {
+fn bgp_max_nodes_limit_counts_only_nodes_with_established_session() {
     let mut advertised = 0;
     for node in ["n1", "n2"] {
         let mut cluster = cluster(node, 30);
@@ -200,7 +200,7 @@ fn advertisement_selects_services_by_label_and_aggregates_prefixes() {
 }
 
 #[test]
-fn node_limit_and_local_endpoint_option_restrict_advertising_nodes() {
+fn vip_advertisement_can_be_limited_to_max_nodes_or_nodes_with_endpoints() {
     let advertised = |change: fn(&mut AdvertisedServices)| {
         let mut nodes: BTreeMap<String, Vec<u8>> = BTreeMap::new();
         for node in 1..=3 {
@@ -218,7 +218,7 @@ fn node_limit_and_local_endpoint_option_restrict_advertising_nodes() {
 }
 
 #[test]
-fn discovers_peer_from_default_route_or_interface() {
+fn bgp_peer_address_is_discovered_from_default_route_or_interface() {
     let find = |address: BgpPeerAddress| {
         let (mut state, forwarding) = cluster("n1", 1);
         state.bgp.clusters.get_mut("home").unwrap().peers[0].address = address;
@@ -307,7 +307,7 @@ fn vips_are_added_to_host_interface_when_configured() {
 }
 
 #[test]
-fn sole_advertiser_of_vip_gets_long_graceful_restart_time() {
+fn graceful_restart_time_is_120_seconds_if_only_this_node_advertises_a_vip() {
     let restart_time = |me: &str, change: fn(&mut AdvertisedServices)| {
         let (mut state, forwarding) = cluster(me, 1);
         change(&mut state.bgp.advertisements.get_mut("services").unwrap().services[0]);
@@ -319,7 +319,7 @@ fn sole_advertiser_of_vip_gets_long_graceful_restart_time() {
 }
 
 #[test]
-fn cilium_objects_apply_only_while_cilium_bgp_is_disabled() {
+fn cilium_bgp_resources_are_used_only_while_cilium_bgp_is_disabled() {
     let (mut state, forwarding) = cluster("n1", 1);
     let home = state.bgp.clusters.remove("home").unwrap();
     state.bgp.clusters.insert(format!("{}home", names::CILIUM_PREFIX), home);

@@ -20,12 +20,13 @@ pub type VipLinks = BTreeMap<IpAddr, BTreeSet<String>>;
 /// action of its kind.
 #[derive(Debug, Clone)]
 pub enum Action {
-    /// Record in the datapath that the agent is running, and whether this node may have missed something that its peers
-    /// know.
+    /// Write the agent's heartbeat timestamp to the datapath. `is_disturbed` records that this node may have missed
+    /// cluster changes, so that its Maglev tables may be outdated.
     RenewStamp { is_disturbed: bool },
-    /// Log and count that another node has changed state. `from` is `None` for its first state.
+    /// Log that another node's health state has changed, and update the metric. `from` is `None` if the node had no
+    /// known state before.
     ReportNodeState { node: String, from: Option<NodeState>, to: NodeState },
-    /// Let the datapath keep forwarding for another hold time.
+    /// Restart the datapath hold timer, which limits how long the datapath keeps forwarding without its agent.
     RestartHoldTimer,
     /// Scan the flow table, then call [`Controller::on_flows_scanned`](super::Controller::on_flows_scanned).
     ScanFlows,
@@ -40,13 +41,14 @@ pub enum Action {
     /// Defend these VIPs against a conflicting host with one gratuitous ARP or Neighbor Advertisement (RFC 5227 section
     /// 2.4).
     Defend(VipLinks),
-    /// Set the VIPs that are announced every few seconds, because a former leader's datapath may still answer for them.
+    /// Set the VIPs whose gratuitous ARP or Neighbor Advertisement is repeated every few seconds, because a former
+    /// leader's datapath may still answer for them.
     RepeatAnnouncements(BTreeSet<IpAddr>),
     /// Send duplicate address detection probes, each on the given interfaces.
     ProbeAddresses(Vec<(AddressQuery, BTreeSet<String>)>),
     /// Set the pending updates of the VIP Leases' conflict annotations.
     RecordConflicts(BTreeMap<IpAddr, ConflictRecord>),
-    /// Set the pending updates of Lease holders.
+    /// Set the pending updates of the holders of VIP Leases and of the allocator's Lease.
     WriteHolders(Vec<HolderWrite>),
     /// Publish a Kubernetes Event.
     PublishEvent(ObjectEvent),

@@ -14,8 +14,10 @@ use crate::{
     state::{ChangeSet, ClusterState, Moment},
 };
 
-/// Ratio of the cooldown after an IP allocation run to the duration of that run. The cooldown is needed because each
-/// API write triggers a watch event, which is costly with 10,000 Services.
+/// The cooldown after an IP allocation run, as a multiple of that run's duration.
+///
+/// A cooldown is needed because each API write triggers a watch event and thus another run, which is costly with 10,000
+/// Services.
 const COOLDOWN_FACTOR: u32 = 64;
 /// Maximum cooldown after an IP allocation run.
 const MAX_COOLDOWN: Duration = Duration::from_secs(8);
@@ -45,12 +47,13 @@ pub(super) struct AllocationSchedule {
     next_check: Option<Moment>,
     /// When IP allocation must run again even if its inputs are unchanged.
     recheck_at: Option<Moment>,
-    /// VIPs that lacked a leader during the last IP allocation run, as (VIP, no node is elected, no node has claimed
-    /// it).
+    /// The VIPs that had no leader during the last IP allocation run. Each entry holds the VIP, whether no node was
+    /// elected for it, and whether no node had claimed it.
     leaderless: BTreeSet<(IpAddr, bool, bool)>,
     /// Hash of the current VIP leaders and node eligibility; see [`leaders_hash`].
     leaders: u64,
-    /// When object statuses must be updated with the current leaders. `None` if they are up to date.
+    /// When the status of Services and policies must be updated to show the current VIP leaders. `None` if it is up to
+    /// date.
     leaders_due: Option<Moment>,
 }
 
@@ -124,7 +127,8 @@ pub enum Allocation {
 }
 
 impl Controller {
-    /// Whether [`Self::allocate`] must run now, even if no reconcile has just run.
+    /// Whether an IP allocation timer has expired, so that [`Self::allocate`] must be called now instead of after the
+    /// next reconcile.
     #[must_use]
     pub fn is_allocation_due(&self, now: Moment) -> bool {
         self.allocation.next_check.is_some_and(|at| at <= now)
@@ -187,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn only_service_spec_changes_interrupt_running_ip_allocation() {
+    fn ip_allocation_waits_for_pending_api_writes_unless_a_spec_changes() {
         let mut schedule = AllocationSchedule::default();
         let at = |seconds| Moment(Duration::from_secs(seconds));
         schedule.planned(at(100), false);

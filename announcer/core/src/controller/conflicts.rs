@@ -18,7 +18,8 @@ use crate::{
 
 /// Minimum interval between gratuitous ARPs that defend an IP address (DEFEND_INTERVAL, RFC 5227 section 2.4 (c)).
 const DEFEND_INTERVAL: Duration = Duration::from_secs(10);
-/// Minimum interval between the announcement bursts that correct another node's announcement of a VIP.
+/// Minimum interval between repeated bursts of gratuitous ARP or Neighbor Advertisements when another node announces
+/// one of this node's VIPs.
 const CORRECTION_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The address conflicts of this node's VIPs.
@@ -31,7 +32,7 @@ pub(super) struct AddressConflicts {
     corrections: RateLimit,
 }
 
-/// When a rate-limited response to an address conflict was last triggered, for each VIP.
+/// A per-VIP rate limiter for responses to address conflicts. It stores the time of the last response for each VIP.
 #[derive(Debug, Default)]
 struct RateLimit(BTreeMap<IpAddr, Moment>);
 
@@ -48,7 +49,8 @@ impl RateLimit {
 }
 
 impl Controller {
-    /// Whether this node would announce the VIP if it were not withheld for a possible conflict.
+    /// Whether this node is elected to announce `vip`, but does not announce it yet because another host may be using
+    /// the address.
     #[must_use]
     pub fn withholds(&self, vip: IpAddr) -> bool {
         self.conflicts.withheld.contains(&vip)
@@ -59,9 +61,11 @@ impl Controller {
         self.conflicts.detection.conflicting_hosts()
     }
 
-    /// Copies the election result from `elected` to `election`, without a leader for the VIPs that are withheld (not
-    /// announced): those that another host uses, and new VIPs that are waiting for duplicate address detection.
-    /// Detection never delays a failover.
+    /// Copies the election result from `elected` to `election`, and clears the leader of each VIP that must not be
+    /// announced yet.
+    ///
+    /// These are VIPs that another host uses, and new VIPs that are waiting for duplicate address detection. Detection
+    /// never delays a failover.
     pub(super) fn withhold_contested_vips(&mut self, probing: &BTreeSet<IpAddr>, maps: &impl Maps, now: Moment) {
         let vips = &self.elected.vips;
         let mut candidates = BTreeMap::new();
@@ -104,7 +108,8 @@ impl Controller {
         self.actions.push(Action::RecordConflicts(records.collect()));
     }
 
-    /// Makes the datapath report other hosts' ARP and NDP replies for the withheld VIPs.
+    /// Makes the datapath report other hosts' ARP and NDP replies for the VIPs that are not announced because of a
+    /// possible address conflict.
     pub(super) fn report_answers_for_withheld(&mut self) {
         for vip in &self.conflicts.withheld {
             if let Some(entry) = self.forwarding.vips.get_mut(vip) {
@@ -169,7 +174,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn conflicting_arp_triggers_defense_at_most_every_ten_seconds() {
+    fn vip_is_defended_against_conflicting_arp_at_most_every_ten_seconds() {
         let mut defences = RateLimit::default();
         let vip = IpAddr::from([192, 0, 2, 1]);
         let mut is_due = |seconds| defences.take_due(vip, DEFEND_INTERVAL, Moment(Duration::from_secs(seconds)));

@@ -12,8 +12,10 @@ const ENDPOINTS_DELAY: Duration = Duration::from_millis(100);
 /// Maximum total debounce delay for new endpoints. Batching matters because each change of node weights adds a table to
 /// the Service's Maglev table history.
 const MAX_ENDPOINTS_DELAY: Duration = Duration::from_secs(1);
-/// Ratio of the cooldown after a reconcile to the time that the reconcile took. Under a constant stream of changes,
-/// such as allocating IPs to 10,000 Services, this leaves CPU time for the API server and the pods on this node.
+/// The cooldown after a reconcile, as a multiple of that reconcile's duration.
+///
+/// Under a constant stream of changes, such as allocating IPs to 10,000 Services, the cooldown leaves CPU time for the
+/// API server and the pods on this node.
 const COOLDOWN_FACTOR: u32 = 8;
 /// Maximum cooldown after a reconcile.
 const MAX_COOLDOWN: Duration = Duration::from_secs(4);

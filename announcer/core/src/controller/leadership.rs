@@ -18,7 +18,7 @@ pub struct Takeover {
     pub term: u64,
 }
 
-/// The VIPs that this node took over, whose previous leaders may still have to yield.
+/// The VIPs that this node has taken over, and whose previous leaders may not have stopped announcing them yet.
 #[derive(Debug, Default)]
 pub(super) struct Takeovers {
     by_vip: BTreeMap<IpAddr, Takeover>,
@@ -26,7 +26,8 @@ pub(super) struct Takeovers {
 }
 
 impl Controller {
-    /// Records this node's takeovers and claims. The claims apply even if the Leases cannot be written.
+    /// Records which VIPs this node takes over, and applies its leadership claims to the local cluster state. The
+    /// claims take effect even if the Leases cannot be written.
     pub(super) fn claim(&mut self, now: Moment) {
         let (me, vips) = (&self.settings.node_name, &self.election.vips);
         self.takeovers.by_vip.retain(|vip, takeover| {
@@ -58,23 +59,26 @@ impl Controller {
         self.state.datapath_of(node).silent_since.or_else(|| Some(self.state.heartbeats.get(node)?.observed))
     }
 
-    /// Handles the datapath's notification that it has yielded `vip` to the node with the MAC address `to`, which
-    /// claims it with the higher election term `term`. Returns that node, or `None` if it is unknown.
+    /// Handles the datapath's notification that it has stopped announcing `vip`, because the node with MAC address `to`
+    /// claims it with the higher election term `term`.
+    ///
+    /// Returns the name of that node, or `None` if the MAC address is unknown.
     pub fn on_yielded(&mut self, vip: IpAddr, to: Mac, term: u64, now: Moment) -> Option<String> {
         let node = self.node_by_mac(to)?.to_owned();
         self.on_event(StateEvent::LeaderClaimed { vip, node: node.clone(), term }, now);
         Some(node)
     }
 
-    /// Announces the VIPs on these interfaces again, because ARP and NDP requests went unanswered while the datapath
-    /// was detached.
+    /// Sends gratuitous ARP or Neighbor Advertisements again on the interfaces for which `is_reattached` returns true,
+    /// because requests went unanswered while the datapath was detached from them.
     pub fn on_reattached(&mut self, is_reattached: impl Fn(&str) -> bool, maps: &impl Maps) {
         let mut vips = self.announced_links(maps);
         vips.values_mut().for_each(|links| links.retain(|link| is_reattached(link)));
         self.actions.push(Action::Reannounce(vips));
     }
 
-    /// Returns the VIPs that the datapath answers for, each with the interfaces on which this node is its leader.
+    /// Returns the VIPs for which the datapath answers ARP or NDP, each with the interfaces on which this node is its
+    /// leader.
     pub(super) fn announced_links(&self, maps: &impl Maps) -> VipLinks {
         let led = self.election.vips.iter().filter(|(vip, _)| maps.is_answered(**vip));
         led.map(|(vip, decision)| (*vip, decision.leader_links.clone())).collect()

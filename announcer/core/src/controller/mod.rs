@@ -86,7 +86,8 @@ pub trait Maps {
     fn is_answered(&self, vip: IpAddr) -> bool;
     /// Whether the datapath hold time has expired or was never started.
     fn has_expired(&self) -> bool;
-    /// Returns the time since an agent last wrote its timestamp, or zero if none ever has.
+    /// Returns the time since an agent last wrote its heartbeat timestamp to the datapath, or zero if no agent ever
+    /// has.
     fn agent_silence(&self) -> Duration;
     /// Returns the programmed Maglev table histories, in the form in which they are sent to peers.
     fn tables(&self, fingerprints: &mut TableFingerprints) -> NodeTables;
@@ -241,8 +242,8 @@ impl Controller {
         }
     }
 
-    /// Whether a node has changed state or the allocator has become unresponsive since the last election. A heartbeat
-    /// can expire without any event.
+    /// Whether a timeout has changed a node's state, or marked the allocator as unresponsive, since the last election.
+    /// This must be polled, because a heartbeat can expire without any event.
     fn has_timeout_expired(&self, now: Moment) -> bool {
         self.election.node_states != self.state.node_states(now)
             || self.election.allocator_turns != self.state.allocator_turns(now)

@@ -1,8 +1,9 @@
-//! Reacts to changes of the other nodes' states, and keeps the datapath informed of this agent's own state.
+//! Reacts to changes in the other nodes' health, and keeps the datapath informed of this agent's own state.
 //!
-//! A node is *disturbed* when it may have missed something that its peers know: its agent resumes after a stall or a long
-//! absence, it reaches no peer at all, or it cannot get or compute tables that its peers may use. For a few
-//! seconds after that, its datapath resets no connection after a flow miss, and searches the fallbacks for UDP flows.
+//! A node is *disturbed* when it may have missed changes that its peers know of: its agent resumes after a stall or a
+//! long absence, it reaches no peer at all, or it cannot get or compute Maglev tables that its peers may use. For a few
+//! seconds afterwards, its datapath resets no connection after a flow miss, and also searches the fallback nodes for
+//! UDP flows.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,26 +17,30 @@ use crate::state::{Liveness, Moment, NodeState};
 
 /// Minimum interval between updates of the agent's liveness timestamp in the datapath.
 const STAMP_INTERVAL: Duration = Duration::from_millis(250);
-/// Age of that timestamp from which the agent counts as having been stalled. Peers may have written node states into
-/// its maps by then.
+/// The agent considers itself to have been stalled if it has not updated its heartbeat timestamp in the datapath for
+/// this long. By then, peers may have overwritten the node states in its BPF maps.
 const STALLED_AFTER: Duration = MAX_IDLE.saturating_add(Duration::from_millis(400));
-/// Absence of an agent after which peers may have treated its node as Stale, and placed its new flows on other nodes.
+/// How long an agent must have been down for peers to have possibly treated its node as Stale, and sent its new flows
+/// to other nodes.
 const LONG_ABSENCE: Duration = Duration::from_secs(25);
-/// Time in which nodes that see the same objects agree on their tables. The datapath allows for that by itself.
+/// Maximum time that nodes with the same Kubernetes objects need to converge on the same Maglev tables. The datapath
+/// tolerates differences for this long without the agent's help.
 const TABLES_DELAY: Duration = Duration::from_millis(TABLES_SETTLE_MS);
 
 #[derive(Debug, Default)]
 pub(super) struct NodeStates {
-    /// The last state of each other node.
+    /// The last known health state of each other node.
     known: BTreeMap<String, NodeState>,
-    /// The Suspect nodes whose agents were not connected to this agent when they stopped responding.
+    /// The Suspect nodes whose agents were not connected to this agent when they stopped responding. They may use
+    /// Maglev tables that this node has not received.
     unsynced: BTreeSet<String>,
-    /// When the agent last wrote its timestamp to the datapath.
+    /// When the agent last wrote its heartbeat timestamp to the datapath.
     stamped_at: Option<Moment>,
 }
 
 impl Controller {
-    /// Renews the agent's timestamp in the datapath if that is due. An agent that cannot program the maps counts as absent.
+    /// Renews the agent's heartbeat timestamp in the datapath, if an update is due. An agent that cannot program the
+    /// BPF maps skips the update, so that it is treated as absent.
     pub(super) fn renew_stamp(&mut self, maps: &impl Maps, now: Moment) {
         let age = self.node_states.stamped_at.map(|at| now.since(at));
         if !self.is_programmed || age.is_some_and(|age| age < STAMP_INTERVAL) {
@@ -54,7 +59,8 @@ impl Controller {
         self.actions.push(Action::RenewStamp { is_disturbed });
     }
 
-    /// Whether a peer may have flows under Maglev tables that this node has neither computed nor received.
+    /// Whether a peer may have flows that were assigned by Maglev tables that this node has neither computed nor
+    /// received.
     fn may_lack_tables(&self, now: Moment) -> bool {
         let is_view_stale = self.state.judgement_time(now) < now;
         let is_unsynced = |(node, state): (&String, &NodeState)| state.is_responding() && !self.is_connected(node);

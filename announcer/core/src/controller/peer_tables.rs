@@ -69,7 +69,7 @@ impl Controller {
         self.peer_tables.compare(&self.settings.node_name, now);
     }
 
-    /// Returns the peers' Maglev tables for each frontend, as input to the forwarding plan.
+    /// Returns the peers' Maglev tables for each frontend (VIP, port and protocol), as input to the forwarding plan.
     pub(super) fn view_of_peers(&self, now: Moment) -> BTreeMap<Frontend, PeerTableView> {
         if self.peer_tables.by_node.len() < 2 {
             return BTreeMap::new();

@@ -39,8 +39,10 @@ impl Controller {
         }
     }
 
-    /// Handles a successful write of the forwarding plan to the maps. The datapath is now ready for the traffic of this
-    /// node's VIPs, so they are announced. `recheck_at` is when the map sync needs another pass.
+    /// Handles a successful write of the forwarding plan to the BPF maps. The datapath is now ready for traffic, so
+    /// this node's VIPs are announced.
+    ///
+    /// `recheck_at` is the time at which the maps must be synchronized again, if any.
     pub fn on_programmed(&mut self, recheck_at: Option<Moment>, maps: &impl Maps, now: Moment) {
         if let Some(at) = recheck_at {
             self.debounce.after_cooldown(at);

@@ -66,9 +66,11 @@ impl Controller {
     }
 }
 
-/// Builds the node report, without the fields that the driver provides. `programmed` is true once the BPF
-/// maps have been programmed after the initial sync. For `leaving`, see [`NodeReport`]. `unix_time` is the current time
-/// in seconds.
+/// Builds this node's report, except for the fields that the controller's caller provides, such as problems and BGP
+/// sessions.
+///
+/// `programmed` is true once the BPF maps have been programmed after the initial sync. For `leaving`, see
+/// [`NodeReport`]. `unix_time` is the current time in seconds.
 #[must_use]
 fn report(state: &ClusterState, programmed: bool, leaving: bool, unix_time: i64) -> NodeReport {
     let links: Vec<LinkReport> = state

@@ -8,10 +8,11 @@ use std::time::Duration;
 use super::{Action, Controller};
 use crate::state::Moment;
 
-/// Bounds of the interval between snapshots. With thousands of Services, a snapshot takes several megabytes.
+/// Minimum interval between snapshots of the cluster state. The interval grows with the number of objects, because a
+/// snapshot of thousands of Services takes several megabytes.
 const MIN_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_INTERVAL: Duration = Duration::from_secs(15);
-/// Interval between snapshots for each Service, endpoint and node.
+/// The amount that each Service, endpoint and node adds to the interval between snapshots of the cluster state.
 const INTERVAL_PER_OBJECT: Duration = Duration::from_millis(1);
 
 /// The revisions of the last saved snapshot, and when the next one may be saved.

@@ -21,9 +21,8 @@ pub(super) struct Assignment<'a> {
     pub(super) preemption: Option<Reason>,
 }
 
-/// Assigns a leader to each VIP, unless a Suspect leader may keep the VIP for now. The result is stable: repeating the
-/// assignment with the
-/// new leaders moves no VIP.
+/// Assigns a leader to each VIP, except for VIPs whose Suspect leader is not replaced yet. The result is stable:
+/// repeating the assignment with the new leaders moves no VIP.
 pub(super) fn assign<'a>(vips: &[Contest<'a>], load_percent: u32) -> BTreeMap<IpAddr, Assignment<'a>> {
     let mut load_groups: BTreeMap<usize, Vec<&Contest<'a>>> = BTreeMap::new();
     for vip in vips {
@@ -102,8 +101,10 @@ impl<'s, 'a> LoadGroup<'s, 'a> {
         (self.load.get(node).copied().unwrap_or(0) + 1).saturating_sub(self.bound(node))
     }
 
-    /// Returns the best new leader for a VIP, ordered by preference, pods, free capacity and rendezvous hash. Skips the
-    /// candidates that already failed to take over in time.
+    /// Returns the best new leader for a VIP. Candidates are compared by preference weight, then by whether they host
+    /// one of the VIP's pods, then by free capacity, then by rendezvous hash.
+    ///
+    /// Candidates that have already failed to take over the VIP in time are skipped.
     fn best(&self, vip: &Contest<'a>) -> Option<&'a str> {
         let takers = vip.candidates.takers().filter(|node| !vip.partitioned.contains(node));
         let mut order: Vec<_> = takers
@@ -123,8 +124,8 @@ impl<'s, 'a> LoadGroup<'s, 'a> {
         }
     }
 
-    /// Moves a VIP whose pods or a partition restrict its choice of leader to a more preferred node, or to a node with
-    /// one of its pods, if that move is due.
+    /// Moves a VIP to a more preferred node, or to a node with one of its pods, if such a move is due. Applies to VIPs
+    /// whose choice of leader is restricted by pod placement or by a network partition.
     fn improve_anchored(&mut self, vip: &Contest<'a>) {
         let may_move = vip.candidates.fail_back || vip.affinity == Affinity::Move;
         let Some(holder) = vip.holder.filter(|_| may_move) else { return };
@@ -136,8 +137,8 @@ impl<'s, 'a> LoadGroup<'s, 'a> {
         }
     }
 
-    /// Among the most preferred nodes that have free capacity, returns the one that ranks highest for `vip`. If
-    /// `better_than` is set, the result must also rank higher than that node.
+    /// Returns the node with the best rendezvous hash for `vip`, among the nodes that have the highest preference
+    /// weight and free capacity. If `better_than` is set, the result must also rank above that node.
     fn first_with_capacity(&self, vip: IpAddr, better_than: Option<&str>) -> Option<&'a str> {
         let (highest, _) = self.bounds.last_key_value()?;
         let has_capacity =
@@ -151,8 +152,10 @@ impl<'s, 'a> LoadGroup<'s, 'a> {
         rank_to_beat.is_none_or(|rank| first < rank).then_some(first.1)
     }
 
-    /// Moves VIPs off nodes that have too many of `vips`, starting with those for which the node ranks lowest. No other
-    /// node becomes overloaded, so the result is stable.
+    /// Moves VIPs off nodes that are the leader for more of `vips` than their limit allows. The VIPs for which the node
+    /// has the worst rendezvous hash move first.
+    ///
+    /// No other node becomes overloaded, so the result is stable.
     fn relieve_overloaded(&mut self, vips: &[&Contest<'a>]) {
         let mut led: BTreeMap<&str, Vec<IpAddr>> = BTreeMap::new();
         for vip in vips {

@@ -18,7 +18,7 @@ pub struct ElectionCache {
     /// Inputs of the last election: the cluster revision, the local interfaces, and the settings. Interfaces are
     /// compared separately, because attaching the datapath does not change the revision.
     inputs: Option<(u64, BTreeMap<String, Link>, ElectionSettings)>,
-    /// The highest Service revision that has been checked against `placements`.
+    /// The latest Service revision whose endpoint changes have been compared with `placements`.
     service_revision: u64,
     /// The [`placement_digest`] of each VIP at the last election.
     placements: BTreeMap<IpAddr, u64>,

@@ -29,7 +29,7 @@ pub(super) struct Candidates<'a> {
 }
 
 impl<'a> Candidates<'a> {
-    /// Returns the candidates that can take over a VIP, which requires an agent.
+    /// Returns the candidates that can take over a VIP: those whose agent is running.
     pub(super) fn takers(&self) -> impl Iterator<Item = &'a str> {
         self.nodes.iter().filter(|(_, candidate)| !candidate.is_agent_absent).map(|(node, _)| *node)
     }
@@ -69,8 +69,11 @@ pub(super) struct CandidateIndex<'a> {
     /// Whether Cilium's XDP program runs before announcer. See [`ElectionSettings::cilium_first`].
     cilium_first: bool,
     cache: HashMap<CacheKey<'a>, Rc<Candidates<'a>>>,
-    /// Load group IDs, keyed by each node's name, preference and current eligibility. Ineligible nodes are part of the
-    /// key, so that two groups do not merge when the only node that distinguishes them fails.
+    /// The IDs of the groups within which VIPs are balanced, keyed by each node's name, preference and current
+    /// eligibility.
+    ///
+    /// Ineligible nodes are part of the key, so that two groups do not merge when the only node that distinguishes them
+    /// fails.
     load_groups: HashMap<Vec<(&'a str, u32, bool)>, usize>,
 }
 

@@ -16,7 +16,7 @@ use crate::state::{
 
 const STEP: Duration = Duration::from_millis(50);
 
-/// A takeover of the VIP with index `vip` by the node with index `by`.
+/// Records that the node with index `by` took over the VIP with index `vip`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Takeover {
     pub(super) vip: usize,
@@ -39,7 +39,8 @@ pub(super) struct Cluster {
 }
 
 impl Cluster {
-    /// Builds a cluster with one VIP for each entry of `vips`, which gives its leader and the nodes of its pods.
+    /// Builds a cluster with one VIP for each entry of `vips`. An entry holds the index of the VIP's leader, and the
+    /// indices of the nodes that host its pods.
     pub(super) fn new(nodes: usize, vips: &[(Option<usize>, &[usize])]) -> Self {
         let holders: Vec<_> = vips.iter().map(|(holder, _)| *holder).collect();
         let view_of = |n: usize| {

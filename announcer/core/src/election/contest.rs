@@ -7,8 +7,10 @@ use super::{
 };
 use crate::state::{ClusterState, Liveness, Moment, NodeState};
 
-/// How long the leader of a kernel-path VIP must be Suspect before it is replaced. The takeover resets all connections,
-/// which TCP retransmissions would have kept alive through a shorter outage.
+/// How long the leader of a VIP that kube-proxy or Cilium forwards must be Suspect before it is replaced.
+///
+/// For such a VIP, a takeover resets all connections, whereas TCP retransmissions keep them alive through a short
+/// outage.
 const KERNEL_PATH_TAKEOVER_DELAY: Duration = Duration::from_secs(3);
 
 /// The inputs to the choice of one VIP's leader.
@@ -16,28 +18,30 @@ pub(super) struct Contest<'a> {
     pub(super) vip: IpAddr,
     /// The nodes that are eligible to be the leader. Never empty.
     pub(super) candidates: Rc<Candidates<'a>>,
-    /// The candidates that are excluded because a partition separates them from the VIP's endpoints, while another
-    /// candidate reaches more of them.
+    /// The candidates that are excluded because a network partition cuts them off from some of the VIP's endpoints,
+    /// while another candidate reaches more endpoints.
     pub(super) partitioned: BTreeSet<&'a str>,
-    /// Among the remaining candidates with the highest preference weight, those in [`Placement::preferred`].
+    /// The candidates that are preferred because they host the VIP's pods ([`Placement::preferred`]). Only candidates
+    /// that have the highest preference weight, and that no partition excludes, are included.
     pub(super) pod_nodes: BTreeSet<&'a str>,
     /// The current leader, if it is a candidate and not excluded.
     pub(super) holder: Option<&'a str>,
     pub(super) affinity: Affinity,
-    /// Set if the leader is Suspect but is not replaced yet.
+    /// How long the current leader keeps the VIP although it is Suspect. `None` if the leader is not Suspect, or must
+    /// be replaced now.
     pub(super) reprieve: Option<Reprieve>,
     /// Number of candidates that failed to take over the VIP before their timeout expired.
     pub(super) turns_passed: usize,
-    /// Whether this node must leave a takeover to other candidates for now.
+    /// Whether this node must not take over the VIP yet, so that other candidates can do so first.
     pub(super) must_wait: bool,
 }
 
 /// How long a Suspect leader keeps its VIP.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Reprieve {
-    /// The leader has all usable endpoints, so no other node could serve the VIP.
+    /// The leader keeps the VIP until it is Down. It hosts all usable endpoints, so no other node could serve the VIP.
     UntilDown,
-    /// See [`KERNEL_PATH_TAKEOVER_DELAY`].
+    /// The leader keeps the VIP until the given time; see [`KERNEL_PATH_TAKEOVER_DELAY`].
     Until(Moment),
 }
 
@@ -50,12 +54,13 @@ impl Reprieve {
     }
 }
 
-/// Builds the [`Contest`] of each VIP in one election.
+/// Builds the inputs to the choice of each VIP's leader (a [`Contest`]) during one election.
 pub(super) struct Contests<'a> {
     state: &'a ClusterState,
     now: Moment,
     partitions: Partitions<'a>,
-    /// Whether this node is connected to its peers and the API server, and therefore notices placement changes.
+    /// Whether this node is connected to its peers and the API server, and therefore learns of changes in pod
+    /// placement.
     is_connected: bool,
 }
 
@@ -65,7 +70,8 @@ impl<'a> Contests<'a> {
         Self { state, now, partitions: Partitions::new(state), is_connected }
     }
 
-    /// Whether the contest for `vip` depends on [`Placement::active`].
+    /// Whether the choice of a leader for `vip` depends on which nodes host its active endpoints
+    /// ([`Placement::active`]).
     pub(super) fn depends_on_active_nodes(&self, vip: IpAddr) -> bool {
         !self.partitions.is_empty() || self.failed_leader(vip).is_some()
     }

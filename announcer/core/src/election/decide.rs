@@ -82,8 +82,8 @@ impl<'d, 'a> Decisions<'d, 'a> {
     ///
     /// A recent takeover may be based on state that this node has not received yet, and reverting it would make the VIP
     /// flap until the nodes converge. This node therefore does not preempt a leader that took over recently, and
-    /// preempts no leader while the API server is unreachable. Neither restriction applies if the leader reports itself
-    /// as ineligible, or to a partitioned leader: the agents exchange those reports directly.
+    /// preempts no leader while the API server is unreachable. Neither restriction applies if the leader reports that
+    /// it is ineligible or partitioned, because the agents exchange those reports directly.
     fn may_take_from(&self, holder: &str, vip: IpAddr) -> bool {
         let may_be_behind =
             self.state.recent_takeovers.contains_key(&vip) || self.state.judgement_time(self.now) < self.now;

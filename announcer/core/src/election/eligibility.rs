@@ -97,8 +97,10 @@ pub fn unusable(node: &Node) -> Option<Ineligible> {
     node.taints.iter().any(|(key, _)| key == OUT_OF_SERVICE_TAINT).then_some(Ineligible::OutOfService)
 }
 
-/// Whether the node is a leader of last resort, because it has the exclusion label or a `NoExecute` taint. A policy
-/// that selects the node explicitly overrides this.
+/// Whether the node may be a leader only if no other node is available, because it has the
+/// `exclude-from-external-load-balancers` label or a `NoExecute` taint.
+///
+/// A policy that selects the node explicitly overrides this.
 #[must_use]
 pub(super) fn is_last_resort(node: &Node) -> bool {
     // The label's value is ignored, even if it is "false".

@@ -1,5 +1,5 @@
-//! Delays moving a VIP from a healthy leader to a node with one of its pods, so that the VIP does not follow each step
-//! of a rollout, or move back as soon as a suspicion ends.
+//! Delays moving a VIP from a healthy leader to a node that hosts one of its pods. Without the delay, the VIP would
+//! move at each step of a rollout, and move back as soon as a suspected node recovers.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,11 +9,14 @@ use std::{
 
 use crate::state::Moment;
 
-/// How long a VIP's pod nodes and its leader must be unchanged before the VIP moves to a pod node.
+/// How long a VIP's leader, and the set of nodes that host its pods, must be unchanged before the VIP moves to one of
+/// those nodes.
 const HANDOVER_DELAY: Duration = Duration::from_secs(30);
 
-/// A timer for each VIP that has pod nodes, or had some within the last [`HANDOVER_DELAY`]. For pod nodes, see
-/// [`super::contest::Contest::pod_nodes`].
+/// The timers that delay moving each VIP to a node that hosts one of its pods (see
+/// [`super::contest::Contest::pod_nodes`]).
+///
+/// A VIP has a timer if it has such nodes, or had some within the last [`HANDOVER_DELAY`].
 #[derive(Debug, Clone, Default)]
 pub(super) struct HandoverDelays(BTreeMap<IpAddr, Timer>);
 
@@ -25,20 +28,22 @@ struct Timer {
     ends: Moment,
 }
 
-/// How a VIP's pods affect its current leader.
+/// Whether the placement of a VIP's pods keeps the VIP on its current leader or moves it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Affinity {
-    /// The VIP has no pod nodes. It may move to balance the load.
+    /// No candidate node is preferred for hosting the VIP's pods, so the VIP may move to balance the load.
     None,
-    /// The VIP does not move to balance the load.
+    /// The VIP stays on its current leader, and is not moved to balance the load.
     Stay,
-    /// The VIP moves to a pod node.
+    /// The VIP moves to a node that hosts one of its pods.
     Move,
 }
 
 impl HandoverDelays {
-    /// Records a VIP's pod nodes. `term` is the election term of a leader that should be replaced by one of them, or
-    /// `None` if the leader should stay. A change of either restarts the timer.
+    /// Records the nodes that host a VIP's pods, and returns whether the VIP should move to one of them.
+    ///
+    /// `term` is the election term of a leader that should be replaced by one of those nodes, or `None` if the leader
+    /// should stay. A change of `pod_nodes` or `term` restarts the timer.
     pub(super) fn observe(
         &mut self,
         vip: IpAddr,

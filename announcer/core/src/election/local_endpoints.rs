@@ -56,13 +56,15 @@ pub(super) fn endpoints_by_age<'a>(
     })
 }
 
-/// Returns the nodes that are in both sets. If there are none, returns `older` unless it is empty.
+/// Returns the intersection of two sets of nodes. If the intersection is empty, returns `older`, or `newer` if `older`
+/// is also empty.
 pub(super) fn narrow<'a>(older: BTreeSet<&'a str>, newer: BTreeSet<&'a str>) -> BTreeSet<&'a str> {
     let both = &older & &newer;
     [both, older, newer].into_iter().find(|nodes| !nodes.is_empty()).unwrap_or_default()
 }
 
-/// Whether any port of `service` uses the kernel path.
+/// Whether kube-proxy or Cilium, instead of the datapath, forwards the traffic of any port of `service` (the kernel
+/// path).
 pub(crate) fn uses_kernel_path(state: &ClusterState, service: &Service, endpoints: &[&Endpoint]) -> bool {
     let mut by_port = BTreeMap::<&str, Vec<&Endpoint>>::new();
     for endpoint in endpoints {

@@ -85,21 +85,22 @@ impl Default for ElectionSettings {
 /// The result of an election, as seen by one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Election {
-    /// The state of each node that has one. See [`ClusterState::node_state`].
+    /// The state (Up, Stale, Suspect or Down) of each node whose state is known. See [`ClusterState::node_state`].
     pub node_states: BTreeMap<String, NodeState>,
     /// Whether this node holds the allocator Lease.
     pub is_allocator: bool,
-    /// If set, this node acquires the allocator Lease with this election term.
+    /// The election term with which this node must acquire the allocator Lease. `None` if it must not acquire the
+    /// Lease.
     pub take_allocator: Option<u64>,
-    /// Number of candidates, in rank order, that may take over as the allocator. 0 while the allocator renews its
-    /// Lease. See [`ClusterState::allocator_turns`].
+    /// Number of nodes, in rank order, that may take over as the IP allocator. It is 0 while the current allocator
+    /// renews its Lease. See [`ClusterState::allocator_turns`].
     pub allocator_turns: usize,
     /// One decision for each VIP that has a Lease.
     pub vips: BTreeMap<IpAddr, VipDecision>,
     /// For each IPv6 VIP that this node may have to announce, the local interfaces that must receive its Neighbor
     /// Solicitations.
     pub solicitation_links: BTreeMap<IpAddr, BTreeSet<String>>,
-    /// The peers that this node cannot reach. The caller must put this into the node's report.
+    /// The peers that this node cannot reach. The caller must publish them in the node's heartbeat report.
     pub reachability: Reachability,
     /// When to rerun the election even if its inputs do not change.
     pub next_check: Option<Moment>,
@@ -139,7 +140,8 @@ pub enum Reason {
     HolderStays,
     /// The VIP had no leader.
     Vacant,
-    /// The leader is Suspect but keeps the VIP, because it has all endpoints or the VIP uses the kernel path.
+    /// The leader does not respond but keeps the VIP, because it hosts all endpoints or because kube-proxy or Cilium
+    /// forwards the VIP's traffic.
     HolderSuspect,
     HolderDead,
     HolderIneligible,
@@ -147,13 +149,13 @@ pub enum Reason {
     HolderPartitioned,
     /// The former leader exceeded the per-node VIP limit.
     HolderOverloaded,
-    /// The VIP returns to a preferred node.
+    /// The VIP fails back to a node that its policy prefers.
     FailBack,
     /// The VIP moves to a node that has a ready endpoint.
     LocalEndpoint,
     /// No Service uses the VIP.
     NoService,
-    /// No policy selects any Service that uses the VIP.
+    /// No `L2AnnouncementPolicy` selects any Service that uses the VIP.
     NoPolicy,
     /// No eligible node can announce the VIP.
     NoCandidate,
@@ -281,7 +283,7 @@ pub fn plan(state: &ClusterState, now: Moment, settings: &ElectionSettings, time
     }
 }
 
-/// Whether `node` belongs to the cluster and is alive.
+/// Whether `node` may be alive and has a Node object that is not being deleted.
 fn is_member(state: &ClusterState, node: &str, now: Moment) -> bool {
     state.may_be_alive(node, now) && state.nodes.get(node).is_some_and(|object| !object.deleting)
 }

@@ -1,4 +1,5 @@
-//! Tests for Suspect leaders, and for partitions in which a third node reaches both sides.
+//! Election tests for unresponsive leaders, and for partial network partitions in which a third node reaches both
+//! sides.
 
 use proptest::prelude::*;
 
@@ -115,7 +116,7 @@ fn vip_fails_over_when_no_candidate_reaches_its_endpoints() {
 }
 
 #[test]
-fn partition_moves_kube_proxy_vip_only_if_leader_reaches_no_endpoint() {
+fn vip_forwarded_by_kube_proxy_moves_only_if_leader_is_cut_off_from_all_endpoints() {
     let mut cluster = Cluster::new(3, &[(Some(0), &[1]), (Some(0), &[1, 2])]);
     cluster.edit(|state, _| (0..2).for_each(|n| use_kernel_path(state, n)));
     cluster.split(0, 1);
@@ -124,14 +125,14 @@ fn partition_moves_kube_proxy_vip_only_if_leader_reaches_no_endpoint() {
     assert_eq!([cluster.announcers(0), cluster.announcers(1)], [[1], [0]]);
 }
 
-/// Generates three to five nodes, and VIPs with arbitrary leaders and pods.
+/// Generates a node count from three to five and, for each VIP, a random leader and the nodes that host its pods.
 fn clusters() -> impl Strategy<Value = (usize, Vec<(usize, Vec<usize>)>)> {
     (3..6_usize).prop_flat_map(|nodes| {
         (Just(nodes), prop::collection::vec((0..nodes, prop::collection::vec(0..nodes, 1..4)), 1..6))
     })
 }
 
-/// Builds a generated cluster, and runs it until the load is balanced.
+/// Builds a test cluster from a node count and each VIP's leader and pods, and runs it until the VIPs are balanced.
 fn balanced(nodes: usize, vips: &[(usize, Vec<usize>)]) -> Cluster {
     let vips: Vec<_> = vips.iter().map(|(leader, pods)| (Some(*leader), pods.as_slice())).collect();
     let mut cluster = Cluster::new(nodes, &vips);
@@ -163,7 +164,8 @@ proptest! {
         prop_assert_eq!(cluster.run(5_000), []);
     }
 
-    /// The other nodes notice both the failure and the recovery at different times.
+    /// The surviving nodes detect the failure, and later the recovery, at different times. They must not mistake this
+    /// for a network partition.
     #[test]
     fn node_failure_does_not_move_vips_of_healthy_nodes((nodes, vips) in clusters(), skew_ms in 0..170_u64) {
         let mut cluster = balanced(nodes, &vips);

@@ -1,4 +1,4 @@
-//! Summarizes which nodes have a VIP's endpoints, as far as the election depends on it.
+//! Determines which nodes host a VIP's endpoints, as input to the leader election.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -15,14 +15,17 @@ pub(super) struct Placement<'a> {
     /// if its `externalTrafficPolicy` is `Local` or all its ready endpoints are on one node. If no node suits all
     /// Services, older Services take precedence.
     pub(super) preferred: BTreeSet<&'a str>,
-    /// The node that has all usable endpoints. `None` if there are no usable endpoints, or if some are elsewhere.
+    /// The single node that hosts all usable endpoints of the VIP. `None` if there are no usable endpoints, or if they
+    /// are not all on one node that runs announcer.
     pub(super) only_node: Option<&'a str>,
-    /// Whether a Service uses the kernel path, so that a change of leader resets its connections.
+    /// Whether kube-proxy or Cilium forwards the traffic of one of the VIP's Services. If so, a change of leader resets
+    /// that Service's connections.
     pub(super) is_kernel_path: bool,
 }
 
 impl<'a> Placement<'a> {
-    /// For `cilium_first`, see [`super::ElectionSettings::cilium_first`].
+    /// Computes the endpoint placement of the Services that use `vip`. For `cilium_first`, see
+    /// [`super::ElectionSettings::cilium_first`].
     pub(super) fn of(state: &'a ClusterState, vip: IpAddr, lease: &VipLease, cilium_first: bool) -> Self {
         let mut placement = Self::default();
         // `None` stands for a backend that is not on a node with announcer.

@@ -1,4 +1,4 @@
-//! Tests for the preference for leaders that have a pod.
+//! Tests that the election prefers a leader that hosts a pod of the VIP's Service.
 
 use std::collections::BTreeMap;
 
@@ -33,7 +33,7 @@ fn election_prefers_node_with_service_pod_over_less_loaded_node() {
 }
 
 #[test]
-fn multi_node_service_prefers_leader_with_pod_only_under_local_traffic_policy() {
+fn pods_on_several_nodes_affect_leader_election_only_with_local_traffic_policy() {
     let mut state = state(4, &[None; 8], at(NOW));
     (0..8).for_each(|n| place_pods(&mut state, n, &[1, 2], at(NOW)));
     let leaders = |state: &ClusterState| takers(state, 4).into_values().flatten().collect::<BTreeSet<_>>();
@@ -68,7 +68,7 @@ fn failback_chooses_preferred_node_that_hosts_service_pod() {
 }
 
 #[test]
-fn vip_follows_pod_30_seconds_after_last_endpoint_change() {
+fn vip_moves_to_node_with_pod_30_seconds_after_last_endpoint_change() {
     let mut cluster = Cluster::new(3, &[(Some(0), &[1])]);
     for pods in [&[1][..], &[1, 2], &[2], &[]] {
         cluster.place_pods(0, pods);
@@ -100,7 +100,7 @@ fn vip_does_not_move_to_pod_node_immediately_after_node_recovers() {
 }
 
 #[test]
-fn vip_forwarded_by_kube_proxy_does_not_follow_its_pod() {
+fn vip_forwarded_by_kube_proxy_does_not_move_to_node_with_its_pod() {
     let mut cluster = Cluster::new(2, &[(Some(0), &[1])]);
     cluster.edit(|state, _| use_kernel_path(state, 0));
     assert_eq!(cluster.run(40_000), []);
@@ -150,7 +150,7 @@ fn irrelevant_endpoint_changes_do_not_rerun_election() {
     assert_eq!(placements.map(&mut reruns_with), [true, false, true, false, true]);
 }
 
-/// Generates clusters with arbitrary leaders, pods, traffic policies, paths and node preferences.
+/// Generates clusters with random leaders, pod placement, traffic policies, forwarding modes and node preferences.
 fn cluster_states() -> impl Strategy<Value = (usize, ClusterState)> {
     let vip = (prop::option::of(0..5_usize), prop::collection::vec(0..5_usize, 0..3), any::<[bool; 2]>());
     (2..6_usize, prop::collection::vec(vip, 1..12), any::<u8>(), any::<bool>()).prop_map(
@@ -174,7 +174,8 @@ fn cluster_states() -> impl Strategy<Value = (usize, ClusterState)> {
     )
 }
 
-/// Runs one election on every node, each with its own timers, and records the takeovers. Returns their reasons.
+/// Runs one election on every node, each with its own timers, and records the new leaders in the VIP Leases. Returns
+/// the reason for each takeover.
 fn elect_all(state: &mut ClusterState, timers: &mut [ElectionTimers], seconds: u64) -> BTreeMap<IpAddr, Reason> {
     state.heartbeats.values_mut().for_each(|heartbeat| heartbeat.observed = at(seconds));
     let mut takeovers = Vec::new();
@@ -195,7 +196,8 @@ fn elect_all(state: &mut ClusterState, timers: &mut [ElectionTimers], seconds: u
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
-    /// Failback moves one VIP at a time, so it alone may take several elections.
+    /// The leaders must be stable after one election. With failback, which moves one VIP at a time, several elections
+    /// are allowed.
     #[test]
     fn preferring_nodes_with_pods_does_not_make_vips_flap((nodes, mut state) in cluster_states()) {
         let mut timers = vec![ElectionTimers::default(); nodes];
@@ -207,7 +209,7 @@ proptest! {
     }
 
     #[test]
-    fn node_failure_moves_only_its_vips_when_services_have_pods((nodes, mut state) in cluster_states()) {
+    fn only_vips_of_failed_node_move_when_election_considers_pod_placement((nodes, mut state) in cluster_states()) {
         state.policies.get_mut("all").unwrap().fail_back = false;
         let mut state = executed(&state, nodes);
         kill(&mut state, 1);

@@ -87,7 +87,8 @@ fn load_is_balanced_only_among_equally_preferred_nodes() {
     assert!(led.values().all(|n| *n <= 5), "{led:?}");
 }
 
-/// Returns each node that would take over the first VIP if it were the only ready node.
+/// Returns the nodes that are eligible to announce the first VIP: each would take it over if it were the only ready
+/// node.
 fn may_lead(state: &ClusterState, settings: &ElectionSettings) -> BTreeSet<usize> {
     let alone = |n: &usize| {
         let mut theirs = state.clone();
@@ -204,7 +205,7 @@ proptest! {
     }
 
     #[test]
-    fn node_failure_moves_only_its_vips_when_node_preferences_are_set(
+    fn only_vips_of_failed_node_move_when_node_preferences_are_set(
         (nodes, state) in cluster_states(),
         lost in 1..5_usize
     ) {

@@ -17,14 +17,16 @@ use std::{
 
 use crate::state::{ClusterState, Liveness, Moment, NodeState, Reachability};
 
-/// Minimum age of a suspicion in the node report. A shorter suspicion causes no Lease update.
+/// How long a peer must be unreachable before this node lists it in its heartbeat report. A shorter outage causes no
+/// Lease update.
 const REPORT_DELAY: Duration = Duration::from_secs(1);
-/// Minimum time for which another node must reach a Suspect peer before this node reports a partition.
+/// How long a third node must still reach a peer that this node cannot reach, before this node reports a network
+/// partition.
 const PARTITION_DELAY: Duration = Duration::from_millis(1_750);
-/// The highest value of `--failure-detection-time`.
+/// The maximum allowed value of `--failure-detection-time`.
 const MAX_DETECTION_TIME: Duration = Duration::from_secs(10);
 
-/// For each unreachable peer, the times from which it is listed in this node's report.
+/// Timers that delay listing each unreachable peer in this node's heartbeat report.
 #[derive(Debug, Clone, Default)]
 pub(super) struct ReachabilityTimers {
     suspects: BTreeMap<String, Moment>,
@@ -32,7 +34,7 @@ pub(super) struct ReachabilityTimers {
 }
 
 impl ReachabilityTimers {
-    /// Updates the timers, and returns the reachability to put into this node's report.
+    /// Updates the timers, and returns the unreachable peers to list in this node's heartbeat report.
     pub(super) fn update(&mut self, state: &ClusterState, now: Moment) -> Reachability {
         let old = std::mem::take(self);
         for peer in state.heartbeats.keys().filter(|node| **node != state.node_name) {
@@ -55,13 +57,13 @@ impl ReachabilityTimers {
         Reachability { suspects: listed(&self.suspects), partitioned_from: listed(&self.partitioned_from) }
     }
 
-    /// Returns the next time at which a peer is added to the report.
+    /// Returns the next time at which an unreachable peer is due to be listed in this node's heartbeat report.
     pub(super) fn next_end(&self, now: Moment) -> Option<Moment> {
         self.suspects.values().chain(self.partitioned_from.values()).copied().filter(|due| *due > now).min()
     }
 }
 
-/// Whether another node reaches `peer`, according to a current report.
+/// Whether a third node that is Up and has a running agent can reach `peer`, according to that node's heartbeat report.
 fn has_witness(state: &ClusterState, peer: &str, now: Moment) -> bool {
     let live_agents =
         state.peering.peers.iter().filter(|(node, other)| *node != peer && other.agent == Liveness::Alive);
@@ -72,14 +74,16 @@ fn has_witness(state: &ClusterState, peer: &str, now: Moment) -> bool {
     })
 }
 
-/// Returns how long the failure detector took to suspect `peer`. Other nodes suspect a failed node less than this much
-/// later, because their probe interval is shorter than the detection time.
+/// Returns how long this node's failure detector took to suspect `peer`.
+///
+/// This is also an upper bound on how much later other nodes suspect a failed node, because their probe interval is
+/// shorter than the detection time.
 fn detection_time(state: &ClusterState, peer: &str) -> Duration {
     let times = state.suspected_since(peer).zip(state.datapath_of(peer).silent_since);
     times.map_or(Duration::ZERO, |(suspected, silent)| suspected.since(silent)).min(MAX_DETECTION_TIME)
 }
 
-/// The partial partitions that the nodes report.
+/// The partial network partitions (pairs of nodes that cannot reach each other) listed in the nodes' heartbeat reports.
 pub(super) struct Partitions<'a> {
     state: &'a ClusterState,
     /// Pairs of nodes that cannot reach each other, in both orders. A report from either node is sufficient, because
@@ -107,7 +111,7 @@ impl<'a> Partitions<'a> {
         targets.iter().any(|target| self.pairs.contains(&(node, *target)))
     }
 
-    /// Counts the `targets` that `node` may reach, according to the reports.
+    /// Counts the nodes in `targets` that `node` may be able to reach, according to the heartbeat reports.
     pub(super) fn count_reached(&self, node: &str, targets: &BTreeSet<&str>) -> usize {
         let reported = self.state.heartbeats.get(node).map(|heartbeat| &heartbeat.report.reachability);
         let may_reach = |target: &str| {

@@ -40,7 +40,7 @@ mod tests {
     const GOLDEN_ALLOCATOR: u64 = 13_333_019_352_092_792_613;
 
     #[test]
-    fn vips_spread_over_nodes_with_similar_names() {
+    fn rendezvous_hash_spreads_vips_evenly_over_nodes_with_similar_names() {
         let nodes = ["node-1", "node-2", "node-3", "node-4"];
         let mut led = [0_u32; 4];
         for last in 0..=255_u8 {

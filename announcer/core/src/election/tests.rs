@@ -24,7 +24,7 @@ pub(super) fn decision(state: &ClusterState, n: usize) -> VipDecision {
     plan_at(state, NOW).vips[&vip(n)].clone()
 }
 
-/// Returns the nodes that take over each VIP when all live nodes plan from the same state.
+/// Runs the election on every live node with the same cluster state, and returns the nodes that take over each VIP.
 pub(super) fn takers(state: &ClusterState, nodes: usize) -> BTreeMap<IpAddr, Vec<String>> {
     let mut takers: BTreeMap<IpAddr, Vec<String>> = BTreeMap::new();
     for n in living(state, nodes) {
@@ -117,7 +117,7 @@ fn cordoned_or_not_ready_node_keeps_its_vips() {
 }
 
 #[test]
-fn excluded_node_announces_until_successor_takes_over() {
+fn ineligible_leader_keeps_announcing_vip_until_successor_takes_over() {
     let exclude = "node.kubernetes.io/exclude-from-external-load-balancers".to_owned();
     let taint = |key: &str, effect: &str| Node { taints: vec![(key.to_owned(), effect.to_owned())], ..Node::default() };
     let excluded = [
@@ -140,7 +140,8 @@ fn excluded_node_announces_until_successor_takes_over() {
     }
 }
 
-/// Talos and kubeadm label all control plane nodes with `node.kubernetes.io/exclude-from-external-load-balancers`.
+/// A node with `node.kubernetes.io/exclude-from-external-load-balancers` must still be elected if there is no other
+/// node, because Talos and kubeadm put that label on all control plane nodes.
 #[test]
 fn node_with_exclusion_label_is_leader_only_as_last_resort() {
     let exclude = "node.kubernetes.io/exclude-from-external-load-balancers".to_owned();
@@ -166,7 +167,7 @@ fn node_with_exclusion_label_is_leader_only_as_last_resort() {
 }
 
 #[test]
-fn last_node_keeps_vip_on_shutdown_unless_its_network_is_unavailable() {
+fn sole_node_keeps_vip_during_agent_shutdown_unless_its_network_is_unavailable() {
     let mut state = state(1, &[Some(0)], at(NOW));
     state.heartbeats.get_mut(&node(0)).unwrap().report.leaving = true;
     let leaving = decision(&state, 0);
@@ -188,7 +189,7 @@ fn vip_without_policy_or_service_is_released() {
 }
 
 #[test]
-fn policy_must_match_service_node_and_interface() {
+fn vip_is_announced_only_if_policy_matches_service_node_and_interface() {
     let mut state = state(3, &[None, None], at(NOW));
     let labelled = |key: &str| Selector {
         match_labels: BTreeMap::from([(key.to_owned(), "yes".to_owned())]),
@@ -336,7 +337,7 @@ fn cluster_states() -> impl Strategy<Value = (usize, ClusterState)> {
     )
 }
 
-/// Returns the state after every node has applied its decisions.
+/// Runs the election on every live node, and returns the cluster state with the new leaders recorded in the VIP Leases.
 pub(super) fn executed(state: &ClusterState, nodes: usize) -> ClusterState {
     let mut after = state.clone();
     for (ip, takers) in takers(state, nodes) {
@@ -383,7 +384,7 @@ proptest! {
     }
 
     #[test]
-    fn node_failure_moves_only_its_vips((nodes, state) in cluster_states(), lost in 1..5_usize) {
+    fn only_vips_of_failed_node_move_to_new_leader((nodes, state) in cluster_states(), lost in 1..5_usize) {
         let before = executed(&state, nodes);
         let lost = lost.min(nodes - 1);
         let mut after = before.clone();
@@ -429,7 +430,7 @@ proptest! {
 
     /// The cached election result must equal a recomputed one after any sequence of events and delays.
     #[test]
-    fn cached_election_equals_fresh_election(
+    fn cached_election_result_equals_recomputed_result(
         steps in prop::collection::vec((0_u8..5, 0_usize..3, 0_u64..20), 1..30),
     ) {
         let mut state = state(3, &[Some(0), Some(1), None], at(NOW));

@@ -12,7 +12,7 @@ use super::{Finding, Message, Path, Step, Verdict, join};
 use crate::problem::{ObjectKind, ProblemKind};
 use crate::state::{ClusterState, Endpoint, LinkReport, Protocol, Service};
 
-/// The state of a connection as seen by its backend node.
+/// How far a connection has progressed, as seen by the node that hosts its pod.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Progress {
     /// The node has delivered the request to the pod.
@@ -36,7 +36,7 @@ pub struct Connection {
 pub struct Observation {
     /// Connections by client port.
     pub connections: BTreeMap<u16, Connection>,
-    /// The outgoing interface of the node's route to the client.
+    /// The interface through which the node routes replies to the client.
     pub reply_link: Option<String>,
 }
 
@@ -47,7 +47,7 @@ pub type ObservationsByNode = BTreeMap<String, Observation>;
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Target {
     Pod(SocketAddr),
-    /// A pod on this node; the node's agent did not report which one.
+    /// An unidentified pod on the named node. The node's agent did not report which pod it selects.
     Node(String),
     /// kube-proxy or Cilium selects the pod.
     Kernel,
@@ -69,7 +69,8 @@ pub enum ConnectResult {
 /// Maximum number of test connections per Service port.
 const MAX_TEST_CONNECTIONS: usize = 16;
 
-/// Selects the test connections: one per pod, round-robin over the nodes if there are too many pods.
+/// Selects the test connections to open: one per pod. If there are too many pods, the selection is spread evenly over
+/// their nodes.
 ///
 /// Pods on the local node are skipped: packets to them would return from the LAN with the node's own source IP, and the
 /// kernel drops those.
@@ -250,8 +251,8 @@ pub fn strict_filter(link: &str) -> String {
     )
 }
 
-/// Returns the `rp_filter` warning if reverse path filtering drops the client's requests. This happens only for IPv4
-/// with asymmetric routing.
+/// Returns a warning if strict reverse path filtering (`rp_filter`) on the backend node drops the client's requests.
+/// This happens only for IPv4 with asymmetric routing.
 fn dropping_filter(state: &ClusterState, path: &Path, (node, observed): (&str, &Observation)) -> Option<String> {
     let report = &state.heartbeats.get(node)?.report;
     let links = || report.links.iter().filter(|link| link.up);
@@ -316,7 +317,7 @@ fn lost(
     )
 }
 
-/// Maximum measurement error of [`Connection::idle`].
+/// Maximum measurement error of a connection's idle time ([`Connection::idle`]).
 const AGE_MARGIN: Duration = Duration::from_secs(8);
 
 /// Returns the state in which the client's most recent failed connection stalled. Returns `None` if no connection
@@ -389,7 +390,7 @@ pub fn opened(local_node: &str, path: &Path, client: IpAddr, trials: &[TestConne
     Finding::passed(Step::TestConnection, text)
 }
 
-/// Results of direct connections to the pods on the local node.
+/// Numbers of accepted, refused and timed-out test connections that were made to the pod IPs on the local node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct OwnPods {
     pub accepted: usize,
@@ -397,7 +398,8 @@ pub struct OwnPods {
     pub silent: usize,
 }
 
-/// Evaluates direct connections to the pods on the local node. Returns `None` if the Service has no local pods.
+/// Evaluates test connections that were made to the pod IPs on the local node, bypassing the VIP. Returns `None` if the
+/// Service has no local pods.
 #[must_use]
 pub fn own_pods(local_node: &str, path: &Path, pods: OwnPods) -> Option<Finding> {
     let service = &path.service;

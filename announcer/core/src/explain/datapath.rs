@@ -31,7 +31,7 @@ pub struct Hop {
     pub results: Result<BTreeSet<TraceResult>, String>,
 }
 
-/// Returns the default source IP for synthetic packets.
+/// Returns the default source IP for the synthetic packets of a trace.
 ///
 /// This is a documentation address (RFC 5737, RFC 3849). If the Service's source ranges exclude that address, an
 /// allowed address is used instead.
@@ -185,7 +185,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parses_destination_with_ipv4_options_and_ipv6() {
+    fn destination_is_parsed_from_ipv6_frame_and_ipv4_frame_with_options() {
         let mut v4 = vec![0; 14 + 24 + 20];
         (v4[12], v4[14]) = (8, 0x46);
         v4[30..34].copy_from_slice(&[10, 244, 1, 7]);

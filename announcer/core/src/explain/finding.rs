@@ -6,33 +6,33 @@ use serde::{Deserialize, Serialize};
 
 use super::{Message, Reason};
 
-/// A check on the path from a client to a pod, in the order in which the checks run.
+/// A check that `explain` runs on the path from a client to a pod. The variants are listed in execution order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Step {
-    /// The name or IP address maps to a Service.
+    /// Checks that the given name or IP address maps to a Service.
     Target,
-    /// The Service has a load balancer IP.
+    /// Checks that the Service has a load balancer IP.
     Address,
-    /// A node announces the IP.
+    /// Checks that a node announces the load balancer IP.
     Announcement,
-    /// The Service has the port.
+    /// Checks that the Service exposes the requested port.
     Port,
-    /// The Service allows traffic from the client.
+    /// Checks that the Service allows traffic from the client.
     Client,
-    /// The Service has ready endpoints.
+    /// Checks that the Service has ready endpoints.
     Endpoints,
-    /// Hypervisor firewalls do not block traffic between nodes.
+    /// Checks that hypervisor firewalls do not block traffic between nodes.
     Firewalls,
-    /// No backend node has a smaller MTU than the leader.
+    /// Checks that no backend node has a smaller MTU than the VIP's leader.
     Mtu,
-    /// The datapath delivers synthetic packets to a pod.
+    /// Checks that the datapath delivers synthetic packets to a pod.
     Datapath,
-    /// ARP or NDP resolves the IP to the leader's MAC address.
+    /// Checks that ARP or NDP resolves the VIP to its leader's MAC address.
     Neighbours,
     /// Informational: lists the test connections that were opened.
     TestConnection,
-    /// A pod accepts a test connection to the load balancer IP.
+    /// Checks that a pod accepts a test connection to the load balancer IP.
     Connection,
 }
 

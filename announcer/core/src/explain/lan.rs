@@ -19,7 +19,8 @@ pub struct NeighbourReplies {
     pub leader_unicast: bool,
     /// Names of the nodes without an agent, by MAC address.
     pub without_agent: BTreeMap<Mac, String>,
-    /// MAC addresses that replied for the Service's ClusterIP, as nodes do with kube-proxy in IPVS mode.
+    /// MAC addresses that answered a probe for the Service's ClusterIP. Nodes answer such probes if kube-proxy runs in
+    /// IPVS mode without `strictARP`.
     pub to_cluster_ip: BTreeSet<Mac>,
 }
 

@@ -88,7 +88,8 @@ pub struct Path {
     pub leader: String,
     pub service: ObjectName,
     pub port: ServicePort,
-    /// An address conflict that the leader reported. Used only if the ARP or NDP probe finds no more specific cause.
+    /// Description of an address conflict that the leader reported for the VIP. It is shown only if the ARP or NDP
+    /// probe finds no more specific cause.
     pub conflict: Option<String>,
     /// Names of the NetworkPolicies that may select the Service's pods. `None` if they could not be read.
     pub network_policies: Option<Vec<String>>,
@@ -156,8 +157,8 @@ impl<'a> Chain<'a> {
         Ok(paths)
     }
 
-    /// Filters out Services that merely list the IP in `externalIPs` if the IP is allocated to another Service. Any
-    /// tenant can set that field.
+    /// Returns the Services to which the queried IP is allocated, or all `services` if there are none. A Service that
+    /// merely lists the IP in `externalIPs` is ignored, because any tenant can set that field.
     fn owners(&self, mut services: Vec<Named<'a>>) -> Vec<Named<'a>> {
         let is_given = |(_, service): &Named<'_>| service.ingress.iter().any(|ingress| self.query.is_about(ingress.ip));
         if services.iter().any(is_given) {
@@ -402,7 +403,7 @@ impl<'a> Chain<'a> {
     }
 }
 
-/// Returns the node subnets if none of them contains the VIP.
+/// Returns the node subnets of the VIP's IP family if the VIP is outside all of them. Otherwise, returns `None`.
 fn outside(state: &ClusterState, vip: IpAddr) -> Option<BTreeSet<IpNet>> {
     let links = state.heartbeats.values().flat_map(|heartbeat| &heartbeat.report.links);
     let networks = links.flat_map(LinkReport::networks).filter(|net| net.addr().is_ipv4() == vip.is_ipv4());

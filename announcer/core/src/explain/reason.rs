@@ -26,9 +26,9 @@ impl From<String> for Message {
 pub enum Reason {
     /// The Service does not exist.
     ServiceNotFound,
-    /// The target is a node's IP.
+    /// The IP given to `explain` belongs to a node, not to a Service.
     NodeAddress,
-    /// The target is a `ClusterIP`.
+    /// The IP given to `explain` is a `ClusterIP`, not a load balancer IP.
     ClusterIp,
     /// No Service has the IP.
     AddressUnassigned,
@@ -64,9 +64,9 @@ pub enum Reason {
     BgpNotSelected,
     /// The IP is advertised only over BGP and cannot be tested from a node.
     BgpOnly,
-    /// The source ranges exclude the client.
+    /// The Service's `loadBalancerSourceRanges` exclude the client.
     ClientDenied,
-    /// The client is a node or a pod.
+    /// The client IP belongs to a node or a pod, so announcer does not handle its traffic.
     InClusterClient,
     /// The Service has no IP of the client's family.
     ClientFamilyMismatch,
@@ -76,7 +76,7 @@ pub enum Reason {
     NoClientTraffic,
     /// The Gateway's Service has no endpoints.
     GatewayWithoutEndpoints,
-    /// No running pod matches the selector.
+    /// No running pod matches the Service's selector.
     NoMatchingPods,
     /// The Service has neither a selector nor endpoints.
     NoEndpoints,
@@ -90,7 +90,7 @@ pub enum Reason {
     EndpointNodeMissing,
     /// A hypervisor firewall drops traffic between nodes.
     HypervisorFirewall,
-    /// Nodes tunnel traffic through hypervisor firewalls.
+    /// Nodes tunnel traffic to each other, because hypervisor firewalls would otherwise drop it.
     Tunnelled,
     /// A backend node has a smaller MTU than the leader.
     MtuMismatch,
@@ -122,17 +122,17 @@ pub enum Reason {
     StrictArpDisabled,
     /// The leader answers ARP or NDP on several interfaces in the same L2 segment.
     MultipleInterfaces,
-    /// The command runs on the leader, which cannot probe its own VIP.
+    /// `explain` runs on the VIP's leader, which cannot probe its own VIP.
     LocalNodeIsLeader,
-    /// The leader is the only node on the subnet.
+    /// The leader is the only node in the VIP's subnet, so no other node can send ARP or NDP probes.
     NoOtherNode,
-    /// The command does not run on a node in the IP's subnet.
+    /// `explain` is not running on a node in the VIP's subnet.
     NotOnNode,
-    /// Probes could not be sent.
+    /// ARP or NDP probes could not be sent.
     ProbeFailed,
     /// Test connections were opened over the LAN.
     TestConnectionsOpened,
-    /// Pods on the local node accepted direct connections.
+    /// Pods on the local node accepted test connections to their pod IPs.
     LocalPodsConnected,
     /// Pods accepted the test connections.
     Connected,
@@ -148,13 +148,13 @@ pub enum Reason {
     LeaderUnresponsive,
     /// A ready pod does not respond.
     PodUnresponsive,
-    /// Requests do not reach the backend node.
+    /// The client's packets do not reach the node that hosts the pod.
     RequestDropped,
     /// Reverse path filtering drops the requests.
     StrictRpFilter,
     /// A network policy or host firewall drops the requests.
     BlockedByPolicy,
-    /// Replies leave through the wrong interface.
+    /// The backend node routes replies through a different interface than the one on which the requests arrive.
     AsymmetricRoute,
     /// A stateful router or firewall drops DSR replies.
     StatefulFirewall,
@@ -162,10 +162,10 @@ pub enum Reason {
     ReplyDropped,
     /// All pods are on the local node and cannot be tested over the LAN.
     OnlyLocalPods,
-    /// The source ranges exclude the local node.
+    /// The Service's `loadBalancerSourceRanges` exclude the node on which `explain` runs.
     LocalNodeDenied,
     /// The port cannot be tested, because it serves neither TCP nor DNS.
     UntestableProtocol,
-    /// Some ports were not tested.
+    /// The Service has too many ports to test in one run, so some were skipped.
     TooManyPorts,
 }

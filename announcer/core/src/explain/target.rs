@@ -1,4 +1,4 @@
-//! Resolves the target of `explain` to Services.
+//! Resolves the argument of `explain` (an IP address, host name or Service name) to Services.
 
 use std::{collections::BTreeSet, net::IpAddr};
 

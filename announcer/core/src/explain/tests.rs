@@ -1,4 +1,4 @@
-//! Tests each failure cause, checking the step, the reason and the key values in the message.
+//! Tests that `explain` reports the right step, reason and message details for each cause of failure.
 
 mod connections;
 mod datapath;
@@ -107,7 +107,7 @@ impl super::Finding {
     }
 }
 
-/// Returns the failed step, after checking that all earlier steps passed.
+/// Runs `explain` and returns the finding of the failed step. Asserts that all earlier steps passed.
 fn broken(state: &ClusterState, query: &Query) -> super::Finding {
     let Explanation { findings, paths, .. } = run_explain(state, query);
     let (last, before) = findings.split_last().expect("no findings");
@@ -135,7 +135,7 @@ fn condition(kind: &str, message: &str) -> Condition {
 }
 
 #[test]
-fn healthy_service_passes_all_checks() {
+fn healthy_service_passes_all_explain_checks() {
     for target in [Target::Address(ip(VIP)), Target::Service(web()), Target::Name("web.lan".to_owned(), vec![ip(VIP)])]
     {
         let explanation = run_explain(&working(), &Query { target, client: Some(ip("192.0.2.77")), ..query() });
@@ -174,7 +174,7 @@ fn explain_without_port_checks_every_service_port_on_shared_ip() {
 }
 
 #[test]
-fn ipv6_faults_are_ignored_for_ipv4_client() {
+fn explain_ignores_ipv6_misconfiguration_for_ipv4_client() {
     let mut state = with(|service| service.ingress.push(Ingress { ip: ip("fd00::200"), ip_mode: None }));
     let lease = state.vip_leases[&ip(VIP)].clone();
     state.vip_leases.insert(ip("fd00::200"), lease);

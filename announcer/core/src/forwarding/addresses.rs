@@ -1,4 +1,4 @@
-//! Identifies reserved addresses, the addresses at which a Service may be served, and pod addresses.
+//! Classifies IP addresses: which are reserved, which may serve as a Service's VIP, and which belong to pods.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,8 +24,10 @@ pub(super) fn reserved_addresses(state: &ClusterState) -> BTreeMap<IpAddr, Strin
     own.chain(nodes).chain(links).chain(gateways).chain(api).collect()
 }
 
-/// Whether a Service that is listed in the Lease of `vip` may be served at that address. The Service must either be a
-/// LoadBalancer, or have the address as an external IP that is in a pool and is enabled by a policy.
+/// Whether the datapath may serve `service` on `vip`, given that the VIP's Lease lists the Service.
+///
+/// The Service must either be of type LoadBalancer, or list `vip` as an external IP that is in a pool and is enabled by
+/// a policy.
 pub(super) fn may_serve_at(state: &ClusterState, name: &ObjectName, service: &Service, vip: IpAddr) -> bool {
     service.load_balancer
         || service.external_ips.contains(&vip)
@@ -40,7 +42,7 @@ pub(super) fn may_serve_at(state: &ClusterState, name: &ObjectName, service: &Se
             })
 }
 
-/// The nodes' pod CIDRs, which contain most pods.
+/// The pod CIDRs of all nodes. With some CNIs, pods can also have IPs outside these CIDRs.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct PodRanges {
     ranges: BTreeSet<IpNet>,

@@ -1,6 +1,7 @@
-//! Derives a Service's backends from its endpoints: the nodes' weights and this node's pods.
+//! Derives a Service's backends from its endpoints: each node's Maglev weight, and the pods on this node.
 //!
-//! Backends depend only on Kubernetes state, never on node states, so a suspicion changes no Maglev table.
+//! Backends depend only on Kubernetes objects, never on the failure detector, so a suspected node failure changes no
+//! Maglev table.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -43,7 +44,8 @@ impl NodeRoles {
         self.with_announcer.get(endpoint.node.as_deref()?)
     }
 
-    /// Returns why a Service port with these endpoints uses the kernel path, or `None` if the datapath serves it.
+    /// Returns why kube-proxy or Cilium must forward a Service port with these endpoints, or `None` if the datapath
+    /// serves it.
     fn kernel_path(&self, service: &Service, endpoints: &[&Endpoint]) -> Option<KernelPath> {
         if service.is_cilium_proxy() {
             Some(KernelPath::CiliumProxy)
@@ -126,8 +128,8 @@ fn backends(
     service.ports.iter().map(backend).collect()
 }
 
-/// Returns the number of endpoints on each node that accept new flows. Also returns this node's endpoints, each with a
-/// flag that is set if it accepts new flows.
+/// Counts the endpoints that accept new flows, per node. Also returns this node's endpoints, each with a flag that is
+/// set if it accepts new flows.
 fn count_endpoints<'r>(
     roles: &'r NodeRoles,
     service: &Service,

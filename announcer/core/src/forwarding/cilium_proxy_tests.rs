@@ -1,4 +1,5 @@
-//! Tests that Cilium Gateways and Ingresses are recognized by their Service, regardless of its EndpointSlices.
+//! Tests that the Services of Cilium Gateways and Ingresses are recognized by their labels, regardless of their
+//! EndpointSlices.
 
 use super::{
     node_services::node_services,
@@ -50,7 +51,7 @@ fn cilium_gateway_service_is_forwarded_by_cilium_regardless_of_endpoints() {
 }
 
 #[test]
-fn adding_cilium_gateway_label_immediately_leaves_forwarding_to_cilium() {
+fn service_is_forwarded_by_cilium_as_soon_as_it_has_gateway_label() {
     let mut planner = Planner::default();
     for (label, path) in [(("app", "web"), None), (LABELS[0], Some(KernelPath::CiliumProxy)), (("app", "web"), None)] {
         let (state, election) = labelled(label, vec![endpoint("n2", "10.244.2.1")]);
@@ -60,7 +61,7 @@ fn adding_cilium_gateway_label_immediately_leaves_forwarding_to_cilium() {
 }
 
 #[test]
-fn cilium_gateway_label_is_ignored_if_false_or_service_has_selector() {
+fn cilium_label_is_ignored_if_its_value_is_false_or_service_has_selector() {
     for (label, has_selector) in [(LABELS[0], true), (("cilium.io/ingress", "false"), false)] {
         let (mut state, election) = labelled(label, vec![endpoint("n2", "10.244.2.1")]);
         state.services.get_mut(&web()).unwrap().has_selector = has_selector;

@@ -113,7 +113,8 @@ fn any_change() -> impl Strategy<Value = Change> {
 }
 
 proptest! {
-    /// The agent debounces events, so each plan follows a batch of changes.
+    /// Applies random changes in batches, as the agent does when it debounces events, and compares the incrementally
+    /// updated plan with a fully recomputed one after each batch.
     #[test]
     fn incremental_forwarding_state_update_equals_full_recomputation(
         batches in prop::collection::vec(prop::collection::vec(any_change(), 1..4), 1..20),

@@ -1,8 +1,8 @@
-//! The reasons for which the kernel, rather than the datapath, handles a Service port.
+//! The reasons why kube-proxy or Cilium (the kernel path) forwards a Service port instead of the datapath.
 //!
-//! The path depends on the current cluster state only, so all nodes switch as soon as they see a change, whenever their
-//! agents started. Connections do not survive a switch. A delay would not save them: it would postpone the reset, and
-//! let nodes whose timers differ forward the same Service on different paths.
+//! The path depends on the current cluster state only, so all nodes switch as soon as they see a change, regardless of
+//! when their agents started. Connections do not survive a switch. A delay would not save them: it would postpone the
+//! reset, and let nodes whose timers differ forward the same Service on different paths.
 
 /// The reason that a Service uses the kernel path (kube-proxy or Cilium). `Display` gives the user-facing text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]

@@ -80,9 +80,10 @@ fn greatest_common_divisor(a: u32, b: u32) -> u32 {
     if b == 0 { a } else { greatest_common_divisor(b, a % b) }
 }
 
-/// The supported Maglev table sizes (all prime), each with its maximum node count. With up to 655 nodes there are at
-/// least 100 table rows per node. Each node's traffic share is then accurate to 1 %, and changing one node moves few
-/// rows between the others.
+/// The supported Maglev table sizes (all prime), each with its maximum node count.
+///
+/// With up to 655 nodes there are at least 100 table rows per node. Each node's traffic share is then accurate to 1 %,
+/// and a change to one node's weight reassigns few rows between the other nodes.
 const SIZES: [(u32, usize); 5] = [(251, 2), (1_021, 10), (4_093, 40), (16_381, 160), (65_537, usize::MAX)];
 
 /// Returns the Maglev table size for `nodes` nodes. `previous` is the size of the current table, or 0 if there is none.
@@ -134,9 +135,11 @@ pub fn table(weights: &Weights, rows: u32) -> Vec<u16> {
     table
 }
 
-/// Computes the fallbacks of a Maglev table: [`FALLBACK_ROWS`] rows of [`FALLBACKS`] slots. Each row lists the nodes,
-/// by their index in `weights`, in the order of a rendezvous hash, and is padded with `None`. Weights are ignored, so
-/// two nodes have the same order in every table.
+/// Computes the fallback nodes of a Maglev table, which take a flow if the node that the table selects is unavailable.
+///
+/// The result has [`FALLBACK_ROWS`] rows of [`FALLBACKS`] slots. Each row lists the nodes, by their index in `weights`,
+/// in the order of a rendezvous hash, and is padded with `None`. Weights are ignored, so two nodes have the same order
+/// in every table.
 #[must_use]
 pub fn fallbacks(weights: &Weights) -> Vec<Option<u16>> {
     let ranks: Vec<u64> = weights.iter().map(|(name, _)| rank(name)).collect();
@@ -148,7 +151,8 @@ pub fn fallbacks(weights: &Weights) -> Vec<Option<u16>> {
     (0..FALLBACK_ROWS).flat_map(row).collect()
 }
 
-/// Returns a node's rank, which orders the nodes in the search for a flow. It is never 0.
+/// Returns a node's rank: a non-zero hash of its name. When the datapath searches for the node that has a flow, it
+/// visits the nodes in rank order.
 #[must_use]
 pub fn rank(name: &str) -> u64 {
     finalise(fnv1a(FNV_OFFSET_BASIS, name.as_bytes())).max(1)

@@ -60,11 +60,11 @@ pub struct Forwarding {
     pub silent: bool,
     /// Whether replies to tunneled packets are sent back through the VIP's leader.
     pub reply_by_leader: bool,
-    /// The UDP port on which tunneled packets from the same L2 segment are accepted. It is set even if this node does
-    /// not use tunnels yet, because other nodes may enable them first.
+    /// The UDP port on which this node accepts tunneled packets from nodes on the same L2 segment. It is set even if
+    /// this node does not use tunnels yet, because other nodes may enable them first.
     pub tunnel_port: u16,
-    /// The routers whose BFD control packets are answered. If `None` (not yet known), the datapath keeps its current
-    /// set.
+    /// The routers whose BFD control packets the datapath answers. If `None` (not yet known), the datapath keeps its
+    /// current set of routers.
     pub bfd_routers: Option<BTreeSet<IpAddr>>,
     /// Whether packets to nodes on the same L2 segment are tunneled, with replies sent back through the leader.
     /// Otherwise, frames are forwarded unencapsulated.
@@ -81,12 +81,14 @@ pub struct Vip {
     pub term: u64,
     /// The VIP's leader.
     pub leader: Option<NodeName>,
-    /// Whether any Service on this VIP uses the kernel path. If so, packets to unknown ports are passed to the kernel.
+    /// Whether kube-proxy or Cilium forwards any Service on this VIP. If so, packets to unknown ports are passed to the
+    /// kernel.
     pub kernel_path: bool,
     /// Whether this node is running duplicate address detection for the VIP. If so, the datapath reports ARP and NDP
     /// replies for it.
     pub check_conflict: bool,
-    /// Whether ARP and NDP requests are passed to Cilium, which may announce the VIP until a leader is elected.
+    /// Whether ARP and NDP requests for the VIP are passed to Cilium, which may announce the VIP until announcer has
+    /// elected a leader.
     pub pass_requests: bool,
 }
 
@@ -147,7 +149,8 @@ pub struct OwnLink {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ForwardingNode {
     pub me: bool,
-    /// The node's state. This node is always Up. If `None` (no evidence yet), the datapath keeps its current state.
+    /// The node's state (Up, Stale, Suspect or Down). The local node is always Up. If `None` (not yet known), the
+    /// datapath keeps the state that it has.
     pub state: Option<NodeState>,
     /// Whether IPv6 packets to the node are encapsulated in UDP. See
     /// [`NodeReport::takes_v6_by_udp`](crate::state::NodeReport::takes_v6_by_udp).
@@ -171,7 +174,7 @@ pub struct Reach {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Source {
     pub kind: SourceKind,
-    /// The node that has the address, if it runs announcer.
+    /// The node that has this source address. `None` if the address does not belong to a node that runs announcer.
     pub node: Option<NodeName>,
 }
 
@@ -204,8 +207,8 @@ pub struct DatapathOptions {
     pub uses_tunnels: bool,
 }
 
-/// Computes forwarding plans incrementally, so that the cost depends on what has changed. The result is independent of
-/// earlier plans.
+/// Computes forwarding plans (the desired contents of the datapath's maps). It reuses the unchanged parts of the
+/// previous plan, but the result always equals that of a full recomputation.
 #[derive(Debug, Default)]
 pub struct Planner {
     roles: NodeRoles,
@@ -214,8 +217,8 @@ pub struct Planner {
 }
 
 impl Planner {
-    /// Computes this node's forwarding plan. Nodes with the same cluster state get the same weights and kernel paths,
-    /// and therefore the same Maglev tables.
+    /// Computes this node's forwarding plan. Nodes with the same cluster state compute the same Maglev weights, and
+    /// leave the same Services to kube-proxy or Cilium.
     #[must_use]
     pub fn plan(&mut self, state: &ClusterState, election: &Election, options: DatapathOptions) -> Forwarding {
         let previous =
@@ -303,7 +306,8 @@ impl Planner {
         plan.vips.insert(vip, entry);
     }
 
-    /// Adds a Service's ports on `vip` to the forwarding plan. Returns whether any of them uses the kernel path.
+    /// Adds a Service's ports on `vip` to the forwarding plan. Returns whether kube-proxy or Cilium forwards any of
+    /// these ports.
     fn serve(
         &mut self,
         plan: &mut Forwarding,

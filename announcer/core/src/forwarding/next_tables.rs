@@ -21,7 +21,8 @@ pub struct CurrentTables<'a> {
     pub is_written: bool,
     /// Whether session affinity is programmed, so that the datapath hashes only the client's IP address.
     pub has_affinity: bool,
-    /// The programmed `DISPLACED_*` flags.
+    /// The `DISPLACED_*` flags that are currently programmed. They indicate whether UDP flows or session affinities
+    /// exist on nodes other than the one that the Maglev table selects.
     pub displaced_flows: u16,
 }
 
@@ -33,9 +34,10 @@ pub struct NextTables {
     pub changed: bool,
     /// Number of known flows that still depend on a Maglev table that is being evicted.
     pub lost_flows: Option<u64>,
-    /// The `DISPLACED_*` flags, which indicate whether fallback nodes hold UDP flows or session affinities.
+    /// The `DISPLACED_*` flags to program. They indicate whether UDP flows or session affinities exist on nodes other
+    /// than the one that the Maglev table selects.
     pub displaced_flows: u16,
-    /// When to recompute the tables.
+    /// When to recompute the frontend's Maglev tables, even if no input changes.
     pub recheck_at: Option<Moment>,
 }
 
@@ -101,8 +103,8 @@ impl Forwarding {
 }
 
 impl NextTables {
-    /// Merges the peers' Maglev tables into the table history, then advances it. The flow counts in `inputs` are
-    /// replaced with the current ones.
+    /// Computes a frontend's next Maglev tables: merges the peers' tables into the table history, then applies the
+    /// current node weights. The flow counts in `inputs` are replaced with the current ones.
     fn decide(current: Option<CurrentTables<'_>>, peers: Option<&PeerTableView>, inputs: Inputs<'_>) -> Self {
         let mut history = current.map(|current| current.history.clone()).unwrap_or_default();
         let none = FlowCounts::default();

@@ -1,6 +1,7 @@
-//! Services for locally generated or routed packets, such as VPN traffic. These packets bypass the datapath on the
-//! served interfaces, so the node's own stack must translate the VIP. kube-proxy normally does that; without it, the
-//! agent uses nftables.
+//! Selects Service endpoints for packets that the node generates or routes itself, such as VPN traffic.
+//!
+//! These packets bypass the datapath, so the node's own network stack must translate the VIP. kube-proxy normally does
+//! that; without it, the agent uses nftables.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,12 +19,15 @@ use crate::{
 /// Maximum number of endpoints per frontend in a node's nftables rules. Each node selects its own subset.
 pub const MAX_ENDPOINTS: usize = 8;
 
-/// The backends of a frontend for locally generated or routed packets.
+/// The endpoints and source ranges of one Service port in the node's nftables rules, which handle locally generated or
+/// routed packets.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeService {
-    /// Between 1 and [`MAX_ENDPOINTS`] endpoints, which may be on any node.
+    /// The endpoints that receive new connections. There are between 1 and [`MAX_ENDPOINTS`], and they may be on any
+    /// node.
     pub endpoints: Vec<SocketAddr>,
-    /// All endpoints that may keep their UDP flows, including those that receive no new ones. Empty for TCP.
+    /// All endpoints that may keep their existing UDP flows, including endpoints that receive no new flows. Empty for
+    /// TCP.
     pub serving: BTreeSet<SocketAddr>,
     /// Allowed client source ranges. `None` allows all clients.
     pub ranges: Option<BTreeSet<IpNet>>,
@@ -43,7 +47,7 @@ pub fn node_services(state: &ClusterState, plan: &Forwarding) -> BTreeMap<Fronte
     served.filter_map(|(frontend, backend)| Some((*frontend, node_service(state, frontend, backend)?))).collect()
 }
 
-/// Selects the endpoints of a frontend. Returns `None` if none accepts new connections.
+/// Selects the endpoints for a frontend's nftables rules. Returns `None` if no endpoint accepts new connections.
 fn node_service(state: &ClusterState, frontend: &Frontend, backend: &super::Backend) -> Option<NodeService> {
     let service = state.services.get(&backend.service)?;
     let port = service.ports.iter().find(|port| (port.protocol, port.port) == (frontend.protocol, frontend.port))?;
@@ -116,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn serving_pod_keeps_udp_flows_even_when_excluded_from_new_flows() {
+    fn pod_that_is_still_serving_keeps_udp_flows_even_if_it_gets_no_new_flows() {
         // Pod 0 has stopped serving, pod 1 is terminating, and ten are ready.
         let mut state = with_pods(12, |number| number > 1);
         state.services.get_mut(&web()).unwrap().ports[0].protocol = Protocol::Udp;
@@ -129,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_select_different_endpoint_subsets_above_endpoint_limit() {
+    fn nodes_select_different_endpoint_subsets_when_nftables_limit_is_exceeded() {
         let mut state = with_pods(100, |_| true);
         let first = chosen(&state);
         assert_eq!(first.len(), MAX_ENDPOINTS);

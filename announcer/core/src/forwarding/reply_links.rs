@@ -1,5 +1,7 @@
-//! Finds the interfaces that announcer does not serve but through which replies may leave, such as a storage or IoT
-//! network. The egress program must run on them too; otherwise, clients receive replies from the pod's IP address.
+//! Finds the interfaces on which announcer accepts no VIP traffic but through which replies may leave, such as that of
+//! a storage network.
+//!
+//! The egress program must run on them too; otherwise, clients receive replies from the pod's IP address.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -7,8 +9,8 @@ use ipnet::IpNet;
 
 use crate::state::{ClusterState, Link};
 
-/// Returns the interfaces that announcer does not serve, but that need the egress program because replies may leave
-/// through them. Pod-facing interfaces are omitted. `endpoints` are the addresses of local pods.
+/// Returns the interfaces that accept no VIP traffic but need the egress program, because replies may leave through
+/// them. Pod-facing interfaces are omitted. `endpoints` are the addresses of local pods.
 pub fn reply_links<'s>(state: &'s ClusterState, endpoints: &'s BTreeSet<IpAddr>) -> impl Iterator<Item = &'s Link> {
     let pod_cidrs = state.nodes.get(&state.node_name).map(|node| node.pod_cidrs.as_slice()).unwrap_or_default();
     let is_to_pods = move |network: &IpNet| {
@@ -24,7 +26,7 @@ mod tests {
     use crate::state::Node;
 
     #[test]
-    fn reply_interfaces_exclude_pod_facing_interfaces() {
+    fn egress_program_is_not_needed_on_pod_facing_interfaces() {
         let mut state = ClusterState::new("n1");
         let net = |text: &str| vec![text.parse::<IpNet>().unwrap()];
         for (name, network) in [("eth1", "10.26.0.1/24"), ("cni0", "10.244.1.1/24"), ("br1", "10.1.0.1/16")] {

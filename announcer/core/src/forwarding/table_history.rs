@@ -20,7 +20,8 @@ use crate::state::{Moment, NodeName};
 /// How long endpoint additions are batched before a new Maglev table is computed.
 pub const ADDITION_BATCH_DELAY: Duration = Duration::from_secs(1);
 
-/// Maximum number of nodes for which previous Maglev tables are replaced by one single-node table per node.
+/// Maximum number of nodes for which a table history can be compacted. Compaction replaces previous Maglev tables with
+/// one table per node, which maps every flow to that node.
 pub const MAX_SINGLE_NODE_TABLES: usize = 8;
 
 /// A Maglev table, identified by its inputs.
@@ -84,7 +85,8 @@ pub struct History {
     /// The previous Maglev tables, newest first. There are at most [`MAX_EARLIER_TABLES`], all distinct from each other
     /// and from `newest`.
     pub earlier: Vec<EarlierTable>,
-    /// When a table was last added to the history, or became its newest. Removing tables does not count.
+    /// When a Maglev table was last added to the history or became the newest table. Removing a table does not update
+    /// this time.
     pub added: Ticks,
     /// The node weights from which `newest` was computed, before normalization.
     weights: Weights,
@@ -92,12 +94,13 @@ pub struct History {
     adding_since: Option<Moment>,
 }
 
-/// A node's own flows of one Service port, as of its last flow table scan.
+/// Counts of this node's flows for one Service port, as of the last flow table scan.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct FlowCounts {
     /// Number of flows that depend on each previous Maglev table.
     pub by_table: BTreeMap<Table, u64>,
-    /// Number of displaced flows: UDP flows and session affinities for which the node is only a fallback.
+    /// Number of UDP flows and session affinities that this node holds as a fallback for the node that the Maglev table
+    /// selects.
     pub displaced: u64,
 }
 
@@ -118,8 +121,8 @@ pub struct Inputs<'a> {
     pub now: Moment,
     /// The current time in datapath ticks.
     pub ticks: Ticks,
-    /// How long to keep a superseded Maglev table that no known flow needs. After this time, any uncounted flows have
-    /// expired. If `None`, such a table is dropped only once the flow counts cover all nodes.
+    /// How long to keep a superseded Maglev table that no known flow uses. After this time, any flows that were not
+    /// counted have expired. If `None`, the table is kept until all nodes have reported their flow counts.
     pub timeout: Option<Ticks>,
     pub table_use: TableUse<'a>,
 }
@@ -127,8 +130,8 @@ pub struct Inputs<'a> {
 /// Flow counts for the previous Maglev tables.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct TableUse<'a> {
-    /// For each table in [`History::earlier`], the number of known flows that depend on it because no newer table maps
-    /// them to their backend node. Missing entries count as 0.
+    /// Number of known flows that depend on each table in [`History::earlier`]. A flow depends on a table if no newer
+    /// table maps it to its backend node. Missing entries count as 0.
     pub flows: &'a [u64],
     /// Whether the flow counts cover every node that may have flows. If so, an unused Maglev table is dropped
     /// immediately. Otherwise, it is dropped only when it times out or the table history is full.
@@ -198,8 +201,10 @@ impl History {
         step
     }
 
-    /// Replaces the previous Maglev tables with one single-node table per node, so that a flow's backend node is found
-    /// regardless of its hash. Does nothing and returns false unless there are 2 to [`MAX_SINGLE_NODE_TABLES`] nodes.
+    /// Replaces the previous Maglev tables with one table per node, so that a flow's backend node is found regardless
+    /// of the flow's hash.
+    ///
+    /// Does nothing and returns false unless there are 2 to [`MAX_SINGLE_NODE_TABLES`] nodes.
     pub(super) fn assume_earlier_owners(&mut self, now: Ticks) -> bool {
         let nodes: BTreeSet<NodeName> = self.tables().filter_map(Table::nodes).flatten().cloned().collect();
         if !(2..=MAX_SINGLE_NODE_TABLES).contains(&nodes.len()) {
@@ -226,8 +231,10 @@ impl History {
         self.earlier.len() < len_before
     }
 
-    /// Returns the previous Maglev tables as they will be once `wanted` becomes the newest table. Returns `None` if the
-    /// table history is full and the change can be deferred because it only adds endpoints (`only_adds`).
+    /// Computes the list of previous Maglev tables that results from making `wanted` the newest table.
+    ///
+    /// Returns `None` if the table history is full and the change can be deferred because it only adds endpoints
+    /// (`only_adds`).
     fn supersede(
         &self,
         wanted: &Table,
@@ -260,8 +267,10 @@ impl History {
     }
 }
 
-/// Shortens a list of previous Maglev tables by replacing the oldest with one single-node table per node. Returns
-/// `None` if the tables cover unknown nodes or more than [`MAX_SINGLE_NODE_TABLES`] nodes.
+/// Shortens a list of previous Maglev tables by replacing the oldest tables with one table per node, which maps every
+/// flow to that node.
+///
+/// Returns `None` if a table's nodes are unknown, or if there are more than [`MAX_SINGLE_NODE_TABLES`] nodes.
 pub(super) fn collapsed_to_nodes(list: &[(EarlierTable, u64)], wanted: &Table) -> Option<Vec<EarlierTable>> {
     let mut nodes: BTreeSet<&NodeName> = wanted.nodes()?.collect();
     for (earlier, _) in list {

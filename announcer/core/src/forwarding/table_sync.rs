@@ -46,13 +46,15 @@ pub struct PeerTable {
     pub table: Table,
     /// When the table was superseded or, for the newest table, installed. The unit is local datapath ticks.
     pub since: Ticks,
-    /// Number of flows on the publishing node that depend on this table, rounded down to a power of ten. For the newest
-    /// table, this is instead the number of displaced flows ([`FlowCounts::displaced`]).
+    /// Number of flows on the publishing node that depend on this table, rounded down to a power of ten.
+    ///
+    /// For the newest table, this is instead the number of flows that the node holds as a fallback for another node
+    /// ([`FlowCounts::displaced`]).
     pub flows: u64,
 }
 
-/// Number of frontend shards in [`NodeTables::newest_digests`]. Sharding confines a mismatch to a subset of the
-/// frontends.
+/// Number of shards into which frontends are divided for [`NodeTables::newest_digests`]. If two nodes' digests differ,
+/// only the frontends in that shard are affected.
 pub const SHARDS: usize = 16;
 
 /// The Maglev table histories that a node publishes to its peers.
@@ -134,9 +136,11 @@ impl TableFingerprints {
 }
 
 impl Table {
-    /// Returns a hash of the Maglev table's size and weights that is the same on all nodes, or 0 if they are unknown.
+    /// Returns a hash of the Maglev table's size and weights, or 0 if they are unknown. All nodes compute the same
+    /// hash.
+    ///
     /// The hash need not be cryptographic: a collision is no worse than a lost datagram, and causing one requires the
-    /// peer key.
+    /// key that authenticates messages between agents.
     #[must_use]
     pub fn fingerprint(&self) -> u64 {
         let Self::Computed { weights, rows } = self else { return 0 };
@@ -174,7 +178,8 @@ struct PeerViewTable {
     peer_table: PeerTable,
     /// Whether this is the newest table of some peer.
     newest: bool,
-    /// The latest [`PeerTable::since`] of all peers. A node that was unreachable supersedes a table later than the rest.
+    /// The latest [`PeerTable::since`] that any peer reports for this table. The times differ if a peer was unreachable
+    /// and superseded the table late.
     latest: Ticks,
 }
 
@@ -262,7 +267,8 @@ impl PeerTableView {
         self.tables.iter().any(|peer| age(peer.peer_table.since, now) < MERGE_AFTER_TICKS)
     }
 
-    /// Returns the number of flows on other nodes that depend on `table`, and at least 1 while any of them must keep it.
+    /// Returns the number of flows on other nodes that depend on `table`. The result is at least 1 if another node
+    /// installed or superseded the table recently, because its flow count may be out of date.
     fn flows(&self, table: &Table, now: Ticks) -> u64 {
         let peers = self.tables.iter().find(|peer| peer.peer_table.table == *table);
         peers.map_or(0, |peer| peer.peer_table.flows.max(u64::from(age(peer.latest, now) < KEEP_SUPERSEDED_TICKS)))
@@ -287,9 +293,11 @@ impl PeerTableView {
             .map(|peer| &peer.peer_table.table)
     }
 
-    /// Among the peers' newest Maglev tables with the same weights as `newest`, returns the largest, if it is larger
-    /// than `newest`. The table size depends on earlier sizes, so a restarted node may compute a different size. All
-    /// nodes converge on the largest.
+    /// Returns the largest of the peers' newest Maglev tables that has the same weights as `newest` but more rows, if
+    /// any.
+    ///
+    /// The table size depends on earlier sizes, so a restarted node may compute a different size. All nodes converge on
+    /// the largest.
     fn larger(&self, newest: &Table) -> Option<&Table> {
         let Table::Computed { weights: own_weights, rows: own_rows } = newest else { return None };
         let peers = self.tables.iter().filter(|peer| peer.newest).map(|peer| &peer.peer_table.table);

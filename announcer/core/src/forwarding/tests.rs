@@ -126,7 +126,7 @@ fn node_weight_equals_ready_endpoint_count() {
 }
 
 #[test]
-fn terminating_endpoints_serve_only_when_none_is_ready_anywhere() {
+fn terminating_endpoints_get_new_flows_only_if_no_endpoint_is_ready() {
     let (mut state, election) = cluster();
     state.endpoints.insert(web(), vec![terminating("n1", "10.244.1.5"), endpoint("n2", "10.244.2.5")]);
     let with_ready = backend(&state, &election);
@@ -224,7 +224,7 @@ fn cilium_forwards_services_when_its_xdp_program_runs_first() {
 }
 
 #[test]
-fn endpoints_must_match_port_name_and_protocol() {
+fn endpoints_with_different_port_name_or_protocol_are_ignored() {
     let (mut state, election) = cluster();
     let other = Endpoint { port_name: "metrics".into(), ..endpoint("n2", "10.244.2.5") };
     let udp = Endpoint { protocol: Protocol::Udp, ..endpoint("n2", "10.244.2.5") };
@@ -328,7 +328,7 @@ fn only_node_and_pod_addresses_are_classified_as_cluster_sources() {
 }
 
 #[test]
-fn node_on_same_subnet_is_reached_at_its_reported_mac() {
+fn node_on_same_subnet_is_reached_at_mac_address_from_its_heartbeat() {
     let (state, mut election) = cluster();
     election.node_states.insert("n3".to_owned(), NodeState::Suspect);
     let nodes = plan(&state, &election).nodes;
@@ -405,7 +405,7 @@ fn local_traffic_policy_uses_all_nodes_with_ready_endpoints() {
 }
 
 #[test]
-fn host_network_pod_is_served() {
+fn host_network_pod_is_programmed_as_local_endpoint() {
     let (mut state, election) = cluster();
     state.endpoints.insert(web(), vec![endpoint("n1", "10.25.0.1")]);
     let backend = backend(&state, &election);
@@ -413,7 +413,7 @@ fn host_network_pod_is_served() {
 }
 
 #[test]
-fn external_ip_requires_policy_and_pool() {
+fn external_ip_is_served_only_if_in_pool_and_enabled_by_policy() {
     let (mut state, election) = cluster();
     let service = state.services.get_mut(&web()).unwrap();
     (service.load_balancer, service.external_ips) = (false, vec![VIP]);

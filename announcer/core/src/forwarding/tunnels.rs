@@ -7,15 +7,17 @@
 use crate::problem::{ObjectKind, Problem, ProblemKind};
 use crate::state::{ClusterState, HypervisorFirewall, Moment};
 
-/// Whether tunnels are needed. A hypervisor firewall between any two nodes enables them for the whole cluster, because
-/// filtering can change when a VM migrates, and all nodes must agree on whether replies go through the leader.
+/// Whether nodes must tunnel forwarded packets, because some node has detected a hypervisor firewall.
+///
+/// The result applies to the whole cluster, because filtering can change when a VM migrates, and all nodes must agree
+/// on whether replies go through the leader.
 #[must_use]
 pub fn are_needed(state: &ClusterState, now: Moment) -> bool {
     refused(state, now) != HypervisorFirewall::Unknown
 }
 
-/// Returns the strictest hypervisor firewall filtering that any live node reports, or [`HypervisorFirewall::Unknown`]
-/// if no node reports filtering.
+/// Returns the most restrictive kind of hypervisor firewall that any live node has detected, or
+/// [`HypervisorFirewall::Unknown`] if no node has detected one.
 #[must_use]
 pub fn refused(state: &ClusterState, now: Moment) -> HypervisorFirewall {
     let others = state.heartbeats.iter().filter(|(node, _)| **node != state.node_name);
@@ -92,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn last_firewall_detection_result_applies_until_next_check() {
+    fn previous_hypervisor_firewall_result_applies_until_new_probe_completes() {
         let mut state =
             cluster([HypervisorFirewall::Connections, HypervisorFirewall::Unknown, HypervisorFirewall::Unknown]);
         assert!(are_needed(&state, NOW));

@@ -14,10 +14,11 @@ use crate::{
 /// The result of conflict detection for an address that is not yet in a Service's status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ProbeVerdict {
-    /// The address may be published: it already has a leader, or no node is about to probe or announce it.
+    /// The address may be written to the Service's status: it already has a leader, or no node is about to probe or
+    /// announce it.
     Free,
-    /// The address has no leader yet. A node is expected to announce it soon, after probing it if conflict detection is
-    /// enabled.
+    /// The address must wait for a leader. A node is expected to announce it soon, after probing it if conflict
+    /// detection is enabled.
     Awaited,
     /// Another host uses the address.
     Taken,
@@ -29,7 +30,8 @@ pub(super) struct AddressConditions<'a, 's> {
     conflicts: AddressConflicts,
     reserved: &'a ReservedAddresses<'a>,
     conflict_detection: bool,
-    /// Checks whether an address can be announced. `None` in a preview, where the `Announced` condition is not updated.
+    /// Checks whether an address can be announced. `None` in a dry run of the allocator, which does not update the
+    /// `Announced` condition.
     announceable: Option<&'a AnnounceableCheck<'s>>,
 }
 
@@ -43,10 +45,11 @@ impl<'a, 's> AddressConditions<'a, 's> {
         Self { state, conflicts: AddressConflicts::new(state), reserved, conflict_detection, announceable }
     }
 
-    /// Decides whether the newly assigned `ip` may be published in the Service's status. Once it is published,
-    /// kube-proxy and Cilium immediately redirect in-cluster traffic for the address to the Service. Even without
-    /// conflict detection, publishing waits until a leader is elected, so that one status write carries both the
-    /// address and the announcing node.
+    /// Decides whether the newly assigned `ip` may be published in the Service's status.
+    ///
+    /// Once it is published, kube-proxy and Cilium immediately redirect in-cluster traffic for the address to the
+    /// Service. Even without conflict detection, publishing waits until a leader is elected, so that one status write
+    /// carries both the address and the announcing node.
     pub(super) fn probe_verdict(&self, named: NamedService<'_>, ip: IpAddr) -> ProbeVerdict {
         let Some(check) = self.announceable.filter(|_| self.state.leader(ip).0.is_none()) else {
             return ProbeVerdict::Free;

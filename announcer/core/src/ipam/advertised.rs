@@ -1,6 +1,7 @@
-//! IPv6 pools that follow the prefixes in router advertisements. Their blocks are suffixes, such as `::1:10`. A Service
-//! has the same suffix under each prefix: after renumbering it gets an address under the new prefix, and keeps the old
-//! address until its valid lifetime expires.
+//! IPv6 pools whose prefixes come from router advertisements.
+//!
+//! Such a pool's blocks are suffixes, such as `::1:10`. A Service has the same suffix under each prefix: after
+//! renumbering it gets an address under the new prefix, and keeps the old address until its valid lifetime expires.
 
 use std::net::{IpAddr, Ipv6Addr};
 
@@ -40,7 +41,7 @@ pub(super) fn has_suffix(ip: IpAddr, suffix: u64) -> bool {
 /// The prefixes that the nodes have received in router advertisements.
 #[derive(Debug, Default)]
 pub(super) struct Prefixes<'s> {
-    /// Interface name, /64 prefix, and whether the prefix is preferred.
+    /// Each received /64 prefix, as (interface name, prefix, whether the prefix is preferred rather than deprecated).
     received: Vec<(&'s str, u64, bool)>,
     /// When the next prefix lifetime expires, in Unix seconds.
     pub(super) next_change: Option<i64>,
@@ -107,8 +108,8 @@ impl Suffixes {
         self.prefixes.is_empty()
     }
 
-    /// Returns the block's address range under each prefix. If `only_new` is set, prefixes that are closed to new
-    /// allocations are skipped.
+    /// Returns the address range that these suffixes form under each advertised prefix. If `only_new` is set, skips
+    /// prefixes from which no new addresses may be allocated.
     pub(super) fn ranges(&self, only_new: bool) -> impl Iterator<Item = (u128, u128)> {
         let prefixes = self.prefixes.iter().filter(move |(_, is_current)| *is_current || !only_new);
         prefixes.map(|(prefix, _)| (join(*prefix, self.first), join(*prefix, self.last)))
@@ -150,7 +151,7 @@ mod tests {
         Service { families: vec![Family::V6], ..service }
     }
 
-    /// Pool `provider` with the suffixes `::1:10` and `::1:11`, and Service `web`.
+    /// Returns a cluster with the Service `web`, and the pool `provider` with the IPv6 suffixes `::1:10` and `::1:11`.
     fn cluster(interface: Option<&str>) -> ClusterState {
         let block = SuffixBlock { first: 0x1_0010, last: 0x1_0011, interface: interface.map(Into::into) };
         let mut state = state([("provider", Pool { suffixes: vec![block], max_addresses: 1, ..pool(&[]) })]);
@@ -217,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn pool_follows_prefixes_of_matching_interfaces_only() {
+    fn ipv6_pool_uses_only_prefixes_advertised_on_matching_interfaces() {
         let mut state = cluster(Some("eth1"));
         advertise(&mut state, &[("2001:db8:1::/64", 600, 600)]);
         allocate(&mut state, NOW);

@@ -91,8 +91,9 @@ impl Assignments<'_, '_> {
         }
     }
 
-    /// Returns the address that was allocated to the Service but is in conflict with another host. The Service falls
-    /// back to it, and waits for the conflict to be resolved, if no other address is available.
+    /// Returns the address that was allocated to the Service but is in use by another host, if any.
+    ///
+    /// If no other address is available, the Service keeps this one and waits for the conflict to be resolved.
     fn contested_address(&self, index: usize, family: Family) -> Option<IpAddr> {
         let own = self.contested.iter().filter(|(ip, of)| **of == index && Family::of(**ip) == family);
         // DHCP addresses are declined instead, and the server offers another.
@@ -223,8 +224,10 @@ impl Assignments<'_, '_> {
         })
     }
 
-    /// Finds an address in `pools` that the Service can share. Prefers the oldest Service's address, then the lowest
-    /// address. The age of newer Services is ignored, so that the result does not depend on the order of status writes.
+    /// Finds an address in `pools` that the Service can share with other Services.
+    ///
+    /// Prefers the oldest Service's address, then the lowest address. The age of Services that are newer than this one
+    /// is ignored, so that the result does not depend on the order of status writes.
     fn find_shared(&self, pools: &[usize], index: usize, family: Family) -> Option<IpAddr> {
         let sharing = self.claims[index].sharing.as_ref()?;
         let shared = self.shared.get(&sharing.key).filter(|shared| !shared.is_full_for(sharing))?;
@@ -250,7 +253,8 @@ impl Assignments<'_, '_> {
         all.map(|ip| (ip, until(ip))).min_by_key(|(_, until)| *until)
     }
 
-    /// Finds the lowest free address in the pool, skipping addresses that are remembered for a previous Service.
+    /// Finds the lowest free address in the pool. Skips released addresses, which are kept for their previous Service
+    /// in case it is re-created.
     fn find_free(&mut self, pool: usize, family: Family) -> Option<IpAddr> {
         let (users, external, reserved) = (&self.users, &self.external_ips, self.reserved);
         let (freed, contested, foreign) = (&self.freed, &self.contested, &self.foreign_ips);
@@ -271,9 +275,11 @@ impl Assignments<'_, '_> {
 }
 
 impl ServiceClaim<'_> {
-    /// Sorts the Service's primary family first, because many clients read only the first address. Within a family,
-    /// addresses already in the status keep their order and new ones follow in request order, so a restart between two
-    /// writes does not reorder them. Addresses under a deprecated prefix come last.
+    /// Sorts the Service's addresses so that its primary IP family comes first, because many clients read only the
+    /// first address.
+    ///
+    /// Within a family, addresses already in the status keep their order and new ones follow in request order, so a
+    /// restart between two writes does not reorder them. Addresses under a deprecated prefix come last.
     fn sort_addresses(&mut self, is_outdated: impl Fn(&IpAddr) -> bool) {
         let current: Vec<IpAddr> = status_addresses(self.named).collect();
         let families = request::families(self.named.1);

@@ -22,8 +22,10 @@ use crate::{
     state::{ClusterState, Family, Mac, ObjectName, Protocol, Sharing, overwrites::is_foreign},
 };
 
-/// Maximum number of addresses in quarantine after a conflict. At this limit, a Service whose address is in conflict
-/// waits for the conflict to be resolved instead of getting another address.
+/// Maximum number of addresses that are quarantined because another host uses them.
+///
+/// Once this limit is reached, a Service whose address is in conflict waits for the conflict to be resolved instead of
+/// getting another address.
 const MAX_SKIPPED_CONFLICTS: usize = 8;
 
 /// Allocation state of one Service that announcer manages: its request, assigned addresses and failures.
@@ -58,15 +60,15 @@ pub(super) struct Assignments<'p, 'w> {
     /// Shared addresses, by sharing key.
     pub(super) shared: HashMap<String, SharedAddresses>,
     pub(super) freed: FreedAddresses<'w>,
-    /// Automatically allocated addresses that were found to be in conflict before they were first announced, each with
-    /// its Service's index in `claims`. These Services get another address if one is available.
+    /// Automatically allocated addresses that another host was found to use before they were first announced, each with
+    /// its Service's index in `claims`. These Services get another address if one is free.
     pub(super) contested: BTreeMap<IpAddr, usize>,
     /// DHCP leases to request or renew, by client hardware address.
     pub(super) dhcp_requests: BTreeMap<Mac, DhcpLeaseRequest>,
     /// The assigned `spec.externalIPs` addresses, each with its Service.
     pub(super) external_ips: BTreeMap<IpAddr, &'w ObjectName>,
-    /// IPs in the status of Services that announcer does not serve. They are never assigned, but a Service whose status
-    /// already lists one keeps it.
+    /// IPs in the status of Services that announcer does not manage. These IPs are never newly assigned, but a managed
+    /// Service whose status already lists one keeps it.
     pub(super) foreign_ips: HashMap<IpAddr, &'w ObjectName>,
     pub(super) pools: &'p Pools<'w>,
     pub(super) reserved: &'p ReservedAddresses<'w>,
@@ -79,7 +81,7 @@ pub(super) struct Assignments<'p, 'w> {
 #[derive(Debug, Default)]
 pub(super) struct SharedAddresses {
     pub(super) addresses: BTreeSet<IpAddr>,
-    /// Number of addresses on which each port is in use.
+    /// For each protocol and port, the number of shared addresses on which a Service uses it.
     port_usage: HashMap<(Protocol, u16), usize>,
 }
 
@@ -101,7 +103,7 @@ pub(super) enum ReleaseReason {
     NoPrefix,
     /// The address's DHCP lease has expired.
     DhcpLeaseExpired,
-    /// None of the pools that the Service names exists.
+    /// None of the pools that the Service requests exists.
     NoNamedPool,
     /// No pool that contains the address selects the Service. Holds the name of one such pool.
     NotSelected(String),
@@ -237,7 +239,8 @@ impl<'p, 'w> Assignments<'p, 'w> {
         }
     }
 
-    /// Whether the Lease of `ip` lists a Service that needs the address and does not have it in its status yet.
+    /// Whether the Lease of `ip` reserves the address for a Service that still needs it but does not have it in its
+    /// status yet.
     fn is_needed(&self, ip: IpAddr, state: &ClusterState) -> bool {
         let names = state.vip_leases.get(&ip).into_iter().flat_map(|lease| &lease.services);
         let mut indices = names.filter_map(|name| self.claim_index.get(name).copied());
@@ -327,8 +330,8 @@ impl<'p, 'w> Assignments<'p, 'w> {
         })
     }
 
-    /// Returns the maximum number of addresses per Service and IP family. If several pools contain `ip`, the highest
-    /// limit applies.
+    /// Returns the per-Service address limit (per IP family) of the pool that contains `ip`. If several pools contain
+    /// `ip`, the highest limit applies.
     pub(super) fn max_addresses(&self, ip: IpAddr) -> usize {
         self.pools.holding(ip).iter().map(|i| self.pools.list[*i].pool.max_addresses).max().unwrap_or_default()
     }
@@ -360,7 +363,8 @@ impl<'p, 'w> Assignments<'p, 'w> {
         users.map(|claim| (claim.named.0, claim.sharing_terms.as_ref())).chain(external)
     }
 
-    /// Returns the Services, sharing hashes and DHCP lease to record in the Lease for `ip`.
+    /// Returns the data to record in the Lease for `ip`: its Services, the hashes of their IP sharing settings, and its
+    /// DHCP lease.
     pub(super) fn lease_users(&self, ip: IpAddr) -> Users {
         let terms = self.users_of(ip).filter_map(|(name, terms)| Some((name.clone(), terms?.clone())));
         Users {
@@ -422,7 +426,7 @@ impl ServiceClaim<'_> {
     }
 }
 
-/// Whether `ip` has an address conflict and therefore no leader.
+/// Whether `ip` is not announced by any node because another host uses the address.
 pub(super) fn is_contested(state: &ClusterState, ip: IpAddr) -> bool {
     state.vip_leases.get(&ip).is_some_and(|lease| lease.conflict.is_some()) && state.leader(ip).0.is_none()
 }

@@ -162,7 +162,7 @@ mod tests {
     };
 
     #[test]
-    fn status_counts_established_sessions_and_reports_failures() {
+    fn bgp_cluster_config_status_counts_established_sessions_and_reports_failures() {
         let mut state = state([]);
         state.bgp.clusters.insert("home".into(), BgpClusterConfig::default());
         state.bgp.clusters.insert("cilium.io/other".into(), BgpClusterConfig::default());

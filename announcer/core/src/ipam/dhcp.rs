@@ -21,7 +21,7 @@ use crate::{
 #[derive(Debug, Default)]
 pub(super) struct DhcpLeases<'s> {
     by_address: BTreeMap<IpAddr, &'s DhcpLease>,
-    /// The Services that use each DHCP client, as recorded in the VIP Leases.
+    /// The Services that use each DHCP client MAC address, as recorded in the VIP Leases.
     users: BTreeMap<Mac, &'s BTreeSet<ObjectName>>,
     answers: Option<&'s BTreeMap<Mac, DhcpAnswer>>,
     cluster: &'s str,
@@ -72,7 +72,8 @@ impl<'s> DhcpLeases<'s> {
         self.answers?.get(&mac)
     }
 
-    /// The Service's DHCP client identity. It is stable, so that server-side reservations and lease history apply.
+    /// Returns the Service's DHCP client identity (MAC address and host name). It is stable, so that the DHCP server's
+    /// reservations and lease history apply.
     fn client_id(&self, name: &ObjectName, service: &Service, pool: &str) -> Result<DhcpClientId, Refusal> {
         let mac = match service.annotations.get(names::DHCP_MAC_ANNOTATION) {
             Some(text) => {
@@ -157,7 +158,7 @@ impl Assignments<'_, '_> {
         }
     }
 
-    /// Asks a DHCP server for `ip`, a requested address that is not in any pool.
+    /// Requests `ip` from a DHCP server, for a Service that requests an address that is not in any pool.
     ///
     /// # Errors
     /// Returns `refusal` if no DHCP pool applies to the Service, or another error if the server has not leased the
@@ -190,8 +191,10 @@ impl Assignments<'_, '_> {
     }
 
     /// Adds the DHCP leases in use to the allocator's plan so that they are renewed, and reports renewal failures on
-    /// the affected Services. A deleted Service's DHCP lease is released only after the cooldown, in case the Service
-    /// is re-created. Returns the time of the next such release, in Unix seconds.
+    /// the affected Services.
+    ///
+    /// A deleted Service's DHCP lease is released only after the pool's cooldown, in case the Service is re-created.
+    /// Returns the time of the next such release, in Unix seconds.
     pub(super) fn keep_dhcp_leases(&mut self) -> Option<i64> {
         let interface = |pool: &str| {
             let view = self.pools.list.iter().find(|view| view.name == pool)?;
@@ -288,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn declines_dhcp_address_used_by_unmanaged_service() {
+    fn dhcp_address_is_declined_if_unmanaged_service_uses_it() {
         let mut state = cluster();
         let theirs = Service { class: Some("other/class".into()), ..service() };
         state.services.insert(name("theirs"), having(theirs, &["10.0.0.50"]));
@@ -319,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn renewal_failure_is_reported_in_service_condition() {
+    fn dhcp_renewal_failure_is_reported_in_service_condition() {
         let mut state = cluster();
         let request = requests(&mut state, 0).remove(0);
         answer(&mut state, &request, "10.0.0.50", 0);
@@ -395,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn falls_back_to_static_pool_when_no_dhcp_server_responds() {
+    fn allocator_falls_back_to_static_pool_when_no_dhcp_server_responds() {
         let mut state = cluster();
         let request = requests(&mut state, 0).remove(0);
         state.pools.insert("static".into(), pool(&["10.0.1.0/30"]));
@@ -409,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn rejects_dhcp_address_inside_static_pool() {
+    fn dhcp_address_that_lies_inside_static_pool_is_rejected() {
         let mut state = cluster();
         let request = requests(&mut state, 0).remove(0);
         let small = Pool { selector: selecting("app", "other"), ..pool(&["10.0.0.50/32"]) };

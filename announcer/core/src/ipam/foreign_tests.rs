@@ -72,7 +72,7 @@ fn service_keeps_its_ip_when_unmanaged_service_also_lists_it() {
 }
 
 #[test]
-fn classless_services_with_ips_from_cilium_pools_are_adopted() {
+fn services_without_class_are_adopted_if_their_ips_are_from_cilium_pools() {
     let pool_name = format!("{}lan", names::CILIUM_PREFIX);
     let mut state = state([(pool_name.as_str(), pool(&["10.0.0.1-10.0.0.9"]))]);
     state.services.extend([(name("old"), classless(&["10.0.0.1"])), (name("new"), classless(&[]))]);

@@ -1,6 +1,8 @@
-//! Released addresses. Each is reserved for its previous Services, by namespace and name, so a Service that is deleted
-//! and re-created (`kubectl replace --force`, a chart reinstall, a restore) gets its address back. Other Services get
-//! it only after the pool's cooldown, and only if the pool has no unused address.
+//! Tracks released addresses.
+//!
+//! Each is reserved for its previous Services, by namespace and name, so a Service that is deleted and re-created
+//! (`kubectl replace --force`, a chart reinstall, a restore) gets its address back. Other Services get it only after
+//! the pool's cooldown, and only if the pool has no unused address.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -16,7 +18,7 @@ const RETENTION_SECS: i64 = 7 * 24 * 3_600;
 /// How long a conflicting address is excluded from allocation, in seconds.
 const CONFLICT_QUARANTINE_SECS: i64 = 600;
 
-/// Released addresses that are remembered for their previous Services.
+/// Released addresses, each with its previous Services, so that a re-created Service gets its address back.
 #[derive(Debug, Default)]
 pub(super) struct FreedAddresses<'w> {
     all: HashMap<IpAddr, Freed<'w>>,
@@ -29,7 +31,7 @@ struct Freed<'w> {
     lease: &'w VipLease,
     /// Time in Unix seconds.
     released_at: i64,
-    /// The address was released because of a conflict.
+    /// Whether the address was released because another host uses it.
     is_contested: bool,
 }
 
@@ -103,9 +105,10 @@ impl<'w> FreedAddresses<'w> {
     }
 }
 
-/// Returns the released addresses whose Leases should be deleted, with each Lease's resource version. A Lease is
-/// deleted if its retention time has passed, if it is not among the [`MAX_RETAINED`] most recently released, or if its
-/// address was returned to a DHCP server.
+/// Returns the released addresses whose Leases should be deleted, with each Lease's resource version.
+///
+/// A Lease is deleted if its retention time has passed, if it is not among the [`MAX_RETAINED`] most recently released,
+/// or if its address was returned to a DHCP server.
 pub(super) fn outdated(state: &ClusterState, now: i64, is_kept: impl Fn(IpAddr) -> bool) -> BTreeMap<IpAddr, &str> {
     let mut all: Vec<_> =
         state.freed_addresses.iter().map(|(ip, lease)| (lease.released_at.unwrap_or(now), *ip, lease)).collect();

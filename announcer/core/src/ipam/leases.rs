@@ -16,7 +16,7 @@ use super::{
 };
 use crate::state::{ClusterState, ObjectName, VipLease};
 
-/// Maximum number of Services that a Lease remembers as former users of a shared address.
+/// Maximum number of Services that a VIP Lease records as previous users of a shared address.
 const MAX_FORMER: usize = 16;
 
 #[derive(Debug)]
@@ -24,14 +24,14 @@ pub(super) struct LeaseWrites<'w> {
     state: &'w ClusterState,
     /// The current time in Unix seconds.
     now: i64,
-    /// Lease deletions, keyed by the Service whose status must be written first.
+    /// Writes that delete or release a Lease, keyed by the Service whose status must be updated before them.
     deletes_after_status: HashMap<&'w ObjectName, Vec<Write>>,
     /// Lease writes that do not have to wait for a Service status update.
     ready: Vec<Write>,
     /// Pending Lease creations, for addresses that have no Lease or whose old Lease is deleted in this allocator run.
     creates: HashMap<IpAddr, Write>,
-    /// Addresses whose Leases will list all their Services once the writes in `ready` and from [`Self::create_shared`]
-    /// are applied.
+    /// Addresses whose Leases will list every Service assigned to them after this allocator run, that is, once the
+    /// writes in `ready` and from [`Self::create_shared`] are applied.
     complete_next: HashSet<IpAddr>,
     /// Addresses that are assigned to a Service which is not yet listed in the address's Lease.
     wanted: HashSet<IpAddr>,
@@ -154,9 +154,10 @@ impl<'w> LeaseWrites<'w> {
         }
     }
 
-    /// Returns the steps that create Leases for shareable addresses, one step per sharing key. The oldest Service's
-    /// address comes first; otherwise, a restart between two writes could make older Services join a newer Service's
-    /// address. The Service statuses are written in the next allocator run.
+    /// Returns the steps that create Leases for shareable addresses, one step per sharing key.
+    ///
+    /// The Lease for the oldest Service's address is created first; otherwise, a restart between two writes could make
+    /// older Services share a newer Service's address. The Service statuses are written in the next allocator run.
     pub(super) fn create_shared(&mut self, assignments: &Assignments<'_, '_>) -> Vec<Step> {
         let mut by_key = BTreeMap::<&str, Step>::new();
         for claim in &assignments.claims {
@@ -171,13 +172,13 @@ impl<'w> LeaseWrites<'w> {
         by_key.into_values().collect()
     }
 
-    /// Takes the pending Lease creations for `addresses`. The caller must apply them before it publishes the addresses
-    /// in a Service's status.
+    /// Removes and returns the pending Lease creations for `addresses`. The caller must apply them before it publishes
+    /// the addresses in a Service's status.
     pub(super) fn take_creates(&mut self, addresses: &[IpAddr]) -> Vec<Write> {
         addresses.iter().filter_map(|ip| self.creates.remove(ip)).collect()
     }
 
-    /// Takes the writes that delete Leases after the Service's status is written.
+    /// Removes and returns the Lease deletions that must be applied after the status of Service `name` is written.
     pub(super) fn take_deletes(&mut self, name: &ObjectName) -> Vec<Write> {
         self.deletes_after_status.remove(name).unwrap_or_default()
     }
@@ -209,8 +210,8 @@ impl<'w> LeaseWrites<'w> {
     }
 }
 
-/// Records the Services that previously shared the address, so that they share it again if they are deleted and
-/// re-created one by one.
+/// Adds the previous users of a shared address from `lease` to `users`, so that Services that are deleted and
+/// re-created one by one share the address again.
 fn with_former(mut users: Users, lease: &VipLease) -> Users {
     let former = lease.sharing_terms.iter().filter(|(name, _)| !users.services.contains(*name));
     let former: Vec<_> = former.take(MAX_FORMER).map(|(name, terms)| (name.clone(), terms.clone())).collect();
@@ -218,8 +219,8 @@ fn with_former(mut users: Users, lease: &VipLease) -> Users {
     users
 }
 
-/// Whether the Lease is up to date: it lists exactly the Services assigned to `ip`, with their current sharing hashes
-/// and DHCP lease.
+/// Whether the Lease is up to date: it lists exactly the Services assigned to `ip`, the current hashes of their IP
+/// sharing settings, and the address's DHCP lease.
 fn is_correct(lease: &VipLease, ip: IpAddr, assignments: &Assignments<'_, '_>) -> bool {
     let is_named = |(name, terms): (&ObjectName, Option<&String>)| {
         lease.services.contains(name) && lease.sharing_terms.get(name) == terms

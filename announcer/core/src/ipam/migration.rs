@@ -21,7 +21,8 @@ use crate::{state::ObjectName, status_reason::StatusReason};
 /// Pending migrations: Services that must move to other addresses in a later allocator run.
 #[derive(Debug, Default)]
 pub(super) struct Migrations<'w> {
-    /// Each waiting Service, with the status that announces its migration, or `None` if that status is already written.
+    /// The Services that are waiting to migrate, each with the status to write as a warning, or `None` if that status
+    /// is already written.
     waiting: HashMap<&'w ObjectName, Option<ServiceStatus>>,
     /// The old addresses that the waiting Services keep until they migrate.
     pub(super) kept: HashSet<IpAddr>,
@@ -29,7 +30,7 @@ pub(super) struct Migrations<'w> {
     pub(super) recheck_at: Option<i64>,
 }
 
-/// How long a Service keeps its addresses after it is notified of a migration, in seconds.
+/// How long a Service keeps its addresses after it is warned that a pool change will replace them, in seconds.
 const GRACE_PERIOD_SECS: i64 = 60;
 
 impl<'w> Migrations<'w> {
@@ -56,22 +57,25 @@ impl<'w> Migrations<'w> {
         migrations
     }
 
-    /// Looks up the Service's pending migration. Returns `None` if there is none, `Some(None)` if the Service has been
-    /// notified, and otherwise the status to write as its notification.
+    /// Looks up the Service's pending move to other addresses.
+    ///
+    /// Returns `None` if no move is pending, `Some(None)` if the Service's status already warns of it, and otherwise
+    /// the status to write as the warning.
     pub(super) fn of(&self, name: &ObjectName) -> Option<Option<&ServiceStatus>> {
         self.waiting.get(name).map(Option::as_ref)
     }
 }
 
-/// Returns why the Service must release `leaving`, if a pool change is the only cause. Otherwise, returns `None`, and
-/// the addresses are released without a grace period.
+/// Returns why the Service must release the addresses in `leaving`, if a pool change is the only cause. Otherwise,
+/// returns `None`, and the addresses are released without a grace period.
 fn pool_change_reason(index: usize, leaving: &[IpAddr], assignments: &Assignments<'_, '_>) -> Option<String> {
     let reasons = leaving.iter().map(|ip| assignments.release_reason(index, *ip).filter(ReleaseReason::is_by_pools));
     let reasons: Vec<ReleaseReason> = reasons.collect::<Option<_>>()?;
     reasons.first().map(ReleaseReason::to_string)
 }
 
-/// Builds the status that warns a Service of its migration. It still lists the old addresses.
+/// Builds the Service status that warns that a pool change will replace or release its addresses. The status still
+/// lists the old addresses.
 fn leaving_status(
     claim: &ServiceClaim<'_>,
     leaving: &[IpAddr],
@@ -137,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn overwritten_status_address_is_restored_immediately() {
+    fn ip_in_service_status_is_restored_immediately_after_being_overwritten() {
         for foreign in ["203.0.113.7", "10.0.0.9"] {
             let mut state = served();
             state.services.get_mut(&name("b")).unwrap().ingress[0].ip = foreign.parse().unwrap();
@@ -198,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn restoring_pool_within_grace_period_cancels_migration() {
+    fn services_keep_their_ips_if_deleted_pool_is_restored_within_grace_period() {
         let mut state = served();
         state.pools.insert("other".to_owned(), pool(&["10.1.0.1-10.1.0.9"]));
         let lan = state.pools.remove("lan").unwrap();

@@ -77,10 +77,10 @@ pub struct IpamSettings {
 /// The API writes that the allocator must perform, and the resulting allocations.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct IpamPlan {
-    /// Steps that release addresses. They are independent of each other.
+    /// The API write sequences that release addresses. They are independent of each other.
     pub releases: Vec<Step>,
-    /// Steps that assign addresses or report why allocation failed. They run after all `releases` and are independent
-    /// of each other.
+    /// The API write sequences that assign addresses or report why allocation failed. They run after all `releases` and
+    /// are independent of each other.
     pub grants: Vec<Step>,
     /// Status updates for pools, policies and BGP resources. They can be applied in any order.
     pub statuses: Vec<Step>,
@@ -109,7 +109,8 @@ pub fn plan(state: &ClusterState, settings: &IpamSettings) -> IpamPlan {
     plan_and_check(state, settings, None)
 }
 
-/// Like [`plan`], but also reports on each Service whether a node can announce its addresses.
+/// Computes the address assignments and API writes, as [`plan`] does. If `announceable` is given, also reports on each
+/// Service whether a node can announce its addresses.
 #[must_use]
 pub fn plan_and_check(
     state: &ClusterState,

@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn new_classless_services_are_ignored_while_another_allocator_is_active() {
+    fn new_services_without_class_are_ignored_while_another_allocator_is_active() {
         let mut state = state([("p", pool(&["10.0.0.0/24"]))]);
         state.services.insert(name("classed"), service());
         state.services.insert(name("new"), classless());

@@ -35,7 +35,8 @@ pub enum Write {
         address: IpAddr,
         users: Users,
         resource_version: String,
-        /// Whether the Lease was marked as released. If so, the address conflict that it records is stale.
+        /// Whether the Lease was marked as released before this update. If so, any address conflict that it records is
+        /// stale.
         is_freed: bool,
     },
     /// Marks the Lease for `address` as released at `released_at` (Unix seconds). Fails if the Lease has changed since
@@ -50,7 +51,8 @@ pub enum Write {
         address: IpAddr,
         resource_version: String,
     },
-    /// Sets the addresses and conditions in the Service's status, unless the Service was replaced (has another UID).
+    /// Sets the addresses and conditions in the Service's status. Fails if the Service was re-created and has another
+    /// UID.
     SetService {
         service: ObjectName,
         uid: String,
@@ -67,9 +69,9 @@ pub enum Write {
     Unmark {
         service: ObjectName,
         uid: String,
-        /// Annotation keys.
+        /// The keys of the annotations to remove.
         annotations: Vec<&'static str>,
-        /// Condition types.
+        /// The types of the conditions to remove.
         conditions: Vec<&'static str>,
     },
     SetPool {
@@ -129,7 +131,7 @@ pub enum IpMode {
 }
 
 impl IpMode {
-    /// The value in the Kubernetes API.
+    /// Returns the `ipMode` value as it is spelled in the Kubernetes API.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -149,8 +151,8 @@ pub struct ServiceStatus {
     pub condition: Condition,
     /// The `AddressConflict` condition, present while another host uses one of the addresses.
     pub conflict: Option<Condition>,
-    /// Which nodes announce the addresses, or why none does. `None` if the Service has no address or the result is not
-    /// known yet.
+    /// The `Announced` condition: which nodes announce the addresses, or why none does. `None` if the Service has no
+    /// address or the result is not known yet.
     pub announced: Option<Condition>,
 }
 
@@ -168,7 +170,8 @@ impl ServiceStatus {
         format!("{before}{since}{after}")
     }
 
-    /// Whether `text` is this status's [`Self::annotation`], with any transition time.
+    /// Whether `text` equals the annotation that [`Self::annotation`] returns for this status, ignoring the transition
+    /// time.
     pub(super) fn matches_annotation(&self, text: &str) -> bool {
         let (before, after) = self.annotation_around_time();
         text.strip_prefix(&before).is_some_and(|rest| rest.ends_with(after))

@@ -20,7 +20,8 @@ use crate::{
 /// Maximum address count in a pool's status, whose fields are signed 64-bit integers.
 const MAX_COUNT: u128 = i64::MAX as u128;
 
-/// Reasons for `Ready=False` that can clear without a configuration change, such as a node or router being down.
+/// Reasons for `Ready=False` that can resolve without a configuration change, for example when a node or router
+/// recovers.
 const TRANSIENT: [StatusReason; 4] = [
     StatusReason::NoNode,
     StatusReason::NoAdvertisedPrefix,

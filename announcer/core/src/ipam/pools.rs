@@ -58,7 +58,7 @@ pub(super) struct PoolView<'w> {
 pub(super) struct Closed {
     /// The reason to report in the status condition.
     pub(super) reason: StatusReason,
-    /// The cause and how to fix it.
+    /// A message that explains why the pool cannot allocate addresses, and how to fix it.
     pub(super) message: String,
 }
 
@@ -109,8 +109,8 @@ impl<'w> Pools<'w> {
         blocks.filter_map(|block| Some(block.addresses(block.of(ip)?))).flatten().collect()
     }
 
-    /// Returns the key under which `ip` counts towards the per-Service address limit. Addresses with the same IPv6
-    /// suffix count as one.
+    /// Returns the address that represents `ip` when a Service's addresses are counted against the pool's limit.
+    /// Addresses with the same IPv6 suffix have the same representative, so they count as one.
     pub(super) fn identity(&self, ip: IpAddr) -> IpAddr {
         self.with_same_suffix(ip).into_iter().min().unwrap_or(ip)
     }
@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn huge_pools_are_counted_without_iteration() {
+    fn size_of_huge_pool_is_computed_without_enumerating_its_addresses() {
         let state = state([("p", pool(&["10.0.0.0/8", "2000::/3"]))]);
         let pools = Pools::new(&state, 0);
         assert_eq!(pools.list[0].total(Family::V4), 1 << 24);

@@ -1,4 +1,4 @@
-//! Shows the result of the allocator's plan before anything is written, for CLI commands.
+//! Runs the IP allocator as a dry run, so that CLI commands can show its result without writing anything.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -52,7 +52,8 @@ pub struct Unmet {
 }
 
 impl IpamSettings {
-    /// The current allocator's settings, or the defaults if there is no allocator.
+    /// Returns the settings that the active IP allocator reports in its heartbeat, or the defaults if there is no
+    /// allocator.
     #[must_use]
     pub fn new(state: &ClusterState, unix_time: i64) -> Self {
         let report = state.allocator_report();
@@ -120,9 +121,10 @@ fn planned_conditions<'a>(state: &'a ClusterState, plan: &'a IpamPlan) -> BTreeM
     conditions
 }
 
-/// Returns the pool's status after the allocator's plan is applied. If no assignment changes, returns the status that
-/// the allocator wrote, because that also accounts for the allocator node's interface addresses, which are unknown
-/// here.
+/// Returns the pool's status as it will be after the allocator's plan is applied.
+///
+/// If no assignment changes, returns the pool's existing status. That status is more accurate, because it accounts for
+/// the interface addresses of the allocator's node, which are unknown in a dry run.
 fn pool_status(state: &ClusterState, plan: &IpamPlan, name: &str) -> PoolStatus {
     let pool = &state.pools[name];
     let shown = pool.counts.map(|counts| PoolStatus { counts, conditions: pool.conditions.clone() });
@@ -209,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn preview_shows_replacement_of_address_outside_pools() {
+    fn allocation_dry_run_shows_replacement_for_address_that_is_in_no_pool() {
         let mut state = state([("lan", pool(&["10.0.1.0/31"]))]);
         state.services.insert(name("web"), having(service(), &["10.0.0.5"]));
         state.vip_leases.insert(ip("10.0.0.5"), lease(&["web"]));

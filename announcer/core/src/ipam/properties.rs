@@ -1,4 +1,4 @@
-//! Property tests: invariants that hold for any `ClusterState`.
+//! Property tests for the IP allocator: invariants that must hold for any `ClusterState`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -164,7 +164,8 @@ fn settings() -> impl Strategy<Value = IpamSettings> {
         .prop_map(|classless| IpamSettings { classless, ..IpamSettings::default() })
 }
 
-/// The ClusterState without details that depend on the order of writes.
+/// Returns the cluster state without the details that depend on the order of API writes, so that two states can be
+/// compared.
 fn normalized(mut state: ClusterState) -> ClusterState {
     let leases = state.vip_leases.values_mut().chain(state.freed_addresses.values_mut());
     leases.for_each(|lease| lease.resource_version.clear());
@@ -179,8 +180,8 @@ fn normalized(mut state: ClusterState) -> ClusterState {
     state
 }
 
-/// Whether these writes release an address and reassign it. New Services prefer unused addresses, so a restart between
-/// the writes may change which Service gets which address.
+/// Whether these API writes release an address and then reassign it. If so, an allocator restart between the writes may
+/// change which Service gets which address, because new Services prefer unused addresses.
 fn passes_on(all: &[Write]) -> bool {
     let freed = |write: &Write| matches!(write, Write::DeleteLease { .. }).then(|| write.address()).flatten();
     let given = |ip| all.iter().any(|write| matches!(write, Write::CreateLease { address, .. } if *address == ip));
@@ -228,7 +229,8 @@ fn shows(service: &Service, ip: IpAddr) -> bool {
     service.ingress.iter().any(|ingress| ingress.ip == ip)
 }
 
-/// Generates a converged `ClusterState`, and a copy with one Service (or one pool, if `of_pool`) edited.
+/// Generates a `ClusterState` in which IP allocation has converged, and a copy with one Service (or one pool, if
+/// `of_pool`) edited.
 fn an_edit(of_pool: impl Strategy<Value = bool>) -> impl Strategy<Value = (ClusterState, ClusterState, IpamSettings)> {
     let index = any::<prop::sample::Index>();
     (cluster_state(), settings(), index, a_service(), a_pool(), of_pool).prop_map(
@@ -425,7 +427,7 @@ proptest! {
     }
 
     #[test]
-    fn editing_service_does_not_release_addresses_of_others(
+    fn editing_service_does_not_release_addresses_of_other_services(
         (before, mut state, settings) in an_edit(Just(false))
     ) {
         let is_edited = |name: &ObjectName| before.services[name] != state.services[name];

@@ -160,7 +160,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn range_set_matches_naive_model(a in pairs(), b in pairs()) {
+        fn range_set_operations_match_naive_reference_implementation(a in pairs(), b in pairs()) {
             let (set, holes): (Ranges, Ranges) = (a.iter().copied().collect(), b.iter().copied().collect());
             let left = set.without(&holes);
             for n in 0..80 {

@@ -11,9 +11,9 @@ use crate::{
     status_reason::StatusReason,
 };
 
-/// A message lists at most this many names.
+/// Maximum number of object names to list in one message.
 const MAX_NAMES: usize = 5;
-/// The longest name of a Kubernetes object (RFC 1123).
+/// Maximum length of a Kubernetes object name (RFC 1123).
 const MAX_NAME_CHARS: usize = 253;
 
 /// An allocation failure: the reason why all or part of a Service's request cannot be satisfied.
@@ -22,7 +22,8 @@ pub(super) struct Refusal {
     /// The reason to report in the Service's `IPAMRequestSatisfied` condition.
     pub(super) reason: StatusReason,
     pub(super) message: String,
-    /// When the failure may clear on its own, in Unix seconds.
+    /// The Unix time, in seconds, at which a retry may succeed without any configuration change. `None` if no such time
+    /// is known.
     pub(super) until: Option<i64>,
 }
 
@@ -51,7 +52,7 @@ impl Refusal {
         Self::new(StatusReason::NoPool, format!("{holds} no {family} addresses; add an {family} range to spec.blocks"))
     }
 
-    /// The pool has IPv6 suffixes, but no prefix has been advertised yet.
+    /// Reports that the pool has IPv6 suffixes, but no router has advertised a prefix yet.
     pub(super) fn no_prefix(pool: &str) -> Self {
         Self::new(
             StatusReason::NoAdvertisedPrefix,
@@ -81,7 +82,7 @@ impl Refusal {
         )
     }
 
-    /// The Service has as many addresses of the family as the pool allows.
+    /// Reports that the Service already has the maximum number of addresses per IP family that the pool allows.
     pub(super) fn too_many(ip: IpAddr, pool: &str, max: usize) -> Self {
         let family = Family::of(ip);
         let message = format!(
@@ -91,7 +92,7 @@ impl Refusal {
         Self::new(StatusReason::TooManyAddresses, message)
     }
 
-    /// Another host on the LAN uses `ip`. The `AddressConflict` condition has the details.
+    /// Reports that another host on the LAN uses `ip`. The `AddressConflict` condition has the details.
     pub(super) fn in_use(ip: IpAddr) -> Self {
         Self::new(
             StatusReason::AddressInUse,
@@ -102,7 +103,7 @@ impl Refusal {
         )
     }
 
-    /// `ip` is in cooldown, reserved for its previous Service.
+    /// Reports that `ip` was released recently and is reserved for its previous Service until `until` (Unix seconds).
     pub(super) fn kept(ip: IpAddr, until: i64) -> Self {
         let message = format!(
             "{ip} was released recently and is reserved for its previous Service until {}; wait, or request a \
@@ -112,7 +113,8 @@ impl Refusal {
         Self { until: Some(until), ..Self::new(StatusReason::AddressInCooldown, message) }
     }
 
-    /// All free addresses of these pools are in cooldown.
+    /// Reports that all free addresses of these pools were released recently and are still reserved for their previous
+    /// Services.
     pub(super) fn all_kept(pools: &[&str], family: Family, until: i64) -> Self {
         let have = pools_with_verb(pools, "has", "have");
         let message = format!(
@@ -123,17 +125,18 @@ impl Refusal {
         Self { until: Some(until), ..Self::new(StatusReason::AddressInCooldown, message) }
     }
 
-    /// None of the matching pools can allocate new addresses. `why` gives the cause for the first of them.
+    /// Reports that none of the matching pools can allocate new addresses. `pool` is the first of them, and `why` gives
+    /// its cause.
     pub(super) fn closed(reason: StatusReason, pool: &str, why: &str) -> Self {
         Self::new(reason, format!("pool {pool} cannot allocate new addresses: {why}"))
     }
 
-    /// An annotation or field has an invalid value. Use [`Self::at`] to prefix `message` with that value.
+    /// Reports that an annotation or field has an invalid value. Use [`Self::at`] to prefix `message` with that value.
     pub(super) fn malformed(message: &str) -> Self {
         Self::new(StatusReason::MalformedRequest, message.to_owned())
     }
 
-    /// The DHCP server has not leased an address yet.
+    /// Reports that the DHCP server has not leased an address to the Service yet.
     pub(super) fn awaits_dhcp(problem: Option<&str>) -> Self {
         let asked = "waiting for a DHCP lease";
         problem.map_or_else(
@@ -142,7 +145,7 @@ impl Refusal {
         )
     }
 
-    /// Renewal of the DHCP lease failed. The Service keeps its address until the lease expires.
+    /// Reports that the renewal of a DHCP lease failed. The Service keeps its address until the lease expires.
     pub(super) fn dhcp_problem(problem: &str) -> Self {
         Self::new(StatusReason::DHCPRenewalFailed, problem.to_owned())
     }
@@ -156,7 +159,7 @@ impl Refusal {
         )
     }
 
-    /// A DHCP server leased an address that is also in a static pool.
+    /// Reports that a DHCP server leased an address that is also in a static pool.
     pub(super) fn of_other_pool(ip: IpAddr, pool: &str) -> Self {
         Self::new(
             StatusReason::PoolConflict,
@@ -183,7 +186,7 @@ impl Refusal {
         )
     }
 
-    /// The Service requests a DHCPv6 address, using kube-vip's `::` convention.
+    /// Reports that DHCPv6 is not supported, for a Service that requests it with kube-vip's `::` convention.
     pub(super) fn dhcp(ip: IpAddr) -> Self {
         let family = Family::of(ip);
         Self::new(
@@ -201,7 +204,7 @@ impl Refusal {
         Self { message: format!("{source}: {short:?} {}", self.message), ..self }
     }
 
-    /// Two annotations or fields make conflicting requests.
+    /// Reports that two annotations or fields of the Service request different addresses or pools.
     pub(super) fn disagreement([one, other]: [&str; 2], [ones, others]: &[String; 2]) -> Self {
         Self::new(
             StatusReason::ConflictingRequests,
@@ -209,7 +212,7 @@ impl Refusal {
         )
     }
 
-    /// None of the pools that the Service names exists.
+    /// Reports that none of the pools that the Service requests exists.
     pub(super) fn no_such_pool(named: &[&str]) -> Self {
         Self::new(
             StatusReason::PoolNotFound,
@@ -220,7 +223,7 @@ impl Refusal {
         )
     }
 
-    /// The requested address is not in any of the requested pools.
+    /// Reports that the requested address is not in any of the requested pools.
     pub(super) fn not_of_named_pool(ip: IpAddr, pool: &str, named: &[&str]) -> Self {
         Self::new(
             StatusReason::OutsideNamedPool,
@@ -232,7 +235,7 @@ impl Refusal {
         )
     }
 
-    /// The requested pools' selectors do not match the Service.
+    /// Reports that the selectors of the requested pools do not match the Service.
     pub(super) fn named_not_selecting(named: &[&str]) -> Self {
         Self::new(
             StatusReason::PoolSelectorMismatch,
@@ -243,7 +246,7 @@ impl Refusal {
         )
     }
 
-    /// The Service requests an address of a family that is not in its `spec.ipFamilies`.
+    /// Reports that the Service requests an address of a family that is not in its `spec.ipFamilies`.
     pub(super) fn other_family(ip: IpAddr) -> Self {
         let family = Family::of(ip);
         Self::new(
@@ -255,7 +258,7 @@ impl Refusal {
         )
     }
 
-    /// The Service is `RequireDualStack`, but requests no address in `family`.
+    /// Reports that the Service is `RequireDualStack`, but requests no address in `family`.
     pub(super) fn not_requested(family: Family) -> Self {
         Self::new(
             StatusReason::FamilyMismatch,
@@ -307,8 +310,8 @@ impl Refusal {
         )
     }
 
-    /// Service `by` has `ip` and cannot share it with Service `own`. The message does not reveal names from other
-    /// namespaces.
+    /// Reports that Service `by` has `ip` and cannot share it with Service `own`. The message does not reveal names
+    /// from other namespaces.
     pub(super) fn taken(ip: IpAddr, by: &ObjectName, own: &ObjectName, conflict: &SharingConflict) -> Self {
         let name = |service: &ObjectName| {
             let is_known = service.namespace == own.namespace;

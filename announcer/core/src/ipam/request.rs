@@ -23,9 +23,11 @@ const ADDRESS_ANNOTATIONS: [&[&str]; 4] = [
     &[names::IPS_ANNOTATION_METALLB, names::IPS_ANNOTATION_METALLB_OLD],
     &[names::IPS_ANNOTATION_KUBE_VIP],
 ];
-/// Number of projects at the start of [`ADDRESS_ANNOTATIONS`] whose annotations can be combined with
-/// `spec.loadBalancerIP`. For these, the field adds an address, as in Cilium. MetalLB rejects the combination and
-/// kube-vip ignores the field, so with their annotations the field must be one of the listed addresses.
+/// Number of leading entries in [`ADDRESS_ANNOTATIONS`] (announcer and Cilium) whose annotations can be combined with
+/// `spec.loadBalancerIP`.
+///
+/// With these annotations, the field adds an address, as in Cilium. MetalLB rejects the combination and kube-vip
+/// ignores the field, so with their annotations the field must be one of the listed addresses.
 const PROJECTS_WITH_FIELD: usize = 2;
 const FIELD: &str = "spec.loadBalancerIP";
 
@@ -42,13 +44,15 @@ pub(super) struct Request {
     pub(super) pools: Vec<String>,
     /// Whether the Service requests an IPv4 address over DHCP, using kube-vip's `0.0.0.0` convention.
     pub(super) by_dhcp: bool,
-    /// Why the request is malformed or contradictory. The Service then keeps its addresses and gets no new ones.
+    /// The errors in a malformed or contradictory request. If there are any, the Service keeps its addresses and gets
+    /// no new ones.
     pub(super) errors: Vec<Refusal>,
 }
 
 /// The addresses or pools requested with the annotations of one project, such as MetalLB.
 struct RequestedItems<T> {
-    /// Index in [`ADDRESS_ANNOTATIONS`] or [`POOL_ANNOTATIONS`].
+    /// The load balancer project that defines the annotations, as an index into [`ADDRESS_ANNOTATIONS`] or
+    /// [`POOL_ANNOTATIONS`].
     project: usize,
     /// The key of the project's first annotation that is set, for error messages.
     source: &'static str,
@@ -56,8 +60,8 @@ struct RequestedItems<T> {
 }
 
 impl Request {
-    /// Parses the Service's annotations and `spec.loadBalancerIP`. Annotations of the same project are merged; those of
-    /// different projects must agree.
+    /// Parses the Service's annotations and `spec.loadBalancerIP`. Annotations of the same load balancer project (such
+    /// as MetalLB) are merged; those of different projects must agree.
     pub(super) fn of(service: &Service) -> Self {
         let mut errors = Vec::new();
         let address = |text: &str| match text.parse::<IpAddr>().map(|ip| ip.to_canonical()) {
@@ -83,8 +87,8 @@ impl Request {
         request
     }
 
-    /// Expands suffixes such as `::1:10` to full addresses, including those the Service still has under earlier
-    /// prefixes.
+    /// Expands requested IPv6 suffixes such as `::1:10` to full addresses: one per advertised prefix, plus those that
+    /// the Service still has under earlier prefixes.
     pub(super) fn resolved(mut self, pools: &Pools<'_>, service: &Service) -> Self {
         if self.addresses.iter().any(|ip| suffix(*ip).is_some()) {
             let kept = |requested: IpAddr| {
@@ -104,7 +108,8 @@ impl Request {
     }
 }
 
-/// Parses the addresses or pools requested with each project's annotations. Projects that request none are omitted.
+/// Parses the addresses or pools that a Service requests, separately for the annotations of each load balancer project
+/// (such as MetalLB). Projects whose annotations request nothing are omitted.
 fn requested_items<T: PartialEq>(
     service: &Service,
     projects: &[&[&'static str]],
@@ -146,8 +151,8 @@ fn read<'a, T: PartialEq>(
     items
 }
 
-/// Returns the addresses or pools requested with the first project's annotations. Adds an error if another project's
-/// annotations request different ones.
+/// Returns the addresses or pools from the first entry of `requested`. Adds an error if the annotations of another load
+/// balancer project request different ones.
 fn agreed<T: Ord + Clone + Display>(mut requested: Vec<RequestedItems<T>>, errors: &mut Vec<Refusal>) -> Vec<T> {
     let set = |one: &RequestedItems<T>| one.items.iter().cloned().collect::<BTreeSet<T>>();
     if let Some(first) = requested.first()
@@ -254,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn requested_pools_keep_preference_order() {
+    fn pool_annotation_is_parsed_in_order_of_preference() {
         assert_eq!(request(&[("announcer.dev/pool", "fast, slow,fast")], None).pools, ["fast", "slow"]);
         let both = [("metallb.universe.tf/address-pool", "old"), ("metallb.io/address-pool", "new")];
         assert_eq!(request(&both, None).pools, ["new", "old"]);

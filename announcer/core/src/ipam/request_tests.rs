@@ -20,7 +20,7 @@ fn current_and_legacy_cilium_annotations_are_merged_with_spec_load_balancer_ip()
 }
 
 #[test]
-fn pool_annotation_selects_pool_and_changing_it_moves_service() {
+fn service_gets_ip_from_annotated_pool_and_new_ip_when_annotation_changes() {
     let closed = Pool { auto_assign: false, ..pool(&["10.1.0.0/31"]) };
     let mut state = state([("lan", pool(&["10.0.0.0/24"])), ("dmz", closed), ("vpn", pool(&["10.2.0.0/24"]))]);
     for (i, (text, pools)) in [("a", "dmz"), ("b", "dmz,vpn"), ("c", "dmz, vpn"), ("d", "vpn")].into_iter().enumerate()
@@ -152,7 +152,7 @@ fn two_services_can_swap_requested_addresses() {
 }
 
 #[test]
-fn malformed_request_keeps_existing_address() {
+fn service_keeps_its_address_when_ips_annotation_becomes_malformed() {
     let mut state = state([("lan", pool(&["10.0.0.0/24"]))]);
     state.services.insert(name("web"), asking("10.0.0.5"));
     settle(&mut state);

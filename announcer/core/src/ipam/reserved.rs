@@ -21,8 +21,8 @@ pub(super) struct ReservedAddresses<'s> {
 struct Holder {
     /// Describes the address in messages, for example "an address of Node n1".
     description: String,
-    /// Whether a Service that has the address must release it. False for interface addresses, which may have been added
-    /// by hand for testing.
+    /// Whether a Service that already has this reserved address must release it. False for addresses that are only
+    /// configured on an interface, which may have been added by hand for testing.
     revokes: bool,
     /// Whether the address is configured on a node interface with a subnet prefix, rather than as a /32 or /128.
     is_on_link: bool,
@@ -91,14 +91,15 @@ impl<'s> ReservedAddresses<'s> {
         self.holders.get(&ip).filter(|holder| holder.is_on_link).map(|holder| holder.description.as_str())
     }
 
-    /// Whether a node had `ip` recently. Such an address is assigned only on request.
+    /// Whether a node had `ip` recently. Such an address is assigned only to a Service that explicitly requests it.
     pub(super) fn is_recent(&self, ip: IpAddr) -> bool {
         self.recent.contains_key(&ip)
     }
 
-    /// Returns a description of `ip` if it is reserved and a Service that already has it must release it. Interface
-    /// addresses are exempt, because kube-proxy in IPVS mode, kube-vip, keepalived and operators all add VIPs to
-    /// interfaces.
+    /// Returns a description of `ip` if it is reserved and a Service that already has it must release it.
+    ///
+    /// Addresses that are only configured on an interface are exempt, because kube-proxy in IPVS mode, kube-vip,
+    /// keepalived and operators all add VIPs to interfaces.
     pub(super) fn revoked_by(&self, ip: IpAddr) -> Option<&str> {
         self.holders.get(&ip).filter(|holder| holder.revokes).map(|holder| holder.description.as_str())
     }

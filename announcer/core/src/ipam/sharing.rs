@@ -80,7 +80,7 @@ mod tests {
     const OTHERS: &[(Protocol, u16)] = &[(Protocol::Udp, 80), (Protocol::Tcp, 443)];
 
     #[test]
-    fn sharing_key_matches_across_annotation_variants() {
+    fn same_sharing_key_matches_across_announcer_cilium_and_metallb_annotations() {
         let keys = names::SHARING_KEY_ANNOTATIONS;
         for (one, other) in keys.iter().flat_map(|one| keys.iter().map(move |other| (one, other))) {
             assert_eq!(between(("a", &service(&[(one, "x")], HTTP)), ("a", &service(&[(other, "x")], OTHERS))), None);

@@ -1,4 +1,4 @@
-//! Services that share an address.
+//! Allocator tests for Services that share an IP address.
 
 use super::{
     fixtures::{SETTINGS, asking, condition, ip, name, plans, pool, service, settle, shown, state},
@@ -68,7 +68,7 @@ fn recreated_services_share_previous_address_again() {
 }
 
 #[test]
-fn service_joining_shared_ip_is_added_to_lease_before_status_is_written() {
+fn service_is_added_to_lease_of_shared_ip_before_its_status_is_written() {
     let mut state = pair();
     state.services.insert(name("late"), Service { created: 2, ..sharing(service(), "x", 22) });
     let planned = plans(&mut state, &SETTINGS);
@@ -181,7 +181,7 @@ fn services_sharing_ip_migrate_together_to_new_pool() {
 }
 
 #[test]
-fn sharing_works_when_ipvs_adds_vip_to_interface() {
+fn service_can_share_ip_that_kube_proxy_ipvs_added_to_interface() {
     let mut state = pair();
     state.own_addresses.insert(ip("10.0.0.0"));
     state.services.insert(name("late"), Service { created: 2, ..sharing(asking("10.0.0.0"), "x", 22) });
@@ -190,7 +190,7 @@ fn sharing_works_when_ipvs_adds_vip_to_interface() {
 }
 
 #[test]
-fn annotation_sets_ip_mode_proxy() {
+fn ip_mode_annotation_sets_ip_mode_in_service_status() {
     let mut state = pair();
     let mode = |state: &ClusterState| -> Vec<Ingress> { state.services[&name("old")].ingress.clone() };
     for (text, expected, reason) in

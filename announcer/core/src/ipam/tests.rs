@@ -237,7 +237,7 @@ fn address_on_node_interface_stays_assigned_but_is_not_newly_allocated() {
 }
 
 #[test]
-fn network_broadcast_and_recent_node_addresses_are_skipped() {
+fn allocator_skips_network_broadcast_and_recently_used_node_addresses() {
     let mut state = state([("lan", pool(&["10.0.0.0/29"]))]);
     let link = LinkReport {
         mtu: 1_500,
@@ -305,7 +305,7 @@ fn previous_allocator_annotations_are_removed_once_when_service_is_adopted() {
 }
 
 #[test]
-fn duplicate_address_stays_with_service_listed_in_lease() {
+fn ip_in_status_of_two_services_stays_with_service_listed_in_its_lease() {
     let mut state = state([("lan", pool(&["10.0.0.0/24"]))]);
     state.services.insert(name("older"), having(service(), &["10.0.0.5"]));
     state.services.insert(name("claimant"), having(Service { created: 1, ..service() }, &["10.0.0.5"]));
@@ -344,7 +344,7 @@ fn pools_are_ordered_by_priority_age_and_name() {
 }
 
 #[test]
-fn service_name_selector_cannot_be_spoofed_with_labels() {
+fn pool_selector_on_service_name_cannot_be_spoofed_with_labels() {
     let picky = Pool { selector: selecting("io.kubernetes.service.name", "web"), ..pool(&["10.0.0.0/24"]) };
     let mut state = state([("lan", picky)]);
     let mut imitator = service();

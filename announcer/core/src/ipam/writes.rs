@@ -1,4 +1,4 @@
-//! Turns assignments into writes to the API server.
+//! Converts IP address assignments into API writes to Services and Leases.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -111,8 +111,8 @@ impl Steps {
         self.releases.extend((!step.writes.is_empty()).then_some(step));
     }
 
-    /// Warns a Service that it will lose its current addresses. Creates the Leases of its new addresses in advance, so
-    /// that they already have a leader when they appear in the status.
+    /// Adds the writes that warn a Service that it will lose its current addresses. Also creates the Leases of its new
+    /// addresses in advance, so that they already have a leader when they appear in the status.
     fn announce_migration(
         &mut self,
         claim: &ServiceClaim<'_>,
@@ -280,8 +280,8 @@ fn satisfied_condition(claim: &ServiceClaim<'_>, addresses: &[IpAddr], taken: &[
     }
 }
 
-/// Builds the intermediate status, in which the old addresses are released but the `new` ones are not yet published
-/// because another Service may still have them.
+/// Builds the intermediate status of a Service that is changing addresses. The old addresses are released, but the
+/// `new` ones are not yet published, because another Service may still have them.
 fn interim_status(claim: &ServiceClaim<'_>, new: &[IpAddr]) -> ServiceStatus {
     let condition = condition_of(
         claim,
@@ -355,8 +355,8 @@ fn refused_event(claim: &ServiceClaim<'_>, new: &Condition) -> Option<ObjectEven
         .then(|| service_event(claim.named, EventSeverity::Warning, StatusReason::AddressRefused, new.message.clone()))
 }
 
-/// Returns the Event that reports unannounced addresses, or `None` if they are announced or the Service's `Announced`
-/// condition already reports the same cause.
+/// Returns the warning Event for a Service whose addresses no node announces. Returns `None` if they are announced or
+/// the Service's `Announced` condition already reports the same cause.
 fn not_announced_event(named @ (_, service): NamedService<'_>, new: Option<&Condition>) -> Option<ObjectEvent> {
     let new = new.filter(|new| !new.status && !service.deleting)?;
     let is_new = announced_condition(service).is_none_or(|old| old.status || old.message != new.message);

@@ -36,7 +36,7 @@ impl BgpKind {
     }
 }
 
-/// An object's current status, with its UID and generation.
+/// The status that a BGP object currently has in the API server, with the object's UID and generation.
 #[derive(Debug, Clone, PartialEq, Default, serde::Serialize, serde::Deserialize)]
 pub struct ShownStatus {
     pub uid: String,
@@ -46,7 +46,7 @@ pub struct ShownStatus {
     pub sessions: Option<u64>,
 }
 
-/// A BGPClusterConfig: the selected nodes and their peers.
+/// A BGPClusterConfig: selects nodes and lists the BGP peers that they connect to.
 #[derive(Debug, Clone, PartialEq, Default, serde::Serialize, serde::Deserialize)]
 pub struct BgpClusterConfig {
     pub node_selector: Selector,
@@ -83,7 +83,7 @@ pub enum BgpPeerAddress {
     DefaultGateway(Family),
     /// The IPv6 router discovered on the named interface (unnumbered BGP).
     Link(String),
-    /// The IPv6 router discovered on the default route's interface.
+    /// The IPv6 router discovered on the interface of the node's default route (unnumbered BGP).
     LinkOfDefaultRoute(Family),
 }
 
@@ -106,7 +106,7 @@ pub struct BgpPeerConfig {
     /// The IP TTL or hop limit of outgoing BGP packets.
     pub ttl: u8,
     pub families: BTreeMap<Family, AdvertisementSelector>,
-    /// Whether to answer the peer's BFD packets.
+    /// Whether BFD is enabled, so that this node replies to the peer's BFD packets.
     pub bfd: bool,
     #[serde(default)]
     pub shown: ShownStatus,
@@ -117,7 +117,7 @@ pub struct BgpPeerConfig {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum GracefulRestart {
     Off,
-    /// Use a restart time of 15 s, or 120 s if this node is the only advertiser of a VIP.
+    /// Use a restart time of 15 s, or 120 s if this node advertises a VIP that no other node advertises.
     Automatic,
     Seconds(u16),
 }

@@ -68,8 +68,8 @@ pub(crate) fn of_link(state: &ClusterState, name: &str, family: Family) -> Resul
     })
 }
 
-/// Returns the name of an interface that is in the subnet of `ip` but is not served by announcer. Returns `None` if a
-/// served interface is also in that subnet.
+/// Returns the name of an interface that is in the subnet of `ip` but that announcer does not use. Returns `None` if
+/// announcer uses another interface in that subnet.
 pub(crate) fn unserved_link(state: &ClusterState, ip: IpAddr) -> Option<&String> {
     let has = |link: &&Link| !is_link_local(ip) && link.addresses.iter().any(|net| net.contains(&ip));
     let is_served = state.links.values().any(|link| has(&link));

@@ -5,8 +5,8 @@ pub struct CiliumSettings {
     pub xdp: CiliumXdp,
     /// Whether Cilium replaces kube-proxy (`kube-proxy-replacement`), and therefore serves the health check node ports.
     pub replaces_kube_proxy: bool,
-    /// Whether Cilium's BGP control plane is enabled (`enable-bgp-control-plane`). A router accepts only one session
-    /// per node.
+    /// Whether Cilium's BGP control plane is enabled (`enable-bgp-control-plane`). Its sessions can conflict with
+    /// announcer's, because a router accepts only one session per node.
     pub speaks_bgp: bool,
     /// Whether Cilium's L2 announcements are enabled (`enable-l2-announcements`), so that it may answer ARP and NDP for
     /// VIPs.
@@ -29,8 +29,8 @@ pub enum CiliumXdp {
 }
 
 impl CiliumXdp {
-    /// Whether Cilium needs the XDP hook, or `None` if that is not known yet. If the ConfigMap is unreadable, the
-    /// result is `has_cilium`, which tells whether Cilium's interfaces exist on this node.
+    /// Whether Cilium needs the XDP hook, or `None` if its ConfigMap has not been read yet. If the ConfigMap is
+    /// unreadable, returns `has_cilium`, which is true if Cilium's interfaces exist on this node.
     #[must_use]
     pub fn needs_xdp(self, has_cilium: bool) -> Option<bool> {
         match self {

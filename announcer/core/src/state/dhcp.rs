@@ -15,7 +15,7 @@ pub struct DhcpLease {
     pub expires_at: i64,
 }
 
-/// The client identity under which the allocator requests a lease.
+/// The identity with which the IP allocator requests a lease from the DHCP server.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct DhcpClientId {
@@ -27,7 +27,7 @@ pub struct DhcpClientId {
     pub pool: String,
 }
 
-/// The current DHCP result for one client.
+/// The result of requesting an address for one DHCP client identity: the current lease, an error, or both.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DhcpAnswer {
     pub lease: Option<(Ipv4Addr, DhcpLease)>,

@@ -42,7 +42,7 @@ pub enum StateEvent {
     /// All interfaces and addresses of this node.
     Links(LinkTable),
     Cilium(CiliumSettings),
-    /// The allocator's DHCP results, by client hardware address.
+    /// The DHCP leases and errors that this node obtained as the IP allocator, by client hardware address.
     Dhcp(BTreeMap<Mac, DhcpAnswer>),
     /// Prefixes from Router Advertisements, by interface index.
     Prefixes(BTreeMap<u32, Vec<AdvertisedPrefix>>),
@@ -52,10 +52,12 @@ pub enum StateEvent {
     Peers(Peering),
     /// The datapath health of each probed node.
     Datapaths(BTreeMap<String, DatapathHealth>),
-    /// The result of this node's hypervisor firewall test.
+    /// The result of this node's test for a hypervisor firewall that drops traffic between nodes.
     HypervisorFirewall(HypervisorFirewall),
-    /// `node` claims leadership of `vip` with the election term `term`. The claim either arrived in a probe reply from
-    /// that node's datapath, or was reported by the local datapath, which stepped down on receiving it.
+    /// `node` claims leadership of `vip` with the election term `term`.
+    ///
+    /// The claim either arrived in a probe reply from that node's datapath, or was reported by the local datapath,
+    /// which stepped down on receiving it.
     LeaderClaimed {
         vip: IpAddr,
         node: String,
@@ -64,8 +66,10 @@ pub enum StateEvent {
     /// The snapshot saved by a previous agent run. It is ignored for resource kinds that have already been synced from
     /// the API server.
     Restored(Box<Snapshot>),
-    /// The Leases in the snapshot of a previous agent run, sent before the watches start. Those that the first list
-    /// lacks were deleted while no agent ran, and are treated like any other deleted Lease.
+    /// The Leases in the snapshot of a previous agent run, sent before the watches start.
+    ///
+    /// A Lease that is missing from the API server's initial list was deleted while the agent was down, and is handled
+    /// as a deletion.
     PreviousLeases(Vec<Lease>),
     /// A watch failed (`Some`, with the error message) or recovered (`None`). Previously received objects remain valid.
     WatchError(Kind, Option<String>),
@@ -120,12 +124,12 @@ impl<K: Clone, V> WatchUpdate<K, V> {
     }
 }
 
-/// How an object reached this agent.
+/// Whether this agent received a Kubernetes object in a list or in a watch event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Delivery {
-    /// In a list or a snapshot. The object may have been written long ago.
+    /// The object came from a list response or a saved snapshot, so it may have been written long ago.
     List,
-    /// In a watch event. The object has just been written.
+    /// The object came from a watch event, so it has just been written.
     Watch,
 }
 
@@ -151,7 +155,8 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// The kinds whose initial sync must finish before a [`ClusterState`](super::ClusterState) is complete.
+    /// The resource kinds whose initial sync must finish before the [`ClusterState`](super::ClusterState) counts as
+    /// complete.
     pub const ALL: [Self; 10] = [
         Self::Services,
         Self::EndpointSlices,
@@ -165,7 +170,7 @@ impl Kind {
         Self::Links,
     ];
 
-    /// The BGP resource kinds. Only BGP waits for their initial sync.
+    /// The BGP resource kinds. Their initial sync delays only the BGP speaker, not the rest of the agent.
     pub const BGP: [Self; 6] = [
         Self::BgpClusterConfigs,
         Self::BgpPeerConfigs,
@@ -235,8 +240,8 @@ pub enum Lease {
 /// A consistent view of this node's interfaces, addresses and default routes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LinkTable {
-    /// The interfaces that announcer serves, by name. `attached` is always `None`, because the netlink watcher does not
-    /// track it.
+    /// The interfaces that announcer uses, by name. Their `attached` field is always `None`, because the netlink
+    /// watcher does not know whether the datapath is attached.
     pub links: BTreeMap<String, Link>,
     /// The addresses of all interfaces on the node.
     pub addresses: BTreeSet<IpAddr>,
@@ -244,11 +249,12 @@ pub struct LinkTable {
     pub link_addresses: BTreeMap<String, Vec<IpAddr>>,
     /// Next hops of the default routes.
     pub gateways: BTreeSet<IpAddr>,
-    /// Ethernet interfaces that are up and have an address, but that announcer does not serve, by name.
+    /// Ethernet interfaces that are up and have an address, but that announcer does not use, by name.
     pub other_links: BTreeMap<String, Link>,
     /// Layer 3 interfaces, such as WireGuard, that are up and have an address. Client traffic may arrive on them.
     pub tunnels: BTreeSet<String>,
-    /// Gateways with a resolved MAC address, by the name of the served interface that reaches them.
+    /// The IP and MAC addresses of the gateways on each interface that announcer uses, by interface name. Gateways
+    /// whose MAC address is unresolved are omitted.
     pub next_hops: BTreeMap<String, BTreeMap<IpAddr, Mac>>,
 }
 
@@ -269,12 +275,12 @@ pub struct ChangeSet {
     /// A BGP object changed.
     pub bgp: bool,
     pub vip_leases: bool,
-    /// A VIP Lease was created, deleted or modified. Leader changes do not count.
+    /// A VIP Lease was created or deleted, or changed in a field other than its leader, such as its list of Services.
     pub vip_users: bool,
-    /// A heartbeat Lease was created or deleted, its report changed, or a renewal changed the node's state or followed
-    /// a gap. Routine renewals do not count.
+    /// A heartbeat Lease was created or deleted, or the node report in it changed. A renewal sets this flag only if it
+    /// is late or changes the node's state.
     pub heartbeats: bool,
-    /// Another client deleted this node's heartbeat Lease, which must be re-created immediately.
+    /// This node's heartbeat Lease was deleted by another API client, and must be re-created immediately.
     pub own_heartbeat_lost: bool,
     pub ipam_lease: bool,
     pub links: bool,
@@ -289,7 +295,7 @@ pub struct ChangeSet {
 }
 
 impl ChangeSet {
-    /// Whether anything other than watch errors changed.
+    /// Whether the cluster state changed, ignoring watch failures and recoveries.
     #[must_use]
     pub fn any(self) -> bool {
         self != Self { watch_errors: self.watch_errors, ..Self::default() }

@@ -14,7 +14,7 @@ pub(super) fn at(seconds: u64) -> Moment {
     Moment(Duration::from_secs(seconds))
 }
 
-/// Returns a ready report with a MAC address that ends in `mac`.
+/// Returns the report of a ready node with one interface, whose MAC address ends in the byte `mac`.
 pub(super) fn report(mac: u8) -> NodeReport {
     let (name, mac) = ("eth0".to_owned(), Mac([2, 0, 0, 0, 0, mac]));
     let link = LinkReport { name, mac, addresses: Vec::new(), up: true, mtu: 1_500, prefixes: Vec::new() };
@@ -29,7 +29,7 @@ pub(super) fn dead(silent_since: Option<u64>, may_be_filtered: bool) -> Datapath
     DatapathHealth { liveness: Liveness::Dead, silent_since: silent_since.map(at), may_be_filtered, ..alive() }
 }
 
-/// The agent on n1, in a cluster with the peer n2.
+/// A test fixture: the cluster state and clock of the agent on node n1, in a cluster with one other node, n2.
 pub(super) struct Observer {
     pub(super) state: ClusterState,
     pub(super) now: Moment,
@@ -50,7 +50,7 @@ impl Observer {
         self.state.apply(event, self.now)
     }
 
-    /// Advances the clock to `seconds`, with a working watch: the own heartbeat arrives every 10 s.
+    /// Advances the clock to `seconds`. Simulates a working watch by delivering n1's own heartbeat every 10 s.
     pub(super) fn run_until(&mut self, seconds: u64) {
         for second in (self.now.0.as_secs() + 1..=seconds).filter(|second| second % 10 == 0) {
             self.now = at(second);
@@ -59,7 +59,8 @@ impl Observer {
         self.now = at(seconds);
     }
 
-    /// Lists the Leases: both heartbeats with a new renew time, and the Lease of [`VIP`] if given.
+    /// Simulates a relist of the Leases. The list contains both nodes' heartbeat Leases with a new renew time, and the
+    /// Lease of [`VIP`] if `vip` is set.
     pub(super) fn list(&mut self, vip: Option<VipLease>) -> ChangeSet {
         let vip = vip.map(|lease| (names::vip_lease(VIP), Lease::Vip { ip: VIP, lease }));
         let leases = [self.heartbeat("n1", report(1)), self.heartbeat("n2", report(2))].into_iter().chain(vip);
@@ -84,7 +85,7 @@ impl Observer {
         self.apply(StateEvent::Datapaths([("n2".to_owned(), health)].into()))
     }
 
-    /// Sets the announcement of the agent on n2. `None` means that the agent does not respond.
+    /// Simulates receiving a state announcement from the agent on n2. `None` means that this agent does not respond.
     pub(super) fn receive(&mut self, announcement: Option<NodeAnnouncement>) -> ChangeSet {
         let agent = if announcement.is_some() { Liveness::Alive } else { Liveness::Dead };
         let peer = Peer { agent, announcement: announcement.map(Arc::new), ..Peer::default() };

@@ -17,8 +17,10 @@ use super::{
 /// How long an address that was removed from a node stays reserved, since a floating control plane IP may reappear on
 /// another node.
 const ROAMING: Duration = Duration::from_secs(600);
-/// Minimum time for which a heartbeat stays after its Lease was deleted, and after its datapath stopped answering.
-/// Removing it resets the connections to that node, so this is longer than TCP retransmits (924 s with the defaults of
+/// Minimum time for which a node is remembered after its heartbeat Lease was deleted and its datapath stopped answering
+/// probes.
+///
+/// Forgetting a node resets its connections, so this exceeds the TCP retransmission timeout (924 s by default on
 /// Linux).
 const DELETED_HEARTBEAT_KEPT_FOR: Duration = Duration::from_secs(1_000);
 
@@ -85,7 +87,8 @@ impl ClusterState {
         change
     }
 
-    /// Runs the periodic cleanups that are safe only while the watch works.
+    /// Handles the arrival of this node's own heartbeat, which proves that the API watch works: resumes the heartbeat
+    /// timeouts and removes expired state.
     fn on_own_heartbeat(&mut self, now: Moment) -> ChangeSet {
         self.resume_view(now);
         let count = self.recent_node_addresses.len();
@@ -108,8 +111,8 @@ impl ClusterState {
         ChangeSet { heartbeats: true, own_heartbeat_lost: node == self.node_name, ..ChangeSet::default() }
     }
 
-    /// Removes the deleted heartbeats of nodes that no longer run announcer. The timeout needs no timer, because this
-    /// node's own heartbeat arrives every 10 s.
+    /// Removes the nodes whose heartbeat Lease was deleted and that no longer run announcer. No timer is needed,
+    /// because this runs at least on each of this node's own heartbeats, every 10 s.
     pub(super) fn remove_departed_nodes(&mut self, now: Moment) -> ChangeSet {
         let all = self.heartbeats.iter();
         let departed: Vec<String> = all

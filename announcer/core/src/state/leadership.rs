@@ -16,8 +16,8 @@ use super::{
 /// How long an [`UnrecordedLeader`] is kept even though the VIP Lease already records its claim, in case another node's
 /// watch lags or the Lease is deleted and re-created.
 const RECORDED_LEADER_KEPT_FOR: Duration = Duration::from_secs(60);
-/// Minimum time for which a takeover counts as recent. It stops being recent at the first API server event after this
-/// time.
+/// Minimum time for which another node's takeover of a VIP stays in `recent_takeovers`. The entry is removed at the
+/// first API server event after this time.
 const RECENT_TAKEOVER: Duration = Duration::from_secs(1);
 
 impl ClusterState {
@@ -34,7 +34,8 @@ impl ClusterState {
         }
     }
 
-    /// Returns what this node sends to its peers: `report`, its own claims, and the claims that it relays.
+    /// Builds the announcement that this agent sends to its peers: its node report, its own VIP leadership claims, and
+    /// the claims that it relays for other nodes.
     #[must_use]
     pub fn announcement(&self, report: &NodeReport) -> NodeAnnouncement {
         let own = self.current_claims().filter(|(_, leader)| leader.node == self.node_name);
@@ -45,8 +46,10 @@ impl ClusterState {
         }
     }
 
-    /// Returns the unrecorded claims of other nodes that those nodes do not announce themselves, or cannot send to all
-    /// peers because of a partition.
+    /// Returns the other nodes' leadership claims that this agent must relay to its peers.
+    ///
+    /// A claim is relayed if the VIP Lease does not record it yet, and the claiming node either does not announce it or
+    /// cannot reach all peers because of a partition.
     pub(super) fn relayed_claims(&self) -> BTreeMap<IpAddr, (String, u64)> {
         let is_relayed = |(vip, leader): &(IpAddr, &UnrecordedLeader)| {
             let announced = self
@@ -63,7 +66,7 @@ impl ClusterState {
             .collect()
     }
 
-    /// Returns the claims that have been neither superseded nor released.
+    /// Returns the VIP leadership claims that have been neither superseded by another claim nor released by the leader.
     fn current_claims(&self) -> impl Iterator<Item = (IpAddr, &UnrecordedLeader)> {
         let all = self.unrecorded_leaders.iter().map(|(vip, leader)| (*vip, leader));
         all.filter(|(vip, leader)| self.leader(*vip) == (Some(leader.node.as_str()), leader.term))
@@ -178,7 +181,8 @@ impl ClusterState {
         }
     }
 
-    /// Removes old claims that have since been recorded in their Leases, and releases that a later term has superseded.
+    /// Forgets old leadership claims that the VIP Leases now record, and forgets VIP releases that a later election
+    /// term has superseded.
     pub(super) fn prune_unrecorded_leaders(&mut self, now: Moment) {
         let (leases, deleted) = (&self.vip_leases, &self.deleted_vip_leases);
         self.unrecorded_leaders.retain(|vip, leader| {

@@ -1,9 +1,9 @@
 //! Heartbeat timeouts, and whether this node's own view of the cluster can be trusted. The state of each node is in
 //! [`node_state`](super::node_state).
 //!
-//! Missing heartbeats are evidence only while this node's watch works. It verifies that through its own heartbeat,
-//! which returns from the API server on the same watch. While that heartbeat is overdue, the liveness clock is paused,
-//! so a node that loses the API server suspects no other node.
+//! A missing heartbeat indicates a node failure only while this node's API watch works. The agent verifies the watch by
+//! receiving its own heartbeat through it. While that heartbeat is overdue, all heartbeat timeouts are paused, so a
+//! node that loses the API server suspects no other node.
 
 use std::time::Duration;
 
@@ -15,10 +15,11 @@ pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 pub const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(25);
 /// The allocator is replaced if it has not renewed its Lease for this long. It normally renews the Lease every 5 s.
 const ALLOCATOR_TIMEOUT: Duration = Duration::from_secs(20);
-/// While the allocator is unresponsive, the interval at which one more candidate becomes eligible to replace it.
+/// Interval at which one more node becomes eligible to take over as the IP allocator while the current allocator is
+/// unresponsive.
 const ALLOCATOR_TURN: Duration = Duration::from_secs(10);
-/// Maximum time that a node considers itself isolated. If no datapath answers for longer, a firewall is assumed to drop
-/// the probes, and only Leases determine liveness.
+/// Maximum time for which a node considers itself isolated when no other node answers its probes. After that, it
+/// assumes that a firewall drops the probes, and determines liveness from Leases only.
 const MAX_CUT_OFF: Duration = Duration::from_secs(60);
 /// How long this node considers its cluster state current after the watch delivers its own heartbeat. Covers one
 /// heartbeat interval, jitter, and API server latency.
@@ -55,8 +56,8 @@ impl ClusterState {
 
     /// Whether this node is isolated from the network, and therefore must not take over VIPs.
     ///
-    /// A node is isolated if all datapaths have stopped answering its probes, although at least one of those nodes is
-    /// not declared dead and still sends heartbeats. Isolation ends after `MAX_CUT_OFF`.
+    /// A node is isolated if all other nodes have stopped answering its probes, although at least one of them has not
+    /// been declared dead and still renews its heartbeat Lease. Isolation ends after `MAX_CUT_OFF`.
     #[must_use]
     pub fn is_cut_off(&self, now: Moment) -> bool {
         let is_beating =
@@ -92,14 +93,15 @@ impl ClusterState {
             && datapaths.any(|(node, _)| self.node_state(node, now).is_some_and(NodeState::is_responding))
     }
 
-    /// Whether the heartbeat timeout of `node` is still running.
+    /// Whether `node` has a heartbeat that has not timed out yet.
     pub(super) fn has_recent_heartbeat(&self, node: &str, now: Moment) -> bool {
         self.heartbeats.get(node).is_some_and(|heartbeat| self.judgement_time(now) < heartbeat.expiry())
     }
 
-    /// Returns how many nodes, in rank order, may take over as the allocator. The result is 0 while the allocator
-    /// renews its Lease. It becomes 1 after the timeout and then keeps growing, in case the first candidates cannot
-    /// write to the API server either.
+    /// Returns how many candidate nodes, in order of preference, may take over as the IP allocator.
+    ///
+    /// The result is 0 while the current allocator renews its Lease. It becomes 1 when that Lease times out and then
+    /// keeps growing, in case the first candidates cannot write to the API server either.
     #[must_use]
     pub fn allocator_turns(&self, now: Moment) -> usize {
         let lease = self.ipam_lease.as_ref().filter(|lease| lease.renew_time.is_some());
@@ -120,14 +122,14 @@ impl ClusterState {
     #[must_use]
     pub fn next_liveness_deadline(&self, now: Moment) -> Option<Moment> {
         let end_of_cut_off = self.silent_since.map(|since| Moment(since.0 + MAX_CUT_OFF));
-        // Once the cluster state is stale, this node no longer preempts any live leader. If it is still current then,
-        // the timeouts that were beyond its end apply.
+        // The election must also rerun when the cluster state would become stale. If it is stale then, this node stops
+        // preempting live leaders. Otherwise, later timeouts start to apply.
         let view_end = self.view_end().map(|end| Moment(end.0 + Duration::from_millis(1)));
         let of_nodes = self.heartbeats.keys().flat_map(|node| self.state_deadlines(node));
         of_nodes.chain(end_of_cut_off).chain(view_end).filter(|deadline| *deadline > now).min()
     }
 
-    /// Whether the watch is known to work until `at`, so that a timeout that ends then is evidence.
+    /// Whether the API watch is known to work until `at`, so that a timeout that expires at that time can be trusted.
     pub(super) fn is_view_current_at(&self, at: Moment) -> bool {
         self.judgement_time(at) == at
     }

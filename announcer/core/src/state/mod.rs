@@ -107,7 +107,7 @@ pub struct ClusterState {
     /// The heartbeat Lease of each node that runs announcer. An entry outlives its Lease; see
     /// [`Heartbeat::deleted_at`].
     pub heartbeats: BTreeMap<String, Heartbeat>,
-    /// The Lease that the allocator holds.
+    /// The Lease that elects the IP allocator.
     pub ipam_lease: Option<AllocatorLease>,
     /// When this node last saw the allocator Lease renewed or acquired.
     pub allocator_renewed: Moment,
@@ -117,26 +117,28 @@ pub struct ClusterState {
     pub peering: Peering,
     /// The health of the other nodes' datapaths, according to this node's probes.
     pub datapaths: BTreeMap<String, DatapathHealth>,
-    /// For each datapath with the verdict Dead, when the suspicion began. See [`Self::suspected_since`].
+    /// For each node whose datapath the failure detector has declared dead, when the node became Suspect. See
+    /// [`Self::suspected_since`].
     pub dead_since: BTreeMap<String, Moment>,
     /// Nodes whose datapath has stopped answering this node's probes.
     pub silent_datapaths: BTreeSet<String>,
     /// When the last responsive datapath stopped answering probes. `None` if any datapath still answers, or if none has
     /// ever answered.
     pub silent_since: Option<Moment>,
-    /// The result of this node's hypervisor firewall test.
+    /// The result of this node's test for a hypervisor firewall that drops traffic between nodes.
     pub hypervisor_firewall: HypervisorFirewall,
     /// VIP leaders learned from leadership claims that may not be recorded in the VIP's Lease yet.
     pub unrecorded_leaders: BTreeMap<IpAddr, UnrecordedLeader>,
-    /// For each VIP whose leader released it, the election term of the release. Leaders up to this term are obsolete.
+    /// For each VIP that its leader has released, the election term at the time of the release. Leadership claims up to
+    /// and including this term are ignored.
     pub released_terms: BTreeMap<IpAddr, u64>,
-    /// VIPs that another node took over recently, and when this node learned of it. The reason for the takeover may not
-    /// have reached this node yet.
+    /// VIPs that another node recently took over, and when this node learned of each takeover. The event that caused
+    /// the takeover may not have reached this node yet.
     pub recent_takeovers: BTreeMap<IpAddr, Moment>,
     /// Nodes that do not answer this node's probes but are known to be alive, because they took over a VIP or the
     /// allocator role.
     pub alive_but_unreachable: BTreeSet<String>,
-    /// The interfaces that announcer serves, by name.
+    /// The interfaces that announcer uses for load balancer traffic, by name.
     pub links: BTreeMap<String, Link>,
     /// All addresses on this node's interfaces. None of them can be a VIP.
     pub own_addresses: BTreeSet<IpAddr>,
@@ -144,7 +146,7 @@ pub struct ClusterState {
     pub recent_node_addresses: BTreeMap<IpAddr, Moment>,
     /// The routable addresses of each interface, by interface name. See [`event::LinkTable::link_addresses`].
     pub link_addresses: BTreeMap<String, Vec<IpAddr>>,
-    /// The Ethernet interfaces that announcer does not serve. See [`event::LinkTable::other_links`].
+    /// The Ethernet interfaces that announcer does not use. See [`event::LinkTable::other_links`].
     pub other_links: BTreeMap<String, Link>,
     /// The names of layer 3 interfaces, such as WireGuard. See [`event::LinkTable::tunnels`].
     pub tunnels: BTreeSet<String>,
@@ -152,7 +154,7 @@ pub struct ClusterState {
     pub gateways: BTreeSet<IpAddr>,
     /// The gateways to other L2 segments and their MAC addresses, by local interface name.
     pub next_hops: BTreeMap<String, BTreeMap<IpAddr, Mac>>,
-    /// The DHCP results that this node obtained as the allocator, by client hardware address.
+    /// The DHCP leases and errors that this node obtained as the IP allocator, by client hardware address.
     pub dhcp: BTreeMap<Mac, DhcpAnswer>,
     /// Prefixes from Router Advertisements, by interface index.
     pub advertised: BTreeMap<u32, Vec<AdvertisedPrefix>>,
@@ -178,7 +180,8 @@ pub struct WatchInputs {
     pub service_of_slice: BTreeMap<ObjectName, ObjectName>,
     /// The API server's addresses from the kubeconfig.
     pub api_server: BTreeSet<IpAddr>,
-    /// The Leases that the previous agent knew, until the first list; see [`StateEvent::PreviousLeases`].
+    /// The Leases saved by the previous agent run. They are kept until the API server's initial Lease list arrives; see
+    /// [`StateEvent::PreviousLeases`].
     pub previous_leases: Vec<Lease>,
     pub revisions: Revisions,
 }

@@ -30,10 +30,10 @@ use std::{collections::BTreeMap, fmt, time::Duration};
 
 use super::{ClusterState, Heartbeat, Kind, Liveness, Moment};
 
-/// How long a node must be Suspect before a Node that is not Ready makes it Down.
+/// How long a node must be Suspect before it is declared Down, provided that its Node object is not Ready.
 pub const DOWN_AFTER: Duration = Duration::from_secs(60);
-/// Minimum time from a datapath's first unanswered probe to a Lease renewal that shows the node to be alive. An earlier
-/// renewal may have been in flight when the node failed.
+/// Minimum time after a node's first unanswered probe before a Lease renewal counts as proof that the node is alive. An
+/// earlier renewal may have been in flight when the node failed.
 const RENEWAL_MARGIN: Duration = Duration::from_secs(1);
 /// Taint that an administrator sets on a node that is known to be powered off.
 pub const OUT_OF_SERVICE_TAINT: &str = "node.kubernetes.io/out-of-service";
@@ -100,8 +100,8 @@ impl ClusterState {
         self.heartbeats.keys().filter_map(|node| Some((node.clone(), self.node_state(node, now)?))).collect()
     }
 
-    /// Whether `node` runs announcer and is neither Suspect nor Down. A node without a state counts as alive, so that
-    /// nothing is taken from it. This does not imply that the node is eligible as a leader.
+    /// Whether `node` runs announcer and is neither Suspect nor Down. A node whose state is still unknown counts as
+    /// alive, so that it keeps its VIPs. A live node is not necessarily eligible as a leader.
     #[must_use]
     pub fn is_alive(&self, node: &str, now: Moment) -> bool {
         self.heartbeats.contains_key(node) && self.node_state(node, now).is_none_or(NodeState::is_responding)
@@ -109,8 +109,9 @@ impl ClusterState {
 
     /// Returns when `node` became Suspect, on this agent's clock.
     ///
-    /// For a node that responds only through its Lease, the result is in the future: it is the time at which the node
-    /// becomes Suspect unless it renews the Lease. `None` if the node becomes Suspect only through another event.
+    /// If the node's heartbeat Lease is the only sign that it is alive, the result is in the future: the time at which
+    /// the node becomes Suspect unless it renews the Lease. Returns `None` if the node is not Suspect and no such
+    /// timeout is pending.
     #[must_use]
     pub fn suspected_since(&self, node: &str) -> Option<Moment> {
         let heartbeat = self.heartbeats.get(node).filter(|_| node != self.node_name)?;
@@ -137,8 +138,8 @@ impl ClusterState {
         since.into_iter().chain(since.and_then(|since| self.down_at(node, since)))
     }
 
-    /// Whether `node` has never answered a probe, possibly because of a filter, but its agent reports ready over the
-    /// peer protocol.
+    /// Whether `node` counts as responding because its agent reports ready over the peer protocol, although its
+    /// datapath has never answered a probe and a firewall may be dropping the probes.
     pub(super) fn responds_through_agent(&self, node: &str) -> bool {
         let datapath = self.datapath_of(node);
         datapath.may_be_filtered
@@ -146,8 +147,8 @@ impl ClusterState {
             && self.announcement_of(node).is_some_and(|announcement| announcement.report.ready)
     }
 
-    /// Returns when a node that is Suspect from `since` on becomes Down, or `None` if Kubernetes does not confirm the
-    /// failure.
+    /// Returns when `node`, which became Suspect at `since`, is declared Down. Returns `None` if Kubernetes does not
+    /// confirm the failure.
     fn down_at(&self, node: &str, since: Moment) -> Option<Moment> {
         let object = self.nodes.get(node);
         let is_out_of_service =
@@ -168,7 +169,8 @@ impl ClusterState {
         self.nodes.get(node).map_or(self.inputs.listed_kinds.contains(&Kind::Nodes), |object| object.deleting)
     }
 
-    /// Whether a Lease renewal shows that a silent datapath works, and that the network filters its probes.
+    /// Whether `node` has renewed its heartbeat Lease since it stopped answering probes, which indicates that its
+    /// datapath works and that a firewall drops the probes.
     fn is_renewed_despite_silence(&self, node: &str, heartbeat: &Heartbeat) -> bool {
         let datapath = self.datapath_of(node);
         let is_newer =

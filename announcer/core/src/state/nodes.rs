@@ -33,9 +33,10 @@ pub struct VipLease {
     pub resource_version: String,
     /// Services that use the address.
     pub services: BTreeSet<ObjectName>,
-    /// For each Service that shares the address, a hash of its sharing settings and ports at allocation time. If two
-    /// Services become incompatible, the one that changed loses the address. Some deleted Services keep their entry, so
-    /// that they get the address back when they are re-created.
+    /// For each Service that shares the address, a hash of its sharing settings and ports at allocation time.
+    ///
+    /// If two Services become incompatible, the hash identifies the one that was edited, which loses the address. A
+    /// deleted Service may keep its entry, so that it gets the address back when it is re-created.
     pub sharing_terms: BTreeMap<ObjectName, String>,
     /// The name of the leader node (`spec.holderIdentity`).
     pub holder: Option<String>,
@@ -81,10 +82,11 @@ pub struct Heartbeat {
     pub observed: Moment,
     /// When the watch last delivered a renewal. A list does not count, because it may show an old renewal.
     pub renewed: Option<Moment>,
-    /// When this agent received the last renewal that was followed by a pause, so that `renewed` was not delivered
-    /// together with it.
+    /// When this agent received an earlier renewal, at least half a heartbeat interval before a later one. The gap
+    /// shows that the two were not delivered in one batch by a delayed watch.
     pub renewed_before: Option<Moment>,
-    /// Whether the timeout is running only because the Lease was listed, which is no evidence that the node is alive.
+    /// Whether this agent has seen the current heartbeat only in a list response. Unlike a watch event, a list does not
+    /// prove that the node is alive.
     pub is_only_listed: bool,
     /// When this agent saw the Lease deleted. `None` while the Lease exists.
     pub deleted_at: Option<Moment>,
@@ -114,13 +116,13 @@ pub enum HypervisorFirewall {
 }
 
 impl HypervisorFirewall {
-    /// Whether the firewall drops traffic that a tunnel could carry instead.
+    /// Whether the firewall drops a kind of traffic that UDP encapsulation would get through.
     #[must_use]
     pub fn refuses(self) -> bool {
         self > Self::Tunnels
     }
 
-    /// Describes the dropped traffic, for messages.
+    /// Returns a description of the traffic that the firewall drops, for use in messages.
     #[must_use]
     pub fn refused(self) -> &'static str {
         match self {
@@ -133,14 +135,16 @@ impl HypervisorFirewall {
     }
 }
 
-/// A node's status report. Stored as JSON in the annotation `announcer.dev/node` of its heartbeat Lease, and sent in
-/// announcements to peers. Fields must not be skipped, because the snapshot's binary format is not self-describing.
+/// A node's status report.
+///
+/// Stored as JSON in the annotation `announcer.dev/node` of its heartbeat Lease, and sent in announcements to peers.
+/// Fields must not be skipped, because the snapshot's binary format is not self-describing.
 #[derive(Debug, Clone, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct NodeReport {
     /// Version of the agent.
     pub version: String,
-    /// Whether the datapath is programmed, so that the node can be Up.
+    /// Whether the agent has programmed the datapath. Other nodes consider the node Up only if this is true.
     pub ready: bool,
     /// Whether the agent is shutting down permanently. Other nodes then take over its VIPs, and it takes on no new
     /// ones.
@@ -148,9 +152,9 @@ pub struct NodeReport {
     pub links: Vec<LinkReport>,
     /// Next hops of the node's default routes.
     pub gateways: Vec<IpAddr>,
-    /// Which Services without a `loadBalancerClass` this agent serves when it is the allocator.
+    /// Whether this agent assigns IPs to Services without a `loadBalancerClass` when it is the IP allocator.
     pub classless: Classless,
-    /// The values of `loadBalancerClass` that this agent serves when it is the allocator.
+    /// The `loadBalancerClass` values of the Services to which this agent assigns IPs when it is the IP allocator.
     pub classes: Vec<String>,
     /// Whether this agent also uses Cilium's pools and policies.
     pub cilium_objects: bool,
@@ -160,7 +164,7 @@ pub struct NodeReport {
     pub problems: Vec<Problem>,
     /// Number of problems omitted from `problems` to keep the report small.
     pub omitted_problems: usize,
-    /// The result of the node's hypervisor firewall test.
+    /// The result of the node's test for a hypervisor firewall that drops traffic between nodes.
     #[serde(rename = "portFirewall")]
     pub hypervisor_firewall: HypervisorFirewall,
     /// Whether this node uses tunnels to reach other nodes on its L2 segment.
@@ -178,13 +182,15 @@ pub struct NodeReport {
     pub reachability: Reachability,
 }
 
-/// The peers that a node cannot reach. The election uses this to keep VIPs on nodes that reach their endpoints.
+/// The peers that a node cannot reach. Leader election uses this to keep each VIP on a node that can reach the
+/// Service's endpoints.
 #[derive(Debug, Clone, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Reachability {
     /// The peers that have been unreachable for at least one second.
     pub suspects: BTreeSet<String>,
-    /// The Suspect peers that another node still reaches. They are alive, behind a partial partition.
+    /// The peers that this node cannot reach but another node can. They are alive, and separated from this node by a
+    /// partial network partition.
     pub partitioned_from: BTreeSet<String>,
 }
 
@@ -192,7 +198,8 @@ impl Reachability {
     /// Maximum number of nodes in each list.
     pub const MAX_NODES: usize = 16;
 
-    /// Whether the reporting node may reach `node`. False for every node if the list is full, and may be truncated.
+    /// Whether the reporting node may be able to reach `node`. Always false if the list of unreachable peers is full,
+    /// because the list may have been truncated.
     #[must_use]
     pub fn may_reach(&self, node: &str) -> bool {
         self.suspects.len() < Self::MAX_NODES && !self.suspects.contains(node)
@@ -257,10 +264,12 @@ pub struct Peer {
 pub struct NodeAnnouncement {
     /// The node's report. It is also written to the heartbeat Lease, but reaches peers sooner this way.
     pub report: NodeReport,
-    /// The node's leadership claims that may not be recorded in a Lease yet: the election term for each VIP.
+    /// The node's VIP leadership claims that may not be recorded in a Lease yet, as a map from VIP to election term.
     pub claims: BTreeMap<IpAddr, u64>,
-    /// Other nodes' unrecorded claims, as (leader, election term). A restarted agent learns its own claims from them,
-    /// and a partitioned node learns those of the other side.
+    /// Other nodes' leadership claims that no Lease records yet, as (leader, election term) by VIP.
+    ///
+    /// Relaying lets a restarted agent recover its own claims, and lets a partitioned node learn the claims of nodes
+    /// that it cannot reach.
     pub relayed_claims: BTreeMap<IpAddr, (String, u64)>,
 }
 
@@ -271,12 +280,13 @@ pub struct DatapathHealth {
     /// Whether the datapath reports that its agent has been down for an extended time. The datapath keeps forwarding
     /// with its last state.
     pub agent_absent: bool,
-    /// Whether the datapath reports that its agent has missed a timestamp update, so that it cannot take over VIPs.
+    /// Whether the datapath reports that its agent has missed a periodic liveness update. Such an agent may be stalled,
+    /// and cannot take over VIPs.
     pub is_agent_silent: bool,
     /// For a dead datapath, when the first unanswered probe was sent. `None` if it has never answered this agent.
     pub silent_since: Option<Moment>,
-    /// Whether the network may be filtering the probes: the datapath is silent but the peer's kernel answers, or the
-    /// peer is routed.
+    /// Whether a firewall may be dropping the probes. True if the peer's kernel answers although its datapath does not,
+    /// or if the peer is reached through a router.
     pub may_be_filtered: bool,
 }
 
@@ -293,8 +303,8 @@ pub struct UnrecordedLeader {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Liveness {
-    /// The peer has never answered, or this node cannot tell at the moment. Missing replies are not evidence of
-    /// failure.
+    /// Liveness is unknown: the peer has never answered, or this node cannot currently judge it. Missing replies do not
+    /// indicate a failure in this state.
     #[default]
     Unknown,
     Alive,

@@ -19,7 +19,8 @@ const MAX_SERVICES: usize = 1_000;
 pub struct Overwrites(BTreeMap<ObjectName, (u32, Moment)>);
 
 impl Overwrites {
-    /// Records a Service update if another controller has overwritten the Service's load balancer IP.
+    /// Compares the old and new versions of a Service, and counts an overwrite if another controller has replaced its
+    /// load balancer IP.
     pub(super) fn see(&mut self, name: &ObjectName, (old, new): (&Service, &Service), now: Moment) {
         let is_overwritten = |service: &Service| service.ingress.iter().any(|one| is_foreign(service, one.ip));
         if is_overwritten(new) && !is_overwritten(old) {
@@ -42,8 +43,10 @@ impl Overwrites {
     }
 }
 
-/// Whether another controller wrote `address` into the status of a Service that has an IP from announcer. announcer
-/// always writes addresses together with a condition that lists them; see `message_with_addresses`.
+/// Whether another controller wrote `address` into the status of a Service that has an IP from announcer.
+///
+/// announcer always lists its own addresses in a status condition (see `message_with_addresses`), so an unlisted
+/// address comes from another controller.
 #[must_use]
 pub fn is_foreign(service: &Service, address: IpAddr) -> bool {
     let satisfied = service.conditions.iter().find(|one| one.kind == names::CONDITION_IPAM && one.status);
@@ -110,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn repeated_status_overwrite_is_reported_for_five_minutes() {
+    fn repeated_status_overwrite_by_other_controller_is_reported_for_five_minutes() {
         let name = ObjectName { namespace: "shop".into(), name: "web".into() };
         let (ours, theirs) = (showing("10.0.0.1", "10.0.0.1"), showing("10.0.0.9", "10.0.0.1"));
         let moved = showing("10.0.0.2", "10.0.0.2");

@@ -13,8 +13,8 @@ impl ClusterState {
         DatapathHealth { agent_absent: datapath.agent_absent && datapath.liveness == Liveness::Alive, ..datapath }
     }
 
-    /// Whether the agent on `node` is available for a takeover. Returns false only if the agent is known to be dead
-    /// or stalled.
+    /// Whether the agent on `node` is able to take over a VIP. Returns false only if the agent is known to be dead or
+    /// stalled.
     #[must_use]
     pub fn is_agent_present(&self, node: &str) -> bool {
         let is_connected = || self.peering.peers.get(node).is_none_or(|peer| peer.agent != Liveness::Dead);
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn report_received_from_live_peer_overrides_its_heartbeat_lease() {
+    fn report_from_live_peer_takes_precedence_over_copy_in_heartbeat_lease() {
         let mut state = ClusterState::new("n1");
         state.heartbeats.insert("n2".to_owned(), Heartbeat::default());
         assert!(state.apply_peers(peering(Liveness::Alive, true), Moment::default()).heartbeats);
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn leadership_counts_as_known_only_if_all_live_peers_receive_updates() {
+    fn leadership_claims_are_acknowledged_only_if_all_live_peers_are_connected() {
         let (mut state, now) = (ClusterState::new("n1"), Moment::default());
         assert!(state.is_acknowledged_by_all(now), "there are no other nodes");
         state.heartbeats.insert("n2".to_owned(), Heartbeat::default());
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn local_node_report_overrides_own_heartbeat_lease() {
+    fn local_node_report_takes_precedence_over_copy_in_heartbeat_lease() {
         let mut state = ClusterState::new("n1");
         state.heartbeats.insert("n1".to_owned(), Heartbeat::default());
         let leaving = NodeReport { leaving: true, ..NodeReport::default() };
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn peer_node_failure_is_reported_as_endpoint_loss_only_once() {
+    fn peer_datapath_failure_triggers_immediate_update_only_once() {
         let mut state = ClusterState::new("n1");
         let datapaths = |liveness| [("n2".to_owned(), DatapathHealth { liveness, ..DatapathHealth::default() })].into();
         assert!(!state.apply_datapaths(datapaths(Liveness::Alive), Moment::default()).loss);

@@ -1,4 +1,4 @@
-//! Pools, policies, and the selectors of both.
+//! IP pools, L2 announcement policies, and their label selectors.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -28,7 +28,8 @@ pub struct Pool {
     pub allow_first_last: bool,
     pub avoid_buggy: bool,
     pub auto_assign: bool,
-    /// Pools with a lower number are used first. Ties go to the older pool, then by name.
+    /// The pool's allocation priority. Pools with a lower value are used first; ties are broken by age (oldest first),
+    /// then by name.
     pub priority: i32,
     /// Maximum number of addresses per address family for one Service.
     #[serde(default)]

@@ -8,8 +8,8 @@ use ipnet::Ipv6Net;
 /// Lower limit, in seconds, to which a Router Advertisement can reduce a prefix's valid lifetime. This protects against
 /// spoofed advertisements (RFC 4862 section 5.5.3 (e)).
 const MIN_VALID_LIFETIME_SECS: i64 = 2 * 3_600;
-/// An expiry time is updated only if it changes by at least 1/`PRECISION` of the lifetime, so that most Router
-/// Advertisements cause no state change.
+/// Threshold for updating a prefix's expiry time: the change must be at least 1/`PRECISION` of the lifetime. Most
+/// Router Advertisements therefore cause no state change.
 const PRECISION: i64 = 8;
 
 /// Maximum number of routers tracked per interface, since any host can send Router Advertisements.
@@ -80,11 +80,11 @@ pub struct DiscoveredPrefixes {
 }
 
 impl DiscoveredPrefixes {
-    /// Processes a Router Advertisement: each prefix with its valid and preferred lifetimes in seconds. `now` is in
-    /// Unix seconds.
+    /// Processes a Router Advertisement. `advertised` lists each prefix with its valid and preferred lifetimes in
+    /// seconds, and `now` is in Unix seconds.
     ///
-    /// A prefix that is omitted twice is deprecated, because a home router that was renumbered during a reboot cannot
-    /// withdraw its old prefix (RFC 8978).
+    /// A prefix that two consecutive advertisements omit is deprecated, because a home router that was renumbered
+    /// during a reboot cannot withdraw its old prefix (RFC 8978).
     pub fn on_advertisement(&mut self, link: u32, router: Ipv6Addr, advertised: &[(Ipv6Net, u32, u32)], now: i64) {
         self.forget(now);
         let new = advertised.iter().filter(|(net, ..)| is_from_provider(*net));
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn router_advertisement_that_barely_extends_prefix_lifetime_changes_no_state() {
+    fn small_extension_of_advertised_prefix_lifetime_is_ignored() {
         let first = after(&[(86_400, 14_400, 0)]);
         assert_eq!(after(&[(86_400, 14_400, 0), (86_400, 14_400, 600)]), first);
         assert_ne!(after(&[(86_400, 14_400, 0), (86_400, 14_400, 12_000)]), first);

@@ -110,8 +110,9 @@ pub struct Service {
     pub traffic_policy: TrafficPolicy,
     /// The ClientIP session affinity timeout, or `None` if session affinity is disabled.
     pub affinity: Option<Duration>,
-    /// The source ranges from `spec.loadBalancerSourceRanges` or [`names::SOURCE_RANGES_ANNOTATION`]. If `None`, all
-    /// clients are allowed. The ranges may be a deny list, so check clients with [`Self::admits`] or
+    /// The source ranges from `spec.loadBalancerSourceRanges` or [`names::SOURCE_RANGES_ANNOTATION`].
+    ///
+    /// If `None`, all clients are allowed. The ranges may be a deny list, so check clients with [`Self::admits`] or
     /// [`Self::admitted_ranges`].
     pub source_ranges: Option<Vec<IpNet>>,
     /// The source ranges that are not valid CIDRs. See [`Self::source_range_errors`].
@@ -121,8 +122,8 @@ pub struct Service {
     pub has_selector: bool,
     /// The addresses in `status.loadBalancer.ingress`. Entries with only a hostname are left out.
     pub ingress: Vec<Ingress>,
-    /// The value of the [`names::ANNOUNCED_ANNOTATION`] annotation. It is treated as status, and is not included in
-    /// `annotations`.
+    /// The value of the [`names::ANNOUNCED_ANNOTATION`] annotation. It is treated as part of the Service's status, and
+    /// is not included in `annotations`.
     #[serde(default)]
     pub status_annotation: Option<String>,
     /// `status.conditions`.
@@ -153,7 +154,9 @@ impl Service {
     }
 
     /// Returns the labels that selectors are matched against: the Service's own labels, plus synthetic labels for its
-    /// namespace and name. The synthetic labels take precedence, so a Service cannot impersonate another.
+    /// namespace and name.
+    ///
+    /// The synthetic labels take precedence, so a Service cannot impersonate another.
     #[must_use]
     pub fn selectable_labels(&self, name: &ObjectName) -> BTreeMap<String, String> {
         let mut labels = self.labels.clone();
@@ -168,9 +171,11 @@ impl Service {
         endpoint.ready || self.publish_not_ready || endpoint.serving && endpoint.terminating
     }
 
-    /// Whether a port with these endpoints needs the kernel path, because none of its usable endpoints is on a node
-    /// that runs announcer. If no endpoint is usable, all of them count, because they may still have connections.
-    /// Returns false if there are no endpoints.
+    /// Whether kube-proxy or Cilium must forward a Service port, because none of its usable endpoints is on a node that
+    /// runs announcer.
+    ///
+    /// If no endpoint is usable, all endpoints are considered, because they may still have connections. Returns false
+    /// if there are no endpoints.
     #[must_use]
     pub fn is_beyond_datapath(&self, endpoints: &[&Endpoint], runs_announcer: impl Fn(&str) -> bool) -> bool {
         let has_usable = endpoints.iter().any(|endpoint| self.can_use(endpoint));

@@ -7,7 +7,7 @@ use sha2::{Digest, Sha256};
 use super::{ObjectName, Protocol, Service, VipLease};
 use crate::names;
 
-/// The sharing settings of a Service that may share an address.
+/// The settings that determine whether a Service may share its IP address: sharing key, allowed namespaces and ports.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sharing {
     pub(crate) key: String,
@@ -31,9 +31,11 @@ impl Sharing {
         })
     }
 
-    /// Returns a short hash of these sharing settings, which is stored in the VIP Lease to identify a Service that was
-    /// edited later. If another announcer version hashes differently, all Services appear edited, so none takes
-    /// precedence over another.
+    /// Returns a short hash of these sharing settings. The VIP Lease stores it, to detect which Service was edited
+    /// after the address was allocated.
+    ///
+    /// If another announcer version hashes differently, all Services appear edited, so none takes precedence over
+    /// another.
     #[must_use]
     pub fn terms(&self) -> String {
         let digest = Sha256::digest(format!("{self:?}"));

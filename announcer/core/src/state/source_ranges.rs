@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn truncated_source_deny_list_is_still_detected_as_oversized() {
+    fn oversized_source_deny_list_still_exceeds_range_limit_after_truncation() {
         let hosts = (0..2_000_u128).map(|n| IpNet::from(IpAddr::from(Ipv6Addr::from(n << 100))));
         let service = Service { source_ranges: Some(hosts.collect()), ..service("deny", &[]) };
         assert_eq!(service.admitted_ranges(Family::V6).unwrap().len(), MAX_RANGES as usize + 1);

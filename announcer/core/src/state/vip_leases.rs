@@ -1,6 +1,6 @@
-//! The VIPs that the nodes serve.
+//! Tracks the VIP Leases, which determine the VIPs that the nodes serve.
 //!
-//! A deleted VIP Lease does not show that the address was released: operators delete Leases to force a failover, and
+//! A deleted VIP Lease does not mean that the address was released: operators delete Leases to force a failover, and
 //! the allocator then re-creates them. The last version of the Lease therefore keeps applying to the Services that
 //! still use the address. Only the allocator treats the Lease as missing.
 
@@ -9,14 +9,14 @@ use std::{net::IpAddr, time::Duration};
 use super::{ChangeSet, ClusterState, Moment, ObjectName, VipLease};
 use crate::names;
 
-/// Maximum time that a working allocator takes to re-create a VIP Lease.
+/// Maximum time that a healthy IP allocator needs to re-create a deleted VIP Lease.
 const RECREATED_WITHIN: Duration = Duration::from_secs(10);
 
 /// The last version of a deleted VIP Lease, reduced to the Services that still use the address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DeletedVipLease {
     pub lease: VipLease,
-    /// When this agent first saw the allocator renew its own Lease after the deletion.
+    /// When this agent first saw the IP allocator renew the allocator Lease after this VIP Lease was deleted.
     pub allocator_seen_at: Option<Moment>,
 }
 
@@ -36,7 +36,8 @@ impl ClusterState {
         self.vip_leases.get(&vip).or_else(|| Some(&self.deleted_vip_leases.get(&vip)?.lease))
     }
 
-    /// Handles the deletion of a VIP's Lease. The Lease applies until [`Self::prune_deleted_vip_leases`] removes it.
+    /// Handles the deletion of a VIP's Lease. The last version of the Lease stays in effect until
+    /// [`Self::prune_deleted_vip_leases`] removes it.
     pub(super) fn delete_vip_lease(&mut self, vip: IpAddr, now: Moment) -> ChangeSet {
         self.keep_leader_of_deleted_lease(vip, now);
         let Some(lease) = self.vip_leases.remove(&vip) else { return ChangeSet::default() };
@@ -62,7 +63,8 @@ impl ClusterState {
         }
     }
 
-    /// Removes the Services that no longer use an address from its deleted Lease, and drops a Lease without Services.
+    /// Updates the retained copies of deleted VIP Leases: removes the Services that no longer use the VIP, and discards
+    /// a copy once it has no Services left.
     pub(super) fn prune_deleted_vip_leases(&mut self) -> ChangeSet {
         let mut is_lost = false;
         for (vip, mut deleted) in std::mem::take(&mut self.deleted_vip_leases) {
@@ -78,8 +80,8 @@ impl ClusterState {
         ChangeSet { vip_leases: is_lost, loss: is_lost, ..ChangeSet::default() }
     }
 
-    /// Whether announcer still manages the Service `name` at `vip`. `is_overdue` is true if the allocator works but
-    /// has not re-created the Lease.
+    /// Whether the Service `name` still uses `vip` and is still managed by announcer. `is_overdue` is true if the
+    /// allocator is running but has not re-created the deleted VIP Lease in time.
     fn still_uses(&self, name: &ObjectName, vip: IpAddr, is_overdue: bool) -> bool {
         let Some(service) = self.services.get(name).filter(|service| !service.deleting) else { return false };
         // The allocator removes its condition from a Service that it no longer manages.

@@ -1,5 +1,7 @@
-//! Adopts the Service entries left by a previous agent run. A Maglev table is identified by its node weights if the
-//! index journal matches the table's slots, and otherwise by its position in the slot array.
+//! Adopts the Service entries that a previous agent run left in the BPF maps.
+//!
+//! A Maglev table is identified by its node weights if the weights recorded in the index journal file reproduce the
+//! table's slots. Otherwise, it is identified by its position in the slot array.
 
 use std::collections::BTreeMap;
 
@@ -21,8 +23,9 @@ use super::{
 };
 use crate::map_sync::{Contents, Store};
 
-/// Adopts the Service entries that a previous agent run left in the BPF maps, with their Maglev table histories. An
-/// entry whose table slots overlap those of another entry is skipped, and rewritten later.
+/// Adopts the Service entries that a previous agent run left in the BPF maps, with their Maglev table histories.
+///
+/// An entry whose table slots overlap those of another entry is skipped, and rewritten later.
 pub(super) fn services(
     contents: &Contents,
     names: &Names,

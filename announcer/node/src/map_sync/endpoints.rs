@@ -1,6 +1,7 @@
-//! Manages the map entries of this node's endpoints. A pod has a separate index for each Service and protocol, so
-//! removing it from one does not affect its flows in the others. Each index has a generation counter, which invalidates
-//! old flows when the index is reused.
+//! Manages the map entries of this node's endpoints.
+//!
+//! A pod has a separate index for each Service and protocol, so removing it from one does not affect its flows in the
+//! others. Each index has a generation counter, which invalidates old flows when the index is reused.
 
 use std::{collections::BTreeMap, net::SocketAddr};
 
@@ -40,9 +41,11 @@ pub(super) fn wanted(plan: &Forwarding) -> WantedEndpoints<'_> {
     wanted
 }
 
-/// Hashes a Service name. The hash is stored in the endpoint flags, so that a restarted agent can match endpoints to
-/// Services. Services whose hashes collide share endpoint entries. A Service's UDP tag always differs from its TCP tag,
-/// because a pod that stops serving loses its UDP flows but keeps its TCP connections.
+/// Returns a hash of a Service's name and protocol. It is stored in the endpoint flags, so that a restarted agent can
+/// match endpoints to Services.
+///
+/// Services whose hashes collide share endpoint entries. A Service's UDP hash always differs from its TCP hash, because
+/// a pod that stops serving loses its UDP flows but keeps its TCP connections.
 pub(super) fn tag(service: &ObjectName, protocol: Protocol) -> u16 {
     let bytes = service.namespace.bytes().chain([b'/']).chain(service.name.bytes());
     // FNV-1a.
@@ -76,7 +79,8 @@ impl Endpoints {
         self.indices.reclaim(now);
     }
 
-    /// Whether the endpoint at `index` is present and still has the generation that a flow recorded.
+    /// Whether the endpoint at `index` is present and has the given generation, which means that a flow entry that
+    /// refers to it is still valid.
     pub(super) fn is_current(&self, index: u16, generation: u32) -> bool {
         self.entries
             .get(usize::from(index))

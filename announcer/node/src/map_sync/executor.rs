@@ -82,7 +82,7 @@ pub struct MapSync<S> {
     pub(super) journal: IndexJournal,
     pub(super) runtime: Runtime,
     pub(super) links: Links,
-    /// The VIP entries and their indices.
+    /// The index and BPF map entry of each programmed VIP, by address.
     pub(super) vips: BTreeMap<Addr, (u32, VipEntry)>,
     pub(super) services: BTreeMap<ServiceKey, ProgrammedService>,
     pub(super) arena: TableArena,
@@ -199,7 +199,7 @@ impl<S: Store> MapSync<S> {
         self.release_nodes(plan, ticks);
         self.nodes.remove(plan, &slots, &mut self.store, pass)?;
         self.sources.remove(plan, &mut self.store, pass)?;
-        // Again, as the MACs of removed peers are gone only now.
+        // Update the filter again, because the MACs of departed peers have only just been removed.
         self.set_filter(self.wanted_filter(plan, &endpoints), pass)?;
         self.compact_journal()
     }
@@ -237,13 +237,14 @@ impl<S: Store> MapSync<S> {
         Ok(())
     }
 
-    /// Returns the time at which the datapath's hold time expires, in CLOCK_MONOTONIC nanoseconds, or 0 if it was never
-    /// set.
+    /// Returns the time until which the datapath keeps forwarding without its agent (the end of the hold time), in
+    /// CLOCK_MONOTONIC nanoseconds. Returns 0 if it was never set.
     pub fn deadline(&self) -> u64 {
         self.runtime.deadline
     }
 
-    /// Returns the time from an agent's last timestamp to `now` on CLOCK_MONOTONIC, or zero if there is no timestamp.
+    /// Returns the time elapsed since the agent last wrote its liveness timestamp to the BPF maps, or zero if it never
+    /// has. `now` is in CLOCK_MONOTONIC.
     #[must_use]
     pub fn agent_silence(&self, now: Duration) -> Duration {
         match self.runtime.agent_heartbeat {
@@ -252,7 +253,8 @@ impl<S: Store> MapSync<S> {
         }
     }
 
-    /// Sets the time at which the datapath's hold time expires, in CLOCK_MONOTONIC nanoseconds.
+    /// Sets the time until which the datapath keeps forwarding without its agent (the end of the hold time), in
+    /// CLOCK_MONOTONIC nanoseconds.
     ///
     /// # Errors
     /// Fails if the map cannot be written.
@@ -276,11 +278,14 @@ impl<S: Store> MapSync<S> {
         Ok(())
     }
 
-    /// Records that the agent is alive at `now_ns`, in CLOCK_MONOTONIC. The datapath reports the age of this timestamp
-    /// to peers. If the timestamp was overdue, the agent's own node states replace any that peers have sent meanwhile.
+    /// Writes the agent's liveness timestamp, `now_ns` in CLOCK_MONOTONIC, to the BPF maps. The datapath reports its
+    /// age to peers.
     ///
-    /// `is_disturbed` means that the agent is out of touch with its peers, or has been since the last call. The
-    /// datapath then distrusts its own flow misses for a while; see [`announcer_ebpf::steering`].
+    /// If the previous timestamp was overdue, this also restores the agent's own node states, replacing any that the
+    /// datapath accepted from peers in the meantime.
+    ///
+    /// `is_disturbed` means that the agent has been unable to reach its peers at some time since the last call. For a
+    /// while, the datapath then does not treat a missing flow entry as conclusive; see [`announcer_ebpf::steering`].
     ///
     /// # Errors
     /// Fails if the map cannot be written.
@@ -296,7 +301,7 @@ impl<S: Store> MapSync<S> {
         Ok(())
     }
 
-    /// Sets the keys that authenticate peer frames. An all-zero key is unused.
+    /// Sets the keys that authenticate frames exchanged with other nodes' datapaths. An all-zero key is unused.
     ///
     /// # Errors
     /// Fails if the map cannot be written.
@@ -307,8 +312,8 @@ impl<S: Store> MapSync<S> {
         Ok(())
     }
 
-    /// Allocates an index and writes a non-leader entry for each new VIP. The datapath ignores these VIPs until they
-    /// are added to the Bloom filter.
+    /// Allocates an index for each new VIP and writes its entry, without marking this node as the leader yet. The
+    /// datapath ignores these VIPs until they are added to the Bloom filter.
     fn add_vips(&mut self, plan: &Forwarding, pass: &mut SyncPass) -> Result<(), Error> {
         for (vip, wanted) in &plan.vips {
             let addr = Addr::from(*vip);
@@ -334,7 +339,7 @@ impl<S: Store> MapSync<S> {
         Ok(())
     }
 
-    /// Writes the leadership, election term and flags of every VIP.
+    /// Writes each VIP's election term and flags, and the interfaces on which this node announces it as the leader.
     fn write_leadership(
         &mut self,
         plan: &Forwarding,
@@ -355,7 +360,7 @@ impl<S: Store> MapSync<S> {
                 // The datapath has yielded to a higher claim that this plan does not reflect yet.
                 continue;
             }
-            // Compare with the map and not with the copy, as something else may have changed the map.
+            // Compare with the BPF map, not the cached copy, because something else may have changed the map.
             if now != entry {
                 self.store.set_vip(*index, &entry)?;
                 pass.writes += 1;

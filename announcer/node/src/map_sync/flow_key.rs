@@ -1,4 +1,4 @@
-//! Derives the flow key from the cluster's UID.
+//! Derives the key of the flow hash from the cluster's UID.
 
 use announcer_core::stable_hash::{FNV_OFFSET_BASIS, finalise, fnv1a};
 

@@ -1,5 +1,7 @@
-//! Garbage-collects this node's flow table, and counts the flows that depend on each Maglev table. Removing expired
-//! flows frees capacity for idle ones, and lets a client reuse the port for a direct connection to the pod.
+//! Garbage-collects this node's flow table, and counts the flows that depend on each Maglev table.
+//!
+//! Removing expired flows frees capacity for idle ones, and lets a client reuse the port for a direct connection to the
+//! pod.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,10 +22,11 @@ use announcer_ebpf::{
 use super::{FlowScan, executor::MapSync, services};
 use crate::map_sync::{Error, Store};
 
-/// A Service's flow counts.
+/// A Service's flow counts, accumulated during one scan of the flow table.
 #[derive(Debug, Default)]
 struct Counts {
-    /// Keyed by the position of the required Maglev table in the table history (0 is the newest).
+    /// Number of flows that depend on each Maglev table, keyed by the table's position in the Service's table history
+    /// (0 is the newest).
     by_position: BTreeMap<usize, u64>,
     displaced: u64,
 }
@@ -67,7 +70,7 @@ impl<S: Store> MapSync<S> {
                 sharing.insert(shared_ports_index(at.client));
             }
             if !has_pod || at.direction == REPLIES {
-                // It needs no table, or its other entry says which.
+                // The flow needs no Maglev table, or is counted through its other entry.
                 return true;
             }
             let flow = FlowKey {
@@ -152,9 +155,11 @@ impl<S: Store> MapSync<S> {
         Ok(())
     }
 
-    /// Counts a flow or an affinity toward the newest Maglev table in which this node is its primary, or else the
-    /// newest in which this node is a fallback. In the second case, it also counts as displaced if `looks_new` is true:
-    /// its packets cannot be told from those of a new flow, so the primary must be asked to search for it.
+    /// Counts a flow or session affinity entry against the Maglev table that it depends on.
+    ///
+    /// That is the newest table in which this node is the flow's primary or, if there is none, the newest in which it
+    /// is a fallback. In the second case, the flow also counts as displaced if `looks_new` is true: its packets are
+    /// indistinguishable from those of a new flow, so the primary must search the other nodes for it.
     fn count(&self, flow: &FlowKey, looks_new: bool, counts: &mut BTreeMap<ServiceKey, Counts>) {
         let key = service_of(flow);
         let Some(entry) = self.services.get(&key).map(|service| &service.entry) else { return };
@@ -179,7 +184,7 @@ fn service_of(flow: &FlowKey) -> ServiceKey {
     ServiceKey { addr: flow.vip, port: flow.port, protocol: flow.protocol, ..ServiceKey::default() }
 }
 
-/// The state of a TCP connection, for display.
+/// Returns the handshake progress and idle time of a TCP connection, for display.
 pub fn connection(flow: &FlowEntry, now: Ticks) -> Connection {
     let progress = if flow.state.is_confirmed() {
         Progress::Confirmed

@@ -25,7 +25,7 @@ impl FreeRanges {
         self.size - self.by_start.values().sum::<u32>()
     }
 
-    /// Allocates `length` consecutive numbers and returns the first.
+    /// Allocates `length` consecutive numbers and returns the first, or `None` if no free range is large enough.
     pub(super) fn take(&mut self, length: u32) -> Option<u32> {
         let (found, start) = *self.by_length.range((length, 0)..).next()?;
         self.remove(start, found);
@@ -97,7 +97,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn allocations_never_overlap_and_coalesce_when_freed(
+        fn allocated_ranges_never_overlap_and_freed_ranges_are_merged(
             requests in prop::collection::vec((1_u32..40, any::<prop::sample::Index>(), any::<bool>()), 1..80),
         ) {
             let mut ranges = FreeRanges::new(256);

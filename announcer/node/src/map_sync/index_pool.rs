@@ -25,7 +25,7 @@ impl IndexPool {
         Self { free: FreeRanges::new(size), retired: VecDeque::new() }
     }
 
-    /// How many indices are in use or in their grace period.
+    /// Returns the number of indices that are allocated, or freed but still in their grace period.
     #[must_use]
     pub fn used(&self) -> u32 {
         self.free.used()
@@ -52,7 +52,7 @@ impl IndexPool {
         self.retired.push_back((now, first, count));
     }
 
-    /// Returns retired indices to the pool if their grace period has expired at `now`.
+    /// Makes freed indices available for reuse if their grace period has expired at `now`.
     pub fn reclaim(&mut self, now: Ticks) {
         while let Some((since, first, count)) = self.retired.front().copied()
             && now.wrapping_sub(since) > GRACE
@@ -62,7 +62,7 @@ impl IndexPool {
         }
     }
 
-    /// Whether any retired indices are in their grace period and will soon become free.
+    /// Whether any freed indices are still in their grace period, and will soon be available for reuse.
     #[must_use]
     pub fn is_reclaiming(&self) -> bool {
         !self.retired.is_empty()

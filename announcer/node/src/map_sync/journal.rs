@@ -19,9 +19,10 @@ use super::Error;
 /// Maximum number of obsolete lines in the journal file before it is compacted.
 const SLACK: usize = 4_096;
 
-/// Where the index journal is stored. It must outlive the agent, like the pinned maps.
+/// Storage for the index journal, the file that records what each BPF map index refers to. Like the pinned maps, it
+/// must survive an agent restart.
 pub trait JournalStorage: Debug + Send + Sync {
-    /// The kernel's boot ID. Map IDs are unique only within one boot.
+    /// Returns the kernel's boot ID. The journal records it because BPF map IDs are unique only within one boot.
     fn boot_id(&self) -> String;
     /// Reads the whole journal, which is empty if there is none.
     ///
@@ -73,7 +74,7 @@ impl JournalStorage for MemoryJournal {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 enum Line {
-    /// The kernel's map ID, and the boot ID for which that ID is valid.
+    /// Identifies the BPF maps that the journal describes, by kernel map ID and boot ID.
     Maps {
         id: u32,
         boot: String,
@@ -155,7 +156,7 @@ pub(super) struct IndexJournal {
 }
 
 impl IndexJournal {
-    /// Opens a new journal that contains `names`, in place of the stored one.
+    /// Replaces the stored journal with a new one that contains `names`, and opens it.
     pub(super) fn create(storage: impl JournalStorage + 'static, id: u32, names: &Names) -> Result<Self, Error> {
         let mut journal = Self { storage: Box::new(storage), pending: Vec::new(), lines: 0 };
         journal.rewrite(id, names)?;
@@ -231,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn saved_map_index_names_are_read_back_unchanged() {
+    fn map_index_journal_is_read_back_unchanged() {
         let storage = MemoryJournal::default();
         let mut journal = IndexJournal::create(storage.clone(), 7, &names()).unwrap();
         journal.node(2, "n3");
@@ -242,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn index_names_saved_for_other_bpf_maps_are_ignored() {
+    fn journal_written_for_other_bpf_maps_is_ignored() {
         let storage = MemoryJournal::default();
         assert_eq!(Names::read(&storage, 7).unwrap(), None);
         IndexJournal::create(storage.clone(), 7, &names()).unwrap();
@@ -250,12 +251,12 @@ mod tests {
     }
 
     #[test]
-    fn saved_index_names_carry_over_to_replacement_bpf_maps() {
+    fn journal_is_transferred_to_new_bpf_maps_that_replace_old_ones() {
         let storage = MemoryJournal::default();
         inherit_journal(storage.clone(), 9, &[7]).unwrap();
         assert_eq!(Names::read(&storage, 9).unwrap(), None);
         IndexJournal::create(storage.clone(), 7, &names()).unwrap();
-        // The second time it is there already.
+        // The second call finds the journal already transferred.
         for _ in 0..2 {
             inherit_journal(storage.clone(), 9, &[8, 7]).unwrap();
             assert_eq!(Names::read(&storage, 9).unwrap(), Some(names()));
@@ -263,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn truncated_last_line_of_index_file_is_ignored() {
+    fn truncated_last_line_of_journal_file_is_ignored() {
         let storage = MemoryJournal::default();
         IndexJournal::create(storage.clone(), 7, &names()).unwrap();
         storage.clone().append(br#"{"node":{"index":5,"na"#).unwrap();
@@ -271,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn last_line_wins_when_index_file_lists_node_twice() {
+    fn later_journal_line_overrides_earlier_line_for_same_node_or_index() {
         let storage = MemoryJournal::default();
         let mut journal = IndexJournal::create(storage.clone(), 7, &names()).unwrap();
         journal.node(1, "n9");

@@ -5,20 +5,21 @@ use std::collections::BTreeMap;
 
 use announcer_ebpf::abi::{FlowEntry, FlowTableKey, Ticks, elapsed, ticks_of_ms};
 
-/// Maximum number of connections to track.
+/// Maximum number of connections that are sampled to check whether a failover breaks connections.
 const MAX_TRACKED: usize = 64;
 /// Minimum number of tracked connections needed to decide whether a failover broke connections.
 const MIN_SAMPLES: usize = 5;
-/// Maximum idle time for a connection to count as active. It allows for the flow's timestamp lagging by up to 8 s.
+/// Maximum idle time for a connection to count as active. The value allows for a flow's last-seen timestamp being up to
+/// 8 s out of date.
 const MAX_IDLE: Ticks = ticks_of_ms(10_000);
 /// Number of consecutive flow table scans (5 s apart) in which a connection must be active to count as long-lived.
 const MIN_ACTIVE_SCANS: u8 = 4;
-/// Delay after a failover before judging which connections survived.
+/// Time to wait after a failover before checking which of the tracked connections survived it.
 const VERDICT_DELAY: Ticks = ticks_of_ms(25_000);
 
 #[derive(Debug, Default)]
 pub(super) struct LeaderChange {
-    /// The index of the node that relays each VIP's replies, keyed by VIP index.
+    /// For each VIP index, the index of the leader node through which replies are sent to clients.
     leaders: BTreeMap<u16, u16>,
     /// Active connections, each with its VIP index and the number of consecutive flow table scans in which it was
     /// active. After a failover, this holds only the long-lived connections of the affected VIPs.
@@ -27,15 +28,16 @@ pub(super) struct LeaderChange {
     /// ended.
     before: BTreeMap<FlowTableKey, (u16, u8)>,
     changed_at: Option<Ticks>,
-    /// Number of tracked connections that still exist. `followed` counts those whose packets now arrive through the new
-    /// leader.
+    /// Number of tracked connections that still exist after a failover. The field `followed` counts those whose packets
+    /// now arrive through the new leader.
     left: usize,
     followed: usize,
     breaks: bool,
 }
 
 impl LeaderChange {
-    /// Starts a flow table scan. `leaders` maps each VIP index to the node that currently relays its replies.
+    /// Prepares for a flow table scan, and detects whether a failover has occurred. `leaders` maps each VIP index to
+    /// the leader node that currently relays the VIP's replies.
     pub(super) fn begin(&mut self, leaders: BTreeMap<u16, u16>, now: Ticks) {
         let has_changed = |vip: &u16| self.leaders.get(vip).is_some_and(|before| leaders.get(vip) != Some(before));
         if self.changed_at.is_none() && leaders.keys().any(has_changed) {
@@ -83,8 +85,8 @@ mod tests {
 
     const TICKS: Ticks = ticks_of_ms(5_000);
 
-    /// Simulates scans with ten active connections, of which `followed` continue through the new leader after a
-    /// failover.
+    /// Simulates a failover with ten active connections, of which `followed` continue through the new leader. Returns
+    /// whether the failover is reported as having broken connections.
     fn breaks(change: &mut LeaderChange, followed: u16, leaders: [u16; 2], begin: Ticks) -> bool {
         let mut breaks = false;
         for scan in 0..12 {
@@ -103,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn failover_check_detects_broken_connections_among_many_short_ones() {
+    fn connections_broken_by_failover_are_detected_despite_many_short_lived_ones() {
         let mut change = LeaderChange::default();
         change.begin([(1, 3)].into(), 0);
         for client_port in 1_000..2_000 {

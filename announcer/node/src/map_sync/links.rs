@@ -12,8 +12,10 @@ use super::{MapSync, journal::IndexJournal};
 use crate::map_sync::{Contents, Error, Store};
 
 impl<S: Store> MapSync<S> {
-    /// Writes an interface's entry before the datapath is attached to it, and returns its slot. `None` if all slots are
-    /// in use. `partial_checksums` is whether the interface may receive packets with partial checksums.
+    /// Writes an interface's BPF map entry before the datapath is attached, and returns its slot, or `None` if all
+    /// slots are in use.
+    ///
+    /// `partial_checksums` must be true if the interface may receive packets with partial checksums.
     ///
     /// # Errors
     /// Fails if the map or the index journal cannot be written.
@@ -23,7 +25,7 @@ impl<S: Store> MapSync<S> {
         self.links.slot(&link.name, entry, &mut self.store, &mut self.journal)
     }
 
-    /// Records that the datapath is now attached to an interface from [`Self::add_link`].
+    /// Records that the datapath is now attached to an interface that was registered with [`Self::add_link`].
     ///
     /// # Errors
     /// Fails if the map or the index journal cannot be written.
@@ -44,19 +46,21 @@ impl<S: Store> MapSync<S> {
         self.links.remove(name, &mut self.store)
     }
 
-    /// All attached interfaces and their attach modes, including those of an earlier run. The maps record only the
-    /// hook, so the mode is either native XDP or tcx.
+    /// Returns the interfaces to which the datapath is attached, including by a previous agent run, with their attach
+    /// modes.
+    ///
+    /// The maps only distinguish XDP from tc, so the mode is reported as native XDP or tcx.
     pub fn attached(&self) -> BTreeMap<String, AttachMode> {
         let mode = |has_xdp| if has_xdp { AttachMode::Native } else { AttachMode::Tcx };
         self.links.attached().map(|(name, has_xdp)| (name.clone(), mode(has_xdp))).collect()
     }
 
-    /// The slots and entries of the attached interfaces.
+    /// Returns the slot number and BPF map entry of each interface to which the datapath is attached.
     pub fn link_entries(&self) -> impl Iterator<Item = (u32, LinkEntry)> {
         self.links.entries()
     }
 
-    /// The name of the attached interface in this slot.
+    /// Returns the name of the interface in `slot`, if the datapath is attached to it.
     pub fn link_of(&self, slot: u32) -> Option<&String> {
         self.links.in_slots(1_u32.checked_shl(slot).unwrap_or(0)).next()
     }
@@ -88,7 +92,8 @@ fn entry(own: &OwnLink, ifindex: u32, flags: u32) -> LinkEntry {
     }
 }
 
-/// The interface flags for an attach mode. Generic XDP may see packets with partial checksums.
+/// Returns the `LINK_*` flags for an attach mode. Generic XDP also sets the flag for partial checksums, because it may
+/// receive such packets.
 fn flags_of(mode: AttachMode) -> u32 {
     match mode {
         AttachMode::Native | AttachMode::NativeFrags => LINK_XDP,
@@ -116,9 +121,11 @@ impl Links {
         Self { links: links.collect(), found: contents.links.clone() }
     }
 
-    /// Adopts programs that a previous agent run pinned for interface `name` and attached to ifindex `index`. Prefers
-    /// the interface slot recorded in the index journal if that slot's entry has this ifindex, and otherwise uses any
-    /// slot whose entry has it. If no slot matches, the interface is treated as not attached.
+    /// Marks the interface `name` as attached, because a previous agent run left programs attached to its ifindex,
+    /// `index`.
+    ///
+    /// The interface keeps the slot recorded in the index journal if that slot's entry has this ifindex, and otherwise
+    /// takes any slot whose entry has it. If no slot matches, the interface is treated as not attached.
     pub(super) fn adopt_pinned(&mut self, name: &str, index: u32) {
         if let Some(link) = self.links.get_mut(name)
             && link.entry.ifindex == index
@@ -132,10 +139,12 @@ impl Links {
         }
     }
 
-    /// Writes an interface's entry and returns its slot, allocating one if needed. `None` if all slots are in use.
+    /// Writes an interface's entry and returns its slot, allocating one if needed. Returns `None` if all slots are in
+    /// use.
     ///
     /// An attached interface keeps its flags until [`Self::set_attached`], because the running programs depend on them.
-    /// Without [`LINK_XDP`], tc would mistake the packets that XDP has translated for direct requests to a pod.
+    /// Without [`LINK_XDP`], the tc program would mistake packets that XDP has translated for packets that a client
+    /// addressed to the pod's IP.
     pub(super) fn slot(
         &mut self,
         name: &str,
@@ -191,23 +200,23 @@ impl Links {
         }
     }
 
-    /// The attached interfaces, each with whether XDP is in use.
+    /// Returns the name of each interface to which the datapath is attached, and whether it uses XDP.
     pub(super) fn attached(&self) -> impl Iterator<Item = (&String, bool)> {
         self.links.iter().filter(|(_, link)| link.attached).map(|(name, link)| (name, link.entry.flags & LINK_XDP != 0))
     }
 
-    /// The slots of the attached interfaces.
+    /// Returns the slot number of each interface to which the datapath is attached, by interface name.
     pub(super) fn slots(&self) -> BTreeMap<String, u32> {
         let attached = self.links.iter().filter(|(_, link)| link.attached);
         attached.map(|(name, link)| (name.clone(), link.slot)).collect()
     }
 
-    /// The slots and entries of the attached interfaces.
+    /// Returns the slot number and BPF map entry of each interface to which the datapath is attached.
     pub(super) fn entries(&self) -> impl Iterator<Item = (u32, LinkEntry)> {
         self.links.values().filter(|link| link.attached).map(|link| (link.slot, link.entry))
     }
 
-    /// The attached interfaces whose bit is set in the bitmap `slots`.
+    /// Returns the names of the attached interfaces whose slot bit is set in the bitmap `slots`.
     pub(super) fn in_slots(&self, slots: u32) -> impl Iterator<Item = &String> {
         let attached = self.links.iter().filter(|(_, link)| link.attached);
         attached.filter(move |(_, link)| slots >> link.slot & 1 != 0).map(|(name, _)| name)

@@ -1,4 +1,4 @@
-//! Applies a forwarding plan to a node's BPF maps, which it reaches through the trait [`Store`].
+//! Applies a forwarding plan to a node's BPF maps, which are accessed through the [`Store`] trait.
 
 mod adopt;
 mod endpoints;

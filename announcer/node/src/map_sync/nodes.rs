@@ -20,14 +20,14 @@ pub(super) struct Nodes {
     index_of: BTreeMap<NodeName, u16>,
     name_of: BTreeMap<u16, NodeName>,
     indices: IndexPool,
-    /// The entries in use as the agent last wrote them, keyed by their position in the map.
+    /// The node entries that are in use, as the agent last wrote them, keyed by their position in the BPF map.
     entries: BTreeMap<u32, NodeEntry>,
     peers: BTreeMap<PeerKey, PeerEntry>,
 }
 
 impl Nodes {
-    /// Adopts the node entries in the maps. An index that is missing from `names` keeps its entry until it is matched
-    /// to a node by its rank.
+    /// Adopts the node entries that a previous agent run left in the BPF maps. `names` maps indices to node names. An
+    /// entry without a name is kept until it can be matched to a node by its name hash (rank).
     pub(super) fn adopt(contents: &Contents, names: &BTreeMap<u16, String>) -> Self {
         let mut nodes = Self {
             index_of: BTreeMap::new(),
@@ -65,7 +65,7 @@ impl Nodes {
         self.name_of.iter().map(|(index, name)| (*index, name))
     }
 
-    /// Assigns an index to every node that the forwarding plan names.
+    /// Assigns a BPF map index to every node in the forwarding plan that does not have one yet.
     pub(super) fn assign(&mut self, plan: &Forwarding, journal: &mut IndexJournal, pass: &mut SyncPass) {
         for name in named_by(plan) {
             if self.index_of.contains_key(name) {
@@ -87,7 +87,8 @@ impl Nodes {
         }
     }
 
-    /// Recovers a node's index from a previous agent run by finding an unnamed entry with the node's rank.
+    /// Recovers the index that a previous agent run gave to a node, by finding an unidentified entry with the same node
+    /// name hash (rank).
     fn index_by_rank(&self, name: &str) -> Option<u16> {
         let rank = rank(name);
         let (position, _) = self.entries.iter().find(|(_, entry)| entry.rank == rank)?;
@@ -106,7 +107,8 @@ impl Nodes {
         for (link, slot) in links {
             for (index, name) in &self.name_of {
                 let position = slot * MAX_NODES + u32::from(*index);
-                // Compare with the map and not with the copy, as the datapath may have applied a peer's states.
+                // Compare with the BPF map, not the cached copy, because the datapath may have applied node states from
+                // a peer.
                 let current = store.node(position);
                 let entry = wanted_entry(plan, name, link, &current);
                 if current != entry {
@@ -126,7 +128,8 @@ impl Nodes {
         Ok(())
     }
 
-    /// Reverts the node states that the datapath has taken from peers.
+    /// Restores the node entries that this agent last wrote, undoing any node state changes that the datapath accepted
+    /// from peers.
     pub(super) fn restore(&self, store: &mut impl Store) -> Result<(), Error> {
         for (position, entry) in &self.entries {
             if store.node(*position) != *entry {
@@ -136,7 +139,8 @@ impl Nodes {
         Ok(())
     }
 
-    /// Removes the entries of released indices and detached interfaces, and peers that are not in the forwarding plan.
+    /// Removes obsolete map entries: node entries whose index was freed or whose interface was detached, and peer
+    /// entries that are not in the forwarding plan.
     pub(super) fn remove(
         &mut self,
         plan: &Forwarding,
@@ -186,8 +190,8 @@ impl Nodes {
         self.peers.keys().map(|key| key.mac)
     }
 
-    /// Frees the indices of nodes that the forwarding plan does not name. `in_use` returns the nodes that Maglev tables
-    /// still refer to. If it returns `None` (unknown), no index is freed.
+    /// Frees the indices of nodes that are no longer in the forwarding plan. `in_use` returns the nodes that Maglev
+    /// tables still refer to, which keep their indices. If it returns `None`, no index is freed.
     pub(super) fn release(
         &mut self,
         plan: &Forwarding,
@@ -212,7 +216,8 @@ impl Nodes {
     }
 }
 
-/// Returns the nodes that have a heartbeat, and those in the peers' Maglev tables, with duplicates.
+/// Returns all nodes that the forwarding plan refers to: those with a heartbeat Lease, and those in Maglev tables
+/// received from peers. The result may contain duplicates.
 fn named_by(plan: &Forwarding) -> impl Iterator<Item = &NodeName> {
     plan.nodes.keys().chain(plan.peer_tables.values().flat_map(PeerTableView::nodes))
 }

@@ -25,7 +25,7 @@ impl<S: Store> MapSync<S> {
         self.id
     }
 
-    /// The interfaces on which the datapath answers ARP and NDP for a VIP, read from the maps.
+    /// Returns the interfaces on which the datapath answers ARP and NDP for a VIP, as read from the BPF maps.
     pub fn answers_on(&self, vip: IpAddr) -> impl Iterator<Item = &String> {
         let slots = self.vips.get(&vip.into()).map_or(0, |(index, _)| self.store.vip(*index).leader_links);
         self.links.in_slots(slots)
@@ -38,17 +38,18 @@ impl<S: Store> MapSync<S> {
         Some(self.store.vip(*index).term)
     }
 
-    /// The programmed VIPs and their indices.
+    /// Returns each programmed VIP with its BPF map index.
     pub fn vip_indices(&self) -> impl Iterator<Item = (IpAddr, u32)> {
         self.vips.iter().map(|(addr, (index, _))| (addr.ip(), *index))
     }
 
-    /// The node indices and their node names.
+    /// Returns the BPF map index and name of each programmed node.
     pub fn node_names(&self) -> impl Iterator<Item = (u16, String)> {
         self.nodes.named().map(|(index, name)| (index, name.to_string()))
     }
 
-    /// The number of Maglev table slots in use, and in total.
+    /// Returns the number of used slots and the total number of slots in the array that stores Maglev and endpoint
+    /// tables.
     pub fn slots(&self) -> [u32; 2] {
         self.arena.slots()
     }

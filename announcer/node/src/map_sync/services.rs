@@ -34,7 +34,8 @@ pub(super) struct ProgrammedService {
     /// The endpoint indices stored in the endpoint table that `entry.local_endpoints` refers to.
     local: Vec<u16>,
     pub(super) flows: FlowCounts,
-    /// The backend that the entry was built from. `None` if part of it did not fit in the maps.
+    /// The Service port's desired state, from which the entry was built. `None` if part of that state did not fit in
+    /// the BPF maps.
     backend: Option<Arc<Backend>>,
 }
 
@@ -181,7 +182,8 @@ fn release(unused: &ProgrammedService, kept: Option<&ProgrammedService>, arena: 
 /// The pending update for a Service.
 enum Staged {
     Entry(Box<ProgrammedService>),
-    /// Nothing to write. `complete` is false if something was skipped for lack of capacity.
+    /// The Service's entry needs no write. `complete` is false if part of the desired state was skipped because a BPF
+    /// map is full.
     Unchanged {
         complete: bool,
     },
@@ -196,8 +198,8 @@ fn stage<S: Store>(
     pass: &mut SyncPass,
 ) -> Staged {
     let group = backend.ranges.as_ref().map_or(Some(0), |set| access.ranges.group(set));
-    // Without its group, the entry keeps the old one if that is safe. Otherwise, it gets group 0, which admits no
-    // client.
+    // If the new source range group is missing, the entry keeps the old one where that is safe. Otherwise, it gets
+    // group 0, which admits no client.
     let ranges = group.unwrap_or_else(|| match (current, &backend.ranges) {
         (Some(current), Some(set)) if access.ranges.admits_only(&current.entry, set) => current.entry.source_ranges,
         _ => 0,
@@ -303,7 +305,7 @@ fn arena_full<S: Store>(frontend: &Frontend, backend: &Backend, access: &ArenaAc
     }
 }
 
-/// The exhausted resource, its capacity, and the remedy.
+/// A capacity limit for use in error messages, as (resource name, capacity, suggested remedy).
 type Limit = (&'static str, u32, &'static str);
 
 fn of_services(most: u32) -> Limit {

@@ -1,8 +1,8 @@
-//! The client ranges of Services with `loadBalancerSourceRanges`. Equal sets of ranges share a group. A group never
-//! changes: a Service whose ranges change gets another one.
+//! Programs the `loadBalancerSourceRanges` of Services. Each distinct set of ranges is stored once, as a group. Groups
+//! are immutable: a Service whose ranges change is moved to another group.
 //!
-//! Source ranges fail closed: an entry that cannot get its new group keeps the old one only if that admits no client
-//! that is now excluded.
+//! Source ranges fail closed: if a Service's new group cannot be written, the Service keeps its old group only if that
+//! admits no client that is now excluded.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -18,7 +18,8 @@ use crate::map_sync::{Contents, Error, IndexPool, Store};
 
 /// Grace period during which the datapath may still look up a source range group that no Service uses.
 const GRACE: Ticks = ticks_of_ms(1_000);
-/// Retry delay when the map is full but retired groups are about to free space. Must be longer than [`GRACE`].
+/// Delay before retrying when the source range map is full but unused groups are about to be removed. Must be longer
+/// than [`GRACE`].
 const RETRY_DELAY: Duration = Duration::from_millis(1_100);
 
 type RangeSet = BTreeSet<IpNet>;
@@ -139,7 +140,7 @@ impl Ranges {
         }
     }
 
-    /// Removes retired groups from the map once their grace period has expired.
+    /// Removes unused source range groups from the BPF map once their grace period has expired.
     fn reclaim(&mut self, store: &mut impl Store, pass: &mut SyncPass) -> Result<(), Error> {
         self.indices.reclaim(pass.ticks);
         while let Some((since, group, set)) = self.retired.front()

@@ -1,7 +1,7 @@
 //! The `SOURCES` map, which classifies source IPs as nodes, pods or BFD routers.
 //!
-//! Tenants control the addresses in EndpointSlices, so the entry of a single pod never displaces any other kind of
-//! entry.
+//! Tenants control the addresses in EndpointSlices, so an entry for a single pod IP never evicts or replaces any other
+//! kind of entry.
 
 use std::collections::BTreeMap;
 
@@ -66,7 +66,7 @@ impl Sources {
         Ok(())
     }
 
-    /// Evicts one single-pod entry to free space. Returns false if there is none.
+    /// Evicts one entry for a single pod IP to free space in the map. Returns false if there is no such entry.
     fn evict_pod(&mut self, store: &mut impl Store, pass: &mut SyncPass) -> Result<bool, Error> {
         let Some((&net, _)) = self.0.iter().rfind(|(net, entry)| is_single_pod(net, entry)) else { return Ok(false) };
         self.remove_entry(net, store, pass).map(|()| true)

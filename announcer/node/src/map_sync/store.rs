@@ -16,7 +16,7 @@ pub trait Store {
     /// # Errors
     /// Fails if a map cannot be read.
     fn contents(&self) -> Result<Contents, Error>;
-    /// Overwrites all runtime settings, including the flags. The datapath also writes the flags: it sets
+    /// Overwrites the datapath's runtime settings. This includes the flags, in which the datapath itself may have set
     /// `RUNTIME_EXPIRED`.
     ///
     /// # Errors
@@ -43,7 +43,8 @@ pub trait Store {
     fn remove_vip(&mut self, addr: Addr) -> Result<(), Error>;
     fn clear_vip_counters(&mut self, index: u32) -> Result<(), Error>;
     fn set_node(&mut self, index: u32, entry: &NodeEntry) -> Result<(), Error>;
-    /// Reads a node's current entry, which differs from the last write if the datapath has applied a peer's states.
+    /// Reads a node's current entry. It differs from the agent's last write if the datapath has applied a node state
+    /// update from a peer.
     fn node(&self, index: u32) -> NodeEntry;
     fn set_peer(&mut self, key: &PeerKey, entry: &PeerEntry) -> Result<(), Error>;
     fn remove_peer(&mut self, key: &PeerKey) -> Result<(), Error>;
@@ -59,9 +60,11 @@ pub trait Store {
     fn max_services(&self) -> u32;
     /// Reads a Maglev or endpoint table slot. Returns `None` if the index is out of bounds.
     fn slot(&self, slot: u32) -> Option<u16>;
-    /// Removes the flows for which `keep` is false, unless the datapath changed them concurrently. `keep` sees every
-    /// entry; its last argument is true for a half-open flow. Half-open flows come first, and one that becomes
-    /// established during the scan may be seen twice. Returns false if some removals were deferred to the next call.
+    /// Removes the flow table entries for which `keep` returns false, unless the datapath changed them concurrently.
+    /// Returns false if some removals were deferred to the next call.
+    ///
+    /// The last argument of `keep` is true for a half-open flow. Half-open flows are visited first, so a flow that
+    /// becomes established during the scan may be visited twice.
     ///
     /// # Errors
     /// Fails if a map cannot be read or written.

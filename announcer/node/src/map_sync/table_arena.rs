@@ -28,7 +28,7 @@ struct TableUsers {
 /// The slot allocator for Maglev and endpoint tables, with a reference count for each Maglev table.
 #[derive(Debug)]
 pub(super) struct TableArena {
-    /// The slot allocator, which works in words of four slots.
+    /// The underlying allocator, whose unit is a word of four slots.
     pool: IndexPool,
     words: u32,
     tables: BTreeMap<Table, TableUsers>,
@@ -38,8 +38,8 @@ fn words(slots: u32) -> u32 {
     slots.div_ceil(SLOTS_PER_WORD)
 }
 
-/// Computes the slots of the Maglev table at `at`, followed by those of its fallbacks. `indices` are the indices of the
-/// nodes in `weights`.
+/// Computes the slot contents for the Maglev table at `at`: the node index for each row, followed by the list of
+/// fallback nodes. `indices` are the map indices of the nodes in `weights`.
 pub(super) fn slots_of(weights: &Weights, at: TableRef, indices: &[u16]) -> Vec<u16> {
     let index = |node: u16| indices[usize::from(node)];
     let mut slots: Vec<u16> = maglev::table(weights, at.rows).into_iter().map(index).collect();
@@ -54,7 +54,7 @@ impl TableArena {
         Self { pool: IndexPool::new(words), words, tables: BTreeMap::new() }
     }
 
-    /// The number of slots in use, and in total.
+    /// Returns the number of used slots and the total number of slots.
     pub(super) fn slots(&self) -> [u32; 2] {
         [self.pool.used() * SLOTS_PER_WORD, self.words * SLOTS_PER_WORD]
     }
@@ -64,12 +64,12 @@ impl TableArena {
         self.tables.len()
     }
 
-    /// Frees the retired slots whose grace period has expired.
+    /// Makes the slots of removed tables available for reuse once their grace period has expired.
     pub(super) fn reclaim(&mut self, now: Ticks) {
         self.pool.reclaim(now);
     }
 
-    /// Whether any retired slots are waiting for their grace period to expire, after which they can be reused.
+    /// Whether any slots of removed tables are still in their grace period, and will soon be available for reuse.
     pub(super) fn is_reclaiming(&self) -> bool {
         self.pool.is_reclaiming()
     }
@@ -125,7 +125,8 @@ impl TableArena {
         Ok(at)
     }
 
-    /// Drops a reference to a Maglev table, and retires its slots if no references remain.
+    /// Decrements a Maglev table's reference count. If it reaches zero, the table's slots are freed after a grace
+    /// period.
     pub(super) fn release(&mut self, table: &Table, now: Ticks) {
         let Some(placed) = self.tables.get_mut(table) else { return };
         placed.users = placed.users.saturating_sub(1);

@@ -12,20 +12,21 @@ pub struct Applied {
     pub writes: usize,
     /// When to apply the forwarding plan again, even if it has not changed.
     pub recheck_at: Option<Moment>,
-    /// Entries that did not fit in the datapath. Everything else was applied.
+    /// Entries that could not be programmed because a BPF map is full. The rest of the forwarding plan was applied.
     pub refused: BTreeSet<Refusal>,
     /// Previous Maglev tables that were evicted while flows still depended on them.
     pub dropped: Vec<DroppedTable>,
 }
 
-/// An entry that did not fit in the datapath. The message is used in a Kubernetes Event.
+/// The error for an entry that could not be programmed because a BPF map is full. Its message is used in a Kubernetes
+/// Event.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 pub enum Refusal {
     #[error("cannot program {what}: the BPF map on this node is full (limit: {most} {of}); {remedy}")]
     Full { of: &'static str, most: u32, what: String, remedy: &'static str, service: Option<ObjectName> },
 }
 
-/// An earlier Maglev table that was evicted from a full table history.
+/// A previous Maglev table that was evicted because the Service's table history was full.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DroppedTable {
     pub frontend: Frontend,

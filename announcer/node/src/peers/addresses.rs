@@ -1,4 +1,4 @@
-//! The addresses of all nodes that run an agent.
+//! Determines the IP addresses at which the agents on other nodes can be reached.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -33,7 +33,7 @@ pub fn of(state: &ClusterState) -> PeerAddresses {
         .collect()
 }
 
-/// Whether `ip` can address a peer. Link-local addresses are excluded because they need a scope ID.
+/// Whether `ip` is usable as a peer's address. Link-local addresses are excluded because they need a scope ID.
 pub(super) fn is_reachable(ip: IpAddr) -> bool {
     match ip {
         IpAddr::V4(ip) => !ip.is_loopback() && !ip.is_link_local() && !ip.is_unspecified(),

@@ -34,7 +34,8 @@ pub(super) enum Content<'a> {
     Part(Part<'a>),
 }
 
-/// A challenge, a response, or both. The handshake proves that the other agent is running now and is not a replay.
+/// A handshake message with a challenge, a response, or both. The handshake proves that the sender is a running agent,
+/// and that its datagrams are not being replayed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Hello {
     /// A nonce that the receiver must echo.
@@ -46,7 +47,8 @@ pub(super) struct Hello {
 /// A whole message, or one fragment of a message that exceeds a datagram.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Part<'a> {
-    /// The receiver's run ID. Datagrams addressed to an earlier run are dropped.
+    /// The run ID of the receiving agent process. The receiver drops datagrams that were addressed to it before it
+    /// restarted.
     pub(super) to_run: u64,
     pub(super) message_number: u32,
     pub(super) index: u8,
@@ -67,7 +69,8 @@ pub enum Refused {
     Own,
     /// The sequence number is a duplicate or is older than the replay window.
     Replayed,
-    /// The datagram carries a stale run ID, or is a response that matches no pending challenge.
+    /// The datagram carries the run ID of an earlier agent process, or is a handshake response that matches no pending
+    /// challenge.
     Outdated,
     /// The sending agent has not completed the handshake yet. One or two such drops are normal after a restart.
     Unproven,

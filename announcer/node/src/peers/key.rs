@@ -1,4 +1,4 @@
-//! The peers' key file: one key, or two during a key rotation.
+//! Parses the key file that authenticates traffic between nodes. It contains one key, or two during a key rotation.
 
 use std::fmt;
 
@@ -59,8 +59,8 @@ impl Keys {
         Ok(Self { datagram_keys: lines.into_iter().map(datagram_key).collect(), probe_keys })
     }
 
-    /// The keys that sign probes between datapaths, in the file's order; a missing second key is all zeros. For
-    /// [`Runtime::peer_keys`](announcer_ebpf::abi::Runtime::peer_keys).
+    /// Returns the keys that sign liveness probes between datapaths, in file order, for use as
+    /// [`Runtime::peer_keys`](announcer_ebpf::abi::Runtime::peer_keys). A missing second key is all zeros.
     #[must_use]
     pub fn probe_keys(&self) -> [[u64; 2]; 2] {
         self.probe_keys

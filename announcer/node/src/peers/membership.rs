@@ -8,7 +8,8 @@ use std::{collections::BTreeMap, time::Duration};
 
 use announcer_core::state::{Moment, NodeName};
 
-/// Extra delay before an agent is probed, after it has missed two of its periodic Maglev table digests.
+/// Additional time to wait before probing a peer agent that has failed to send two consecutive periodic digest
+/// messages.
 const MARGIN: Duration = Duration::from_millis(500);
 /// Timeout for a probed agent's response. The probe is retransmitted during this time.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -17,7 +18,8 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug, Default)]
 pub struct Membership {
     alive: BTreeMap<NodeName, LivePeer>,
-    /// The run ID of each agent that has announced its exit. Late datagrams from that run are ignored.
+    /// For each node whose agent has announced that it is exiting, the run ID of that process. Late datagrams with this
+    /// run ID are ignored.
     ended_runs: BTreeMap<NodeName, u64>,
     changed: Vec<NodeName>,
 }
@@ -34,7 +36,7 @@ impl Membership {
         self.alive.contains_key(node)
     }
 
-    /// Whether the agent is alive and is not being probed.
+    /// Whether the agent on `node` is alive, and has not been silent for long enough to be probed.
     #[must_use]
     pub fn is_responsive(&self, node: &str) -> bool {
         self.alive.get(node).is_some_and(|peer| !peer.is_probed)
@@ -99,7 +101,7 @@ impl Membership {
         self.alive.values().map(due).min()
     }
 
-    /// Takes the nodes whose agents went up or down since the last call.
+    /// Returns and clears the list of nodes whose agents went up or down since the last call.
     pub fn take_changed(&mut self) -> Vec<NodeName> {
         std::mem::take(&mut self.changed)
     }

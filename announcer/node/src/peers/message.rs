@@ -29,7 +29,8 @@ pub enum PeerMessage {
     Announcement(AnnouncementMessage),
     /// Acknowledges the node announcement with this sequence number.
     AnnouncementReceived(u64),
-    /// The named node's datapath has stopped or resumed answering, so the receiver should probe it now.
+    /// Notifies the receiver that the named node's datapath has stopped or resumed answering probes, so that the
+    /// receiver probes it immediately.
     Suspect(String),
     /// A request on behalf of a CLI command, with its request ID.
     Request(u64, Vec<u8>),
@@ -75,8 +76,8 @@ pub struct FrontendTables {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListedTable {
     pub fingerprint: u64,
-    /// Time since the Maglev table was superseded or, for the newest table, installed ([`PeerTable::since`]), in
-    /// datapath ticks. It is sent as an age so that clocks need not be synchronized.
+    /// The table's age in datapath ticks: the time since it was superseded or, for the newest table, installed
+    /// ([`PeerTable::since`]). An age is sent so that clocks need not be synchronized.
     pub age: Ticks,
     pub flows: u64,
 }
@@ -118,8 +119,8 @@ impl TableInputs {
         Some(Self { rows: *rows, weights: weights.iter().map(|(name, weight)| (name.to_string(), weight)).collect() })
     }
 
-    /// Converts the inputs to a table, or `None` if the size is invalid. `known_name` looks up an existing [`NodeName`]
-    /// to share.
+    /// Converts these inputs to a Maglev table. Returns `None` if the row count is invalid. `known_name` looks up an
+    /// existing [`NodeName`], so that its allocation can be shared.
     pub(super) fn into_table(self, known_name: impl Fn(&str) -> Option<NodeName>) -> Option<Table> {
         let node_name = |name: String| known_name(&name).unwrap_or_else(|| name.into());
         let weights: Weights = self.weights.into_iter().map(|(node, weight)| (node_name(node), weight)).collect();

@@ -1,5 +1,6 @@
-//! Node announcements. An agent sends its whole announcement after each change, and retransmits it until the peer
-//! acknowledges it.
+//! Distributes node announcements: each agent's status report and VIP leadership claims.
+//!
+//! An agent sends its whole announcement after each change, and retransmits it until the peer acknowledges it.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -44,7 +45,8 @@ impl Announcements {
         }
     }
 
-    /// Resets the state of a restarted peer, which has lost our announcement and restarts its numbering.
+    /// Resets the state kept for a peer that has restarted, because the peer has lost this node's announcement and its
+    /// sequence numbers start over.
     pub fn on_peer_restarted(&mut self, node: &NodeName) {
         self.peers.insert(node.clone(), AnnouncedPeer::default());
     }

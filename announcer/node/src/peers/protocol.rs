@@ -84,7 +84,8 @@ impl PeerProtocol {
         }
     }
 
-    /// Enables the keepalives that hold tunnel paths open in stateful firewalls; see [`Sessions::keep_paths_open`].
+    /// Enables keepalives that stop stateful firewalls from expiring their entries for the UDP tunnels between nodes;
+    /// see [`Sessions::keep_paths_open`].
     pub fn keep_paths_open(&mut self, now: Moment) {
         self.sessions.keep_paths_open(now);
     }
@@ -122,19 +123,20 @@ impl PeerProtocol {
         }
     }
 
-    /// Takes the suspects that peers have reported, for this node's prober.
+    /// Removes and returns the nodes that peers have reported as having failed or recovered, so that this node's
+    /// failure detector can probe them immediately.
     pub fn take_suspects(&mut self) -> BTreeSet<NodeName> {
         std::mem::take(&mut self.suspects)
     }
 
-    /// Sends a request or a response.
+    /// Queues an RPC request or response for the agent on another node.
     pub fn send_rpc(&mut self, RpcMessage { node, number, bytes, is_response }: RpcMessage) {
         let message =
             if is_response { PeerMessage::Response(number, bytes) } else { PeerMessage::Request(number, bytes) };
         self.send(&node, &message);
     }
 
-    /// Takes the requests and responses received from peers.
+    /// Removes and returns the RPC requests and responses received from peers.
     pub fn take_rpcs(&mut self) -> Vec<RpcMessage> {
         std::mem::take(&mut self.received_rpcs)
     }
@@ -248,7 +250,7 @@ impl PeerProtocol {
         table_gossip::digest_interval(self.membership.alive().count())
     }
 
-    /// Takes the datagrams to be sent.
+    /// Removes and returns the datagrams that are queued for sending.
     pub fn take_outgoing(&mut self) -> Vec<Outgoing> {
         self.sessions.take_outgoing()
     }

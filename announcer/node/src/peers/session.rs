@@ -23,16 +23,19 @@ use super::{
 
 /// Minimum lifetime of a challenge, so that a replayed datagram cannot invalidate it before the response arrives.
 const CHALLENGE_LIFETIME: Duration = Duration::from_millis(200);
-/// Initial and maximum interval between hellos to an unresponsive node.
+/// Initial and maximum interval between handshake attempts (hello messages) to an unresponsive node.
 const HELLO_PAUSE: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(8));
 /// Minimum delay before the next hello to a node that has just completed the handshake.
 const PROOF_PAUSE: Duration = Duration::from_secs(1);
-/// Keepalive interval for tunnel paths. A hypervisor firewall admits tunnel packets only while it has a conntrack
-/// entry, which Linux expires after 30 s of one-way traffic (`nf_conntrack_udp_timeout`).
+/// Keepalive interval for the UDP tunnels between nodes.
+///
+/// A hypervisor firewall admits tunnel packets only while it has a conntrack entry, which Linux expires after 30 s of
+/// one-way traffic (`nf_conntrack_udp_timeout`).
 const PATH_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of messages queued for a peer that has not answered a challenge yet.
 const MAX_QUEUED: usize = 8;
-/// Maximum number of former run IDs remembered per peer.
+/// Maximum number of a peer's previous run IDs (one per agent restart) that are remembered, so that replayed datagrams
+/// from those runs can be dropped.
 const MAX_FORMER_RUNS: usize = 8;
 /// Maximum number of fragments per message.
 const MAX_PARTS: usize = 100;
@@ -146,7 +149,8 @@ impl Sessions {
         }
     }
 
-    /// Enables keepalives that hold the tunnel paths open in stateful firewalls, regardless of other peer traffic.
+    /// Enables periodic keepalives that stop stateful firewalls from expiring their entries for the UDP tunnels between
+    /// nodes. They are sent regardless of other peer traffic.
     pub fn keep_paths_open(&mut self, now: Moment) {
         self.next_path_use = Some(now);
     }
@@ -181,7 +185,7 @@ impl Sessions {
         self.peers.get(node)?.session.as_ref().map(|session| session.address)
     }
 
-    /// Sends the hellos that are due, skipping nodes for which `is_responsive` returns true.
+    /// Sends the handshake (hello) messages that are due, skipping nodes for which `is_responsive` returns true.
     pub fn send_hello(&mut self, now: Moment, is_responsive: impl Fn(&str) -> bool) {
         if self.next_hello.is_none_or(|at| at > now) {
             return;
@@ -250,7 +254,7 @@ impl Sessions {
         }
     }
 
-    /// Takes the datagrams to be sent.
+    /// Removes and returns the datagrams that are queued for sending.
     pub fn take_outgoing(&mut self) -> Vec<Outgoing> {
         std::mem::take(&mut self.outgoing)
     }
@@ -343,7 +347,7 @@ impl Sessions {
     }
 }
 
-/// A hello and the header of its datagram.
+/// A received handshake message, with the source address and header fields of its datagram.
 struct ReceivedHello {
     from: SocketAddr,
     run: u64,

@@ -1,4 +1,5 @@
-//! Tests of whole clusters with a simulated clock and network: datagrams are delayed, lost or stopped by a partition.
+//! Tests of the peer protocol in whole clusters, with a simulated clock and network. Datagrams can be delayed, lost, or
+//! blocked by a partition.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -33,7 +34,7 @@ struct Machine {
     /// The agent's next deadline.
     wakes_at: Duration,
     starts: u8,
-    /// The machine's own address. Datagrams to any other are lost.
+    /// The simulated node's current address. Datagrams sent to a previous address are lost.
     address: SocketAddr,
     refused: BTreeMap<Refused, u64>,
 }
@@ -205,7 +206,8 @@ impl Cluster {
         self.machines[&n].protocol.peer(&name(other)).agent
     }
 
-    /// Whether all `observers` see all other `nodes` as `liveness`.
+    /// Whether every node in `observers` reports the state `liveness` for the agent of every node in `nodes` other than
+    /// itself.
     fn all_see(&self, observers: &[u16], nodes: &[u16], liveness: Liveness) -> bool {
         observers
             .iter()
@@ -308,13 +310,13 @@ fn measure_failure_detection(nodes: u16) {
 }
 
 #[test]
-fn fifty_agents_detect_failure_with_bounded_traffic() {
+fn cluster_of_50_agents_detects_agent_failure_with_bounded_idle_traffic() {
     measure_failure_detection(50);
 }
 
 #[test]
 #[ignore = "takes half a minute without optimization: cargo test --release -p announcer-node --lib -- --ignored"]
-fn two_hundred_agents_detect_failure_with_bounded_traffic() {
+fn cluster_of_200_agents_detects_agent_failure_with_bounded_idle_traffic() {
     measure_failure_detection(200);
 }
 

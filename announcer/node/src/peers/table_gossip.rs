@@ -24,11 +24,11 @@ use rand::{RngExt, SeedableRng, rngs::SmallRng};
 
 use super::message::{FrontendTables, PeerMessage, TableChanges, TableDigest, TableInputs, TableRequest};
 
-/// The digest interval, as (minimum, time per peer). The interval is the time per peer multiplied by the peer count,
-/// but at least the minimum.
+/// Parameters of the interval between Maglev table digests to each peer, as (minimum, time per peer). The interval is
+/// the time per peer multiplied by the peer count, but at least the minimum.
 const DIGEST_INTERVAL: (Duration, Duration) = (Duration::from_secs(2), Duration::from_millis(100));
-/// The jitter window for digests after a change, as (maximum, time per peer). The window is the time per peer
-/// multiplied by the peer count, capped at the maximum.
+/// Parameters of the random delay before digests are sent after a table change, as (maximum, time per peer). The delay
+/// is up to the time per peer multiplied by the peer count, capped at the maximum.
 const CHANGE_SPREAD: (Duration, Duration) = (Duration::from_secs(2), Duration::from_millis(5));
 /// Retransmission timeout for unanswered table requests.
 const RETRY_AFTER: Duration = Duration::from_millis(300);
@@ -45,7 +45,8 @@ pub struct TableGossip {
     own: Arc<NodeTables>,
     /// Version number of this node's latest table history change.
     version: u64,
-    /// Every frontend ever published, keyed by the version of its latest change. `versions` is the reverse mapping.
+    /// Every frontend (VIP, protocol and port) whose table history this node has ever published, keyed by the version
+    /// number of its latest change. The field `versions` is the reverse mapping.
     changes: BTreeMap<u64, Frontend>,
     versions: BTreeMap<Frontend, u64>,
     /// All Maglev tables in local or peer table histories, keyed by fingerprint.
@@ -53,7 +54,7 @@ pub struct TableGossip {
     peers: BTreeMap<NodeName, PeerHistories>,
     /// The earliest time at which a digest or retransmission may be due.
     next: Option<Moment>,
-    /// Peers whose [`TableGossip::tables_of`] may have changed.
+    /// The peers for which the result of [`TableGossip::tables_of`] may have changed.
     changed: BTreeSet<NodeName>,
 }
 
@@ -111,7 +112,7 @@ impl TableGossip {
         }
     }
 
-    /// Makes sure that [`Self::tick`] runs at `at` or earlier.
+    /// Schedules [`Self::tick`] to run no later than `at`.
     fn wake_by(&mut self, at: Moment) {
         self.next = Some(self.next.map_or(at, |next| next.min(at)));
     }
@@ -153,13 +154,13 @@ impl TableGossip {
         }
     }
 
-    /// Schedules a digest for a peer whose agent has come up.
+    /// Schedules an immediate Maglev table digest to a peer whose agent has just become reachable.
     pub fn on_peer_joined(&mut self, node: &NodeName, now: Moment) {
         self.peers.entry(node.clone()).or_default().digest_at = now;
         self.wake_by(now);
     }
 
-    /// Resets the state of a restarted peer, which restarts its change numbering.
+    /// Discards the replica of a restarted peer's table histories, because the peer's version numbers start over.
     pub fn on_peer_restarted(&mut self, node: &NodeName, now: Moment) {
         if let Some(peer) = self.peers.get_mut(node) {
             *peer = PeerHistories { digest_at: now, ..PeerHistories::default() };
@@ -325,7 +326,7 @@ impl TableGossip {
         self.request_missing(node, now)
     }
 
-    /// Takes the peers whose [`Self::tables_of`] may have changed since the last call.
+    /// Returns and clears the set of peers for which the result of [`Self::tables_of`] may have changed.
     pub fn take_changed(&mut self) -> BTreeSet<NodeName> {
         std::mem::take(&mut self.changed)
     }

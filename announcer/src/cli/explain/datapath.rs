@@ -27,16 +27,20 @@ use crate::{
     },
 };
 
-/// Number of flows to trace per client: enough to hash to every backend node.
+/// Number of flows to trace for each client IP. It is large enough that every backend node is likely to receive at
+/// least one.
 const CONNECTIONS: u16 = 64;
-/// Maximum number of nodes on a packet's path: the leader, the backend node, two sweeps of a search over eight
-/// owners, and the node that accepts the flow.
+/// Maximum number of nodes through which a packet is traced.
+///
+/// The longest path consists of the VIP's leader, the selected backend node, two passes over the eight nodes that may
+/// have the flow entry, and the node that finally accepts the flow.
 const MAX_HOPS: usize = 19;
 
 /// A client for the agents on all nodes. The local agent relays the requests.
 pub(super) struct Agents {
     socket: PathBuf,
-    /// The error for each agent that did not respond, cached so that each agent causes only one timeout.
+    /// The error for each agent that did not respond, by node name. These agents are not queried again, which avoids
+    /// repeated timeouts.
     silent: RefCell<BTreeMap<String, String>>,
 }
 
@@ -46,7 +50,7 @@ impl Agents {
         Self { socket, silent: RefCell::default() }
     }
 
-    /// Sends each node's agent its request in parallel, and returns the responses.
+    /// Sends the requests, keyed by node name, to those nodes' agents in parallel, and returns the responses.
     fn send(&self, requests: BTreeMap<String, DiagnosticRequest>) -> Vec<(String, Result<DiagnosticResponse, String>)> {
         let socket = &self.socket;
         let send = |node: &str, diagnostic: &DiagnosticRequest| {
@@ -77,7 +81,7 @@ impl Agents {
 pub(super) struct Followed {
     /// The diagnosis, or `None` if the datapath does not handle this port.
     pub(super) finding: Option<Finding>,
-    /// For each backend, a local source port that hashes to it.
+    /// For each backend, a source port that makes the load balancer send a connection from this node to that backend.
     pub(super) ports: BTreeMap<Target, u16>,
 }
 
@@ -179,7 +183,8 @@ fn packets(
 /// A node's name, the local source ports of the frames traced on it, and the trace results.
 type NodeTried = (String, Vec<Option<u16>>, Result<Vec<Tried>, String>);
 
-/// Runs the synthetic frames through each node's datapath. `arp_or_ndp` is an optional ARP or NDP request to run first.
+/// Runs each node's synthetic frames through that node's datapath and returns the results. If `arp_or_ndp` is set, that
+/// ARP or NDP request is run before the frames.
 fn try_all(
     ways: BTreeMap<String, Vec<InFlight>>,
     arp_or_ndp: Option<&Vec<u8>>,

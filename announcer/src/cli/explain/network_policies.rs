@@ -21,7 +21,8 @@ pub(super) async fn of_service(client: &Client, service: &ObjectName) -> Option<
     Some(policies.iter().filter(|policy| may_isolate(policy, &labels)).map(ResourceExt::name_any).collect())
 }
 
-/// Whether a policy may restrict ingress to pods that have at least these labels.
+/// Whether the NetworkPolicy may restrict ingress to pods that have `labels`. The pods may have other labels too, so a
+/// selector on any other label is assumed to match.
 fn may_isolate(policy: &NetworkPolicy, labels: &BTreeMap<String, String>) -> bool {
     let Some(spec) = &policy.spec else { return false };
     let mut wanted = spec.pod_selector.iter().flat_map(|selector| selector.match_labels.iter().flatten());

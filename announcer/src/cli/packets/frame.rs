@@ -32,7 +32,8 @@ fn ip(bytes: &[u8]) -> Option<(IpNextHeaderProtocol, [IpAddr; 2], &[u8])> {
     }
 }
 
-/// Returns the innermost IP packet of a frame, skipping any node-to-node tunnel header.
+/// Returns the protocol, addresses and payload of the IP packet in a frame. If the frame is tunnelled between nodes,
+/// returns those of the inner packet.
 fn innermost(frame: &[u8]) -> Option<(IpNextHeaderProtocol, [IpAddr; 2], &[u8])> {
     let outer = ip(frame.get(EthernetPacket::minimum_packet_size()..)?)?;
     let inner = match outer.0 {
@@ -67,7 +68,7 @@ fn solicited(payload: &[u8]) -> Option<IpAddr> {
     (message.get_icmpv6_type() == Icmpv6Types::NeighborSolicit).then(|| message.get_target_addr().into())
 }
 
-/// Describes a frame that does not belong to a flow.
+/// Returns a one-line description of a frame that is not part of a load-balanced flow, such as an ARP or NDP message.
 pub(super) fn describe(frame: &[u8]) -> String {
     if let Some(arp) = arp(frame) {
         let (sender, target) = (arp.get_sender_proto_addr(), arp.get_target_proto_addr());

@@ -1,4 +1,4 @@
-//! `announcer monitor` and `announcer capture`: show load balancer packets with their datapath outcomes.
+//! `announcer monitor` and `announcer capture`: show load balancer packets and what the datapath did with each.
 
 mod frame;
 mod pcapng;
@@ -23,7 +23,7 @@ use crate::{
     },
 };
 
-/// Packet filter and stop conditions.
+/// Flags of `announcer monitor` and `announcer capture` that select which packets to show and when to exit.
 #[derive(Debug, clap::Args)]
 struct PacketQuery {
     /// Show only packets to or from this load balancer IP or client IP
@@ -65,8 +65,10 @@ fn outcomes(text: &str) -> Result<Outcomes, String> {
 }
 
 impl PacketQuery {
-    /// Calls `each` with every matching packet, its frame, and the number of packets lost since the previous call.
-    /// `max_len` is the snapshot length in bytes.
+    /// Streams packets from the agent, and calls `each` with every matching packet, its frame, and the number of
+    /// packets lost since the previous call.
+    ///
+    /// `max_len` is the maximum number of bytes to capture per frame.
     fn run(&self, max_len: u32, mut each: impl FnMut(&Packet, &[u8], u64) -> anyhow::Result<()>) -> anyhow::Result<()> {
         let address = self.address.or(self.client).map_or_else(|| "all".to_owned(), |address| address.to_string());
         let socket = self.paths.load()?.control_socket();

@@ -18,7 +18,8 @@ use pcap_file::{
 
 use crate::observe::packets::{Hook, Packet};
 
-/// The `epb_verdict` option of draft-ietf-opsawg-pcapng, which the pcapng crate does not support.
+/// Code of the pcapng option `epb_verdict` (draft-ietf-opsawg-pcapng). It is defined here because the pcapng crate does
+/// not support this option.
 const VERDICT: u16 = 7;
 
 /// A pcapng writer that flushes after each packet, so the file is valid even if the command is killed.

@@ -18,7 +18,7 @@ use serde_json::Value;
 use super::{super::objects, PoolReport, PoolsQuery, list, show, table, text, with_notes};
 use crate::k8s::crd::LoadBalancerIPPool;
 
-/// Exit code if there are differences. The exit codes match those of `diff` and `kubectl diff`.
+/// Exit code if any Service's IPs would change. `diff` and `kubectl diff` use the same code to report differences.
 const DIFFERENT: u8 = 1;
 pub(super) const FAILED: u8 = 2;
 
@@ -38,7 +38,7 @@ pub(super) struct Diff {
     query: PoolsQuery,
 }
 
-/// The command's output. The JSON field names are a stable interface.
+/// The output of `announcer pools diff`. The JSON field names are a stable interface.
 #[derive(Debug, PartialEq, Serialize)]
 pub(super) struct Report {
     /// Services whose addresses would change.
@@ -52,7 +52,7 @@ pub(super) struct AddressChange {
     pub(super) service: String,
     pub(super) now: Vec<IpAddr>,
     pub(super) then: Vec<IpAddr>,
-    /// Messages of the Kubernetes Events that the change would cause.
+    /// The reasons for the IP change, as the messages of the Kubernetes Events that would be recorded.
     pub(super) why: Vec<String>,
 }
 
@@ -67,7 +67,7 @@ impl Diff {
     }
 }
 
-/// Extracts the pools from `objects`. Fails for pools that the API server would reject.
+/// Extracts the LoadBalancerIPPools from `objects`. Fails if the API server would reject one of them.
 pub(super) fn pools(objects: Vec<Value>) -> anyhow::Result<Vec<LoadBalancerIPPool>> {
     let mut pools = Vec::new();
     for object in objects.into_iter().filter(|object| object["kind"] == "LoadBalancerIPPool") {

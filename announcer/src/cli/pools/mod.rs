@@ -46,10 +46,10 @@ struct PoolsQuery {
     output: Output,
 }
 
-/// The command's output. The JSON field names are a stable interface.
+/// The output of `announcer pools`. The JSON field names are a stable interface.
 #[derive(Debug, PartialEq, Serialize)]
 struct Report {
-    /// Pools in allocation order.
+    /// The IP pools, in the order in which the allocator tries them.
     pools: Vec<PoolReport>,
     addresses: Vec<AddressReport>,
     /// Services that are waiting for an IP.
@@ -94,7 +94,8 @@ impl Pools {
         Ok(ExitCode::SUCCESS)
     }
 
-    /// The exit code for errors. `diff` uses 2, because 1 means that there are differences.
+    /// Returns the exit code to use if the command fails: 1, or 2 for `pools diff`, where 1 means that there are
+    /// differences.
     pub(super) fn error_code(&self) -> ExitCode {
         if self.command.is_some() { ExitCode::from(diff::FAILED) } else { ExitCode::FAILURE }
     }

@@ -89,7 +89,7 @@ fn pool_status_counts_are_used_only_if_observed_generation_is_current() {
 }
 
 #[test]
-fn diff_shows_ip_changes_and_conflicting_pools() {
+fn pools_diff_shows_ip_changes_and_conflicting_pools() {
     let state = state("[{cidr: 10.0.0.1/32}]");
     let moved = compare(&state, &pool("lan", "[{start: 10.0.1.1, stop: 10.0.1.2}]"), &[]).unwrap();
     insta::assert_snapshot!(diff::format_report(&moved), @r"
@@ -107,7 +107,7 @@ fn diff_shows_ip_changes_and_conflicting_pools() {
 }
 
 #[test]
-fn diff_shows_ips_lost_when_pool_is_deleted() {
+fn pools_diff_shows_ips_that_services_lose_when_pool_is_deleted() {
     let mut state = state("[{cidr: 10.0.0.1/32}]");
     let delete = |state: &ClusterState| compare(state, &[], &["lan".to_owned()]).unwrap();
     assert!(delete(&state).services.is_empty(), "Services keep their IPs if no pool exists");

@@ -22,8 +22,8 @@ const LINK_HEADER: usize = 16;
 /// Mask that strips the flag bits from a netlink attribute type.
 const TYPE: u16 = 0x3FFF;
 
-/// Kinds of master devices that receive all traffic of their ports, so that no frame reaches the IP stack through the
-/// port itself.
+/// Kinds of master devices that receive all traffic of their member interfaces. No frame reaches the IP stack through
+/// the member interface itself.
 const TRAFFIC_MASTERS: [&str; 3] = ["bridge", "bond", "team"];
 
 /// The attributes of an interface that affect how the datapath is attached to it.
@@ -33,12 +33,12 @@ pub(super) struct Interface {
     pub(super) xdp: Option<u32>,
     /// Whether the attached XDP program runs in generic mode.
     pub(super) generic: bool,
-    /// Index and kind of the master device, if the interface is a port.
+    /// Index and kind of the master device, if the interface is a member of one, such as a bridge or bond.
     pub(super) master: Option<(u32, String)>,
 }
 
 impl Interface {
-    /// Reads the interface with this index in this thread's network namespace.
+    /// Reads the attributes of the interface with this index, in the calling thread's network namespace.
     ///
     /// # Errors
     /// Returns ENODEV if the interface does not exist, or the error of a failed system call.
@@ -53,7 +53,7 @@ impl Interface {
         Ok(Self::parse(reply.get(LINK_HEADER..).unwrap_or_default()))
     }
 
-    /// Parses the attributes in the kernel's reply.
+    /// Parses the netlink attributes of the kernel's reply to `RTM_GETLINK`.
     fn parse(attributes: &[u8]) -> Self {
         let number = |value: Option<&[u8]>| Some(u32::from_ne_bytes(value?.try_into().ok()?));
         let text = |value: Option<&[u8]>| {
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn attribute_lookup_finds_values_and_stops_at_malformed_data() {
+    fn netlink_attribute_lookup_finds_values_and_stops_at_malformed_data() {
         let list = [5, 0, 1, 0, 9, 0, 0, 0, 8, 0, 43, 0x80, 1, 2, 3, 4];
         assert_eq!(attribute(&list, 43), Some(&[1, 2, 3, 4][..]));
         assert_eq!(attribute(&list, 1), Some(&[9][..]));
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn distinguishes_bridge_port_from_vrf_member() {
+    fn bridge_counts_as_master_device_that_receives_traffic_but_vrf_does_not() {
         let port = |kind: &[u8]| {
             let info = with(IFLA_LINKINFO, &with(IFLA_INFO_SLAVE_KIND, kind));
             Interface::parse(&[with(IFLA_MASTER, &7_u32.to_ne_bytes()), info].concat())

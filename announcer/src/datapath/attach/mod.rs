@@ -64,15 +64,15 @@ impl ModeSetting {
 pub struct Attached {
     /// The first hook that handles incoming frames.
     pub mode: AttachMode,
-    /// The tc ingress mode used in addition to XDP. `None` if `mode` is a tc mode.
+    /// How the tc ingress program is attached, if it runs in addition to XDP. `None` if `mode` is itself a tc mode.
     pub secondary_mode: Option<AttachMode>,
     /// A third-party XDP program, which sees frames before announcer does.
     pub occupant: Option<XdpProgram>,
 }
 
 impl Attached {
-    /// Whether Cilium's XDP load balancer runs before announcer. If so, Cilium handles the frames of all Services that
-    /// it knows.
+    /// Whether Cilium's XDP load balancer runs before announcer on this interface. If so, Cilium handles the traffic of
+    /// every Service that it knows about.
     #[must_use]
     pub fn is_after_cilium(&self) -> bool {
         self.occupant.as_ref().is_some_and(|program| program.description.starts_with("cil_xdp"))
@@ -99,7 +99,7 @@ pub struct XdpProgram {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AttachOptions {
     pub mode: ModeSetting,
-    /// Leave the XDP hook free for another program on this node. Applies only to [`ModeSetting::Auto`].
+    /// Whether to leave the XDP hook free for another program on this node. Applies only to [`ModeSetting::Auto`].
     pub leave_xdp: bool,
 }
 
@@ -119,7 +119,8 @@ impl Conditions {
 
 /// Attaches the datapath to an interface.
 ///
-/// Egress is attached first, so that no flow is accepted whose replies would not be translated.
+/// The egress program is attached first, so that replies can be translated as soon as the ingress program accepts a
+/// flow.
 ///
 /// # Errors
 /// Fails if the interface no longer exists, is a bridge or bond port, or supports no mode that `options` allows, or if
@@ -233,8 +234,8 @@ pub fn detach(pins: &Pins, link: &str) -> Result<(), Error> {
     }
 }
 
-/// Detaches all programs that are pinned in `dir`, which belongs to BPF map layout version `layout`. Returns the pins
-/// that existed.
+/// Detaches all programs that are pinned in `dir`, an interface's pin directory for BPF map layout version `layout`.
+/// Returns the paths of the removed pins.
 pub(super) fn detach_all(layout: u32, link: &str, dir: &Path) -> Result<Vec<PathBuf>, Error> {
     let existing = |pins: Vec<PathBuf>| -> Vec<PathBuf> { pins.into_iter().filter(|pin| pin.exists()).collect() };
     let mut removed = existing(vec![xdp_pin(dir)]);
@@ -284,8 +285,8 @@ pub(super) fn unpin(pin: &Path) -> Result<bool, Error> {
     }
 }
 
-/// Returns the pinned BPF link if it is attached to `ifindex`. If it is not, because its interface was deleted or
-/// renamed, removes the BPF link.
+/// Returns the BPF link at `pin` if it is attached to `ifindex`. Otherwise, removes the stale BPF link, whose interface
+/// was deleted or renamed, and returns `None`.
 fn adopt_pinned(pin: &Path, ifindex: u32) -> Result<Option<FdLink>, Error> {
     let Ok(found) = sys::open_pin(pin) else { return Ok(None) };
     match sys::link_ifindex(found.as_fd()) {

@@ -15,7 +15,7 @@ const LOWERED_MTU: u32 = 1_500;
 /// Largest MTU at which virtio_net is known to accept XDP program changes. The driver's limit is slightly higher.
 const LARGEST_SAFE_MTU: u32 = 3_500;
 
-/// Interfaces and their original MTUs, which are restored on drop.
+/// A guard that restores the original MTUs of the listed interfaces when it is dropped.
 #[derive(Debug)]
 pub(super) struct LoweredMtu(Vec<(String, u32)>);
 

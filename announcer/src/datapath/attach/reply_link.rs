@@ -1,5 +1,7 @@
-//! Reply-only interfaces, which carry replies but no requests and have only the egress program. Their pins are under
-//! `<bpffs>/v8/reply-links/<interface>/`.
+//! Attaches the egress program to reply-only interfaces: those on which replies to clients leave the node, but no
+//! requests arrive.
+//!
+//! Their pins are under `<bpffs>/v8/reply-links/<interface>/`.
 
 use std::{fs, io, path::Path};
 
@@ -8,8 +10,10 @@ use announcer_core::state::Link;
 use super::{Hook, ModeSetting, index_of, tc};
 use crate::datapath::{Cleaned, Error, Pins, Sizes, load::load};
 
-/// Attaches the egress program to a reply-only interface, or replaces the program from a previous agent run. `slot`
-/// identifies the served interface whose address is used as the tunnel source.
+/// Attaches the egress program to an interface that carries only replies, or replaces the program from a previous agent
+/// run.
+///
+/// `slot` is the datapath's index of the load-balancing interface whose address is the source of tunnelled packets.
 ///
 /// # Errors
 /// Fails if the interface no longer exists or the kernel rejects the program.
@@ -20,7 +24,8 @@ pub fn attach(pins: &Pins, sizes: Sizes, slot: u32, link: &Link) -> Result<(), E
     tc::attach(&mut object, Hook::Egress, link, &dir, ModeSetting::Auto).map(drop)
 }
 
-/// Attaches the egress program to the named interface, ahead of the egress program of another BPF map layout version.
+/// Attaches the egress program to the named interface during an upgrade, so that it runs before the egress program of
+/// the version being replaced.
 pub(in crate::datapath) fn take_over(pins: &Pins, sizes: Sizes, name: &str) -> Result<(), Error> {
     // The interface may no longer exist.
     let Some(index) = index_of(name) else { return Ok(()) };
@@ -41,7 +46,8 @@ pub fn detach(pins: &Pins, link: &str) -> Result<(), Error> {
     detach_dir(pins.layout(), link, &pins.reply_link(link)).map(drop)
 }
 
-/// Detaches the egress program of one BPF map layout version from all reply-only interfaces.
+/// Detaches the egress program that is pinned in `pins` from all interfaces that carry only replies, and records the
+/// removed pins in `cleaned`.
 pub(in crate::datapath) fn detach_all(pins: &Pins, cleaned: &mut Cleaned) -> Result<(), Error> {
     for (link, dir) in pins.reply_links()? {
         if detach_dir(pins.layout(), &link, &dir)? {

@@ -1,9 +1,9 @@
-//! Attaches to the two tc hooks, with a tcx link at the head of the chain (Linux 6.6) or otherwise with a clsact
-//! filter.
+//! Attaches programs to the tc ingress and egress hooks: with a tcx link at the head of the chain on Linux 6.6 and
+//! later, and otherwise with a clsact filter.
 //!
-//! A filter cannot be pinned, but it outlives the process that created it. Its program is pinned under a separate name
-//! instead, so that later runs and the cleanup know about the filter. Programs of two layouts may briefly share a hook;
-//! the second ignores packets that the first has rewritten.
+//! A filter cannot be pinned, but it outlives the process that created it. The filter's program is pinned instead, so
+//! that later agent runs and `announcer cleanup` can tell that the filter exists. During an upgrade, the programs of
+//! two BPF map layout versions may briefly share a hook; the second ignores packets that the first has rewritten.
 
 use std::path::{Path, PathBuf};
 
@@ -117,7 +117,8 @@ pub(super) fn is_attached(hook: Hook, index: u32, dir: &Path) -> bool {
     is_attached_to(&hook.link_pin(dir), index) || hook.filter_pin(dir).exists() && has_filter(hook, index)
 }
 
-/// Whether the interface has announcer's filter. Deleting the qdisc, as other software may do, removes it.
+/// Whether announcer's tc filter is still on the interface. The filter disappears if other software deletes the clsact
+/// qdisc.
 fn has_filter(hook: Hook, index: u32) -> bool {
     // From <linux/rtnetlink.h>, <linux/pkt_sched.h>: clsact with its ingress or egress side.
     const RTM_NEWTFILTER: u16 = 44;
@@ -172,7 +173,8 @@ fn attach_tcx(program: &mut SchedClassifier, hook: Hook, link: &Link, pin: &Path
     pin_link(new, pin)
 }
 
-/// Attaches the program at the head of the tcx chain, because an earlier program could terminate the chain.
+/// Attaches the program at the head of the tcx chain, so that no other program can end processing of a packet before
+/// this one sees it.
 fn attach_first(program: &mut SchedClassifier, hook: Hook, link: &Link) -> Result<SchedClassifierLink, ProgramError> {
     let options = TcAttachOptions::TcxOrder(LinkOrder::first());
     let id = program.attach_with_options(&link.name, hook.attach_type(), options)?;
@@ -185,7 +187,8 @@ fn pin_link(link: SchedClassifierLink, pin: &Path) -> Result<(), Error> {
     Ok(())
 }
 
-/// Whether the BPF link's program is first in its chain. True if the order cannot be determined.
+/// Whether the BPF link's program is first in the interface's tcx chain. Returns true if the order cannot be
+/// determined.
 fn is_first(found: &FdLink, hook: Hook, link: &Link) -> bool {
     let chain = SchedClassifier::query_tcx(&link.name, hook.attach_type());
     let own = found.info().ok().map(|info| info.program_id());

@@ -1,8 +1,9 @@
-//! Replaces another layout's programs with this layout's, on all interfaces at once.
+//! Replaces the programs of another BPF map layout version with those of the current version, on all interfaces at
+//! once.
 //!
-//! Each layout's programs use only their own maps. At egress both run briefly, the new one first; each translates the
-//! replies that it knows and ignores the rest. At ingress only one runs: the XDP program is replaced inside the BPF
-//! link that the other layout pinned, and the pin is moved.
+//! The programs of each version use only that version's maps. At egress, both versions run briefly, the new one first;
+//! each translates the replies of the flows in its own maps and ignores the rest. At ingress, only one version runs:
+//! the XDP program is replaced inside the BPF link that the other version pinned, and the pin is moved.
 
 use std::{
     collections::BTreeMap,
@@ -21,7 +22,8 @@ use super::{
 };
 use crate::datapath::{Error, Pins, Sizes, load::load};
 
-/// One interface's programs for the current BPF map layout version, loaded but not yet attached.
+/// The upgrade of one interface: the new programs, which are loaded but not yet attached, and the pin directories of
+/// the old and new programs.
 pub(in crate::datapath) struct LinkUpgrade {
     object: Ebpf,
     link: Link,
@@ -32,8 +34,8 @@ pub(in crate::datapath) struct LinkUpgrade {
     other_dirs: Vec<(u32, PathBuf)>,
 }
 
-/// Loads the datapath for every interface that has pinned programs in `pins` or `others`. `links` are the interface
-/// entries in `TABLES`.
+/// Loads the new programs, without attaching them, for every interface that has pinned programs in `pins` or `others`.
+/// `links` are the interface entries of the `TABLES` map.
 ///
 /// # Errors
 /// Fails without changing anything if the kernel rejects a program.
@@ -82,7 +84,8 @@ impl LinkUpgrade {
         &self.link.name
     }
 
-    /// Loads all programs before any attachment is changed, because the BPF verifier is slow.
+    /// Loads the interface's new programs into the kernel. This is done before any program is replaced, because the BPF
+    /// verifier is slow.
     fn load(&mut self) -> Result<(), Error> {
         tc::load_program(&mut self.object, Hook::Egress)?;
         if self.has_pin(|dir| Hook::Ingress.link_pin(dir)) || self.has_pin(|dir| Hook::Ingress.filter_pin(dir)) {

@@ -1,4 +1,4 @@
-//! Attaches XDP, in native mode unless configured otherwise.
+//! Attaches the XDP program to an interface, in native mode unless generic mode is configured.
 
 use std::path::Path;
 

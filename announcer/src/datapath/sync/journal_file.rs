@@ -1,4 +1,5 @@
-//! Stores the index journal in the run directory. No fsync is needed, because a node crash also destroys the maps.
+//! Stores the index journal, which records what each index in the BPF maps refers to, in the run directory. No fsync is
+//! needed, because a node crash also destroys the maps.
 
 use std::{
     fs::{self, File},
@@ -13,8 +14,8 @@ use crate::datapath::INDEX_JOURNAL;
 #[derive(Debug)]
 pub(super) struct JournalFile {
     run_dir: PathBuf,
-    /// The journal file, opened when its contents were last replaced. It stays open, so that appending works even if
-    /// the file is deleted.
+    /// The open journal file, or `None` until the journal is first rewritten. It is kept open so that appending works
+    /// even if the file is deleted.
     file: Option<File>,
 }
 

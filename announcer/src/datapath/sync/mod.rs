@@ -1,4 +1,5 @@
-//! Applies a forwarding plan to this node's datapath. Synchronous; it never waits for the API server.
+//! Applies a forwarding plan (the desired contents of the BPF maps) to this node's datapath. All operations are
+//! synchronous, and none waits for the API server.
 
 mod journal_file;
 mod types;
@@ -37,7 +38,8 @@ pub struct Datapath {
     options: AttachOptions,
     /// The interfaces that this agent process has attached the datapath to.
     attached: BTreeMap<String, AttachedLink>,
-    /// Reply-only interfaces, each with its ifindex and the error if attaching failed.
+    /// The interfaces that carry only replies to clients, by name. Each has its ifindex and, if attaching the egress
+    /// program failed, the error.
     reply_links: BTreeMap<String, (u32, Option<String>)>,
 }
 
@@ -93,9 +95,10 @@ impl Datapath {
         self.options.leave_xdp = leave;
     }
 
-    /// Attaches the datapath to an interface in this thread's network namespace, replacing an earlier run's programs
-    /// without interrupting traffic. Does nothing if this run's programs are still attached and nothing that affects
-    /// their mode has changed.
+    /// Attaches the datapath to an interface in this thread's network namespace, replacing the programs of a previous
+    /// agent run without interrupting traffic.
+    ///
+    /// Does nothing if this agent's programs are still attached and nothing that affects the attach mode has changed.
     ///
     /// # Errors
     /// Fails if the interface no longer exists, is a bridge or bond port, or supports none of the allowed attach modes.
@@ -125,8 +128,11 @@ impl Datapath {
         Ok(mode)
     }
 
-    /// Attaches the egress program to exactly these reply-only interfaces, and returns the per-interface errors.
-    /// Loading is slow, so a failed interface is retried only after it has been re-created.
+    /// Sets the interfaces that carry only replies to clients: attaches the egress program to `links`, and detaches it
+    /// from those no longer listed. Returns the per-interface errors.
+    ///
+    /// Loading a program is slow, so an interface on which attaching failed is retried only after it has been
+    /// re-created.
     ///
     /// # Errors
     /// Fails if a pin cannot be read or removed.
@@ -169,7 +175,8 @@ impl Datapath {
         self.attached.get(link).is_some_and(|known| attach::is_in_place(&self.pins, link, known.index, &known.attached))
     }
 
-    /// Whether the maps that this agent has open are still the pinned maps, which newly attached programs use.
+    /// Whether the BPF maps that this agent has open are still the ones pinned in the BPF file system. If they are not,
+    /// newly attached programs would use different maps than the agent.
     #[must_use]
     pub fn are_maps_pinned(&self) -> bool {
         match datapath::pinned_id(&self.pins) {
@@ -191,7 +198,7 @@ impl Datapath {
         self.map_sync.answers_on(vip)
     }
 
-    /// The name of the interface in this slot.
+    /// Returns the name of the interface that has index `slot` in the datapath's interface table.
     #[must_use]
     pub fn link_of(&self, slot: u32) -> Option<&String> {
         self.map_sync.link_of(slot)
@@ -207,16 +214,20 @@ impl Datapath {
         Ok(self.map_sync.remove_link(link)?)
     }
 
-    /// All attached interfaces and their attach modes, including those of an earlier run. The maps record only the
-    /// hook, so the mode is either native XDP or tcx.
+    /// Returns all interfaces that the datapath is attached to, including those from a previous agent run, with their
+    /// attach modes.
+    ///
+    /// The BPF maps record only whether XDP is used, so the mode is reported as either native XDP or tcx.
     #[must_use]
     pub fn attached(&self) -> BTreeMap<String, AttachMode> {
         self.map_sync.attached()
     }
 
     /// Updates the BPF maps to match the forwarding plan. Entries that do not fit are skipped and reported in
-    /// [`Applied::refused`]. VIP leadership and node entries are written only for attached interfaces, so attach the
-    /// datapath first.
+    /// [`Applied::refused`].
+    ///
+    /// Attach the datapath before calling this, because VIP leadership and node entries are written only for attached
+    /// interfaces.
     ///
     /// # Errors
     /// Fails if a map operation fails or the index journal cannot be written. The next call resumes where this one
@@ -234,8 +245,11 @@ impl Datapath {
         Ok(self.map_sync.push_deadline(u64::try_from(deadline).unwrap_or(u64::MAX))?)
     }
 
-    /// Records that the agent is alive. The datapath reports the age of this timestamp to peers. See
-    /// [`MapSync::set_agent_stamp`] for `is_disturbed`.
+    /// Writes the current time to the BPF maps to show that the agent is running. The datapath reports the age of this
+    /// timestamp to other nodes.
+    ///
+    /// `is_disturbed` means that the agent has lost contact with its peers since the last call; see
+    /// [`MapSync::set_agent_stamp`].
     ///
     /// # Errors
     /// Fails if the map cannot be written.
@@ -292,12 +306,13 @@ impl Datapath {
         Ok(connections)
     }
 
-    /// The node indices and their node names.
+    /// Returns each node's index in the BPF maps, together with its name.
     pub fn node_names(&self) -> impl Iterator<Item = (u16, String)> {
         self.map_sync.node_names()
     }
 
-    /// Sets the keys that authenticate peer frames. The datapath accepts either key; an all-zero key is unused.
+    /// Sets the two keys that authenticate frames from other nodes. The datapath accepts either key, and ignores an
+    /// all-zero key.
     ///
     /// # Errors
     /// Fails if the map cannot be written.
@@ -305,21 +320,22 @@ impl Datapath {
         Ok(self.map_sync.set_peer_keys(keys)?)
     }
 
-    /// Reads a VIP's election term from the BPF maps. The datapath raises the term when it yields the VIP to a node
-    /// with a higher term.
+    /// Reads a VIP's leader election term from the BPF maps. The datapath updates this value when it gives up the VIP
+    /// to a node that has a higher term.
     #[must_use]
     pub fn term_of(&self, vip: IpAddr) -> Option<u64> {
         self.map_sync.term_of(vip)
     }
 
-    /// Whether the datapath hold time has expired or was never set. If so, the datapath is inactive and the maps may be
-    /// stale.
+    /// Whether the hold timer, which limits how long the datapath forwards without its agent, has expired or was never
+    /// started. If so, the datapath is inactive and the maps may be stale.
     #[must_use]
     pub fn deadline_passed(&self) -> bool {
         u128::from(self.map_sync.deadline()) <= datapath::monotonic().as_nanos()
     }
 
-    /// Returns the total number of packets with any of these outcomes.
+    /// Returns the total number of packets that the datapath has handled with any of the given outcomes (such as
+    /// forwarded).
     ///
     /// # Errors
     /// Fails if the map cannot be read.
@@ -342,8 +358,11 @@ impl Datapath {
         })
     }
 
-    /// Scans the flow table, removing expired flows and counting those that depend on each previous Maglev table. Call
-    /// this every few seconds, so that unused tables can be evicted from full table histories.
+    /// Scans the flow table, removes expired flows, and counts how many flows still depend on each previous Maglev
+    /// table.
+    ///
+    /// Call this every few seconds, so that a previous table that no flow uses can be evicted when a Service reaches
+    /// its maximum number of tables.
     ///
     /// # Errors
     /// Fails if a map cannot be read or written.
@@ -357,7 +376,8 @@ impl Datapath {
         self.map_sync.slots()
     }
 
-    /// Returns each frontend's Maglev table history, with the local flow counts from the last flow table scan.
+    /// Returns the current and previous Maglev tables of each frontend (VIP, port and protocol), with the number of
+    /// flows on this node that used each table at the last flow table scan.
     pub fn histories(&self) -> impl Iterator<Item = (Frontend, &History, &FlowCounts)> {
         self.map_sync.histories()
     }
@@ -368,12 +388,13 @@ impl Datapath {
         self.map_sync.store().events_fd()
     }
 
-    /// The next event from the datapath.
+    /// Reads the next event from the datapath's ring buffer. Returns `None` if no event is pending.
     pub fn next_event(&mut self) -> Option<Event> {
         self.map_sync.store_mut().next_event()
     }
 
-    /// Returns the number of current and previous Maglev tables for `frontend`, or 0 if the frontend is not programmed.
+    /// Returns the number of current and previous Maglev tables for `frontend` (a VIP, port and protocol), or 0 if it
+    /// is not in the BPF maps.
     #[must_use]
     pub fn tables(&self, frontend: &Frontend) -> usize {
         self.map_sync.tables(frontend)

@@ -19,8 +19,8 @@ impl ProgramView {
         Tables::adopt(TablesView(self.0.clone()), MAX_SERVICES)
     }
 
-    /// Returns every entry index that a Service key maps to. Searches like the datapath: by tag in both hash buckets,
-    /// then by the entry's key.
+    /// Returns the indices of all entries that match `key`. Like the datapath, it compares the hash tag in both
+    /// candidate buckets, and then the key stored in the entry.
     fn find(&self, key: &ServiceKey) -> Vec<u32> {
         let hash = KeyHash::of(key);
         let mut buckets = vec![hash.first_bucket(), hash.second_bucket()];
@@ -53,14 +53,16 @@ fn key(port: u16) -> ServiceKey {
     ServiceKey { addr, port: port.to_be(), protocol: 6, ..ServiceKey::default() }
 }
 
-/// Builds a Service entry that repeats `state` in words throughout the entry, so that a torn read is detectable.
+/// Builds a Service entry with the test value `state` in several fields spread across the entry, so that a torn read is
+/// detectable.
 fn entry(port: u16, state: u32) -> ServiceEntry {
     let mut entry = ServiceEntry { key: key(port), vip: state, table_added: state, ..ServiceEntry::default() };
     entry.earlier.iter_mut().for_each(|earlier| earlier.superseded = state);
     entry
 }
 
-/// The states that the datapath may currently observe for each port. `None` means that the Service is absent.
+/// The test's model of the Service entries: the values that the datapath may currently read for each port. `None` means
+/// that the Service is absent.
 #[derive(Default)]
 struct Expected {
     states: BTreeMap<u16, Vec<Option<u32>>>,
@@ -94,7 +96,8 @@ impl Expected {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
-    /// A program that reads between any two writes sees either the complete old state or the complete new one.
+    /// A BPF program that reads a Service's entry at any point during an update sees either the complete old entry or
+    /// the complete new one.
     #[test]
     fn service_updates_are_atomic_for_readers(
         changes in prop::collection::vec((1_u16..6, prop::option::of(1_u32..1_000), 0_u64..900), 1..40),
@@ -125,7 +128,7 @@ proptest! {
             }
             expected.check(&view);
         }
-        // Another agent adopts the same.
+        // A restarted agent must find the same entries.
         let (mut services, _) = tables.entries();
         let (mut adopted, _) = view.tables().entries();
         services.sort_by_key(|entry| entry.key);

@@ -1,5 +1,7 @@
-//! Copies the maps other than `TABLES`, entry by entry: peers, sources and ranges (written by the agent), and flows,
-//! affinities and fragments (written by the datapath).
+//! Copies BPF maps entry by entry during a datapath upgrade. This covers all maps except `TABLES`.
+//!
+//! The agent writes the maps for peers, sources and source ranges. The datapath writes those for flows, session
+//! affinities and fragments.
 
 use std::{
     fs::File,
@@ -15,7 +17,7 @@ use tracing::warn;
 use super::layout::{Conversion, Incompatible, Layout};
 use crate::datapath::{Error, Pins, sys};
 
-/// Describes a BPF map that exists in every version of the map layout.
+/// Describes the key and value types of a BPF map that is copied during a datapath upgrade.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct MapKind {
     map: &'static str,
@@ -90,7 +92,8 @@ fn is_free(value: &[u8]) -> bool {
 }
 
 impl MapKind {
-    /// Returns the key and value conversions from layout `theirs` to layout `own`.
+    /// Returns the conversions of this map's keys and values from the installed datapath's layout (`theirs`) to this
+    /// version's layout (`own`).
     pub(super) fn conversions(&self, theirs: &Layout, own: &Layout) -> Result<(Conversion, Conversion), Incompatible> {
         let conversion = |record: Option<&str>| match record {
             Some(record) => theirs.conversion(own, record),
@@ -105,7 +108,8 @@ impl MapKind {
 struct Stamp {
     /// When a packet last updated the entry.
     seen: Ticks,
-    /// The `FLOW_*` flags, which accumulate as the flow progresses.
+    /// The flow's `FLOW_*` state flags. Flags are added as a connection progresses, so the entry with more flags is
+    /// newer.
     state: u16,
 }
 
@@ -139,7 +143,7 @@ pub(super) struct MapCopy {
     value: Conversion,
 }
 
-/// The numbers of entries that a copy inserted and updated.
+/// The number of entries that were inserted and updated when copying a BPF map.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Copied {
     pub(super) new: u64,
@@ -244,13 +248,13 @@ impl MapCopy {
     }
 }
 
-/// Maximum number of retries per copy after ENOMEM.
+/// Maximum number of insertions that are retried after ENOMEM while copying one BPF map.
 const RETRIES: u32 = 64;
 
-/// Inserts an entry if its key does not exist.
+/// Inserts a map entry if its key does not exist, retrying on ENOMEM.
 ///
-/// The kernel does not reclaim memory to allocate a map entry. Under a memory limit, the insertion can fail while
-/// readahead of the agent's own binary fills the page cache, so those pages are dropped before retrying.
+/// The kernel does not reclaim memory to allocate a map entry. Under a memory limit, the insertion can therefore fail
+/// if readahead of the agent's binary has filled the page cache, so those pages are dropped before each retry.
 fn insert(map: BorrowedFd<'_>, key: &[u8], value: &[u8], retries: &mut u32) -> io::Result<()> {
     loop {
         match sys::update(map, key, value, sys::BPF_NOEXIST) {
@@ -264,8 +268,8 @@ fn insert(map: BorrowedFd<'_>, key: &[u8], value: &[u8], retries: &mut u32) -> i
     }
 }
 
-/// Time overlap between consecutive incremental copies, which covers the tick or two of clock skew between the agent
-/// and the datapath.
+/// How far the time ranges of consecutive incremental map copies overlap. The overlap prevents missed updates, because
+/// the datapath's coarse clock can lag slightly behind the agent's.
 pub(super) const SLACK: Ticks = ticks_of_ms(50);
 
 #[cfg(test)]

@@ -1,13 +1,13 @@
-//! Describes the records of a layout, and converts them to another layout: each field is copied to the field of the
-//! same name.
+//! Describes the structs stored in the BPF maps, and converts them between map layout versions by copying each field to
+//! the field of the same name.
 
 use std::{collections::BTreeMap, ops::Range};
 
 use announcer_ebpf::abi::{FORMAT, LAYOUT_VERSION, RECORDS, map};
 use serde::{Deserialize, Serialize};
 
-/// A description of the structs stored in the BPF maps, with their field offsets and sizes. The agent pins it as JSON
-/// alongside the maps.
+/// A description of the structs stored in the BPF maps, with their field offsets and sizes. The agent stores it as JSON
+/// in a pinned map, so that another version can read the maps.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Layout {
     /// The announcer release that uses this BPF map layout.
@@ -57,7 +57,8 @@ pub(super) struct Conversion {
     /// Size of the target record, in bytes.
     pub(super) to: usize,
     copies: Vec<FieldCopy>,
-    /// Byte ranges of the source array elements that do not fit in the target array, and so must be zero.
+    /// Byte ranges of the source array elements that do not fit in the target array. The conversion fails unless these
+    /// bytes are zero.
     must_be_zero: Vec<Range<usize>>,
 }
 
@@ -68,7 +69,8 @@ struct FieldCopy {
     bytes: usize,
 }
 
-/// A field of `TABLES`, as an array of elements.
+/// Describes how to copy one top-level field of the `TABLES` map to another layout version. The field is treated as an
+/// array.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Section {
     /// Offsets in the source and in the target, in bytes.
@@ -109,7 +111,7 @@ impl Layout {
         self.records.get(name).ok_or_else(|| Incompatible::Record { record: name.to_owned() })
     }
 
-    /// Returns the conversion of the named record from this layout to layout `to`.
+    /// Computes how to convert the struct named `record` from this BPF map layout to layout `to`.
     pub(super) fn conversion(&self, to: &Self, record: &str) -> Result<Conversion, Incompatible> {
         if self.format != to.format {
             return Err(Incompatible::Format { theirs: self.format });
@@ -161,7 +163,7 @@ impl Layout {
         Ok(())
     }
 
-    /// Returns the conversion of each `TABLES` section from this layout to layout `to`.
+    /// Computes how to convert each top-level field of the `TABLES` map from this layout to layout `to`.
     pub(super) fn sections(&self, to: &Self) -> Result<Vec<Section>, Incompatible> {
         let theirs = self.record(TABLES)?;
         let mut sections = Vec::new();
@@ -209,7 +211,8 @@ impl Conversion {
         Self { from: bytes, to: bytes, copies: vec![FieldCopy { from: 0, to: 0, bytes }], must_be_zero: Vec::new() }
     }
 
-    /// Extends the conversion with a prefix of `bytes` bytes, which is copied unchanged.
+    /// Returns a conversion for the same struct preceded by `bytes` bytes that are copied unchanged, such as the prefix
+    /// length in an LPM trie key.
     pub(super) fn after_prefix(self, bytes: usize) -> Self {
         let shifted = self.copies.iter().map(|copy| FieldCopy {
             from: copy.from + bytes,

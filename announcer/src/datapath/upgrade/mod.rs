@@ -54,15 +54,15 @@ pub struct LayoutUpgrade {
     switch: Duration,
 }
 
-/// Incrementally copies entries from the old layouts' maps into the new maps.
+/// Incrementally copies entries from the previous datapath's BPF maps into the new maps during an upgrade.
 struct Copier {
     sources: Vec<Source>,
     since: Option<Ticks>,
     flows: u64,
 }
 
-/// Replaces any datapath of a different layout on the interfaces in this thread's network namespace. Returns `None` if
-/// there is none.
+/// Upgrades an installed datapath that uses a different BPF map layout version, on the interfaces in this thread's
+/// network namespace. Returns `None` if no such datapath is installed.
 ///
 /// # Errors
 /// Returns [`Error::OtherLayout`] if this version cannot read that layout, or another error if a kernel operation
@@ -145,13 +145,13 @@ pub fn upgrade_layout(bpffs: &Path, sizes: Sizes) -> Result<Option<LayoutUpgrade
 }
 
 impl LayoutUpgrade {
-    /// The IDs of the replaced sets of maps, see [`super::Contents::id`].
+    /// The kernel IDs of the replaced datapaths' `TABLES` maps; see [`super::Contents::id`].
     #[must_use]
     pub fn ids(&self) -> &[u32] {
         &self.ids
     }
 
-    /// Completes the upgrade by removing the old layouts' pins.
+    /// Completes the upgrade by removing the pinned programs and maps of the replaced datapaths.
     ///
     /// # Errors
     /// Fails if a pin cannot be removed.
@@ -181,8 +181,8 @@ fn step(done: &str) {
     }
 }
 
-/// Returns the pin directories of other map layout versions that have attached programs. Removes the pins of unfinished
-/// and unused versions.
+/// Returns the pin directories of other BPF map layout versions that have attached programs. Also removes pins left by
+/// an interrupted upgrade, and those of other versions without programs.
 fn other_layouts(bpffs: &Path, own: &Pins) -> Result<Vec<Pins>, Error> {
     // `Pins::create` reports this error later.
     if !is_bpffs(bpffs).unwrap_or(false) {
@@ -205,8 +205,8 @@ fn other_layouts(bpffs: &Path, own: &Pins) -> Result<Vec<Pins>, Error> {
 }
 
 impl Copier {
-    /// Copies the configuration maps from the old layout. If there are several old layouts, their configuration is
-    /// identical, so the first is used.
+    /// Copies the configuration maps from the datapath that is being replaced. If several layout versions are
+    /// installed, their configuration is identical, so the first is used.
     fn copy_config(&self, own: &Pins) -> Result<(), Error> {
         let Some(source) = self.sources.first() else { return Ok(()) };
         let TablesView(mut to) = tables_of(own)?;
@@ -234,8 +234,8 @@ fn tables_of(pins: &Pins) -> Result<TablesView, Error> {
     map_tables(&|name| MapData::from_pin(pins.map(name))).map(|(memory, _)| TablesView(memory))
 }
 
-/// Sets or clears the flag that notifies the datapath that flows are still being copied from the old maps, so some may
-/// be missing.
+/// Sets or clears the flag that indicates to the new datapath that its flow table may be incomplete, because flows are
+/// still being copied from the old maps.
 fn set_copying(own: &Pins, copying: bool) -> Result<(), Error> {
     let mut tables = tables_of(own)?;
     let policy = tables.read(RUNTIME, 0).unwrap_or_default().policy & !POLICY_COPYING;

@@ -1,4 +1,5 @@
-//! Opens the maps that another layout's agent left, and checks that this version can read them.
+//! Opens the BPF maps pinned by an agent with a different map layout version, and checks that this version can read
+//! them.
 
 use std::{fs, io, os::fd::AsFd};
 
@@ -18,7 +19,7 @@ use crate::datapath::{
 /// Size in bytes of the map value that holds the JSON description of a BPF map layout.
 pub(super) const DESCRIPTION_BYTES: usize = 32_768;
 
-/// Pins a description of this layout alongside its maps, unless it is already there.
+/// Pins a JSON description of this version's BPF map layout alongside the maps, unless it is already pinned.
 ///
 /// # Errors
 /// Fails if the map cannot be created or pinned.
@@ -54,7 +55,8 @@ fn read_layout(pins: &Pins) -> Option<Layout> {
     serde_json::from_slice(text).ok()
 }
 
-/// Reads another layout's description, and checks that this version can convert all of its records.
+/// Reads the description of the BPF map layout pinned under `from`, and checks that this version can convert all of its
+/// structs.
 ///
 /// # Errors
 /// Returns [`Error::OtherLayout`] if the description is unreadable or incompatible.
@@ -86,7 +88,8 @@ fn unsupported_layout(layout: u32, theirs: Option<&Layout>, why: &str) -> Error 
 #[derive(Debug)]
 pub(super) struct Source {
     theirs: Layout,
-    /// The kernel's ID of the `TABLES` map, as recorded in this layout's index journal.
+    /// The kernel's ID of the old `TABLES` map. It identifies the index journal that the previous agent wrote for these
+    /// maps.
     pub(super) id: u32,
     pub(super) tables: MappedWords,
     pub(super) sections: Vec<Section>,

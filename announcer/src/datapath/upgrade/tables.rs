@@ -1,4 +1,4 @@
-//! Copies one layout's `TABLES` into another's.
+//! Copies the contents of the `TABLES` map from one BPF map layout version to another.
 
 use super::layout::{NoRoom, Section};
 use crate::datapath::mmap::WordStore;
@@ -8,8 +8,10 @@ const WORD: usize = size_of::<u64>();
 /// Block size in bytes for skipping all-zero regions, which make up most of the `TABLES` map.
 const BLOCK: usize = 8_192;
 
-/// Copies the table sections from `from` to `to`. All-zero blocks are skipped, so `to` must not contain data that
-/// `from` lacks. The source may be in use, but the destination's programs must not be handling packets yet.
+/// Copies the given sections of the `TABLES` map from `from` to `to`, converting each element.
+///
+/// Blocks that are all zero in `from` are skipped, so they must already be zero in `to`. The source map may be in use,
+/// but the programs that use the destination map must not be handling packets yet.
 pub(super) fn copy(sections: &[Section], from: &impl WordStore, to: &mut impl WordStore) -> Result<(), NoRoom> {
     for Section { from: theirs, to: ours, count, room, element } in sections {
         let (mut read, mut converted) = (vec![0; element.from], vec![0; element.to]);

@@ -101,8 +101,8 @@ fn match_whole_name(expression: &str) -> String {
     format!("{}{rest}{}", if is_start_anchored { "" } else { ".*" }, if is_end_anchored { "" } else { ".*" })
 }
 
-/// Converts a Cilium pool and its status. If the spec cannot be parsed, the pool allocates nothing and reports the
-/// error.
+/// Converts a `CiliumLoadBalancerIPPool`, including its status, to the agent's internal pool type. If the spec cannot
+/// be parsed, the pool allocates no addresses and reports the error.
 #[must_use]
 pub fn pool(object: &DynamicObject) -> state::Pool {
     let mut pool = match pool_spec(&object.data) {
@@ -121,7 +121,7 @@ pub fn pool(object: &DynamicObject) -> state::Pool {
     pool
 }
 
-/// Converts a policy and its status.
+/// Converts a `CiliumL2AnnouncementPolicy`, including its status, to the agent's internal policy type.
 #[must_use]
 pub fn policy(object: &DynamicObject) -> state::Policy {
     let mut policy = match policy_spec(&object.data) {
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn unparsable_specs_report_error() {
+    fn unparsable_cilium_pool_or_policy_spec_is_reported_as_error() {
         let pool = pool(&object("{metadata: {name: lan}, spec: {blocks: 7}}"));
         assert!(pool.disabled && pool.errors[0].contains("invalid type"), "{:?}", pool.errors);
         let policy = policy(&object("{metadata: {name: lan}, spec: {loadBalancerIPs: 7}}"));

@@ -44,7 +44,8 @@ fn to_file(crd: &CustomResourceDefinition) -> (String, String) {
     (format!("{}.yaml", crd.spec.names.plural), yaml)
 }
 
-/// The state of a pool whose spec cannot be parsed. It allocates nothing and reports the error.
+/// Returns the internal state for a pool whose spec cannot be parsed. The pool allocates no addresses and reports the
+/// error.
 pub(crate) fn unreadable_pool(meta: &v1::ObjectMeta, error: &dyn std::fmt::Display) -> state::Pool {
     state::Pool {
         uid: meta.uid.clone().unwrap_or_default(),
@@ -65,7 +66,7 @@ pub(crate) fn unreadable_policy(meta: &v1::ObjectMeta, error: &dyn std::fmt::Dis
     }
 }
 
-/// Converts `status.conditions`.
+/// Converts an object's `status.conditions` to the agent's internal condition type.
 #[must_use]
 pub fn conditions(conditions: &[v1::Condition]) -> Vec<state::Condition> {
     conditions

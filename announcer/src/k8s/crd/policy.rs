@@ -107,7 +107,8 @@ pub struct L2AnnouncementPolicyStatus {
 }
 
 impl From<&L2AnnouncementPolicy> for state::Policy {
-    /// Converts the policy. Invalid fields are listed in the result's `errors`.
+    /// Converts the L2AnnouncementPolicy to the agent's internal policy type. Invalid fields are listed in the result's
+    /// `errors`.
     fn from(policy: &L2AnnouncementPolicy) -> Self {
         let spec = &policy.spec;
         let mut errors = Vec::new();

@@ -1,4 +1,5 @@
-//! `LoadBalancerIPPool`: addresses for Services. It has all fields of Cilium's `CiliumLoadBalancerIPPool` and more.
+//! `LoadBalancerIPPool`: the IP addresses that can be allocated to Services. Its fields are a superset of Cilium's
+//! `CiliumLoadBalancerIPPool`.
 
 use std::net::IpAddr;
 
@@ -228,14 +229,14 @@ impl FamilyCounts {
     }
 }
 
-/// A parsed block.
+/// A parsed entry of a pool's `spec.blocks`: either a range of full IP addresses or a range of IPv6 suffixes.
 enum Range {
     Addresses(state::Block),
     Suffixes(SuffixBlock),
 }
 
 impl AddressBlock {
-    /// Parses the block. An error message starts with the field name.
+    /// Parses and validates the address block. On failure, the error message starts with the name of the invalid field.
     fn to_state(&self) -> Result<Range, String> {
         let block = self.block()?;
         let suffix = |ip: IpAddr| match ip {
@@ -292,7 +293,8 @@ impl AddressBlock {
 }
 
 impl From<&LoadBalancerIPPool> for state::Pool {
-    /// Converts the pool. Invalid fields are listed in the result's `errors`.
+    /// Converts the LoadBalancerIPPool to the agent's internal pool type. Invalid fields are listed in the result's
+    /// `errors`.
     fn from(pool: &LoadBalancerIPPool) -> Self {
         let spec = &pool.spec;
         let mut errors = Vec::new();
@@ -408,7 +410,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_blocks_are_reported_and_valid_ones_kept() {
+    fn pool_reports_invalid_address_blocks_and_keeps_valid_ones() {
         let pool = pool(
             "blocks: [{cidr: 10.0.10.0/33}, {start: 10.0.20.9, stop: 10.0.20.5}, {start: 10.0.0.1, stop: 'fd00::1'}, {}, \
              {cidr: 10.0.0.0/8, start: 10.0.0.1}, {start: 10.0.30.1}]",

@@ -53,8 +53,10 @@ pub enum LabelSelectorOperator {
 }
 
 impl LabelSelector {
-    /// Converts the selector. An absent selector matches everything. Errors that the schema should have rejected are
-    /// added to `errors`; `field` is the selector's path in the object.
+    /// Converts a label selector to the agent's internal type. An absent selector matches everything.
+    ///
+    /// Invalid requirements, which the CRD schema should have rejected, are added to `errors`. `field` is the
+    /// selector's path in the object.
     pub(crate) fn to_state(selector: Option<&Self>, field: &str, errors: &mut Vec<String>) -> state::Selector {
         let Some(selector) = selector else { return state::Selector::default() };
         let expressions = selector

@@ -19,7 +19,8 @@ use crate::k8s::crd::{
     cilium::GROUP,
 };
 
-/// Watch parameters for a resource that has an announcer kind (index 0) and a Cilium kind (index 1).
+/// Watch parameters for a BGP resource that exists as both an announcer CRD and a Cilium CRD. In each array, index 0 is
+/// for announcer and index 1 is for Cilium.
 struct BothKinds<V> {
     kinds: [Kind; 2],
     names: [&'static str; 2],

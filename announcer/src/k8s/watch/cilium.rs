@@ -31,7 +31,8 @@ const DISCOVERY_INTERVAL: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 const INSTALL: &str = "install Cilium's CRDs, or run without --cilium-objects";
 
-/// Sends an empty list for each Cilium kind, so that the initial sync completes without watching them.
+/// Reports an empty list for each Cilium resource kind. Used when Cilium's resources are not watched, so that the
+/// agent's initial sync does not wait for them.
 pub(super) async fn report_none(sender: mpsc::Sender<StateEvent>) {
     for event in [
         StateEvent::CiliumPools(WatchUpdate::Replace(vec![])),
@@ -45,7 +46,7 @@ pub(super) async fn report_none(sender: mpsc::Sender<StateEvent>) {
     }
 }
 
-/// A kind whose CRD may not be installed.
+/// Watch parameters for a resource kind whose CRD may not be installed.
 pub(super) struct OptionalKind<V> {
     pub(super) kind: Kind,
     pub(super) group: &'static str,
@@ -53,7 +54,7 @@ pub(super) struct OptionalKind<V> {
     pub(super) id: fn(&DynamicObject) -> String,
     pub(super) read: fn(&DynamicObject) -> Option<V>,
     pub(super) event: fn(WatchUpdate<String, V>) -> StateEvent,
-    /// The fix to suggest if the CRD is missing. `None` if the CRD is optional.
+    /// The fix to suggest in a warning if the CRD is missing, or `None` if a missing CRD is not a problem.
     pub(super) remedy: Option<&'static str>,
 }
 

@@ -1,4 +1,4 @@
-//! Converts EndpointSlices.
+//! Converts EndpointSlices to the agent's internal endpoint type.
 
 use announcer_core::state::{Endpoint, ObjectName, event::SliceEndpoints};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -8,7 +8,8 @@ use super::convert::{addresses, port, protocol};
 /// The label whose value is the name of the slice's Service.
 const SERVICE_LABEL: &str = "kubernetes.io/service-name";
 
-/// Converts an EndpointSlice. Returns `None` if it has no Service or has `addressType: FQDN`.
+/// Extracts the endpoints of an EndpointSlice. Returns `None` if the slice does not belong to a Service or has
+/// `addressType: FQDN`.
 pub(super) fn read(object: &EndpointSlice) -> Option<SliceEndpoints> {
     let service = object.metadata.labels.as_ref()?.get(SERVICE_LABEL).filter(|name| !name.is_empty())?;
     if !matches!(object.address_type.as_str(), "IPv4" | "IPv6") {

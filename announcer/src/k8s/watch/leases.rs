@@ -8,8 +8,8 @@ use announcer_core::{
 };
 use k8s_openapi::api::coordination::v1 as api;
 
-/// Converts a Lease. Returns `None` if it is not announcer's, or if its name and content disagree, which would let two
-/// Leases claim one address.
+/// Parses one of announcer's Leases. Returns `None` for any other Lease, or if the Lease's name does not match its
+/// content, which would otherwise let two Leases claim the same address.
 pub(super) fn read(object: &api::Lease) -> Option<Lease> {
     let meta = &object.metadata;
     let kind = meta.labels.as_ref()?.get(names::KIND_LABEL)?.as_str();
@@ -70,7 +70,8 @@ pub(super) fn read(object: &api::Lease) -> Option<Lease> {
     read
 }
 
-/// Parses a node report. A node with a malformed report is not ready: it gets no connections and announces no VIP.
+/// Parses the status report in a node's heartbeat Lease. If the report is malformed, the node is treated as not ready,
+/// so it receives no connections and announces no VIPs.
 fn node_report(text: Option<&str>, lease: &str) -> NodeReport {
     let Some(text) = text else { return NodeReport::default() };
     serde_json::from_str(text).unwrap_or_else(|error| {
@@ -120,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn lease_with_mismatched_name_is_ignored() {
+    fn lease_whose_name_does_not_match_its_kind_or_address_is_ignored() {
         let annotations = serde_json::json!({"announcer.dev/address": "10.25.150.222"});
         assert_eq!(lease("vip-10-25-150-223", "vip", annotations.clone(), serde_json::json!({})), None);
         assert_eq!(lease("allocator", "vip", annotations, serde_json::json!({})), None);
@@ -145,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn node_with_malformed_report_is_not_ready() {
+    fn node_with_malformed_heartbeat_annotation_is_not_ready() {
         for text in ["", "[]", "{\"links\":[{\"mac\":\"zz\"}]}", "{\"ready\":\"yes\"}"] {
             let annotations = serde_json::json!({"announcer.dev/node": text});
             let Some(Lease::Node { report, .. }) = lease("node-n1", "node", annotations, serde_json::json!({})) else {

@@ -33,8 +33,9 @@ use self::watcher::{WatchSpec, run};
 use super::client::ApiServer;
 use crate::{config::CiliumObjects, k8s::crd::bgp::Owner};
 
-/// Starts a task for each kind. The tasks end when `sender` is closed or the returned set is dropped. Unless
-/// `cilium_objects` is `Read`, Cilium's objects are reported as empty lists.
+/// Starts a watch task for each resource kind. The tasks stop when `sender` is closed or the returned set is dropped.
+///
+/// Unless `cilium_objects` is `Read`, Cilium's resources are not watched and are reported as empty lists.
 #[must_use]
 pub fn watch(
     api: &ApiServer,

@@ -1,4 +1,4 @@
-//! Converts Nodes.
+//! Converts Node objects to the agent's internal node type.
 
 use announcer_core::state::Node;
 use k8s_openapi::api::core::v1 as core;

@@ -1,5 +1,7 @@
-//! Converts announcer's pools and policies. They are watched as untyped objects and parsed one by one, so that an
-//! object that only an older or newer CRD allows does not fail the whole list.
+//! Parses announcer's pools and L2 announcement policies.
+//!
+//! They are watched as untyped objects and parsed individually, so that one object written for an older or newer CRD
+//! version does not make the whole list fail.
 
 use announcer_core::state::{Policy, Pool};
 use kube::{

@@ -1,4 +1,4 @@
-//! Converts Services.
+//! Converts Service objects to the agent's internal Service type.
 
 use std::time::Duration;
 
@@ -81,8 +81,8 @@ fn family(text: &str) -> Option<Family> {
     }
 }
 
-/// Parses a Service's source ranges. Returns the valid CIDRs, or `None` if no ranges are configured, and the entries
-/// that are invalid.
+/// Parses a Service's `loadBalancerSourceRanges`. Returns the valid CIDRs (`None` if no ranges are configured) and a
+/// list of the invalid entries.
 ///
 /// `annotation` applies only if the field is empty, as in `GetLoadBalancerSourceRanges` (Kubernetes,
 /// `pkg/api/v1/service/util.go`).

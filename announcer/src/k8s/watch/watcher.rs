@@ -22,10 +22,11 @@ use super::errors;
 
 /// Number of objects per list page. Pagination bounds memory use in large clusters.
 const PAGE_SIZE: u32 = 500;
-/// Maximum retry delay. kube's default of 30 s exceeds the 25 s after which a node without a heartbeat is declared
-/// dead.
+/// Maximum delay before a failed watch is retried. kube's default of 30 s is too long, because a node is declared dead
+/// if no heartbeat is seen for 25 s.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(10);
-/// Timeout for one list page. The list is then restarted, because an idle connection may have been dropped.
+/// Timeout for receiving one page of a list. When it expires, the list is restarted, because the connection may have
+/// been silently dropped.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a failed watch must run without errors to be considered recovered. A timer is needed because a healthy
 /// watch is silent until an object changes.
@@ -142,8 +143,8 @@ where
     }
 }
 
-/// Sends a watch's state events, and reports each error once when it occurs and once when it clears. The methods return
-/// `false` if the channel is closed.
+/// Sends a watch's state events to the agent, and reports each watch error once when it occurs and once when it clears.
+/// Its methods return `false` if the channel is closed.
 struct EventSender {
     kind: Kind,
     reported_error: Option<String>,

@@ -15,7 +15,8 @@ use tracing::{debug, warn};
 use super::FIELD_MANAGER;
 use crate::k8s::write::error::{WriteError, send};
 
-/// Delay before rewriting conflict records that the watch has not confirmed yet.
+/// Delay before an address conflict is written to its VIP Lease again, if the watch has not yet shown the previous
+/// write.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 type Records = BTreeMap<IpAddr, ConflictRecord>;
@@ -36,7 +37,8 @@ impl ConflictWriter {
         Self { desired, task }
     }
 
-    /// Replaces the set of pending conflict records. Pass only records that differ from the Leases' current content.
+    /// Sets the address conflict records to write to the VIP Leases, replacing any pending ones. Pass only records that
+    /// differ from the Leases' current content.
     pub fn set_desired(&self, records: Records) {
         self.desired.send_if_modified(|old| {
             let changed = *old != records;
@@ -101,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn conflict_patch_changes_only_its_annotation() {
+    fn address_conflict_patch_changes_only_conflict_annotation_of_lease() {
         let conflicting_host =
             ConflictingHost { mac: "02:00:00:00:00:09".parse().unwrap(), node: "n1".into(), link: "eth0".into() };
         let names = patch(&ConflictRecord::Set(conflicting_host.clone()));

@@ -7,12 +7,14 @@ pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// A failed write to the API server. `action` describes the write, for a message of the form "cannot {action}".
 #[derive(Debug, thiserror::Error)]
 pub enum WriteError {
-    /// The object was modified after the IPAM plan was computed (409 Conflict). The next plan will use the new version.
+    /// The object was modified after the agent read it (409 Conflict). The next round of IP allocation will use the new
+    /// version.
     #[error("cannot {action}: the object was modified concurrently")]
     Stale { action: String },
     #[error("cannot {action}: {message}; apply deploy/ to create or update the RBAC roles")]
     Forbidden { action: String, message: String },
-    /// An admission policy denied the write. announcer's own policy does so briefly after an allocator failover.
+    /// A `ValidatingAdmissionPolicy` denied the write. announcer's own admission policy does this briefly after IP
+    /// allocation fails over to another node.
     #[error("cannot {action}: {message}; retrying")]
     Denied { action: String, message: String },
     #[error(
@@ -72,7 +74,8 @@ impl WriteError {
         matches!(self, Self::Denied { .. })
     }
 
-    /// Whether the write conflicted with a concurrent update. This is expected, and the next IPAM plan resolves it.
+    /// Whether the write conflicted with a concurrent update. Such conflicts are expected, and the next round of IP
+    /// allocation resolves them.
     #[must_use]
     pub fn is_stale(&self) -> bool {
         matches!(self, Self::Stale { .. })

@@ -25,10 +25,11 @@ use crate::k8s::crd::cilium;
 
 /// Maximum number of queued Events. Further Events are dropped.
 const MAX_QUEUED: usize = 4_096;
-/// Queue length above which Normal Events are dropped, so that warnings are not delayed. Conditions carry the same
-/// information.
+/// Queue length above which Events of type Normal are dropped, so that they do not delay warnings. Status conditions
+/// carry the same information.
 const MAX_QUEUED_NORMAL: usize = 256;
-/// Pause after each Event, as a multiple of the request's latency. This reduces the load on a slow API server.
+/// How long to pause after writing each Event, as a multiple of that request's latency. The pause reduces the load on a
+/// slow API server.
 const PAUSE_FACTOR: u32 = 3;
 const MAX_PAUSE: Duration = Duration::from_secs(2);
 /// Deduplication window. An Event that repeats within it increments the existing Event's series count.
@@ -55,7 +56,8 @@ impl EventWriter {
         Self(sender)
     }
 
-    /// Queues an Event without blocking. Drops it if the queue is full; conditions carry the same information.
+    /// Queues a Kubernetes Event without blocking. The Event is dropped if the queue is full, which is acceptable
+    /// because status conditions carry the same information.
     pub(super) fn publish(&self, event: &ObjectEvent) {
         let is_late = self.0.max_capacity() - self.0.capacity() > MAX_QUEUED_NORMAL;
         if is_late && event.severity == EventSeverity::Normal || self.0.try_send(event.clone()).is_err() {

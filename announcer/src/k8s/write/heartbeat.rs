@@ -23,7 +23,7 @@ use tracing::debug;
 
 use super::FIELD_MANAGER;
 
-/// The content of the heartbeat. Changes are written immediately, not at the next interval.
+/// The content of this node's heartbeat Lease. A change is written immediately, without waiting for the next renewal.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HeartbeatStatus {
     pub report: NodeReport,
@@ -89,7 +89,8 @@ struct HeartbeatTimer {
 }
 
 impl HeartbeatTimer {
-    /// Returns the delay until the next write. `jitter` is in 0..1000 and spreads out agents that started together.
+    /// Returns the delay until the next heartbeat write. `jitter` is a random value in 0..1000 that keeps agents that
+    /// started together from writing at the same time.
     fn next(&mut self, has_failed: bool, jitter: u32) -> Duration {
         if has_failed {
             let delay = FIRST_RETRY_DELAY.saturating_mul(1 << self.failures.min(8)).min(MAX_RETRY_DELAY);
@@ -117,7 +118,7 @@ impl HeartbeatTimer {
     }
 }
 
-/// A value in 0..1000 derived from the clock, which is random enough to spread heartbeats.
+/// Returns a pseudo-random value in 0..1000, derived from the clock, for adding jitter to the heartbeat interval.
 fn jitter() -> u32 {
     Timestamp::now().subsec_nanosecond().unsigned_abs() / 1000 % 1000
 }

@@ -36,10 +36,12 @@ impl std::fmt::Debug for HolderWriter {
     }
 }
 
-/// Maximum number of concurrent urgent writes. Other writes are serialized, so that they do not overload the API server
-/// when thousands of VIPs are allocated or fail over at once.
+/// Maximum number of urgent Lease holder updates that run concurrently.
+///
+/// Non-urgent updates are sent one at a time, so that they do not overload the API server when thousands of VIPs are
+/// allocated or fail over at once.
 const MAX_CONCURRENT: u32 = 16;
-/// Pause after each non-urgent write, as a multiple of the request's latency.
+/// How long to pause after each non-urgent Lease holder update, as a multiple of that request's latency.
 const PAUSE_FACTOR: u32 = 3;
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -53,9 +55,10 @@ impl HolderWriter {
         Self { api: Api::namespaced(client, namespace), permits, writes: BTreeMap::new() }
     }
 
-    /// Replaces the set of desired writes, without blocking. Writes missing from the new set are cancelled; writes in
-    /// flight or completed are not repeated. A conflict with another node's write is ignored, because the watch reports
-    /// the winner.
+    /// Sets the Lease holder updates to perform, without blocking.
+    ///
+    /// Pending updates that are missing from `writes` are cancelled, and those in flight or completed are not repeated.
+    /// A conflict with another node's update is ignored, because the watch reports the new holder.
     ///
     /// Must be called within a tokio runtime.
     pub fn set_desired(&mut self, writes: Vec<HolderWrite>) {
@@ -88,7 +91,7 @@ impl Drop for HolderWriter {
     }
 }
 
-/// The result of one request.
+/// The result of one attempt to update a Lease's holder.
 #[derive(Debug, PartialEq, Eq)]
 enum HolderOutcome {
     Written,

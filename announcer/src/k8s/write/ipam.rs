@@ -1,5 +1,6 @@
-//! Applies the allocator's plan by writing VIP Leases, statuses and Events. Runs in its own task, so that a slow API
-//! server does not delay the event loop.
+//! Applies IPAM plans (the API writes that assign and release Service IPs) by writing VIP Leases, statuses and Events.
+//!
+//! The writes run in a separate task, so that a slow API server does not delay the event loop.
 
 use std::{
     sync::{
@@ -20,7 +21,8 @@ use super::{error::WriteError, events::EventWriter, leases::VipLeases, recent::R
 /// Maximum number of IPAM plan steps (sequences of API writes) in progress at the same time.
 const MAX_CONCURRENT: usize = 16;
 
-/// Renewal interval of the allocator Lease. It is renewed as long as this node is the allocator, even when idle.
+/// Renewal interval of the Lease that elects the IP allocator. The Lease is renewed as long as this node is the
+/// allocator, even if there is nothing to allocate.
 const RENEW_INTERVAL: Duration = Duration::from_secs(5);
 
 /// An IPAM plan, and the time at which its computation started.
@@ -105,7 +107,7 @@ struct Worker {
     recent: RecentWrites,
     last_error: Arc<Mutex<Option<String>>>,
     busy: Arc<AtomicBool>,
-    /// When the allocator's Lease is due to be renewed.
+    /// When the Lease that makes this node the IP allocator is next due for renewal.
     renew_at: Instant,
 }
 
@@ -114,7 +116,8 @@ struct StepOutcome<'p> {
     step: &'p Step,
     /// Number of the step's writes that have completed, including those from earlier attempts.
     done: usize,
-    /// Whether this attempt performed the write that triggers the step's Kubernetes Events.
+    /// Whether the step's Kubernetes Events should be published, because this attempt performed the write that they
+    /// report.
     has_news: bool,
     error: Option<WriteError>,
 }
@@ -154,8 +157,8 @@ impl Worker {
         }
     }
 
-    /// Renews the allocator Lease if it is due. Renewal runs in the same task as the plan's writes, so that an
-    /// allocator that cannot write loses the Lease.
+    /// Renews the Lease that makes this node the IP allocator, if renewal is due. It runs in the same task as the
+    /// allocator's other writes, so that an allocator that is stuck loses the Lease.
     async fn renew(&mut self) {
         if self.renew_at <= Instant::now() {
             self.renew_at = Instant::now() + RENEW_INTERVAL;
@@ -197,8 +200,8 @@ impl Worker {
         self.report_error(error);
     }
 
-    /// Records a step's results and publishes its Events. Returns the error message, unless the error is an expected
-    /// transient one.
+    /// Records which writes of an IPAM plan step succeeded or failed, and publishes the step's Events. Returns the
+    /// error message, unless the error is an expected, transient one.
     fn record(&mut self, outcome: &StepOutcome<'_>) -> Option<String> {
         let now = Instant::now();
         outcome.step.writes[..outcome.done].iter().for_each(|write| self.recent.record_success(write, now));
@@ -225,7 +228,7 @@ impl Worker {
     }
 }
 
-/// Whether the step should run now: it has outstanding writes, and none of its writes is in retry backoff.
+/// Whether an IPAM plan step should run now: it has outstanding writes, and none of its writes is in retry backoff.
 fn step_is_due(recent: &RecentWrites, step: &Step, planned_at: Instant) -> bool {
     let now = Instant::now();
     step.writes.iter().all(|write| recent.retry_at(write, now).is_none())
@@ -249,9 +252,10 @@ async fn run_step<'p>(leases: &VipLeases, statuses: &Statuses, step: &'p Step, s
     outcome
 }
 
-/// Returns the index of the write after which the step's Events are published. This is the last write that neither
-/// deletes nor releases a Lease, or the last write if there is no other kind. Deletions and releases may be deferred to
-/// a later IPAM plan, which would not include the Events.
+/// Returns the index of the write after which an IPAM plan step's Events are published.
+///
+/// This is the last write that neither deletes nor releases a Lease or, if all of them do, the last write. Deletions
+/// and releases are skipped because they may be deferred to a later plan, which would not include the Events.
 fn reported_write(writes: &[Write]) -> Option<usize> {
     let is_visible = |write: &Write| !matches!(write, Write::DeleteLease { .. } | Write::ReleaseLease { .. });
     writes.iter().rposition(is_visible).or(writes.len().checked_sub(1))

@@ -22,7 +22,7 @@ impl VipLeases {
         Self(Api::namespaced(client, namespace))
     }
 
-    /// Creates the Lease of `address` for `users`, without a leader.
+    /// Creates the VIP Lease that reserves `address` for the Services in `users`. The Lease initially has no holder.
     ///
     /// # Errors
     /// [`WriteError::Stale`] if the Lease already exists; another variant if the request fails.
@@ -42,8 +42,9 @@ impl VipLeases {
         }
     }
 
-    /// Updates the Services listed in the Lease for `address`, conditional on `resource_version`. The holder is
-    /// unchanged. If `is_freed` is set, the Lease's stale conflict annotation is also removed.
+    /// Updates the Services listed in the VIP Lease for `address`, if the Lease still has `resource_version`.
+    ///
+    /// The holder is unchanged. If `is_freed` is set, the outdated address conflict annotation is also removed.
     ///
     /// # Errors
     /// [`WriteError::Stale`] if the Lease has changed or was deleted; another variant if the request fails.
@@ -91,7 +92,8 @@ impl VipLeases {
         }
     }
 
-    /// Renews the allocator's Lease, which shows other nodes that this node can still write.
+    /// Renews the Lease that makes this node the IP allocator. Renewal shows the other nodes that this node can still
+    /// write to the API server.
     ///
     /// # Errors
     /// The request fails or times out.

@@ -19,8 +19,10 @@ pub const FIELD: &str = "key";
 
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 
-/// Creates the Secret `name` with a random key, unless `file` has content or the Secret exists. Each kubelet then
-/// updates the agent's Secret volume, which takes up to about two minutes.
+/// Creates the Secret `name` with a random shared key for the agents, unless the key file `file` is non-empty or the
+/// Secret already exists.
+///
+/// It then takes up to about two minutes for each kubelet to update the agent's Secret volume.
 pub async fn ensure(client: Client, namespace: String, name: String, file: PathBuf) {
     let secrets: Api<Secret> = Api::namespaced(client, &namespace);
     let params = PostParams { field_manager: Some(names::MANAGER_NODE.to_owned()), ..PostParams::default() };

@@ -1,5 +1,5 @@
-//! Tracks recent writes and failures, so that a plan computed from a stale watch cache does not repeat them. Does no
-//! I/O.
+//! Tracks recent successful and failed API writes, so that the IP allocator does not repeat them while its watch cache
+//! is stale. This module performs no I/O.
 
 use std::{
     collections::HashMap,
@@ -12,7 +12,8 @@ use announcer_core::{
     state::{BgpKind, ObjectName},
 };
 
-/// Maximum expected watch lag. An identical write is suppressed for this long.
+/// Maximum expected delay before a write appears in the agent's watch. An identical write is not repeated within this
+/// time.
 const VISIBLE_WITHIN: Duration = Duration::from_secs(5);
 const FIRST_RETRY_DELAY: Duration = Duration::from_millis(500);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);

@@ -49,7 +49,8 @@ impl Statuses {
         send(action, self.service(service).patch_status(&service.name, &apply(), &patch)).await.map(|_| ())
     }
 
-    /// Removes our conditions from a Service that we no longer manage and, if `addresses` is set, its addresses.
+    /// Removes announcer's conditions from a Service that it no longer manages. If `addresses` is set, also removes the
+    /// Service's load balancer IPs.
     ///
     /// # Errors
     /// [`WriteError::Stale`] if the Service was re-created; another variant if the request fails.
@@ -66,8 +67,8 @@ impl Statuses {
         send(action, self.service(service).patch_status(&service.name, &params, &patch)).await.map(|_| ())
     }
 
-    /// Removes another allocator's annotations, conditions and finalizer from a Service. The finalizer would otherwise
-    /// block the Service's deletion.
+    /// Removes a previous load balancer's annotations, conditions and finalizer from a Service. The finalizer would
+    /// otherwise block the Service's deletion.
     ///
     /// # Errors
     /// [`WriteError::Stale`] if the Service was re-created; another variant if the request fails.
@@ -84,7 +85,7 @@ impl Statuses {
         send(action, self.service(service).patch_status(&service.name, &params, &patch)).await.map(|_| ())
     }
 
-    /// Sets a pool's counts and conditions.
+    /// Writes the address counts and conditions to an IP pool's status.
     ///
     /// # Errors
     /// [`WriteError::Stale`] if the pool was re-created; another variant if the request fails.
@@ -98,7 +99,7 @@ impl Statuses {
         send(action, api.patch_status(name, &apply(), &patch)).await.map(|_| ())
     }
 
-    /// Sets a policy's counts and conditions.
+    /// Writes the conditions and the numbers of selected Services and nodes to an L2 announcement policy's status.
     ///
     /// # Errors
     /// [`WriteError::Stale`] if the policy was re-created; another variant if the request fails.
@@ -279,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_transition_time_defaults_to_now() {
+    fn condition_without_last_transition_time_gets_current_time() {
         let now = Timestamp::from_second(100).unwrap();
         assert_eq!(condition_json(&sample(None), now)["lastTransitionTime"], "1970-01-01T00:01:40Z");
     }
@@ -298,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn adoption_patch_removes_previous_allocator_annotations_conditions_and_finalizer() {
+    fn patch_removes_previous_load_balancer_annotations_conditions_and_finalizer() {
         let value = service_unmarked("u1", &["metallb.io/ip-allocated-from-pool"], &["cilium.io/IPAMRequestSatisfied"]);
         let metadata = &value["metadata"];
         assert!(metadata["annotations"]["metallb.io/ip-allocated-from-pool"].is_null());

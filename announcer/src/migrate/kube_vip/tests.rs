@@ -52,7 +52,7 @@ fn skip_end_ips_excludes_network_and_broadcast_addresses() {
 }
 
 #[test]
-fn manually_assigned_ips_are_preserved() {
+fn kube_vip_migration_preserves_manually_assigned_ips() {
     let text = [
         config("{range-global: 10.0.0.10-10.0.0.20, range-dev: 10.0.0.30-10.0.0.40}"),
         service("dev/web", "10.0.0.30", "labels: {implementation: kube-vip}", "loadBalancerIP: 10.0.0.30"),
@@ -74,7 +74,7 @@ fn manually_assigned_ips_are_preserved() {
 }
 
 #[test]
-fn dhcp_services_are_edited_to_request_current_ip() {
+fn migration_makes_dhcp_services_request_their_current_ip() {
     let text = [
         config("{cidr-global: 0.0.0.0/32}"),
         service(

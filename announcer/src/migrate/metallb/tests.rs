@@ -29,7 +29,7 @@ spec: {ipAddressPools: [first], interfaces: [eth0.10], nodeSelectors: [{matchLab
 }
 
 #[test]
-fn restricted_pools_get_selectors_and_higher_priority() {
+fn metallb_pools_with_service_allocation_get_selectors_and_higher_priority() {
     let migration = convert(&objects(
         "
 apiVersion: v1

@@ -17,8 +17,8 @@ use self::socket::Sockets;
 
 /// Maximum time that the probe thread sleeps, so that failed sockets are reopened.
 const IDLE: Duration = Duration::from_secs(1);
-/// Capacity of the channels for suspected nodes. An overflow only delays detection, because every node also probes all
-/// others.
+/// Capacity of the channels that carry the names of nodes suspected to have failed. An overflow only delays failure
+/// detection, because every node also probes all others.
 const SUSPECT_CAPACITY: usize = 256;
 
 /// Handle to the probe thread, which exits when the handle is dropped.
@@ -28,8 +28,10 @@ pub struct Prober {
     suspect_channels: Option<SuspectChannels>,
 }
 
-/// Channels over which the probers of a large cluster share suspects through the peer protocol. Only a few nodes
-/// monitor each node closely; when they suspect it, all others probe it too.
+/// Channels between the local prober and the peer protocol, for sharing suspected node failures with other agents.
+///
+/// In a large cluster, only a few nodes probe each node frequently. When they suspect that it has failed, all other
+/// nodes probe it too.
 #[derive(Debug)]
 pub struct SuspectChannels {
     /// Nodes that the local prober suspects have failed, to be reported to peers.
@@ -102,7 +104,7 @@ struct Task<N> {
     sockets: Sockets,
     targets: watch::Receiver<ProbeTargets>,
     events: mpsc::Sender<StateEvent>,
-    /// Events that are queued because the channel was full.
+    /// Events that are waiting to be sent to the agent's event loop because its channel was full.
     unsent_events: Vec<StateEvent>,
     to_peers: mpsc::Sender<NodeName>,
     from_peers: mpsc::Receiver<NodeName>,

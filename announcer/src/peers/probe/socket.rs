@@ -30,7 +30,7 @@ const PRIORITY: u32 = 6;
 /// Delay before reopening a socket that failed or could not be opened.
 const REOPEN_AFTER: Duration = Duration::from_millis(200);
 
-/// The prober's packet sockets, by interface and frame kind.
+/// The packet sockets for liveness probes, keyed by interface name and frame kind.
 #[derive(Debug, Default)]
 pub(super) struct Sockets(BTreeMap<(String, FrameKind), LinkSocket>);
 
@@ -72,7 +72,7 @@ impl Sockets {
         .await;
     }
 
-    /// Reads all frames that have arrived.
+    /// Reads the pending frames from all probe sockets, and passes each to `handle` with its interface name.
     pub(super) fn receive(&self, mut handle: impl FnMut(&str, &[u8])) {
         let mut frame = [0; MAX_FRAME];
         for ((link, _), link_socket) in &self.0 {
@@ -129,8 +129,8 @@ fn open(kind: FrameKind, port: &OwnPort) -> io::Result<AsyncFd<Socket>> {
     Ok(socket)
 }
 
-/// Returns the EtherType and a socket filter that accepts only replies of this kind. The filter keeps forwarded
-/// packets, requests from the LAN and the node's own traffic from waking the prober.
+/// Returns the EtherType and a socket filter that accepts only probe replies of the given kind. The filter prevents
+/// unrelated traffic from waking the probe thread.
 fn filter(kind: FrameKind) -> (u16, Vec<SockFilter>) {
     use announcer_ebpf::{
         handover::wire,

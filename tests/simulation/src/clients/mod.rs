@@ -1,4 +1,5 @@
-//! The clients of each Service: long and short TCP connections, UDP flows with a fixed port, and sticky clients.
+//! The simulated clients of each Service: long and short TCP connections, UDP flows with a fixed source port, and
+//! clients that rely on session affinity.
 
 pub(crate) mod path;
 pub(crate) mod scripted;
@@ -24,15 +25,16 @@ const SHORT_CONNECTION_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Debug, Default)]
 pub(crate) struct Clients {
     by_service: Vec<ServiceClients>,
-    /// Number of client addresses and ports used so far.
+    /// Number of client IP addresses allocated so far. The next client's address is derived from it.
     sources: u32,
-    /// Number of packets that got their reply.
+    /// Number of replies that have reached a client.
     pub(crate) replies: u64,
 }
 
 #[derive(Debug, Default)]
 struct ServiceClients {
-    /// The IP address from the Service's status. Clients keep using it, as they would with a DNS record.
+    /// The first IP address that appeared in the Service's status. Clients keep using it even if the status changes, as
+    /// they would with a cached DNS record.
     vip: Option<IpAddr>,
     connections: Vec<Connection>,
     bound: Vec<BoundClient>,

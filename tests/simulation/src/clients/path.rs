@@ -24,11 +24,12 @@ use crate::{
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum End {
     Pod(PodId),
-    /// The last node replied with a TCP reset or an ICMP error.
+    /// The last node on the path rejected the packet with a TCP reset or an ICMP error.
     Rejected,
-    /// The last node's datapath dropped it.
+    /// The datapath of the last node on the path dropped the packet, for this reason.
     Dropped(Outcome),
-    /// The router has no next hop, the LAN lost the packet, or its receiver is not running.
+    /// The packet was lost: the router had no next hop, the LAN dropped the frame, or the receiving node was not
+    /// running.
     Lost,
 }
 

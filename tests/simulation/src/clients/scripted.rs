@@ -1,5 +1,5 @@
-//! The client of a scripted scenario. Unlike the other clients, it has one source IP, and records every loss, even
-//! those that the oracles tolerate during a failover.
+//! The client that scripted test scenarios control. Unlike the other simulated clients, it has one source IP and
+//! records every lost packet, even losses that are tolerated during a failover.
 
 use std::{net::IpAddr, time::Duration};
 
@@ -44,11 +44,12 @@ struct Flow {
 pub(crate) struct ScriptedClient {
     last_port: u16,
     flows: Vec<Flow>,
-    /// The VIP to which a short connection is opened at every step.
+    /// If set, the client opens a short connection to this VIP at every simulation step.
     pub(crate) requests_to: Option<IpAddr>,
-    /// Describes each short connection and datagram that reached no pod.
+    /// A description of each short connection and each datagram that did not reach any pod.
     pub(crate) lost: Vec<String>,
-    /// Describes each flow that was rejected, reached another pod, or did not reach its pod at the end.
+    /// A description of each flow that was rejected, was moved to another pod, or could not reach its pod when the
+    /// traffic was stopped.
     pub(crate) broken: Vec<String>,
 }
 
@@ -107,7 +108,7 @@ impl ScriptedClient {
         }
     }
 
-    /// Stops all traffic, after a last packet on each flow.
+    /// Sends a last packet on each flow to check that it still reaches its pod, then stops all traffic.
     pub(crate) fn finish(&mut self, world: &mut World) {
         self.requests_to = None;
         for flow in self.flows.drain(..) {

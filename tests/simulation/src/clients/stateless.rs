@@ -14,7 +14,7 @@ const SEND_INTERVAL: Duration = Duration::from_millis(300);
 pub(super) struct BoundClient {
     service: usize,
     flow: FlowKey,
-    /// `None` until a packet has reached a pod.
+    /// The pod that this client is expected to stay on. `None` until one of its packets has reached a pod.
     binding: Option<Binding>,
     last_end: Option<End>,
     ends_at: Duration,
@@ -22,12 +22,14 @@ pub(super) struct BoundClient {
 }
 
 impl BoundClient {
-    /// Creates a client that ends at `ends_at`, which must be before an idle UDP flow would expire.
+    /// Creates a client that stops sending at `ends_at`. Its lifetime must be shorter than the idle timeout of a UDP
+    /// flow.
     pub(super) fn new(service: usize, flow: FlowKey, ends_at: Duration) -> Self {
         Self { service, flow, binding: None, last_end: None, ends_at, sends_at: Duration::ZERO }
     }
 
-    /// Sends the next datagram or opens the next connection if it is due. Returns whether the client continues.
+    /// Sends the client's next datagram, or opens its next connection, if that is due. Returns false once the client
+    /// has finished.
     pub(super) fn run(&mut self, world: &mut World) -> bool {
         if world.now < self.sends_at {
             return true;

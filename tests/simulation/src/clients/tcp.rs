@@ -33,11 +33,11 @@ pub(super) const fn from_pod(pod: PodId, flags: u8) -> Segment {
     Segment::tcp(flags, if flags & SYN == 0 { pod_isn(pod) + 1 } else { pod_isn(pod) }, CLIENT_ISN + 1)
 }
 
-/// A reference connection: the same connection without a load balancer, on a static route to its pod and under the same
-/// faults. The real connection is expected to survive whenever this one does.
+/// A hypothetical copy of a TCP connection that reaches its pod over a static route instead of the load balancer. The
+/// real connection must survive any fault that this copy would survive.
 ///
-/// Its packets arrive whenever the router reaches the pod's node. TCP retransmits for 15 minutes, which is longer than
-/// any fault, so the reference connection ends only when the pod loses its state.
+/// The copy's packets arrive whenever the router can reach the pod's node. TCP retransmits for 15 minutes, which is
+/// longer than any fault, so the copy fails only when the pod loses its state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Twin {
     pub(crate) pod: PodId,
@@ -65,7 +65,8 @@ impl Twin {
 pub(super) struct Connection {
     service: usize,
     flow: FlowKey,
-    /// The reference connection to the pod that accepted this one. `None` until the client has received a SYN-ACK.
+    /// The pod that accepted this connection, used to decide whether the connection would have survived without a load
+    /// balancer. `None` until the client has received a SYN-ACK.
     twin: Option<Twin>,
     closes_at: Duration,
     sends_at: Duration,

@@ -1,5 +1,5 @@
-//! An agent: the production controller, map sync, peer protocol, failure detector and announcement schedule, connected
-//! the way that `announcer/src/agent` connects them.
+//! A simulated agent. It runs the production controller, BPF map synchronization, peer protocol, failure detector and
+//! gratuitous ARP scheduler, wired together as in `announcer/src/agent`.
 
 use std::{
     collections::BTreeMap,
@@ -40,10 +40,11 @@ pub(crate) const PEER_PORT: u16 = 7_946;
 const PEER_KEY: &str = "simulated-peer-key-0123456789abcdef0123456789";
 const HOLD_TIME: Duration = Duration::from_secs(600);
 const FLOW_CAPACITY: u32 = 65_536;
-/// Delay before an agent that cannot reach the API server loads its snapshot.
+/// Delay before an agent that cannot reach the API server loads its saved snapshot of the cluster state.
 const SNAPSHOT_DELAY: Duration = Duration::from_secs(3);
 
-/// A notification from the datapath about a VIP, with the other node's MAC address.
+/// A notification from the datapath that another node has announced a VIP or taken it over. Contains the VIP and that
+/// node's MAC address.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum DatapathEvent {
     ForeignClaim(IpAddr, Mac),
@@ -88,7 +89,7 @@ pub(crate) struct Agent {
     id: NodeId,
     /// The node's uptime when the agent started.
     started: Duration,
-    /// The node's uptime during the current call.
+    /// The node's uptime as of the current call into the agent, which serves as the agent's clock.
     uptime: Duration,
     pub(crate) controller: Controller,
     pub(crate) map_sync: MapSync<PinnedMaps>,
@@ -100,19 +101,21 @@ pub(crate) struct Agent {
     detector: FailureDetector,
     announcements: announcements::Schedule,
     snapshot: Option<Snapshot>,
-    /// Inputs that have not been handled yet, as in socket buffers and channels.
+    /// Cluster state events that the agent has not handled yet. Like the following fields, this models a channel or
+    /// socket buffer.
     pub(crate) events: Vec<StateEvent>,
     pub(crate) frames: Vec<Vec<u8>>,
     pub(crate) datagrams: Vec<(SocketAddr, Vec<u8>)>,
     datapath_events: Vec<DatapathEvent>,
     controller_due: Moment,
     peers_due: Option<Moment>,
-    /// The node's uptime at which a timer is next due.
+    /// The node uptime at which the agent's next timer expires.
     due: Duration,
 }
 
 impl Agent {
-    /// Starts an agent on `node`, which adopts the node's maps and run directory.
+    /// Starts a simulated agent on `node`. The agent reuses the BPF maps and the run directory that the previous agent
+    /// left.
     pub(crate) fn start(id: NodeId, node: &Node, has_key: bool, random: &mut Random, uptime: Duration) -> Self {
         let name = node_name(id);
         let mut map_sync = MapSync::open(node.maps.clone(), node.run_directory.journal.clone()).expect(IN_MEMORY);
@@ -148,7 +151,7 @@ impl Agent {
         }
     }
 
-    /// Exits cleanly, and returns the datagrams that notify the peers.
+    /// Shuts the agent down gracefully, and returns the datagrams that notify the other agents of the shutdown.
     pub(crate) fn exit(mut self, files: &mut RunDirectory, uptime: Duration) -> Vec<Output> {
         self.uptime = uptime;
         self.controller.restart_hold_timer(&MapsAt(&self.map_sync, uptime), self.now());
@@ -163,7 +166,7 @@ impl Agent {
         self.datapath_events.push(event);
     }
 
-    /// Reports the state of the node's interface.
+    /// Notifies the agent that the node's interface has gained or lost carrier.
     pub(crate) fn set_carrier(&mut self, up: bool) {
         let (address, gateway) = (lan::address(self.id), lan::address(ROUTER));
         let link = Link {
@@ -186,7 +189,7 @@ impl Agent {
         }));
     }
 
-    /// Returns the agent's clock at the node's `uptime`.
+    /// Converts the node's `uptime` to the agent's clock, which counts from the start of the agent.
     pub(crate) fn moment(&self, uptime: Duration) -> Moment {
         Moment(uptime - self.started)
     }

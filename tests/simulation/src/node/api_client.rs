@@ -22,7 +22,7 @@ const ALLOCATOR_RENEWAL: Duration = Duration::from_secs(5);
 /// Maximum time that a client takes to notice that the API server is reachable again, in milliseconds.
 const MAX_RECONNECT_MS: u64 = 1_000;
 
-/// The watches that advance independently of each other.
+/// The simulated Kubernetes watches. Each is delayed independently, so their events can arrive in any order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Watch {
     EndpointSlices,
@@ -69,7 +69,7 @@ impl ApiClient {
         self.report = Some(report);
     }
 
-    /// Returns the report if it has changed since the last heartbeat.
+    /// Returns the node's status report if it has changed since it was last written to the heartbeat Lease.
     pub(crate) fn into_unsent_report(self) -> Option<NodeReport> {
         self.report.filter(|_| self.is_report_new)
     }

@@ -1,5 +1,5 @@
-//! The part of the BPF programs that connects the production steering and conntrack functions to the maps. Parsing,
-//! checksums, tunnels and port collisions are left to the packet tests.
+//! A model of the BPF programs that applies the production node selection and connection tracking code to simulated
+//! maps. Parsing, checksums, tunnels and port collisions are covered by the packet tests.
 
 use std::net::IpAddr;
 
@@ -24,10 +24,10 @@ pub(crate) struct Request {
     pub(crate) segment: Segment,
 }
 
-/// What a datapath did with a request.
+/// The action that a node's simulated datapath takes for a client packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// Delivered to the pod with this IP address.
+    /// The packet is delivered to the pod with this IP address.
     Deliver(IpAddr),
     Forward(Mac, Route),
     Reject,
@@ -43,7 +43,7 @@ fn affinity_key(flow: &FlowKey) -> FlowKey {
 }
 
 impl Maps {
-    /// Processes a request that arrived from the MAC address `from`.
+    /// Processes a client packet that arrived from the MAC address `from`, as the ingress program would.
     pub(crate) fn ingress(&mut self, request: &Request, from: Mac, route: Route, now: Ticks) -> Verdict {
         let Request { flow, segment } = request;
         let key = ServiceKey { addr: flow.vip, port: flow.port, protocol: flow.protocol, ..ServiceKey::default() };
@@ -167,7 +167,7 @@ impl Maps {
         Verdict::Deliver(pod.addr.ip())
     }
 
-    /// Processes a pod's reply. Returns whether it leaves with the VIP as its source.
+    /// Processes a pod's reply, as the egress program would. Returns whether its source is rewritten to the VIP.
     pub(crate) fn egress(&mut self, flow: &FlowKey, reply: Segment, now: Ticks) -> bool {
         let Some((entry, table)) = self.flows.get_mut(&table_key(flow)) else { return false };
         if conntrack::on_reply(entry, *table == Table::HalfOpen, reply, now) == Update::Establishes {

@@ -29,7 +29,7 @@ pub(crate) struct Maps {
     pub(crate) sources: BTreeMap<IpNet, SourceEntry>,
     pub(crate) endpoints: Vec<EndpointEntry>,
     slots: Vec<u16>,
-    /// The flow table and the half-open table, which never fill up here.
+    /// The entries of the established and the half-open flow tables. In the simulation, neither table has a size limit.
     pub(crate) flows: BTreeMap<FlowTableKey, (FlowEntry, Table)>,
     pub(crate) affinities: BTreeMap<FlowKey, AffinityEntry>,
 }
@@ -58,7 +58,7 @@ impl steering::Maps for Maps {
     }
 }
 
-/// The maps, shared between the datapath and the agent.
+/// A handle to a node's simulated BPF maps, which the datapath and the agent share.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct PinnedMaps(pub(crate) Rc<RefCell<Maps>>);
 

@@ -1,4 +1,4 @@
-//! A node: its kernel's clock, its pinned maps, its run directory and its agent.
+//! A simulated node, with its kernel clock, pinned BPF maps, run directory and agent.
 
 pub(crate) mod agent;
 mod api_client;
@@ -39,7 +39,8 @@ pub(crate) struct RunDirectory {
 
 #[derive(Debug, Default)]
 pub(crate) struct Node {
-    /// The simulation time at which the node booted, plus the time for which its clock has stood still.
+    /// Offset between the simulation time and the node's clock: the time at which the node booted, plus the time for
+    /// which its clock was stopped while its VM was paused.
     pub(crate) clock_offset: Duration,
     /// Number of reboots. Each reboot drops the connections of the node's pods.
     pub(crate) boot: u32,
@@ -50,11 +51,14 @@ pub(crate) struct Node {
     pub(crate) is_agent_stalled: bool,
     /// The resource version up to which EndpointSlice changes have been applied to this node's BPF maps.
     pub(crate) endpoints_version: usize,
-    /// When the agent last received EndpointSlices, or was still waiting for something that the tables depend on.
+    /// The last time at which the agent received EndpointSlices, or was still waiting for other input that its Maglev
+    /// tables depend on.
     pub(crate) endpoints_received_at: Duration,
-    /// Whether the first agent since the boot started while a heartbeat Lease was missing, and one still is.
+    /// Whether this node may be unaware of another node: a heartbeat Lease was missing when its first agent after boot
+    /// started, and a Lease is still missing.
     pub(crate) lacks_nodes: bool,
-    /// A heartbeat that a killed agent left in its socket. The kernel sends it when the API server is reachable.
+    /// A heartbeat Lease update that was still in the socket buffer when the agent was killed. The kernel sends it once
+    /// the API server is reachable.
     pub(crate) unsent_report: Option<NodeReport>,
 }
 
@@ -98,7 +102,8 @@ impl Node {
         self.agent.iter_mut().for_each(|agent| agent.push(DatapathEvent::ForeignClaim(vip, from)));
     }
 
-    /// Handles a liveness message, and returns the reply if there is one.
+    /// Handles a liveness probe, VIP takeover request or node state update from another node, as the datapath would.
+    /// Returns the reply frame, if any.
     pub(crate) fn on_liveness_message(&mut self, frame: &Frame, now: Duration) -> Option<Vec<u8>> {
         let (is_forwarding, ticks) = (self.is_forwarding(now), ticks(self.uptime(now)));
         let mut maps = self.maps.0.borrow_mut();

@@ -1,7 +1,7 @@
-//! The oracle for UDP flows and sticky clients, which must return to their pod after a fault.
+//! Checks the invariant that UDP flows and clients with session affinity return to their original pod after a fault.
 //!
-//! While a client's node is suspected, another node binds the client to a second pod. Nothing in a packet shows which
-//! binding is older, so the promise is weaker than for TCP:
+//! While a client's backend node is suspected to have failed, another node assigns the client to a second pod. Nothing
+//! in a packet shows which assignment is older, so the guarantee is weaker than for TCP:
 //!
 //! | The client began | It returns to its pod after |
 //! | --- | --- |
@@ -23,24 +23,25 @@ use crate::{
     world::World,
 };
 
-/// Time for which a node must be healthy before its clients are back. A node that has been flapping needs more probes
-/// to be Up.
+/// Maximum time after a node recovers until its clients must reach their original pods again. It allows for the
+/// additional probes that a flapping node needs to be considered healthy.
 const RETURNS_AFTER: Duration = Duration::from_millis(2_500);
-/// Time after an outage for which a node assumes that other nodes have its flows.
+/// Time after a node's outage during which other nodes may still hold flows that would normally belong to it.
 const AFTERMATH: Duration = Duration::from_secs(23);
 
-/// A client's binding to the pod that received its first packet.
+/// The expectation that a UDP flow or a client with session affinity stays on the pod that received its first packet.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Binding {
     home: Twin,
-    /// Whether the client began during an outage or its aftermath.
+    /// Whether the client sent its first packet during a node outage or shortly after one.
     began_in_outage: bool,
-    /// The resource version of the Service's endpoints when the client began.
+    /// The resource version of the Service's EndpointSlice when the client sent its first packet.
     endpoints_version: usize,
 }
 
 impl Binding {
-    /// Returns the binding of a client whose first packet reached `home`, or `None` if nothing is promised to it.
+    /// Records that a client's first packet reached the pod in `home`. Returns `None` if the cluster's current state
+    /// does not guarantee that the client stays on that pod.
     pub(crate) fn new(home: Twin, world: &World) -> Option<Self> {
         let outages = world.recently_unhealthy(AFTERMATH);
         let service = world.kubernetes.pods[home.pod].service;
@@ -51,7 +52,8 @@ impl Binding {
         is_promised.then_some(Self { home, began_in_outage: outages > 0, endpoints_version })
     }
 
-    /// Whether the promise still holds. Kubernetes itself ends the binding when the pod stops being ready.
+    /// Whether the client is still guaranteed to return to its original pod. The guarantee ends, for example, when the
+    /// pod is no longer ready.
     pub(crate) fn is_promised(&self, world: &World) -> bool {
         let pod = &world.kubernetes.pods[self.home.pod];
         let have_endpoints_changed = world.kubernetes.services[pod.service].changed.1 != self.endpoints_version;
@@ -61,7 +63,7 @@ impl Binding {
             && !(self.began_in_outage && world.recently_unhealthy(AFTERMATH) > 1)
     }
 
-    /// Judges one of the client's packets.
+    /// Checks that a client's packet reached the client's original pod if it had to, and records any violation.
     pub(crate) fn check(&self, flow: &FlowKey, path: &Path, world: &mut World) {
         if path.end == End::Pod(self.home.pod) {
             return;
@@ -80,8 +82,8 @@ impl Binding {
 }
 
 impl World {
-    /// Returns the number of nodes that were unhealthy, or had no agent, within `time`. A node that loses frames
-    /// suspects the others too, so all nodes count then.
+    /// Returns the number of nodes that were unhealthy or had no agent during the last `time`. After random frame loss,
+    /// all nodes count, because the affected node suspects all others.
     pub(super) fn recently_unhealthy(&self, time: Duration) -> usize {
         if self.observations.lossy_at.is_some_and(|at| self.now - at <= time) {
             return self.nodes.len();

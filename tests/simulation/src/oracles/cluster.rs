@@ -11,7 +11,8 @@ use crate::{
     world::World,
 };
 
-/// Time after the last fault within which each VIP must have one leader and all nodes must be in the state Up.
+/// Time after the last fault within which each VIP must have exactly one leader, and every node must consider all
+/// others healthy.
 const CONVERGED_AFTER: Duration = Duration::from_secs(15);
 /// Time after the last fault within which all nodes must have the same Maglev tables, and leaders must stop changing.
 const SETTLED_AFTER: Duration = Duration::from_secs(45);
@@ -69,7 +70,8 @@ impl World {
         }
     }
 
-    /// Describes what has not converged although all faults ended `healed_for` ago.
+    /// Describes a way in which the cluster has failed to converge, or returns `None` if there is none. `healed_for` is
+    /// the time since the last fault ended.
     fn divergence(&self, healed_for: Duration) -> Option<String> {
         if healed_for < CONVERGED_AFTER {
             return None;

@@ -1,8 +1,8 @@
 //! The oracles: checks of the invariants that must hold in every simulation run. `docs/concepts/failover.md` states the
-//! same bounds and exceptions for users.
+//! same time limits and exceptions for users.
 //!
-//! An oracle decides from the faults and the modelled cluster whether its bound applies, never from an agent's own
-//! view.
+//! Whether an invariant applies is decided from the injected faults and the simulated cluster, never from an agent's
+//! own view.
 
 mod binding;
 mod cluster;
@@ -22,8 +22,8 @@ use crate::{
 
 /// Maximum time for traffic to recover from a fault.
 const FAILOVER: Duration = Duration::from_millis(250);
-/// Maximum time for traffic to recover after a network partition or frame loss, when a node returns, or if an agent has
-/// just stopped or started.
+/// Maximum time for traffic to recover in the slower cases: after a network partition or frame loss, when a node
+/// rejoins, or when an agent has just stopped or started.
 const SLOW_FAILOVER: Duration = Duration::from_millis(2_500);
 /// Maximum time for traffic to recover when liveness probes are unavailable: the heartbeat timeout plus one second.
 const KEYLESS_FAILOVER: Duration = Duration::from_secs(26);
@@ -68,31 +68,32 @@ impl fmt::Display for Violation {
 /// The history of a simulation run that the invariant checks need.
 #[derive(Debug, Default)]
 pub(crate) struct Observations {
-    /// When a fault last began or ended, or an operator changed an object.
+    /// The last time at which a fault began or ended, or a Kubernetes object was edited.
     pub(crate) changed_at: Duration,
     /// When each node was last paused.
     pub(crate) paused_at: Vec<Duration>,
     /// The time by which traffic must have recovered from all faults so far.
     recovered_at: Duration,
-    /// When a node's agent last stopped or became ready.
+    /// The last time at which any node's agent stopped or became ready.
     agent_changed_at: Duration,
-    /// When the LAN last lost frames at random.
+    /// The last time at which a fault with random frame loss was active, or `None` if there has been none.
     lossy_at: Option<Duration>,
-    /// The pairs of nodes that may not have reached each other since a partition, and when they last could not.
+    /// The pairs of nodes that are partitioned or may not have noticed the end of a partition yet, each with the last
+    /// time at which they could not reach each other.
     splits: BTreeMap<(NodeId, NodeId), Duration>,
     nodes: Vec<NodeHistory>,
-    /// The node that each VIP's Lease last named.
+    /// The most recent holder of each VIP's Lease, used to count leader changes.
     holders: BTreeMap<IpAddr, String>,
     moves: usize,
 }
 
 #[derive(Debug, Clone, Default)]
 struct NodeHistory {
-    /// Whether the agent runs and has programmed the maps.
+    /// Whether the node's agent is running and has programmed the BPF maps.
     has_agent: bool,
-    /// When `has_agent` was last false.
+    /// The last time at which the node had no running agent that had programmed the BPF maps.
     agentless_at: Duration,
-    /// When the node was last healthy, and when it was last not. See [`World::is_healthy`].
+    /// The last time at which the node was healthy, as defined by [`World::is_healthy`].
     healthy_at: Duration,
     unhealthy_at: Duration,
     /// When the node's last outage began.
@@ -110,7 +111,7 @@ impl Observations {
 }
 
 impl World {
-    /// Records a violation, which ends the run.
+    /// Records an invariant violation, which ends the simulation run.
     pub(crate) fn violate(&mut self, oracle: Oracle, details: String) {
         if self.playback.oracle.is_none_or(|only| only == oracle) {
             self.violation.get_or_insert(Violation { oracle, at: self.now, details });
@@ -183,7 +184,8 @@ impl World {
         }
     }
 
-    /// Tracks partitions until both nodes have had time to notice their end.
+    /// Updates the set of partitioned node pairs. A pair stays in the set until both nodes have had time to notice that
+    /// the partition has ended.
     fn observe_splits(&mut self) {
         let mut splits = std::mem::take(&mut self.observations.splits);
         for fault in &self.faults.0 {
@@ -200,8 +202,8 @@ impl World {
         self.observations.splits = splits;
     }
 
-    /// Whether one side of a partition has failed, and no third node can report that. The other side cannot tell the
-    /// failure from the partition until the node's heartbeat Lease expires.
+    /// Whether one of two partitioned nodes has failed while no third node can report the failure. The surviving node
+    /// then detects the failure only when the heartbeat Lease expires.
     fn has_unwitnessed_failure(&self) -> bool {
         self.observations.splits.keys().any(|&(a, b)| {
             let is_witness =

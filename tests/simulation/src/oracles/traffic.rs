@@ -15,10 +15,10 @@ use crate::{
 
 /// Maximum time for a node that can reach the API server to apply a change of endpoints.
 const ENDPOINTS_DELAY: Duration = Duration::from_secs(5);
-/// Minimum time for which a node must be unreachable before its peers may put it in the state Down.
+/// Minimum time for which a node must be unreachable before its peers may declare it down and reset its connections.
 const DOWN_AFTER: Duration = Duration::from_secs(60);
-/// Time after a node's power loss from which TCP segments for its pods must be answered with RST, if the Service has a
-/// ready pod on another node.
+/// Time after a node's power loss after which TCP segments for its pods must be answered with RST, provided that the
+/// Service has a ready pod on another node.
 const RESET_AFTER_POWER_LOSS: Duration = Duration::from_secs(70);
 /// Time without any fault or endpoint change after which a TCP segment of a lost connection must be answered with RST.
 const RESET_AFTER_CHANGE: Duration = Duration::from_secs(15);
@@ -49,7 +49,8 @@ impl World {
         }
     }
 
-    /// Checks that the SYN of a new connection reached a pod if it had to, and records any violation.
+    /// Checks that the SYN of a new connection reached a pod, unless a recent or active fault excuses the failure, and
+    /// records any violation.
     pub(crate) fn check_new_flow(&mut self, service: usize, path: &Path) {
         if matches!(path.end, End::Pod(_)) || !self.must_forward(service) {
             return;
@@ -59,7 +60,8 @@ impl World {
         }
     }
 
-    /// Whether the recovery times of all faults have passed, and nothing prevents the nodes from forwarding a Service.
+    /// Whether traffic to the Service is currently required to work: the time allowed for recovery from every fault has
+    /// passed, and no active fault prevents forwarding.
     pub(super) fn must_forward(&self, service: usize) -> bool {
         let has_agent = |node: NodeId| self.is_reachable(node) && self.observations.nodes[node].has_agent;
         let hides_leases = |fault| matches!(fault, Fault::ApiDown | Fault::CutApi(_) | Fault::StallWatch(_));
@@ -74,8 +76,8 @@ impl World {
             && self.are_endpoints_known(service)
     }
 
-    /// Whether every reachable node has had time to apply the Service's current endpoints. A node without an agent or
-    /// without a working watch forwards by the endpoints that it last saw.
+    /// Whether every reachable node has had time to apply the Service's current endpoints. A node without an agent or a
+    /// working watch keeps using the endpoints that it last received.
     pub(super) fn are_endpoints_known(&self, service: usize) -> bool {
         let (changed_at, version) = self.kubernetes.services[service].changed;
         let knows = |node: NodeId| {
@@ -86,8 +88,10 @@ impl World {
             && (0..self.nodes.len()).all(|node| !self.is_reachable(node) || knows(node))
     }
 
-    /// Whether new flows can be served despite network partitions: either there is no partition, or only one pair of
-    /// nodes is partitioned, and both of them and a healthy third node run an agent. Only probes detect a partition.
+    /// Whether new connections must succeed given the active network partitions.
+    ///
+    /// This is true if there is no partition, or if only one pair of nodes is partitioned, both of them and a healthy
+    /// third node run an agent, and liveness probes are enabled to detect the partition.
     fn has_relay(&self) -> bool {
         let splits = self.faults.0.iter().filter(|fault| matches!(fault, Fault::Split(..) | Fault::OneWay(..)));
         let has_agent = |node: NodeId| self.observations.nodes[node].has_agent;
@@ -101,9 +105,11 @@ impl World {
         }
     }
 
-    /// Whether a split may block a packet of an existing flow. It may if it separates two nodes that take part in the
-    /// search, which are the entry node and the nodes that have had a pod of the Service. It also may if a node has no
-    /// agent, because that node takes the view of both sides in turn.
+    /// Whether a network partition may legitimately block a packet of an existing flow.
+    ///
+    /// This is the case if the partition separates two nodes that may handle the packet: the node that received it from
+    /// the router, and the nodes that have had a pod of the Service. It is also the case if any node has no agent,
+    /// because such a node adopts the node states reported by both sides in turn.
     pub(super) fn is_split_in_way(&self, service: usize, path: &Path) -> bool {
         let has_pod = |node| self.kubernetes.pods.iter().any(|pod| pod.service == service && pod.node == node);
         let takes_part = |node| path.nodes.first().is_none_or(|entry| *entry == node) || has_pod(node);
@@ -138,13 +144,15 @@ impl World {
             && self.has_ready_pod(service, |node| self.is_reachable(node))
     }
 
-    /// Whether another node may consider `node` Down: it was unreachable for 60 s, and its Node was NotReady.
+    /// Whether other nodes may have declared `node` down, which requires that it has been unreachable for 60 s and that
+    /// its Node was recently NotReady.
     fn may_be_down(&self, node: NodeId) -> bool {
         self.kubernetes.not_ready_at[node].is_some_and(|at| self.now - at < ENDPOINTS_DELAY)
             && self.now - self.observations.nodes[node].healthy_at >= DOWN_AFTER
     }
 
-    /// Whether a node has booted while a heartbeat Lease was missing, and no peer can tell it of the missing node.
+    /// Whether some node may be unaware that another node exists, because it booted while that node's heartbeat Lease
+    /// was missing and no peer can supply the information.
     pub(super) fn may_be_unknown(&self) -> bool {
         let knows_all = |node: NodeId| {
             !self.nodes[node].lacks_nodes && self.is_healthy(node) && self.observations.nodes[node].has_agent

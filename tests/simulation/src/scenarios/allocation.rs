@@ -16,17 +16,17 @@ use super::{
 };
 use crate::{api::MAIN, kubernetes::PORT, schedule::Fault};
 
-/// One node, and the pool [`MAIN`] from 192.0.2.100 to 192.0.2.199.
+/// A simulated cluster with one node. Its default IP pool, [`MAIN`], ranges from 192.0.2.100 to 192.0.2.199.
 const ONE_NODE: &str = "cluster 1 l2 seed 1";
 /// How long a Service keeps its old addresses after a pool change makes them invalid.
 const GRACE_PERIOD: Duration = Duration::from_secs(60);
 
 scenarios![
-    recreated_service_keeps_address_despite_competing_request,
+    recreated_service_gets_same_ip_although_another_service_requests_it,
     splitting_and_widening_pool_leaves_services_unchanged,
     restarted_allocator_completes_assignments_and_releases_orphaned_leases,
-    allocation_respects_pool_fields_and_priority,
-    service_keeps_address_when_second_family_is_added_or_removed,
+    ip_allocation_respects_pool_priority_selector_and_address_options,
+    service_keeps_its_ip_when_second_ip_family_is_added_or_removed,
     pool_change_emits_warning_events_before_reassigning_service_ips,
 ];
 
@@ -65,7 +65,7 @@ fn annotated(key: &str, value: &str) -> Service {
 }
 
 impl Cluster {
-    /// Creates a pool that is newer than all others, or replaces the spec of an existing one.
+    /// Creates an IP pool with the latest creation timestamp, or updates the spec if the pool exists.
     fn apply_pool(&mut self, name: &str, spec: Pool) {
         let api = &mut self.edit().api;
         let new = Pool { uid: name.to_owned(), created: api.log.len() as i64, ..Pool::default() };
@@ -73,7 +73,7 @@ impl Cluster {
         api.put_pool(name, Pool { uid, generation: generation + 1, created, conditions, counts, ..spec });
     }
 
-    /// Creates a Service that is newer than all others, or replaces the spec of an existing one.
+    /// Creates a Service with the latest creation timestamp, or updates the spec if the Service exists.
     fn apply_service(&mut self, name: &str, spec: Service) {
         let (api, name) = (&mut self.edit().api, object(name));
         let new = Service { uid: api.log.len().to_string(), created: api.log.len() as i64, ..Service::default() };
@@ -102,7 +102,8 @@ impl Cluster {
         assert_eq!(self.addresses(service), [ip(expected)], "the IPs of {service}");
     }
 
-    /// Creates a Service that requests nothing, and asserts that it gets the IP `expected`.
+    /// Creates a Service that does not request a specific IP or pool, and asserts that it is assigned the IP
+    /// `expected`.
     #[track_caller]
     fn assert_new_service_gets(&mut self, name: &str, expected: &str) {
         self.apply_service(name, service());
@@ -130,7 +131,7 @@ fn three_services() -> Cluster {
     cluster
 }
 
-fn recreated_service_keeps_address_despite_competing_request() {
+fn recreated_service_gets_same_ip_although_another_service_requests_it() {
     const WANTED: &str = "192.0.2.107";
     let mut cluster = Cluster::start(ONE_NODE);
     cluster.apply_pool(MAIN, Pool { cooldown: 60, ..pool(&["192.0.2.100-192.0.2.199"]) });
@@ -158,7 +159,8 @@ fn splitting_and_widening_pool_leaves_services_unchanged() {
     assert_eq!(versions(&cluster), before);
 }
 
-/// The allocator crashes between creating the Lease for `b` and writing its status. `a` is deleted in the meantime.
+/// Simulates a crash of the IP allocator after it has created the VIP Lease for Service `b` but before it has written
+/// the status. Service `a` is deleted while the allocator is down.
 fn restarted_allocator_completes_assignments_and_releases_orphaned_leases() {
     let mut cluster = three_services();
     cluster.begin(Fault::StopAgent(0));
@@ -172,7 +174,7 @@ fn restarted_allocator_completes_assignments_and_releases_orphaned_leases() {
     assert_eq!(cluster.addresses("c"), [ip("192.0.2.102")]);
 }
 
-fn allocation_respects_pool_fields_and_priority() {
+fn ip_allocation_respects_pool_priority_selector_and_address_options() {
     let mut cluster = Cluster::start(ONE_NODE);
     let small = |disabled| Pool { priority: 1, allow_first_last: false, disabled, ..pool(&["10.25.151.0/30"]) };
     cluster.apply_pool(MAIN, Pool { avoid_buggy: true, ..pool(&["10.25.151.254-10.25.152.1"]) });
@@ -213,7 +215,7 @@ fn allocation_respects_pool_fields_and_priority() {
     assert_eq!(cluster.refusal("imitator"), StatusReason::PoolSelectorMismatch.name());
 }
 
-fn service_keeps_address_when_second_family_is_added_or_removed() {
+fn service_keeps_its_ip_when_second_ip_family_is_added_or_removed() {
     let mut cluster = Cluster::start(ONE_NODE);
     let dual_stack = |family_policy| Service { family_policy, families: vec![Family::V4, Family::V6], ..service() };
     cluster.apply_service("web", dual_stack(FamilyPolicy::PreferDualStack));

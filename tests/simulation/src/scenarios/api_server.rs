@@ -22,8 +22,8 @@ scenarios![
     traffic_and_agent_restart_survive_api_server_outage,
     vip_converges_to_one_leader_after_lease_holder_is_overwritten,
     vip_converges_to_one_leader_if_lease_names_nonexistent_node,
-    allocator_without_api_access_is_replaced,
-    idle_agents_only_renew_leases_with_1_or_26_services,
+    another_node_takes_over_ip_allocation_when_allocator_loses_api_access,
+    idle_agents_write_only_lease_renewals_regardless_of_service_count,
 ];
 
 fn traffic_and_agent_restart_survive_api_server_outage() {
@@ -71,8 +71,9 @@ fn assert_recovers_from_holder(mut cluster: Cluster, holder: String) {
     assert!(cluster.time_without_one_leader < MAX_DISRUPTION, "{:?}", cluster.time_without_one_leader);
 }
 
-/// The allocator's node loses its API server connection, but stays on the LAN.
-fn allocator_without_api_access_is_replaced() {
+/// Checks that another node becomes the IP allocator when the current one loses its API server connection but stays
+/// reachable on the LAN.
+fn another_node_takes_over_ip_allocation_when_allocator_loses_api_access() {
     let allocator = |cluster: &Cluster| match cluster.world.api.leases.get(names::ALLOCATOR_LEASE) {
         Some(Lease::Allocator(lease)) => (0..3).find(|node| lease.holder == Some(node_name(*node))),
         _ => None,
@@ -91,7 +92,7 @@ fn allocator_without_api_access_is_replaced() {
     });
 }
 
-fn idle_agents_only_renew_leases_with_1_or_26_services() {
+fn idle_agents_write_only_lease_renewals_regardless_of_service_count() {
     let mut cluster = Cluster::start(THREE_NODES);
     for added in [0, 25] {
         (0..added).for_each(|service| cluster.begin(Fault::AddService(service % 3)));

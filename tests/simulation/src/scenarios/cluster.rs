@@ -1,4 +1,5 @@
-//! The cluster of a scenario: a [`World`] that runs only while the scenario waits, and a client.
+//! The simulated cluster that a scripted test scenario controls: a [`World`] and a client. Simulated time advances only
+//! while the scenario waits.
 
 use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 
@@ -15,28 +16,28 @@ use crate::{
     world::{Playback, STEP, World},
 };
 
-/// Maximum time for a change that involves no timer.
+/// Timeout for changes that the agents should make promptly, without waiting for a grace period or another timer.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval at which [`Cluster::wait_for`] evaluates its condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Time between an agent's crash and its restart.
 const RESTART_DELAY: Duration = Duration::from_millis(500);
 
-/// Three nodes, and Service 0 with a pod on each. Pod `n` is on node `n`.
+/// A simulated cluster with three nodes and one Service, which has a pod on each node. Pod `n` runs on node `n`.
 pub(super) const THREE_NODES: &str = "cluster 3 l2 seed 1\nservice n1 n2 n3";
 
 #[derive(Debug)]
 pub(super) struct Cluster {
     pub(super) world: World,
     pub(super) client: ScriptedClient,
-    /// The nodes that answered ARP for the VIP under load, in order.
+    /// The successive nodes that answered ARP for the VIP while the client was sending traffic.
     pub(super) leaders: Vec<NodeId>,
-    /// The total time under load for which the VIP had no leader, or several.
+    /// The total time for which the VIP had no leader or several leaders while the client was sending traffic.
     pub(super) time_without_one_leader: Duration,
 }
 
 impl Cluster {
-    /// Creates the cluster that a schedule without faults describes. No simulated time passes.
+    /// Creates a cluster from its description in the fault schedule syntax, without running it.
     pub(super) fn new(schedule: &str) -> Self {
         let world = World::new(&schedule.parse().expect("the scenario's schedule is valid"), Playback::default());
         Self { world, client: ScriptedClient::default(), leaders: Vec::new(), time_without_one_leader: Duration::ZERO }
@@ -50,7 +51,7 @@ impl Cluster {
         cluster
     }
 
-    /// Runs the cluster and the client. Panics if an oracle is violated.
+    /// Runs the cluster and the client for the given simulated time. Panics if an invariant is violated.
     #[track_caller]
     pub(super) fn run_for(&mut self, time: Duration) {
         let end = self.world.now + time;
@@ -87,7 +88,8 @@ impl Cluster {
         self.world.change_fault(fault, false);
     }
 
-    /// Returns the world for a change to Kubernetes objects, after which the oracles allow time to converge.
+    /// Returns the simulation state so that the caller can edit Kubernetes objects. Records the time of the edit, so
+    /// that the invariant checks allow the cluster to converge again.
     pub(super) fn edit(&mut self) -> &mut World {
         self.world.observations.changed_at = self.world.now;
         &mut self.world
@@ -105,12 +107,12 @@ impl Cluster {
         });
     }
 
-    /// Returns the view of a node's agent.
+    /// Returns the cluster state as seen by the agent on `node`.
     pub(super) fn state(&self, node: NodeId) -> &ClusterState {
         self.world.nodes[node].agent.as_ref().expect("the node has an agent").controller.state()
     }
 
-    /// Returns the VIP of Service 0.
+    /// Returns the VIP of the cluster's first Service.
     pub(super) fn vip(&self) -> IpAddr {
         self.world.vip_of(0).expect("Service 0 has an IP")
     }
@@ -122,7 +124,7 @@ impl Cluster {
         leaders.next().filter(|_| leaders.next().is_none())
     }
 
-    /// Returns the leader if the VIP's Lease names it too.
+    /// Returns the only node that answers ARP for the VIP, provided that it is also the holder of the VIP's Lease.
     pub(super) fn recorded_leader(&self) -> Option<NodeId> {
         let holder = self.world.api.vip_lease(self.vip())?.holder.as_ref()?;
         self.leader().filter(|leader| node_name(*leader) == *holder)
@@ -144,7 +146,7 @@ impl Cluster {
         });
     }
 
-    /// Adds a pod to Service 0.
+    /// Adds a pod on `node` to the cluster's first Service.
     pub(super) fn add_pod(&mut self, node: NodeId) -> PodId {
         self.begin(Fault::AddPod(0, node));
         self.world.kubernetes.pods.len() - 1

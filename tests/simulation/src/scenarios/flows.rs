@@ -18,7 +18,7 @@ scenarios![
     connections_survive_agent_kills_during_endpoint_changes,
     connections_survive_brief_outage_of_only_backend_node,
     agent_restart_with_empty_run_directory_loses_no_packets,
-    flows_keep_their_pods_when_affinity_is_toggled,
+    flows_stay_on_their_pods_when_session_affinity_is_toggled,
 ];
 
 fn connections_survive_agent_kills_during_endpoint_changes() {
@@ -38,7 +38,8 @@ fn connections_survive_agent_kills_during_endpoint_changes() {
     cluster.assert_nothing_lost();
 }
 
-/// The node of the only pod passes no frames, as during a VM snapshot, until the leader suspects it.
+/// Checks that connections survive when the node with the Service's only pod briefly drops all frames, as during a VM
+/// snapshot, for long enough that the leader declares it dead.
 fn connections_survive_brief_outage_of_only_backend_node() {
     let mut cluster = Cluster::start("cluster 3 l2 seed 1\nservice n2\nprefer n1");
     assert_eq!(cluster.leader(), Some(0));
@@ -69,7 +70,7 @@ fn agent_restart_with_empty_run_directory_loses_no_packets() {
     cluster.assert_nothing_lost();
 }
 
-fn flows_keep_their_pods_when_affinity_is_toggled() {
+fn flows_stay_on_their_pods_when_session_affinity_is_toggled() {
     let mut cluster = Cluster::start(THREE_NODES);
     let name = cluster.world.kubernetes.services[0].name.clone();
     for (affinity, pods) in [(Some(Duration::from_secs(10_800)), 1), (None, 3)] {

@@ -1,4 +1,4 @@
-//! Which node is the leader for a VIP. A planned change of leader loses no packet.
+//! Scenarios that check which node becomes the leader for a VIP, and that a planned leader change loses no packets.
 
 use std::time::Duration;
 
@@ -62,8 +62,8 @@ fn vip_moves_to_node_of_sole_pod_without_packet_loss() {
     assert_eq!(cluster.leaders, [first, kept]);
 }
 
-/// A cluster is built node by node. Its three control plane nodes have the label that excludes them from load
-/// balancing.
+/// Builds a cluster node by node, and checks that the VIP moves to the first worker without packet loss. The three
+/// control plane nodes have the label that excludes them from load balancing.
 fn vip_moves_from_control_plane_to_new_worker_without_loss() {
     const WORKER: usize = 3;
     let mut cluster = Cluster::new("cluster 4 l2 seed 1\nservice n1");

@@ -1,7 +1,7 @@
 //! Scripted scenarios: tests that change a simulated cluster step by step, and assert what the agents decide.
 //!
-//! A schedule checks only the oracles. A scenario checks them too, and can also assert a specific result, such as which
-//! node becomes the leader or which IP a Service gets. It fails by panicking.
+//! A fault schedule checks only the general invariants. A scenario checks them too, and can also assert a specific
+//! result, such as which node becomes the leader or which IP a Service gets. It fails by panicking.
 
 mod allocation;
 mod api_server;
@@ -17,7 +17,7 @@ use crate::search::Tally;
 /// A scenario's name and its function.
 type Scenario = (&'static str, fn());
 
-/// Lists scenarios, each under the name of its function.
+/// Defines the constant `SCENARIOS` from a list of test functions. Each scenario is named after its function.
 macro_rules! scenarios {
     ($($name:ident),* $(,)?) => {
         pub(super) const SCENARIOS: &[super::Scenario] = &[$((stringify!($name), $name)),*];

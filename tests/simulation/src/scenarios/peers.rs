@@ -1,4 +1,4 @@
-//! What agents conclude from the peer protocol.
+//! Scenarios that check how agents detect each other's failure through the peer protocol.
 
 use std::time::Duration;
 
@@ -10,12 +10,15 @@ use super::{
 };
 use crate::schedule::{Fault, NodeId, node_name};
 
-/// Maximum time to detect that an agent has died or returned.
+/// Maximum time for other nodes to detect that an agent has stopped or restarted.
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(15);
 
-scenarios![agents_discover_peers_and_detect_killed_agent, blocked_peer_port_causes_no_failover_or_loss];
+scenarios![
+    agents_discover_peers_and_detect_killed_agent,
+    blocking_agent_to_agent_udp_port_causes_no_failover_or_packet_loss
+];
 
-/// Waits until both other nodes have this verdict about the agent on `node`.
+/// Waits until the two other nodes both consider the agent on `node` alive or dead, as given by `verdict`.
 #[track_caller]
 fn wait_for_verdict(cluster: &mut Cluster, node: NodeId, verdict: Liveness) {
     let name = node_name(node);
@@ -37,7 +40,7 @@ fn agents_discover_peers_and_detect_killed_agent() {
     (0..3).for_each(|node| wait_for_verdict(&mut cluster, node, Liveness::Alive));
 }
 
-fn blocked_peer_port_causes_no_failover_or_loss() {
+fn blocking_agent_to_agent_udp_port_causes_no_failover_or_packet_loss() {
     let mut cluster = Cluster::start(THREE_NODES);
     let leader = cluster.leader().expect("the VIP has one leader");
     cluster.start_load();

@@ -1,4 +1,4 @@
-//! Tests for the evaluation of connections.
+//! Tests for how `explain` evaluates test connections and a client's connections.
 
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
@@ -36,7 +36,7 @@ fn path(state: &ClusterState) -> Path {
 }
 
 #[test]
-fn opens_one_test_connection_per_remote_pod() {
+fn explain_opens_one_test_connection_per_pod_on_other_nodes() {
     let state = three_pods();
     let ports = BTreeMap::from([(pod(1, 5), 7), (pod(2, 5), 8), (pod(2, 6), 9)]);
     let open = |local_node| {

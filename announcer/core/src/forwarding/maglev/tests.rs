@@ -10,7 +10,8 @@ fn shares(table: &[u16], nodes: usize) -> Vec<u32> {
     shares
 }
 
-/// Counts the Maglev table rows that move between two nodes, neither of which is `changed`.
+/// Counts the Maglev table rows that are reassigned from one unchanged node to another when the weight of node
+/// `changed` changes.
 fn collateral(before: &Weights, after: &Weights, rows: u32, changed: &str) -> u32 {
     let name = |weights: &Weights, owner: u16| weights.iter().nth(owner as usize).map(|(n, _)| n.clone()).unwrap();
     let names = |weights: &Weights| -> Vec<NodeName> {
@@ -71,7 +72,7 @@ fn proportional_maglev_weights_are_equal_after_normalization() {
 }
 
 #[test]
-fn scale_up_is_distinguished_from_moved_or_removed_endpoints() {
+fn maglev_weight_change_counts_as_scale_up_only_if_no_node_loses_endpoints() {
     let before: Weights = [("a", 1), ("b", 2)].into_iter().collect();
     let more: Weights = [("a", 1), ("b", 3), ("c", 1)].into_iter().collect();
     let moved: Weights = [("a", 2), ("b", 1)].into_iter().collect();
@@ -107,8 +108,8 @@ proptest! {
         }
     }
 
-    /// In the worst case, less than a fifth of the Maglev table rows move between unchanged nodes. The average is about
-    /// 1 %.
+    /// Removing or reweighting one node must reassign at most a fifth of the Maglev table rows between the other nodes.
+    /// The average is about 1 %.
     #[test]
     fn changing_one_node_moves_few_maglev_slots_of_other_nodes(
         weights in any_weights(3..40), pick in any::<prop::sample::Index>(), weight in 1_u32..40,

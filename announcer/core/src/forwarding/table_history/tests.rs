@@ -30,8 +30,8 @@ fn step_with_flows(history: &mut History, weights: &Weights, now: Moment, flows:
     history.advance(&Inputs { weights, now, ticks: ticks(now), timeout: None, table_use })
 }
 
-/// Builds a table history with `len` previous tables. It covers ten nodes, too many to collapse into single-node
-/// tables.
+/// Builds a history with `len` previous Maglev tables. The tables span ten nodes, which is too many for the history to
+/// be compacted.
 fn history_of(len: u32) -> History {
     let table = |n: u32| Table::of(&(0..10).map(|node| (format!("n{node}"), 1 + (node + 1) * n)).collect(), 0);
     let earlier = (1..=len).map(|n| EarlierTable { table: table(n), superseded: n }).collect();
@@ -85,7 +85,7 @@ fn previous_maglev_table_is_kept_when_all_endpoints_are_removed() {
 }
 
 #[test]
-fn returning_to_earlier_endpoints_reuses_their_maglev_table() {
+fn earlier_maglev_table_is_reused_when_endpoint_change_is_reverted() {
     let mut history = History::default();
     let (one, both) = (weights(&[("n1", 1)]), weights(&[("n1", 1), ("n2", 1)]));
     step(&mut history, &both, at(0));
@@ -98,7 +98,7 @@ fn returning_to_earlier_endpoints_reuses_their_maglev_table() {
 }
 
 #[test]
-fn scaling_all_node_weights_equally_keeps_maglev_table() {
+fn maglev_table_is_unchanged_when_all_node_weights_scale_equally() {
     let mut history = History::default();
     step(&mut history, &weights(&[("n1", 1), ("n2", 1)]), at(0));
     assert_eq!(step(&mut history, &weights(&[("n1", 3), ("n2", 3)]), at(1)), Step::default());
@@ -125,7 +125,7 @@ fn adding_endpoint_is_deferred_if_it_would_evict_maglev_table_in_use() {
 }
 
 #[test]
-fn endpoint_removal_evicts_least_used_maglev_table_and_counts_lost_flows() {
+fn full_history_evicts_least_used_maglev_table_when_endpoint_is_removed() {
     let mut history = history_of(16);
     let Table::Computed { weights: now, .. } = history.newest.clone() else { panic!("expected a computed table") };
     let less: Weights = now.iter().skip(1).map(|(name, w)| (name.clone(), w)).collect();
@@ -187,7 +187,7 @@ impl Simulation {
         self.pods.iter().map(|(node, pods)| (node.to_string(), *pods)).collect()
     }
 
-    /// Returns a flow's primaries, newest first.
+    /// Returns the node that each Maglev table in the history selects for the flow hash, newest table first.
     fn owners(&self, hash: u32) -> Vec<u8> {
         let primary = |table: &Table| {
             let Table::Computed { weights, rows } = table else { panic!("expected a computed table") };
@@ -291,7 +291,7 @@ fn active_udp_flows_keep_their_node_through_repeated_rollouts() {
 }
 
 #[test]
-fn scaling_up_and_down_loses_no_flow() {
+fn flows_keep_their_backend_node_when_service_scales_up_and_down() {
     let mut simulation = Simulation::default();
     let hashes: Vec<u32> = (0..20_u32).map(|n| n.wrapping_mul(0x9E37_79B1)).collect();
     for pod in 0..10 {
@@ -307,7 +307,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(16))]
 
     #[test]
-    fn endpoint_changes_on_up_to_eight_nodes_lose_no_flow(
+    fn flows_keep_their_backend_node_through_endpoint_changes_on_up_to_eight_nodes(
         nodes in 2_u8..=8,
         changes in prop::collection::vec((0_u8..8, any::<bool>(), any::<bool>()), 1..60),
         hashes in prop::collection::vec(any::<u32>(), 1..5),

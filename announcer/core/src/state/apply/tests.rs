@@ -110,7 +110,7 @@ fn cluster_state_is_complete_after_initial_sync_despite_watch_errors() {
 }
 
 #[test]
-fn relist_removes_missing_objects() {
+fn objects_missing_from_watch_relist_are_removed_from_cluster_state() {
     let mut state = ClusterState::new("n1");
     let service = |n: &str| (name(n), Service::default());
     state.apply(StateEvent::Services(WatchUpdate::Replace(vec![service("a"), service("b")])), at(0));
@@ -123,7 +123,7 @@ fn relist_removes_missing_objects() {
 }
 
 #[test]
-fn announcer_and_cilium_pools_are_relisted_independently() {
+fn relisting_announcer_pools_keeps_cilium_pools_and_vice_versa() {
     let mut state = ClusterState::new("n1");
     let pool = |name: &str| (name.to_owned(), Pool::default());
     state.apply(StateEvent::CiliumPools(WatchUpdate::Replace(vec![pool("cilium.io/lan")])), at(0));
@@ -161,7 +161,7 @@ fn status_update_is_not_treated_as_spec_change() {
 }
 
 #[test]
-fn leases_are_removed_by_delete_and_by_relist() {
+fn leases_are_removed_from_cluster_state_on_delete_event_or_relist() {
     let ip: IpAddr = "192.0.2.1".parse().unwrap();
     let vip = |state: &mut ClusterState| {
         let lease = Lease::Vip { ip, lease: VipLease::default() };
@@ -223,7 +223,7 @@ fn api_watch_outage_does_not_make_live_nodes_appear_dead() {
 }
 
 #[test]
-fn attach_mode_is_reset_when_interface_index_changes() {
+fn bpf_attach_mode_is_reset_when_interface_index_changes() {
     let link = |index: u32| Link {
         name: "eth0".to_owned(),
         index,

@@ -4,9 +4,11 @@ use std::collections::BTreeMap;
 
 use crate::{names, state::event::WatchUpdate};
 
-/// Applies a watch update to a map that holds both Cilium and announcer objects. `is_cilium` selects which of the two
-/// the update covers. Returns whether anything changed, and whether any spec changed. Specs are compared by the UID and
-/// generation that `version` returns.
+/// Applies a watch update to a map that holds both Cilium's and announcer's objects. `is_cilium` selects which of the
+/// two the update covers.
+///
+/// Returns whether anything changed, and whether any spec changed. Specs are compared by the UID and generation that
+/// `version` returns.
 pub(super) fn apply_update_of_owner<V: PartialEq + Clone>(
     map: &mut BTreeMap<String, V>,
     mut update: WatchUpdate<String, V>,

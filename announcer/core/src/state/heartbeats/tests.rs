@@ -6,7 +6,8 @@ use crate::{
     },
 };
 
-/// Returns an agent that has just seen the deletion of the heartbeat Lease of n2, whose datapath answers.
+/// Returns the agent on n1 just after it has seen n2's heartbeat Lease deleted. The datapath of n2 still answers
+/// probes.
 fn after_deletion(last_report: NodeReport) -> Observer {
     let mut n1 = Observer::start();
     n1.probe(alive());
@@ -16,7 +17,7 @@ fn after_deletion(last_report: NodeReport) -> Observer {
 }
 
 #[test]
-fn node_with_deleted_heartbeat_lease_is_kept_until_tcp_connections_time_out() {
+fn node_with_deleted_heartbeat_lease_is_forgotten_only_after_tcp_timeout() {
     let mut n1 = after_deletion(report(2));
     n1.run_until(600);
     assert_eq!(n1.peer(), Some(NodeState::Up));

@@ -13,7 +13,7 @@ fn state(holder: &str, term: u64) -> ClusterState {
 }
 
 #[test]
-fn leader_with_higher_election_term_wins_and_lease_breaks_ties() {
+fn leadership_claim_with_higher_term_wins_and_vip_lease_breaks_ties() {
     let mut state = state("n1", 3);
     assert!(!state.observe_claim(VIP, "n2", 3, at(0)));
     assert_eq!(state.leader(VIP), (Some("n1"), 3));
@@ -39,7 +39,7 @@ fn leader_learned_from_peer_is_kept_until_vip_lease_is_updated() {
 }
 
 #[test]
-fn recreated_lease_keeps_its_leader() {
+fn vip_keeps_its_leader_when_its_lease_is_recreated() {
     let mut state = state("n2", 7);
     state.keep_leader_of_deleted_lease(VIP, at(0));
     state.vip_leases.insert(VIP, VipLease::default());
@@ -47,7 +47,7 @@ fn recreated_lease_keeps_its_leader() {
 }
 
 #[test]
-fn external_lease_edit_does_not_change_leader() {
+fn manual_edit_of_vip_lease_does_not_change_leader() {
     for (holder, term) in [(Some("n9"), 7), (Some("n9"), 0), (None, 0), (Some("n2"), 3)] {
         let mut state = state("n2", 7);
         let edited = VipLease { holder: holder.map(str::to_owned), term, ..VipLease::default() };
@@ -56,17 +56,17 @@ fn external_lease_edit_does_not_change_leader() {
     }
     let mut state = state("n2", 7);
     state.apply_vip_lease(VIP, VipLease { term: 7, ..VipLease::default() }, Delivery::Watch, at(0));
-    assert_eq!(state.leader(VIP), (None, 7), "this is how a node releases a VIP");
+    assert_eq!(state.leader(VIP), (None, 7), "a Lease without a holder in the same term releases the VIP");
 }
 
 #[test]
-fn vip_takeover_by_another_node_is_remembered_only_temporarily() {
+fn record_of_recent_vip_takeover_by_another_node_expires() {
     let mut state = state("n2", 7);
     state.observe_claim(VIP, "n3", 8, at(10));
     assert!(!state.expire_recent_takeovers(at(10)) && state.recent_takeovers.contains_key(&VIP));
     assert!(state.expire_recent_takeovers(at(3_600)) && state.recent_takeovers.is_empty());
     state.observe_claim(VIP, "n1", 9, at(3_600));
-    assert!(state.recent_takeovers.is_empty(), "this node knows why it claimed");
+    assert!(state.recent_takeovers.is_empty(), "a takeover by this node itself is not recorded");
 }
 
 #[test]
@@ -78,7 +78,7 @@ fn unreachable_node_stays_eligible_as_leader_if_it_just_claimed_vip() {
     state.observe_claim(VIP, "n2", 8, at(0));
     assert!(
         state.may_be_alive("n2", at(0)) && !state.is_alive("n2", at(0)),
-        "it may lead, but this node sends it no new flows"
+        "n2 may be the leader, but this node sends it no new flows"
     );
 }
 
@@ -144,7 +144,8 @@ fn leadership_claim_relayed_by_third_node_does_not_prove_leader_is_alive() {
 }
 
 proptest! {
-    /// The Lease went through `HISTORY`. Stale lists, peers with a stalled watch and a re-created Lease replay it.
+    /// `HISTORY` lists the successive versions of the VIP Lease as (holder, term). The test replays old versions
+    /// through stale lists and through claims from peers.
     #[test]
     fn stale_updates_do_not_restore_leader_that_released_vip(
         replays in prop::collection::vec((0..4_u8, 0..4_usize, 0..100_u64), 0..12),

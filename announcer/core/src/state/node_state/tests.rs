@@ -36,11 +36,11 @@ fn node_counts_as_up_only_after_its_lease_renewal_is_observed() {
     assert_eq!(n1.peer(), Some(Up));
     n1.run_until(40);
     n1.list(None);
-    assert_eq!(n1.peer(), Some(Up), "a relist takes no state away");
+    assert_eq!(n1.peer(), Some(Up), "a relist does not reset the node's state");
 }
 
 #[test]
-fn responsive_node_is_marked_stale_if_its_agent_is_down_or_not_ready() {
+fn node_that_answers_probes_is_marked_stale_if_its_agent_is_down_or_unready() {
     let mut n1 = Observer::start();
     n1.probe(alive());
     n1.run_until(100);
@@ -65,7 +65,7 @@ fn node_that_fails_probes_is_suspect_despite_lease_renewals() {
 }
 
 #[test]
-fn node_with_firewalled_probes_is_up_after_fresh_lease_renewal() {
+fn node_whose_probes_are_filtered_is_up_after_it_renews_heartbeat_lease() {
     let mut n1 = Observer::start();
     n1.run_until(5);
     n1.probe(dead(Some(5), true));
@@ -91,7 +91,7 @@ fn node_with_firewalled_probes_is_up_after_fresh_lease_renewal() {
 }
 
 #[test]
-fn node_with_firewalled_probes_is_suspected_once_its_agent_stops_responding() {
+fn node_whose_probes_are_filtered_is_suspected_once_its_agent_stops_responding() {
     let mut n1 = Observer::start();
     n1.probe(dead(None, true));
     n1.run_until(15);
@@ -102,7 +102,7 @@ fn node_with_firewalled_probes_is_suspected_once_its_agent_stops_responding() {
 }
 
 #[test]
-fn node_with_firewalled_probes_is_up_while_its_agent_responds() {
+fn node_whose_probes_are_filtered_is_up_while_its_agent_responds() {
     let mut n1 = Observer::start();
     n1.probe(dead(None, true));
     n1.receive(Some(announcement(unready())));
@@ -202,7 +202,7 @@ impl Step {
 
 proptest! {
     #[test]
-    fn cached_election_never_misses_node_state_change(
+    fn election_cache_is_updated_on_every_node_state_change(
         steps in prop::collection::vec(any_step(), 0..80),
     ) {
         let (mut n1, mut cache, mut election) = (Observer::start(), ElectionCache::default(), Election::default());
@@ -216,7 +216,7 @@ proptest! {
     }
 
     #[test]
-    fn node_is_down_only_one_minute_after_it_last_responded(steps in prop::collection::vec(any_step(), 0..80)) {
+    fn node_is_declared_down_no_sooner_than_one_minute_after_last_response(steps in prop::collection::vec(any_step(), 0..80)) {
         let (mut n1, mut responded) = (Observer::start(), at(0));
         for step in steps {
             step.run(&mut n1);

@@ -39,7 +39,7 @@ fn after_deletion(service: Service) -> Observer {
 }
 
 #[test]
-fn deleted_lease_keeps_vip_and_leader_until_it_is_recreated() {
+fn vip_stays_served_by_same_leader_while_its_lease_is_deleted() {
     let mut n1 = after_deletion(load_balancer());
     n1.run_until(600);
     let mut election = Election::default();

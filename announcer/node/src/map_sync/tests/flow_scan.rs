@@ -8,7 +8,7 @@ use announcer_ebpf::{
 use super::*;
 
 #[test]
-fn flow_with_possibly_spoofed_rst_keeps_old_maglev_table_in_use() {
+fn flow_that_received_unvalidated_rst_keeps_old_maglev_table_in_use() {
     let mut agent = Agent::new();
     agent.apply(&plan(&[Pods(80, 1, 1)]));
     let key = FlowKey {
@@ -68,7 +68,7 @@ fn flow_table_scan_removes_expired_flows() {
 }
 
 #[test]
-fn flow_with_possibly_spoofed_rst_is_kept_until_table_is_half_full() {
+fn flow_that_received_unvalidated_rst_is_kept_unless_flow_table_is_half_full() {
     let mut agent = Agent::new();
     agent.apply(&plan(&[Pods(80, 1, 1)]));
     let generation = agent.fake.0.borrow().endpoints[&0].generation;
@@ -85,7 +85,7 @@ fn flow_with_possibly_spoofed_rst_is_kept_until_table_is_half_full() {
 }
 
 #[test]
-fn source_port_collision_marker_is_cleared_after_last_flow_expires() {
+fn flag_for_client_that_reuses_source_port_is_cleared_after_its_flows_expire() {
     let mut agent = Agent::new();
     agent.apply(&plan(&[Pods(80, 1, 1)]));
     let generation = agent.fake.0.borrow().endpoints[&0].generation;
@@ -104,7 +104,7 @@ fn source_port_collision_marker_is_cleared_after_last_flow_expires() {
 }
 
 #[test]
-fn session_affinity_of_one_time_udp_clients_expires_early_under_map_pressure() {
+fn affinity_of_single_datagram_udp_clients_expires_early_when_map_is_half_full() {
     let mut agent = Agent::new();
     agent.apply(&plan(&[Pods(80, 1, 1)]));
     let generation = agent.fake.0.borrow().endpoints[&0].generation;

@@ -1,4 +1,4 @@
-//! An agent that adopts the maps without an index journal.
+//! Tests of an agent that restarts without the index journal, the file that records what each BPF map index refers to.
 
 use super::*;
 
@@ -8,7 +8,7 @@ fn restart_without_journal(agent: &mut Agent) {
 }
 
 #[test]
-fn interface_flags_survive_agent_restart_without_index_file() {
+fn interface_flags_are_preserved_when_agent_restarts_without_journal_file() {
     for mode in [AttachMode::Native, AttachMode::Generic, AttachMode::Tcx] {
         let mut agent = Agent::new();
         agent.map_sync.set_attached("eth0", mode).unwrap();
@@ -22,7 +22,7 @@ fn interface_flags_survive_agent_restart_without_index_file() {
 }
 
 #[test]
-fn endpoint_and_node_map_indices_survive_loss_of_index_file() {
+fn endpoint_and_node_entries_are_preserved_when_journal_file_is_lost() {
     let mut agent = Agent::new();
     // A first pod that is gone leaves indices that a new allocation would not reproduce.
     agent.apply(&plan(&[Pods(79, 1, 1)]));

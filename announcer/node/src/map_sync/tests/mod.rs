@@ -81,7 +81,7 @@ impl Agent {
         self.fake.0.borrow().services[&services::key(&frontend(port))]
     }
 
-    /// Counts the entries of a Maglev table per node name.
+    /// Returns the number of rows that a Maglev table assigns to each node, by node name.
     fn rows(&self, table: TableRef) -> BTreeMap<String, u32> {
         let mut rows = BTreeMap::new();
         let owner_at = |row: u32| match table.rows {
@@ -95,7 +95,7 @@ impl Agent {
         rows
     }
 
-    /// Addresses and ports of an entry's local endpoints.
+    /// Returns the address and port of each local endpoint of a Service entry.
     fn local(&self, entry: &ServiceEntry) -> Vec<String> {
         let kernel = self.fake.0.borrow();
         let indices: Vec<u32> = match entry.local_endpoints.rows {
@@ -153,7 +153,7 @@ fn restarted_agent_reuses_existing_bpf_maps_without_rewriting_them() {
 }
 
 #[test]
-fn forwarding_survives_agent_restart_without_saved_index_file() {
+fn maglev_tables_are_preserved_when_agent_restarts_without_journal_file() {
     let mut agent = Agent::new();
     let plan = plan(&[Pods(80, 1, 2), Pods(80, 2, 1), Pods(80, 4, 1)]);
     agent.apply(&plan);
@@ -232,7 +232,7 @@ fn deleted_service_leaves_no_map_entries() {
 }
 
 #[test]
-fn deleted_node_index_is_freed_once_no_table_uses_it() {
+fn map_index_of_deleted_node_is_freed_once_no_maglev_table_uses_it() {
     let mut agent = Agent::new();
     let mut with = plan(&[Pods(80, 1, 1), Pods(80, 4, 1)]);
     agent.apply(&with);
@@ -267,7 +267,7 @@ fn agent_needs_higher_election_term_to_take_vip_back_from_peer() {
 }
 
 #[test]
-fn externally_modified_vip_is_detected_and_rewritten() {
+fn externally_modified_vip_map_entry_is_detected_and_restored() {
     let mut agent = Agent::new();
     let mut plan = plan(&[Pods(80, 1, 1)]);
     agent.apply(&plan);
@@ -374,7 +374,8 @@ fn any_changes() -> impl Strategy<Value = Vec<Change>> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
-    /// The fake maps check after every write that a packet would find a consistent state.
+    /// Applies random forwarding plans with injected write failures and agent restarts. After every write, the fake
+    /// maps check that the datapath would see a consistent state.
     #[test]
     fn maps_converge_despite_write_failures_and_restarts(
         plans in prop::collection::vec(

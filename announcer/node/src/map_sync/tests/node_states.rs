@@ -1,4 +1,4 @@
-//! Tests of node states, fallbacks and displaced flows in the maps.
+//! Tests of the BPF map entries for node states, Maglev fallback nodes, and flows that a fallback node serves.
 
 use std::sync::Arc;
 
@@ -19,7 +19,8 @@ impl Agent {
         self.map_sync.store.node(self.map_sync.nodes.index(name).unwrap().into())
     }
 
-    /// Changes a node's flags as the datapath does for a peer's `STATE` message.
+    /// Marks a node as Suspect directly in the fake BPF map, as the datapath does when it receives a peer's `STATE`
+    /// message.
     fn suspect_in_datapath(&self, name: &str) {
         let index = self.map_sync.nodes.index(name).unwrap().into();
         self.fake.0.borrow_mut().nodes.get_mut(&index).unwrap().flags = NODE_HAS_PATH;
@@ -32,7 +33,7 @@ fn plan_with_n2(state: Option<NodeState>) -> Forwarding {
     plan
 }
 
-/// Adds to `plan` the history that the peer n3 publishes for port 80.
+/// Adds to `plan` a Maglev table history for port 80, as if received from the peer n3.
 fn add_peer_history(plan: &mut Forwarding, newest: Table, displaced: u64) {
     let (history, flows) = (History::adopted(newest, Vec::new(), 0), FlowCounts { displaced, ..FlowCounts::default() });
     let tables = NodeTables::of([(frontend(80), &history, &flows)].into_iter(), &mut TableFingerprints::default());
@@ -96,7 +97,7 @@ fn unknown_node_in_maglev_table_from_peer_is_treated_as_unresponsive() {
 }
 
 #[test]
-fn service_map_entry_shows_whether_fallback_nodes_have_flows() {
+fn service_map_entry_is_flagged_while_peer_serves_flows_as_maglev_fallback() {
     let (mut agent, quiet) = (Agent::new(), plan(&[Pods(80, 1, 1)]));
     let mut displaced = quiet.clone();
     add_peer_history(&mut displaced, Table::single("n1".into()), 5);
@@ -107,7 +108,7 @@ fn service_map_entry_shows_whether_fallback_nodes_have_flows() {
 }
 
 #[test]
-fn node_counts_udp_flows_that_maglev_assigns_to_another_node() {
+fn flow_scan_counts_local_udp_flows_that_maglev_maps_to_another_node() {
     let (mut agent, mut plan) = (Agent::new(), plan(&[Pods(80, 1, 1), Pods(80, 2, 1)]));
     let udp = Frontend { protocol: Protocol::Udp, ..frontend(80) };
     plan.services.insert(udp, Arc::clone(&plan.services[&frontend(80)]));

@@ -19,7 +19,7 @@ pub(super) const VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 25, 150, 222));
 pub(super) enum Change {
     /// A Service's pods on one node, as (Service port, node number, number of ready pods).
     Pods(u16, u8, u32),
-    /// Adds nothing. On its own, it yields a forwarding plan without any Service or VIP.
+    /// A placeholder that adds no pods. Used alone, it produces a forwarding plan without any Service or VIP.
     Gone,
 }
 

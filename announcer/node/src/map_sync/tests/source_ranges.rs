@@ -28,7 +28,7 @@ fn admitted(agent: &Agent) -> [bool; 2] {
 }
 
 #[test]
-fn source_ranges_fail_closed_until_full_map_has_space() {
+fn source_ranges_fail_closed_while_their_bpf_map_is_full() {
     for (before, after, while_full, finally) in
         [(&[][..], &[1][..], [false, false], [false, true]), (&[0], &[0, 1], [true, false], [true, true])]
     {

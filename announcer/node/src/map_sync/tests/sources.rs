@@ -1,4 +1,4 @@
-//! Tests that pod addresses never displace a BFD router in the `SOURCES` map.
+//! Tests that a pod IP never evicts or replaces a BFD peer's entry in the `SOURCES` map.
 
 use std::net::{IpAddr, Ipv4Addr};
 

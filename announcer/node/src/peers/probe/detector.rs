@@ -1,5 +1,5 @@
-//! Combines all parts of the failure detector: takes targets, frames and the time, and produces frames and events. It
-//! has no clock and no sockets.
+//! The failure detector's top-level state machine. Its inputs are probe targets, received frames and the time; its
+//! outputs are frames to send and events for the agent. It has no clock and no sockets.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -27,14 +27,14 @@ use super::{
     yield_requests::YieldRequests,
 };
 
-/// One node's failure detector.
+/// A node's failure detector, which probes the other nodes' datapaths and decides whether each is alive.
 #[derive(Debug)]
 pub struct FailureDetector {
     timing: Timing,
     targets: ProbeTargets,
-    /// The detector's clock, which is paused while this thread is stalled.
+    /// The detector's clock. It excludes any time during which the detector's thread was stalled.
     now: Moment,
-    /// Total time for which this thread has been stalled.
+    /// Total time for which the detector's thread has been stalled.
     stalled: Duration,
     /// The next deadline, on the detector's clock.
     next: Option<Moment>,
@@ -42,14 +42,15 @@ pub struct FailureDetector {
     peers: BTreeMap<NodeName, ProbedPeer>,
     /// Node names, keyed by local interface and peer MAC address.
     nodes_by_mac: BTreeMap<String, BTreeMap<Mac, NodeName>>,
-    /// Routed peers, keyed by their encoded IPv4 address ([`PeerAddress::term`](super::targets::PeerAddress::term)).
+    /// The names of peers that are reached through a router, keyed by their encoded IPv4 address
+    /// ([`PeerAddress::term`](super::targets::PeerAddress::term)).
     routed_nodes: BTreeMap<u64, NodeName>,
     yield_requests: YieldRequests,
     firewall_trials: FirewallTrials,
     outbox: Outbox,
     /// The peer health last reported to the agent.
     reported: BTreeMap<String, DatapathHealth>,
-    /// When the oldest unreported change occurred.
+    /// Time of the oldest peer health change that has not been reported to the agent yet.
     changed: Option<Moment>,
     events: Vec<StateEvent>,
     suspects: BTreeSet<NodeName>,
@@ -91,7 +92,8 @@ impl FailureDetector {
         self.now = self.now.max(Moment(adjusted.0.saturating_sub(delay)));
     }
 
-    /// Replaces the targets. A peer keeps its verdict if its address changes, and stays dead if it is removed briefly.
+    /// Replaces the set of peers and interfaces to probe. A peer keeps its liveness state if its address changes, and a
+    /// dead peer stays dead if it is briefly removed and added again.
     pub fn set_targets(&mut self, targets: ProbeTargets) {
         let Some(key) = targets.keys.into_iter().find(|key| *key != [0; 2]) else {
             let (reported, nonce) = (std::mem::take(&mut self.reported), self.outbox.next_nonce());
@@ -104,7 +106,7 @@ impl FailureDetector {
         let is_same = |old: &OwnPort, new: &OwnPort| (old.index, old.mac) == (new.index, new.mac);
         let mut segments = std::mem::take(&mut self.segments);
         segments.retain(|name, segment| targets.links.get(name).is_some_and(|port| is_same(&segment.port, port)));
-        // Probes that were sent by a replaced device will not be answered.
+        // Probes that were sent on an interface that has since been replaced will not be answered.
         for peer in self.peers.values_mut() {
             peer.paths.retain(|name, _| segments.contains_key(name));
         }
@@ -276,7 +278,7 @@ impl FailureDetector {
         self.next.map(|next| Moment(next.0 + self.stalled))
     }
 
-    /// Takes the frames to be sent.
+    /// Removes and returns the frames that are queued for sending.
     pub fn take_outgoing(&mut self) -> Vec<Outgoing> {
         std::mem::take(&mut self.outbox.frames)
     }
@@ -292,12 +294,13 @@ impl FailureDetector {
         }
     }
 
-    /// Takes the events for the agent.
+    /// Removes and returns the events that are queued for the agent.
     pub fn take_events(&mut self) -> Vec<StateEvent> {
         std::mem::take(&mut self.events)
     }
 
-    /// Takes the nodes that peers should probe now, because they have stopped or resumed answering.
+    /// Removes and returns the nodes that have just stopped or resumed answering probes. The caller reports them to the
+    /// peers, which then probe them immediately.
     pub fn take_suspects(&mut self) -> BTreeSet<NodeName> {
         std::mem::take(&mut self.suspects)
     }

@@ -29,25 +29,29 @@ use super::{
     targets::{OwnPort, PeerAddress, ProbeTargets},
 };
 
-/// Interval between hypervisor firewall tests on each interface. It is short because clients lose packets, and TCP
-/// backs off, until a newly enabled firewall is detected.
+/// Interval between hypervisor firewall tests on each interface. It is short because client connections lose packets
+/// until a newly enabled firewall is detected.
 const TRIAL_INTERVAL: Duration = Duration::from_secs(2);
-/// Interval between firewall tests while filtering is detected, and between spoofed-source probes, which switches may
-/// log.
+/// Longer interval between hypervisor firewall tests, used while filtering is detected. It also limits the rate of
+/// probes with a spoofed source IP, which switches may log.
 const SLOW_TRIAL_INTERVAL: Duration = Duration::from_secs(10);
 /// Delay before the next firewall test after an inconclusive result, or after a new result that needs confirmation.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Time to wait for a reply before retransmitting, up to `MAX_ATTEMPTS` transmissions in total.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(100);
 const MAX_ATTEMPTS: usize = 3;
-/// Number of answered controls after which a step counts as filtered. At any rate of random loss, that happens to an
-/// unfiltered step with a probability below 2^-12, and a second trial must confirm it.
+/// Number of control probes that must be answered, while the test packets are not, to conclude that a firewall drops
+/// the test packets.
+///
+/// At any rate of random packet loss, the probability of a false positive is below 2^-12, and a second test must
+/// confirm the result.
 const REQUIRED_CONTROLS: usize = 12;
-/// Retransmission interval of a step with controls, which is inconclusive after `MAX_CONTROLLED_ATTEMPTS`
-/// transmissions.
+/// Retransmission interval for firewall test packets that are sent together with control probes. The test is
+/// inconclusive after `MAX_CONTROLLED_ATTEMPTS` transmissions.
 const CONTROL_INTERVAL: Duration = Duration::from_millis(20);
 const MAX_CONTROLLED_ATTEMPTS: usize = 64;
-/// Maximum number of Services with filtered ports to try at the short retry interval.
+/// Maximum number of Services that the firewall test tries in quick succession while looking for a port that the
+/// firewall allows. Further attempts use the longer interval.
 const MAX_FAST_RETRIES: usize = 16;
 /// Hold-down time: the firewall is considered disabled only after no filtering has been detected for this long.
 const HOLD_DOWN: Duration = Duration::from_secs(25);
@@ -64,7 +68,8 @@ enum Step {
 }
 
 impl Step {
-    /// Whether a missing reply in this step would enable tunnels, so that control probes must rule out packet loss.
+    /// Whether this step's packets must be accompanied by control probes, to distinguish packet loss from filtering.
+    /// This applies to the steps whose failure enables UDP tunnels.
     fn needs_controls(self) -> bool {
         matches!(self, Self::InFrame | Self::Ack | Self::SpoofedSyn)
     }
@@ -75,7 +80,7 @@ struct Trial {
     link: String,
     port: OwnPort,
     peer: PeerAddress,
-    /// The synthetic client's address, which is this node's own.
+    /// The source address and port of the synthetic client packets. The IP address is this node's own.
     client: SocketAddrV4,
     /// The spoofed source address for the last step of the firewall test.
     other: Option<Ipv4Addr>,
@@ -101,16 +106,18 @@ pub(super) struct FirewallTrials {
 struct LinkTrials {
     trial: Option<Trial>,
     next_at: Moment,
-    /// Number of unresponsive neighbours skipped. `closed` counts the Services whose port was filtered.
+    /// Number of neighbours that the firewall test has skipped because they did not respond. The field `closed` counts
+    /// the Services skipped because their port was filtered.
     skipped: usize,
     closed: usize,
-    /// A newly detected hypervisor firewall state that the next firewall trial must confirm.
+    /// A newly detected kind of firewall filtering, which is reported only if the next test confirms it.
     suspected: HypervisorFirewall,
     found: HypervisorFirewall,
     refused_at: Moment,
     /// When the next spoofed-source probe is due.
     sources_at: Moment,
-    /// When live nodes first became unreachable over UDP. Reset to `None` by any reply over UDP.
+    /// When the firewall test first found a live node to be unreachable over UDP. Any reply over UDP resets it to
+    /// `None`.
     unreached_since: Option<Moment>,
 }
 
@@ -124,12 +131,12 @@ impl FirewallTrials {
         trial.is_some_and(|trial| trial.nonces.contains(&nonce) || trial.controls.contains(&nonce))
     }
 
-    /// Handles a reply to the current step of the firewall trial on interface `link`.
+    /// Handles a reply to the current step of the firewall test on the interface `link`.
     pub(super) fn on_answer(&mut self, link: &str, nonce: u64, now: Moment) {
         self.links.get_mut(link).into_iter().for_each(|trials| trials.on_answer(nonce, now));
     }
 
-    /// Sends the firewall trial packets that are due, and returns the next deadline.
+    /// Sends the firewall test packets that are due, and returns the next deadline.
     pub(super) fn tick(&mut self, targets: &ProbeTargets, now: Moment, outbox: &mut Outbox) -> Option<Moment> {
         // Keep a recent result while the interface is briefly down.
         self.links.retain(|link, trials| targets.links.contains_key(link) || trials.has_refused_lately(now));
@@ -228,7 +235,7 @@ impl LinkTrials {
         now: Moment,
         seed: u64,
     ) -> Option<Trial> {
-        // Without a port there are no tunnels that could help.
+        // Without a tunnel port, tunnels cannot be enabled, so the test is pointless.
         (targets.tunnel_port != 0).then_some(())?;
         let peer = neighbour(targets, link, port, self.skipped)?;
         // Stay below the kernel's ephemeral port range.
@@ -253,13 +260,14 @@ impl LinkTrials {
         })
     }
 
-    /// Ends the firewall trial. `silent` is the step that got no reply, if any.
+    /// Ends the current firewall test and schedules the next. `silent` is the step that got no reply, if any.
     fn finish(&mut self, silent: Option<Step>, now: Moment) {
         self.trial = None;
         self.next_at = Moment(now.0 + self.judge(silent, now));
     }
 
-    /// Records a trial's result, and returns the delay before the next trial.
+    /// Records the result of a firewall test, and returns the delay before the next test. `silent` is the step that got
+    /// no reply, if any.
     fn judge(&mut self, silent: Option<Step>, now: Moment) -> Duration {
         let refused = match silent {
             Some(Step::InFrameAlone) => {
@@ -326,8 +334,10 @@ impl Trial {
     }
 }
 
-/// Returns this node's successor on an interface, in MAC address order. Every node's firewall is thus tested in both
-/// directions, always by the same nodes.
+/// Selects the node to which firewall test packets are sent on an interface: the next node in MAC address order, after
+/// skipping `skipped` nodes.
+///
+/// Every node's firewall is thus tested in both directions, always by the same nodes.
 fn neighbour<'t>(targets: &'t ProbeTargets, link: &str, port: &OwnPort, skipped: usize) -> Option<&'t PeerAddress> {
     let distance = |Mac(mac): Mac| {
         let number = |mac: [u8; 6]| mac.into_iter().fold(0_u64, |number, byte| number << 8 | u64::from(byte));

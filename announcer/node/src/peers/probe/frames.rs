@@ -19,7 +19,7 @@ pub const ETHER_TYPE: u16 = u16::from_be(wire::ETHER_TYPE_HANDOVER);
 
 const IPV4: [u8; 2] = [8, 0];
 
-/// The kinds of frames that this node sends and receives.
+/// The kinds of frames that the failure detector sends and receives.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum FrameKind {
     /// Liveness messages and their replies, in raw Ethernet frames.
@@ -56,8 +56,8 @@ pub fn write(from: Mac, to: Mac, message: &LivenessMessage, key: [u64; 2]) -> Ve
     header.into_iter().chain(words.into_iter().flat_map(u64::to_le_bytes)).collect()
 }
 
-/// Encapsulates a message in UDP, like packets to nodes behind a hypervisor firewall (see [`wire::UDP_TUNNEL_LEN`]).
-/// `port` is both the source and the destination port.
+/// Encapsulates a liveness frame's message in UDP, in the tunnel format that is used behind hypervisor firewalls (see
+/// [`wire::UDP_TUNNEL_LEN`]). `port` is both the source and the destination port.
 pub fn in_udp(frame: &[u8], from: Ipv4Addr, to: Ipv4Addr, port: u16) -> Vec<u8> {
     let (macs, message) = frame.split_at(ethernet::ETHER_TYPE);
     let message = &message[2..];
@@ -68,7 +68,8 @@ pub fn in_udp(frame: &[u8], from: Ipv4Addr, to: Ipv4Addr, port: u16) -> Vec<u8> 
     [macs, &IPV4, &ip, &udp, message].concat()
 }
 
-/// A synthetic client SYN or ACK to a Service that carries a liveness message (see [`wire::PROBE_IN_SEGMENT`]).
+/// A synthetic TCP SYN or ACK from a client to a Service, with a liveness message as its payload (see
+/// [`wire::PROBE_IN_SEGMENT`]). It is used to detect hypervisor firewalls.
 #[derive(Debug, Clone, Copy)]
 pub struct ClientSegment {
     pub client: SocketAddrV4,
@@ -103,8 +104,9 @@ impl ClientSegment {
     }
 }
 
-/// Computes the checksum of a TCP segment or ICMPv6 message whose checksum field is zero, in network byte order. The
-/// pseudo headers of IPv4 (RFC 9293 section 3.1) and IPv6 (RFC 8200 section 8.1) differ only in order and padding.
+/// Computes the checksum of a TCP segment or ICMPv6 message whose checksum field is zero, in network byte order.
+///
+/// The pseudo headers of IPv4 (RFC 9293 section 3.1) and IPv6 (RFC 8200 section 8.1) differ only in order and padding.
 pub(super) fn transport_checksum(from: &[u8], to: &[u8], protocol: u8, message: &[u8]) -> u16 {
     checksum::of(&[from, to, &[0, protocol], &(message.len() as u16).to_be_bytes(), message].concat())
 }
@@ -141,7 +143,7 @@ pub fn read(frame: &[u8]) -> Option<Frame> {
     Some(Frame { from: mac(&header[6..])?, to: mac(header)?, message, tag: word(5) })
 }
 
-/// The MAC address in the first six bytes.
+/// Reads a MAC address from the first six bytes of `bytes`. Returns `None` if there are fewer.
 pub fn mac(bytes: &[u8]) -> Option<Mac> {
     bytes.first_chunk().copied().map(Mac)
 }

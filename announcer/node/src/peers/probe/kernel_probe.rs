@@ -25,9 +25,10 @@ pub struct KernelProbe {
     pub frame: Vec<u8>,
 }
 
-/// Builds a unicast probe for `peer`. A broadcast might be answered by a switch with ARP suppression.
+/// Builds an ARP request or Neighbor Solicitation for `peer`. It is unicast, because a switch with ARP suppression
+/// might answer a broadcast itself.
 ///
-/// Returns `None` if the interface has no address of that family, or the peer is on another segment.
+/// Returns `None` if the interface has no address of that family, or the peer is on another L2 segment.
 pub fn to_host(peer: &PeerAddress, port: &OwnPort) -> Option<KernelProbe> {
     match peer.ip {
         _ if peer.is_routed => None,
@@ -124,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn parser_accepts_only_replies_addressed_to_this_host() {
+    fn arp_and_ndp_parser_accepts_only_replies_addressed_to_this_host() {
         let mut reply = arp(OWN, [192, 0, 2, 1].into(), PEER, [192, 0, 2, 2].into()).frame;
         assert_eq!(parse_answer(&reply, OWN), None, "a request");
         reply[21] = 2;

@@ -1,4 +1,4 @@
-//! Frames to be sent.
+//! The failure detector's queue of outgoing frames.
 
 use std::net::IpAddr;
 
@@ -21,7 +21,7 @@ pub struct Outgoing {
     pub frame: Vec<u8>,
 }
 
-/// How a message is carried to a datapath.
+/// The encapsulation in which a liveness message is sent to another node's datapath.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Transport {
     /// In a raw frame with announcer's EtherType.
@@ -67,8 +67,8 @@ impl Outbox {
         self.send(link, from, to, transport, message)
     }
 
-    /// Sends a message to a datapath. Uses UDP if the peer is routed, or if tunnels are enabled and `by_frame` is
-    /// false. Returns the nonce, which replaces that of `message`.
+    /// Queues a liveness message for another node's datapath, and returns the new nonce that it is sent with. Uses UDP
+    /// if the peer is routed, or if tunnels are enabled and `by_frame` is false.
     pub(super) fn send_message(
         &mut self,
         link: &str,

@@ -28,16 +28,17 @@ pub(super) enum ProbePhase {
     Answering,
     /// The peer is not answering and may soon be declared dead.
     Suspected,
-    /// The peer is dead, or it is silent without a witness, so it is probed less often.
+    /// The peer is probed less often, because it is dead, or because it is unresponsive and there is no evidence that
+    /// the local interface works.
     Settled,
 }
 
-/// The peer state that determines how a path is probed.
+/// The parts of a peer's state that determine how often it is probed and which flags the probes carry.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct PeerState {
     pub(super) phase: ProbePhase,
     pub(super) is_dead: bool,
-    /// Whether probes carry the flag [`NOT_UP`].
+    /// Whether probes carry the flag [`NOT_UP`], which notifies the peer that this node does not consider it alive.
     pub(super) is_not_up: bool,
     pub(super) closely_watched: bool,
 }
@@ -54,15 +55,16 @@ pub(super) struct PeerPath {
     kernel_probed_at: Option<Moment>,
     /// Number of consecutive datapath replies since the last missed probe.
     pub(super) answers_in_row: u32,
-    /// Whether to use raw frames although tunnels are enabled. Toggles after each missed probe, so it settles on the
-    /// transport that works.
+    /// Whether to send probes as raw Ethernet frames even if UDP tunnels are enabled. It toggles after each missed
+    /// probe, and so settles on the transport that works.
     by_frame: bool,
     /// Whether to send the next probe without waiting for the normal interval.
     pub(super) is_urgent: bool,
 }
 
 impl PeerPath {
-    /// Creates a path. `kernel_answers` is assumed until kernel probes show otherwise.
+    /// Creates the probe state for a peer on one interface. `kernel_answers` is the initial assumption about whether
+    /// the peer's kernel answers ARP or NDP probes.
     pub(super) fn new(address: PeerAddress, timing: Timing, kernel_answers: bool) -> Self {
         Self {
             address,
@@ -85,7 +87,8 @@ impl PeerPath {
         self.probes.silent_since(now).is_some()
     }
 
-    /// Whether a filter could explain a silent datapath: the peer's kernel answers, or it cannot be probed.
+    /// Whether a firewall could explain why the peer's datapath does not reply. True if the peer's kernel answers ARP
+    /// or NDP, or cannot be probed.
     pub(super) fn may_be_filtered(&self, segment: &Segment) -> bool {
         self.kernel_answers || kernel_probe::to_host(&self.address, &segment.port).is_none()
     }
@@ -98,13 +101,14 @@ impl PeerPath {
         Some(sent_at)
     }
 
-    /// Discards the results of kernel probes, which matter only while the datapath is silent.
+    /// Discards the results of ARP and NDP probes, which are relevant only while the peer's datapath does not reply.
     pub(super) fn reset_kernel_probes(&mut self) {
         (self.kernel_probes, self.kernel_answers, self.kernel_probed_at) =
             (PendingProbes::new(self.timing), false, None);
     }
 
-    /// Accounts for the probes that have timed out.
+    /// Updates the path's state for probes that have timed out: resets the count of consecutive replies, and notes when
+    /// the peer's kernel has stopped answering.
     pub(super) fn update(&mut self, segment: &Segment, now: Moment) {
         if self.is_silent(now) {
             self.answers_in_row = 0;

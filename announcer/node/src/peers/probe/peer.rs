@@ -27,15 +27,19 @@ pub(super) struct ProbedPeer {
     pub(super) phase: ProbePhase,
     /// The paths to the peer, by local interface.
     pub(super) paths: BTreeMap<String, PeerPath>,
-    /// Whether this node monitors the peer closely, at the short probe interval.
+    /// Whether this node probes the peer at the short interval. In large clusters, that applies only to a subset of the
+    /// peers.
     pub(super) closely_watched: bool,
-    /// The age of the peer agent's timestamp in the latest reply. `None` if the peer has never answered.
+    /// How long ago the peer's agent last updated its liveness timestamp, according to the latest probe reply. `None`
+    /// if the peer has never answered.
     agent_silence: Option<Duration>,
-    /// Whether the peer is routed, and its liveness is unknown only because its replies arrive late.
+    /// Whether the peer is reached through a router, and its liveness is unknown only because its replies arrive after
+    /// the probe timeout.
     is_distant: bool,
-    /// When the node states are next due, if the peer needs them.
+    /// When to next send the states of all nodes to the peer's datapath, which needs them while its agent is not
+    /// running.
     pub(super) states_due_at: Moment,
-    /// Whether the peer has been reported to other nodes as a suspect.
+    /// Whether this node has already notified the other nodes that the peer may have failed.
     is_reported: bool,
     /// Number of consecutive replies that a dead peer needs to count as alive again.
     recovery_answers: u32,
@@ -49,7 +53,8 @@ impl ProbedPeer {
         Self { timing, ..Self::default() }
     }
 
-    /// Adds a path unless the interface has one. The peer keeps its health until the new path shows otherwise.
+    /// Starts probing the peer on the interface `link`, unless it is already probed there. The peer's health does not
+    /// change until those probes have a result.
     pub(super) fn add_path(&mut self, link: &str, address: PeerAddress) {
         let new = || PeerPath::new(address, self.timing, self.health.may_be_filtered);
         self.paths.entry(link.to_owned()).or_insert_with(new);
@@ -87,8 +92,8 @@ impl ProbedPeer {
         Some(sent_at)
     }
 
-    /// Updates the phase and the health from the unanswered probes. `stalled` is how far the detector's clock, `now`,
-    /// is behind the agent's.
+    /// Updates the peer's probing phase and health based on its unanswered probes. `now` is on the detector's clock,
+    /// which is `stalled` behind the agent's clock.
     pub(super) fn update(&mut self, segments: &Segments, now: Moment, stalled: Duration) {
         for (name, path) in &mut self.paths {
             segments.get(name).into_iter().for_each(|segment| path.update(segment, now));
@@ -113,8 +118,10 @@ impl ProbedPeer {
         self.paths.iter().filter_map(|(name, path)| Some((segments.get(name)?, path)))
     }
 
-    /// Updates the health of a peer that answers on no interface. A witness on one interface is enough, because the
-    /// other interfaces may have no replies to show that they work.
+    /// Updates the health of a peer that does not answer on any interface, and returns its new probing phase.
+    ///
+    /// To declare the peer dead, one local interface must be known to work. The others may have no traffic that could
+    /// confirm it.
     fn update_silent(&mut self, segments: &Segments, now: Moment, stalled: Duration) -> ProbePhase {
         let silence = self.silence(now);
         let may_be_distant = self.health.liveness == Liveness::Unknown
@@ -150,7 +157,7 @@ impl ProbedPeer {
         each.min().unwrap_or_default()
     }
 
-    /// Whether to report the peer to other nodes as a suspect now. Returns true only once per outage.
+    /// Whether to notify the other nodes now that this peer may have failed. Returns true only once per outage.
     pub(super) fn is_new_suspect(&mut self, now: Moment) -> bool {
         let missed = self.paths.values().all(|path| path.probes.missed(now).count() >= SUSPECT_AFTER);
         let is_new = self.closely_watched && !self.is_reported && self.phase == ProbePhase::Suspected && missed;
@@ -164,7 +171,8 @@ impl ProbedPeer {
             phase: self.phase,
             is_dead: self.health.liveness == Liveness::Dead,
             closely_watched: self.closely_watched,
-            // The first probe of a new agent must not make a healthy peer doubt its tables.
+            // A newly started agent must not flag its first probe, or a healthy peer would assume that it has missed
+            // changes.
             is_not_up: self.health.liveness != Liveness::Alive
                 && !self.is_distant
                 && self.phase != ProbePhase::Answering
@@ -176,8 +184,8 @@ impl ProbedPeer {
             .min()
     }
 
-    /// Sends `states` to the peer's datapath if its agent is not running and they are due. Returns when they are due
-    /// next.
+    /// Sends the states of all nodes to the peer's datapath, if the peer's agent is not running and an update is due.
+    /// Returns when the next update is due.
     pub(super) fn send_states(
         &mut self,
         states: &BTreeMap<IpAddr, NodeState>,
@@ -204,8 +212,8 @@ impl ProbedPeer {
         Some(self.states_due_at)
     }
 
-    /// Returns the best interface and transport for reaching the peer's datapath. `None` if it is not alive or is on
-    /// another segment, where different VIPs are announced.
+    /// Returns the best interface and transport for reaching the peer's datapath. Returns `None` if the peer is not
+    /// alive, or is on another L2 segment and therefore announces different VIPs.
     pub(super) fn best_path(&self, now: Moment) -> Option<(&str, (&PeerAddress, bool))> {
         let is_alive = self.health.liveness == Liveness::Alive;
         let paths = self.paths.iter().filter(|(_, path)| is_alive && !path.address.is_routed);

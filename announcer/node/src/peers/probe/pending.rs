@@ -1,4 +1,4 @@
-//! Unanswered probes to one address.
+//! Tracks the unanswered probes to one address.
 
 use std::collections::VecDeque;
 
@@ -86,8 +86,8 @@ impl PendingProbes {
         self.missed(now).next().map(|_| self.unanswered_since)
     }
 
-    /// Returns when the probes will have been lost for the detection time, or `None` if the probe that shows this has
-    /// not been sent yet.
+    /// Returns when the peer can be declared dead if no reply arrives. Returns `None` until the unanswered probes span
+    /// the whole detection time.
     pub(super) fn deadline(&self) -> Option<Moment> {
         let is_last = |sent_at: &Moment| sent_at.since(self.unanswered_since) >= self.timing.detection_time;
         let sent_at = self.pending.iter().map(|(_, sent_at)| *sent_at).find(is_last)?;
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn reply_clears_matching_and_earlier_probes_and_duplicates_are_ignored() {
+    fn probe_reply_clears_that_probe_and_earlier_ones_and_duplicate_is_ignored() {
         let mut probes = PendingProbes::new(Timing::default());
         (1..=4).for_each(|nonce| probes.add(nonce, at(20 * nonce)));
         assert_eq!(probes.missed(at(80)).count(), 3);

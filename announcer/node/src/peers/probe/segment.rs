@@ -1,4 +1,5 @@
-//! Tracks whether a local interface works. Missing replies on it are significant only while it does.
+//! Tracks whether a local interface works. Unanswered probes count against a peer only while the interface is known to
+//! work.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -20,8 +21,8 @@ pub(super) struct Segment {
     pub(super) is_routed: bool,
     gateways: BTreeSet<IpAddr>,
     gateways_probed_at: Option<Moment>,
-    /// The latest period in which consecutive replies were at most the witness gap apart, as the send times of its
-    /// first and last probes.
+    /// The latest period during which the interface was known to work, as the send times of the first and last answered
+    /// probes. A long gap between replies starts a new period.
     worked: Option<(Moment, Moment)>,
     /// Whether a peer on this interface may soon be declared dead, so that replies from other peers are needed to show
     /// that the interface works.

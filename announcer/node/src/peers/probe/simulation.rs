@@ -1,5 +1,7 @@
-//! A simulated LAN of nodes with a simulated clock. Each node's datapath and kernel answer like real ones, and its
-//! prober is a real [`FailureDetector`]. Frames are delayed, lost, filtered, or wait for a stalled prober.
+//! A simulated LAN with a simulated clock. Each node runs a real [`FailureDetector`], and models the replies of its
+//! datapath and kernel.
+//!
+//! Frames can be delayed, lost or filtered, and are queued while the receiving detector is stalled.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -32,7 +34,7 @@ pub(super) struct Machine {
     pub(super) detector: FailureDetector,
     pub(super) targets: ProbeTargets,
     pub(super) is_on: bool,
-    /// Whether the node's cables are plugged in, apart from those in `unplugged_links`.
+    /// Whether the node is connected to the network. Interfaces in `unplugged_links` are disconnected regardless.
     pub(super) is_connected: bool,
     pub(super) unplugged_links: BTreeSet<&'static str>,
     /// Whether the LAN delivers probes to this node's datapath. `sends_answers` controls the delivery of its replies.
@@ -44,7 +46,7 @@ pub(super) struct Machine {
     pub(super) agent_silence: Duration,
     /// The VIPs that this node is the leader for, with their election terms.
     pub(super) vips: BTreeMap<IpAddr, u64>,
-    /// The time until which the node's prober is stalled. Received frames are queued until then.
+    /// The time until which the node's failure detector is stalled. Received frames are queued until then.
     pub(super) stalled_until: Duration,
     inbox: Vec<(&'static str, Vec<u8>)>,
     wakes_at: Duration,
@@ -72,7 +74,7 @@ pub(super) struct Lan {
     pub(super) record: Option<Vec<Vec<u8>>>,
     /// Every reported failure: the time, the observing node, and the dead node.
     pub(super) deaths: Vec<(Duration, u16, u16)>,
-    /// Whether probers report suspected node failures to each other.
+    /// Whether the nodes notify each other of suspected node failures.
     pub(super) shares_suspects: bool,
 }
 
@@ -98,12 +100,12 @@ pub(super) fn peer_address(n: u16) -> PeerAddress {
     PeerAddress { mac: mac_of(n), ip: address(n).into(), is_routed: false }
 }
 
-/// The targets of node `n` in a cluster of `nodes` nodes.
+/// Returns the probe targets of node `n` in a cluster of `nodes` nodes.
 pub(super) fn targets(n: u16, nodes: u16) -> ProbeTargets {
     let port = OwnPort { index: 2, mac: mac_of(n), ipv4: Some(address(n)), link_local: None };
     let others = (0..nodes).filter(|other| *other != n);
     ProbeTargets {
-        // Trials of firewalls have tests of their own.
+        // Disables hypervisor firewall detection, which is tested separately.
         tunnel_port: 0,
         uses_tunnels: false,
         services: Vec::new(),
@@ -170,7 +172,7 @@ impl Lan {
         lan
     }
 
-    /// Changes a node's targets.
+    /// Applies `change` to the probe targets of node `n`.
     pub(super) fn change_targets(&mut self, n: u16, change: impl FnOnce(&mut ProbeTargets)) {
         let now = Moment(self.now);
         let Some(machine) = self.machines.get_mut(&n) else { return };
@@ -192,7 +194,7 @@ impl Lan {
         self.machines[&n].health.get(&*name(other)).copied().unwrap_or_default()
     }
 
-    /// Whether all `observers` see all other `nodes` as `liveness`.
+    /// Whether every node in `observers` reports the state `liveness` for every node in `nodes` other than itself.
     pub(super) fn all_see(&self, observers: &[u16], nodes: &[u16], liveness: Liveness) -> bool {
         observers
             .iter()
@@ -228,7 +230,8 @@ impl Lan {
         }
     }
 
-    /// Runs one round of a node's prober.
+    /// Runs one iteration of the failure detector on node `n`: processes received frames, runs the timers and sends the
+    /// resulting frames.
     fn run_prober(&mut self, n: u16) {
         let Some(machine) = self.machines.get_mut(&n) else { return };
         machine.detector.advance(Moment(self.now));
@@ -333,7 +336,8 @@ impl Lan {
     }
 }
 
-/// Answers a message like the datapath; see `announcer-ebpf/src/programs/responders/liveness.rs`.
+/// Turns a liveness message into its reply, as the real datapath does; see
+/// `announcer-ebpf/src/programs/responders/liveness.rs`.
 fn answer(message: &mut LivenessMessage, vips: &mut BTreeMap<IpAddr, u64>) {
     if message.kind == PROBE {
         message.kind = ALIVE;

@@ -10,13 +10,15 @@ use super::{
     verdict_tests::{SECOND, connected_lan, ms, routed},
 };
 
-/// Takes the messages of one kind that node 1's datapath has received from node 0.
+/// Returns the messages of type `kind` that node 1's datapath has received from node 0, and clears its list of received
+/// messages.
 fn take(lan: &mut Lan, kind: u8) -> Vec<LivenessMessage> {
     let requests = lan.machine(1).requests.drain(..);
     requests.filter(|(from, message)| *from == mac_of(0) && message.kind == kind).map(|(_, message)| message).collect()
 }
 
-/// Takes the node states that node 1 has received from node 0, as (address, is suspect).
+/// Returns the node states that node 1 has received from node 0 since the last call, as (node address, whether the node
+/// is unresponsive).
 fn take_states(lan: &mut Lan) -> Vec<(IpAddr, bool)> {
     let mut states: Vec<_> = take(lan, STATE).iter().map(|message| (message.vip.ip(), message.is_not_up())).collect();
     states.sort_unstable();

@@ -1,4 +1,4 @@
-//! The prober's configuration, which the agent always replaces as a whole.
+//! The failure detector's configuration, which the agent always replaces as a whole.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,25 +16,28 @@ use crate::peers::addresses::is_reachable;
 
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct ProbeTargets {
-    /// Keys that sign probes and replies, as in [`Runtime::peer_keys`](announcer_ebpf::abi::Runtime::peer_keys). The
-    /// first non-zero key is used for signing, and all are accepted. If all keys are zero, probing is disabled and
+    /// Keys that sign probes and replies, as in [`Runtime::peer_keys`](announcer_ebpf::abi::Runtime::peer_keys).
+    ///
+    /// The first non-zero key is used for signing, and all are accepted. If all keys are zero, probing is disabled and
     /// every peer's liveness is unknown.
     pub keys: [[u64; 2]; 2],
     /// The source and destination port of messages that are encapsulated in UDP.
     pub tunnel_port: u16,
     /// Whether messages to IPv4 nodes are encapsulated in UDP to pass a hypervisor firewall.
     pub uses_tunnels: bool,
-    /// A sample of Services, used as destinations in hypervisor firewall trials.
+    /// A sample of Service addresses, used as destinations for the packets that detect hypervisor firewalls.
     pub services: Vec<SocketAddrV4>,
-    /// The local interfaces that are up, by name. An interface that also reaches routed nodes has a second entry for
-    /// them, under another name and without gateways, because only routed peers can show that the router forwards.
+    /// The local interfaces that are up, by name.
+    ///
+    /// An interface that also reaches nodes through a router has a second entry for those nodes, under another name and
+    /// without gateways. Only replies from routed peers can show that the router is forwarding.
     pub links: BTreeMap<String, OwnPort>,
     /// The other reachable nodes that run an agent, with their addresses by local interface.
     pub nodes: BTreeMap<NodeName, BTreeMap<String, PeerAddress>>,
     /// The gateways on each local interface. A reply from one shows that the interface works.
     pub gateways: BTreeMap<String, BTreeSet<IpAddr>>,
-    /// VIPs that this node has taken over. Yield requests are sent to each VIP's previous leader until it gives up the
-    /// VIP.
+    /// The VIPs that this node has taken over. The failure detector sends requests to each VIP's previous leader until
+    /// that node stops announcing the VIP.
     pub takeovers: BTreeMap<IpAddr, Takeover>,
     /// The agent's view of all nodes, including this one, each keyed by one of its addresses. It is sent to datapaths
     /// whose agent is not running. See [`Self::states_of`].
@@ -42,8 +45,8 @@ pub struct ProbeTargets {
 }
 
 impl ProbeTargets {
-    /// Returns the value of [`Self::states`] for a forwarding plan. A node without a path is identified by an address
-    /// from its report.
+    /// Returns each node's state from a forwarding plan, keyed by node address, for use as [`Self::states`]. A node
+    /// that has no next hop is keyed by an address from its report.
     #[must_use]
     pub fn states_of(cluster: &ClusterState, plan: &Forwarding) -> BTreeMap<IpAddr, NodeState> {
         let address = |name: &str, node: &ForwardingNode| {
@@ -93,7 +96,9 @@ pub struct PeerAddress {
 
 impl PeerAddress {
     /// Returns the value of [`LivenessMessage::term`](announcer_ebpf::packet::liveness::LivenessMessage::term) in
-    /// probes to this peer: the IPv4 address of a routed peer, and otherwise 0.
+    /// probes to this peer.
+    ///
+    /// Probes use that field for a routed peer's IPv4 address; for other peers it is 0.
     pub(super) fn term(&self) -> u64 {
         match self.ip {
             IpAddr::V4(ip) if self.is_routed => u32::from_ne_bytes(ip.octets()).into(),

@@ -5,12 +5,12 @@
 
 use std::{ops::RangeInclusive, time::Duration};
 
-/// The timers that scale with the failure detection time. They affect only this node's own probes, so nodes with
-/// different values work together.
+/// The failure detector's timers that scale with the configured detection time. They affect only this node's own
+/// probes, so nodes with different values interoperate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timing {
-    /// Minimum time from the first to the last lost probe before a peer is declared dead. A shorter outage is never a
-    /// failure.
+    /// Minimum time from the first to the last lost probe before a peer is declared dead. A shorter outage is never
+    /// reported as a failure.
     pub(super) detection_time: Duration,
     /// Time after which an unanswered probe counts as missed and the next one is sent; 20 ms by default. The round-trip
     /// time on a LAN is under 1 ms.
@@ -22,7 +22,8 @@ impl Timing {
     /// The valid detection times. Below the minimum, scheduling delays cause false suspicions. Above the maximum,
     /// probes have little advantage over heartbeat Leases.
     pub const DETECTION_TIMES: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(10);
-    /// Limits the scaling, so that every closely monitored peer is probed at least once per second.
+    /// Maximum probe timeout. It ensures that closely monitored peers are probed at least once per second, even with a
+    /// long detection time.
     const MAX_PROBE_TIMEOUT: Duration = Duration::from_millis(400);
 
     /// Derives all timers from the detection time, which must be in [`Self::DETECTION_TIMES`].
@@ -42,13 +43,13 @@ impl Timing {
         (self.probe_timeout * 10).min(LONG_SILENT_INTERVAL)
     }
 
-    /// Time to wait for a reply to the probe that ends the detection time; 5 ms by default.
+    /// Time to wait for a reply to the final probe before declaring a peer dead; 5 ms by default.
     pub(super) fn last_probe_timeout(self) -> Duration {
         self.probe_timeout / 4
     }
 
-    /// Time after which an unresponsive peer's liveness becomes unknown if there is no witness; 250 ms by default. Its
-    /// heartbeat Lease then determines whether it is alive.
+    /// Time after which an unresponsive peer's liveness becomes unknown, if nothing confirms that the local interface
+    /// works; 250 ms by default. The peer's heartbeat Lease then decides.
     pub(super) fn unknown_after(self) -> Duration {
         self.detection_time + self.probe_timeout * 13 / 2
     }
@@ -88,7 +89,8 @@ pub(super) const LONG_SILENCE: Duration = Duration::from_secs(60);
 
 /// Number of missed datapath probes after which the peer's kernel is also probed with ARP or NDP.
 pub(super) const KERNEL_PROBE_AFTER: usize = 2;
-/// ARP and NDP probe interval once the peer's probing phase is `Settled`.
+/// Interval between ARP or NDP probes to an unresponsive peer once it has been declared dead or its liveness has become
+/// unknown.
 pub(super) const SLOW_KERNEL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the ARP and NDP sockets stay open after the last kernel probe.
 pub(super) const KERNEL_LISTEN: Duration = Duration::from_secs(5);
@@ -103,30 +105,35 @@ pub(super) const MAX_RECOVERY_ANSWERS: u32 = 64;
 pub(super) const FLAP_WINDOW: Duration = Duration::from_secs(10);
 /// Probe interval for a dead peer that has started to reply.
 pub(super) const RECOVERY_INTERVAL: Duration = Duration::from_millis(20);
-/// Age of a peer agent's timestamp from which this node sends node states to the peer's datapath.
+/// If a peer's agent has not updated its liveness timestamp for this long, this node starts sending node states
+/// directly to the peer's datapath.
 pub(super) const SEND_STATES_AFTER: Duration = Duration::from_millis(1_500);
-/// Interval at which unchanged node states are sent again, because they are not acknowledged.
+/// Interval at which node states are resent to a datapath whose agent is not running. They are resent even if
+/// unchanged, because the datapath does not acknowledge them.
 pub(super) const STATES_INTERVAL: Duration = Duration::from_secs(1);
 /// A peer's agent is considered down if it has not updated its datapath for this long.
 pub(super) const AGENT_ABSENT_AFTER: Duration = Duration::from_secs(30);
 /// How long to keep the state of a peer that was removed from the probe targets, in case its link is only briefly down.
 pub(super) const FORGET_AFTER: Duration = Duration::from_secs(600);
 
-/// Wakeup delay above which the prober is considered stalled. Shorter delays are normal on a busy node, and harmless
-/// because received frames are processed before the timers.
+/// Wakeup delay above which the failure detector's thread is considered stalled. Shorter delays are normal on a busy
+/// node, and harmless because received frames are processed before the timers.
 pub(super) const STALL_THRESHOLD: Duration = Duration::from_millis(10);
-/// Debounce time for health changes. A failure is published immediately.
+/// Debounce time for reporting peer health changes to the agent. A peer failure is reported immediately.
 pub(super) const DEBOUNCE: Duration = Duration::from_millis(10);
 
-/// Maximum cluster size in which every node monitors all others closely.
+/// Maximum cluster size in which every node probes all other nodes at the short interval.
 pub(super) const FULL_MESH_NODES: usize = 16;
-/// Number of ring successors that each node monitors closely in clusters too large for a full mesh.
+/// Number of peers that each node probes at the short interval in clusters too large for a full mesh. They are the
+/// node's successors on a hash ring.
 pub(super) const SUCCESSORS: usize = 8;
 /// Number of missed probes after which a peer is reported to other nodes as possibly failed.
 pub(super) const SUSPECT_AFTER: usize = 3;
 
-/// Initial and maximum retransmission interval for yield requests. The interval doubles each time.
+/// Initial and maximum retransmission interval for requests that a VIP's previous leader stop announcing it (yield
+/// requests). The interval doubles each time.
 pub(super) const YIELD_REQUEST_PAUSE: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
-/// Maximum number of yield requests sent per [`BURST`].
+/// Maximum number of yield requests (requests that a VIP's previous leader stop announcing it) sent in each [`BURST`]
+/// interval.
 pub(super) const BURST_FRAMES: usize = 50;
 pub(super) const BURST: Duration = Duration::from_millis(1);

@@ -55,7 +55,7 @@ fn failure_is_detected_after_configured_detection_time() {
 }
 
 #[test]
-fn nodes_with_different_detection_times_each_apply_their_own() {
+fn each_node_uses_its_own_configured_failure_detection_time() {
     let mut lan = connected_lan(&[120, 10_000, 2_000]);
     lan.run_for(20 * SECOND);
     assert_eq!(lan.deaths, []);

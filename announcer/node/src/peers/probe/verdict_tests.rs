@@ -23,8 +23,8 @@ pub(super) fn connected_lan(nodes: u16, seed: u64) -> Lan {
     lan
 }
 
-/// Repeatedly crashes and restarts node 1. Returns the sorted times until all nodes in `by` declared it dead. Asserts
-/// that they detect each recovery within `limit`.
+/// Repeatedly crashes and restarts node 1. Returns how long it took each time until all nodes in `by` declared it dead,
+/// in ascending order. Asserts that they detect each recovery within `limit`.
 fn deaths(lan: &mut Lan, by: &[u16], limit: Duration) -> Vec<Duration> {
     let mut times = Vec::new();
     for round in 0..24 {
@@ -54,7 +54,7 @@ fn is_filtered(lan: &Lan, n: u16, other: u16) -> bool {
     lan.sees(n, other) == Liveness::Dead && lan.health(n, other).may_be_filtered
 }
 
-/// Creates three nodes on separate L2 segments.
+/// Creates a simulated network of three nodes on separate L2 segments, with a one-way delay of `delay`.
 pub(super) fn routed(delay: Duration) -> Lan {
     let mut lan = Lan::new(3, 4);
     lan.delay = delay;
@@ -77,7 +77,7 @@ fn routed_peer_crash_is_detected_within_250_ms() {
 }
 
 #[test]
-fn isolated_node_declares_no_routed_peer_dead() {
+fn isolated_node_does_not_declare_routed_peers_dead() {
     let mut lan = routed(ms(2));
     lan.run_until(SECOND, |lan| lan.all_see(&[0, 1, 2], &[0, 1, 2], Liveness::Alive));
     lan.machine(0).is_connected = false;
@@ -131,7 +131,7 @@ fn node_crash_is_detected_within_400_ms_despite_packet_loss() {
 }
 
 #[test]
-fn isolated_node_declares_no_peer_dead_and_recovers_on_reconnect() {
+fn isolated_node_does_not_declare_peers_dead_and_recovers_on_reconnect() {
     for away in [ms(30), ms(90), ms(130), ms(400), 10 * SECOND, 70 * SECOND] {
         let mut lan = connected_lan(4, 3);
         for round in 0..4 {
@@ -157,7 +157,7 @@ fn isolated_node_declares_no_peer_dead_and_recovers_on_reconnect() {
 }
 
 #[test]
-fn peer_is_declared_dead_only_if_gateway_is_reachable() {
+fn peer_in_two_node_cluster_is_declared_dead_only_if_gateway_is_reachable() {
     let mut lan = connected_lan(2, 4);
     lan.has_gateway = false;
     lan.machine(1).is_on = false;
@@ -228,7 +228,7 @@ fn peer_that_never_answers_probes_is_declared_dead() {
 }
 
 #[test]
-fn agent_that_starts_isolated_declares_no_peer_dead() {
+fn agent_that_starts_while_isolated_does_not_declare_peers_dead() {
     let mut lan = Lan::new(3, 6);
     lan.machine(0).is_connected = false;
     lan.run_for(10 * SECOND);
@@ -267,7 +267,7 @@ fn peer_keeps_liveness_state_when_its_ip_address_changes() {
 }
 
 #[test]
-fn prober_stalls_and_packet_loss_cause_no_false_positives() {
+fn failure_detector_stalls_and_packet_loss_cause_no_false_positives() {
     let mut lan = connected_lan(3, 7);
     lan.loss = 2;
     for round in 0..2_000_u64 {
@@ -283,7 +283,7 @@ fn prober_stalls_and_packet_loss_cause_no_false_positives() {
 }
 
 #[test]
-fn frequently_stalled_prober_still_detects_failure() {
+fn frequently_stalled_failure_detector_still_detects_node_crash() {
     let mut lan = connected_lan(3, 8);
     lan.machine(1).is_on = false;
     let start = lan.now;
@@ -296,7 +296,7 @@ fn frequently_stalled_prober_still_detects_failure() {
 }
 
 #[test]
-fn flapping_peer_is_dampened() {
+fn flap_dampening_limits_liveness_changes_of_flapping_peer() {
     let mut lan = connected_lan(3, 9);
     for _ in 0..200 {
         lan.machine(1).is_on = false;

@@ -1,6 +1,8 @@
-//! Selects the nodes that this node monitors closely: all nodes in a small cluster, and its successors on a ring in a
-//! larger one. Every node thus has the same number of monitors, and probe traffic does not grow quadratically with
-//! cluster size.
+//! Selects the peers that this node probes at the short interval: all nodes in a small cluster, and its successors on a
+//! hash ring in a larger one.
+//!
+//! Every node is thus monitored by the same number of peers, and probe traffic does not grow quadratically with cluster
+//! size.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -12,13 +14,15 @@ use super::{
     timing::{FULL_MESH_NODES, SUCCESSORS},
 };
 
-/// Whether the cluster is small enough for every node to monitor all others closely.
+/// Whether the cluster is small enough for every node to probe all other nodes at the short interval.
 pub(super) fn is_full_mesh(targets: &ProbeTargets) -> bool {
     targets.nodes.len() < FULL_MESH_NODES
 }
 
-/// Returns the nodes that this node monitors closely, including the previous leaders of its VIPs. Each interface has
-/// its own ring, ordered by hashed MAC address, or by hashed IPv4 address for routed nodes.
+/// Returns the peers that this node probes at the short interval: its successors on a hash ring, and the previous
+/// leaders of its VIPs. In a small cluster, returns all peers.
+///
+/// Each interface has its own ring, ordered by hashed MAC address, or by hashed IPv4 address for routed nodes.
 pub(super) fn closely_watched(targets: &ProbeTargets) -> BTreeSet<NodeName> {
     if is_full_mesh(targets) {
         return targets.nodes.keys().cloned().collect();
@@ -60,7 +64,7 @@ mod tests {
         Mac([2, 0, 0, 0, 0, n])
     }
 
-    /// The targets of node `n` in a cluster of `nodes` nodes.
+    /// Returns the probe targets of node `n` in a cluster of `nodes` nodes.
     fn targets(n: u8, nodes: u8) -> ProbeTargets {
         let port = OwnPort { index: 2, mac: mac(n), ipv4: None, link_local: None };
         let addresses = |n| {

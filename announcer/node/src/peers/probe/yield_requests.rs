@@ -1,4 +1,5 @@
-//! Yield requests: after a takeover, this node notifies the previous leader's datapath until it yields the VIP.
+//! Yield requests: after taking over a VIP, this node repeatedly requests that the previous leader's datapath stop
+//! announcing it, until that datapath confirms.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,7 +19,7 @@ pub(super) struct YieldRequests {
     /// When the next yield request for each VIP is due. Excludes VIPs whose previous leader has yielded or is
     /// unreachable.
     due: BTreeSet<(Moment, IpAddr)>,
-    /// The start time of the current burst, and the number of frames sent in it.
+    /// The start of the current rate-limiting interval, and the number of requests sent in it.
     burst: (Moment, usize),
 }
 
@@ -30,7 +31,7 @@ struct YieldRequest {
     sent_count: u32,
     /// The nonce of the last request.
     nonce: u64,
-    /// The election term in the previous leader's latest refusal.
+    /// The election term that the previous leader reported when it last refused to give up the VIP.
     refused_term: Option<u64>,
 }
 
@@ -83,8 +84,8 @@ impl YieldRequests {
         }
     }
 
-    /// Sends the requests that are due. `send` returns the request's nonce, or `None` if the node is unreachable; the
-    /// request is then deferred until it returns.
+    /// Sends the yield requests that are due. `send` returns the request's nonce, or `None` if the previous leader is
+    /// unreachable, in which case the request is deferred until that node recovers.
     pub(super) fn tick(&mut self, now: Moment, mut send: impl FnMut(IpAddr, &Takeover) -> Option<u64>) {
         if now.since(self.burst.0) >= BURST {
             self.burst = (now, 0);
@@ -127,9 +128,10 @@ impl YieldRequests {
         self.schedule(vip, None);
     }
 
-    /// Handles a refusal from the previous leader, which claims the VIP with `term`. Returns whether that claim is new
-    /// and its term is at least this node's. Requests continue, because this node's agent may claim the VIP with a
-    /// higher term.
+    /// Handles the previous leader's refusal to give up `vip`, which it claims with the election term `term`. Returns
+    /// whether that claim is new and its term is at least this node's.
+    ///
+    /// The requests continue, because this node's agent may claim the VIP again with a higher term.
     pub(super) fn on_refused(&mut self, vip: IpAddr, term: u64) -> bool {
         let Some(request) = self.vips.get_mut(&vip).filter(|request| term >= request.takeover.term) else {
             return false;

@@ -20,7 +20,8 @@ fn ms(ms: u64) -> Moment {
     Moment(Duration::from_millis(ms))
 }
 
-/// Creates the sessions of node `n`. Different values of `start` yield different run IDs.
+/// Creates the session table for the agent on node `n`. Pass a different `start` to simulate a restart, which yields a
+/// new run ID.
 fn agent(n: u8, start: u8, key: &str) -> Sessions {
     let mut seed = [0; 32];
     (seed[0], seed[1]) = (n, start);
@@ -56,7 +57,7 @@ fn deliver_all(one: &mut Sessions, two: &mut Sessions, now: Moment) -> (Vec<Vec<
 }
 
 #[test]
-fn queued_messages_of_any_length_arrive_after_handshake() {
+fn short_and_fragmented_messages_queued_before_handshake_are_delivered() {
     let (mut one, mut two) = (agent(1, 0, "key1"), agent(2, 0, "key1"));
     let long: Vec<u8> = (0..50_000_u32).map(|n| n as u8).collect();
     one.send("n2", b"hello");
@@ -144,7 +145,7 @@ fn handshake_retries_to_unresponsive_node_back_off() {
 proptest! {
     /// Replaying recorded datagrams in any order must never deliver a message twice.
     #[test]
-    fn replay_in_any_order_delivers_no_message_twice(
+    fn replaying_datagrams_in_any_order_never_delivers_message_twice(
         order in prop::collection::vec((any::<prop::sample::Index>(), 0_u8..6), 1..200),
     ) {
         let (mut one, mut two) = (agent(1, 0, "key1"), agent(2, 0, "key1"));

@@ -9,14 +9,16 @@ use crate::datapath::{
     tables,
 };
 
-/// Derives a test layout from `own` by reversing each record's fields and prepending an extra field.
+/// Simulates a future BPF map layout, by reversing the field order of each struct in `own` and prepending an extra
+/// field.
 fn next(own: &Layout) -> Layout {
     let mut next = Layout { version: own.version + 1, records: BTreeMap::new(), ..own.clone() };
     own.records.keys().for_each(|name| _ = add(own, name, &mut next));
     next
 }
 
-/// Adds a record to `next`, after the records that it contains. Returns its size.
+/// Adds a rearranged copy of the struct `name`, and of any structs nested in it, to the test layout `next`. Returns the
+/// size of the copy in bytes.
 fn add(own: &Layout, name: &str, next: &mut Layout) -> usize {
     if let Some(known) = next.records.get(name) {
         return known.size;

@@ -147,7 +147,8 @@ pub enum WellKnown {
 }
 
 impl BGPServiceAdvertisementSpec {
-    /// Converts the spec. Invalid fields are listed in the result's `errors`.
+    /// Converts the spec to the agent's internal `BgpAdvertisement`. Invalid fields are listed in the result's
+    /// `errors`.
     pub(super) fn to_state(&self, owner: Owner, labels: BTreeMap<String, String>) -> BgpAdvertisement {
         let mut errors = Vec::new();
         let services =

@@ -179,7 +179,8 @@ impl AddressFamily {
 }
 
 impl BGPClusterConfigSpec {
-    /// Converts the spec. Invalid peers are omitted and listed in the result's `errors`.
+    /// Converts the spec to the agent's internal `BgpClusterConfig`. Invalid peers are omitted and listed in the
+    /// result's `errors`.
     pub(super) fn to_state(&self) -> BgpClusterConfig {
         let mut errors = Vec::new();
         let node_selector = LabelSelector::to_state(self.node_selector.as_ref(), "spec.nodeSelector", &mut errors);

@@ -53,7 +53,7 @@ fn spec<S: DeserializeOwned>(object: &DynamicObject) -> Result<S, String> {
     serde_json::from_value(object.data["spec"].clone()).map_err(|error| format!("cannot parse spec: {error}"))
 }
 
-/// Converts a BGPClusterConfig. Parse failures are listed in the result's `errors`.
+/// Converts a BGPClusterConfig to the agent's internal type. Parse failures are listed in the result's `errors`.
 #[must_use]
 pub fn cluster_config(object: &DynamicObject) -> state::BgpClusterConfig {
     let config = match spec::<BGPClusterConfigSpec>(object) {
@@ -74,7 +74,8 @@ fn shown(object: &DynamicObject) -> state::ShownStatus {
     }
 }
 
-/// Converts the resource and its status. Parse failures are listed in the result's `errors`.
+/// Converts an announcer or Cilium BGP resource, including its status, to the agent's internal type. Parse failures are
+/// listed in the result's `errors`.
 #[must_use]
 pub fn peer_config(object: &DynamicObject, owner: Owner) -> state::BgpPeerConfig {
     let config = match spec::<BGPPeerConfigSpec>(object) {
@@ -84,7 +85,8 @@ pub fn peer_config(object: &DynamicObject, owner: Owner) -> state::BgpPeerConfig
     state::BgpPeerConfig { shown: shown(object), ..config }
 }
 
-/// Converts the resource and its status. Parse failures are listed in the result's `errors`.
+/// Converts an announcer or Cilium BGP resource, including its status, to the agent's internal type. Parse failures are
+/// listed in the result's `errors`.
 #[must_use]
 pub fn advertisement(object: &DynamicObject, owner: Owner) -> state::BgpAdvertisement {
     let labels = object.metadata.labels.clone().unwrap_or_default();
@@ -108,7 +110,8 @@ mod tests {
             .unwrap()
     }
 
-    /// A typical Cilium configuration, with a match-all selector because Cilium selects nothing without one.
+    /// Uses a typical Cilium configuration. Its advertisement has a match-all selector, because Cilium advertises no
+    /// Services if the selector is omitted.
     #[test]
     fn parses_typical_cilium_bgp_resources() {
         let cluster = cluster_config(&object(

@@ -125,7 +125,7 @@ pub struct AdvertisedFamily {
 }
 
 impl BGPPeerConfigSpec {
-    /// Converts the spec. Invalid fields are listed in the result's `errors`.
+    /// Converts the spec to the agent's internal `BgpPeerConfig`. Invalid fields are listed in the result's `errors`.
     pub(super) fn to_state(&self, owner: Owner) -> BgpPeerConfig {
         let default = BgpPeerConfig::default();
         let mut errors = Vec::new();

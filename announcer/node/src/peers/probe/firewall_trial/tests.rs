@@ -68,8 +68,8 @@ impl Simulation {
         self.on_links(seconds, &[(LINK, firewall)])
     }
 
-    /// Runs firewall trials for `seconds`, with one interface per entry of `firewalls`. Returns the detected
-    /// firewall state.
+    /// Runs firewall tests for `seconds`, with one interface per entry of `firewalls`. Returns the detected firewall
+    /// state.
     fn on_links(&mut self, seconds: u64, firewalls: &[(&str, Firewall)]) -> HypervisorFirewall {
         let services = vec!["10.0.1.1:80".parse().unwrap()];
         let mut targets = ProbeTargets { services, tunnel_port: 7_962, ..targets(0, 3) };
@@ -157,14 +157,14 @@ fn spoofed_source_probes_are_rate_limited() {
 }
 
 #[test]
-fn single_failed_firewall_check_is_not_reported() {
+fn firewall_is_not_reported_after_only_one_failed_test() {
     let mut simulation = Simulation::new();
     assert_eq!(simulation.on(1, Firewall { connections: false, ..OPEN }), HypervisorFirewall::Unknown);
     assert_eq!(simulation.on(5, OPEN), HypervisorFirewall::Open);
 }
 
 #[test]
-fn tunnels_are_disabled_when_udp_is_blocked() {
+fn firewall_that_blocks_udp_is_reported_as_blocking_tunnels() {
     let mut simulation = Simulation::new();
     assert_eq!(simulation.on(3, Firewall { connections: false, ..OPEN }), HypervisorFirewall::Connections);
     assert_eq!(simulation.on(20, Firewall { udp: false, frames: false, ..OPEN }), HypervisorFirewall::Connections);
